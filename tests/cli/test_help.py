@@ -57,6 +57,14 @@ def test_the_first_screen_lists_the_common_options(run, monkeypatch, name):
     assert sum(line.startswith("  -") for line in screen) == len(COMMON[name])
 
 
+@pytest.mark.parametrize(
+    ("name", "option"), [("design", "--for"), ("analyze", "--for"), ("compare", "--for"), ("train", "--correct-drift")]
+)
+def test_the_goal_and_the_drift_correction_are_common_options(run, name, option):
+    common = re.search(r"Common options:(.*?)\n\n", run(name, "--help").stdout, re.DOTALL)[1]
+    assert f"\n  {option} " in common
+
+
 @pytest.mark.parametrize("name", ["design", "compare", "plan"])
 def test_a_long_help_explains_the_common_options_and_names_the_rest(screen, name):
     short, long = (screen(name, wanted).stdout for wanted in ("--help", "--help-all"))

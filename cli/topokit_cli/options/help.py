@@ -27,7 +27,7 @@ WIDEST = 30  # after a name that is longer than this, the explanation starts on 
 FIRST_GROUPS = ("Arguments", "Common options")
 COMMON = {  # the parameters that the help shows first, for commands with many options
     "design": (
-        *("nodes", "topology", "graph", "weights", "max_degree", "learn"),
+        *("nodes", "topology", "graph", "weights", "max_degree", "goal", "learn"),
         *("model_size", "bandwidth", "links", "out", "everything"),
     ),
     "plan": (
@@ -36,7 +36,7 @@ COMMON = {  # the parameters that the help shows first, for commands with many o
     ),
     "analyze": ("nodes", "weights", "goal", "html", "plot", "json", "everything"),
     "compare": ("nodes", "weights", "goal", "columns", "seeds", "plot", "csv", "latex", "everything"),
-    "train": ("nodes", "steps", "out", "model", "lr", "algorithm", "processes"),
+    "train": ("nodes", "steps", "out", "model", "lr", "algorithm", "correct_drift", "processes"),
 }
 EXAMPLES = re.compile(r"Examples:\n(?:  .*\n?)+")
 # Typer appends bounds such as x>=2 to the help of a number. They are removed, because the error for an out-of-range

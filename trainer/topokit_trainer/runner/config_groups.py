@@ -214,7 +214,9 @@ class AlgorithmSettings:
         "builds it from the parameter change after mixing",
     )
     correct_drift: bool = option(
-        False, "correct the drift between nodes with different data; with Adam, this also mixes the second moment"
+        False,
+        "correct the drift between nodes with different data; with Adam, this also mixes the second moment",
+        everyday=True,
     )
     scale_weights: Literal["auto", "no"] = option(
         "auto",
