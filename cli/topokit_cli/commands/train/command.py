@@ -17,7 +17,15 @@ import typer
 from topokit.errors import InputError, count
 from topokit.text.commands import command_line
 from topokit_cli.commands.train.papers import refuse_guess
-from topokit_cli.commands.train.race import QuietRuns, located_race, notes_on_rates, opening, plan_race, tune_and_repeat
+from topokit_cli.commands.train.race import (
+    RESUME,
+    QuietRuns,
+    located_race,
+    notes_on_rates,
+    opening,
+    plan_race,
+    tune_and_repeat,
+)
 from topokit_cli.commands.train.sweep import methods_of, plan
 from topokit_cli.exit_status import BAD_INPUT, INTERRUPTED, explain
 from topokit_cli.options.formats import Format, LatexFormat
@@ -86,10 +94,13 @@ class Launch:
 
         check_run(run.schedule, run.config, self.processes, self.survive, self.restarts)
 
-    def train(self, run: Run, *, brief: bool = False, noted: set[str] | None = None) -> Evaluations:
+    def train(
+        self, run: Run, *, brief: bool = False, noted: set[str] | None = None, advice: str | None = None
+    ) -> Evaluations:
         """Train and return the evaluations. With --search-active, the only entry is the result of the search.
 
-        `noted` collects the notes of a sweep, so that each is printed once.
+        `noted` collects the notes of a sweep, so that each is printed once. `advice` says how to resume if Ctrl-C
+        stops several ranks.
         """
         from topokit_trainer.runner.launch.command import run_schedule
         from topokit_trainer.runner.launch.forked import start_server
@@ -120,7 +131,14 @@ class Launch:
                     out.note(f"starting {count(self.processes, 'rank')}")
                 out.status("")  # rank 0 shows the progress
                 status = start_ranks(
-                    file, config, self.processes, say, survive=self.survive, restarts=self.restarts, brief=brief
+                    file,
+                    config,
+                    self.processes,
+                    say,
+                    survive=self.survive,
+                    restarts=self.restarts,
+                    brief=brief,
+                    advice=advice,
                 )
                 if status:
                     raise typer.Exit(status)
@@ -385,7 +403,7 @@ def _race(runs: Sequence[Run], launch: Launch, curves: Curves, form: Format, tim
 
     runs, quiet = check_all(runs, launch.check, out.note), QuietRuns()
     out.note(opening(runs))
-    train = quiet.train if launch.processes == 1 else partial(launch.train, brief=True, noted=set())
+    train = quiet.train if launch.processes == 1 else partial(launch.train, brief=True, noted=set(), advice=RESUME)
     done, is_whole = tune_and_repeat(runs, lambda some: train_missing(some, train, quiet.announce, _report_failure))
     table = timed(Runs([record_of(run, rows) for run, rows in done.items()]))
     if done or form.json:

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 PATHS = ("schedule", "label_counts", "link_failures", "links", "plot", "partition", "data_path", "out")
 SEEDS = [0, 1, 2]  # their spread tells a lead from noise
+RESUME = "to resume the race, repeat the command without --overwrite"
 OWN_TASK = {"model", "data", "data_path", "loss", "problem"}
 SPLITS = {"iid": "equal labels", "dirichlet": "different labels per node", "sorted": "labels sorted by node"}
 
@@ -154,7 +155,7 @@ class QuietRuns:
         try:
             return train(run.schedule, run.config, report=lines.append, on_step=show).metrics
         except KeyboardInterrupt:
-            out.note("to resume the race, repeat the command without --overwrite")
+            out.note(RESUME)
             raise
         finally:
             self.notes[run.name] = [line for line in lines if line.startswith("note: ")]

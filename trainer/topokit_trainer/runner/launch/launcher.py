@@ -56,8 +56,12 @@ def start_ranks(
     survive: bool = False,
     restarts: int | None = None,
     brief: bool = False,
+    advice: str | None = None,
 ) -> int:
-    """Run ranks on this machine and return the exit status. Without ``report``, the ranks are quiet."""
+    """Run ranks on this machine and return the exit status. Without ``report``, the ranks are quiet.
+
+    After Ctrl-C, `advice` replaces the advice on how to resume a single run.
+    """
     schedule, say = Schedule.load(schedule_path), report or (lambda line: None)
     survival = check_launch(schedule, config, processes, survive, restarts)
     words = ["-m", "topokit_trainer", schedule_path, *arguments_from_config(config), *([] if report else ["--quiet"])]
@@ -66,7 +70,7 @@ def start_ranks(
     status = Launcher(words, processes, config, survival, say).run()
     # On a real clock, rank 0 prints this advice itself.
     if status == INTERRUPTED and not on_real_clock(schedule, config, processes):
-        say(how_to_resume(config))
+        say(advice or how_to_resume(config))
     return status
 
 
