@@ -40,7 +40,7 @@ def test_the_error_for_an_isolated_node_prints_the_option_that_gives_a_design(ru
     assert {frozenset(schedule.labels[k] for k in pair) for pair in pairs} <= LINKS
     # The files still list the removed radio.
     failures = shlex.split(
-        re.search(r"topokit train rounds.json --correct-drift .*(--link-failures \S+)", done.stderr)[1]
+        re.search(r"topokit train rounds.json --correct-drift .*(--link-failures \S+)", done.stdout)[1]
     )
     report = json.loads(run("analyze", "rounds.json", *failures, "--label-counts", "counts.csv", "--json").stdout)
     assert report["failures"]["link_failures"] == 0.36

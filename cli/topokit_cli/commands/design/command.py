@@ -109,12 +109,26 @@ def _design(options: DesignOptions) -> None:
         out.note(f"nodes were numbered: {numbered(found.schedule.labels)} (all in provenance.labels)")
     conditions = conditions_of(found.schedule, request, options)
     if options.form.out is not None and lacks_failures(found.schedule, request):
-        settings = {} if found.ranking is None else found.ranking.candidates[0].settings
-        command = command_line("train", options.form.out, **settings, **conditions)
-        out.advise("the saved schedule has no failures; to simulate them, run", command)
+        _note_missing_failures(found, request, options, conditions)
     _save_and_show(found, request, options, conditions)
     if found.interrupted:
         raise KeyboardInterrupt  # the best result so far is saved; the exit status reports the interruption
+
+
+def _note_missing_failures(found: Answer, request: Request, options: DesignOptions, conditions: dict[str, Any]) -> None:
+    """Say how to simulate the failures, with the command unless the answer already has it."""
+    form = options.form
+    assert form.out is not None
+    if found.ranking is not None and request.form.for_training:
+        is_in_answer = not form.json
+    else:
+        is_in_answer = form.on_terminal and _trains_as_printed(found.schedule, request)
+    if is_in_answer:
+        out.note("the saved schedule has no failures; the command below simulates them")
+    else:
+        settings = {} if found.ranking is None else found.ranking.candidates[0].settings
+        command = command_line("train", form.out, **settings, **conditions)
+        out.advise("the saved schedule has no failures; to simulate them, run", command)
 
 
 def _save_and_show(found: Answer, request: Request, options: DesignOptions, conditions: dict[str, Any]) -> None:
@@ -174,12 +188,17 @@ def _save_race(ranking: TrainingRecommendation, request: Request, file: str) -> 
 
 def _advise_next(schedule: Schedule, file: str, request: Request, conditions: dict[str, Any]) -> None:
     """Suggest training if that runs as printed, and otherwise an analysis."""
-    from topokit.convergence.stability import amplifies
-
-    if not digits_lack(request) and schedule.mixing == "doubly-stochastic" and not amplifies(schedule.rule):
+    if _trains_as_printed(schedule, request):
         out.advise("Train with it", command_line("train", file, **conditions, steps=200))
     else:
         out.advise("Analyse it", command_line("analyze", file))
+
+
+def _trains_as_printed(schedule: Schedule, request: Request) -> bool:
+    """Return whether the default algorithm and data work with this schedule."""
+    from topokit.convergence.stability import amplifies
+
+    return not digits_lack(request) and schedule.mixing == "doubly-stochastic" and not amplifies(schedule.rule)
 
 
 def _note_best_gossip(ranking: Recommendation, options: DesignOptions) -> None:
