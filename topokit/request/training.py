@@ -16,6 +16,7 @@ from topokit.errors import ConvergenceError, InputError, count
 from topokit.kinds import Kind
 from topokit.kinds.failing import Failing, failure_words
 from topokit.kinds.link_losses import LinkLosses
+from topokit.learned.rounds.search import LEARNED_ROUNDS
 from topokit.request.judge import Judge
 from topokit.request.model import Request, Task
 from topokit.request.on_links import ALL_LINKS, MATCHA
@@ -91,7 +92,7 @@ class TrainingRecommendation(Recommendation):
             return []
         best, *others = {c.label: c for c in (self.best, *self._rivals(), *self.baselines)}.values()
         rivals = enumerate(others, start=1)
-        return [best, *(replace(c, schedule=c.schedule.recording(rival=k)) for k, c in rivals if c.schedule)]
+        return [best, *(replace(c, schedule=_as_rival(c.schedule, c.name, k)) for k, c in rivals if c.schedule)]
 
     def _rivals(self) -> list[Candidate]:
         """Return the best candidate for each number of peers, and the best other topology with as few peers."""
@@ -143,6 +144,12 @@ def _in_order(candidates: Iterable[Candidate]) -> list[Candidate]:
         close = (1 + TOLERANCE) * min(scores)
         ordered.append(left.pop(next(k for k, score in enumerate(scores) if score <= close)))
     return ordered + left
+
+
+def _as_rival(schedule: Schedule, name: str, place: int) -> Schedule:
+    """Record a finalist's place. The search for rounds also finds weights for all links, which keep their own name."""
+    renamed = {"topology": name} if schedule.origin.topology == LEARNED_ROUNDS else {}
+    return schedule.recording(rival=place, **renamed)
 
 
 def _peers(candidate: Candidate) -> int:

@@ -89,6 +89,7 @@ class TrainingResult(Result):
         headings, rows = self.ranking.table() if everything else self._short_table()
         out.table(headings, rows, keys=2 if everything else 1)
         out.text(f"\n{self.legend}")
+        self._print_over_the_limit({row[0] for row in rows})
         self._print_advice()
         if everything:
             show_matrix(self.schedule)
@@ -173,6 +174,14 @@ class TrainingResult(Result):
     @property
     def _was_cut_short(self) -> bool:
         return any(candidate.is_cut_short for candidate in self.ranking.candidates)
+
+    def _print_over_the_limit(self, shown: set[str]) -> None:
+        """Name the baselines in the table that could not win, because they have too many peers."""
+        limit = self.request.max_degree
+        if limit is None:
+            return
+        if names := [c.name for c in self.ranking.baselines if c.label in shown and (c.max_degree or 0) > limit]:
+            out.text(f"Over the limit of {count(limit, 'peer')} per round, only for comparison: {listed(names)}.")
 
     def _print_if_cut_short(self) -> None:
         if self._was_cut_short:
