@@ -20,6 +20,7 @@ from topokit.request.settings import settings_for
 from topokit.request.training import TrainingRecommendation
 from topokit.skew import as_label_counts
 from topokit_cli.commands.design.race import FILES, save_race
+from topokit_cli.exit_status import INTERRUPTED
 from topokit_cli.printing.race import RaceResult
 from topokit_trainer import TrainConfig, compare_runs, plot_runs, sweep
 from topokit_trainer.runner.config_file import settings_text
@@ -63,6 +64,8 @@ def test_the_race_has_the_finalists_with_their_settings_and_the_conditions_of_th
     winner, _, matcha, all_links, limit = methods
     assert methods[winner] == {"schedule": "best.json", "correct-drift": True}
     assert (matcha.split()[0], all_links) == ("matcha", "all-links weights=learned")
+    names = [Schedule.load(methods[label]["schedule"]).name for label in (winner, all_links)]
+    assert names == ["learned-rounds-6", "all-links-6"]
     assert methods[limit]["algorithm"] == "allreduce"
     assert race()["node-failures"] == 0.05
 
@@ -146,6 +149,43 @@ def test_the_race_keeps_its_runs_and_resumes_them_after_a_move(run, monkeypatch)
     assert {name for name, _ in kept().items() - before.items()} <= {killed.parent.name}
     succeed(run, f"train race.toml {SHORT} --momentum 0")
     assert len(list(Path("runs").iterdir())) == 2
+
+
+@pytest.fixture
+def small_race(run, monkeypatch):
+    """The command for a race of two rows."""
+    leave_unpainted(monkeypatch)
+    Path("best-race").mkdir()
+    methods = {name: {"schedule": name} for name in ("ring", "path")}
+    Path("best-race/race.toml").write_text(settings_text({"race": "best-race", "nodes": 4}, methods))
+    return f"train best-race/race.toml {SHORT}"
+
+
+@pytest.mark.integration
+def test_an_interrupted_race_on_several_processes_says_how_to_resume(run, monkeypatch, small_race):
+    launcher = SimpleNamespace(run=lambda: INTERRUPTED)
+    monkeypatch.setattr("topokit_trainer.runner.launch.launcher.Launcher", lambda *_: launcher)
+    monkeypatch.setattr("topokit_trainer.runner.launch.forked.start_server", lambda: None)
+    outcome = run(*small_race.split(), "--processes", 2)
+    assert outcome.status == INTERRUPTED
+    assert outcome.stderr.count("to resume the race, repeat the command") == 1
+    assert "nothing was saved" not in outcome.stderr
+
+
+@pytest.mark.integration
+def test_a_race_of_averaged_models_has_its_own_runs_and_metric(run, small_race):
+    assert "of the nodes" in succeed(run, small_race).stdout
+    said = succeed(run, f"{small_race} --average-only").stdout
+    assert "the lowest" in said
+    assert "of the nodes" not in said
+    assert len(list(Path("best-race/runs").iterdir())) == 2
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("limit", "over"), [(1, ["matcha and all-links."]), (2, [])])
+def test_the_baselines_with_too_many_peers_are_named(screen, limit, over):
+    lines = succeed(screen, f"design path -n 4 --for training --max-degree {limit}").stdout.splitlines()
+    assert [line.partition(": ")[2] for line in lines if line.startswith("Over the limit")] == over
 
 
 @pytest.mark.integration

@@ -84,6 +84,17 @@ def test_the_command_has_the_labels_and_the_failures(run):
 
 
 @integration
+@pytest.mark.parametrize("on_terminal", [False, True])
+@pytest.mark.parametrize("options", ["", "--for training", "--for training --json"])
+def test_a_design_with_loss_rates_prints_its_command_once(run, screen, on_terminal, options):
+    Path("survey.csv").write_text("source,target,loss\na,b,0.1\nb,c,0.2\n")
+    outcome = succeed(screen if on_terminal else run, f"design survey.csv --max-degree 1 {options} -o s.json")
+    [command] = [line for line in printed(outcome) if line.startswith("train s.json")]
+    assert "--link-failures survey.csv" in command
+    assert "the saved schedule has no failures" in outcome.stderr
+
+
+@integration
 def test_several_rounds_per_step_reach_the_command_the_mixer_and_the_race(screen):
     design = "design path -n 6 --for training --max-degree 1 -o s.json"
     [hint] = re.findall("`(--rounds.*)`", succeed(screen, design).stdout)
@@ -121,6 +132,14 @@ def test_the_error_for_a_method_of_the_papers_has_a_command_that_works(screen, g
     [command] = printed(outcome)
     assert "runs without" not in succeed(screen, command).stderr
     assert Path("my run").is_dir()
+
+
+@integration
+def test_the_suggested_trigger_sends_some_messages_and_skips_some(run):
+    [command] = printed(run("train", "squarm-sgd"))
+    last = json.loads(succeed(run, f"{command} --gradients vmap --json").stdout)
+    assert last["messages_per_node"] > 0
+    assert last["silent_per_node"] > 0
 
 
 @integration

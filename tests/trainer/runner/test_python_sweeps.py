@@ -14,6 +14,7 @@ from topokit.errors import InputError
 from topokit_cli.main import main
 from topokit_trainer import Problem, TrainConfig, compare_runs, sweep, train
 from topokit_trainer.runner.algorithms import Algorithm
+from topokit_trainer.runner.given_partition import RULE_FILE
 from topokit_trainer.runner.record.plots import plot_details
 
 from support.cases.problems import blobs, dropout, linear, settings
@@ -243,3 +244,35 @@ def test_twelve_curves_take_twenty_lines(tmp_path, monkeypatch):
     assert len(curves) == 12
     assert curves["tree push-pull"][1][-1] < curves["D-SGD, ring"][1][-1] < curves["D-SGD, ring"][1][0]
     assert (tmp_path / "twelve-curves.png").exists()
+
+
+@pytest.fixture
+def sweep_with_split(tmp_path, monkeypatch, capsys):
+    """Run a sweep over seeds whose split is a file, and return its exit status and its notes."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("topokit_trainer.runner.record.plots.plot_run", lambda *_: None)
+    Path("split.csv").write_text("node,0,1\n0,40,10\n1,10,40\n2,25,25\n")
+
+    def run(seeds):
+        line = f"train ring -n 3 --partition split.csv --steps 1 --gradients loop --out runs --seed {seeds}"
+        return main(line.split()), capsys.readouterr().err
+
+    return run
+
+
+def test_stored_runs_are_refused_once_the_file_of_their_split_has_changed(sweep_with_split):
+    assert sweep_with_split("1,2")[0] == 0
+    Path("split.csv").write_text("node,0,1\n0,10,40\n1,40,10\n2,25,25\n")
+    status, notes = sweep_with_split("0,1,2")  # the first run is new, so only the later ones show the change
+    assert status == 1
+    assert "none of the 3 runs was started" in notes
+
+
+def test_a_sweep_warns_if_only_its_older_runs_are_tested_on_all_classes(sweep_with_split, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("topokit_trainer.runner.given_partition.RULE", "0.10")
+        assert sweep_with_split("0,1")[0] == 0
+    assert [file.read_text() for file in Path("runs").rglob(RULE_FILE)] == ["0.10"] * 2
+    for seeds, warns in (("0,1", False), ("0,1,2", True)):
+        status, notes = sweep_with_split(seeds)
+        assert (status, "are tested on all classes" in notes) == (0, warns)
