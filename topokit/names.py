@@ -5,11 +5,11 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property, lru_cache
+from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias, Unpack
+from typing import Any, TypeAlias, Unpack
 
-from topokit.designer import design, design_facts, was_interrupted
+from topokit.designer import design, design_facts, finished
 from topokit.errors import GraphError, InputError
 from topokit.facts import Facts, read_facts
 from topokit.graphs.links import Links
@@ -19,10 +19,7 @@ from topokit.registry import PARAMETERS, TOPOLOGIES, Topology
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.text.frames import Frame
-from topokit.topologies.own import LEARNED, Named, find_topology, is_name, name_of, own_path
-
-if TYPE_CHECKING:
-    from topokit.learned import LearnedGraph
+from topokit.topologies.own import LEARNED, Named, find_topology, is_learned, is_name, name_of, own_path, read_name
 
 __all__ = ["LEARNED", "Name", "ScheduleLike", "as_schedule", "is_name", "name_of"]
 
@@ -43,7 +40,7 @@ def as_schedule(
 ) -> Schedule:
     """Turn anything that describes a schedule into a `Schedule`.
 
-    The keywords from `directed` to `node_failures` describe the input, and the other top-level functions take them too.
+    The `keywords` describe the input, and the other top-level functions take them too.
 
     Parameters
     ----------
@@ -62,32 +59,46 @@ def as_schedule(
         Number of nodes. Required for a name or a function, and otherwise ignored.
     weights : str, optional
         The rule for the weights of a named topology or a graph, as in `topokit.design`.
-    directed : bool, optional
-        Whether the links of an edge list are one-way. Default: only below the header ``sender,receiver``.
-    header : str or list of str, optional
-        The role of each column of an edge list, such as ``"time,source,target,-"``, whether or not the file has a
-        header. The roles are ``source`` and ``target`` (or ``sender`` and ``receiver``), ``weight``, ``connected``,
-        ``round``, ``date``, ``time`` (or ``start``), ``end``, ``duration``, ``state``, and ``delivery`` or ``loss``,
-        twice if each direction has a column; ``-`` ignores a column. Links that never deliver are left out.
-        For a matrix of rates from each row to each column, pass ``"delivery"`` or ``"loss"`` alone. A list has one
-        header for each table: the graph, the loss rates and the label counts. If `link_failures` is a table, the
-        last header with rates describes it.
-        A row is no link if ``connected`` is 0, false, no or empty. A skipped ``round``, or a row without nodes, is an
-        empty round. A ``time`` is seconds, a time of day on its ``date``, or a date and time (by default UTC);
-        ``time_ms`` or ``time[h]`` sets another unit. A link exists until just before its ``end``, or forever if that is
-        -1 or empty. With ``state``, it exists from ``up`` until ``down``. The ONE simulator's lines need no roles.
-    round_length : str, float or timedelta, optional
-        Divides the times of an edge list into rounds of this length, such as ``"5min"``. A number means seconds. Rounds
-        start at the first time, and have every link that exists at any moment in them. Intervals and events need
-        it; otherwise, each distinct time is by default one round. A trace has at most 200,000 rounds and 20 million
-        rounds times nodes. Its intervals may add 5 million links, and it cannot have ``laplacian`` or ``sdp`` weights.
-    without : str or list, optional
-        Nodes to remove from a graph before it gets weights, or ``"strays"`` for all outside its largest part. Label
-        counts and loss rates may still list them.
-    link_failures, node_failures : optional
-        Failures to add, as in `topokit.with_failures`.
     seed : int, optional
         The seed of the failures, and of a random topology, unless its name has one, as in ``"erdos-renyi:seed=3"``.
+    **keywords
+        How to read the input, and what fails. All are optional.
+
+        - ``directed`` (bool): Whether the links of an edge list are one-way. Default: only below the header
+          ``sender,receiver``.
+        - ``header`` (str or list of str): The role of each column of an edge list, such as ``"time,source,target,-"``,
+          whether or not the file has a header. The roles are ``source`` and ``target`` (or ``sender`` and
+          ``receiver``), ``weight``, ``connected``, ``round``, ``date``, ``time`` (or ``start``), ``end``, ``duration``,
+          ``state``, and ``delivery`` or ``loss``, twice if each direction has a column; ``-`` ignores a column. Links
+          that never deliver are left out. For a matrix of rates from each row to each column, pass ``"delivery"`` or
+          ``"loss"`` alone. A list has one header for each table: the graph, the loss rates and the label counts. If
+          `link_failures` is a table, the last header with rates describes it. A row is no link if ``connected`` is 0,
+          false, no or empty. A skipped ``round``, or a row without nodes, is an empty round. A ``time`` is seconds, a
+          time of day on its ``date``, or a date and time (by default UTC); ``time_ms`` or ``time[h]`` sets another
+          unit. A link exists until just before its ``end``, or forever if that is -1 or empty. With ``state``, it
+          exists from ``up`` until ``down``. The ONE simulator's lines need no roles.
+        - ``round_length`` (str, float or timedelta): Divides the times of an edge list into rounds of this length, such
+          as ``"5min"``. A number means seconds. Rounds start at the first time, and have every link that exists at any
+          moment in them. Intervals and events need it; otherwise, each distinct time is by default one round. A trace
+          has at most 200,000 rounds and 20 million rounds times nodes. Its intervals may add 5 million links, and it
+          cannot have ``laplacian`` or ``sdp`` weights.
+        - ``without`` (str or list): Nodes to remove from a graph before it gets weights, or ``"strays"`` for all
+          outside its largest part. Label counts and loss rates may still list them.
+        - ``link_failures``, ``node_failures``: Failures to add, as in `topokit.with_failures`.
+
+    Returns
+    -------
+    Schedule
+        The schedule, with the failures that you passed.
+
+    Raises
+    ------
+    InputError
+        If there is no such topology or file, a name has no number of nodes, or a keyword does not apply to the input.
+    GraphError
+        If a graph is not connected, or the topology does not exist for this number of nodes.
+    ScheduleError
+        If neither the rows nor the columns of a mixing matrix sum to 1.
 
     Warns
     -----
@@ -95,6 +106,12 @@ def as_schedule(
         If the graph has loss rates: the schedule is meant for the real links, and does not simulate their failures.
         Pass ``link_failures=0`` to accept that. Also if `weights` diverge at these rates, or need over 1.5 times the
         rounds of the default weights. Above about 1,500 nodes, only a fast divergence is found.
+
+    See Also
+    --------
+    topokit.design : Create the schedule of a named topology.
+    topokit.with_failures : Add failures of links and nodes to a schedule.
+    topokit.read_graph : Read a graph from a file.
 
     Examples
     --------
@@ -204,21 +221,7 @@ class Name:
             entry, _ = find_topology(text)
             is_registered = TOPOLOGIES.get(entry.name) is entry
             return cls(entry.name if is_registered else f"function:{entry.name}", {}, learned=False, function=text)
-        if (path := own_path(text)) is not None:
-            pairs = PARAMETERS.split(text.removeprefix(path))[1:]
-            if text != path and not pairs:
-                raise InputError(f"the parameters of {path} must have the form name=value; got {text}")
-            return cls(path, find_topology(path)[0].read_parameters(pairs), learned=False)
-        learned = text.partition(":")[0] == LEARNED
-        if learned and "edges" in text:
-            edges = text.removeprefix(f"{LEARNED}:edges=")
-            if not edges.isdecimal():
-                raise InputError(
-                    f"a learned graph needs exactly one limit, as in learned:degree=3 or learned:edges=44; got {text}"
-                )
-            return cls("random-regular", {"edges": int(edges)}, learned)
-        topology, parameters = TOPOLOGIES.read(text.replace(LEARNED, "random-regular", 1) if learned else text)
-        return cls(topology, parameters, learned)
+        return cls(*read_name(text), learned=is_learned(text))
 
     @property
     def entry(self) -> Topology:
@@ -239,17 +242,10 @@ class Name:
     ) -> Schedule:
         """Design the schedule; the arguments are those of `topokit.design`. A seed in the name replaces `seed`."""
         parameters = {"seed": seed, **self.parameters}
-        how: dict[str, Any] = {"weights": weights, "weight_options": weight_options}
-        if self.learned:
-            from topokit.learned import graph_schedule
-
-            schedule = graph_schedule(self._search(nodes, parameters["seed"] or 0), **how)
-        else:
-            schedule = design(self.function or self.topology, nodes, **how, **parameters)
-        if was_interrupted(schedule):  # a search that Ctrl-C interrupted must not be returned or cached under this name
-            _learned_graph.cache_clear()
-            raise KeyboardInterrupt
-        return schedule
+        if self.learned and "edges" not in parameters:
+            self.entry.require(nodes, **self.parameters)
+        topology = LEARNED if self.learned else self.function or self.topology
+        return finished(design(topology, nodes, weights=weights, weight_options=weight_options, **parameters))
 
     def require_repeatable(self, nodes: int) -> None:
         """Refuse a user's function that is random but takes no seed. One draw of it would stand for all seeds."""
@@ -268,19 +264,6 @@ class Name:
                 f"{shown} returns another topology on each call, but has no parameter for the seeds; define it "
                 f"as `def {function}(nodes, seed=0)`, and draw its random numbers from that seed"
             )
-
-    def _search(self, nodes: int, seed: int) -> LearnedGraph:
-        if "edges" in self.parameters:
-            return _learned_graph(nodes, None, self.parameters["edges"], seed)
-        self.entry.require(nodes, **self.parameters)
-        return _learned_graph(nodes, self.entry.arguments(self.parameters)["degree"], None, seed)
-
-
-@lru_cache(maxsize=1)  # several weightings of the same graph share one search
-def _learned_graph(nodes: int, degree: int | None, edges: int | None, seed: int) -> LearnedGraph:
-    from topokit.learned import Limits, learn
-
-    return learn(Limits(nodes, max_degree=degree, edges=edges), seed=seed, searches=1)
 
 
 def name_in_words(text: str) -> str:

@@ -68,3 +68,21 @@ def test_commands_take_a_file_of_matrices_and_a_function(run, tmp_path, monkeypa
     for words in ("analyze", "compare ring", "design --topology"):
         done = run(*words.split(), "own_rungs:ladder", "-n", 6)
         assert (done.status, "ladder" in done.stdout) == (0, True), words
+
+
+@pytest.mark.parametrize(
+    ("name", "nodes"),
+    [
+        ("learned", 6),
+        ("learned:degree=3", 6),
+        ("learned:degree=3", 5),  # no regular graph exists
+        ("learned:degree=3,seed=2", 6),
+        ("learned:edges=7", 6),
+        ("random-regular:degree=3", 8),
+        ("networkx:gnm_random_graph:m=12", 6),
+    ],
+)
+def test_the_function_designs_what_the_command_designs(run, tmp_path, name, nodes):
+    assert run("design", name, "-n", nodes, "--seed", 1, "--weights", "metropolis", "-o", "s.json").status == 0
+    saved, designed = Schedule.load(tmp_path / "s.json"), design(name, nodes, seed=1, weights="metropolis")
+    assert (designed.name, designed.content_hash) == (saved.name, saved.content_hash)

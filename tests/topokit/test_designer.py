@@ -137,3 +137,23 @@ def test_an_own_weighting_for_networkx_graphs_takes_all_graphs(monkeypatch):
         design_graph(nx.to_scipy_sparse_array(graph), "lazy"),
     ):
         np.testing.assert_allclose(schedule.round(0).to_dense(), expected, atol=1e-15)
+
+
+def test_a_learned_graph_takes_keywords_like_any_topology():
+    assert design("learned", 6, degree=3).content_hash == design("learned:degree=3", 6).content_hash
+    assert design("learned:degree=3", 6, link_failures=0.1).period is None
+
+
+@pytest.mark.parametrize(
+    ("keywords", "message"),
+    [
+        ({"nodes": None}, "specify the number of nodes"),
+        ({"degree": 4}, "given twice"),
+        ({"edges": 7}, "exactly one limit"),
+        ({"width": 7}, "no parameter 'width'"),
+        ({"seed": np.random.default_rng(0)}, "integer seed"),
+    ],
+)
+def test_a_learned_graph_refuses_wrong_arguments(keywords, message):
+    with pytest.raises(InputError, match=message):
+        design("learned:degree=3", **{"nodes": 6, **keywords})

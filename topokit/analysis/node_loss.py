@@ -11,7 +11,7 @@ import numpy as np
 from scipy import sparse
 from scipy.sparse.csgraph import connected_components
 
-from topokit.designer import design_links
+from topokit.building.links import design_links
 from topokit.errors import count, listed
 from topokit.graphs.links import Links
 from topokit.graphs.strays import without_nodes

@@ -17,8 +17,10 @@ import numpy as np
 from scipy import sparse
 from scipy.sparse.csgraph import connected_components
 
-from topokit.designer import design, design_graph
+from topokit.building.links import design_plain_graph
+from topokit.building.named import design_named
 from topokit.errors import GraphError, InputError
+from topokit.inputs import Inputs
 from topokit.learned.limits import Limits
 from topokit.learned.moves import Moves, State, candidate_moves
 from topokit.learned.placement.for_data import place_for_data
@@ -104,7 +106,8 @@ def learn_for_data(
     limits.require()
     directed = not undirected and _limits_only_the_degree(limits)
     if not directed and limits.regular == 2:  # the only such graph is the ring, which most moves would cut in two
-        return place_for_data(design("ring", limits.nodes), counts, seed=seed, time_limit=time_limit, progress=progress)
+        ring = design_named("ring", limits.nodes, None, None, None, {}, Inputs.of({}))
+        return place_for_data(ring, counts, seed=seed, time_limit=time_limit, progress=progress)
 
     def report(found: Found) -> None:
         if progress is not None:
@@ -117,7 +120,7 @@ def learn_for_data(
     linked, value = searches.best.what, searches.best.cost
     symmetric = np.array_equal(linked, linked.T)
     weights = "metropolis-hastings" if symmetric else "uniform"
-    schedule = design_graph(sparse.csr_array(linked.T.astype(np.int64)), weights, name="learned")
+    schedule = design_plain_graph(sparse.csr_array(linked.T.astype(np.int64)), weights, name="learned")
     kind = f"{'an undirected' if symmetric else 'a directed'} graph of degree {linked.sum(axis=1).max()}"
     summary = f"{kind} for the data: disagreement {value:.4g}{ENDINGS.get(searches.stopped, '')}"
     said = {"objective": "disagreement", "value": value, "seed": seed, "stopped": searches.stopped, "summary": summary}

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from topokit import __version__
-from topokit.designer import design_graph
+from topokit.building.links import design_plain_graph
 from topokit.learned.graphs import LearnedGraph
 from topokit.learned.on_network import NetworkGraph
 from topokit.learned.sequences.learned_sequence import LearnedSequence
@@ -39,7 +39,7 @@ def graph_schedule(
     ('learned-6', 'laplacian', 'laplacian')
     """
     graph = found.graph if isinstance(found, NetworkGraph) else found
-    schedule = design_graph(graph.adjacency, weights or found.weights, weight_options=weight_options, name=name)
+    schedule = design_plain_graph(graph.adjacency, weights or found.weights, weight_options=weight_options, name=name)
     said = graph.provenance()
     if isinstance(found, NetworkGraph) and weights in (None, found.weights):
         said |= {"objective": "seconds", "value": found.seconds, "summary": found.sentence()}

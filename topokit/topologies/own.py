@@ -27,6 +27,7 @@ from topokit.system.sizes import TRACE
 Named: TypeAlias = str | Callable[..., Any]  # a name with its parameters, or a function
 
 LEARNED = "learned"  # the name for the best regular graph that a search finds
+LEARNED_FAMILY = "random-regular"  # a learned graph has the parameters of this family, or else ``edges``
 PATH = re.compile(r"([^\W\d][\w.]*):([^\W\d]\w*)(?=$|[:,])")
 
 
@@ -74,14 +75,37 @@ def name_of(what: Named) -> str:
     return str(getattr(what, "__name__", type(what).__name__)).strip("<>")
 
 
+def is_learned(what: object) -> TypeGuard[str]:
+    """Return whether `what` is the name of a learned graph, with or without parameters."""
+    return isinstance(what, str) and what.partition(":")[0] == LEARNED
+
+
+def read_name(text: str) -> tuple[str, dict[str, Any]]:
+    """Split a name into its family and its parameters. Unknown ones raise `InputError`."""
+    if (path := own_path(text)) is not None:
+        pairs = PARAMETERS.split(text.removeprefix(path))[1:]
+        if text != path and not pairs:
+            raise InputError(f"the parameters of {path} must have the form name=value; got {text}")
+        return path, find_topology(path)[0].read_parameters(pairs)
+    if not is_learned(text):
+        return TOPOLOGIES.read(text)
+    if "edges" not in text:
+        return TOPOLOGIES.read(text.replace(LEARNED, LEARNED_FAMILY, 1))
+    edges = text.removeprefix(f"{LEARNED}:edges=")
+    if not edges.isdecimal():
+        raise InputError(
+            f"a learned graph needs exactly one limit, as in learned:degree=3 or learned:edges=44; got {text}"
+        )
+    return LEARNED_FAMILY, {"edges": int(edges)}
+
+
 def find_topology(name: Named) -> tuple[Topology, dict[str, Any]]:
     """Return the family that a name refers to, and the parameters that the name fixes. This may import a module."""
     if isinstance(name, str) and own_path(name) != name:
-        head, *pairs = PARAMETERS.split(name)
-        if head == LEARNED:
-            raise InputError("a learned graph comes from a search, such as topokit.as_schedule('learned:degree=3', 8)")
-        entry, preset = TOPOLOGIES.resolve(head)
-        given = entry.read_parameters(pairs)
+        if is_learned(name):
+            raise InputError("a learned graph comes from a search, such as topokit.design('learned:degree=3', 8)")
+        head, given = read_name(name)
+        entry, preset = find_topology(head) if own_path(head) else TOPOLOGIES.resolve(head)
         if twice := sorted(preset.keys() & given.keys()):
             raise InputError(f"the name {head} already sets {twice[0]}; omit the parameter")
         return entry, preset | given

@@ -24,7 +24,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import topokit
-from topokit import designer
+from topokit import building, designer
 from topokit.errors import TopokitError
 from topokit.schedule import Schedule
 from topokit_trainer.common.parameters.state_dicts import full_state_dict
@@ -304,7 +304,7 @@ def interrupted(stop: int) -> dict[str, np.ndarray]:
 
 def upgraded(topology: str, state: dict) -> int:
     """Go on from a stored state with ranks that all have another version of topokit."""
-    designer.__version__ = f"99.{rank()}"
+    building.links.__version__ = f"99.{rank()}"
     mixer = GossipMixer(Model(), topology)
     mixer.load_state_dict(state)
     mixer.mix()

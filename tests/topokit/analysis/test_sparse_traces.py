@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import topokit
-from topokit.designer import design_links
+from topokit.building.links import design_links
 from topokit.graphs.links import Links
 from topokit.matrix.trace import Trace
 

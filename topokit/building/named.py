@@ -1,0 +1,149 @@
+"""Build the schedule of a registered topology, or of a user's function."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import networkx as nx
+import numpy as np
+from scipy import sparse
+
+from topokit.building.links import (
+    apply_weights,
+    design_links,
+    notes_on_rule,
+    read_links,
+    reweight_period,
+    with_version,
+)
+from topokit.errors import InputError
+from topokit.facts import read_facts
+from topokit.graphs.adjacency import GraphLike
+from topokit.graphs.links import Links
+from topokit.graphs.sketch import graph_provenance, positions_of
+from topokit.inputs import Inputs
+from topokit.kinds import Cyclic, Kind
+from topokit.matrix import Graph, MixingMatrix
+from topokit.network import Network
+from topokit.readers.rates import has_rates
+from topokit.registry import TOPOLOGIES, WEIGHTS, Topology
+from topokit.schedule import Schedule
+from topokit.system.own_code import is_function
+from topokit.text.frames import is_frame
+from topokit.topologies.own import Named, find_topology, name_of
+
+Seed = int | np.random.Generator
+
+
+def design_named(
+    topology: Named,
+    nodes: int | None,
+    weights: str | None,
+    weight_options: Mapping[str, Any] | None,
+    seed: Seed | None,
+    parameters: Mapping[str, Any],
+    inputs: Inputs,
+) -> Schedule:
+    """Build a topology and give it weights. The arguments are those of `topokit.design`."""
+    entry, preset = find_topology(topology)
+    size = require_nodes(topology, nodes)
+    if twice := sorted(set(preset) & set(parameters)):
+        raise InputError(
+            f"the name {topology} already sets {twice[0]} = {preset[twice[0]]}: omit the parameter, or use the "
+            f"topology {entry.name}"
+        )
+    # Defaults are included, so that the schedule file records them.
+    arguments = entry.arguments({**preset, **parameters}, seed)
+    removed: Sequence[int | str] = ()
+    if entry.takes_graph and not isinstance(arguments["graph"], str | int | None):
+        arguments["graph"], removed = _as_graph(arguments["graph"], size, inputs)
+    else:
+        inputs.require_use([], name_of(topology))
+    entry.require(size, **arguments)
+    provenance: dict[str, Any] = {"topology": entry.label(arguments), "parameters": _recorded(arguments)}
+    if "seed" in arguments:
+        provenance["seed"] = None if isinstance(arguments["seed"], np.random.Generator) else arguments["seed"]
+    provenance |= graph_provenance(arguments.get("graph"), with_links=True) | ({"removed": removed} if removed else {})
+    built = entry.build(size, **arguments) if entry.edges is None else entry.adjacency(size, **arguments)
+    return _of_built(built, entry, arguments, weights, weight_options, provenance)
+
+
+def require_nodes(topology: Named, nodes: int | None) -> int:
+    """Return the number of nodes, which every named topology needs."""
+    if nodes is None:
+        raise InputError(f"{name_of(topology)} is a topology: specify the number of nodes, for instance nodes=8")
+    return operator.index(nodes)
+
+
+def _of_built(
+    built: Any,
+    entry: Topology,
+    arguments: Mapping[str, Any],
+    weights: str | None,
+    weight_options: Mapping[str, Any] | None,
+    provenance: dict[str, Any],
+) -> Schedule:
+    """Create the schedule of what a topology's function returned: links, a graph, matrices or a kind of rounds."""
+    if isinstance(built, Links):
+        schedule = design_links(built, weights, weight_options)
+        return schedule.recording(**provenance)
+    if isinstance(built, (nx.Graph, sparse.sparray)):
+        default = entry.weights or "metropolis-hastings"
+        if default == "metropolis-hastings" and isinstance(built, nx.DiGraph):
+            default = "balanced"
+        rule = WEIGHTS[weights or default]
+        provenance |= notes_on_rule(built, rule.name, is_chosen=weights is not None)
+        if isinstance(built, nx.Graph) and entry not in TOPOLOGIES.values():  # the user's own function
+            provenance |= positions_of(built)
+        return apply_weights(built, rule, weight_options, provenance | _names(built))
+    if entry.takes_graph:
+        provenance |= notes_on_rule(arguments["graph"], entry.name, is_chosen=False)
+    if isinstance(built, MixingMatrix | np.ndarray):
+        built = [built]
+    kind = built if isinstance(built, Kind) else Cyclic(built)
+    if weights is not None:
+        kind = reweight_period(kind, provenance["topology"], WEIGHTS[weights], weight_options, provenance)
+    return Schedule.of(kind, provenance=with_version({**provenance, **kind.remarks}))
+
+
+def _names(built: GraphLike) -> dict[str, Any]:
+    """Keep the names that a user's function gave its nodes. Numbers and tuples, as in a grid, are only positions."""
+    labels = [label for _, label in sorted(built.nodes(data="label"))] if isinstance(built, nx.Graph) else []
+    return {"labels": labels} if labels and all(isinstance(label, str) for label in labels) else {}
+
+
+def _as_graph(what: Any, nodes: int, inputs: Inputs) -> tuple[Graph, Sequence[int | str]]:
+    """Read the parameter ``graph`` of a topology such as MATCHA. Also return the nodes that were removed."""
+    if is_function(what):
+        entry, _ = find_topology(what)
+        what = entry.build(nodes, **entry.arguments({}))
+    if isinstance(what, nx.Graph) and set(what) == set(range(len(what))) and not (has_rates(what) or inputs.without):
+        return what, ()
+    # With a rule, an adjacency matrix may have any values.
+    facts = read_facts(read_links(what, None, "metropolis-hastings", inputs), inputs).unmeasured()
+    links = facts.links
+    assert links is not None
+    if isinstance(links.graph, nx.Graph):
+        return links.merged(), facts.names.removed
+    return nx.from_scipy_sparse_array(links.graph, create_using=nx.DiGraph if links.directed else nx.Graph), ()
+
+
+def _recorded(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    def plain(value: Any) -> Any:
+        if isinstance(value, nx.Graph):
+            return str(value.name or "graph")
+        if isinstance(value, Network | Path) or is_frame(value):
+            return "network"  # the trees' certificate stores the full network
+        if isinstance(value, np.ndarray | np.generic):
+            return plain(value.tolist())
+        if isinstance(value, list | tuple):
+            return list(map(plain, value))
+        if isinstance(value, dict):
+            return {str(key): plain(each) for key, each in value.items()}
+        # The parameters of a user's function may be any objects, but a schedule file is JSON.
+        return value if isinstance(value, str | int | float | None) else type(value).__name__
+
+    return {name: plain(value) for name, value in arguments.items() if name != "seed" and value is not None}
