@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 from torch import nn
 
 from topokit.convergence.stability import towards_identity
-from topokit.errors import InputError, TopokitError, located
+from topokit.errors import InputError, located
 from topokit.names import ScheduleLike
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
@@ -73,6 +73,7 @@ def train(
     schedule : Schedule, str, Path, graph, matrix, or sequence of matrices
         Anything that `topokit.as_schedule` accepts. The run's seed draws a random topology that is passed by name.
     config : TrainConfig, optional
+        The settings of the run. Default: those of ``TrainConfig()``.
     nodes : int, optional
         Number of nodes. Required if `schedule` is the name of a topology.
     **options
@@ -81,7 +82,18 @@ def train(
     Returns
     -------
     RunResult
-        The same on every rank.
+        The metrics of each evaluation and the averaged model. They are the same on every rank.
+
+    Raises
+    ------
+    InputError
+        If an option is unknown or out of range, or the algorithm cannot use the schedule.
+
+    See Also
+    --------
+    topokit_trainer.TrainConfig : The settings of a run.
+    topokit_trainer.sweep : Train with every combination of several settings.
+    topokit_trainer.gossip.GossipMixer : Add gossip to your own training loop.
 
     Examples
     --------
@@ -91,15 +103,12 @@ def train(
     """
     config, of_schedule, parts = read_keywords(config, {"nodes": nodes, **options})
     schedule = schedule_of_run(schedule, of_schedule, config)
-    try:
-        if on_real_clock(schedule, config, count_ranks()):
-            report = parts.pop("report", None)
-            with open_world(config, grouped=False) as world:
-                return Worker(schedule, config, world, Overrides(**parts), report).run()
-        with open_world(config) as world:
-            return Trainer(schedule, config, world, **parts).run()
-    except TopokitError as error:
-        raise error.with_traceback(None) from None  # a traceback would bury the message
+    if on_real_clock(schedule, config, count_ranks()):
+        report = parts.pop("report", None)
+        with open_world(config, grouped=False) as world:
+            return Worker(schedule, config, world, Overrides(**parts), report).run()
+    with open_world(config) as world:
+        return Trainer(schedule, config, world, **parts).run()
 
 
 class Trainer:

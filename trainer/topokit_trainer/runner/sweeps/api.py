@@ -88,6 +88,17 @@ def sweep(
     SweepResult
         One row for each combination, with the mean over the seeds at the best learning rate.
 
+    Raises
+    ------
+    InputError
+        If an option is unknown, you pass both `minimize` and `maximize`, or the checks find a run that cannot start.
+
+    See Also
+    --------
+    topokit_trainer.train : Run one experiment with the built-in training loop.
+    topokit_trainer.TrainConfig : The settings of a run.
+    topokit_trainer.compare_runs : Compare finished runs in a table.
+
     Examples
     --------
     >>> runs = sweep(["ring", "star"], nodes=4, lr=[0.0, 0.1], steps=2, gradients="loop")

@@ -21,51 +21,55 @@ if TYPE_CHECKING:
     from topokit_trainer.runner.record.runs import Record
 
 Evaluations = Sequence[dict[str, Any]]
+Faults = dict[str, InputError]  # each method with its error
 
 
 def check_all(runs: Sequence[Run], check: Callable[[Run], None], note: Note) -> list[Run]:
     """Return the runs to train, or raise an error if any run cannot start. The message lists each reason once."""
     faults = _faults_of_settings(runs)
-    left_out: dict[str, str] = {}
+    left_out: Faults = {}
     if not faults:
         faults, left_out = _faults_at_start(runs, check)
     if not (kept := [run for run in runs if run.method not in left_out]):
-        faults |= {reason: method for method, reason in left_out.items()}
+        faults |= left_out
     if faults:
-        lines = [f"{name}: {reason}" for reason, name in faults.items()]
-        raise InputError("\n".join([*lines, f"none of the {len(runs)} runs was started"]))
+        lines: dict[str, str] = {}
+        for method, error in faults.items():
+            lines.setdefault(str(error), f"{method}: {error}")
+        message = "\n".join([*lines.values(), f"none of the {len(runs)} runs was started"])
+        raise InputError(message) from next(iter(faults.values()))
     for method, reason in left_out.items():
         note(f"note: {method} is left out: {reason}")
     _warn_of_other_tests(kept, note)
     return kept
 
 
-def _faults_of_settings(runs: Sequence[Run]) -> dict[str, str]:
-    """Check each method's settings. Return each error message with the first method that raised it."""
+def _faults_of_settings(runs: Sequence[Run]) -> Faults:
+    """Check each method's settings."""
     from topokit_trainer.runner.checks import check_settings
 
-    faults: dict[str, str] = {}
+    faults: Faults = {}
     for run in {run.method: run for run in runs}.values():
         try:
             check_settings(run.schedule, run.config, run.parts)
         except InputError as error:
-            faults.setdefault(str(error), run.method)
+            faults[run.method] = error
     return faults
 
 
-def _faults_at_start(runs: Sequence[Run], check: Callable[[Run], None]) -> tuple[dict[str, str], dict[str, str]]:
+def _faults_at_start(runs: Sequence[Run], check: Callable[[Run], None]) -> tuple[Faults, Faults]:
     """Check that the runs can start or resume, which loads PyTorch.
 
-    Return each error message with the first method that raised it, and each method to leave out with its reason.
+    Return the errors that stop the sweep, and those of the methods to leave out.
     """
     from topokit.convergence.drift import UncorrectableError
     from topokit_trainer.runner.record.telemetry import folder_to_resume
 
-    faults: dict[str, str] = {}
-    left_out: dict[str, str] = {}
+    faults: Faults = {}
+    left_out: Faults = {}
     checked: set[str] = set()
     for run in runs:
-        if run.method in faults.values():
+        if run.method in faults:
             continue  # its other runs would mostly repeat the reason, each with its own folder
         try:
             # Learning rates and seeds do not decide whether a new run can start. A stored run also needs its data.
@@ -77,9 +81,9 @@ def _faults_at_start(runs: Sequence[Run], check: Callable[[Run], None]) -> tuple
                 checked.add(run.method)
                 check(run)
         except UncorrectableError as error:  # users cannot foresee this, so the other methods run
-            left_out[run.method] = str(error)
+            left_out[run.method] = error
         except InputError as error:
-            faults.setdefault(str(error), run.method)
+            faults[run.method] = error
     return faults, left_out
 
 
