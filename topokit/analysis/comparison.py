@@ -115,15 +115,22 @@ def compare(
     columns : sequence of str, optional
         Metrics to compute, named by their keys in ``rows``. Default: all metrics, or only the goal's measure (or the
         gap per round) if there are several numbers of nodes or seeds.
-    network, message_bytes : optional
-        The network on which to predict seconds, and the size of a message, for instance ``"100MB"``.
+    network : Network, optional
+        The network on which to predict seconds.
+    message_bytes : str or float, optional
+        The size of the model, and so of a message: a string such as ``"100MB"``, or bytes.
     sigma, zeta : float, default 1.0
         Standard deviations of gradients within a node and between nodes, for the transient iterations.
     progress : callable, optional
         Called with the progress after each schedule is designed or analysed.
     **reading
-        ``directed``, ``header``, ``round_length`` and ``without``, as in `topokit.as_schedule`. Pass the header of
-        a table of `link_failures` in a list.
+        The keywords ``directed``, ``header``, ``round_length`` and ``without`` of `topokit.as_schedule`. Pass the
+        header of a table of `link_failures` in a list.
+
+    Returns
+    -------
+    Comparison
+        The table, which you can print. Its ``rows`` hold the metrics, and ``left_out`` says what was omitted and why.
 
     Raises
     ------
@@ -131,6 +138,12 @@ def compare(
         If a name is unknown, or a topology has no number of nodes.
     GraphError
         If a topology exists for none of the numbers of nodes, or accepts none of the weights.
+
+    See Also
+    --------
+    topokit.analyze : Compute all metrics of a schedule.
+    topokit.recommend : Rank the schedules that fit your limits.
+    topokit.plot_sweep : Plot a comparison against the number of nodes.
 
     Examples
     --------
@@ -159,7 +172,7 @@ def compare(
     size = None if message_bytes is None else parse_size(message_bytes, "the size of the model")
     items = read_items(what, rules[0], inputs)
     network = network and without_removed(network, removed_from(item.source for item in items))
-    on_network: dict[str, Any] = {} if network is None or size is None else {"network": network, "message_bytes": size}
+    on_network = _network_options(network, size)
     sizes = sizes_for(items, sizes, counts)
     families = [family_of(item, sizes, rules, range(seed, seed + seeds), on_network) for item in items]
     search: Search[None] = Search(tell=progress)
@@ -168,9 +181,8 @@ def compare(
     made, left_out = design_all(families, weight_options, lambda k: search.say(f"designed {k} of {total} schedules"))
     schedules = [each.schedule for each in made]
     memory, on_memory = memory_for(schedules, memory)
-    left_out += on_memory if _shows_distance(chosen) else []
-    left_out += notes_on_steps(schedules, rounds_per_step) if chosen and _shows_distance(chosen) else []
     analysis = _Analysis(chosen, seed, network, size, memory, rounds_per_step)
+    left_out += analysis.notes_on_distance(schedules, on_memory)
     rows = []
     designed = with_shared_rates([(each.schedule, each.facts) for each in made])
     left_out += _notes_on_conditions(designed)
@@ -179,9 +191,7 @@ def compare(
         search.say(f"analysed {len(rows)} of {total * max(len(failures), 1)} schedules")
     rows = _with_transients(rows, chosen, sigma, zeta, left_out)
     left_out += _notes_on_gaps(rows, chosen) + _notes_on_estimates(rows, chosen)
-    if network is not None and size is not None and _has_all_reduce(designed, failures, left_out):
-        baselines = all_reduce_rows(schedules, network, size, sigma, zeta, left_out)
-        rows += map(_once_per_step, baselines) if rounds_per_step > 1 else baselines
+    rows += analysis.baselines(schedules, designed, failures, sigma, zeta, left_out)
     notes = (*_notes_on_input(rows), *_notes_on_failures(rows, goal), *left_out, *unseen_notes(counts, label_counts))
     shown = _shown_columns(rows, schedules, chosen, swept, goal)
     table = Comparison(
@@ -200,6 +210,11 @@ def _inputs(keywords: Mapping[str, Any], label_counts: LabelCountsLike | None) -
     if not isinstance(header, str) or is_matrix_header(header) or not names_rates(header):
         return Inputs.of(keywords, label_counts, several=True)
     return replace(Inputs.of({**keywords, "header": None}, label_counts, several=True), graph_header=header)
+
+
+def _network_options(network: Network | None, size: float | None) -> dict[str, Any]:
+    """Return the keywords that design for a network, which also needs the size of a message."""
+    return {} if network is None or size is None else {"network": network, "message_bytes": size}
 
 
 def _chosen_columns(
@@ -280,6 +295,27 @@ class _Analysis(NamedTuple):
             for failing, cells in zip(facts.failing(schedule, self.seed), failures or [{}], strict=True):
                 row = self._row(name, failing, cells, facts)
                 yield replace(row, label=label, cells=row.cells | ({CONDITIONS.key: own} if own else {}))
+
+    def notes_on_distance(self, schedules: Sequence[Schedule], on_memory: Sequence[str]) -> list[str]:
+        """Return the notes on the steady distance, if the table shows it."""
+        if not _shows_distance(self.chosen):
+            return []
+        return [*on_memory, *(notes_on_steps(schedules, self.rounds_per_step) if self.chosen else [])]
+
+    def baselines(
+        self,
+        schedules: Sequence[Schedule],
+        designed: Sequence[Designed],
+        failures: Sequence[object],
+        sigma: float,
+        zeta: float,
+        left_out: list[str],
+    ) -> list[Compared]:
+        """Return the rows of the all-reduce on the network. Add notes on those that cannot run to `left_out`."""
+        if self.network is None or self.size is None or not _has_all_reduce(designed, failures, left_out):
+            return []
+        rows = all_reduce_rows(schedules, self.network, self.size, sigma, zeta, left_out)
+        return [_once_per_step(row) if self.rounds_per_step > 1 else row for row in rows]
 
     def _row(self, name: str, schedule: Schedule, failures: Mapping[str, Any], facts: Facts) -> Compared:
         report, cells = self._report(name, schedule, facts.label_counts), dict(failures)
