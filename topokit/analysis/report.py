@@ -80,6 +80,9 @@ class Report(Costs):
     symmetric, doubly_stochastic, nonnegative, connected : bool or None
         Whether every round is symmetric, doubly stochastic and nonnegative (None if that depends on the random draw),
         and whether the union of all rounds is strongly connected.
+    spectral_gap : float or None
+        The same number as `gap_per_round`. In `to_dict` and in JSON, read the key ``gap_per_round``: the key
+        ``spectral_gap`` is 1 - SLEM of a single matrix, and so is None for a period of several rounds.
     weighting : str or None
         The rule that computed the weights, if there is one.
     optimality : Optimality or None
@@ -189,13 +192,21 @@ class Report(Costs):
             holds ``largest`` (two bounds), ``mean``, ``kirchhoff``, ``method`` and ``sentence``; the expectation is
             ``expected_contraction``, with ``expectation_method``, ``expectation_interval`` and
             ``expectation_confidence``. Complex ``eigenvalues`` are lists of two numbers, real and imaginary part.
-            Infinity is None. ``spectral_gap`` is 1 - ``slem``, and None without a SLEM; ``gap_per_round`` has the
-            spectral gap of any schedule. ``memory`` is that of the steady distance, unless it is the default.
+            Infinity is None. ``memory`` is that of the steady distance, unless it is the default.
             Several rounds per step add ``rounds_per_step``, ``messages_per_step`` per node, and ``seconds_per_step``.
+
+        Notes
+        -----
+        Read the spectral gap from the key ``gap_per_round``, which equals the attribute `Report.spectral_gap`. The key
+        ``spectral_gap`` is 1 - ``slem``. It is None without a SLEM, for example if the period has several rounds.
 
         Examples
         --------
         >>> from topokit import analyze, design
+        >>> report = analyze("one-peer-exponential", 20)
+        >>> values = report.to_dict()
+        >>> round(report.spectral_gap, 3), round(values["gap_per_round"], 3), values["spectral_gap"]
+        (0.283, 0.283, None)
         >>> analyze(design("hypercube", 16)).to_dict()["rounds_to_shrink"]
         {'factor': 1000, 'worst_case': 14, 'simulated': 13, 'seed': 0}
         """
