@@ -62,12 +62,22 @@ def with_failures(
     seed : int, default 0
         The seed and the round's number determine what fails, so all ranks draw the same failures.
     **reading
-        ``directed``, ``header``, ``round_length`` and ``without``, as in `topokit.as_schedule`.
+        The keywords ``directed``, ``header``, ``round_length`` and ``without`` of `topokit.as_schedule`.
+
+    Returns
+    -------
+    Schedule
+        The schedule with failures. Its ``mixing`` says which sums of the weights are still 1.
 
     Raises
     ------
     InputError
         For trees, TELEPORTATION, asynchronous pairs, two copies per node, and a schedule that already has failures.
+
+    See Also
+    --------
+    topokit.analyze : Compute all metrics of a schedule.
+    topokit.compare : Compare several schedules in a table.
 
     Examples
     --------

@@ -81,6 +81,9 @@ def analyze(
 ) -> Report:
     """Analyse a mixing schedule, or one mixing matrix that is used in every round.
 
+    The report includes the spectral gap, the proof of exact averaging, the rounds and messages to agree, the mixing
+    time [1]_ and the effective number of neighbours [2]_.
+
     Parameters
     ----------
     what : Schedule, str, Path, graph, matrix, or sequence of matrices
@@ -112,6 +115,12 @@ def analyze(
         counts loses the nodes of ``without`` as in training, which may add links; `Report.without` then also has the
         gap of the remaining links.
 
+    Returns
+    -------
+    Report
+        The metrics as attributes. A metric is None if it does not exist or was skipped. Print the report to read it, or
+        call `Report.to_dict` for JSON.
+
     Raises
     ------
     InputError
@@ -119,6 +128,13 @@ def analyze(
     ScheduleError
         If neither the rows nor the columns sum to 1, a schedule is not connected, or its certificate of optimal weights
         does not hold.
+
+    See Also
+    --------
+    topokit.compare : Compare several schedules in a table.
+    topokit.spectral_gap : The spectral gap per round, also of schedules that change by round.
+    topokit.steady_distance : The predicted distance between the models in training.
+    topokit.plot_comparison : Plot consensus curves and spectra in one figure.
 
     Notes
     -----
@@ -139,6 +155,13 @@ def analyze(
 
     A round of a trace costs time in proportion to its contacts, unless the trace has more than 2,000 nodes or averages
     exactly.
+
+    References
+    ----------
+    .. [1] Koloskova et al. (2020). A Unified Theory of Decentralized SGD with Changing Topology and Local Updates.
+       https://arxiv.org/abs/2003.10422
+    .. [2] Vogels, Hendrikx and Jaggi (2022). Beyond Spectral Gap: The Role of the Topology in Decentralized Learning.
+       https://arxiv.org/abs/2206.03093
 
     Examples
     --------
@@ -249,10 +272,17 @@ def spectral_gap(
     ----------
     matrix : Schedule, str, Path, graph, matrix, or sequence of matrices
         Anything that `topokit.as_schedule` accepts.
-    nodes, weights
-        As in `analyze`.
+    nodes : int, optional
+        Number of nodes. Required for the name of a topology.
+    weights : str, optional
+        The rule for the weights of a topology or a graph, such as ``"laplacian"``.
     **keywords
         The keywords of `topokit.as_schedule` for the input, such as ``without`` and ``link_failures``.
+
+    Returns
+    -------
+    float
+        The gap, which is at most 1. With a larger gap, the nodes agree faster.
 
     Raises
     ------
@@ -263,6 +293,13 @@ def spectral_gap(
     -----
     RuntimeWarning
         If the schedule is so large and slow that the result is only a lower bound.
+
+    See Also
+    --------
+    topokit.slem : The second largest eigenvalue modulus of one matrix.
+    topokit.worst_case_rounds : The rounds that reduce the consensus error by a factor.
+    topokit.steady_distance : The predicted distance between the models in training.
+    topokit.analyze : Compute all metrics of a schedule.
 
     Examples
     --------
@@ -298,13 +335,24 @@ def steady_distance(
     ----------
     what : Schedule, str, Path, graph, matrix, or sequence of matrices
         Anything that `topokit.as_schedule` accepts.
-    nodes, weights, label_counts, rounds_per_step
-        As in `analyze`. With label counts, a name needs no number of nodes.
+    nodes : int, optional
+        Number of nodes. Required for the name of a topology, unless you pass `label_counts`.
+    weights : str, optional
+        The rule for the weights of a topology or a graph, such as ``"laplacian"``.
+    label_counts : array_like of shape (nodes, classes), mapping, str or Path, optional
+        Each node's samples per class; see `topokit.skew.as_label_counts`.
     memory : float, default 0.9
         The share of a deviation that survives a step, from 0 to 0.99. Omitting it gives a warning if the schedule was
         ranked with another.
+    rounds_per_step : int, default 1
+        The rounds after each training step.
     **keywords
         The keywords of `topokit.as_schedule` for the input, such as ``without`` and ``link_failures``.
+
+    Returns
+    -------
+    float
+        The predicted distance, relative to that of nodes that do not communicate.
 
     Raises
     ------
@@ -317,6 +365,12 @@ def steady_distance(
     -----
     RuntimeWarning
         If the result is an estimate that may be off by more than 5 %.
+
+    See Also
+    --------
+    topokit.spectral_gap : The spectral gap per round, also of schedules that change by round.
+    topokit.recommend : Rank the schedules that fit your limits.
+    topokit.analyze : Compute all metrics of a schedule.
 
     Examples
     --------

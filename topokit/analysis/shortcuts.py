@@ -72,10 +72,15 @@ def prove_exact_averaging(
 ) -> averaging.AveragingProof:
     """Decide whether one period averages exactly, in exact arithmetic if the weights are known exactly.
 
+    A period averages exactly if the product of its matrices is J, whose entries are all 1/n. The one-peer exponential
+    graph does so if n is a power of two [1]_, and the Base-(k+1) graph for every n [2]_.
+
     Parameters
     ----------
-    rounds, nodes
+    rounds : Schedule, str, Path, graph, matrix, or sequence of matrices
         A periodic schedule, in any form that `topokit.as_schedule` accepts. Matrices are used as they are.
+    nodes : int, optional
+        Number of nodes. Required for the name of a topology.
     copies : {1, 2}, default 1
         For matrices, the number of values that each node keeps: row c * n + i is copy c of node i.
     max_work : float, optional
@@ -83,6 +88,31 @@ def prove_exact_averaging(
     **keywords
         The keywords of `topokit.as_schedule` for the input, such as ``without`` and ``link_failures``.
         The proof is for reliable links, and a warning says so if the graph has loss rates.
+
+    Returns
+    -------
+    AveragingProof
+        Its ``status`` is ``"proved"``, ``"numerical"`` if floating-point weights are exact up to rounding, or
+        ``"false"``. In the last case, ``witness`` is an entry of the product that differs from J.
+
+    Raises
+    ------
+    InputError
+        If the schedule has random rounds, or the matrices differ in size.
+    ConvergenceError
+        If the proof would take more than `max_work`.
+
+    See Also
+    --------
+    topokit.worst_case_rounds : The rounds that reduce the consensus error by a factor.
+    topokit.analyze : Compute all metrics of a schedule.
+
+    References
+    ----------
+    .. [1] Ying et al. (2021). Exponential Graph is Provably Efficient for Decentralized Deep Training.
+       https://arxiv.org/abs/2110.13363
+    .. [2] Takezawa et al. (2023). Beyond Exponential Graph: Communication-Efficient Topologies for Decentralized
+       Learning via Finite-time Convergence. https://arxiv.org/abs/2305.11420
 
     Examples
     --------
@@ -106,13 +136,43 @@ def worst_case_rounds(
     nodes: int | None = None,
     **keywords: Unpack[Keywords],
 ) -> int | None:
-    """Return the smallest t with ||W^(t-1) ... W^(0) - J||_2 <= 1/factor, or None if the search finds none.
+    """Count the rounds that reduce the consensus error by a factor, from the worst initial values.
 
-    The other parameters are those of `prove_exact_averaging`. If only the columns sum to 1, the error is that of
-    push-sum. If only the rows do, it is the distance of the nodes from each other.
+    If only the columns sum to 1, the error is that of push-sum. If only the rows do, it is the distance of the
+    nodes from each other.
 
     If links fail, as they do at a graph's own rates, it counts the rounds for the root of the expected squared error,
     as `topokit.analyze` does. With another `factor` than 1000, it warns and assumes reliable links.
+
+    Parameters
+    ----------
+    rounds : Schedule, str, Path, graph, matrix, or sequence of matrices
+        A periodic schedule, in any form that `topokit.as_schedule` accepts. Matrices are used as they are.
+    factor : float, default 1000
+        The required reduction of the error, above 1.
+    copies : {1, 2}, default 1
+        For matrices, the number of values that each node keeps: row c * n + i is copy c of node i.
+    nodes : int, optional
+        Number of nodes. Required for the name of a topology.
+    **keywords
+        The keywords of `topokit.as_schedule` for the input, such as ``without`` and ``link_failures``.
+
+    Returns
+    -------
+    int or None
+        The smallest t with ||W^(t-1) ... W^(0) - J||_2 <= 1/factor, where J computes the exact mean. None if the search
+        finds no such t.
+
+    Raises
+    ------
+    InputError
+        If `factor` is not above 1, the topology has random rounds, or you pass failures with another factor than 1000.
+
+    See Also
+    --------
+    topokit.spectral_gap : The spectral gap per round, also of schedules that change by round.
+    topokit.simulate_consensus : The consensus distance after each round, as an array.
+    topokit.prove_exact_averaging : Decide whether one period computes the exact mean.
 
     Examples
     --------
@@ -151,15 +211,36 @@ def simulate_consensus(
 
     Parameters
     ----------
-    rounds, nodes
+    rounds : Schedule, str, Path, graph, matrix, or sequence of matrices
         Anything that `topokit.as_schedule` accepts, or the ``rule`` of a schedule.
-    dim, seed
-        Length and seed of each node's initial vector, which is drawn from the standard normal distribution.
+    steps : int
+        Number of rounds.
+    dim : int, default 64
+        Length of each node's initial vector, which is drawn from the standard normal distribution.
+    seed : int or numpy.random.Generator, default 0
+        Seed of the initial vectors. An integer also determines the failures.
     start : array_like, shape (n,) or (n, d), optional
         Initial values to use instead of random ones.
+    nodes : int, optional
+        Number of nodes. Required for the name of a topology.
     **keywords
         The keywords of `topokit.as_schedule` for the input, such as ``without`` and ``link_failures``.
         By default, a graph's links fail at its own rates.
+
+    Returns
+    -------
+    ndarray of float64, shape (steps + 1,)
+        The root mean square distance of the nodes' vectors from their mean. Entry t is the distance after t rounds.
+
+    Raises
+    ------
+    InputError
+        If `steps` is negative, or `start` does not have one row for each node.
+
+    See Also
+    --------
+    topokit.plot_consensus : Plot the consensus distance by round.
+    topokit.worst_case_rounds : The rounds that reduce the consensus error by a factor.
 
     Examples
     --------
@@ -182,7 +263,38 @@ def simulate_consensus(
 def slem(matrix: ScheduleLike, nodes: int | None = None, **keywords: Unpack[Keywords]) -> float:
     """Return the second largest eigenvalue modulus of a mixing matrix, or of a schedule that repeats one.
 
-    A doubly stochastic matrix must be normal. The `keywords` are those of `topokit.as_schedule`.
+    In the long run, each round multiplies the consensus error by this number, the SLEM [1]_. A doubly stochastic
+    matrix must be normal, as every symmetric matrix is.
+
+    Parameters
+    ----------
+    matrix : matrix, Schedule, str, Path or graph
+        A mixing matrix W, or anything that `topokit.as_schedule` turns into a schedule of period 1.
+    nodes : int, optional
+        Number of nodes. Required for the name of a topology.
+    **keywords
+        The keywords of `topokit.as_schedule` for the input, such as ``without``.
+
+    Returns
+    -------
+    float
+        The largest modulus among the eigenvalues of W, after one eigenvalue 1 is removed.
+
+    Raises
+    ------
+    InputError
+        If the schedule is not a single matrix, or the matrix is doubly stochastic but not normal.
+
+    See Also
+    --------
+    topokit.beta : The worst-case contraction of one matrix, which need not be normal.
+    topokit.spectral_gap : The spectral gap per round, also of schedules that change by round.
+    topokit.plot_spectra : Plot the eigenvalues and the spectral gaps.
+
+    References
+    ----------
+    .. [1] Boyd, Diaconis and Xiao (2004). Fastest Mixing Markov Chain on a Graph.
+       https://doi.org/10.1137/S0036144503423264
 
     Examples
     --------
@@ -200,7 +312,39 @@ def slem(matrix: ScheduleLike, nodes: int | None = None, **keywords: Unpack[Keyw
 
 @checks_positions
 def beta(matrix: ScheduleLike, nodes: int | None = None, **keywords: Unpack[Keywords]) -> float:
-    """Return ||W - J||_2, the worst-case factor by which one round multiplies the consensus error; see `slem`.
+    """Return ||W - J||_2, the worst-case factor by which one round multiplies the consensus error.
+
+    J computes the exact mean. For a symmetric W, this per-step convergence factor [1]_ equals the SLEM. If only the
+    rows or only the columns sum to 1, it does not show how fast the nodes agree, and a warning says so.
+
+    Parameters
+    ----------
+    matrix : matrix, Schedule, str, Path or graph
+        A mixing matrix W, or anything that `topokit.as_schedule` turns into a schedule of period 1.
+    nodes : int, optional
+        Number of nodes. Required for the name of a topology.
+    **keywords
+        The keywords of `topokit.as_schedule` for the input, such as ``without``.
+
+    Returns
+    -------
+    float
+        The largest singular value of W - J.
+
+    Raises
+    ------
+    InputError
+        If the schedule is not a single matrix.
+
+    See Also
+    --------
+    topokit.slem : The second largest eigenvalue modulus of one matrix.
+    topokit.spectral_gap : The spectral gap per round, also of schedules that change by round.
+
+    References
+    ----------
+    .. [1] Xiao and Boyd (2004). Fast Linear Iterations for Distributed Averaging.
+       https://doi.org/10.1016/j.sysconle.2004.02.022
 
     Examples
     --------
@@ -215,6 +359,30 @@ def beta(matrix: ScheduleLike, nodes: int | None = None, **keywords: Unpack[Keyw
 @checks_positions
 def fiedler_value(graph: ScheduleLike, nodes: int | None = None, **keywords: Unpack[Keywords]) -> float:
     """Return the algebraic connectivity of the unweighted graph, or of the union of a schedule's rounds.
+
+    Parameters
+    ----------
+    graph : graph, matrix, Schedule, str or Path
+        Anything that `topokit.as_schedule` accepts. A networkx graph need not be connected. Edge weights are ignored.
+    nodes : int, optional
+        Number of nodes. Required for the name of a topology.
+    **keywords
+        The keywords of `topokit.as_schedule` for the input, such as ``without``.
+
+    Returns
+    -------
+    float
+        The second smallest eigenvalue of the graph's Laplacian matrix. It is 0 if the graph is not connected.
+
+    Raises
+    ------
+    InputError
+        If you pass failures, or the schedule does not mix along a fixed graph.
+
+    See Also
+    --------
+    topokit.spectral_gap : The spectral gap per round, also of schedules that change by round.
+    topokit.analyze : Compute all metrics of a schedule.
 
     Examples
     --------

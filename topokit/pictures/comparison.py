@@ -51,9 +51,47 @@ def plot_comparison(
     title: str = "",
     **keywords: Unpack[Keywords],
 ) -> Figure:
-    """Plot consensus curves above spectra. The parameters are those of `plot_consensus`.
+    """Plot consensus curves above spectra.
 
-    If a schedule has no spectrum, its row states the reason. `title` is shown above the figure.
+    Parameters
+    ----------
+    schedules : Schedule, str, Path or graph, a list of them, a mapping from label to them, or a Comparison
+        What to plot, as in `plot_consensus`.
+    nodes : int, optional
+        Number of nodes. Required for the name of a topology.
+    weights : str or sequence of str, optional
+        Rules for the weights of topologies and graphs. Each rule gives one schedule.
+    seed : int, default 0
+        Seed of the random initial values.
+    width : float, default 7.2
+        Width of the figure in inches.
+    title : str, optional
+        Text to show above the figure.
+    **keywords
+        The keywords of `topokit.as_schedule` for the input, such as ``without`` and ``link_failures``. By default, a
+        graph's own loss rates apply, as in `topokit.compare`.
+
+    Returns
+    -------
+    matplotlib.figure.Figure
+        The panels of `plot_consensus` and `plot_spectra`. If a schedule has no spectrum, its row states the reason.
+
+    Raises
+    ------
+    InputError
+        If there is no schedule, or a name has no number of nodes.
+
+    See Also
+    --------
+    topokit.plot_consensus : Plot the consensus distance by round.
+    topokit.plot_spectra : Plot the eigenvalues and the spectral gaps.
+    topokit.compare : Compare several schedules in a table.
+
+    Examples
+    --------
+    >>> figure = plot_comparison(["ring", "star"], 6, title="Six nodes")
+    >>> len(figure.axes)
+    2
     """
     named = labelled(schedules, nodes, weights, keywords, seed=seed)
     curves_height = min(4.2, 0.66 * width)
@@ -106,16 +144,35 @@ def plot_sweep(comparison: Comparison, *, width: float = 7.2, band: Band = "rang
     ----------
     comparison : Comparison
         The result of `topokit.compare` for several numbers of nodes or seeds, or with failures.
-    width, ax
-        As in `plot_consensus`; `ax` has one Axes for each panel.
+    width : float, default 7.2
+        Width of the figure in inches.
     band : {"range", "std", "ci95"}
         The spread over the seeds: minimum to maximum, the sample standard deviation, or Student's 95 % interval of the
         mean.
+    ax : matplotlib.axes.Axes or sequence of them, optional
+        One Axes for each panel to draw into. They are then returned instead of a new figure.
 
     Returns
     -------
-    matplotlib.figure.Figure
+    matplotlib.figure.Figure or Axes
         One panel per numeric column. Each line is the mean over the seeds, and the legend explains the band.
+
+    Raises
+    ------
+    InputError
+        If no column has numbers, or `ax` does not have one Axes for each panel.
+
+    See Also
+    --------
+    topokit.compare : Compare several schedules in a table.
+    topokit.plot_comparison : Plot consensus curves and spectra in one figure.
+
+    Examples
+    --------
+    >>> from topokit import compare
+    >>> figure = plot_sweep(compare(["ring", "hypercube"], [4, 8, 16]))
+    >>> len(figure.axes)
+    1
     """
     across, line_of_row = _sweep_layout(comparison)
     found = _values_by_column(comparison, across, line_of_row)

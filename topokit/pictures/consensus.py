@@ -110,11 +110,28 @@ def plot_consensus(
 
     Returns
     -------
-    matplotlib.figure.Figure
+    matplotlib.figure.Figure or Axes
         Solid lines show the consensus distance relative to its initial value. Dashed lines show the worst case after t
         rounds, ||W(t-1) ... W(0) - J||_2. For large schedules, they show the contraction per round to the power t,
         which is a bound after whole periods. For random schedules, that power bounds the root of the expected square.
         The legend tells these apart. A curve that reaches the exact mean ends in a ring on the axis.
+
+    Raises
+    ------
+    InputError
+        If there is no schedule, a name has no number of nodes, or there are too many rounds.
+
+    See Also
+    --------
+    topokit.simulate_consensus : The consensus distance after each round, as an array.
+    topokit.plot_spectra : Plot the eigenvalues and the spectral gaps.
+    topokit.plot_comparison : Plot consensus curves and spectra in one figure.
+
+    Examples
+    --------
+    >>> figure = plot_consensus(["ring", "one-peer-exponential"], 8, rounds=10)
+    >>> figure.axes[0].get_yscale()
+    'log'
     """
     named = labelled(schedules, nodes, weights, keywords, seed=seed)
     with canvas(ax, width, min(4.2, 0.66 * width)) as (axes,):

@@ -39,16 +39,36 @@ def plot_weights(
 
     Parameters
     ----------
-    schedules, nodes, weights, rounds, width, ax
-        As in `plot_graph`.
+    schedules : Schedule, str, Path or graph, a list of them, a mapping from label to them, or a Comparison
+        What to plot, as in `plot_consensus`: at most twelve schedules of at most 2,000 nodes.
+    nodes : int, optional
+        Number of nodes. Required for the name of a topology.
+    weights : str or sequence of str, optional
+        Rules for the weights of topologies and graphs. Each rule gives one schedule.
+    rounds : range or list of int, optional
+        Which rounds to draw, at most 60. The default is that of `plot_graph`.
+    width : float, optional
+        Width of the figure in inches. Default: as wide as the panels need.
+    ax : matplotlib.axes.Axes or sequence of them, optional
+        One Axes for each panel to draw into. They are then returned instead of a new figure.
     **keywords
         The keywords of `topokit.as_schedule` for the input, such as ``without`` and ``link_failures``.
         A graph's own loss rates are not drawn, and a warning says so.
 
     Returns
     -------
-    matplotlib.figure.Figure
+    matplotlib.figure.Figure or Axes
         Row i, column j is the weight that node i gives to the value from node j. White is 0, and orange is negative.
+
+    Raises
+    ------
+    InputError
+        If there are too many schedules, nodes or rounds, or `ax` does not have one Axes for each panel.
+
+    See Also
+    --------
+    topokit.plot_graph : Draw the links of each round.
+    topokit.plot_spectra : Plot the eigenvalues and the spectral gaps.
 
     Examples
     --------

@@ -74,8 +74,12 @@ def plot_graph(
 
     Parameters
     ----------
-    schedules, nodes, weights, ax
-        As in `plot_consensus`, with at most twelve schedules of at most 2,000 nodes. `ax` has one Axes for each panel.
+    schedules : Schedule, str, Path or graph, a list of them, a mapping from label to them, or a Comparison
+        What to plot, as in `plot_consensus`: at most twelve schedules of at most 2,000 nodes.
+    nodes : int, optional
+        Number of nodes. Required for the name of a topology.
+    weights : str or sequence of str, optional
+        Rules for the weights of topologies and graphs. Each rule gives one schedule.
     rounds : range or list of int, optional
         Which rounds to draw, at most 60. Default: the whole period up to 24 rounds (fewer if there are many schedules),
         or four rounds of a random schedule. Of a longer period, the empty rounds are skipped. Longer traces of contacts
@@ -85,19 +89,37 @@ def plot_graph(
         ``x`` and ``y``, or ``longitude`` and ``latitude``. Otherwise, it shows the structure of the topology.
     width : float, optional
         Width of the figure in inches. Default: as wide as the panels need.
+    ax : matplotlib.axes.Axes or sequence of them, optional
+        One Axes for each panel to draw into. They are then returned instead of a new figure.
     **keywords
         The keywords of `topokit.as_schedule` for the input, such as ``without`` and ``link_failures``.
         A graph's own loss rates are not drawn, and a warning says so.
 
     Returns
     -------
-    matplotlib.figure.Figure
+    matplotlib.figure.Figure or Axes
         Lines are two-way exchanges, and arrows go from sender to receiver; wider lines have more weight. Two
         nodes that give each other a mean weight above 0.6 partly swap their values, and their line is amber. Above 0.9,
         it is dark red. All other lines are blue, as are those of nodes with negative weights or with two copies. For
         TELEPORTATION, idle nodes are pale, and orange arrows hand the models over to the active nodes of the round. For
         trees, the first panel shows all trees and the next panels show the seven largest; wider lines carry a larger
         share. If the schedule has kept the user's graph, its unused links are grey, and only one round has names.
+
+    Raises
+    ------
+    InputError
+        If there are too many schedules, nodes or rounds, or `ax` does not have one Axes for each panel.
+
+    See Also
+    --------
+    topokit.plot_weights : Draw the mixing matrix of each round.
+    topokit.plot_consensus : Plot the consensus distance by round.
+
+    Examples
+    --------
+    >>> figure = plot_graph("one-peer-exponential", 8)
+    >>> len(figure.axes)
+    3
     """
     named = labelled(schedules, nodes, weights, keywords, uses_rates=False)
     require_few(len(named), "schedules")

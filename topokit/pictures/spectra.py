@@ -82,15 +82,23 @@ def plot_spectra(
 
     Parameters
     ----------
-    schedules, width, nodes, weights, ax
-        As in `plot_consensus`, with at most twelve schedules of at most 2,000 nodes.
+    schedules : Schedule, str, Path or graph, a list of them, a mapping from label to them, or a Comparison
+        What to plot, as in `plot_consensus`: at most twelve schedules of at most 2,000 nodes.
+    nodes : int, optional
+        Number of nodes. Required for the name of a topology.
+    weights : str or sequence of str, optional
+        Rules for the weights of topologies and graphs. Each rule gives one schedule.
+    width : float, default 7.2
+        Width of the figure in inches.
+    ax : matplotlib.axes.Axes, optional
+        Axes to draw into, which are then returned instead of a new figure.
     **keywords
         The keywords of `topokit.as_schedule` for the input, such as ``without`` and ``link_failures``.
         By default, a graph's own loss rates apply, as in `topokit.compare`.
 
     Returns
     -------
-    matplotlib.figure.Figure
+    matplotlib.figure.Figure or Axes
         One tick per eigenvalue of the product of a period; longer ticks have higher multiplicity. The eigenvalue 1 of
         the mean is omitted. The spectral gap is shaded, and the legend at the end of the row gives its value. For a
         period of k rounds, each modulus is replaced by its k-th root, so that all rows are per round. Complex
@@ -98,6 +106,23 @@ def plot_spectra(
         its eigenvalues are unreliable, so dotted ticks show the singular values of the product minus J instead. If
         only its columns or only its rows sum to 1, the plot shows the eigenvalues that rounding errors do not move.
         For random rounds and failures, dotted ticks show the roots of the eigenvalues of E[W^T (I - J) W].
+
+    Raises
+    ------
+    InputError
+        If there are too many schedules or nodes, or a schedule has no spectrum.
+
+    See Also
+    --------
+    topokit.spectral_gap : The spectral gap per round, also of schedules that change by round.
+    topokit.plot_consensus : Plot the consensus distance by round.
+    topokit.plot_comparison : Plot consensus curves and spectra in one figure.
+
+    Examples
+    --------
+    >>> figure = plot_spectra(["ring", "hypercube"], 8, width=5)
+    >>> float(figure.get_figwidth())
+    5.0
     """
     named = labelled(schedules, nodes, weights, keywords)
     require_few(len(named), "spectra")

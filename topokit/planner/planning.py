@@ -97,8 +97,8 @@ def plan(
         The relative compute speed of each node. Default: 1 for all. If they are given, the plans include a batch that
         is split by speed.
     noise_scale : float, default 100
-        The gradient noise scale in batches of one node, as estimated by ``topokit measure --model``. Adding machines
-        far beyond this number saves no more steps.
+        The gradient noise scale [1]_ in batches of one node, as estimated by ``topokit measure --model``. Adding
+        machines far beyond this number saves no more steps.
     iterations : int, optional
         The steps that one node alone needs to reach the target. Pass it for short runs such as a fine-tuning: local
         steps cost more there, and a plan trains for at least 4 rounds.
@@ -113,8 +113,12 @@ def plan(
         multiples of it. Default: the time on one CPU core, or at 1 TB/s on a GPU, and at most a twentieth of a step.
     schedules : sequence of Schedule, optional
         The gossip schedules to try on all nodes: doubly stochastic, with one state per node. Default: eight families.
-    max_degree, undirected, seed
-        Limits on schedules, as in `topokit.recommend`.
+    max_degree : int, optional
+        Maximum number of messages that a node may send, and receive, per round of gossip.
+    undirected : bool, default False
+        Whether gossip may use only symmetric mixing matrices.
+    seed : int, default 0
+        Seed for the random topologies.
     most_steps : float, default 4
         Exclude plans that need more than this multiple of the steps of an all-reduce.
     batch_size : int, optional
@@ -137,6 +141,11 @@ def plan(
     InputError
         If an argument is out of range, or no plan fits the network and the limits.
 
+    See Also
+    --------
+    topokit.recommend : Rank the schedules that fit your limits.
+    topokit_trainer.gossip.GossipMixer : Add gossip to your own training loop.
+
     Notes
     -----
     The plans use one machine, all machines, the faster or better connected ones, or one replica per site. Hooks are
@@ -150,6 +159,10 @@ def plan(
     - Outer steps were fitted without the scales of rows and columns, so they are optimistic for SGD. More than 32 local
       steps, or outer momentum on more than 32 replicas, are extrapolated; see `Plans.caveats`.
     - The extra steps of AdamW are fitted to one GPT on 8 nodes. On 32 nodes, gossip costs more than predicted.
+
+    References
+    ----------
+    .. [1] McCandlish et al. (2018). An Empirical Model of Large-Batch Training. https://arxiv.org/abs/1812.06162
 
     Examples
     --------

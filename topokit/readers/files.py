@@ -71,6 +71,17 @@ def read_graph(path: str | Path, *, directed: bool | None = None, header: str | 
         `topokit.with_failures`), and a node's second name, such as its id, ``alias``. Warnings about ambiguous input
         are in ``graph["notes"]``.
 
+    Raises
+    ------
+    GraphError
+        If the file is missing or malformed, its suffix is unknown, or you pass `directed` for a format that specifies
+        it.
+
+    See Also
+    --------
+    topokit.design_graph : Give mixing weights to a graph.
+    topokit.as_schedule : Convert a name, a file, a graph or matrices to a schedule.
+
     Examples
     --------
     >>> import tempfile

@@ -103,8 +103,10 @@ def recommend(
         Maximum number of messages that a node may send, and receive, per round.
     undirected : bool, default False
         If True, only topologies whose mixing matrices are all symmetric are ranked.
-    network, message_bytes : optional
-        The network on which to predict seconds, and the size of the model: a string such as "100MB", or bytes.
+    network : Network, optional
+        The network on which to predict seconds.
+    message_bytes : str or float, optional
+        The size of the model, and so of a message: a string such as ``"100MB"``, or bytes.
     seed : int, default 0
         Seed for the random topologies and for the search.
     fewest : {"rounds", "messages", "seconds"}, optional
@@ -114,9 +116,11 @@ def recommend(
         topologies are ranked.
     progress : callable, optional
         Called with the progress before each family of topologies is evaluated.
-    link_failures, node_failures : optional
-        As in `topokit.with_failures`; by default, the graph's own rates. The ranking then uses the expected squared
-        error from random initial values.
+    link_failures : float, str, Path, DataFrame or array of shape (n, n), optional
+        As in `topokit.with_failures`; by default, the graph's own rates. With failures of links or nodes, the ranking
+        uses the expected squared error from random initial values.
+    node_failures : float, default 0
+        The probability that a node fails in a round.
     round_time : callable, optional
         Returns the seconds of a schedule's round on the network. By default, node k runs on the network's node k.
     goal : {"agreement", "training"}, optional
@@ -128,14 +132,16 @@ def recommend(
         a graph, placed and learned graphs then compete too. They do not affect agreement.
     time_limit : float, default 60
         The seconds that the searches for label counts or on a graph share.
-    step_seconds, waiting : optional
-        For training on a network, as in `topokit.network.seconds_per_step`. The result is a `NetworkRecommendation`,
+    step_seconds : str or float, optional
+        The time of a step without communication, for training on a network. The result is a `NetworkRecommendation`,
         which ranks by the predicted time to a target loss. Its candidates use the links below several delays.
+    waiting : {"mixer", "warm", "published"}
+        How the time of a step on the network is predicted; see `topokit.network.seconds_per_step`.
     rounds_per_step : int, default 1
         Search and rank for training steps with this many rounds each. With several, the candidates' ``settings`` have
         this number and 8-bit messages, and predicted seconds take `message_bytes` as the size in float32.
     **reading
-        ``directed``, ``header``, ``round_length`` and ``without``, as in `topokit.as_schedule`.
+        The keywords ``directed``, ``header``, ``round_length`` and ``without`` of `topokit.as_schedule`.
 
     Returns
     -------
@@ -146,6 +152,21 @@ def recommend(
         messages per node instead of n-1. That does not apply to a ranking by seconds, or on a graph.
         Above 1,000 nodes, a topology that is slow to measure is not ranked if a lower bound
         shows that it cannot win; its ``why`` says so.
+
+    Raises
+    ------
+    InputError
+        If there are fewer than 2 nodes, or the arguments do not fit together, such as a ranking by seconds without a
+        network.
+    GraphError
+        If the given links do not connect all nodes.
+
+    See Also
+    --------
+    topokit.design : Create the schedule of a named topology.
+    topokit.compare : Compare several schedules in a table.
+    topokit.plan : Rank training plans by their predicted time.
+    topokit.steady_distance : The predicted distance between the models in training.
 
     Examples
     --------

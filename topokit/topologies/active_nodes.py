@@ -189,6 +189,8 @@ def optimal_active_nodes(
 ) -> ActiveNodes:
     """Find the number of active nodes of TELEPORTATION whose bound on the gradient norm is the lowest.
 
+    TELEPORTATION [1]_ trains on k of the n nodes in each iteration, and only these gossip.
+
     Every k up to n for which the inner topology exists is compared. Closed forms or Fourier modes are used for ring,
     torus, complete, exponential, hypercube, one-peer exponential and all exact families, which takes a tenth of a
     second up to 1,000 nodes. For other families the matrices are built, for as many k as fit in a few seconds.
@@ -197,15 +199,44 @@ def optimal_active_nodes(
 
     Parameters
     ----------
+    nodes : int
+        The number n of all nodes.
     inner : str, default "ring"
         Topology among the active nodes, as in `topokit.topologies.teleportation`. The result holds for this topology
         only, as with ``topokit active-nodes ring``. Without a name, that command compares six topologies.
-    iterations, smoothness, initial_gap
-        T, L and r0 = f(x0) - f*.
-    noise, heterogeneity : float, default 1.0
-        sigma and zeta, standard deviations of gradients within and between nodes; they must not both be 0.
+    iterations : int
+        The number T of training iterations.
+    smoothness : float, default 1.0
+        The Lipschitz constant L of the gradient.
+    initial_gap : float, default 1.0
+        The initial loss above the minimum, r0 = f(x0) - f*.
+    noise : float, default 1.0
+        The standard deviation sigma of the gradients within a node.
+    heterogeneity : float, default 1.0
+        The standard deviation zeta of the gradients between nodes.
     seed : int, default 0
         Seed for random inner graphs.
+
+    Returns
+    -------
+    ActiveNodes
+        Its ``active`` is the k with the lowest bound, or n if the bound for n is at most 1.25 times the lowest.
+        ``counts`` and ``bounds`` hold every k that was compared and its bound.
+
+    Raises
+    ------
+    InputError
+        If a number is out of range, `noise` and `heterogeneity` are both 0, or the topology is unknown.
+
+    See Also
+    --------
+    topokit.design : Create the schedule of a named topology.
+    topokit_trainer.train : Run one experiment with the built-in training loop.
+
+    References
+    ----------
+    .. [1] Takezawa and Stich (2025). Scalable Decentralized Learning with Teleportation.
+       https://arxiv.org/abs/2501.15259
 
     Examples
     --------

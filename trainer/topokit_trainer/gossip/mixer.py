@@ -42,12 +42,13 @@ from topokit_trainer.mixer.split.loading import SplitSource
 
 
 class GossipMixer(Mixer[FixedGroup]):
-    """Averages the parameters of this rank with those of its peers, one round of a schedule at a time.
+    """Average the parameters of this rank with those of its peers, one round of a schedule at a time.
 
     Call `mix` after ``optimizer.step()``: x+ = W (x - eta u(x)). To overlap communication with computation, call
     `start` before the forward pass, and `finish` between the backward pass and ``optimizer.step()``:
-    x+ = W x - eta u(x). Under a launcher such as torchrun, the mixer creates the process group if there is none, and
-    destroys it at exit. Without a launcher, the mixer does nothing. `topokit_trainer.gossip` lists the methods' limits.
+    x+ = W x - eta u(x), as in D-SGD [1]_. Under a launcher such as torchrun, the mixer creates the process group if
+    there is none, and destroys it at exit. Without a launcher, the mixer does nothing. `topokit_trainer.gossip` lists
+    the methods' limits.
 
     Parameters
     ----------
@@ -138,6 +139,12 @@ class GossipMixer(Mixer[FixedGroup]):
         If the schedule does not fit the ranks, or the ranks have different settings. All ranks raise the error. A
         single rank refuses what works for no number of ranks.
 
+    See Also
+    --------
+    topokit_trainer.elastic.ElasticMixer : The mixer for sites that join and leave.
+    topokit.design : Create the schedule of a named topology.
+    topokit_trainer.train : Run one experiment with the built-in training loop.
+
     Notes
     -----
     Models on devices other than CPU and CUDA are averaged through a copy on the CPU. A model that spans several devices
@@ -149,6 +156,11 @@ class GossipMixer(Mixer[FixedGroup]):
 
     Parameters with NaN or Inf are replaced by the mean of the peers' parameters. With outer steps, they are replaced
     by the slow weights, and with compressed gossip, by the estimate that the peers hold.
+
+    References
+    ----------
+    .. [1] Lian et al. (2017). Can Decentralized Algorithms Outperform Centralized Algorithms?
+       https://arxiv.org/abs/1705.09056
 
     Examples
     --------
