@@ -27,7 +27,7 @@ from topokit import design, recommend
 from topokit.network import Network, without_hosts
 from topokit.network.names import node_names
 
-PAGE = DOCS / "network.md"
+PAGE = DOCS / "results.md"
 RESULTS = RESULTS_FOLDER / "link-seconds.jsonl"
 SEEDS = 3
 TASKS = {"Fashion-MNIST, SGD": FASHION, "MNIST, AdamW": MNIST_ADAMW}
@@ -148,7 +148,7 @@ def tables() -> dict[str, Table]:
         details += [[name, task, str(to), advice, won, *(f"{x:.4g}" for x in times)] for task, to, won, times in found]
     head = ["case", "task", "target", "advice", "winner"]
     head += [f"{name} [predicted s]" for name in ("advice", "winner", ALL_REDUCE)]
-    brief = ["network", "sites", "α", "advice", "over the winner", "at worst", "over the all-reduce"]
+    brief = ["network", "sites", "α", "advice", "ratio to fastest", "worst ratio", "ratio to all-reduce"]
     return {"link-seconds": Table(brief, cases), "link-seconds-all": Table(head, details)}
 
 

@@ -1,7 +1,7 @@
 """Topologies designed for the data, against the usual ones and STL-FW, on Fashion-MNIST with LeNet.
 
 Each method's learning rate is tuned on the first seed, for the reported accuracy: it is doubled or halved until neither
-helps. The script trains the runs that the results file lacks, and writes the table of docs/learned.md.
+helps. The script trains the runs that the results file lacks, and writes the table of docs/results.md.
 """
 
 import argparse
@@ -22,7 +22,7 @@ from topokit_trainer import TrainConfig, train
 from topokit_trainer.runner.for_data import for_data, label_counts
 from topokit_trainer.runner.local.data import load_data
 
-PAGE = DOCS / "learned.md"
+PAGE = DOCS / "results.md"
 RESULTS = RESULTS_FOLDER / "labels.jsonl"
 NODES, SEEDS = 64, (0, 1, 2)
 SETTINGS = {

@@ -1,7 +1,7 @@
 """Training on given links: the recommended rounds against four peers at once, MATCHA and simple rules.
 
 ``make reproduce NAME=links`` trains the runs that results/links.jsonl lacks, and writes a table and a figure for
-docs/links.md, and all details into tests/reproductions/results. Delete that file to repeat all runs,
+docs/results.md, and all details into tests/reproductions/results. Delete that file to repeat all runs,
 which takes two hours. It needs Fashion-MNIST's files, as `topokit train --data fashion-mnist` does.
 
 It then does the same for the cost of the distance (link_costs.py) and the seconds to a target loss (link_seconds.py).
@@ -43,7 +43,7 @@ from training_runs import DOCS, FIGURES, Results, Run, Spread, Table
 
 from topokit.pictures.style import save_figure, styled
 
-PAGE = DOCS / "links.md"
+PAGE = DOCS / "results.md"
 SEEDS, HALVINGS = 3, 2
 UNTRAINED = log(10)  # a run with a higher loss has diverged
 SKEWED = [name for name, setting in SETTINGS.items() if setting.shares is not equal]

@@ -1,7 +1,7 @@
 """A published benchmark: LeNet-5 on Fashion-MNIST, on a ring of 16 nodes with different labels.
 
-``make reproduce NAME=ring`` trains the runs that results/ring.jsonl lacks, and writes the tables into README and
-docs/links.md. Delete that file to repeat all runs, which takes about nine hours of one core. An interrupted run
+``make reproduce NAME=ring`` trains the runs that results/ring.jsonl lacks, and writes the table into
+docs/results.md. Delete that file to repeat all runs, which takes about nine hours of one core. An interrupted run
 resumes from its checkpoint. It needs Fashion-MNIST's files, as `topokit train --data fashion-mnist` does.
 
 Each row's learning rate is chosen on the first seed, in runs of a tenth of the steps that never see the test set: it is
@@ -20,7 +20,7 @@ from ring_runs import METHODS, MODEL_BYTES, VALIDATION, perform, run_of
 from training_runs import DOCS, RESULTS_FOLDER, Result, Results, Run, Spread, Table, perform_all
 
 RESULTS = RESULTS_FOLDER / "ring.jsonl"
-PAGE, README = DOCS / "links.md", DOCS.parent / "README.md"
+PAGE = DOCS / "results.md"
 SEEDS, ALPHAS = (0, 1, 2), (0.1, 0.01)
 ROWS = (("advised", 0.01), ("advised", 0.1), *((method, 0.01) for method in METHODS if method != "advised"))
 SCORE = "node_accuracy_mean"
@@ -32,19 +32,14 @@ QUOTED = {
 }
 LABELS = {
     "QG-DSGDm": "QG-DSGDm",
-    "uncorrected ring": "ring, uncorrected",
-    "uncorrected pairs": "alternating pairs, uncorrected",
-    "uncorrected": "design, uncorrected",
-    "corrected ring": "ring, corrected",
-    "blind": "blind design, corrected",
-    "advised": "**design, corrected**",
+    "uncorrected ring": "ring",
+    "uncorrected pairs": "alternating neighbours, weight 1/2",
+    "uncorrected": "design",
+    "corrected ring": "ring with drift correction",
+    "blind": "design without label counts, with drift correction",
+    "advised": "**design with drift correction**",
     "all-reduce": "all-reduce",
 }
-IN_README = (
-    "DPA-1G (quoted)",
-    "DPA (quoted)",
-    *(LABELS[name] for name in ("uncorrected", "corrected ring", "advised")),
-)
 
 
 def tuning(results: Results, method: str, alpha: float) -> tuple[float, list[Run]]:
@@ -91,20 +86,19 @@ def finished(results: Results, method: str, alpha: float) -> list[Result]:
 
 
 def table(results: Results) -> Table:
-    rows = [[f"{name} (quoted)", *map(str, figures)] for name, figures in QUOTED.items()]
-    for method, label in LABELS.items():
-        cells = [finished(results, method, alpha) for alpha in ALPHAS]
-        if done := cells[-1]:
-            messages = Spread.of(done, "bytes_sent_per_node").mean / (done[0].run["steps"] * MODEL_BYTES)
-            rows.append([label, f"{messages:.2g}", *(Spread.of(c, SCORE, 100).text(1) if c else "" for c in cells)])
-    return Table(["method", "messages", *(f"α = {alpha}" for alpha in ALPHAS)], rows)
+    rows = []
+    for k, alpha in enumerate(ALPHAS):
+        rows += [[str(alpha), f"{name} (quoted)", str(sent), scores[k]] for name, (sent, *scores) in QUOTED.items()]
+        for method, label in LABELS.items():
+            if done := finished(results, method, alpha):
+                messages = Spread.of(done, "bytes_sent_per_node").mean / (done[0].run["steps"] * MODEL_BYTES)
+                rows.append([str(alpha), label, f"{messages:.2g}", Spread.of(done, SCORE, 100).text(1)])
+    return Table(["α", "method", "messages per node and step", "accuracy, %"], rows)
 
 
 def pages(results: Results) -> dict[Path, str]:
-    """Return the files that show the results, with their text. README has some rows, without the deviations."""
-    whole = table(results)
-    brief = [[cell.partition(" ± ")[0] for cell in row] for row in whole.rows if row[0] in IN_README]
-    return documented({"ring": whole}, PAGE) | documented({"ring": Table(whole.head, brief)}, README)
+    """Return the files that show the results, with their text."""
+    return documented({"ring": table(results)}, PAGE)
 
 
 def main() -> int:

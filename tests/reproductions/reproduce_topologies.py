@@ -1,7 +1,7 @@
 """The families side by side: degree, period, contraction and rounds of each, at several numbers of nodes.
 
-``make reproduce NAME=topologies`` computes the tables, and writes them into docs/topologies.md or, where that has no
-marks for them, into tests/reproductions/results. For the table of losses, it trains the runs that
+``make reproduce NAME=topologies`` computes the tables, and writes them into docs/topologies.md, docs/results.md and
+tests/reproductions/results. For the table of losses, it trains the runs that
 results/topologies.jsonl lacks. Delete that file to repeat them all, which takes about 40 minutes. The three seeds of a
 setting train on the same draw of each random topology.
 """
@@ -114,7 +114,7 @@ def tables() -> dict[str, Table]:
 if __name__ == "__main__":
     runs = Runs(Results(RESULTS), perform)
     slow = {"equistatic": equistatic(), **training_tables(runs)}
-    for path, text in documented(tables() | slow, PAGE).items():
+    for path, text in (documented(tables(), PAGE) | documented(slow)).items():
         path.write_text(text)
     save_figure(loss_figure(runs), FIGURES / "loss-against-measures.png", SCREEN_DPI)
     print(f"On sorted digits with three peers, --for training lowers the loss by {gain_on_digits(runs):.0%}.")

@@ -85,7 +85,7 @@ def test_the_manuals_commands_are_the_first_stored_run(tmp_path, monkeypatch, ca
         assert typed[column] == pytest.approx(scripted.last(column), rel=1e-4)
 
 
-def test_readme_and_the_manual_show_the_stored_runs():
+def test_the_manual_shows_the_stored_runs():
     assert next(stages(STORED), None) is None, "runs are missing"
     for path, text in pages(STORED).items():
         assert path.read_text() == text

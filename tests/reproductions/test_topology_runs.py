@@ -3,9 +3,8 @@
 from dataclasses import replace
 
 import pytest
-from reproduce_topologies import PAGE
 from reproduce_ways import Runs
-from results_page import documented
+from results_page import PAGE, documented
 from topology_measures import gain_on_digits, held_out, table_of
 from topology_runs import FITTED, HELD_OUT, RESULTS, perform
 from training_runs import Results
