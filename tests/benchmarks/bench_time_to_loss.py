@@ -24,7 +24,7 @@ from math import inf
 
 from loss_hosts import NETWORKS, STEP_SECONDS, Setting, measure
 from reproduce_ways import RESULTS, Runs, perform
-from results_page import FOLDERS, documented
+from results_page import FOLDERS, PAGE, documented
 from steps_to_loss import LONGEST, NODES, TASKS, outer_settings, steps_to_ddp_loss
 from training_runs import RESULTS_FOLDER, Results, Table
 
@@ -35,6 +35,7 @@ from topokit.planner.methods import FP16_HOOK, POWER_SGD, SMALL_BUCKETS, TREE_HO
 from support.gossip.ways import HALF, LATE, LOW_RANK, OUTER, POST_LOCAL, RANKS, TOPOLOGY, late_start
 
 TIMES = RESULTS_FOLDER / "step-seconds.json"
+PAGES = {"gpt": PAGE, "cnn": RESULTS_FOLDER / "README.md"}
 NO_MESSAGES = "local"
 ROWS = {
     NO_MESSAGES: "the limit: DDP's steps without messages",
@@ -166,7 +167,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         print(f"\n{made.markdown}\n", flush=True)
         if not options.keep_windows:
             TIMES.write_text(json.dumps(times, indent=1) + "\n")
-            for path, text in documented({f"time-to-loss-{task}": made}).items():
+            for path, text in documented({f"time-to-loss-{task}": made}, PAGES[task]).items():
                 path.write_text(text)
 
 

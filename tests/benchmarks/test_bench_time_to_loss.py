@@ -101,8 +101,9 @@ def test_the_manual_compares_with_the_fastest_method_of_pytorch(steps, row, netw
 
 
 def test_the_manual_shows_the_stored_results(steps):
-    tables = {f"time-to-loss-{task}": bench.table(task, steps[task], TIMES) for task in TASKS}
-    assert [path.name for path, text in documented(tables).items() if path.read_text() != text] == []
+    for task in TASKS:
+        page, table = bench.PAGES[task], bench.table(task, steps[task], TIMES)
+        assert documented({f"time-to-loss-{task}": table}, page) == {page: page.read_text()}
 
 
 @each_setting
