@@ -1,6 +1,7 @@
 # Every target sets up .venv by itself. It needs Python 3.11 or newer.
 #
 #   make demo                 design, analyze and train; results and plots go to demo/
+#   make test-core            lint, and the fast tests of topokit/
 #   make test                 lint, and the fast tests of the core, the command line and the trainer
 #   make types                mypy, without the callbacks
 #   make test-integrations    mypy and the other fast tests, such as callbacks, sites and the emulated GPU; installs their libraries
@@ -17,10 +18,13 @@ PYTHON ?= python3
 BIN := .venv/bin
 export PIP_DISABLE_PIP_VERSION_CHECK = 1
 
-.PHONY: demo test test-integrations test-all lint docs bench reproduce clean
+.PHONY: demo test-core test test-integrations test-all lint docs bench reproduce clean
 
 demo: .venv/demo
 	$(BIN)/python -m topokit_cli.demo demo
+
+test-core: .venv/test
+	$(MAKE) test TESTS="tests/topokit topokit"
 
 test: .venv/test
 	$(MAKE) -j 2 --keep-going lint unit
@@ -102,8 +106,9 @@ unit integrations rounding floors oldest oldest-torch newest slow timed: export 
 unit integrations rounding floors oldest oldest-torch newest slow timed: export PYTHONDONTWRITEBYTECODE =
 # These tests rarely wait, so a third worker would only repeat the imports.
 unit: WORKERS = 2
+unit: TESTS =
 unit: .venv/test
-	$(IN_PARALLEL) -m "not slow and not integration" --ignore-glob "*/callbacks"
+	$(IN_PARALLEL) -m "not slow and not integration" --ignore-glob "*/callbacks" $(TESTS)
 
 integrations: .venv/ready
 	$(IN_PARALLEL) -m "not slow and integration"
