@@ -20,8 +20,8 @@ EXAMPLES = Path(__file__).parent / "examples"
 def main() -> None:
     """Draw them all."""
     FIGURES.mkdir(exist_ok=True)
-    # topokit plot ring grid torus exponential -n 25 --spectra -o spectra.png
-    save_figure(plot_spectra(["ring", "grid", "torus", "exponential"], 25), FIGURES / "spectra.png", SCREEN_DPI)
+    # topokit plot ring grid learned.json -n 16 --spectra -o spectra.png
+    save_figure(plot_spectra(["ring", "grid", "learned:degree=3"], 16), FIGURES / "spectra.png", SCREEN_DPI)
     names = ("ring", "torus", "exponential", "one-peer-exponential")
     save_figure(plot_consensus({name: design(name, 64) for name in names}), FIGURES / "consensus.png", SCREEN_DPI)
     save_figure(plot_graph(design("base-3", 12)), FIGURES / "tutorial-rounds.png", SCREEN_DPI)

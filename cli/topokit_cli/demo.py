@@ -29,61 +29,68 @@ TASK = "--batch-size 16 --momentum 0.9 --lr-schedule cosine"
 RACE = "rounds-race"  # the folder that `design` writes beside rounds.json
 LR = 0.2  # one rate for all runs keeps the demo short
 PROBLEM = "--problem quadratic:sigma=3,zeta=3 --target-distance 0.1 --lr 0.003,0.01,0.03"
+# Without --consensus-step, a trial of several seconds finds about this value.
+SQUARM = "--local-steps 5 --trigger constant:1000 --consensus-step 0.3"
 
 Parts = dict[str, list[str]]  # each explanation, with its commands
 
 
-def _own_links(training: str, processes: int) -> Parts:
-    """Return the parts of the demo that follow README's path on a given graph."""
+def _first_example(training: str, nodes: int, processes: int) -> Parts:
+    """Return the parts of the demo that design, analyse, plot and train, as README's first example does."""
     return {
-        f"Design. {LINKS} says which of 30 sensors can reach each other. Search for rounds with one peer each. "
-        "--for training ranks schedules by the steady distance: how far apart the models stay while gradient steps "
-        "move them apart and rounds pull them together.": [
-            f"--quiet design {LINKS} --for training --max-degree 1 --label-counts {LABELS} -o rounds.json",
+        f"Design. Search for a graph of {nodes} nodes with three peers each, and a large spectral gap. The gap is the "
+        "fraction of the nodes' differences that a round of gossip removes in the long run.": [
+            f"design learned:degree=3 -n {nodes} -o learned.json",
         ],
-        "Analyse and plot. The spectral gap is the fraction of the nodes' differences that gossip removes per round "
-        "in the long run, if the nodes do not train.": [
-            f"--quiet analyze rounds.json --for training --label-counts {LABELS}",
-            "plot rounds.json -o rounds.png",
+        "Analyse the graph, and plot its eigenvalues beside those of a ring and a grid.": [
+            "--quiet analyze learned.json",
+            f"plot ring grid learned.json -n {nodes} --spectra -o spectra.png",
         ],
-        "Train. The design comes with settings, and with a race against its rivals. One process simulates the "
-        "sensors, which classify digits, and each see mostly a few classes. MATCHA draws random links. The all-reduce "
-        "shows what the sensors could reach if all of them were linked.": [
-            f"--quiet train {RACE}/race.toml {training} --seed 0 --eval-every 10 --plot training.png",
-        ],
-        "Real processes. Repeat the first run with torch.distributed.": [
-            f"--quiet train rounds.json --correct-drift --processes {processes} --partition {RACE}/shares.csv "
-            f"{training} --out processes --overwrite",
-        ],
-        "Another goal. --for agreement is for values that do not change while they are averaged, and counts the "
-        "rounds until the nodes agree. Compare three ways to weight all links. The optimal weights agree soonest, "
-        "but their steady distance is the worst.": [
-            f"--quiet compare {LINKS} --weights metropolis,laplacian,sdp --for agreement",
+        "Train. The nodes classify digits, in processes that communicate through torch.distributed.": [
+            f"--quiet train learned.json --processes {processes} {training} --out learned --overwrite",
         ],
     }
 
 
-def _any_links(training: str, nodes: int, steps: int) -> Parts:
-    """Return the parts of the demo in which any two nodes can communicate."""
+def _methods(training: str, nodes: int, steps: int) -> Parts:
+    """Return the parts of the demo that follow README's table of methods."""
     return {
-        f"A learned topology. If you can choose the links, search for a large gap: here for {nodes} nodes with three "
-        "peers each.": [
-            f"design learned:degree=3 -n {nodes} -o learned.json",
+        "Weights. Compare Metropolis-Hastings, Laplacian and SDP-optimal weights on one graph.": [
+            "--quiet compare grid -n 20 --weights metropolis,laplacian,sdp",
         ],
         "Exact averaging. Changing peers in every round can give the exact mean, which counts as a gap of 1. Prove "
-        f"this for the one-peer exponential graph on {nodes} nodes, refute it on 6, and plot three spectra.": [
-            f"analyze one-peer-exponential -n {nodes} --require exact",
-            "analyze one-peer-exponential -n 6",
-            f"plot ring learned.json one-peer-exponential -n {nodes} --spectra -o spectra.png",
+        f"this for the one-peer exponential graph on {nodes} nodes, and refute it on 6.": [
+            f"--quiet analyze one-peer-exponential -n {nodes} --require exact",
+            "--quiet analyze one-peer-exponential -n 6",
         ],
         "Momentum. Train on the exponential graph with data that is sorted by class. Each node either keeps its "
-        "momentum local, or mixes it with its peers, which doubles the bytes.": [
+        "momentum local, or mixes it with its peers, which doubles the bytes. One process simulates all nodes.": [
             f"--quiet train one-peer-exponential -n {nodes} --partition sorted --momentum-mixing local,mixed "
-            f"{training}",
+            f"{training} --eval-every 10 --plot training.png",
         ],
         "Active nodes. TELEPORTATION trains on a smaller ring, whose nodes it draws at random in each step. Measure "
         "how many nodes reach the optimum of a quadratic soonest, and save that schedule.": [
             f"active-nodes ring -n {nodes} -T {steps} --search {PROBLEM} -o active.json",
+        ],
+        "SQuARM-SGD sends compressed changes every five steps, and skips the small ones. With A2CiD2, random pairs "
+        "of neighbours average without waiting for the others.": [
+            f"--quiet train ring -n 8 --algorithm squarm-sgd {SQUARM} {training}",
+            f"--quiet train ring -n 8 --algorithm async-gossip --acid {training}",
+        ],
+    }
+
+
+def _own_links(training: str) -> Parts:
+    """Return the part of the demo that designs for a given graph."""
+    return {
+        f"Your own links. {LINKS} says which of 30 sensors can reach each other, and each sensor sees mostly a few "
+        "classes. Search for rounds with one peer each that keep the models close, and train with four rounds per "
+        "step. Among the baselines, MATCHA draws random links, and the all-reduce assumes that all are linked.": [
+            f"--quiet design {LINKS} --for training --max-degree 1 --rounds-per-step 4 --label-counts {LABELS} "
+            "-o rounds.json",
+            "plot rounds.json -o rounds.png",
+            f"--quiet train rounds.json --correct-drift --rounds-per-step 4 --message-dtype int8 "
+            f"--label-counts {LABELS} {training} --out sensors --overwrite",
         ],
     }
 
@@ -108,16 +115,16 @@ def _run_parts(parts: Parts) -> int:
 
 def _findings(folder: Path, nodes: int) -> list[str]:
     """Return what the demo has shown, from the files that it wrote."""
-    last = (folder / "processes" / "metrics.jsonl").read_text(encoding="utf-8").splitlines()[-1]
+    last = (folder / "sensors" / "metrics.jsonl").read_text(encoding="utf-8").splitlines()[-1]
     ring = topokit.spectral_gap("ring", nodes)
     learned = topokit.spectral_gap(folder / "learned.json")
     return [
-        f"With one peer per round, the worst sensor reaches {json.loads(last)['node_accuracy_worst']:.0%} accuracy.",
         f"The learned graph has a spectral gap of {learned:.2g}, and the ring one of {ring:.2g}.",
+        f"With one peer per round, the worst sensor reaches {json.loads(last)['node_accuracy_worst']:.0%} accuracy.",
     ]
 
 
-def run_demo(folder: Path, steps: int = STEPS, processes: int = 3, nodes: int = NODES) -> int:
+def run_demo(folder: Path, steps: int = STEPS, processes: int = 2, nodes: int = NODES) -> int:
     """Run the demo and write its files to `folder`. Return the status of the first failing command, or 0."""
     if not sys.stdout.isatty():
         # A file gets a terminal's short answers, without escape codes. The ranks inherit these variables.
@@ -128,13 +135,15 @@ def run_demo(folder: Path, steps: int = STEPS, processes: int = 3, nodes: int = 
         shutil.copy(EXAMPLES / name, folder)
     # One thread: the model is so small that more threads would mostly wait for each other.
     training = f"--steps {steps} {TASK} --lr {LR} --checkpoint-every 0 --threads 1"
+    parts = _first_example(training, nodes, processes) | _methods(training, nodes, steps) | _own_links(training)
     out.text(f"These commands run in {folder}/, where you can repeat them.")
     with chdir(folder):
-        if status := _run_parts(_own_links(training, processes) | _any_links(training, nodes, steps)):
+        if status := _run_parts(parts):
             return status
     out.text(
-        f"\nDone in {time.perf_counter() - started:.0f} s. In {folder}/, look at rounds.png (who sends to whom), "
-        "training.png (learning curves) and spectra.png (eigenvalues and gaps).\n"
+        f"\nDone in {time.perf_counter() - started:.0f} s. In {folder}/, look at spectra.png (eigenvalues and gaps), "
+        "training.png (learning curves) and rounds.png (who sends to whom). To train the sensors' baselines too, "
+        f"run there:\n  topokit train {RACE}/race.toml\n"
     )
     for line in _findings(folder, nodes):
         out.answer(line)

@@ -41,18 +41,20 @@ def test_the_demonstration_designs_proves_plots_and_trains(tmp_path, monkeypatch
         assert line.isprintable()
     for picture in ("spectra", "rounds", "training"):
         assert (folder / f"{picture}.png").exists()
-    ours = final_metrics(folder / "processes")
+    ours = final_metrics(folder / "sensors")
     assert ours["step"] == 3
     assert "Best for training on 30 nodes with these links" in printed
     assert Schedule.load(folder / "active.json").kind == "teleport"
-    accuracy, gaps = printed.splitlines()[-2:]
+    gaps, accuracy = printed.splitlines()[-2:]
     assert gaps.endswith("the ring one of 0.2.")  # 2/3 (1 - cos(2 pi / 8))
     assert accuracy.endswith(f"{ours['node_accuracy_worst']:.0%} accuracy.")
-    race = printed.partition("[3/")[2].partition("[4/")[0]
-    rows = {line.split()[0]: line.split()[-2:] for line in race.splitlines() if line.strip()}
-    assert {"matcha", "all-links", "all-reduce"} <= rows.keys()
-    repeated = [ours["node_loss_mean"], ours["bytes_sent_per_node"] / 1e6]
-    assert list(map(float, rows["learned-rounds"])) == pytest.approx(repeated, abs=0.005)
+    assert final_metrics(folder / "learned")["step"] == 3
+    assert 'SQuARM-SGD" has a test accuracy' in printed
+    assert (folder / RACE / "race.toml").exists()
+    # The demo trains with the options that its design prints.
+    words = " ".join(printed.replace("\\\n", "").split())
+    advised = words.partition("topokit train rounds.json ")[2].partition(" mixer =")[0]
+    assert f"--quiet train rounds.json {advised} --steps 3" in words
 
 
 def run(command):

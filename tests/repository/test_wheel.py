@@ -1,6 +1,8 @@
 """The wheel has all that a user gets, and both it and the editable install work from another folder."""
 
 import os
+import re
+import shutil
 import subprocess
 import sys
 import zipfile
@@ -19,11 +21,11 @@ PACKAGES = [ROOT / "topokit", ROOT / "trainer" / "topokit_trainer", ROOT / "cli"
 
 # In one process, as each would load the same.
 JOURNEY = """
-import runpy, sys, topokit
+import runpy, shlex, sys, topokit
 from topokit_cli.main import main
 print(topokit.__file__)
-main(["design", "--topology", "ring", "--nodes", "4", "-o", "ring.json"])
-main(["analyze", "ring.json"])
+for command in sys.argv[1:]:
+    assert main(shlex.split(command)) == 0, command
 sys.argv = ["topokit_trainer", "--help"]
 runpy.run_module("topokit_trainer", run_name="__main__")
 """
@@ -62,11 +64,17 @@ def test_it_has_three_packages_whole(wheel):
     assert "topokit = topokit_cli.main:main" in wheel.read(commands).decode()
 
 
-def test_it_works_elsewhere(wheel, tmp_path):
+def test_it_runs_the_commands_of_the_readme_elsewhere(wheel, tmp_path):
+    readme = (ROOT / "README.md").read_text(encoding="utf-8").replace("\\\n", "")
+    in_blocks = re.findall(r"^[$ ] topokit (.*)", readme, re.MULTILINE)
+    in_table = re.findall(r"\| `topokit (.*)` \|", readme)
+    assert in_blocks
+    assert in_table
+    shutil.copytree(ROOT / "docs" / "examples", tmp_path / "docs" / "examples")
     wheel.extractall(tmp_path / "installed")
     environment = os.environ | {"PYTHONPATH": str(tmp_path / "installed")}
-    options = {"cwd": tmp_path, "env": environment, "capture_output": True, "text": True, "timeout": 100}
-    done = subprocess.run([sys.executable, "-c", JOURNEY], **options)
+    options = {"cwd": tmp_path, "env": environment, "capture_output": True, "text": True, "timeout": 280}
+    done = subprocess.run([sys.executable, "-c", JOURNEY, *in_blocks, *in_table], **options)
     assert done.returncode == 0, done.stderr
     assert done.stdout.startswith(str(tmp_path / "installed"))
     assert "exact averaging" in done.stdout
