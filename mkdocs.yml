@@ -18,17 +18,22 @@ nav:
       - Train on a cluster: tutorials/cluster.md
       - Fine-tune across sites: tutorials/sites.md
   - Design topologies:
-      - Gallery: gallery.md
-      - Choose a topology: topologies.md
-      - Design for your own links: links.md
-      - Your own topology: own-topology.md
       - Analysis and plots: analysis.md
       - Mixing weights: weights.md
       - Learned topologies: learned.md
+      - Gallery: gallery.md
+      - Choose a topology: topologies.md
+      - Your own topology: own-topology.md
+      - Design for your own links: links.md
       - Rounds for other programs: export.md
+  - Run experiments:
+      - Five papers: papers.md
+      - Algorithms: algorithms.md
+      - Runs and sweeps: training.md
+      - Your own model: own-model.md
   - Train in your own code:
-      - A hook for DDP: ddp.md
       - Your own training loop: gossip.md
+      - A hook for DDP: ddp.md
       - Hugging Face and Lightning: callbacks.md
       - Launch on several machines: launch.md
       - Outer steps for slow links: outer-steps.md
@@ -38,11 +43,6 @@ nav:
   - Train across sites:
       - Sites that join and leave: elastic.md
       - Invitations, encryption and NAT: security.md
-  - Run experiments:
-      - Runs and sweeps: training.md
-      - Your own model: own-model.md
-      - Algorithms: algorithms.md
-      - Five papers: papers.md
   - Notebooks:
       - Weights for your hosts: notebooks/hosts.md
       - The figures of a paper: notebooks/paper.md

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Unpack
 import networkx as nx
 import numpy as np
 
-from topokit.building.links import design_links as design_links
 from topokit.building.links import (
+    design_links,
     design_plain_graph,
     mixing_of_rule,
     read_links,

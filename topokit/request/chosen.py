@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from topokit.designer import design_links, finished, judged
+from topokit.building.links import design_links
+from topokit.designer import finished, judged
 from topokit.errors import InputError
 from topokit.request.judge import Judge
 from topokit.request.links import other_nodes

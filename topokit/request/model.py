@@ -11,8 +11,9 @@ from typing import Any, get_args
 
 import networkx as nx
 
+from topokit.building.links import design_links
 from topokit.compat import old_property
-from topokit.designer import design, design_links
+from topokit.designer import design
 from topokit.errors import InputError
 from topokit.facts import Facts, named_by, read_facts
 from topokit.graphs.links import Links
