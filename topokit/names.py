@@ -242,8 +242,6 @@ class Name:
     ) -> Schedule:
         """Design the schedule; the arguments are those of `topokit.design`. A seed in the name replaces `seed`."""
         parameters = {"seed": seed, **self.parameters}
-        if self.learned and "edges" not in parameters:
-            self.entry.require(nodes, **self.parameters)
         topology = LEARNED if self.learned else self.function or self.topology
         return finished(design(topology, nodes, weights=weights, weight_options=weight_options, **parameters))
 

@@ -78,6 +78,7 @@ def test_commands_take_a_file_of_matrices_and_a_function(run, tmp_path, monkeypa
         ("learned:degree=3", 5),  # no regular graph exists
         ("learned:degree=3,seed=2", 6),
         ("learned:edges=7", 6),
+        ("learned:edges=7,seed=2", 6),
         ("random-regular:degree=3", 8),
         ("networkx:gnm_random_graph:m=12", 6),
     ],
@@ -86,3 +87,7 @@ def test_the_function_designs_what_the_command_designs(run, tmp_path, name, node
     assert run("design", name, "-n", nodes, "--seed", 1, "--weights", "metropolis", "-o", "s.json").status == 0
     saved, designed = Schedule.load(tmp_path / "s.json"), design(name, nodes, seed=1, weights="metropolis")
     assert (designed.name, designed.content_hash) == (saved.name, saved.content_hash)
+
+
+def test_a_learned_graph_of_odd_degree_and_size_can_be_analysed_by_its_name():
+    assert analyze("learned:degree=3", 5).hash == design("learned:degree=3", 5).content_hash

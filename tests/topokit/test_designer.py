@@ -150,10 +150,15 @@ def test_a_learned_graph_takes_keywords_like_any_topology():
         ({"nodes": None}, "specify the number of nodes"),
         ({"degree": 4}, "given twice"),
         ({"edges": 7}, "exactly one limit"),
-        ({"width": 7}, "no parameter 'width'"),
+        ({"width": 7}, "exactly one limit.*width=7"),
         ({"seed": np.random.default_rng(0)}, "integer seed"),
     ],
 )
 def test_a_learned_graph_refuses_wrong_arguments(keywords, message):
     with pytest.raises(InputError, match=message):
         design("learned:degree=3", **{"nodes": 6, **keywords})
+
+
+def test_a_grid_says_if_it_became_a_path():
+    assert design("grid", 7).notes == ("7 is prime, so this grid has one row and is a path",)
+    assert design("grid", 7, rows=1).notes == design("grid", 6).notes == ()

@@ -363,7 +363,8 @@ def fiedler_value(graph: ScheduleLike, nodes: int | None = None, **keywords: Unp
     Parameters
     ----------
     graph : graph, matrix, Schedule, str or Path
-        Anything that `topokit.as_schedule` accepts. A networkx graph need not be connected. Edge weights are ignored.
+        Anything that `topokit.as_schedule` accepts. A networkx graph must be undirected, but need not be connected.
+        Edge weights are ignored.
     nodes : int, optional
         Number of nodes. Required for the name of a topology.
     **keywords
@@ -377,7 +378,7 @@ def fiedler_value(graph: ScheduleLike, nodes: int | None = None, **keywords: Unp
     Raises
     ------
     InputError
-        If you pass failures, or the schedule does not mix along a fixed graph.
+        If you pass failures or a directed networkx graph, or the schedule does not mix along a fixed graph.
 
     See Also
     --------

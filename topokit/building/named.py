@@ -33,6 +33,7 @@ from topokit.registry import TOPOLOGIES, WEIGHTS, Topology
 from topokit.schedule import Schedule
 from topokit.system.own_code import is_function
 from topokit.text.frames import is_frame
+from topokit.topologies.common import rectangle
 from topokit.topologies.own import Named, find_topology, name_of
 
 Seed = int | np.random.Generator
@@ -67,6 +68,8 @@ def design_named(
     if "seed" in arguments:
         provenance["seed"] = None if isinstance(arguments["seed"], np.random.Generator) else arguments["seed"]
     provenance |= graph_provenance(arguments.get("graph"), with_links=True) | ({"removed": removed} if removed else {})
+    if entry.name == "grid" and not any(arguments.values()) and size > 3 and rectangle(size, None, None)[0] == 1:
+        provenance["notes"] = [f"{size} is prime, so this grid has one row and is a path"]
     built = entry.build(size, **arguments) if entry.edges is None else entry.adjacency(size, **arguments)
     return _of_built(built, entry, arguments, weights, weight_options, provenance)
 

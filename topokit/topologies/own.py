@@ -89,14 +89,16 @@ def read_name(text: str) -> tuple[str, dict[str, Any]]:
         return path, find_topology(path)[0].read_parameters(pairs)
     if not is_learned(text):
         return TOPOLOGIES.read(text)
-    if "edges" not in text:
+    keys = {pair.partition("=")[0].strip() for pair in PARAMETERS.split(text)[1:]}
+    if keys <= {"", *TOPOLOGIES[LEARNED_FAMILY].parameters}:
         return TOPOLOGIES.read(text.replace(LEARNED, LEARNED_FAMILY, 1))
-    edges = text.removeprefix(f"{LEARNED}:edges=")
-    if not edges.isdecimal():
+    found = re.fullmatch(rf"{LEARNED}:edges=(?P<edges>\d+)([:,]seed=(?P<seed>\d+))?", text)
+    if found is None:
         raise InputError(
-            f"a learned graph needs exactly one limit, as in learned:degree=3 or learned:edges=44; got {text}"
+            "a learned graph needs exactly one limit, as in learned:degree=3 or learned:edges=44, and optionally a "
+            f"seed after it; got {text}"
         )
-    return LEARNED_FAMILY, {"edges": int(edges)}
+    return LEARNED_FAMILY, {key: int(value) for key, value in found.groupdict().items() if value}
 
 
 def find_topology(name: Named) -> tuple[Topology, dict[str, Any]]:
