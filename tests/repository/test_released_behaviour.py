@@ -33,7 +33,7 @@ INTENDED = {
     "table floats.csv/rounds": "2 and 2.0 are one node when the two directions of a link are paired",
     "partition indices.json": "sample indices are sorted by id again, as label counts are",
     "design ring * --place/saved/labels": "a schedule that is placed on a network keeps the names of its hosts",
-    "design named.csv --for training */printed/ranking/score": "candidates on given links are ranked as trained",
+    "design named.csv --for training */printed/*/score": "candidates on given links are ranked as trained",
 }
 UNSTABLE = {"topokit", "error"}  # keys whose values are the version, or the wording of an error
 

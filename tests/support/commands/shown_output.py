@@ -10,7 +10,7 @@ import doctest
 import math
 import re
 
-# This allows the last of four digits to be rounded the other way.
+# This is the least that allows 1.001 to be rounded the other way.
 TIGHT = 0.001
 # Searches and training amplify the differences between the rounding of processors.
 WIDE = 0.05
@@ -51,9 +51,14 @@ def matches(expected: str, got: str, tolerance: float = TIGHT) -> bool:
 def _pattern(piece: str, *, is_first: bool, is_last: bool) -> tuple[re.Pattern[str], list[float]]:
     """Return a pattern with a group for each decimal number of a text without ``...``, and those numbers."""
     parts = DECIMAL.split(piece)
+    for index in reversed(range(1, len(parts), 2)):
+        if re.search(r"--[a-z-]+ $", parts[index - 1]):  # the value of an option is not measured
+            parts[index - 1 : index + 2] = ["".join(parts[index - 1 : index + 2])]
     if not is_last and not parts[-1]:  # the digits of "0.37..." are a prefix, and not a rounded value
         parts[-3:] = ["".join(parts[-3:])]
     start, end = r"\A" if is_first else "", r"\Z" if is_last else ""
+    if piece[:1].isdigit():  # omitted text does not end in the first digits or the sign of a number
+        start += r"(?<![\d.-])"
     return re.compile(start + NUMBER.join(map(re.escape, parts[::2])) + end), [float(part) for part in parts[1::2]]
 
 
