@@ -200,7 +200,7 @@ def figure(runs: Runs) -> Figure:
         at = 1 if rival == "four peers at once" else MESSAGES
         axes.plot(at, mean(extra_loss(row, rival) for row in rows), marker, zorder=4, label=f"{rival}, mean")
     axes.set(xlabel="rounds per step", ylabel="test loss above the all-reduce's [%]", xticks=rounds, ylim=(0, None))
-    axes.legend()
+    axes.legend(frameon=True, framealpha=1)
     return made
 
 
