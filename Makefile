@@ -1,7 +1,7 @@
 # Every target sets up .venv by itself. It needs Python 3.11 or newer.
 #
 #   make demo                 design, analyze and train; results and plots go to demo/
-#   make test-core            lint, and the fast tests of topokit/
+#   make test-core            lint, and the fast tests of graphs, weights, proofs and analysis
 #   make test                 lint, and the fast tests of the core, the command line and the trainer
 #   make types                mypy, without the callbacks
 #   make test-integrations    mypy and the other fast tests, such as callbacks, sites and the emulated GPU; installs their libraries
@@ -24,7 +24,7 @@ demo: .venv/demo
 	$(BIN)/python -m topokit_cli.demo demo
 
 test-core: .venv/test
-	$(MAKE) test TESTS="tests/topokit topokit"
+	$(MAKE) -j 2 --keep-going lint core
 
 test: .venv/test
 	$(MAKE) -j 2 --keep-going lint unit
@@ -88,7 +88,7 @@ reproduce: .venv/ready
 
 # The parts of the test commands
 
-.PHONY: types all-types unit integrations rounding hashes floors oldest oldest-torch newest slow timed
+.PHONY: types all-types core unit integrations rounding hashes floors oldest oldest-torch newest slow timed
 
 # mypy has a low priority, so that it uses the time in which tests wait. The callbacks need their libraries' types.
 types: .venv/test
@@ -102,13 +102,16 @@ all-types: .venv/ready
 WORKERS ?= 3
 PARALLEL = -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 IN_PARALLEL = $(BIN)/pytest $(PARALLEL)
-unit integrations rounding floors oldest oldest-torch newest slow timed: export OMP_NUM_THREADS = 1
-unit integrations rounding floors oldest oldest-torch newest slow timed: export PYTHONDONTWRITEBYTECODE =
+core unit integrations rounding floors oldest oldest-torch newest slow timed: export OMP_NUM_THREADS = 1
+core unit integrations rounding floors oldest oldest-torch newest slow timed: export PYTHONDONTWRITEBYTECODE =
 # These tests rarely wait, so a third worker would only repeat the imports.
-unit: WORKERS = 2
-unit: TESTS =
+core unit: WORKERS = 2
 unit: .venv/test
-	$(IN_PARALLEL) -m "not slow and not integration" --ignore-glob "*/callbacks" $(TESTS)
+	$(IN_PARALLEL) -m "not slow and not integration" --ignore-glob "*/callbacks"
+
+CORE := analysis convergence graphs kinds matrix schedule spectral topologies weights test_designer.py test_registry.py
+core: .venv/test
+	$(IN_PARALLEL) -m "not (slow or integration)" $(addprefix tests/topokit/,$(CORE))
 
 integrations: .venv/ready
 	$(IN_PARALLEL) -m "not slow and integration"

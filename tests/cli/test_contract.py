@@ -110,8 +110,16 @@ def saved_with_rates(world):
 OBJECTS, FILES = (frame, graph), (table, graph_file, matrix_with_header, saved_with_rates)
 # These refuse a schedule, or failures that are passed to them.
 REFUSE_SAVED = {"design", "design_graph", "beta", "slem", "fiedler_value", "prove_exact_averaging", "topokit export"}
+
+
+def case(entry, kind):
+    """`make test` tries each entry point with one kind of input, and three of them with all kinds."""
+    is_quick = kind is table or entry in ("analyze", "design_graph", "topokit train")
+    return pytest.param(entry, kind, marks=[] if is_quick else [pytest.mark.integration])
+
+
 CASES = [
-    (entry, kind)
+    case(entry, kind)
     for entry in ENTRIES
     for kind in (FILES if entry in COMMANDS else OBJECTS if entry == "design_graph" else OBJECTS + FILES)
     if not (kind is saved_with_rates and entry in REFUSE_SAVED)
@@ -197,7 +205,7 @@ def test_links_loss_rates_and_removed_nodes(ask, entry, kind):
     assert ask(entry, kind, replace(larger, without="rome")).numbers == first.numbers
 
 
-@pytest.mark.parametrize(("entry", "kind"), [case for case in CASES if takes(case[0], "label_counts")])
+@pytest.mark.parametrize(("entry", "kind"), [each for each in CASES if takes(each.values[0], "label_counts")])
 def test_label_counts_go_to_the_nodes_of_their_names(ask, entry, kind):
     first = ask(entry, kind, COUNTED).numbers
     renamed = tuple((name, *row[1:]) for (name, *_), row in zip(COUNTS, COUNTS[::-1], strict=True))

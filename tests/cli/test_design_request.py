@@ -99,6 +99,7 @@ def test_links_keep_their_default_weights_until_they_break_a_limit(run):
     require_fit(saved(run, "links.csv --max-degree 3"), SENSORS, max_degree=3)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "graph",
     [SENSORS, nx.to_dict_of_lists(SENSORS), list(SENSORS.edges), nx.to_pandas_adjacency(SENSORS), design(SENSORS)],

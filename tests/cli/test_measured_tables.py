@@ -56,6 +56,7 @@ def test_design_takes_the_schedule_that_export_saved(run, short_searches):
     assert "removes nodes from a graph" in run("design", "-n", 4, "--without", 1).stderr
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "header", [[], pytest.param(["--header", "source,target,delivery"], marks=pytest.mark.integration)]
 )

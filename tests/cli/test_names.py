@@ -70,6 +70,7 @@ def test_commands_take_a_file_of_matrices_and_a_function(run, tmp_path, monkeypa
         assert (done.status, "ladder" in done.stdout) == (0, True), words
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("name", "nodes"),
     [
@@ -89,5 +90,6 @@ def test_the_function_designs_what_the_command_designs(run, tmp_path, name, node
     assert (designed.name, designed.content_hash) == (saved.name, saved.content_hash)
 
 
+@pytest.mark.integration
 def test_a_learned_graph_of_odd_degree_and_size_can_be_analysed_by_its_name():
     assert analyze("learned:degree=3", 5).hash == design("learned:degree=3", 5).content_hash

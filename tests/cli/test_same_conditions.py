@@ -91,6 +91,7 @@ def test_a_distance_shows_any_other_memory_than_the_default(screen):
         assert topokit.steady_distance(ranked) == topokit.steady_distance("ring", 5)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("hosts", [HOSTS, ("host0", "host1", "host2", "host3")])
 @pytest.mark.parametrize("options", ["--max-degree 2", "ring --place", "ring --weights fmmc"])
 def test_a_design_for_a_network_keeps_the_names_of_its_hosts(run, hosts, options):
@@ -106,6 +107,7 @@ def test_a_design_for_a_network_keeps_the_names_of_its_hosts(run, hosts, options
         assert {each.schedule.labels for each in ranking.candidates if each.ranked} == {hosts}
 
 
+@pytest.mark.integration
 def test_a_removed_node_may_be_only_in_the_label_counts(field, run):
     Path("counts.csv").write_text("node,class_0,class_1\na,9,2\nb,3,9\nc,3,5\nd,8,2\nf,4,4\n")
     words = ("field.csv", "--label-counts", "counts.csv", "--without", "f")

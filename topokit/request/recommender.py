@@ -178,7 +178,7 @@ def recommend(
     'euclid'
     >>> recommend(10, goal="training", max_degree=2).best.max_degree
     2
-    >>> recommend("grid", 16, goal="training", max_degree=1).best.max_degree
+    >>> recommend("ring", 4, goal="training", max_degree=1).best.max_degree
     1
     """
     request = Request.of(

@@ -72,6 +72,7 @@ def test_nodes_on_several_ranks_take_the_same_way(on_ranks):
         assert crossing > 20
 
 
+@pytest.mark.integration
 @pytest.mark.dist
 def test_parameters_in_several_stacks_travel_together(on_ranks):
     rows = np.concatenate([found[1][0][0] for found in on_ranks[1]])
