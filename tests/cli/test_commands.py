@@ -281,6 +281,7 @@ def test_version(run):
     assert (outcome.status, outcome.stdout) == (0, f"topokit {topokit.__version__}\n")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("width", "pixels"), [(3, 900), (14, 2772)])
 def test_a_png_has_300_pixels_per_inch_unless_it_is_larger_than_a_page(run, width, pixels):
     assert run("plot", "ring", "-n", 3, "--figure-width", width, "-o", "p.png").status == 0

@@ -31,6 +31,7 @@ def test_the_time_limit_reaches_the_searches_for_label_counts(run, monkeypatch):
     assert limits == [90]
 
 
+@pytest.mark.integration
 def test_more_peers_are_suggested_only_below_the_bytes_of_an_all_reduce(screen):
     dear, cheap = (screen(*DESIGN, "--max-degree", peers).stdout for peers in (2, 1))
     assert ["all-reduce", "reference", "1.833", "0"] in map(str.split, cheap.splitlines())  # 2 * 11 / 12

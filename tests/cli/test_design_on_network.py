@@ -16,6 +16,8 @@ from topokit.pictures import plot_steady_distance
 from topokit.request import fast_links
 from topokit.skew import steady_distance
 
+pytestmark = pytest.mark.integration
+
 # Six sites along a line, in milliseconds from the first. The file does not list them in that order.
 PLACES = {"oslo": 0, "rome": 42, "bonn": 20, "kiel": 9, "bari": 55, "bern": 30}
 LATENCY = np.abs(np.subtract.outer(*[list(PLACES.values())] * 2))
@@ -42,7 +44,6 @@ def links_of(schedule):
     return (sum(W.to_dense() for W in schedule.rounds) != 0) & ~np.eye(6, dtype=bool)
 
 
-@pytest.mark.integration
 def test_the_ranking_follows_from_seconds_and_distances():
     ranking = ranked(label_counts=COUNTS, waiting="published")
     network = Network.load("links.csv")
@@ -71,14 +72,12 @@ def test_the_ranking_follows_from_seconds_and_distances():
     assert axes.lines[0].get_xydata().tolist() == [[ranking.best.seconds, ranking.best.steady_distance]]
 
 
-@pytest.mark.integration
 def test_the_winner_changes_with_the_labels_and_the_step_time():
     equal, skewed = (ranked(label_counts=counts).best for counts in (dict.fromkeys(PLACES, (1,) * 10), COUNTS))
     assert equal.seconds < skewed.seconds
     assert ranked(label_counts=COUNTS, step_seconds="100s").best.steady_distance == 0
 
 
-@pytest.mark.integration
 def test_trees_compete_and_searches_that_cannot_win_are_skipped():
     slow = Network.uniform(6, "100Mbit/s", "1ms")
     assert ranked(network=slow, label_counts=900 * np.eye(6)).best.name == "tree-packing"
@@ -93,7 +92,7 @@ def test_trees_compete_and_searches_that_cannot_win_are_skipped():
 
 @pytest.mark.parametrize(
     "limits",
-    [{"max_degree": 1}, pytest.param({"undirected": True, "link_failures": 0.1}, marks=pytest.mark.integration)],
+    [{"max_degree": 1}, {"undirected": True, "link_failures": 0.1}],
 )
 def test_limits_and_given_links_combine(limits):
     graph = nx.cycle_graph(sorted(PLACES))
@@ -115,7 +114,6 @@ def test_missing_links_are_avoided_or_named():
     assert "do not connect all nodes" in ranked(network=replace(network, links=tuple(star[1:]))).sentence()
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("more", ["--label-counts counts.csv", "--avoid rome --waiting published --tcp-window 64kB"])
 def test_the_race_runs_with_the_same_seconds(run, more):
     outcome = run(*f"{DESIGN} {more} -o best.json --json".split())
@@ -140,7 +138,6 @@ def test_the_race_runs_with_the_same_seconds(run, more):
     assert Path("best-race/race.pdf").exists()
 
 
-@pytest.mark.integration
 def test_the_first_sentence_names_outer_steps_with_a_command_that_runs(run, monkeypatch):
     assert "outer steps" not in run(*DESIGN.split(), "--step-time", "100s").stdout
     monkeypatch.setenv("TTY_COMPATIBLE", "1")
@@ -154,14 +151,12 @@ def test_the_first_sentence_names_outer_steps_with_a_command_that_runs(run, monk
     assert Schedule.load("best.json").content_hash == ranked(step_seconds="1ms").best.schedule.content_hash
 
 
-@pytest.mark.integration
 def test_an_all_reduce_is_advised_in_a_fast_cluster():
     known = {"network": Network.uniform(6, "10Gbit/s"), "message_bytes": "100MB", "step_seconds": "150ms"}
     assert ranked(label_counts=900 * np.eye(6), **known).sentence().startswith("an all-reduce is predicted")
 
 
 @pytest.mark.parametrize("limit", [{"max_degree": 2}, {"node_failures": 0.1}])
-@pytest.mark.integration
 def test_no_plan_is_advised_that_ignores_a_limit(limit):
     assert ranked(step_seconds="1ms", **limit).plan is None
 

@@ -93,6 +93,7 @@ def test_the_parts_combine(run, where, goal, limits, known):
     assert ranking.best.schedule.dumps() == schedule.dumps()
 
 
+@pytest.mark.integration
 def test_links_keep_their_default_weights_until_they_break_a_limit(run):
     plain = design("links.csv").dumps()
     assert saved(run, "links.csv").dumps() == saved(run, "links.csv --max-degree 4").dumps() == plain
@@ -124,6 +125,7 @@ def test_label_counts_and_loss_rates_follow_the_names_that_a_function_gives(as_t
     assert best.steady_distance == pytest.approx(recommend(graph, **known).best.steady_distance)
 
 
+@pytest.mark.integration
 def test_learned_rounds_carry_the_names_of_the_label_counts():
     ranking = recommend(label_counts={name: COUNTS[name] for name in "gahb"}, max_degree=1)
     assert next(c for c in ranking.candidates if c.name == "learned-rounds").schedule.labels == tuple("gahb")
@@ -159,6 +161,7 @@ def test_training_never_names_chebyshev():
     assert recommend(nx.complete_graph(3), goal="training").best.name == "all-links"
 
 
+@pytest.mark.integration
 def test_the_links_need_their_own_loss_rates_and_no_others():
     path = nx.path_graph(4)
     losses = np.where(nx.to_numpy_array(path) > 0, np.add.outer(range(4), range(4)) / 100, np.nan)
@@ -181,6 +184,7 @@ def test_one_way_links_get_a_reason():
     assert "links that go both ways" in recommend(chords, max_degree=1).sentence()
 
 
+@pytest.mark.integration
 def test_contributing_shows_how_to_add_a_source_and_a_refusal(monkeypatch):
     page = (Path(__file__).parents[2] / "CONTRIBUTING.md").read_text(encoding="utf-8")
     function, row, refusal = re.split(r"(?m)^# .*\n", page.split("```py\n")[1].split("```")[0])[1:]

@@ -9,6 +9,8 @@ import pytest
 import topokit
 from topokit.kinds.link_losses import LinkLosses
 
+pytestmark = pytest.mark.integration
+
 
 def test_compare_answers_first_and_has_a_column_per_probability(screen):
     lines = screen(
@@ -33,7 +35,6 @@ def test_a_saved_schedule_has_the_same_report(run):
     assert saved == json.loads(run("analyze", *words, "--json").stdout)
 
 
-@pytest.mark.integration
 def test_failures_change_the_winner_of_a_ranking(run):
     found = json.loads(run("design", "-n", 25, "--max-degree", 1, "--link-failures", 0.3, "--json").stdout)
     rounds = {row["name"]: row["rounds"] for row in found["ranking"]}
@@ -41,7 +42,6 @@ def test_failures_change_the_winner_of_a_ranking(run):
     assert (rounds["one-peer-exponential"], rounds["euclid"], rounds["base-2"]) == (29, 35, 56)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("sites", ["aaaabbbb", "abbabaab"])
 def test_a_placed_ranking_does_not_depend_on_the_order_of_the_hosts(run, tmp_path, sites):
     rows = [f"h{i},h{j},{1000 if sites[i] == sites[j] else 50}Mbit/s,5ms" for i, j in combinations(range(8), 2)]
@@ -52,7 +52,6 @@ def test_a_placed_ranking_does_not_depend_on_the_order_of_the_hosts(run, tmp_pat
     assert best["seconds"] == pytest.approx(16 + 2 * 0.8 + 3 * 0.005)  # one round between the sites, two inside
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("algorithm", ["allreduce", "local-sgd", "diloco", "choco-sgd", "exact-diffusion"])
 def test_algorithms_that_need_every_message_are_refused(run, algorithm):
     outcome = run("train", "ring", "-n", 4, "--link-failures", 0.1, "--algorithm", algorithm, "--steps", 2)
@@ -60,7 +59,6 @@ def test_algorithms_that_need_every_message_are_refused(run, algorithm):
     assert "10% of the links fail" in outcome.stderr
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("name", ["ring", pytest.param("one-peer-exponential", marks=pytest.mark.slow)])
 def test_four_processes_equal_the_simulated_nodes(run, tmp_path, name):
     from topokit_trainer.runner.record.telemetry import read_metrics
@@ -114,7 +112,6 @@ def test_a_header_for_loss_rates_needs_their_file(run):
     assert (outcome.status, "but none was passed" in outcome.stderr) == (1, True)
 
 
-@pytest.mark.integration
 def test_a_run_keeps_its_rates_and_resumes_only_with_them(run, lossy, tmp_path):
     words = ("train", "links.csv", "--link-failures", "other.csv", "--header=-,loss,source,target", "--steps", 2)
     assert run(*words, "--out", "run").status == 0
@@ -125,7 +122,6 @@ def test_a_run_keeps_its_rates_and_resumes_only_with_them(run, lossy, tmp_path):
     assert (changed.status, "schedule" in changed.stderr) == (1, True)
 
 
-@pytest.mark.integration
 def test_a_design_says_that_sdp_weights_diverge_at_the_links_own_rates(run, tmp_path):
     points = np.random.default_rng(0).random((30, 2))
     distance = np.linalg.norm(points[:, None] - points[None], axis=2)

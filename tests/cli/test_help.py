@@ -105,6 +105,7 @@ def test_training_shows_few_options_first_and_all_when_asked(run):
     assert len(every) == len(set(every))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "line", ["design -n 16", "analyze ring.json", "active-nodes -n 8 -T 9", "list topologies", "list algorithms"]
 )

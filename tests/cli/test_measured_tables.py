@@ -13,6 +13,8 @@ import pytest
 import topokit
 from topokit import Schedule
 
+pytestmark = pytest.mark.integration
+
 RADIOS = [f"radio {k}" for k in (3, 1, 4, 5, 9, 2)]
 LINKS = {frozenset((RADIOS[k], RADIOS[(k + 1) % 5])) for k in range(5)}
 DESIGN = ("design", "survey.csv", "--for", "training", "--max-degree", 1, "-o", "rounds.json")
@@ -25,7 +27,6 @@ def write_survey(radios, header="src,dst,pdr"):
     Path("survey.csv").write_text(f"{header}\n" + "".join(f"{u},{v},{p}\n" for u, v, p in rates))
 
 
-@pytest.mark.integration
 def test_the_error_for_an_isolated_node_prints_the_option_that_gives_a_design(run, short_searches):
     write_survey(RADIOS)
     Path("counts.csv").write_text("node,a,b\n" + "".join(f"{name},{name[-1]},7\n" for name in sorted(RADIOS)))
@@ -56,10 +57,7 @@ def test_design_takes_the_schedule_that_export_saved(run, short_searches):
     assert "removes nodes from a graph" in run("design", "-n", 4, "--without", 1).stderr
 
 
-@pytest.mark.integration
-@pytest.mark.parametrize(
-    "header", [[], pytest.param(["--header", "source,target,delivery"], marks=pytest.mark.integration)]
-)
+@pytest.mark.parametrize("header", [[], ["--header", "source,target,delivery"]])
 def test_the_commands_read_the_table_alike(run, header):
     write_survey(RADIOS[:5], "src,dst,quality" if header else "src,dst,pdr")
     run("design", "survey.csv", *header, "-o", "all.json")
@@ -81,7 +79,6 @@ def test_the_commands_read_the_table_alike(run, header):
     assert "fail at the measured rates" in run("compare", "survey.csv", "all.json", *header).stderr
 
 
-@pytest.mark.integration
 def test_a_run_that_ignored_the_rates_resumes_without_them(run):
     Path("survey.csv").write_text("source,target\na,b\nb,c\na,c\n")
     whole = run("train", "survey.csv", *TRAIN, "--steps", 8).stdout
@@ -93,7 +90,6 @@ def test_a_run_that_ignored_the_rates_resumes_without_them(run):
     assert run("train", "survey.csv", *TRAIN, "--steps", 9, "--out", "run", "--link-failures", 0.1).status == 1
 
 
-@pytest.mark.integration
 def test_a_sparse_network_needs_rates_only_for_its_links(run, short_searches):
     rows = [
         f"{u},{v},50Mbit/s,4ms,0.{k + 1}\n"
@@ -144,7 +140,6 @@ def test_no_header_is_suggested_that_drops_a_column_of_rates(run):
     assert run("design", "mesh.csv", "--header", "source,target,delivery,delivery").status == 0
 
 
-@pytest.mark.integration
 def test_one_error_names_the_headers_of_both_tables_and_both_apply(run, short_searches):
     write_survey(RADIOS[:5], header="sensor_a,sensor_b,delivery_rate")
     rows = "".join(f"{name},{'north' if k < 2 else 'south'},{k},7\n" for k, name in enumerate(RADIOS[:5]))
@@ -159,7 +154,6 @@ def test_one_error_names_the_headers_of_both_tables_and_both_apply(run, short_se
         assert all(header in done.stdout for header in headers)
 
 
-@pytest.mark.integration
 def test_train_applies_the_header_of_the_graph_and_that_of_the_links(run):
     pairs = ["a,b", "b,c", "c,a"]
     Path("graph.csv").write_text("".join(f"7,{pair}\n" for pair in pairs))
@@ -172,7 +166,6 @@ def test_train_applies_the_header_of_the_graph_and_that_of_the_links(run):
         assert json.loads(run(*train, *order, "--links", "links.csv").stdout)["predicted_seconds"] == expected
 
 
-@pytest.mark.integration
 def test_train_takes_headers_for_both_the_graph_and_the_rates(run):
     pairs = ["a,b", "b,c", "c,a"]
     Path("graph.csv").write_text("".join(f"7,{pair}\n" for pair in pairs))
@@ -185,7 +178,6 @@ def test_train_takes_headers_for_both_the_graph_and_the_rates(run):
     assert run("train", "graph.json", *options).status == 0
 
 
-@pytest.mark.integration
 def test_train_takes_the_headers_that_design_took(run, short_searches):
     rows = "".join(f"{RADIOS[k]},{RADIOS[(k + 1) % 4]},{k + 2.5},0.8\n" for k in range(4))
     Path("links.csv").write_text(f"sensor_a,sensor_b,distance_m,delivery_rate\n{rows}")

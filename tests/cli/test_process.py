@@ -11,10 +11,11 @@ from topokit.schedule import Schedule
 
 from support.commands.quick_commands import leave_unpainted
 
+pytestmark = pytest.mark.integration
+
 HEAVY = {"cvxpy", "matplotlib", "networkx", "numpy", "pandas", "scipy", "sklearn", "torch"}
 
 
-@pytest.mark.integration
 def test_a_schedule_comes_through_a_pipe_and_the_exit_status_is_that_of_the_check(start, monkeypatch):
     monkeypatch.setenv("PYTHONIOENCODING", "ascii")
     schedule = Schedule.cyclic(design("ring", 4).rounds, provenance={"topology": "r\u00edng"})
@@ -72,7 +73,6 @@ def test_a_full_disk_is_explained(start):
         assert (process.communicate(timeout=60)[1], process.returncode) == ("error: No space left on device\n", 1)
 
 
-@pytest.mark.integration
 def test_modules_stay_unloaded(start):
     steps = {
         "import topokit": HEAVY | {"typer", "rich", "pydantic"},

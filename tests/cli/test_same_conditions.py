@@ -12,6 +12,8 @@ import topokit
 from topokit.errors import InputWarning
 from topokit.network import Network
 
+pytestmark = pytest.mark.integration
+
 STEPS = ("--steps", 2, "--batch-size", 2, "--gradients", "loop")
 HOSTS = ("oslo", "bonn", "rome", "lima")
 
@@ -91,7 +93,6 @@ def test_a_distance_shows_any_other_memory_than_the_default(screen):
         assert topokit.steady_distance(ranked) == topokit.steady_distance("ring", 5)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("hosts", [HOSTS, ("host0", "host1", "host2", "host3")])
 @pytest.mark.parametrize("options", ["--max-degree 2", "ring --place", "ring --weights fmmc"])
 def test_a_design_for_a_network_keeps_the_names_of_its_hosts(run, hosts, options):
@@ -107,7 +108,6 @@ def test_a_design_for_a_network_keeps_the_names_of_its_hosts(run, hosts, options
         assert {each.schedule.labels for each in ranking.candidates if each.ranked} == {hosts}
 
 
-@pytest.mark.integration
 def test_a_removed_node_may_be_only_in_the_label_counts(field, run):
     Path("counts.csv").write_text("node,class_0,class_1\na,9,2\nb,3,9\nc,3,5\nd,8,2\nf,4,4\n")
     words = ("field.csv", "--label-counts", "counts.csv", "--without", "f")
@@ -163,7 +163,6 @@ def test_analyze_loses_nodes_once_and_says_how(field, run):
     assert report.without.remaining_gap == pytest.approx(topokit.spectral_gap(nx.cycle_graph(5), without=1))
 
 
-@pytest.mark.integration
 @pytest.mark.usefixtures("short_searches")
 def test_the_network_and_the_counts_may_list_a_removed_node(field, run):
     rows = [f"{a},{b},100Mbit/s,5ms\n" for a, b in permutations("dbca", 2)]

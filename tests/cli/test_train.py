@@ -24,6 +24,7 @@ def schedules(run, tmp_path, monkeypatch):
         design(name, 4).save(tmp_path / f"{name}.json")
 
 
+@pytest.mark.integration
 def test_several_runs_are_those_that_each_is_alone(run, tmp_path):
     words = ("train", "ring.json", "star.json", "--seed", "0,3", *OPTIONS, "--out", "runs")
     outcome = run(*words)

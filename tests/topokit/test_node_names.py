@@ -246,6 +246,7 @@ def test_shuffled_and_renamed_inputs_give_the_same_request_or_say_so(names, are_
     assert by_machine(request, of_graph) == ({i: i + 1 for i in range(6)}, links, rates)
 
 
+@pytest.mark.integration
 @settings(max_examples=4)
 @given(st.sampled_from(NAMINGS), orders, st.permutations(EDGES))
 def test_shuffled_rows_give_the_same_design(name, order, edges):

@@ -57,6 +57,7 @@ def test_every_column_is_what_the_report_says():
         assert row == whole
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("name", "exact"),
     [("ring", "no"), ("one-peer-exponential", "proved"), ("random-matching", None), ("de-bruijn", "after 4")],

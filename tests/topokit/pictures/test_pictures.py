@@ -29,6 +29,7 @@ def schedules(*names, nodes=8):
     return {name: design(name, nodes) for name in names}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("suffix", MAGIC)
 def test_figures_are_written_in_every_format_and_twice_the_same(tmp_path, suffix):
     for name in ("a", "b"):
@@ -207,6 +208,7 @@ def test_a_comparison_has_curves_and_spectra_and_says_where_there_is_none():
     assert gaps_in_legend(spectra) == [f"{topokit.spectral_gap(schedule):.4g}" for schedule in named.values()]
 
 
+@pytest.mark.integration
 def test_a_dozen_curves_stay_apart_and_clear_of_the_legend():
     many = {f"ring-{k}": design("ring", 4 + k) for k in range(12)}
     figure = plot_consensus(many, rounds=12, width=4.3)
@@ -331,6 +333,7 @@ def test_both_ends_of_an_optimal_spectrum_are_marked_as_the_slem():
     assert np.abs(places[~marked]).max() < np.abs(places[marked]).min()
 
 
+@pytest.mark.integration
 def test_six_schedules_fit_two_thirds_of_a_column():
     names = ("ring", "torus", "exponential", "one-peer-exponential", "base-2", "random-matching")
     title, named = short_labels({f"{name}-24": design(name, 24) for name in names})

@@ -223,6 +223,7 @@ def test_a_matrix_of_losses_may_be_a_file(tmp_path, name):
     assert topokit.with_failures("ring", 6, link_failures=tmp_path / name) == right
 
 
+@pytest.mark.integration
 def test_recommend_takes_the_links_of_a_weighted_array(short_searches):
     matrix = np.roll(np.diag(np.linspace(0.6, 0.95, 6)), 1, axis=1)
     with pytest.warns(topokit.errors.EdgeWeightsWarning):

@@ -95,6 +95,7 @@ def test_clusters_are_within_five_percent(clusters, size):
         assert not found.is_rough
 
 
+@pytest.mark.integration
 def test_rare_failures_are_within_the_error():
     n, p = 40, 0.01  # all directions are alike, so the traces of W and of W'W determine the distance
     lost = np.arange(n)
@@ -199,6 +200,7 @@ def test_a_report_uses_the_label_counts():
     assert steady_distance(ring, mixed) < steady_distance(ring, apart)
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("short_searches")
 @pytest.mark.parametrize("failures", [{"link_failures": 0.3}, {"node_failures": 0.2}])
 def test_the_ranking_for_training_measures_with_the_failures(failures):

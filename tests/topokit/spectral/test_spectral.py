@@ -195,6 +195,7 @@ def test_pivots_prove_true_bounds_and_no_others(name):
             assert floor is None or floor <= value + 1e-14
 
 
+@pytest.mark.integration
 def test_what_is_said():
     W = metropolis_hastings_weights(nx.random_regular_graph(4, 3000, seed=0))
     said = spectrum(W, tolerance=0.01, failure=1e-200).sentence()  # whose square is 0 in floating point

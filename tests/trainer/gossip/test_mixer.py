@@ -188,6 +188,7 @@ def test_mixers_of_some_ranks_do_not_disturb_those_of_all(done):
     np.testing.assert_allclose(done["numbers"], [expected] * 4, rtol=0, atol=1e-15)
 
 
+@pytest.mark.integration
 @pytest.mark.dist
 def test_a_late_rank_holds_up_its_peers_only(done):
     assert done["held up"] == (2,) * 4

@@ -21,7 +21,11 @@ from support.processes.hosts import INTERFACE, PORT, network_hosts
 from support.processes.launched import environment
 from support.processes.ranks import error_of, mortal_ranks, run_ranks
 
-pytestmark = [pytest.mark.dist, pytest.mark.skipif(sys.platform != "linux", reason="reads Linux's TCP counters")]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.dist,
+    pytest.mark.skipif(sys.platform != "linux", reason="reads Linux's TCP counters"),
+]
 
 BAD_NODES = {"duplicate": ["oslo", "bonn", "bonn", "lima"], "unknown": ["oslo", "bonn", "rome", "pune"]}
 ALGORITHMS = {
@@ -100,7 +104,6 @@ def more(folder):
     return run_all(4, calls)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("method", METHODS)
 def test_no_method_depends_on_the_order_of_the_hosts(more, method):
     shuffled, in_order = ({node: values for node, values, _ in more[method, hosts[0]]} for hosts in (HOSTS, NODES))
@@ -109,7 +112,6 @@ def test_no_method_depends_on_the_order_of_the_hosts(more, method):
     assert more[method, HOSTS[0]][0][2] == LINKS
 
 
-@pytest.mark.integration
 def test_teleportation_follows_the_nodes(more):
     assert [node for node, _ in more["moved"]] == [2, 0, 3, 1]
     for node, (active, mean) in more["moved"]:
@@ -117,7 +119,6 @@ def test_teleportation_follows_the_nodes(more):
         assert mean == pytest.approx(more["in order"][node][1][1], abs=1e-6)
 
 
-@pytest.mark.integration
 def test_asynchronous_hosts_average_with_their_neighbours(more):
     for host, (node, neighbours, mean, pairs) in zip(HOSTS, more["acid"], strict=True):
         assert (node, neighbours) == (host, set(GRAPH[host]))
@@ -125,7 +126,6 @@ def test_asynchronous_hosts_average_with_their_neighbours(more):
         assert pairs == LINKS
 
 
-@pytest.mark.integration
 def test_a_split_batch_and_the_hook_keep_to_the_links(more):
     for error, (counted, reported), pairs in more["split"]:
         assert error < 1e-6
@@ -137,7 +137,6 @@ def test_a_split_batch_and_the_hook_keep_to_the_links(more):
         assert pairs == LINKS
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("sharded", [True, False])
 def test_the_ranks_of_a_host_are_one_node(more, sharded):
     assert more["mesh", sharded] == (("b", 0.75), ("b", 0.75), ("a", 0.25), ("a", 0.25))
@@ -145,7 +144,6 @@ def test_the_ranks_of_a_host_are_one_node(more, sharded):
     assert all("are the same node, a" in error for error in more["one shard"])
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_train_equals_the_simulation(more, name):
     simulated = train(schedule_of("path"), **TASK | ALGORITHMS[name]).final
@@ -156,7 +154,6 @@ def test_train_equals_the_simulation(more, name):
         assert pairs == LINKS
 
 
-@pytest.mark.integration
 def test_a_run_stores_nodes_so_that_any_host_can_continue_them(more, folder):
     final, steps, pairs = more["continued"][0]
     assert (steps, pairs) == ([4, 5, 6], LINKS)

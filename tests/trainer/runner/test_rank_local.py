@@ -17,6 +17,8 @@ from support.cases.problems import CLASSES, FEATURES, blobs, settings
 from support.processes.ranks import run_ranks
 from support.runner.personal import HEAD, NORM, Bystander, listing, states_of, train_on_ranks, trainer_of
 
+pytestmark = pytest.mark.integration
+
 QUICK = ("dsgd, mixed momentum", "gradient-tracking, Adam", "ad-psgd", "gasloc")
 OF_CLOCKS = {name: {"clock": "simulated"} for name in ("async-gossip", "ad-psgd", "async-diloco")}
 CASES = [
@@ -90,7 +92,6 @@ def test_every_algorithm_treats_the_other_layers_as_before_and_resumes(name, mon
     torch.testing.assert_close(states_of(resumed), states_of(personal))
 
 
-@pytest.mark.integration
 @pytest.mark.dist
 def test_ranks_train_like_simulated_nodes():
     cases = [(HEAD, {"order": "awc"}), (NORM, {}), (HEAD, {"algorithm": "allreduce"})]
@@ -147,7 +148,6 @@ def test_what_cannot_keep_the_layers_is_refused(schedule, names, changes, way_ou
         Trainer(as_schedule(schedule, 4), settings(**changes), model=partial(listing, names), data=blobs())
 
 
-@pytest.mark.integration
 def test_a_stored_run_that_averaged_the_layers_goes_on_doing_so_and_says_it(tmp_path, monkeypatch):
     def run(steps, **changes):
         config = settings(steps=steps, checkpoint_every=2, out=tmp_path, **changes)
@@ -163,7 +163,6 @@ def test_a_stored_run_that_averaged_the_layers_goes_on_doing_so_and_says_it(tmp_
     assert run(4, overwrite=True)["model_bytes"] < resumed["model_bytes"]
 
 
-@pytest.mark.integration
 def test_a_stored_teleportation_run_with_listed_buffers_resumes(tmp_path, monkeypatch):
     def run(steps):
         config = settings(steps=steps, checkpoint_every=2, out=tmp_path)

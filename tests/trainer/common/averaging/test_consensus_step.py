@@ -64,6 +64,7 @@ def test_no_other_step_is_much_better_than_the_tuned_one():
     assert left[found] < 0.2 * min(left[STEPS[0]], left[1.0])  # the choice matters
 
 
+@pytest.mark.integration
 def test_it_depends_on_nothing_but_schedule_model_and_compressor(monkeypatch):
     monkeypatch.setattr("topokit_trainer.common.averaging.compressed.ROUNDS", (12, 12))
     assert tuned(schedule=design("complete", 4, weights="uniform"), compressor="identity") == 1

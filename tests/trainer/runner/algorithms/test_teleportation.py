@@ -66,6 +66,7 @@ def test_idle_ranks_sleep_beyond_the_time_out_and_cost_nothing():
         assert busy < 0.25 * wall
 
 
+@pytest.mark.integration
 @pytest.mark.dist
 def test_a_rank_that_fails_is_the_end_of_those_that_sleep():
     schedule = design("teleportation", 4, active=[1], seed=4)

@@ -5,6 +5,8 @@ import pytest
 from topokit.network import Network
 from topokit_trainer import sweep, with_predicted_seconds
 
+pytestmark = pytest.mark.integration
+
 MESSAGE = 0.8  # seconds, for 10 MB at 100 Mbit/s
 
 
