@@ -187,7 +187,7 @@ def test_train_takes_the_headers_that_design_took(run, short_searches):
         rows = "".join(f"{radio},{region}{row}\n" for radio, row in zip(RADIOS, counts, strict=False))
         Path(name).write_text(f"node,{heading}{classes}\n{rows}")
     design = ("design", "links.csv", "--for", "training", "--max-degree", "1", "-o", "rounds.json")
-    advice = run(*design, "--header", "source,target,weight,delivery").stderr
+    advice = run(*design, "--header", "source,target,weight,delivery").stdout
     train = [*shlex.split(re.search(r"topokit (train .*--link-failures.*)", advice)[1]), "--steps", "3", "--json"]
     expected = json.loads(run(*train, "--partition", "clean.csv").stdout)["loss"]
 
