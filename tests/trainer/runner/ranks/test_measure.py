@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 from statistics import median
 
 import pytest
@@ -159,7 +160,7 @@ def test_a_frozen_base_is_measured_apart_and_the_planner_accepts_the_results(cap
     settings = {"model": f"{__name__}:with_frozen_base", "batch_size": 16, "lr": 0.01}
     cost = measure_step(TrainConfig(algorithm="dsgd", device="cpu", **settings), World())
     assert (cost.model_bytes, cost.frozen_bytes) == (4 * 1010, 4 * 6500)
-    words = [*option_words(_show_step(cost)), "--train-options", _train_options(settings | {"steps": 5})]
+    words = list(option_words(_show_step(cost) | {"train_options": _train_options(settings | {"steps": 5})}))
     assert "--model-size 4.04kB --frozen-size 26kB" in " ".join(words)
     assert main(["design", "--nodes", "2", *words]) == 0
     assert f"--model {__name__}:with_frozen_base --batch-size 16 --lr 0.01\n" in capsys.readouterr().out
@@ -181,7 +182,9 @@ def test_the_command_under_torchrun(tmp_path):
     assert "wrote links.csv" in done.stderr
     last = done.stdout.splitlines()[-1]
     assert re.fullmatch(r"topokit plan --links links.csv --step-time \S+s --model-size 104kB --noise-scale .+", last)
-    assert last.endswith("--train-options '--model mlp'")
+    assert shlex.split(last)[-1] == "--train-options=--model mlp"
+    planned = python("-m", "topokit_cli", *shlex.split(last)[1:], cwd=tmp_path)
+    assert planned.returncode == 0, planned.stderr
 
 
 @pytest.mark.slow  # it times real messages, which other programs disturb
