@@ -25,6 +25,7 @@ from topokit.errors import InputError, warn_of
 from topokit.facts import Facts, read_facts
 from topokit.graphs.adjacency import GraphLike
 from topokit.graphs.links import Links
+from topokit.graphs.sketch import order_of_object
 from topokit.inputs import Inputs, Keywords
 from topokit.kinds.failing import Failing
 from topokit.kinds.kind import rounds_of
@@ -256,7 +257,7 @@ def design_graph(
         links = read_links(graph, None, weights, inputs)
         facts = read_facts(replace(links, name=name or links.name), inputs)
         return facts.unmeasured().failing(design_facts(facts, weights, weight_options))[0]
-    return design_plain_graph(graph, weights, weight_options, name)
+    return design_plain_graph(graph, weights, weight_options, name).recording(**order_of_object(graph))
 
 
 @checks_positions

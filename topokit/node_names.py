@@ -44,7 +44,8 @@ class NodeNames:
     removed
         The names of the nodes that were removed from the graph. Other inputs may still list them.
     listing
-        The names in the order of the user's networkx graph, if the nodes were sorted into another order.
+        The names in the order of the user's networkx graph, if the nodes were sorted into another order, or if the
+        numbers in names such as gpu0, gpu2 and gpu1 have another. The graph of a file has no listing.
     is_given
         Whether the nodes are those of a user's graph. The numbers of a built-in topology mean no particular machines.
 
@@ -144,16 +145,28 @@ class NodeNames:
 
     def _in_order(self, what: str) -> Match:
         rows = list(range(self.nodes))
-        numbers = _without_stem(own := self.spellings[0])
-        if self.is_given and _is_numbering(numbers) and _ascending(numbers) != rows:
+        own = self.spellings[0]
+        if self._keeps_graphs_order():
+            order = f"the graph's order ({_shown(own)}), and not with the numbers in these names"
+            return Match(rows, f"{what}: matched by position with {order}; name the rows to be sure")
+        # The arrays that networkx makes of a graph have its order. Nothing shows the order of a file's nodes.
+        were_sorted = bool(self.listing) and all(isinstance(name, int) for name in self.listing)
+        if self.is_given and are_numbered_out_of_order(own) and not were_sorted:
             raise InputError(
                 f"{what}: the rows have no names, and could follow the numbers in the nodes' names, or the graph's "
                 f"order ({_shown(own)}); name each row like its node"
             )
-        if self.listing:
+        if were_sorted:
             order = f"the sorted nodes, although the graph lists them as {_shown(self.listing)}"
             return Match(rows, f"{what}: matched by position with {order}; name the rows to be sure")
         return Match(rows, _note(what, rows, self.spellings[0 if self.labels else -1]) if self.has_names else "")
+
+    def _keeps_graphs_order(self) -> bool:
+        """Return whether the nodes still have the order in which a networkx graph lists names such as gpu0, gpu2."""
+        if not self.listing or isinstance(self.listing[0], int):
+            return False
+        remaining = [spelled(name) for name in self.listing if name not in self.removed]
+        return remaining == self.spellings[0]
 
     def _by_position(self, rows: list[str], what: str) -> Match | None:
         """Match the rows if one side is only numbered, and no name contradicts the positions."""
@@ -184,6 +197,18 @@ def spelled(name: object) -> str:
     """Spell a node's name as the readers of graphs do, for which 7 and "7.0" are the same node."""
     number = integer_of(name)
     return normalize("NFC", str(name)) if number is None else str(number)
+
+
+def are_numbered_out_of_order(names: Sequence[Name]) -> bool:
+    """Return whether the numbers in the names count from 0 or 1, but in another order.
+
+    Examples
+    --------
+    >>> are_numbered_out_of_order(["gpu0", "gpu2", "gpu1"]), are_numbered_out_of_order(["gpu1", "gpu2", "gpu3"])
+    (True, False)
+    """
+    numbers = _without_stem(list(map(spelled, names)))
+    return _is_numbering(numbers) and _ascending(numbers) != list(range(len(names)))
 
 
 def _is_numbering(names: Sequence[str]) -> bool:

@@ -72,14 +72,62 @@ def test_rows_without_names_warn_only_if_the_nodes_have_names_or_another_order()
 
 
 @pytest.mark.parametrize("start", [0, 1])
-def test_an_unnamed_row_does_not_go_to_another_node_than_its_client(start):
-    graph = ring(lambda i: client(start + i))
+def test_an_unnamed_row_does_not_go_to_another_node_than_its_client_in_a_file(start, tmp_path):
+    graph = tmp_path / "ring.edges"
+    graph.write_text("".join(f"{client(start + u)} {client(start + v)}\n" for u, v in RING))
     with pytest.raises(InputError, match="label counts: the rows have no names"):
         topokit.steady_distance(graph, label_counts=ARCS)
     with pytest.raises(InputError, match="loss rates: the rows have no names"):
         topokit.with_failures(graph, link_failures=np.full((N, N), 0.1))
     with pytest.warns(InputWarning, match=f"0 is client_{start}"):
         topokit.steady_distance(nx.cycle_graph(client(start + i) for i in range(N)), label_counts=ARCS)
+
+
+GPUS = nx.Graph([("gpu0", "gpu2", {"p": 0.1}), ("gpu2", "gpu1", {"p": 0.4}), ("gpu1", "gpu3", {"p": 0.2})])
+COUNTS = {"gpu0": [40, 0], "gpu1": [10, 30], "gpu2": [20, 20], "gpu3": [0, 40]}
+IN_ORDER = r"by position with the graph's order \(gpu0, gpu2, gpu1 and gpu3\).*; name the rows"
+FORMS_OF_OBJECTS = {
+    "graph": lambda graph: graph,
+    "multigraph": nx.MultiGraph,
+    "labels": lambda graph: nx.convert_node_labels_to_integers(graph, label_attribute="label"),
+    "rounds": lambda graph: [graph, graph],
+    "design": topokit.design,
+    "design_graph": topokit.design_graph,
+    "saved": lambda graph: topokit.Schedule.loads(topokit.design(graph).dumps()),
+    "matcha": lambda graph: topokit.design("matcha", 4, graph=graph),
+    "recommend": lambda graph: topokit.recommend(graph, max_degree=2).best.schedule,
+}
+
+
+@pytest.mark.parametrize("form", FORMS_OF_OBJECTS)
+def test_the_order_of_a_graph_object_decides_for_rows_without_names(form):
+    names = topokit.as_schedule(FORMS_OF_OBJECTS[form](GPUS)).names
+    with pytest.warns(InputWarning, match=IN_ORDER):
+        counts = as_label_counts([COUNTS[node] for node in GPUS]).of_nodes(4, names)
+    assert dict(zip(names.labels, counts.counts.tolist(), strict=True)) == COUNTS
+    with pytest.warns(InputWarning, match=IN_ORDER):
+        shares, _ = SampleLists(list(np.arange(4.0)[:, None]), None).of_nodes(names, 4)
+    assert np.concatenate(shares).tolist() == [0, 1, 2, 3]
+
+
+def test_the_matrix_that_networkx_makes_of_a_graph_has_its_rates():
+    with pytest.warns(InputWarning, match=IN_ORDER):
+        failing = topokit.with_failures(GPUS, link_failures=nx.to_numpy_array(GPUS, weight="p"))
+    number = failing.labels.index
+    for u, v, rate in GPUS.edges(data="p"):
+        assert failing.rule.link_failures.rates([number(u)], [number(v)]).tolist() == [rate]
+
+
+def test_the_graphs_order_also_decides_among_the_nodes_that_remain():
+    with pytest.warns(InputWarning, match="by position with the graph's order"):
+        found = topokit.steady_distance(GPUS, without="gpu3", label_counts=[COUNTS[node] for node in GPUS][:3])
+    assert found == pytest.approx(topokit.steady_distance("path", label_counts=[[40, 0], [20, 20], [10, 30]]))
+
+
+def test_the_graphs_order_does_not_decide_after_its_nodes_were_renumbered():
+    moved = topokit.design(GPUS).recording(labels=["gpu3", "gpu1", "gpu2", "gpu0"])
+    with pytest.raises(InputError, match="the rows have no names"):
+        topokit.steady_distance(moved, label_counts=np.eye(4))
 
 
 @pytest.mark.parametrize("ids", [["101", "9", "17"], ["02", "00", "01"], ["5", "0", "2"]])

@@ -23,7 +23,7 @@ from topokit.errors import InputError
 from topokit.facts import read_facts
 from topokit.graphs.adjacency import GraphLike
 from topokit.graphs.links import Links
-from topokit.graphs.sketch import graph_provenance, positions_of
+from topokit.graphs.sketch import graph_provenance, order_of_object, positions_of
 from topokit.inputs import Inputs
 from topokit.kinds import Cyclic, Kind
 from topokit.matrix import Graph, MixingMatrix
@@ -59,6 +59,7 @@ def design_named(
     # Defaults are included, so that the schedule file records them.
     arguments = entry.arguments({**preset, **parameters}, seed)
     removed: Sequence[int | str] = ()
+    listing = order_of_object(arguments.get("graph"))
     if entry.takes_graph and not isinstance(arguments["graph"], str | int | None):
         arguments["graph"], removed = _as_graph(arguments["graph"], size, inputs)
     else:
@@ -68,6 +69,7 @@ def design_named(
     if "seed" in arguments:
         provenance["seed"] = None if isinstance(arguments["seed"], np.random.Generator) else arguments["seed"]
     provenance |= graph_provenance(arguments.get("graph"), with_links=True) | ({"removed": removed} if removed else {})
+    provenance |= listing
     if entry.name == "grid" and not any(arguments.values()) and size > 3 and rectangle(size, None, None)[0] == 1:
         provenance["notes"] = [f"{size} is prime, so this grid has one row and is a path"]
     built = entry.build(size, **arguments) if entry.edges is None else entry.adjacency(size, **arguments)

@@ -13,7 +13,7 @@ import numpy as np
 from topokit.graphs.adjacency import GraphLike, pattern_of
 from topokit.graphs.links import Links, relabel
 from topokit.matrix import FloatArray, IntArray
-from topokit.node_names import NodeNames
+from topokit.node_names import NodeNames, are_numbered_out_of_order, integer_of
 
 MOST_NODES = 2000  # larger graphs are not drawn, so their files stay small
 MOST_LINKS = 20_000
@@ -40,6 +40,25 @@ def graph_provenance(graph: GraphLike | str | int | None, *, with_links: bool = 
     if with_links or "positions" in entries:
         entries |= _links(graph)
     return entries
+
+
+def order_of_object(graph: object) -> dict[str, Any]:
+    """Return the entry ``listing`` for a networkx graph that the user has passed, if its names suggest another order.
+
+    Examples
+    --------
+    >>> order_of_object(nx.path_graph(["gpu0", "gpu2", "gpu1"])), order_of_object(nx.path_graph("acb"))
+    ({'listing': ['gpu0', 'gpu2', 'gpu1']}, {})
+    """
+    if not isinstance(graph, nx.Graph):
+        return {}
+    names = list(graph)
+    if set(names) == set(range(len(graph))):  # as `read_graph` returns it
+        names = _labels(graph).get("labels", [])
+    # Integers are sorted, also if they are written as text.
+    if all(isinstance(name, str) and integer_of(name) is None for name in names) and are_numbered_out_of_order(names):
+        return {"listing": names}
+    return {}
 
 
 def names_in(links: Links) -> NodeNames:

@@ -18,6 +18,7 @@ from topokit import __version__
 from topokit.errors import InputError, ScheduleError, by_name, count, located
 from topokit.graphs.adjacency import graph_of_edges
 from topokit.graphs.links import ROWS_SEND, Links, add_aliases, is_zero, node_order, relabel
+from topokit.graphs.sketch import order_of_object
 from topokit.kinds import Cyclic
 from topokit.kinds.faults import mixing_fault, symmetry_fault
 from topokit.kinds.kind import is_matrix, rounds_of
@@ -121,7 +122,10 @@ def _read_graph(graph: Graph, how: Reading) -> Links:
     else:
         links = links_of_object(graph, how)
     # The arrays that networkx makes of the graph have its own order.
-    listing = {} if list(node_order(graph)) == list(graph) else {"listing": list(map(integer_of, graph))}
+    if list(node_order(graph)) == list(graph):
+        listing = order_of_object(links.graph)
+    else:
+        listing = {"listing": list(map(integer_of, graph))}
     return replace(links, name=str(graph.name or "graph"), provenance={**links.provenance, **listing})
 
 
@@ -142,7 +146,8 @@ def _read_collection(what: Any, how: Reading, weights: str | None) -> Schedule |
         require_matrix(what)
     items = [what] if is_matrix(what) else list(what)
     if are_graphs(items):
-        return links_of_graphs(items)
+        links = links_of_graphs(items)
+        return replace(links, provenance=order_of_object(links.graph))
     _refuse_other_than_matrices(items)
     names = next((matrix_names(item) for item in items if is_frame(item)), None)
     return _read_matrices(Matrices(items, names), "matrix", how, weights)
