@@ -25,8 +25,8 @@ from topokit.skew import LabelCounts
 OUTDATED = ("optimality", "search")  # these parts of the provenance hold only without failures
 ONLY_GRAPHS = "only the nodes of a graph can be removed; pass its links, or pass fewer nodes"
 UNUSED = (
-    "this result is for reliable links, and does not use the loss rates; to simulate them, pass the table to analyze, "
-    "compare or train, or with another schedule as --link-failures (in Python, link_failures=)"
+    "this result is for reliable links, and may differ at the loss rates, which analyze, compare and train simulate; "
+    "to accept reliable links, pass --link-failures 0 (in Python, link_failures=0)"
 )
 
 
@@ -61,12 +61,15 @@ class Facts:
         return [add_failures(schedule, *each, seed) for each in product(self.link_failures, self.node_failures)]
 
     def unmeasured(self) -> Facts:
-        """Drop the measured loss rates, for a result that cannot use them, and warn of that."""
+        """Drop the measured loss rates, for a result that is about the links or their weights, such as a schedule."""
         if self.measured is None:
             return self
-        if any(rate for *_, rate in self.measured.rows):
-            warn_of(f"{self.measured.origin}: {UNUSED}")
         return replace(self, link_failures=(0.0,), measured=None)
+
+    def warn_of_unused_rates(self) -> None:
+        """Warn of the measured loss rates, for a result that they could change, but that cannot use them."""
+        if self.measured is not None and any(rate for *_, rate in self.measured.rows):
+            warn_of(f"{self.measured.origin}: {UNUSED}")
 
     def measured_as(self, rates: LossTable) -> Facts:
         """Return the facts with the rates of another graph, whose nodes have the same names."""
@@ -114,9 +117,12 @@ def read_facts(nodes: Links | Schedule | NodeNames, inputs: Inputs, *, are_free:
 
 
 def warn_of_columns(links: Links | None, header: object) -> None:
-    """Warn of ignored columns, which may be rates under another heading. This is for results that have no notes."""
-    if links is not None and links.ignored_columns and not (header or links.losses):
-        warn_of(f"{links.name}: {listed(links.ignored_columns, most=4)} had no role; to use a column, pass header=")
+    """Warn of ignored columns that may be rates under another heading. This is for results that have no notes."""
+    if links is not None and links.possible_rates and not (header or links.losses):
+        warn_of(
+            f"{links.name}: {listed(links.possible_rates, most=4)} had no role, but may hold rates; name the role of "
+            "each column in header=, with loss or delivery for rates, and - to ignore one"
+        )
 
 
 def named_by(counts: LabelCounts | None, names: NodeNames) -> NodeNames:

@@ -89,7 +89,8 @@ def as_schedule(
     Returns
     -------
     Schedule
-        The schedule, with the failures that you passed.
+        The schedule, with the failures that you passed. It is meant for the real links, and so does not simulate a
+        graph's own loss rates.
 
     Raises
     ------
@@ -103,9 +104,8 @@ def as_schedule(
     Warns
     -----
     InputWarning
-        If the graph has loss rates: the schedule is meant for the real links, and does not simulate their failures.
-        Pass ``link_failures=0`` to accept that. Also if `weights` diverge at these rates, or need over 1.5 times the
-        rounds of the default weights. Above about 1,500 nodes, only a fast divergence is found.
+        If `weights` diverge at the graph's loss rates, or need over 1.5 times the rounds of the default weights.
+        Above about 1,500 nodes, only a fast divergence is found.
 
     See Also
     --------

@@ -110,6 +110,11 @@ def saved_with_rates(world):
 OBJECTS, FILES = (frame, graph), (table, graph_file, matrix_with_header, saved_with_rates)
 # These refuse a schedule, or failures that are passed to them.
 REFUSE_SAVED = {"design", "design_graph", "beta", "slem", "fiedler_value", "prove_exact_averaging", "topokit export"}
+# Loss rates cannot change these results: a schedule for the real links, what its matrices are, and that it is not exact.
+NEED_NO_RATES = {
+    *("as_schedule", "design", "design_graph", "topokit design", "topokit export"),
+    *("beta", "slem", "fiedler_value", "prove_exact_averaging", "plot_graph", "plot_weights"),
+}
 
 
 def case(entry, kind):
@@ -198,7 +203,9 @@ def takes(entry, option):
 def test_links_loss_rates_and_removed_nodes(ask, entry, kind):
     first = ask(entry, kind, WORLD)
     lossier = ask(entry, kind, replace(WORLD, losses=(0.7, 0.5, 0.6, 0.4)))
-    assert (lossier.numbers == first.numbers) == (UNUSED in first.notes)
+    are_rates_passed = kind is saved_with_rates
+    assert (lossier.numbers == first.numbers) == (entry in NEED_NO_RATES and not are_rates_passed)
+    assert UNUSED not in first.notes
     # One more node changes the result, unless it is removed again.
     larger = World((*WORLD.links, ("bonn", "rome")), (*WORLD.losses, 0.3))
     assert ask(entry, kind, larger).numbers != first.numbers

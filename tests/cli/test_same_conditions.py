@@ -1,6 +1,7 @@
 """Weights, comparisons and distances are judged under the conditions that the user has described."""
 
 import json
+import warnings
 from itertools import permutations, product
 from pathlib import Path
 
@@ -89,7 +90,7 @@ def test_a_distance_shows_any_other_memory_than_the_default(screen):
         assert "0.98)" in screen("--quiet", command, "ranked.json", *more).stdout
         assert "memory" not in screen("--quiet", command, "ring", "-n", 5, *more).stdout
     assert topokit.analyze(ranked).to_dict()["memory"] == 0.98
-    with pytest.warns(InputWarning, match="pass memory=0.98"):
+    with warnings.catch_warnings(action="error"):
         assert topokit.steady_distance(ranked) == topokit.steady_distance("ring", 5)
 
 

@@ -19,6 +19,7 @@ from topokit.convergence.failures import DIVERGES, diverges, with_worst_case
 from topokit.errors import InputError, ScheduleError, located, warn_of
 from topokit.facts import warn_of_columns
 from topokit.graphs.edge_weights import warn
+from topokit.graphs.links import Links
 from topokit.inputs import Inputs, Keywords
 from topokit.kinds.failing import Failing
 from topokit.kinds.kind import is_matrix
@@ -182,11 +183,11 @@ def analyze(
     (source,) = losing_later([_source_of(what, inputs, weights)])
     schedule, facts = source.design(nodes, None, weights)
     schedule, loss = survivors_of(facts.failing(schedule, seed)[0], source, inputs.without)
-    if loss is not None and loss.is_repaired:
-        warn_of(REPAIRED)
     name = name or ("matrix" if one_matrix else schedule.name)
     with threads_for(schedule):
         report = lazy_report(schedule, name, seed, facts.label_counts, memory, rounds_per_step)._completed()
+    if isinstance(source.content, Links) and loss is not None and loss.differs_from_removal(report.gap_per_round):
+        warn_of(REPAIRED)  # other functions remove nodes only from graphs
     notes = (*report.notes, *unseen_notes(inputs.label_counts, label_counts))
     return with_loss(report, loss).having(hash=None if one_matrix else schedule.content_hash, goal=goal, notes=notes)
 
@@ -263,10 +264,13 @@ def spectral_gap(
     the whole periods that reduce the consensus error 1000-fold. It is therefore 1 for every schedule that averages
     exactly, although a single round may remove nothing.
 
-    Random rounds use the root of the expected squared error after one round. With two copies of the model, the error is
-    that of the first copy after one period. If only the rows or only the columns sum to 1, as in push-sum, the gap is
-    that of the long run: 1 - |lambda_2|^(1/period), for the product of a period. TELEPORTATION, push-pull schedules,
-    and random rounds that are not doubly stochastic have no gap.
+    If links or nodes fail, the gap is 1 - ||E[P^T (I - J) P]||_2^(1/(2T)), where P is the product of the T rounds of
+    the whole periods that reduce the expected error 1000-fold from random values. It is near the long-run rate.
+
+    Other random rounds use the root of the expected squared error after one round. With two copies of the model, the
+    error is that of the first copy after one period. If only the rows or only the columns sum to 1, as in push-sum, the
+    gap is that of the long run: 1 - |lambda_2|^(1/period), for the product of a period. TELEPORTATION, push-pull
+    schedules, and random rounds that are not doubly stochastic have no gap.
 
     Parameters
     ----------
@@ -324,7 +328,7 @@ def steady_distance(
     weights: str | None = None,
     label_counts: LabelCountsLike | None = None,
     memory: float | None = None,
-    rounds_per_step: int = 1,
+    rounds_per_step: int | None = None,
     **keywords: Unpack[Keywords],
 ) -> float:
     """Predict how far apart the nodes' models stay in training: 0 for the complete graph, 1 without communication.
@@ -342,10 +346,10 @@ def steady_distance(
     label_counts : array_like of shape (nodes, classes), mapping, str or Path, optional
         Each node's samples per class; see `topokit.skew.as_label_counts`.
     memory : float, default 0.9
-        The share of a deviation that survives a step, from 0 to 0.99. Omitting it gives a warning if the schedule was
-        ranked with another.
+        The share of a deviation that survives a step, from 0 to 0.99. `topokit.recommend` ranks schedules on given
+        links with 0.98.
     rounds_per_step : int, default 1
-        The rounds after each training step.
+        The rounds after each training step. Omitting it gives a warning if the schedule was designed for several.
     **keywords
         The keywords of `topokit.as_schedule` for the input, such as ``without`` and ``link_failures``.
 
@@ -378,10 +382,10 @@ def steady_distance(
     [0.25, 0.11, 0.0]
     """
     schedule, counts = _schedule_for_number(what, nodes, weights, Inputs.of(keywords, label_counts))
-    if memory is None and (ranked := memory_for([schedule], None)[0]) != MEMORY:
-        warn_of(f"this distance has the memory {MEMORY}; for that of the ranking and of analyze, pass memory={ranked}")
-    for note in notes_on_steps([schedule], rounds_per_step):
-        warn_of(note)
+    if rounds_per_step is None:
+        rounds_per_step = 1
+        for note in notes_on_steps([schedule], rounds_per_step):
+            warn_of(note)
     with located(schedule.name):
         if diverges(schedule.rule, thorough=True):
             raise InputError(DIVERGES)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from math import isclose
 from typing import Any
 
 import networkx as nx
@@ -79,6 +80,14 @@ class NodeLoss:
             tuple(tuple(part) for part in parts.values()),
             tuple((names[living[sender]], names[living[receiver]]) for sender, receiver in added),
         )
+
+    def differs_from_removal(self, gap: float | None) -> bool:
+        """Return whether removing the nodes before computing the weights may give other links, or another `gap`."""
+        if not self.is_repaired:
+            return False
+        if self.added_links or gap is None or self.remaining_gap is None:
+            return True
+        return not isclose(gap, self.remaining_gap)
 
     def headline(self) -> str:
         """Say whether the survivors are connected, and whether the rest of the report depends on added links."""

@@ -87,7 +87,7 @@ def prove_exact_averaging(
         Raise `ConvergenceError` if the proof takes more multiplications (1e9 take seconds).
     **keywords
         The keywords of `topokit.as_schedule` for the input, such as ``without`` and ``link_failures``.
-        The proof is for reliable links, and a warning says so if the graph has loss rates.
+        The proof is for reliable links. If it holds and the graph has loss rates, a warning says so.
 
     Returns
     -------
@@ -120,11 +120,16 @@ def prove_exact_averaging(
     [True, False]
     """
     period: Any = rounds  # a proof must be about the user's own matrices, even if they hold only 0 and 1
+    facts = None
     if keywords or not are_matrices(rounds):
-        period, copies = _period(as_schedule(rounds, nodes, **keywords))
+        schedule, facts = Source.alone(rounds, Inputs.of(keywords)).design(nodes)
+        period, copies = _period(facts.unmeasured().failing(schedule)[0])
     period = list(period) if isinstance(period, Iterator) else period
     _warn_if_one_sided(period, "the proof", copies)
-    return averaging.prove_exact_averaging(period, copies=copies, max_work=max_work)
+    proof = averaging.prove_exact_averaging(period, copies=copies, max_work=max_work)
+    if proof.status != "false" and facts is not None:  # failures cannot make a schedule exact
+        facts.warn_of_unused_rates()
+    return proof
 
 
 @checks_positions
@@ -184,7 +189,10 @@ def worst_case_rounds(
         return worst_case_of_any(matrices, factor, copies)
     base, facts = Source.alone(rounds, Inputs.of(keywords)).design(nodes)
     warn_of_columns(facts.links, keywords.get("header"))
-    (schedule,) = (facts if factor == FACTOR else facts.unmeasured()).failing(base)
+    if factor != FACTOR:
+        facts.warn_of_unused_rates()
+        facts = facts.unmeasured()
+    (schedule,) = facts.failing(base)
     if isinstance(rule := schedule.rule, Failing) and rule.base.period and factor == FACTOR:
         found = with_worst_case(rule, under_failures(rule))
         if found.worst_case is None:
@@ -396,7 +404,7 @@ def fiedler_value(graph: ScheduleLike, nodes: int | None = None, **keywords: Unp
         warn_if_weighted(graph, "fiedler_value")
         numbered: Any = graph
         if isinstance(graph, nx.Graph) and (facts := Source.alone(graph, Inputs.of(keywords)).facts):
-            numbered = cast(Links, facts.unmeasured().links).graph
+            numbered = cast(Links, facts.links).graph
         return spectral.fiedler_value(by_names([numbered])[0])
     schedule = as_schedule(graph, nodes, **keywords)
     report = Report.of(schedule.rule)

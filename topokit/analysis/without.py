@@ -58,8 +58,9 @@ def survivors_of(
         return schedule, NodeLoss(removed, True, (tuple(names),), (), is_repaired=False) if removed else None
     lost = [node_called(schedule.names, word) for word in without]
     for node in lost:
-        if isinstance(names[node], int) and names[node] != node:
-            warn_of(f"the lost node with the name {names[node]} has the rank {node}")
+        name = names[node]
+        if isinstance(name, int) and name != node and 0 <= name < schedule.nodes:  # the user may have meant a rank
+            warn_of(f"the lost node with the name {name} has the rank {node}; for rank {name}, pass {names[name]}")
     if schedule.mixing != "doubly-stochastic" and schedule.copies == 1 and len(set(lost)) < schedule.nodes:
         loss = NodeLoss.between(schedule, None, lost)
         error = CheckError if must_connect and not loss.connected else InputError

@@ -43,6 +43,8 @@ class Links:
         and ``listing``, see `NodeNames`.
     may_be_weights
         Whether they were read from matrices of ones that could also be mixing matrices.
+    possible_rates
+        The headings of a table's columns that have no role, but whose numbers could be loss or delivery rates.
     """
 
     graph: GraphLike
@@ -52,16 +54,12 @@ class Links:
     name: str = "graph"
     provenance: Mapping[str, Any] = field(default_factory=dict)
     may_be_weights: bool = False
+    possible_rates: Sequence[str] = ()
 
     @property
     def has_columns(self) -> bool:
         """Whether the links were read from a table, which ``header`` can describe."""
         return "columns" in self.provenance
-
-    @property
-    def ignored_columns(self) -> Sequence[str]:
-        """The headings of the table's columns that have no role."""
-        return self.provenance["columns"]["ignored"] if self.has_columns else ()
 
     @property
     def has_times(self) -> bool:

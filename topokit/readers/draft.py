@@ -65,6 +65,7 @@ class Draft:
     rated: list[Rated] = field(default_factory=list)
     roles: Sequence[str] = ()  # those that the user gave to the columns
     unread: set[str] = field(default_factory=set)  # the edge attributes that may have been meant as weights
+    possible_rates: Sequence[str] = ()  # see `Links`
     has_zeros: bool = False
     notes: list[str] = field(default_factory=list)
     summary: list[str] = field(default_factory=list)  # the last note, on the columns of a table
@@ -174,7 +175,8 @@ class Draft:
             nx.set_node_attributes(result, dict(enumerate(called)), "label")
         add_aliases(result, graph)
         rounds = renumbered(self.rounds, {name: order[typed] for name, typed in names.items()})
-        return Links(result, rounds, self.form, self.notes + self.summary, provenance=self.provenance)
+        notes = self.notes + self.summary
+        return Links(result, rounds, self.form, notes, provenance=self.provenance, possible_rates=self.possible_rates)
 
     def _keep_working_links(self) -> tuple[dict[tuple[Hashable, Hashable], float], str]:
         """Keep one edge for each measured link that works, and return the result of `link_losses`."""

@@ -24,9 +24,9 @@ from topokit.graphs.links import (
 from topokit.matrix import Graph
 from topokit.readers import matrix_files
 from topokit.readers.adjacency_lists import other_names, require_spaces
-from topokit.readers.draft import Draft
+from topokit.readers.draft import IDENTIFIERS, Draft
 from topokit.readers.edge_rows import EdgeTable, attributes_in, has_attributes, is_directed
-from topokit.readers.edge_tables import Reading, edge_table, is_matrix, table_with_header
+from topokit.readers.edge_tables import MEASURED, Reading, edge_table, is_matrix, table_with_header
 from topokit.readers.matrix_files import Matrices, named_numbers
 from topokit.readers.objects import converted, needs_conversion
 from topokit.readers.pajek import Pajek
@@ -35,8 +35,8 @@ from topokit.readers.rates import rates_among
 from topokit.readers.table_extras import explained, refuse, totals_row
 from topokit.readers.traces import LASTING, rounds_of_table
 from topokit.system.garbage import collector_paused
-from topokit.text.columns import IGNORED, summary
-from topokit.text.files import Table, as_text, read_bytes, read_json
+from topokit.text.columns import IGNORED, Column, summary
+from topokit.text.files import MISSING, Table, as_text, read_bytes, read_json, read_number
 
 __all__ = ["READERS", "links_of_file", "links_of_object", "read_graph", "relabel"]
 
@@ -237,6 +237,17 @@ def _note_columns(draft: Draft, table: EdgeTable) -> None:
         "used": {role: column.heading for role, column in table.used.items()},
         "ignored": [column.heading for column in table.columns if column.role == IGNORED],
     }
+    if not table.clocks:  # a trace has no rates
+        draft.possible_rates = [column.heading for column in table.columns if _may_hold_rates(column)]
+
+
+def _may_hold_rates(column: Column) -> bool:
+    """Return whether a column has no role and no other known meaning, and holds fractions or percentages."""
+    if column.role != IGNORED or column.heading.lower() in MEASURED | IDENTIFIERS:
+        return False
+    cells = {cell for cell in column.cells if cell and cell.lower() not in MISSING}
+    numbers = (read_number(cell.removesuffix("%")) for cell in cells)
+    return bool(cells) and all(number is not None and 0 <= number <= 100 for number in numbers)
 
 
 def _read_by_networkx(draft: Draft, what: str, read: Callable[[], Graph]) -> None:

@@ -154,6 +154,7 @@ class Request(Place, Learn, Choice, Problem):  # dataclasses take the fields of 
 
     def _with_facts(self, facts: Facts) -> Request:
         if self.learn or self.renumbers:  # they move the links
+            facts.warn_of_unused_rates()
             facts = facts.unmeasured()
         return replace(
             self,

@@ -225,8 +225,12 @@ class Recommendation:
             for place, c in enumerate(self.candidates, start=1)
         ]
 
+    def printed_table(self) -> tuple[list[str], list[list[Any]]]:
+        """Return the table that is shown to people. Unlike those of `table`, its columns depend on the request."""
+        return self.table()
+
     def _repr_html_(self) -> str:
-        headings, rows = self.table()
+        headings, rows = self.printed_table()
         return f"<p>{escape(self.sentence())}</p>{to_html(headings, rows[:SHOWN])}"
 
     def _way_out(self) -> str:

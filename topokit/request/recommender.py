@@ -12,8 +12,8 @@ import numpy as np
 
 from topokit.convergence.failures import DIVERGES, diverges
 from topokit.designer import design, was_interrupted
-from topokit.errors import InputError, located, warn_of
-from topokit.facts import UNUSED, add_failures, warn_of_columns
+from topokit.errors import InputError, located
+from topokit.facts import add_failures, warn_of_columns
 from topokit.graphs.edge_weights import is_weighted, warn_if_weighted
 from topokit.inputs import Reading, checked
 from topokit.kinds.link_losses import LinkLosses
@@ -257,8 +257,6 @@ def answer(request: Request, other_options: Set[str] = frozenset()) -> Answer:
     found = _renumbered(_designed(request), request)
     require_limits(found.schedule, request)
     links, nodes = request.failures
-    if found.ranking is None and request.is_measured and not nodes:
-        warn_of(f"{request.caller.origin('graph')}: {UNUSED}")
     if found.ranking is not None or not (nodes or (links and not request.is_measured)):
         return found  # the schedule is meant for real links, and so simulates no failures
     if request.learn:

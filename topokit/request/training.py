@@ -119,9 +119,18 @@ class TrainingRecommendation(Recommendation):
 
     def table(self) -> tuple[list[str], list[list[Any]]]:
         """Return the column headings and one row per candidate. Each row begins with the rank, or with ``"out"``."""
-        columns = {"topology": "label", "peers": "max_degree", "messages": "messages_per_round"}
-        columns |= {with_memory("steady distance", self.memory, self.rounds_per_step): "distance_cell"}
-        columns |= {AS_TRAINED: "score"} if any(c.score is not None for c in self.candidates) else {}
+        return self._table_with({"steady distance": "distance_cell"})
+
+    def printed_table(self) -> tuple[list[str], list[list[Any]]]:
+        """Return `table` with the memory in the distance's heading, and with the scores if there are any."""
+        measures = {with_memory("steady distance", self.memory, self.rounds_per_step): "distance_cell"}
+        if any(c.score is not None for c in self.candidates):
+            measures[AS_TRAINED] = "score"
+        return self._table_with(measures)
+
+    def _table_with(self, measures: dict[str, str]) -> tuple[list[str], list[list[Any]]]:
+        """Return the table with these headings and attributes of the candidates before the reason."""
+        columns = {"topology": "label", "peers": "max_degree", "messages": "messages_per_round", **measures}
         return ["", *columns, "why"], [
             [place if c.ranked else "out", *(getattr(c, name) for name in columns.values()), c.why]
             for place, c in enumerate(self.candidates, start=1)

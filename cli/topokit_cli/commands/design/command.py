@@ -103,7 +103,7 @@ def _design(options: DesignOptions) -> None:
     except NothingFitsError as error:
         if not options.form.json:
             with out.results_as_notes():
-                out.table(*error.ranking.table(), keys=2)
+                out.table(*error.ranking.printed_table(), keys=2)
         raise
     if found.schedule.labels and found.schedule.names.has_names and not options.form.on_terminal:
         out.note(f"nodes were numbered: {numbered(found.schedule.labels)} (all in provenance.labels)")

@@ -75,7 +75,7 @@ class TrainingResult(Result):
 
     def print_report(self) -> None:
         """Print the whole ranking."""
-        out.table(*self.ranking.table(), keys=2)
+        out.table(*self.ranking.printed_table(), keys=2)
         out.text(self.ranking.sentence())
         self._print_faster_way()
         self._print_advice()
@@ -86,7 +86,7 @@ class TrainingResult(Result):
         out.answer(f"{self._verdict()}.")
         self._print_faster_way()
         out.text()
-        headings, rows = self.ranking.table() if everything else self._short_table()
+        headings, rows = self.ranking.printed_table() if everything else self._short_table()
         out.table(headings, rows, keys=2 if everything else 1)
         out.text(f"\n{self.legend}")
         self._print_over_the_limit({row[0] for row in rows})
