@@ -16,10 +16,12 @@ from support.gossip.workers import rank, said
 class Script:
     """Each method with a `step` is something that the script may do before its steps."""
 
-    def __init__(self, overlap=False, correct_drift=True):
+    def __init__(self, overlap=False, correct_drift=True, scripted=False):
         torch.manual_seed(0)
         self.overlap = overlap
         self.model = nn.ModuleDict({name: nn.Linear(1, 1, bias=False) for name in ("online", "target")})
+        if scripted:
+            self.model.online = torch.jit.script(self.model.online)
         self.weight = self.model.online.weight
         self.optimizer = torch.optim.SGD(self.model.parameters(), 0.25)
         self.mixer = GossipMixer(self.model, "ring", optimizer=self.optimizer, correct_drift=correct_drift)
@@ -64,8 +66,33 @@ class Script:
         self.model.load_state_dict(self.first)
         self.weight.data.copy_(own)
 
+    def ema_after_clamping(self, step):
+        self.clamping(step)
+        if rank() == 0:
+            self.restored_in_place(step)
+
+    def clamping(self, step):
+        self.weight.data.clamp_(max=1)
+
+    def average(self, step):
+        self.model.load_state_dict(self.mixer.average_state_dict())
+
+    def average_in_place(self, step):
+        self.weight.data.copy_(self.mixer.average_state_dict()["online.weight"])
+
+    def in_turns(self, step):
+        if step % 2:
+            self.own_model(step)
+        else:
+            self.own_optimizer(step)
+
     def rollback(self, step):
-        self.model.load_state_dict(self.first)
+        self.model.online.load_state_dict({"weight": self.first["online.weight"]})
+        self.own_optimizer(step)
+
+    def rollback_once(self, step):
+        if step == 8:
+            self.rollback(step)
 
     def late(self, step):
         if step == 5 + (rank() == 3):
@@ -78,15 +105,34 @@ class Script:
             self.mixer.load_state_dict(self.saved)
 
 
-def trained(action, overlap=False, steps=12, idle=(), correct_drift=True):
+def trained(action, overlap=False, steps=12, idle=(), correct_drift=True, scripted=False):
     """Return the warnings and the error, and the final weight."""
-    script = Script(overlap, correct_drift)
+    script = Script(overlap, correct_drift, scripted)
 
     def train():
         with script.mixer.join():
             script.train(action, 2 if rank() in idle else steps)
 
     return said(train), script.weight.item()
+
+
+def resumed_with_outer_steps(scripted):
+    """Load the mixer and other weights in the middle of a run, and return the final weight."""
+    torch.manual_seed(0)
+    model = nn.Linear(1, 1, bias=False)
+    if scripted:
+        model = torch.jit.script(model)
+    optimizer = torch.optim.SGD(model.parameters(), 0.25)
+    mixer = GossipMixer(model, "ring", outer="gossip-diloco", every=2)
+    for step in range(8):
+        if step == 2:
+            mixer.load_state_dict(deepcopy(mixer.state_dict()))
+        if step == 4:
+            model.load_state_dict({"weight": torch.full((1, 1), 9.0)})
+        model.weight.grad = model.weight.detach() - rank()
+        optimizer.step()
+        mixer.mix()
+    return model.weight.item()
 
 
 def publishes_after_a_rollback():

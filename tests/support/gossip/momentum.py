@@ -40,7 +40,7 @@ class Case(NamedTuple):
     """`special` is "hooks", "callback", "resumed", "masters", "FSDP2", "unfrozen" or "two optimizers".
 
     `mixing` is a `momentum_mixing`, or "drift" for the drift correction, which alone uses `adam` and `reloads`.
-    With `reloads`, ranks load zeros before step `LATE`, in place like ``torch.distributed.checkpoint``.
+    With `reloads`, ranks roll back to zeros before step `LATE`, in place like ``torch.distributed.checkpoint``.
     """
 
     mixing: str
@@ -193,7 +193,8 @@ class Run:
                     held = [x for each in self.optimizers for group in each.param_groups for x in group["params"]]
                     for x in (*self.model.parameters(), *held):
                         x.detach().zero_()
-                    self.model.load_state_dict(self.model.state_dict())
+                    for part in (self.model, *self.optimizers):
+                        part.load_state_dict(part.state_dict())
                 if step == LATE:
                     self.model.requires_grad_(True)
                 if calls and self.case.overlap:

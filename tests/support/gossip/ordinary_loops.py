@@ -172,7 +172,8 @@ class Equations:
             return
         if "model" in self.has:
             self.X = np.where(who, saved["X"], self.X)
-            self.D = self.D * ("one rank" in self.has)
+        if {"model", "optimizer"} <= self.has and "one rank" not in self.has:
+            self.D = 0 * self.D
         if "optimizer" in self.has:
             self.M, self.V, self.T = (np.where(who, saved[name], getattr(self, name)) for name in "MVT")
             self.Q = np.where(who, saved["M" if self.case.overlap else "Q"], self.Q)

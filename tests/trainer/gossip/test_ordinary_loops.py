@@ -18,6 +18,7 @@ ROLLBACK = "spike, model, optimizer"
 SCRIPTS = [
     "uneven",
     ROLLBACK,
+    "model",
     "spike, model, clear",
     "spike, mixer, model, optimizer",
     f"{ROLLBACK}, mixer",
@@ -26,7 +27,7 @@ SCRIPTS = [
     "swap, overflow, plateau, clamp",
     "pretrained, clip, freeze, wrapper",
 ]
-MORE = [f"{ROLLBACK}, hooks, wrapper", "uneven, hooks", "overflow, hooks", "model", "compile"]
+MORE = [f"{ROLLBACK}, hooks, wrapper", "uneven, hooks", "overflow, hooks", "compile"]
 
 
 @pytest.mark.parametrize("script", [*SCRIPTS, *(pytest.param(each, marks=pytest.mark.slow) for each in MORE)])

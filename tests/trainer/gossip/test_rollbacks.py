@@ -1,21 +1,29 @@
 """Only a rollback discards the drift correction, and one that cannot work is reported."""
 
+from functools import partial
 from itertools import product
 
 import pytest
 
-from support.gossip.loads import publishes_after_a_rollback, trained
+from support.gossip.loads import publishes_after_a_rollback, resumed_with_outer_steps, trained
 from support.gossip.workers import run_all
 
 pytestmark = [pytest.mark.integration, pytest.mark.dist]
 
 BOTH = (False, True)
-HARMLESS = ("target", "own_optimizer", "own_model", "ema", "ema_in_place", "restored_in_place")
+HARMLESS = ("target", "own_optimizer", "own_model", "ema", "ema_in_place", "restored_in_place", "in_turns")
+# Each of these loads only weights, and should act like the second action, which calls no load_state_dict.
+ALIKE = {"average": "average_in_place", "ema_after_clamping": "clamping"}
 
 
 @pytest.fixture(scope="module")
 def found():
-    calls = {case: (trained, *case) for case in product((*HARMLESS, "nothing", "rollback", "late"), BOTH)}
+    actions = (*HARMLESS, *ALIKE, *ALIKE.values(), "nothing", "rollback", "rollback_once", "late")
+    calls = {case: (trained, *case) for case in product(actions, BOTH)}
+    calls |= {
+        ("scripted", action): (partial(trained, scripted=True), action) for action in ("nothing", "rollback_once")
+    }
+    calls |= {("outer", scripted): (resumed_with_outer_steps, scripted) for scripted in BOTH}
     calls["rest"] = trained, "nothing", False, 260
     calls["store"] = (publishes_after_a_rollback,)
     return run_all(4, calls)
@@ -25,6 +33,18 @@ def found():
 @pytest.mark.parametrize("action", HARMLESS)
 def test_harmless_loads_change_nothing(found, action, overlap):
     assert found[action, overlap] == found["nothing", overlap]
+
+
+@pytest.mark.parametrize("overlap", BOTH)
+@pytest.mark.parametrize("action", ALIKE)
+def test_loading_only_weights_keeps_the_correction(found, action, overlap):
+    assert found[action, overlap] == found[ALIKE[action], overlap]
+
+
+def test_torchscript_models_train_and_load_like_others(found):
+    for action in ("nothing", "rollback_once"):
+        assert found["scripted", action] == found[action, False]
+    assert found["outer", True] == found["outer", False]
 
 
 @pytest.mark.parametrize("overlap", BOTH)

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ChainedScheduler, OneCycleLR, SequentialLR
+from torch.utils.hooks import RemovableHandle
 
 from topokit_trainer.common.messages import warn
 
@@ -239,3 +240,9 @@ def parameter_setter(model: nn.Module, names: Sequence[str]) -> Callable[[Sequen
             table[key] = tensors[number]
 
     return set_parameters
+
+
+def register_load_pre_hook(module: nn.Module, hook: Callable[..., None]) -> RemovableHandle:
+    """Do what ``module.register_load_state_dict_pre_hook`` does, which a ScriptModule refuses."""
+    handle: RemovableHandle = nn.Module._register_load_state_dict_pre_hook(module, hook, with_module=True)
+    return handle

@@ -4,9 +4,10 @@
 
 - ``message_dtype="int8"`` rounds outliers, such as masks of -10000, separately. Values below 1/8000 of the largest
   remaining one in their group are not mixed. ``"bfloat16"``, the same cast as ``compressor="bf16"``, has no such limit.
-- ``correct_drift`` starts anew if all ranks with data call ``load_state_dict`` on the model or the optimizer after the
-  same step, unless they load the mixer too, or swap their weights back. A rank that loads waits for the others to reach
-  that step. Only loading the mixer cancels a round that ``start()`` has begun.
+- ``correct_drift`` starts anew if all ranks with data call ``load_state_dict`` on both the model and the optimizer
+  after the same step, unless they load the mixer too. If the mixer has only a list of parameters, the optimizer
+  suffices. Such a rank waits for the others to reach that step. Only loading the mixer cancels a round that ``start()``
+  has begun.
 - ``correct_drift`` needs equal learning rates, which ``start()`` reads. Inside ``join()``, ranks without data follow
   the others' rates, but their schedulers do not; with several uneven epochs, compute the rate from the epoch or from
   ``mixer.rounds``. With Adam, a GPU keeps another copy for the second moment, and AMSGrad's maximum stays local.
@@ -79,7 +80,7 @@
 `methods`                                      the group and the checks for each method
 `counting`, `group`, `memory`                  one rank's steps and rounds; keeping the ranks' outer state consistent
 `ranks`, `sites`, `initial_sync`, `broadcast`  the process group, DDP inside a site, and the initial broadcast
-`coordinator`                                  handling ranks that stop early
+`coordinator`                                  handling ranks that stop early or are lost
 `advice`                                       what to change if rounds wait too long, or have not begun
 `averaged`, `followed`                         the mean of all models; copying the state that has no mean
 `momentum`                                     mixed and quasi-global momentum

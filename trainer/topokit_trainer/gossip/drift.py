@@ -161,9 +161,9 @@ class CorrectedGroup(GossipGroup):
         if not all(has_rolled_back for has_rolled_back, _ in descriptions):
             # The other ranks do not wait here, and may have used their corrections already.
             self._warn_once(
-                f"only some ranks have loaded other weights before this step, so {OPTION} keeps its correction, which "
-                "can bring a loss spike back; roll back on all ranks before the same step, for example after an "
-                "all-reduce of the decision"
+                f"only some ranks have loaded the model and the optimizer before this step, so {OPTION} keeps its "
+                "correction, which can bring a loss spike back; roll back on all ranks before the same step, for "
+                "example after an all-reduce of the decision"
             )
             return
         zero_each_(self._correction.stacks)
@@ -171,19 +171,15 @@ class CorrectedGroup(GossipGroup):
         self._discards.append(self.steps)
         if len(self._discards) == REPEATS and 0 <= self.steps - self._discards[0] < SPAN:
             self._warn_once(
-                f"{OPTION} has discarded its correction {REPEATS} times within {SPAN} steps, because training "
-                "continued from other weights after load_state_dict. This weakens the correction; if these are not "
-                "rollbacks, copy the values in place instead, and otherwise load the mixer's state too"
+                f"{OPTION} has discarded its correction {REPEATS} times within {SPAN} steps, because the model and "
+                "the optimizer were loaded. This weakens the correction; load the mixer's state with them, or load "
+                "only the weights"
             )
 
     def _warn_once(self, message: str) -> None:
         if not self._is_shadowing and message not in self._warnings:
             self._warnings.add(message)
             warn(message)
-
-    def _end_round(self) -> None:
-        super()._end_round()
-        self._rollback.after_update()
 
     def _start_gossip(self, stacks: list[Tensor], *, keep: bool) -> RoundUnderWay:
         if self._round_in_step == 0:
@@ -199,7 +195,6 @@ class CorrectedGroup(GossipGroup):
         self._moments.gather()
 
     def _apply_round(self, under_way: RoundUnderWay, stacks: list[Tensor]) -> None:
-        self._rollback.before_update()
         if not self._finite.is_failing:  # this comes first, because the parameters may be the round's own messages
             under_way.add_to(self._correction.stacks, self._finite)
         super()._apply_round(under_way, stacks + self._moments.stacks)

@@ -26,7 +26,7 @@ from topokit_trainer.mixer.checks.equal_steps import Notes
 from topokit_trainer.mixer.checks.missed_rounds import PATIENCE
 from topokit_trainer.mixer.checks.training import changed_only_by_steps, held_by
 from topokit_trainer.mixer.fingerprints import digest
-from topokit_trainer.mixer.hooks import WeakHook, never_copied, remove_lone_hooks
+from topokit_trainer.mixer.hooks import WeakHook, register_after_load, remove_lone_hooks
 from topokit_trainer.mixer.replica import Replica
 
 ROUNDING = 2**-8  # an averaged model may have been saved in bfloat16
@@ -101,8 +101,8 @@ class Checkpoints:
         """Expect the model and optimizers that `saved` describes, after so many `steps`. With None, accept any."""
         owner = self._replica.tensors.owner
         if owner is not None and not self._loads:
-            hook = owner.register_load_state_dict_post_hook(WeakHook(self._after_load))
-            finalize(self, remove_lone_hooks, never_copied(hook))
+            hook = register_after_load(owner, WeakHook(self._after_load))
+            finalize(self, remove_lone_hooks, hook)
         self._loads += 1
         self._loaded_steps = steps
         if saved is None or saved["shard"] != self._shard:  # the state of plain gossip fits all shards

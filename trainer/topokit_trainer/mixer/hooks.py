@@ -7,9 +7,10 @@ from collections.abc import Callable
 from typing import Any
 from weakref import WeakMethod
 
+from torch import nn
 from torch.utils.hooks import RemovableHandle
 
-from topokit_trainer.common.torch_private import never_compiled
+from topokit_trainer.common.torch_private import never_compiled, register_load_pre_hook
 
 
 class WeakHook:
@@ -26,6 +27,17 @@ class WeakHook:
         method = self._method()
         if method is not None:
             method(*arguments)
+
+
+def register_before_load(module: nn.Module, hook: WeakHook) -> RemovableHandle:
+    """Call `hook` before each ``load_state_dict`` of a module, which may be TorchScript, but not of its copies."""
+    return never_copied(register_load_pre_hook(module, hook))
+
+
+def register_after_load(module: nn.Module, hook: WeakHook) -> RemovableHandle:
+    """Call `hook` after each ``load_state_dict`` of a module, which may be TorchScript, but not of its copies."""
+    # A ScriptModule calls these hooks, but its own method refuses to register them.
+    return never_copied(nn.Module.register_load_state_dict_post_hook(module, hook))
 
 
 def remove_lone_hooks(*handles: RemovableHandle) -> None:

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from topokit_trainer.common.parameters.closeness import BlockSums
 from topokit_trainer.common.parameters.rows import ParameterRows, Slot, real_values
 from topokit_trainer.mixer.fingerprints import digest
-from topokit_trainer.mixer.hooks import WeakHook, never_copied, remove_lone_hooks
+from topokit_trainer.mixer.hooks import WeakHook, register_after_load, register_before_load, remove_lone_hooks
 
 
 class LoadedWeights:
@@ -48,8 +48,8 @@ class LoadedWeights:
         self._slots_of = {} if model is None else _slots_by_module(model, rows)
         before = WeakHook(self._before_load)
         after = WeakHook(self._after_load)
-        hooks = [never_copied(module.register_load_state_dict_pre_hook(before)) for module in self._slots_of]
-        hooks += [never_copied(module.register_load_state_dict_post_hook(after)) for module in self._slots_of]
+        hooks = [register_before_load(module, before) for module in self._slots_of]
+        hooks += [register_after_load(module, after) for module in self._slots_of]
 
         # None after the first step
         self._at_start: list[BlockSums] | None = [BlockSums.of(slot.parameter) for slot in rows.slots]
@@ -69,10 +69,6 @@ class LoadedWeights:
         # A single load counts even if it changes nothing, because torch.distributed.checkpoint writes the weights in
         # place before it calls load_state_dict.
         return bool(histories) and all(map(_is_restored, histories))
-
-    def includes(self, parameter: nn.Parameter) -> bool:
-        """Return whether a parameter was loaded since the last `take`, and no later load has restored it."""
-        return parameter in self._histories and not _is_restored(self._histories[parameter])
 
     def take(self) -> list[Tensor] | None:
         """Return the result of `peek` and clear it. Call this after every optimizer step."""
