@@ -26,6 +26,7 @@ from topokit.analysis.table import (
     PER_STEP,
     ROUNDS_TO_AGREE,
     VARIED,
+    WEIGHTING,
     Compared,
     Comparison,
     columns_named,
@@ -35,7 +36,7 @@ from topokit.analysis.winners import first_sentence
 from topokit.convergence import FACTOR
 from topokit.convergence.failures import UnderFailures, under_failures
 from topokit.convergence.transient import transient_iterations
-from topokit.errors import InputError, listed, located
+from topokit.errors import InputError, listed, located, warn_of
 from topokit.facts import Facts
 from topokit.inputs import Inputs, Reading
 from topokit.kinds.failing import Failing
@@ -52,7 +53,7 @@ from topokit.skew.counts import unseen_notes
 from topokit.skew.steady import memory_for, notes_on_steps
 from topokit.system.search import Search, Tell
 from topokit.text.columns import names_rates
-from topokit.text.tables import Mean
+from topokit.text.tables import Mean, weights_differ
 
 UNDER_FAILURES = ("expected_rounds", "rounds_margin", "messages_to_shrink", "drift")  # the default columns
 
@@ -113,8 +114,8 @@ def compare(
     seeds, seed : int, default 1 and 0
         Number of samples of each random topology, and the seed of the first sample.
     columns : sequence of str, optional
-        Metrics to compute, named by their keys in ``rows``. Default: all metrics, or only the goal's measure (or the
-        gap per round) if there are several numbers of nodes or seeds.
+        Metrics to compute, named by their keys in ``rows`` or by any of their printed headings. Default: all metrics,
+        or only the goal's measure (or the gap per round) if there are several numbers of nodes or seeds.
     network : Network, optional
         The network on which to predict seconds.
     message_bytes : str or float, optional
@@ -139,6 +140,11 @@ def compare(
     GraphError
         If a topology exists for none of the numbers of nodes, or accepts none of the weights.
 
+    Warns
+    -----
+    InputWarning
+        If a row is left out, for example because a topology does not exist for one of the numbers of nodes.
+
     See Also
     --------
     topokit.analyze : Compute all metrics of a schedule.
@@ -147,16 +153,15 @@ def compare(
 
     Examples
     --------
-    >>> table = compare(["hypercube", "random-regular"], [8, 12, 16], seeds=5)
+    >>> table = compare(["hypercube", "random-regular"], [8, 16], seeds=5)
     >>> print(table)
     schedule        nodes  weights  gap/round
     hypercube           8  uniform  0.5
     hypercube          16  uniform  0.4
     random-regular      8  uniform  0.5243 (0.5172 to 0.5528)
-    random-regular     12  uniform  0.2693 (0.1984 to 0.3344)
     random-regular     16  uniform  0.2252 (0.204 to 0.2726)
-    >>> len(table.rows), table.left_out[0][:37]
-    (17, 'hypercube: 1 of 3 schedules left out:')
+    >>> len(table.rows)
+    12
     """
     check_goal(goal)
     inputs = _inputs({**reading, "link_failures": link_failures, "node_failures": node_failures}, label_counts)
@@ -178,11 +183,11 @@ def compare(
     search: Search[None] = Search(tell=progress)
     total = sum(len(family.points) for family in families)
 
-    made, left_out = design_all(families, weight_options, lambda k: search.say(f"designed {k} of {total} schedules"))
+    made, not_made = design_all(families, weight_options, lambda k: search.say(f"designed {k} of {total} schedules"))
     schedules = [each.schedule for each in made]
     memory, on_memory = memory_for(schedules, memory)
     analysis = _Analysis(chosen, seed, network, size, memory, rounds_per_step)
-    left_out += analysis.notes_on_distance(schedules, on_memory)
+    left_out = [*not_made, *analysis.notes_on_distance(schedules, on_memory)]
     rows = []
     designed = with_shared_rates([(each.schedule, each.facts) for each in made])
     left_out += _notes_on_conditions(designed)
@@ -191,9 +196,13 @@ def compare(
         search.say(f"analysed {len(rows)} of {total * max(len(failures), 1)} schedules")
     rows = _with_transients(rows, chosen, sigma, zeta, left_out)
     left_out += _notes_on_gaps(rows, chosen) + _notes_on_estimates(rows, chosen)
-    rows += analysis.baselines(schedules, designed, failures, sigma, zeta, left_out)
+    missing_baselines: list[str] = []
+    rows += analysis.baselines(schedules, designed, failures, sigma, zeta, missing_baselines)
+    left_out += missing_baselines
+    for note in (*not_made, *missing_baselines):
+        warn_of(note)
     notes = (*_notes_on_input(rows), *_notes_on_failures(rows, goal), *left_out, *unseen_notes(counts, label_counts))
-    shown = _shown_columns(rows, schedules, chosen, swept, goal)
+    shown = _shown_columns(rows, chosen, swept, goal)
     table = Comparison(
         tuple(rows),
         tuple(column_with_memory(column, memory, rounds_per_step) for column in shown),
@@ -224,13 +233,15 @@ def _chosen_columns(
     seconds = ["seconds_to_shrink"] if has_network else []
     if not (names or swept or has_failures):
         return ()
+    # Rounds with failures are random, so the column of the worst case would be empty.
+    named = columns_named(names or (), shows_rounds_to_agree=goal == "agreement" or has_failures)
     if goal == "training":
-        return columns_named([*(names or ()), "steady_distance"])
+        return (*named, *columns_named(["steady_distance"]))
     if has_failures and not names:
         return columns_named([*UNDER_FAILURES, *seconds])
     if goal == "agreement":
-        return (*columns_named(names or ()), ROUNDS_TO_AGREE, *columns_named(seconds))
-    return columns_named(names or ["gap_per_round"])
+        return (*named, ROUNDS_TO_AGREE, *columns_named(seconds))
+    return named or columns_named(["gap_per_round"])
 
 
 def _listed(given: Any, kind: type) -> list[Any]:
@@ -291,10 +302,12 @@ class _Analysis(NamedTuple):
         self, named: Sequence[NamedRow], designed: Sequence[Designed], failures: Sequence[Mapping[str, Any]]
     ) -> Iterator[Compared]:
         """Yield a row for each schedule and each combination of failures."""
-        for (name, label, _), (schedule, facts), own in zip_longest(named, designed, conditions(designed)):
+        for (name, label, has_own_label), (schedule, facts), own in zip_longest(named, designed, conditions(designed)):
             for failing, cells in zip(facts.failing(schedule, self.seed), failures or [{}], strict=True):
                 row = self._row(name, failing, cells, facts)
-                yield replace(row, label=label, cells=row.cells | ({CONDITIONS.key: own} if own else {}))
+                if own:
+                    row = replace(row, cells=row.cells | {CONDITIONS.key: own})
+                yield replace(row, label=label, has_own_label=has_own_label)
 
     def notes_on_distance(self, schedules: Sequence[Schedule], on_memory: Sequence[str]) -> list[str]:
         """Return the notes on the steady distance, if the table shows it."""
@@ -450,7 +463,7 @@ def _is_underrated(one: Report, other: Report) -> bool:
 
 
 def _shown_columns(
-    rows: Sequence[Compared], schedules: Sequence[Schedule], chosen: Sequence[Column], swept: bool, goal: Goal | None
+    rows: Sequence[Compared], chosen: Sequence[Column], swept: bool, goal: Goal | None
 ) -> tuple[Column, ...]:
     """Return the columns that identify a row, plus the `chosen` columns (by default, all that have a value)."""
     if not chosen:
@@ -458,9 +471,8 @@ def _shown_columns(
         chosen += [ROUNDS_TO_AGREE] if goal == "agreement" else []
     failures = [column for column in FAILURES if any(column.key in row.cells for row in rows)]
     shown = [NAME, *(VARIED if swept else ()), *failures, *chosen]
-    weightings = {schedule.origin.weights for schedule in schedules} - {None}
-    if len(weightings) > 1:
-        shown += columns_named(["weights"])
+    if weights_differ(row.weights for row in rows):
+        shown.append(WEIGHTING)
     if any(CONDITIONS.key in row.cells for row in rows):
         shown.append(CONDITIONS)
     if any(row.report and row.report._is_lower_bound for row in rows):  # tables and plots do not show the notes

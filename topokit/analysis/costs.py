@@ -271,7 +271,7 @@ class Costs(Rates):
     @property
     @figure(
         "messages",
-        Column("messages_per_node_and_round", "messages/node", "messages", title="messages per node and round"),
+        Column("messages_per_node_and_round", "messages/node", "messages/node", title="messages per node and round"),
         Column(
             "messages_to_shrink",
             "1000x, messages",

@@ -25,8 +25,13 @@ from topokit.skew import LabelCounts
 from topokit.text.tables import distinct
 from topokit.topologies.tree_packing import TREE_PACKING
 
-# A row's name; its label for a paper, with parameters in words and without a size that all rows share; its schedule.
-NamedRow = tuple[str, str, Schedule]
+
+class NamedRow(NamedTuple):
+    """What a row is called."""
+
+    name: str
+    label: str  # for a paper: with parameters in words, and without a size that all rows share
+    has_own_label: bool
 
 
 class Item(NamedTuple):
@@ -149,7 +154,11 @@ def design_all(
 def named_rows(made: Sequence[Made], swept: bool, several_rules: bool) -> list[NamedRow]:
     """Name each row. In a sweep, the rows of a family share a name, because other columns distinguish them."""
     if swept:
-        return [(each.label or each.name, each.label or name_in_words(each.name), one) for each, _, one, _ in made]
+        families = [each.family for each in made]
+        return [
+            NamedRow(family.label or family.name, family.label or name_in_words(family.name), bool(family.label))
+            for family in families
+        ]
     schedules = [each.schedule for each in made]
     suffix = f"-{schedules[0].nodes}" if len({schedule.nodes for schedule in schedules}) == 1 else ""
     names, labels, sources, worded_sources = [], [], [], []
@@ -158,5 +167,11 @@ def named_rows(made: Sequence[Made], swept: bool, several_rules: bool) -> list[N
         labels.append(family.label or name_in_words(schedule.name.removesuffix(suffix)))
         varied = rule if several_rules else None
         sources.append(varied or family.name)
-        worded_sources.append(varied or parameters_in_words(family.name) or family.name)
-    return list(zip(distinct(names, sources), distinct(labels, worded_sources), schedules, strict=True))
+        worded_source = parameters_in_words(family.name) or family.name
+        has_namesake = any(other.schedule.name == schedule.name and other.family is not family for other in made)
+        if varied and has_namesake:
+            worded_sources.append(f"{worded_source}, {varied}")
+        else:
+            worded_sources.append(varied or worded_source)
+    own_labels = [bool(each.family.label) for each in made]
+    return list(map(NamedRow, distinct(names, sources), distinct(labels, worded_sources), own_labels))

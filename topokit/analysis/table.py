@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -15,12 +16,23 @@ from topokit.analysis.report import Report
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit.skew.memories import MEMORY
-from topokit.text.tables import Mean, distinct, find_column, format_table, is_number, show, to_csv, to_html, to_latex
+from topokit.text.tables import (
+    Mean,
+    find_column,
+    format_table,
+    is_number,
+    show,
+    to_csv,
+    to_html,
+    to_latex,
+    with_weights,
+)
 
 NAME = Column("name", "schedule", "topology", of_row=True)
+WEIGHTING = Column("weights", "weights", "weights", of_row=True)
 VARIED = (  # the columns that can differ between schedules of the same topology
     Column("nodes", "nodes", "$n$"),
-    Column("weights", "weights", "weights", of_row=True),
+    WEIGHTING,
     Column("seed", "seed", "seed", of_row=True),
 )
 FAILURES = (
@@ -39,6 +51,23 @@ DISTANCE_ERROR = Column("steady_distance_error", "error", "error")
 # The columns of a LaTeX table if the user selects none. Together, they fit the width of a page.
 MAIN = ("name", "max_degree", "period", "gap_per_round", "exact_averaging", "worst_case_rounds", "seconds_to_shrink")
 PAGE_WIDTH = 90  # characters
+# The columns of the short table on a terminal, in their order, and their headings there.
+SHORT_HEADINGS = {
+    "name": "schedule",
+    "gap_per_round": "spectral gap",
+    "steady_distance": "distance",
+    "max_degree": "peers",
+    "worst_case_rounds": "rounds",
+    "rounds_to_agree": "rounds",
+    "expected_rounds": "expected rounds",
+    "drift": "drift",
+    "messages_to_shrink": "messages",
+    "seconds_to_shrink": "seconds",
+    "exact_averaging": "exact",
+    "conditions": "failures",
+}
+# What a table may add to a heading: that the gap is a bound, or the memory and the rounds of the steady distance.
+HEADING_SUFFIX = re.compile(r", at least$| \((memory [^(),]+|(memory [^(),]+, )?\d+ rounds)\)$")
 
 
 @dataclass(frozen=True)
@@ -55,6 +84,12 @@ class Compared:
     # False hides a bound that is not comparable with the other rows, except in CSV and JSON.
     shows_transient: bool = True
     label: str = ""  # replaces the name in LaTeX and in legends
+    has_own_label: bool = False  # whether the user chose the label
+
+    @property
+    def weights(self) -> str | None:
+        """The name of the schedule's weighting, or None if its construction fixes the weights."""
+        return None if self.schedule is None else self.schedule.origin.weights
 
     def cell(self, column: Column) -> Cell:
         """Return the value in a column, or None if there is no value."""
@@ -65,13 +100,57 @@ class Compared:
         return dict(self.cells) if self.report is None else self.report.to_dict()
 
 
-def columns_named(keys: Sequence[str]) -> tuple[Column, ...]:
-    """Find columns by key or heading. An exact match is tried first, then a prefix, then a substring."""
-    known = {column.key: column for column in (NAME, *all_columns(), *VARIED, *FAILURES, EIGENVALUES)}
-    headings = {key: column.heading for key, column in known.items()}
-    # These are not matched by a prefix, so that prefixes stay unique.
-    by_key_only = {column.key: column for column in (ROUNDS_TO_AGREE, DISTANCE_ERROR, *PER_STEP)}
-    return tuple(by_key_only.get(key) or known[find_column(key, headings)] for key in keys)
+def columns_named(names: Sequence[str], *, shows_rounds_to_agree: bool = False) -> tuple[Column, ...]:
+    """Find columns by their key or any of their headings, or else by a prefix or a substring.
+
+    The heading "rounds" stands above the worst case, unless the table `shows_rounds_to_agree`.
+    """
+    by_full_name = _columns_by_full_name()
+    if shows_rounds_to_agree:
+        by_full_name["rounds"] = ROUNDS_TO_AGREE
+    headings = {column.key: column.heading for column in _abbreviable_columns()}
+    columns = []
+    for name in names:
+        full_name = HEADING_SUFFIX.sub("", name)
+        if full_name not in by_full_name:
+            full_name = find_column(name, headings, by_full_name)
+        columns.append(by_full_name[full_name])
+    return tuple(columns)
+
+
+def _abbreviable_columns() -> tuple[Column, ...]:
+    """Return the columns that a part of their name selects. More of them would make such parts ambiguous."""
+    return (NAME, *all_columns(), *VARIED, *FAILURES, EIGENVALUES)
+
+
+def _columns_by_full_name() -> dict[str, Column]:
+    """Return all columns by their keys, and by their headings in text, LaTeX and HTML."""
+    by_name: dict[str, Column] = {}
+    for column in (*_abbreviable_columns(), ROUNDS_TO_AGREE, DISTANCE_ERROR, CONDITIONS, *PER_STEP):
+        for name in (column.key, column.heading, SHORT_HEADINGS.get(column.key), column.latex, column.title):
+            if name:
+                by_name.setdefault(name, column)
+    return by_name
+
+
+def split_column_names(text: str) -> list[str]:
+    """Split a list of columns at its commas, except for those within a heading.
+
+    Examples
+    --------
+    >>> split_column_names("gap, peers,1000x, worst")
+    ['gap', 'peers', '1000x, worst']
+    """
+    full_names = _columns_by_full_name()
+    names: list[str] = []
+    for part in text.split(","):
+        if names:
+            joined = f"{names[-1]},{part}".strip()
+            if HEADING_SUFFIX.sub("", joined) in full_names:
+                names[-1] = joined
+                continue
+        names.append(part.strip())
+    return names
 
 
 @dataclass(frozen=True)
@@ -79,7 +158,7 @@ class Comparison:
     """A table that compares schedules, as returned by `topokit.compare`.
 
     In text, notebook and LaTeX output, schedules that differ only in their seed are merged into one row, which shows
-    the mean, the minimum and the maximum.
+    the mean, the minimum and the maximum. If the weightings differ, a column or the rows' names show them.
 
     Attributes
     ----------
@@ -156,8 +235,13 @@ class Comparison:
         """Return the headings and rows of the table, with rows that differ only in their seed merged."""
         columns = [column for column in shown if column.key != "seed"]
         groups: dict[Any, list[dict[str, Any]]] = {}
+        names = [row.name for row in self.compared]
+        if latex:
+            names = [row.label or row.name for row in self.compared]
+        if WEIGHTING not in columns:
+            names = with_weights(names, [row.weights for row in self.compared])
         for place, compared in enumerate(self.compared):
-            row: dict[str, Any] = self.rows[place] | ({"name": compared.label or compared.name} if latex else {})
+            row: dict[str, Any] = self.rows[place] | {"name": names[place]}
             if compared.report is not None:
                 row |= {column.key: column.shown(compared.report) for column in columns if column.marked}
             if not compared.shows_transient:
@@ -177,7 +261,7 @@ def _sizes_as_columns(rows: Sequence[Sequence[Any]]) -> tuple[list[str], list[li
         values.setdefault((name, weights), {})[nodes] = value
     if len(sizes) < 2 or sum(map(len, values.values())) < len(rows):  # namesakes would share a cell
         return None
-    labels = distinct([name for name, _ in values], [weights for _, weights in values])
+    labels = with_weights([name for name, _ in values], [weights for _, weights in values])
     table = [[label, *map(own.get, sizes)] for label, own in zip(labels, values.values(), strict=True)]
     if max(map(len, format_table(["", *(f"n={size}" for size in sizes)], table))) > PAGE_WIDTH:
         return None

@@ -49,7 +49,7 @@ def _hardest_rows(table: Comparison) -> tuple[list[Compared], str]:
 
 def _own_failures(table: Comparison) -> list[str]:
     """Describe the failures that came with the rows, and that no option shows."""
-    if CONDITIONS in table.columns:
+    if any(CONDITIONS.key in row.cells for row in table.compared):
         return ["failures that differ between the rows"]
     all_fail = all(row.schedule is not None and row.schedule.kind == "failures" for row in table.compared)
     if not all_fail or any(column in table.columns for column in FAILURES):
@@ -59,11 +59,11 @@ def _own_failures(table: Comparison) -> list[str]:
 
 def _by_name(rows: Sequence[Compared]) -> dict[str, list[Compared]]:
     """Group the seeds of each schedule. A name with several weightings gets the weighting."""
-    weighted = {(row.name, row.cells.get("weights")) for row in rows}
+    weighted = {(row.name, row.weights) for row in rows}
     named: dict[str, list[Compared]] = {}
     for row in rows:
         is_ambiguous = sum(name == row.name for name, _ in weighted) > 1
-        named.setdefault(row.name + (f" ({row.cells['weights']})" if is_ambiguous else ""), []).append(row)
+        named.setdefault(row.name + (f" ({row.weights})" if is_ambiguous else ""), []).append(row)
     return named
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from topokit.registry import TOPOLOGIES
+from topokit.registry import TOPOLOGIES, WEIGHTS
 from topokit.schedule import Schedule
 from topokit.text.commands import command_line
 
@@ -22,6 +22,8 @@ def design_command(schedule: Schedule) -> str | None:
         return None
     entry, preset = TOPOLOGIES.resolve(name)
     if entry.takes_graph and not TOPOLOGIES.knows(str(given.get("graph"))):  # the user's own graph
+        return None
+    if origin.weights is not None and origin.weights not in WEIGHTS:  # the user's own weighting
         return None
     weights = str(origin.weights) if entry.leaves_weights and origin.weights != entry.weights else None
     changed = [

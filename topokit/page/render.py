@@ -21,14 +21,15 @@ from topokit.analysis.report import THEORY_COLUMNS, Report, answer, grouped_line
 from topokit.errors import InputError, count
 from topokit.page.command import design_command
 from topokit.pictures import caption, plot_consensus, plot_graph, plot_spectra, plot_weights
-from topokit.pictures.figures import Analysed
+from topokit.pictures.figures import Analysed, show_weights
 from topokit.pictures.round_panels import first_rounds, is_long_trace
+from topokit.pictures.spectra import plot_known_spectra
 from topokit.pictures.style import figure_bytes
 from topokit.schedule import Schedule
 from topokit.text.answers import winner
 from topokit.text.commands import command_line
 from topokit.text.files import write_text
-from topokit.text.tables import distinct, show
+from topokit.text.tables import distinct, show, weights_differ
 from topokit.weights.optimal.recheck import summary
 
 if TYPE_CHECKING:
@@ -41,6 +42,7 @@ MAX_ROUNDS_LISTED = 500
 MAX_TEXT = 600  # longer values are truncated to this many characters
 WIDTH = 4.3  # figure width in inches, at which 10-point text is 10 pixels high on a phone
 VECTORS = 400_000  # an SVG of more bytes than this is replaced by a PNG
+NO_VALUE = "–"
 COLUMNS = {"slem": "SLEM", "beta": "beta", "max_in_degree": "max in-degree", "max_out_degree": "max out-degree"}
 TERMS = {  # glossary entries for the terms in pictures and tables
     "SLEM": (
@@ -124,22 +126,36 @@ def _overview(entries: Mapping[str, PageEntry]) -> str:
     figures = {name: key_figures(entry.report) for name, entry in entries.items()}
     for name in incomparable((name, entry.report) for name, entry in entries.items()):
         figures[name] = key_figures(entries[name].report.having(transient=None))
-    mixing = {name: entry.schedule for name, entry in entries.items() if entry.schedule.mixing != "push-pull"}
-    analysed = Analysed(mixing, {name: entries[name].report for name in mixing})
-    draw = partial(plot_consensus, analysed, seed=next(iter(entries.values())).report.seed, width=WIDTH)
+    weightings = {name: entry.schedule.origin.weights for name, entry in entries.items()}
+    if weights_differ(weightings.values()):
+        figures = {name: {"weights": weightings[name] or NO_VALUE, **each} for name, each in figures.items()}
+    mixing = {name: entry for name, entry in entries.items() if entry.schedule.mixing != "push-pull"}
+    schedules = show_weights({name: entry.schedule for name, entry in mixing.items()})
+    reports = {label: entry.report for label, entry in zip(schedules, mixing.values(), strict=True)}
+    analysed = Analysed(schedules, reports)
+    seed = next(iter(entries.values())).report.seed
+    consensus = partial(plot_consensus, analysed, seed=seed, width=WIDTH)
+    spectra = partial(plot_known_spectra, analysed, WIDTH)
+    pictures = _group(
+        "",
+        _picture(consensus, "Consensus distance by round of all schedules"),
+        _picture(spectra, "Spectra and spectral gaps of all schedules"),
+    )
     return (
         '<section aria-labelledby="overview"><h2 id="overview">Side by side</h2>\n'
-        f"{_metrics(figures)}\n"
-        f"{_picture(draw, 'Consensus distance by round of all schedules')}</section>"
+        f"{_metrics(figures)}\n{pictures}</section>"
     )
 
 
 def _metrics(figures: Mapping[str, Mapping[str, str]]) -> str:
     """Return tables with a column for each schedule, because there are more metrics than schedules."""
     metrics = dict.fromkeys(metric for each in figures.values() for metric in each)
-    theory = {column.title or column.heading for column in THEORY_COLUMNS.values()}
+    # The gap is a key metric here, because the page's first sentence ranks by it.
+    theory = {column.title or column.heading for key, column in THEORY_COLUMNS.items() if key != "gap_per_round"}
     heads = ["metric", *(f'<a href="#schedule-{k}">{text(name)}</a>' for k, name in enumerate(figures))]
-    rows = {metric: [text(metric), *(text(each.get(metric, "–")) for each in figures.values())] for metric in metrics}
+    rows = {
+        metric: [text(metric), *(text(each.get(metric, NO_VALUE)) for each in figures.values())] for metric in metrics
+    }
     groups = {
         "Key metrics of all schedules": [row for metric, row in rows.items() if metric not in theory],
         "Theory": [row for metric, row in rows.items() if metric in theory],

@@ -29,7 +29,7 @@ from topokit.pictures.spectra import draw_spectra, spectra_height, spectra_of
 from topokit.pictures.style import new_figure, styled
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
-from topokit.text.tables import is_number
+from topokit.text.tables import is_number, with_weights
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -225,14 +225,16 @@ def _values_by_column(comparison: Comparison, across: Column, line_of_row: list[
 
 
 def _sweep_styles(comparison: Comparison, line_of_row: list[Line]) -> dict[Line, dict[str, Any]]:
-    """Return each line's colour, marker, dashes and label. The label names the weighting if a topology has several."""
-    schedules = {line: row.schedule for line, row in zip(line_of_row, comparison.compared, strict=True)}
-    labels = {row.name: row.label for row in comparison.compared}
-    weightings = Counter((name, failures) for name, _, failures in schedules)
-    styles = dict(zip(schedules, topology_styles(list(schedules.values())), strict=True))
-    for (name, weights, failures), style in styles.items():
-        weighting = f", {weights}" if weightings[name, failures] > 1 else ""
-        style["label"] = (labels.get(name) or name) + weighting + failures
+    """Return each line's colour, marker, dashes and label. The labels name the weightings if these differ."""
+    rows = dict(zip(line_of_row, comparison.compared, strict=True))
+    labels = with_weights([row.label or row.name for row in rows.values()], [row.weights for row in rows.values()])
+    weightings = Counter((name, failures) for name, _, failures in rows)
+    styles = dict(zip(rows, topology_styles([row.schedule for row in rows.values()]), strict=True))
+    for (line, row), label in zip(rows.items(), labels, strict=True):
+        name, _, failures = line
+        # The user's own label stays as it is, unless several weightings share it.
+        keeps_label = row.has_own_label and weightings[name, failures] == 1
+        styles[line]["label"] = (row.label if keeps_label else label) + failures
     return styles
 
 

@@ -89,7 +89,7 @@ def plot_consensus(
     ----------
     schedules : Schedule, str, Path or graph, a list of them, a mapping from label to them, or a Comparison
         Each is anything that `topokit.as_schedule` accepts. A list of matrices is one period, with a warning; to
-        compare matrices, give them labels.
+        compare matrices, give them labels. If the weightings differ, the figure names them, unless you pass labels.
     nodes : int, optional
         Number of nodes. Required for names of topologies.
     weights : str or sequence of str, optional

@@ -5,11 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 from topokit.analysis.table import Comparison
-from topokit.errors import InputError
+from topokit.errors import InputError, listed, warn_of
 from topokit.pictures.figures import CAPTIONS, add_legend, canvas, scale_to, topology_styles
 from topokit.pictures.style import MUTED, line_styles
 from topokit.request.ranking import Recommendation
 from topokit.skew.memories import MEMORY, with_memory
+from topokit.text.tables import with_weights
 
 Points = dict[str, tuple[float, float]]  # messages and distance by label
 
@@ -63,14 +64,21 @@ def plot_steady_distance(result: Recommendation | Comparison, *, width: float = 
 
 
 def _of_comparison(table: Comparison) -> Points:
-    reports = [(row.label or row.name, row.report) for row in table.compared if row.report is not None]
+    labels = [row.label or row.name for row in table.compared]
+    if not any(row.has_own_label for row in table.compared):
+        labels = with_weights(labels, [row.weights for row in table.compared])
+    reports = [(label, row.report) for label, row in zip(labels, table.compared, strict=True) if row.report is not None]
     if len(dict(reports)) < len(reports):
         raise InputError("a schedule has several rows in this comparison; draw it with plot_sweep")
-    return {
+    points = {
         label: (table.rounds_per_step * report.messages_per_node_and_round, report.steady_distance)
         for label, report in reports
         if report.steady_distance is not None
     }
+    missing = [label for label, _ in reports if label not in points]
+    if points and missing:
+        warn_of(f"left out of the figure, because there is no steady distance: {listed(missing)}")
+    return points
 
 
 def _of_ranking(ranking: Recommendation) -> tuple[Points, Points, list[dict[str, Any]]]:

@@ -26,7 +26,7 @@ from topokit.pictures.style import COLOURS, DASHES, line_styles, new_figure, sty
 from topokit.readers.objects import needs_conversion
 from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
-from topokit.text.tables import distinct, split_math
+from topokit.text.tables import LABEL_WITH_DETAILS, distinct, split_math, with_weights
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -78,7 +78,10 @@ def labelled(
     uses_rates: bool = True,
     seed: int = 0,
 ) -> Mapping[str, Schedule]:
-    """Return a mapping from label to schedule, with one schedule for each item and each rule for weights."""
+    """Return a mapping from label to schedule, with one schedule for each item and each rule for weights.
+
+    If the weightings differ, the labels name them, except for labels that the user chose.
+    """
     if isinstance(schedules, Analysed) and schedules:
         return schedules
     rules = [weights] if weights is None or isinstance(weights, str) else weights
@@ -95,7 +98,20 @@ def labelled(
             details.append(name_of(item))
         else:
             details.append(schedule.origin.weights or schedule.kind)
-    return dict(zip(distinct(names, details), made, strict=True))
+    named = dict(zip(distinct(names, details), made, strict=True))
+    has_own_labels = any(label is not None for label, _ in items)
+    if isinstance(schedules, Comparison) and not any(row.has_own_label for row in schedules.compared):
+        has_own_labels = False  # they are the names of its rows
+    if has_own_labels:
+        return named
+    return show_weights(named)
+
+
+def show_weights(named: Mapping[str, Schedule]) -> dict[str, Schedule]:
+    """Add each schedule's weighting to its label, if the weightings differ."""
+    labels = with_weights(list(named), [schedule.origin.weights for schedule in named.values()])
+    # A new label may equal another one, whose schedule would then be lost.
+    return dict(zip(distinct(labels, list(named)), named.values(), strict=True))
 
 
 def _items(schedules: Any) -> list[tuple[str | None, ScheduleLike]]:
@@ -215,7 +231,7 @@ def add_legend(axes: Any, lines: Mapping[str, Any], own: bool, title: str = "") 
     below = own and (width < WIDE or len(lines) > 2 * height or axes.get_gridspec().ncols > 1)
     size = font_size(axes) - below  # the smaller font fits two columns of names into one column of a paper
     in_wide_figure = width / 2 - 0.7 if below else 2.0  # below the curves, there is room for two wide columns
-    labels = [fitted(label, in_wide_figure if width >= WIDE else width - 0.7, size, 3) for label in lines]
+    labels = [fitted_label(label, in_wide_figure if width >= WIDE else width - 0.7, size, 3) for label in lines]
     if below:
         place = {
             "loc": "outside lower left",
@@ -277,6 +293,17 @@ def fitted(text: str, inches: float, size: float, lines: int = 2) -> str:
             found[-1] += "..."
             break
     return "\n".join(line.rstrip() for line in found)
+
+
+def fitted_label(label: str, inches: float, size: float, lines: int) -> str:
+    """Fit a schedule's label like `fitted`. If it is too long, keep a line for its details, such as the weighting."""
+    whole = fitted(label, inches, size, lines)
+    match = LABEL_WITH_DETAILS.fullmatch(label)
+    if match is None or not whole.endswith("..."):
+        return whole
+    name = match["name"]
+    details = label.removeprefix(name)
+    return f"{fitted(name, inches, size, lines - 1)}\n{fitted(details, inches, size, 1)}"
 
 
 def _words(text: str, inches: float, size: float) -> Iterator[str]:

@@ -13,8 +13,9 @@ from topokit.analysis.timeline import Timeline
 from topokit.convergence.messages import counts_by_round
 from topokit.errors import InputError
 from topokit.kinds.failing import Failing
-from topokit.pictures.figures import canvas, fitted, font_size
+from topokit.pictures.figures import canvas, fitted_label, font_size
 from topokit.schedule import Schedule
+from topokit.text.tables import LABEL_WITH_DETAILS
 
 MAX_ROUNDS_DRAWN = 24  # default maximum number of rounds per schedule
 MAX_RANDOM_DRAWN = 4  # default number of rounds for a schedule without a period
@@ -80,9 +81,12 @@ def round_panels(
     columns, side = _grid(len(shown) if flat else longest, 4 if flat else 5, nodes, width)
     row_length = 1 if flat or ax is not None else columns
     cells = _cells(shown, row_length)
-    with canvas(
-        ax, columns * side, ceil(len(cells) / columns) * (height * side + 0.5), len(cells), columns
-    ) as all_axes:
+    row_height = height * side + 0.5
+    title_lines = 2
+    if row_length == 1 and any(map(LABEL_WITH_DETAILS.fullmatch, named)):  # a narrow title needs a line for these
+        row_height += 0.2
+        title_lines += 1
+    with canvas(ax, columns * side, ceil(len(cells) / columns) * row_height, len(cells), columns) as all_axes:
         panels = []
         for axes, cell in zip(all_axes, cells, strict=True):
             if cell is None:
@@ -91,15 +95,15 @@ def round_panels(
             panel = RoundPanel(
                 axes, *cell, side if ax is None else min(axes.bbox.width, axes.bbox.height / height) / axes.figure.dpi
             )
-            _label(panel, shown[panel.label], named[panel.label].period, row_length)
+            _label(panel, shown[panel.label], named[panel.label].period, row_length, title_lines)
             panels.append(panel)
         yield panels
 
 
-def _label(panel: RoundPanel, rounds: Sequence[int], period: int | None, row_length: int) -> None:
+def _label(panel: RoundPanel, rounds: Sequence[int], period: int | None, row_length: int, title_lines: int) -> None:
     size = font_size(panel.axes)
     if panel.position == 0:
-        panel.axes.set_title(fitted(panel.label, row_length * panel.side - 0.15, size + 1), pad=2)
+        panel.axes.set_title(fitted_label(panel.label, row_length * panel.side - 0.15, size + 1, title_lines), pad=2)
     if period != 1:
         part = f" of {period}" if period is not None and period > len(rounds) else ""
         panel.axes.set_xlabel(f"round {rounds[panel.position]}{part}", fontsize=size - 1, labelpad=1)

@@ -21,6 +21,7 @@ from topokit.pictures.figures import (
     Weights,
     canvas,
     fitted,
+    fitted_label,
     font_size,
     labelled,
     reports_of,
@@ -45,6 +46,7 @@ IMAGINARY = 0.46 * TALL  # in row heights: the imaginary unit
 TIED = 1e-4
 ARROW = 0.6  # a gap has room for an arrow if its product with the width in inches exceeds this
 ROW, NARROW_ROW = 0.52, 0.26  # row height in inches, for wide figures and for narrow figures
+LONG_LABEL, LONG_LABEL_ROW = 20, 0.34  # in a narrow figure, more characters may need three lines, and so higher rows
 
 
 class SpectrumOfPeriod(NamedTuple):
@@ -137,6 +139,16 @@ def plot_spectra(
     return axes.figure if ax is None else ax
 
 
+def plot_known_spectra(schedules: Mapping[str, Schedule], width: float) -> Any:
+    """Plot spectra like `plot_spectra`, but if only some schedules have none, state the reason in their rows."""
+    spectra = spectra_of(schedules)
+    if all(isinstance(row.spectrum, str) for row in spectra.values()):
+        raise InputError("there is nothing to plot: no schedule has a spectrum")
+    with canvas(None, width, spectra_height(spectra, width)) as (axes,):
+        draw_spectra(axes, spectra)
+    return axes.figure
+
+
 def spectra_of(schedules: Mapping[str, Schedule]) -> Spectra:
     """Compute the spectra for `draw_spectra`."""
     reports = reports_of(schedules)
@@ -184,7 +196,11 @@ def _row_heights(spectra: Spectra) -> list[float]:
 def spectra_height(spectra: Spectra, width: float) -> float:
     """Return the height, in inches, that `draw_spectra` needs."""
     rows = sum(_row_heights(spectra))
-    return 0.6 + NARROW_ROW * rows if width < COLUMN else 0.8 + ROW * rows
+    if width >= COLUMN:
+        return 0.8 + ROW * rows
+    if any(len(label) > LONG_LABEL for label in spectra):
+        return 0.6 + LONG_LABEL_ROW * rows
+    return 0.6 + NARROW_ROW * rows
 
 
 def draw_spectra(axes: Axes, spectra: Spectra) -> None:
@@ -193,12 +209,15 @@ def draw_spectra(axes: Axes, spectra: Spectra) -> None:
     narrow = size < 9
     small = 6 if narrow else 7  # font size of remarks, in points
     size = 7 if narrow else size
+    remark_width = 0.38 * width
+    if not narrow:  # the labels take some of the width, and a gap can fill the right half of the rest
+        remark_width = min(remark_width, width / 2 - 0.65)
     shown: list[SpectrumOfPeriod] = []
     heights = np.array(_row_heights(spectra))
     middles = heights / 2 - heights.cumsum()
     for y, row in zip(middles, spectra.values(), strict=True):
         axes.axhline(y, color=FAINT, linewidth=0.8, zorder=0.5)
-        if words := fitted(_remark(row), 0.38 * width, small):
+        if words := fitted(_remark(row), remark_width, small, 2 if narrow else 3):
             blank = {"facecolor": "white", "linewidth": 0, "pad": 1}
             axes.text(-1, y, words, va="center", color=MUTED, fontsize=small, bbox=blank)
         if not isinstance(row.spectrum, str):
@@ -214,7 +233,7 @@ def draw_spectra(axes: Axes, spectra: Spectra) -> None:
     axes.text(1.02, 1, heading, fontsize=size, linespacing=1, va="bottom", transform=axes.transAxes)
     axes.set(xlim=(-reach, reach), ylim=(-heights.sum(), 0))
     axes.set_xticks([-1, -0.5, 0, 0.5, 1], ["-1", "-0.5", "0", "0.5", "1"])
-    labels = [fitted(label, max(width / 3.5, size / 9), size, 2 if narrow else 3) for label in spectra]
+    labels = [fitted_label(label, max(width / 3.5, size / 9), size, 3) for label in spectra]
     axes.set_yticks(middles, labels, fontsize=size, linespacing=1)
     axes.tick_params(axis="y", length=0)
     axes.grid(axis="y", visible=False)

@@ -22,6 +22,9 @@ ESCAPED |= {letter: f"{{{letter}}}" for letter in "[*"}  # at the start of a row
 LATEX_ESCAPES = str.maketrans(ESCAPED)
 FORMULA = re.compile(r"(\$(?!\s)[^$\n]+(?<![\s\\])\$(?!\d))")
 NOT_MATH = re.compile(r"[%&#]|\^\^|\\(\\|input|include|open|read|write|csname|catcode|[egx]?def|let|begin|end)")
+LABEL_WITH_DETAILS = re.compile(r"(?P<name>.*) \((?P<details>.*)\)(?P<primes>'*)")  # as `distinct` writes it
+# Labels use the short name that ``--weights`` accepts, so that a legend fits one column of a paper.
+SHORT_WEIGHTINGS = {"metropolis-hastings": "metropolis"}
 MAX_DIGITS = 7  # a column of LaTeX whose numbers would need more digits uses powers of ten
 
 
@@ -201,10 +204,11 @@ def _is_only_math(formula: str) -> bool:
     return min(depths) == depths[-1] == 0 and not NOT_MATH.search(unescaped)
 
 
-def find_column(key: str, known: Mapping[str, str]) -> str:
+def find_column(key: str, known: Mapping[str, str], other_headings: Iterable[str] = ()) -> str:
     """Return the name of the column that `key` selects; `known` maps the names of the columns to their headings.
 
-    An exact match with a name or a heading is tried first, then a prefix, then a substring.
+    An exact match with a name or a heading is tried first, then a prefix, then a substring. The `other_headings`
+    are only suggested if nothing matches.
     """
     for fits in (str.__eq__, str.startswith, str.__contains__):
         if matches := [name for name, heading in known.items() if key and (fits(name, key) or fits(heading, key))]:
@@ -212,7 +216,7 @@ def find_column(key: str, known: Mapping[str, str]) -> str:
     if len(matches) != 1:
         problem = "several columns match" if matches else "there is no column"
         message = f"{problem} {key!r}; the columns are {', '.join(matches or known)}"
-        hint = "" if matches else did_you_mean(key, [*known, *known.values()])
+        hint = "" if matches else did_you_mean(key, [*known, *known.values(), *other_headings])
         raise InputError(f"{message}; {hint}" if hint else message)
     return matches[0]
 
@@ -233,3 +237,38 @@ def distinct(names: Sequence[str], sources: Sequence[str]) -> list[str]:
             label += "'"
         found.append(label)
     return found
+
+
+def weights_differ(weights: Iterable[str | None]) -> bool:
+    """Return whether schedules have different weightings. None stands for a construction that fixes its weights."""
+    return len(set(weights) - {None}) > 1
+
+
+def with_weights(labels: Sequence[str], weights: Sequence[str | None]) -> list[str]:
+    """Add each schedule's weighting to its label, if the weightings differ.
+
+    Examples
+    --------
+    >>> with_weights(["ring", "mine (degree 3)", "base-2"], ["uniform", "fdla", None])
+    ['ring (uniform)', 'mine (degree 3, fdla)', 'base-2']
+    >>> with_weights(["ring", "base-2"], ["uniform", None])
+    ['ring', 'base-2']
+    """
+    if not weights_differ(weights):
+        return list(labels)
+    # A user's own weighting may have a short name.
+    short_names = {name: short for name, short in SHORT_WEIGHTINGS.items() if short not in weights}
+    return [_add_weighting(label, weighting, short_names) for label, weighting in zip(labels, weights, strict=True)]
+
+
+def _add_weighting(label: str, weighting: str | None, short_names: Mapping[str, str]) -> str:
+    if weighting is None:
+        return label
+    shown = short_names.get(weighting, weighting)
+    match = LABEL_WITH_DETAILS.fullmatch(label)
+    if match is None:
+        return f"{label} ({shown})"
+    details = match["details"].split(", ")
+    if weighting in details or shown in details:
+        return label
+    return f"{match['name']} ({match['details']}, {shown}){match['primes']}"

@@ -105,7 +105,8 @@ def analyze(
     nodes, linked = _nodes_from_files(given.nodes, given.sources, inputs.label_counts, network, given.links.without)
     designed = replace(given, nodes=nodes).design(losing_later(given.read(inputs)))
     made = [each._replace(schedule=one) for each in designed for one in each.facts.failing(each.schedule, given.seed)]
-    outcomes = [survivors_of(m.schedule, m.source, inputs.without, Property.connected in require) for m in made]
+    must_connect = Property.connected in require
+    outcomes = [survivors_of(m.schedule, m.source, inputs.without, must_connect, m.weights) for m in made]
     schedules = [schedule for schedule, _ in outcomes]
     if (most := max(schedule.nodes for schedule in schedules)) > LARGE:
         out.note(f"analysing {most} nodes, which may take minutes")
@@ -162,7 +163,9 @@ def _save(
 ) -> None:
     """Write the figure and the page, if they were requested."""
     if plot is not None:
-        write_figure(topokit.plot_spectra(named), plot)
+        from topokit.pictures.figures import show_weights
+
+        write_figure(topokit.plot_spectra(show_weights(named)), plot)
     if html is not None:
         from topokit.page import PageEntry, save_page
 
@@ -180,10 +183,10 @@ def _check_options(plot: str | None, html: str | None) -> None:
 
 
 def _nodes_from_files(
-    nodes: int | None, sources: list[str], counts: LabelCounts | None, network: NetworkOptions, without: str | None
+    nodes: int | None, sources: list[str], counts: LabelCounts | None, network: NetworkOptions, without: list[str]
 ) -> tuple[int | None, Network | None]:
     """Return the number of nodes for topology names, and the network if its file had to be read for that."""
-    if without is not None:  # the other files may list all nodes, or only those that remain
+    if without:  # the other files may list all nodes, or only those that remain
         return nodes, None
     if counts is not None and nodes is not None and nodes != counts.nodes:
         counts.of_nodes(nodes)  # fail before a large schedule is designed

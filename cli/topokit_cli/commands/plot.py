@@ -53,6 +53,7 @@ def plot(
     """
     from topokit.analysis.conditions import side_by_side
     from topokit.pictures import plot_weights
+    from topokit.pictures.figures import show_weights
 
     check_figure(output)
     what = "spectrum" if spectra or what == "spectra" else what
@@ -66,9 +67,12 @@ def plot(
     notes = [f"{origin}: {note}" for schedule, origin in zip(found, origins, strict=True) for note in schedule.notes]
     for note in dict.fromkeys(notes):
         out.note(note)
-    if what != "graph" and not labels:
-        labels = list(map(_label, found, origins))
-    schedules = labelled(found, origins, labels)
+    if labels:
+        schedules = labelled(found, origins, labels)
+    elif what == "graph":
+        schedules = show_weights(labelled(found, origins))
+    else:
+        schedules = show_weights(labelled(found, origins, list(map(_label, found, origins))))
     out.status(f"drawing {output}")
     if what == "graph":
         figure = topokit.plot_graph(schedules, rounds=chosen, layout=layout, width=figure_width)

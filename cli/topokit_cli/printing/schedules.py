@@ -41,9 +41,8 @@ def note_negative_weights(named: Iterable[tuple[str, Schedule | None]]) -> None:
 
 def _got_negative_weights(schedule: Schedule) -> bool:
     from topokit.matrix.trace import blocks_of
-    from topokit.registry import WEIGHTS
 
-    if schedule.kind != "cyclic" or (schedule.origin.weights or "") not in WEIGHTS:
+    if schedule.kind != "cyclic" or schedule.origin.weights is None:
         return False
     return any(W.weight.min() < -ROUNDING for W in blocks_of(schedule.rule.connections() or ()))
 

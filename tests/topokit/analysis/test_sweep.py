@@ -11,7 +11,7 @@ import topokit
 from topokit.analysis.figures import columns
 from topokit.convergence.neighbours import effective_neighbours
 from topokit.convergence.transient import effective_mixing_time
-from topokit.errors import GraphError, InputError
+from topokit.errors import GraphError, InputError, InputWarning
 from topokit.network import Network
 from topokit.pictures import plot_sweep
 from topokit.text.tables import show
@@ -103,7 +103,8 @@ def test_columns_without_anything_to_say_are_left_out():
 
 
 def test_sizes_that_do_not_exist_are_left_out_unless_none_is_left():
-    table = topokit.compare(["ring", "hypercube"], [8, 12])
+    with pytest.warns(InputWarning, match="hypercube: 1 of 2 schedules left out"):
+        table = topokit.compare(["ring", "hypercube"], [8, 12])
     assert [row["nodes"] for row in table.rows] == [8, 12, 8]
     assert table.left_out == (
         "hypercube: 1 of 2 schedules left out: hypercube needs a power of two, got 12: use 8 or 16 nodes; "
@@ -186,7 +187,7 @@ def test_the_figure_shows_means_in_a_band():
 
 @pytest.mark.parametrize(
     ("columns", "message"),
-    [(["gaps"], "there is no column 'gaps'; the columns are name,"), (["messages"], "several columns match")],
+    [(["gaps"], "there is no column 'gaps'; the columns are name,"), (["messages_"], "several columns match")],
 )
 def test_columns_that_are_not_clear_are_refused(columns, message):
     with pytest.raises(InputError, match=message):
@@ -233,7 +234,8 @@ def test_the_number_of_nodes_may_be_a_numpy_integer():
 
 
 def test_latex_has_a_column_for_each_size():
-    lines = topokit.compare(["hypercube", "complete"], [8, 12, 16]).to_latex().splitlines()
+    with pytest.warns(InputWarning, match="left out"):
+        lines = topokit.compare(["hypercube", "complete"], [8, 12, 16]).to_latex().splitlines()
     assert lines[4:8] == [
         r"topology & $n=8$ & $n=12$ & $n=16$ \\",
         r"\midrule",

@@ -123,14 +123,14 @@ def test_the_page_opens_with_the_answer_of_the_terminal(pages, monkeypatch, caps
 
 def test_the_overview_has_a_row_for_each_metric_with_its_full_name(pages):
     rows = re.findall('<th scope="row">(.*?)</th>', pages["two"][1])
-    assert rows.index("steady distance") < rows.index("spectral gap per round")  # which is theory
+    assert rows.index("spectral gap per round") < rows.index("steady distance") < rows.index("contraction")  # theory
     assert "transient iterations, non-i.i.d. data" in rows
 
 
 def test_pictures_are_those_that_exist(pages):
     counts = {name: len(Document(html).all("img")) for name, (_, html) in pages.items()}
     # The rounds, their weights, a consensus curve and a spectrum; no spectrum for two copies.
-    assert counts == {"one-peer-exponential": 4, "ceca-2p": 3, "tree-push-pull": 2, "two": 1 + 4 + 2}
+    assert counts == {"one-peer-exponential": 4, "ceca-2p": 3, "tree-push-pull": 2, "two": 2 + 4 + 2}
     assert "single spectrum" not in pages["ceca-2p"][1]
     assert "How fast it averages" not in pages["tree-push-pull"][1]
 

@@ -79,8 +79,8 @@ def compare(
         None, "--from-run", "Folder of a training run; --sigma and --zeta are measured on its final model.", "FOLDER"
     ),
     network: NetworkOptions = ...,  # type: ignore[assignment]
-    columns: str | None = option(
-        None, "--columns", "Show only these columns, by name or prefix, such as 'gap,worst'.", "KEY,...", "Output"
+    columns: list[str] = option(
+        [], "--columns", "Show only these columns, by heading or key, such as 'gap,rounds'.", "NAME,...", "Output"
     ),
     labels: list[str] = LABELS,
     form: TableFormat = ...,  # type: ignore[assignment]
@@ -115,7 +115,7 @@ def compare(
 
     \b
     Columns (empty ones are hidden):
-      degree           maximum out-degree in a round
+      peers, degree    maximum out-degree in a round
       period           rounds per period; empty for random schedules
       gap/round        spectral gap: the long-run rate per round at which the
                        worst consensus error shrinks; 1 for exact schedules
@@ -126,12 +126,12 @@ def compare(
                        averages, if the noise persists for 100 rounds
       steady distance  how far apart the nodes' models stay in training, from 0
                        (complete graph) to 1 (no communication)
-      1000x            rounds to reduce the consensus error 1000-fold, in the
-                       worst case and in a simulation
-      messages, bytes  mean per node and round; with 1000x, the total that the
-                       busiest node sends to reach that reduction
+      rounds           rounds to reduce the consensus error 1000-fold; --all
+                       shows '1000x, worst' and '1000x, simulated'
+      messages         what the busiest node sends in these rounds
+      messages/node    mean per node and round, as is bytes/node
       s/round          predicted seconds per round
-      1000x in s       predicted seconds to reduce the consensus error 1000-fold
+      seconds          predicted seconds to reduce the consensus error 1000-fold
       transient        iterations until D-SGD reaches its linear speed-up, with
                        i.i.d. and non-i.i.d. data; values of single rounds are
                        not comparable with those of periods
@@ -141,6 +141,8 @@ def compare(
       topokit compare cluster.csv --weights metropolis,laplacian,fdla
       topokit compare ring base-2 -n 24 --model-size 100MB --bandwidth 1Gbit/s
     """
+    from topokit.analysis.table import split_column_names
+
     if eigenvalues and not form.csv:
         refuse("--eigenvalues", "it only applies with --csv; --json always includes the eigenvalues")
     if columns:
@@ -175,7 +177,7 @@ def compare(
         rounds_per_step=rounds_per_step,
         seeds=seeds,
         seed=seed,
-        columns=None if columns is None else columns.split(","),
+        columns=[name for text in columns for name in split_column_names(text)],
         network=hosts,
         message_bytes=network.model_size,
         sigma=sigma,
@@ -252,6 +254,7 @@ def _gradient_spread(sigma: float | None, zeta: float | None, run: Path | None) 
 def _figure(table: Comparison, swept: bool, width: float | None, seed: int, band: Band, *, shorten: bool) -> Any:
     from topokit.pictures.comparison import plot_comparison, plot_sweep, short_labels
     from topokit.pictures.distances import plot_steady_distance
+    from topokit.pictures.figures import show_weights
 
     width = width or 7.2
     if swept:
@@ -261,5 +264,5 @@ def _figure(table: Comparison, swept: bool, width: float | None, seed: int, band
     schedules = {row.name: row.schedule for row in table.compared if row.schedule is not None}
     title = ""
     if shorten:
-        title, schedules = short_labels(schedules)
+        title, schedules = short_labels(show_weights(schedules))
     return plot_comparison(schedules, seed=seed, width=width, title=title)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from topokit.errors import listed
 from topokit.kinds.failing import failure_words
-from topokit.text.tables import is_number, show
+from topokit.text.tables import is_number, show, with_weights
 from topokit_cli.commands.compare.result import ComparisonResult
 from topokit_cli.printing.output import out
 
@@ -51,15 +51,15 @@ class FailuresResult(ComparisonResult):
 
 
 def _grid(table: Comparison) -> Grid:
-    variants = {(row.name, row.cells["weights"]) for row in table.compared}
     several_sizes = len({row.get("nodes") for row in table.rows}) > 1
+    names = [row.name for row in table.compared]
+    if several_sizes:
+        names = [f"{row['name']}-{row['nodes']}" for row in table.rows]
+    names = with_weights(names, [row.weights for row in table.compared])
     grid: Grid = {}
-    for row in table.compared:
+    for name, row in zip(names, table.compared, strict=True):
         if row.report is None or row.report.failures is None:
             continue
-        name = f"{row.name}-{row.report.nodes}" if several_sizes else row.name
-        if sum(other == row.name for other, _ in variants) > 1:
-            name += f" ({row.cells['weights']})"
         if own := row.cells.get("conditions"):
             name += f" (further failures: {own})"
         probabilities = row.cells.get("link_failures", 0), row.cells.get("node_failures", 0)

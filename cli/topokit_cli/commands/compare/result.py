@@ -13,20 +13,6 @@ if TYPE_CHECKING:
     from topokit.analysis.table import Comparison
 
 PAGE = 8  # the most columns of a LaTeX table that fit on a page
-MAIN_COLUMNS = {
-    "name": "schedule",
-    "gap_per_round": "spectral gap",
-    "steady_distance": "distance",
-    "max_degree": "peers",
-    "worst_case_rounds": "rounds",
-    "rounds_to_agree": "rounds",
-    "expected_rounds": "expected rounds",
-    "drift": "drift",
-    "messages_to_shrink": "messages",
-    "seconds_to_shrink": "seconds",
-    "exact_averaging": "exact",
-    "conditions": "failures",
-}
 
 
 @dataclass(frozen=True)
@@ -91,12 +77,13 @@ def _show_all_columns(table: Comparison) -> None:
 
 
 def _show_main_columns(table: Comparison) -> None:
+    from topokit.analysis.table import SHORT_HEADINGS
     from topokit.skew.memories import with_memory
 
     hidden = {"worst_case_rounds"} if table.goal == "agreement" else set()
     if any(column.key == "seconds_to_shrink" for column in table.columns):  # 80 characters have no room for all
         hidden.add("gap_per_round" if table.goal == "training" else "steady_distance")
-    names = MAIN_COLUMNS | {"steady_distance": with_memory("distance", table.memory, table.rounds_per_step)}
+    names = SHORT_HEADINGS | {"steady_distance": with_memory("distance", table.memory, table.rounds_per_step)}
     is_per_step = table.rounds_per_step > 1 and table.goal == "training"
     if is_per_step:
         hidden = set(names) - {"name", "steady_distance", "max_degree", "conditions"}
