@@ -61,7 +61,7 @@ def test_a_table_says_if_its_rows_have_different_failures(field, screen, form):
 def test_figures_and_sweeps_say_if_only_some_links_fail(field, run):
     with pytest.warns(InputWarning, match="not have the same failures"):
         topokit.plot_spectra(["field.csv", "ring"], 4)
-    assert "field, own loss rates" in run("--quiet", "train", "field.csv", "saved.json", *STEPS).stdout
+    assert "field, own loss rates" in run("--quiet", "train", "field.csv", "saved.json", *STEPS, "--latex").stdout
 
 
 def test_diverging_weights_are_named_first(run, screen):

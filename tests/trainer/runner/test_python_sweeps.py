@@ -10,11 +10,12 @@ import pytest
 from torch.optim.lr_scheduler import MultiStepLR
 
 from topokit import as_schedule, design, with_failures
+from topokit.convergence.drift import drift_rule, unsaved_drift_rule
 from topokit.errors import InputError
 from topokit_cli.main import main
 from topokit_trainer import Problem, TrainConfig, compare_runs, sweep, train
+from topokit_trainer.compat.stored_runs import RULES_FILE
 from topokit_trainer.runner.algorithms import Algorithm
-from topokit_trainer.runner.given_partition import RULE_FILE
 from topokit_trainer.runner.record.plots import plot_details
 
 from support.cases.problems import blobs, dropout, linear, settings
@@ -268,11 +269,61 @@ def test_stored_runs_are_refused_once_the_file_of_their_split_has_changed(sweep_
     assert "none of the 3 runs was started" in notes
 
 
-def test_a_sweep_warns_if_only_its_older_runs_are_tested_on_all_classes(sweep_with_split, monkeypatch):
-    with monkeypatch.context() as patch:
-        patch.setattr("topokit_trainer.runner.given_partition.RULE", "0.10")
-        assert sweep_with_split("0,1")[0] == 0
-    assert [file.read_text() for file in Path("runs").rglob(RULE_FILE)] == ["0.10"] * 2
-    for seeds, warns in (("0,1", False), ("0,1,2", True)):
-        status, notes = sweep_with_split(seeds)
-        assert (status, "are tested on all classes" in notes) == (0, warns)
+def test_a_row_with_its_own_loss_rates_keeps_its_name(tmp_path):
+    (tmp_path / "survey.csv").write_text("source,target,loss\na,b,0.1\nb,c,0.2\nc,d,0.3\nd,a,0.1\n")
+    runs = sweep([tmp_path / "survey.csv", "ring"], nodes=4, problem="quadratic", lr=0.001, steps=2)
+    assert list(runs.curves("distance_to_optimum")) == ["survey", "ring"]
+    assert runs.labels == {"survey": "survey, own loss rates", "ring": "ring"}
+
+
+def test_a_sweep_warns_if_its_rows_are_tested_on_different_classes(tmp_path):
+    for name, classes in (("four", 4), ("also four", 4), ("ten", 10)):
+        np.savetxt(tmp_path / f"{name}.csv", np.full((3, classes), 10), "%d", delimiter=",")
+    four, also_four, ten = (tmp_path / f"{name}.csv" for name in ("four", "also four", "ten"))
+    task = {"nodes": 3, "steps": 1, "gradients": "loop"}
+    with pytest.warns(RuntimeWarning, match="are tested on different classes of digits"):
+        sweep("ring", partition=["iid", four], **task)
+    for partitions in (["iid", ten], [four, also_four]):
+        assert not any("different classes" in note for note in sweep("ring", partition=partitions, **task).notes)
+
+
+def test_further_seeds_are_tested_on_the_classes_of_the_stored_ones(sweep_with_split):
+    assert sweep_with_split("0,1")[0] == 0
+    for file in Path("runs").rglob(RULES_FILE):
+        file.write_text("0.10")
+    status, notes = sweep_with_split("0,1,2")
+    assert status == 0
+    assert "but all are evaluated" in notes
+    assert "different classes" not in notes
+    assert [file.read_text() for file in Path("runs").rglob(RULES_FILE)] == ["0.10"] * 3
+
+
+def as_stored_by_0_10(folder, *, was_resumed):
+    """Remove what 0.11 has added to a run's folder. Resuming writes the new settings again."""
+    for file in folder.glob("checkpoints/*/run.json"):
+        header = json.loads(file.read_text())
+        del header["progress"]["constants"], header["progress"]["link_groups"]
+        file.write_text(json.dumps(header))
+    if not was_resumed:
+        settings = json.loads((folder / "config.json").read_text())
+        del settings["rounds_per_step"]
+        (folder / "config.json").write_text(json.dumps(settings))
+
+
+@pytest.mark.parametrize("was_resumed", [False, True])
+def test_further_seeds_correct_the_drift_like_the_stored_ones(tmp_path, was_resumed):
+    def stored_progress(name):
+        return json.loads(max((tmp_path / name).glob("checkpoints/*/run.json")).read_text())["progress"]
+
+    partners = [1, 0, 3, 2, 5, 4], [0, 2, 1, 4, 3, 5]
+    swaps = as_schedule([0.15 * np.eye(6) + 0.85 * np.eye(6)[peers] for peers in partners])
+    old, new = unsaved_drift_rule(swaps.rule).to_dict(), drift_rule(swaps.rule, "").to_dict()
+    assert old != new
+    task = {"problem": "quadratic", "lr": 0.002, "steps": 2, "correct_drift": True, "out": tmp_path}
+    sweep({"a": swaps}, **task)
+    as_stored_by_0_10(tmp_path / "a-seed0", was_resumed=was_resumed)
+    sweep({"a": swaps, "b": swaps}, seed=[0, 1], **task)
+    assert [stored_progress(name)["constants"]["drift"] for name in ("a-seed1", "b-seed1")] == [old, new]
+    assert [stored_progress(name)["link_groups"] for name in ("a-seed1", "b-seed1")] == [1, None]
+    sweep({"a": swaps}, seed=[0, 1], overwrite=True, **task)
+    assert stored_progress("a-seed1")["constants"]["drift"] == new

@@ -1,1 +1,1 @@
-"""What keeps released versions working: `formats` and `flattened` convert their files when they are read."""
+"""What keeps released versions working: `formats` and `flattened` convert their files, `stored_runs` dates runs."""

@@ -1,12 +1,15 @@
-"""What a run says about its schedule: that it uses only a part of it, or that the weights have made it diverge."""
+"""What a run says about its schedule: that it uses only a part of it, or why it diverges or its nodes disagree."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from math import ceil
+from math import ceil, hypot
+
+from torch import Tensor
 
 from topokit.convergence.stability import AMPLIFIES, amplifies, cause_of_divergence
 from topokit.schedule import Schedule
+from topokit_trainer.common.mixing.rounding import Rounding
 from topokit_trainer.runner.algorithms.algorithm import Algorithm
 from topokit_trainer.runner.catalog import ALGORITHMS, ANY_SCHEDULE
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
@@ -16,6 +19,8 @@ from topokit_trainer.runner.record.telemetry import Metrics
 
 GROWTH = 2  # a loss of this many times the initial one counts as diverging
 ROUNDING = 1e-12  # a problem's metric that starts below this is at its optimum, so any noise multiplies it
+NODE_EXCESS = 0.25  # nodes whose loss exceeds that of the averaged model by this fraction are clearly worse
+ROUNDING_ERRORS = 1.5  # if only the rounding keeps nodes apart, their consensus distance is 0.7 to 1.1 times its error
 
 
 def notes_on_schedule(schedule: Schedule, config: TrainConfig, algorithm: Algorithm) -> list[str]:
@@ -94,6 +99,32 @@ def notes_on_traffic(last: Metrics, schedule: Schedule, config: TrainConfig) -> 
         "the algorithm has sent nothing that topokit counts. A rank sees only its own rows of nodes.parameters; reach "
         "other nodes with nodes.mix, nodes.mix_with or nodes.messages"
     ]
+
+
+def notes_on_rounding(last: Metrics, nodes: Nodes, config: TrainConfig) -> list[str]:
+    """Return a note if the nodes end with worse models than their mean, and rounded messages explain their distance."""
+    loss, node_loss = last.get("loss"), last.get("node_loss_mean")
+    if nodes.roundings is None or loss is None or node_loss is None:
+        return []
+    if node_loss - loss <= NODE_EXCESS * abs(loss):
+        return []
+    if last["consensus_distance"] > ROUNDING_ERRORS * _rounding_error(nodes.roundings, nodes.parameters):
+        return []
+    return [
+        f"the rounding of {config.message_dtype} messages keeps the nodes apart: their mean test loss is "
+        f"{node_loss:.3g}, and that of the averaged model {loss:.3g}. This happens if a layer's weights differ much in "
+        "size; scale all input columns alike, or pass --message-dtype auto"
+    ]
+
+
+def _rounding_error(roundings: Sequence[Rounding], stacks: Sequence[Tensor]) -> float:
+    """Return the distance between the model of this rank's first node and its message."""
+    norms = []
+    for rounding, stack in zip(roundings, stacks, strict=True):
+        row = stack.detach()[:1]
+        error = rounding.decode(rounding.encode(row)) - row
+        norms.append(float(error.float().norm()))
+    return hypot(*norms)
 
 
 def _symptom_of_problem(rows: Sequence[Metrics], steps: int) -> str:

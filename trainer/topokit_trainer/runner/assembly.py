@@ -99,6 +99,8 @@ def read_keywords(config: TrainConfig | None, keywords: Mapping[str, Any]) -> tu
     settings = {name: value for name, value in given.items() if name in TYPES}
     if "problem" in parts:
         settings["problem"] = OWN
+    if "batch_size" in settings:
+        settings["_default_batch"] = False
     options = {name: value for name, value in given.items() if name in SCHEDULE}
     return replace(config or TrainConfig(), **settings), options, parts
 

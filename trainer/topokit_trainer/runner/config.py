@@ -8,7 +8,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Collection, Mapping, Sequence
 from copy import copy
-from dataclasses import Field, asdict, dataclass, fields, replace
+from dataclasses import Field, InitVar, asdict, dataclass, fields, replace
 from numbers import Real
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin, get_type_hints
@@ -74,14 +74,19 @@ class TrainConfig(  # dataclasses take the fields of the last base first
         partition: NameOrSplit = NameOrSplit()
         algorithm: NameOrCode = NameOrCode()
 
-    def __post_init__(self) -> None:
+    # This is no setting. As an argument, it lets `dataclasses.replace` pass on `has_default_batch`.
+    _default_batch: InitVar[bool] = False
+
+    def __post_init__(self, _default_batch: bool) -> None:
         """Validate the values, and convert them to the types of their fields."""
+        was_default = _default_batch or isinstance(self.batch_size, AutomaticSize)
         if isinstance(self.consensus_step, Real) and not isinstance(self.consensus_step, bool):
             vars(self)["consensus_step"] = repr(float(self.consensus_step))
         vars(self)["partition"] = as_partition(self.partition)
         for f in fields(self):
             with abridged(vars(self)[f.name]):
                 vars(self)[f.name] = checked(f, getattr(self, f.name), TYPES[f.name], CHOICES.get(f.name, ()))
+        vars(self)["_default_batch"] = was_default and self.batch_size == TrainConfig.batch_size
         if isinstance(vars(self)["dtype"], Automatic):
             vars(self)["dtype"] = Automatic("float64" if self.problem else "float32")
         if self.problem:
@@ -111,6 +116,11 @@ class TrainConfig(  # dataclasses take the fields of the last base first
             check_rounds_per_step(self.rounds_per_step, "--rounds-per-step")
             own = {f"--order {self.order}": self.order != "atc", "--for-data": self.for_data != "no"}
             self._refuse_conflicts("--rounds-per-step", own)
+
+    @property
+    def has_default_batch(self) -> bool:
+        """Whether `batch_size` was left out, so that a run may lower it."""
+        return bool(vars(self).get("_default_batch"))
 
     def _refuse_conflicts(self, option: str, own: dict[str, bool]) -> None:
         """Refuse the `own` conflicts of an option that needs gossip among all nodes in each step."""
@@ -204,6 +214,8 @@ class TrainConfig(  # dataclasses take the fields of the last base first
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Undo `__getstate__`."""
         vars(self).update({"lr": DEFAULT_LR} | state)
+        if isinstance(self.batch_size, AutomaticSize):  # from topokit 0.11.0
+            vars(self).update(batch_size=int(self.batch_size), _default_batch=True)
 
     def to_dict(self) -> dict[str, Any]:
         """Return the settings as plain JSON values."""
@@ -216,7 +228,7 @@ class TrainConfig(  # dataclasses take the fields of the last base first
         return {f.name: values[f.name] for f in fields(self) if not f.metadata["changeable"]}
 
 
-HINTS = get_type_hints(TrainConfig)
+HINTS = {name: hint for name, hint in get_type_hints(TrainConfig).items() if not isinstance(hint, InitVar)}
 CHOICES = {name: get_args(hint) for name, hint in HINTS.items() if get_origin(hint) is Literal}
 # For a hint `X | None`, the type is X.
 TYPES = {name: str if name in CHOICES else (get_args(hint) or (hint,))[0] for name, hint in HINTS.items()}
@@ -227,9 +239,12 @@ def changed_settings(config: TrainConfig) -> dict[str, Any]:
     changed = {}
     for f in fields(config):
         value = getattr(config, f.name)
-        # A problem has no such batches, but its stored settings have the number.
-        is_automatic = isinstance(f.default, Automatic) or (isinstance(f.default, AutomaticSize) and not config.problem)
-        is_default = type(value) is type(f.default) if is_automatic else value == f.default
+        if isinstance(f.default, Automatic):
+            is_default = isinstance(value, Automatic)
+        elif f.name == "batch_size" and not config.problem:  # a problem ignores it, but its stored settings have it
+            is_default = config.has_default_batch
+        else:
+            is_default = value == f.default
         if not is_default or (f.default is DEFAULT_LR and value is not DEFAULT_LR):
             changed[f.name] = value
     return changed

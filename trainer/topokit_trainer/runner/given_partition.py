@@ -16,15 +16,14 @@ from pathlib import Path, PurePath
 from typing import TYPE_CHECKING, Any
 
 from topokit.errors import InputError
-from topokit.text.files import read_bytes, write_bytes
+from topokit.text.files import write_bytes
 from topokit.text.frames import is_frame
+from topokit_trainer.compat.stored_runs import RULES_FILE, rules_of_run
 
 if TYPE_CHECKING:
     from topokit.skew import LabelCounts
 
 NAME = re.compile(r"partition-[0-9a-f]{16}\.(json|csv)")
-RULE_FILE = ".partition-rule"
-RULE = "0.11"
 FORMS = "each node's sample indices or label counts, as lists, arrays or a dictionary"
 
 
@@ -70,18 +69,9 @@ def save_partition(partition: str, folder: Path) -> None:
         write_bytes(folder / partition, partition.content)
 
 
-def matching_rule(folder: Path | None, overwrite: bool) -> str:
-    """Return the release whose rule matches a split's rows with the nodes: that with which the run began."""
-    if folder is None or overwrite or not (folder / "config.json").exists():
-        return RULE
-    if (folder / RULE_FILE).exists():
-        return read_bytes(folder / RULE_FILE).decode()
-    return "0.10" if b'"node": null' in read_bytes(folder / "config.json") else "0.9"  # 0.10 added this setting
-
-
 def save_rule(folder: Path, overwrite: bool) -> None:
-    """Record `matching_rule`, before the run rewrites its settings."""
-    write_bytes(folder / RULE_FILE, matching_rule(folder, overwrite).encode())
+    """Record the release whose rule matches a split's rows with the nodes, before the run rewrites its settings."""
+    write_bytes(folder / RULES_FILE, rules_of_run(folder, overwrite).encode())
 
 
 def is_given(partition: str) -> bool:

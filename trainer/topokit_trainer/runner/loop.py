@@ -27,7 +27,8 @@ from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.timing import seconds_when_done
 from topokit_trainer.common.transport.mailbox import begin_anew
-from topokit_trainer.runner.advice import notes_on_divergence, notes_on_schedule, notes_on_traffic
+from topokit_trainer.compat.stored_runs import rules_of_run
+from topokit_trainer.runner.advice import notes_on_divergence, notes_on_rounding, notes_on_schedule, notes_on_traffic
 from topokit_trainer.runner.algorithms import make_algorithm
 from topokit_trainer.runner.assembly import Overrides, assemble, perturb, read_keywords, with_problem
 from topokit_trainer.runner.asynchronous.worker import Worker, on_real_clock
@@ -204,7 +205,7 @@ class Trainer:
         self.algorithm = make_algorithm(config)
         self.checkpoints = self._checkpoints()
         saved = self.checkpoints.progress() if self.checkpoints and not config.overwrite else None
-        self.progress = saved or RunProgress()
+        self.progress = saved or self._first_progress()
         self._resumes = saved is not None
         if saved:
             self._code.require_same()
@@ -225,6 +226,11 @@ class Trainer:
         self.progress.engine = self.nodes.engine.name
         self.algorithm.place(self.nodes, self.progress.step)
         perturb(self.nodes, config)
+
+    def _first_progress(self) -> RunProgress:
+        """Return the progress of a new run. A further seed of a stored sweep gets the `GivenLinks` of the others."""
+        released_groups = {"0.9": 1, "0.10": self.world.size}
+        return RunProgress(link_groups=released_groups.get(rules_of_run(self.config.out, self.config.overwrite)))
 
     def _prepare(self, notes: list[str]) -> None:
         """Create the algorithm's state, load the checkpoint, and report all notes."""
@@ -307,7 +313,9 @@ class Trainer:
                         self.report(f"interrupted after step {self.progress.step}: {saved}")
                         raise KeyboardInterrupt
         self._collectively(self._finish)
-        for note in notes_on_traffic(self.folder.rows[-1], self.schedule, self.config):
+        last = self.folder.rows[-1]
+        notes = notes_on_traffic(last, self.schedule, self.config) + notes_on_rounding(last, self.nodes, self.config)
+        for note in notes:
             self.report(f"note: {note}")
         return RunResult(self.folder.rows, self.evaluator.average, self.progress.seconds, self.engine_reason)
 

@@ -50,11 +50,7 @@ class Automatic(str):
 
 
 class AutomaticSize(int):
-    """A default size that a run may lower, unlike the same number if it was passed."""
-
-    def __deepcopy__(self, memo: object) -> int:
-        """Give `dataclasses.asdict` a plain number."""
-        return int(self)
+    """A default size that a run may lower. `TrainConfig` stores a plain number, which ``torch.load`` accepts."""
 
 
 def option(
@@ -112,8 +108,6 @@ def checked(setting: Field[Any], value: Any, kind: type, choices: Sequence[str])
     rules = setting.metadata
     if value is None and setting.default is None:
         return None
-    if isinstance(value, AutomaticSize) and isinstance(setting.default, AutomaticSize):
-        return value
     if kind in (int, float):
         return _within_bounds(name, _number(name, kind is int, value), rules)
     if kind is bool and value not in (True, False):  # a text such as "no" would count as true

@@ -5,27 +5,46 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+import torch
 
 from topokit import InputError, design
 from topokit_trainer import TrainConfig, Trainer, train
+from topokit_trainer.compat.stored_runs import RULES_FILE
 from topokit_trainer.runner.config import arguments_from_config
-from topokit_trainer.runner.given_partition import RULE_FILE
 from topokit_trainer.runner.local.data import digits, labels_of, split_validation
 from topokit_trainer.runner.local.default_batch import with_default_batch
 from topokit_trainer.runner.local.own_split import own_split
+from topokit_trainer.runner.settings import AutomaticSize
 
 RING = design("ring", 48)
 
 
 def test_only_the_default_batch_is_lowered():
     default = pickle.loads(pickle.dumps(TrainConfig()))
-    configs = [default, replace(default, validate=True), replace(default, batch_size=32)]
+    configs = [default, replace(default, validate=True), TrainConfig(batch_size=32)]
     assert [with_default_batch(config, RING)[0].batch_size for config in configs] == [1437 // 48, 1293 // 48, 32]
     assert with_default_batch(default, RING, digits) == (default, [])
     assert type(default.to_dict()["batch_size"]) is int
     assert arguments_from_config(configs[-1]) == ["--batch-size", "32"]
     with pytest.raises(InputError, match="fewer than --batch-size 32"):
         train(RING, configs[-1])
+    with pytest.raises(InputError, match="fewer than --batch-size 32"):
+        train(RING, default, batch_size=32)
+    assert with_default_batch(replace(default, batch_size=31), RING)[0].batch_size == 31
+
+
+def test_torch_loads_a_checkpoint_with_the_default_batch(tmp_path):
+    torch.save({"batch_size": TrainConfig().batch_size}, tmp_path / "checkpoint.pt")
+    assert torch.load(tmp_path / "checkpoint.pt", weights_only=True) == {"batch_size": 32}
+
+
+def test_a_pickle_of_0_11_0_keeps_its_default_batch():
+    released = TrainConfig()
+    del vars(released)["_default_batch"]
+    vars(released)["batch_size"] = AutomaticSize(32)
+    config = pickle.loads(pickle.dumps(released))
+    assert type(config.batch_size) is int
+    assert with_default_batch(config, RING)[0].batch_size == 1437 // 48
 
 
 @pytest.mark.integration
@@ -53,5 +72,5 @@ def test_nodes_are_tested_on_their_classes_unless_a_released_run_resumes(tmp_pat
     config = TrainConfig(partition={0: {3: 40, 7: 1}, 1: {3: 1, 7: 40}}, validate=True, out=tmp_path, gradients="loop")
     assert classes() == [[3, 7]] * 2
     (tmp_path / "config.json").write_text("{}")
-    (tmp_path / RULE_FILE).write_text("0.10")
+    (tmp_path / RULES_FILE).write_text("0.10")
     assert classes() == [list(range(10))] * 2

@@ -42,6 +42,7 @@ from topokit_trainer.common.drift import (
     shrinkage,
     with_second_moments,
 )
+from topokit_trainer.compat.stored_runs import CURRENT_RULES, rules_of_run
 from topokit_trainer.runner.algorithms.algorithm import (
     Configured,
     alternative,
@@ -133,7 +134,7 @@ class CorrectedDsgd(Corrected):
         (self._rates,) = nodes.keep("last rates", [rates])
         if "drift" in nodes.constants:
             self._rule = DriftRule.from_dict(nodes.constants["drift"])
-        elif step:
+        elif step or self._joins_older_seeds():
             self._rule = unsaved_drift_rule(nodes.schedule.rule, scale_weights=self._scales)
         nodes.constants["drift"] = self._rule.to_dict()
         self.gain = self._rule.gain(overlaps=self.config.order == "awc", adaptive=self.is_adaptive)
@@ -141,6 +142,12 @@ class CorrectedDsgd(Corrected):
         if self.is_adaptive:
             self._notes = [*self._notes, COST_WITH_ADAM]
         nodes.round_messages(self.config.message_dtype)
+
+    def _joins_older_seeds(self) -> bool:
+        """Return whether this run belongs to a sweep's row that began before the rule was saved."""
+        config = self.config
+        # The older rule is only for one round per step.
+        return config.rounds_per_step == 1 and rules_of_run(config.out, config.overwrite) != CURRENT_RULES
 
     def _follow_rates(self, nodes: Nodes) -> list[float]:
         rates = nodes.hyperparameter("lr")

@@ -11,7 +11,6 @@ from topokit_trainer.runner.local.data import digits, split_validation
 from topokit_trainer.runner.local.own_split import largest_share
 from topokit_trainer.runner.local.samples import Samples
 from topokit_trainer.runner.option_values import PARTITIONS
-from topokit_trainer.runner.settings import AutomaticSize
 
 _digits = cache(digits)  # a sweep asks several times for each run
 
@@ -28,7 +27,7 @@ def with_default_batch(config: TrainConfig, schedule: Schedule, data: object = N
     29
     """
     is_digits = config.data == "digits" and data is None and not config.problem
-    if not (is_digits and isinstance(config.batch_size, AutomaticSize)):
+    if not (is_digits and config.has_default_batch):
         return config, []
     if config.partition in PARTITIONS:
         samples = (split_validation(_digits()) if config.validate else _digits()).train

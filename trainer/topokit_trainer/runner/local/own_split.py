@@ -22,10 +22,12 @@ from topokit.skew.partitions import SampleLists, partition_of_json, read_partiti
 from topokit.text.files import read_bytes
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.seeding import keyed_generator
+from topokit_trainer.compat.stored_runs import CURRENT_RULES, rules_of_run
 from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.given_partition import RULE, GivenPartition, is_given, matching_rule
-from topokit_trainer.runner.local.data import Data, labels_of, subset, validation_samples
+from topokit_trainer.runner.given_partition import GivenPartition, is_given
+from topokit_trainer.runner.local.data import Data, labels_of, load_data, subset, validation_samples
 from topokit_trainer.runner.local.samples import Samples
+from topokit_trainer.runner.option_values import PARTITIONS
 
 NUMBERED = re.compile(r"(?:(?:class|label|digit)[\W_]*)?([0-9]+)(?:\.0)?", re.IGNORECASE)  # a heading such as class_3
 IMAGES = ("digits", "mnist", "fashion-mnist", "cifar10")
@@ -50,8 +52,10 @@ def own_split(data: Data, schedule: Schedule, config: TrainConfig, is_built_in: 
         is_held[validation_samples(data)] = True
     found = _read(config, lambda: _count_classes(data.train))
     name = "partition" if isinstance(config.partition, GivenPartition) else config.partition
-    rule = matching_rule(config.out, config.overwrite)
-    names = schedule.names if rule == RULE else replace(schedule.names, is_given=False)  # older rules refused less
+    rule = rules_of_run(config.out, config.overwrite)
+    names = schedule.names
+    if rule != CURRENT_RULES:  # older rules refused less
+        names = replace(names, is_given=False)
     with located(name):
         if isinstance(found, LabelCounts):
             counts = found.of_nodes(schedule.nodes, names)
@@ -75,7 +79,18 @@ def largest_share(digits: Data, schedule: Schedule, config: TrainConfig) -> int:
 
 def tests_own_classes(config: TrainConfig) -> bool:
     """Return whether a split is tested only on its own classes. Runs of topokit 0.10 resume with all classes."""
-    return config.data in IMAGES and matching_rule(config.out, config.overwrite) == RULE
+    return config.data in IMAGES and rules_of_run(config.out, config.overwrite) == CURRENT_RULES
+
+
+def untested_classes(schedule: Schedule, config: TrainConfig) -> frozenset[int]:
+    """Return the classes that `of_trained_classes` removes from the test set of the data that ``config.data`` names."""
+    if config.partition in PARTITIONS or not tests_own_classes(config):
+        return frozenset()
+    data = load_data(config)
+    with warnings.catch_warnings(action="ignore"):  # the run itself will warn
+        shares, _ = own_split(data, schedule, replace(config, batch_size=1, validate=False), is_built_in=True)
+    labels = labels_of(data.train)
+    return frozenset(np.setdiff1d(labels, labels[np.concatenate(shares)]).tolist())
 
 
 def of_trained_classes(

@@ -117,11 +117,11 @@ def sweep(
     runs = as_sweep(runs, notes.append)
     ranks = count_ranks()
 
-    def left_out(note: str) -> None:
+    def note_and_warn(note: str) -> None:
         notes.append(note)
-        warn(note.removeprefix("note: "))
+        warn(note.removeprefix("note: ").removeprefix("warning: "))
 
-    runs = check_all(runs, lambda r: check_run(r.schedule, r.config, ranks, False, None, **r.parts), left_out)
+    runs = check_all(runs, lambda r: check_run(r.schedule, r.config, ranks, False, None, **r.parts), note_and_warn)
 
     def failed(run: Run, error: Exception) -> None:
         if run is runs[0] or ranks > 1:  # other ranks may still be inside this run

@@ -11,7 +11,7 @@ from statistics import fmean
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
-from topokit.errors import InputError
+from topokit.errors import InputError, listed
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.given_partition import is_given
 from topokit_trainer.runner.option_values import PARTITIONS
@@ -93,15 +93,26 @@ def _has_split_file(run: Run) -> bool:
 
 
 def _warn_of_other_tests(runs: Sequence[Run], note: Note) -> None:
-    """Warn if only some runs are tested on all classes, because an earlier version stored them."""
-    from topokit_trainer.runner.local.own_split import tests_own_classes
+    """Warn if the runs on one built-in dataset are not all tested on the same classes."""
+    from topokit_trainer.runner.local.own_split import tests_own_classes, untested_classes
 
-    kinds = {(r.config.data, tests_own_classes(r.config)) for r in runs if r.config.partition not in PARTITIONS}
-    if len(kinds) > len(dict(kinds)):
-        note(
-            "warning: the runs that an earlier topokit stored are tested on all classes, and new runs only on those "
-            "that some node has; if your split lacks a class, pass --overwrite to make them comparable"
-        )
+    # To find its classes, a split needs the whole dataset. So one run stands for all that share a split.
+    splits: dict[str, dict[tuple[str, bool], Run]] = {}
+    for run in runs:
+        config = run.config
+        if not config.problem and "data" not in run.parts:
+            splits.setdefault(config.data, {}).setdefault((config.partition, tests_own_classes(config)), run)
+    for data, examples in splits.items():
+        if len(examples) == 1:
+            continue
+        by_classes = {untested_classes(run.schedule, run.config): run for run in examples.values()}
+        if len(by_classes) > 1:
+            names = listed([run.name for run in by_classes.values()])
+            note(
+                f"warning: {names} are tested on different classes of {data}, so their losses and accuracies cannot "
+                "be compared. A run is tested on the classes that its nodes have, or on all if topokit 0.10 began it; "
+                "use splits with the same classes, and --overwrite for such older runs"
+            )
 
 
 def settled(run: Run) -> TrainConfig:

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
 MAX_RUNS = 10_000
 CURVE_POINTS = 20
+OWN_RATES = ", own loss rates"  # ends the label of a row whose links fail, unlike those of others
 FIRST = ("schedule", "nodes", "weights", "algorithm")  # runs are sorted and named by these options first
 LAST = ("lr", "seed")  # runs that differ only in these options share one row of the results table
 
@@ -148,7 +149,7 @@ def expand(
             config = replace(config, eval_every=_interval_for_curves(config))
         run = replace(_named(method, options, config, schedules), parts=own, criterion=criterion)
         if not are_equal and schedules.measured(options):  # no option shows that the failures differ
-            run = replace(run, method=f"{run.method}, own loss rates", label=f"{run.label}, own loss rates")
+            run = replace(run, label=run.label + OWN_RATES)
         if method.varies("seed") and config.seed == method.values["seed"][0]:
             schedules.note_unseeded(options)
         # Combinations that differed only in an ignored option become one run.
