@@ -20,6 +20,7 @@ from topokit.request.settings import settings_for
 from topokit.request.training import TrainingRecommendation
 from topokit.skew import as_label_counts
 from topokit_cli.commands.design.race import FILES, save_race
+from topokit_cli.commands.train.race import plan_race, tune_and_repeat
 from topokit_cli.exit_status import INTERRUPTED
 from topokit_cli.printing.race import RaceResult
 from topokit_trainer import TrainConfig, compare_runs, plot_runs, sweep
@@ -92,6 +93,26 @@ def test_each_of_at_most_six_rows_has_its_own_settings():
         "all-reduce": {"algorithm": "allreduce"},
     }
     assert race()["partition"] == "dirichlet"
+    assert race()["warmup"] == race()["steps"] / 10
+
+
+@pytest.mark.parametrize(
+    ("stored", "given", "warmup"),
+    [({"warmup": 6}, {}, 6), ({"warmup": 6}, {"steps": "2"}, 2), ({"warmup": 6}, {"warmup": "9"}, 9), ({}, {}, 0)],
+)
+def test_a_race_has_the_warm_up_of_its_file_as_far_as_it_fits(stored, given, warmup):
+    runs = plan_race({"schedule": "ring", "nodes": 4, "steps": 60, **stored}, given, Path("race"))
+    assert {run.config.warmup for run in runs} == {warmup}
+
+
+def test_only_the_best_rate_is_repeated_with_further_seeds():
+    def train(some):
+        return {run: [{"loss": 1.0, "validation_loss": abs(run.config.lr - 0.2)}] for run in some}
+
+    runs = plan_race({"schedule": "ring", "nodes": 4, "lr": [0.1, 0.2, 0.4]}, {}, Path("race"))
+    done, is_whole = tune_and_repeat(runs, train)
+    assert is_whole
+    assert [(run.config.seed, run.config.lr) for run in done] == [(0, 0.1), (0, 0.2), (0, 0.4), (1, 0.2), (2, 0.2)]
 
 
 @pytest.mark.parametrize(("limit", "is_corrected"), [(1.2 * LEAST_LIMIT, False), (2 * LEAST_LIMIT, True)])

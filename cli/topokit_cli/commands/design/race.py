@@ -32,6 +32,7 @@ ADVICE = """\
 """
 # These suit the default model and dataset. Without exact_eval, a plotted estimate could cross the target too early.
 TO_THE_END = {"lr": [0.1, 0.2, 0.4, 0.8], "lr_schedule": "cosine", "steps": 60, "eval_every": 10}
+TO_THE_END |= {"warmup": 6}  # without it, the loss of some methods spikes at their best rate, so a worse one is chosen
 TO_THE_END |= {"metric": "node_loss_mean", "against": "bytes"}
 TO_A_TARGET = {"lr": [0.01, 0.03, 0.1, 0.3], "steps": 600, "target_loss": 0.4, "exact_eval": True}
 DIFFERENT_LABELS = {"partition": "dirichlet"}  # a design for training without label counts assumes that they differ

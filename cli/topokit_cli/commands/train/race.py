@@ -17,7 +17,7 @@ from topokit_cli.printing.output import out
 from topokit_trainer.runner.config import changed_settings
 from topokit_trainer.runner.given_partition import partition_of_counts
 from topokit_trainer.runner.sweeps.execution import Evaluations, record_of
-from topokit_trainer.runner.sweeps.planning import Run, as_sweep, expand
+from topokit_trainer.runner.sweeps.planning import OWN_RATES, MethodSweep, Run, as_sweep, expand
 
 if TYPE_CHECKING:
     from topokit_trainer.runner.record.runs import Runs
@@ -71,6 +71,8 @@ def plan_race(file: Mapping[str, Any], given: Mapping[str, Any], folder: Path) -
     if OWN_TASK.isdisjoint(chain(file, given, *file.get("methods", {}).values())):
         defaults["gradients"] = "vmap"  # to time the engines would take half as long as such a run
     methods = methods_of({"seed": SEEDS, **defaults, **file}, given)
+    if "warmup" not in given:
+        methods = [_with_fitting_warmup(method) for method in methods]
     runs = expand(methods, CommandSchedules(out.note), out.note, plotted=True)
     if has_out:
         return as_sweep(runs, out.note)
@@ -81,6 +83,15 @@ def plan_race(file: Mapping[str, Any], given: Mapping[str, Any], folder: Path) -
     return [r if folder_to_resume(r.config) else replace(r, config=replace(r.config, overwrite=True)) for r in runs]
 
 
+def _with_fitting_warmup(method: MethodSweep) -> MethodSweep:
+    """Shorten the file's warm-up to the steps of the run, so that a trial with ``--steps 2`` can start."""
+    if "warmup" not in method.values or "steps" not in method.values:
+        return method
+    steps = min(method.values["steps"])
+    warmups = [min(warmup, steps) for warmup in method.values["warmup"]]
+    return replace(method, values=method.values | {"warmup": warmups})
+
+
 def _digest(runs: Sequence[Run], in_names: set[str]) -> str:
     """Return a hash of the schedules and of the settings that change results, except those in the runs' names."""
     rows = set()
@@ -88,7 +99,10 @@ def _digest(runs: Sequence[Run], in_names: set[str]) -> str:
         names = changed_settings(run.config).keys() - in_names
         settings = {name: value for name, value in run.config.trajectory().items() if name in names}
         settings |= dict.fromkeys(names & {"average_only", "split_eval"}, True)  # these change the last evaluation
-        rows.add(json.dumps([run.method, run.schedule.content_hash, settings], sort_keys=True))
+        row = run.method
+        if run.label.endswith(OWN_RATES):  # stored races have this in their hash
+            row += OWN_RATES
+        rows.add(json.dumps([row, run.schedule.content_hash, settings], sort_keys=True))
     return hashlib.sha256("".join(sorted(rows)).encode()).hexdigest()[:8]
 
 
