@@ -12,6 +12,7 @@ from topokit import InputError, Schedule, analyze, compare, design, recommend, s
 from topokit.convergence import drift
 from topokit.convergence.drift import LEAK, Steps, drift_rule, unsaved_drift_rule
 from topokit.convergence.stability import quasi_global_instability
+from topokit.kinds.steps import Product
 from topokit.learned.rounds.simple import colour_classes, with_common_weight
 from topokit.network import Network, seconds_per_step
 from topokit.request.ranking import Candidate
@@ -42,6 +43,11 @@ def corrected_step(W, gain, memory=1.0):
     centre = eye - 1 / len(W)
     B = np.vstack((W @ centre, gain * (W - eye)))
     return np.hstack((memory * B, B + np.vstack((0 * eye, (1 - LEAK) * centre)))), B
+
+
+def test_a_transposed_product_applies_its_factors_in_reverse():
+    first, second = np.random.default_rng(0).integers(9, size=(2, 3, 3))
+    assert np.array_equal(Product([first, second]).transpose() @ np.eye(3), (second @ first).T)
 
 
 @pytest.mark.parametrize("nodes", [11, pytest.param(150, marks=pytest.mark.integration)])
