@@ -197,7 +197,8 @@ def test_a_plot_names_a_file_and_its_weights(run, monkeypatch):
     monkeypatch.setattr("topokit_cli.commands.plot.write_figure", lambda figure, _: figures.append(figure))
     topokit.design("star", 4, weights="laplacian").save("a.json")
     run("plot", "a.json", "ring", "-n", 4, "--spectra", "-o", "a.png")
-    assert [label.get_text() for label in figures[0].axes[0].get_yticklabels()] == ["a.json (laplacian)", "ring-4"]
+    labels = [label.get_text() for label in figures[0].axes[0].get_yticklabels()]
+    assert labels == ["a.json (laplacian)", "ring-4 (uniform)"]
 
 
 def test_an_unknown_terminal_gets_the_tables_of_a_dumb_one(run, monkeypatch):

@@ -60,12 +60,13 @@ def test_the_fiedler_value_says_that_it_ignores_edge_weights():
 def test_every_plot_takes_a_list(plot):
     figure = getattr(topokit, plot)([RING, "star", nx.path_graph(3)], 8)
     texts = {text.get_text() for text in figure.findobj(lambda artist: hasattr(artist, "get_text"))}
-    assert {"ring-8", "star-8", "graph-3"} <= texts
+    assert {"ring-8 (uniform)", "star-8 (metropolis)", "graph-3 (metropolis)"} <= {" ".join(t.split()) for t in texts}
 
 
 def test_every_schedule_of_a_plot_gets_its_own_label():
     assert list(labelled("ring", 8, ["uniform", "laplacian"])) == ["ring-8 (uniform)", "ring-8 (laplacian)"]
-    assert list(labelled(iter([RING, STAR]))) == list(labelled(topokit.compare([RING, STAR]))) == ["ring-8", "star-8"]
+    both = ["ring-8 (uniform)", "star-8 (metropolis)"]
+    assert list(labelled(iter([RING, STAR]))) == list(labelled(topokit.compare([RING, STAR]))) == both
     assert list(labelled(topokit.compare("ring", [4, 8]))) == ["ring-4", "ring-8"]
     assert len(labelled([RING, RING])) == 2
     with pytest.warns(UserWarning, match="rounds of one period"):

@@ -8,7 +8,7 @@ import pytest
 
 from topokit.analysis.comparison import compare
 from topokit.designer import design
-from topokit.errors import GraphError, InputError
+from topokit.errors import GraphError, InputError, InputWarning
 from topokit.kinds import Drawn
 from topokit.network import Host, Link, Network, allreduce_seconds, round_seconds
 from topokit.registry import TOPOLOGIES, TopologyRegistry
@@ -201,7 +201,8 @@ def test_what_a_network_cannot_carry_is_out(periodic):
     why = {c.name: None if c.ranked else c.why for c in found.candidates}
     assert why["ring"] is None
     assert why["complete"] == "the network has no link from h2 to h0, which a message needs"
-    table = compare("ring", 4, network=ring, message_bytes="100MB")
+    with pytest.warns(InputWarning, match=r"all-reduce \(tree\) left out"):
+        table = compare("ring", 4, network=ring, message_bytes="100MB")
     assert [row["name"] for row in table.rows] == ["ring-4", "all-reduce (ring)", "all-reduce (tree-packing)"]
     assert table.left_out == ("all-reduce (tree) left out: it needs a link that the network does not have",)
     with pytest.raises(InputError, match="the network has no link from h2 to h0"):
