@@ -23,6 +23,7 @@ from topokit.matrix.trace import Trace, blocks_of
 from topokit.spectral import DENSE_LIMIT, centred, is_symmetric, iterative_norm, period_product, spectrum
 from topokit.spectral.periods import Rounds, is_small, mixed, squared_symbols
 from topokit.spectral.products import sums_are_one
+from topokit.text.frames import refuse_schedule
 
 SLACK = 1 + 1e-9  # tolerance for rounding errors when a norm is compared with its target
 MAX_PERIODS = 1 << 40  # the search gives up beyond this many rounds or periods
@@ -269,6 +270,7 @@ def _require_sums(rounds: Rounds) -> None:
 def _start(nodes: int, dim: int, seed: int | np.random.Generator, start: ArrayLike | None) -> FloatArray:
     if start is None:
         return np.random.default_rng(seed).standard_normal((nodes, dim))
+    refuse_schedule(start, "an array of initial values")
     X = np.asarray(start, dtype=np.float64)
     if X.ndim not in (1, 2) or X.shape[0] != nodes:
         raise InputError(f"the array 'start' needs one row for each of the {nodes} nodes, got shape {X.shape}")

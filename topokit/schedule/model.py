@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, ClassVar, get_args
 
 import numpy as np
+from numpy.typing import NDArray
 
 from topokit.convergence.averaging import contraction_words
 from topokit.convergence.messages import most_messages
@@ -33,6 +34,7 @@ from topokit.schedule.claims import Claims, check_claims, compute_claims
 from topokit.schedule.files import from_bytes, from_text, hash_of, hash_of_trace, to_text, write
 from topokit.schedule.formats import ScheduleFile
 from topokit.schedule.origin import Origin
+from topokit.system.sizes import ARRAY
 from topokit.text.files import read_bytes
 
 
@@ -46,13 +48,15 @@ class Place:
     device: str | None = None
 
 
-@dataclass(frozen=True, eq=False)
+@dataclass(frozen=True, eq=False, repr=False)
 class Schedule:
     """An infinite sequence of mixing matrices, one per round, with its provenance and its verified claims.
 
     Create a schedule with `Schedule.cyclic`, `Schedule.of`, `Schedule.load` or `topokit.design`. These validate their
     input; the constructor does not. Two schedules are equal if they have the same rounds, that is, the same
     `content_hash`.
+
+    For a fixed graph, ``np.asarray(schedule)`` is its mixing matrix W. `round` returns the matrix of any round.
 
     Parameters
     ----------
@@ -72,6 +76,8 @@ class Schedule:
     >>> schedule = Schedule.cyclic([np.full((2, 2), 0.5)])
     >>> schedule.kind, schedule.period, schedule.claims.symmetric
     ('cyclic', 1, True)
+    >>> np.asarray(schedule).tolist()
+    [[0.5, 0.5], [0.5, 0.5]]
     """
 
     FORMAT: ClassVar[str] = "topokit-schedule"
@@ -321,6 +327,22 @@ class Schedule:
 
     def __str__(self) -> str:
         return self.sentence()
+
+    def __repr__(self) -> str:
+        # Unlike `sentence`, this looks at no round, so that it is fast for any schedule.
+        rounds = f"random rounds ({self.kind})" if self.period is None else f"period {self.period}"
+        weights = f", weights {self.origin.weights!r}" if self.origin.weights else ""
+        return f"<Schedule {self.name!r}: {count(self.nodes, 'node')}, {rounds}{weights}>"
+
+    def __array__(self, dtype: Any = None, copy: bool | None = None) -> NDArray[Any]:
+        """Return the mixing matrix W as a new array, for ``np.asarray``. Raise `ScheduleError` if rounds differ."""
+        if self.period != 1:
+            rounds = "random rounds" if self.period is None else f"{self.period} rounds"
+            raise ScheduleError(
+                f"{self.name} has {rounds}, and not one mixing matrix; np.asarray(schedule.round(t)) is that of round t"
+            )
+        ARRAY.check(self.nodes)
+        return self.round(0).__array__(dtype, copy)
 
     def _repr_html_(self) -> str:
         return f"<p>{escape(self.sentence())}</p>"

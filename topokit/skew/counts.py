@@ -23,7 +23,7 @@ from topokit.skew.tables import Counted, by_class, long_roles, node_column, tabl
 from topokit.system.sizes import COUNTED_CLASSES, COUNTED_NODES, COUNTS_FILE, PER_SAMPLE
 from topokit.text.columns import HEADINGS, are_names
 from topokit.text.files import as_text, read_bytes, read_json, read_table
-from topokit.text.frames import csv_of_frame, is_frame, is_numbered, table_of_csv
+from topokit.text.frames import csv_of_frame, is_frame, is_numbered, refuse_schedule, table_of_csv
 
 LabelCountsLike: TypeAlias = "LabelCounts | str | Path | ArrayLike | Mapping[Any, Any]"
 SHAPE = "expected one row per node and one column per class"
@@ -228,6 +228,7 @@ def _of_object(what: Any) -> Counted:
         if names is None:
             names, what = _without_ids(what)
         what, classes = by_class(what)
+    refuse_schedule(what, "label counts")
     try:
         return Counted(np.asarray(what, dtype=np.float64), names, classes=classes)
     except (TypeError, ValueError, OverflowError):

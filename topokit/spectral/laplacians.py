@@ -23,6 +23,7 @@ from topokit.spectral.bounds import DENSE_LIMIT, FAILURE, MAX_SECONDS, TOLERANCE
 from topokit.spectral.groups import group_shape, laplacian_modes
 from topokit.spectral.inertia import factorised, proved_floor
 from topokit.spectral.lanczos import Ends, Goal, TooWide, lanczos
+from topokit.text.frames import refuse_schedule
 
 SEPARATOR = 4.0  # a matrix is factorised if its bandwidth is at most this many times that of a square grid
 PROVED_NODES = 250_000  # bounds are proved up to this many nodes; factorising a grid of this size takes seconds
@@ -136,6 +137,7 @@ def _adjacency(graph: GraphLike) -> sparse.csr_array:
         if graph.is_directed():
             raise InputError("the Laplacian is defined for undirected graphs, but this one is directed")
         graph = nx.to_scipy_sparse_array(graph, weight=None) if graph else sparse.csr_array((0, 0))
+    refuse_schedule(graph, "a graph or its adjacency matrix")
     entries: Any = graph
     pattern = pattern_of(sparse.coo_array(entries))
     if pattern.shape[0] < 2:

@@ -35,6 +35,7 @@ SCHEDULE = SizeLimit("a schedule", 20_000_000)
 # topology, one round counts. The error is a GraphError, so that rankings and sweeps skip that topology and continue.
 PERIOD = SizeLimit("a period", 250_000_000, "nonzero weights", "use fewer nodes or a sparser topology", GraphError)
 DENSE = SizeLimit("a dense matrix in a file", 25_000_000, "entries", "save it as a sparse matrix (.npz or .mtx)")
+ARRAY = SizeLimit("the array of a schedule", 20_000, advice="schedule.round(0).to_csr() is the sparse matrix")
 TRACE = SizeLimit("a trace of links", 200_000, "rounds")
 TRACE_NODES = TRACE._replace(most=20_000_000, unit="rounds times nodes")  # each round stores all self weights
 TRACE_CONTACTS = TRACE._replace(most=5_000_000, unit="links in all rounds of its intervals")

@@ -22,6 +22,13 @@ def is_frame(what: object) -> bool:
     return hasattr(what, "columns") and hasattr(what, "iloc")
 
 
+def refuse_schedule(what: object, expected: str) -> None:
+    """Raise `InputError` for a `Schedule` where an array is `expected`. NumPy would convert it to its matrix."""
+    first = what[0] if isinstance(what, list | tuple) and what else what
+    if getattr(first, "FORMAT", None) == "topokit-schedule":  # the class is in a higher layer
+        raise InputError(f"expected {expected}, got a schedule; schedule.round(t) is the mixing matrix of its round t")
+
+
 def is_numbered(axis: Any) -> bool:
     """Return whether the rows or the columns of a frame are 0, 1, 2, ..., as they are by default."""
     return list(axis) == list(range(len(axis)))
@@ -67,6 +74,7 @@ def by_names(matrices: Sequence[Any]) -> list[Any]:
     names = None
     found = list(matrices)
     for k, frame in enumerate(matrices):
+        refuse_schedule(frame, "a matrix")
         if is_frame(frame) and len(frame.index) == len(frame.columns):
             own = matrix_names(frame) or list(map(str, frame.columns))
             names = names or own
