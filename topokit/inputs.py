@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypedDict
 
 from topokit.errors import InputError, choices
 from topokit.graphs.links import Links
-from topokit.graphs.strays import Without, words_of
+from topokit.graphs.strays import Without, removals_of
 from topokit.network.losses import LinkFailuresLike, LossTable, has_own_rates, read_losses
 from topokit.schedule import Schedule
 from topokit.schedule.given import read_input, require_table
@@ -50,7 +50,7 @@ class Inputs:
     graph_header: str | None = None
     rates_header: str | None = None
     round_length: RoundLength | None = None
-    without: tuple[str, ...] = ()
+    without: tuple[Hashable, ...] = ()
     link_failures: tuple[LinkFailuresLike, ...] = ()
     node_failures: tuple[float, ...] = ()
     label_counts: LabelCounts | None = None
@@ -65,7 +65,7 @@ class Inputs:
         --------
         >>> inputs = Inputs.of({"without": "oslo, 3", "link_failures": [0, 0.1]}, several=True)
         >>> inputs.without, inputs.link_failures
-        (('oslo', '3'), (0, 0.1))
+        (('oslo, 3',), (0, 0.1))
         """
         headers = list(headers_in(checked(keywords).get("header")))
         counts = None
@@ -81,7 +81,7 @@ class Inputs:
             _last(headers),
             of_rates,
             keywords.get("round_length"),
-            words_of(keywords.get("without")),
+            removals_of(keywords.get("without")),
             tuple(_rates(each, of_rates) for each in failures),
             _values(keywords.get("node_failures"), several),
             counts,

@@ -110,7 +110,7 @@ def saved_with_rates(world):
 OBJECTS, FILES = (frame, graph), (table, graph_file, matrix_with_header, saved_with_rates)
 # These refuse a schedule, or failures that are passed to them.
 REFUSE_SAVED = {"design", "design_graph", "beta", "slem", "fiedler_value", "prove_exact_averaging", "topokit export"}
-# Loss rates cannot change these results: a schedule for the real links, what its matrices are, and that it is not exact.
+# Loss rates cannot change a schedule for the real links, the properties of its matrices, or that it is not exact.
 NEED_NO_RATES = {
     *("as_schedule", "design", "design_graph", "topokit design", "topokit export"),
     *("beta", "slem", "fiedler_value", "prove_exact_averaging", "plot_graph", "plot_weights"),

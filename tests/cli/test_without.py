@@ -118,3 +118,24 @@ def test_the_short_answer_is_in_hours_and_computes_no_other_metrics(screen, tmp_
     # After the first round, each one halves the error.
     assert text.startswith("Without nodes x and y, met-3 needs 11 rounds")
     assert "That is 11 hours, or 5.5 passes through the trace" in text
+
+
+def test_the_remaining_links_keep_the_chosen_weights(run, screen):
+    # The best weights of a path are 1/2 on each edge.
+    gap = 1 - np.cos(np.pi / 7)
+    command = ("analyze", "ring", "-n", 8, "--without", 3, "--weights")
+    lines = run(*command, "fdla,metropolis", "--json").stdout.splitlines()
+    gaps = [json.loads(line)["without"]["remaining_gap"] for line in lines]
+    assert gaps == pytest.approx([gap, 2 * gap / 3], rel=1e-4)
+    assert f"fdla weights give them a spectral gap of {gap:.3g}" in " ".join(screen(*command, "fdla").stdout.split())
+    assert topokit.analyze("ring", 8, weights="fdla", without=3).without.remaining_gap == pytest.approx(gap, rel=1e-4)
+
+
+def test_a_saved_schedule_keeps_its_rule_or_names_the_other(monkeypatch):
+    optimal = topokit.design("ring", 8, weights="fmmc")
+    loss = topokit.analyze(optimal, without=3).without
+    assert (loss.remaining_weights, loss.remaining_gap) == ("fmmc", pytest.approx(1 - np.cos(np.pi / 7), rel=1e-4))
+    monkeypatch.setattr("topokit.analysis.node_loss.MAX_OPTIMIZED_NODES", 7)
+    for schedule in (optimal, optimal.recording(weights="mine:lazy"), topokit.design("ring", 8, weights="uniform")):
+        assert "metropolis-hastings weights give them" in topokit.analyze(schedule, without=3).without.headline()
+    assert topokit.analyze("ring", 8, weights="fmmc", without=3).without.remaining_weights == "fmmc"

@@ -182,7 +182,7 @@ def analyze(
     inputs = Inputs.of(keywords, label_counts)
     (source,) = losing_later([_source_of(what, inputs, weights)])
     schedule, facts = source.design(nodes, None, weights)
-    schedule, loss = survivors_of(facts.failing(schedule, seed)[0], source, inputs.without)
+    schedule, loss = survivors_of(facts.failing(schedule, seed)[0], source, inputs.without, weights=weights)
     name = name or ("matrix" if one_matrix else schedule.name)
     with threads_for(schedule):
         report = lazy_report(schedule, name, seed, facts.label_counts, memory, rounds_per_step)._completed()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from math import isclose
 from typing import Any
@@ -13,18 +14,17 @@ from scipy import sparse
 from scipy.sparse.csgraph import connected_components
 
 from topokit.building.links import design_links
-from topokit.errors import count, listed
+from topokit.errors import InputError, count, listed
 from topokit.graphs.links import Links
 from topokit.graphs.strays import without_nodes
 from topokit.matrix.trace import union_of
 from topokit.matrix.traffic import messages_of_matrix
+from topokit.registry import WEIGHTS
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import DRAWS
 
 MAX_LINKS, MAX_NODES = 100, 8  # text shortens longer lists
-
-# These rules are fast, and apply to any two-way links.
-KEPT_RULES = ("metropolis-boyd", "max-degree", "max-degree-plus-one", "laplacian")
+MAX_OPTIMIZED_NODES = 200  # of a saved schedule; optimizing larger ones again can take minutes
 
 Name = int | str
 
@@ -95,7 +95,9 @@ class NodeLoss:
             return f"Without {self._who()},"
         if not self.added_links:
             return f"Without {self._verdict()}."
-        gap = f", with a spectral gap of {self.remaining_gap:.4g}" if self.remaining_gap else ""
+        gap = ""
+        if self.remaining_gap:
+            gap = f", and {self.remaining_weights} weights give them a spectral gap of {self.remaining_gap:.4g}"
         return (
             f"Without {self._verdict()}{gap}. The trainer always passes a lost node's weights on to its neighbours, "
             f"so the results below need {count(len(self._link_names()), 'added link')}."
@@ -138,8 +140,10 @@ class NodeLoss:
         return [f"{sender}{arrow}{receiver}" for (sender, receiver), arrow in arrows.items()]
 
 
-def remaining_schedule(before: Schedule, lost: Sequence[int]) -> Schedule:
-    """Give new weights to the links of a period that remain, by the schedule's own rule or else by the default.
+def remaining_schedule(before: Schedule, lost: Sequence[int], weights: str | None = None) -> Schedule:
+    """Give new weights to the links of a period that remain: the chosen `weights`, or else the schedule's own.
+
+    If these do not exist for the remaining links, the default ones apply. The result's origin names the rule.
 
     Examples
     --------
@@ -147,7 +151,6 @@ def remaining_schedule(before: Schedule, lost: Sequence[int]) -> Schedule:
     >>> remaining_schedule(design("ring", 5), [0]) == design("path", 4)
     True
     """
-    rule = before.origin.weights
     union = _links(before)
     if before.period == 1:
         living = np.delete(np.arange(before.nodes), lost)
@@ -157,7 +160,20 @@ def remaining_schedule(before: Schedule, lost: Sequence[int]) -> Schedule:
         messages = map(messages_of_matrix, before.rounds)
         rounds = [[(u, v, None) for u, v in zip(each.source, each.target, strict=True)] for each in messages]
         links = without_nodes(Links(graph, rounds), lost)
-    return design_links(links, rule if rule in KEPT_RULES else None)
+    rule = weights or _own_rule(before)
+    if rule not in (None, "given"):  # given weights no longer sum to 1
+        with suppress(InputError):  # as for uniform weights, which need equal degrees
+            return design_links(links, rule)
+    return design_links(links)
+
+
+def _own_rule(schedule: Schedule) -> str | None:
+    """Return the registered rule that gave a schedule its weights, unless applying it again would take long."""
+    rule = schedule.origin.weights
+    if rule is None or rule not in WEIGHTS:
+        return None
+    is_slow = WEIGHTS[rule].optimise is not None and schedule.nodes > MAX_OPTIMIZED_NODES
+    return None if is_slow else rule
 
 
 def _links(schedule: Schedule) -> Any:

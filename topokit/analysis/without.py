@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
@@ -11,7 +11,8 @@ from topokit.analysis.report import Report
 from topokit.errors import CheckError, GraphError, InputError, warn_of
 from topokit.graphs.links import Links
 from topokit.graphs.messages import require_connected
-from topokit.graphs.strays import STRAYS, are_removed, node_called, strays_of, without_named
+from topokit.graphs.sketch import names_in
+from topokit.graphs.strays import STRAYS, are_removed, node_called, nodes_listed, strays_of, without_named
 from topokit.names import Name, Source
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import Survivors, survivors
@@ -37,7 +38,7 @@ def _are_removed_first(source: Source) -> bool:
         return True
     if not isinstance(content, Links):
         return isinstance(content, Schedule) and are_removed(inputs.without, content.names)
-    if STRAYS in inputs.without or strays_of(content) or content.losses:
+    if STRAYS in nodes_listed(inputs.without, names_in(content)) or strays_of(content) or content.losses:
         return True
     if content.rounds:
         with suppress(GraphError):  # then the report shows the parts, and the links that would join them
@@ -47,16 +48,23 @@ def _are_removed_first(source: Source) -> bool:
 
 
 def survivors_of(
-    schedule: Schedule, source: Source, without: Sequence[str], must_connect: bool = False
+    schedule: Schedule,
+    source: Source,
+    without: Sequence[Hashable],
+    must_connect: bool = False,
+    weights: str | None = None,
 ) -> tuple[Schedule, NodeLoss | None]:
-    """Return the schedule with which the trainer continues after losing nodes, and how its links differ."""
+    """Return the schedule with which the trainer continues after losing nodes, and how its links differ.
+
+    If the user has chosen the schedule's `weights`, the links that remain get them too.
+    """
     names = schedule.labels or range(schedule.nodes)
     if not without:
         return schedule, None
     if source.inputs.without:
         removed = tuple(schedule.names.removed)
         return schedule, NodeLoss(removed, True, (tuple(names),), (), is_repaired=False) if removed else None
-    lost = [node_called(schedule.names, word) for word in without]
+    lost = [node_called(schedule.names, word) for word in nodes_listed(without, schedule.names)]
     for node in lost:
         name = names[node]
         if isinstance(name, int) and name != node and 0 <= name < schedule.nodes:  # the user may have meant a rank
@@ -76,19 +84,18 @@ def survivors_of(
         after = survivors(schedule, left.lost)
     # The survivors keep their numbers as names, or the report would seem to speak of a lost node.
     after = replace(after, provenance={"labels": list(left.living), **after.provenance})
-    return after, _with_gap(NodeLoss.between(schedule, after, left.lost), schedule, left.lost)
+    return after, _with_gap(NodeLoss.between(schedule, after, left.lost), schedule, left.lost, weights)
 
 
-def _with_gap(loss: NodeLoss, before: Schedule, lost: Sequence[int]) -> NodeLoss:
+def _with_gap(loss: NodeLoss, before: Schedule, lost: Sequence[int], weights: str | None) -> NodeLoss:
     """Add the spectral gap of the links that remain."""
     if not loss.connected:
         return replace(loss, remaining_gap=0.0)
     if before.kind == "cyclic" and before.nodes <= MOST_NODES:
         with suppress(InputError):  # one node is left, or the period exceeds the limits of a trace
-            left = remaining_schedule(before, lost)
-            return replace(
-                loss, remaining_gap=Report.of(left.rule).gap_per_round, remaining_weights=left.origin.weights
-            )
+            left = remaining_schedule(before, lost, weights)
+            gap = Report.of(left.rule).gap_per_round
+            return replace(loss, remaining_gap=gap, remaining_weights=left.origin.weights)
     return loss
 
 

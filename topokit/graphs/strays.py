@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import re
 import shlex
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from numbers import Integral
 from typing import TypeAlias
 
 import networkx as nx
@@ -16,8 +18,10 @@ from topokit.node_names import Name, NodeNames, integer_of, spelled
 
 STRAYS = "strays"  # the word for all of them in --without
 MAX_NAMED = 12
+SPACED_COMMA = re.compile(r"\s*,\s*")
+BARE_COMMA = re.compile(r",(?![^()]*\))")  # outside of parentheses
 
-Without: TypeAlias = Name | Iterable[Name]
+Without: TypeAlias = Name | Iterable[Hashable]
 
 
 def names_of(links: Links) -> list[int | str]:
@@ -55,23 +59,78 @@ def advice_on_strays(links: Links) -> list[str]:
     ]
 
 
-def words_of(without: Without | None) -> tuple[str, ...]:
-    """Return the names in a list or in comma-separated text."""
-    if isinstance(without, str):
-        return tuple(word.strip() for word in without.split(","))
-    return () if without is None else tuple(map(str, without if isinstance(without, Iterable) else [without]))
+def removals_of(without: Without | None) -> tuple[Hashable, ...]:
+    """Return the values of ``without``. Text and tuples stay whole until `nodes_listed` sees the nodes' names."""
+    if without is None:
+        return ()
+    is_whole = isinstance(without, str) or (isinstance(without, tuple) and len(without) > 0)
+    if is_whole or not isinstance(without, Iterable):
+        return (without,)
+    return tuple(without)
 
 
-def are_removed(words: Collection[str], names: NodeNames) -> bool:
+def nodes_listed(removals: Collection[Hashable], names: NodeNames, elsewhere: Iterable[object] = ()) -> list[str]:
+    """Return one word for each node. A value that is a node's name, here or `elsewhere`, is not split into several.
+
+    Examples
+    --------
+    >>> grid = NodeNames(3, ["(0, 1)", "(1, 1)", "(2, 1)"])
+    >>> nodes_listed([(1, 1), "(0,1),(2, 1)"], grid), nodes_listed([(1, 2), "0, 3"], NodeNames(4))
+    (['(1, 1)', '(0, 1)', '(2, 1)'], ['1', '2', '0', '3'])
+    """
+    words = []
+    all_names = map(spelled, (*(names.labels or ()), *names.aliases.values(), *names.removed, *elsewhere))
+    with_commas = {name: name for name in all_names if "," in name}
+    # Spaces around commas are optional, unless two names differ only in them.
+    with_commas = {SPACED_COMMA.sub(",", name): name for name in with_commas} | with_commas
+    for value in removals:
+        words += _split_removal(value, with_commas)
+    return words
+
+
+def _split_removal(value: object, with_commas: Mapping[str, str]) -> Iterator[str]:
+    """Yield the nodes in one value. `with_commas` maps the spellings of the names that have commas to those names."""
+    if spelled(value) in with_commas:
+        yield with_commas[spelled(value)]
+    elif isinstance(value, str):
+        yield from _split_text(value, with_commas)
+    elif not isinstance(value, tuple):
+        yield str(value)
+    elif all(isinstance(item, Integral) for item in value) and any(name[0] == "(" for name in with_commas):
+        yield str(tuple(map(int, value)))  # among nodes that are tuples, it is no list of ranks, even if it is unknown
+    else:
+        for item in value:
+            yield from _split_removal(item, with_commas)
+
+
+def _split_text(text: str, with_commas: Mapping[str, str]) -> list[str]:
+    """Split text at the commas that are not within a name. Longer names come first."""
+    parts = BARE_COMMA.split(SPACED_COMMA.sub(",", text.strip()))
+    most_parts = max((len(BARE_COMMA.split(name)) for name in with_commas), default=1)
+    words = []
+    while parts:
+        lengths = range(most_parts, 0, -1)
+        length = next((k for k in lengths if spelled(",".join(parts[:k])) in with_commas), 1)
+        word = ",".join(parts[:length])
+        words.append(with_commas.get(spelled(word), word))
+        del parts[:length]
+    return words
+
+
+def are_removed(removals: Collection[Hashable], names: NodeNames) -> bool:
     """Return whether the nodes of ``--without`` were removed before a schedule was designed."""
-    if not words:  # spelling the names of millions of nodes would take gigabytes
+    if not removals:  # spelling the names of millions of nodes would take gigabytes
         return True
+    return _were_removed(nodes_listed(removals, names), names)
+
+
+def _were_removed(words: Sequence[str], names: NodeNames) -> bool:
     aliases = (names.aliases.get(str(name), name) for name in names.removed)
     gone = {STRAYS, *map(spelled, (*names.removed, *aliases))}.difference(*names.spellings)
     return gone.issuperset(map(spelled, words))
 
 
-def without_named(links: Links, words: Collection[str], elsewhere: Iterable[object] = ()) -> Links:
+def without_named(links: Links, removals: Collection[Hashable], elsewhere: Iterable[object] = ()) -> Links:
     """Remove nodes, which may also be listed only `elsewhere`. The word "strays" stands for all stray nodes.
 
     Examples
@@ -79,15 +138,16 @@ def without_named(links: Links, words: Collection[str], elsewhere: Iterable[obje
     >>> names_of(without_named(Links(nx.path_graph(5)), ["1", "strays"]))
     [2, 3, 4]
     """
-    if not words:
+    if not removals:
         return links
     if not isinstance(links.graph, nx.Graph):
         raise GraphError("nodes cannot be removed from a sparse matrix; pass a networkx graph")
     names, others = names_in(links), set(map(spelled, elsewhere))
+    words = nodes_listed(removals, names, others)
     unlinked = others.difference(*names.spellings)
     # If no name is shared, the other table is matched by position, and lists no further nodes.
     extra = [word for word in words if spelled(word) in unlinked and unlinked != others]
-    gone = {node_called(names, word) for word in words if word not in extra and not are_removed([word], names)}
+    gone = {node_called(names, word) for word in words if word not in extra and not _were_removed([word], names)}
     left = without_nodes(replace(links, provenance={**links.provenance, "removed": [*names.removed, *extra]}), gone)
     return without_nodes(left, strays_of(left)) if STRAYS in words and STRAYS not in names.spellings[0] else left
 
@@ -98,6 +158,11 @@ def node_called(names: NodeNames, word: str) -> int:
         if spelled(word) in spelling:
             return spelling.index(spelled(word))
     own = names.spellings[0]
+    # Among names such as 0,1, a number is more likely a part of a misspelt name than a rank.
+    if with_commas := [name for name in own if BARE_COMMA.search(name)]:
+        raise InputError(
+            f"--without expects whole names of nodes, such as {with_commas[0]!r}, but no node is called {word!r}"
+        )
     if (number := integer_of(word)) is None:
         known = f" or names ({listed(own, most=8)})" if names.has_names else ""
         raise InputError(f"--without expects comma-separated node numbers{known}, got {word!r}")

@@ -16,7 +16,7 @@ from topokit.readers.matrix_files import named_rows, numbers_columns, table_of
 from topokit.readers.rates import rate_named
 from topokit.readers.unclear_columns import node_columns, require_clear, unclear
 from topokit.text.columns import EDGES, IGNORED, RATES, Column, by_headings, counts_up, filled, find_header, with_roles
-from topokit.text.files import Row, Table, read_number
+from topokit.text.files import COORDINATES, Row, Table, read_number
 from topokit.text.times import RoundLength, form_of
 
 ENDS = ("source", "target")
@@ -249,7 +249,8 @@ def lists_edges(table: Table) -> bool:
     is_narrow = all(len(cells) <= 3 or has_attributes(cells) for _, cells in body)
     # With no other nodes than 0 and 1, the rows may be small matrices.
     ends = {read_number(cell) for _, cells in body for cell in cells[:2]}
-    return is_narrow and not ends <= {0, 1} and not _begins_with_weights(body) and not _has_unusual_weights(body)
+    has_weights = _begins_with_weights(body, table.separator) or _has_unusual_weights(body)
+    return is_narrow and not ends <= {0, 1} and not has_weights
 
 
 def _has_unusual_weights(rows: list[Row]) -> bool:
@@ -266,7 +267,8 @@ def _edge_header(table: Table) -> list[Column]:
     first, columns = edge_columns(table)
     ends = [k for k, column in enumerate(columns) if column.role in ENDS]
     rows = [(line, [cells[k] for k in ends if k < len(cells)]) for line, cells in table.rows[first : first + 1000]]
-    return columns if SURE & {column.heading.lower() for column in columns} or not _begins_with_weights(rows) else []
+    is_sure = bool(SURE & {column.heading.lower() for column in columns})
+    return columns if is_sure or not _begins_with_weights(rows, table.separator) else []
 
 
 def is_matrix(table: Table) -> bool:
@@ -279,14 +281,32 @@ def is_matrix(table: Table) -> bool:
     above, rows = table.rows[:first], table.rows[first:]
     if not rows or any(SURE & {cell.lower() for cell in cells} for _, cells in above):
         return False
-    return _begins_with_weights(rows) or _is_adjacency_matrix(rows, has_header=bool(above))
+    return _begins_with_weights(rows, table.separator) or _is_adjacency_matrix(rows, has_header=bool(above))
 
 
-def _begins_with_weights(rows: list[Row]) -> bool:
+def _begins_with_weights(rows: list[Row], separator: str) -> bool:
     """Return whether the first two columns hold weights, where a list of edges has the names of nodes."""
+    if _begins_with_coordinates(rows, separator):
+        return False
     ends = [read_number(cell) for cell in {cell for _, cells in rows for cell in cells[:2]}]
     numbers = [end for end in ends if end is not None]
     return any(0 < end < 1 for end in numbers) and 2 * len(numbers) > len(ends)
+
+
+def _begins_with_coordinates(rows: list[Row], separator: str) -> bool:
+    """Return whether the first two columns hold names such as 0,1, and not weights with decimal commas."""
+    numeric_ends = [cell for _, cells in rows for cell in cells[:2] if read_number(cell) is not None]
+    if not numeric_ends or not all(map(COORDINATES.fullmatch, numeric_ends)):
+        return False
+    if any(len(cells) > 3 and not has_attributes(cells) for _, cells in rows):
+        return False
+    numbers = [read_number(cell) or 0 for _, cells in rows for cell in cells]
+    if 0.98 < sum(numbers) / len(rows) < 1.02:  # the rows or the columns of mixing matrices sum to 1
+        return False
+    if separator == " ":  # spreadsheets, which write decimal commas, use other separators
+        return True
+    width = max(len(cells) for _, cells in rows)
+    return len(rows) > width and max(numbers) > 1
 
 
 def _is_adjacency_matrix(rows: list[Row], has_header: bool) -> bool:

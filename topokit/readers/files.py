@@ -165,27 +165,22 @@ def _add_object(draft: Draft, what: Matrices | RateMatrix | Table | Graph) -> No
 
 
 def _read_table(draft: Draft, data: bytes) -> None:
-    _add_table(draft, table_with_header(_text_of_nodes(data)))
+    _add_table(draft, table_with_header(as_text(data)))
 
 
 def _read_adjlist(draft: Draft, data: bytes) -> None:
-    text = _text_of_nodes(data)
+    text = as_text(data)
+    if TUPLE.search(text[:10_000]):
+        raise GraphError(
+            "the names of the nodes contain commas and spaces, as in (0, 1); save the graph with "
+            "networkx.write_edgelist or networkx.write_graphml"
+        )
     lines = [line for line in text.split("\n") if line.partition("#")[0].strip()]
     kind: Any = nx.DiGraph if draft.how.directed else nx.Graph
     _read_by_networkx(draft, "adjacency list", lambda: nx.parse_adjlist(lines, create_using=kind))
     draft.form = "adjacency list"
     require_spaces(rows := [line.partition("#")[0].split() for line in lines], text)
     warn_of(other_names([row[0] for row in rows], [word for row in rows for word in row[1:]]))
-
-
-def _text_of_nodes(data: bytes) -> str:
-    text = as_text(data)
-    if TUPLE.search(text[:10_000]):
-        raise GraphError(
-            "the names of the nodes contain commas and spaces, as in (0, 1); save the graph with "
-            "networkx.write_graphml, or number its nodes with networkx.convert_node_labels_to_integers"
-        )
-    return text
 
 
 def _add_table(draft: Draft, table: Table) -> None:

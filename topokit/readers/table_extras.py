@@ -10,13 +10,14 @@ from typing import Any
 import numpy as np
 
 from topokit.errors import InputError
-from topokit.text.files import MISSING, Row, read_number
+from topokit.text.files import MISSING, WITH_COMMAS, Row, read_number
 
 TOTAL = re.compile(r"(grand |row |col(umn)? )?(totals?|sums?|all|overall|mean|average|avg)([ _]samples)?\W*")
 MEAN = re.compile(r"(grand |row |col(umn)? )?(mean|average|avg)\W*")
 UNIT = re.compile(
     r"[\[(][^\d]*[\])]|%|units?:?|samples|images|counts?|weights?|[mu\N{MICRO SIGN}]?s(ec)?|[kmgt]?(bit|b)(/s|ps)"
 )
+TIME_OF_DAY = re.compile(r"[0-9]{1,2}:[0-9]{2}")
 ROUNDED = 0.01  # the relative error of a total of rounded numbers
 
 
@@ -82,6 +83,28 @@ def neighbour_lists(rows: Sequence[Row]) -> str | None:
     return None
 
 
+def split_names(rows: Sequence[Row]) -> str | None:
+    """Describe rows that may be two names with commas. A header for their cells would then describe another graph.
+
+    Examples
+    --------
+    >>> split_names([(1, ["rack1", "gpu0 rack2", "gpu1"])])[:58]
+    "line 1 may be the two nodes 'rack1,gpu0' and 'rack2,gpu1';"
+    """
+    if len(rows) > 1 and len(rows[0][1]) == 1:  # a header without commas
+        rows = rows[1:]
+    pairs = [re.split(r"[\s;|]+", ",".join(cells))[:2] for _, cells in rows]
+    if not rows or not all(len(pair) == 2 and all(map(WITH_COMMAS.fullmatch, pair)) for pair in pairs):
+        return None
+    if any(TIME_OF_DAY.match(target) for _, target in pairs):  # the space is within a date and time
+        return None
+    source, target = pairs[0]
+    return (
+        f"line {rows[0][0]} may be the two nodes {source!r} and {target!r}; if so, write each line as "
+        f'"{source}","{target}"; otherwise, name the columns in a first line with commas, such as source,target'
+    )
+
+
 def margins(matrix: Any) -> str | None:
     """Describe the totals of a square matrix whose last row and last column are the sums of the others."""
     matrix = np.asarray(matrix, dtype=np.float64)  # it may hold fractions
@@ -134,6 +157,6 @@ def explained(rows: Sequence[Row], *finders: Callable[[Sequence[Row]], str | Non
     try:
         yield
     except InputError:
-        for find in finders or (units_row, totals_row, neighbour_lists, beside_matrix):
+        for find in finders or (units_row, totals_row, neighbour_lists, split_names, beside_matrix):
             refuse(find(rows))
         raise

@@ -9,9 +9,10 @@ import re
 import time
 import unicodedata
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from fractions import Fraction
+from itertools import pairwise
 from math import isfinite
 from pathlib import Path
 from secrets import token_hex
@@ -22,6 +23,12 @@ from topokit.errors import InputError
 BRACES = re.compile(r"\{[^{}\n]*\}")  # attributes of an edge, as networkx writes them
 REMARK = re.compile(r"\s+#\s.*$")
 DECIMAL_COMMA = re.compile(r"[-+]?(?![1-9][0-9]{0,2},[0-9]{3}$)[0-9]*,[0-9]+(?:[eE][-+]?[0-9]+)?")  # not "1,000"
+COORDINATES = re.compile(r"-?[0-9]+(?:,-?[0-9]+)+")  # the name of a node in a grid, such as 0,1
+WITH_COMMAS = re.compile(r'[^\s,;|"]+(?:,[^\s,;|"]+)+')  # any name with commas, such as rack1,gpu0
+TUPLE = r'\((?=[^)\n]*,)(?:[^()"\n]|\([^()"\n]*\))*\)'  # such as (0, 1) or ((0, 1), 2)
+TWO_TUPLES = re.compile(rf"(?m)^ *(?:[0-9.]+[,;|\s] *)?{TUPLE}[,;|\t ]+{TUPLE}")  # an edge of a grid, after any time
+QUOTED = re.compile(r'"[^"\n]*"')
+TUPLE_CELL = re.compile(rf"{BRACES.pattern}|{QUOTED.pattern}|({TUPLE})(?: +(?=[,;|\t]))?")
 FRACTION = re.compile(r"[-+]?[0-9]+/[0-9]+")
 MARKDOWN_RULE = re.compile(r" *\|?(?: *:?-{3,}:? *\|)+(?: *:?-{3,}:?)? *")  # the line below a header
 MARKDOWN_MARKS = re.compile(r"^ *\||\*\*|`")  # the left border of a table, bold and code
@@ -109,13 +116,18 @@ def read_table(text: str) -> Table:
     r"""Read a table. The separator is the most frequent of comma, semicolon, tab and ``|``, or else a space.
 
     Empty rows and comments are skipped. A comment is a line that begins with ``#``, or the text after a ``#`` that is
-    surrounded by spaces. A Markdown table is read without its borders and code fences.
+    surrounded by spaces. A Markdown table is read without its borders and code fences. In two columns of names
+    such as ``(0, 1)`` or ``0,1``, the names stay whole.
 
     Examples
     --------
     >>> read_table("# hosts\na;b;;\n;;;\n\"c;d\";e").rows
     [(2, ['a', 'b']), (4, ['c;d', 'e'])]
+    >>> read_table("(0, 1) (0, 2)").rows, read_table("0,1 0,2").rows
+    ([(1, ['(0, 1)', '(0, 2)'])], [(1, ['0,1', '0,2'])])
     """
+    if "(" in text and TWO_TUPLES.search(text):
+        text = TUPLE_CELL.sub(_quote_tuple, text)
     lines = text.split("\n")
     has_comments = "#" in text or "```" in text
     kept = list(map(_without_comment, lines) if has_comments else lines)
@@ -125,6 +137,11 @@ def read_table(text: str) -> Table:
     if kept[0].lower() == f"sep={separator}":  # Excel declares the separator in a first line such as "sep=;"
         kept[0] = ""
     return Table(split_rows(kept, separator), separator, _notes_on_comments(lines, separator) if has_comments else [])
+
+
+def _quote_tuple(found: re.Match[str]) -> str:
+    """Put a tuple in quotes, and leave attributes and quoted cells as they are."""
+    return f'"{found[1]}"' if found[1] else found[0]
 
 
 def _without_comment(line: str) -> str:
@@ -164,12 +181,38 @@ def _notes_on_comments(lines: list[str], separator: str) -> list[str]:
 
 
 def _separator(lines: list[str]) -> str:
-    plain = BRACES.sub("", "\n".join(lines))
+    plain = QUOTED.sub("", BRACES.sub("", "\n".join(lines)))
     filled = [line.strip() for line in lines if line.strip()]
+    if between_names := _separator_of_names(filled):
+        return between_names
     if 2 * sum(";" in line or "\t" in line for line in filled) > len(filled):
         plain = re.sub("(?<=[0-9]),(?=[0-9])", "", plain)  # decimal commas may outnumber the separators
     separator = max(",;\t|", key=plain.count)
     return separator if separator in plain else " "
+
+
+def _separator_of_names(lines: list[str]) -> str | None:
+    """Return the separator of two columns whose names contain commas, if the lines have such columns."""
+    has_header = len(lines) > 1 and "," not in lines[0]
+    body = lines[1:] if has_header else lines
+    if not any("," in line for line in body):
+        return None
+    for separator in " \t;|":
+        if separator not in lines[0]:  # a header has it too
+            continue
+        rows = ([cell.strip() for cell in line.split(separator) if cell] for line in body)
+        columns = zip(*rows, strict=False)
+        if any(_are_names_with_commas(one, other) for one, other in pairwise(columns)):
+            return separator
+    return None
+
+
+def _are_names_with_commas(one: Sequence[str], other: Sequence[str]) -> bool:
+    """Tell two columns of names from the halves of rows such as ``oslo,new york,5``, which share no name."""
+    cells = (*one, *other)
+    if all(map(COORDINATES.fullmatch, cells)) and len({cell.count(",") for cell in cells}) == 1:
+        return True
+    return any(map(WITH_COMMAS.fullmatch, set(one).intersection(other)))
 
 
 def matrix_rows(rows: list[Row], first: int = 0) -> list[Row]:

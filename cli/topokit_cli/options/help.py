@@ -16,7 +16,7 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from topokit.text.tables import is_terminal
-from topokit_cli.options.spellings import respelled
+from topokit_cli.options.spellings import ListOption, joined, respelled
 from topokit_cli.printing.output import out, spinner
 
 ALL = "topokit.help.all"  # key in the context of a command: whether rare options are shown
@@ -38,6 +38,9 @@ COMMON = {  # the parameters that the help shows first, for commands with many o
     "compare": ("nodes", "weights", "goal", "columns", "seeds", "plot", "csv", "latex", "everything"),
     "train": ("nodes", "steps", "out", "model", "lr", "algorithm", "correct_drift", "processes"),
 }
+# The parameters whose text lists several values, with the character between them. Repeating one adds to its list.
+SHARED_LISTS = {"link_failures": ",", "node_failures": ",", "speeds": ",", "train_options": " "}
+OWN_LISTS = {"active-nodes": {"seed": ",", "lr": ","}, "compare-runs": {"columns": ","}}
 EXAMPLES = re.compile(r"Examples:\n(?:  .*\n?)+")
 # Typer appends bounds such as x>=2 to the help of a number. They are removed, because the error for an out-of-range
 # value states the bounds.
@@ -63,7 +66,14 @@ class Command(TyperCommand):
         options: list[Any] = [p for p in self.get_params(ctx) if p.param_type_name == "option"]
         flags = {flag: not option.is_flag for option in options for flag in option.opts}
         has_sources = "--param" not in flags and any("NAME|FILE" in (p.metavar or "") for p in self.params)
-        return super().parse_args(ctx, respelled(args, flags, has_sources=has_sources))
+        words = respelled(args, flags, has_sources=has_sources)
+        separators = self.list_separators()
+        lists = [ListOption(option.opts, separators[option.name]) for option in options if option.name in separators]
+        return super().parse_args(ctx, joined(words, flags, lists))
+
+    def list_separators(self) -> dict[str, str]:
+        """Return the parameters whose text lists several values, each with the character between them."""
+        return SHARED_LISTS | OWN_LISTS.get(self.name or "", {})
 
     def invoke(self, ctx: Any) -> Any:
         """Run the command, with a progress line on a terminal. Under torchrun, only rank 0 shows the line."""

@@ -118,9 +118,10 @@ ROUND_LENGTH = option(
     None, "--round-length", "Divide the times of an edge list into rounds of this length, such as 5min.", "TIME"
 )
 WITHOUT = option(
-    None,
+    [],
     "--without",
-    "Remove these nodes from a graph or a trace: names, numbers, or 'strays' for all outside the largest part.",
+    "Remove these nodes from a graph or a trace: names, numbers, or 'strays' for all outside the largest part; may be "
+    "repeated.",
     "NODES",
 )
 LINK_FAILURES = option(
@@ -140,7 +141,7 @@ class TableOptions:
     directed: bool | None = DIRECTED
     header: list[str] = HEADER
     round_length: str | None = ROUND_LENGTH
-    without: str | None = WITHOUT
+    without: list[str] = WITHOUT
 
     @property
     def failures(self) -> dict[str, list[Any]]:

@@ -174,7 +174,7 @@ class SourceOptions:
         for given, source in zip(read, sources, strict=True):
             for rule in rules if source.takes_weights or not has_graph else [None]:
                 schedule, facts = design_source(source, self.nodes or source.nodes or size, rule, self.seed)
-                yield Designed(schedule, facts, given, rule if rule and rules[1:] else source.text)
+                yield Designed(schedule, facts, given, rule if rule and rules[1:] else source.text, rule)
 
 
 class Designed(NamedTuple):
@@ -184,6 +184,7 @@ class Designed(NamedTuple):
     facts: Facts
     source: Source
     origin: str
+    weights: str | None = None  # those that the user chose for it
 
 
 def name_or_file(name: str) -> str | Path | topokit.Schedule:

@@ -1,13 +1,24 @@
-"""Let each command accept the ways in which the other commands name a topology, a graph or an option."""
+"""Let each command accept the ways in which the other commands name a topology, a graph or an option.
+
+An option that takes a list may also be repeated.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 SYNONYMS = {"--output": "--out", "--steps": "--iterations", "--iterations": "--steps", "-T": "--steps"}
 SYNONYMS |= {"--help-all": "--help"}
 SOURCE_FLAGS = ("--topology", "-t", "--graph")
 PARAMETER_FLAGS = ("--param", "-p")
+
+
+class ListOption(NamedTuple):
+    """An option whose text lists several values."""
+
+    flags: Sequence[str]
+    separator: str
 
 
 def respelled(words: Sequence[str], takes_value: Mapping[str, bool], *, has_sources: bool) -> list[str]:
@@ -42,6 +53,27 @@ def respelled(words: Sequence[str], takes_value: Mapping[str, bool], *, has_sour
     return result
 
 
+def joined(words: Sequence[str], takes_value: Mapping[str, bool], lists: Sequence[ListOption]) -> list[str]:
+    """Rewrite each repeated option that takes a list as one option with all values. The parser would keep the last.
+
+    Examples
+    --------
+    >>> nodes = ListOption(["--nodes", "-n"], ",")
+    >>> joined(["-n", "8", "ring", "--nodes=16,32"], {"-n": True, "--nodes": True}, [nodes])
+    ['-n', '8,16,32', 'ring']
+    """
+    groups = list(_with_values(words, takes_value, {}))
+    for flags, separator in lists:
+        uses = [group for group in groups if len(group) == 2 and group[0] in flags]
+        if len(uses) < 2:
+            continue
+        values = dict.fromkeys(value for _, value in uses)
+        uses[0][1] = separator.join(values)
+        for later in uses[1:]:
+            later.clear()
+    return [word for group in groups for word in group]
+
+
 def _with_values(
     words: Sequence[str], takes_value: Mapping[str, bool], synonyms: Mapping[str, str]
 ) -> Iterator[list[str]]:
@@ -50,6 +82,9 @@ def _with_values(
     while rest and rest[0] != "--":
         word = rest.pop(0)
         flag, equals, value = word.partition("=") if word.startswith("--") else (word, "", "")
+        if takes_value.get(word[:2]) and len(word) > 2:  # as in -n8
+            yield [word[:2], word[2:]]
+            continue
         if flag not in takes_value and synonyms.get(flag) in takes_value:
             flag = synonyms[flag]
         if takes_value.get(flag) and (equals or rest):

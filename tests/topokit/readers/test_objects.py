@@ -132,10 +132,11 @@ def test_the_nodes_of_a_grid_are_read_or_named_as_the_cause(tmp_path):
     grid = nx.grid_2d_graph(2, 3)
     for form in (list(grid.edges), nx.to_dict_of_lists(grid), nx.to_pandas_adjacency(grid)):
         assert topokit.fiedler_value(form) == pytest.approx(1)
-    for write, name in ((nx.write_edgelist, "grid.txt"), (nx.write_adjlist, "grid.adjlist")):
-        write(grid, tmp_path / name)
-        with pytest.raises(InputError, match="convert_node_labels_to_integers"):
-            as_schedule(tmp_path / name)
+    nx.write_edgelist(grid, tmp_path / "grid.txt")
+    assert topokit.fiedler_value(tmp_path / "grid.txt") == pytest.approx(1)
+    nx.write_adjlist(grid, tmp_path / "grid.adjlist")
+    with pytest.raises(InputError, match=r"commas and spaces.*networkx.write_edgelist"):
+        as_schedule(tmp_path / "grid.adjlist")
 
 
 def test_a_disconnected_matrix_has_the_gap_0_in_a_file_too(tmp_path):

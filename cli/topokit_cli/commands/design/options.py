@@ -61,7 +61,7 @@ class DesignOptions:
     )
     header: list[str] = HEADER
     round_length: str | None = ROUND_LENGTH
-    without: str | None = WITHOUT
+    without: list[str] = WITHOUT
     label_counts: str | None = LABEL_COUNTS
     seed: int = SEED
 

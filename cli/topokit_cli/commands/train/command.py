@@ -27,6 +27,7 @@ from topokit_cli.commands.train.race import (
     tune_and_repeat,
 )
 from topokit_cli.commands.train.sweep import methods_of, plan
+from topokit_cli.commands.train.sweep_values import sweep_separators
 from topokit_cli.exit_status import BAD_INPUT, INTERRUPTED, explain
 from topokit_cli.options.formats import Format, LatexFormat
 from topokit_cli.options.help import Command, show_all
@@ -197,6 +198,10 @@ class TrainCommand(Command):
         *(f.name for f in fields(TrainConfig) if not f.metadata["everyday"]),
     )
 
+    def list_separators(self) -> dict[str, str]:
+        """Return the options that a sweep can vary."""
+        return sweep_separators()
+
 
 def _read_run(context: typer.Context, sources: list[str]) -> list[str]:
     """Read the settings file, if one was passed instead of schedules. Return the arguments unchanged."""
@@ -272,10 +277,10 @@ def train(
 
     To resume an interrupted run, repeat the command, or pass the run.toml in the run's folder.
 
-    To run a sweep, pass several schedules, or comma-separated values for any option. Each combination is one run. The
-    table shows the mean ± the standard deviation over the seeds, at the learning rate with the lowest validation loss.
-    With --target-loss or a --problem, the steps to the target choose the rate, or else how close a run ends. With a
-    network and a step time, the table also predicts seconds.
+    To run a sweep, pass several schedules, or comma-separated or repeated values for any option. Each combination is
+    one run. The table shows the mean ± the standard deviation over the seeds, at the learning rate with the lowest
+    validation loss. With --target-loss or a --problem, the steps to the target choose the rate, or else how close a run
+    ends. With a network and a step time, the table also predicts seconds.
 
     Each --seed draws its own random topology and failures. A file fixes what it holds, and NAME:seed=K the topology.
 
@@ -320,6 +325,8 @@ def _given_settings(
     given = {name: value for name, value in options.items() if _was_typed(context, name)}
     if headers := tuple(header for header in given.pop("header", ()) if not header_for("links", [header])):
         given["header"] = headers
+    if "without" in given:  # a list would be a sweep
+        given["without"] = tuple(given["without"])
     given |= {_switch(word): [False, True] for word in vary}
     if not is_settings_file(schedules[0]):
         given["schedule"] = schedules

@@ -8,7 +8,7 @@ from typing import Any
 from topokit.errors import InputError
 from topokit_cli.options.shared import parse_probabilities, parse_sizes, refuse
 from topokit_trainer.runner.config import CHOICES, TYPES
-from topokit_trainer.runner.config_file import FAILURES, SINGLE
+from topokit_trainer.runner.config_file import FAILURES, KEYS, SINGLE
 from topokit_trainer.runner.given_partition import GivenPartition
 from topokit_trainer.runner.settings import flag
 
@@ -26,6 +26,12 @@ OWN_LIST = re.compile(
 )  # own:Class,beta=0.1,0.3
 WHOLE = ("schedule", "data_path", "header", "without", *SINGLE)  # never split, because they may have commas
 NUMBERS = {int: "a whole number, or several such as 0,1,2", float: "a number, or several such as 0.03,0.1,0.3"}
+
+
+def sweep_separators() -> dict[str, str]:
+    """Return the options that take several values in a sweep, each with the character between them."""
+    names = [name for name, kind in KEYS.items() if kind is not bool and name not in (*WHOLE, "label_counts")]
+    return {name: ";" if SEPARATORS.get(name) == ";" else "," for name in names}
 
 
 def values_of(name: str, given: Any) -> list[Any]:
