@@ -183,6 +183,7 @@ def test_the_network_and_the_counts_may_list_a_removed_node(field, run):
 
 def test_no_reliable_all_reduce_competes_with_failing_links(field):
     on_network = {"network": Network.uniform(4, "1Gbit/s"), "message_bytes": "1MB", "columns": ["seconds_to_shrink"]}
-    table = topokit.compare("field.csv", **on_network)
+    with pytest.warns(InputWarning, match="all-reduce was left out"):
+        table = topokit.compare("field.csv", **on_network)
     assert len(table.rows) == 1 < len(topokit.compare("saved.json", **on_network).rows)
     assert any("all-reduce was left out" in note for note in table.left_out)
