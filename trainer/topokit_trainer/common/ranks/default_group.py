@@ -67,6 +67,10 @@ def make_group(device: torch.device, asked: str = "auto", timeout: float = 600.0
     if found is not None and not found.linked.all():
         _require_routing(found, needs_all)
         registered = register_backend(found, store)
+    if backend == "nccl" and torch.__version__.startswith("2.7.0"):
+        # In this version, `device_id=` turns on NCCL's non-blocking mode, which can hang (pytorch/pytorch#153960).
+        # The variable stays set, because groups that are created later read it too.
+        os.environ.setdefault("TORCH_NCCL_USE_COMM_NONBLOCKING", "0")
     with environment({NAME: "lo"} if found is not None and found.hidden[rank] else {}):
         dist.init_process_group(
             registered,
