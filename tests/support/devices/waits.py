@@ -1,5 +1,7 @@
 """Ranks on GPUs, whose programs continue while the devices wait for messages."""
 
+import os
+import signal
 import time
 from contextlib import contextmanager, nullcontext
 
@@ -7,6 +9,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from topokit_trainer.common.ranks.run_store import open_store
 from topokit_trainer.gossip import GossipMixer, init_process_group
 
 from support.devices.gpus import REAL_GPUS
@@ -49,5 +52,22 @@ def fewer_steps() -> str:
             torch.cuda.synchronize()
             if rank() == 0:
                 mixer.mix()
+
+        return "".join(said(run))
+
+
+def killed_peer() -> str:
+    """Rank 1 is killed, while rank 0 waits for a value that depends on the next round. Return what it is told."""
+    with mixer_after_one_round() as mixer:
+        if rank() == 1:
+            open_store(60).wait(["ready"])
+            os.kill(os.getpid(), signal.SIGKILL)
+        open_store(60).set("ready", "")
+        mixer._group.coordinator.liveness.timeout = 1.0
+
+        def run() -> None:
+            mixer.mix()
+            torch.cuda.synchronize()
+            mixer.mix()
 
         return "".join(said(run))

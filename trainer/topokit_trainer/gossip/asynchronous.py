@@ -43,7 +43,7 @@ from topokit_trainer.gossip.averaged import averaged
 from topokit_trainer.gossip.coordinator import Coordinator
 from topokit_trainer.gossip.counting import FixedGroup
 from topokit_trainer.gossip.meetings import Meetings, MissingRankError, Purpose, Request
-from topokit_trainer.gossip.ranks import TIMEOUTS
+from topokit_trainer.gossip.ranks import timeout_of
 from topokit_trainer.mixer.checks.equal_steps import EqualSteps
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import check_resumed
@@ -81,13 +81,14 @@ class AsynchronousGroup(FixedGroup):
         self._resumed: dict[str, list[Tensor]] | None = None  # the saved `_offsets`, until the model is loaded too
 
         store = PrefixStore(f"topokit pairs {world.first(uuid4().hex)}", torch_private.default_store())
-        self._peers = Peers(world.process, world.size, store, timeout=TIMEOUTS["cpu"])
+        self._peers = Peers(world.process, world.size, store, timeout=timeout_of(world))
         self._gossip = Gossip(self._peers, self._state, rates, keyed_generator(rule.seed, "partners", world.rank))
         self._gossip.pause()
         self._gossip.start()
         weakref.finalize(self, _close, self._gossip)
 
         self.coordinator = Coordinator(world.by_process())
+        weakref.finalize(self, self.coordinator.liveness.close)
         self._meetings = Meetings(self.coordinator, self._peers)
         self._equal_steps = EqualSteps(replica.mixed_parameters(), self.coordinator)
         self._own_steps = 0  # since the mixer was created
@@ -290,13 +291,14 @@ class AsynchronousGroup(FixedGroup):
         self._add_step()
         self._show_state()
         while True:
-            for steps in self._meetings.wait_for_all():
-                if joins:
-                    note_progress()
-                if loaded is None or starts_from_load:
-                    self._average_for(steps)
-            self._gossip.pause()
-            first = self._meetings.first_of(own)  # after this collective call, no averaging is in progress
+            with self.coordinator.naming_lost_rank():
+                for steps in self._meetings.wait_for_all():
+                    if joins:
+                        note_progress()
+                    if loaded is None or starts_from_load:
+                        self._average_for(steps)
+                self._gossip.pause()
+                first = self._meetings.first_of(own)  # after this collective call, no averaging is in progress
             self._show_state()
             self._steps_when_met = self._own_steps
             if first.purpose == own.purpose:
@@ -311,7 +313,8 @@ class AsynchronousGroup(FixedGroup):
         stacks = self._shown
         if sample is not None:
             stacks = sampled_columns(stacks, sample, seed=self._meetings.count)
-        return consensus_distance(stacks, torch.tensor([1 / self.world.size], dtype=torch.float64), self.world)
+        with self.coordinator.naming_lost_rank():
+            return consensus_distance(stacks, torch.tensor([1 / self.world.size], dtype=torch.float64), self.world)
 
     @contextmanager
     def _mean_of_all(self) -> Iterator[None]:
@@ -320,7 +323,10 @@ class AsynchronousGroup(FixedGroup):
         self._write(self._state.midpoint())
         self._holds_mean = True
         try:
-            with averaged(self._replica, engine, self.schedule, weight=1.0, leader=0, exact=True):
+            with (
+                self.coordinator.naming_lost_rank(),
+                averaged(self._replica, engine, self.schedule, weight=1.0, leader=0, exact=True),
+            ):
                 yield
         finally:
             self._holds_mean = False

@@ -7,6 +7,9 @@ its learning rates, which is published with it.
 
 With NCCL, only the GPU waits for a message, and the program continues until it reads a value from the GPU. If the GPU
 waits for a rank that has exited, the watchdog aborts the process group, so that the program can report the lost rank.
+
+A rank that ends in good order publishes its last round. A rank that is killed cannot, so every wait in the store also
+calls `World.require_alive`.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from datetime import timedelta
+from dataclasses import replace
 from threading import Event, RLock, Thread, current_thread
 from typing import Any, NamedTuple, NoReturn
 from uuid import uuid4
@@ -27,14 +30,19 @@ from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 from topokit.errors import InputError, TopokitError
 from topokit_trainer.common import torch_private
 from topokit_trainer.common.messages import warn
+from topokit_trainer.common.ranks.liveness import Liveness
 from topokit_trainer.common.ranks.waits import name_ranks, note_progress, waiting
-from topokit_trainer.common.ranks.world import PeerLostError, World, collective
+from topokit_trainer.common.ranks.world import KILLED, PeerLostError, World, collective, using_store
 from topokit_trainer.common.timing import Span
 from topokit_trainer.common.transport.delivery import wait_until_delivered
 from topokit_trainer.common.transport.mailbox import begin_anew, mailbox_of
-from topokit_trainer.gossip.ranks import TIMEOUTS
+from topokit_trainer.gossip.ranks import TIMEOUTS, timeout_of
 
 STALL = 1.0  # seconds that a GPU waits for a message before the watchdog checks whether the peer has ended
+# If a rank is lost, the watchdog aborts a GPU's wait after this fraction of the time-out, before NCCL ends the process.
+# It cannot do so earlier: the lost rank may have ended with `os._exit` after its last round, while another is slow.
+PATIENCE_OF_GPU = 0.9
+RESTART = "restart all ranks, and resume from a checkpoint"
 # The reasons for which a rank can wait for all other ranks
 AVERAGE = "average"
 JOIN = "join"
@@ -44,6 +52,7 @@ ON_ALL_RANKS = {  # actions that all ranks must take together, with the two part
     UNFREEZE: ("has unfrozen a layer", "trains without it; unfreeze it"),
     LOAD: ("has loaded weights", "has not; with this outer step or compressor, call load_state_dict"),
 }
+MEETING = "a meeting of all ranks"
 CATCH_UP = 10  # the maximum number of steps with rounds that a rank shadows outside of `GossipMixer.join`
 COLLECTIVE = "averaged(), average_state_dict() and save_average() must be called on all ranks, not only on rank 0"
 RELOADED_ALONE = (
@@ -87,15 +96,22 @@ class Coordinator:
 
     Attributes
     ----------
+    liveness : Liveness
+        Finds the ranks that are lost.
     overlapped : int
         During `join`, the number of the last round that any rank has begun with `begin_overlapped`.
     """
 
     def __init__(self, world: World) -> None:
-        self.world = world
+        self.liveness = Liveness(world.rank, timeout_of(world))
+        self.world = replace(world, liveness=self.liveness)
         self.overlapped = 0
-        # The store may hold keys of other mixers, and of an earlier attempt.
-        self._store = PrefixStore(f"topokit gossip {world.first(uuid4().hex)}", torch_private.default_store())
+        # The store may hold keys of other mixers, and of an earlier attempt, so rank 0 chooses a unique prefix. Ranks
+        # with topokit 0.11 or earlier take part in this all-gather too, and send no address.
+        names = world.gather(f"{uuid4().hex} {json.dumps(self.liveness.address)}")
+        self._store = PrefixStore(f"topokit gossip {names[0]}", torch_private.default_store())
+        addresses = [json.loads(name.partition(" ")[2] or "null") for name in names]
+        self.liveness.connect(addresses, self._store, world.group)
         self._own = Counters()
         self._joins = 0
         # Whether some rank has left its loop, and needs this rank's counters to shadow its steps.
@@ -138,11 +154,32 @@ class Coordinator:
                 if self._lost is not None:  # the abort has ended this wait, or has caused its error
                     raise self._lost
         except PeerLostError as error:
-            who = "another rank" if error.peer is None else f"rank {error.peer}"
+            lost = self._lost_ranks(error)
+            peer = lost[0] if lost and error.peer is None else error.peer
+            who = "another rank" if peer is None else f"rank {peer}"
+            cause = "that rank has failed, or has run fewer steps than the others"
+            if lost and lost[0] != peer:
+                cause = f"rank {lost[0]} was lost first; {RESTART}"
             raise TopokitError(
                 f"in round {round_number} of gossip, rank {self.world.rank} waited for {who}, which has ended or does "
-                f"not answer ({error.reason}); that rank has failed, or has run fewer steps than the others"
+                f"not answer ({error.reason}); {cause}"
             ) from None
+
+    @contextmanager
+    def naming_lost_rank(self) -> Iterator[None]:
+        """Wrap communication outside of a round, so that a `PeerLostError` names the first rank that was lost."""
+        try:
+            yield
+        except PeerLostError as error:
+            lost = self._lost_ranks(error)
+            peer = lost[0] if lost else error.peer
+            raise PeerLostError(error.what, RuntimeError(error.reason), peer, RESTART) from None
+
+    def _lost_ranks(self, error: PeerLostError) -> list[int]:
+        """Return the lost ranks, which may have caused `error`. The backend often knows only a rank that followed."""
+        if error.late or error is self._lost:  # no connection has just broken
+            return self.liveness.lost()
+        return self.liveness.lost_after_error()
 
     def skip(self, round_number: int) -> None:
         """Record that this rank has no part in a round, so that its exit is no failure for the ranks that do."""
@@ -170,8 +207,10 @@ class Coordinator:
                 self._publish()
             if self._describes and self._store.add("asking", 0):
                 self._publish()
+        with suppress(dist.DistError, RuntimeError):
             waits = [(number, span) for number, span in tuple(self._waits) if not span.over]
             if waits and self._is_stalled(waits[0][1]) and self._lost is None:
+                self._abort_if_lost(waits[0][1])  # first, because it works without the store
                 self._abort_if_ended(waits[0][0])
                 return waits[0][1]
         return None
@@ -180,12 +219,22 @@ class Coordinator:
         # With NCCL, the program is still inside the wait if it reads a message, such as the flag of an event trigger.
         return wait.lasted() > STALL and (wait.left or self.world.backend == "nccl")
 
+    def _abort_if_lost(self, wait: Span) -> None:
+        """Abort the process group if some rank is lost, and the GPU's wait is about to time out."""
+        lost = self.liveness.lost()
+        if lost and wait.lasted() > PATIENCE_OF_GPU * self.liveness.timeout:
+            self._abort(lost[0], KILLED)
+
     def _abort_if_ended(self, round_number: int) -> None:
         """Abort the process group if some rank has exited before round `round_number`, in which the GPU is waiting."""
         for rank in range(self.world.size):
             if self._store.check([f"ended {rank}"]) and int(self._store.get(f"ended {rank}")) < round_number:
-                self._lost = PeerLostError("a round of gossip", RuntimeError("its mixer no longer exists"), rank)
-                torch_private.abort_process_group(self.world.group)
+                self._abort(rank, "its mixer no longer exists")
+
+    def _abort(self, rank: int, reason: str) -> None:
+        if self._lost is None:
+            self._lost = PeerLostError("a round of gossip", RuntimeError(reason), rank)
+            torch_private.abort_process_group(self.world.group)
 
     def close(self) -> None:
         """Stop the watchdog, publish the last round of this rank, and let its last messages arrive."""
@@ -193,6 +242,7 @@ class Coordinator:
         if self._watchdog is not None and self._watchdog is not current_thread():
             # A thread that is still inside a store call when Python exits would abort the process.
             self._watchdog.join(STALL)
+        self.liveness.close()
         with suppress(dist.DistError, RuntimeError):  # the process that hosted the store has exited
             if self._descriptions:
                 self._publish()
@@ -217,12 +267,12 @@ class Coordinator:
     def resume(self, steps: int) -> None:
         """Set the step counter from a checkpoint. Before the next step, all ranks check that their counters agree."""
         if self._compared:
-            self._publish()
+            self._announce()
             self._reloads += 1
             self._is_reloading = True
         self._own = self._own._replace(steps=steps, overlapped=0)
         self._compared = False
-        self._publish()
+        self._announce()
 
     def join(
         self, what: str, rounds: int, take_step: Callable[[], int], measure: Callable[[int | None], object]
@@ -242,12 +292,20 @@ class Coordinator:
         measure : callable
             Measures the consensus distance, given a sample size or None.
         """
+        with self.naming_lost_rank(), collective(MEETING):
+            arrivals = self._meet(what, rounds, take_step, measure)
+        _check_arrivals(arrivals)
+        return any(each.what == AVERAGE for each in arrivals)
+
+    def _meet(
+        self, what: str, rounds: int, take_step: Callable[[], int], measure: Callable[[int | None], object]
+    ) -> list[Arrival]:
         name = f"arrived {self._joins + 1}"
         try:
             self.require_same_step()
         except PeerLostError:
             for rank in range(self.world.size):
-                self._require_alive(rank, name)
+                self._require_not_ended(rank, name)
             raise
         self._joins += 1
         self._shadowed = True
@@ -255,14 +313,12 @@ class Coordinator:
         self._store.set(f"left {self._joins}", "")
         try:
             self._write_place(self._joins)
-            with waiting():
-                arrivals = self._shadow(name, what, rounds, take_step, measure)
+            arrivals = self._shadow(name, what, rounds, take_step, measure)
         except KeyboardInterrupt:  # the program may load a checkpoint and continue
             self._write_place(0)
             raise
         self._shadowed = False
-        _check_arrivals(arrivals)
-        return any(each.what == AVERAGE for each in arrivals)
+        return arrivals
 
     def _shadow(
         self, name: str, what: str, rounds: int, take_step: Callable[[], int], measure: Callable[[int | None], object]
@@ -291,7 +347,8 @@ class Coordinator:
             elif is_refused:
                 self._refuse_reload()
             else:
-                self._require_alive(missing[0] if missing else steps.index(min(steps)), name)
+                self.world.require_alive(MEETING, range(self.world.size))  # none can leave before all have come
+                self._require_not_ended(missing[0] if missing else steps.index(min(steps)), name)
                 time.sleep(pause)
                 pause = min(2 * pause, BACKOFF[1])
                 continue
@@ -313,22 +370,26 @@ class Coordinator:
         pairs = zip(begun, arrivals, strict=True)
         return [max(published, arrival.begun, key=lambda each: each[:2]) for published, arrival in pairs], arrivals
 
-    def _require_alive(self, rank: int, name: str) -> None:
+    def _require_not_ended(self, rank: int, name: str) -> None:
+        """Raise an error if a rank has ended in good order, without the arrival that this rank waits for."""
         if not self._store.check([f"ended {rank}"]):
             return
         # Check the arrival after the exit, because the rank may have arrived just before it exited.
         key = f"{name} {rank}"
         if not self._store.check([key]) or json.loads(self._store.get(key))[0][0] < self._own.steps:
+            if lost := self.liveness.lost():
+                raise PeerLostError(MEETING, RuntimeError(f"rank {rank} has ended too"), lost[0])
             raise InputError(f"rank {rank} has ended, and rank {self.world.rank} waits for it: {COLLECTIVE}")
 
     def require_same_step(self) -> None:
         """Raise `InputError` unless all ranks start from the same step. This checks once per start or resume."""
         if self._compared:
             return
-        if self._is_reloading:
-            self._require_all_reloaded()
-        self._compared = True
-        steps = begin_anew(self.world, self._own.steps)
+        with self.naming_lost_rank():
+            if self._is_reloading:
+                self._require_all_reloaded()
+            self._compared = True
+            steps = begin_anew(self.world, self._own.steps)
         if len(set(steps)) > 1:
             raise InputError(
                 f"ranks resume from the states of different steps ({_by_steps(steps)}); on every rank, load the model, "
@@ -337,7 +398,8 @@ class Coordinator:
 
     def _require_all_reloaded(self) -> None:
         """Raise `InputError`, here and in `join`, if a rank waits there. It would never take part in a collective."""
-        self._write_place(0)
+        with using_store("a comparison of steps"):
+            self._write_place(0)
         places = self._wait_for(
             "place",
             lambda place: place[0] >= self._reloads or place[1] > self._joins,
@@ -352,9 +414,13 @@ class Coordinator:
 
     def _refuse_reload(self) -> NoReturn:
         """Raise once all ranks know the reason. Otherwise they would only report that this rank has exited."""
-        with suppress(dist.DistError, RuntimeError):  # the store's host may be the first to raise
+        deadline = time.monotonic() + 60
+        with suppress(dist.DistError, RuntimeError, PeerLostError):  # the store's host may be the first to raise
             self._write("refusing", [])
-            self._store.wait([f"refusing {rank}" for rank in range(self.world.size)], timedelta(minutes=1))
+            for rank in range(self.world.size):
+                while not self._store.check([f"refusing {rank}"]) and time.monotonic() < deadline:
+                    self.world.require_alive("a comparison of steps", [rank])
+                    time.sleep(BACKOFF[1])
         raise InputError(RELOADED_ALONE)
 
     def _write_place(self, join: int) -> None:
@@ -411,7 +477,7 @@ class Coordinator:
             self._store.add("asking", 1)  # the other ranks' watchdogs answer
             self._wait_for("begun", lambda own: own[0] >= self._own.steps, "a comparison of steps", timeout)
             self._store.add("asking", -1)
-        return self._read(f"step {self._own.steps % DESCRIBED}")
+            return self._read(f"step {self._own.steps % DESCRIBED}")
 
     # The store
 
@@ -423,9 +489,11 @@ class Coordinator:
         with collective(purpose):
             while True:
                 found = self._read(name)
-                late = next((rank for rank, value in enumerate(found) if not is_ready(value)), None)
-                if late is None:
+                awaited = [rank for rank, value in enumerate(found) if not is_ready(value)]
+                if not awaited:
                     return found
+                self.world.require_alive(purpose, awaited)
+                late = awaited[0]
                 if late == ended or time.monotonic() > deadline:
                     raise PeerLostError(purpose, RuntimeError("it has not reached the round"), late)
                 # Read once more after an exit, because the rank may have shared its value just before.
@@ -438,6 +506,11 @@ class Coordinator:
         note_progress()
         self._own = own
         if self._shadowed:
+            self._announce()
+
+    def _announce(self) -> None:
+        """Publish the counters outside of any wait. If the store's host is lost, the error names it."""
+        with self.naming_lost_rank(), using_store("announcing a step"):
             self._publish()
 
     def _publish(self) -> None:

@@ -61,7 +61,8 @@ class GossipGroup(FixedGroup):
                 warn(note)
         self.coordinator = Coordinator(world.by_process())
         weakref.finalize(self, self.coordinator.close)
-        self._overwritten = initial_sync.broadcast_model(world, replica) if broadcast else None
+        with self.coordinator.naming_lost_rank():
+            self._overwritten = initial_sync.broadcast_model(world, replica) if broadcast else None
 
         self.exchange = SiteExchange(world, TIMEOUTS["cpu"], tensors)
         replica.untrained.restart(0)
@@ -331,10 +332,11 @@ class GossipGroup(FixedGroup):
             self._end_round()
         has_exploded = outer is not None and bool(self._judge_update(self._replica.stacks())[1])
         self._replica.unfreeze(trained)
-        begin_anew(self.world)  # the early buffers have the old size
-        initial_sync.verify_across_ranks(self.world, self.schedule, self._replica, {})
-        if self._settings.needs_state:
-            self._memory.extend(left_out=has_exploded)
+        with self.coordinator.naming_lost_rank():
+            begin_anew(self.world)  # the early buffers have the old size
+            initial_sync.verify_across_ranks(self.world, self.schedule, self._replica, {})
+            if self._settings.needs_state:
+                self._memory.extend(left_out=has_exploded)
 
     def _hold_resting_layers(self, outer: OuterSteps) -> None:
         """Keep the outer step from moving the layers that are no longer trained."""
@@ -391,7 +393,7 @@ class GossipGroup(FixedGroup):
         warn_before_first_round(self.steps, self.rounds, self._settings.every)
         self._replica.tensors.require_same()
         self._join(AVERAGE)
-        with self._mean_of_all(exact=exact):
+        with self.coordinator.naming_lost_rank(), self._mean_of_all(exact=exact):
             yield
 
     @contextmanager
@@ -428,7 +430,7 @@ class GossipGroup(FixedGroup):
         if self._awaits_finish:
             self._shadow(self.count_started_step, self.finish_round)
         while self._join(JOIN):
-            with self._mean_of_all(exact=False):
+            with self.coordinator.naming_lost_rank(), self._mean_of_all(exact=False):
                 pass
         while self.under_way is not None:
             self._shadow(self.count_started_step, self.finish_round)

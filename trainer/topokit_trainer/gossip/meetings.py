@@ -16,7 +16,7 @@ from topokit.errors import InputError
 from topokit_trainer.common.ranks.peers import Peers
 from topokit_trainer.common.ranks.waits import name_ranks, waiting
 from topokit_trainer.common.ranks.world import PeerLostError, collective
-from topokit_trainer.gossip.coordinator import BACKOFF, Coordinator
+from topokit_trainer.gossip.coordinator import BACKOFF, MEETING, Coordinator
 from topokit_trainer.gossip.ranks import TIMEOUTS
 
 UNANNOUNCED = 0.01  # the fraction of a budget that all ranks together may take before they tell each other
@@ -64,7 +64,7 @@ class Meetings:
         self._peers.publish(meetings=self.count)
         self._all_heard_at = time.monotonic()
         try:
-            with collective("a meeting of all ranks"):  # without the store, living ranks would wait forever
+            with collective(MEETING):  # without the store, living ranks would wait forever
                 yield from self._wait_until(lambda: self._have_all_come(name))
         except PeerLostError:
             self._require_alive(self._others)
@@ -79,6 +79,8 @@ class Meetings:
         arrived = self._coordinator.collect_or_raise(name)
         if arrived is not None:
             self._steps_when_met = list(map(int, arrived))
+        else:  # missing heartbeats cannot tell a host that is down from a rank that is busy
+            self._coordinator.world.require_alive(MEETING, self._others)
         return arrived is not None
 
     def _wait_until(self, is_over: Callable[[], bool]) -> Iterator[int]:
@@ -145,6 +147,7 @@ class Meetings:
         for rank in suspects:
             self._peers.probe(rank)
         if ended := sorted(self._peers.ended()):
+            ended = self._coordinator.liveness.lost() or ended  # the others may have ended because of a lost rank
             raise MissingRankError(
                 f"rank {own} waits for {name_ranks(ended)}, which failed or ended. After a failure, save this rank's "
                 "own model. Otherwise, all ranks must call averaged(), average_state_dict(), save_average() and "

@@ -6,6 +6,7 @@ import os
 import sys
 import weakref
 from collections.abc import Sequence
+from contextlib import suppress
 from threading import Event, Thread
 from typing import Any
 
@@ -18,6 +19,7 @@ from topokit.errors import InputError
 from topokit.kinds.trees import Trees
 from topokit.schedule import Schedule
 from topokit.topologies.tree_packing import TREE_PACKING
+from topokit_trainer.common import torch_private
 from topokit_trainer.common.assignment import VARIABLE
 from topokit_trainer.common.averaging.tree_routes import shallowest_trees
 from topokit_trainer.common.parameters.rows import mixing_device
@@ -149,6 +151,15 @@ def world_of(group: dist.ProcessGroup, device: torch.device) -> World:
         )
     backend = "nccl" if backends_of(group).get(device.type) == "nccl" else "gloo"
     return World(dist.get_rank(group), size, device, backend, group=group, routes=reachability_of(group))
+
+
+def timeout_of(world: World) -> float:
+    """Return the time-out of a world's process group in seconds, or PyTorch's default if the group does not tell."""
+    device = world.device if world.backend == "nccl" else torch.device("cpu")
+    seconds = None
+    with suppress(RuntimeError):  # a group that is written in Python may have no backend
+        seconds = torch_private.timeout_of(world.group or dist.group.WORLD, device)
+    return seconds or TIMEOUTS[device.type]
 
 
 def require_whole(world: World, parameters: Sequence[nn.Parameter]) -> None:

@@ -167,7 +167,7 @@ class TeleportGroup(GossipGroup):
             try:
                 yield
             except PeerLostError as error:
-                if self.active or not error.late:
+                if self.active or not error.late or self.coordinator.liveness.lost():
                     raise
                 raise TopokitError(
                     f"rank {self.world.rank} has waited for its next model, in round {self.rounds + 1}, for longer "

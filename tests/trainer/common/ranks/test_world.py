@@ -7,7 +7,6 @@ from datetime import timedelta
 import pytest
 import torch.distributed as dist
 
-from topokit.errors import TopokitError
 from topokit_trainer.common.ranks import world as worlds
 from topokit_trainer.common.ranks.world import BrokenOffError, PeerLostError, World, is_lost_contact, reason_of
 from topokit_trainer.runner.ranks import liveness
@@ -59,7 +58,7 @@ def test_a_lost_store_ends_the_wait(monkeypatch):
     server = open_store()
     listener = World(1, 2, store=client(server))
     del server
-    with pytest.raises(TopokitError, match="lost the connection to the rendezvous store: "):
+    with pytest.raises(PeerLostError, match="waiting for another rank failed: a rank is lost"):
         listener.wait_for("never")
 
 

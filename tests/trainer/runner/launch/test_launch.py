@@ -4,6 +4,7 @@ import json
 import signal
 import socket
 import sys
+from unittest import mock
 
 import pytest
 import torch
@@ -13,13 +14,14 @@ from topokit.errors import InputError, TopokitError
 from topokit_cli.main import main
 from topokit_trainer.common.ranks.error_file import record_errors
 from topokit_trainer.common.ranks.run_store import launcher_store
-from topokit_trainer.common.ranks.world import BrokenOffError
+from topokit_trainer.common.ranks.world import BrokenOffError, PeerLostError, World
 from topokit_trainer.gossip import GossipMixer
 from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.launch import command
 from topokit_trainer.runner.launch.command import main as run_rank
 from topokit_trainer.runner.launch.rank_processes import RankProcesses
 from topokit_trainer.runner.loop import train
-from topokit_trainer.runner.record.telemetry import how_to_resume
+from topokit_trainer.runner.record.telemetry import RunFolder, how_to_resume
 
 from support.processes.forked_commands import said_by
 from support.processes.launched import TORCHRUN, launched, options_of, python
@@ -152,6 +154,37 @@ def test_torchrun_gets_the_reason_of_the_rank_that_is_to_blame(tmp_path, monkeyp
         assert file.exists() == (error is not errors[0])
     assert json.loads(file.read_text())["message"]["extraInfo"]["py_callstack"] == "ValueError: negative"
     assert said == errors
+
+
+@pytest.mark.parametrize(("is_launched", "status"), [(False, command.FAILED), (True, command.REFUSED)])
+def test_an_error_of_one_rank_is_shown_without_rank_0(is_launched, status, schedule, tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("RANK", "1")
+    monkeypatch.setenv("TORCHELASTIC_ERROR_FILE", str(tmp_path / "unwritable" / "error.json"))
+    if is_launched:
+        monkeypatch.setenv(command.LAUNCHED, "1")
+    monkeypatch.setattr(command, "SILENCE", 0.0)
+    monkeypatch.setattr(command, "run_schedule", mock.Mock(side_effect=InputError("cannot write rank-00001.pt")))
+    assert run_rank([str(schedule)]) == status
+    assert capsys.readouterr().err == "error: cannot write rank-00001.pt\n"
+
+
+@pytest.mark.parametrize("error", [InputError("no such folder"), KeyError("a bug")])
+def test_a_busy_rank_does_not_hide_the_error_of_another(error):
+    timed_out = PeerLostError("an all-gather", RuntimeError("Timed out"))
+    gather = mock.patch.object(World, "gather", side_effect=timed_out)
+    with gather, pytest.raises(type(error)) as raised, World(1, 2).agreed():
+        raise error
+    assert raised.value is error
+
+
+@pytest.mark.parametrize("name", ["metrics.jsonl", "metrics.csv"])
+def test_metrics_that_cannot_be_written_are_named(name, tmp_path):
+    folder = RunFolder(tmp_path)
+    folder.add({"step": 0})
+    (tmp_path / name).unlink()
+    (tmp_path / name).mkdir()
+    with pytest.raises(InputError, match=rf"cannot write .*{name}: Is a directory"):
+        folder.add({"step": 1})
 
 
 # What is refused

@@ -16,12 +16,14 @@ from topokit_trainer.common.ranks.world import BrokenOffError
 FILE = "TORCHELASTIC_ERROR_FILE"
 
 
-def record_reason(reason: str) -> None:
-    """Write the reason for an error to the file that the launcher reads."""
+def record_reason(reason: str) -> bool:
+    """Write the reason for an error to the file that the launcher reads, and return whether that succeeded."""
     if path := os.environ.get(FILE):
         with suppress(OSError):
             details = {"py_callstack": reason, "timestamp": str(int(time.time()))}
             Path(path).write_text(json.dumps({"message": {"message": reason, "extraInfo": details}}))
+            return True
+    return False
 
 
 def read_reason(path: Path) -> str:

@@ -119,6 +119,8 @@ class Reachability(Routes):
         Entry (i, j) is true if rank i opens the connection to rank j, which is on another host.
     beside : ndarray of bool
         Entry (i, j) is true if the two ranks are on the same host.
+    has_ring : bool
+        Whether each rank is linked to the next, and the last to the first.
     """
 
     def __init__(self, hosts: Sequence[str], reaches: BoolArray, hidden: BoolArray | None = None) -> None:
@@ -133,6 +135,7 @@ class Reachability(Routes):
         announced = np.where(self.hidden, LOOPBACK.hex(), [one.hex() for one in own])
         self.opens: BoolArray = np.greater.outer(announced, announced) & reaches
         super().__init__(self.opens | self.opens.T | self.beside)
+        self.has_ring = bool(np.roll(self.linked, -1, axis=1).diagonal().all())
         apart = [rank for rank in range(len(hosts)) if rank not in self.tree]
         if apart:
             raise InputError(
@@ -140,6 +143,13 @@ class Reachability(Routes):
                 "each connection from the host with the higher IP address to the host with the lower one; let the "
                 "host with the lowest address accept TCP connections"
             )
+
+    def peers_in_sums(self, rank: int) -> set[int]:
+        """Return the ranks with which `rank` exchanges messages in an all-reduce."""
+        if self.has_ring:
+            size = len(self.linked)
+            return {(rank - 1) % size, (rank + 1) % size}
+        return set(self.tree[rank])
 
     def among(self, ranks: list[int]) -> Reachability:
         """Return the reachability within a subgroup of the ranks."""

@@ -129,7 +129,6 @@ class RoutedGroup(dist.ProcessGroup):
         self._hellos: dict[int, dist.Work | None] = {self._rank: None}
         self._receives: list[dist.Work] = []
         self._receives_lock = Lock()  # exchanges in the background receive on several threads
-        self._has_ring = bool(np.roll(self.reachability.linked, -1, axis=1).diagonal().all())
         self._connect_inside_host()
 
     # Connections
@@ -219,7 +218,7 @@ class RoutedGroup(dist.ProcessGroup):
 
     def _reduce(self, total: Tensor, reduction: str) -> None:
         # gloo's all-reduce needs only the links of the ring, and loads them equally.
-        if self._has_ring and reduction == "SUM":
+        if self.reachability.has_ring and reduction == "SUM":
             self.connect((self._rank + 1) % self._size)
             self.connect((self._rank - 1) % self._size)
             self._gloo.allreduce([total]).wait()

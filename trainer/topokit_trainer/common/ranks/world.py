@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import pickle
 import re
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
@@ -24,6 +24,7 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 
 from topokit.errors import InputError, TopokitError, count
 from topokit_trainer.common.ranks.firewalls import Routes
+from topokit_trainer.common.ranks.liveness import Liveness
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
 from topokit_trainer.common.ranks.routed_group import RoutedGroup, reachability_of
 from topokit_trainer.common.ranks.routed_sum import start_on_stream, start_on_thread
@@ -33,8 +34,10 @@ from topokit_trainer.common.ranks.watched import message_group, separate_message
 from topokit_trainer.common.torch_private import is_profiling
 
 AGAIN = "start the same command again; it resumes from the last checkpoint, if --out has one"
-# Waits in the store are split into slices of this many seconds, so that signals are handled in between.
+KILLED = "its process was killed, or its host is unreachable"
+# Waits in the store are split into slices of this many seconds, so that signals and lost ranks are noticed in between.
 WAIT_SLICE = 5.0
+AGREED = "is_raised_on_all_ranks"  # the attribute that marks the errors of `World.agreed`
 SHORT = 256  # bytes; gathering a longer value takes twice the round trips
 # Matches the errors of gloo and NCCL when another process is dead, silent or unreachable. Other errors are local.
 CONTACT = re.compile(r"peer|connect|socket|pipe|network|unreachable|aborted|closed|time[d-]? ?out", re.IGNORECASE)
@@ -48,8 +51,9 @@ class BrokenOffError(TopokitError):
 class PeerLostError(BrokenOffError):
     """A collective operation (``what``) failed because a rank (``peer``, if known) is lost or timed out."""
 
-    def __init__(self, what: str, error: BaseException, peer: int | None = None) -> None:
+    def __init__(self, what: str, error: BaseException, peer: int | None = None, advice: str = AGAIN) -> None:
         self.what, self.peer = what, peer
+        self.advice = advice
         self.reason = reason_of(error)
         self.late = TIMED_OUT.search(self.reason) is not None
         late = ", or took longer than --timeout" if self.late else ""
@@ -57,7 +61,7 @@ class PeerLostError(BrokenOffError):
 
     def sentence(self, cause: str) -> str:
         """Return the error message for a given cause."""
-        return f"{self.what} failed: {cause} ({self.reason}); {AGAIN}"
+        return f"{self.what} failed: {cause} ({self.reason}); {self.advice}"
 
 
 def is_lost_contact(error: BaseException) -> bool:
@@ -96,6 +100,8 @@ class World:
         The backend for tensors on `device`. None if there is no process group.
     store : Store or None
         The run's key-value store, used for waits that may exceed the process group's time-out.
+    liveness : Liveness or None
+        Finds the lost ranks during waits that the process group does not watch.
     connections : frozenset of int
         The file descriptors of the process group's connections.
     group : ProcessGroup or None
@@ -120,6 +126,7 @@ class World:
     routes: Routes | None = None
     order: tuple[int, ...] = ()
     traffic: Traffic = field(default_factory=Traffic, compare=False, repr=False)
+    liveness: Liveness | None = field(default=None, compare=False, repr=False)
 
     def process_of(self, rank: int) -> int:
         """Return the process group's number for a rank."""
@@ -261,39 +268,50 @@ class World:
             with collective("a barrier"):
                 dist.barrier(group=self.group, device_ids=None if index is None else [index])
 
+    def require_alive(self, what: str, awaited: Iterable[int]) -> None:
+        """Raise `PeerLostError` if one of the `awaited` ranks is lost. Every wait outside the backend polls this."""
+        if self.liveness is None:
+            return
+        lost = self.liveness.first_lost(map(self.process_of, awaited))
+        if lost is not None:
+            raise PeerLostError(what, RuntimeError(KILLED), lost)
+
     def notify(self, name: str) -> None:
         """Set the store key `name`, to wake a rank that is blocked in `wait_for`."""
         if self.store is not None:
-            self.store.set(name, "")
+            with using_store("waking another rank"):
+                self.store.set(name, "")
 
     def wait_for(self, name: str) -> None:
-        """Block, without a time-out, until another rank has set the store key `name`. Then delete the key."""
+        """Block until another rank has set the store key `name`, and delete the key.
+
+        There is no time-out, but the wait fails if any rank has failed or is lost.
+        """
         if self.store is None:
             return
-        while True:
-            try:
-                self.store.wait([name], timedelta(seconds=WAIT_SLICE))
-            except RuntimeError as error:
-                if not TIMED_OUT.search(str(error)):
-                    raise TopokitError(f"lost the connection to the rendezvous store: {reason_of(error)}") from error
+        what = "waiting for another rank"
+        seconds = WAIT_SLICE
+        if self.liveness is not None:  # a loss is noticed after one slice, and confirmed after the next
+            seconds = min(seconds, self.liveness.timeout / 4)
+        with using_store(what):
+            while not _is_set_within(self.store, name, seconds):
                 if self.store.check([FAILED]):
-                    reason = self.store.get(FAILED).decode()
-                    raise TopokitError(f"another rank has failed ({reason}); {AGAIN}") from error
-            else:
-                self.store.delete_key(name)
-                return
+                    raise TopokitError(f"another rank has failed ({self.store.get(FAILED).decode()}); {AGAIN}")
+                self.require_alive(what, range(self.size))
+            self.store.delete_key(name)
 
     def meet(self, name: str) -> None:
         """Wait for all ranks, using the key-value store as a barrier that has no time-out."""
         if self.store is None:
             return
-        if self.store.add(f"{name} count", 1) == self.size:
-            self.store.delete_key(f"{name} count")
-            for rank in range(self.size):
-                if rank != self.rank:
-                    self.notify(f"{name} {rank}")
-        else:
-            self.wait_for(f"{name} {self.rank}")
+        with using_store("waiting for another rank"):
+            if self.store.add(f"{name} count", 1) == self.size:
+                self.store.delete_key(f"{name} count")
+                for rank in range(self.size):
+                    if rank != self.rank:
+                        self.notify(f"{name} {rank}")
+            else:
+                self.wait_for(f"{name} {self.rank}")
 
     @contextmanager
     def agreed(self) -> Iterator[None]:
@@ -301,22 +319,55 @@ class World:
 
         If several ranks fail, the lowest rank's error is reported. This keeps ranks from waiting for a failed one.
         """
-        failure: str | None = None
+        failure: TopokitError | None = None
         try:
             yield
         except TopokitError as error:
             if self.size == 1:
                 raise
-            failure = str(error)
+            failure = error
         # An unexpected error: show its traceback here, and tell the other ranks to stop waiting.
         except Exception as error:
-            self.gather(f"{type(error).__name__}: {error}")
+            with suppress(PeerLostError):
+                self.gather(f"{type(error).__name__}: {error}")
             raise
-        failures = [(rank, text) for rank, text in enumerate(self.by_process().gather(failure)) if text]
+        try:
+            texts = self.by_process().gather(None if failure is None else str(failure))
+        except PeerLostError:
+            if failure is None:
+                raise
+            raise failure from None  # a rank that is busy or lost must not hide this rank's error
+        failures = [(rank, text) for rank, text in enumerate(texts) if text]
         if failures:
             rank, text = failures[0]
             everywhere = len(failures) == self.size and len({text for _, text in failures}) == 1
-            raise InputError(text if everywhere else f"rank {rank}: {text}")
+            shared = InputError(text if everywhere else f"rank {rank}: {text}")
+            setattr(shared, AGREED, True)
+            raise shared
+
+
+def is_raised_on_all_ranks(error: BaseException) -> bool:
+    """Return whether an error comes from `World.agreed`, so that one rank can report it for all."""
+    return hasattr(error, AGREED)
+
+
+def _is_set_within(store: Store, key: str, seconds: float) -> bool:
+    try:
+        store.wait([key], timedelta(seconds=seconds))
+    except RuntimeError as error:
+        if not TIMED_OUT.search(str(error)):
+            raise
+        return False
+    return True
+
+
+@contextmanager
+def using_store(what: str) -> Iterator[None]:
+    """Wrap a block that only calls the store. If the process that hosts the store is lost, raise `PeerLostError`."""
+    try:
+        yield
+    except RuntimeError as error:
+        raise PeerLostError(what, error) from error
 
 
 @contextmanager

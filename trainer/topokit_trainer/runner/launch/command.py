@@ -156,7 +156,7 @@ def _report(line: str) -> None:
 def _explain(error: Exception) -> int:
     """Report why this rank failed, unless another rank or the launcher will. Return the exit status."""
     from topokit_trainer.common.ranks.error_file import record_reason
-    from topokit_trainer.common.ranks.world import is_lost_contact, reason_of
+    from topokit_trainer.common.ranks.world import is_lost_contact, is_raised_on_all_ranks, reason_of
 
     if not isinstance(error, TopokitError):
         if not is_lost_contact(error):
@@ -167,11 +167,15 @@ def _explain(error: Exception) -> int:
         # If another rank has died, this pause lets the launcher report that rank as the cause.
         time.sleep(SILENCE / 2 + 0.25 * min(rank, 20))
     if LAUNCHED in os.environ:
-        record_reason(str(error))
+        if not record_reason(str(error)):  # the disk may be full
+            _report(f"error: {error}")
         return REFUSED if refused else FAILED
     if refused and rank:
-        time.sleep(SILENCE)  # the launcher stops all ranks when one exits, so let rank 0 print the error first
-    else:
+        if not is_raised_on_all_ranks(error):
+            record_reason(str(error))  # for torchrun's summary, in case another rank exits during the pause
+        # Most such errors occur on all ranks. Let rank 0 print it and exit, so that torchrun stops the other ranks.
+        time.sleep(SILENCE + 0.25 * min(rank - 1, 20))
+    if rank == 0 or not is_raised_on_all_ranks(error):
         _report(f"error: {error}")
-        record_reason(str(error))
+    record_reason(str(error))
     return FAILED

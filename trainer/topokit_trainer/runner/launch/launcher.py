@@ -184,6 +184,8 @@ class Launcher:
         self.ranks.end(signal.SIGTERM)
         if first.status == REFUSED:
             self._note("refused")
+            if not first.reason:
+                return FAILED
             raise InputError(first.reason)
         if first.status in (FAILED, INTERRUPTED) and not stopped:
             if first.reason:

@@ -1,24 +1,42 @@
 """Name the lost rank in a run that stops at the first failure.
 
-The remaining ranks probe each other's processes, and check in at the key-value store (a roll call).
+The remaining ranks look at their connections to each other, and check in at the key-value store (a roll call).
 """
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
+from dataclasses import replace
 
+import torch
 from torch.distributed import Store  # type: ignore[attr-defined]
 
-from topokit_trainer.common.ranks.interfaces import is_loopback, listen, own_host
-from topokit_trainer.common.ranks.peers import POLL, has_ended
-from topokit_trainer.common.ranks.run_store import FAILED
+from topokit_trainer.common.ranks.liveness import Liveness
+from topokit_trainer.common.ranks.peers import POLL
+from topokit_trainer.common.ranks.run_store import FAILED, gather
 from topokit_trainer.common.ranks.waits import name_ranks
-from topokit_trainer.common.ranks.world import BrokenOffError, PeerLostError, World, reason_of
+from topokit_trainer.common.ranks.world import BrokenOffError, PeerLostError, World, reason_of, using_store
 
 ROLL_CALL = 3.0  # seconds to wait for a lost rank's process to exit, and for the other ranks to check in
+
+
+@contextmanager
+def watch_ranks(world: World, timeout: float) -> Iterator[World]:
+    """Yield the world with its `Liveness`, inside `explain_failures`. `timeout` is that of the process group."""
+    store = world.store
+    assert store is not None
+    with closing(Liveness(world.rank, timeout)) as liveness:
+        world = replace(world, liveness=liveness)
+        with explain_failures(world):
+            # NCCL needs all ranks in its first collective, before any point-to-point message. Reading the result waits
+            # for late ranks here, because the store may have a shorter time-out.
+            world.sum(torch.zeros(1, device=world.device)).cpu()
+            with using_store("exchanging addresses"):
+                addresses = gather(store, "listens", world.rank, world.size, liveness.address)
+            liveness.connect(addresses, store)
+            yield world
 
 
 @contextmanager
@@ -30,41 +48,38 @@ def explain_failures(world: World) -> Iterator[None]:
     """
     store = world.store
     assert store is not None
-    with ExitStack() as stack:
-        with suppress(OSError):  # the listener is optional: it only lets other ranks probe this process
-            listener = stack.enter_context(listen(own_host()))
-            store.set(f"listens {world.rank}", json.dumps(listener.getsockname()))
+    try:
+        yield
+    except PeerLostError as error:
         try:
-            yield
-        except PeerLostError as error:
-            try:
-                cause = store.compare_set(FAILED, "", _roll_call(world, store, error.late)).decode()
-            except RuntimeError:
-                cause = "the launcher, or the rank that hosted the rendezvous store, is lost"
-            raise BrokenOffError(error.sentence(cause)) from error
-        except BaseException as error:
-            with suppress(RuntimeError):  # the store may be gone, if rank 0 hosted it and has exited
-                store.compare_set(FAILED, "", f"rank {world.rank}: {reason_of(error)}")
-            raise
+            cause = store.compare_set(FAILED, "", _roll_call(world, store, error.late)).decode()
+        except RuntimeError:
+            cause = "the launcher, or the rank that hosted the rendezvous store, is lost"
+            if world.liveness is not None and (lost := world.liveness.lost_after_error()):
+                cause = _are_lost(lost)
+        raise BrokenOffError(error.sentence(cause)) from error
+    except BaseException as error:
+        with suppress(RuntimeError):  # the store may be gone, if rank 0 hosted it and has exited
+            store.compare_set(FAILED, "", f"rank {world.rank}: {reason_of(error)}")
+        raise
 
 
 def _roll_call(world: World, store: Store, timed_out: bool) -> str:
     """Describe the cause of a failure: the ranks whose processes have exited, or else the ranks that do not answer."""
-
-    def is_dead(rank: int) -> bool:
-        if world.routes is not None or not store.check([f"listens {rank}"]):
-            return False  # a refused connection could also come from a firewall
-        address = json.loads(store.get(f"listens {rank}"))
-        reachable = is_loopback(own_host()) or not is_loopback(address[0])
-        return reachable and has_ended(address)
-
     store.set(f"here {world.rank}", "")
-    until, silent = time.monotonic() + ROLL_CALL, [rank for rank in range(world.size) if rank != world.rank]
+    until = time.monotonic() + ROLL_CALL
+    silent = [rank for rank in range(world.size) if rank != world.rank]
     while silent and time.monotonic() < until and not store.check([FAILED]):
-        if dead := [rank for rank in silent if is_dead(rank)]:
-            return f"{name_ranks(dead)} {'are' if len(dead) > 1 else 'is'} lost"
+        if world.liveness is not None:
+            ended = world.liveness.lost() or world.liveness.left()  # a rank may have left because another was lost
+            if dead := [rank for rank in silent if rank in ended]:
+                return _are_lost(dead)
         silent = [rank for rank in silent if not store.check([f"here {rank}"])]
         time.sleep(POLL)
     if silent:
         return f"{name_ranks(silent)} {'do' if len(silent) > 1 else 'does'} not answer"
     return "a rank took longer than --timeout" if timed_out else "a connection between ranks broke"
+
+
+def _are_lost(ranks: list[int]) -> str:
+    return f"{name_ranks(ranks)} {'are' if len(ranks) > 1 else 'is'} lost"

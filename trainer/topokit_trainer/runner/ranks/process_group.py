@@ -26,7 +26,7 @@ from topokit_trainer.common.ranks.routed_group import reachability_of
 from topokit_trainer.common.ranks.run_store import open_store
 from topokit_trainer.common.ranks.world import World, collective
 from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.ranks.liveness import explain_failures
+from topokit_trainer.runner.ranks.liveness import watch_ranks
 
 
 def kind_of_device(config: TrainConfig) -> torch.device:
@@ -104,10 +104,10 @@ def open_world(config: TrainConfig, grouped: bool = True) -> Iterator[World]:
             yield World(rank, size, device, store=store)
         else:
             group = _group_of_program if guest else _group_of_launcher
-            with group(config, device) as world, explain_failures(world):
-                # NCCL needs all ranks in its first collective, before any point-to-point message.
-                world.sum(torch.zeros(1, device=device))
-                yield world
+            with group(config, device) as world:
+                timeout = torch_private.timeout_of(dist.group.WORLD, device) if guest else None
+                with watch_ranks(world, timeout or config.timeout_on(device.type)) as watched:
+                    yield watched
 
 
 @contextmanager

@@ -97,8 +97,15 @@ def read_json(file: Path) -> Any:
 
 def append_line(path: Path, entry: Mapping[str, Any]) -> None:
     """Append to a file of JSON lines."""
-    with path.open("a") as file:
-        file.write(json.dumps(entry) + "\n")
+    _append(path, json.dumps(entry) + "\n")
+
+
+def _append(path: Path, text: str) -> None:
+    try:
+        with path.open("ab") as file:
+            file.write(text.encode())
+    except OSError as error:
+        raise InputError(f"cannot write {path}: {error.strerror}") from error
 
 
 def read_lines(path: Path) -> list[dict[str, Any]]:
@@ -197,8 +204,8 @@ class RunFolder:
             self._write_table(self.path / "metrics.csv")
             return
         heading = to_csv(self._columns, [])
-        with (self.path / "metrics.csv").open("ab") as file:  # rewriting would make long curves take quadratic time
-            file.write(to_csv(self._columns, [cells]).removeprefix(heading).encode())
+        # Rewriting the file would make long curves take quadratic time.
+        _append(self.path / "metrics.csv", to_csv(self._columns, [cells]).removeprefix(heading))
 
 
 def _cells(row: Metrics) -> Metrics:
