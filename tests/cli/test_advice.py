@@ -11,6 +11,7 @@ from topokit_cli.options.sources import topologies
 
 from .conftest import ROOT
 from support.commands.quick_commands import leave_unpainted, once
+from support.commands.words import with_options
 
 ADVICE = re.compile(r"(?:^ *|: )topokit (.*)", re.MULTILINE)
 
@@ -21,8 +22,8 @@ def follow(command, words):
     assert outcome.status == 0, (words, outcome.stderr)
     advised = ADVICE.findall((outcome.stdout + outcome.stderr).replace("\\\n", ""))
     # Training is cut short, and nothing else is changed.
-    lines = [f"{line} --steps 2" if line.startswith("train") else line for line in advised]
-    return sum(1 + follow(command, shlex.split(line)) for line in lines)
+    lines = [with_options(line, "--steps", 2) if line[0] == "train" else line for line in map(shlex.split, advised)]
+    return sum(1 + follow(command, line) for line in lines)
 
 
 @pytest.mark.integration

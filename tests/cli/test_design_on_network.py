@@ -16,6 +16,8 @@ from topokit.pictures import plot_steady_distance
 from topokit.request import fast_links
 from topokit.skew import steady_distance
 
+from support.commands.words import with_options
+
 pytestmark = pytest.mark.integration
 
 # Six sites along a line, in milliseconds from the first. The file does not list them in that order.
@@ -145,7 +147,7 @@ def test_the_first_sentence_names_outer_steps_with_a_command_that_runs(run, monk
     sentence, command, mixer, *_ = run(*DESIGN.split(), "--step-time", "1ms", "-o", "best.json").stdout.splitlines()
     assert sentence.startswith("Outer steps")
     assert mixer.startswith('  mixer = GossipMixer(model, "best-race/plan.json", every=')
-    assert run(*shlex.split(command)[1:], "--steps", 30).status == 0
+    assert run(*with_options(shlex.split(command)[1:], "--steps", 30)).status == 0
     race = run("train", "best-race/race.toml", "--steps", 1, "--lr", 0.1, "--seed", 0)
     assert race.stdout.startswith("No run reached its target"), race.stderr
     assert Schedule.load("best.json").content_hash == ranked(step_seconds="1ms").best.schedule.content_hash

@@ -11,6 +11,8 @@ from topokit.learned import Limits, learn_for_data
 from topokit.network import Network
 from topokit.skew import data_disagreement
 
+from support.commands.words import with_options
+
 COUNTS = "site,cat,dog\na,9,0\nb,9,0\nc,9,0\nd,0,9\ne,0,9\nf,0,9\n"
 TRAINING = ("--partition", "dirichlet", "--batch-size", 8, "--gradients", "loop", "--average-only", "--threads", 1)
 
@@ -116,4 +118,4 @@ def test_a_graph_for_the_data_can_use_the_links_of_a_network(run):
 def test_the_hint_trains_on_the_split_that_the_schedule_is_for(screen):
     outcome = screen("design", "ring", "--place", "--label-counts", "counts.csv", "-o", "ring.json")
     words = outcome.stderr.partition("topokit train")[2].split()
-    assert "counts.csv" in screen("train", *words, "--steps", 1, "--gradients", "loop").stderr
+    assert "counts.csv" in screen("train", *with_options(words, "--steps", 1), "--gradients", "loop").stderr

@@ -13,6 +13,8 @@ import pytest
 import topokit
 from topokit import Schedule
 
+from support.commands.words import with_options
+
 pytestmark = pytest.mark.integration
 
 RADIOS = [f"radio {k}" for k in (3, 1, 4, 5, 9, 2)]
@@ -81,13 +83,16 @@ def test_the_commands_read_the_table_alike(run, header):
 
 def test_a_run_that_ignored_the_rates_resumes_without_them(run):
     Path("survey.csv").write_text("source,target\na,b\nb,c\na,c\n")
-    whole = run("train", "survey.csv", *TRAIN, "--steps", 8).stdout
+    whole = run("train", "survey.csv", *with_options(TRAIN, "--steps", 8)).stdout
     run("train", "survey.csv", *TRAIN, "--out", "run")
     Path("survey.csv").write_text("source,target,loss\na,b,0.5\nb,c,0.2\na,c,1\n")
-    _, resumed, said = astuple(run("train", "survey.csv", *TRAIN, "--steps", 8, "--out", "run"))
+    _, resumed, said = astuple(run("train", "survey.csv", *with_options(TRAIN, "--steps", 8), "--out", "run"))
     assert "resumes without them" in said
     assert len({re.search(r'"distance_to_optimum": [^,]*', each)[0] for each in (whole, resumed)}) == 1
-    assert run("train", "survey.csv", *TRAIN, "--steps", 9, "--out", "run", "--link-failures", 0.1).status == 1
+    assert (
+        run("train", "survey.csv", *with_options(TRAIN, "--steps", 9), "--out", "run", "--link-failures", 0.1).status
+        == 1
+    )
 
 
 def test_a_sparse_network_needs_rates_only_for_its_links(run, short_searches):
@@ -189,11 +194,12 @@ def test_train_takes_the_headers_that_design_took(run, short_searches):
     design = ("design", "links.csv", "--for", "training", "--max-degree", "1", "-o", "rounds.json")
     advice = run(*design, "--header", "source,target,weight,delivery").stdout
     train = [*shlex.split(re.search(r"topokit (train .*--link-failures.*)", advice)[1]), "--steps", "3", "--json"]
-    expected = json.loads(run(*train, "--partition", "clean.csv").stdout)["loss"]
+    expected = json.loads(run(*with_options(train, "--partition", "clean.csv")).stdout)["loss"]
 
-    header = re.search(r"--header \S+", run(*train, "--partition", "counts.csv").stderr)[0].split()
+    on_counts = with_options(train, "--partition", "counts.csv")
+    header = re.search(r"--header \S+", run(*on_counts).stderr)[0].split()
     assert "with --partition" in run(*train, *header).stderr
-    assert json.loads(run(*train, *header, "--partition", "counts.csv", "--out", "run").stdout)["loss"] == expected
+    assert json.loads(run(*on_counts, *header, "--out", "run").stdout)["loss"] == expected
     assert json.loads(run("train", "run/run.toml", "--json").stdout)["loss"] == expected
-    on_ranks = run(*train, *header, "--partition", "counts.csv", "--processes", "2")
+    on_ranks = run(*on_counts, *header, "--processes", "2")
     assert json.loads(on_ranks.stdout)["loss"] == pytest.approx(expected, rel=1e-6)

@@ -42,7 +42,7 @@ def test_plans_with_their_reason_and_commands(run, tmp_path):
     lines = outcome.stdout.splitlines()
     assert any(line.startswith("allreduce") for line in lines)
     designing, training = (shlex.split(line)[1:] for line in lines if line.startswith("  topokit "))
-    assert run(*designing).status == run(*training, "--steps", 4, "--batch-size", 4).status == 0
+    assert run(*designing).status == run(*with_options(training, "--steps", 4, "--batch-size", 4)).status == 0
     outcome = run("plan", "-n", 4, "--step-time", "100ms", "--explain", "-o", "plan.json")
     assert "topokit train plan.json --algorithm" in outcome.stdout
     assert "here c = 100ms, x = 1.2s for an all-reduce" in outcome.stdout
@@ -66,12 +66,12 @@ def test_the_users_optimizer_options_do_not_change_the_planned_steps(run):
     assert f"--steps {steps} " in said
 
 
-@pytest.mark.parametrize("settings", ["--lr 0.01", "--lr=0.01", "--optimizer adam", "--steps 90"])
+@pytest.mark.parametrize("settings", ["--lr 0.01", "--lr=0.01", "--optimizer adam", "--steps 90", "--algorithm dsgd"])
 def test_the_users_options_replace_those_of_the_plan(run, settings):
     asked = "plan", "-n", 8, "--step-time", "1s", "--bandwidth", "80Mbit/s", "-T", 20000, "--optimizer", "adamw"
     command = lines_under("or train without", run(*asked, "--train-options", settings).stdout)[-1]
     assert command.endswith(settings)
-    assert [command.count(option) for option in ("--lr", "--optimizer", "--steps")] == [1, 1, 1]
+    assert [command.count(option) for option in ("--lr", "--optimizer", "--steps", "--algorithm")] == [1] * 4
 
 
 @pytest.mark.parametrize(("optimizer", "lowers"), [("sgd", True), ("adamw", False)])
@@ -131,7 +131,7 @@ def test_one_machine_is_a_plan_that_trains(run):
     lines = run("plan", "-n", 2, "--step-time", "1ms", "-T", 1000, "-o", "a plan.json").stdout.splitlines()
     assert lines[-1].startswith("Train on one machine, in 1s: 2 would take")
     assert lines[-2].endswith("--steps 1000")
-    assert run(*shlex.split(lines[-2])[1:], "--steps", 2).status == 0
+    assert run(*with_options(shlex.split(lines[-2])[1:], "--steps", 2)).status == 0
 
 
 def test_sites_come_with_their_commands(run):
@@ -323,7 +323,7 @@ def test_the_printed_hook_runs_in_a_loop_and_in_the_trainer(run, tmp_path):
 def test_a_hook_comes_with_another_plan_for_topokit_train(run):
     said = run("plan", "-n", 2, "--bandwidth", "50Mbit/s", *WITH_HOOK).stdout
     designing, training = (shlex.split(line)[1:] for line in lines_under("or train without a script, by another", said))
-    assert run(*designing).status == run(*training, "--steps", 2, "--batch-size", 4).status == 0
+    assert run(*designing).status == run(*with_options(training, "--steps", 2, "--batch-size", 4)).status == 0
 
 
 HOMES = *FINE_TUNING, "--latency", "30ms", "--speeds", "1,1:0.25", "--noise-scale", 5
@@ -383,6 +383,7 @@ def code_under(heading, said):
 
 SITE = """
 import os, torch
+from support.commands.words import with_options
 model = torch.nn.Linear(8, 8)
 optimizer = torch.optim.AdamW(model.parameters())
 loader = torch.utils.data.DataLoader(torch.randn(100, 8), batch_size=8)

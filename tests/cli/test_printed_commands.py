@@ -13,6 +13,7 @@ from topokit import Schedule
 
 from .conftest import ROOT
 from support.commands.quick_commands import leave_unpainted
+from support.commands.words import with_options
 
 integration = pytest.mark.integration
 pytestmark = pytest.mark.usefixtures("always_short_searches")
@@ -37,7 +38,8 @@ def printed(outcome):
 
 def stored(run, line):
     """Train for one step, and return the settings of that run."""
-    succeed(run, f"{line} --steps 1 --gradients vmap --checkpoint-every 0 -o run")
+    line = shlex.join(with_options(shlex.split(line), "--steps", 1))
+    succeed(run, f"{line} --gradients vmap --checkpoint-every 0 -o run")
     return json.loads(Path("run/config.json").read_text())
 
 

@@ -18,6 +18,7 @@ from topokit_trainer.runner.config_file import COMMAND, read_settings
 from topokit_trainer.runner.sweeps.execution import TimeLeft
 
 from support.commands.quick_commands import leave_unpainted
+from support.commands.words import with_options
 
 PAPERS = Path(__file__).parents[2] / "docs" / "examples" / "papers"
 QUICK = ("--steps", 2, "--batch-size", 4, "--device", "cpu", "--gradients", "loop")
@@ -202,7 +203,7 @@ NODES = {"learned": 10, "teleportation": 10}  # the fewest that hold 44 edges, a
 @pytest.mark.parametrize("paper", sorted(path.stem for path in PAPERS.glob("*.toml")))
 def test_each_paper_gives_its_table_and_its_figure(run, tmp_path, monkeypatch, paper):
     leave_unpainted(monkeypatch)
-    small = ("--nodes", NODES.get(paper, 4), *QUICK, "--steps", 5, "--seed", 0, "--lr", 0.1)
+    small = ("--nodes", NODES.get(paper, 4), *with_options(QUICK, "--steps", 5), "--seed", 0, "--lr", 0.1)
     outcome = run("train", PAPERS / f"{paper}.toml", *small)
     assert outcome.status == 0, outcome.stderr
     rows = outcome.stdout.splitlines()[1:]

@@ -14,6 +14,7 @@ from topokit.pictures import plot_graph
 from topokit_cli.main import main
 
 from support.commands.quick_commands import leave_unpainted
+from support.commands.words import with_options
 
 pytestmark = pytest.mark.integration
 
@@ -62,7 +63,8 @@ def test_the_figures_of_a_paper_fit_their_columns(less, tmp_path, monkeypatch):
     names, shown = {}, []
     for cell in json.loads((EXAMPLES / "paper.ipynb").read_text(encoding="utf-8"))["cells"]:
         if cell["source"][0].startswith("!topokit"):
-            assert main([*"".join(cell["source"]).replace("\\", "").split()[1:], *less.split()]) == 0
+            words = "".join(cell["source"]).replace("\\", "").split()[1:]
+            assert main(with_options(words, *less.split())) == 0
         elif cell["cell_type"] == "code":
             shown.append(run(cell, names))
     figures = [value for value in shown if hasattr(value, "savefig")]

@@ -17,6 +17,8 @@ from training_runs import DOCS, Result, Results
 from topokit_cli.main import main
 from topokit_trainer.runner.local.data import DEBIAN_FASHION_MNIST
 
+from support.commands.words import with_options
+
 pytestmark = pytest.mark.integration
 
 STORED = Results(RESULTS)
@@ -79,7 +81,7 @@ def test_the_manuals_commands_are_the_first_stored_run(tmp_path, monkeypatch, ca
     assert train[train.index("--steps") + 1] == str(run.steps)
     assert main(design) == 0
     assert "topokit train ring.json --correct-drift --label-counts " in capsys.readouterr().out
-    assert main([*train, "--data-path", str(folder), "--steps", "8", "--json"]) == 0
+    assert main([*with_options(train, "--steps", 8), "--data-path", str(folder), "--json"]) == 0
     typed, scripted = json.loads(capsys.readouterr().out), perform(replace(run, steps=8), folder)
     for column in ("train_loss", "loss", "bytes_sent_per_node"):
         assert typed[column] == pytest.approx(scripted.last(column), rel=1e-4)

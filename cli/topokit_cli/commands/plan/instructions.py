@@ -151,8 +151,9 @@ def _planned_steps(plan: Plan) -> int | None:
 
 def train_command(plan: Plan, file: str | None, settings: Sequence[str]) -> str | None:
     """Return the plan's command with its steps and the user's settings; None if the plan needs a script."""
-    given = {word.partition("=")[0] for word in settings}
-    replaced = {name: None for name in ("optimizer", "lr", "steps") if f"--{name}" in given}
+    # The user's options replace the plan's, because `topokit train` would sweep over both values.
+    flags = [word.partition("=")[0] for word in settings if word.startswith("--")]
+    replaced = dict.fromkeys(flag.removeprefix("--").replace("-", "_") for flag in flags)
     command = plan.command(file, **{"steps": _planned_steps(plan), **replaced})
     return command and f"{command} {shlex.join(settings)}".rstrip()
 
