@@ -18,22 +18,16 @@ import pytest
 pytestmark = [pytest.mark.slow, pytest.mark.dist, pytest.mark.timeout(900)]
 
 ROOT = Path(__file__).resolve().parents[2]
-LAST_RELEASE = "09cd827"  # 0.10.0
+LAST_RELEASE = "bda09d5e"  # 0.11.0
 # A failure lists places, as "case/key/key". Copy them here, each with its reason; * matches any text.
 INTENDED = {
-    "profiler": "profiling no longer crashes ranks that post receives early",
-    "overlap with a late rank": "an all-reduce along a user's graph runs in the background again",
-    "simulated compressed diloco": "simulated nodes compress along the graph's links, as ranks do",
-    "graph directed loss": "a directed graph with one two-way pair is read again, as in 0.9",
-    "graph loss in dB": "values that are no probabilities are ignored again",
-    "graph loss on one edge": "a loss on only some edges is ignored again",
-    "table decibels.csv": "decibels are no loss rates",
-    "table milliseconds.csv/*": "milliseconds are no delivery rates",
-    "table twice.csv": "one link that is listed in both directions no longer makes the others one-way",
-    "table floats.csv/rounds": "2 and 2.0 are one node when the two directions of a link are paired",
-    "partition indices.json": "sample indices are sorted by id again, as label counts are",
-    "design ring * --place/saved/labels": "a schedule that is placed on a network keeps the names of its hosts",
-    "design named.csv --for training */printed/*/score": "candidates on given links are ranked as trained",
+    "periodic average/*": "loading only the weights keeps the drift correction",
+    "other weights after clamping/*": "weights that are swapped back are no rollback",
+    "torchscript": "TorchScript models correct their drift again",
+    "arrays in the order of a graph": "the order of a graph object decides for rows without names",
+    "names of curves": "only the label of a row says that it has its own loss rates",
+    "quiet *": "right results do not warn",
+    "saved batch size": "the default batch size is a plain int",
 }
 UNSTABLE = {"topokit", "error"}  # keys whose values are the version, or the wording of an error
 
@@ -81,8 +75,7 @@ def test_only_the_intended_results_have_changed(tmp_path):
     found = dict(differences(old, new))
     matches = {pattern: {place for place in found if fnmatchcase(place, pattern)} for pattern in INTENDED}
     faults = [f"{place}: {found[place]}" for place in sorted(set(found).difference(*matches.values()))]
-    certain = sorted(INTENDED.keys() - {"profiler"})  # a write to freed memory need not crash
-    faults += [f"{pattern}: listed as intended, but has not changed" for pattern in certain if not matches[pattern]]
+    faults += [f"{pattern}: listed as intended, but has not changed" for pattern in INTENDED if not matches[pattern]]
     faults += [f"{name}: fails with {result['error']}" for name, result in new.items() if has_failed(result)]
     if faults:
         pytest.fail("\n".join(faults), pytrace=False)
@@ -90,7 +83,19 @@ def test_only_the_intended_results_have_changed(tmp_path):
         assert new[name] == pytest.approx(new[name.replace("ranks", "simulated")], rel=1e-7), name
 
 
-@pytest.mark.parametrize("commit", ["6e8b859", "09cd827"], ids=["0.9.0", "0.10.0"])
+def test_what_0_11_0_broke_gives_the_results_of_0_10_0(tmp_path):
+    old = results(code_of("09cd827", tmp_path), "regressions", tmp_path / "old")
+    assert not any(map(has_failed, old.values()))
+    assert not dict(differences(old, results(ROOT, "regressions", tmp_path / "new")))
+
+
+@pytest.mark.parametrize("commit", ["09cd827", "bda09d5e"], ids=["0.10.0", "0.11.0"])
+def test_further_seeds_of_a_stored_sweep_train_like_its_others(commit, tmp_path):
+    whole = results(code_of(commit, tmp_path), "store_sweep", tmp_path / "runs")
+    assert not dict(differences(whole, results(ROOT, "extend_sweep", tmp_path / "runs")))
+
+
+@pytest.mark.parametrize("commit", ["6e8b859", "09cd827", "bda09d5e"], ids=["0.9.0", "0.10.0", "0.11.0"])
 def test_compressed_diloco_on_a_graph_resumes_as_it_began(commit, tmp_path):
     whole = results(code_of(commit, tmp_path), "store", tmp_path / "runs")
     assert not dict(differences(whole, results(ROOT, "resume", tmp_path / "runs")))

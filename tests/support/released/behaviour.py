@@ -11,17 +11,19 @@ import shutil
 import sys
 import warnings
 from contextlib import nullcontext, redirect_stdout, suppress
+from copy import deepcopy
 from pathlib import Path
 from unittest import mock
 
 import networkx as nx
+import numpy as np
 import torch
 import torch.distributed as dist
 from torch.utils.data import TensorDataset
 
 import topokit
 from topokit_cli.main import main
-from topokit_trainer import Data, train
+from topokit_trainer import Data, TrainConfig, sweep, train
 from topokit_trainer.common.transport import shared_memory
 from topokit_trainer.gossip import GossipMixer, OuterStep, init_process_group
 
@@ -166,9 +168,11 @@ def partitioned(file):
 class Script:
     """A user's training loop."""
 
-    def __init__(self, **options):
+    def __init__(self, scripted=False, **options):
         torch.manual_seed(dist.get_rank())
         self.model = linear().double()
+        if scripted:
+            self.model = torch.jit.script(self.model)
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1, momentum=0.5)
         self.mixer = GossipMixer(self.model, PATH, optimizer=self.optimizer, **options)
 
@@ -213,6 +217,15 @@ def trained():
     return runs | {f"mixer {name}": Script(**options).run().result() for name, options in MIXERS.items()}
 
 
+def rolled_back():
+    script = Script(correct_drift=True).run()
+    saved = {part: deepcopy(part.state_dict()) for part in (script.model, script.optimizer)}
+    script.run()
+    for part, state in saved.items():
+        part.load_state_dict(state)
+    return script.run().result()
+
+
 def profiled():
     script = Script().run()
     for _ in range(8):
@@ -230,9 +243,96 @@ def corpus():
     calls |= {line: (command, line) for line in COMMANDS}
     calls |= {f"partition {name}": (partitioned, name) for name in ("indices.json", "counts.json")}
     calls |= {f"simulated {name}": (loss_of, PATH, options) for name, options in RUNS.items()}
+    calls["rollback"] = on_ranks, rolled_back
     calls["profiler"] = on_ranks, profiled
     calls["overlap with a late rank"] = (lambda: on_ranks(overlapped, False, timeout=20),)
-    return {name: outcome(*call) for name, call in calls.items()} | on_ranks(trained)
+    return {name: outcome(*call) for name, call in calls.items()} | on_ranks(trained) | regressions()
+
+
+# Programs that worked with topokit 0.10.0, but not with 0.11.0
+
+
+def with_periodic_average():
+    script = Script(correct_drift=True)
+    for _ in range(3):
+        script.run(5).model.load_state_dict(script.mixer.average_state_dict())
+    return script.run(4).result()
+
+
+def with_other_weights_after_clamping():
+    script = Script(correct_drift=True)
+    other = deepcopy(script.model.state_dict())
+    script.run().model.weight.data.clamp_(-0.01, 0.01)
+    own = {parameter: parameter.detach().clone() for parameter in script.model.parameters()}
+    script.model.load_state_dict(other)
+    for parameter, values in own.items():
+        parameter.data.copy_(values)
+    return script.run().result()
+
+
+def with_torchscript():
+    return Script(scripted=True, correct_drift=True).run().result()
+
+
+def arrays_in_the_order_of_a_graph():
+    graph = nx.Graph()
+    graph.add_weighted_edges_from([("gpu0", "gpu2", 0.1), ("gpu2", "gpu1", 0.4), ("gpu1", "gpu3", 0.2)], weight="p")
+    failing = topokit.with_failures(graph, link_failures=nx.to_numpy_array(graph, weight="p"))
+    distance = topokit.steady_distance(graph, label_counts=[[40, 0], [20, 20], [10, 30], [0, 40]])
+    return {"failing": described(failing), "distance": distance}
+
+
+def names_of_curves():
+    Path("survey.csv").write_text(TABLES["loss.csv"])
+    runs = sweep(["survey.csv", "ring"], nodes=4, problem="quadratic", lr=0.001, steps=2)
+    return list(runs.curves("distance_to_optimum"))
+
+
+def without_warnings(function, given):
+    with warnings.catch_warnings(action="error"):
+        result = function(given)
+    return described(result) if isinstance(result, topokit.Schedule) else result
+
+
+def saved_batch_size():
+    torch.save(TrainConfig().batch_size, "batch.pt")
+    return torch.load("batch.pt", weights_only=True)
+
+
+def regressions():
+    designed = topokit.recommend(nx.path_graph(4), goal="training", max_degree=1).best.schedule
+    calls = {
+        "periodic average": (on_ranks, with_periodic_average),
+        "other weights after clamping": (on_ranks, with_other_weights_after_clamping),
+        "torchscript": (on_ranks, with_torchscript),
+        "arrays in the order of a graph": (arrays_in_the_order_of_a_graph,),
+        "names of curves": (names_of_curves,),
+        "quiet Fiedler value": (without_warnings, topokit.fiedler_value, GRAPHS["loss"]),
+        "quiet design": (without_warnings, topokit.design, GRAPHS["loss"]),
+        "quiet steady distance": (without_warnings, topokit.steady_distance, designed),
+        "saved batch size": (saved_batch_size,),
+    }
+    return {name: outcome(*call) for name, call in calls.items()}
+
+
+# A stored sweep on weights for which the drift correction's rule has changed between releases
+
+
+def _distances_of_seeds(seeds, out):
+    partners = [1, 0, 3, 2, 5, 4], [0, 2, 1, 4, 3, 5]
+    topokit.as_schedule([0.15 * np.eye(6) + 0.85 * np.eye(6)[peers] for peers in partners]).save("pairs.json")
+    task = {"problem": "quadratic:sigma=0,zeta=3", "lr": 0.002, "steps": 30, "correct_drift": True}
+    return [run.rows[-1]["distance_to_optimum"] for run in sweep("pairs.json", seed=seeds, out=out, **task).records]
+
+
+def store_sweep():
+    """Save two seeds, and return the results of three."""
+    _distances_of_seeds([0, 1], "sweep")
+    return _distances_of_seeds([0, 1, 2], None)
+
+
+def extend_sweep():
+    return _distances_of_seeds([0, 1, 2], "sweep")
 
 
 # Stored states of compressed DiLoCo, whose trees have changed between releases
