@@ -28,6 +28,7 @@ from topokit_trainer.gossip import GossipMixer, OuterStep
 
 from support.callbacks.page_workers import ROUNDS
 from support.cases.problems import CLASSES, FEATURES, blobs
+from support.commands.words import with_options
 from support.gossip.network_workers import weight_after, weights_after_lines
 from support.processes.ranks import in_turn, run_ranks
 from support.released.runs import free_port
@@ -383,7 +384,6 @@ def code_under(heading, said):
 
 SITE = """
 import os, torch
-from support.commands.words import with_options
 model = torch.nn.Linear(8, 8)
 optimizer = torch.optim.AdamW(model.parameters())
 loader = torch.utils.data.DataLoader(torch.randn(100, 8), batch_size=8)

@@ -9,6 +9,7 @@ import pytest
 from topokit.designer import design
 from topokit_trainer.runner.record.telemetry import read_metrics
 
+from support.commands.words import with_options
 from support.processes.launched import launched
 from support.runner.async_workers import OPTIONS, TARGET, entries, last_step, snapshots, summary_of
 
@@ -19,7 +20,7 @@ pytestmark = [pytest.mark.dist, pytest.mark.slow, pytest.mark.timed, pytest.mark
 @pytest.mark.parametrize(("graph", "size", "victim"), [("complete", 4, 0), ("ring", 6, 3)])
 def test_a_lost_rank_comes_back_and_catches_up(tmp_path, way, graph, size, victim):
     design("pairwise", size, graph=graph).save(tmp_path / "pairs.json")
-    words = (*OPTIONS, "--survive", "--steps", 700, "--eval-every", 25, "--lr-schedule", "cosine")
+    words = (*with_options(OPTIONS, "--eval-every", 25), "--survive", "--steps", 700, "--lr-schedule", "cosine")
     words += ("--acid",) if graph == "ring" else ()
     with launched(tmp_path / "run", tmp_path / "pairs.json", size, *words) as run:
         run.until(lambda: last_step(run.folder) >= 300, timeout=120)
