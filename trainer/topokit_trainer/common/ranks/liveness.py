@@ -93,7 +93,7 @@ class Liveness:
         self._size = len(addresses)
         self._store = store
         is_inside_host = self.address is None or is_loopback(self.address[0])
-        targets = {}
+        targets: dict[int, Sequence[Any]] = {}
         for peer in self._candidates(group):
             address = addresses[peer]
             if address is None or len(targets) == MAX_CONNECTIONS:
