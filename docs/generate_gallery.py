@@ -27,6 +27,7 @@ PARAMETERS = {
     "epidemic-local": ["peers=2"],
     "hyper-hypercube": ["peers=3"],
     "k-peer-exponential": ["peers=2"],
+    "learned": ["degree=3"],
     "random-groups": ["peers=2"],
     "small-world": ["probability=0.3"],
     "teleportation": ["active=4", "inner=ring"],

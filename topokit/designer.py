@@ -4,21 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import replace
-from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Unpack
+from typing import Any, Unpack
 
 import networkx as nx
-import numpy as np
 
+import topokit.topologies  # noqa: F401  # fills the registry
+from topokit.building.find_topology import Named, find_topology, is_name
 from topokit.building.links import (
+    default_rule,
     design_links,
     design_plain_graph,
-    mixing_of_rule,
     read_links,
     repeat_rounds,
 )
-from topokit.building.named import Seed, design_named, require_nodes
+from topokit.building.named import Seed, design_named
 from topokit.compat import moved_names
 from topokit.convergence.failures import warning_on_weights
 from topokit.errors import InputError, warn_of
@@ -28,19 +28,14 @@ from topokit.graphs.links import Links
 from topokit.graphs.sketch import order_of_object
 from topokit.inputs import Inputs, Keywords
 from topokit.kinds.failing import Failing
-from topokit.kinds.kind import rounds_of
 from topokit.kinds.link_losses import LinkLosses
 from topokit.matrix import MatrixLike
 from topokit.readers.objects import needs_conversion
-from topokit.registry import TOPOLOGIES
+from topokit.registry import WEIGHTS, WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.schedule.given import is_plain
 from topokit.text.frames import Frame, is_frame, matrix_names
-from topokit.topologies.own import LEARNED_FAMILY, Named, find_topology, is_learned, is_name, read_name
-
-if TYPE_CHECKING:
-    from topokit.learned import LearnedGraph
 
 __all__ = ["ScheduleLike", "as_schedule", "design", "design_graph", "design_matrix"]  # noqa: F822
 
@@ -52,7 +47,7 @@ def design(
     topology: Named | Path | GraphLike | MatrixLike | Frame | Collection[Any],
     nodes: int | None = None,
     *,
-    weights: str | None = None,
+    weights: WeightsLike | None = None,
     weight_options: Mapping[str, Any] | None = None,
     seed: Seed | None = None,
     **parameters: Any,
@@ -60,8 +55,8 @@ def design(
     """Create the schedule of a named topology, including all claims that can be computed within seconds.
 
     The names are those of the command ``topokit design``. ``"learned:degree=3"`` and ``"learned:edges=44"`` search for
-    a graph that mixes fast within that limit [1]_; ``"learned"`` alone has the degree 4. The search needs an integer
-    seed, which is 0 by default. Ctrl-C ends it with the best graph so far.
+    a graph that mixes fast within that limit [1]_; ``"learned"`` alone has the degree 4. See
+    `topokit.topologies.learned_graph`.
 
     Parameters
     ----------
@@ -73,8 +68,12 @@ def design(
         function a parameter of that name. A random function needs a parameter ``seed``, which is 0 by default.
     nodes : int, optional
         Number of nodes. Required for a name or a function.
-    weights : str, optional
-        A name from `topokit.registry.WEIGHTS`, for topologies that are graphs; each topology has its own default.
+    weights : str or function, optional
+        The weights of a topology that is a graph, or of TELEPORTATION's ``inner`` one; each has its own default. A name
+        from `topokit.registry.WEIGHTS`, or your own function, or its ``"package.module:function"``. ``f(graph)`` gets a
+        networkx graph with the nodes 0 to n - 1, whose names are in the attribute ``label``. It returns an n x n
+        matrix, which is checked like that of `design_matrix`. Off the diagonal, W[i, j] must be 0 unless the graph has
+        an edge from j to i. If the links change by round, the function is called for each round.
     weight_options : mapping, optional
         Options for optimal weights: ``time_limit``, ``width``, ``upper``, ``self_loops``, ``method`` and ``progress``;
         see `topokit.weights.optimal.optimal_weights`. With the options ``network`` and ``message_bytes``, the weights
@@ -120,17 +119,14 @@ def design(
     >>> design("learned:degree=3", 6).name
     'learned-6'
     """
-    own = find_topology(topology)[0].parameters if is_name(topology) and not is_learned(topology) else {}
+    own = find_topology(topology)[0].parameters if is_name(topology) else {}
     inputs = Inputs.of(
         {name: parameters.pop(name) for name in (Keywords.__optional_keys__ - set(own)) & set(parameters)}
     )
-    if is_learned(topology):
-        inputs.require_use([], topology)
-        schedule = _design_learned(topology, nodes, weights, weight_options, seed, parameters)
-        facts = read_facts(schedule, inputs)
-    elif is_name(topology):
-        schedule = design_named(topology, nodes, weights, weight_options, seed, parameters, inputs)
-        facts = read_facts(schedule, inputs)
+    if is_name(topology):
+        built = design_named(topology, nodes, weights, weight_options, seed, parameters, inputs)
+        schedule = built.schedule
+        facts = built.facts(inputs)
     else:
         facts = read_facts(read_links(topology, nodes, weights, inputs), inputs)
         if parameters:
@@ -139,36 +135,9 @@ def design(
     return facts.unmeasured().failing(schedule, seed if isinstance(seed, int) else 0)[0]
 
 
-def _design_learned(
-    name: str,
-    nodes: int | None,
-    weights: str | None,
-    weight_options: Mapping[str, Any] | None,
-    seed: Seed | None,
-    parameters: Mapping[str, Any],
+def design_facts(
+    facts: Facts, weights: WeightsLike | None = None, options: Mapping[str, Any] | None = None
 ) -> Schedule:
-    """Search for the graph that a name such as ``learned:degree=3`` stands for, and give it weights."""
-    from topokit.learned import graph_schedule  # other topologies do not need to load the search
-
-    _, given = read_name(":".join([name, *(f"{key}={value}" for key, value in parameters.items())]))
-    seed = given.get("seed", seed)
-    if isinstance(seed, np.random.Generator):
-        raise InputError("a learned graph needs an integer seed, not a generator")
-    degree = None if "edges" in given else TOPOLOGIES[LEARNED_FAMILY].arguments(given)["degree"]
-    found = _learned_graph(require_nodes(name, nodes), degree, given.get("edges"), seed or 0)
-    if found.stopped == "interrupt":  # the next call must search again
-        _learned_graph.cache_clear()
-    return graph_schedule(found, weights, weight_options=weight_options)
-
-
-@lru_cache(maxsize=1)  # several weightings of the same graph share one search
-def _learned_graph(nodes: int, degree: int | None, edges: int | None, seed: int) -> LearnedGraph:
-    from topokit.learned import Limits, learn
-
-    return learn(Limits(nodes, max_degree=degree, edges=edges), seed=seed, searches=1)
-
-
-def design_facts(facts: Facts, weights: str | None = None, options: Mapping[str, Any] | None = None) -> Schedule:
     """Give the user's links their weights, and judge the chosen `weights` at the links' own loss rates."""
     assert facts.links is not None
     schedule = design_links(facts.links, weights, options)
@@ -179,7 +148,7 @@ def judged(schedule: Schedule, links: Links, rates: float | LinkLosses) -> Sched
     """Warn if the weights diverge at the links' own rates, or are much slower than the default. Record the warning."""
     if not isinstance(rates, LinkLosses) or schedule.mixing != "doubly-stochastic" or was_interrupted(schedule):
         return schedule
-    rules = (str(schedule.origin.weights), "balanced" if links.directed else "metropolis-hastings")
+    rules = (str(schedule.origin.weights), default_rule(links.graph))
     if rules[0] == rules[1]:
         return schedule
     chosen, default = (Failing(each.rule, rates, 0, 0) for each in (schedule, design_links(links, rules[1])))
@@ -190,7 +159,7 @@ def judged(schedule: Schedule, links: Links, rates: float | LinkLosses) -> Sched
 @checks_positions
 def design_graph(
     graph: GraphLike,
-    weights: str | None = None,
+    weights: WeightsLike | None = None,
     *,
     weight_options: Mapping[str, Any] | None = None,
     name: str | None = None,
@@ -207,10 +176,10 @@ def design_graph(
         An adjacency matrix describes an undirected graph if its sparsity pattern is symmetric; otherwise a nonzero A[u,
         v] means that u sends to v. Its values are ignored. With an adjacency matrix, a graph of a million nodes takes
         only seconds. The node attribute ``label`` is stored in the provenance as ``labels``.
-    weights : str, optional
-        A name from `topokit.registry.WEIGHTS`; by default ``"metropolis-hastings"``, and for directed graphs
-        ``"balanced"``. Only ``"given"`` uses the graph's own edge weights. Otherwise `Schedule.notes` says that they
-        were ignored, and the default also issues an `EdgeWeightsWarning`.
+    weights : str or function, optional
+        A name or your own function, as in `design`; by default ``"metropolis-hastings"``, and for directed graphs
+        ``"balanced"``. Of the names, only ``"given"`` uses the graph's own edge weights. Otherwise `Schedule.notes`
+        says that they were ignored, and the default also issues an `EdgeWeightsWarning`.
     weight_options : mapping, optional
         Options for optimal weights; see `design`.
     name : str, optional
@@ -294,9 +263,7 @@ def design_matrix(matrix: MatrixLike, *, name: str = "matrix") -> Schedule:
     True
     """
     labels = {"labels": names} if (names := matrix_names(matrix)) else {}
-    return repeat_rounds(
-        [matrix], mixing_of_rule("given", rounds_of([matrix])), {"topology": name, "weights": "given", **labels}
-    )
+    return repeat_rounds([matrix], WEIGHTS["given"], {"topology": name, "weights": "given", **labels})
 
 
 def was_interrupted(schedule: Schedule) -> bool:

@@ -7,6 +7,7 @@ from typing import Unpack
 from topokit.inputs import Inputs, Reading
 from topokit.names import ScheduleLike, Source
 from topokit.network.losses import LinkFailuresLike
+from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 
@@ -16,6 +17,7 @@ def with_failures(
     schedule: ScheduleLike,
     nodes: int | None = None,
     *,
+    weights: WeightsLike | None = None,
     link_failures: LinkFailuresLike | None = None,
     node_failures: float = 0.0,
     seed: int = 0,
@@ -42,6 +44,8 @@ def with_failures(
         Anything that `topokit.as_schedule` accepts.
     nodes : int, optional
         Number of nodes. Required for the name of a topology.
+    weights : str or function, optional
+        The rule for the weights of a topology or a graph, as in `topokit.design`.
     link_failures : float, str, Path, DataFrame or array of shape (n, n), optional
         The probability that a link fails in a round, below 1, or each link's own. The default is the rates that
         `schedule` has if it is a table or a graph with a column or an attribute ``delivery`` (also ``pdr`` or ``prr``)
@@ -85,5 +89,5 @@ def with_failures(
     ['doubly-stochastic', 'row-stochastic']
     """
     inputs = Inputs.of({**reading, "link_failures": link_failures, "node_failures": node_failures})
-    base, facts = Source.alone(schedule, inputs).design(nodes)
+    base, facts = Source.alone(schedule, inputs, weights).design(nodes, None, weights)
     return facts.failing(base, seed)[0]

@@ -11,6 +11,7 @@ from topokit.errors import InputError, choices
 from topokit.graphs.links import Links
 from topokit.graphs.strays import Without, removals_of
 from topokit.network.losses import LinkFailuresLike, LossTable, has_own_rates, read_losses
+from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.given import read_input, require_table
 from topokit.skew.counts import LabelCounts, LabelCountsLike, read_label_counts
@@ -113,7 +114,7 @@ class Inputs:
         is_same = isinstance(what, str | os.PathLike) and any(_is_same(what, each.origin) for each in self.loss_tables)
         return self.rates_header if is_same and self.rates_header else self.graph_header
 
-    def read(self, what: Any, weights: str | None = None, *, as_graph: bool = False) -> Links | Schedule:
+    def read(self, what: Any, weights: WeightsLike | None = None, *, as_graph: bool = False) -> Links | Schedule:
         """Read a graph, matrices or a schedule; see `read_input`."""
         how: dict[str, Any] = {"directed": self.directed, "round_length": self.round_length}
         return read_input(what, header=self.header_of(what), weights=weights, as_graph=as_graph, **how)

@@ -9,17 +9,20 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, TypeAlias, Unpack
 
-from topokit.designer import design, design_facts, finished
+from topokit.building.find_topology import Named, find_topology, is_name, name_of, own_path, read_name
+from topokit.building.named import Built, design_named
+from topokit.designer import design_facts, finished
 from topokit.errors import GraphError, InputError
 from topokit.facts import Facts, read_facts
 from topokit.graphs.links import Links
 from topokit.inputs import Inputs, Keywords
 from topokit.matrix import Graph, MatrixLike
-from topokit.registry import PARAMETERS, TOPOLOGIES, Topology
+from topokit.registry import PARAMETERS, TOPOLOGIES, Topology, WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
+from topokit.system.integers import plain
 from topokit.text.frames import Frame
-from topokit.topologies.own import LEARNED, Named, find_topology, is_learned, is_name, name_of, own_path, read_name
+from topokit.topologies.learned import LEARNED
 
 __all__ = ["LEARNED", "Name", "ScheduleLike", "as_schedule", "is_name", "name_of"]
 
@@ -34,7 +37,7 @@ def as_schedule(
     what: ScheduleLike,
     nodes: int | None = None,
     *,
-    weights: str | None = None,
+    weights: WeightsLike | None = None,
     seed: int | None = None,
     **keywords: Unpack[Keywords],
 ) -> Schedule:
@@ -57,7 +60,7 @@ def as_schedule(
         One-way links get ``balanced`` weights, or ``push-sum`` if some round has a link on no cycle.
     nodes : int, optional
         Number of nodes. Required for a name or a function, and otherwise ignored.
-    weights : str, optional
+    weights : str or function, optional
         The rule for the weights of a named topology or a graph, as in `topokit.design`.
     seed : int, optional
         The seed of the failures, and of a random topology, unless its name has one, as in ``"erdos-renyi:seed=3"``.
@@ -133,7 +136,7 @@ class Source:
     inputs: Inputs
 
     @classmethod
-    def read(cls, what: Any, inputs: Inputs, weights: str | None = None) -> Source:
+    def read(cls, what: Any, inputs: Inputs, weights: WeightsLike | None = None) -> Source:
         """Read one of several arguments, which must then pass `together`. A rule for `weights` implies a graph."""
         if is_name(what):
             return cls(name_of(what), Name.read(what), inputs)
@@ -141,7 +144,7 @@ class Source:
         return cls(str(what) if isinstance(what, str | Path) else content.name, content, inputs)
 
     @classmethod
-    def alone(cls, what: Any, inputs: Inputs, weights: str | None = None) -> Source:
+    def alone(cls, what: Any, inputs: Inputs, weights: WeightsLike | None = None) -> Source:
         """Read the only argument."""
         return together([cls.read(what, inputs, weights)])[0]
 
@@ -156,15 +159,23 @@ class Source:
         return None if self.facts is None else self.facts.names.nodes
 
     @property
-    def takes_weights(self) -> bool:
-        """Whether a rule can choose the weights."""
+    def is_graph(self) -> bool:
+        """Whether it says only which nodes are linked."""
         return self.content.entry.leaves_weights if isinstance(self.content, Name) else isinstance(self.content, Links)
+
+    @property
+    def takes_weights(self) -> bool:
+        """Whether a rule can choose the weights, of the graph itself or of TELEPORTATION's inner graph."""
+        name = self.content
+        if isinstance(name, Name) and name.entry.passes_weights and "inner" in name.parameters:
+            return Source.read(name.parameters["inner"], Inputs()).takes_weights
+        return self.is_graph
 
     def design(
         self,
         nodes: int | None = None,
         seed: int | None = None,
-        weights: str | None = None,
+        weights: WeightsLike | None = None,
         weight_options: Mapping[str, Any] | None = None,
     ) -> tuple[Schedule, Facts]:
         """Return the schedule, to which no failures were added yet, and the facts about its nodes."""
@@ -173,8 +184,8 @@ class Source:
                 nodes = self.inputs.label_counts.nodes
             if nodes is None:
                 raise InputError(f"{self.text} is a topology: specify the number of nodes, for instance nodes=8")
-            schedule = self.content.schedule(nodes, seed, weights, weight_options)
-            return schedule, read_facts(schedule, self.inputs)
+            built = self.content.build(nodes, seed, weights, weight_options)
+            return built.schedule, built.facts(self.inputs)
         assert self.facts is not None
         if isinstance(self.content, Links):
             return design_facts(self.facts, weights, weight_options), self.facts
@@ -205,13 +216,11 @@ def together(sources: Sequence[Source]) -> list[Source]:
 class Name:
     """A topology with its parameters, such as ``random-regular:degree=6``, ``learned:degree=3`` or ``mine:ladder``.
 
-    A learned graph has a limit on its ``degree`` or on its number of ``edges``. If the user passed a `function`,
-    `topology` only describes it, and cannot be imported.
+    If the user passed a `function`, `topology` only describes it, and cannot be imported.
     """
 
     topology: str
     parameters: Mapping[str, Any]
-    learned: bool
     function: Named | None = None
 
     @classmethod
@@ -220,8 +229,8 @@ class Name:
         if not isinstance(text, str):
             entry, _ = find_topology(text)
             is_registered = TOPOLOGIES.get(entry.name) is entry
-            return cls(entry.name if is_registered else f"function:{entry.name}", {}, learned=False, function=text)
-        return cls(*read_name(text), learned=is_learned(text))
+            return cls(entry.name if is_registered else f"function:{entry.name}", {}, function=text)
+        return cls(*read_name(text))
 
     @property
     def entry(self) -> Topology:
@@ -231,19 +240,28 @@ class Name:
     @property
     def is_drawn(self) -> bool:
         """Whether each seed draws its own schedule. A learned graph is a design, which all seeds share."""
-        return "seed" in self.entry.parameters and "seed" not in self.parameters and not self.learned
+        return "seed" in self.entry.parameters and "seed" not in self.parameters and not self.entry.searches
 
     def schedule(
         self,
         nodes: int,
         seed: int | None = None,
-        weights: str | None = None,
+        weights: WeightsLike | None = None,
         weight_options: Mapping[str, Any] | None = None,
     ) -> Schedule:
         """Design the schedule; the arguments are those of `topokit.design`. A seed in the name replaces `seed`."""
-        parameters = {"seed": seed, **self.parameters}
-        topology = LEARNED if self.learned else self.function or self.topology
-        return finished(design(topology, nodes, weights=weights, weight_options=weight_options, **parameters))
+        return self.build(nodes, seed, weights, weight_options).schedule
+
+    def build(
+        self, nodes: int, seed: int | None, weights: WeightsLike | None, weight_options: Mapping[str, Any] | None
+    ) -> Built:
+        """Like `schedule`, but also return the loss rates of a function's graph."""
+        parameters = dict(self.parameters)
+        seed = parameters.pop("seed", seed)
+        topology = self.function or self.topology
+        built = design_named(topology, plain(nodes), weights, weight_options, plain(seed), parameters, Inputs())
+        finished(built.schedule)
+        return built
 
     def require_repeatable(self, nodes: int) -> None:
         """Refuse a user's function that is random but takes no seed. One draw of it would stand for all seeds."""

@@ -9,11 +9,11 @@ from __future__ import annotations
 import inspect
 import json
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import wraps
-from typing import Any, Literal, ParamSpec, Protocol, TypeVar, cast
+from typing import Any, Literal, ParamSpec, Protocol, TypeAlias, TypeVar, cast
 
 import numpy as np
 from scipy import sparse
@@ -99,7 +99,7 @@ class Registry(dict[str, EntryT]):
     def __missing__(self, name: str) -> EntryT:
         if name in self.short_names:
             return self[self.short_names[name]]
-        hint = self._suggestion(name) or f"known: {', '.join(self)}"
+        hint = self._suggestion(name) or f"known: {', '.join(self)}; or pass package.module:function"
         raise InputError(f"unknown {self.what} {name!r}; {hint}")
 
     def _suggestion(self, name: str) -> str:
@@ -189,6 +189,12 @@ class Topology:
         Whether `topokit.recommend` considers it; False for curiosities and for special cases of another family.
     least : mapping from str to int
         The minimum values of integer parameters.
+    searches : bool
+        Whether the graph comes from a search, which takes seconds. Its seed then does not draw a random graph.
+    nested : str or None
+        The parameter that holds another topology, such as TELEPORTATION's ``inner``; ``graph`` if it `takes_graph`.
+    passes_weights : bool
+        Whether a weighting applies to the `nested` topology.
     """
 
     name: str
@@ -210,6 +216,9 @@ class Topology:
     takes_graph: bool = False
     ranked: bool = True
     least: Mapping[str, int] = field(default_factory=dict)
+    searches: bool = False
+    nested: str | None = None
+    passes_weights: bool = False
 
     @property
     def parameters(self) -> dict[str, Any]:
@@ -260,11 +269,19 @@ class Topology:
             raise InputError(f"{self.name} needs a value for {missing[0]!r}")
         return arguments
 
+    def changed_parameters(self, recorded: Mapping[str, Any], fixed: Collection[str] = ()) -> list[str]:
+        """Return ``key=value`` for each parameter that differs from its default, unless the name has `fixed` it."""
+        return [
+            f"{key}={_typed(value)}"
+            for key, value in recorded.items()
+            if key not in fixed and _typed(value) != _typed(self.parameters.get(key))
+        ]
+
     def read_parameters(self, pairs: Sequence[str]) -> dict[str, Any]:
         """Parse ``key=value`` pairs, and convert the values to the types in the builder's signature."""
         signature = inspect.signature(self.build).parameters
         values: dict[str, Any] = {}
-        for pair in pairs:
+        for pair in self._with_nested_name(pairs):
             key, equals, text = (part.strip() for part in pair.partition("="))
             key = key.replace("-", "_")
             if not equals or not key:
@@ -282,6 +299,29 @@ class Topology:
                 continue
             values[key] = _literal(text) if annotation is inspect.Parameter.empty else _read(key, text, str(annotation))
         return values
+
+    def _with_nested_name(self, pairs: Sequence[str]) -> list[str]:
+        """Join the pieces of the nested topology's name, as in ``inner=learned:degree=3,active=8``."""
+        joined: list[str] = []
+        for pair in pairs:
+            key, _, nested_name = joined[-1].partition("=") if joined else ("", "", "")
+            if key.strip() == self.nested and self._continues(nested_name, pair):
+                joined[-1] += f":{pair}"
+            else:
+                joined.append(pair)
+        return joined
+
+    def _continues(self, nested_name: str, pair: str) -> bool:
+        """Return whether a piece of a name belongs to the nested topology before it, and not to this family."""
+        key, equals, _ = pair.partition("=")
+        key = key.strip().replace("-", "_")
+        if equals and key in self.parameters:
+            return False
+        family = nested_name.partition(":")[0].strip()
+        if not TOPOLOGIES.knows(family):  # a user's module, whose function and parameters follow
+            return True
+        entry, _ = TOPOLOGIES.resolve(family)
+        return key in entry.parameters or entry.nested is not None
 
     def require(self, nodes: int, **parameters: Any) -> None:
         """Validate the size and the parameters. For an unsupported size, the error names the nearest valid ones."""
@@ -341,6 +381,8 @@ class Weighting:
         such as a time limit. None for rules that do not optimise.
     sparse : bool
         Whether `build` accepts sparse adjacency matrices as well as networkx graphs, which large graphs need.
+    is_own : bool
+        Whether it is a user's plain function. The sums of its matrix then decide the kind of mixing.
     """
 
     name: str
@@ -351,6 +393,11 @@ class Weighting:
     mixing: Literal["doubly-stochastic", "column-stochastic", "row-stochastic"] = "doubly-stochastic"
     optimise: Callable[..., Optimised] | None = None
     sparse: bool = False
+    is_own: bool = False
+
+
+# A name, ``package.module:function``, a function of the graph, or what `find_weighting` made of it.
+WeightsLike: TypeAlias = str | Callable[..., Any] | Weighting
 
 
 class TopologyRegistry(Registry[Topology]):
@@ -363,8 +410,6 @@ class TopologyRegistry(Registry[Topology]):
             if name != (meant := f"{match[1]}-{match[2]}"):
                 raise InputError(f"unknown topology {name!r}; did you mean {meant!r}?")
             return self[match[1]], {rule.parameter: int(match[2]) - rule.offset}
-        if name not in self and not self._suggestion(name):
-            raise InputError(f"unknown topology {name!r}; known: {', '.join(self)}; or pass package.module:function")
         return self[name], {}
 
     def knows(self, name: str) -> bool:
@@ -384,6 +429,13 @@ class TopologyRegistry(Registry[Topology]):
         """Return whether a family exists for a number of nodes."""
         entry, parameters = self.resolve(name)
         return entry.obstacle(nodes, **parameters) is None
+
+
+def _typed(value: Any) -> str:
+    """Write the value of a parameter as a user would type it."""
+    if isinstance(value, bool):
+        return str(value).lower()
+    return ",".join(map(str, value)) if isinstance(value, list | tuple) else str(value)
 
 
 def _literal(text: str) -> Any:
@@ -429,6 +481,8 @@ def topology(
     """
     if kind != "static":
         attributes.setdefault("weights", None)
+    if attributes.get("takes_graph"):
+        attributes.setdefault("nested", "graph")
 
     def register(build: BuilderT) -> BuilderT:
         signature = inspect.signature(build)

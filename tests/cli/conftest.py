@@ -27,9 +27,9 @@ def learn_once(limits, objective, **options):
     """Search once for the graph of a name such as ``learned:degree=3``, which takes seconds and many tests use."""
     from topokit.learned import bounds, learn
 
-    if options["searches"] != 1 or options["time_limit"] or limits.allowed is not None or limits.hosts is not None:
+    if options["searches"] is None or options["time_limit"] or limits.allowed is not None or limits.hosts is not None:
         return learn(limits, objective, **options)
-    key = (repr(limits), objective, options["seed"], bounds.PIECES)
+    key = (repr(limits), objective, options["searches"], options["seed"], bounds.PIECES)
     if key not in SEARCHED:
         SEARCHED[key] = learn(limits, objective, **options)
     return SEARCHED[key]

@@ -26,7 +26,7 @@ from topokit.kinds.kind import is_matrix
 from topokit.kinds.rounding import unrounded
 from topokit.kinds.steps import check_rounds_per_step
 from topokit.names import ScheduleLike, Source
-from topokit.registry import TOPOLOGIES, WEIGHTS
+from topokit.registry import TOPOLOGIES, WEIGHTS, WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import P, checks_positions, is_rule
 from topokit.schedule.given import ONES_ARE_LINKS, read_disconnected
@@ -73,7 +73,7 @@ def analyze(
     *,
     seed: int = 0,
     nodes: int | None = None,
-    weights: str | None = None,
+    weights: WeightsLike | None = None,
     label_counts: LabelCountsLike | None = None,
     goal: Goal | None = None,
     memory: float | None = None,
@@ -97,8 +97,8 @@ def analyze(
         Seed of the simulated consensus.
     nodes : int, optional
         Number of nodes. Required if `what` is the name of a topology.
-    weights : str, optional
-        The rule for the weights of a topology or a graph, such as ``"laplacian"``.
+    weights : str or function, optional
+        The rule for the weights of a topology or a graph, such as ``"laplacian"``; see `topokit.design`.
     label_counts : array_like of shape (nodes, classes), mapping, str or Path, optional
         Each node's samples per class; see `topokit.skew.as_label_counts`. The steady distance then uses them, and the
         report has the `disagreement`.
@@ -222,7 +222,7 @@ def lazy_report(
     )
 
 
-def _source_of(what: ScheduleLike, inputs: Inputs, weights: str | None) -> Source:
+def _source_of(what: ScheduleLike, inputs: Inputs, weights: WeightsLike | None) -> Source:
     """Like `Source.alone`, but accept one doubly stochastic matrix that is not connected, such as a single round."""
     try:
         return Source.alone(what, inputs, weights)
@@ -256,7 +256,7 @@ def _unverified_claims(schedule: Schedule, *, is_certified: bool) -> tuple[str, 
 
 @checks_positions
 def spectral_gap(
-    matrix: ScheduleLike, nodes: int | None = None, *, weights: str | None = None, **keywords: Unpack[Keywords]
+    matrix: ScheduleLike, nodes: int | None = None, *, weights: WeightsLike | None = None, **keywords: Unpack[Keywords]
 ) -> float:
     """Return the spectral gap per round, `Report.gap_per_round`. For one symmetric matrix, that is 1 - SLEM.
 
@@ -278,8 +278,8 @@ def spectral_gap(
         Anything that `topokit.as_schedule` accepts.
     nodes : int, optional
         Number of nodes. Required for the name of a topology.
-    weights : str, optional
-        The rule for the weights of a topology or a graph, such as ``"laplacian"``.
+    weights : str or function, optional
+        The rule for the weights of a topology or a graph, such as ``"laplacian"``; see `topokit.design`.
     **keywords
         The keywords of `topokit.as_schedule` for the input, such as ``without`` and ``link_failures``.
 
@@ -325,7 +325,7 @@ def steady_distance(
     what: ScheduleLike,
     nodes: int | None = None,
     *,
-    weights: str | None = None,
+    weights: WeightsLike | None = None,
     label_counts: LabelCountsLike | None = None,
     memory: float | None = None,
     rounds_per_step: int | None = None,
@@ -341,8 +341,8 @@ def steady_distance(
         Anything that `topokit.as_schedule` accepts.
     nodes : int, optional
         Number of nodes. Required for the name of a topology, unless you pass `label_counts`.
-    weights : str, optional
-        The rule for the weights of a topology or a graph, such as ``"laplacian"``.
+    weights : str or function, optional
+        The rule for the weights of a topology or a graph, such as ``"laplacian"``; see `topokit.design`.
     label_counts : array_like of shape (nodes, classes), mapping, str or Path, optional
         Each node's samples per class; see `topokit.skew.as_label_counts`.
     memory : float, default 0.9
@@ -402,7 +402,7 @@ def steady_distance(
 
 
 def _schedule_for_number(
-    what: ScheduleLike, nodes: int | None, weights: str | None, inputs: Inputs
+    what: ScheduleLike, nodes: int | None, weights: WeightsLike | None, inputs: Inputs
 ) -> tuple[Schedule, LabelCounts | None]:
     """Return the schedule and the counts. Warn if a matrix was read as links, because a number shows no notes."""
     schedule, facts = _source_of(what, inputs, weights).design(nodes, None, weights)

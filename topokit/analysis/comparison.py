@@ -33,6 +33,7 @@ from topokit.analysis.table import (
     is_transient,
 )
 from topokit.analysis.winners import first_sentence
+from topokit.building.find_weighting import listed_weightings
 from topokit.convergence import FACTOR
 from topokit.convergence.failures import UnderFailures, under_failures
 from topokit.convergence.transient import transient_iterations
@@ -46,6 +47,7 @@ from topokit.network import Network, bytes_per_node, parse_size, predict
 from topokit.network.losses import MEASURED, LinkFailuresLike, has_own_rates, name_of_losses
 from topokit.network.names import without_removed
 from topokit.readers.rate_matrices import is_matrix_header
+from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.skew import LabelCounts, LabelCountsLike
@@ -55,6 +57,9 @@ from topokit.system.search import Search, Tell
 from topokit.text.columns import names_rates
 from topokit.text.tables import Mean, weights_differ
 
+NO_GRAPH = (
+    "the chosen weights were not used, because a comparison applies them only to graphs; these rows have their own"
+)
 UNDER_FAILURES = ("expected_rounds", "rounds_margin", "messages_to_shrink", "drift")  # the default columns
 
 
@@ -63,7 +68,7 @@ def compare(
     what: ScheduleLike | Iterable[ScheduleLike] | Mapping[str, ScheduleLike],
     nodes: int | Iterable[int] | None = None,
     *,
-    weights: str | Iterable[str] | None = None,
+    weights: WeightsLike | Iterable[WeightsLike] | None = None,
     weight_options: Mapping[str, Any] | None = None,
     link_failures: LinkFailuresLike | Iterable[LinkFailuresLike] | None = None,
     node_failures: float | Iterable[float] | None = None,
@@ -87,13 +92,13 @@ def compare(
     ----------
     what : str, Path, Schedule or graph, several of them, or a mapping from label to them
         What to compare. Each item is the name of a topology, optionally with parameters
-        (``"random-regular:degree=6"``); ``"learned"``, the best graph that a search finds with ``degree`` neighbours
-        per node (default 4); a graph that `topokit.design_graph` accepts; or anything else that `topokit.as_schedule`
+        (``"random-regular:degree=6"`` or ``"learned:degree=3"``);
+        a graph that `topokit.design_graph` accepts; or anything else that `topokit.as_schedule`
         accepts. A list of matrices or of connected graphs is several schedules; for one period, give it a label.
     nodes : int or iterable of int, optional
         Numbers of nodes of the topologies. Default: the size of the first graph or schedule.
-    weights : str or iterable of str, optional
-        Weightings to apply to the graphs. Default: each topology's own default.
+    weights : str or function, or an iterable of them, optional
+        Weightings to apply to the graphs; see `topokit.design`. Default: each topology's own default.
     weight_options : mapping, optional
         Options for optimal weights; see `topokit.design`.
     link_failures, node_failures : float or iterable of float, optional
@@ -169,13 +174,15 @@ def compare(
     rounds_per_step = check_rounds_per_step(rounds_per_step)
     goal = goal or (None if counts is None and rounds_per_step == 1 else "training")
     sizes = _listed(nodes, Integral)
-    rules: list[str | None] = [None] if weights is None else _listed(weights, str)
+    rules = listed_weightings(weights)
     swept = len(sizes) > 1 or seeds > 1
     failures = _failure_cells(inputs)
     chosen = _chosen_columns(columns, swept, goal, has_failures=bool(failures), has_network=network is not None)
     _check_constants(chosen, sigma, zeta)
     size = None if message_bytes is None else parse_size(message_bytes, "the size of the model")
     items = read_items(what, rules[0], inputs)
+    if rules not in ([None], ["given"]) and not any(item.source.takes_weights for item in items):
+        warn_of(NO_GRAPH)
     network = network and without_removed(network, removed_from(item.source for item in items))
     on_network = _network_options(network, size)
     sizes = sizes_for(items, sizes, counts)

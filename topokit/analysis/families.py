@@ -12,6 +12,7 @@ import networkx as nx
 from scipy import sparse
 
 from topokit.analysis.shortcuts import are_rounds
+from topokit.building.find_weighting import find_weighting, name_of_weighting
 from topokit.designer import finished
 from topokit.errors import GraphError, InputError, count
 from topokit.facts import Facts
@@ -19,7 +20,7 @@ from topokit.inputs import Inputs
 from topokit.kinds.kind import is_matrix
 from topokit.names import Name, ScheduleLike, Source, is_name, name_in_words, parameters_in_words, together
 from topokit.readers.objects import needs_conversion
-from topokit.registry import WEIGHTS
+from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
 from topokit.skew import LabelCounts
 from topokit.text.tables import distinct
@@ -43,7 +44,7 @@ class Item(NamedTuple):
     is_file: bool = False
 
 
-def read_items(what: Any, weights: str | None, inputs: Inputs) -> list[Item]:
+def read_items(what: Any, weights: WeightsLike | None, inputs: Inputs) -> list[Item]:
     """Read the first argument of `topokit.compare`."""
     pairs = _labelled(what)
     if all(is_name(each) for _, each in pairs):  # they have their own direction
@@ -89,13 +90,13 @@ class Family(NamedTuple):
     label: str | None  # the user's label for these schedules, if any
     name: str
     source: Source
-    points: Sequence[tuple[int, str | None, int]]  # the (nodes, weights, seed) of each schedule
+    points: Sequence[tuple[int, WeightsLike | None, int]]  # the (nodes, weights, seed) of each schedule
 
 
 def family_of(
     item: Item,
     sizes: Sequence[int],
-    rules: Sequence[str | None],
+    rules: Sequence[WeightsLike | None],
     seeds: Sequence[int],
     on_network: Mapping[str, Any],
 ) -> Family:
@@ -118,7 +119,7 @@ class Made(NamedTuple):
     """One schedule of a family, without added failures, and the facts about its nodes."""
 
     family: Family
-    rule: str | None
+    rule: WeightsLike | None
     schedule: Schedule
     facts: Facts
 
@@ -132,7 +133,7 @@ def design_all(
     for family in families:
         refused = []
         for nodes, rule, seed in family.points:
-            optimal = rule is not None and WEIGHTS[rule].optimise is not None
+            optimal = rule is not None and find_weighting(rule).optimise is not None
             try:
                 schedule, facts = family.source.design(nodes, seed, rule, weight_options if optimal else None)
             except GraphError as error:
@@ -165,7 +166,7 @@ def named_rows(made: Sequence[Made], swept: bool, several_rules: bool) -> list[N
     for family, rule, schedule, _ in made:
         names.append(family.label or schedule.name)
         labels.append(family.label or name_in_words(schedule.name.removesuffix(suffix)))
-        varied = rule if several_rules else None
+        varied = name_of_weighting(rule) if several_rules and rule is not None else None
         sources.append(varied or family.name)
         worded_source = parameters_in_words(family.name) or family.name
         has_namesake = any(other.schedule.name == schedule.name and other.family is not family for other in made)

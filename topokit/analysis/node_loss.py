@@ -13,13 +13,14 @@ import numpy as np
 from scipy import sparse
 from scipy.sparse.csgraph import connected_components
 
+from topokit.building.find_weighting import find_weighting
 from topokit.building.links import design_links
 from topokit.errors import InputError, count, listed
 from topokit.graphs.links import Links
 from topokit.graphs.strays import without_nodes
 from topokit.matrix.trace import union_of
 from topokit.matrix.traffic import messages_of_matrix
-from topokit.registry import WEIGHTS
+from topokit.registry import WEIGHTS, WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import DRAWS
 
@@ -140,10 +141,13 @@ class NodeLoss:
         return [f"{sender}{arrow}{receiver}" for (sender, receiver), arrow in arrows.items()]
 
 
-def remaining_schedule(before: Schedule, lost: Sequence[int], weights: str | None = None) -> Schedule:
+def remaining_schedule(
+    before: Schedule, lost: Sequence[int], weights: WeightsLike | None = None, given: Links | None = None
+) -> Schedule:
     """Give new weights to the links of a period that remain: the chosen `weights`, or else the schedule's own.
 
-    If these do not exist for the remaining links, the default ones apply. The result's origin names the rule.
+    If these do not exist for the remaining links, the default ones apply. The result's origin names the rule. A
+    user's function gets what remains of the `given` links, because it may read their attributes.
 
     Examples
     --------
@@ -152,7 +156,9 @@ def remaining_schedule(before: Schedule, lost: Sequence[int], weights: str | Non
     True
     """
     union = _links(before)
-    if before.period == 1:
+    if given is not None and weights is not None and find_weighting(weights).is_own:
+        links = without_nodes(given, lost)
+    elif before.period == 1:
         living = np.delete(np.arange(before.nodes), lost)
         links = Links(union[living][:, living])
     else:

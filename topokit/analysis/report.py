@@ -42,7 +42,7 @@ NO_DISTANCE = (
     "periods that are not very long or dense"
 )
 # These lines come before the spectral gap.
-FIRST_LINES = ("lost nodes", "added links", "remaining links", "trace", "expected rounds", "drift")
+FIRST_LINES = ("lost nodes", "added links", "remaining links", "trace", "active nodes", "expected rounds", "drift")
 MAIN_LINES = (
     *("steady distance", "smallest eigenvalue"),
     *("exact averaging", "push-pull", "trees", "peers per node", "messages", "weights", "optimal weights"),
@@ -159,6 +159,7 @@ class Report(Costs):
     disagreement: DataDisagreement | None = None
     without: NodeLoss | None = None
     trace: Timeline | None = None
+    active_nodes: tuple[int, ...] | None = _computed()
 
     def figures(self) -> dict[str, Any]:
         """Compute all metrics, and return them by name. Afterwards, `notes` is complete."""

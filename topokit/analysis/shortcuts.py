@@ -26,6 +26,7 @@ from topokit.kinds.failing import Failing
 from topokit.matrix import FloatArray
 from topokit.names import ScheduleLike, Source, as_schedule
 from topokit.readers.objects import needs_conversion
+from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.schedule.given import are_graphs, is_adjacency
@@ -66,6 +67,7 @@ def prove_exact_averaging(
     rounds: ScheduleLike,
     nodes: int | None = None,
     *,
+    weights: WeightsLike | None = None,
     copies: int = 1,
     max_work: float | None = None,
     **keywords: Unpack[Keywords],
@@ -81,6 +83,8 @@ def prove_exact_averaging(
         A periodic schedule, in any form that `topokit.as_schedule` accepts. Matrices are used as they are.
     nodes : int, optional
         Number of nodes. Required for the name of a topology.
+    weights : str or function, optional
+        The rule for the weights of a topology or a graph, as in `topokit.design`.
     copies : {1, 2}, default 1
         For matrices, the number of values that each node keeps: row c * n + i is copy c of node i.
     max_work : float, optional
@@ -121,8 +125,8 @@ def prove_exact_averaging(
     """
     period: Any = rounds  # a proof must be about the user's own matrices, even if they hold only 0 and 1
     facts = None
-    if keywords or not are_matrices(rounds):
-        schedule, facts = Source.alone(rounds, Inputs.of(keywords)).design(nodes)
+    if keywords or weights is not None or not are_matrices(rounds):
+        schedule, facts = Source.alone(rounds, Inputs.of(keywords), weights).design(nodes, None, weights)
         period, copies = _period(facts.unmeasured().failing(schedule)[0])
     period = list(period) if isinstance(period, Iterator) else period
     _warn_if_one_sided(period, "the proof", copies)
@@ -139,6 +143,7 @@ def worst_case_rounds(
     *,
     copies: int = 1,
     nodes: int | None = None,
+    weights: WeightsLike | None = None,
     **keywords: Unpack[Keywords],
 ) -> int | None:
     """Count the rounds that reduce the consensus error by a factor, from the worst initial values.
@@ -159,6 +164,8 @@ def worst_case_rounds(
         For matrices, the number of values that each node keeps: row c * n + i is copy c of node i.
     nodes : int, optional
         Number of nodes. Required for the name of a topology.
+    weights : str or function, optional
+        The rule for the weights of a topology or a graph, as in `topokit.design`.
     **keywords
         The keywords of `topokit.as_schedule` for the input, such as ``without`` and ``link_failures``.
 
@@ -184,10 +191,10 @@ def worst_case_rounds(
     >>> worst_case_rounds("ring", nodes=12)
     74
     """
-    if not keywords and _are_weights(rounds):
+    if not keywords and weights is None and _are_weights(rounds):
         matrices: Any = list(rounds) if isinstance(rounds, Iterator) else rounds
         return worst_case_of_any(matrices, factor, copies)
-    base, facts = Source.alone(rounds, Inputs.of(keywords)).design(nodes)
+    base, facts = Source.alone(rounds, Inputs.of(keywords), weights).design(nodes, None, weights)
     warn_of_columns(facts.links, keywords.get("header"))
     if factor != FACTOR:
         facts.warn_of_unused_rates()
@@ -211,6 +218,7 @@ def simulate_consensus(
     seed: int | np.random.Generator = 0,
     start: ArrayLike | None = None,
     nodes: int | None = None,
+    weights: WeightsLike | None = None,
     **keywords: Unpack[Keywords],
 ) -> FloatArray:
     """Mix vectors for `steps` rounds, and return their consensus distance before the first round and after each.
@@ -231,6 +239,8 @@ def simulate_consensus(
         Initial values to use instead of random ones.
     nodes : int, optional
         Number of nodes. Required for the name of a topology.
+    weights : str or function, optional
+        The rule for the weights of a topology or a graph, as in `topokit.design`.
     **keywords
         The keywords of `topokit.as_schedule` for the input, such as ``without`` and ``link_failures``.
         By default, a graph's links fail at its own rates.
@@ -256,9 +266,9 @@ def simulate_consensus(
     [1.0, 0.0]
     """
     rule: Any = rounds
-    if keywords or not (isinstance(rounds, Kind) or _are_weights(rounds)):
+    if keywords or weights is not None or not (isinstance(rounds, Kind) or _are_weights(rounds)):
         given = Schedule(rounds) if isinstance(rounds, Kind) else rounds
-        schedule, facts = Source.alone(given, Inputs.of(keywords)).design(nodes)
+        schedule, facts = Source.alone(given, Inputs.of(keywords), weights).design(nodes, None, weights)
         warn_of_columns(facts.links, keywords.get("header"))
         rule = facts.failing(schedule, seed if isinstance(seed, int) else 0)[0].rule
     if not isinstance(rule, Kind):
@@ -268,7 +278,9 @@ def simulate_consensus(
 
 
 @checks_positions
-def slem(matrix: ScheduleLike, nodes: int | None = None, **keywords: Unpack[Keywords]) -> float:
+def slem(
+    matrix: ScheduleLike, nodes: int | None = None, *, weights: WeightsLike | None = None, **keywords: Unpack[Keywords]
+) -> float:
     """Return the second largest eigenvalue modulus of a mixing matrix, or of a schedule that repeats one.
 
     In the long run, each round multiplies the consensus error by this number, the SLEM [1]_. A doubly stochastic
@@ -280,6 +292,8 @@ def slem(matrix: ScheduleLike, nodes: int | None = None, **keywords: Unpack[Keyw
         A mixing matrix W, or anything that `topokit.as_schedule` turns into a schedule of period 1.
     nodes : int, optional
         Number of nodes. Required for the name of a topology.
+    weights : str or function, optional
+        The rule for the weights of a topology or a graph, as in `topokit.design`.
     **keywords
         The keywords of `topokit.as_schedule` for the input, such as ``without``.
 
@@ -309,7 +323,7 @@ def slem(matrix: ScheduleLike, nodes: int | None = None, **keywords: Unpack[Keyw
     >>> round(slem("hypercube", 16), 12)
     0.6
     """
-    W = _one_matrix(matrix, nodes, keywords)
+    W = _one_matrix(matrix, nodes, weights, keywords)
     if (rule := one_sided([W])) is None:
         return spectral.slem(W)
     report = Report.of(rule)
@@ -319,7 +333,9 @@ def slem(matrix: ScheduleLike, nodes: int | None = None, **keywords: Unpack[Keyw
 
 
 @checks_positions
-def beta(matrix: ScheduleLike, nodes: int | None = None, **keywords: Unpack[Keywords]) -> float:
+def beta(
+    matrix: ScheduleLike, nodes: int | None = None, *, weights: WeightsLike | None = None, **keywords: Unpack[Keywords]
+) -> float:
     """Return ||W - J||_2, the worst-case factor by which one round multiplies the consensus error.
 
     J computes the exact mean. For a symmetric W, this per-step convergence factor [1]_ equals the SLEM. If only the
@@ -331,6 +347,8 @@ def beta(matrix: ScheduleLike, nodes: int | None = None, **keywords: Unpack[Keyw
         A mixing matrix W, or anything that `topokit.as_schedule` turns into a schedule of period 1.
     nodes : int, optional
         Number of nodes. Required for the name of a topology.
+    weights : str or function, optional
+        The rule for the weights of a topology or a graph, as in `topokit.design`.
     **keywords
         The keywords of `topokit.as_schedule` for the input, such as ``without``.
 
@@ -359,7 +377,7 @@ def beta(matrix: ScheduleLike, nodes: int | None = None, **keywords: Unpack[Keyw
     >>> beta(np.eye(3))
     1.0
     """
-    W = _one_matrix(matrix, nodes, keywords)
+    W = _one_matrix(matrix, nodes, weights, keywords)
     _warn_if_one_sided([W], "beta")
     return spectral.beta(W)
 
@@ -430,10 +448,10 @@ def _warn_if_one_sided(period: Any, what: str, copies: int = 1) -> None:
         )
 
 
-def _one_matrix(what: ScheduleLike, nodes: int | None, keywords: Keywords) -> Any:
-    if not keywords and _are_weights(what):
+def _one_matrix(what: ScheduleLike, nodes: int | None, weights: WeightsLike | None, keywords: Keywords) -> Any:
+    if not keywords and weights is None and _are_weights(what):
         return what
-    schedule = as_schedule(what, nodes, **keywords)
+    schedule = as_schedule(what, nodes, weights=weights, **keywords)
     if schedule.period != 1 or schedule.copies != 1:
         raise InputError(f"{schedule.name} is not a single mixing matrix; use topokit.spectral_gap instead")
     return schedule.rounds[0]

@@ -15,7 +15,7 @@ from topokit.analysis.node_loss import NodeLoss
 from topokit.analysis.timeline import Timeline
 from topokit.convergence.messages import DRAWN, Counts, counts_by_round
 from topokit.errors import ConvergenceError, ScheduleError, count
-from topokit.kinds import Cyclic, Kind
+from topokit.kinds import Cyclic, Kind, Teleport
 from topokit.kinds.failing import Failing
 from topokit.kinds.faults import EXPECTED, check_connected, first_fault
 from topokit.matrix import IntArray, MixingMatrix
@@ -142,6 +142,20 @@ class Structure:
     def _nodes_text(self) -> str:
         """Number n of workers that mix their parameters."""
         return str(self.nodes)
+
+    @cached_property
+    def active_nodes(self) -> tuple[int, ...] | None:
+        """For TELEPORTATION, the number of nodes that train in a round, for each team of models that mix together."""
+        return tuple(team.active for team in self._rule.teams) if isinstance(self._rule, Teleport) else None
+
+    @property
+    @figure("active nodes")
+    def _active_text(self) -> str | None:
+        """Number k of nodes that train in a round of TELEPORTATION. They are drawn at random, and only they mix."""
+        if self.active_nodes is None:
+            return None
+        teams = ", in separate teams" if len(self.active_nodes) > 1 else ""
+        return f"{' + '.join(map(str, self.active_nodes))} of {self.nodes} in each round{teams}"
 
     @cached_property
     def faults(self) -> Mapping[str, str]:

@@ -14,6 +14,7 @@ from topokit.graphs.messages import require_connected
 from topokit.graphs.sketch import names_in
 from topokit.graphs.strays import STRAYS, are_removed, node_called, nodes_listed, strays_of, without_named
 from topokit.names import Name, Source
+from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import Survivors, survivors
 from topokit.trees import trees_among
@@ -52,7 +53,7 @@ def survivors_of(
     source: Source,
     without: Sequence[Hashable],
     must_connect: bool = False,
-    weights: str | None = None,
+    weights: WeightsLike | None = None,
 ) -> tuple[Schedule, NodeLoss | None]:
     """Return the schedule with which the trainer continues after losing nodes, and how its links differ.
 
@@ -84,16 +85,19 @@ def survivors_of(
         after = survivors(schedule, left.lost)
     # The survivors keep their numbers as names, or the report would seem to speak of a lost node.
     after = replace(after, provenance={"labels": list(left.living), **after.provenance})
-    return after, _with_gap(NodeLoss.between(schedule, after, left.lost), schedule, left.lost, weights)
+    return after, _with_gap(NodeLoss.between(schedule, after, left.lost), schedule, left.lost, weights, source)
 
 
-def _with_gap(loss: NodeLoss, before: Schedule, lost: Sequence[int], weights: str | None) -> NodeLoss:
+def _with_gap(
+    loss: NodeLoss, before: Schedule, lost: Sequence[int], weights: WeightsLike | None, source: Source
+) -> NodeLoss:
     """Add the spectral gap of the links that remain."""
     if not loss.connected:
         return replace(loss, remaining_gap=0.0)
     if before.kind == "cyclic" and before.nodes <= MOST_NODES:
         with suppress(InputError):  # one node is left, or the period exceeds the limits of a trace
-            left = remaining_schedule(before, lost, weights)
+            given = source.content if isinstance(source.content, Links) else None
+            left = remaining_schedule(before, lost, weights, given)
             gap = Report.of(left.rule).gap_per_round
             return replace(loss, remaining_gap=gap, remaining_weights=left.origin.weights)
     return loss

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, TypeGuard
 
@@ -10,7 +10,8 @@ import networkx as nx
 from scipy import sparse
 
 from topokit import __version__
-from topokit.errors import GraphError, InputError, by_name, count
+from topokit.building.find_weighting import find_weighting
+from topokit.errors import GraphError, InputError, by_name, count, located
 from topokit.graphs.adjacency import GraphLike
 from topokit.graphs.edge_weights import is_weighted, warn
 from topokit.graphs.links import Links
@@ -20,12 +21,15 @@ from topokit.graphs.strays import advice_on_strays
 from topokit.inputs import Inputs
 from topokit.kinds import Cyclic, Kind, Mixing, Trees
 from topokit.kinds.faults import first_fault
+from topokit.kinds.kind import rounds_of
 from topokit.kinds.rounding import mixing_of, notes_on_sums
 from topokit.matrix import Graph, MatrixLike, MixingMatrix
+from topokit.matrix.trace import Trace
 from topokit.readers.files import relabel
-from topokit.registry import WEIGHTS, Weighting
+from topokit.registry import WEIGHTS, Weighting, WeightsLike
 from topokit.schedule import Schedule
 from topokit.system.search import in_words
+from topokit.system.sizes import TRACE_NODES
 from topokit.weights.by_round import weighted_rounds
 from topokit.weights.optimal.period import period_weights
 from topokit.weights.smallest_slem import check_option_names, refuse_unknown_options
@@ -36,7 +40,7 @@ TWO_WAY = (
 )
 
 
-def read_links(what: Any, nodes: int | None, weights: str | None, inputs: Inputs) -> Links:
+def read_links(what: Any, nodes: int | None, weights: WeightsLike | None, inputs: Inputs) -> Links:
     """Read the arguments of `design` if the first one is not a name."""
     links: Links | Schedule | None = None
     if isinstance(what, sparse.sparray | sparse.spmatrix) and is_weighted(what):  # as in `design_graph`
@@ -54,7 +58,9 @@ def read_links(what: Any, nodes: int | None, weights: str | None, inputs: Inputs
     return links
 
 
-def design_links(links: Links, weights: str | None = None, weight_options: Mapping[str, Any] | None = None) -> Schedule:
+def design_links(
+    links: Links, weights: WeightsLike | None = None, weight_options: Mapping[str, Any] | None = None
+) -> Schedule:
     """Give a user's links their weights. The schedule's first note says how they were read, and names the rule."""
     try:
         if links.rounds:
@@ -75,10 +81,10 @@ def design_links(links: Links, weights: str | None = None, weight_options: Mappi
     return schedule.recording(**links.provenance, notes=notes)
 
 
-def _design_rounds(links: Links, weights: str | None, options: Mapping[str, Any] | None) -> Schedule:
+def _design_rounds(links: Links, weights: WeightsLike | None, options: Mapping[str, Any] | None) -> Schedule:
     """Create the schedule that repeats the rounds of links that change."""
     provenance = {"topology": links.name, **graph_provenance(links.graph), **links.provenance}
-    chosen = None if weights is None else WEIGHTS[weights]
+    chosen = None if weights is None else find_weighting(weights)
     # Optimal weights start from the default ones.
     optimal = chosen if chosen is not None and chosen.name in ("fmmc", "fdla", "auto") else None
     try:
@@ -86,26 +92,40 @@ def _design_rounds(links: Links, weights: str | None, options: Mapping[str, Any]
         rule, rounds = _rule_and_rounds(links, None if optimal else chosen)
     except GraphError as error:
         raise GraphError(by_name(str(error), provenance.get("labels"))) from None
-    provenance["weights"] = rule
+    provenance["weights"] = rule.name
     kind = Cyclic(rounds, mixing=mixing_of_rule(rule, rounds))
     if optimal:
         kind = reweight_period(kind, links.name, optimal, options, provenance)
     elif options:
-        raise InputError(f"{next(iter(options))} applies only to optimal weights ('fdla', 'fmmc'), not to {rule}")
-    if rule != "given" and any(weight not in (None, 1) for edges in links.rounds for _, _, weight in edges):
+        raise InputError(f"{next(iter(options))} applies only to optimal weights ('fdla', 'fmmc'), not to {rule.name}")
+    has_values = any(weight not in (None, 1) for edges in links.rounds for _, _, weight in edges)
+    if has_values and not _is_users_own(rule):
         provenance |= _ignored(links.graph, provenance["weights"], is_chosen=chosen is not None)
-    return repeat_rounds(kind.rounds, kind.mixing, provenance)
+    return repeat_rounds(kind.rounds, optimal or rule, provenance)
 
 
-def _rule_and_rounds(links: Links, chosen: Weighting | None) -> tuple[str, Sequence[MixingMatrix]]:
+def _rule_and_rounds(links: Links, chosen: Weighting | None) -> tuple[Weighting, Sequence[MixingMatrix]]:
     """Apply the chosen rule to each round, or else the default rule."""
+    if chosen is not None and chosen.is_own:
+        return chosen, list(_own_rounds(links, chosen))
     directed = links.directed
     if chosen is None and directed:
         with suppress(GraphError):  # these weights exist only if every link lies on a cycle within its round
-            return "balanced", weighted_rounds(links.nodes, links.rounds, "balanced", directed=True)
-    default = "push-sum" if directed else "metropolis-hastings"
-    rule = default if chosen is None else chosen.name
-    return rule, weighted_rounds(links.nodes, links.rounds, rule, directed=directed)
+            return WEIGHTS["balanced"], weighted_rounds(links.nodes, links.rounds, "balanced", directed=True)
+    rule = chosen or WEIGHTS["push-sum" if directed else "metropolis-hastings"]
+    return rule, weighted_rounds(links.nodes, links.rounds, rule.name, directed=directed)
+
+
+def _own_rounds(links: Links, rule: Weighting) -> Iterator[MixingMatrix]:
+    """Call a user's weighting with the graph of each round, which has all nodes, and may be disconnected."""
+    TRACE_NODES.check(links.nodes * len(links.rounds))
+    nodes = links.merged().nodes(data=True)
+    for t, edges in enumerate(links.rounds):
+        graph: Graph = nx.DiGraph() if links.directed else nx.Graph()
+        graph.add_nodes_from(nodes)
+        graph.add_edges_from((u, v, {} if weight is None else {"weight": weight}) for u, v, weight in edges)
+        with located(f"round {t}", GraphError):
+            yield rule.build(graph)
 
 
 def reweight_period(
@@ -135,18 +155,26 @@ def reweight_period(
 
 
 def design_plain_graph(
-    graph: GraphLike, weights: str | None, weight_options: Mapping[str, Any] | None = None, name: str | None = None
+    graph: GraphLike,
+    weights: WeightsLike | None,
+    weight_options: Mapping[str, Any] | None = None,
+    name: str | None = None,
 ) -> Schedule:
     """Give weights to a graph that needs no conversion. The arguments are those of `topokit.design_graph`."""
-    rule = WEIGHTS[weights or ("balanced" if Links(graph).directed else "metropolis-hastings")]
+    rule = find_weighting(default_rule(graph) if weights is None else weights)
     title = graph.name if isinstance(graph, nx.Graph) else ""
     provenance = {
         "topology": name or str(title or "graph"),
-        **notes_on_rule(graph, rule.name, is_chosen=weights is not None),
+        **notes_on_rule(graph, rule, is_chosen=weights is not None),
     }
     if isinstance(graph, nx.Graph) and set(graph) != set(range(len(graph))):
         graph = relabel(graph)
     return apply_weights(graph, rule, weight_options, provenance | graph_provenance(graph))
+
+
+def default_rule(graph: GraphLike) -> str:
+    """Return the name of the weighting for a user's graph."""
+    return "balanced" if Links(graph).directed else "metropolis-hastings"
 
 
 def apply_weights(
@@ -154,7 +182,7 @@ def apply_weights(
 ) -> Schedule:
     """Apply a weighting to a graph, and return the schedule. An optimality proof is stored in the provenance."""
     provenance["weights"] = rule.name
-    if rule.name != "given" and _is_two_way(graph):
+    if not _is_users_own(rule) and _is_two_way(graph):
         graph = nx.Graph(graph)
     if not rule.sparse and not isinstance(graph, nx.Graph):
         graph = nx.from_scipy_sparse_array(graph, create_using=nx.DiGraph if Links(graph).directed else nx.Graph)
@@ -164,6 +192,8 @@ def apply_weights(
             f"{next(iter(options))} applies only to optimal weights ('fdla', 'fmmc', 'auto', 'sdp'), not to {rule.name}"
         )
     try:
+        if rule.is_own:  # the registered rules check this themselves
+            require_connected(graph)
         if rule.optimise is None:
             matrix = rule.build(graph)
         else:
@@ -172,39 +202,50 @@ def apply_weights(
             provenance["optimality"] = found.provenance()
     except GraphError as error:
         raise GraphError(by_name(str(error), provenance.get("labels"))) from None
-    schedule = repeat_rounds([matrix], mixing_of_rule(rule.name, [matrix]), provenance)
+    schedule = repeat_rounds([matrix], rule, provenance)
     if schedule.claims.symmetric and (schedule.claims.period_contraction or 0) > 1 + 1e-9:
+        advice = "mixing weights must be fractions of 1; latencies and bandwidths belong in a links file (--links)"
         raise GraphError(
             f"with the weights {rule.name}, every round multiplies errors by "
-            f"{schedule.claims.period_contraction:.4g}; mixing weights must be fractions of 1; latencies and "
-            "bandwidths belong in a links file (--links)"
+            f"{schedule.claims.period_contraction:.4g}; {'use smaller weights on the edges' if rule.is_own else advice}"
         )
     return schedule
 
 
-def repeat_rounds(rounds: Sequence[MatrixLike], mixing: Mixing, provenance: dict[str, Any]) -> Schedule:
-    """Create the schedule that repeats weighted rounds."""
-    if provenance["weights"] == "given" and (notes := notes_on_sums(mixing)):
-        provenance["notes"] = notes
+def repeat_rounds(rounds: Sequence[MatrixLike], rule: Weighting, provenance: dict[str, Any]) -> Schedule:
+    """Create the schedule that repeats the rounds that a rule has weighted."""
+    mixing = mixing_of_rule(rule, rounds if isinstance(rounds, Trace) else rounds_of(rounds))
+    if _is_users_own(rule) and (notes := notes_on_sums(mixing)):
+        provenance["notes"] = [*provenance.get("notes", ()), *notes]
     return Schedule.cyclic(rounds, mixing=mixing, provenance=with_version(provenance))
 
 
-def mixing_of_rule(rule: str, rounds: Sequence[MixingMatrix]) -> Mixing:
+def _is_users_own(rule: Weighting) -> bool:
+    """Return whether the user supplies the weights, as a function or as the values on the edges."""
+    return rule.is_own or rule.name == "given"
+
+
+def mixing_of_rule(rule: Weighting, rounds: Sequence[MixingMatrix]) -> Mixing:
     """Return which sums are 1. On regular graphs, a rule for the rows also preserves the mean."""
-    if rule == "given":
+    if _is_users_own(rule):
         return mixing_of(rounds) or "doubly-stochastic"  # the schedule then names a wrong sum
-    mixing = WEIGHTS[rule].mixing
+    mixing = rule.mixing
     if mixing == "row-stochastic" and first_fault(rounds, "doubly_stochastic") is None:
         return "doubly-stochastic"
     return mixing
 
 
-def notes_on_rule(graph: object, rule: str, *, is_chosen: bool) -> dict[str, Any]:
+def notes_on_rule(graph: object, rule: Weighting, *, is_chosen: bool) -> dict[str, Any]:
     """Return the notes on a rule that the user may not expect, as a provenance entry."""
-    entry = _ignored(graph, rule, is_chosen=is_chosen) if rule != "given" and is_weighted(graph) else {}
-    if rule == "balanced" and not is_chosen and _is_two_way(graph):
+    entry = {} if _is_users_own(rule) else notes_on_values(graph, rule.name, is_chosen=is_chosen)
+    if rule.name == "balanced" and not is_chosen and _is_two_way(graph):
         entry.setdefault("notes", []).append(TWO_WAY)
     return entry
+
+
+def notes_on_values(graph: object, rule: str, *, is_chosen: bool) -> dict[str, Any]:
+    """Return the note that a rule or a topology ignores the values on a graph's edges, if it has any."""
+    return _ignored(graph, rule, is_chosen=is_chosen) if is_weighted(graph) else {}
 
 
 def _is_two_way(graph: object) -> TypeGuard[Graph]:

@@ -4,23 +4,27 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Mapping, Sequence
+from math import isqrt
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import networkx as nx
 import numpy as np
 from scipy import sparse
 
+from topokit.building.find_topology import Inner, Named, find_topology, name_of, own_path
+from topokit.building.find_weighting import find_weighting
 from topokit.building.links import (
     apply_weights,
     design_links,
     notes_on_rule,
+    notes_on_values,
     read_links,
     reweight_period,
     with_version,
 )
 from topokit.errors import InputError
-from topokit.facts import read_facts
+from topokit.facts import Facts, read_facts
 from topokit.graphs.adjacency import GraphLike
 from topokit.graphs.links import Links
 from topokit.graphs.sketch import graph_provenance, order_of_object, positions_of
@@ -28,26 +32,39 @@ from topokit.inputs import Inputs
 from topokit.kinds import Cyclic, Kind
 from topokit.matrix import Graph, MixingMatrix
 from topokit.network import Network
+from topokit.network.losses import LossTable, measured_losses
 from topokit.readers.rates import has_rates
-from topokit.registry import TOPOLOGIES, WEIGHTS, Topology
+from topokit.registry import TOPOLOGIES, Topology, WeightsLike
 from topokit.schedule import Schedule
 from topokit.system.own_code import is_function
 from topokit.text.frames import is_frame
-from topokit.topologies.common import rectangle
-from topokit.topologies.own import Named, find_topology, name_of
 
 Seed = int | np.random.Generator
+
+
+class Built(NamedTuple):
+    """The schedule of a topology, and the loss rates that came with the graph of a user's function."""
+
+    schedule: Schedule
+    measured: LossTable | None
+
+    def facts(self, inputs: Inputs) -> Facts:
+        """Return what is known about the nodes. As for any graph, the rates apply unless others were passed."""
+        facts = read_facts(self.schedule, inputs)
+        if self.measured is None or inputs.link_failures:
+            return facts
+        return facts.measured_as(self.measured)
 
 
 def design_named(
     topology: Named,
     nodes: int | None,
-    weights: str | None,
+    weights: WeightsLike | None,
     weight_options: Mapping[str, Any] | None,
     seed: Seed | None,
     parameters: Mapping[str, Any],
     inputs: Inputs,
-) -> Schedule:
+) -> Built:
     """Build a topology and give it weights. The arguments are those of `topokit.design`."""
     entry, preset = find_topology(topology)
     size = require_nodes(topology, nodes)
@@ -60,20 +77,38 @@ def design_named(
     arguments = entry.arguments({**preset, **parameters}, seed)
     removed: Sequence[int | str] = ()
     listing = order_of_object(arguments.get("graph"))
-    if entry.takes_graph and not isinstance(arguments["graph"], str | int | None):
+    if entry.takes_graph and _is_users_graph(arguments["graph"]):
         arguments["graph"], removed = _as_graph(arguments["graph"], size, inputs)
     else:
         inputs.require_use([], name_of(topology))
     entry.require(size, **arguments)
     provenance: dict[str, Any] = {"topology": entry.label(arguments), "parameters": _recorded(arguments)}
-    if "seed" in arguments:
+    if entry.searches:  # its seed is an ordinary parameter, which the seeds of runs do not change
+        provenance["parameters"]["seed"] = arguments["seed"]
+    elif "seed" in arguments:
         provenance["seed"] = None if isinstance(arguments["seed"], np.random.Generator) else arguments["seed"]
     provenance |= graph_provenance(arguments.get("graph"), with_links=True) | ({"removed": removed} if removed else {})
     provenance |= listing
-    if entry.name == "grid" and not any(arguments.values()) and size > 3 and rectangle(size, None, None)[0] == 1:
+    if entry.name == "grid" and not any(arguments.values()) and size > 3 and _is_prime(size):
         provenance["notes"] = [f"{size} is prime, so this grid has one row and is a path"]
+    if entry.passes_weights and weights is not None:
+        assert entry.nested is not None
+        arguments[entry.nested] = Inner(arguments[entry.nested], weights, weight_options)
+        provenance["weights"] = find_weighting(weights).name
+        weights = None
     built = entry.build(size, **arguments) if entry.edges is None else entry.adjacency(size, **arguments)
-    return _of_built(built, entry, arguments, weights, weight_options, provenance)
+    return Built(_of_built(built, entry, arguments, weights, weight_options, provenance), measured_losses(built))
+
+
+def _is_prime(number: int) -> bool:
+    return all(number % factor for factor in range(2, isqrt(number) + 1))
+
+
+def _is_users_graph(graph: object) -> bool:
+    """Return whether the parameter ``graph`` is an object or the user's function, and not a registered name."""
+    if isinstance(graph, str):
+        return own_path(graph) is not None
+    return not isinstance(graph, int | None)
 
 
 def require_nodes(topology: Named, nodes: int | None) -> int:
@@ -87,7 +122,7 @@ def _of_built(
     built: Any,
     entry: Topology,
     arguments: Mapping[str, Any],
-    weights: str | None,
+    weights: WeightsLike | None,
     weight_options: Mapping[str, Any] | None,
     provenance: dict[str, Any],
 ) -> Schedule:
@@ -99,18 +134,20 @@ def _of_built(
         default = entry.weights or "metropolis-hastings"
         if default == "metropolis-hastings" and isinstance(built, nx.DiGraph):
             default = "balanced"
-        rule = WEIGHTS[weights or default]
-        provenance |= notes_on_rule(built, rule.name, is_chosen=weights is not None)
+        rule = find_weighting(default if weights is None else weights)
+        provenance |= notes_on_rule(built, rule, is_chosen=weights is not None)
+        if isinstance(built, nx.Graph) and entry.searches:
+            provenance |= built.graph["provenance"]
         if isinstance(built, nx.Graph) and entry not in TOPOLOGIES.values():  # the user's own function
             provenance |= positions_of(built)
         return apply_weights(built, rule, weight_options, provenance | _names(built))
     if entry.takes_graph:
-        provenance |= notes_on_rule(arguments["graph"], entry.name, is_chosen=False)
+        provenance |= notes_on_values(arguments["graph"], entry.name, is_chosen=False)
     if isinstance(built, MixingMatrix | np.ndarray):
         built = [built]
     kind = built if isinstance(built, Kind) else Cyclic(built)
     if weights is not None:
-        kind = reweight_period(kind, provenance["topology"], WEIGHTS[weights], weight_options, provenance)
+        kind = reweight_period(kind, provenance["topology"], find_weighting(weights), weight_options, provenance)
     return Schedule.of(kind, provenance=with_version({**provenance, **kind.remarks}))
 
 
@@ -122,9 +159,9 @@ def _names(built: GraphLike) -> dict[str, Any]:
 
 def _as_graph(what: Any, nodes: int, inputs: Inputs) -> tuple[Graph, Sequence[int | str]]:
     """Read the parameter ``graph`` of a topology such as MATCHA. Also return the nodes that were removed."""
-    if is_function(what):
-        entry, _ = find_topology(what)
-        what = entry.build(nodes, **entry.arguments({}))
+    if is_function(what) or isinstance(what, str):
+        entry, parameters = find_topology(what)
+        what = entry.build(nodes, **entry.arguments(parameters))
     if isinstance(what, nx.Graph) and set(what) == set(range(len(what))) and not (has_rates(what) or inputs.without):
         return what, ()
     # With a rule, an adjacency matrix may have any values.
@@ -140,6 +177,8 @@ def _recorded(arguments: Mapping[str, Any]) -> dict[str, Any]:
     def plain(value: Any) -> Any:
         if isinstance(value, nx.Graph):
             return str(value.name or "graph")
+        if is_function(value):  # the prefix tells it from a registered topology of the same name
+            return f"function:{name_of(value)}"
         if isinstance(value, Network | Path) or is_frame(value):
             return "network"  # the trees' certificate stores the full network
         if isinstance(value, np.ndarray | np.generic):

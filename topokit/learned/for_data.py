@@ -106,7 +106,7 @@ def learn_for_data(
     limits.require()
     directed = not undirected and _limits_only_the_degree(limits)
     if not directed and limits.regular == 2:  # the only such graph is the ring, which most moves would cut in two
-        ring = design_named("ring", limits.nodes, None, None, None, {}, Inputs.of({}))
+        ring = design_named("ring", limits.nodes, None, None, None, {}, Inputs()).schedule
         return place_for_data(ring, counts, seed=seed, time_limit=time_limit, progress=progress)
 
     def report(found: Found) -> None:

@@ -20,7 +20,7 @@ from topokit.learned.bounds import lower_bound
 from topokit.learned.lifts import search_lifts
 from topokit.learned.limits import Limits
 from topokit.learned.moves import State
-from topokit.learned.objectives import SPECTRAL, Objective, objective_of
+from topokit.learned.objectives import SLEMS, SPECTRAL, Objective, objective_of
 from topokit.learned.restarts import Found, Report, Restarts
 from topokit.learned.starts import random_start
 from topokit.matrix import IntArray
@@ -94,11 +94,11 @@ class LearnedGraph:
         regular = self.limits.regular
         return f"{regular}-regular graph of {nodes} nodes" if regular else f"graph of {nodes} nodes within the limits"
 
-    def sentence(self, *, as_gap: bool = False) -> str:
+    def sentence(self, *, as_gap: bool = True) -> str:
         """Describe the graph and its distance from the bound in one line. `as_gap` states a SLEM as a spectral gap."""
         value = f"{self.objective} {self.value:.6g}"
         beyond = f"a value {'above' if self.objective == 'fiedler' else 'below'} {self.bound:.6g}"
-        if as_gap:
+        if as_gap and self.objective in SLEMS:
             value = f"gap {1 - self.value:.4g} with {self.objective} weights,"
             beyond = f"a gap above {1 - self.bound:.6g}"
         low, high = int(self.degree.min()), int(self.degree.max())
@@ -116,11 +116,20 @@ class LearnedGraph:
         """Return the entry for the provenance of a schedule file."""
         said = {name: getattr(self, name) for name in ("objective", "value", "method", "search", "seed", "stopped")}
         said["summary"] = self.sentence()
+        if self.objective in SLEMS:
+            said["gap"] = 1 - self.value
         if self.bound_name != "trivial":
             said |= {"bound": self.bound, "bound_name": self.bound_name}
         if self.structure is not None:
             said["structure"] = self.structure
         return said
+
+
+def default_searches(nodes: int) -> int:
+    """Return the number of restarts of `learn` without a time limit."""
+    if nodes > MOST:
+        return 1
+    return next(searches for most, searches in SEARCHES if nodes <= most)
 
 
 @checks_positions
@@ -195,8 +204,7 @@ def learn(
     begin, deadline = time.monotonic(), deadline_of(time_limit)
     limits.require()
     symmetric = structured and (limits.regular or 0) > 1
-    usual = next(usual for most, usual in SEARCHES if limits.nodes <= most)
-    number = searches or (usual if time_limit is None else 10**9)
+    number = searches or (default_searches(limits.nodes) if time_limit is None else 10**9)
     if limits.nodes > MOST:
         if not symmetric or not kind.fixed:
             raise InputError(
@@ -207,14 +215,15 @@ def learn(
     bound = lower_bound(kind, limits, time_limit or math.inf)
     at_most = bound.cost + 2e-6 * max(1e-3, abs(bound.cost))  # a cost within this relative tolerance meets the bound
     of_degree = "regular " if limits.regular else ""
-    limit = "" if bound.name == "trivial" else f", no {of_degree}graph is better than {kind.value(bound.cost):.6g}"
+    limit = "" if bound.name == "trivial" else f", no {of_degree}graph is better than {kind.shown(bound.cost):.6g}"
+    measure = "gap" if objective in SLEMS else objective
 
     def report(found: Found) -> None:
         value, seconds = kind.value(found.cost), time.monotonic() - begin
         if on_better is not None:
             on_better(seconds, value)
         if progress is not None:
-            progress(News(seconds, f"search {found.number}: {objective} {value:.6g}{limit}"))
+            progress(News(seconds, f"search {found.number}: {measure} {kind.shown(found.cost):.6g}{limit}"))
 
     restarts = Restarts(number, at_most, deadline, report)
     restarts.run(_Searches(limits, objective, seed, symmetric, at_most), workers, limits.nodes)

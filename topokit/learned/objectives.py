@@ -15,6 +15,7 @@ from topokit.learned.moves import State
 from topokit.weights.optimal.weights import optimal_weights
 
 WIDTH = 1e-5  # during the search, the SLEM of optimal weights is computed to this certified accuracy
+SLEMS = ("laplacian", "metropolis-hastings", "fmmc", "fdla")  # the objectives that are the SLEM with these weights
 
 
 @dataclass(frozen=True)
@@ -59,8 +60,12 @@ class Objective:
         return high * ratio, low / ratio
 
     def value(self, cost: float) -> float:
-        """Convert a cost to the value of the objective that users see."""
+        """Convert a cost to the value of the objective."""
         return -cost if self.name == "fiedler" else cost
+
+    def shown(self, cost: float) -> float:
+        """Convert a cost to the number that texts show, which is the spectral gap in place of a SLEM."""
+        return 1 - cost if self.name in SLEMS else self.value(cost)
 
 
 @lru_cache(maxsize=20_000)  # the search often revisits small graphs

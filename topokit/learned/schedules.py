@@ -10,12 +10,13 @@ from topokit.building.links import design_plain_graph
 from topokit.learned.graphs import LearnedGraph
 from topokit.learned.on_network import NetworkGraph
 from topokit.learned.sequences.learned_sequence import LearnedSequence
+from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
 
 
 def graph_schedule(
     found: LearnedGraph | NetworkGraph,
-    weights: str | None = None,
+    weights: WeightsLike | None = None,
     *,
     weight_options: Mapping[str, Any] | None = None,
     name: str = "learned",
@@ -24,8 +25,8 @@ def graph_schedule(
 
     Parameters
     ----------
-    weights : str, optional
-        A name from `topokit.registry.WEIGHTS`; by default the weighting that matches the objective.
+    weights : str or function, optional
+        As in `topokit.design`; by default the weighting that matches the objective.
     weight_options : mapping, optional
         Options for optimal weights; see `topokit.design`.
     name : str

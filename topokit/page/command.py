@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
+from contextlib import suppress
 
+from topokit.building.find_topology import is_built_in
+from topokit.errors import InputError
 from topokit.registry import TOPOLOGIES, WEIGHTS
 from topokit.schedule import Schedule
 from topokit.text.commands import command_line
@@ -12,7 +14,7 @@ from topokit.text.commands import command_line
 def design_command(schedule: Schedule) -> str | None:
     """Return the ``topokit design`` command that reproduces a schedule, or None.
 
-    A command is returned only for a named topology that was not optimised, searched or modified.
+    A command is returned only for a built-in topology and weighting that were not optimised, searched or modified.
     """
     if schedule.kind == "failures":
         return None
@@ -21,21 +23,19 @@ def design_command(schedule: Schedule) -> str | None:
     if name is None or given is None or origin.is_changed or not TOPOLOGIES.knows(name):
         return None
     entry, preset = TOPOLOGIES.resolve(name)
-    if entry.takes_graph and not TOPOLOGIES.knows(str(given.get("graph"))):  # the user's own graph
+    # A command that came from a file must not import the user's code, and cannot name a graph or a function.
+    if entry.nested is not None and not _is_built_in(given.get(entry.nested)):
         return None
-    if origin.weights is not None and origin.weights not in WEIGHTS:  # the user's own weighting
+    takes_weights = entry.leaves_weights or entry.passes_weights
+    weights = origin.weights if takes_weights and origin.weights != entry.weights else None
+    if weights is not None and weights not in WEIGHTS:
         return None
-    weights = str(origin.weights) if entry.leaves_weights and origin.weights != entry.weights else None
-    changed = [
-        f"{key}={_typed(value)}"
-        for key, value in given.items()
-        if key not in preset and _typed(value) != _typed(entry.parameters.get(key))
-    ]
+    changed = entry.changed_parameters(given, preset)
     file = f"{schedule.name}.json"
     return command_line("design", topology=name, nodes=schedule.nodes, weights=weights, p=changed, seed=seed, o=file)
 
 
-def _typed(value: Any) -> str:
-    if isinstance(value, bool):
-        return str(value).lower()
-    return ",".join(map(str, value)) if isinstance(value, list | tuple) else str(value)
+def _is_built_in(name: object) -> bool:
+    with suppress(InputError):  # a file may hold any text
+        return isinstance(name, str) and is_built_in(name)
+    return False

@@ -59,7 +59,7 @@ def plot_comparison(
         What to plot, as in `plot_consensus`.
     nodes : int, optional
         Number of nodes. Required for the name of a topology.
-    weights : str or sequence of str, optional
+    weights : str or function, or a sequence of them, optional
         Rules for the weights of topologies and graphs. Each rule gives one schedule.
     seed : int, default 0
         Seed of the random initial values.

@@ -92,7 +92,7 @@ def plot_consensus(
         compare matrices, give them labels. If the weightings differ, the figure names them, unless you pass labels.
     nodes : int, optional
         Number of nodes. Required for names of topologies.
-    weights : str or sequence of str, optional
+    weights : str or function, or a sequence of them, optional
         Rules for the weights of topologies and graphs. Each rule gives one schedule.
     rounds : int or range, optional
         The rounds to show, or their number; at most 100,000. Default: enough for the fastest schedules to converge,

@@ -18,13 +18,14 @@ from topokit.analysis.conditions import side_by_side
 from topokit.analysis.report import Report
 from topokit.analysis.shortcuts import is_several
 from topokit.analysis.table import Comparison
+from topokit.building.find_weighting import listed_weightings
 from topokit.errors import InputError
 from topokit.inputs import Inputs, Keywords
 from topokit.matrix import MixingMatrix
 from topokit.names import ScheduleLike, Source, is_name, name_of, together
 from topokit.pictures.style import COLOURS, DASHES, line_styles, new_figure, styled
 from topokit.readers.objects import needs_conversion
-from topokit.registry import TOPOLOGIES
+from topokit.registry import TOPOLOGIES, WeightsLike
 from topokit.schedule import Schedule
 from topokit.text.tables import LABEL_WITH_DETAILS, distinct, split_math, with_weights
 
@@ -51,7 +52,7 @@ BOLD = {"linewidth": 2.4, "markersize": 8, "linestyle": "-", "zorder": 1.9}  # b
 HANDLE, HANDLE_PAD, COLUMN_GAP = 1.8, 0.5, 1.0  # spacing of a legend below the curves, in units of the font size
 
 Schedules: TypeAlias = "ScheduleLike | Iterable[ScheduleLike] | Mapping[str, ScheduleLike] | Comparison"
-Weights: TypeAlias = str | Sequence[str] | None
+Weights: TypeAlias = WeightsLike | Sequence[WeightsLike] | None
 
 
 class Analysed(dict[str, Schedule]):
@@ -84,7 +85,7 @@ def labelled(
     """
     if isinstance(schedules, Analysed) and schedules:
         return schedules
-    rules = [weights] if weights is None or isinstance(weights, str) else weights
+    rules = listed_weightings(weights)
     items, inputs = _items(schedules), Inputs.of(keywords or {})
     if not (items and rules):
         raise InputError("there is nothing to plot: no schedule was given")
@@ -164,10 +165,11 @@ def topology_styles(schedules: Sequence[Schedule | None]) -> list[dict[str, Any]
 
 
 def _is_own(topology: str) -> bool:
-    """Return whether a topology is the user's function, graph or matrix, or was designed for the user's links."""
+    """Return whether a topology is the user's function, graph or matrix, or was designed for the user."""
     if not TOPOLOGIES.knows(topology):
         return topology not in (*COMMON, *RIVALS)
-    return not TOPOLOGIES.resolve(topology)[0].build.__module__.startswith("topokit.")
+    entry, _ = TOPOLOGIES.resolve(topology)
+    return entry.searches or not entry.build.__module__.startswith("topokit.")
 
 
 def _colour_key(schedule: Schedule | None) -> tuple[str, bool, str, str, int]:

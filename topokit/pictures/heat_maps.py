@@ -43,7 +43,7 @@ def plot_weights(
         What to plot, as in `plot_consensus`: at most twelve schedules of at most 2,000 nodes.
     nodes : int, optional
         Number of nodes. Required for the name of a topology.
-    weights : str or sequence of str, optional
+    weights : str or function, or a sequence of them, optional
         Rules for the weights of topologies and graphs. Each rule gives one schedule.
     rounds : range or list of int, optional
         Which rounds to draw, at most 60. The default is that of `plot_graph`.

@@ -88,7 +88,7 @@ def plot_spectra(
         What to plot, as in `plot_consensus`: at most twelve schedules of at most 2,000 nodes.
     nodes : int, optional
         Number of nodes. Required for the name of a topology.
-    weights : str or sequence of str, optional
+    weights : str or function, or a sequence of them, optional
         Rules for the weights of topologies and graphs. Each rule gives one schedule.
     width : float, default 7.2
         Width of the figure in inches.

@@ -57,12 +57,13 @@ def _guessed_active_nodes(request: Request) -> int:
     request.entry.read_parameters(["active=1"])  # raises an error if the topology has no active nodes
     nodes, steps, caller = request.nodes, request.iterations, request.caller
     inner = {**request.entry.parameters, **request.given_parameters}["inner"]
-    active = optimal_active_nodes(nodes, inner, iterations=steps, seed=request.seed).active
+    active = optimal_active_nodes(nodes, inner, iterations=steps, weights=request.weights, seed=request.seed).active
     caller.note(
         f"warning: {caller.name('active', 'auto')} chose {active} of {nodes} nodes without knowing your task, which "
         "can be far too few"
     )
-    caller.advise("Measure it", command_line("active-nodes", n=nodes, T=steps, inner=inner, search=True))
+    command = command_line("active-nodes", n=nodes, T=steps, inner=inner, weights=request.weights, search=True)
+    caller.advise("Measure it", command)
     return active
 
 

@@ -11,7 +11,9 @@ from typing import Any, get_args
 
 import networkx as nx
 
+from topokit.building.find_topology import find_topology, own_path
 from topokit.building.links import design_links
+from topokit.building.named import design_named
 from topokit.compat import old_property
 from topokit.designer import design
 from topokit.errors import InputError
@@ -26,6 +28,7 @@ from topokit.matrix import Graph
 from topokit.names import LEARNED, ScheduleLike, as_schedule, is_name
 from topokit.network import parse_seconds
 from topokit.network.cost import require_nodes
+from topokit.network.losses import LossTable
 from topokit.network.names import are_unnamed, hosts_of_nodes, node_names, without_removed
 from topokit.network.steps import Waiting
 from topokit.node_names import NodeNames
@@ -37,7 +40,6 @@ from topokit.request.ranking import Fewest, most_peers
 from topokit.schedule import Schedule
 from topokit.skew import LabelCountsLike
 from topokit.system import sizes
-from topokit.topologies.own import find_topology, own_path
 from topokit.topologies.tree_packing import TREE_PACKING
 
 FIRST_SHARE = 0.8  # share of the time limit for a search, if optimal weights or a placement follow
@@ -92,7 +94,7 @@ class Request(Place, Learn, Choice, Problem):  # dataclasses take the fields of 
             if nodes is not None:
                 raise InputError(f"got two numbers of nodes, {what} and {nodes}; for a limit, pass max_degree={nodes}")
             nodes = int(what)
-        elif isinstance(what, str) and what.partition(":")[0] != LEARNED and is_name(what):
+        elif isinstance(what, str) and is_name(what):
             options["topology"] = what
         elif what is not None:
             links = as_links(what, nodes, replace(inputs, directed=False) if options.get("undirected") else inputs)
@@ -116,6 +118,8 @@ class Request(Place, Learn, Choice, Problem):  # dataclasses take the fields of 
             needs_names = inputs.label_counts is not None or inputs.has_failures  # they may call the user's function
             are_free = request.topology is None or request.learn or request.place
             facts = read_facts(request.node_names if needs_names else NodeNames(nodes), inputs, are_free=are_free)
+            if not inputs.link_failures and (measured := request._measured_by_function()) is not None:
+                facts = read_facts(request.node_names, inputs, are_free=are_free).measured_as(measured)
         # Arrays have the user's order of the nodes, so they are matched before a network renumbers the graph.
         return request._with_facts(facts)._on_hosts()
 
@@ -138,6 +142,12 @@ class Request(Place, Learn, Choice, Problem):  # dataclasses take the fields of 
         if self.network is not None:
             require_nodes(self.nodes, self.network)
         self.form.size_limit.check(self.nodes)
+
+    def _measured_by_function(self) -> LossTable | None:
+        """Return the loss rates on the graph that the user's function returns, if it has any."""
+        if self.topology is None or not own_path(self.topology):
+            return None
+        return design_named(self.topology, self.nodes, None, None, self.seed, self.given_parameters, Inputs()).measured
 
     def _merged_links(self) -> Links | None:
         """Return the links. A search or a topology uses those of all rounds."""
@@ -203,8 +213,10 @@ class Request(Place, Learn, Choice, Problem):  # dataclasses take the fields of 
 
     @property
     def entry(self) -> Topology | None:
-        """The family of the named topology. The name "learned" stands for a search."""
-        return None if self.topology in (None, LEARNED) else find_topology(str(self.topology))[0]
+        """The family of the named topology. With `learn`, the name "learned" only sets how long the search is."""
+        if self.topology is None or (self.learn and self.topology == LEARNED):
+            return None
+        return find_topology(self.topology)[0]
 
     def named(self, **arguments: Any) -> Schedule:
         """Design the named topology with its parameters."""

@@ -6,11 +6,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
+from topokit.building.find_weighting import find_weighting
 from topokit.graphs.links import Links
 from topokit.kinds.link_losses import LinkLosses
 from topokit.network import Network
 from topokit.network.steps import Waiting
-from topokit.registry import WEIGHTS
+from topokit.registry import WeightsLike
 from topokit.request.ranking import Fewest
 from topokit.schedule import Schedule
 from topokit.skew import LabelCounts
@@ -55,7 +56,7 @@ class Problem:
 class Choice:
     """The user's own choice of weights, or of TELEPORTATION's active nodes."""
 
-    weights: str | None = None
+    weights: WeightsLike | None = None
     method: str | None = None
     width: float | None = None
     max_weight: float | None = None
@@ -66,7 +67,7 @@ class Choice:
     @property
     def optimises(self) -> bool:
         """Whether the user chose optimal weights."""
-        return self.weights is not None and WEIGHTS[self.weights].optimise is not None
+        return self.weights is not None and find_weighting(self.weights).optimise is not None
 
 
 @dataclass(frozen=True, eq=False)

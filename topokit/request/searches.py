@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from topokit.building.find_weighting import find_weighting
 from topokit.errors import GraphError, InputError, choices
 from topokit.graphs.edge_weights import is_weighted
 from topokit.graphs.sketch import graph_provenance
@@ -27,7 +28,6 @@ from topokit.learned import (
 )
 from topokit.learned.schedules import graph_schedule, sequence_schedule
 from topokit.network import Network, allreduce_seconds, consensus_seconds
-from topokit.registry import WEIGHTS
 from topokit.request.caller import RefusedError
 from topokit.request.links import IGNORED, other_nodes
 from topokit.request.model import FIRST_SHARE, SEQUENCE_WEIGHTS, Request, Search
@@ -35,6 +35,7 @@ from topokit.request.options import passed
 from topokit.schedule import Schedule
 from topokit.system.search import deadline_of
 from topokit.system.threads import usable_cores
+from topokit.topologies.learned import notes_on_search, searches_of_name
 
 FEW = 24  # up to this many nodes, a search ends before worker processes would have started
 BRIEF = 10.0  # seconds; with a shorter time limit, starting worker processes does not pay off
@@ -120,11 +121,11 @@ def _one_graph(limits: Limits, request: Request) -> tuple[Schedule, LearnedGraph
     if request.optimises and limit is not None:  # reserve time to optimize the weights of the resulting graph
         limit, weighted["time_limit"] = FIRST_SHARE * limit, (1 - FIRST_SHARE) * limit
     named = request.topology is not None  # learned:degree=3 is the same graph here as in every other command
-    rule = "" if named or request.weights is None else WEIGHTS[request.weights].name
+    rule = "" if named or request.weights is None else find_weighting(request.weights).name
     found = learn(
         limits,
         request.objective or suits.get(rule, "laplacian"),
-        searches=1 if named else None,
+        searches=searches_of_name(limits.nodes) if named else None,
         seed=request.seed,
         time_limit=limit,
         workers=_workers(limits.nodes, request),
@@ -133,7 +134,11 @@ def _one_graph(limits: Limits, request: Request) -> tuple[Schedule, LearnedGraph
     if (request.max_degree, request.edges, request.host_edges, request.links, request.network) == (None,) * 5:
         advice = "without a limit, the complete graph is best; for a sparse one, pass {max_degree} or {edges}"
         request.caller.note(request.caller.spelled(advice))
-    return graph_schedule(found, request.weights, weight_options=weighted), found
+    schedule = graph_schedule(found, request.weights, weight_options=weighted)
+    if named and (notes := notes_on_search(found)):
+        request.caller.note(f"{request.topology}: {notes[0]}")
+        schedule = schedule.recording(notes=notes)
+    return schedule, found
 
 
 def _for_data(limits: Limits, request: Request) -> Schedule:

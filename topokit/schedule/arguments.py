@@ -16,6 +16,7 @@ from topokit.kinds.kind import found_value
 from topokit.registry import WEIGHTS
 from topokit.schedule.model import Schedule
 from topokit.system.integers import plain
+from topokit.system.own_code import is_function
 from topokit.text.frames import is_frame
 
 P = ParamSpec("P")
@@ -28,6 +29,7 @@ EXPECTED: dict[str, tuple[str, Callable[[Any], bool]]] = {
     "int": ("an integer", lambda value: hasattr(value, "__index__") and not getattr(value, "ndim", 0)),
     "float": ("a number", lambda value: hasattr(value, "__float__")),
     "str": ("a string", lambda value: isinstance(value, str)),
+    "WeightsLike": ("a string or a function", lambda value: isinstance(value, str) or is_function(value)),
     "Iterable[int]": ("several", lambda value: isinstance(value, Iterable) and not isinstance(value, SCHEDULES)),
     "GraphLike": ("a graph", lambda value: not isinstance(value, Real | str | Schedule) and not _is(value, "Network")),
 }
@@ -87,6 +89,8 @@ def _advice(value: object, parameters: Collection[str], place: str = "", annotat
         return f"; pass weights={value!r}{'' if 'weights' in parameters else ' to topokit.as_schedule first'}"
     if isinstance(value, float) and value < 1 and "link_failures" in parameters:
         return f"; for a probability, pass link_failures={value}"
+    if isinstance(value, int) and "iterations" in parameters and place == "inner":
+        return f"; for the number of steps, pass iterations={value}"
     if isinstance(value, int) and "nodes" in parameters:
         return f"; for the number of nodes, pass nodes={value}"
     if place == "network" and (isinstance(value, PathLike) or is_frame(value)):

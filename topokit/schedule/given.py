@@ -34,7 +34,7 @@ from topokit.readers.objects import SAMPLE, converted, has_rows, needs_conversio
 from topokit.readers.rate_matrices import is_matrix_header, read_rate_matrix
 from topokit.readers.rates import AS_DELIVERY, has_rates
 from topokit.readers.traces import links_of_graphs
-from topokit.registry import TOPOLOGIES
+from topokit.registry import TOPOLOGIES, WeightsLike
 from topokit.schedule.model import Schedule
 from topokit.system.own_code import is_function
 from topokit.text.files import Table, as_text, read_bytes, read_json
@@ -57,7 +57,7 @@ def read_input(
     directed: bool | None = None,
     header: str | None = None,
     round_length: RoundLength | None = None,
-    weights: str | None = None,
+    weights: WeightsLike | None = None,
     as_graph: bool = False,
 ) -> Schedule | Links:
     """Read anything but the name of a topology: as a schedule if it has mixing weights, and otherwise as links.
@@ -66,7 +66,7 @@ def read_input(
     ----------
     what, directed, header, round_length
         As in `topokit.as_schedule`. The last two affect only tables; see `require_table`.
-    weights : str, optional
+    weights : str or function, optional
         The rule that the user asked for. It is not applied here, but it shows that ambiguous input is a graph.
     as_graph : bool
         Whether to read only the links of a file, even if it is a mixing matrix.
@@ -102,7 +102,7 @@ def require_table(inputs: Iterable[object], header: str | None, round_length: Ro
         )
 
 
-def _read(what: Any, how: Reading, weights: str | None, as_graph: bool) -> Schedule | Links:
+def _read(what: Any, how: Reading, weights: WeightsLike | None, as_graph: bool) -> Schedule | Links:
     if isinstance(what, Schedule | Links):
         return what
     if isinstance(what, nx.Graph):
@@ -129,7 +129,7 @@ def _read_graph(graph: Graph, how: Reading) -> Links:
     return replace(links, name=str(graph.name or "graph"), provenance={**links.provenance, **listing})
 
 
-def _read_collection(what: Any, how: Reading, weights: str | None) -> Schedule | Links:
+def _read_collection(what: Any, how: Reading, weights: WeightsLike | None) -> Schedule | Links:
     """Read a table, edges, neighbours, a list of graphs, or matrices."""
     if how.header and is_matrix_header(how.header):
         return links_of_object(read_rate_matrix(what, how.header), how)
@@ -175,7 +175,7 @@ def _refuse_pairs_with_schedules(what: Any) -> None:
             )
 
 
-def _read_converted(what: Table | Graph, how: Reading, weights: str | None) -> Schedule | Links:
+def _read_converted(what: Table | Graph, how: Reading, weights: WeightsLike | None) -> Schedule | Links:
     if isinstance(what, Table) and how.header is None and is_matrix_table(what):
         return _read_matrices(matrix_files.table_matrices(what), "matrix", how, weights)
     return links_of_object(what, how)
@@ -201,7 +201,7 @@ def _stem(path: str) -> str:
     return Path(path.removesuffix(".gz")).stem
 
 
-def _read_file(path: str, how: Reading, weights: str | None, as_graph: bool) -> Schedule | Links:
+def _read_file(path: str, how: Reading, weights: WeightsLike | None, as_graph: bool) -> Schedule | Links:
     if Path(path).suffix == ".py":
         raise InputError(f"{path} is a module: name its function, as in {Path(path).stem}:NAME")
     data = read_bytes(path)
@@ -258,7 +258,7 @@ def _holds_object(data: bytes) -> bool:
 
 
 def _read_matrices(
-    found: Matrices, name: str, how: Reading, weights: str | None, is_file: bool = False
+    found: Matrices, name: str, how: Reading, weights: WeightsLike | None, is_file: bool = False
 ) -> Schedule | Links:
     rounds = rounds_of(found.rounds)
     first = found.rounds[0]

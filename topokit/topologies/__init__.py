@@ -28,6 +28,7 @@ from topokit.topologies.euclid import euclid_sequence
 from topokit.topologies.exponential import k_peer_exponential, one_peer_exponential, one_peer_hypercube
 from topokit.topologies.hosts import inner_outer_exponential, two_level
 from topokit.topologies.hypercuboid import hyper_cuboid, hyper_hypercube
+from topokit.topologies.learned import learned_graph
 from topokit.topologies.matcha import matcha_topology
 from topokit.topologies.named_graphs import (
     barbell_graph,
@@ -88,6 +89,7 @@ __all__ = [
     "inner_outer_exponential",
     "k_peer_exponential",
     "karate_club_graph",
+    "learned_graph",
     "lollipop_graph",
     "matcha_topology",
     "chebyshev_topology",

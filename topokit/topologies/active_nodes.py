@@ -17,15 +17,18 @@ Koloskova et al., "A Unified Theory of Decentralized SGD with Changing Topology 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from math import ceil, inf, pi
+from typing import Any
 
 import numpy as np
 
+from topokit.building.find_topology import Inner, find_topology, is_name
+from topokit.building.find_weighting import find_weighting
 from topokit.errors import InputError, count
 from topokit.matrix import FloatArray, IntArray
-from topokit.registry import TOPOLOGIES
+from topokit.registry import WeightsLike
 from topokit.schedule.arguments import checks_positions
 from topokit.system.integers import takes_numpy
 from topokit.system.sizes import ACTIVE_NODES
@@ -35,6 +38,7 @@ from topokit.topologies.teleportation import search_plan
 __all__ = ["ActiveNodes", "CandidatePlan", "candidate_plan", "conclusion", "optimal_active_nodes"]
 
 EQUAL = 1.25  # bounds within this factor count as equal, because their constants are unknown
+FEW = 12  # a note lists up to this many numbers of active nodes
 
 # How the best k grows with the iterations T, and how the bound falls, while k < n.
 LOGARITHMIC = ("T^(1/3), up to logarithms", "T^(-2/3), up to logarithms")
@@ -94,6 +98,10 @@ class ActiveNodes:
         The values of k that a search would try, limited to those for which the inner topology exists.
     candidate : int
         The best k of the plan, by the same rule as `active`.
+    weights : str or None
+        The name of the weighting, if you chose one.
+    refusal : str or None
+        For which k the topology could not be built, and the first error. A function need not exist for every size.
     """
 
     active: int
@@ -110,6 +118,8 @@ class ActiveNodes:
     rate: str | None
     plan: CandidatePlan
     candidate: int
+    weights: str | None = None
+    refusal: str | None = None
 
     def lines(self) -> list[tuple[str, str]]:
         """Describe the result as pairs of a label and a text.
@@ -134,10 +144,24 @@ class ActiveNodes:
         together = ", ".join(map(str, self.plan.together))
         then = "" if self.plan.alone is None else f", then {self.plan.alone}"
         lines.append(("search", f"try {together} in one run{then}; the best of these is {self.candidate}"))
+        return lines + [("note", note) for note in self.notes]
+
+    @property
+    def notes(self) -> list[str]:
+        """Which numbers of active nodes were not compared, and why."""
+        notes = []
         if self.left_out:
-            which = f"{count(len(self.left_out), 'number')} from {self.left_out[0]} to {self.left_out[-1]}"
-            lines.append(("note", f"{which} skipped: too expensive to compute"))
-        return lines
+            compared = f"; only {', '.join(map(str, self.counts))} were compared" if len(self.counts) <= FEW else ""
+            notes.append(f"{_range_of(self.left_out)} skipped: too expensive to compute{compared}")
+        if self.refusal is not None:
+            notes.append(self.refusal)
+        return notes
+
+
+def _range_of(sizes: Sequence[int]) -> str:
+    if len(sizes) == 1:
+        return f"the number {sizes[0]}"
+    return f"{count(len(sizes), 'number')} from {sizes[0]} to {sizes[-1]}"
 
 
 def best_of(found: Sequence[ActiveNodes]) -> ActiveNodes:
@@ -154,6 +178,8 @@ def conclusion(found: Sequence[ActiveNodes]) -> str:
     """Return a sentence on the best inner topology, its number of active nodes, and whether TELEPORTATION helps."""
     best = best_of(found)
     most = int(best.counts[-1])
+    if best.active == most and max(best.left_out, default=0) > most:
+        return f"By the bound, {most} of {best.nodes} nodes active on {best.inner} are best, but more were not compared"
     if best.active == most:
         which = "all" if most == best.nodes else f"the largest possible number, {most} of"
         return f"By the bound, TELEPORTATION does not help: keep {which} {best.nodes} nodes active on {best.inner}"
@@ -178,9 +204,10 @@ def candidate_plan(nodes: int) -> CandidatePlan:
 @checks_positions
 def optimal_active_nodes(
     nodes: int,
-    inner: str = "ring",
+    inner: Any = "ring",
     *,
     iterations: int,
+    weights: WeightsLike | None = None,
     smoothness: float = 1.0,
     initial_gap: float = 1.0,
     noise: float = 1.0,
@@ -193,7 +220,9 @@ def optimal_active_nodes(
 
     Every k up to n for which the inner topology exists is compared. Closed forms or Fourier modes are used for ring,
     torus, complete, exponential, hypercube, one-peer exponential and all exact families, which takes a tenth of a
-    second up to 1,000 nodes. For other families the matrices are built, for as many k as fit in a few seconds.
+    second up to 1,000 nodes. For other families the matrices are built, for as many k as fit in a few seconds. A
+    learned graph takes seconds for each k, so only the powers of two and n are compared, up to 128. The result's
+    ``notes`` say which k were skipped.
 
     The default constants describe no real task, and can give a k that is far too small.
 
@@ -201,11 +230,14 @@ def optimal_active_nodes(
     ----------
     nodes : int
         The number n of all nodes.
-    inner : str, default "ring"
-        Topology among the active nodes, as in `topokit.topologies.teleportation`. The result holds for this topology
-        only, as with ``topokit active-nodes ring``. Without a name, that command compares six topologies.
+    inner : str or function, default "ring"
+        Topology among the active nodes, as in `topokit.design`. The result holds for this topology only, as with
+        ``topokit active-nodes ring``. Without a name, that command compares six topologies. If your function raises an
+        exception for some k, that k is left out.
     iterations : int
         The number T of training iterations.
+    weights : str or function, optional
+        The weights of the inner graph, as in `topokit.design`.
     smoothness : float, default 1.0
         The Lipschitz constant L of the gradient.
     initial_gap : float, default 1.0
@@ -254,10 +286,13 @@ def optimal_active_nodes(
     if noise == heterogeneity == 0:
         raise InputError("noise and heterogeneity are both 0: in that case one active node is as good as many")
     ACTIVE_NODES.check(nodes)
-    times, left_out = inner_mixing(inner, nodes, seed)
+    topology = Inner(inner, weights)
+    times, left_out, errors = inner_mixing(topology, nodes, seed)
     counts = np.flatnonzero(np.isfinite(times)) + 1
+    if counts.size == 1 and errors:
+        raise errors[max(errors)]  # the smallest sizes often fail for reasons of their own
     if counts.size == 1 and nodes > 1:
-        raise InputError(f"{inner} does not converge for any number of active nodes from 2 to {nodes}")
+        raise InputError(f"{topology.name} does not converge for any number of active nodes from 2 to {nodes}")
     h = times[counts - 1]
     pull = smoothness * initial_gap
     spread = noise**2 + heterogeneity**2
@@ -267,7 +302,8 @@ def optimal_active_nodes(
         + np.cbrt(pull**2 * (h - 1) * spread / iterations**2)
         + pull * h / iterations
     )
-    growth, rate = GROWTHS.get(TOPOLOGIES.resolve(inner)[0].name, (None, None))
+    family = _known_family(topology)
+    growth, rate = GROWTHS.get(family, (None, None))
     bound_of = dict(zip(counts.tolist(), bounds.tolist(), strict=True))
     best = _best(bound_of, nodes)
     plan = CandidatePlan(tuple(k for k in search_plan(nodes) if k in bound_of), nodes if nodes in bound_of else None)
@@ -275,18 +311,35 @@ def optimal_active_nodes(
         active=best,
         bound=bound_of[best],
         nodes=nodes,
-        inner=inner,
+        inner=topology.name,
         iterations=iterations,
         counts=counts,
         bounds=bounds,
         mixing_times=h,
         left_out=left_out,
-        closed_form=_balanced(nodes, inner, iterations * spread / pull),
+        closed_form=_balanced(nodes, family, iterations * spread / pull),
         growth=growth,
         rate=rate,
         plan=plan,
         candidate=_best({k: bound_of[k] for k in (*plan.together, nodes) if k in bound_of}, nodes),
+        weights=None if weights is None else find_weighting(weights).name,
+        refusal=_refusal_of(errors),
     )
+
+
+def _known_family(inner: Inner) -> str:
+    """Return the name under which `GROWTHS` and `POWER_LAWS` may describe a topology, or an empty string."""
+    if not isinstance(inner.topology, str) or not is_name(inner.topology) or inner.weights is not None:
+        return ""
+    entry, parameters = find_topology(inner.topology)
+    return entry.name if parameters.keys() <= {"peers"} else ""  # the rows of a torus, for example, change its law
+
+
+def _refusal_of(errors: Mapping[int, Exception]) -> str | None:
+    if not errors:
+        return None
+    first = min(errors)
+    return f"{_range_of(list(errors))} left out; for {first} nodes, {type(errors[first]).__name__}: {errors[first]}"
 
 
 def _best(bound_of: dict[int, float], nodes: int) -> int:

@@ -9,8 +9,9 @@ from math import lcm
 
 import numpy as np
 
+from topokit.building.find_topology import find_topology
 from topokit.matrix import MixingMatrix
-from topokit.registry import TOPOLOGIES, Promise, topology
+from topokit.registry import Promise, topology
 from topokit.topologies.common import kronecker, no_rectangle, rectangle
 from topokit.topologies.hypercuboid import hyper_cuboid_rounds
 from topokit.topologies.underlying import rounds_obstacle, underlying_rounds
@@ -34,7 +35,7 @@ def _two_level_promise(
     nodes: int, hosts: int | None = None, gpus: int | None = None, outer: str = "exponential"
 ) -> Promise:
     hosts, gpus = rectangle(nodes, hosts, gpus)
-    entry, parameters = TOPOLOGIES.resolve(outer)
+    entry, parameters = find_topology(outer)
     unknown = Promise(hosts - 1, 1 if entry.kind == "static" else None)
     among = entry.promise(hosts, **parameters) if entry.promise else unknown
     period = None if among.period is None else 2 * among.period
@@ -55,6 +56,7 @@ def _two_level_promise(
     exact="if outer is",
     promise=_two_level_promise,
     instead=("one-peer-exponential",),
+    nested="outer",
 )
 def two_level(
     nodes: int, hosts: int | None = None, gpus: int | None = None, outer: str = "exponential"

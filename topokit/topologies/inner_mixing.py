@@ -2,62 +2,135 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache, reduce
+from typing import Any, NamedTuple
 
 import numpy as np
 
+from topokit.building.find_topology import Inner, find_topology, is_built_in, is_name
+from topokit.building.find_weighting import find_weighting
 from topokit.convergence.averaging import one_peer_exponential_contraction
 from topokit.convergence.transient import effective_mixing_time
 from topokit.errors import ConvergenceError
-from topokit.kinds import Cyclic
+from topokit.inputs import Inputs
 from topokit.matrix import FloatArray
-from topokit.registry import TOPOLOGIES
 from topokit.topologies.common import rectangle
-from topokit.topologies.underlying import rounds_obstacle, underlying_rounds
+from topokit.topologies.underlying import may_depend_on_size, rounds_obstacle, underlying_rounds, underlying_schedule
 
 MAX_WORK = 1e9  # the budget of arithmetic operations for all sizes together, which takes a few seconds
 FORMULA_WORK = 20  # operations per node to evaluate a closed form
 BUILD_WORK = 1000  # operations per node to build and analyse a round
 ITERATIVE_FROM = 100  # from this number of nodes, norms are computed by an iterative solver
+SOLVER_FACTOR = 50  # optimal weights take about this many times the work of analysing a round
+MAX_SEARCHED = 128  # a learned graph takes seconds for each size, and far longer above this number of nodes
 
 
-@lru_cache(maxsize=32)
-def inner_mixing(name: str, nodes: int, seed: int = 0) -> tuple[FloatArray, tuple[int, ...]]:
-    """Return a topology's effective mixing time for each size from 1 to `nodes`, and the sizes that were skipped.
+class MixingTimes(NamedTuple):
+    """A topology's effective mixing time for each size from 1 to n.
 
-    Sizes are skipped if they would take too long to compute.
-
-    A mixing time is infinite if the topology does not exist for that size, does not contract, or was skipped. Powers of
-    two and n are computed first, then the other sizes in ascending order.
+    A time is infinite if the topology does not exist for that size, does not contract, or was skipped.
     """
-    rounds_obstacle(2, name)  # raises if the name is unknown, or if its rounds are random
-    entry, parameters = TOPOLOGIES.resolve(name)
+
+    times: FloatArray
+    skipped: tuple[int, ...]  # these sizes would take too long
+    errors: Mapping[int, Exception]  # why the topology could not be built for a size, if only trying shows that
+
+
+def inner_mixing(topology: Any, nodes: int, seed: int = 0) -> MixingTimes:
+    """Compute the mixing times of a topology, which is anything that `Inner.of` accepts.
+
+    Powers of two and n are computed first, then the other sizes in ascending order.
+    """
+    inner = Inner.of(topology)
+    if isinstance(inner.topology, str) and is_built_in(inner.topology) and inner.weights is None:
+        return _of_built_in(inner.topology, nodes, seed)
+    return _mixing_times(inner, nodes, seed)
+
+
+@lru_cache(maxsize=32)  # a user's function or file may change between two calls, so only names are cached
+def _of_built_in(name: str, nodes: int, seed: int) -> MixingTimes:
+    return _mixing_times(Inner(name), nodes, seed)
+
+
+def _mixing_times(inner: Inner, nodes: int, seed: int) -> MixingTimes:
     times = np.full(nodes, np.inf)
     times[0] = 1.0
-    sizes = [k for k in range(2, nodes + 1) if entry.obstacle(k, **parameters) is None]
-    for k in sizes[:1]:
-        underlying_rounds(k, name, seed)  # raises if the topology keeps two states per node
-    missing, work_left = [], MAX_WORK
-    for k in sorted(sizes, key=lambda k: (k & (k - 1) != 0 and k != nodes, k)):
-        promise = None if entry.promise is None else entry.promise(k, **parameters)
-        if promise is not None and promise.exact and promise.period is not None:
-            times[k - 1] = promise.period
+    sizes = _sizes_of(inner, nodes)
+    formula = CLOSED_FORMS.get(inner.name) if isinstance(inner.topology, str) and inner.weights is None else None
+    exact_periods = _exact_periods(inner, sizes, seed)
+    work_of = _work_of_size(inner, nodes, has_formula=formula is not None)
+    skipped = []
+    errors = {}
+    work_left = MAX_WORK
+    for k in sorted(sizes, key=lambda k: (not _comes_first(k, nodes), k)):
+        if k in exact_periods:
+            times[k - 1] = exact_periods[k]
             continue
-        work = FORMULA_WORK * k if name in CLOSED_FORMS else BUILD_WORK * k + float(k) ** 2 * min(k, ITERATIVE_FROM)
-        if work > work_left:
-            missing.append(k)
+        if work_of(k) > work_left:
+            skipped.append(k)
             continue
-        work_left -= work
+        work_left -= work_of(k)
         try:
-            if name in CLOSED_FORMS:
-                times[k - 1] = CLOSED_FORMS[name](k)
-            else:
-                times[k - 1] = effective_mixing_time(Cyclic(underlying_rounds(k, name, seed))).value
+            times[k - 1] = formula(k) if formula else _built_time(k, inner, seed)
         except ConvergenceError:
-            missing.append(k)
+            skipped.append(k)
+        except Exception as error:
+            if not may_depend_on_size(error):
+                raise
+            errors[k] = error
     times.flags.writeable = False
-    return times, tuple(sorted(missing))
+    return MixingTimes(times, tuple(sorted(skipped)), dict(sorted(errors.items())))
+
+
+def _comes_first(size: int, nodes: int) -> bool:
+    is_power_of_two = size & (size - 1) == 0
+    return is_power_of_two or size == nodes
+
+
+def _sizes_of(inner: Inner, nodes: int) -> list[int]:
+    """Return the sizes from 2 to n for which the topology may exist."""
+    if not is_name(inner.topology):
+        size = Inputs().read(inner.topology, inner.weights).nodes
+        return [size] if size <= nodes else []
+    rounds_obstacle(2, inner)  # raises if the rounds are random
+    entry, parameters = find_topology(inner.topology)
+    arguments = entry.arguments(parameters)
+    return [k for k in range(2, nodes + 1) if entry.obstacle(k, **arguments) is None]
+
+
+def _exact_periods(inner: Inner, sizes: Sequence[int], seed: int) -> dict[int, int]:
+    """Return the period of each size for which the family guarantees the exact mean. That is its mixing time."""
+    if not is_name(inner.topology) or inner.weights is not None:
+        return {}
+    entry, parameters = find_topology(inner.topology)
+    if entry.promise is None or entry.searches or not sizes:
+        return {}
+    underlying_rounds(sizes[0], inner, seed)  # raises if the topology keeps two states per node
+    promises = {k: entry.promise(k, **parameters) for k in sizes}
+    return {k: promise.period for k, promise in promises.items() if promise.exact and promise.period is not None}
+
+
+def _work_of_size(inner: Inner, nodes: int, *, has_formula: bool) -> Callable[[int], float]:
+    """Return the function that estimates the work for one size. It counts no seconds, so that results repeat."""
+    searches = is_name(inner.topology) and find_topology(inner.topology)[0].searches
+    optimises = inner.weights is not None and find_weighting(inner.weights).optimise is not None
+
+    def work(size: int) -> float:
+        if has_formula:
+            return FORMULA_WORK * size
+        if searches and not (_comes_first(size, nodes) and size <= MAX_SEARCHED):
+            return np.inf
+        analysis = BUILD_WORK * size + float(size) ** 2 * min(size, ITERATIVE_FROM)
+        return SOLVER_FACTOR * analysis if optimises else analysis
+
+    return work
+
+
+def _built_time(size: int, inner: Inner, seed: int) -> float:
+    schedule = underlying_schedule(size, inner, seed)
+    contraction = 0.0 if schedule.claims.exact_averaging else schedule.claims.period_contraction
+    return effective_mixing_time(schedule, contraction=contraction).value
 
 
 def _of_norm(contraction: float, period: int = 1) -> float:

@@ -6,12 +6,14 @@ import operator
 from collections.abc import Sequence
 from typing import Any
 
+from topokit.building.find_topology import Inner
 from topokit.errors import InputError
-from topokit.kinds import Teleport
+from topokit.kinds import Cyclic, Teleport
 from topokit.matrix import MixingMatrix
 from topokit.registry import Promise, topology
+from topokit.schedule import Schedule
 from topokit.system.integers import takes_numpy
-from topokit.topologies.underlying import rounds_obstacle, underlying_rounds
+from topokit.topologies.underlying import rounds_obstacle, underlying_schedule
 
 
 @takes_numpy
@@ -42,14 +44,14 @@ def _teams(active: Sequence[int] | int) -> tuple[int, ...]:
     return teams
 
 
-def _no_teleportation(nodes: int, active: Sequence[int] | None = None, inner: str = "base-2", **_: Any) -> str | None:
+def _no_teleportation(nodes: int, active: Sequence[int] | None = None, inner: Any = "base-2", **_: Any) -> str | None:
     if active is None:
         return "needs the parameter active (the number of active nodes, such as 4 or 1,2,4) besides the number of nodes"
     teams = _teams(active)
     for k in teams:
         reason = rounds_obstacle(k, inner) if k > 1 else None
         if reason is not None:
-            raise InputError(f"{inner} {reason}, got {k} active nodes")
+            raise InputError(f"{Inner.of(inner).name} {reason}, got {k} active nodes")
     if nodes < 2:
         return "needs at least 2 nodes"
     together = sum(teams)
@@ -58,14 +60,15 @@ def _no_teleportation(nodes: int, active: Sequence[int] | None = None, inner: st
     )
 
 
-def _rounds(active: int, inner: str, seed: int) -> tuple[MixingMatrix, ...]:
+def _mixing_of_team(active: int, inner: Any, seed: int) -> Schedule:
+    """Return the schedule with which the models of one team mix."""
     if active == 1:
-        return (MixingMatrix.from_quotients(1, [0], [0], 1, 1),)
-    return underlying_rounds(active, inner, seed)
+        return Schedule(Cyclic([MixingMatrix.from_quotients(1, [0], [0], 1, 1)]))
+    return underlying_schedule(active, inner, seed)
 
 
-def _promise(nodes: int, active: Sequence[int] | None = None, inner: str = "base-2", seed: int = 0) -> Promise:
-    rounds = [W for k in _teams(active or ()) for W in _rounds(k, inner, seed)]
+def _promise(nodes: int, active: Sequence[int] | None = None, inner: Any = "base-2", seed: int = 0) -> Promise:
+    rounds = [W for k in _teams(active or ()) for W in _mixing_of_team(k, inner, seed).rounds]
     return Promise(degree=max(int(max(W.in_degree.max(), W.out_degree.max())) for W in rounds), period=None)
 
 
@@ -84,9 +87,11 @@ def _promise(nodes: int, active: Sequence[int] | None = None, inner: str = "base
     promise=_promise,
     ranked=False,
     instead=(),
+    nested="inner",
+    passes_weights=True,
 )
 def teleportation_topology(
-    nodes: int, active: Sequence[int] | None = None, inner: str = "base-2", seed: int = 0
+    nodes: int, active: Sequence[int] | None = None, inner: Any = "base-2", seed: int = 0
 ) -> Teleport:
     """Build a schedule in which k models (tokens) move to k random nodes in every round, train there, and mix.
 
@@ -99,9 +104,10 @@ def teleportation_topology(
     active : sequence of int
         Number k of simultaneously active nodes, at most n. Several numbers train in parallel on disjoint nodes, to find
         the best one (`search_plan`). Required.
-    inner : str, default "base-2"
-        Name of a static topology or a sequence among the k models. It uses its default weights, and is ignored if
-        k = 1.
+    inner : str, function or graph, default "base-2"
+        The topology among the k models: a name with its parameters, such as ``learned:degree=3``; your own function;
+        or a graph, a file or matrices of k nodes. Its rounds must repeat, and be doubly stochastic. The chosen weights
+        apply to it. It is ignored if k = 1.
     seed : int, default 0
         Seed for the active nodes of each round, and for the inner graph if it is random.
 
@@ -113,4 +119,8 @@ def teleportation_topology(
     >>> [team.active for team in teleportation_topology(16, active=search_plan(16)).teams]
     [1, 2, 4, 8]
     """
-    return Teleport(nodes, [_rounds(k, inner, seed) for k in _teams(active or ())], seed)
+    teams = [_mixing_of_team(k, inner, seed) for k in _teams(active or ())]
+    kind = Teleport(nodes, [team.rounds for team in teams], seed)
+    if notes := dict.fromkeys(note for team in teams for note in team.notes):
+        kind.remarks = {"notes": list(notes)}
+    return kind

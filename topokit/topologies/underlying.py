@@ -6,13 +6,17 @@ from typing import Any
 
 import networkx as nx
 
-import topokit.weights  # noqa: F401  # fills the registry that graphs without weights take theirs from
-from topokit.errors import GraphError, InputError
-from topokit.graphs.links import is_zero
+from topokit.building.find_topology import Inner, find_topology, is_name
+from topokit.building.links import design_links
+from topokit.building.named import design_named
+from topokit.errors import GraphError, InputError, ScheduleError
+from topokit.facts import read_facts
+from topokit.graphs.links import Links, is_zero
 from topokit.graphs.messages import messages_of
-from topokit.kinds import Cyclic
+from topokit.inputs import Inputs
 from topokit.matrix import Graph, MixingMatrix
-from topokit.registry import TOPOLOGIES, WEIGHTS, Topology
+from topokit.registry import Topology
+from topokit.schedule import Schedule
 
 
 def graph_obstacle(nodes: int, graph: str | Graph) -> str | None:
@@ -46,36 +50,73 @@ def underlying_graph(nodes: int, graph: str | Graph, seed: int, what: str) -> Gr
     return plain
 
 
-def rounds_obstacle(nodes: int, name: str) -> str | None:
-    """Return an error text if the named topology has no rounds for this number of nodes, otherwise None."""
-    entry, parameters = TOPOLOGIES.resolve(name)
+def rounds_obstacle(nodes: int, topology: Any) -> str | None:
+    """Return an error text if a topology has no rounds for this number of nodes, otherwise None.
+
+    A user's function shows that only when `underlying_schedule` calls it.
+    """
+    inner = Inner.of(topology)
+    if not is_name(inner.topology):
+        size = Inputs().read(inner.topology, inner.weights).nodes
+        return None if nodes == size else f"has {size} nodes"
+    entry, parameters = find_topology(inner.topology)
     if entry.kind == "random":
-        raise InputError(f"a static topology or a sequence is needed, but the rounds of {name} are drawn at random")
+        raise _random_rounds(inner)
     return entry.obstacle(nodes, **entry.arguments(parameters))
 
 
-def underlying_rounds(nodes: int, name: str, seed: int) -> tuple[MixingMatrix, ...]:
-    """Build one period of the named topology. A graph gets its default weights."""
-    entry, parameters = TOPOLOGIES.resolve(name)
-    built = entry.build(nodes, **entry.arguments(parameters, seed))
-    if isinstance(built, nx.Graph):
-        return (WEIGHTS[entry.weights or "metropolis-hastings"].build(built),)
-    if isinstance(built, Cyclic) and built.copies == 1 and built.mixing == "doubly-stochastic":
-        return tuple(built.rounds)
-    if isinstance(built, MixingMatrix):
-        return (built,)
-    if isinstance(built, tuple):
-        return built
-    raise InputError(
-        f"expected doubly stochastic rounds with one value per node, but {name} has rounds of a different kind; "
-        "choose another topology"
-    )
+def underlying_schedule(nodes: int, topology: Any, seed: int) -> Schedule:
+    """Design a topology whose rounds another family repeats. It is anything that `Inner.of` accepts."""
+    inner = Inner.of(topology)
+    inputs = Inputs()
+    if is_name(inner.topology):
+        built = design_named(inner.topology, nodes, inner.weights, inner.weight_options, seed, {}, inputs)
+        schedule = built.schedule
+        if built.measured is not None:  # the rounds run on other links than those that were measured
+            built.facts(inputs).warn_of_unused_rates()
+    else:
+        schedule = _given_schedule(inner, inputs)
+    if schedule.origin.was_stopped_by("interrupt"):
+        raise KeyboardInterrupt
+    if schedule.period is None:
+        raise _random_rounds(inner)
+    if schedule.copies != 1 or schedule.mixing != "doubly-stochastic":
+        raise InputError(
+            f"expected doubly stochastic rounds with one value per node, which preserve the mean, but {inner.name} has "
+            "rounds of a different kind; choose another topology or other weights"
+        )
+    return schedule
+
+
+def underlying_rounds(nodes: int, topology: Any, seed: int) -> tuple[MixingMatrix, ...]:
+    """Return one period of `underlying_schedule`."""
+    return tuple(underlying_schedule(nodes, topology, seed).rounds)
+
+
+def may_depend_on_size(error: Exception) -> bool:
+    """Return whether `underlying_schedule` may work for other sizes. A user's function can raise any exception."""
+    return isinstance(error, GraphError | ScheduleError) or not isinstance(error, InputError)
+
+
+def _given_schedule(inner: Inner, inputs: Inputs) -> Schedule:
+    """Read a graph, a file or matrices."""
+    content = inputs.read(inner.topology, inner.weights)
+    if isinstance(content, Links):
+        read_facts(content, inputs).warn_of_unused_rates()
+        return design_links(content, inner.weights, inner.weight_options)
+    if inner.weights not in (None, "given"):
+        raise InputError(f"weights apply only to graphs, and {inner.name} already has its own")
+    return content
+
+
+def _random_rounds(inner: Inner) -> InputError:
+    return InputError(f"a static topology or a sequence is needed, but the rounds of {inner.name} are drawn at random")
 
 
 def _graph_family(name: Any) -> tuple[Topology, dict[str, Any]]:
     if not isinstance(name, str):
         raise InputError(f"the graph must be a networkx graph or the name of a topology, got {type(name).__name__}")
-    entry, parameters = TOPOLOGIES.resolve(name)
+    entry, parameters = find_topology(name)
     if not entry.leaves_weights or entry.directed:
         raise InputError(f"the graph must be an undirected static topology such as 'ring' or 'erdos-renyi', got {name}")
     return entry, parameters

@@ -66,7 +66,7 @@ def list_names(
     """
     if name is not None and what != "topologies":
         refuse("NAME", "only topologies can be described individually")
-    entries = [_topology(topologies().resolve(name)[0])] if name is not None else _entries(what)
+    entries = [_topology(topologies().resolve(topologies().read(name)[0])[0])] if name is not None else _entries(what)
     form.show(NamesResult(what, entries, is_single=name is not None))
     if what == "topologies" and name is None and not form.json:
         out.advise("Describe one, with its parameters", "topokit list topologies random-regular")

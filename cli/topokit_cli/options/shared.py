@@ -50,7 +50,10 @@ SOURCES = argument(
     [],
 )
 NODES = option(None, "--nodes -n", "Number of nodes; required with a topology name.", "N", min=2)
-RULES = "'metropolis', 'laplacian', 'sdp' (optimal), or another from `topokit list weights`"
+RULES = (
+    "'metropolis', 'laplacian', 'sdp' (optimal), another from `topokit list weights`, or module:function from a "
+    "networkx graph to a matrix"
+)
 WEIGHTS = option(None, "--weights", f"Edge weights of a graph: {RULES}.", "NAME")
 SEVERAL_WEIGHTS = option([], "--weights", f"One or more edge weightings: {RULES}.", "NAME,...")
 JSON = option(False, "--json", "Print JSON.")

@@ -51,10 +51,17 @@ def weightings() -> Mapping[str, Weighting]:
     return WEIGHTS
 
 
+def optimises(weights: str) -> bool:
+    """Return whether a value of ``--weights`` runs a solver. An unknown value raises an error."""
+    from topokit.building.find_weighting import find_weighting
+
+    return find_weighting(weights).optimise is not None
+
+
 def weight_options(weights: str | None, **options: Any) -> dict[str, Any]:
     """Return the solver options that are set. Raise a usage error if the weighting has no solver."""
     given = {name: value for name, value in options.items() if value is not None}
-    if weights is not None and weightings()[weights].optimise is not None:
+    if weights is not None and optimises(weights):
         return {"progress": Ticker(), **given}
     for name in given:
         searches = ", or to `topokit design` with --learn or --place" if name == "time_limit" else ""

@@ -4,16 +4,40 @@ from __future__ import annotations
 
 import numpy as np
 
+from topokit.designer import design
+from topokit.facts import add_failures
 from topokit.graphs.adjacency import graph_of_edges
 from topokit.graphs.edge_colouring import decompose
 from topokit.kinds import Cyclic, Matchings
+from topokit.kinds.failing import Failing
 from topokit.node_names import integer_of
+from topokit.registry import WEIGHTS
 from topokit.schedule import Schedule
+from topokit.topologies.learned import LEARNED
 from topokit.topologies.matcha import matcha_rounds
 
 
 def as_released(schedule: Schedule) -> Schedule:
-    """Return what topokit 0.4 designed instead of `schedule`: MATCHA always used the matchings of an edge colouring."""
+    """Return what a released version designed instead of `schedule`, or `schedule` if that is the same."""
+    if schedule.origin.topology == LEARNED:
+        return _with_one_search(schedule)
+    return _with_edge_colouring(schedule)
+
+
+def _with_one_search(schedule: Schedule) -> Schedule:
+    """Up to topokit 0.11, the name of a learned graph ran one search on any number of nodes."""
+    parameters, weights = schedule.origin.parameters, schedule.origin.weights
+    if parameters is None or "searches" in parameters or weights not in WEIGHTS:
+        return schedule
+    released = design(LEARNED, schedule.nodes, weights=weights, searches=1, **parameters)
+    rule = schedule.rule
+    if isinstance(rule, Failing):
+        return add_failures(released, rule.link_failures, rule.node_failures, rule.seed)
+    return released
+
+
+def _with_edge_colouring(schedule: Schedule) -> Schedule:
+    """Up to topokit 0.4, MATCHA always used the matchings of an edge colouring."""
     rule = schedule.rule
     if schedule.origin.topology != "matcha" or not isinstance(rule, Matchings):
         return schedule

@@ -126,7 +126,7 @@ class FixedGroup(Group):
         """Return why a mixer's state cannot be loaded, if its rank played another node of the schedule."""
         world, schedule = self.world, self.schedule
         saved = state.get("schedule")
-        if schedule is None or not any(each.has_hash(saved) for each in (schedule, as_released(schedule))):
+        if schedule is None or not (schedule.has_hash(saved) or as_released(schedule).has_hash(saved)):
             return ""
         if "process" not in state and world.order:
             return (

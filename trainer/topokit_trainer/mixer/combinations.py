@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from itertools import chain, islice
 from typing import Literal, cast
 
+from topokit.building.find_topology import families_in
 from topokit.convergence.stability import AMPLIFIES, amplifies
 from topokit.errors import GraphError, InputError
 from topokit.kinds import Teleport
@@ -209,11 +210,21 @@ def _on_sites(topology: ScheduleLike, settings: Settings, *, is_replay: bool) ->
     if is_replay:
         return Combination(settings, way)
     if not settings.outer.all_reduces:
-        TOPOLOGIES.read(topology)  # sites build only registered topologies, not files or searches
+        require_topology_of_sites(topology)
     if topology != "complete":  # sites weight their neighbours, which gives the right mean if all are neighbours
         _require_weighted_mean(settings, way, ". To resume from a checkpoint, change only the topology, to 'complete'")
     _require_some_size(topology, way, require_schedule)
     return Combination(settings, way)
+
+
+def require_topology_of_sites(topology: str) -> None:
+    """Refuse a name that needs code, a file or a search. Sites exchange only the name, and must build equal rounds."""
+    TOPOLOGIES.read(topology)
+    if any(family is None or family.searches for family in families_in(topology)):
+        raise InputError(
+            f"the sites of an elastic run build only built-in topologies that need no search, but got {topology}; use "
+            "a name such as 'tree-packing' or 'ring'"
+        )
 
 
 def _require_weighted_mean(settings: Settings, way: Way, advice: str = "") -> None:
@@ -296,11 +307,18 @@ def _examples_of(topology: ScheduleLike) -> Iterator[Schedule]:
         return
     name = Name.read(topology)
     # A search takes long, and a user's function or the links file of trees may fit only one number of nodes.
-    if name.learned or not TOPOLOGIES.knows(name.topology) or name.topology == TREE_PACKING:
+    if not TOPOLOGIES.knows(name.topology) or _needs_code_or_search(name) or name.topology == TREE_PACKING:
         return
     for nodes in islice(_sizes_of(name), TRIED_SIZES):
         with suppress(GraphError):  # a sparse random graph may be connected only on more nodes
             yield name.schedule(nodes)
+
+
+def _needs_code_or_search(name: Name) -> bool:
+    """Return whether a topology, or one within it, is the user's own or comes from a search."""
+    nested = name.parameters.get(name.entry.nested or "")
+    families = [name.entry, *(families_in(nested) if nested else ())]
+    return any(family is None or family.searches for family in families)
 
 
 def _sizes_of(name: Name) -> Iterator[int]:

@@ -15,10 +15,14 @@ from topokit_trainer.runner.given_partition import partition_of_counts
 from topokit_trainer.runner.option_values import PARTITIONS
 
 if TYPE_CHECKING:
+    from topokit.building.named import Built
+    from topokit.facts import Facts
     from topokit.inputs import Inputs
     from topokit.matrix import Graph
     from topokit.names import Name, Source
+    from topokit.registry import WeightsLike
     from topokit.schedule import Schedule
+    from topokit_trainer.runner.record.seed_draws import Draw
 
 
 @dataclass(frozen=True, eq=False)
@@ -39,7 +43,7 @@ class Schedules:
         self._note = cache(note)  # the draws of a schedule often have the same notes
         self._contents: dict[Hashable, Source] = {}
         self._sources: dict[Hashable, Source] = {}
-        self._reliable: dict[Hashable, Schedule] = {}
+        self._reliable: dict[Hashable, Built] = {}
         self._made: dict[Hashable, Schedule] = {}
 
     def source(self, options: Mapping[str, Any]) -> Source:
@@ -71,7 +75,7 @@ class Schedules:
 
         For an asynchronous algorithm, a named graph becomes a pairwise schedule on that graph's edges.
         """
-        pairs = options.get("algorithm") in ASYNCHRONOUS and self.source(options).takes_weights
+        pairs = options.get("algorithm") in ASYNCHRONOUS and self.source(options).is_graph
         name = self.name(options)
         if not (
             pairs or self.source(options).inputs.has_failures or self.measured(options) or (name and name.is_drawn)
@@ -80,6 +84,13 @@ class Schedules:
         if (key := (pairs, seed, _key(options, SCHEDULE))) not in self._made:
             self._made[key] = self._make(options, pairs, seed)
         return self._made[key]
+
+    def released_draw(self, options: Mapping[str, Any]) -> Draw | None:
+        """Return the schedules that a learned graph's name stood for up to topokit 0.11, which ran one search."""
+        name, text = self.name(options), _unlabelled(options["schedule"])
+        if name is None or not isinstance(text, str) or not name.entry.searches or "searches" in name.parameters:
+            return None
+        return partial(self.of, {**options, "schedule": f"{text}:searches=1"})
 
     def note_unseeded(self, options: Mapping[str, Any]) -> None:
         """Say so if a user's function is random but takes no seed, since all seeds then share one of its results."""
@@ -91,39 +102,51 @@ class Schedules:
 
     def measured(self, options: Mapping[str, Any]) -> Hashable:
         """Return the rates that came with a run's graph, if its links fail at them, and otherwise None."""
-        facts = self.source(options).facts
+        name = self.name(options)
+        is_own_function = name is not None and ":" in name.topology
+        facts = self._designed(options, 0)[1] if is_own_function else self.source(options).facts
         return facts.measured.rows if facts and facts.measured else None
 
     def _make(self, options: Mapping[str, Any], pairs: bool, seed: int) -> Schedule:
-        from topokit.facts import read_facts
         from topokit.network.losses import MEASURED
 
         if pairs and options.get("weights") is not None:
             self._refuse_weights(f"{options['algorithm']} averages in pairs, and has no mixing weights")
-        source, name, label = self.source(options), self.name(options), str(options["schedule"])
-        drawn = seed if name and name.is_drawn else 0
-        if (key := (id(source.content), drawn, _key(options, ["nodes", "weights", "without"]))) not in self._reliable:
-            self._reliable[key] = self._design(source, options.get("nodes"), options.get("weights"), drawn)
-        schedule = self._reliable[key]
-        facts = source.facts or read_facts(schedule, source.inputs)
+        name, label = self.name(options), str(options["schedule"])
+        schedule, facts = self._designed(options, seed if name and name.is_drawn else 0)
         for note in (*schedule.notes, *([MEASURED] if facts.measured else [])):
             self._note(f"{label}: {note}")
         if pairs:
             schedule = _in_pairs(label, name, schedule, seed)
         return facts.failing(schedule.recording(loss_rates="applied") if facts.measured else schedule, seed)[0]
 
+    def _designed(self, options: Mapping[str, Any], seed: int) -> tuple[Schedule, Facts]:
+        """Return a run's schedule without failures, which runs with other failures share, and the run's facts."""
+        from topokit.building.named import Built
+
+        source = self.source(options)
+        if (key := (id(source.content), seed, _key(options, ["nodes", "weights", "without"]))) not in self._reliable:
+            # Without other rates, the facts show those of a function's graph.
+            reliable = source if source.facts else replace(source, inputs=replace(source.inputs, link_failures=()))
+            schedule, facts = self._design(reliable, options.get("nodes"), options.get("weights"), seed)
+            self._reliable[key] = Built(schedule, facts.measured)
+        built = self._reliable[key]
+        return built.schedule, source.facts or built.facts(source.inputs)
+
     def _read(self, options: Mapping[str, Any], inputs: Inputs) -> Source:
         from topokit.names import Source
 
         return Source.read(_unlabelled(options["schedule"]), inputs, options.get("weights"))
 
-    def _design(self, source: Source, nodes: int | None, weights: str | None, seed: int) -> Schedule:
+    def _design(
+        self, source: Source, nodes: int | None, weights: WeightsLike | None, seed: int
+    ) -> tuple[Schedule, Facts]:
         from topokit.names import together
 
-        schedule, _ = together([source])[0].design(nodes, seed, weights)
+        schedule, facts = together([source])[0].design(nodes, seed, weights)
         if nodes not in (None, schedule.nodes):
             raise InputError(f"{source.text} has {schedule.nodes} nodes, but nodes={nodes} was passed")
-        return schedule
+        return schedule, facts
 
     def _refuse_weights(self, why: str) -> NoReturn:
         raise InputError(f"{why}; omit weights=")
@@ -131,11 +154,16 @@ class Schedules:
 
 def schedule_of_run(what: Any, options: Mapping[str, Any], config: TrainConfig) -> Schedule:
     """Return the schedule of a single run. `what` is anything that `topokit.as_schedule` accepts."""
-    from topokit_trainer.runner.record.seed_draws import schedule_of_seed
+    from topokit_trainer.runner.record.seed_draws import has_released_graph, schedule_of_seed
 
     name = getattr(what, "__name__", None) or getattr(what, "name", None) or "the schedule"
     source = what if isinstance(what, str | PurePath) else Labelled(str(name), what)
-    draw = partial(Schedules(lambda note: None).of, {**options, "schedule": source, "algorithm": config.algorithm})
+    schedules = Schedules(lambda note: None)
+    options = {**options, "schedule": source, "algorithm": config.algorithm}
+    draw: Draw = partial(schedules.of, options)
+    released = schedules.released_draw(options)
+    if released is not None and has_released_graph(draw, released, config):
+        draw = released
     return schedule_of_seed(draw, config.seed, config.out, config.overwrite)
 
 
@@ -182,7 +210,9 @@ def _in_pairs(source: str, name: Name | None, schedule: Schedule, seed: int) -> 
     from topokit.designer import design
     from topokit.request.links import graph_of, other_nodes
 
-    if name is not None and (name.entry.directed or not (name.parameters or name.learned or ":" in name.topology)):
+    if name is not None and (
+        name.entry.directed or not (name.parameters or name.entry.searches or ":" in name.topology)
+    ):
         # `design` raises an error for a directed graph.
         return design("pairwise", schedule.nodes, graph=name.topology, seed=seed)
     if schedule.period != 1:

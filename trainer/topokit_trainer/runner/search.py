@@ -14,17 +14,19 @@ Y. Takezawa, S. U. Stich, Scalable decentralized learning with teleportation, IC
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, fields, replace
 from math import inf
 from typing import Any
 
+from topokit.building.find_topology import Inner, find_topology, is_built_in
 from topokit.designer import design
 from topokit.errors import InputError, TopokitError
-from topokit.registry import TOPOLOGIES
+from topokit.registry import TOPOLOGIES, WEIGHTS
 from topokit.schedule import Schedule
+from topokit.topologies.learned import LEARNED
 from topokit.topologies.teleportation import search_plan
-from topokit.topologies.underlying import rounds_obstacle
+from topokit.topologies.underlying import may_depend_on_size, rounds_obstacle, underlying_rounds
 from topokit_trainer.common.messages import NoteLogger
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.assembly import with_problem
@@ -64,15 +66,21 @@ class SearchPlan:
     """The schedules of the runs that search for the best number of active nodes."""
 
     nodes: int
-    inner: str  # the topology among the active nodes
+    topology: Inner  # the topology among the active nodes
     seed: int
     together: Schedule  # all candidates side by side
     everyone: Schedule | None  # all nodes active; None if the topology does not exist for n nodes
     between: Schedule | None = None  # the power of two below n that does not fit beside the others, if it is tried
+    refusals: tuple[str, ...] = ()  # why a user's function gave no topology for some numbers
+
+    @property
+    def inner(self) -> str:
+        """The name of the topology among the active nodes."""
+        return self.topology.name
 
     def schedule(self, active: int) -> Schedule:
         """Return the schedule for a given number of active nodes."""
-        return design("teleportation", self.nodes, active=[active], inner=self.inner, seed=self.seed)
+        return _teleportation(self.nodes, [active], self.topology, self.seed)
 
     @property
     def runs(self) -> dict[str, Schedule]:
@@ -83,9 +91,12 @@ class SearchPlan:
     @property
     def notes(self) -> list[str]:
         """What the search leaves out."""
-        if self.everyone:
-            return []
-        return [f"{self.inner} does not exist for {self.nodes} nodes, so the run with all nodes active is skipped"]
+        notes = list(self.refusals)
+        if not self.everyone:
+            notes.append(
+                f"{self.inner} does not exist for {self.nodes} nodes, so the run with all nodes active is skipped"
+            )
+        return notes
 
 
 @dataclass(frozen=True)
@@ -114,11 +125,13 @@ def _seed_of(schedule: Schedule, default: int) -> int:
     return (schedule.origin.seed or 0) if schedule.origin.is_drawn else default
 
 
-def plan_search(schedule: Schedule, *, all_powers: bool = False, seed: int = 0) -> SearchPlan:
+def plan_search(
+    schedule: Schedule, *, all_powers: bool = False, seed: int = 0, inner: Inner | None = None
+) -> SearchPlan:
     """Plan the runs of a search, from a teleportation schedule or from a named topology for the active nodes.
 
     With `all_powers`, the plan covers every power of two below n, which can take a third run. `seed` draws the active
-    nodes, unless the schedule has a seed of its own.
+    nodes, unless the schedule has a seed of its own. `inner` replaces the topology that the schedule names.
 
     Examples
     --------
@@ -130,42 +143,76 @@ def plan_search(schedule: Schedule, *, all_powers: bool = False, seed: int = 0) 
         raise InputError(
             "--search-active trains with TELEPORTATION, where a lost message loses a model; omit the failures"
         )
-    name, parameters = schedule.origin.topology, dict(schedule.origin.parameters or {})
-    usual: dict[str, Any] = {}
-    if name and TOPOLOGIES.knows(name):
-        family, fixed = TOPOLOGIES.resolve(name)  # a name such as base-2 fixes a parameter
-        usual = {**family.parameters, **fixed}
+    topology = inner or _named_by(schedule)
+    n = schedule.nodes
     seed = _seed_of(schedule, seed)
-    if name == "teleportation":
-        name, parameters = parameters.get("inner", usual["inner"]), {}
-    if name is None:
+    powers = search_plan(n)
+    left_out = 2 * powers[-1]
+    wanted = [*powers, left_out, n] if all_powers and left_out < n else [*powers, n]
+    possible, errors = _possible_sizes(wanted, topology, seed)
+    if errors and possible == [1]:
+        raise errors[max(errors)]
+    refusals = tuple(f"{k} active nodes are left out; {type(error).__name__}: {error}" for k, error in errors.items())
+    together = _teleportation(n, [k for k in powers if k in possible], topology, seed)
+    everyone = _teleportation(n, [n], topology, seed) if n in possible else None
+    plan = SearchPlan(n, topology, seed, together, everyone, refusals=refusals)
+    if left_out < n and left_out in possible:
+        return replace(plan, between=plan.schedule(left_out))
+    return plan
+
+
+def _teleportation(nodes: int, active: Sequence[int], inner: Inner, seed: int) -> Schedule:
+    return design("teleportation", nodes, active=list(active), inner=inner.topology, weights=inner.weights, seed=seed)
+
+
+def _possible_sizes(wanted: Sequence[int], inner: Inner, seed: int) -> tuple[list[int], dict[int, Exception]]:
+    """Return the numbers of active nodes for which a topology exists, and the errors that only building it shows."""
+    possible = []
+    errors = {}
+    for size in wanted:
+        if size > 1 and rounds_obstacle(size, inner) is not None:
+            continue
+        try:
+            if size > 1:
+                underlying_rounds(size, inner, seed)
+        except Exception as error:
+            if not may_depend_on_size(error):
+                raise
+            errors[size] = error
+        else:
+            possible.append(size)
+    return possible, errors
+
+
+def _named_by(schedule: Schedule) -> Inner:
+    """Return the topology and the weights that a schedule records. Its file must not cause an import of code."""
+    origin = schedule.origin
+    if origin.topology is None:
         raise InputError(
             f"--search-active needs a schedule that names its topology, and {schedule.name} does not; design one with "
             "--topology teleportation"
         )
-    if own := [key for key, value in parameters.items() if value != usual.get(key)]:
+    if origin.topology == "teleportation":
+        name = str((origin.parameters or {}).get("inner", TOPOLOGIES["teleportation"].parameters["inner"]))
+    else:
+        name = _with_parameters(origin.topology, origin.parameters or {})
+    is_known = is_built_in(name) and (origin.weights is None or origin.weights in WEIGHTS)
+    # A search with other limits than those of the name records no parameters.
+    if not is_known or (origin.topology == LEARNED and origin.parameters is None):
         raise InputError(
-            f"--search-active cannot reuse the {' and '.join(own)} of {name} for other numbers of nodes; design a "
-            "schedule with --topology teleportation --param inner=NAME"
+            f"--search-active needs the topology and the weights of {schedule.name} for other numbers of nodes, which "
+            "a schedule does not hold; pass their names or functions to `topokit active-nodes --search`"
         )
-    TOPOLOGIES.resolve(name)  # `design` would import module:function, which a name from a file must not cause
-    n, weights = schedule.nodes, schedule.origin.weights
-    if weights is not None and weights != design(name, n).origin.weights:
-        raise InputError(
-            f"--search-active uses {name} with its default weights for other numbers of nodes, but {schedule.name} "
-            f"has {weights} weights; design a schedule with --topology teleportation --param inner={name}"
-        )
-    active = [k for k in search_plan(n) if k == 1 or rounds_obstacle(k, name) is None]
-    together = design("teleportation", n, active=active, inner=name, seed=seed)
-    try:
-        everyone = design("teleportation", n, active=[n], inner=name, seed=seed)
-    except InputError:
-        everyone = None
-    plan = SearchPlan(n, name, seed, together, everyone)
-    left_out = 2 * search_plan(n)[-1]
-    if all_powers and left_out < n and rounds_obstacle(left_out, name) is None:
-        return replace(plan, between=plan.schedule(left_out))
-    return plan
+    has_default_weights = origin.weights == find_topology(name)[0].weights
+    return Inner(name, None if has_default_weights else origin.weights)
+
+
+def _with_parameters(name: str, parameters: Mapping[str, Any]) -> str:
+    """Return a topology's name with the parameters that differ from its defaults."""
+    if not TOPOLOGIES.knows(name):
+        return name
+    family, fixed = TOPOLOGIES.resolve(name)  # a name such as base-2 fixes a parameter
+    return ":".join([name, *family.changed_parameters(parameters, fixed)])
 
 
 def settings_of_runs(config: TrainConfig) -> TrainConfig:
@@ -182,13 +229,14 @@ def search_active(
     report: Callable[[str], None] | None = None,
     *,
     all_powers: bool = False,
+    inner: Inner | None = None,
     **parts: Any,
 ) -> SearchResult:
     """Find the best number of active nodes. Under a launcher, every rank calls this with the same arguments.
 
     Parameters
     ----------
-    schedule, all_powers
+    schedule, all_powers, inner
         See `plan_search`.
     config : TrainConfig
         The settings of all runs. The folder ``out`` receives a subfolder for each of `SearchPlan.runs`, the file
@@ -207,7 +255,7 @@ def search_active(
     say = report if world.rank == 0 else lambda line: None
     with world.agreed():
         settings = settings_of_runs(with_problem(config, parts.get("problem")))
-        plan = _plan_of_seed(schedule, config, all_powers)
+        plan = _plan_of_seed(schedule, config, all_powers, inner)
         settings = _fitting_the_folder(settings, config)
     metrics: dict[str, list[Metrics]] = {}
     for name, part in plan.runs.items():
@@ -234,12 +282,12 @@ def search_active(
     return result
 
 
-def _plan_of_seed(schedule: Schedule, config: TrainConfig, all_powers: bool) -> SearchPlan:
+def _plan_of_seed(schedule: Schedule, config: TrainConfig, all_powers: bool, inner: Inner | None) -> SearchPlan:
     """Plan with the run's seed. A search that has stored the active nodes of seed 0, as up to 0.8, keeps them."""
-    plan = plan_search(schedule, all_powers=all_powers, seed=config.seed)
+    plan = plan_search(schedule, all_powers=all_powers, seed=config.seed, inner=inner)
     if config.out is None or plan.seed != config.seed:
         return plan
-    first = plan_search(schedule.recording(seed=0), all_powers=all_powers)
+    first = plan_search(schedule.recording(seed=0), all_powers=all_powers, inner=inner)
     return plan if stored_form(first.together, config.out / "together", config.overwrite) is None else first
 
 

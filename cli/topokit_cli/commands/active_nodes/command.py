@@ -14,8 +14,8 @@ from topokit.text.commands import command_line
 from topokit_cli.commands.active_nodes.search import TrialsResult, run_trials
 from topokit_cli.commands.train.sweep_values import values_of
 from topokit_cli.options.formats import ScheduleFormat
-from topokit_cli.options.shared import argument, option, refuse
-from topokit_cli.options.sources import check_schedule, topologies, write_schedule
+from topokit_cli.options.shared import WEIGHTS, argument, option, refuse
+from topokit_cli.options.sources import check_schedule, is_name, name_or_file, write_schedule
 from topokit_cli.options.training import settings_options
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result
@@ -45,9 +45,11 @@ class Request:
     inner: list[str] = option(
         [],
         "--inner --topology -t",
-        "Topology among the active nodes; may be repeated. Default: six common ones, or base-2 with --search.",
+        "Topology among the active nodes, such as learned:degree=3 or module:function; may be repeated. "
+        "Default: six common ones, or base-2 with --search.",
         "NAME",
     )
+    weights: str | None = WEIGHTS
     seed: str = option("0", "--seed", "Random seed; --search accepts several, such as 0,1,2.", "S")
     form: ScheduleFormat
 
@@ -124,6 +126,10 @@ def active_nodes(
         refuse(flag(of_search[0]), "it only applies with --search")
     if len(request.seeds) > 1 and not request.search:
         refuse("--seed", "several seeds only apply with --search")
+    if request.weights is not None and not request.named:
+        refuse("--weights", "it applies to a graph: name one, as in `topokit active-nodes grid`")
+    for name in request.named:
+        name_or_file(name)  # reject a misspelt name before any work
     check_schedule(request.form.out)
     if request.search:
         _by_search(request, options)
@@ -137,9 +143,10 @@ def _given(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _by_search(request: Request, options: Mapping[str, Any]) -> None:
-    for name in request.named:
-        topologies().resolve(name)  # reject a misspelt name before any training
-    trials = run_trials(request.nodes, request.named or SEARCHED, {**request.run, **options}, request.seeds)
+    from topokit.building.find_topology import Inner
+
+    topologies = [Inner(name, request.weights) for name in request.named or SEARCHED]
+    trials = run_trials(request.nodes, topologies, {**request.run, **options}, request.seeds)
     best = trials[0]
     request.form.show(TrialsResult(trials))
     if request.form.out is None:
@@ -155,7 +162,7 @@ def _with_those_of_problem(request: Request, known: Mapping[str, float], task: M
     ACTIVE_NODES.check(request.nodes)
     from topokit_trainer.runner.problems.loading import load_problem
 
-    problem, _ = load_problem(config, _schedule(request, "ring", 1))
+    problem, _ = load_problem(config, topokit.design("teleportation", request.nodes, active=[1], seed=config.seed))
     constants = {**problem.constants(request.nodes), **known}
     words = [f"{flag(name)} {value:.4g}" for name, value in constants.items()]
     out.note(f"The bound uses {' '.join(words)}. A problem's noise and heterogeneity are those at its optimum.")
@@ -166,8 +173,11 @@ def _by_bound(request: Request, known: Mapping[str, float], task: Mapping[str, A
     from topokit.topologies.active_nodes import best_of, optimal_active_nodes
 
     nodes, seed = request.nodes, request.seeds[0]
-    names = request.named or INNER
-    found = [optimal_active_nodes(nodes, name, iterations=request.iterations, seed=seed, **known) for name in names]
+    found = []
+    for name in request.named or INNER:
+        out.status(f"computing the bound on {name}")
+        options: dict[str, Any] = {"weights": request.weights, "seed": seed, **known}
+        found.append(optimal_active_nodes(nodes, name, iterations=request.iterations, **options))
     missing = [flag(f.name) for f in fields(Constants) if f.name not in known]
     best = best_of(found)
     active = None if best.active == nodes else best.active  # if all nodes train, the models need not move
@@ -185,15 +195,23 @@ def _by_bound(request: Request, known: Mapping[str, float], task: Mapping[str, A
 
 
 def _schedule(request: Request, inner: str, active: int | None) -> topokit.Schedule:
+    nodes, weights, seed = request.nodes, request.weights, request.seeds[0]
     if active is None:
-        return topokit.design(inner, request.nodes, seed=request.seeds[0])
-    return topokit.design("teleportation", request.nodes, active=[active], inner=inner, seed=request.seeds[0])
+        return topokit.as_schedule(inner, nodes, weights=weights, seed=seed)
+    return topokit.design("teleportation", nodes, active=[active], inner=inner, weights=weights, seed=seed)
 
 
 def _design_command(request: Request, inner: str, active: int | None) -> str:
-    moving = {"topology": "teleportation", "active": active, "p": f"inner={inner}"}
-    topology = {"topology": inner} if active is None else moving
-    return command_line("design", nodes=request.nodes, **topology, seed=request.seeds[0] or None, o="schedule.json")
+    if active is not None:
+        topology = {"topology": "teleportation", "active": active, "p": f"inner={inner}"}
+    elif is_name(inner):
+        topology = {"topology": inner}
+    else:
+        topology = {"graph": inner}
+    seed = request.seeds[0] or None
+    return command_line(
+        "design", nodes=request.nodes, **topology, weights=request.weights, seed=seed, o="schedule.json"
+    )
 
 
 def _advise_after_bound(request: Request, inner: str) -> None:
@@ -203,7 +221,8 @@ def _advise_after_bound(request: Request, inner: str) -> None:
         return
     if request.form.out is not None:
         _advise_training(request.form.out, request.run)
-    out.advise("Measure it", command_line("active-nodes", inner, n=request.nodes, T=request.iterations, search=True))
+    options = {"n": request.nodes, "T": request.iterations, "weights": request.weights, "search": True}
+    out.advise("Measure it", command_line("active-nodes", inner, **options))
 
 
 def _advise_training(file: str, options: Mapping[str, Any]) -> None:
@@ -224,7 +243,7 @@ def _searched(best: ActiveNodes) -> str:
 def _note_limits(found: Sequence[ActiveNodes], missing: Sequence[str]) -> None:
     """Say which numbers were skipped, and how far the bound can be trusted."""
     for best in found:
-        if note := dict(best.lines()).get("note"):
+        for note in best.notes:
             out.note(f"{best.inner}: {note}")
     if missing:
         out.note(f"This starting point minimizes a bound with {listed(missing)} set to 1.")

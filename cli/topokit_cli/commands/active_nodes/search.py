@@ -21,6 +21,7 @@ from topokit_trainer.runner.option_values import PARTITIONS
 from topokit_trainer.runner.settings import flag
 
 if TYPE_CHECKING:
+    from topokit.building.find_topology import Inner
     from topokit_trainer.runner.search import SearchResult
 
 SHOWN = {"validation_loss": "validation loss", "loss": "test loss", "accuracy": "accuracy"}  # metrics and headings
@@ -116,7 +117,7 @@ def _mean(values: Sequence[Any]) -> Mean | None:
     return Mean(fmean(values), (stdev(values),) if len(values) > 1 else ())
 
 
-def run_trials(nodes: int, inner: Sequence[str], options: Mapping[str, Any], seeds: Sequence[int]) -> list[Trial]:
+def run_trials(nodes: int, inner: Sequence[Inner], options: Mapping[str, Any], seeds: Sequence[int]) -> list[Trial]:
     """Search with each inner topology, learning rate and seed. Return the trials, best first."""
     [method] = methods_of({}, options)
     for name in method.values:
@@ -159,7 +160,7 @@ def _smaller_batch(nodes: int, config: TrainConfig) -> dict[str, int]:
     return {"batch_size": share} if share < config.batch_size else {}
 
 
-def _trial(nodes: int, inner: str, options: Mapping[str, Any], seeds: Sequence[int]) -> Trial | None:
+def _trial(nodes: int, inner: Inner, options: Mapping[str, Any], seeds: Sequence[int]) -> Trial | None:
     """Search with each seed. Return None if every candidate diverges with some seed."""
     from topokit_trainer.runner.search import DivergenceError
 
@@ -172,30 +173,31 @@ def _trial(nodes: int, inner: str, options: Mapping[str, Any], seeds: Sequence[i
         results = {seed: _search(nodes, inner, {**options, "seed": seed}, report) for seed in seeds}
     except DivergenceError:
         results = {}
-    trial = Trial(inner, options, results)
+    trial = Trial(inner.name, options, results)
     if not trial.losses:
-        out.note(f"note: every number of active nodes diverged on {inner} at rate {trial.lr:g}")
+        out.note(f"note: every number of active nodes diverged on {inner.name} at rate {trial.lr:g}")
         return None
     return trial
 
 
-def _search(nodes: int, inner: str, options: Mapping[str, Any], report: Callable[[str], None]) -> SearchResult:
+def _search(nodes: int, inner: Inner, options: Mapping[str, Any], report: Callable[[str], None]) -> SearchResult:
     from topokit_trainer.runner.ranks.process_group import open_world
     from topokit_trainer.runner.search import plan_search, search_active
 
     # Only the averaged models at the end decide, so nothing else is evaluated.
     config = config_from_arguments({**options, "eval_every": options["steps"], "average_only": True})
-    schedule = topokit.design("teleportation", nodes, active=[1], inner=inner, seed=config.seed)
-    total = len(plan_search(schedule, all_powers=True).runs) * config.steps
+    schedule = topokit.design("teleportation", nodes, active=[1], seed=config.seed)
+    out.status(f"designing the candidates on {inner.name}")
+    total = len(plan_search(schedule, all_powers=True, inner=inner).runs) * config.steps
     done = 0
 
     def on_step(_: int) -> None:
         nonlocal done
         done += 1
-        out.status(f"searching on {inner} at rate {config.lr:g}, seed {config.seed}: step {done} of {total}")
+        out.status(f"searching on {inner.name} at rate {config.lr:g}, seed {config.seed}: step {done} of {total}")
 
     with open_world(config) as world:
-        return search_active(schedule, config, world, report, all_powers=True, on_step=on_step)
+        return search_active(schedule, config, world, report, all_powers=True, inner=inner, on_step=on_step)
 
 
 def _fewest_close(trial: Trial) -> int:

@@ -37,10 +37,10 @@ from topokit_cli.options.sources import (
     check_labels,
     check_names,
     name_or_file,
+    optimises,
     read_links,
     weight_options,
     weight_rules,
-    weightings,
     write_figure,
 )
 from topokit_cli.printing.output import Ticker, out
@@ -226,7 +226,7 @@ def _items(names: list[str], graph: str | None, sizes: list[int], inputs: Inputs
 
 def _optimal(rules: list[str] | None) -> str | None:
     """Return the name of the first weighting that runs a solver, or None."""
-    return next((rule for rule in rules or () if weightings()[rule].optimise is not None), None)
+    return next((rule for rule in rules or () if optimises(rule)), None)
 
 
 def _network(

@@ -172,17 +172,26 @@ class DesignOptions:
             return replace(self, **moved).spelled_out()
         if self.topology is None:
             return self
-        if self.topology.partition(":")[0] == LEARNED:
-            return self._as_search(":".join([self.topology, *self.param]))
+        text = ":".join([self.topology, *self.param])
+        if self.topology.partition(":")[0] == LEARNED and self._takes_search_options(text):
+            return self._as_search(text)
         from topokit.names import Name
         from topokit.registry import PARAMETERS
 
         name = Name.read(self.topology).topology
         return replace(self, topology=name, param=[*PARAMETERS.split(self.topology[len(name) :])[1:], *self.param])
 
+    def _takes_search_options(self, text: str) -> bool:
+        """Return whether the options of --learn apply to a learned name. A ranking uses its graph like any other."""
+        from topokit.names import Name
+
+        ranks = self.goal == "training" or self.fewest is not None
+        return not ranks and "searches" not in Name.read(text).parameters
+
     def _as_search(self, text: str) -> DesignOptions:
         """Convert a name such as ``learned:degree=3`` to --learn with that limit."""
         from topokit.names import Name
+        from topokit.topologies.learned import degree_limit
 
         name = Name.read(text)
         search = replace(self, topology=LEARNED, param=[], learn=True, seed=name.parameters.get("seed", self.seed))
@@ -190,9 +199,8 @@ class DesignOptions:
             return replace(search, topology=None)
         if self.max_degree or self.edges:
             refuse("--max-degree" if self.max_degree else "--edges", f"{text} already has a limit: pass only one")
-        if "edges" in name.parameters:
-            return replace(search, edges=name.parameters["edges"])
-        return replace(search, max_degree=name.entry.arguments(name.parameters)["degree"])
+        edges = name.parameters.get("edges")
+        return replace(search, max_degree=degree_limit(name.parameters.get("degree"), edges), edges=edges)
 
     @property
     def links(self) -> LinkOptions:

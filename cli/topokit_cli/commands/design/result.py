@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 import topokit
 from topokit.errors import count
 from topokit.text.answers import gap_sentence, pace
-from topokit_cli.options.sources import weightings
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result
 from topokit_cli.printing.schedules import gap_of, note_negative_weights, numbered, show_matrix
@@ -57,8 +56,6 @@ class ScheduleResult(Result):
             **_details(schedule),
             "node numbers": numbered(labels) if any(str(k) != str(name) for k, name in enumerate(labels)) else None,
         }
-        if self.search is not None:
-            facts["learned"] = self.search.sentence(as_gap=self.search.objective in weightings())
         out.facts((label, text) for label, text in facts.items() if text)
         note_negative_weights([(schedule.name, schedule)])
         if everything:

@@ -13,6 +13,7 @@ from topokit_trainer.runner.schedules import Schedules
 from topokit_trainer.runner.sweeps.planning import MethodSweep, Run, as_sweep, expand, merge_methods
 
 if TYPE_CHECKING:
+    from topokit.facts import Facts
     from topokit.inputs import Inputs
     from topokit.names import Source
     from topokit.schedule import Schedule
@@ -35,8 +36,8 @@ class CommandSchedules(Schedules):
     def _read(self, options: Mapping[str, Any], inputs: Inputs) -> Source:
         return read_source(options["schedule"], inputs, options.get("weights"))
 
-    def _design(self, source: Source, nodes: int | None, weights: str | None, seed: int) -> Schedule:
-        return design_source(checked([source])[0], nodes, weights, seed)[0]
+    def _design(self, source: Source, nodes: int | None, weights: Any, seed: int) -> tuple[Schedule, Facts]:
+        return design_source(checked([source])[0], nodes, weights, seed)
 
     def _refuse_weights(self, why: str) -> NoReturn:
         refuse("--weights", why)

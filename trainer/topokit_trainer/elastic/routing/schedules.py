@@ -16,7 +16,6 @@ from topokit.learned import place
 from topokit.names import as_schedule
 from topokit.network import Network, without_hosts
 from topokit.network.names import node_names, of_nodes
-from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
 from topokit.trees import Tree, gather_seconds, pack_trees, tree_seconds
 from topokit_trainer.common.averaging.tree_routes import shallowest_trees
@@ -24,7 +23,7 @@ from topokit_trainer.common.released_schedules import as_released
 from topokit_trainer.elastic.quorum.reports import KEEPS_TOPOLOGY, PROTOCOL, Routes
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.routing.links import Pair, host_name, relayed_pairs, site_of_host, usable_links, with_links
-from topokit_trainer.mixer.combinations import require_schedule
+from topokit_trainer.mixer.combinations import require_schedule, require_topology_of_sites
 
 FALLBACK = "euclid"  # it exists for every number of sites, and averages exactly
 PREPARED = 16  # schedules for up to this many sites are designed in advance
@@ -89,7 +88,7 @@ class QuorumSchedules:
         gathers: bool = False,
         protocol: int = PROTOCOL,
     ) -> None:
-        TOPOLOGIES.read(topology)  # only registered names: text from an invitation must never import a module
+        require_topology_of_sites(topology)  # text from an invitation must never import a module
         if network is not None and len(network.hosts) != network.nodes:
             raise InputError("the links file has a host with several nodes; each site must be one host with one node")
         self._topology = topology

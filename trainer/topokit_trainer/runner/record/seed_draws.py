@@ -10,11 +10,12 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from topokit.building.find_topology import families_in
 from topokit.errors import InputError, listed, located, warn_of
 from topokit.kinds.failing import Failing
-from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
 from topokit_trainer.common.released_schedules import as_released, is_unsorted_form
+from topokit_trainer.runner.config import TrainConfig
 
 Draw = Callable[[int], Schedule]  # returns the schedule of a seed
 
@@ -46,6 +47,17 @@ def _ignored_rates(stored: Schedule, schedule: Schedule) -> bool:
     is_alike = (stored.origin.topology, stored.labels) == (schedule.origin.topology, schedule.labels)
     then, now = ({*zip(W.source, W.target, strict=True)} for W in (stored.round(0), rule.base.round(0)))
     return is_alike and stored.nodes == rule.nodes and (stored == Schedule(rule.base) or now < then)
+
+
+def has_released_graph(draw: Draw, released: Draw, config: TrainConfig) -> bool:
+    """Return whether the run in ``--out`` was started with a schedule of `released`, and not with one of `draw`."""
+    if config.out is None or config.overwrite or not (config.out / "schedule.json").exists():
+        return False
+    with suppress(InputError):  # a run can resume although this file is damaged
+        stored = Schedule.load(config.out / "schedule.json")
+        seeds = {0, config.seed}
+        return all(stored != draw(seed) for seed in seeds) and any(stored == released(seed) for seed in seeds)
+    return False
 
 
 def schedule_of_seed(draw: Draw, seed: int, out: Path | None, overwrite: bool) -> Schedule:
@@ -100,8 +112,9 @@ def _seeds(schedule: Schedule) -> dict[str, int | None]:
     elif schedule.origin.is_drawn:
         seeds["the graph"] = schedule.origin.seed
     elif schedule.origin.topology == "two-level":  # it takes no seed, but its outer graph may be random
-        outer, _ = TOPOLOGIES.resolve((schedule.origin.parameters or {}).get("outer", "exponential"))
-        seeds |= {"the graph": 0} if "seed" in outer.parameters else {}
+        outer = str((schedule.origin.parameters or {}).get("outer", "exponential"))
+        if any(family and "seed" in family.parameters and not family.searches for family in families_in(outer)):
+            seeds["the graph"] = 0
     if isinstance(rule, Failing):
         seeds["the failures"] = rule.seed
     return seeds

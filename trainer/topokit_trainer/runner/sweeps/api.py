@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from topokit.analysis.shortcuts import is_several
+from topokit.building.find_weighting import listed_weightings
 from topokit.errors import InputError, TopokitError, listed
 from topokit.names import is_name, name_of
 from topokit.network.losses import has_own_rates
@@ -179,6 +180,8 @@ def _values_of(name: str, given: Any) -> list[Any]:
         raise InputError(f"{name} applies to the whole sweep; pass a single value")
     if not 0 < len(values) <= MAX_RUNS:
         raise InputError(f"{name} has {len(values):,} values; pass between 1 and {MAX_RUNS:,}")
+    if name == "weights":
+        return listed_weightings(values)
     if name == "partition":
         return list(map(as_partition, values))
     if name == "link_failures":  # matrices and frames have no hash and no name

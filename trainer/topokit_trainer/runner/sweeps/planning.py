@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from topokit.errors import InputError, listed
+from topokit.text.tables import weights_differ
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, config_from_arguments, readers
 from topokit_trainer.runner.config_file import overridden, own_parts
@@ -45,13 +46,22 @@ class Run:
     label: str = ""  # the method in words, for tables and legends
     parts: Mapping[str, Any] = field(default_factory=dict)  # a script's own objects, as keyword arguments of `train`
     criterion: Criterion | None = None  # what chooses the learning rate, if a script has set it
+    released_draw: Callable[[int], Schedule] | None = None  # see `Schedules.released_draw`
+
+    @property
+    def has_released_graph(self) -> bool:
+        """Whether the run's folder holds the learned graph of a released version, which has changed since."""
+        from topokit_trainer.runner.record.seed_draws import has_released_graph
+
+        return self.released_draw is not None and has_released_graph(self.draw, self.released_draw, self.config)
 
     def drawn(self) -> Run:
         """Return the run with the schedule of its seed. Its folder must be settled, since it may hold a schedule."""
         from topokit_trainer.runner.record.seed_draws import schedule_of_seed
 
         config = self.config
-        return replace(self, schedule=schedule_of_seed(self.draw, config.seed, config.out, config.overwrite))
+        draw = self.released_draw if self.released_draw and self.has_released_graph else self.draw
+        return replace(self, schedule=schedule_of_seed(draw, config.seed, config.out, config.overwrite))
 
 
 @dataclass(frozen=True)
@@ -137,6 +147,7 @@ def expand(
     validate = _needs_validation(combinations, criterion)
     runs: dict[str, Run] = {}
     are_equal = len({schedules.measured(options) for _, options in combinations}) == 1
+    shows_weights = weights_differ([schedules.of(options).origin.weights for _, options in combinations])
     for method, options in combinations:
         own = own_parts(options, parts)
         settings = {name: value for name, value in options.items() if name not in own}
@@ -147,7 +158,7 @@ def expand(
         config = config_from_arguments(settings)
         if plotted and "eval_every" not in options:
             config = replace(config, eval_every=_interval_for_curves(config))
-        run = replace(_named(method, options, config, schedules), parts=own, criterion=criterion)
+        run = replace(_named(method, options, config, schedules, shows_weights), parts=own, criterion=criterion)
         if not are_equal and schedules.measured(options):  # no option shows that the failures differ
             run = replace(run, label=run.label + OWN_RATES)
         if method.varies("seed") and config.seed == method.values["seed"][0]:
@@ -166,13 +177,19 @@ def _needs_validation(combinations: Sequence[Combination], criterion: Criterion 
     return any(method.varies("lr") and options.get("target_loss") is None for method, options in combinations)
 
 
-def _named(method: MethodSweep, options: Mapping[str, Any], config: TrainConfig, schedules: Schedules) -> Run:
+def _named(
+    method: MethodSweep, options: Mapping[str, Any], config: TrainConfig, schedules: Schedules, shows_weights: bool
+) -> Run:
     row = row_name(method.label, method.distinguishing(options))
     words = [row, f"lr{config.lr:g}"] if method.varies("lr") else [row]
     name = re.sub(r"[^\w.=+-]+", "-", "-".join([*words, f"seed{config.seed}"]))
-    label = row_label(method.label, method.distinguishing(options))
     draw = partial(schedules.of, options)
-    return Run(name, row, str(options["schedule"]), draw(0), config, draw, label=label)
+    shown = method.distinguishing(options)
+    if shows_weights and not method.label and (weights := draw(0).origin.weights) is not None:
+        shown.setdefault("weights", weights)  # each topology has its own default, which no option shows
+    label = row_label(method.label, shown)
+    released = schedules.released_draw(options)
+    return Run(name, row, str(options["schedule"]), draw(0), config, draw, label=label, released_draw=released)
 
 
 def _require_same(earlier: Run, run: Run) -> None:
@@ -218,7 +235,7 @@ def _with_searches(runs: Sequence[Run], note: Note) -> list[Run]:
         for part, schedule in search.runs.items():
             name = re.sub(r"(-lr[\d.e+-]+)?-seed\d+$", rf"-{part}\g<0>", run.name)
             one = replace(run, name=name, schedule=schedule, config=config, search=search.together.content_hash)
-            found.append(replace(one, draw=partial(draw, run, part)))
+            found.append(replace(one, draw=partial(draw, run, part), released_draw=None))
     for text in notes:
         note(f"note: {text}")
     return found
@@ -265,7 +282,7 @@ def _ignored(options: Mapping[str, Any], schedules: Schedules) -> set[str]:
     links = source.content if isinstance(source.content, Links) else None
     has = {
         "nodes": schedules.name(options) is not None,
-        "weights": source.takes_weights and value("algorithm") not in ASYNCHRONOUS,
+        "weights": source.is_graph and value("algorithm") not in ASYNCHRONOUS,
         "directed": schedules.name(options) is None,
         "without": schedules.name(options) is None,
         "header": (links and links.has_columns) or source.inputs.header_of(options["schedule"]) is None,
@@ -312,8 +329,21 @@ def as_sweep(runs: Sequence[Run], note: Note) -> list[Run]:
     refuse_search(folder)
     if (folder / "metrics.jsonl").exists():
         raise InputError(f"{folder} already holds a single run; pass a different --out for a sweep")
-    placed = [replace(run, config=replace(run.config, out=folder / run.name)).drawn() for run in runs]
+    placed = [replace(run, config=replace(run.config, out=folder / run.name)) for run in runs]
+    placed = [run.drawn() for run in _with_stored_graphs(placed)]
     return _with_stored_rates(placed)
+
+
+def _with_stored_graphs(runs: list[Run]) -> list[Run]:
+    """Give new runs the learned graph that the stored runs of the same name keep, so that all can be compared."""
+    kept = {(run.source, run.schedule.nodes) for run in runs if run.has_released_graph}
+    found = []
+    for run in runs:
+        if run.released_draw is not None and (run.source, run.schedule.nodes) in kept:
+            found.append(replace(run, draw=run.released_draw, released_draw=None))
+        else:
+            found.append(run)
+    return found
 
 
 def _with_stored_rates(runs: list[Run]) -> list[Run]:

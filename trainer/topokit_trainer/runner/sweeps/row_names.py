@@ -80,7 +80,9 @@ def _word(name: str, value: Any) -> str:
     key = name.replace("_", "-")
     if name == "schedule":
         return _schedule(value)
-    if name in ("weights", "algorithm"):
+    if name == "weights":
+        return _weights(value)
+    if name == "algorithm":
         return _text(value)
     if name == "nodes":
         return f"n={value}"
@@ -95,6 +97,8 @@ def _phrase(name: str, value: Any) -> str:
     words = name.replace("_", " ")
     if name == "schedule":
         return name_in_words(_schedule(value))
+    if name == "weights":
+        value = _weights(value)
     if name == "rounds_per_step":
         return f"{count(value, 'round')} per step"
     if name in COUNTED:
@@ -105,6 +109,12 @@ def _phrase(name: str, value: Any) -> str:
         return f"no {words}"
     text = name_in_words(_text(value)) if name == "problem" else _text(value)
     return PHRASES[name].format(SPELLINGS.get(text, text)) if name in PHRASES else f"{words} {text}"
+
+
+def _weights(weights: Any) -> str:
+    from topokit.building.find_weighting import name_of_weighting
+
+    return _text(None if weights is None else name_of_weighting(weights))
 
 
 def _schedule(source: Any) -> str:

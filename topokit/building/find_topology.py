@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from inspect import Parameter, Signature, signature
 from numbers import Integral, Real
@@ -18,7 +19,7 @@ from topokit.graphs.links import Links
 from topokit.kinds import Kind
 from topokit.readers.files import relabel
 from topokit.readers.objects import needs_conversion
-from topokit.registry import PARAMETERS, TOPOLOGIES, Topology
+from topokit.registry import PARAMETERS, TOPOLOGIES, Topology, WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.given import is_plain, read_input
 from topokit.system.own_code import import_object, is_function
@@ -26,9 +27,33 @@ from topokit.system.sizes import TRACE
 
 Named: TypeAlias = str | Callable[..., Any]  # a name with its parameters, or a function
 
-LEARNED = "learned"  # the name for the best regular graph that a search finds
-LEARNED_FAMILY = "random-regular"  # a learned graph has the parameters of this family, or else ``edges``
 PATH = re.compile(r"([^\W\d][\w.]*):([^\W\d]\w*)(?=$|[:,])")
+
+
+@dataclass(frozen=True, eq=False)
+class Inner:
+    """A topology within another one, together with the weights that the user chose for it.
+
+    The `topology` is a name or a function, or a graph, a file or matrices of one size.
+    """
+
+    topology: Any
+    weights: WeightsLike | None = None
+    weight_options: Mapping[str, Any] | None = None
+
+    @classmethod
+    def of(cls, what: Any) -> Inner:
+        """Return `what`, or else a topology with its default weights."""
+        return what if isinstance(what, Inner) else cls(what)
+
+    @property
+    def name(self) -> str:
+        """The name of the topology, for messages and tables."""
+        if is_name(self.topology):
+            return name_of(self.topology)
+        if isinstance(self.topology, str | os.PathLike):
+            return os.fspath(self.topology)
+        return str(getattr(self.topology, "name", "") or "the given topology")
 
 
 def own_path(text: str) -> str | None:
@@ -40,7 +65,7 @@ def own_path(text: str) -> str | None:
     ('mine:ladder', None, None)
     """
     found = PATH.match(text)
-    return None if found is None or found[1] == LEARNED or TOPOLOGIES.knows(found[1]) else found[0]
+    return None if found is None or TOPOLOGIES.knows(found[1]) else found[0]
 
 
 def is_name(what: object) -> TypeGuard[Named]:
@@ -54,7 +79,7 @@ def is_name(what: object) -> TypeGuard[Named]:
     if not isinstance(what, str):
         return is_function(what)
     head = what.partition(":")[0]
-    if head == LEARNED or TOPOLOGIES.knows(head) or own_path(what):
+    if TOPOLOGIES.knows(head) or own_path(what):
         return True
     return not ({".", "/", "\\"} & set(head) or os.path.exists(what))
 
@@ -75,9 +100,27 @@ def name_of(what: Named) -> str:
     return str(getattr(what, "__name__", type(what).__name__)).strip("<>")
 
 
-def is_learned(what: object) -> TypeGuard[str]:
-    """Return whether `what` is the name of a learned graph, with or without parameters."""
-    return isinstance(what, str) and what.partition(":")[0] == LEARNED
+def is_built_in(text: str) -> bool:
+    """Return whether a name, and any name within it, is registered. Designing it then imports and reads nothing.
+
+    Examples
+    --------
+    >>> is_built_in("teleportation:inner=base:peers=2"), is_built_in("teleportation:inner=mine:ladder")
+    (True, False)
+    """
+    return all(families_in(text))
+
+
+def families_in(text: str) -> Iterator[Topology | None]:
+    """Yield the family of a name, and those of the names within it. None stands for a name that is not registered."""
+    if not TOPOLOGIES.knows(PARAMETERS.split(text)[0]):
+        yield None
+        return
+    name, parameters = TOPOLOGIES.read(text)
+    entry, _ = TOPOLOGIES.resolve(name)
+    yield entry
+    if entry.nested in parameters:
+        yield from families_in(parameters[entry.nested])
 
 
 def read_name(text: str) -> tuple[str, dict[str, Any]]:
@@ -87,25 +130,12 @@ def read_name(text: str) -> tuple[str, dict[str, Any]]:
         if text != path and not pairs:
             raise InputError(f"the parameters of {path} must have the form name=value; got {text}")
         return path, find_topology(path)[0].read_parameters(pairs)
-    if not is_learned(text):
-        return TOPOLOGIES.read(text)
-    keys = {pair.partition("=")[0].strip() for pair in PARAMETERS.split(text)[1:]}
-    if keys <= {"", *TOPOLOGIES[LEARNED_FAMILY].parameters}:
-        return TOPOLOGIES.read(text.replace(LEARNED, LEARNED_FAMILY, 1))
-    found = re.fullmatch(rf"{LEARNED}:edges=(?P<edges>\d+)([:,]seed=(?P<seed>\d+))?", text)
-    if found is None:
-        raise InputError(
-            "a learned graph needs exactly one limit, as in learned:degree=3 or learned:edges=44, and optionally a "
-            f"seed after it; got {text}"
-        )
-    return LEARNED_FAMILY, {key: int(value) for key, value in found.groupdict().items() if value}
+    return TOPOLOGIES.read(text)
 
 
 def find_topology(name: Named) -> tuple[Topology, dict[str, Any]]:
     """Return the family that a name refers to, and the parameters that the name fixes. This may import a module."""
     if isinstance(name, str) and own_path(name) != name:
-        if is_learned(name):
-            raise InputError("a learned graph comes from a search, such as topokit.design('learned:degree=3', 8)")
         head, given = read_name(name)
         entry, preset = find_topology(head) if own_path(head) else TOPOLOGIES.resolve(head)
         if twice := sorted(preset.keys() & given.keys()):

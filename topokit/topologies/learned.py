@@ -1,0 +1,125 @@
+"""The name ``learned``: the graph that the search of `topokit.learned` finds within a limit."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from topokit.errors import InputError
+from topokit.graphs.adjacency import graph_of_edges
+from topokit.matrix import Graph
+from topokit.registry import Promise, topology
+
+if TYPE_CHECKING:
+    from topokit.learned import LearnedGraph
+
+LEARNED = "learned"
+DEFAULT_DEGREE = 4
+FULL_SEARCH_NODES = 32  # on more nodes, all restarts of ``--learn`` take too long for a name in any command
+SHORT_SEARCH = (
+    f"above {FULL_SEARCH_NODES} nodes, the name learned runs only the first search; `topokit design --learn` searches "
+    "longer, and may find a larger gap"
+)
+
+
+def degree_limit(degree: int | None, edges: int | None) -> int | None:
+    """Return the limit on each node's neighbours that the parameters stand for, or None if they limit the edges."""
+    if degree is not None and edges is not None:
+        raise InputError("a learned graph needs exactly one limit, as in learned:degree=3 or learned:edges=44")
+    if edges is not None:
+        return None
+    return DEFAULT_DEGREE if degree is None else degree
+
+
+def searches_of_name(nodes: int) -> int:
+    """Return the number of restarts that the name runs."""
+    from topokit.learned.graphs import default_searches
+
+    return default_searches(nodes) if nodes <= FULL_SEARCH_NODES else 1
+
+
+def notes_on_search(found: LearnedGraph) -> list[str]:
+    """Say so if ``--learn`` could improve on the graph that the name has found."""
+    from topokit.learned.graphs import default_searches
+
+    nodes = found.limits.nodes
+    is_shorter = searches_of_name(nodes) < default_searches(nodes)
+    return [SHORT_SEARCH] if is_shorter and found.stopped == "end" else []
+
+
+def _no_learned_graph(nodes: int, degree: int | None = None, edges: int | None = None, **_: Any) -> str | None:
+    if nodes < 2:
+        return "needs at least 2 nodes"
+    if degree_limit(degree, edges) == 1 and nodes > 2:
+        return "with degree 1 can connect only 2 nodes"
+    if edges is not None and nodes > edges + 1:
+        return f"with {edges} edges can connect at most {edges + 1} nodes"
+    return None
+
+
+def _promise(nodes: int, degree: int | None = None, edges: int | None = None, **_: Any) -> Promise:
+    limit = degree_limit(degree, edges)
+    if limit is not None:
+        return Promise(min(limit, nodes - 1))
+    assert edges is not None
+    return Promise(min(edges, nodes - 1), mean_degree=min(2 * edges / nodes, nodes - 1))
+
+
+@topology(
+    LEARNED,
+    "static",
+    summary="the graph with the largest spectral gap that a search finds, within a limit on the degree or the edges",
+    source="Jameel, Jawed, Schmidt-Thieme 2020 (Optimal Topology Search for Fast Model Averaging, PAKDD)",
+    obstacle=_no_learned_graph,
+    weights="laplacian",
+    degree="degree",
+    promise=_promise,
+    instead=(),
+    ranked=False,
+    searches=True,
+    least={"degree": 1, "edges": 1, "searches": 1},
+)
+def learned_graph(
+    nodes: int, degree: int | None = None, edges: int | None = None, searches: int | None = None, seed: int = 0
+) -> Graph:
+    """Search for the graph whose Laplacian weights have the largest spectral gap. This takes seconds.
+
+    Up to 32 nodes, the result is that of `topokit.learned.learn` and ``topokit design --learn``. On more nodes, only
+    their first search runs. Ctrl-C ends the search with the best graph so far.
+
+    Parameters
+    ----------
+    degree : int, optional
+        Maximum number of neighbours of each node. Default: 4, unless you pass `edges`.
+    edges : int, optional
+        Maximum number of edges, instead of a limit on the degree.
+    searches : int, optional
+        Number of searches, each from another start. Default: as many as ``--learn`` up to 32 nodes, and otherwise 1.
+    seed : int, default 0
+        Seed of the search.
+
+    Examples
+    --------
+    >>> import networkx as nx
+    >>> nx.is_isomorphic(learned_graph(10, degree=3), nx.petersen_graph())
+    True
+    """
+    if isinstance(seed, np.random.Generator):
+        raise InputError("a learned graph needs an integer seed, not a generator")
+    found = _search(nodes, degree_limit(degree, edges), edges, searches or searches_of_name(nodes), seed)
+    if found.stopped == "interrupt":  # the next call must search again
+        _search.cache_clear()
+    graph = graph_of_edges(nodes, found.edges)
+    graph.graph["provenance"] = {"search": found.provenance()}
+    if searches is None and (notes := notes_on_search(found)):
+        graph.graph["provenance"]["notes"] = notes
+    return graph
+
+
+@lru_cache(maxsize=32)  # all weightings of a graph share one search, as do TELEPORTATION's bound and its schedule
+def _search(nodes: int, degree: int | None, edges: int | None, searches: int, seed: int) -> LearnedGraph:
+    from topokit.learned import Limits, learn  # other topologies do not need to load the search
+
+    return learn(Limits(nodes, max_degree=degree, edges=edges), seed=seed, searches=searches)
