@@ -16,6 +16,7 @@ from __future__ import annotations
 import ctypes
 import os
 import time
+import weakref
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from mmap import mmap
@@ -54,10 +55,8 @@ class SharedBlock:
         memory = torch.frombuffer(mmap(file, _length(size)), dtype=torch.uint8)
         self.counts: NDArray[np.int64] = memory[: 2 * LINE].view(torch.int64).numpy()
         self.slots = list(memory[2 * LINE :].split(_whole_lines(size)))
-
-    def __del__(self) -> None:
-        """Close the file. For this rank's own block, that also releases the lock."""
-        os.close(self.file)
+        # Closing this rank's own file releases the lock. At exit, the operating system closes it.
+        weakref.finalize(self, os.close, file).atexit = False
 
 
 class SharedMemory:
