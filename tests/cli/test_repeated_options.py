@@ -27,7 +27,7 @@ ONE_VALUE_IN = {
     "compare": {"--round-length"},
     "plot": {"--round-length"},
     "export": {"--weights", "--round-length"},
-    "active-nodes": {*ONE_TASK, "--problem", "--loss", "--partition"},
+    "active-nodes": {*ONE_TASK, "--problem", "--loss", "--partition", "--weights"},
     "measure": ONE_TASK,
     "plan": {"--device"},
 }

@@ -63,8 +63,9 @@ def removals_of(without: Without | None) -> tuple[Hashable, ...]:
     """Return the values of ``without``. Text and tuples stay whole until `nodes_listed` sees the nodes' names."""
     if without is None:
         return ()
-    is_whole = isinstance(without, str) or (isinstance(without, tuple) and len(without) > 0)
-    if is_whole or not isinstance(without, Iterable):
+    if isinstance(without, str) or not isinstance(without, Iterable):
+        return (without,)
+    if isinstance(without, tuple) and without:
         return (without,)
     return tuple(without)
 
@@ -78,7 +79,7 @@ def nodes_listed(removals: Collection[Hashable], names: NodeNames, elsewhere: It
     >>> nodes_listed([(1, 1), "(0,1),(2, 1)"], grid), nodes_listed([(1, 2), "0, 3"], NodeNames(4))
     (['(1, 1)', '(0, 1)', '(2, 1)'], ['1', '2', '0', '3'])
     """
-    words = []
+    words: list[str] = []
     all_names = map(spelled, (*(names.labels or ()), *names.aliases.values(), *names.removed, *elsewhere))
     with_commas = {name: name for name in all_names if "," in name}
     # Spaces around commas are optional, unless two names differ only in them.
