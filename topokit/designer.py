@@ -216,6 +216,7 @@ def design_graph(
     --------
     >>> design_graph(nx.petersen_graph()).name
     'Petersen Graph-10'
+    >>> import numpy as np
     >>> from scipy import sparse
     >>> triangle = sparse.csr_array(np.ones((3, 3)) - np.eye(3))
     >>> design_graph(triangle, "uniform", name="triangle").claims.exact_averaging
@@ -259,6 +260,7 @@ def design_matrix(matrix: MatrixLike, *, name: str = "matrix") -> Schedule:
 
     Examples
     --------
+    >>> import numpy as np
     >>> design_matrix(np.full((4, 4), 0.25)).claims.exact_averaging
     True
     """

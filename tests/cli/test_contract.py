@@ -232,6 +232,5 @@ def test_only_the_parsers_index_a_provenance():
         if getattr(node.value, "attr", "") == "provenance"
     }
     assert readers == {
-        f"topokit/{name}.py"
-        for name in ("graphs/links", "schedule/model", "trees/certificate", "weights/optimal/recheck")
+        f"topokit/{name}.py" for name in ("schedule/model", "trees/certificate", "weights/optimal/recheck")
     }

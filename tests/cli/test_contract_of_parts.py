@@ -33,7 +33,7 @@ MATHEMATICAL = re.compile(
         [
             "its construction fixes the weights|already has (its own|weights)|schedules and matrices have their own",
             "needs? an undirected graph|needs? a regular graph|needs? one fixed graph|do(es)? not converge|bipartite",
-            "the graph is disconnected|a directed round must be a permutation",
+            "the graph is disconnected|a directed round must be a permutation|has a weight of -",
             "keeps two copies|push-pull|the models move between nodes",
             "needs synchronous rounds that mix one model per node|needs rows that sum to 1",
             "has no 'weight'|given weights are read from the edge attribute",

@@ -42,7 +42,7 @@ def test_the_best_graph_of_five_nodes_with_two_neighbours_each_is_the_ring(run):
     assert slem_of(schedule) == pytest.approx(5**-0.5)
     assert nx.is_isomorphic(nx.Graph(sorted(edges_of(schedule))), nx.cycle_graph(5))
     assert schedule.provenance["search"]["stopped"] == "bound"
-    assert "learned: laplacian 0.447214 by " in outcome.stdout
+    assert "learned: gap 0.5528 with laplacian weights, by " in outcome.stdout
     shown = run("analyze", "learned.json").stdout
     assert f"learned, according to the file: {schedule.provenance['search']['summary']}" in shown
     assert run("compare", "learned.json", "ring", "-n", 5).status == 0
@@ -163,9 +163,9 @@ def test_json_progress_and_pipes(run, monkeypatch):
     assert (search["objective"], search["stopped"]) == ("laplacian", "bound")
     lines = [line for line in outcome.stderr.splitlines() if line.startswith("search ")]
     assert lines
-    assert all(": laplacian 0." in line and "no regular graph is better than 0.447214" in line for line in lines)
+    assert all(": gap 0." in line and "no regular graph is better than 0.552786" in line for line in lines)
     piped = run("design", "--learn", "-n", 5, "--max-degree", 2, "-o", "-")
-    assert "learned: laplacian 0.447214 by " in piped.stderr
+    assert "learned: gap 0.5528 with laplacian weights, by " in piped.stderr
     assert json.loads(run("analyze", "-", "--json", stdin=piped.stdout).stdout)["slem"] == pytest.approx(5**-0.5)
 
 

@@ -45,8 +45,9 @@ def test_provenance_is_enough_to_design_it_again(name):
     assert entry.name == name
     assert origin.pop("topokit")
     origin.pop("connectivity", None)  # how good the choice is: a result
+    origin.pop("search", None)
     assert ("weights" in origin) == entry.leaves_weights
-    assert ("seed" in origin) == ("seed" in entry.parameters)
+    assert ("seed" in origin) == ("seed" in entry.parameters and not entry.searches)
     parameters = {key: value for key, value in origin.pop("parameters").items() if key not in preset}
     assert design(label, SIZE, **parameters, **origin).content_hash == schedule.content_hash
 
@@ -148,9 +149,9 @@ def test_a_learned_graph_takes_keywords_like_any_topology():
     ("keywords", "message"),
     [
         ({"nodes": None}, "specify the number of nodes"),
-        ({"degree": 4}, "given twice"),
+        ({"degree": 4}, "already sets degree = 3"),
         ({"edges": 7}, "exactly one limit"),
-        ({"width": 7}, "exactly one limit.*width=7"),
+        ({"width": 7}, "learned has no parameter 'width'"),
         ({"seed": np.random.default_rng(0)}, "integer seed"),
     ],
 )

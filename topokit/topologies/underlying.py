@@ -82,8 +82,8 @@ def underlying_schedule(nodes: int, topology: Any, seed: int) -> Schedule:
         raise _random_rounds(inner)
     if schedule.copies != 1 or schedule.mixing != "doubly-stochastic":
         raise InputError(
-            f"expected doubly stochastic rounds with one value per node, which preserve the mean, but {inner.name} has "
-            "rounds of a different kind; choose another topology or other weights"
+            f"expected doubly stochastic rounds with one value per node, but {inner.name} has rounds of a different "
+            "kind; choose another topology or other weights"
         )
     return schedule
 

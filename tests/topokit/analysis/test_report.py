@@ -188,6 +188,7 @@ def test_the_json_form_is_stable_and_finite():
         "beta spectrum fiedler_value contraction contraction_per_round gap_per_round exact_averaging exact_after "
         "windows expected_contraction expectation_method expectation_interval expectation_confidence "
         "effective_neighbours mixing_time transient resistance acid push_pull perron optimality in_degree out_degree "
+        "active_nodes "
         "messages rounds_to_shrink faults notes rounds eigenvalues trees"
     )
     for schedule in (design("ring", 6), design("one-peer-exponential", 6)):

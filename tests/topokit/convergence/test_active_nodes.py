@@ -5,6 +5,7 @@ from functools import cache
 import numpy as np
 import pytest
 
+from topokit.building.find_topology import Inner
 from topokit.errors import InputError
 from topokit.registry import TOPOLOGIES
 from topokit.topologies.active_nodes import CandidatePlan, candidate_plan, optimal_active_nodes
@@ -27,10 +28,10 @@ def dense_time(name, k):
 
 @pytest.mark.parametrize("name", [*INNER, "null-cascade", "erdos-renyi"])
 def test_mixing_times_of_every_size(name):
-    times, missing = inner_mixing(name, 17 if name in CLOSED_FORMS else 8)
+    times, missing, errors = inner_mixing(name, 17 if name in CLOSED_FORMS else 8)
     expected = [dense_time(name, k) for k in range(1, times.size + 1)]
     assert times == pytest.approx(np.array(expected), rel=1e-7)
-    assert missing == ()
+    assert (missing, errors) == ((), {})
 
 
 @pytest.mark.parametrize(("name", "size"), [("exponential", 257), ("torus", 182), ("ring", 255)])
@@ -40,11 +41,11 @@ def test_closed_forms_of_larger_sizes(name, size):
 
 def test_without_time_some_sizes_are_left_out(monkeypatch):
     monkeypatch.setattr("topokit.topologies.inner_mixing.MAX_WORK", 2e5)
-    times, missing = inner_mixing.__wrapped__("star", 200)  # past the cache
+    times, missing, errors = inner_mixing(Inner("star", "metropolis"), 200)  # with weights, nothing is cached
     known = np.flatnonzero(np.isfinite(times)) + 1
     assert sorted([*known, *missing]) == list(range(1, 201))
     assert {1, 2, 4, 8, 16, 3, 5} <= set(known.tolist())  # powers of two come first, then the small ones
-    monkeypatch.setattr("topokit.topologies.active_nodes.inner_mixing", lambda *_: (times, missing))
+    monkeypatch.setattr("topokit.topologies.active_nodes.inner_mixing", lambda *_: (times, missing, errors))
     told = dict(optimal_active_nodes(200, "star", iterations=1000).lines())["note"]
     assert told.startswith(f"{len(missing)} numbers from {missing[0]} to {missing[-1]} skipped")
 

@@ -31,7 +31,7 @@ def test_no_function_ignores_a_rule_in_the_second_place(name):
         (topokit.analyze, (8, "ring"), "nodes=8"),
         (topokit.analyze, (RING, RING), "topokit.compare"),
         (topokit.compare, ("ring", "torus"), "as a list"),
-        (topokit.slem, (np.eye(2), "fdla"), "weights='fdla' to topokit.as_schedule"),
+        (topokit.fiedler_value, (np.eye(2), "fdla"), "weights='fdla' to topokit.as_schedule"),
         (topokit.design_graph, ("ring", 8), "graph must be a graph"),
         (topokit.with_failures, (RING, 0.1), "link_failures=0.1"),
         (topokit.recommend, (8, GRAPH), "size must be an integer, got Graph"),

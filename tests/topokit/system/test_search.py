@@ -24,7 +24,7 @@ SEARCHES = {
     "weights": (optimal_weights, [nx.karate_club_graph()], lambda found: found.slem),
     "network weights": (network_weights, [nx.wheel_graph(8), HOSTS, 100.0], lambda found: found.seconds),
     "period weights": (period_weights, [MATCHINGS], lambda found: found.norm),
-    "graph": (learn, [Limits(12, edges=18)], lambda found: found.value),
+    "graph": (learn, [Limits(12, edges=18)], lambda found: 1 - found.value),
     "network graph": (lambda **given: learn_on_network(HOSTS, 100.0, **given).graph, [], lambda got: len(got.edges)),
     "edges": (greedy_edges, [RING, 20, 5], lambda found: found.fiedler),
     "placement": (place, [TORUS, Network.uniform(16, 1.0, nodes_per_host=4), 1.0], lambda found: found.seconds),

@@ -34,7 +34,7 @@ def test_a_name_within_a_name_keeps_its_parameters(text, parameters):
 
 
 def test_a_misspelt_parameter_belongs_to_the_outer_family():
-    with pytest.raises(InputError, match="teleportation has no parameter 'activ'; .*did you mean 'active'"):
+    with pytest.raises(InputError, match=r"teleportation has no parameter 'activ'; .*did you mean 'active'"):
         read_name("teleportation:inner=ring,activ=4")
 
 

@@ -2,12 +2,13 @@
 
 import sys
 
+import networkx as nx
 import numpy as np
 import pytest
 
 import topokit
 from topokit.building.find_topology import Inner
-from topokit.errors import InputError
+from topokit.errors import InputError, InputWarning
 from topokit.topologies import learned
 from topokit_trainer import sweep, train
 from topokit_trainer.common.released_schedules import as_released
@@ -114,3 +115,12 @@ def test_a_mixer_finds_the_learned_graph_of_its_stored_state(graphs):
     assert as_released(new) == old
     failing = {"link_failures": 0.1, "seed": 2}
     assert as_released(topokit.with_failures(new, **failing)) == topokit.with_failures(old, **failing)
+
+
+def test_label_counts_follow_the_order_of_a_graph():
+    graph = nx.path_graph(["gpu0", "gpu2", "gpu1"])
+    counts = [[9, 0], [5, 5], [0, 9]]
+    by_name = train(graph, label_counts=dict(zip(graph, counts, strict=True)), **RUN)
+    with pytest.warns(InputWarning, match="the graph's order"):
+        by_order = train(graph, label_counts=counts, **RUN)
+    assert by_order.final["consensus_distance"] == by_name.final["consensus_distance"]

@@ -39,6 +39,7 @@ def test_candidates_are_disjoint_and_fit():
 def test_any_named_topology_can_be_searched_and_some_do_not_exist_for_all():
     assert plan_search(design("exponential", 8)).inner == "exponential"
     assert plan_search(design("base-3", 8)).inner == "base-3"
+    assert plan_search(design("k-peer-exponential", 9, peers=2)).inner == "k-peer-exponential:peers=2"
     assert [team.active for team in plan_search(design("torus", 16)).together.rule.teams] == [1, 4, 8]
     plan = plan_search(design("teleportation", 12, active=[4], inner="hypercube"))
     assert plan.everyone is None
@@ -48,8 +49,8 @@ def test_any_named_topology_can_be_searched_and_some_do_not_exist_for_all():
     ("schedule", "message"),
     [
         (Schedule.cyclic([MixingMatrix.from_matrix(np.full((2, 2), 0.5))]), "needs a schedule that names its topology"),
-        (design("k-peer-exponential", 9, peers=2), "cannot reuse the peers of k-peer-exponential for other numbers"),
-        (design("star", 8, weights="metropolis-boyd"), "has metropolis-boyd weights; design a schedule"),
+        (design(lambda nodes: np.full((2, 2), 0.5), 2), "pass their names or functions to `topokit active-nodes"),
+        (design("ring", 4).recording(topology="learned", parameters=None), "which a schedule does not hold"),
     ],
 )
 def test_schedules_that_do_not_say_how_are_refused(schedule, message):
@@ -184,5 +185,5 @@ def test_a_name_in_a_schedule_file_imports_nothing(tmp_path, monkeypatch):
     (tmp_path / "never_imported.py").write_text("raise SystemExit('imported')\n")
     monkeypatch.syspath_prepend(tmp_path)
     provenance = {"topology": "never_imported:ring", "weights": "uniform", "parameters": {}}
-    with pytest.raises(InputError, match="unknown topology"):
+    with pytest.raises(InputError, match="which a schedule does not hold"):
         plan_search(Schedule.cyclic(design("ring", 4).rounds, provenance=provenance))

@@ -88,11 +88,13 @@ class Overrides:
 PARTS = tuple(f.name for f in fields(Overrides))
 
 
-def read_keywords(config: TrainConfig | None, keywords: Mapping[str, Any]) -> tuple[TrainConfig, Keywords, Keywords]:
+def read_keywords(
+    config: TrainConfig | None, keywords: Mapping[str, Any], schedule: Any = None
+) -> tuple[TrainConfig, Keywords, Keywords]:
     """Split the keyword arguments of `train` into its settings, the options of its schedule, and the script's parts."""
     for name in keywords:
         require_option("train", name, [*TYPES, *SCHEDULE, *PARTS, "report"], see="TrainConfig")
-    keywords = with_label_counts(keywords)
+    keywords = with_label_counts({**keywords, "schedule": schedule})
     parts = own_parts(keywords, [*PARTS, "report"])
     others = {name: value for name, value in keywords.items() if name not in parts}
     given = {name: value for name, value in others.items() if value is not None or name in TYPES.keys() - PARTS}

@@ -102,7 +102,7 @@ def train(
     >>> result.final["accuracy"] > 0.5
     True
     """
-    config, of_schedule, parts = read_keywords(config, {"nodes": nodes, **options})
+    config, of_schedule, parts = read_keywords(config, {"nodes": nodes, **options}, schedule)
     schedule = schedule_of_run(schedule, of_schedule, config)
     if on_real_clock(schedule, config, count_ranks()):
         report = parts.pop("report", None)

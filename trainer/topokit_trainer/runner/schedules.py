@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from topokit.errors import InputError
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.config_file import FAILURES, READING, SCHEDULE
-from topokit_trainer.runner.given_partition import partition_of_counts
+from topokit_trainer.runner.given_partition import as_partition, partition_of_counts
 from topokit_trainer.runner.option_values import PARTITIONS
 
 if TYPE_CHECKING:
@@ -195,12 +195,33 @@ def with_label_counts(options: Mapping[str, Any]) -> dict[str, Any]:
             "the roles of --header are for label counts; pass their file with --partition or --label-counts"
         )
     counts = inputs.label_counts  # a file with a header is saved again, so that the run resumes without the header
-    partition = PurePath(counts.origin) if counts.origin and not has_roles else partition_of_counts(counts)
+    partition: PurePath | str
+    if counts.origin and not has_roles:
+        partition = PurePath(counts.origin)
+    elif counts.row_names is None and _has_own_order(options.get("schedule")):
+        partition = as_partition(counts.counts)  # numbers for the rows would contradict those in the nodes' names
+    else:
+        partition = partition_of_counts(counts)
     others = {name: value for name, value in options.items() if name != "header"}
     return (
         others
         | {"label_counts": counts, "partition": partition}
         | ({"header": inputs.headers} if inputs.headers else {})
+    )
+
+
+def _has_own_order(schedules: Any) -> bool:
+    """Return whether a networkx graph, or one of several, lists nodes such as gpu0, gpu2 and gpu1."""
+    import networkx as nx
+
+    from topokit.node_names import are_numbered_out_of_order
+
+    if isinstance(schedules, nx.Graph):
+        return are_numbered_out_of_order(list(schedules))
+    if isinstance(schedules, Mapping):
+        schedules = list(schedules.values())
+    return isinstance(schedules, list | tuple) and any(
+        _has_own_order(each) for each in schedules if isinstance(each, nx.Graph)
     )
 
 

@@ -66,21 +66,17 @@ class SearchPlan:
     """The schedules of the runs that search for the best number of active nodes."""
 
     nodes: int
-    topology: Inner  # the topology among the active nodes
+    inner: str  # the name of the topology among the active nodes
     seed: int
     together: Schedule  # all candidates side by side
     everyone: Schedule | None  # all nodes active; None if the topology does not exist for n nodes
     between: Schedule | None = None  # the power of two below n that does not fit beside the others, if it is tried
     refusals: tuple[str, ...] = ()  # why a user's function gave no topology for some numbers
-
-    @property
-    def inner(self) -> str:
-        """The name of the topology among the active nodes."""
-        return self.topology.name
+    topology: Inner | None = None  # the topology with its weights, if the name alone does not give it
 
     def schedule(self, active: int) -> Schedule:
         """Return the schedule for a given number of active nodes."""
-        return _teleportation(self.nodes, [active], self.topology, self.seed)
+        return _teleportation(self.nodes, [active], self.topology or Inner(self.inner), self.seed)
 
     @property
     def runs(self) -> dict[str, Schedule]:
@@ -155,7 +151,7 @@ def plan_search(
     refusals = tuple(f"{k} active nodes are left out; {type(error).__name__}: {error}" for k, error in errors.items())
     together = _teleportation(n, [k for k in powers if k in possible], topology, seed)
     everyone = _teleportation(n, [n], topology, seed) if n in possible else None
-    plan = SearchPlan(n, topology, seed, together, everyone, refusals=refusals)
+    plan = SearchPlan(n, topology.name, seed, together, everyone, refusals=refusals, topology=topology)
     if left_out < n and left_out in possible:
         return replace(plan, between=plan.schedule(left_out))
     return plan

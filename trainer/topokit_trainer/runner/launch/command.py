@@ -88,7 +88,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         help="probability that a link fails in a round, or a file of each link's",
     )
     parser.add_argument("--node-failures", type=float, help="probability that a node cannot communicate in a round")
-    parser.add_argument("--without", help="nodes to remove from a graph, separated by commas")
+    parser.add_argument("--without", action="append", help="nodes to remove from a graph, separated by commas")
     parser.add_argument("--label-counts", help="file of each node's samples per class, in place of --partition")
     parser.add_argument("--quiet", action="store_true", help="report errors only")
     parser.add_argument("--brief", action="store_true", help=argparse.SUPPRESS)  # the launcher sets it in a sweep
