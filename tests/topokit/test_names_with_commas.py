@@ -127,3 +127,10 @@ def test_short_lists_and_lists_with_other_names_are_no_matrices(tmp_path, names)
     file.write_text("".join(f"{u} {v}\n" for u, v in nx.path_graph(names).edges))
     assert topokit.as_schedule(file).labels == tuple(names)
     assert topokit.spectral_gap(file) == topokit.spectral_gap(nx.path_graph(len(names)))
+
+
+def test_other_names_and_ranks_still_work_beside_a_name_with_a_comma():
+    expected = pytest.approx(topokit.spectral_gap("path", 4))
+    with pytest.warns(topokit.errors.InputWarning, match="read as the rank of c"):
+        assert topokit.spectral_gap(nx.cycle_graph(["Washington, DC", *"bcde"]), without=[2]) == expected
+    assert topokit.spectral_gap(nx.cycle_graph(["a", "b)", *"cdef"]), without="c,b)") == expected

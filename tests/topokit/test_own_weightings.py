@@ -148,3 +148,8 @@ def test_a_saved_schedule_never_imports_its_function(tmp_path, monkeypatch):
     assert design_command(saved) is None
     assert design_command(moving) is None
     assert "my_rule" not in sys.modules
+
+
+def test_an_array_of_objects_holds_schedules():
+    schedules = [topokit.design("ring", 4), topokit.design("base-2", 4)]
+    assert np.array(schedules, dtype=object).tolist() == schedules

@@ -112,13 +112,18 @@ def is_built_in(text: str) -> bool:
 
 
 def families_in(text: str) -> Iterator[Topology | None]:
-    """Yield the family of a name, and those of the names within it. None stands for a name that is not registered."""
+    """Yield the family of a name, and those of the names within it.
+
+    None stands for a name that is not registered, and for the file of a network.
+    """
     if not TOPOLOGIES.knows(PARAMETERS.split(text)[0]):
         yield None
         return
     name, parameters = TOPOLOGIES.read(text)
     entry, _ = TOPOLOGIES.resolve(name)
     yield entry
+    if "network" in parameters:
+        yield None
     if entry.nested in parameters:
         yield from families_in(parameters[entry.nested])
 

@@ -106,7 +106,10 @@ def _split_removal(value: object, with_commas: Mapping[str, str]) -> Iterator[st
 
 def _split_text(text: str, with_commas: Mapping[str, str]) -> list[str]:
     """Split text at the commas that are not within a name. Longer names come first."""
-    parts = BARE_COMMA.split(SPACED_COMMA.sub(",", text.strip()))
+    text = SPACED_COMMA.sub(",", text.strip())
+    if not with_commas:
+        return text.split(",")
+    parts = BARE_COMMA.split(text)
     most_parts = max((len(BARE_COMMA.split(name)) for name in with_commas), default=1)
     words = []
     while parts:
@@ -153,6 +156,11 @@ def without_named(links: Links, removals: Collection[Hashable], elsewhere: Itera
     return without_nodes(left, strays_of(left)) if STRAYS in words and STRAYS not in names.spellings[0] else left
 
 
+def _has_numbered_part(name: str) -> bool:
+    parts = BARE_COMMA.split(name)
+    return len(parts) > 1 and any(integer_of(part.strip()) is not None for part in parts)
+
+
 def node_called(names: NodeNames, word: str) -> int:
     """Find a node of ``--without`` by its name, or else by its number, with a warning."""
     for spelling in names.spellings:
@@ -160,7 +168,7 @@ def node_called(names: NodeNames, word: str) -> int:
             return spelling.index(spelled(word))
     own = names.spellings[0]
     # Among names such as 0,1, a number is more likely a part of a misspelt name than a rank.
-    if with_commas := [name for name in own if BARE_COMMA.search(name)]:
+    if with_commas := [name for name in own if _has_numbered_part(name)]:
         raise InputError(
             f"--without expects whole names of nodes, such as {with_commas[0]!r}, but no node is called {word!r}"
         )

@@ -336,6 +336,10 @@ class Schedule:
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> NDArray[Any]:
         """Return the mixing matrix W as a new array, for ``np.asarray``. Raise `ScheduleError` if rounds differ."""
+        if dtype == np.dtype(object):  # an array of schedules, as in np.array([a, b], dtype=object)
+            holder = np.empty((), dtype=object)
+            holder[()] = self
+            return holder
         if self.period != 1:
             rounds = "random rounds" if self.period is None else f"{self.period} rounds"
             raise ScheduleError(

@@ -41,6 +41,16 @@ def test_a_functions_links_fail_at_their_rates():
     runs = sweep([own_parts.lossy_wheel, own_parts.wheel], nodes=5, **RUN)
     assert runs.methods["lossy_wheel"][0].schedule == topokit.with_failures(own_parts.lossy_wheel(5))
     assert runs.labels == {"lossy_wheel": "lossy_wheel, own loss rates", "wheel": "wheel"}
+    assert "lossy_wheel: the links fail at their own loss rates, which the other rows do not have" in runs.notes
+
+
+def test_weights_reach_teleportation_unless_its_stored_run_had_none(tmp_path):
+    name = "teleportation:active=4:inner=star"
+    sweep(["star", name], nodes=6, out=tmp_path, **RUN)
+    (tmp_path / "star-seed0").rename(tmp_path / ".unused")
+    for out, weights in ((None, "laplacian"), (tmp_path, None)):
+        runs = sweep(["star", name], nodes=6, weights="laplacian", out=out, **RUN)
+        assert runs.methods[name][0].schedule == topokit.design(name, 6, weights=weights)
 
 
 def test_a_search_for_active_nodes_keeps_parameters_and_weights():
@@ -55,7 +65,14 @@ def test_a_search_leaves_out_the_sizes_that_a_function_refuses():
     assert "9 active nodes are left out; ValueError: a ladder has an even number of nodes" in plan.notes
 
 
-@pytest.mark.parametrize("entries", [{"parameters": {"inner": "this:s"}}, {"weights": "this:s"}])
+@pytest.mark.parametrize(
+    "entries",
+    [
+        {"parameters": {"inner": "this:s"}},
+        {"weights": "this:s"},
+        {"parameters": {"inner": "tree-packing:network=a.csv"}},
+    ],
+)
 def test_a_search_imports_nothing_that_a_file_names(entries):
     with pytest.raises(InputError, match="pass their names or functions to `topokit active-nodes --search`"):
         plan_search(topokit.design("teleportation", 9, active=2).recording(**entries))
@@ -63,7 +80,14 @@ def test_a_search_imports_nothing_that_a_file_names(entries):
 
 
 @pytest.mark.parametrize(
-    "name", [LEARNED, "two-level:outer=this:s", "chebyshev:graph=learned", "two-level:outer=a.csv"]
+    "name",
+    [
+        LEARNED,
+        "two-level:outer=this:s",
+        "chebyshev:graph=learned",
+        "two-level:outer=a.csv",
+        "two-level:outer=tree-packing:network=a.csv",
+    ],
 )
 def test_sites_build_no_search_and_load_nothing(name):
     with pytest.raises(InputError, match="only built-in topologies that need no search"):

@@ -29,7 +29,9 @@ def _with_one_search(schedule: Schedule) -> Schedule:
     parameters, weights = schedule.origin.parameters, schedule.origin.weights
     if parameters is None or "searches" in parameters or weights not in WEIGHTS:
         return schedule
-    released = design(LEARNED, schedule.nodes, weights=weights, searches=1, **parameters)
+    # The parameters may come from a file, which must not pass other keywords to `design`.
+    limits = {name: parameters[name] for name in ("degree", "edges", "seed") if name in parameters}
+    released = design(LEARNED, schedule.nodes, weights=weights, searches=1, **limits)
     rule = schedule.rule
     if isinstance(rule, Failing):
         return add_failures(released, rule.link_failures, rule.node_failures, rule.seed)

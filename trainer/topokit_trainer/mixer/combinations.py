@@ -219,7 +219,8 @@ def _on_sites(topology: ScheduleLike, settings: Settings, *, is_replay: bool) ->
 
 def require_topology_of_sites(topology: str) -> None:
     """Refuse a name that needs code, a file or a search. Sites exchange only the name, and must build equal rounds."""
-    TOPOLOGIES.read(topology)
+    if TOPOLOGIES.read(topology)[0] == TREE_PACKING:  # the sites design its trees for their own links
+        return
     if any(family is None or family.searches for family in families_in(topology)):
         raise InputError(
             f"the sites of an elastic run build only built-in topologies that need no search, but got {topology}; use "

@@ -86,11 +86,15 @@ class Schedules:
         return self._made[key]
 
     def released_draw(self, options: Mapping[str, Any]) -> Draw | None:
-        """Return the schedules that a learned graph's name stood for up to topokit 0.11, which ran one search."""
+        """Return the schedules that the options stood for up to topokit 0.11, if they may differ from today's."""
         name, text = self.name(options), _unlabelled(options["schedule"])
-        if name is None or not isinstance(text, str) or not name.entry.searches or "searches" in name.parameters:
+        if name is None or not isinstance(text, str):
             return None
-        return partial(self.of, {**options, "schedule": f"{text}:searches=1"})
+        if name.entry.searches and "searches" not in name.parameters:  # a learned graph had one search
+            return partial(self.of, {**options, "schedule": f"{text}:searches=1"})
+        if name.entry.passes_weights and options.get("weights") is not None:  # sweeps dropped TELEPORTATION's weights
+            return partial(self.of, {**options, "weights": None})
+        return None
 
     def note_unseeded(self, options: Mapping[str, Any]) -> None:
         """Say so if a user's function is random but takes no seed, since all seeds then share one of its results."""

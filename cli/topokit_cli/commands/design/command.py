@@ -119,6 +119,12 @@ def _note_missing_failures(found: Answer, request: Request, options: DesignOptio
     """Say how to simulate the failures, with the command unless the answer already has it."""
     form = options.form
     assert form.out is not None
+    if request.is_measured and options.graph is None:  # no file holds the rates of a function's graph
+        out.note(
+            f"the saved schedule has no failures, and `topokit train` simulates the loss rates of {options.topology} "
+            "only if you pass that name, or a table of the rates as --link-failures"
+        )
+        return
     if found.ranking is not None and request.form.for_training:
         is_in_answer = not form.json
     else:

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from topokit import Schedule
     from topokit.planner import Plan, Plans
 
+LONG_FLAGS = {"--iterations": "--steps", "-T": "--steps", "-n": "--nodes", "-p": "--processes", "-o": "--out"}
 HOST_NAME = re.compile(r"[A-Za-z0-9][\w.-]*", re.ASCII)  # also matches an IPv4 address
 
 
@@ -152,7 +153,8 @@ def _planned_steps(plan: Plan) -> int | None:
 def train_command(plan: Plan, file: str | None, settings: Sequence[str]) -> str | None:
     """Return the plan's command with its steps and the user's settings; None if the plan needs a script."""
     # The user's options replace the plan's, because `topokit train` would sweep over both values.
-    flags = [word.partition("=")[0] for word in settings if word.startswith("--")]
+    flags = [word.partition("=")[0] if word.startswith("--") else word[:2] for word in settings if word.startswith("-")]
+    flags = [LONG_FLAGS.get(flag, flag) for flag in flags if flag.startswith("--") or flag in LONG_FLAGS]
     replaced = dict.fromkeys(flag.removeprefix("--").replace("-", "_") for flag in flags)
     command = plan.command(file, **{"steps": _planned_steps(plan), **replaced})
     return command and f"{command} {shlex.join(settings)}".rstrip()

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain
@@ -19,7 +19,7 @@ from typing import Any, cast
 
 import numpy as np
 
-from topokit.errors import InputError
+from topokit.errors import InputError, listed
 from topokit.kinds import Teleport
 from topokit.matrix import FloatArray
 from topokit.schedule import Schedule
@@ -247,6 +247,7 @@ class Runs:
         self.labels = dict(zip(names, words, strict=True))
         self.methods = {name: runs for name, (_, runs) in zip(names, chosen, strict=True)}
         self.notes += notes_on_shared_draws({name: [r.schedule for r in runs] for name, runs in self.methods.items()})
+        self.notes += _notes_on_own_rates(self.methods)
 
     def _best(self, choices: dict[Choice, list[Record]]) -> tuple[str, list[Record]]:
         """Return the name that a method's folders share, and its runs with the best choice."""
@@ -393,6 +394,15 @@ class Runs:
 
     def _repr_html_(self) -> str:
         return to_html(*self.table(labelled=True))
+
+
+def _notes_on_own_rates(methods: Mapping[str, Sequence[Record]]) -> list[str]:
+    """Say which rows fail at their graph's loss rates, if others do not. Their names do not show that."""
+    schedules = {name: runs[0].schedule for name, runs in methods.items()}
+    lossy = [name for name, schedule in schedules.items() if schedule and schedule.origin.loss_rates == "applied"]
+    if not 0 < len(lossy) < len(methods):
+        return []
+    return [f"{listed(lossy)}: the links fail at their own loss rates, which the other rows do not have"]
 
 
 def _notes_on_unfinished(records: Sequence[Record]) -> list[str]:

@@ -50,7 +50,7 @@ class Run:
 
     @property
     def has_released_graph(self) -> bool:
-        """Whether the run's folder holds the learned graph of a released version, which has changed since."""
+        """Whether the run's folder holds the schedule of a released version, which has changed since."""
         from topokit_trainer.runner.record.seed_draws import has_released_graph
 
         return self.released_draw is not None and has_released_graph(self.draw, self.released_draw, self.config)
@@ -282,7 +282,7 @@ def _ignored(options: Mapping[str, Any], schedules: Schedules) -> set[str]:
     links = source.content if isinstance(source.content, Links) else None
     has = {
         "nodes": schedules.name(options) is not None,
-        "weights": source.is_graph and value("algorithm") not in ASYNCHRONOUS,
+        "weights": source.takes_weights and value("algorithm") not in ASYNCHRONOUS,
         "directed": schedules.name(options) is None,
         "without": schedules.name(options) is None,
         "header": (links and links.has_columns) or source.inputs.header_of(options["schedule"]) is None,
@@ -335,7 +335,7 @@ def as_sweep(runs: Sequence[Run], note: Note) -> list[Run]:
 
 
 def _with_stored_graphs(runs: list[Run]) -> list[Run]:
-    """Give new runs the learned graph that the stored runs of the same name keep, so that all can be compared."""
+    """Give new runs the schedule that the stored runs of the same name keep, so that all can be compared."""
     kept = {(run.source, run.schedule.nodes) for run in runs if run.has_released_graph}
     found = []
     for run in runs:
