@@ -48,6 +48,13 @@ def fastest_of_each(judge: Agreement) -> Iterator[Candidate]:
         yield judge.best_of(_variants(judge, entry))
 
 
+def shortest_of_each(judge: Agreement) -> Iterator[Candidate]:
+    """Yield the best member of each family of sequences that can be exact, and the complete graph."""
+    for entry in _families(judge):
+        if entry.name == "complete" or (entry.kind == "sequence" and entry.exact != "no"):
+            yield judge.best_of(_variants(judge, entry))
+
+
 def _variants(judge: Agreement, entry: Topology) -> Iterator[Candidate]:
     """Yield the candidates of one topology family, one for each number of peers that is worth trying.
 

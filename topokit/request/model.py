@@ -56,7 +56,7 @@ class Request(Place, Learn, Choice, Problem):  # dataclasses take the fields of 
     ----------
     links, topology, parameters
         The user's links; the name of a topology, and its parameters in the form ``"degree=4"``.
-    goal : {"agreement", "training"}, optional
+    goal : {"agreement", "training", "exact-mean"}, optional
         Without a goal, links or a named graph that fit the limits get their default weights, and nothing is ranked.
         Label counts imply "training", unless `learn` or `place` uses them.
     all_hosts : Network, optional
@@ -132,7 +132,7 @@ class Request(Place, Learn, Choice, Problem):  # dataclasses take the fields of 
                 "consensus"
             )
         if self.goal not in (None, *get_args(Goal)):
-            raise InputError("the argument 'goal' must be 'agreement' or 'training'")
+            raise InputError("the argument 'goal' must be 'agreement', 'training' or 'exact-mean'")
         if self.fewest not in (None, *get_args(Fewest)):
             raise InputError(f"the argument 'fewest' is {self.fewest!r}; expected one of {', '.join(get_args(Fewest))}")
         if self.waiting not in get_args(Waiting):
@@ -319,6 +319,7 @@ class Task(Flag):
     AGREEMENT = auto()
     TRAINING = auto()
     TRAINING_ON_NETWORK = auto()
+    EXACT_MEAN = auto()
     LEARN = auto()
 
 
@@ -360,7 +361,7 @@ class Form:
         elif self.for_training:
             self.task, self.size_limit = Task.TRAINING, sizes.TRAINING_RANKING
         else:
-            self.task = Task.AGREEMENT
+            self.task = Task.EXACT_MEAN if request.goal == "exact-mean" else Task.AGREEMENT
             self.size_limit = sizes.PLACEMENT if request.place else sizes.RANKING if self.is_free else sizes.SCHEDULE
 
     def _search(self) -> Search:
@@ -387,7 +388,7 @@ class Form:
         request = self._request
         if self.task is Task.LEARN:
             return False
-        if self.is_free or self.for_training or request.fewest is not None:
+        if self.is_free or self.for_training or self.task is Task.EXACT_MEAN or request.fewest is not None:
             return True
         uses_network = request.optimises or request.renumbers or request.packs_trees or request.omits_hosts
         if request.network is not None and not uses_network:

@@ -16,7 +16,7 @@ from topokit.request.ranking import Fewest
 from topokit.schedule import Schedule
 from topokit.skew import LabelCounts
 
-Goal = Literal["agreement", "training"]
+Goal = Literal["agreement", "training", "exact-mean"]
 
 
 @dataclass(frozen=True, eq=False)

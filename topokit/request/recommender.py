@@ -25,6 +25,7 @@ from topokit.network.steps import Waiting
 from topokit.request.agreement import Agreement
 from topokit.request.caller import Caller
 from topokit.request.chosen import chosen, require_limits
+from topokit.request.exact_mean import ExactMean
 from topokit.request.judge import Judge
 from topokit.request.links import reading_notes, without_values
 from topokit.request.model import Request, Task
@@ -50,6 +51,7 @@ JUDGES: dict[Task, Callable[[Request], Judge]] = {
     Task.AGREEMENT: Agreement,
     Task.TRAINING: Training,
     Task.TRAINING_ON_NETWORK: TrainingOnNetwork,
+    Task.EXACT_MEAN: ExactMean,
 }
 
 
@@ -123,10 +125,12 @@ def recommend(
         The probability that a node fails in a round.
     round_time : callable, optional
         Returns the seconds of a schedule's round on the network. By default, node k runs on the network's node k.
-    goal : {"agreement", "training"}, optional
+    goal : {"agreement", "training", "exact-mean"}, optional
         "training" ranks by `topokit.skew.steady_distance`, and returns a `TrainingRecommendation`. Without
         `max_degree`, it tries up to log2 n peers, or up to all given links, and recommends the number after which more
-        hardly help. Named topologies have at most 32. Default: "training" with `label_counts`, otherwise "agreement".
+        hardly help. Named topologies have at most 32. "exact-mean" ranks the sequences whose product is proved to be
+        the mean by their rounds, and returns an `ExactMeanRecommendation` with a lower bound. It needs reliable links
+        that go both ways. Default: "training" with `label_counts`, otherwise "agreement".
     label_counts : array_like, DataFrame, mapping, str or Path, optional
         Each node's samples per class (see `topokit.skew.as_label_counts`), matched to a graph's nodes by name. Without
         a graph, placed and learned graphs then compete too. They do not affect agreement.
@@ -180,6 +184,8 @@ def recommend(
     2
     >>> recommend("ring", 4, goal="training", max_degree=1).best.max_degree
     1
+    >>> print(recommend("ring", 16, goal="exact-mean", max_degree=1))
+    alternating-pairs is exact after 8 rounds, proved; no sequence is shorter: the graph's diameter is 8
     """
     request = Request.of(
         nodes,
@@ -204,7 +210,7 @@ def recommend(
         **checked(reading),
     )
     warn_of_columns(request.links, reading.get("header"))
-    if not request.form.for_training:
+    if goal is None and not request.form.for_training:
         request = replace(request, goal="agreement")  # without a goal, links that fit the limits would not be ranked
     if (links := request.links) is not None and not links.rounds and is_weighted(links.graph):
         warn_if_weighted(links.graph, "recommend")
@@ -272,7 +278,8 @@ def check(request: Request, other_options: Set[str] = frozenset()) -> None:
     refuse_misfits(request, plots="plot" in other_options)
     pinned_nodes(request)
     if request.label_counts is not None and not (request.form.for_training or request.learn or request.place):
-        why = "agreement does not depend on {label_counts}; to use them, pass {goal=training}"
+        goal = "the exact mean" if request.form.task is Task.EXACT_MEAN else "agreement"
+        why = goal + " does not depend on {label_counts}; to use them, pass {goal=training}"
         request.caller.warn(request.caller.spelled(why))
 
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from itertools import chain
 
 from topokit.kinds.link_losses import LinkLosses
-from topokit.request.model import SEQUENCE_WEIGHTS, Request, Search, Task
+from topokit.request.model import SEQUENCE_WEIGHTS, Request, Scope, Search, Task
 from topokit.request.options import passed
 from topokit.request.sources import sources_for
 
@@ -30,15 +30,46 @@ def refuse_misfits(request: Request, *, plots: bool = False) -> None:
     topokit.request.caller.RefusedError: edges: it only applies with learn: add learn
     """
     groups = (
+        _exact_mean(request),
         _without_effect(request),
         _only_for_training(request, plots),
         _conflicts(request),
         _seconds(request),
         _renumbering(request),
     )
-    # The time limit comes last. Its use depends on the links, which only a valid request may design.
-    for option, why in chain(*groups, _learning(request), _time_limit(request)):
+    # The last two depend on the links, which only a valid request may design.
+    for option, why in chain(*groups, _learning(request), _links_for_exact_mean(request), _time_limit(request)):
         raise request.caller.refusal(option, why)
+
+
+def _exact_mean(r: Request) -> Refusals:
+    """Refuse the options that the exact mean cannot honour."""
+    if r.goal != "exact-mean":
+        return
+    for option in passed(weights=r.weights, active=r.active, learn=r.learn, place=r.place):
+        yield option, "{goal=exact-mean} chooses the rounds and their weights itself: omit this option"
+    if r.rounds_per_step > 1:
+        yield "rounds_per_step", "{goal=exact-mean} finds the rounds that a step needs: omit this option"
+    if any(r.failures):
+        why = "one lost message spoils the exact mean, and these links or nodes fail"
+        yield "goal", why + ": pass {goal=training} or {goal=agreement}, which design for the failures"
+    if r.network is not None or r.fewest == "seconds":
+        why = "the exact mean is designed for few rounds, not for seconds: on a network, pass {goal=agreement}"
+        yield "goal", why + ", whose ranking includes the exact mean along trees (tree-packing)"
+
+
+def _links_for_exact_mean(r: Request) -> Refusals:
+    """Refuse links on which the exact mean cannot be designed."""
+    if r.goal != "exact-mean":
+        return
+    if r.form.scope is Scope.OWN_CHOICE:
+        why = "the exact mean is designed on one fixed graph, and these links are not one"
+        yield "goal", why + ": pass such a graph, or only the number of nodes"
+    if r.graph is not None and r.graph.is_directed():
+        one_way = next(edge for edge in r.graph.edges if not r.graph.has_edge(*edge[::-1]))
+        source, target = (r.graph.nodes[node].get("label", node) for node in one_way)
+        why = f"the exact mean needs links that go both ways, but there is none back from {target} to {source}"
+        yield "goal", why + ": pass only the two-way links, or {goal=agreement}, or {weights=push-sum} without a goal"
 
 
 def _without_effect(r: Request) -> Refusals:

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from topokit.kinds.link_losses import LinkLosses
 from topokit.learned.rounds.search import LEARNED_ROUNDS
-from topokit.request import families, fast_links, on_links
+from topokit.request import exact_mean, families, fast_links, on_links
 from topokit.request.chosen import chosen_candidate
 from topokit.request.model import Request, Scope, Task
 from topokit.request.ranking import LEARNED, Candidate
@@ -71,7 +71,9 @@ def _no_data(request: Request) -> str | None:
 
 SOURCES = (
     Source(families.fastest_of_each, Task.AGREEMENT, Scope.ANY_LINKS),
-    Source(families.exact_sequence, Task.AGREEMENT, Scope.ANY_LINKS, LEARNED, _no_sequence),
+    Source(families.shortest_of_each, Task.EXACT_MEAN, Scope.ANY_LINKS),
+    Source(exact_mean.rounds_on_links, Task.EXACT_MEAN, Scope.GIVEN_LINKS),
+    Source(families.exact_sequence, Task.AGREEMENT | Task.EXACT_MEAN, Scope.ANY_LINKS, LEARNED, _no_sequence),
     Source(families.packed_trees, Task.AGREEMENT, Scope.ANY_LINKS, TREE_PACKING, _no_trees),
     Source(families.closest_of_each, Task.TRAINING, Scope.ANY_LINKS),
     Source(on_links.searched_rounds, Task.TRAINING, Scope.ANY_LINKS, LEARNED_ROUNDS, _no_rounds, searches=True),

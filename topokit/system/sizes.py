@@ -46,6 +46,10 @@ RANKED_PERIOD = SizeLimit("a period in a ranking", 30_000_000, "nonzero weights"
 TRAINING_RANKING = SizeLimit("a ranking for training", 5000, advice="use new random peers, as in epidemic:peers=4")
 TRAINING_ON_NETWORK = SizeLimit("a ranking for training on a network", 500, advice="run `topokit plan`")
 RANKING_ON_LINKS = SizeLimit("a ranking on given links", 5000, advice="choose their weights, such as metropolis")
+# Each round stores the weights of its idle nodes, too.
+EXACT_MEAN = SizeLimit(
+    "the exact mean on given links", 2_000_000, "rounds times nodes", "add links between distant nodes", GraphError
+)
 PLANS = SizeLimit("a ranking of plans", 300_000, advice="count machines, not GPUs, as nodes")
 SEARCH = SizeLimit("a search", 20_000, advice="at this size, the topology random-regular is nearly optimal")
 # The search keeps about twenty dense matrices per round. With six rounds, this is 2,000 nodes.

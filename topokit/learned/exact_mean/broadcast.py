@@ -1,0 +1,209 @@
+"""Search for a short broadcast in which each node sends to a limited number of neighbours per round.
+
+Each round is a matching of informed to uninformed nodes that prefers the nodes of the highest priority. The nodes that
+were informed last, and those that passed the value to them, get a higher priority in the next attempt. The search
+counts attempts, not seconds, so the same seed gives the same broadcast.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import cycle, islice
+from random import Random
+
+import numpy as np
+from scipy import sparse
+from scipy.sparse.csgraph import dijkstra
+
+from topokit.matrix import IntArray
+
+ROOT_EDGES, ROOT_NODES = 24, 8  # the numbers of central edges and nodes from which a broadcast may start
+KEPT_ROOTS = (None, 16, 8, 4)  # each stage of the search continues with so many of the most promising roots
+MAX_ATTEMPTS = 80  # in a stage
+MAX_WORK = 50_000  # the attempts of a stage times the nodes and edges of the graph
+PRIORITY_STEP = 1.0  # in rounds; the mean increase for a node that has delayed an attempt
+
+
+@dataclass(frozen=True)
+class Broadcast:
+    """The rounds in which a value spreads from the roots to all nodes.
+
+    Attributes
+    ----------
+    roots : tuple of int
+        The nodes that have the value at first. They are all linked to each other.
+    senders : list of dict
+        For each round, the sender of each node that gets the value.
+    """
+
+    roots: tuple[int, ...]
+    senders: list[dict[int, int]]
+
+    @property
+    def period(self) -> int:
+        """The rounds that compute the mean along this broadcast."""
+        return _period(self.roots, len(self.senders))
+
+
+def _period(roots: Sequence[int], depth: int) -> int:
+    """Count the rounds towards the roots and back, and the one in which several roots exchange their values."""
+    return 2 * depth + int(len(roots) > 1)
+
+
+def find_broadcast(
+    adjacency: sparse.csr_array, eccentricity: IntArray, peers: int, *, lower_bound: int = 0, seed: int = 0
+) -> Broadcast:
+    """Return the broadcast with the shortest period that the search finds. It stops at the lower bound.
+
+    Examples
+    --------
+    >>> from topokit.graphs.adjacency import adjacency_of_edges
+    >>> path = adjacency_of_edges(4, np.array([[0, 1], [1, 2], [2, 3]]))
+    >>> find_broadcast(path, np.array([3, 2, 2, 3]), peers=1).period
+    3
+    """
+    neighbours = [row.tolist() for row in np.split(adjacency.indices, adjacency.indptr[1:-1])]
+    attempts = MAX_WORK // (len(neighbours) + adjacency.nnz // 2)  # in each stage
+    attempts = min(max(attempts, 1), MAX_ATTEMPTS)
+    rng = Random(seed)
+    central = _central_roots(neighbours, eccentricity, peers)
+    searches = [_Search(adjacency, neighbours, roots, peers) for roots in central]
+    searches.sort(key=lambda search: search.least_period)
+    best = searches[0].attempt(rng)
+    for kept in KEPT_ROOTS:
+        searches = [search for search in searches if search.least_period < best.period][:kept]
+        for search in islice(cycle(searches), attempts):
+            if best.period <= lower_bound:
+                return best
+            if search.least_period < best.period:
+                best = min(best, search.attempt(rng), key=lambda broadcast: broadcast.period)
+        searches.sort(key=lambda search: search.shortest)
+    return best
+
+
+def _central_roots(neighbours: list[list[int]], eccentricity: IntArray, peers: int) -> list[tuple[int, ...]]:
+    """Return central edges, the cliques that grow from them, and central nodes. Higher degrees win ties."""
+    farthest, degree = eccentricity.tolist(), [len(row) for row in neighbours]
+    edges = [(u, v) for u, row in enumerate(neighbours) for v in row if u < v]
+    edges.sort(key=lambda edge: (farthest[edge[0]] + farthest[edge[1]], -degree[edge[0]] - degree[edge[1]]))
+    roots: list[tuple[int, ...]] = list(edges[:ROOT_EDGES])
+    nodes = sorted(range(len(neighbours)), key=lambda node: (farthest[node], -degree[node]))
+    cliques = [_grow_clique(neighbours, edge, peers + 1) for edge in roots]
+    singles = [(node,) for node in nodes[:ROOT_NODES]]
+    return list(dict.fromkeys([*singles, *cliques, *roots]))
+
+
+def _grow_clique(neighbours: list[list[int]], edge: Sequence[int], max_size: int) -> tuple[int, ...]:
+    """Add common neighbours to an edge, those of the highest degree first."""
+    clique = list(edge)
+    common = set(neighbours[edge[0]]).intersection(neighbours[edge[1]])
+    for node in sorted(common, key=lambda node: (-len(neighbours[node]), node)):
+        if node in common and len(clique) < max_size:
+            clique.append(node)
+            common.intersection_update(neighbours[node])
+    return tuple(sorted(clique))
+
+
+class _Search:
+    """The attempts to broadcast from one set of roots.
+
+    Attributes
+    ----------
+    least_period : int
+        No attempt can be shorter, because of the distance to the farthest node.
+    shortest : tuple of int
+        The period of the best attempt so far, and the number of nodes that its last round informs.
+    """
+
+    def __init__(
+        self, adjacency: sparse.csr_array, neighbours: list[list[int]], roots: tuple[int, ...], peers: int
+    ) -> None:
+        self.neighbours, self.roots, self.peers = neighbours, roots, peers
+        distances = dijkstra(adjacency, indices=roots, unweighted=True, min_only=True)
+        self.depth: list[int] = distances.astype(np.int64).tolist()
+        self.least_period = _period(roots, max(self.depth))
+        self.shortest = (2 * len(neighbours), 0)
+        self.priority: list[float] = []
+
+    def attempt(self, rng: Random) -> Broadcast:
+        """Broadcast with the current priorities, and raise those of the nodes that delayed the end."""
+        if not self.priority:
+            self.priority = self._estimate_remaining_rounds(rng)
+        rounds = self._spread()
+        broadcast = Broadcast(self.roots, rounds)
+        if len(self.roots) == 1 and len(rounds[0]) == 1:  # one exchange replaces a message there and one back
+            broadcast = Broadcast((*self.roots, *rounds[0]), rounds[1:])
+        if not rounds:
+            return broadcast
+        delayed = set(rounds[-1])
+        self.shortest = min(self.shortest, (broadcast.period, len(delayed)))
+        for senders in reversed(rounds):
+            delayed.update([sender for node, sender in senders.items() if node in delayed])
+        for node in sorted(delayed):
+            self.priority[node] += 2 * PRIORITY_STEP * rng.random()
+        return broadcast
+
+    def _estimate_remaining_rounds(self, rng: Random) -> list[float]:
+        """Estimate how long each node needs to inform the nodes behind it. A little noise breaks ties."""
+        depth = self.depth
+        remaining = [0.0] * len(depth)
+        for node in sorted(range(len(depth)), key=depth.__getitem__, reverse=True):
+            behind = [remaining[other] for other in self.neighbours[node] if depth[other] > depth[node]]
+            behind.sort(reverse=True)
+            ends = (1 + place // self.peers + rounds for place, rounds in enumerate(behind))
+            remaining[node] = max(ends, default=0) + 0.1 * rng.random()
+        return remaining
+
+    def _spread(self) -> list[dict[int, int]]:
+        """Return the senders of each round, until all nodes are informed."""
+        informed = set(self.roots)
+        newest = list(self.roots)
+        offers: dict[int, list[int]] = defaultdict(list)  # the informed neighbours of each uninformed node
+        rounds = []
+        while len(informed) < len(self.neighbours):
+            for sender in newest:
+                for node in self.neighbours[sender]:
+                    if node not in informed:
+                        offers[node].append(sender)
+            senders = _match(sorted(offers, key=self.priority.__getitem__, reverse=True), offers, self.peers)
+            newest = list(senders)
+            informed.update(newest)
+            for node in newest:
+                del offers[node]
+            rounds.append(senders)
+        return rounds
+
+
+def _match(nodes: list[int], offers: dict[int, list[int]], peers: int) -> dict[int, int]:
+    """Give as many nodes as possible a sender, the first nodes first. A sender serves at most `peers` nodes."""
+    senders: dict[int, int] = {}
+    served: dict[int, list[int]] = defaultdict(list)
+    exhausted: set[int] = set()  # senders that are busy, and whose nodes cannot move to another sender
+    for node in nodes:
+        # Search breadth first for a free sender. On the way, each busy sender would hand one of its nodes on.
+        wanted_by: dict[int, int] = {}
+        queue, free = [node], None
+        for asking in queue:
+            for sender in offers[asking]:
+                if sender in wanted_by or sender in exhausted:
+                    continue
+                wanted_by[sender] = asking
+                if len(served[sender]) < peers:
+                    free = sender
+                    break
+                queue.extend(served[sender])
+            if free is not None:
+                break
+        if free is None:
+            exhausted.update(wanted_by)
+        while free is not None:
+            moved = wanted_by[free]
+            previous = senders.get(moved)
+            senders[moved] = free
+            served[free].append(moved)
+            if previous is not None:
+                served[previous].remove(moved)
+            free = previous
+    return senders

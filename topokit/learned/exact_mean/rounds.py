@@ -1,0 +1,88 @@
+"""Rounds with exact fractions whose product is the mean: along a tree, and in alternating pairs on an even ring."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+
+import networkx as nx
+import numpy as np
+
+from topokit import __version__
+from topokit.learned.exact_mean.broadcast import Broadcast
+from topokit.matrix import Graph, MixingMatrix
+from topokit.schedule import Schedule
+
+TREE_MEAN, RING_PAIRS = "tree-mean", "alternating-pairs"
+
+
+def tree_mean(nodes: int, broadcast: Broadcast) -> Schedule:
+    """Gather the mean at the roots of a broadcast by running it backwards, and then broadcast it.
+
+    On the way to the roots, each node holds the mean of the nodes that it has heard from, and its message is weighted
+    by their number. The rounds are row-stochastic: only a whole period preserves the mean.
+
+    Examples
+    --------
+    >>> schedule = tree_mean(3, Broadcast((0, 1), [{2: 1}]))
+    >>> (schedule.round(2) @ (schedule.round(1) @ (schedule.round(0) @ [0, 3, 9]))).round(9).tolist()
+    [4.0, 4.0, 4.0]
+    """
+    sizes = [1] * nodes  # the number of initial values in each node's mean
+    rounds = []
+    for senders in reversed(broadcast.senders):
+        children = defaultdict(list)
+        for child, parent in senders.items():
+            children[parent].append(child)
+        rounds.append(_weighted_means({parent: [parent, *own] for parent, own in children.items()}, sizes))
+        for child, parent in senders.items():
+            sizes[parent] += sizes[child]
+    if len(broadcast.roots) > 1:
+        rounds.append(_weighted_means(dict.fromkeys(broadcast.roots, broadcast.roots), sizes))
+    for senders in broadcast.senders:
+        rounds.append(_weighted_means({child: [parent] for child, parent in senders.items()}, sizes))
+    provenance = {"topology": TREE_MEAN, "topokit": __version__}
+    if len(rounds) == 1:  # all nodes are roots
+        return Schedule.cyclic(rounds, provenance=provenance)
+    return Schedule.cyclic(rounds, mixing="row-stochastic", provenance=provenance)
+
+
+def _weighted_means(sources: Mapping[int, Sequence[int]], sizes: Sequence[int]) -> MixingMatrix:
+    """Return the round in which some nodes take the mean of their sources, weighted by size. The others are idle."""
+    entries = []
+    for target, group in sources.items():
+        total = sum(sizes[source] for source in group)
+        entries += [(target, source, sizes[source], total) for source in group]
+    idle = np.delete(np.arange(len(sizes)), list(sources))
+    ones = np.ones_like(idle)
+    columns = np.hstack([np.transpose(entries), [idle, idle, ones, ones]])
+    return MixingMatrix.from_quotients(len(sizes), *columns)
+
+
+def is_even_ring(graph: Graph) -> bool:
+    """Return whether a connected graph is a ring with an even number of nodes."""
+    return len(graph) % 2 == 0 and all(degree == 2 for _, degree in graph.degree)
+
+
+def alternating_pairs(ring: Graph) -> Schedule:
+    """Average a ring of 2k nodes in k symmetric rounds, in which each node alternates between its two neighbours.
+
+    The neighbour's weight is 1/2, 2/3, ..., (k - 1)/k, and finally 1/2.
+
+    Examples
+    --------
+    >>> schedule = alternating_pairs(nx.cycle_graph(6))
+    >>> schedule.period, schedule.claims.exact_averaging
+    (3, True)
+    """
+    nodes = len(ring)
+    order = np.array([node for node, _ in nx.find_cycle(ring, 0)])
+    weights = [*((t, t + 1) for t in range(1, nodes // 2)), (1, 2)]
+    rounds = []
+    for t, (numerator, denominator) in enumerate(weights):
+        own = np.roll(order, t % 2)
+        partner = own.reshape(-1, 2)[:, ::-1].ravel()
+        numerators = np.repeat([denominator - numerator, numerator], nodes)
+        target, source = np.tile(own, 2), np.concatenate([own, partner])
+        rounds.append(MixingMatrix.from_quotients(nodes, target, source, numerators, denominator))
+    return Schedule.cyclic(rounds, provenance={"topology": RING_PAIRS, "topokit": __version__})

@@ -1,0 +1,169 @@
+"""The ranking for the exact mean: the shortest sequences whose product is proved to be the mean."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from typing import Any
+
+import numpy as np
+from scipy import sparse
+
+from topokit.convergence.messages import busiest_messages
+from topokit.designer import design
+from topokit.errors import count
+from topokit.graphs.adjacency import adjacency_of_edges
+from topokit.graphs.messages import require_connected
+from topokit.learned.exact_mean.bounds import LowerBound, bound_from_peers, bound_on_links, eccentricities
+from topokit.learned.exact_mean.broadcast import find_broadcast
+from topokit.learned.exact_mean.rounds import RING_PAIRS, TREE_MEAN, alternating_pairs, is_even_ring, tree_mean
+from topokit.matrix import Graph, IntArray
+from topokit.request.agreement import Agreement
+from topokit.request.model import Request
+from topokit.request.ranking import Candidate, Recommendation, described, misfit
+from topokit.schedule import Schedule
+from topokit.system.sizes import EXACT_MEAN
+
+HYPERCUBE = "one-peer-hypercube"
+
+
+@dataclass(frozen=True, kw_only=True)
+class ExactMeanRecommendation(Recommendation):
+    """A ranking of sequences whose product is the mean. A candidate's ``settings`` run one period in every step.
+
+    Attributes
+    ----------
+    lower_bound : LowerBound
+        The ``rounds`` below which no sequence within the limits gives the mean, and the ``reason``. For a number of
+        nodes without a limit on the peers, it holds for as many peers as the best candidate has.
+    """
+
+    lower_bound: LowerBound
+
+    @property
+    def reaches_bound(self) -> bool:
+        """Whether the best candidate is proved to have the fewest rounds."""
+        return self.best is not None and self.best.rounds == self.lower_bound.rounds
+
+    def bound_sentence(self) -> str:
+        """Return one sentence with the lower bound and its reason."""
+        if self.reaches_bound:
+            return f"no sequence is shorter: {self.lower_bound.reason}"
+        return f"every sequence needs at least {count(self.lower_bound.rounds, 'round')}: {self.lower_bound.reason}"
+
+    def sentence(self) -> str:
+        """Return one sentence that names the best sequence, its rounds and the lower bound."""
+        if self.best is None:
+            return super().sentence()
+        return f"{self.best.label} is {self.best.why}; {self.bound_sentence()}"
+
+
+class ExactMean(Agreement):
+    """Ranks the sequences that are proved to be exact by their rounds, or by their messages."""
+
+    def __init__(self, request: Request) -> None:
+        super().__init__(request)
+        self.fewest = request.fewest or "rounds"
+        self.peers = min(request.max_degree or request.possible_peers, request.possible_peers)
+        if request.graph is not None:
+            require_connected(request.graph)
+
+    @property
+    def graph(self) -> Graph:
+        """The given links."""
+        assert self.request.graph is not None
+        return self.request.graph
+
+    @cached_property
+    def adjacency(self) -> sparse.csr_array:
+        """The adjacency matrix of the given links."""
+        return adjacency_of_edges(self.request.nodes, np.array(self.graph.edges)).astype(np.float64)
+
+    @cached_property
+    def eccentricity(self) -> IntArray:
+        """Each node's distance to the farthest node on the given links."""
+        # The first node's is at most the diameter, so a period that is too long is refused before the others are known.
+        EXACT_MEAN.check(self.request.nodes * int(eccentricities(self.adjacency, first=1)[0]))
+        return eccentricities(self.adjacency)
+
+    @cached_property
+    def bound_on_links(self) -> LowerBound:
+        """The lower bound on the given links."""
+        return bound_on_links(self.graph, self.adjacency, int(self.eccentricity.max()), self.peers)
+
+    def counted(self, name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
+        """Return the candidate of a schedule, with the rounds and the messages of one period."""
+        found = described(name, parameters, schedule)
+        period, rule = schedule.period, schedule.rule
+        if period is None or not found.exact:
+            return self.judged(found)
+        return self.judged(
+            replace(
+                found,
+                rounds=period,
+                score=busiest_messages(rule, period),
+                messages_per_round=sum(map(rule.messages, range(period))) / period / schedule.nodes,
+                settings={"rounds_per_step": period},
+            )
+        )
+
+    def judged(self, found: Candidate) -> Candidate:
+        """Rank a candidate only if it is proved to be exact, and fits the limits."""
+        against = self._misfit(found)
+        if against is not None:
+            return replace(found, ranked=False, why=against, rounds=None, score=None)
+        if self.all_to_all(found):
+            return replace(found, why=self.why(found))
+        return replace(found, why=f"exact after {count(found.period or 0, 'round')}, proved")
+
+    def _misfit(self, found: Candidate) -> str | None:
+        request = self.request
+        if found.exact is False:
+            return "not exact"
+        if found.exact is None:
+            return "not proved to be exact"
+        if found.schedule is not None and found.schedule.copies > 1:
+            return misfit(found, None, undirected=False)
+        if request.undirected and not found.symmetric:
+            return request.caller.spelled("its rounds are not symmetric, which {undirected} requires")
+        # Single rounds may be row-stochastic, which `misfit` would refuse in a schedule.
+        return misfit(replace(found, schedule=None), request.max_degree, undirected=False)
+
+    def ranking(self) -> ExactMeanRecommendation:
+        """Rank the candidates that were added, and bound the rounds of all others."""
+        request = self.request
+        if request.form.is_free:
+            peers = self.peers
+            if peers == request.possible_peers and self.leader is not None:  # all-to-all is ranked last
+                peers = self.leader.max_degree or peers
+            bound = bound_from_peers(request.nodes, peers, symmetric=request.undirected)
+        else:
+            bound = self.bound_on_links
+        return ExactMeanRecommendation(
+            request.nodes, tuple(self.found), fewest=self.fewest, on_links=not request.form.is_free, lower_bound=bound
+        )
+
+
+def rounds_on_links(judge: ExactMean) -> Iterator[Candidate]:
+    """Yield the rounds along a tree, which every connected graph has, and the shorter ones of special graphs."""
+    request, graph, bound = judge.request, judge.graph, judge.bound_on_links
+    if is_even_ring(graph):
+        yield judge.try_build(RING_PAIRS, {}, partial(alternating_pairs, graph))
+        if judge.fewest == "rounds":  # they reach the diameter, and a tree needs twice as many
+            return
+    if _contains_hypercube(graph):
+        yield judge.try_build(HYPERCUBE, {}, partial(design, HYPERCUBE, request.nodes))
+    judge.say("searching for a tree")
+    broadcast = find_broadcast(
+        judge.adjacency, judge.eccentricity, judge.peers, lower_bound=bound.rounds, seed=request.seed
+    )
+    EXACT_MEAN.check(request.nodes * broadcast.period)
+    yield judge.try_build(TREE_MEAN, {}, partial(tree_mean, request.nodes, broadcast))
+
+
+def _contains_hypercube(graph: Graph) -> bool:
+    """Return whether all nodes whose numbers differ in one bit are linked."""
+    nodes = len(graph)
+    bits = [1 << k for k in range(nodes.bit_length() - 1)]
+    return nodes.bit_count() == 1 and all(graph.has_edge(node, node ^ bit) for node in graph for bit in bits)
