@@ -16,6 +16,7 @@ from topokit.analysis.timeline import Timeline
 from topokit.analysis.without import losing_later, survivors_of, with_loss
 from topokit.convergence.averaging import AveragingProof
 from topokit.convergence.failures import DIVERGES, diverges, with_worst_case
+from topokit.convergence.steps import needs_whole_steps
 from topokit.errors import InputError, ScheduleError, located, warn_of
 from topokit.facts import warn_of_columns
 from topokit.graphs.edge_weights import warn
@@ -108,8 +109,8 @@ def analyze(
         The memory of the steady distance. Default: 0.98 if `topokit.recommend` designed a schedule on given links, and
         otherwise 0.9.
     rounds_per_step : int, default 1
-        The rounds after each training step, for the steady distance and the costs per step. Several imply the goal
-        "training", unless you pass the other.
+        The rounds after each training step, for the steady distance and the costs per step. A step is judged by the
+        product of its rounds. Several imply the goal "training", unless you pass the other.
     **keywords
         The keywords of `topokit.as_schedule` for the input, such as ``without`` and ``link_failures``.
         By default, a graph's links fail at its own rates. A schedule or a connected graph without failures and label
@@ -139,9 +140,9 @@ def analyze(
 
     Notes
     -----
-    The convergence rates describe x <- W x with doubly stochastic W. If each node keeps two copies, they describe the
-    first copy. For push-sum and push-pull schedules, the report has their structure and the metrics specific to those
-    algorithms.
+    The convergence rates describe x <- W x with doubly stochastic W, or with row-stochastic rounds whose product over
+    a period is doubly stochastic. If each node keeps two copies, they describe the first copy. For push-sum and
+    push-pull schedules, the report has their structure and the metrics specific to those algorithms.
 
     Up to 1,000 nodes, the analysis takes about a second. For larger schedules that are neither circulant nor symmetric,
     metrics are computed iteratively without forming a matrix product, or are omitted with a note.
@@ -208,7 +209,9 @@ def lazy_report(
     report = Report.of(schedule.rule, name=name, seed=seed, optimality=optimality, trees=trees, notes=schedule.notes)
     report = report.having(_memory=memory, _rounds_per_step=rounds_per_step)
     if counts is not None:
-        report = report.having(disagreement=data_disagreement(schedule, counts), _label_counts=counts)
+        report = report.having(_label_counts=counts)
+        if not needs_whole_steps(schedule.rule):  # the disagreement has a gradient step before each round
+            report = report.having(disagreement=data_disagreement(schedule, counts))
     if (rule := schedule.origin.weights) not in (None, "given"):
         report = report.having(weighting=rule)
     if isinstance(schedule.rule, Failing) and report.failures is not None:

@@ -99,8 +99,8 @@ class Costs(Rates):
 
     @cached_property
     def amplifies(self) -> bool:
-        """Whether a single round can increase the consensus error, which makes a schedule unfit for training."""
-        return amplifies(self._rule)
+        """Whether the rounds of a step can increase the consensus error, which makes a schedule unfit for training."""
+        return amplifies(self._rule, self._rounds_per_step)
 
     @property
     def _diverges(self) -> bool:

@@ -12,7 +12,7 @@ import numpy as np
 from topokit.analysis.figures import Column, figure
 from topokit.analysis.structure import Structure
 from topokit.convergence import FACTOR
-from topokit.convergence.averaging import AveragingProof, prove_exact_averaging, worst_case_rounds
+from topokit.convergence.averaging import AveragingProof, prove_exact_averaging, simulated_rounds, worst_case_rounds
 from topokit.convergence.expectation import Expectation, expectation_or_reason
 from topokit.convergence.failures import UnderFailures, gap_under_failures, under_failures
 from topokit.convergence.perron import perron_vector
@@ -82,10 +82,15 @@ class Rates(Structure):
         vars(self)["_is_lower_bound"] = True
         self._note(LOWER_BOUND)
 
+    @property
+    def _has_long_run_rate(self) -> bool:
+        """Whether the rates come from an eigenvalue of the period, because single rounds are not doubly stochastic."""
+        return self._one_sided and not self.exact_averaging
+
     @cached_property
     def slem(self) -> float | None:
         """Second largest eigenvalue modulus of W, if the period is one round. For longer periods, see `rounds`."""
-        if self._one_sided and self.eigenvalues is not None:
+        if self._has_long_run_rate and self.eigenvalues is not None:
             return max(abs(value) for value in self.eigenvalues[1:])
         return None if self.spectrum is None else self.spectrum.slem
 
@@ -117,7 +122,7 @@ class Rates(Structure):
         """
         if not (self._cycle and (self._plain or self._one_sided)) or self.nodes > DENSE_LIMIT:
             return None
-        if self._plain and self.exact_averaging:
+        if self.exact_averaging:
             return (1.0, *[0.0] * (self.nodes - 1))
         values = eigenvalues(self._cycle) if self._plain else reversible_eigenvalues(self._cycle)
         if values is None:
@@ -144,7 +149,7 @@ class Rates(Structure):
             return f"{gap:.4g} per round, in expectation"
         if self.slem is not None and self.beta is not None:
             return f"{gap:.4g} (SLEM {factor(self.slem)}, beta {factor(self.beta)})"
-        if self._one_sided:
+        if self._has_long_run_rate:
             return f"{gap:.4g} per round, in the long run"
         if gap > 1 - (self.contraction_per_round or 0) + CLOSE and not self._is_lower_bound:
             return f"{gap:.4g} per round, on average until the error is {FACTOR} times smaller"
@@ -236,7 +241,7 @@ class Rates(Structure):
 
         If only the columns or only the rows sum to 1, it is the factor in the long run, ``|lambda_2| ** (1 / period)``.
         """
-        if self._one_sided:
+        if self._has_long_run_rate:
             return self._attempt(RATE, asymptotic_rate, self._cycle) if self.slem is None else self.slem
         if self._norm is None:
             return self.contraction
@@ -251,7 +256,9 @@ class Rates(Structure):
         """Rounds needed to reduce the consensus error 1000-fold in the worst case."""
         if self._plain and not self.connected:
             return None
-        if self._one_sided:
+        if self._averages_by_product and self._needs_all_exact_rounds():
+            return self.exact_after
+        if self._one_sided or self._averages_by_product:
             push_sum = self.mixing == "column-stochastic"
             return self._attempt("the worst case", rounds_to_agree, self._cycle, FACTOR, push_sum=push_sum)
         if not self._averages:
@@ -265,6 +272,10 @@ class Rates(Structure):
                 f"the worst-case consensus error did not drop {FACTOR}-fold in any number of rounds that was tried"
             )
         return worst
+
+    def _needs_all_exact_rounds(self) -> bool:
+        """Return whether even random values agree only when the mean is exact. This needs no dense product."""
+        return self.exact_after is not None and simulated_rounds(self._rule, FACTOR) == self.exact_after
 
     @cached_property
     def gap_per_round(self) -> float | None:
@@ -324,7 +335,8 @@ class Rates(Structure):
         per_period = "" if self.period == 1 else f"{factor(self.contraction)} per period, "
         if self.contraction_per_round and not 1e-299 < self.contraction < 1e299:  # beyond the range of floats
             per_period = f"{Decimal(self.contraction_per_round) ** self.period:.4g} per period, "
-        return f"{per_period}{factor(self.contraction_per_round)} per round"
+        in_long_run = " in the long run" if self._has_long_run_rate else ""
+        return f"{per_period}{factor(self.contraction_per_round)} per round{in_long_run}"
 
     @cached_property
     @figure("expected contraction")

@@ -16,6 +16,7 @@ from topokit.analysis.report import Report
 from topokit.convergence import FACTOR, averaging
 from topokit.convergence.failures import under_failures, with_worst_case
 from topokit.convergence.push_sum import one_sided, worst_case_of_any
+from topokit.convergence.steps import needs_whole_steps
 from topokit.errors import InputError, warn_of
 from topokit.facts import warn_of_columns
 from topokit.graphs.edge_weights import warn_if_weighted
@@ -440,7 +441,8 @@ def _period(schedule: Schedule) -> tuple[Any, int]:
 
 
 def _warn_if_one_sided(period: Any, what: str, copies: int = 1) -> None:
-    if (rule := one_sided(period, copies)) is not None:
+    rule = one_sided(period, copies)
+    if rule is not None and not needs_whole_steps(rule):
         warnings.warn(
             f"{what} compares the weights with those of the exact mean, which does not show how fast {rule.mixing} "
             "rounds agree; use topokit.spectral_gap or topokit.worst_case_rounds",

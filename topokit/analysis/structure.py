@@ -68,7 +68,7 @@ class Structure:
     _unknown: Mapping[str, str] = MappingProxyType({})  # the note on each metric that could not be computed
     _random = False  # whether rounds are random
     _plain = False  # whether rounds are x <- W x with doubly stochastic W, as all convergence rates assume
-    _averages = False  # whether the period is `_plain`, or has two copies per node and averages the first
+    _averages = False  # whether a period preserves the mean, or has two copies per node and averages the first
 
     @classmethod
     def of(cls, rule: Kind, **known: Any) -> Self:
@@ -89,8 +89,11 @@ class Structure:
         vars(r).update(_cycle=rule.rounds, period=rule.period)
         vars(r).update({what: what not in r.faults for what in (*EXPECTED, "connected")})
         plain = r.copies == 1 and r.doubly_stochastic is True
-        vars(r).update(_plain=plain, _averages=plain or (r.copies == 2 and averages(rule)))
-        if not r._averages and not r._one_sided and r.mixing != "push-pull":
+        by_period = r.mixing == "row-stochastic" or r.copies == 2  # single rounds need not be doubly stochastic
+        vars(r).update(_plain=plain, _averages=plain or (by_period and averages(rule)))
+        if r._averages:
+            return r
+        if not r._one_sided and r.mixing != "push-pull":
             r._note("a row or column does not sum to 1, so the convergence rates of plain averaging do not apply")
         elif r._one_sided and r.mixing == "row-stochastic":
             r._note("the columns do not sum to 1, so the nodes agree on a weighted mean, and not on the mean")
@@ -101,6 +104,11 @@ class Structure:
         """Whether the weights of a period are nonnegative, and only their columns or only their rows sum to 1."""
         declared = self.copies == 1 and self.mixing in ("column-stochastic", "row-stochastic")
         return bool(declared and self.period and self.nonnegative and not self.doubly_stochastic)
+
+    @property
+    def _averages_by_product(self) -> bool:
+        """Whether single rounds change the mean, but the product of a period preserves it."""
+        return self._averages and self.copies == 1 and not self._plain
 
     def _note(self, text: str) -> None:
         if text not in self.notes:

@@ -25,6 +25,7 @@ import numpy as np
 from scipy import sparse
 
 from topokit.convergence.stability import MOST_STEPS, SHRINK, TARGET, Scaling, scaling_for, smallest_in_step
+from topokit.convergence.steps import needs_whole_steps
 from topokit.errors import InputError
 from topokit.kinds import Kind
 from topokit.kinds.steps import Product, check_rounds_per_step, period_in_steps, rounds_of_step
@@ -77,13 +78,13 @@ def drift_rule(rule: Kind, name: str, *, scale_weights: bool = True, rounds_per_
     Parameters
     ----------
     rule : Kind
-        Doubly stochastic rounds, with one copy of the model per node.
+        Rounds whose steps preserve the mean, with one copy of the model per node.
     name : str
         The schedule's name, for the error message.
     scale_weights : bool
         Whether to scale the weights towards the identity where that allows a larger gain. The smallest eigenvalue is
         then at least -1/3, and weights above 1/2 shrink until the gain is 1/4, usually by at most a third. A
-        period that averages exactly keeps such weights.
+        period that averages exactly keeps such weights. Rounds that preserve the mean only together are not scaled.
     rounds_per_step : int
         The rounds that follow each step. The scale applies to each of them.
 
@@ -99,11 +100,13 @@ def drift_rule(rule: Kind, name: str, *, scale_weights: bool = True, rounds_per_
     0.495
     """
     steps = Steps(rule, check_rounds_per_step(rounds_per_step))
-    found = _with_best_scale(steps) if scale_weights else DriftRule(Scaling(), steps.largest_gain(1.0))
+    can_scale = not needs_whole_steps(rule)  # the product of such rounds would no longer preserve the mean
+    is_scaled = scale_weights and can_scale
+    found = _with_best_scale(steps) if is_scaled else DriftRule(Scaling(), steps.largest_gain(1.0))
     if found.limit < LEAST_LIMIT:
         advice = (
             "train without it, or use a fixed undirected graph or 'one-peer-exponential'"
-            if scale_weights
+            if scale_weights or not can_scale
             else "turn on the scaling of the weights"
         )
         raise UncorrectableError(f"the drift correction is unstable on {name}, even with a small gain; {advice}")

@@ -16,7 +16,7 @@ steps use the same simulation, `stays_bounded`, with their own equations.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from math import floor, inf
@@ -25,11 +25,11 @@ from typing import Any, TypeAlias
 import numpy as np
 from scipy import sparse
 
+from topokit.convergence.steps import preserves_mean, reliable_runs, without_failures
 from topokit.graphs.adjacency import as_csr, largest_row_sum
 from topokit.kinds import Cyclic, Kind, Sampled
-from topokit.kinds.failing import Failing
 from topokit.kinds.faults import first_fault
-from topokit.kinds.steps import rounds_of_step
+from topokit.kinds.steps import MOST_ROUNDS_PER_STEP, Product, rounds_of_step
 from topokit.matrix import FloatArray, MixingMatrix
 from topokit.spectral import DENSE_LIMIT, Interval, is_symmetric
 from topokit.spectral.groups import group_shape, group_symbol
@@ -52,10 +52,10 @@ EXPLODED = 200.0  # with noise of size 1 in each step, stable values stay below 
 FLAT = 0.001  # the learning rate times the curvature in a flat direction of the loss
 SHRINK = 0.9  # the ratio of two scales that are tried
 
-POWER_STEPS = 30  # of the iteration that looks for an error that a round amplifies
-AMPLIFIES = (
-    "single rounds of this schedule amplify the differences between the nodes, which each training step adds, so "
-    "training can diverge; use it only to agree on values, and choose a schedule with `topokit design --for training`"
+POWER_STEPS = 30  # of the iteration that looks for an error that a step amplifies
+AMPLIFIES_ROUNDING = (
+    "single rounds of this schedule amplify the rounding errors of the messages, so training can diverge; omit the "
+    "message dtype"
 )
 
 Mix: TypeAlias = Callable[[Any], Any]  # applies the rounds of a step to an array with one value per node
@@ -180,7 +180,7 @@ def overlap_scaling(rule: Kind, *, mixed_momentum: bool) -> Scaling:
     return scaling_for(rule, THRESHOLD, TARGET)
 
 
-def cause_of_divergence(rule: Kind, name: str) -> str:
+def cause_of_divergence(rule: Kind, name: str, rounds_per_step: int = 1) -> str:
     """Say why the weights are a likely cause of a run's divergence. Return an empty string if they are not.
 
     Examples
@@ -189,6 +189,8 @@ def cause_of_divergence(rule: Kind, name: str) -> str:
     >>> cause_of_divergence(design("torus", 16).rule, "the torus")  # doctest: +ELLIPSIS
     'a likely cause is that the torus has the smallest eigenvalue -0.6, which limits the learning rate; ...'
     """
+    if rounds_per_step > 1 and _is_stable(rule, 1.0, SUSPECT, 0.0, rounds_per_step):
+        return ""
     fault = scaling_for(rule, SUSPECT, SUSPECT).fault
     if not fault:
         return ""
@@ -198,28 +200,55 @@ def cause_of_divergence(rule: Kind, name: str) -> str:
     )
 
 
-def amplifies(rule: Kind) -> bool:
-    """Return whether a single doubly stochastic round can increase the consensus error. That needs a negative weight.
+def amplifies(rule: Kind, rounds_per_step: int = 1) -> bool:
+    """Return whether a step that preserves the mean can increase the consensus error. That needs a negative weight.
 
     Examples
     --------
     >>> from topokit import design
-    >>> amplifies(design("chebyshev", 12, graph="ring").rule), amplifies(design("star", 12, weights="laplacian").rule)
-    (True, False)
+    >>> chebyshev = design("chebyshev:graph=ring,rounds=4", 16).rule
+    >>> amplifies(chebyshev), amplifies(chebyshev, 4), amplifies(design("star", 12, weights="laplacian").rule)
+    (True, False, False)
     """
-    base = rule.base if isinstance(rule, Failing) else rule
-    if not isinstance(base, Cyclic | Sampled) or base.copies > 1 or base.mixing != "doubly-stochastic":
+    reliable = without_failures(rule)
+    if not isinstance(reliable, Cyclic | Sampled) or not preserves_mean(reliable, rounds_per_step):
         return False
-    return first_fault(base.rounds, "nonnegative") is not None and any(map(_amplifies_an_error, base.rounds))
+    if first_fault(reliable.rounds, "nonnegative") is None:
+        return False
+    return any(_amplifies_an_error(run) for run in reliable_runs(rule, rounds_per_step))
 
 
-def _amplifies_an_error(W: MixingMatrix) -> bool:
-    """Look for an error that W increases, by the power iteration on W'W."""
-    error = np.random.RandomState(0).standard_normal(W.nodes)
-    forward, backward = W.operator, W.operator.T
+def note_on_amplification(rule: Kind, rounds_per_step: int, *, has_rounded_messages: bool = False) -> str:
+    """Say that training can diverge if a step amplifies errors, or else return an empty string.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> note_on_amplification(design("chebyshev:graph=ring,rounds=4", 16).rule, 1)  # doctest: +ELLIPSIS
+    'single rounds of this schedule amplify ...; use it with 4 rounds per step, or choose a schedule with ...'
+    """
+    if not amplifies(rule, rounds_per_step):
+        if has_rounded_messages and amplifies(rule):  # unlike gradient steps, rounding adds an error in every round
+            return AMPLIFIES_ROUNDING
+        return ""
+    use = "only to agree on values, and"
+    if rule.period is not None and rule.period <= MOST_ROUNDS_PER_STEP and not amplifies(rule, rule.period):
+        use = f"with {rule.period} rounds per step, or"
+    return (
+        "single rounds of this schedule amplify the differences between the nodes, which each training step adds, so "
+        f"training can diverge; use it {use} choose a schedule with `topokit design --for training`"
+    )
+
+
+def _amplifies_an_error(rounds: Sequence[MixingMatrix]) -> bool:
+    """Look for an error that the product P of the rounds increases, by the power iteration on P'P."""
+    error = np.random.RandomState(0).standard_normal(rounds[0].nodes)
+    forward = Product([W.operator for W in rounds])
+    backward = forward.transpose()
     for _ in range(POWER_STEPS):
         error -= error.mean()
-        if (size := np.linalg.norm(error)) < 1e-9:  # only rounding errors are left
+        size = np.linalg.norm(error)
+        if size < 1e-9:  # only rounding errors are left
             return False
         mixed = forward @ (error / size)
         if np.linalg.norm(mixed) > 1 + 1e-6:
@@ -228,7 +257,7 @@ def _amplifies_an_error(W: MixingMatrix) -> bool:
     return False
 
 
-def _is_stable(rule: Kind, scale: float, eigenvalue: float, momentum: float) -> bool:
+def _is_stable(rule: Kind, scale: float, eigenvalue: float, momentum: float, rounds_per_step: int = 1) -> bool:
     """Simulate overlapped steps with the scaled rounds, at the largest learning rate that `eigenvalue` allows."""
     rate = (1 + eigenvalue) * (1 + momentum * eigenvalue)
 
@@ -236,7 +265,7 @@ def _is_stable(rule: Kind, scale: float, eigenvalue: float, momentum: float) -> 
         m = momentum * mix(m) + rate * x + noise
         return mix(x) - m, m
 
-    return stays_bounded(rule, step, 2, scale=scale, steps=FEWEST_STEPS)
+    return stays_bounded(rule, step, 2, scale=scale, steps=FEWEST_STEPS, rounds_per_step=rounds_per_step)
 
 
 def quasi_global_instability(

@@ -13,6 +13,7 @@ from topokit.convergence.acid import acid_constants
 from topokit.convergence.averaging import AveragingProof, prove_exact_averaging
 from topokit.convergence.expectation import expected_contraction
 from topokit.convergence.proofs.exact import LONG
+from topokit.convergence.steps import rounds_to_preserve_mean
 from topokit.errors import ConvergenceError, ScheduleError
 from topokit.kinds import Cyclic, Drawn, Kind, Pairwise, Sampled, Teleport
 from topokit.kinds.failing import Failing
@@ -162,8 +163,13 @@ def _where(kind: Kind, name: str) -> str:
 
 
 def averages(kind: Kind) -> bool:
-    """Return whether a schedule is meant for plain averaging, x <- W x. With two copies, the first is the result."""
-    return kind.mixing == "doubly-stochastic" or (kind.mixing == "row-stochastic" and kind.copies == 2)
+    """Return whether a schedule is meant for plain averaging, x <- W x. With two copies, the first is the result.
+
+    With one copy, rounds whose columns do not sum to 1 count if their period preserves the mean.
+    """
+    if kind.mixing != "row-stochastic":
+        return kind.mixing == "doubly-stochastic"
+    return kind.copies == 2 or rounds_to_preserve_mean(kind) is not None
 
 
 def _proof(kind: Cyclic) -> AveragingProof | None:

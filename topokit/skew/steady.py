@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from topokit.convergence.expectation import expected_contraction
+from topokit.convergence.steps import why_mean_changes
 from topokit.errors import ConvergenceError, InputError
 from topokit.kinds import Drawn, Kind, Pairwise, Teleport, Trees
 from topokit.kinds.failing import Failing
@@ -45,6 +46,8 @@ MOST_WORK = 1e9  # limit on the multiplications that reduce an error, which also
 FEWEST_DRAWS, MOST_DRAWS = 32, 400  # random rounds in a measurement
 DRAWN_NODES = 2**15  # nodes times random rounds, up to which more are drawn to reduce an error
 DENSE_GAIN = 8  # a dense matrix multiplies at least this many times faster per entry than a sparse one
+
+ROUNDS_OPTION = "--rounds-per-step {0} (in Python, rounds_per_step={0})"
 
 
 class Estimate(NamedTuple):
@@ -182,7 +185,7 @@ def memory_for(schedules: Iterable[Schedule], memory: float | None) -> tuple[flo
 
 
 def notes_on_steps(schedules: Iterable[Schedule], rounds_per_step: int) -> list[str]:
-    """Return a note if a schedule was designed for several rounds per step, but is measured with one.
+    """Return a note if a schedule's step changes the mean, or has one round although it was designed for several.
 
     Examples
     --------
@@ -190,12 +193,17 @@ def notes_on_steps(schedules: Iterable[Schedule], rounds_per_step: int) -> list[
     >>> notes_on_steps([design("ring", 4)], 1)
     []
     """
-    return [
-        f"the steady distance is for one round per step, but {schedule.name} was designed for {designed}; pass "
-        f"--rounds-per-step {designed} (in Python, rounds_per_step={designed})"
-        for schedule in schedules
-        if rounds_per_step == 1 and (designed := schedule.origin.rounds_per_step)
-    ]
+    notes = []
+    for schedule in schedules:
+        designed = schedule.origin.rounds_per_step
+        if why := why_mean_changes(schedule.rule, rounds_per_step, ROUNDS_OPTION):
+            notes.append(f"in training, {schedule.name} {why}")
+        elif rounds_per_step == 1 and designed:
+            notes.append(
+                f"the steady distance is for one round per step, but {schedule.name} was designed for {designed}; pass "
+                f"{ROUNDS_OPTION.format(designed)}"
+            )
+    return notes
 
 
 def distance_cell(value: float | None, error: float | None) -> float | Mean | None:

@@ -29,14 +29,18 @@ class LongWaits:
     ----------
     can_overlap : bool
         Whether `GossipMixer.start` would return before the messages have arrived.
+    needs_whole_steps : bool
+        Whether the schedule preserves the mean only with all rounds of a step, and without rounding.
     """
 
-    def __init__(self, settings: Settings, *, can_overlap: bool) -> None:
+    def __init__(self, settings: Settings, *, can_overlap: bool, needs_whole_steps: bool = False) -> None:
         remedies = [] if settings.message_dtype == "int8" else ['pass message_dtype="int8"']
         if settings.rounds_per_step > 1:
             remedies.append("lower rounds_per_step=")
         elif can_overlap:
             remedies.append("use start() and finish() instead of mix() in your own loop (overlap=True in gossip())")
+        if needs_whole_steps:
+            remedies = ["use a doubly stochastic schedule with fewer rounds per step"]
         self._remedy = ", and ".join(remedies) or "raise every="
         self._has_told = False
         self._rounds = 0

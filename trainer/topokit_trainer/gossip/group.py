@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from topokit.convergence.steps import needs_whole_steps
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.compressed import CompressedRounds
@@ -76,7 +77,9 @@ class GossipGroup(FixedGroup):
             self._guard.remember_buffers()
         self._finite = FiniteOnly(world.process)
         self._equal_steps = EqualSteps(replica.mixed_parameters(), self.coordinator)
-        self._long_waits = LongWaits(self._settings, can_overlap=not world.crowded)
+        self._long_waits = LongWaits(
+            self._settings, can_overlap=not world.crowded, needs_whole_steps=needs_whole_steps(schedule.rule)
+        )
         self._round_in_step = 0  # `rounds` counts a step's rounds only when all of them are complete
         self._started_step = -1  # the step count at the last call of `start`
         self._updates_at_start = (0, 0)

@@ -68,6 +68,7 @@ class GossipMixer(Mixer[FixedGroup]):
         The number of optimizer steps between two rounds. Default: 1, or 30 with outer steps.
     rounds_per_step : int
         The consecutive rounds of plain gossip in each call of `mix`. Each adds its bytes and its latency.
+        Their product must preserve the mean; single rounds need not, unless messages are rounded or lost.
     outer : OuterStep or str, optional
         Take an outer step with momentum after each ``every`` local steps, as DiLoCo does. Pass an `OuterStep`, or the
         name of one of its methods, such as ``"gossip-isoloco"`` or ``"isotropic"``. Call `mix` after every step.

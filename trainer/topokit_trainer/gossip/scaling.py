@@ -77,5 +77,5 @@ class ScaledRounds:
         if self._has_explained or self._engine.scale != 1:
             return
         self._has_explained = True
-        if cause := cause_of_divergence(self._schedule.rule, self._schedule.name):
+        if cause := cause_of_divergence(self._schedule.rule, self._schedule.name, self._settings.rounds_per_step):
             warn(f"if the run has diverged, {cause}")

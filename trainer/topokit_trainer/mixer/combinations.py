@@ -9,7 +9,8 @@ from itertools import chain, islice
 from typing import Literal, cast
 
 from topokit.building.find_topology import families_in
-from topokit.convergence.stability import AMPLIFIES, amplifies
+from topokit.convergence.stability import note_on_amplification
+from topokit.convergence.steps import needs_whole_steps, preserves_mean, why_mean_changes
 from topokit.errors import GraphError, InputError
 from topokit.kinds import Teleport
 from topokit.kinds.failing import Failing
@@ -29,6 +30,7 @@ from topokit_trainer.mixer.settings import Settings
 TYPICAL_NODES = 4
 MOST_NODES = 16_384  # a topology that exists for no smaller number of nodes is a mistake
 TRIED_SIZES = 8  # the number of schedules that are built before a combination is refused
+ROUNDS_OPTION = "rounds_per_step={}"
 NEEDS_PAIRS = "acid=True needs a pairwise schedule, such as 'pairwise:graph=ring,rate=1'"
 NEEDS_OPTIMIZER = (
     "TELEPORTATION moves the optimizer's state with the model, so it needs GossipMixer(model, schedule, "
@@ -142,12 +144,15 @@ def combine(
         require_compatible(settings, schedule.kind, along_trees=schedule.trees is not None, has_mesh=has_mesh)
         if settings.acid and schedule.kind != "pairwise":
             raise InputError(NEEDS_PAIRS)
+        is_rounded = settings.message_dtype is not None
+        if way == "round" and settings.outer is None:
+            _require_whole_steps(schedule, settings.rounds_per_step, has_rounded_messages=is_rounded)
         if settings.correct_drift:
-            _require_constant_mean(schedule)
+            _require_constant_mean(schedule, settings.rounds_per_step)
         if schedule.kind == "teleport":
             _require_one_team(schedule)
         elif schedule.kind != "pairwise":
-            require_schedule(schedule, way)
+            require_schedule(schedule, way, settings.rounds_per_step, has_rounded_messages=is_rounded)
 
     if group == 1:
         way = _way_on_ranks(settings, along_trees=_is_along_trees(topology), has_mesh=has_mesh)
@@ -187,9 +192,16 @@ def _way_on_ranks(settings: Settings, *, along_trees: bool, has_mesh: bool) -> W
     return way
 
 
-def _require_constant_mean(schedule: Schedule) -> None:
+def _require_whole_steps(schedule: Schedule, rounds_per_step: int, *, has_rounded_messages: bool) -> None:
+    """Refuse rounds that preserve the mean only together, unless each step applies their product."""
+    why = why_mean_changes(schedule.rule, rounds_per_step, ROUNDS_OPTION, has_rounded_messages=has_rounded_messages)
+    if why:
+        raise InputError(f"a mixer needs steps that preserve the mean. {schedule.name} {why}")
+
+
+def _require_constant_mean(schedule: Schedule, rounds_per_step: int) -> None:
     """Refuse schedules on which the drift corrections of all ranks would not sum to zero."""
-    if schedule.mixing != "doubly-stochastic":
+    if schedule.mixing != "doubly-stochastic" and not preserves_mean(schedule.rule, rounds_per_step):
         raise InputError(
             f"correct_drift=True needs rounds that preserve the mean, but {schedule.name} is {schedule.mixing}; use a "
             "doubly stochastic schedule, or remove the option"
@@ -236,7 +248,9 @@ def _require_weighted_mean(settings: Settings, way: Way, advice: str = "") -> No
         )
 
 
-def require_schedule(schedule: Schedule, way: Way) -> None:
+def require_schedule(
+    schedule: Schedule, way: Way, rounds_per_step: int = 1, *, has_rounded_messages: bool = False
+) -> None:
     """Raise `InputError` unless a mixer can average on `schedule` in this way. Warn if it is likely to diverge."""
     if schedule.kind == "teleport":
         raise InputError(NEEDS_OPTIMIZER)
@@ -252,13 +266,20 @@ def require_schedule(schedule: Schedule, way: Way) -> None:
                 "omit the failures, or pass outer='gossip-diloco'"
             )
         rule = rule.base  # that lost messages move the mean is what the user wants to simulate
-    if rule.copies != 1 or rule.mixing != "doubly-stochastic":
+    if not preserves_mean(rule, rounds_per_step):
+        if needs_whole_steps(rule):
+            raise InputError(
+                f"outer steps and compressors need single rounds that preserve the mean, so use plain gossip. "
+                f"{schedule.name} {why_mean_changes(rule, rounds_per_step, ROUNDS_OPTION)}"
+            )
         raise InputError(
             f"{schedule.name} ({schedule.kind}, {schedule.mixing}) needs an algorithm of its own, which only `topokit "
             "train` provides; a mixer needs rounds that preserve the mean, such as those of 'one-peer-exponential'"
         )
-    if way in ("round", "compressed round") and amplifies(rule):
-        warn(AMPLIFIES)
+    if way in ("round", "compressed round"):
+        note = note_on_amplification(schedule.rule, rounds_per_step, has_rounded_messages=has_rounded_messages)
+        if note:
+            warn(note)
     if way == "compressed round":
         require_channels(schedule, "compressed gossip")
     if way == "period":

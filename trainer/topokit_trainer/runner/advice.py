@@ -7,10 +7,11 @@ from math import ceil, hypot
 
 from torch import Tensor
 
-from topokit.convergence.stability import AMPLIFIES, amplifies, cause_of_divergence
+from topokit.convergence.stability import cause_of_divergence, note_on_amplification
+from topokit.convergence.steps import preserves_mean
 from topokit.schedule import Schedule
 from topokit_trainer.common.mixing.rounding import Rounding
-from topokit_trainer.runner.algorithms.algorithm import Algorithm
+from topokit_trainer.runner.algorithms.algorithm import Algorithm, why_step_changes_mean
 from topokit_trainer.runner.catalog import ALGORITHMS, ANY_SCHEDULE
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.nodes import Nodes
@@ -27,7 +28,11 @@ def notes_on_schedule(schedule: Schedule, config: TrainConfig, algorithm: Algori
     """Return notes on what the schedule does to this run, and on the parts of it that the run ignores."""
     facts = ALGORITHMS.get(config.algorithm)
     steps_between_rounds = _gossips(config) or facts is None  # a user's algorithm may take such steps too
-    notes = [AMPLIFIES] if steps_between_rounds and amplifies(schedule.rule) else []
+    notes = []
+    if steps_between_rounds:
+        is_rounded = config.message_dtype != "auto"
+        if note := note_on_amplification(schedule.rule, config.rounds_per_step, has_rounded_messages=is_rounded):
+            notes.append(note)
     notes += [algorithm.instability] if algorithm.instability else []
     notes += _notes_on_rounds(schedule, config, algorithm)
     notes += _notes_on_paper(config)
@@ -39,9 +44,18 @@ def notes_on_schedule(schedule: Schedule, config: TrainConfig, algorithm: Algori
         return notes
     if schedule.nodes > 1 and not schedule.communicates and not config.outer_every:
         notes.append("the nodes never communicate: each trains its own model on its own data")
-    elif schedule.mixing == "row-stochastic" and schedule.copies == 1:
-        notes.append("the columns of the weights do not sum to 1, so mixing does not preserve the mean of the models")
+    elif steps_between_rounds and schedule.mixing == "row-stochastic" and schedule.copies == 1:
+        notes += _notes_on_mean(schedule, config)
     return notes
+
+
+def _notes_on_mean(schedule: Schedule, config: TrainConfig) -> list[str]:
+    """Return a note if the steps of a run with row-stochastic rounds change the mean of the models."""
+    if why := why_step_changes_mean(schedule, config):
+        return [f"in this run, mixing does not preserve the mean of the models. {schedule.name} {why}"]
+    if preserves_mean(schedule.rule, config.rounds_per_step):
+        return []
+    return ["the columns of the weights do not sum to 1, so mixing does not preserve the mean of the models"]
 
 
 def _notes_on_paper(config: TrainConfig) -> list[str]:
@@ -161,7 +175,9 @@ def _likely_cause(nodes: Nodes, config: TrainConfig, algorithm: Algorithm) -> st
         return "; ".join(algorithm.notes())
     has_plain_rounds = schedule.copies == 1 and schedule.kind not in ("teleport", "pairwise")
     uses_weights = _gossips(config) and config.algorithm != "relay-sgd" and nodes.scale == 1
-    return cause_of_divergence(schedule.rule, schedule.name) if has_plain_rounds and uses_weights else ""
+    if not (has_plain_rounds and uses_weights):
+        return ""
+    return cause_of_divergence(schedule.rule, schedule.name, config.rounds_per_step)
 
 
 def _gossips(config: TrainConfig) -> bool:

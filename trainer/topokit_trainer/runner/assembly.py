@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from topokit.convergence.stability import amplifies
 from topokit.errors import InputError, listed
 from topokit.schedule import Schedule
 from topokit_trainer.common.messages import warn
@@ -187,7 +188,7 @@ def assemble(
         notes += on_classes
     notes += check_failures(schedule, config)
     schedule = for_data(schedule, split.train, config, shares)
-    _warn_about(schedule, world)
+    _warn_about(schedule, world, config.rounds_per_step)
     rows = algorithm.capacity(schedule, local)
     first_batch = batches.of(local[:rows], [0] * rows)
 
@@ -235,7 +236,7 @@ def _assemble_problem(
         raise InputError("a problem replaces data, model and loss; pass either the problem or those")
     problem, notes = load_problem(config, schedule, given.problem)
     notes = notes + check_failures(schedule, config)
-    _warn_about(schedule, world)
+    _warn_about(schedule, world, config.rounds_per_step)
     local = world.nodes_of(world.rank, schedule.nodes)
     model = _fresh(partial(Point, problem.dimension), config, world.device)
     make_optimizer = given.optimizer or configured_optimizer(config, schedule.nodes)
@@ -353,15 +354,15 @@ def _given_names(given: Overrides, **built: Any) -> dict[str, str]:
     return {what: _name(part) for what, part in used.items() if getattr(given, what) is not getattr(Overrides, what)}
 
 
-def _warn_about(schedule: Schedule, world: World) -> None:
-    """On rank 0, warn if the ranks do not match the schedule's placement, or if its rounds amplify errors."""
+def _warn_about(schedule: Schedule, world: World, rounds_per_step: int) -> None:
+    """On rank 0, warn if the ranks do not match the schedule's placement, or if its steps amplify errors."""
     if world.rank > 0:
         return
     doubt = misplaced(schedule, world)
     if doubt is not None:
         warn(doubt)
     amplification = schedule.origin.search.amplification or 1.0
-    if amplification > 1 + 1e-9:
+    if amplification > 1 + 1e-9 and (rounds_per_step == 1 or amplifies(schedule.rule, rounds_per_step)):
         warn(
             f"single rounds of this schedule amplify the consensus error up to {amplification:.3g}-fold, including "
             "the error that gradient steps add: use a smaller --lr, or nonnegative weights (design --learn --weights "

@@ -8,6 +8,7 @@ from typing import ClassVar
 
 from topokit.convergence.drift import drift_rule
 from topokit.convergence.stability import Scaling
+from topokit.convergence.steps import why_mean_changes
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.drift import has_second_moment
@@ -16,6 +17,8 @@ from topokit_trainer.runner.local.optimizers import NodeOptimizer
 from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.option_values import parse_algorithm
 from topokit_trainer.runner.record.evaluation import Averages
+
+ROUNDS_OPTION = "--rounds-per-step {}"
 
 
 class Algorithm(ABC):
@@ -169,6 +172,12 @@ class LocalUpdates(Configured):
     def _communicate(self, nodes: Nodes, round_number: int) -> None: ...
 
 
+def why_step_changes_mean(schedule: Schedule, config: TrainConfig) -> str:
+    """Return `topokit.convergence.steps.why_mean_changes` for the steps of a run."""
+    is_rounded = config.message_dtype != "auto"
+    return why_mean_changes(schedule.rule, config.rounds_per_step, ROUNDS_OPTION, has_rounded_messages=is_rounded)
+
+
 def require_rounds(schedule: Schedule, algorithm: str) -> None:
     """Raise `InputError` unless the schedule consists of rounds in which all nodes take part."""
     if schedule.kind in ("teleport", "pairwise"):
@@ -187,6 +196,8 @@ def require_one_state(schedule: Schedule, algorithm: str) -> None:
 def require_mean_preserving(schedule: Schedule, algorithm: str) -> None:
     """Raise `InputError` unless the schedule has doubly stochastic rounds of all nodes, with one copy per node."""
     require_one_state(schedule, algorithm)
+    if why := why_mean_changes(schedule.rule, 1, f"--algorithm dsgd {ROUNDS_OPTION}"):
+        raise InputError(f"{algorithm} needs single rounds that preserve the mean. {schedule.name} {why}")
     if schedule.mixing != "doubly-stochastic":
         raise InputError(
             f"{algorithm} needs doubly stochastic mixing, but {schedule.name} is {schedule.mixing}; use --algorithm "

@@ -29,6 +29,7 @@ from torch import Tensor
 
 from topokit.convergence.drift import LEAK, DriftRule, UncorrectableError, drift_rule, unsaved_drift_rule
 from topokit.convergence.stability import scaling_for
+from topokit.convergence.steps import preserves_mean
 from topokit.errors import InputError
 from topokit.kinds.steps import rounds_of_step
 from topokit.schedule import Schedule
@@ -46,8 +47,9 @@ from topokit_trainer.compat.stored_runs import CURRENT_RULES, rules_of_run
 from topokit_trainer.runner.algorithms.algorithm import (
     Configured,
     alternative,
-    require_mean_preserving,
     require_one_matrix,
+    require_one_state,
+    why_step_changes_mean,
 )
 from topokit_trainer.runner.local.optimizers import NodeOptimizer, StackedOptimizer
 from topokit_trainer.runner.nodes import Nodes
@@ -106,19 +108,21 @@ class Corrected(Configured):
 
 
 class CorrectedDsgd(Corrected):
-    """D-SGD with ``--correct-drift``, on any doubly stochastic schedule."""
+    """D-SGD with ``--correct-drift``, on any schedule whose steps preserve the mean."""
 
     name = "D-SGD with drift correction"
     leak = LEAK
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
-        """Require rounds that preserve the mean, a stable gain, and SGD or Adam."""
-        if schedule.mixing != "doubly-stochastic":
+        """Require steps that preserve the mean, a stable gain, and SGD or Adam."""
+        if why := why_step_changes_mean(schedule, self.config):
+            raise UncorrectableError(f"{OPTION} needs steps that preserve the mean. {schedule.name} {why}")
+        if schedule.mixing != "doubly-stochastic" and not preserves_mean(schedule.rule, self.config.rounds_per_step):
             raise UncorrectableError(
                 f"{OPTION} needs rounds that preserve the mean, but {schedule.name} is {schedule.mixing}; use a doubly "
                 "stochastic schedule, or omit the option"
             )
-        require_mean_preserving(schedule, self.name)
+        require_one_state(schedule, self.name)
         self.is_adaptive = has_second_moment(optimizer.optimizer, OPTION)
         if not isinstance(optimizer, StackedOptimizer):
             raise InputError(f"{OPTION} needs an elementwise optimizer, such as SGD; this run has {optimizer.kind}")

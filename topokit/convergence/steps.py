@@ -1,0 +1,150 @@
+"""Judge a training step by the product of its rounds, because no gradient step lies between them.
+
+Rounds that gather the mean along a tree and send it back change the mean, but their product preserves it. Chebyshev
+rounds amplify the consensus error, but their product reduces it. Both hold only if a step has the right number of
+rounds, and if every message arrives.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+
+from topokit.errors import count
+from topokit.kinds import Cyclic, Kind, Sampled
+from topokit.kinds.failing import Failing
+from topokit.kinds.steps import MOST_ROUNDS_PER_STEP, period_in_steps, rounds_of_step
+from topokit.matrix import MixingMatrix
+from topokit.matrix.factors import divisors
+
+COLUMN_TOLERANCE = 1e-9  # of a product's column sums: far above rounding errors, far below any wrong weight
+
+
+def preserves_mean(rule: Kind, rounds_per_step: int = 1) -> bool:
+    """Return whether every step keeps one model per node, and the product of its rounds is doubly stochastic.
+
+    Examples
+    --------
+    >>> gather, spread = [[1, 0], [0.5, 0.5]], [[0, 1], [0, 1]]
+    >>> rule = Cyclic([gather, spread], mixing="row-stochastic")
+    >>> [preserves_mean(rule, rounds) for rounds in (1, 2, 3, 4)]
+    [False, True, False, True]
+    """
+    if rule.copies > 1:
+        return False
+    if rule.mixing == "doubly-stochastic":
+        return True
+    if rule.mixing != "row-stochastic" or _has_failures(rule) or not isinstance(without_failures(rule), Cyclic):
+        return False
+    return all(_columns_sum_to_one(run) for run in reliable_runs(rule, rounds_per_step))
+
+
+def rounds_to_preserve_mean(rule: Kind) -> int | None:
+    """Return the fewest rounds per step that divide the period and preserve the mean, or None if there are none.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> rounds_to_preserve_mean(design("ring", 4).rule), rounds_to_preserve_mean(design("ceca-2p", 4).rule)
+    (1, None)
+    """
+    candidates = (1, *divisors(rule.period or 1))
+    return next((rounds for rounds in candidates if preserves_mean(rule, rounds)), None)
+
+
+def needs_whole_steps(rule: Kind) -> bool:
+    """Return whether single rounds change the mean, and only a step of several rounds without failures preserves it.
+
+    Examples
+    --------
+    >>> needs_whole_steps(Cyclic([[[1, 0], [0.5, 0.5]], [[0, 1], [0, 1]]], mixing="row-stochastic"))
+    True
+    """
+    return rounds_to_preserve_mean(without_failures(rule)) not in (None, 1)
+
+
+def why_mean_changes(rule: Kind, rounds_per_step: int, option: str, *, has_rounded_messages: bool = False) -> str:
+    """Say why a step changes the mean of rounds that need whole steps, and what would preserve it.
+
+    Parameters
+    ----------
+    rule : Kind
+        Any rounds. The result is empty unless `needs_whole_steps` holds for them.
+    rounds_per_step : int
+        The rounds that follow each step.
+    option : str
+        How the user passes that number, such as ``"rounds_per_step={}"``.
+    has_rounded_messages : bool
+        Whether messages have fewer bits than the parameters.
+
+    Returns
+    -------
+    str
+        Words that follow the schedule's name, or an empty string if the step preserves the mean.
+
+    Examples
+    --------
+    >>> rule = Cyclic([[[1, 0], [0.5, 0.5]], [[0, 1], [0, 1]]], mixing="row-stochastic")
+    >>> why_mean_changes(rule, 1, "rounds_per_step={}")
+    'preserves the mean only over 2 rounds, but a step has 1 round; pass rounds_per_step=2'
+    """
+    reliable = without_failures(rule)
+    needed = rounds_to_preserve_mean(reliable)
+    if needed is None or needed == 1:
+        return ""
+    only = f"preserves the mean only over {needed} rounds"
+    if needed > MOST_ROUNDS_PER_STEP:
+        return f"{only}, but a step can have at most {MOST_ROUNDS_PER_STEP}; use a doubly stochastic schedule"
+    if _has_failures(rule):
+        return f"{only} in which every message arrives; omit the failures, or use a doubly stochastic schedule"
+    if not preserves_mean(reliable, rounds_per_step):
+        return f"{only}, but a step has {count(rounds_per_step, 'round')}; pass {option.format(needed)}"
+    if has_rounded_messages:
+        # The rounding errors of a sender and its receiver cancel only if the columns of their round sum to 1.
+        return f"{only} whose messages are not rounded; omit the message dtype, or use a doubly stochastic schedule"
+    return ""
+
+
+def reliable_runs(rule: Kind, rounds_per_step: int) -> Iterator[Sequence[MixingMatrix]]:
+    """Yield the runs of rounds whose product a step is certain to apply. `rule`, or its base, must store its rounds.
+
+    These are the steps of a period. If rounds are random or can fail, each round is a run of its own.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> [len(run) for run in reliable_runs(design("one-peer-exponential", 8).rule, 2)]
+    [2, 2, 2]
+    """
+    stored = without_failures(rule)
+    assert isinstance(stored, Cyclic | Sampled)
+    steps = period_in_steps(stored.period, rounds_per_step)
+    if steps is None or _has_failures(rule):
+        yield from ([W] for W in stored.rounds)
+        return
+    for step in range(steps):
+        yield [stored.round(t) for t in rounds_of_step(step, rounds_per_step)]
+
+
+def without_failures(rule: Kind) -> Kind:
+    """Return the rounds as they are if no link and no node fails.
+
+    Examples
+    --------
+    >>> from topokit import with_failures
+    >>> without_failures(with_failures("ring", 4, link_failures=0.1).rule).period
+    1
+    """
+    return rule.base if isinstance(rule, Failing) else rule
+
+
+def _has_failures(rule: Kind) -> bool:
+    return isinstance(rule, Failing) and bool(rule.link_failures or rule.node_failures)
+
+
+def _columns_sum_to_one(rounds: Sequence[MixingMatrix]) -> bool:
+    sums = np.ones(rounds[0].nodes)
+    for W in reversed(rounds):
+        sums = np.bincount(W.source, W.weight * sums[W.target], W.nodes)
+    return bool(np.abs(sums - 1).max() <= COLUMN_TOLERANCE)
