@@ -72,7 +72,7 @@ def chebyshev_topology(
     """Build rounds that use all links of a graph, with weights that change so that the nodes agree sooner.
 
     Only the values at the end of a period are close to the mean. Single rounds have negative weights and amplify
-    errors, so the schedule suits neither training, in which every step adds new errors, nor links that fail.
+    errors, so the schedule suits training only with a whole period in each step, and does not suit links that fail.
 
     Parameters
     ----------
