@@ -241,6 +241,10 @@ class Network:
         bandwidth, latency, window_rate = self._connection(source, target)
         return np.minimum(bandwidth, window_rate), latency
 
+    def bare_link(self, source: ArrayLike, target: ArrayLike) -> tuple[FloatArray, FloatArray]:
+        """Like `link`, for the links alone, without uplinks and the TCP window."""
+        return self._table.find(np.asarray(source, dtype=np.int64), np.asarray(target, dtype=np.int64))
+
     def window_rate(self, source: ArrayLike, target: ArrayLike) -> FloatArray:
         """Return the bytes per second that the TCP window allows between pairs of nodes; infinite inside a host."""
         return self._connection(source, target)[2]
@@ -284,8 +288,7 @@ class Network:
     @cached_property
     def bare_links(self) -> tuple[FloatArray, FloatArray]:
         """The bandwidth and latency of the links alone, without uplinks and the TCP window, shape (n, n)."""
-        source, target = np.indices((self.nodes, self.nodes))
-        return self._table.find(source, target)
+        return self.bare_link(*np.indices((self.nodes, self.nodes)))
 
     @property
     def linked(self) -> BoolArray:

@@ -12,16 +12,17 @@ from scipy import sparse
 
 from topokit.convergence.messages import busiest_messages
 from topokit.designer import design
-from topokit.errors import count
+from topokit.errors import GraphError, count
 from topokit.graphs.adjacency import adjacency_of_edges
 from topokit.graphs.messages import require_connected
-from topokit.learned.exact_mean.bounds import LowerBound, bound_from_peers, bound_on_links, eccentricities
+from topokit.learned.exact_mean.bounds import LowerBound, bound_from_peers, bounds_from_cut_nodes, eccentricities
 from topokit.learned.exact_mean.broadcast import find_broadcast
 from topokit.learned.exact_mean.rounds import RING_PAIRS, TREE_MEAN, alternating_pairs, is_even_ring, tree_mean
 from topokit.matrix import Graph, IntArray
 from topokit.request.agreement import Agreement
-from topokit.request.model import Request
+from topokit.request.model import Request, Task
 from topokit.request.ranking import Candidate, Recommendation, described, misfit
+from topokit.request.settings import settings_of
 from topokit.schedule import Schedule
 from topokit.system.sizes import EXACT_MEAN
 
@@ -60,11 +61,16 @@ class ExactMeanRecommendation(Recommendation):
 
 
 class ExactMean(Agreement):
-    """Ranks the sequences that are proved to be exact by their rounds, or by their messages."""
+    """Ranks the sequences that are proved to be exact by their rounds, or by their messages.
+
+    In a request with another goal, it finds the reference: only the links and the limit on the peers then apply.
+    """
 
     def __init__(self, request: Request) -> None:
         super().__init__(request)
-        self.fewest = request.fewest or "rounds"
+        self.fewest, self.needs_symmetry = "rounds", False
+        if request.form.task is Task.EXACT_MEAN:
+            self.fewest, self.needs_symmetry = request.fewest or "rounds", request.undirected
         self.peers = min(request.max_degree or request.possible_peers, request.possible_peers)
         if request.graph is not None:
             require_connected(request.graph)
@@ -83,30 +89,33 @@ class ExactMean(Agreement):
     @cached_property
     def eccentricity(self) -> IntArray:
         """Each node's distance to the farthest node on the given links."""
-        # The first node's is at most the diameter, so a period that is too long is refused before the others are known.
-        EXACT_MEAN.check(self.request.nodes * int(eccentricities(self.adjacency, first=1)[0]))
         return eccentricities(self.adjacency)
 
     @cached_property
     def bound_on_links(self) -> LowerBound:
-        """The lower bound on the given links."""
-        return bound_on_links(self.graph, self.adjacency, int(self.eccentricity.max()), self.peers)
+        """The largest lower bound on the given links. Raises `GraphError` if so many rounds are too large to store."""
+        nodes = self.request.nodes
+        bounds = [bound_from_peers(nodes, self.peers), *bounds_from_cut_nodes(self.graph, self.adjacency, self.peers)]
+        # The diameter takes longest to compute, and is at least the eccentricity of one node.
+        least = max(eccentricities(self.adjacency, first=1)[0], *(bound.rounds for bound in bounds))
+        EXACT_MEAN.check(nodes * least)
+        diameter = int(self.eccentricity.max())
+        bounds.insert(0, LowerBound(diameter, f"the graph's diameter is {diameter}"))
+        return max(bounds, key=lambda bound: bound.rounds)
 
     def counted(self, name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
         """Return the candidate of a schedule, with the rounds and the messages of one period."""
         found = described(name, parameters, schedule)
         period, rule = schedule.period, schedule.rule
-        if period is None or not found.exact:
-            return self.judged(found)
-        return self.judged(
-            replace(
-                found,
-                rounds=period,
-                score=busiest_messages(rule, period),
-                messages_per_round=sum(map(rule.messages, range(period))) / period / schedule.nodes,
-                settings={"rounds_per_step": period},
-            )
-        )
+        if period is not None and found.exact:
+            messages = sum(map(rule.messages, range(period))) / period / schedule.nodes
+            found = replace(found, rounds=period, score=busiest_messages(rule, period), messages_per_round=messages)
+            found = replace(found, settings={"rounds_per_step": period})
+        return self.judged(found)
+
+    def timed(self, candidate: Candidate) -> Candidate:
+        """Return the candidate without seconds, which this ranking does not predict."""
+        return candidate
 
     def judged(self, found: Candidate) -> Candidate:
         """Rank a candidate only if it is proved to be exact, and fits the limits."""
@@ -115,7 +124,9 @@ class ExactMean(Agreement):
             return replace(found, ranked=False, why=against, rounds=None, score=None)
         if self.all_to_all(found):
             return replace(found, why=self.why(found))
-        return replace(found, why=f"exact after {count(found.period or 0, 'round')}, proved")
+        is_unchecked = found.schedule is not None and "exact_averaging" in found.schedule.unchecked
+        proof = "by construction" if is_unchecked else "proved"
+        return replace(found, why=f"exact after {count(found.period or 0, 'round')}, {proof}")
 
     def _misfit(self, found: Candidate) -> str | None:
         request = self.request
@@ -125,7 +136,7 @@ class ExactMean(Agreement):
             return "not proved to be exact"
         if found.schedule is not None and found.schedule.copies > 1:
             return misfit(found, None, undirected=False)
-        if request.undirected and not found.symmetric:
+        if self.needs_symmetry and not found.symmetric:
             return request.caller.spelled("its rounds are not symmetric, which {undirected} requires")
         # Single rounds may be row-stochastic, which `misfit` would refuse in a schedule.
         return misfit(replace(found, schedule=None), request.max_degree, undirected=False)
@@ -137,7 +148,7 @@ class ExactMean(Agreement):
             peers = self.peers
             if peers == request.possible_peers and self.leader is not None:  # all-to-all is ranked last
                 peers = self.leader.max_degree or peers
-            bound = bound_from_peers(request.nodes, peers, symmetric=request.undirected)
+            bound = bound_from_peers(request.nodes, peers, symmetric=self.needs_symmetry)
         else:
             bound = self.bound_on_links
         return ExactMeanRecommendation(
@@ -150,7 +161,7 @@ def rounds_on_links(judge: ExactMean) -> Iterator[Candidate]:
     request, graph, bound = judge.request, judge.graph, judge.bound_on_links
     if is_even_ring(graph):
         yield judge.try_build(RING_PAIRS, {}, partial(alternating_pairs, graph))
-        if judge.fewest == "rounds":  # they reach the diameter, and a tree needs twice as many
+        if judge.fewest == "rounds":  # they reach the diameter, and a tree needs about twice as many
             return
     if _contains_hypercube(graph):
         yield judge.try_build(HYPERCUBE, {}, partial(design, HYPERCUBE, request.nodes))
@@ -160,6 +171,23 @@ def rounds_on_links(judge: ExactMean) -> Iterator[Candidate]:
     )
     EXACT_MEAN.check(request.nodes * broadcast.period)
     yield judge.try_build(TREE_MEAN, {}, partial(tree_mean, request.nodes, broadcast))
+
+
+def exact_mean_reference(request: Request) -> Candidate | None:
+    """Return the exact mean that another ranking shows as a reference, with the message dtype of its candidates.
+
+    There is none unless the request has reliable links that go both ways.
+    """
+    if request.graph is None or request.graph.is_directed() or any(request.failures):
+        return None
+    try:
+        judge = ExactMean(request)
+        best = min(rounds_on_links(judge), key=judge.sort_key)
+    except GraphError:  # too many rounds to store
+        return None
+    if not best.ranked:
+        return None
+    return replace(best, settings={**settings_of(request.rounds_per_step, corrects=False), **best.settings})
 
 
 def _contains_hypercube(graph: Graph) -> bool:

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import partial
-from math import inf
+from math import inf, isnan
 from typing import Any
+
+import numpy as np
 
 from topokit.convergence import FACTOR
 from topokit.convergence.lower_bounds import least_mean_degree
@@ -17,9 +19,11 @@ from topokit.learned import Limits, learn_for_data, place_for_data
 from topokit.learned.rounds.search import LEARNED_ROUNDS
 from topokit.learned.schedules import sequence_schedule
 from topokit.learned.sequences.sequences import learn_sequence
+from topokit.network import Link
 from topokit.registry import TOPOLOGIES, Topology
 from topokit.request.agreement import MAX_PEERS, Agreement
 from topokit.request.judge import Judge
+from topokit.request.model import Request
 from topokit.request.ranking import LEARNED, Candidate, cost_of
 from topokit.request.training import Training
 from topokit.schedule import Schedule
@@ -153,6 +157,9 @@ def exact_sequence(judge: Agreement) -> Iterator[Candidate]:
 def packed_trees(judge: Judge) -> Iterator[Candidate]:
     """Yield trees for the network, unless it is too large or is not connected by links in both directions."""
     request = judge.request
+    if request.graph is not None:
+        yield judge.try_build(TREE_PACKING, {}, partial(_trees_on_links, request))
+        return
     judge.say("packing trees")
     try:
         schedule = design(TREE_PACKING, request.nodes, network=request.network, message_bytes=request.message_bytes)
@@ -160,6 +167,18 @@ def packed_trees(judge: Judge) -> Iterator[Candidate]:
         yield Candidate(TREE_PACKING, {}, False, str(error))
     else:
         yield judge.measured(TREE_PACKING, {}, schedule)
+
+
+def _trees_on_links(request: Request) -> Schedule:
+    """Design trees for the network, without its links that the graph lacks."""
+    assert request.network is not None
+    assert request.graph is not None
+    pairs = np.array(request.graph.to_directed().edges)
+    bandwidths, latencies = request.network.bare_link(*pairs.T)
+    rows = zip(*pairs.T.tolist(), bandwidths.tolist(), latencies.tolist(), strict=True)
+    links = tuple(Link(source, target, rate, delay) for source, target, rate, delay in rows if not isnan(rate))
+    network = replace(request.network, links=links)
+    return design(TREE_PACKING, request.nodes, network=network, message_bytes=request.message_bytes)
 
 
 def closest_of_each(judge: Training) -> Iterator[Candidate]:

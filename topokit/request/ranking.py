@@ -14,6 +14,7 @@ from topokit.convergence.failures import UnderFailures
 from topokit.designer import design
 from topokit.errors import count, listed
 from topokit.kinds.failing import failure_words
+from topokit.request.settings import INT8_SHARE
 from topokit.schedule import Schedule
 from topokit.skew.steady import distance_cell
 from topokit.system.search import ENDINGS
@@ -59,7 +60,8 @@ class Candidate:
     settings : mapping
         In a ranking for training, how to train with the schedule: ``train(best.schedule, **best.settings)``. They
         correct the drift, unless the labels are equal, every round averages exactly, or the correction is unstable on
-        the schedule with its failures. They are computed on first access.
+        the schedule with its failures. They are computed on first access. Those of an exact mean run its whole period
+        in every step.
     is_cut_short, is_bound : bool
         Whether the time limit ended or prevented its search, and whether `rounds` is only an upper bound.
     """
@@ -116,6 +118,13 @@ class Candidate:
         return " ".join([self.name, *(f"{name}={value}" for name, value in self.parameters.items())])
 
     @property
+    def models_sent(self) -> float:
+        """The mean bytes that a node sends in a training step with the `settings`, in float32 models."""
+        rounds: int = self.settings.get("rounds_per_step", 1)
+        messages = (self.messages_per_round or 0) * rounds
+        return messages * INT8_SHARE if self.settings.get("message_dtype") == "int8" else messages
+
+    @property
     def distance_cell(self) -> float | Mean | None:
         """The steady distance as a table shows it."""
         return distance_cell(self.steady_distance, self.steady_distance_error)
@@ -147,6 +156,9 @@ class Recommendation:
         The metric that the topologies are ranked by.
     on_links : bool
         Whether the candidates use only given links, or the request chose its schedule.
+    exact_mean : Candidate or None
+        On given links that are reliable and go both ways, the result of ``goal="exact-mean"`` with the same limit on
+        the peers. It is a reference, and not a candidate, because a step must run all its rounds.
     """
 
     nodes: int
@@ -154,6 +166,7 @@ class Recommendation:
     all_reduce: float | None = None
     fewest: Fewest = "messages"
     on_links: bool = False
+    exact_mean: Candidate | None = field(default=None, kw_only=True)
 
     @property
     def best(self) -> Candidate | None:
@@ -212,6 +225,20 @@ class Recommendation:
         per_round = (best.seconds or 0) / (best.rounds or 1)
         return f"{text} (one round: {per_round:.4g} s; ring all-reduce: {self.all_reduce:.4g} s){self.doubt}"
 
+    def reference_sentence(self) -> str:
+        """Return one sentence with the rounds and the messages of `exact_mean`, or an empty string.
+
+        Examples
+        --------
+        >>> from topokit import recommend
+        >>> print(recommend("path", 4, max_degree=1).reference_sentence())
+        the exact mean takes 3 rounds and up to 2 messages per node
+        """
+        if (exact := self.exact_mean) is None:
+            return ""
+        rounds, messages = count(exact.rounds or 0, "round"), count(int(exact.score or 0), "message")
+        return f"the exact mean takes {rounds} and up to {messages} per node"
+
     def __str__(self) -> str:
         return self.sentence()
 
@@ -231,7 +258,10 @@ class Recommendation:
 
     def _repr_html_(self) -> str:
         headings, rows = self.printed_table()
-        return f"<p>{escape(self.sentence())}</p>{to_html(headings, rows[:SHOWN])}"
+        html = f"<p>{escape(self.sentence())}</p>{to_html(headings, rows[:SHOWN])}"
+        if self.exact_mean is not None:
+            html += f"<p>For reference, {escape(self.reference_sentence())}.</p>"
+        return html
 
     def _way_out(self) -> str:
         if self.on_links:

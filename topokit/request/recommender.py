@@ -25,7 +25,7 @@ from topokit.network.steps import Waiting
 from topokit.request.agreement import Agreement
 from topokit.request.caller import Caller
 from topokit.request.chosen import chosen, require_limits
-from topokit.request.exact_mean import ExactMean
+from topokit.request.exact_mean import ExactMean, exact_mean_reference
 from topokit.request.judge import Judge
 from topokit.request.links import reading_notes, without_values
 from topokit.request.model import Request, Task
@@ -155,7 +155,8 @@ def recommend(
         complete graph of more than three nodes comes last, because an all-reduce computes the same mean with 2(n-1)/n
         messages per node instead of n-1. That does not apply to a ranking by seconds, or on a graph.
         Above 1,000 nodes, a topology that is slow to measure is not ranked if a lower bound
-        shows that it cannot win; its ``why`` says so.
+        shows that it cannot win; its ``why`` says so. On a graph with reliable links, ``exact_mean`` is the result of
+        that goal, as a reference.
 
     Raises
     ------
@@ -292,7 +293,9 @@ def rank(request: Request) -> Recommendation:
             why = source.obstacle(request)
             for candidate in [Candidate(source.name, {}, False, why)] if why else source.candidates(judge):
                 judge.add(candidate)
-    return judge.ranking()
+    if request.form.task is Task.EXACT_MEAN:
+        return judge.ranking()
+    return replace(judge.ranking(), exact_mean=exact_mean_reference(request))
 
 
 def _require_loss_rates(request: Request) -> None:

@@ -67,8 +67,8 @@ def _links_for_exact_mean(r: Request) -> Refusals:
         yield "goal", why + ": pass such a graph, or only the number of nodes"
     if r.graph is not None and r.graph.is_directed():
         one_way = next(edge for edge in r.graph.edges if not r.graph.has_edge(*edge[::-1]))
-        source, target = (r.graph.nodes[node].get("label", node) for node in one_way)
-        why = f"the exact mean needs links that go both ways, but there is none back from {target} to {source}"
+        names = [str(r.graph.nodes[node].get("label", node)) for node in reversed(one_way)]
+        why = "the exact mean needs links that go both ways, but there is none back from " + " to ".join(names)
         yield "goal", why + ": pass only the two-way links, or {goal=agreement}, or {weights=push-sum} without a goal"
 
 

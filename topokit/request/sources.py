@@ -9,6 +9,7 @@ from topokit.kinds.link_losses import LinkLosses
 from topokit.learned.rounds.search import LEARNED_ROUNDS
 from topokit.request import exact_mean, families, fast_links, on_links
 from topokit.request.chosen import chosen_candidate
+from topokit.request.judge import Judge
 from topokit.request.model import Request, Scope, Task
 from topokit.request.ranking import LEARNED, Candidate
 from topokit.topologies.tree_packing import TREE_PACKING
@@ -54,9 +55,16 @@ def _no_trees(request: Request) -> str | None:
         return "not tried with failures"
     if request.rounds_per_step > 1:
         return "not tried with several rounds per step"
-    if not request.form.is_free:
-        return "not tried: trees may use any link of the network"
     return None if request.trees else "not tried: only gossip topologies were requested"
+
+
+def _trees_on_network(judge: Judge) -> Iterable[Candidate]:
+    """Return the trees on given links. Without a network, the ranking has the exact mean as its reference instead."""
+    if judge.request.network is None:
+        return []
+    if why := _no_trees(judge.request):
+        return [Candidate(TREE_PACKING, {}, False, why)]
+    return families.packed_trees(judge)
 
 
 def _no_rounds(request: Request) -> str | None:
@@ -83,6 +91,7 @@ SOURCES = (
     Source(on_links.weightings, Task.AGREEMENT | Task.TRAINING, Scope.GIVEN_LINKS, searches=True),
     Source(on_links.topologies, Task.AGREEMENT | Task.TRAINING, Scope.GIVEN_LINKS),
     Source(on_links.simple_rules, Task.AGREEMENT | Task.TRAINING, Scope.GIVEN_LINKS),
+    Source(_trees_on_network, Task.AGREEMENT, Scope.GIVEN_LINKS),
     Source(fast_links.baselines, Task.TRAINING_ON_NETWORK, Scope.ANY_LINKS | Scope.GIVEN_LINKS),
     Source(
         families.packed_trees, Task.TRAINING_ON_NETWORK, Scope.ANY_LINKS | Scope.GIVEN_LINKS, TREE_PACKING, _no_trees

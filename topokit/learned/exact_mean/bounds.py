@@ -7,6 +7,7 @@ of any sign.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 import networkx as nx
@@ -58,16 +59,22 @@ def eccentricities(adjacency: sparse.csr_array, first: int | None = None) -> Int
     return np.concatenate(farthest).astype(np.int64)
 
 
-def bound_on_links(graph: Graph, adjacency: sparse.csr_array, diameter: int, peers: int) -> LowerBound:
-    """Return the largest of the bounds from the diameter, from the peers, and from nodes that separate the graph."""
-    bounds = [LowerBound(diameter, f"the graph's diameter is {diameter}"), bound_from_peers(len(graph), peers)]
+def bounds_from_cut_nodes(graph: Graph, adjacency: sparse.csr_array, peers: int) -> Iterator[LowerBound]:
+    """Yield a bound for each node without which the graph falls into more parts than that node can serve at once.
+
+    Examples
+    --------
+    >>> star = nx.star_graph(4)
+    >>> list(bounds_from_cut_nodes(star, nx.to_scipy_sparse_array(star), 1))
+    [LowerBound(rounds=4, reason='only node 0 joins 4 parts of the graph, and it sends to 1 peer per round')]
+    """
     parts = Counter(node for block in nx.biconnected_components(graph) for node in block)
     for node in sorted(parts):
-        if parts[node] > peers + 1:  # otherwise it serves all parts at once, and the diameter is at least as large
+        if parts[node] > peers + 1:  # otherwise, the diameter is at least as large
             name = graph.nodes[node].get("label", node)
-            reason = f"only node {name} joins {parts[node]} parts of the graph, and it serves {peers} per round"
-            bounds.append(LowerBound(_rounds_through(adjacency, node, peers), reason))
-    return max(bounds, key=lambda bound: bound.rounds)
+            joins = f"only node {name} joins {parts[node]} parts of the graph"
+            reason = f"{joins}, and it sends to {count(peers, 'peer')} per round"
+            yield LowerBound(_rounds_through(adjacency, node, peers), reason)
 
 
 def _rounds_through(adjacency: sparse.csr_array, node: int, peers: int) -> int:

@@ -22,7 +22,7 @@ from topokit.matrix import IntArray
 ROOT_EDGES, ROOT_NODES = 24, 8  # the numbers of central edges and nodes from which a broadcast may start
 KEPT_ROOTS = (None, 16, 8, 4)  # each stage of the search continues with so many of the most promising roots
 MAX_ATTEMPTS = 80  # in a stage
-MAX_WORK = 50_000  # the attempts of a stage times the nodes and edges of the graph
+MAX_WORK = 100_000  # in a stage; an attempt costs 1 for each edge, and for each round in which a node waits
 PRIORITY_STEP = 1.0  # in rounds; the mean increase for a node that has delayed an attempt
 
 
@@ -65,13 +65,13 @@ def find_broadcast(
     3
     """
     neighbours = [row.tolist() for row in np.split(adjacency.indices, adjacency.indptr[1:-1])]
-    attempts = MAX_WORK // (len(neighbours) + adjacency.nnz // 2)  # in each stage
-    attempts = min(max(attempts, 1), MAX_ATTEMPTS)
     rng = Random(seed)
     central = _central_roots(neighbours, eccentricity, peers)
     searches = [_Search(adjacency, neighbours, roots, peers) for roots in central]
     searches.sort(key=lambda search: search.least_period)
     best = searches[0].attempt(rng)
+    work = adjacency.nnz // 2 + sum(t * len(senders) for t, senders in enumerate(best.senders, start=1))
+    attempts = min(MAX_WORK // work, MAX_ATTEMPTS)
     for kept in KEPT_ROOTS:
         searches = [search for search in searches if search.least_period < best.period][:kept]
         for search in islice(cycle(searches), attempts):

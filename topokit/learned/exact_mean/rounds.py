@@ -9,9 +9,11 @@ import networkx as nx
 import numpy as np
 
 from topokit import __version__
+from topokit.convergence.proofs.exact import LONG
+from topokit.kinds import Cyclic
 from topokit.learned.exact_mean.broadcast import Broadcast
 from topokit.matrix import Graph, MixingMatrix
-from topokit.schedule import Schedule
+from topokit.schedule import Claims, Schedule
 
 TREE_MEAN, RING_PAIRS = "tree-mean", "alternating-pairs"
 
@@ -40,11 +42,9 @@ def tree_mean(nodes: int, broadcast: Broadcast) -> Schedule:
     if len(broadcast.roots) > 1:
         rounds.append(_weighted_means(dict.fromkeys(broadcast.roots, broadcast.roots), sizes))
     for senders in broadcast.senders:
-        rounds.append(_weighted_means({child: [parent] for child, parent in senders.items()}, sizes))
-    provenance = {"topology": TREE_MEAN, "topokit": __version__}
-    if len(rounds) == 1:  # all nodes are roots
-        return Schedule.cyclic(rounds, provenance=provenance)
-    return Schedule.cyclic(rounds, mixing="row-stochastic", provenance=provenance)
+        copies = {child: [parent] for child, parent in senders.items()}
+        rounds.append(_weighted_means(copies, sizes))
+    return _exact_schedule(TREE_MEAN, rounds, symmetric=len(broadcast.roots) == nodes)
 
 
 def _weighted_means(sources: Mapping[int, Sequence[int]], sizes: Sequence[int]) -> MixingMatrix:
@@ -85,4 +85,21 @@ def alternating_pairs(ring: Graph) -> Schedule:
         numerators = np.repeat([denominator - numerator, numerator], nodes)
         target, source = np.tile(own, 2), np.concatenate([own, partner])
         rounds.append(MixingMatrix.from_quotients(nodes, target, source, numerators, denominator))
-    return Schedule.cyclic(rounds, provenance={"topology": RING_PAIRS, "topokit": __version__})
+    return _exact_schedule(RING_PAIRS, rounds, symmetric=True)
+
+
+def _exact_schedule(name: str, rounds: Sequence[MixingMatrix], *, symmetric: bool) -> Schedule:
+    """Return the schedule of rounds that are exact by construction. Unless they are many, their product is checked."""
+    provenance = {"topology": name, "topokit": __version__}
+    rule = Cyclic(rounds, mixing="doubly-stochastic" if symmetric else "row-stochastic")
+    if len(rounds) <= LONG:
+        return Schedule.of(rule, provenance=provenance)
+    claims = Claims(
+        symmetric=symmetric,
+        doubly_stochastic=symmetric,
+        nonnegative=True,
+        period=len(rounds),
+        exact_averaging=True,
+        period_contraction=0.0,
+    )
+    return Schedule(rule, provenance, claims, unchecked=("exact_averaging", "period_contraction"))

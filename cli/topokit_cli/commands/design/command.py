@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, cast
 from topokit.request.caller import RefusedError
 from topokit.text.commands import command_line
 from topokit_cli.commands.design.conditions import conditions_of, digits_lack, lacks_failures
+from topokit_cli.commands.design.exact_mean import ExactMeanResult
 from topokit_cli.commands.design.on_network import NetworkResult
 from topokit_cli.commands.design.options import DesignOptions
 from topokit_cli.commands.design.race import RACE, race_folder, save_race
@@ -32,6 +33,7 @@ from topokit_cli.printing.schedules import has_small_matrix, numbered
 
 if TYPE_CHECKING:
     from topokit.request import Answer, Request
+    from topokit.request.exact_mean import ExactMeanRecommendation
     from topokit.request.on_network import NetworkRecommendation
     from topokit.request.ranking import Candidate, Recommendation
     from topokit.request.training import TrainingRecommendation
@@ -69,6 +71,8 @@ def design(options: DesignOptions) -> None:
     steps are clearly faster. Every ranking for training prints the settings to train with. With -o best.json, it also
     writes best-race/race.toml, on which `topokit train` compares the winner with its rivals and the baselines. A new
     design replaces the race's files, and keeps its runs.
+
+    With --for exact-mean, it finds few rounds whose product is the mean, and a lower bound. The links must be reliable.
 
     With --learn, it searches for the best graph within your limits, or with --period for a sequence of rounds. The
     weights sdp, fdla, fmmc and auto are optimal, with a certificate that `topokit analyze` checks. After Ctrl-C or
@@ -140,7 +144,7 @@ def _save_and_show(found: Answer, request: Request, options: DesignOptions, cond
     if form.out is not None and form.out != "-":
         if ranking is not None and request.form.for_training:
             _save_race(cast("TrainingRecommendation", ranking), request, form.out)
-        elif form.on_terminal:
+        elif form.on_terminal and request.goal != "exact-mean":  # that answer says how to train
             _advise_next(schedule, form.out, request, conditions)
     if ranking is not None and options.plot is not None:
         from topokit.pictures import plot_steady_distance
@@ -152,6 +156,8 @@ def _show(found: Answer, request: Request, options: DesignOptions, conditions: d
     schedule, ranking, form = found.schedule, found.ranking, options.form
     if ranking is None:
         form.show(ScheduleResult(schedule, form.out, found.search))
+    elif request.goal == "exact-mean":
+        form.show(ExactMeanResult(schedule, cast("ExactMeanRecommendation", ranking), form.out))
     elif request.step_seconds is not None:
         form.show(NetworkResult(schedule, cast("NetworkRecommendation", ranking), form.out, request, conditions))
     elif request.form.for_training:
@@ -208,7 +214,9 @@ def _note_best_gossip(ranking: Recommendation, options: DesignOptions) -> None:
         return
     out.note("trees work with the mixers, local-sgd and outer steps, but not with dsgd or `topokit export`")
     gossip = next((candidate for candidate in others if candidate.schedule is not None), None)
-    if gossip is not None:
+    if gossip is not None and ranking.on_links:
+        out.note("for a gossip schedule on these links, pass --fewest rounds or --fewest messages")
+    elif gossip is not None:
         # With --place, the ranking omits trees, and no longer depends on the order of the hosts.
         command = f"{_without_output()} --place -o gossip.json" if options.network.links else _command(gossip, options)
         out.advise("for the best gossip schedule, run", command)

@@ -67,8 +67,11 @@ class DesignOptions:
 
     max_degree: int | None = MAX_DEGREE
     undirected: bool = SYMMETRIC
-    goal: Literal["agreement", "training"] | None = option(
-        None, "--for", "Rank for fast 'agreement' (the default), or for a low loss in 'training'.", "GOAL"
+    goal: Literal["agreement", "training", "exact-mean"] | None = option(
+        None,
+        "--for",
+        "Rank for fast 'agreement' (the default), for a low loss in 'training', or for the 'exact-mean' in few rounds.",
+        "GOAL",
     )
     rounds_per_step: int = ROUNDS_PER_STEP
     fewest: Literal["rounds", "messages", "seconds"] | None = option(
@@ -185,7 +188,7 @@ class DesignOptions:
         """Return whether the options of --learn apply to a learned name. A ranking uses its graph like any other."""
         from topokit.names import Name
 
-        ranks = self.goal == "training" or self.fewest is not None
+        ranks = self.goal in ("training", "exact-mean") or self.fewest is not None
         return not ranks and "searches" not in Name.read(text).parameters
 
     def _as_search(self, text: str) -> DesignOptions:

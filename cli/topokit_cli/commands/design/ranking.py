@@ -39,6 +39,7 @@ class RankingResult(Result):
             "best": self.ranking.candidates[0].name,
             "why": self.ranking.sentence(),
             "all_reduce_seconds": self.ranking.all_reduce,
+            "exact_mean": reference_of(self.ranking),
             "ranking": [candidate.to_dict() for candidate in self.ranking.candidates],
         }
         out.json(described(self.schedule, self.options.form.out) | ranking, indent=2)
@@ -48,6 +49,7 @@ class RankingResult(Result):
         self._note_scope()
         out.table(*self.ranking.table(), keys=2)
         out.text(self.ranking.sentence())
+        print_reference(self.ranking)
 
     def print_answer(self, everything: bool) -> None:
         """Print the best topology, its closest rivals and the usual baselines."""
@@ -63,6 +65,7 @@ class RankingResult(Result):
             rows = [_row(candidate) for candidate in shown]
             out.table(list(rows[0]), [list(row.values()) for row in rows])
             _explain_table(ranking, shown, hidden=len(ranking.candidates) - len(shown))
+        print_reference(ranking)
         if ranking.on_links:
             note_negative_weights([(best.label, self.schedule)])
         if everything:
@@ -79,6 +82,27 @@ def heading(ranking: Recommendation, purpose: str) -> str:
     if len(ranking.candidates) == 1:
         return f"Your choice {scope}{ranking.condition}"
     return f"Best {scope}{ranking.condition or (' with these links' if ranking.on_links else '')}"
+
+
+def reference_of(ranking: Recommendation) -> dict[str, Any] | None:
+    """Return the description of the exact mean that --json prints beside a ranking."""
+    exact = ranking.exact_mean
+    if exact is None:
+        return None
+    return {
+        "name": exact.name,
+        "max_degree": exact.max_degree,
+        "rounds": exact.rounds,
+        "messages": exact.score,
+        "models_sent": exact.models_sent,
+        "settings": exact.settings,
+    }
+
+
+def print_reference(ranking: Recommendation) -> None:
+    """Print what the exact mean costs on the links of a ranking, if they allow it."""
+    if ranking.exact_mean is not None:
+        out.text(f"Reference: {ranking.reference_sentence()} (--for exact-mean).")
 
 
 def _show_all(ranking: Recommendation) -> None:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from topokit.errors import count, listed
 from topokit.text.commands import command_line
 from topokit_cli.commands.design.conditions import digits_lack
-from topokit_cli.commands.design.ranking import heading
+from topokit_cli.commands.design.ranking import heading, print_reference, reference_of
 from topokit_cli.commands.design.result import described
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result
@@ -19,7 +19,6 @@ from topokit_cli.printing.schedules import DISTANCE, show_matrix
 if TYPE_CHECKING:
     from topokit import Schedule
     from topokit.request import Request
-    from topokit.request.ranking import Candidate
     from topokit.request.training import TrainingRecommendation
 
 QUASI_GLOBAL = "With SGD's momentum, also try --momentum-mixing quasi-global"
@@ -30,16 +29,9 @@ SEVERAL_ROUNDS = (
 )
 
 
-def models_sent(candidate: Candidate) -> float:
-    """Return the mean bytes that a node sends per step with the candidate's settings, in float32 models."""
-    from topokit.request.settings import INT8_SHARE
+def mixer_line(file: str, settings: Mapping[str, Any]) -> str:
+    """Return the line of Python that creates a mixer with a schedule's file and its settings."""
 
-    settings = candidate.settings
-    rounds: int = settings.get("rounds_per_step", 1)
-    return (candidate.messages_per_round or 0) * rounds * (INT8_SHARE if settings.get("message_dtype") == "int8" else 1)
-
-
-def _mixer_line(file: str, settings: Mapping[str, Any]) -> str:
     def code(value: object) -> str:
         return json.dumps(value, ensure_ascii=False) if isinstance(value, str) else repr(value)
 
@@ -69,6 +61,7 @@ class TrainingResult(Result):
             "why": ranking.sentence(),
             "settings": ranking.candidates[0].settings,
             **self._summary(),
+            "exact_mean": reference_of(ranking),
             "ranking": [keys | candidate.to_dict() for candidate in ranking.candidates],
         }
         out.json(described(self.schedule, self.file) | found, indent=2)
@@ -79,6 +72,7 @@ class TrainingResult(Result):
         out.text(self.ranking.sentence())
         self._print_faster_way()
         self._print_advice()
+        print_reference(self.ranking)
         self._print_settings()
 
     def print_answer(self, everything: bool) -> None:
@@ -91,6 +85,7 @@ class TrainingResult(Result):
         out.text(f"\n{self.legend}")
         self._print_over_the_limit({row[0] for row in rows})
         self._print_advice()
+        print_reference(self.ranking)
         if everything:
             show_matrix(self.schedule)
         elif hidden := len({c.label for c in self.ranking.candidates} - {row[0] for row in rows}):
@@ -126,7 +121,7 @@ class TrainingResult(Result):
         todo = " and ".join([*first, "correct the drift"] if is_corrected else first)
         out.text(f"To train with {best.label}{self._instead}{todo and ', '}{todo}:")
         out.code(f"  {command_line('train', self._file, **best.settings, **self.conditions)}")
-        out.code(f"  {_mixer_line(self._file, best.settings)}")
+        out.code(f"  {mixer_line(self._file, best.settings)}")
         if lacking := digits_lack(self.request):
             out.text(f"Add your own --data; the built-in digits have too few {lacking}.")
         rounds = self.ranking.rounds_per_step
@@ -142,7 +137,7 @@ class TrainingResult(Result):
             "enough_peers": ranking.enough.max_degree,
             "by_peers": by_peers,
             "memory": ranking.memory,
-            "models_sent": models_sent(ranking.candidates[0]),
+            "models_sent": ranking.candidates[0].models_sent,
             "all_reduce_models_sent": self._all_reduce,
         }
 
@@ -156,7 +151,7 @@ class TrainingResult(Result):
         return f"{scope}: {self.ranking.candidates[0].label}{self.ranking.doubt}"
 
     def _short_table(self) -> tuple[list[str], list[list[Any]]]:
-        """Return the best topology for each number of peers, the usual baselines and the all-reduce."""
+        """Return the best topology for each number of peers, the usual baselines and the exact references."""
         from topokit.skew.memories import with_memory
 
         shown = {c.label: (c, f"best with {count(c.max_degree or 0, 'peer')}") for c in self.ranking.by_peers}
@@ -165,9 +160,11 @@ class TrainingResult(Result):
         # With one round, the messages are whole models. Reading the settings of each row would take a simulation.
         sent = "models per step" if self._per_step else "messages"
         rows = [
-            [c.label, role, models_sent(c) if self._per_step else c.messages_per_round, c.distance_cell]
+            [c.label, role, c.models_sent if self._per_step else c.messages_per_round, c.distance_cell]
             for c, role in shown.values()
         ]
+        if (exact := self.ranking.exact_mean) is not None:
+            rows.append(["exact mean", "reference", exact.models_sent, 0])
         rows.append(["all-reduce", "reference", self._all_reduce, 0])
         return ["topology", "role", sent, with_memory("distance", self.ranking.memory)], rows
 
@@ -190,7 +187,7 @@ class TrainingResult(Result):
     def _print_advice(self) -> None:
         ranking = self.ranking
         best = ranking.candidates[0]
-        cost = round(models_sent(best) / self._all_reduce, 2)
+        cost = round(best.models_sent / self._all_reduce, 2)
         if self._per_step:
             out.text("An 8-bit message counts as about a quarter of a model in float32.")
         if best.score is not None:
