@@ -51,6 +51,33 @@ def test_the_advice_on_a_terminal_runs(screen, rough_bounds, monkeypatch, line):
 
 
 @pytest.mark.integration
+@pytest.mark.parametrize(
+    ("line", "is_advised"),
+    [
+        ("path -n 5", True),
+        ("'my links.csv' --header=-,source,target", True),
+        ("complete -n 5", False),
+        ("directed-ring -n 5", False),
+        ("one-peer-exponential -n 5", False),
+        ("path -n 5 --link-failures 0.1", False),
+        ("lossy.csv", False),
+    ],
+)
+def test_analyze_points_to_the_exact_mean_only_where_it_can_be_designed(screen, tmp_path, line, is_advised):
+    (tmp_path / "my links.csv").write_text("x,a,b\ny,b,c\nz,c,d\n")
+    (tmp_path / "lossy.csv").write_text("source,target,loss\na,b,0.1\nb,c,0.2\n")
+    outcome = screen("analyze", *shlex.split(line))
+    assert outcome.status == 0, outcome.stderr
+    commands = ADVICE.findall(outcome.stderr.replace("\\\n", ""))
+    advised = [command for command in commands if "exact-mean" in command]
+    assert len(advised) == is_advised
+    for command in advised:
+        designed = screen(*shlex.split(command))
+        assert designed.status == 0, designed.stderr
+        assert "averages exactly" in screen("analyze", "exact-mean.json").stdout
+
+
+@pytest.mark.integration
 @pytest.mark.parametrize("line", ["design -n 12", "list"])
 def test_the_advice_in_a_log_runs(run, line):
     assert follow(run, line.split()) > 0

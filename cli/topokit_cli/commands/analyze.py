@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import cache
@@ -17,10 +18,12 @@ from topokit_cli.options.shared import (
     MEMORY,
     PLOT,
     ROUNDS_PER_STEP,
+    header_for,
     option,
     refuse,
 )
 from topokit_cli.options.sources import (
+    Designed,
     SourceOptions,
     check_figure,
     check_folder,
@@ -129,6 +132,8 @@ def analyze(
     _check(reports, require, min_gap, max_contraction)
     if form.on_terminal and not (plot or html or "-" in given.sources):
         _advise_plot(reports)
+    if form.on_terminal and len(reports) == 1 and _can_design_exact_mean(reports[0], made[0], given):
+        _advise_exact_mean(made[0], given)
 
 
 def _report(
@@ -243,6 +248,37 @@ def _on_remaining_hosts(
 def _advise_plot(reports: list[topokit.Report]) -> None:
     if all(each.mixing == "doubly-stochastic" and not each.trace and each.eigenvalues for each in reports):
         out.advise("Plot the spectrum", f"{out.command} --plot spectrum.png")
+
+
+def _can_design_exact_mean(report: topokit.Report, made: Designed, given: SourceOptions) -> bool:
+    """Return whether a report refutes exact averaging on a graph with reliable two-way links."""
+    from topokit.system.sizes import EXACT_MEAN
+
+    proof = report.exact_averaging
+    if proof is None or proof.status != "false" or report.exact_after is not None:
+        return False
+    if given.links.failures or given.links.without:  # the command would design for other links than these
+        return False
+    if given.links.directed is False:  # in `design`, --undirected also rules out the rounds of a tree
+        return False
+    is_two_way_graph = made.source.is_graph and report.period == 1 and report.symmetric is True
+    most_rounds = 2 * report.nodes  # along a path to the root and back
+    return is_two_way_graph and report.connected and most_rounds * report.nodes <= EXACT_MEAN.most
+
+
+def _advise_exact_mean(made: Designed, given: SourceOptions) -> None:
+    """Print the command that designs the exact mean on the same graph."""
+    from topokit.names import Name
+
+    words = ["topokit", "design", made.source.text]
+    if isinstance(made.source.content, Name):
+        words += ["-n", str(made.schedule.nodes)]
+    if given.seed:
+        words += ["--seed", str(given.seed)]
+    for header in given.links.header:
+        if header_for("edges", [header]):
+            words += ["--header", header]
+    out.advise("Design the exact mean", shlex.join([*words, "--for", "exact-mean", "-o", "exact-mean.json"]))
 
 
 @dataclass(frozen=True)
