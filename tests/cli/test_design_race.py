@@ -78,6 +78,30 @@ def test_the_race_has_the_finalists_with_their_settings_and_the_conditions_of_th
     assert as_link_failures(race()["link-failures"], names).rates(*ends.T).tolist() == list(LINKS.values())
 
 
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("rounds", "settings"), [(1, {"correct-drift": True}), (4, {"message-dtype": "int8"})], ids=["float32", "int8"]
+)
+def test_a_race_on_reliable_links_has_the_exact_mean_with_the_dtype_of_the_others(run, monkeypatch, rounds, settings):
+    leave_unpainted(monkeypatch)
+    write("links.csv", [["source", "target"], *([NAMES[u], NAMES[v]] for u, v in LINKS)])
+    succeed(run, f"{DESIGN.replace('survey', 'links')} --rounds-per-step {rounds}")
+    *rivals, row, _ = race()["methods"].values()
+    schedule = Schedule.load(row.pop("schedule"))
+    assert row == {"rounds-per-step": schedule.period, **settings}
+    assert {rival.get("message-dtype") for rival in rivals} == {row.get("message-dtype")}
+
+    order = [NAMES.index(name) for name in schedule.labels]
+    used = {tuple(sorted((order[i], order[j]))) for W in schedule.rounds for i, j in np.argwhere(W.to_dense())}
+    assert {(u, v) for u, v in used if u != v} <= set(LINKS)
+    assert np.linalg.multi_dot([W.to_dense() for W in schedule.rounds[::-1]]) == pytest.approx(np.full((6, 6), 1 / 6))
+
+    said = " ".join(succeed(run, f"train best-race/race.toml {SHORT}").stdout.split())
+    assert f"With {schedule.period} rounds per step, the exact mean has" in said
+    assert "The reference, all-reduce, has" in said
+    assert not said.startswith("exact mean")
+
+
 def test_each_of_at_most_six_rows_has_its_own_settings():
     def candidate(name, peers, **settings):
         known = {"max_degree": peers, "messages_per_round": peers, "steady_distance": 1 / peers}

@@ -1,4 +1,4 @@
-"""The result of a race: one metric, the schedules that lead in it, and the all-reduce as a reference."""
+"""The result of a race: one metric, the schedules that lead in it, the exact mean and the all-reduce."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from statistics import fmean, stdev
 from typing import TYPE_CHECKING, Any
 
-from topokit.errors import listed
+from topokit.errors import count, listed
 from topokit.text.answers import finite_means
 from topokit_cli.printing.output import out
 from topokit_cli.printing.runs import NO_TARGET, RunsResult
@@ -16,6 +16,7 @@ from topokit_trainer.runner.record.criteria import OF_MODELS, OF_PROBLEMS, SECON
 if TYPE_CHECKING:
     from topokit_trainer.runner.record.runs import Record, Runs
 
+EXACT_MEAN = "exact mean"  # the name of its row
 TIMES = (SECONDS_TO_TARGET, TO_TARGET)
 RANKED = (*OF_MODELS, *OF_PROBLEMS, "consensus_distance")  # of other metrics, it is unknown whether lower is better
 
@@ -73,17 +74,24 @@ class RaceResult(RunsResult):
             out.table(*self.runs.table(labelled=True))
 
     def verdict(self) -> str:
-        """Return the sentences on the leaders and on the reference."""
+        """Return the sentences on the leaders, on the exact mean and on the reference."""
         rows = {self.runs.labels[name]: seeds for name, seeds in self.runs.methods.items()}
         finals = {name: self._finals(seeds) for name, seeds in rows.items()}
         if all(values.count(None) == len(values) for values in finals.values()):
             return NO_TARGET if self.metric in TIMES else f"No run ended with a finite {_words(self.metric)}."
         means = finite_means(finals)
         references = [name for name in means if rows[name][0].config.algorithm == "allreduce"]
-        rivals = {name: finals[name] for name in means if name not in references}
+        # The exact mean has more rounds per step than the design allows, so it gets a sentence of its own.
+        exact_means = [name for name in means if rows[name][0].method == EXACT_MEAN and name not in references]
+        rivals = {name: finals[name] for name in means if name not in (*references, *exact_means)}
         misses = self._misses(finals)
         first = "No schedule has a result on every seed." if misses and not rivals else self._leaders(rivals, means)
-        return " ".join([first, *(f"The reference, {name}, has {means[name]:.3g}." for name in references), *misses])
+        sentences = [first]
+        for name in exact_means:
+            rounds = count(rows[name][0].config.rounds_per_step, "round")
+            sentences.append(f"With {rounds} per step, the {name} has {means[name]:.3g}.")
+        sentences += [f"The reference, {name}, has {means[name]:.3g}." for name in references]
+        return " ".join([*sentences, *misses])
 
     def _finals(self, seeds: Sequence[Record]) -> list[Any]:
         """Return each seed's last value of the metric, which is None if it diverged or missed the target."""

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from topokit.errors import InputError
 from topokit.text.files import write_text
+from topokit_cli.printing.race import EXACT_MEAN
 from topokit_trainer.runner.config_file import settings_text
 
 if TYPE_CHECKING:
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from topokit.schedule import Schedule
 
 RACE, PLAN = "race.toml", "plan.json"
+EXACT_ROUNDS = "exact-mean.json"
 FILES = "# `topokit design` replaces this file and these: "
 ADVICE = """\
 # Run `topokit train` on this file. Its paths start beside the folder that `race` names. Options override it:
@@ -36,7 +38,7 @@ TO_THE_END |= {"warmup": 6}  # without it, the loss of some methods spikes at th
 TO_THE_END |= {"metric": "node_loss_mean", "against": "bytes"}
 TO_A_TARGET = {"lr": [0.01, 0.03, 0.1, 0.3], "steps": 600, "target_loss": 0.4, "exact_eval": True}
 DIFFERENT_LABELS = {"partition": "dirichlet"}  # a design for training without label counts assumes that they differ
-ROWS = 6
+ROWS = 6  # without the exact mean, which takes no rival's place
 EVERY = 10  # steps between two evaluations of a race to a target
 
 Settings = dict[str, Any]
@@ -62,7 +64,8 @@ def save_race(ranking: TrainingRecommendation, request: Request, file: str) -> l
         raise InputError(f"{file} was saved, but not its race in {folder}: {error.strerror}") from None
     winner, limit = ranking.candidates[0], _limit(request, Path(file).name)
     methods, written = {winner.label: {"schedule": Path(file).name, **winner.settings}}, []
-    for label, name, schedule, settings in _rivals(ranking, ROWS - 1 - len(limit)):
+    others = [*_rivals(ranking, ROWS - 1 - len(limit)), *_exact_mean(ranking)]
+    for label, name, schedule, settings in others:
         written.append(name)
         schedule.save(folder / name)
         methods[label] = {"schedule": f"{folder.name}/{name}", **settings}
@@ -110,6 +113,22 @@ def _rivals(ranking: TrainingRecommendation, rows: int) -> Iterator[tuple[str, s
         # Between two averagings, the nodes' own models are worse than after one.
         every = {"eval_every": plan.method.local_steps * -(-EVERY // plan.method.local_steps)}
         yield plan_label(plan), PLAN, schedule, {"algorithm": plan.algorithm, **plan.options, **every}
+
+
+def _exact_mean(ranking: TrainingRecommendation) -> Iterator[tuple[str, str, Schedule, Settings]]:
+    """Yield the row of the exact mean as `_rivals` does, if the links have one that fits into a step."""
+    from topokit.kinds.steps import MOST_ROUNDS_PER_STEP
+
+    exact = ranking.exact_mean
+    if exact is None or exact.settings["rounds_per_step"] > MOST_ROUNDS_PER_STEP:
+        return
+    assert exact.schedule is not None
+    settings = dict(exact.settings)
+    # With Adam, the correction also shares the second moment, as in the winner's row. Rounded messages rule it out.
+    if ranking.candidates[0].settings.get("correct_drift") and "message_dtype" not in settings:
+        settings["correct_drift"] = True
+    schedule = exact.schedule.recording(rival=len(ranking.finalists) + 1)  # the number after the plan's
+    yield EXACT_MEAN, EXACT_ROUNDS, schedule, settings
 
 
 def _limit(request: Request, file: str) -> dict[str, Settings]:
