@@ -3,6 +3,9 @@
 The graphs are random geometric ones with a mean degree of about 10, and their nodes have Dirichlet labels.
 
 OMP_NUM_THREADS=1 python tests/benchmarks/bench_ranking.py
+
+With ``--exact-mean``, it instead compares the rounds of ``--for exact-mean`` with their lower bound on twelve graphs,
+and its CPU time on large graphs with that of `analyze`. That takes two minutes.
 """
 
 import json
@@ -11,16 +14,19 @@ import subprocess
 import sys
 import time
 from functools import partial
-from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import networkx as nx
 import numpy as np
 
-from topokit import recommend
+from topokit import analyze, recommend
+from topokit.errors import GraphError
 from topokit.request import Request
 from topokit.request.on_links import learned_rounds
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
+from support.cases.exact_mean import GRAPHS, geometric
 
 RADII = {100: 0.195, 1000: 0.058}
 
@@ -46,7 +52,7 @@ def timed(*words):
 
 
 def sensors(nodes):
-    return next(filter(nx.is_connected, (nx.random_geometric_graph(nodes, RADII[nodes], seed=k) for k in count())))
+    return geometric(nodes, RADII[nodes], seed=0)
 
 
 def ratio(first, second):
@@ -79,10 +85,52 @@ def on_links(nodes, folder, *options):
     return f"{cost}, {one_peer['learned-rounds'] / simple:.2f} of the simple rules' distance{', cut short' * is_cut}"
 
 
-if __name__ == "__main__":
+def print_exact_rounds():
+    for peers, limit in (("one peer", 1), ("all peers", None)):
+        ratios = []
+        for name, (build, *_) in GRAPHS.items():
+            ranking = recommend(build(), goal="exact-mean", max_degree=limit)
+            rounds, bound = ranking.best.rounds, ranking.lower_bound.rounds
+            ratios.append(rounds / bound)
+            print(f"{peers}, {name:20} {rounds:3} rounds, at least {bound:2}")
+        print(f"{peers}: mean ratio to the lower bound {np.mean(ratios):.2f}, reached on {ratios.count(1)} graphs\n")
+
+
+def print_exact_seconds(nodes, radius):
+    graphs = {
+        "geometric": geometric(nodes, radius, seed=0),
+        "3-regular": nx.random_regular_graph(3, nodes, seed=0),
+        "grid": nx.grid_2d_graph(nodes // 40, 40),
+        "ring": nx.cycle_graph(nodes),
+        "star": nx.star_graph(nodes - 1),
+    }
+    for name, graph in graphs.items():
+        start = time.process_time()
+        try:
+            result = recommend(graph, goal="exact-mean", max_degree=1).best.why
+        except GraphError:
+            result = "refused"
+        designed = time.process_time()
+        line = f"{name:9} of {nodes} nodes: {designed - start:5.2f} s, {result}"
+        if nodes in RADII:
+            analyze(graph).to_dict()
+            line += f"; {(designed - start) / (time.process_time() - designed):.1f} times the time of analyze"
+        print(line, flush=True)
+
+
+def print_training():
     print_ratios()
     for nodes in RADII:
         print(f"{nodes:5} nodes, any links:         {timed('--nodes', nodes)[1]}", flush=True)
         with TemporaryDirectory() as folder:
             print(f"{nodes:5} nodes, a graph, one peer: {on_links(nodes, Path(folder), '--max-degree', 1)}", flush=True)
             print(f"{nodes:5} nodes, a graph, no limit: {on_links(nodes, Path(folder))}", flush=True)
+
+
+if __name__ == "__main__":
+    if "--exact-mean" in sys.argv:
+        print_exact_rounds()
+        print_exact_seconds(1000, RADII[1000])
+        print_exact_seconds(5000, 0.028)
+    else:
+        print_training()

@@ -16,6 +16,7 @@ from topokit.matrix import Graph, MixingMatrix
 from topokit.schedule import Claims, Schedule
 
 TREE_MEAN, RING_PAIRS = "tree-mean", "alternating-pairs"
+MAX_CHECKED = 40_000  # rounds times nodes; multiplying so many in exact arithmetic takes seconds
 
 
 def tree_mean(nodes: int, broadcast: Broadcast) -> Schedule:
@@ -89,11 +90,13 @@ def alternating_pairs(ring: Graph) -> Schedule:
 
 
 def _exact_schedule(name: str, rounds: Sequence[MixingMatrix], *, symmetric: bool) -> Schedule:
-    """Return the schedule of rounds that are exact by construction. Unless they are many, their product is checked."""
+    """Return the schedule of rounds that are exact by construction. If that is quick, their product is checked."""
     provenance = {"topology": name, "topokit": __version__}
     rule = Cyclic(rounds, mixing="doubly-stochastic" if symmetric else "row-stochastic")
-    if len(rounds) <= LONG:
-        return Schedule.of(rule, provenance=provenance)
+    if len(rounds) <= LONG and len(rounds) * rule.nodes <= MAX_CHECKED:
+        checked = Schedule.of(rule, provenance=provenance)
+        if checked.claims.exact_averaging is not None:  # otherwise, the check has reached its limit on the work
+            return checked
     claims = Claims(
         symmetric=symmetric,
         doubly_stochastic=symmetric,
