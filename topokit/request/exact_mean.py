@@ -84,7 +84,7 @@ class ExactMean(Agreement):
     @cached_property
     def adjacency(self) -> sparse.csr_array:
         """The adjacency matrix of the given links."""
-        return adjacency_of_edges(self.request.nodes, np.array(self.graph.edges)).astype(np.float64)
+        return adjacency_of_edges(self.request.nodes, np.array(self.graph.edges))
 
     @cached_property
     def eccentricity(self) -> IntArray:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import Any
 
 import networkx as nx
 import numpy as np
@@ -68,7 +69,8 @@ def bounds_from_cut_nodes(graph: Graph, adjacency: sparse.csr_array, peers: int)
     >>> list(bounds_from_cut_nodes(star, nx.to_scipy_sparse_array(star), 1))
     [LowerBound(rounds=4, reason='only node 0 joins 4 parts of the graph, and it sends to 1 peer per round')]
     """
-    parts = Counter(node for block in nx.biconnected_components(graph) for node in block)
+    blocks: Any = nx.biconnected_components(graph)  # sets of nodes, which the type stubs nest once too often
+    parts: Counter[int] = Counter(node for block in blocks for node in block)
     for node in sorted(parts):
         if parts[node] > peers + 1:  # otherwise, the diameter is at least as large
             name = graph.nodes[node].get("label", node)
@@ -81,7 +83,7 @@ def _rounds_through(adjacency: sparse.csr_array, node: int, peers: int) -> int:
     """Return the rounds in which a value from the deepest part can pass through a node to the end of all others."""
     others = np.delete(np.arange(adjacency.shape[0]), node)
     parts, part_of = connected_components(adjacency[others][:, others])
-    distances = dijkstra(adjacency, indices=node, unweighted=True).astype(np.int64)
+    distances = dijkstra(adjacency, indices=[node], unweighted=True)[0].astype(np.int64)
     depths = np.zeros(parts, dtype=np.int64)
     np.maximum.at(depths, part_of, distances[others])
     deepest, *remaining = sorted(depths.tolist(), reverse=True)
