@@ -108,8 +108,9 @@ def test_several_rounds_per_step_reach_the_command_the_mixer_and_the_race(screen
     assert stored(screen, train).items() >= settings.items()
     call = ast.parse(re.search(r"GossipMixer\([^)]*\)", outcome.stdout)[0], mode="eval").body
     assert {each.arg: each.value.value for each in call.keywords[1:]} == settings
-    *gossip, all_reduce = json.loads(succeed(screen, f"{race} --steps 6 --lr 0.1 --seed 0 --json").stdout)
+    *gossip, exact_mean, all_reduce = json.loads(succeed(screen, f"{race} --steps 6 --lr 0.1 --seed 0 --json").stdout)
     assert {row["round"] for row in gossip} == {24}
+    assert (exact_mean["method"], exact_mean["round"]) == ("exact mean", 6 * 5)  # the path's diameter in each step
     said = json.loads(succeed(screen, f"{design} {hint} --json").stdout)
     sent = [row["bytes_sent_per_node"] / row["model_bytes"] / 6 for row in (gossip[0], all_reduce)]
     assert sent == pytest.approx([said["models_sent"], said["all_reduce_models_sent"]], rel=0.1)

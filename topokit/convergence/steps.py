@@ -15,7 +15,7 @@ from topokit.errors import count
 from topokit.kinds import Cyclic, Kind, Sampled
 from topokit.kinds.failing import Failing
 from topokit.kinds.steps import MOST_ROUNDS_PER_STEP, period_in_steps, rounds_of_step
-from topokit.matrix import MixingMatrix
+from topokit.matrix import FloatArray, MixingMatrix
 from topokit.matrix.factors import divisors
 
 COLUMN_TOLERANCE = 1e-9  # of a product's column sums: far above rounding errors, far below any wrong weight
@@ -144,7 +144,7 @@ def _has_failures(rule: Kind) -> bool:
 
 
 def _columns_sum_to_one(rounds: Sequence[MixingMatrix]) -> bool:
-    sums = np.ones(rounds[0].nodes)
+    sums: FloatArray = np.ones(rounds[0].nodes)
     for W in reversed(rounds):
-        sums = np.bincount(W.source, W.weight * sums[W.target], W.nodes)
+        sums = W.operator.T @ sums
     return bool(np.abs(sums - 1).max() <= COLUMN_TOLERANCE)
