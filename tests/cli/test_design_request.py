@@ -59,6 +59,15 @@ def saved(run, words):
     return Schedule.load("saved.json")
 
 
+def edges_of_trees(trees):
+    used = np.zeros((12, 12), dtype=bool)
+    for tree in trees:
+        for node, parent in enumerate(tree.parents):
+            if parent >= 0:
+                used[node, parent] = used[parent, node] = True
+    return used
+
+
 def require_fit(schedule, graph, max_degree=11, undirected=False):
     """Check the links, the limits and the convergence on nothing but the dense matrices."""
     names = schedule.labels if graph is SENSORS else range(12)
@@ -66,6 +75,8 @@ def require_fit(schedule, graph, max_degree=11, undirected=False):
     rounds = [schedule.round(t).to_dense() for t in range(schedule.period or 30)]
     for W in rounds:
         used = (W != 0) & ~np.eye(12, dtype=bool)
+        if schedule.trees is not None:  # their matrix is the mean, but their messages follow the trees' edges
+            used = edges_of_trees(schedule.trees)
         assert not (used & ~allowed).any()
         assert max(used.sum(axis=0).max(), used.sum(axis=1).max()) <= max_degree
         assert np.allclose([W.sum(axis=0), W.sum(axis=1)], 1)
