@@ -54,7 +54,7 @@ def _promise(nodes: int, graph: str | Graph = "erdos-renyi", rounds: int | None 
 @topology(
     "chebyshev",
     "sequence",
-    summary="fast agreement on a given graph; single rounds amplify errors, so it does not suit training",
+    summary="fast agreement on a given graph; single rounds amplify errors, so a training step must run all",
     source="Scaman, Bach, Bubeck, Lee, Massoulié 2017 (arXiv 1702.08704)",
     obstacle=_no_chebyshev,
     sizes="as its graph",
