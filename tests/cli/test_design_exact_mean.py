@@ -2,12 +2,15 @@
 
 import json
 import shlex
+from dataclasses import replace
 from pathlib import Path
 
+import networkx as nx
 import numpy as np
 import pytest
 
-from topokit import Schedule
+from topokit import Schedule, recommend
+from topokit.network import Link, Network
 
 DESIGN = ("design", "links.csv", "--max-degree", 1)
 
@@ -57,3 +60,30 @@ def test_other_goals_show_the_reference(run, goal):
     found = json.loads(run(*DESIGN, "--for", goal, "--json").stdout)["exact_mean"]
     assert (found["rounds"], found["messages"], found["models_sent"]) == (3, 2, pytest.approx(1.5))
     assert "the exact mean takes 3 rounds and up to 2 messages" in run(*DESIGN, "--for", goal).stdout
+
+
+@pytest.mark.usefixtures("short_searches")
+def test_there_is_no_reference_on_links_that_the_network_lacks():
+    links = tuple(Link(a, b, 1e8, 0.0) for k in range(3) for a, b in ((k, k + 1), (k + 1, k)))
+    network = replace(Network.uniform(4, 1e8), links=links)
+    options = {"network": network, "message_bytes": "1MB", "trees": False}
+    assert recommend(nx.cycle_graph(4), **options).exact_mean is None
+    assert recommend(nx.path_graph(4), **options).exact_mean.rounds == 3
+
+
+@pytest.mark.integration
+@pytest.mark.usefixtures("short_searches")
+def test_a_ranking_on_a_network_keeps_its_times(run):
+    network = ("--bandwidth", "1Gbit/s", "--model-size", "25MB", "--step-time", "100ms")
+    heading = run("design", "links.csv", "--for", "training", *network).stdout.splitlines()[0]
+    assert "step [s]" in heading
+    assert "relative time" in heading
+
+
+def test_loading_a_file_proves_only_what_it_claims(run, monkeypatch):
+    run(*DESIGN, "--for", "exact-mean", "-o", "mean.json")
+    content = json.loads(Path("mean.json").read_text(encoding="utf-8"))
+    for name in ("exact_averaging", "period_contraction"):
+        content["claims"].pop(name)
+    monkeypatch.setattr("topokit.schedule.claims._proof", None)
+    assert Schedule.loads(json.dumps(content)).claims.exact_averaging is None

@@ -97,7 +97,8 @@ def test_a_race_on_reliable_links_has_the_exact_mean_with_the_dtype_of_the_other
     assert np.linalg.multi_dot([W.to_dense() for W in schedule.rounds[::-1]]) == pytest.approx(np.full((6, 6), 1 / 6))
 
     said = " ".join(succeed(run, f"train best-race/race.toml {SHORT}").stdout.split())
-    assert f"With {schedule.period} rounds per step, the exact mean has" in said
+    rounding = ", rounded to 8 bits," if "message-dtype" in row else ""
+    assert f"With {schedule.period} rounds per step, the exact mean{rounding} has" in said
     assert "The reference, all-reduce, has" in said
     assert not said.startswith("exact mean")
 

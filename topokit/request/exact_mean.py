@@ -19,6 +19,7 @@ from topokit.learned.exact_mean.bounds import LowerBound, bound_from_peers, boun
 from topokit.learned.exact_mean.broadcast import find_broadcast
 from topokit.learned.exact_mean.rounds import RING_PAIRS, TREE_MEAN, alternating_pairs, is_even_ring, tree_mean
 from topokit.matrix import Graph, IntArray
+from topokit.network import Network
 from topokit.request.agreement import Agreement
 from topokit.request.model import Request, Task
 from topokit.request.ranking import Candidate, Recommendation, described, misfit
@@ -176,9 +177,11 @@ def rounds_on_links(judge: ExactMean) -> Iterator[Candidate]:
 def exact_mean_reference(request: Request) -> Candidate | None:
     """Return the exact mean that another ranking shows as a reference, with the message dtype of its candidates.
 
-    There is none unless the request has reliable links that go both ways.
+    There is none unless the request has reliable links that go both ways, and its network has them all.
     """
     if request.graph is None or request.graph.is_directed() or any(request.failures):
+        return None
+    if request.network is not None and not _has_all_links(request.network, request.graph):
         return None
     try:
         judge = ExactMean(request)
@@ -188,6 +191,12 @@ def exact_mean_reference(request: Request) -> Candidate | None:
     if not best.ranked:
         return None
     return replace(best, settings={**settings_of(request.rounds_per_step, corrects=False), **best.settings})
+
+
+def _has_all_links(network: Network, graph: Graph) -> bool:
+    sources, targets = np.array(graph.to_directed().edges).T
+    bandwidths, _ = network.bare_link(sources, targets)
+    return not np.isnan(bandwidths).any()
 
 
 def _contains_hypercube(graph: Graph) -> bool:

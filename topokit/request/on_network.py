@@ -121,6 +121,10 @@ class NetworkRecommendation(TrainingRecommendation):
             for k, c in enumerate(self.candidates, start=1)
         ]
 
+    def printed_table(self) -> tuple[list[str], list[list[Any]]]:
+        """Return `table`. Its scores are times, which it already shows."""
+        return self.table()
+
 
 def _steps(candidate: Candidate) -> float:
     return round((candidate.score or 1) / (candidate.seconds or 1), 9)

@@ -14,6 +14,7 @@ from topokit.convergence.failures import UnderFailures
 from topokit.designer import design
 from topokit.errors import count, listed
 from topokit.kinds.failing import failure_words
+from topokit.learned.exact_mean.rounds import TREE_MEAN
 from topokit.request.settings import INT8_SHARE
 from topokit.schedule import Schedule
 from topokit.skew.steady import distance_cell
@@ -237,7 +238,10 @@ class Recommendation:
         if (exact := self.exact_mean) is None:
             return ""
         rounds, messages = count(exact.rounds or 0, "round"), count(int(exact.score or 0), "message")
-        return f"the exact mean takes {rounds} and up to {messages} per node"
+        sentence = f"the exact mean takes {rounds} and up to {messages} per node"
+        if "message_dtype" in exact.settings and exact.name == TREE_MEAN:
+            sentence += "; with 8-bit messages it is no longer exact, so `train` runs it, but a mixer does not"
+        return sentence
 
     def __str__(self) -> str:
         return self.sentence()

@@ -137,6 +137,13 @@ class TrainingRecommendation(Recommendation):
         ]
 
 
+def why_it_amplifies(request: Request) -> str:
+    """Say why a ranking excludes rounds that amplify errors, even if the product of a step's rounds does not."""
+    if request.rounds_per_step == 1:
+        return AMPLIFY
+    return "single rounds amplify the errors of the 8-bit messages that this ranking assumes"
+
+
 def _trained(candidate: Candidate) -> float | None:
     """Return the distance with the candidate's settings, if it was measured. On a network, the score is a time."""
     return candidate.score if candidate.seconds is None else None
@@ -228,7 +235,7 @@ class Training(Judge):
         if against is not None and request.graph is None:  # on given links, the baselines may break the limits
             return replace(found, ranked=False, why=against)
         if not request.form.is_free and amplifies(rule):
-            return replace(found, ranked=False, why=AMPLIFY)
+            return replace(found, ranked=False, why=why_it_amplifies(request))
         try:
             failing, per_step = self._with_failures(rule), request.rounds_per_step
             distance, margin = estimate_distance(

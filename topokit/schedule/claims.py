@@ -79,12 +79,15 @@ class Claims:
         return {name: value for name, value in asdict(self).items() if value is not None}
 
 
-def compute_claims(kind: Kind) -> Claims:
-    """Compute the claims of a schedule. Properties that would take more than seconds to compute are not claimed."""
+def compute_claims(kind: Kind, *, proves: bool = True) -> Claims:
+    """Compute the claims of a schedule. Properties that would take more than seconds to compute are not claimed.
+
+    Unless it `proves`, the product of a period is not computed.
+    """
     claims: dict[str, Any] = _properties(kind) | _acid(kind)
     if isinstance(kind, Cyclic):
         claims["period"] = kind.period
-        if averages(kind) and (proof := _proof(kind)) is not None:
+        if proves and averages(kind) and (proof := _proof(kind)) is not None:
             claims |= {"exact_averaging": EXACT[proof.status], "period_contraction": proof.contraction}
     elif (expected := expected_contraction(kind)) is not None:
         claims["expected_contraction"] = expected.value
@@ -132,7 +135,8 @@ def check_claims(kind: Kind, claims: Claims) -> tuple[str, ...]:
     for name in made:
         if name not in _claimable(kind):
             raise ScheduleError(f"claims {name}, which does not apply to this {kind.name} schedule; remove the claim")
-    found = compute_claims(kind).to_dict() if made else {}
+    needs_product = "exact_averaging" in made or "period_contraction" in made
+    found = compute_claims(kind, proves=needs_product).to_dict() if made else {}
     for name, claimed in made.items():
         value = found.get(name, claimed)
         if abs(value - claimed) > TOLERANCE * max(1.0, abs(value)):

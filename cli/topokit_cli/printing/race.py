@@ -88,8 +88,11 @@ class RaceResult(RunsResult):
         first = "No schedule has a result on every seed." if misses and not rivals else self._leaders(rivals, means)
         sentences = [first]
         for name in exact_means:
-            rounds = count(rows[name][0].config.rounds_per_step, "round")
-            sentences.append(f"With {rounds} per step, the {name} has {means[name]:.3g}.")
+            config = rows[name][0].config
+            rounding = ", rounded to 8 bits," if config.message_dtype == "int8" else ""
+            sentences.append(
+                f"With {count(config.rounds_per_step, 'round')} per step, the {name}{rounding} has {means[name]:.3g}."
+            )
         sentences += [f"The reference, {name}, has {means[name]:.3g}." for name in references]
         return " ".join([*sentences, *misses])
 
