@@ -80,7 +80,7 @@ def test_the_links_that_remain_of_a_ring_have_the_gap_of_a_path(run, screen):
     command = ("analyze", "ring", "-n", 8, "--without")
     assert json.loads(run(*command, 3, "--json").stdout)["without"]["remaining_gap"] == pytest.approx(gap)
     assert json.loads(run(*command, "3,5", "--json").stdout)["without"]["remaining_gap"] == 0
-    assert f"gap of {gap:.4g}. The trainer always passes" in " ".join(screen(*command, 3).stdout.split())
+    assert f"gap of {gap:.4g}. A run that loses a node passes" in " ".join(screen(*command, 3).stdout.split())
 
 
 def test_the_remaining_links_of_a_period_keep_their_rounds(run):

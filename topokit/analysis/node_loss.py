@@ -100,7 +100,7 @@ class NodeLoss:
         if self.remaining_gap:
             gap = f", and {self.remaining_weights} weights give them a spectral gap of {self.remaining_gap:.4g}"
         return (
-            f"Without {self._verdict()}{gap}. The trainer always passes a lost node's weights on to its neighbours, "
+            f"Without {self._verdict()}{gap}. A run that loses a node passes its weights on to its neighbours, "
             f"so the results below need {count(len(self._link_names()), 'added link')}."
         )
 

@@ -20,7 +20,7 @@ from topokit.registry import TOPOLOGIES, WEIGHTS
 from topokit.request.judge import FEWEST_SECONDS, Judge
 from topokit.request.model import Request
 from topokit.request.ranking import Candidate, misfit
-from topokit.request.training import why_it_amplifies
+from topokit.request.settings import why_it_amplifies
 from topokit.schedule import Schedule
 from topokit.skew.memories import AGREEMENT_MEMORY, MEMORY
 from topokit.spectral import DENSE_LIMIT
@@ -128,7 +128,7 @@ def topologies(judge: Judge) -> Iterator[Candidate]:
         if not entry.takes_graph or "rate" in entry.parameters:  # asynchronous pairs have a rate, and no common rounds
             continue
         if entry.name == "chebyshev" and request.form.for_training:
-            yield Candidate(entry.name, {}, False, why_it_amplifies(request))
+            yield Candidate(entry.name, {}, False, why_it_amplifies(request.rounds_per_step))
             continue
         if entry.name == MATCHA and request.nodes > MATCHA_NODES:
             yield Candidate(entry.name, {}, False, f"not tried above {MATCHA_NODES} nodes, where its solver is slow")

@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 
+from topokit.analysis.goals import AMPLIFY
 from topokit.convergence.drift import LEAST_LIMIT, DriftRule, UncorrectableError, drift_rule
 from topokit.convergence.expectation import expected_contraction
 from topokit.kinds import Drawn, Kind
@@ -74,3 +75,10 @@ def heterogeneity(counts: LabelCounts | None) -> float:
         return 0.0
     bias = counts.bias
     return min(float(np.square(bias).sum(axis=1).mean() / (1 - 1 / max(bias.shape[1], 2))), 1.0)
+
+
+def why_it_amplifies(rounds_per_step: int) -> str:
+    """Say why a ranking excludes rounds that amplify errors, even if the product of a step's rounds does not."""
+    if rounds_per_step == 1:
+        return AMPLIFY
+    return "single rounds amplify the errors of the 8-bit messages that this ranking assumes"

@@ -8,7 +8,6 @@ from functools import partial
 from math import ceil, log2
 from typing import Any
 
-from topokit.analysis.goals import AMPLIFY
 from topokit.convergence.drift import Steps
 from topokit.convergence.messages import expected_messages
 from topokit.convergence.stability import amplifies
@@ -21,7 +20,7 @@ from topokit.request.judge import Judge
 from topokit.request.model import Request, Task
 from topokit.request.on_links import ALL_LINKS, MATCHA
 from topokit.request.ranking import Candidate, Recommendation, described, misfit
-from topokit.request.settings import advised_correction, may_drift, settings_for, settings_of
+from topokit.request.settings import advised_correction, may_drift, settings_for, settings_of, why_it_amplifies
 from topokit.schedule import Schedule
 from topokit.skew.corrected import corrected_distance
 from topokit.skew.memories import LINKS_MEMORY, MEMORY, with_memory
@@ -137,13 +136,6 @@ class TrainingRecommendation(Recommendation):
         ]
 
 
-def why_it_amplifies(request: Request) -> str:
-    """Say why a ranking excludes rounds that amplify errors, even if the product of a step's rounds does not."""
-    if request.rounds_per_step == 1:
-        return AMPLIFY
-    return "single rounds amplify the errors of the 8-bit messages that this ranking assumes"
-
-
 def _trained(candidate: Candidate) -> float | None:
     """Return the distance with the candidate's settings, if it was measured. On a network, the score is a time."""
     return candidate.score if candidate.seconds is None else None
@@ -235,7 +227,7 @@ class Training(Judge):
         if against is not None and request.graph is None:  # on given links, the baselines may break the limits
             return replace(found, ranked=False, why=against)
         if not request.form.is_free and amplifies(rule):
-            return replace(found, ranked=False, why=why_it_amplifies(request))
+            return replace(found, ranked=False, why=why_it_amplifies(request.rounds_per_step))
         try:
             failing, per_step = self._with_failures(rule), request.rounds_per_step
             distance, margin = estimate_distance(
