@@ -78,7 +78,7 @@ def test_news_come_in_order_and_get_better():
     assert values[-1] == found.value
     assert len(news) == len(better)
     assert [said.seconds for said in news] == sorted(said.seconds for said in news)
-    assert f"laplacian {found.value:.6g}" in news[-1].text
+    assert f"gap {1 - found.value:.6g}" in news[-1].text
     assert "no regular graph is better than" in news[-1].text
 
 

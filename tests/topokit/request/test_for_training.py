@@ -57,7 +57,7 @@ def test_failures_and_symmetry():
 @pytest.mark.parametrize(
     ("given", "message"),
     [
-        ({"goal": "train"}, "'agreement' or 'training'"),
+        ({"goal": "train"}, "'agreement', 'training' or 'exact-mean'"),
         ({"goal": "training", "message_bytes": "1MB"}, "requires a network"),
         ({"goal": "training", "time_limit": 5}, "a graph or label_counts"),
         ({"goal": "training", "nodes": 10**6}, "limited to 5,000 nodes"),
