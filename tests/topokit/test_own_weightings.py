@@ -153,3 +153,8 @@ def test_a_saved_schedule_never_imports_its_function(tmp_path, monkeypatch):
 def test_an_array_of_objects_holds_schedules():
     schedules = [topokit.design("ring", 4), topokit.design("base-2", 4)]
     assert np.array(schedules, dtype=object).tolist() == schedules
+
+
+def test_push_sum_on_a_regular_graph_has_a_report():
+    report = topokit.analyze("ring", 6, weights="push-sum")
+    assert report.gap_per_round == pytest.approx(1 / 3)

@@ -403,4 +403,6 @@ class Costs(Rates):
         They belong to the Laplacian in which each edge is weighted by its rate of averaging: chi1 is the inverse of its
         second smallest eigenvalue, and chi2 is half the largest effective resistance of an edge.
         """
-        return self._attempt("the speed-up of A2CiD2", acid_constants_of, self._rule) if self._one_graph else None
+        if not self._one_graph or self.mixing != "doubly-stochastic":  # push-sum is symmetric on a regular graph
+            return None
+        return self._attempt("the speed-up of A2CiD2", acid_constants_of, self._rule)

@@ -52,8 +52,10 @@ def _exact_mean(r: Request) -> Refusals:
         yield "rounds_per_step", "{goal=exact-mean} finds the rounds that a step needs: omit this option"
     if any(r.failures):
         why = "one lost message spoils the exact mean, and these links or nodes fail"
-        ways = "pass {goal=training} or {goal=agreement}, which design for the failures"
-        yield "goal", f"{why}: {ways}" + (", or {link_failures=0} to ignore the loss rates" if r.is_measured else "")
+        why += ": pass {goal=training} or {goal=agreement}, which design for the failures"
+        if r.is_measured:
+            why += ", or {link_failures=0} to ignore the loss rates"
+        yield "goal", why
     if r.network is not None or r.fewest == "seconds":
         why = "the exact mean is designed for few rounds, not for seconds: on a network, pass {goal=agreement}"
         yield "goal", why + ", whose ranking includes the exact mean along trees (tree-packing)"
