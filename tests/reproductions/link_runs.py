@@ -3,9 +3,10 @@
 import json
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import date
 from functools import cache, partial
+from math import ceil, isfinite
 
 import networkx as nx
 import numpy as np
@@ -19,14 +20,25 @@ from topokit.convergence.drift import UncorrectableError
 from topokit.convergence.messages import expected_messages
 from topokit.graphs.edge_colouring import decompose
 from topokit.learned.rounds.simple import colour_classes, random_pairs, with_common_weight
-from topokit_trainer import Data, TrainConfig, train
+from topokit_trainer import Data, TrainConfig
+from topokit_trainer.runner.loop import Trainer
 
 RESULTS = RESULTS_FOLDER / "links.jsonl"
-STEPS, CLASSES, SAMPLES, TESTED = 1000, 10, 50_000, 2000
+STEPS, CLASSES, SAMPLES = 1000, 10, 50_000
+VALIDATION_IMAGES = 2000  # the first of Fashion-MNIST's 10,000 held-out images; the others are the test images
 MESSAGES = 4  # per step, for the busiest node of the design and of each rival
 ALL_REDUCE, ADVISED, REFUSED = "all-reduce", "advised", "refused"
 DESIGN, HALVES, FOUR_PEERS, MATCHA = "design", "halves", "four peers", "matcha"
+EXACT_MEAN, LOCAL_STEPS = "exact mean", "local steps"  # both use the rounds of the exact mean
+FLOAT32 = "auto"  # the message dtype that does not round
+# "loss" and "averaged" are validation losses: the mean over the nodes' own models, and that of their average.
+COLUMNS = ("loss", "averaged", "bytes", "test", "test averaged")
 REMEDIES = {"plain": {}, "corrected": {"correct_drift": True}, "quasi-global": {"momentum_mixing": "quasi-global"}}
+OUTER_METHODS = {
+    # DiLoCo's own constants are meant for long intervals, and train far worse with a few local steps.
+    "outer momentum": {"algorithm": "diloco", "outer_step": "1,0.5"},
+    "outer-auto": {"algorithm": "outer-auto"},
+}
 
 
 def sensors(nodes: int, radius: float, seed: int) -> nx.Graph:
@@ -128,6 +140,12 @@ def recommended(name: str, peers: int, rounds: int):
 
 
 @cache
+def exact_mean(name: str) -> Schedule:
+    """Return the rounds of an exact mean with one peer. They are the same if the links lose messages."""
+    return recommend(graph_of(name), goal="exact-mean", max_degree=1).best.schedule
+
+
+@cache
 def matcha_budget(name: str) -> float:
     """Return a budget at which MATCHA's busiest node sends at least about one message per round, on average."""
     graph = graph_of(name)
@@ -147,6 +165,8 @@ def schedule_of(name: str, method: str, rounds: int, seed: int) -> Schedule:
     if method == HALVES:
         pairs = [np.argwhere(np.triu(W.to_dense(), 1)) for W in recommended(name, 1, rounds).schedule.rounds]
         return with_common_weight(HALVES, nodes, pairs, 0.5)
+    if method in (EXACT_MEAN, LOCAL_STEPS):
+        return exact_mean(name)
     if method == ALL_REDUCE:
         return design("ring", nodes)  # which only gives the number of nodes
     if method == MATCHA:
@@ -166,10 +186,41 @@ def run_of(name: str, method: str, remedy: str, rounds: int, lr: float, steps: i
     )  # fmt: skip
 
 
+def run_with_means(name: str, method: str, remedy: str, dtype: str, lr: float) -> Run:
+    """Return a run with the exact mean in every step, or with `MESSAGES` of its rounds per step on average."""
+    rounds_per_mean = exact_mean(name).period
+    run = run_of(name, method, remedy, rounds_per_mean if method == EXACT_MEAN else MESSAGES, lr)
+    return replace(run, options=run.options | {"message_dtype": dtype}, parameters={"rounds_per_mean": rounds_per_mean})
+
+
+def settings_of_method(run: Run) -> dict:
+    """Return the settings that say how the nodes communicate."""
+    if run.topology == ALL_REDUCE:
+        return {"algorithm": "allreduce"}
+    if run.algorithm == ADVISED:
+        return recommended(run.experiment, 1, run.options["rounds_per_step"]).settings
+    if run.algorithm in OUTER_METHODS:
+        # These simulate an all-reduce. On reliable links, the tree gives the same mean, with the same bytes.
+        return OUTER_METHODS[run.algorithm] | {"local_steps": ceil(run.parameters["rounds_per_mean"] / MESSAGES)}
+    settings = {"message_dtype": "int8"} | REMEDIES[run.algorithm] | run.options
+    if run.topology == LOCAL_STEPS:
+        settings["algorithm"] = f"local_means:LocalMeans,rounds_per_mean={run.parameters['rounds_per_mean']}"
+    return settings
+
+
 @cache
 def images() -> Data:
+    """Return the training images, and the validation images that choose all rates and settings."""
     data = small_images("fashion-mnist")
-    return Data(data.train, TensorDataset(*(tensor[:TESTED] for tensor in data.test.tensors)))
+    return Data(data.train, TensorDataset(*data.test[:VALIDATION_IMAGES]))
+
+
+def losses_on_test_images(trainer: Trainer) -> dict[str, float]:
+    """Return the mean loss of the nodes' own models, and that of their average, on images that choose nothing."""
+    test_images = TensorDataset(*small_images("fashion-mnist").test[VALIDATION_IMAGES:])
+    evaluator = trainer.evaluator
+    losses = evaluator.measure([*evaluator.nodes, evaluator.average], dataset=test_images)[:, 0]
+    return {"test": float(losses[:-1].mean()), "test averaged": float(losses[-1])}
 
 
 def new_model(kind: str, width: int) -> nn.Module:
@@ -180,25 +231,26 @@ def new_model(kind: str, width: int) -> nn.Module:
 
 
 def perform(run: Run) -> Result:
-    """Train one run, with a warm-up and a cosine. Its "loss" is the mean test loss of the nodes' own models."""
+    """Train one run, with a warm-up and a cosine."""
     name, rounds = run.experiment, run.options["rounds_per_step"]
     schedule = schedule_of(name, run.topology, rounds, run.seed)
     settings = {"lr": run.lr, "lr_schedule": "cosine", "seed": run.seed, "steps": run.steps, "eval_every": run.every}
     settings |= {"batch_size": run.batch_size, "partition": counts_of(name), "warmup": run.steps // 10}
     settings |= {"gradients": "loop" if run.method == "batch-norm" else "vmap", **SETTINGS[name].options}
-    if run.topology == ALL_REDUCE:
-        settings |= {"algorithm": "allreduce"}
-    else:
-        own = REMEDIES.get(run.algorithm, {}) | run.options | {"message_dtype": "int8"}
-        settings |= recommended(name, 1, rounds).settings if run.algorithm == ADVISED else own
+    settings |= settings_of_method(run)
+    if run.topology != ALL_REDUCE:
         schedule = with_failures(schedule, link_failures=losses_of(name), seed=run.seed)
-    columns = {"loss": "node_loss_mean", "averaged": "loss", "bytes": "bytes_sent_per_node"}
     given = {"data": images(), "model": partial(new_model, run.method, run.hidden), "report": lambda note: None}
-    started, notes = time.process_time(), []
+    started = time.process_time()
+    notes = []
     try:
-        final = train(schedule, TrainConfig(**settings), **given).final
+        trainer = Trainer(schedule, TrainConfig(**settings), **given)
+        final = trainer.run().final
+        figures = {"loss": final["node_loss_mean"], "averaged": final["loss"], "bytes": final["bytes_sent_per_node"]}
+        figures |= {column: loss for column, loss in losses_on_test_images(trainer).items() if isfinite(loss)}
     except UncorrectableError:
-        final, notes = dict.fromkeys(columns.values()), [REFUSED]
+        figures = {}
+        notes.append(REFUSED)
     seconds = round(time.process_time() - started, 2)
-    values = {column: [rounded(final[metric])] for column, metric in columns.items()}
+    values = {column: [rounded(figures.get(column))] for column in COLUMNS}
     return Result(json.loads(run.key), values, teams={}, notes=notes, seconds=seconds, day=date.today().isoformat())

@@ -1,16 +1,17 @@
-"""Training on given links: the recommended rounds against four peers at once, MATCHA and simple rules.
+"""Training on given links: the recommended rounds against other gossip, local steps and the exact mean.
 
 ``make reproduce NAME=links`` trains the runs that results/links.jsonl lacks, and writes a table and a figure for
 docs/results.md, and all details into tests/reproductions/results. Delete that file to repeat all runs,
-which takes two hours. It needs Fashion-MNIST's files, as `topokit train --data fashion-mnist` does.
+which takes about four hours. It needs Fashion-MNIST's files, as `topokit train --data fashion-mnist` does.
+
+Validation images choose every rate and setting. The tables and the figure show the losses on other images.
 
 It then does the same for the cost of the distance (link_costs.py) and the seconds to a target loss (link_seconds.py).
 """
 
 import argparse
 from dataclasses import replace
-from functools import cache
-from math import inf, log, nan
+from math import log
 from pathlib import Path
 from statistics import mean
 from typing import NamedTuple
@@ -23,8 +24,11 @@ from link_runs import (
     ADVISED,
     ALL_REDUCE,
     DESIGN,
+    EXACT_MEAN,
+    FLOAT32,
     FOUR_PEERS,
     HALVES,
+    LOCAL_STEPS,
     MATCHA,
     MESSAGES,
     REFUSED,
@@ -32,9 +36,11 @@ from link_runs import (
     SETTINGS,
     STEPS,
     equal,
+    exact_mean,
     graph_of,
     perform,
     run_of,
+    run_with_means,
 )
 from matplotlib.figure import Figure
 from reproduce_ways import Runs, scaled
@@ -48,12 +54,17 @@ SEEDS, HALVINGS = 3, 2
 UNTRAINED = log(10)  # a run with a higher loss has diverged
 SKEWED = [name for name, setting in SETTINGS.items() if setting.shares is not equal]
 ROUNDS = {"one round": 1, "two rounds": 2, "four rounds": MESSAGES}
-RIVALS = ("four peers at once", "MATCHA", "simple rule")
+EXACT_MEANS = ("exact mean, float32", "exact mean, int8")
+RIVALS = ("four peers at once", "MATCHA", "simple rule", LOCAL_STEPS)  # each with four messages per step
+COMPARED = (*ROUNDS, *RIVALS, *EXACT_MEANS)
+KINDS = ("SGD", "AdamW", "lossy links")  # the first two have reliable links
+RULES, WEIGHTS = ("random-pairs", "colouring"), (0.7, 0.5, 0.85)
+CLOSE = 1.03  # the ratio of two losses that one seed cannot tell apart
 SHORT = STEPS // 10
 
 
 class Outcome(NamedTuple):
-    """The means over the seeds of one method, at its best rate."""
+    """The means over the seeds of one method, at its best rate. `loss` and `averaged` are test losses."""
 
     run: Run
     loss: Spread
@@ -61,80 +72,151 @@ class Outcome(NamedTuple):
     bytes: float
 
 
+def validation_loss(runs: Runs, run: Run, seeds: int = 1) -> float:
+    """Return the loss on which all choices rest."""
+    return runs.loss(run, seeds).mean
+
+
+def lowest(runs: Runs, tried: list[Run]) -> Run:
+    return min(tried, key=lambda run: validation_loss(runs, run))
+
+
 def tuned(runs: Runs, run: Run) -> Run:
     """Tune the rate on the first seed, until it beats both twice and half that rate, unless low rates diverge too."""
     for k in range(HALVINGS + 1):
-        if runs.loss(lower := scaled(run, 0.5**k), 1).mean < UNTRAINED:
+        if validation_loss(runs, lower := scaled(run, 0.5**k)) < UNTRAINED:
             return runs.tuned(lower)
     return run
 
 
-def outcome(runs: Runs, start: Run) -> Outcome:
-    """Train all seeds at the tuned rate, or at a lower one if a seed diverges. If none helps, the loss is inf."""
-    run = tuned(runs, start)
+def stable(runs: Runs, run: Run) -> Run:
+    """Lower the rate if a seed diverges. If that does not help, keep it."""
     for lower in (scaled(run, 0.5**k) for k in range(HALVINGS + 1)):
         if all(runs.of(lower, seeds)[-1].last("loss") < UNTRAINED for seeds in range(1, SEEDS + 1)):
-            loss, averaged, sent = (runs.loss(lower, SEEDS, column) for column in ("loss", "averaged", "bytes"))
-            return Outcome(lower, loss, averaged.mean, sent.mean)
-    return Outcome(run, Spread([inf]), inf, nan)
+            return lower
+    return run
 
 
-def lowest(runs: Runs, tried: list[Run]) -> Run:
-    return min(tried, key=lambda run: runs.loss(run, 1).mean)
+def best_of(runs: Runs, tried: list[Run]) -> Run:
+    """Choose among tuned runs by the first seed, unless the other seeds of its winner do clearly worse."""
+    first, *rest = sorted(tried, key=lambda run: validation_loss(runs, run))
+    best = stable(runs, first)
+    for run in rest:
+        if CLOSE * validation_loss(runs, run) < validation_loss(runs, best, SEEDS):
+            best = min(best, stable(runs, run), key=lambda each: validation_loss(runs, each, SEEDS))
+    return best
 
 
-def with_best_remedy(runs: Runs, corrected: Run, others: tuple[str, ...] = ()) -> Outcome:
+def tuned_if_close(runs: Runs, run: Run, tried: list[Run]) -> list[Run]:
+    """Tune a further setting only if it comes close to all that were tried."""
+    if all(validation_loss(runs, run) < CLOSE * validation_loss(runs, other) for other in tried):
+        return [tuned(runs, run)]
+    return []
+
+
+def is_refused(runs: Runs, run: Run) -> bool:
+    return REFUSED in runs.of(run, 1)[0].notes
+
+
+def with_best_remedy(runs: Runs, corrected: Run, others: tuple[str, ...] = ()) -> Run:
     """Tune the correction, quasi-global momentum, and plain steps if they come close. `others` are more schedules."""
-    tried = [] if REFUSED in runs.of(corrected, 1)[0].notes else [tuned(runs, corrected)]
+    tried = [] if is_refused(runs, corrected) else [tuned(runs, corrected)]
     plain = replace(tried[0] if tried else corrected, algorithm="plain")
     if "momentum" in SETTINGS[corrected.experiment].options:
         shared = [replace(corrected, algorithm="quasi-global", topology=one) for one in (corrected.topology, *others)]
         tried.append(tuned(runs, lowest(runs, shared)))
-    if all(runs.loss(plain, 1).mean < 1.03 * runs.loss(run, 1).mean for run in tried):
-        tried.append(tuned(runs, plain))
-    first, *rest = sorted(tried, key=lambda run: runs.loss(run, 1).mean)
-    best = outcome(runs, first)
-    for run in rest:
-        if 1.03 * runs.loss(run, 1).mean < best.loss.mean:  # the other seeds of the first did clearly worse
-            best = min(best, outcome(runs, run), key=lambda each: each.loss.mean)
-    return best
+    return best_of(runs, tried + tuned_if_close(runs, plain, tried))
 
 
-def best_simple_rule(runs: Runs, start: Run) -> Outcome:
-    """Choose the rule, and then its weight. Quasi-global momentum also gets the weight 1/2, which is more stable."""
+def best_simple_rule(runs: Runs, start: Run) -> Run:
+    """Choose the rule, its weight and the rate in turn, until the rate stays.
 
-    def best(methods: list[str]) -> Run:
-        return lowest(runs, [replace(start, topology=method) for method in methods])
+    One pass is not enough, because the better rule may diverge at the first rate.
+    """
+    run = start
+    tried_rates = set()
+    while run.lr not in tried_rates:
+        tried_rates.add(run.lr)
+        by_rule = [replace(run, topology=f"{rule} {WEIGHTS[0]}") for rule in RULES]
+        best_rule = lowest(runs, by_rule).topology.split()[0]
+        by_weight = [replace(run, topology=f"{best_rule} {weight}") for weight in WEIGHTS]
+        run = tuned(runs, lowest(runs, by_weight))
+    # Quasi-global momentum may prefer the other rule, and is more stable with the weight 1/2.
+    others = (f"{best_rule} 0.5", *(f"{rule} {WEIGHTS[0]}" for rule in RULES))
+    return with_best_remedy(runs, run, others)
 
-    rule = best(["random-pairs 0.7", "colouring 0.7"]).topology.split()[0]
-    return with_best_remedy(runs, best([f"{rule} {weight}" for weight in (0.7, 0.5, 0.85)]), (f"{rule} 0.5",))
+
+def best_exact_mean(runs: Runs, name: str, dtype: str, all_reduce_rate: float) -> Run:
+    """Choose the settings of the exact mean in every step."""
+    plain = run_with_means(name, EXACT_MEAN, "plain", dtype, all_reduce_rate)
+    setting = SETTINGS[name]
+    if setting.lossy or "momentum" not in setting.options:
+        return with_best_remedy(runs, replace(plain, algorithm="corrected"))
+    if dtype == FLOAT32:
+        return stable(runs, plain)  # with SGD, this is the all-reduce, which is tuned already
+    return stable(runs, tuned(runs, plain))  # the nodes do not drift apart, so there is nothing to remedy
 
 
-def designs(runs: Runs, name: str) -> dict[str, Outcome]:
-    """Return the outcomes of the all-reduce, and of the designs with their advised settings."""
+def best_local_steps(runs: Runs, name: str, lr: float) -> Run:
+    """Tune plain steps, the correction and outer-auto. Outer momentum and int8 are tuned if they come close."""
+    plain = tuned(runs, run_with_means(name, LOCAL_STEPS, "plain", FLOAT32, lr))
+    tried = [plain]
+    if SETTINGS[name].lossy:  # the correction and the outer steps need the true mean
+        tried.append(tuned(runs, replace(plain, algorithm="quasi-global")))
+    else:
+        tried.append(tuned(runs, replace(plain, algorithm="corrected", lr=lr)))
+        tried.append(tuned(runs, replace(plain, algorithm="outer-auto", lr=lr)))
+        # An outer momentum of 1/2 doubles the steps.
+        tried += tuned_if_close(runs, replace(scaled(plain, 0.5), algorithm="outer momentum"), tried)
+    tried += tuned_if_close(runs, run_with_means(name, LOCAL_STEPS, "plain", "int8", plain.lr), tried)
+    return best_of(runs, tried)
+
+
+def designs(runs: Runs, name: str) -> dict[str, Run]:
+    """Return the tuned runs of the all-reduce, and of the designs with their advised settings."""
+
+    def best(method: str, remedy: str, rounds: int, lr: float, steps: int = STEPS) -> Run:
+        return stable(runs, tuned(runs, run_of(name, method, remedy, rounds, lr, steps)))
+
     lr = SETTINGS[name].lr
-    found = {ALL_REDUCE: outcome(runs, run_of(name, ALL_REDUCE, "plain", 1, lr))}
+    chosen = {ALL_REDUCE: best(ALL_REDUCE, "plain", 1, lr)}
     for column, rounds in reversed(ROUNDS.items()):
-        found[column] = outcome(runs, run_of(name, DESIGN, ADVISED, rounds, lr))
-        lr = found[column].run.lr
-    remedy = "plain" if REFUSED in runs.of(run_of(name, HALVES, ADVISED, 1, lr), 1)[0].notes else ADVISED
-    found["halves"] = outcome(runs, run_of(name, HALVES, remedy, 1, lr))
-    found["one round, short"] = outcome(runs, run_of(name, DESIGN, ADVISED, 1, lr, SHORT))
-    found["halves, short"] = outcome(runs, run_of(name, HALVES, remedy, 1, lr, SHORT))
-    return found
+        chosen[column] = best(DESIGN, ADVISED, rounds, lr)
+        lr = chosen[column].lr
+    remedy = "plain" if is_refused(runs, run_of(name, HALVES, ADVISED, 1, lr)) else ADVISED
+    chosen["halves"] = best(HALVES, remedy, 1, lr)
+    chosen["one round, short"] = best(DESIGN, ADVISED, 1, lr, SHORT)
+    chosen["halves, short"] = best(HALVES, remedy, 1, lr, SHORT)
+    return chosen
 
 
-def outcomes(runs: Runs, name: str) -> dict[str, Outcome]:
-    """Return the outcome of each column. If the labels differ, those include the rivals."""
-    found = designs(runs, name)
+def choices(runs: Runs, name: str) -> dict[str, Run]:
+    """Return the tuned run of each column. If the labels differ, those include the rivals."""
+    chosen = designs(runs, name)
     if name not in SKEWED:
-        return found
-    start = replace(found["four rounds"].run, algorithm="corrected")
-    return found | {
+        return chosen
+    start = replace(chosen["four rounds"], algorithm="corrected")
+    return chosen | {
         "four peers at once": with_best_remedy(runs, run_of(name, FOUR_PEERS, "corrected", 1, start.lr)),
         "MATCHA": with_best_remedy(runs, replace(start, topology=MATCHA)),
         "simple rule": best_simple_rule(runs, start),
+        LOCAL_STEPS: best_local_steps(runs, name, chosen["one round"].lr),
+        "exact mean, float32": best_exact_mean(runs, name, FLOAT32, chosen[ALL_REDUCE].lr),
+        "exact mean, int8": best_exact_mean(runs, name, "int8", chosen[ALL_REDUCE].lr),
     }
+
+
+def outcome(runs: Runs, run: Run) -> Outcome:
+    """Read the test losses of a chosen run. A stored run that has only validation losses is trained again."""
+    for seed, result in enumerate(runs.of(run, SEEDS)):
+        if "test" not in result.columns:
+            runs.results.add(runs.perform(replace(run, seed=seed)))
+    loss, averaged, sent = (runs.loss(run, SEEDS, column) for column in ("test", "test averaged", "bytes"))
+    return Outcome(run, loss, averaged.mean, sent.mean)
+
+
+def outcomes(runs: Runs, name: str) -> dict[str, Outcome]:
+    return {column: outcome(runs, run) for column, run in choices(runs, name).items()}
 
 
 def extra_loss(row: dict[str, Outcome], column: str) -> float:
@@ -142,65 +224,85 @@ def extra_loss(row: dict[str, Outcome], column: str) -> float:
     return max(0.0, 100 * (row[column].loss.mean / row[ALL_REDUCE].loss.mean - 1))
 
 
-def broadcast_rounds(graph: nx.Graph, root: int) -> int:
-    """Count the rounds of pairs that reach all nodes, if each round reaches as many as it can."""
-    reached, rounds = {root}, 0
-    while len(reached) < len(graph):
-        border = nx.Graph(sorted(nx.edge_boundary(graph, reached)))
-        reached |= set(nx.bipartite.maximum_matching(border, reached & set(border)))
-        rounds += 1
-    return rounds
+def kind_of(name: str) -> str:
+    """Return the column of `KINDS` to which a setting belongs."""
+    if SETTINGS[name].lossy:
+        return "lossy links"
+    if "momentum" in SETTINGS[name].options:
+        return "SGD"
+    return "AdamW"
 
 
-@cache
-def tree_rounds(name: str) -> int:
-    """Count the rounds of an exact mean with one peer: a reversed broadcast and a broadcast, which share one round."""
-    return 2 * min(broadcast_rounds(graph_of(name), root) for root in graph_of(name)) - 1
+def rounds_per_step(row: dict[str, Outcome], column: str) -> int:
+    return row[column].run.options["rounds_per_step"]
 
 
-def summary(rows: list[dict[str, Outcome]]) -> Table:
+def summary(rows: dict[str, dict[str, Outcome]]) -> Table:
+    """Return the mean extra losses on all graphs and on each kind, and the bytes relative to one round's."""
+    by_kind = [[row for name, row in rows.items() if kind_of(name) == kind] for kind in KINDS]
+    groups = [list(rows.values()), *by_kind]
     lines = []
-    for column in (*ROUNDS, *RIVALS):
-        extra = [extra_loss(row, column) for row in rows]
-        sent = mean(row[column].bytes / row["one round"].bytes for row in rows)
+    for column in COMPARED:
         label = f"design, {column}" if column in ROUNDS else column
-        lines.append([label, f"{mean(extra):.1f} %", f"{max(extra):.1f} %", f"{sent:.2f}"])
-    return Table(["schedule", "mean extra loss", "worst graph", "bytes"], lines)
+        rounds = sorted({rounds_per_step(row, column) for row in rows.values()})
+        rounds_text = f"{rounds[0]} to {rounds[-1]}" if len(rounds) > 1 else str(rounds[0])
+        extra = [f"{mean(extra_loss(row, column) for row in group):.1f} %" for group in groups]
+        sent = mean(row[column].bytes / row["one round"].bytes for row in rows.values())
+        lines.append([label, rounds_text, *extra, f"{sent:.2f}"])
+    return Table(["schedule", "rounds per step", "all graphs", *KINDS, "relative bytes"], lines)
 
 
 def tables(runs: Runs) -> dict[str, Table]:
     """Return the manual's table, the extra losses on each graph, and all figures."""
-    found = {name: outcomes(runs, name) for name in SETTINGS}
+    rows = {name: outcomes(runs, name) for name in SETTINGS}
     graphs, details = [], []
-    for name, row in found.items():
-        sizes = len(graph_of(name)), nx.diameter(graph_of(name)), tree_rounds(name)
-        extra = (f"{extra_loss(row, column):.1f}" if column in row else "" for column in (*ROUNDS, *RIVALS))
+    for name, row in rows.items():
+        sizes = len(graph_of(name)), nx.diameter(graph_of(name)), exact_mean(name).period
+        extra = (f"{extra_loss(row, column):.1f}" if column in row else "" for column in COMPARED)
         graphs.append([name, *map(str, sizes), *extra])
         for column, (run, loss, averaged, sent) in row.items():
-            figures = (f"{figure:.4g}" for figure in (run.lr, loss.mean, loss.deviation, averaged, sent / 1e6))
-            details.append([name, column, run.topology, run.algorithm, *figures])
-    head = ["setting", "column", "schedule", "settings", "lr", "loss", "deviation", "averaged model", "MB per node"]
+            figures = run.lr, validation_loss(runs, run, SEEDS), loss.mean, loss.deviation, averaged, sent / 1e6
+            settings = run.algorithm
+            if column == LOCAL_STEPS and run.options["message_dtype"] != FLOAT32:
+                settings += ", int8"
+            details.append([name, column, run.topology, settings, *(f"{figure:.4g}" for figure in figures)])
+    losses = ["validation loss", "test loss", "deviation", "averaged model"]
     return {
-        "links-summary": summary([found[name] for name in SKEWED]),
-        "links-graphs": Table(["setting", "nodes", "diameter", "rounds along a tree", *ROUNDS, *RIVALS], graphs),
-        "links-all": Table(head, details),
+        "links-summary": summary({name: rows[name] for name in SKEWED}),
+        "links-graphs": Table(["setting", "nodes", "diameter", "rounds of the exact mean", *COMPARED], graphs),
+        "links-all": Table(["setting", "column", "schedule", "settings", "lr", *losses, "MB per node"], details),
     }
 
 
 def figure(runs: Runs) -> Figure:
-    rows, rounds = [outcomes(runs, name) for name in SKEWED], list(ROUNDS.values())
-    made = Figure(figsize=(6.4, 3.6), layout="constrained")
+    rows = {name: outcomes(runs, name) for name in SKEWED}
+    made = Figure(figsize=(6.4, 4.0), layout="constrained")
     axes = made.subplots()
-    extra = [[extra_loss(row, column) for row in rows] for column in ROUNDS]
-    axes.plot(
-        rounds, list(map(mean, extra)), "o-", linewidth=2.5, zorder=3, label=f"design, mean of {len(rows)} graphs"
-    )
+
+    rounds = list(ROUNDS.values())
+    extra = [[extra_loss(row, column) for row in rows.values()] for column in ROUNDS]
+    label = f"design, mean of {len(rows)} graphs"
+    axes.plot(rounds, list(map(mean, extra)), "o-", linewidth=2.5, zorder=3, label=label)
     axes.plot(rounds, extra, color="0.8", linewidth=0.8)[0].set_label("design, each graph")
-    for rival, marker in zip(RIVALS, "s^D", strict=True):
-        at = 1 if rival == "four peers at once" else MESSAGES
-        axes.plot(at, mean(extra_loss(row, rival) for row in rows), marker, zorder=4, label=f"{rival}, mean")
-    axes.set(xlabel="rounds per step", ylabel="test loss above the all-reduce's [%]", xticks=rounds, ylim=(0, None))
-    axes.legend(frameon=True, framealpha=1)
+    for rival, marker in zip(RIVALS, "s^Dv", strict=True):
+        rival_rounds = mean(rounds_per_step(row, rival) for row in rows.values())
+        rival_extra = mean(extra_loss(row, rival) for row in rows.values())
+        axes.plot(rival_rounds, rival_extra, marker, zorder=4, label=f"{rival}, mean")
+
+    # Each graph needs its own number of rounds for an exact mean.
+    column = "exact mean, float32"
+    points = {name: (rounds_per_step(row, column), extra_loss(row, column)) for name, row in rows.items()}
+    label = "exact mean, each graph"
+    axes.plot(*zip(*points.values(), strict=True), "x", color="black", clip_on=False, zorder=4, label=label)
+    for name, point in points.items():
+        if SETTINGS[name].lossy:
+            axes.annotate("lossy links", point, xytext=(7, 0), textcoords="offset points", va="center")
+
+    axes.set(xlabel="rounds per step", ylabel="test loss above the all-reduce's [%]", xscale="log", ylim=(0, None))
+    ticks = [1, 2, 4, 8, 16]
+    axes.set_xticks(ticks, labels=map(str, ticks))
+    axes.minorticks_off()
+    made.legend(loc="outside lower center", ncols=3, fontsize="small")  # inside, it would hide points
     return made
 
 

@@ -1,10 +1,11 @@
 """The manual's table of losses on given links, and what the manual concludes from it."""
 
+from dataclasses import replace
 from statistics import mean
 
 import pytest
 from link_runs import RESULTS, SETTINGS, perform
-from reproduce_links import RIVALS, ROUNDS, SKEWED, designs, extra_loss, outcomes, pages
+from reproduce_links import RIVALS, ROUNDS, SKEWED, choices, extra_loss, outcomes, pages
 from reproduce_ways import Runs
 from training_runs import Results
 
@@ -25,13 +26,35 @@ def test_more_rounds_come_closer_to_the_all_reduce_than_each_rival():
     assert four < min(3, *rivals)
 
 
+def test_the_exact_mean_wins_on_reliable_links_and_loses_on_lossy_ones():
+    for name in SKEWED:
+        row = outcomes(STORED, name)
+        exact = extra_loss(row, "exact mean, float32")
+        gossip = extra_loss(row, "four rounds")
+        if SETTINGS[name].lossy:
+            assert gossip < exact
+        else:
+            assert exact <= gossip
+
+
+def test_no_choice_depends_on_a_test_loss():
+    results = Results(RESULTS)
+    for key, result in results.found.items():
+        results.found[key] = replace(result, columns={"loss": result.columns["loss"]})
+    validation_only = replace(STORED, results=results)
+    for name in SETTINGS:
+        assert choices(validation_only, name) == choices(STORED, name)
+
+
 @pytest.mark.parametrize("length", ["", ", short"])
 def test_with_one_round_the_design_is_about_as_good_as_its_pairs_with_halves(length):
-    for row in (designs(STORED, name) for name in SETTINGS):
+    for row in (outcomes(STORED, name) for name in SETTINGS):
         assert row[f"one round{length}"].loss.mean < 1.05 * row[f"halves{length}"].loss.mean
 
 
 @pytest.mark.slow
 def test_a_stored_run_can_be_repeated():
     run = outcomes(STORED, "triangular lattice, sorted labels")["four rounds"].run
-    assert perform(run).last("loss") == pytest.approx(STORED.loss(run, 1).mean, rel=0.05)
+    repeated = perform(run)
+    for column in ("loss", "test"):
+        assert repeated.last(column) == pytest.approx(STORED.loss(run, 1, column).mean, rel=0.05)
