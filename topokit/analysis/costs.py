@@ -380,6 +380,8 @@ class Costs(Rates):
         """Whether there is one symmetric graph whose edges all have positive weights."""
         if self.kind == "trees":
             return False  # the complete graph of J is not the graph that carries the messages
+        if self.mixing != "doubly-stochastic":
+            return False  # on a regular graph, push-sum's matrix is symmetric, but its rounds are of another kind
         if len(self._cycle) != 1:
             return self._plain and self.kind == "pairwise"
         (W,) = self._cycle
@@ -403,6 +405,4 @@ class Costs(Rates):
         They belong to the Laplacian in which each edge is weighted by its rate of averaging: chi1 is the inverse of its
         second smallest eigenvalue, and chi2 is half the largest effective resistance of an edge.
         """
-        if not self._one_graph or self.mixing != "doubly-stochastic":  # push-sum is symmetric on a regular graph
-            return None
-        return self._attempt("the speed-up of A2CiD2", acid_constants_of, self._rule)
+        return self._attempt("the speed-up of A2CiD2", acid_constants_of, self._rule) if self._one_graph else None
