@@ -1,63 +1,19 @@
-"""The Typer application: registers the commands, and turns exceptions into messages and exit statuses."""
+"""The Typer application, which turns exceptions into messages and exit statuses."""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 import typer
 
 from topokit import __version__
 from topokit.system.pipes import discard_output, ignoring_closed_pipes
-from topokit_cli.commands.active_nodes.command import active_nodes
-from topokit_cli.commands.analyze import analyze
-from topokit_cli.commands.compare.command import compare
-from topokit_cli.commands.compare_runs import compare_runs
-from topokit_cli.commands.design.command import DesignCommand, design
-from topokit_cli.commands.export import export
-from topokit_cli.commands.lighthouse import lighthouse
-from topokit_cli.commands.list_names import list_names
-from topokit_cli.commands.measure import measure
-from topokit_cli.commands.plan.command import plan
-from topokit_cli.commands.plot import plot
-from topokit_cli.commands.replay import replay
-from topokit_cli.commands.sites import sites
-from topokit_cli.commands.train.command import TrainCommand, train
+from topokit_cli.commands.index import LazyGroup
 from topokit_cli.exit_status import BAD_INPUT, INTERRUPTED, USAGE, explain
-from topokit_cli.options.help import Command, Commands
-from topokit_cli.options.shared import option, with_fields
+from topokit_cli.options.shared import option
 from topokit_cli.printing.output import out
 
-# The help lists the commands in this order, which follows a typical workflow.
-COMMANDS: dict[str, dict[str, Callable[..., None]]] = {
-    "Design, analyse and train": {
-        "design": design,
-        "analyze": analyze,
-        "compare": compare,
-        "plot": plot,
-        "active-nodes": active_nodes,
-        "export": export,
-        "train": train,
-        "compare-runs": compare_runs,
-        "list": list_names,
-    },
-    "Clusters and sites": {
-        "measure": measure,
-        "plan": plan,
-        "lighthouse": lighthouse,
-        "sites": sites,
-        "replay": replay,
-    },
-}
-CLASSES: dict[str, type[Command]] = {"design": DesignCommand, "train": TrainCommand}
-SHORT = {
-    "design": "Create a mixing schedule.",
-    "analyze": "Report the spectral gap, and check exact averaging.",
-    "measure": "Measure the network between the ranks.",
-    "sites": "Show the sites of an elastic run, and their speed.",
-    "train": "Train a model with a decentralized algorithm.",
-    "compare-runs": "Compare finished or running training runs.",
-}
 CONVENTIONS = """Results go to standard output and notes to standard error. The file name - means standard input or
 output, so that commands can be piped.
 
@@ -72,18 +28,11 @@ Exit status:
 
 app = typer.Typer(
     name="topokit",
-    cls=Commands,
+    cls=LazyGroup,
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )
-
-for heading, commands in COMMANDS.items():
-    for name, command in commands.items():
-        register = app.command(
-            name, cls=CLASSES.get(name, Command), short_help=SHORT.get(name), rich_help_panel=heading
-        )
-        register(with_fields(command))
 
 
 def _print_version(wanted: bool) -> None:

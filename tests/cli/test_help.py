@@ -20,7 +20,7 @@ from topokit_trainer.runner.settings import flag
 from .conftest import ROOT
 from support.commands.quick_commands import leave_unpainted, once
 
-COMMANDS = {command.name: command.callback for command in app.registered_commands}
+COMMANDS = {name: command.callback for name, command in get_command(app).commands.items()}
 # Their examples need a run or several ranks, and PyTorch.
 ELSEWHERE = {"train", "compare-runs", "measure", "lighthouse", "sites", "replay"}
 

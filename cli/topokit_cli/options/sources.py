@@ -23,7 +23,6 @@ from topokit_cli.options.shared import (
     refuse,
 )
 from topokit_cli.printing.output import Ticker, out, spinner
-from topokit_trainer.runner.settings import flag
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -65,7 +64,8 @@ def weight_options(weights: str | None, **options: Any) -> dict[str, Any]:
         return {"progress": Ticker(), **given}
     for name in given:
         searches = ", or to `topokit design` with --learn or --place" if name == "time_limit" else ""
-        refuse(flag(name), f"it only applies to optimal weights (--weights sdp, fdla, fmmc or auto){searches}")
+        flag = f"--{name.replace('_', '-')}"
+        refuse(flag, f"it only applies to optimal weights (--weights sdp, fdla, fmmc or auto){searches}")
     return {}
 
 
