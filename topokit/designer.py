@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Unpack
+from typing import TYPE_CHECKING, Any, Unpack
 
 import networkx as nx
 
-import topokit.topologies  # noqa: F401  # fills the registry
+import topokit.topologies  # fills the registry
+from topokit import readers
 from topokit.building.find_topology import Named, find_topology, is_name
 from topokit.building.links import (
     default_rule,
@@ -30,12 +31,13 @@ from topokit.inputs import Inputs, Keywords
 from topokit.kinds.failing import Failing
 from topokit.kinds.link_losses import LinkLosses
 from topokit.matrix import MatrixLike
-from topokit.readers.objects import needs_conversion
 from topokit.registry import WEIGHTS, WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
-from topokit.schedule.given import is_plain
 from topokit.text.frames import Frame, is_frame, matrix_names
+
+if TYPE_CHECKING:
+    import topokit.schedule.given
 
 __all__ = ["ScheduleLike", "as_schedule", "design", "design_graph", "design_matrix"]  # noqa: F822
 
@@ -222,7 +224,12 @@ def design_graph(
     >>> design_graph(triangle, "uniform", name="triangle").claims.exact_averaging
     True
     """
-    if keywords or is_frame(graph) or needs_conversion(graph) or (isinstance(graph, nx.Graph) and not is_plain(graph)):
+    if (
+        keywords
+        or is_frame(graph)
+        or readers.objects.needs_conversion(graph)
+        or (isinstance(graph, nx.Graph) and not topokit.schedule.given.is_plain(graph))
+    ):
         inputs = Inputs.of(keywords)
         links = read_links(graph, None, weights, inputs)
         facts = read_facts(replace(links, name=name or links.name), inputs)

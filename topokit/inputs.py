@@ -5,18 +5,21 @@ from __future__ import annotations
 import os
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, TypedDict
+from typing import TYPE_CHECKING, Any, TypedDict
 
+import topokit
 from topokit.errors import InputError, choices
 from topokit.graphs.links import Links
 from topokit.graphs.strays import Without, removals_of
 from topokit.network.losses import LinkFailuresLike, LossTable, has_own_rates, read_losses
 from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
-from topokit.schedule.given import read_input, require_table
 from topokit.skew.counts import LabelCounts, LabelCountsLike, read_label_counts
 from topokit.text.columns import kind_of_table, names_rates
 from topokit.text.times import RoundLength
+
+if TYPE_CHECKING:
+    import topokit.schedule.given
 
 
 class Reading(TypedDict, total=False):
@@ -117,13 +120,25 @@ class Inputs:
     def read(self, what: Any, weights: WeightsLike | None = None, *, as_graph: bool = False) -> Links | Schedule:
         """Read a graph, matrices or a schedule; see `read_input`."""
         how: dict[str, Any] = {"directed": self.directed, "round_length": self.round_length}
-        return read_input(what, header=self.header_of(what), weights=weights, as_graph=as_graph, **how)
+        header = self.header_of(what)
+        return topokit.schedule.given.read_input(what, header=header, weights=weights, as_graph=as_graph, **how)
 
     def require_use(self, read: Sequence[Links | Schedule], topology: str = "a topology") -> None:
         """Refuse the keywords for edge lists if they apply to nothing that was `read`."""
         if self.directed is not None and not read:
             raise InputError(f"directed= applies only to edge lists; {topology} has its own direction")
         require_table(read, self.graph_header, self.round_length)
+
+
+def require_table(inputs: Iterable[object], header: str | None, round_length: RoundLength | None) -> None:
+    """Refuse a header or a round length that applies to none of the inputs, as `read_input` returned them."""
+    read = [found for found in inputs if isinstance(found, Links)]
+    if header is not None and not any(links.has_columns for links in read):
+        raise InputError("--header names the columns of an edge list in a text file, but none was passed")
+    if round_length is not None and not any(links.has_times for links in read):
+        raise InputError(
+            "--round-length needs an edge list with times; name its columns as in --header time,source,target"
+        )
 
 
 def checked(keywords: Mapping[str, Any]) -> Mapping[str, Any]:

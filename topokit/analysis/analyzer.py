@@ -6,8 +6,9 @@ import warnings
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import wraps
-from typing import Unpack
+from typing import TYPE_CHECKING, Unpack
 
+import topokit
 from topokit.analysis.goals import Goal, check_goal
 from topokit.analysis.rates import LOWER_BOUND
 from topokit.analysis.report import Report, rounds_of_answer
@@ -30,14 +31,16 @@ from topokit.names import ScheduleLike, Source
 from topokit.registry import TOPOLOGIES, WEIGHTS, WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import P, checks_positions, is_rule
-from topokit.schedule.given import ONES_ARE_LINKS, read_disconnected
 from topokit.skew import LabelCounts, LabelCountsLike, data_disagreement
 from topokit.skew.counts import unseen_notes
 from topokit.skew.memories import MEMORY
 from topokit.skew.steady import distance_cell, estimate_distance, memory_for, notes_on_steps
 from topokit.system.threads import few_threads
-from topokit.trees.proof import prove_trees
 from topokit.weights.optimal.recheck import check_optimality
+
+if TYPE_CHECKING:
+    import topokit.schedule.given
+    import topokit.trees
 
 REPAIRED = (
     "this report has the weights with which training continues after losing the nodes; to remove them before the "
@@ -205,7 +208,9 @@ def lazy_report(
     memory, on_memory = memory_for([schedule], memory)
     with located(name, ScheduleError):
         optimality = check_optimality(schedule)
-        trees = prove_trees(schedule)
+        trees = None
+        if schedule.trees is not None:  # other schedules do not load the package
+            trees = topokit.trees.prove_trees(schedule)
     report = Report.of(schedule.rule, name=name, seed=seed, optimality=optimality, trees=trees, notes=schedule.notes)
     report = report.having(_memory=memory, _rounds_per_step=rounds_per_step)
     if counts is not None:
@@ -231,8 +236,10 @@ def _source_of(what: ScheduleLike, inputs: Inputs, weights: WeightsLike | None) 
         return Source.alone(what, inputs, weights)
     except ScheduleError:
         with suppress(InputError):  # the first error names the cause
-            if not isinstance(what, Iterator) and isinstance(found := read_disconnected(what), Schedule):
-                return Source.alone(found, inputs)
+            if not isinstance(what, Iterator):
+                found = topokit.schedule.given.read_disconnected(what)
+                if isinstance(found, Schedule):
+                    return Source.alone(found, inputs)
         raise
 
 
@@ -410,6 +417,6 @@ def _schedule_for_number(
     """Return the schedule and the counts. Warn if a matrix was read as links, because a number shows no notes."""
     schedule, facts = _source_of(what, inputs, weights).design(nodes, None, weights)
     if facts.links is not None and facts.links.may_be_weights and weights is None:
-        warn(f"{schedule.notes[0]}; {ONES_ARE_LINKS}")
+        warn(f"{schedule.notes[0]}; {topokit.schedule.given.ONES_ARE_LINKS}")
     warn_of_columns(facts.links, inputs.graph_header)
     return facts.failing(schedule)[0], facts.label_counts

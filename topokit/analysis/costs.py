@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import cached_property
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from scipy import sparse
 
@@ -21,7 +21,6 @@ from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.adjacency import adjacency_of_edges
 from topokit.kinds import Cyclic, Kind
 from topokit.matrix.trace import blocks_of, union_of
-from topokit.network import Prediction
 from topokit.skew import DataDisagreement, LabelCounts
 from topokit.skew.memories import MEMORY, with_memory
 from topokit.skew.steady import Estimate, distance_cell, estimate_distance
@@ -29,7 +28,10 @@ from topokit.spectral import DENSE_LIMIT, fiedler_value, is_symmetric
 from topokit.spectral.periods import squared_symbols
 from topokit.system.sizes import TRAINING_RANKING
 from topokit.text.tables import Mean
-from topokit.trees.proof import TreeBounds, TreeProof
+
+if TYPE_CHECKING:
+    from topokit.network import Prediction
+    from topokit.trees.proof import TreeBounds, TreeProof
 
 # Limits for metrics that have no closed form or other shortcut. Beyond these limits, they would take minutes.
 MAX_SIMULATED_WORK = 5e9  # multiplications

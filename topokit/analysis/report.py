@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass, field, fields, is_dataclass
 from fractions import Fraction
 from html import escape
 from math import inf
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from topokit.analysis.costs import Costs
 from topokit.analysis.figures import FIGURES, Figure, column_with_memory, columns
@@ -26,14 +26,16 @@ from topokit.convergence.neighbours import EffectiveNeighbours
 from topokit.convergence.proofs.push_pull import PushPullProof
 from topokit.convergence.proofs.windows import Windows
 from topokit.convergence.transient import MixingTime, Transient
-from topokit.network import Prediction
 from topokit.skew import DataDisagreement
 from topokit.skew.memories import MEMORY
 from topokit.spectral import Spectrum
 from topokit.text.answers import gap_sentence, gap_words, pace
 from topokit.text.tables import show, to_html
-from topokit.trees.proof import TreeProof
 from topokit.weights.optimal.recheck import Optimality
+
+if TYPE_CHECKING:
+    from topokit.network import Prediction
+    from topokit.trees.proof import TreeProof
 
 __all__ = ["Degree", "Report", "RoundReport", "answer", "main_lines"]
 

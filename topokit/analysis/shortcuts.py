@@ -5,13 +5,14 @@ from __future__ import annotations
 import warnings
 from collections.abc import Iterator
 from os import PathLike
-from typing import Any, Unpack, cast
+from typing import TYPE_CHECKING, Any, Unpack, cast
 
 import networkx as nx
 import numpy as np
 from numpy.typing import ArrayLike
 
-from topokit import spectral
+import topokit
+from topokit import readers, spectral
 from topokit.analysis.report import Report
 from topokit.convergence import FACTOR, averaging
 from topokit.convergence.failures import under_failures, with_worst_case
@@ -26,32 +27,33 @@ from topokit.kinds import Cyclic, Kind
 from topokit.kinds.failing import Failing
 from topokit.matrix import FloatArray
 from topokit.names import ScheduleLike, Source, as_schedule
-from topokit.readers.objects import needs_conversion
 from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
-from topokit.schedule.given import are_graphs, is_adjacency
 from topokit.system.own_code import is_function
 from topokit.text.frames import by_names
+
+if TYPE_CHECKING:
+    import topokit.schedule.given
 
 
 def are_matrices(what: object) -> bool:
     """Return whether `what` is none of the other forms of a schedule."""
     if isinstance(what, Schedule | str | PathLike | nx.Graph) or is_function(what):
         return False
-    return not (are_graphs(what) or needs_conversion(what))
+    return not (topokit.schedule.given.are_graphs(what) or readers.objects.needs_conversion(what))
 
 
 def is_several(what: object) -> bool:
     """Return whether `what` is a list of schedules, names or graphs, and not the rounds of one period."""
     if not isinstance(what, list | tuple) or are_rounds(what):
         return False
-    return not needs_conversion(what) and not all(map(are_matrices, what))
+    return not readers.objects.needs_conversion(what) and not all(map(are_matrices, what))
 
 
 def are_rounds(what: Any) -> bool:
     """Return whether `what` is a list of graphs that cannot be several schedules, because one is disconnected."""
-    return are_graphs(what) and not all(
+    return topokit.schedule.given.are_graphs(what) and not all(
         len(graph) and nx.is_strongly_connected(graph.to_directed(as_view=True)) for graph in what
     )
 
@@ -60,7 +62,7 @@ def _are_weights(what: Any) -> bool:
     """Return whether `what` is matrices to use as they are, which allows weights that no schedule may have."""
     if not are_matrices(what):
         return False
-    return isinstance(what, Iterator) or not is_adjacency(what, as_weights=True)
+    return isinstance(what, Iterator) or not topokit.schedule.given.is_adjacency(what, as_weights=True)
 
 
 @checks_positions

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
+import topokit
 from topokit.analysis.node_loss import NodeLoss, remaining_schedule
 from topokit.analysis.report import Report
 from topokit.errors import CheckError, GraphError, InputError, warn_of
@@ -17,7 +19,9 @@ from topokit.names import Name, Source
 from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import Survivors, survivors
-from topokit.trees import trees_among
+
+if TYPE_CHECKING:
+    import topokit.trees
 
 MOST_NODES = 20_000  # above this, the gap of the remaining links can take minutes
 
@@ -78,7 +82,7 @@ def survivors_of(
         )
     left = Survivors(schedule, lost)
     if schedule.trees is not None:  # trees are redesigned for the remaining nodes
-        after = trees_among(schedule, list(left.living))
+        after = topokit.trees.trees_among(schedule, list(left.living))
     elif must_connect and len(left.parts()) > 1:
         raise CheckError(f"{schedule.name}: {left.sentence()}")
     else:

@@ -10,20 +10,22 @@ from dataclasses import dataclass
 from functools import partial
 from inspect import Parameter, Signature, signature
 from numbers import Integral, Real
-from typing import Any, TypeAlias, TypeGuard
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeGuard
 
 import networkx as nx
 
+import topokit
+from topokit import readers
 from topokit.errors import GraphError, InputError
-from topokit.graphs.links import Links
+from topokit.graphs.links import Links, relabel
 from topokit.kinds import Kind
-from topokit.readers.files import relabel
-from topokit.readers.objects import needs_conversion
 from topokit.registry import PARAMETERS, TOPOLOGIES, Topology, WeightsLike
 from topokit.schedule import Schedule
-from topokit.schedule.given import is_plain, read_input
 from topokit.system.own_code import import_object, is_function
 from topokit.system.sizes import TRACE
+
+if TYPE_CHECKING:
+    import topokit.schedule.given
 
 Named: TypeAlias = str | Callable[..., Any]  # a name with its parameters, or a function
 
@@ -229,15 +231,15 @@ def _rounds(path: str, turn: str, period: Any) -> range:
 
 def _checked(path: str, built: Any) -> Any:
     """Convert what a user's function returned to a graph with numbered nodes, to links, or to a `Kind` of rounds."""
-    if isinstance(built, nx.Graph) and is_plain(built):
+    if isinstance(built, nx.Graph) and topokit.schedule.given.is_plain(built):
         return relabel(built)
     if isinstance(built, Kind | Schedule):
         return built.rule if isinstance(built, Schedule) else built
     if built is None or (isinstance(built, list) and any(each is None for each in built)):
         raise InputError(f"{path} returned None; expected a networkx graph, a mixing matrix, or a list of matrices")
-    if isinstance(built, list) and built and needs_conversion(built[0]):
+    if isinstance(built, list) and built and readers.objects.needs_conversion(built[0]):
         raise InputError(f"{path} returned edges for a round; return networkx.Graph(edges) or networkx.DiGraph(edges)")
-    schedule = read_input(built)
+    schedule = topokit.schedule.given.read_input(built)
     if isinstance(schedule, Links):
         return schedule
     schedule.rule.remarks = {"notes": list(schedule.notes)} if schedule.notes else {}

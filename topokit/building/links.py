@@ -14,7 +14,7 @@ from topokit.building.find_weighting import find_weighting
 from topokit.errors import GraphError, InputError, by_name, count, located
 from topokit.graphs.adjacency import GraphLike
 from topokit.graphs.edge_weights import is_weighted, warn
-from topokit.graphs.links import Links
+from topokit.graphs.links import Links, relabel
 from topokit.graphs.messages import require_connected
 from topokit.graphs.sketch import graph_provenance
 from topokit.graphs.strays import advice_on_strays
@@ -25,13 +25,12 @@ from topokit.kinds.kind import rounds_of
 from topokit.kinds.rounding import mixing_of, notes_on_sums
 from topokit.matrix import Graph, MatrixLike, MixingMatrix
 from topokit.matrix.trace import Trace
-from topokit.readers.files import relabel
 from topokit.registry import WEIGHTS, Weighting, WeightsLike
 from topokit.schedule import Schedule
 from topokit.system.search import in_words
 from topokit.system.sizes import TRACE_NODES
+from topokit.weights import optimal
 from topokit.weights.by_round import weighted_rounds
-from topokit.weights.optimal.period import period_weights
 from topokit.weights.smallest_slem import check_option_names, refuse_unknown_options
 
 TWO_WAY = (
@@ -143,7 +142,7 @@ def reweight_period(
     wanted = dict(options or {})
     check_option_names(wanted)
     refuse_unknown_options(wanted, {"time_limit", "progress"}, f"the weights of a period such as {topology}")
-    found = period_weights(
+    found = optimal.period_weights(
         kind.rounds,
         nonnegative=rule.name != "fdla",
         time_limit=wanted.get("time_limit"),

@@ -6,12 +6,14 @@ import operator
 from collections.abc import Mapping, Sequence
 from math import isqrt
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import networkx as nx
 import numpy as np
 from scipy import sparse
 
+import topokit
+from topokit import readers
 from topokit.building.find_topology import Inner, Named, find_topology, name_of, own_path
 from topokit.building.find_weighting import find_weighting
 from topokit.building.links import (
@@ -31,13 +33,14 @@ from topokit.graphs.sketch import graph_provenance, order_of_object, positions_o
 from topokit.inputs import Inputs
 from topokit.kinds import Cyclic, Kind
 from topokit.matrix import Graph, MixingMatrix
-from topokit.network import Network
 from topokit.network.losses import LossTable, measured_losses
-from topokit.readers.rates import has_rates
 from topokit.registry import TOPOLOGIES, Topology, WeightsLike
 from topokit.schedule import Schedule
 from topokit.system.own_code import is_function
 from topokit.text.frames import is_frame
+
+if TYPE_CHECKING:
+    import topokit.network
 
 Seed = int | np.random.Generator
 
@@ -162,7 +165,11 @@ def _as_graph(what: Any, nodes: int, inputs: Inputs) -> tuple[Graph, Sequence[in
     if is_function(what) or isinstance(what, str):
         entry, parameters = find_topology(what)
         what = entry.build(nodes, **entry.arguments(parameters))
-    if isinstance(what, nx.Graph) and set(what) == set(range(len(what))) and not (has_rates(what) or inputs.without):
+    if (
+        isinstance(what, nx.Graph)
+        and set(what) == set(range(len(what)))
+        and not (readers.rates.has_rates(what) or inputs.without)
+    ):
         return what, ()
     # With a rule, an adjacency matrix may have any values.
     facts = read_facts(read_links(what, None, "metropolis-hastings", inputs), inputs).unmeasured()
@@ -179,7 +186,7 @@ def _recorded(arguments: Mapping[str, Any]) -> dict[str, Any]:
             return str(value.name or "graph")
         if is_function(value):  # the prefix tells it from a registered topology of the same name
             return f"function:{name_of(value)}"
-        if isinstance(value, Network | Path) or is_frame(value):
+        if isinstance(value, topokit.network.Network | Path) or is_frame(value):
             return "network"  # the trees' certificate stores the full network
         if isinstance(value, np.ndarray | np.generic):
             return plain(value.tolist())

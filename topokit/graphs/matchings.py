@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
-from scipy.optimize import linear_sum_assignment
+import scipy  # loads its subpackages on first use, which shortens the start of a command
 
 from topokit.matrix import FloatArray, IntArray
 
@@ -24,7 +24,7 @@ def heavy_matching(nodes: int, edges: IntArray, gains: FloatArray) -> IntArray:
     table, index = np.zeros((nodes, nodes)), np.full((nodes, nodes), -1)
     table[i, j] = table[j, i] = gains[useful]
     index[i, j] = index[j, i] = useful
-    following = linear_sum_assignment(table, maximize=True)[1].tolist()
+    following = scipy.optimize.linear_sum_assignment(table, maximize=True)[1].tolist()
     seen: set[int] = set()
     chosen: list[int] = []
     for node in range(nodes):

@@ -5,12 +5,13 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 from numpy.typing import ArrayLike
 from scipy import sparse
 
+from topokit import readers
 from topokit.errors import InputError, listed, located, warn_of
 from topokit.graphs.links import Links
 from topokit.graphs.strays import names_of
@@ -18,14 +19,13 @@ from topokit.kinds.failing import check_probability
 from topokit.kinds.link_losses import LinkLosses
 from topokit.matrix import FloatArray, IntArray
 from topokit.node_names import NodeNames, spelled
-from topokit.readers.edge_tables import edge_columns, is_matrix
-from topokit.readers.matrix_files import BINARY, read_matrices, suffix_of, table_of, unpacked
-from topokit.readers.rate_matrices import RateMatrix, is_matrix_header, read_rate_matrix
-from topokit.readers.rates import AS_DELIVERY, ONE_RATE, Measured, Rated, link_losses, measured, repeats_losses
-from topokit.readers.table_extras import explained, totals_row, units_row
 from topokit.text.columns import IGNORED, LOSSES, RATES, Column, by_headings, filled, summary, with_roles
 from topokit.text.files import Row, Table, as_text, read_bytes, read_number
 from topokit.text.frames import Frame, has_same_names, is_frame, is_numbered, table_of_frame
+
+if TYPE_CHECKING:
+    from topokit.readers.rate_matrices import RateMatrix
+    from topokit.readers.rates import Measured
 
 WHAT = "loss rates"
 PLAIN = ["source", "target", "loss"]
@@ -101,29 +101,31 @@ def name_of_losses(what: Any) -> str:
 def read_losses(path: str | os.PathLike[str] | Frame | ArrayLike, header: str | None = None) -> LossTable:
     """Read a matrix or a table of rates, whose roles `header` may give. An array needs it, unlike a file or a frame."""
     if not isinstance(path, str | os.PathLike):
-        if header and is_matrix_header(header):
-            return _of_cells("the matrix of rates", read_rate_matrix(path, header))
+        if header and readers.rate_matrices.is_matrix_header(header):
+            return _of_cells("the matrix of rates", readers.rate_matrices.read_rate_matrix(path, header))
         if not is_frame(path):
             raise InputError(f"the header of a matrix of rates must be 'delivery' or 'loss', got {header!r}")
         return _of_frame(path, header)
-    data, origin = unpacked(read_bytes(Path(path))), os.fspath(path)
+    data, origin = readers.matrix_files.unpacked(read_bytes(Path(path))), os.fspath(path)
+    suffix = readers.matrix_files.suffix_of(origin)
     with located(origin):
-        if header and is_matrix_header(header):
-            return _of_cells(origin, read_rate_matrix(data, header, suffix_of(origin)))
-        if suffix_of(origin) not in BINARY:
-            table = table_of(as_text(data))
-            if header is not None or not is_matrix(table):
+        if header and readers.rate_matrices.is_matrix_header(header):
+            return _of_cells(origin, readers.rate_matrices.read_rate_matrix(data, header, suffix))
+        if suffix not in readers.matrix_files.BINARY:
+            table = readers.matrix_files.table_of(as_text(data))
+            if header is not None or not readers.edge_tables.is_matrix(table):
                 return _of_table(origin, table, header)
-        (matrix, *others), names, notes = read_matrices(data, suffix_of(origin))
+        (matrix, *others), names, notes = readers.matrix_files.read_matrices(data, suffix)
         if others:
             raise InputError(f"expected one matrix of loss rates, got {len(others) + 1}")
         rates = np.asarray(sparse.coo_array(matrix).toarray(), dtype=np.float64)
         rows = [(names[u], names[v], rate) for (u, v), rate in np.ndenumerate(rates)] if names else ()
-        return LossTable(origin, tuple(rows), (*notes, f"read as loss rates; {AS_DELIVERY}"), None if names else rates)
+        how_read = f"read as loss rates; {readers.rates.AS_DELIVERY}"
+        return LossTable(origin, tuple(rows), (*notes, how_read), None if names else rates)
 
 
 def _of_cells(origin: str, found: RateMatrix) -> LossTable:
-    table = _of_directions(origin, measured(found.cells, [], is_given=True), [])
+    table = _of_directions(origin, readers.rates.measured(found.cells, [], is_given=True), [])
     if not isinstance(found.nodes, range):
         return table
     matrix = np.full((len(found.nodes),) * 2, np.nan)
@@ -179,7 +181,8 @@ def _of_frame(frame: Any, header: str | None = None) -> LossTable:
             headless = table._replace(rows=table.rows[1:], header_rows=0)
             return _of_table(origin, headless if is_numbered(frame.columns) else table, header)
         cells = [(u, v, Column("", "loss", cells=[str(cell)])) for v in frame for u, cell in frame[v].dropna().items()]
-        rows = measured((Rated(u, v, [cell], 0, f"row {u}") for u, v, cell in cells), [], is_given=True)
+        rated = (readers.rates.Rated(u, v, [cell], 0, f"row {u}") for u, v, cell in cells)
+        rows = readers.rates.measured(rated, [], is_given=True)
         return LossTable(origin, tuple((row.source, row.target, float(1 - row.delivery)) for row in rows))
 
 
@@ -188,18 +191,20 @@ def _of_table(origin: str, table: Table, header: str | None) -> LossTable:
     source, target = (next(each.cells for each in columns if each.role == role) for role in ("source", "target"))
     rates = [column for column in columns if column.role in RATES]
     pairs = enumerate(zip(map(spelled, source), map(spelled, target), strict=True))
-    cells = [Rated(u, v, rates, k, f"line {rows[k][0]}") for k, (u, v) in pairs if not u or u != v]  # no self-loops
+    # Self-loops are left out.
+    cells = [readers.rates.Rated(u, v, rates, k, f"line {rows[k][0]}") for k, (u, v) in pairs if not u or u != v]
     is_plain = [column.heading.lower() for column in columns] == PLAIN
     notes = [*table.notes, "" if is_plain else summary(columns)]
     may_repeat = bool(header) and any(column.role == IGNORED for column in columns)
-    with explained(table.rows, units_row, totals_row):
-        return _of_directions(origin, measured(cells, notes, is_given=bool(header), may_repeat=may_repeat), notes)
+    with readers.table_extras.explained(table.rows, readers.table_extras.units_row, readers.table_extras.totals_row):
+        found = readers.rates.measured(cells, notes, is_given=bool(header), may_repeat=may_repeat)
+        return _of_directions(origin, found, notes)
 
 
 def _of_directions(origin: str, found: list[Measured], notes: list[str]) -> LossTable:
-    is_repeated = repeats_losses(found)  # the rows are then links, so one is enough
-    losses, left_out = link_losses(found, one_way=is_repeated)
-    notes = [*notes, ONE_RATE if is_repeated else left_out]
+    is_repeated = readers.rates.repeats_losses(found)  # the rows are then links, so one is enough
+    losses, left_out = readers.rates.link_losses(found, one_way=is_repeated)
+    notes = [*notes, readers.rates.ONE_RATE if is_repeated else left_out]
     return LossTable(origin, tuple((u, v, loss) for (u, v), loss in losses.items()), tuple(filter(None, notes)))
 
 
@@ -211,7 +216,7 @@ def _with_header(columns: list[Column], header: str) -> list[Column]:
 
 def _columns(table: Table, header: str | None) -> tuple[list[Row], list[Column]]:
     """Return the rows below the header, and the columns with their roles."""
-    first, named = edge_columns(table) if table.rows else (0, [])
+    first, named = readers.edge_tables.edge_columns(table) if table.rows else (0, [])
     rows = table.rows[first:]
     if not rows:
         raise InputError("the table has no links; expected rows of source,target,loss")

@@ -9,13 +9,13 @@ machines.
 
 from typing import TYPE_CHECKING
 
-import lazy_loader
+from topokit.system.lazy import attach_lazily
 
 if TYPE_CHECKING:
     from topokit.request.model import Request
     from topokit.request.recommender import Answer, answer
+else:
+    # The command line imports `caller` without waiting for NumPy.
+    __getattr__, __dir__ = attach_lazily(__name__, {"model": ["Request"], "recommender": ["Answer", "answer"]})
 
 __all__ = ["Answer", "Request", "answer"]
-
-# The command line imports `caller` without waiting for NumPy.
-__getattr__, _, _ = lazy_loader.attach(__name__, [], {"model": ["Request"], "recommender": ["Answer", "answer"]})

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -65,7 +65,7 @@ def read_input(
     Parameters
     ----------
     what, directed, header, round_length
-        As in `topokit.as_schedule`. The last two affect only tables; see `require_table`.
+        As in `topokit.as_schedule`. The last two affect only tables; see `topokit.inputs.require_table`.
     weights : str or function, optional
         The rule that the user asked for. It is not applied here, but it shows that ambiguous input is a graph.
     as_graph : bool
@@ -89,17 +89,6 @@ def read_input(
 def read_disconnected(what: Any) -> Schedule | Links:
     """Like `read_input`, but accept one doubly stochastic matrix that is not connected, such as a single round."""
     return _read(what, Reading(may_be_apart=True), "given", as_graph=False)
-
-
-def require_table(inputs: Iterable[object], header: str | None, round_length: RoundLength | None) -> None:
-    """Refuse a header or a round length that applies to none of the inputs, as `read_input` returned them."""
-    read = [found for found in inputs if isinstance(found, Links)]
-    if header is not None and not any(links.has_columns for links in read):
-        raise InputError("--header names the columns of an edge list in a text file, but none was passed")
-    if round_length is not None and not any(links.has_times for links in read):
-        raise InputError(
-            "--round-length needs an edge list with times; name its columns as in --header time,source,target"
-        )
 
 
 def _read(what: Any, how: Reading, weights: WeightsLike | None, as_graph: bool) -> Schedule | Links:

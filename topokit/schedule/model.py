@@ -12,11 +12,12 @@ from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property
 from html import escape
 from pathlib import Path
-from typing import Any, ClassVar, get_args
+from typing import TYPE_CHECKING, Any, ClassVar, get_args
 
 import numpy as np
 from numpy.typing import NDArray
 
+import topokit
 from topokit.convergence.averaging import contraction_words
 from topokit.convergence.messages import most_messages
 from topokit.convergence.proofs.exact import LONG
@@ -31,11 +32,13 @@ from topokit.matrix import FloatArray, IntArray, MatrixLike, MixingMatrix
 from topokit.matrix.trace import Trace, blocks_of
 from topokit.node_names import NodeNames
 from topokit.schedule.claims import Claims, check_claims, compute_claims
-from topokit.schedule.files import from_bytes, from_text, hash_of, hash_of_trace, to_text, write
-from topokit.schedule.formats import ScheduleFile
 from topokit.schedule.origin import Origin
 from topokit.system.sizes import ARRAY
 from topokit.text.files import read_bytes
+
+if TYPE_CHECKING:
+    import topokit.schedule.files
+    from topokit.schedule.formats import ScheduleFile
 
 
 @dataclass(frozen=True)
@@ -203,13 +206,13 @@ class Schedule:
         """
         data = read_bytes(path)
         with located(str(path), ScheduleError):
-            return cls._of_file(*from_bytes(data, Path(path)))
+            return cls._of_file(*topokit.schedule.files.from_bytes(data, Path(path)))
 
     @classmethod
     def loads(cls, text: str | bytes, origin: str = "<string>") -> Schedule:
         """Read and check a schedule given as JSON text, as `load` does; `origin` names it in messages."""
         with located(origin, ScheduleError):
-            return cls._of_file(*from_text(text))
+            return cls._of_file(*topokit.schedule.files.from_text(text))
 
     @classmethod
     def _of_file(cls, file: ScheduleFile, rule: Kind) -> Schedule:
@@ -226,11 +229,11 @@ class Schedule:
 
     def save(self, path: str | Path) -> None:
         """Write the schedule atomically, as ``.json``, ``.json.gz`` or ``.npz`` by suffix, or raise `InputError`."""
-        write(Path(path), self._with_hash)
+        topokit.schedule.files.write(Path(path), self._with_hash)
 
     def dumps(self) -> str:
         """Return the text of the schedule file."""
-        return to_text(self._with_hash)
+        return topokit.schedule.files.to_text(self._with_hash)
 
     def _with_hash(self, encode: Encoder) -> dict[str, Any]:
         return {**self.content(encode), "hash": self.content_hash}
@@ -416,8 +419,10 @@ class Schedule:
         without spaces, in ASCII.
         """
         if isinstance(self.rule, Cyclic) and isinstance(self.rule.rounds, Trace):
-            return hash_of_trace(self.rule.rounds, self.mixing)
-        return hash_of(lambda encode: {"kind": self.kind, "nodes": self.nodes, **self.rule.content(encode)})
+            return topokit.schedule.files.hash_of_trace(self.rule.rounds, self.mixing)
+        return topokit.schedule.files.hash_of(
+            lambda encode: {"kind": self.kind, "nodes": self.nodes, **self.rule.content(encode)}
+        )
 
     def has_hash(self, stored: str | None) -> bool:
         """Return whether a stored hash matches this schedule. Hashes written by topokit 0.1.0 are also recognised.
@@ -433,7 +438,7 @@ class Schedule:
         if stored in (None, self.content_hash):
             return stored is not None
         by_first = replace(self, provenance={**self.provenance, "topokit": "0.1.0"})
-        return any(stored == hash_of(each.content) for each in (self, by_first))
+        return any(stored == topokit.schedule.files.hash_of(each.content) for each in (self, by_first))
 
 
 def _in_fastest_form(rule: Kind, provenance: Mapping[str, Any]) -> Kind:

@@ -22,7 +22,7 @@ from topokit.matrix import FloatArray, Graph, IntArray, MixingMatrix
 from topokit.registry import Promise, topology
 from topokit.system.sizes import CHEBYSHEV, CHEBYSHEV_PERIOD
 from topokit.topologies.underlying import graph_obstacle, underlying_graph
-from topokit.weights.optimal import optimal_weights
+from topokit.weights import optimal
 
 SAME = 1e-11  # eigenvalues that are closer than this share of the largest one count as one
 OPTIMAL_NODES, OPTIMAL_EDGES = 100, 600  # up to here, optimal weights take about a second
@@ -130,7 +130,7 @@ def _optimal_edge_weights(graph: Graph, edges: IntArray) -> FloatArray | None:
     """Return the weights whose Laplacian has the smallest ratio of eigenvalues, unless they would take long."""
     if len(graph) <= OPTIMAL_NODES and len(edges) <= OPTIMAL_EDGES:
         with suppress(ConvergenceError, GraphError):
-            weights = optimal_weights(graph, "fdla").matrix.to_dense()[edges[:, 0], edges[:, 1]]
+            weights = optimal.optimal_weights(graph, "fdla").matrix.to_dense()[edges[:, 0], edges[:, 1]]
             return np.asarray((weights / weights.max()).round(3))  # later digits differ between machines
     return None
 

@@ -26,7 +26,7 @@ from topokit.registry import Promise, topology
 from topokit.system.sizes import MATCHA
 from topokit.topologies.common import six_decimals
 from topokit.topologies.underlying import graph_obstacle, underlying_graph
-from topokit.weights.optimal.connectivity import ConnectivityProblem, connectivity_remark, maximal_connectivity
+from topokit.weights import optimal
 
 TOLERANCE = 1e-8  # the solver's relative tolerance; a tighter one adds rounding errors to the centre of the optimal set
 ACCEPTED = 1e-4  # the largest relative gap to the bound that is accepted if rounding errors stop the solver early
@@ -64,7 +64,8 @@ def activation_probabilities(matchings: Sequence[Any], nodes: int, budget: float
         return everything, mu2, mu2
     limits = sparse.csr_array(np.vstack((np.eye(everything.size), everything)))
     most = np.append(everything, budget * everything.size)
-    best = maximal_connectivity(ConnectivityProblem(nodes, edges, limits, most, of_edge), tolerance=TOLERANCE)
+    problem = optimal.connectivity.ConnectivityProblem(nodes, edges, limits, most, of_edge)
+    best = optimal.connectivity.maximal_connectivity(problem, tolerance=TOLERANCE)
     if best.bound - best.mu2 > ACCEPTED * best.mu2 + ROUNDING * float(np.bincount(edges.ravel()).max()):
         raise ConvergenceError(
             "the activation probabilities of the matchings cannot be proved optimal because of rounding errors: they "
@@ -112,7 +113,7 @@ def matcha_rounds(matchings: Sequence[Any], nodes: int, budget: float, seed: int
     p = six_decimals(probabilities).tolist()
     weight, _ = mixing_weight(matchings, nodes, p)
     kind = Matchings(nodes, matchings, p, float(f"{weight:.6g}"), seed)
-    kind.remarks = connectivity_remark(mu2, bound)
+    kind.remarks = optimal.connectivity.connectivity_remark(mu2, bound)
     return kind
 
 

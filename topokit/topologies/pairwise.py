@@ -11,7 +11,7 @@ from topokit.matrix import Graph
 from topokit.registry import Promise, topology
 from topokit.topologies.common import edges_of, six_decimals
 from topokit.topologies.underlying import graph_obstacle, underlying_graph
-from topokit.weights.optimal.connectivity import connectivity_remark, fastest_mixing_process, optimal_rates
+from topokit.weights import optimal
 
 # The solver's relative tolerance on the connectivity. A tighter tolerance adds rounding errors to the rates if the
 # optimum is not unique.
@@ -93,11 +93,11 @@ def pairwise_topology(
         edges, degree = edges_of(underlying).tolist(), dict(underlying.degree)
         return Pairwise(nodes, edges, [(each / degree[u] + each / degree[v]) / 2 for u, v in edges], seed)
     if rates == "optimal":
-        found = optimal_rates(underlying, limit=float(each), tolerance=TOLERANCE)
+        found = optimal.optimal_rates(underlying, limit=float(each), tolerance=TOLERANCE)
     else:
-        found = fastest_mixing_process(underlying, budget=float(each * nodes / 2), tolerance=TOLERANCE)
+        found = optimal.fastest_mixing_process(underlying, budget=float(each * nodes / 2), tolerance=TOLERANCE)
     rounded = six_decimals(found.weights)
     used = rounded > 0
     kind = Pairwise(nodes, found.edges[used].tolist(), rounded[used].tolist(), seed)
-    kind.remarks = connectivity_remark(found.mu2, found.bound)
+    kind.remarks = optimal.connectivity.connectivity_remark(found.mu2, found.bound)
     return kind

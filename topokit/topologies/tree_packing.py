@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
+import topokit
 from topokit.errors import InputError
 from topokit.kinds.trees import MOST_NODES, Trees, even_trees
-from topokit.network import Network, parse_size
-from topokit.network.cost import require_nodes
 from topokit.registry import Promise, topology
-from topokit.trees.certificate import certified_trees
+
+if TYPE_CHECKING:
+    import topokit.network
+    import topokit.network.cost
+    import topokit.trees.certificate
 
 TREE_PACKING = "tree-packing"
 
@@ -34,7 +37,9 @@ def _no_trees(nodes: int, **_: object) -> str | None:
     promise=lambda nodes, **_: Promise(degree=nodes - 1, exact=True),
     ranked=False,  # `recommend` adds this topology to the ranking only if a network is given
 )
-def tree_packing(nodes: int, network: Network | str | Path | None = None, message_bytes: Size | None = None) -> Trees:
+def tree_packing(
+    nodes: int, network: topokit.network.Network | str | Path | None = None, message_bytes: Size | None = None
+) -> Trees:
     """Assign each share of the vector to a spanning tree, to minimise the time until all nodes have the exact mean.
 
     Parameters
@@ -53,7 +58,8 @@ def tree_packing(nodes: int, network: Network | str | Path | None = None, messag
         return Trees(even_trees(nodes))
     if network is None or message_bytes is None:
         raise InputError(f"{TREE_PACKING} needs both network and message_bytes (--links and --model-size), or neither")
-    if not isinstance(network, Network):
-        network = Network.load(network, nodes=nodes)
-    require_nodes(nodes, network)
-    return certified_trees(network, parse_size(message_bytes, "the size of a message"))
+    if not isinstance(network, topokit.network.Network):
+        network = topokit.network.Network.load(network, nodes=nodes)
+    topokit.network.cost.require_nodes(nodes, network)
+    size = topokit.network.parse_size(message_bytes, "the size of a message")
+    return topokit.trees.certificate.certified_trees(network, size)

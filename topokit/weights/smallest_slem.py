@@ -10,14 +10,17 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from functools import partial
 from math import log
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from topokit.errors import ConvergenceError, GraphError, InputError, choices
 from topokit.graphs.adjacency import GraphLike
 from topokit.matrix import MixingMatrix
 from topokit.registry import Optimised, weighting
 from topokit.system.search import in_words
-from topokit.weights.optimal import NetworkWeights, OptimalWeights, network_weights, optimal_weights
+from topokit.weights import optimal
+
+if TYPE_CHECKING:
+    from topokit.weights.optimal import NetworkWeights, OptimalWeights
 
 WORTH = 1.01  # prefer nonnegative weights if they need at most this many times the rounds of unconstrained weights
 OPTION_NAMES = {
@@ -48,11 +51,11 @@ def refuse_unknown_options(options: Mapping[str, Any], known: Collection[str], w
 
 def _smallest(objective: Literal["fdla", "fmmc"], graph: GraphLike, **options: Any) -> OptimalWeights | NetworkWeights:
     if "network" not in options:
-        return optimal_weights(graph, objective, **options)
+        return optimal.optimal_weights(graph, objective, **options)
     known = {"network", "message_bytes", "time_limit", "progress"}
     refuse_unknown_options(options, known, "minimising the time on a network")
     options["progress"] = in_words(options.get("progress"), "{:.4g} s to reduce the error 1000-fold")
-    return network_weights(graph, objective=objective, **options)
+    return optimal.network_weights(graph, objective=objective, **options)
 
 
 def _through_cvxpy(graph: GraphLike, method: str = "sdp", **options: Any) -> Optimised:

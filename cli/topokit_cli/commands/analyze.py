@@ -36,6 +36,7 @@ from topokit_cli.printing.result import Result
 from topokit_cli.printing.schedules import LARGE, has_small_matrix, show_matrix
 
 if TYPE_CHECKING:
+    import topokit.network
     from topokit.analysis.node_loss import NodeLoss
     from topokit.network import Network
     from topokit.skew import LabelCounts
@@ -100,7 +101,6 @@ def analyze(
       topokit design --nodes 24 -o - | topokit analyze - --plot spectrum.png
     """
     from topokit.analysis.without import losing_later, survivors_of, with_loss
-    from topokit.network import predict
 
     _check_options(plot, html)
     goal = goal or ("training" if rounds_per_step > 1 else None)
@@ -125,7 +125,8 @@ def analyze(
             out.status(f"hashing {label}")
             report = report.having(hash=schedule.content_hash)
         if hosts is not None:
-            report = report.having(prediction=predict(placed, hosts, network.model_size or "", report=report))
+            prediction = topokit.network.predict(placed, hosts, network.model_size or "", report=report)
+            report = report.having(prediction=prediction)
         reports.append(with_loss(report, loss))
     form.show(ReportsResult(reports, schedules))
     _save(named, reports, plot, html)
@@ -221,11 +222,11 @@ def _on_remaining_hosts(
     schedule: topokit.Schedule, loss: NodeLoss | None, options: NetworkOptions
 ) -> tuple[topokit.Schedule, Network] | None:
     """Return the survivors and their part of the network, if the links file also describes the lost nodes."""
+    if loss is None or options.links is None or options.avoid:
+        return None
     from topokit.network.names import network_by_name, node_names, of_nodes
     from topokit.node_names import NodeNames
 
-    if loss is None or options.links is None or options.avoid:
-        return None
     left = list(schedule.labels or ())
     names = [*left, *loss.lost]
     try:

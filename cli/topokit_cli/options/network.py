@@ -72,11 +72,11 @@ class NetworkOptions:
 
     def read(self, nodes: int | None, removed: Sequence[int | str] = ()) -> Network | None:
         """Return the network, or None. Without the hosts of `removed` nodes, it must have `nodes` nodes if given."""
-        from topokit.network import Network, parse_size
-
         self._check()
         if self.given is None:
             return None
+        from topokit.network import Network, parse_size
+
         if self.model_size is None:
             refuse(self.given, "pass --model-size too, because the predicted times depend on it")
         if parse_size(self.model_size, "the size of the model", of_model=True) <= 0:

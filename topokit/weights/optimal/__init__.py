@@ -6,13 +6,31 @@
 `connectivity`, `period` and `on_network` solve other problems by the same interior-point method.
 """
 
+from typing import TYPE_CHECKING
+
+from topokit.system.lazy import attach_lazily
 from topokit.system.search import Progress
-from topokit.weights.optimal.certificate import Certificate
-from topokit.weights.optimal.connectivity import Connectivity, fastest_mixing_process, optimal_rates
-from topokit.weights.optimal.on_network import NetworkWeights, network_weights
-from topokit.weights.optimal.period import PeriodWeights, period_weights
-from topokit.weights.optimal.problem import WeightProblem, weight_problem
-from topokit.weights.optimal.weights import OptimalWeights, optimal_weights
+
+if TYPE_CHECKING:
+    from topokit.weights.optimal import connectivity as connectivity
+    from topokit.weights.optimal.certificate import Certificate
+    from topokit.weights.optimal.connectivity import Connectivity, fastest_mixing_process, optimal_rates
+    from topokit.weights.optimal.on_network import NetworkWeights, network_weights
+    from topokit.weights.optimal.period import PeriodWeights, period_weights
+    from topokit.weights.optimal.problem import WeightProblem, weight_problem
+    from topokit.weights.optimal.weights import OptimalWeights, optimal_weights
+else:
+    __getattr__, __dir__ = attach_lazily(
+        __name__,
+        {
+            "certificate": ["Certificate"],
+            "connectivity": ["Connectivity", "fastest_mixing_process", "optimal_rates"],
+            "on_network": ["NetworkWeights", "network_weights"],
+            "period": ["PeriodWeights", "period_weights"],
+            "problem": ["WeightProblem", "weight_problem"],
+            "weights": ["OptimalWeights", "optimal_weights"],
+        },
+    )
 
 __all__ = [
     "Certificate",
