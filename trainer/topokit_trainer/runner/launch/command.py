@@ -35,7 +35,6 @@ def run_schedule(
     from topokit_trainer.runner.asynchronous.worker import Worker, on_real_clock
     from topokit_trainer.runner.loop import Trainer
     from topokit_trainer.runner.ranks.process_group import open_world
-    from topokit_trainer.runner.record.plots import plot_run
     from topokit_trainer.runner.record.progress import ProgressLine
     from topokit_trainer.runner.search import search_active
 
@@ -44,6 +43,8 @@ def run_schedule(
         early = as_schedule(source)
     with closing(ProgressLine(report, config.steps, brief=brief)) as line:
         if early is not None and on_real_clock(early, config, count_ranks()):
+            from topokit_trainer.runner.record.plots import plot_run
+
             with open_world(config, grouped=False) as world:
                 worker = Worker(early, config, world, Overrides(on_step=line.show), line.say)
                 return worker.run(partial(plot_run, report=line.say)).metrics
@@ -57,6 +58,8 @@ def run_schedule(
                 metrics = trainer.run().metrics
                 world = trainer.world  # if ranks were lost, another rank may now be rank 0
             if world.process == 0 and config.out:
+                from topokit_trainer.runner.record.plots import plot_run  # slow to import
+
                 for summary in config.out.glob("*/summary.json" if config.search_active else "summary.json"):
                     plot_run(summary.parent, line.say)
             if config.on_failure == "stop":  # with reweight, a rank that is lost at this point does not matter
