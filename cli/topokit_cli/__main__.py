@@ -1,3 +1,3 @@
-from topokit_cli.main import main  # noqa: D100
+from topokit_cli.main import run_program  # noqa: D100
 
-raise SystemExit(main())
+raise SystemExit(run_program())

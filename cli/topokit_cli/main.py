@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections.abc import Sequence
 
 import typer
 
 from topokit import __version__
+from topokit.system.garbage import postpone_first_full_collection
+from topokit.system.own_code import has_imported_own_code
 from topokit.system.pipes import discard_output, ignoring_closed_pipes
 from topokit_cli.commands.index import LazyGroup
 from topokit_cli.exit_status import BAD_INPUT, INTERRUPTED, USAGE, explain
@@ -65,6 +68,18 @@ def root(
     if context.invoked_subcommand is None:
         sys.stderr.write(context.get_help() + "\n")
         raise typer.Exit(USAGE)
+
+
+def run_program() -> int:
+    """Call `main` in a process that does nothing else, and can therefore spend less time on garbage collection."""
+    postpone_first_full_collection()
+    status = main()
+    # At exit, Python searches all objects for cycles several times, to finalize them. The commands close their own
+    # files, but the user's code may have left one unflushed, and PyTorch's objects own threads and shared memory.
+    needs_finalizers = has_imported_own_code() or "torch" in sys.modules
+    if not needs_finalizers:
+        gc.freeze()
+    return status
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -73,6 +73,23 @@ def test_a_full_disk_is_explained(start):
         assert (process.communicate(timeout=60)[1], process.returncode) == ("error: No space left on device\n", 1)
 
 
+LOGGING_TOPOLOGY = """
+import networkx as nx
+log = open("log.txt", "w")
+def ring(nodes):
+    log.write("built")
+    return nx.cycle_graph(nodes)
+"""
+
+
+def test_a_file_that_the_users_module_leaves_open_is_flushed(start, tmp_path):
+    (tmp_path / "mine.py").write_text(LOGGING_TOPOLOGY)
+    process = start("analyze", "mine:ring", "-n", "4")
+    process.communicate(timeout=60)
+    assert process.returncode == 0
+    assert "built" in (tmp_path / "log.txt").read_text()
+
+
 def test_modules_stay_unloaded(start):
     steps = {
         "import topokit": HEAVY | {"typer", "rich", "pydantic"},

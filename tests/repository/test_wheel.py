@@ -61,7 +61,7 @@ def test_it_has_three_packages_whole(wheel):
     assert {"topokit/page/page.html", "topokit/page/page.css"} <= set(names)
     assert any(name.endswith(".schema.json") for name in names)
     (commands,) = (name for name in names if name.endswith("entry_points.txt"))
-    assert "topokit = topokit_cli.main:main" in wheel.read(commands).decode()
+    assert "topokit = topokit_cli.main:run_program" in wheel.read(commands).decode()
 
 
 def test_it_runs_the_commands_of_the_readme_elsewhere(wheel, tmp_path):

@@ -1,10 +1,14 @@
-"""Pause Python's garbage collector."""
+"""Pause or postpone Python's garbage collector."""
 
 from __future__ import annotations
 
 import gc
 from collections.abc import Iterator
 from contextlib import contextmanager
+
+# A full collection waits for this many collections of the middle generation, instead of 10. That is about as many as
+# the imports of PyTorch and numba cause.
+FIRST_FULL_THRESHOLD = 100
 
 
 @contextmanager
@@ -24,3 +28,19 @@ def collector_paused() -> Iterator[None]:
     finally:
         if was_enabled:
             gc.enable()
+
+
+def postpone_first_full_collection() -> None:
+    """Search all objects for cycles only after a process has had time for its imports, and as usual from then on.
+
+    Imports create many objects and little garbage. Young objects are still collected as usual.
+    """
+    young, middle, full = gc.get_threshold()
+
+    def restore_threshold(phase: str, details: dict[str, int]) -> None:
+        if phase == "stop" and details["generation"] == 2:
+            gc.set_threshold(young, middle, full)
+            gc.callbacks.remove(restore_threshold)
+
+    gc.set_threshold(young, middle, FIRST_FULL_THRESHOLD)
+    gc.callbacks.append(restore_threshold)

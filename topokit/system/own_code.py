@@ -16,6 +16,7 @@ from typing import Any
 from topokit.errors import InputError
 
 _LOCAL: dict[str, Any] = {}  # objects that were passed in Python and cannot be imported, by the path they were given
+_IMPORTED: set[str] = set()  # the modules that `import_object` was asked for
 
 
 def import_object(path: str, what: str) -> Any:
@@ -26,11 +27,17 @@ def import_object(path: str, what: str) -> Any:
     here = os.getcwd()
     if here not in sys.path:
         sys.path.append(here)  # an installed command, unlike `python -m`, does not look into the current folder
+    _IMPORTED.add(module)
     try:
         return getattr(importlib.import_module(module), name)
     except (ImportError, AttributeError) as error:
         hint = "; omit .py" if module.endswith(".py") else ""
         raise InputError(f"{what} {path} cannot be imported: {error}{hint}") from error
+
+
+def has_imported_own_code() -> bool:
+    """Return whether this process has run a module that the user named."""
+    return bool(_IMPORTED)
 
 
 def is_function(what: object) -> bool:
