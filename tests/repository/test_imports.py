@@ -1,7 +1,29 @@
-"""The rule on imports that the contracts of import-linter in `pyproject.toml` cannot express."""
+"""The rules on imports that the contracts of import-linter in `pyproject.toml` cannot express."""
+
+import os
+import subprocess
+import sys
+from importlib import import_module
 
 import grimp
 import pytest
+
+RUN_AND_LIST_MODULES = """
+import sys
+from topokit_cli.main import main
+assert main(sys.argv[1:]) == 0
+print(*sys.modules)
+"""
+UNUSED_BY_BOTH = [
+    *("cvxpy", "matplotlib", "pandas", "sklearn", "scipy.optimize", "scipy.spatial", "scipy.stats"),
+    *("topokit.learned", "topokit.pictures", "topokit.planner", "topokit.request", "topokit.trees.packing"),
+    *("topokit.weights.optimal.weights", "topokit_cli.commands.design"),
+]
+UNUSED_BY_ANALYZE = [
+    *("torch", "topokit_trainer", "topokit_cli.commands.train", "topokit.network.model", "topokit.readers.files"),
+    "topokit.schedule.formats",  # pydantic itself is not listed, because Typer validates options with it
+]
+UNUSED_BY_TRAIN = ["topokit.analysis", "topokit_trainer.elastic", "topokit_trainer.gossip", "topokit_trainer.mixer"]
 
 
 @pytest.mark.parametrize("package", ["topokit", "topokit_trainer", "topokit_cli"])
@@ -12,3 +34,25 @@ def test_no_module_imports_a_package_that_imports_it(package):
     for module in graph.modules:
         parents = [other for other in graph.modules if module.startswith(f"{other}.")]
         assert not any(graph.chain_exists(parent, module) and graph.chain_exists(module, parent) for parent in parents)
+
+
+@pytest.mark.parametrize(
+    ("command", "unused"),
+    [
+        ("analyze ring -n 8", UNUSED_BY_ANALYZE),
+        pytest.param("train ring -n 8 --steps 1", UNUSED_BY_TRAIN, marks=pytest.mark.integration),
+    ],
+)
+def test_a_command_does_not_import_what_it_does_not_use(command, unused, tmp_path):
+    line = [sys.executable, "-c", RUN_AND_LIST_MODULES, *command.split()]
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
+    process = subprocess.run(line, env=environment, cwd=tmp_path, stdout=subprocess.PIPE, text=True, check=True)
+    modules = process.stdout.splitlines()[-1].split()
+    assert "topokit.schedule" in modules
+    assert [name for name in UNUSED_BY_BOTH + unused if name in modules] == []
+
+
+@pytest.mark.parametrize("name", ["topokit.network", "topokit.request", "topokit.trees", "topokit.weights.optimal"])
+def test_a_lazy_package_has_all_its_names(name):
+    package = import_module(name)
+    assert [each for each in package.__all__ if not hasattr(package, each)] == []
