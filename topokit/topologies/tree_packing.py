@@ -51,6 +51,7 @@ def tree_packing(
 
     Examples
     --------
+    >>> from topokit.network import Network
     >>> len(tree_packing(4).trees), len(tree_packing(4, Network.uniform(4, "1Gbit/s", "50ms"), "1kB").trees)
     (4, 1)
     """
