@@ -74,12 +74,17 @@ def run_program() -> int:
     """Call `main` in a process that does nothing else, and can therefore spend less time on garbage collection."""
     postpone_first_full_collection()
     status = main()
-    # At exit, Python searches all objects for cycles several times, to finalize them. The commands close their own
-    # files, but the user's code may have left one unflushed, and PyTorch's objects own threads and shared memory.
-    needs_finalizers = has_imported_own_code() or "torch" in sys.modules
-    if not needs_finalizers:
-        gc.freeze()
+    _skip_collections_at_exit()
     return status
+
+
+def _skip_collections_at_exit() -> None:
+    """Keep Python from searching all objects for cycles at exit, which it does several times."""
+    if has_imported_own_code():  # unlike the commands, it may leave a file open that only these collections flush
+        return
+    if "torch" in sys.modules:
+        gc.collect()  # a finished run's process groups and loaders may still hold threads and shared memory
+    gc.freeze()
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
