@@ -6,6 +6,9 @@ OMP_NUM_THREADS=1 python tests/benchmarks/bench_ranking.py
 
 With ``--exact-mean``, it instead compares the rounds of ``--for exact-mean`` with their lower bound on twelve graphs,
 and its CPU time on large graphs with that of `analyze`. That takes two minutes.
+
+With ``--start``, it compares the CPU time of a small `analyze` and `train` with that of the libraries that they need.
+That also takes two minutes.
 """
 
 import json
@@ -29,6 +32,17 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 from support.cases.exact_mean import GRAPHS, geometric
 
 RADII = {100: 0.195, 1000: 0.058}
+ONE_SGD_STEP = """
+import torch
+weight = torch.zeros(1, requires_grad=True)
+weight.sum().backward()
+torch.optim.SGD([weight], lr=0.1).step()
+"""
+# Each command, with a program that does only what the command cannot avoid.
+STARTS = {
+    "analyze torus -n 25": "import networkx, scipy.sparse.linalg, typer",
+    "train ring -n 8 --steps 1": ONE_SGD_STEP,
+}
 
 
 def timed(*words):
@@ -55,9 +69,9 @@ def sensors(nodes):
     return geometric(nodes, RADII[nodes], seed=0)
 
 
-def ratio(first, second):
-    """Compare the least CPU time of two functions, with that of their processes, in three turns."""
-    seconds = np.zeros((3, 2))
+def ratio(first, second, turns=3):
+    """Compare the least CPU time of two functions, with that of their processes, in several turns."""
+    seconds = np.zeros((turns, 2))
     for turn, k in np.ndindex(seconds.shape):
         start = sum(os.times()[:4])
         (first, second)[k]()
@@ -73,6 +87,18 @@ def print_ratios():
     command = [sys.executable, "-m", "topokit_cli", "design", "-n", "64", "--for", "training"]
     both = (partial(subprocess.run, command + more, capture_output=True, check=True) for more in (["--json"], []))
     print(f"design -n 64 with --json / without: {ratio(*both)}")
+
+
+def run_python(*arguments):
+    environment = os.environ | {"PYTHONDONTWRITEBYTECODE": ""}
+    subprocess.run([sys.executable, *arguments], env=environment, capture_output=True, check=True)
+
+
+def start_ratio(command, turns):
+    """Compare a command with its entry of `STARTS`, each in a new process."""
+    run_command = partial(run_python, "-m", "topokit_cli", *command.split())
+    run_command()  # caches the bytecode and the compiled kernels
+    return ratio(run_command, partial(run_python, "-c", STARTS[command]), turns)
 
 
 def on_links(nodes, folder, *options):
@@ -132,5 +158,8 @@ if __name__ == "__main__":
         print_exact_rounds()
         print_exact_seconds(1000, RADII[1000])
         print_exact_seconds(5000, 0.028)
+    elif "--start" in sys.argv:
+        for command in STARTS:
+            print(f"{command} / its libraries: {start_ratio(command, turns=5)}", flush=True)
     else:
         print_training()
