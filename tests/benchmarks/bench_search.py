@@ -17,6 +17,7 @@ import argparse
 import math
 import time
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import networkx as nx
 import numpy as np
@@ -29,6 +30,84 @@ from topokit.registry import TOPOLOGIES
 SIZES = ("50,7", "56,10", "64,4", "64,8", "256,4", "1024,4", "1024,8")
 TEMPERATURE = 0.0005  # that suits large graphs, too
 STARTS = 20  # of the search for offsets
+
+
+class Case(NamedTuple):
+    """The arguments of one search, and the largest gap within its limits, if that is known."""
+
+    nodes: int
+    limits: dict
+    objective: str = "laplacian"
+    optimum: float | None = None
+
+
+def gap_of(degree: int, second: float, smallest: float) -> float:
+    """Return the gap of a regular graph from the second largest and the smallest eigenvalue of its adjacency matrix."""
+    return 1 - (second - smallest) / (2 * degree - second - smallest)
+
+
+def king_moves(side: int) -> list[tuple[int, int]]:
+    """Return the pairs of a square grid that are neighbours in a row, a column or a diagonal."""
+    grid = nx.strong_product(nx.path_graph(side), nx.path_graph(side))
+    return list(nx.convert_node_labels_to_integers(grid, ordering="sorted").edges)
+
+
+CORPUS = {
+    "5 nodes, degree 2": Case(5, {"max_degree": 2}),
+    "5 nodes, degree 3": Case(5, {"max_degree": 3}),
+    "5 nodes, 6 edges": Case(5, {"edges": 6}),
+    "6 nodes, degree 3": Case(6, {"max_degree": 3}),
+    "6 nodes, degree 4": Case(6, {"max_degree": 4}),
+    "6 nodes, 7 edges": Case(6, {"edges": 7}),
+    "6 nodes, 8 edges, fmmc": Case(6, {"edges": 8}, "fmmc"),
+    "7 nodes, degree 3": Case(7, {"max_degree": 3}),
+    "7 nodes, degree 4": Case(7, {"max_degree": 4}),
+    "7 nodes, 10 edges": Case(7, {"edges": 10}),
+    "7 nodes, 11 edges, Metropolis": Case(7, {"edges": 11}, "metropolis-hastings"),
+    "8 nodes, degree 3": Case(8, {"max_degree": 3}),
+    "8 nodes, degree 4": Case(8, {"max_degree": 4}),
+    "8 nodes, 9 edges": Case(8, {"edges": 9}),
+    "8 nodes, degree 3, 2 hosts": Case(8, {"max_degree": 3, "hosts": [0] * 4 + [1] * 4, "host_edges": 2}),
+    "9 nodes, degree 3": Case(9, {"max_degree": 3}),
+    "9 nodes, degree 4": Case(9, {"max_degree": 4}),
+    "9 nodes, 14 edges": Case(9, {"edges": 14}),
+    "9 nodes, 12 edges of a grid": Case(9, {"edges": 12, "allowed": king_moves(3)}),
+    "10 nodes, degree 3": Case(10, {"max_degree": 3}, optimum=gap_of(3, 1, -2)),  # Petersen
+    "10 nodes, degree 4": Case(10, {"max_degree": 4}),
+    "10 nodes, 13 edges": Case(10, {"edges": 13}),
+    "10 nodes, 22 edges": Case(10, {"edges": 22}),
+    "11 nodes, degree 3": Case(11, {"max_degree": 3}),
+    "11 nodes, degree 4": Case(11, {"max_degree": 4}),
+    "11 nodes, 18 edges": Case(11, {"edges": 18}),
+    "12 nodes, degree 3": Case(12, {"max_degree": 3}),
+    "12 nodes, 20 edges": Case(12, {"edges": 20}),
+    "13 nodes, degree 6": Case(13, {"max_degree": 6}),
+    "14 nodes, degree 3": Case(14, {"max_degree": 3}, optimum=gap_of(3, math.sqrt(2), -3)),  # Heawood
+    "16 nodes, degree 3": Case(16, {"max_degree": 3}),
+    "16 nodes, degree 4": Case(16, {"max_degree": 4}),
+    "16 nodes, degree 5": Case(16, {"max_degree": 5}, optimum=gap_of(5, 1, -3)),  # Clebsch
+    "16 nodes, 28 edges": Case(16, {"edges": 28}),
+    "16 nodes, degree 3 on a grid": Case(16, {"max_degree": 3, "allowed": king_moves(4)}),
+    "16 nodes, degree 4, 4 hosts": Case(16, {"max_degree": 4, "hosts": sorted([0, 1, 2, 3] * 4), "host_edges": 6}),
+    "20 nodes, degree 4": Case(20, {"max_degree": 4}),
+    "20 nodes, 30 edges": Case(20, {"edges": 30}),
+    "25 nodes, degree 3": Case(25, {"max_degree": 3}),
+    "30 nodes, degree 3": Case(30, {"max_degree": 3}, optimum=gap_of(3, 2, -3)),  # Tutte-Coxeter
+    "32 nodes, degree 4": Case(32, {"max_degree": 4}),
+    "40 nodes, 70 edges": Case(40, {"edges": 70}),
+    "50 nodes, degree 7": Case(50, {"max_degree": 7}, optimum=gap_of(7, 2, -3)),  # Hoffman-Singleton
+    "64 nodes, degree 4": Case(64, {"max_degree": 4}),
+}
+
+
+def measure(name: str) -> dict:
+    """Run one search of the corpus, and return its graph, its gap and its CPU time."""
+    case = CORPUS[name]
+    limits = Limits(case.nodes, **case.limits)
+    begin = time.process_time()
+    found = learn(limits, case.objective)
+    seconds = time.process_time() - begin
+    return {"edges": found.edges.tolist(), "gap": 1 - found.value, "seconds": seconds}
 
 
 def slem(nodes: int, edges: np.ndarray) -> float:
