@@ -27,7 +27,7 @@ from collections.abc import Callable
 from functools import lru_cache
 from heapq import heappop, heappush
 from math import acosh, cos, cosh, inf, pi, sqrt
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 from numpy.polynomial import Chebyshev
@@ -35,7 +35,7 @@ from scipy import optimize
 
 from topokit.learned.limits import Limits
 from topokit.learned.objectives import SPECTRAL, Objective
-from topokit.matrix import FloatArray
+from topokit.matrix import FloatArray, IntArray
 
 MOST_DISTANCE = 2000  # limit on the radius of balls, which matters if they grow slowly
 MOST_TERMS = 30  # maximum degree of the polynomial f
@@ -44,6 +44,8 @@ PIECES, FEWER = 50, 20  # bisection steps per bound: for up to 50 nodes, and for
 PIECES_A_SECOND = 5  # bisection steps per second of the time limit
 CLOSE = 5e-7  # relative tolerance at which the bisection of a bound stops
 MARGIN = 1e-10  # f(d) must be below n by this fraction, to allow for rounding errors
+PIVOTS = 20  # steps of the simplex method, after which a linear program is passed to the solver
+TOLERANCE = 1e-9  # in the simplex method, smaller numbers count as 0
 
 
 class Bound(NamedTuple):
@@ -114,27 +116,29 @@ def _regular_cost(name: str, nodes: int, degree: int, pieces: int) -> float:
     """Return a lower bound on an objective for connected regular graphs other than rings and complete graphs."""
     lowest = float(max(-degree, degree - nodes))  # eigenvalues of L are at most min(2 d, n)
     close = max(CLOSE / 10, 2.0**-pieces)
+    programs = _Programs(nodes, degree)
     if name == "fiedler":
-        return _least_high(nodes, degree, lowest, 0.0, degree, close) - degree
+        return _least_high(programs, lowest, 0.0, degree, close) - degree
     if name == "metropolis-hastings":  # |1 - mu/(d + 1)| = |(a + 1)/(d + 1)| for the eigenvalue a = d - mu of A
         scale = degree + 1
         return _largest(
-            lambda slem: _excluded(nodes, degree, max(-1 - slem * scale, lowest), slem * scale - 1),
+            lambda slem: programs.exclude(max(-1 - slem * scale, lowest), slem * scale - 1),
             1 / scale,  # the second largest eigenvalue of A is at least 0
             1.0,
             close,
         )
-    return _least_slem(nodes, degree, lowest, pieces)
+    return _least_slem(programs, lowest, pieces)
 
 
-def _least_slem(nodes: int, degree: int, first: float, count: int) -> float:
+def _least_slem(programs: _Programs, first: float, count: int) -> float:
     """Return a lower bound on the SLEM with the best constant weight, which falls with mu_2 and grows with mu_n.
 
     Let h(a) be a lower bound on the second largest eigenvalue of A, given that the smallest eigenvalue is at least a. h
     increases with a. If the smallest eigenvalue is in [left, right], then mu_2 <= d - h(left) and mu_n >= d - right.
     The interval with the smallest bound is bisected `count` times (branch and bound).
     """
-    cost, last = SPECTRAL["laplacian"].of_ends, -degree / (nodes - 1)
+    degree = programs.degree
+    cost, last = SPECTRAL["laplacian"].of_ends, -degree / (programs.nodes - 1)
     # Each heap entry is (bound on the cost, left, right, lower and upper estimate of h(left), upper limit of h).
     pieces = [(cost(degree, degree - last), first, last, 0.0, float(degree), float(degree))]
     for _ in range(count):
@@ -144,16 +148,16 @@ def _least_slem(nodes: int, degree: int, first: float, count: int) -> float:
             break
         heappop(pieces)
         middle, close = (left + right) / 2, (right - left) / 20
-        here = _least_high(nodes, degree, left, least, most, close)
-        there = _least_high(nodes, degree, middle, here, top, close)
+        here = _least_high(programs, left, least, most, close)
+        there = _least_high(programs, middle, here, top, close)
         heappush(pieces, (cost(degree - here, degree - middle), left, middle, here, here + close, there + close))
         heappush(pieces, (cost(degree - there, degree - right), middle, right, there, there + close, top))
     return pieces[0][0]
 
 
-def _least_high(nodes: int, degree: int, low: float, least: float, most: float, close: float) -> float:
+def _least_high(programs: _Programs, low: float, least: float, most: float, close: float) -> float:
     """Return a lower bound on the second largest adjacency eigenvalue, given that the smallest is at least `low`."""
-    return _largest(lambda high: _excluded(nodes, degree, low, high), least, most, close)
+    return _largest(lambda high: programs.exclude(low, high), least, most, close)
 
 
 def _largest(excluded: Callable[[float], bool], least: float, most: float, close: float) -> float:
@@ -164,35 +168,85 @@ def _largest(excluded: Callable[[float], bool], least: float, most: float, close
     return least
 
 
-def _excluded(nodes: int, degree: int, low: float, high: float) -> bool:
-    """Return whether linear programming rules out every regular graph with its other eigenvalues in [low, high]."""
-    terms = _terms(nodes, degree)
-    at_degree = _orthonormal(degree, terms, np.array([float(degree)]))[0]
-    places = (low + high) / 2 + (high - low) / 2 * np.cos(np.linspace(0, np.pi, 10 * terms))
-    most = nodes * (1 - MARGIN)
-    for _ in range(PROGRAMS):
-        values = _orthonormal(degree, terms, places)
-        found: Any = optimize.linprog(
-            at_degree[1:],
-            A_ub=np.vstack((values, -at_degree))[:, 1:],  # the last row requires f(d) >= 0
-            b_ub=np.append(np.full(len(places), -1.0), 1.0),
-            bounds=[(None, None)] * 2 + [(0, None)] * (terms - 2),
-            method="highs",
-        )
-        if found.x is None:
-            return False
-        f = np.append(1.0, found.x)
-        f[3:] = np.maximum(f[3:], 0)
-        # The program requires f <= 0 only at sample points, so no valid polynomial has a smaller f(d).
-        reached = float(at_degree @ f)
-        if reached >= most:
-            return False
-        where, maxima = _maxima(degree, f, low, high)
-        top = max(float(maxima.max()), 0.0)
-        if top < 1 and (reached - top) / (1 - top) < most:
-            return True
-        places = np.append(places, where[maxima > 0])
-    return False
+class _Programs:
+    """The linear programs for regular graphs of one size and degree. Their variables are f_1, f_2, and so on."""
+
+    def __init__(self, nodes: int, degree: int) -> None:
+        self.nodes = nodes
+        self.degree = degree
+        self.terms = _terms(nodes, degree)
+        self.at_degree = _orthonormal(degree, self.terms, np.array([float(degree)]))[0]
+        self._samples = np.cos(np.linspace(0, np.pi, 10 * self.terms))
+        self._tight: IntArray | None = None  # the constraints that held with equality in the last solution
+
+    def exclude(self, low: float, high: float) -> bool:
+        """Return whether no regular graph can have all its other eigenvalues in [low, high]."""
+        places = (low + high) / 2 + (high - low) / 2 * self._samples
+        most = self.nodes * (1 - MARGIN)
+        for _ in range(PROGRAMS):
+            solution = self._solve(places)
+            if solution is None:
+                return False
+            f = np.append(1.0, solution)
+            f[3:] = np.maximum(f[3:], 0)
+            # The program requires f <= 0 only at sample points, so no valid polynomial has a smaller f(d).
+            reached = float(self.at_degree @ f)
+            if reached >= most:
+                return False
+            where, maxima = _maxima(self.degree, f, low, high)
+            top = max(float(maxima.max()), 0.0)
+            if top < 1 and (reached - top) / (1 - top) < most:
+                return True
+            places = np.append(places, where[maxima > 0])
+        return False
+
+    def _solve(self, places: FloatArray) -> FloatArray | None:
+        """Minimise f(d), subject to f(d) >= 0 and f <= 0 at `places`. Return None if there is no solution."""
+        costs = self.at_degree[1:]
+        signs = -np.eye(self.terms + 1)[3:]  # f_i >= 0 for i >= 3
+        constraints = np.vstack((signs, -self.at_degree, _orthonormal(self.degree, self.terms, places)))
+        rows, upper = constraints[:, 1:], -constraints[:, 0]
+        # A bisection solves hundreds of similar programs, whose solutions are a few pivots apart. These take much less
+        # time than a call of the solver.
+        solution = None
+        if self._tight is not None:
+            solution = _solve_by_pivots(costs, rows, upper, self._tight)
+        if solution is None:
+            # Without integer variables, `milp` calls the same solver as `linprog`, with less overhead.
+            at_most = optimize.LinearConstraint(rows, ub=upper)
+            solution = optimize.milp(costs, constraints=at_most, bounds=optimize.Bounds()).x
+        if solution is not None and len(places) == len(self._samples):  # all programs have these rows
+            self._tight = np.argsort(upper - rows @ solution)[: self.terms]
+        return solution
+
+
+def _solve_by_pivots(costs: FloatArray, rows: FloatArray, upper: FloatArray, tight: IntArray) -> FloatArray | None:
+    """Minimise costs @ x subject to rows @ x <= upper by the dual simplex method, starting at equality in `tight`.
+
+    Return None if that start does not lead to a solution within `PIVOTS` steps.
+    """
+    tight = tight.copy()
+    for _ in range(PIVOTS):
+        try:
+            inverse = np.linalg.inv(rows[tight])
+        except np.linalg.LinAlgError:  # these rows determine no vertex
+            return None
+        multipliers = -costs @ inverse
+        if multipliers.min() < -TOLERANCE:
+            return None
+        vertex = inverse @ upper[tight]
+        excess = rows @ vertex - upper
+        entering = excess.argmax()
+        if excess[entering] <= TOLERANCE:
+            return np.asarray(vertex, dtype=np.float64)
+        # The row whose multiplier reaches 0 first makes way for the most violated row.
+        rates = rows[entering] @ inverse
+        (falling,) = (rates > TOLERANCE).nonzero()
+        if not falling.size:
+            return None
+        leaving = falling[(multipliers[falling] / rates[falling]).argmin()]
+        tight[leaving] = entering
+    return None
 
 
 def _terms(nodes: int, degree: int) -> int:

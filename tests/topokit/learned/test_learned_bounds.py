@@ -3,9 +3,10 @@
 import networkx as nx
 import numpy as np
 import pytest
+from scipy import optimize
 
 from topokit.learned import Limits
-from topokit.learned.bounds import _excluded, ball_slem, lower_bound
+from topokit.learned.bounds import _Programs, _solve_by_pivots, ball_slem, lower_bound
 from topokit.learned.objectives import OBJECTIVES, SPECTRAL, objective_of
 from topokit.weights.optimal import optimal_weights
 
@@ -51,8 +52,8 @@ def test_the_only_graph_of_its_degree_is_the_best(graph):
     ("degree", "low", "high", "nodes"), [(3, -2, 1, 10), (7, -3, 2, 50), (3, -3, 2**0.5, 14), (4, -2, 1, 9)]
 )
 def test_intervals_that_unique_graphs_fill(degree, low, high, nodes):
-    assert not _excluded(nodes, degree, low, high)
-    assert _excluded(nodes + 2, degree, low, high)
+    assert not _Programs(nodes, degree).exclude(low, high)
+    assert _Programs(nodes + 2, degree).exclude(low, high)
 
 
 def test_no_optimal_weights_are_below():
@@ -76,3 +77,16 @@ def test_every_objective_has_a_bound_that_limits_raise():
     for name in OBJECTIVES:
         tight, loose = (lower_bound(objective_of(name), limits) for limits in (Limits(30, edges=60), Limits(30)))
         assert tight.cost > loose.cost
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_pivots_reach_the_solution_of_the_solver(seed):
+    rng = np.random.default_rng(seed)
+    costs = rng.uniform(1, 2, 4)
+    # The first four rows are x >= 0, whose vertex is optimal until the other rows are added.
+    rows = -np.vstack((np.eye(4), rng.random((30, 4))))
+    upper = np.append(np.zeros(4), -rng.random(30))
+    expected = optimize.linprog(costs, A_ub=rows, b_ub=upper).x
+    np.testing.assert_allclose(_solve_by_pivots(costs, rows, upper, np.arange(4)), expected, atol=1e-7)
+    assert _solve_by_pivots(-costs, rows, upper, np.arange(4)) is None  # unbounded
+    assert _solve_by_pivots(costs, rows, upper, np.array([0, 0, 1, 2])) is None  # no vertex
