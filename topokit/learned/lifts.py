@@ -78,6 +78,8 @@ class Climb:
         self.has_begun = False
         self._softness = SOFT * math.sqrt(degree - 1) / max(group.nodes, 32) ** 1.2
         self._screened: list[int] = self.symmetry.blocks.tolist() if group.rows >= SCREENED else []
+        # A small group has few graphs, which a climb meets again and again.
+        self._evaluated: dict[frozenset[Orbit], tuple[float, float, float]] = {}
         self._restart()
 
     def _restart(self) -> None:
@@ -94,25 +96,35 @@ class Climb:
         if self._idle > PATIENCE * max(len(self._orbits), 4) ** 2 * group.m * group.k:
             self._restart()
         orbits = self._neighbour()
-        if orbits is None or set(orbits) == set(self._orbits):
+        if orbits is None:
+            return
+        graph = frozenset(orbits)
+        if graph == frozenset(self._orbits):
             return
         self.has_begun = True
-        arcs = np.concatenate([orbit.arcs for orbit in orbits])
-        if not self._within_levels(arcs):
+        if not self._within_levels(orbits):
             return
-        values = self.degree - self.symmetry.eigenvalues(arcs)
-        self.work += 60 + len(values) * (0.3 + 0.085 * group.rows**2 + 0.001 * group.rows**3)
-        low = float(values.min())
-        high = float(values.max())
-        if self.cost_of(low, high) < self.best.cost - SAME:
-            self.best = Lift(self.symmetry, arcs, self.cost_of(low, high))
-        soft_cost = self.cost_of(low + self._inset(values - low), high - self._inset(high - values))
+        self.work += 60 + len(self.symmetry.blocks) * (0.3 + 0.085 * group.rows**2 + 0.001 * group.rows**3)
+        if graph not in self._evaluated:
+            self._evaluated[graph] = self._evaluate(orbits)
+        low, high, soft_cost = self._evaluated[graph]
         if soft_cost < self._soft_cost - SAME:
             self._idle = 0
         if soft_cost <= self._soft_cost + SAME:
             self._orbits = orbits
             self._soft_cost = soft_cost
             self._levels = self._levels_around(low, high)
+
+    def _evaluate(self, orbits: list[Orbit]) -> tuple[float, float, float]:
+        """Return mu_2, mu_n and the smoothed cost of a graph, and keep the graph if it is the best so far."""
+        arcs = np.concatenate([orbit.arcs for orbit in orbits])
+        values = self.degree - self.symmetry.eigenvalues(arcs)
+        low = float(values.min())
+        high = float(values.max())
+        if self.cost_of(low, high) < self.best.cost - SAME:
+            self.best = Lift(self.symmetry, arcs, self.cost_of(low, high))
+        soft_cost = self.cost_of(low + self._inset(values - low), high - self._inset(high - values))
+        return low, high, soft_cost
 
     def _inset(self, distances: FloatArray) -> float:
         """Return a soft minimum of the eigenvalues' distances from one end of the spectrum."""
@@ -127,13 +139,14 @@ class Climb:
         most = self.degree - low + slack if self.cost_of(low - slack, high) > cost else math.inf
         return least, most
 
-    def _within_levels(self, arcs: IntArray) -> bool:
+    def _within_levels(self, orbits: list[Orbit]) -> bool:
         """Return whether all blocks have their eigenvalues within the levels.
 
         The block that failed last is tested first.
         """
-        if not self._orbits:
+        if not self._orbits or not self._screened:
             return True
+        arcs = np.concatenate([orbit.arcs for orbit in orbits])
         for place, block in enumerate(self._screened):
             self.work += 20 + 0.02 * self.symmetry.group.rows**2
             if not self.symmetry.is_between(arcs, block, *self._levels):
@@ -152,7 +165,7 @@ class Climb:
         removals = 2 if self.rng.random() < 0.6 else 1
         for _ in range(4 if orbits else 25):
             for _ in range(min(removals, len(orbits))):
-                free += orbits.pop(self._below(len(orbits))).ends
+                free += orbits.pop(int(self.rng.random() * len(orbits))).ends
             self._fill(orbits, free)
             if not free:
                 return orbits
@@ -161,18 +174,21 @@ class Climb:
 
     def _fill(self, orbits: list[Orbit], free: list[int]) -> None:
         """Add random orbits between free edge ends, until no end is free or `MISSES` orbits in a row do not fit."""
-        group = self.symmetry.group
+        m, k, _, cycles = self.symmetry.group
+        starts = self.symmetry.starts
+        # Only `random` has a sequence that is stable across Python versions.
+        uniform = self.rng.random
         misses = 0
         while free and misses < MISSES:
-            self.work += 4 + group.k / 2
-            tail = free[self._below(len(free))]
-            head = free[self._below(len(free))]
-            u = self.symmetry.starts[tail]
-            v = self.symmetry.starts[head] + self._below(group.cycles[head])
+            self.work += 4 + k / 2
+            tail = free[int(uniform() * len(free))]
+            head = free[int(uniform() * len(free))]
+            u = starts[tail]
+            v = starts[head] + int(uniform() * cycles[head])
             # The shifts 0 and m/2 have short orbits, which odd degrees and short cycles need.
-            shift = self._below(group.m) if self.rng.random() < 0.9 else self._below(2) * (group.m // 2)
+            shift = int(uniform() * m) if uniform() < 0.9 else int(uniform() * 2) * (m // 2)
             orbit = self.symmetry.orbit(u, v, shift)
-            fits = all(orbit.ends.count(end) <= free.count(end) for end in (tail, head))
+            fits = orbit.ends.count(tail) <= free.count(tail) and orbit.ends.count(head) <= free.count(head)
             if not fits or orbit in orbits or (u == v and shift == 0):
                 misses += 1
                 continue
@@ -180,10 +196,6 @@ class Climb:
             orbits.append(orbit)
             for end in orbit.ends:
                 free.remove(end)
-
-    def _below(self, bound: int) -> int:
-        """Draw an integer below `bound`. Only `random` has a sequence that is stable across Python versions."""
-        return int(self.rng.random() * bound)
 
 
 def search_lifts(
