@@ -2,6 +2,8 @@
 
     OMP_NUM_THREADS=1 python tests/benchmarks/bench_search.py
     OMP_NUM_THREADS=1 python tests/benchmarks/bench_search.py --sizes 64,3 64,4 --annealing 10 --search 10
+    OMP_NUM_THREADS=1 python tests/benchmarks/bench_search.py --corpus
+    OMP_NUM_THREADS=1 python tests/benchmarks/bench_search.py --corpus "8 nodes, 9 edges"
 
 ======== ==========================================================================================================
 random   the best of 1,000 random regular graphs of networkx
@@ -11,12 +13,23 @@ learned  `topokit.learned.learn`; no regular graph is below its bound
 ======== ==========================================================================================================
 
 It takes 20 minutes, or 2 with ``--learned-only``.
+
+``--corpus`` instead compares the gaps and the CPU time of `learn` with those of the commit `RELEASE`, on 44 limits or
+on the named ones. It takes 13 minutes, and needs git. It exits with 1 if the mean gap falls, a gap falls by more than
+1 %, or a known optimum is lost.
 """
 
 import argparse
+import json
 import math
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
 import time
 from collections.abc import Sequence
+from pathlib import Path
 from typing import NamedTuple
 
 import networkx as nx
@@ -30,10 +43,15 @@ from topokit.registry import TOPOLOGIES
 SIZES = ("50,7", "56,10", "64,4", "64,8", "256,4", "1024,4", "1024,8")
 TEMPERATURE = 0.0005  # that suits large graphs, too
 STARTS = 20  # of the search for offsets
+ROOT = Path(__file__).resolve().parents[2]
+RELEASE = "bda09d5e"
+# The least and the most nodes of a group of cases, and the goal for its ratio of CPU time.
+GOALS = ((5, 10, 0.2), (11, 64, 0.5))
+ROUNDING = 1e-9
 
 
 class Case(NamedTuple):
-    """The arguments of one search, and the largest gap within its limits, if that is known."""
+    """The arguments of one search, and the gap of a famous graph within its limits; see test_best_known.py."""
 
     nodes: int
     limits: dict
@@ -191,6 +209,70 @@ def anneal(nodes: int, degree: int, seconds: float) -> float:
     return best
 
 
+def measure_in_process(code: Path, name: str) -> dict:
+    """Run `measure` in a new process, with the topokit of the folder `code`."""
+    script = "import json, sys, bench_search; print(json.dumps(bench_search.measure(sys.argv[1])))"
+    variables = os.environ | {"PYTHONPATH": os.pathsep.join([str(code), str(Path(__file__).resolve().parent)])}
+    return json.loads(subprocess.check_output([sys.executable, "-c", script, name], cwd=code, env=variables))
+
+
+def known_optimum(case: Case) -> float | None:
+    """Return the largest gap within the limits, by enumeration up to seven nodes, or None if it is not known."""
+    if case.nodes > 7 or case.objective != "laplacian":
+        return case.optimum
+    limits = Limits(case.nodes, **case.limits)
+    graphs = [np.array(graph.edges) for graph in nx.graph_atlas_g() if len(graph) == case.nodes and graph.size()]
+    return max(1 - slem(case.nodes, edges) for edges in graphs if limits.broken(edges) is None)
+
+
+def losses_of_quality(released: dict[str, dict], current: dict[str, dict]) -> list[str]:
+    """Describe each way in which the current results are worse than the released ones."""
+    losses = []
+    if np.mean([current[name]["gap"] - released[name]["gap"] for name in current]) < -ROUNDING:
+        losses.append("the mean gap falls")
+    for name in current:
+        before, now = released[name]["gap"], current[name]["gap"]
+        if now < 0.99 * before:
+            losses.append(f"{name}: the gap falls by more than 1 %")
+        optimum = known_optimum(CORPUS[name])
+        if optimum is not None and now < optimum - ROUNDING <= before:
+            losses.append(f"{name}: the optimum is lost")
+    return losses
+
+
+def print_ratios(released: dict[str, dict], current: dict[str, dict]) -> None:
+    """Print the ratio of CPU time for each group of cases."""
+    for least, most, goal in GOALS:
+        names = [name for name in current if least <= CORPUS[name].nodes <= most]
+        if not names:
+            continue
+        before = np.array([released[name]["seconds"] for name in names])
+        now = np.array([current[name]["seconds"] for name in names])
+        print(
+            f"{least} to {most} nodes: {now.sum() / before.sum():.2f} of the CPU time (goal {goal}); "
+            f"median {np.median(now / before):.2f}, largest {max(now / before):.2f}"
+        )
+
+
+def compare_with_release(names: Sequence[str]) -> list[str]:
+    """Run cases with the released and the current code in turns, print a table, and return the losses of quality."""
+    released, current = {}, {}
+    print("| limits | released gap | gap | same graph | released seconds | seconds | ratio |")
+    print(f"|{'---|' * 7}")
+    with tempfile.TemporaryDirectory() as folder:
+        archive = Path(folder) / "code.zip"
+        subprocess.run(["git", "-C", ROOT, "archive", "-o", archive, RELEASE, "topokit"], check=True)
+        shutil.unpack_archive(archive, folder)
+        for name in names:
+            old = released[name] = measure_in_process(Path(folder), name)
+            new = current[name] = measure_in_process(ROOT, name)
+            gaps = f"{old['gap']:.6f} | {new['gap']:.6f} | {old['edges'] == new['edges']}"
+            seconds = f"{old['seconds']:.2f} | {new['seconds']:.2f} | {new['seconds'] / old['seconds']:.2f}"
+            print(f"| {name} | {gaps} | {seconds} |", flush=True)
+    print_ratios(released, current)
+    return losses_of_quality(released, current)
+
+
 def main(arguments: Sequence[str] | None = None) -> None:
     """Print the table."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -199,7 +281,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--annealing", type=float, default=60.0, metavar="SECONDS")
     parser.add_argument("--search", type=float, default=20.0, metavar="SECONDS")
     parser.add_argument("--learned-only", action="store_true", help="skip the baselines, which take minutes")
+    parser.add_argument("--corpus", nargs="*", choices=CORPUS, metavar="CASE", help="compare with the release")
     options = parser.parse_args(arguments)
+    if options.corpus is not None:
+        if losses := compare_with_release(options.corpus or list(CORPUS)):
+            sys.exit("\n".join(losses))
+        return
     print(f"| n | degree | best of {options.count:,} random | best named | annealed | learned | bound |")
     print(f"|{'---|' * 7}")
     for size in options.sizes:

@@ -5,7 +5,17 @@ from itertools import combinations
 import networkx as nx
 import numpy as np
 import pytest
-from bench_search import anneal, best_named, circulant_offsets, main, random_regular, slem
+from bench_search import (
+    CORPUS,
+    anneal,
+    best_named,
+    circulant_offsets,
+    known_optimum,
+    losses_of_quality,
+    main,
+    random_regular,
+    slem,
+)
 
 pytestmark = pytest.mark.integration
 
@@ -36,3 +46,27 @@ def test_the_table(capsys):
     *_, line = capsys.readouterr().out.splitlines()
     assert line.startswith("| 6 | 4 | ")
     assert line.endswith(" | 0.2000 | 0.2000 |")  # the octahedron
+
+
+def test_known_optima_are_those_of_famous_graphs():
+    assert known_optimum(CORPUS["5 nodes, degree 2"]) == pytest.approx(1 - value_of(nx.cycle_graph(5)))
+    assert known_optimum(CORPUS["6 nodes, degree 4"]) == pytest.approx(1 - value_of(nx.octahedral_graph()))
+    assert known_optimum(CORPUS["14 nodes, degree 3"]) == pytest.approx(1 - value_of(nx.heawood_graph()))
+    assert known_optimum(CORPUS["8 nodes, 9 edges"]) is None
+
+
+@pytest.mark.parametrize(
+    ("gaps", "losses"),
+    [
+        ((4 / 7, 0.3, 0.5), []),
+        ((4 / 7, 0.299, 0.5), ["the mean gap falls"]),
+        ((4 / 7, 0.29, 0.6), ["8 nodes, 9 edges: the gap falls by more than 1 %"]),
+        ((0.57, 0.3, 0.6), ["10 nodes, degree 3: the optimum is lost"]),
+    ],
+)
+def test_each_loss_of_quality_is_reported(gaps, losses):
+    def results(gaps):
+        names = ("10 nodes, degree 3", "8 nodes, 9 edges", "9 nodes, 14 edges")
+        return {name: {"gap": gap} for name, gap in zip(names, gaps, strict=True)}
+
+    assert losses_of_quality(results((4 / 7, 0.3, 0.5)), results(gaps)) == losses
