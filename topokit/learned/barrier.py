@@ -20,6 +20,8 @@ ends of the spectrum are recomputed and the levels follow them, at a distance th
 All edges have weight 1 during the moves, because graphs that mix fast with unit weights also mix fast with other
 weights. The actual cost is computed after the moves.
 
+Several searches can take their steps together, as one batch. Each finds the same graphs as it does alone.
+
 .. [1] J. Batson, D. A. Spielman, N. Srivastava, "Twice-Ramanujan sparsifiers", SIAM Journal on Computing 41(6), 2012
    (barrier functions of resolvents, for edges with weights).
 """
@@ -28,12 +30,13 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 
 import numpy as np
 
 from topokit.learned.limits import Limits
-from topokit.learned.moves import Moves, State, candidate_moves
+from topokit.learned.moves import Batch, Moves, State, candidate_moves, diagonals_of
 from topokit.learned.objectives import Objective
 from topokit.matrix import FloatArray, IntArray
 
@@ -45,94 +48,173 @@ MOST_MOVES = 6000  # candidate moves of each kind per step
 SELDOM = 4  # optimal weights are computed at every fourth evaluation of the spectrum
 BETTER = 1e-9  # smallest relative decrease of the cost that counts as an improvement
 FAR = 1e-12  # determinant ratios below this count as 0
+# The matrices K of a swap and of an exchange. Each is its own inverse.
+SWAP, EXCHANGE = np.array([[0.0, 1.0], [1.0, 0.0]]), np.diag([-1.0, 1.0])
+
+
+@dataclass(eq=False)
+class Walk:
+    """One local search, which starts from a connected graph."""
+
+    number: int
+    start: State
+    limits: Limits
+    rng: np.random.Generator
+    least_cost: float = math.inf
+    idle_cycles: int = 0  # cycles that have begun since the last improvement
 
 
 def barrier_search(
     objective: Objective,
-    start: State,
-    limits: Limits,
-    rng: np.random.Generator,
+    walks: Sequence[Walk],
     *,
     cycles: int,
     wide: float = WIDE,
     bound: float = -math.inf,
     deadline: float = math.inf,
-) -> Iterator[tuple[State, float]]:
-    """Run a local search from a connected graph, and yield the initial graph and every improvement with its cost.
+) -> Iterator[tuple[Walk, State, float]]:
+    """Run local searches together, and yield the initial graph and every improvement of each, with its cost.
 
-    The search ends after `cycles` annealing cycles in a row without improvement, when the cost reaches `bound`, or at
-    the deadline. At the start of each cycle, the barrier levels leave a slack of `wide` times the spectral gap.
+    A walk ends after `cycles` annealing cycles in a row without improvement, at the deadline, or when its cost or that
+    of an earlier walk reaches `bound`. At the start of each cycle, the barrier levels leave a slack of `wide` times the
+    spectral gap. The limits of the walks may differ only in their numbers of edges.
     """
-    state, least = start, math.inf
+    batch = Batch.of(*(walk.start for walk in walks))
     # Moves between two evaluations of the spectrum. Optimal weights take milliseconds, so they get more moves.
-    steps = max(1, start.nodes // 48) if objective.fixed else 4
+    steps = max(1, batch.nodes // 48) if objective.fixed else 4
+    hot = max(COLD, HOT * min(1.0, (COOLER / batch.nodes) ** 2))
     at_most = bound + BETTER * max(abs(bound), 1) if math.isfinite(bound) else bound
-    idle = 0
-    hot = max(COLD, HOT * min(1.0, (COOLER / start.nodes) ** 2))
-    while idle < cycles:
-        idle += 1
+    while walks:
+        for walk in walks:
+            walk.idle_cycles += 1
         for k in range(CYCLE):
-            low, high = state.ends()
-            looked = objective.fixed or k % SELDOM == SELDOM - 1 or least == math.inf
-            cost = objective.cost(state, low, high) if looked else math.inf
-            if cost < least - BETTER * max(abs(cost), BETTER):
-                least, idle = cost, 0
-                yield state, cost
-            if cost <= at_most or time.monotonic() > deadline:
+            if objective.fixed or k % SELDOM == SELDOM - 1 or walks[0].least_cost == math.inf:
+                for index, (walk, cost) in enumerate(zip(walks, objective.costs(batch), strict=True)):
+                    if cost < walk.least_cost - BETTER * max(abs(cost), BETTER):
+                        walk.least_cost = cost
+                        walk.idle_cycles = 0
+                        yield walk, batch[index], cost
+                    if cost <= at_most:
+                        walks = walks[:index]
+                        batch = Batch(batch.adjacency[:index])
+                        break
+            if not walks or time.monotonic() > deadline:
                 return
             done = k / (CYCLE - 1)
             slack = wide * (NARROW / wide) ** done
             temperature = hot * (COLD / hot) ** done
-            barrier = Barrier(state.laplacian(), *objective.levels(low, high, slack))
-            for _ in range(steps):
-                moves = candidate_moves(state, limits, rng, MOST_MOVES)
-                gains = barrier.gains(moves) + temperature * rng.gumbel(size=len(moves))
-                if gains.max(initial=-math.inf) == -math.inf:  # every move would push an eigenvalue across a level
-                    break
-                move = moves[gains.argmax()]
-                barrier.apply(move)
-                state = state.after(move)
+            levels = [objective.levels(low, high, slack) for low, high in batch.ends]
+            batch = _take_steps(batch, walks, Barrier(batch.laplacians, levels), temperature, steps)
+        running = [index for index, walk in enumerate(walks) if walk.idle_cycles < cycles]
+        walks = [walks[index] for index in running]
+        batch = Batch(batch.adjacency[running])
+
+
+def _take_steps(batch: Batch, walks: Sequence[Walk], barrier: Barrier, temperature: float, steps: int) -> Batch:
+    """Return the graphs after `steps` moves each. A graph stops early if no candidate move stays between its levels."""
+    adjacency = batch.adjacency.copy()
+    moving = np.arange(len(walks))
+    for step in range(steps):
+        limits = [walks[index].limits for index in moving.tolist()]
+        rngs = [walks[index].rng for index in moving.tolist()]
+        moves = _draw_moves(candidate_moves(batch, limits, rngs, MOST_MOVES), barrier, temperature, rngs)
+        adjacency[moving] = batch.after(moves).adjacency
+        if not len(moves) or step == steps - 1:  # the barrier is not needed after the last step
+            break
+        barrier.apply(moves)
+        if len(moves) < len(moving):
+            moved = np.sort(moves.graph)
+            moving = moving[moved]
+            barrier.keep(moved)
+        batch = Batch(adjacency[moving])
+    return Batch(adjacency)
+
+
+def _draw_moves(candidates: Moves, barrier: Barrier, temperature: float, rngs: Sequence[np.random.Generator]) -> Moves:
+    """Return each graph's allowed move with the largest gain after adding Gumbel noise, if it has an allowed move."""
+    counts = np.bincount(candidates.graph, minlength=len(rngs)).tolist()
+    uniform = np.empty(len(candidates))
+    draws = [rng.random(count) for rng, count in zip(rngs, counts, strict=True)]
+    uniform[candidates.graph.argsort(kind="stable")] = np.concatenate(draws)
+    allowed, gains = barrier.gains(candidates)
+    # This is the noise of `rng.gumbel`, without its logarithms for the many moves that are not allowed.
+    scores = gains - temperature * np.log(-np.log(1 - uniform.take(allowed)))
+    graph = candidates.graph.take(allowed)
+    best_scores = np.full(len(rngs), -np.inf)
+    np.maximum.at(best_scores, graph, scores)
+    (best,) = (scores == best_scores.take(graph)).nonzero()
+    _, first_of_ties = np.unique(graph.take(best), return_index=True)
+    return candidates.select(np.sort(allowed[best[first_of_ties]]))
 
 
 class Barrier:
-    """A log-determinant barrier on a Laplacian's spectrum, which scores candidate changes of unit-weight edges.
+    """Log-determinant barriers on the spectra of Laplacians, which score candidate changes of unit-weight edges.
 
-    The barrier stores the resolvents (L - level I)^-1 at two levels: `low`, below mu_2, and `high`, above mu_n. Pass
-    None for a level if the objective does not depend on that end of the spectrum.
+    Parameters
+    ----------
+    laplacians : ndarray, shape (graphs, n, n)
+    levels : sequence of tuple of float
+        One or two levels for each graph, each below mu_2 or above mu_n.
+
+    Attributes
+    ----------
+    resistances : ndarray, shape (levels, graphs, n, n)
+        D[u, v] = (e_u - e_v)^T R (e_u - e_v) for each resolvent R = (L - level I)^-1. Between differences of unit
+        vectors, D equals -2 R. A move needs six entries of D, and would need ten of R.
     """
 
-    def __init__(self, laplacian: FloatArray, low: float | None, high: float | None) -> None:
-        identity = np.eye(len(laplacian))
-        levels = [level for level in (low, high) if level is not None]
-        # The constant vector drops out of every difference between nodes.
-        self.resolvents = [np.asarray(np.linalg.inv(laplacian - x * identity), dtype=np.float64) for x in levels]
+    def __init__(self, laplacians: FloatArray, levels: Sequence[tuple[float, ...]]) -> None:
+        shifts = np.array(levels).T
+        shifted = np.array([laplacians] * len(shifts))
+        diagonals_of(shifted)[:] -= shifts[:, :, None]
+        resolvents = np.asarray(np.linalg.inv(shifted), dtype=np.float64)
+        diagonals = diagonals_of(resolvents).copy()
+        self.resistances = resolvents  # in place, because the matrices can be large
+        self.resistances *= -2
+        self.resistances += diagonals[:, :, :, None]
+        self.resistances += diagonals[:, :, None, :]
 
-    def gains(self, moves: Moves) -> FloatArray:
-        """Return the decrease of the barrier function for each move; -inf if an eigenvalue would cross a level."""
-        a, b, x, y, swap = _change(moves)
-        total = np.zeros(len(moves))
-        for R in self.resolvents:
-            own = R.diagonal()
-            one, other = own[a] + own[b] - 2 * R[a, b], own[x] + own[y] - 2 * R[x, y]
-            both = R[a, x] - R[a, y] - R[b, x] + R[b, y]
-            # det(L + U K U^T - level I) / det(L - level I)
-            ratio = np.where(swap, (1 + both) ** 2 - one * other, (1 - one) * (1 + other) + both**2)
-            with np.errstate(divide="ignore"):
-                total += np.log(np.where(ratio > FAR, ratio, 0.0))
-        return total
+    def keep(self, graphs: IntArray) -> None:
+        """Drop all graphs but those with the given indices."""
+        self.resistances = self.resistances.take(graphs, axis=1)
 
-    def apply(self, move: IntArray) -> None:
-        """Apply a move to the stored resolvents, by a rank-two update."""
-        a, b, x, y, swap = (part[0] for part in _change(move[None]))
-        for R in self.resolvents:
-            columns = np.stack((R[a] - R[b], R[x] - R[y]), axis=1)
-            middle = np.stack((columns[a] - columns[b], columns[x] - columns[y]))
-            middle += np.array([[0.0, 1.0], [1.0, 0.0]]) if swap else np.diag([-1.0, 1.0])
-            R -= columns @ np.linalg.solve(middle, columns.T)
+    def gains(self, moves: Moves) -> tuple[IntArray, FloatArray]:
+        """Return the indices of the moves that keep the spectrum between the levels, and the barrier's decrease."""
+        n = self.resistances.shape[-1]
+        _, b, x, y = moves.nodes
+        row_a, row_b, row_x = (moves.graph * n + moves.nodes[:3]) * n
+        ab, xy, ax, ay, bx, by = row_a + b, row_x + y, row_a + x, row_a + y, row_b + x, row_b + y
+        is_allowed = np.ones(len(moves), dtype=np.bool_)
+        product = np.ones(len(moves))
+        for D in self.resistances:
+            # The entries of U^T R U.
+            one = D.take(ab)
+            other = D.take(xy)
+            both = (D.take(ay) + D.take(bx) - D.take(ax) - D.take(by)) / 2
+            linear = other - one
+            linear[: moves.swaps] = 2 * both[: moves.swaps]
+            ratio = 1 + linear + both * both - one * other  # det(L + U K U^T - level I) / det(L - level I)
+            is_allowed &= ratio > FAR
+            product *= ratio
+        (allowed,) = is_allowed.nonzero()
+        return allowed, np.log(product.take(allowed))
 
-
-def _change(moves: Moves) -> tuple[np.ndarray, ...]:
-    """Return the nodes a, b, x, y of U's columns e_a - e_b and e_x - e_y, and whether each move is a swap."""
-    swap = moves[:, 1, 0] >= 0
-    nodes = np.maximum(moves, 0).reshape(-1, 8).T  # a missing edge becomes (0, 0), whose column e_0 - e_0 is zero
-    return (*np.where(swap, nodes[[0, 3, 1, 2]], nodes[[0, 1, 4, 5]]), swap)
+    def apply(self, moves: Moves) -> None:
+        """Apply at most one move per graph to the resistances. Each resolvent changes by a matrix of rank two."""
+        _, graphs, n, _ = self.resistances.shape
+        a, b, x, y = moves.nodes
+        U = np.zeros((graphs, n, 2))
+        for column, (plus, minus) in enumerate(((a, b), (x, y))):
+            U[moves.graph, plus, column] += 1
+            U[moves.graph, minus, column] -= 1
+        K = np.array([EXCHANGE] * graphs)
+        K[moves.graph[: moves.swaps]] = SWAP
+        for D in self.resistances:
+            columns = D @ U / -2  # R U, up to a constant in each column
+            solved = columns @ np.linalg.inv(K + U.mT @ columns)
+            # R decreases by C = solved columns^T (Woodbury), so D[u, v] decreases by C[u, u] + C[v, v] - 2 C[u, v].
+            diagonal = (solved * columns).sum(axis=2, keepdims=True)
+            ones = np.ones_like(diagonal)
+            left = np.concatenate((diagonal, ones, -2 * solved), axis=2)
+            right = np.concatenate((ones, diagonal, columns), axis=2)
+            D -= left @ right.mT

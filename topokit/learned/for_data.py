@@ -22,7 +22,7 @@ from topokit.building.named import design_named
 from topokit.errors import GraphError, InputError
 from topokit.inputs import Inputs
 from topokit.learned.limits import Limits
-from topokit.learned.moves import Moves, State, candidate_moves
+from topokit.learned.moves import Batch, candidate_moves
 from topokit.learned.placement.for_data import place_for_data
 from topokit.learned.restarts import Found, Report, Restarts
 from topokit.learned.starts import random_start
@@ -205,16 +205,16 @@ class _Annealing:
             return self.limits.broken(np.argwhere(np.triu(linked))) is None
         return bool(connected_components(linked)[0] == 1)  # in-degrees equal out-degrees
 
-    def _moves(self, linked: BoolArray, rng: np.random.Generator) -> Moves:
-        """Return candidate moves. In a directed graph, two nodes exchange one of their senders."""
+    def _moves(self, linked: BoolArray, rng: np.random.Generator) -> IntArray:
+        """Return candidate moves as `Moves.edges` does. In a directed graph, two nodes exchange a sender."""
         if not self.directed:
-            return candidate_moves(State(len(linked), np.argwhere(np.triu(linked))), self.limits, rng, 2 * MOST_MOVES)
+            return candidate_moves(Batch(linked[None]), [self.limits], [rng], 2 * MOST_MOVES).edges()
         arcs = np.argwhere(linked)
         (a, b), (y, x) = (arcs[rng.integers(len(arcs), size=min(MOST_MOVES, len(arcs) ** 2))].T for _ in range(2))
         fits = ~(linked[a, x] | linked[y, b]) & (a != x) & (y != b)
         return np.stack((a, b, y, x, a, x, y, b), axis=1).compress(fits, axis=0).reshape(-1, 4, 2)
 
-    def _changes(self, linked: BoolArray, moves: Moves) -> FloatArray:
+    def _changes(self, linked: BoolArray, moves: IntArray) -> FloatArray:
         """Return each move's change of the disagreement if all edges have one weight; exact on a regular graph."""
         n, weight = len(linked), 1 / (1 + linked.sum(axis=1).max())
         M = _resolvent(weight * linked)
@@ -232,7 +232,7 @@ def _resolvent(weights: FloatArray) -> FloatArray:
     return np.asarray(np.linalg.inv(np.diag(1 - DATA_MEMORY * (1 - weights.sum(axis=1))) - DATA_MEMORY * weights))
 
 
-def _factors(moves: Moves, directed: bool) -> tuple[IntArray, IntArray]:
+def _factors(moves: IntArray, directed: bool) -> tuple[IntArray, IntArray]:
     """Return U and V, such that a move adds the edge weight times U V' to W.
 
     Each column of U and V is the difference of two unit vectors, and is given by their two nodes. The shape is (moves,
@@ -257,7 +257,7 @@ def _inverses(matrices: FloatArray) -> FloatArray:
     return np.asarray(1 / matrices if matrices.shape[1] == 1 else np.linalg.inv(matrices))
 
 
-def _disjoint(moves: Moves, most: int) -> Iterator[IntArray]:
+def _disjoint(moves: IntArray, most: int) -> Iterator[IntArray]:
     """Yield the first `most` moves that have no node in common."""
     used: set[int] = set()
     for move in moves:

@@ -8,14 +8,14 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 from scipy import sparse
 
 from topokit.errors import GraphError, InputError, count
 from topokit.graphs.adjacency import adjacency_of_edges
-from topokit.learned.barrier import NARROW, WIDE, barrier_search
+from topokit.learned.barrier import NARROW, WIDE, Walk, barrier_search
 from topokit.learned.bounds import lower_bound
 from topokit.learned.lifts import search_lifts
 from topokit.learned.limits import Limits
@@ -35,6 +35,9 @@ SMALL, MEDIUM = 32, 256  # above SMALL nodes, every second restart tries symmetr
 LARGE = 1500  # above this many nodes, only every second restart refines its graph, because a step takes seconds
 MOST = 4000  # maximum number of nodes for local search, which uses dense matrices
 SYMMETRIC_SHARE = 0.75  # fraction of the remaining time that the search for graphs with symmetry may use
+# Pairs of (maximum number of nodes, number of restarts that take their steps together). Larger batches are no faster,
+# because their moves do not fit into the processor's cache. Above SMALL nodes, the kinds of restarts alternate.
+BATCH_SIZES = ((12, 16), (SMALL, 5), (sys.maxsize, 1))
 CONNECTED = 1e-9  # a graph counts as connected if its mu_2 exceeds this
 
 
@@ -223,13 +226,14 @@ def learn(
         if on_better is not None:
             on_better(seconds, value)
         if progress is not None:
-            progress(News(seconds, f"search {found.number}: {measure} {kind.shown(found.cost):.6g}{limit}"))
+            progress(News(seconds, f"search {found.what.search}: {measure} {kind.shown(found.cost):.6g}{limit}"))
 
-    restarts = Restarts(number, at_most, deadline, report)
-    restarts.run(_Searches(limits, objective, seed, symmetric, at_most), workers, limits.nodes)
+    batches = _Searches(limits, objective, seed, symmetric, at_most, number)
+    restarts = Restarts(len(batches), at_most, deadline, report)
+    restarts.run(batches, workers, limits.nodes)
     if restarts.cost is None:
         raise InputError(f"no graph was found within {time_limit:g} s: allow more time")
-    edges, method, structure = restarts.best.what
+    search, edges, method, structure = restarts.best.what
     broken = limits.broken(edges)
     assert broken is None, broken
     return LearnedGraph(
@@ -241,7 +245,7 @@ def learn(
         bound=kind.value(bound.cost),
         bound_name=bound.name,
         method=method,
-        search=restarts.best.number,
+        search=search,
         seed=seed,
         stopped=restarts.stopped,
         elapsed=time.monotonic() - begin,
@@ -249,47 +253,99 @@ def learn(
     )
 
 
+class _Result(NamedTuple):
+    """A graph, the number of the restart that found it, and how it was found."""
+
+    search: int
+    edges: IntArray
+    method: str
+    structure: dict[str, Any] | None = None
+
+
+_ReportResult: TypeAlias = Callable[[float, _Result], None]  # called with the cost of each better graph
+
+
 @dataclass(frozen=True)
 class _Searches:
-    """A callable that runs one numbered restart, from the best graph with symmetry or from a random graph."""
+    """A callable that runs one numbered batch of restarts, from the best graph with symmetry or from random graphs.
+
+    It reports the same graphs in the same order as if the restarts ran one after the other. The first restart is a
+    batch of its own, because it often meets the bound.
+    """
 
     limits: Limits
     objective: str
     seed: int
     symmetric: bool
     at_most: float  # the search stops at this cost, which meets the lower bound
+    restarts: int
 
-    def __call__(self, number: int, deadline: float, report: Report) -> None:
+    @property
+    def batch_size(self) -> int:
+        """The number of restarts in each batch after the first."""
+        return next(size for most, size in BATCH_SIZES if self.limits.nodes <= most)
+
+    def __len__(self) -> int:
+        return 1 + math.ceil((self.restarts - 1) / self.batch_size)
+
+    def __call__(self, batch: int, deadline: float, report: Report) -> None:
+        last = batch * self.batch_size
+        first = max(0, last - self.batch_size + 1)
+        nodes = self.limits.nodes
+
+        def report_result(cost: float, result: _Result) -> None:
+            report(Found(batch, cost, result))
+
+        # Local search suffices for small graphs. The larger a graph is, the more symmetry helps.
+        if self.symmetric and (first == 0 or nodes > MEDIUM or (nodes > SMALL and first % 2 == 0)):
+            self._from_symmetry(first, deadline, report_result)
+        elif walks := self._random_walks(range(first, min(last + 1, self.restarts)), deadline):
+            self._walk_together(walks, deadline, report_result)
+
+    def _random_walks(self, numbers: range, deadline: float) -> list[Walk]:
+        """Return a local search from a random graph for each restart that finds such a graph."""
+        walks = []
+        for number in numbers:
+            rng = np.random.default_rng([self.seed, number])
+            limits = self._fewer(rng) if number % 2 and not self.limits.regular else self.limits
+            try:
+                walks.append(Walk(number, random_start(limits, rng), limits, rng))
+            except GraphError:
+                if number == 0:  # otherwise, rely on the other restarts
+                    raise
+            if time.monotonic() > deadline:
+                break
+        return walks
+
+    def _walk_together(self, walks: list[Walk], deadline: float, report: _ReportResult) -> None:
+        """Run local searches, and report the improvements of the first at once and those of the others at the end."""
+        objective = objective_of(self.objective)
+        postponed: dict[Walk, list[tuple[float, _Result]]] = {walk: [] for walk in walks}
+        try:
+            for walk, state, cost in barrier_search(objective, walks, cycles=2, bound=self.at_most, deadline=deadline):
+                result = _Result(walk.number, state.edges, "local search")
+                if walk is walks[0]:
+                    report(cost, result)
+                else:
+                    postponed[walk].append((cost, result))
+        finally:  # Ctrl-C must not lose a graph
+            for walk in walks:
+                for cost, result in postponed[walk]:
+                    report(cost, result)
+                if walk.least_cost <= self.at_most:  # later restarts do not count
+                    break
+
+    def _from_symmetry(self, number: int, deadline: float, report: _ReportResult) -> None:
+        """Search for graphs with symmetry, and refine the best one by local search if that is likely to help."""
         objective = objective_of(self.objective)
         rng = np.random.default_rng([self.seed, number])
-        nodes = self.limits.nodes
-        # Local search suffices for small graphs. The larger a graph is, the more symmetry helps.
-        if self.symmetric and (number == 0 or nodes > MEDIUM or (nodes > SMALL and number % 2 == 0)):
-            self._from_symmetry(number, objective, rng, deadline, report)
-            return
-        limits = self._fewer(rng) if number % 2 and not self.limits.regular else self.limits
-        try:
-            start = random_start(limits, rng)
-        except GraphError:
-            if number:  # rely on the other restarts
-                return
-            raise
-        for state, cost in barrier_search(
-            objective, start, limits, rng, cycles=2, bound=self.at_most, deadline=deadline
-        ):
-            report(Found(number, cost, (state.edges, "local search", None)))
-
-    def _from_symmetry(
-        self, number: int, objective: Objective, rng: np.random.Generator, deadline: float, report: Report
-    ) -> None:
-        """Search for graphs with symmetry, and refine the best one by local search if that is likely to help."""
         costs: list[float] = []
         for state, cost, name, structure in self._symmetric(objective, rng, deadline):
             if cost < min(costs, default=math.inf):
                 costs.append(cost)
                 start = state
                 origin = name
-                report(Found(number, cost, (state.edges, name, structure)))
+                report(cost, _Result(number, state.edges, name, structure))
         nodes = self.limits.nodes
         if not costs or nodes > MOST or costs[-1] <= self.at_most or time.monotonic() > deadline:
             return
@@ -300,10 +356,11 @@ class _Searches:
             return
         wide = WIDE if is_random or number % 2 else 2 * NARROW
         method = "local search" if is_random else f"{origin}, refined"
-        for state, cost in barrier_search(
-            objective, start, self.limits, rng, cycles=1, wide=wide, bound=self.at_most, deadline=deadline
+        walks = [Walk(number, start, self.limits, rng)]
+        for _, state, cost in barrier_search(
+            objective, walks, cycles=1, wide=wide, bound=self.at_most, deadline=deadline
         ):
-            report(Found(number, cost, (state.edges, method, None)))
+            report(cost, _Result(number, state.edges, method))
 
     def _fewer(self, rng: np.random.Generator) -> Limits:
         """Return a copy of the limits that fixes the number of edges slightly below the maximum.
@@ -323,7 +380,7 @@ class _Searches:
         n, degree = self.limits.nodes, self.limits.regular or 0
         if n <= MOST:  # yield a random graph first, so that there is a result even if time runs out
             state = random_start(self.limits, rng)
-            yield state, objective.cost(state, *state.ends()), "random graph", None
+            yield state, objective.cost(state), "random graph", None
         # On a graph with symmetry, the optimal weights are close to the Laplacian weights.
         judge = objective if objective.fixed else SPECTRAL["laplacian"]
         scale = 1.0 / (1 + degree) if objective.weights == "metropolis-hastings" else 1.0
@@ -335,5 +392,5 @@ class _Searches:
         at_most = self.at_most if objective.fixed else -math.inf
         for lift in search_lifts(n, degree, cost, rng, at_most=at_most, deadline=until):
             state = State(n, lift.edges())
-            own = lift.cost if objective.fixed else objective.cost(state, *state.ends())
+            own = lift.cost if objective.fixed else objective.cost(state)
             yield state, own, lift.symmetry.group.name, lift.parameters

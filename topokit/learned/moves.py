@@ -1,24 +1,29 @@
-"""The state of a graph search, and its moves: swaps, exchanges, additions and deletions of edges."""
+"""The graphs of a local search, and their moves: swaps, exchanges, additions and deletions of edges.
+
+On small graphs, a call of NumPy costs more than its arithmetic. The moves of several graphs are therefore listed
+together. Each graph has its own random generator, so that its moves do not depend on the other graphs.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cached_property
-from typing import TypeAlias
+from functools import cached_property, lru_cache
 
 import numpy as np
 
-from topokit.graphs.adjacency import sorted_edges
 from topokit.learned.limits import Limits
 from topokit.matrix import BoolArray, FloatArray, IntArray
 
-# Shape (moves, 4, 2): each move lists two edges to remove, then two edges to add. An unused edge is (-1, -1).
-Moves: TypeAlias = IntArray
+# The two edges that a move removes and the two that it adds, as positions in its nodes (a, b, x, y). An exchange has
+# no second edges, so it lists a loop in their place.
+SWAP_EDGES = np.array([[0, 2], [3, 1], [0, 3], [2, 1]])
+EXCHANGE_EDGES = np.array([[0, 1], [0, 0], [2, 3], [0, 0]])
 
 
 @dataclass(frozen=True)
 class State:
-    """The current graph of a local search: a simple undirected graph, given by its edges."""
+    """A simple undirected graph, given by its edges."""
 
     nodes: int
     edges: IntArray  # shape (m, 2), the smaller node first, in ascending order
@@ -31,90 +36,242 @@ class State:
         matrix[u, v] = matrix[v, u] = True
         return matrix
 
+
+@dataclass(frozen=True)
+class Moves:
+    """Moves of a batch of graphs: first the swaps, and then the exchanges.
+
+    A move has four nodes a, b, x and y. A swap replaces the edges a-x and b-y by a-y and b-x. An exchange replaces a-b
+    by x-y. Additions are exchanges with a = b = 0, and deletions are exchanges with x = y = 0.
+    """
+
+    graph: IntArray  # shape (moves,): the index of each move's graph in the batch
+    nodes: IntArray  # shape (4, moves)
+    swaps: int  # the number of swaps
+
+    def __len__(self) -> int:
+        return len(self.graph)
+
+    def select(self, indices: IntArray) -> Moves:
+        """Return the moves at the given indices, which must be in ascending order."""
+        swaps = int(indices.searchsorted(self.swaps))
+        return Moves(self.graph.take(indices), self.nodes.take(indices, axis=1), swaps)
+
+    def edges(self) -> IntArray:
+        """Return two edges to remove and two to add for each move, shape (moves, 4, 2). An unused edge is (-1, -1)."""
+        swaps = self.nodes.T[: self.swaps].take(SWAP_EDGES, axis=1)
+        exchanges = self.nodes.T[self.swaps :].take(EXCHANGE_EDGES, axis=1)
+        edges = np.concatenate((swaps, exchanges))
+        edges[edges[:, :, 0] == edges[:, :, 1]] = -1
+        return edges
+
+
+@dataclass(frozen=True)
+class Batch:
+    """Simple undirected graphs with the same number of nodes."""
+
+    adjacency: BoolArray  # shape (graphs, n, n)
+
+    @classmethod
+    def of(cls, *states: State) -> Batch:
+        """Return the batch of the given graphs."""
+        return cls(np.array([state.adjacency for state in states]))
+
+    def __len__(self) -> int:
+        return len(self.adjacency)
+
+    def __getitem__(self, graph: int) -> State:
+        return State(self.nodes, np.argwhere(self.adjacency[graph] & _upper_triangle(self.nodes)))
+
+    @property
+    def nodes(self) -> int:
+        """The number of nodes of each graph."""
+        return int(self.adjacency.shape[1])
+
     @cached_property
     def degree(self) -> IntArray:
-        """Number of neighbours of each node, shape (n,)."""
-        return np.bincount(self.edges.ravel(), minlength=self.nodes)
+        """Number of neighbours of each node, shape (graphs, n)."""
+        return np.asarray(self.adjacency.sum(axis=2))
 
-    def laplacian(self, weights: FloatArray | float = 1.0) -> FloatArray:
-        """Return the weighted Laplacian, shape (n, n)."""
-        matrix = np.zeros((self.nodes, self.nodes))
-        u, v = self.edges.T
-        matrix[u, v] = matrix[v, u] = -weights
-        matrix[np.diag_indices(self.nodes)] = -matrix.sum(axis=1)
-        return matrix
+    @cached_property
+    def laplacians(self) -> FloatArray:
+        """The Laplacians with unit weights, shape (graphs, n, n)."""
+        matrices = np.subtract(0, self.adjacency, dtype=np.float64)
+        diagonals_of(matrices)[:] = self.degree
+        return matrices
 
-    def ends(self, weights: FloatArray | float = 1.0) -> tuple[float, float]:
-        """Return the second smallest and the largest eigenvalue, mu_2 and mu_n, of the weighted Laplacian."""
-        values = np.linalg.eigvalsh(self.laplacian(weights))
-        return float(values[1]), float(values[-1])
+    @cached_property
+    def ends(self) -> list[tuple[float, float]]:
+        """The second smallest and the largest eigenvalue, mu_2 and mu_n, of each Laplacian with unit weights."""
+        return _ends_of(self.laplacians)
 
-    def after(self, move: IntArray) -> State:
-        """Return the graph that results from a move, which lists up to two edges to remove and up to two to add."""
-        gone, new = (np.sort(edges[edges[:, 0] >= 0], axis=1) for edges in (move[:2], move[2:]))
-        kept = ~np.isin(self.edges @ (self.nodes, 1), gone @ (self.nodes, 1))
-        return State(self.nodes, sorted_edges(self.nodes, *np.concatenate((self.edges[kept], new)).T))
+    def metropolis_ends(self) -> list[tuple[float, float]]:
+        """Return mu_2 and mu_n of each Laplacian with Metropolis-Hastings weights."""
+        larger_degree = np.maximum(self.degree[:, :, None], self.degree[:, None])
+        matrices = 0.0 - self.adjacency / (1 + larger_degree)
+        diagonals_of(matrices)[:] = -matrices.sum(axis=2)
+        return _ends_of(matrices)
 
-
-def candidate_moves(state: State, limits: Limits, rng: np.random.Generator, most: int) -> Moves:
-    """Return moves within the limits, which may disconnect the graph. Large sets of moves are sampled at random."""
-    parts = [_swaps(state, limits, rng, most)]
-    if len(state.edges) > limits.fewest_edges:
-        parts.append(_single(state.edges, -1))
-    free, slack = limits.pairs & ~state.adjacency, state.degree < limits.degrees
-    if slack.any():
-        pairs = np.argwhere(np.triu(free & slack & slack[:, None], 1))
-        if len(state.edges) < limits.most_edges:
-            parts.append(_single(-1, pairs if len(pairs) <= most else rng.choice(pairs, most, replace=False)))
-        removed, added = _exchanges(state.edges, np.flatnonzero(slack), pairs, rng, most)
-        parts.append(_single(removed, added)[free[*added.T]])
-    moves = np.concatenate(parts)
-    return moves if limits.host_of is None else moves[_keeps_hosts(state, limits, moves)]
+    def after(self, moves: Moves) -> Batch:
+        """Return the graphs that result from at most one move each."""
+        adjacency = self.adjacency.copy()
+        edges = moves.edges()
+        move, position = (edges[:, :, 0] >= 0).nonzero()
+        graph = moves.graph[move]
+        u, v = edges[move, position].T
+        is_added = position >= 2
+        adjacency[graph, u, v] = adjacency[graph, v, u] = is_added
+        return Batch(adjacency)
 
 
-def _single(removed: IntArray | int, added: IntArray | int) -> Moves:
-    """Return moves that remove one edge and add one edge. Pass -1 to remove nothing or to add nothing."""
-    return np.stack(np.broadcast_arrays(removed, -1, added, -1), axis=1)
+def diagonals_of(matrices: FloatArray) -> FloatArray:
+    """Return a writable view of the diagonals of matrices, shape (..., n)."""
+    return np.asarray(np.einsum("...ii->...i", matrices))
 
 
-def _swaps(state: State, limits: Limits, rng: np.random.Generator, most: int) -> Moves:
-    """Return the valid moves that replace two edges a-b and x-y by a-x and b-y."""
-    i, j = _some(rng, len(state.edges), len(state.edges), most)
-    i, j = i[i < j], j[i < j]
-    a, b = np.tile(state.edges[i], (2, 1)).T
-    x, y = np.concatenate((state.edges[j], state.edges[j, ::-1])).T
-    taken = state.adjacency | ~limits.pairs  # also excludes self-loops
-    fits = ~(taken[a, x] | taken[b, y]) & (a != y) & (b != x)
-    return np.stack((a, b, x, y, a, x, b, y), axis=1).compress(fits, axis=0).reshape(-1, 4, 2)
+def candidate_moves(batch: Batch, limits: Sequence[Limits], rngs: Sequence[np.random.Generator], most: int) -> Moves:
+    """Return moves within each graph's limits, which may disconnect it. Large sets of moves are sampled at random.
+
+    The limits of the graphs may differ only in their numbers of edges.
+    """
+    lister = _Lister(batch, limits, rngs)
+    swaps = lister.swaps(most)
+    exchanges = lister.deletions() + lister.exchanges(most)
+    table = np.concatenate(swaps + exchanges, axis=1)
+    moves = Moves(table[0], table[1:], swaps=sum(part.shape[1] for part in swaps))
+    if limits[0].host_edges is None:
+        return moves
+    return moves.select(np.flatnonzero(lister.keeps_host_limits(moves)))
 
 
-def _exchanges(
-    edges: IntArray, loose: IntArray, pairs: IntArray, rng: np.random.Generator, most: int
-) -> tuple[IntArray, IntArray]:
-    """Return edges to remove and their replacements. Each new end of a replacement is a node below its degree limit."""
-    gone, new = [], []
-    for end in (0, 1):
-        edge, other = _some(rng, len(edges), loose.size, most // 4)
-        gone.append(edges[edge])
-        new.append(np.stack((edges[edge, end], loose[other]), axis=1))
-    edge, pair = _some(rng, len(edges), len(pairs), most // 2)
-    return np.concatenate((*gone, edges[edge])), np.concatenate((*new, pairs[pair]))
+class _Lister:
+    """Lists the moves of a batch by kind, in arrays with the five rows graph, a, b, x and y."""
+
+    def __init__(self, batch: Batch, limits: Sequence[Limits], rngs: Sequence[np.random.Generator]) -> None:
+        self.batch = batch
+        self.limits = limits
+        self.rngs = rngs
+        self.free = limits[0].pairs & ~batch.adjacency  # the pairs that are allowed and not yet joined
+        self.edges = _pairs_in(batch.adjacency)
+        self.edge_counts = self._count_per_graph(self.edges)
+
+    def swaps(self, most: int) -> list[IntArray]:
+        """List the swaps. Two edges can be swapped in two ways."""
+        pairs = self._index_pairs(self.edge_counts, self.edge_counts, most)
+        pairs = pairs.compress(pairs[0] < pairs[1], axis=1)
+        graph, a, x = self.edges.take(pairs[0], axis=1)
+        u, v = self.edges[1:].take(pairs[1], axis=1)
+        parts = []
+        for b, y in ((v, u), (u, v)):
+            fits = self._is_free(graph, a, y) & self._is_free(graph, b, x)
+            parts.append(np.array((graph, a, b, x, y)).compress(fits, axis=1))
+        return parts
+
+    def deletions(self) -> list[IntArray]:
+        """List the deletions."""
+        may_delete = self.edge_counts > [limits.fewest_edges for limits in self.limits]
+        removed = self.edges.compress(may_delete.repeat(self.edge_counts), axis=1)
+        return [np.concatenate((removed, np.zeros((2, removed.shape[1]), dtype=np.int64)))]
+
+    def exchanges(self, most: int) -> list[IntArray]:
+        """List the additions and the exchanges. A node that gains an edge must be below its degree limit."""
+        has_room = self.batch.degree < self.limits[0].degrees
+        open_nodes = np.array(has_room.nonzero())
+        if not open_nodes.size:
+            return []
+        node_counts = self._count_per_graph(open_nodes)
+        open_pairs = _pairs_in(self.free & has_room[:, :, None] & has_room[:, None])
+        pair_counts = self._count_per_graph(open_pairs)
+        parts = self._additions(open_pairs, pair_counts, most)
+        for kept_end in (0, 1):  # the new edge keeps one end of the old one
+            edge, node = self._index_pairs(self.edge_counts, node_counts, most // 4)
+            graph, a, b = self.edges.take(edge, axis=1)
+            x = (a, b)[kept_end]
+            y = open_nodes[1].take(node)
+            parts.append(np.array((graph, a, b, x, y)).compress(self._is_free(graph, x, y), axis=1))
+        edge, pair = self._index_pairs(self.edge_counts, pair_counts, most // 2)
+        parts.append(np.concatenate((self.edges.take(edge, axis=1), open_pairs[1:].take(pair, axis=1))))
+        return parts
+
+    def _additions(self, open_pairs: IntArray, pair_counts: IntArray, most: int) -> list[IntArray]:
+        may_add = self.edge_counts < [limits.most_edges for limits in self.limits]
+        chosen = []
+        start = 0
+        for rng, count, is_allowed in zip(self.rngs, pair_counts.tolist(), may_add.tolist(), strict=True):
+            if is_allowed and count <= most:
+                chosen.append(np.arange(start, start + count))
+            elif is_allowed:
+                chosen.append(start + rng.choice(count, most, replace=False))
+            start += count
+        if not chosen:
+            return []
+        graph, x, y = open_pairs.take(np.concatenate(chosen), axis=1)
+        zeros = np.zeros(len(graph), dtype=np.int64)
+        return [np.array((graph, zeros, zeros, x, y))]
+
+    def keeps_host_limits(self, moves: Moves) -> BoolArray:
+        """Return a mask of the moves that respect every host's limit on edges to other hosts."""
+        host_of, leaving = self.limits[0].host_of, self.limits[0].leaving
+        assert host_of is not None
+        edge_hosts = host_of.take(self.edges[1:])
+        crosses = edge_hosts[0] != edge_hosts[1]
+        crossing_ends = (self.edges[0] * leaving.size + edge_hosts).compress(crosses, axis=1)
+        used = np.bincount(crossing_ends.ravel(), minlength=len(self.batch) * leaving.size)
+        room = leaving - used.reshape(len(self.batch), -1)
+        # For each of a move's four nodes, count how many more of its edges leave its host.
+        hosts = host_of.take(moves.nodes)
+        change = np.empty(hosts.shape, dtype=np.int8)
+        a, b, x, y = hosts[:, : moves.swaps]
+        change[:, : moves.swaps] = np.subtract((a != y, b != x, x != b, y != a), (a != x, b != y) * 2, dtype=np.int8)
+        a, b, x, y = hosts[:, moves.swaps :]
+        change[:2, moves.swaps :] = np.negative(a != b, dtype=np.int8)
+        change[2:, moves.swaps :] = x != y
+        same_host = hosts == hosts[:, None]
+        change_of_host = (change * same_host).sum(axis=1, dtype=np.int8)
+        return np.asarray((change_of_host <= room.take(moves.graph * leaving.size + hosts)).all(axis=0))
+
+    def _is_free(self, graph: IntArray, u: IntArray, v: IntArray) -> BoolArray:
+        n = self.batch.nodes
+        return self.free.take((graph * n + u) * n + v)  # faster than three indices
+
+    def _count_per_graph(self, table: IntArray) -> IntArray:
+        return np.bincount(table[0], minlength=len(self.batch))
+
+    def _index_pairs(self, first_counts: IntArray, second_counts: IntArray, most: int) -> IntArray:
+        """Pair the items of two tables within each graph, and return their indices, shape (2, pairs).
+
+        The tables are sorted by graph, and the counts say how many items each graph has. A graph with more than `most`
+        pairs gets a random sample.
+        """
+        parts = []
+        for rng, first, second in zip(self.rngs, first_counts.tolist(), second_counts.tolist(), strict=True):
+            if first * second <= most:
+                parts.append(_all_index_pairs(first, second))
+            else:
+                parts.append(np.array((rng.integers(first, size=most), rng.integers(second, size=most))))
+        counts = np.array((first_counts, second_counts))
+        starts = counts.cumsum(axis=1) - counts
+        pairs = np.concatenate(parts, axis=1)
+        pairs += starts.repeat([part.shape[1] for part in parts], axis=1)
+        return pairs
 
 
-def _some(rng: np.random.Generator, first: int, second: int, most: int) -> tuple[IntArray, IntArray]:
-    """Return all index pairs (i < first, j < second), or a random sample of `most` pairs if there are more."""
-    if first * second <= most:
-        one, other = np.divmod(np.arange(first * second), second)
-        return one, other
-    return rng.integers(first, size=most), rng.integers(second, size=most)
+def _ends_of(laplacians: FloatArray) -> list[tuple[float, float]]:
+    values = np.linalg.eigvalsh(laplacians)
+    return list(zip(values[:, 1].tolist(), values[:, -1].tolist(), strict=True))
 
 
-def _keeps_hosts(state: State, limits: Limits, moves: Moves) -> BoolArray:
-    """Return a mask of the moves that respect every host's limit on edges to other hosts."""
-    assert limits.host_of is not None
-    busy = limits.crossing(state.edges)
-    ends = limits.host_of[moves]
-    sign = np.where(ends[:, :, 0] != ends[:, :, 1], [-1, -1, 1, 1], 0)
-    more = np.zeros((len(moves), busy.size), dtype=np.int64)
-    np.add.at(more, (np.arange(len(moves))[:, None, None], ends), sign[:, :, None])
-    return np.asarray((busy + more <= limits.leaving).all(axis=1))
+def _pairs_in(masks: BoolArray) -> IntArray:
+    """Return the graph and the nodes u < v of each pair in symmetric masks, in ascending order, shape (3, pairs)."""
+    (positions,) = (masks & _upper_triangle(masks.shape[1])).ravel().nonzero()
+    return np.array(np.unravel_index(positions, masks.shape))
+
+
+@lru_cache(maxsize=1)
+def _upper_triangle(nodes: int) -> BoolArray:
+    return ~np.tri(nodes, dtype=np.bool_)
+
+
+@lru_cache(maxsize=256)  # a search needs the same few sizes in each of its steps
+def _all_index_pairs(first: int, second: int) -> IntArray:
+    return np.indices((first, second)).reshape(2, -1)

@@ -11,7 +11,7 @@ import numpy as np
 
 from topokit.errors import InputError
 from topokit.graphs.adjacency import adjacency_of_edges
-from topokit.learned.moves import State
+from topokit.learned.moves import Batch, State
 from topokit.weights.optimal.weights import optimal_weights
 
 WIDTH = 1e-5  # during the search, the SLEM of optimal weights is computed to this certified accuracy
@@ -36,24 +36,31 @@ class Objective:
         """Whether the weights of a graph are known without optimising them."""
         return self.weights not in ("fmmc", "fdla")
 
-    def cost(self, state: State, low: float, high: float) -> float:
-        """Return the cost of a graph, given its unweighted mu_2 and mu_n; infinite if it is disconnected."""
-        if low <= 1e-9 * high:
-            return math.inf
-        if not self.fixed:
-            return _optimal_slem(state.nodes, state.edges.tobytes(), self.name)
-        if self.weights == "metropolis-hastings":
-            low, high = state.ends(1.0 / (1 + state.degree[state.edges].max(axis=1)))
-        return self.of_ends(low, high)
+    def cost(self, state: State) -> float:
+        """Return the cost of a graph, which is infinite if the graph is disconnected."""
+        return self.costs(Batch.of(state))[0]
 
-    def levels(self, low: float, high: float, slack: float) -> tuple[float | None, float | None]:
+    def costs(self, batch: Batch) -> list[float]:
+        """Return the cost of each graph of a batch."""
+        weighted_ends = batch.metropolis_ends() if self.weights == "metropolis-hastings" else batch.ends
+        costs = []
+        for index, (low, high) in enumerate(batch.ends):
+            if low <= 1e-9 * high:
+                costs.append(math.inf)
+            elif self.fixed:
+                costs.append(self.of_ends(*weighted_ends[index]))
+            else:
+                costs.append(_optimal_slem(batch.nodes, batch[index].edges.tobytes(), self.name))
+        return costs
+
+    def levels(self, low: float, high: float, slack: float) -> tuple[float, ...]:
         """Return the two barrier levels, just below `low` (mu_2) and just above `high` (mu_n).
 
-        If an eigenvalue reached its level, the spectral gap would shrink by the fraction `slack`. The upper level is
-        None if the objective does not depend on mu_n.
+        If an eigenvalue reached its level, the spectral gap would shrink by the fraction `slack`. There is no upper
+        level if the objective does not depend on mu_n.
         """
         if self.name == "fiedler":
-            return low * (1 - slack), None
+            return (low * (1 - slack),)
         slem = (high - low) / (high + low)
         slem += slack * (1 - slem)
         ratio = (1 - slem) / (1 + slem)

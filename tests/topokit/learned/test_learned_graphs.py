@@ -9,6 +9,7 @@ import pytest
 
 from topokit.errors import GraphError, InputError
 from topokit.learned import OBJECTIVES, Limits, graph_schedule, graphs, learn, learn_on_network
+from topokit.learned.restarts import Restarts
 from topokit.network import Host, Link, Network
 from topokit.network.prediction import consensus_seconds
 from topokit.schedule import Schedule
@@ -59,6 +60,50 @@ def test_workers_do_not_matter():
     one, two = (learn(limits, seed=1, searches=searches, workers=workers) for workers in (1, 2))
     np.testing.assert_array_equal(one.edges, two.edges)
     assert (one.value, one.search, one.method, one.stopped) == (two.value, two.search, two.method, two.stopped)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("limits", "objective", "most_moves"),
+    [
+        (Limits(7, edges=10), "laplacian", 6000),
+        (Limits(9, edges=13), "fiedler", 20),  # moves of every kind are sampled
+        (Limits(8, max_degree=3, hosts=[0, 0, 0, 1, 1, 1, 2, 2], host_edges=3), "metropolis-hastings", 6000),
+        (Limits(10, max_degree=3), "laplacian", 2),  # a later restart may meet the bound
+        (Limits(5, edges=6), "fmmc", 4),  # some graphs have no move while others take several
+    ],
+    ids=["edges", "sampled", "hosts", "bound", "optimal weights"],
+)
+def test_restarts_find_the_same_together_as_one_after_the_other(limits, objective, most_moves, monkeypatch):
+    def reports(batch_size):
+        def take(self, found):
+            taken.append((found.what.search, found.what.edges.tolist()))
+            original(self, found)
+
+        taken = []
+        monkeypatch.setattr(Restarts, "take", take)
+        monkeypatch.setattr(graphs, "BATCH_SIZES", ((limits.nodes, batch_size),))
+        learn(limits, objective, searches=5, structured=False)
+        return taken
+
+    original = Restarts.take
+    monkeypatch.setattr("topokit.learned.barrier.MOST_MOVES", most_moves)
+    monkeypatch.setattr("topokit.learned.barrier.CYCLE", 8)
+    alone = reports(1)
+    assert alone[-1][0] > 0
+    assert reports(3) == alone
+
+
+def test_ctrl_c_keeps_the_graphs_of_all_restarts_in_a_batch(monkeypatch):
+    def interrupted_search(objective, walks, **_):
+        for walk in walks:
+            yield walk, walk.start, 0.9 - walk.number / 100
+        if len(walks) > 1:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(graphs, "barrier_search", interrupted_search)
+    found = learn(Limits(6, edges=7), searches=4)
+    assert (found.search, found.stopped) == (3, "interrupt")
 
 
 @pytest.mark.integration

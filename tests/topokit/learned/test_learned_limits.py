@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from topokit.errors import GraphError, InputError
 from topokit.learned.limits import Limits
-from topokit.learned.moves import candidate_moves
+from topokit.learned.moves import Batch, candidate_moves
 from topokit.learned.starts import random_start
 from topokit.network import Host, Link, Network
 
@@ -59,7 +59,7 @@ def test_starts_of_regular_limits_are_regular(nodes, degree):
     limits = Limits(nodes, max_degree=degree)
     assert limits.regular == degree
     for seed in range(5):
-        assert (random_start(limits, np.random.default_rng(seed)).degree == degree).all()
+        assert (random_start(limits, np.random.default_rng(seed)).adjacency.sum(axis=1) == degree).all()
 
 
 # What a graph breaks
@@ -133,8 +133,10 @@ def test_moves_are_all_those_that_keep_limits_and_no_others(limits, seed):
     rng = np.random.default_rng(seed)
     state = random_start(limits, rng)
     for _ in range(2):  # the second state has the fewest edges that a move leads to
-        moves = candidate_moves(state, limits, rng, ALL)
-        found, after = list(map(as_sets, moves)), list(map(state.after, moves))
+        batch = Batch.of(state)
+        moves = candidate_moves(batch, [limits], [rng], ALL)
+        found = list(map(as_sets, moves.edges()))
+        after = [batch.after(moves.select(np.array([index])))[0] for index in range(len(moves))]
         assert set(found) == brute_moves(state.edges, limits)
         swaps = [move for move in found if len(move[0]) == 2]
         assert len(swaps) == len(set(swaps))

@@ -19,8 +19,8 @@ def fresh_searches():
 
 @pytest.mark.parametrize("nodes", [2, 5, 6, 12, 13, 32])
 def test_up_to_32_nodes_the_name_searches_as_long_as_learn(nodes, monkeypatch, fresh_searches):
-    def count_searches(self, *_):
-        counts.append(self.count)
+    def count_searches(self, searches, *_):
+        counts.append(searches.restarts)
         raise ZeroDivisionError
 
     counts = []

@@ -8,20 +8,20 @@ import numpy as np
 import pytest
 
 from topokit.learned import Limits, learn
-from topokit.learned.barrier import Barrier, barrier_search
-from topokit.learned.moves import State, candidate_moves
+from topokit.learned.barrier import Barrier, Walk, barrier_search
+from topokit.learned.moves import Batch, State, candidate_moves
 from topokit.learned.objectives import SPECTRAL
 from topokit.learned.starts import random_start
 from topokit.weights.optimal import optimal_weights
 
-from support.oracles.small_graphs import OPTIMAL, least_cost, small_graphs
+from support.oracles.small_graphs import OPTIMAL, laplacian, least_cost, small_graphs
 
 ALL = 10**6
 
 
-def potential(laplacian, low, high):
+def potential(matrix, low, high):
     """-log det(L - low I) - log det(high I - L) off the constant vector; infinite beyond the levels."""
-    values = np.linalg.eigvalsh(laplacian + np.full_like(laplacian, 1e3 / len(laplacian)))[:-1]  # the constant is last
+    values = np.linalg.eigvalsh(matrix + np.full_like(matrix, 1e3 / len(matrix)))[:-1]  # the constant is last
     total = 0.0
     for level, side in ((low, 1), (high, -1)):
         if level is not None:
@@ -33,48 +33,68 @@ def potential(laplacian, low, high):
 KINDS = {"swaps": (2, 2), "exchanges": (1, 1), "additions": (0, 1), "deletions": (1, 0)}
 
 
-def moves_of(kind, state, rng):
-    moves = candidate_moves(state, Limits(state.nodes), rng, ALL)
-    counts = (moves[:, :, 0] >= 0).reshape(-1, 2, 2).sum(axis=2)
-    return rng.permutation(moves[(counts == KINDS[kind]).all(axis=1)])
+def all_moves(batch, rng):
+    return candidate_moves(batch, [Limits(batch.nodes)] * len(batch), [rng] * len(batch), ALL)
+
+
+def moves_of(kind, batch, rng):
+    """Up to 80 random moves of one kind."""
+    moves = all_moves(batch, rng)
+    counts = (moves.edges()[:, :, 0] >= 0).reshape(-1, 2, 2).sum(axis=2)
+    indices = rng.permutation(np.flatnonzero((counts == KINDS[kind]).all(axis=1)))
+    return moves.select(np.sort(indices[:80]))
+
+
+def gains_of(barrier, moves):
+    allowed, gains = barrier.gains(moves)
+    every = np.full(len(moves), -math.inf)
+    every[allowed] = gains
+    return every
 
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("sides", ["both", "low", "high"])
 def test_gains_are_those_of_all_eigenvalues(kind, sides):
     rng = np.random.default_rng(list(KINDS).index(kind))
-    state = random_start(Limits(9, edges=17), rng)
-    moves, before, (low, high) = moves_of(kind, state, rng)[:80], state.laplacian(), state.ends()
+    batch = Batch.of(*(random_start(Limits(9, edges=edges), rng) for edges in (17, 14)))
+    moves = moves_of(kind, batch, rng)
     assert len(moves) >= 15
-    levels = (0.98 * low if sides != "high" else None, 1.02 * high if sides != "low" else None)
-    expected = [potential(before, *levels) - potential(state.after(move).laplacian(), *levels) for move in moves]
-    np.testing.assert_allclose(Barrier(before, *levels).gains(moves), expected, atol=1e-6)
+    levels = [
+        (0.98 * low if sides != "high" else None, 1.02 * high if sides != "low" else None) for low, high in batch.ends
+    ]
+    expected = []
+    for index, graph in enumerate(moves.graph.tolist()):
+        after = batch.after(moves.select(np.array([index])))
+        old, new = (potential(laplacian(9, each[graph].edges), *levels[graph]) for each in (batch, after))
+        expected.append(old - new)
+    barrier = Barrier(batch.laplacians, [tuple(level for level in pair if level is not None) for pair in levels])
+    np.testing.assert_allclose(gains_of(barrier, moves), expected, atol=1e-6)
 
 
 def test_resolvents_follow_many_moves():
     rng = np.random.default_rng(5)
-    state = random_start(Limits(12, edges=30), rng)
-    barrier = Barrier(state.laplacian(), 1e-3, 40.0)
+    batch = Batch.of(*(random_start(Limits(12, edges=30), rng) for _ in range(2)))
+    levels = [(1e-3, 40.0), (1e-2, 30.0)]
+    barrier = Barrier(batch.laplacians, levels)
     for kind in [*KINDS] * 15:
-        moves = moves_of(kind, state, rng)
-        move = moves[barrier.gains(moves) > -10][0]
+        moves = moves_of(kind, batch, rng)
+        move = moves.select(rng.choice(np.flatnonzero(gains_of(barrier, moves) > -10), size=1))
         barrier.apply(move)
-        state = state.after(move)
-    moves = candidate_moves(state, Limits(12), rng, ALL)
-    np.testing.assert_allclose(barrier.gains(moves), Barrier(state.laplacian(), 1e-3, 40.0).gains(moves), atol=1e-6)
+        batch = batch.after(move)
+    moves = all_moves(batch, rng)
+    np.testing.assert_allclose(gains_of(barrier, moves), gains_of(Barrier(batch.laplacians, levels), moves), atol=1e-6)
 
 
 @pytest.mark.parametrize("name", SPECTRAL)
 def test_costs_are_those_of_dense_matrices(name):
     objective = SPECTRAL[name]
-    for graph, costs in small_graphs(5):
-        state = State(5, np.array(graph.edges))
-        low, high = state.ends()
-        assert objective.cost(state, low, high) == pytest.approx(costs[name], abs=1e-9)
-        below, above = objective.levels(low, high, 0.2)
+    batch = Batch.of(*(State(5, np.array(graph.edges)) for graph, _ in small_graphs(5)))
+    assert objective.costs(batch) == pytest.approx([costs[name] for _, costs in small_graphs(5)], abs=1e-9)
+    for low, high in batch.ends:
+        below, *above = objective.levels(low, high, 0.2)
         assert below < low
-        assert above is None if name == "fiedler" else above > high
-    assert objective.cost(state, 1e-12, 5.0) == math.inf
+        assert not above if name == "fiedler" else above[0] > high
+    assert objective.cost(State(4, np.array([[0, 1], [2, 3]]))) == math.inf
 
 
 # One search
@@ -82,10 +102,10 @@ def test_costs_are_those_of_dense_matrices(name):
 
 def searched(objective, start, limits, rng, **options):
     """The best graph of a search, and its cost."""
-    found = list(barrier_search(SPECTRAL[objective], start, limits, rng, **options))
-    costs = [cost for _, cost in found]
+    found = list(barrier_search(SPECTRAL[objective], [Walk(0, start, limits, rng)], **options))
+    costs = [cost for _, _, cost in found]
     assert costs == sorted(costs, reverse=True)
-    return found[-1]
+    return found[-1][1:]
 
 
 def test_a_search_ends_at_its_bound_and_at_its_deadline():
@@ -96,7 +116,7 @@ def test_a_search_ends_at_its_bound_and_at_its_deadline():
         assert least == pytest.approx(bound)
     start = random_start(limits, rng)
     past = searched("laplacian", start, limits, rng, cycles=5, deadline=time.monotonic() - 1)
-    assert past[0] is start
+    np.testing.assert_array_equal(past[0].edges, start.edges)
 
 
 @pytest.mark.parametrize("limits", [Limits(2), Limits(3), Limits(3, edges=2), Limits(4)])
