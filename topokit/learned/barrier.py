@@ -36,7 +36,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from topokit.learned.limits import Limits
-from topokit.learned.moves import Batch, Moves, State, candidate_moves, diagonals_of
+from topokit.learned.moves import Batch, Moves, State, candidate_moves, diagonals_of, gather
 from topokit.learned.objectives import Objective
 from topokit.matrix import FloatArray, IntArray
 
@@ -186,11 +186,11 @@ class Barrier:
         ab, xy, ax, ay, bx, by = row_a + b, row_x + y, row_a + x, row_a + y, row_b + x, row_b + y
         is_allowed = np.ones(len(moves), dtype=np.bool_)
         product = np.ones(len(moves))
-        for D in self.resistances:
+        for D in self.resistances.reshape(len(self.resistances), -1):
             # The entries of U^T R U.
-            one = D.take(ab)
-            other = D.take(xy)
-            both = (D.take(ay) + D.take(bx) - D.take(ax) - D.take(by)) / 2
+            one = gather(D, ab)
+            other = gather(D, xy)
+            both = (gather(D, ay) + gather(D, bx) - gather(D, ax) - gather(D, by)) / 2
             linear = other - one
             linear[: moves.swaps] = 2 * both[: moves.swaps]
             ratio = 1 + linear + both * both - one * other  # det(L + U K U^T - level I) / det(L - level I)

@@ -9,8 +9,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
+from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from topokit.learned.limits import Limits
 from topokit.matrix import BoolArray, FloatArray, IntArray
@@ -129,6 +131,11 @@ def diagonals_of(matrices: FloatArray) -> FloatArray:
     return np.asarray(np.einsum("...ii->...i", matrices))
 
 
+def gather(array: NDArray[Any], indices: IntArray) -> NDArray[Any]:
+    """Return array[..., indices] for valid indices, in half the time that NumPy needs if it may have to raise."""
+    return array.take(indices, axis=-1, mode="clip")
+
+
 def candidate_moves(batch: Batch, limits: Sequence[Limits], rngs: Sequence[np.random.Generator], most: int) -> Moves:
     """Return moves within each graph's limits, which may disconnect it. Large sets of moves are sampled at random.
 
@@ -158,19 +165,19 @@ class _Lister:
     def swaps(self, most: int) -> list[IntArray]:
         """List the swaps. Two edges can be swapped in two ways."""
         pairs = self._index_pairs(self.edge_counts, self.edge_counts, most)
-        pairs = pairs.compress(pairs[0] < pairs[1], axis=1)
-        graph, a, x = self.edges.take(pairs[0], axis=1)
-        u, v = self.edges[1:].take(pairs[1], axis=1)
+        pairs = _columns_where(pairs[0] < pairs[1], pairs)
+        graph, a, x = gather(self.edges, pairs[0])
+        u, v = gather(self.edges[1:], pairs[1])
         parts = []
         for b, y in ((v, u), (u, v)):
             fits = self._is_free(graph, a, y) & self._is_free(graph, b, x)
-            parts.append(np.array((graph, a, b, x, y)).compress(fits, axis=1))
+            parts.append(_columns_where(fits, np.array((graph, a, b, x, y))))
         return parts
 
     def deletions(self) -> list[IntArray]:
         """List the deletions."""
         may_delete = self.edge_counts > [limits.fewest_edges for limits in self.limits]
-        removed = self.edges.compress(may_delete.repeat(self.edge_counts), axis=1)
+        removed = _columns_where(may_delete.repeat(self.edge_counts), self.edges)
         return [np.concatenate((removed, np.zeros((2, removed.shape[1]), dtype=np.int64)))]
 
     def exchanges(self, most: int) -> list[IntArray]:
@@ -185,12 +192,12 @@ class _Lister:
         parts = self._additions(open_pairs, pair_counts, most)
         for kept_end in (0, 1):  # the new edge keeps one end of the old one
             edge, node = self._index_pairs(self.edge_counts, node_counts, most // 4)
-            graph, a, b = self.edges.take(edge, axis=1)
+            graph, a, b = gather(self.edges, edge)
             x = (a, b)[kept_end]
-            y = open_nodes[1].take(node)
-            parts.append(np.array((graph, a, b, x, y)).compress(self._is_free(graph, x, y), axis=1))
+            y = gather(open_nodes[1], node)
+            parts.append(_columns_where(self._is_free(graph, x, y), np.array((graph, a, b, x, y))))
         edge, pair = self._index_pairs(self.edge_counts, pair_counts, most // 2)
-        parts.append(np.concatenate((self.edges.take(edge, axis=1), open_pairs[1:].take(pair, axis=1))))
+        parts.append(np.concatenate((gather(self.edges, edge), gather(open_pairs[1:], pair))))
         return parts
 
     def _additions(self, open_pairs: IntArray, pair_counts: IntArray, most: int) -> list[IntArray]:
@@ -205,7 +212,7 @@ class _Lister:
             start += count
         if not chosen:
             return []
-        graph, x, y = open_pairs.take(np.concatenate(chosen), axis=1)
+        graph, x, y = gather(open_pairs, np.concatenate(chosen))
         zeros = np.zeros(len(graph), dtype=np.int64)
         return [np.array((graph, zeros, zeros, x, y))]
 
@@ -215,24 +222,26 @@ class _Lister:
         assert host_of is not None
         edge_hosts = host_of.take(self.edges[1:])
         crosses = edge_hosts[0] != edge_hosts[1]
-        crossing_ends = (self.edges[0] * leaving.size + edge_hosts).compress(crosses, axis=1)
+        crossing_ends = _columns_where(crosses, self.edges[0] * leaving.size + edge_hosts)
         used = np.bincount(crossing_ends.ravel(), minlength=len(self.batch) * leaving.size)
         room = leaving - used.reshape(len(self.batch), -1)
         # For each of a move's four nodes, count how many more of its edges leave its host.
-        hosts = host_of.take(moves.nodes)
-        change = np.empty(hosts.shape, dtype=np.int8)
+        hosts = gather(host_of, moves.nodes)
+        gained = np.zeros(hosts.shape, dtype=np.int8)
+        lost = np.zeros(hosts.shape, dtype=np.int8)
         a, b, x, y = hosts[:, : moves.swaps]
-        change[:, : moves.swaps] = np.subtract((a != y, b != x, x != b, y != a), (a != x, b != y) * 2, dtype=np.int8)
+        gained[:, : moves.swaps] = (a != y, b != x, x != b, y != a)
+        lost[:, : moves.swaps] = (a != x, b != y, x != a, y != b)
         a, b, x, y = hosts[:, moves.swaps :]
-        change[:2, moves.swaps :] = np.negative(a != b, dtype=np.int8)
-        change[2:, moves.swaps :] = x != y
+        gained[2:, moves.swaps :] = x != y
+        lost[:2, moves.swaps :] = a != b
         same_host = hosts == hosts[:, None]
-        change_of_host = (change * same_host).sum(axis=1, dtype=np.int8)
+        change_of_host = ((gained - lost) * same_host).sum(axis=1, dtype=np.int8)
         return np.asarray((change_of_host <= room.take(moves.graph * leaving.size + hosts)).all(axis=0))
 
     def _is_free(self, graph: IntArray, u: IntArray, v: IntArray) -> BoolArray:
         n = self.batch.nodes
-        return self.free.take((graph * n + u) * n + v)  # faster than three indices
+        return gather(self.free.ravel(), (graph * n + u) * n + v)  # faster than three indices
 
     def _count_per_graph(self, table: IntArray) -> IntArray:
         return np.bincount(table[0], minlength=len(self.batch))
@@ -254,6 +263,10 @@ class _Lister:
         pairs = np.concatenate(parts, axis=1)
         pairs += starts.repeat([part.shape[1] for part in parts], axis=1)
         return pairs
+
+
+def _columns_where(mask: BoolArray, table: IntArray) -> IntArray:
+    return gather(table, mask.nonzero()[0])
 
 
 def _ends_of(laplacians: FloatArray) -> list[tuple[float, float]]:
