@@ -88,7 +88,8 @@ def barrier_search(
         for walk in walks:
             walk.idle_cycles += 1
         for k in range(CYCLE):
-            if objective.fixed or k % SELDOM == SELDOM - 1 or walks[0].least_cost == math.inf:
+            is_start = walks[0].least_cost == math.inf
+            if objective.fixed or is_start or k % SELDOM == SELDOM - 1:
                 for index, (walk, cost) in enumerate(zip(walks, objective.costs(batch), strict=True)):
                     if cost < walk.least_cost - BETTER * max(abs(cost), BETTER):
                         walk.least_cost = cost

@@ -36,7 +36,7 @@ LARGE = 1500  # above this many nodes, only every second restart refines its gra
 MOST = 4000  # maximum number of nodes for local search, which uses dense matrices
 SYMMETRIC_SHARE = 0.75  # fraction of the remaining time that the search for graphs with symmetry may use
 # Pairs of (maximum number of nodes, number of restarts that take their steps together). Larger batches are no faster,
-# because their moves do not fit into the processor's cache. Above SMALL nodes, the kinds of restarts alternate.
+# because their arrays take longer to allocate. Above SMALL nodes, every second restart may need a batch of its own.
 BATCH_SIZES = ((12, 16), (SMALL, 5), (sys.maxsize, 1))
 CONNECTED = 1e-9  # a graph counts as connected if its mu_2 exceeds this
 
