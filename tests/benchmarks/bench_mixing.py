@@ -14,6 +14,7 @@ from timing import in_turns, options, over, show
 
 from topokit.designer import design
 from topokit_trainer.common.mixing.rounds import plan_round
+from topokit_trainer.common.ranks.world import World
 
 GRAPHS = ("one-peer-exponential", "ring", "torus", "exponential", "complete")
 
@@ -22,7 +23,7 @@ def measure(graph: str, nodes: int, values: int, device: str, turns: int) -> dic
     """Mix so many float32 values, rows of all nodes, in turn with copies of them."""
     x = torch.randn(nodes, max(values // nodes, 1), generator=torch.Generator().manual_seed(0)).to(device)
     out, matrix = torch.empty_like(x), design(graph, nodes).round(0)
-    operator = plan_round(matrix, rank=0, size=1).operator
+    operator = plan_round(matrix, World()).operator
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", UserWarning)  # sparse CSR is a beta feature
         sparse = torch.from_numpy(matrix.to_dense()).float().to_sparse_csr().to(device)

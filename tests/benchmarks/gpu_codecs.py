@@ -14,6 +14,7 @@ from topokit_trainer.common.compression.four_bits.layout import Batch, Run, mess
 from topokit_trainer.common.mixing.operators import gpu_kernel
 from topokit_trainer.common.mixing.rounding import Int8
 from topokit_trainer.common.mixing.rounds import plan_round
+from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.timing import seconds_when_done
 
 from support.devices.triton_kernels import without_triton
@@ -34,14 +35,14 @@ class Row(NamedTuple):
 
 def mixing(matrix: Tensor) -> Prepared:
     x = matrix.view(1, -1)
-    plan = plan_round(design("complete", 2).round(0), 0, 2)
+    plan = plan_round(design("complete", 2).round(0), World(size=2))
     received = x.flip(1)
     return lambda: plan.mix_(x, received), gpu_kernel(x.device, x.dtype) is not None
 
 
 def in_8_bits(matrix: Tensor) -> Prepared:
     x = matrix.view(1, -1)
-    plan = plan_round(design("complete", 2).round(0), 0, 2)
+    plan = plan_round(design("complete", 2).round(0), World(size=2))
     rounding = Int8(x, [])
     received = rounding.encode(x.flip(1))
     return lambda: rounding.mix_(plan, x, received, rounding.encode(x)), rounding._gpu_kernels is not None

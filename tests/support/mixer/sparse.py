@@ -54,7 +54,7 @@ def gather_rows(schedule, method="sparseloco", compressor=None, on_ranks=False, 
     parameters = zeros()
     rows = ParameterRows(parameters)
     world = ranks_of(None, parameters[0].device) if on_ranks else World()
-    local = world.nodes_of(world.rank, schedule.nodes)
+    local = world.local_nodes(schedule.nodes)
     engine = RoundEngine(schedule, Exchange(world))
     step = OuterStep(method, overlap=overlap)
     x = rows.stacks[0].repeat(len(local), 1)

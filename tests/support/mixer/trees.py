@@ -73,7 +73,7 @@ def average_rows(schedule, compressor, turns, width, on_ranks=False, overlap=0, 
     """Take plain averages of the local nodes; return their weights, their errors, and the bytes of a node."""
     parameter = nn.Parameter(torch.zeros(width, dtype=torch.float64))
     world = ranks_of(None, parameter.device) if on_ranks else World()
-    local = world.nodes_of(world.rank, schedule.nodes)
+    local = world.local_nodes(schedule.nodes)
     engine = RoundEngine(schedule, Exchange(world))
     step = OuterStep("average", overlap=overlap)
     x = torch.zeros(len(local), width, dtype=torch.float64)

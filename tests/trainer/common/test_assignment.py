@@ -63,6 +63,8 @@ def test_hosts_play_their_own_nodes_in_every_order():
         (["a:0", "a:1", "b:0", "b:1"], ["b", "b", "a.org", "a.org"], [2, 3, 0, 1]),
         (["a:0", "a:1", "b"], ["b", "a", "a"], [2, 0, 1]),
         (["a:0", "a:1", "b:0", "b:1"], ["b", "a"], [1, 0]),  # two virtual nodes on each rank
+        (["a:0", "a:1", "b"], ["b", "a"], [1, 0]),
+        (["a:0", "a:1", "a:2", "a:3", "b:0", "b:1", "b:2"], ["b", "a", "b", "a"], [2, 0, 3, 1]),
     ],
 )
 def test_spellings_of_hosts(labels, hosts, expected):
@@ -87,6 +89,14 @@ def test_other_hosts_keep_their_order_and_say_so(labels, hosts):
 def test_a_host_with_the_name_of_one_node_cannot_play_several(hosts):
     with pytest.raises(InputError, match=r"no node is called \w+:0.*by-rank"):
         assigned(path(CITIES), hosts)
+
+
+def test_an_uneven_split_keeps_to_the_hosts_and_to_the_links():
+    worlds, note = assigned(path(["a:0", "a:1", "b:0", "b:1", "c"]), ["c", "a", "b"])
+    assert "rank 0 on c plays c, rank 1 on a plays a:0 and a:1" in note
+    assert links(worlds[0]) == [(0, 1), (1, 2)]
+    with pytest.raises(InputError, match="by-rank"):  # the first rank would hold two nodes, but its host has one
+        assigned(path(["a", "b:0", "b:1"]), ["a", "b"])
 
 
 def test_one_of_the_machines_can_try_the_whole_schedule():

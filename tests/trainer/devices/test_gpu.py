@@ -45,7 +45,7 @@ def test_tf32_does_not_fail_the_check_of_vmap_and_idle_gpus_get_a_hint():
     lines = []
     gpus = torch.cuda.device_count()
     config = settings(steps=1, device="auto", gradients="vmap", tf32=True, batch_size=1)
-    train("ring", config, nodes=3 * gpus, model=RoundedWithTF32, data=(PAIRS, PAIRS), report=lines.append)
+    train("ring", config, nodes=3 * gpus + 1, model=RoundedWithTF32, data=(PAIRS, PAIRS), report=lines.append)
     assert f"device: cuda:0 ({torch.cuda.get_device_name()})" in lines
     assert (f"uses 1 of {gpus} GPUs; pass --processes {gpus}," in " ".join(lines)) == (gpus > 1)
     assert torch.backends.cudnn.allow_tf32

@@ -14,6 +14,7 @@ from topokit.errors import InputError
 from topokit_trainer import TrainConfig, Trainer
 from topokit_trainer.common.mixing.rounding import Exponents
 from topokit_trainer.common.mixing.rounds import plan_round
+from topokit_trainer.common.ranks.world import World
 from topokit_trainer.gossip import GossipMixer
 
 from support.cases.problems import blobs, linear, settings
@@ -82,7 +83,7 @@ def test_second_moments_stay_positive_with_negative_weights(dtype):
     V = torch.from_numpy(10.0 ** np.random.default_rng(0).uniform(-30, 30, (9, 501))).to(dtype)
     before = V.double().numpy()
     rounding = Exponents(501)
-    rounding.mix_(plan_round(matrix, 0, 1), V, None, rounding.encode(V))
+    rounding.mix_(plan_round(matrix, World()), V, None, rounding.encode(V))
     assert (V.double().numpy() > 0.24 * before).all()
     np.testing.assert_allclose(V.double(), drift.mixed_moments(matrix.to_dense(), before), rtol=0.01)
 

@@ -7,6 +7,7 @@ import socket
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from hashlib import sha256
+from itertools import chain, islice
 from statistics import mode
 from typing import NamedTuple
 
@@ -17,6 +18,7 @@ from topokit.network.names import names_on_hosts
 from topokit.node_names import Name, NodeNames, integer_of
 from topokit.schedule import Schedule
 from topokit_trainer.common.ranks.firewalls import Routes
+from topokit_trainer.common.ranks.node_split import NodeSplit
 from topokit_trainer.common.ranks.waits import SHOWN, name_ranks
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.transport.broadcast import pairs_of
@@ -48,17 +50,19 @@ def assign(world: World, schedule: Schedule, claims: Sequence[Claim]) -> tuple[W
 
     All ranks pass the same `claims`, so all raise the same errors.
     """
-    share, rest = divmod(schedule.nodes, world.size)
-    if world.size == 1 or rest or len({claim.rounds for claim in claims}) > 1:  # the callers explain the last two
+    if world.size == 1:
+        return world, ""
+    if world.size > schedule.nodes or len({claim.rounds for claim in claims}) > 1:  # the callers explain both
         return world, ""
     if len({claim.names for claim in claims}) > 1:
         raise InputError(f"the ranks have other names for the nodes of {schedule.name}; use one schedule file on all")
-    nodes = _nodes(schedule, claims, share)
+    split = world.split(schedule.nodes)
+    nodes = _nodes(schedule, claims, split)
     if nodes is not None and nodes != sorted(nodes):
-        world = world.among([rank // share for rank in np.argsort(nodes)[::share].tolist()])
+        world = world.among(sorted(range(world.size), key=nodes.__getitem__))
     if any(claim.has_given_links for claim in claims):
         world = _along_links(world, schedule)
-    return world, _note_on_order(schedule, claims, nodes, share)
+    return world, _note_on_order(schedule, claims, nodes, split)
 
 
 def _along_links(world: World, schedule: Schedule) -> World:
@@ -71,15 +75,18 @@ def _along_links(world: World, schedule: Schedule) -> World:
     return replace(world, routes=Routes.if_needed((linked | linked.T) & working) or world.routes)
 
 
-def _note_on_order(schedule: Schedule, claims: Sequence[Claim], nodes: list[int] | None, share: int) -> str:
+def _note_on_order(schedule: Schedule, claims: Sequence[Claim], nodes: list[list[int]] | None, split: NodeSplit) -> str:
     """Say which host plays which node, if the nodes stand for particular machines."""
     is_chosen = nodes is not None or any(claim.node for claim in claims)
     has_names = schedule.names.has_names or _placed_hosts(schedule)
     is_spread = len({claim.host for claim in claims}) > 1
     if not ((has_names or schedule.names.is_given) if is_spread else (has_names and not is_chosen)):
         return ""
-    own = [schedule.names.spellings[0][node] for node in nodes or range(schedule.nodes)]
-    roles = (f"rank {k} on {claim.host} plays {listed(own[k * share :][:share], 3)}" for k, claim in enumerate(claims))
+    roles = []
+    for rank, claim in enumerate(claims):
+        own = split.nodes_of(rank) if nodes is None else nodes[rank]
+        names = [schedule.names.spellings[0][node] for node in own]
+        roles.append(f"rank {rank} on {claim.host} plays {listed(names, 3)}")
     shown = listed(roles, SHOWN_HOSTS if is_spread else SHOWN)
     why = "no host is named like a node" if is_spread else "all ranks share one host"
     return shown if is_chosen else f"{why}, so {shown}; to choose, set {VARIABLE} on each rank"
@@ -94,25 +101,43 @@ def node_alone(schedule: Schedule | None, node: Name | None) -> Name:
     """Return the node of a single rank that tries a script: the one that it is named like, or else the first."""
     if schedule is None or schedule.labels is None:
         return integer_of(_named(node)) or 0
-    return node_name(schedule, (_nodes(schedule, [Claim.of(schedule, node)], 1) or [0])[0])
+    nodes = _nodes(schedule, [Claim.of(schedule, node)], NodeSplit(schedule.nodes, ranks=schedule.nodes))
+    return node_name(schedule, 0 if nodes is None else nodes[0][0])
 
 
-def _nodes(schedule: Schedule, claims: Sequence[Claim], share: int) -> list[int] | None:
-    """Return the `share` nodes of each rank in turn, or None if the ranks keep their order."""
+def _nodes(schedule: Schedule, claims: Sequence[Claim], split: NodeSplit) -> list[list[int]] | None:
+    """Return the nodes of each rank, or None if the ranks keep their order."""
     named = [claim.node for claim in claims if claim.node]
     by_host, known = _host_names(schedule)
-    machines = [_as_known(claim.host, known) for claim in claims if not claim.node]
-    hosts = names_on_hosts([host for host in machines for _ in range(share)])
+    host_of = [_as_known(claim.host, known) for claim in claims]
+    sizes = _sizes_by_host(host_of, by_host, split)
+    unnamed = [rank for rank, claim in enumerate(claims) if not claim.node]
+    machines = [host_of[rank] for rank in unnamed]
+    hosts = names_on_hosts([host_of[rank] for rank in unnamed for _ in range(sizes[rank])])
     is_trial = len(set(machines)) == 1 and not known.issuperset(hosts)  # one machine stands in for all
     if set(named) == {BY_RANK} or (not named and (is_trial or known.isdisjoint([*machines, *hosts]))):
         return None
-    if named and share > 1:
+    if named and max(sizes) > 1:
         raise InputError(f"a rank can name its node only if it has one; start {schedule.nodes} ranks, or omit it")
     names = by_host if known.issuperset(named) else schedule.names
     of_named, of_hosts = _find(names, named, "the ranks' nodes"), _find(by_host, hosts, "the hosts")
-    nodes = [next(of_named if claim.node else of_hosts) for claim in claims for _ in range(share)]
-    _check_nodes(schedule, nodes, share)
+    nodes = []
+    for claim, size in zip(claims, sizes, strict=True):
+        nodes.append(list(islice(of_named if claim.node else of_hosts, size)))
+    _check_nodes(schedule, nodes, split)
     return nodes
+
+
+def _sizes_by_host(host_of: list[str], names: NodeNames, split: NodeSplit) -> list[int]:
+    """Return how many nodes each rank will hold, once the ranks are in the order of their hosts' nodes."""
+    first_node: dict[str, int] = {}
+    for spelling in names.spellings:
+        for node, name in enumerate(spelling):
+            first_node.setdefault(name, node)
+    first_nodes = [first_node.get(host, first_node.get(f"{host}:0", 0)) for host in host_of]
+    places = np.argsort(np.argsort(first_nodes, kind="stable"))
+    sizes: list[int] = split.sizes[places].tolist()
+    return sizes
 
 
 def _host_names(schedule: Schedule) -> tuple[NodeNames, set[str]]:
@@ -129,15 +154,17 @@ def _find(names: NodeNames, wanted: list[str], what: str) -> Iterator[int]:
         raise InputError(f"{error}{'.' * (not str(error).endswith('?'))} Otherwise, {WAYS}") from None
 
 
-def _check_nodes(schedule: Schedule, nodes: list[int], share: int) -> None:
-    """Raise `InputError` unless each rank has `share` consecutive nodes of its own."""
-    if -1 in nodes:
-        raise InputError(f"rank {nodes.index(-1) // share} is a node that was removed from {schedule.name}; {WAYS}")
-    if nodes.count(node := mode(nodes)) > 1:
-        ranks = name_ranks([k // share for k, own in enumerate(nodes) if own == node])
-        raise InputError(f"{ranks} are the same node, {node_name(schedule, node)}; {WAYS}")
-    if any(node // share != nodes[k - k % share] // share for k, node in enumerate(nodes)):
-        raise InputError(f"a rank holds consecutive nodes, and those of a host are not; start {len(nodes)} ranks")
+def _check_nodes(schedule: Schedule, nodes: list[list[int]], split: NodeSplit) -> None:
+    """Raise `InputError` unless each rank has one of the split's ranges of nodes to itself."""
+    for rank, own in enumerate(nodes):
+        if -1 in own:
+            raise InputError(f"rank {rank} is a node that was removed from {schedule.name}; {WAYS}")
+    node = mode(chain.from_iterable(nodes))
+    holders = [rank for rank, own in enumerate(nodes) for other in own if other == node]
+    if len(holders) > 1:
+        raise InputError(f"{name_ranks(holders)} are the same node, {node_name(schedule, node)}; {WAYS}")
+    if any(len(set(split.rank_of[own])) > 1 for own in nodes):
+        raise InputError(f"a rank holds consecutive nodes, and those of a host are not; start {split.nodes} ranks")
 
 
 def _named(node: Name | None) -> str:

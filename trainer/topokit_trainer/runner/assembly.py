@@ -152,11 +152,11 @@ def misplaced(schedule: Schedule, world: World) -> str | None:
     if schedule.placement is None or world.size == 1:
         return None
     wanted = {place.node: place.rank for place in schedule.placement if place.rank is not None}
-    share = schedule.nodes // world.size
+    rank_of = world.split(schedule.nodes).rank_of
     for node, rank in sorted(wanted.items()):
-        if node // share != rank:
+        if rank_of[node] != rank:
             return (
-                f"the schedule places node {node} on rank {rank}, but it runs on rank {node // share} of "
+                f"the schedule places node {node} on rank {rank}, but it runs on rank {rank_of[node]} of "
                 f"{world.size}: the predicted seconds assume {max(wanted.values()) + 1} ranks"
             )
     return None
@@ -174,7 +174,7 @@ def assemble(
         return _assemble_problem(schedule, config, world, given, algorithm)
     require_known_optimum(config)
     data = load_data(config) if given.data is None else given_data(given.data, config.seed)
-    local = world.nodes_of(world.rank, schedule.nodes)
+    local = world.local_nodes(schedule.nodes)
     dtype = getattr(torch, config.dtype)
     readable = with_workers(data, config, world)
     create = partial(_fresh, given.model or _named_model(config, readable), config, world.device)
@@ -239,7 +239,7 @@ def _assemble_problem(
     problem, notes = load_problem(config, schedule, given.problem)
     notes = notes + check_failures(schedule, config)
     _warn_about(schedule, world, config.rounds_per_step)
-    local = world.nodes_of(world.rank, schedule.nodes)
+    local = world.local_nodes(schedule.nodes)
     model = _fresh(partial(Point, problem.dimension), config, world.device)
     make_optimizer = given.optimizer or configured_optimizer(config, schedule.nodes)
     template = make_optimizer(model)

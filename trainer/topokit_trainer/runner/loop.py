@@ -177,7 +177,8 @@ class Trainer:
         self._passed = schedule  # it identifies the run, even if --for-data replaces `self.schedule`
         self._say: Reporter = report or NoteLogger()
         self.report: Reporter = self._say if self.world.process == 0 else lambda line: None
-        self.on_step, self._process_of = on_step, self.world.process_of
+        self.on_step = on_step
+        self._first_world = self.world  # before any rank is lost
         self.recovery: Recovery | None = None
         self.lost: list[dict[str, Any]] = []
         self._is_copy_due = False
@@ -515,7 +516,8 @@ class Trainer:
         self.nodes.go_on_without(world, left)
         if nodes:
             step, sentence = self.progress.step, left.sentence()
-            ranks = tuple(sorted({self._process_of(node // len(self.nodes.keys)) for node in nodes}))
+            rank_of = self._first_world.split(self.schedule.nodes).rank_of.tolist()
+            ranks = tuple(sorted({self._first_world.process_of(rank_of[node]) for node in nodes}))
             self.lost.append({"step": step, "ranks": ranks, "nodes": nodes, "seconds": seconds, "sentence": sentence})
             who = " and ".join(f"rank {rank}" for rank in ranks)
             self.report(

@@ -302,7 +302,7 @@ class Nodes(RoundEngine):
         with self.start((self.plans(round_number), [sent])) as under_way:
             (received,) = under_way.wait()
             rows = sent.clone() if received is None else torch.cat((sent, received))
-        local = self.world.nodes_of(self.world.rank, self.living)
+        local = self.world.local_nodes(self.living)
         return inboxes(self.rounds.round(round_number), local, rows.view(len(rows), *tensor.shape[1:]))
 
     def _require_rows(self, operation: str, tensors: Sequence[Tensor]) -> None:

@@ -59,7 +59,7 @@ def inboxes(matrix: MixingMatrix, local: range, rows: Tensor) -> list[Inbox]:
 
 def chosen_matrix(weights: Tensor | FloatArray, nodes: int, world: World) -> MixingMatrix:
     """Join the rows of weights that the ranks have chosen, so that each sender knows its receivers."""
-    local = world.nodes_of(world.rank, nodes)
+    local = world.local_nodes(nodes)
     given = weights.detach().cpu().to_dense() if isinstance(weights, Tensor) else torch.from_numpy(np.array(weights))
     if given.shape != (len(local), nodes):
         raise InputError(
@@ -92,5 +92,5 @@ def require_links(chosen: MixingMatrix, working: MixingMatrix) -> None:
 
 def plan_chosen(matrix: MixingMatrix, world: World) -> RoundPlan:
     """Plan this rank's part in a round with chosen weights."""
-    plan = plan_round(matrix, world.rank, world.size)
+    plan = plan_round(matrix, world)
     return plan if plan.gain is None else replace(plan, gain=plan.gain.to(world.device))

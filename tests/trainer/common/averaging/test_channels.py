@@ -90,6 +90,7 @@ def check_ranks(schedule, size, rounds):
     plans = [ChannelPlans(schedule, World(rank=rank, size=size)) for rank in range(size)]
     values = np.random.default_rng(1).standard_normal((channels.count, schedule.nodes, 2))
     ever = [set() for _ in plans]
+    rank_of = [rank for rank, part in enumerate(np.array_split(range(schedule.nodes), size)) for _ in part]
 
     def rows_of(rank, rows, of=values):
         keys = [plans[rank].node_of(row) for row in rows]
@@ -102,8 +103,8 @@ def check_ranks(schedule, size, rounds):
                 mine, theirs = channel_of(channels, j, i), channel_of(channels, i, j)
                 expected[mine, i] += W[i, j] * (values[theirs, j] - values[mine, i])
                 listeners[j, theirs] += 1
-                rank = i * size // schedule.nodes
-                if rank != j * size // schedule.nodes:
+                rank = rank_of[i]
+                if rank != rank_of[j]:
                     crossing.add((rank, j, theirs))
         turns = [plan(t) for plan in plans]
         for rank, (plan, turn) in enumerate(zip(plans, turns, strict=True)):
@@ -123,13 +124,13 @@ def check_ranks(schedule, size, rounds):
         assert ever == [set(plan.arriving) for plan in plans]
 
 
-@pytest.mark.parametrize("size", [1, 4])
+@pytest.mark.parametrize("size", [1, 4, 5])
 @pytest.mark.parametrize("name", [name for name, schedule in SCHEDULES.items() if schedule.nodes == 8])
 def test_ranks_send_what_the_others_expect_and_know_whose_it_is(name, size):
     check_ranks(SCHEDULES[name], size, listed_rounds(SCHEDULES[name])[:8])
 
 
-@pytest.mark.parametrize("size", [1, 2, 4])
+@pytest.mark.parametrize("size", [1, 2, 4, 5])
 @pytest.mark.parametrize("name", [name for name, schedule in SCHEDULES.items() if schedule.nodes == 8])
 def test_both_ends_of_a_link_find_the_row_of_the_other(name, size):
     schedule = SCHEDULES[name]

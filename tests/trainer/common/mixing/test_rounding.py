@@ -10,6 +10,7 @@ from topokit import design
 from topokit_trainer.common.mixing import rounding
 from topokit_trainer.common.mixing.rounding import Bfloat16, Int8
 from topokit_trainer.common.mixing.rounds import plan_round
+from topokit_trainer.common.ranks.world import World
 
 from support.devices.kernel_cases import difficult_rows
 from support.oracles.rounding import change, has_outliers, rounded, steps_of
@@ -37,7 +38,7 @@ def int8(request, monkeypatch):
 
 def mixed(x, form, matrix):
     x = x.clone()
-    form.mix_(plan_round(matrix, 0, 1), x, None, form.encode(x))
+    form.mix_(plan_round(matrix, World()), x, None, form.encode(x))
     return x
 
 

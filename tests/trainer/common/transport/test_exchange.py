@@ -31,15 +31,15 @@ CASES = [  # and the number of copies that their rows are of
 ]
 
 
-@pytest.mark.parametrize("size", [1, 2, 8])
+@pytest.mark.parametrize("size", [1, 2, 5, 8])
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.bfloat16])
 def test_ranks_compute_the_product_from_what_they_send(size, dtype):
     rng = np.random.default_rng(0)
     for matrix, copies in CASES:
         x = torch.from_numpy(rng.standard_normal((matrix.nodes, 5))).to(dtype)
         expected, mixed = matrix.to_dense() @ x.double().numpy(), torch.full_like(x, torch.nan)
-        plans = [plan_round(matrix, rank, size, copies) for rank in range(size)]
-        rows = np.arange(matrix.nodes).reshape(copies, size, -1).swapaxes(0, 1).reshape(size, -1)
+        plans = [plan_round(matrix, World(rank, size), copies) for rank in range(size)]
+        rows = [part.ravel() for part in np.array_split(np.arange(matrix.nodes).reshape(copies, -1), size, axis=1)]
         speaks = rng.random(matrix.nodes) < 0.5
         for rank, plan in enumerate(plans):
             arriving, received = [], sorted(plan.route.receives.items())
@@ -80,7 +80,7 @@ def test_small_messages_that_share_a_buffer_can_be_viewed_in_their_dtypes():
         assert torch.equal(data.view(x.dtype), x)
 
 
-@pytest.mark.parametrize(("nodes", "advice"), [(1, "1 process"), (4, "1, 2 or 4 processes")])
-def test_ranks_that_cannot_share_the_nodes_are_told_which_numbers_can(nodes, advice):
-    with pytest.raises(InputError, match=f"; start {advice}$"):
-        World(size=3).nodes_of(0, nodes)
+@pytest.mark.parametrize(("nodes", "advice"), [(1, "1 process"), (2, "2 processes")])
+def test_more_ranks_than_nodes_are_refused(nodes, advice):
+    with pytest.raises(InputError, match=f"; start at most {advice}$"):
+        World(size=3).local_nodes(nodes)

@@ -103,11 +103,11 @@ def test_the_advice_is_what_there_is(tmp_path):
 @pytest.mark.slow
 @pytest.mark.dist
 def test_ranks_say_an_error_once(schedule):
-    design("ring", 3).save(schedule)
-    ranks = run_ranks(said_by, 2, run_rank, [str(schedule)])
+    design("complete", 2).save(schedule)
+    ranks = run_ranks(said_by, 3, run_rank, [str(schedule)])
     assert all(status for status, *_ in ranks)
     assert "".join(errors for _, _, errors in ranks).splitlines() == [
-        "error: the schedule has 3 nodes, which 2 ranks cannot share evenly; start 1 or 3 processes"
+        "error: the schedule has 2 nodes, but each of the 3 ranks needs one; start at most 2 processes"
     ]
 
 
@@ -215,6 +215,6 @@ def test_ranks_without_a_launcher_are_told_what_is_missing(monkeypatch):
 
 def test_the_command_line_checks_before_it_starts_ranks(schedule, monkeypatch, capsys):
     monkeypatch.setattr(RankProcesses, "start", None)
-    assert main(["train", str(schedule), "--processes", "3"]) == 1
-    expected = "error: the schedule has 4 nodes, which 3 ranks cannot share evenly; start 1, 2 or 4 processes"
+    assert main(["train", str(schedule), "--processes", "5"]) == 1
+    expected = "error: the schedule has 4 nodes, but each of the 5 ranks needs one; start at most 4 processes"
     assert capsys.readouterr().err.splitlines() == [expected]

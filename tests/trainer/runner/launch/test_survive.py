@@ -206,7 +206,7 @@ def test_runs_that_cannot_survive_a_rank_are_refused(algorithm, options, process
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        (["--survive", "--on-failure", "reweight", "--processes", "3"], "which 3 ranks cannot share evenly"),
+        (["--survive", "--on-failure", "reweight", "--processes", "5"], "each of the 5 ranks needs one"),
         (["--restarts", "2"], "--restarts requires --survive"),
         (["--survive", "--search-active", "--algorithm", "teleportation"], "not to --search-active"),
     ],

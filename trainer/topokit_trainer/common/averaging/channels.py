@@ -105,15 +105,17 @@ class ChannelPlans:
     def __init__(self, schedule: Schedule, world: World, kept: int = 1) -> None:
         self.channels = channels = Channels(schedule)
         self._schedule, self._world = schedule, world
-        self.local = world.nodes_of(world.rank, schedule.nodes)
-        self._share = len(self.local)
-        self.rows = channels.count * self._share
+        self.local = world.local_nodes(schedule.nodes)
+        self._split = split = world.split(schedule.nodes)
+        self.rows = channels.count * len(self.local)
+        self._most_rows = channels.count * int(split.sizes.max())  # of any rank
         receiver, sender = np.divmod(channels.edges, channels.nodes)
         leaves, row = self._place_of(sender, receiver)
-        self.everything, _ = route_rows(world.rank, leaves, row, receiver // self._share, self.rows)
-        self._arriving = _arrivals(self.everything, self.rows)
-        rank, row = self._arriving // self.rows, self._arriving % self.rows
-        nodes, numbers = rank * self._share + row % self._share, row // self._share
+        self.everything, _ = route_rows(world.rank, leaves, row, split.rank_of[receiver], self.rows)
+        self._arriving = _arrivals(self.everything, self._most_rows)
+        rank, row = np.divmod(self._arriving, self._most_rows)
+        numbers, node_on_rank = np.divmod(row, split.sizes[rank])
+        nodes = split.starts[rank] + node_on_rank
         self.arriving: list[tuple[int, int]] = list(zip(nodes.tolist(), numbers.tolist(), strict=True))
         self._kept = lru_cache(kept if schedule.period is None else 1024)(self._round)
 
@@ -122,7 +124,8 @@ class ChannelPlans:
 
         A channel is a group of neighbours that get the same messages from a node. Each node has one row per channel.
         """
-        return self.local[row % self._share], row // self._share
+        channel, node_on_rank = divmod(row, len(self.local))
+        return self.local[node_on_rank], channel
 
     def __call__(self, round_number: int) -> ChannelRound:
         """Return this rank's plan for a round."""
@@ -131,20 +134,23 @@ class ChannelPlans:
 
     def _place_of(self, node: IntArray, receiver: IntArray) -> tuple[IntArray, IntArray]:
         """Return the rank that holds each node, and the row on that rank of the node's channel to `receiver`."""
-        return node // self._share, self.channels.of(receiver, node) * self._share + node % self._share
+        split = self._split
+        rank = split.rank_of[node]
+        return rank, self.channels.of(receiver, node) * split.sizes[rank] + split.row_of[node]
 
     def _round(self, place: int) -> ChannelRound:
         receiver, sender, weight = off_diagonal(self._schedule.round(place))
         (arrives, own), (leaves, row) = self._place_of(receiver, sender), self._place_of(sender, receiver)
-        order = np.lexsort((sender, row // self._share, own))  # sort each row's neighbours by channel, then by node
+        channel = row // self._split.sizes[leaves]
+        order = np.lexsort((sender, channel, own))  # sort each row's neighbours by channel, then by node
         arrives, own, leaves, row = (part[order] for part in (arrives, own, leaves, row))
         route, index = route_rows(self._world.rank, leaves, row, arrives, self.rows)
         fan_out = np.bincount(row[leaves == self._world.rank], minlength=self.rows)
         rows, mine = np.flatnonzero(fan_out), arrives == self._world.rank
         index = np.where(index < self.rows, np.searchsorted(rows, index), index - self.rows + rows.size)
         operator = MixingOperator(rows.size, np.searchsorted(own[mine], [*rows, self.rows]), index, weight[order][mine])
-        kept = np.searchsorted(self._arriving, _arrivals(route, self.rows))
-        return ChannelRound(route, operator, rows, rows % self._share, fan_out[rows], kept)
+        kept = np.searchsorted(self._arriving, _arrivals(route, self._most_rows))
+        return ChannelRound(route, operator, rows, rows % len(self.local), fan_out[rows], kept)
 
 
 class LinkEnds:
@@ -164,7 +170,8 @@ class LinkEnds:
     """
 
     def __init__(self, schedule: Schedule, world: World) -> None:
-        n, self.local = schedule.nodes, world.nodes_of(world.rank, schedule.nodes)
+        n, self.local = schedule.nodes, world.local_nodes(schedule.nodes)
+        self._rank, self._rank_of = world.rank, world.split(n).rank_of
         edges, opened = np.unique(np.concatenate(_numbered_edges(schedule)), return_index=True)
         edges = edges[np.lexsort((opened, edges % n))]
         neighbour, owner = np.divmod(edges, n)
@@ -181,8 +188,8 @@ class LinkEnds:
         Return the route, and for each endpoint the index of the opposite endpoint's row. Local rows are indexed first,
         followed by the received rows.
         """
-        back, peer = self._back[ends], self.neighbour[ends] // len(self.local)
-        away = peer != self.local.start // len(self.local)
+        back, peer = self._back[ends], self._rank_of[self.neighbour[ends]]
+        away = peer != self._rank
         arriving = np.sort(back[away])
         place = np.searchsorted(ends, back - self._here.start)
         place[away] = ends.size + np.searchsorted(arriving, back[away])
@@ -228,7 +235,7 @@ def _numbered_edges(schedule: Schedule) -> list[IntArray]:
     return [target * schedule.nodes + source for target, source, _ in groups]
 
 
-def _arrivals(route: Route, rows: int) -> IntArray:
-    """Return an ID for each row that this rank receives: ``sender's rank * rows + row index on the sender``."""
-    parts = [peer * rows + there for peer, there in sorted(route.receives.items())]
+def _arrivals(route: Route, most_rows: int) -> IntArray:
+    """Return an ID for each row that this rank receives: ``sender's rank * most_rows + row index on the sender``."""
+    parts = [peer * most_rows + there for peer, there in sorted(route.receives.items())]
     return np.concatenate(parts) if parts else np.zeros(0, dtype=np.int64)

@@ -179,8 +179,8 @@ class RoundEngine:
 
     def linked(self, one: int, other: int) -> bool:
         """Return whether two nodes can exchange messages directly."""
-        per_rank = self.living // self.world.size
-        return self.world.linked(one // per_rank, other // per_rank)
+        rank_of = self.world.split(self.living).rank_of
+        return self.world.linked(rank_of[one], rank_of[other])
 
     def mean_trees(self) -> tuple[Tree, ...]:
         """Return the trees of an exact mean, for a schedule that has none."""

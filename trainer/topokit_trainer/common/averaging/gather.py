@@ -82,7 +82,7 @@ class SparseGather(Averaging):
         world = members.world
         self.results: Results | None = None
         self._sparsity = parse_sparsity(compressor)
-        self._local = world.nodes_of(world.rank, members.living)
+        self._local = world.local_nodes(members.living)
         floods = _floods(members.living, trees, linked) if world.size > 1 else []
         self._share_bounds = list(accumulate((flood.share for flood in floods), initial=Fraction(0)))
         self._stages = stages_of(floods, world)
@@ -194,11 +194,10 @@ def stages_of(floods: Sequence[Flood], world: World) -> list[GatherStage]:
     """
     stages: list[GatherStage] = []
     for share, flood in enumerate(floods):
-        nodes = len(flood.hops)
-        per_rank = nodes // world.size
-        nearest = flood.hops.reshape(nodes, world.size, per_rank).argmin(axis=2) + per_rank * np.arange(world.size)
+        split = world.split(len(flood.hops))
+        nearest = split.nearest_nodes(flood.hops)
         hops = np.take_along_axis(flood.hops, nearest, axis=1)  # nearest and hops have shape (origins, ranks)
-        sources = np.take_along_axis(flood.senders, nearest, axis=1) // per_rank
+        sources = split.rank_of[np.take_along_axis(flood.senders, nearest, axis=1)]  # meaningless where hops is 0
         stages += [GatherStage() for _ in range(len(stages), int(hops.max()))]
         for origin, rank in np.argwhere((hops > 0) & (sources == world.rank)).tolist():
             stages[hops[origin, rank] - 1].sends.append(GatherTransfer(rank, origin, share))

@@ -8,13 +8,14 @@ import numpy as np
 
 from topokit.schedule import Schedule
 from topokit_trainer.common.ranks.firewalls import Routes
+from topokit_trainer.common.ranks.node_split import NodeSplit
 from topokit_trainer.common.ranks.routed_group import reachability_of
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.transport.broadcast import pairs_of
 
 
 class GivenLinks(NamedTuple):
-    """The links of a user's graph, between equal `groups` of consecutive nodes.
+    """The links of a user's graph, between `groups` of consecutive nodes.
 
     New runs have one group per node, however many ranks there are. Stored runs keep their groups: topokit 0.10 had
     one per rank, and earlier versions had a single group, in which all nodes are linked.
@@ -28,10 +29,10 @@ class GivenLinks(NamedTuple):
         nodes = self.schedule.nodes
         working = np.ones((nodes, nodes), dtype=bool)
         if world.routes is not None and (reachable := reachability_of(world.group)) is not None:
-            processes = [world.process_of(node * world.size // nodes) for node in range(nodes)]
+            processes = [world.process_of(rank) for rank in world.split(nodes).rank_of.tolist()]
             working = reachable.linked[np.ix_(processes, processes)]
         linked = np.eye(self.groups, dtype=bool)
         for one, other in pairs_of(self.schedule, self.groups) or ():
             linked[one, other] = linked[other, one] = True
-        groups = np.arange(nodes) * self.groups // nodes
+        groups = NodeSplit(nodes, self.groups).rank_of
         return Routes.if_needed(linked[np.ix_(groups, groups)] & working) or Routes.if_needed(working)

@@ -29,7 +29,7 @@ class Membership(Protocol):
     Attributes
     ----------
     world : World
-        The rank of this process and the number of ranks. All ranks hold the same number of nodes.
+        The rank of this process and the number of ranks. `World.split` says which nodes each holds.
     living : int
         The number of nodes.
     """

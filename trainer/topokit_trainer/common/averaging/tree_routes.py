@@ -14,6 +14,7 @@ from torch import Tensor
 from topokit.kinds.trees import Tree, even_trees
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.network.tree_cost import heights_of
+from topokit_trainer.common.ranks.node_split import NodeSplit
 from topokit_trainer.common.transport.interface import Receive, Send
 
 Rows: TypeAlias = slice | list[int]
@@ -94,32 +95,34 @@ class TreeRoute:
 
 
 def route_of(tree: Tree, rank: int, ranks: int) -> TreeRoute:
-    """Return the `TreeRoute` of `rank`. Each of the `ranks` ranks holds an equal, contiguous range of nodes."""
+    """Return the `TreeRoute` of `rank`, which is one of `ranks` ranks."""
     parents = np.array(tree.parents)
     levels = np.array(tree.levels)
-    per_rank = len(parents) // ranks
+    split = NodeSplit(len(parents), ranks)
     heights = heights_of(parents[None], levels[None])[0]
-    ascents = [_ascent(np.flatnonzero(heights == height), parents, rank, per_rank) for height in range(tree.depth)]
+    ascents = [_ascent(np.flatnonzero(heights == height), parents, rank, split) for height in range(tree.depth)]
     # Each rank receives the broadcast once: at the local node that is nearest to the root, from that node's parent.
-    nearest = levels.reshape(ranks, per_rank).argmin(axis=1) + per_rank * np.arange(ranks)
-    sources = parents[nearest] // per_rank
+    nearest = split.nearest_nodes(levels)
     arrivals = levels[nearest] - 1
+    sources = split.rank_of[parents[nearest]]
+    sources[nearest == tree.root] = -1  # the root has no parent
     forwards = [np.flatnonzero((sources == rank) & (arrivals == stage)).tolist() for stage in range(tree.depth)]
-    root = tree.root % per_rank if tree.root // per_rank == rank else None
+    root = int(split.row_of[tree.root]) if split.rank_of[tree.root] == rank else None
     return TreeRoute(ascents, root, int(sources[rank]), int(arrivals[rank]), forwards)
 
 
-def _ascent(senders: IntArray, parents: IntArray, rank: int, per_rank: int) -> Ascent:
-    is_local = senders // per_rank == rank
+def _ascent(senders: IntArray, parents: IntArray, rank: int, split: NodeSplit) -> Ascent:
+    rank_of, row_of = split.rank_of, split.row_of
+    is_local = rank_of[senders] == rank
     local = senders[is_local]
-    targets = parents[local] // per_rank
+    targets = rank_of[parents[local]]
     sends = {peer: _as_rows(np.flatnonzero(targets == peer)) for peer in np.unique(targets).tolist() if peer != rank}
     inside = np.flatnonzero(targets == rank)
-    arriving = senders[~is_local & (parents[senders] // per_rank == rank)]
-    origins = arriving // per_rank
-    receives = {peer: (parents[arriving[origins == peer]] % per_rank).tolist() for peer in np.unique(origins).tolist()}
-    local_parents = (parents[local[inside]] % per_rank).tolist()
-    return Ascent(_as_rows(local % per_rank), len(local), sends, _as_rows(inside), local_parents, receives)
+    arriving = senders[~is_local & (rank_of[parents[senders]] == rank)]
+    origins = rank_of[arriving]
+    receives = {peer: row_of[parents[arriving[origins == peer]]].tolist() for peer in np.unique(origins).tolist()}
+    local_parents = row_of[parents[local[inside]]].tolist()
+    return Ascent(_as_rows(row_of[local]), len(local), sends, _as_rows(inside), local_parents, receives)
 
 
 def _as_rows(numbers: IntArray) -> Rows:

@@ -63,9 +63,9 @@ def connect_along(trees: Sequence[Tree], world: World) -> None:
     """Open all connections now. Otherwise an early receive would block until connected, and delay earlier sends."""
     if world.routes is None:
         return
-    per_rank = len(trees[0].parents) // world.size
+    rank_of = world.split(len(trees[0].parents)).rank_of.tolist()
     edges = [(node, parent) for tree in trees for node, parent in enumerate(tree.parents) if parent >= 0]
-    pairs = [{node // per_rank, parent // per_rank} for node, parent in edges]
+    pairs = [{rank_of[node], rank_of[parent]} for node, parent in edges]
     for peer in sorted({rank for pair in pairs if world.rank in pair for rank in pair}):
         world.connect(peer)
 
@@ -190,7 +190,9 @@ class TreeMean(Averaging):
         keys = (block.turn, 0), (block.turn, self._downward_draw)
         shares = []
         kind = Share
-        if len(block.values) == 1 == len(block.values[0]) and self.unit == "numbers":
+        # A rank with one node is not enough: a peer with several may send it the messages of several children at once.
+        has_one_node_per_rank = self.members.world.size == self.members.living
+        if has_one_node_per_rank and len(block.values) == 1 and self.unit == "numbers":
             kind = UncompressedShare if sends_views else VectorShare
         for route, columns, codec in self._cuts(block, piece):
             values = [x[:, part] for x, part in zip(block.values, columns, strict=True)]

@@ -84,27 +84,27 @@ class RoundPlan:
             x.detach().add_(self.change(start, received))
 
 
-def plan_round(matrix: MixingMatrix, rank: int, size: int, copies: int = 1) -> RoundPlan:
-    """Plan what a rank sends, receives and computes in a round. Ranks hold equal, contiguous ranges of nodes.
+def plan_round(matrix: MixingMatrix, world: World, copies: int = 1) -> RoundPlan:
+    """Plan what a rank sends, receives and computes in a round.
 
     Parameters
     ----------
     matrix : MixingMatrix
         The round's matrix, with ``copies * n`` rows for n nodes. Row ``c * n + i`` is copy c of node i.
-    size : int
-        The number of ranks.
     copies : int
         The number of model copies per node. The local rows are copy 0 of the rank's nodes, followed by copy 1.
     """
-    nodes = matrix.nodes // copies
-    share = nodes // size
-    numbers = np.arange(matrix.nodes)
-    rank_of, row_of = numbers % nodes // share, numbers // nodes * share + numbers % nodes % share
+    rank = world.rank
+    split = world.split(matrix.nodes // copies)
+    copy, node = np.divmod(np.arange(matrix.nodes), split.nodes)
+    rank_of = split.rank_of[node]
+    row_of = copy * split.sizes[rank_of] + split.row_of[node]
+    rows = copies * len(split.nodes_of(rank))
     target, source, weight = off_diagonal(matrix)
-    route, index = route_rows(rank, rank_of[source], row_of[source], rank_of[target], copies * share)
+    route, index = route_rows(rank, rank_of[source], row_of[source], rank_of[target], rows)
     mine = rank_of[target] == rank
-    indptr = np.searchsorted(row_of[target[mine]], np.arange(copies * share + 1))
-    operator = MixingOperator(copies * share, indptr, index, weight[mine])
+    indptr = np.searchsorted(row_of[target[mine]], np.arange(rows + 1))
+    operator = MixingOperator(rows, indptr, index, weight[mine])
     gain = np.bincount(matrix.target, weights=matrix.weight, minlength=matrix.nodes) - 1
     stochastic = np.abs(gain).max() < 1e-9  # allow for rounding errors, and for the tolerance of a schedule's weights
     local_gain = None if stochastic else torch.from_numpy(gain[rank_of == rank]).unsqueeze(1)
@@ -160,6 +160,6 @@ class RoundPlans:
         return self._kept(round_number if self._period is None else round_number % self._period)
 
     def _make(self, place: int) -> RoundPlan:
-        plan = plan_round(self._matrix(place), self._world.rank, self._world.size, self._copies)
+        plan = plan_round(self._matrix(place), self._world, self._copies)
         plan = replace(plan, upcoming=lambda: (self(place + 1 + k).route for k in range(EARLY_ROUNDS)))
         return plan if plan.gain is None else replace(plan, gain=plan.gain.to(self._world.device))

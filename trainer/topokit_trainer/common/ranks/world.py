@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from functools import partial
+from functools import lru_cache, partial
 from math import inf
 from time import monotonic
 from typing import Any
@@ -22,9 +22,10 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed import Store  # type: ignore[attr-defined]
 
-from topokit.errors import InputError, TopokitError, count
+from topokit.errors import InputError, TopokitError
 from topokit_trainer.common.ranks.firewalls import Routes
 from topokit_trainer.common.ranks.liveness import Liveness
+from topokit_trainer.common.ranks.node_split import NodeSplit
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
 from topokit_trainer.common.ranks.routed_group import RoutedGroup, reachability_of
 from topokit_trainer.common.ranks.routed_sum import start_on_stream, start_on_thread
@@ -42,6 +43,8 @@ SHORT = 256  # bytes; gathering a longer value takes twice the round trips
 # Matches the errors of gloo and NCCL when another process is dead, silent or unreachable. Other errors are local.
 CONTACT = re.compile(r"peer|connect|socket|pipe|network|unreachable|aborted|closed|time[d-]? ?out", re.IGNORECASE)
 TIMED_OUT = re.compile(r"timed? ?out", re.IGNORECASE)
+
+_split_of = lru_cache(maxsize=8)(NodeSplit)  # a random schedule needs the split in every round
 
 
 class BrokenOffError(TopokitError):
@@ -180,16 +183,13 @@ class World:
         """
         return self.backend == "nccl" and self.group is not None and self.size < dist.get_world_size()
 
-    def nodes_of(self, rank: int, nodes: int) -> range:
-        """Return the nodes on a rank. All ranks hold contiguous ranges of equal size."""
-        if nodes % self.size:
-            fewer = ", ".join(str(p) for p in range(1, nodes) if nodes % p == 0)
-            fitting = f"{fewer} or {nodes} processes" if fewer else "1 process"
-            raise InputError(
-                f"the schedule has {count(nodes, 'node')}, which {self.size} ranks cannot share evenly; start {fitting}"
-            )
-        share = nodes // self.size
-        return range(rank * share, (rank + 1) * share)
+    def split(self, nodes: int) -> NodeSplit:
+        """Return which rank holds which of so many nodes."""
+        return _split_of(nodes, self.size)
+
+    def local_nodes(self, nodes: int) -> range:
+        """Return which of so many nodes this rank holds."""
+        return self.split(nodes).nodes_of(self.rank)
 
     def sum(self, tensor: Tensor) -> Tensor:
         """Sum a tensor over the ranks, in place; every rank gets the result."""

@@ -13,6 +13,7 @@ from torch import Tensor
 from topokit.matrix.trace import Trace, blocks_of
 from topokit.schedule import Schedule
 from topokit_trainer.common.mixing.rounds import off_diagonal
+from topokit_trainer.common.ranks.node_split import NodeSplit
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.torch_private import copy_each_
 from topokit_trainer.common.transport.distributed import RankTransport
@@ -66,10 +67,10 @@ class BroadcastTrees:
 
 def pairs_of(schedule: Schedule, ranks: int | None = None) -> list[tuple[int, int]] | None:
     """Return the pairs of nodes, or of their `ranks`, that exchange messages. None stands for any pair, at random."""
-    share = schedule.nodes // (ranks or schedule.nodes)
+    rank_of = NodeSplit(schedule.nodes, ranks or schedule.nodes).rank_of
     if schedule.trees is not None:
         edges = (edge for tree in schedule.trees for edge in enumerate(tree.parents))
-        return [(node // share, parent // share) for node, parent in edges if parent >= 0]
+        return [(int(rank_of[node]), int(rank_of[parent])) for node, parent in edges if parent >= 0]
     matrices = schedule.rule.connections()
     if matrices is None:
         return None
@@ -78,7 +79,7 @@ def pairs_of(schedule: Schedule, ranks: int | None = None) -> list[tuple[int, in
     for matrix in blocks_of(matrices):
         rows = np.array(off_diagonal(matrix)[:2])  # rows beyond the number of nodes are further copies of the nodes
         nodes = matrices.members[first + rows] if isinstance(matrices, Trace) else rows % schedule.nodes
-        pairs += zip(*(nodes // share).tolist(), strict=True)
+        pairs += zip(*rank_of[nodes].tolist(), strict=True)
         first += matrix.nodes
     return pairs
 

@@ -179,18 +179,18 @@ class AsyncGossip(Configured):
     @torch.no_grad()
     def _average(self, nodes: Nodes, wave: Events) -> None:
         """Average each pair of nodes in a wave. Each node first mixes its two copies up to the time of its event."""
-        share, first, rank = len(self.pairs), nodes.batches.local.start, nodes.world.rank
+        local, split = nodes.batches.local, nodes.world.split(nodes.schedule.nodes)
         inside: list[tuple[int, int]] = []
         across: dict[int, list[tuple[int, int]]] = {}  # for each other rank: pairs of (local row, row on that rank)
         for time, i, j in zip(wave.times.tolist(), wave.node.tolist(), wave.partner.tolist(), strict=True):
-            here = [node - first for node in (i, j) if node // share == rank]
+            here = [node - local.start for node in (i, j) if node in local]
             self._mix(here, [time] * len(here))
             self.tally[here, AVERAGINGS] += 1
             if len(here) == 2:
                 inside.append((here[0], here[1]))
             elif here:
-                other = j if i - first == here[0] else i
-                across.setdefault(other // share, []).append((here[0], other % share))
+                other = j if i in local else i
+                across.setdefault(int(split.rank_of[other]), []).append((here[0], int(split.row_of[other])))
         # Both ranks go through the pairs in the order of the wave.
         sends, receives = (
             {peer: np.array([pair[side] for pair in pairs]) for peer, pairs in across.items()} for side in (0, 1)

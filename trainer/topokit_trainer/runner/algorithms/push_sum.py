@@ -116,7 +116,7 @@ def _plan(schedule: Schedule, world: World, round_number: int, weights: bytes) -
     A, before = schedule.round(round_number), np.frombuffer(weights)
     after = _pushed(A, before, round_number)
     P = MixingMatrix.from_entries(A.nodes, A.target, A.source, A.weight * before[A.source] / after[A.target])
-    return plan_round(P, world.rank, world.size), after
+    return plan_round(P, world), after
 
 
 def _pushed(matrix: MixingMatrix, weights: FloatArray, round_number: int) -> FloatArray:

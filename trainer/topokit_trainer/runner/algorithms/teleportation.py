@@ -122,7 +122,7 @@ class Teleportation(LocalUpdates):
         return np.concatenate(self.kind.holders(t))
 
     def _ranks(self, nodes: Nodes, holders: IntArray) -> IntArray:
-        return holders // (self.kind.nodes // nodes.world.size)
+        return nodes.world.split(self.kind.nodes).rank_of[holders]
 
     def _work(self, nodes: Nodes, step: int) -> tuple[list[int], list[int]]:
         """Return the nodes that hold this rank's tokens, and the number of gradients that each has computed so far."""

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from topokit.errors import InputError, TopokitError, listed
 from topokit.schedule import Schedule
-from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.ranks.node_split import NodeSplit
 from topokit_trainer.runner.asynchronous.worker import check_real_clock, on_real_clock
 from topokit_trainer.runner.checks import algorithm_for
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, arguments_from_config, readers
@@ -86,7 +86,7 @@ def check_launch(
     survival = survival_of(algorithm, config, processes, restarts) if survive else None
     if on_real_clock(schedule, config, processes):
         check_real_clock(schedule, config, processes)
-    World(size=processes).nodes_of(0, schedule.nodes)
+    NodeSplit(schedule.nodes, processes)  # refuses more processes than nodes
     if config.on_failure == "reweight" and not survive:
         raise InputError("--on-failure reweight needs --survive: otherwise the launcher stops all ranks when one dies")
     return survival

@@ -70,5 +70,5 @@ def pace_of(config: TrainConfig, nodes: int, world: World) -> Pace:
             f"--speeds has no effect on {config.algorithm} in one process, whose nodes step together; start several "
             "processes (--processes), or use the algorithm 'async-gossip' or 'ad-psgd'"
         )
-    local = world.nodes_of(world.rank, nodes)
+    local = world.local_nodes(nodes)
     return Pace(len(local) / sum(1 / speeds[node] for node in local), config.slow_by)

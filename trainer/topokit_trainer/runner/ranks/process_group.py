@@ -63,7 +63,7 @@ def lines_on_device(config: TrainConfig, world: World, nodes: int) -> list[str]:
     whose = f" on rank {world.rank} of {world.size}" if world.size > 1 else ""
     lines = [f"device: {world.device} ({torch.cuda.get_device_name(world.device)}){whose}"]
     gpus = torch.cuda.device_count()
-    usable = max(size for size in range(1, gpus + 1) if nodes % size == 0)
+    usable = min(gpus, nodes)
     if world.size < usable and ":" not in config.device:
         lines.append(
             f"note: this run uses {world.size} of {gpus} GPUs; pass --processes {usable}, or start a script with "

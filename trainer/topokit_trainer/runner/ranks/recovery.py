@@ -166,8 +166,8 @@ class Recovery:
         else:
             for value, copy in zip(self._values, self._copies, strict=False):
                 value.copy_(copy)
-        share = self.schedule.nodes // self.peers.size
-        lost = [node for node in range(self.schedule.nodes) if node // share not in self._members]
+        rank_of = self._first_world.split(self.schedule.nodes).rank_of.tolist()
+        lost = [node for node, rank in enumerate(rank_of) if rank not in self._members]
         self.world = world
         self.adopt(world, Survivors(self.schedule, lost), time.perf_counter() - started)
         return done
