@@ -159,6 +159,17 @@ def replicas_of(trainer: Trainer) -> tuple[dict[Any, bytes], dict[Any, bytes]]:
     )
 
 
+def cases_by_node(names: Iterable[str]) -> list[Any]:
+    """Train cases on the ranks of this world; give the rows by their keys, and the evaluations of each."""
+    results = []
+    with open_world(settings()) as world:
+        for name in names:
+            trainer = case_of(name, world)
+            metrics = trainer.run().metrics
+            results.append((dict(zip(trainer.nodes.keys, final_parameters(trainer), strict=True)), metrics))
+    return results
+
+
 def train_cases(folder: Path, names: Iterable[str]) -> dict[str, Any]:
     """Train cases on the ranks of this world; give rows by their keys, evaluations and replicas.
 

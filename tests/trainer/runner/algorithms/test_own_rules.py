@@ -113,6 +113,7 @@ def test_a_resumed_rule_gives_the_models_and_bytes_of_numpy(name, tmp_path):
     ("ranks", "device"),
     [
         pytest.param(2, "cpu", marks=pytest.mark.integration),
+        pytest.param(3, "cpu", marks=pytest.mark.slow),
         pytest.param(4, "cpu", marks=pytest.mark.slow),  # one node per rank, with shared memory
         pytest.param(2, "cuda", marks=[pytest.mark.slow, pytest.mark.gpu]),
     ],

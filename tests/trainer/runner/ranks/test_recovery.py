@@ -67,6 +67,13 @@ def test_the_living_go_on_with_the_complement_and_keep_their_mean(topology, node
     assert [node for result in results for node in result["keys"]] == sorted(set(range(nodes)) - lost)
 
 
+@pytest.mark.parametrize(("rank", "lost"), [(1, (2, 3)), pytest.param(2, (4,), marks=pytest.mark.slow)])
+def test_ranks_with_different_numbers_of_nodes_go_on(rank, lost):
+    results = lose("ring", 6, 4, [(rank, 7, "before", KILL)])
+    assert check_rounds(design("ring", 6), results) == 3
+    assert [(loss["ranks"], loss["nodes"]) for result in results for loss in result["lost"]] == [((rank,), lost)] * 3
+
+
 @pytest.mark.slow
 def test_a_rank_that_hangs_is_waited_for_and_then_left_behind():
     settings = SETTINGS | {"lost_after": 1.0, "timeout": 3.0}
