@@ -1,6 +1,7 @@
 """How much virtual nodes cost: a step of 64 nodes against one model on the same total batch.
 
     python tests/benchmarks/bench_virtual.py [--nodes 64] [--device cpu] [--json]
+    python tests/benchmarks/bench_virtual.py --memory [--device cpu|cuda|emulated]
 
 Both do the whole step: fetch the batch, forward, backward, optimizer; the nodes also mix, one round of a one-peer
 exponential graph.
@@ -12,6 +13,9 @@ timed against a hand-written loop of batched products, and a slow dataset agains
 
 The quadratic is also timed against decent-bench's DGD, which is installed into .venv-peers/decent-bench unless
 --peers names a Python that has it.
+
+--memory prints the peak memory of 128 nodes with 251,502 parameters each instead. It needs glibc 2.33 or later.
+The emulated GPU counts tensors, but not the scratch memory inside an operator.
 """
 
 import time
@@ -24,6 +28,7 @@ from typing import Any
 import numpy as np
 import torch
 from decent_bench_peer import dgd, peer_python
+from step_memory import NODE_CASES, measure_nodes
 from timing import Seconds, in_turns, options, over, show
 from torch import nn
 from torch.nn import functional
@@ -33,6 +38,8 @@ from topokit.designer import design
 from topokit_trainer import TrainConfig, Trainer, train
 from topokit_trainer.runner.local.models import cnn
 from topokit_trainer.runner.problems.quadratic import Quadratic
+
+from support.processes.ranks import run_ranks
 
 
 def mlp() -> nn.Module:
@@ -173,6 +180,13 @@ def measure_loader(nodes: int, steps: int, turns: int) -> dict[str, Any]:
     return compared(f"slow dataset, {steps} steps", nodes, "plain loop", in_turns(subjects, -(-turns // 15)))
 
 
+def measure_peaks(device: str, cases: list[str], dtypes: list[str]) -> list[dict[str, Any]]:
+    """Measure the memory of runs in a new process."""
+    kind = "cuda" if device == "emulated" else device
+    (rows,) = run_ranks(measure_nodes, 1, kind, 128, 500, cases, dtypes, gpus=int(kind != "cpu"), timeout=900)
+    return [{"device": device} | row for row in rows]
+
+
 def compared(case: str, nodes: int, reference: str, times: Seconds) -> dict[str, Any]:
     """Return a row of the table."""
     ratio = over(times, "ours", "reference")
@@ -189,7 +203,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--loader", type=int, nargs="*", default=[8], help="nodes that read the slow dataset")
     parser.add_argument("--steps", type=int, default=2000, help="length of the run with a curve")
     parser.add_argument("--peers", metavar="PYTHON", help="a Python that has decent-bench, or 'none' to skip it")
+    parser.add_argument("--memory", nargs="*", choices=list(NODE_CASES), help="measure memory, by default in all cases")
+    parser.add_argument("--dtypes", nargs="+", default=["float32", "bfloat16"], help="of the nodes, with --memory")
     given = parser.parse_args(arguments)
+    if given.memory is not None:
+        show(measure_peaks(given.device, given.memory or list(NODE_CASES), given.dtypes), given.json)
+        return
     cases = [(model, nodes, batch) for model in MODELS for nodes in given.nodes for batch in given.batches]
     rows = [measure(*case, given.device, given.turns) for case in cases]
     for nodes in given.many if given.device == "cpu" else ():

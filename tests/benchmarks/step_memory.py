@@ -1,4 +1,4 @@
-"""The memory that a mixer or the hook takes, in models: what it keeps, and what it needs besides for a moment."""
+"""The memory that a mixer, the hook or virtual nodes take: what they keep, and what they need besides for a moment."""
 
 from __future__ import annotations
 
@@ -8,7 +8,11 @@ import re
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
+from itertools import product
 from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
 from unittest import mock
 
 import numpy as np
@@ -16,7 +20,9 @@ import torch
 import torch.distributed as dist
 from timing import emulated_hosts
 from torch import nn
+from torch.utils.data import TensorDataset
 
+from topokit_trainer import train
 from topokit_trainer.common.parameters import rows as parameters
 from topokit_trainer.common.transport import shared_memory
 from topokit_trainer.gossip import GossipMixer, OuterStep
@@ -27,6 +33,16 @@ from support.gossip.ways import LABELS, set_up
 GPT2 = {"vocabulary": 50257, "context": 1024, "layers": 12, "heads": 12, "width": 768}
 PAGE = 4096  # bytes
 MMAP_THRESHOLD = -3  # glibc's name of what makes it give freed tensors back at once
+TRIM_THRESHOLD, MMAP_MAX = -1, -4  # further options of mallopt
+# The settings of virtual nodes, and the values that they need per parameter: in its own dtype, and in float32.
+NODE_CASES: dict[str, tuple[dict[str, Any], int, int]] = {
+    "SGD": ({}, 2, 0),
+    "SGD, Nesterov, decay, clipping": ({"momentum": 0.9, "nesterov": True, "weight_decay": 0.01, "clip": 1.0}, 3, 0),
+    "SGD, overlapped": ({"order": "awc"}, 3, 0),
+    "AdamW": ({"optimizer": "adamw"}, 4, 0),
+    "SGD, corrected": ({"correct_drift": True}, 2, 1),
+    "AdamW, corrected": ({"optimizer": "adamw", "correct_drift": True}, 4, 1),
+}
 
 
 class Meter:
@@ -36,6 +52,7 @@ class Meter:
         self.device, self.model = device, model
         self.kept: dict[str, float] = {}
         self.peak: dict[str, float] = {}
+        self.highest: dict[str, float] = {}
         self._start = self._now()
 
     def _now(self) -> int:
@@ -64,7 +81,30 @@ class Meter:
             highest = [torch.cuda.max_memory_allocated(self.device)]
         after = self._now()
         self.kept[name] = (after - self._start) / self.model
+        self.highest[name] = (max(highest) - self._start) / self.model
         self.peak[name] = max(0.0, max(highest) - max(before, after)) / self.model
+
+
+class MallocInfo(ctypes.Structure):
+    """glibc's struct mallinfo2."""
+
+    NAMES = "arena ordblks smblks hblks hblkhd usmblks fsmblks uordblks fordblks keepcost"
+    _fields_ = tuple((name, ctypes.c_size_t) for name in NAMES.split())
+
+
+class AllocationMeter(Meter):
+    """Counts the allocated bytes on a CPU too, whether or not they are resident."""
+
+    def __init__(self, device: torch.device, model: int) -> None:
+        self._mallinfo = ctypes.CDLL(None).mallinfo2
+        self._mallinfo.restype = MallocInfo
+        super().__init__(device, model)
+
+    def _now(self) -> int:
+        if self.device.type == "cuda":
+            return super()._now()
+        info = self._mallinfo()
+        return info.uordblks + info.hblkhd
 
 
 def measure_memory(device: torch.device, values: int, as_gpu: bool) -> dict[str, tuple[float, float]]:
@@ -112,6 +152,47 @@ def _operations(mixer: GossipMixer, outer: OuterStep | None) -> dict[str, Callab
         "`averaged()`": average,
         "`start()` to `finish()`": overlapped,
     }
+
+
+def measure_nodes(device: str, nodes: int, width: int, cases: list[str], dtypes: list[str]) -> list[dict[str, Any]]:
+    """Return the peak memory of whole runs, over what the parameters, the gradients and the algorithm's state need.
+
+    A run evaluates after every step, and saves a checkpoint. A second run resumes from it. On a CPU, this counts all
+    that malloc has handed out, including the copies inside of operators.
+    """
+    # Keep freed memory in the process, because new pages would take most of the time.
+    ctypes.CDLL(None).mallopt(MMAP_MAX, 0)
+    ctypes.CDLL(None).mallopt(TRIM_THRESHOLD, -1)
+    rows = []
+    for dtype, case in product(dtypes, cases):
+        settings, own, wide = NODE_CASES[case]
+        settings = settings | {"device": device, "dtype": dtype}
+        _peak_of_nodes(4, 16, settings, 1)  # loads the libraries and the kernels
+        parameters = nodes * sum(x.numel() for x in _one_large_layer(width).parameters())
+        needed = parameters * (own * getattr(torch, dtype).itemsize + 4 * wide)
+        peak = _peak_of_nodes(nodes, width, settings, needed)
+        rows.append({"case": case, "dtype": dtype, "needed MB": needed / 1e6, "peak over needed": peak})
+    return rows
+
+
+def _one_large_layer(width: int) -> nn.Module:
+    return nn.Sequential(nn.Linear(width, width), nn.Linear(width, 2))
+
+
+def _peak_of_nodes(nodes: int, width: int, settings: dict[str, Any], needed: int) -> float:
+    x = torch.randn(4 * nodes, width)
+    labels = (x[:, 0] > 0).long()
+    data = TensorDataset(x, labels), TensorDataset(x[:8], labels[:8])
+    # vmap needs more memory than the loop, and the default tries both.
+    settings = settings | {"batch_size": 4, "lr": 1e-3, "gradients": "vmap", "eval_every": 1, "checkpoint_every": 2}
+    gc.collect()
+    meter = AllocationMeter(torch.device(settings["device"]), needed)
+    with TemporaryDirectory() as out, meter("runs"):
+        for steps in (2, 3):
+            model = partial(_one_large_layer, width)
+            train("ring", nodes=nodes, model=model, data=data, steps=steps, out=Path(out), report=[].append, **settings)
+            gc.collect()
+    return meter.highest["runs"]
 
 
 def hook_memory_table() -> Iterator[str]:

@@ -7,6 +7,7 @@ from importlib import import_module
 from xml.etree import ElementTree
 
 import bench_gpu
+import bench_virtual
 import pytest
 import torch
 from timing import emulated_hosts, show
@@ -90,6 +91,15 @@ def test_the_gpu_report_says_that_its_device_is_emulated(capsys):
     assert report.count("| yes | yes |") == 6
     for way in ("PowerSGD", "hook, 4 bits", "gossip, 8 bits"):
         assert way in report
+
+
+@pytest.mark.slow
+@pytest.mark.dist
+@pytest.mark.parametrize("device", ["cpu", pytest.param("emulated", marks=needs_emulator)])
+def test_virtual_nodes_need_little_more_than_their_state(device):
+    rows = bench_virtual.measure_peaks(device, ["SGD", "AdamW, corrected"], ["float32"])
+    assert [row["case"] for row in rows] == ["SGD", "AdamW, corrected"]
+    assert all(1 <= row["peak over needed"] <= 1.35 for row in rows), rows
 
 
 @pytest.mark.slow

@@ -225,6 +225,11 @@ def has_global_module_hooks() -> bool:
     return bool(forward or home._global_backward_hooks or home._global_backward_pre_hooks)
 
 
+def has_step_hooks(optimizer: Optimizer) -> bool:
+    """Return whether an optimizer has hooks of its own that run before or after its steps."""
+    return bool(optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks)
+
+
 def parameter_setter(model: nn.Module, names: Sequence[str]) -> Callable[[Sequence[Tensor]], None]:
     """Return a function that replaces the named parameters, and those tied to them, by any tensors.
 

@@ -49,6 +49,7 @@ from topokit_trainer.runner.local.optimizers import (
     configured_scheduler,
     group_names,
     is_elementwise,
+    is_standard,
 )
 from topokit_trainer.runner.local.own_split import of_trained_classes, own_split, tests_own_classes
 from topokit_trainer.runner.local.samples import Request, Samples
@@ -331,10 +332,8 @@ def _node_optimizer(
     scheduler = given.scheduler or configured_scheduler(config)
     if given.optimizer is None and config.optimizer == "sgd":
         return StackedSgd(stacks, template, scheduler)
-    # Built-in optimizers other than Muon are known to be elementwise. Skip `is_elementwise` for them, because it makes
-    # several float64 copies of the model.
-    known = given.optimizer is None and config.optimizer != "muon"
-    if known or is_elementwise(stacks, make):
+    # Standard optimizers are known to be elementwise. The test would make dozens of copies of the model.
+    if is_standard(template) or is_elementwise(stacks, make):
         return StackedOptimizer(stacks, template, scheduler)
     return PerNodeOptimizer(stacks, make, scheduler)
 

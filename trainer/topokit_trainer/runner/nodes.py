@@ -408,12 +408,13 @@ class Overlap:
         """Send the current parameters."""
         self.start: Sequence[Tensor] = self._tensors
         self.world: World | None = None  # the ranks that the messages were sent to
-        if self.nodes.recovery is None:
+        if self.nodes.recovery is None and not self.measure:
             self._send(keep=True)
-            if self.measure:
-                self.start = [values.clone() for values in self.start]
             return
         self.start = [values.clone() for values in self.start]
+        if self.nodes.recovery is None:
+            self._send()
+            return
         with suppress(PeerLostError):  # `finish` sends again, and finds out which rank was lost
             self._send()
 
@@ -435,7 +436,10 @@ class Overlap:
         with self._under_way as under_way:
             under_way.add_to(self._tensors)
             if self.measure:
-                mixed = [values.clone() for values in self.start]
-                under_way.add_to(mixed)
                 count = len(nodes.parameters)
-                nodes._note_contraction(nodes._distance(self.start[:count]), nodes._distance(mixed[:count]))
+                before = nodes._distance(self.start[:count])
+                mixed = self.start[:count]
+                if nodes.recovery is not None:  # the round may have to be repeated from the same values
+                    mixed = [values.clone() for values in mixed]
+                under_way.add_to(mixed)
+                nodes._note_contraction(before, nodes._distance(mixed))

@@ -14,6 +14,7 @@ from torch.utils.checkpoint import checkpoint
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit_trainer import Trainer
+from topokit_trainer.runner.local import gradients as engines
 from topokit_trainer.runner.local.gradients import LoopGradients, VmapGradients, _measure, choose_engine
 from topokit_trainer.runner.local.models import cnn, lenet, mlp, resnet20
 from topokit_trainer.runner.local.stacks import NodeStacks, model_traits
@@ -296,3 +297,18 @@ def test_compiled_gradients_train_as_the_loop_does(backend, monkeypatch):
         assert trainer.nodes.engine.name == engine
         found.append(final_parameters(trainer))
     np.testing.assert_allclose(*found, atol=1e-12)
+
+
+@pytest.mark.parametrize("rows", [None, [4, 0, 3]])
+def test_vmap_in_several_passes_gives_the_gradients_of_the_loop(rows, monkeypatch):
+    monkeypatch.setattr(engines, "MAX_VALUES_PER_PASS", 2 * (FEATURES + 1) * CLASSES)
+    stacks = NodeStacks(linear().double(), 5, [["weight", "bias"]])
+    stacks.stacks[0].detach().normal_()
+    count = len(rows or range(5))
+    batch = torch.randn(count, 4, FEATURES, dtype=torch.float64), torch.randint(CLASSES, (count, 4))
+    found = []
+    for engine in (VmapGradients(stacks, cross_entropy), LoopGradients(stacks, cross_entropy)):
+        stacks.gradients[0].fill_(7)
+        losses = engine(*batch, 0) if rows is None else engine.some(rows, *batch, [0] * count)
+        found.append((losses, stacks.gradients[0].clone()))
+    torch.testing.assert_close(*found)

@@ -12,6 +12,7 @@ from torch.optim import lr_scheduler
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit_trainer import Trainer
+from topokit_trainer.runner.local import optimizers
 from topokit_trainer.runner.local.optimizers import PerNodeOptimizer, StackedOptimizer, group_names, is_elementwise
 from topokit_trainer.runner.local.stacks import NodeStacks
 
@@ -241,3 +242,32 @@ def test_a_schedule_that_wants_a_measured_value_is_refused():
     for optimizer in ("sgd", "lbfgs"):
         with pytest.raises(InputError, match=r"ReduceLROnPlateau needs a value \(metrics\) at every step"):
             Trainer(design("ring", NODES), settings(), optimizer=ALL[optimizer], **parts)
+
+
+@pytest.mark.parametrize("name", ["sgd", "momentum", "nesterov", "adam", "groups"])
+def test_steps_in_blocks_are_those_of_whole_stacks(name, monkeypatch):
+    monkeypatch.setattr(optimizers, "CPU_BLOCK", 16)  # blocks end within rows
+    net = model().double()
+    template = ELEMENTWISE[name](net)
+    stacks = NodeStacks(net, NODES, group_names(net, template))
+    stacked = StackedOptimizer(stacks, template, lambda optimizer: lr_scheduler.ExponentialLR(optimizer, 0.5))
+    copies = [nn.Parameter(stack.detach().clone()) for stack in stacks.stacks]
+    whole = type(template)([group | {"params": [x]} for group, x in zip(template.param_groups, copies, strict=True)])
+    scheduler = lr_scheduler.ExponentialLR(whole, 0.5)
+    for _ in range(3):
+        for x, gradient in zip(copies, stacks.gradients, strict=True):
+            x.grad = gradient.normal_().clone()
+        stacked.step()
+        whole.step()
+        scheduler.step()
+    torch.testing.assert_close(stacks.stacks, copies)
+    torch.testing.assert_close(template.state_dict()["state"], whole.state_dict()["state"])
+
+
+def test_a_hook_runs_once_in_each_step_of_large_stacks(monkeypatch):
+    monkeypatch.setattr(optimizers, "CPU_BLOCK", 16)
+    net, calls = model(), []
+    template = ELEMENTWISE["adam"](net)
+    template.register_step_post_hook(lambda *_: calls.append("step"))
+    StackedOptimizer(NodeStacks(net, NODES, group_names(net, template)), template, None).step()
+    assert calls == ["step"]

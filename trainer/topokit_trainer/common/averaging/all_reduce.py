@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-import torch
 from torch import Tensor
 
 from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock, Membership
-from topokit_trainer.common.mixing.consensus import sum_type
+from topokit_trainer.common.mixing.consensus import sum_of_rows, sum_type
 from topokit_trainer.common.transport.distributed import RankTransport, ring_bytes
 from topokit_trainer.common.transport.interface import Transport
 
@@ -32,7 +31,7 @@ class AllReduce(Averaging):
         assert isinstance(transport, RankTransport), "only a process group has an all-reduce"
         nodes = self.members.living
         self.members.count_bytes(nodes * ring_bytes(nodes, sum(x[:1].nbytes for x in block.values)))
-        totals = [_sum_of_rows(x) for x in block.values]
+        totals = [_local_sum(x) for x in block.values]
         factor = self.own_factor
         if factor != 1:
             totals = [total.mul_(factor) for total in totals]
@@ -42,6 +41,6 @@ class AllReduce(Averaging):
             x.copy_(total.div_(nodes))
 
 
-def _sum_of_rows(x: Tensor) -> Tensor:
-    total = x if len(x) == 1 else x.sum(0, keepdim=True, dtype=torch.float64)
+def _local_sum(x: Tensor) -> Tensor:
+    total = x if len(x) == 1 else sum_of_rows(x).unsqueeze(0)
     return total.to(sum_type(x.dtype))

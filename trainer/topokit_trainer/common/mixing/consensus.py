@@ -10,12 +10,31 @@ from torch import Tensor
 from topokit_trainer.common.ranks.world import World
 
 BLOCK = 1 << 21  # the number of columns processed at a time; a GPU has no room for several float64 copies of a model
+ALIGNMENT = 256  # columns; in blocks of a multiple of this, CPU kernels round as they do in a whole stack
 
 
 def blocks(columns: int) -> Iterator[slice]:
     """Split `columns` columns into slices of at most `BLOCK`. The slices are the same on all ranks."""
     for first in range(0, columns, BLOCK):
         yield slice(first, min(first + BLOCK, columns))
+
+
+def column_blocks(stack: Tensor) -> list[slice]:
+    """Split the columns of a stack so that a block of all its rows has about `BLOCK` values."""
+    rows, columns = stack.shape
+    width = ALIGNMENT * max(BLOCK // ALIGNMENT // max(rows, 1), 1)
+    return [slice(first, first + width) for first in range(0, columns, width)]
+
+
+def rows_to_widen(stack: Tensor) -> int:
+    """Return how many rows to pass at a time to an operation that computes in `sum_type`.
+
+    On a CPU, such an operation first copies a whole input of half precision to float32.
+    """
+    rows, columns = stack.shape
+    if stack.is_cpu and stack.dtype != sum_type(stack.dtype):
+        rows = BLOCK // max(columns, 1)
+    return max(rows, 1)
 
 
 def sum_type(dtype: torch.dtype) -> torch.dtype:
@@ -25,7 +44,22 @@ def sum_type(dtype: torch.dtype) -> torch.dtype:
 
 def row_norms(stacks: Sequence[Tensor]) -> Tensor:
     """Return the norm of each row of each stack, shape (stacks, rows)."""
-    return torch.stack([torch.linalg.vector_norm(x, dim=1, dtype=sum_type(x.dtype)) for x in stacks])
+    return torch.stack([_norms_of_rows(stack) for stack in stacks])
+
+
+def _norms_of_rows(stack: Tensor) -> Tensor:
+    dtype = sum_type(stack.dtype)
+    norms = [torch.linalg.vector_norm(rows, dim=1, dtype=dtype) for rows in stack.split(rows_to_widen(stack))]
+    return norms[0] if len(norms) == 1 else torch.cat(norms)
+
+
+@torch.no_grad()
+def sum_of_rows(stack: Tensor) -> Tensor:
+    """Sum the rows in float64, block by block, because `torch.sum` first copies its whole input to that dtype."""
+    total = stack.new_empty(stack.shape[1], dtype=torch.float64)
+    for columns in column_blocks(stack):
+        torch.sum(stack[:, columns], 0, dtype=torch.float64, out=total[columns])
+    return total
 
 
 @torch.no_grad()
@@ -36,7 +70,7 @@ def node_mean(stacks: Sequence[Tensor], weights: Tensor, world: World) -> list[T
 
 def _weighted_sum(stack: Tensor, weights: Tensor) -> Tensor:
     if len(stack) and weights[0] and bool((weights == weights[0]).all()):
-        return stack.sum(0, dtype=torch.float64) * float(weights[0])
+        return sum_of_rows(stack).mul_(float(weights[0]))
     total = torch.zeros(stack.shape[1:], dtype=torch.float64, device=stack.device)
     # Going row by row avoids a float64 copy of the whole stack.
     for row, weight in zip(stack, weights.tolist(), strict=True):

@@ -16,6 +16,7 @@ from torch import Tensor
 from topokit.matrix import FloatArray, IntArray, MixingMatrix
 from topokit.matrix.traffic import traffic
 from topokit.network.steps import EARLY_ROUNDS
+from topokit_trainer.common.mixing.consensus import column_blocks
 from topokit_trainer.common.mixing.operators import MixingOperator
 from topokit_trainer.common.ranks.world import World
 
@@ -80,8 +81,10 @@ class RoundPlan:
         start = x if start is None else start
         if self.gain is None:
             self.operator.mix_(x, received, start)
-        else:
-            x.detach().add_(self.change(start, received))
+            return
+        for columns in column_blocks(x):  # the whole change would be as large as all nodes' parameters
+            others = None if received is None else received[:, columns]
+            x.detach()[:, columns].add_(self.change(start[:, columns], others))
 
 
 def plan_round(matrix: MixingMatrix, world: World, copies: int = 1) -> RoundPlan:

@@ -13,6 +13,7 @@ from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.period import order_of_rounds
 from topokit_trainer.common.messages import warn
+from topokit_trainer.common.mixing.consensus import sum_of_rows
 from topokit_trainer.common.outer import OuterStep, OuterSteps
 from topokit_trainer.runner.algorithms.algorithm import Configured, require_mean_preserving
 from topokit_trainer.runner.algorithms.compressed import CompressedGossip
@@ -74,7 +75,7 @@ class OuterGossip(Configured):
         averaging = self.outer_step.averaging(nodes.schedule, nodes, self.compressor, packed)
         slow = nodes.parameters
         if averaging.exact and self.config.perturb:
-            mean = [nodes.world.sum(x.sum(0, dtype=torch.float64)) / nodes.living for x in slow]
+            mean = [nodes.world.sum(sum_of_rows(x)) / nodes.living for x in slow]
             slow = [row.to(x.dtype).expand_as(x) for row, x in zip(mean, slow, strict=True)]
         self.outer = OuterSteps(self.outer_step, self.local_steps, slow, averaging, nodes.stacks.layout())
         self.outer.arithmetic = nodes.arithmetic

@@ -13,6 +13,7 @@ import warnings
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from functools import partial
+from math import ceil
 from typing import Any, Protocol
 
 import torch
@@ -31,6 +32,10 @@ from topokit_trainer.runner.local.calls import Arguments, cloned, outputs_of, st
 from topokit_trainer.runner.local.dense import dense_forward, is_dense
 from topokit_trainer.runner.local.image_layers import faster_rule
 from topokit_trainer.runner.local.stacks import LossFunction, ModelTraits, NodeStacks
+
+# Autograd returns a second copy of the gradients. Above this many values, vmap therefore takes the nodes in parts.
+MAX_VALUES_PER_PASS = 1 << 23
+MAX_PASSES = 8
 
 
 class LoopGradients:
@@ -102,7 +107,7 @@ class FriendlyToVmap(TorchFunctionMode):
 
 
 class VmapGradients:
-    """Compute all gradients at once, with one vmapped forward pass and one backward pass of the summed losses."""
+    """Compute the gradients of many nodes at once: a vmapped forward pass, and a backward pass of the summed losses."""
 
     name = "vmap"
     _image_rules = True
@@ -116,6 +121,7 @@ class VmapGradients:
 
         device = stacks.stacks[0].device
         set_parameters = parameter_setter(model, [slot.name for slot in stacks.all_slots])
+        self._values_per_node = sum(stack.shape[1] for stack in stacks.all_stacks)
         self._memory: list[tuple[int, int]] = []  # of the stacks that `_views` has split
 
         def node_loss(x: Any, y: Tensor, *parameters: Tensor) -> Tensor:
@@ -147,6 +153,21 @@ class VmapGradients:
         return self._differentiate(torch.tensor(rows, device=targets.device), inputs, targets)
 
     def _differentiate(self, rows: Tensor | None, inputs: Any, targets: Tensor) -> Tensor:
+        count = targets.shape[0]
+        size = self._nodes_per_pass(count)
+        if size >= count:
+            return self._run_pass(rows, inputs, targets)
+        losses = []
+        for first in range(0, count, size):
+            part = slice(first, first + size)
+            losses.append(self._run_pass(part if rows is None else rows[part], inputs[part], targets[part]))
+        return torch.cat(losses)
+
+    def _nodes_per_pass(self, count: int) -> int:
+        passes = ceil(count * self._values_per_node / MAX_VALUES_PER_PASS)
+        return ceil(count / min(max(passes, 1), MAX_PASSES))
+
+    def _run_pass(self, rows: Tensor | slice | None, inputs: Any, targets: Tensor) -> Tensor:
         if self._image_rules:
             try:
                 return self._forward_and_backward(rows, inputs, targets)
@@ -154,7 +175,7 @@ class VmapGradients:
                 self._image_rules = False
         return self._forward_and_backward(rows, inputs, targets)
 
-    def _forward_and_backward(self, rows: Tensor | None, inputs: Any, targets: Tensor) -> Tensor:
+    def _forward_and_backward(self, rows: Tensor | slice | None, inputs: Any, targets: Tensor) -> Tensor:
         leaves, places = self._views()
         if rows is not None:
             leaves = [x.detach()[rows].requires_grad_() for x in leaves]
@@ -187,6 +208,9 @@ class CompiledGradients(VmapGradients):
 
     name = "compiled"
     _shapes: list[torch.Size] | None = None
+
+    def _nodes_per_pass(self, count: int) -> int:
+        return count  # a smaller last part would run uncompiled
 
     def _forward(self, leaves: list[Tensor], inputs: Any, targets: Tensor) -> Tensor:
         from torch.fx.experimental.proxy_tensor import make_fx  # imported late, because it takes a second

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterable, Sequence
+from copy import deepcopy
 from operator import attrgetter
 from typing import Any
 
@@ -19,6 +20,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from topokit.errors import InputError
 from topokit_trainer.common.seeding import seeded
+from topokit_trainer.common.torch_private import has_step_hooks
 from topokit_trainer.runner.config import WITH_NESTEROV, TrainConfig
 from topokit_trainer.runner.local.muon import MuonWithAdamW
 from topokit_trainer.runner.local.stacks import NodeStacks
@@ -26,6 +28,10 @@ from topokit_trainer.runner.local.stacks import NodeStacks
 OptimizerFactory = Callable[[nn.Module], Optimizer]
 SchedulerFactory = Callable[[Optimizer], LRScheduler]
 Closure = Callable[[], Tensor]
+
+# The values that a standard optimizer updates at a time. As powers of two, they do not change how kernels round.
+CPU_BLOCK = 1 << 20
+GPU_BLOCK = 1 << 23
 
 
 class NodeOptimizer:
@@ -53,13 +59,16 @@ class NodeOptimizer:
 
     def step(self, closures: Sequence[Closure] | None = None) -> None:
         """Step the optimizers and schedulers, using the stacks' gradients or one closure per node."""
+        self._step_optimizers(closures)
+        for scheduler in self.schedulers:
+            scheduler.step()
+
+    def _step_optimizers(self, closures: Sequence[Closure] | None) -> None:
         for row, optimizer in enumerate(self.optimizers):
             if closures is None:
                 optimizer.step()
             else:
                 optimizer.step(closures[row])  # type: ignore[arg-type]  # torch types the loss as float
-        for scheduler in self.schedulers:
-            scheduler.step()
 
     def forget(self) -> None:
         """Reset the optimizer state, but keep the current learning rate."""
@@ -77,7 +86,7 @@ class NodeOptimizer:
         return {"scheduler": dict(own[0].state_dict()) if own else {}, "made_with": self.made_with, "groups": groups}
 
     def load_states(self, states: Sequence[dict[str, Any]], example: dict[str, Any]) -> None:
-        """Load the states of all nodes on this rank. State that all nodes share is read from `example`."""
+        """Load copies of the states of all nodes on this rank. State that all nodes share is read from `example`."""
         for then, here in zip(example.get("made_with", self.made_with), self.made_with, strict=True):
             for name in here:
                 if then.get(name, here[name]) != here[name]:  # loading would silently overwrite the new value
@@ -86,9 +95,9 @@ class NodeOptimizer:
                         "original optimizer, a different --out, or --overwrite"
                     )
         for scheduler, state in zip(self.schedulers, states or [example], strict=False):
-            scheduler.load_state_dict(state["scheduler"])
+            scheduler.load_state_dict(deepcopy(state["scheduler"]))
         for group, saved in zip(self.optimizer.param_groups, example.get("groups", ()), strict=False):
-            group.update(saved)
+            group.update(deepcopy(saved))
 
 
 def configured_optimizer(config: TrainConfig, nodes: int = 1) -> OptimizerFactory:
@@ -158,6 +167,13 @@ def _required(function: Callable[..., Any]) -> list[str]:
     return [p.name for p in parameters if p.default is p.empty and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
 
 
+def is_standard(optimizer: Optimizer) -> bool:
+    """Return whether this is PyTorch's SGD, Adam or AdamW, without state and without any of the user's code."""
+    if type(optimizer) not in (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW):
+        return False
+    return not (optimizer.state or has_step_hooks(optimizer) or "step" in vars(optimizer))
+
+
 def is_elementwise(stacks: NodeStacks, factory: OptimizerFactory) -> bool:
     """Test whether one optimizer on a stack of two nodes gives the same result as two separate optimizers."""
     copier = stacks.copier.for_trial()
@@ -216,8 +232,50 @@ class StackedOptimizer(NodeOptimizer):
         self.stacks = stacks.all_stacks
         for index, group in enumerate(template.param_groups):
             group["params"] = [s for s, g in zip(self.stacks, stacks.all_group_of, strict=True) if g == index]
+        self._is_standard = is_standard(template)  # ask first, because a scheduler wraps the method `step`
+        self._block = CPU_BLOCK if self.stacks[0].is_cpu else GPU_BLOCK
         super().__init__([template], scheduler)
         self.kind = f"stacked {type(template).__name__}"
+
+    def _step_optimizers(self, closures: Sequence[Closure] | None) -> None:
+        """Step large stacks block by block, because PyTorch's temporary tensors are as large as a parameter."""
+        if not self._is_standard or sum(stack.numel() for stack in self.stacks) <= self._block:
+            super()._step_optimizers(closures)
+            return
+        groups = self.optimizer.param_groups
+        try:
+            for group in groups:
+                for stack in group["params"]:
+                    self._step_in_blocks(stack, group)
+        finally:
+            self.optimizer.param_groups = groups
+
+    def _step_in_blocks(self, stack: Tensor, group: dict[str, Any]) -> None:
+        """Make each block of a stack the optimizer's only parameter for one step, with views of the stack's state."""
+        assert stack.grad is not None
+        state = self.optimizer.state
+        before = state.get(stack, {})
+        after = dict(before)
+        for first in range(0, stack.numel(), self._block):
+            part = slice(first, first + self._block)
+            block = stack.detach().view(-1)[part]
+            block.grad = stack.grad.view(-1)[part]
+            for key, value in before.items():
+                if _has_rows(value, stack):
+                    state[block][key] = value.view(-1)[part]
+                else:  # the step counter, which every block increments from the same value
+                    state[block][key] = value.clone()
+            self.optimizer.param_groups = [group | {"params": [block]}]
+            self.optimizer.step()
+            for key, value in state.pop(block, {}).items():
+                if value.shape != block.shape:
+                    after[key] = value
+                elif key not in before:  # the first step has created it for this block alone
+                    if key not in after:
+                        after[key] = torch.empty_like(stack)
+                    after[key].view(-1)[part] = value
+        if after:
+            state[stack] = after
 
     def forget_row(self, row: int) -> None:
         """Zero the node's row of every state tensor."""
@@ -229,7 +287,7 @@ class StackedOptimizer(NodeOptimizer):
         state = []
         for stack in self.stacks:
             entries = self.optimizer.state.get(stack, {})
-            rows = {k: v[row].clone() for k, v in entries.items() if _has_rows(v, stack)}
+            rows = {k: v[row].cpu() for k, v in entries.items() if _has_rows(v, stack)}
             state.append({"rows": rows, "common": {k: v for k, v in entries.items() if k not in rows}})
         return super().state_of(row) | {"state": state}
 
@@ -241,7 +299,7 @@ class StackedOptimizer(NodeOptimizer):
             for key, row in example["state"][index]["rows"].items():
                 rows = [state["state"][index]["rows"][key] for state in states]
                 entries[key] = (torch.stack(rows) if rows else row.new_empty((0, *row.shape))).to(stack.device)
-            entries.update(example["state"][index]["common"])
+            entries.update(deepcopy(example["state"][index]["common"]))
             if entries:
                 self.optimizer.state[stack] = entries
 
@@ -300,7 +358,7 @@ class PerNodeOptimizer(NodeOptimizer):
         """Load each node's optimizer state."""
         super().load_states(states, example)
         for optimizer, state in zip(self.optimizers, states, strict=True):
-            optimizer.load_state_dict(state["optimizer"])
+            optimizer.load_state_dict(deepcopy(state["optimizer"]))
 
 
 def _has_rows(value: Any, stack: Tensor) -> bool:

@@ -159,7 +159,8 @@ class Checkpoints:
         path, header, advice = self._newest
         places: dict[str, list[int]] = header["places"]
         revived: list[int] = header.get("lost", [])
-        read = cache(lambda name: read_state(path / name, advice))
+        # Reading the files would need memory for a second copy of all their nodes. Nothing may keep a mapped tensor.
+        read = cache(lambda name: read_state(path / name, advice, mmap=True))
         files, mine = sorted(places), set(nodes.keys)
         needed = [name for name in files if not mine.isdisjoint([*places[name], *revived])]
         # A TELEPORTATION rank without tokens still needs the shared optimizer state from some file.
@@ -194,10 +195,10 @@ def read_header(path: Path, version: int, needed: Collection[str], advice: str) 
     raise InputError(f"{path.parent} has version {header['version']}, this topokit reads version {version}")
 
 
-def read_state(file: Path, advice: str) -> dict[str, Any]:
+def read_state(file: Path, advice: str, *, mmap: bool = False) -> dict[str, Any]:
     """Load the saved state of nodes. Raise `InputError` with `advice` if the file is damaged."""
     try:
-        content: dict[str, Any] = torch.load(file, map_location="cpu", weights_only=True)
+        content: dict[str, Any] = torch.load(file, map_location="cpu", weights_only=True, mmap=mmap)
     except (OSError, RuntimeError, EOFError, ValueError, KeyError, UnpicklingError) as error:
         reason = (str(error) or type(error).__name__).splitlines()[0]
         raise InputError(f"{file} cannot be read ({reason}); {advice}") from error
@@ -250,7 +251,10 @@ def _mean(values: list[Any]) -> Any:
     """Average the nodes' states tensor by tensor. For counters and settings, use the first node's value."""
     first = values[0]
     if isinstance(first, Tensor) and first.is_floating_point():
-        return torch.stack([value.double() for value in values]).mean(0).to(first.dtype)
+        total = torch.zeros_like(first, dtype=torch.float64)
+        for value in values:
+            total.add_(value)
+        return total.div_(len(values)).to(first.dtype)
     if isinstance(first, dict):
         return {name: _mean([value[name] for value in values]) for name in first}
     if isinstance(first, list):

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Sequence
+from copy import deepcopy
 from typing import Any
 
 from torch import Tensor, nn
@@ -52,7 +53,7 @@ class ElementwiseRows(NodeOptimizer):
         super().load_states(states, example)
         for row, state in enumerate(states):
             for rows, entries in zip(self.parameters, state["state"], strict=True):
-                for key, value in entries.items():
+                for key, value in deepcopy(entries).items():
                     counter = not isinstance(value, Tensor) or value.shape != rows[row].shape  # stays on the CPU
                     self.optimizer.state[rows[row]][key] = value if counter else value.to(rows[row].device)
 
