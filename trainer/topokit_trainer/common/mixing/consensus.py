@@ -26,15 +26,16 @@ def column_blocks(stack: Tensor) -> list[slice]:
     return [slice(first, first + width) for first in range(0, columns, width)]
 
 
-def rows_to_widen(stack: Tensor) -> int:
-    """Return how many rows to pass at a time to an operation that computes in `sum_type`.
+def row_blocks(stack: Tensor, *others: Tensor) -> list[tuple[Tensor, ...]]:
+    """Split a stack, and `others` alike, into the rows to pass at a time to an operation that computes in `sum_type`.
 
     On a CPU, such an operation first copies a whole input of half precision to float32.
     """
-    rows, columns = stack.shape
-    if stack.is_cpu and stack.dtype != sum_type(stack.dtype):
-        rows = BLOCK // max(columns, 1)
-    return max(rows, 1)
+    tensors = (stack, *others)
+    if stack.element_size() >= 4 or not stack.is_cpu:
+        return [tensors]
+    rows = max(BLOCK // max(stack.shape[1], 1), 1)
+    return list(zip(*(tensor.split(rows) for tensor in tensors), strict=True))
 
 
 def sum_type(dtype: torch.dtype) -> torch.dtype:
@@ -49,7 +50,7 @@ def row_norms(stacks: Sequence[Tensor]) -> Tensor:
 
 def _norms_of_rows(stack: Tensor) -> Tensor:
     dtype = sum_type(stack.dtype)
-    norms = [torch.linalg.vector_norm(rows, dim=1, dtype=dtype) for rows in stack.split(rows_to_widen(stack))]
+    norms = [torch.linalg.vector_norm(rows, dim=1, dtype=dtype) for (rows,) in row_blocks(stack)]
     return norms[0] if len(norms) == 1 else torch.cat(norms)
 
 

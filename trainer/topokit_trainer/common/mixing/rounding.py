@@ -20,7 +20,7 @@ from torch import Tensor
 
 from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.fused import checked_kernels
-from topokit_trainer.common.mixing.consensus import rows_to_widen, sum_type
+from topokit_trainer.common.mixing.consensus import row_blocks, sum_type
 from topokit_trainer.common.mixing.int8_grids import GROUP, encode_groups, values_of_codes
 from topokit_trainer.common.mixing.operators import GPU_SCRATCH, SCRATCH, MixingOperator, cpu_kernels
 from topokit_trainer.common.mixing.rounds import RoundPlan, Route
@@ -92,8 +92,7 @@ class Exponents(Rounding):
     def encode(self, x: Tensor) -> Tensor:
         """Return the sum and the exponents of each row."""
         messages = x.new_zeros((len(x), 1 + -(-self._columns // 4)), dtype=torch.float32)
-        count = rows_to_widen(x)
-        for rows, sums in zip(x.split(count), messages[:, 0].split(count), strict=True):
+        for rows, sums in row_blocks(x, messages[:, 0]):
             sums.copy_(rows.sum(1, dtype=torch.float32))
         for columns in _column_blocks(x):
             self._codes(messages)[:, columns] = x[:, columns].float().view(torch.int32) >> MANTISSA_BITS

@@ -43,7 +43,7 @@ from topokit_trainer.common.drift import (
     shrinkage,
     with_second_moments,
 )
-from topokit_trainer.common.mixing.consensus import rows_to_widen
+from topokit_trainer.common.mixing.consensus import row_blocks
 from topokit_trainer.compat.stored_runs import CURRENT_RULES, rules_of_run
 from topokit_trainer.runner.algorithms.algorithm import (
     Configured,
@@ -91,9 +91,8 @@ class Corrected(Configured):
 
     def _correct(self, nodes: Nodes, factors: Sequence[float]) -> None:
         for x, correction, factor in zip(nodes.parameters, self.correction, factors, strict=True):
-            count = rows_to_widen(x)
-            for rows, of_rows in zip(x.split(count), correction.split(count), strict=True):
-                correct_(rows, of_rows, self.gain, self.leak, factor)
+            for rows, their_correction in row_blocks(x, correction):
+                correct_(rows, their_correction, self.gain, self.leak, factor)
 
     def _moments(self, nodes: Nodes) -> list[Tensor]:
         return nodes.optimizer_buffers(SECOND_MOMENT) if self.is_adaptive else []
