@@ -1,10 +1,14 @@
 """Ranks that hold different numbers of nodes give the results of one process."""
 
+from fractions import Fraction
+
 import networkx as nx
 import numpy as np
 import pytest
 
 from topokit import as_schedule, design
+from topokit.kinds.trees import Tree, Trees
+from topokit.schedule import Schedule
 from topokit_trainer import TrainConfig
 from topokit_trainer.common.ranks.node_split import NodeSplit
 from topokit_trainer.runner.catalog import ALGORITHMS
@@ -75,12 +79,14 @@ def test_every_synchronous_algorithm_equals_one_process(names):
 def test_clocks_trees_and_buffers_equal_one_process():
     path = as_schedule(nx.path_graph(5))
     outer = {"algorithm": "diloco", "local_steps": 2}
+    sparse = outer | {"algorithm": "sparseloco"}
     runs = {name: (design("pairwise", 5), {"algorithm": name, "clock": "simulated"}) for name in ASYNCHRONOUS} | {
         "8 bits": (path, {"message_dtype": "int8", "order": "awc"}),
         "test shares": (path, {"split_eval": True}),
         "4 bits along given links": (path, outer | {"outer_compressor": "int:4"}),
         "stars, whose last root is alone on its rank": (design("ring", 5), outer | {"outer_compressor": "int:5"}),
-        "sparse along given links": (path, outer | {"algorithm": "sparseloco"}),
+        "sparse along given links": (path, sparse),
+        "sparse along trees": (Schedule.of(Trees([Tree(Fraction(1), (-1, 0, 1, 2, 3))])), sparse),
     }
     configured = [(schedule, settings(**USUAL, **more)) for schedule, more in runs.values()]
     parts = {"model": batch_norm, "data": blobs()}

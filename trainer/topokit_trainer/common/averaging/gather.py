@@ -197,9 +197,12 @@ def stages_of(floods: Sequence[Flood], world: World) -> list[GatherStage]:
         split = world.split(len(flood.hops))
         nearest = split.nearest_nodes(flood.hops)
         hops = np.take_along_axis(flood.hops, nearest, axis=1)  # nearest and hops have shape (origins, ranks)
-        sources = split.rank_of[np.take_along_axis(flood.senders, nearest, axis=1)]  # meaningless where hops is 0
+        senders = np.take_along_axis(flood.senders, nearest, axis=1)
+        is_sent = hops > 0  # a message has no sender on the rank of its origin
+        sources = np.full_like(senders, -1)
+        sources[is_sent] = split.rank_of[senders[is_sent]]
         stages += [GatherStage() for _ in range(len(stages), int(hops.max()))]
-        for origin, rank in np.argwhere((hops > 0) & (sources == world.rank)).tolist():
+        for origin, rank in np.argwhere(sources == world.rank).tolist():
             stages[hops[origin, rank] - 1].sends.append(GatherTransfer(rank, origin, share))
         for origin in np.flatnonzero(hops[:, world.rank]).tolist():
             source = int(sources[origin, world.rank])
