@@ -9,9 +9,11 @@ from functools import wraps
 from typing import TYPE_CHECKING, Unpack
 
 import topokit
-from topokit.analysis.goals import Goal, check_goal
+from topokit.analysis.fields import Goal, notes_so_far
+from topokit.analysis.goals import check_goal
+from topokit.analysis.metrics import Metrics
 from topokit.analysis.rates import LOWER_BOUND
-from topokit.analysis.report import Report, rounds_of_answer
+from topokit.analysis.report import Report, compute_full_report, rounds_of_answer
 from topokit.analysis.shortcuts import are_matrices
 from topokit.analysis.timeline import Timeline
 from topokit.analysis.without import losing_later, survivors_of, with_loss
@@ -189,7 +191,7 @@ def analyze(
     schedule, loss = survivors_of(facts.failing(schedule, seed)[0], source, inputs.without, weights=weights)
     name = name or ("matrix" if one_matrix else schedule.name)
     with threads_for(schedule):
-        report = lazy_report(schedule, name, seed, facts.label_counts, memory, rounds_per_step)._completed()
+        report = compute_full_report(lazy_report(schedule, name, seed, facts.label_counts, memory, rounds_per_step))
     if isinstance(source.content, Links) and loss is not None and loss.differs_from_removal(report.gap_per_round):
         warn_of(REPAIRED)  # other functions remove nodes only from graphs
     notes = (*report.notes, *unseen_notes(inputs.label_counts, label_counts))
@@ -211,12 +213,18 @@ def lazy_report(
         trees = None
         if schedule.trees is not None:  # other schedules do not load the package
             trees = topokit.trees.prove_trees(schedule)
-    report = Report.of(schedule.rule, name=name, seed=seed, optimality=optimality, trees=trees, notes=schedule.notes)
-    report = report.having(_memory=memory, _rounds_per_step=rounds_per_step)
-    if counts is not None:
-        report = report.having(_label_counts=counts)
-        if not needs_whole_steps(schedule.rule):  # the disagreement has a gradient step before each round
-            report = report.having(disagreement=data_disagreement(schedule, counts))
+    metrics = Metrics(
+        schedule.rule,
+        seed=seed,
+        notes=schedule.notes,
+        label_counts=counts,
+        memory=memory,
+        rounds_per_step=rounds_per_step,
+    )
+    report = Report.of(metrics, name=name, optimality=optimality, trees=trees)
+    # The disagreement assumes a gradient step before each round.
+    if counts is not None and not needs_whole_steps(schedule.rule):
+        report = report.having(disagreement=data_disagreement(schedule, counts))
     if (rule := schedule.origin.weights) not in (None, "given"):
         report = report.having(weighting=rule)
     if isinstance(schedule.rule, Failing) and report.failures is not None:
@@ -226,7 +234,9 @@ def lazy_report(
     notes = _advice_on_proof(schedule, report.exact_averaging) + on_memory + notes_on_steps([schedule], rounds_per_step)
     notes += _unverified_claims(schedule, is_certified=optimality is not None)
     return report.having(
-        notes=tuple(filter(None, (schedule.origin.warning, *report.notes, *notes, counts and counts.by_position)))
+        notes=tuple(
+            filter(None, (schedule.origin.warning, *notes_so_far(report), *notes, counts and counts.by_position))
+        )
     )
 
 
@@ -321,11 +331,11 @@ def spectral_gap(
     (0.4, 1.0)
     """
     schedule, _ = _schedule_for_number(matrix, nodes, weights, Inputs.of(keywords))
-    measured = Report.of(schedule.rule)
+    measured = Metrics(schedule.rule)
     if measured.gap_per_round is None:
         why = measured.notes[-1] if measured.notes else f"its rounds are for {schedule.mixing} methods"
         raise InputError(f"{schedule.name} has no spectral gap: {why}")
-    if measured._is_lower_bound:
+    if measured.is_lower_bound:
         warnings.warn(f"{schedule.name}: {LOWER_BOUND}", RuntimeWarning, stacklevel=3)
     return measured.gap_per_round
 

@@ -12,13 +12,15 @@ from typing import Any, NamedTuple, Unpack
 from topokit.analysis.analyzer import lazy_report, threads_for
 from topokit.analysis.baselines import all_reduce_rows
 from topokit.analysis.conditions import UNEQUAL, Designed, conditions, with_shared_rates
-from topokit.analysis.costs import SIMULATED_DIM
+from topokit.analysis.costs import SIMULATED_DIM, diverges_with_failures
 from topokit.analysis.families import NamedRow, design_all, family_of, named_rows, read_items, sizes_for
+from topokit.analysis.fields import Goal, context_of, costs_per_step
 from topokit.analysis.figures import Column, column_with_memory
 from topokit.analysis.figures import columns as all_columns
-from topokit.analysis.goals import Goal, check_goal
+from topokit.analysis.goals import check_goal
+from topokit.analysis.metrics import Metrics
 from topokit.analysis.rates import LOWER_BOUND, RATE
-from topokit.analysis.report import Report
+from topokit.analysis.report import Report, compute_full_report
 from topokit.analysis.table import (
     CONDITIONS,
     FAILURES,
@@ -52,7 +54,7 @@ from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.skew import LabelCounts, LabelCountsLike
 from topokit.skew.counts import unseen_notes
-from topokit.skew.steady import memory_for, notes_on_steps
+from topokit.skew.steady import distance_cell, memory_for, notes_on_steps
 from topokit.system.search import Search, Tell
 from topokit.text.columns import names_rates
 from topokit.text.tables import Mean, weights_differ
@@ -355,7 +357,9 @@ class _Analysis(NamedTuple):
             "bytes_per_node": None if self.size is None else bytes_per_node(schedule, self.size).mean,
         }
         if self.rounds_per_step > 1:
-            cells |= report._per_step | {"bytes_per_step": self.size and self.rounds_per_step * cells["bytes_per_node"]}
+            cells |= costs_per_step(report) | {
+                "bytes_per_step": self.size and self.rounds_per_step * cells["bytes_per_node"]
+            }
         row = Compared(name, cells, report, schedule)
         for column in self.chosen:
             row.cell(column)  # computed now, so that the progress report is true
@@ -363,11 +367,17 @@ class _Analysis(NamedTuple):
 
     def _report(self, name: str, schedule: Schedule, counts: LabelCounts | None) -> Report:
         if self.chosen:
-            report = Report.of(schedule.rule, name=name, seed=self.seed, _label_counts=counts, _memory=self.memory)
-            return report.having(_rounds_per_step=self.rounds_per_step)
+            metrics = Metrics(
+                schedule.rule,
+                seed=self.seed,
+                label_counts=counts,
+                memory=self.memory,
+                rounds_per_step=self.rounds_per_step,
+            )
+            return Report.of(metrics, name=name)
         with threads_for(schedule):
             report = lazy_report(schedule, name, self.seed, counts, self.memory, self.rounds_per_step)
-            return report._completed().having(hash=schedule.content_hash)
+            return compute_full_report(report).having(hash=schedule.content_hash)
 
 
 def _without_failures(schedule: Schedule, report: Report) -> UnderFailures:
@@ -424,7 +434,7 @@ def _notes_on_failures(rows: Sequence[Compared], goal: Goal | None) -> list[str]
     found = [
         (row.schedule.name, row.report.failures)
         for row in rows
-        if row.schedule and row.report and (goal != "training" or row.report._diverges)
+        if row.schedule and row.report and (goal != "training" or diverges_with_failures(row.report))
     ]
     return list(dict.fromkeys(f"{name} {each.pace()}" for name, each in found if each and each.rounds is None))
 
@@ -433,9 +443,13 @@ def _notes_on_estimates(rows: Sequence[Compared], chosen: Sequence[Column]) -> l
     """Name the schedules whose steady distance is rough, because CSV, plots and means over seeds do not mark it."""
     if not _shows_distance(chosen):
         return []
-    rough = list(dict.fromkeys(row.name for row in rows if row.report and isinstance(row.report._distance_cell, Mean)))
+    rough = list(dict.fromkeys(row.name for row in rows if row.report and _has_rough_distance(row.report)))
     note = "may be off by more than 5 %; in JSON, steady_distance_error says by how much"
     return [f"the steady distance of {listed(rough, most=3)} is an estimate, and {note}"] if rough else []
+
+
+def _has_rough_distance(report: Report) -> bool:
+    return isinstance(distance_cell(report.steady_distance, report.steady_distance_error), Mean)
 
 
 def _notes_on_gaps(rows: Sequence[Compared], chosen: Sequence[Column]) -> list[str]:
@@ -443,9 +457,12 @@ def _notes_on_gaps(rows: Sequence[Compared], chosen: Sequence[Column]) -> list[s
     if chosen and all(column.key != "gap_per_round" for column in chosen):
         return []
     reports = [row.report for row in rows if row.report is not None and row.report.period]
-    doubts = ((each.name, LOWER_BOUND if each._is_lower_bound else each._unknown.get(RATE)) for each in reports)
+    doubts = (
+        (each.name, LOWER_BOUND if context_of(each).is_lower_bound else context_of(each).unknown.get(RATE))
+        for each in reports
+    )
     notes = list(dict.fromkeys(f"{name}: {doubt}" for name, doubt in doubts if doubt))
-    counted = [report for report in reports if not report._is_lower_bound]
+    counted = [report for report in reports if not context_of(report).is_lower_bound]
     for one, other in permutations(counted, 2):
         if one.nodes == other.nodes and _is_underrated(one, other):
             notes.append(
@@ -482,7 +499,9 @@ def _shown_columns(
         shown.append(WEIGHTING)
     if any(CONDITIONS.key in row.cells for row in rows):
         shown.append(CONDITIONS)
-    if any(row.report and row.report._is_lower_bound for row in rows):  # tables and plots do not show the notes
+    if any(
+        row.report and context_of(row.report).is_lower_bound for row in rows
+    ):  # tables and plots do not show the notes
         shown = list(map(_as_bound, shown))
     return tuple(dict.fromkeys(shown))
 

@@ -1,8 +1,6 @@
-"""Declare the metrics of a report. Each is a property of a base class of `Report` with the decorator `figure`.
+"""The registry of a report's lines and columns. The functions in `lines` register with the decorator `figure`.
 
-The property computes the metric, its docstring is the glossary entry on the HTML page, and the decorator holds its
-label and columns. Text, JSON, CSV, LaTeX and HTML output are generated from these entries, in the order of their
-definition.
+Text, CSV, LaTeX and HTML output are generated from these entries, in the order of their definition.
 """
 
 from __future__ import annotations
@@ -13,10 +11,10 @@ from math import isfinite
 from typing import Any, NamedTuple, TypeVar
 
 from topokit.skew.memories import with_memory
-from topokit.text.tables import Mean, show
+from topokit.text.tables import Mean
 
 Cell = str | int | float | bool | None
-MethodT = TypeVar("MethodT", bound=Callable[..., Any])
+FunctionT = TypeVar("FunctionT", bound=Callable[[Any], str | None])
 
 
 @dataclass(frozen=True)
@@ -64,36 +62,24 @@ class Column:
 
 
 class Figure(NamedTuple):
-    """A metric that `figure` has registered."""
+    """A line of a report that `figure` has registered."""
 
-    attribute: str
     label: str
-    meaning: str
+    meaning: str  # the glossary entry on the HTML page
     columns: tuple[Column, ...]
-    say: Callable[[Any], str] | None
-
-    def text(self, report: Any) -> str | None:
-        """Return the text that a report prints for this metric, or None if the metric has no value."""
-        value = getattr(report, self.attribute)
-        if value is None or isinstance(value, str):
-            return value
-        if self.say is not None:
-            return self.say(value)
-        return str(value.sentence()) if hasattr(value, "sentence") else show(value)
+    text: Callable[[Any], str | None]  # returns the line for a report, or None if it does not apply
 
 
 FIGURES: list[Figure] = []
 
 
-def figure(label: str, *columns: Column, say: Callable[[Any], str] | None = None) -> Callable[[MethodT], MethodT]:
-    """Return a decorator that registers a property as a metric, with its `label` and its comparison `columns`.
+def figure(label: str, *columns: Column) -> Callable[[FunctionT], FunctionT]:
+    """Return a decorator that registers a function as a line of reports, with its `label` and comparison `columns`."""
 
-    The value is formatted by `say` if given, and otherwise by its own ``sentence`` method if it has one.
-    """
-
-    def register(method: MethodT) -> MethodT:
-        FIGURES.append(Figure(method.__name__, label, " ".join((method.__doc__ or "").split()), columns, say))
-        return method
+    def register(function: FunctionT) -> FunctionT:
+        meaning = " ".join((function.__doc__ or "").split())
+        FIGURES.append(Figure(label, meaning, columns, function))
+        return function
 
     return register
 

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from statistics import fmean
-from typing import Literal, TypeAlias, get_args
+from typing import get_args
 
-from topokit.analysis.costs import Costs
+from topokit.analysis.fields import Goal, ReportFields, context_of
 from topokit.errors import InputError, listed
 from topokit.skew.memories import with_memory
 from topokit.skew.steady import EQUAL, distance_cell
 from topokit.text.answers import GOAL, finite_means, winner
 from topokit.text.tables import Mean, show
-
-Goal: TypeAlias = Literal["agreement", "training"]
 
 AMPLIFY = "single rounds amplify the differences that each step adds"
 
@@ -24,12 +22,12 @@ def check_goal(goal: Goal | None) -> None:
         raise InputError(f"goal must be 'agreement' or 'training', got {goal!r}")
 
 
-def best_for(goal: Goal, reports: Mapping[str, Sequence[Costs]]) -> str:
+def best_for(goal: Goal, reports: Mapping[str, Sequence[ReportFields]]) -> str:
     """Name the schedules with the best measure of a goal. Each name has one report per seed."""
     return _best_for_training(reports) if goal == "training" else _best_for_agreement(reports)
 
 
-def _best_for_agreement(reports: Mapping[str, Sequence[Costs]]) -> str:
+def _best_for_agreement(reports: Mapping[str, Sequence[ReportFields]]) -> str:
     rounds = finite_means({name: [each.rounds_to_agree for each in own] for name, own in reports.items()})
     if not rounds:
         return f"No schedule is known to {GOAL}."
@@ -41,7 +39,7 @@ def _best_for_agreement(reports: Mapping[str, Sequence[Costs]]) -> str:
     return f"{needs} the fewest rounds to {GOAL}: {least:.6g}."
 
 
-def _best_for_training(reports: Mapping[str, Sequence[Costs]]) -> str:
+def _best_for_training(reports: Mapping[str, Sequence[ReportFields]]) -> str:
     unfit = [name for name, own in reports.items() if any(each.amplifies for each in own)]
     left_out = f" Left out, because {AMPLIFY}: {listed(unfit, most=3)}." if unfit else ""
     fit = {name: own for name, own in reports.items() if name not in unfit}
@@ -50,7 +48,8 @@ def _best_for_training(reports: Mapping[str, Sequence[Costs]]) -> str:
         return f"No schedule has a steady distance in training.{left_out}"
     best = min(distances, key=distances.__getitem__)
     errors = {name: fmean(each.steady_distance_error or 0 for each in fit[name]) for name in distances}
-    measure = with_memory("steady distance in training", fit[best][0]._memory, fit[best][0]._rounds_per_step)
+    context = context_of(fit[best][0])
+    measure = with_memory("steady distance in training", context.memory, context.rounds_per_step)
     sentence = winner(distances, measure, "lowest")
     if isinstance(distance_cell(distances[best], errors[best]), Mean):
         sentence += f" ± {errors[best]:.2g}"

@@ -1,43 +1,36 @@
-"""The report on a mixing schedule: its fields and its output formats."""
+"""The report on a mixing schedule: how it is created, and its output formats.
+
+`metrics` computes the numbers, `fields` holds them, and `lines` turns each into text.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from copy import copy
-from dataclasses import asdict, dataclass, field, fields, is_dataclass
+from dataclasses import asdict, dataclass, fields, is_dataclass
 from fractions import Fraction
+from functools import partial
 from html import escape
 from math import inf
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self, TypeVar
 
-from topokit.analysis.costs import Costs
-from topokit.analysis.figures import FIGURES, Figure, column_with_memory, columns
-from topokit.analysis.goals import AMPLIFY, Goal
-from topokit.analysis.node_loss import NodeLoss
+from topokit.analysis.costs import diverges_with_failures
+from topokit.analysis.fields import ReportContext, ReportFields, context_of, costs_per_step, notes_so_far
+from topokit.analysis.figures import Figure, column_with_memory, columns
+from topokit.analysis.goals import AMPLIFY
+from topokit.analysis.lines import FIGURES, describe_steady_distance
+from topokit.analysis.metrics import Metrics
 from topokit.analysis.rates import RoundReport
 from topokit.analysis.structure import Degree
-from topokit.analysis.timeline import Timeline
 from topokit.convergence import FACTOR
-from topokit.convergence.acid import AcidConstants, Resistances
-from topokit.convergence.averaging import AveragingProof
-from topokit.convergence.expectation import Expectation
-from topokit.convergence.failures import UnderFailures
-from topokit.convergence.neighbours import EffectiveNeighbours
-from topokit.convergence.proofs.push_pull import PushPullProof
-from topokit.convergence.proofs.windows import Windows
-from topokit.convergence.transient import MixingTime, Transient
-from topokit.skew import DataDisagreement
+from topokit.kinds import Kind
 from topokit.skew.memories import MEMORY
-from topokit.spectral import Spectrum
+from topokit.system.lazy_fields import unevaluated_fields
 from topokit.text.answers import gap_sentence, gap_words, pace
 from topokit.text.tables import show, to_html
-from topokit.weights.optimal.recheck import Optimality
-
-if TYPE_CHECKING:
-    from topokit.network import Prediction
-    from topokit.trees.proof import TreeProof
 
 __all__ = ["Degree", "Report", "RoundReport", "answer", "main_lines"]
+
+ReportT = TypeVar("ReportT", bound="Report")
 
 NO_DISTANCE = (
     "it is computed for synchronous rounds whose rows sum to 1, with one model per node, up to 5,000 nodes, and "
@@ -61,19 +54,12 @@ THEORY_COLUMNS = {column.key: column for each in FIGURES if each.label in THEORY
 MAIN_FIGURES = [each for each in FIGURES if each.label in ("spectral gap", *FIRST_LINES, *MAIN_LINES)]
 
 
-def _computed() -> Any:
-    """Declare a field that is None by default, and that a report from `Report.of` computes when it is first read.
-
-    A plain default would become a class attribute, and hide the cached property of the same name in the base class.
-    """
-    return field(default_factory=lambda: None)
-
-
 @dataclass(frozen=True, kw_only=True)
-class Report(Costs):
+class Report(ReportFields):
     """The result of `analyze`. A metric is None if it does not exist or was skipped; `notes` gives the reason.
 
-    This is a frozen dataclass. Its base classes compute and describe the fields that are not listed here.
+    This is a frozen dataclass. `topokit.analysis.metrics.Metrics` computes and describes the fields that are not listed
+    here.
 
     Attributes
     ----------
@@ -105,80 +91,68 @@ class Report(Costs):
         For a trace of contacts: its length, and the time and the passes through it that the nodes need to agree.
     """
 
-    name: str = "matrix"
-    nodes: int
-    kind: str
-    copies: int
-    mixing: str
-    period: int | None = None
-    hash: str | None = None
-    symmetric: bool | None
-    doubly_stochastic: bool | None
-    nonnegative: bool | None
-    connected: bool = True
-    weighting: str | None = None
-    optimality: Optimality | None = None
-    seed: int = 0
-    goal: Goal | None = None
-    notes: tuple[str, ...] = ()
-    faults: Mapping[str, str] = field(default_factory=dict)
-    in_degree: Degree = _computed()
-    out_degree: Degree = _computed()
-    slem: float | None = _computed()
-    spectral_gap: float | None = _computed()
-    beta: float | None = _computed()
-    smallest_eigenvalue: float | None = _computed()
-    spectrum: Spectrum | None = _computed()
-    eigenvalues: tuple[float | complex, ...] | None = _computed()
-    rounds: tuple[RoundReport, ...] = field(default_factory=tuple)
-    contraction: float | None = _computed()
-    contraction_per_round: float | None = _computed()
-    gap_per_round: float | None = _computed()
-    expectation: Expectation | None = _computed()
-    failures: UnderFailures | None = _computed()
-    exact_averaging: AveragingProof | None = _computed()
-    exact_after: int | None = _computed()
-    windows: Windows | None = _computed()
-    push_pull: PushPullProof | None = _computed()
-    perron: tuple[float, float] | None = _computed()
-    prediction: Prediction | None = None
-    trees: TreeProof | None = None
-    effective_neighbours: EffectiveNeighbours | None = _computed()
-    steady_distance: float | None = _computed()
-    steady_distance_error: float | None = _computed()
-    amplifies: bool = _computed()
-    mixing_time: MixingTime | None = _computed()
-    worst_case_rounds: int | None = _computed()
-    simulated_rounds: int | None = _computed()
-    messages_per_period: int | None = _computed()
-    messages_per_round: float = _computed()
-    messages_per_node_and_round: float = _computed()
-    messages_to_shrink: float | None = _computed()
-    transient: Transient | None = _computed()
-    fiedler_value: float | None = _computed()
-    resistance: Resistances | None = _computed()
-    acid: AcidConstants | None = _computed()
-    disagreement: DataDisagreement | None = None
-    without: NodeLoss | None = None
-    trace: Timeline | None = None
-    active_nodes: tuple[int, ...] | None = _computed()
+    @classmethod
+    def of(cls, rule: Kind | Metrics, **known: Any) -> Self:
+        """Create a lazy report for a rule, which computes each metric on first access.
+
+        Keyword arguments set attributes of the report directly. Reading `notes` computes all metrics.
+        """
+        metrics = rule if isinstance(rule, Metrics) else Metrics(rule, notes=known.pop("notes", ()))
+        inputs = {name: value for name, value in known.items() if metrics.computes(name) or metrics.has_value(name)}
+        metrics = metrics.with_values(**inputs)
+
+        names = [each.name for each in fields(cls)]
+        values = dict(known)
+        for name in names:
+            if metrics.has_value(name):
+                values[name] = getattr(metrics, name)
+            elif metrics.computes(name):
+                values[name] = partial(getattr, metrics, name)
+        values["notes"] = partial(_compute_all_notes, metrics, names)
+        return _with_source(cls(**values), metrics)
 
     def figures(self) -> dict[str, Any]:
-        """Compute all metrics, and return them by name. Afterwards, `notes` is complete."""
-        found = {each.name: getattr(self, each.name) for each in fields(self)}
-        return found | {"notes": self.notes}
-
-    def _completed(self) -> Report:
-        """Compute all metrics. Unlike a lazy report, the result keeps no mixing matrices in memory."""
-        report = type(self)(**self.figures())
-        kept = ("_memory", "_rounds_per_step", "_is_lower_bound", "_unknown")
-        return report.having(**{key: getattr(self, key) for key in kept if getattr(self, key) != getattr(report, key)})
+        """Compute all metrics, and return them by name."""
+        return {each.name: getattr(self, each.name) for each in fields(self)}
 
     def having(self, **figures: Any) -> Self:
         """Return a copy with some metrics replaced. Unlike `dataclasses.replace`, this computes no other metrics."""
-        changed = copy(self)
-        vars(changed).update(figures)
-        return changed
+        values = self._known_fields() | figures
+        if isinstance(self._source, Metrics):
+            return self.of(self._source, **values)
+        return _with_source(type(self)(**values), self._source)
+
+    def _known_fields(self) -> dict[str, Any]:
+        """Return the fields that need no computation, with the notes so far."""
+        values = unevaluated_fields(self) | {"notes": notes_so_far(self)}
+        if isinstance(self._source, Metrics):
+            for name in values:
+                if self._source.has_value(name):  # it may have been computed for another metric
+                    values[name] = getattr(self._source, name)
+        return {name: value for name, value in values.items() if not isinstance(value, partial)}
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Return the format of all releases: the known fields, and the context and the rule under private names."""
+        state = self._known_fields()
+        for name, value in context_of(self)._asdict().items():
+            state[f"_{name}"] = value
+        if isinstance(self._source, Metrics):
+            state["_rule"] = self._source.rule
+            state["_label_counts"] = self._source.label_counts
+        return state
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        known = {each.name: state[each.name] for each in fields(self) if each.name in state}
+        context = {name: state[f"_{name}"] for name in ReportContext._fields if f"_{name}" in state}
+        source: Metrics | ReportContext = ReportContext(**context)
+        if "_rule" in state:
+            metrics = Metrics(state["_rule"], label_counts=state.get("_label_counts")).with_values(**context)
+            lazy = self.of(metrics, **known)
+            known = unevaluated_fields(lazy)
+            source = lazy._source
+        for name, value in known.items():
+            object.__setattr__(self, name, value)
+        _with_source(self, source)
 
     def to_dict(self) -> dict[str, Any]:
         """Return the report as a JSON-serializable dict. The keys are stable across versions.
@@ -236,8 +210,9 @@ class Report(Costs):
         if (prediction := values.pop("prediction")) is not None:
             values["prediction"] = prediction.to_dict()
         values["failures"] = values["failures"] and values["failures"].to_dict()
-        values |= self._per_step
-        values["memory"] = None if self._memory == MEMORY else self._memory
+        values |= costs_per_step(self)
+        memory = context_of(self).memory
+        values["memory"] = None if memory == MEMORY else memory
         for key in ("disagreement", "without", "failures", "trace", "goal", "memory"):
             if values[key] is None:
                 del values[key]
@@ -267,9 +242,30 @@ class Report(Costs):
         return _lines(self, FIGURES)
 
 
+def _with_source(report: ReportT, source: Metrics | ReportContext) -> ReportT:
+    """Finish a new report by giving it its calculator or its context."""
+    if source != ReportContext():
+        object.__setattr__(report, "_source", source)
+    return report
+
+
+def _compute_all_notes(metrics: Metrics, field_names: Iterable[str]) -> tuple[str, ...]:
+    """Compute all metrics, after which no further note can appear, and return the notes."""
+    for name in field_names:
+        if metrics.computes(name):
+            getattr(metrics, name)
+    return metrics.notes
+
+
+def compute_full_report(report: Report) -> Report:
+    """Compute all metrics of a lazy report. The result keeps no mixing matrices in memory."""
+    full_report = type(report)(**report.figures())
+    return _with_source(full_report, context_of(report))
+
+
 def _lines(report: Report, figures: Iterable[Figure]) -> list[tuple[str, str]]:
     said = ((each.label, each.text(report)) for each in figures)
-    return [(label, text) for label, text in said if text] + [("note", note) for note in report.notes]
+    return [(label, text) for label, text in said if text] + [("note", note) for note in notes_so_far(report)]
 
 
 def grouped_lines(report: Report) -> tuple[list[tuple[str, str]], list[tuple[str, str]]]:
@@ -304,11 +300,12 @@ def rounds_of_answer(report: Report) -> int | None:
 def _training_sentence(report: Report) -> str:
     if report.amplifies:
         return f"{report.name} does not suit training: {AMPLIFY}."
-    if report._diverges:
+    if diverges_with_failures(report):
         return _speed_sentence(report)
-    if report._distance_text is None:
+    distance = describe_steady_distance(report)
+    if distance is None:
         return f"{report.name} has no steady distance in training: {NO_DISTANCE}."
-    return f"{report.name} has a steady distance of {report._distance_text}."
+    return f"{report.name} has a steady distance of {distance}."
 
 
 def _speed_sentence(report: Report) -> str:
@@ -354,7 +351,10 @@ def main_lines(report: Report) -> list[tuple[str, str]]:
 
 def key_figures(r: Report) -> dict[str, str]:
     """Return the metrics that a comparison would show, as a dict from label to text. Missing ones are omitted."""
-    shown = (column_with_memory(column, r._memory, r._rounds_per_step) for column in columns() if not column.of_row)
+    context = context_of(r)
+    shown = (
+        column_with_memory(column, context.memory, context.rounds_per_step) for column in columns() if not column.of_row
+    )
     cells = {column.title or column.heading: column.shown(r) for column in shown}
     return {heading: show(value) for heading, value in cells.items() if value is not None}
 

@@ -13,7 +13,7 @@ from numpy.typing import ArrayLike
 
 import topokit
 from topokit import readers, spectral
-from topokit.analysis.report import Report
+from topokit.analysis.metrics import Metrics
 from topokit.convergence import FACTOR, averaging
 from topokit.convergence.failures import under_failures, with_worst_case
 from topokit.convergence.push_sum import one_sided, worst_case_of_any
@@ -329,10 +329,10 @@ def slem(
     W = _one_matrix(matrix, nodes, weights, keywords)
     if (rule := one_sided([W])) is None:
         return spectral.slem(W)
-    report = Report.of(rule)
-    if report.contraction_per_round is None:
-        raise InputError(report.notes[-1])
-    return report.contraction_per_round
+    metrics = Metrics(rule)
+    if metrics.contraction_per_round is None:
+        raise InputError(metrics.notes[-1])
+    return metrics.contraction_per_round
 
 
 @checks_positions
@@ -428,11 +428,11 @@ def fiedler_value(graph: ScheduleLike, nodes: int | None = None, **keywords: Unp
             numbered = cast(Links, facts.links).graph
         return spectral.fiedler_value(by_names([numbered])[0])
     schedule = as_schedule(graph, nodes, **keywords)
-    report = Report.of(schedule.rule)
-    if report.fiedler_value is None:
-        why = report.notes[-1] if report.notes else "it does not mix along a fixed graph"
+    metrics = Metrics(schedule.rule)
+    if metrics.fiedler_value is None:
+        why = metrics.notes[-1] if metrics.notes else "it does not mix along a fixed graph"
         raise InputError(f"{schedule.name} has no Fiedler value: {why}")
-    return report.fiedler_value
+    return metrics.fiedler_value
 
 
 def _period(schedule: Schedule) -> tuple[Any, int]:

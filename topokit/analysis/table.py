@@ -9,9 +9,9 @@ from functools import cached_property
 from html import escape
 from typing import Any
 
+from topokit.analysis.fields import Goal, context_of
 from topokit.analysis.figures import Cell, Column
 from topokit.analysis.figures import columns as all_columns
-from topokit.analysis.goals import Goal
 from topokit.analysis.report import Report
 from topokit.errors import InputError
 from topokit.schedule import Schedule
@@ -191,12 +191,12 @@ class Comparison:
     @property
     def memory(self) -> float:
         """The memory of the steady distance, which is the same in all rows."""
-        return next((row.report._memory for row in self.compared if row.report), MEMORY)
+        return next((context_of(row.report).memory for row in self.compared if row.report), MEMORY)
 
     @property
     def rounds_per_step(self) -> int:
         """The rounds after each training step, for which the steady distance holds."""
-        return next((row.report._rounds_per_step for row in self.compared if row.report), 1)
+        return next((context_of(row.report).rounds_per_step for row in self.compared if row.report), 1)
 
     def to_csv(self) -> str:
         """Return the rows as CSV, with numbers at full precision."""

@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import topokit
+from topokit.analysis.metrics import Metrics
 from topokit.analysis.node_loss import NodeLoss, remaining_schedule
 from topokit.analysis.report import Report
 from topokit.errors import CheckError, GraphError, InputError, warn_of
@@ -102,7 +103,7 @@ def _with_gap(
         with suppress(InputError):  # one node is left, or the period exceeds the limits of a trace
             given = source.content if isinstance(source.content, Links) else None
             left = remaining_schedule(before, lost, weights, given)
-            gap = Report.of(left.rule).gap_per_round
+            gap = Metrics(left.rule).gap_per_round
             return replace(loss, remaining_gap=gap, remaining_weights=left.origin.weights)
     return loss
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Unpack
 
 import numpy as np
 
+from topokit.analysis.fields import context_of
 from topokit.analysis.rates import RATE
 from topokit.analysis.report import Report
 from topokit.convergence.expectation import expected_eigenvalues
@@ -176,7 +177,7 @@ def _spectrum(schedule: Schedule, report: Report) -> SpectrumOfPeriod | str:
     if report.doubly_stochastic or reversible_eigenvalues(rounds) is not None:
         normal, values = spectrum_per_round(rounds)
     elif report.gap_per_round is None:
-        why = report._unknown.get(RATE, "some weights are negative")
+        why = context_of(report).unknown.get(RATE, "some weights are negative")
         return f"has no known gap: {why}; plot its consensus instead"
     else:
         normal, values = True, reliable_eigenvalues(rounds)
@@ -225,7 +226,7 @@ def draw_spectra(axes: Axes, spectra: Spectra) -> None:
             shown.append(row.spectrum)
         if (gap := row.report.gap_per_round) is not None:
             _mark_gap(axes, y, row, gap)
-            sign = "≥ " if row.report._is_lower_bound else ""
+            sign = "≥ " if context_of(row.report).is_lower_bound else ""
             _add_gap_legend(axes, y, row.colour, f"{sign}{gap:.4g}", size)
     reach = 1.03 * max([1.0, *(np.abs(each.values).max(initial=0.0) for each in shown)])
     periodic = any(each.period > 1 for each in shown)

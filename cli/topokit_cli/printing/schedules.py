@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
-import topokit
 from topokit.errors import listed
 from topokit_cli.printing.output import out
 
@@ -23,9 +22,11 @@ def gap_of(schedule: Schedule | None) -> float | None:
     """Return the spectral gap per round, or None if there is none or the schedule is too large."""
     if schedule is None or schedule.nodes > LARGE:
         return None
-    report = topokit.Report.of(schedule.rule)
-    gap = report.gap_per_round
-    out.notes(schedule.name, () if gap is None else report.notes)  # for example, that only a bound was computed
+    from topokit.analysis.metrics import Metrics
+
+    metrics = Metrics(schedule.rule)
+    gap = metrics.gap_per_round
+    out.notes(schedule.name, () if gap is None else metrics.notes)  # for example, that only a bound was computed
     return gap
 
 

@@ -2,7 +2,7 @@
 
 import json
 import pickle
-from dataclasses import FrozenInstanceError, asdict, dataclass, field, fields, replace
+from dataclasses import FrozenInstanceError, asdict, dataclass, fields, replace
 from functools import cached_property
 from math import cos, pi
 
@@ -14,11 +14,14 @@ from hypothesis import strategies as st
 
 from topokit import Report, ScheduleError, compare, spectral_gap
 from topokit.analysis import analyze, analyzer, comparison, costs, figures, rates
+from topokit.analysis.fields import context_of, notes_so_far
+from topokit.analysis.metrics import Metrics
 from topokit.designer import design, design_graph
 from topokit.errors import ConvergenceError
 from topokit.matrix import MixingMatrix
 from topokit.page import PageEntry, render_page
 from topokit.schedule import Schedule
+from topokit.system.lazy_fields import lazy_field, with_lazy_fields
 
 from support.commands.quick_commands import leave_unpainted
 
@@ -255,32 +258,72 @@ def test_push_sum_and_push_pull_are_told_apart():
 
 
 def test_every_computed_figure_is_a_field_that_is_computed_when_read():
-    public = [name for name in dir(Report) if not name.startswith("_")]
-    computed = {name for name in public if isinstance(getattr(Report, name), cached_property)}
-    of_bases = {name for base in Report.__mro__ for name in public if isinstance(vars(base).get(name), cached_property)}
-    assert computed == of_bases
-    assert computed <= {each.name for each in fields(Report)}
+    computed = {name for name in dir(Metrics) if not name.startswith("_") and Metrics.computes(name)}
+    assert computed == {each.name for each in fields(Report) if each.metadata.get("lazy")} - {"notes"}
     lazy = Report.of(design("hypercube", 16).rule)
-    assert "slem" not in vars(lazy)
+    assert not lazy._source.has_value("slem")
     assert lazy.slem == pytest.approx(0.6)
-    assert "transient" not in vars(lazy)
+    assert not lazy._source.has_value("transient")
 
 
-def test_a_figure_is_added_by_a_property_and_a_field(request, monkeypatch):
-    class Diameter(Report):
+def test_reading_a_metric_changes_neither_the_notes_nor_the_attributes():
+    schedule = design("de-bruijn", 8)
+    lazy = Report.of(schedule.rule)
+    attributes = dict(vars(lazy))
+    notes = lazy.notes
+    assert any("not normal" in note for note in notes)
+    assert lazy.slem is None
+    assert lazy.figures()["notes"] == lazy.notes == notes == analyze(schedule).notes
+    assert vars(lazy) == attributes
+
+
+def test_having_computes_nothing_and_leaves_the_original_unchanged():
+    lazy = Report.of(design("de-bruijn", 8).rule)
+    changed = lazy.having(name="other", gap_per_round=0.25)
+    assert not changed._source.has_value("spectrum")
+    assert (changed.name, changed.spectral_gap, changed.slem) == ("other", 0.25, None)
+    assert (len(notes_so_far(changed)), notes_so_far(lazy)) == (1, ())
+    assert (lazy.name, lazy.spectral_gap) == ("matrix", 1)
+
+
+@pytest.mark.parametrize("create", [analyze, lambda schedule: Report.of(schedule.rule)])
+def test_having_refuses_an_unknown_field(create):
+    with pytest.raises(TypeError, match="gap_per_rund"):
+        create(design("ring", 4)).having(gap_per_rund=0)
+
+
+@pytest.mark.parametrize("columns", [None, ["gap"]])
+def test_a_pickled_report_keeps_its_context_and_stays_lazy(columns):
+    report = compare("ring", 6, columns=columns, memory=0.5).compared[0].report
+    loaded = pickle.loads(pickle.dumps(report))
+    assert context_of(loaded).memory == 0.5
+    if columns:
+        assert loaded._source.has_value("gap_per_round")
+        assert not loaded._source.has_value("transient")
+    assert loaded == report
+    assert str(loaded) == str(report)
+
+
+def test_a_metric_is_added_by_a_property_a_field_and_a_line(request, monkeypatch):
+    class WithDiameter(Metrics):
         @cached_property
-        @figures.figure("diameter", figures.Column("diameter", "diameter", "$D$"))
         def diameter(self) -> int:
-            """Longest of the shortest paths."""
             return nx.diameter(nx.from_numpy_array(self._cycle[0].to_dense()))
 
+    @with_lazy_fields
     @dataclass(frozen=True, kw_only=True)
-    class Longer(Diameter):
-        diameter: int = field(default_factory=int)
+    class Longer(Report):
+        diameter: int | None = lazy_field(default=None)
+
+    @figures.figure("diameter", figures.Column("diameter", "diameter", "$D$"))
+    def describe_diameter(report):
+        """Longest of the shortest paths."""
+        return str(report.diameter)
 
     leave_unpainted(monkeypatch)
-    monkeypatch.setattr(analyzer, "Report", Longer)
-    monkeypatch.setattr(comparison, "Report", Longer)
+    for module in (analyzer, comparison):
+        monkeypatch.setattr(module, "Metrics", WithDiameter)
+        monkeypatch.setattr(module, "Report", Longer)
     request.addfinalizer(figures.FIGURES.pop)
     schedule = design("ring", 9)
     report = analyze(schedule)

@@ -60,8 +60,10 @@ class ComparisonResult(TableResult):
         self._note_rows()
 
     def _note_rows(self) -> None:
+        from topokit.analysis.fields import notes_so_far
+
         for row in self.table.compared:
-            for note in () if self.swept or row.report is None else row.report.notes:
+            for note in () if self.swept or row.report is None else notes_so_far(row.report):
                 if f"{row.name}: {note}" not in self.table.left_out:
                     out.note(f"{row.name}: {note}")
 

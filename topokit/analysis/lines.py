@@ -1,0 +1,533 @@
+"""The text of a report: one function for each line, in the order in which the lines are printed.
+
+A function returns None if its line does not apply. Its docstring is the explanation that users read on the HTML page.
+"""
+
+# ruff: noqa: D401  # the docstrings are glossary entries
+
+from __future__ import annotations
+
+from dataclasses import replace
+from decimal import Decimal
+from typing import TYPE_CHECKING, Protocol
+
+from topokit.analysis.fields import ReportFields, context_of, costs_per_step
+from topokit.analysis.figures import FIGURES, Column, figure
+from topokit.analysis.node_loss import NodeLoss
+from topokit.analysis.rates import LISTED, has_long_run_rate
+from topokit.convergence import FACTOR
+from topokit.convergence.stability import MIXED_THRESHOLD
+from topokit.errors import count, factor
+from topokit.skew.memories import with_memory
+from topokit.skew.steady import distance_cell
+from topokit.text.tables import Mean
+
+if TYPE_CHECKING:
+    from topokit.trees.proof import TreeBounds
+
+__all__ = ["FIGURES", "describe_steady_distance"]  # this module fills the list
+
+GAP_TOLERANCE = 1e-5  # smaller differences are not printed; for bounds, it is relative to the spectral gap
+
+
+class _HasSentence(Protocol):
+    def sentence(self) -> str: ...
+
+
+def _sentence_or_none(metric: _HasSentence | None) -> str | None:
+    return None if metric is None else metric.sentence()
+
+
+def _repaired_loss(report: ReportFields) -> NodeLoss | None:
+    """Return the loss of nodes, if the weights were repaired afterwards as in training."""
+    if report.without and report.without.is_repaired:
+        return report.without
+    return None
+
+
+def _tree_bounds(report: ReportFields) -> TreeBounds | None:
+    return None if report.trees is None else report.trees.bounds
+
+
+def _error_target_phrase(report: ReportFields) -> str:
+    if report.failures is None:
+        return f"to reduce the error {FACTOR}-fold"
+    return f"to reduce the error {FACTOR}-fold from random values"
+
+
+@figure("lost nodes")
+def _describe_lost_nodes(report: ReportFields) -> str | None:
+    """Whether every surviving node still reaches every other over the links that the schedule had."""
+    loss = _repaired_loss(report)
+    return None if loss is None else loss.sentence()
+
+
+@figure("added links")
+def _describe_added_links(report: ReportFields) -> str | None:
+    """Links that the trainer's new weights use to bypass the lost nodes. All metrics assume that they exist."""
+    loss = _repaired_loss(report)
+    return None if loss is None else loss.links_text()
+
+
+@figure("remaining links")
+def _describe_remaining_links(report: ReportFields) -> str | None:
+    """The spectral gap of the survivors without any added link."""
+    loss = _repaired_loss(report)
+    return None if loss is None else loss.gap_text()
+
+
+@figure("nodes")
+def _describe_nodes(report: ReportFields) -> str:
+    """Number n of workers that mix their parameters."""
+    return str(report.nodes)
+
+
+@figure("active nodes")
+def _describe_active_nodes(report: ReportFields) -> str | None:
+    """Number k of nodes that train in a round of TELEPORTATION. They are drawn at random, and only they mix."""
+    if report.active_nodes is None:
+        return None
+    team_sizes = " + ".join(map(str, report.active_nodes))
+    text = f"{team_sizes} of {report.nodes} in each round"
+    if len(report.active_nodes) > 1:
+        text += ", in separate teams"
+    return text
+
+
+@figure("weights", Column("symmetric", "symmetric", "symmetric", last=True))
+def _describe_weights(report: ReportFields) -> str:
+    """W[i, j] is the weight that node i gives to the value from node j. Symmetric means W[i, j] = W[j, i].
+
+    Doubly stochastic means that all rows and columns of W sum to one, so mixing preserves the average of the nodes.
+    """
+    has_declared_sums = report.mixing != "doubly-stochastic" or report.doubly_stochastic
+    properties = {
+        report.mixing.replace("-stochastic", " stochastic"): has_declared_sums,
+        "nonnegative": report.nonnegative,
+        "symmetric": report.symmetric,
+    }
+    if not report.connected and not report.without:
+        properties["connected"] = False
+    words = []
+    for name, holds in properties.items():
+        if holds:
+            words.append(name)
+        elif holds is not None:
+            words.append(f"not {name}")
+    text = ", ".join(words).replace("not nonnegative", "some negative")
+    if not report.weighting:
+        return text
+    if _repaired_loss(report):
+        return f"{report.weighting} before the loss, then repaired: {text}"
+    return f"{report.weighting}: {text}"
+
+
+@figure("copies")
+def _describe_copies(report: ReportFields) -> str | None:
+    """Number of state vectors that every node keeps and mixes. The first one holds the result."""
+    if report.copies > 1:
+        return f"{report.copies} states per node"
+    return None
+
+
+@figure("peers per node", Column("max_degree", "degree", "degree", "out_degree.max"))
+def _describe_peers(report: ReportFields) -> str:
+    """Largest in-degree and out-degree in a round, without self-loops."""
+    return f"at most {report.in_degree.words()} in, {report.out_degree.words()} out"
+
+
+@figure("period", Column("period", "period", r"$\tau$"))
+def _describe_period(report: ReportFields) -> str | None:
+    """Number τ of rounds after which the schedule repeats."""
+    return None if report.period is None else count(report.period, "round")
+
+
+@figure("rounds")
+def _describe_random_rounds(report: ReportFields) -> str | None:
+    """Rounds are sampled from a seed that all nodes share."""
+    if report.period is None:
+        return f"random ({report.kind})"
+    return None
+
+
+@figure("trace")
+def _describe_trace(report: ReportFields) -> str | None:
+    """The length of the trace of contacts from which the schedule was made."""
+    return _sentence_or_none(report.trace)
+
+
+@figure("spectral gap", Column("gap_per_round", "gap/round", "gap", title="spectral gap per round"))
+def _describe_gap(report: ReportFields) -> str | None:
+    """How fast the nodes agree, from 0 (never) to 1 (exactly, after one or more rounds).
+
+    For one symmetric matrix W, it is the fraction of the consensus error that a round removes in the worst case:
+    1 - SLEM, where the SLEM is the second largest eigenvalue modulus of W. For other schedules, it is that rate per
+    round in the long run, and a single round may remove nothing.
+    """
+    gap = report.gap_per_round
+    if gap is None:
+        return None
+    if report.period is None:
+        return f"{gap:.4g} per round, in expectation"
+    if report.slem is not None and report.beta is not None:
+        return f"{gap:.4g} (SLEM {factor(report.slem)}, beta {factor(report.beta)})"
+    if has_long_run_rate(report):
+        return f"{gap:.4g} per round, in the long run"
+    gap_of_one_period = 1 - (report.contraction_per_round or 0)
+    if gap > gap_of_one_period + GAP_TOLERANCE and not context_of(report).is_lower_bound:
+        return f"{gap:.4g} per round, on average until the error is {FACTOR} times smaller"
+    return f"{gap:.4g} per round"
+
+
+@figure("beta")
+def _describe_beta(report: ReportFields) -> str | None:
+    """||W - J||, the worst-case factor by which one round multiplies the consensus error."""
+    if report.beta is None or report.slem is not None:
+        return None
+    return f"{factor(report.beta)} (not normal: no reliable SLEM)"
+
+
+@figure("smallest eigenvalue")
+def _describe_smallest_eigenvalue(report: ReportFields) -> str | None:
+    """The smallest eigenvalue of W. The closer it is to -1, the lower the learning rate must be in training."""
+    value = report.smallest_eigenvalue
+    if value is None:
+        return None
+    text = f"{round(value, 4) + 0.0:g}"  # the sum turns -0 into 0
+    if not report.symmetric and any(eigenvalue.imag for eigenvalue in report.eigenvalues or ()):
+        text += " (real part)"
+    if value < MIXED_THRESHOLD:
+        text += ", which limits the learning rate"
+    return text
+
+
+@figure("beta of each round")
+def _describe_beta_of_each_round(report: ReportFields) -> str | None:
+    """||W - J|| of each round of a period."""
+    betas = [factor(each.beta) for each in report.rounds if each.beta is not None]
+    if report.period == 1 or not betas:
+        return None
+    if len(set(betas)) == 1:
+        return f"{betas[0]} in every round"
+    text = ", ".join(betas[:LISTED])
+    if len(betas) > LISTED:
+        text += f", ... ({len(betas)} rounds)"
+    return text
+
+
+@figure("optimal weights")
+def _describe_optimality(report: ReportFields) -> str | None:
+    """What the certificate in the file proves about the weights. The certificate is verified again here."""
+    return _sentence_or_none(report.optimality)
+
+
+@figure("bounds")
+def _describe_spectrum_bounds(report: ReportFields) -> str | None:
+    """Lower and upper bound from an iterative eigensolver."""
+    spectrum = report.spectrum
+    if spectrum and spectrum.bounds.width > GAP_TOLERANCE * max(1 - spectrum.beta, GAP_TOLERANCE):
+        return spectrum.sentence()
+    return None
+
+
+@figure("contraction", Column("contraction", "contraction", "contraction"))
+def _describe_contraction(report: ReportFields) -> str | None:
+    """Worst-case factor by which the consensus error is multiplied: 0 means exact averaging, 1 means no progress.
+
+    Per period, it is the norm ||W(τ-1) ... W(0) - J||. Per round, it is the τ-th root of that norm.
+    """
+    if report.period is None or report.contraction is None or report.contraction_per_round is None:
+        return None
+    text = f"{factor(report.contraction_per_round)} per round"
+    if has_long_run_rate(report):
+        text += " in the long run"
+    if report.contraction_per_round and not 1e-299 < report.contraction < 1e299:  # beyond the range of floats
+        return f"{Decimal(report.contraction_per_round) ** report.period:.4g} per period, {text}"
+    if report.period == 1:
+        return text
+    return f"{factor(report.contraction)} per period, {text}"
+
+
+@figure("expected contraction")
+def _describe_expected_contraction(report: ReportFields) -> str | None:
+    """Largest eigenvalue of E[WᵀW] - J.
+
+    A random round multiplies the expected squared consensus error by at most this factor.
+    """
+    return _sentence_or_none(report.expectation)
+
+
+@figure(
+    "expected rounds",
+    Column("expected_rounds", "1000x, expected", "expected rounds", "failures.rounds", title="expected rounds"),
+    Column("rounds_margin", "margin", "margin", "failures.margin", title="95% margin of the simulated rounds"),
+)
+def _describe_expected_rounds(report: ReportFields) -> str | None:
+    """Rounds until the root of the expected squared error is 1000 times smaller, if links or nodes fail."""
+    return _sentence_or_none(report.failures)
+
+
+@figure("drift", Column("drift", "drift", "drift of the mean", "failures.drift"))
+def _describe_drift(report: ReportFields) -> str | None:
+    """How far lost messages move the mean of the nodes (root mean square). Symmetric rounds preserve it."""
+    return None if report.failures is None else report.failures.drift_sentence()
+
+
+@figure("exact averaging", Column("exact_averaging", "exact", "exact", "_exactness", title="exact averaging"))
+def _describe_exact_averaging(report: ReportFields) -> str | None:
+    """Whether the product of the rounds of one period is J, the matrix whose entries are all 1/n.
+
+    If so, every node holds the exact average after each period. "Proved" means verified in exact arithmetic. If the
+    product is not J, the report names an entry that differs.
+    """
+    proof = report.exact_averaging
+    if proof is None:
+        return None
+    if proof.status == "false" and report.exact_after is not None:
+        return f"exact after {count(report.exact_after, 'round')}, proved (not after a period: {proof.sentence()})"
+    return replace(proof, period=report.exact_after or proof.period).sentence()
+
+
+@figure("from any start round")
+def _describe_worst_start_round(report: ReportFields) -> str | None:
+    """How well the schedule averages if it starts at any round of the period, not only at round 0."""
+    return _sentence_or_none(report.windows)
+
+
+@figure("push-pull")
+def _describe_push_pull(report: ReportFields) -> str | None:
+    """Rounds until parameters have spread down the tree (pull) and gradients are summed at its root (push)."""
+    return _sentence_or_none(report.push_pull)
+
+
+@figure("push-sum weights")
+def _describe_push_sum_weights(report: ReportFields) -> str | None:
+    """Range of the limiting weights that push-sum divides by, at the end of a period."""
+    if report.perron is None:
+        return None
+    smallest, largest = report.perron
+    return f"{smallest:.4g} to {largest:.4g} in the limit (n times the Perron vector)"
+
+
+@figure("trees")
+def _describe_trees(report: ReportFields) -> str | None:
+    """Each spanning tree sums one share of the vector at its root, and sends the sum back to all nodes."""
+    return _sentence_or_none(report.trees)
+
+
+@figure("lower bound")
+def _describe_tree_bound(report: ReportFields) -> str | None:
+    """Predicted time on the network that the trees were designed for, and the lower bound that the file proves."""
+    return _sentence_or_none(_tree_bounds(report))
+
+
+@figure("bound from cuts")
+def _describe_cut_bound(report: ReportFields) -> str | None:
+    """Time that one vector needs to cross the narrowest network cut that was found."""
+    bounds = _tree_bounds(report)
+    return None if bounds is None else bounds.cut_sentence()
+
+
+@figure("bottleneck")
+def _describe_bottleneck(report: ReportFields) -> str | None:
+    """The part of the network that limits the trees, and the time that doubling its bandwidth would save."""
+    bounds = _tree_bounds(report)
+    return None if bounds is None else bounds.bottleneck.sentence()
+
+
+@figure(
+    "effective neighbours",
+    Column(
+        "effective_neighbours",
+        "eff. neighbours",
+        "$n_W(0.99)$",
+        "effective_neighbours.value",
+        title="effective neighbours",
+    ),
+)
+def _describe_effective_neighbours(report: ReportFields) -> str | None:
+    """The number of nodes over which gradient noise is effectively averaged. Older noise counts less.
+
+    It ranges from 1 (an isolated node) to n (exact averaging in every round).
+    """
+    return _sentence_or_none(report.effective_neighbours)
+
+
+@figure(
+    "steady distance",
+    Column("steady_distance", "steady distance", "steady distance", last=True, marked="_distance_cell"),
+)
+def describe_steady_distance(report: ReportFields) -> str | None:
+    """How far apart the nodes' models stay in training, from 0 (complete graph) to 1 (no communication).
+
+    It combines the effects of gradient noise and of different data: the worst differences, or those of the label
+    counts. A lower value predicts a lower loss of the nodes' own models, but values within 10 % count as equal.
+    A value with ± is an estimate that may be off by more than 5 %. There is none for push-sum, asynchronous
+    pairs, schedules that diverge, over 5,000 nodes, and very long or dense periods.
+    """
+    cell = distance_cell(report.steady_distance, report.steady_distance_error)
+    if cell is None:
+        return None
+    number = str(cell) if isinstance(cell, Mean) else f"{cell:.3g}"
+    context = context_of(report)
+    return f"{with_memory(number, context.memory, context.rounds_per_step)} in training (0 is best, 1 never mixes)"
+
+
+@figure("effective mixing time")
+def _describe_mixing_time(report: ReportFields) -> str | None:
+    """The ratio τ/p, where τ rounds multiply the squared consensus error by at most 1 - p.
+
+    This is how the schedule enters the convergence bounds of decentralized SGD.
+    """
+    if report.mixing_time is None:
+        return None
+    return report.mixing_time.sentence().removeprefix("effective mixing time ")
+
+
+@figure(
+    f"rounds to shrink {FACTOR}x",
+    Column("worst_case_rounds", "1000x, worst", "rounds, worst", title="rounds for 1000x less error, worst case"),
+    Column("simulated_rounds", "1000x, simulated", "rounds, simulated", title="rounds for 1000x less error, simulated"),
+)
+def _describe_rounds_to_shrink(report: ReportFields) -> str | None:
+    """Rounds needed to reduce the consensus error 1000-fold.
+
+    The worst case holds for all initial values; the simulation starts from random values.
+    """
+    worst = report.worst_case_rounds
+    simulated = report.simulated_rounds
+    if report.failures is not None or (worst is None and simulated is None):
+        return None
+    parts = []
+    if report.period is not None:
+        parts.append("unknown in the worst case" if worst is None else f"{worst} in the worst case")
+    if simulated is not None:
+        parts.append(f"{simulated} simulated")
+    return ", ".join(parts)
+
+
+@figure("worst case")
+def _describe_worst_case_with_failures(report: ReportFields) -> str | None:
+    """Rounds that the worst initial values need with failures. Schedules without failures use this measure."""
+    if report.failures and report.failures.worst_case:
+        return report.failures.pace()
+    return None
+
+
+@figure("time to agree")
+def _describe_time_to_agree(report: ReportFields) -> str | None:
+    """The rounds that reduce the consensus error 1000-fold, as time and as passes through the trace."""
+    return None if report.trace is None else report.trace.verdict()
+
+
+@figure(
+    "messages",
+    Column("messages_per_node_and_round", "messages/node", "messages/node", title="messages per node and round"),
+    Column(
+        "messages_to_shrink",
+        "1000x, messages",
+        "messages to consensus",
+        title="messages for 1000x less error, busiest node",
+    ),
+    Column("bytes_per_node", "bytes/node", "bytes", of_row=True),
+)
+def _describe_messages(report: ReportFields) -> str:
+    """Number of parameter vectors sent from one node to another."""
+    text = f"{report.messages_per_round:.6g} per round, {report.messages_per_node_and_round:.4g} per node per round"
+    if report.messages_to_shrink is not None:
+        text += f"; the busiest node sends {report.messages_to_shrink:.6g} {_error_target_phrase(report)}"
+    return text
+
+
+@figure(
+    "seconds",
+    Column("seconds_per_round", "s/round", "s/round", "prediction.round.seconds", title="seconds per round"),
+    Column(
+        "seconds_to_shrink",
+        "1000x in s",
+        "s to consensus",
+        "prediction.consensus.seconds",
+        title="seconds for 1000x less error",
+    ),
+)
+def _describe_seconds(report: ReportFields) -> str | None:
+    """Communication time predicted from the network's links: per round, and to reduce the error 1000-fold."""
+    if report.prediction is None:
+        return None
+    text = f"{report.prediction.round.seconds:.4g} per round"
+    seconds_to_agree = report.prediction.consensus.seconds
+    if seconds_to_agree is not None:
+        text += f", {seconds_to_agree:.4g} {_error_target_phrase(report)}"
+    return text
+
+
+@figure("per step")
+def _describe_costs_per_step(report: ReportFields) -> str | None:
+    """The communication of a training step that has several rounds."""
+    units = {"rounds_per_step": "rounds", "messages_per_step": "messages per node", "seconds_per_step": "s"}
+    parts = [f"{value:.4g} {units[key]}" for key, value in costs_per_step(report).items()]
+    return ", ".join(parts) or None
+
+
+@figure("disagreement")
+def _describe_disagreement(report: ReportFields) -> str | None:
+    """Squared distance between a node's model and the mean at which D-SGD settles, given the nodes' label counts.
+
+    It is predicted for a quadratic loss, and divided by the squared learning rate. Use it to rank schedules.
+    """
+    return _sentence_or_none(report.disagreement)
+
+
+@figure(
+    "transient iterations",
+    Column(
+        "transient_iid",
+        "transient",
+        r"$T_\mathrm{iid}$",
+        "transient.iid",
+        title="transient iterations, i.i.d. data",
+    ),
+    Column(
+        "transient_non_iid",
+        "non-i.i.d.",
+        r"$T_\mathrm{non-iid}$",
+        "transient.non_iid",
+        title="transient iterations, non-i.i.d. data",
+    ),
+)
+def _describe_transient_iterations(report: ReportFields) -> str | None:
+    """Number of iterations of decentralized SGD after which the topology no longer slows convergence.
+
+    This is a theoretical bound with given constants (1 by default), not a prediction. The bound is looser for
+    schedules that are analysed over several rounds (τ > 1), so compare such schedules only with each other.
+    """
+    return _sentence_or_none(report.transient)
+
+
+@figure("Fiedler value")
+def _describe_fiedler_value(report: ReportFields) -> str | None:
+    """Second smallest Laplacian eigenvalue of the union of all rounds' graphs. Larger means better connected."""
+    if report.fiedler_value is None:
+        return None
+    text = f"{report.fiedler_value:.4g}"
+    if report.period != 1:
+        text += " (union of all rounds)"
+    return text
+
+
+@figure("resistance")
+def _describe_resistance(report: ReportFields) -> str | None:
+    """Effective resistance between the two ends of an edge, with every edge a unit resistor. A bridge has 1."""
+    return None if report.resistance is None else report.resistance.sentence
+
+
+@figure("A2CiD2")
+def _describe_acid_constants(report: ReportFields) -> str | None:
+    """The constants chi1 and chi2, and the resulting parameters of the asynchronous algorithm A²CiD².
+
+    They belong to the Laplacian in which each edge is weighted by its rate of averaging: chi1 is the inverse of its
+    second smallest eigenvalue, and chi2 is half the largest effective resistance of an edge.
+    """
+    if report.acid is None:
+        return None
+    return f"with edges weighted by their rates, {report.acid.sentence()}"

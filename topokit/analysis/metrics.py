@@ -1,0 +1,56 @@
+"""The calculator behind a report. `structure`, `rates` and `costs` each define a part of its metrics."""
+
+from __future__ import annotations
+
+from copy import copy
+from functools import cached_property
+from typing import Any, Self
+
+from topokit.analysis.costs import Costs
+
+
+class Metrics(Costs):
+    """Computes each metric of a schedule's rule when it is first read. `Report` describes the metrics.
+
+    Parameters
+    ----------
+    rule : Kind
+        The ``rule`` of a schedule.
+    seed : int
+        Seed of the simulated consensus.
+    notes : sequence of str
+        The first notes.
+    label_counts, memory, rounds_per_step
+        The arguments of the steady distance. The counts are in the order of the nodes.
+
+    Attributes
+    ----------
+    notes : tuple of str
+        A log, to which a computation adds the reason if its metric is missing or inexact.
+    is_lower_bound : bool
+        Whether the gap that was computed may be too small.
+    unknown : mapping
+        The note on each computation that did not converge, by the subject of the note.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> round(Metrics(design("hypercube", 16).rule).gap_per_round, 12)
+    0.4
+    """
+
+    @classmethod
+    def computes(cls, name: str) -> bool:
+        """Return whether `name` is a metric that is computed on first access."""
+        return isinstance(getattr(cls, name, None), cached_property)
+
+    def has_value(self, name: str) -> bool:
+        """Return whether `name` is an input, or a metric that has been computed."""
+        return name in vars(self)
+
+    def with_values(self, **values: Any) -> Self:
+        """Return a copy with some inputs or metrics replaced. The metrics that it has yet to compute use them."""
+        changed = copy(self)
+        for name, value in values.items():
+            setattr(changed, name, value)
+        return changed
