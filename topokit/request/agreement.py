@@ -38,6 +38,7 @@ from topokit.request.ranking import (
     described,
     is_plain,
     misfit,
+    with_deferred_schedule,
 )
 from topokit.schedule import Schedule
 from topokit.spectral import DENSE_LIMIT, centred, iterative_norm
@@ -77,8 +78,7 @@ class Agreement(Judge):
         self.found.append(candidate)
         self.found.sort(key=self.sort_key)
         if self.request.form.is_free and self.request.nodes > MAX_KEPT:
-            for loser in self.found[1:]:
-                loser._release_schedule()
+            self.found[1:] = [with_deferred_schedule(loser) for loser in self.found[1:]]
 
     def ranking(self) -> Recommendation:
         """Rank the candidates that were added."""

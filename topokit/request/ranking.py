@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from copy import copy
 from dataclasses import dataclass, field, fields, replace
 from functools import partial
 from html import escape
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 from topokit.convergence import FACTOR
 from topokit.convergence.failures import UnderFailures
@@ -18,6 +17,7 @@ from topokit.learned.exact_mean.rounds import TREE_MEAN
 from topokit.request.settings import INT8_SHARE
 from topokit.schedule import Schedule
 from topokit.skew.steady import distance_cell
+from topokit.system.lazy_fields import lazy_field, unevaluated_fields, with_lazy_fields
 from topokit.system.search import ENDINGS
 from topokit.text.tables import Mean, to_html
 from topokit.topologies.tree_packing import TREE_PACKING
@@ -30,6 +30,7 @@ DRAWN = 20  # number of rounds that are sampled to measure a random schedule
 SHOWN = 8  # number of candidates that a notebook displays
 
 
+@with_lazy_fields
 @dataclass(frozen=True)
 class Candidate:
     """One topology in a ranking, with its metrics.
@@ -71,7 +72,7 @@ class Candidate:
     parameters: Mapping[str, Any]
     ranked: bool
     why: str
-    schedule: Schedule | None = field(default=None, repr=False)
+    schedule: Schedule | None = lazy_field(default=None, repr=False)
     period: int | None = None
     max_degree: int | None = None
     rounds: int | None = None
@@ -84,7 +85,7 @@ class Candidate:
     steady_distance: float | None = None
     messages_per_round: float | None = None
     steady_distance_error: float | None = None
-    settings: Mapping[str, Any] = field(default_factory=dict, repr=False)
+    settings: Mapping[str, Any] = lazy_field(default_factory=dict, repr=False)
     is_cut_short: bool = field(default=False, repr=False)
     is_bound: bool = field(default=False, repr=False)
 
@@ -94,24 +95,20 @@ class Candidate:
 
     def edited(self, edit: Callable[[Schedule], Schedule]) -> Candidate:
         """Return the candidate with an edited schedule, without building a schedule that was released."""
-        found, kept = copy(self), vars(self)["schedule"]
-        if kept is not None:
-            vars(found)["schedule"] = partial(_edited, edit, kept) if isinstance(kept, partial) else edit(kept)
-        return found
+        values = unevaluated_fields(self)
+        schedule = values["schedule"]
+        if isinstance(schedule, partial):
+            values["schedule"] = partial(_edited, edit, schedule)
+        elif schedule is not None:
+            values["schedule"] = edit(schedule)
+        return type(self)(**values)
 
-    def _release_schedule(self) -> None:
-        """Free the memory of the schedule; `__getattribute__` builds it again on demand."""
-        kept = vars(self)["schedule"]
-        # Searched sequences and packed trees cannot be designed from a name and parameters alone.
-        if isinstance(kept, Schedule) and self.name not in (LEARNED, TREE_PACKING):
-            vars(self)["schedule"] = partial(design, self.name, kept.nodes, **self.parameters)
+    def __getstate__(self) -> dict[str, Any]:
+        return unevaluated_fields(self)
 
-    if not TYPE_CHECKING:  # if type checkers saw `__getattribute__`, they would accept any attribute name
-
-        def __getattribute__(self, name: str) -> Any:
-            if name in ("schedule", "settings") and isinstance(build := vars(self)[name], partial):
-                vars(self)[name] = build()
-            return super().__getattribute__(name)
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        for name, value in state.items():
+            object.__setattr__(self, name, value)
 
     @property
     def label(self) -> str:
@@ -141,7 +138,19 @@ class Candidate:
         return found | {"parameters": dict(self.parameters)}
 
 
+def with_deferred_schedule(candidate: Candidate) -> Candidate:
+    """Return a copy that saves memory by designing its schedule again on first access, if that is possible."""
+    values = unevaluated_fields(candidate)
+    schedule = values["schedule"]
+    # Searched sequences and packed trees cannot be designed from a name and parameters alone.
+    if not isinstance(schedule, Schedule) or candidate.name in (LEARNED, TREE_PACKING):
+        return candidate
+    values["schedule"] = partial(design, candidate.name, schedule.nodes, **candidate.parameters)
+    return Candidate(**values)
+
+
 def _edited(edit: Callable[[Schedule], Schedule], build: Callable[[], Schedule]) -> Schedule:
+    """Build a schedule and edit it. Pickled candidates refer to this function by name."""
     return edit(build())
 
 

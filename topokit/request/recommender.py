@@ -293,6 +293,7 @@ def rank(request: Request) -> Recommendation:
             why = source.obstacle(request)
             for candidate in [Candidate(source.name, {}, False, why)] if why else source.candidates(judge):
                 judge.add(candidate)
+                del candidate  # free the schedule of a loser before the next one is built
     if request.form.task is Task.EXACT_MEAN:
         return judge.ranking()
     return replace(judge.ranking(), exact_mean=exact_mean_reference(request))
