@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterable
 from functools import wraps
 from numbers import Real
 from os import PathLike
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, NamedTuple, ParamSpec, TypeVar
 
 import networkx as nx
 
@@ -23,15 +23,28 @@ P = ParamSpec("P")
 ResultT = TypeVar("ResultT")
 
 SCHEDULES: Any = str | PathLike | Schedule | nx.Graph
-# Annotations, with their meaning in words and the test of a value. Classes of higher layers are known only by name.
-EXPECTED: dict[str, tuple[str, Callable[[Any], bool]]] = {
-    "None": ("", lambda value: value is None),
-    "int": ("an integer", lambda value: hasattr(value, "__index__") and not getattr(value, "ndim", 0)),
-    "float": ("a number", lambda value: hasattr(value, "__float__")),
-    "str": ("a string", lambda value: isinstance(value, str)),
-    "WeightsLike": ("a string or a function", lambda value: isinstance(value, str) or is_function(value)),
-    "Iterable[int]": ("several", lambda value: isinstance(value, Iterable) and not isinstance(value, SCHEDULES)),
-    "GraphLike": ("a graph", lambda value: not isinstance(value, Real | str | Schedule) and not _is(value, "Network")),
+
+
+class _TypeCheck(NamedTuple):
+    """How an error message describes a type, and the test of whether a value has it."""
+
+    description: str
+    accepts: Callable[[Any], bool]
+
+
+# The check for each annotation. Classes of higher layers are known only by name.
+EXPECTED = {
+    "None": _TypeCheck("", lambda value: value is None),
+    "int": _TypeCheck("an integer", lambda value: hasattr(value, "__index__") and not getattr(value, "ndim", 0)),
+    "float": _TypeCheck("a number", lambda value: hasattr(value, "__float__")),
+    "str": _TypeCheck("a string", lambda value: isinstance(value, str)),
+    "WeightsLike": _TypeCheck("a string or a function", lambda value: isinstance(value, str) or is_function(value)),
+    "Iterable[int]": _TypeCheck(
+        "several", lambda value: isinstance(value, Iterable) and not isinstance(value, SCHEDULES)
+    ),
+    "GraphLike": _TypeCheck(
+        "a graph", lambda value: not isinstance(value, Real | str | Schedule) and not _is(value, "Network")
+    ),
 }
 CLASSES = ("Schedule", "Network", "Limits", "Comparison", "WeightProblem", "TrainConfig")
 NO_INPUTS = ("Network", "Limits", "TrainConfig", "Module", "Optimizer")  # often passed beside a schedule or a table
@@ -41,24 +54,33 @@ SUBJECTS = {"nodes": "the number of nodes", "what": "the schedule"}
 def checks_positions(function: Callable[P, ResultT]) -> Callable[P, ResultT]:
     """Check the arguments that may be passed by position against their annotations, and make NumPy's numbers plain."""
     parameters = inspect.signature(function).parameters
-    places = {name: each.annotation for name, each in parameters.items() if each.kind is each.POSITIONAL_OR_KEYWORD}
-    call = f"{function.__name__}({', '.join(places)})"
-    # A file or a frame is often passed in place of a network, also by keyword.
-    expected = places | {name: each.annotation for name, each in parameters.items() if name == "network"}
+    positional = {name: each.annotation for name, each in parameters.items() if each.kind is each.POSITIONAL_OR_KEYWORD}
+    call = f"{function.__name__}({', '.join(positional)})"
+    annotations = dict(positional)
+    if "network" in parameters:  # a file or a frame is often passed in place of a network, also by keyword
+        annotations["network"] = parameters["network"].annotation
 
     @wraps(function)
-    def checked(*values: Any, **named: Any) -> ResultT:
-        values, named = tuple(map(plain, values)), {name: plain(value) for name, value in named.items()}
-        if extra := values[len(places) :]:
-            raise TypeError(f"{call} takes no more positional arguments{_advice(extra[0], parameters)}")
-        for name, value in (*zip(places, values, strict=False), *named.items()):
-            if name in expected and (fault := _fault(value, expected[name])):
-                shown = found_value(value) if isinstance(value, str | Real) else type(value).__name__
-                advice = _advice(value, parameters, name, expected[name])
-                raise InputError(f"{call}: {SUBJECTS.get(name, name)} {fault}, got {shown}{advice}")
-        return function(*values, **named)
+    def call_with_checks(*args: Any, **kwargs: Any) -> ResultT:
+        args = tuple(map(plain, args))
+        kwargs = {name: plain(value) for name, value in kwargs.items()}
+        if len(args) > len(positional):
+            advice = _advice(args[len(positional)], parameters)
+            raise TypeError(f"{call} takes no more positional arguments{advice}")
+        for name, value in (*zip(positional, args, strict=False), *kwargs.items()):
+            if name not in annotations:
+                continue
+            fault = _fault(value, annotations[name])
+            if not fault:
+                continue
+            value_text = type(value).__name__
+            if isinstance(value, str | Real):
+                value_text = found_value(value)
+            advice = _advice(value, parameters, name, annotations[name])
+            raise InputError(f"{call}: {SUBJECTS.get(name, name)} {fault}, got {value_text}{advice}")
+        return function(*args, **kwargs)
 
-    return checked
+    return call_with_checks
 
 
 def is_rule(value: object) -> bool:
@@ -72,21 +94,31 @@ def _is(value: object, class_name: str) -> bool:
 
 def _fault(value: object, annotation: str) -> str | None:
     """Say how a value differs from its annotation. Any other annotation stands for a schedule or a table."""
-    kinds = annotation.split(" | ")
-    if not all(kind in EXPECTED or kind in CLASSES for kind in kinds):
-        is_number = isinstance(value, Real) and not ("int" in kinds and EXPECTED["int"][1](value))
-        is_wrong = is_number or any(_is(value, kind) for kind in NO_INPUTS if kind not in kinds)
-        return "has the wrong type" if is_wrong else None
-    if any(_is(value, kind) if kind in CLASSES else EXPECTED[kind][1](value) for kind in kinds):
+    type_names = annotation.split(" | ")
+    if not all(name in EXPECTED or name in CLASSES for name in type_names):
+        is_stray_number = isinstance(value, Real) and not ("int" in type_names and EXPECTED["int"].accepts(value))
+        if is_stray_number or any(_is(value, name) for name in NO_INPUTS if name not in type_names):
+            return "has the wrong type"
         return None
-    words = (f"a {kind} object" if kind in CLASSES else EXPECTED[kind][0] for kind in kinds)
-    return f"must be {' or '.join(filter(None, words))}"
+    descriptions = []
+    for name in type_names:
+        if name in CLASSES:
+            if _is(value, name):
+                return None
+            descriptions.append(f"a {name} object")
+        else:
+            if EXPECTED[name].accepts(value):
+                return None
+            descriptions.append(EXPECTED[name].description)
+    return f"must be {' or '.join(filter(None, descriptions))}"
 
 
 def _advice(value: object, parameters: Collection[str], place: str = "", annotation: str = "") -> str:
-    """Say where a value belongs, if its kind shows that."""
+    """Suggest the argument that a misplaced value was meant for, as a suffix for an error message."""
     if is_rule(value):
-        return f"; pass weights={value!r}{'' if 'weights' in parameters else ' to topokit.as_schedule first'}"
+        if "weights" in parameters:
+            return f"; pass weights={value!r}"
+        return f"; pass weights={value!r} to topokit.as_schedule first"
     if isinstance(value, float) and value < 1 and "link_failures" in parameters:
         return f"; for a probability, pass link_failures={value}"
     if isinstance(value, int) and "iterations" in parameters and place == "inner":

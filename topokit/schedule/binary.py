@@ -34,19 +34,20 @@ def encode(content: Content) -> bytes:
     """Return the bytes of the archive; the same schedule gives the same bytes."""
     rounds: list[MixingMatrix] = []
 
-    def apart(W: MixingMatrix) -> dict[str, Any]:
+    def collect_round(W: MixingMatrix) -> dict[str, Any]:
         rounds.append(W)
         return round_definition(W)
 
-    header = json.dumps(content(apart), sort_keys=True, allow_nan=False)
+    header = json.dumps(content(collect_round), sort_keys=True, allow_nan=False)
     arrays: dict[str, NDArray[Any]] = {"header": np.array(header)}
     if rounds:
         names = ["target", "source"]
-        names += ["numerator", "denominator"] if any(W.is_exact for W in rounds) else []
-        names += [] if all(W.is_exact for W in rounds) else ["weight"]
+        if any(W.is_exact for W in rounds):
+            names += ["numerator", "denominator"]
+        if not all(W.is_exact for W in rounds):
+            names.append("weight")
         for name in names:
-            parts = ((getattr(W, name), np.zeros(W.nonzeros, dtype=np.int64)) for W in rounds)
-            arrays[name] = np.concatenate([zeros if values is None else values for values, zeros in parts])
+            arrays[name] = np.concatenate([_field_or_zeros(W, name) for W in rounds])
         arrays["offsets"] = np.cumsum([0, *(W.nonzeros for W in rounds)])
     buffer = io.BytesIO()
     narrowed: dict[str, Any] = {name: _narrowed(array) for name, array in arrays.items()}
@@ -55,10 +56,19 @@ def encode(content: Content) -> bytes:
     return buffer.getvalue()
 
 
+def _field_or_zeros(W: MixingMatrix, name: str) -> NDArray[Any]:
+    """Return one array of a round. Zeros stand for the numerators and denominators of floating-point weights."""
+    values: NDArray[Any] | None = getattr(W, name)
+    if values is None:
+        return np.zeros(W.nonzeros, dtype=np.int64)
+    return values
+
+
 def _narrowed(values: NDArray[Any]) -> NDArray[Any]:
     """Convert an integer array to 32 bits if all values fit, which makes compression twice as fast."""
-    fits = values.dtype.kind == "i" and values.min(initial=0) >= -(2**31) and values.max(initial=0) < 2**31
-    return values.astype(np.int32) if fits else values
+    if values.dtype.kind == "i" and values.min(initial=0) >= -(2**31) and values.max(initial=0) < 2**31:
+        return values.astype(np.int32)
+    return values
 
 
 def decode(data: bytes) -> tuple[ScheduleFile, Stored]:
@@ -79,29 +89,40 @@ def decode(data: bytes) -> tuple[ScheduleFile, Stored]:
     if rounds:
         _check_arrays(arrays, len(rounds))
 
-    def stored(k: int, rows: int) -> MixingMatrix:
-        window = slice(*arrays["offsets"][k : k + 2])
-        target, source = arrays["target"][window], arrays["source"][window]
-        if "denominator" in arrays and (denominator := arrays["denominator"][window]).all():
-            return MixingMatrix.from_quotients(rows, target, source, arrays["numerator"][window], denominator)
-        return MixingMatrix.from_entries(rows, target, source, arrays["weight"][window])
+    def load_round(k: int, rows: int) -> MixingMatrix:
+        span = slice(*arrays["offsets"][k : k + 2])
+        target = arrays["target"][span]
+        source = arrays["source"][span]
+        if "denominator" in arrays:
+            denominator = arrays["denominator"][span]
+            if denominator.all():
+                return MixingMatrix.from_quotients(rows, target, source, arrays["numerator"][span], denominator)
+        return MixingMatrix.from_entries(rows, target, source, arrays["weight"][span])
 
-    return file, stored
+    return file, load_round
 
 
 def _rounds_of(document: Any) -> list[dict[str, Any]]:
     """Return the rounds of a parsed header in order. Malformed entries are left for the validator to report."""
     if not isinstance(document, dict):
         return []
+    sections = [document, document.get("base")]
     teams = document.get("teams")
-    holders = [document, document.get("base"), *(teams if isinstance(teams, list) else [])]
-    lists = [holder.get("rounds") for holder in holders if isinstance(holder, dict)]
-    return [entries for rounds in lists if isinstance(rounds, list) for entries in rounds if isinstance(entries, dict)]
+    if isinstance(teams, list):
+        sections += teams
+    rounds: list[dict[str, Any]] = []
+    for section in sections:
+        if isinstance(section, dict) and isinstance(section.get("rounds"), list):
+            rounds.extend(entries for entries in section["rounds"] if isinstance(entries, dict))
+    return rounds
 
 
 def _check_arrays(arrays: dict[str, NDArray[Any]], rounds: int) -> None:
-    exact = {"numerator", "denominator"}
-    needed = {"target", "source", "offsets"} | (exact if exact & set(arrays) else {"weight"})
+    needed = {"target", "source", "offsets"}
+    if "numerator" in arrays or "denominator" in arrays:
+        needed |= {"numerator", "denominator"}
+    else:
+        needed.add("weight")
     if "denominator" in arrays and (arrays["denominator"] == 0).any():
         needed.add("weight")
     if missing := needed - set(arrays):
@@ -109,7 +130,10 @@ def _check_arrays(arrays: dict[str, NDArray[Any]], rounds: int) -> None:
     if "denominator" in arrays and (arrays["denominator"] < 0).any():
         raise ScheduleError("a denominator is negative; expected at least 1, or 0 where only a weight is given")
     for name, array in arrays.items():
-        kind, wanted = ("i", "integers") if name in INTEGERS else ("f", "floating-point numbers")
+        if name in INTEGERS:
+            kind, wanted = "i", "integers"
+        else:
+            kind, wanted = "f", "floating-point numbers"
         size = rounds + 1 if name == "offsets" else arrays["target"].size
         if array.dtype.kind != kind or array.shape != (size,):
             raise ScheduleError(

@@ -82,22 +82,28 @@ class Claims:
 def compute_claims(kind: Kind, *, proves: bool = True) -> Claims:
     """Compute the claims of a schedule. Properties that would take more than seconds to compute are not claimed.
 
-    Unless it `proves`, the product of a period is not computed.
+    If `proves` is false, the product of a period is not computed.
     """
     claims: dict[str, Any] = _properties(kind) | _acid(kind)
     if isinstance(kind, Cyclic):
         claims["period"] = kind.period
-        if proves and averages(kind) and (proof := _proof(kind)) is not None:
-            claims |= {"exact_averaging": EXACT[proof.status], "period_contraction": proof.contraction}
-    elif (expected := expected_contraction(kind)) is not None:
-        claims["expected_contraction"] = expected.value
+        if proves and averages(kind):
+            proof = _proof(kind)
+            if proof is not None:
+                claims["exact_averaging"] = EXACT[proof.status]
+                claims["period_contraction"] = proof.contraction
+    else:
+        expected = expected_contraction(kind)
+        if expected is not None:
+            claims["expected_contraction"] = expected.value
     return Claims(**claims)
 
 
 def _properties(kind: Kind) -> dict[str, Any]:
     if isinstance(kind, Failing):  # failures keep symmetry and signs, but not the column sums of directed rounds
-        found = _properties(kind.base)
-        return found | {"doubly_stochastic": kind.mixing == "doubly-stochastic" or found["symmetric"] is True}
+        properties = _properties(kind.base)
+        properties["doubly_stochastic"] = kind.mixing == "doubly-stochastic" or properties["symmetric"] is True
+        return properties
     if isinstance(kind, Drawn):
         # These properties follow from the sampler's definition, so no rounds need to be drawn.
         return {
@@ -126,44 +132,65 @@ def _acid(kind: Kind) -> dict[str, float]:
         constants = acid_constants(kind.nodes, kind.edges, np.array([float(rate) for rate in kind.rates]))
     except ConvergenceError:  # rates of very different magnitudes, for instance
         return {}
-    return {name: getattr(constants, name) for name in ACID} if constants.exact else {}
+    if not constants.exact:
+        return {}
+    return {name: getattr(constants, name) for name in ACID}
 
 
 def check_claims(kind: Kind, claims: Claims) -> tuple[str, ...]:
     """Verify the claims, and return the names of those that were skipped because they take more than seconds."""
-    made = claims.to_dict()
-    for name in made:
+    claimed_values = claims.to_dict()
+    if not claimed_values:
+        return ()
+    for name in claimed_values:
         if name not in _claimable(kind):
             raise ScheduleError(f"claims {name}, which does not apply to this {kind.name} schedule; remove the claim")
-    needs_product = "exact_averaging" in made or "period_contraction" in made
-    found = compute_claims(kind, proves=needs_product).to_dict() if made else {}
-    for name, claimed in made.items():
-        value = found.get(name, claimed)
-        if abs(value - claimed) > TOLERANCE * max(1.0, abs(value)):
-            raise ScheduleError(f"claims {name} = {_shown(claimed)}; found {_shown(value)}{_where(kind, name)}")
-    return tuple(name for name in made if name not in found)
+    needs_product = "exact_averaging" in claimed_values or "period_contraction" in claimed_values
+    actual_values = compute_claims(kind, proves=needs_product).to_dict()
+    for name, claimed in claimed_values.items():
+        actual = actual_values.get(name, claimed)
+        if abs(actual - claimed) > TOLERANCE * max(1.0, abs(actual)):
+            raise ScheduleError(f"claims {name} = {_shown(claimed)}; found {_shown(actual)}{_where(kind, name)}")
+    return tuple(name for name in claimed_values if name not in actual_values)
 
 
 def _claimable(kind: Kind) -> set[str]:
     """Return the names of the claims that apply to this kind of schedule."""
-    if not isinstance(kind, Cyclic):
-        return {*EXPECTED, "expected_contraction", *(ACID if isinstance(kind, Pairwise) else ())}
-    return {*EXPECTED, "period", *(("exact_averaging", "period_contraction") if averages(kind) else ())}
+    names = set(EXPECTED)
+    if isinstance(kind, Cyclic):
+        names.add("period")
+        if averages(kind):
+            names.update(("exact_averaging", "period_contraction"))
+    else:
+        names.add("expected_contraction")
+        if isinstance(kind, Pairwise):
+            names.update(ACID)
+    return names
 
 
 def _shown(value: float) -> str:
-    return str(value).lower() if isinstance(value, bool) else f"{value:.12g}"
+    if isinstance(value, bool):
+        return str(value).lower()
+    return f"{value:.12g}"
 
 
 def _where(kind: Kind, name: str) -> str:
     """Describe where a schedule violates a claimed property, as a suffix for an error message."""
     if name in EXPECTED and not isinstance(kind, Drawn):
         fault = first_fault(_stored(kind), name)
-        return "" if fault is None else f": {fault}; expected {EXPECTED[name]}"
-    proof = _proof(kind) if name == "exact_averaging" and isinstance(kind, Cyclic) else None
-    if proof is None or (w := proof.witness) is None:
+        if fault is None:
+            return ""
+        return f": {fault}; expected {EXPECTED[name]}"
+    if name != "exact_averaging" or not isinstance(kind, Cyclic):
         return ""
-    return f": in a period's product, row {w.target} gives node {w.source} the weight {w.value}; expected {w.expected}"
+    proof = _proof(kind)
+    if proof is None or proof.witness is None:
+        return ""
+    entry = proof.witness
+    return (
+        f": in a period's product, row {entry.target} gives node {entry.source} the weight {entry.value}; "
+        f"expected {entry.expected}"
+    )
 
 
 def averages(kind: Kind) -> bool:

@@ -104,7 +104,8 @@ def _dense(schedule: Schedule, chosen: list[int], to: str) -> FloatArray:
     """Return the mixing matrices with the shape (rounds, n, n), if the dense format `to` can hold them."""
     if schedule.copies > 1:
         raise InputError(f"{schedule.name} keeps two copies, which {to} cannot represent: export it as 'sendrecv'")
-    if (cells := len(chosen) * schedule.nodes**2) > DENSE.most:
+    cells = len(chosen) * schedule.nodes**2
+    if cells > DENSE.most:
         raise InputError(
             f"{schedule.name} needs {cells:,} cells, but {to} holds at most {DENSE.most:,}: export it as 'npz' or "
             "'sendrecv', which omit the zeros"
@@ -134,23 +135,25 @@ def to_send_receive(schedule: Schedule, rounds: Iterable[int] | None = None) -> 
     >>> to_send_receive(design("one-peer-exponential", 4))["rounds"][1]["nodes"][0]
     {'self': 0.5, 'receives': [{'from': 2, 'weight': 0.5}], 'sends': [2]}
     """
-    names = {} if schedule.labels is None else {"labels": list(schedule.labels)}
-    sums = {} if schedule.mixing == "doubly-stochastic" or schedule.copies > 1 else {"mixing": schedule.mixing}
-    return {
-        **names,
-        **sums,
-        "nodes": schedule.nodes,
-        "period": schedule.period,
-        "rounds": [
-            {"round": t, **_teleported(schedule.rule, t), "nodes": _duties(schedule.round(t), schedule.copies)}
-            for t in _chosen(schedule, rounds)
-        ],
-    }
+    result: dict[str, Any] = {}
+    if schedule.labels is not None:
+        result["labels"] = list(schedule.labels)
+    if schedule.mixing != "doubly-stochastic" and schedule.copies <= 1:
+        result["mixing"] = schedule.mixing
+    result["nodes"] = schedule.nodes
+    result["period"] = schedule.period
+    result["rounds"] = [
+        {"round": t, **_teleported(schedule.rule, t), "nodes": _duties(schedule.round(t), schedule.copies)}
+        for t in _chosen(schedule, rounds)
+    ]
+    return result
 
 
 def _chosen(schedule: Schedule, rounds: Iterable[int] | None) -> list[int]:
     """Return the indices of the rounds to export. The default is one period, which a random schedule does not have."""
-    chosen = list(range(len(schedule.rounds))) if rounds is None else list(rounds)
+    if rounds is None:
+        rounds = range(len(schedule.rounds))
+    chosen = list(rounds)
     if not chosen or min(chosen) < 0:
         raise InputError(f"expected at least one round to export, numbered from 0; got {chosen}")
     return chosen
@@ -162,15 +165,24 @@ def _duties(W: MixingMatrix, copies: int) -> list[dict[str, Any]]:
     rows: list[dict[str, Any]] = [{"self": [0.0] * copies, "receives": []} for _ in range(W.nodes)]
     sends: list[dict[tuple[int, int], Any]] = [{} for _ in range(n)]  # one message serves all copies of its receiver
     for row, column, weight in zip(W.target.tolist(), W.source.tolist(), W.weight.tolist(), strict=True):
-        target, (copy, source) = row % n, divmod(column, n)
+        target = row % n
+        copy, source = divmod(column, n)
         if target == source:
             rows[row]["self"][copy] = weight
-            continue
-        which = {"copy": copy} if copies > 1 else {}
-        rows[row]["receives"].append({"from": source, **which, "weight": weight})
-        sends[source][target, copy] = {"to": target, **which} if which else target
-    nodes = [{"copies": rows[i::n]} if copies > 1 else {**rows[i], "self": rows[i]["self"][0]} for i in range(n)]
-    return [{**node, "sends": list(sent.values())} for node, sent in zip(nodes, sends, strict=True)]
+        elif copies > 1:
+            rows[row]["receives"].append({"from": source, "copy": copy, "weight": weight})
+            sends[source][target, copy] = {"to": target, "copy": copy}
+        else:
+            rows[row]["receives"].append({"from": source, "weight": weight})
+            sends[source][target, copy] = target
+    nodes = []
+    for i in range(n):
+        messages = list(sends[i].values())
+        if copies > 1:
+            nodes.append({"copies": rows[i::n], "sends": messages})
+        else:
+            nodes.append({"self": rows[i]["self"][0], "receives": rows[i]["receives"], "sends": messages})
+    return nodes
 
 
 def _teleported(rule: Kind, t: int) -> dict[str, Any]:
@@ -246,7 +258,9 @@ def export(schedule: Schedule, to: str, path: str | Path, rounds: Iterable[int] 
     """
     files = render(schedule, to, rounds)
     path = Path(path)
-    paths = [path] if len(files) == 1 else [path.with_name(f"{path.stem}.{t}{path.suffix}") for t in files]
+    paths = [path]
+    if len(files) > 1:
+        paths = [path.with_name(f"{path.stem}.{t}{path.suffix}") for t in files]
     for file, data in zip(paths, files.values(), strict=True):
         write_bytes(file, data)
     return paths

@@ -24,7 +24,7 @@ from topokit.kinds import Cyclic, Drawn, Kind, Matchings, Pairwise, Sampled, Tel
 from topokit.kinds.failing import Failing
 from topokit.kinds.kind import FIELDS, round_content, round_definition
 from topokit.kinds.link_losses import LinkLosses
-from topokit.matrix import MixingMatrix
+from topokit.matrix import IntArray, MixingMatrix
 from topokit.matrix.null_filter import NullFilter
 from topokit.matrix.trace import Trace
 from topokit.schedule.binary import Content, Stored, decode, encode
@@ -53,15 +53,19 @@ ARRAY = {"an array\0": None}
 def check_suffix(path: Path) -> None:
     """Raise `InputError` unless the path has the suffix of a schedule format."""
     if not path.name.endswith(SUFFIXES):
-        is_matrix = path.suffix.lower() in (".csv", ".tsv", ".npy")
-        advice = "; `topokit export` writes its weights with --to csv or --to npy" if is_matrix else ""
+        advice = ""
+        if path.suffix.lower() in (".csv", ".tsv", ".npy"):
+            advice = "; `topokit export` writes its weights with --to csv or --to npy"
         raise InputError(f"cannot write a schedule to {path}: its name must end in .json, .json.gz or .npz{advice}")
 
 
 def write(path: Path, content: Content) -> None:
     """Write a schedule file in the format that its suffix names."""
     check_suffix(path)
-    data = encode(content) if path.name.endswith(".npz") else to_text(content).encode("utf-8")
+    if path.name.endswith(".npz"):
+        write_bytes(path, encode(content))
+        return
+    data = to_text(content).encode("utf-8")
     if path.name.endswith(".gz"):
         data = gzip.compress(data, mtime=0)  # without a time stamp, so that the same schedule gives the same file
     write_bytes(path, data)
@@ -75,12 +79,13 @@ def to_text(content: Content) -> str:
 def _readable(value: Any, indent: str) -> str:
     deeper = indent + "  "
     if isinstance(value, dict) and value:
+        opening, closing = "{", "}"
         items = [f"{json.dumps(key)}: {_readable(value[key], deeper)}" for key in sorted(value)]
     elif isinstance(value, list) and any(isinstance(item, (dict, list)) for item in value):
+        opening, closing = "[", "]"
         items = [_readable(item, deeper) for item in value]
     else:
         return json.dumps(value, allow_nan=False)
-    opening, closing = "{}" if isinstance(value, dict) else "[]"
     return f"{opening}\n{deeper}" + f",\n{deeper}".join(items) + f"\n{indent}{closing}"
 
 
@@ -108,7 +113,9 @@ def from_bytes(data: bytes, path: Path) -> tuple[ScheduleFile, Kind]:
 
 def from_text(text: str | bytes) -> tuple[ScheduleFile, Kind]:
     """Parse the JSON text of a schedule file. Return the file's fields, and the rule that generates rounds."""
-    file = parse(read_json(as_text(text) if isinstance(text, bytes) else text))
+    if isinstance(text, bytes):
+        text = as_text(text)
+    file = parse(read_json(text))
     return file, _rule(file, None)
 
 
@@ -117,28 +124,20 @@ def _rule(file: ScheduleFile, stored: Stored | None) -> Kind:
         with located("base"):
             base = _rule(file.base, stored)
         links = file.link_failures
-        losses = links if isinstance(links, float) else LinkLosses(file.nodes, links.source, links.target, links.loss)
+        if isinstance(links, float):
+            return Failing(base, links, file.node_failures, file.seed)
+        losses = LinkLosses(file.nodes, links.source, links.target, links.loss)
         return Failing(base, losses, file.node_failures, file.seed)
     if isinstance(file, CyclicFile):
         rounds = _rounds(file.nodes * file.copies, file.rounds, stored)
         return Cyclic(rounds, copies=file.copies, mixing=file.mixing)
     if isinstance(file, SampledFile):
-        if file.draw is not None and file.rounds is None and file.probabilities is None:
-            drawn = Drawn(file.nodes, file.draw.name, file.draw.parameters, file.seed)
-            if file.mixing != drawn.mixing:
-                raise ScheduleError(
-                    f'mixing is "{file.mixing}", but the sampler "{file.draw.name}" draws {drawn.mixing} rounds'
-                )
-            return drawn
-        if file.draw is not None or file.rounds is None or file.probabilities is None:
-            raise ScheduleError(
-                "a sampled schedule must have either the keys 'rounds' and 'probabilities', or the key 'draw'"
-            )
-        return Sampled(_rounds(file.nodes, file.rounds, stored), file.probabilities, file.seed, file.mixing)
+        return _build_sampled_rule(file, stored)
     if isinstance(file, MatchingsFile):
         return Matchings(file.nodes, file.matchings, file.probabilities, file.weight, file.seed)
     if isinstance(file, TeleportFile):
-        teams, first = [], 0
+        teams = []
+        first = 0  # an archive numbers the rounds of all teams consecutively
         for k, team in enumerate(file.teams):
             with located(f"teams[{k}]"):
                 teams.append(_rounds(team.active, team.rounds, stored, first))
@@ -148,6 +147,21 @@ def _rule(file: ScheduleFile, stored: Stored | None) -> Kind:
         return _trees(file)
     assert isinstance(file, PairwiseFile)
     return Pairwise(file.nodes, file.edges, file.rates, file.seed)
+
+
+def _build_sampled_rule(file: SampledFile, stored: Stored | None) -> Drawn | Sampled:
+    if file.draw is not None and file.rounds is None and file.probabilities is None:
+        drawn = Drawn(file.nodes, file.draw.name, file.draw.parameters, file.seed)
+        if file.mixing != drawn.mixing:
+            raise ScheduleError(
+                f'mixing is "{file.mixing}", but the sampler "{file.draw.name}" draws {drawn.mixing} rounds'
+            )
+        return drawn
+    if file.draw is not None or file.rounds is None or file.probabilities is None:
+        raise ScheduleError(
+            "a sampled schedule must have either the keys 'rounds' and 'probabilities', or the key 'draw'"
+        )
+    return Sampled(_rounds(file.nodes, file.rounds, stored), file.probabilities, file.seed, file.mixing)
 
 
 def _trees(file: TreesFile) -> Trees:
@@ -166,9 +180,10 @@ def _rounds(rows: int, rounds: list[RoundFile], stored: Stored | None, first: in
         with located(f"round {t}"):
             matrix = _matrix(rows, entries) if stored is None else stored(first + t, rows)
             if entries.filter is not None:
-                given, null_filter = matrix, NullFilter(entries.filter.shift, Fraction(entries.filter.turn))
+                matrix_in_file = matrix
+                null_filter = NullFilter(entries.filter.shift, Fraction(entries.filter.turn))
                 matrix = MixingMatrix.from_filter(rows, null_filter)
-                if not all(np.array_equal(getattr(given, name), getattr(matrix, name)) for name in FIELDS):
+                if not all(np.array_equal(getattr(matrix_in_file, name), getattr(matrix, name)) for name in FIELDS):
                     raise ScheduleError("its weights do not match the weights that its key 'filter' defines")
             matrices.append(matrix)
     return matrices
@@ -194,14 +209,22 @@ def hash_of(content: Content) -> str:
 def hash_of_trace(trace: Trace, mixing: str) -> str:
     """Return the hash that `hash_of` gives for the rounds of a trace, without building their matrices."""
     names = [str(node) for node in range(trace.nodes)]
-    source, target = (
-        _texts_of_trace(trace, [names[node] for node in trace.members[rows].tolist()], lambda _: names)
-        for rows in (trace.whole.source, trace.whole.target)
-    )
-    weights = [
-        intern(text) for W in trace.blocks for text in _dumped(FIELDS["weight"](W, slice(None)))[1:-1].split(",")
-    ]
-    weight = _texts_of_trace(trace, weights, lambda text: ['"1"' if text[0] == '"' else "1.0"] * trace.nodes)
+
+    def node_texts(rows: IntArray) -> Iterator[str]:
+        entries = [names[node] for node in trace.members[rows].tolist()]
+        return _texts_of_trace(trace, entries, lambda _: names)
+
+    def identity_weights(example: str) -> list[str]:
+        is_fraction = example[0] == '"'
+        return ['"1"' if is_fraction else "1.0"] * trace.nodes
+
+    source = node_texts(trace.whole.source)
+    target = node_texts(trace.whole.target)
+    weights: list[str] = []
+    for W in trace.blocks:
+        without_brackets = _dumped(FIELDS["weight"](W, slice(None)))[1:-1]
+        weights.extend(map(intern, without_brackets.split(",")))  # few weights are distinct, so they share strings
+    weight = _texts_of_trace(trace, weights, identity_weights)
     fields = {"kind": Cyclic.name, "nodes": trace.nodes, "copies": 1, "mixing": mixing, "rounds": [ARRAY]}
     before, after = _dumped(fields).split(_dumped(ARRAY))
     digest = hashlib.sha256()
@@ -230,15 +253,16 @@ def canonical_text(content: Content) -> Iterator[str]:
     """
     arrays: list[tuple[MixingMatrix, str]] = []
 
-    def apart(W: MixingMatrix) -> dict[str, Any]:
+    def insert_placeholders(W: MixingMatrix) -> dict[str, Any]:
         arrays.extend((W, name) for name in sorted(FIELDS))
         return round_definition(W) | dict.fromkeys(FIELDS, ARRAY)
 
-    *texts, end = _dumped(content(apart)).split(_dumped(ARRAY))
+    *texts, end = _dumped(content(insert_placeholders)).split(_dumped(ARRAY))
     for text, (W, name) in zip(texts, arrays, strict=False):
         yield f"{text}["
         for low in range(0, W.nonzeros, CHUNK):
-            yield ("," if low else "") + _dumped(FIELDS[name](W, slice(low, low + CHUNK)))[1:-1]
+            separator = "," if low else ""
+            yield separator + _dumped(FIELDS[name](W, slice(low, low + CHUNK)))[1:-1]
         yield "]"
     yield end
 

@@ -314,7 +314,9 @@ def parse(document: Any) -> ScheduleFile:
     """Validate a parsed JSON document, and return it as the pydantic model of its schedule kind."""
     if not isinstance(document, dict):
         raise ScheduleError(f"a mixing schedule must be a JSON object, got {_shown(document)}")
-    advice = "" if "format" in document else "; save another program's matrix alone, as a JSON list of rows or as CSV"
+    advice = ""
+    if "format" not in document:
+        advice = "; save another program's matrix alone, as a JSON list of rows or as CSV"
     for key, expected in (("format", "topokit-schedule"), ("version", 1)):
         if document.get(key) != expected or isinstance(document[key], bool):
             raise ScheduleError(
@@ -327,7 +329,8 @@ def parse(document: Any) -> ScheduleFile:
     if kind == "failures" and "base" in document:
         document = document | {"base": _base_of(document)}
         with located("link_failures", ScheduleError):  # on its own, so that errors refer to one form only
-            if isinstance(losses := document.get("link_failures"), dict):
+            losses = document.get("link_failures")
+            if isinstance(losses, dict):
                 _validated(LossesFile, losses)
     return _validated(KINDS[kind], document)
 
@@ -359,9 +362,13 @@ def _sentence(error: ValidationError, document: Any) -> str:
     faults = error.errors(include_url=False)
     faults.sort(key=lambda fault: fault["type"] != "extra_forbidden")
     # An invalid weight fails validation three times (as int, float and str), so count locations instead of errors.
-    others = len({_found_at(fault["loc"], document)[0] for fault in faults}) - 1
-    more = f" (and {others} more {'place' if others == 1 else 'places'} with errors)" if others else ""
-    return _fault(faults[0], document) + more
+    locations = {_found_at(fault["loc"], document)[0] for fault in faults}
+    others = len(locations) - 1
+    message = _fault(faults[0], document)
+    if others:
+        noun = "place" if others == 1 else "places"
+        message += f" (and {others} more {noun} with errors)"
+    return message
 
 
 def _fault(fault: Any, document: Any) -> str:
@@ -395,12 +402,22 @@ def _found_at(loc: tuple[int | str, ...], document: Any) -> tuple[tuple[int | st
 
 def _name(loc: Any) -> str:
     """Format a location for a message: ``rounds[3].weight[7]: `` for ("rounds", 3, "weight", 7)."""
-    parts = (f"[{part}]" if isinstance(part, int) else f".{shortened(ascii(part)[1:-1])}" for part in loc)
-    return f"{''.join(parts).removeprefix('.')}: " if loc else ""
+    if not loc:
+        return ""
+    path = ""
+    for part in loc:
+        if isinstance(part, int):
+            path += f"[{part}]"
+        else:
+            without_quotes = ascii(part)[1:-1]
+            path += f".{shortened(without_quotes)}"
+    return f"{path.removeprefix('.')}: "
 
 
 def _shown(value: Any) -> str:
     """Show a JSON value in a message: short, on one line, the way it looks in the file."""
-    if isinstance(value, (dict, list)):
-        return "an object" if isinstance(value, dict) else f"a list of {len(value)}"
+    if isinstance(value, dict):
+        return "an object"
+    if isinstance(value, list):
+        return f"a list of {len(value)}"
     return shortened(json.dumps(value))

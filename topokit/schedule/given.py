@@ -47,6 +47,7 @@ OTHER_FILES = (
 )
 ONES_ARE_LINKS = "if the ones are mixing weights, pass --weights given (in Python, weights='given')"
 NEARLY_ONE = 0.1  # twenty weights with two decimals can miss the sum of 1 by this much
+MAX_SNIFFED_CHARACTERS = 100_000  # a matrix may be huge, so its first lines decide what a file holds
 PICKLES = (".pt", ".pth", ".pkl", ".pickle", ".gpickle")
 NODE_LINK = re.compile(rb'"nodes"\s*:\s*\[\s*\{')  # in a schedule file, "nodes" is a number
 
@@ -98,15 +99,20 @@ def _read(what: Any, how: Reading, weights: WeightsLike | None, as_graph: bool) 
         return _read_graph(what, how)
     if isinstance(what, str | os.PathLike):
         found = _read_file(os.fspath(what), how, weights, as_graph)
-        return replace(found, name=_stem(os.fspath(what))) if isinstance(found, Links) else found
+        if isinstance(found, Links):
+            return replace(found, name=_stem(os.fspath(what)))
+        return found
     if is_function(what):
         raise InputError("expected a graph or matrices here, but got a function; call it with the number of nodes")
-    return _read_collection(list(what) if isinstance(what, Iterator) else what, how, weights)
+    if isinstance(what, Iterator):
+        what = list(what)
+    return _read_collection(what, how, weights)
 
 
 def _read_graph(graph: Graph, how: Reading) -> Links:
     if is_plain(graph):
-        add_aliases(numbered := relabel(graph), graph)
+        numbered = relabel(graph)
+        add_aliases(numbered, graph)
         links = Links(numbered)
     else:
         links = links_of_object(graph, how)
@@ -154,7 +160,9 @@ def _refuse_other_than_matrices(items: Sequence[Any]) -> None:
 
 def _refuse_pairs_with_schedules(what: Any) -> None:
     """Refuse a list such as ``[("ring", 8), ("star", 8)]`` or ``[("a", graph)]``, which would pass for edges."""
-    columns = list(zip(*what[:SAMPLE], strict=False)) if isinstance(what, list | tuple) and has_rows(what) else []
+    if not isinstance(what, list | tuple) or not has_rows(what):
+        return
+    columns = list(zip(*what[:SAMPLE], strict=False))
     for cells in columns[:2]:
         are_topologies = all(isinstance(cell, str) and TOPOLOGIES.knows(cell) for cell in cells)
         if are_topologies or any(isinstance(cell, Schedule | nx.Graph | MixingMatrix | np.ndarray) for cell in cells):
@@ -172,11 +180,9 @@ def _read_converted(what: Table | Graph, how: Reading, weights: WeightsLike | No
 
 def is_plain(graph: Graph) -> bool:
     """Return whether a graph has no rates to read, parallel edges to merge, or zeros and bare self-loops to drop."""
-    if (
-        graph.is_multigraph()
-        or has_rates(graph)
-        or any(u != v and is_zero(data.get("weight")) for u, v, data in graph.edges(data=True))
-    ):
+    if graph.is_multigraph() or has_rates(graph):
+        return False
+    if any(u != v and is_zero(data.get("weight")) for u, v, data in graph.edges(data=True)):
         return False
     return all("weight" in data for *_, data in nx.selfloop_edges(graph, data=True))
 
@@ -200,9 +206,11 @@ def _read_file(path: str, how: Reading, weights: WeightsLike | None, as_graph: b
             "numpy.save('weights.npy', W), which also accepts a tensor on the CPU"
         )
     is_edges = holds_edges(path, data, has_roles=how.header is not None)
-    if is_edges or (as_graph and not holds_matrices(path, data) and Schedule.FORMAT.encode() not in data):
-        return links_of_file(path, data, how, is_edges=is_edges)
+    if is_edges:
+        return links_of_file(path, data, how, is_edges=True)
     if not holds_matrices(path, data):
+        if as_graph and Schedule.FORMAT.encode() not in data:
+            return links_of_file(path, data, how, is_edges=False)
         return Schedule.load(path)
     if is_matrix_header(how.header):
         return links_of_file(path, data, how)
@@ -214,8 +222,10 @@ def _read_file(path: str, how: Reading, weights: WeightsLike | None, as_graph: b
         raise ScheduleError(f"{path}: {error} ({OTHER_FILES})") from None
     if as_graph and not is_adjacency(found.rounds):
         return links_of_file(path, data, how)
+    if as_graph:
+        weights = None
     with located(path, ScheduleError):
-        return _read_matrices(found, _stem(path), how, None if as_graph else weights, is_file=True)
+        return _read_matrices(found, _stem(path), how, weights, is_file=True)
 
 
 def holds_edges(path: str, data: bytes, has_roles: bool = False) -> bool:
@@ -224,13 +234,15 @@ def holds_edges(path: str, data: bytes, has_roles: bool = False) -> bool:
     if suffix in READERS and suffix not in (*matrix_files.TEXT, ".json"):
         return suffix not in matrix_files.BINARY
     if suffix == ".json" and not holds_matrices(path, data):
-        return Schedule.FORMAT.encode() not in data and (bool(NODE_LINK.search(data)) or _holds_object(data))
+        if Schedule.FORMAT.encode() in data:
+            return False
+        return bool(NODE_LINK.search(data)) or _holds_object(data)
     if suffix not in READERS and data.startswith(b"\x1f\x8b") and not has_roles:  # it may be a huge schedule
         return False
     with suppress(InputError):  # the reader of matrices reports it
         text = as_text(unpacked(data))
-        if not matrix_files.NESTED.match(text):  # a matrix may be huge, so its first lines decide
-            text = text[:100_000].rpartition("\n")[0] if len(text) > 100_000 else text
+        if not matrix_files.NESTED.match(text) and len(text) > MAX_SNIFFED_CHARACTERS:
+            text = text[:MAX_SNIFFED_CHARACTERS].rpartition("\n")[0]
         if text.lstrip().startswith("{"):
             return False
         table = table_with_header(text)
@@ -257,7 +269,8 @@ def _read_matrices(
         if is_file and len(rounds) > 1:
             notes.append(f"the matrices were read as a period of {count(len(rounds), 'round')}")
         return _schedule_of_weights(rounds, name, found.names, notes, how)
-    if may_be_weights := mixing_of(rounds) is not None:
+    may_be_weights = mixing_of(rounds) is not None
+    if may_be_weights:
         found = found._replace(notes=[*found.notes, ONES_ARE_LINKS])
     return replace(_links_of_matrices(found, rounds, how, is_file), may_be_weights=may_be_weights)
 
@@ -272,15 +285,17 @@ def _links_of_matrices(found: Matrices, rounds: Sequence[MixingMatrix], how: Rea
     directed = any(map(symmetry_fault, rounds))
     graphs = [graph_of_edges(A.nodes, np.stack((A.target, A.source), axis=1), directed=directed) for A in rounds]
     nx.set_node_attributes(graphs[0], dict(enumerate(found.names or ())), "label")
-    notes = [*found.notes, ROWS_SEND] if directed else list(found.notes)
+    notes = list(found.notes)
+    if directed:
+        notes.append(ROWS_SEND)
     return replace(links_of_graphs(graphs), form="list of adjacency matrices", notes=notes)
 
 
 def is_adjacency(matrices: Any, *, has_rule: bool = False, as_weights: bool = False) -> bool:
     """Return whether matrices say only which nodes are linked.
 
-    If the user `has_rule` for the weights, their values need not be 0 and 1. With `as_weights`, all matrices with sums
-    of 1 are mixing matrices.
+    `has_rule` says that the user named a rule for the weights; the values then need not be 0 and 1. With `as_weights`,
+    all matrices with sums of 1 are mixing matrices.
     """
     rounds = rounds_of(matrices)
     only_ones = all((W.weight == 1).all() for W in rounds)
@@ -300,14 +315,20 @@ def _schedule_of_weights(
     mixing = sums or "doubly-stochastic"
     notes = [*notes, *notes_on_sums(mixing)]
     provenance: dict[str, Any] = {"topology": name, "weights": "given", "topokit": __version__}
-    provenance |= {key: list(value) for key, value in (("labels", labels), ("notes", notes)) if value}
+    if labels:
+        provenance["labels"] = list(labels)
+    if notes:
+        provenance["notes"] = list(notes)
     rounds = [unrounded(W, mixing) for W in rounds]
     try:
         return Schedule.cyclic(rounds, mixing=mixing, provenance=provenance)
     except ScheduleError as error:
         message = by_name(str(error), labels)
     if len(rounds) > 1 or mixing_fault(rounds[0], "doubly-stochastic") is not None:
-        raise ScheduleError(message if sums else message + _advice_on_sums(rounds))
+        if sums is None:
+            message += _advice_on_sums(rounds)
+        raise ScheduleError(message)
+    # The sums of this single matrix are right, so it was refused for being disconnected.
     if not how.may_be_apart:
         raise ScheduleError(f"{message}; its spectral gap is 0")
     return Schedule(Cyclic(rounds), provenance | {"notes": [*notes, *notes_on_rounding(rounds)]})

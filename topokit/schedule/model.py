@@ -96,16 +96,24 @@ class Schedule:
         if self.labels is None or not isinstance(self.rule, Cyclic):
             return
         rounds = self.rule.rounds
-        parts: Sequence[Any] = [rounds] if isinstance(rounds, Trace) else rounds
         # Rounds that already have the labels are not copied, so that they keep what was computed for them.
-        if any(part.labels != self.labels for part in parts):
-            parts = tuple(replace(part, labels=self.labels) for part in parts)
-            labelled = copy(self.rule)
-            labelled.rounds = parts[0] if isinstance(rounds, Trace) else parts
-            object.__setattr__(self, "rule", labelled)
+        labelled_rounds: Sequence[MixingMatrix]
+        if isinstance(rounds, Trace):
+            if rounds.labels == self.labels:
+                return
+            labelled_rounds = replace(rounds, labels=self.labels)
+        else:
+            if all(W.labels == self.labels for W in rounds):
+                return
+            labelled_rounds = tuple(replace(W, labels=self.labels) for W in rounds)
+        labelled_rule = copy(self.rule)
+        labelled_rule.rounds = labelled_rounds
+        object.__setattr__(self, "rule", labelled_rule)
 
     def __eq__(self, other: object) -> bool:
-        return self.content_hash == other.content_hash if isinstance(other, Schedule) else NotImplemented
+        if not isinstance(other, Schedule):
+            return NotImplemented
+        return self.content_hash == other.content_hash
 
     def __hash__(self) -> int:
         return hash(self.content_hash)
@@ -142,13 +150,19 @@ class Schedule:
         """
         places = None if placement is None else tuple(placement)
         _check_sums(rule)
-        schedule = cls(_in_fastest_form(rule, provenance or {}), _plain(provenance or {}), placement=places)
+        provenance = provenance or {}
+        schedule = cls(_in_fastest_form(rule, provenance), _plain(provenance), placement=places)
         rule = schedule.rule  # labelled rounds are copies, and an analysis reuses what the checks compute for them
         # Nodes that never communicate are a usual baseline. Any other disconnected schedule is a mistake.
-        if schedule.communicates and (connections := rule.connections()) is not None:
-            check_connected(connections, rule.copies)
-        unchecked = () if claims is None else check_claims(rule, claims)
+        if schedule.communicates:
+            connections = rule.connections()
+            if connections is not None:
+                check_connected(connections, rule.copies)
+        unchecked: tuple[str, ...] = ()
+        if claims is not None:
+            unchecked = check_claims(rule, claims)
         _check_placement(places or (), rule.nodes)
+        # `replace` would create a new schedule, and drop the cached properties of this one.
         vars(schedule).update(claims=claims or compute_claims(rule), unchecked=unchecked)
         return schedule
 
@@ -188,8 +202,10 @@ class Schedule:
         if mixing not in get_args(Mixing):
             raise ScheduleError(f'mixing is "{mixing}"; expected {" or ".join(map(repr, get_args(Mixing)))}')
         matrices = given_rounds(rounds, repaired, mixing)
-        if notes := notes_on_rounding(matrices):
-            provenance = {**(provenance or {}), "notes": [*(provenance or {}).get("notes", ()), *notes]}
+        notes = notes_on_rounding(matrices)
+        if notes:
+            provenance = provenance or {}
+            provenance = {**provenance, "notes": [*provenance.get("notes", ()), *notes]}
         rule = Cyclic(matrices, copies=copies, mixing=mixing)
         return cls.of(rule, provenance=provenance, claims=claims, placement=placement)
 
@@ -216,7 +232,9 @@ class Schedule:
 
     @classmethod
     def _of_file(cls, file: ScheduleFile, rule: Kind) -> Schedule:
-        placement = None if file.placement is None else [Place(**place.model_dump()) for place in file.placement]
+        placement = None
+        if file.placement is not None:
+            placement = [Place(**place.model_dump()) for place in file.placement]
         claims = Claims(**file.claims.model_dump())
         schedule = cls.of(rule, provenance=file.provenance, claims=claims, placement=placement)
         if file.hash is not None and not schedule.has_hash(file.hash):
@@ -266,8 +284,12 @@ class Schedule:
     @property
     def communicates(self) -> bool:
         """Whether any node ever sends a message."""
-        rule = self.rule.base if isinstance(self.rule, Failing) else self.rule
-        return type(rule) is not Cyclic or any(W.messages for W in blocks_of(rule.rounds))
+        rule = self.rule
+        if isinstance(rule, Failing):
+            rule = rule.base
+        if type(rule) is not Cyclic:
+            return True
+        return any(W.messages for W in blocks_of(rule.rounds))
 
     @cached_property
     def rounds(self) -> tuple[MixingMatrix, ...]:
@@ -282,7 +304,9 @@ class Schedule:
     @property
     def trees(self) -> tuple[Tree, ...] | None:
         """The weighted trees along which a round computes the exact mean; None for other kinds of schedules."""
-        return self.rule.trees if isinstance(self.rule, Trees) else None
+        if isinstance(self.rule, Trees):
+            return self.rule.trees
+        return None
 
     def round(self, t: int) -> MixingMatrix:
         """Return the mixing matrix of round t, for any t >= 0.
@@ -293,7 +317,9 @@ class Schedule:
         [[0.5, 0.5], [0.5, 0.5]]
         """
         W = self.rule.round(t)
-        return W if self.labels is None or W.labels is self.labels else replace(W, labels=self.labels)
+        if self.labels is None or W.labels is self.labels:
+            return W
+        return replace(W, labels=self.labels)
 
     @property
     def name(self) -> str:
@@ -316,26 +342,36 @@ class Schedule:
             depth = max(tree.depth for tree in self.trees)
             return f"{self.name}: the exact mean in 1 round, along {count(len(self.trees), 'tree')} of depth {depth}"
         claims = self.claims
-        rounds = f"random rounds ({self.kind})" if self.period is None else count(self.period, "round")
-        said = f"{self.name}: {rounds}, at most {count(most_messages(self.rule), 'message')} per node per round"
+        rounds = f"random rounds ({self.kind})"
+        if self.period is not None:
+            rounds = count(self.period, "round")
+        messages = count(most_messages(self.rule), "message")
+        text = f"{self.name}: {rounds}, at most {messages} per node per round"
         if claims.exact_averaging and self.period is not None:
-            said += f"; exact after {count(self.period, 'round')}"
+            text += f"; exact after {count(self.period, 'round')}"
         elif claims.period_contraction is not None:
-            said += f"; {contraction_words(claims.period_contraction)}"
+            text += f"; {contraction_words(claims.period_contraction)}"
         elif claims.expected_contraction is not None:
-            said += f"; each round multiplies the expected squared error by at most {claims.expected_contraction:.4g}"
+            text += f"; each round multiplies the expected squared error by at most {claims.expected_contraction:.4g}"
         if self.copies > 1:
-            said += f"; each node keeps {self.copies} copies"
-        return said if self.mixing == "doubly-stochastic" else f"{said}; {self.mixing}"
+            text += f"; each node keeps {self.copies} copies"
+        if self.mixing != "doubly-stochastic":
+            text += f"; {self.mixing}"
+        return text
 
     def __str__(self) -> str:
         return self.sentence()
 
     def __repr__(self) -> str:
         # Unlike `sentence`, this looks at no round, so that it is fast for any schedule.
-        rounds = f"random rounds ({self.kind})" if self.period is None else f"period {self.period}"
-        weights = f", weights {self.origin.weights!r}" if self.origin.weights else ""
-        return f"<Schedule {self.name!r}: {count(self.nodes, 'node')}, {rounds}{weights}>"
+        details = [count(self.nodes, "node")]
+        if self.period is None:
+            details.append(f"random rounds ({self.kind})")
+        else:
+            details.append(f"period {self.period}")
+        if self.origin.weights:
+            details.append(f"weights {self.origin.weights!r}")
+        return f"<Schedule {self.name!r}: {', '.join(details)}>"
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> NDArray[Any]:
         """Return the mixing matrix W as a new array, for ``np.asarray``. Raise `ScheduleError` if rounds differ."""
@@ -358,11 +394,13 @@ class Schedule:
     def labels(self) -> tuple[int | str, ...] | None:
         """The node names from the user's graph, by node number (``labels`` in the provenance), or None."""
         labels = self.provenance.get("labels")
-        return tuple(labels) if isinstance(labels, list) and len(labels) == self.nodes else None
+        if isinstance(labels, list) and len(labels) == self.nodes:
+            return tuple(labels)
+        return None
 
     @cached_property
     def names(self) -> NodeNames:
-        """All that the nodes are called, for matching them with label counts, loss rates, hosts and ranks."""
+        """All names of the nodes, for matching them with label counts, loss rates, hosts and ranks."""
         return NodeNames.of(self.provenance, self.nodes)
 
     @property
@@ -388,13 +426,17 @@ class Schedule:
         >>> Schedule.cyclic([np.full((2, 2), 0.5)]).recording(labels=["oslo", "lima"]).labels
         ('oslo', 'lima')
         """
-        return replace(self, provenance={**self.provenance, **entries}) if entries else self
+        if not entries:
+            return self
+        return replace(self, provenance={**self.provenance, **entries})
 
     @property
     def notes(self) -> tuple[str, ...]:
         """How the user's input was read and repaired (``notes`` in the provenance)."""
         notes = self.provenance.get("notes")
-        return tuple(map(str, notes)) if isinstance(notes, list) else ()
+        if not isinstance(notes, list):
+            return ()
+        return tuple(map(str, notes))
 
     def content(self, encode: Encoder = round_content) -> dict[str, Any]:
         """Return all fields except the hash as JSON values, including defaults. `encode` serializes each round."""
@@ -435,39 +477,51 @@ class Schedule:
         >>> schedule.has_hash(schedule.content_hash), schedule.has_hash(None)
         (True, False)
         """
-        if stored in (None, self.content_hash):
-            return stored is not None
-        by_first = replace(self, provenance={**self.provenance, "topokit": "0.1.0"})
-        return any(stored == topokit.schedule.files.hash_of(each.content) for each in (self, by_first))
+        if stored == self.content_hash:
+            return True
+        if stored is None:
+            return False
+        as_of_first_release = replace(self, provenance={**self.provenance, "topokit": "0.1.0"})
+        return any(stored == topokit.schedule.files.hash_of(each.content) for each in (self, as_of_first_release))
 
 
 def _in_fastest_form(rule: Kind, provenance: Mapping[str, Any]) -> Kind:
-    """Store a period as a `Trace` if that pays, and otherwise as separate matrices."""
+    """Store a period as a `Trace` if that is faster, and otherwise as separate matrices."""
     if type(rule) is not Cyclic or rule.copies > 1 or rule.period == 1:
         return rule
-    is_trace = isinstance(rule.rounds, Trace) or "trace" in provenance
-    if not is_trace and rule.period > LONG:  # then most nodes must be idle
-        is_trace = sum(W.nonzeros for W in rule.rounds) < 1.5 * rule.nodes * rule.period
-    pays = is_trace and Trace.pays(rule.nodes, rule.period) and all(W.filter is None for W in blocks_of(rule.rounds))
-    if pays == isinstance(rule.rounds, Trace):
+    is_stored_as_trace = isinstance(rule.rounds, Trace)
+    is_mostly_idle = is_stored_as_trace or "trace" in provenance
+    if not is_mostly_idle and rule.period > LONG:
+        # An idle node has one entry in a round, and any other node at least two.
+        is_mostly_idle = sum(W.nonzeros for W in rule.rounds) < 1.5 * rule.nodes * rule.period
+    use_trace = (
+        is_mostly_idle and Trace.pays(rule.nodes, rule.period) and all(W.filter is None for W in blocks_of(rule.rounds))
+    )
+    if use_trace == is_stored_as_trace:
         return rule
-    return Cyclic(Trace.of(rule.rounds) if pays else tuple(rule.rounds), mixing=rule.mixing)
+    if use_trace:
+        return Cyclic(Trace.of(rule.rounds), mixing=rule.mixing)
+    return Cyclic(tuple(rule.rounds), mixing=rule.mixing)
 
 
 def _check_sums(rule: Kind) -> None:
     """Check the row and column sums of stored rounds. Generated rounds are correct by construction."""
     if isinstance(rule, Failing):
         rule = rule.base
-    rounds = rule.rounds if isinstance(rule, Cyclic | Sampled) else ()
-    if isinstance(rounds, Trace) and not any(mixing_fault(W, rule.mixing) for W in rounds.blocks):
-        return
-    for t, W in enumerate(rounds):
-        if (fault := mixing_fault(W, rule.mixing, rule.copies)) is not None:
-            raise ScheduleError(f"round {t}: {fault}")
-    for k, team in enumerate(rule.teams if isinstance(rule, Teleport) else ()):
-        with located(f"teams[{k}]", ScheduleError):
-            _check_sums(Cyclic(team.rounds, mixing=rule.mixing))
-            check_connected(team.rounds)
+    if isinstance(rule, Cyclic | Sampled):
+        rounds = rule.rounds
+        # A trace is checked in large blocks. Its rounds are built only to locate an error.
+        if isinstance(rounds, Trace) and not any(mixing_fault(W, rule.mixing) for W in rounds.blocks):
+            return
+        for t, W in enumerate(rounds):
+            fault = mixing_fault(W, rule.mixing, rule.copies)
+            if fault is not None:
+                raise ScheduleError(f"round {t}: {fault}")
+    elif isinstance(rule, Teleport):
+        for k, team in enumerate(rule.teams):
+            with located(f"teams[{k}]", ScheduleError):
+                _check_sums(Cyclic(team.rounds, mixing=rule.mixing))
+                check_connected(team.rounds)
 
 
 def _plain(provenance: Mapping[str, Any]) -> dict[str, Any]:

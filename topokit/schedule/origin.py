@@ -37,7 +37,7 @@ class Origin:
     search, optimality
         The outcomes of the search for its links, and of the optimization of its weights.
     memory, rounds_per_step, rival
-        The memory and the rounds per step in its ranking, and its place among the winner's rivals.
+        The options ``memory`` and ``rounds_per_step`` of its ranking, and its place among the winner's rivals.
     tree_seconds, tree_bound
         The predicted seconds of packed trees, and their lower bound.
     round_seconds
@@ -78,10 +78,16 @@ class Origin:
     @classmethod
     def of(cls, provenance: Mapping[str, Any]) -> Origin:
         """Read a provenance."""
-        texts = ("topology", "weights", "loss_rates", "warning", "designed_for")
-        kinds = {"parameters": Mapping, "seed": int, "memory": float, "rival": int, **dict.fromkeys(texts, str)}
         return cls(
-            **{key: _get(provenance, key, kind) for key, kind in kinds.items()},
+            topology=_get(provenance, "topology", str),
+            parameters=_get(provenance, "parameters", Mapping),
+            weights=_get(provenance, "weights", str),
+            seed=_get(provenance, "seed", int),
+            memory=_get(provenance, "memory", float),
+            rival=_get(provenance, "rival", int),
+            loss_rates=_get(provenance, "loss_rates", str),
+            warning=_get(provenance, "warning", str),
+            designed_for=_get(provenance, "designed_for", str),
             rounds_per_step=_get(provenance, "rounds_per_step", int),
             is_drawn="seed" in provenance,
             is_changed=not CHANGES.isdisjoint(provenance),
@@ -100,5 +106,8 @@ class Origin:
 
 
 def _get(entries: object, key: str, kind: Any) -> Any:
-    value = entries.get(key) if isinstance(entries, Mapping) else None
+    """Return ``entries[key]`` if it exists and has the type `kind`, and otherwise None."""
+    if not isinstance(entries, Mapping):
+        return None
+    value = entries.get(key)
     return value if isinstance(value, kind) else None

@@ -43,7 +43,8 @@ def stochastic_complement(matrix: MixingMatrix, lost: Iterable[int]) -> MixingMa
     gone = _checked(matrix.nodes, lost)
     if not len(gone):
         return matrix
-    if (fault := mixing_fault(matrix, "doubly-stochastic")) is not None:
+    fault = mixing_fault(matrix, "doubly-stochastic")
+    if fault is not None:
         raise InputError(f"lost nodes can be removed only from doubly stochastic rounds, but {fault}")
     weights = _Weights(matrix)
     left = set(gone.tolist())
@@ -90,8 +91,13 @@ class _Weights:
 
     def among(self, living: Sequence[int]) -> dict[tuple[int, int], Any]:
         """Return the nonzero weights among the survivors by target and source, which are renumbered from 0."""
-        number = {node: i for i, node in enumerate(living)}
-        return {(number[i], number[j]): w for i in living for j, w in self._rows[i].items() if w and j in number}
+        new_index = {node: i for i, node in enumerate(living)}
+        weights = {}
+        for target in living:
+            for source, weight in self._rows[target].items():
+                if weight and source in new_index:
+                    weights[new_index[target], new_index[source]] = weight
+        return weights
 
 
 def _checked(nodes: int, lost: Iterable[int]) -> IntArray:
@@ -120,7 +126,8 @@ class Survivors:
         gone = _checked(schedule.nodes, lost)
         self.lost: tuple[int, ...] = tuple(gone.tolist())
         self.living: tuple[int, ...] = tuple(np.delete(np.arange(schedule.nodes), gone).tolist())
-        self.nodes, self.period = len(self.living), schedule.period
+        self.nodes = len(self.living)
+        self.period = schedule.period
         self._made: dict[int, MixingMatrix] = {}
 
     def round(self, t: int) -> MixingMatrix:
@@ -142,7 +149,11 @@ class Survivors:
             count, part = connected_components(joined, directed=False)
             if count == 1:
                 break
-        return sorted(tuple(self.living[i] for i in np.flatnonzero(part == k).tolist()) for k in range(count))
+        components = []
+        for k in range(count):
+            members = np.flatnonzero(part == k).tolist()
+            components.append(tuple(self.living[i] for i in members))
+        return sorted(components)
 
     def _connections(self) -> Iterator[MixingMatrix]:
         rule = self.schedule.rule
@@ -166,7 +177,8 @@ class Survivors:
             return "no node is lost"
         names = self.schedule.labels or range(self.schedule.nodes)
         parts = [[names[node] for node in part] for part in self.parts()]
-        who = f"{'nodes' if len(self.lost) > 1 else 'node'} {_shown([names[node] for node in self.lost])}"
+        noun = "nodes" if len(self.lost) > 1 else "node"
+        who = f"{noun} {_shown([names[node] for node in self.lost])}"
         if len(parts) == 1:
             return f"without {who} the new weights connect the survivors"
         return f"without {who} the survivors are no longer connected: {' | '.join(map(_shown, parts))}"
