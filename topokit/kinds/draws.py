@@ -137,7 +137,9 @@ class Words:
         moved: dict[int, int] = {}
         drawn = []
         for i in range(wanted):
-            j = i + self.below(count - i) if i < count - 1 else i
+            j = i
+            if i < count - 1:
+                j += self.below(count - i)
             drawn.append(moved.get(j, j))
             moved[j] = moved.get(i, i)
         return np.array(drawn, dtype=np.int64)

@@ -58,7 +58,8 @@ class Matchings(Kind):
     def __init__(
         self, nodes: int, matchings: Iterable[Iterable[Any]], probabilities: Iterable[Any], weight: Any, seed: int
     ) -> None:
-        self.nodes, self.seed = plain(nodes), check_seed(seed)
+        self.nodes = plain(nodes)
+        self.seed = check_seed(seed)
         self.matchings: tuple[IntArray, ...] = tuple(
             edge_array(nodes, edges, f"matchings[{m}]") for m, edges in enumerate(matchings)
         )
@@ -69,13 +70,18 @@ class Matchings(Kind):
         one_each(matchings=self.matchings, probabilities=self.probabilities)
         self.edges = np.concatenate(self.matchings)
         # The probability with which each edge is active in a round.
-        self.chances = np.array(self.probabilities, dtype=np.float64).repeat([len(one) for one in self.matchings])
+        sizes = [len(edges) for edges in self.matchings]
+        self.chances = np.array(self.probabilities, dtype=np.float64).repeat(sizes)
+        self._check_disjoint()
+
+    def _check_disjoint(self) -> None:
+        """Raise `ScheduleError` if a node is in two edges of a matching, or an edge in two matchings."""
         owner: dict[tuple[int, int], int] = {}
         for m, edges in enumerate(self.matchings):
-            nodes_of_it, times = np.unique(edges, return_counts=True)
-            if (times > 1).any():
+            endpoints, degrees = np.unique(edges, return_counts=True)
+            if (degrees > 1).any():
                 raise ScheduleError(
-                    f"matchings[{m}] has node {nodes_of_it[times > 1][0]} in two edges; a node may be in at most one "
+                    f"matchings[{m}] has node {endpoints[degrees > 1][0]} in two edges; a node may be in at most one "
                     "edge of a matching"
                 )
             for u, v in edges.tolist():
@@ -93,7 +99,8 @@ class Matchings(Kind):
     def round(self, t: int) -> MixingMatrix:
         """Draw round t."""
         active = [self.matchings[m] for m in self.active(t)]
-        edges = np.concatenate(active) if active else np.zeros((0, 2), dtype=np.int64)
+        no_edges = np.zeros((0, 2), dtype=np.int64)
+        edges = np.concatenate(active) if active else no_edges
         return pair_averages(self.nodes, edges, self.weight)
 
     def content(self, encode: Encoder = round_content) -> dict[str, Any]:
@@ -139,7 +146,8 @@ class Pairwise(Kind):
     mixing = "doubly-stochastic"
 
     def __init__(self, nodes: int, edges: Iterable[Any], rates: Iterable[Any], seed: int) -> None:
-        self.nodes, self.seed = plain(nodes), check_seed(seed)
+        self.nodes = plain(nodes)
+        self.seed = check_seed(seed)
         self.edges = edge_array(nodes, edges, "edges")
         self.rates: tuple[Number, ...] = tuple(number(rate, f"rates[{k}]") for k, rate in enumerate(rates))
         one_each(edges=self.edges.tolist(), rates=self.rates)

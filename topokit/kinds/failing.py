@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from numbers import Real
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 
@@ -39,14 +39,17 @@ class Failing(Kind):
 
     def __init__(self, base: Kind, link_failures: float | LinkLosses, node_failures: float, seed: int) -> None:
         self.node_failures = check_probability(node_failures, "node")
-        if (obstacle := _obstacle(base)) is not None:
+        obstacle = _obstacle(base)
+        if obstacle is not None:
             raise InputError(f"failures cannot be added to {obstacle}")
         self.link_failures = _of_base(link_failures, base)
         self.base = base
         self.nodes = base.nodes
         self.seed = check_seed(seed)
         self.mixing = base.mixing
-        if base.mixing == "doubly-stochastic" and (self.link_failures or node_failures) and not _is_symmetric(base):
+        can_fail = bool(self.link_failures or node_failures)
+        # The receiver adds a lost weight to its self weight. That preserves the column sums only in symmetric rounds.
+        if base.mixing == "doubly-stochastic" and can_fail and not _is_symmetric(base):
             self.mixing = "row-stochastic"
 
     def round(self, t: int) -> MixingMatrix:
@@ -54,9 +57,10 @@ class Failing(Kind):
         W = self.base.round(t)
         entries, link, ends = links_of(W)
         words = Words(self.seed, t, STREAM)
-        down = words.happen(self.node_failures, self.nodes)
-        failed = words.happen(loss_rates(self.link_failures, *ends.T), len(ends)) | down[ends].any(axis=1)
-        arrived = entries[~failed[link]]
+        is_node_down = words.happen(self.node_failures, self.nodes)
+        is_link_down = words.happen(loss_rates(self.link_failures, *ends.T), len(ends))
+        is_link_down |= is_node_down[ends].any(axis=1)
+        arrived = entries[~is_link_down[link]]
         # Push-sum needs columns that sum to 1, so there the sender keeps the share that it could not deliver.
         keeper = W.source if self.mixing == "column-stochastic" else W.target
         kept = W.weight.copy()
@@ -92,35 +96,50 @@ class Failing(Kind):
         return self.base.connections()
 
 
-def links_of(W: MixingMatrix) -> tuple[IntArray, IntArray, IntArray]:
-    """Return the indices of the entries that are messages, the link of each, and the links as sorted pairs u < v."""
+class RoundLinks(NamedTuple):
+    """The undirected links that the messages of a round use."""
+
+    entries: IntArray  # the indices of the matrix entries that are messages
+    link: IntArray  # for each of these entries, its row in `ends`
+    ends: IntArray  # the links as sorted pairs u < v, shape (m, 2)
+
+
+def links_of(W: MixingMatrix) -> RoundLinks:
+    """Find the messages of a round, and the link that each of them uses."""
     entries = np.flatnonzero((W.target != W.source) & (W.weight != 0))
     target, source = W.target[entries], W.source[entries]
     keys, link = np.unique(np.minimum(target, source) * W.nodes + np.maximum(target, source), return_inverse=True)
-    return entries, link, np.column_stack(np.divmod(keys, W.nodes))
+    return RoundLinks(entries, link, np.column_stack(np.divmod(keys, W.nodes)))
 
 
 def check_probability(value: Any, what: str) -> float:
     """Validate and return the probability that a "link" or a "node" fails."""
     if isinstance(value, Real) and 0 <= float(value) < 1:
         return abs(float(value))  # -0.0 would change the hash
-    never = ", with which no message would ever arrive" if isinstance(value, Real) and float(value) == 1 else ""
+    consequence = ""
+    if isinstance(value, Real) and float(value) == 1:
+        consequence = ", with which no message would ever arrive"
     raise InputError(
         f"the probability of {what} failures must be at least 0 and below 1, such as 0.1 for 10%; got "
-        f"{found_value(value)}{never}"
+        f"{found_value(value)}{consequence}"
     )
 
 
 def failure_words(link_failures: float | LinkLosses, node_failures: float) -> str:
     """Say what fails, such as "10% of the links"."""
-    words = [f"{100 * node_failures:g}% of the nodes"] if node_failures else []
+    phrases = []
     if isinstance(link_failures, LinkLosses):
         rates = np.minimum(100 * link_failures.loss, 99.9)  # a link that is used delivers at times
         low, high = f"{rates.min():.3g}", f"{rates.max():.3g}"
-        words.insert(0, f"{low}% of the links" if low == high else f"links with loss rates of {low} to {high}%")
+        if low == high:
+            phrases.append(f"{low}% of the links")
+        else:
+            phrases.append(f"links with loss rates of {low} to {high}%")
     elif link_failures:
-        words.insert(0, f"{100 * link_failures:g}% of the links")
-    return " and ".join(words) or "no links"
+        phrases.append(f"{100 * link_failures:g}% of the links")
+    if node_failures:
+        phrases.append(f"{100 * node_failures:g}% of the nodes")
+    return " and ".join(phrases) or "no links"
 
 
 def _of_base(link_failures: float | LinkLosses, base: Kind) -> float | LinkLosses:
@@ -129,8 +148,10 @@ def _of_base(link_failures: float | LinkLosses, base: Kind) -> float | LinkLosse
         return check_probability(link_failures, "link")
     if link_failures.nodes != base.nodes:
         raise InputError(f"the loss rates are for {link_failures.nodes} nodes, but the schedule has {base.nodes}")
-    if (rounds := base.connections()) is not None:
-        return link_failures.of_links(*np.concatenate([links_of(W)[2] for W in rounds]).T)
+    rounds = base.connections()
+    if rounds is not None:
+        source, target = np.concatenate([links_of(W).ends for W in rounds]).T
+        return link_failures.of_links(source, target)
     if len(link_failures.loss) < base.nodes * (base.nodes - 1) // 2:
         raise InputError("it chooses its peers at random, so every pair of nodes needs a loss rate")
     return link_failures.of_links(*np.triu_indices(base.nodes, 1))

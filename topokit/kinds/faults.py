@@ -27,8 +27,12 @@ def mixing_fault(W: MixingMatrix, mixing: Mixing, copies: int = 1) -> str | None
     if mixing == "push-pull":
         return _push_pull_fault(W, copies)
     for axis in ("row", "column"):
-        if mixing in ("doubly-stochastic", f"{axis}-stochastic") and (fault := sum_fault(W, axis)) is not None:
-            return f"{axis} {fault[0]} sums to {fault[1]}, expected 1"
+        if mixing not in ("doubly-stochastic", f"{axis}-stochastic"):
+            continue
+        fault = sum_fault(W, axis)
+        if fault is not None:
+            index, total = fault
+            return f"{axis} {index} sums to {total}, expected 1"
     return None
 
 
@@ -41,15 +45,18 @@ def _push_pull_fault(W: MixingMatrix, copies: int) -> str | None:
         k = int(across[0])
         return f"W[{W.target[k]}, {W.source[k]}] mixes the two copies, expected 0"
     for part, axis in (("pull", "row"), ("push", "column")):
-        if (fault := sum_fault(push_pull_block(W, part), axis)) is not None:
-            return f"{axis} {fault[0]} of the {part} part sums to {fault[1]}, expected 1"
+        fault = sum_fault(push_pull_block(W, part), axis)
+        if fault is not None:
+            index, total = fault
+            return f"{axis} {index} of the {part} part sums to {total}, expected 1"
     return None
 
 
 def push_pull_block(W: MixingMatrix, part: str) -> MixingMatrix:
     """Return the diagonal block of a round that acts on the "pull" copies, or on the "push" copies."""
     n = W.nodes // 2
-    chosen = (W.target < n) == (part == "pull")
+    is_pull = W.target < n
+    chosen = is_pull if part == "pull" else ~is_pull
     return W.between(n, W.target[chosen] % n, W.source[chosen] % n, chosen)
 
 
@@ -58,14 +65,18 @@ def sum_fault(W: MixingMatrix, axis: str) -> tuple[int, Fraction | float] | None
 
     `axis` is "row" or "column". The result is the first such line for fractions, and the worst for floats.
     """
-    ids = W.target if axis == "row" else W.source
+    if axis == "row":
+        ids, error_index = W.target, 0
+    else:
+        ids, error_index = W.source, 1
     if ids.size < W.nodes:
         # Handle this case before allocating an array of length n, because a file may declare any number of nodes.
         present = np.unique(ids)
         gaps = np.flatnonzero(present != np.arange(present.size))
-        return int(gaps[0]) if gaps.size else present.size, Fraction(0)
+        first_empty = int(gaps[0]) if gaps.size else present.size
+        return first_empty, Fraction(0)
     if W.numerator is None or W.denominator is None:
-        if W.sum_errors[axis != "row"] <= TOLERANCE:
+        if W.sum_errors[error_index] <= TOLERANCE:
             return None
         sums = np.bincount(ids, weights=W.weight, minlength=W.nodes)
         entries = np.bincount(ids, minlength=W.nodes)
@@ -78,16 +89,20 @@ def sum_fault(W: MixingMatrix, axis: str) -> tuple[int, Fraction | float] | None
     common = math.lcm(*W.denominators)
     # A wrong sum is off by at least 1 / common. With few and small weights, that is far above the rounding of floats.
     floats_decide = ids.size < SMALL and common < 10**8 and W.weight @ W.weight < SMALL
-    if floats_decide and W.sum_errors[axis != "row"] <= TOLERANCE:
+    if floats_decide and W.sum_errors[error_index] <= TOLERANCE:
         return None
     # Use Python's abs, because NumPy's overflows for the smallest int64.
-    most = max(abs(int(W.numerator.min())), int(W.numerator.max())) * common * ids.size
+    max_numerator = max(abs(int(W.numerator.min())), int(W.numerator.max()))
+    max_scaled_sum = max_numerator * common * ids.size
     # Python's integers are slow but never overflow. They are needed if one matrix has many different denominators.
-    dtype: Any = np.int64 if most < 2**62 else object
+    dtype: Any = np.int64 if max_scaled_sum < 2**62 else object
     exact = np.zeros(W.nodes, dtype=dtype)
     np.add.at(exact, ids, W.numerator.astype(dtype) * (common // W.denominator.astype(dtype)))
     (bad,) = (exact != common).nonzero()
-    return (int(bad[0]), Fraction(int(exact[bad[0]]), common)) if bad.size else None
+    if not bad.size:
+        return None
+    first = int(bad[0])
+    return first, Fraction(int(exact[first]), common)
 
 
 def symmetry_fault(W: MixingMatrix) -> str | None:
@@ -100,24 +115,36 @@ def symmetry_fault(W: MixingMatrix) -> str | None:
     csr = W.to_csr()
     difference = csr - csr.T
     # Equal fractions are equal floats, so exact weights get no tolerance.
-    bad = np.abs(difference.data) > (0.0 if W.is_exact else TOLERANCE)
+    tolerance = 0.0 if W.is_exact else TOLERANCE
+    bad = np.abs(difference.data) > tolerance
     if not bad.any():
         return None
-    i, j = min(zip(*(ids[bad].tolist() for ids in difference.tocoo().coords), strict=True))
-    one, other = (np.flatnonzero((W.target == u) & (W.source == v)) for u, v in ((i, j), (j, i)))
-    values = [str(W.value(int(at[0]))) if at.size else "0" for at in (one, other)]
-    return f"W[{i}, {j}] is {values[0]} and W[{j}, {i}] is {values[1]}"
+    rows, columns = difference.tocoo().coords
+    i, j = min(zip(rows[bad].tolist(), columns[bad].tolist(), strict=True))
+    return f"W[{i}, {j}] is {_format_entry(W, i, j)} and W[{j}, {i}] is {_format_entry(W, j, i)}"
+
+
+def _format_entry(W: MixingMatrix, row: int, column: int) -> str:
+    matches = np.flatnonzero((W.target == row) & (W.source == column))
+    if not matches.size:
+        return "0"
+    return str(W.value(int(matches[0])))
 
 
 def _wrong_sum(W: MixingMatrix) -> str | None:
     fault = mixing_fault(W, "doubly-stochastic")
-    return None if fault is None else fault.removesuffix(", expected 1")
+    if fault is None:
+        return None
+    return fault.removesuffix(", expected 1")
 
 
 def sign_fault(W: MixingMatrix) -> str | None:
     """Describe the first negative weight, or return None if there is none."""
     bad = np.flatnonzero(W.weight < 0)
-    return f"W[{W.target[bad[0]]}, {W.source[bad[0]]}] is {W.value(int(bad[0]))}" if bad.size else None
+    if not bad.size:
+        return None
+    k = int(bad[0])
+    return f"W[{W.target[k]}, {W.source[k]}] is {W.value(k)}"
 
 
 PROPERTIES = {"symmetric": symmetry_fault, "doubly_stochastic": _wrong_sum, "nonnegative": sign_fault}
@@ -131,8 +158,11 @@ def first_fault(rounds: Sequence[MixingMatrix], what: str) -> str | None:
     """
     if isinstance(rounds, Trace) and not any(map(PROPERTIES[what], rounds.blocks)):
         return None
-    found = (f"in round {t} {fault}" for t, W in enumerate(rounds) if (fault := PROPERTIES[what](W)) is not None)
-    return next(found, None)
+    for t, W in enumerate(rounds):
+        fault = PROPERTIES[what](W)
+        if fault is not None:
+            return f"in round {t} {fault}"
+    return None
 
 
 def check_connected(rounds: Sequence[MixingMatrix], copies: int = 1) -> None:
@@ -140,5 +170,7 @@ def check_connected(rounds: Sequence[MixingMatrix], copies: int = 1) -> None:
     try:
         require_connected(union_of(rounds, rounds[0].nodes // copies))
     except GraphError as error:
-        over = "" if len(rounds) == 1 else f" in any of the {len(rounds)} rounds"
-        raise ScheduleError(f"{error}{over}") from None
+        message = str(error)
+        if len(rounds) != 1:
+            message += f" in any of the {len(rounds)} rounds"
+        raise ScheduleError(message) from None

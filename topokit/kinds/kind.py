@@ -43,7 +43,9 @@ FIELDS: dict[str, Callable[[MixingMatrix, slice], list[Any]]] = {
 
 def round_definition(W: MixingMatrix) -> dict[str, Any]:
     """Return the file fields of a round other than its entries: its null filter if it has one, otherwise nothing."""
-    return {} if W.filter is None else {"filter": {"shift": W.filter.shift, "turn": str(W.filter.turn)}}
+    if W.filter is None:
+        return {}
+    return {"filter": {"shift": W.filter.shift, "turn": str(W.filter.turn)}}
 
 
 def round_content(W: MixingMatrix) -> dict[str, Any]:
@@ -125,7 +127,9 @@ class HasRule(Protocol):
 
 def shortened(text: str) -> str:
     """Truncate a text for a message to at most 60 characters."""
-    return text if len(text) <= 60 else text[:57] + "..."
+    if len(text) <= 60:
+        return text
+    return text[:57] + "..."
 
 
 def found_value(value: Any) -> str:
@@ -151,8 +155,10 @@ def number(value: Any, what: str) -> Number:
     try:
         if isinstance(value, str):
             result: Number = fraction_of_text(value)
-        elif isinstance(value, (int, Fraction, np.integer)):
-            result = Fraction(value if isinstance(value, Fraction) else int(value))
+        elif isinstance(value, Fraction):
+            result = Fraction(value)
+        elif isinstance(value, (int, np.integer)):
+            result = Fraction(int(value))
         else:
             result = float(value)
         if not isinstance(value, bool) and (result == 0 or SMALLEST <= abs(float(result)) <= 1 / SMALLEST):
@@ -189,10 +195,15 @@ def number_content(value: Number) -> str | float:
 def is_matrix(what: Any) -> bool:
     """Return whether `what` is a single matrix, which may be a list of rows, and not a sequence of matrices."""
     if isinstance(what, list | tuple):
-        row = what[0] if what else None
-        return getattr(row, "ndim", 0) == 1 or (isinstance(row, list | tuple) and not any(map(np.ndim, row[:1])))
+        if not what:
+            return False
+        row = what[0]
+        if getattr(row, "ndim", 0) == 1:
+            return True
+        # In a list of matrices, the first item would begin with a row, and not with a number.
+        return isinstance(row, list | tuple) and not any(map(np.ndim, row[:1]))
     if isinstance(what, np.ndarray) and what.ndim == 1:
-        return what.dtype.kind not in "OU"
+        return what.dtype.kind not in "OU"  # an array of objects or strings lists several things
     return not isinstance(what, Iterable) or getattr(what, "ndim", 3) != 3
 
 
@@ -238,7 +249,8 @@ def matrix_of_entries(nodes: int, entries: dict[tuple[int, int], Fraction | floa
     """Build a matrix from a dict of weights by (target, source). It is exact if all weights are 64-bit fractions."""
     target, source = np.array(list(entries), dtype=np.int64).reshape(-1, 2).T
     fractions = [w for w in entries.values() if isinstance(w, Fraction)]
-    if len(fractions) == len(entries) and all(max(abs(w.numerator), w.denominator) <= INT64_MAX for w in fractions):
+    are_all_fractions = len(fractions) == len(entries)
+    if are_all_fractions and all(max(abs(w.numerator), w.denominator) <= INT64_MAX for w in fractions):
         return MixingMatrix.from_fractions(nodes, target, source, fractions)
     return MixingMatrix.from_entries(nodes, target, source, [float(w) for w in entries.values()])
 
@@ -270,7 +282,9 @@ def means_within(groups: IntArray) -> list[Part]:
 
     Each row of `groups` lists the nodes of one group.
     """
-    return [(groups[:, :, None], groups[:, None, :], Fraction(1, groups.shape[1]))] if groups.size else []
+    if not groups.size:
+        return []
+    return [(groups[:, :, None], groups[:, None, :], Fraction(1, groups.shape[1]))]
 
 
 def round_of_parts(nodes: int, parts: Iterable[Part]) -> MixingMatrix:
@@ -278,17 +292,23 @@ def round_of_parts(nodes: int, parts: Iterable[Part]) -> MixingMatrix:
 
     Nodes that are not a target in any triple keep their value.
     """
-    ends: list[tuple[Any, ...]] = [
-        (*np.broadcast_arrays(target, source), weight) for target, source, weight in parts if weight
-    ]
-    receivers = np.concatenate([targets.ravel() for targets, _, _ in ends])
+    targets, sources, weights = [], [], []
+    for target, source, weight in parts:
+        if weight:
+            target, source = np.broadcast_arrays(target, source)
+            targets.append(target)
+            sources.append(source)
+            weights.append(weight)
+    receivers = np.concatenate([target.ravel() for target in targets])
     idle = np.flatnonzero(np.bincount(receivers, minlength=nodes) == 0)
-    ends.append((idle, idle, Fraction(1)))
-    lengths = [targets.size for targets, _, _ in ends]
+    targets.append(idle)
+    sources.append(idle)
+    weights.append(Fraction(1))
+    lengths = [target.size for target in targets]
     return MixingMatrix.from_quotients(
         nodes,
-        np.concatenate([targets.ravel() for targets, _, _ in ends]),
-        np.concatenate([sources.ravel() for _, sources, _ in ends]),
-        np.repeat([weight.numerator for _, _, weight in ends], lengths),
-        np.repeat([weight.denominator for _, _, weight in ends], lengths),
+        np.concatenate([target.ravel() for target in targets]),
+        np.concatenate([source.ravel() for source in sources]),
+        np.repeat([weight.numerator for weight in weights], lengths),
+        np.repeat([weight.denominator for weight in weights], lengths),
     )

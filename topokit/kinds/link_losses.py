@@ -44,14 +44,18 @@ class LinkLosses:
         is_link = np.not_equal(source, target)
         keys = self._keys_of(source, target)[is_link]
         rates = np.asarray(loss, dtype=np.float64)[is_link] + 0.0  # -0.0 would change the hash
-        for k in np.flatnonzero(~((rates >= 0) & (rates <= 1))):
+        is_valid = (rates >= 0) & (rates <= 1)
+        if not is_valid.all():
+            k = is_valid.argmin()
             raise InputError(
                 f"{self._link(keys[k])} has the loss rate {rates[k]:g}; expected 0 to 1, as in 0.1 for 10%"
             )
         self._keys, first, link = np.unique(keys, return_index=True, return_inverse=True)
         self.loss = rates[first]
         self.loss.flags.writeable = False
-        for k in np.flatnonzero(np.abs(rates - self.loss[link]) > SAME):
+        is_conflict = np.abs(rates - self.loss[link]) > SAME
+        if is_conflict.any():
+            k = is_conflict.argmax()
             raise InputError(
                 f"{self._link(keys[k])} has two loss rates, {self.loss[link[k]]:g} and {rates[k]:g}, but a link fails "
                 "in both directions at once; give it one rate, such as 1 - (1 - p)(1 - q) for the directions' p and q"
@@ -59,7 +63,9 @@ class LinkLosses:
             )
 
     def __eq__(self, other: object) -> bool:
-        return self.content() == other.content() if isinstance(other, LinkLosses) else NotImplemented
+        if not isinstance(other, LinkLosses):
+            return NotImplemented
+        return self.content() == other.content()
 
     def __hash__(self) -> int:
         return hash(self.loss.tobytes())
@@ -68,12 +74,16 @@ class LinkLosses:
         """Return the rates of links that are used. Raise `InputError` if one has no rate, or never works."""
         keys = self._keys_of(source, target)
         places = self._keys.searchsorted(keys)
-        for key in keys[places == self._keys.searchsorted(keys, side="right")]:
+        is_unlisted = places == self._keys.searchsorted(keys, side="right")
+        if is_unlisted.any():
+            key = keys[is_unlisted][0]
             raise InputError(
                 f"{self._link(key)} has no loss rate; list every link that is used, with 0 if it never fails"
             )
         rates: FloatArray = self.loss[places]
-        for key in keys[rates == 1]:
+        never_works = rates == 1
+        if never_works.any():
+            key = keys[never_works][0]
             raise InputError(
                 f"{self._link(key)} loses every message in a direction, or the table has only its other direction; "
                 "remove it from the graph"
@@ -117,4 +127,6 @@ def loss_rates(link_failures: float | LinkLosses, source: IntArray, target: IntA
 
 def content_of(link_failures: float | LinkLosses) -> float | dict[str, Any]:
     """Return the common rate, or the links' own, as a JSON value."""
-    return link_failures.content() if isinstance(link_failures, LinkLosses) else link_failures
+    if isinstance(link_failures, LinkLosses):
+        return link_failures.content()
+    return link_failures

@@ -35,10 +35,15 @@ AXES: dict[Mixing, tuple[str, ...]] = {
 
 def mixing_of(rounds: Sequence[MixingMatrix]) -> Mixing | None:
     """Return which sums are 1 up to rounding in all rounds, or None if neither rows nor columns are."""
-    exactly = (mixing for mixing in AXES if all(mixing_fault(W, mixing) is None for W in rounds))
-    nearly = (mixing for mixing in AXES if all(_sum_error(W, mixing) is not None for W in rounds))
-    # Fractions have no rounding errors.
-    return next(exactly if all(W.is_exact for W in rounds) else nearly, None)
+    is_exact = all(W.is_exact for W in rounds)
+    for mixing in AXES:
+        if is_exact:  # fractions have no rounding errors
+            sums_fit = all(mixing_fault(W, mixing) is None for W in rounds)
+        else:
+            sums_fit = all(_sum_error(W, mixing) is not None for W in rounds)
+        if sums_fit:
+            return mixing
+    return None
 
 
 def notes_on_sums(mixing: Mixing) -> list[str]:
@@ -50,7 +55,9 @@ def notes_on_sums(mixing: Mixing) -> list[str]:
 
 def repaired(W: MixingMatrix, mixing: Mixing) -> MixingMatrix:
     """Return W with its sums repaired if they are off by rounding, and otherwise W itself."""
-    return W if mixing not in AXES or mixing_fault(W, mixing) is None else unrounded(W, mixing)
+    if mixing not in AXES or mixing_fault(W, mixing) is None:
+        return W
+    return unrounded(W, mixing)
 
 
 def unrounded(W: MixingMatrix, mixing: Mixing) -> MixingMatrix:
@@ -61,7 +68,9 @@ def unrounded(W: MixingMatrix, mixing: Mixing) -> MixingMatrix:
     >>> unrounded(MixingMatrix.from_matrix(np.full((3, 3), 0.3333)), "doubly-stochastic").note
     'weights were read as fractions, such as 0.3333 as 1/3'
     """
-    error = None if W.is_exact else _sum_error(W, mixing)
+    if W.is_exact:
+        return W
+    error = _sum_error(W, mixing)
     if error is None:
         return W
     kept = _without_noise(W, mixing, error)
@@ -69,8 +78,12 @@ def unrounded(W: MixingMatrix, mixing: Mixing) -> MixingMatrix:
     if found is None:
         return W
     dropped = W.nonzeros - kept.nonzeros
-    notes = [f"{dropped} weights that were nearly 0 were set to 0" if dropped else "", found.note]
-    return replace(found, note="; ".join(filter(None, notes)))
+    notes = []
+    if dropped:
+        notes.append(f"{dropped} weights that were nearly 0 were set to 0")
+    if found.note:
+        notes.append(found.note)
+    return replace(found, note="; ".join(notes))
 
 
 def given_rounds(
@@ -82,15 +95,25 @@ def given_rounds(
     if isinstance(rounds, Trace):
         return rounds
     given = [rounds] if is_matrix(rounds) else list(rounds)
-    return [W if W is raw else change(W, mixing) for raw, W in zip(given, rounds_of(given), strict=True)]
+    matrices = []
+    for original, W in zip(given, rounds_of(given), strict=True):
+        if W is original:
+            matrices.append(W)
+        else:
+            matrices.append(change(W, mixing))
+    return matrices
 
 
 def notes_on_rounding(rounds: Sequence[MixingMatrix]) -> list[str]:
     """Return the notes of the first few rounds that were changed."""
     if isinstance(rounds, Trace):
         return []
-    notes = [W.note if len(rounds) == 1 else f"round {t}: {W.note}" for t, W in enumerate(rounds) if W.note]
-    return notes if len(notes) <= 3 else [*notes[:2], f"{len(notes) - 2} more rounds were changed in these ways"]
+    if len(rounds) == 1:
+        return [W.note for W in rounds if W.note]
+    notes = [f"round {t}: {W.note}" for t, W in enumerate(rounds) if W.note]
+    if len(notes) <= 3:
+        return notes
+    return [*notes[:2], f"{len(notes) - 2} more rounds were changed in these ways"]
 
 
 def _sum_error(W: MixingMatrix, mixing: Mixing) -> float | None:
@@ -117,8 +140,11 @@ def _without_noise(W: MixingMatrix, mixing: Mixing, error: float) -> MixingMatri
         return W
     kept = W.between(W.nodes, W.target[keep], W.source[keep], keep)
     # Small weights are real if together they matter, or if they are the only link between two parts of the graph.
-    matter = _sum_error(kept, mixing) is None or (error < 1e-12 and _parts(kept) > _parts(W) == 1)
-    return W if matter else kept
+    if _sum_error(kept, mixing) is None:
+        return W
+    if error < 1e-12 and _parts(kept) > 1 and _parts(W) == 1:
+        return W
+    return kept
 
 
 def _parts(W: MixingMatrix) -> int:
@@ -147,7 +173,9 @@ def _as_fractions(W: MixingMatrix, mixing: Mixing, error: float) -> MixingMatrix
         return None
     pairs = zip(values.tolist(), fractions, strict=True)
     changed = [f"{value:.8g} as {fraction}" for value, fraction in pairs if _as_typed(value) != fraction]
-    return replace(exact, note=f"weights were read as fractions, such as {changed[0]}") if changed else exact
+    if not changed:
+        return exact
+    return replace(exact, note=f"weights were read as fractions, such as {changed[0]}")
 
 
 @lru_cache(maxsize=4096)  # the rounds of a long sequence repeat a few weights

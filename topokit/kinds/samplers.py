@@ -64,7 +64,9 @@ def _plain(value: Any) -> Any:
         return str(value)
     if isinstance(value, (np.generic, np.ndarray)):
         return value.tolist()
-    return [_plain(item) for item in value] if isinstance(value, (list, tuple, range)) else value
+    if isinstance(value, (list, tuple, range)):
+        return [_plain(item) for item in value]
+    return value
 
 
 def decimal(value: Any) -> Fraction:
@@ -132,7 +134,9 @@ def groups(nodes: int, words: Words, size: int = 2) -> MixingMatrix:
 
 
 def _drawn_shift(nodes: int, words: Words, shifts: Sequence[int] | None) -> int:
-    return 1 + words.below(nodes - 1) if shifts is None else shifts[words.below(len(shifts))]
+    if shifts is None:
+        return 1 + words.below(nodes - 1)
+    return shifts[words.below(len(shifts))]
 
 
 def peer_weight(nodes: int, eta: Any) -> Fraction:
@@ -196,7 +200,7 @@ def epidemic_local(nodes: int, words: Words, peers: int = 1) -> MixingMatrix:
     """Draw a round in which every node sends to `peers` random others, and averages its value with all it receives."""
     own = np.arange(nodes)
     chosen = np.array([words.permutation(nodes - 1, peers) for _ in range(nodes)])
-    receivers = chosen + (chosen >= own[:, None])
+    receivers = np.where(chosen >= own[:, None], chosen + 1, chosen)  # skip the sender's own number
     target = np.concatenate((own, receivers.ravel()))
     source = np.concatenate((own, np.repeat(own, peers)))
     whole = np.bincount(target, minlength=nodes)[target]

@@ -51,7 +51,8 @@ class Cyclic(Kind):
 
     def __init__(self, rounds: Iterable[MatrixLike], *, copies: int = 1, mixing: Mixing = "doubly-stochastic") -> None:
         self.rounds: Sequence[MixingMatrix] = rounds if isinstance(rounds, Trace) else rounds_of(rounds)
-        self.copies, self.mixing = copies, mixing
+        self.copies = copies
+        self.mixing = mixing
         if copies not in (1, 2):
             raise ScheduleError(f"copies is {copies}; expected 1 or 2")
         rows = self.rounds[0].nodes
@@ -113,12 +114,15 @@ class Sampled(Kind):
     ) -> None:
         self.rounds = rounds_of(rounds)
         self.probabilities = probabilities_of(probabilities)
-        self.seed, self.mixing = check_seed(seed), mixing
+        self.seed = check_seed(seed)
+        self.mixing = mixing
         one_each(rounds=self.rounds, probabilities=self.probabilities)
         self.nodes = self.rounds[0].nodes
         chances = [Fraction(p) for p in self.probabilities]
         total = sum(chances, Fraction(0))
-        if abs(total - 1) > SUM_TOLERANCE * any(isinstance(p, float) for p in self.probabilities):
+        has_floats = any(isinstance(p, float) for p in self.probabilities)
+        tolerance = SUM_TOLERANCE if has_floats else 0.0
+        if abs(total - 1) > tolerance:
             raise ScheduleError(f"the probabilities sum to {number_content(total)}; expected 1")
         self._bounds = thresholds(chances)
 
@@ -165,7 +169,8 @@ class Drawn(Kind):
     def __init__(self, nodes: int, sampler: str, parameters: Mapping[str, Any], seed: int) -> None:
         if sampler not in SAMPLERS:
             raise ScheduleError(f'there is no sampler "{sampler}"; known: {", ".join(SAMPLERS)}')
-        self.nodes, self.seed = plain(nodes), check_seed(seed)
+        self.nodes = plain(nodes)
+        self.seed = check_seed(seed)
         self.sampler = SAMPLERS[sampler]
         self.parameters = self.sampler.checked(self.nodes, {name: plain(value) for name, value in parameters.items()})
         self.mixing = self.sampler.mixing

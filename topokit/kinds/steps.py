@@ -46,7 +46,9 @@ def period_in_steps(period: int | None, rounds_per_step: int) -> int | None:
     >>> period_in_steps(6, 4)
     3
     """
-    return None if period is None else period // gcd(period, rounds_per_step)
+    if period is None:
+        return None
+    return period // gcd(period, rounds_per_step)
 
 
 @dataclass(frozen=True)

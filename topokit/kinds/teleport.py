@@ -68,7 +68,8 @@ class Teleport(Kind):
     mixing = "doubly-stochastic"
 
     def __init__(self, nodes: int, teams: Iterable[Iterable[MatrixLike]], seed: int) -> None:
-        self.nodes, self.seed = plain(nodes), check_seed(seed)
+        self.nodes = plain(nodes)
+        self.seed = check_seed(seed)
         self.teams = tuple(Team(rounds_of(rounds, f"teams[{k}]: ")) for k, rounds in enumerate(teams))
         if not self.teams:
             raise ScheduleError(
@@ -96,13 +97,16 @@ class Teleport(Kind):
 
         There are none in round 0.
         """
-        before, now = np.concatenate(self.holders(max(t - 1, 0))), np.concatenate(self.holders(t))
+        before = np.concatenate(self.holders(max(t - 1, 0)))
+        now = np.concatenate(self.holders(t))
         moved = before != now
         return MessageList(before[moved], now[moved], np.ones(moved.sum()))
 
     def phases(self, t: int) -> list[MessageList]:
         """Return the two phases of round t: the hand-over of the tokens (not in round 0), then the mixing messages."""
-        return [self.handovers(t), *super().phases(t)] if t else super().phases(t)
+        if t == 0:
+            return super().phases(t)
+        return [self.handovers(t), *super().phases(t)]
 
     def sent(self, t: int) -> IntArray:
         """Count the vectors that each node sends in round t: hand-overs to new holders, and the mixing."""
@@ -113,21 +117,27 @@ class Teleport(Kind):
 
         The hand-over before it, from ``holders(t - 1)`` to ``holders(t)``, is not part of the matrix.
         """
-        placed = [(holders, team.round(t)) for holders, team in zip(self.holders(t), self.teams, strict=True)]
-        idle = np.setdiff1d(np.arange(self.nodes), np.concatenate([holders for holders, _ in placed]))
-        exact = all(W.is_exact for _, W in placed)
-        ones = np.ones(idle.size, dtype=np.int64)
+        holders = self.holders(t)
+        team_rounds = [team.round(t) for team in self.teams]
+        idle = np.setdiff1d(np.arange(self.nodes), np.concatenate(holders))
+        targets = [nodes[W.target] for nodes, W in zip(holders, team_rounds, strict=True)]
+        sources = [nodes[W.source] for nodes, W in zip(holders, team_rounds, strict=True)]
+        idle_weights = np.ones(idle.size, dtype=np.int64)
 
-        def joined(name: str, last: Any) -> Any:
-            return np.concatenate([*(getattr(W, name) for _, W in placed), last])
+        def concatenate_field(name: str) -> Any:
+            return np.concatenate([*(getattr(W, name) for W in team_rounds), idle_weights])
 
+        numerator = denominator = None
+        if all(W.is_exact for W in team_rounds):
+            numerator = concatenate_field("numerator")
+            denominator = concatenate_field("denominator")
         return MixingMatrix.from_entries(
             self.nodes,
-            np.concatenate([*(holders[W.target] for holders, W in placed), idle]),
-            np.concatenate([*(holders[W.source] for holders, W in placed), idle]),
-            joined("weight", ones),
-            numerator=joined("numerator", ones) if exact else None,
-            denominator=joined("denominator", ones) if exact else None,
+            np.concatenate([*targets, idle]),
+            np.concatenate([*sources, idle]),
+            concatenate_field("weight"),
+            numerator=numerator,
+            denominator=denominator,
         )
 
     def content(self, encode: Encoder = round_content) -> dict[str, Any]:

@@ -120,7 +120,12 @@ def even_trees(nodes: int) -> tuple[Tree, ...]:
     """
     _check_size(nodes)
     share = Fraction(1, nodes)
-    return tuple(Tree(share, (root,) * root + (-1,) + (root,) * (nodes - root - 1)) for root in range(nodes))
+    stars = []
+    for root in range(nodes):
+        parents = [root] * nodes
+        parents[root] = -1
+        stars.append(Tree(share, tuple(parents)))
+    return tuple(stars)
 
 
 def check_trees(trees: Sequence[Tree]) -> int:
