@@ -50,7 +50,8 @@ def allreduce_seconds(
     >>> round(allreduce_seconds(network, "100MB"), 4), round(allreduce_seconds(network, "100MB", "tree"), 4)
     (1.414, 7.206)
     """
-    size, n = parse_size(message_bytes, "the size of the vector"), network.nodes
+    size = parse_size(message_bytes, "the size of the vector")
+    n = network.nodes
     if algorithm not in ("ring", "tree"):
         raise InputError(f"the algorithm is {algorithm!r}; expected 'ring' or 'tree'")
     if segments < 1:
@@ -77,7 +78,8 @@ def _tree(network: Network, size: float, segments: int) -> float:
     children = np.arange(1, network.nodes)
     # In heap order from 1, the leftmost descendant h levels below a node has 2^h times that node's position.
     place = np.arange(network.nodes) + 1
-    height, depth = (np.floor(np.log2(x)).astype(np.int64) for x in (network.nodes / place, place))
+    height = np.floor(np.log2(network.nodes / place)).astype(np.int64)
+    depth = np.floor(np.log2(place)).astype(np.int64)
     total = 0.0
     for upwards in (True, False):
         # On the way up, a node forwards piece s in step s + (its height), as soon as its children have sent that
@@ -87,6 +89,10 @@ def _tree(network: Network, size: float, segments: int) -> float:
         busy = Counter((max(0, step - segments + 1), min(step, last)) for step in range(last + segments))
         for (low, high), steps in busy.items():  # while the pipeline is full, all steps take the same time
             active = children[(turn >= low) & (turn <= high)]
-            ends = (active, (active - 1) // 2) if upwards else ((active - 1) // 2, active)
-            total += steps * message_seconds(network, *ends, size).seconds
+            parents = (active - 1) // 2
+            if upwards:
+                cost = message_seconds(network, active, parents, size)
+            else:
+                cost = message_seconds(network, parents, active, size)
+            total += steps * cost.seconds
     return total

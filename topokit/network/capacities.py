@@ -95,13 +95,17 @@ class Capacities:
         A tree sends equally much in both directions of each edge. For each part of the network, only the tightest of
         its send, receive and combined limits therefore matters.
         """
-        best: dict[tuple[Part, frozenset[int]], tuple[float, int]] = {}
+        max_seconds: dict[tuple[Part, frozenset[int]], float] = {}
+        tightest_of_part = {}
         for k, limit in enumerate(self.limits[1:], start=1):
-            seconds = self.byte_seconds[k] * (2 if limit.direction == "both" else 1)
+            seconds = self.byte_seconds[k]
+            if limit.direction == "both":
+                seconds = seconds * 2
             part = (limit.part, frozenset(limit.where))
-            if seconds > best.get(part, (0.0, 0))[0]:
-                best[part] = (seconds, k)
-        return np.array(sorted(k for _, k in best.values()), dtype=np.int64)
+            if seconds > max_seconds.get(part, 0.0):
+                max_seconds[part] = seconds
+                tightest_of_part[part] = k
+        return np.array(sorted(tightest_of_part.values()), dtype=np.int64)
 
     def name_of(self, limit: Limit) -> str:
         """Describe the part of the network that has this limit, for messages to the user."""
@@ -114,7 +118,9 @@ class Capacities:
             what = "TCP window" if self.network.limited_by_window(*limit.where) else "link"
             return f"the {what} between {one} and {other}"
         host = self.network.hosts[limit.where[0]].name
-        return f"{host}'s network card" if limit.part == "card" else f"the connection inside {host}"
+        if limit.part == "card":
+            return f"{host}'s network card"
+        return f"the connection inside {host}"
 
     def loads(self, parents: IntArray) -> sparse.csc_array:
         """Return the seconds per byte for which each tree keeps each rate limit busy, shape (limits, trees).

@@ -51,7 +51,9 @@ def table_named(cells: Sequence[str]) -> str | None:
         found = {column.role for column in by_headings(cells, TABLES[table])} - {IGNORED}
         # Without a measurement, "source" and "target" could be host names in a data row.
         is_links = {"source", "target"} <= found and not found.isdisjoint(MEASURED)
-        if is_links or (cells[0] == table and table in RESERVED) or (table in map(str.lower, cells) and len(found) > 1):
+        begins_with_name = cells[0] == table and table in RESERVED
+        has_name_and_other_role = table in map(str.lower, cells) and len(found) > 1
+        if is_links or begins_with_name or has_name_and_other_role:
             return table
     return None
 
@@ -71,12 +73,14 @@ def checked_columns(table: str, columns: Sequence[Column], notes: list[str], is_
     used = {column.role: column.heading.lower() for column in columns if column.role != IGNORED}
     ignored = [column.heading for column in columns if column.role == IGNORED and column.heading]
     absent = [role for role in TABLES[table] if role not in (*used, "rtt", "success")]
-    for heading in () if is_given else ignored:
-        if heading.lower() in used.values():
-            raise InputError(f"the column {heading.lower()} is named twice")
-        name = roles.name_and_unit(heading)[0].lower()
-        if near := get_close_matches(VAGUE.get(name, name), absent, n=1, cutoff=0.8):
-            raise InputError(f"there is no column {heading!r} in this table; did you mean {near[0]}?")
+    if not is_given:
+        for heading in ignored:
+            if heading.lower() in used.values():
+                raise InputError(f"the column {heading.lower()} is named twice")
+            name = roles.name_and_unit(heading)[0].lower()
+            similar_roles = get_close_matches(VAGUE.get(name, name), absent, n=1, cutoff=0.8)
+            if similar_roles:
+                raise InputError(f"there is no column {heading!r} in this table; did you mean {similar_roles[0]}?")
     if missing := [role for role in REQUIRED[table] if role in absent]:
         raise InputError(f"the column {missing[0]} is missing; expected {', '.join(TABLES[table])}")
     if table == "from" and used.keys().isdisjoint(MEASURED):
@@ -141,14 +145,21 @@ def quantity(column: Column, cell: str, decimal_comma: bool, notes: list[str]) -
 
     A number without a unit gets the unit of its column. Other text is returned unchanged, except for a decimal comma.
     """
-    if decimal_comma and (found := THOUSAND.fullmatch(cell)):
-        whole, digits, unit = found.groups()
-        meanings = f"{whole}{digits}{unit} or {float(f'{whole}.{digits}'):g}{unit}"
-        raise InputError(f"the column {column.role} is {cell!r}, which may mean {meanings}; write one of these")
-    text = cell.replace(",", ".") if decimal_comma else cell
-    found = NUMBER_AND_UNIT.fullmatch(text)
-    if found is None:
-        return "inf" if text.lower() == "inf" else text
-    if found[2] is None:
+    text = cell
+    if decimal_comma:
+        ambiguous = THOUSAND.fullmatch(cell)
+        if ambiguous:
+            whole, digits, unit = ambiguous.groups()
+            as_decimal = float(f"{whole}.{digits}")
+            meanings = f"{whole}{digits}{unit} or {as_decimal:g}{unit}"
+            raise InputError(f"the column {column.role} is {cell!r}, which may mean {meanings}; write one of these")
+        text = cell.replace(",", ".")
+    if text.lower() == "inf":
+        return "inf"
+    match = NUMBER_AND_UNIT.fullmatch(text)
+    if match is None:
+        return text
+    number, unit = match.groups()
+    if unit is None:
         return text + column.unit
-    return found[1] + (usual_unit(found[2], notes) or found[2])
+    return f"{number}{usual_unit(unit, notes) or unit}"

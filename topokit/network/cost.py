@@ -79,6 +79,14 @@ class _Shared(NamedTuple):
     names: Callable[[int], str]
 
 
+class _ResourceLoad(NamedTuple):
+    """For each resource of one kind: its busy seconds, the largest latency of the messages through it, and its name."""
+
+    transfer: FloatArray
+    latency: FloatArray
+    names: Callable[[int], str]
+
+
 def message_seconds(network: Network, source: ArrayLike, target: ArrayLike, size: ArrayLike) -> RoundCost:
     """Predict the time of messages that start together.
 
@@ -118,17 +126,23 @@ def _cost(network: Network, messages: MessageList, size: float, count: IntArray 
     source, target, _ = messages
     if not source.size:
         return RoundCost(0.0, 0.0, 0.0, 0.0, "nothing", 0.0)
-    count = np.ones_like(source) if count is None else count
+    if count is None:
+        count = np.ones_like(source)
     _check_links(network, source, target)
-    best = (-1.0, 0.0, 0.0, "")
-    for transfer, delay, names in _busy(network, messages, size):
-        k = int((transfer + delay).argmax())
-        total = float(transfer[k] + delay[k])
-        if total > best[0] * (1 + 1e-12):  # on a tie, report the first resource as the bottleneck
-            best = (total, float(transfer[k]), float(delay[k]), names(k))
-    handled = np.bincount(np.concatenate((source, target)), np.tile(count, 2))
-    overhead = network.overhead * (float(handled.max()) - 1)
-    return RoundCost(best[0] + overhead, best[1], best[2], overhead, best[3], float(count.sum()))
+    seconds = -1.0
+    transfer = latency = 0.0
+    bottleneck = ""
+    for load in _busy(network, messages, size):
+        k = int((load.transfer + load.latency).argmax())
+        total = float(load.transfer[k] + load.latency[k])
+        if total > seconds * (1 + 1e-12):  # on a tie, report the first resource as the bottleneck
+            seconds = total
+            transfer = float(load.transfer[k])
+            latency = float(load.latency[k])
+            bottleneck = load.names(k)
+    messages_per_node = np.bincount(np.concatenate((source, target)), np.tile(count, 2))
+    overhead = network.overhead * (float(messages_per_node.max()) - 1)
+    return RoundCost(seconds + overhead, transfer, latency, overhead, bottleneck, float(count.sum()))
 
 
 def shared_things(network: Network, source: IntArray, target: IntArray) -> Iterator[_Shared]:
@@ -156,25 +170,24 @@ def _ports(places: Sequence[Host | Site], leaves: IntArray, arrives: IntArray) -
     yield _Shared(into, np.array([place.receive for place in places]), lambda k: f"what {places[k].name} receives")
 
 
-def _busy(
-    network: Network, messages: MessageList, size: float
-) -> Iterator[tuple[FloatArray, FloatArray, Callable[[int], str]]]:
-    """Yield, for each kind of resource, each resource's busy seconds and largest latency, and a naming function."""
+def _busy(network: Network, messages: MessageList, size: float) -> Iterator[_ResourceLoad]:
+    """Yield the load that the messages put on each kind of resource. The links come last."""
     source, target, vectors = messages
     bandwidth, latency = network.link(source, target)
     for shared in shared_things(network, source, target):
         times = shared.used.size // max(1, source.size)  # 2 for combined limits, which count each message twice
         through = shared.used >= 0
-        used, sizes = shared.used[through], np.tile(vectors * size, times)[through]
+        used = shared.used[through]
+        sizes = np.tile(vectors * size, times)[through]
         delay = np.zeros(shared.rate.size)
         np.maximum.at(delay, used, np.tile(latency, times)[through])
-        yield np.bincount(used, sizes, shared.rate.size) / shared.rate, delay, shared.names
+        yield _ResourceLoad(np.bincount(used, sizes, shared.rate.size) / shared.rate, delay, shared.names)
 
     def link_name(k: int) -> str:
         what = "TCP window" if network.limited_by_window(source[k], target[k]) else "link"
         return f"the {what} from node {source[k]} to node {target[k]}"
 
-    yield vectors * size / bandwidth, latency, link_name
+    yield _ResourceLoad(vectors * size / bandwidth, latency, link_name)
 
 
 def transfer_seconds(network: Network, messages: MessageList, size: float) -> FloatArray:
@@ -198,7 +211,7 @@ def busy_seconds(network: Network, messages: MessageList, size: float) -> FloatA
     """
     if np.isnan(network.link(messages.source, messages.target)[0]).any():
         return np.array([math.inf])
-    return np.concatenate([transfer + delay for transfer, delay, _ in _busy(network, messages, size)])
+    return np.concatenate([load.transfer + load.latency for load in _busy(network, messages, size)])
 
 
 def exchange_seconds(network: Network, message_bytes: float, allowed: BoolArray | None = None) -> FloatArray:
@@ -209,8 +222,10 @@ def exchange_seconds(network: Network, message_bytes: float, allowed: BoolArray 
     bandwidth, latency = network.link_matrices
     seconds = latency + message_bytes / bandwidth
     seconds = np.maximum(seconds, seconds.T)
-    known = ~np.isnan(seconds) if allowed is None else allowed & ~np.isnan(seconds)
-    return np.where(known, seconds, np.inf)
+    is_usable = ~np.isnan(seconds)
+    if allowed is not None:
+        is_usable = allowed & is_usable
+    return np.where(is_usable, seconds, np.inf)
 
 
 @checks_positions
@@ -257,22 +272,26 @@ def round_seconds(
     require_nodes(nodes, network)
     if isinstance(what, Schedule):
         network = network_of(what, network)
-    if isinstance(what, Schedule) and isinstance(what.rule, Pairwise):
-        return _event_seconds(what.rule, network, size)
-    if isinstance(what, Schedule) and isinstance(what.rule, Trees):
-        seconds, latency, bottleneck = cost_of_trees(what.rule.trees, Capacities(network), size)
-        return RoundCost(seconds, seconds - latency, latency, 0.0, bottleneck, what.rule.messages(0))
+        if isinstance(what.rule, Pairwise):
+            return _event_seconds(what.rule, network, size)
+        if isinstance(what.rule, Trees):
+            seconds, latency, bottleneck = cost_of_trees(what.rule.trees, Capacities(network), size)
+            return RoundCost(seconds, seconds - latency, latency, 0.0, bottleneck, what.rule.messages(0))
     costs = []
-    for lists in rounds:  # a round's phases run in sequence, and the longest phase sets the bottleneck
-        parts = [_cost(network, messages, size) for messages in lists]
-        costs.append(_sum(parts, max(parts, key=lambda part: part.seconds).bottleneck))
-    return _sum(costs, Counter(cost.bottleneck for cost in costs).most_common(1)[0][0], len(costs))
+    for phases in rounds:  # a round's phases run in sequence, and the longest phase sets the bottleneck
+        phase_costs = [_cost(network, messages, size) for messages in phases]
+        longest = max(phase_costs, key=lambda cost: cost.seconds)
+        costs.append(_sum(phase_costs, longest.bottleneck))
+    [(usual_bottleneck, _)] = Counter(cost.bottleneck for cost in costs).most_common(1)
+    return _sum(costs, usual_bottleneck, divisor=len(costs))
 
 
 def network_of(schedule: Schedule, network: Network) -> Network:
     """Return the network with the schedule's numbers of the nodes, which differ if its labels name hosts."""
     require_nodes(schedule.nodes, network)
-    return network_by_name(network, schedule.names) if schedule.placement is None else network
+    if schedule.placement is not None:
+        return network
+    return network_by_name(network, schedule.names)
 
 
 def _phases_by_round(what: Schedule | MatrixLike, copies: int) -> tuple[int, Iterable[Iterable[MessageList]]]:
@@ -336,20 +355,29 @@ def pair_seconds(network: Network, pairs: IntArray, size: float) -> tuple[FloatA
 
 def _event_seconds(rule: Pairwise, network: Network, size: float) -> RoundCost:
     """Predict the cost of pairwise gossip, where a node does one exchange at a time and disjoint pairs overlap."""
-    rate, (u, v) = np.array([float(r) for r in rule.rates]), rule.edges.T
+    rates = np.array([float(rate) for rate in rule.rates])
+    u, v = rule.edges.T
     transfer, delay = pair_seconds(network, rule.edges, size)
-    both, often = np.append(u, v), np.tile(rate, 2)
-    busy, waits = (np.bincount(both, np.tile(seconds, 2) * often) for seconds in (transfer + delay, delay))
-    node, events = int(busy.argmax()), float(rate.sum())
-    worst = float(busy[node]), float(waits[node]), f"the exchanges of node {node}"
+    # Each exchange is two messages, one in each direction.
+    messages = MessageList(np.append(u, v), np.append(v, u), np.tile(rates, 2))
+    node_seconds = np.bincount(messages.source, np.tile(transfer + delay, 2) * messages.vectors)
+    node_delays = np.bincount(messages.source, np.tile(delay, 2) * messages.vectors)
+    node = int(node_seconds.argmax())
+    total_seconds = float(node_seconds[node])
+    total_latency = float(node_delays[node])
+    bottleneck = f"the exchanges of node {node}"
     # Skip the links: a link is never busier than the two nodes that it joins.
-    *things, _ = _busy(network, MessageList(both, np.append(v, u), often), size)
-    for through, _, names in things:
-        k = int(through.argmax())
-        if through[k] > worst[0] * (1 + 1e-12):
-            worst = float(through[k]), 0.0, names(k)
-    seconds, latency = worst[0] / events, worst[1] / events
-    return RoundCost(seconds, seconds - latency, latency, 0.0, worst[2], 2.0)
+    *shared_loads, _ = _busy(network, messages, size)
+    for load in shared_loads:
+        k = int(load.transfer.argmax())
+        if load.transfer[k] > total_seconds * (1 + 1e-12):
+            total_seconds = float(load.transfer[k])
+            total_latency = 0.0
+            bottleneck = load.names(k)
+    events = float(rates.sum())
+    seconds = total_seconds / events
+    latency = total_latency / events
+    return RoundCost(seconds, seconds - latency, latency, 0.0, bottleneck, 2.0)
 
 
 def bytes_per_node(what: Schedule | MatrixLike, message_bytes: str | float, *, copies: int = 1) -> BytesPerNode:
@@ -363,7 +391,7 @@ def bytes_per_node(what: Schedule | MatrixLike, message_bytes: str | float, *, c
     """
     size = parse_size(message_bytes, "the size of a message")
     nodes, rounds = _phases_by_round(what, copies)
-    sent = np.array([sum(np.bincount(each.source, each.vectors, nodes) for each in lists) for lists in rounds])
+    sent = np.array([sum(np.bincount(each.source, each.vectors, nodes) for each in phases) for phases in rounds])
     return BytesPerNode(float(sent.mean()) * size, float(sent.max()) * size)
 
 

@@ -31,21 +31,25 @@ def format_tables(
 ) -> Iterator[list[Sequence[str]]]:
     """Yield the tables of a links file, each with its header."""
 
-    def place(k: Host | Site) -> list[str]:
-        return [k.name, _show_nodes(k.nodes), *map(format_rate, (k.send, k.receive, k.both))]
+    def common_cells(place: Host | Site) -> list[str]:
+        return [place.name, _show_nodes(place.nodes), *map(format_rate, (place.send, place.receive, place.both))]
 
-    def ends(k: Link) -> list[str]:
-        return ["*" if end is None else str(end) for end in (k.source, k.target)]
+    def link_row(link: Link) -> list[str]:
+        ends = ["*" if end is None else str(end) for end in (link.source, link.target)]
+        return [*ends, format_rate(link.bandwidth), format_seconds(link.latency)]
 
-    yield [HOSTS, *([*place(host), format_rate(host.inside)] for host in hosts)]
+    host_rows = [[*common_cells(host), format_rate(host.inside)] for host in hosts]
+    yield [HOSTS, *host_rows]
     if sites:
-        yield [SITES, *([*place(site), format_seconds(site.latency)] for site in sites)]
-    shared = [format_rate(fabric), format_seconds(overhead)]
+        site_rows = [[*common_cells(site), format_seconds(site.latency)] for site in sites]
+        yield [SITES, *site_rows]
+    fabric_row = [format_rate(fabric), format_seconds(overhead)]
     if window != WINDOW:
-        yield [FABRIC, [*shared, "inf" if math.isinf(window) else format_size(window)]]
+        fabric_row.append("inf" if math.isinf(window) else format_size(window))
+        yield [FABRIC, fabric_row]
     elif fabric < math.inf or overhead > 0:
-        yield [FABRIC[:2], shared]
-    yield [LINKS, *([*ends(link), format_rate(link.bandwidth), format_seconds(link.latency)] for link in links)]
+        yield [FABRIC[:2], fabric_row]
+    yield [LINKS, *map(link_row, links)]
 
 
 def _show_nodes(nodes: Iterable[int]) -> str:
@@ -68,14 +72,16 @@ def parse_network(
     """Return the arguments of the `Network` that a links file describes; `Network.load` explains the parameters."""
     notes: list[str] = []
     measurements = Measurements(notes)
-    tables = _read(as_text(text) if isinstance(text, bytes) else text, measurements, header)
+    if isinstance(text, bytes):
+        text = as_text(text)
+    tables = _read(text, measurements, header)
     hosts = _hosts(tables["host"])
     sites = tuple(_site(*row) for row in tables["site"])
     fabric, overhead, window = _fabric(tables["fabric"])
     measurements.add_ways_back(exact=bool(hosts))
-    lines = measurements.links(
-        None if bandwidth is None else parse_rate(bandwidth), None if latency is None else parse_seconds(latency)
-    )
+    default_bandwidth = None if bandwidth is None else parse_rate(bandwidth)
+    default_latency = None if latency is None else parse_seconds(latency)
+    lines = measurements.links(default_bandwidth, default_latency)
     hosts = hosts or _named_hosts(measurements)
     names = {host.name for host in hosts}
     hosts = hosts or _numbered_hosts(measurements, sites, nodes)
@@ -87,8 +93,15 @@ def parse_network(
     _require_all_nodes(host_of)
     notes += _overridden(lines, host_of)[:1]
     links = tuple(link for _, link in lines)
-    found = {"hosts": _with_cards(hosts, links), "links": links, "fabric": fabric, "overhead": overhead, "sites": sites}
-    return found | {"window": window, "notes": tuple(dict.fromkeys(notes))}
+    return {
+        "hosts": _with_cards(hosts, links),
+        "links": links,
+        "fabric": fabric,
+        "overhead": overhead,
+        "sites": sites,
+        "window": window,
+        "notes": tuple(dict.fromkeys(notes)),
+    }
 
 
 def _read(text: str | Table, measurements: Measurements, header: str | None) -> dict[str, Rows]:
@@ -123,7 +136,10 @@ def _numbered_hosts(measurements: Measurements, sites: Sequence[Site], nodes: in
                 "the file does not state the number of nodes; add a table with the header 'host,nodes,send,receive'"
             )
         nodes = max(numbers) + 1
-    (LINKS_FILE if list(measurements.pairs) == [(None, None)] else PAIRS).check(nodes)
+    if list(measurements.pairs) == [(None, None)]:  # a single wildcard needs no table of all pairs
+        LINKS_FILE.check(nodes)
+    else:
+        PAIRS.check(nodes)
     return [Host(f"host{k}", (k,), math.nan, math.nan) for k in range(nodes)]
 
 
@@ -145,7 +161,9 @@ def _require_all_nodes(host_of: Mapping[int, str]) -> None:
 
 
 def _rate(cells: Mapping[str, str], column: str, default: float = math.inf) -> float:
-    return parse_rate(cells[column], f"the column {column}") if column in cells else default
+    if column not in cells:
+        return default
+    return parse_rate(cells[column], f"the column {column}")
 
 
 def _seconds(cells: Mapping[str, str], column: str) -> float:
@@ -154,21 +172,29 @@ def _seconds(cells: Mapping[str, str], column: str) -> float:
 
 def _hosts(rows: Rows) -> list[Host]:
     """Read the table of hosts; missing send and receive rates become NaN."""
-    hosts, seen = [], dict[int | str, int]()
+    hosts = []
+    seen: dict[int | str, int] = {}
     for line, cells in rows:
         with located(f"line {line}"):
             once(seen, cells["host"], line, f"the host {cells['host']}")
             nodes = _nodes(cells["nodes"])
             for node in nodes:
                 once(seen, node, line, f"node {node}")
-            card = _rate(cells, "send", math.nan), _rate(cells, "receive", math.nan)
-            hosts.append(Host(cells["host"], nodes, *card, _rate(cells, "both"), _rate(cells, "inside")))
+            host = Host(
+                cells["host"],
+                nodes,
+                send=_rate(cells, "send", math.nan),
+                receive=_rate(cells, "receive", math.nan),
+                both=_rate(cells, "both"),
+                inside=_rate(cells, "inside"),
+            )
+            hosts.append(host)
     return hosts
 
 
 def _site(line: int, cells: Mapping[str, str]) -> Site:
     with located(f"line {line}"):
-        send, receive, both = (_rate(cells, column) for column in SITES[2:5])
+        send, receive, both = (_rate(cells, column) for column in ("send", "receive", "both"))
         return Site(cells["site"], _nodes(cells["nodes"]), send, receive, both, _seconds(cells, "latency"))
 
 
@@ -212,8 +238,10 @@ def _overridden(lines: Sequence[tuple[int, Link]], host_of: Mapping[int, str]) -
     notes = []
     for line, link in reversed(lines):
         ends = link.source, link.target
+        # The ends that also match each of these: the wildcard, and for a node its host.
         wider = [{end, None, host_of[end] if isinstance(end, int) else None} for end in ends]
-        if found := [later[pair] for pair in product(*wider) if pair in later]:
+        found = [later[pair] for pair in product(*wider) if pair in later]
+        if found:
             notes.append(f"line {line} has no effect: line {min(found)} overrides it; put general lines first")
         later[ends] = line
     return notes[::-1]
@@ -223,13 +251,18 @@ def _with_cards(hosts: Sequence[Host], links: Sequence[Link]) -> tuple[Host, ...
     """Fill in missing send and receive rates with the rate of the host's fastest link to or from another host."""
     if not any(math.isnan(host.send + host.receive) for host in hosts):
         return tuple(hosts)
-    table, host_of = LinkTable(hosts, links), index_of(hosts, sum(len(host.nodes) for host in hosts))
-    fastest = send, receive = np.zeros((2, len(hosts)))
+    table = LinkTable(hosts, links)
+    host_of = index_of(hosts, sum(len(host.nodes) for host in hosts))
+    fastest = np.zeros((2, len(hosts)))
+    send, receive = fastest  # views of its rows
     # If every link is a wildcard, all pairs of nodes are equal, so it is enough to look up the links of one node.
     uniform = all(link.source is None and link.target is None for link in links)
-    if not uniform:
+    if uniform:
+        sender_hosts = host_of[:1]
+    else:
         PAIRS.check(len(host_of))
-    for node, host in enumerate(host_of[:1] if uniform else host_of):
+        sender_hosts = host_of
+    for node, host in enumerate(sender_hosts):
         apart = np.flatnonzero(host_of != host)
         bandwidth = np.nan_to_num(table.find(np.full(apart.shape, node), apart)[0], posinf=math.inf)
         send[host] = max(send[host], bandwidth.max(initial=0))

@@ -54,7 +54,8 @@ class _Calls:
 
     def check(self, notes: list[str]) -> None:
         """Raise an error or add a note if one machine may have two names, or several machines one."""
-        doubled = len(self.clients) == len(self.servers) > 1 and self.clients.isdisjoint(self.servers)
+        are_equally_many = len(self.clients) == len(self.servers)
+        doubled = are_equally_many and len(self.servers) > 1 and self.clients.isdisjoint(self.servers)
         if not (doubled or self.untitled):
             return
         seen = f"hosts behind NAT, such as {min(self.untitled or self.clients)}, only call, and others only answer"
@@ -87,9 +88,11 @@ def read_log(text: str, measurements: Measurements) -> None:
             if isinstance(part, str):
                 host, printed = _split(part)
                 runs[host].read(printed, host, line, measurements)
-            else:
-                for report in part if isinstance(part, list) else [part]:
+            elif isinstance(part, list):
+                for report in part:
                     _read_report(report, line, measurements, calls)
+            else:
+                _read_report(part, line, measurements, calls)
     calls.check(measurements.notes)
     if not measurements.pairs:
         raise InputError("the file has no successful run; expected the output of iperf3, ping or fping")
@@ -98,7 +101,9 @@ def read_log(text: str, measurements: Measurements) -> None:
 def _split(line: str) -> tuple[str, str]:
     """Split a line into the host prefix (empty if there is none) and the remaining text."""
     found = PREFIX.fullmatch(line)
-    return (found[1], found[2].strip()) if found else ("", line.strip())
+    if found is None:
+        return "", line.strip()
+    return found[1], found[2].strip()
 
 
 def _parts(text: str) -> Iterator[tuple[int, Any]]:
@@ -115,7 +120,8 @@ def _parts(text: str) -> Iterator[tuple[int, Any]]:
             except (RecursionError, ValueError) as error:
                 raise InputError(f"line {line}: the JSON cannot be read: {error}") from None
         else:
-            end = text.find("\n", position) + 1 or len(text)
+            newline = text.find("\n", position)
+            end = len(text) if newline < 0 else newline + 1
             part = text[position:end].rstrip()
         yield line, part
         line += text.count("\n", position, end)
@@ -136,7 +142,8 @@ def _read_report(report: Any, line: int, measurements: Measurements, calls: _Cal
             called = start.get("connecting_to", {}).get("host", "")
             client, server = calls.hosts(client, server, str(report.get("title", "")), str(called))
         protocol = start["test_start"]["protocol"]
-        pair = (server, client) if start["test_start"].get("reverse") else (client, server)
+        is_reverse = start["test_start"].get("reverse")
+        pair = (server, client) if is_reverse else (client, server)
         keys = {pair: "sum_received", pair[::-1]: "sum_received_bidir_reverse"}
         rates = {way: end[key]["bits_per_second"] / 8 for way, key in keys.items() if key in end}
         # min_rtt is TCP's estimate of the round-trip time, in microseconds. Only the sender reports it.
@@ -172,7 +179,10 @@ class _Run:
         """Parse one line of output. Lines without a link measurement are skipped."""
         if found := PING.match(text):
             name, address, source = found.groups()
-            self.pair = _ping_pair(host, name) if host or not source else (_without_colon(source), address)
+            if source and not host:
+                self.pair = (_without_colon(source), address)
+            else:
+                self.pair = _ping_pair(host, name)
             measurements.of(*self.pair, line)
         elif (found := PING_SUMMARY.match(text)) and self.pair:
             measurements.add_round_trip(measurements.of(*self.pair, line), parse_seconds(f"{found[1]}ms"))
@@ -210,7 +220,12 @@ class _Run:
             if not float(number):
                 return
             # iperf3's prefixes are powers of 1000 for bits, and powers of 1024 for bytes.
-            rate = parse_rate(f"{number}{prefix}bit/s" if unit == "bits" else f"{number}{prefix and prefix + 'i'}B/s")
+            if unit == "bits":
+                rate = parse_rate(f"{number}{prefix}bit/s")
+            elif prefix:
+                rate = parse_rate(f"{number}{prefix}iB/s")
+            else:
+                rate = parse_rate(f"{number}B/s")
             way = self.pair[::-1] if role == "[RX-C]" else self.pair
             bandwidths = measurements.of(*way, line).bandwidths
             if way not in self.summed:
@@ -222,7 +237,9 @@ class _Run:
 
 def _without_colon(source: str) -> str:
     """Remove the colon that some pings print after the source; keep the ``::`` that may end an IPv6 address."""
-    return source if source.endswith("::") and not source.endswith(":::") else source.removesuffix(":")
+    if source.endswith("::") and not source.endswith(":::"):
+        return source
+    return source.removesuffix(":")
 
 
 def _ping_pair(host: str, target: str) -> tuple[str, str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -45,9 +46,11 @@ class LossTable:
         """Match the rates with the nodes. The known `links`, shape (m, 2), can show that a matrix has another order."""
         if self.matrix is not None:
             return _of_matrix(self.matrix, names, links)
-        ends = np.reshape(names.find((name for row in self.rows for name in row[:2]), self.origin), (-1, 2))
+        end_names = (name for source, target, _ in self.rows for name in (source, target))
+        ends = np.reshape(names.find(end_names, self.origin), (-1, 2))
         remain = (ends >= 0).all(axis=1)
-        (source, target), rates = ends[remain].T, np.array([row[2] for row in self.rows])[remain]
+        source, target = ends[remain].T
+        rates = np.array([rate for _, _, rate in self.rows])[remain]
         with located(self.origin):
             return LinkLosses(names.nodes, source, target, rates, names.labels)
 
@@ -72,12 +75,17 @@ def as_link_failures(what: LinkFailuresLike, names: NodeNames, links: ArrayLike 
         what = read_losses(what)
     elif is_frame(what) and not (names.has_names and _is_plain_matrix(what)):
         what = _of_frame(what)
-    return what.of_nodes(names, links) if isinstance(what, LossTable) else _of_matrix(what, names, links)
+    if isinstance(what, LossTable):
+        return what.of_nodes(names, links)
+    return _of_matrix(what, names, links)
 
 
 def measured_losses(what: object) -> LossTable | None:
     """Return the loss rates that came with a user's links, if `what` is links and has any."""
-    if not isinstance(what, Links) or not (losses := what.losses):
+    if not isinstance(what, Links):
+        return None
+    losses = what.losses
+    if not losses:
         return None
     names = names_of(what)
     return LossTable(what.name, tuple((names[u], names[v], loss) for u, v, loss in losses))
@@ -95,7 +103,9 @@ def has_own_rates(what: Any) -> bool:
 def name_of_losses(what: Any) -> str:
     """Name the links' own rates in a table of results: by their file, if they have one."""
     origin = what.origin if isinstance(what, LossTable) else what
-    return os.fspath(origin) if isinstance(origin, str | os.PathLike) else "own rates"
+    if isinstance(origin, str | os.PathLike):
+        return os.fspath(origin)
+    return "own rates"
 
 
 def read_losses(path: str | os.PathLike[str] | Frame | ArrayLike, header: str | None = None) -> LossTable:
@@ -106,7 +116,8 @@ def read_losses(path: str | os.PathLike[str] | Frame | ArrayLike, header: str | 
         if not is_frame(path):
             raise InputError(f"the header of a matrix of rates must be 'delivery' or 'loss', got {header!r}")
         return _of_frame(path, header)
-    data, origin = readers.matrix_files.unpacked(read_bytes(Path(path))), os.fspath(path)
+    data = readers.matrix_files.unpacked(read_bytes(Path(path)))
+    origin = os.fspath(path)
     suffix = readers.matrix_files.suffix_of(origin)
     with located(origin):
         if header and readers.rate_matrices.is_matrix_header(header):
@@ -119,9 +130,11 @@ def read_losses(path: str | os.PathLike[str] | Frame | ArrayLike, header: str | 
         if others:
             raise InputError(f"expected one matrix of loss rates, got {len(others) + 1}")
         rates = np.asarray(sparse.coo_array(matrix).toarray(), dtype=np.float64)
-        rows = [(names[u], names[v], rate) for (u, v), rate in np.ndenumerate(rates)] if names else ()
-        how_read = f"read as loss rates; {readers.rates.AS_DELIVERY}"
-        return LossTable(origin, tuple(rows), (*notes, how_read), None if names else rates)
+        all_notes = (*notes, f"read as loss rates; {readers.rates.AS_DELIVERY}")
+        if not names:
+            return LossTable(origin, notes=all_notes, matrix=rates)
+        rows = tuple((names[u], names[v], rate) for (u, v), rate in np.ndenumerate(rates))
+        return LossTable(origin, rows, all_notes)
 
 
 def _of_cells(origin: str, found: RateMatrix) -> LossTable:
@@ -147,7 +160,8 @@ def _of_matrix(what: Any, names: NodeNames, links: ArrayLike) -> LinkLosses:
         raise InputError(
             f"{expected}; for a list of links, pass a frame with the columns source, target, loss"
         ) from None
-    if matrix.ndim == 2 and matrix.shape == matrix.T.shape and names.were_numbered(len(matrix)) and not names.listing:
+    is_square = matrix.ndim == 2 and matrix.shape[0] == matrix.shape[1]
+    if is_square and names.were_numbered(len(matrix)) and not names.listing:
         rows = ((u, v, rate) for (u, v), rate in np.ndenumerate(matrix) if not np.isnan(rate))
         return LossTable(WHAT, tuple(rows)).of_nodes(names)
     if matrix.shape != (nodes, nodes):
@@ -178,10 +192,14 @@ def _of_frame(frame: Any, header: str | None = None) -> LossTable:
     with located(origin):
         if header or not has_same_names(frame):
             table = table_of_frame(frame)
-            headless = table._replace(rows=table.rows[1:], header_rows=0)
-            return _of_table(origin, headless if is_numbered(frame.columns) else table, header)
-        cells = [(u, v, Column("", "loss", cells=[str(cell)])) for v in frame for u, cell in frame[v].dropna().items()]
-        rated = (readers.rates.Rated(u, v, [cell], 0, f"row {u}") for u, v, cell in cells)
+            if is_numbered(frame.columns):  # the numbers of the columns are no header
+                table = table._replace(rows=table.rows[1:], header_rows=0)
+            return _of_table(origin, table, header)
+        rated = []
+        for v in frame:
+            for u, cell in frame[v].dropna().items():
+                column = Column("", "loss", cells=[str(cell)])
+                rated.append(readers.rates.Rated(u, v, [column], 0, f"row {u}"))
         rows = readers.rates.measured(rated, [], is_given=True)
         return LossTable(origin, tuple((row.source, row.target, float(1 - row.delivery)) for row in rows))
 
@@ -194,7 +212,8 @@ def _of_table(origin: str, table: Table, header: str | None) -> LossTable:
     # Self-loops are left out.
     cells = [readers.rates.Rated(u, v, rates, k, f"line {rows[k][0]}") for k, (u, v) in pairs if not u or u != v]
     is_plain = [column.heading.lower() for column in columns] == PLAIN
-    notes = [*table.notes, "" if is_plain else summary(columns)]
+    notes = list(table.notes)
+    notes.append("" if is_plain else summary(columns))  # empty notes are dropped later
     may_repeat = bool(header) and any(column.role == IGNORED for column in columns)
     with readers.table_extras.explained(table.rows, readers.table_extras.units_row, readers.table_extras.totals_row):
         found = readers.rates.measured(cells, notes, is_given=bool(header), may_repeat=may_repeat)
@@ -216,7 +235,10 @@ def _with_header(columns: list[Column], header: str) -> list[Column]:
 
 def _columns(table: Table, header: str | None) -> tuple[list[Row], list[Column]]:
     """Return the rows below the header, and the columns with their roles."""
-    first, named = readers.edge_tables.edge_columns(table) if table.rows else (0, [])
+    first = 0
+    named: Sequence[Column] = []
+    if table.rows:
+        first, named = readers.edge_tables.edge_columns(table)
     rows = table.rows[first:]
     if not rows:
         raise InputError("the table has no links; expected rows of source,target,loss")

@@ -45,7 +45,8 @@ class Measurements:
     def add_round_trip(self, measured: Measured, seconds: float) -> None:
         """Record half of a round-trip time as a one-way latency in `measured`."""
         measured.latencies.append(seconds / 2)
-        if (note := "one-way latencies were set to half the round-trip times") not in self.notes:
+        note = "one-way latencies were set to half the round-trip times"
+        if note not in self.notes:
             self.notes.append(note)
 
     def links(self, bandwidth: float | None, latency: float | None) -> list[tuple[int, Link]]:
@@ -61,18 +62,21 @@ class Measurements:
         linked = dict.fromkeys(self._linked())
         for pair in linked:
             measured = self.pairs[pair]
-            rate = median(measured.bandwidths) if bandwidth is None else bandwidth
-            delay = median(self._latencies(pair) or [0.0]) if latency is None else latency
+            rate = bandwidth
+            if rate is None:
+                rate = median(measured.bandwidths)
+            delay = latency
+            if delay is None:
+                delay = median(self._latencies(pair) or [0.0])
             links.append((measured.line, Link(*pair, rate, delay)))
         failed = [pair for pair in self.pairs if pair not in linked]
         self._refuse_hidden_failures(failed, list(linked))
         if not has_latencies and latency is None:
-            way = (
-                "add a second matrix with ms in its first cell"
-                if self.names
-                else "pass --latency or add a latency column"
-            )
-            self.notes.append(f"latencies are assumed to be 0; to set them, {way}")
+            if self.names:
+                advice = "add a second matrix with ms in its first cell"
+            else:
+                advice = "pass --latency or add a latency column"
+            self.notes.append(f"latencies are assumed to be 0; to set them, {advice}")
         self._note_gaps(failed, list(linked) if has_latencies else [])
         return links
 
@@ -177,13 +181,17 @@ def read_end(text: str) -> End:
     """Parse the source or target of a link: a node number, a host name, or ``*`` (returned as None)."""
     if text == "*":
         return None
-    return node_range(text)[0] if text.isdecimal() else text
+    if text.isdecimal():
+        return node_range(text)[0]
+    return text
 
 
 def node_range(text: str) -> range:
     """Read the number of a node, or a range such as ``0-3``."""
     first, dash, last = text.partition("-")
-    bounds = (first, last if dash else first)
+    if not dash:
+        last = first
+    bounds = (first, last)
     if not all(bound.isdecimal() and bound.isascii() and len(bound) < 10 for bound in bounds):
         raise InputError(f"nodes are {text!r}; expected numbers and ranges such as '0-3' or '0 4 8'")
     low, high = map(int, bounds)

@@ -132,8 +132,10 @@ class Network:
             )
         if duplex not in ("full", "half"):
             raise InputError(f"duplex is {duplex!r}; expected 'full' or 'half'")
-        rate, delay = parse_rate(bandwidth), parse_seconds(latency)
-        inner, inner_delay = parse_rate(inside_bandwidth, "inside_bandwidth"), parse_seconds(inside_latency)
+        rate = parse_rate(bandwidth)
+        delay = parse_seconds(latency)
+        inside_rate = parse_rate(inside_bandwidth, "inside_bandwidth")
+        inside_delay = parse_seconds(inside_latency)
         starts = range(0, nodes, nodes_per_host)
         both = rate if duplex == "half" else math.inf
         hosts = tuple(
@@ -142,7 +144,7 @@ class Network:
         )
         links = [Link(None, None, rate, delay)]
         if nodes_per_host > 1:
-            links += [Link(host.name, host.name, inner, inner_delay) for host in hosts]
+            links += [Link(host.name, host.name, inside_rate, inside_delay) for host in hosts]
         return cls(hosts, tuple(links))
 
     @classmethod
@@ -270,11 +272,15 @@ class Network:
         """Return the bandwidth and the latency of links with their uplinks, without the TCP window."""
         bandwidth, latency = self._table.find(source, target)
         if self.sites:
-            uplinks = [(min(k.send, k.both), min(k.receive, k.both), k.latency) for k in self.sites]
-            send, receive, delay = np.array([*uplinks, (math.inf, math.inf, 0.0)]).T
-            out, into = self.site_of[source], self.site_of[target]
-            bandwidth = np.minimum(bandwidth, np.where(out != into, np.minimum(send[out], receive[into]), math.inf))
-            latency += (out != into) * delay[out]
+            uplinks = [(min(site.send, site.both), min(site.receive, site.both), site.latency) for site in self.sites]
+            uplinks.append((math.inf, math.inf, 0.0))  # for the index -1 of nodes outside all sites
+            send, receive, delay = np.array(uplinks).T
+            source_site = self.site_of[source]
+            target_site = self.site_of[target]
+            crosses_sites = source_site != target_site
+            uplink_rate = np.where(crosses_sites, np.minimum(send[source_site], receive[target_site]), math.inf)
+            bandwidth = np.minimum(bandwidth, uplink_rate)
+            latency += np.where(crosses_sites, delay[source_site], 0.0)
         return bandwidth, latency
 
     @cached_property
@@ -308,7 +314,9 @@ def _check_seconds(seconds: float, what: str) -> None:
 
 
 def _check_sites(sites: Sequence[Site], nodes: int) -> None:
-    free = set(range(nodes)) if sites else set()
+    if not sites:
+        return
+    free = set(range(nodes))
     for site in sites:
         _check_name(site.name, "site")
         _check_rate(min(site.send, site.receive, site.both), f"a rate of site {site.name}")

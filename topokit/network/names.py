@@ -18,7 +18,9 @@ SHOWN = 4  # the most host names that an error message lists
 def network_by_name(network: Network, names: NodeNames) -> Network:
     """Renumber the nodes of a network so that each is on the host of its name; see `hosts_of_nodes`."""
     order = hosts_of_nodes(network, names)
-    return network if order == list(range(network.nodes)) else of_nodes(network, order)
+    if order == list(range(network.nodes)):
+        return network
+    return of_nodes(network, order)
 
 
 def hosts_of_nodes(network: Network, names: NodeNames) -> list[int]:
@@ -36,12 +38,16 @@ def hosts_of_nodes(network: Network, names: NodeNames) -> list[int]:
     numbers = list(range(network.nodes))
     if any(isinstance(end, int) for end in ends) and all(map(str.isdecimal, names.spellings[0])):
         # The file may list only some nodes, so its numbers cannot be positions.
-        return sorted(numbers, key=replace(names, removed=()).find(numbers, HOSTS).__getitem__)
-    hosts = [] if are_unnamed(network) else node_names(network)
+        node_of_number = replace(names, removed=()).find(numbers, HOSTS)
+        return sorted(numbers, key=node_of_number.__getitem__)
+    hosts = []
+    if not are_unnamed(network):
+        hosts = node_names(network)
     if set(hosts).isdisjoint(name for each in names.spellings for name in each):
         if ends <= {None} and _has_equal_hosts(network):  # the order has no effect
             return numbers
-        hosts = hosts if len(network.hosts) == network.nodes else []  # nodes that share a host have no names
+        if len(network.hosts) != network.nodes:  # nodes that share a host have no names
+            hosts = []
     # A links file numbers its hosts itself, so the numbers in their names contradict nothing.
     rows, note = replace(names, is_given=False).match(hosts or numbers, HOSTS)
     warn_of(note)
@@ -77,15 +83,23 @@ def without_hosts(network: Network, hosts: Collection[str]) -> Network:
 
 def without_removed(network: Network, removed: Collection[int | str]) -> Network:
     """Return the network without the hosts that are named like nodes which were removed from the graph."""
-    names = set(map(str, removed)) if has_own_names(network) else ()
-    gone = [host.name for host in network.hosts if host.name in names]
-    return without_hosts(network, gone) if gone else network
+    if not has_own_names(network):
+        return network
+    names = set(map(str, removed))
+    removed_hosts = [host.name for host in network.hosts if host.name in names]
+    if not removed_hosts:
+        return network
+    return without_hosts(network, removed_hosts)
 
 
 def of_nodes(network: Network, order: Sequence[int]) -> Network:
     """Return the subnetwork of the nodes in `order`. Node ``order[k]`` becomes node k."""
     new = {old: k for k, old in enumerate(order)}
-    hosts = [replace(host, nodes=tuple(sorted(new[k] for k in host.nodes if k in new))) for host in network.hosts]
+
+    def renumber(nodes: Sequence[int]) -> tuple[int, ...]:
+        return tuple(sorted(new[k] for k in nodes if k in new))
+
+    hosts = [replace(host, nodes=renumber(host.nodes)) for host in network.hosts]
     left = sorted((host for host in hosts if host.nodes), key=lambda host: host.nodes)
     ends: dict[End, End] = {None: None} | new | {host.name: host.name for host in left}
     links = tuple(
@@ -93,7 +107,7 @@ def of_nodes(network: Network, order: Sequence[int]) -> Network:
         for link in network.links
         if link.source in ends and link.target in ends
     )
-    sites = [replace(site, nodes=tuple(sorted(new[k] for k in site.nodes if k in new))) for site in network.sites]
+    sites = [replace(site, nodes=renumber(site.nodes)) for site in network.sites]
     return replace(network, hosts=tuple(left), links=links, sites=tuple(site for site in sites if site.nodes))
 
 
@@ -107,7 +121,8 @@ def names_on_hosts(hosts: Sequence[str]) -> list[str]:
 
     Nodes that share a host are called ``host:k``.
     """
-    nodes, seen = Counter(hosts), Counter[str]()
+    nodes = Counter(hosts)
+    seen = Counter[str]()
     names = []
     for host in hosts:
         names.append(host if nodes[host] == 1 else f"{host}:{seen[host]}")
@@ -118,11 +133,16 @@ def names_on_hosts(hosts: Sequence[str]) -> list[str]:
 def name_of(network: Network, node: int) -> str:
     """Return the name of a node for messages to the user: the name of its host, if it is the only node there."""
     host = network.hosts[network.host_of[node]]
-    return host.name if len(host.nodes) == 1 and not are_unnamed(network) else f"node {node}"
+    if len(host.nodes) == 1 and not are_unnamed(network):
+        return host.name
+    return f"node {node}"
 
 
 def _shown(names: Sequence[str]) -> str:
-    return ", ".join(names[:SHOWN]) + (", ..." if len(names) > SHOWN else "")
+    text = ", ".join(names[:SHOWN])
+    if len(names) > SHOWN:
+        text += ", ..."
+    return text
 
 
 def are_unnamed(network: Network) -> bool:

@@ -164,7 +164,8 @@ def _consensus(schedule: Schedule, seconds: float, factor: float, report: Analys
         worst, simulated = report.worst_case_rounds, report.simulated_rounds
     else:
         worst, simulated = _rounds(schedule, factor)
-    worst_seconds, simulated_seconds = (None if rounds is None else rounds * seconds for rounds in (worst, simulated))
+    worst_seconds = None if worst is None else worst * seconds
+    simulated_seconds = None if simulated is None else simulated * seconds
     return ConsensusTime(factor, seconds, worst, worst_seconds, simulated, simulated_seconds)
 
 
@@ -174,8 +175,9 @@ def _rounds(schedule: Schedule, factor: float) -> tuple[int | None, int | None]:
         return None, None  # push-pull rounds do not reduce the consensus error without their algorithm
     worst = simulated = None
     # If the rounds cannot be counted, the calls below raise, leaving None.
-    with suppress(InputError, ConvergenceError):
-        worst = worst_case_of_any(rule.rounds, factor, rule.copies) if isinstance(rule, Cyclic) else None
+    if isinstance(rule, Cyclic):
+        with suppress(InputError, ConvergenceError):
+            worst = worst_case_of_any(rule.rounds, factor, rule.copies)
     with suppress(InputError, ConvergenceError):
         simulated = simulated_rounds(rule, factor)
     return worst, simulated

@@ -64,20 +64,24 @@ def parse_size(value: str | float, what: str = "the size", *, of_model: bool = F
     >>> parse_size("100MB"), parse_size("1GiB"), parse_size(4096)
     (100000000.0, 1073741824.0, 4096.0)
     """
-    match = NUMBER.fullmatch(value.strip()) if isinstance(value, str) else None
+    if not isinstance(value, str):
+        return _parse(value, BYTES, what, SIZE)
+    match = NUMBER.fullmatch(value.strip())
     if match is None or match[2].lower() not in COUNTS:
         return _parse(value, BYTES, what, SIZE)
-    number = Decimal(match[1])
-    parameters = number * COUNTS[match[2].lower()]
-    are_bytes = match[2] == "B" and (number >= 1000 or len(match[1]) > 8)  # `format_size` writes long fractions so
+    digits, suffix = match.groups()
+    number = Decimal(digits)
+    parameters = number * COUNTS[suffix.lower()]
+    are_bytes = suffix == "B" and (number >= 1000 or len(digits) > 8)  # `format_size` writes long fractions so
     if are_bytes or not 1000 <= parameters < 10**13:
         return _parse(value, BYTES, what, SIZE)
-    meant = float(number if match[2] in "Bb" else parameters)
+    may_mean_bytes = suffix in ("", "B", "b")
+    meant = float(number if may_mean_bytes else parameters)
     doubt = (
         f"{what} is {match[0]!r}, which looks like a number of parameters; {parameters:,.0f} parameters are "
         f"{format_size(float(4 * parameters))} in float32. If you meant bytes, write {format_size(meant)}"
     )
-    if of_model or match[2] != "B" or number % 4:
+    if of_model or suffix != "B" or number % 4 != 0:
         raise InputError(doubt)
     warnings.warn(f"{doubt}; it was read as {number} bytes", stacklevel=2)
     return meant
@@ -166,4 +170,6 @@ def _format(value: float, units: Mapping[str, Decimal], shown: Sequence[str], pl
     exact = Decimal(repr(float(value)))
     unit = next((unit for unit in shown if exact >= units[unit]), shown[-1])
     text = f"{(exact / units[unit]).normalize():f}"
-    return f"{text}{unit}" if len(text) <= 20 else f"{float(value)!r}{plain}"
+    if len(text) <= 20:  # the most digits that the parser accepts
+        return f"{text}{unit}"
+    return f"{float(value)!r}{plain}"

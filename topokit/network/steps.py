@@ -104,7 +104,9 @@ def seconds_per_step(
     exchange = cost.seconds
     if schedule.trees is not None and waiting != "published":
         exchange += tree_handshake(schedule.trees, cost.latency)
-    return max(compute, exchange) if overlap else compute + rounds_per_step * exchange
+    if overlap:
+        return max(compute, exchange)
+    return compute + rounds_per_step * exchange
 
 
 def tree_handshake(trees: Sequence[Tree], latency: float) -> float:
@@ -117,7 +119,9 @@ def slow_start_trips(size: ArrayLike, transfer: ArrayLike, latency: ArrayLike) -
 
     The window doubles in each round trip, until the message has arrived or the link is full.
     """
-    windows, transfer, latency = np.divide(size, FIRST_WINDOW), np.asarray(transfer), np.asarray(latency)
+    windows = np.divide(size, FIRST_WINDOW)
+    transfer = np.asarray(transfer)
+    latency = np.asarray(latency)
     until_arrived = np.ceil(np.log2(windows + 1)) - 1
     with np.errstate(divide="ignore", invalid="ignore"):
         until_full = np.log2(np.maximum(windows * 2 * latency / transfer, 1))
@@ -144,7 +148,9 @@ class Clocks:
     def __init__(
         self, network: Network, rounds: Sequence[Iterable[MessageList]], size: float, waiting: Waiting = "mixer"
     ) -> None:
-        self._network, self._size, self._waiting = network, size, waiting
+        self._network = network
+        self._size = size
+        self._waiting = waiting
         sent = [[messages for messages in phases if messages.source.size] for phases in rounds]
         pairs = [self._pairs(messages) for phases in sent for messages in phases]
         self._connections = np.unique(np.concatenate([np.zeros(0, dtype=np.int64), *pairs]))
@@ -157,19 +163,26 @@ class Clocks:
         ring = np.arange(network.nodes), np.roll(np.arange(network.nodes), 1)
         trips = network.link(*ring)[1] + network.link(*ring[::-1])[1]
         has_changing_peers = any(np.unique(each).size < self._connections.size for each in pairs)
-        self._short = EARLY_TRIPS[has_changing_peers] * np.where(trips >= 2 * LONG_LINK, trips, 0).max()  # seconds
+        trips_with_fixed_peers, trips_with_changing_peers = EARLY_TRIPS
+        max_trips = trips_with_changing_peers if has_changing_peers else trips_with_fixed_peers
+        longest_trip = np.where(trips >= 2 * LONG_LINK, trips, 0).max()
+        self._short = max_trips * longest_trip  # nodes ask early only while their rounds are shorter
 
     def _pairs(self, messages: MessageList) -> IntArray:
         return messages.source.astype(np.int64) * self._network.nodes + messages.target
 
     def _phase(self, messages: MessageList) -> _Phase:
-        network, (source, target, vectors) = self._network, messages
+        network = self._network
+        source, target, vectors = messages
         sizes = vectors * self._size
         transfer = transfer_seconds(network, messages, self._size)
         blocked = transfer * (1 - np.minimum(1, network.window / np.maximum(sizes, 1)))
-        latency, back = network.link(source, target)[1], network.link(target, source)[1]
+        _, latency = network.link(source, target)
+        _, back = network.link(target, source)
         back = np.where(np.isnan(back), latency, back)
-        trips = slow_start_trips(sizes, transfer, (latency + back) / 2) * (self._waiting == "mixer")
+        trips = slow_start_trips(sizes, transfer, (latency + back) / 2)
+        if self._waiting != "mixer":
+            trips = np.zeros_like(trips)
         handled = np.bincount(np.concatenate((source, target)), minlength=network.nodes)
         overhead = network.overhead * np.maximum(handled - 1.0, 0.0)
         connection = np.searchsorted(self._connections, self._pairs(messages))
@@ -180,37 +193,52 @@ class Clocks:
         rounds = lcm(len(self._rounds), rounds_per_step)
         clocks = np.zeros(self._network.nodes)
         last_sent = np.zeros(self._connections.size)  # when each connection has fallen idle
-        ahead = self._ahead * (early and self._waiting != "published")
+        ahead = np.zeros_like(self._ahead)
+        if early and self._waiting != "published":
+            ahead = self._ahead
         begun = np.zeros((ahead.max() + 1, ahead.size))  # when each node has begun its latest rounds
         lasted = np.zeros((EARLY_ROUNDS, ahead.size))  # the seconds of its latest rounds
         lasted[0] = np.inf
         nodes = np.arange(ahead.size)
         periods = ceil(SIMULATED / rounds)
-        ends, before, steady = [], clocks, 0
+        # The simulation ends early if all clocks have advanced equally for as long as nodes take to begin asking
+        # early, and a request is early.
+        min_steady_rounds = len(begun)
+        if ahead.any():
+            min_steady_rounds += EARLY_ROUNDS
+        ends = []
+        before = clocks
+        steady = 0
         for _ in range(2 * periods):
             start = clocks
             for t, phases in enumerate(islice(cycle(self._rounds), rounds)):
                 ready = clocks if t % rounds_per_step else clocks + compute
-                clocks = clocks if overlap else ready
+                if not overlap:
+                    clocks = ready
                 begun[1:] = begun[:-1]
                 begun[0] = clocks
-                asked = begun[ahead * (lasted.max(axis=0) < self._short), nodes]
+                is_short_round = lasted.max(axis=0) < self._short
+                asked = begun[np.where(is_short_round, ahead, 0), nodes]
                 for phase in phases:
-                    clocks = self._after(phase, clocks, asked if len(begun) > 1 else clocks, last_sent)
+                    if len(begun) == 1:  # no node asks early, so each asks when the phase begins
+                        asked = clocks
+                    clocks = self._after(phase, clocks, asked, last_sent)
                 clocks = np.maximum(clocks, ready)
                 lasted[1:] = lasted[:-1]
                 lasted[0] = clocks - begun[0]
             gain = clocks - start
-            steady = steady + rounds if np.ptp([gain, before]) <= 1e-12 * gain.max() else 0
-            # All clocks have advanced equally, for as long as nodes take to begin asking early, and a request is early.
-            if steady >= len(begun) + EARLY_ROUNDS * ahead.any():
+            if np.ptp([gain, before]) <= 1e-12 * gain.max():
+                steady += rounds
+            else:
+                steady = 0
+            if steady >= min_steady_rounds:
                 return float(gain.max()) / rounds * rounds_per_step
             before = gain
             ends.append(float(clocks.max()))
         return (ends[-1] - ends[periods - 1]) / periods / rounds * rounds_per_step
 
     def _after(self, phase: _Phase, clocks: FloatArray, asked: FloatArray, last_sent: FloatArray) -> FloatArray:
-        """Return the clocks after a phase, given when its receivers `asked`, and update `last_sent`."""
+        """Return the clocks after a phase, given the times of its receivers' requests, and update `last_sent`."""
         after = clocks.copy()
         begin = posted = clocks[phase.source]
         if self._waiting != "published":

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from topokit.errors import InputError, located
 from topokit.network.columns import (
@@ -62,6 +62,14 @@ def once(lines: dict[Any, int], key: Any, line: int, what: str) -> None:
     lines[key] = line
 
 
+class _PendingTime(NamedTuple):
+    """A measured time. Whether it is a round trip may be known only at the end of the file."""
+
+    measured: Measured
+    role: str  # "latency" or "rtt"; a matrix may leave it empty
+    seconds: float
+
+
 class _Reader:
     """A parser that reads the rows of a links file in order, and tracks which table the current row belongs to."""
 
@@ -78,7 +86,7 @@ class _Reader:
         self.columns: list[Column] = []
         self.is_given = False  # whether the user named the roles of the columns
         self.listed: dict[Any, int] = {}  # the line number of each link, to detect duplicates
-        self.times: list[tuple[Measured, str, float]] = []  # each with its role, which a matrix may leave empty
+        self.times: list[_PendingTime] = []
         self.says_only_latency = False  # cloud providers also call a round trip "latency"
 
     def name_columns(self, header: str) -> int:
@@ -86,7 +94,9 @@ class _Reader:
         first = find_header(self.file, _begins_table)
         if first > 1:
             self.notes.append(f"the lines above the header in line {self.rows[first - 1][0]} were skipped")
-        own = by_headings(self.rows[first - 1][1], LINKS) if first else []
+        own = []
+        if first:
+            own = by_headings(self.rows[first - 1][1], LINKS)
         columns = with_roles(filled(own, self.rows[first:]), header, LINKS)
         self.table = "from"
         self.is_given = True
@@ -121,7 +131,7 @@ class _Reader:
         self.measurements.header = self.headers.get("from")
         # Times without bandwidths usually come from ping or a cloud provider's table, which both report round trips.
         alone = not any(measured.bandwidths for measured in self.measurements.pairs.values())
-        if alone and not all(role for _, role, _ in self.times):
+        if alone and not all(time.role for time in self.times):
             self.notes.append(
                 "the times were read as round trips; write latency into the first cell if they are one way"
             )
@@ -139,7 +149,9 @@ class _Reader:
             return 0
         rows = self.rows[position:]
         titles = max(0, find_header(self.file._replace(rows=rows), _begins_table) - 1)
-        return titles if _begins_table(rows, titles) and all(len(cells) == 1 for _, cells in rows[:titles]) else 0
+        if _begins_table(rows, titles) and all(len(cells) == 1 for _, cells in rows[:titles]):
+            return titles
+        return 0
 
     def _read_row(self, line: int, cells: Sequence[str]) -> None:
         name = next(filter(None, cells))
@@ -152,11 +164,14 @@ class _Reader:
             raise InputError(f"there are {len(cells)} cells under {len(self.columns)} columns ({written})")
         named = {}
         has_success = any(column.role == "success" for column in self.columns)
+        may_hide_failures = self.table == "from" and not self.is_given and not has_success
         for column, cell in zip(self.columns, cells, strict=False):
             if column.role != IGNORED and cell:
-                is_quantity = column.role in QUANTITIES
-                named[column.role] = quantity(column, cell, self.decimal_comma, self.notes) if is_quantity else cell
-            elif self.table == "from" and not self.is_given and cell.lower() in ("false", "down") and not has_success:
+                if column.role in QUANTITIES:
+                    named[column.role] = quantity(column, cell, self.decimal_comma, self.notes)
+                else:
+                    named[column.role] = cell
+            elif may_hide_failures and cell.lower() in ("false", "down"):
                 raise InputError(
                     f"{column.heading!r} is {cell}, so the link may not exist; name that column success, or pass "
                     f"{as_option([each.role for each in self.columns])} to ignore it"
@@ -180,8 +195,11 @@ class _Reader:
         values = {name: named[name] for name in MEASURED if named.get(name, "").lower() not in NOT_MEASURED}
         if "bandwidth" in values:
             measured.bandwidths.append(self._bandwidth(values["bandwidth"]))
-        if role := next((role for role in MEASURED[1:] if role in values), None):
-            self.times.append((measured, role, parse_seconds(values[role], f"the column {role}")))
+        for role in ("latency", "rtt"):
+            if role in values:
+                seconds = parse_seconds(values[role], f"the column {role}")
+                self.times.append(_PendingTime(measured, role, seconds))
+                break
 
     def _bandwidth(self, text: str) -> float:
         rate = parse_rate(text, "the column bandwidth")
@@ -196,7 +214,8 @@ class _Reader:
     def _read_matrix(self, line: int, header: Sequence[str], matrix: Sequence[Row]) -> None:
         corner, *names = header
         words = re.findall(r"[a-z]+", corner.lower())
-        ends = [role for word in words if (role := column_of(word, LINKS[:2]).role) != IGNORED]
+        roles = [column_of(word, LINKS[:2]).role for word in words]
+        ends = [role for role in roles if role != IGNORED]
         transposed = ends == ["target", "source"]  # with "To \ From" in the corner, rows are receivers
         with located(f"line {line}"):
             written = unit_in(corner)
@@ -226,9 +245,15 @@ class _Reader:
         if text.lstrip("0123456789.,eE+- ") not in TIMES:
             measured.bandwidths.append(parse_rate(text, what))
             return
-        role = next((role for role in ("rtt", "latency") if any(map(HEADINGS[role].fullmatch, corner_words))), "")
-        self.says_only_latency |= role == "latency" and "way" not in corner_words
-        self.times.append((measured, role, parse_seconds(text, what)))
+        if any(map(HEADINGS["rtt"].fullmatch, corner_words)):
+            role = "rtt"
+        elif any(map(HEADINGS["latency"].fullmatch, corner_words)):
+            role = "latency"
+            if "way" not in corner_words:
+                self.says_only_latency = True
+        else:
+            role = ""
+        self.times.append(_PendingTime(measured, role, parse_seconds(text, what)))
 
     def _refuse_broken_matrix(self, position: int) -> None:
         """Raise `InputError` if the rows look like a matrix, but its row names differ from its column names."""
@@ -246,8 +271,10 @@ class _Reader:
             )
         beside = [cells[0] for _, cells in self.rows[position + 1 : position + 1 + len(above)]]
         is_list = bool(corner) and not any(cell[:1].isalpha() for cell in above[1:])
-        if (unit_in(corner) or not (self.table or is_list)) and len(above) > 1 and _share_names(above, beside):
-            odd = next((name for name in above + beside if not above.count(name) == beside.count(name) == 1), corner)
+        may_be_matrix = bool(unit_in(corner)) or not (self.table or is_list)
+        if may_be_matrix and len(above) > 1 and _share_names(above, beside):
+            unmatched = (name for name in above + beside if above.count(name) != 1 or beside.count(name) != 1)
+            odd = next(unmatched, corner)
             if is_total(odd):
                 raise InputError(f"the column {odd} holds totals; remove it")
             raise InputError(

@@ -51,7 +51,8 @@ def piece_count(message_bytes: float, trees: int, depth: int) -> int:
     """
     wanted = PIECES_PER_HOP * max(1, 2 * depth - 1)
     affordable = message_bytes // max(SMALLEST_PIECE, trees * SMALLEST_SHARE)
-    return max(1, int(min(wanted, affordable)), fewer_for_trees(math.ceil(message_bytes / LARGEST_PIECE), trees))
+    required = fewer_for_trees(math.ceil(message_bytes / LARGEST_PIECE), trees)
+    return max(1, int(min(wanted, affordable)), required)
 
 
 def fewer_for_trees(pieces: int, trees: int) -> int:
@@ -159,9 +160,12 @@ def cost_of_shares(parents: IntArray, shares: FloatArray, capacities: Capacities
     loads = _stage_loads(parents, levels, shares, capacities) * size
     busy = loads.sum(axis=0)
     # Index 0 is the placeholder for "no limit", so reuse it for the CPU time of the busiest node.
-    busy[0] = 2 * handling * pieces * (children + (parents >= 0)).sum(axis=0).max()
+    degrees = np.where(parents >= 0, children + 1, children)
+    busy[0] = 2 * handling * pieces * degrees.sum(axis=0).max()
     busiest = int(busy.argmax())
-    bottleneck = capacities.name_of(capacities.limits[busiest]) if busiest else "the CPU time of pieces"
+    bottleneck = "the CPU time of pieces"
+    if busiest != 0:
+        bottleneck = capacities.name_of(capacities.limits[busiest])
 
     nodes = np.broadcast_to(np.arange(capacities.nodes), parents.shape)
     hop_handling = handling * (1 + np.take_along_axis(children, parents, axis=1))
@@ -194,11 +198,12 @@ def _stage_loads(parents: IntArray, levels: IntArray, shares: FloatArray, capaci
     tree, child = np.nonzero(parents >= 0)
     parent = parents[tree, child]
     level = levels[tree, child]
-    upward = heights_of(parents, levels)[tree, child], capacities.used[:, child, parent]
-    downward = levels.max(axis=1)[tree] + level - 1, capacities.used[:, parent, child]
+    upward_stage = heights_of(parents, levels)[tree, child]
+    downward_stage = levels.max(axis=1)[tree] + level - 1
     limits = len(capacities.limits)
     loads = np.zeros(2 * int(levels.max()) * limits)
-    for stage, used in (upward, downward):
+    for stage, source, target in ((upward_stage, child, parent), (downward_stage, parent, child)):
+        used = capacities.used[:, source, target]
         seconds = capacities.byte_seconds[used] * shares[tree]
         loads += np.bincount((stage * limits + used).ravel(), seconds.ravel(), len(loads))
     return loads.reshape(-1, limits)
