@@ -22,7 +22,7 @@ from topokit.text.frames import is_frame
 P = ParamSpec("P")
 ResultT = TypeVar("ResultT")
 
-SCHEDULES: Any = str | PathLike | Schedule | nx.Graph
+SCHEDULE_LIKE_TYPES: Any = str | PathLike | Schedule | nx.Graph
 
 
 class _TypeCheck(NamedTuple):
@@ -33,22 +33,28 @@ class _TypeCheck(NamedTuple):
 
 
 # The check for each annotation. Classes of higher layers are known only by name.
-EXPECTED = {
+TYPE_CHECKS = {
     "None": _TypeCheck("", lambda value: value is None),
     "int": _TypeCheck("an integer", lambda value: hasattr(value, "__index__") and not getattr(value, "ndim", 0)),
     "float": _TypeCheck("a number", lambda value: hasattr(value, "__float__")),
     "str": _TypeCheck("a string", lambda value: isinstance(value, str)),
     "WeightsLike": _TypeCheck("a string or a function", lambda value: isinstance(value, str) or is_function(value)),
     "Iterable[int]": _TypeCheck(
-        "several", lambda value: isinstance(value, Iterable) and not isinstance(value, SCHEDULES)
+        "several", lambda value: isinstance(value, Iterable) and not isinstance(value, SCHEDULE_LIKE_TYPES)
     ),
     "GraphLike": _TypeCheck(
-        "a graph", lambda value: not isinstance(value, Real | str | Schedule) and not _is(value, "Network")
+        "a graph", lambda value: not isinstance(value, Real | str | Schedule) and not _has_class_named(value, "Network")
     ),
 }
-CLASSES = ("Schedule", "Network", "Limits", "Comparison", "WeightProblem", "TrainConfig")
-NO_INPUTS = ("Network", "Limits", "TrainConfig", "Module", "Optimizer")  # often passed beside a schedule or a table
-SUBJECTS = {"nodes": "the number of nodes", "what": "the schedule"}
+CLASSES_CHECKED_BY_NAME = ("Schedule", "Network", "Limits", "Comparison", "WeightProblem", "TrainConfig")
+NON_SCHEDULE_CLASSES = (
+    "Network",
+    "Limits",
+    "TrainConfig",
+    "Module",
+    "Optimizer",
+)  # often passed beside a schedule or a table
+ARGUMENT_DESCRIPTIONS = {"nodes": "the number of nodes", "what": "the schedule"}
 
 
 def checks_positions(function: Callable[P, ResultT]) -> Callable[P, ResultT]:
@@ -65,19 +71,19 @@ def checks_positions(function: Callable[P, ResultT]) -> Callable[P, ResultT]:
         args = tuple(map(plain, args))
         kwargs = {name: plain(value) for name, value in kwargs.items()}
         if len(args) > len(positional):
-            advice = _advice(args[len(positional)], parameters)
+            advice = _suggest_argument(args[len(positional)], parameters)
             raise TypeError(f"{call} takes no more positional arguments{advice}")
         for name, value in (*zip(positional, args, strict=False), *kwargs.items()):
             if name not in annotations:
                 continue
-            fault = _fault(value, annotations[name])
+            fault = _describe_type_mismatch(value, annotations[name])
             if not fault:
                 continue
             value_text = type(value).__name__
             if isinstance(value, str | Real):
                 value_text = found_value(value)
-            advice = _advice(value, parameters, name, annotations[name])
-            raise InputError(f"{call}: {SUBJECTS.get(name, name)} {fault}, got {value_text}{advice}")
+            advice = _suggest_argument(value, parameters, name, annotations[name])
+            raise InputError(f"{call}: {ARGUMENT_DESCRIPTIONS.get(name, name)} {fault}, got {value_text}{advice}")
         return function(*args, **kwargs)
 
     return call_with_checks
@@ -88,32 +94,34 @@ def is_rule(value: object) -> bool:
     return isinstance(value, str) and (value in WEIGHTS or value in WEIGHTS.short_names)
 
 
-def _is(value: object, class_name: str) -> bool:
+def _has_class_named(value: object, class_name: str) -> bool:
     return any(each.__name__ == class_name for each in type(value).__mro__)
 
 
-def _fault(value: object, annotation: str) -> str | None:
+def _describe_type_mismatch(value: object, annotation: str) -> str | None:
     """Say how a value differs from its annotation. Any other annotation stands for a schedule or a table."""
     type_names = annotation.split(" | ")
-    if not all(name in EXPECTED or name in CLASSES for name in type_names):
-        is_stray_number = isinstance(value, Real) and not ("int" in type_names and EXPECTED["int"].accepts(value))
-        if is_stray_number or any(_is(value, name) for name in NO_INPUTS if name not in type_names):
+    if not all(name in TYPE_CHECKS or name in CLASSES_CHECKED_BY_NAME for name in type_names):
+        is_stray_number = isinstance(value, Real) and not ("int" in type_names and TYPE_CHECKS["int"].accepts(value))
+        if is_stray_number or any(
+            _has_class_named(value, name) for name in NON_SCHEDULE_CLASSES if name not in type_names
+        ):
             return "has the wrong type"
         return None
     descriptions = []
     for name in type_names:
-        if name in CLASSES:
-            if _is(value, name):
+        if name in CLASSES_CHECKED_BY_NAME:
+            if _has_class_named(value, name):
                 return None
             descriptions.append(f"a {name} object")
         else:
-            if EXPECTED[name].accepts(value):
+            if TYPE_CHECKS[name].accepts(value):
                 return None
-            descriptions.append(EXPECTED[name].description)
+            descriptions.append(TYPE_CHECKS[name].description)
     return f"must be {' or '.join(filter(None, descriptions))}"
 
 
-def _advice(value: object, parameters: Collection[str], place: str = "", annotation: str = "") -> str:
+def _suggest_argument(value: object, parameters: Collection[str], argument: str = "", annotation: str = "") -> str:
     """Suggest the argument that a misplaced value was meant for, as a suffix for an error message."""
     if is_rule(value):
         if "weights" in parameters:
@@ -121,16 +129,25 @@ def _advice(value: object, parameters: Collection[str], place: str = "", annotat
         return f"; pass weights={value!r} to topokit.as_schedule first"
     if isinstance(value, float) and value < 1 and "link_failures" in parameters:
         return f"; for a probability, pass link_failures={value}"
-    if isinstance(value, int) and "iterations" in parameters and place == "inner":
+    if isinstance(value, int) and "iterations" in parameters and argument == "inner":
         return f"; for the number of steps, pass iterations={value}"
     if isinstance(value, int) and "nodes" in parameters:
         return f"; for the number of nodes, pass nodes={value}"
-    if place == "network" and (isinstance(value, PathLike) or is_frame(value)):
+    if argument == "network" and (isinstance(value, PathLike) or is_frame(value)):
         return "; read it with topokit.network.Network.load"
-    if annotation == "Schedule" and isinstance(value, SCHEDULES):
+    if annotation == "Schedule" and isinstance(value, SCHEDULE_LIKE_TYPES):
         return "; convert it with topokit.as_schedule"
-    if place == "nodes" and annotation == "int | None" and "label_counts" in parameters and isinstance(value, Iterable):
+    if (
+        argument == "nodes"
+        and annotation == "int | None"
+        and "label_counts" in parameters
+        and isinstance(value, Iterable)
+    ):
         return "; for label counts, pass label_counts="
-    if place in ("nodes", "name") and place != next(iter(parameters)) and isinstance(value, SCHEDULES | Iterable):
+    if (
+        argument in ("nodes", "name")
+        and argument != next(iter(parameters))
+        and isinstance(value, SCHEDULE_LIKE_TYPES | Iterable)
+    ):
         return "; for several, use topokit.compare or a plot, and pass several schedules as a list, as in [a, b]"
     return ""

@@ -20,17 +20,17 @@ from numpy.typing import NDArray
 from topokit.errors import ScheduleError
 from topokit.kinds.kind import FIELDS, Encoder, round_definition, shortened
 from topokit.matrix import MixingMatrix
-from topokit.schedule.formats import ScheduleFile, parse
+from topokit.schedule.formats import ScheduleFile, validate_document
 from topokit.text.files import read_json
 
 # Returns a schedule's JSON values, using the given encoder for each round.
-Content: TypeAlias = Callable[[Encoder], dict[str, Any]]
+ContentGetter: TypeAlias = Callable[[Encoder], dict[str, Any]]
 # Returns round k of a file, given k and the number of matrix rows.
-Stored: TypeAlias = Callable[[int, int], MixingMatrix]
-INTEGERS = ("target", "source", "numerator", "denominator", "offsets")
+RoundLoader: TypeAlias = Callable[[int, int], MixingMatrix]
+INTEGER_ARRAY_NAMES = ("target", "source", "numerator", "denominator", "offsets")
 
 
-def encode(content: Content) -> bytes:
+def encode_npz(content: ContentGetter) -> bytes:
     """Return the bytes of the archive; the same schedule gives the same bytes."""
     rounds: list[MixingMatrix] = []
 
@@ -50,7 +50,7 @@ def encode(content: Content) -> bytes:
             arrays[name] = np.concatenate([_field_or_zeros(W, name) for W in rounds])
         arrays["offsets"] = np.cumsum([0, *(W.nonzeros for W in rounds)])
     buffer = io.BytesIO()
-    narrowed: dict[str, Any] = {name: _narrowed(array) for name, array in arrays.items()}
+    narrowed: dict[str, Any] = {name: _to_int32_if_fits(array) for name, array in arrays.items()}
     # Allow_pickle is not passed, because NumPy before 2.2 would store it as an array.
     np.savez_compressed(buffer, **narrowed)
     return buffer.getvalue()
@@ -64,14 +64,14 @@ def _field_or_zeros(W: MixingMatrix, name: str) -> NDArray[Any]:
     return values
 
 
-def _narrowed(values: NDArray[Any]) -> NDArray[Any]:
+def _to_int32_if_fits(values: NDArray[Any]) -> NDArray[Any]:
     """Convert an integer array to 32 bits if all values fit, which makes compression twice as fast."""
     if values.dtype.kind == "i" and values.min(initial=0) >= -(2**31) and values.max(initial=0) < 2**31:
         return values.astype(np.int32)
     return values
 
 
-def decode(data: bytes) -> tuple[ScheduleFile, Stored]:
+def decode_npz(data: bytes) -> tuple[ScheduleFile, RoundLoader]:
     """Decode an archive. Return the file model, whose rounds have no entries, and a function that loads a round."""
     try:
         with np.load(io.BytesIO(data), allow_pickle=False) as archive:
@@ -82,10 +82,10 @@ def decode(data: bytes) -> tuple[ScheduleFile, Stored]:
         reason = shortened(" ".join(str(error).split())) or type(error).__name__
         raise ScheduleError(f"the .npz archive is damaged, or is not a schedule: {reason}") from None
     document = read_json(header)
-    rounds = _rounds_of(document)
+    rounds = _find_rounds_in_header(document)
     for entries in rounds:
         entries.update({name: [] for name in FIELDS})
-    file = parse(document)
+    file = validate_document(document)
     if rounds:
         _check_arrays(arrays, len(rounds))
 
@@ -102,7 +102,7 @@ def decode(data: bytes) -> tuple[ScheduleFile, Stored]:
     return file, load_round
 
 
-def _rounds_of(document: Any) -> list[dict[str, Any]]:
+def _find_rounds_in_header(document: Any) -> list[dict[str, Any]]:
     """Return the rounds of a parsed header in order. Malformed entries are left for the validator to report."""
     if not isinstance(document, dict):
         return []
@@ -117,7 +117,7 @@ def _rounds_of(document: Any) -> list[dict[str, Any]]:
     return rounds
 
 
-def _check_arrays(arrays: dict[str, NDArray[Any]], rounds: int) -> None:
+def _check_arrays(arrays: dict[str, NDArray[Any]], num_rounds: int) -> None:
     needed = {"target", "source", "offsets"}
     if "numerator" in arrays or "denominator" in arrays:
         needed |= {"numerator", "denominator"}
@@ -130,14 +130,14 @@ def _check_arrays(arrays: dict[str, NDArray[Any]], rounds: int) -> None:
     if "denominator" in arrays and (arrays["denominator"] < 0).any():
         raise ScheduleError("a denominator is negative; expected at least 1, or 0 where only a weight is given")
     for name, array in arrays.items():
-        if name in INTEGERS:
-            kind, wanted = "i", "integers"
+        if name in INTEGER_ARRAY_NAMES:
+            kind, dtype_description = "i", "integers"
         else:
-            kind, wanted = "f", "floating-point numbers"
-        size = rounds + 1 if name == "offsets" else arrays["target"].size
+            kind, dtype_description = "f", "floating-point numbers"
+        size = num_rounds + 1 if name == "offsets" else arrays["target"].size
         if array.dtype.kind != kind or array.shape != (size,):
             raise ScheduleError(
-                f"{name} has shape {array.shape} and dtype {array.dtype}; expected a list of {size} {wanted}"
+                f"{name} has shape {array.shape} and dtype {array.dtype}; expected a list of {size} {dtype_description}"
             )
     offsets = arrays["offsets"].tolist()
     if offsets[0] != 0 or offsets[-1] != arrays["target"].size or offsets != sorted(offsets):

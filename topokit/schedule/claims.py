@@ -22,12 +22,16 @@ from topokit.matrix import MixingMatrix
 from topokit.matrix.trace import Trace
 from topokit.spectral.periods import squared_symbols
 
-TOLERANCE = 1e-9  # tolerance on numeric claims: absolute up to 1, and relative above 1
+CLAIM_TOLERANCE = 1e-9  # tolerance on numeric claims: absolute up to 1, and relative above 1
 MAX_PROOF_WORK = 2e9  # limit on the multiplications of a proof, which then takes a few seconds
 MAX_ITERATED_ROWS = 10_000  # above this, the norm of rounds without a symmetry takes more than a few seconds
 MAX_ACID_NODES = 3000  # above this, effective resistances take more than a few seconds
-EXACT = {"proved": True, "numerical": None, "false": False}  # exactness that holds only up to rounding is not claimed
-ACID = ("chi1", "chi2", "eta", "alpha", "alpha_tilde")
+EXACTNESS_BY_PROOF_STATUS = {
+    "proved": True,
+    "numerical": None,
+    "false": False,
+}  # exactness that holds only up to rounding is not claimed
+ACID_CLAIM_NAMES = ("chi1", "chi2", "eta", "alpha", "alpha_tilde")
 
 # The proofs of long periods, which a report would otherwise repeat.
 KEPT_PROOFS: WeakKeyDictionary[Kind, AveragingProof] = WeakKeyDictionary()
@@ -84,13 +88,13 @@ def compute_claims(kind: Kind, *, proves: bool = True) -> Claims:
 
     If `proves` is false, the product of a period is not computed.
     """
-    claims: dict[str, Any] = _properties(kind) | _acid(kind)
+    claims: dict[str, Any] = _compute_matrix_claims(kind) | _compute_acid_claims(kind)
     if isinstance(kind, Cyclic):
         claims["period"] = kind.period
         if proves and averages(kind):
             proof = _proof(kind)
             if proof is not None:
-                claims["exact_averaging"] = EXACT[proof.status]
+                claims["exact_averaging"] = EXACTNESS_BY_PROOF_STATUS[proof.status]
                 claims["period_contraction"] = proof.contraction
     else:
         expected = expected_contraction(kind)
@@ -99,9 +103,9 @@ def compute_claims(kind: Kind, *, proves: bool = True) -> Claims:
     return Claims(**claims)
 
 
-def _properties(kind: Kind) -> dict[str, Any]:
+def _compute_matrix_claims(kind: Kind) -> dict[str, Any]:
     if isinstance(kind, Failing):  # failures keep symmetry and signs, but not the column sums of directed rounds
-        properties = _properties(kind.base)
+        properties = _compute_matrix_claims(kind.base)
         properties["doubly_stochastic"] = kind.mixing == "doubly-stochastic" or properties["symmetric"] is True
         return properties
     if isinstance(kind, Drawn):
@@ -111,11 +115,11 @@ def _properties(kind: Kind) -> dict[str, Any]:
             "doubly_stochastic": kind.mixing == "doubly-stochastic",
             "nonnegative": True,
         }
-    rounds = _stored(kind)
+    rounds = _representative_rounds(kind)
     return {what: first_fault(rounds, what) is None for what in EXPECTED}
 
 
-def _stored(kind: Kind) -> Sequence[MixingMatrix]:
+def _representative_rounds(kind: Kind) -> Sequence[MixingMatrix]:
     """Return matrices that are symmetric, doubly stochastic or nonnegative exactly if all possible rounds are."""
     if isinstance(kind, (Cyclic, Sampled)):
         return kind.rounds
@@ -125,7 +129,7 @@ def _stored(kind: Kind) -> Sequence[MixingMatrix]:
     return kind.connections() or ()
 
 
-def _acid(kind: Kind) -> dict[str, float]:
+def _compute_acid_claims(kind: Kind) -> dict[str, float]:
     if not isinstance(kind, Pairwise) or kind.nodes > MAX_ACID_NODES:
         return {}
     try:
@@ -134,7 +138,7 @@ def _acid(kind: Kind) -> dict[str, float]:
         return {}
     if not constants.exact:
         return {}
-    return {name: getattr(constants, name) for name in ACID}
+    return {name: getattr(constants, name) for name in ACID_CLAIM_NAMES}
 
 
 def check_claims(kind: Kind, claims: Claims) -> tuple[str, ...]:
@@ -143,18 +147,20 @@ def check_claims(kind: Kind, claims: Claims) -> tuple[str, ...]:
     if not claimed_values:
         return ()
     for name in claimed_values:
-        if name not in _claimable(kind):
+        if name not in _applicable_claim_names(kind):
             raise ScheduleError(f"claims {name}, which does not apply to this {kind.name} schedule; remove the claim")
     needs_product = "exact_averaging" in claimed_values or "period_contraction" in claimed_values
     actual_values = compute_claims(kind, proves=needs_product).to_dict()
     for name, claimed in claimed_values.items():
         actual = actual_values.get(name, claimed)
-        if abs(actual - claimed) > TOLERANCE * max(1.0, abs(actual)):
-            raise ScheduleError(f"claims {name} = {_shown(claimed)}; found {_shown(actual)}{_where(kind, name)}")
+        if abs(actual - claimed) > CLAIM_TOLERANCE * max(1.0, abs(actual)):
+            raise ScheduleError(
+                f"claims {name} = {_format_claim_value(claimed)}; found {_format_claim_value(actual)}{_describe_violation(kind, name)}"
+            )
     return tuple(name for name in claimed_values if name not in actual_values)
 
 
-def _claimable(kind: Kind) -> set[str]:
+def _applicable_claim_names(kind: Kind) -> set[str]:
     """Return the names of the claims that apply to this kind of schedule."""
     names = set(EXPECTED)
     if isinstance(kind, Cyclic):
@@ -164,20 +170,20 @@ def _claimable(kind: Kind) -> set[str]:
     else:
         names.add("expected_contraction")
         if isinstance(kind, Pairwise):
-            names.update(ACID)
+            names.update(ACID_CLAIM_NAMES)
     return names
 
 
-def _shown(value: float) -> str:
+def _format_claim_value(value: float) -> str:
     if isinstance(value, bool):
         return str(value).lower()
     return f"{value:.12g}"
 
 
-def _where(kind: Kind, name: str) -> str:
+def _describe_violation(kind: Kind, name: str) -> str:
     """Describe where a schedule violates a claimed property, as a suffix for an error message."""
     if name in EXPECTED and not isinstance(kind, Drawn):
-        fault = first_fault(_stored(kind), name)
+        fault = first_fault(_representative_rounds(kind), name)
         if fault is None:
             return ""
         return f": {fault}; expected {EXPECTED[name]}"
@@ -206,7 +212,7 @@ def averages(kind: Kind) -> bool:
 def _proof(kind: Cyclic) -> AveragingProof | None:
     """Check exact averaging and compute the contraction. Return None if that would take more than seconds."""
     rows = kind.nodes * kind.copies
-    if rows > MAX_ITERATED_ROWS and _falls_short(kind) and squared_symbols(kind.rounds) is None:
+    if rows > MAX_ITERATED_ROWS and _has_too_few_messages_to_average(kind) and squared_symbols(kind.rounds) is None:
         return AveragingProof("false", kind.nodes, kind.period, witness=None, contraction=None)
     try:
         proof = prove_exact_averaging(kind.rounds, copies=kind.copies, max_work=MAX_PROOF_WORK)
@@ -218,14 +224,14 @@ def _proof(kind: Cyclic) -> AveragingProof | None:
     return proof
 
 
-def _falls_short(kind: Cyclic) -> bool:
+def _has_too_few_messages_to_average(kind: Cyclic) -> bool:
     """Return whether too few messages reach some node to combine all values in a period. This refutes exactness.
 
     A node's value combines at most as many initial values as its senders' values did together. Computing this bound
     takes one pass.
     """
     rows = kind.nodes * kind.copies
-    heard = np.ones(rows)
+    values_reached = np.ones(rows)
     for W in kind.rounds:
-        heard = np.minimum(np.bincount(W.target, weights=heard[W.source], minlength=rows), rows)
-    return bool((heard[: kind.nodes] < kind.nodes).any())
+        values_reached = np.minimum(np.bincount(W.target, weights=values_reached[W.source], minlength=rows), rows)
+    return bool((values_reached[: kind.nodes] < kind.nodes).any())

@@ -88,29 +88,29 @@ def to_csv(schedule: Schedule, rounds: Iterable[int] | None = None) -> str:
     text = io.StringIO()
     if schedule.labels is not None:
         text.write(csv_header(list(map(str, schedule.labels))) + "\n")
-    rows = _dense(schedule, _chosen(schedule, rounds), "csv").reshape(-1, schedule.nodes)
+    rows = _stack_dense_rounds(schedule, _select_round_indices(schedule, rounds), "csv").reshape(-1, schedule.nodes)
     csv.writer(text, lineterminator="\n").writerows(row.tolist() for row in rows)
     return text.getvalue()
 
 
-def _to_npy(schedule: Schedule, chosen: list[int]) -> bytes:
-    matrices = _dense(schedule, chosen, "npy")
+def _to_npy(schedule: Schedule, indices: list[int]) -> bytes:
+    matrices = _stack_dense_rounds(schedule, indices, "npy")
     buffer = io.BytesIO()
     np.save(buffer, matrices[0] if len(matrices) == 1 else matrices)
     return buffer.getvalue()
 
 
-def _dense(schedule: Schedule, chosen: list[int], to: str) -> FloatArray:
+def _stack_dense_rounds(schedule: Schedule, indices: list[int], to: str) -> FloatArray:
     """Return the mixing matrices with the shape (rounds, n, n), if the dense format `to` can hold them."""
     if schedule.copies > 1:
         raise InputError(f"{schedule.name} keeps two copies, which {to} cannot represent: export it as 'sendrecv'")
-    cells = len(chosen) * schedule.nodes**2
+    cells = len(indices) * schedule.nodes**2
     if cells > DENSE.most:
         raise InputError(
             f"{schedule.name} needs {cells:,} cells, but {to} holds at most {DENSE.most:,}: export it as 'npz' or "
             "'sendrecv', which omit the zeros"
         )
-    return np.array([schedule.round(t).to_dense() for t in chosen])
+    return np.array([schedule.round(t).to_dense() for t in indices])
 
 
 def to_send_receive(schedule: Schedule, rounds: Iterable[int] | None = None) -> dict[str, Any]:
@@ -143,23 +143,27 @@ def to_send_receive(schedule: Schedule, rounds: Iterable[int] | None = None) -> 
     result["nodes"] = schedule.nodes
     result["period"] = schedule.period
     result["rounds"] = [
-        {"round": t, **_teleported(schedule.rule, t), "nodes": _duties(schedule.round(t), schedule.copies)}
-        for t in _chosen(schedule, rounds)
+        {
+            "round": t,
+            **_teleport_fields(schedule.rule, t),
+            "nodes": _node_send_receive_lists(schedule.round(t), schedule.copies),
+        }
+        for t in _select_round_indices(schedule, rounds)
     ]
     return result
 
 
-def _chosen(schedule: Schedule, rounds: Iterable[int] | None) -> list[int]:
+def _select_round_indices(schedule: Schedule, rounds: Iterable[int] | None) -> list[int]:
     """Return the indices of the rounds to export. The default is one period, which a random schedule does not have."""
     if rounds is None:
         rounds = range(len(schedule.rounds))
-    chosen = list(rounds)
-    if not chosen or min(chosen) < 0:
-        raise InputError(f"expected at least one round to export, numbered from 0; got {chosen}")
-    return chosen
+    indices = list(rounds)
+    if not indices or min(indices) < 0:
+        raise InputError(f"expected at least one round to export, numbered from 0; got {indices}")
+    return indices
 
 
-def _duties(W: MixingMatrix, copies: int) -> list[dict[str, Any]]:
+def _node_send_receive_lists(W: MixingMatrix, copies: int) -> list[dict[str, Any]]:
     """Return what each node keeps, receives and sends in one round, in the format of `to_send_receive`."""
     n = W.nodes // copies
     rows: list[dict[str, Any]] = [{"self": [0.0] * copies, "receives": []} for _ in range(W.nodes)]
@@ -185,7 +189,7 @@ def _duties(W: MixingMatrix, copies: int) -> list[dict[str, Any]]:
     return nodes
 
 
-def _teleported(rule: Kind, t: int) -> dict[str, Any]:
+def _teleport_fields(rule: Kind, t: int) -> dict[str, Any]:
     if not isinstance(rule, Teleport):
         return {}
     source, target, _ = rule.handovers(t)
@@ -193,17 +197,17 @@ def _teleported(rule: Kind, t: int) -> dict[str, Any]:
     return {"holders": [holders.tolist() for holders in rule.holders(t)], "handovers": moves}
 
 
-def _json(value: Any) -> bytes:
+def _to_json_bytes(value: Any) -> bytes:
     return (json.dumps(value, sort_keys=True, allow_nan=False) + "\n").encode("ascii")
 
 
 # The function that serializes one round, for each format that needs a file per round.
-_ONE_ROUND: dict[str, Callable[[MixingMatrix], bytes]] = {
-    "node-link": lambda W: _json(to_node_link(W, directed=None)),
+_ROUND_SERIALIZERS: dict[str, Callable[[MixingMatrix], bytes]] = {
+    "node-link": lambda W: _to_json_bytes(to_node_link(W, directed=None)),
     "graphml": lambda W: to_graphml(W, directed=None),
     "npz": to_npz,
 }
-FORMATS = (*_ONE_ROUND, "npy", "csv", "sendrecv", "schedule")
+FORMATS = (*_ROUND_SERIALIZERS, "npy", "csv", "sendrecv", "schedule")
 
 
 def materialise(schedule: Schedule, rounds: Iterable[int]) -> Schedule:
@@ -215,12 +219,12 @@ def materialise(schedule: Schedule, rounds: Iterable[int]) -> Schedule:
     >>> materialise(design("one-peer-exponential", 8), range(3, 6)).period
     3
     """
-    chosen = _chosen(schedule, rounds)
-    provenance = {**schedule.provenance, "rounds": chosen, "of": schedule.content_hash}
-    if len(chosen) != schedule.period:
+    indices = _select_round_indices(schedule, rounds)
+    provenance = {**schedule.provenance, "rounds": indices, "of": schedule.content_hash}
+    if len(indices) != schedule.period:
         provenance.pop("optimality", None)  # it describes one period
     return Schedule.cyclic(
-        [schedule.round(t) for t in chosen],
+        [schedule.round(t) for t in indices],
         copies=schedule.copies,
         mixing=schedule.mixing,
         provenance=provenance,
@@ -235,20 +239,20 @@ def render(schedule: Schedule, to: str, rounds: Iterable[int] | None = None) -> 
     """
     if to not in FORMATS:
         raise InputError(f"cannot export to {to!r}; known: {', '.join(FORMATS)}")
-    chosen = _chosen(schedule, rounds)
+    indices = _select_round_indices(schedule, rounds)
     if schedule.kind == "teleport" and to != "sendrecv":
         raise InputError(
             f"{schedule.name} hands models over between nodes, which {to} cannot represent: export it as 'sendrecv'"
         )
     if to == "csv":
-        return {None: to_csv(schedule, chosen).encode("utf-8", "replace")}
+        return {None: to_csv(schedule, indices).encode("utf-8", "replace")}
     if to == "npy":
-        return {None: _to_npy(schedule, chosen)}
+        return {None: _to_npy(schedule, indices)}
     if to == "sendrecv":
-        return {None: _json(to_send_receive(schedule, chosen))}
+        return {None: _to_json_bytes(to_send_receive(schedule, indices))}
     if to == "schedule":
-        return {None: materialise(schedule, chosen).dumps().encode("ascii")}
-    return {t: _ONE_ROUND[to](schedule.round(t)) for t in chosen}
+        return {None: materialise(schedule, indices).dumps().encode("ascii")}
+    return {t: _ROUND_SERIALIZERS[to](schedule.round(t)) for t in indices}
 
 
 def export(schedule: Schedule, to: str, path: str | Path, rounds: Iterable[int] | None = None) -> list[Path]:

@@ -27,7 +27,7 @@ from topokit.kinds.link_losses import LinkLosses
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.matrix.null_filter import NullFilter
 from topokit.matrix.trace import Trace
-from topokit.schedule.binary import Content, Stored, decode, encode
+from topokit.schedule.binary import ContentGetter, RoundLoader, decode_npz, encode_npz
 from topokit.schedule.formats import (
     CyclicFile,
     FailuresFile,
@@ -38,65 +38,65 @@ from topokit.schedule.formats import (
     ScheduleFile,
     TeleportFile,
     TreesFile,
-    parse,
+    validate_document,
 )
 from topokit.text.files import as_text, read_json, write_bytes
 
-SUFFIXES = (".json", ".json.gz", ".npz")
+SCHEDULE_SUFFIXES = (".json", ".json.gz", ".npz")
 GZIP_MAGIC = b"\x1f\x8b"
 ZIP_MAGIC = b"PK\x03\x04"
-CHUNK = 1 << 16  # entries of a round that are hashed at a time
+HASH_CHUNK_ENTRIES = 1 << 16  # entries of a round that are hashed at a time
 # Placeholder for a round's array in the JSON text, which `canonical_text` replaces chunk by chunk.
-ARRAY = {"an array\0": None}
+ARRAY_PLACEHOLDER = {"an array\0": None}
 
 
 def check_suffix(path: Path) -> None:
     """Raise `InputError` unless the path has the suffix of a schedule format."""
-    if not path.name.endswith(SUFFIXES):
+    if not path.name.endswith(SCHEDULE_SUFFIXES):
         advice = ""
         if path.suffix.lower() in (".csv", ".tsv", ".npy"):
             advice = "; `topokit export` writes its weights with --to csv or --to npy"
         raise InputError(f"cannot write a schedule to {path}: its name must end in .json, .json.gz or .npz{advice}")
 
 
-def write(path: Path, content: Content) -> None:
+def write(path: Path, content: ContentGetter) -> None:
     """Write a schedule file in the format that its suffix names."""
     check_suffix(path)
     if path.name.endswith(".npz"):
-        write_bytes(path, encode(content))
+        write_bytes(path, encode_npz(content))
         return
-    data = to_text(content).encode("utf-8")
+    data = format_schedule_text(content).encode("utf-8")
     if path.name.endswith(".gz"):
         data = gzip.compress(data, mtime=0)  # without a time stamp, so that the same schedule gives the same file
     write_bytes(path, data)
 
 
-def to_text(content: Content) -> str:
+def format_schedule_text(content: ContentGetter) -> str:
     """Return the text of a schedule file: sorted keys, one per line, arrays on one line."""
-    return _readable(content(round_content), "") + "\n"
+    return _format_indented_json(content(round_content), "") + "\n"
 
 
-def _readable(value: Any, indent: str) -> str:
-    deeper = indent + "  "
+def _format_indented_json(value: Any, indent: str) -> str:
+    inner_indent = indent + "  "
     if isinstance(value, dict) and value:
         opening, closing = "{", "}"
-        items = [f"{json.dumps(key)}: {_readable(value[key], deeper)}" for key in sorted(value)]
+        items = [f"{json.dumps(key)}: {_format_indented_json(value[key], inner_indent)}" for key in sorted(value)]
     elif isinstance(value, list) and any(isinstance(item, (dict, list)) for item in value):
         opening, closing = "[", "]"
-        items = [_readable(item, deeper) for item in value]
+        items = [_format_indented_json(item, inner_indent) for item in value]
     else:
         return json.dumps(value, allow_nan=False)
-    return f"{opening}\n{deeper}" + f",\n{deeper}".join(items) + f"\n{indent}{closing}"
+    return f"{opening}\n{inner_indent}" + f",\n{inner_indent}".join(items) + f"\n{indent}{closing}"
 
 
-def from_bytes(data: bytes, path: Path) -> tuple[ScheduleFile, Kind]:
+def parse_schedule_bytes(data: bytes, path: Path) -> tuple[ScheduleFile, Kind]:
     """Parse the bytes of a schedule file in any format.
 
     Return the file's fields, and the rule that generates rounds.
     """
     if data.startswith(ZIP_MAGIC):
-        file, stored = decode(data)
-        return file, _rule(file, stored)
+        file, load_round = decode_npz(data)
+        return file, _build_rule(file, load_round)
     if data.startswith(GZIP_MAGIC):
         try:
             data = gzip.decompress(data)
@@ -108,31 +108,31 @@ def from_bytes(data: bytes, path: Path) -> tuple[ScheduleFile, Kind]:
             "expected a schedule (.json, .json.gz or .npz); `topokit design` makes one from a graph (--graph FILE) "
             "or for a network (--links FILE)"
         )
-    return from_text(text)
+    return parse_schedule_text(text)
 
 
-def from_text(text: str | bytes) -> tuple[ScheduleFile, Kind]:
+def parse_schedule_text(text: str | bytes) -> tuple[ScheduleFile, Kind]:
     """Parse the JSON text of a schedule file. Return the file's fields, and the rule that generates rounds."""
     if isinstance(text, bytes):
         text = as_text(text)
-    file = parse(read_json(text))
-    return file, _rule(file, None)
+    file = validate_document(read_json(text))
+    return file, _build_rule(file, None)
 
 
-def _rule(file: ScheduleFile, stored: Stored | None) -> Kind:
+def _build_rule(file: ScheduleFile, load_round: RoundLoader | None) -> Kind:
     if isinstance(file, FailuresFile):
         with located("base"):
-            base = _rule(file.base, stored)
+            base = _build_rule(file.base, load_round)
         links = file.link_failures
         if isinstance(links, float):
             return Failing(base, links, file.node_failures, file.seed)
         losses = LinkLosses(file.nodes, links.source, links.target, links.loss)
         return Failing(base, losses, file.node_failures, file.seed)
     if isinstance(file, CyclicFile):
-        rounds = _rounds(file.nodes * file.copies, file.rounds, stored)
+        rounds = _build_rounds(file.nodes * file.copies, file.rounds, load_round)
         return Cyclic(rounds, copies=file.copies, mixing=file.mixing)
     if isinstance(file, SampledFile):
-        return _build_sampled_rule(file, stored)
+        return _build_sampled_rule(file, load_round)
     if isinstance(file, MatchingsFile):
         return Matchings(file.nodes, file.matchings, file.probabilities, file.weight, file.seed)
     if isinstance(file, TeleportFile):
@@ -140,16 +140,16 @@ def _rule(file: ScheduleFile, stored: Stored | None) -> Kind:
         first = 0  # an archive numbers the rounds of all teams consecutively
         for k, team in enumerate(file.teams):
             with located(f"teams[{k}]"):
-                teams.append(_rounds(team.active, team.rounds, stored, first))
+                teams.append(_build_rounds(team.active, team.rounds, load_round, first))
             first += len(team.rounds)
         return Teleport(file.nodes, teams, file.seed)
     if isinstance(file, TreesFile):
-        return _trees(file)
+        return _build_trees(file)
     assert isinstance(file, PairwiseFile)
     return Pairwise(file.nodes, file.edges, file.rates, file.seed)
 
 
-def _build_sampled_rule(file: SampledFile, stored: Stored | None) -> Drawn | Sampled:
+def _build_sampled_rule(file: SampledFile, load_round: RoundLoader | None) -> Drawn | Sampled:
     if file.draw is not None and file.rounds is None and file.probabilities is None:
         drawn = Drawn(file.nodes, file.draw.name, file.draw.parameters, file.seed)
         if file.mixing != drawn.mixing:
@@ -161,10 +161,10 @@ def _build_sampled_rule(file: SampledFile, stored: Stored | None) -> Drawn | Sam
         raise ScheduleError(
             "a sampled schedule must have either the keys 'rounds' and 'probabilities', or the key 'draw'"
         )
-    return Sampled(_rounds(file.nodes, file.rounds, stored), file.probabilities, file.seed, file.mixing)
+    return Sampled(_build_rounds(file.nodes, file.rounds, load_round), file.probabilities, file.seed, file.mixing)
 
 
-def _trees(file: TreesFile) -> Trees:
+def _build_trees(file: TreesFile) -> Trees:
     trees = []
     for k, tree in enumerate(file.trees):
         with located(f"trees[{k}]", ScheduleError):
@@ -174,11 +174,13 @@ def _trees(file: TreesFile) -> Trees:
     return Trees(trees)
 
 
-def _rounds(rows: int, rounds: list[RoundFile], stored: Stored | None, first: int = 0) -> list[MixingMatrix]:
+def _build_rounds(
+    rows: int, rounds: list[RoundFile], load_round: RoundLoader | None, first: int = 0
+) -> list[MixingMatrix]:
     matrices = []
     for t, entries in enumerate(rounds):
         with located(f"round {t}"):
-            matrix = _matrix(rows, entries) if stored is None else stored(first + t, rows)
+            matrix = _build_matrix(rows, entries) if load_round is None else load_round(first + t, rows)
             if entries.filter is not None:
                 matrix_in_file = matrix
                 null_filter = NullFilter(entries.filter.shift, Fraction(entries.filter.turn))
@@ -189,7 +191,7 @@ def _rounds(rows: int, rounds: list[RoundFile], stored: Stored | None, first: in
     return matrices
 
 
-def _matrix(nodes: int, entries: RoundFile) -> MixingMatrix:
+def _build_matrix(nodes: int, entries: RoundFile) -> MixingMatrix:
     # A round has few distinct weights, so each distinct weight is parsed only once.
     values = {weight: Fraction(weight) for weight in set(entries.weight)}
     weights = [values[weight] for weight in entries.weight]
@@ -198,7 +200,7 @@ def _matrix(nodes: int, entries: RoundFile) -> MixingMatrix:
     return MixingMatrix.from_fractions(nodes, entries.target, entries.source, weights)
 
 
-def hash_of(content: Content) -> str:
+def hash_content(content: ContentGetter) -> str:
     """Return the SHA-256 hash of the `canonical_text`."""
     digest = hashlib.sha256()
     for piece in canonical_text(content):
@@ -206,13 +208,13 @@ def hash_of(content: Content) -> str:
     return f"sha256:{digest.hexdigest()}"
 
 
-def hash_of_trace(trace: Trace, mixing: str) -> str:
-    """Return the hash that `hash_of` gives for the rounds of a trace, without building their matrices."""
+def hash_trace(trace: Trace, mixing: str) -> str:
+    """Return the hash that `hash_content` gives for the rounds of a trace, without building their matrices."""
     names = [str(node) for node in range(trace.nodes)]
 
     def node_texts(rows: IntArray) -> Iterator[str]:
         entries = [names[node] for node in trace.members[rows].tolist()]
-        return _texts_of_trace(trace, entries, lambda _: names)
+        return _format_trace_arrays(trace, entries, lambda _: names)
 
     def identity_weights(example: str) -> list[str]:
         is_fraction = example[0] == '"'
@@ -222,11 +224,11 @@ def hash_of_trace(trace: Trace, mixing: str) -> str:
     target = node_texts(trace.whole.target)
     weights: list[str] = []
     for W in trace.blocks:
-        without_brackets = _dumped(FIELDS["weight"](W, slice(None)))[1:-1]
+        without_brackets = _to_compact_json(FIELDS["weight"](W, slice(None)))[1:-1]
         weights.extend(map(intern, without_brackets.split(",")))  # few weights are distinct, so they share strings
-    weight = _texts_of_trace(trace, weights, identity_weights)
-    fields = {"kind": Cyclic.name, "nodes": trace.nodes, "copies": 1, "mixing": mixing, "rounds": [ARRAY]}
-    before, after = _dumped(fields).split(_dumped(ARRAY))
+    weight = _format_trace_arrays(trace, weights, identity_weights)
+    fields = {"kind": Cyclic.name, "nodes": trace.nodes, "copies": 1, "mixing": mixing, "rounds": [ARRAY_PLACEHOLDER]}
+    before, after = _to_compact_json(fields).split(_to_compact_json(ARRAY_PLACEHOLDER))
     digest = hashlib.sha256()
     for texts in zip(source, target, weight, strict=True):
         digest.update('{}{{"source":[{}],"target":[{}],"weight":[{}]}}'.format(before, *texts).encode())
@@ -235,7 +237,7 @@ def hash_of_trace(trace: Trace, mixing: str) -> str:
     return f"sha256:{digest.hexdigest()}"
 
 
-def _texts_of_trace(trace: Trace, entries: list[str], identity: Callable[[str], list[str]]) -> Iterator[str]:
+def _format_trace_arrays(trace: Trace, entries: list[str], identity: Callable[[str], list[str]]) -> Iterator[str]:
     """Yield one array of each round as text. `identity` gives that of a silent round, in the notation of an entry."""
     pointers = trace.whole.target.searchsorted(np.arange(len(trace.members) + 1)).tolist()
     members = trace.members.tolist()
@@ -246,7 +248,7 @@ def _texts_of_trace(trace: Trace, entries: list[str], identity: Callable[[str], 
         yield ",".join(texts)
 
 
-def canonical_text(content: Content) -> Iterator[str]:
+def canonical_text(content: ContentGetter) -> Iterator[str]:
     """Yield the canonical JSON text of a schedule (compact, sorted keys) in chunks, for hashing.
 
     The whole text of a large schedule would take gigabytes.
@@ -255,17 +257,17 @@ def canonical_text(content: Content) -> Iterator[str]:
 
     def insert_placeholders(W: MixingMatrix) -> dict[str, Any]:
         arrays.extend((W, name) for name in sorted(FIELDS))
-        return round_definition(W) | dict.fromkeys(FIELDS, ARRAY)
+        return round_definition(W) | dict.fromkeys(FIELDS, ARRAY_PLACEHOLDER)
 
-    *texts, end = _dumped(content(insert_placeholders)).split(_dumped(ARRAY))
+    *texts, end = _to_compact_json(content(insert_placeholders)).split(_to_compact_json(ARRAY_PLACEHOLDER))
     for text, (W, name) in zip(texts, arrays, strict=False):
         yield f"{text}["
-        for low in range(0, W.nonzeros, CHUNK):
+        for low in range(0, W.nonzeros, HASH_CHUNK_ENTRIES):
             separator = "," if low else ""
-            yield separator + _dumped(FIELDS[name](W, slice(low, low + CHUNK)))[1:-1]
+            yield separator + _to_compact_json(FIELDS[name](W, slice(low, low + HASH_CHUNK_ENTRIES)))[1:-1]
         yield "]"
     yield end
 
 
-def _dumped(value: Any) -> str:
+def _to_compact_json(value: Any) -> str:
     return json.dumps(value, sort_keys=True, separators=(",", ":"), allow_nan=False)

@@ -1,8 +1,8 @@
 """Pydantic models of the schedule file, which validate untrusted JSON.
 
 The models check the structure of the file (keys, types, lengths). `topokit.schedule.model.Schedule` checks the content
-(sums, connectivity, claims). The published JSON Schema is generated from the models. `parse` converts a JSON value to a
-model, or raises an error that describes the first problem.
+(sums, connectivity, claims). The published JSON Schema is generated from the models. `validate_document` converts a JSON
+value to a model, or raises an error that describes the first problem.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ from topokit.errors import ScheduleError, located
 from topokit.kinds.kind import shortened
 
 # Maximum number of nodes: far more than any training run has, and a product of two such numbers fits into 64 bits.
-MOST = 2**31 - 1
+MAX_NODES = 2**31 - 1
 
-Count = Annotated[int, Field(ge=1, le=MOST)]
-Node = Annotated[int, Field(ge=0, le=2 * MOST - 1)]  # a node or a matrix row: copy 1 of node i is row nodes + i
+Count = Annotated[int, Field(ge=1, le=MAX_NODES)]
+Node = Annotated[int, Field(ge=0, le=2 * MAX_NODES - 1)]  # a node or a matrix row: copy 1 of node i is row nodes + i
 # The lengths of numbers are bounded, so that no number in a file takes long to parse, to compute with, or to print.
-Whole = Annotated[int, Field(gt=-(2**63), lt=2**63)]
-Weight = Whole | float | Annotated[str, Field(pattern=r"^-?[0-9]{1,19}(/[1-9][0-9]{0,18})?$")]
+Int64 = Annotated[int, Field(gt=-(2**63), lt=2**63)]
+Weight = Int64 | float | Annotated[str, Field(pattern=r"^-?[0-9]{1,19}(/[1-9][0-9]{0,18})?$")]
 Number = int | float | Annotated[str, Field(pattern=r"^-?[0-9]{1,40}(/[1-9][0-9]{0,39})?$")]
 Turn = Annotated[str, Field(pattern=r"^[1-9][0-9]{0,8}/[1-9][0-9]{0,8}$")]
 Share = Annotated[str, Field(pattern=r"^[1-9][0-9]{0,18}(/[1-9][0-9]{0,18})?$")]
-Parent = Annotated[int, Field(ge=-1, lt=MOST)]
+Parent = Annotated[int, Field(ge=-1, lt=MAX_NODES)]
 Seed = Annotated[int, Field(ge=0, lt=1 << 64)]
 Probability = Annotated[float, Field(ge=0, lt=1)]
 Edge = Annotated[list[Node], Field(min_length=2, max_length=2)]
@@ -134,7 +134,7 @@ class PlaceFile(FileModel):
 
     node: Node = Field(description="Index of the node, from 0.")
     host: str | None = Field(default=None, description="Name of the machine.")
-    rank: int | None = Field(default=None, ge=0, le=MOST, description="Rank of the process.")
+    rank: int | None = Field(default=None, ge=0, le=MAX_NODES, description="Rank of the process.")
     device: str | None = Field(default=None, description='Device of the process, for instance "cuda:0".')
 
 
@@ -169,7 +169,9 @@ class ScheduleFile(FileModel):
     )
 
 
-SEED = "Random seed. The seed and the round number determine each round, as specified in draws.md beside the schema."
+SEED_DESCRIPTION = (
+    "Random seed. The seed and the round number determine each round, as specified in draws.md beside the schema."
+)
 
 
 class CyclicFile(ScheduleFile):
@@ -206,7 +208,7 @@ class SampledFile(ScheduleFile):
     mixing: Literal["doubly-stochastic", "column-stochastic", "row-stochastic"] = Field(
         default="doubly-stochastic", description="Whether rows, columns or both sum to one in the listed rounds."
     )
-    seed: Seed = Field(description=SEED)
+    seed: Seed = Field(description=SEED_DESCRIPTION)
     rounds: list[RoundFile] | None = Field(
         default=None, min_length=1, description="The rounds to draw from. Requires probabilities."
     )
@@ -218,7 +220,7 @@ class MatchingsFile(ScheduleFile):
     """Matchings that are active at random, independently: W = I - weight * (sum of the active ones' Laplacians)."""
 
     kind: Literal["matchings"] = Field(description="Kind of schedule: matchings are activated at random.")
-    seed: Seed = Field(description=SEED)
+    seed: Seed = Field(description=SEED_DESCRIPTION)
     matchings: list[list[Edge]] = Field(min_length=1, description="The edges of each matching, as pairs of nodes.")
     probabilities: list[Number] = Field(description="Probability with which each matching is active in a round.")
     weight: Number = Field(description="Mixing weight of every active edge.")
@@ -240,7 +242,7 @@ class TeleportFile(ScheduleFile):
     kind: Literal["teleport"] = Field(
         description="Kind of schedule: in each round, tokens move to random nodes and mix there."
     )
-    seed: Seed = Field(description=SEED)
+    seed: Seed = Field(description=SEED_DESCRIPTION)
     teams: list[TeamFile] = Field(
         min_length=1, description="One team, or several teams that train in parallel on disjoint nodes."
     )
@@ -250,7 +252,7 @@ class PairwiseFile(ScheduleFile):
     """Edges that fire as Poisson processes; the two nodes of an edge then take their mean."""
 
     kind: Literal["pairwise"] = Field(description="Kind of schedule: round t is the t-th pairwise averaging event.")
-    seed: Seed = Field(description=SEED)
+    seed: Seed = Field(description=SEED_DESCRIPTION)
     edges: list[Edge] = Field(min_length=1, description="Undirected edges, as pairs of nodes.")
     rates: list[Number] = Field(description="Expected number of averaging events of each edge per unit of time.")
 
@@ -285,7 +287,7 @@ class FailuresFile(ScheduleFile):
     """The rounds of another schedule, in which links and nodes fail independently."""
 
     kind: Literal["failures"] = Field(description="Kind of schedule: links and nodes fail at random.")
-    seed: Seed = Field(description=SEED)
+    seed: Seed = Field(description=SEED_DESCRIPTION)
     link_failures: Probability | LossesFile = Field(
         default=0.0, description="Probability that a link fails in a round: one for all links, or each link's own."
     )
@@ -295,8 +297,8 @@ class FailuresFile(ScheduleFile):
     )
 
 
-PARTS = (ClaimsFile, DrawFile, FilterFile, LossesFile, PlaceFile, RoundFile, TeamFile, TreeFile)
-KINDS: dict[str, type[ScheduleFile]] = {
+NESTED_MODELS = (ClaimsFile, DrawFile, FilterFile, LossesFile, PlaceFile, RoundFile, TeamFile, TreeFile)
+MODEL_BY_KIND: dict[str, type[ScheduleFile]] = {
     "cyclic": CyclicFile,
     "sampled": SampledFile,
     "matchings": MatchingsFile,
@@ -307,54 +309,62 @@ KINDS: dict[str, type[ScheduleFile]] = {
 }
 
 # All valid keys of a file, for suggesting corrections of misspelt keys.
-KEYS = {key for models in (KINDS.values(), PARTS) for model in models for key in model.model_fields}
+KNOWN_KEYS = {
+    key for models in (MODEL_BY_KIND.values(), NESTED_MODELS) for model in models for key in model.model_fields
+}
 
 
-def parse(document: Any) -> ScheduleFile:
+def validate_document(document: Any) -> ScheduleFile:
     """Validate a parsed JSON document, and return it as the pydantic model of its schedule kind."""
     if not isinstance(document, dict):
-        raise ScheduleError(f"a mixing schedule must be a JSON object, got {_shown(document)}")
+        raise ScheduleError(f"a mixing schedule must be a JSON object, got {_format_json_value(document)}")
     advice = ""
     if "format" not in document:
         advice = "; save another program's matrix alone, as a JSON list of rows or as CSV"
     for key, expected in (("format", "topokit-schedule"), ("version", 1)):
         if document.get(key) != expected or isinstance(document[key], bool):
             raise ScheduleError(
-                f"not a mixing schedule that this version of topokit reads: {key} is {_shown(document.get(key))}; "
-                f"expected {_shown(expected)}{advice}"
+                f"not a mixing schedule that this version of topokit reads: {key} is {_format_json_value(document.get(key))}; "
+                f"expected {_format_json_value(expected)}{advice}"
             )
     kind = document.get("kind")
-    if not isinstance(kind, str) or kind not in KINDS:
-        raise ScheduleError(f"kind is {_shown(kind)}; expected one of {', '.join(map(_shown, KINDS))}")
+    if not isinstance(kind, str) or kind not in MODEL_BY_KIND:
+        raise ScheduleError(
+            f"kind is {_format_json_value(kind)}; expected one of {', '.join(map(_format_json_value, MODEL_BY_KIND))}"
+        )
     if kind == "failures" and "base" in document:
-        document = document | {"base": _base_of(document)}
+        document = document | {"base": _validate_base_schedule(document)}
         with located("link_failures", ScheduleError):  # on its own, so that errors refer to one form only
             losses = document.get("link_failures")
             if isinstance(losses, dict):
-                _validated(LossesFile, losses)
-    return _validated(KINDS[kind], document)
+                _validate_as_model(LossesFile, losses)
+    return _validate_as_model(MODEL_BY_KIND[kind], document)
 
 
-def _validated(model: type[Model], document: Any) -> Model:
+def _validate_as_model(model: type[Model], document: Any) -> Model:
     try:
         return model.model_validate(document)
     except ValidationError as error:
-        raise ScheduleError(_sentence(error, document)) from None
+        raise ScheduleError(_describe_validation_error(error, document)) from None
 
 
-def _base_of(document: dict[str, Any]) -> ScheduleFile:
+def _validate_base_schedule(document: dict[str, Any]) -> ScheduleFile:
     """Parse the base of a schedule with failures on its own, so that errors refer to its kind only."""
     base = document["base"]
     with located("base", ScheduleError):
         if isinstance(base, dict) and base.get("kind") not in ("cyclic", "sampled", "matchings"):
-            raise ScheduleError(f'kind is {_shown(base.get("kind"))}; expected "cyclic", "sampled" or "matchings"')
-        file = parse(base)
+            raise ScheduleError(
+                f'kind is {_format_json_value(base.get("kind"))}; expected "cyclic", "sampled" or "matchings"'
+            )
+        file = validate_document(base)
         if file.nodes != document.get("nodes", file.nodes):
-            raise ScheduleError(f"nodes is {file.nodes}; expected {_shown(document['nodes'])}, as in the schedule")
+            raise ScheduleError(
+                f"nodes is {file.nodes}; expected {_format_json_value(document['nodes'])}, as in the schedule"
+            )
     return file
 
 
-def _sentence(error: ValidationError, document: Any) -> str:
+def _describe_validation_error(error: ValidationError, document: Any) -> str:
     """Describe the first validation error.
 
     Unknown keys come first, because a misspelt key also looks like a missing one.
@@ -362,24 +372,24 @@ def _sentence(error: ValidationError, document: Any) -> str:
     faults = error.errors(include_url=False)
     faults.sort(key=lambda fault: fault["type"] != "extra_forbidden")
     # An invalid weight fails validation three times (as int, float and str), so count locations instead of errors.
-    locations = {_found_at(fault["loc"], document)[0] for fault in faults}
+    locations = {_resolve_error_location(fault["loc"], document)[0] for fault in faults}
     others = len(locations) - 1
-    message = _fault(faults[0], document)
+    message = _describe_field_error(faults[0], document)
     if others:
         noun = "place" if others == 1 else "places"
         message += f" (and {others} more {noun} with errors)"
     return message
 
 
-def _fault(fault: Any, document: Any) -> str:
+def _describe_field_error(fault: Any, document: Any) -> str:
     *outer, last = fault["loc"]
     if fault["type"] == "missing":
-        return f'{_name(outer)}the key "{last}" is missing'
+        return f'{_format_location(outer)}the key "{last}" is missing'
     if fault["type"] == "extra_forbidden":
-        near = get_close_matches(str(last), KEYS - {last}, n=1)
-        hint = f"did you mean {_shown(near[0])}?" if near else "remove it"
-        return f"{_name(outer)}unknown key {_shown(last)}; {hint}"
-    place, value = _found_at(fault["loc"], document)
+        similar_keys = get_close_matches(str(last), KNOWN_KEYS - {last}, n=1)
+        hint = f"did you mean {_format_json_value(similar_keys[0])}?" if similar_keys else "remove it"
+        return f"{_format_location(outer)}unknown key {_format_json_value(last)}; {hint}"
+    place, value = _resolve_error_location(fault["loc"], document)
     # The field is a number, whose type is a union of int, float and str.
     if len(place) < len(fault["loc"]) and place[0] not in ("provenance", "link_failures"):
         expected = (
@@ -387,10 +397,10 @@ def _fault(fault: Any, document: Any) -> str:
         )
     else:
         expected = re.sub(r"^\w+ (?=should )| after validation.*", "", fault["msg"])
-    return f"{_name(place).removesuffix(': ')} {expected}; found {_shown(value)}"
+    return f"{_format_location(place).removesuffix(': ')} {expected}; found {_format_json_value(value)}"
 
 
-def _found_at(loc: tuple[int | str, ...], document: Any) -> tuple[tuple[int | str, ...], Any]:
+def _resolve_error_location(loc: tuple[int | str, ...], document: Any) -> tuple[tuple[int | str, ...], Any]:
     """Return the location of a validation error and the value there, without the union branches in pydantic's path."""
     for depth, part in enumerate(loc):
         try:
@@ -400,7 +410,7 @@ def _found_at(loc: tuple[int | str, ...], document: Any) -> tuple[tuple[int | st
     return loc, document
 
 
-def _name(loc: Any) -> str:
+def _format_location(loc: Any) -> str:
     """Format a location for a message: ``rounds[3].weight[7]: `` for ("rounds", 3, "weight", 7)."""
     if not loc:
         return ""
@@ -414,7 +424,7 @@ def _name(loc: Any) -> str:
     return f"{path.removeprefix('.')}: "
 
 
-def _shown(value: Any) -> str:
+def _format_json_value(value: Any) -> str:
     """Show a JSON value in a message: short, on one line, the way it looks in the file."""
     if isinstance(value, dict):
         return "an object"

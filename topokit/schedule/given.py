@@ -41,15 +41,15 @@ from topokit.text.files import Table, as_text, read_bytes, read_json
 from topokit.text.frames import is_frame, matrix_names
 from topokit.text.times import RoundLength
 
-OTHER_FILES = (
+OTHER_FORMATS_HINT = (
     "expected a schedule, a matrix or an edge list; pass bandwidths and latencies with --links FILE, or name the "
     "columns of an edge list as in --header source,target,-; for a matrix of rates, pass --header delivery"
 )
 ONES_ARE_LINKS = "if the ones are mixing weights, pass --weights given (in Python, weights='given')"
-NEARLY_ONE = 0.1  # twenty weights with two decimals can miss the sum of 1 by this much
+MAX_ROUNDED_SUM_ERROR = 0.1  # twenty weights with two decimals can miss the sum of 1 by this much
 MAX_SNIFFED_CHARACTERS = 100_000  # a matrix may be huge, so its first lines decide what a file holds
-PICKLES = (".pt", ".pth", ".pkl", ".pickle", ".gpickle")
-NODE_LINK = re.compile(rb'"nodes"\s*:\s*\[\s*\{')  # in a schedule file, "nodes" is a number
+PICKLE_SUFFIXES = (".pt", ".pth", ".pkl", ".pickle", ".gpickle")
+NODE_LINK_PATTERN = re.compile(rb'"nodes"\s*:\s*\[\s*\{')  # in a schedule file, "nodes" is a number
 
 
 def read_input(
@@ -77,45 +77,45 @@ def read_input(
     >>> read_input([[0, 1], [1, 0]]).form, read_input([[0.5, 0.5], [0.5, 0.5]]).period
     ('adjacency matrix', 1)
     """
-    how = Reading(directed, header, round_length, is_graph=as_graph or weights is not None)
-    found = _read(what, how, weights, as_graph)
-    if directed is False and isinstance(found, Links) and found.directed:
+    reading = Reading(directed, header, round_length, is_graph=as_graph or weights is not None)
+    result = _read_by_type(what, reading, weights, as_graph)
+    if directed is False and isinstance(result, Links) and result.directed:
         raise InputError(
-            f"{found.name} has one-way links, and only an edge list can be read as undirected; add the reverse links, "
+            f"{result.name} has one-way links, and only an edge list can be read as undirected; add the reverse links, "
             "or omit the option"
         )
-    return found
+    return result
 
 
 def read_disconnected(what: Any) -> Schedule | Links:
     """Like `read_input`, but accept one doubly stochastic matrix that is not connected, such as a single round."""
-    return _read(what, Reading(may_be_apart=True), "given", as_graph=False)
+    return _read_by_type(what, Reading(may_be_apart=True), "given", as_graph=False)
 
 
-def _read(what: Any, how: Reading, weights: WeightsLike | None, as_graph: bool) -> Schedule | Links:
+def _read_by_type(what: Any, reading: Reading, weights: WeightsLike | None, as_graph: bool) -> Schedule | Links:
     if isinstance(what, Schedule | Links):
         return what
     if isinstance(what, nx.Graph):
-        return _read_graph(what, how)
+        return _read_graph(what, reading)
     if isinstance(what, str | os.PathLike):
-        found = _read_file(os.fspath(what), how, weights, as_graph)
-        if isinstance(found, Links):
-            return replace(found, name=_stem(os.fspath(what)))
-        return found
+        result = _read_file(os.fspath(what), reading, weights, as_graph)
+        if isinstance(result, Links):
+            return replace(result, name=_file_stem(os.fspath(what)))
+        return result
     if is_function(what):
         raise InputError("expected a graph or matrices here, but got a function; call it with the number of nodes")
     if isinstance(what, Iterator):
         what = list(what)
-    return _read_collection(what, how, weights)
+    return _read_collection(what, reading, weights)
 
 
-def _read_graph(graph: Graph, how: Reading) -> Links:
+def _read_graph(graph: Graph, reading: Reading) -> Links:
     if is_plain(graph):
         numbered = relabel(graph)
         add_aliases(numbered, graph)
         links = Links(numbered)
     else:
-        links = links_of_object(graph, how)
+        links = links_of_object(graph, reading)
     # The arrays that networkx makes of the graph have its own order.
     if list(node_order(graph)) == list(graph):
         listing = order_of_object(links.graph)
@@ -124,31 +124,31 @@ def _read_graph(graph: Graph, how: Reading) -> Links:
     return replace(links, name=str(graph.name or "graph"), provenance={**links.provenance, **listing})
 
 
-def _read_collection(what: Any, how: Reading, weights: WeightsLike | None) -> Schedule | Links:
+def _read_collection(what: Any, reading: Reading, weights: WeightsLike | None) -> Schedule | Links:
     """Read a table, edges, neighbours, a list of graphs, or matrices."""
-    if how.header and is_matrix_header(how.header):
-        return links_of_object(read_rate_matrix(what, how.header), how)
-    has_roles = how.header is not None
+    if reading.header and is_matrix_header(reading.header):
+        return links_of_object(read_rate_matrix(what, reading.header), reading)
+    has_roles = reading.header is not None
     if needs_conversion(what) or (has_roles and (is_frame(what) or has_rows(what))):
         _refuse_pairs_with_schedules(what)
-        return _read_converted(converted(what, how.directed, has_roles), how, weights)
+        return _read_table_or_graph(converted(what, reading.directed, has_roles), reading, weights)
     if isinstance(what, Mapping):
         raise InputError(
             "a dictionary must have the form {node: [neighbours]} or {node: {neighbour: weight}}; for that of a "
             "multigraph, pass networkx.MultiGraph(dictionary), and for several schedules, use topokit.compare"
         )
-    if how.is_graph:  # otherwise, its sums decide
+    if reading.is_graph:  # otherwise, its sums decide
         require_matrix(what)
     items = [what] if is_matrix(what) else list(what)
     if are_graphs(items):
         links = links_of_graphs(items)
         return replace(links, provenance=order_of_object(links.graph))
-    _refuse_other_than_matrices(items)
+    _refuse_non_matrices(items)
     names = next((matrix_names(item) for item in items if is_frame(item)), None)
-    return _read_matrices(Matrices(items, names), "matrix", how, weights)
+    return _read_matrices(Matrices(items, names), "matrix", reading, weights)
 
 
-def _refuse_other_than_matrices(items: Sequence[Any]) -> None:
+def _refuse_non_matrices(items: Sequence[Any]) -> None:
     """Refuse a list of schedules, of neighbours or of edge lists, and say how to pass it."""
     if any(isinstance(item, Schedule | str | os.PathLike | nx.Graph) or is_function(item) for item in items):
         raise InputError("expected one schedule and one number of nodes; for several, use topokit.compare")
@@ -172,10 +172,10 @@ def _refuse_pairs_with_schedules(what: Any) -> None:
             )
 
 
-def _read_converted(what: Table | Graph, how: Reading, weights: WeightsLike | None) -> Schedule | Links:
-    if isinstance(what, Table) and how.header is None and is_matrix_table(what):
-        return _read_matrices(matrix_files.table_matrices(what), "matrix", how, weights)
-    return links_of_object(what, how)
+def _read_table_or_graph(what: Table | Graph, reading: Reading, weights: WeightsLike | None) -> Schedule | Links:
+    if isinstance(what, Table) and reading.header is None and is_matrix_table(what):
+        return _read_matrices(matrix_files.table_matrices(what), "matrix", reading, weights)
+    return links_of_object(what, reading)
 
 
 def is_plain(graph: Graph) -> bool:
@@ -192,40 +192,40 @@ def are_graphs(what: object) -> bool:
     return isinstance(what, list | tuple) and bool(what) and all(isinstance(item, nx.Graph) for item in what)
 
 
-def _stem(path: str) -> str:
+def _file_stem(path: str) -> str:
     return Path(path.removesuffix(".gz")).stem
 
 
-def _read_file(path: str, how: Reading, weights: WeightsLike | None, as_graph: bool) -> Schedule | Links:
+def _read_file(path: str, reading: Reading, weights: WeightsLike | None, as_graph: bool) -> Schedule | Links:
     if Path(path).suffix == ".py":
         raise InputError(f"{path} is a module: name its function, as in {Path(path).stem}:NAME")
     data = read_bytes(path)
-    if suffix_of(path) in PICKLES:
+    if suffix_of(path) in PICKLE_SUFFIXES:
         raise InputError(
             f"{path} is a pickle, which is not loaded because it could run code; save the matrices with "
             "numpy.save('weights.npy', W), which also accepts a tensor on the CPU"
         )
-    is_edges = holds_edges(path, data, has_roles=how.header is not None)
+    is_edges = holds_edges(path, data, has_roles=reading.header is not None)
     if is_edges:
-        return links_of_file(path, data, how, is_edges=True)
+        return links_of_file(path, data, reading, is_edges=True)
     if not holds_matrices(path, data):
         if as_graph and Schedule.FORMAT.encode() not in data:
-            return links_of_file(path, data, how, is_edges=False)
+            return links_of_file(path, data, reading, is_edges=False)
         return Schedule.load(path)
-    if is_matrix_header(how.header):
-        return links_of_file(path, data, how)
+    if is_matrix_header(reading.header):
+        return links_of_file(path, data, reading)
     try:
-        found = read_matrices(unpacked(data), suffix_of(path))
+        matrices = read_matrices(unpacked(data), suffix_of(path))
     except InputError as error:
-        if how.is_graph:
-            return links_of_file(path, data, how)
-        raise ScheduleError(f"{path}: {error} ({OTHER_FILES})") from None
-    if as_graph and not is_adjacency(found.rounds):
-        return links_of_file(path, data, how)
+        if reading.is_graph:
+            return links_of_file(path, data, reading)
+        raise ScheduleError(f"{path}: {error} ({OTHER_FORMATS_HINT})") from None
+    if as_graph and not is_adjacency(matrices.rounds):
+        return links_of_file(path, data, reading)
     if as_graph:
         weights = None
     with located(path, ScheduleError):
-        return _read_matrices(found, _stem(path), how, weights, is_file=True)
+        return _read_matrices(matrices, _file_stem(path), reading, weights, is_file=True)
 
 
 def holds_edges(path: str, data: bytes, has_roles: bool = False) -> bool:
@@ -236,7 +236,7 @@ def holds_edges(path: str, data: bytes, has_roles: bool = False) -> bool:
     if suffix == ".json" and not holds_matrices(path, data):
         if Schedule.FORMAT.encode() in data:
             return False
-        return bool(NODE_LINK.search(data)) or _holds_object(data)
+        return bool(NODE_LINK_PATTERN.search(data)) or _holds_json_graph(data)
     if suffix not in READERS and data.startswith(b"\x1f\x8b") and not has_roles:  # it may be a huge schedule
         return False
     with suppress(InputError):  # the reader of matrices reports it
@@ -251,7 +251,7 @@ def holds_edges(path: str, data: bytes, has_roles: bool = False) -> bool:
     return False
 
 
-def _holds_object(data: bytes) -> bool:
+def _holds_json_graph(data: bytes) -> bool:
     """Return whether a JSON file holds neighbours or the records of edges."""
     with suppress(InputError):  # the reader of schedules reports it
         return needs_conversion(read_json(as_text(unpacked(data)), finite=False))
@@ -259,33 +259,33 @@ def _holds_object(data: bytes) -> bool:
 
 
 def _read_matrices(
-    found: Matrices, name: str, how: Reading, weights: WeightsLike | None, is_file: bool = False
+    matrices: Matrices, name: str, reading: Reading, weights: WeightsLike | None, is_file: bool = False
 ) -> Schedule | Links:
-    rounds = rounds_of(found.rounds)
-    first = found.rounds[0]
-    is_links = is_adjacency(rounds, has_rule=how.is_graph, as_weights=weights == "given")
+    rounds = rounds_of(matrices.rounds)
+    first = matrices.rounds[0]
+    is_links = is_adjacency(rounds, has_rule=reading.is_graph, as_weights=weights == "given")
     if isinstance(first, MixingMatrix) or not is_links:
-        notes = list(found.notes)
+        notes = list(matrices.notes)
         if is_file and len(rounds) > 1:
             notes.append(f"the matrices were read as a period of {count(len(rounds), 'round')}")
-        return _schedule_of_weights(rounds, name, found.names, notes, how)
+        return _schedule_of_weights(rounds, name, matrices.names, notes, reading)
     may_be_weights = mixing_of(rounds) is not None
     if may_be_weights:
-        found = found._replace(notes=[*found.notes, ONES_ARE_LINKS])
-    return replace(_links_of_matrices(found, rounds, how, is_file), may_be_weights=may_be_weights)
+        matrices = matrices._replace(notes=[*matrices.notes, ONES_ARE_LINKS])
+    return replace(_links_of_matrices(matrices, rounds, reading, is_file), may_be_weights=may_be_weights)
 
 
-def _links_of_matrices(found: Matrices, rounds: Sequence[MixingMatrix], how: Reading, is_file: bool) -> Links:
-    if len(rounds) == 1 and sparse.issparse(found.rounds[0]) and not is_file:  # it may be too large for networkx
+def _links_of_matrices(matrices: Matrices, rounds: Sequence[MixingMatrix], reading: Reading, is_file: bool) -> Links:
+    if len(rounds) == 1 and sparse.issparse(matrices.rounds[0]) and not is_file:  # it may be too large for networkx
         adjacency = rounds[0].to_csr()
         without_loops = sparse.csr_array(sparse.triu(adjacency, 1) + sparse.tril(adjacency, -1))
-        return Links(without_loops, form="adjacency matrix", notes=found.notes)
+        return Links(without_loops, form="adjacency matrix", notes=matrices.notes)
     if len(rounds) == 1:
-        return links_of_object(found._replace(rounds=[rounds[0].to_csr()]), how)
+        return links_of_object(matrices._replace(rounds=[rounds[0].to_csr()]), reading)
     directed = any(map(symmetry_fault, rounds))
     graphs = [graph_of_edges(A.nodes, np.stack((A.target, A.source), axis=1), directed=directed) for A in rounds]
-    nx.set_node_attributes(graphs[0], dict(enumerate(found.names or ())), "label")
-    notes = list(found.notes)
+    nx.set_node_attributes(graphs[0], dict(enumerate(matrices.names or ())), "label")
+    notes = list(matrices.notes)
     if directed:
         notes.append(ROWS_SEND)
     return replace(links_of_graphs(graphs), form="list of adjacency matrices", notes=notes)
@@ -308,11 +308,11 @@ def is_adjacency(matrices: Any, *, has_rule: bool = False, as_weights: bool = Fa
 
 
 def _schedule_of_weights(
-    rounds: Sequence[MixingMatrix], name: str, labels: Sequence[str] | None, notes: Sequence[str], how: Reading
+    rounds: Sequence[MixingMatrix], name: str, labels: Sequence[str] | None, notes: Sequence[str], reading: Reading
 ) -> Schedule:
     """Create the schedule that repeats one matrix or several. Their sums decide which kind of mixing it is."""
-    sums = mixing_of(rounds)
-    mixing = sums or "doubly-stochastic"
+    detected_mixing = mixing_of(rounds)
+    mixing = detected_mixing or "doubly-stochastic"
     notes = [*notes, *notes_on_sums(mixing)]
     provenance: dict[str, Any] = {"topology": name, "weights": "given", "topokit": __version__}
     if labels:
@@ -325,16 +325,16 @@ def _schedule_of_weights(
     except ScheduleError as error:
         message = by_name(str(error), labels)
     if len(rounds) > 1 or mixing_fault(rounds[0], "doubly-stochastic") is not None:
-        if sums is None:
+        if detected_mixing is None:
             message += _advice_on_sums(rounds)
         raise ScheduleError(message)
     # The sums of this single matrix are right, so it was refused for being disconnected.
-    if not how.may_be_apart:
+    if not reading.may_be_apart:
         raise ScheduleError(f"{message}; its spectral gap is 0")
     return Schedule(Cyclic(rounds), provenance | {"notes": [*notes, *notes_on_rounding(rounds)]})
 
 
 def _advice_on_sums(rounds: Sequence[MixingMatrix]) -> str:
-    if all(min(W.sum_errors) < NEARLY_ONE for W in rounds):
+    if all(min(W.sum_errors) < MAX_ROUNDED_SUM_ERROR for W in rounds):
         return "; if the weights are rounded, write them with at least four decimals, or as fractions such as 1/3"
     return f"; {AS_DELIVERY}; if this is a graph, pass a rule such as --weights metropolis (in Python, weights=)"

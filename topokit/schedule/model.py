@@ -151,7 +151,7 @@ class Schedule:
         places = None if placement is None else tuple(placement)
         _check_sums(rule)
         provenance = provenance or {}
-        schedule = cls(_in_fastest_form(rule, provenance), _plain(provenance), placement=places)
+        schedule = cls(_choose_period_storage(rule, provenance), _copy_as_json(provenance), placement=places)
         rule = schedule.rule  # labelled rounds are copies, and an analysis reuses what the checks compute for them
         # Nodes that never communicate are a usual baseline. Any other disconnected schedule is a mistake.
         if schedule.communicates:
@@ -222,16 +222,16 @@ class Schedule:
         """
         data = read_bytes(path)
         with located(str(path), ScheduleError):
-            return cls._of_file(*topokit.schedule.files.from_bytes(data, Path(path)))
+            return cls._from_parsed_file(*topokit.schedule.files.parse_schedule_bytes(data, Path(path)))
 
     @classmethod
     def loads(cls, text: str | bytes, origin: str = "<string>") -> Schedule:
         """Read and check a schedule given as JSON text, as `load` does; `origin` names it in messages."""
         with located(origin, ScheduleError):
-            return cls._of_file(*topokit.schedule.files.from_text(text))
+            return cls._from_parsed_file(*topokit.schedule.files.parse_schedule_text(text))
 
     @classmethod
-    def _of_file(cls, file: ScheduleFile, rule: Kind) -> Schedule:
+    def _from_parsed_file(cls, file: ScheduleFile, rule: Kind) -> Schedule:
         placement = None
         if file.placement is not None:
             placement = [Place(**place.model_dump()) for place in file.placement]
@@ -247,13 +247,13 @@ class Schedule:
 
     def save(self, path: str | Path) -> None:
         """Write the schedule atomically, as ``.json``, ``.json.gz`` or ``.npz`` by suffix, or raise `InputError`."""
-        topokit.schedule.files.write(Path(path), self._with_hash)
+        topokit.schedule.files.write(Path(path), self._content_with_hash)
 
     def dumps(self) -> str:
         """Return the text of the schedule file."""
-        return topokit.schedule.files.to_text(self._with_hash)
+        return topokit.schedule.files.format_schedule_text(self._content_with_hash)
 
-    def _with_hash(self, encode: Encoder) -> dict[str, Any]:
+    def _content_with_hash(self, encode: Encoder) -> dict[str, Any]:
         return {**self.content(encode), "hash": self.content_hash}
 
     @property
@@ -461,8 +461,8 @@ class Schedule:
         without spaces, in ASCII.
         """
         if isinstance(self.rule, Cyclic) and isinstance(self.rule.rounds, Trace):
-            return topokit.schedule.files.hash_of_trace(self.rule.rounds, self.mixing)
-        return topokit.schedule.files.hash_of(
+            return topokit.schedule.files.hash_trace(self.rule.rounds, self.mixing)
+        return topokit.schedule.files.hash_content(
             lambda encode: {"kind": self.kind, "nodes": self.nodes, **self.rule.content(encode)}
         )
 
@@ -482,10 +482,10 @@ class Schedule:
         if stored is None:
             return False
         as_of_first_release = replace(self, provenance={**self.provenance, "topokit": "0.1.0"})
-        return any(stored == topokit.schedule.files.hash_of(each.content) for each in (self, as_of_first_release))
+        return any(stored == topokit.schedule.files.hash_content(each.content) for each in (self, as_of_first_release))
 
 
-def _in_fastest_form(rule: Kind, provenance: Mapping[str, Any]) -> Kind:
+def _choose_period_storage(rule: Kind, provenance: Mapping[str, Any]) -> Kind:
     """Store a period as a `Trace` if that is faster, and otherwise as separate matrices."""
     if type(rule) is not Cyclic or rule.copies > 1 or rule.period == 1:
         return rule
@@ -524,16 +524,16 @@ def _check_sums(rule: Kind) -> None:
                 check_connected(team.rounds)
 
 
-def _plain(provenance: Mapping[str, Any]) -> dict[str, Any]:
+def _copy_as_json(provenance: Mapping[str, Any]) -> dict[str, Any]:
     """Copy the provenance into plain JSON values, so that it is unchanged by saving and loading."""
     try:
-        plain: dict[str, Any] = json.loads(json.dumps(dict(provenance), allow_nan=False, default=_numpy_scalar))
+        plain: dict[str, Any] = json.loads(json.dumps(dict(provenance), allow_nan=False, default=_unwrap_numpy_scalar))
     except (TypeError, ValueError, RecursionError) as error:
         raise InputError(f"the provenance must consist of finite JSON values: {error}") from None
     return plain
 
 
-def _numpy_scalar(value: Any) -> Any:
+def _unwrap_numpy_scalar(value: Any) -> Any:
     if isinstance(value, np.generic):
         return value.item()
     raise TypeError(f"{type(value).__name__} is not JSON serializable")

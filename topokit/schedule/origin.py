@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-CHANGES = {"labels", "of", "optimality", "packing", "search", "without"}
+MODIFICATION_KEYS = {"labels", "of", "optimality", "packing", "search", "without"}
 
 
 @dataclass(frozen=True)
@@ -20,7 +20,11 @@ class Outcome:
     @classmethod
     def of(cls, entry: object) -> Outcome:
         """Read an entry of the provenance. If there is none, all attributes are None."""
-        return cls(_get(entry, "summary", str), _get(entry, "stopped", str), _get(entry, "amplification", int | float))
+        return cls(
+            _get_if_type(entry, "summary", str),
+            _get_if_type(entry, "stopped", str),
+            _get_if_type(entry, "amplification", int | float),
+        )
 
 
 @dataclass(frozen=True)
@@ -79,25 +83,25 @@ class Origin:
     def of(cls, provenance: Mapping[str, Any]) -> Origin:
         """Read a provenance."""
         return cls(
-            topology=_get(provenance, "topology", str),
-            parameters=_get(provenance, "parameters", Mapping),
-            weights=_get(provenance, "weights", str),
-            seed=_get(provenance, "seed", int),
-            memory=_get(provenance, "memory", float),
-            rival=_get(provenance, "rival", int),
-            loss_rates=_get(provenance, "loss_rates", str),
-            warning=_get(provenance, "warning", str),
-            designed_for=_get(provenance, "designed_for", str),
-            rounds_per_step=_get(provenance, "rounds_per_step", int),
+            topology=_get_if_type(provenance, "topology", str),
+            parameters=_get_if_type(provenance, "parameters", Mapping),
+            weights=_get_if_type(provenance, "weights", str),
+            seed=_get_if_type(provenance, "seed", int),
+            memory=_get_if_type(provenance, "memory", float),
+            rival=_get_if_type(provenance, "rival", int),
+            loss_rates=_get_if_type(provenance, "loss_rates", str),
+            warning=_get_if_type(provenance, "warning", str),
+            designed_for=_get_if_type(provenance, "designed_for", str),
+            rounds_per_step=_get_if_type(provenance, "rounds_per_step", int),
             is_drawn="seed" in provenance,
-            is_changed=not CHANGES.isdisjoint(provenance),
+            is_changed=not MODIFICATION_KEYS.isdisjoint(provenance),
             is_packed="packing" in provenance,
             search=Outcome.of(provenance.get("search")),
             optimality=Outcome.of(provenance.get("optimality")),
-            tree_seconds=_get(provenance.get("packing"), "seconds", int | float),
-            tree_bound=_get(provenance.get("packing"), "bound", int | float),
-            round_seconds=_get(provenance.get("trace"), "round_seconds", int | float),
-            first_draws=_get(provenance, "draw_of_seed_0", Mapping) or {},
+            tree_seconds=_get_if_type(provenance.get("packing"), "seconds", int | float),
+            tree_bound=_get_if_type(provenance.get("packing"), "bound", int | float),
+            round_seconds=_get_if_type(provenance.get("trace"), "round_seconds", int | float),
+            first_draws=_get_if_type(provenance, "draw_of_seed_0", Mapping) or {},
         )
 
     def was_stopped_by(self, reason: str) -> bool:
@@ -105,7 +109,7 @@ class Origin:
         return reason in (self.search.stopped, self.optimality.stopped)
 
 
-def _get(entries: object, key: str, kind: Any) -> Any:
+def _get_if_type(entries: object, key: str, kind: Any) -> Any:
     """Return ``entries[key]`` if it exists and has the type `kind`, and otherwise None."""
     if not isinstance(entries, Mapping):
         return None

@@ -29,7 +29,7 @@ from topokit.kinds.kind import matrix_of_entries, pair_averages
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.schedule.model import Schedule
 
-NEGLIGIBLE = 1e-12  # entries up to this size are rounding errors, and count as zero
+NEGLIGIBLE_WEIGHT = 1e-12  # entries up to this size are rounding errors, and count as zero
 DRAWS = 256  # number of random rounds that are sampled to check whether the survivors are connected
 
 
@@ -40,23 +40,23 @@ def stochastic_complement(matrix: MixingMatrix, lost: Iterable[int]) -> MixingMa
     computed as the sum of its other weights. This avoids cancellation, so nonnegative weights stay nonnegative.
     Removing a group of nodes that has no edges to the others leaves the others unchanged.
     """
-    gone = _checked(matrix.nodes, lost)
-    if not len(gone):
+    lost_nodes = _validate_lost_nodes(matrix.nodes, lost)
+    if not len(lost_nodes):
         return matrix
     fault = mixing_fault(matrix, "doubly-stochastic")
     if fault is not None:
         raise InputError(f"lost nodes can be removed only from doubly stochastic rounds, but {fault}")
-    weights = _Weights(matrix)
-    left = set(gone.tolist())
-    while left:
-        node = max(left, key=lambda node: abs(weights.from_others(node)))  # the largest divisor first
-        left.remove(node)
+    weights = _NodeEliminator(matrix)
+    remaining = set(lost_nodes.tolist())
+    while remaining:
+        node = max(remaining, key=lambda node: abs(weights.off_diagonal_sum(node)))  # the largest divisor first
+        remaining.remove(node)
         weights.eliminate(node)
-    living = np.delete(np.arange(matrix.nodes), gone).tolist()
-    return matrix_of_entries(len(living), weights.among(living))
+    living = np.delete(np.arange(matrix.nodes), lost_nodes).tolist()
+    return matrix_of_entries(len(living), weights.renumbered_weights(living))
 
 
-class _Weights:
+class _NodeEliminator:
     """The weights of a round, fractions or floats, from which nodes are eliminated one at a time."""
 
     def __init__(self, matrix: MixingMatrix) -> None:
@@ -66,30 +66,30 @@ class _Weights:
             self._rows[target][source] = matrix.value(k)
             self._targets[source].add(target)
 
-    def from_others(self, node: int) -> Any:
+    def off_diagonal_sum(self, node: int) -> Any:
         """Return the total weight that a node gives to the values of other nodes, excluding its self weight."""
         return sum(weight for source, weight in self._rows[node].items() if source != node)
 
     def eliminate(self, node: int) -> None:
         """Remove a node by connecting its senders directly to its receivers (one step of the stochastic complement)."""
-        total = self.from_others(node)
+        total = self.off_diagonal_sum(node)
         incoming = {source: weight for source, weight in self._rows[node].items() if source != node}
         outgoing = {target: self._rows[target].pop(node) for target in self._targets[node] if target != node}
         for source in incoming:
             self._targets[source].discard(node)
         if total == 0:
-            if any(abs(weight) > NEGLIGIBLE for weight in (*incoming.values(), *outgoing.values())):
+            if any(abs(weight) > NEGLIGIBLE_WEIGHT for weight in (*incoming.values(), *outgoing.values())):
                 raise InputError(
                     f"node {node} cannot be removed: its self weight is exactly 1, and its other weights cancel"
                 )
             return
-        for target, out in outgoing.items():
+        for target, weight_out in outgoing.items():
             row = self._rows[target]
-            for source, into in incoming.items():
-                row[source] = row.get(source, 0) + out * into / total
+            for source, weight_in in incoming.items():
+                row[source] = row.get(source, 0) + weight_out * weight_in / total
                 self._targets[source].add(target)
 
-    def among(self, living: Sequence[int]) -> dict[tuple[int, int], Any]:
+    def renumbered_weights(self, living: Sequence[int]) -> dict[tuple[int, int], Any]:
         """Return the nonzero weights among the survivors by target and source, which are renumbered from 0."""
         new_index = {node: i for i, node in enumerate(living)}
         weights = {}
@@ -100,14 +100,14 @@ class _Weights:
         return weights
 
 
-def _checked(nodes: int, lost: Iterable[int]) -> IntArray:
-    gone = np.unique(np.array(list(lost), dtype=np.int64))
-    if len(gone) and not (gone[0] >= 0 and gone[-1] < nodes):
-        wrong = int(gone[0] if gone[0] < 0 else gone[-1])
-        raise InputError(f"there is no node {wrong} to lose; nodes are numbered 0 to {nodes - 1}")
-    if len(gone) == nodes:
+def _validate_lost_nodes(nodes: int, lost: Iterable[int]) -> IntArray:
+    lost_nodes = np.unique(np.array(list(lost), dtype=np.int64))
+    if len(lost_nodes) and not (lost_nodes[0] >= 0 and lost_nodes[-1] < nodes):
+        invalid_node = int(lost_nodes[0] if lost_nodes[0] < 0 else lost_nodes[-1])
+        raise InputError(f"there is no node {invalid_node} to lose; nodes are numbered 0 to {nodes - 1}")
+    if len(lost_nodes) == nodes:
         raise InputError(f"all {nodes} nodes are lost; at least one must remain")
-    return gone
+    return lost_nodes
 
 
 class Survivors:
@@ -123,53 +123,53 @@ class Survivors:
                 f"{schedule.kind} schedule, {schedule.mixing}, with {count(schedule.copies, 'state')} per node"
             )
         self.schedule = schedule
-        gone = _checked(schedule.nodes, lost)
-        self.lost: tuple[int, ...] = tuple(gone.tolist())
-        self.living: tuple[int, ...] = tuple(np.delete(np.arange(schedule.nodes), gone).tolist())
+        lost_nodes = _validate_lost_nodes(schedule.nodes, lost)
+        self.lost: tuple[int, ...] = tuple(lost_nodes.tolist())
+        self.living: tuple[int, ...] = tuple(np.delete(np.arange(schedule.nodes), lost_nodes).tolist())
         self.nodes = len(self.living)
         self.period = schedule.period
-        self._made: dict[int, MixingMatrix] = {}
+        self._round_cache: dict[int, MixingMatrix] = {}
 
     def round(self, t: int) -> MixingMatrix:
         """Return the mixing matrix of round t on the surviving nodes."""
         if self.period is None:
             return stochastic_complement(self.schedule.round(t), self.lost)
-        place = t % self.period
-        if place not in self._made:
-            self._made[place] = stochastic_complement(self.schedule.round(place), self.lost)
-        return self._made[place]
+        index = t % self.period
+        if index not in self._round_cache:
+            self._round_cache[index] = stochastic_complement(self.schedule.round(index), self.lost)
+        return self._round_cache[index]
 
     def parts(self) -> list[tuple[int, ...]]:
         """Return the connected components of the survivors, numbered as in the schedule."""
-        joined: Any = sparse.csr_array((self.nodes, self.nodes))
-        part: Any = None
-        for matrix in self._connections():
-            joined = joined + abs(matrix.to_csr())
+        union: Any = sparse.csr_array((self.nodes, self.nodes))
+        component_of: Any = None
+        for matrix in self._connectivity_matrices():
+            union = union + abs(matrix.to_csr())
             # For doubly stochastic rounds, weakly connected is strongly connected.
-            count, part = connected_components(joined, directed=False)
-            if count == 1:
+            num_components, component_of = connected_components(union, directed=False)
+            if num_components == 1:
                 break
         components = []
-        for k in range(count):
-            members = np.flatnonzero(part == k).tolist()
+        for k in range(num_components):
+            members = np.flatnonzero(component_of == k).tolist()
             components.append(tuple(self.living[i] for i in members))
         return sorted(components)
 
-    def _connections(self) -> Iterator[MixingMatrix]:
+    def _connectivity_matrices(self) -> Iterator[MixingMatrix]:
         rule = self.schedule.rule
         if isinstance(rule, Pairwise):
-            yield pair_averages(self.nodes, self._edges(rule), Fraction(1, 2 * self.nodes))
+            yield pair_averages(self.nodes, self._surviving_edges(rule), Fraction(1, 2 * self.nodes))
         elif isinstance(rule, Sampled | Matchings):
             # For matchings, the round with all of them active is enough: it contains every path of any other round.
             yield from (stochastic_complement(matrix, self.lost) for matrix in rule.connections())
         else:
             yield from (self.round(t) for t in range(self.period or DRAWS))
 
-    def _edges(self, rule: Pairwise) -> IntArray:
-        number = np.full(self.schedule.nodes, -1)
-        number[list(self.living)] = np.arange(self.nodes)
-        both: IntArray = number[rule.edges]
-        return both[(both >= 0).all(axis=1)]
+    def _surviving_edges(self, rule: Pairwise) -> IntArray:
+        new_index = np.full(self.schedule.nodes, -1)
+        new_index[list(self.living)] = np.arange(self.nodes)
+        edges: IntArray = new_index[rule.edges]
+        return edges[(edges >= 0).all(axis=1)]
 
     def sentence(self) -> str:
         """Return a sentence that states whether the new weights, which may add links, connect the survivors."""
@@ -178,13 +178,13 @@ class Survivors:
         names = self.schedule.labels or range(self.schedule.nodes)
         parts = [[names[node] for node in part] for part in self.parts()]
         noun = "nodes" if len(self.lost) > 1 else "node"
-        who = f"{noun} {_shown([names[node] for node in self.lost])}"
+        lost_text = f"{noun} {_format_node_list([names[node] for node in self.lost])}"
         if len(parts) == 1:
-            return f"without {who} the new weights connect the survivors"
-        return f"without {who} the survivors are no longer connected: {' | '.join(map(_shown, parts))}"
+            return f"without {lost_text} the new weights connect the survivors"
+        return f"without {lost_text} the survivors are no longer connected: {' | '.join(map(_format_node_list, parts))}"
 
 
-def _shown(part: Sequence[int | str]) -> str:
+def _format_node_list(part: Sequence[int | str]) -> str:
     """Format a list of nodes for a message, abbreviating long lists."""
     if len(part) > 8:
         return f"{part[0]}, {part[1]} ... {part[-1]} ({len(part)} nodes)"
@@ -196,27 +196,27 @@ def survivors(schedule: Schedule, lost: Iterable[int]) -> Schedule:
 
     In a pairwise schedule, the edges of lost nodes are dropped. Other rounds become their stochastic complements.
     """
-    left = Survivors(schedule, lost)
+    remaining = Survivors(schedule, lost)
     rule = schedule.rule
-    provenance = for_nodes(schedule.provenance, schedule.nodes, left.living) | {"without": list(left.lost)}
+    provenance = for_nodes(schedule.provenance, schedule.nodes, remaining.living) | {"without": list(remaining.lost)}
     provenance.pop("optimality", None)  # the certificate applies only to the original weights
-    kept: Cyclic | Sampled | Pairwise
-    if not left.lost:
+    new_rule: Cyclic | Sampled | Pairwise
+    if not remaining.lost:
         return schedule
-    if len(left.parts()) > 1:
-        raise ScheduleError(left.sentence())
+    if len(remaining.parts()) > 1:
+        raise ScheduleError(remaining.sentence())
     if isinstance(rule, Cyclic):
-        kept = Cyclic([left.round(t) for t in range(len(rule.rounds))])
+        new_rule = Cyclic([remaining.round(t) for t in range(len(rule.rounds))])
     elif isinstance(rule, Sampled):
-        rounds = [stochastic_complement(matrix, left.lost) for matrix in rule.rounds]
-        kept = Sampled(rounds, rule.probabilities, rule.seed)
+        rounds = [stochastic_complement(matrix, remaining.lost) for matrix in rule.rounds]
+        new_rule = Sampled(rounds, rule.probabilities, rule.seed)
     elif isinstance(rule, Pairwise):
-        whole = ~np.isin(rule.edges, left.lost).any(axis=1)
-        rates = [rule.rates[k] for k in np.flatnonzero(whole).tolist()]
-        kept = Pairwise(left.nodes, left._edges(rule), rates, rule.seed)
+        edge_survives = ~np.isin(rule.edges, remaining.lost).any(axis=1)
+        rates = [rule.rates[k] for k in np.flatnonzero(edge_survives).tolist()]
+        new_rule = Pairwise(remaining.nodes, remaining._surviving_edges(rule), rates, rule.seed)
     else:
         raise InputError(
             f"{schedule.name} has random rounds ({schedule.kind}); with nodes removed they cannot be stored as a "
             "schedule, and can only be computed one round at a time"
         )
-    return Schedule.of(kept, provenance=provenance)
+    return Schedule.of(new_rule, provenance=provenance)

@@ -133,8 +133,8 @@ def test_what_counting_messages_says_of_large_schedules_is_true_of_small_ones(na
     monkeypatch.setattr(claims, "MAX_ITERATED_ROWS", 0)
     schedule = design(name, 12)
     proof = prove_exact_averaging(schedule.rounds, copies=schedule.copies)
-    assert schedule.claims.exact_averaging is claims.EXACT[proof.status]
-    assert proof.status == "false" or not claims._falls_short(schedule.rule)
+    assert schedule.claims.exact_averaging is claims.EXACTNESS_BY_PROOF_STATUS[proof.status]
+    assert proof.status == "false" or not claims._has_too_few_messages_to_average(schedule.rule)
 
 
 # --- sums and connections ---------------------------------------------------------------------------------------------

@@ -45,7 +45,7 @@ def assert_same(first, second):
 @pytest.mark.parametrize("suffix", [".json", ".json.gz", ".npz"])
 @pytest.mark.parametrize("name", RULES)
 def test_every_kind_comes_back_from_every_format(name, suffix, tmp_path, monkeypatch):
-    monkeypatch.setattr("topokit.schedule.files.CHUNK", 7)
+    monkeypatch.setattr("topokit.schedule.files.HASH_CHUNK_ENTRIES", 7)
     schedule = Schedule.of(RULES[name], provenance={"topology": "déjà vu"}, placement=[Place(0, "host", 1, "cpu")])
     schedule.save(tmp_path / f"s{suffix}")
     again = Schedule.load(tmp_path / f"s{suffix}")
@@ -116,7 +116,7 @@ def test_golden_files_keep_their_hash_and_fit_the_schema(name):
 
 def json_schema():
     """Return the JSON Schema (2020-12) of the schedule file, as shipped in the package."""
-    adapter = TypeAdapter(Annotated[reduce(or_, formats.KINDS.values()), Field(discriminator="kind")])
+    adapter = TypeAdapter(Annotated[reduce(or_, formats.MODEL_BY_KIND.values()), Field(discriminator="kind")])
     return {
         "$schema": "https://json-schema.org/draft/2020-12/schema",
         **adapter.json_schema(),
