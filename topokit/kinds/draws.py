@@ -23,8 +23,8 @@ from topokit.matrix import BoolArray, FloatArray, IntArray
 
 __all__ = ["MAX_SEED", "Words", "check_seed", "thresholds"]
 
-WORD = 1 << 64
-MAX_SEED = WORD - 1
+NUM_WORD_VALUES = 1 << 64
+MAX_SEED = NUM_WORD_VALUES - 1
 
 
 def check_seed(seed: Any) -> int:
@@ -55,9 +55,9 @@ def thresholds(probabilities: Sequence[Fraction]) -> list[int]:
     >>> [bound / 2**64 for bound in thresholds([Fraction(1, 4), Fraction(3, 4)])]
     [0.25, 1.0]
     """
-    bounds = [int(total * WORD) for total in accumulate(probabilities)]
+    bounds = [int(total * NUM_WORD_VALUES) for total in accumulate(probabilities)]
     last = max((k for k, p in enumerate(probabilities) if p > 0), default=len(bounds))
-    return bounds[:last] + [WORD] * (len(bounds) - last)
+    return bounds[:last] + [NUM_WORD_VALUES] * (len(bounds) - last)
 
 
 class Words:
@@ -75,7 +75,9 @@ class Words:
     """
 
     def __init__(self, seed: int, t: int, stream: int = 0) -> None:
-        self._generator = np.random.Philox(key=np.array([seed, t], dtype=np.uint64), counter=int(stream) * WORD)
+        self._generator = np.random.Philox(
+            key=np.array([seed, t], dtype=np.uint64), counter=int(stream) * NUM_WORD_VALUES
+        )
         self._words: list[int] = []  # prefetched words in reverse order, so that `pop` returns the next one
 
     def word(self) -> int:
@@ -89,9 +91,9 @@ class Words:
 
         Words of at least floor(2^64 / bound) * bound are rejected. The result is the first accepted word modulo bound.
         """
-        if not 1 <= bound <= WORD:
+        if not 1 <= bound <= NUM_WORD_VALUES:
             raise InputError(f"the bound of a random integer must be from 1 to 2^64, got {bound}")
-        limit = WORD - WORD % int(bound)
+        limit = NUM_WORD_VALUES - NUM_WORD_VALUES % int(bound)
         word = self.word()
         while word >= limit:
             word = self.word()
@@ -106,13 +108,13 @@ class Words:
 
         One word is consumed even if p is 0 or 1, so that later draws do not depend on p.
         """
-        top, bottom = probability.as_integer_ratio()  # much faster than a product of fractions
-        return self.word() < top * WORD // bottom
+        numerator, denominator = probability.as_integer_ratio()  # much faster than a product of fractions
+        return self.word() < numerator * NUM_WORD_VALUES // denominator
 
     def happen(self, probability: float | FloatArray, count: int) -> BoolArray:
         """Return the results of `count` calls of `happens`, for one probability below 1, or one for each call."""
-        fetched = np.array([self._words.pop() for _ in range(min(count, len(self._words)))], dtype=np.uint64)
-        words = np.concatenate((fetched, self._generator.random_raw(count - fetched.size)))
+        prefetched = np.array([self._words.pop() for _ in range(min(count, len(self._words)))], dtype=np.uint64)
+        words = np.concatenate((prefetched, self._generator.random_raw(count - prefetched.size)))
         return words < np.ldexp(np.asarray(probability, dtype=np.float64), 64).astype(np.uint64)
 
     def pick(self, bounds: Sequence[int]) -> int:
@@ -128,18 +130,18 @@ class Words:
         For i = 0, 1, ... the numbers at the places i and i + below(count - i) are swapped; place i is then final. The
         last place consumes no word.
         """
-        wanted = count if first is None else first
-        if not 0 <= wanted <= count:
+        num_drawn = count if first is None else first
+        if not 0 <= num_drawn <= count:
             raise InputError(
-                f"the number of items to draw from a permutation of {count} must be 0 to {count}, got {wanted}"
+                f"the number of items to draw from a permutation of {count} must be 0 to {count}, got {num_drawn}"
             )
         # Only swapped positions are stored, so the cost grows with the number of items drawn, not with `count`.
-        moved: dict[int, int] = {}
-        drawn = []
-        for i in range(wanted):
+        swapped_values: dict[int, int] = {}
+        result = []
+        for i in range(num_drawn):
             j = i
             if i < count - 1:
                 j += self.below(count - i)
-            drawn.append(moved.get(j, j))
-            moved[j] = moved.get(i, i)
-        return np.array(drawn, dtype=np.int64)
+            result.append(swapped_values.get(j, j))
+            swapped_values[j] = swapped_values.get(i, i)
+        return np.array(result, dtype=np.int64)

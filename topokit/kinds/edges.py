@@ -14,14 +14,14 @@ from topokit.kinds.kind import (
     Encoder,
     Kind,
     Number,
+    check_equal_lengths,
     edge_array,
     number,
     number_content,
-    one_each,
     pair_averages,
-    probabilities_of,
     require_enough_edges,
     round_content,
+    validate_probabilities,
 )
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.system.integers import plain
@@ -63,11 +63,11 @@ class Matchings(Kind):
         self.matchings: tuple[IntArray, ...] = tuple(
             edge_array(nodes, edges, f"matchings[{m}]") for m, edges in enumerate(matchings)
         )
-        self.probabilities = probabilities_of(probabilities)
+        self.probabilities = validate_probabilities(probabilities)
         self.weight = number(weight, "weight")
         if self.weight <= 0:
             raise ScheduleError(f"weight is {number_content(self.weight)}; expected a positive weight")
-        one_each(matchings=self.matchings, probabilities=self.probabilities)
+        check_equal_lengths(matchings=self.matchings, probabilities=self.probabilities)
         self.edges = np.concatenate(self.matchings)
         # The probability with which each edge is active in a round.
         sizes = [len(edges) for edges in self.matchings]
@@ -76,7 +76,7 @@ class Matchings(Kind):
 
     def _check_disjoint(self) -> None:
         """Raise `ScheduleError` if a node is in two edges of a matching, or an edge in two matchings."""
-        owner: dict[tuple[int, int], int] = {}
+        matching_of_edge: dict[tuple[int, int], int] = {}
         for m, edges in enumerate(self.matchings):
             endpoints, degrees = np.unique(edges, return_counts=True)
             if (degrees > 1).any():
@@ -85,9 +85,9 @@ class Matchings(Kind):
                     "edge of a matching"
                 )
             for u, v in edges.tolist():
-                if owner.setdefault((u, v), m) != m:
+                if matching_of_edge.setdefault((u, v), m) != m:
                     raise ScheduleError(
-                        f"the edge {u}, {v} is in matchings[{owner[u, v]}] and in matchings[{m}]; an edge may be in "
+                        f"the edge {u}, {v} is in matchings[{matching_of_edge[u, v]}] and in matchings[{m}]; an edge may be in "
                         "only one matching"
                     )
 
@@ -150,7 +150,7 @@ class Pairwise(Kind):
         self.seed = check_seed(seed)
         self.edges = edge_array(nodes, edges, "edges")
         self.rates: tuple[Number, ...] = tuple(number(rate, f"rates[{k}]") for k, rate in enumerate(rates))
-        one_each(edges=self.edges.tolist(), rates=self.rates)
+        check_equal_lengths(edges=self.edges.tolist(), rates=self.rates)
         for k, rate in enumerate(self.rates):
             if rate <= 0:
                 raise ScheduleError(f"rates[{k}] is {number_content(rate)}; expected a positive rate")

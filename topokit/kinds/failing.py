@@ -20,7 +20,9 @@ from topokit.kinds.trees import Trees
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.matrix.traffic import MessageList, Traffic
 
-STREAM = 1  # failures have their own random words, so that they are independent of a base with the same seed
+FAILURE_RANDOM_STREAM = (
+    1  # failures have their own random words, so that they are independent of a base with the same seed
+)
 
 
 class Failing(Kind):
@@ -39,10 +41,10 @@ class Failing(Kind):
 
     def __init__(self, base: Kind, link_failures: float | LinkLosses, node_failures: float, seed: int) -> None:
         self.node_failures = check_probability(node_failures, "node")
-        obstacle = _obstacle(base)
-        if obstacle is not None:
-            raise InputError(f"failures cannot be added to {obstacle}")
-        self.link_failures = _of_base(link_failures, base)
+        reason = _why_failures_unsupported(base)
+        if reason is not None:
+            raise InputError(f"failures cannot be added to {reason}")
+        self.link_failures = _validate_link_failures(link_failures, base)
         self.base = base
         self.nodes = base.nodes
         self.seed = check_seed(seed)
@@ -56,21 +58,21 @@ class Failing(Kind):
         """Draw round t."""
         W = self.base.round(t)
         entries, link, ends = links_of(W)
-        words = Words(self.seed, t, STREAM)
+        words = Words(self.seed, t, FAILURE_RANDOM_STREAM)
         is_node_down = words.happen(self.node_failures, self.nodes)
         is_link_down = words.happen(loss_rates(self.link_failures, *ends.T), len(ends))
         is_link_down |= is_node_down[ends].any(axis=1)
         arrived = entries[~is_link_down[link]]
         # Push-sum needs columns that sum to 1, so there the sender keeps the share that it could not deliver.
-        keeper = W.source if self.mixing == "column-stochastic" else W.target
-        kept = W.weight.copy()
-        kept[arrived] = 0
-        own = np.arange(self.nodes)
+        credited_nodes = W.source if self.mixing == "column-stochastic" else W.target
+        undelivered_weights = W.weight.copy()
+        undelivered_weights[arrived] = 0
+        all_nodes = np.arange(self.nodes)
         return MixingMatrix.from_entries(
             self.nodes,
-            np.concatenate((W.target[arrived], own)),
-            np.concatenate((W.source[arrived], own)),
-            np.concatenate((W.weight[arrived], np.bincount(keeper, kept, self.nodes))),
+            np.concatenate((W.target[arrived], all_nodes)),
+            np.concatenate((W.source[arrived], all_nodes)),
+            np.concatenate((W.weight[arrived], np.bincount(credited_nodes, undelivered_weights, self.nodes))),
         )
 
     def traffic(self, t: int) -> Traffic:
@@ -142,7 +144,7 @@ def failure_words(link_failures: float | LinkLosses, node_failures: float) -> st
     return " and ".join(phrases) or "no links"
 
 
-def _of_base(link_failures: float | LinkLosses, base: Kind) -> float | LinkLosses:
+def _validate_link_failures(link_failures: float | LinkLosses, base: Kind) -> float | LinkLosses:
     """Validate the probability, or keep the rates of the links that the base can use."""
     if not isinstance(link_failures, LinkLosses):
         return check_probability(link_failures, "link")
@@ -157,7 +159,7 @@ def _of_base(link_failures: float | LinkLosses, base: Kind) -> float | LinkLosse
     return link_failures.of_links(*np.triu_indices(base.nodes, 1))
 
 
-def _obstacle(base: Kind) -> str | None:
+def _why_failures_unsupported(base: Kind) -> str | None:
     """Name a kind of schedule for which failures are not defined, with the reason."""
     gossip = "use a gossip topology, such as 'base-2'"
     if isinstance(base, Trees):

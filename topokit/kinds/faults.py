@@ -1,6 +1,6 @@
 """Find the first place where rounds violate a required property, and the value found there.
 
-Exact weights are summed in integers, without any tolerance. Floating-point sums get `TOLERANCE` per summed entry.
+Exact weights are summed in integers, without any tolerance. Floating-point sums get `FLOAT_TOLERANCE` per summed entry.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from topokit.kinds import Mixing
 from topokit.matrix import MixingMatrix
 from topokit.matrix.trace import Trace, union_of
 
-TOLERANCE = 1e-12
-SMALL = 2000  # below this many entries, the fixed costs of SciPy and np.unique dominate
+FLOAT_TOLERANCE = 1e-12
+SMALL_MATRIX_ENTRIES = 2000  # below this many entries, the fixed costs of SciPy and np.unique dominate
 
 
 def mixing_fault(W: MixingMatrix, mixing: Mixing, copies: int = 1) -> str | None:
@@ -40,9 +40,9 @@ def _push_pull_fault(W: MixingMatrix, copies: int) -> str | None:
     if copies != 2:
         return f"push-pull mixing needs 2 copies, found {copies}"
     n = W.nodes // 2
-    across = np.flatnonzero((W.target < n) != (W.source < n))
-    if across.size:
-        k = int(across[0])
+    cross_entries = np.flatnonzero((W.target < n) != (W.source < n))
+    if cross_entries.size:
+        k = int(cross_entries[0])
         return f"W[{W.target[k]}, {W.source[k]}] mixes the two copies, expected 0"
     for part, axis in (("pull", "row"), ("push", "column")):
         fault = sum_fault(push_pull_block(W, part), axis)
@@ -76,38 +76,40 @@ def sum_fault(W: MixingMatrix, axis: str) -> tuple[int, Fraction | float] | None
         first_empty = int(gaps[0]) if gaps.size else present.size
         return first_empty, Fraction(0)
     if W.numerator is None or W.denominator is None:
-        if W.sum_errors[error_index] <= TOLERANCE:
+        if W.sum_errors[error_index] <= FLOAT_TOLERANCE:
             return None
         sums = np.bincount(ids, weights=W.weight, minlength=W.nodes)
         entries = np.bincount(ids, minlength=W.nodes)
         errors = np.abs(sums - 1.0)
-        bad = np.flatnonzero(~(errors <= TOLERANCE * entries))
+        bad = np.flatnonzero(~(errors <= FLOAT_TOLERANCE * entries))
         if not bad.size:
             return None
         worst = int(bad[errors[bad].round(9).argmax()])  # a typo, rather than an earlier row with rounded weights
         return worst, float(sums[worst])
-    common = math.lcm(*W.denominators)
+    common_denominator = math.lcm(*W.denominators)
     # A wrong sum is off by at least 1 / common. With few and small weights, that is far above the rounding of floats.
-    floats_decide = ids.size < SMALL and common < 10**8 and W.weight @ W.weight < SMALL
-    if floats_decide and W.sum_errors[error_index] <= TOLERANCE:
+    floats_suffice = (
+        ids.size < SMALL_MATRIX_ENTRIES and common_denominator < 10**8 and W.weight @ W.weight < SMALL_MATRIX_ENTRIES
+    )
+    if floats_suffice and W.sum_errors[error_index] <= FLOAT_TOLERANCE:
         return None
     # Use Python's abs, because NumPy's overflows for the smallest int64.
     max_numerator = max(abs(int(W.numerator.min())), int(W.numerator.max()))
-    max_scaled_sum = max_numerator * common * ids.size
+    max_scaled_sum = max_numerator * common_denominator * ids.size
     # Python's integers are slow but never overflow. They are needed if one matrix has many different denominators.
     dtype: Any = np.int64 if max_scaled_sum < 2**62 else object
-    exact = np.zeros(W.nodes, dtype=dtype)
-    np.add.at(exact, ids, W.numerator.astype(dtype) * (common // W.denominator.astype(dtype)))
-    (bad,) = (exact != common).nonzero()
+    scaled_sums = np.zeros(W.nodes, dtype=dtype)
+    np.add.at(scaled_sums, ids, W.numerator.astype(dtype) * (common_denominator // W.denominator.astype(dtype)))
+    (bad,) = (scaled_sums != common_denominator).nonzero()
     if not bad.size:
         return None
     first = int(bad[0])
-    return first, Fraction(int(exact[first]), common)
+    return first, Fraction(int(scaled_sums[first]), common_denominator)
 
 
 def symmetry_fault(W: MixingMatrix) -> str | None:
     """Describe the first pair with W[i, j] != W[j, i], or return None if W is symmetric."""
-    if W.nonzeros < SMALL:
+    if W.nonzeros < SMALL_MATRIX_ENTRIES:
         order = np.argsort(W.source, kind="stable")  # the entries of the transpose, in their order
         pairs = ((W.source, W.target), (W.target, W.source), (W.weight, W.weight))
         if all((one[order] == other).all() for one, other in pairs):
@@ -115,7 +117,7 @@ def symmetry_fault(W: MixingMatrix) -> str | None:
     csr = W.to_csr()
     difference = csr - csr.T
     # Equal fractions are equal floats, so exact weights get no tolerance.
-    tolerance = 0.0 if W.is_exact else TOLERANCE
+    tolerance = 0.0 if W.is_exact else FLOAT_TOLERANCE
     bad = np.abs(difference.data) > tolerance
     if not bad.any():
         return None
@@ -131,7 +133,7 @@ def _format_entry(W: MixingMatrix, row: int, column: int) -> str:
     return str(W.value(int(matches[0])))
 
 
-def _wrong_sum(W: MixingMatrix) -> str | None:
+def _doubly_stochastic_fault(W: MixingMatrix) -> str | None:
     fault = mixing_fault(W, "doubly-stochastic")
     if fault is None:
         return None
@@ -147,7 +149,7 @@ def sign_fault(W: MixingMatrix) -> str | None:
     return f"W[{W.target[k]}, {W.source[k]}] is {W.value(k)}"
 
 
-PROPERTIES = {"symmetric": symmetry_fault, "doubly_stochastic": _wrong_sum, "nonnegative": sign_fault}
+FAULT_FINDERS = {"symmetric": symmetry_fault, "doubly_stochastic": _doubly_stochastic_fault, "nonnegative": sign_fault}
 EXPECTED = {"symmetric": "the same", "doubly_stochastic": "1", "nonnegative": "at least 0"}
 
 
@@ -156,10 +158,10 @@ def first_fault(rounds: Sequence[MixingMatrix], what: str) -> str | None:
 
     `what` is "symmetric", "doubly_stochastic" or "nonnegative".
     """
-    if isinstance(rounds, Trace) and not any(map(PROPERTIES[what], rounds.blocks)):
+    if isinstance(rounds, Trace) and not any(map(FAULT_FINDERS[what], rounds.blocks)):
         return None
     for t, W in enumerate(rounds):
-        fault = PROPERTIES[what](W)
+        fault = FAULT_FINDERS[what](W)
         if fault is not None:
             return f"in round {t} {fault}"
     return None

@@ -20,11 +20,11 @@ from topokit.text.frames import by_names
 Mixing = Literal["doubly-stochastic", "column-stochastic", "row-stochastic", "push-pull"]
 Number: TypeAlias = Fraction | float
 
-SMALLEST = 1e-100  # the smallest nonzero magnitude that is accepted
-NUMBER = re.compile(r"[+-]?[0-9.]{1,40}(/[0-9]{1,40}|[eE][+-]?[0-9]{1,2})?")
+MIN_MAGNITUDE = 1e-100  # the smallest nonzero magnitude that is accepted
+NUMBER_PATTERN = re.compile(r"[+-]?[0-9.]{1,40}(/[0-9]{1,40}|[eE][+-]?[0-9]{1,2})?")
 
 
-def _weights(W: MixingMatrix, part: slice) -> list[Any]:
+def _serialize_weights(W: MixingMatrix, part: slice) -> list[Any]:
     weights: list[Any] = W.weight[part].tolist()
     if W.numerator is not None and W.denominator is not None:
         fractions = zip(W.numerator[part].tolist(), W.denominator[part].tolist(), strict=True)
@@ -34,14 +34,14 @@ def _weights(W: MixingMatrix, part: slice) -> list[Any]:
 
 # The arrays of equal length that store a round in a file. Each function returns a slice of one array, so that large
 # rounds can be processed in chunks.
-FIELDS: dict[str, Callable[[MixingMatrix, slice], list[Any]]] = {
+ROUND_FIELD_SERIALIZERS: dict[str, Callable[[MixingMatrix, slice], list[Any]]] = {
     "target": lambda W, part: W.target[part].tolist(),
     "source": lambda W, part: W.source[part].tolist(),
-    "weight": _weights,
+    "weight": _serialize_weights,
 }
 
 
-def round_definition(W: MixingMatrix) -> dict[str, Any]:
+def round_filter_fields(W: MixingMatrix) -> dict[str, Any]:
     """Return the file fields of a round other than its entries: its null filter if it has one, otherwise nothing."""
     if W.filter is None:
         return {}
@@ -50,7 +50,7 @@ def round_definition(W: MixingMatrix) -> dict[str, Any]:
 
 def round_content(W: MixingMatrix) -> dict[str, Any]:
     """Return a round as it is stored in a schedule file."""
-    return {name: values(W, slice(None)) for name, values in FIELDS.items()} | round_definition(W)
+    return {name: values(W, slice(None)) for name, values in ROUND_FIELD_SERIALIZERS.items()} | round_filter_fields(W)
 
 
 Encoder: TypeAlias = Callable[[MixingMatrix], dict[str, Any]]
@@ -125,7 +125,7 @@ class HasRule(Protocol):
         """The rule that generates the rounds."""
 
 
-def shortened(text: str) -> str:
+def truncate_text(text: str) -> str:
     """Truncate a text for a message to at most 60 characters."""
     if len(text) <= 60:
         return text
@@ -135,14 +135,14 @@ def shortened(text: str) -> str:
 def found_value(value: Any) -> str:
     """Return the truncated repr of a value, for an error message."""
     try:
-        return shortened(repr(value))
+        return truncate_text(repr(value))
     except ValueError:  # Python does not write out integers of more than 4300 digits
         return "a number of thousands of digits"
 
 
-def fraction_of_text(text: str) -> Fraction:
+def parse_fraction(text: str) -> Fraction:
     """Parse a fraction ("1/3") or a decimal number ("0.5", "5e-1") exactly. Raise `ValueError` if it is too long."""
-    if not NUMBER.fullmatch(text):  # Fraction would expand "1e-99999999" to all its digits
+    if not NUMBER_PATTERN.fullmatch(text):  # Fraction would expand "1e-99999999" to all its digits
         raise ValueError("not a number, or too many digits")
     try:
         return Fraction(text)
@@ -154,14 +154,14 @@ def number(value: Any, what: str) -> Number:
     """Validate and return a finite number. A `Fraction` or a string such as "1/3" stays exact."""
     try:
         if isinstance(value, str):
-            result: Number = fraction_of_text(value)
+            result: Number = parse_fraction(value)
         elif isinstance(value, Fraction):
             result = Fraction(value)
         elif isinstance(value, (int, np.integer)):
             result = Fraction(int(value))
         else:
             result = float(value)
-        if not isinstance(value, bool) and (result == 0 or SMALLEST <= abs(float(result)) <= 1 / SMALLEST):
+        if not isinstance(value, bool) and (result == 0 or MIN_MAGNITUDE <= abs(float(result)) <= 1 / MIN_MAGNITUDE):
             return result
     except (TypeError, ValueError, OverflowError):
         pass
@@ -170,21 +170,21 @@ def number(value: Any, what: str) -> Number:
     )
 
 
-def probabilities_of(values: Iterable[Any]) -> tuple[Number, ...]:
+def validate_probabilities(values: Iterable[Any]) -> tuple[Number, ...]:
     """Validate and return numbers from 0 to 1."""
-    found = tuple(number(value, f"probabilities[{k}]") for k, value in enumerate(values))
-    for k, p in enumerate(found):
+    probabilities = tuple(number(value, f"probabilities[{k}]") for k, value in enumerate(values))
+    for k, p in enumerate(probabilities):
         if not 0 <= p <= 1:
-            raise ScheduleError(f"probabilities[{k}] is {shortened(str(p))}; expected a probability, 0 to 1")
-    return found
+            raise ScheduleError(f"probabilities[{k}] is {truncate_text(str(p))}; expected a probability, 0 to 1")
+    return probabilities
 
 
-def one_each(**lists: Sequence[Any]) -> None:
+def check_equal_lengths(**lists: Sequence[Any]) -> None:
     """Raise `ScheduleError` if the lists are empty or differ in length."""
     lengths = {len(values) for values in lists.values()}
     if len(lengths) > 1 or 0 in lengths:
-        found = " and ".join(f"{len(values)} {name}" for name, values in lists.items())
-        raise ScheduleError(f"there are {found}; expected equally many of each, and at least one")
+        counts = " and ".join(f"{len(values)} {name}" for name, values in lists.items())
+        raise ScheduleError(f"there are {counts}; expected equally many of each, and at least one")
 
 
 def number_content(value: Number) -> str | float:
@@ -209,17 +209,17 @@ def is_matrix(what: Any) -> bool:
 
 def rounds_of(rounds: Any, what: str = "") -> tuple[MixingMatrix, ...]:
     """Validate and return rounds of equal size; a single matrix is one round. `what` is the prefix of errors."""
-    listed: Any = [rounds] if is_matrix(rounds) else rounds
-    found = tuple(map(MixingMatrix.from_matrix, by_names(list(listed))))
-    if not found:
+    items: Any = [rounds] if is_matrix(rounds) else rounds
+    matrices = tuple(map(MixingMatrix.from_matrix, by_names(list(items))))
+    if not matrices:
         raise ScheduleError(f"{what}a schedule needs at least one round, found none")
-    for t, W in enumerate(found):
-        if W.nodes != found[0].nodes:
+    for t, W in enumerate(matrices):
+        if W.nodes != matrices[0].nodes:
             raise ScheduleError(
-                f"{what}round {t} has {W.nodes} nodes, but round 0 has {found[0].nodes}; expected the same number of "
+                f"{what}round {t} has {W.nodes} nodes, but round 0 has {matrices[0].nodes}; expected the same number of "
                 "nodes in all rounds"
             )
-    return found
+    return matrices
 
 
 def require_enough_edges(nodes: int, edges: int) -> None:
@@ -261,14 +261,14 @@ def pair_averages(nodes: int, edges: IntArray, weight: Number) -> MixingMatrix:
     Each node moves the fraction `weight` of the way towards each of its neighbours.
     """
     degree = np.bincount(edges.ravel(), minlength=nodes)
-    own = np.arange(nodes)
-    target = np.concatenate((edges[:, 0], edges[:, 1], own))
-    source = np.concatenate((edges[:, 1], edges[:, 0], own))
+    all_nodes = np.arange(nodes)
+    target = np.concatenate((edges[:, 0], edges[:, 1], all_nodes))
+    source = np.concatenate((edges[:, 1], edges[:, 0], all_nodes))
     if isinstance(weight, Fraction) and max(weight.numerator * nodes, weight.denominator) <= INT64_MAX:
         p, q = weight.numerator, weight.denominator
-        top = np.concatenate((np.full(2 * len(edges), p), q - p * degree))
-        keep = top != 0
-        return MixingMatrix.from_quotients(nodes, target[keep], source[keep], top[keep], q)
+        numerators = np.concatenate((np.full(2 * len(edges), p), q - p * degree))
+        keep = numerators != 0
+        return MixingMatrix.from_quotients(nodes, target[keep], source[keep], numerators[keep], q)
     values = np.concatenate((np.full(2 * len(edges), float(weight)), 1 - float(weight) * degree))
     keep = values != 0
     return MixingMatrix.from_entries(nodes, target[keep], source[keep], values[keep])

@@ -11,7 +11,7 @@ from numpy.typing import ArrayLike
 from topokit.errors import InputError
 from topokit.matrix import FloatArray, IntArray
 
-SAME = 1e-9  # the two directions of a link may differ by rounding
+EQUAL_RATE_TOLERANCE = 1e-9  # the two directions of a link may differ by rounding
 
 
 class LinkLosses:
@@ -42,22 +42,22 @@ class LinkLosses:
         if not np.shape(source) == np.shape(target) == np.shape(loss):
             raise InputError("the loss rates need one source and one target each")
         is_link = np.not_equal(source, target)
-        keys = self._keys_of(source, target)[is_link]
+        keys = self._link_keys(source, target)[is_link]
         rates = np.asarray(loss, dtype=np.float64)[is_link] + 0.0  # -0.0 would change the hash
         is_valid = (rates >= 0) & (rates <= 1)
         if not is_valid.all():
             k = is_valid.argmin()
             raise InputError(
-                f"{self._link(keys[k])} has the loss rate {rates[k]:g}; expected 0 to 1, as in 0.1 for 10%"
+                f"{self._describe_link(keys[k])} has the loss rate {rates[k]:g}; expected 0 to 1, as in 0.1 for 10%"
             )
         self._keys, first, link = np.unique(keys, return_index=True, return_inverse=True)
         self.loss = rates[first]
         self.loss.flags.writeable = False
-        is_conflict = np.abs(rates - self.loss[link]) > SAME
+        is_conflict = np.abs(rates - self.loss[link]) > EQUAL_RATE_TOLERANCE
         if is_conflict.any():
             k = is_conflict.argmax()
             raise InputError(
-                f"{self._link(keys[k])} has two loss rates, {self.loss[link[k]]:g} and {rates[k]:g}, but a link fails "
+                f"{self._describe_link(keys[k])} has two loss rates, {self.loss[link[k]]:g} and {rates[k]:g}, but a link fails "
                 "in both directions at once; give it one rate, such as 1 - (1 - p)(1 - q) for the directions' p and q"
                 "; for a matrix of directions, pass --header delivery or --header loss"
             )
@@ -72,20 +72,20 @@ class LinkLosses:
 
     def rates(self, source: ArrayLike, target: ArrayLike) -> FloatArray:
         """Return the rates of links that are used. Raise `InputError` if one has no rate, or never works."""
-        keys = self._keys_of(source, target)
+        keys = self._link_keys(source, target)
         places = self._keys.searchsorted(keys)
         is_unlisted = places == self._keys.searchsorted(keys, side="right")
         if is_unlisted.any():
             key = keys[is_unlisted][0]
             raise InputError(
-                f"{self._link(key)} has no loss rate; list every link that is used, with 0 if it never fails"
+                f"{self._describe_link(key)} has no loss rate; list every link that is used, with 0 if it never fails"
             )
         rates: FloatArray = self.loss[places]
         never_works = rates == 1
         if never_works.any():
             key = keys[never_works][0]
             raise InputError(
-                f"{self._link(key)} loses every message in a direction, or the table has only its other direction; "
+                f"{self._describe_link(key)} loses every message in a direction, or the table has only its other direction; "
                 "remove it from the graph"
             )
         return rates
@@ -107,13 +107,13 @@ class LinkLosses:
         source, target = np.divmod(self._keys, self.nodes)
         return {"source": source.tolist(), "target": target.tolist(), "loss": self.loss.tolist()}
 
-    def _keys_of(self, source: ArrayLike, target: ArrayLike) -> IntArray:
+    def _link_keys(self, source: ArrayLike, target: ArrayLike) -> IntArray:
         low, high = np.sort(np.array([source, target], dtype=np.int64), axis=0)
         if low.min(initial=0) < 0 or high.max(initial=0) >= self.nodes:
             raise InputError(f"the links of the loss rates must join nodes from 0 to {self.nodes - 1}")
         return np.asarray(low * self.nodes + high)
 
-    def _link(self, key: int) -> str:
+    def _describe_link(self, key: int) -> str:
         names = range(self.nodes) if self._labels is None else self._labels
         return "the link " + " - ".join(str(names[node]) for node in divmod(key, self.nodes))
 

@@ -22,11 +22,13 @@ from topokit.kinds.kind import Mixing, is_matrix, rounds_of
 from topokit.matrix import MixingMatrix
 from topokit.matrix.trace import Trace
 
-SUM_ERROR = 2e-3  # the largest error of a sum that counts as rounding: enough for three decimals in a sparse row
-ENTRY_ERROR = 5e-5  # the error of four decimals, which long rows may have in each entry
+SHORT_ROW_SUM_TOLERANCE = (
+    2e-3  # the largest error of a sum that counts as rounding: enough for three decimals in a sparse row
+)
+ENTRY_ROUNDING_ERROR = 5e-5  # the error of four decimals, which long rows may have in each entry
 MAX_SUM_ERROR = 2e-2  # even in the longest rows, a larger error is a mistake
 MAX_CG_STEPS = 5000
-AXES: dict[Mixing, tuple[str, ...]] = {
+SUMMED_AXES: dict[Mixing, tuple[str, ...]] = {
     "doubly-stochastic": ("target", "source"),
     "column-stochastic": ("source",),
     "row-stochastic": ("target",),
@@ -36,11 +38,11 @@ AXES: dict[Mixing, tuple[str, ...]] = {
 def mixing_of(rounds: Sequence[MixingMatrix]) -> Mixing | None:
     """Return which sums are 1 up to rounding in all rounds, or None if neither rows nor columns are."""
     is_exact = all(W.is_exact for W in rounds)
-    for mixing in AXES:
+    for mixing in SUMMED_AXES:
         if is_exact:  # fractions have no rounding errors
             sums_fit = all(mixing_fault(W, mixing) is None for W in rounds)
         else:
-            sums_fit = all(_sum_error(W, mixing) is not None for W in rounds)
+            sums_fit = all(_sum_rounding_error(W, mixing) is not None for W in rounds)
         if sums_fit:
             return mixing
     return None
@@ -55,7 +57,7 @@ def notes_on_sums(mixing: Mixing) -> list[str]:
 
 def repaired(W: MixingMatrix, mixing: Mixing) -> MixingMatrix:
     """Return W with its sums repaired if they are off by rounding, and otherwise W itself."""
-    if mixing not in AXES or mixing_fault(W, mixing) is None:
+    if mixing not in SUMMED_AXES or mixing_fault(W, mixing) is None:
         return W
     return unrounded(W, mixing)
 
@@ -70,20 +72,20 @@ def unrounded(W: MixingMatrix, mixing: Mixing) -> MixingMatrix:
     """
     if W.is_exact:
         return W
-    error = _sum_error(W, mixing)
+    error = _sum_rounding_error(W, mixing)
     if error is None:
         return W
-    kept = _without_noise(W, mixing, error)
-    found = _as_fractions(kept, mixing, error) or _with_exact_sums(kept, mixing)
-    if found is None:
+    pruned = _drop_tiny_weights(W, mixing, error)
+    corrected = _snap_to_fractions(pruned, mixing, error) or _repair_sums(pruned, mixing)
+    if corrected is None:
         return W
-    dropped = W.nonzeros - kept.nonzeros
+    num_dropped = W.nonzeros - pruned.nonzeros
     notes = []
-    if dropped:
-        notes.append(f"{dropped} weights that were nearly 0 were set to 0")
-    if found.note:
-        notes.append(found.note)
-    return replace(found, note="; ".join(notes))
+    if num_dropped:
+        notes.append(f"{num_dropped} weights that were nearly 0 were set to 0")
+    if corrected.note:
+        notes.append(corrected.note)
+    return replace(corrected, note="; ".join(notes))
 
 
 def given_rounds(
@@ -116,66 +118,70 @@ def notes_on_rounding(rounds: Sequence[MixingMatrix]) -> list[str]:
     return [*notes[:2], f"{len(notes) - 2} more rounds were changed in these ways"]
 
 
-def _sum_error(W: MixingMatrix, mixing: Mixing) -> float | None:
+def _sum_rounding_error(W: MixingMatrix, mixing: Mixing) -> float | None:
     """Return the largest error of a sum, or None if it is too large for rounding."""
     if W.nonzeros < W.nodes:
         return None
-    if mixing == "doubly-stochastic" and max(W.sum_errors) <= SUM_ERROR:  # the usual case, from cached sums
+    if (
+        mixing == "doubly-stochastic" and max(W.sum_errors) <= SHORT_ROW_SUM_TOLERANCE
+    ):  # the usual case, from cached sums
         return max(W.sum_errors)
     largest = 0.0
-    for axis in AXES[mixing]:
+    for axis in SUMMED_AXES[mixing]:
         ids = getattr(W, axis)
         errors = np.abs(np.bincount(ids, weights=W.weight, minlength=W.nodes) - 1)
-        allowed = np.clip(ENTRY_ERROR * np.bincount(ids, minlength=W.nodes), SUM_ERROR, MAX_SUM_ERROR)
+        allowed = np.clip(
+            ENTRY_ROUNDING_ERROR * np.bincount(ids, minlength=W.nodes), SHORT_ROW_SUM_TOLERANCE, MAX_SUM_ERROR
+        )
         if not (errors <= allowed).all():
             return None
         largest = max(largest, float(errors.max()))
     return largest
 
 
-def _without_noise(W: MixingMatrix, mixing: Mixing, error: float) -> MixingMatrix:
+def _drop_tiny_weights(W: MixingMatrix, mixing: Mixing, error: float) -> MixingMatrix:
     """Drop the tiny weights that solvers leave where there is no edge, since each of them would be a message."""
     keep = np.abs(W.weight) >= np.clip(100 * error, 1e-8, 1e-4)
     if keep.all():
         return W
-    kept = W.between(W.nodes, W.target[keep], W.source[keep], keep)
+    pruned = W.between(W.nodes, W.target[keep], W.source[keep], keep)
     # Small weights are real if together they matter, or if they are the only link between two parts of the graph.
-    if _sum_error(kept, mixing) is None:
+    if _sum_rounding_error(pruned, mixing) is None:
         return W
-    if error < 1e-12 and _parts(kept) > 1 and _parts(W) == 1:
+    if error < 1e-12 and _count_components(pruned) > 1 and _count_components(W) == 1:
         return W
-    return kept
+    return pruned
 
 
-def _parts(W: MixingMatrix) -> int:
+def _count_components(W: MixingMatrix) -> int:
     return int(csgraph.connected_components(W.to_csr(), connection="strong")[0])
 
 
-def _as_fractions(W: MixingMatrix, mixing: Mixing, error: float) -> MixingMatrix | None:
+def _snap_to_fractions(W: MixingMatrix, mixing: Mixing, error: float) -> MixingMatrix | None:
     """Return W in simple fractions, if each weight is close to one and their sums are exactly 1."""
     # The coarser the rounding, the simpler a fraction must be to be credible.
     if error < 1e-12:
-        largest, tolerance = 10_000, 1e-14
+        max_denominator, tolerance = 10_000, 1e-14
     elif error < 1e-5:
-        largest, tolerance = 1000, 1e-6
+        max_denominator, tolerance = 1000, 1e-6
     else:
-        largest, tolerance = 100, max(error, ENTRY_ERROR)
-    values, where = np.unique(W.weight, return_inverse=True)
+        max_denominator, tolerance = 100, max(error, ENTRY_ROUNDING_ERROR)
+    values, value_index = np.unique(W.weight, return_inverse=True)
     fractions = []
     for value in values.tolist():
-        fraction = _nearest_fraction(value, largest)
-        if not fraction or abs(value) > largest or abs(float(fraction) - value) > tolerance:
+        fraction = _nearest_fraction(value, max_denominator)
+        if not fraction or abs(value) > max_denominator or abs(float(fraction) - value) > tolerance:
             return None
         fractions.append(fraction)
-    over, under = np.array([fraction.as_integer_ratio() for fraction in fractions])[where].T
-    exact = MixingMatrix.from_quotients(W.nodes, W.target, W.source, over, under)
+    numerators, denominators = np.array([fraction.as_integer_ratio() for fraction in fractions])[value_index].T
+    exact = MixingMatrix.from_quotients(W.nodes, W.target, W.source, numerators, denominators)
     if mixing_fault(exact, mixing) is not None:
         return None
     pairs = zip(values.tolist(), fractions, strict=True)
-    changed = [f"{value:.8g} as {fraction}" for value, fraction in pairs if _as_typed(value) != fraction]
-    if not changed:
+    changes = [f"{value:.8g} as {fraction}" for value, fraction in pairs if _decimal_as_fraction(value) != fraction]
+    if not changes:
         return exact
-    return replace(exact, note=f"weights were read as fractions, such as {changed[0]}")
+    return replace(exact, note=f"weights were read as fractions, such as {changes[0]}")
 
 
 @lru_cache(maxsize=4096)  # the rounds of a long sequence repeat a few weights
@@ -184,42 +190,42 @@ def _nearest_fraction(value: float, largest_denominator: int) -> Fraction:
 
 
 @lru_cache(maxsize=4096)
-def _as_typed(value: float) -> Fraction:
+def _decimal_as_fraction(value: float) -> Fraction:
     return Fraction(f"{value:.12g}")
 
 
-def _with_exact_sums(W: MixingMatrix, mixing: Mixing) -> MixingMatrix | None:
+def _repair_sums(W: MixingMatrix, mixing: Mixing) -> MixingMatrix | None:
     """Change the weights slightly so that the sums are 1, without adding a message. Return None if that fails."""
     if mixing_fault(W, mixing) is None:
         return W
     if mixing == "doubly-stochastic":
-        found = MixingMatrix.from_matrix(_doubly_stochastic(W.to_csr()))
+        corrected = MixingMatrix.from_matrix(_make_doubly_stochastic(W.to_csr()))
     else:
-        ids = getattr(W, AXES[mixing][0])
-        found = MixingMatrix.from_entries(W.nodes, W.target, W.source, W.weight / np.bincount(ids, W.weight)[ids])
-    change = float(abs(found.to_csr() - W.to_csr()).max())
-    if mixing_fault(found, mixing) is not None or change > MAX_SUM_ERROR:
+        ids = getattr(W, SUMMED_AXES[mixing][0])
+        corrected = MixingMatrix.from_entries(W.nodes, W.target, W.source, W.weight / np.bincount(ids, W.weight)[ids])
+    change = float(abs(corrected.to_csr() - W.to_csr()).max())
+    if mixing_fault(corrected, mixing) is not None or change > MAX_SUM_ERROR:
         return None
-    return replace(found, note=f"weights were changed by at most {change:.1e}, so that they sum to 1")
+    return replace(corrected, note=f"weights were changed by at most {change:.1e}, so that they sum to 1")
 
 
-def _doubly_stochastic(W: Any) -> Any:
+def _make_doubly_stochastic(W: Any) -> Any:
     """Make each node send as much weight as it receives, and fill the rows up with self weights."""
-    sent: Any = sparse.csr_array(W - sparse.diags_array(W.diagonal()))
-    one_way = ((sent != 0) != (sent.T != 0)).nnz
-    symmetric = not one_way and abs(sent - sent.T).max() < 3 * ENTRY_ERROR
-    sent = (sent + sent.T) / 2 if symmetric else _balanced(sent)
+    off_diagonal: Any = sparse.csr_array(W - sparse.diags_array(W.diagonal()))
+    one_way = ((off_diagonal != 0) != (off_diagonal.T != 0)).nnz
+    symmetric = not one_way and abs(off_diagonal - off_diagonal.T).max() < 3 * ENTRY_ROUNDING_ERROR
+    off_diagonal = (off_diagonal + off_diagonal.T) / 2 if symmetric else _balance_row_and_column_sums(off_diagonal)
     if W.min() >= 0:  # nonnegative weights must stay so, also where the self weight is 0
-        sent = sent / max(1.0, sent.sum(axis=1).max())
-        return sent + sparse.diags_array(np.maximum(1 - sent.sum(axis=1), 0))
-    return sent + sparse.diags_array(1 - sent.sum(axis=1))
+        off_diagonal = off_diagonal / max(1.0, off_diagonal.sum(axis=1).max())
+        return off_diagonal + sparse.diags_array(np.maximum(1 - off_diagonal.sum(axis=1), 0))
+    return off_diagonal + sparse.diags_array(1 - off_diagonal.sum(axis=1))
 
 
-def _balanced(sent: Any) -> Any:
+def _balance_row_and_column_sums(off_diagonal: Any) -> Any:
     """Make row sums equal to column sums by the least change: add |w_ij| (p_i - p_j), where p solves a Laplacian."""
-    sizes = abs(sent)
-    surplus = sent.sum(axis=0) - sent.sum(axis=1)
-    laplacian: Any = csgraph.laplacian(sizes + sizes.T)
+    magnitudes = abs(off_diagonal)
+    surplus = off_diagonal.sum(axis=0) - off_diagonal.sum(axis=1)
+    laplacian: Any = csgraph.laplacian(magnitudes + magnitudes.T)
     solution, _ = cg(laplacian, surplus, rtol=0, atol=1e-13, maxiter=MAX_CG_STEPS)
     potential = sparse.diags_array(np.nan_to_num(solution))
-    return sent + potential @ sizes - sizes @ potential
+    return off_diagonal + potential @ magnitudes - magnitudes @ potential

@@ -16,7 +16,7 @@ import numpy as np
 
 from topokit.errors import ScheduleError, located
 from topokit.kinds.draws import Words
-from topokit.kinds.kind import Mixing, found_value, fraction_of_text, means_within, round_of_parts, shortened
+from topokit.kinds.kind import Mixing, found_value, means_within, parse_fraction, round_of_parts, truncate_text
 from topokit.matrix import INT64_MAX, IntArray, MixingMatrix
 
 
@@ -45,27 +45,27 @@ class Sampler:
     def checked(self, nodes: int, parameters: Mapping[str, Any]) -> dict[str, Any]:
         """Fill in the default parameters, validate them, and return them as JSON values."""
         signature = inspect.signature(self.sample).parameters
-        known = {name: p.default for name, p in signature.items() if name not in ("nodes", "words")}
-        unknown = sorted(set(parameters) - set(known))
+        defaults = {name: p.default for name, p in signature.items() if name not in ("nodes", "words")}
+        unknown = sorted(set(parameters) - set(defaults))
         if unknown:
             raise ScheduleError(
-                f'the sampler "{self.name}" has no parameter "{unknown[0]}"; known: {", ".join(known) or "none"}'
+                f'the sampler "{self.name}" has no parameter "{unknown[0]}"; known: {", ".join(defaults) or "none"}'
             )
         if nodes < 2:
             raise ScheduleError(f'the sampler "{self.name}" draws peers, and needs at least 2 nodes, got {nodes}')
-        complete = {name: _plain(value) for name, value in {**known, **parameters}.items()}
+        complete = {name: _to_json_value(value) for name, value in {**defaults, **parameters}.items()}
         with located(f'the sampler "{self.name}"', ScheduleError):
             self.check(nodes, **complete)
         return complete
 
 
-def _plain(value: Any) -> Any:
+def _to_json_value(value: Any) -> Any:
     if isinstance(value, Fraction):
         return str(value)
     if isinstance(value, (np.generic, np.ndarray)):
         return value.tolist()
     if isinstance(value, (list, tuple, range)):
-        return [_plain(item) for item in value]
+        return [_to_json_value(item) for item in value]
     return value
 
 
@@ -73,21 +73,21 @@ def decimal(value: Any) -> Fraction:
     """Convert a number to the exact value of its shortest decimal form: 0.53 is 53/100. Strings may be fractions."""
     if isinstance(value, bool) or not isinstance(value, (int, float, str)):
         raise ValueError("not a number")
-    return fraction_of_text(str(value))
+    return parse_fraction(str(value))
 
 
-def _whole(name: str, value: Any, low: int, high: int, nodes: int) -> None:
+def _check_integer_range(name: str, value: Any, low: int, high: int, nodes: int) -> None:
     if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
         wanted = f"{low}" if low == high else f"an integer from {low} to {high}"
         raise ScheduleError(f"{name} is {found_value(value)}; expected {wanted}, for {nodes} nodes")
 
 
 def _check_peers(nodes: int, peers: Any) -> None:
-    _whole("peers", peers, 1, nodes - 1, nodes)
+    _check_integer_range("peers", peers, 1, nodes - 1, nodes)
 
 
 def _check_size(nodes: int, size: Any) -> None:
-    _whole("size", size, 2, nodes, nodes)
+    _check_integer_range("size", size, 2, nodes, nodes)
 
 
 def _check_shift(nodes: int, eta: Any, shifts: Any) -> None:
@@ -96,10 +96,10 @@ def _check_shift(nodes: int, eta: Any, shifts: Any) -> None:
     except ValueError:
         raise ScheduleError(f'eta is {found_value(eta)}; expected a number or a fraction such as "1/2"') from None
     if not 0 < share <= 1:
-        raise ScheduleError(f"eta is {shortened(str(share))}; expected a number above 0 and at most 1")
+        raise ScheduleError(f"eta is {truncate_text(str(share))}; expected a number above 0 and at most 1")
     if share.denominator * nodes > INT64_MAX:
         raise ScheduleError(
-            f"eta is {shortened(str(share))}; expected a fraction with a smaller denominator, so that the exact "
+            f"eta is {truncate_text(str(share))}; expected a fraction with a smaller denominator, so that the exact "
             f"weights for {nodes} nodes fit into 64 bits"
         )
     if shifts is None:
@@ -107,7 +107,7 @@ def _check_shift(nodes: int, eta: Any, shifts: Any) -> None:
     if not isinstance(shifts, list) or not shifts:
         raise ScheduleError(f"shifts is {found_value(shifts)}; expected a list of integers, or none for all shifts")
     for k, shift in enumerate(shifts):
-        _whole(f"shifts[{k}]", shift, 1, nodes - 1, nodes)
+        _check_integer_range(f"shifts[{k}]", shift, 1, nodes - 1, nodes)
 
 
 def matching(nodes: int, words: Words, peers: int = 1) -> MixingMatrix:
@@ -115,25 +115,28 @@ def matching(nodes: int, words: Words, peers: int = 1) -> MixingMatrix:
 
     The round is W = (I + sum_m P_m) / (peers + 1), where P_m is the permutation that swaps the pairs of matching m.
     """
-    own = np.arange(nodes)
-    sources = [own]
+    all_nodes = np.arange(nodes)
+    sources = [all_nodes]
     for _ in range(peers):
         pairs = words.permutation(nodes)[: nodes - nodes % 2].reshape(-1, 2)
-        partner = own.copy()
+        partner = all_nodes.copy()
         partner[pairs] = pairs[:, ::-1]
         sources.append(partner)
-    cell, times = np.unique(np.tile(own * nodes, peers + 1) + np.concatenate(sources), return_counts=True)
-    return MixingMatrix.from_quotients(nodes, cell // nodes, cell % nodes, times, peers + 1)
+    cell, counts = np.unique(np.tile(all_nodes * nodes, peers + 1) + np.concatenate(sources), return_counts=True)
+    return MixingMatrix.from_quotients(nodes, cell // nodes, cell % nodes, counts, peers + 1)
 
 
 def groups(nodes: int, words: Words, size: int = 2) -> MixingMatrix:
     """Draw a round in which random groups of `size` nodes average exactly. The last group may be smaller."""
     order = words.permutation(nodes)
-    full = nodes - nodes % size
-    return round_of_parts(nodes, means_within(order[:full].reshape(-1, size)) + means_within(order[None, full:]))
+    nodes_in_full_groups = nodes - nodes % size
+    return round_of_parts(
+        nodes,
+        means_within(order[:nodes_in_full_groups].reshape(-1, size)) + means_within(order[None, nodes_in_full_groups:]),
+    )
 
 
-def _drawn_shift(nodes: int, words: Words, shifts: Sequence[int] | None) -> int:
+def _draw_shift(nodes: int, words: Words, shifts: Sequence[int] | None) -> int:
     if shifts is None:
         return 1 + words.below(nodes - 1)
     return shifts[words.below(len(shifts))]
@@ -144,7 +147,7 @@ def peer_weight(nodes: int, eta: Any) -> Fraction:
     return decimal(eta) * Fraction(nodes - 1, nodes)
 
 
-def _exchanged(nodes: int, target: IntArray, source: IntArray, eta: Any) -> MixingMatrix:
+def _equidyn_round(nodes: int, target: IntArray, source: IntArray, eta: Any) -> MixingMatrix:
     """Return the round in which each target mixes its own value with its source's, using EquiDyn's peer weight."""
     share = peer_weight(nodes, eta)
     return round_of_parts(nodes, [(target, source, share), (target, target, 1 - share)])
@@ -155,8 +158,8 @@ def shift(nodes: int, words: Words, eta: str | float = "1/2", shifts: Sequence[i
 
     The received value has the weight eta (n - 1) / n, and the node's own value has the rest.
     """
-    own = np.arange(nodes)
-    return _exchanged(nodes, own, (own + _drawn_shift(nodes, words, shifts)) % nodes, eta)
+    all_nodes = np.arange(nodes)
+    return _equidyn_round(nodes, all_nodes, (all_nodes + _draw_shift(nodes, words, shifts)) % nodes, eta)
 
 
 def matched_by_shift(nodes: int, shift: int, start: int) -> IntArray:
@@ -183,9 +186,9 @@ def shift_matching(
 
     Each matched node gives its partner's value the weight eta (n - 1) / n.
     """
-    step = _drawn_shift(nodes, words, shifts)
+    step = _draw_shift(nodes, words, shifts)
     pairs = matched_by_shift(nodes, step, words.below(nodes))
-    return _exchanged(nodes, pairs.T.ravel(), pairs[:, ::-1].T.ravel(), eta)
+    return _equidyn_round(nodes, pairs.T.ravel(), pairs[:, ::-1].T.ravel(), eta)
 
 
 def epidemic(nodes: int, words: Words, peers: int = 1) -> MixingMatrix:
@@ -198,13 +201,13 @@ def epidemic(nodes: int, words: Words, peers: int = 1) -> MixingMatrix:
 
 def epidemic_local(nodes: int, words: Words, peers: int = 1) -> MixingMatrix:
     """Draw a round in which every node sends to `peers` random others, and averages its value with all it receives."""
-    own = np.arange(nodes)
+    all_nodes = np.arange(nodes)
     chosen = np.array([words.permutation(nodes - 1, peers) for _ in range(nodes)])
-    receivers = np.where(chosen >= own[:, None], chosen + 1, chosen)  # skip the sender's own number
-    target = np.concatenate((own, receivers.ravel()))
-    source = np.concatenate((own, np.repeat(own, peers)))
-    whole = np.bincount(target, minlength=nodes)[target]
-    return MixingMatrix.from_quotients(nodes, target, source, 1, whole)
+    receivers = np.where(chosen >= all_nodes[:, None], chosen + 1, chosen)  # skip the sender's own number
+    target = np.concatenate((all_nodes, receivers.ravel()))
+    source = np.concatenate((all_nodes, np.repeat(all_nodes, peers)))
+    denominators = np.bincount(target, minlength=nodes)[target]
+    return MixingMatrix.from_quotients(nodes, target, source, 1, denominators)
 
 
 SAMPLERS: dict[str, Sampler] = {

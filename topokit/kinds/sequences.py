@@ -16,11 +16,11 @@ from topokit.kinds.kind import (
     Encoder,
     Kind,
     Mixing,
+    check_equal_lengths,
     number_content,
-    one_each,
-    probabilities_of,
     round_content,
     rounds_of,
+    validate_probabilities,
 )
 from topokit.kinds.samplers import SAMPLERS
 from topokit.matrix import MatrixLike, MixingMatrix
@@ -113,10 +113,10 @@ class Sampled(Kind):
         mixing: Mixing = "doubly-stochastic",
     ) -> None:
         self.rounds = rounds_of(rounds)
-        self.probabilities = probabilities_of(probabilities)
+        self.probabilities = validate_probabilities(probabilities)
         self.seed = check_seed(seed)
         self.mixing = mixing
-        one_each(rounds=self.rounds, probabilities=self.probabilities)
+        check_equal_lengths(rounds=self.rounds, probabilities=self.probabilities)
         self.nodes = self.rounds[0].nodes
         chances = [Fraction(p) for p in self.probabilities]
         total = sum(chances, Fraction(0))

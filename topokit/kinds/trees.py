@@ -12,7 +12,7 @@ from typing import Any, ClassVar
 import numpy as np
 
 from topokit.errors import ScheduleError
-from topokit.kinds.kind import Encoder, found_value, means_within, round_content, round_of_parts, shortened
+from topokit.kinds.kind import Encoder, found_value, means_within, round_content, round_of_parts, truncate_text
 from topokit.kinds.sequences import Cyclic
 from topokit.matrix import FloatArray
 from topokit.matrix.traffic import MessageList, Traffic
@@ -51,10 +51,10 @@ class Tree:
 
     def __post_init__(self) -> None:
         if not isinstance(self.share, Fraction | int) or not 0 < self.share <= 1:
-            found = shortened(str(self.share))
-            raise ScheduleError(f"the share is {found}; expected an exact fraction above 0 and at most 1")
+            share_text = truncate_text(str(self.share))
+            raise ScheduleError(f"the share is {share_text}; expected an exact fraction above 0 and at most 1")
         object.__setattr__(self, "share", Fraction(self.share))
-        object.__setattr__(self, "parents", _checked_parents(self.parents))
+        object.__setattr__(self, "parents", _validate_parents(self.parents))
         if -1 in self.levels:
             raise ScheduleError(
                 f"the parents of node {self.levels.index(-1)} form a cycle; expected a path to the root"
@@ -94,7 +94,7 @@ class Tree:
         return {parent: tuple(nodes) for parent, nodes in children.items()}
 
 
-def _checked_parents(given: Iterable[int]) -> tuple[int, ...]:
+def _validate_parents(given: Iterable[int]) -> tuple[int, ...]:
     try:
         parents = tuple(map(operator.index, given))
     except TypeError:
@@ -118,7 +118,7 @@ def even_trees(nodes: int) -> tuple[Tree, ...]:
     >>> even_trees(3)[1]
     Tree(share=Fraction(1, 3), parents=(1, -1, 1))
     """
-    _check_size(nodes)
+    _check_node_count(nodes)
     share = Fraction(1, nodes)
     stars = []
     for root in range(nodes):
@@ -133,7 +133,7 @@ def check_trees(trees: Sequence[Tree]) -> int:
     if not trees:
         raise ScheduleError("a schedule of trees needs at least one tree, found none")
     nodes = len(trees[0].parents)
-    _check_size(nodes)
+    _check_node_count(nodes)
     for k, tree in enumerate(trees):
         if len(tree.parents) != nodes:
             raise ScheduleError(
@@ -149,7 +149,7 @@ def check_trees(trees: Sequence[Tree]) -> int:
     return nodes
 
 
-def _check_size(nodes: int) -> None:
+def _check_node_count(nodes: int) -> None:
     if not 1 <= nodes <= MOST_NODES:
         raise ScheduleError(f"a schedule of trees must have 1 to {MOST_NODES} nodes, got {nodes}")
 

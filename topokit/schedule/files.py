@@ -22,7 +22,7 @@ import numpy as np
 from topokit.errors import InputError, ScheduleError, located
 from topokit.kinds import Cyclic, Drawn, Kind, Matchings, Pairwise, Sampled, Teleport, Tree, Trees
 from topokit.kinds.failing import Failing
-from topokit.kinds.kind import FIELDS, round_content, round_definition
+from topokit.kinds.kind import ROUND_FIELD_SERIALIZERS, round_content, round_filter_fields
 from topokit.kinds.link_losses import LinkLosses
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.matrix.null_filter import NullFilter
@@ -185,7 +185,10 @@ def _build_rounds(
                 matrix_in_file = matrix
                 null_filter = NullFilter(entries.filter.shift, Fraction(entries.filter.turn))
                 matrix = MixingMatrix.from_filter(rows, null_filter)
-                if not all(np.array_equal(getattr(matrix_in_file, name), getattr(matrix, name)) for name in FIELDS):
+                if not all(
+                    np.array_equal(getattr(matrix_in_file, name), getattr(matrix, name))
+                    for name in ROUND_FIELD_SERIALIZERS
+                ):
                     raise ScheduleError("its weights do not match the weights that its key 'filter' defines")
             matrices.append(matrix)
     return matrices
@@ -224,7 +227,7 @@ def hash_trace(trace: Trace, mixing: str) -> str:
     target = node_texts(trace.whole.target)
     weights: list[str] = []
     for W in trace.blocks:
-        without_brackets = _to_compact_json(FIELDS["weight"](W, slice(None)))[1:-1]
+        without_brackets = _to_compact_json(ROUND_FIELD_SERIALIZERS["weight"](W, slice(None)))[1:-1]
         weights.extend(map(intern, without_brackets.split(",")))  # few weights are distinct, so they share strings
     weight = _format_trace_arrays(trace, weights, identity_weights)
     fields = {"kind": Cyclic.name, "nodes": trace.nodes, "copies": 1, "mixing": mixing, "rounds": [ARRAY_PLACEHOLDER]}
@@ -256,15 +259,18 @@ def canonical_text(content: ContentGetter) -> Iterator[str]:
     arrays: list[tuple[MixingMatrix, str]] = []
 
     def insert_placeholders(W: MixingMatrix) -> dict[str, Any]:
-        arrays.extend((W, name) for name in sorted(FIELDS))
-        return round_definition(W) | dict.fromkeys(FIELDS, ARRAY_PLACEHOLDER)
+        arrays.extend((W, name) for name in sorted(ROUND_FIELD_SERIALIZERS))
+        return round_filter_fields(W) | dict.fromkeys(ROUND_FIELD_SERIALIZERS, ARRAY_PLACEHOLDER)
 
     *texts, end = _to_compact_json(content(insert_placeholders)).split(_to_compact_json(ARRAY_PLACEHOLDER))
     for text, (W, name) in zip(texts, arrays, strict=False):
         yield f"{text}["
         for low in range(0, W.nonzeros, HASH_CHUNK_ENTRIES):
             separator = "," if low else ""
-            yield separator + _to_compact_json(FIELDS[name](W, slice(low, low + HASH_CHUNK_ENTRIES)))[1:-1]
+            yield (
+                separator
+                + _to_compact_json(ROUND_FIELD_SERIALIZERS[name](W, slice(low, low + HASH_CHUNK_ENTRIES)))[1:-1]
+            )
         yield "]"
     yield end
 

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from topokit.errors import InputError, ScheduleError
-from topokit.kinds.kind import fraction_of_text, number
+from topokit.kinds.kind import number, parse_fraction
 from topokit.schedule import Schedule
 from topokit.topologies import one_peer_exponential
 
@@ -175,7 +175,7 @@ def test_text_that_is_no_schedule(text, words):
 )
 def test_texts_that_are_no_bounded_number(text):
     with pytest.raises(ValueError, match=r"number|zero|Invalid"):
-        fraction_of_text(text)
+        parse_fraction(text)
     with pytest.raises(ScheduleError, match=r"^x is '.*'; expected a number "):
         number(text, "x")
 

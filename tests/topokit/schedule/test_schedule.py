@@ -17,7 +17,7 @@ from topokit.convergence.averaging import prove_exact_averaging
 from topokit.designer import design
 from topokit.errors import InputError, ScheduleError
 from topokit.kinds import Cyclic, Pairwise, Sampled, Teleport
-from topokit.kinds.faults import TOLERANCE, sum_fault, symmetry_fault
+from topokit.kinds.faults import FLOAT_TOLERANCE, sum_fault, symmetry_fault
 from topokit.matrix import MixingMatrix, quotients
 from topokit.matrix.null_filter import NullFilter
 from topokit.schedule import Claims, Place, Schedule, claims
@@ -158,10 +158,10 @@ def test_exact_sums_survive_denominators_beyond_64_bits():
 
 def test_float_sums_get_a_tolerance_per_entry():
     W = np.full((50, 50), 1 / 50)
-    W[3, 7] += 40 * TOLERANCE
+    W[3, 7] += 40 * FLOAT_TOLERANCE
     assert sum_fault(MixingMatrix.from_matrix(W), "row") is None
-    W[3, 7] += 20 * TOLERANCE
-    assert sum_fault(MixingMatrix.from_matrix(W), "row") == (3, pytest.approx(1 + 60 * TOLERANCE, abs=1e-13))
+    W[3, 7] += 20 * FLOAT_TOLERANCE
+    assert sum_fault(MixingMatrix.from_matrix(W), "row") == (3, pytest.approx(1 + 60 * FLOAT_TOLERANCE, abs=1e-13))
 
 
 @settings(max_examples=10, deadline=None)
