@@ -15,7 +15,7 @@ from topokit.network.quantities import parse_size
 from topokit.schedule.arguments import checks_positions
 
 Algorithm = Literal["ring", "tree"]
-SEGMENTS = (1, 4, 16, 64, 256)  # the numbers of segments that are tried for a pipelined tree
+SEGMENT_COUNTS_TO_TRY = (1, 4, 16, 64, 256)  # the numbers of segments that are tried for a pipelined tree
 
 
 @checks_positions
@@ -61,34 +61,34 @@ def allreduce_seconds(
     if algorithm == "ring":
         nodes = np.arange(n)
         return 2 * (n - 1) * message_seconds(network, nodes, (nodes + 1) % n, size / n).seconds
-    return _tree(network, size / segments, segments)
+    return _tree_allreduce_seconds(network, size / segments, segments)
 
 
 def linked_allreduce_seconds(
     network: Network, message_bytes: str | float, algorithm: Algorithm = "ring"
 ) -> float | None:
     """Return `allreduce_seconds` with the best number of segments; None if a necessary link is missing."""
-    tried = SEGMENTS if algorithm == "tree" else (1,)
+    segment_counts = SEGMENT_COUNTS_TO_TRY if algorithm == "tree" else (1,)
     with suppress(LinkError):
-        return min(allreduce_seconds(network, message_bytes, algorithm, segments=pieces) for pieces in tried)
+        return min(allreduce_seconds(network, message_bytes, algorithm, segments=pieces) for pieces in segment_counts)
     return None
 
 
-def _tree(network: Network, size: float, segments: int) -> float:
+def _tree_allreduce_seconds(network: Network, size: float, segments: int) -> float:
     children = np.arange(1, network.nodes)
     # In heap order from 1, the leftmost descendant h levels below a node has 2^h times that node's position.
-    place = np.arange(network.nodes) + 1
-    height = np.floor(np.log2(network.nodes / place)).astype(np.int64)
-    depth = np.floor(np.log2(place)).astype(np.int64)
+    heap_position = np.arange(network.nodes) + 1
+    height = np.floor(np.log2(network.nodes / heap_position)).astype(np.int64)
+    depth = np.floor(np.log2(heap_position)).astype(np.int64)
     total = 0.0
     for upwards in (True, False):
         # On the way up, a node forwards piece s in step s + (its height), as soon as its children have sent that
         # piece. On the way down, the node receives piece s from its parent in step s + (its depth - 1).
-        turn = height[1:] if upwards else depth[1:] - 1
-        last = int(turn.max())
-        busy = Counter((max(0, step - segments + 1), min(step, last)) for step in range(last + segments))
-        for (low, high), steps in busy.items():  # while the pipeline is full, all steps take the same time
-            active = children[(turn >= low) & (turn <= high)]
+        first_step = height[1:] if upwards else depth[1:] - 1
+        last = int(first_step.max())
+        steps_per_range = Counter((max(0, step - segments + 1), min(step, last)) for step in range(last + segments))
+        for (low, high), steps in steps_per_range.items():  # while the pipeline is full, all steps take the same time
+            active = children[(first_step >= low) & (first_step <= high)]
             parents = (active - 1) // 2
             if upwards:
                 cost = message_seconds(network, active, parents, size)

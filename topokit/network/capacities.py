@@ -38,7 +38,7 @@ class Limit(NamedTuple):
     direction: Direction = "both"
 
 
-class _Group(NamedTuple):
+class _LimitGroup(NamedTuple):
     """Rate limits of one kind. In each array of `used`, [i, j] is the limit that a message from i to j uses, or -1."""
 
     limits: list[Limit]
@@ -77,14 +77,14 @@ class Capacities:
         self.limits = [Limit("fabric", (-1,))]
         rates = [np.inf]
         slots = []
-        for group in _groups(network):
+        for group in _limit_groups(network):
             finite = np.flatnonzero(np.isfinite(group.rates))
             # The extra last entry maps the index -1 to "no limit".
-            number = np.zeros(len(group.rates) + 1, dtype=np.int64)
-            number[finite] = len(self.limits) + np.arange(finite.size)
+            limit_index = np.zeros(len(group.rates) + 1, dtype=np.int64)
+            limit_index[finite] = len(self.limits) + np.arange(finite.size)
             self.limits += [group.limits[k] for k in finite]
             rates += [group.rates[k] for k in finite]
-            slots += [np.where(self.linked, number[used], 0) for used in group.used]
+            slots += [np.where(self.linked, limit_index[used], 0) for used in group.used]
         self.byte_seconds: FloatArray = 1 / np.array(rates)
         self.used: IntArray = np.array([slot for slot in slots if slot.any()] or slots[:1])
 
@@ -154,28 +154,30 @@ def _require_connected(network: Network) -> None:
         )
 
 
-def _groups(network: Network) -> Iterator[_Group]:
-    leaves, arrives = np.meshgrid(network.host_of, network.host_of, indexing="ij")
-    yield _Group([Limit("fabric", ())], [network.fabric], [np.where(leaves != arrives, 0, -1)])
-    yield from _ports("uplink", network.sites, network.site_of)
-    yield from _ports("card", network.hosts, network.host_of)
+def _limit_groups(network: Network) -> Iterator[_LimitGroup]:
+    source_host, target_host = np.meshgrid(network.host_of, network.host_of, indexing="ij")
+    yield _LimitGroup([Limit("fabric", ())], [network.fabric], [np.where(source_host != target_host, 0, -1)])
+    yield from _send_receive_limits("uplink", network.sites, network.site_of)
+    yield from _send_receive_limits("card", network.hosts, network.host_of)
     insides = [Limit("inside", (k,)) for k in range(len(network.hosts))]
-    yield _Group(insides, [host.inside for host in network.hosts], [np.where(leaves == arrives, leaves, -1)])
+    yield _LimitGroup(
+        insides, [host.inside for host in network.hosts], [np.where(source_host == target_host, source_host, -1)]
+    )
     pairs = np.argwhere(network.linked)
-    number = np.full(leaves.shape, -1)
-    number[network.linked] = np.arange(len(pairs))
+    link_index = np.full(source_host.shape, -1)
+    link_index[network.linked] = np.arange(len(pairs))
     links = [Limit("link", tuple(pair), "send") for pair in pairs.tolist()]
     # The rates of uplinks are separate limits, but their latency lowers the rate that a link's TCP window allows.
     rates = np.minimum(network.bare_links[0][network.linked], network.window_rate(*pairs.T))
-    yield _Group(links, rates.tolist(), [number])
+    yield _LimitGroup(links, rates.tolist(), [link_index])
 
 
-def _ports(part: Part, places: Sequence[Host | Site], place_of: IntArray) -> Iterator[_Group]:
+def _send_receive_limits(part: Part, places: Sequence[Host | Site], place_of: IntArray) -> Iterator[_LimitGroup]:
     """Yield the send, receive and combined rate limits of the hosts' network cards, or of the sites' uplinks."""
-    leaves, arrives = np.meshgrid(place_of, place_of, indexing="ij")
-    out = np.where(leaves != arrives, leaves, -1)
-    into = np.where(leaves != arrives, arrives, -1)
-    ends: dict[Direction, list[IntArray]] = {"send": [out], "receive": [into], "both": [out, into]}
+    source_place, target_place = np.meshgrid(place_of, place_of, indexing="ij")
+    outgoing = np.where(source_place != target_place, source_place, -1)
+    incoming = np.where(source_place != target_place, target_place, -1)
+    ends: dict[Direction, list[IntArray]] = {"send": [outgoing], "receive": [incoming], "both": [outgoing, incoming]}
     for direction, used in ends.items():
         limits = [Limit(part, (k,), direction) for k in range(len(places))]
-        yield _Group(limits, [getattr(place, direction) for place in places], used)
+        yield _LimitGroup(limits, [getattr(place, direction) for place in places], used)

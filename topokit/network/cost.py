@@ -71,12 +71,12 @@ class BytesPerNode(NamedTuple):
     max: float
 
 
-class _Shared(NamedTuple):
+class _SharedResources(NamedTuple):
     """Shared resources of one kind: the index that each message uses (-1: none), and each resource's rate and name."""
 
     used: IntArray
     rate: FloatArray
-    names: Callable[[int], str]
+    describe: Callable[[int], str]
 
 
 class _ResourceLoad(NamedTuple):
@@ -84,7 +84,7 @@ class _ResourceLoad(NamedTuple):
 
     transfer: FloatArray
     latency: FloatArray
-    names: Callable[[int], str]
+    describe: Callable[[int], str]
 
 
 def message_seconds(network: Network, source: ArrayLike, target: ArrayLike, size: ArrayLike) -> RoundCost:
@@ -113,12 +113,12 @@ def message_seconds(network: Network, source: ArrayLike, target: ArrayLike, size
             f"node {sources[sources == targets][0]} sends a message to itself; the source and target must differ"
         )
     # Messages between the same pair of nodes share a link, so merge them into one larger message.
-    pairs, place, counts = np.unique(sources * network.nodes + targets, return_inverse=True, return_counts=True)
-    total = np.bincount(place, sizes, pairs.size).astype(np.float64)
-    return _cost(network, MessageList(pairs // network.nodes, pairs % network.nodes, total), 1.0, counts)
+    pairs, pair_index, counts = np.unique(sources * network.nodes + targets, return_inverse=True, return_counts=True)
+    total = np.bincount(pair_index, sizes, pairs.size).astype(np.float64)
+    return _phase_cost(network, MessageList(pairs // network.nodes, pairs % network.nodes, total), 1.0, counts)
 
 
-def _cost(network: Network, messages: MessageList, size: float, count: IntArray | None = None) -> RoundCost:
+def _phase_cost(network: Network, messages: MessageList, size: float, count: IntArray | None = None) -> RoundCost:
     """Predict the cost of a round between distinct pairs of nodes.
 
     Each pair sends `count` messages (default: 1), which together hold ``size * messages.vectors`` bytes.
@@ -128,60 +128,72 @@ def _cost(network: Network, messages: MessageList, size: float, count: IntArray 
         return RoundCost(0.0, 0.0, 0.0, 0.0, "nothing", 0.0)
     if count is None:
         count = np.ones_like(source)
-    _check_links(network, source, target)
+    _check_links_exist(network, source, target)
     seconds = -1.0
     transfer = latency = 0.0
     bottleneck = ""
-    for load in _busy(network, messages, size):
+    for load in _resource_loads(network, messages, size):
         k = int((load.transfer + load.latency).argmax())
         total = float(load.transfer[k] + load.latency[k])
         if total > seconds * (1 + 1e-12):  # on a tie, report the first resource as the bottleneck
             seconds = total
             transfer = float(load.transfer[k])
             latency = float(load.latency[k])
-            bottleneck = load.names(k)
+            bottleneck = load.describe(k)
     messages_per_node = np.bincount(np.concatenate((source, target)), np.tile(count, 2))
     overhead = network.overhead * (float(messages_per_node.max()) - 1)
     return RoundCost(seconds + overhead, transfer, latency, overhead, bottleneck, float(count.sum()))
 
 
-def shared_things(network: Network, source: IntArray, target: IntArray) -> Iterator[_Shared]:
+def shared_resources(network: Network, source: IntArray, target: IntArray) -> Iterator[_SharedResources]:
     """Yield each kind of shared resource that the messages use: the fabric, uplinks, network cards, host interiors."""
     hosts = network.hosts
-    leaves, arrives = network.host_of[source], network.host_of[target]
-    between = leaves != arrives
-    if between.any():
-        yield _Shared(np.where(between, 0, -1), np.array([network.fabric]), lambda k: "the fabric between the hosts")
+    source_host, target_host = network.host_of[source], network.host_of[target]
+    crosses_hosts = source_host != target_host
+    if crosses_hosts.any():
+        yield _SharedResources(
+            np.where(crosses_hosts, 0, -1), np.array([network.fabric]), lambda k: "the fabric between the hosts"
+        )
         if network.sites:
-            yield from _ports(network.sites, network.site_of[source], network.site_of[target])
-        yield from _ports(hosts, leaves, arrives)
-    if not between.all():
-        inner = np.where(between, -1, leaves)
-        yield _Shared(inner, np.array([host.inside for host in hosts]), lambda k: f"messages inside {hosts[k].name}")
+            yield from _send_receive_resources(network.sites, network.site_of[source], network.site_of[target])
+        yield from _send_receive_resources(hosts, source_host, target_host)
+    if not crosses_hosts.all():
+        inside_host = np.where(crosses_hosts, -1, source_host)
+        yield _SharedResources(
+            inside_host, np.array([host.inside for host in hosts]), lambda k: f"messages inside {hosts[k].name}"
+        )
 
 
-def _ports(places: Sequence[Host | Site], leaves: IntArray, arrives: IntArray) -> Iterator[_Shared]:
+def _send_receive_resources(
+    places: Sequence[Host | Site], source_place: IntArray, target_place: IntArray
+) -> Iterator[_SharedResources]:
     """Yield the network cards of hosts, or the uplinks of sites."""
-    out, into = (np.where(leaves != arrives, end, -1) for end in (leaves, arrives))
+    outgoing, incoming = (np.where(source_place != target_place, end, -1) for end in (source_place, target_place))
     both = np.array([place.both for place in places])
     if (both < math.inf).any():  # a combined limit counts a message at both its sender and its receiver
-        yield _Shared(np.concatenate((out, into)), both, lambda k: f"what {places[k].name} sends and receives")
-    yield _Shared(out, np.array([place.send for place in places]), lambda k: f"what {places[k].name} sends")
-    yield _Shared(into, np.array([place.receive for place in places]), lambda k: f"what {places[k].name} receives")
+        yield _SharedResources(
+            np.concatenate((outgoing, incoming)), both, lambda k: f"what {places[k].name} sends and receives"
+        )
+    yield _SharedResources(
+        outgoing, np.array([place.send for place in places]), lambda k: f"what {places[k].name} sends"
+    )
+    yield _SharedResources(
+        incoming, np.array([place.receive for place in places]), lambda k: f"what {places[k].name} receives"
+    )
 
 
-def _busy(network: Network, messages: MessageList, size: float) -> Iterator[_ResourceLoad]:
+def _resource_loads(network: Network, messages: MessageList, size: float) -> Iterator[_ResourceLoad]:
     """Yield the load that the messages put on each kind of resource. The links come last."""
     source, target, vectors = messages
     bandwidth, latency = network.link(source, target)
-    for shared in shared_things(network, source, target):
-        times = shared.used.size // max(1, source.size)  # 2 for combined limits, which count each message twice
-        through = shared.used >= 0
-        used = shared.used[through]
-        sizes = np.tile(vectors * size, times)[through]
+    for shared in shared_resources(network, source, target):
+        repeats = shared.used.size // max(1, source.size)  # 2 for combined limits, which count each message twice
+        is_used = shared.used >= 0
+        used = shared.used[is_used]
+        sizes = np.tile(vectors * size, repeats)[is_used]
         delay = np.zeros(shared.rate.size)
-        np.maximum.at(delay, used, np.tile(latency, times)[through])
-        yield _ResourceLoad(np.bincount(used, sizes, shared.rate.size) / shared.rate, delay, shared.names)
+        np.maximum.at(delay, used, np.tile(latency, repeats)[is_used])
+        yield _ResourceLoad(np.bincount(used, sizes, shared.rate.size) / shared.rate, delay, shared.describe)
 
     def link_name(k: int) -> str:
         what = "TCP window" if network.limited_by_window(source[k], target[k]) else "link"
@@ -193,13 +205,13 @@ def _busy(network: Network, messages: MessageList, size: float) -> Iterator[_Res
 def transfer_seconds(network: Network, messages: MessageList, size: float) -> FloatArray:
     """Return for each message the seconds for which the busiest of its resources is busy, without latency."""
     source, target, vectors = messages
-    _check_links(network, source, target)
+    _check_links_exist(network, source, target)
     seconds = vectors * size / network.link(source, target)[0]
-    for shared in shared_things(network, source, target):
+    for shared in shared_resources(network, source, target):
         used = shared.used.reshape(-1, source.size)  # two rows for combined limits
-        through = used >= 0
-        load = np.bincount(used[through], np.broadcast_to(vectors * size, used.shape)[through], shared.rate.size)
-        seconds = np.maximum(seconds, np.where(through, (load / shared.rate)[used], 0.0).max(axis=0))
+        is_used = used >= 0
+        load = np.bincount(used[is_used], np.broadcast_to(vectors * size, used.shape)[is_used], shared.rate.size)
+        seconds = np.maximum(seconds, np.where(is_used, (load / shared.rate)[used], 0.0).max(axis=0))
     return seconds
 
 
@@ -211,7 +223,7 @@ def busy_seconds(network: Network, messages: MessageList, size: float) -> FloatA
     """
     if np.isnan(network.link(messages.source, messages.target)[0]).any():
         return np.array([math.inf])
-    return np.concatenate([load.transfer + load.latency for load in _busy(network, messages, size)])
+    return np.concatenate([load.transfer + load.latency for load in _resource_loads(network, messages, size)])
 
 
 def exchange_seconds(network: Network, message_bytes: float, allowed: BoolArray | None = None) -> FloatArray:
@@ -273,17 +285,17 @@ def round_seconds(
     if isinstance(what, Schedule):
         network = network_of(what, network)
         if isinstance(what.rule, Pairwise):
-            return _event_seconds(what.rule, network, size)
+            return _pairwise_event_cost(what.rule, network, size)
         if isinstance(what.rule, Trees):
             seconds, latency, bottleneck = cost_of_trees(what.rule.trees, Capacities(network), size)
             return RoundCost(seconds, seconds - latency, latency, 0.0, bottleneck, what.rule.messages(0))
     costs = []
     for phases in rounds:  # a round's phases run in sequence, and the longest phase sets the bottleneck
-        phase_costs = [_cost(network, messages, size) for messages in phases]
+        phase_costs = [_phase_cost(network, messages, size) for messages in phases]
         longest = max(phase_costs, key=lambda cost: cost.seconds)
-        costs.append(_sum(phase_costs, longest.bottleneck))
+        costs.append(_sum_costs(phase_costs, longest.bottleneck))
     [(usual_bottleneck, _)] = Counter(cost.bottleneck for cost in costs).most_common(1)
-    return _sum(costs, usual_bottleneck, divisor=len(costs))
+    return _sum_costs(costs, usual_bottleneck, divisor=len(costs))
 
 
 def network_of(schedule: Schedule, network: Network) -> Network:
@@ -302,7 +314,7 @@ def _phases_by_round(what: Schedule | MatrixLike, copies: int) -> tuple[int, Ite
     return W.nodes // copies, [[messages_of_matrix(W, copies)]]
 
 
-def _sum(costs: Sequence[RoundCost], bottleneck: str, divisor: int = 1) -> RoundCost:
+def _sum_costs(costs: Sequence[RoundCost], bottleneck: str, divisor: int = 1) -> RoundCost:
     figures = [(cost.seconds, cost.transfer, cost.latency, cost.overhead, cost.messages) for cost in costs]
     seconds, transfer, latency, overhead, messages = (np.sum(figures, axis=0) / divisor).tolist()
     return RoundCost(seconds, transfer, latency, overhead, bottleneck, messages)
@@ -324,16 +336,16 @@ def least_seconds(network: Network, rounds: list[tuple[MessageList, float]], tra
     connectivity of `traffic`.
     """
     bandwidth, latency = network.link_matrices
-    least = 0.0
+    bound = 0.0
     for messages, share in rounds:
         if messages.source.size and not np.isnan(bandwidth).all():
-            least += share * float(np.nanmin(messages.vectors.max() * size / bandwidth + latency))
+            bound += share * float(np.nanmin(messages.vectors.max() * size / bandwidth + latency))
     if len(network.hosts) > 1:
         gap = max(0.0, float(np.linalg.eigvalsh(np.diag(traffic.sum(axis=1)) - traffic)[1]))
         for host in network.hosts:
             cut = gap * len(host.nodes) * (network.nodes - len(host.nodes)) / network.nodes
-            least = max(least, cut * size / min(host.send + host.receive, host.both))
-    return least
+            bound = max(bound, cut * size / min(host.send + host.receive, host.both))
+    return bound
 
 
 def pair_seconds(network: Network, pairs: IntArray, size: float) -> tuple[FloatArray, FloatArray]:
@@ -343,17 +355,17 @@ def pair_seconds(network: Network, pairs: IntArray, size: float) -> tuple[FloatA
     the latency plus the per-message overhead, both in seconds.
     """
     source, target = pairs.T.ravel(), pairs.T[::-1].ravel()
-    _check_links(network, source, target)
+    _check_links_exist(network, source, target)
     bandwidth, latency = (values.reshape(2, -1) for values in network.link(source, target))
     rate = bandwidth.min(axis=0)
-    for shared in shared_things(network, source, target):
+    for shared in shared_resources(network, source, target):
         used = shared.used.reshape(-1, len(pairs))  # a column for each pair
         messages = (used == used[:, None]).sum(axis=0)  # how many of a pair's messages use the same resource
         rate = np.minimum(rate, np.where(used >= 0, shared.rate[used] / messages, np.inf).min(axis=0))
     return size / rate, latency.max(axis=0) + network.overhead
 
 
-def _event_seconds(rule: Pairwise, network: Network, size: float) -> RoundCost:
+def _pairwise_event_cost(rule: Pairwise, network: Network, size: float) -> RoundCost:
     """Predict the cost of pairwise gossip, where a node does one exchange at a time and disjoint pairs overlap."""
     rates = np.array([float(rate) for rate in rule.rates])
     u, v = rule.edges.T
@@ -367,13 +379,13 @@ def _event_seconds(rule: Pairwise, network: Network, size: float) -> RoundCost:
     total_latency = float(node_delays[node])
     bottleneck = f"the exchanges of node {node}"
     # Skip the links: a link is never busier than the two nodes that it joins.
-    *shared_loads, _ = _busy(network, messages, size)
+    *shared_loads, _ = _resource_loads(network, messages, size)
     for load in shared_loads:
         k = int(load.transfer.argmax())
         if load.transfer[k] > total_seconds * (1 + 1e-12):
             total_seconds = float(load.transfer[k])
             total_latency = 0.0
-            bottleneck = load.names(k)
+            bottleneck = load.describe(k)
     events = float(rates.sum())
     seconds = total_seconds / events
     latency = total_latency / events
@@ -401,7 +413,7 @@ def require_nodes(nodes: int, network: Network) -> None:
         raise InputError(f"the schedule has {nodes} nodes and the network {network.nodes}; expected the same number")
 
 
-def _check_links(network: Network, source: IntArray, target: IntArray) -> None:
+def _check_links_exist(network: Network, source: IntArray, target: IntArray) -> None:
     missing = np.isnan(network.link(source, target)[0])
     if missing.any():
         one, other = (name_of(network, int(ends[missing.argmax()])) for ends in (source, target))

@@ -11,12 +11,12 @@ from typing import Any
 import numpy as np
 
 from topokit.errors import InputError, located
-from topokit.network.columns import FABRIC, HOSTS, LINKS, SITES
-from topokit.network.logs import is_log, read_log
-from topokit.network.measurements import Measurements, node_range
-from topokit.network.parts import WINDOW, End, Host, Link, LinkTable, Site, index_of
+from topokit.network.columns import FABRIC_COLUMNS, HOST_COLUMNS, LINK_COLUMNS, SITE_COLUMNS
+from topokit.network.logs import is_measurement_log, read_log
+from topokit.network.measurements import Measurements, parse_node_range
+from topokit.network.parts import DEFAULT_TCP_WINDOW_BYTES, Host, Link, LinkEnd, LinkTable, Site, group_index_per_node
 from topokit.network.quantities import format_rate, format_seconds, format_size, parse_rate, parse_seconds, parse_window
-from topokit.network.tables import Rows, once, read_tables
+from topokit.network.tables import Rows, read_tables, record_unique_key
 from topokit.system.sizes import LINKS_FILE, PAIRS
 from topokit.text.files import Table, as_text, read_table
 
@@ -27,32 +27,36 @@ def format_tables(
     fabric: float,
     overhead: float,
     links: Sequence[Link],
-    window: float = WINDOW,
+    window: float = DEFAULT_TCP_WINDOW_BYTES,
 ) -> Iterator[list[Sequence[str]]]:
     """Yield the tables of a links file, each with its header."""
 
     def common_cells(place: Host | Site) -> list[str]:
-        return [place.name, _show_nodes(place.nodes), *map(format_rate, (place.send, place.receive, place.both))]
+        return [
+            place.name,
+            _format_node_ranges(place.nodes),
+            *map(format_rate, (place.send, place.receive, place.both)),
+        ]
 
     def link_row(link: Link) -> list[str]:
         ends = ["*" if end is None else str(end) for end in (link.source, link.target)]
         return [*ends, format_rate(link.bandwidth), format_seconds(link.latency)]
 
     host_rows = [[*common_cells(host), format_rate(host.inside)] for host in hosts]
-    yield [HOSTS, *host_rows]
+    yield [HOST_COLUMNS, *host_rows]
     if sites:
         site_rows = [[*common_cells(site), format_seconds(site.latency)] for site in sites]
-        yield [SITES, *site_rows]
+        yield [SITE_COLUMNS, *site_rows]
     fabric_row = [format_rate(fabric), format_seconds(overhead)]
-    if window != WINDOW:
+    if window != DEFAULT_TCP_WINDOW_BYTES:
         fabric_row.append("inf" if math.isinf(window) else format_size(window))
-        yield [FABRIC, fabric_row]
+        yield [FABRIC_COLUMNS, fabric_row]
     elif fabric < math.inf or overhead > 0:
-        yield [FABRIC[:2], fabric_row]
-    yield [LINKS, *map(link_row, links)]
+        yield [FABRIC_COLUMNS[:2], fabric_row]
+    yield [LINK_COLUMNS, *map(link_row, links)]
 
 
-def _show_nodes(nodes: Iterable[int]) -> str:
+def _format_node_ranges(nodes: Iterable[int]) -> str:
     runs: list[list[int]] = []
     for node in sorted(nodes):
         if runs and runs[-1][1] == node - 1:
@@ -74,27 +78,27 @@ def parse_network(
     measurements = Measurements(notes)
     if isinstance(text, bytes):
         text = as_text(text)
-    tables = _read(text, measurements, header)
-    hosts = _hosts(tables["host"])
-    sites = tuple(_site(*row) for row in tables["site"])
-    fabric, overhead, window = _fabric(tables["fabric"])
+    tables = _read_tables_or_log(text, measurements, header)
+    hosts = _parse_host_rows(tables["host"])
+    sites = tuple(_parse_site_row(*row) for row in tables["site"])
+    fabric, overhead, window = _parse_fabric_rows(tables["fabric"])
     measurements.add_ways_back(exact=bool(hosts))
     default_bandwidth = None if bandwidth is None else parse_rate(bandwidth)
     default_latency = None if latency is None else parse_seconds(latency)
     lines = measurements.links(default_bandwidth, default_latency)
-    hosts = hosts or _named_hosts(measurements)
+    hosts = hosts or _hosts_from_link_names(measurements)
     names = {host.name for host in hosts}
-    hosts = hosts or _numbered_hosts(measurements, sites, nodes)
-    host_of = _host_of(hosts, nodes)
+    hosts = hosts or _one_host_per_node(measurements, sites, nodes)
+    host_of = _host_name_by_node(hosts, nodes)
     for k, (line, link) in enumerate(lines):
         with located(f"line {line}"):
-            source, target = (_known(end, len(host_of), names, notes) for end in (link.source, link.target))
+            source, target = (_resolve_link_end(end, len(host_of), names, notes) for end in (link.source, link.target))
         lines[k] = line, replace(link, source=source, target=target)
     _require_all_nodes(host_of)
-    notes += _overridden(lines, host_of)[:1]
+    notes += _notes_on_overridden_links(lines, host_of)[:1]
     links = tuple(link for _, link in lines)
     return {
-        "hosts": _with_cards(hosts, links),
+        "hosts": _fill_missing_host_rates(hosts, links),
         "links": links,
         "fabric": fabric,
         "overhead": overhead,
@@ -104,29 +108,29 @@ def parse_network(
     }
 
 
-def _read(text: str | Table, measurements: Measurements, header: str | None) -> dict[str, Rows]:
+def _read_tables_or_log(text: str | Table, measurements: Measurements, header: str | None) -> dict[str, Rows]:
     if isinstance(text, Table):
         return read_tables(text, measurements, header)
-    if header is not None or not is_log(text):
+    if header is not None or not is_measurement_log(text):
         return read_tables(read_table(text), measurements, header)
     read_log(text, measurements)
     return {"host": [], "site": [], "fabric": []}
 
 
-def _named_hosts(measurements: Measurements) -> list[Host]:
+def _hosts_from_link_names(measurements: Measurements) -> list[Host]:
     """Return one single-node host per name, in file order. Return no hosts if any link uses a node number."""
     ends = [end for pair in measurements.pairs for end in pair if end is not None]
     if not all(map(str.isdecimal, measurements.names)):
         ends = [*measurements.names, *ends]
-    spelled: dict[str, str] = {}
+    first_spellings: dict[str, str] = {}
     for end in ends:
         if isinstance(end, int):
             return []
-        spelled.setdefault(end.casefold(), end)
-    return [Host(name, (k,), math.nan, math.nan) for k, name in enumerate(spelled.values())]
+        first_spellings.setdefault(end.casefold(), end)
+    return [Host(name, (k,), math.nan, math.nan) for k, name in enumerate(first_spellings.values())]
 
 
-def _numbered_hosts(measurements: Measurements, sites: Sequence[Site], nodes: int | None) -> list[Host]:
+def _one_host_per_node(measurements: Measurements, sites: Sequence[Site], nodes: int | None) -> list[Host]:
     """Return one host per node. If `nodes` is None, the highest node number in the file determines the count."""
     if nodes is None:
         numbers = [end for pair in measurements.pairs for end in pair if isinstance(end, int)]
@@ -143,7 +147,7 @@ def _numbered_hosts(measurements: Measurements, sites: Sequence[Site], nodes: in
     return [Host(f"host{k}", (k,), math.nan, math.nan) for k in range(nodes)]
 
 
-def _host_of(hosts: Sequence[Host], nodes: int | None) -> dict[int, str]:
+def _host_name_by_node(hosts: Sequence[Host], nodes: int | None) -> dict[int, str]:
     host_of = {node: host.name for host in hosts for node in host.nodes}
     if nodes is not None and nodes != len(host_of):
         raise InputError(f"the file describes {len(host_of)} nodes; expected {nodes}")
@@ -160,61 +164,68 @@ def _require_all_nodes(host_of: Mapping[int, str]) -> None:
             )
 
 
-def _rate(cells: Mapping[str, str], column: str, default: float = math.inf) -> float:
+def _parse_rate_cell(cells: Mapping[str, str], column: str, default: float = math.inf) -> float:
     if column not in cells:
         return default
     return parse_rate(cells[column], f"the column {column}")
 
 
-def _seconds(cells: Mapping[str, str], column: str) -> float:
+def _parse_seconds_cell(cells: Mapping[str, str], column: str) -> float:
     return parse_seconds(cells.get(column, 0.0), f"the column {column}")
 
 
-def _hosts(rows: Rows) -> list[Host]:
+def _parse_host_rows(rows: Rows) -> list[Host]:
     """Read the table of hosts; missing send and receive rates become NaN."""
     hosts = []
     seen: dict[int | str, int] = {}
     for line, cells in rows:
         with located(f"line {line}"):
-            once(seen, cells["host"], line, f"the host {cells['host']}")
-            nodes = _nodes(cells["nodes"])
+            record_unique_key(seen, cells["host"], line, f"the host {cells['host']}")
+            nodes = _parse_node_ranges(cells["nodes"])
             for node in nodes:
-                once(seen, node, line, f"node {node}")
+                record_unique_key(seen, node, line, f"node {node}")
             host = Host(
                 cells["host"],
                 nodes,
-                send=_rate(cells, "send", math.nan),
-                receive=_rate(cells, "receive", math.nan),
-                both=_rate(cells, "both"),
-                inside=_rate(cells, "inside"),
+                send=_parse_rate_cell(cells, "send", math.nan),
+                receive=_parse_rate_cell(cells, "receive", math.nan),
+                both=_parse_rate_cell(cells, "both"),
+                inside=_parse_rate_cell(cells, "inside"),
             )
             hosts.append(host)
     return hosts
 
 
-def _site(line: int, cells: Mapping[str, str]) -> Site:
+def _parse_site_row(line: int, cells: Mapping[str, str]) -> Site:
     with located(f"line {line}"):
-        send, receive, both = (_rate(cells, column) for column in ("send", "receive", "both"))
-        return Site(cells["site"], _nodes(cells["nodes"]), send, receive, both, _seconds(cells, "latency"))
+        send, receive, both = (_parse_rate_cell(cells, column) for column in ("send", "receive", "both"))
+        return Site(
+            cells["site"],
+            _parse_node_ranges(cells["nodes"]),
+            send,
+            receive,
+            both,
+            _parse_seconds_cell(cells, "latency"),
+        )
 
 
-def _fabric(rows: Rows) -> tuple[float, float, float]:
+def _parse_fabric_rows(rows: Rows) -> tuple[float, float, float]:
     """Return the rate of the fabric, the overhead of a message, and the TCP window."""
     if len(rows) > 1:
         raise InputError(f"line {rows[1][0]}: the fabric already has a row in line {rows[0][0]}; remove one of them")
     line, cells = rows[0] if rows else (0, {})
     with located(f"line {line}"):
-        window = parse_window(cells.get("window", WINDOW), "the column window")
-        return _rate(cells, "fabric"), _seconds(cells, "overhead"), window
+        window = parse_window(cells.get("window", DEFAULT_TCP_WINDOW_BYTES), "the column window")
+        return _parse_rate_cell(cells, "fabric"), _parse_seconds_cell(cells, "overhead"), window
 
 
-def _nodes(text: str) -> tuple[int, ...]:
-    ranges = [node_range(part) for part in text.split()]
+def _parse_node_ranges(text: str) -> tuple[int, ...]:
+    ranges = [parse_node_range(part) for part in text.split()]
     LINKS_FILE.check(sum(map(len, ranges)))
     return tuple(node for nodes in ranges for node in nodes)
 
 
-def _known(end: End, nodes: int, hosts: Collection[str], notes: list[str]) -> End:
+def _resolve_link_end(end: LinkEnd, nodes: int, hosts: Collection[str], notes: list[str]) -> LinkEnd:
     """Check that a link's source or target exists, and return it with the spelling used in the table of hosts."""
     if isinstance(end, int) and end >= nodes:
         raise InputError(f"there is no node {end}; nodes are numbered 0 to {nodes - 1}")
@@ -225,34 +236,36 @@ def _known(end: End, nodes: int, hosts: Collection[str], notes: list[str]) -> En
             f"there is no table of hosts that says which nodes {end} has; add a table with the header 'host,nodes' "
             "and one row per host"
         )
-    alike = [name for name in hosts if name.casefold() == end.casefold()]
-    if len(alike) != 1:
+    matches = [name for name in hosts if name.casefold() == end.casefold()]
+    if len(matches) != 1:
         raise InputError(f"there is no host {end} in the table of hosts; expected a host, the number of a node or '*'")
-    notes.append(f"{end} was read as the host {alike[0]}")
-    return alike[0]
+    notes.append(f"{end} was read as the host {matches[0]}")
+    return matches[0]
 
 
-def _overridden(lines: Sequence[tuple[int, Link]], host_of: Mapping[int, str]) -> list[str]:
+def _notes_on_overridden_links(lines: Sequence[tuple[int, Link]], host_of: Mapping[int, str]) -> list[str]:
     """Return notes on the rows that a later row overrides completely."""
-    later: dict[tuple[End, End], int] = {}
+    later_lines: dict[tuple[LinkEnd, LinkEnd], int] = {}
     notes = []
     for line, link in reversed(lines):
         ends = link.source, link.target
         # The ends that also match each of these: the wildcard, and for a node its host.
         wider = [{end, None, host_of[end] if isinstance(end, int) else None} for end in ends]
-        found = [later[pair] for pair in product(*wider) if pair in later]
-        if found:
-            notes.append(f"line {line} has no effect: line {min(found)} overrides it; put general lines first")
-        later[ends] = line
+        overriding_lines = [later_lines[pair] for pair in product(*wider) if pair in later_lines]
+        if overriding_lines:
+            notes.append(
+                f"line {line} has no effect: line {min(overriding_lines)} overrides it; put general lines first"
+            )
+        later_lines[ends] = line
     return notes[::-1]
 
 
-def _with_cards(hosts: Sequence[Host], links: Sequence[Link]) -> tuple[Host, ...]:
+def _fill_missing_host_rates(hosts: Sequence[Host], links: Sequence[Link]) -> tuple[Host, ...]:
     """Fill in missing send and receive rates with the rate of the host's fastest link to or from another host."""
     if not any(math.isnan(host.send + host.receive) for host in hosts):
         return tuple(hosts)
     table = LinkTable(hosts, links)
-    host_of = index_of(hosts, sum(len(host.nodes) for host in hosts))
+    host_of = group_index_per_node(hosts, sum(len(host.nodes) for host in hosts))
     fastest = np.zeros((2, len(hosts)))
     send, receive = fastest  # views of its rows
     # If every link is a wildcard, all pairs of nodes are equal, so it is enough to look up the links of one node.
@@ -263,10 +276,10 @@ def _with_cards(hosts: Sequence[Host], links: Sequence[Link]) -> tuple[Host, ...
         PAIRS.check(len(host_of))
         sender_hosts = host_of
     for node, host in enumerate(sender_hosts):
-        apart = np.flatnonzero(host_of != host)
-        bandwidth = np.nan_to_num(table.find(np.full(apart.shape, node), apart)[0], posinf=math.inf)
+        remote_nodes = np.flatnonzero(host_of != host)
+        bandwidth = np.nan_to_num(table.find(np.full(remote_nodes.shape, node), remote_nodes)[0], posinf=math.inf)
         send[host] = max(send[host], bandwidth.max(initial=0))
-        np.maximum.at(receive, host_of[apart], bandwidth)
+        np.maximum.at(receive, host_of[remote_nodes], bandwidth)
     if uniform:
         fastest[:] = fastest.max()
     fastest[fastest == 0] = math.inf

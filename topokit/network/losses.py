@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from topokit.readers.rate_matrices import RateMatrix
     from topokit.readers.rates import Measured
 
-WHAT = "loss rates"
-PLAIN = ["source", "target", "loss"]
+RATES_DESCRIPTION = "loss rates"
+DEFAULT_COLUMNS = ["source", "target", "loss"]
 MEASURED = "its links fail at the measured rates; pass --link-failures 0 for reliable links"
 
 
@@ -45,7 +45,7 @@ class LossTable:
     def of_nodes(self, names: NodeNames, links: ArrayLike = ()) -> LinkLosses:
         """Match the rates with the nodes. The known `links`, shape (m, 2), can show that a matrix has another order."""
         if self.matrix is not None:
-            return _of_matrix(self.matrix, names, links)
+            return _losses_from_matrix(self.matrix, names, links)
         end_names = (name for source, target, _ in self.rows for name in (source, target))
         ends = np.reshape(names.find(end_names, self.origin), (-1, 2))
         remain = (ends >= 0).all(axis=1)
@@ -73,11 +73,11 @@ def as_link_failures(what: LinkFailuresLike, names: NodeNames, links: ArrayLike 
         return check_probability(what, "link")
     if isinstance(what, str | os.PathLike):
         what = read_losses(what)
-    elif is_frame(what) and not (names.has_names and _is_plain_matrix(what)):
-        what = _of_frame(what)
+    elif is_frame(what) and not (names.has_names and _is_unlabelled_square_frame(what)):
+        what = _table_from_frame(what)
     if isinstance(what, LossTable):
         return what.of_nodes(names, links)
-    return _of_matrix(what, names, links)
+    return _losses_from_matrix(what, names, links)
 
 
 def measured_losses(what: object) -> LossTable | None:
@@ -112,20 +112,20 @@ def read_losses(path: str | os.PathLike[str] | Frame | ArrayLike, header: str | 
     """Read a matrix or a table of rates, whose roles `header` may give. An array needs it, unlike a file or a frame."""
     if not isinstance(path, str | os.PathLike):
         if header and readers.rate_matrices.is_matrix_header(header):
-            return _of_cells("the matrix of rates", readers.rate_matrices.read_rate_matrix(path, header))
+            return _table_from_rate_matrix("the matrix of rates", readers.rate_matrices.read_rate_matrix(path, header))
         if not is_frame(path):
             raise InputError(f"the header of a matrix of rates must be 'delivery' or 'loss', got {header!r}")
-        return _of_frame(path, header)
+        return _table_from_frame(path, header)
     data = readers.matrix_files.unpacked(read_bytes(Path(path)))
     origin = os.fspath(path)
     suffix = readers.matrix_files.suffix_of(origin)
     with located(origin):
         if header and readers.rate_matrices.is_matrix_header(header):
-            return _of_cells(origin, readers.rate_matrices.read_rate_matrix(data, header, suffix))
+            return _table_from_rate_matrix(origin, readers.rate_matrices.read_rate_matrix(data, header, suffix))
         if suffix not in readers.matrix_files.BINARY:
             table = readers.matrix_files.table_of(as_text(data))
             if header is not None or not readers.edge_tables.is_matrix(table):
-                return _of_table(origin, table, header)
+                return _parse_loss_table(origin, table, header)
         (matrix, *others), names, notes = readers.matrix_files.read_matrices(data, suffix)
         if others:
             raise InputError(f"expected one matrix of loss rates, got {len(others) + 1}")
@@ -137,21 +137,21 @@ def read_losses(path: str | os.PathLike[str] | Frame | ArrayLike, header: str | 
         return LossTable(origin, rows, all_notes)
 
 
-def _of_cells(origin: str, found: RateMatrix) -> LossTable:
-    table = _of_directions(origin, readers.rates.measured(found.cells, [], is_given=True), [])
-    if not isinstance(found.nodes, range):
+def _table_from_rate_matrix(origin: str, rate_matrix: RateMatrix) -> LossTable:
+    table = _combine_directions(origin, readers.rates.measured(rate_matrix.cells, [], is_given=True), [])
+    if not isinstance(rate_matrix.nodes, range):
         return table
-    matrix = np.full((len(found.nodes),) * 2, np.nan)
+    matrix = np.full((len(rate_matrix.nodes),) * 2, np.nan)
     for u, v, loss in table.rows:
         matrix[u, v] = loss
     return LossTable(origin, notes=table.notes, matrix=matrix)
 
 
-def _is_plain_matrix(frame: Any) -> bool:
+def _is_unlabelled_square_frame(frame: Any) -> bool:
     return frame.shape[0] == frame.shape[1] and is_numbered(frame.index) and is_numbered(frame.columns)
 
 
-def _of_matrix(what: Any, names: NodeNames, links: ArrayLike) -> LinkLosses:
+def _losses_from_matrix(what: Any, names: NodeNames, links: ArrayLike) -> LinkLosses:
     nodes = names.nodes
     expected = f"a matrix of loss rates must be a dense array of {nodes} x {nodes} numbers"
     try:
@@ -163,38 +163,38 @@ def _of_matrix(what: Any, names: NodeNames, links: ArrayLike) -> LinkLosses:
     is_square = matrix.ndim == 2 and matrix.shape[0] == matrix.shape[1]
     if is_square and names.were_numbered(len(matrix)) and not names.listing:
         rows = ((u, v, rate) for (u, v), rate in np.ndenumerate(matrix) if not np.isnan(rate))
-        return LossTable(WHAT, tuple(rows)).of_nodes(names)
+        return LossTable(RATES_DESCRIPTION, tuple(rows)).of_nodes(names)
     if matrix.shape != (nodes, nodes):
         raise InputError(f"{expected}, got the shape {matrix.shape}")
     if len(names.listing) == nodes:
-        _require_one_order(np.nan_to_num(matrix), names, np.reshape(links, (-1, 2)).astype(np.int64))
-    warn_of(names.match(None, WHAT).note)
+        _refuse_ambiguous_node_order(np.nan_to_num(matrix), names, np.reshape(links, (-1, 2)).astype(np.int64))
+    warn_of(names.match(None, RATES_DESCRIPTION).note)
     source, target = np.nonzero(~np.isnan(matrix))
     return LinkLosses(nodes, source, target, matrix[source, target], names.labels)
 
 
-def _require_one_order(matrix: FloatArray, names: NodeNames, links: IntArray) -> None:
+def _refuse_ambiguous_node_order(matrix: FloatArray, names: NodeNames, links: IntArray) -> None:
     """Refuse a matrix that would give the links other rates in the order of the user's graph, and fits that order."""
-    place = np.argsort(names.find(names.listing, WHAT))
+    place = np.argsort(names.find(names.listing, RATES_DESCRIPTION))
     as_listed = matrix[np.ix_(place, place)]
     is_link = np.eye(names.nodes, dtype=bool)
     is_link[links[:, 0], links[:, 1]] = is_link[links[:, 1], links[:, 0]] = True
     if not as_listed[~is_link].any() and not np.array_equal(as_listed, matrix):
         raise InputError(
-            f"{WHAT}: the matrix may have the graph's own order of the nodes ({listed(names.listing, most=4)}) or the "
+            f"{RATES_DESCRIPTION}: the matrix may have the graph's own order of the nodes ({listed(names.listing, most=4)}) or the "
             "sorted one; pass networkx.to_pandas_adjacency(graph, weight='loss'), or for the sorted order, "
             "pandas.DataFrame(matrix, sorted(graph), sorted(graph))"
         )
 
 
-def _of_frame(frame: Any, header: str | None = None) -> LossTable:
+def _table_from_frame(frame: Any, header: str | None = None) -> LossTable:
     origin = "the frame of loss rates"
     with located(origin):
         if header or not has_same_names(frame):
             table = table_of_frame(frame)
             if is_numbered(frame.columns):  # the numbers of the columns are no header
                 table = table._replace(rows=table.rows[1:], header_rows=0)
-            return _of_table(origin, table, header)
+            return _parse_loss_table(origin, table, header)
         rated = []
         for v in frame:
             for u, cell in frame[v].dropna().items():
@@ -204,36 +204,36 @@ def _of_frame(frame: Any, header: str | None = None) -> LossTable:
         return LossTable(origin, tuple((row.source, row.target, float(1 - row.delivery)) for row in rows))
 
 
-def _of_table(origin: str, table: Table, header: str | None) -> LossTable:
-    rows, columns = _columns(table, header)
+def _parse_loss_table(origin: str, table: Table, header: str | None) -> LossTable:
+    rows, columns = _find_rows_and_columns(table, header)
     source, target = (next(each.cells for each in columns if each.role == role) for role in ("source", "target"))
     rates = [column for column in columns if column.role in RATES]
     pairs = enumerate(zip(map(spelled, source), map(spelled, target), strict=True))
     # Self-loops are left out.
     cells = [readers.rates.Rated(u, v, rates, k, f"line {rows[k][0]}") for k, (u, v) in pairs if not u or u != v]
-    is_plain = [column.heading.lower() for column in columns] == PLAIN
+    is_plain = [column.heading.lower() for column in columns] == DEFAULT_COLUMNS
     notes = list(table.notes)
     notes.append("" if is_plain else summary(columns))  # empty notes are dropped later
     may_repeat = bool(header) and any(column.role == IGNORED for column in columns)
     with readers.table_extras.explained(table.rows, readers.table_extras.units_row, readers.table_extras.totals_row):
-        found = readers.rates.measured(cells, notes, is_given=bool(header), may_repeat=may_repeat)
-        return _of_directions(origin, found, notes)
+        measurements = readers.rates.measured(cells, notes, is_given=bool(header), may_repeat=may_repeat)
+        return _combine_directions(origin, measurements, notes)
 
 
-def _of_directions(origin: str, found: list[Measured], notes: list[str]) -> LossTable:
-    is_repeated = readers.rates.repeats_losses(found)  # the rows are then links, so one is enough
-    losses, left_out = readers.rates.link_losses(found, one_way=is_repeated)
+def _combine_directions(origin: str, measurements: list[Measured], notes: list[str]) -> LossTable:
+    is_repeated = readers.rates.repeats_losses(measurements)  # the rows are then links, so one is enough
+    losses, left_out = readers.rates.link_losses(measurements, one_way=is_repeated)
     notes = [*notes, readers.rates.ONE_RATE if is_repeated else left_out]
     return LossTable(origin, tuple((u, v, loss) for (u, v), loss in losses.items()), tuple(filter(None, notes)))
 
 
-def _with_header(columns: list[Column], header: str) -> list[Column]:
+def _assign_header_roles(columns: list[Column], header: str) -> list[Column]:
     """Give the columns their roles. The header may also describe the table as a graph, whose weights are ignored."""
     named = with_roles(columns, header, (*LOSSES, "weight"))
     return [column._replace(role=IGNORED) if column.role == "weight" else column for column in named]
 
 
-def _columns(table: Table, header: str | None) -> tuple[list[Row], list[Column]]:
+def _find_rows_and_columns(table: Table, header: str | None) -> tuple[list[Row], list[Column]]:
     """Return the rows below the header, and the columns with their roles."""
     first = 0
     named: Sequence[Column] = []
@@ -248,13 +248,13 @@ def _columns(table: Table, header: str | None) -> tuple[list[Row], list[Column]]
         if column.role in ("source", "target"):
             columns[k] = column
     columns = filled(columns, rows)
-    if header is not None or (not first and len(columns) == len(PLAIN)):
-        columns = _with_header(columns, header or ",".join(PLAIN))
+    if header is not None or (not first and len(columns) == len(DEFAULT_COLUMNS)):
+        columns = _assign_header_roles(columns, header or ",".join(DEFAULT_COLUMNS))
     elif first and len(columns) > len(headings):  # as with decimal commas without quotes
         line, cells = next(row for row in rows if len(row[1]) > len(headings))
         raise InputError(f"line {line} has {len(cells)} cells, but the header has {len(headings)}")
     roles = {"loss" if column.role in RATES else column.role for column in columns}
-    if missing := [role for role in PLAIN if role not in roles]:
+    if missing := [role for role in DEFAULT_COLUMNS if role not in roles]:
         raise InputError(
             f"no column has the role {missing[0]}; name the columns source, target, and loss or delivery, or pass one "
             "role for each column in --header, with - for unused ones; the loss is the share of messages that do not "

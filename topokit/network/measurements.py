@@ -9,16 +9,16 @@ from statistics import median
 import networkx as nx
 
 from topokit.errors import InputError, count
-from topokit.network.columns import LINKS
-from topokit.network.parts import End, Link
+from topokit.network.columns import LINK_COLUMNS
+from topokit.network.parts import Link, LinkEnd
 from topokit.system.sizes import LINKS_FILE
 
-Pair = tuple[End, End]
+Pair = tuple[LinkEnd, LinkEnd]
 MIRRORED = "each pair is listed once: its values are used in both directions"
 
 
 @dataclass
-class Measured:
+class PairMeasurements:
     """The measurements from one source to one target: bandwidths in bytes per second, one-way latencies in seconds."""
 
     line: int  # the line in the file where this pair first appears
@@ -31,18 +31,18 @@ class Measurements:
     """All link measurements that were read from a file, in file order."""
 
     notes: list[str]
-    pairs: dict[Pair, Measured] = field(default_factory=dict)
+    pairs: dict[Pair, PairMeasurements] = field(default_factory=dict)
     names: list[str] = field(default_factory=list)  # the host names in column order, if the file has a matrix
     header: int | None = None  # the line number of the link table's header
 
-    def of(self, source: str, target: str, line: int) -> Measured:
+    def of(self, source: str, target: str, line: int) -> PairMeasurements:
         """Return the record of measurements from `source` to `target`, creating it if necessary.
 
         A pair whose record stays empty gets no link.
         """
-        return self.pairs.setdefault((read_end(source), read_end(target)), Measured(line))
+        return self.pairs.setdefault((parse_link_end(source), parse_link_end(target)), PairMeasurements(line))
 
-    def add_round_trip(self, measured: Measured, seconds: float) -> None:
+    def add_round_trip(self, measured: PairMeasurements, seconds: float) -> None:
         """Record half of a round-trip time as a one-way latency in `measured`."""
         measured.latencies.append(seconds / 2)
         note = "one-way latencies were set to half the round-trip times"
@@ -57,9 +57,9 @@ class Measurements:
         self._require_rows()
         has_bandwidths = any(measured.bandwidths for measured in self.pairs.values())
         has_latencies = any(measured.latencies for measured in self.pairs.values())
-        _check_defaults(has_bandwidths, has_latencies, bandwidth, latency)
+        _check_default_values(has_bandwidths, has_latencies, bandwidth, latency)
         links = []
-        linked = dict.fromkeys(self._linked())
+        linked = dict.fromkeys(self._linked_pairs())
         for pair in linked:
             measured = self.pairs[pair]
             rate = bandwidth
@@ -67,7 +67,7 @@ class Measurements:
                 rate = median(measured.bandwidths)
             delay = latency
             if delay is None:
-                delay = median(self._latencies(pair) or [0.0])
+                delay = median(self._latencies_or_reverse(pair) or [0.0])
             links.append((measured.line, Link(*pair, rate, delay)))
         failed = [pair for pair in self.pairs if pair not in linked]
         self._refuse_hidden_failures(failed, list(linked))
@@ -77,7 +77,7 @@ class Measurements:
             else:
                 advice = "pass --latency or add a latency column"
             self.notes.append(f"latencies are assumed to be 0; to set them, {advice}")
-        self._note_gaps(failed, list(linked) if has_latencies else [])
+        self._note_missing_and_repeated(failed, list(linked) if has_latencies else [])
         return links
 
     def add_ways_back(self, *, exact: bool) -> None:
@@ -91,13 +91,13 @@ class Measurements:
             If true, never add reverse links. This applies to files with a table of hosts, such as those that
             `Network.save` writes.
         """
-        listed = [pair for pair in self._linked() if pair[0] != pair[1]]
+        listed = [pair for pair in self._linked_pairs() if pair[0] != pair[1]]
         failed = [pair for pair, measured in self.pairs.items() if not measured.bandwidths and not measured.latencies]
         if not listed or any(None in pair for pair in self.pairs):
             return
         # Host names are compared case-insensitively.
-        graph = nx.DiGraph([_folded(pair) for pair in listed])
-        if any(graph.has_edge(*_folded(pair)[::-1]) for pair in listed + failed):
+        graph = nx.DiGraph([_casefold_pair(pair) for pair in listed])
+        if any(graph.has_edge(*_casefold_pair(pair)[::-1]) for pair in listed + failed):
             return
         if exact or nx.is_strongly_connected(graph):
             self.notes.append(
@@ -106,24 +106,24 @@ class Measurements:
             return
         self.notes.append(MIRRORED)
         for pair in listed:
-            there = self.pairs[pair]
-            back = self.pairs.setdefault(pair[::-1], Measured(there.line))
-            back.bandwidths = there.bandwidths
-            back.latencies = back.latencies or there.latencies
+            forward = self.pairs[pair]
+            reverse = self.pairs.setdefault(pair[::-1], PairMeasurements(forward.line))
+            reverse.bandwidths = forward.bandwidths
+            reverse.latencies = reverse.latencies or forward.latencies
 
-    def _linked(self) -> list[Pair]:
+    def _linked_pairs(self) -> list[Pair]:
         """Return the pairs that have a bandwidth; in a file without bandwidths, the pairs that have a latency."""
         with_bandwidth = [pair for pair, measured in self.pairs.items() if measured.bandwidths]
         return with_bandwidth or [pair for pair, measured in self.pairs.items() if measured.latencies]
 
     def _refuse_hidden_failures(self, failed: Sequence[Pair], linked: Sequence[Pair]) -> None:
         """Raise `InputError` if a pair's measurement failed, but a row with ``*`` would still give it a link."""
-        general = {pair for pair in linked if None in pair}
+        wildcard_pairs = {pair for pair in linked if None in pair}
         for source, target in failed:
             for wider in ((source, None), (None, target), (None, None)):
-                if wider in general and (source != target or source is None):
+                if wider in wildcard_pairs and (source != target or source is None):
                     raise InputError(
-                        f"line {self.pairs[source, target].line}: the link {_shown((source, target))} has no "
+                        f"line {self.pairs[source, target].line}: the link {_format_pair((source, target))} has no "
                         f"bandwidth, but line {self.pairs[wider].line} gives it one through the wildcard '*'; write "
                         "the link's bandwidth, or replace the wildcard by a list of the links that exist"
                     )
@@ -132,29 +132,35 @@ class Measurements:
         if self.pairs:
             return
         if self.header is None:
-            raise InputError(f"the file has no table of links; expected a line {','.join(LINKS)} and rows below it")
+            raise InputError(
+                f"the file has no table of links; expected a line {','.join(LINK_COLUMNS)} and rows below it"
+            )
         raise InputError(f"line {self.header}: the table of links is empty; expected rows such as '*,*,1Gbit/s,50us'")
 
-    def _latencies(self, pair: Pair) -> list[float]:
+    def _latencies_or_reverse(self, pair: Pair) -> list[float]:
         """Return the latencies of a pair or, if it has none, those of the reverse direction."""
-        back = self.pairs.get(pair[::-1], Measured(0))
+        back = self.pairs.get(pair[::-1], PairMeasurements(0))
         return self.pairs[pair].latencies or back.latencies
 
-    def _note_gaps(self, failed: Sequence[Pair], timed: Sequence[Pair]) -> None:
+    def _note_missing_and_repeated(self, failed: Sequence[Pair], timed: Sequence[Pair]) -> None:
         if failed:
-            first = f"{_shown(failed[0])} in line {self.pairs[failed[0]].line}"
+            first = f"{_format_pair(failed[0])} in line {self.pairs[failed[0]].line}"
             self.notes.append(f"{count(len(failed), 'pair')} without a measurement skipped, the first {first}")
-        untimed = [pair for pair in timed if not self._latencies(pair)]
+        untimed = [pair for pair in timed if not self._latencies_or_reverse(pair)]
         if untimed:
             self.notes.append(
-                f"{count(len(untimed), 'latency value')} missing and set to 0, the first {_shown(untimed[0])}"
+                f"{count(len(untimed), 'latency value')} missing and set to 0, the first {_format_pair(untimed[0])}"
             )
         repeated = [pair for pair, each in self.pairs.items() if max(len(each.bandwidths), len(each.latencies)) > 1]
         if repeated:
-            self.notes.append(f"repeated measurements are replaced by their median, for example {_shown(repeated[0])}")
+            self.notes.append(
+                f"repeated measurements are replaced by their median, for example {_format_pair(repeated[0])}"
+            )
 
 
-def _check_defaults(has_bandwidths: bool, has_latencies: bool, bandwidth: float | None, latency: float | None) -> None:
+def _check_default_values(
+    has_bandwidths: bool, has_latencies: bool, bandwidth: float | None, latency: float | None
+) -> None:
     if not has_bandwidths and not has_latencies:
         raise InputError("no link has a measurement; expected bandwidths such as 1Gbit/s, or latencies such as 50us")
     if not has_bandwidths and bandwidth is None:
@@ -168,25 +174,25 @@ def _check_defaults(has_bandwidths: bool, has_latencies: bool, bandwidth: float 
         raise InputError("the file already has latencies: remove --latency")
 
 
-def _folded(pair: Pair) -> tuple[str, str]:
+def _casefold_pair(pair: Pair) -> tuple[str, str]:
     return str(pair[0]).casefold(), str(pair[1]).casefold()
 
 
-def _shown(pair: Pair) -> str:
+def _format_pair(pair: Pair) -> str:
     source, target = ("*" if end is None else end for end in pair)
     return f"from {source} to {target}"
 
 
-def read_end(text: str) -> End:
+def parse_link_end(text: str) -> LinkEnd:
     """Parse the source or target of a link: a node number, a host name, or ``*`` (returned as None)."""
     if text == "*":
         return None
     if text.isdecimal():
-        return node_range(text)[0]
+        return parse_node_range(text)[0]
     return text
 
 
-def node_range(text: str) -> range:
+def parse_node_range(text: str) -> range:
     """Read the number of a node, or a range such as ``0-3``."""
     first, dash, last = text.partition("-")
     if not dash:

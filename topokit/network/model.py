@@ -15,7 +15,16 @@ from numpy.typing import ArrayLike
 from topokit.errors import InputError, located
 from topokit.matrix import BoolArray, FloatArray, IntArray
 from topokit.network.files import format_tables, parse_network
-from topokit.network.parts import RESERVED, WINDOW, Duplex, Host, Link, LinkTable, Site, index_of
+from topokit.network.parts import (
+    DEFAULT_TCP_WINDOW_BYTES,
+    RESERVED,
+    Duplex,
+    Host,
+    Link,
+    LinkTable,
+    Site,
+    group_index_per_node,
+)
 from topokit.network.quantities import parse_rate, parse_seconds
 from topokit.system.integers import takes_numpy
 from topokit.system.sizes import NETWORK
@@ -66,7 +75,7 @@ class Network:
     overhead: float = 0.0
     notes: tuple[str, ...] = field(default=(), repr=False, compare=False)
     sites: tuple[Site, ...] = ()
-    window: float = WINDOW
+    window: float = DEFAULT_TCP_WINDOW_BYTES
 
     def __post_init__(self) -> None:
         _check_hosts(self.hosts)
@@ -219,12 +228,12 @@ class Network:
     @cached_property
     def host_of(self) -> IntArray:
         """Index of the host of each node, shape (n,)."""
-        return index_of(self.hosts, self.nodes)
+        return group_index_per_node(self.hosts, self.nodes)
 
     @cached_property
     def site_of(self) -> IntArray:
         """Index of the site of each node, -1 outside all sites, shape (n,)."""
-        return index_of(self.sites, self.nodes)
+        return group_index_per_node(self.sites, self.nodes)
 
     @cached_property
     def _table(self) -> LinkTable:
@@ -240,7 +249,7 @@ class Network:
         >>> Network.uniform(2, "5Gbit/s", "100ms").link([0], [1])  # 4 MiB per round trip of 200 ms
         (array([20971520.]), array([0.1]))
         """
-        bandwidth, latency, window_rate = self._connection(source, target)
+        bandwidth, latency, window_rate = self._connection_limits(source, target)
         return np.minimum(bandwidth, window_rate), latency
 
     def bare_link(self, source: ArrayLike, target: ArrayLike) -> tuple[FloatArray, FloatArray]:
@@ -249,18 +258,18 @@ class Network:
 
     def window_rate(self, source: ArrayLike, target: ArrayLike) -> FloatArray:
         """Return the bytes per second that the TCP window allows between pairs of nodes; infinite inside a host."""
-        return self._connection(source, target)[2]
+        return self._connection_limits(source, target)[2]
 
     def limited_by_window(self, source: ArrayLike, target: ArrayLike) -> BoolArray:
         """Return, for each pair of nodes, whether the TCP window limits a connection to less than the link's rate."""
-        bandwidth, _, window_rate = self._connection(source, target)
+        bandwidth, _, window_rate = self._connection_limits(source, target)
         return window_rate < bandwidth
 
-    def _connection(self, source: ArrayLike, target: ArrayLike) -> tuple[FloatArray, FloatArray, FloatArray]:
+    def _connection_limits(self, source: ArrayLike, target: ArrayLike) -> tuple[FloatArray, FloatArray, FloatArray]:
         """Return the bandwidth and the latency of each path, and the rate that the TCP window allows on it."""
         source, target = np.asarray(source, dtype=np.int64), np.asarray(target, dtype=np.int64)
-        bandwidth, latency = self._path(source, target)
-        back = self._path(target, source)[1]
+        bandwidth, latency = self._link_with_uplinks(source, target)
+        back = self._link_with_uplinks(target, source)[1]
         round_trip = latency + np.where(np.isnan(back), latency, back)
         limited = (round_trip > 0) & (self.host_of[source] != self.host_of[target])
         rate = np.full(round_trip.shape, math.inf)
@@ -268,7 +277,7 @@ class Network:
             np.divide(self.window, round_trip, out=rate, where=limited)
         return bandwidth, latency, rate
 
-    def _path(self, source: IntArray, target: IntArray) -> tuple[FloatArray, FloatArray]:
+    def _link_with_uplinks(self, source: IntArray, target: IntArray) -> tuple[FloatArray, FloatArray]:
         """Return the bandwidth and the latency of links with their uplinks, without the TCP window."""
         bandwidth, latency = self._table.find(source, target)
         if self.sites:
@@ -299,8 +308,8 @@ class Network:
     @property
     def linked(self) -> BoolArray:
         """Whether each pair of nodes is linked in both directions, shape (n, n)."""
-        there = ~np.isnan(self.link_matrices[0])
-        return there & there.T
+        has_link = ~np.isnan(self.link_matrices[0])
+        return has_link & has_link.T
 
 
 def _check_rate(rate: float, what: str) -> None:
@@ -316,22 +325,22 @@ def _check_seconds(seconds: float, what: str) -> None:
 def _check_sites(sites: Sequence[Site], nodes: int) -> None:
     if not sites:
         return
-    free = set(range(nodes))
+    unassigned = set(range(nodes))
     for site in sites:
         _check_name(site.name, "site")
         _check_rate(min(site.send, site.receive, site.both), f"a rate of site {site.name}")
         _check_seconds(site.latency, f"the latency of site {site.name}")
-        if wrong := set(site.nodes) - free:
+        if invalid_nodes := set(site.nodes) - unassigned:
             raise InputError(
-                f"site {site.name} has node {min(wrong)}, which does not exist or is already in another site; nodes "
+                f"site {site.name} has node {min(invalid_nodes)}, which does not exist or is already in another site; nodes "
                 f"are numbered 0 to {nodes - 1}, and a node can be in only one site"
             )
-        free -= set(site.nodes)
+        unassigned -= set(site.nodes)
 
 
 def _check_name(name: str, what: str) -> None:
-    plain = name.strip() == name and name.isprintable() and not set(name) & set(',"*#')
-    if not name or not plain or name.isdecimal() or name in RESERVED:
+    is_clean = name.strip() == name and name.isprintable() and not set(name) & set(',"*#')
+    if not name or not is_clean or name.isdecimal() or name in RESERVED:
         raise InputError(
             f"a {what} is called {name!r}; expected a name that is neither a number nor a column header (host, fabric, "
             'from), is printable, and has no surrounding spaces and none of the characters , " * #'

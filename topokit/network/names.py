@@ -8,11 +8,11 @@ from dataclasses import replace
 
 from topokit.errors import InputError, count, warn_of
 from topokit.network.model import Network
-from topokit.network.parts import End
+from topokit.network.parts import LinkEnd
 from topokit.node_names import NodeNames
 
-HOSTS = "the network's hosts"
-SHOWN = 4  # the most host names that an error message lists
+HOSTS_DESCRIPTION = "the network's hosts"
+MAX_LISTED_HOSTS = 4  # the most host names that an error message lists
 
 
 def network_by_name(network: Network, names: NodeNames) -> Network:
@@ -38,7 +38,7 @@ def hosts_of_nodes(network: Network, names: NodeNames) -> list[int]:
     numbers = list(range(network.nodes))
     if any(isinstance(end, int) for end in ends) and all(map(str.isdecimal, names.spellings[0])):
         # The file may list only some nodes, so its numbers cannot be positions.
-        node_of_number = replace(names, removed=()).find(numbers, HOSTS)
+        node_of_number = replace(names, removed=()).find(numbers, HOSTS_DESCRIPTION)
         return sorted(numbers, key=node_of_number.__getitem__)
     hosts = []
     if not are_unnamed(network):
@@ -49,7 +49,7 @@ def hosts_of_nodes(network: Network, names: NodeNames) -> list[int]:
         if len(network.hosts) != network.nodes:  # nodes that share a host have no names
             hosts = []
     # A links file numbers its hosts itself, so the numbers in their names contradict nothing.
-    rows, note = replace(names, is_given=False).match(hosts or numbers, HOSTS)
+    rows, note = replace(names, is_given=False).match(hosts or numbers, HOSTS_DESCRIPTION)
     warn_of(note)
     return rows
 
@@ -73,8 +73,8 @@ def without_hosts(network: Network, hosts: Collection[str]) -> Network:
     ['host0', 'host2']
     """
     names = [host.name for host in network.hosts]
-    if strange := [name for name in hosts if name not in names]:
-        raise InputError(f"there is no host {strange[0]} in the network; its hosts are {_shown(names)}")
+    if unknown := [name for name in hosts if name not in names]:
+        raise InputError(f"there is no host {unknown[0]} in the network; its hosts are {_format_host_list(names)}")
     order = [node for node in range(network.nodes) if names[network.host_of[node]] not in hosts]
     if len(order) < 2:
         raise InputError(f"without {', '.join(hosts)} the network has {count(len(order), 'node')}; leave at least 2")
@@ -94,21 +94,23 @@ def without_removed(network: Network, removed: Collection[int | str]) -> Network
 
 def of_nodes(network: Network, order: Sequence[int]) -> Network:
     """Return the subnetwork of the nodes in `order`. Node ``order[k]`` becomes node k."""
-    new = {old: k for k, old in enumerate(order)}
+    new_index = {old: k for k, old in enumerate(order)}
 
     def renumber(nodes: Sequence[int]) -> tuple[int, ...]:
-        return tuple(sorted(new[k] for k in nodes if k in new))
+        return tuple(sorted(new_index[k] for k in nodes if k in new_index))
 
     hosts = [replace(host, nodes=renumber(host.nodes)) for host in network.hosts]
-    left = sorted((host for host in hosts if host.nodes), key=lambda host: host.nodes)
-    ends: dict[End, End] = {None: None} | new | {host.name: host.name for host in left}
+    remaining_hosts = sorted((host for host in hosts if host.nodes), key=lambda host: host.nodes)
+    ends: dict[LinkEnd, LinkEnd] = {None: None} | new_index | {host.name: host.name for host in remaining_hosts}
     links = tuple(
         replace(link, source=ends[link.source], target=ends[link.target])
         for link in network.links
         if link.source in ends and link.target in ends
     )
     sites = [replace(site, nodes=renumber(site.nodes)) for site in network.sites]
-    return replace(network, hosts=tuple(left), links=links, sites=tuple(site for site in sites if site.nodes))
+    return replace(
+        network, hosts=tuple(remaining_hosts), links=links, sites=tuple(site for site in sites if site.nodes)
+    )
 
 
 def node_names(network: Network) -> list[str]:
@@ -138,9 +140,9 @@ def name_of(network: Network, node: int) -> str:
     return f"node {node}"
 
 
-def _shown(names: Sequence[str]) -> str:
-    text = ", ".join(names[:SHOWN])
-    if len(names) > SHOWN:
+def _format_host_list(names: Sequence[str]) -> str:
+    text = ", ".join(names[:MAX_LISTED_HOSTS])
+    if len(names) > MAX_LISTED_HOSTS:
         text += ", ..."
     return text
 

@@ -12,10 +12,10 @@ import numpy as np
 from topokit.matrix import FloatArray, IntArray
 
 Duplex = Literal["full", "half"]
-End = int | str | None  # a link's source or target: a node number, a host name, or None for all nodes
+LinkEnd = int | str | None  # a link's source or target: a node number, a host name, or None for all nodes
 
 RESERVED = {"host", "fabric", "from"}  # these words start table headers in a links file, so they cannot name a host
-WINDOW = 4.0 * 2**20  # bytes; Linux's largest TCP send buffer by default (net.ipv4.tcp_wmem)
+DEFAULT_TCP_WINDOW_BYTES = 4.0 * 2**20  # bytes; Linux's largest TCP send buffer by default (net.ipv4.tcp_wmem)
 
 
 @dataclass(frozen=True)
@@ -85,13 +85,13 @@ class Link:
         Bytes per second, and the one-way latency in seconds.
     """
 
-    source: End
-    target: End
+    source: LinkEnd
+    target: LinkEnd
     bandwidth: float
     latency: float = 0.0
 
 
-def index_of(groups: Sequence[Host | Site], nodes: int) -> IntArray:
+def group_index_per_node(groups: Sequence[Host | Site], nodes: int) -> IntArray:
     """Return, for each node, the index of the host or site in `groups` that contains it, or -1 if none does."""
     index = np.full(nodes, -1, dtype=np.int64)
     for k, group in enumerate(groups):
@@ -105,24 +105,26 @@ class LinkTable:
     def __init__(self, hosts: Sequence[Host], links: Sequence[Link]) -> None:
         n = sum(len(host.nodes) for host in hosts)
         # Number all possible link endpoints: first the nodes, then the hosts, and last the wildcard "all nodes".
-        number: dict[End, int] = {end: n + k for k, end in enumerate([*(host.name for host in hosts), None])}
-        self._ends = n + len(number)
+        end_index: dict[LinkEnd, int] = {end: n + k for k, end in enumerate([*(host.name for host in hosts), None])}
+        self._ends = n + len(end_index)
         # Three endpoints match each node: the node itself, its host, and the wildcard.
-        self._fitting = np.arange(n), n + index_of(hosts, n), np.full(n, number[None])
-        last = {self._ends**2: -1}  # a sentinel above all real keys keeps the binary search within the array
+        self._fitting = np.arange(n), n + group_index_per_node(hosts, n), np.full(n, end_index[None])
+        last_link_by_key = {
+            self._ends**2: -1
+        }  # a sentinel above all real keys keeps the binary search within the array
         for k, link in enumerate(links):
-            source, target = (end if isinstance(end, int) else number[end] for end in (link.source, link.target))
-            last[source * self._ends + target] = k
-        self._keys, self._links = np.array(sorted(last.items())).T
+            source, target = (end if isinstance(end, int) else end_index[end] for end in (link.source, link.target))
+            last_link_by_key[source * self._ends + target] = k
+        self._keys, self._links = np.array(sorted(last_link_by_key.items())).T
         self._values = np.array([*((link.bandwidth, link.latency) for link in links), (np.nan, np.nan)])
         kinds = [int, str, type(None)]
         self._kinds = {(kinds.index(type(link.source)), kinds.index(type(link.target))) for link in links}
 
     def find(self, source: IntArray, target: IntArray) -> tuple[FloatArray, FloatArray]:
         """Return the bandwidth and the latency for each pair of nodes. Both are NaN if no link matches the pair."""
-        found = np.full(source.shape, -1)
-        for one, other in self._kinds:
-            wanted = self._fitting[one][source] * self._ends + self._fitting[other][target]
-            place = np.searchsorted(self._keys, wanted)
-            found = np.maximum(found, np.where(self._keys[place] == wanted, self._links[place], -1))
-        return self._values[found, 0], self._values[found, 1]
+        link_index = np.full(source.shape, -1)
+        for source_kind, target_kind in self._kinds:
+            keys = self._fitting[source_kind][source] * self._ends + self._fitting[target_kind][target]
+            place = np.searchsorted(self._keys, keys)
+            link_index = np.maximum(link_index, np.where(self._keys[place] == keys, self._links[place], -1))
+        return self._values[link_index, 0], self._values[link_index, 1]

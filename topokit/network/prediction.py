@@ -114,7 +114,7 @@ def consensus_seconds(
     >>> time.worst_rounds, time.worst_seconds
     (4, 3.2)
     """
-    return _consensus(schedule, round_seconds(schedule, network, message_bytes).seconds, factor, report)
+    return _consensus_time(schedule, round_seconds(schedule, network, message_bytes).seconds, factor, report)
 
 
 @checks_positions
@@ -151,7 +151,7 @@ def predict(
         step_seconds=step,
         round=cost,
         bytes_per_node=bytes_per_node(schedule, size),
-        consensus=_consensus(schedule, cost.seconds, 1000, report),
+        consensus=_consensus_time(schedule, cost.seconds, 1000, report),
         iteration_seconds=seconds_per_step(schedule, network, size, step),
         overlapped_seconds=seconds_per_step(schedule, network, size, step, overlap=True),
         allreduce_seconds=linked_allreduce_seconds(network, size),
@@ -159,17 +159,17 @@ def predict(
     )
 
 
-def _consensus(schedule: Schedule, seconds: float, factor: float, report: Analysed | None) -> ConsensusTime:
+def _consensus_time(schedule: Schedule, seconds: float, factor: float, report: Analysed | None) -> ConsensusTime:
     if report is not None and factor == 1000:
         worst, simulated = report.worst_case_rounds, report.simulated_rounds
     else:
-        worst, simulated = _rounds(schedule, factor)
+        worst, simulated = _count_rounds_to_consensus(schedule, factor)
     worst_seconds = None if worst is None else worst * seconds
     simulated_seconds = None if simulated is None else simulated * seconds
     return ConsensusTime(factor, seconds, worst, worst_seconds, simulated, simulated_seconds)
 
 
-def _rounds(schedule: Schedule, factor: float) -> tuple[int | None, int | None]:
+def _count_rounds_to_consensus(schedule: Schedule, factor: float) -> tuple[int | None, int | None]:
     rule = schedule.rule
     if isinstance(rule, Cyclic) and rule.copies > 1 and not averages(rule):
         return None, None  # push-pull rounds do not reduce the consensus error without their algorithm

@@ -18,23 +18,38 @@ from topokit.errors import InputError
 from topokit.kinds.kind import found_value
 
 # The factors are Decimals, so that a number is parsed exactly and formatted again without extra digits.
-DECIMAL = {prefix: Decimal(10) ** power for prefix, power in {"": 0, "k": 3, "M": 6, "G": 9, "T": 12}.items()}
-BINARY = {prefix: Decimal(2) ** power for prefix, power in {"Ki": 10, "Mi": 20, "Gi": 30, "Ti": 40}.items()}
-BYTES = {f"{prefix}B": factor for prefix, factor in {**DECIMAL, **BINARY}.items()} | {"KB": Decimal(1000)}
-BITS = {f"{prefix}bit": factor / 8 for prefix, factor in (DECIMAL | {"K": Decimal(1000)}).items()}
-RATES = {f"{unit}/s": factor for unit, factor in (BITS | BYTES).items()} | BITS  # "1Gbit" can only be a rate
+DECIMAL_PREFIXES = {prefix: Decimal(10) ** power for prefix, power in {"": 0, "k": 3, "M": 6, "G": 9, "T": 12}.items()}
+BINARY_PREFIXES = {prefix: Decimal(2) ** power for prefix, power in {"Ki": 10, "Mi": 20, "Gi": 30, "Ti": 40}.items()}
+BYTE_UNITS = {f"{prefix}B": factor for prefix, factor in {**DECIMAL_PREFIXES, **BINARY_PREFIXES}.items()} | {
+    "KB": Decimal(1000)
+}
+BIT_UNITS = {f"{prefix}bit": factor / 8 for prefix, factor in (DECIMAL_PREFIXES | {"K": Decimal(1000)}).items()}
+RATE_UNITS = {
+    f"{unit}/s": factor for unit, factor in (BIT_UNITS | BYTE_UNITS).items()
+} | BIT_UNITS  # "1Gbit" can only be a rate
 # Also accept the spellings that iperf, ethtool and data sheets use.
-RATES |= {f"{unit[:-3]}{end}": factor for unit, factor in BITS.items() for end in ("bits/sec", "bits/s", "bps")}
-RATES |= {f"{unit}ytes/sec": factor for unit, factor in BYTES.items()}
-TIMES = {
+RATE_UNITS |= {
+    f"{unit[:-3]}{end}": factor for unit, factor in BIT_UNITS.items() for end in ("bits/sec", "bits/s", "bps")
+}
+RATE_UNITS |= {f"{unit}ytes/sec": factor for unit, factor in BYTE_UNITS.items()}
+TIME_UNITS = {
     unit: Decimal(text) for unit, text in {"s": "1", "ms": "1e-3", "us": "1e-6", "ns": "1e-9", "min": "60"}.items()
 }
-TIMES["µs"] = TIMES["us"]
-NUMBER = re.compile(r"((?:[0-9]{1,20}\.?[0-9]{0,20}|\.[0-9]{1,20})(?:[eE][+-]?[0-9]{1,3})?)\s*(\S*)")
+TIME_UNITS["µs"] = TIME_UNITS["us"]
+QUANTITY_PATTERN = re.compile(r"((?:[0-9]{1,20}\.?[0-9]{0,20}|\.[0-9]{1,20})(?:[eE][+-]?[0-9]{1,3})?)\s*(\S*)")
 # How people abbreviate numbers of parameters.
-COUNTS = {"": 1, "k": 10**3, "m": 10**6, "million": 10**6, "b": 10**9, "bn": 10**9, "billion": 10**9, "t": 10**12}
-SIZE = "a number with B, kB, MB, GB, KiB, MiB or GiB, for instance 100MB"
-LARGEST = 1e30  # the largest accepted rate, size or time: far above any real value, and far from overflow
+PARAMETER_COUNT_SUFFIXES = {
+    "": 1,
+    "k": 10**3,
+    "m": 10**6,
+    "million": 10**6,
+    "b": 10**9,
+    "bn": 10**9,
+    "billion": 10**9,
+    "t": 10**12,
+}
+SIZE_FORMAT_HINT = "a number with B, kB, MB, GB, KiB, MiB or GiB, for instance 100MB"
+MAX_QUANTITY = 1e30  # the largest accepted rate, size or time: far above any real value, and far from overflow
 
 
 def parse_rate(value: str | float, what: str = "the bandwidth") -> float:
@@ -47,7 +62,7 @@ def parse_rate(value: str | float, what: str = "the bandwidth") -> float:
     """
     if value in ("inf", math.inf):
         return math.inf
-    rate = _parse(value, RATES, what, "a number with bit/s or B/s, for instance 1Gbit/s or 125MB/s")
+    rate = _parse_quantity(value, RATE_UNITS, what, "a number with bit/s or B/s, for instance 1Gbit/s or 125MB/s")
     if rate <= 0:
         raise InputError(f"{what} is {value!r}; expected a rate above 0")
     return rate
@@ -65,26 +80,26 @@ def parse_size(value: str | float, what: str = "the size", *, of_model: bool = F
     (100000000.0, 1073741824.0, 4096.0)
     """
     if not isinstance(value, str):
-        return _parse(value, BYTES, what, SIZE)
-    match = NUMBER.fullmatch(value.strip())
-    if match is None or match[2].lower() not in COUNTS:
-        return _parse(value, BYTES, what, SIZE)
+        return _parse_quantity(value, BYTE_UNITS, what, SIZE_FORMAT_HINT)
+    match = QUANTITY_PATTERN.fullmatch(value.strip())
+    if match is None or match[2].lower() not in PARAMETER_COUNT_SUFFIXES:
+        return _parse_quantity(value, BYTE_UNITS, what, SIZE_FORMAT_HINT)
     digits, suffix = match.groups()
     number = Decimal(digits)
-    parameters = number * COUNTS[suffix.lower()]
+    parameters = number * PARAMETER_COUNT_SUFFIXES[suffix.lower()]
     are_bytes = suffix == "B" and (number >= 1000 or len(digits) > 8)  # `format_size` writes long fractions so
     if are_bytes or not 1000 <= parameters < 10**13:
-        return _parse(value, BYTES, what, SIZE)
+        return _parse_quantity(value, BYTE_UNITS, what, SIZE_FORMAT_HINT)
     may_mean_bytes = suffix in ("", "B", "b")
-    meant = float(number if may_mean_bytes else parameters)
-    doubt = (
+    size_if_bytes = float(number if may_mean_bytes else parameters)
+    message = (
         f"{what} is {match[0]!r}, which looks like a number of parameters; {parameters:,.0f} parameters are "
-        f"{format_size(float(4 * parameters))} in float32. If you meant bytes, write {format_size(meant)}"
+        f"{format_size(float(4 * parameters))} in float32. If you meant bytes, write {format_size(size_if_bytes)}"
     )
     if of_model or suffix != "B" or number % 4 != 0:
-        raise InputError(doubt)
-    warnings.warn(f"{doubt}; it was read as {number} bytes", stacklevel=2)
-    return meant
+        raise InputError(message)
+    warnings.warn(f"{message}; it was read as {number} bytes", stacklevel=2)
+    return size_if_bytes
 
 
 def parse_window(value: str | float, what: str = "the TCP window") -> float:
@@ -97,7 +112,7 @@ def parse_window(value: str | float, what: str = "the TCP window") -> float:
     """
     if value in ("inf", math.inf):
         return math.inf
-    window = _parse(value, BYTES, what, SIZE)
+    window = _parse_quantity(value, BYTE_UNITS, what, SIZE_FORMAT_HINT)
     if window <= 0:
         raise InputError(f"{what} is {value!r}; expected a positive size such as 4MiB, or inf")
     return window
@@ -111,7 +126,7 @@ def parse_seconds(value: str | float, what: str = "the latency") -> float:
     >>> parse_seconds("1ms"), parse_seconds("0s"), parse_seconds(0.5)
     (0.001, 0.0, 0.5)
     """
-    return _parse(value, TIMES, what, "a number with s, ms, us or ns, for instance 50us")
+    return _parse_quantity(value, TIME_UNITS, what, "a number with s, ms, us or ns, for instance 50us")
 
 
 def format_rate(rate: float) -> str:
@@ -124,7 +139,7 @@ def format_rate(rate: float) -> str:
     """
     if math.isinf(rate):
         return "inf"
-    return _format(rate, RATES, ("Tbit/s", "Gbit/s", "Mbit/s", "kbit/s", "bit/s"), "B/s")
+    return _format_quantity(rate, RATE_UNITS, ("Tbit/s", "Gbit/s", "Mbit/s", "kbit/s", "bit/s"), "B/s")
 
 
 def format_size(size: float) -> str:
@@ -135,7 +150,7 @@ def format_size(size: float) -> str:
     >>> format_size(1e8), format_size(396504)
     ('100MB', '396.504kB')
     """
-    return _format(size, BYTES, ("TB", "GB", "MB", "kB"), "B")
+    return _format_quantity(size, BYTE_UNITS, ("TB", "GB", "MB", "kB"), "B")
 
 
 def format_seconds(seconds: float) -> str:
@@ -146,30 +161,30 @@ def format_seconds(seconds: float) -> str:
     >>> format_seconds(0.00005), format_seconds(0.0)
     ('50us', '0s')
     """
-    return _format(seconds, TIMES, ("s", "ms", "us", "ns"), "s")
+    return _format_quantity(seconds, TIME_UNITS, ("s", "ms", "us", "ns"), "s")
 
 
-def _parse(value: Any, units: Mapping[str, Decimal], what: str, expected: str) -> float:
+def _parse_quantity(value: Any, units: Mapping[str, Decimal], what: str, expected: str) -> float:
     result = math.nan
     if isinstance(value, str):
-        match = NUMBER.fullmatch(value.strip())
+        match = QUANTITY_PATTERN.fullmatch(value.strip())
         if match is not None and match[2] in units:
             result = float(Decimal(match[1]) * units[match[2]])
     elif not isinstance(value, bool):
         with suppress(TypeError, ValueError, OverflowError):
             result = float(value)
-    if not 0 <= result <= LARGEST:  # NaN fails this comparison too
+    if not 0 <= result <= MAX_QUANTITY:  # NaN fails this comparison too
         raise InputError(f"{what} is {found_value(value)}; expected {expected}")
     return result
 
 
-def _format(value: float, units: Mapping[str, Decimal], shown: Sequence[str], plain: str) -> str:
+def _format_quantity(value: float, units: Mapping[str, Decimal], preferred_units: Sequence[str], base_unit: str) -> str:
     """Format a value with the largest unit in which it is at least 1."""
     if value == 0:
-        return f"0{plain}"
+        return f"0{base_unit}"
     exact = Decimal(repr(float(value)))
-    unit = next((unit for unit in shown if exact >= units[unit]), shown[-1])
+    unit = next((unit for unit in preferred_units if exact >= units[unit]), preferred_units[-1])
     text = f"{(exact / units[unit]).normalize():f}"
     if len(text) <= 20:  # the most digits that the parser accepts
         return f"{text}{unit}"
-    return f"{float(value)!r}{plain}"
+    return f"{float(value)!r}{base_unit}"

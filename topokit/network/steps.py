@@ -29,10 +29,10 @@ from topokit.schedule.arguments import checks_positions
 
 Waiting = Literal["mixer", "warm", "published"]
 
-SIMULATED = 300  # rounds that are timed, after as many in which the clocks settle
-FIRST_WINDOW = 14_480  # bytes: TCP starts with ten segments
+SIMULATED_ROUNDS = 300  # rounds that are timed, after as many in which the clocks settle
+INITIAL_TCP_WINDOW_BYTES = 14_480  # bytes: TCP starts with ten segments
 LONG_LINK = 0.005  # seconds of latency; below that, a connection is rarely idle for long enough to matter
-LEAST_TIMEOUT = 0.2  # the seconds by which TCP's timeout exceeds a round trip
+MIN_TCP_TIMEOUT_SECONDS = 0.2  # the seconds by which TCP's timeout exceeds a round trip
 EARLY_ROUNDS = 4  # plain gossip asks for its messages this many rounds before it needs them,
 EARLY_BYTES = 1 << 26  # as far as their buffers fit into this many bytes,
 EARLY_TRIPS = 6, 1.5  # and while rounds last fewer round trips than this, with fixed and with changing peers
@@ -119,7 +119,7 @@ def slow_start_trips(size: ArrayLike, transfer: ArrayLike, latency: ArrayLike) -
 
     The window doubles in each round trip, until the message has arrived or the link is full.
     """
-    windows = np.divide(size, FIRST_WINDOW)
+    windows = np.divide(size, INITIAL_TCP_WINDOW_BYTES)
     transfer = np.asarray(transfer)
     latency = np.asarray(latency)
     until_arrived = np.ceil(np.log2(windows + 1)) - 1
@@ -128,7 +128,7 @@ def slow_start_trips(size: ArrayLike, transfer: ArrayLike, latency: ArrayLike) -
     return np.where((latency >= LONG_LINK) & (transfer > 0), np.minimum(until_arrived, until_full), 0.0)
 
 
-class _Phase(NamedTuple):
+class _PhaseTimes(NamedTuple):
     """Messages that their senders post together. Times are in seconds."""
 
     source: IntArray
@@ -137,8 +137,8 @@ class _Phase(NamedTuple):
     transfer: FloatArray
     blocked: FloatArray  # for how long the sender waits, because the message does not fit its socket's buffer
     latency: FloatArray
-    back: FloatArray  # the latency of the receiver's request
-    trips: FloatArray  # see `slow_start_trips`
+    request_latency: FloatArray  # the latency of the receiver's request
+    slow_start_trips: FloatArray  # see `slow_start_trips`
     overhead: FloatArray  # of each node
 
 
@@ -152,13 +152,13 @@ class Clocks:
         self._size = size
         self._waiting = waiting
         sent = [[messages for messages in phases if messages.source.size] for phases in rounds]
-        pairs = [self._pairs(messages) for phases in sent for messages in phases]
+        pairs = [self._pair_keys(messages) for phases in sent for messages in phases]
         self._connections = np.unique(np.concatenate([np.zeros(0, dtype=np.int64), *pairs]))
-        self._rounds = [[self._phase(messages) for messages in phases] for phases in sent]
+        self._rounds = [[self._compute_phase_times(messages) for messages in phases] for phases in sent]
         received = np.ones(network.nodes)  # the most bytes in a round
         for _, target, vectors in chain.from_iterable(sent):
             received = np.maximum(received, np.bincount(target, vectors * size, network.nodes))
-        self._ahead = np.minimum(EARLY_ROUNDS, EARLY_BYTES // received).astype(int)
+        self._rounds_ahead = np.minimum(EARLY_ROUNDS, EARLY_BYTES // received).astype(int)
         # The mixer times a round trip with all-gathers, along the ring of all ranks.
         ring = np.arange(network.nodes), np.roll(np.arange(network.nodes), 1)
         trips = network.link(*ring)[1] + network.link(*ring[::-1])[1]
@@ -166,91 +166,95 @@ class Clocks:
         trips_with_fixed_peers, trips_with_changing_peers = EARLY_TRIPS
         max_trips = trips_with_changing_peers if has_changing_peers else trips_with_fixed_peers
         longest_trip = np.where(trips >= 2 * LONG_LINK, trips, 0).max()
-        self._short = max_trips * longest_trip  # nodes ask early only while their rounds are shorter
+        self._short_round_seconds = max_trips * longest_trip  # nodes ask early only while their rounds are shorter
 
-    def _pairs(self, messages: MessageList) -> IntArray:
+    def _pair_keys(self, messages: MessageList) -> IntArray:
         return messages.source.astype(np.int64) * self._network.nodes + messages.target
 
-    def _phase(self, messages: MessageList) -> _Phase:
+    def _compute_phase_times(self, messages: MessageList) -> _PhaseTimes:
         network = self._network
         source, target, vectors = messages
         sizes = vectors * self._size
         transfer = transfer_seconds(network, messages, self._size)
         blocked = transfer * (1 - np.minimum(1, network.window / np.maximum(sizes, 1)))
         _, latency = network.link(source, target)
-        _, back = network.link(target, source)
-        back = np.where(np.isnan(back), latency, back)
-        trips = slow_start_trips(sizes, transfer, (latency + back) / 2)
+        _, request_latency = network.link(target, source)
+        request_latency = np.where(np.isnan(request_latency), latency, request_latency)
+        trips = slow_start_trips(sizes, transfer, (latency + request_latency) / 2)
         if self._waiting != "mixer":
             trips = np.zeros_like(trips)
-        handled = np.bincount(np.concatenate((source, target)), minlength=network.nodes)
-        overhead = network.overhead * np.maximum(handled - 1.0, 0.0)
-        connection = np.searchsorted(self._connections, self._pairs(messages))
-        return _Phase(source, target, connection, transfer, blocked, latency, back, trips, overhead)
+        messages_per_node = np.bincount(np.concatenate((source, target)), minlength=network.nodes)
+        overhead = network.overhead * np.maximum(messages_per_node - 1.0, 0.0)
+        connection = np.searchsorted(self._connections, self._pair_keys(messages))
+        return _PhaseTimes(source, target, connection, transfer, blocked, latency, request_latency, trips, overhead)
 
     def seconds(self, compute: float, *, overlap: bool = False, early: bool = False, rounds_per_step: int = 1) -> float:
         """Return the mean seconds of a step, whose `compute` seconds precede its rounds or `overlap` them."""
         rounds = lcm(len(self._rounds), rounds_per_step)
         clocks = np.zeros(self._network.nodes)
         last_sent = np.zeros(self._connections.size)  # when each connection has fallen idle
-        ahead = np.zeros_like(self._ahead)
+        rounds_ahead = np.zeros_like(self._rounds_ahead)
         if early and self._waiting != "published":
-            ahead = self._ahead
-        begun = np.zeros((ahead.max() + 1, ahead.size))  # when each node has begun its latest rounds
-        lasted = np.zeros((EARLY_ROUNDS, ahead.size))  # the seconds of its latest rounds
-        lasted[0] = np.inf
-        nodes = np.arange(ahead.size)
-        periods = ceil(SIMULATED / rounds)
+            rounds_ahead = self._rounds_ahead
+        round_starts = np.zeros(
+            (rounds_ahead.max() + 1, rounds_ahead.size)
+        )  # when each node has begun its latest rounds
+        round_durations = np.zeros((EARLY_ROUNDS, rounds_ahead.size))  # the seconds of its latest rounds
+        round_durations[0] = np.inf
+        nodes = np.arange(rounds_ahead.size)
+        periods = ceil(SIMULATED_ROUNDS / rounds)
         # The simulation ends early if all clocks have advanced equally for as long as nodes take to begin asking
         # early, and a request is early.
-        min_steady_rounds = len(begun)
-        if ahead.any():
+        min_steady_rounds = len(round_starts)
+        if rounds_ahead.any():
             min_steady_rounds += EARLY_ROUNDS
-        ends = []
-        before = clocks
-        steady = 0
+        period_ends = []
+        previous_gain = clocks
+        steady_rounds = 0
         for _ in range(2 * periods):
             start = clocks
             for t, phases in enumerate(islice(cycle(self._rounds), rounds)):
                 ready = clocks if t % rounds_per_step else clocks + compute
                 if not overlap:
                     clocks = ready
-                begun[1:] = begun[:-1]
-                begun[0] = clocks
-                is_short_round = lasted.max(axis=0) < self._short
-                asked = begun[np.where(is_short_round, ahead, 0), nodes]
+                round_starts[1:] = round_starts[:-1]
+                round_starts[0] = clocks
+                is_short_round = round_durations.max(axis=0) < self._short_round_seconds
+                request_times = round_starts[np.where(is_short_round, rounds_ahead, 0), nodes]
                 for phase in phases:
-                    if len(begun) == 1:  # no node asks early, so each asks when the phase begins
-                        asked = clocks
-                    clocks = self._after(phase, clocks, asked, last_sent)
+                    if len(round_starts) == 1:  # no node asks early, so each asks when the phase begins
+                        request_times = clocks
+                    clocks = self._clocks_after_phase(phase, clocks, request_times, last_sent)
                 clocks = np.maximum(clocks, ready)
-                lasted[1:] = lasted[:-1]
-                lasted[0] = clocks - begun[0]
+                round_durations[1:] = round_durations[:-1]
+                round_durations[0] = clocks - round_starts[0]
             gain = clocks - start
-            if np.ptp([gain, before]) <= 1e-12 * gain.max():
-                steady += rounds
+            if np.ptp([gain, previous_gain]) <= 1e-12 * gain.max():
+                steady_rounds += rounds
             else:
-                steady = 0
-            if steady >= min_steady_rounds:
+                steady_rounds = 0
+            if steady_rounds >= min_steady_rounds:
                 return float(gain.max()) / rounds * rounds_per_step
-            before = gain
-            ends.append(float(clocks.max()))
-        return (ends[-1] - ends[periods - 1]) / periods / rounds * rounds_per_step
+            previous_gain = gain
+            period_ends.append(float(clocks.max()))
+        return (period_ends[-1] - period_ends[periods - 1]) / periods / rounds * rounds_per_step
 
-    def _after(self, phase: _Phase, clocks: FloatArray, asked: FloatArray, last_sent: FloatArray) -> FloatArray:
+    def _clocks_after_phase(
+        self, phase: _PhaseTimes, clocks: FloatArray, request_times: FloatArray, last_sent: FloatArray
+    ) -> FloatArray:
         """Return the clocks after a phase, given the times of its receivers' requests, and update `last_sent`."""
-        after = clocks.copy()
+        new_clocks = clocks.copy()
         begin = posted = clocks[phase.source]
         if self._waiting != "published":
-            begin = np.maximum(posted, asked[phase.target] + phase.back)
-            trip = phase.latency + phase.back
+            begin = np.maximum(posted, request_times[phase.target] + phase.request_latency)
+            trip = phase.latency + phase.request_latency
             # gloo announces a message when it is posted, which divides the pause in two.
             pauses = np.maximum([posted - last_sent[phase.connection], begin - posted], 0)
             # Linux halves an idle connection's window after each timeout, and a round trip doubles it again. The
             # first halving costs nothing, because the window grows to twice the message.
-            halvings = np.floor(pauses / (LEAST_TIMEOUT + trip)).sum(axis=0)
-            begin = begin + trip * np.clip(halvings - 1, 0, phase.trips)
+            halvings = np.floor(pauses / (MIN_TCP_TIMEOUT_SECONDS + trip)).sum(axis=0)
+            begin = begin + trip * np.clip(halvings - 1, 0, phase.slow_start_trips)
             last_sent[phase.connection] = begin + phase.transfer
-            np.maximum.at(after, phase.source, begin + phase.blocked)
-        np.maximum.at(after, phase.target, begin + phase.transfer + phase.latency)
-        return after + phase.overhead
+            np.maximum.at(new_clocks, phase.source, begin + phase.blocked)
+        np.maximum.at(new_clocks, phase.target, begin + phase.transfer + phase.latency)
+        return new_clocks + phase.overhead

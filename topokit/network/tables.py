@@ -8,21 +8,21 @@ from typing import Any, NamedTuple, TypeAlias
 
 from topokit.errors import InputError, located
 from topokit.network.columns import (
-    MEASURED,
-    NOT_MEASURED,
-    QUANTITIES,
-    REQUIRED,
-    TABLES,
-    checked_columns,
-    is_rate,
-    quantity,
-    table_named,
-    unit_in,
-    usual_unit,
-    why_no_table,
+    COLUMNS_BY_TABLE,
+    MEASUREMENT_COLUMNS,
+    MISSING_MEASUREMENT_WORDS,
+    QUANTITY_COLUMNS,
+    REQUIRED_COLUMNS,
+    explain_missing_header,
+    find_unit,
+    is_rate_unit,
+    normalise_quantity,
+    normalise_unit,
+    table_of_header,
+    validate_columns,
 )
-from topokit.network.measurements import Measured, Measurements, read_end
-from topokit.network.quantities import TIMES, parse_rate, parse_seconds
+from topokit.network.measurements import Measurements, PairMeasurements, parse_link_end
+from topokit.network.quantities import TIME_UNITS, parse_rate, parse_seconds
 from topokit.readers.edge_rows import is_on
 from topokit.readers.table_extras import explained, is_total, refuse, totals_row, units_row
 from topokit.text.columns import (
@@ -41,21 +41,23 @@ from topokit.text.files import Row, Table, matrix_rows, read_number
 
 Rows: TypeAlias = list[tuple[int, dict[str, str]]]  # a table's rows: each row's line number and cells by column
 
-SLOWEST = 1000  # bytes per second. If only a column's name implies bit/s, a lower rate suggests a different unit
+MIN_PLAUSIBLE_BYTES_PER_SECOND = (
+    1000  # bytes per second. If only a column's name implies bit/s, a lower rate suggests a different unit
+)
 
 
 def read_tables(table: Table, measurements: Measurements, header: str | None = None) -> dict[str, Rows]:
     """Return the rows of the tables of hosts, sites and the fabric, and add the links to `measurements`."""
-    reader = _Reader(table, measurements)
-    position = 0 if header is None else reader.name_columns(header)
+    reader = _LinksFileParser(table, measurements)
+    position = 0 if header is None else reader.apply_header_option(header)
     with explained(table.rows, units_row):
         while position < len(table.rows):
-            position += reader.read(position)
+            position += reader.read_at(position)
     reader.finish()
     return reader.tables
 
 
-def once(lines: dict[Any, int], key: Any, line: int, what: str) -> None:
+def record_unique_key(lines: dict[Any, int], key: Any, line: int, what: str) -> None:
     """Record in `lines` the line on which `key` appears. Raise `InputError` if the key has appeared before."""
     if key in lines:
         raise InputError(f"{what} already appears in line {lines[key]}")
@@ -65,12 +67,12 @@ def once(lines: dict[Any, int], key: Any, line: int, what: str) -> None:
 class _PendingTime(NamedTuple):
     """A measured time. Whether it is a round trip may be known only at the end of the file."""
 
-    measured: Measured
+    measured: PairMeasurements
     role: str  # "latency" or "rtt"; a matrix may leave it empty
     seconds: float
 
 
-class _Reader:
+class _LinksFileParser:
     """A parser that reads the rows of a links file in order, and tracks which table the current row belongs to."""
 
     def __init__(self, file: Table, measurements: Measurements) -> None:
@@ -81,29 +83,29 @@ class _Reader:
         self.measurements = measurements
         self.notes = measurements.notes
         self.tables: dict[str, Rows] = {"host": [], "site": [], "fabric": []}
-        self.headers: dict[str, int] = {}  # the line number of each table's header
+        self.header_lines: dict[str, int] = {}  # the line number of each table's header
         self.table = ""
         self.columns: list[Column] = []
-        self.is_given = False  # whether the user named the roles of the columns
-        self.listed: dict[Any, int] = {}  # the line number of each link, to detect duplicates
+        self.has_given_roles = False  # whether the user named the roles of the columns
+        self.link_lines: dict[Any, int] = {}  # the line number of each link, to detect duplicates
         self.times: list[_PendingTime] = []
         self.says_only_latency = False  # cloud providers also call a round trip "latency"
 
-    def name_columns(self, header: str) -> int:
+    def apply_header_option(self, header: str) -> int:
         """Take the rows as one table of links, with the roles of ``--header``. Return the number of rows to skip."""
-        first = find_header(self.file, _begins_table)
+        first = find_header(self.file, _is_table_start)
         if first > 1:
             self.notes.append(f"the lines above the header in line {self.rows[first - 1][0]} were skipped")
-        own = []
+        file_columns = []
         if first:
-            own = by_headings(self.rows[first - 1][1], LINKS)
-        columns = with_roles(filled(own, self.rows[first:]), header, LINKS)
+            file_columns = by_headings(self.rows[first - 1][1], LINKS)
+        columns = with_roles(filled(file_columns, self.rows[first:]), header, LINKS)
         self.table = "from"
-        self.is_given = True
-        self.columns = checked_columns(self.table, columns, self.notes, is_given=True)
+        self.has_given_roles = True
+        self.columns = validate_columns(self.table, columns, self.notes, is_given=True)
         return first
 
-    def read(self, position: int) -> int:
+    def read_at(self, position: int) -> int:
         """Read the row at `position`, or the whole matrix that starts there. Return the number of rows consumed."""
         line, cells = self.rows[position]
         if matrix := matrix_rows(self.rows, position):
@@ -111,11 +113,11 @@ class _Reader:
             self._read_matrix(line, cells, matrix)
             return 1 + len(matrix)
         with located(f"line {line}"):
-            if table := table_named(cells):
+            if table := table_of_header(cells):
                 self.table = table
-                once(self.headers, self.table, line, f"the table with the column {self.table}")
-                self.columns = checked_columns(table, by_headings(cells, TABLES[table]), self.notes)
-            elif titles := self._titles(position):
+                record_unique_key(self.header_lines, self.table, line, f"the table with the column {self.table}")
+                self.columns = validate_columns(table, by_headings(cells, COLUMNS_BY_TABLE[table]), self.notes)
+            elif titles := self._count_title_rows(position):
                 self.notes.append(f"the title above the header in line {self.rows[position + titles][0]} was skipped")
                 return titles
             else:
@@ -128,28 +130,28 @@ class _Reader:
 
         These times are read as round trips if the file has no bandwidths, and as one-way latencies otherwise.
         """
-        self.measurements.header = self.headers.get("from")
+        self.measurements.header = self.header_lines.get("from")
         # Times without bandwidths usually come from ping or a cloud provider's table, which both report round trips.
-        alone = not any(measured.bandwidths for measured in self.measurements.pairs.values())
-        if alone and not all(time.role for time in self.times):
+        has_only_times = not any(measured.bandwidths for measured in self.measurements.pairs.values())
+        if has_only_times and not all(time.role for time in self.times):
             self.notes.append(
                 "the times were read as round trips; write latency into the first cell if they are one way"
             )
-        if alone and self.says_only_latency:
+        if has_only_times and self.says_only_latency:
             self.notes.append("the times were read as one way; write RTT into the first cell if they are round trips")
         for measured, role, seconds in self.times:
-            if role == "rtt" or (alone and not role):
+            if role == "rtt" or (has_only_times and not role):
                 self.measurements.add_round_trip(measured, seconds)
             else:
                 measured.latencies.append(seconds)
 
-    def _titles(self, position: int) -> int:
+    def _count_title_rows(self, position: int) -> int:
         """Count the rows of one cell between `position` and a header. The fabric's row may also have a single cell."""
         if len(self.rows[position][1]) > 1 or (self.table == "fabric" and not self.tables["fabric"]):
             return 0
         rows = self.rows[position:]
-        titles = max(0, find_header(self.file._replace(rows=rows), _begins_table) - 1)
-        if _begins_table(rows, titles) and all(len(cells) == 1 for _, cells in rows[:titles]):
+        titles = max(0, find_header(self.file._replace(rows=rows), _is_table_start) - 1)
+        if _is_table_start(rows, titles) and all(len(cells) == 1 for _, cells in rows[:titles]):
             return titles
         return 0
 
@@ -158,55 +160,61 @@ class _Reader:
         if is_total(name) and sum(name in other for _, other in self.rows) == 1:  # otherwise, it names a host
             raise InputError(f"this is a row of totals ({name}); remove it")
         if not self.table:
-            raise InputError(why_no_table(cells))
+            raise InputError(explain_missing_header(cells))
         if len(cells) > len(self.columns):
-            written = ",".join(column.heading for column in self.columns)
-            raise InputError(f"there are {len(cells)} cells under {len(self.columns)} columns ({written})")
-        named = {}
+            headings = ",".join(column.heading for column in self.columns)
+            raise InputError(f"there are {len(cells)} cells under {len(self.columns)} columns ({headings})")
+        cells_by_role = {}
         has_success = any(column.role == "success" for column in self.columns)
-        may_hide_failures = self.table == "from" and not self.is_given and not has_success
+        may_hide_failures = self.table == "from" and not self.has_given_roles and not has_success
         for column, cell in zip(self.columns, cells, strict=False):
             if column.role != IGNORED and cell:
-                if column.role in QUANTITIES:
-                    named[column.role] = quantity(column, cell, self.decimal_comma, self.notes)
+                if column.role in QUANTITY_COLUMNS:
+                    cells_by_role[column.role] = normalise_quantity(column, cell, self.decimal_comma, self.notes)
                 else:
-                    named[column.role] = cell
+                    cells_by_role[column.role] = cell
             elif may_hide_failures and cell.lower() in ("false", "down"):
                 raise InputError(
                     f"{column.heading!r} is {cell}, so the link may not exist; name that column success, or pass "
                     f"{as_option([each.role for each in self.columns])} to ignore it"
                 )
-        for name in REQUIRED[self.table]:
-            if name not in named:
+        for name in REQUIRED_COLUMNS[self.table]:
+            if name not in cells_by_role:
                 raise InputError(f"the column {name} is empty; expected a value")
         if self.table == "from":
-            self._read_link(line, named)
+            self._read_link(line, cells_by_role)
         else:
-            self.tables[self.table].append((line, named))
+            self.tables[self.table].append((line, cells_by_role))
 
-    def _read_link(self, line: int, named: dict[str, str]) -> None:
-        source, target = named["source"], named["target"]
+    def _read_link(self, line: int, cells_by_role: dict[str, str]) -> None:
+        source, target = cells_by_role["source"], cells_by_role["target"]
         # A link may appear twice only if the table has extra columns, such as a date, that distinguish the rows.
         if all(column.role != IGNORED for column in self.columns) or "*" in (source, target):
-            once(self.listed, (read_end(source), read_end(target)), line, f"the link {source},{target}")
+            record_unique_key(
+                self.link_lines, (parse_link_end(source), parse_link_end(target)), line, f"the link {source},{target}"
+            )
         measured = self.measurements.of(source, target, line)
-        if named.get("success") and is_on(named["success"]) is False:
+        if cells_by_role.get("success") and is_on(cells_by_role["success"]) is False:
             return
-        values = {name: named[name] for name in MEASURED if named.get(name, "").lower() not in NOT_MEASURED}
+        values = {
+            name: cells_by_role[name]
+            for name in MEASUREMENT_COLUMNS
+            if cells_by_role.get(name, "").lower() not in MISSING_MEASUREMENT_WORDS
+        }
         if "bandwidth" in values:
-            measured.bandwidths.append(self._bandwidth(values["bandwidth"]))
+            measured.bandwidths.append(self._parse_bandwidth(values["bandwidth"]))
         for role in ("latency", "rtt"):
             if role in values:
                 seconds = parse_seconds(values[role], f"the column {role}")
                 self.times.append(_PendingTime(measured, role, seconds))
                 break
 
-    def _bandwidth(self, text: str) -> float:
+    def _parse_bandwidth(self, text: str) -> float:
         rate = parse_rate(text, "the column bandwidth")
-        written = next(column.heading for column in self.columns if column.role == "bandwidth")
-        if rate < SLOWEST and written.lower() in ("throughput_sent", "throughput_received"):
+        heading = next(column.heading for column in self.columns if column.role == "bandwidth")
+        if rate < MIN_PLAUSIBLE_BYTES_PER_SECOND and heading.lower() in ("throughput_sent", "throughput_received"):
             raise InputError(
-                f"the values in the column {written} are too small to be in bit/s; add its unit, as in {written} "
+                f"the values in the column {heading} are too small to be in bit/s; add its unit, as in {heading} "
                 "[Mbit/s]"
             )
         return rate
@@ -218,31 +226,33 @@ class _Reader:
         ends = [role for role in roles if role != IGNORED]
         transposed = ends == ["target", "source"]  # with "To \ From" in the corner, rows are receivers
         with located(f"line {line}"):
-            written = unit_in(corner)
-            column = Column(corner, "", usual_unit(written, self.notes) or "")
+            unit = find_unit(corner)
+            column = Column(corner, "", normalise_unit(unit, self.notes) or "")
         self.measurements.names = self.measurements.names or names
         self.table = ""
-        for below, (beside, *cells) in matrix:
-            with located(f"line {below}"):
+        for row_line, (row_name, *cells) in matrix:
+            with located(f"line {row_line}"):
                 if len(cells) > len(names):
                     raise InputError(
                         f"this matrix row has {len(cells)} values, but the header names {len(names)} hosts"
                     )
-                for above, cell in zip(names, cells, strict=False):
-                    if cell.strip("-") and above != beside:
-                        pair = (above, beside) if transposed else (beside, above)
-                        text = quantity(column._replace(role=above), cell, self.decimal_comma, self.notes)
-                        self._read_cell(self.measurements.of(*pair, below), text, f"the column {above}", words)
+                for column_name, cell in zip(names, cells, strict=False):
+                    if cell.strip("-") and column_name != row_name:
+                        pair = (column_name, row_name) if transposed else (row_name, column_name)
+                        text = normalise_quantity(
+                            column._replace(role=column_name), cell, self.decimal_comma, self.notes
+                        )
+                        self._read_cell(self.measurements.of(*pair, row_line), text, f"the column {column_name}", words)
 
-    def _read_cell(self, measured: Measured, text: str, what: str, corner_words: Sequence[str]) -> None:
-        if text.lower() in NOT_MEASURED:
+    def _read_cell(self, measured: PairMeasurements, text: str, what: str, corner_words: Sequence[str]) -> None:
+        if text.lower() in MISSING_MEASUREMENT_WORDS:
             return
         if text[-1].isdigit():
             raise InputError(
                 f"{what} is {text!r}, without a unit; write the unit into the first cell of the matrix, such as "
                 "Mbit/s or ms"
             )
-        if text.lstrip("0123456789.,eE+- ") not in TIMES:
+        if text.lstrip("0123456789.,eE+- ") not in TIME_UNITS:
             measured.bandwidths.append(parse_rate(text, what))
             return
         if any(map(HEADINGS["rtt"].fullmatch, corner_words)):
@@ -257,36 +267,40 @@ class _Reader:
 
     def _refuse_broken_matrix(self, position: int) -> None:
         """Raise `InputError` if the rows look like a matrix, but its row names differ from its column names."""
-        corner, *above = self.rows[position][1]
-        if self.table == "from" and not is_rate(unit_in(corner)):  # "us" may be a host name, not microseconds
+        corner, *column_names = self.rows[position][1]
+        if self.table == "from" and not is_rate_unit(find_unit(corner)):  # "us" may be a host name, not microseconds
             return
         if (
             not self.table
-            and len(above) + 1 == len(self.rows) - position
-            and all(read_number(cell) is not None for cell in (corner, *above))
+            and len(column_names) + 1 == len(self.rows) - position
+            and all(read_number(cell) is not None for cell in (corner, *column_names))
         ):
             raise InputError(
                 "a matrix needs names: add a first row such as 'RTT ms,a,b,c', whose first cell has the unit, and "
                 "begin each row with its name"
             )
-        beside = [cells[0] for _, cells in self.rows[position + 1 : position + 1 + len(above)]]
-        is_list = bool(corner) and not any(cell[:1].isalpha() for cell in above[1:])
-        may_be_matrix = bool(unit_in(corner)) or not (self.table or is_list)
-        if may_be_matrix and len(above) > 1 and _share_names(above, beside):
-            unmatched = (name for name in above + beside if above.count(name) != 1 or beside.count(name) != 1)
-            odd = next(unmatched, corner)
-            if is_total(odd):
-                raise InputError(f"the column {odd} holds totals; remove it")
+        row_names = [cells[0] for _, cells in self.rows[position + 1 : position + 1 + len(column_names)]]
+        is_list = bool(corner) and not any(cell[:1].isalpha() for cell in column_names[1:])
+        may_be_matrix = bool(find_unit(corner)) or not (self.table or is_list)
+        if may_be_matrix and len(column_names) > 1 and _have_common_names(column_names, row_names):
+            unmatched = (
+                name for name in column_names + row_names if column_names.count(name) != 1 or row_names.count(name) != 1
+            )
+            odd_name = next(unmatched, corner)
+            if is_total(odd_name):
+                raise InputError(f"the column {odd_name} holds totals; remove it")
             raise InputError(
-                f"a matrix needs the same names for its rows and its columns, each once; see {odd!r}; "
+                f"a matrix needs the same names for its rows and its columns, each once; see {odd_name!r}; "
                 "give a host that only sends or only receives an empty column or row, or remove it"
             )
 
 
-def _begins_table(rows: list[Row], k: int) -> bool:
-    return bool(table_named(rows[k][1]) or matrix_rows(rows, k))
+def _is_table_start(rows: list[Row], k: int) -> bool:
+    return bool(table_of_header(rows[k][1]) or matrix_rows(rows, k))
 
 
-def _share_names(above: Sequence[str], beside: Sequence[str]) -> bool:
+def _have_common_names(column_names: Sequence[str], row_names: Sequence[str]) -> bool:
     """Return whether the cells `above` are names, some of which also start the rows below."""
-    return bool({*above} & {*beside}) and not any(re.match(r"[0-9.]+\s*[a-zA-Z/]+$", cell) for cell in above)
+    return bool({*column_names} & {*row_names}) and not any(
+        re.match(r"[0-9.]+\s*[a-zA-Z/]+$", cell) for cell in column_names
+    )

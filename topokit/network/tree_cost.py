@@ -23,12 +23,12 @@ from topokit.network.names import name_of
 from topokit.network.quantities import parse_size
 
 SMALLEST_PIECE = 8192  # bytes; each message costs about 300 bytes of headers and handshakes
-SMALLEST_SHARE = 2048  # mean bytes of one tree's share of a piece; each share is compressed separately
-LARGEST_PIECE = 1 << 20
+MIN_SHARE_BYTES = 2048  # mean bytes of one tree's share of a piece; each share is compressed separately
+MAX_PIECE_BYTES = 1 << 20
 MANY_PIECES = 256  # beyond this many pieces, the size of a piece grows with the number of trees
 PIECES_PER_HOP = 32  # filling the pipeline then adds about 1/32 to the time of a single tree
-FILL = 8  # if trees wait for each other, about 1/FILL of all pieces are in the pipeline at a time
-LONGEST_LAG = 16  # in pieces; in a vector large enough to reach this lag, 16 pieces take at least 130 ms at 1 Gbit/s
+PIPELINE_FILL_DIVISOR = 8  # if trees wait for each other, about 1/FILL of all pieces are in the pipeline at a time
+MAX_LAG_PIECES = 16  # in pieces; in a vector large enough to reach this lag, 16 pieces take at least 130 ms at 1 Gbit/s
 PIECE_SECONDS = 1.5e-4  # CPU time to send one tree's share of a piece; receiving it costs the same
 
 
@@ -50,8 +50,8 @@ def piece_count(message_bytes: float, trees: int, depth: int) -> int:
     (32, 160, 1, 9537)
     """
     wanted = PIECES_PER_HOP * max(1, 2 * depth - 1)
-    affordable = message_bytes // max(SMALLEST_PIECE, trees * SMALLEST_SHARE)
-    required = fewer_for_trees(math.ceil(message_bytes / LARGEST_PIECE), trees)
+    affordable = message_bytes // max(SMALLEST_PIECE, trees * MIN_SHARE_BYTES)
+    required = fewer_for_trees(math.ceil(message_bytes / MAX_PIECE_BYTES), trees)
     return max(1, int(min(wanted, affordable)), required)
 
 
@@ -82,7 +82,7 @@ def coupled_lag(pieces: int, trees: int, depth: int) -> int | None:
     """
     if trees == 1 or depth == 1:
         return None
-    return max(1, min(pieces // (FILL * 2 * depth), LONGEST_LAG))
+    return max(1, min(pieces // (PIPELINE_FILL_DIVISOR * 2 * depth), MAX_LAG_PIECES))
 
 
 def handling_seconds(network: Network) -> float:
@@ -171,16 +171,16 @@ def cost_of_shares(parents: IntArray, shares: FloatArray, capacities: Capacities
     hop_handling = handling * (1 + np.take_along_axis(children, parents, axis=1))
     delays = capacities.latency[nodes, parents], capacities.latency[parents, nodes]
     latency = sum(longest_paths(parents, delay) for delay in delays)
-    journey = sum(longest_paths(parents, delay + hop_handling) for delay in delays)
+    path_seconds = sum(longest_paths(parents, delay + hop_handling) for delay in delays)
 
-    steady = busy.max() * (1 - 1 / pieces)
-    filling = loads.max(axis=1).sum() / pieces
+    steady_seconds = busy.max() * (1 - 1 / pieces)
+    fill_seconds = loads.max(axis=1).sum() / pieces
     lag = coupled_lag(pieces, len(parents), depth)
     if lag is not None:
         longest_delay = max(float(delay[parents >= 0].max()) for delay in delays)
-        steady = max(steady, longest_delay * (pieces - 1) / lag)
-        filling *= lag
-    seconds = max(steady + filling + np.max(journey), busy.max() + np.min(latency))
+        steady_seconds = max(steady_seconds, longest_delay * (pieces - 1) / lag)
+        fill_seconds *= lag
+    seconds = max(steady_seconds + fill_seconds + np.max(path_seconds), busy.max() + np.min(latency))
     return TreeCost(float(seconds), float(np.max(latency)), bottleneck)
 
 
