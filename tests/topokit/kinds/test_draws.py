@@ -39,7 +39,7 @@ def test_known_answers_of_random123():
     )
 
 
-def test_the_file_of_vectors_is_what_the_code_gives():
+def test_the_stored_test_vectors_match_the_code():
     written = runpy.run_path(str(DOCS / "draw_vectors.py"))["text"]()
     assert written == VECTORS_FILE.read_text(encoding="utf-8"), "run python docs/draw_vectors.py"
     assert {vector["name"] for vector in VECTORS["samplers"]} == set(SAMPLERS) == set(philox.SAMPLERS)
@@ -88,7 +88,7 @@ def test_rules_follow_the_specification(seed, t, bounds, data):
     assert words.word() == stream.word()
 
 
-def test_what_floating_point_misses_goes_to_the_last_that_is_possible():
+def test_the_rounding_remainder_goes_to_the_last_possible_outcome():
     chances = [*[Fraction(0.1)] * 9, Fraction(0.1) - Fraction(1, 2**50), Fraction(0)]
     assert thresholds(chances)[-3:] == [int(2**64 * 9 * Fraction(0.1)), 2**64, 2**64]
 
@@ -105,7 +105,7 @@ def test_draws_are_uniform_and_neighbouring_rounds_unrelated():
 
 
 @pytest.mark.parametrize("seed", [-1, 2**64, 1.5, "7", None, True, np.random.default_rng(0)])
-def test_seeds_that_no_file_can_keep(seed):
+def test_invalid_seeds_are_refused(seed):
     for take in (
         check_seed,
         lambda seed: Drawn(4, "matching", {}, seed),
@@ -183,7 +183,7 @@ def test_kinds_follow_the_specification(name, chance, seed, t):
     assert name not in told or told[name]() == drawn
 
 
-def test_shifts_leave_a_third_idle_at_worst():
+def test_shift_matchings_leave_at_most_a_third_of_the_nodes_idle():
     # Published: 7 to 20 % idle on average, up to 1/3 in the worst draw, for 5 to 48 nodes.
     for nodes in range(5, 49, 4):
         idle = [1 - 2 * len(matched_by_shift(nodes, u, 0)) / nodes for u in range(1, nodes)]
@@ -192,7 +192,7 @@ def test_shifts_leave_a_third_idle_at_worst():
 
 
 @pytest.mark.parametrize(("name", "shifts"), [("shift", [2, 4]), ("shift-matching", [3])])
-def test_what_never_meets_in_the_long_run_is_refused(name, shifts):
+def test_shifts_that_disconnect_the_graph_are_refused(name, shifts):
     with pytest.raises(
         ScheduleError, match=r"disconnected: the shifts join only nodes that are a multiple of [23] apart"
     ):
@@ -219,7 +219,7 @@ def test_what_never_meets_in_the_long_run_is_refused(name, shifts):
         (4, "shift", {"shifts": [1, 4]}, r"shifts\[1\] is 4; expected an integer from 1 to 3, for 4 nodes$"),
     ],
 )
-def test_what_cannot_be_drawn(nodes, name, parameters, message):
+def test_invalid_sampler_parameters_are_refused(nodes, name, parameters, message):
     with pytest.raises(ScheduleError, match=message):
         Drawn(nodes, name, parameters, 0)
 
@@ -227,7 +227,7 @@ def test_what_cannot_be_drawn(nodes, name, parameters, message):
 # --- families on other topologies -------------------------------------------------------------------------------------
 
 
-def test_the_search_of_active_nodes_runs_at_once_and_leaves_no_gap():
+def test_the_search_plan_has_all_powers_of_two_that_fit():
     for nodes in (*range(1, 40), 62, 63, 64, 1000):
         plan = search_plan(nodes)
         assert plan == tuple(2**i for i in range(len(plan)))

@@ -11,7 +11,7 @@ FAST = 1e15
 
 
 @pytest.mark.parametrize("size", [16 * MIB, 40 * MIB])
-def test_a_slow_sender_that_serves_two_peers_in_turn_sets_the_pace(size):
+def test_a_slow_sender_with_alternating_peers_is_the_bottleneck(size):
     # Node 0 averages with nodes 1 and 2 in turn, and only its own messages are slow. Each peer has two steps to receive
     # one, so the peers alone would allow half a transfer per step.
     rounds = [(np.eye(3) + np.eye(3)[order]) / 2 for order in ([1, 0, 2], [2, 1, 0])]

@@ -56,7 +56,7 @@ def test_names_and_units_of_columns(header, row):
 ONCE = "from,to,bandwidth,latency\noslo,bonn,1.5Gbit/s,12ms\noslo,lyon,500Mbit/s,20ms\nbonn,lyon,2Gbit/s,8ms\n"
 
 
-def test_pairs_that_are_listed_once_hold_both_ways():
+def test_pairs_that_are_listed_once_apply_to_both_directions():
     network = Network.loads(ONCE)
     listed = {("oslo", "bonn"): (1500, 12), ("oslo", "lyon"): (500, 20), ("bonn", "lyon"): (2000, 8)}
     assert table(network) == listed | {pair[::-1]: values for pair, values in listed.items()}
@@ -67,19 +67,19 @@ def test_pairs_that_are_listed_once_hold_both_ways():
     assert table(Network.loads(triangle)) == table(network)
 
 
-def test_a_way_back_that_is_listed_or_has_failed_is_not_replaced():
+def test_a_listed_or_failed_reverse_link_is_not_replaced():
     header = "client,server,Mbit/s\noslo,bonn,940\n"
     assert table(Network.loads(header + "bonn,OSLO,20")) == {("oslo", "bonn"): (940, 0), ("bonn", "oslo"): (20, 0)}
     assert table(Network.loads(header + "bonn,oslo,N/A")) == {("oslo", "bonn"): (940, 0)}
 
 
-def test_a_directed_ring_stays_one():
+def test_a_directed_ring_gets_no_reverse_links():
     network = Network.loads(ONCE.replace("oslo,lyon", "lyon,oslo"))
     assert set(table(network)) == {("oslo", "bonn"), ("bonn", "lyon"), ("lyon", "oslo")}
     assert "a row applies to one direction" in said(network)
 
 
-def test_with_a_table_of_hosts_the_missing_way_back_is_named():
+def test_with_a_table_of_hosts_a_missing_reverse_link_is_reported():
     network = Network.loads("host,nodes\noslo,0\nbonn,1\nlyon,2\n" + ONCE)
     assert len(table(network)) == 3
     sentence = recommend(3, network=network, message_bytes="50MB").sentence()
@@ -267,7 +267,7 @@ def test_ping_and_fping_of_several_hosts_at_once():
     ],
     ids=lambda value: str(value)[:30],
 )
-def test_what_cannot_be_read_is_refused_with_its_cause(text, options, message):
+def test_unreadable_measurements_are_refused_with_the_cause(text, options, message):
     with pytest.raises(InputError) as error:
         Network.loads(text, **options)
     assert message in str(error.value)
@@ -314,13 +314,13 @@ def test_damaged_files_give_a_network_or_an_input_error(text, trials):
 
 @pytest.mark.parametrize("general", ["*,*", "0,*", "*,1"])
 @pytest.mark.parametrize("cells", ["unreachable,", ",80ms"])
-def test_a_general_row_does_not_hide_a_failed_measurement(general, cells):
+def test_a_wildcard_row_does_not_hide_a_failed_measurement(general, cells):
     with pytest.raises(InputError, match="line 3: the link from 0 to 1 has no bandwidth, but line 2 gives it one"):
         Network.loads(f"from,to,bandwidth,latency\n{general},1Gbit/s,1ms\n0,1,{cells}\n", nodes=3)
 
 
 @pytest.mark.parametrize(("column", "meant"), [("tx_mbps", "send"), ("upload", "send"), ("Down [Mbit/s]", "receive")])
-def test_the_rate_of_a_host_is_not_skipped(column, meant):
+def test_a_misnamed_column_of_host_rates_is_refused(column, meant):
     with pytest.raises(InputError, match=f"did you mean {meant}"):
         Network.loads(f"host,nodes,{column}\na,0,10\nb,1,10\n\nfrom,to,bandwidth\n*,*,1Gbit/s\n")
 
@@ -366,7 +366,7 @@ def test_containers_with_the_same_address_are_pointed_out_and_can_be_named():
     assert (named.nodes, table(named)["c", "203.0.113.1"]) == (4, (5, 0))
 
 
-def test_published_tables_of_times_are_read_or_refused_with_a_way_out():
+def test_published_latency_tables_are_read_or_refused_with_advice():
     def load(text):
         return Network.loads(text, bandwidth="1Mbit/s")
 

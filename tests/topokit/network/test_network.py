@@ -145,7 +145,7 @@ ends = st.one_of(st.none(), st.integers(0, 4), st.sampled_from(["a", "b"]))
 
 @given(st.lists(st.tuples(ends, ends, st.integers(1, 9), st.integers(0, 9)), max_size=12))
 @settings(max_examples=10, deadline=None)
-def test_the_last_link_that_fits_holds(rows):
+def test_the_last_matching_link_applies(rows):
     network = Network((Host("a", (0, 3, 4)), Host("b", (1, 2))), tuple(Link(*row) for row in rows))
     pairs = [(i, j) for i in range(5) for j in range(5) if i != j]
     bandwidth, latency = network.link(*zip(*pairs, strict=True))
@@ -218,7 +218,7 @@ def test_all_reduce(nodes):
         assert allreduce_seconds(network, M, "tree", segments=segments) == pytest.approx(expected)
 
 
-def test_the_tree_is_compared_pipelined_where_that_pays():
+def test_the_tree_all_reduce_is_pipelined_if_that_is_faster():
     # A parent's card passes two models up and two down; short messages pay the latency of three levels twice.
     assert linked_allreduce_seconds(Network.uniform(15, "1Gbit/s"), "100MB", "tree") == pytest.approx(3.2, rel=0.01)
     assert linked_allreduce_seconds(
@@ -286,7 +286,7 @@ NETWORK = Network.uniform(4, B, A)
         (lambda: round_seconds(topokit.design("ring", 4), NETWORK, "100"), "the size of a message is '100'"),
     ],
 )
-def test_mistakes_are_said_in_a_sentence(attempt, message):
+def test_invalid_arguments_raise_descriptive_errors(attempt, message):
     with pytest.raises(InputError, match=f"^.*{re.escape(message)}.*$"):
         attempt()
 

@@ -55,7 +55,7 @@ unlimited = st.one_of(positive, st.just(math.inf))
 
 @settings(max_examples=6, deadline=None)
 @given(st.data())
-def test_what_is_written_is_read(data):
+def test_links_files_round_trip(data):
     n = data.draw(st.integers(1, 6))
     cut = data.draw(st.integers(0, n - 1))
     groups = [tuple(range(cut)), tuple(range(cut, n))][cut == 0 :]
@@ -95,12 +95,12 @@ HOSTS = "host,nodes,send\na,0,1Gbit/s\nb,1,2Gbit/s\n\nfrom,to,bandwidth,latency\
         .replace("a,b,1Gbit/s,1ms", "b,a,1ms,1Gbps"),
     ],
 )
-def test_links_files_read_alike(text):
+def test_equivalent_links_files_give_the_same_network(text):
     for encoding in ("utf-8", "utf-16"):
         assert Network.loads(text.encode(encoding)) == Network.loads(HOSTS)
 
 
-def test_links_files_take_what_files_of_graphs_take():
+def test_links_files_accept_the_same_dialects_as_graph_files():
     titled = "Our cluster\n" + HOSTS.replace("from,to,", "Links\nSource,Target,")
     in_header = titled.replace("bandwidth,latency", "bandwidth [Gbit/s],latency (us)").replace("10Gbit/s,50us", "10,50")
     for text in (titled, in_header, in_header.replace("a,b,", "A,b,")):
@@ -248,13 +248,13 @@ def test_sizes_need_bytes(text):
 
 
 @given(positive)
-def test_formats_say_the_number_exactly(value):
+def test_formatted_quantities_are_exact(value):
     assert parse_rate(format_rate(value)) == value
     assert parse_size(format_size(value)) == value
     assert parse_seconds(format_seconds(value)) == value
 
 
-def test_a_row_without_effect_is_told():
+def test_an_overridden_row_gets_a_note():
     text = "from,to,bandwidth,latency\n0,1,1Mbit/s,0s\n1,0,1Gbit/s,0s\n*,*,1Gbit/s,0s\n"
     (note,) = Network.loads(text, nodes=2).notes
     assert note.startswith("line 2 has no effect: line 4 overrides it")

@@ -12,7 +12,7 @@ SIZES = {"7B": "28GB", "1.3b": "5.2GB", "671 B": "2.684TB", "124M": "496MB", "12
 
 
 @pytest.mark.parametrize(("text", "size"), SIZES.items())
-def test_the_error_spells_the_size(text, size):
+def test_the_error_converts_a_parameter_count_to_bytes(text, size):
     network = Network.uniform(4, "1Gbit/s")
     for call in (
         lambda: topokit.compare("ring", 4, network=network, message_bytes=text),

@@ -46,7 +46,7 @@ def simulated(schedule, overlap, ahead, steps=1200):
 
 
 @pytest.mark.parametrize("name", ["directed-ring", "star", "exponential", "complete"])
-def test_the_published_rule_gives_the_largest_mean_of_a_cycle(name):
+def test_the_published_rule_gives_the_maximum_cycle_mean(name):
     schedule = design(name, N)
     delay = delays(schedule.round(0))
     means = [np.mean([delay[e] for e in pairwise([*c, c[0]])]) for c in nx.simple_cycles(nx.DiGraph(list(delay)))]

@@ -19,7 +19,7 @@ FUNCTIONS = [name for name in topokit.__all__ if inspect.isfunction(getattr(topo
 
 
 @pytest.mark.parametrize("name", sorted(set(FUNCTIONS) - {"design_graph", "read_graph", "optimal_active_nodes"}))
-def test_no_function_ignores_a_rule_in_the_second_place(name):
+def test_a_weighting_as_second_positional_argument_is_refused(name):
     with pytest.raises((InputError, TypeError), match="weights='laplacian'"):
         getattr(topokit, name)(GRAPH, "laplacian")
 
@@ -46,7 +46,7 @@ def test_the_error_shows_the_right_call(function, arguments, message):
         function(*arguments)
 
 
-def test_a_title_is_refused_only_if_it_misleads():
+def test_a_title_that_names_a_weighting_or_topology_is_refused_only_if_misleading():
     schedule = topokit.design(GRAPH, weights="laplacian")
     assert topokit.analyze(GRAPH, "laplacian", weights="laplacian").spectral_gap == pytest.approx(0.1910, abs=1e-4)
     for given, title in ((schedule, "laplacian"), (schedule.round(0), "laplacian"), (GRAPH, "metropolis")):

@@ -58,7 +58,7 @@ def follow(data, X):
 
 
 @pytest.mark.parametrize("name", ["ring", "one-peer-exponential", "star", "ceca-2p"])
-def test_a_runtime_that_follows_the_lists_computes_the_product(name):
+def test_send_receive_lists_reproduce_the_matrix_product(name):
     schedule = design(name, 6)
     X = np.random.default_rng(0).standard_normal((schedule.copies, 6))
     expected = X.ravel()
@@ -87,7 +87,7 @@ def test_files_are_named_by_round_where_there_are_several(to, tmp_path):
     assert one.read_bytes() == next(iter(render(schedule, to, chosen).values()))
 
 
-def test_refusals(tmp_path):
+def test_invalid_exports_are_refused(tmp_path):
     ring, drawn = design("ring", 5), design("random-matching", 7)
     teleport = Schedule.of(Teleport(6, [design("ring", 3).rounds], seed=1))
     for arguments, message in (
@@ -121,7 +121,7 @@ def test_handovers_of_a_teleport_schedule_are_listed():
 
 
 @pytest.mark.parametrize(("to", "suffix"), [("graphml", ".graphml"), ("node-link", ".json")])
-def test_hosts_come_back_by_name_and_exchanges_as_one_edge(to, suffix, tmp_path):
+def test_graph_exports_keep_labels_and_undirected_edges(to, suffix, tmp_path):
     (tmp_path / "hosts.csv").write_text("source,target\nams,ber\nber,cph\ncph,dub\ndub,ams\nams,cph\n")
     schedule = design_graph(read_graph(tmp_path / "hosts.csv"))
     graph = read_graph(*export(schedule, to, tmp_path / f"round{suffix}"))
@@ -131,7 +131,7 @@ def test_hosts_come_back_by_name_and_exchanges_as_one_edge(to, suffix, tmp_path)
     assert read_graph(*export(design("one-peer-exponential", 6), to, tmp_path / f"r{suffix}", rounds=[0])).is_directed()
 
 
-def test_names_stay_with_rounds_that_are_drawn_and_with_survivors():
+def test_random_rounds_and_survivors_keep_their_labels():
     graph = nx.relabel_nodes(nx.cycle_graph(5), dict(enumerate("vwxyz")))
     schedule = design("pairwise", 5, graph=relabel(graph), seed=0)
     assert schedule.round(3).to_graph().nodes[1] == {"label": "w"}

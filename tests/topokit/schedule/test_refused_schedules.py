@@ -56,7 +56,7 @@ def refusal(load, *arguments):
 
 
 @pytest.mark.parametrize("kind", GOOD)
-def test_what_is_changed_below_is_good(kind):
+def test_the_unmodified_example_files_are_valid(kind):
     assert Schedule.loads(json.dumps(GOOD[kind])).nodes == 3
 
 
@@ -143,7 +143,7 @@ MALFORMED = [
 
 
 @pytest.mark.parametrize(("kind", "path", "value", "words"), MALFORMED, ids=lambda value: str(value)[:30])
-def test_malformed_files_are_refused_in_words(kind, path, value, words):
+def test_malformed_files_raise_descriptive_errors(kind, path, value, words):
     message = refusal(Schedule.loads, changed(kind, path, value), "x.json")
     assert message.startswith("x.json: ")
     assert words in message
@@ -166,14 +166,14 @@ def test_malformed_files_are_refused_in_words(kind, path, value, words):
     ],
     ids=range(11),
 )
-def test_text_that_is_no_schedule(text, words):
+def test_text_that_is_not_a_schedule_is_refused(text, words):
     assert words in refusal(Schedule.loads, text, "x")
 
 
 @pytest.mark.parametrize(
     "text", ["1e-99999999", "1E+310", "1" * 41, "", "1/0", "1_0", " 1", "nan", "1/2e3", "1.2.3", "١"]
 )
-def test_texts_that_are_no_bounded_number(text):
+def test_invalid_or_overlong_numbers_are_refused(text):
     with pytest.raises(ValueError, match=r"number|zero|Invalid"):
         parse_fraction(text)
     with pytest.raises(ScheduleError, match=r"^x is '.*'; expected a number "):
@@ -182,7 +182,7 @@ def test_texts_that_are_no_bounded_number(text):
 
 @given(st.integers(0, len(TEXT) - 1), st.integers(0, 20), st.sampled_from([*'"{}[],:-1', "NaN", "1e999", "null", "x"]))
 @settings(max_examples=30, deadline=None)
-def test_no_damaged_text_ends_in_a_traceback(start, length, patch):
+def test_damaged_text_raises_no_unexpected_exception(start, length, patch):
     said = ""
     try:
         schedule = Schedule.loads(TEXT[:start] + patch + TEXT[start + length :])
@@ -239,7 +239,7 @@ def test_arrays_of_impossible_shapes(tmp_path):
 
 @given(st.floats(0, 1, exclude_max=True), st.binary(min_size=1, max_size=6))
 @settings(max_examples=12, deadline=None)
-def test_no_damaged_archive_ends_in_a_traceback(archive, place, patch):
+def test_damaged_archives_raise_no_unexpected_exception(archive, place, patch):
     path, arrays = archive
     buffer = io.BytesIO()
     np.savez(buffer, **arrays)

@@ -56,7 +56,7 @@ def test_random_schedules_have_no_period(name):
 
 
 @pytest.mark.parametrize("kind_of_matrix", [np.asarray, np.ndarray.tolist, sparse.csr_array, sparse.coo_matrix])
-def test_rounds_are_given_as_any_matrix(kind_of_matrix):
+def test_rounds_accept_any_matrix_type(kind_of_matrix):
     dense = np.full((2, 2), 0.5)
     given_matrix = kind_of_matrix(dense)
     assert Schedule.cyclic([given_matrix]) == Schedule.cyclic([MixingMatrix.from_matrix(dense)])
@@ -77,7 +77,7 @@ def test_computed_claims():
 
 
 @pytest.mark.parametrize("name", RULES)
-def test_claims_are_held_to(name):
+def test_false_claims_are_refused(name):
     made = Schedule.of(RULES[name]).claims.to_dict()
     assert made
     for key, value in made.items():
@@ -92,7 +92,7 @@ def test_claims_are_held_to(name):
     ("name", "claim"),
     [("matchings", "period"), ("drawn", "exact_averaging"), ("cyclic", "chi1"), ("push-pull", "exact_averaging")],
 )
-def test_claims_that_make_no_sense_are_refused(name, claim):
+def test_inapplicable_claims_are_refused(name, claim):
     with pytest.raises(
         ScheduleError, match=f"claims {claim}, which does not apply to this .* schedule; remove the claim"
     ):
@@ -107,13 +107,13 @@ def test_claims_that_make_no_sense_are_refused(name, claim):
         ([circulant(4, {-1: 2 * THIRD, 0: -THIRD, 1: 2 * THIRD})], "nonnegative", "W[0, 0] is -1/3; expected at least"),
     ],
 )
-def test_wrong_claims_name_the_place(rounds, claim, place):
+def test_the_error_of_a_false_claim_locates_the_violation(rounds, claim, place):
     with pytest.raises(ScheduleError) as caught:
         Schedule.cyclic(rounds, claims=Claims(**{claim: True}))
     assert place in str(caught.value)
 
 
-def test_what_takes_too_long_stays_unclaimed_and_unchecked(monkeypatch):
+def test_expensive_claims_are_neither_computed_nor_checked(monkeypatch):
     path = compute_claims(Cyclic([metropolis_hastings_weights(nx.path_graph(3000))]))
     assert (path.symmetric, path.exact_averaging) == (True, False)
     monkeypatch.setattr(claims, "MAX_PROOF_WORK", 100)
@@ -129,7 +129,7 @@ def test_what_takes_too_long_stays_unclaimed_and_unchecked(monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["ring", "base-2", "one-peer-exponential", "ceca-2p", "star", "complete"])
-def test_what_counting_messages_says_of_large_schedules_is_true_of_small_ones(name, monkeypatch):
+def test_the_message_count_bound_agrees_with_exact_proofs(name, monkeypatch):
     monkeypatch.setattr(claims, "MAX_ITERATED_ROWS", 0)
     schedule = design(name, 12)
     proof = prove_exact_averaging(schedule.rounds, copies=schedule.copies)
@@ -140,7 +140,7 @@ def test_what_counting_messages_says_of_large_schedules_is_true_of_small_ones(na
 # --- sums and connections ---------------------------------------------------------------------------------------------
 
 
-def test_exact_weights_are_held_to_exact_sums():
+def test_exact_weights_need_exact_sums():
     W = MixingMatrix.from_fractions(2, [0, 0, 1, 1], [0, 1, 0, 1], [HALF] * 3 + [HALF + Fraction(1, 10**15)])
     with pytest.raises(ScheduleError, match=r"round 0: row 1 sums to 1000000000000001/1000000000000000, expected 1"):
         Schedule.cyclic([W])
@@ -174,7 +174,7 @@ def test_the_first_asymmetry_is_found(nodes, density, seed):
     assert found is None if first is None else found.startswith(f"W[{first[0]}, {first[1]}] is ")
 
 
-def test_only_the_sums_that_are_said_have_to_be_one():
+def test_only_the_sums_of_the_declared_mixing_must_be_one():
     W = np.array([[0.5, 1.0], [0.5, 0.0]])
     assert Schedule.cyclic([W], mixing="column-stochastic").claims.doubly_stochastic is False
     for matrix, mixing, message in (
@@ -186,7 +186,7 @@ def test_only_the_sums_that_are_said_have_to_be_one():
             Schedule.cyclic([matrix], mixing=mixing)
 
 
-def test_nodes_have_to_hear_of_each_other_over_the_period():
+def test_the_rounds_of_a_period_must_connect_all_nodes():
     pairs = np.kron(np.eye(2), np.full((2, 2), 0.5))
     with pytest.raises(ScheduleError, match="node 0 cannot reach node 2"):
         Schedule.cyclic([pairs])
@@ -210,7 +210,7 @@ def test_nodes_have_to_hear_of_each_other_over_the_period():
         ([RING], {"provenance": {"x": object()}}, "provenance must consist of finite JSON values"),
     ],
 )
-def test_what_is_no_schedule_is_refused(rounds, arguments, message):
+def test_invalid_schedules_are_refused(rounds, arguments, message):
     with pytest.raises(InputError, match=message):
         Schedule.cyclic(rounds, **arguments)
 
@@ -229,7 +229,7 @@ def test_what_is_no_schedule_is_refused(rounds, arguments, message):
         (Teleport, (3, [one_peer_hypercube(4)], 0), "4 active nodes, but there are 3"),
     ],
 )
-def test_matrices_and_kinds_say_what_they_cannot_be(build, arguments, message):
+def test_matrices_and_kinds_refuse_invalid_arguments(build, arguments, message):
     with pytest.raises(InputError, match=message):
         build(*arguments)
 
@@ -246,7 +246,7 @@ def test_provenance_is_a_copy_of_plain_values():
         assert (twin, twin.provenance) == (schedule, schedule.provenance)
 
 
-def test_the_hash_covers_what_a_schedule_does():
+def test_the_hash_depends_only_on_the_rounds():
     """Claims are rounded in another way on each processor, and provenance names the version of topokit."""
     base = Schedule.cyclic([RING], claims=Claims())
     shuffled = [*zip(RING.target.tolist(), RING.source.tolist(), RING.fractions(), strict=True)][::-1]

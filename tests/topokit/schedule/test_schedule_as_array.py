@@ -31,7 +31,7 @@ def test_the_array_has_the_receivers_in_its_rows_and_is_a_copy():
 @pytest.mark.parametrize(
     "schedule", [SEQUENCE, topokit.design("random-matching", 6), topokit.with_failures(RING, link_failures=0.1)]
 )
-def test_rounds_that_differ_lead_to_the_matrix_of_one_round(schedule):
+def test_the_array_of_a_time_varying_schedule_is_refused_with_advice(schedule):
     with pytest.raises(ScheduleError, match=r"np.asarray\(schedule.round\(t\)\)"):
         np.asarray(schedule)
     assert np.asarray(schedule.round(1)).sum(axis=1) == pytest.approx(np.ones(schedule.nodes))
@@ -67,12 +67,12 @@ def test_the_repr_is_one_line():
         lambda schedule: topokit.simulate_consensus(schedule, 1, start=schedule),
     ],
 )
-def test_a_schedule_is_no_array_for_our_functions(call, schedule):
+def test_functions_that_expect_an_array_refuse_a_schedule(call, schedule):
     with pytest.raises(InputError, match="got a schedule"):
         call(schedule)
 
 
-def test_a_schedule_is_no_matrix_of_loss_rates():
+def test_a_schedule_is_refused_as_loss_rates():
     with pytest.raises(InputError, match="probability of link failures"):
         topokit.with_failures(RING, link_failures=RING)
 

@@ -44,7 +44,7 @@ def assert_same(first, second):
 
 @pytest.mark.parametrize("suffix", [".json", ".json.gz", ".npz"])
 @pytest.mark.parametrize("name", RULES)
-def test_every_kind_comes_back_from_every_format(name, suffix, tmp_path, monkeypatch):
+def test_every_kind_round_trips_through_every_format(name, suffix, tmp_path, monkeypatch):
     monkeypatch.setattr("topokit.schedule.files.HASH_CHUNK_ENTRIES", 7)
     schedule = Schedule.of(RULES[name], provenance={"topology": "déjà vu"}, placement=[Place(0, "host", 1, "cpu")])
     schedule.save(tmp_path / f"s{suffix}")

@@ -35,7 +35,7 @@ def losses(draw):
 
 @given(losses(), st.data())
 @settings(max_examples=20, deadline=None)
-def test_the_complement_is_the_walk_seen_on_the_living(case, data):
+def test_the_complement_is_the_random_walk_restricted_to_survivors(case, data):
     matrix, lost = case
     left = stochastic_complement(matrix, lost)
     assert left.is_exact
@@ -57,7 +57,7 @@ def test_the_complement_is_the_walk_seen_on_the_living(case, data):
     assert apart.fractions() == left.fractions()
 
 
-def test_in_a_one_peer_round_the_listener_inherits_the_neighbour(tmp_path):
+def test_the_receiver_of_a_lost_node_gets_that_nodes_sender(tmp_path):
     left = survivors(design("one-peer-exponential", 8), [3])
     # In round 0 node i hears i + 1: node 2 heard the lost 3, and hears 4, which is row 3 now.
     assert left.rounds[0].to_dense()[2].tolist() == [0, 0, 0.5, 0.5, 0, 0, 0]
@@ -67,7 +67,7 @@ def test_in_a_one_peer_round_the_listener_inherits_the_neighbour(tmp_path):
     assert left.provenance["without"] == [3]
 
 
-def test_few_lost_of_many_are_taken_out_exactly():
+def test_removing_few_of_many_nodes_is_exact():
     left = stochastic_complement(design("ring", 2_000).rounds[0], [5, 6, 1_000])
     # 4 hears 7 through 5 and 6: a third in, a half of what a pair keeps, a third on.
     at = np.flatnonzero((left.target == 4) & (left.source == 5))
@@ -90,7 +90,7 @@ def test_impossible_losses_are_refused(matrix, lost, message):
         stochastic_complement(MixingMatrix.from_matrix(np.array(matrix, dtype=float)), lost)
 
 
-def test_random_rounds_go_on_as_they_are_drawn():
+def test_lost_nodes_are_removed_from_each_random_round():
     listed = Schedule.of(Sampled(design("one-peer-exponential", 8).rounds, ["1/2", "1/4", "1/4"], seed=5))
     for schedule in (listed, *(design(name, 8) for name in ("random-matching", "matcha"))):
         left = Survivors(schedule, [1, 6])
@@ -104,7 +104,7 @@ def test_random_rounds_go_on_as_they_are_drawn():
         Survivors(design("tree-push-pull", 7), [1])
 
 
-def test_whether_the_living_are_connected():
+def test_connectivity_of_the_survivors():
     around = Survivors(design("ring", 6), [1, 4])
     assert around.parts() == [(0, 2, 3, 5)]
     assert around.sentence() == "without nodes 1 and 4 the new weights connect the survivors"
