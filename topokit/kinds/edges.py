@@ -87,8 +87,8 @@ class Matchings(Kind):
             for u, v in edges.tolist():
                 if matching_of_edge.setdefault((u, v), m) != m:
                     raise ScheduleError(
-                        f"the edge {u}, {v} is in matchings[{matching_of_edge[u, v]}] and in matchings[{m}]; an edge may be in "
-                        "only one matching"
+                        f"the edge {u}, {v} is in matchings[{matching_of_edge[u, v]}] and in matchings[{m}]; "
+                        "an edge may be in only one matching"
                     )
 
     def active(self, t: int) -> list[int]:

@@ -216,8 +216,8 @@ def rounds_of(rounds: Any, what: str = "") -> tuple[MixingMatrix, ...]:
     for t, W in enumerate(matrices):
         if W.nodes != matrices[0].nodes:
             raise ScheduleError(
-                f"{what}round {t} has {W.nodes} nodes, but round 0 has {matrices[0].nodes}; expected the same number of "
-                "nodes in all rounds"
+                f"{what}round {t} has {W.nodes} nodes, but round 0 has {matrices[0].nodes}; expected the same "
+                "number of nodes in all rounds"
             )
     return matrices
 

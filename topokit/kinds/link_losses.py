@@ -57,9 +57,9 @@ class LinkLosses:
         if is_conflict.any():
             k = is_conflict.argmax()
             raise InputError(
-                f"{self._describe_link(keys[k])} has two loss rates, {self.loss[link[k]]:g} and {rates[k]:g}, but a link fails "
-                "in both directions at once; give it one rate, such as 1 - (1 - p)(1 - q) for the directions' p and q"
-                "; for a matrix of directions, pass --header delivery or --header loss"
+                f"{self._describe_link(keys[k])} has two loss rates, {self.loss[link[k]]:g} and {rates[k]:g}, "
+                "but a link fails in both directions at once; give it one rate, such as 1 - (1 - p)(1 - q) for the "
+                "directions' p and q; for a matrix of directions, pass --header delivery or --header loss"
             )
 
     def __eq__(self, other: object) -> bool:
@@ -85,8 +85,8 @@ class LinkLosses:
         if never_works.any():
             key = keys[never_works][0]
             raise InputError(
-                f"{self._describe_link(key)} loses every message in a direction, or the table has only its other direction; "
-                "remove it from the graph"
+                f"{self._describe_link(key)} loses every message in a direction, or the table has only its other "
+                "direction; remove it from the graph"
             )
         return rates
 

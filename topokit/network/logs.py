@@ -68,7 +68,8 @@ class _NatTracker:
         if may_count_twice and self.untitled:
             raise InputError(f"{observation}, so each machine would count twice; {HOST_NAMING_ADVICE}")
         notes.append(
-            f"{observation}: one machine may count twice, and machines with the same address count as one; {HOST_NAMING_ADVICE}"
+            f"{observation}: one machine may count twice, and machines with the same address count as one; "
+            f"{HOST_NAMING_ADVICE}"
         )
 
 

@@ -181,8 +181,9 @@ def _refuse_ambiguous_node_order(matrix: FloatArray, names: NodeNames, links: In
     is_link[links[:, 0], links[:, 1]] = is_link[links[:, 1], links[:, 0]] = True
     if not as_listed[~is_link].any() and not np.array_equal(as_listed, matrix):
         raise InputError(
-            f"{RATES_DESCRIPTION}: the matrix may have the graph's own order of the nodes ({listed(names.listing, most=4)}) or the "
-            "sorted one; pass networkx.to_pandas_adjacency(graph, weight='loss'), or for the sorted order, "
+            f"{RATES_DESCRIPTION}: the matrix may have the graph's own order of the nodes "
+            f"({listed(names.listing, most=4)}) or the sorted one; pass "
+            "networkx.to_pandas_adjacency(graph, weight='loss'), or for the sorted order, "
             "pandas.DataFrame(matrix, sorted(graph), sorted(graph))"
         )
 

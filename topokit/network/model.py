@@ -332,8 +332,8 @@ def _check_sites(sites: Sequence[Site], nodes: int) -> None:
         _check_seconds(site.latency, f"the latency of site {site.name}")
         if invalid_nodes := set(site.nodes) - unassigned:
             raise InputError(
-                f"site {site.name} has node {min(invalid_nodes)}, which does not exist or is already in another site; nodes "
-                f"are numbered 0 to {nodes - 1}, and a node can be in only one site"
+                f"site {site.name} has node {min(invalid_nodes)}, which does not exist or is already in another site; "
+                f"nodes are numbered 0 to {nodes - 1}, and a node can be in only one site"
             )
         unassigned -= set(site.nodes)
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from topokit.errors import InputError, count, warn_of
 from topokit.network.model import Network
-from topokit.network.parts import LinkEnd
+from topokit.network.parts import Host, LinkEnd
 from topokit.node_names import NodeNames
 
 HOSTS_DESCRIPTION = "the network's hosts"
@@ -134,7 +134,7 @@ def names_on_hosts(hosts: Sequence[str]) -> list[str]:
 
 def name_of(network: Network, node: int) -> str:
     """Return the name of a node for messages to the user: the name of its host, if it is the only node there."""
-    host = network.hosts[network.host_of[node]]
+    host: Host = network.hosts[network.host_of[node]]
     if len(host.nodes) == 1 and not are_unnamed(network):
         return host.name
     return f"node {node}"

@@ -155,7 +155,8 @@ def check_claims(kind: Kind, claims: Claims) -> tuple[str, ...]:
         actual = actual_values.get(name, claimed)
         if abs(actual - claimed) > CLAIM_TOLERANCE * max(1.0, abs(actual)):
             raise ScheduleError(
-                f"claims {name} = {_format_claim_value(claimed)}; found {_format_claim_value(actual)}{_describe_violation(kind, name)}"
+                f"claims {name} = {_format_claim_value(claimed)}; found {_format_claim_value(actual)}"
+                f"{_describe_violation(kind, name)}"
             )
     return tuple(name for name in claimed_values if name not in actual_values)
 

@@ -1,8 +1,8 @@
 """Pydantic models of the schedule file, which validate untrusted JSON.
 
 The models check the structure of the file (keys, types, lengths). `topokit.schedule.model.Schedule` checks the content
-(sums, connectivity, claims). The published JSON Schema is generated from the models. `validate_document` converts a JSON
-value to a model, or raises an error that describes the first problem.
+(sums, connectivity, claims). The published JSON Schema is generated from the models. `validate_document` converts a
+JSON value to a model, or raises an error that describes the first problem.
 """
 
 from __future__ import annotations
@@ -324,8 +324,8 @@ def validate_document(document: Any) -> ScheduleFile:
     for key, expected in (("format", "topokit-schedule"), ("version", 1)):
         if document.get(key) != expected or isinstance(document[key], bool):
             raise ScheduleError(
-                f"not a mixing schedule that this version of topokit reads: {key} is {_format_json_value(document.get(key))}; "
-                f"expected {_format_json_value(expected)}{advice}"
+                f"not a mixing schedule that this version of topokit reads: {key} is "
+                f"{_format_json_value(document.get(key))}; expected {_format_json_value(expected)}{advice}"
             )
     kind = document.get("kind")
     if not isinstance(kind, str) or kind not in MODEL_BY_KIND:
