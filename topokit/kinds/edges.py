@@ -69,8 +69,8 @@ class Matchings(Kind):
             raise ScheduleError(f"weight is {number_content(self.weight)}; expected a positive weight")
         check_equal_lengths(matchings=self.matchings, probabilities=self.probabilities)
         self.edges = np.concatenate(self.matchings)
-        # The probability with which each edge is active in a round.
         sizes = [len(edges) for edges in self.matchings]
+        # The probability with which each edge is active in a round.
         self.chances = np.array(self.probabilities, dtype=np.float64).repeat(sizes)
         self._check_disjoint()
 
