@@ -52,8 +52,10 @@ class Bounds(Interval):
         """Describe how the bounds were obtained."""
         if self.how_lower == self.how_upper:
             return self.how_lower
-        doubt = f", with a failure probability of {self.failure:.2g}" if self.failure else ""
-        return f"lower bound from {self.how_lower}, upper bound from {self.how_upper}{doubt}"
+        text = f"lower bound from {self.how_lower}, upper bound from {self.how_upper}"
+        if self.failure:
+            text += f", with a failure probability of {self.failure:.2g}"
+        return text
 
 
 @dataclass(frozen=True)
@@ -99,9 +101,11 @@ class Spectrum:
         """Width of the bounds relative to the distance of the norm from 1; infinite if the norm may be 1."""
         if self.bounds.width == 0:
             return 0.0
-        nearest = min(abs(1 - self.bounds.lower), abs(1 - self.bounds.upper))
-        apart = (self.bounds.lower > 1) == (self.bounds.upper > 1)
-        return self.bounds.width / nearest if apart and nearest > 0 else float("inf")
+        distance_from_one = min(abs(1 - self.bounds.lower), abs(1 - self.bounds.upper))
+        on_same_side = (self.bounds.lower > 1) == (self.bounds.upper > 1)
+        if on_same_side and distance_from_one > 0:
+            return self.bounds.width / distance_from_one
+        return float("inf")
 
     def sentence(self) -> str:
         """Summarise the result in one sentence.
@@ -116,11 +120,17 @@ class Spectrum:
         """
         name = "beta" if self.slem is None else "SLEM"
         gap = 1 - self.beta
-        rounding = self.bounds.width <= ROUNDING * max(abs(gap), ROUNDING)
+        is_tight = self.bounds.width <= ROUNDING * max(abs(gap), ROUNDING)
         # Enough decimals to show the gap, and the first digit of the width.
-        smallest = min(abs(gap) / 1e3 or 1.0, 1.0 if rounding else self.bounds.width / 3)
-        digits = min(max(6, ceil(-log10(max(smallest, 1e-17)))), 16)
-        low, high = (f"{value:.{digits}f}" for value in (self.bounds.lower, self.bounds.upper))
-        number = f"{self.beta:.{digits}f}" if rounding else f"{low} to {high}"
-        text = f"{name} {number}: {self.bounds.words()}"
-        return f"{text}; {self.reason}" if self.reason else text
+        gap_resolution = abs(gap) / 1e3 or 1.0
+        width_resolution = 1.0 if is_tight else self.bounds.width / 3
+        resolution = max(min(gap_resolution, width_resolution), 1e-17)
+        digits = min(max(6, ceil(-log10(resolution))), 16)
+        if is_tight:
+            text = f"{name} {self.beta:.{digits}f}"
+        else:
+            text = f"{name} {self.bounds.lower:.{digits}f} to {self.bounds.upper:.{digits}f}"
+        text += f": {self.bounds.words()}"
+        if self.reason:
+            text += f"; {self.reason}"
+        return text

@@ -29,11 +29,16 @@ def group_shape(W: sparse.csr_array) -> tuple[int, ...] | None:
     exactly. W must have sorted rows and no stored zeros.
     """
     n = W.shape[0]
-    if n < 2 or W.nnz == 0 or not W.data.all() or (np.diff(W.indptr) != W.nnz // n).any():
+    if n < 2 or W.nnz == 0 or not W.data.all():
         return None
-    first, block = _first_row(W), max(1, 1_000_000 // (W.nnz // n))
-    for shape in islice(_candidates(W, first), MAX_SHAPES):
-        if all(_invariant(W, first, shape, np.arange(k, min(k + block, n))) for k in range(0, n, block)):
+    entries_per_row = W.nnz // n
+    if (np.diff(W.indptr) != entries_per_row).any():
+        return None
+    first_row = _first_row(W)
+    block_size = max(1, 1_000_000 // entries_per_row)  # rows are compared in blocks to save memory
+    for shape in islice(_candidates(W, first_row), MAX_SHAPES):
+        row_blocks = (np.arange(start, min(start + block_size, n)) for start in range(0, n, block_size))
+        if all(_invariant(W, first_row, shape, rows) for rows in row_blocks):
             return shape
     return None
 
@@ -52,7 +57,9 @@ def _candidates(W: sparse.csr_array, first: FloatArray) -> Iterator[tuple[int, .
         if not waiting:
             return
         shape = waiting.pop()
-        size, stride, rest = shape[0], prod(shape[1:]), first.size // prod(shape)
+        size = shape[0]
+        stride = prod(shape[1:])
+        rest = first.size // prod(shape)
         if _invariant(W, first, (rest, size, stride), stride * np.array([1, size - 1])):
             if rest == 1:
                 yield shape
@@ -62,7 +69,8 @@ def _candidates(W: sparse.csr_array, first: FloatArray) -> Iterator[tuple[int, .
 def _invariant(W: sparse.csr_array, first: FloatArray, shape: tuple[int, ...], rows: IntArray) -> bool:
     """Return whether the given rows equal row 0, shifted digit by digit according to `shape`."""
     columns, values = (entries.reshape(first.size, -1)[rows] for entries in (W.indices, W.data))
-    difference, stride = np.zeros(columns.shape, dtype=np.int64), 1
+    difference = np.zeros(columns.shape, dtype=np.int64)
+    stride = 1
     for size in reversed(shape):
         difference += (columns // stride - rows[:, None] // stride) % size * stride
         stride *= size

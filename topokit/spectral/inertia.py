@@ -50,7 +50,7 @@ def proved_floor(matrix: sparse.csr_array, point: float, exceptions: int = 0) ->
     pivots = U.diagonal()
     if not np.isfinite(U.data).all() or (pivots <= 0).sum() > exceptions:
         return None
-    terms = int(np.diff(L.indptr).max()) + 2
+    terms = int(np.diff(L.indptr).max()) + 2  # of the longest inner product
     asymmetry = abs(U - sparse.diags_array(pivots) @ L.T)
     moved = abs(L) @ (asymmetry.sum(axis=1) + terms * EPS * abs(U).sum(axis=1))
     # The entries were rounded twice: when the matrix was formed, and when the point was subtracted.

@@ -36,6 +36,14 @@ class Goal(NamedTuple):
     max_seconds: float = MAX_SECONDS
 
 
+class LanczosStep(NamedTuple):
+    """One step's diagonal and off-diagonal entry of the tridiagonal matrix, and an estimate of the operator's norm."""
+
+    alpha: float
+    beta: float
+    norm: float
+
+
 class Ends(NamedTuple):
     """The result of a Lanczos run: intervals for the smallest and the largest eigenvalue, and the number of steps.
 
@@ -62,15 +70,17 @@ def lanczos(apply: Apply, nodes: int, within: Interval, too_wide: TooWide, work:
     # A component of a random unit vector is below t with a probability of at most t sqrt(2 n / pi).
     component = goal.failure / 2 * sqrt(pi / (2 * nodes))
     coefficients = _coefficients(apply, nodes, goal.seed)
-    steps: list[tuple[float, float, float]] = []
-    while more := list(islice(coefficients, max(8, len(steps) // 8))):
-        steps += more
+    steps: list[LanczosStep] = []
+    # The bounds are updated only after a batch of steps, which grows with the steps so far.
+    while batch := list(islice(coefficients, max(8, len(steps) // 8))):
+        steps += batch
         alpha, beta, norms = np.array(steps).T
         rounding = EPS * float(norms[-1])
         high = _largest(alpha, beta, within.upper, component, 10 * rounding)
         mirrored = _largest(-alpha, beta, -within.lower, component, 10 * rounding)
         low = Interval(-mirrored.upper, -mirrored.lower)
-        tolerance = 1e-12 if len(steps) * work < FREE_WORK else goal.tolerance
+        are_steps_cheap = len(steps) * work < FREE_WORK
+        tolerance = 1e-12 if are_steps_cheap else goal.tolerance
         if not too_wide(low, high, tolerance) or time.perf_counter() >= deadline:
             break
     error = rounding * (10 + len(steps))
@@ -80,11 +90,13 @@ def lanczos(apply: Apply, nodes: int, within: Interval, too_wide: TooWide, work:
     return Ends(low, high, len(steps))
 
 
-def _coefficients(apply: Apply, nodes: int, seed: int) -> Iterator[tuple[float, float, float]]:
+def _coefficients(apply: Apply, nodes: int, seed: int) -> Iterator[LanczosStep]:
     """Yield each Lanczos step's entries of the tridiagonal matrix, and an estimate of the operator's norm."""
     start = np.random.default_rng(seed).standard_normal(nodes)
-    before, v = np.zeros(nodes), start / np.linalg.norm(start)
-    coupling, norm = 0.0, 1e-200
+    before = np.zeros(nodes)
+    v = start / np.linalg.norm(start)
+    coupling = 0.0
+    norm = 1e-200
     while True:
         w = apply(v) - coupling * before
         alpha = float(w @ v)
@@ -92,11 +104,12 @@ def _coefficients(apply: Apply, nodes: int, seed: int) -> Iterator[tuple[float, 
         beta = float(np.linalg.norm(w))
         norm = max(norm, coupling + abs(alpha) + beta)
         if beta <= 10 * EPS * norm:  # the vectors span an invariant subspace, so further steps add no information
-            yield alpha, EPS * EPS * norm, norm
+            yield LanczosStep(alpha, EPS * EPS * norm, norm)
             return
-        yield alpha, beta, norm
+        yield LanczosStep(alpha, beta, norm)
         w /= beta
-        before, v, coupling = v, w, beta
+        before, v = v, w
+        coupling = beta
 
 
 def _largest(diagonal: FloatArray, off_diagonal: FloatArray, limit: float, least: float, floor: float) -> Interval:
@@ -114,9 +127,12 @@ def _largest(diagonal: FloatArray, off_diagonal: FloatArray, limit: float, least
     steps = list(zip(diagonal.tolist(), off_diagonal.tolist(), strict=True))
 
     def excluded(point: float) -> bool:
-        before, value, norm, coupling = 0.0, 1.0, 1.0, 0.0
+        before, value = 0.0, 1.0  # two consecutive polynomials at `point`
+        norm = 1.0
+        coupling = 0.0
         for alpha, beta in steps:
-            before, value, coupling = value, ((point - alpha) * value - coupling * before) / beta, beta
+            before, value = value, ((point - alpha) * value - coupling * before) / beta
+            coupling = beta
             norm = hypot(norm, value)  # a plain sum of squares would overflow if the failure probability is tiny
             if norm * least > 1:
                 return True
@@ -126,8 +142,13 @@ def _largest(diagonal: FloatArray, off_diagonal: FloatArray, limit: float, least
         return Interval(ritz, max(limit, ritz))
     if excluded(ritz + floor):
         return Interval(ritz, ritz + floor)
-    near, far = log(floor), log(limit - ritz)
+    # Bisect the logarithm of the distance from the Ritz value.
+    near = log(floor)
+    far = log(limit - ritz)
     for _ in range(24):
         middle = (near + far) / 2
-        near, far = (near, middle) if excluded(ritz + exp(middle)) else (middle, far)
+        if excluded(ritz + exp(middle)):
+            far = middle
+        else:
+            near = middle
     return Interval(ritz, ritz + exp(far))

@@ -136,7 +136,11 @@ def _adjacency(graph: GraphLike) -> sparse.csr_array:
     if isinstance(graph, nx.Graph):
         if graph.is_directed():
             raise InputError("the Laplacian is defined for undirected graphs, but this one is directed")
-        graph = nx.to_scipy_sparse_array(graph, weight=None) if graph else sparse.csr_array((0, 0))
+        if len(graph) == 0:
+            # networkx refuses to convert an empty graph.
+            graph = sparse.csr_array((0, 0))
+        else:
+            graph = nx.to_scipy_sparse_array(graph, weight=None)
     refuse_schedule(graph, "a graph or its adjacency matrix")
     entries: Any = graph
     pattern = pattern_of(sparse.coo_array(entries))
@@ -153,17 +157,21 @@ def _bounds(weights: sparse.csr_array, goal: Goal, *, both: bool) -> LaplacianBo
     If `both` is False, only the bounds on the smaller eigenvalue must meet the tolerance.
     """
     nodes = weights.shape[0]
-    if (shape := group_shape(weights)) is not None:
+    shape = group_shape(weights)
+    if shape is not None:
         values = np.sort(laplacian_modes(weights, shape)[1:])
-        method, error = "Fourier", 0.0
+        method = "Fourier"
+        error = 0.0
     elif nodes <= DENSE_LIMIT:
         values = np.linalg.eigvalsh(laplacian_of(weights).toarray())[1:]
-        method, error = "dense", nodes * EPS * max(float(values[-1]), 1.0)
+        method = "dense"
+        error = nodes * EPS * max(float(values[-1]), 1.0)
     else:
         floor = 128 * EPS * largest_row_sum(weights)
 
         def too_wide(low: Interval, high: Interval, tolerance: float) -> bool:
-            return any(end.width > max(tolerance * end.lower, floor) for end in ((low, high) if both else (low,)))
+            required_ends = (low, high) if both else (low,)
+            return any(end.width > max(tolerance * end.lower, floor) for end in required_ends)
 
         found = laplacian_ends(weights, too_wide, goal)
         if found.proved:
@@ -176,16 +184,22 @@ def _bounds(weights: sparse.csr_array, goal: Goal, *, both: bool) -> LaplacianBo
 def laplacian_ends(weights: sparse.csr_array, too_wide: TooWide, goal: Goal) -> Ends:
     """Bound the smallest and the largest nontrivial eigenvalue of a weighted Laplacian by Lanczos."""
     deadline = time.perf_counter() + goal.max_seconds
-    L, nodes, radius = laplacian_of(weights), weights.shape[0], abs(weights) @ np.ones(weights.shape[0])
-    degree, nonnegative = L.diagonal(), bool((weights.data >= 0).all())
-    gershgorin = Interval(0.0 if nonnegative else float((degree - radius).min()), float((degree + radius).max()))
+    L = laplacian_of(weights)
+    nodes = weights.shape[0]
+    radius = abs(weights) @ np.ones(nodes)
+    degree = L.diagonal()
+    nonnegative = bool((weights.data >= 0).all())
+    lowest = 0.0 if nonnegative else float((degree - radius).min())
+    gershgorin = Interval(lowest, float((degree + radius).max()))
     known = None
     if nonnegative and connected_components(weights, directed=False)[0] > 1:
         known = Interval(0.0, 0.0)
     elif nonnegative and _has_small_separators(L):
         known = _by_inverse(L, gershgorin.upper, goal)
-    # Further steps cannot narrow the bounds in `known`, so their width must not keep the iteration running.
-    settled = known and Interval(known.upper, known.upper)
+    # Further steps cannot narrow bounds that are already known, so their width must not keep the iteration running.
+    settled = None
+    if known is not None:
+        settled = Interval(known.upper, known.upper)
     # Move the constant vector's eigenvalue from 0 to the mean of the other eigenvalues, so that it is not extreme.
     mean = float(degree.sum()) / max(1, nodes - 1)
     found = lanczos(
@@ -196,8 +210,10 @@ def laplacian_ends(weights: sparse.csr_array, too_wide: TooWide, goal: Goal) -> 
         L.nnz + 8 * nodes,
         goal._replace(max_seconds=deadline - time.perf_counter()),
     )
-    found = found._replace(low=known or found.low)
-    if known is not None and known.lower > 0 and nodes <= PROVED_NODES and time.perf_counter() < deadline:
+    if known is None:
+        return found
+    found = found._replace(low=known)
+    if known.lower > 0 and nodes <= PROVED_NODES and time.perf_counter() < deadline:
         return _proved(L, found, too_wide, goal.tolerance)
     return found
 
@@ -211,8 +227,11 @@ def _proved(L: sparse.csr_array, found: Ends, too_wide: TooWide, tolerance: floa
     for back in (min(BACK, tolerance / 10), tolerance / 2):
         # The exception is the eigenvalue 0 of the constant vector.
         floor = proved_floor(L, min(found.low.lower, found.low.upper * (1 - back)), exceptions=1)
-        if floor is not None and not too_wide(Interval(floor, found.low.upper), high, tolerance):
-            return Ends(Interval(floor, found.low.upper), high, found.steps, proved=True)
+        if floor is None:
+            continue
+        low = Interval(floor, found.low.upper)
+        if not too_wide(low, high, tolerance):
+            return Ends(low, high, found.steps, proved=True)
     return found
 
 

@@ -109,27 +109,31 @@ def spectrum(
         if not 0 < value < 1:
             raise InputError(f"the {name} must lie between 0 and 1, got {value}")
     goal = Goal(tolerance, failure, seed, max_seconds)
-    kept = _KEPT.setdefault(matrix, {}) if isinstance(matrix, MixingMatrix) else {}
-    if goal not in kept:
-        kept[goal] = _spectrum(as_csr(matrix), goal)
-    return kept[goal]
+    if not isinstance(matrix, MixingMatrix):
+        return _spectrum(as_csr(matrix), goal)
+    spectra = _KEPT.setdefault(matrix, {})
+    if goal not in spectra:
+        spectra[goal] = _spectrum(as_csr(matrix), goal)
+    return spectra[goal]
 
 
 def _spectrum(W: sparse.csr_array, goal: Goal) -> Spectrum:
     skew = abs(W - W.T)
     symmetric = bool(skew.max() <= SYMMETRIC)
-    apart = float(skew.sum(axis=1).max())  # at least ||W - W^T||_2
-    if (shape := group_shape(W)) is not None:
+    asymmetry = float(skew.sum(axis=1).max())  # at least ||W - W^T||_2
+    shape = group_shape(W)
+    if shape is not None:
         return _by_symbol(W, shape, symmetric)
     ones = np.ones(W.shape[0])
     error = float(np.abs(np.append(W @ ones, W.T @ ones) - 1).max())
-    if symmetric and apart:
-        # W is symmetric only up to rounding. Symmetrising moves it by at most `apart` / 2, which the bounds allow for.
+    if symmetric and asymmetry:
+        # W is symmetric only up to rounding. The bounds allow for symmetrising, which moves it by `asymmetry` / 2.
         W = as_csr((W + W.T) / 2)
     normal = symmetric or is_normal(W, SYMMETRIC)
     if error <= SUMS and (W.data >= 0).all() and _receivers_split(W):
-        return _result(1.0, _around(1.0, error, "groups of nodes that share no sender"), normal, "components")
-    slack = apart if symmetric else 0.0
+        bounds = _around(1.0, error, "groups of nodes that share no sender")
+        return _result(1.0, bounds, normal, "components")
+    slack = asymmetry if symmetric else 0.0
     if W.shape[0] <= DENSE_LIMIT:
         return _dense(W, symmetric, normal, error, slack)
     if symmetric and error <= SUMS:
@@ -156,7 +160,8 @@ def slem(matrix: MatrixLike) -> float:
     >>> round(slem(uniform_weights(hypercube_graph(16))), 12)
     0.6
     """
-    return _rates(matrix)[0]
+    modulus, _ = _rates(matrix)
+    return modulus
 
 
 def spectral_gap(matrix: MatrixLike) -> float:
@@ -167,7 +172,8 @@ def spectral_gap(matrix: MatrixLike) -> float:
     >>> spectral_gap(np.full((4, 4), 0.25))
     1.0
     """
-    return _rates(matrix)[1]
+    _, gap = _rates(matrix)
+    return gap
 
 
 def _rates(matrix: MatrixLike) -> tuple[float, float]:
@@ -209,17 +215,21 @@ def _by_symbol(W: sparse.csr_array, shape: tuple[int, ...], symmetric: bool) -> 
     norm = float(moduli[mode])
     # The transform's rounding grows with the logarithm of its length (Higham, theorem 24.2).
     error = 8 * EPS * (1 + np.log2(W.shape[0])) * float(np.abs(W.data[: W.indptr[1]]).sum() + 1)
-    ends, gap = None, None
+    ends = None
+    gap = None
     if symmetric:
         if symbol.size > 1 and abs(symbol[0]) <= SUMS:
             ends = float(symbol[1:].real.max()), float(symbol[1:].real.min())
         if mode and symbol[mode].real > 0:
             # If rows sum to 1, the gap is the mode's Laplacian eigenvalue. Otherwise, correct for the row sum's
             # distance from 1, unless that distance is only the transform's rounding error.
-            off = float(symbol[0].real)
-            gap = float(laplacian_modes(W, shape, mode)[0]) - (off if abs(off) > error else 0.0)
+            gap = float(laplacian_modes(W, shape, mode)[0])
+            row_sum_error = float(symbol[0].real)
+            if abs(row_sum_error) > error:
+                gap -= row_sum_error
     bounds = _around(norm, error, "Fourier transform")
-    return _result(norm, bounds, True, "circulant" if len(shape) == 1 else "Fourier", gap=gap, ends=ends)
+    method = "circulant" if len(shape) == 1 else "Fourier"
+    return _result(norm, bounds, True, method, gap=gap, ends=ends)
 
 
 def _dense(W: sparse.csr_array, symmetric: bool, normal: bool, error: float, apart: float) -> Spectrum:
@@ -262,8 +272,10 @@ def _by_laplacian(W: sparse.csr_array, error: float, goal: Goal) -> Spectrum:
 def _by_square(W: sparse.csr_array, normal: bool, error: float, goal: Goal) -> Spectrum:
     """Bound the largest eigenvalue of (W - J)^T (W - J), whose root is the norm."""
     T = sparse.csr_array(W.T)
-    most = sqrt(largest_row_sum(W) * largest_row_sum(W.T)) + (error > SUMS)
-    size = max(most, 1.0)
+    max_norm = sqrt(largest_row_sum(W) * largest_row_sum(W.T))
+    if error > SUMS:  # subtracting J is then no projection, and can add its own norm
+        max_norm += 1
+    size = max(max_norm, 1.0)
 
     def apply(x: FloatArray) -> FloatArray:
         y = W @ x - x.mean()
@@ -275,29 +287,41 @@ def _by_square(W: sparse.csr_array, normal: bool, error: float, goal: Goal) -> S
     def too_wide(_: Interval, high: Interval, tolerance: float) -> bool:
         return _is_wide(root(high), tolerance, size)
 
-    found = lanczos(apply, W.shape[0], Interval(0.0, most**2), too_wide, 2 * W.nnz + 8 * W.shape[0], goal)
+    work = 2 * W.nnz + 8 * W.shape[0]
+    found = lanczos(apply, W.shape[0], Interval(0.0, max_norm**2), too_wide, work, goal)
     return _between(root(found.high), 4 * EPS * size**2, found, goal, normal)
 
 
 def _is_wide(norm: Interval, tolerance: float, size: float) -> bool:
     """Return whether the bounds are wider than both `tolerance` times the gap and the rounding errors."""
-    return norm.width > max(tolerance * min(abs(1 - norm.lower), abs(1 - norm.upper)), 64 * EPS * size)
+    gap = min(abs(1 - norm.lower), abs(1 - norm.upper))
+    return norm.width > max(tolerance * gap, 64 * EPS * size)
 
 
 def _between(norm: Interval, error: float, found: Ends, goal: Goal, normal: bool, **more: Any) -> Spectrum:
     """Build the result from iterative bounds. Note if they are wider than requested, and raise if they are useless."""
-    above = "the signs of pivots" if found.proved else f"a random start ({found.steps} steps)"
-    failure = 0.0 if found.proved else goal.failure
-    bounds = Bounds(max(norm.lower - error, 0.0), norm.upper + error, failure, "a Rayleigh quotient", above)
-    result = _result(norm.lower, bounds, normal, "inertia" if found.proved else "Lanczos", **more)
+    if found.proved:
+        method = "inertia"
+        how_upper = "the signs of pivots"
+        failure = 0.0
+    else:
+        method = "Lanczos"
+        how_upper = f"a random start ({found.steps} steps)"
+        failure = goal.failure
+    bounds = Bounds(max(norm.lower - error, 0.0), norm.upper + error, failure, "a Rayleigh quotient", how_upper)
+    result = _result(norm.lower, bounds, normal, method, **more)
     width = result.relative_width
     if bounds.width <= 1e-12 or width <= 1.01 * goal.tolerance:
         return result
     if not result.beta > 0:
         raise ConvergenceError("no bound on the norm was reached in the time limit: increase max_seconds")
-    far = f"{width:.2g} of the gap" if np.isfinite(width) else f"{bounds.width:.2g}, and the norm may be 1"
-    wide = f"the bounds are {far} apart, wider than the {goal.tolerance:.2g} requested"
-    return replace(result, reason=wide if result.reason is None else f"{result.reason}; {wide}")
+    distance = f"{bounds.width:.2g}, and the norm may be 1"
+    if np.isfinite(width):
+        distance = f"{width:.2g} of the gap"
+    reason = f"the bounds are {distance} apart, wider than the {goal.tolerance:.2g} requested"
+    if result.reason is not None:
+        reason = f"{result.reason}; {reason}"
+    return replace(result, reason=reason)
 
 
 def _around(norm: float, error: float, how: str) -> Bounds:
@@ -311,5 +335,6 @@ def _result(
     """Assemble a `Spectrum`. A small `gap` is used directly, because 1 - SLEM would lose its digits."""
     if not normal:
         return Spectrum(None, None, norm, normal, method, reason=NOT_NORMAL, bounds=bounds)
-    own = gap is not None and 0 < gap < SMALL_GAP
-    return Spectrum(norm, gap if own else 1 - norm, norm, normal, method, bounds=bounds, ends=ends)
+    if gap is None or not 0 < gap < SMALL_GAP:
+        gap = 1 - norm
+    return Spectrum(norm, gap, norm, normal, method, bounds=bounds, ends=ends)

@@ -56,15 +56,17 @@ def period_product(rounds: Rounds, *, limit: int = PRODUCT_LIMIT) -> FloatArray:
 
 def is_small(rounds: Rounds) -> bool:
     """Return whether a dense product is faster than iterations, each of which would pass through all rounds."""
-    return rounds[0].nodes <= (PRODUCT_LIMIT if isinstance(rounds, Trace) else DENSE_LIMIT)
+    max_nodes = PRODUCT_LIMIT if isinstance(rounds, Trace) else DENSE_LIMIT
+    return rounds[0].nodes <= max_nodes
 
 
 def mixed(rounds: Rounds, state: FloatArray, start: int = 0, stop: int | None = None) -> FloatArray:
     """Multiply `state` from the left by the mixing matrix of each round in ``rounds[start:stop]`` in turn."""
     with np.errstate(over="ignore", invalid="ignore"):  # callers check the size of the result
         if isinstance(rounds, Trace):
-            is_kept = (start, stop) == (0, None) and is_small(rounds)
-            return (rounds.product if is_kept else rounds.operator(start, stop)) @ state
+            if start == 0 and stop is None and is_small(rounds):
+                return rounds.product @ state  # the trace caches its whole product
+            return rounds.operator(start, stop) @ state
         for W in rounds[start:stop]:
             state = W.operator @ state
     return state
@@ -72,7 +74,9 @@ def mixed(rounds: Rounds, state: FloatArray, start: int = 0, stop: int | None = 
 
 def transposed_rounds(rounds: Rounds) -> Rounds:
     """Return the rounds whose product is the transpose of the product of `rounds`."""
-    return rounds.transposed() if isinstance(rounds, Trace) else [W.transposed() for W in reversed(rounds)]
+    if isinstance(rounds, Trace):
+        return rounds.transposed()
+    return [W.transposed() for W in reversed(rounds)]
 
 
 def squared_symbols(rounds: Rounds) -> FloatArray | None:
@@ -81,7 +85,8 @@ def squared_symbols(rounds: Rounds) -> FloatArray | None:
     Return None unless all rounds are translation-invariant under the same group. The entry of the constant mode is set
     to 0.
     """
-    if (shape := common_group(rounds)) is None:
+    shape = common_group(rounds)
+    if shape is None:
         return None
     first_rows = np.zeros((len(rounds), rounds[0].nodes))
     for row, W in zip(first_rows, rounds, strict=True):
@@ -102,10 +107,10 @@ def common_group(rounds: Rounds) -> tuple[int, ...] | None:
         return (nodes,)
     # If two entries of a random combination are equal, they are equal in every round, except with a probability of
     # about 2^-50.
-    terms = zip(np.random.default_rng(0).uniform(1, 2, len(rounds)), rounds, strict=True)
-    return group_shape(
-        as_csr(reduce(add, (c * (W.to_dense() if nodes <= FEW_NODES else W.to_csr()) for c, W in terms)))
-    )
+    coefficients = np.random.default_rng(0).uniform(1, 2, len(rounds))
+    use_dense = nodes <= FEW_NODES
+    terms = (c * (W.to_dense() if use_dense else W.to_csr()) for c, W in zip(coefficients, rounds, strict=True))
+    return group_shape(as_csr(reduce(add, terms)))
 
 
 def require_rounds(rounds: Rounds) -> int:
@@ -132,7 +137,9 @@ def centred(rounds: Rounds, copies: int = 1) -> tuple[Apply, Apply]:
 
     @cache  # many callers need no transpose
     def backward() -> list[Any]:
-        return [rounds.transposed().operator()] if isinstance(rounds, Trace) else [W.operator.T for W in rounds[::-1]]
+        if isinstance(rounds, Trace):
+            return [rounds.transposed().operator()]
+        return [W.operator.T for W in rounds[::-1]]
 
     def apply(x: FloatArray) -> FloatArray:
         return np.asarray(mixed(rounds, x)[:nodes] - x[:nodes].mean(axis=0))

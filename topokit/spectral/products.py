@@ -21,7 +21,9 @@ from topokit.spectral.lanczos import Apply
 from topokit.spectral.one_matrix import SUMS, is_normal, is_symmetric
 from topokit.spectral.periods import PRODUCT_LIMIT, Rounds, common_group, period_product
 
-SMALL, LARGE = 1e-6, 1e50  # between these sizes of the error, a plain product is accurate
+# Between these sizes of the error, a product is accurate without rescaling.
+SMALL = 1e-6
+LARGE = 1e50
 ACCURACY = 1e-7  # the largest relative error of a result that counts as accurate
 EXACT_WORK = 2e10  # limit on the bits that exact arithmetic multiplies, which takes about two seconds
 INTEGER_OVERHEAD = 1000  # fixed cost of multiplying two Python integers, in bits
@@ -44,12 +46,16 @@ def log_of(size: float) -> float:
 
 def bounded_exp(logarithm: float) -> float:
     """Invert `log_of`, within 1e-300 to 1e300. A tiny number must not become 0, which means exact averaging."""
-    return 0.0 if logarithm == -inf else max(exp(min(logarithm, log(1e300))), 1e-300)
+    if logarithm == -inf:
+        return 0.0
+    return max(exp(min(logarithm, log(1e300))), 1e-300)
 
 
 def sums_are_one(rounds: Rounds, *, columns: bool = True) -> bool:
     """Return whether all rows, and by default all columns, sum to 1 up to rounding."""
-    return all((max(W.sum_errors) if columns else W.sum_errors[0]) <= SUMS for W in blocks_of(rounds))
+    if columns:
+        return all(max(W.sum_errors) <= SUMS for W in blocks_of(rounds))
+    return all(W.sum_errors[0] <= SUMS for W in blocks_of(rounds))
 
 
 def rescaled(values: FloatArray, log_scale: float = 0.0) -> Scaled:
@@ -98,8 +104,10 @@ def error_matrix(rounds: Rounds, max_work: float = EXACT_WORK) -> Scaled:
     >>> round(exp((error.log_scale + log(np.linalg.norm(error.values, 2))) / 1000), 12)
     0.333333333333
     """
-    found = scaled_errors(rounds, np.eye(rounds[0].nodes))
-    return found if found.accurate else exact_error(rounds, max_work=max_work) or found
+    float_error = scaled_errors(rounds, np.eye(rounds[0].nodes))
+    if float_error.accurate:
+        return float_error
+    return exact_error(rounds, max_work=max_work) or float_error
 
 
 def exact_error(rounds: Rounds, *, copies: int = 1, centre: bool = True, max_work: float = EXACT_WORK) -> Scaled | None:
@@ -107,20 +115,26 @@ def exact_error(rounds: Rounds, *, copies: int = 1, centre: bool = True, max_wor
 
     Without `centre`, compute P - J for any sums, or with two copies the first block row of P minus [J, 0].
     """
-    rows, nodes = rounds[0].nodes, rounds[0].nodes // copies
-    if (factors := _integer_rounds(rounds, max_work / rows)) is None:
+    rows = rounds[0].nodes
+    nodes = rows // copies
+    factors = _integer_rounds(rounds, max_work / rows)
+    if factors is None:
         return None
     state: Any = np.eye(rows, dtype=object)
     denominator = 1
     if centre:
-        state, denominator = nodes * state - 1, nodes
+        state = nodes * state - 1
+        denominator = nodes
     for W, (numerators, common) in zip(rounds, factors, strict=True):
         terms = numerators[:, None] * state[W.source]
         state = np.zeros_like(state)
         np.add.at(state, W.target, terms)
         denominator *= common
-        if centre and (sums := state.sum(axis=0)).any():
-            state, denominator = nodes * state - sums, nodes * denominator
+        if centre:
+            sums = state.sum(axis=0)
+            if sums.any():
+                state = nodes * state - sums
+                denominator *= nodes
     if not centre:
         state = nodes * state[:nodes]
         state[:, :nodes] -= denominator
@@ -134,7 +148,8 @@ def _integer_rounds(rounds: Rounds, max_work: float) -> list[tuple[Any, int]] | 
     entries = max(len(rounds) * rounds[0].nodes, sum(W.nonzeros for W in blocks_of(rounds)))
     if INTEGER_OVERHEAD * entries > max_work:
         return None
-    factors, bits = [], INTEGER_OVERHEAD
+    factors = []
+    bits = INTEGER_OVERHEAD
     for W in rounds:
         weights = W.fractions() or [Fraction(weight) for weight in W.weight.tolist()]
         common = lcm(*(weight.denominator for weight in weights))
@@ -142,7 +157,8 @@ def _integer_rounds(rounds: Rounds, max_work: float) -> list[tuple[Any, int]] | 
         max_work -= bits * W.nonzeros
         if max_work < 0:
             return None
-        factors.append((np.array([w.numerator * (common // w.denominator) for w in weights], dtype=object), common))
+        numerators = np.array([w.numerator * (common // w.denominator) for w in weights], dtype=object)
+        factors.append((numerators, common))
     return factors
 
 
@@ -169,7 +185,9 @@ def eigenvalues(rounds: Rounds) -> np.ndarray[Any, Any] | None:
     """
     error = _period_error(rounds)
     values = _normal_eigenvalues(rounds, error.values)
-    return None if values is None else np.concatenate(([1.0], values * bounded_exp(error.log_scale)))
+    if values is None:
+        return None
+    return np.concatenate(([1.0], values * bounded_exp(error.log_scale)))
 
 
 def _period_error(rounds: Rounds) -> Scaled:
@@ -178,14 +196,18 @@ def _period_error(rounds: Rounds) -> Scaled:
     if SMALL < np.abs(plain).max() < LARGE:
         return Scaled(plain, 0.0)
     # Exact arithmetic on floats would show the rounding of the weights as a spectrum.
-    error = error_matrix(rounds, EXACT_WORK / 10 if all(W.is_exact for W in blocks_of(rounds)) else 0)
-    return error if error.accurate else Scaled(np.zeros_like(plain), error.log_scale - log(RESOLUTION), False)
+    has_exact_weights = all(W.is_exact for W in blocks_of(rounds))
+    error = error_matrix(rounds, EXACT_WORK / 10 if has_exact_weights else 0)
+    if error.accurate:
+        return error
+    return Scaled(np.zeros_like(plain), error.log_scale - log(RESOLUTION), accurate=False)
 
 
 def _normal_eigenvalues(rounds: Rounds, error: FloatArray) -> np.ndarray[Any, Any] | None:
     """Return the sorted eigenvalues of a multiple of P - J without that of the mean, or None if it is not normal."""
     symmetric = is_symmetric(error)
-    if (shape := common_group(rounds)) is not None:
+    shape = common_group(rounds)
+    if shape is not None:
         # A Fourier transform gives all eigenvalues quickly, and exactly up to rounding.
         values: np.ndarray[Any, Any] = np.fft.fftn(error[0].reshape(shape)).ravel()
     elif symmetric:
@@ -194,8 +216,14 @@ def _normal_eigenvalues(rounds: Rounds, error: FloatArray) -> np.ndarray[Any, An
         values = np.linalg.eigvals(error)
     else:
         return None
-    others = np.delete(values.real if symmetric else values, np.abs(values).argmin())
-    return np.asarray(others[np.argsort(-(others if symmetric else np.abs(others)), kind="stable")])
+    mean_index = np.abs(values).argmin()
+    if symmetric:
+        others = np.delete(values.real, mean_index)
+        order = np.argsort(-others, kind="stable")
+    else:
+        others = np.delete(values, mean_index)
+        order = np.argsort(-np.abs(others), kind="stable")
+    return np.asarray(others[order])
 
 
 def reversible_eigenvalues(rounds: Rounds) -> FloatArray | None:
@@ -240,12 +268,16 @@ def spectrum_per_round(rounds: Rounds) -> tuple[bool, np.ndarray[Any, Any]]:
     >>> spectrum_per_round(design("hypercube", 8).rounds * 2000)[1].round(9).tolist()
     [0.5, 0.5, 0.5, 0.5]
     """
-    if not sums_are_one(rounds) and (real := reversible_eigenvalues(rounds)) is not None:
-        return True, real[1:]
+    if not sums_are_one(rounds):
+        real_values = reversible_eigenvalues(rounds)
+        if real_values is not None:
+            return True, real_values[1:]
     error = _period_error(rounds)
-    found = _normal_eigenvalues(rounds, error.values)
-    values = np.linalg.svd(error.values, compute_uv=False)[:-1] if found is None else found
-    return found is not None, roots_of(values, error.log_scale, len(rounds))
+    values = _normal_eigenvalues(rounds, error.values)
+    is_normal_product = values is not None
+    if values is None:
+        values = np.linalg.svd(error.values, compute_uv=False)[:-1]
+    return is_normal_product, roots_of(values, error.log_scale, len(rounds))
 
 
 def roots_of(values: np.ndarray[Any, Any], log_scale: float, period: int) -> np.ndarray[Any, Any]:
@@ -253,5 +285,9 @@ def roots_of(values: np.ndarray[Any, Any], log_scale: float, period: int) -> np.
     root = 1 / period
     scale = exp(log_scale * root)
     is_known = np.abs(values) > RESOLUTION
+    # The mask sets the values that are lost in rounding errors to 0.
     roots = is_known * scale * values * np.maximum(np.abs(values), RESOLUTION) ** (root - 1)
-    return np.asarray(roots if scale * RESOLUTION**root < NEAR_ZERO else roots[is_known])
+    largest_unknown_root = scale * RESOLUTION**root
+    if largest_unknown_root < NEAR_ZERO:
+        return np.asarray(roots)
+    return np.asarray(roots[is_known])
