@@ -31,7 +31,9 @@ def divisors(number: int) -> list[int]:
 
 def floor_log(number: int, base: int) -> int:
     """Return floor(log_base number) in integer arithmetic, as floating-point logarithms can round down wrongly."""
-    return 0 if number < base else 1 + floor_log(number // base, base)
+    if number < base:
+        return 0
+    return 1 + floor_log(number // base, base)
 
 
 def smooth_part(number: int, largest: int) -> int:

@@ -43,10 +43,10 @@ def quotients(numerator: IntArray, denominator: IntArray) -> FloatArray:
     True
     """
     # NumPy rounds integers of more than 53 bits before it divides them, so those are divided as Python integers.
-    wide = (
-        max(abs(int(numerator.min(initial=0))), *(int(x.max(initial=0)) for x in (numerator, denominator))) > MAX_EXACT
-    )
-    return np.asarray((numerator.astype(object) if wide else numerator) / denominator, dtype=np.float64)
+    largest = max(abs(int(numerator.min(initial=0))), int(numerator.max(initial=0)), int(denominator.max(initial=0)))
+    if largest > MAX_EXACT:
+        return np.asarray(numerator.astype(object) / denominator, dtype=np.float64)
+    return np.asarray(numerator / denominator, dtype=np.float64)
 
 
 @dataclass(frozen=True, eq=False)
@@ -129,7 +129,11 @@ class MixingMatrix:
         if bad.size:
             k = int(bad[0])
             raise InputError(f"weight[{k}] (target {rows[k]}, source {cols[k]}) is {vals[k]}; weights must be finite")
-        order = np.lexsort((cols, rows)) if nodes > MAX_PACKED else np.argsort(rows * nodes + cols, kind="stable")
+        if nodes > MAX_PACKED:
+            order = np.lexsort((cols, rows))
+        else:
+            # One key for each entry sorts faster than two.
+            order = np.argsort(rows * nodes + cols, kind="stable")
         rows, cols, vals = rows[order], cols[order], vals[order]
         twice = ((rows[1:] == rows[:-1]) & (cols[1:] == cols[:-1])).nonzero()[0]
         if twice.size:
@@ -172,12 +176,15 @@ class MixingMatrix:
         >>> MixingMatrix.from_quotients(2, [0, 0, 1, 1], [0, 1, 0, 1], 2, 4).fractions()[0]
         Fraction(1, 2)
         """
-        over, under = np.atleast_1d(np.asarray(numerator, np.int64), np.asarray(denominator, np.int64))
-        common = np.gcd(over, under)
-        over, under = over // common, under // common
-        if over.size == 1:
-            over, under = (np.broadcast_to(whole, np.size(target)) for whole in (over, under))
-        return cls.from_entries(nodes, target, source, quotients(over, under), numerator=over, denominator=under)
+        numerators, denominators = np.atleast_1d(np.asarray(numerator, np.int64), np.asarray(denominator, np.int64))
+        common = np.gcd(numerators, denominators)
+        numerators = numerators // common
+        denominators = denominators // common
+        if numerators.size == 1:
+            numerators = np.broadcast_to(numerators, np.size(target))
+            denominators = np.broadcast_to(denominators, np.size(target))
+        weights = quotients(numerators, denominators)
+        return cls.from_entries(nodes, target, source, weights, numerator=numerators, denominator=denominators)
 
     @classmethod
     def from_filter(cls, nodes: int, null: NullFilter) -> MixingMatrix:
@@ -309,8 +316,9 @@ class MixingMatrix:
         """The distinct denominators of exact weights, in ascending order."""
         if self.denominator is None:
             return []
-        few = self.denominator if self.nodes <= DENSE_ROWS else np.unique(self.denominator)
-        return sorted(set(few.tolist()))
+        if self.nodes <= DENSE_ROWS:  # for a few entries, a set is faster than NumPy
+            return sorted(set(self.denominator.tolist()))
+        return sorted(np.unique(self.denominator).tolist())
 
     def to_csr(self) -> sparse.csr_array:
         """Return a copy of W as a SciPy CSR array of float64.

@@ -39,8 +39,10 @@ class NullFilter:
 
     def removes(self, mode: Any, nodes: int) -> Any:
         """Return whether the filter's eigenvalue at a Fourier mode is exactly 0. `mode` may be an array."""
-        wanted = self.turn * nodes
-        zeros = [int(wanted), nodes - int(wanted)] if wanted.denominator == 1 else []
+        removed_mode = self.turn * nodes
+        zeros = []
+        if removed_mode.denominator == 1:
+            zeros = [int(removed_mode), nodes - int(removed_mode)]
         return np.isin(self.shift % nodes * mode % nodes, zeros)
 
     def weights(self) -> tuple[float, float]:

@@ -68,15 +68,18 @@ class Trace(Sequence[MixingMatrix]):
     @staticmethod
     def pays(nodes: int, rounds: int) -> bool:
         """Return whether there are so many rounds or nodes that a trace saves time."""
-        return rounds > 1 and (nodes > FEW_NODES or rounds * (nodes + ROUND_OVERHEAD) > FEW_ROWS)
+        if rounds <= 1:
+            return False
+        return nodes > FEW_NODES or rounds * (nodes + ROUND_OVERHEAD) > FEW_ROWS
 
     @classmethod
     def of(cls, rounds: Sequence[MixingMatrix]) -> Trace:
-        """Drop the rows of idle nodes."""
+        """Convert a sequence of rounds to a trace, by dropping the rows of idle nodes."""
         if isinstance(rounds, Trace):
             return rounds
         nodes = rounds[0].nodes
-        blocks, members = [], []
+        blocks = []
+        members = []
         for _, alike in groupby(rounds, key=lambda W: W.is_exact):
             whole = block_diagonal(list(alike))
             mixes = (whole.target != whole.source) | (whole.weight != 1)
@@ -105,7 +108,8 @@ class Trace(Sequence[MixingMatrix]):
     def __getitem__(self, t: int | slice) -> MixingMatrix | tuple[MixingMatrix, ...]:
         if isinstance(t, slice):
             return tuple(self[k] for k in range(len(self))[t])
-        if (W := self._built[t]) is None:
+        W = self._built[t]
+        if W is None:
             W = self._built[t] = self._build(t % len(self))
         return W
 
@@ -118,6 +122,7 @@ class Trace(Sequence[MixingMatrix]):
         return np.cumsum([0, *(W.nodes for W in self.blocks)])
 
     def _build(self, t: int) -> MixingMatrix:
+        """Build the full mixing matrix of round t, in which idle nodes have the self weight 1."""
         k = int(self._block_starts.searchsorted(self.starts[t], side="right")) - 1
         W = self.blocks[k]
         entries = slice(*W.target.searchsorted(self.starts[t : t + 2] - self._block_starts[k]))
@@ -219,6 +224,7 @@ def union_of(rounds: Sequence[MixingMatrix], nodes: int) -> sparse.csr_array:
     """Return a matrix that is positive where a node (row) sends to another (column) in any round."""
     matrices = [rounds.whole] if isinstance(rounds, Trace) else rounds
     ends = np.hstack([np.stack((W.source, W.target))[:, W.weight != 0] for W in matrices])
+    # Convert rows to nodes.
     ends = rounds.members[ends] if isinstance(rounds, Trace) else ends % nodes
     source, target = ends[:, ends[0] != ends[1]]
     return sparse.csr_array((np.ones(source.size), (source, target)), shape=(nodes, nodes))

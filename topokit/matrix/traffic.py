@@ -58,6 +58,7 @@ def traffic(W: MixingMatrix, copies: int = 1) -> Traffic:
     """
     if copies == 1:
         return Traffic(W.in_degree, W.out_degree, W.out_degree)
-    n, (source, target, vectors) = W.nodes // copies, messages_of_matrix(W, copies)
+    n = W.nodes // copies
+    source, target, vectors = messages_of_matrix(W, copies)
     sent = np.bincount(source, vectors, n).astype(np.int64)
     return Traffic(np.bincount(target, minlength=n), np.bincount(source, minlength=n), sent)
