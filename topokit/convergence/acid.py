@@ -71,9 +71,10 @@ def effective_resistances(graph: sparse.csr_array) -> Resistances:
     e_v)^T L^+ (e_u - e_v). For large graphs without special structure, only bounds are computed.
     """
     graph = as_csr(graph)
-    n, half = graph.shape[0], sparse.triu(graph, 1, format="coo")
-    # `alone` is an upper bound: an edge's resistance if no other path joins its ends.
-    (u, v), alone = half.coords, 1 / half.data
+    n = graph.shape[0]
+    half = sparse.triu(graph, 1, format="coo")
+    u, v = half.coords
+    alone = 1 / half.data  # an upper bound: an edge's resistance if no other path joins its ends
     mean = (n - 1) / float(half.data.sum())  # Foster's theorem: conductance times resistance adds up to n - 1
 
     def exact(largest: float, kirchhoff: float, method: str) -> Resistances:
@@ -83,10 +84,12 @@ def effective_resistances(graph: sparse.csr_array) -> Resistances:
     if half.nnz == n - 1:  # in a tree, an edge's resistance counts for all pairs of nodes that it separates
         beyond = _subtree_sizes(graph, u, v)
         return exact(float(alone.max()), beyond * (n - beyond) @ alone, "tree")
-    if (shape := group_shape(graph)) is not None:
+    shape = group_shape(graph)
+    if shape is not None:
         inverse = np.append(0.0, 1 / laplacian_modes(graph, shape)[1:])
         green = np.fft.ifftn(inverse.reshape(shape)).real.ravel()
-        return exact(2 * float((green[0] - green[graph[[0]].indices]).max()), n * inverse.sum(), "Fourier")
+        largest = 2 * float((green[0] - green[graph[[0]].indices]).max())
+        return exact(largest, n * inverse.sum(), "Fourier")
     if n > MAX_DENSE:
         text = (
             f"largest effective resistance of an edge from {mean:.6g} to {alone.max():.6g}, bounds only, because the "
@@ -205,10 +208,9 @@ def acid_constants(
     """
     if nodes < 2:
         raise InputError(f"the constants of A²CiD² need at least 2 nodes, got {nodes}")
-    pairs, values = np.asarray(edges, dtype=np.int64).reshape(-1, 2), _floats(rates)
-    u, v = pairs.min(axis=1), pairs.max(axis=1)
-    sound = len(pairs) == len(values) and (np.isfinite(values) & (values > 0) & (u >= 0) & (u < v) & (v < nodes)).all()
-    if not sound or np.unique(u * nodes + v).size < len(pairs):
+    pairs = np.asarray(edges, dtype=np.int64).reshape(-1, 2)
+    values = _floats(rates)
+    if not _are_valid_edges(nodes, pairs, values):
         # Raises an error that names the invalid edge or rate.
         Pairwise(nodes, pairs.tolist(), list(np.asarray(rates)), seed=0)
     graph = off_diagonal(-weighted_laplacian(nodes, pairs, values))
@@ -218,10 +220,30 @@ def acid_constants(
     found = effective_resistances(graph)
     low, chi2 = (bound / 2 for bound in found.largest)
     chi2 = min(chi2, chi1)  # the true chi2 never exceeds chi1, but a loose upper bound on chi2 may
-    eta, alpha_tilde = 1 / (2 * sqrt(chi1 * chi2)), sqrt(chi1 / chi2) / 2
+    eta = 1 / (2 * sqrt(chi1 * chi2))
+    alpha_tilde = sqrt(chi1 / chi2) / 2
     return AcidConstants(
-        chi1, chi2, eta, 0.5, alpha_tilde, (min(low, chi2), chi2), found.method, None, (chi1, 1 / mu2.lower)
+        chi1=chi1,
+        chi2=chi2,
+        eta=eta,
+        alpha=0.5,
+        alpha_tilde=alpha_tilde,
+        chi2_bounds=(min(low, chi2), chi2),
+        method=found.method,
+        chi1_bounds=(chi1, 1 / mu2.lower),
     )
+
+
+def _are_valid_edges(nodes: int, pairs: IntArray, rates: FloatArray) -> bool:
+    """Return whether each edge joins two different nodes, is listed once, and has a positive finite rate."""
+    if len(pairs) != len(rates):
+        return False
+    u, v = pairs.min(axis=1), pairs.max(axis=1)
+    has_valid_rate = np.isfinite(rates) & (rates > 0)
+    has_valid_ends = (u >= 0) & (u < v) & (v < nodes)
+    if not (has_valid_rate & has_valid_ends).all():
+        return False
+    return np.unique(u * nodes + v).size == len(pairs)
 
 
 def acid_constants_of(

@@ -74,14 +74,17 @@ class Witness:
 
     def sentence(self) -> str:
         """Say what the target holds, in a way that shows even a tiny difference from the expected weight."""
-        whose = f"of node {self.source}'s {'second value' if self.copy else 'value'}"
-        is_exact, difference = isinstance(self.value, Fraction), Fraction(self.value) - self.expected
+        value_name = "second value" if self.copy else "value"
+        whose = f"of node {self.source}'s {value_name}"
+        is_exact = isinstance(self.value, Fraction)
+        difference = Fraction(self.value) - self.expected
         if not is_exact and abs(difference) < 1e-14:
             return f"node {self.target} holds almost, but not exactly, {self.expected} {whose}"
         if is_exact and len(str(self.value)) <= 40:  # a longer fraction would make the sentence unreadable
             value = str(self.value)
         elif abs(difference) < 1e-5 * self.expected:
-            value = f"{self.expected} {'+' if difference > 0 else '-'} {_digits(abs(difference), 2)}"
+            sign = "+" if difference > 0 else "-"
+            value = f"{self.expected} {sign} {_digits(abs(difference), 2)}"
         else:
             value = _digits(Fraction(self.value), 6)
         return f"node {self.target} holds {value} {whose} instead of {self.expected}"
@@ -89,8 +92,9 @@ class Witness:
 
 def _digits(value: Fraction, digits: int) -> str:
     """Format a fraction, which may be beyond the range of floats."""
-    number = float(value) if 1e-300 < abs(value) < 1e300 else Decimal(value.numerator) / value.denominator
-    return f"{number:.{digits}g}"
+    if 1e-300 < abs(value) < 1e300:
+        return f"{float(value):.{digits}g}"
+    return f"{Decimal(value.numerator) / value.denominator:.{digits}g}"
 
 
 @dataclass(frozen=True)
@@ -150,7 +154,9 @@ class AveragingProof:
             return f"exact {after} up to rounding (numerical: the weights are not fractions, so there is no proof)"
         assert self.witness is not None
         text = f"not exact {after}: {by_name(self.witness.sentence(), self.labels)}"
-        return text if self.contraction is None else f"{text}; {contraction_words(self.contraction)}"
+        if self.contraction is not None:
+            text += f"; {contraction_words(self.contraction)}"
+        return text
 
 
 def contraction_words(contraction: float) -> str:
@@ -201,16 +207,22 @@ def prove_exact_averaging(
     """
     rounds = given_rounds(rounds)
     nodes = Cyclic(rounds, copies=copies).nodes
-    if (exact := exact_rounds(rounds)) is not None:
+    exact = exact_rounds(rounds)
+    circulant = None
+    if exact is None and copies == 1:
+        circulant = CirculantProducts.of(rounds)
+    if exact is not None:
         witness = _exact_witness(exact, copies, max_work)
         proved = witness is None
-    elif copies == 1 and (circulant := CirculantProducts.of(rounds)) is not None:
+    elif circulant is not None:
         proved = circulant.averages()
         witness = None if proved else _float_witness(rounds, copies, 0)
     else:
-        proved, witness = False, None
-        if (found := wrong_float_column(rounds, TOLERANCE / nodes, copies=copies)) is not None:
-            witness = _float_witness(rounds, copies, found)
+        proved = False
+        witness = None
+        wrong_column = wrong_float_column(rounds, TOLERANCE / nodes, copies=copies)
+        if wrong_column is not None:
+            witness = _float_witness(rounds, copies, wrong_column)
         elif not _ends_abruptly(rounds, copies):
             witness = _float_witness(rounds, copies, _slowest_column(rounds, copies))
     closed_form = _closed_form(rounds)
@@ -218,14 +230,14 @@ def prove_exact_averaging(
         return AveragingProof("proved", nodes, len(rounds), None, 0.0, closed_form, norm=Contraction(0.0, 0.0))
     norm = contraction_of(exact or rounds, copies=copies, max_work=max_work)
     return AveragingProof(
-        "numerical" if witness is None else "false",
-        nodes,
-        len(rounds),
-        witness,
-        None if norm is None else norm.value,
-        closed_form,
-        rounds[0].labels,
-        norm,
+        status="numerical" if witness is None else "false",
+        nodes=nodes,
+        period=len(rounds),
+        witness=witness,
+        contraction=None if norm is None else norm.value,
+        closed_form=closed_form,
+        labels=rounds[0].labels,
+        norm=norm,
     )
 
 
@@ -234,7 +246,8 @@ def _ends_abruptly(rounds: Sequence[MixingMatrix], copies: int) -> bool:
     if copies == 1 and sums_are_one(rounds):
         return error_vanishes(rounds)
     nodes = rounds[0].nodes // copies
-    state, errors = np.eye(nodes * copies, min(nodes, PROBED_COLUMNS)), []
+    state = np.eye(nodes * copies, min(nodes, PROBED_COLUMNS))
+    errors = []
     for matrix in rounds:
         state = matrix @ state
         errors.append(float(np.abs(state[:nodes] - 1 / nodes).max()) * nodes)
@@ -251,9 +264,12 @@ def _slowest_column(rounds: Sequence[MixingMatrix], copies: int) -> int:
 
 def _exact_witness(rounds: Sequence[MixingMatrix], copies: int, max_work: float | None) -> Witness | None:
     """Return an entry in which the exact product differs from J. Its value is a float if a fraction is too long."""
-    if copies == 1 and (refuted := refuted_column(rounds)) is not None:
-        return _float_witness(rounds, copies, refuted)
-    products, period = ExactProducts(rounds, copies, max_work), range(len(rounds))
+    if copies == 1:
+        column = refuted_column(rounds)
+        if column is not None:
+            return _float_witness(rounds, copies, column)
+    products = ExactProducts(rounds, copies, max_work)
+    period = range(len(rounds))
     column = products.wrong_column(period)
     if column is None:
         return None
@@ -265,10 +281,13 @@ def _exact_witness(rounds: Sequence[MixingMatrix], copies: int, max_work: float 
 
 def _float_witness(rounds: Sequence[MixingMatrix], copies: int, column: int) -> Witness:
     """Return a wrong entry of a column that is known to differ from J."""
-    nodes, unit = rounds[0].nodes // copies, np.eye(1, rounds[0].nodes, column)[0]
+    nodes = rounds[0].nodes // copies
+    unit = np.eye(1, rounds[0].nodes, column)[0]
     values = mixed(rounds, unit)[:nodes]
-    if TOLERANCE / nodes < np.abs(values - 1 / nodes).max() < np.inf or copies > 1 or not sums_are_one(rounds):
+    is_error_visible = TOLERANCE / nodes < np.abs(values - 1 / nodes).max() < np.inf
+    if is_error_visible or copies > 1 or not sums_are_one(rounds):
         return _witness(nodes, column, np.nan_to_num(values, nan=1e300).tolist())
+    # The error is too small or too large for a plain product.
     errors, scale, _ = scaled_errors(rounds, unit)
     target = int(np.abs(errors).argmax())
     return Witness(target, column, 1 / nodes + float(errors[target, 0]) * bounded_exp(scale), Fraction(1, nodes))
@@ -283,8 +302,9 @@ def _witness(nodes: int, column: int, values: Sequence[Fraction | float]) -> Wit
         return abs(values[node] - expected)  # exact if the values are fractions
 
     tolerance = 0 if isinstance(values[0], Fraction) else TOLERANCE / nodes
-    first = next((node for node in range(len(values)) if error(node) > tolerance), None)
-    target = max(range(len(values)), key=error) if first is None else first
+    target = next((node for node in range(len(values)) if error(node) > tolerance), None)
+    if target is None:
+        target = max(range(len(values)), key=error)
     return Witness(target, source, values[target], expected, copy)
 
 
@@ -318,5 +338,8 @@ def _closed_form(rounds: Sequence[MixingMatrix]) -> float | None:
         return None
     shifts = sorted(np.unique((W.source - W.target) % nodes).tolist() for W in rounds)
     powers = [1 << t for t in range((nodes - 1).bit_length())]
-    known = shifts in ([[0, p] for p in powers], sorted([0, nodes - p] for p in powers))
-    return one_peer_exponential_contraction(nodes) if known else None
+    forward_shifts = [[0, p] for p in powers]
+    backward_shifts = sorted([0, nodes - p] for p in powers)
+    if shifts not in (forward_shifts, backward_shifts):
+        return None
+    return one_peer_exponential_contraction(nodes)

@@ -8,6 +8,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from itertools import accumulate, count, cycle, islice
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -78,16 +79,24 @@ def worst_case_rounds(rounds: Rounds, factor: float = 1000, *, copies: int = 1) 
         return _by_steps(rounds, limit, copies)
     _require_sums(rounds)
     squares = squared_symbols(rounds)
-    if squares is None and len(rounds) == 1 and (single := spectrum(rounds[0])).normal:
-        squares = np.array([[single.beta**2]])
+    if squares is None and len(rounds) == 1:
+        round_spectrum = spectrum(rounds[0])
+        if round_spectrum.normal:
+            squares = np.array([[round_spectrum.beta**2]])
     if squares is not None and squares.max() <= SLACK**2:
         return _by_modes(squares, np.max, limit)
-    unsure = () if _is_nonnegative(rounds) else rounds
-    if not all((matrix.weight >= 0).all() or spectrum(matrix).beta <= SLACK for matrix in unsure):
+    if _can_increase_error(rounds):
         return _by_steps(rounds, limit)
     if not is_small(rounds):
         return _by_applying(rounds, limit)
     return _by_squaring(rounds, np.eye(nodes), lambda error: _norm_exceeds(error, limit))
+
+
+def _can_increase_error(rounds: Rounds) -> bool:
+    """Return whether one of the doubly stochastic rounds has a norm above 1, which needs a negative weight."""
+    if _is_nonnegative(rounds):
+        return False
+    return not all((W.weight >= 0).all() or spectrum(W).beta <= SLACK for W in rounds)
 
 
 def _norm_exceeds(error: FloatArray, limit: float) -> bool:
@@ -151,7 +160,9 @@ def _mixing(rounds: Rounds | Kind) -> Kind:
     """Return the rounds as a `Kind`. For TELEPORTATION, return the rounds among the first team's tokens."""
     if isinstance(rounds, Teleport):
         return Cyclic(rounds.teams[0].rounds)
-    return rounds if isinstance(rounds, Kind) else Cyclic(rounds)
+    if isinstance(rounds, Kind):
+        return rounds
+    return Cyclic(rounds)
 
 
 def is_push_sum(kind: Kind) -> bool:
@@ -168,7 +179,8 @@ def push_sum_start(X: FloatArray) -> FloatArray:
 
 def push_sum_error(state: FloatArray) -> FloatArray:
     """Return how far each node's estimate is from the mean. A node with the weight 0 has no estimate, and gets 0."""
-    sums, weights = state[..., :-1], state[..., -1:]
+    sums = state[..., :-1]
+    weights = state[..., -1:]
     return np.asarray(np.divide(sums, weights, out=np.zeros_like(sums), where=weights != 0))
 
 
@@ -182,14 +194,18 @@ def _errors(kind: Kind, X: FloatArray) -> Iterator[float]:
     mean = X.mean(axis=0) if kind.copies > 1 else None
     state = np.concatenate([X] * kind.copies)
     # If rows sum to 1, the mean does not affect the error. Without it, rounding errors shrink with the error.
-    rows_sum = (
-        sums_are_one(kind.rounds, columns=False) if isinstance(kind, Cyclic) else kind.mixing != "column-stochastic"
-    )
+    if isinstance(kind, Cyclic):
+        rows_sum_to_one = sums_are_one(kind.rounds, columns=False)
+    else:
+        rows_sum_to_one = kind.mixing != "column-stochastic"
+    can_drop_mean = rows_sum_to_one and mean is None
     for t in count():
-        first = state[: kind.nodes]
-        error = first - (first.mean(axis=0) if mean is None else mean)
+        first_copy = state[: kind.nodes]
+        error = first_copy - (first_copy.mean(axis=0) if mean is None else mean)
         yield float(norm(error.ravel(), check_finite=False))  # NumPy's norm underflows below 1e-154
-        state = kind.round(t) @ (error if rows_sum and mean is None else state)
+        if can_drop_mean:
+            state = error
+        state = kind.round(t) @ state
 
 
 def simulated_rounds(
@@ -222,12 +238,12 @@ def simulated_rounds(
     if isinstance(kind, Cyclic) and is_plain and not isinstance(rounds, Teleport):
         _require_sums(kind.rounds)
         modes = _modes(kind.rounds, X)
-        if modes is not None and modes[0].max() <= SLACK**2:
-            squares, shares = modes
-            return _by_modes(squares, lambda left: (shares * left).sum(), limit)
+        if modes is not None and modes.squares.max() <= SLACK**2:
+            return _by_modes(modes.squares, lambda factors: (modes.energies * factors).sum(), limit)
         if isinstance(kind.rounds, Trace) and is_small(kind.rounds) and _is_nonnegative(kind.rounds):
             return _by_squaring(kind.rounds, X, lambda error: bool(np.linalg.norm(error) > limit))
-    for t, distance in enumerate(islice(_errors(kind, X), max(MAX_SIMULATED, 2 * (kind.period or 0)) + 1)):
+    max_rounds = max(MAX_SIMULATED, 2 * (kind.period or 0))
+    for t, distance in enumerate(islice(_errors(kind, X), max_rounds + 1)):
         if distance <= limit:
             return t
         if distance > DIVERGED * limit:
@@ -235,15 +251,23 @@ def simulated_rounds(
     return None
 
 
-def _modes(period: Rounds, X: FloatArray) -> tuple[FloatArray, FloatArray] | None:
-    """Return each round's squared factor on each independent mode, and the energy of X in each mode, or None."""
-    if (squares := squared_symbols(period)) is not None:
+class _Eigenmodes(NamedTuple):
+    """Each round's squared factor on each independent mode, and the energy of the initial values in each mode."""
+
+    squares: FloatArray
+    energies: FloatArray
+
+
+def _modes(period: Rounds, X: FloatArray) -> _Eigenmodes | None:
+    """Decompose X into modes that the rounds scale independently. Return None if no such modes are known."""
+    squares = squared_symbols(period)
+    if squares is not None:
         shape = squares.shape[1:]
         modes = np.fft.fftn(X.reshape(*shape, -1), axes=range(len(shape)), norm="ortho")
-        return squares, (np.abs(modes) ** 2).sum(axis=-1)
+        return _Eigenmodes(squares, (np.abs(modes) ** 2).sum(axis=-1))
     if len(period) == 1 and len(X) <= DENSE_LIMIT and is_symmetric(period[0]):
         eigenvalues, vectors = np.linalg.eigh(period[0].to_dense() - 1 / len(X))
-        return eigenvalues[None] ** 2, ((vectors.T @ X) ** 2).sum(axis=1)
+        return _Eigenmodes(eigenvalues[None] ** 2, ((vectors.T @ X) ** 2).sum(axis=1))
     return None
 
 
@@ -292,7 +316,7 @@ def _by_modes(squares: FloatArray, squared_error: Callable[[FloatArray], float],
 
 
 def first_true(holds: Callable[[int], bool], most: int) -> int | None:
-    """Return the smallest t >= 1 for which a monotone condition holds, or None if it is above about `most`."""
+    """Return the smallest t >= 1 for which a monotone condition holds, or None if it is above about `limit`."""
     high = 1
     while not holds(high):
         high *= 2
@@ -304,8 +328,11 @@ def first_true(holds: Callable[[int], bool], most: int) -> int | None:
 def _by_squaring(rounds: Rounds, start: FloatArray, is_large: Callable[[FloatArray], bool]) -> int | None:
     """Count the rounds until the error of `start` is no longer large. No round may increase it."""
     product = period_product(rounds) - 1 / len(start)
-    found = skip_while(is_large, rounds, product, start - start.mean(axis=0))
-    return None if found is None else found[0] + 1
+    last_large = skip_while(is_large, rounds, product, start - start.mean(axis=0))
+    if last_large is None:
+        return None
+    num_rounds, _ = last_large
+    return num_rounds + 1
 
 
 def skip_while(
@@ -318,14 +345,18 @@ def skip_while(
     """
     powers = [product]
     periods = 0
-    while holds(later := powers[-1] @ state):
+    while True:
+        later = powers[-1] @ state
+        if not holds(later):
+            break
         state = later
         periods += 1 << (len(powers) - 1)
         if periods > MAX_PERIODS:
             return None
         powers.append(powers[-1] @ powers[-1])
     for k in reversed(range(len(powers) - 1)):
-        if holds(later := powers[k] @ state):
+        later = powers[k] @ state
+        if holds(later):
             state = later
             periods += 1 << k
     low = 0
@@ -334,7 +365,8 @@ def skip_while(
         middle = (low + high) // 2
         if periods == 0:  # a long trace may need only its first rounds
             middle = min(middle, 4 * low + 1)
-        if holds(later := mixed(rounds, state, low, middle)):
+        later = mixed(rounds, state, low, middle)
+        if holds(later):
             state = later
             low = middle
         else:
@@ -351,7 +383,9 @@ def _by_applying(rounds: Rounds, limit: float) -> int | None:
     def small(t: int) -> bool:
         if stays_above(rounds, t, limit):  # cheap, and Lanczos may not converge on the norms of early rounds
             return False
-        return iterative_norm(*centred(list(islice(cycle(rounds), t))), rounds[0].nodes)[0] <= limit
+        apply, transposed = centred(list(islice(cycle(rounds), t)))
+        contraction, _ = iterative_norm(apply, transposed, rounds[0].nodes)
+        return contraction <= limit
 
     return first_true(small, MAX_APPLIED)
 
@@ -360,7 +394,12 @@ def _by_steps(rounds: Rounds, limit: float, copies: int = 1) -> int | None:
     """Compute the norm after every round. Bisection does not apply, because a round may increase the error."""
     nodes = rounds[0].nodes // copies
     # Doubly stochastic rounds preserve J, so J is subtracted at the start. Rounding errors then shrink with the error.
-    early, late = (1 / nodes, 0.0) if copies == 1 else (0.0, 1 / nodes)
+    if copies == 1:
+        early = 1 / nodes
+        late = 0.0
+    else:
+        early = 0.0
+        late = 1 / nodes
     state = np.tile(np.eye(nodes) - early, (copies, 1))
     for t in range(max(MAX_APPLIED, 2 * len(rounds))):
         state = rounds[t % len(rounds)] @ state

@@ -8,6 +8,7 @@ recursion, which is simulated for several directions at once. Exact averaging af
 from __future__ import annotations
 
 from functools import lru_cache
+from math import ceil
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -53,7 +54,9 @@ class Disagreement(NamedTuple):
         H = local_steps
         # With H local steps, the noise variance and the pull per round are H times as large. Gradients are computed 0
         # to H - 1 steps after a round, or one step later if `late` is set.
-        steps = np.arange(H) + late
+        steps = np.arange(H)
+        if late:
+            steps += 1
         noise = H * self.noise + steps.mean() * (1 - 1 / self.nodes)
         pull = H**2 * self.pull + 2 * steps.mean() * H * self.along + (steps**2).mean()
         return float(noise), float(pull)
@@ -72,8 +75,11 @@ def disagreement(rule: Kind | None, nodes: int) -> Disagreement:
         return Disagreement(nodes, 0.0, 0.0, 0.0)
     if rule.copies > 1:
         raise InputError("cannot simulate a schedule with two states (model copies) per node, such as ceca-2p")
-    period: list[Any] = [W.to_csr() for W in rule.rounds] if isinstance(rule, Cyclic) else []
-    random, directions = np.random.default_rng(0), min(DIRECTIONS, -(-ENTRIES // nodes))
+    period: list[Any] = []
+    if isinstance(rule, Cyclic):
+        period = [W.to_csr() for W in rule.rounds]
+    random = np.random.default_rng(0)
+    directions = min(DIRECTIONS, ceil(ENTRIES / nodes))
     pull = random.standard_normal((nodes, directions))
     pull -= pull.mean(axis=0)
     pull /= np.sqrt((pull**2).mean())

@@ -16,7 +16,7 @@ scales such weights towards the identity.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from math import ceil
 from typing import Any
@@ -36,7 +36,8 @@ LEAK = 0.02
 LEAST_LIMIT = 4 * LEAK  # a smaller gain corrects little, and its instability grows too slowly to be simulated
 MOST_LIMIT = 2.0  # half of it is the gain of exact diffusion
 # On five graphs, training was best with about this limit, and got worse if the scale had to be lower than this for it.
-GOOD_LIMIT, GOOD_SCALE = 0.5, 0.65
+GOOD_LIMIT = 0.5
+GOOD_SCALE = 0.65
 LEAST_SCALE = 0.5  # this turns a swap into a mean
 TRIED_GAINS = np.geomspace(LEAST_LIMIT, MOST_LIMIT, 32).round(3)
 DRAWN_STEPS = 100  # of a random schedule; the simulation repeats them
@@ -101,14 +102,16 @@ def drift_rule(rule: Kind, name: str, *, scale_weights: bool = True, rounds_per_
     """
     steps = Steps(rule, check_rounds_per_step(rounds_per_step))
     can_scale = not needs_whole_steps(rule)  # the product of such rounds would no longer preserve the mean
-    is_scaled = scale_weights and can_scale
-    found = _with_best_scale(steps) if is_scaled else DriftRule(Scaling(), steps.largest_gain(1.0))
+    if scale_weights and can_scale:
+        found = _with_best_scale(steps)
+    else:
+        limit = steps.largest_gain(1.0)
+        found = DriftRule(Scaling(), limit)
     if found.limit < LEAST_LIMIT:
-        advice = (
-            "train without it, or use a fixed undirected graph or 'one-peer-exponential'"
-            if scale_weights or not can_scale
-            else "turn on the scaling of the weights"
-        )
+        if can_scale and not scale_weights:
+            advice = "turn on the scaling of the weights"
+        else:
+            advice = "train without it, or use a fixed undirected graph or 'one-peer-exponential'"
         raise UncorrectableError(f"the drift correction is unstable on {name}, even with a small gain; {advice}")
     return found
 
@@ -130,15 +133,22 @@ def _with_best_scale(steps: Steps) -> DriftRule:
     """Lower the scale for the smallest eigenvalue, and then as long as the gain is small and grows with that."""
     target = -((-TARGET) ** (1 / steps.rounds_per_step))  # of one round
     is_single = steps.rounds_per_step == 1
-    scaling = scaling_for(steps.rule, target, target) if is_single or steps.is_fixed else Scaling()
-    best, scale = DriftRule(scaling, steps.largest_gain(scaling.scale)), scaling.scale
+    scaling = Scaling()
+    if is_single or steps.is_fixed:
+        scaling = scaling_for(steps.rule, target, target)
+    scale = scaling.scale
+    best = DriftRule(scaling, steps.largest_gain(scale))
     if best.limit >= LEAST_LIMIT and scale == 1 and _averages_exactly(steps.rule):
         return best  # `base-2` trains worse if it loses that for a larger gain
-    while best.limit < GOOD_LIMIT and (not is_single or scale * steps.largest_weight > 0.5):
+    while best.limit < GOOD_LIMIT:
+        if is_single and scale * steps.largest_weight <= 0.5:
+            break  # no weight swaps two models any more
         scale = round(SHRINK * scale, 2)
-        if scale < (GOOD_SCALE if best.limit >= 2 * LEAST_LIMIT else LEAST_SCALE):
+        min_scale = GOOD_SCALE if best.limit >= 2 * LEAST_LIMIT else LEAST_SCALE
+        if scale < min_scale:
             break
-        if (limit := steps.largest_gain(scale)) > best.limit:
+        limit = steps.largest_gain(scale)
+        if limit > best.limit:
             best = DriftRule(Scaling(scale, scaling.fault or "has large weights"), limit)
     return best
 
@@ -174,7 +184,8 @@ class Steps:
     """The training steps of one period, or the first ones of a random schedule."""
 
     def __init__(self, rule: Kind, rounds_per_step: int) -> None:
-        self.rule, self.rounds_per_step = rule, rounds_per_step
+        self.rule = rule
+        self.rounds_per_step = rounds_per_step
         self.is_fixed = rule.period == 1 and is_symmetric(rule.round(0))
         self.count = min(period_in_steps(rule.period, rounds_per_step) or DRAWN_STEPS, MOST_STEPS)
         used = self.count * rounds_per_step
@@ -188,11 +199,16 @@ class Steps:
     def products(self, scale: float) -> list[Any]:
         """Return an operator for each step, which applies its scaled rounds."""
         nodes = self.rule.nodes
-        identity: Any = np.eye(nodes) if nodes <= DENSE_NODES else sparse.eye_array(nodes, format="csr")
-        matrices = (W.to_dense() if nodes <= DENSE_NODES else W.to_csr() for W in self._rounds)
-        own = (1 - scale) * identity
-        products = map(Product, self._by_step([W if scale == 1 else scale * W + own for W in matrices]))
-        return [product @ identity if nodes <= DENSE_NODES else product for product in products]
+        use_dense = nodes <= DENSE_NODES
+        identity: Any = np.eye(nodes) if use_dense else sparse.eye_array(nodes, format="csr")
+        matrices: Iterable[Any] = (W.to_dense() if use_dense else W.to_csr() for W in self._rounds)
+        if scale != 1:
+            self_weights = (1 - scale) * identity
+            matrices = (scale * W + self_weights for W in matrices)
+        products = [Product(step) for step in self._by_step(list(matrices))]
+        if use_dense:
+            return [product @ identity for product in products]
+        return products
 
     def largest_gain(self, scale: float, leak: float = LEAK) -> float:
         """Return `largest_gain` for these steps."""

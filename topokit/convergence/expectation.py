@@ -79,16 +79,18 @@ def expectation_or_reason(kind: Kind) -> Expectation | str:
         return "is not defined: the models move between nodes, and mix with the fixed rounds of their team"
     if kind.mixing != "doubly-stochastic" or kind.copies != 1:
         return f"is not defined: its rounds are {kind.mixing}, so they do not preserve the mean"
-    if (squares := expected_squares(kind)) is not None:
+    squares = expected_squares(kind)
+    if squares is not None:
         return Expectation(float(squares.max()), "enumeration")
     if isinstance(kind, Drawn):
         return _of_sampler(kind)
     if not isinstance(kind, Sampled | Matchings | Pairwise):
         return "has no closed form for this kind of schedule"
     try:
-        return Expectation(_largest(_square(kind)), "enumeration" if isinstance(kind, Sampled) else "closed form")
+        value = _largest(_square(kind))
     except ConvergenceError as error:
         return f"is not computed: {error}"
+    return Expectation(value, "enumeration" if isinstance(kind, Sampled) else "closed form")
 
 
 def expected_squares(kind: Kind) -> FloatArray | None:
@@ -96,10 +98,14 @@ def expected_squares(kind: Kind) -> FloatArray | None:
 
     Return None if the rounds are not known to be diagonal in a common Fourier basis.
     """
-    if isinstance(kind, Sampled) and (squares := squared_symbols(kind.rounds)) is not None:
-        return np.tensordot(np.array(kind.probabilities, dtype=np.float64), squares, axes=1)
-    if isinstance(kind, Drawn) and kind.sampler.name == "shift" and (shifts := kind.parameters["shifts"]):
-        return _of_shifts(kind, shifts, np.full(len(shifts), 1 / len(shifts)))
+    if isinstance(kind, Sampled):
+        squares = squared_symbols(kind.rounds)
+        if squares is not None:
+            return np.tensordot(np.array(kind.probabilities, dtype=np.float64), squares, axes=1)
+    if isinstance(kind, Drawn) and kind.sampler.name == "shift":
+        shifts = kind.parameters["shifts"]
+        if shifts:
+            return _of_shifts(kind, shifts, np.full(len(shifts), 1 / len(shifts)))
     return None
 
 
@@ -110,14 +116,17 @@ def expected_eigenvalues(kind: Kind) -> tuple[FloatArray, int] | None:
     """
     if isinstance(kind, Failing):
         return _of_failing_period(kind)
-    if (largest := expected_contraction(kind)) is None:
+    largest = expected_contraction(kind)
+    if largest is None:
         return None
     if isinstance(kind, Sampled | Matchings | Pairwise):
         return np.linalg.eigvalsh(_square(kind).toarray() - 1 / kind.nodes)[1:].clip(min=0), 1
     if isinstance(kind, Drawn) and kind.sampler.name == "shift-matching":
         return _of_shift_matchings(kind).clip(min=0), 1
-    squares = expected_squares(kind)  # the other samplers treat all directions alike
-    return np.full(kind.nodes - 1, largest.value) if squares is None else squares.clip(min=0), 1
+    squares = expected_squares(kind)
+    if squares is not None:
+        return squares.clip(min=0), 1
+    return np.full(kind.nodes - 1, largest.value), 1  # the other samplers treat all directions alike
 
 
 def _of_failing_period(kind: Failing) -> tuple[FloatArray, int] | None:
@@ -129,7 +138,9 @@ def _of_failing_period(kind: Failing) -> tuple[FloatArray, int] | None:
         square = FailingRound(kind, t).backward(square)
     values = np.asarray(np.linalg.eigvalsh(square)[1:], dtype=np.float64)
     values = values[values > 1e-12]  # smaller ones are rounding errors, which a root per round would magnify
-    return (values, period) if values.size else None
+    if values.size == 0:
+        return None
+    return values, period
 
 
 def second_moment(kind: Sampled | Matchings) -> list[tuple[float, Any]]:
@@ -137,7 +148,8 @@ def second_moment(kind: Sampled | Matchings) -> list[tuple[float, Any]]:
     if isinstance(kind, Sampled):
         return [(float(p), W.to_csr()) for p, W in zip(kind.probabilities, kind.rounds, strict=True) if p]
     # Matchings are independent, so the terms are the mean of W and the variance that each matching adds.
-    n, alpha = kind.nodes, float(kind.weight)
+    n = kind.nodes
+    alpha = float(kind.weight)
     terms = [(1.0, sparse.eye_array(n, format="csr") - alpha * weighted_laplacian(n, kind.edges, kind.chances))]
     for edges, p in zip(kind.matchings, kind.probabilities, strict=True):
         terms.append((alpha**2 * float(p * (1 - p)), weighted_laplacian(n, edges, np.ones(len(edges)))))
@@ -168,7 +180,9 @@ def _largest(square: Any) -> float:
 
 
 def _of_sampler(kind: Drawn) -> Expectation:
-    n, name, parameters = kind.nodes, kind.sampler.name, kind.parameters
+    n = kind.nodes
+    name = kind.sampler.name
+    parameters = kind.parameters
     if name == "shift-matching":
         return Expectation(float(_of_shift_matchings(kind).max()), "enumeration")
     # All node permutations (or all shifts) are equally likely, so E[W^T W] - J is a multiple of I - J. The multiple
@@ -183,7 +197,8 @@ def _of_sampler(kind: Drawn) -> Expectation:
     else:
         # Expand ||W||_F^2 for the sampler `matching` into pairs of summands. A summand with itself contributes n. P_m
         # and I agree on the idle node. P_m and P_l agree on a node with the probability 1/(n - 1), or 1/n if n is odd.
-        k, idle = parameters["peers"], n % 2
+        k = parameters["peers"]
+        idle = n % 2
         square = ((k + 1) * n + 2 * k * idle + k * (k - 1) * Fraction(n, n - 1 + idle)) / (k + 1) ** 2
     return Expectation(float((square - 1) / (n - 1)), "closed form")
 

@@ -65,23 +65,28 @@ class Products:
                 yield Square(rounds, values, log_scale)
 
     def worst_case(self, least: int, limit: int) -> int | None:
-        """Count the rounds for the worst values, which need at `least` some. None if that takes over `limit` steps."""
+        """Count the rounds for the worst values, at least `min_rounds`. None if that takes over `limit` steps."""
         period = self._period
         rounds = self._rule.base.connections() or ()
         never_grows = not any(first_fault(rounds, what) for what in ("symmetric", "nonnegative"))
-        most = limit // (period.bit_length() if never_grows else period)
+        # If the error never grows, bisection replaces a search from each round of the period.
+        searches = period.bit_length() if never_grows else period
+        most = limit // searches
         if least > most:
             return None
         if not never_grows:
-            return min(filter(None, (self._crossing(least + k, most) for k in range(period))), default=None)
+            crossings = (self._crossing(least + k, most) for k in range(period))
+            return min(filter(None, crossings), default=None)
         if least < period:
             return first_true(lambda t: t >= least and self._is_enough(t), most)
-        if (enough := self._crossing(least, most)) is None:
+        enough = self._crossing(least, most)
+        if enough is None:
             return None
         return bisect_left(range(enough), True, lo=max(least, enough - period + 1), key=self._is_enough)
 
     def _is_enough(self, rounds: int) -> bool:
-        return bounded_exp(next(self.squares(rounds)).logarithms()[-1]) <= GOAL
+        square = next(self.squares(rounds))
+        return bounded_exp(square.logarithms()[-1]) <= GOAL
 
     def _crossing(self, first: int, most: int) -> int | None:
         """Add periods to the `first` rounds until the worst error reaches the goal, and return the rounds."""
@@ -106,9 +111,13 @@ class Products:
         for halvings in reversed(range(min(doublings, 6))):
             rounds = (limit // self._period >> halvings) * self._period
             logarithms = next(square for square in squares if square.rounds == rounds).logarithms()
-            later = Trend(rounds, logarithms, (logarithms - trend.logarithms) / (rounds - trend.followed))
-            before = trend.rounds()
-            trend = later._replace(change=abs(before / after - 1) if before and (after := later.rounds()) else 1.0)
+            slopes = (logarithms - trend.logarithms) / (rounds - trend.followed)
+            old_estimate = trend.rounds()
+            trend = Trend(rounds, logarithms, slopes)
+            if old_estimate:
+                new_estimate = trend.rounds()
+                if new_estimate:
+                    trend = trend._replace(change=abs(old_estimate / new_estimate - 1))
             if trend.change < SETTLED:
                 break
         return trend if trend.change < UNSETTLED else None
@@ -128,5 +137,11 @@ class Trend(NamedTuple):
         return np.asarray(np.exp(self.logarithms + slopes * max(rounds - self.followed, 0)))
 
     def rounds(self, *, worst: bool = False) -> int | None:
-        """Return the rounds that random values need, or the `worst`."""
-        return first_true(lambda t: (self.errors(t)[-1] if worst else self.errors(t).mean()) <= GOAL, MAX_PERIODS)
+        """Return the rounds that random values need, or the worst values if `worst` is set."""
+
+        def reaches_target(t: int) -> bool:
+            errors = self.errors(t)
+            error = errors[-1] if worst else errors.mean()
+            return bool(error <= GOAL)
+
+        return first_true(reaches_target, MAX_PERIODS)

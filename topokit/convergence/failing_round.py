@@ -91,6 +91,8 @@ def work_of(rule: Failing) -> float:
     rounds = rule.base.connections() or ()
     work = 0.0
     for W in blocks_of(rounds):
-        pairs = float(((W.in_degree + W.out_degree) ** 2).sum()) / 2 if rule.node_failures else W.nonzeros
+        pairs: float = W.nonzeros
+        if rule.node_failures:  # all links of a node are then correlated
+            pairs = float(((W.in_degree + W.out_degree) ** 2).sum()) / 2
         work += rule.nodes * (W.nonzeros + 6 * W.nodes) + 40 * pairs
     return 5e4 + 2 * rule.nodes**2 + work / len(rounds)

@@ -84,7 +84,9 @@ class UnderFailures:
         """The rounds with their margin, or what is known instead."""
         if self.rounds is None:
             return "diverges" if self.diverges else f"over {self.more_than}"
-        return f"{self.rounds} ± {self.margin}" if self.margin else str(self.rounds)
+        if self.margin:
+            return f"{self.rounds} ± {self.margin}"
+        return str(self.rounds)
 
     def to_dict(self) -> dict[str, Any]:
         """Return the attributes as JSON values."""
@@ -97,12 +99,15 @@ class UnderFailures:
         if self.worst_case is None:
             rounds = "1 round" if self.rounds == 1 else f"{self.rounds_text} rounds"
             usual = self.without_failures
+            start = "from random values"
         else:
-            rounds = f"{'' if self.method == 'exact' else 'about '}{counted(self.worst_case, 'round')}"
+            rounds = counted(self.worst_case, "round")
+            if self.method != "exact":
+                rounds = f"about {rounds}"
             usual = self.worst_case_without_failures
+            start = "in the worst case"
         if usual not in (None, self.worst_case or self.rounds):
             rounds += f" instead of {usual}"
-        start = "from random values" if self.worst_case is None else "in the worst case"
         return f"needs {rounds} to reduce the expected consensus error {FACTOR}-fold, {start}"
 
     def sentence(self) -> str:
@@ -113,8 +118,10 @@ class UnderFailures:
 
     def drift_sentence(self) -> str | None:
         """Say how far the mean moves, if that is known."""
-        if not self.drift:
-            return None if self.drift is None else "none, the mean is preserved"
+        if self.drift is None:
+            return None
+        if self.drift == 0:
+            return "none, the mean is preserved"
         about = "" if self.method == "exact" else "about "
         return f"the mean moves by {about}{self.drift:.2g} times the initial consensus error"
 
@@ -131,19 +138,37 @@ def under_failures(rule: Failing, *, rough: bool = False) -> UnderFailures:
     >>> found.rounds, found.method, found.drift
     (6, 'exact', 0.0)
     """
-    exact, simulated = exact_limit(rule), _simulated_limit(rule)
-    if exact:
-        found = _computed(rule, exact)
-        if found.rounds is not None:
-            return replace(found, without_failures=_computed(Failing(rule.base, 0, 0, 0), exact).rounds)
-        if not found.diverges and (trend := _trend(rule)) and (rounds := trend.rounds()):
-            drift = None if rule.mixing == "row-stochastic" else 0.0
-            margin = max(ceil(trend.change * rounds), rule.base.period or 1)
-            return replace(found, method="extrapolated", rounds=rounds, margin=margin, drift=drift, more_than=None)
-        if found.diverges or simulated < 2 * exact:
-            return found
-    size = _runs_per_group(rule)
-    return _simulated(rule, simulated, min(size, ROUGH_RUNS) if rough else size)
+    max_exact_rounds = exact_limit(rule)
+    max_simulated_rounds = _simulated_limit(rule)
+    if max_exact_rounds:
+        result = _computed(rule, max_exact_rounds)
+        if result.rounds is not None:
+            reliable = _computed(Failing(rule.base, 0, 0, 0), max_exact_rounds)
+            return replace(result, without_failures=reliable.rounds)
+        if result.diverges:
+            return result
+        extrapolation = _extrapolate_rounds(rule, result)
+        if extrapolation is not None:
+            return extrapolation
+        if max_simulated_rounds < 2 * max_exact_rounds:  # a simulation would not get much further
+            return result
+    group_size = _runs_per_group(rule)
+    if rough:
+        group_size = min(group_size, ROUGH_RUNS)
+    return _simulated(rule, max_simulated_rounds, group_size)
+
+
+def _extrapolate_rounds(rule: Failing, unfinished: UnderFailures) -> UnderFailures | None:
+    """Complete a result whose exact recursion stopped early. Return None if the errors fall at no steady rate."""
+    trend = _trend(rule)
+    if trend is None:
+        return None
+    rounds = trend.rounds()
+    if rounds is None:
+        return None
+    drift = None if rule.mixing == "row-stochastic" else 0.0
+    margin = max(ceil(trend.change * rounds), rule.base.period or 1)
+    return replace(unfinished, method="extrapolated", rounds=rounds, margin=margin, drift=drift, more_than=None)
 
 
 @lru_cache(maxsize=8)  # the runs of a sweep share their schedules
@@ -153,20 +178,26 @@ def diverges(rule: Kind, *, thorough: bool = False) -> bool:
         return False  # only negative weights can do that
     if thorough:  # this can take a minute
         return under_failures(rule, rough=True).diverges
-    if exact := exact_limit(rule):
-        return _computed(rule, max(LEAST_ROUNDS, exact // HASTE)).diverges
+    max_exact_rounds = exact_limit(rule)
+    if max_exact_rounds:
+        return _computed(rule, max(LEAST_ROUNDS, max_exact_rounds // HASTE)).diverges
     return any(error > DIVERGED for error in islice(_group_errors(rule, 0, 1), LEAST_ROUNDS))
 
 
 def warning_on_weights(chosen: Failing, default: Failing, name: str, default_name: str) -> str:
     """Return a sentence if the chosen weights diverge with their failures, or are much slower than the default."""
-    start, advice = f"at the links' loss rates, the weights {name}", f"use the weights {default_name}"
+    start = f"at the links' loss rates, the weights {name}"
+    advice = f"use the weights {default_name}"
     if not exact_limit(chosen):  # counting the rounds would take minutes
-        return f"{start} diverge; {advice}" if diverges(chosen) else ""
-    found, usual = under_failures(chosen, rough=True), under_failures(default, rough=True)
+        if diverges(chosen):
+            return f"{start} diverge; {advice}"
+        return ""
+    found = under_failures(chosen, rough=True)
+    usual = under_failures(default, rough=True)
     if found.diverges:
         return f"{start} diverge; {advice}, which agree in {usual.rounds_text} rounds"
-    if usual.rounds and (found.rounds or found.more_than or 0) > MUCH_SLOWER * usual.rounds:
+    min_rounds = found.rounds or found.more_than or 0
+    if usual.rounds and min_rounds > MUCH_SLOWER * usual.rounds:
         return f"{start} need {found.rounds_text} rounds to agree; {advice}, which need {usual.rounds_text}"
     return ""
 
@@ -175,15 +206,15 @@ def with_worst_case(rule: Failing, found: UnderFailures) -> UnderFailures:
     """Add the rounds for the worst initial values to the result of `under_failures`, where that is possible."""
     if found.rounds is None or found.method == "simulated" or rule.nodes == 1:
         return found
-    if found.method == "extrapolated" and (trend := _trend(rule)):
+    trend = _trend(rule) if found.method == "extrapolated" else None
+    if trend is not None:
         worst = trend.rounds(worst=True)
     else:
         worst = Products(rule).worst_case(found.rounds, 2 * exact_limit(rule))
     if worst is None or rule.base.mixing != "doubly-stochastic":
         return replace(found, worst_case=worst)
-    return replace(
-        found, worst_case=worst, worst_case_without_failures=worst_case_rounds(rule.base.connections() or ())
-    )
+    worst_without_failures = worst_case_rounds(rule.base.connections() or ())
+    return replace(found, worst_case=worst, worst_case_without_failures=worst_without_failures)
 
 
 @lru_cache(maxsize=1)  # the rounds, the worst case and the gap of a report share it
@@ -195,17 +226,20 @@ def gap_under_failures(rule: Failing, found: UnderFailures) -> float:
     """Return the spectral gap per round, or raise `ConvergenceError` if it cannot be computed.
 
     It is 1 - ||E[P^T (I - J) P]||^(1 / 2T), for the product P of the T rounds of the whole periods that cover
-    ``found.rounds``. As without failures, it holds for the worst initial values.
+    ``result.rounds``. As without failures, it holds for the worst initial values.
     """
     if found.rounds is None:
         raise ConvergenceError(f"the schedule {found.pace()}")
     period = rule.base.period or 1
     rounds = period * ceil(found.rounds / period)
-    if found.method == "extrapolated" and (trend := _trend(rule)):
+    trend = _trend(rule) if found.method == "extrapolated" else None
+    if trend is not None:
         return 1 - float(trend.errors(rounds)[-1] ** (0.5 / rounds))
     if rounds > 2 * exact_limit(rule):
         raise ConvergenceError("with failures, it is not computed for random topologies, push-sum or large periods")
-    return 1 - exp(next(Products(rule).squares(rounds)).logarithms().max(initial=-np.inf) / (2 * rounds))
+    square = next(Products(rule).squares(rounds))
+    log_norm = square.logarithms().max(initial=-np.inf)
+    return 1 - exp(log_norm / (2 * rounds))
 
 
 def exact_limit(rule: Failing) -> int:
@@ -227,10 +261,12 @@ def expected_errors(rule: Failing) -> Iterator[tuple[float, float]]:
 
 
 def _computed(rule: Failing, limit: int) -> UnderFailures:
+    """Count the rounds to agree by the exact recursion of the covariance, for at most `limit` rounds."""
     found = UnderFailures(rule.link_failures, rule.node_failures, "exact")
     for rounds, (error, drift) in enumerate(islice(expected_errors(rule), limit), start=1):
         if error <= GOAL:
-            return replace(found, rounds=rounds, drift=sqrt(drift) if rule.mixing == "row-stochastic" else 0.0)
+            mean_drift = sqrt(drift) if rule.mixing == "row-stochastic" else 0.0
+            return replace(found, rounds=rounds, drift=mean_drift)
         if error > DIVERGED:
             return replace(found, diverges=True)
     # One symmetric round has no transient growth, so an error above the initial one keeps growing.
@@ -252,6 +288,7 @@ def _simulated_limit(rule: Failing) -> int:
 
 
 def _simulated(rule: Failing, limit: int, size: int) -> UnderFailures:
+    """Estimate the rounds to agree from groups of simulated runs, for at most `limit` rounds."""
     found = UnderFailures(rule.link_failures, rule.node_failures, "simulated")
     groups = [_group_errors(rule, group, size) for group in range(GROUPS)]
     for rounds, estimates in enumerate(islice(zip(*groups, strict=True), limit), start=1):

@@ -34,14 +34,19 @@ class Counts(NamedTuple):
 
 
 def counts_by_round(kind: Kind) -> Counts:
-    """Count the messages and peers of the `rounds_looked_at`."""
-    if isinstance(kind, Cyclic) and isinstance(trace := kind.rounds, Trace):
-        firsts = trace.starts[:-1]
-        messages = np.add.reduceat(trace.whole.in_degree, firsts)
-        degrees = (trace.whole.in_degree, trace.whole.out_degree)
-        return Counts(messages, messages, *(np.maximum.reduceat(each, firsts) for each in degrees))
-    flows = ((kind.messages(t), kind.traffic(t)) for t in rounds_looked_at(kind))
-    rows = [(sent, flow.in_degree.sum(), flow.in_degree.max(), flow.out_degree.max()) for sent, flow in flows]
+    """Count the messages and peers of the `measured_rounds`."""
+    if isinstance(kind, Cyclic) and isinstance(kind.rounds, Trace):
+        trace = kind.rounds
+        first_rows = trace.starts[:-1]
+        messages = np.add.reduceat(trace.whole.in_degree, first_rows)
+        max_in_degree = np.maximum.reduceat(trace.whole.in_degree, first_rows)
+        max_out_degree = np.maximum.reduceat(trace.whole.out_degree, first_rows)
+        return Counts(messages, messages, max_in_degree, max_out_degree)
+    rows = []
+    for t in rounds_looked_at(kind):
+        num_messages = kind.messages(t)
+        flow = kind.traffic(t)
+        rows.append((num_messages, flow.in_degree.sum(), flow.in_degree.max(), flow.out_degree.max()))
     return Counts(*np.array(rows).T)
 
 
@@ -54,8 +59,9 @@ def busiest_messages(kind: Kind, rounds: int) -> float:
     if not isinstance(kind, Cyclic):
         return rounds * float(expected_messages(kind).max())
     periods, rest = divmod(rounds, kind.period)
-    if isinstance(trace := kind.rounds, Trace):
-        repeats = periods + (trace.round_of_row < rest)
+    if isinstance(kind.rounds, Trace):
+        trace = kind.rounds
+        repeats = np.where(trace.round_of_row < rest, periods + 1, periods)
         return int(np.bincount(trace.members, trace.whole.out_degree * repeats).max())
     sent = np.array([kind.sent(t) for t in range(kind.period)])
     return int((periods * sent.sum(axis=0) + sent[:rest].sum(axis=0)).max())
@@ -90,4 +96,6 @@ def expected_rounds(contraction: float, factor: float) -> int | None:
     """
     if contraction >= 1 - 1e-14:  # any closer to 1, rounding errors would determine the count
         return None
-    return max(1, ceil(2 * log(factor) / -log(contraction))) if contraction > 0 else 1
+    if contraction > 0:
+        return max(1, ceil(2 * log(factor) / -log(contraction)))
+    return 1

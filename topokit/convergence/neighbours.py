@@ -37,7 +37,9 @@ __all__ = ["DECAY", "EffectiveNeighbours", "effective_neighbours", "neighbours_b
 
 DECAY = 0.99
 ROUNDING = 1e-14  # relative rounding error of the covariance, which is up to 1/(1 - decay) times the noise
-MAX_EXACT, MAX_SIMULATED = 1500, 300  # node limits that keep the exact method and the simulation within seconds
+# These limits on the nodes keep the exact method and the simulation within seconds.
+MAX_EXACT = 1500
+MAX_SIMULATED = 300
 DRAWS = 200  # number of rounds that are sampled if there is no formula
 
 Method = Literal["closed form", "Fourier", "eigenvalues", "Lyapunov", "stochastic trace", "simulation"]
@@ -82,7 +84,9 @@ class EffectiveNeighbours:
         'noise from the last 100 rounds is effectively averaged over 13.06 nodes (by Fourier transform)'
         """
         longer = {"closed form": "a closed form", "Fourier": "Fourier transform", "Lyapunov": "the Lyapunov equation"}
-        rounds = f"the last {1 / (1 - self.decay):.4g} rounds" if self.decay else "one round"
+        rounds = "one round"
+        if self.decay:
+            rounds = f"the last {1 / (1 - self.decay):.4g} rounds"
         how = longer.get(self.method, self.method)
         if self.interval is not None:
             how += f"; {self.interval[0]:.4g} to {self.interval[1]:.4g} with confidence {self.confidence:g}"
@@ -154,11 +158,14 @@ def effective_neighbours(
     only = _symmetric_round(kind)
     if only is not None and kind.nodes > MAX_EXACT and squared_symbols([only]) is None:
         return _by_trace(only, decay, probes, confidence, seed)
-    per_round = decay ** (1 / sum(map(float, kind.rates))) if isinstance(kind, Pairwise) else decay
+    per_round = decay
+    if isinstance(kind, Pairwise):  # its decay is per unit of time, and a round is one event
+        per_round = decay ** (1 / sum(map(float, kind.rates)))
     method, excess = _excess(kind, per_round)
     if isinstance(kind, Drawn):  # a sampler treats all nodes alike, so they differ only by the error of a simulation
         excess = float(np.mean(excess))
-    value, worst = (kind.nodes / (1 + (1 - per_round) * float(each)) for each in (np.mean(excess), np.max(excess)))
+    value = kind.nodes / (1 + (1 - per_round) * float(np.mean(excess)))
+    worst = kind.nodes / (1 + (1 - per_round) * float(np.max(excess)))
     return EffectiveNeighbours(value, float(decay), method, worst=worst)
 
 
@@ -205,22 +212,29 @@ def _kind(what: HasRule | Kind | MatrixLike) -> Kind:
 
 def _excess(kind: Kind, decay: float) -> tuple[Method, FloatArray | float]:
     """Compute n times each node's excess variance, or one number if all are equal, by the first method that applies."""
-    if isinstance(kind, Cyclic) and (squares := squared_symbols(kind.rounds)) is not None:
-        return "Fourier", _by_modes(squares, decay)
-    if (squares := expected_squares(kind)) is not None:
+    if isinstance(kind, Cyclic):
+        squares = squared_symbols(kind.rounds)
+        if squares is not None:
+            return "Fourier", _by_modes(squares, decay)
+    squares = expected_squares(kind)
+    if squares is not None:
         return "Fourier", _by_modes(squares[None], decay)
-    if isinstance(kind, Drawn) and kind.sampler.name != "shift-matching" and (factor := expected_contraction(kind)):
-        # All node permutations (or all shifts) are equally likely, so E[W^T (I - J) W] is a multiple of I - J.
-        return "closed form", (kind.nodes - 1) * factor.value / (1 - decay * factor.value)
+    if isinstance(kind, Drawn) and kind.sampler.name != "shift-matching":
+        factor = expected_contraction(kind)
+        if factor is not None:
+            # All node permutations (or all shifts) are equally likely, so E[W^T (I - J) W] is a multiple of I - J.
+            return "closed form", (kind.nodes - 1) * factor.value / (1 - decay * factor.value)
     if isinstance(kind, Cyclic) and isinstance(kind.rounds, Trace) and _forgets_soon(kind.rounds, decay):
         return "Lyapunov", _by_contacts(kind.rounds, decay)
     rounds = _expected_rounds(kind)
-    if kind.nodes > (most := MAX_SIMULATED if rounds is None else MAX_EXACT):
+    max_nodes = MAX_SIMULATED if rounds is None else MAX_EXACT
+    if kind.nodes > max_nodes:
         raise ConvergenceError(
-            f"for this kind of schedule, the effective number of neighbours is computed only up to {most} nodes, got "
-            f"{kind.nodes}"
+            f"for this kind of schedule, the effective number of neighbours is computed only up to {max_nodes} nodes, "
+            f"got {kind.nodes}"
         )
-    if (only := _symmetric_round(kind)) is not None:
+    only = _symmetric_round(kind)
+    if only is not None:
         # Subtracting J turns the constant vector's eigenvalue 1 into 0, which adds nothing to the excess.
         values, vectors = np.linalg.eigh(only.to_dense() - 1 / kind.nodes)
         _require_stationary(bool(decay * (values**2).max() < 1), decay)
@@ -229,7 +243,8 @@ def _excess(kind: Kind, decay: float) -> tuple[Method, FloatArray | float]:
         return "Lyapunov", _by_covariance(rounds, kind.nodes, decay)
     drawn = [kind.round(t) for t in range(DRAWS)]
     _require_rows(drawn)
-    return "simulation", _by_covariance([_of_terms([(1 / DRAWS, W.to_csr()) for W in drawn])], kind.nodes, decay)
+    sample_mean_map = _of_terms([(1 / DRAWS, W.to_csr()) for W in drawn])
+    return "simulation", _by_covariance([sample_mean_map], kind.nodes, decay)
 
 
 def _symmetric_round(kind: Kind) -> MixingMatrix | None:
@@ -363,7 +378,9 @@ def _expected_rounds(kind: Kind) -> list[Round] | None:
         return [partial(_on_both_sides, W.operator) for W in kind.rounds]
     if isinstance(kind, Sampled | Matchings):
         return [_of_terms(second_moment(kind))]
-    return [_of_pairs(kind)] if isinstance(kind, Pairwise) else None
+    if isinstance(kind, Pairwise):
+        return [_of_pairs(kind)]
+    return None
 
 
 def _on_both_sides(A: Any, X: FloatArray) -> FloatArray:
@@ -391,5 +408,6 @@ def _require_rows(rounds: Sequence[MixingMatrix]) -> None:
     if isinstance(rounds, Trace) and not any(sum_fault(W, "row") for W in rounds.blocks):
         return
     for t, W in enumerate(rounds):
-        if (fault := sum_fault(W, "row")) is not None:
+        fault = sum_fault(W, "row")
+        if fault is not None:
             raise InputError(f"row {fault[0]} of round {t} sums to {float(fault[1]):.12g}; expected 1")

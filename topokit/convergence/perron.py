@@ -26,11 +26,14 @@ def perron_vector(matrix: MatrixLike) -> FloatArray:
     by dividing by a scalar weight that tends to n pi_i. A small entry of pi therefore means a small divisor.
     """
     W = MixingMatrix.from_matrix(matrix)
-    if fault := sign_fault(W) or mixing_fault(W, "column-stochastic"):
+    fault = sign_fault(W) or mixing_fault(W, "column-stochastic")
+    if fault:
         raise InputError(f"a Perron vector needs a nonnegative column-stochastic matrix: {fault}")
     forward = W.to_csr()
     require_connected(forward.T)
-    pi = _power_method(forward) if W.nodes > MAX_FACTORED else None
+    pi = None
+    if W.nodes > MAX_FACTORED:
+        pi = _power_method(forward)
     if pi is None:
         pi = _factored(forward)
     if not (np.abs(forward @ pi - pi) < RESIDUAL * pi).all():
@@ -42,14 +45,16 @@ def perron_vector(matrix: MatrixLike) -> FloatArray:
 
 def _power_method(W: sparse.csr_array) -> FloatArray | None:
     """Iterate the lazy chain (I + W) / 2, which converges for periodic matrices too; None if that is slow."""
-    x, before = np.full(W.shape[0], 1 / W.shape[0]), np.inf
+    x = np.full(W.shape[0], 1 / W.shape[0])
+    before = np.inf
     for _ in range(POWER_STEPS):
         following = np.asarray((x + W @ x) / 2)
         change = float(np.abs(following - x).sum())
         # If the changes shrink by a factor r per step, the remaining changes sum to 1/(1 - r) times the current change.
         if change <= 1e-12 * (1 - change / before):
             return np.asarray(following / following.sum(), dtype=np.float64)
-        x, before = following, change
+        x = following
+        before = change
     return None
 
 

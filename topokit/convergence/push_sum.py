@@ -46,12 +46,15 @@ def one_sided(period: Any, copies: int = 1) -> Cyclic | None:
     mixing = mixing_of(blocks_of(rounds))
     if mixing is None or mixing == "doubly-stochastic":
         return None
-    return Cyclic(rounds if isinstance(rounds, Trace) else [repaired(W, mixing) for W in rounds], mixing=mixing)
+    if isinstance(rounds, Trace):
+        return Cyclic(rounds, mixing=mixing)
+    return Cyclic([repaired(W, mixing) for W in rounds], mixing=mixing)
 
 
 def worst_case_of_any(period: Rounds, factor: float, copies: int) -> int | None:
     """Count the rounds that reduce the error by a factor in the worst case, whichever sums are 1."""
-    if (rule := one_sided(period, copies)) is None:
+    rule = one_sided(period, copies)
+    if rule is None:
         return worst_case_rounds(period, factor, copies=copies)
     return rounds_to_agree(rule.rounds, factor, push_sum=rule.mixing == "column-stochastic")
 
@@ -72,10 +75,11 @@ def asymptotic_rate(rounds: Rounds) -> float:
     >>> round(asymptotic_rate([MixingMatrix.from_matrix([[0.5, 0.25], [0.5, 0.75]])]), 12)
     0.25
     """
-    one, other = (
-        exp((found.log_scale + log_of(float(np.abs(found.values).max()))) / len(rounds))
-        for found in _twice(rounds, dense=is_small(rounds))
-    )
+    rates = []
+    for eigenvalues in _twice(rounds, dense=is_small(rounds)):
+        log_radius = eigenvalues.log_scale + log_of(float(np.abs(eigenvalues.values).max()))
+        rates.append(exp(log_radius / len(rounds)))
+    one, other = rates
     if abs(one - other) > max(AGREEMENT * abs(1 - one), 1e-12):
         raise ConvergenceError("rounding errors make the eigenvalues of this matrix unreliable")
     return one
@@ -84,7 +88,8 @@ def asymptotic_rate(rounds: Rounds) -> float:
 def reliable_eigenvalues(rounds: Rounds) -> np.ndarray[Any, Any]:
     """Return the eigenvalues per round, without the eigenvalue 1 and without those that rounding has moved visibly."""
     one, other = (roots_of(found.values, found.log_scale, len(rounds)) for found in _twice(rounds, dense=True))
-    return np.asarray(one[np.abs(one[:, None] - other).min(axis=1, initial=np.inf) < VISIBLE])
+    distance_to_nearest = np.abs(one[:, None] - other).min(axis=1, initial=np.inf)
+    return np.asarray(one[distance_to_nearest < VISIBLE])
 
 
 def _twice(rounds: Rounds, *, dense: bool) -> tuple[Scaled, Scaled]:
@@ -142,11 +147,13 @@ def rounds_to_agree(rounds: Rounds, factor: float, *, push_sum: bool) -> int | N
     product = np.eye(nodes)
     probe = np.random.default_rng(0).standard_normal(nodes)
     entries = nodes if isinstance(rounds, Trace) else max(W.nonzeros for W in rounds)
-    steps = min(max(MAX_APPLIED, 2 * len(rounds)), int(MAX_WORK / nodes / (entries + 4 * nodes)))
+    affordable_steps = int(MAX_WORK / nodes / (entries + 4 * nodes))
+    steps = min(max(MAX_APPLIED, 2 * len(rounds)), affordable_steps)
     if isinstance(rounds, Trace):
-        if (found := skip_while(lambda later: _spread(later) > limit, rounds, period, product)) is None:
+        last_large = skip_while(lambda later: _spread(later) > limit, rounds, period, product)
+        if last_large is None:
             return None
-        t, product = found
+        t, product = last_large
         steps = max(steps, int(MAX_WORK / (nodes**2 + OVERHEAD)))
     for done in range(t, t + steps):
         product = mixed(rounds, product, done % len(rounds), done % len(rounds) + 1)

@@ -110,7 +110,9 @@ def smallest_in_step(matrix: MixingMatrix, scale: float, rounds_per_step: int) -
     [-0.5, 0.0, -0.125]
     """
     smallest = 1 - scale * (1 - smallest_eigenvalue(matrix))
-    return (smallest if rounds_per_step % 2 else max(smallest, 0.0)) ** rounds_per_step
+    if rounds_per_step % 2 == 0:
+        smallest = max(smallest, 0.0)
+    return smallest**rounds_per_step
 
 
 def towards_identity(matrix: MixingMatrix, scale: float) -> MixingMatrix:
@@ -312,13 +314,17 @@ def stays_bounded(
     [True, False]
     """
     # Of one symmetric matrix, only the eigenvector with the smallest eigenvalue is simulated.
-    is_fixed = rule.period == 1 and is_symmetric(rule.round(0))
-    fixed = partial(np.multiply, smallest_in_step(rule.round(0), scale, rounds_per_step)) if is_fixed else None
+    fixed_mix = None
+    if rule.period == 1 and is_symmetric(rule.round(0)):
+        fixed_mix = partial(np.multiply, smallest_in_step(rule.round(0), scale, rounds_per_step))
     noise = np.random.RandomState(0)  # unlike a Generator, it draws the same numbers in all versions of NumPy
     state = tuple(np.zeros((states, rule.nodes)))
-    for t in range(min(max(steps, rule.period), MOST_STEPS) if rule.period else FEWEST_STEPS):
+    num_steps = FEWEST_STEPS
+    if rule.period:
+        num_steps = min(max(steps, rule.period), MOST_STEPS)
+    for t in range(num_steps):
+        mix = fixed_mix or partial(_mixed, [rule.round(k) for k in rounds_of_step(t, rounds_per_step)], scale)
         # New noise in every step also reveals a stretch of unstable rounds late in a long period.
-        mix = fixed or partial(_mixed, [rule.round(k) for k in rounds_of_step(t, rounds_per_step)], scale)
         state = step(mix, noise.standard_normal(rule.nodes), *state)
         if np.abs(state[0]).max() > EXPLODED:
             return False

@@ -35,7 +35,8 @@ def sustained_contraction(rounds: Rounds, factor: float) -> tuple[float, bool]:
     >>> sustained_contraction(design("de-bruijn", 64).rounds, 1000)
     (0.0, True)
     """
-    nodes, limit = rounds[0].nodes, SLACK / factor
+    nodes = rounds[0].nodes
+    limit = SLACK / factor
     affordable = int(MAX_WORK / sum(W.nonzeros + OVERHEAD for W in rounds))
     most = max(affordable, nodes.bit_length() // len(rounds) + 1)  # with one peer, a value spreads in log2(n) rounds
 
@@ -47,7 +48,13 @@ def sustained_contraction(rounds: Rounds, factor: float) -> tuple[float, bool]:
         return found
 
     too_few = _periods_at_least(rounds, limit, most) - 1
-    more = first_true(lambda k: too_few + k >= most or not limit < norm(too_few + k) < DIVERGED, 2 * most)
+
+    def is_decided(extra_periods: int) -> bool:
+        """Return whether the search can stop: the work is used up, or the norm is small enough or has diverged."""
+        periods = too_few + extra_periods
+        return periods >= most or not limit < norm(periods) < DIVERGED
+
+    more = first_true(is_decided, 2 * most)
     periods = most if more is None else too_few + more
     left = norm(periods)
     return rate_over(rounds, periods, left), left <= limit

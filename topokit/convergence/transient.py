@@ -109,11 +109,12 @@ class Transient:
         """
         if self.h == inf:
             return "no linear speed-up is guaranteed, because the consensus error may not shrink"
-        units = (self.smoothness, self.initial_gap, self.noise, self.heterogeneity) == (1, 1, 1, 1)
-        given = f"L {self.smoothness:g}, r0 {self.initial_gap:g}, sigma {self.noise:g}, zeta {self.heterogeneity:g}"
+        constants = f"L {self.smoothness:g}, r0 {self.initial_gap:g}, sigma {self.noise:g}, zeta {self.heterogeneity:g}"
+        if (self.smoothness, self.initial_gap, self.noise, self.heterogeneity) == (1, 1, 1, 1):
+            constants = "unit constants"
         return (
             f"linear speed-up after about {self.iid:.3g} iterations with i.i.d. data, {self.non_iid:.3g} with "
-            f"non-i.i.d. ({'unit constants' if units else given})"
+            f"non-i.i.d. ({constants})"
         )
 
 
@@ -156,7 +157,8 @@ def effective_mixing_time(source: HasRule | Kind | MixingMatrix, *, contraction:
     if contraction is not None and not 0 <= contraction < inf:
         raise InputError(f"a contraction must be a nonnegative number, got {contraction}")
     if not isinstance(kind, Cyclic):
-        p = 1 - (_expected_square(kind) if contraction is None else contraction**2)
+        squared_contraction = _expected_square(kind) if contraction is None else contraction**2
+        p = 1 - squared_contraction
         if p <= ROUNDING:
             return MixingTime(inf, 1, 0.0, "no expected contraction")
         return MixingTime(1 / p, 1, p, "expected contraction")
@@ -180,7 +182,9 @@ def _expected_square(kind: Kind) -> float:
 
 
 def _of_norm(kind: Cyclic, contraction: float) -> MixingTime:
-    periods, rounds = 1, kind.rounds
+    """Compute the mixing time from a period's contraction, doubling the number of periods until they contract."""
+    periods = 1
+    rounds = kind.rounds
     if 1 - ROUNDING <= contraction < LARGE and kind.nodes < min(kind.period, DENSE_LIMIT):
         rounds = (MixingMatrix.from_matrix(period_product(rounds)),)  # cheaper to repeat than a long period
     while contraction >= 1 - ROUNDING:
@@ -195,7 +199,8 @@ def _of_norm(kind: Cyclic, contraction: float) -> MixingTime:
             )
         contraction = left
     method = "norm of a period" if periods == 1 else f"norm of {count(periods, 'period')}"
-    tau, p = kind.period * periods, (1 - contraction) * (1 + contraction)
+    tau = kind.period * periods
+    p = (1 - contraction) * (1 + contraction)
     return MixingTime(tau / p, tau, p, method)
 
 
@@ -243,6 +248,7 @@ def transient_iterations(
         raise InputError(f"heterogeneity must be a nonnegative number, got {heterogeneity}")
     scale = smoothness * initial_gap * float(nodes) ** 3
     iid = scale * (h / noise) ** 2
-    # 0 times infinity is 0 here: with i.i.d. data this term vanishes.
-    unequal = 0.0 if heterogeneity == 0 else scale * heterogeneity**4 * h**4 / noise**6
-    return Transient(iid, max(iid, unequal), nodes, float(h), smoothness, initial_gap, noise, heterogeneity)
+    heterogeneous = 0.0  # with i.i.d. data this term vanishes, even if h is infinite
+    if heterogeneity != 0:
+        heterogeneous = scale * heterogeneity**4 * h**4 / noise**6
+    return Transient(iid, max(iid, heterogeneous), nodes, float(h), smoothness, initial_gap, noise, heterogeneity)

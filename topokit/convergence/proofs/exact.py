@@ -43,7 +43,8 @@ LARGEST_PRIME = 1 << 20  # small enough that a sum of 2^23 products of two resid
 PROBES = 4  # number of random test vectors; together they miss a difference with a probability of about 2^-80
 SMALL = 50_000  # up to this many multiplications, Python's integers are no slower than merging duplicate rows
 LONG = 64  # a longer run is proved by an exact part of it, because the work grows with the square of the length
-OVERHEAD, PROOF_OVERHEAD = 25_000, 200_000  # fixed costs of a round in a test and in a proof, in multiplications
+OVERHEAD = 25_000  # fixed cost of a round in a test with random vectors, in multiplications
+PROOF_OVERHEAD = 200_000  # the same in a proof
 BLOCK = 1 << 19  # maximum number of entries of a dense product that are in memory at once
 
 IntMatrix: TypeAlias = Any  # sparse.csr_array of int64; SciPy's type stubs work well only for float matrices
@@ -60,7 +61,9 @@ def exact_rounds(rounds: Sequence[MixingMatrix]) -> Sequence[MixingMatrix] | Non
         if all(W.is_exact for W in rounds.blocks):
             return rounds
         blocks = exact_rounds(rounds.blocks)
-        return None if blocks is None else replace(rounds, blocks=blocks)
+        if blocks is None:
+            return None
+        return replace(rounds, blocks=blocks)
     result = []
     for matrix in rounds:
         if matrix.is_exact:
@@ -78,7 +81,8 @@ class Budget:
     """A counter of multiplications that enforces the limit `max_work`, or no limit if that is None."""
 
     def __init__(self, max_work: float | None) -> None:
-        self.max_work, self.work = max_work, 0.0
+        self.max_work = max_work
+        self.work = 0.0
 
     def spend(self, work: float) -> None:
         """Count multiplications that are about to be done; raise ConvergenceError if they exceed the budget."""
@@ -88,6 +92,14 @@ class Budget:
                 f"exact arithmetic would take about {self.work:.1e} multiplications, "
                 f"more than the {self.max_work:.1e} allowed"
             )
+
+
+class _RationalWeights(NamedTuple):
+    """The weights of a round. Entry k is ``numerators[k] / denominators[denominator_index[k]]``."""
+
+    numerators: IntArray
+    denominators: list[int]  # distinct, in ascending order
+    denominator_index: IntArray
 
 
 class ExactProducts:
@@ -110,18 +122,19 @@ class ExactProducts:
         self.budget = Budget(max_work)
 
     @cached_property
-    def _weights(self) -> list[tuple[IntArray, list[int], IntArray]]:
-        """For each round: its numerators, its distinct denominators, and the index of each entry's denominator."""
+    def _weights(self) -> list[_RationalWeights]:
+        """The exact weights of each round."""
         result = []
         for W in self.rounds:
             assert W.numerator is not None
             assert W.denominator is not None
-            result.append((W.numerator, W.denominators, np.array(W.denominators).searchsorted(W.denominator)))
+            denominator_index = np.array(W.denominators).searchsorted(W.denominator)
+            result.append(_RationalWeights(W.numerator, W.denominators, denominator_index))
         return result
 
     def _primes(self) -> Iterator[int]:
         """Yield primes modulo which 1/n and all weights exist, because they divide no denominator."""
-        avoided = {self.nodes, *(q for _, denominators, _ in self._weights for q in denominators)}
+        avoided = {self.nodes, *(q for weights in self._weights for q in weights.denominators)}
         for p in range(LARGEST_PRIME, 1, -1):
             if prime_factors(p) == (p,) and all(q % p for q in avoided):
                 yield p
@@ -156,24 +169,31 @@ class ExactProducts:
         """For each round, a bound on the bit length of the largest absolute row sum of its integer matrix N."""
         sizes = [float(np.bincount(W.target, np.abs(W.weight)).max(initial=0.0)) for W in self.rounds]
         return [
-            lcm(*denominators).bit_length() + int(size).bit_length() + 1
-            for size, (_, denominators, _) in zip(sizes, self._weights, strict=True)
+            lcm(*weights.denominators).bit_length() + int(size).bit_length() + 1
+            for size, weights in zip(sizes, self._weights, strict=True)
         ]
 
     def column(self, run: Sequence[int], j: int) -> list[Fraction]:
         """Compute column j of the product of the rounds in `run`, exactly."""
-        return _fractions(*self._times(run, np.eye(self.rows, 1, -j, dtype=object)))
+        unit_vector = np.eye(self.rows, 1, -j, dtype=object)
+        numerators, denominator = self._times(run, unit_vector)
+        return _fractions(numerators, denominator)
 
     def row(self, run: Sequence[int], i: int) -> list[Fraction]:
         """Compute row i of the product of the rounds in `run`, exactly."""
-        return _fractions(*self._times(run[::-1], np.eye(self.rows, 1, -i, dtype=object), transposed=True))
+        unit_vector = np.eye(self.rows, 1, -i, dtype=object)
+        numerators, denominator = self._times(run[::-1], unit_vector, transposed=True)
+        return _fractions(numerators, denominator)
 
     def _times(self, run: Sequence[int], state: Any, *, transposed: bool = False) -> tuple[Any, int]:
         """Apply the rounds in `run` to columns of Python integers. Return the numerators and their denominator."""
         whole = 1
         for t in run:
-            W, (numerator, denominators, which) = self.rounds[t], self._weights[t]
-            to, source = (W.source, W.target) if transposed else (W.target, W.source)
+            W = self.rounds[t]
+            numerator, denominators, which = self._weights[t]
+            to, source = W.target, W.source
+            if transposed:
+                to, source = source, to
             common = lcm(*denominators)
             used = np.flatnonzero((state != 0).any(axis=1)[source])
             self.budget.spend(used.size * state.shape[1] * common.bit_length())
@@ -203,16 +223,20 @@ class ExactProducts:
         """
         if len(run) > LONG and self.doubly_stochastic and self.exact_part(run) is not None:
             return True
-        return self.equal_rows(run) and (self.doubly_stochastic or self.row(run, 0) == self.mean)
+        if not self.equal_rows(run):
+            return False
+        return self.doubly_stochastic or self.row(run, 0) == self.mean
 
     def candidates(self, run: Iterable[int], *, transposed: bool = False) -> Iterator[int]:
         """Yield the numbers of rounds of a run after which random vectors, mixed modulo a prime, equal their means."""
-        nodes, prime = self.nodes, self.prime
+        nodes = self.nodes
+        prime = self.prime
         state = np.random.default_rng(0).integers(prime, size=(self.rows, PROBES))
         mean = state[:nodes].sum(axis=0) % prime
         for length, t in enumerate(run, 1):
             self.budget.spend(OVERHEAD + PROBES * self.rounds[t].nonzeros)
-            state = (self.residues[t].T if transposed else self.residues[t]) @ state % prime
+            W = self.residues[t].T if transposed else self.residues[t]
+            state = W @ state % prime
             # One comparison rejects most rounds.
             if state[0, 0] == state[nodes - 1, 0] and (state[:nodes] * nodes % prime == mean).all():
                 yield length
@@ -222,11 +246,16 @@ class ExactProducts:
 
         The rounds must be doubly stochastic, so that every run that contains this part averages too.
         """
-        if (stop := next(self.candidates(run), None)) is None:
+        stop = next(self.candidates(run), None)
+        if stop is None:
             return None
-        start = stop - next(self.candidates(run[:stop][::-1], transposed=True), stop)
-        self.budget.spend(PROOF_OVERHEAD * (stop - start))
-        return range(start, stop) if self.equal_rows(run[start:stop]) else None
+        # Going backwards from that end finds the latest start.
+        length = next(self.candidates(run[:stop][::-1], transposed=True), stop)
+        start = stop - length
+        self.budget.spend(PROOF_OVERHEAD * length)
+        if not self.equal_rows(run[start:stop]):
+            return None
+        return range(start, stop)
 
     def wrong_column(self, run: Sequence[int]) -> int | None:
         """Return the index of a column in which the product of `run` differs from exact averaging, or None.
@@ -257,12 +286,17 @@ class ExactProducts:
             product, _ = self._times(run, np.eye(self.rows, dtype=object))
             return bool((product[: self.nodes] == product[0]).all())
         integers = [self._integers[t] for t in run]
-        whole = None if any(N is None for N in integers) else self._deduplicated(integers)
-        if whole is not None and whole[-1].shape[0] == 1:
-            return True
+        merged_integers = None
+        if all(N is not None for N in integers):
+            merged_integers = self._deduplicated(integers)
+            if merged_integers[-1].shape[0] == 1:
+                return True
         bits = 1 + sum(self._bits[t] for t in run)
         for prime in self._primes():
-            factors = self._deduplicated([self._modulo(t, prime) for t in run], prime) if whole is None else whole
+            if merged_integers is None:
+                factors = self._deduplicated([self._modulo(t, prime) for t in run], prime)
+            else:
+                factors = merged_integers
             self.budget.spend(sum(N.nnz for N in factors) * factors[0].shape[1] + PROOF_OVERHEAD * len(run))
             if not _equal_rows_modulo(factors, prime):
                 return False
@@ -286,11 +320,15 @@ class ExactProducts:
     def _deduplicated(self, factors: Sequence[IntMatrix], prime: int | None = None) -> list[IntMatrix]:
         """Merge duplicate rows and columns of the factors, until no duplicates are left."""
         factors = [*factors[:-1], factors[-1][: self.nodes]]
-        size, before = sum(N.nnz for N in factors), np.inf
-        while size < before and factors[-1].shape[0] > 1:
+        size = sum(N.nnz for N in factors)
+        previous_size = np.inf
+        while size < previous_size and factors[-1].shape[0] > 1:
             self.budget.spend(2 * size)
-            factors = _transposed(_unique_rows(_transposed(_unique_rows(factors, prime)), prime))
-            size, before = sum(N.nnz for N in factors), size
+            # The duplicate columns are the duplicate rows of the transposed product.
+            factors = _transposed(_unique_rows(factors, prime))
+            factors = _transposed(_unique_rows(factors, prime))
+            previous_size = size
+            size = sum(N.nnz for N in factors)
         return list(factors)
 
 
@@ -309,7 +347,11 @@ def refuted_column(rounds: Sequence[MixingMatrix]) -> int | None:
 
 def _refute(trace: Trace) -> int | None:
     backward = trace.transposed()
-    if (blocks := exact_rounds(backward.blocks)) is None or not (products := ExactProducts(blocks)).doubly_stochastic:
+    blocks = exact_rounds(backward.blocks)
+    if blocks is None:
+        return None
+    products = ExactProducts(blocks)
+    if not products.doubly_stochastic:
         return None
     prime = products.prime
     steps = backward.steps_with(np.concatenate([products.weights_modulo(k, prime) for k in range(len(blocks))]))
@@ -363,7 +405,8 @@ def _unique_rows(factors: Sequence[IntMatrix], prime: int | None) -> list[IntMat
         kept = N[first]
         # Rarely, the random vector maps different rows to the same number; then merge nothing.
         if (kept[same] != N).nnz:
-            kept, same = N, np.arange(N.shape[0])
+            kept = N
+            same = np.arange(N.shape[0])
         result.append(kept)
     return result
 
@@ -390,12 +433,15 @@ class CirculantProducts(NamedTuple):
 
         Return None if a round is not circulant or its weights are not exact.
         """
-        removed, sums = [], []
+        removed = []
+        sums = []
         for W in rounds:
-            if (found := _rational_zeros(W) if W.filter is None else _filter_zeros(W, W.filter)) is None:
+            zeros = _rational_zeros(W) if W.filter is None else _filter_zeros(W, W.filter)
+            if zeros is None:
                 return None
-            removed.append(found[0])
-            sums.append(found[1])
+            removed_modes, row_sum = zeros
+            removed.append(removed_modes)
+            sums.append(row_sum)
         return cls(np.array(removed), sums)
 
     def averages(self) -> bool:
@@ -412,7 +458,8 @@ def _filter_zeros(W: MixingMatrix, null: NullFilter) -> tuple[BoolArray, Fractio
 
 def _rational_zeros(matrix: MixingMatrix) -> tuple[BoolArray, Fraction] | None:
     """Return the modes that a circulant round of rational weights removes, and its row sum."""
-    n, exact = matrix.nodes, exact_rounds([matrix])
+    n = matrix.nodes
+    exact = exact_rounds([matrix])
     if exact is None or matrix.nonzeros == 0 or matrix.nonzeros % n:
         return None
     [W] = exact

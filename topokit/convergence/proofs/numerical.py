@@ -80,8 +80,10 @@ def error_vanishes(rounds: Rounds) -> bool:
     for operator in operators_of(rounds):
         state = rescaled(operator @ state.values)
         if state.log_scale <= log(TOLERANCE):
-            lost = (nodes - np.linalg.matrix_rank(each.to_dense(), tol=1 / DROP) for each in rounds)
-            return nodes > MAX_SVD or bool(sum(lost) >= nodes - 1)
+            if nodes > MAX_SVD:  # the ranks would take too long to compute
+                return True
+            lost_dimensions = sum(nodes - np.linalg.matrix_rank(W.to_dense(), tol=1 / DROP) for W in rounds)
+            return bool(lost_dimensions >= nodes - 1)
     return False
 
 
@@ -96,12 +98,16 @@ def wrong_float_column(rounds: Rounds, tolerance: float, *, copies: int = 1) -> 
     _, transposed = centred(rounds, copies)
     with np.errstate(over="ignore", invalid="ignore"):
         state = transposed(np.random.default_rng(0).standard_normal((nodes, PROBES)))
-    suspects = np.flatnonzero(~(np.abs(state).max(axis=1) <= SUSPECT * tolerance))[:64]  # an overflow gives NaN
+    is_close = np.abs(state).max(axis=1) <= SUSPECT * tolerance  # false for the NaN of an overflow
+    suspects = np.flatnonzero(~is_close)[:64]
     unit = np.zeros((rows, suspects.size))
     unit[suspects, np.arange(suspects.size)] = 1
     columns = mixed(rounds, unit)[:nodes]
-    wrong = ~(np.abs(columns - np.where(suspects < nodes, 1 / nodes, 0.0)) <= tolerance).all(axis=0)
-    return int(suspects[wrong.argmax()]) if wrong.any() else None
+    expected = np.where(suspects < nodes, 1 / nodes, 0.0)
+    is_wrong = ~(np.abs(columns - expected) <= tolerance).all(axis=0)
+    if not is_wrong.any():
+        return None
+    return int(suspects[is_wrong.argmax()])
 
 
 def run_contraction(rounds: Rounds, *, copies: int = 1, max_work: float | None = None) -> float | None:
@@ -115,11 +121,13 @@ def run_contraction(rounds: Rounds, *, copies: int = 1, max_work: float | None =
 
 def contraction_of(rounds: Rounds, *, copies: int = 1, max_work: float | None = None) -> Contraction | None:
     """Like `run_contraction`, but also return the contraction per round, which is accurate at any length."""
-    rows, work = require_rounds(rounds), MAX_WORK if max_work is None else max_work
+    rows = require_rounds(rounds)
+    work = MAX_WORK if max_work is None else max_work
     squares = squared_symbols(rounds) if copies == 1 else None
     probe = np.random.default_rng(0).standard_normal(rows)
+    apply, _ = centred(rounds, copies)
     with np.errstate(over="ignore", invalid="ignore"):
-        size = float(np.abs(centred(rounds, copies)[0](probe)).max())
+        size = float(np.abs(apply(probe)).max())
     try:
         if SMALL < size < LARGE:
             norm = _plain_norm(rounds, squares, copies, work)
@@ -127,19 +135,20 @@ def contraction_of(rounds: Rounds, *, copies: int = 1, max_work: float | None = 
         if copies == 1 and sums_are_one(rounds):
             return _rescaled_norm(rounds, squares, probe, work)
         # These rounds do not preserve the mean, so it cannot be removed along the way.
-        if all(W.is_exact for W in rounds) and (
-            error := exact_error(rounds, copies=copies, centre=False, max_work=work)
-        ):
-            return _dense_norm(error, len(rounds))
+        if all(W.is_exact for W in rounds):
+            error = exact_error(rounds, copies=copies, centre=False, max_work=work)
+            if error is not None:
+                return _dense_norm(error, len(rounds))
         if size <= SMALL:
             norm = max(_plain_norm(rounds, squares, copies, work), EPS)
-            return Contraction(norm, norm ** (1 / len(rounds)), norm > TOLERANCE / DROP)
+            return Contraction(norm, norm ** (1 / len(rounds)), accurate=norm > TOLERANCE / DROP)
     except ConvergenceError:
         pass
     return None
 
 
 def _plain_norm(rounds: Rounds, squares: FloatArray | None, copies: int, max_work: float) -> float:
+    """Compute the norm of the product minus J without rescaling, by the cheapest method that applies."""
     rows = rounds[0].nodes
     if squares is not None:
         of_mean = abs(prod(float(W.weight.sum()) / rows for W in rounds) - 1)
@@ -149,18 +158,25 @@ def _plain_norm(rounds: Rounds, squares: FloatArray | None, copies: int, max_wor
     apply, transposed = centred(rounds, copies)
     if rows <= DENSE_LIMIT:
         return product_norm(apply(np.eye(rows)))
-    return beta(rounds[0]) if len(rounds) == copies == 1 else _limited_norm(apply, transposed, rounds, max_work)
+    if len(rounds) == 1 and copies == 1:
+        return beta(rounds[0])
+    return _limited_norm(apply, transposed, rounds, max_work)
 
 
 def _rescaled_norm(rounds: Rounds, squares: FloatArray | None, probe: FloatArray, max_work: float) -> Contraction:
     """Compute a contraction of doubly stochastic rounds that is too small or too large for a plain product."""
-    if squares is not None and (kept := (squares > ZERO_SYMBOL**2).all(axis=0)).any():
-        return Contraction.of_log(float(np.log(squares[:, kept]).sum(axis=0).max()) / 2, len(rounds))
+    if squares is not None:
+        mode_survives = (squares > ZERO_SYMBOL**2).all(axis=0)
+        if mode_survives.any():
+            log_square = float(np.log(squares[:, mode_survives]).sum(axis=0).max())
+            return Contraction.of_log(log_square / 2, len(rounds))
     if is_small(rounds):
-        return _dense_norm(error_matrix(rounds, EXACT_WORK * min(max_work / MAX_WORK, 1)), len(rounds))
+        exact_work = EXACT_WORK * min(max_work / MAX_WORK, 1)
+        return _dense_norm(error_matrix(rounds, exact_work), len(rounds))
     _, scale, accurate = scaled_errors(rounds, probe)
     if accurate:
-        apply, transposed = error_operator(rounds, scale), error_operator(transposed_rounds(rounds), scale)
+        apply = error_operator(rounds, scale)
+        transposed = error_operator(transposed_rounds(rounds), scale)
         scale += log_of(_limited_norm(apply, transposed, rounds, max_work))
     return Contraction.of_log(scale, len(rounds), accurate)
 
@@ -171,7 +187,7 @@ def _dense_norm(error: Scaled, rounds: int) -> Contraction:
 
 
 def _limited_norm(apply: Apply, transposed: Apply, rounds: Rounds, left: float) -> float:
-    """Compute the norm of an operator that applies the rounds. Raise `ConvergenceError` if no work is `left`."""
+    """Compute the norm of an operator that applies the rounds. Raise `ConvergenceError` if that exceeds `work_left`."""
 
     def counted(x: FloatArray) -> FloatArray:
         nonlocal left

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal, NamedTuple, TypeAlias
 
 import numpy as np
 
@@ -26,9 +26,15 @@ from topokit.matrix import MixingMatrix
 
 Part = Literal["pull", "push"]
 Vectors: TypeAlias = np.ndarray[Any, np.dtype[Any]]
-Settled: TypeAlias = tuple[int, dict[int, Number]]  # number of rounds, and the nonzero entries of a row (or column)
 
 MAX_ROUNDS = 1 << 14
+
+
+class Settled(NamedTuple):
+    """The rounds after which all rows (or columns) of a product are equal, and the nonzero entries of one of them."""
+
+    rounds: int
+    weights: dict[int, Number]
 
 
 @dataclass(frozen=True)
@@ -88,13 +94,14 @@ class PushPullProof:
         """Summarise the result in one sentence."""
         if self.apart is not None:
             pair = f"nodes {self.apart.first} and {self.apart.second}"
-            what = (
-                f"the pull copies of {pair} may still differ"
-                if self.apart.part == "pull"
-                else f"the values that {pair} push are still distributed differently"
-            )
-            ever = ", and after any other number of rounds" if self.never else ""
-            return f"{what} after {count(self.searched, 'round')}{ever}"
+            if self.apart.part == "pull":
+                text = f"the pull copies of {pair} may still differ"
+            else:
+                text = f"the values that {pair} push are still distributed differently"
+            text += f" after {count(self.searched, 'round')}"
+            if self.never:
+                text += ", and after any other number of rounds"
+            return text
         assert self.pull_weights is not None
         assert self.push_shares is not None
         pull = f"all equal to that of node {min(self.pull_weights)}"
@@ -114,7 +121,8 @@ class PushPullProof:
         values = asdict(self)
         for name in ("pull_weights", "push_shares"):
             weights = values[name]
-            values[name] = None if weights is None else {str(i): number_content(w) for i, w in weights.items()}
+            if weights is not None:
+                values[name] = {str(i): number_content(w) for i, w in weights.items()}
         return {**values, "sentence": self.sentence()}
 
 
@@ -125,12 +133,15 @@ def prove_push_pull(rounds: Sequence[MixingMatrix]) -> PushPullProof:
     than n - 1 repetitions never help: the period must be nilpotent on the n - 1 dimensions in which the copies can
     differ.
     """
-    nodes, period = rounds[0].nodes // 2, len(rounds)
+    nodes = rounds[0].nodes // 2
+    period = len(rounds)
     enough = max(1, period * (nodes - 1))
     searched = min(enough, MAX_ROUNDS)
-    found = _settled(rounds, "pull", searched), _settled(rounds, "push", searched)
-    apart = next((each for each in found if isinstance(each, Mismatch)), None)
-    (pull_rounds, pull), (push_rounds, push) = ((None, None) if isinstance(each, Mismatch) else each for each in found)
+    pull_result = _settled(rounds, "pull", searched)
+    push_result = _settled(rounds, "push", searched)
+    apart = next((result for result in (pull_result, push_result) if isinstance(result, Mismatch)), None)
+    pull_rounds, pull = pull_result if isinstance(pull_result, Settled) else (None, None)
+    push_rounds, push = push_result if isinstance(push_result, Settled) else (None, None)
     holds: Literal["proved", "numerical"] = "numerical" if exact_rounds(rounds) is None else "proved"
     if apart is None:
         return PushPullProof(holds, nodes, period, searched, pull_rounds, push_rounds, pull, push)
@@ -144,17 +155,26 @@ def _settled(period: Sequence[MixingMatrix], part: Part, limit: int) -> Settled 
     If `limit` rounds are not enough, return two nodes whose rows or columns still differ.
     """
     rounds = [push_pull_block(W, part) for W in period]
-    exact, rng, size = exact_rounds(rounds), np.random.default_rng(0), (rounds[0].nodes, PROBES)
+    exact = exact_rounds(rounds)
+    rng = np.random.default_rng(0)
+    size = (rounds[0].nodes, PROBES)
     if exact is None:
         return _settled_up_to_rounding([W.to_csr() for W in rounds], part, limit, rng.standard_normal(size))
-    # Equal columns are equal rows of the transposed product, in which the last round acts first.
-    products = ExactProducts(exact if part == "pull" else [W.between(W.nodes, W.source, W.target) for W in exact])
-    factors, prime = [N if part == "pull" else N.T for N in products.residues], products.prime
+    if part == "pull":
+        products = ExactProducts(exact)
+        factors = products.residues
+    else:
+        # Equal columns are equal rows of the transposed product, in which the last round acts first.
+        products = ExactProducts([W.between(W.nodes, W.source, W.target) for W in exact])
+        factors = [N.T for N in products.residues]
+    prime = products.prime
     order = [t % len(rounds) for t in range(limit)]
     for number, error in enumerate(_errors(factors, part, limit, rng.integers(prime, size=size), prime), start=1):
-        run = order[:number] if part == "pull" else order[:number][::-1]
+        run = order[:number]
+        if part == "push":
+            run.reverse()
         if not error.any() and products.equal_rows(run):
-            return number, {i: weight for i, weight in enumerate(products.row(run, 0)) if weight}
+            return Settled(number, {i: weight for i, weight in enumerate(products.row(run, 0)) if weight})
     if error.any():
         return _apart(factors, part, limit, int(error.any(axis=1).argmax()), prime)
     # The random vectors show no difference modulo the prime, so compare the exact rows.
@@ -171,10 +191,14 @@ def _settled_up_to_rounding(factors: Sequence[Any], part: Part, limit: int, star
     number = rounds_to_zero(float(error.max()) for error in errors)
     if number is None:
         return _apart(factors, part, limit, int(errors[-1].argmax()))
-    used, line = [factors[t % len(factors)] for t in range(number)], np.eye(1, len(start))[0]
-    for factor in [W.T for W in reversed(used)] if part == "pull" else used:
-        line = factor @ line
-    return number, {i: float(line[i]) for i in np.flatnonzero(np.abs(line) > TOLERANCE).tolist()}
+    applied_factors = [factors[t % len(factors)] for t in range(number)]
+    if part == "pull":  # a row of the product is a column of its transpose
+        applied_factors = [W.T for W in reversed(applied_factors)]
+    column = np.eye(1, len(start))[0]
+    for factor in applied_factors:
+        column = factor @ column
+    nonzero_nodes = np.flatnonzero(np.abs(column) > TOLERANCE).tolist()
+    return Settled(number, {i: float(column[i]) for i in nonzero_nodes})
 
 
 def _errors(

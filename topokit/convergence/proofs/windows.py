@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from fractions import Fraction
 from math import exp, isclose
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -88,6 +88,13 @@ class Windows:
         return f"{text}; {where} multiply the error by up to {factor(self.contraction)}"
 
 
+class _WorstStart(NamedTuple):
+    """The largest contraction of a period, and the start round that has it. None if it takes too long to compute."""
+
+    contraction: float | None
+    start: int | None
+
+
 def exact_after(
     rounds: Rounds, *, copies: int = 1, limit: int | None = None, max_work: float | None = None
 ) -> int | None:
@@ -113,7 +120,8 @@ def exact_after(
     >>> exact_after([de_bruijn(8)])
     3
     """
-    limit = max(2 * len(rounds), MIN_SEARCHED) if limit is None else limit
+    if limit is None:
+        limit = max(2 * len(rounds), MIN_SEARCHED)
     if copies == 1 and limit <= 2 * len(rounds) and refuted_column(rounds) is not None:
         return None
     runs = _Runs(rounds, copies, max_work)
@@ -143,7 +151,8 @@ def worst_window(rounds: Rounds, *, copies: int = 1, max_work: float = WINDOW_WO
     period = len(rounds)
     if period > LONG and copies == 1 and refuted_column(rounds) is not None:
         return Windows(period, None, None, *_largest_norm(rounds, list(range(period)), copies, max_work))
-    if period > LONG and (fractions := exact_rounds(rounds)) is not None:
+    fractions = exact_rounds(rounds) if period > LONG else None
+    if fractions is not None:
         products = ExactProducts(fractions, copies, max_work)
         if products.doubly_stochastic:
             return _long_window(products, max_work)
@@ -159,7 +168,9 @@ def worst_window(rounds: Rounds, *, copies: int = 1, max_work: float = WINDOW_WO
         worst = next((start for start in range(period) if length - 1 not in exact[start]), 0)
     if period in common and runs.proved_everywhere(period):
         return Windows(period, length, worst, 0.0, 0)
-    starts = [start for start in range(period) if period not in exact[start]] or list(range(period))
+    starts = [start for start in range(period) if period not in exact[start]]
+    if not starts:
+        starts = list(range(period))
     if runs.circulant is not None:  # circulant rounds commute
         starts = starts[:1]
     return Windows(period, length, worst, *_largest_norm(rounds, starts, copies, max_work))
@@ -170,14 +181,18 @@ def _long_window(products: ExactProducts, max_work: float) -> Windows:
     period = len(products.rounds)
     order: Any = np.tile(np.arange(period), 3)
     lengths: list[int] = []  # of the shortest exact run from each start round
-    while (start := len(lengths)) < period:
+    while len(lengths) < period:
+        start = len(lengths)
         part = products.exact_part(order[start : start + 2 * period - 1])
         if part is None:
             return Windows(period, None, None, *_largest_norm(products.rounds, list(range(period)), 1, max_work))
         lengths += range(part.stop, len(part) - 1, -1)
     inexact = [start for start in range(period) if lengths[start] > period]
-    norm = _largest_norm(products.rounds, inexact, 1, max_work) if inexact else (0.0, 0)
-    return Windows(period, max(lengths), lengths.index(max(lengths)), *norm)
+    worst = _WorstStart(0.0, 0)
+    if inexact:
+        worst = _largest_norm(products.rounds, inexact, 1, max_work)
+    longest = max(lengths)
+    return Windows(period, longest, lengths.index(longest), worst.contraction, worst.start)
 
 
 def _candidates_by_start(runs: _Runs, period: int) -> dict[int, set[int]]:
@@ -190,37 +205,33 @@ def _candidates_by_start(runs: _Runs, period: int) -> dict[int, set[int]]:
     return exact
 
 
-def _largest_norm(rounds: Rounds, starts: list[int], copies: int, max_work: float) -> tuple[float | None, int | None]:
-    """Return the largest contraction of a period over the start rounds `starts`, and the start that has it.
-
-    Return (None, None) if computing the contractions would take too long.
-    """
+def _largest_norm(rounds: Rounds, starts: list[int], copies: int, max_work: float) -> _WorstStart:
+    """Return the largest contraction of a period over the start rounds `starts`, and the start that has it."""
     period = len(rounds)
 
     def norm_from(start: int) -> Contraction | None:
         return contraction_of([*rounds[start:], *rounds[:start]], copies=copies, max_work=max_work / len(starts))
 
-    if (
-        len(starts) > FEW_STARTS
-        and copies == 1
-        and rounds[0].nodes <= MAX_SVD
-        and period * rounds[0].nodes ** 2 <= MAX_STORED
-        and sums_are_one(rounds)
-    ):
+    nodes = rounds[0].nodes
+    can_store_products = copies == 1 and nodes <= MAX_SVD and period * nodes**2 <= MAX_STORED
+    if len(starts) > FEW_STARTS and can_store_products and sums_are_one(rounds):
         rates = _rates_by_start(rounds)
         worst = max(starts, key=rates.__getitem__)
         # Rounding errors can only have inflated a rate, so it is enough to confirm the largest.
-        if (found := norm_from(worst)) and found.accurate and isclose(found.per_round, rates[worst]):
-            return found.value, worst
-    if len(starts) * (period * NORM_OVERHEAD + sum(W.nonzeros for W in blocks_of(rounds))) > max_work:
-        return None, None
+        norm = norm_from(worst)
+        if norm is not None and norm.accurate and isclose(norm.per_round, rates[worst]):
+            return _WorstStart(norm.value, worst)
+    work_per_start = period * NORM_OVERHEAD + sum(W.nonzeros for W in blocks_of(rounds))
+    if len(starts) * work_per_start > max_work:
+        return _WorstStart(None, None)
     norms: dict[int, float] = {}
     for start in starts:
-        if (found := norm_from(start)) is None:
-            return None, None
-        norms[start] = found.value
-    largest = max(norms, key=lambda start: norms[start])
-    return norms[largest], largest
+        norm = norm_from(start)
+        if norm is None:
+            return _WorstStart(None, None)
+        norms[start] = norm.value
+    worst = max(norms, key=lambda start: norms[start])
+    return _WorstStart(norms[worst], worst)
 
 
 def _rates_by_start(rounds: Rounds) -> list[float]:
@@ -243,13 +254,19 @@ class _Runs:
 
     def __init__(self, rounds: Rounds, copies: int, max_work: float | None) -> None:
         # Constructing `Cyclic` validates the sizes of the rounds.
-        self._period, self._budget = Cyclic(rounds, copies=copies).period, Budget(max_work)
+        self._period = Cyclic(rounds, copies=copies).period
+        self._budget = Budget(max_work)
         # Finding the modes of a round pays only if it is large, or if its weights are irrational.
         by_modes = len(rounds) <= max(LONG, rounds[0].nodes) or not all(W.is_exact for W in blocks_of(rounds))
-        self.circulant = CirculantProducts.of(rounds) if copies == 1 and by_modes else None
-        exact = exact_rounds(rounds) if self.circulant is None else None
-        self._products = None if exact is None else ExactProducts(exact, copies, max_work)
-        self._proofs: set[tuple[int, int]] = set()
+        self.circulant: CirculantProducts | None = None
+        if copies == 1 and by_modes:
+            self.circulant = CirculantProducts.of(rounds)
+        self._products: ExactProducts | None = None
+        if self.circulant is None:
+            exact = exact_rounds(rounds)
+            if exact is not None:
+                self._products = ExactProducts(exact, copies, max_work)
+        self._proofs: set[tuple[int, int]] = set()  # the start and the length of each run that is proved exact
 
     def candidates(self, start: int, limit: int) -> Iterator[int]:
         """Yield, in ascending order, the run lengths from round `start` that may average exactly.
@@ -267,7 +284,8 @@ class _Runs:
 
     def _by_modes(self, circulant: CirculantProducts, start: int, limit: int) -> Iterator[int]:
         """Yield the run lengths whose circulant rounds together remove every Fourier mode except the mean."""
-        removed, total = np.zeros_like(circulant.removed[0]), Fraction(1)
+        removed = np.zeros_like(circulant.removed[0])
+        total = Fraction(1)
         for length in range(1, limit + 1):
             t = (start + length - 1) % self._period
             self._budget.spend(OVERHEAD + removed.size)
@@ -277,8 +295,9 @@ class _Runs:
                 yield length
 
     def proved(self, start: int, length: int) -> bool:
-        """Return whether a run that `candidates` has yielded provably averages exactly."""
-        products, period = self._products, self._period
+        """Return whether a run that `candidate_lengths` has yielded provably averages exactly."""
+        products = self._products
+        period = self._period
         if products is None or (start, length) in self._proofs:
             return True
         # If all row and column sums are 1, a run that contains an exact run is exact too.
