@@ -29,15 +29,15 @@ from topokit.graphs.messages import require_connected
 from topokit.kinds import Cyclic, Kind, Matchings, Pairwise, Sampled
 from topokit.kinds.kind import HasRule, number
 from topokit.matrix import FloatArray, Graph, IntArray, MixingMatrix
-from topokit.spectral.groups import group_shape, laplacian_modes
-from topokit.spectral.lanczos import Goal
-from topokit.spectral.laplacians import laplacian_of, off_diagonal, weighted_connectivity
+from topokit.spectral.groups import group_shape, laplacian_fourier_eigenvalues
+from topokit.spectral.lanczos import LanczosSettings
+from topokit.spectral.laplacians import bound_algebraic_connectivity, laplacian_of, off_diagonal
 
 __all__ = ["AcidConstants", "acid_constants", "acid_constants_of", "natural_rates"]
 
 MAX_DENSE = 5000  # maximum nodes for the dense method: 200 MB per matrix, and a few seconds
 # For the bounds on mu_2; the upper bound, which is the one used, is far more accurate than this tolerance.
-GOAL = Goal(tolerance=1e-4, max_seconds=20.0)
+GOAL = LanczosSettings(tolerance=1e-4, max_seconds=20.0)
 MAX_WIDTH = 1e-2  # no value is returned if the bounds on mu_2 have a larger relative width
 
 
@@ -86,7 +86,7 @@ def effective_resistances(graph: sparse.csr_array) -> Resistances:
         return exact(float(alone.max()), beyond * (n - beyond) @ alone, "tree")
     shape = group_shape(graph)
     if shape is not None:
-        inverse = np.append(0.0, 1 / laplacian_modes(graph, shape)[1:])
+        inverse = np.append(0.0, 1 / laplacian_fourier_eigenvalues(graph, shape)[1:])
         green = np.fft.ifftn(inverse.reshape(shape)).real.ravel()
         largest = 2 * float((green[0] - green[graph[[0]].indices]).max())
         return exact(largest, n * inverse.sum(), "Fourier")
@@ -215,7 +215,7 @@ def acid_constants(
         Pairwise(nodes, pairs.tolist(), list(np.asarray(rates)), seed=0)
     graph = off_diagonal(-weighted_laplacian(nodes, pairs, values))
     require_connected(graph)
-    mu2 = weighted_connectivity(graph, GOAL, MAX_WIDTH)
+    mu2 = bound_algebraic_connectivity(graph, GOAL, MAX_WIDTH)
     chi1 = 1 / mu2.upper
     found = effective_resistances(graph)
     low, chi2 = (bound / 2 for bound in found.largest)

@@ -28,7 +28,7 @@ from topokit.kinds import Cyclic
 from topokit.kinds.rounding import given_rounds
 from topokit.matrix import MixingMatrix
 from topokit.spectral.periods import mixed, transposed_rounds
-from topokit.spectral.products import bounded_exp, scaled_errors, sums_are_one
+from topokit.spectral.products import apply_error_matrix, clamped_exp, sums_are_one
 from topokit.system.integers import takes_numpy
 
 __all__ = [
@@ -259,7 +259,7 @@ def _slowest_column(rounds: Sequence[MixingMatrix], copies: int) -> int:
     if copies > 1:
         return wrong_float_column(rounds, 0.0, copies=copies) or 0
     probe = np.random.default_rng(0).standard_normal(rounds[0].nodes)
-    return int(np.abs(scaled_errors(transposed_rounds(rounds), probe).values).argmax())
+    return int(np.abs(apply_error_matrix(transposed_rounds(rounds), probe).values).argmax())
 
 
 def _exact_witness(rounds: Sequence[MixingMatrix], copies: int, max_work: float | None) -> Witness | None:
@@ -288,9 +288,9 @@ def _float_witness(rounds: Sequence[MixingMatrix], copies: int, column: int) -> 
     if is_error_visible or copies > 1 or not sums_are_one(rounds):
         return _witness(nodes, column, np.nan_to_num(values, nan=1e300).tolist())
     # The error is too small or too large for a plain product.
-    errors, scale, _ = scaled_errors(rounds, unit)
+    errors, scale, _ = apply_error_matrix(rounds, unit)
     target = int(np.abs(errors).argmax())
-    return Witness(target, column, 1 / nodes + float(errors[target, 0]) * bounded_exp(scale), Fraction(1, nodes))
+    return Witness(target, column, 1 / nodes + float(errors[target, 0]) * clamped_exp(scale), Fraction(1, nodes))
 
 
 def _witness(nodes: int, column: int, values: Sequence[Fraction | float]) -> Witness:

@@ -24,11 +24,11 @@ from topokit.kinds.failing import Failing
 from topokit.kinds.samplers import peer_weight
 from topokit.matrix import FloatArray, IntArray
 from topokit.spectral import DENSE_LIMIT
-from topokit.spectral.lanczos import Goal
-from topokit.spectral.laplacians import weighted_connectivity
+from topokit.spectral.lanczos import LanczosSettings
+from topokit.spectral.laplacians import bound_algebraic_connectivity
 from topokit.spectral.periods import squared_symbols
 
-GOAL = Goal(tolerance=1e-9, failure=1e-9, max_seconds=10.0)  # stopping criteria of the iterative eigensolver
+GOAL = LanczosSettings(tolerance=1e-9, failure=1e-9, max_seconds=10.0)  # stopping criteria of the iterative eigensolver
 MAX_WIDTH = 1e-6  # no value is returned if the eigenvalue's bounds are wider than this, relative to its distance from 1
 SQUARE_WORK = 1e8  # limit on the multiplications that compute E[W^T W] from sparse matrices
 PERIOD_WORK = 2e8  # the same for a period in which links fail
@@ -176,7 +176,7 @@ def _largest(square: Any) -> float:
         # Up to rounding, the constant vector is an eigenvector of E[W^T W] with the eigenvalue 1.
         return max(float(np.linalg.eigvalsh(square.toarray() - 1 / nodes)[-1]), 0.0)
     # E[W^T W] is symmetric with row sums 1, so it is I - L for a Laplacian L. The result is 1 - mu_2 of L.
-    return max(1 - weighted_connectivity(as_csr(square), GOAL, MAX_WIDTH, floor=1e-10).upper, 0.0)
+    return max(1 - bound_algebraic_connectivity(as_csr(square), GOAL, MAX_WIDTH, floor=1e-10).upper, 0.0)
 
 
 def _of_sampler(kind: Drawn) -> Expectation:

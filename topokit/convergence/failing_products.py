@@ -19,7 +19,7 @@ from topokit.convergence.failing_round import FailingRound
 from topokit.kinds.failing import Failing
 from topokit.kinds.faults import first_fault
 from topokit.matrix import EPS, FloatArray
-from topokit.spectral.products import bounded_exp, log_of
+from topokit.spectral.products import clamped_exp, log_or_minus_inf
 
 GOAL = (1 + 1e-9) / FACTOR**2
 SETTLED = 2e-4  # an extrapolation ends when twice the rounds change its result by less than this fraction
@@ -60,7 +60,7 @@ class Products:
                 values -= values.mean(axis=1, keepdims=True)
                 size = max(float(values.trace()), 0.0)
                 values /= size or 1.0
-                log_scale += log_of(size)
+                log_scale += log_or_minus_inf(size)
             if is_wanted:
                 yield Square(rounds, values, log_scale)
 
@@ -86,15 +86,15 @@ class Products:
 
     def _is_enough(self, rounds: int) -> bool:
         square = next(self.squares(rounds))
-        return bounded_exp(square.logarithms()[-1]) <= GOAL
+        return clamped_exp(square.logarithms()[-1]) <= GOAL
 
     def _crossing(self, first: int, most: int) -> int | None:
         """Add periods to the `first` rounds until the worst error reaches the goal, and return the rounds."""
         worst = np.zeros(self._rule.nodes)
         for rounds, values, log_scale in self.squares(first):
-            if bounded_exp(log_scale) * (worst @ values @ worst) <= GOAL:  # otherwise, these values show too much error
+            if clamped_exp(log_scale) * (worst @ values @ worst) <= GOAL:  # otherwise, these values show too much error
                 sizes, vectors = np.linalg.eigh(values)
-                if bounded_exp(log_scale) * sizes[-1] <= GOAL:
+                if clamped_exp(log_scale) * sizes[-1] <= GOAL:
                     return rounds
                 worst = vectors[:, -1]
             if rounds + self._period > most:

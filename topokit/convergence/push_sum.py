@@ -19,12 +19,12 @@ from topokit.matrix.trace import Trace, blocks_of
 from topokit.spectral import DENSE_LIMIT, period_product
 from topokit.spectral.periods import Rounds, is_small, mixed, transposed_rounds
 from topokit.spectral.products import (
-    Scaled,
+    LogScaledArray,
+    apply_error_matrix,
+    eigenvalues_per_round,
     error_matrix,
     error_operator,
-    log_of,
-    roots_of,
-    scaled_errors,
+    log_or_minus_inf,
     sums_are_one,
 )
 
@@ -77,7 +77,7 @@ def asymptotic_rate(rounds: Rounds) -> float:
     """
     rates = []
     for eigenvalues in _twice(rounds, dense=is_small(rounds)):
-        log_radius = eigenvalues.log_scale + log_of(float(np.abs(eigenvalues.values).max()))
+        log_radius = eigenvalues.log_scale + log_or_minus_inf(float(np.abs(eigenvalues.values).max()))
         rates.append(exp(log_radius / len(rounds)))
     one, other = rates
     if abs(one - other) > max(AGREEMENT * abs(1 - one), 1e-12):
@@ -87,12 +87,14 @@ def asymptotic_rate(rounds: Rounds) -> float:
 
 def reliable_eigenvalues(rounds: Rounds) -> np.ndarray[Any, Any]:
     """Return the eigenvalues per round, without the eigenvalue 1 and without those that rounding has moved visibly."""
-    one, other = (roots_of(found.values, found.log_scale, len(rounds)) for found in _twice(rounds, dense=True))
+    one, other = (
+        eigenvalues_per_round(found.values, found.log_scale, len(rounds)) for found in _twice(rounds, dense=True)
+    )
     distance_to_nearest = np.abs(one[:, None] - other).min(axis=1, initial=np.inf)
     return np.asarray(one[distance_to_nearest < VISIBLE])
 
 
-def _twice(rounds: Rounds, *, dense: bool) -> tuple[Scaled, Scaled]:
+def _twice(rounds: Rounds, *, dense: bool) -> tuple[LogScaledArray, LogScaledArray]:
     """Compute the eigenvalues twice, because rounding can move those of a matrix that is not normal far.
 
     Errors of equal size move a multiple eigenvalue equally far. The second result therefore gets larger errors.
@@ -100,24 +102,24 @@ def _twice(rounds: Rounds, *, dense: bool) -> tuple[Scaled, Scaled]:
     return _eigenvalues(rounds, dense, 0), _eigenvalues(transposed_rounds(rounds), dense, DISTURBANCE)
 
 
-def _eigenvalues(rounds: Rounds, dense: bool, disturbance: float) -> Scaled:
+def _eigenvalues(rounds: Rounds, dense: bool, disturbance: float) -> LogScaledArray:
     """Return the product's eigenvalues except 1, or only the largest. They are exactly 0 if it has rank 1."""
     nodes = rounds[0].nodes
-    zeros = Scaled(np.zeros(nodes - 1), -np.inf)
+    zeros = LogScaledArray(np.zeros(nodes - 1), -np.inf)
     if not all(W.is_exact for W in blocks_of(rounds)) and error_vanishes(rounds):
         return zeros
     random = np.random.default_rng(0)
     start = random.standard_normal(nodes)
-    error = error_matrix(rounds) if dense else scaled_errors(rounds, start)
+    error = error_matrix(rounds) if dense else apply_error_matrix(rounds, start)
     if not error.accurate:
         if error_vanishes(rounds):
             return zeros
         raise ConvergenceError("the product of the period is lost in rounding errors")
     if not dense:
         noise = random.normal(0, disturbance * TOLERANCE / nodes**1.5, nodes)
-        return Scaled(_largest(rounds, error.log_scale, start, noise), error.log_scale)
+        return LogScaledArray(_largest(rounds, error.log_scale, start, noise), error.log_scale)
     values: Any = np.linalg.eigvals(error.values + random.normal(0, disturbance * EPS / nodes, (nodes, nodes)))
-    return Scaled(np.delete(values, np.abs(values).argmin()), error.log_scale)
+    return LogScaledArray(np.delete(values, np.abs(values).argmin()), error.log_scale)
 
 
 def _largest(rounds: Rounds, log_scale: float, start: FloatArray, noise: FloatArray) -> Any:

@@ -32,8 +32,8 @@ from topokit.kinds.faults import first_fault
 from topokit.kinds.steps import MOST_ROUNDS_PER_STEP, Product, rounds_of_step
 from topokit.matrix import FloatArray, MixingMatrix
 from topokit.spectral import DENSE_LIMIT, Interval, is_symmetric
-from topokit.spectral.groups import group_shape, group_symbol
-from topokit.spectral.lanczos import Goal, lanczos
+from topokit.spectral.groups import fourier_eigenvalues, group_shape
+from topokit.spectral.lanczos import LanczosSettings, lanczos
 
 # Overlapped steps scale weights whose smallest eigenvalue is below a threshold. Below these values, small
 # classifiers train clearly worse. Metropolis-Hastings weights stay above them up to the degrees 7 and 4.
@@ -87,12 +87,12 @@ def smallest_eigenvalue(matrix: MixingMatrix) -> float:
     """
     W = as_csr(matrix)
     if (shape := group_shape(W)) is not None:
-        value = float(group_symbol(W, shape).real.min())
+        value = float(fourier_eigenvalues(W, shape).real.min())
     elif matrix.nodes <= DENSE_LIMIT:
         value = float(np.linalg.eigvalsh(W.toarray())[0])
     else:
         # `spectrum` may stop before it has reached this end. Without a time limit, all ranks get the same result.
-        goal = Goal(tolerance=WIDTH, max_seconds=inf)
+        goal = LanczosSettings(tolerance=WIDTH, max_seconds=inf)
         within = Interval(-largest_row_sum(W), largest_row_sum(W))
         work = W.nnz + 8 * matrix.nodes
         ends = lanczos(lambda x: W @ x, matrix.nodes, within, lambda low, _, width: low.width > width, work, goal)

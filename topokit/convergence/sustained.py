@@ -15,8 +15,8 @@ from topokit.convergence.consensus import DIVERGED, SLACK, first_true
 from topokit.convergence.lower_bounds import POWER_STEPS
 from topokit.convergence.proofs.numerical import run_contraction
 from topokit.errors import ConvergenceError
-from topokit.spectral.periods import ROUNDING, Rounds, centred
-from topokit.spectral.products import SMALL
+from topokit.spectral.periods import NEGLIGIBLE_NORM, Rounds, centred
+from topokit.spectral.products import MIN_UNSCALED_ERROR
 
 MAX_WORK = 3e7  # limit on the multiplications of one pass through the periods
 PASSES = 200  # limit on the passes for one norm, which usually takes half as many
@@ -62,7 +62,7 @@ def sustained_contraction(rounds: Rounds, factor: float) -> tuple[float, bool]:
 
 def rate_over(rounds: Rounds, periods: int, norm: float) -> float:
     """Return the contraction per round over several periods, given their norm as a plain product computes it."""
-    if norm > SMALL:
+    if norm > MIN_UNSCALED_ERROR:
         return float(norm ** (1 / periods / len(rounds)))
     # The last period has either removed the error, or made it so small that `norm` may be a rounding error.
     proof = prove_exact_averaging(list(rounds) * periods, max_work=PASSES * MAX_WORK)
@@ -83,7 +83,7 @@ def _periods_at_least(rounds: Rounds, limit: float, most: int) -> int:
         while periods < most and limit < np.linalg.norm(error) < DIVERGED:
             error = apply(error)
             periods += 1
-        if np.linalg.norm(error) < ROUNDING:
+        if np.linalg.norm(error) < NEGLIGIBLE_NORM:
             break
         for _ in range(periods):
             error = transposed(error)

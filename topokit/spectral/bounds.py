@@ -6,10 +6,12 @@ from dataclasses import dataclass, field
 from math import ceil, log10
 
 DENSE_LIMIT = 1000  # up to this many nodes, a dense eigendecomposition takes less than a second
-TOLERANCE = 1e-3  # width of an interval, relative to the spectral gap
-FAILURE = 1e-6  # allowed probability that an interval is wrong because of the random start vector
+DEFAULT_TOLERANCE = 1e-3  # width of an interval, relative to the spectral gap
+FAILURE_PROBABILITY = 1e-6  # allowed probability that an interval is wrong because of the random start vector
 MAX_SECONDS = 60.0  # time limit of an iteration, after which its current interval is reported
-ROUNDING = 1e-5  # bounds that are closer than this, relative to the spectral gap, are printed as one number
+MAX_WIDTH_SHOWN_AS_VALUE = (
+    1e-5  # bounds that are closer than this, relative to the spectral gap, are printed as one number
+)
 
 
 @dataclass(frozen=True)
@@ -120,7 +122,7 @@ class Spectrum:
         """
         name = "beta" if self.slem is None else "SLEM"
         gap = 1 - self.beta
-        is_tight = self.bounds.width <= ROUNDING * max(abs(gap), ROUNDING)
+        is_tight = self.bounds.width <= MAX_WIDTH_SHOWN_AS_VALUE * max(abs(gap), MAX_WIDTH_SHOWN_AS_VALUE)
         # Enough decimals to show the gap, and the first digit of the width.
         gap_resolution = abs(gap) / 1e3 or 1.0
         width_resolution = 1.0 if is_tight else self.bounds.width / 3

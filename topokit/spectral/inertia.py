@@ -16,7 +16,7 @@ from topokit.graphs.adjacency import largest_row_sum
 from topokit.matrix import EPS
 
 
-def factorised(matrix: sparse.csr_array) -> Any:
+def try_sparse_lu(matrix: sparse.csr_array) -> Any:
     """Return the sparse LU factorisation of a symmetric matrix with diagonal pivoting, or None if it fails."""
     options = {"SymmetricMode": True, "Equil": False}
     try:
@@ -25,7 +25,7 @@ def factorised(matrix: sparse.csr_array) -> Any:
         return None
 
 
-def proved_floor(matrix: sparse.csr_array, point: float, exceptions: int = 0) -> float | None:
+def prove_eigenvalue_floor(matrix: sparse.csr_array, point: float, exceptions: int = 0) -> float | None:
     """Try to prove that a symmetric matrix has at most `exceptions` eigenvalues below `point`.
 
     Return the proved threshold, which is `point` minus an allowance for rounding errors, or None if the proof fails.
@@ -42,7 +42,7 @@ def proved_floor(matrix: sparse.csr_array, point: float, exceptions: int = 0) ->
     >>> round(proved_floor(matrix, 1.5, exceptions=1), 9), proved_floor(matrix, 2.5, exceptions=1)
     (1.5, None)
     """
-    factors = factorised(matrix - point * sparse.eye_array(matrix.shape[0], format="csr"))
+    factors = try_sparse_lu(matrix - point * sparse.eye_array(matrix.shape[0], format="csr"))
     if factors is None or not np.array_equal(factors.perm_r, factors.perm_c):
         return None
     L = sparse.csr_array(factors.L)
@@ -50,9 +50,9 @@ def proved_floor(matrix: sparse.csr_array, point: float, exceptions: int = 0) ->
     pivots = U.diagonal()
     if not np.isfinite(U.data).all() or (pivots <= 0).sum() > exceptions:
         return None
-    terms = int(np.diff(L.indptr).max()) + 2  # of the longest inner product
+    max_terms = int(np.diff(L.indptr).max()) + 2  # of the longest inner product
     asymmetry = abs(U - sparse.diags_array(pivots) @ L.T)
-    moved = abs(L) @ (asymmetry.sum(axis=1) + terms * EPS * abs(U).sum(axis=1))
+    factorisation_errors = abs(L) @ (asymmetry.sum(axis=1) + max_terms * EPS * abs(U).sum(axis=1))
     # The entries were rounded twice: when the matrix was formed, and when the point was subtracted.
-    entries = 2 * EPS * (largest_row_sum(matrix) + abs(point))
-    return point - float(moved.max()) - entries
+    entry_error = 2 * EPS * (largest_row_sum(matrix) + abs(point))
+    return point - float(factorisation_errors.max()) - entry_error

@@ -18,20 +18,22 @@ import numpy as np
 from scipy.linalg import eigvalsh_tridiagonal
 
 from topokit.matrix import EPS, FloatArray
-from topokit.spectral.bounds import FAILURE, MAX_SECONDS, TOLERANCE, Interval
+from topokit.spectral.bounds import DEFAULT_TOLERANCE, FAILURE_PROBABILITY, MAX_SECONDS, Interval
 
-FREE_WORK = 2e8  # below this many multiplications, steps are so cheap that the bounds are narrowed beyond the tolerance
+MAX_CHEAP_WORK = (
+    2e8  # below this many multiplications, steps are so cheap that the bounds are narrowed beyond the tolerance
+)
 
-Apply = Callable[[FloatArray], FloatArray]
+MatVec = Callable[[FloatArray], FloatArray]
 # Takes the bounds on the smallest and the largest eigenvalue, and a relative tolerance.
-TooWide = Callable[[Interval, Interval, float], bool]
+WidthCheck = Callable[[Interval, Interval, float], bool]
 
 
-class Goal(NamedTuple):
+class LanczosSettings(NamedTuple):
     """The stopping criteria of an iteration, and the seed of its start vector; see `topokit.spectral.spectrum`."""
 
-    tolerance: float = TOLERANCE
-    failure: float = FAILURE
+    tolerance: float = DEFAULT_TOLERANCE
+    failure: float = FAILURE_PROBABILITY
     seed: int = 0
     max_seconds: float = MAX_SECONDS
 
@@ -44,7 +46,7 @@ class LanczosStep(NamedTuple):
     norm: float
 
 
-class Ends(NamedTuple):
+class ExtremeEigenvalues(NamedTuple):
     """The result of a Lanczos run: intervals for the smallest and the largest eigenvalue, and the number of steps.
 
     `proved` is true if the intervals hold with certainty, rather than with high probability.
@@ -56,7 +58,14 @@ class Ends(NamedTuple):
     proved: bool = False
 
 
-def lanczos(apply: Apply, nodes: int, within: Interval, too_wide: TooWide, work: float, goal: Goal) -> Ends:
+def lanczos(
+    apply: MatVec,
+    nodes: int,
+    spectrum_range: Interval,
+    too_wide: WidthCheck,
+    work_per_step: float,
+    settings: LanczosSettings,
+) -> ExtremeEigenvalues:
     """Bound the smallest and the largest eigenvalue of the symmetric operator `apply` by the Lanczos iteration.
 
     `within` is an interval that contains the whole spectrum, and `work` is the number of multiplications per step. The
@@ -66,39 +75,40 @@ def lanczos(apply: Apply, nodes: int, within: Interval, too_wide: TooWide, work:
     costs steps but little else: the coefficients are those of an exact iteration with a matrix whose eigenvalues lie in
     tiny clusters around the true ones (Greenbaum 1989). The bounds allow for that.
     """
-    deadline = time.perf_counter() + goal.max_seconds
+    deadline = time.perf_counter() + settings.max_seconds
     # A component of a random unit vector is below t with a probability of at most t sqrt(2 n / pi).
-    component = goal.failure / 2 * sqrt(pi / (2 * nodes))
-    coefficients = _coefficients(apply, nodes, goal.seed)
+    min_component = settings.failure / 2 * sqrt(pi / (2 * nodes))
+    coefficients = _lanczos_steps(apply, nodes, settings.seed)
     steps: list[LanczosStep] = []
     # The bounds are updated only after a batch of steps, which grows with the steps so far.
     while batch := list(islice(coefficients, max(8, len(steps) // 8))):
         steps += batch
         alpha, beta, norms = np.array(steps).T
         rounding = EPS * float(norms[-1])
-        high = _largest(alpha, beta, within.upper, component, 10 * rounding)
-        mirrored = _largest(-alpha, beta, -within.lower, component, 10 * rounding)
+        high = _bound_largest_eigenvalue(alpha, beta, spectrum_range.upper, min_component, 10 * rounding)
+        mirrored = _bound_largest_eigenvalue(-alpha, beta, -spectrum_range.lower, min_component, 10 * rounding)
         low = Interval(-mirrored.upper, -mirrored.lower)
-        are_steps_cheap = len(steps) * work < FREE_WORK
-        tolerance = 1e-12 if are_steps_cheap else goal.tolerance
+        are_steps_cheap = len(steps) * work_per_step < MAX_CHEAP_WORK
+        tolerance = 1e-12 if are_steps_cheap else settings.tolerance
         if not too_wide(low, high, tolerance) or time.perf_counter() >= deadline:
             break
     error = rounding * (10 + len(steps))
     low, high = (
-        Interval(max(end.lower - error, within.lower), min(end.upper + error, within.upper)) for end in (low, high)
+        Interval(max(end.lower - error, spectrum_range.lower), min(end.upper + error, spectrum_range.upper))
+        for end in (low, high)
     )
-    return Ends(low, high, len(steps))
+    return ExtremeEigenvalues(low, high, len(steps))
 
 
-def _coefficients(apply: Apply, nodes: int, seed: int) -> Iterator[LanczosStep]:
+def _lanczos_steps(apply: MatVec, nodes: int, seed: int) -> Iterator[LanczosStep]:
     """Yield each Lanczos step's entries of the tridiagonal matrix, and an estimate of the operator's norm."""
     start = np.random.default_rng(seed).standard_normal(nodes)
-    before = np.zeros(nodes)
+    previous_v = np.zeros(nodes)
     v = start / np.linalg.norm(start)
     coupling = 0.0
     norm = 1e-200
     while True:
-        w = apply(v) - coupling * before
+        w = apply(v) - coupling * previous_v
         alpha = float(w @ v)
         w -= alpha * v
         beta = float(np.linalg.norm(w))
@@ -108,11 +118,13 @@ def _coefficients(apply: Apply, nodes: int, seed: int) -> Iterator[LanczosStep]:
             return
         yield LanczosStep(alpha, beta, norm)
         w /= beta
-        before, v = v, w
+        previous_v, v = v, w
         coupling = beta
 
 
-def _largest(diagonal: FloatArray, off_diagonal: FloatArray, limit: float, least: float, floor: float) -> Interval:
+def _bound_largest_eigenvalue(
+    diagonal: FloatArray, off_diagonal: FloatArray, limit: float, min_component: float, min_width: float
+) -> Interval:
     """Bound the largest eigenvalue from below by its Ritz value, and from above by orthogonal polynomials.
 
     Let p_0, ..., p_k be the orthonormal polynomials whose recurrence the Lanczos iteration computes. The squared
@@ -126,7 +138,7 @@ def _largest(diagonal: FloatArray, off_diagonal: FloatArray, limit: float, least
     ritz = float(eigvalsh_tridiagonal(diagonal, off_diagonal[:-1], select="i", select_range=(last, last))[0])
     steps = list(zip(diagonal.tolist(), off_diagonal.tolist(), strict=True))
 
-    def excluded(point: float) -> bool:
+    def is_ruled_out(point: float) -> bool:
         before, value = 0.0, 1.0  # two consecutive polynomials at `point`
         norm = 1.0
         coupling = 0.0
@@ -134,20 +146,20 @@ def _largest(diagonal: FloatArray, off_diagonal: FloatArray, limit: float, least
             before, value = value, ((point - alpha) * value - coupling * before) / beta
             coupling = beta
             norm = hypot(norm, value)  # a plain sum of squares would overflow if the failure probability is tiny
-            if norm * least > 1:
+            if norm * min_component > 1:
                 return True
         return False
 
-    if limit - ritz <= floor or not excluded(limit):
+    if limit - ritz <= min_width or not is_ruled_out(limit):
         return Interval(ritz, max(limit, ritz))
-    if excluded(ritz + floor):
-        return Interval(ritz, ritz + floor)
+    if is_ruled_out(ritz + min_width):
+        return Interval(ritz, ritz + min_width)
     # Bisect the logarithm of the distance from the Ritz value.
-    near = log(floor)
+    near = log(min_width)
     far = log(limit - ritz)
     for _ in range(24):
         middle = (near + far) / 2
-        if excluded(ritz + exp(middle)):
+        if is_ruled_out(ritz + exp(middle)):
             far = middle
         else:
             near = middle

@@ -19,15 +19,17 @@ from scipy.sparse.csgraph import connected_components, reverse_cuthill_mckee
 from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.adjacency import GraphLike, as_csr, asymmetric_pair, largest_row_sum, pattern_of
 from topokit.matrix import EPS, FloatArray
-from topokit.spectral.bounds import DENSE_LIMIT, FAILURE, MAX_SECONDS, TOLERANCE, Interval
-from topokit.spectral.groups import group_shape, laplacian_modes
-from topokit.spectral.inertia import factorised, proved_floor
-from topokit.spectral.lanczos import Ends, Goal, TooWide, lanczos
+from topokit.spectral.bounds import DEFAULT_TOLERANCE, DENSE_LIMIT, FAILURE_PROBABILITY, MAX_SECONDS, Interval
+from topokit.spectral.groups import group_shape, laplacian_fourier_eigenvalues
+from topokit.spectral.inertia import prove_eigenvalue_floor, try_sparse_lu
+from topokit.spectral.lanczos import ExtremeEigenvalues, LanczosSettings, WidthCheck, lanczos
 from topokit.text.frames import refuse_schedule
 
-SEPARATOR = 4.0  # a matrix is factorised if its bandwidth is at most this many times that of a square grid
-PROVED_NODES = 250_000  # bounds are proved up to this many nodes; factorising a grid of this size takes seconds
-BACK = 1e-6  # relative distance from mu_2 at which rounding errors no longer affect the signs of the pivots
+MAX_BANDWIDTH_RATIO = 4.0  # a matrix is factorised if its bandwidth is at most this many times that of a square grid
+MAX_NODES_FOR_PROOF = 250_000  # bounds are proved up to this many nodes; factorising a grid of this size takes seconds
+PIVOT_SAFETY_MARGIN = (
+    1e-6  # relative distance from mu_2 at which rounding errors no longer affect the signs of the pivots
+)
 
 
 @dataclass(frozen=True)
@@ -51,8 +53,8 @@ class LaplacianBounds:
 def laplacian_bounds(
     graph: GraphLike,
     *,
-    tolerance: float = TOLERANCE,
-    failure: float = FAILURE,
+    tolerance: float = DEFAULT_TOLERANCE,
+    failure: float = FAILURE_PROBABILITY,
     seed: int = 0,
     max_seconds: float = MAX_SECONDS,
 ) -> LaplacianBounds:
@@ -72,7 +74,9 @@ def laplacian_bounds(
     >>> found.method, found.failure, f"{found.fiedler.upper:.6g}"
     ('inertia', 0.0, '3.94784e-07')
     """
-    return _bounds(_adjacency(graph), Goal(tolerance, failure, seed, max_seconds), both=True)
+    return _bound_laplacian_spectrum(
+        _unweighted_adjacency(graph), LanczosSettings(tolerance, failure, seed, max_seconds), narrow_both_ends=True
+    )
 
 
 def laplacian_extremes(graph: GraphLike) -> tuple[float, float]:
@@ -84,11 +88,11 @@ def laplacian_extremes(graph: GraphLike) -> tuple[float, float]:
     >>> round(low, 12), round(high, 12)
     (1.0, 5.0)
     """
-    found = laplacian_bounds(graph)
+    bounds = laplacian_bounds(graph)
     # Rayleigh quotients bound mu_2 from above and mu_n from below, and are more accurate than the opposite bounds.
-    if found.method in ("Lanczos", "inertia"):
-        return found.fiedler.upper, max(found.largest.lower, found.fiedler.upper)
-    low, high = ((end.lower + end.upper) / 2 for end in (found.fiedler, found.largest))
+    if bounds.method in ("Lanczos", "inertia"):
+        return bounds.fiedler.upper, max(bounds.largest.lower, bounds.fiedler.upper)
+    low, high = ((end.lower + end.upper) / 2 for end in (bounds.fiedler, bounds.largest))
     return max(low, 0.0), max(high, low)
 
 
@@ -103,19 +107,21 @@ def fiedler_value(graph: GraphLike) -> float:
     return laplacian_extremes(graph)[0]
 
 
-def weighted_connectivity(weights: sparse.csr_array, goal: Goal, widest: float, floor: float = 0.0) -> Interval:
+def bound_algebraic_connectivity(
+    weights: sparse.csr_array, settings: LanczosSettings, max_relative_width: float, floor: float = 0.0
+) -> Interval:
     """Return an interval for the algebraic connectivity mu_2 of a weighted graph.
 
     The upper end is a Rayleigh quotient, and is the best estimate. Raises `ConvergenceError` if the interval is wider
     than both ``widest * mu_2`` and `floor`.
     """
-    low = _bounds(off_diagonal(weights), goal, both=False).fiedler
-    if low.width > max(widest * low.upper, floor):
+    fiedler = _bound_laplacian_spectrum(off_diagonal(weights), settings, narrow_both_ends=False).fiedler
+    if fiedler.width > max(max_relative_width * fiedler.upper, floor):
         raise ConvergenceError(
-            f"the algebraic connectivity of {weights.shape[0]} nodes is only known to be from {max(low.lower, 0):.9g} "
-            f"to {low.upper:.9g} after {goal.max_seconds:g} seconds"
+            f"the algebraic connectivity of {weights.shape[0]} nodes is only known to be from {max(fiedler.lower, 0):.9g} "
+            f"to {fiedler.upper:.9g} after {settings.max_seconds:g} seconds"
         )
-    return low
+    return fiedler
 
 
 def off_diagonal(matrix: sparse.csr_array) -> sparse.csr_array:
@@ -131,7 +137,7 @@ def laplacian_of(weights: sparse.csr_array) -> sparse.csr_array:
     return as_csr(sparse.diags_array(weights @ np.ones(weights.shape[0])) - weights)
 
 
-def _adjacency(graph: GraphLike) -> sparse.csr_array:
+def _unweighted_adjacency(graph: GraphLike) -> sparse.csr_array:
     """Return the adjacency matrix of ones, without loops."""
     if isinstance(graph, nx.Graph):
         if graph.is_directed():
@@ -151,7 +157,9 @@ def _adjacency(graph: GraphLike) -> sparse.csr_array:
     return off_diagonal(as_csr(pattern))
 
 
-def _bounds(weights: sparse.csr_array, goal: Goal, *, both: bool) -> LaplacianBounds:
+def _bound_laplacian_spectrum(
+    weights: sparse.csr_array, settings: LanczosSettings, *, narrow_both_ends: bool
+) -> LaplacianBounds:
     """Bound the smallest nontrivial and the largest eigenvalue of a weighted Laplacian.
 
     If `both` is False, only the bounds on the smaller eigenvalue must meet the tolerance.
@@ -159,7 +167,7 @@ def _bounds(weights: sparse.csr_array, goal: Goal, *, both: bool) -> LaplacianBo
     nodes = weights.shape[0]
     shape = group_shape(weights)
     if shape is not None:
-        values = np.sort(laplacian_modes(weights, shape)[1:])
+        values = np.sort(laplacian_fourier_eigenvalues(weights, shape)[1:])
         method = "Fourier"
         error = 0.0
     elif nodes <= DENSE_LIMIT:
@@ -167,23 +175,25 @@ def _bounds(weights: sparse.csr_array, goal: Goal, *, both: bool) -> LaplacianBo
         method = "dense"
         error = nodes * EPS * max(float(values[-1]), 1.0)
     else:
-        floor = 128 * EPS * largest_row_sum(weights)
+        rounding_error = 128 * EPS * largest_row_sum(weights)
 
         def too_wide(low: Interval, high: Interval, tolerance: float) -> bool:
-            required_ends = (low, high) if both else (low,)
-            return any(end.width > max(tolerance * end.lower, floor) for end in required_ends)
+            required_ends = (low, high) if narrow_both_ends else (low,)
+            return any(end.width > max(tolerance * end.lower, rounding_error) for end in required_ends)
 
-        found = laplacian_ends(weights, too_wide, goal)
-        if found.proved:
-            return LaplacianBounds(found.low, found.high, 0.0, "inertia")
-        return LaplacianBounds(found.low, found.high, goal.failure, "Lanczos")
+        extremes = lanczos_on_laplacian(weights, too_wide, settings)
+        if extremes.proved:
+            return LaplacianBounds(extremes.low, extremes.high, 0.0, "inertia")
+        return LaplacianBounds(extremes.low, extremes.high, settings.failure, "Lanczos")
     low, high = (Interval(end * (1 - 8 * EPS) - error, end * (1 + 8 * EPS) + error) for end in values[[0, -1]].tolist())
     return LaplacianBounds(low, high, 0.0, method)
 
 
-def laplacian_ends(weights: sparse.csr_array, too_wide: TooWide, goal: Goal) -> Ends:
+def lanczos_on_laplacian(
+    weights: sparse.csr_array, too_wide: WidthCheck, settings: LanczosSettings
+) -> ExtremeEigenvalues:
     """Bound the smallest and the largest nontrivial eigenvalue of a weighted Laplacian by Lanczos."""
-    deadline = time.perf_counter() + goal.max_seconds
+    deadline = time.perf_counter() + settings.max_seconds
     L = laplacian_of(weights)
     nodes = weights.shape[0]
     radius = abs(weights) @ np.ones(nodes)
@@ -191,48 +201,50 @@ def laplacian_ends(weights: sparse.csr_array, too_wide: TooWide, goal: Goal) -> 
     nonnegative = bool((weights.data >= 0).all())
     lowest = 0.0 if nonnegative else float((degree - radius).min())
     gershgorin = Interval(lowest, float((degree + radius).max()))
-    known = None
+    known_fiedler = None
     if nonnegative and connected_components(weights, directed=False)[0] > 1:
-        known = Interval(0.0, 0.0)
+        known_fiedler = Interval(0.0, 0.0)
     elif nonnegative and _has_small_separators(L):
-        known = _by_inverse(L, gershgorin.upper, goal)
+        known_fiedler = _bound_fiedler_by_inverse(L, gershgorin.upper, settings)
     # Further steps cannot narrow bounds that are already known, so their width must not keep the iteration running.
-    settled = None
-    if known is not None:
-        settled = Interval(known.upper, known.upper)
+    fiedler_point = None
+    if known_fiedler is not None:
+        fiedler_point = Interval(known_fiedler.upper, known_fiedler.upper)
     # Move the constant vector's eigenvalue from 0 to the mean of the other eigenvalues, so that it is not extreme.
     mean = float(degree.sum()) / max(1, nodes - 1)
-    found = lanczos(
+    extremes = lanczos(
         lambda x: L @ x + mean * x.mean(),
         nodes,
         gershgorin,
-        lambda low, high, tolerance: too_wide(settled or low, high, tolerance),
+        lambda low, high, tolerance: too_wide(fiedler_point or low, high, tolerance),
         L.nnz + 8 * nodes,
-        goal._replace(max_seconds=deadline - time.perf_counter()),
+        settings._replace(max_seconds=deadline - time.perf_counter()),
     )
-    if known is None:
-        return found
-    found = found._replace(low=known)
-    if known.lower > 0 and nodes <= PROVED_NODES and time.perf_counter() < deadline:
-        return _proved(L, found, too_wide, goal.tolerance)
-    return found
+    if known_fiedler is None:
+        return extremes
+    extremes = extremes._replace(low=known_fiedler)
+    if known_fiedler.lower > 0 and nodes <= MAX_NODES_FOR_PROOF and time.perf_counter() < deadline:
+        return _prove_bounds_by_inertia(L, extremes, too_wide, settings.tolerance)
+    return extremes
 
 
-def _proved(L: sparse.csr_array, found: Ends, too_wide: TooWide, tolerance: float) -> Ends:
+def _prove_bounds_by_inertia(
+    L: sparse.csr_array, extremes: ExtremeEigenvalues, too_wide: WidthCheck, tolerance: float
+) -> ExtremeEigenvalues:
     """Prove the two bounds that depend on the random start vector, unless rounding errors make them too wide."""
-    floor = proved_floor(-L, -found.high.upper * (1 + 16 * EPS))
+    floor = prove_eigenvalue_floor(-L, -extremes.high.upper * (1 + 16 * EPS))
     if floor is None:
-        return found
-    high = Interval(found.high.lower, -floor)
-    for back in (min(BACK, tolerance / 10), tolerance / 2):
+        return extremes
+    high = Interval(extremes.high.lower, -floor)
+    for margin in (min(PIVOT_SAFETY_MARGIN, tolerance / 10), tolerance / 2):
         # The exception is the eigenvalue 0 of the constant vector.
-        floor = proved_floor(L, min(found.low.lower, found.low.upper * (1 - back)), exceptions=1)
+        floor = prove_eigenvalue_floor(L, min(extremes.low.lower, extremes.low.upper * (1 - margin)), exceptions=1)
         if floor is None:
             continue
-        low = Interval(floor, found.low.upper)
+        low = Interval(floor, extremes.low.upper)
         if not too_wide(low, high, tolerance):
-            return Ends(low, high, found.steps, proved=True)
-    return found
+            return ExtremeEigenvalues(low, high, extremes.steps, proved=True)
+    return extremes
 
 
 def _has_small_separators(L: sparse.csr_array) -> bool:
@@ -240,15 +252,15 @@ def _has_small_separators(L: sparse.csr_array) -> bool:
     nodes = L.shape[0]
     if L.nnz < 3.02 * nodes:
         return True
-    place = np.argsort(reverse_cuthill_mckee(L, symmetric_mode=True))
-    bandwidth = np.abs(np.repeat(place, np.diff(L.indptr)) - place[L.indices]).max()
-    return bool(bandwidth <= SEPARATOR * np.sqrt(nodes))
+    position = np.argsort(reverse_cuthill_mckee(L, symmetric_mode=True))
+    bandwidth = np.abs(np.repeat(position, np.diff(L.indptr)) - position[L.indices]).max()
+    return bool(bandwidth <= MAX_BANDWIDTH_RATIO * np.sqrt(nodes))
 
 
-def _by_inverse(L: sparse.csr_array, largest: float, goal: Goal) -> Interval | None:
+def _bound_fiedler_by_inverse(L: sparse.csr_array, largest: float, settings: LanczosSettings) -> Interval | None:
     """Bound mu_2 by Lanczos on the inverse Laplacian. Return None if the factorisation fails."""
     # Rows sum to 0, so row and column 0 are redundant. Without them, the matrix is positive definite.
-    factors = factorised(L[1:, 1:])
+    factors = try_sparse_lu(L[1:, 1:])
     if factors is None:
         return None
 
@@ -259,7 +271,7 @@ def _by_inverse(L: sparse.csr_array, largest: float, goal: Goal) -> Interval | N
     def too_wide(_: Interval, high: Interval, tolerance: float) -> bool:
         return high.width > tolerance * high.lower
 
-    within = Interval(0.0, 1 / (EPS * largest))  # eigenvalues of L below its rounding error count as 0
-    inverse = lanczos(solve, L.shape[0], within, too_wide, 8 * factors.L.nnz, goal).high
+    spectrum_range = Interval(0.0, 1 / (EPS * largest))  # eigenvalues of L below its rounding error count as 0
+    inverse = lanczos(solve, L.shape[0], spectrum_range, too_wide, 8 * factors.L.nnz, settings).high
     error = 4 * EPS * largest
     return Interval(max(0.0, 1 / inverse.upper - error), 1 / max(inverse.lower, 1e-300) + error)

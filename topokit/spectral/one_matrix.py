@@ -21,19 +21,27 @@ from scipy.sparse.csgraph import connected_components
 from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.adjacency import as_csr, largest_row_sum
 from topokit.matrix import EPS, FloatArray, MatrixLike, MixingMatrix
-from topokit.spectral.bounds import DENSE_LIMIT, FAILURE, MAX_SECONDS, TOLERANCE, Bounds, Interval, Spectrum
-from topokit.spectral.groups import group_shape, group_symbol, laplacian_modes
-from topokit.spectral.lanczos import Ends, Goal, lanczos
-from topokit.spectral.laplacians import laplacian_ends, off_diagonal
+from topokit.spectral.bounds import (
+    DEFAULT_TOLERANCE,
+    DENSE_LIMIT,
+    FAILURE_PROBABILITY,
+    MAX_SECONDS,
+    Bounds,
+    Interval,
+    Spectrum,
+)
+from topokit.spectral.groups import fourier_eigenvalues, group_shape, laplacian_fourier_eigenvalues
+from topokit.spectral.lanczos import ExtremeEigenvalues, LanczosSettings, lanczos
+from topokit.spectral.laplacians import lanczos_on_laplacian, off_diagonal
 
-SUMS = 1e-9  # row and column sums within this distance of 1 count as 1
+SUM_TOLERANCE = 1e-9  # row and column sums within this distance of 1 count as 1
 SYMMETRIC = 1e-12  # W[i, j] and W[j, i] count as equal if they differ by at most this much
-ROUNDED = 0.05  # allowed distance of row sums from 1, since a user's weights may be rounded to two digits
-SMALL_GAP = 1e-3  # a smaller gap is computed directly, because 1 - SLEM would lose digits
-NOT_NORMAL = "W is not normal, so its eigenvalues cannot be computed reliably; use beta or the norm of a period"
+MAX_ROW_SUM_ERROR = 0.05  # allowed distance of row sums from 1, since a user's weights may be rounded to two digits
+MIN_GAP_BY_SUBTRACTION = 1e-3  # a smaller gap is computed directly, because 1 - SLEM would lose digits
+NOT_NORMAL_MESSAGE = "W is not normal, so its eigenvalues cannot be computed reliably; use beta or the norm of a period"
 
 # A report needs the spectrum of a round several times, so the spectrum is cached for as long as the matrix exists.
-_KEPT: WeakKeyDictionary[MixingMatrix, dict[Goal, Spectrum]] = WeakKeyDictionary()
+_SPECTRUM_CACHE: WeakKeyDictionary[MixingMatrix, dict[LanczosSettings, Spectrum]] = WeakKeyDictionary()
 
 
 def is_symmetric(matrix: MatrixLike, tolerance: float = 1e-12) -> bool:
@@ -69,8 +77,8 @@ def is_normal(matrix: MatrixLike, tolerance: float = 1e-12) -> bool:
 def spectrum(
     matrix: MatrixLike,
     *,
-    tolerance: float = TOLERANCE,
-    failure: float = FAILURE,
+    tolerance: float = DEFAULT_TOLERANCE,
+    failure: float = FAILURE_PROBABILITY,
     seed: int = 0,
     max_seconds: float = MAX_SECONDS,
 ) -> Spectrum:
@@ -108,40 +116,40 @@ def spectrum(
     for name, value in (("tolerance", tolerance), ("failure", failure)):
         if not 0 < value < 1:
             raise InputError(f"the {name} must lie between 0 and 1, got {value}")
-    goal = Goal(tolerance, failure, seed, max_seconds)
+    settings = LanczosSettings(tolerance, failure, seed, max_seconds)
     if not isinstance(matrix, MixingMatrix):
-        return _spectrum(as_csr(matrix), goal)
-    spectra = _KEPT.setdefault(matrix, {})
-    if goal not in spectra:
-        spectra[goal] = _spectrum(as_csr(matrix), goal)
-    return spectra[goal]
+        return _compute_spectrum(as_csr(matrix), settings)
+    spectra = _SPECTRUM_CACHE.setdefault(matrix, {})
+    if settings not in spectra:
+        spectra[settings] = _compute_spectrum(as_csr(matrix), settings)
+    return spectra[settings]
 
 
-def _spectrum(W: sparse.csr_array, goal: Goal) -> Spectrum:
+def _compute_spectrum(W: sparse.csr_array, settings: LanczosSettings) -> Spectrum:
     skew = abs(W - W.T)
     symmetric = bool(skew.max() <= SYMMETRIC)
     asymmetry = float(skew.sum(axis=1).max())  # at least ||W - W^T||_2
     shape = group_shape(W)
     if shape is not None:
-        return _by_symbol(W, shape, symmetric)
+        return _spectrum_by_fft(W, shape, symmetric)
     ones = np.ones(W.shape[0])
-    error = float(np.abs(np.append(W @ ones, W.T @ ones) - 1).max())
+    sum_error = float(np.abs(np.append(W @ ones, W.T @ ones) - 1).max())
     if symmetric and asymmetry:
         # W is symmetric only up to rounding. The bounds allow for symmetrising, which moves it by `asymmetry` / 2.
         W = as_csr((W + W.T) / 2)
     normal = symmetric or is_normal(W, SYMMETRIC)
-    if error <= SUMS and (W.data >= 0).all() and _receivers_split(W):
-        bounds = _around(1.0, error, "groups of nodes that share no sender")
-        return _result(1.0, bounds, normal, "components")
+    if sum_error <= SUM_TOLERANCE and (W.data >= 0).all() and _has_disconnected_receivers(W):
+        bounds = _bounds_around(1.0, sum_error, "groups of nodes that share no sender")
+        return _make_spectrum(1.0, bounds, normal, "components")
     slack = asymmetry if symmetric else 0.0
     if W.shape[0] <= DENSE_LIMIT:
-        return _dense(W, symmetric, normal, error, slack)
-    if symmetric and error <= SUMS:
-        return _by_laplacian(W, error + slack, goal)
-    return _by_square(W, normal, error + slack, goal)
+        return _spectrum_by_dense_solver(W, symmetric, normal, sum_error, slack)
+    if symmetric and sum_error <= SUM_TOLERANCE:
+        return _spectrum_by_laplacian(W, sum_error + slack, settings)
+    return _spectrum_by_gram_matrix(W, normal, sum_error + slack, settings)
 
 
-def _receivers_split(W: sparse.csr_array) -> bool:
+def _has_disconnected_receivers(W: sparse.csr_array) -> bool:
     """Return whether groups of receivers share no sender. W then preserves the norm of a group's indicator vector."""
     receivers_and_senders: Any = [[None, W], [W.T, None]]
     return bool(connected_components(sparse.block_array(receivers_and_senders), directed=False)[0] > 1)
@@ -160,7 +168,7 @@ def slem(matrix: MatrixLike) -> float:
     >>> round(slem(uniform_weights(hypercube_graph(16))), 12)
     0.6
     """
-    modulus, _ = _rates(matrix)
+    modulus, _ = _slem_and_gap(matrix)
     return modulus
 
 
@@ -172,11 +180,11 @@ def spectral_gap(matrix: MatrixLike) -> float:
     >>> spectral_gap(np.full((4, 4), 0.25))
     1.0
     """
-    _, gap = _rates(matrix)
+    _, gap = _slem_and_gap(matrix)
     return gap
 
 
-def _rates(matrix: MatrixLike) -> tuple[float, float]:
+def _slem_and_gap(matrix: MatrixLike) -> tuple[float, float]:
     """Return the SLEM and the spectral gap. Raise `InputError` if the matrix is not a normal mixing matrix."""
     result = spectrum(matrix)
     if result.slem is None or result.gap is None:
@@ -187,7 +195,7 @@ def _rates(matrix: MatrixLike) -> tuple[float, float]:
     W = as_csr(matrix)
     sums = W @ np.ones(W.shape[0])
     row = int(np.abs(sums - 1).argmax())
-    if abs(sums[row] - 1) > ROUNDED:
+    if abs(sums[row] - 1) > MAX_ROW_SUM_ERROR:
         raise InputError(
             f"row {row} sums to {sums[row]:.4g}, expected 1: this is not a mixing matrix; use design_graph to "
             "compute weights for a graph"
@@ -206,9 +214,9 @@ def beta(matrix: MatrixLike) -> float:
     return spectrum(matrix).beta
 
 
-def _by_symbol(W: sparse.csr_array, shape: tuple[int, ...], symmetric: bool) -> Spectrum:
+def _spectrum_by_fft(W: sparse.csr_array, shape: tuple[int, ...], symmetric: bool) -> Spectrum:
     """Compute the spectrum of a translation-invariant matrix by a Fourier transform."""
-    symbol = group_symbol(W, shape).ravel()
+    symbol = fourier_eigenvalues(W, shape).ravel()
     symbol[0] -= 1
     moduli = np.abs(symbol)
     mode = int(moduli.argmax())
@@ -218,21 +226,23 @@ def _by_symbol(W: sparse.csr_array, shape: tuple[int, ...], symmetric: bool) -> 
     ends = None
     gap = None
     if symmetric:
-        if symbol.size > 1 and abs(symbol[0]) <= SUMS:
+        if symbol.size > 1 and abs(symbol[0]) <= SUM_TOLERANCE:
             ends = float(symbol[1:].real.max()), float(symbol[1:].real.min())
         if mode and symbol[mode].real > 0:
             # If rows sum to 1, the gap is the mode's Laplacian eigenvalue. Otherwise, correct for the row sum's
             # distance from 1, unless that distance is only the transform's rounding error.
-            gap = float(laplacian_modes(W, shape, mode)[0])
+            gap = float(laplacian_fourier_eigenvalues(W, shape, mode)[0])
             row_sum_error = float(symbol[0].real)
             if abs(row_sum_error) > error:
                 gap -= row_sum_error
-    bounds = _around(norm, error, "Fourier transform")
+    bounds = _bounds_around(norm, error, "Fourier transform")
     method = "circulant" if len(shape) == 1 else "Fourier"
-    return _result(norm, bounds, True, method, gap=gap, ends=ends)
+    return _make_spectrum(norm, bounds, True, method, gap=gap, ends=ends)
 
 
-def _dense(W: sparse.csr_array, symmetric: bool, normal: bool, error: float, apart: float) -> Spectrum:
+def _spectrum_by_dense_solver(
+    W: sparse.csr_array, symmetric: bool, normal: bool, sum_error: float, asymmetry: float
+) -> Spectrum:
     """Compute the spectrum from a dense decomposition of W - J."""
     nodes = W.shape[0]
     matrix = W.toarray() - 1 / nodes
@@ -240,18 +250,18 @@ def _dense(W: sparse.csr_array, symmetric: bool, normal: bool, error: float, apa
     if symmetric:
         values = np.linalg.eigvalsh(matrix)
         norm = float(np.abs(values).max())
-        if nodes > 1 and error <= SUMS:
+        if nodes > 1 and sum_error <= SUM_TOLERANCE:
             # The constant vector has the eigenvalue 0.
             values = np.delete(values, np.abs(values).argmin())
             ends = float(values[-1]), float(values[0])
     else:
         norm = float(np.linalg.norm(matrix, 2))
     # LAPACK's backward error is a small multiple of the unit roundoff. No error above n times it has been observed.
-    bounds = _around(norm, nodes * EPS * max(norm, 1.0) + apart, "dense decomposition")
-    return _result(norm, bounds, normal, "dense", ends=ends)
+    bounds = _bounds_around(norm, nodes * EPS * max(norm, 1.0) + asymmetry, "dense decomposition")
+    return _make_spectrum(norm, bounds, normal, "dense", ends=ends)
 
 
-def _by_laplacian(W: sparse.csr_array, error: float, goal: Goal) -> Spectrum:
+def _spectrum_by_laplacian(W: sparse.csr_array, error: float, settings: LanczosSettings) -> Spectrum:
     """Bound the ends of L = I - W: the SLEM is the larger of 1 - mu_2 and mu_n - 1."""
 
     def norm(low: Interval, high: Interval) -> Interval:
@@ -259,21 +269,21 @@ def _by_laplacian(W: sparse.csr_array, error: float, goal: Goal) -> Spectrum:
 
     def too_wide(low: Interval, high: Interval, tolerance: float) -> bool:
         # If steps are cheap, narrow mu_n too, even if it does not determine the SLEM.
-        cheap = tolerance < goal.tolerance
-        return _is_wide(norm(low, high), tolerance, 1.0) or (cheap and high.width > goal.tolerance)
+        cheap = tolerance < settings.tolerance
+        return _bounds_too_wide(norm(low, high), tolerance, 1.0) or (cheap and high.width > settings.tolerance)
 
-    found = laplacian_ends(off_diagonal(W), too_wide, goal)
-    low, high = found.low, found.high
+    extremes = lanczos_on_laplacian(off_diagonal(W), too_wide, settings)
+    low, high = extremes.low, extremes.high
     gap = min(low.upper, 2 - high.lower)
     ends = 1 - low.upper, 1 - high.lower
-    return _between(norm(low, high), error, found, goal, True, gap=gap, ends=ends)
+    return _spectrum_from_lanczos_bounds(norm(low, high), error, extremes, settings, True, gap=gap, ends=ends)
 
 
-def _by_square(W: sparse.csr_array, normal: bool, error: float, goal: Goal) -> Spectrum:
+def _spectrum_by_gram_matrix(W: sparse.csr_array, normal: bool, error: float, settings: LanczosSettings) -> Spectrum:
     """Bound the largest eigenvalue of (W - J)^T (W - J), whose root is the norm."""
     T = sparse.csr_array(W.T)
     max_norm = sqrt(largest_row_sum(W) * largest_row_sum(W.T))
-    if error > SUMS:  # subtracting J is then no projection, and can add its own norm
+    if error > SUM_TOLERANCE:  # subtracting J is then no projection, and can add its own norm
         max_norm += 1
     size = max(max_norm, 1.0)
 
@@ -285,56 +295,63 @@ def _by_square(W: sparse.csr_array, normal: bool, error: float, goal: Goal) -> S
         return Interval(sqrt(max(square.lower, 0.0)), sqrt(max(square.upper, 0.0)))
 
     def too_wide(_: Interval, high: Interval, tolerance: float) -> bool:
-        return _is_wide(root(high), tolerance, size)
+        return _bounds_too_wide(root(high), tolerance, size)
 
     work = 2 * W.nnz + 8 * W.shape[0]
-    found = lanczos(apply, W.shape[0], Interval(0.0, max_norm**2), too_wide, work, goal)
-    return _between(root(found.high), 4 * EPS * size**2, found, goal, normal)
+    extremes = lanczos(apply, W.shape[0], Interval(0.0, max_norm**2), too_wide, work, settings)
+    return _spectrum_from_lanczos_bounds(root(extremes.high), 4 * EPS * size**2, extremes, settings, normal)
 
 
-def _is_wide(norm: Interval, tolerance: float, size: float) -> bool:
+def _bounds_too_wide(norm: Interval, tolerance: float, size: float) -> bool:
     """Return whether the bounds are wider than both `tolerance` times the gap and the rounding errors."""
     gap = min(abs(1 - norm.lower), abs(1 - norm.upper))
     return norm.width > max(tolerance * gap, 64 * EPS * size)
 
 
-def _between(norm: Interval, error: float, found: Ends, goal: Goal, normal: bool, **more: Any) -> Spectrum:
+def _spectrum_from_lanczos_bounds(
+    norm: Interval,
+    error: float,
+    extremes: ExtremeEigenvalues,
+    settings: LanczosSettings,
+    normal: bool,
+    **gap_and_ends: Any,
+) -> Spectrum:
     """Build the result from iterative bounds. Note if they are wider than requested, and raise if they are useless."""
-    if found.proved:
+    if extremes.proved:
         method = "inertia"
         how_upper = "the signs of pivots"
         failure = 0.0
     else:
         method = "Lanczos"
-        how_upper = f"a random start ({found.steps} steps)"
-        failure = goal.failure
+        how_upper = f"a random start ({extremes.steps} steps)"
+        failure = settings.failure
     bounds = Bounds(max(norm.lower - error, 0.0), norm.upper + error, failure, "a Rayleigh quotient", how_upper)
-    result = _result(norm.lower, bounds, normal, method, **more)
+    result = _make_spectrum(norm.lower, bounds, normal, method, **gap_and_ends)
     width = result.relative_width
-    if bounds.width <= 1e-12 or width <= 1.01 * goal.tolerance:
+    if bounds.width <= 1e-12 or width <= 1.01 * settings.tolerance:
         return result
     if not result.beta > 0:
         raise ConvergenceError("no bound on the norm was reached in the time limit: increase max_seconds")
     distance = f"{bounds.width:.2g}, and the norm may be 1"
     if np.isfinite(width):
         distance = f"{width:.2g} of the gap"
-    reason = f"the bounds are {distance} apart, wider than the {goal.tolerance:.2g} requested"
+    reason = f"the bounds are {distance} apart, wider than the {settings.tolerance:.2g} requested"
     if result.reason is not None:
         reason = f"{result.reason}; {reason}"
     return replace(result, reason=reason)
 
 
-def _around(norm: float, error: float, how: str) -> Bounds:
+def _bounds_around(norm: float, error: float, how: str) -> Bounds:
     """Return the bounds `norm` - `error` and `norm` + `error`, where `error` is the rounding error of method `how`."""
     return Bounds(max(norm - error, 0.0), norm + error, 0.0, how, how)
 
 
-def _result(
+def _make_spectrum(
     norm: float, bounds: Bounds, normal: bool, method: str, gap: float | None = None, ends: Any = None
 ) -> Spectrum:
     """Assemble a `Spectrum`. A small `gap` is used directly, because 1 - SLEM would lose its digits."""
     if not normal:
-        return Spectrum(None, None, norm, normal, method, reason=NOT_NORMAL, bounds=bounds)
-    if gap is None or not 0 < gap < SMALL_GAP:
+        return Spectrum(None, None, norm, normal, method, reason=NOT_NORMAL_MESSAGE, bounds=bounds)
+    if gap is None or not 0 < gap < MIN_GAP_BY_SUBTRACTION:
         gap = 1 - norm
     return Spectrum(norm, gap, norm, normal, method, bounds=bounds, ends=ends)

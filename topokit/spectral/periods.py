@@ -16,17 +16,17 @@ from topokit.matrix import FloatArray, MixingMatrix
 from topokit.matrix.trace import Trace
 from topokit.spectral.bounds import DENSE_LIMIT
 from topokit.spectral.groups import group_shape
-from topokit.spectral.lanczos import Apply
+from topokit.spectral.lanczos import MatVec
 
-PRODUCT_LIMIT = 2000  # default limit on the nodes for which a period's product is formed as a dense matrix
+MAX_DENSE_PRODUCT_NODES = 2000  # default limit on the nodes for which a period's product is formed as a dense matrix
 FEW_NODES = 128  # up to this size, a dense matrix costs less than the overhead of a sparse one
-MAX_RESTARTS = 1000  # maximum number of restarts of ARPACK
-ROUNDING = 1e-13  # a smaller norm is a rounding error, whose root would be meaningless
+MAX_ARPACK_RESTARTS = 1000  # maximum number of restarts of ARPACK
+NEGLIGIBLE_NORM = 1e-13  # a smaller norm is a rounding error, whose root would be meaningless
 
 Rounds = Sequence[MixingMatrix]
 
 
-def period_product(rounds: Rounds, *, limit: int = PRODUCT_LIMIT) -> FloatArray:
+def period_product(rounds: Rounds, *, limit: int = MAX_DENSE_PRODUCT_NODES) -> FloatArray:
     """Multiply the rounds of a period, round 0 acting first: W^(tau-1) ... W^(0), dense.
 
     Parameters
@@ -56,7 +56,7 @@ def period_product(rounds: Rounds, *, limit: int = PRODUCT_LIMIT) -> FloatArray:
 
 def is_small(rounds: Rounds) -> bool:
     """Return whether a dense product is faster than iterations, each of which would pass through all rounds."""
-    max_nodes = PRODUCT_LIMIT if isinstance(rounds, Trace) else DENSE_LIMIT
+    max_nodes = MAX_DENSE_PRODUCT_NODES if isinstance(rounds, Trace) else DENSE_LIMIT
     return rounds[0].nodes <= max_nodes
 
 
@@ -128,7 +128,7 @@ def require_rounds(rounds: Rounds) -> int:
     return nodes
 
 
-def centred(rounds: Rounds, copies: int = 1) -> tuple[Apply, Apply]:
+def centred(rounds: Rounds, copies: int = 1) -> tuple[MatVec, MatVec]:
     """Return functions that apply W^(tau-1) ... W^(0) - J and its transpose, without forming the product.
 
     With two copies, the operator is the first block row of the product minus [J, 0].
@@ -136,7 +136,7 @@ def centred(rounds: Rounds, copies: int = 1) -> tuple[Apply, Apply]:
     nodes = rounds[0].nodes // copies
 
     @cache  # many callers need no transpose
-    def backward() -> list[Any]:
+    def transposed_operators() -> list[Any]:
         if isinstance(rounds, Trace):
             return [rounds.transposed().operator()]
         return [W.operator.T for W in rounds[::-1]]
@@ -146,7 +146,7 @@ def centred(rounds: Rounds, copies: int = 1) -> tuple[Apply, Apply]:
 
     def transposed(x: FloatArray) -> FloatArray:
         y = np.concatenate([x, *[np.zeros_like(x)] * (copies - 1)])
-        for W in backward():
+        for W in transposed_operators():
             y = W @ y
         y[:nodes] -= x.mean(axis=0)
         return y
@@ -154,7 +154,7 @@ def centred(rounds: Rounds, copies: int = 1) -> tuple[Apply, Apply]:
     return apply, transposed
 
 
-def iterative_norm(apply: Apply, transposed: Apply, nodes: int) -> tuple[float, float]:
+def iterative_norm(apply: MatVec, transposed: MatVec, nodes: int) -> tuple[float, float]:
     """Return the largest singular value of a matrix-free operator, and the relative residual of the eigenpair.
 
     The value is a Rayleigh quotient, so it is a lower bound on the norm. No upper bound is proved; for a single matrix,
@@ -173,7 +173,7 @@ def iterative_norm(apply: Apply, transposed: Apply, nodes: int) -> tuple[float, 
     """
     start = np.random.default_rng(0).standard_normal(nodes)
     size = float(np.linalg.norm(apply(start)) / np.linalg.norm(start))
-    if size < ROUNDING:
+    if size < NEGLIGIBLE_NORM:
         # Lanczos has nothing to start from: the operator is zero up to rounding.
         return size, 0.0
 
@@ -182,7 +182,7 @@ def iterative_norm(apply: Apply, transposed: Apply, nodes: int) -> tuple[float, 
 
     operator = LinearOperator((nodes, nodes), matvec=square, dtype=np.float64)
     try:
-        values, vectors = eigsh(operator, k=1, which="LA", v0=start, ncv=40, tol=1e-12, maxiter=MAX_RESTARTS)
+        values, vectors = eigsh(operator, k=1, which="LA", v0=start, ncv=40, tol=1e-12, maxiter=MAX_ARPACK_RESTARTS)
     except ArpackError as error:
         raise ConvergenceError(f"the eigensolver did not converge on {nodes} nodes: {error}") from error
     value = float(values[0])

@@ -17,21 +17,21 @@ from scipy.sparse.csgraph import breadth_first_order
 
 from topokit.matrix import EPS, FloatArray
 from topokit.matrix.trace import blocks_of, operators_of
-from topokit.spectral.lanczos import Apply
-from topokit.spectral.one_matrix import SUMS, is_normal, is_symmetric
-from topokit.spectral.periods import PRODUCT_LIMIT, Rounds, common_group, period_product
+from topokit.spectral.lanczos import MatVec
+from topokit.spectral.one_matrix import SUM_TOLERANCE, is_normal, is_symmetric
+from topokit.spectral.periods import MAX_DENSE_PRODUCT_NODES, Rounds, common_group, period_product
 
 # Between these sizes of the error, a product is accurate without rescaling.
-SMALL = 1e-6
+MIN_UNSCALED_ERROR = 1e-6
 LARGE = 1e50
-ACCURACY = 1e-7  # the largest relative error of a result that counts as accurate
+MAX_RELATIVE_ERROR = 1e-7  # the largest relative error of a result that counts as accurate
 EXACT_WORK = 2e10  # limit on the bits that exact arithmetic multiplies, which takes about two seconds
-INTEGER_OVERHEAD = 1000  # fixed cost of multiplying two Python integers, in bits
-RESOLUTION = 1e-12  # eigenvalues below this fraction of the largest are rounding errors
-NEAR_ZERO = 0.1  # a modulus per round that is only known to be below this is shown as 0
+INTEGER_OVERHEAD_BITS = 1000  # fixed cost of multiplying two Python integers, in bits
+MIN_RELATIVE_EIGENVALUE = 1e-12  # eigenvalues below this fraction of the largest are rounding errors
+MAX_MODULUS_SHOWN_AS_ZERO = 0.1  # a modulus per round that is only known to be below this is shown as 0
 
 
-class Scaled(NamedTuple):
+class LogScaledArray(NamedTuple):
     """The array ``exp(log_scale) * values``. Unless it is `accurate`, it only shows the size of rounding errors."""
 
     values: FloatArray
@@ -39,13 +39,13 @@ class Scaled(NamedTuple):
     accurate: bool = True
 
 
-def log_of(size: float) -> float:
+def log_or_minus_inf(size: float) -> float:
     """Return the natural logarithm, which is -inf for 0."""
     return log(size) if size else -inf
 
 
-def bounded_exp(logarithm: float) -> float:
-    """Invert `log_of`, within 1e-300 to 1e300. A tiny number must not become 0, which means exact averaging."""
+def clamped_exp(logarithm: float) -> float:
+    """Invert `log_or_minus_inf`, within 1e-300 to 1e300. A tiny number must not become 0, which means exact averaging."""
     if logarithm == -inf:
         return 0.0
     return max(exp(min(logarithm, log(1e300))), 1e-300)
@@ -54,47 +54,47 @@ def bounded_exp(logarithm: float) -> float:
 def sums_are_one(rounds: Rounds, *, columns: bool = True) -> bool:
     """Return whether all rows, and by default all columns, sum to 1 up to rounding."""
     if columns:
-        return all(max(W.sum_errors) <= SUMS for W in blocks_of(rounds))
-    return all(W.sum_errors[0] <= SUMS for W in blocks_of(rounds))
+        return all(max(W.sum_errors) <= SUM_TOLERANCE for W in blocks_of(rounds))
+    return all(W.sum_errors[0] <= SUM_TOLERANCE for W in blocks_of(rounds))
 
 
-def rescaled(values: FloatArray, log_scale: float = 0.0) -> Scaled:
+def centre_and_normalise(values: FloatArray, log_scale: float = 0.0) -> LogScaledArray:
     """Remove the mean of each column, and move the norm of the rest into the scale."""
     values = values - values.sum(axis=0) / len(values)
     size = sqrt(np.vdot(values, values))
     values /= size or 1.0
-    return Scaled(values, log_scale + log_of(size))
+    return LogScaledArray(values, log_scale + log_or_minus_inf(size))
 
 
-def scaled_errors(rounds: Rounds, start: FloatArray) -> Scaled:
+def apply_error_matrix(rounds: Rounds, start: FloatArray) -> LogScaledArray:
     """Multiply the columns of `start` by the error matrix.
 
     Rescaling fails if later rounds cancel what earlier ones have left, as when a torus mixes only its rows for a long
     time, and then only its columns. To detect that, one more column collects simulated rounding errors.
     """
-    random = np.random.default_rng(0)
-    state = rescaled(np.column_stack((start, np.zeros(len(start)))))
+    rng = np.random.default_rng(0)
+    state = centre_and_normalise(np.column_stack((start, np.zeros(len(start)))))
     for operator in operators_of(rounds):
         values = operator @ state.values
-        values[:, -1] += random.normal(0, EPS, len(values))
-        state = rescaled(values, state.log_scale)
-    accurate = bool(np.linalg.norm(state.values[:, -1]) < ACCURACY)
-    return Scaled(state.values[:, :-1], state.log_scale, accurate)
+        values[:, -1] += rng.normal(0, EPS, len(values))
+        state = centre_and_normalise(values, state.log_scale)
+    accurate = bool(np.linalg.norm(state.values[:, -1]) < MAX_RELATIVE_ERROR)
+    return LogScaledArray(state.values[:, :-1], state.log_scale, accurate)
 
 
-def error_operator(rounds: Rounds, log_scale: float) -> Apply:
+def error_operator(rounds: Rounds, log_scale: float) -> MatVec:
     """Return a function that multiplies a vector by the error matrix, divided by ``exp(log_scale)``."""
 
     def apply(x: FloatArray) -> FloatArray:
-        state = rescaled(x)
+        state = centre_and_normalise(x)
         for operator in operators_of(rounds):
-            state = rescaled(operator @ state.values, state.log_scale)
-        return state.values * bounded_exp(state.log_scale - log_scale)
+            state = centre_and_normalise(operator @ state.values, state.log_scale)
+        return state.values * clamped_exp(state.log_scale - log_scale)
 
     return apply
 
 
-def error_matrix(rounds: Rounds, max_work: float = EXACT_WORK) -> Scaled:
+def error_matrix(rounds: Rounds, max_work: float = EXACT_WORK) -> LogScaledArray:
     """Return the dense error matrix. If floats are not accurate, use exact arithmetic within `max_work`.
 
     Examples
@@ -104,20 +104,22 @@ def error_matrix(rounds: Rounds, max_work: float = EXACT_WORK) -> Scaled:
     >>> round(exp((error.log_scale + log(np.linalg.norm(error.values, 2))) / 1000), 12)
     0.333333333333
     """
-    float_error = scaled_errors(rounds, np.eye(rounds[0].nodes))
+    float_error = apply_error_matrix(rounds, np.eye(rounds[0].nodes))
     if float_error.accurate:
         return float_error
-    return exact_error(rounds, max_work=max_work) or float_error
+    return exact_error_matrix(rounds, max_work=max_work) or float_error
 
 
-def exact_error(rounds: Rounds, *, copies: int = 1, centre: bool = True, max_work: float = EXACT_WORK) -> Scaled | None:
+def exact_error_matrix(
+    rounds: Rounds, *, copies: int = 1, centre: bool = True, max_work: float = EXACT_WORK
+) -> LogScaledArray | None:
     """Compute the error matrix in integers, or return None if that exceeds `max_work`.
 
     Without `centre`, compute P - J for any sums, or with two copies the first block row of P minus [J, 0].
     """
     rows = rounds[0].nodes
     nodes = rows // copies
-    factors = _integer_rounds(rounds, max_work / rows)
+    factors = _rounds_as_integers(rounds, max_work / rows)
     if factors is None:
         return None
     state: Any = np.eye(rows, dtype=object)
@@ -125,11 +127,11 @@ def exact_error(rounds: Rounds, *, copies: int = 1, centre: bool = True, max_wor
     if centre:
         state = nodes * state - 1
         denominator = nodes
-    for W, (numerators, common) in zip(rounds, factors, strict=True):
+    for W, (numerators, common_denominator) in zip(rounds, factors, strict=True):
         terms = numerators[:, None] * state[W.source]
         state = np.zeros_like(state)
         np.add.at(state, W.target, terms)
-        denominator *= common
+        denominator *= common_denominator
         if centre:
             sums = state.sum(axis=0)
             if sums.any():
@@ -140,16 +142,16 @@ def exact_error(rounds: Rounds, *, copies: int = 1, centre: bool = True, max_wor
         state[:, :nodes] -= denominator
         denominator *= nodes
     largest = np.abs(state).max()
-    return Scaled((state / (largest or 1)).astype(np.float64), log_of(largest) - log(denominator))
+    return LogScaledArray((state / (largest or 1)).astype(np.float64), log_or_minus_inf(largest) - log(denominator))
 
 
-def _integer_rounds(rounds: Rounds, max_work: float) -> list[tuple[Any, int]] | None:
+def _rounds_as_integers(rounds: Rounds, max_work: float) -> list[tuple[Any, int]] | None:
     """Return each round's numerators and common denominator; None if mixing one column would exceed `max_work`."""
     entries = max(len(rounds) * rounds[0].nodes, sum(W.nonzeros for W in blocks_of(rounds)))
-    if INTEGER_OVERHEAD * entries > max_work:
+    if INTEGER_OVERHEAD_BITS * entries > max_work:
         return None
     factors = []
-    bits = INTEGER_OVERHEAD
+    bits = INTEGER_OVERHEAD_BITS
     for W in rounds:
         weights = W.fractions() or [Fraction(weight) for weight in W.weight.tolist()]
         common = lcm(*(weight.denominator for weight in weights))
@@ -183,27 +185,27 @@ def eigenvalues(rounds: Rounds) -> np.ndarray[Any, Any] | None:
     >>> eigenvalues(design("ring", 4).rounds).round(6).tolist()
     [1.0, 0.333333, 0.333333, -0.333333]
     """
-    error = _period_error(rounds)
-    values = _normal_eigenvalues(rounds, error.values)
+    error = _period_error_matrix(rounds)
+    values = _eigenvalues_if_normal(rounds, error.values)
     if values is None:
         return None
-    return np.concatenate(([1.0], values * bounded_exp(error.log_scale)))
+    return np.concatenate(([1.0], values * clamped_exp(error.log_scale)))
 
 
-def _period_error(rounds: Rounds) -> Scaled:
+def _period_error_matrix(rounds: Rounds) -> LogScaledArray:
     """Return P - J, which is rescaled only if necessary, and 0 if it is lost in rounding errors."""
-    plain = period_product(rounds) - 1 / rounds[0].nodes
-    if SMALL < np.abs(plain).max() < LARGE:
-        return Scaled(plain, 0.0)
+    unscaled_error = period_product(rounds) - 1 / rounds[0].nodes
+    if MIN_UNSCALED_ERROR < np.abs(unscaled_error).max() < LARGE:
+        return LogScaledArray(unscaled_error, 0.0)
     # Exact arithmetic on floats would show the rounding of the weights as a spectrum.
     has_exact_weights = all(W.is_exact for W in blocks_of(rounds))
     error = error_matrix(rounds, EXACT_WORK / 10 if has_exact_weights else 0)
     if error.accurate:
         return error
-    return Scaled(np.zeros_like(plain), error.log_scale - log(RESOLUTION), accurate=False)
+    return LogScaledArray(np.zeros_like(unscaled_error), error.log_scale - log(MIN_RELATIVE_EIGENVALUE), accurate=False)
 
 
-def _normal_eigenvalues(rounds: Rounds, error: FloatArray) -> np.ndarray[Any, Any] | None:
+def _eigenvalues_if_normal(rounds: Rounds, error: FloatArray) -> np.ndarray[Any, Any] | None:
     """Return the sorted eigenvalues of a multiple of P - J without that of the mean, or None if it is not normal."""
     symmetric = is_symmetric(error)
     shape = common_group(rounds)
@@ -238,7 +240,7 @@ def reversible_eigenvalues(rounds: Rounds) -> FloatArray | None:
     >>> reversible_eigenvalues([MixingMatrix.from_matrix([[0.5, 0.5], [0.25, 0.75]])]).round(12).tolist()
     [1.0, 0.25]
     """
-    if len(rounds) > 1 or rounds[0].nodes > PRODUCT_LIMIT:
+    if len(rounds) > 1 or rounds[0].nodes > MAX_DENSE_PRODUCT_NODES:
         return None
     W = rounds[0].to_dense()
     links = W > 0
@@ -251,7 +253,7 @@ def reversible_eigenvalues(rounds: Rounds) -> FloatArray | None:
     for node in order[1:]:
         scales[node] = scales[parents[node]] + logs[parents[node], node] - logs[node, parents[node]]
     logs += scales[:, None]
-    if np.abs(logs - logs.T)[links].max() > SUMS:
+    if np.abs(logs - logs.T)[links].max() > SUM_TOLERANCE:
         return None
     return np.asarray(np.linalg.eigvalsh(np.sqrt(W * W.T))[::-1], dtype=np.float64)
 
@@ -272,22 +274,22 @@ def spectrum_per_round(rounds: Rounds) -> tuple[bool, np.ndarray[Any, Any]]:
         real_values = reversible_eigenvalues(rounds)
         if real_values is not None:
             return True, real_values[1:]
-    error = _period_error(rounds)
-    values = _normal_eigenvalues(rounds, error.values)
+    error = _period_error_matrix(rounds)
+    values = _eigenvalues_if_normal(rounds, error.values)
     is_normal_product = values is not None
     if values is None:
         values = np.linalg.svd(error.values, compute_uv=False)[:-1]
-    return is_normal_product, roots_of(values, error.log_scale, len(rounds))
+    return is_normal_product, eigenvalues_per_round(values, error.log_scale, len(rounds))
 
 
-def roots_of(values: np.ndarray[Any, Any], log_scale: float, period: int) -> np.ndarray[Any, Any]:
+def eigenvalues_per_round(values: np.ndarray[Any, Any], log_scale: float, period: int) -> np.ndarray[Any, Any]:
     """Convert the spectrum ``exp(log_scale) * values`` of a period to values per round; see `spectrum_per_round`."""
     root = 1 / period
     scale = exp(log_scale * root)
-    is_known = np.abs(values) > RESOLUTION
+    is_known = np.abs(values) > MIN_RELATIVE_EIGENVALUE
     # The mask sets the values that are lost in rounding errors to 0.
-    roots = is_known * scale * values * np.maximum(np.abs(values), RESOLUTION) ** (root - 1)
-    largest_unknown_root = scale * RESOLUTION**root
-    if largest_unknown_root < NEAR_ZERO:
+    roots = is_known * scale * values * np.maximum(np.abs(values), MIN_RELATIVE_EIGENVALUE) ** (root - 1)
+    largest_unknown_root = scale * MIN_RELATIVE_EIGENVALUE**root
+    if largest_unknown_root < MAX_MODULUS_SHOWN_AS_ZERO:
         return np.asarray(roots)
     return np.asarray(roots[is_known])

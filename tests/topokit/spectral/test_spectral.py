@@ -29,8 +29,8 @@ from topokit.spectral import (
 )
 from topokit.spectral.bounds import Interval
 from topokit.spectral.groups import group_shape
-from topokit.spectral.inertia import proved_floor
-from topokit.spectral.lanczos import Goal, lanczos
+from topokit.spectral.inertia import prove_eigenvalue_floor
+from topokit.spectral.lanczos import LanczosSettings, lanczos
 from topokit.topologies import one_peer_exponential, one_peer_hypercube
 from topokit.weights import max_degree_weights, metropolis_hastings_weights, uniform_weights
 
@@ -144,7 +144,9 @@ def test_groups_are_recognised_by_their_entries():
 def ends_of(values, seed, failure):
     """The bounds after the first eight steps."""
     within = Interval(min(values) - 5, max(values) + 5)
-    return lanczos(lambda x: values * x, len(values), within, lambda *_: False, 1, Goal(failure=failure, seed=seed))
+    return lanczos(
+        lambda x: values * x, len(values), within, lambda *_: False, 1, LanczosSettings(failure=failure, seed=seed)
+    )
 
 
 def test_bounds_fail_with_the_probability_stated():
@@ -189,9 +191,9 @@ def test_pivots_prove_true_bounds_and_no_others(name):
     values = np.linalg.eigvalsh(L.toarray())
     for exceptions in (0, 1, 2, 7):
         value = values[exceptions]
-        assert value - 2e-5 < proved_floor(L, value - 1e-5, exceptions) < value - 1e-5
+        assert value - 2e-5 < prove_eigenvalue_floor(L, value - 1e-5, exceptions) < value - 1e-5
         for beyond in (1e-15, 1e-12, 1e-5, 0.3):
-            floor = proved_floor(L, value + beyond, exceptions)
+            floor = prove_eigenvalue_floor(L, value + beyond, exceptions)
             assert floor is None or floor <= value + 1e-14
 
 

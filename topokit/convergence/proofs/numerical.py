@@ -17,20 +17,20 @@ from topokit.errors import ConvergenceError
 from topokit.matrix import EPS, FloatArray
 from topokit.matrix.trace import operators_of
 from topokit.spectral import DENSE_LIMIT, beta, centred, iterative_norm, require_rounds
-from topokit.spectral.lanczos import Apply
+from topokit.spectral.lanczos import MatVec
 from topokit.spectral.periods import Rounds, is_small, mixed, period_product, squared_symbols, transposed_rounds
 from topokit.spectral.products import (
     EXACT_WORK,
     LARGE,
-    SMALL,
-    Scaled,
-    bounded_exp,
+    MIN_UNSCALED_ERROR,
+    LogScaledArray,
+    apply_error_matrix,
+    centre_and_normalise,
+    clamped_exp,
     error_matrix,
     error_operator,
-    exact_error,
-    log_of,
-    rescaled,
-    scaled_errors,
+    exact_error_matrix,
+    log_or_minus_inf,
     sums_are_one,
 )
 
@@ -47,14 +47,14 @@ ZERO_SYMBOL = 1e-14  # a Fourier transform returns up to this much for a mode th
 class Contraction(NamedTuple):
     """The norm of a product minus J. Unless it is `accurate`, it is an upper bound that rounding errors determine."""
 
-    value: float  # 0, or limited to the range of `bounded_exp`
+    value: float  # 0, or limited to the range of `clamped_exp`
     per_round: float
     accurate: bool = True
 
     @classmethod
     def of_log(cls, logarithm: float, rounds: int, accurate: bool = True) -> Contraction:
         """Create the contraction of a number of rounds from its natural logarithm."""
-        return cls(bounded_exp(logarithm), exp(logarithm / rounds), accurate)
+        return cls(clamped_exp(logarithm), exp(logarithm / rounds), accurate)
 
 
 def rounds_to_zero(errors: Iterable[float]) -> int | None:
@@ -76,9 +76,9 @@ def error_vanishes(rounds: Rounds) -> bool:
     One round must then remove all that is left. The product has rank 1, so the rounds must also lose n - 1 dimensions.
     """
     nodes = rounds[0].nodes
-    state = rescaled(np.random.default_rng(0).standard_normal((nodes, PROBES)))
+    state = centre_and_normalise(np.random.default_rng(0).standard_normal((nodes, PROBES)))
     for operator in operators_of(rounds):
-        state = rescaled(operator @ state.values)
+        state = centre_and_normalise(operator @ state.values)
         if state.log_scale <= log(TOLERANCE):
             if nodes > MAX_SVD:  # the ranks would take too long to compute
                 return True
@@ -129,17 +129,17 @@ def contraction_of(rounds: Rounds, *, copies: int = 1, max_work: float | None = 
     with np.errstate(over="ignore", invalid="ignore"):
         size = float(np.abs(apply(probe)).max())
     try:
-        if SMALL < size < LARGE:
+        if MIN_UNSCALED_ERROR < size < LARGE:
             norm = _plain_norm(rounds, squares, copies, work)
             return Contraction(norm, norm ** (1 / len(rounds)))
         if copies == 1 and sums_are_one(rounds):
             return _rescaled_norm(rounds, squares, probe, work)
         # These rounds do not preserve the mean, so it cannot be removed along the way.
         if all(W.is_exact for W in rounds):
-            error = exact_error(rounds, copies=copies, centre=False, max_work=work)
+            error = exact_error_matrix(rounds, copies=copies, centre=False, max_work=work)
             if error is not None:
                 return _dense_norm(error, len(rounds))
-        if size <= SMALL:
+        if size <= MIN_UNSCALED_ERROR:
             norm = max(_plain_norm(rounds, squares, copies, work), EPS)
             return Contraction(norm, norm ** (1 / len(rounds)), accurate=norm > TOLERANCE / DROP)
     except ConvergenceError:
@@ -173,20 +173,20 @@ def _rescaled_norm(rounds: Rounds, squares: FloatArray | None, probe: FloatArray
     if is_small(rounds):
         exact_work = EXACT_WORK * min(max_work / MAX_WORK, 1)
         return _dense_norm(error_matrix(rounds, exact_work), len(rounds))
-    _, scale, accurate = scaled_errors(rounds, probe)
+    _, scale, accurate = apply_error_matrix(rounds, probe)
     if accurate:
         apply = error_operator(rounds, scale)
         transposed = error_operator(transposed_rounds(rounds), scale)
-        scale += log_of(_limited_norm(apply, transposed, rounds, max_work))
+        scale += log_or_minus_inf(_limited_norm(apply, transposed, rounds, max_work))
     return Contraction.of_log(scale, len(rounds), accurate)
 
 
-def _dense_norm(error: Scaled, rounds: int) -> Contraction:
+def _dense_norm(error: LogScaledArray, rounds: int) -> Contraction:
     norm = product_norm(error.values) if error.accurate else 1.0
-    return Contraction.of_log(error.log_scale + log_of(norm), rounds, error.accurate)
+    return Contraction.of_log(error.log_scale + log_or_minus_inf(norm), rounds, error.accurate)
 
 
-def _limited_norm(apply: Apply, transposed: Apply, rounds: Rounds, left: float) -> float:
+def _limited_norm(apply: MatVec, transposed: MatVec, rounds: Rounds, left: float) -> float:
     """Compute the norm of an operator that applies the rounds. Raise `ConvergenceError` if that exceeds `work_left`."""
 
     def counted(x: FloatArray) -> FloatArray:

@@ -29,7 +29,7 @@ from topokit.kinds import Cyclic
 from topokit.matrix import EPS
 from topokit.matrix.trace import blocks_of
 from topokit.spectral.periods import Rounds
-from topokit.spectral.products import log_of, rescaled, sums_are_one
+from topokit.spectral.products import centre_and_normalise, log_or_minus_inf, sums_are_one
 
 MIN_SEARCHED = 64  # minimum number of rounds to search, because a power of a static matrix may equal J
 WINDOW_WORK = 5e9  # limit on the multiplications for all start rounds of a period, which take a few seconds
@@ -236,16 +236,16 @@ def _largest_norm(rounds: Rounds, starts: list[int], copies: int, max_work: floa
 
 def _rates_by_start(rounds: Rounds) -> list[float]:
     """Return the contraction per round from each start round, from the products before and after it, in linear time."""
-    before = rescaled(np.eye(rounds[0].nodes))
+    before = centre_and_normalise(np.eye(rounds[0].nodes))
     transposes = [before]  # of the products of the last 0, 1, 2, ... rounds
     for W in reversed(rounds):
-        transposes.append(rescaled(W.operator.T @ transposes[-1].values, transposes[-1].log_scale))
+        transposes.append(centre_and_normalise(W.operator.T @ transposes[-1].values, transposes[-1].log_scale))
     rates = []
     for W in rounds:
         after = transposes.pop()
         norm = max(float(np.linalg.svd(before.values @ after.values.T, compute_uv=False)[0]), EPS)
-        rates.append(exp((before.log_scale + after.log_scale + log_of(norm)) / len(rounds)))
-        before = rescaled(W.operator @ before.values, before.log_scale)
+        rates.append(exp((before.log_scale + after.log_scale + log_or_minus_inf(norm)) / len(rounds)))
+        before = centre_and_normalise(W.operator @ before.values, before.log_scale)
     return rates
 
 
