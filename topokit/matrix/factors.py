@@ -25,8 +25,8 @@ def prime_factors(number: int) -> tuple[int, ...]:
 
 def divisors(number: int) -> list[int]:
     """Return the divisors above 1, in ascending order."""
-    small = [d for d in range(1, isqrt(number) + 1) if number % d == 0]
-    return sorted({*small, *(number // d for d in small)})[1:]
+    small_divisors = [d for d in range(1, isqrt(number) + 1) if number % d == 0]
+    return sorted({*small_divisors, *(number // d for d in small_divisors)})[1:]
 
 
 def floor_log(number: int, base: int) -> int:

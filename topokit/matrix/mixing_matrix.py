@@ -28,10 +28,10 @@ Graph: TypeAlias = "nx.Graph[Any]"  # directed graphs are a subclass
 
 INT64_MAX = np.iinfo(np.int64).max
 EPS = float(np.finfo(np.float64).eps)
-MAX_EXACT = 2**53  # float64 represents every integer up to this value exactly
-MAX_PRINTED = 1000  # larger matrices are printed as entries, to avoid a dense array
+MAX_EXACT_FLOAT_INTEGER = 2**53  # float64 represents every integer up to this value exactly
+MAX_NODES_PRINTED_DENSE = 1000  # larger matrices are printed as entries, to avoid a dense array
 DENSE_ROWS = 32  # up to this size, the overhead of sparse matrices would dominate the time of a long period
-MAX_PACKED = 2**31  # up to this many rows, a (row, column) pair fits into one 64-bit key
+MAX_NODES_FOR_PACKED_KEYS = 2**31  # up to this many rows, a (row, column) pair fits into one 64-bit key
 
 
 def quotients(numerator: IntArray, denominator: IntArray) -> FloatArray:
@@ -44,7 +44,7 @@ def quotients(numerator: IntArray, denominator: IntArray) -> FloatArray:
     """
     # NumPy rounds integers of more than 53 bits before it divides them, so those are divided as Python integers.
     largest = max(abs(int(numerator.min(initial=0))), int(numerator.max(initial=0)), int(denominator.max(initial=0)))
-    if largest > MAX_EXACT:
+    if largest > MAX_EXACT_FLOAT_INTEGER:
         return np.asarray(numerator.astype(object) / denominator, dtype=np.float64)
     return np.asarray(numerator / denominator, dtype=np.float64)
 
@@ -122,22 +122,24 @@ class MixingMatrix:
                 f"target, source and weight must have the same length, got {rows.size}, {cols.size} and {vals.size}"
             )
         for name, ids in (("target", rows), ("source", cols)):
-            bad = ((ids < 0) | (ids >= nodes)).nonzero()[0]
-            if bad.size:
-                raise InputError(f"{name}[{bad[0]}] is node {ids[bad[0]]}, but nodes are numbered 0 to {nodes - 1}")
-        bad = np.flatnonzero(~np.isfinite(vals))
-        if bad.size:
-            k = int(bad[0])
+            invalid_indices = ((ids < 0) | (ids >= nodes)).nonzero()[0]
+            if invalid_indices.size:
+                raise InputError(
+                    f"{name}[{invalid_indices[0]}] is node {ids[invalid_indices[0]]}, but nodes are numbered 0 to {nodes - 1}"
+                )
+        invalid_indices = np.flatnonzero(~np.isfinite(vals))
+        if invalid_indices.size:
+            k = int(invalid_indices[0])
             raise InputError(f"weight[{k}] (target {rows[k]}, source {cols[k]}) is {vals[k]}; weights must be finite")
-        if nodes > MAX_PACKED:
+        if nodes > MAX_NODES_FOR_PACKED_KEYS:
             order = np.lexsort((cols, rows))
         else:
             # One key for each entry sorts faster than two.
             order = np.argsort(rows * nodes + cols, kind="stable")
         rows, cols, vals = rows[order], cols[order], vals[order]
-        twice = ((rows[1:] == rows[:-1]) & (cols[1:] == cols[:-1])).nonzero()[0]
-        if twice.size:
-            k = int(twice[0])
+        duplicates = ((rows[1:] == rows[:-1]) & (cols[1:] == cols[:-1])).nonzero()[0]
+        if duplicates.size:
+            k = int(duplicates[0])
             raise InputError(f"the entry (target {rows[k]}, source {cols[k]}) is given twice; list each edge once")
         num = den = None
         if numerator is not None and denominator is not None:
@@ -199,14 +201,14 @@ class MixingMatrix:
         if shift == 0 or 2 * shift == nodes:
             raise InputError(f"a null filter of {nodes} nodes needs two different peers, got the shift {null.shift}")
         own_weight, peer_weight = null.weights()
-        own = np.arange(nodes)
-        plain = cls.from_entries(
+        node_ids = np.arange(nodes)
+        matrix = cls.from_entries(
             nodes,
-            np.tile(own, 3),
-            np.concatenate((own, (own + shift) % nodes, (own - shift) % nodes)),
+            np.tile(node_ids, 3),
+            np.concatenate((node_ids, (node_ids + shift) % nodes, (node_ids - shift) % nodes)),
             np.repeat([own_weight, peer_weight, peer_weight], nodes),
         )
-        return replace(plain, filter=null)
+        return replace(matrix, filter=null)
 
     @classmethod
     def from_matrix(cls, matrix: MatrixLike) -> MixingMatrix:
@@ -219,11 +221,11 @@ class MixingMatrix:
         """
         if isinstance(matrix, MixingMatrix):
             return matrix
-        entries: Any = matrix if sparse.issparse(matrix) else _dense(matrix)
+        entries: Any = matrix if sparse.issparse(matrix) else _as_numpy_array(matrix)
         if entries.ndim != 2 or entries.shape[0] != entries.shape[1]:
             raise InputError(f"a mixing matrix must be square, got shape {entries.shape}")
         if entries.dtype.kind in "OU":
-            return cls._from_objects(entries)
+            return cls._from_object_array(entries)
         if entries.dtype.kind not in "buif":
             raise InputError(f"a mixing matrix must contain real numbers, got {entries.dtype}")
         if not sparse.issparse(matrix):
@@ -237,7 +239,7 @@ class MixingMatrix:
         return cls.from_entries(coo.shape[0], coo.coords[0][keep], coo.coords[1][keep], coo.data[keep])
 
     @classmethod
-    def _from_objects(cls, entries: NDArray[Any]) -> MixingMatrix:
+    def _from_object_array(cls, entries: NDArray[Any]) -> MixingMatrix:
         """Convert an array of Python numbers, which is exact unless it has a float that is not a whole number."""
         target, source = np.nonzero(entries != 0)
         values = entries[target, source].tolist()
@@ -350,7 +352,7 @@ class MixingMatrix:
 
     def __str__(self) -> str:
         """Show the weights as NumPy does, or as SciPy does if the matrix is large."""
-        if self.nodes > MAX_PRINTED:
+        if self.nodes > MAX_NODES_PRINTED_DENSE:
             return str(self._csr)
         return np.array2string(self.to_dense(), precision=4, suppress_small=True)
 
@@ -395,14 +397,14 @@ class MixingMatrix:
     @cached_property
     def in_degree(self) -> IntArray:
         """Number of peers each node receives from (itself not counted), shape (n,)."""
-        sent = (self.target != self.source) & (self.weight != 0)
-        return np.bincount(self.target[sent], minlength=self.nodes).astype(np.int64)
+        is_message = (self.target != self.source) & (self.weight != 0)
+        return np.bincount(self.target[is_message], minlength=self.nodes).astype(np.int64)
 
     @cached_property
     def out_degree(self) -> IntArray:
         """Number of peers each node sends to (itself not counted), shape (n,)."""
-        sent = (self.target != self.source) & (self.weight != 0)
-        return np.bincount(self.source[sent], minlength=self.nodes).astype(np.int64)
+        is_message = (self.target != self.source) & (self.weight != 0)
+        return np.bincount(self.source[is_message], minlength=self.nodes).astype(np.int64)
 
     @property
     def messages(self) -> int:
@@ -410,7 +412,7 @@ class MixingMatrix:
         return int(self.in_degree.sum())
 
 
-def _dense(matrix: Any) -> NDArray[Any]:
+def _as_numpy_array(matrix: Any) -> NDArray[Any]:
     if hasattr(matrix, "detach"):  # a torch tensor, which may need gradients or have a dtype that NumPy lacks
         matrix = matrix.detach().cpu().double()
     (matrix,) = by_names([matrix])

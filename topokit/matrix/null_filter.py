@@ -11,7 +11,9 @@ import numpy as np
 
 from topokit.errors import InputError
 
-DIGITS = 60  # far more digits than float64 has, so that the final rounding gives the same weights on every platform
+DECIMAL_PRECISION = (
+    60  # far more digits than float64 has, so that the final rounding gives the same weights on every platform
+)
 PI = Decimal("3.14159265358979323846264338327950288419716939937510582097494459230781640628620899862803483")
 
 
@@ -47,11 +49,11 @@ class NullFilter:
 
     def weights(self) -> tuple[float, float]:
         """Return the weight of a node's own value and of each of its two peers, correctly rounded."""
-        with localcontext(prec=DIGITS + 10):
+        with localcontext(prec=DECIMAL_PRECISION + 10):
             # cos(x) = 2 cos(x/2)^2 - 1: a small angle makes the series short.
             square = (2 * PI * self.turn.numerator / self.turn.denominator / 64) ** 2
             term = cosine = Decimal(1)
-            for k in range(2, DIGITS, 2):
+            for k in range(2, DECIMAL_PRECISION, 2):
                 term *= -square / (k * (k - 1))
                 cosine += term
             for _ in range(6):

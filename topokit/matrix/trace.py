@@ -19,14 +19,14 @@ from scipy import sparse
 
 from topokit.matrix.mixing_matrix import FloatArray, IntArray, MixingMatrix
 
-ARRAYS = ("target", "source", "weight", "numerator", "denominator")
-DENSE_MEMBERS = 12  # the weights of a larger round take less memory as a sparse matrix
-ROUND_OVERHEAD = 100  # fixed cost of a `MixingMatrix`, in rows
-FEW_NODES = 1000  # above this, separate matrices are analysed by iterations, which fail if mixing is slow
-FEW_ROWS = 30_000  # up to this many rows in all rounds, separate matrices are fast enough
+MATRIX_ARRAY_FIELDS = ("target", "source", "weight", "numerator", "denominator")
+MAX_DENSE_MEMBERS = 12  # the weights of a larger round take less memory as a sparse matrix
+ROUND_OVERHEAD_ROWS = 100  # fixed cost of a `MixingMatrix`, in rows
+MAX_NODES_WITHOUT_TRACE = 1000  # above this, separate matrices are analysed by iterations, which fail if mixing is slow
+MAX_ROWS_WITHOUT_TRACE = 30_000  # up to this many rows in all rounds, separate matrices are fast enough
 
 
-class Steps(NamedTuple):
+class RoundsOperator(NamedTuple):
     """Consecutive rounds as one operator. Each is a pair of its members and the weights among them."""
 
     rounds: Sequence[tuple[IntArray, Any]]
@@ -70,7 +70,7 @@ class Trace(Sequence[MixingMatrix]):
         """Return whether there are so many rounds or nodes that a trace saves time."""
         if rounds <= 1:
             return False
-        return nodes > FEW_NODES or rounds * (nodes + ROUND_OVERHEAD) > FEW_ROWS
+        return nodes > MAX_NODES_WITHOUT_TRACE or rounds * (nodes + ROUND_OVERHEAD_ROWS) > MAX_ROWS_WITHOUT_TRACE
 
     @classmethod
     def of(cls, rounds: Sequence[MixingMatrix]) -> Trace:
@@ -80,20 +80,22 @@ class Trace(Sequence[MixingMatrix]):
         nodes = rounds[0].nodes
         blocks = []
         members = []
-        for _, alike in groupby(rounds, key=lambda W: W.is_exact):
-            whole = block_diagonal(list(alike))
-            mixes = (whole.target != whole.source) | (whole.weight != 1)
-            rows = member_rows(nodes, whole.nodes // nodes, whole.target[mixes], whole.source[mixes])
-            kept = np.isin(whole.target, rows)
-            target, source = rows.searchsorted((whole.target[kept], whole.source[kept]))
-            blocks.append(whole.between(len(rows), target, source, kept))
+        for _, group in groupby(rounds, key=lambda W: W.is_exact):
+            diagonal = block_diagonal(list(group))
+            is_mixing_entry = (diagonal.target != diagonal.source) | (diagonal.weight != 1)
+            rows = member_rows(
+                nodes, diagonal.nodes // nodes, diagonal.target[is_mixing_entry], diagonal.source[is_mixing_entry]
+            )
+            is_member_entry = np.isin(diagonal.target, rows)
+            target, source = rows.searchsorted((diagonal.target[is_member_entry], diagonal.source[is_member_entry]))
+            blocks.append(diagonal.between(len(rows), target, source, is_member_entry))
             members.append(rows)
         return cls.of_blocks(nodes, blocks, members)
 
     @classmethod
     def of_blocks(cls, nodes: int, blocks: Sequence[MixingMatrix], rows: Sequence[IntArray]) -> Trace:
         """Join block-diagonal matrices, given the `member_rows` of each."""
-        sizes = np.concatenate([[0], *(np.bincount(each // nodes) for each in rows)])
+        sizes = np.concatenate([[0], *(np.bincount(block_rows // nodes) for block_rows in rows)])
         return cls(nodes, blocks, np.concatenate(rows) % nodes, sizes.cumsum())
 
     def __len__(self) -> int:
@@ -110,7 +112,7 @@ class Trace(Sequence[MixingMatrix]):
             return tuple(self[k] for k in range(len(self))[t])
         W = self._built[t]
         if W is None:
-            W = self._built[t] = self._build(t % len(self))
+            W = self._built[t] = self._build_round_matrix(t % len(self))
         return W
 
     @cached_property
@@ -121,7 +123,7 @@ class Trace(Sequence[MixingMatrix]):
     def _block_starts(self) -> IntArray:
         return np.cumsum([0, *(W.nodes for W in self.blocks)])
 
-    def _build(self, t: int) -> MixingMatrix:
+    def _build_round_matrix(self, t: int) -> MixingMatrix:
         """Build the full mixing matrix of round t, in which idle nodes have the self weight 1."""
         k = int(self._block_starts.searchsorted(self.starts[t], side="right")) - 1
         W = self.blocks[k]
@@ -132,7 +134,9 @@ class Trace(Sequence[MixingMatrix]):
         order = np.argsort(ends[0] * self.nodes + ends[1])
         ones = np.ones_like(idle)
         weights = [np.concatenate((part[entries], ones)) for part in _weight_arrays(W)]
-        arrays: dict[str, Any] = dict(zip(ARRAYS, (array[order] for array in (*ends, *weights)), strict=False))
+        arrays: dict[str, Any] = dict(
+            zip(MATRIX_ARRAY_FIELDS, (array[order] for array in (*ends, *weights)), strict=False)
+        )
         for array in arrays.values():
             array.flags.writeable = False
         return MixingMatrix(self.nodes, labels=self.labels, **arrays)
@@ -155,28 +159,37 @@ class Trace(Sequence[MixingMatrix]):
         column = self.whole.source - self.starts[rounds]
         pointers = self.whole.target.searchsorted(np.arange(self.whole.nodes + 1))
         # The dense matrices are views of one array, which is filled at once.
-        is_dense = sizes <= DENSE_MEMBERS
+        is_dense = sizes <= MAX_DENSE_MEMBERS
         offsets = np.concatenate(([0], np.cumsum(is_dense * sizes**2)))
         dense = np.zeros(offsets[-1], dtype=weights.dtype)
         dense[(offsets[rounds] + row * sizes[rounds] + column)[is_dense[rounds]]] = weights[is_dense[rounds]]
 
-        def matrix(first: int, size: int, offset: int) -> Any:
-            if size <= DENSE_MEMBERS:
+        def round_matrix(first: int, size: int, offset: int) -> Any:
+            if size <= MAX_DENSE_MEMBERS:
                 return dense[offset : offset + size * size].reshape(size, size)
-            own = pointers[first : first + size + 1]
-            return sparse.csr_array((weights[own[0] : own[-1]], column[own[0] : own[-1]], own - own[0]), (size, size))
+            row_pointers = pointers[first : first + size + 1]
+            return sparse.csr_array(
+                (
+                    weights[row_pointers[0] : row_pointers[-1]],
+                    column[row_pointers[0] : row_pointers[-1]],
+                    row_pointers - row_pointers[0],
+                ),
+                (size, size),
+            )
 
-        places = zip(self.starts.tolist(), sizes.tolist(), offsets.tolist(), strict=False)
-        return [(self.members[first : first + size], matrix(first, size, offset)) for first, size, offset in places]
+        layouts = zip(self.starts.tolist(), sizes.tolist(), offsets.tolist(), strict=False)
+        return [
+            (self.members[first : first + size], round_matrix(first, size, offset)) for first, size, offset in layouts
+        ]
 
     @cached_property
     def steps(self) -> list[tuple[IntArray, Any]]:
         """The members of each round, and the weights among them."""
         return self.steps_with(self.whole.weight)
 
-    def operator(self, start: int = 0, stop: int | None = None) -> Steps:
+    def operator(self, start: int = 0, stop: int | None = None) -> RoundsOperator:
         """Return the rounds from `start` to before `stop` as one operator."""
-        return Steps(self.steps[start:stop])
+        return RoundsOperator(self.steps[start:stop])
 
     @cached_property
     def product(self) -> FloatArray:
@@ -191,16 +204,16 @@ class Trace(Sequence[MixingMatrix]):
 
 def member_rows(nodes: int, rounds: int, target: IntArray, source: IntArray) -> IntArray:
     """Return the members of all rounds in order. They and the ends of the messages are numbered t * nodes + node."""
-    silent = np.flatnonzero(np.bincount(target // nodes, minlength=rounds) == 0)
-    return np.unique(np.concatenate((target, source, silent * nodes)))
+    silent_rounds = np.flatnonzero(np.bincount(target // nodes, minlength=rounds) == 0)
+    return np.unique(np.concatenate((target, source, silent_rounds * nodes)))
 
 
 def block_diagonal(matrices: Sequence[MixingMatrix]) -> MixingMatrix:
     """Put matrices on the diagonal of one. All or none of them must be exact."""
-    firsts = np.cumsum([0, *(W.nodes for W in matrices)])
-    parts = ((W.target + k, W.source + k, *_weight_arrays(W)) for W, k in zip(matrices, firsts, strict=False))
-    arrays: list[Any] = [np.concatenate(each) for each in zip(*parts, strict=True)]
-    return MixingMatrix(int(firsts[-1]), *arrays)
+    first_rows = np.cumsum([0, *(W.nodes for W in matrices)])
+    parts = ((W.target + k, W.source + k, *_weight_arrays(W)) for W, k in zip(matrices, first_rows, strict=False))
+    arrays: list[Any] = [np.concatenate(arrays_of_field) for arrays_of_field in zip(*parts, strict=True)]
+    return MixingMatrix(int(first_rows[-1]), *arrays)
 
 
 def _weight_arrays(W: MixingMatrix) -> list[Any]:
@@ -212,12 +225,12 @@ def blocks_of(rounds: Sequence[MixingMatrix]) -> Sequence[MixingMatrix]:
     return rounds.blocks if isinstance(rounds, Trace) else rounds
 
 
-def operators_of(rounds: Sequence[MixingMatrix]) -> Iterable[Any]:
+def round_operators(rounds: Sequence[MixingMatrix]) -> Iterable[Any]:
     """Return operators that apply the rounds in turn. For a trace, each one changes a node about twice."""
     if not isinstance(rounds, Trace):
         return (W.operator for W in rounds)
-    firsts = np.unique(rounds.round_of_row[:: 2 * rounds.nodes]).tolist()
-    return (rounds.operator(start, stop) for start, stop in pairwise([*firsts, len(rounds)]))
+    first_rounds = np.unique(rounds.round_of_row[:: 2 * rounds.nodes]).tolist()
+    return (rounds.operator(start, stop) for start, stop in pairwise([*first_rounds, len(rounds)]))
 
 
 def union_of(rounds: Sequence[MixingMatrix], nodes: int) -> sparse.csr_array:

@@ -20,8 +20,8 @@ class MessageList(NamedTuple):
 def messages_of_matrix(W: MixingMatrix, copies: int = 1) -> MessageList:
     """Return who sends to whom in a round. A node sends each state once to every node that uses it."""
     n = W.nodes // copies
-    apart = (W.target % n != W.source % n) & (W.weight != 0)
-    source, target = W.source[apart], W.target[apart]
+    is_message = (W.target % n != W.source % n) & (W.weight != 0)
+    source, target = W.source[is_message], W.target[is_message]
     if copies == 1:
         return MessageList(source, target, np.ones(source.size))
     # Pairs are encoded as single integers, which sort much faster than columns.

@@ -16,7 +16,7 @@ import numpy as np
 from scipy.sparse.csgraph import breadth_first_order
 
 from topokit.matrix import EPS, FloatArray
-from topokit.matrix.trace import blocks_of, operators_of
+from topokit.matrix.trace import blocks_of, round_operators
 from topokit.spectral.lanczos import MatVec
 from topokit.spectral.one_matrix import SUM_TOLERANCE, is_normal, is_symmetric
 from topokit.spectral.periods import MAX_DENSE_PRODUCT_NODES, Rounds, common_group, period_product
@@ -74,7 +74,7 @@ def apply_error_matrix(rounds: Rounds, start: FloatArray) -> LogScaledArray:
     """
     rng = np.random.default_rng(0)
     state = centre_and_normalise(np.column_stack((start, np.zeros(len(start)))))
-    for operator in operators_of(rounds):
+    for operator in round_operators(rounds):
         values = operator @ state.values
         values[:, -1] += rng.normal(0, EPS, len(values))
         state = centre_and_normalise(values, state.log_scale)
@@ -87,7 +87,7 @@ def error_operator(rounds: Rounds, log_scale: float) -> MatVec:
 
     def apply(x: FloatArray) -> FloatArray:
         state = centre_and_normalise(x)
-        for operator in operators_of(rounds):
+        for operator in round_operators(rounds):
             state = centre_and_normalise(operator @ state.values, state.log_scale)
         return state.values * clamped_exp(state.log_scale - log_scale)
 

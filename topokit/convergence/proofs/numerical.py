@@ -15,7 +15,7 @@ import numpy as np
 
 from topokit.errors import ConvergenceError
 from topokit.matrix import EPS, FloatArray
-from topokit.matrix.trace import operators_of
+from topokit.matrix.trace import round_operators
 from topokit.spectral import DENSE_LIMIT, beta, centred, iterative_norm, require_rounds
 from topokit.spectral.lanczos import MatVec
 from topokit.spectral.periods import Rounds, is_small, mixed, period_product, squared_symbols, transposed_rounds
@@ -77,7 +77,7 @@ def error_vanishes(rounds: Rounds) -> bool:
     """
     nodes = rounds[0].nodes
     state = centre_and_normalise(np.random.default_rng(0).standard_normal((nodes, PROBES)))
-    for operator in operators_of(rounds):
+    for operator in round_operators(rounds):
         state = centre_and_normalise(operator @ state.values)
         if state.log_scale <= log(TOLERANCE):
             if nodes > MAX_SVD:  # the ranks would take too long to compute
