@@ -35,10 +35,10 @@ from topokit.spectral.laplacians import bound_algebraic_connectivity, laplacian_
 
 __all__ = ["AcidConstants", "acid_constants", "acid_constants_of", "natural_rates"]
 
-MAX_DENSE = 5000  # maximum nodes for the dense method: 200 MB per matrix, and a few seconds
+MAX_DENSE_NODES = 5000  # maximum nodes for the dense method: 200 MB per matrix, and a few seconds
 # For the bounds on mu_2; the upper bound, which is the one used, is far more accurate than this tolerance.
-GOAL = LanczosSettings(tolerance=1e-4, max_seconds=20.0)
-MAX_WIDTH = 1e-2  # no value is returned if the bounds on mu_2 have a larger relative width
+LANCZOS_SETTINGS = LanczosSettings(tolerance=1e-4, max_seconds=20.0)
+MAX_RELATIVE_WIDTH = 1e-2  # no value is returned if the bounds on mu_2 have a larger relative width
 
 
 @dataclass(frozen=True)
@@ -72,38 +72,40 @@ def effective_resistances(graph: sparse.csr_array) -> Resistances:
     """
     graph = as_csr(graph)
     n = graph.shape[0]
-    half = sparse.triu(graph, 1, format="coo")
-    u, v = half.coords
-    alone = 1 / half.data  # an upper bound: an edge's resistance if no other path joins its ends
-    mean = (n - 1) / float(half.data.sum())  # Foster's theorem: conductance times resistance adds up to n - 1
+    upper_triangle = sparse.triu(graph, 1, format="coo")
+    u, v = upper_triangle.coords
+    edge_resistances = 1 / upper_triangle.data  # an upper bound: an edge's resistance if no other path joins its ends
+    mean = (n - 1) / float(upper_triangle.data.sum())  # Foster's theorem: conductance times resistance adds up to n - 1
 
-    def exact(largest: float, kirchhoff: float, method: str) -> Resistances:
+    def exact_result(largest: float, kirchhoff: float, method: str) -> Resistances:
         text = f"largest effective resistance of an edge {largest:.6g}, exact ({method})"
         return Resistances((largest, largest), mean, float(kirchhoff), method, text)
 
-    if half.nnz == n - 1:  # in a tree, an edge's resistance counts for all pairs of nodes that it separates
-        beyond = _subtree_sizes(graph, u, v)
-        return exact(float(alone.max()), beyond * (n - beyond) @ alone, "tree")
+    if upper_triangle.nnz == n - 1:  # in a tree, an edge's resistance counts for all pairs of nodes that it separates
+        subtree_sizes = _subtree_sizes(graph, u, v)
+        return exact_result(
+            float(edge_resistances.max()), subtree_sizes * (n - subtree_sizes) @ edge_resistances, "tree"
+        )
     shape = group_shape(graph)
     if shape is not None:
         inverse = np.append(0.0, 1 / laplacian_fourier_eigenvalues(graph, shape)[1:])
         green = np.fft.ifftn(inverse.reshape(shape)).real.ravel()
         largest = 2 * float((green[0] - green[graph[[0]].indices]).max())
-        return exact(largest, n * inverse.sum(), "Fourier")
-    if n > MAX_DENSE:
+        return exact_result(largest, n * inverse.sum(), "Fourier")
+    if n > MAX_DENSE_NODES:
         text = (
-            f"largest effective resistance of an edge from {mean:.6g} to {alone.max():.6g}, bounds only, because the "
+            f"largest effective resistance of an edge from {mean:.6g} to {edge_resistances.max():.6g}, bounds only, because the "
             "graph is large"
         )
-        return Resistances((mean, float(alone.max())), mean, None, "bounds", text)
+        return Resistances((mean, float(edge_resistances.max())), mean, None, "bounds", text)
     # Invert the Laplacian without the row and column of node 0. LAPACK returns only the lower triangle.
     factor, failed = lapack.dpotrf(laplacian_of(graph)[1:, 1:].toarray(), lower=True)
     if failed:
         raise ConvergenceError("the graph is too ill-conditioned for its effective resistances to be computed")
     inverse = np.pad(lapack.dpotri(factor, lower=True)[0], ((1, 0), (1, 0)))
     diagonal = inverse.diagonal()
-    largest = float(np.minimum(diagonal[u] + diagonal[v] - 2 * inverse[v, u], alone).max())
-    return exact(largest, (n + 1) * diagonal.sum() - 2 * inverse.sum(), "dense")
+    largest = float(np.minimum(diagonal[u] + diagonal[v] - 2 * inverse[v, u], edge_resistances).max())
+    return exact_result(largest, (n + 1) * diagonal.sum() - 2 * inverse.sum(), "dense")
 
 
 def _subtree_sizes(tree: sparse.csr_array, u: IntArray, v: IntArray) -> FloatArray:
@@ -209,16 +211,16 @@ def acid_constants(
     if nodes < 2:
         raise InputError(f"the constants of A²CiD² need at least 2 nodes, got {nodes}")
     pairs = np.asarray(edges, dtype=np.int64).reshape(-1, 2)
-    values = _floats(rates)
+    values = _rates_as_floats(rates)
     if not _are_valid_edges(nodes, pairs, values):
         # Raises an error that names the invalid edge or rate.
         Pairwise(nodes, pairs.tolist(), list(np.asarray(rates)), seed=0)
     graph = off_diagonal(-weighted_laplacian(nodes, pairs, values))
     require_connected(graph)
-    mu2 = bound_algebraic_connectivity(graph, GOAL, MAX_WIDTH)
+    mu2 = bound_algebraic_connectivity(graph, LANCZOS_SETTINGS, MAX_RELATIVE_WIDTH)
     chi1 = 1 / mu2.upper
-    found = effective_resistances(graph)
-    low, chi2 = (bound / 2 for bound in found.largest)
+    resistances = effective_resistances(graph)
+    chi2_lower, chi2 = (bound / 2 for bound in resistances.largest)
     chi2 = min(chi2, chi1)  # the true chi2 never exceeds chi1, but a loose upper bound on chi2 may
     eta = 1 / (2 * sqrt(chi1 * chi2))
     alpha_tilde = sqrt(chi1 / chi2) / 2
@@ -228,8 +230,8 @@ def acid_constants(
         eta=eta,
         alpha=0.5,
         alpha_tilde=alpha_tilde,
-        chi2_bounds=(min(low, chi2), chi2),
-        method=found.method,
+        chi2_bounds=(min(chi2_lower, chi2), chi2),
+        method=resistances.method,
         chi1_bounds=(chi1, 1 / mu2.lower),
     )
 
@@ -314,22 +316,22 @@ def natural_rates(
             raise InputError(f"the constants of A²CiD² need at least 2 nodes, got {len(source)}")
         require_connected(source)
         warn_if_weighted(source, "A²CiD²")
-        order = {node: i for i, node in enumerate(source.nodes)}
-        edges = np.array([(order[u], order[v]) for u, v in source.edges if u != v], dtype=np.int64)
-        near = 1 / np.bincount(edges.ravel())[edges]
-        return len(order), edges, (rate or 1.0) / 2 * near.sum(axis=1)
+        index_of = {node: i for i, node in enumerate(source.nodes)}
+        edges = np.array([(index_of[u], index_of[v]) for u, v in source.edges if u != v], dtype=np.int64)
+        inverse_degrees = 1 / np.bincount(edges.ravel())[edges]
+        return len(index_of), edges, (rate or 1.0) / 2 * inverse_degrees.sum(axis=1)
     kind = Cyclic([source]) if isinstance(source, MixingMatrix) else getattr(source, "rule", source)
     if isinstance(kind, Pairwise):
         if rate is not None:
             raise InputError("a pairwise schedule has its own rates; omit the rate")
-        return kind.nodes, kind.edges, _floats(kind.rates)
+        return kind.nodes, kind.edges, _rates_as_floats(kind.rates)
     if not isinstance(kind, Kind) or kind.copies > 1 or kind.mixing != "doubly-stochastic":
         raise InputError("the constants of A²CiD² need a graph, or rounds that average one value per node")
-    edges, weights = _edge_use(kind)
+    edges, weights = _edges_and_usage(kind)
     return kind.nodes, edges, weights * (kind.nodes * (rate or 1.0) / 2 / weights.sum())
 
 
-def _edge_use(kind: Kind) -> tuple[IntArray, FloatArray]:
+def _edges_and_usage(kind: Kind) -> tuple[IntArray, FloatArray]:
     """Return the edges of a schedule, and for each edge a weight that is proportional to its use."""
     if isinstance(kind, Matchings):
         return kind.edges[kind.chances > 0], kind.chances[kind.chances > 0]
@@ -337,14 +339,14 @@ def _edge_use(kind: Kind) -> tuple[IntArray, FloatArray]:
         raise InputError(f"a {kind.name} schedule has too many possible rounds to list; use its graph instead")
     shares = kind.probabilities if isinstance(kind, Sampled) else [1] * kind.period
     matrix: Any = sum(float(share) * W.to_csr() for share, W in zip(shares, kind.rounds, strict=True))
-    both = sparse.coo_array(sparse.triu(matrix + matrix.T, 1))
-    both.eliminate_zeros()
-    if (both.data < 0).any():
+    edge_weights = sparse.coo_array(sparse.triu(matrix + matrix.T, 1))
+    edge_weights.eliminate_zeros()
+    if (edge_weights.data < 0).any():
         raise InputError("an edge has a negative weight, but averaging rates must be positive")
-    return np.stack(both.coords, axis=1).astype(np.int64), np.asarray(both.data, dtype=np.float64)
+    return np.stack(edge_weights.coords, axis=1).astype(np.int64), np.asarray(edge_weights.data, dtype=np.float64)
 
 
-def _floats(rates: Any) -> FloatArray:
+def _rates_as_floats(rates: Any) -> FloatArray:
     try:
         return np.asarray(rates, dtype=np.float64).ravel()
     except (TypeError, ValueError):

@@ -13,14 +13,14 @@ from typing import Any, Literal
 import numpy as np
 
 from topokit.convergence.consensus import consensus_distance, simulate_consensus, simulated_rounds, worst_case_rounds
-from topokit.convergence.proofs.exact import CirculantProducts, ExactProducts, exact_rounds, refuted_column
+from topokit.convergence.proofs.exact import CirculantProducts, ExactProducts, as_exact_rounds, provably_wrong_column
 from topokit.convergence.proofs.numerical import (
     TOLERANCE,
     Contraction,
     contraction_of,
     error_vanishes,
-    rounds_to_zero,
-    wrong_float_column,
+    first_column_beyond_tolerance,
+    rounds_until_error_vanishes,
 )
 from topokit.convergence.proofs.windows import Windows, exact_after, worst_window
 from topokit.errors import ConvergenceError, InputError, by_name, count, factor
@@ -45,7 +45,7 @@ __all__ = [
     "worst_window",
 ]
 
-PROBED_COLUMNS = 32
+NUM_PROBED_COLUMNS = 32
 MAX_WITNESS_BITS = 10_000  # Python does not print integers of more than 4,300 digits
 
 
@@ -84,13 +84,13 @@ class Witness:
             value = str(self.value)
         elif abs(difference) < 1e-5 * self.expected:
             sign = "+" if difference > 0 else "-"
-            value = f"{self.expected} {sign} {_digits(abs(difference), 2)}"
+            value = f"{self.expected} {sign} {_format_significant_digits(abs(difference), 2)}"
         else:
-            value = _digits(Fraction(self.value), 6)
+            value = _format_significant_digits(Fraction(self.value), 6)
         return f"node {self.target} holds {value} {whose} instead of {self.expected}"
 
 
-def _digits(value: Fraction, digits: int) -> str:
+def _format_significant_digits(value: Fraction, digits: int) -> str:
     """Format a fraction, which may be beyond the range of floats."""
     if 1e-300 < abs(value) < 1e300:
         return f"{float(value):.{digits}g}"
@@ -207,25 +207,25 @@ def prove_exact_averaging(
     """
     rounds = given_rounds(rounds)
     nodes = Cyclic(rounds, copies=copies).nodes
-    exact = exact_rounds(rounds)
+    exact = as_exact_rounds(rounds)
     circulant = None
     if exact is None and copies == 1:
         circulant = CirculantProducts.of(rounds)
     if exact is not None:
-        witness = _exact_witness(exact, copies, max_work)
+        witness = _find_exact_witness(exact, copies, max_work)
         proved = witness is None
     elif circulant is not None:
         proved = circulant.averages()
-        witness = None if proved else _float_witness(rounds, copies, 0)
+        witness = None if proved else _float_witness_in_column(rounds, copies, 0)
     else:
         proved = False
         witness = None
-        wrong_column = wrong_float_column(rounds, TOLERANCE / nodes, copies=copies)
+        wrong_column = first_column_beyond_tolerance(rounds, TOLERANCE / nodes, copies=copies)
         if wrong_column is not None:
-            witness = _float_witness(rounds, copies, wrong_column)
-        elif not _ends_abruptly(rounds, copies):
-            witness = _float_witness(rounds, copies, _slowest_column(rounds, copies))
-    closed_form = _closed_form(rounds)
+            witness = _float_witness_in_column(rounds, copies, wrong_column)
+        elif not _error_vanishes_abruptly(rounds, copies):
+            witness = _float_witness_in_column(rounds, copies, _slowest_converging_column(rounds, copies))
+    closed_form = _closed_form_contraction(rounds)
     if proved:
         return AveragingProof("proved", nodes, len(rounds), None, 0.0, closed_form, norm=Contraction(0.0, 0.0))
     norm = contraction_of(exact or rounds, copies=copies, max_work=max_work)
@@ -241,33 +241,33 @@ def prove_exact_averaging(
     )
 
 
-def _ends_abruptly(rounds: Sequence[MixingMatrix], copies: int) -> bool:
+def _error_vanishes_abruptly(rounds: Sequence[MixingMatrix], copies: int) -> bool:
     """Return whether the error of some probed columns drops to zero in one round, instead of decaying gradually."""
     if copies == 1 and sums_are_one(rounds):
         return error_vanishes(rounds)
     nodes = rounds[0].nodes // copies
-    state = np.eye(nodes * copies, min(nodes, PROBED_COLUMNS))
+    state = np.eye(nodes * copies, min(nodes, NUM_PROBED_COLUMNS))
     errors = []
     for matrix in rounds:
         state = matrix @ state
         errors.append(float(np.abs(state[:nodes] - 1 / nodes).max()) * nodes)
-    return rounds_to_zero(errors) is not None
+    return rounds_until_error_vanishes(errors) is not None
 
 
-def _slowest_column(rounds: Sequence[MixingMatrix], copies: int) -> int:
+def _slowest_converging_column(rounds: Sequence[MixingMatrix], copies: int) -> int:
     """Return a column that differs from J, in a product that has come close to J gradually."""
     if copies > 1:
-        return wrong_float_column(rounds, 0.0, copies=copies) or 0
+        return first_column_beyond_tolerance(rounds, 0.0, copies=copies) or 0
     probe = np.random.default_rng(0).standard_normal(rounds[0].nodes)
     return int(np.abs(apply_error_matrix(transposed_rounds(rounds), probe).values).argmax())
 
 
-def _exact_witness(rounds: Sequence[MixingMatrix], copies: int, max_work: float | None) -> Witness | None:
+def _find_exact_witness(rounds: Sequence[MixingMatrix], copies: int, max_work: float | None) -> Witness | None:
     """Return an entry in which the exact product differs from J. Its value is a float if a fraction is too long."""
     if copies == 1:
-        column = refuted_column(rounds)
+        column = provably_wrong_column(rounds)
         if column is not None:
-            return _float_witness(rounds, copies, column)
+            return _float_witness_in_column(rounds, copies, column)
     products = ExactProducts(rounds, copies, max_work)
     period = range(len(rounds))
     column = products.wrong_column(period)
@@ -275,25 +275,25 @@ def _exact_witness(rounds: Sequence[MixingMatrix], copies: int, max_work: float 
         return None
     if sum(lcm(*W.denominators).bit_length() for W in rounds) <= MAX_WITNESS_BITS:
         with suppress(ConvergenceError):
-            return _witness(products.nodes, column, products.column(period, column)[: products.nodes])
-    return _float_witness(rounds, copies, column)
+            return _pick_witness_entry(products.nodes, column, products.column(period, column)[: products.nodes])
+    return _float_witness_in_column(rounds, copies, column)
 
 
-def _float_witness(rounds: Sequence[MixingMatrix], copies: int, column: int) -> Witness:
+def _float_witness_in_column(rounds: Sequence[MixingMatrix], copies: int, column: int) -> Witness:
     """Return a wrong entry of a column that is known to differ from J."""
     nodes = rounds[0].nodes // copies
     unit = np.eye(1, rounds[0].nodes, column)[0]
     values = mixed(rounds, unit)[:nodes]
     is_error_visible = TOLERANCE / nodes < np.abs(values - 1 / nodes).max() < np.inf
     if is_error_visible or copies > 1 or not sums_are_one(rounds):
-        return _witness(nodes, column, np.nan_to_num(values, nan=1e300).tolist())
+        return _pick_witness_entry(nodes, column, np.nan_to_num(values, nan=1e300).tolist())
     # The error is too small or too large for a plain product.
     errors, scale, _ = apply_error_matrix(rounds, unit)
     target = int(np.abs(errors).argmax())
     return Witness(target, column, 1 / nodes + float(errors[target, 0]) * clamped_exp(scale), Fraction(1, nodes))
 
 
-def _witness(nodes: int, column: int, values: Sequence[Fraction | float]) -> Witness:
+def _pick_witness_entry(nodes: int, column: int, values: Sequence[Fraction | float]) -> Witness:
     """Return the first entry of a column that exceeds the tolerance, or else the entry with the largest error."""
     copy, source = divmod(column, nodes)
     expected = Fraction(1, nodes) if copy == 0 else Fraction(0)
@@ -327,11 +327,11 @@ def one_peer_exponential_contraction(nodes: int) -> float:
         return 0.0
     i = np.arange(1, nodes)
     # Reducing i 2^tau modulo n in integers keeps the sine accurate for large angles.
-    turned = i * (power % nodes) % nodes
-    return float(np.max(np.abs(np.sin(np.pi * turned / nodes) / (power * np.sin(np.pi * i / nodes)))))
+    reduced_angles = i * (power % nodes) % nodes
+    return float(np.max(np.abs(np.sin(np.pi * reduced_angles / nodes) / (power * np.sin(np.pi * i / nodes)))))
 
 
-def _closed_form(rounds: Sequence[MixingMatrix]) -> float | None:
+def _closed_form_contraction(rounds: Sequence[MixingMatrix]) -> float | None:
     """Return r(n) if the rounds are I/2 + P^(2^t)/2, or their transposes, each once and in any order."""
     nodes = rounds[0].nodes
     if any(W.nonzeros != 2 * nodes or (W.weight != 0.5).any() for W in rounds):

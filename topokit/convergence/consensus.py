@@ -26,11 +26,11 @@ from topokit.spectral.periods import Rounds, is_small, mixed, squared_symbols
 from topokit.spectral.products import sums_are_one
 from topokit.text.frames import refuse_schedule
 
-SLACK = 1 + 1e-9  # tolerance for rounding errors when a norm is compared with its target
+ROUNDING_SLACK = 1 + 1e-9  # tolerance for rounding errors when a norm is compared with its target
 MAX_PERIODS = 1 << 40  # the search gives up beyond this many rounds or periods
 MAX_APPLIED = 1 << 14  # limit on the rounds of searches that apply the mixing matrices one by one
 MAX_SIMULATED = 20_000  # limit on the rounds of a simulation
-DIVERGED = 1e30  # an error that exceeds its target by this factor counts as divergence
+DIVERGENCE_FACTOR = 1e30  # an error that exceeds its target by this factor counts as divergence
 
 
 def consensus_distance(values: ArrayLike) -> float:
@@ -73,30 +73,30 @@ def worst_case_rounds(rounds: Rounds, factor: float = 1000, *, copies: int = 1) 
     """
     rounds = given_rounds(rounds, repaired)
     nodes = Cyclic(rounds, copies=copies).nodes
-    require_factor(factor)
-    limit = SLACK / factor
+    require_factor_above_one(factor)
+    limit = ROUNDING_SLACK / factor
     if copies > 1:
-        return _by_steps(rounds, limit, copies)
-    _require_sums(rounds)
+        return _count_rounds_one_by_one(rounds, limit, copies)
+    _require_doubly_stochastic(rounds)
     squares = squared_symbols(rounds)
     if squares is None and len(rounds) == 1:
         round_spectrum = spectrum(rounds[0])
         if round_spectrum.normal:
             squares = np.array([[round_spectrum.beta**2]])
-    if squares is not None and squares.max() <= SLACK**2:
-        return _by_modes(squares, np.max, limit)
+    if squares is not None and squares.max() <= ROUNDING_SLACK**2:
+        return _count_rounds_by_modes(squares, np.max, limit)
     if _can_increase_error(rounds):
-        return _by_steps(rounds, limit)
+        return _count_rounds_one_by_one(rounds, limit)
     if not is_small(rounds):
-        return _by_applying(rounds, limit)
-    return _by_squaring(rounds, np.eye(nodes), lambda error: _norm_exceeds(error, limit))
+        return _count_rounds_matrix_free(rounds, limit)
+    return _count_rounds_by_squaring(rounds, np.eye(nodes), lambda error: _norm_exceeds(error, limit))
 
 
 def _can_increase_error(rounds: Rounds) -> bool:
     """Return whether one of the doubly stochastic rounds has a norm above 1, which needs a negative weight."""
     if _is_nonnegative(rounds):
         return False
-    return not all((W.weight >= 0).all() or spectrum(W).beta <= SLACK for W in rounds)
+    return not all((W.weight >= 0).all() or spectrum(W).beta <= ROUNDING_SLACK for W in rounds)
 
 
 def _norm_exceeds(error: FloatArray, limit: float) -> bool:
@@ -104,8 +104,8 @@ def _norm_exceeds(error: FloatArray, limit: float) -> bool:
     squares = np.einsum("ij,ij->i", error, error)
     if squares.sum() <= limit**2:
         return False
-    at_least = np.linalg.norm(error @ error[squares.argmax()]) / np.sqrt(squares.max())
-    return bool(at_least > limit or product_norm(error) > limit)
+    lower_bound = np.linalg.norm(error @ error[squares.argmax()]) / np.sqrt(squares.max())
+    return bool(lower_bound > limit or product_norm(error) > limit)
 
 
 def _is_nonnegative(rounds: Rounds) -> bool:
@@ -151,12 +151,12 @@ def simulate_consensus(
     """
     if steps < 0:
         raise InputError(f"the number of steps must not be negative, got {steps}")
-    kind = _mixing(rounds)
-    X = _start(kind.nodes, dim, seed, start)
-    return np.array([error / np.sqrt(kind.nodes) for error in islice(_errors(kind, X), steps + 1)])
+    kind = _as_kind(rounds)
+    X = _initial_values(kind.nodes, dim, seed, start)
+    return np.array([error / np.sqrt(kind.nodes) for error in islice(_consensus_errors_by_round(kind, X), steps + 1)])
 
 
-def _mixing(rounds: Rounds | Kind) -> Kind:
+def _as_kind(rounds: Rounds | Kind) -> Kind:
     """Return the rounds as a `Kind`. For TELEPORTATION, return the rounds among the first team's tokens."""
     if isinstance(rounds, Teleport):
         return Cyclic(rounds.teams[0].rounds)
@@ -184,7 +184,7 @@ def push_sum_error(state: FloatArray) -> FloatArray:
     return np.asarray(np.divide(sums, weights, out=np.zeros_like(sums), where=weights != 0))
 
 
-def _errors(kind: Kind, X: FloatArray) -> Iterator[float]:
+def _consensus_errors_by_round(kind: Kind, X: FloatArray) -> Iterator[float]:
     """Yield the norm of the first copy's distance from the mean, before the first round and after each."""
     if is_push_sum(kind):
         states = accumulate(count(), lambda state, t: kind.round(t) @ state, initial=push_sum_start(X))
@@ -229,24 +229,24 @@ def simulated_rounds(
     >>> simulated_rounds(one_peer_exponential(16))
     4
     """
-    require_factor(factor)
-    kind = _mixing(rounds)
-    X = _start(kind.nodes, dim, seed, None)
+    require_factor_above_one(factor)
+    kind = _as_kind(rounds)
+    X = _initial_values(kind.nodes, dim, seed, None)
     X = X - X.mean(axis=0)
-    limit = SLACK * float(np.linalg.norm(X)) / factor
+    limit = ROUNDING_SLACK * float(np.linalg.norm(X)) / factor
     is_plain = kind.copies == 1 and kind.mixing == "doubly-stochastic"
     if isinstance(kind, Cyclic) and is_plain and not isinstance(rounds, Teleport):
-        _require_sums(kind.rounds)
-        modes = _modes(kind.rounds, X)
-        if modes is not None and modes.squares.max() <= SLACK**2:
-            return _by_modes(modes.squares, lambda factors: (modes.energies * factors).sum(), limit)
+        _require_doubly_stochastic(kind.rounds)
+        modes = _decompose_into_modes(kind.rounds, X)
+        if modes is not None and modes.squares.max() <= ROUNDING_SLACK**2:
+            return _count_rounds_by_modes(modes.squares, lambda factors: (modes.energies * factors).sum(), limit)
         if isinstance(kind.rounds, Trace) and is_small(kind.rounds) and _is_nonnegative(kind.rounds):
-            return _by_squaring(kind.rounds, X, lambda error: bool(np.linalg.norm(error) > limit))
+            return _count_rounds_by_squaring(kind.rounds, X, lambda error: bool(np.linalg.norm(error) > limit))
     max_rounds = max(MAX_SIMULATED, 2 * (kind.period or 0))
-    for t, distance in enumerate(islice(_errors(kind, X), max_rounds + 1)):
+    for t, distance in enumerate(islice(_consensus_errors_by_round(kind, X), max_rounds + 1)):
         if distance <= limit:
             return t
-        if distance > DIVERGED * limit:
+        if distance > DIVERGENCE_FACTOR * limit:
             return None
     return None
 
@@ -258,7 +258,7 @@ class _Eigenmodes(NamedTuple):
     energies: FloatArray
 
 
-def _modes(period: Rounds, X: FloatArray) -> _Eigenmodes | None:
+def _decompose_into_modes(period: Rounds, X: FloatArray) -> _Eigenmodes | None:
     """Decompose X into modes that the rounds scale independently. Return None if no such modes are known."""
     squares = squared_symbols(period)
     if squares is not None:
@@ -271,27 +271,27 @@ def _modes(period: Rounds, X: FloatArray) -> _Eigenmodes | None:
     return None
 
 
-def require_factor(factor: float) -> None:
+def require_factor_above_one(factor: float) -> None:
     """Raise `InputError` unless `factor` is a reduction of the error."""
     if not factor > 1:
         raise InputError(f"the error reduction factor must be above 1, got {factor}")
 
 
-def _require_sums(rounds: Rounds) -> None:
+def _require_doubly_stochastic(rounds: Rounds) -> None:
     if sums_are_one(rounds):
         return
     for t, matrix in enumerate(rounds):
-        for what, ids in (("row", matrix.target), ("column", matrix.source)):
+        for axis, ids in (("row", matrix.target), ("column", matrix.source)):
             sums = np.bincount(ids, weights=matrix.weight, minlength=matrix.nodes)
             worst = int(np.abs(sums - 1).argmax())
             if abs(sums[worst] - 1) > 1e-6:
                 raise InputError(
-                    f"round {t} is not doubly stochastic: its {what} {worst} sums to {sums[worst]:.9g}, and only "
+                    f"round {t} is not doubly stochastic: its {axis} {worst} sums to {sums[worst]:.9g}, and only "
                     "doubly stochastic rounds converge to the mean"
                 )
 
 
-def _start(nodes: int, dim: int, seed: int | np.random.Generator, start: ArrayLike | None) -> FloatArray:
+def _initial_values(nodes: int, dim: int, seed: int | np.random.Generator, start: ArrayLike | None) -> FloatArray:
     if start is None:
         return np.random.default_rng(seed).standard_normal((nodes, dim))
     refuse_schedule(start, "an array of initial values")
@@ -301,41 +301,43 @@ def _start(nodes: int, dim: int, seed: int | np.random.Generator, start: ArrayLi
     return X
 
 
-def _by_modes(squares: FloatArray, squared_error: Callable[[FloatArray], float], limit: float) -> int | None:
+def _count_rounds_by_modes(
+    squares: FloatArray, squared_error: Callable[[FloatArray], float], limit: float
+) -> int | None:
     """Return the number of rounds until the error is at most `limit`, computed mode by mode.
 
     Round t multiplies the squared amplitudes of the modes by squares[t], which must be at most 1.
     """
-    period = squares.prod(axis=0)
+    period_factors = squares.prod(axis=0)
 
-    def small(t: int) -> bool:
+    def reaches_limit(t: int) -> bool:
         periods, rest = divmod(t, len(squares))
-        return squared_error(period ** float(periods) * squares[:rest].prod(axis=0)) <= limit**2
+        return squared_error(period_factors ** float(periods) * squares[:rest].prod(axis=0)) <= limit**2
 
-    return first_true(small, MAX_PERIODS)
+    return smallest_integer_where(reaches_limit, MAX_PERIODS)
 
 
-def first_true(holds: Callable[[int], bool], most: int) -> int | None:
+def smallest_integer_where(holds: Callable[[int], bool], limit: int) -> int | None:
     """Return the smallest t >= 1 for which a monotone condition holds, or None if it is above about `limit`."""
     high = 1
     while not holds(high):
         high *= 2
-        if high > most:
+        if high > limit:
             return None
     return bisect_left(range(high), True, lo=high // 2 + 1, key=holds)
 
 
-def _by_squaring(rounds: Rounds, start: FloatArray, is_large: Callable[[FloatArray], bool]) -> int | None:
+def _count_rounds_by_squaring(rounds: Rounds, start: FloatArray, is_large: Callable[[FloatArray], bool]) -> int | None:
     """Count the rounds until the error of `start` is no longer large. No round may increase it."""
     product = period_product(rounds) - 1 / len(start)
-    last_large = skip_while(is_large, rounds, product, start - start.mean(axis=0))
+    last_large = mix_while(is_large, rounds, product, start - start.mean(axis=0))
     if last_large is None:
         return None
     num_rounds, _ = last_large
     return num_rounds + 1
 
 
-def skip_while(
+def mix_while(
     holds: Callable[[FloatArray], bool], rounds: Rounds, product: FloatArray, state: FloatArray
 ) -> tuple[int, FloatArray] | None:
     """Mix a state as long as a condition holds, by squaring the period's `product` and then bisecting.
@@ -346,18 +348,18 @@ def skip_while(
     powers = [product]
     periods = 0
     while True:
-        later = powers[-1] @ state
-        if not holds(later):
+        next_state = powers[-1] @ state
+        if not holds(next_state):
             break
-        state = later
+        state = next_state
         periods += 1 << (len(powers) - 1)
         if periods > MAX_PERIODS:
             return None
         powers.append(powers[-1] @ powers[-1])
     for k in reversed(range(len(powers) - 1)):
-        later = powers[k] @ state
-        if holds(later):
-            state = later
+        next_state = powers[k] @ state
+        if holds(next_state):
+            state = next_state
             periods += 1 << k
     low = 0
     high = len(rounds)
@@ -365,47 +367,47 @@ def skip_while(
         middle = (low + high) // 2
         if periods == 0:  # a long trace may need only its first rounds
             middle = min(middle, 4 * low + 1)
-        later = mixed(rounds, state, low, middle)
-        if holds(later):
-            state = later
+        next_state = mixed(rounds, state, low, middle)
+        if holds(next_state):
+            state = next_state
             low = middle
         else:
             high = middle
     return periods * len(rounds) + low, state
 
 
-def _by_applying(rounds: Rounds, limit: float) -> int | None:
+def _count_rounds_matrix_free(rounds: Rounds, limit: float) -> int | None:
     """Count the rounds until the error is at most `limit`, by bisection, without forming matrix products.
 
     No round may increase the error.
     """
 
-    def small(t: int) -> bool:
+    def reaches_limit(t: int) -> bool:
         if stays_above(rounds, t, limit):  # cheap, and Lanczos may not converge on the norms of early rounds
             return False
         apply, transposed = centred(list(islice(cycle(rounds), t)))
         contraction, _ = iterative_norm(apply, transposed, rounds[0].nodes)
         return contraction <= limit
 
-    return first_true(small, MAX_APPLIED)
+    return smallest_integer_where(reaches_limit, MAX_APPLIED)
 
 
-def _by_steps(rounds: Rounds, limit: float, copies: int = 1) -> int | None:
+def _count_rounds_one_by_one(rounds: Rounds, limit: float, copies: int = 1) -> int | None:
     """Compute the norm after every round. Bisection does not apply, because a round may increase the error."""
     nodes = rounds[0].nodes // copies
     # Doubly stochastic rounds preserve J, so J is subtracted at the start. Rounding errors then shrink with the error.
     if copies == 1:
-        early = 1 / nodes
-        late = 0.0
+        subtracted_before = 1 / nodes
+        subtracted_after = 0.0
     else:
-        early = 0.0
-        late = 1 / nodes
-    state = np.tile(np.eye(nodes) - early, (copies, 1))
+        subtracted_before = 0.0
+        subtracted_after = 1 / nodes
+    state = np.tile(np.eye(nodes) - subtracted_before, (copies, 1))
     for t in range(max(MAX_APPLIED, 2 * len(rounds))):
         state = rounds[t % len(rounds)] @ state
-        size = product_norm(state[:nodes] - late)
+        size = product_norm(state[:nodes] - subtracted_after)
         if size <= limit:
             return t + 1
-        if size > DIVERGED * limit:
+        if size > DIVERGENCE_FACTOR * limit:
             return None
     return None

@@ -16,9 +16,13 @@ import numpy as np
 from topokit.errors import InputError
 from topokit.kinds import Cyclic, Kind
 
-DIRECTIONS = 16
-ENTRIES = 2**16  # limit on nodes times directions: with thousands of nodes, fewer directions are equally accurate
-ROUNDS = 200  # a schedule that is far from its steady state after this many rounds is too slow to be chosen anyway
+MAX_DIRECTIONS = 16
+MAX_STATE_ENTRIES = (
+    2**16
+)  # limit on nodes times directions: with thousands of nodes, fewer directions are equally accurate
+SIMULATED_ROUNDS = (
+    200  # a schedule that is far from its steady state after this many rounds is too slow to be chosen anyway
+)
 
 
 class Disagreement(NamedTuple):
@@ -78,17 +82,17 @@ def disagreement(rule: Kind | None, nodes: int) -> Disagreement:
     period: list[Any] = []
     if isinstance(rule, Cyclic):
         period = [W.to_csr() for W in rule.rounds]
-    random = np.random.default_rng(0)
-    directions = min(DIRECTIONS, ceil(ENTRIES / nodes))
-    pull = random.standard_normal((nodes, directions))
+    rng = np.random.default_rng(0)
+    directions = min(MAX_DIRECTIONS, ceil(MAX_STATE_ENTRIES / nodes))
+    pull = rng.standard_normal((nodes, directions))
     pull -= pull.mean(axis=0)
     pull /= np.sqrt((pull**2).mean())
     x = np.zeros((nodes, 2 * directions))  # noise in the first half of the directions, pulls in the second
     total = np.zeros(3)
-    for t in range(ROUNDS):
+    for t in range(SIMULATED_ROUNDS):
         W = period[t % len(period)] if period else rule.round(t).to_csr()
-        x = W @ (x + np.hstack((random.standard_normal((nodes, directions)), pull)))
-        noisy, pulled = np.hsplit(x - x.mean(axis=0), 2)
-        total += (noisy**2).mean(), (pulled**2).mean(), (pulled * pull).mean()
-    noise, pulls, along = (total / ROUNDS).tolist()
+        x = W @ (x + np.hstack((rng.standard_normal((nodes, directions)), pull)))
+        noise_deviation, pull_deviation = np.hsplit(x - x.mean(axis=0), 2)
+        total += (noise_deviation**2).mean(), (pull_deviation**2).mean(), (pull_deviation * pull).mean()
+    noise, pulls, along = (total / SIMULATED_ROUNDS).tolist()
     return Disagreement(nodes, noise, pulls, along)

@@ -24,7 +24,14 @@ from typing import Any
 import numpy as np
 from scipy import sparse
 
-from topokit.convergence.stability import MOST_STEPS, SHRINK, TARGET, Scaling, scaling_for, smallest_in_step
+from topokit.convergence.stability import (
+    MAX_SIMULATED_STEPS,
+    SCALE_SHRINK_FACTOR,
+    TARGET_EIGENVALUE,
+    Scaling,
+    scaling_for,
+    smallest_eigenvalue_of_step,
+)
 from topokit.convergence.steps import needs_whole_steps
 from topokit.errors import InputError
 from topokit.kinds import Kind
@@ -34,17 +41,17 @@ from topokit.spectral import is_symmetric
 
 LEAK = 0.02
 LEAST_LIMIT = 4 * LEAK  # a smaller gain corrects little, and its instability grows too slowly to be simulated
-MOST_LIMIT = 2.0  # half of it is the gain of exact diffusion
+MAX_GAIN = 2.0  # half of it is the gain of exact diffusion
 # On five graphs, training was best with about this limit, and got worse if the scale had to be lower than this for it.
-GOOD_LIMIT = 0.5
-GOOD_SCALE = 0.65
-LEAST_SCALE = 0.5  # this turns a swap into a mean
-TRIED_GAINS = np.geomspace(LEAST_LIMIT, MOST_LIMIT, 32).round(3)
-DRAWN_STEPS = 100  # of a random schedule; the simulation repeats them
+TARGET_GAIN_LIMIT = 0.5
+MIN_PREFERRED_SCALE = 0.65
+MIN_SCALE = 0.5  # this turns a swap into a mean
+CANDIDATE_GAINS = np.geomspace(LEAST_LIMIT, MAX_GAIN, 32).round(3)
+NUM_SAMPLED_STEPS = 100  # of a random schedule; the simulation repeats them
 SIMULATED_STEPS = 300  # in each half of a simulation
-GROWTH = 1.2  # of the disagreement in the second half, above which a gain counts as unstable
+UNSTABLE_GROWTH = 1.2  # of the disagreement in the second half, above which a gain counts as unstable
 DENSE_NODES = 64  # up to here, a dense product takes less time than calling a sparse one
-ROUNDING = 1e-9  # a smaller disagreement has vanished
+NEGLIGIBLE_DISAGREEMENT = 1e-9  # a smaller disagreement has vanished
 
 
 class UncorrectableError(InputError):
@@ -103,17 +110,17 @@ def drift_rule(rule: Kind, name: str, *, scale_weights: bool = True, rounds_per_
     steps = Steps(rule, check_rounds_per_step(rounds_per_step))
     can_scale = not needs_whole_steps(rule)  # the product of such rounds would no longer preserve the mean
     if scale_weights and can_scale:
-        found = _with_best_scale(steps)
+        correction = _rule_with_best_scale(steps)
     else:
         limit = steps.largest_gain(1.0)
-        found = DriftRule(Scaling(), limit)
-    if found.limit < LEAST_LIMIT:
+        correction = DriftRule(Scaling(), limit)
+    if correction.limit < LEAST_LIMIT:
         if can_scale and not scale_weights:
             advice = "turn on the scaling of the weights"
         else:
             advice = "train without it, or use a fixed undirected graph or 'one-peer-exponential'"
         raise UncorrectableError(f"the drift correction is unstable on {name}, even with a small gain; {advice}")
-    return found
+    return correction
 
 
 def unsaved_drift_rule(rule: Kind, *, scale_weights: bool = True) -> DriftRule:
@@ -125,26 +132,26 @@ def unsaved_drift_rule(rule: Kind, *, scale_weights: bool = True) -> DriftRule:
     >>> unsaved_drift_rule(design("hypercube", 16).rule).scaling.scale
     0.83
     """
-    scaling = scaling_for(rule, TARGET, TARGET) if scale_weights else Scaling()
+    scaling = scaling_for(rule, TARGET_EIGENVALUE, TARGET_EIGENVALUE) if scale_weights else Scaling()
     return DriftRule(scaling, largest_gain(rule, scaling.scale))
 
 
-def _with_best_scale(steps: Steps) -> DriftRule:
+def _rule_with_best_scale(steps: Steps) -> DriftRule:
     """Lower the scale for the smallest eigenvalue, and then as long as the gain is small and grows with that."""
-    target = -((-TARGET) ** (1 / steps.rounds_per_step))  # of one round
-    is_single = steps.rounds_per_step == 1
+    target = -((-TARGET_EIGENVALUE) ** (1 / steps.rounds_per_step))  # of one round
+    has_one_round_per_step = steps.rounds_per_step == 1
     scaling = Scaling()
-    if is_single or steps.is_fixed:
+    if has_one_round_per_step or steps.is_fixed:
         scaling = scaling_for(steps.rule, target, target)
     scale = scaling.scale
     best = DriftRule(scaling, steps.largest_gain(scale))
     if best.limit >= LEAST_LIMIT and scale == 1 and _averages_exactly(steps.rule):
         return best  # `base-2` trains worse if it loses that for a larger gain
-    while best.limit < GOOD_LIMIT:
-        if is_single and scale * steps.largest_weight <= 0.5:
+    while best.limit < TARGET_GAIN_LIMIT:
+        if has_one_round_per_step and scale * steps.largest_weight <= 0.5:
             break  # no weight swaps two models any more
-        scale = round(SHRINK * scale, 2)
-        min_scale = GOOD_SCALE if best.limit >= 2 * LEAST_LIMIT else LEAST_SCALE
+        scale = round(SCALE_SHRINK_FACTOR * scale, 2)
+        min_scale = MIN_PREFERRED_SCALE if best.limit >= 2 * LEAST_LIMIT else MIN_SCALE
         if scale < min_scale:
             break
         limit = steps.largest_gain(scale)
@@ -158,9 +165,9 @@ def _averages_exactly(rule: Kind) -> bool:
     if rule.nodes == 1:
         return True
     values = np.random.RandomState(0).standard_normal(rule.nodes)
-    for t in range(min(rule.period or 0, MOST_STEPS)):
+    for t in range(min(rule.period or 0, MAX_SIMULATED_STEPS)):
         values = rule.round(t).operator @ ((values - values.mean()) / np.ptp(values))
-        if np.ptp(values) < ROUNDING:
+        if np.ptp(values) < NEGLIGIBLE_DISAGREEMENT:
             return True
     return False
 
@@ -187,9 +194,9 @@ class Steps:
         self.rule = rule
         self.rounds_per_step = rounds_per_step
         self.is_fixed = rule.period == 1 and is_symmetric(rule.round(0))
-        self.count = min(period_in_steps(rule.period, rounds_per_step) or DRAWN_STEPS, MOST_STEPS)
-        used = self.count * rounds_per_step
-        self._rounds = [rule.round(t) for t in range(min(rule.period or used, used))]
+        self.count = min(period_in_steps(rule.period, rounds_per_step) or NUM_SAMPLED_STEPS, MAX_SIMULATED_STEPS)
+        num_rounds = self.count * rounds_per_step
+        self._rounds = [rule.round(t) for t in range(min(rule.period or num_rounds, num_rounds))]
 
     @property
     def largest_weight(self) -> float:
@@ -205,7 +212,7 @@ class Steps:
         if scale != 1:
             self_weights = (1 - scale) * identity
             matrices = (scale * W + self_weights for W in matrices)
-        products = [Product(step) for step in self._by_step(list(matrices))]
+        products = [Product(step) for step in self._group_by_step(list(matrices))]
         if use_dense:
             return [product @ identity for product in products]
         return products
@@ -214,34 +221,34 @@ class Steps:
         """Return `largest_gain` for these steps."""
         if self.is_fixed:
             # Above the eigenvalue 0.5, all gains are stable.
-            smallest = min(smallest_in_step(self._rounds[0], scale, self.rounds_per_step), 0.5)
-            return min(round((2 - leak) * (1 + smallest) / (1 - smallest), 3), MOST_LIMIT)
+            smallest = min(smallest_eigenvalue_of_step(self._rounds[0], scale, self.rounds_per_step), 0.5)
+            return min(round((2 - leak) * (1 + smallest) / (1 - smallest), 3), MAX_GAIN)
         steps = self.products(scale) * ceil(SIMULATED_STEPS / self.count)
-        halfway, last = _disagreements(steps, self.rule.nodes, leak)
-        is_stable = np.isfinite(last) & (last <= GROWTH * halfway + ROUNDING)
+        halfway, last = _simulate_candidate_gains(steps, self.rule.nodes, leak)
+        is_stable = np.isfinite(last) & (last <= UNSTABLE_GROWTH * halfway + NEGLIGIBLE_DISAGREEMENT)
         if self.rule.period is None:
-            is_stable &= self._limit_with_pauses() >= TRIED_GAINS
-        return float(TRIED_GAINS[np.logical_and.accumulate(is_stable)].max(initial=0))
+            is_stable &= self._gain_limit_for_random_pauses() >= CANDIDATE_GAINS
+        return float(CANDIDATE_GAINS[np.logical_and.accumulate(is_stable)].max(initial=0))
 
-    def _limit_with_pauses(self) -> float:
+    def _gain_limit_for_random_pauses(self) -> float:
         """Return the limit in mean square for two nodes that average as rarely as the least active node.
 
         A correction overshoots during a long random pause. Such pauses are too rare for the simulation to show them.
         """
-        mixes = [np.bincount(W.target, W.weight * (W.target == W.source), W.nodes) != 1 for W in self._rounds]
-        activity = np.any(self._by_step(mixes), axis=1).mean(axis=0).min()
+        is_active = [np.bincount(W.target, W.weight * (W.target == W.source), W.nodes) != 1 for W in self._rounds]
+        activity = np.any(self._group_by_step(is_active), axis=1).mean(axis=0).min()
         return float(2 * activity / (2 - activity))
 
-    def _by_step(self, of_rounds: list[Any]) -> list[list[Any]]:
+    def _group_by_step(self, values_by_round: list[Any]) -> list[list[Any]]:
         steps = (rounds_of_step(step, self.rounds_per_step) for step in range(self.count))
-        return [[of_rounds[t % len(of_rounds)] for t in step] for step in steps]
+        return [[values_by_round[t % len(values_by_round)] for t in step] for step in steps]
 
 
-def _disagreements(steps: Sequence[Any], nodes: int, leak: float) -> list[FloatArray]:
-    """Simulate all `TRIED_GAINS`. Return the norms of their states after one and two passes over the steps."""
-    noise = np.random.RandomState(0)  # unlike a Generator, it draws the same numbers in all versions of NumPy
-    start = noise.standard_normal((nodes, 1))
-    x = np.tile(start - start.mean(), len(TRIED_GAINS))
+def _simulate_candidate_gains(steps: Sequence[Any], nodes: int, leak: float) -> list[FloatArray]:
+    """Simulate all `CANDIDATE_GAINS`. Return the norms of their states after one and two passes over the steps."""
+    rng = np.random.RandomState(0)  # unlike a Generator, it draws the same numbers in all versions of NumPy
+    start = rng.standard_normal((nodes, 1))
+    x = np.tile(start - start.mean(), len(CANDIDATE_GAINS))
     d = np.zeros_like(x)
     norms = []
     with np.errstate(over="ignore", invalid="ignore"):
@@ -251,6 +258,6 @@ def _disagreements(steps: Sequence[Any], nodes: int, leak: float) -> list[FloatA
                 change = W @ x - x
                 x += change
                 d *= 1 - leak
-                d += TRIED_GAINS * change
+                d += CANDIDATE_GAINS * change
             norms.append(np.linalg.norm(np.vstack([x, d]), axis=0))
     return norms

@@ -16,7 +16,7 @@ from typing import Any, Literal
 import numpy as np
 from scipy import sparse
 
-from topokit.convergence.failing_round import FailingRound, work_of
+from topokit.convergence.failing_round import FailingRound, estimate_work_per_round
 from topokit.errors import ConvergenceError
 from topokit.graphs.adjacency import as_csr, weighted_laplacian
 from topokit.kinds import Cyclic, Drawn, Kind, Matchings, Pairwise, Sampled, Teleport
@@ -28,10 +28,14 @@ from topokit.spectral.lanczos import LanczosSettings
 from topokit.spectral.laplacians import bound_algebraic_connectivity
 from topokit.spectral.periods import squared_symbols
 
-GOAL = LanczosSettings(tolerance=1e-9, failure=1e-9, max_seconds=10.0)  # stopping criteria of the iterative eigensolver
-MAX_WIDTH = 1e-6  # no value is returned if the eigenvalue's bounds are wider than this, relative to its distance from 1
-SQUARE_WORK = 1e8  # limit on the multiplications that compute E[W^T W] from sparse matrices
-PERIOD_WORK = 2e8  # the same for a period in which links fail
+LANCZOS_SETTINGS = LanczosSettings(
+    tolerance=1e-9, failure=1e-9, max_seconds=10.0
+)  # stopping criteria of the iterative eigensolver
+MAX_RELATIVE_WIDTH = (
+    1e-6  # no value is returned if the eigenvalue's bounds are wider than this, relative to its distance from 1
+)
+MAX_GRAM_WORK = 1e8  # limit on the multiplications that compute E[W^T W] from sparse matrices
+MAX_FAILING_PERIOD_WORK = 2e8  # the same for a period in which links fail
 
 
 @dataclass(frozen=True)
@@ -67,8 +71,8 @@ def expected_contraction(kind: Kind) -> Expectation | None:
 
     For `Pairwise`, a round is one averaging event. Return None if the factor is undefined or cannot be computed.
     """
-    found = expectation_or_reason(kind)
-    return found if isinstance(found, Expectation) else None
+    expectation = expectation_or_reason(kind)
+    return expectation if isinstance(expectation, Expectation) else None
 
 
 def expectation_or_reason(kind: Kind) -> Expectation | str:
@@ -79,21 +83,21 @@ def expectation_or_reason(kind: Kind) -> Expectation | str:
         return "is not defined: the models move between nodes, and mix with the fixed rounds of their team"
     if kind.mixing != "doubly-stochastic" or kind.copies != 1:
         return f"is not defined: its rounds are {kind.mixing}, so they do not preserve the mean"
-    squares = expected_squares(kind)
+    squares = expected_squared_mode_factors(kind)
     if squares is not None:
         return Expectation(float(squares.max()), "enumeration")
     if isinstance(kind, Drawn):
-        return _of_sampler(kind)
+        return _expected_contraction_of_sampler(kind)
     if not isinstance(kind, Sampled | Matchings | Pairwise):
         return "has no closed form for this kind of schedule"
     try:
-        value = _largest(_square(kind))
+        value = _second_largest_eigenvalue(_expected_gram_matrix(kind))
     except ConvergenceError as error:
         return f"is not computed: {error}"
     return Expectation(value, "enumeration" if isinstance(kind, Sampled) else "closed form")
 
 
-def expected_squares(kind: Kind) -> FloatArray | None:
+def expected_squared_mode_factors(kind: Kind) -> FloatArray | None:
     """Return the expected factor by which a random round multiplies the squared amplitude of each Fourier mode.
 
     Return None if the rounds are not known to be diagonal in a common Fourier basis.
@@ -105,7 +109,7 @@ def expected_squares(kind: Kind) -> FloatArray | None:
     if isinstance(kind, Drawn) and kind.sampler.name == "shift":
         shifts = kind.parameters["shifts"]
         if shifts:
-            return _of_shifts(kind, shifts, np.full(len(shifts), 1 / len(shifts)))
+            return _mode_factors_of_shifts(kind, shifts, np.full(len(shifts), 1 / len(shifts)))
     return None
 
 
@@ -115,23 +119,27 @@ def expected_eigenvalues(kind: Kind) -> tuple[FloatArray, int] | None:
     W is one random round, or a period in which links fail. Return None if the expectation is not known.
     """
     if isinstance(kind, Failing):
-        return _of_failing_period(kind)
+        return _eigenvalues_of_failing_period(kind)
     largest = expected_contraction(kind)
     if largest is None:
         return None
     if isinstance(kind, Sampled | Matchings | Pairwise):
-        return np.linalg.eigvalsh(_square(kind).toarray() - 1 / kind.nodes)[1:].clip(min=0), 1
+        return np.linalg.eigvalsh(_expected_gram_matrix(kind).toarray() - 1 / kind.nodes)[1:].clip(min=0), 1
     if isinstance(kind, Drawn) and kind.sampler.name == "shift-matching":
-        return _of_shift_matchings(kind).clip(min=0), 1
-    squares = expected_squares(kind)
+        return _mode_factors_of_shift_matchings(kind).clip(min=0), 1
+    squares = expected_squared_mode_factors(kind)
     if squares is not None:
         return squares.clip(min=0), 1
     return np.full(kind.nodes - 1, largest.value), 1  # the other samplers treat all directions alike
 
 
-def _of_failing_period(kind: Failing) -> tuple[FloatArray, int] | None:
+def _eigenvalues_of_failing_period(kind: Failing) -> tuple[FloatArray, int] | None:
     period = kind.base.period
-    if period is None or kind.mixing == "column-stochastic" or period * work_of(kind) > PERIOD_WORK:
+    if (
+        period is None
+        or kind.mixing == "column-stochastic"
+        or period * estimate_work_per_round(kind) > MAX_FAILING_PERIOD_WORK
+    ):
         return None
     square = np.eye(kind.nodes) - 1 / kind.nodes
     for t in reversed(range(period)):
@@ -143,7 +151,7 @@ def _of_failing_period(kind: Failing) -> tuple[FloatArray, int] | None:
     return values, period
 
 
-def second_moment(kind: Sampled | Matchings) -> list[tuple[float, Any]]:
+def second_moment_terms(kind: Sampled | Matchings) -> list[tuple[float, Any]]:
     """Return numbers c_k and sparse matrices A_k with E[W X W^T] = sum_k c_k A_k X A_k^T for every X."""
     if isinstance(kind, Sampled):
         return [(float(p), W.to_csr()) for p, W in zip(kind.probabilities, kind.rounds, strict=True) if p]
@@ -156,61 +164,65 @@ def second_moment(kind: Sampled | Matchings) -> list[tuple[float, Any]]:
     return terms
 
 
-def _square(kind: Sampled | Matchings | Pairwise) -> Any:
+def _expected_gram_matrix(kind: Sampled | Matchings | Pairwise) -> Any:
     """Return E[W^T W] as a sparse matrix."""
     if isinstance(kind, Pairwise):  # averaging a pair is a projection: W^T W = W
         return sparse.eye_array(kind.nodes) - weighted_laplacian(kind.nodes, kind.edges, kind.chances) / 2
-    terms = second_moment(kind)
-    if isinstance(kind, Sampled) and sum((np.diff(A.indptr) ** 2.0).sum() for _, A in terms) > SQUARE_WORK:
+    terms = second_moment_terms(kind)
+    if isinstance(kind, Sampled) and sum((np.diff(A.indptr) ** 2.0).sum() for _, A in terms) > MAX_GRAM_WORK:
         raise ConvergenceError(
             "the rounds are too large or too dense: computing E[W^T W] from their mixing matrices W would take more "
-            f"than {SQUARE_WORK:.0e} multiplications"
+            f"than {MAX_GRAM_WORK:.0e} multiplications"
         )
     return sum(c * (A.T @ A) for c, A in terms)
 
 
-def _largest(square: Any) -> float:
+def _second_largest_eigenvalue(square: Any) -> float:
     """Return the largest eigenvalue of E[W^T W] - J."""
     nodes = square.shape[0]
     if nodes <= DENSE_LIMIT:
         # Up to rounding, the constant vector is an eigenvector of E[W^T W] with the eigenvalue 1.
         return max(float(np.linalg.eigvalsh(square.toarray() - 1 / nodes)[-1]), 0.0)
     # E[W^T W] is symmetric with row sums 1, so it is I - L for a Laplacian L. The result is 1 - mu_2 of L.
-    return max(1 - bound_algebraic_connectivity(as_csr(square), GOAL, MAX_WIDTH, floor=1e-10).upper, 0.0)
+    return max(
+        1 - bound_algebraic_connectivity(as_csr(square), LANCZOS_SETTINGS, MAX_RELATIVE_WIDTH, floor=1e-10).upper, 0.0
+    )
 
 
-def _of_sampler(kind: Drawn) -> Expectation:
+def _expected_contraction_of_sampler(kind: Drawn) -> Expectation:
     n = kind.nodes
     name = kind.sampler.name
     parameters = kind.parameters
     if name == "shift-matching":
-        return Expectation(float(_of_shift_matchings(kind).max()), "enumeration")
+        return Expectation(float(_mode_factors_of_shift_matchings(kind).max()), "enumeration")
     # All node permutations (or all shifts) are equally likely, so E[W^T W] - J is a multiple of I - J. The multiple
     # follows from E||W||_F^2.
     if name == "shift":
         peer = peer_weight(n, parameters["eta"])
-        square = n * (peer**2 + (1 - peer) ** 2)
+        squared_frobenius_norm = n * (peer**2 + (1 - peer) ** 2)
     elif name == "groups":
-        square = Fraction(ceil(Fraction(n, parameters["size"])))
+        squared_frobenius_norm = Fraction(ceil(Fraction(n, parameters["size"])))
     elif name == "epidemic":
-        square = Fraction(n, parameters["peers"] + 1)
+        squared_frobenius_norm = Fraction(n, parameters["peers"] + 1)
     else:
         # Expand ||W||_F^2 for the sampler `matching` into pairs of summands. A summand with itself contributes n. P_m
         # and I agree on the idle node. P_m and P_l agree on a node with the probability 1/(n - 1), or 1/n if n is odd.
         k = parameters["peers"]
         idle = n % 2
-        square = ((k + 1) * n + 2 * k * idle + k * (k - 1) * Fraction(n, n - 1 + idle)) / (k + 1) ** 2
-    return Expectation(float((square - 1) / (n - 1)), "closed form")
+        squared_frobenius_norm = ((k + 1) * n + 2 * k * idle + k * (k - 1) * Fraction(n, n - 1 + idle)) / (k + 1) ** 2
+    return Expectation(float((squared_frobenius_norm - 1) / (n - 1)), "closed form")
 
 
-def _of_shift_matchings(kind: Drawn) -> FloatArray:
+def _mode_factors_of_shift_matchings(kind: Drawn) -> FloatArray:
     shifts = np.array(kind.parameters["shifts"] or range(1, kind.nodes))
     # A different start node rotates the matching. Averaged over all starts, each pair (i, i + u) is matched with the
     # probability (number of pairs) / n. A matched pair acts like the shifts u and -u.
-    return _of_shifts(kind, shifts, 2 * _pairs_by_shift(kind.nodes, shifts) / kind.nodes / shifts.size)
+    return _mode_factors_of_shifts(
+        kind, shifts, 2 * _count_pairs_by_shift(kind.nodes, shifts) / kind.nodes / shifts.size
+    )
 
 
-def _of_shifts(kind: Drawn, shifts: Sequence[int] | IntArray, chances: FloatArray) -> FloatArray:
+def _mode_factors_of_shifts(kind: Drawn, shifts: Sequence[int] | IntArray, chances: FloatArray) -> FloatArray:
     """Return the expected factor on each squared Fourier mode if `shifts[k]` has the probability `chances[k]`."""
     peer = float(peer_weight(kind.nodes, kind.parameters["eta"]))
     cosines = np.fft.fft(np.bincount(shifts, weights=chances, minlength=kind.nodes)).real[1:]
@@ -218,7 +230,7 @@ def _of_shifts(kind: Drawn, shifts: Sequence[int] | IntArray, chances: FloatArra
     return np.asarray(1 - 2 * peer * (1 - peer) * (chances.sum() - cosines))
 
 
-def _pairs_by_shift(nodes: int, shifts: IntArray) -> IntArray:
+def _count_pairs_by_shift(nodes: int, shifts: IntArray) -> IntArray:
     """Count the pairs that `topokit.kinds.samplers.matched_by_shift` would return, without building them.
 
     Starting at node 0, blocks of u nodes pair with the next u nodes. Among the last 2u nodes or fewer, a node is paired
@@ -226,6 +238,6 @@ def _pairs_by_shift(nodes: int, shifts: IntArray) -> IntArray:
     the nodes in between pair in blocks as before, with the shift u - n (that is, n - u backwards).
     """
     step = np.minimum(shifts, nodes - shifts)
-    around = np.where(2 * shifts > nodes, step, 0)  # pairs of the first nodes with the last
-    blocks, rest = np.divmod(nodes - 2 * around, 2 * step)
-    return np.asarray(around + blocks * step + np.maximum(rest - step, 0), dtype=np.int64)
+    wrapping_pairs = np.where(2 * shifts > nodes, step, 0)  # pairs of the first nodes with the last
+    blocks, rest = np.divmod(nodes - 2 * wrapping_pairs, 2 * step)
+    return np.asarray(wrapping_pairs + blocks * step + np.maximum(rest - step, 0), dtype=np.int64)

@@ -14,19 +14,21 @@ from typing import NamedTuple
 import numpy as np
 
 from topokit.convergence import FACTOR
-from topokit.convergence.consensus import MAX_PERIODS, first_true
+from topokit.convergence.consensus import MAX_PERIODS, smallest_integer_where
 from topokit.convergence.failing_round import FailingRound
 from topokit.kinds.failing import Failing
 from topokit.kinds.faults import first_fault
 from topokit.matrix import EPS, FloatArray
 from topokit.spectral.products import clamped_exp, log_or_minus_inf
 
-GOAL = (1 + 1e-9) / FACTOR**2
-SETTLED = 2e-4  # an extrapolation ends when twice the rounds change its result by less than this fraction
+TARGET_SQUARED_ERROR = (1 + 1e-9) / FACTOR**2
+EXTRAPOLATION_TOLERANCE = (
+    2e-4  # an extrapolation ends when twice the rounds change its result by less than this fraction
+)
 UNSETTLED = 0.05  # and it is discarded if the last change was larger than this
 
 
-class Square(NamedTuple):
+class ExpectedGram(NamedTuple):
     """E[P^T (I - J) P] of the first rounds, as ``exp(log_scale) * values``."""
 
     rounds: int
@@ -38,21 +40,21 @@ class Square(NamedTuple):
         return np.asarray(self.log_scale + np.log(np.maximum(np.linalg.eigvalsh(self.values)[1:], EPS)))
 
 
-class Products:
+class FailingProducts:
     """The products of the rounds of a period with failures."""
 
     def __init__(self, rule: Failing) -> None:
         self._rule = rule
         self._period = rule.base.period or 1
-        self._step = cache(partial(FailingRound, rule))
+        self._failing_round = cache(partial(FailingRound, rule))
 
-    def squares(self, first: int) -> Iterator[Square]:
+    def squares(self, first: int) -> Iterator[ExpectedGram]:
         """Yield the square of the `first` rounds, and then of one period more each time."""
         values = np.eye(self._rule.nodes) - 1 / self._rule.nodes
         log_scale = 0.0
         for rounds in count(1):
             t = first - rounds
-            values = self._step(t % self._period).backward(values)
+            values = self._failing_round(t % self._period).backward(values)
             is_wanted = t <= 0 and t % self._period == 0
             # Rounding errors along the constant vector never shrink, and a long period would underflow.
             if is_wanted or not 0.5 < values.trace() < 2:
@@ -62,71 +64,78 @@ class Products:
                 values /= size or 1.0
                 log_scale += log_or_minus_inf(size)
             if is_wanted:
-                yield Square(rounds, values, log_scale)
+                yield ExpectedGram(rounds, values, log_scale)
 
-    def worst_case(self, least: int, limit: int) -> int | None:
+    def worst_case(self, min_rounds: int, limit: int) -> int | None:
         """Count the rounds for the worst values, at least `min_rounds`. None if that takes over `limit` steps."""
         period = self._period
         rounds = self._rule.base.connections() or ()
         never_grows = not any(first_fault(rounds, what) for what in ("symmetric", "nonnegative"))
         # If the error never grows, bisection replaces a search from each round of the period.
         searches = period.bit_length() if never_grows else period
-        most = limit // searches
-        if least > most:
+        max_rounds = limit // searches
+        if min_rounds > max_rounds:
             return None
         if not never_grows:
-            crossings = (self._crossing(least + k, most) for k in range(period))
+            crossings = (self._add_periods_until_target(min_rounds + k, max_rounds) for k in range(period))
             return min(filter(None, crossings), default=None)
-        if least < period:
-            return first_true(lambda t: t >= least and self._is_enough(t), most)
-        enough = self._crossing(least, most)
-        if enough is None:
+        if min_rounds < period:
+            return smallest_integer_where(lambda t: t >= min_rounds and self._reaches_target_after(t), max_rounds)
+        sufficient_rounds = self._add_periods_until_target(min_rounds, max_rounds)
+        if sufficient_rounds is None:
             return None
-        return bisect_left(range(enough), True, lo=max(least, enough - period + 1), key=self._is_enough)
+        return bisect_left(
+            range(sufficient_rounds),
+            True,
+            lo=max(min_rounds, sufficient_rounds - period + 1),
+            key=self._reaches_target_after,
+        )
 
-    def _is_enough(self, rounds: int) -> bool:
+    def _reaches_target_after(self, rounds: int) -> bool:
         square = next(self.squares(rounds))
-        return clamped_exp(square.logarithms()[-1]) <= GOAL
+        return clamped_exp(square.logarithms()[-1]) <= TARGET_SQUARED_ERROR
 
-    def _crossing(self, first: int, most: int) -> int | None:
+    def _add_periods_until_target(self, first: int, max_rounds: int) -> int | None:
         """Add periods to the `first` rounds until the worst error reaches the goal, and return the rounds."""
-        worst = np.zeros(self._rule.nodes)
+        worst_vector = np.zeros(self._rule.nodes)
         for rounds, values, log_scale in self.squares(first):
-            if clamped_exp(log_scale) * (worst @ values @ worst) <= GOAL:  # otherwise, these values show too much error
-                sizes, vectors = np.linalg.eigh(values)
-                if clamped_exp(log_scale) * sizes[-1] <= GOAL:
+            if (
+                clamped_exp(log_scale) * (worst_vector @ values @ worst_vector) <= TARGET_SQUARED_ERROR
+            ):  # otherwise, these values show too much error
+                eigenvalues, vectors = np.linalg.eigh(values)
+                if clamped_exp(log_scale) * eigenvalues[-1] <= TARGET_SQUARED_ERROR:
                     return rounds
-                worst = vectors[:, -1]
-            if rounds + self._period > most:
+                worst_vector = vectors[:, -1]
+            if rounds + self._period > max_rounds:
                 break
         return None
 
-    def trend(self, limit: int) -> Trend | None:
+    def trend(self, limit: int) -> ErrorTrend | None:
         """Follow at most `limit` rounds, until the eigenvalues fall at steady rates. Return None if they do not."""
         doublings = (limit // self._period).bit_length() - 1
         if doublings < 3:
             return None
         squares = self.squares(self._period)
-        trend = Trend(0, np.zeros(self._rule.nodes - 1), np.zeros(self._rule.nodes - 1))
+        trend = ErrorTrend(0, np.zeros(self._rule.nodes - 1), np.zeros(self._rule.nodes - 1))
         for halvings in reversed(range(min(doublings, 6))):
             rounds = (limit // self._period >> halvings) * self._period
             logarithms = next(square for square in squares if square.rounds == rounds).logarithms()
-            slopes = (logarithms - trend.logarithms) / (rounds - trend.followed)
+            slopes = (logarithms - trend.logarithms) / (rounds - trend.followed_rounds)
             old_estimate = trend.rounds()
-            trend = Trend(rounds, logarithms, slopes)
+            trend = ErrorTrend(rounds, logarithms, slopes)
             if old_estimate:
                 new_estimate = trend.rounds()
                 if new_estimate:
                     trend = trend._replace(change=abs(old_estimate / new_estimate - 1))
-            if trend.change < SETTLED:
+            if trend.change < EXTRAPOLATION_TOLERANCE:
                 break
         return trend if trend.change < UNSETTLED else None
 
 
-class Trend(NamedTuple):
+class ErrorTrend(NamedTuple):
     """The logarithms of the eigenvalues after the rounds that were followed, and their slopes per round."""
 
-    followed: int
+    followed_rounds: int
     logarithms: FloatArray
     slopes: FloatArray
     change: float = 1.0  # the relative difference of `rounds` from that of half the followed rounds
@@ -134,7 +143,7 @@ class Trend(NamedTuple):
     def errors(self, rounds: int) -> FloatArray:
         """Extrapolate the eigenvalues. None may overtake the largest, as rounding errors would."""
         slopes = np.minimum(self.slopes, min(self.slopes[-1], 0))
-        return np.asarray(np.exp(self.logarithms + slopes * max(rounds - self.followed, 0)))
+        return np.asarray(np.exp(self.logarithms + slopes * max(rounds - self.followed_rounds, 0)))
 
     def rounds(self, *, worst: bool = False) -> int | None:
         """Return the rounds that random values need, or the worst values if `worst` is set."""
@@ -142,6 +151,6 @@ class Trend(NamedTuple):
         def reaches_target(t: int) -> bool:
             errors = self.errors(t)
             error = errors[-1] if worst else errors.mean()
-            return bool(error <= GOAL)
+            return bool(error <= TARGET_SQUARED_ERROR)
 
-        return first_true(reaches_target, MAX_PERIODS)
+        return smallest_integer_where(reaches_target, MAX_PERIODS)

@@ -21,7 +21,7 @@ from topokit.matrix import FloatArray, IntArray
 from topokit.matrix.mixing_matrix import DENSE_ROWS
 from topokit.matrix.trace import blocks_of
 
-DIFFERENCES = np.array([[1.0], [-1.0], [-1.0], [1.0]])  # the four entries of d_l d_m^T
+DIFFERENCE_SIGNS = np.array([[1.0], [-1.0], [-1.0], [1.0]])  # the four entries of d_l d_m^T
 
 
 class FailingRound:
@@ -30,38 +30,44 @@ class FailingRound:
     def __init__(self, rule: Failing, t: int) -> None:
         W = rule.base.round(t)
         entries, link, ends = links_of(W)
-        works = (1 - loss_rates(rule.link_failures, *ends.T)) * (1 - rule.node_failures) ** 2
+        link_works = (1 - loss_rates(rule.link_failures, *ends.T)) * (1 - rule.node_failures) ** 2
         target, source = W.target[entries], W.source[entries]
-        arriving = works[link] * W.weight[entries]
+        expected_weights = link_works[link] * W.weight[entries]
         self._members = np.unique(ends)
         if len(self._members) <= DENSE_ROWS:  # E[W] is then kept only among the nodes that have links
-            among = np.zeros((len(self._members),) * 2)
-            among[tuple(self._members.searchsorted((target, source)))] = arriving
-            self._mean: Any = among + np.diag(1 - among.sum(axis=1))
+            member_weights = np.zeros((len(self._members),) * 2)
+            member_weights[tuple(self._members.searchsorted((target, source)))] = expected_weights
+            self._mean_matrix: Any = member_weights + np.diag(1 - member_weights.sum(axis=1))
         else:
-            others = sparse.csr_array((arriving, (target, source)), shape=(W.nodes, W.nodes))
-            self._mean = others + sparse.diags_array(1 - others.sum(axis=1), format="csr")
-        applied = np.zeros(ends.shape)
+            peer_weights = sparse.csr_array((expected_weights, (target, source)), shape=(W.nodes, W.nodes))
+            self._mean_matrix = peer_weights + sparse.diags_array(1 - peer_weights.sum(axis=1), format="csr")
+        link_weights = np.zeros(ends.shape)
         side = (target > source).astype(np.int64)
-        applied[link, side] = (2 * side - 1) * W.weight[entries]
+        link_weights[link, side] = (2 * side - 1) * W.weight[entries]
 
-        one, other = _correlated(rule, ends)
-        independent = works[one] * works[other]
-        both_work = np.where(one == other, works[one], independent / (1 - rule.node_failures))
+        one, other = _correlated_link_pairs(rule, ends)
+        independent = link_works[one] * link_works[other]
+        both_work = np.where(one == other, link_works[one], independent / (1 - rule.node_failures))
         # Each pair of links reads and changes the same four entries of X.
         corners = [(0, 0), (0, 1), (1, 0), (1, 1)]
-        self._places = np.array([ends[one, i] * W.nodes + ends[other, j] for i, j in corners])
-        self._applied = (both_work - independent) * np.array([applied[one, i] * applied[other, j] for i, j in corners])
+        self._flat_indices = np.array([ends[one, i] * W.nodes + ends[other, j] for i, j in corners])
+        self._covariance_weights = (both_work - independent) * np.array(
+            [link_weights[one, i] * link_weights[other, j] for i, j in corners]
+        )
 
     def forward(self, X: FloatArray) -> FloatArray:
         """Return E[W X W^T]."""
-        return self._with_variance(self._on_both_sides(self._mean, X), X, DIFFERENCES, self._applied)
+        return self._add_variance_terms(
+            self._multiply_on_both_sides(self._mean_matrix, X), X, DIFFERENCE_SIGNS, self._covariance_weights
+        )
 
     def backward(self, X: FloatArray) -> FloatArray:
         """Return E[W^T X W]."""
-        return self._with_variance(self._on_both_sides(self._mean.T, X), X, self._applied, DIFFERENCES)
+        return self._add_variance_terms(
+            self._multiply_on_both_sides(self._mean_matrix.T, X), X, self._covariance_weights, DIFFERENCE_SIGNS
+        )
 
-    def _on_both_sides(self, mean: Any, X: FloatArray) -> FloatArray:
+    def _multiply_on_both_sides(self, mean: Any, X: FloatArray) -> FloatArray:
         if not isinstance(mean, np.ndarray):
             return np.asarray(mean @ (mean @ X).T)
         result = X.copy()
@@ -69,24 +75,24 @@ class FailingRound:
         result[:, self._members] = result.take(self._members, 1).dot(mean.T)
         return result
 
-    def _with_variance(self, mean: FloatArray, X: FloatArray, read: FloatArray, write: FloatArray) -> FloatArray:
-        changes = write * (read * X.take(self._places)).sum(axis=0)
+    def _add_variance_terms(self, mean: FloatArray, X: FloatArray, read: FloatArray, write: FloatArray) -> FloatArray:
+        changes = write * (read * X.take(self._flat_indices)).sum(axis=0)
         result = mean.ravel()
-        np.add.at(result, self._places.ravel(), changes.ravel())
+        np.add.at(result, self._flat_indices.ravel(), changes.ravel())
         return result.reshape(X.shape)
 
 
-def _correlated(rule: Failing, ends: IntArray) -> tuple[IntArray, IntArray]:
+def _correlated_link_pairs(rule: Failing, ends: IntArray) -> tuple[IntArray, IntArray]:
     """Return the pairs of links that can fail for the same reason, including each link with itself."""
     links = np.arange(len(ends))
     if not rule.node_failures:
         return links, links
-    touches = sparse.csr_array((np.ones(ends.size), (links.repeat(2), ends.ravel())), shape=(len(ends), rule.nodes))
-    one, other = (touches @ touches.T).nonzero()
+    incidence = sparse.csr_array((np.ones(ends.size), (links.repeat(2), ends.ravel())), shape=(len(ends), rule.nodes))
+    one, other = (incidence @ incidence.T).nonzero()
     return one.astype(np.int64), other.astype(np.int64)
 
 
-def work_of(rule: Failing) -> float:
+def estimate_work_per_round(rule: Failing) -> float:
     """Estimate the mean operations of one map over the period, including a constant for Python's overhead."""
     rounds = rule.base.connections() or ()
     work = 0.0

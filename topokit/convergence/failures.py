@@ -18,8 +18,8 @@ import numpy as np
 
 from topokit.convergence import FACTOR
 from topokit.convergence.consensus import push_sum_error, worst_case_rounds
-from topokit.convergence.failing_products import GOAL, Products, Trend
-from topokit.convergence.failing_round import FailingRound, work_of
+from topokit.convergence.failing_products import TARGET_SQUARED_ERROR, ErrorTrend, FailingProducts
+from topokit.convergence.failing_round import FailingRound, estimate_work_per_round
 from topokit.errors import ConvergenceError
 from topokit.errors import count as counted
 from topokit.kinds import Kind
@@ -28,18 +28,22 @@ from topokit.kinds.faults import first_fault
 from topokit.kinds.link_losses import LinkLosses, content_of
 from topokit.matrix import FloatArray, MixingMatrix
 
-DIVERGED = 1e30
+DIVERGENCE_THRESHOLD = 1e30
 DIVERGES = "with these failures, the negative weights make gossip diverge; the weights fmmc are never negative"
 MAX_WORK = 3e9  # operations that each method may use, which take a few seconds
 LEAST_ROUNDS = 100  # the exact method is skipped if it cannot afford these rounds, and a simulation always may
-HASTE = 30  # a check for a note does this many times less work
-MUCH_SLOWER = 1.5  # weights that need this many times the rounds of the default ones get a warning
-GROUPS = 8  # independent groups of simulated runs; their spread gives the error
-ROUGH_RUNS = 4  # in each group of a rough simulation
-STUDENT = 2.365  # the half-width of a 95% interval from that many groups, in standard errors
-COORDINATES = 8  # of each node's value in a simulated run
-HOW = {"exact": "computed exactly", "extrapolated": "extrapolated", "simulated": "simulated, about 95% confidence"}
-APART = 1 << 24  # periods between the first rounds of two simulated runs, so that they share no draws
+QUICK_CHECK_WORK_DIVISOR = 30  # a check for a note does this many times less work
+SLOWDOWN_WARNING_RATIO = 1.5  # weights that need this many times the rounds of the default ones get a warning
+NUM_RUN_GROUPS = 8  # independent groups of simulated runs; their spread gives the error
+ROUGH_RUNS_PER_GROUP = 4  # in each group of a rough simulation
+STUDENT_T_QUANTILE = 2.365  # the half-width of a 95% interval from that many groups, in standard errors
+SIMULATED_DIMENSIONS = 8  # of each node's value in a simulated run
+METHOD_DESCRIPTIONS = {
+    "exact": "computed exactly",
+    "extrapolated": "extrapolated",
+    "simulated": "simulated, about 95% confidence",
+}
+PERIODS_BETWEEN_RUNS = 1 << 24  # periods between the first rounds of two simulated runs, so that they share no draws
 
 
 @dataclass(frozen=True)
@@ -98,21 +102,21 @@ class UnderFailures:
             return "diverges: its negative weights make the expected error grow"
         if self.worst_case is None:
             rounds = "1 round" if self.rounds == 1 else f"{self.rounds_text} rounds"
-            usual = self.without_failures
+            reliable_rounds = self.without_failures
             start = "from random values"
         else:
             rounds = counted(self.worst_case, "round")
             if self.method != "exact":
                 rounds = f"about {rounds}"
-            usual = self.worst_case_without_failures
+            reliable_rounds = self.worst_case_without_failures
             start = "in the worst case"
-        if usual not in (None, self.worst_case or self.rounds):
-            rounds += f" instead of {usual}"
+        if reliable_rounds not in (None, self.worst_case or self.rounds):
+            rounds += f" instead of {reliable_rounds}"
         return f"needs {rounds} to reduce the expected consensus error {FACTOR}-fold, {start}"
 
     def sentence(self) -> str:
         """Describe the result and how it was computed."""
-        how = HOW[self.method]
+        how = METHOD_DESCRIPTIONS[self.method]
         what = failure_words(self.link_failures, self.node_failures)
         return f"{self.rounds_text} from random values, if {what} fail in each round ({how})"
 
@@ -139,11 +143,11 @@ def under_failures(rule: Failing, *, rough: bool = False) -> UnderFailures:
     (6, 'exact', 0.0)
     """
     max_exact_rounds = exact_limit(rule)
-    max_simulated_rounds = _simulated_limit(rule)
+    max_simulated_rounds = _max_simulated_rounds(rule)
     if max_exact_rounds:
-        result = _computed(rule, max_exact_rounds)
+        result = _count_rounds_exactly(rule, max_exact_rounds)
         if result.rounds is not None:
-            reliable = _computed(Failing(rule.base, 0, 0, 0), max_exact_rounds)
+            reliable = _count_rounds_exactly(Failing(rule.base, 0, 0, 0), max_exact_rounds)
             return replace(result, without_failures=reliable.rounds)
         if result.diverges:
             return result
@@ -154,13 +158,13 @@ def under_failures(rule: Failing, *, rough: bool = False) -> UnderFailures:
             return result
     group_size = _runs_per_group(rule)
     if rough:
-        group_size = min(group_size, ROUGH_RUNS)
-    return _simulated(rule, max_simulated_rounds, group_size)
+        group_size = min(group_size, ROUGH_RUNS_PER_GROUP)
+    return _count_rounds_by_simulation(rule, max_simulated_rounds, group_size)
 
 
 def _extrapolate_rounds(rule: Failing, unfinished: UnderFailures) -> UnderFailures | None:
     """Complete a result whose exact recursion stopped early. Return None if the errors fall at no steady rate."""
-    trend = _trend(rule)
+    trend = _fit_error_trend(rule)
     if trend is None:
         return None
     rounds = trend.rounds()
@@ -180,8 +184,8 @@ def diverges(rule: Kind, *, thorough: bool = False) -> bool:
         return under_failures(rule, rough=True).diverges
     max_exact_rounds = exact_limit(rule)
     if max_exact_rounds:
-        return _computed(rule, max(LEAST_ROUNDS, max_exact_rounds // HASTE)).diverges
-    return any(error > DIVERGED for error in islice(_group_errors(rule, 0, 1), LEAST_ROUNDS))
+        return _count_rounds_exactly(rule, max(LEAST_ROUNDS, max_exact_rounds // QUICK_CHECK_WORK_DIVISOR)).diverges
+    return any(error > DIVERGENCE_THRESHOLD for error in islice(_simulate_group_errors(rule, 0, 1), LEAST_ROUNDS))
 
 
 def warning_on_weights(chosen: Failing, default: Failing, name: str, default_name: str) -> str:
@@ -192,52 +196,52 @@ def warning_on_weights(chosen: Failing, default: Failing, name: str, default_nam
         if diverges(chosen):
             return f"{start} diverge; {advice}"
         return ""
-    found = under_failures(chosen, rough=True)
-    usual = under_failures(default, rough=True)
-    if found.diverges:
-        return f"{start} diverge; {advice}, which agree in {usual.rounds_text} rounds"
-    min_rounds = found.rounds or found.more_than or 0
-    if usual.rounds and min_rounds > MUCH_SLOWER * usual.rounds:
-        return f"{start} need {found.rounds_text} rounds to agree; {advice}, which need {usual.rounds_text}"
+    chosen_result = under_failures(chosen, rough=True)
+    default_result = under_failures(default, rough=True)
+    if chosen_result.diverges:
+        return f"{start} diverge; {advice}, which agree in {default_result.rounds_text} rounds"
+    min_rounds = chosen_result.rounds or chosen_result.more_than or 0
+    if default_result.rounds and min_rounds > SLOWDOWN_WARNING_RATIO * default_result.rounds:
+        return f"{start} need {chosen_result.rounds_text} rounds to agree; {advice}, which need {default_result.rounds_text}"
     return ""
 
 
-def with_worst_case(rule: Failing, found: UnderFailures) -> UnderFailures:
+def with_worst_case(rule: Failing, result: UnderFailures) -> UnderFailures:
     """Add the rounds for the worst initial values to the result of `under_failures`, where that is possible."""
-    if found.rounds is None or found.method == "simulated" or rule.nodes == 1:
-        return found
-    trend = _trend(rule) if found.method == "extrapolated" else None
+    if result.rounds is None or result.method == "simulated" or rule.nodes == 1:
+        return result
+    trend = _fit_error_trend(rule) if result.method == "extrapolated" else None
     if trend is not None:
         worst = trend.rounds(worst=True)
     else:
-        worst = Products(rule).worst_case(found.rounds, 2 * exact_limit(rule))
+        worst = FailingProducts(rule).worst_case(result.rounds, 2 * exact_limit(rule))
     if worst is None or rule.base.mixing != "doubly-stochastic":
-        return replace(found, worst_case=worst)
+        return replace(result, worst_case=worst)
     worst_without_failures = worst_case_rounds(rule.base.connections() or ())
-    return replace(found, worst_case=worst, worst_case_without_failures=worst_without_failures)
+    return replace(result, worst_case=worst, worst_case_without_failures=worst_without_failures)
 
 
 @lru_cache(maxsize=1)  # the rounds, the worst case and the gap of a report share it
-def _trend(rule: Failing) -> Trend | None:
-    return Products(rule).trend(exact_limit(rule))
+def _fit_error_trend(rule: Failing) -> ErrorTrend | None:
+    return FailingProducts(rule).trend(exact_limit(rule))
 
 
-def gap_under_failures(rule: Failing, found: UnderFailures) -> float:
+def gap_under_failures(rule: Failing, result: UnderFailures) -> float:
     """Return the spectral gap per round, or raise `ConvergenceError` if it cannot be computed.
 
     It is 1 - ||E[P^T (I - J) P]||^(1 / 2T), for the product P of the T rounds of the whole periods that cover
     ``result.rounds``. As without failures, it holds for the worst initial values.
     """
-    if found.rounds is None:
-        raise ConvergenceError(f"the schedule {found.pace()}")
+    if result.rounds is None:
+        raise ConvergenceError(f"the schedule {result.pace()}")
     period = rule.base.period or 1
-    rounds = period * ceil(found.rounds / period)
-    trend = _trend(rule) if found.method == "extrapolated" else None
+    rounds = period * ceil(result.rounds / period)
+    trend = _fit_error_trend(rule) if result.method == "extrapolated" else None
     if trend is not None:
         return 1 - float(trend.errors(rounds)[-1] ** (0.5 / rounds))
     if rounds > 2 * exact_limit(rule):
         raise ConvergenceError("with failures, it is not computed for random topologies, push-sum or large periods")
-    square = next(Products(rule).squares(rounds))
+    square = next(FailingProducts(rule).squares(rounds))
     log_norm = square.logarithms().max(initial=-np.inf)
     return 1 - exp(log_norm / (2 * rounds))
 
@@ -246,7 +250,7 @@ def exact_limit(rule: Failing) -> int:
     """Return how many rounds can be followed exactly; 0 if the method does not apply."""
     if rule.base.period is None or rule.mixing == "column-stochastic":  # push-sum divides, which is not linear
         return 0
-    limit = int(MAX_WORK / work_of(rule))
+    limit = int(MAX_WORK / estimate_work_per_round(rule))
     return limit if limit >= LEAST_ROUNDS else 0
 
 
@@ -260,19 +264,19 @@ def expected_errors(rule: Failing) -> Iterator[tuple[float, float]]:
         yield float(np.trace(covariance)) - drift, drift
 
 
-def _computed(rule: Failing, limit: int) -> UnderFailures:
+def _count_rounds_exactly(rule: Failing, limit: int) -> UnderFailures:
     """Count the rounds to agree by the exact recursion of the covariance, for at most `limit` rounds."""
-    found = UnderFailures(rule.link_failures, rule.node_failures, "exact")
+    result = UnderFailures(rule.link_failures, rule.node_failures, "exact")
     for rounds, (error, drift) in enumerate(islice(expected_errors(rule), limit), start=1):
-        if error <= GOAL:
+        if error <= TARGET_SQUARED_ERROR:
             mean_drift = sqrt(drift) if rule.mixing == "row-stochastic" else 0.0
-            return replace(found, rounds=rounds, drift=mean_drift)
-        if error > DIVERGED:
-            return replace(found, diverges=True)
+            return replace(result, rounds=rounds, drift=mean_drift)
+        if error > DIVERGENCE_THRESHOLD:
+            return replace(result, diverges=True)
     # One symmetric round has no transient growth, so an error above the initial one keeps growing.
     if rule.base.period == 1 and error > 1 + 1e-6 and first_fault([rule.base.round(0)], "symmetric") is None:
-        return replace(found, diverges=True)
-    return replace(found, more_than=limit)
+        return replace(result, diverges=True)
+    return replace(result, more_than=limit)
 
 
 def _runs_per_group(rule: Failing) -> int:
@@ -280,76 +284,76 @@ def _runs_per_group(rule: Failing) -> int:
     return min(32, ceil(200 / rule.nodes))
 
 
-def _simulated_limit(rule: Failing) -> int:
+def _max_simulated_rounds(rule: Failing) -> int:
     """Return how many rounds can be simulated."""
     sample = range(min(rule.base.period or 4, LEAST_ROUNDS))
     work = 1.5e5 + 100 * np.mean([rule.base.round(t).nonzeros for t in sample])
-    return max(LEAST_ROUNDS, int(MAX_WORK / (work * GROUPS * _runs_per_group(rule))))
+    return max(LEAST_ROUNDS, int(MAX_WORK / (work * NUM_RUN_GROUPS * _runs_per_group(rule))))
 
 
-def _simulated(rule: Failing, limit: int, size: int) -> UnderFailures:
+def _count_rounds_by_simulation(rule: Failing, limit: int, group_size: int) -> UnderFailures:
     """Estimate the rounds to agree from groups of simulated runs, for at most `limit` rounds."""
-    found = UnderFailures(rule.link_failures, rule.node_failures, "simulated")
-    groups = [_group_errors(rule, group, size) for group in range(GROUPS)]
+    result = UnderFailures(rule.link_failures, rule.node_failures, "simulated")
+    groups = [_simulate_group_errors(rule, group, group_size) for group in range(NUM_RUN_GROUPS)]
     for rounds, estimates in enumerate(islice(zip(*groups, strict=True), limit), start=1):
         error = float(np.mean(estimates))
-        if error > DIVERGED:
-            return replace(found, diverges=True)
-        if error <= GOAL:
-            spread = STUDENT * float(np.std(estimates, ddof=1)) / sqrt(GROUPS) / GOAL
+        if error > DIVERGENCE_THRESHOLD:
+            return replace(result, diverges=True)
+        if error <= TARGET_SQUARED_ERROR:
+            spread = STUDENT_T_QUANTILE * float(np.std(estimates, ddof=1)) / sqrt(NUM_RUN_GROUPS) / TARGET_SQUARED_ERROR
             # The error falls about geometrically, which converts its relative uncertainty to rounds.
-            margin = ceil(rounds * spread / -log(GOAL))
-            if size < _runs_per_group(rule):
+            margin = ceil(rounds * spread / -log(TARGET_SQUARED_ERROR))
+            if group_size < _runs_per_group(rule):
                 margin *= 2  # small groups tend to miss the rare runs with large errors
-            if min(estimates) < GOAL**4 and (rule.link_failures or rule.node_failures):
+            if min(estimates) < TARGET_SQUARED_ERROR**4 and (rule.link_failures or rule.node_failures):
                 margin = max(margin, rounds)  # a whole group averaged exactly, so it missed the failures that matter
-            return replace(found, rounds=rounds, margin=margin, drift=_simulated_drift(rule, rounds, size))
-    return replace(found, more_than=limit)
+            return replace(result, rounds=rounds, margin=margin, drift=_simulate_mean_drift(rule, rounds, group_size))
+    return replace(result, more_than=limit)
 
 
-def _group_errors(rule: Failing, group: int, size: int) -> Iterator[float]:
+def _simulate_group_errors(rule: Failing, group: int, size: int) -> Iterator[float]:
     """Yield an unbiased estimate of the expected squared error after each round, from one group of runs.
 
     Rare runs with many failures dominate the expectation, and independent runs would miss them. After each round, the
     runs are therefore resampled in proportion to their errors, as in a particle filter.
     """
-    random = np.random.default_rng([rule.seed, group])
+    rng = np.random.default_rng([rule.seed, group])
     # The last column holds the weights of push-sum, which stay 1 if the rows sum to 1.
-    states = np.ones((size, rule.nodes, COORDINATES + 1))
-    states[..., :-1] = [_initial_values(rule.nodes, random) for _ in range(size)]
+    states = np.ones((size, rule.nodes, SIMULATED_DIMENSIONS + 1))
+    states[..., :-1] = [_draw_initial_values(rule.nodes, rng) for _ in range(size)]
     shares = np.full(size, 1 / size)
     for t in count():
-        rounds = (_round_of_run(rule, group * size + run, t) for run in range(size))
+        rounds = (_mixing_matrix_of_run(rule, group * size + run, t) for run in range(size))
         states = np.array([W.operator @ state for W, state in zip(rounds, states, strict=True)])
         squares = rule.nodes * push_sum_error(states).var(axis=1).sum(axis=1)
         estimate = float(shares @ squares)
         yield estimate
         if estimate > 0:
-            chosen = random.choice(size, size, p=shares * squares / estimate)
-            states = states[chosen]
-            shares = estimate / size / squares[chosen]
+            survivors = rng.choice(size, size, p=shares * squares / estimate)
+            states = states[survivors]
+            shares = estimate / size / squares[survivors]
 
 
-def _simulated_drift(rule: Failing, rounds: int, size: int) -> float:
+def _simulate_mean_drift(rule: Failing, rounds: int, size: int) -> float:
     """Estimate the drift from independent runs."""
     if rule.mixing != "row-stochastic":
         return 0.0
     squares = []
-    for run in range(GROUPS * ceil(size / 4)):
+    for run in range(NUM_RUN_GROUPS * ceil(size / 4)):
         influence = np.full(rule.nodes, 1 / rule.nodes)  # of each node's value on the final mean
         for t in reversed(range(rounds)):
-            W = _round_of_run(rule, run, t)
+            W = _mixing_matrix_of_run(rule, run, t)
             influence = np.bincount(W.source, W.weight * influence[W.target], rule.nodes)
         squares.append(rule.nodes * influence.var(ddof=1))
     return sqrt(np.mean(squares))
 
 
-def _round_of_run(rule: Failing, run: int, t: int) -> MixingMatrix:
-    return rule.round(run * APART * (rule.base.period or 1) + t)
+def _mixing_matrix_of_run(rule: Failing, run: int, t: int) -> MixingMatrix:
+    return rule.round(run * PERIODS_BETWEEN_RUNS * (rule.base.period or 1) + t)
 
 
-def _initial_values(nodes: int, random: np.random.Generator) -> FloatArray:
+def _draw_initial_values(nodes: int, rng: np.random.Generator) -> FloatArray:
     """Draw values with the mean 0 and the squared error 1."""
-    values = random.standard_normal((nodes, COORDINATES))
+    values = rng.standard_normal((nodes, SIMULATED_DIMENSIONS))
     values -= values.mean(axis=0)
     return values / float(np.linalg.norm(values))

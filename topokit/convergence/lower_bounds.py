@@ -9,8 +9,8 @@ import numpy as np
 from topokit.spectral import centred
 from topokit.spectral.periods import Rounds
 
-POWER_STEPS = 4
-MARGIN = 1 + 1e-6  # keeps rounding errors from deciding
+POWER_ITERATIONS = 4
+ROUNDING_MARGIN = 1 + 1e-6  # keeps rounding errors from deciding
 
 
 def stays_above(rounds: Rounds, steps: int, limit: float) -> bool:
@@ -28,9 +28,9 @@ def stays_above(rounds: Rounds, steps: int, limit: float) -> bool:
         return limit < 1
     apply, transposed = centred(list(islice(cycle(rounds), steps)))
     values = np.random.default_rng(0).standard_normal(rounds[0].nodes)
-    for _ in range(POWER_STEPS):
+    for _ in range(POWER_ITERATIONS):
         error = apply(values / (np.linalg.norm(values) or 1))
-        if np.linalg.norm(error) > MARGIN * limit:
+        if np.linalg.norm(error) > ROUNDING_MARGIN * limit:
             return True
         values = transposed(error)
     return False

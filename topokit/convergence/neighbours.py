@@ -22,7 +22,7 @@ import numpy as np
 import scipy  # loads its subpackages on first use, which shortens the start of a command
 from scipy.sparse.linalg import LinearOperator, cg, lgmres
 
-from topokit.convergence.expectation import expected_contraction, expected_squares, second_moment
+from topokit.convergence.expectation import expected_contraction, expected_squared_mode_factors, second_moment_terms
 from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.adjacency import weighted_laplacian
 from topokit.kinds import Cyclic, Drawn, Kind, Matchings, Pairwise, Sampled, Teleport
@@ -36,14 +36,16 @@ from topokit.spectral.periods import squared_symbols
 __all__ = ["DECAY", "EffectiveNeighbours", "effective_neighbours", "neighbours_by_decay"]
 
 DECAY = 0.99
-ROUNDING = 1e-14  # relative rounding error of the covariance, which is up to 1/(1 - decay) times the noise
+COVARIANCE_ROUNDING_ERROR = (
+    1e-14  # relative rounding error of the covariance, which is up to 1/(1 - decay) times the noise
+)
 # These limits on the nodes keep the exact method and the simulation within seconds.
-MAX_EXACT = 1500
-MAX_SIMULATED = 300
-DRAWS = 200  # number of rounds that are sampled if there is no formula
+MAX_EXACT_NODES = 1500
+MAX_SIMULATED_NODES = 300
+NUM_SAMPLED_ROUNDS = 200  # number of rounds that are sampled if there is no formula
 
 Method = Literal["closed form", "Fourier", "eigenvalues", "Lyapunov", "stochastic trace", "simulation"]
-Round: TypeAlias = Callable[[FloatArray], FloatArray]  # X -> E[W X W^T]
+CovarianceMap: TypeAlias = Callable[[FloatArray], FloatArray]  # X -> E[W X W^T]
 
 
 @dataclass(frozen=True)
@@ -83,11 +85,15 @@ class EffectiveNeighbours:
         >>> EffectiveNeighbours(13.0647, 0.99, "Fourier").sentence()
         'noise from the last 100 rounds is effectively averaged over 13.06 nodes (by Fourier transform)'
         """
-        longer = {"closed form": "a closed form", "Fourier": "Fourier transform", "Lyapunov": "the Lyapunov equation"}
+        method_phrases = {
+            "closed form": "a closed form",
+            "Fourier": "Fourier transform",
+            "Lyapunov": "the Lyapunov equation",
+        }
         rounds = "one round"
         if self.decay:
             rounds = f"the last {1 / (1 - self.decay):.4g} rounds"
-        how = longer.get(self.method, self.method)
+        how = method_phrases.get(self.method, self.method)
         if self.interval is not None:
             how += f"; {self.interval[0]:.4g} to {self.interval[1]:.4g} with confidence {self.confidence:g}"
         nodes = f"{self.value:.4g} nodes"
@@ -154,14 +160,14 @@ def effective_neighbours(
         raise InputError(f"an interval needs at least 2 probes, got {probes}")
     if not 0 < confidence < 1:
         raise InputError(f"confidence must be between 0 and 1, got {confidence}")
-    kind = _kind(what)
-    only = _symmetric_round(kind)
-    if only is not None and kind.nodes > MAX_EXACT and squared_symbols([only]) is None:
-        return _by_trace(only, decay, probes, confidence, seed)
+    kind = _as_supported_kind(what)
+    symmetric_round = _single_symmetric_round(kind)
+    if symmetric_round is not None and kind.nodes > MAX_EXACT_NODES and squared_symbols([symmetric_round]) is None:
+        return _estimate_by_stochastic_trace(symmetric_round, decay, probes, confidence, seed)
     per_round = decay
     if isinstance(kind, Pairwise):  # its decay is per unit of time, and a round is one event
         per_round = decay ** (1 / sum(map(float, kind.rates)))
-    method, excess = _excess(kind, per_round)
+    method, excess = _excess_variance(kind, per_round)
     if isinstance(kind, Drawn):  # a sampler treats all nodes alike, so they differ only by the error of a simulation
         excess = float(np.mean(excess))
     value = kind.nodes / (1 + (1 - per_round) * float(np.mean(excess)))
@@ -191,70 +197,76 @@ def neighbours_by_decay(
     return tuple(effective_neighbours(what, decay, probes=probes, confidence=confidence, seed=seed) for decay in decays)
 
 
-def _kind(what: HasRule | Kind | MatrixLike) -> Kind:
+def _as_supported_kind(what: HasRule | Kind | MatrixLike) -> Kind:
     """Return the rule that generates the rounds, or raise `InputError` if the metric is not defined for it."""
     rule: Any = getattr(what, "rule", what)
     kind = rule if isinstance(rule, Kind) else Cyclic([rule])
-    why = None
+    reason = None
     if isinstance(kind, Teleport):
-        why = "the models move between nodes; pass Cyclic(team.rounds) of one team instead"
+        reason = "the models move between nodes; pass Cyclic(team.rounds) of one team instead"
     elif kind.name == "failures":
-        why = "its rounds have failures"
+        reason = "its rounds have failures"
     elif kind.copies != 1:
-        why = "every node keeps two values, and only the first value of each node is averaged"
+        reason = "every node keeps two values, and only the first value of each node is averaged"
     elif kind.mixing not in ("doubly-stochastic", "row-stochastic"):
-        why = f"{kind.mixing} rounds are meant for push-sum, which divides the mixed values by a weight"
-    if why is not None:
-        raise InputError(f"the effective number of neighbours is not defined for this {kind.name} schedule: {why}")
-    _require_rows(getattr(kind, "rounds", ()))
+        reason = f"{kind.mixing} rounds are meant for push-sum, which divides the mixed values by a weight"
+    if reason is not None:
+        raise InputError(f"the effective number of neighbours is not defined for this {kind.name} schedule: {reason}")
+    _require_row_stochastic(getattr(kind, "rounds", ()))
     return kind
 
 
-def _excess(kind: Kind, decay: float) -> tuple[Method, FloatArray | float]:
+def _excess_variance(kind: Kind, decay: float) -> tuple[Method, FloatArray | float]:
     """Compute n times each node's excess variance, or one number if all are equal, by the first method that applies."""
     if isinstance(kind, Cyclic):
         squares = squared_symbols(kind.rounds)
         if squares is not None:
-            return "Fourier", _by_modes(squares, decay)
-    squares = expected_squares(kind)
+            return "Fourier", _excess_variance_by_modes(squares, decay)
+    squares = expected_squared_mode_factors(kind)
     if squares is not None:
-        return "Fourier", _by_modes(squares[None], decay)
+        return "Fourier", _excess_variance_by_modes(squares[None], decay)
     if isinstance(kind, Drawn) and kind.sampler.name != "shift-matching":
         factor = expected_contraction(kind)
         if factor is not None:
             # All node permutations (or all shifts) are equally likely, so E[W^T (I - J) W] is a multiple of I - J.
             return "closed form", (kind.nodes - 1) * factor.value / (1 - decay * factor.value)
-    if isinstance(kind, Cyclic) and isinstance(kind.rounds, Trace) and _forgets_soon(kind.rounds, decay):
-        return "Lyapunov", _by_contacts(kind.rounds, decay)
-    rounds = _expected_rounds(kind)
-    max_nodes = MAX_SIMULATED if rounds is None else MAX_EXACT
+    if (
+        isinstance(kind, Cyclic)
+        and isinstance(kind.rounds, Trace)
+        and _noise_decays_within_few_periods(kind.rounds, decay)
+    ):
+        return "Lyapunov", _excess_variance_by_contacts(kind.rounds, decay)
+    rounds = _covariance_maps(kind)
+    max_nodes = MAX_SIMULATED_NODES if rounds is None else MAX_EXACT_NODES
     if kind.nodes > max_nodes:
         raise ConvergenceError(
             f"for this kind of schedule, the effective number of neighbours is computed only up to {max_nodes} nodes, "
             f"got {kind.nodes}"
         )
-    only = _symmetric_round(kind)
-    if only is not None:
+    symmetric_round = _single_symmetric_round(kind)
+    if symmetric_round is not None:
         # Subtracting J turns the constant vector's eigenvalue 1 into 0, which adds nothing to the excess.
-        values, vectors = np.linalg.eigh(only.to_dense() - 1 / kind.nodes)
+        values, vectors = np.linalg.eigh(symmetric_round.to_dense() - 1 / kind.nodes)
         _require_stationary(bool(decay * (values**2).max() < 1), decay)
         return "eigenvalues", kind.nodes * vectors**2 @ (values**2 / (1 - decay * values**2))
     if rounds is not None:
-        return "Lyapunov", _by_covariance(rounds, kind.nodes, decay)
-    drawn = [kind.round(t) for t in range(DRAWS)]
-    _require_rows(drawn)
-    sample_mean_map = _of_terms([(1 / DRAWS, W.to_csr()) for W in drawn])
-    return "simulation", _by_covariance([sample_mean_map], kind.nodes, decay)
+        return "Lyapunov", _excess_variance_by_lyapunov(rounds, kind.nodes, decay)
+    sampled_rounds = [kind.round(t) for t in range(NUM_SAMPLED_ROUNDS)]
+    _require_row_stochastic(sampled_rounds)
+    sample_mean_map = _covariance_map_of_terms([(1 / NUM_SAMPLED_ROUNDS, W.to_csr()) for W in sampled_rounds])
+    return "simulation", _excess_variance_by_lyapunov([sample_mean_map], kind.nodes, decay)
 
 
-def _symmetric_round(kind: Kind) -> MixingMatrix | None:
+def _single_symmetric_round(kind: Kind) -> MixingMatrix | None:
     """Return the matrix of a schedule that repeats one symmetric round."""
     if isinstance(kind, Cyclic) and kind.period == 1 and is_symmetric(kind.rounds[0]):
         return kind.rounds[0]
     return None
 
 
-def _by_trace(W: MixingMatrix, decay: float, probes: int, confidence: float, seed: int) -> EffectiveNeighbours:
+def _estimate_by_stochastic_trace(
+    W: MixingMatrix, decay: float, probes: int, confidence: float, seed: int
+) -> EffectiveNeighbours:
     """Estimate the excess variance from vectors of random signs (Hutchinson 1990).
 
     The excess is tr W^2 (I - decay W^2)^-1 without the constant vector. Each sample is a sum over many nodes, and so is
@@ -265,23 +277,23 @@ def _by_trace(W: MixingMatrix, decay: float, probes: int, confidence: float, see
     matrix = W.to_csr()
     rng = np.random.default_rng(seed)
 
-    def squared(x: FloatArray) -> FloatArray:
+    def apply_twice(x: FloatArray) -> FloatArray:
         y = matrix @ (matrix @ x)
         return np.asarray(y - y.mean(), dtype=np.float64)
 
-    operator = LinearOperator(matrix.shape, lambda x: x - decay * squared(x), dtype=np.float64)
+    operator = LinearOperator(matrix.shape, lambda x: x - decay * apply_twice(x), dtype=np.float64)
     samples = np.empty(probes)
     for probe in range(probes):
         signs = 2.0 * rng.integers(0, 2, W.nodes) - 1
-        solved, failed = cg(operator, squared(signs), rtol=1e-5)
+        solution, failed = cg(operator, apply_twice(signs), rtol=1e-5)
         if failed:
             raise ConvergenceError(
                 f"the random walk that defines the effective number of neighbours, with decay {decay:g}, mixes too "
                 "slowly: use a smaller decay"
             )
-        samples[probe] = signs @ solved
-    reach = scipy.special.stdtrit(probes - 1, (1 + confidence) / 2) * samples.std(ddof=1) / np.sqrt(probes)
-    excess = np.maximum(samples.mean() + np.array([0, reach, -reach]), 0)
+        samples[probe] = signs @ solution
+    half_width = scipy.special.stdtrit(probes - 1, (1 + confidence) / 2) * samples.std(ddof=1) / np.sqrt(probes)
+    excess = np.maximum(samples.mean() + np.array([0, half_width, -half_width]), 0)
     value, low, high = (W.nodes / (1 + (1 - decay) * excess)).tolist()
     return EffectiveNeighbours(value, float(decay), "stochastic trace", (low, high), confidence, probes)
 
@@ -295,7 +307,7 @@ def _require_stationary(stationary: bool, decay: float) -> None:
         )
 
 
-def _by_modes(squares: FloatArray, decay: float) -> float:
+def _excess_variance_by_modes(squares: FloatArray, decay: float) -> float:
     """Return the excess variance of a period in which round t multiplies the modes' variances by squares[t]."""
     with np.errstate(over="ignore", invalid="ignore"):
         growth = (decay * squares).prod(axis=0)
@@ -311,49 +323,51 @@ def _by_modes(squares: FloatArray, decay: float) -> float:
     return total / len(squares)
 
 
-def _by_covariance(rounds: Sequence[Round], nodes: int, decay: float) -> FloatArray:
+def _excess_variance_by_lyapunov(rounds: Sequence[CovarianceMap], nodes: int, decay: float) -> FloatArray:
     """Return n times each node's excess variance in a period, computed from the stationary covariance."""
     centre = np.eye(nodes) - 1 / nodes
 
-    def period(X: FloatArray, noise: FloatArray | float) -> FloatArray:
+    def apply_period(X: FloatArray, noise: FloatArray | float) -> FloatArray:
         for expected in rounds:
             X = decay * expected(X) + noise
         return X.ravel()
 
     with np.errstate(over="ignore", invalid="ignore"):
-        noise = period(0 * centre, centre)
+        noise = apply_period(0 * centre, centre)
     _require_stationary(bool(np.abs(noise).max() < 1e100), decay)
-    operator = LinearOperator((nodes**2,) * 2, lambda x: x - period(x.reshape(nodes, nodes), 0.0), dtype=np.float64)
-    found, failed = lgmres(operator, noise, rtol=ROUNDING / (1 - decay), maxiter=200)
+    operator = LinearOperator(
+        (nodes**2,) * 2, lambda x: x - apply_period(x.reshape(nodes, nodes), 0.0), dtype=np.float64
+    )
+    solution, failed = lgmres(operator, noise, rtol=COVARIANCE_ROUNDING_ERROR / (1 - decay), maxiter=200)
     if failed:
         raise ConvergenceError(
             "the effective number of neighbours could not be computed: the solver did not converge for decay "
             f"{decay:g}; try a smaller decay"
         )
-    X = found.reshape(nodes, nodes)
+    X = solution.reshape(nodes, nodes)
     # The maps are positive, so the solution is positive semidefinite if and only if the sum over past noise converges.
     _require_stationary(bool(np.linalg.eigvalsh(X + X.T + 2 / nodes)[0] > 1), decay)
     total = np.zeros(nodes)
-    for expected in rounds:
-        after = expected(X)
+    for covariance_map in rounds:
+        after = covariance_map(X)
         total += nodes * after.diagonal()
         X = decay * after + centre
     return total / len(rounds)
 
 
-def _forgets_soon(trace: Trace, decay: float) -> bool:
-    """Return whether `_by_contacts` applies: the noise of a few periods determines the covariance."""
-    is_short = decay > ROUNDING > decay ** (20 * len(trace))
-    return is_short and trace.nodes <= MAX_EXACT and first_fault(trace, "nonnegative") is None
+def _noise_decays_within_few_periods(trace: Trace, decay: float) -> bool:
+    """Return whether `_excess_variance_by_contacts` applies: the noise of a few periods determines the covariance."""
+    is_short = decay > COVARIANCE_ROUNDING_ERROR > decay ** (20 * len(trace))
+    return is_short and trace.nodes <= MAX_EXACT_NODES and first_fault(trace, "nonnegative") is None
 
 
-def _by_contacts(trace: Trace, decay: float) -> FloatArray:
+def _excess_variance_by_contacts(trace: Trace, decay: float) -> FloatArray:
     """Return n times each node's excess variance in a trace, by changing only the entries of the nodes that meet."""
     covariance = np.zeros((trace.nodes, trace.nodes))
     diagonal = covariance.ravel()[:: trace.nodes + 1]
     noise = 1.0  # new noise grows instead of old noise decaying, which would change all entries
     total = np.zeros(trace.nodes)
-    for t in range(-ceil(log(ROUNDING, decay)), len(trace)):
+    for t in range(-ceil(log(COVARIANCE_ROUNDING_ERROR, decay)), len(trace)):
         noise /= decay
         diagonal += noise
         members, weights = trace.steps[t % len(trace)]
@@ -369,42 +383,42 @@ def _by_contacts(trace: Trace, decay: float) -> FloatArray:
     return trace.nodes * total / len(trace) - 1 / (1 - decay)
 
 
-def _expected_rounds(kind: Kind) -> list[Round] | None:
+def _covariance_maps(kind: Kind) -> list[CovarianceMap] | None:
     """Return the map X -> E[W X W^T] for each round of a period, or for one random round.
 
     Return None if there is no formula for this kind of schedule.
     """
     if isinstance(kind, Cyclic):
-        return [partial(_on_both_sides, W.operator) for W in kind.rounds]
+        return [partial(_multiply_on_both_sides, W.operator) for W in kind.rounds]
     if isinstance(kind, Sampled | Matchings):
-        return [_of_terms(second_moment(kind))]
+        return [_covariance_map_of_terms(second_moment_terms(kind))]
     if isinstance(kind, Pairwise):
-        return [_of_pairs(kind)]
+        return [_covariance_map_of_pairwise(kind)]
     return None
 
 
-def _on_both_sides(A: Any, X: FloatArray) -> FloatArray:
+def _multiply_on_both_sides(A: Any, X: FloatArray) -> FloatArray:
     return np.asarray((A @ (A @ X).T).T)
 
 
-def _of_terms(terms: Sequence[tuple[float, Any]]) -> Round:
-    return lambda X: np.asarray(sum(c * _on_both_sides(A, X) for c, A in terms))
+def _covariance_map_of_terms(terms: Sequence[tuple[float, Any]]) -> CovarianceMap:
+    return lambda X: np.asarray(sum(c * _multiply_on_both_sides(A, X) for c, A in terms))
 
 
-def _of_pairs(kind: Pairwise) -> Round:
+def _covariance_map_of_pairwise(kind: Pairwise) -> CovarianceMap:
     mean = weighted_laplacian(kind.nodes, kind.edges, kind.chances)
     u, v = kind.edges.T
 
-    def expected(X: FloatArray) -> FloatArray:
+    def covariance_map(X: FloatArray) -> FloatArray:
         # W = I - d d^T / 2 with d = e_u - e_v: expand W X W, and take the mean over the edges.
         across = X[u, u] + X[v, v] - X[u, v] - X[v, u]
         inner = weighted_laplacian(kind.nodes, kind.edges, kind.chances * across / 4)
         return np.asarray(X - (mean @ X + (mean @ X.T).T) / 2 + inner.toarray())
 
-    return expected
+    return covariance_map
 
 
-def _require_rows(rounds: Sequence[MixingMatrix]) -> None:
+def _require_row_stochastic(rounds: Sequence[MixingMatrix]) -> None:
     if isinstance(rounds, Trace) and not any(sum_fault(W, "row") for W in rounds.blocks):
         return
     for t, W in enumerate(rounds):

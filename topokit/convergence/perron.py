@@ -13,10 +13,12 @@ from topokit.graphs.messages import require_connected
 from topokit.kinds.faults import mixing_fault, sign_fault
 from topokit.matrix import EPS, FloatArray, MatrixLike, MixingMatrix
 
-MAX_FACTORED = 1000  # up to this many nodes a sparse factorisation is cheap whatever the graph
-POWER_STEPS = 2000  # maximum iterations of the power method, which is tried first on larger graphs
-MAX_ERROR = 1e-6  # a vector with a larger estimated relative error is rejected; the error is usually near 1e-11
-RESIDUAL = 1e-9  # tolerance on the relative residual of each entry
+MAX_NODES_FOR_LU = 1000  # up to this many nodes a sparse factorisation is cheap whatever the graph
+MAX_POWER_ITERATIONS = 2000  # maximum iterations of the power method, which is tried first on larger graphs
+MAX_RELATIVE_ERROR = (
+    1e-6  # a vector with a larger estimated relative error is rejected; the error is usually near 1e-11
+)
+RESIDUAL_TOLERANCE = 1e-9  # tolerance on the relative residual of each entry
 
 
 def perron_vector(matrix: MatrixLike) -> FloatArray:
@@ -32,33 +34,33 @@ def perron_vector(matrix: MatrixLike) -> FloatArray:
     forward = W.to_csr()
     require_connected(forward.T)
     pi = None
-    if W.nodes > MAX_FACTORED:
-        pi = _power_method(forward)
+    if W.nodes > MAX_NODES_FOR_LU:
+        pi = _perron_by_power_method(forward)
     if pi is None:
-        pi = _factored(forward)
-    if not (np.abs(forward @ pi - pi) < RESIDUAL * pi).all():
+        pi = _perron_by_lu(forward)
+    if not (np.abs(forward @ pi - pi) < RESIDUAL_TOLERANCE * pi).all():
         raise ConvergenceError(
             f"the Perron vector is not known: the entry of node {int(pi.argmin())} is too small for double precision"
         )
     return pi
 
 
-def _power_method(W: sparse.csr_array) -> FloatArray | None:
+def _perron_by_power_method(W: sparse.csr_array) -> FloatArray | None:
     """Iterate the lazy chain (I + W) / 2, which converges for periodic matrices too; None if that is slow."""
     x = np.full(W.shape[0], 1 / W.shape[0])
-    before = np.inf
-    for _ in range(POWER_STEPS):
-        following = np.asarray((x + W @ x) / 2)
-        change = float(np.abs(following - x).sum())
+    previous_change = np.inf
+    for _ in range(MAX_POWER_ITERATIONS):
+        next_x = np.asarray((x + W @ x) / 2)
+        change = float(np.abs(next_x - x).sum())
         # If the changes shrink by a factor r per step, the remaining changes sum to 1/(1 - r) times the current change.
-        if change <= 1e-12 * (1 - change / before):
-            return np.asarray(following / following.sum(), dtype=np.float64)
-        x = following
-        before = change
+        if change <= 1e-12 * (1 - change / previous_change):
+            return np.asarray(next_x / next_x.sum(), dtype=np.float64)
+        x = next_x
+        previous_change = change
     return None
 
 
-def _factored(W: sparse.csr_array) -> FloatArray:
+def _perron_by_lu(W: sparse.csr_array) -> FloatArray:
     """Solve for pi by an LU factorisation. Raise `ConvergenceError` if rounding errors could dominate the result."""
     n = W.shape[0]
     if n == 1:
@@ -74,7 +76,7 @@ def _factored(W: sparse.csr_array) -> FloatArray:
     y += lu.solve(b - A[1:, 1:] @ y)
     # The inverse is nonnegative. Its largest column sum bounds how much rounding errors in 1 - W[i, i] affect y.
     error = float(lu.solve(np.ones(n - 1), trans="T").max() * EPS)
-    if not error <= MAX_ERROR:
+    if not error <= MAX_RELATIVE_ERROR:
         raise ConvergenceError(
             f"the Perron vector is not known: its relative error may be {error:.1e} in double precision"
         )

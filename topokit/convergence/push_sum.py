@@ -8,7 +8,13 @@ from typing import Any
 import numpy as np
 from scipy.sparse.linalg import ArpackError, LinearOperator, eigs
 
-from topokit.convergence.consensus import MAX_APPLIED, SLACK, require_factor, skip_while, worst_case_rounds
+from topokit.convergence.consensus import (
+    MAX_APPLIED,
+    ROUNDING_SLACK,
+    mix_while,
+    require_factor_above_one,
+    worst_case_rounds,
+)
 from topokit.convergence.proofs.numerical import error_vanishes
 from topokit.errors import ConvergenceError
 from topokit.kinds import Cyclic
@@ -29,13 +35,13 @@ from topokit.spectral.products import (
 )
 
 MAX_WORK = 3e9  # limit on the multiplications of the search for the worst case, which then takes seconds
-OVERHEAD = 10_000  # fixed cost of a round, in multiplications
-TINY = 1e-290  # a smaller push-sum weight has lost digits
-BASIS = 40  # number of vectors that the iterative eigensolver keeps
-TOLERANCE = 1e-10  # of that solver
-DISTURBANCE = 1000  # the errors that test an eigenvalue are this many times larger than the solver's
-VISIBLE = 1e-3  # a smaller error of an eigenvalue does not show in a plot
-AGREEMENT = 2e-4  # two computations of an eigenvalue must agree to this fraction of the gap
+WORK_PER_ROUND = 10_000  # fixed cost of a round, in multiplications
+MIN_PUSH_SUM_WEIGHT = 1e-290  # a smaller push-sum weight has lost digits
+NUM_ARNOLDI_VECTORS = 40  # number of vectors that the iterative eigensolver keeps
+EIGENSOLVER_TOLERANCE = 1e-10  # of that solver
+PERTURBATION_FACTOR = 1000  # the errors that test an eigenvalue are this many times larger than the solver's
+MAX_PLOTTED_EIGENVALUE_ERROR = 1e-3  # a smaller error of an eigenvalue does not show in a plot
+EIGENVALUE_MATCH_TOLERANCE = 2e-4  # two computations of an eigenvalue must agree to this fraction of the gap
 
 
 def one_sided(period: Any, copies: int = 1) -> Cyclic | None:
@@ -76,11 +82,11 @@ def asymptotic_rate(rounds: Rounds) -> float:
     0.25
     """
     rates = []
-    for eigenvalues in _twice(rounds, dense=is_small(rounds)):
+    for eigenvalues in _compute_eigenvalues_twice(rounds, dense=is_small(rounds)):
         log_radius = eigenvalues.log_scale + log_or_minus_inf(float(np.abs(eigenvalues.values).max()))
         rates.append(exp(log_radius / len(rounds)))
     one, other = rates
-    if abs(one - other) > max(AGREEMENT * abs(1 - one), 1e-12):
+    if abs(one - other) > max(EIGENVALUE_MATCH_TOLERANCE * abs(1 - one), 1e-12):
         raise ConvergenceError("rounding errors make the eigenvalues of this matrix unreliable")
     return one
 
@@ -88,49 +94,60 @@ def asymptotic_rate(rounds: Rounds) -> float:
 def reliable_eigenvalues(rounds: Rounds) -> np.ndarray[Any, Any]:
     """Return the eigenvalues per round, without the eigenvalue 1 and without those that rounding has moved visibly."""
     one, other = (
-        eigenvalues_per_round(found.values, found.log_scale, len(rounds)) for found in _twice(rounds, dense=True)
+        eigenvalues_per_round(spectrum.values, spectrum.log_scale, len(rounds))
+        for spectrum in _compute_eigenvalues_twice(rounds, dense=True)
     )
     distance_to_nearest = np.abs(one[:, None] - other).min(axis=1, initial=np.inf)
-    return np.asarray(one[distance_to_nearest < VISIBLE])
+    return np.asarray(one[distance_to_nearest < MAX_PLOTTED_EIGENVALUE_ERROR])
 
 
-def _twice(rounds: Rounds, *, dense: bool) -> tuple[LogScaledArray, LogScaledArray]:
+def _compute_eigenvalues_twice(rounds: Rounds, *, dense: bool) -> tuple[LogScaledArray, LogScaledArray]:
     """Compute the eigenvalues twice, because rounding can move those of a matrix that is not normal far.
 
     Errors of equal size move a multiple eigenvalue equally far. The second result therefore gets larger errors.
     """
-    return _eigenvalues(rounds, dense, 0), _eigenvalues(transposed_rounds(rounds), dense, DISTURBANCE)
+    return _perturbed_eigenvalues(rounds, dense, 0), _perturbed_eigenvalues(
+        transposed_rounds(rounds), dense, PERTURBATION_FACTOR
+    )
 
 
-def _eigenvalues(rounds: Rounds, dense: bool, disturbance: float) -> LogScaledArray:
+def _perturbed_eigenvalues(rounds: Rounds, dense: bool, disturbance: float) -> LogScaledArray:
     """Return the product's eigenvalues except 1, or only the largest. They are exactly 0 if it has rank 1."""
     nodes = rounds[0].nodes
     zeros = LogScaledArray(np.zeros(nodes - 1), -np.inf)
     if not all(W.is_exact for W in blocks_of(rounds)) and error_vanishes(rounds):
         return zeros
-    random = np.random.default_rng(0)
-    start = random.standard_normal(nodes)
+    rng = np.random.default_rng(0)
+    start = rng.standard_normal(nodes)
     error = error_matrix(rounds) if dense else apply_error_matrix(rounds, start)
     if not error.accurate:
         if error_vanishes(rounds):
             return zeros
         raise ConvergenceError("the product of the period is lost in rounding errors")
     if not dense:
-        noise = random.normal(0, disturbance * TOLERANCE / nodes**1.5, nodes)
-        return LogScaledArray(_largest(rounds, error.log_scale, start, noise), error.log_scale)
-    values: Any = np.linalg.eigvals(error.values + random.normal(0, disturbance * EPS / nodes, (nodes, nodes)))
+        noise = rng.normal(0, disturbance * EIGENSOLVER_TOLERANCE / nodes**1.5, nodes)
+        return LogScaledArray(_largest_eigenvalues_matrix_free(rounds, error.log_scale, start, noise), error.log_scale)
+    values: Any = np.linalg.eigvals(error.values + rng.normal(0, disturbance * EPS / nodes, (nodes, nodes)))
     return LogScaledArray(np.delete(values, np.abs(values).argmin()), error.log_scale)
 
 
-def _largest(rounds: Rounds, log_scale: float, start: FloatArray, noise: FloatArray) -> Any:
+def _largest_eigenvalues_matrix_free(rounds: Rounds, log_scale: float, start: FloatArray, noise: FloatArray) -> Any:
     """Return the largest eigenvalues of the error matrix, divided by ``exp(log_scale)``, without forming it."""
     nodes = rounds[0].nodes
     apply = error_operator(rounds, log_scale)
     operator = LinearOperator((nodes, nodes), matvec=lambda x: apply(x) + noise * (start @ x), dtype=np.float64)
-    restarts = int(MAX_WORK / BASIS / (BASIS * nodes + sum(W.nonzeros for W in rounds))) + 1
+    restarts = int(MAX_WORK / NUM_ARNOLDI_VECTORS / (NUM_ARNOLDI_VECTORS * nodes + sum(W.nonzeros for W in rounds))) + 1
     try:
         # With only one eigenvalue requested, the solver can miss the largest of a cluster.
-        return eigs(operator, k=8, ncv=BASIS, v0=start, tol=TOLERANCE, maxiter=restarts, return_eigenvectors=False)
+        return eigs(
+            operator,
+            k=8,
+            ncv=NUM_ARNOLDI_VECTORS,
+            v0=start,
+            tol=EIGENSOLVER_TOLERANCE,
+            maxiter=restarts,
+            return_eigenvectors=False,
+        )
     except ArpackError as error:
         raise ConvergenceError(f"the eigensolver did not converge on {nodes:,} nodes") from error
 
@@ -141,10 +158,10 @@ def rounds_to_agree(rounds: Rounds, factor: float, *, push_sum: bool) -> int | N
     With the product P of the rounds so far, the error of push-sum is diag(P 1)^-1 P - J. If only rows sum to 1, nodes
     agree on a weighted mean, and the error is their distance from each other, P - J P.
     """
-    require_factor(factor)
-    period = dense_product(rounds)
-    nodes = len(period)
-    limit = SLACK / factor
+    require_factor_above_one(factor)
+    product_of_period = dense_product(rounds)
+    nodes = len(product_of_period)
+    limit = ROUNDING_SLACK / factor
     t = 0
     product = np.eye(nodes)
     probe = np.random.default_rng(0).standard_normal(nodes)
@@ -152,13 +169,13 @@ def rounds_to_agree(rounds: Rounds, factor: float, *, push_sum: bool) -> int | N
     affordable_steps = int(MAX_WORK / nodes / (entries + 4 * nodes))
     steps = min(max(MAX_APPLIED, 2 * len(rounds)), affordable_steps)
     if isinstance(rounds, Trace):
-        last_large = skip_while(lambda later: _spread(later) > limit, rounds, period, product)
+        last_large = mix_while(lambda later: _error_lower_bound(later) > limit, rounds, product_of_period, product)
         if last_large is None:
             return None
         t, product = last_large
-        steps = max(steps, int(MAX_WORK / (nodes**2 + OVERHEAD)))
-    for done in range(t, t + steps):
-        product = mixed(rounds, product, done % len(rounds), done % len(rounds) + 1)
+        steps = max(steps, int(MAX_WORK / (nodes**2 + WORK_PER_ROUND)))
+    for round_index in range(t, t + steps):
+        product = mixed(rounds, product, round_index % len(rounds), round_index % len(rounds) + 1)
         weights = product.sum(axis=1, keepdims=True)
         if not weights.all():
             continue
@@ -167,16 +184,16 @@ def rounds_to_agree(rounds: Rounds, factor: float, *, push_sum: bool) -> int | N
         probe = error.T @ (error @ probe)
         probe /= np.linalg.norm(probe) or 1.0
         if np.linalg.norm(error @ probe) <= limit and np.linalg.norm(error, 2) <= limit:
-            return done + 1
+            return round_index + 1
     return None
 
 
-def _spread(product: FloatArray) -> float:
+def _error_lower_bound(product: FloatArray) -> float:
     """Return a lower bound on the error of a product, and on the errors of all earlier rounds.
 
     The error can grow, but the largest distance between two nodes cannot, and it is at most sqrt(2) times the error.
     """
     weights = product.sum(axis=1)
-    rows = product[weights > TINY] / weights[weights > TINY, None]
+    rows = product[weights > MIN_PUSH_SUM_WEIGHT] / weights[weights > MIN_PUSH_SUM_WEIGHT, None]
     farthest = rows[np.linalg.norm(rows - rows[0], axis=1).argmax()]
     return float(np.linalg.norm(rows - farthest, axis=1).max() / np.sqrt(2))

@@ -25,7 +25,7 @@ from typing import Any, TypeAlias
 import numpy as np
 from scipy import sparse
 
-from topokit.convergence.steps import preserves_mean, reliable_runs, without_failures
+from topokit.convergence.steps import guaranteed_round_sequences, preserves_mean, without_failures
 from topokit.graphs.adjacency import as_csr, largest_row_sum
 from topokit.kinds import Cyclic, Kind, Sampled
 from topokit.kinds.faults import first_fault
@@ -37,23 +37,25 @@ from topokit.spectral.lanczos import LanczosSettings, lanczos
 
 # Overlapped steps scale weights whose smallest eigenvalue is below a threshold. Below these values, small
 # classifiers train clearly worse. Metropolis-Hastings weights stay above them up to the degrees 7 and 4.
-THRESHOLD = -0.75
+EIGENVALUE_THRESHOLD = -0.75
 MIXED_THRESHOLD = -0.6  # with mixed momentum
-TARGET = -1 / 3  # the smallest eigenvalue after scaling
-SUSPECT = -0.5  # a smaller eigenvalue is a likely cause if a run diverges
-MOMENTUM = 0.9  # the usual value; the optimizer's own may change during a run
-DIGITS = 12  # eigenvalues are rounded, so that a ring's -1/3 or a torus's -0.6 is the same number on all machines
-WIDTH = 0.005  # of the bounds from an iteration; its estimate is far more accurate
+TARGET_EIGENVALUE = -1 / 3  # the smallest eigenvalue after scaling
+SUSPECT_EIGENVALUE = -0.5  # a smaller eigenvalue is a likely cause if a run diverges
+TYPICAL_MOMENTUM = 0.9  # the usual value; the optimizer's own may change during a run
+EIGENVALUE_DIGITS = (
+    12  # eigenvalues are rounded, so that a ring's -1/3 or a torus's -0.6 is the same number on all machines
+)
+LANCZOS_TOLERANCE = 0.005  # of the bounds from an iteration; its estimate is far more accurate
 
-FEWEST_STEPS = 300  # of a simulation
-PATIENT_STEPS = 1000  # these reveal a growth of 0.5 % per round; random rounds take too long to draw
-MOST_STEPS = 3000
-EXPLODED = 200.0  # with noise of size 1 in each step, stable values stay below about 30
-FLAT = 0.001  # the learning rate times the curvature in a flat direction of the loss
-SHRINK = 0.9  # the ratio of two scales that are tried
+MIN_SIMULATED_STEPS = 300  # of a simulation
+DEFAULT_SIMULATED_STEPS = 1000  # these reveal a growth of 0.5 % per round; random rounds take too long to draw
+MAX_SIMULATED_STEPS = 3000
+DIVERGENCE_THRESHOLD = 200.0  # with noise of size 1 in each step, stable values stay below about 30
+FLAT_LR_TIMES_CURVATURE = 0.001  # the learning rate times the curvature in a flat direction of the loss
+SCALE_SHRINK_FACTOR = 0.9  # the ratio of two scales that are tried
 
-POWER_STEPS = 30  # of the iteration that looks for an error that a step amplifies
-AMPLIFIES_ROUNDING = (
+POWER_ITERATIONS = 30  # of the iteration that looks for an error that a step amplifies
+AMPLIFIED_ROUNDING_WARNING = (
     "single rounds of this schedule amplify the rounding errors of the messages, so training can diverge; omit the "
     "message dtype"
 )
@@ -92,15 +94,17 @@ def smallest_eigenvalue(matrix: MixingMatrix) -> float:
         value = float(np.linalg.eigvalsh(W.toarray())[0])
     else:
         # `spectrum` may stop before it has reached this end. Without a time limit, all ranks get the same result.
-        goal = LanczosSettings(tolerance=WIDTH, max_seconds=inf)
-        within = Interval(-largest_row_sum(W), largest_row_sum(W))
+        settings = LanczosSettings(tolerance=LANCZOS_TOLERANCE, max_seconds=inf)
+        spectrum_range = Interval(-largest_row_sum(W), largest_row_sum(W))
         work = W.nnz + 8 * matrix.nodes
-        ends = lanczos(lambda x: W @ x, matrix.nodes, within, lambda low, _, width: low.width > width, work, goal)
+        ends = lanczos(
+            lambda x: W @ x, matrix.nodes, spectrum_range, lambda low, _, width: low.width > width, work, settings
+        )
         value = ends.low.upper
-    return round(value, DIGITS) + 0.0  # the sum turns -0 into 0
+    return round(value, EIGENVALUE_DIGITS) + 0.0  # the sum turns -0 into 0
 
 
-def smallest_in_step(matrix: MixingMatrix, scale: float, rounds_per_step: int) -> float:
+def smallest_eigenvalue_of_step(matrix: MixingMatrix, scale: float, rounds_per_step: int) -> float:
     """Return the smallest eigenvalue of a power of a scaled symmetric matrix; for an even power, a lower bound.
 
     Examples
@@ -154,15 +158,15 @@ def scaling_for(rule: Kind, threshold: float, target: float, momentum: float = 0
     """
     if rule.period == 1 and is_symmetric(rule.round(0)):
         smallest = smallest_eigenvalue(rule.round(0))
-        if smallest >= round(threshold, DIGITS):
+        if smallest >= round(threshold, EIGENVALUE_DIGITS):
             return Scaling()
         hundredths = floor(round(100 * (1 - target) / (1 - smallest), 6))
         return Scaling(hundredths / 100, f"has the smallest eigenvalue {smallest:.4g}")
-    if _is_stable(rule, 1.0, threshold, momentum):
+    if _overlapped_steps_are_stable(rule, 1.0, threshold, momentum):
         return Scaling()
-    scale = SHRINK
-    while not _is_stable(rule, scale, target, momentum):  # this ends, because the identity is stable
-        scale = float(f"{SHRINK * scale:.2g}")
+    scale = SCALE_SHRINK_FACTOR
+    while not _overlapped_steps_are_stable(rule, scale, target, momentum):  # this ends, because the identity is stable
+        scale = float(f"{SCALE_SHRINK_FACTOR * scale:.2g}")
     return Scaling(scale, f"acts like a matrix whose smallest eigenvalue is below {threshold:.4g}")
 
 
@@ -178,8 +182,8 @@ def overlap_scaling(rule: Kind, *, mixed_momentum: bool) -> Scaling:
     1.0
     """
     if mixed_momentum:
-        return scaling_for(rule, MIXED_THRESHOLD, TARGET, MOMENTUM)
-    return scaling_for(rule, THRESHOLD, TARGET)
+        return scaling_for(rule, MIXED_THRESHOLD, TARGET_EIGENVALUE, TYPICAL_MOMENTUM)
+    return scaling_for(rule, EIGENVALUE_THRESHOLD, TARGET_EIGENVALUE)
 
 
 def cause_of_divergence(rule: Kind, name: str, rounds_per_step: int = 1) -> str:
@@ -191,9 +195,9 @@ def cause_of_divergence(rule: Kind, name: str, rounds_per_step: int = 1) -> str:
     >>> cause_of_divergence(design("torus", 16).rule, "the torus")  # doctest: +ELLIPSIS
     'a likely cause is that the torus has the smallest eigenvalue -0.6, which limits the learning rate; ...'
     """
-    if rounds_per_step > 1 and _is_stable(rule, 1.0, SUSPECT, 0.0, rounds_per_step):
+    if rounds_per_step > 1 and _overlapped_steps_are_stable(rule, 1.0, SUSPECT_EIGENVALUE, 0.0, rounds_per_step):
         return ""
-    fault = scaling_for(rule, SUSPECT, SUSPECT).fault
+    fault = scaling_for(rule, SUSPECT_EIGENVALUE, SUSPECT_EIGENVALUE).fault
     if not fault:
         return ""
     return (
@@ -217,7 +221,7 @@ def amplifies(rule: Kind, rounds_per_step: int = 1) -> bool:
         return False
     if first_fault(reliable.rounds, "nonnegative") is None:
         return False
-    return any(_amplifies_an_error(run) for run in reliable_runs(rule, rounds_per_step))
+    return any(_amplifies_an_error(run) for run in guaranteed_round_sequences(rule, rounds_per_step))
 
 
 def note_on_amplification(rule: Kind, rounds_per_step: int, *, has_rounded_messages: bool = False) -> str:
@@ -231,14 +235,14 @@ def note_on_amplification(rule: Kind, rounds_per_step: int, *, has_rounded_messa
     """
     if not amplifies(rule, rounds_per_step):
         if has_rounded_messages and amplifies(rule):  # unlike gradient steps, rounding adds an error in every round
-            return AMPLIFIES_ROUNDING
+            return AMPLIFIED_ROUNDING_WARNING
         return ""
-    use = "only to agree on values, and"
+    advice = "only to agree on values, and"
     if rule.period is not None and rule.period <= MOST_ROUNDS_PER_STEP and not amplifies(rule, rule.period):
-        use = f"with {rule.period} rounds per step, or"
+        advice = f"with {rule.period} rounds per step, or"
     return (
         "single rounds of this schedule amplify the differences between the nodes, which each training step adds, so "
-        f"training can diverge; use it {use} choose a schedule with `topokit design --for training`"
+        f"training can diverge; use it {advice} choose a schedule with `topokit design --for training`"
     )
 
 
@@ -247,19 +251,21 @@ def _amplifies_an_error(rounds: Sequence[MixingMatrix]) -> bool:
     error = np.random.RandomState(0).standard_normal(rounds[0].nodes)
     forward = Product([W.operator for W in rounds])
     backward = forward.transpose()
-    for _ in range(POWER_STEPS):
+    for _ in range(POWER_ITERATIONS):
         error -= error.mean()
         size = np.linalg.norm(error)
         if size < 1e-9:  # only rounding errors are left
             return False
-        mixed = forward @ (error / size)
-        if np.linalg.norm(mixed) > 1 + 1e-6:
+        mixed_error = forward @ (error / size)
+        if np.linalg.norm(mixed_error) > 1 + 1e-6:
             return True
-        error = backward @ mixed
+        error = backward @ mixed_error
     return False
 
 
-def _is_stable(rule: Kind, scale: float, eigenvalue: float, momentum: float, rounds_per_step: int = 1) -> bool:
+def _overlapped_steps_are_stable(
+    rule: Kind, scale: float, eigenvalue: float, momentum: float, rounds_per_step: int = 1
+) -> bool:
     """Simulate overlapped steps with the scaled rounds, at the largest learning rate that `eigenvalue` allows."""
     rate = (1 + eigenvalue) * (1 + momentum * eigenvalue)
 
@@ -267,11 +273,11 @@ def _is_stable(rule: Kind, scale: float, eigenvalue: float, momentum: float, rou
         m = momentum * mix(m) + rate * x + noise
         return mix(x) - m, m
 
-    return stays_bounded(rule, step, 2, scale=scale, steps=FEWEST_STEPS, rounds_per_step=rounds_per_step)
+    return stays_bounded(rule, step, 2, scale=scale, steps=MIN_SIMULATED_STEPS, rounds_per_step=rounds_per_step)
 
 
 def quasi_global_instability(
-    rule: Kind, name: str, momentum: float = MOMENTUM, scale: float = 1.0, rounds_per_step: int = 1
+    rule: Kind, name: str, momentum: float = TYPICAL_MOMENTUM, scale: float = 1.0, rounds_per_step: int = 1
 ) -> str:
     """Say that quasi-global momentum can diverge on a schedule, or return an empty string if it is stable.
 
@@ -285,8 +291,8 @@ def quasi_global_instability(
     """
 
     def step(mix: Mix, noise: FloatArray, x: FloatArray, m: FloatArray) -> tuple[FloatArray, FloatArray]:
-        mixed = mix(x - FLAT * x - momentum * m - (1 - momentum) * noise)
-        return mixed, momentum * m + (1 - momentum) * (x - mixed)
+        next_x = mix(x - FLAT_LR_TIMES_CURVATURE * x - momentum * m - (1 - momentum) * noise)
+        return next_x, momentum * m + (1 - momentum) * (x - next_x)
 
     if stays_bounded(rule, step, 2, scale=scale, rounds_per_step=rounds_per_step):
         return ""
@@ -299,13 +305,13 @@ def stays_bounded(
     states: int,
     *,
     scale: float = 1.0,
-    steps: int = PATIENT_STEPS,
+    steps: int = DEFAULT_SIMULATED_STEPS,
     rounds_per_step: int = 1,
 ) -> bool:
     """Simulate a linear method on the scaled rounds, and return whether its models stay bounded.
 
     ``step(mix, noise, *state)`` returns the next state: `states` arrays with one value per node, the models first.
-    They start at zero. The simulation takes `steps` steps or a whole period, and `FEWEST_STEPS` of random rounds.
+    They start at zero. The simulation takes `steps` steps or a whole period, and `MIN_SIMULATED_STEPS` of random rounds.
 
     Examples
     --------
@@ -316,22 +322,24 @@ def stays_bounded(
     # Of one symmetric matrix, only the eigenvector with the smallest eigenvalue is simulated.
     fixed_mix = None
     if rule.period == 1 and is_symmetric(rule.round(0)):
-        fixed_mix = partial(np.multiply, smallest_in_step(rule.round(0), scale, rounds_per_step))
-    noise = np.random.RandomState(0)  # unlike a Generator, it draws the same numbers in all versions of NumPy
+        fixed_mix = partial(np.multiply, smallest_eigenvalue_of_step(rule.round(0), scale, rounds_per_step))
+    rng = np.random.RandomState(0)  # unlike a Generator, it draws the same numbers in all versions of NumPy
     state = tuple(np.zeros((states, rule.nodes)))
-    num_steps = FEWEST_STEPS
+    num_steps = MIN_SIMULATED_STEPS
     if rule.period:
-        num_steps = min(max(steps, rule.period), MOST_STEPS)
+        num_steps = min(max(steps, rule.period), MAX_SIMULATED_STEPS)
     for t in range(num_steps):
-        mix = fixed_mix or partial(_mixed, [rule.round(k) for k in rounds_of_step(t, rounds_per_step)], scale)
+        mix = fixed_mix or partial(
+            _apply_scaled_rounds, [rule.round(k) for k in rounds_of_step(t, rounds_per_step)], scale
+        )
         # New noise in every step also reveals a stretch of unstable rounds late in a long period.
-        state = step(mix, noise.standard_normal(rule.nodes), *state)
-        if np.abs(state[0]).max() > EXPLODED:
+        state = step(mix, rng.standard_normal(rule.nodes), *state)
+        if np.abs(state[0]).max() > DIVERGENCE_THRESHOLD:
             return False
     return True
 
 
-def _mixed(rounds: list[MixingMatrix], scale: float, values: FloatArray) -> FloatArray:
+def _apply_scaled_rounds(rounds: list[MixingMatrix], scale: float, values: FloatArray) -> FloatArray:
     """Apply scaled rounds, without building a sparse matrix for a single product."""
     for W in rounds:
         values = (1 - scale) * values + scale * np.bincount(W.target, W.weight * values[W.source], W.nodes)

@@ -18,7 +18,7 @@ from topokit.kinds.steps import MOST_ROUNDS_PER_STEP, period_in_steps, rounds_of
 from topokit.matrix import FloatArray, MixingMatrix
 from topokit.matrix.factors import divisors
 
-COLUMN_TOLERANCE = 1e-9  # of a product's column sums: far above rounding errors, far below any wrong weight
+COLUMN_SUM_TOLERANCE = 1e-9  # of a product's column sums: far above rounding errors, far below any wrong weight
 
 
 def preserves_mean(rule: Kind, rounds_per_step: int = 1) -> bool:
@@ -37,7 +37,7 @@ def preserves_mean(rule: Kind, rounds_per_step: int = 1) -> bool:
         return True
     if rule.mixing != "row-stochastic" or _has_failures(rule) or not isinstance(without_failures(rule), Cyclic):
         return False
-    return all(_columns_sum_to_one(run) for run in reliable_runs(rule, rounds_per_step))
+    return all(_columns_sum_to_one(run) for run in guaranteed_round_sequences(rule, rounds_per_step))
 
 
 def rounds_to_preserve_mean(rule: Kind) -> int | None:
@@ -90,23 +90,23 @@ def why_mean_changes(rule: Kind, rounds_per_step: int, option: str, *, has_round
     'preserves the mean only over 2 rounds, but a step has 1 round; pass rounds_per_step=2'
     """
     reliable = without_failures(rule)
-    needed = rounds_to_preserve_mean(reliable)
-    if needed is None or needed == 1:
+    needed_rounds = rounds_to_preserve_mean(reliable)
+    if needed_rounds is None or needed_rounds == 1:
         return ""
-    only = f"preserves the mean only over {needed} rounds"
-    if needed > MOST_ROUNDS_PER_STEP:
-        return f"{only}, but a step can have at most {MOST_ROUNDS_PER_STEP}; use a doubly stochastic schedule"
+    prefix = f"preserves the mean only over {needed_rounds} rounds"
+    if needed_rounds > MOST_ROUNDS_PER_STEP:
+        return f"{prefix}, but a step can have at most {MOST_ROUNDS_PER_STEP}; use a doubly stochastic schedule"
     if _has_failures(rule):
-        return f"{only} in which every message arrives; omit the failures, or use a doubly stochastic schedule"
+        return f"{prefix} in which every message arrives; omit the failures, or use a doubly stochastic schedule"
     if not preserves_mean(reliable, rounds_per_step):
-        return f"{only}, but a step has {count(rounds_per_step, 'round')}; pass {option.format(needed)}"
+        return f"{prefix}, but a step has {count(rounds_per_step, 'round')}; pass {option.format(needed_rounds)}"
     if has_rounded_messages:
         # The rounding errors of a sender and its receiver cancel only if the columns of their round sum to 1.
-        return f"{only} whose messages are not rounded; omit the message dtype, or use a doubly stochastic schedule"
+        return f"{prefix} whose messages are not rounded; omit the message dtype, or use a doubly stochastic schedule"
     return ""
 
 
-def reliable_runs(rule: Kind, rounds_per_step: int) -> Iterator[Sequence[MixingMatrix]]:
+def guaranteed_round_sequences(rule: Kind, rounds_per_step: int) -> Iterator[Sequence[MixingMatrix]]:
     """Yield the runs of rounds whose product a step is certain to apply. `rule`, or its base, must store its rounds.
 
     These are the steps of a period. If rounds are random or can fail, each round is a run of its own.
@@ -117,14 +117,14 @@ def reliable_runs(rule: Kind, rounds_per_step: int) -> Iterator[Sequence[MixingM
     >>> [len(run) for run in reliable_runs(design("one-peer-exponential", 8).rule, 2)]
     [2, 2, 2]
     """
-    stored = without_failures(rule)
-    assert isinstance(stored, Cyclic | Sampled)
-    steps = period_in_steps(stored.period, rounds_per_step)
+    reliable = without_failures(rule)
+    assert isinstance(reliable, Cyclic | Sampled)
+    steps = period_in_steps(reliable.period, rounds_per_step)
     if steps is None or _has_failures(rule):
-        yield from ([W] for W in stored.rounds)
+        yield from ([W] for W in reliable.rounds)
         return
     for step in range(steps):
-        yield [stored.round(t) for t in rounds_of_step(step, rounds_per_step)]
+        yield [reliable.round(t) for t in rounds_of_step(step, rounds_per_step)]
 
 
 def without_failures(rule: Kind) -> Kind:
@@ -147,4 +147,4 @@ def _columns_sum_to_one(rounds: Sequence[MixingMatrix]) -> bool:
     sums: FloatArray = np.ones(rounds[0].nodes)
     for W in reversed(rounds):
         sums = W.operator.T @ sums
-    return bool(np.abs(sums - 1).max() <= COLUMN_TOLERANCE)
+    return bool(np.abs(sums - 1).max() <= COLUMN_SUM_TOLERANCE)

@@ -11,16 +11,16 @@ from functools import cache
 import numpy as np
 
 from topokit.convergence.averaging import prove_exact_averaging
-from topokit.convergence.consensus import DIVERGED, SLACK, first_true
-from topokit.convergence.lower_bounds import POWER_STEPS
+from topokit.convergence.consensus import DIVERGENCE_FACTOR, ROUNDING_SLACK, smallest_integer_where
+from topokit.convergence.lower_bounds import POWER_ITERATIONS
 from topokit.convergence.proofs.numerical import run_contraction
 from topokit.errors import ConvergenceError
 from topokit.spectral.periods import NEGLIGIBLE_NORM, Rounds, centred
 from topokit.spectral.products import MIN_UNSCALED_ERROR
 
 MAX_WORK = 3e7  # limit on the multiplications of one pass through the periods
-PASSES = 200  # limit on the passes for one norm, which usually takes half as many
-OVERHEAD = 5000  # fixed cost of a round, in multiplications
+MAX_PASSES_PER_NORM = 200  # limit on the passes for one norm, which usually takes half as many
+WORK_PER_ROUND = 5000  # fixed cost of a round, in multiplications
 
 
 def sustained_contraction(rounds: Rounds, factor: float) -> tuple[float, bool]:
@@ -36,28 +36,32 @@ def sustained_contraction(rounds: Rounds, factor: float) -> tuple[float, bool]:
     (0.0, True)
     """
     nodes = rounds[0].nodes
-    limit = SLACK / factor
-    affordable = int(MAX_WORK / sum(W.nonzeros + OVERHEAD for W in rounds))
-    most = max(affordable, nodes.bit_length() // len(rounds) + 1)  # with one peer, a value spreads in log2(n) rounds
+    limit = ROUNDING_SLACK / factor
+    affordable_periods = int(MAX_WORK / sum(W.nonzeros + WORK_PER_ROUND for W in rounds))
+    max_periods = max(
+        affordable_periods, nodes.bit_length() // len(rounds) + 1
+    )  # with one peer, a value spreads in log2(n) rounds
 
     @cache
     def norm(periods: int) -> float:
-        found = run_contraction(list(rounds) * periods, max_work=PASSES * most * sum(W.nonzeros for W in rounds))
-        if found is None:
+        contraction = run_contraction(
+            list(rounds) * periods, max_work=MAX_PASSES_PER_NORM * max_periods * sum(W.nonzeros for W in rounds)
+        )
+        if contraction is None:
             raise ConvergenceError(f"the norm of {periods} periods takes too long to compute")
-        return found
+        return contraction
 
-    too_few = _periods_at_least(rounds, limit, most) - 1
+    too_few = _lower_bound_on_periods(rounds, limit, max_periods) - 1
 
     def is_decided(extra_periods: int) -> bool:
         """Return whether the search can stop: the work is used up, or the norm is small enough or has diverged."""
         periods = too_few + extra_periods
-        return periods >= most or not limit < norm(periods) < DIVERGED
+        return periods >= max_periods or not limit < norm(periods) < DIVERGENCE_FACTOR
 
-    more = first_true(is_decided, 2 * most)
-    periods = most if more is None else too_few + more
-    left = norm(periods)
-    return rate_over(rounds, periods, left), left <= limit
+    extra_periods_needed = smallest_integer_where(is_decided, 2 * max_periods)
+    periods = max_periods if extra_periods_needed is None else too_few + extra_periods_needed
+    final_norm = norm(periods)
+    return rate_over(rounds, periods, final_norm), final_norm <= limit
 
 
 def rate_over(rounds: Rounds, periods: int, norm: float) -> float:
@@ -65,7 +69,7 @@ def rate_over(rounds: Rounds, periods: int, norm: float) -> float:
     if norm > MIN_UNSCALED_ERROR:
         return float(norm ** (1 / periods / len(rounds)))
     # The last period has either removed the error, or made it so small that `norm` may be a rounding error.
-    proof = prove_exact_averaging(list(rounds) * periods, max_work=PASSES * MAX_WORK)
+    proof = prove_exact_averaging(list(rounds) * periods, max_work=MAX_PASSES_PER_NORM * MAX_WORK)
     if proof:
         return 0.0
     if proof.norm is None or not proof.norm.accurate:
@@ -73,14 +77,14 @@ def rate_over(rounds: Rounds, periods: int, norm: float) -> float:
     return proof.norm.per_round
 
 
-def _periods_at_least(rounds: Rounds, limit: float, most: int) -> int:
+def _lower_bound_on_periods(rounds: Rounds, limit: float, max_periods: int) -> int:
     """Count the periods that a nearly worst start needs. This lower bound saves most computations of a norm."""
     apply, transposed = centred(rounds)
     error = np.random.default_rng(0).standard_normal(rounds[0].nodes)
-    for _ in range(POWER_STEPS):
+    for _ in range(POWER_ITERATIONS):
         error /= np.linalg.norm(error)
         periods = 0
-        while periods < most and limit < np.linalg.norm(error) < DIVERGED:
+        while periods < max_periods and limit < np.linalg.norm(error) < DIVERGENCE_FACTOR:
             error = apply(error)
             periods += 1
         if np.linalg.norm(error) < NEGLIGIBLE_NORM:

@@ -31,9 +31,9 @@ from topokit.system.integers import takes_numpy
 
 __all__ = ["MixingTime", "Transient", "effective_mixing_time", "transient_iterations"]
 
-MAX_WORK = 2e9  # limit on the multiplications of a proof, which then takes a few seconds
+MAX_PROOF_WORK = 2e9  # limit on the multiplications of a proof, which then takes a few seconds
 MAX_PERIODS = 64
-ROUNDING = 1e-12  # rounding error of a computed norm near 1
+NORM_ROUNDING_ERROR = 1e-12  # rounding error of a computed norm near 1
 
 
 @dataclass(frozen=True)
@@ -157,13 +157,13 @@ def effective_mixing_time(source: HasRule | Kind | MixingMatrix, *, contraction:
     if contraction is not None and not 0 <= contraction < inf:
         raise InputError(f"a contraction must be a nonnegative number, got {contraction}")
     if not isinstance(kind, Cyclic):
-        squared_contraction = _expected_square(kind) if contraction is None else contraction**2
+        squared_contraction = _expected_squared_contraction(kind) if contraction is None else contraction**2
         p = 1 - squared_contraction
-        if p <= ROUNDING:
+        if p <= NORM_ROUNDING_ERROR:
             return MixingTime(inf, 1, 0.0, "no expected contraction")
         return MixingTime(1 / p, 1, p, "expected contraction")
     if contraction is None:
-        contraction = prove_exact_averaging(kind.rounds, max_work=MAX_WORK).contraction
+        contraction = prove_exact_averaging(kind.rounds, max_work=MAX_PROOF_WORK).contraction
     if contraction is None:
         raise ConvergenceError(
             f"the effective mixing time is unknown: with {kind.nodes} nodes, the contraction over one period takes "
@@ -171,33 +171,33 @@ def effective_mixing_time(source: HasRule | Kind | MixingMatrix, *, contraction:
         )
     if contraction == 0:
         return MixingTime(float(kind.period), kind.period, 1.0, "exact averaging")
-    return _of_norm(kind, contraction)
+    return _mixing_time_from_contraction(kind, contraction)
 
 
-def _expected_square(kind: Kind) -> float:
-    found = expectation_or_reason(kind)
-    if isinstance(found, str):
-        raise ConvergenceError(f"the expected contraction {found}")
-    return found.value
+def _expected_squared_contraction(kind: Kind) -> float:
+    expectation = expectation_or_reason(kind)
+    if isinstance(expectation, str):
+        raise ConvergenceError(f"the expected contraction {expectation}")
+    return expectation.value
 
 
-def _of_norm(kind: Cyclic, contraction: float) -> MixingTime:
+def _mixing_time_from_contraction(kind: Cyclic, contraction: float) -> MixingTime:
     """Compute the mixing time from a period's contraction, doubling the number of periods until they contract."""
     periods = 1
     rounds = kind.rounds
-    if 1 - ROUNDING <= contraction < LARGE and kind.nodes < min(kind.period, DENSE_LIMIT):
+    if 1 - NORM_ROUNDING_ERROR <= contraction < LARGE and kind.nodes < min(kind.period, DENSE_LIMIT):
         rounds = (MixingMatrix.from_matrix(period_product(rounds)),)  # cheaper to repeat than a long period
-    while contraction >= 1 - ROUNDING:
+    while contraction >= 1 - NORM_ROUNDING_ERROR:
         periods *= 2
         if periods > MAX_PERIODS or contraction >= LARGE:
             return MixingTime(inf, kind.period, 0.0, f"no contraction in {count(periods // 2, 'period')}")
-        left = run_contraction(list(rounds) * periods, max_work=MAX_WORK)
-        if left is None:
+        longer_contraction = run_contraction(list(rounds) * periods, max_work=MAX_PROOF_WORK)
+        if longer_contraction is None:
             raise ConvergenceError(
                 f"the effective mixing time is unknown: with {kind.nodes} nodes, the contraction over {periods} "
                 "periods takes too long to compute"
             )
-        contraction = left
+        contraction = longer_contraction
     method = "norm of a period" if periods == 1 else f"norm of {count(periods, 'period')}"
     tau = kind.period * periods
     p = (1 - contraction) * (1 + contraction)

@@ -117,7 +117,7 @@ def test_large_graphs():
 
 
 def test_what_takes_too_long_is_given_up(monkeypatch):
-    monkeypatch.setattr(acid, "GOAL", acid.GOAL._replace(max_seconds=0))
+    monkeypatch.setattr(acid, "GOAL", acid.LANCZOS_SETTINGS._replace(max_seconds=0))
     graph = nx.connected_watts_strogatz_graph(3000, 4, 0.01, seed=1)
     with pytest.raises(ConvergenceError, match="the algebraic connectivity of 3000 nodes is only known to be from"):
         acid_constants_of(graph)

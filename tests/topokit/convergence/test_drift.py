@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from topokit import as_schedule
-from topokit.convergence.drift import LEAK, MOST_LIMIT, drift_rule, largest_gain
+from topokit.convergence.drift import LEAK, MAX_GAIN, drift_rule, largest_gain
 from topokit.errors import InputError
 from topokit.kinds import Drawn, Matchings
 
@@ -31,7 +31,7 @@ def test_the_limit_is_where_the_system_becomes_unstable(monkeypatch, name, nodes
     scale = rule.scaling.scale
     for gain in (rule.gain(), rule.gain(overlaps=True, adaptive=True), 0.8 * rule.limit):
         assert is_stable(schedule, scale, gain)
-    assert rule.limit == MOST_LIMIT or not is_stable(schedule, scale, 1.2 * rule.limit)
+    assert rule.limit == MAX_GAIN or not is_stable(schedule, scale, 1.2 * rule.limit)
 
 
 def test_a_symmetric_matrix_has_a_formula_and_scaling_allows_more():

@@ -11,8 +11,8 @@ from scipy import sparse
 
 from topokit.convergence.averaging import prove_exact_averaging
 from topokit.convergence.proofs import exact
-from topokit.convergence.proofs.exact import ExactProducts, _equal_rows_modulo, exact_rounds
-from topokit.convergence.proofs.numerical import wrong_float_column
+from topokit.convergence.proofs.exact import ExactProducts, _equal_rows_modulo, as_exact_rounds
+from topokit.convergence.proofs.numerical import first_column_beyond_tolerance
 from topokit.errors import ConvergenceError
 from topokit.matrix import MixingMatrix
 from topokit.topologies import base_graph, ceca_1p, ceca_2p, hyper_hypercube, one_peer_exponential, one_peer_hypercube
@@ -124,7 +124,9 @@ def test_differences_that_primes_divide():
 
 def test_a_difference_that_each_round_hides_from_another_prime():
     """Each round averages modulo one of the largest primes, so the proof needs more primes than any single round."""
-    primes = [p for p in range(exact.LARGEST_PRIME, exact.LARGEST_PRIME - 100, -1) if all(p % np.arange(2, 1025))]
+    primes = [
+        p for p in range(exact.PRIME_UPPER_BOUND, exact.PRIME_UPPER_BOUND - 100, -1) if all(p % np.arange(2, 1025))
+    ]
     assert len(primes) > 4
     shifts = [Fraction(p, 1 << 22) for p in primes]
     assert not check([from_rows([[HALF + e, HALF - e], [HALF - e, HALF + e]]) for e in shifts])
@@ -162,21 +164,21 @@ def test_work_is_limited():
 
 
 def test_short_binary_fractions_are_exact():
-    assert exact_rounds([MixingMatrix.from_matrix(np.full((3, 3), 1 / 3))]) is None
-    [W] = exact_rounds([MixingMatrix.from_matrix(np.array([[0.75, 0.25], [0.25, 0.75]]))])
+    assert as_exact_rounds([MixingMatrix.from_matrix(np.full((3, 3), 1 / 3))]) is None
+    [W] = as_exact_rounds([MixingMatrix.from_matrix(np.array([[0.75, 0.25], [0.25, 0.75]]))])
     assert W.fractions() == [Fraction(3, 4), Fraction(1, 4), Fraction(1, 4), Fraction(3, 4)]
-    assert exact_rounds([MixingMatrix.from_matrix(np.array([[0.5 + 2**-21]]))]) is None
+    assert as_exact_rounds([MixingMatrix.from_matrix(np.array([[0.5 + 2**-21]]))]) is None
 
 
 @pytest.mark.parametrize("copies", [1, 2])
 def test_floating_point_products_are_probed(copies):
     rounds = [floats(W) for W in (base_graph(45, 1) if copies == 1 else ceca_2p(45).rounds)]
-    assert wrong_float_column(rounds, 1e-9 / 45, copies=copies) is None
+    assert first_column_beyond_tolerance(rounds, 1e-9 / 45, copies=copies) is None
     W = rounds[2]
     rounds[2] = MixingMatrix.from_entries(W.nodes, W.target, W.source, W.weight + 1e-7 * (np.arange(W.nonzeros) == 7))
     P = dense_product(rounds)[:45]
     J = np.hstack([np.full((45, 45), 1 / 45), np.zeros((45, P.shape[1] - 45))])
-    column = wrong_float_column(rounds, 1e-9 / 45, copies=copies)
+    column = first_column_beyond_tolerance(rounds, 1e-9 / 45, copies=copies)
     assert column == (abs(P - J) > 1e-9 / 45).any(axis=0).argmax()
     witness = prove_exact_averaging(rounds, copies=copies).witness
     assert witness.value == pytest.approx(P[witness.target, column], abs=1e-15)

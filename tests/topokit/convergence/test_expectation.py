@@ -177,7 +177,7 @@ def test_large_schedules_with_known_values():
 
 
 def test_what_does_not_come_together_is_not_told_as_a_value(monkeypatch):
-    monkeypatch.setattr(expectation, "GOAL", expectation.GOAL._replace(max_seconds=0))
+    monkeypatch.setattr(expectation, "GOAL", expectation.LANCZOS_SETTINGS._replace(max_seconds=0))
     graph = nx.random_regular_graph(3, 2002, seed=0)
     kind = Pairwise(2002, graph.edges, [1] * 3003, 0)
     assert expected_contraction(kind) is None

@@ -38,21 +38,27 @@ from topokit.matrix.mixing_matrix import DENSE_ROWS
 from topokit.matrix.null_filter import NullFilter
 from topokit.matrix.trace import Trace
 
-DYADIC = 1 << 20  # floating-point weights that are multiples of 1 / DYADIC (0.5, 0.25, ...) count as exact
-LARGEST_PRIME = 1 << 20  # small enough that a sum of 2^23 products of two residues fits into 64 bits
-PROBES = 4  # number of random test vectors; together they miss a difference with a probability of about 2^-80
-SMALL = 50_000  # up to this many multiplications, Python's integers are no slower than merging duplicate rows
+DYADIC_DENOMINATOR = 1 << 20  # floating-point weights that are multiples of 1 / DYADIC (0.5, 0.25, ...) count as exact
+PRIME_UPPER_BOUND = 1 << 20  # small enough that a sum of 2^23 products of two residues fits into 64 bits
+NUM_PROBE_VECTORS = (
+    4  # number of random test vectors; together they miss a difference with a probability of about 2^-80
+)
+MAX_PYTHON_INTEGER_WORK = (
+    50_000  # up to this many multiplications, Python's integers are no slower than merging duplicate rows
+)
 LONG = 64  # a longer run is proved by an exact part of it, because the work grows with the square of the length
-OVERHEAD = 25_000  # fixed cost of a round in a test with random vectors, in multiplications
-PROOF_OVERHEAD = 200_000  # the same in a proof
-BLOCK = 1 << 19  # maximum number of entries of a dense product that are in memory at once
+PROBE_WORK_PER_ROUND = 25_000  # fixed cost of a round in a test with random vectors, in multiplications
+PROOF_WORK_PER_ROUND = 200_000  # the same in a proof
+MAX_BLOCK_ENTRIES = 1 << 19  # maximum number of entries of a dense product that are in memory at once
 
 IntMatrix: TypeAlias = Any  # sparse.csr_array of int64; SciPy's type stubs work well only for float matrices
 
-REFUTED: WeakKeyDictionary[Trace, int | None] = WeakKeyDictionary()  # the results of `refuted_column`
+_REFUTED_COLUMN_CACHE: WeakKeyDictionary[Trace, int | None] = (
+    WeakKeyDictionary()
+)  # the results of `provably_wrong_column`
 
 
-def exact_rounds(rounds: Sequence[MixingMatrix]) -> Sequence[MixingMatrix] | None:
+def as_exact_rounds(rounds: Sequence[MixingMatrix]) -> Sequence[MixingMatrix] | None:
     """Return the rounds with their weights as exact fractions, or None if some weight is not exact.
 
     Floats that are multiples of 2^-20 count as exact.
@@ -60,24 +66,26 @@ def exact_rounds(rounds: Sequence[MixingMatrix]) -> Sequence[MixingMatrix] | Non
     if isinstance(rounds, Trace):
         if all(W.is_exact for W in rounds.blocks):
             return rounds
-        blocks = exact_rounds(rounds.blocks)
+        blocks = as_exact_rounds(rounds.blocks)
         if blocks is None:
             return None
         return replace(rounds, blocks=blocks)
-    result = []
+    exact_matrices = []
     for matrix in rounds:
         if matrix.is_exact:
-            result.append(matrix)
+            exact_matrices.append(matrix)
             continue
-        scaled = matrix.weight * DYADIC
+        scaled = matrix.weight * DYADIC_DENOMINATOR
         if (scaled != np.round(scaled)).any() or np.abs(scaled).max(initial=0) > 2**52:
             return None
         numerator = scaled.astype(np.int64)
-        result.append(MixingMatrix.from_quotients(matrix.nodes, matrix.target, matrix.source, numerator, DYADIC))
-    return result
+        exact_matrices.append(
+            MixingMatrix.from_quotients(matrix.nodes, matrix.target, matrix.source, numerator, DYADIC_DENOMINATOR)
+        )
+    return exact_matrices
 
 
-class Budget:
+class WorkBudget:
     """A counter of multiplications that enforces the limit `max_work`, or no limit if that is None."""
 
     def __init__(self, max_work: float | None) -> None:
@@ -108,7 +116,7 @@ class ExactProducts:
     Parameters
     ----------
     rounds
-        The result of `exact_rounds`.
+        The result of `as_exact_rounds`.
     copies
         Number of copies per node. Row c * n + i is copy c of node i, and only the rows of copy 0 are checked.
     max_work
@@ -119,10 +127,10 @@ class ExactProducts:
         self.rounds = list(rounds)
         self.rows = rounds[0].nodes
         self.nodes = self.rows // copies
-        self.budget = Budget(max_work)
+        self.budget = WorkBudget(max_work)
 
     @cached_property
-    def _weights(self) -> list[_RationalWeights]:
+    def _rational_weights(self) -> list[_RationalWeights]:
         """The exact weights of each round."""
         result = []
         for W in self.rounds:
@@ -132,30 +140,30 @@ class ExactProducts:
             result.append(_RationalWeights(W.numerator, W.denominators, denominator_index))
         return result
 
-    def _primes(self) -> Iterator[int]:
+    def _usable_primes(self) -> Iterator[int]:
         """Yield primes modulo which 1/n and all weights exist, because they divide no denominator."""
-        avoided = {self.nodes, *(q for weights in self._weights for q in weights.denominators)}
-        for p in range(LARGEST_PRIME, 1, -1):
-            if prime_factors(p) == (p,) and all(q % p for q in avoided):
+        denominators = {self.nodes, *(q for weights in self._rational_weights for q in weights.denominators)}
+        for p in range(PRIME_UPPER_BOUND, 1, -1):
+            if prime_factors(p) == (p,) and all(q % p for q in denominators):
                 yield p
 
     @cached_property
     def prime(self) -> int:
         """The largest usable prime, which is the modulus for tests with random vectors."""
-        return next(self._primes())
+        return next(self._usable_primes())
 
     @cached_property
     def residues(self) -> list[IntMatrix]:
         """The rounds modulo `prime`, as integer matrices that are sparse unless they are tiny."""
-        return [self._modulo(t, self.prime, dense=self.rows <= DENSE_ROWS) for t in range(len(self.rounds))]
+        return [self._round_modulo(t, self.prime, dense=self.rows <= DENSE_ROWS) for t in range(len(self.rounds))]
 
     def weights_modulo(self, t: int, prime: int) -> IntArray:
         """Return the weights of round t modulo a prime."""
-        numerator, denominators, which = self._weights[t]
+        numerator, denominators, denominator_index = self._rational_weights[t]
         inverse = np.array([pow(q, -1, prime) for q in denominators], dtype=np.int64)
-        return numerator % prime * inverse[which] % prime
+        return numerator % prime * inverse[denominator_index] % prime
 
-    def _modulo(self, t: int, prime: int, *, dense: bool = False) -> IntMatrix:
+    def _round_modulo(self, t: int, prime: int, *, dense: bool = False) -> IntMatrix:
         W = self.rounds[t]
         values = self.weights_modulo(t, prime)
         if not dense:
@@ -165,44 +173,46 @@ class ExactProducts:
         return matrix
 
     @cached_property
-    def _bits(self) -> list[int]:
+    def _row_sum_bits(self) -> list[int]:
         """For each round, a bound on the bit length of the largest absolute row sum of its integer matrix N."""
         sizes = [float(np.bincount(W.target, np.abs(W.weight)).max(initial=0.0)) for W in self.rounds]
         return [
             lcm(*weights.denominators).bit_length() + int(size).bit_length() + 1
-            for size, weights in zip(sizes, self._weights, strict=True)
+            for size, weights in zip(sizes, self._rational_weights, strict=True)
         ]
 
     def column(self, run: Sequence[int], j: int) -> list[Fraction]:
         """Compute column j of the product of the rounds in `run`, exactly."""
         unit_vector = np.eye(self.rows, 1, -j, dtype=object)
-        numerators, denominator = self._times(run, unit_vector)
-        return _fractions(numerators, denominator)
+        numerators, denominator = self._apply_rounds_exactly(run, unit_vector)
+        return _as_fractions(numerators, denominator)
 
     def row(self, run: Sequence[int], i: int) -> list[Fraction]:
         """Compute row i of the product of the rounds in `run`, exactly."""
         unit_vector = np.eye(self.rows, 1, -i, dtype=object)
-        numerators, denominator = self._times(run[::-1], unit_vector, transposed=True)
-        return _fractions(numerators, denominator)
+        numerators, denominator = self._apply_rounds_exactly(run[::-1], unit_vector, transposed=True)
+        return _as_fractions(numerators, denominator)
 
-    def _times(self, run: Sequence[int], state: Any, *, transposed: bool = False) -> tuple[Any, int]:
+    def _apply_rounds_exactly(self, run: Sequence[int], state: Any, *, transposed: bool = False) -> tuple[Any, int]:
         """Apply the rounds in `run` to columns of Python integers. Return the numerators and their denominator."""
-        whole = 1
+        total_denominator = 1
         for t in run:
             W = self.rounds[t]
-            numerator, denominators, which = self._weights[t]
-            to, source = W.target, W.source
+            numerator, denominators, denominator_index = self._rational_weights[t]
+            target, source = W.target, W.source
             if transposed:
-                to, source = source, to
+                target, source = source, target
             common = lcm(*denominators)
-            used = np.flatnonzero((state != 0).any(axis=1)[source])
-            self.budget.spend(used.size * state.shape[1] * common.bit_length())
+            active_entries = np.flatnonzero((state != 0).any(axis=1)[source])
+            self.budget.spend(active_entries.size * state.shape[1] * common.bit_length())
             scale = np.array([common // q for q in denominators], dtype=object)
-            products = (numerator[used].astype(object) * scale[which[used]])[:, None] * state[source[used]]
+            products = (numerator[active_entries].astype(object) * scale[denominator_index[active_entries]])[
+                :, None
+            ] * state[source[active_entries]]
             state = np.zeros(state.shape, dtype=object)
-            np.add.at(state, to[used], products)
-            whole *= common
-        return state, whole
+            np.add.at(state, target[active_entries], products)
+            total_denominator *= common
+        return state, total_denominator
 
     @cached_property
     def mean(self) -> list[Fraction]:
@@ -231,10 +241,10 @@ class ExactProducts:
         """Yield the numbers of rounds of a run after which random vectors, mixed modulo a prime, equal their means."""
         nodes = self.nodes
         prime = self.prime
-        state = np.random.default_rng(0).integers(prime, size=(self.rows, PROBES))
+        state = np.random.default_rng(0).integers(prime, size=(self.rows, NUM_PROBE_VECTORS))
         mean = state[:nodes].sum(axis=0) % prime
         for length, t in enumerate(run, 1):
-            self.budget.spend(OVERHEAD + PROBES * self.rounds[t].nonzeros)
+            self.budget.spend(PROBE_WORK_PER_ROUND + NUM_PROBE_VECTORS * self.rounds[t].nonzeros)
             W = self.residues[t].T if transposed else self.residues[t]
             state = W @ state % prime
             # One comparison rejects most rounds.
@@ -252,7 +262,7 @@ class ExactProducts:
         # Going backwards from that end finds the latest start.
         length = next(self.candidates(run[:stop][::-1], transposed=True), stop)
         start = stop - length
-        self.budget.spend(PROOF_OVERHEAD * length)
+        self.budget.spend(PROOF_WORK_PER_ROUND * length)
         if not self.equal_rows(run[start:stop]):
             return None
         return range(start, stop)
@@ -263,8 +273,8 @@ class ExactProducts:
         None proves that the product averages exactly. The first wrong column is returned, unless the random test
         vectors miss it.
         """
-        start = np.random.default_rng(0).integers(self.prime, size=(self.nodes, PROBES))
-        state = np.zeros((self.rows, PROBES), dtype=np.int64)
+        start = np.random.default_rng(0).integers(self.prime, size=(self.nodes, NUM_PROBE_VECTORS))
+        state = np.zeros((self.rows, NUM_PROBE_VECTORS), dtype=np.int64)
         state[: self.nodes] = start
         for t in reversed(run):
             state = self.residues[t].T @ state % self.prime
@@ -282,22 +292,22 @@ class ExactProducts:
 
         Only the first copy is checked.
         """
-        if self.rows * sum(self.rounds[t].nonzeros for t in run) <= SMALL:
-            product, _ = self._times(run, np.eye(self.rows, dtype=object))
+        if self.rows * sum(self.rounds[t].nonzeros for t in run) <= MAX_PYTHON_INTEGER_WORK:
+            product, _ = self._apply_rounds_exactly(run, np.eye(self.rows, dtype=object))
             return bool((product[: self.nodes] == product[0]).all())
-        integers = [self._integers[t] for t in run]
+        integers = [self._integer_matrices[t] for t in run]
         merged_integers = None
         if all(N is not None for N in integers):
-            merged_integers = self._deduplicated(integers)
+            merged_integers = self._merge_duplicate_rows_and_columns(integers)
             if merged_integers[-1].shape[0] == 1:
                 return True
-        bits = 1 + sum(self._bits[t] for t in run)
-        for prime in self._primes():
+        bits = 1 + sum(self._row_sum_bits[t] for t in run)
+        for prime in self._usable_primes():
             if merged_integers is None:
-                factors = self._deduplicated([self._modulo(t, prime) for t in run], prime)
+                factors = self._merge_duplicate_rows_and_columns([self._round_modulo(t, prime) for t in run], prime)
             else:
                 factors = merged_integers
-            self.budget.spend(sum(N.nnz for N in factors) * factors[0].shape[1] + PROOF_OVERHEAD * len(run))
+            self.budget.spend(sum(N.nnz for N in factors) * factors[0].shape[1] + PROOF_WORK_PER_ROUND * len(run))
             if not _equal_rows_modulo(factors, prime):
                 return False
             bits -= prime.bit_length() - 1
@@ -306,18 +316,24 @@ class ExactProducts:
         return True
 
     @cached_property
-    def _integers(self) -> list[IntMatrix | None]:
+    def _integer_matrices(self) -> list[IntMatrix | None]:
         """The integer matrix N of each round, or None if sums of its entries could overflow 64 bits."""
         result: list[IntMatrix | None] = []
-        for W, bits, (numerator, denominators, which) in zip(self.rounds, self._bits, self._weights, strict=True):
+        for W, bits, (numerator, denominators, denominator_index) in zip(
+            self.rounds, self._row_sum_bits, self._rational_weights, strict=True
+        ):
             if bits + self.rows.bit_length() > 62:
                 result.append(None)
                 continue
             scale = np.array([lcm(*denominators) // q for q in denominators], dtype=np.int64)
-            result.append(sparse.csr_array((numerator * scale[which], (W.target, W.source)), (self.rows, self.rows)))
+            result.append(
+                sparse.csr_array((numerator * scale[denominator_index], (W.target, W.source)), (self.rows, self.rows))
+            )
         return result
 
-    def _deduplicated(self, factors: Sequence[IntMatrix], prime: int | None = None) -> list[IntMatrix]:
+    def _merge_duplicate_rows_and_columns(
+        self, factors: Sequence[IntMatrix], prime: int | None = None
+    ) -> list[IntMatrix]:
         """Merge duplicate rows and columns of the factors, until no duplicates are left."""
         factors = [*factors[:-1], factors[-1][: self.nodes]]
         size = sum(N.nnz for N in factors)
@@ -325,14 +341,14 @@ class ExactProducts:
         while size < previous_size and factors[-1].shape[0] > 1:
             self.budget.spend(2 * size)
             # The duplicate columns are the duplicate rows of the transposed product.
-            factors = _transposed(_unique_rows(factors, prime))
-            factors = _transposed(_unique_rows(factors, prime))
+            factors = _transpose_factors(_merge_duplicate_rows(factors, prime))
+            factors = _transpose_factors(_merge_duplicate_rows(factors, prime))
             previous_size = size
             size = sum(N.nnz for N in factors)
         return list(factors)
 
 
-def refuted_column(rounds: Sequence[MixingMatrix]) -> int | None:
+def provably_wrong_column(rounds: Sequence[MixingMatrix]) -> int | None:
     """Return a column of a trace's product that provably differs from J, even after a second period.
 
     Doubly stochastic rounds keep an exact mean, so no run within these two periods averages either. None proves
@@ -340,14 +356,14 @@ def refuted_column(rounds: Sequence[MixingMatrix]) -> int | None:
     """
     if not isinstance(rounds, Trace):
         return None
-    if rounds not in REFUTED:
-        REFUTED[rounds] = _refute(rounds)
-    return REFUTED[rounds]
+    if rounds not in _REFUTED_COLUMN_CACHE:
+        _REFUTED_COLUMN_CACHE[rounds] = _find_wrong_column_modulo_prime(rounds)
+    return _REFUTED_COLUMN_CACHE[rounds]
 
 
-def _refute(trace: Trace) -> int | None:
+def _find_wrong_column_modulo_prime(trace: Trace) -> int | None:
     backward = trace.transposed()
-    blocks = exact_rounds(backward.blocks)
+    blocks = as_exact_rounds(backward.blocks)
     if blocks is None:
         return None
     products = ExactProducts(blocks)
@@ -358,20 +374,20 @@ def _refute(trace: Trace) -> int | None:
     state = np.random.default_rng(0).integers(prime, size=trace.nodes)
     for members, weights in steps * 2:
         state[members] = weights.dot(state[members]) % prime
-    wrong = np.flatnonzero((state * trace.nodes - state.sum()) % prime)
-    return int(wrong[0]) if wrong.size else None
+    wrong_columns = np.flatnonzero((state * trace.nodes - state.sum()) % prime)
+    return int(wrong_columns[0]) if wrong_columns.size else None
 
 
 def _equal_rows_modulo(factors: Sequence[IntMatrix], prime: int) -> bool:
     """Return whether all rows of a product are equal modulo a prime. Columns are checked in blocks to save memory."""
-    first, *later = (N.copy() for N in factors)
-    for N in (first, *later):
+    first, *later_factors = (N.copy() for N in factors)
+    for N in (first, *later_factors):
         N.data %= prime
     first = first.tocsc()
-    columns = max(1, BLOCK // max(N.shape[0] for N in factors))
+    columns = max(1, MAX_BLOCK_ENTRIES // max(N.shape[0] for N in factors))
     for start in range(0, first.shape[1], columns):
         state = first[:, start : start + columns].toarray(order="C")
-        for N in later:
+        for N in later_factors:
             state = N @ state
             state %= prime
         if (state != state[0]).any():
@@ -379,35 +395,37 @@ def _equal_rows_modulo(factors: Sequence[IntMatrix], prime: int) -> bool:
     return True
 
 
-def _fractions(column: Any, denominator: int) -> list[Fraction]:
+def _as_fractions(column: Any, denominator: int) -> list[Fraction]:
     values = column.ravel().tolist()
-    known = {value: Fraction(value, denominator) for value in set(values)}  # a column has few distinct values
-    return [known[value] for value in values]
+    fraction_of = {value: Fraction(value, denominator) for value in set(values)}  # a column has few distinct values
+    return [fraction_of[value] for value in values]
 
 
-def _transposed(factors: Sequence[IntMatrix]) -> list[IntMatrix]:
+def _transpose_factors(factors: Sequence[IntMatrix]) -> list[IntMatrix]:
     """Return the factors of the transposed product."""
     return [N.T.tocsr() for N in reversed(factors)]
 
 
-def _unique_rows(factors: Sequence[IntMatrix], prime: int | None) -> list[IntMatrix]:
+def _merge_duplicate_rows(factors: Sequence[IntMatrix], prime: int | None) -> list[IntMatrix]:
     """Merge the duplicate rows of each factor, going from the first factor to the last."""
     result = []
-    random = np.random.default_rng(0).integers(1 << 62, size=max(N.shape[1] for N in factors))
-    same = np.arange(factors[0].shape[1])
+    hash_vector = np.random.default_rng(0).integers(1 << 62, size=max(N.shape[1] for N in factors))
+    row_class = np.arange(factors[0].shape[1])
     for N in factors:
         # Sum the columns of this factor that multiply equal rows of the previous factor.
-        ones = np.ones(same.size, dtype=np.int64)
-        N = N @ sparse.csr_array((ones, same, np.arange(same.size + 1)), (same.size, int(same.max()) + 1))
+        ones = np.ones(row_class.size, dtype=np.int64)
+        N = N @ sparse.csr_array(
+            (ones, row_class, np.arange(row_class.size + 1)), (row_class.size, int(row_class.max()) + 1)
+        )
         if prime is not None:
             N.data %= prime
-        _, first, same = np.unique(N @ random[: N.shape[1]], return_index=True, return_inverse=True)
-        kept = N[first]
+        _, first, row_class = np.unique(N @ hash_vector[: N.shape[1]], return_index=True, return_inverse=True)
+        unique_rows = N[first]
         # Rarely, the random vector maps different rows to the same number; then merge nothing.
-        if (kept[same] != N).nnz:
-            kept = N
-            same = np.arange(N.shape[0])
-        result.append(kept)
+        if (unique_rows[row_class] != N).nnz:
+            unique_rows = N
+            row_class = np.arange(N.shape[0])
+        result.append(unique_rows)
     return result
 
 
@@ -436,7 +454,7 @@ class CirculantProducts(NamedTuple):
         removed = []
         sums = []
         for W in rounds:
-            zeros = _rational_zeros(W) if W.filter is None else _filter_zeros(W, W.filter)
+            zeros = _modes_removed_by_rational_round(W) if W.filter is None else _modes_removed_by_filter(W, W.filter)
             if zeros is None:
                 return None
             removed_modes, row_sum = zeros
@@ -449,17 +467,17 @@ class CirculantProducts(NamedTuple):
         return prod(self.sums) == 1 and bool(self.removed[:, 1:].any(axis=0).all())
 
 
-def _filter_zeros(W: MixingMatrix, null: NullFilter) -> tuple[BoolArray, Fraction] | None:
+def _modes_removed_by_filter(W: MixingMatrix, null: NullFilter) -> tuple[BoolArray, Fraction] | None:
     """Return the modes that a null filter removes and its row sum, if the weights are those that it defines."""
     if (W.to_csr() - MixingMatrix.from_filter(W.nodes, null).to_csr()).data.any():
         return None
     return null.removes(np.arange(W.nodes), W.nodes), Fraction(1)
 
 
-def _rational_zeros(matrix: MixingMatrix) -> tuple[BoolArray, Fraction] | None:
+def _modes_removed_by_rational_round(matrix: MixingMatrix) -> tuple[BoolArray, Fraction] | None:
     """Return the modes that a circulant round of rational weights removes, and its row sum."""
     n = matrix.nodes
-    exact = exact_rounds([matrix])
+    exact = as_exact_rounds([matrix])
     if exact is None or matrix.nonzeros == 0 or matrix.nonzeros % n:
         return None
     [W] = exact
@@ -470,13 +488,13 @@ def _rational_zeros(matrix: MixingMatrix) -> tuple[BoolArray, Fraction] | None:
         return None
     weights = {int(shift[k]): Fraction(W.value(k)) for k in rows[0]}
     common = lcm(*(weight.denominator for weight in weights.values()))
-    whole = {s: int(weight * common) for s, weight in weights.items()}
+    integer_weights = {s: int(weight * common) for s, weight in weights.items()}
     order = n // np.gcd(np.arange(n), n)
-    vanishing = [d for d in divisors(n) if _vanishes(whole, d)]
-    return np.isin(order, vanishing), sum(weights.values(), Fraction(0))
+    vanishing_orders = [d for d in divisors(n) if _vanishes_at_primitive_roots(integer_weights, d)]
+    return np.isin(order, vanishing_orders), sum(weights.values(), Fraction(0))
 
 
-def _vanishes(coefficients: dict[int, int], d: int) -> bool:
+def _vanishes_at_primitive_roots(coefficients: dict[int, int], d: int) -> bool:
     """Whether f(x) = sum_s coefficients[s] x^s is 0 at the primitive d-th roots of unity.
 
     x^d - 1 is the product of the cyclotomic polynomials of the divisors of d. Let g be the product of x^(d/p) - 1 over
@@ -487,7 +505,7 @@ def _vanishes(coefficients: dict[int, int], d: int) -> bool:
     for exponent, value in coefficients.items():
         polynomial[exponent % d] += value
     for p in set(prime_factors(d)):
-        moved = Counter({(exponent + d // p) % d: value for exponent, value in polynomial.items()})
-        moved.subtract(polynomial)
-        polynomial = moved
+        shifted_polynomial = Counter({(exponent + d // p) % d: value for exponent, value in polynomial.items()})
+        shifted_polynomial.subtract(polynomial)
+        polynomial = shifted_polynomial
     return not any(polynomial.values())

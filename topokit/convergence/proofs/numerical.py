@@ -36,12 +36,14 @@ from topokit.spectral.products import (
 
 TOLERANCE = 1e-9  # far above rounding errors, far below any wrong weight
 # An error that was below DROP * TOLERANCE one round earlier has decayed gradually, and does not count as exact.
-DROP = 1000
-PROBES = 16  # number of random row combinations that select the columns of a product to check
-SUSPECT = 0.1  # a column is checked if its error in a combination exceeds this fraction of the tolerance
-MAX_SVD = 200  # up to this many rows, a singular value decomposition is cheap
+MIN_ABRUPT_DROP_FACTOR = 1000
+NUM_PROBE_VECTORS = 16  # number of random row combinations that select the columns of a product to check
+SUSPECT_TOLERANCE_FRACTION = (
+    0.1  # a column is checked if its error in a combination exceeds this fraction of the tolerance
+)
+MAX_SVD_ROWS = 200  # up to this many rows, a singular value decomposition is cheap
 MAX_WORK = 5e9  # default limit on the multiplications for computing a norm iteratively
-ZERO_SYMBOL = 1e-14  # a Fourier transform returns up to this much for a mode that a round removes
+FFT_ZERO_TOLERANCE = 1e-14  # a Fourier transform returns up to this much for a mode that a round removes
 
 
 class Contraction(NamedTuple):
@@ -57,16 +59,16 @@ class Contraction(NamedTuple):
         return cls(clamped_exp(logarithm), exp(logarithm / rounds), accurate)
 
 
-def rounds_to_zero(errors: Iterable[float]) -> int | None:
+def rounds_until_error_vanishes(errors: Iterable[float]) -> int | None:
     """Return the number of rounds after which the error drops abruptly to zero, up to rounding.
 
     `errors` holds the error after each round. Return None if the error decays gradually or never reaches the tolerance.
     """
-    before = inf
+    previous_error = inf
     for count, error in enumerate(errors, start=1):
         if error <= TOLERANCE:
-            return count if before >= DROP * TOLERANCE else None
-        before = error
+            return count if previous_error >= MIN_ABRUPT_DROP_FACTOR * TOLERANCE else None
+        previous_error = error
     return None
 
 
@@ -76,18 +78,20 @@ def error_vanishes(rounds: Rounds) -> bool:
     One round must then remove all that is left. The product has rank 1, so the rounds must also lose n - 1 dimensions.
     """
     nodes = rounds[0].nodes
-    state = centre_and_normalise(np.random.default_rng(0).standard_normal((nodes, PROBES)))
+    state = centre_and_normalise(np.random.default_rng(0).standard_normal((nodes, NUM_PROBE_VECTORS)))
     for operator in round_operators(rounds):
         state = centre_and_normalise(operator @ state.values)
         if state.log_scale <= log(TOLERANCE):
-            if nodes > MAX_SVD:  # the ranks would take too long to compute
+            if nodes > MAX_SVD_ROWS:  # the ranks would take too long to compute
                 return True
-            lost_dimensions = sum(nodes - np.linalg.matrix_rank(W.to_dense(), tol=1 / DROP) for W in rounds)
+            lost_dimensions = sum(
+                nodes - np.linalg.matrix_rank(W.to_dense(), tol=1 / MIN_ABRUPT_DROP_FACTOR) for W in rounds
+            )
             return bool(lost_dimensions >= nodes - 1)
     return False
 
 
-def wrong_float_column(rounds: Rounds, tolerance: float, *, copies: int = 1) -> int | None:
+def first_column_beyond_tolerance(rounds: Rounds, tolerance: float, *, copies: int = 1) -> int | None:
     """Return the first column in which the rounds' product differs from exact averaging.
 
     Exact averaging is J, or [J, 0] with two copies. Return None if all differences are within `tolerance`.
@@ -97,12 +101,12 @@ def wrong_float_column(rounds: Rounds, tolerance: float, *, copies: int = 1) -> 
     # Random combinations of the rows show which columns to look at.
     _, transposed = centred(rounds, copies)
     with np.errstate(over="ignore", invalid="ignore"):
-        state = transposed(np.random.default_rng(0).standard_normal((nodes, PROBES)))
-    is_close = np.abs(state).max(axis=1) <= SUSPECT * tolerance  # false for the NaN of an overflow
+        state = transposed(np.random.default_rng(0).standard_normal((nodes, NUM_PROBE_VECTORS)))
+    is_close = np.abs(state).max(axis=1) <= SUSPECT_TOLERANCE_FRACTION * tolerance  # false for the NaN of an overflow
     suspects = np.flatnonzero(~is_close)[:64]
-    unit = np.zeros((rows, suspects.size))
-    unit[suspects, np.arange(suspects.size)] = 1
-    columns = mixed(rounds, unit)[:nodes]
+    unit_vectors = np.zeros((rows, suspects.size))
+    unit_vectors[suspects, np.arange(suspects.size)] = 1
+    columns = mixed(rounds, unit_vectors)[:nodes]
     expected = np.where(suspects < nodes, 1 / nodes, 0.0)
     is_wrong = ~(np.abs(columns - expected) <= tolerance).all(axis=0)
     if not is_wrong.any():
@@ -115,8 +119,8 @@ def run_contraction(rounds: Rounds, *, copies: int = 1, max_work: float | None =
 
     With two copies it is the norm of the first block row of the product minus [J, 0].
     """
-    found = contraction_of(rounds, copies=copies, max_work=max_work)
-    return None if found is None else found.value
+    contraction = contraction_of(rounds, copies=copies, max_work=max_work)
+    return None if contraction is None else contraction.value
 
 
 def contraction_of(rounds: Rounds, *, copies: int = 1, max_work: float | None = None) -> Contraction | None:
@@ -130,29 +134,29 @@ def contraction_of(rounds: Rounds, *, copies: int = 1, max_work: float | None = 
         size = float(np.abs(apply(probe)).max())
     try:
         if MIN_UNSCALED_ERROR < size < LARGE:
-            norm = _plain_norm(rounds, squares, copies, work)
+            norm = _unscaled_contraction(rounds, squares, copies, work)
             return Contraction(norm, norm ** (1 / len(rounds)))
         if copies == 1 and sums_are_one(rounds):
-            return _rescaled_norm(rounds, squares, probe, work)
+            return _rescaled_contraction(rounds, squares, probe, work)
         # These rounds do not preserve the mean, so it cannot be removed along the way.
         if all(W.is_exact for W in rounds):
             error = exact_error_matrix(rounds, copies=copies, centre=False, max_work=work)
             if error is not None:
-                return _dense_norm(error, len(rounds))
+                return _contraction_from_error_matrix(error, len(rounds))
         if size <= MIN_UNSCALED_ERROR:
-            norm = max(_plain_norm(rounds, squares, copies, work), EPS)
-            return Contraction(norm, norm ** (1 / len(rounds)), accurate=norm > TOLERANCE / DROP)
+            norm = max(_unscaled_contraction(rounds, squares, copies, work), EPS)
+            return Contraction(norm, norm ** (1 / len(rounds)), accurate=norm > TOLERANCE / MIN_ABRUPT_DROP_FACTOR)
     except ConvergenceError:
         pass
     return None
 
 
-def _plain_norm(rounds: Rounds, squares: FloatArray | None, copies: int, max_work: float) -> float:
+def _unscaled_contraction(rounds: Rounds, squares: FloatArray | None, copies: int, max_work: float) -> float:
     """Compute the norm of the product minus J without rescaling, by the cheapest method that applies."""
     rows = rounds[0].nodes
     if squares is not None:
-        of_mean = abs(prod(float(W.weight.sum()) / rows for W in rounds) - 1)
-        return max(of_mean, float(np.sqrt(squares.prod(axis=0).max())))
+        mean_error = abs(prod(float(W.weight.sum()) / rows for W in rounds) - 1)
+        return max(mean_error, float(np.sqrt(squares.prod(axis=0).max())))
     if copies == 1 and is_small(rounds):
         return product_norm(period_product(rounds) - 1 / rows)
     apply, transposed = centred(rounds, copies)
@@ -160,48 +164,50 @@ def _plain_norm(rounds: Rounds, squares: FloatArray | None, copies: int, max_wor
         return product_norm(apply(np.eye(rows)))
     if len(rounds) == 1 and copies == 1:
         return beta(rounds[0])
-    return _limited_norm(apply, transposed, rounds, max_work)
+    return _operator_norm_within_budget(apply, transposed, rounds, max_work)
 
 
-def _rescaled_norm(rounds: Rounds, squares: FloatArray | None, probe: FloatArray, max_work: float) -> Contraction:
+def _rescaled_contraction(
+    rounds: Rounds, squares: FloatArray | None, probe: FloatArray, max_work: float
+) -> Contraction:
     """Compute a contraction of doubly stochastic rounds that is too small or too large for a plain product."""
     if squares is not None:
-        mode_survives = (squares > ZERO_SYMBOL**2).all(axis=0)
+        mode_survives = (squares > FFT_ZERO_TOLERANCE**2).all(axis=0)
         if mode_survives.any():
             log_square = float(np.log(squares[:, mode_survives]).sum(axis=0).max())
             return Contraction.of_log(log_square / 2, len(rounds))
     if is_small(rounds):
         exact_work = EXACT_WORK * min(max_work / MAX_WORK, 1)
-        return _dense_norm(error_matrix(rounds, exact_work), len(rounds))
+        return _contraction_from_error_matrix(error_matrix(rounds, exact_work), len(rounds))
     _, scale, accurate = apply_error_matrix(rounds, probe)
     if accurate:
         apply = error_operator(rounds, scale)
         transposed = error_operator(transposed_rounds(rounds), scale)
-        scale += log_or_minus_inf(_limited_norm(apply, transposed, rounds, max_work))
+        scale += log_or_minus_inf(_operator_norm_within_budget(apply, transposed, rounds, max_work))
     return Contraction.of_log(scale, len(rounds), accurate)
 
 
-def _dense_norm(error: LogScaledArray, rounds: int) -> Contraction:
+def _contraction_from_error_matrix(error: LogScaledArray, rounds: int) -> Contraction:
     norm = product_norm(error.values) if error.accurate else 1.0
     return Contraction.of_log(error.log_scale + log_or_minus_inf(norm), rounds, error.accurate)
 
 
-def _limited_norm(apply: MatVec, transposed: MatVec, rounds: Rounds, left: float) -> float:
+def _operator_norm_within_budget(apply: MatVec, transposed: MatVec, rounds: Rounds, work_left: float) -> float:
     """Compute the norm of an operator that applies the rounds. Raise `ConvergenceError` if that exceeds `work_left`."""
 
-    def counted(x: FloatArray) -> FloatArray:
-        nonlocal left
-        left -= 2 * sum(W.nonzeros for W in rounds)  # times 2, because the solver applies the transpose next
-        if left < 0:
+    def apply_within_budget(x: FloatArray) -> FloatArray:
+        nonlocal work_left
+        work_left -= 2 * sum(W.nonzeros for W in rounds)  # times 2, because the solver applies the transpose next
+        if work_left < 0:
             raise ConvergenceError("computing the norm of the product of the mixing matrices takes too long")
         return apply(x)
 
-    return iterative_norm(counted, transposed, rounds[0].nodes)[0]
+    return iterative_norm(apply_within_budget, transposed, rounds[0].nodes)[0]
 
 
 def product_norm(matrix: FloatArray) -> float:
     """Compute the spectral norm of a dense product. Large matrices use an iterative method if it converges."""
-    if matrix.shape[1] > MAX_SVD:
+    if matrix.shape[1] > MAX_SVD_ROWS:
         with suppress(ConvergenceError):
             return iterative_norm(lambda x: matrix @ x, lambda x: matrix.T @ x, matrix.shape[1])[0]
     return float(np.linalg.norm(matrix, 2))

@@ -17,20 +17,20 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 
 import numpy as np
 
-from topokit.convergence.proofs.exact import PROBES, ExactProducts, exact_rounds
-from topokit.convergence.proofs.numerical import TOLERANCE, rounds_to_zero
+from topokit.convergence.proofs.exact import NUM_PROBE_VECTORS, ExactProducts, as_exact_rounds
+from topokit.convergence.proofs.numerical import TOLERANCE, rounds_until_error_vanishes
 from topokit.errors import count
 from topokit.kinds.faults import push_pull_block
 from topokit.kinds.kind import Number, number_content
 from topokit.matrix import MixingMatrix
 
-Part = Literal["pull", "push"]
+PullOrPush = Literal["pull", "push"]
 Vectors: TypeAlias = np.ndarray[Any, np.dtype[Any]]
 
 MAX_ROUNDS = 1 << 14
 
 
-class Settled(NamedTuple):
+class Agreement(NamedTuple):
     """The rounds after which all rows (or columns) of a product are equal, and the nonzero entries of one of them."""
 
     rounds: int
@@ -41,7 +41,7 @@ class Settled(NamedTuple):
 class Mismatch:
     """Two nodes whose rows of the pull product differ, or whose columns of the push product do."""
 
-    part: Part
+    part: PullOrPush
     first: int
     second: int
 
@@ -135,31 +135,31 @@ def prove_push_pull(rounds: Sequence[MixingMatrix]) -> PushPullProof:
     """
     nodes = rounds[0].nodes // 2
     period = len(rounds)
-    enough = max(1, period * (nodes - 1))
-    searched = min(enough, MAX_ROUNDS)
-    pull_result = _settled(rounds, "pull", searched)
-    push_result = _settled(rounds, "push", searched)
-    apart = next((result for result in (pull_result, push_result) if isinstance(result, Mismatch)), None)
-    pull_rounds, pull = pull_result if isinstance(pull_result, Settled) else (None, None)
-    push_rounds, push = push_result if isinstance(push_result, Settled) else (None, None)
-    holds: Literal["proved", "numerical"] = "numerical" if exact_rounds(rounds) is None else "proved"
-    if apart is None:
-        return PushPullProof(holds, nodes, period, searched, pull_rounds, push_rounds, pull, push)
-    never = holds == "proved" and searched == enough
-    return PushPullProof("false", nodes, period, searched, pull_rounds, push_rounds, pull, push, apart, never)
+    sufficient_rounds = max(1, period * (nodes - 1))
+    searched = min(sufficient_rounds, MAX_ROUNDS)
+    pull_result = _find_agreement(rounds, "pull", searched)
+    push_result = _find_agreement(rounds, "push", searched)
+    mismatch = next((result for result in (pull_result, push_result) if isinstance(result, Mismatch)), None)
+    pull_rounds, pull = pull_result if isinstance(pull_result, Agreement) else (None, None)
+    push_rounds, push = push_result if isinstance(push_result, Agreement) else (None, None)
+    status: Literal["proved", "numerical"] = "numerical" if as_exact_rounds(rounds) is None else "proved"
+    if mismatch is None:
+        return PushPullProof(status, nodes, period, searched, pull_rounds, push_rounds, pull, push)
+    never = status == "proved" and searched == sufficient_rounds
+    return PushPullProof("false", nodes, period, searched, pull_rounds, push_rounds, pull, push, mismatch, never)
 
 
-def _settled(period: Sequence[MixingMatrix], part: Part, limit: int) -> Settled | Mismatch:
+def _find_agreement(period: Sequence[MixingMatrix], part: PullOrPush, limit: int) -> Agreement | Mismatch:
     """Find the fewest rounds whose product has equal rows (pull) or equal columns (push).
 
     If `limit` rounds are not enough, return two nodes whose rows or columns still differ.
     """
     rounds = [push_pull_block(W, part) for W in period]
-    exact = exact_rounds(rounds)
+    exact = as_exact_rounds(rounds)
     rng = np.random.default_rng(0)
-    size = (rounds[0].nodes, PROBES)
+    size = (rounds[0].nodes, NUM_PROBE_VECTORS)
     if exact is None:
-        return _settled_up_to_rounding([W.to_csr() for W in rounds], part, limit, rng.standard_normal(size))
+        return _find_agreement_in_floats([W.to_csr() for W in rounds], part, limit, rng.standard_normal(size))
     if part == "pull":
         products = ExactProducts(exact)
         factors = products.residues
@@ -169,62 +169,68 @@ def _settled(period: Sequence[MixingMatrix], part: Part, limit: int) -> Settled 
         factors = [N.T for N in products.residues]
     prime = products.prime
     order = [t % len(rounds) for t in range(limit)]
-    for number, error in enumerate(_errors(factors, part, limit, rng.integers(prime, size=size), prime), start=1):
-        run = order[:number]
+    for num_rounds, error in enumerate(
+        _probe_errors_by_round(factors, part, limit, rng.integers(prime, size=size), prime), start=1
+    ):
+        run = order[:num_rounds]
         if part == "push":
             run.reverse()
         if not error.any() and products.equal_rows(run):
-            return Settled(number, {i: weight for i, weight in enumerate(products.row(run, 0)) if weight})
+            return Agreement(num_rounds, {i: weight for i, weight in enumerate(products.row(run, 0)) if weight})
     if error.any():
-        return _apart(factors, part, limit, int(error.any(axis=1).argmax()), prime)
+        return _find_mismatched_nodes(factors, part, limit, int(error.any(axis=1).argmax()), prime)
     # The random vectors show no difference modulo the prime, so compare the exact rows.
-    first = products.row(run, 0)
-    return Mismatch(part, 0, next(i for i in range(1, products.nodes) if products.row(run, i) != first))
+    first_row = products.row(run, 0)
+    return Mismatch(part, 0, next(i for i in range(1, products.nodes) if products.row(run, i) != first_row))
 
 
-def _settled_up_to_rounding(factors: Sequence[Any], part: Part, limit: int, start: Vectors) -> Settled | Mismatch:
-    """Do the work of `_settled` for floating-point weights, using random vectors.
+def _find_agreement_in_floats(
+    factors: Sequence[Any], part: PullOrPush, limit: int, start: Vectors
+) -> Agreement | Mismatch:
+    """Do the work of `_find_agreement` for floating-point weights, using random vectors.
 
     The vectors' errors must drop to zero in one round, instead of decaying gradually.
     """
-    errors = [np.abs(error).max(axis=1) for error in _errors(factors, part, limit, start)]
-    number = rounds_to_zero(float(error.max()) for error in errors)
-    if number is None:
-        return _apart(factors, part, limit, int(errors[-1].argmax()))
-    applied_factors = [factors[t % len(factors)] for t in range(number)]
+    errors = [np.abs(error).max(axis=1) for error in _probe_errors_by_round(factors, part, limit, start)]
+    num_rounds = rounds_until_error_vanishes(float(error.max()) for error in errors)
+    if num_rounds is None:
+        return _find_mismatched_nodes(factors, part, limit, int(errors[-1].argmax()))
+    applied_factors = [factors[t % len(factors)] for t in range(num_rounds)]
     if part == "pull":  # a row of the product is a column of its transpose
         applied_factors = [W.T for W in reversed(applied_factors)]
     column = np.eye(1, len(start))[0]
     for factor in applied_factors:
         column = factor @ column
     nonzero_nodes = np.flatnonzero(np.abs(column) > TOLERANCE).tolist()
-    return Settled(number, {i: float(column[i]) for i in nonzero_nodes})
+    return Agreement(num_rounds, {i: float(column[i]) for i in nonzero_nodes})
 
 
-def _errors(
-    factors: Sequence[Any], part: Part, limit: int, state: Vectors, prime: int | None = None
+def _probe_errors_by_round(
+    factors: Sequence[Any], part: PullOrPush, limit: int, state: Vectors, prime: int | None = None
 ) -> Iterator[Vectors]:
     """Apply the rounds to test vectors, and yield the errors after each round.
 
     The errors are 0 once the product has equal rows (pull) or equal columns (push).
     """
     if part == "push":
-        state[0] = _reduced(-state[1:].sum(axis=0), prime)  # make each vector sum to 0
+        state[0] = _modulo_if_given(-state[1:].sum(axis=0), prime)  # make each vector sum to 0
     for t in range(limit):
-        state = _reduced(factors[t % len(factors)] @ state, prime)
+        state = _modulo_if_given(factors[t % len(factors)] @ state, prime)
         yield state - state[0] if part == "pull" else state
 
 
-def _apart(factors: Sequence[Any], part: Part, limit: int, node: int, prime: int | None = None) -> Mismatch:
+def _find_mismatched_nodes(
+    factors: Sequence[Any], part: PullOrPush, limit: int, node: int, prime: int | None = None
+) -> Mismatch:
     """Return two nodes whose rows or columns differ, given a `node` at which a test vector still has an error."""
     if part == "pull":
         return Mismatch(part, 0, node)
     row = np.zeros(factors[0].shape[0], dtype=factors[0].dtype)
     row[node] = 1
     for t in reversed(range(limit)):
-        row = _reduced(factors[t % len(factors)].T @ row, prime)
+        row = _modulo_if_given(factors[t % len(factors)].T @ row, prime)
     return Mismatch(part, 0, int(np.abs(row - row[0]).argmax()))
 
 
-def _reduced(values: Vectors, prime: int | None) -> Vectors:
+def _modulo_if_given(values: Vectors, prime: int | None) -> Vectors:
     return values if prime is None else values % prime

@@ -16,14 +16,14 @@ import numpy as np
 
 from topokit.convergence.proofs.exact import (
     LONG,
-    OVERHEAD,
-    Budget,
+    PROBE_WORK_PER_ROUND,
     CirculantProducts,
     ExactProducts,
-    exact_rounds,
-    refuted_column,
+    WorkBudget,
+    as_exact_rounds,
+    provably_wrong_column,
 )
-from topokit.convergence.proofs.numerical import MAX_SVD, Contraction, contraction_of
+from topokit.convergence.proofs.numerical import MAX_SVD_ROWS, Contraction, contraction_of
 from topokit.errors import count, factor
 from topokit.kinds import Cyclic
 from topokit.matrix import EPS
@@ -31,10 +31,10 @@ from topokit.matrix.trace import blocks_of
 from topokit.spectral.periods import Rounds
 from topokit.spectral.products import centre_and_normalise, log_or_minus_inf, sums_are_one
 
-MIN_SEARCHED = 64  # minimum number of rounds to search, because a power of a static matrix may equal J
-WINDOW_WORK = 5e9  # limit on the multiplications for all start rounds of a period, which take a few seconds
-NORM_OVERHEAD = 200_000  # fixed cost of a round in a norm, in multiplications
-MAX_STORED = 4e7  # limit on the entries of the partial products of a period, which take 8 bytes each
+MIN_SEARCHED_ROUNDS = 64  # minimum number of rounds to search, because a power of a static matrix may equal J
+MAX_WINDOW_WORK = 5e9  # limit on the multiplications for all start rounds of a period, which take a few seconds
+NORM_WORK_PER_ROUND = 200_000  # fixed cost of a round in a norm, in multiplications
+MAX_STORED_ENTRIES = 4e7  # limit on the entries of the partial products of a period, which take 8 bytes each
 FEW_STARTS = 16  # for this many start rounds, each product is formed separately
 
 
@@ -121,14 +121,14 @@ def exact_after(
     3
     """
     if limit is None:
-        limit = max(2 * len(rounds), MIN_SEARCHED)
-    if copies == 1 and limit <= 2 * len(rounds) and refuted_column(rounds) is not None:
+        limit = max(2 * len(rounds), MIN_SEARCHED_ROUNDS)
+    if copies == 1 and limit <= 2 * len(rounds) and provably_wrong_column(rounds) is not None:
         return None
-    runs = _Runs(rounds, copies, max_work)
-    return next((length for length in runs.candidates(0, limit) if runs.proved(0, length)), None)
+    runs = _ExactRunProver(rounds, copies, max_work)
+    return next((length for length in runs.candidates(0, limit) if runs.proves_exact(0, length)), None)
 
 
-def worst_window(rounds: Rounds, *, copies: int = 1, max_work: float = WINDOW_WORK) -> Windows:
+def worst_window(rounds: Rounds, *, copies: int = 1, max_work: float = MAX_WINDOW_WORK) -> Windows:
     """Compute the worst case of a schedule over all start rounds in its period.
 
     Parameters
@@ -149,34 +149,36 @@ def worst_window(rounds: Rounds, *, copies: int = 1, max_work: float = WINDOW_WO
     Windows(period=3, rounds_to_exact=3, start=0, contraction=0.0, contraction_start=0)
     """
     period = len(rounds)
-    if period > LONG and copies == 1 and refuted_column(rounds) is not None:
-        return Windows(period, None, None, *_largest_norm(rounds, list(range(period)), copies, max_work))
-    fractions = exact_rounds(rounds) if period > LONG else None
+    if period > LONG and copies == 1 and provably_wrong_column(rounds) is not None:
+        return Windows(
+            period, None, None, *_worst_contraction_over_starts(rounds, list(range(period)), copies, max_work)
+        )
+    fractions = as_exact_rounds(rounds) if period > LONG else None
     if fractions is not None:
         products = ExactProducts(fractions, copies, max_work)
         if products.doubly_stochastic:
-            return _long_window(products, max_work)
-    runs = _Runs(rounds, copies, max_work)
-    exact = _candidates_by_start(runs, period)
-    common = sorted(set.intersection(*exact.values()))
-    if common:  # prove the shortest run first, because longer runs that contain it need no separate proof
-        shortest = min(exact, key=lambda start: min(exact[start]))
-        runs.proved(shortest, min(exact[shortest]))
-    length = next((size for size in common if runs.proved_everywhere(size)), None)
-    worst = None
+            return _worst_window_of_long_period(products, max_work)
+    runs = _ExactRunProver(rounds, copies, max_work)
+    lengths_by_start = _candidate_lengths_by_start(runs, period)
+    common_lengths = sorted(set.intersection(*lengths_by_start.values()))
+    if common_lengths:  # prove the shortest run first, because longer runs that contain it need no separate proof
+        best_start = min(lengths_by_start, key=lambda start: min(lengths_by_start[start]))
+        runs.proves_exact(best_start, min(lengths_by_start[best_start]))
+    length = next((size for size in common_lengths if runs.proves_exact_from_every_start(size)), None)
+    worst_start = None
     if length is not None:
-        worst = next((start for start in range(period) if length - 1 not in exact[start]), 0)
-    if period in common and runs.proved_everywhere(period):
-        return Windows(period, length, worst, 0.0, 0)
-    starts = [start for start in range(period) if period not in exact[start]]
+        worst_start = next((start for start in range(period) if length - 1 not in lengths_by_start[start]), 0)
+    if period in common_lengths and runs.proves_exact_from_every_start(period):
+        return Windows(period, length, worst_start, 0.0, 0)
+    starts = [start for start in range(period) if period not in lengths_by_start[start]]
     if not starts:
         starts = list(range(period))
     if runs.circulant is not None:  # circulant rounds commute
         starts = starts[:1]
-    return Windows(period, length, worst, *_largest_norm(rounds, starts, copies, max_work))
+    return Windows(period, length, worst_start, *_worst_contraction_over_starts(rounds, starts, copies, max_work))
 
 
-def _long_window(products: ExactProducts, max_work: float) -> Windows:
+def _worst_window_of_long_period(products: ExactProducts, max_work: float) -> Windows:
     """Do the work of `worst_window` for doubly stochastic rounds. One exact part serves all start rounds before it."""
     period = len(products.rounds)
     order: Any = np.tile(np.arange(period), 3)
@@ -185,27 +187,29 @@ def _long_window(products: ExactProducts, max_work: float) -> Windows:
         start = len(lengths)
         part = products.exact_part(order[start : start + 2 * period - 1])
         if part is None:
-            return Windows(period, None, None, *_largest_norm(products.rounds, list(range(period)), 1, max_work))
+            return Windows(
+                period, None, None, *_worst_contraction_over_starts(products.rounds, list(range(period)), 1, max_work)
+            )
         lengths += range(part.stop, len(part) - 1, -1)
-    inexact = [start for start in range(period) if lengths[start] > period]
+    inexact_starts = [start for start in range(period) if lengths[start] > period]
     worst = _WorstStart(0.0, 0)
-    if inexact:
-        worst = _largest_norm(products.rounds, inexact, 1, max_work)
+    if inexact_starts:
+        worst = _worst_contraction_over_starts(products.rounds, inexact_starts, 1, max_work)
     longest = max(lengths)
     return Windows(period, longest, lengths.index(longest), worst.contraction, worst.start)
 
 
-def _candidates_by_start(runs: _Runs, period: int) -> dict[int, set[int]]:
+def _candidate_lengths_by_start(runs: _ExactRunProver, period: int) -> dict[int, set[int]]:
     """Map each start round to the run lengths that may average exactly. Stop at the first start without any."""
-    exact: dict[int, set[int]] = {start: set() for start in range(period)}
+    lengths_by_start: dict[int, set[int]] = {start: set() for start in range(period)}
     for start in range(period):
-        exact[start] = set(runs.candidates(start, max(2 * period - 1, MIN_SEARCHED)))
-        if not exact[start]:
+        lengths_by_start[start] = set(runs.candidates(start, max(2 * period - 1, MIN_SEARCHED_ROUNDS)))
+        if not lengths_by_start[start]:
             break
-    return exact
+    return lengths_by_start
 
 
-def _largest_norm(rounds: Rounds, starts: list[int], copies: int, max_work: float) -> _WorstStart:
+def _worst_contraction_over_starts(rounds: Rounds, starts: list[int], copies: int, max_work: float) -> _WorstStart:
     """Return the largest contraction of a period over the start rounds `starts`, and the start that has it."""
     period = len(rounds)
 
@@ -213,15 +217,15 @@ def _largest_norm(rounds: Rounds, starts: list[int], copies: int, max_work: floa
         return contraction_of([*rounds[start:], *rounds[:start]], copies=copies, max_work=max_work / len(starts))
 
     nodes = rounds[0].nodes
-    can_store_products = copies == 1 and nodes <= MAX_SVD and period * nodes**2 <= MAX_STORED
+    can_store_products = copies == 1 and nodes <= MAX_SVD_ROWS and period * nodes**2 <= MAX_STORED_ENTRIES
     if len(starts) > FEW_STARTS and can_store_products and sums_are_one(rounds):
-        rates = _rates_by_start(rounds)
+        rates = _contraction_rates_by_start(rounds)
         worst = max(starts, key=rates.__getitem__)
         # Rounding errors can only have inflated a rate, so it is enough to confirm the largest.
         norm = norm_from(worst)
         if norm is not None and norm.accurate and isclose(norm.per_round, rates[worst]):
             return _WorstStart(norm.value, worst)
-    work_per_start = period * NORM_OVERHEAD + sum(W.nonzeros for W in blocks_of(rounds))
+    work_per_start = period * NORM_WORK_PER_ROUND + sum(W.nonzeros for W in blocks_of(rounds))
     if len(starts) * work_per_start > max_work:
         return _WorstStart(None, None)
     norms: dict[int, float] = {}
@@ -234,7 +238,7 @@ def _largest_norm(rounds: Rounds, starts: list[int], copies: int, max_work: floa
     return _WorstStart(norms[worst], worst)
 
 
-def _rates_by_start(rounds: Rounds) -> list[float]:
+def _contraction_rates_by_start(rounds: Rounds) -> list[float]:
     """Return the contraction per round from each start round, from the products before and after it, in linear time."""
     before = centre_and_normalise(np.eye(rounds[0].nodes))
     transposes = [before]  # of the products of the last 0, 1, 2, ... rounds
@@ -249,21 +253,21 @@ def _rates_by_start(rounds: Rounds) -> list[float]:
     return rates
 
 
-class _Runs:
+class _ExactRunProver:
     """Runs of consecutive rounds whose weights are known exactly."""
 
     def __init__(self, rounds: Rounds, copies: int, max_work: float | None) -> None:
         # Constructing `Cyclic` validates the sizes of the rounds.
         self._period = Cyclic(rounds, copies=copies).period
-        self._budget = Budget(max_work)
+        self._budget = WorkBudget(max_work)
         # Finding the modes of a round pays only if it is large, or if its weights are irrational.
-        by_modes = len(rounds) <= max(LONG, rounds[0].nodes) or not all(W.is_exact for W in blocks_of(rounds))
+        use_modes = len(rounds) <= max(LONG, rounds[0].nodes) or not all(W.is_exact for W in blocks_of(rounds))
         self.circulant: CirculantProducts | None = None
-        if copies == 1 and by_modes:
+        if copies == 1 and use_modes:
             self.circulant = CirculantProducts.of(rounds)
         self._products: ExactProducts | None = None
         if self.circulant is None:
-            exact = exact_rounds(rounds)
+            exact = as_exact_rounds(rounds)
             if exact is not None:
                 self._products = ExactProducts(exact, copies, max_work)
         self._proofs: set[tuple[int, int]] = set()  # the start and the length of each run that is proved exact
@@ -274,35 +278,35 @@ class _Runs:
         Every other length up to `limit` is certainly not exact, or cannot be proved exact.
         """
         if self.circulant is not None:
-            yield from self._by_modes(self.circulant, start, limit)
+            yield from self._lengths_removing_all_modes(self.circulant, start, limit)
         elif self._products is not None:
             yield from self._products.candidates(t % self._period for t in range(start, start + limit))
 
-    def proved_everywhere(self, length: int) -> bool:
+    def proves_exact_from_every_start(self, length: int) -> bool:
         """Return whether `length` consecutive rounds provably average exactly, from every start round."""
-        return all(self.proved(start, length) for start in range(self._period))
+        return all(self.proves_exact(start, length) for start in range(self._period))
 
-    def _by_modes(self, circulant: CirculantProducts, start: int, limit: int) -> Iterator[int]:
+    def _lengths_removing_all_modes(self, circulant: CirculantProducts, start: int, limit: int) -> Iterator[int]:
         """Yield the run lengths whose circulant rounds together remove every Fourier mode except the mean."""
         removed = np.zeros_like(circulant.removed[0])
-        total = Fraction(1)
+        row_sum = Fraction(1)
         for length in range(1, limit + 1):
             t = (start + length - 1) % self._period
-            self._budget.spend(OVERHEAD + removed.size)
+            self._budget.spend(PROBE_WORK_PER_ROUND + removed.size)
             removed |= circulant.removed[t]
-            total *= circulant.sums[t]
-            if total == 1 and removed[1:].all():
+            row_sum *= circulant.sums[t]
+            if row_sum == 1 and removed[1:].all():
                 yield length
 
-    def proved(self, start: int, length: int) -> bool:
+    def proves_exact(self, start: int, length: int) -> bool:
         """Return whether a run that `candidate_lengths` has yielded provably averages exactly."""
         products = self._products
         period = self._period
         if products is None or (start, length) in self._proofs:
             return True
         # If all row and column sums are 1, a run that contains an exact run is exact too.
-        inside = any((first - start) % period + size <= length for first, size in self._proofs)
-        if inside and products.doubly_stochastic:
+        contains_exact_run = any((first - start) % period + size <= length for first, size in self._proofs)
+        if contains_exact_run and products.doubly_stochastic:
             return True
         if not products.averages([t % period for t in range(start, start + length)]):
             return False
