@@ -94,8 +94,8 @@ def effective_resistances(graph: sparse.csr_array) -> Resistances:
         return exact_result(largest, n * inverse.sum(), "Fourier")
     if n > MAX_DENSE_NODES:
         text = (
-            f"largest effective resistance of an edge from {mean:.6g} to {edge_resistances.max():.6g}, bounds only, because the "
-            "graph is large"
+            f"largest effective resistance of an edge from {mean:.6g} to {edge_resistances.max():.6g}, bounds only, "
+            "because the graph is large"
         )
         return Resistances((mean, float(edge_resistances.max())), mean, None, "bounds", text)
     # Invert the Laplacian without the row and column of node 0. LAPACK returns only the lower triangle.

@@ -215,7 +215,7 @@ def prove_exact_averaging(
         witness = _find_exact_witness(exact, copies, max_work)
         proved = witness is None
     elif circulant is not None:
-        proved = circulant.averages()
+        proved = circulant.averages_exactly()
         witness = None if proved else _float_witness_in_column(rounds, copies, 0)
     else:
         proved = False

@@ -17,12 +17,10 @@ from topokit.errors import InputError
 from topokit.kinds import Cyclic, Kind
 
 MAX_DIRECTIONS = 16
-MAX_STATE_ENTRIES = (
-    2**16
-)  # limit on nodes times directions: with thousands of nodes, fewer directions are equally accurate
-SIMULATED_ROUNDS = (
-    200  # a schedule that is far from its steady state after this many rounds is too slow to be chosen anyway
-)
+# Limit on nodes times directions: with thousands of nodes, fewer directions are equally accurate.
+MAX_STATE_ENTRIES = 2**16
+# A schedule that is far from its steady state after this many rounds is too slow to be chosen anyway.
+SIMULATED_ROUNDS = 200
 
 
 class Disagreement(NamedTuple):

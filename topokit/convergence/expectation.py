@@ -31,9 +31,8 @@ from topokit.spectral.periods import squared_symbols
 LANCZOS_SETTINGS = LanczosSettings(
     tolerance=1e-9, failure=1e-9, max_seconds=10.0
 )  # stopping criteria of the iterative eigensolver
-MAX_RELATIVE_WIDTH = (
-    1e-6  # no value is returned if the eigenvalue's bounds are wider than this, relative to its distance from 1
-)
+# No value is returned if the eigenvalue's bounds are wider than this, relative to its distance from 1.
+MAX_RELATIVE_WIDTH = 1e-6
 MAX_GRAM_WORK = 1e8  # limit on the multiplications that compute E[W^T W] from sparse matrices
 MAX_FAILING_PERIOD_WORK = 2e8  # the same for a period in which links fail
 

@@ -22,9 +22,8 @@ from topokit.matrix import EPS, FloatArray
 from topokit.spectral.products import clamped_exp, log_or_minus_inf
 
 TARGET_SQUARED_ERROR = (1 + 1e-9) / FACTOR**2
-EXTRAPOLATION_TOLERANCE = (
-    2e-4  # an extrapolation ends when twice the rounds change its result by less than this fraction
-)
+# An extrapolation ends when twice the rounds change its result by less than this fraction.
+EXTRAPOLATION_TOLERANCE = 2e-4
 UNSETTLED = 0.05  # and it is discarded if the last change was larger than this
 
 
@@ -35,7 +34,7 @@ class ExpectedGram(NamedTuple):
     values: FloatArray
     log_scale: float
 
-    def logarithms(self) -> FloatArray:
+    def log_eigenvalues(self) -> FloatArray:
         """Return the logarithms of the eigenvalues in ascending order, without that of the constant vector."""
         return np.asarray(self.log_scale + np.log(np.maximum(np.linalg.eigvalsh(self.values)[1:], EPS)))
 
@@ -48,8 +47,8 @@ class FailingProducts:
         self._period = rule.base.period or 1
         self._failing_round = cache(partial(FailingRound, rule))
 
-    def squares(self, first: int) -> Iterator[ExpectedGram]:
-        """Yield the square of the `first` rounds, and then of one period more each time."""
+    def expected_grams(self, first: int) -> Iterator[ExpectedGram]:
+        """Yield the expected Gram matrix of the `first` rounds, and then of one period more each time."""
         values = np.eye(self._rule.nodes) - 1 / self._rule.nodes
         log_scale = 0.0
         for rounds in count(1):
@@ -92,13 +91,13 @@ class FailingProducts:
         )
 
     def _reaches_target_after(self, rounds: int) -> bool:
-        square = next(self.squares(rounds))
-        return clamped_exp(square.logarithms()[-1]) <= TARGET_SQUARED_ERROR
+        square = next(self.expected_grams(rounds))
+        return clamped_exp(square.log_eigenvalues()[-1]) <= TARGET_SQUARED_ERROR
 
     def _add_periods_until_target(self, first: int, max_rounds: int) -> int | None:
         """Add periods to the `first` rounds until the worst error reaches the goal, and return the rounds."""
         worst_vector = np.zeros(self._rule.nodes)
-        for rounds, values, log_scale in self.squares(first):
+        for rounds, values, log_scale in self.expected_grams(first):
             if (
                 clamped_exp(log_scale) * (worst_vector @ values @ worst_vector) <= TARGET_SQUARED_ERROR
             ):  # otherwise, these values show too much error
@@ -110,17 +109,17 @@ class FailingProducts:
                 break
         return None
 
-    def trend(self, limit: int) -> ErrorTrend | None:
+    def fit_trend(self, limit: int) -> ErrorTrend | None:
         """Follow at most `limit` rounds, until the eigenvalues fall at steady rates. Return None if they do not."""
         doublings = (limit // self._period).bit_length() - 1
         if doublings < 3:
             return None
-        squares = self.squares(self._period)
+        squares = self.expected_grams(self._period)
         trend = ErrorTrend(0, np.zeros(self._rule.nodes - 1), np.zeros(self._rule.nodes - 1))
         for halvings in reversed(range(min(doublings, 6))):
             rounds = (limit // self._period >> halvings) * self._period
-            logarithms = next(square for square in squares if square.rounds == rounds).logarithms()
-            slopes = (logarithms - trend.logarithms) / (rounds - trend.followed_rounds)
+            logarithms = next(square for square in squares if square.rounds == rounds).log_eigenvalues()
+            slopes = (logarithms - trend.log_eigenvalues) / (rounds - trend.followed_rounds)
             old_estimate = trend.rounds()
             trend = ErrorTrend(rounds, logarithms, slopes)
             if old_estimate:
@@ -136,20 +135,20 @@ class ErrorTrend(NamedTuple):
     """The logarithms of the eigenvalues after the rounds that were followed, and their slopes per round."""
 
     followed_rounds: int
-    logarithms: FloatArray
+    log_eigenvalues: FloatArray
     slopes: FloatArray
     change: float = 1.0  # the relative difference of `rounds` from that of half the followed rounds
 
-    def errors(self, rounds: int) -> FloatArray:
+    def errors_after(self, rounds: int) -> FloatArray:
         """Extrapolate the eigenvalues. None may overtake the largest, as rounding errors would."""
         slopes = np.minimum(self.slopes, min(self.slopes[-1], 0))
-        return np.asarray(np.exp(self.logarithms + slopes * max(rounds - self.followed_rounds, 0)))
+        return np.asarray(np.exp(self.log_eigenvalues + slopes * max(rounds - self.followed_rounds, 0)))
 
     def rounds(self, *, worst: bool = False) -> int | None:
         """Return the rounds that random values need, or the worst values if `worst` is set."""
 
         def reaches_target(t: int) -> bool:
-            errors = self.errors(t)
+            errors = self.errors_after(t)
             error = errors[-1] if worst else errors.mean()
             return bool(error <= TARGET_SQUARED_ERROR)
 

@@ -202,7 +202,10 @@ def warning_on_weights(chosen: Failing, default: Failing, name: str, default_nam
         return f"{start} diverge; {advice}, which agree in {default_result.rounds_text} rounds"
     min_rounds = chosen_result.rounds or chosen_result.more_than or 0
     if default_result.rounds and min_rounds > SLOWDOWN_WARNING_RATIO * default_result.rounds:
-        return f"{start} need {chosen_result.rounds_text} rounds to agree; {advice}, which need {default_result.rounds_text}"
+        return (
+            f"{start} need {chosen_result.rounds_text} rounds to agree; {advice}, "
+            f"which need {default_result.rounds_text}"
+        )
     return ""
 
 
@@ -223,7 +226,7 @@ def with_worst_case(rule: Failing, result: UnderFailures) -> UnderFailures:
 
 @lru_cache(maxsize=1)  # the rounds, the worst case and the gap of a report share it
 def _fit_error_trend(rule: Failing) -> ErrorTrend | None:
-    return FailingProducts(rule).trend(exact_limit(rule))
+    return FailingProducts(rule).fit_trend(exact_limit(rule))
 
 
 def gap_under_failures(rule: Failing, result: UnderFailures) -> float:
@@ -238,11 +241,11 @@ def gap_under_failures(rule: Failing, result: UnderFailures) -> float:
     rounds = period * ceil(result.rounds / period)
     trend = _fit_error_trend(rule) if result.method == "extrapolated" else None
     if trend is not None:
-        return 1 - float(trend.errors(rounds)[-1] ** (0.5 / rounds))
+        return 1 - float(trend.errors_after(rounds)[-1] ** (0.5 / rounds))
     if rounds > 2 * exact_limit(rule):
         raise ConvergenceError("with failures, it is not computed for random topologies, push-sum or large periods")
-    square = next(FailingProducts(rule).squares(rounds))
-    log_norm = square.logarithms().max(initial=-np.inf)
+    square = next(FailingProducts(rule).expected_grams(rounds))
+    log_norm = square.log_eigenvalues().max(initial=-np.inf)
     return 1 - exp(log_norm / (2 * rounds))
 
 

@@ -34,7 +34,7 @@ class Counts(NamedTuple):
 
 
 def counts_by_round(kind: Kind) -> Counts:
-    """Count the messages and peers of the `measured_rounds`."""
+    """Count the messages and peers of the `rounds_looked_at`."""
     if isinstance(kind, Cyclic) and isinstance(kind.rounds, Trace):
         trace = kind.rounds
         first_rows = trace.starts[:-1]

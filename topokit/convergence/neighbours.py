@@ -36,9 +36,8 @@ from topokit.spectral.periods import squared_symbols
 __all__ = ["DECAY", "EffectiveNeighbours", "effective_neighbours", "neighbours_by_decay"]
 
 DECAY = 0.99
-COVARIANCE_ROUNDING_ERROR = (
-    1e-14  # relative rounding error of the covariance, which is up to 1/(1 - decay) times the noise
-)
+# Relative rounding error of the covariance, which is up to 1/(1 - decay) times the noise.
+COVARIANCE_ROUNDING_ERROR = 1e-14
 # These limits on the nodes keep the exact method and the simulation within seconds.
 MAX_EXACT_NODES = 1500
 MAX_SIMULATED_NODES = 300
@@ -411,8 +410,8 @@ def _covariance_map_of_pairwise(kind: Pairwise) -> CovarianceMap:
 
     def covariance_map(X: FloatArray) -> FloatArray:
         # W = I - d d^T / 2 with d = e_u - e_v: expand W X W, and take the mean over the edges.
-        across = X[u, u] + X[v, v] - X[u, v] - X[v, u]
-        inner = weighted_laplacian(kind.nodes, kind.edges, kind.chances * across / 4)
+        difference_variances = X[u, u] + X[v, v] - X[u, v] - X[v, u]
+        inner = weighted_laplacian(kind.nodes, kind.edges, kind.chances * difference_variances / 4)
         return np.asarray(X - (mean @ X + (mean @ X.T).T) / 2 + inner.toarray())
 
     return covariance_map

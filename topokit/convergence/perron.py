@@ -15,9 +15,8 @@ from topokit.matrix import EPS, FloatArray, MatrixLike, MixingMatrix
 
 MAX_NODES_FOR_LU = 1000  # up to this many nodes a sparse factorisation is cheap whatever the graph
 MAX_POWER_ITERATIONS = 2000  # maximum iterations of the power method, which is tried first on larger graphs
-MAX_RELATIVE_ERROR = (
-    1e-6  # a vector with a larger estimated relative error is rejected; the error is usually near 1e-11
-)
+# A vector with a larger estimated relative error is rejected; the error is usually near 1e-11.
+MAX_RELATIVE_ERROR = 1e-6
 RESIDUAL_TOLERANCE = 1e-9  # tolerance on the relative residual of each entry
 
 

@@ -42,9 +42,8 @@ MIXED_THRESHOLD = -0.6  # with mixed momentum
 TARGET_EIGENVALUE = -1 / 3  # the smallest eigenvalue after scaling
 SUSPECT_EIGENVALUE = -0.5  # a smaller eigenvalue is a likely cause if a run diverges
 TYPICAL_MOMENTUM = 0.9  # the usual value; the optimizer's own may change during a run
-EIGENVALUE_DIGITS = (
-    12  # eigenvalues are rounded, so that a ring's -1/3 or a torus's -0.6 is the same number on all machines
-)
+# Eigenvalues are rounded, so that a ring's -1/3 or a torus's -0.6 is the same number on all machines.
+EIGENVALUE_DIGITS = 12
 LANCZOS_TOLERANCE = 0.005  # of the bounds from an iteration; its estimate is far more accurate
 
 MIN_SIMULATED_STEPS = 300  # of a simulation
@@ -110,7 +109,7 @@ def smallest_eigenvalue_of_step(matrix: MixingMatrix, scale: float, rounds_per_s
     Examples
     --------
     >>> swap = MixingMatrix.from_matrix([[0, 1], [1, 0]])
-    >>> [smallest_in_step(swap, 0.75, rounds) for rounds in (1, 2, 3)]
+    >>> [smallest_eigenvalue_of_step(swap, 0.75, rounds) for rounds in (1, 2, 3)]
     [-0.5, 0.0, -0.125]
     """
     smallest = 1 - scale * (1 - smallest_eigenvalue(matrix))
@@ -311,7 +310,8 @@ def stays_bounded(
     """Simulate a linear method on the scaled rounds, and return whether its models stay bounded.
 
     ``step(mix, noise, *state)`` returns the next state: `states` arrays with one value per node, the models first.
-    They start at zero. The simulation takes `steps` steps or a whole period, and `MIN_SIMULATED_STEPS` of random rounds.
+    They start at zero. The simulation takes `steps` steps or a whole period, and `MIN_SIMULATED_STEPS` of random
+    rounds.
 
     Examples
     --------

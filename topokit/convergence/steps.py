@@ -1,4 +1,4 @@
-"""Judge a training step by the product of its rounds, because no gradient step lies between them.
+"""Analyse a training step by the product of its rounds, because no gradient step lies between them.
 
 Rounds that gather the mean along a tree and send it back change the mean, but their product preserves it. Chebyshev
 rounds amplify the consensus error, but their product reduces it. Both hold only if a step has the right number of
@@ -114,7 +114,7 @@ def guaranteed_round_sequences(rule: Kind, rounds_per_step: int) -> Iterator[Seq
     Examples
     --------
     >>> from topokit import design
-    >>> [len(run) for run in reliable_runs(design("one-peer-exponential", 8).rule, 2)]
+    >>> [len(run) for run in guaranteed_round_sequences(design("one-peer-exponential", 8).rule, 2)]
     [2, 2, 2]
     """
     reliable = without_failures(rule)

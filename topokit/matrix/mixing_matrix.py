@@ -124,9 +124,8 @@ class MixingMatrix:
         for name, ids in (("target", rows), ("source", cols)):
             invalid_indices = ((ids < 0) | (ids >= nodes)).nonzero()[0]
             if invalid_indices.size:
-                raise InputError(
-                    f"{name}[{invalid_indices[0]}] is node {ids[invalid_indices[0]]}, but nodes are numbered 0 to {nodes - 1}"
-                )
+                k = int(invalid_indices[0])
+                raise InputError(f"{name}[{k}] is node {ids[k]}, but nodes are numbered 0 to {nodes - 1}")
         invalid_indices = np.flatnonzero(~np.isfinite(vals))
         if invalid_indices.size:
             k = int(invalid_indices[0])

@@ -11,9 +11,8 @@ import numpy as np
 
 from topokit.errors import InputError
 
-DECIMAL_PRECISION = (
-    60  # far more digits than float64 has, so that the final rounding gives the same weights on every platform
-)
+# Far more digits than float64 has, so that the final rounding gives the same weights on every platform.
+DECIMAL_PRECISION = 60
 PI = Decimal("3.14159265358979323846264338327950288419716939937510582097494459230781640628620899862803483")
 
 

@@ -9,9 +9,8 @@ DENSE_LIMIT = 1000  # up to this many nodes, a dense eigendecomposition takes le
 DEFAULT_TOLERANCE = 1e-3  # width of an interval, relative to the spectral gap
 FAILURE_PROBABILITY = 1e-6  # allowed probability that an interval is wrong because of the random start vector
 MAX_SECONDS = 60.0  # time limit of an iteration, after which its current interval is reported
-MAX_WIDTH_SHOWN_AS_VALUE = (
-    1e-5  # bounds that are closer than this, relative to the spectral gap, are printed as one number
-)
+# Bounds that are closer than this, relative to the spectral gap, are printed as one number.
+MAX_WIDTH_SHOWN_AS_VALUE = 1e-5
 
 
 @dataclass(frozen=True)

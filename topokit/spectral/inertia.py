@@ -39,7 +39,7 @@ def prove_eigenvalue_floor(matrix: sparse.csr_array, point: float, exceptions: i
     Examples
     --------
     >>> matrix = sparse.csr_array(np.diag([1.0, 2.0, 3.0]))
-    >>> round(proved_floor(matrix, 1.5, exceptions=1), 9), proved_floor(matrix, 2.5, exceptions=1)
+    >>> round(prove_eigenvalue_floor(matrix, 1.5, exceptions=1), 9), prove_eigenvalue_floor(matrix, 2.5, exceptions=1)
     (1.5, None)
     """
     factors = try_sparse_lu(matrix - point * sparse.eye_array(matrix.shape[0], format="csr"))

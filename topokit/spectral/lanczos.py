@@ -20,9 +20,8 @@ from scipy.linalg import eigvalsh_tridiagonal
 from topokit.matrix import EPS, FloatArray
 from topokit.spectral.bounds import DEFAULT_TOLERANCE, FAILURE_PROBABILITY, MAX_SECONDS, Interval
 
-MAX_CHEAP_WORK = (
-    2e8  # below this many multiplications, steps are so cheap that the bounds are narrowed beyond the tolerance
-)
+# Below this many multiplications, steps are so cheap that the bounds are narrowed beyond the tolerance.
+MAX_CHEAP_WORK = 2e8
 
 MatVec = Callable[[FloatArray], FloatArray]
 # Takes the bounds on the smallest and the largest eigenvalue, and a relative tolerance.
@@ -68,8 +67,8 @@ def lanczos(
 ) -> ExtremeEigenvalues:
     """Bound the smallest and the largest eigenvalue of the symmetric operator `apply` by the Lanczos iteration.
 
-    `within` is an interval that contains the whole spectrum, and `work` is the number of multiplications per step. The
-    iteration stops when `too_wide` returns false for the bounds, or when the time limit of `goal` is reached.
+    `spectrum_range` must contain the whole spectrum, and `work_per_step` counts multiplications. The iteration stops
+    when `too_wide` returns false for the bounds, or when the time limit of `settings` is reached.
 
     Without reorthogonalisation the iteration stores only three vectors. Rounding destroys their orthogonality, which
     costs steps but little else: the coefficients are those of an exact iteration with a matrix whose eigenvalues lie in
@@ -129,21 +128,21 @@ def _bound_largest_eigenvalue(
 
     Let p_0, ..., p_k be the orthonormal polynomials whose recurrence the Lanczos iteration computes. The squared
     component of the start vector along an eigenvalue x is at most 1 / sum_j p_j(x)^2 (the Christoffel function), which
-    decreases beyond the largest Ritz value. If the component is at least `least`, x cannot exceed the point where this
-    function equals ``least**2``. That point is searched between the Ritz value plus `floor`, and `limit`. Van
-    Dorsselaer, Hochstenbach and van der Vorst (SIAM J. Matrix Anal. Appl. 22(3), 2000) use only the last polynomial;
-    the sum of squares gives a tighter bound.
+    decreases beyond the largest Ritz value. If the component is at least `min_component`, x cannot exceed the point
+    where this function equals ``min_component**2``. That point is searched between the Ritz value plus `min_width`, and
+    `limit`. Van Dorsselaer, Hochstenbach and van der Vorst (SIAM J. Matrix Anal. Appl. 22(3), 2000) use only the last
+    polynomial; the sum of squares gives a tighter bound.
     """
     last = diagonal.size - 1
     ritz = float(eigvalsh_tridiagonal(diagonal, off_diagonal[:-1], select="i", select_range=(last, last))[0])
     steps = list(zip(diagonal.tolist(), off_diagonal.tolist(), strict=True))
 
     def is_ruled_out(point: float) -> bool:
-        before, value = 0.0, 1.0  # two consecutive polynomials at `point`
+        previous_value, value = 0.0, 1.0  # two consecutive polynomials at `point`
         norm = 1.0
         coupling = 0.0
         for alpha, beta in steps:
-            before, value = value, ((point - alpha) * value - coupling * before) / beta
+            previous_value, value = value, ((point - alpha) * value - coupling * previous_value) / beta
             coupling = beta
             norm = hypot(norm, value)  # a plain sum of squares would overflow if the failure probability is tiny
             if norm * min_component > 1:

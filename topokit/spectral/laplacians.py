@@ -27,9 +27,8 @@ from topokit.text.frames import refuse_schedule
 
 MAX_BANDWIDTH_RATIO = 4.0  # a matrix is factorised if its bandwidth is at most this many times that of a square grid
 MAX_NODES_FOR_PROOF = 250_000  # bounds are proved up to this many nodes; factorising a grid of this size takes seconds
-PIVOT_SAFETY_MARGIN = (
-    1e-6  # relative distance from mu_2 at which rounding errors no longer affect the signs of the pivots
-)
+# Relative distance from mu_2 at which rounding errors no longer affect the signs of the pivots.
+PIVOT_SAFETY_MARGIN = 1e-6
 
 
 @dataclass(frozen=True)
@@ -113,13 +112,13 @@ def bound_algebraic_connectivity(
     """Return an interval for the algebraic connectivity mu_2 of a weighted graph.
 
     The upper end is a Rayleigh quotient, and is the best estimate. Raises `ConvergenceError` if the interval is wider
-    than both ``widest * mu_2`` and `floor`.
+    than both ``max_relative_width * mu_2`` and `floor`.
     """
     fiedler = _bound_laplacian_spectrum(off_diagonal(weights), settings, narrow_both_ends=False).fiedler
     if fiedler.width > max(max_relative_width * fiedler.upper, floor):
         raise ConvergenceError(
-            f"the algebraic connectivity of {weights.shape[0]} nodes is only known to be from {max(fiedler.lower, 0):.9g} "
-            f"to {fiedler.upper:.9g} after {settings.max_seconds:g} seconds"
+            f"the algebraic connectivity of {weights.shape[0]} nodes is only known to be from "
+            f"{max(fiedler.lower, 0):.9g} to {fiedler.upper:.9g} after {settings.max_seconds:g} seconds"
         )
     return fiedler
 
@@ -142,11 +141,8 @@ def _unweighted_adjacency(graph: GraphLike) -> sparse.csr_array:
     if isinstance(graph, nx.Graph):
         if graph.is_directed():
             raise InputError("the Laplacian is defined for undirected graphs, but this one is directed")
-        if len(graph) == 0:
-            # networkx refuses to convert an empty graph.
-            graph = sparse.csr_array((0, 0))
-        else:
-            graph = nx.to_scipy_sparse_array(graph, weight=None)
+        is_empty = len(graph) == 0  # networkx refuses to convert such a graph
+        graph = sparse.csr_array((0, 0)) if is_empty else nx.to_scipy_sparse_array(graph, weight=None)
     refuse_schedule(graph, "a graph or its adjacency matrix")
     entries: Any = graph
     pattern = pattern_of(sparse.coo_array(entries))
@@ -162,7 +158,7 @@ def _bound_laplacian_spectrum(
 ) -> LaplacianBounds:
     """Bound the smallest nontrivial and the largest eigenvalue of a weighted Laplacian.
 
-    If `both` is False, only the bounds on the smaller eigenvalue must meet the tolerance.
+    If `narrow_both_ends` is False, only the bounds on the smaller eigenvalue must meet the tolerance.
     """
     nodes = weights.shape[0]
     shape = group_shape(weights)

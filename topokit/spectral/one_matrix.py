@@ -269,8 +269,10 @@ def _spectrum_by_laplacian(W: sparse.csr_array, error: float, settings: LanczosS
 
     def too_wide(low: Interval, high: Interval, tolerance: float) -> bool:
         # If steps are cheap, narrow mu_n too, even if it does not determine the SLEM.
-        cheap = tolerance < settings.tolerance
-        return _bounds_too_wide(norm(low, high), tolerance, 1.0) or (cheap and high.width > settings.tolerance)
+        are_steps_cheap = tolerance < settings.tolerance
+        return _bounds_too_wide(norm(low, high), tolerance, 1.0) or (
+            are_steps_cheap and high.width > settings.tolerance
+        )
 
     extremes = lanczos_on_laplacian(off_diagonal(W), too_wide, settings)
     low, high = extremes.low, extremes.high

@@ -45,7 +45,7 @@ def log_or_minus_inf(size: float) -> float:
 
 
 def clamped_exp(logarithm: float) -> float:
-    """Invert `log_or_minus_inf`, within 1e-300 to 1e300. A tiny number must not become 0, which means exact averaging."""
+    """Exponentiate, within 1e-300 to 1e300. Only -inf gives 0, because 0 means exact averaging."""
     if logarithm == -inf:
         return 0.0
     return max(exp(min(logarithm, log(1e300))), 1e-300)

@@ -97,7 +97,7 @@ def test_resistances_are_those_of_the_pseudo_inverse(graph, method, monkeypatch)
     found = effective_resistances(nx.to_scipy_sparse_array(graph))
     assert (found.method, found.largest) == (method, pytest.approx((largest, largest), rel=1e-10))
     assert found.kirchhoff == pytest.approx(len(graph) * np.trace(inverse), rel=1e-10)
-    monkeypatch.setattr(acid, "MAX_DENSE", 1)
+    monkeypatch.setattr(acid, "MAX_DENSE_NODES", 1)
     low, high = effective_resistances(nx.to_scipy_sparse_array(graph)).largest
     assert low - 1e-12 <= largest <= high + 1e-12
 
@@ -116,8 +116,8 @@ def test_large_graphs():
     assert torus.chi2 == pytest.approx(1295 / 1296, rel=1e-12)
 
 
-def test_what_takes_too_long_is_given_up(monkeypatch):
-    monkeypatch.setattr(acid, "GOAL", acid.LANCZOS_SETTINGS._replace(max_seconds=0))
+def test_constants_beyond_the_time_limit_raise(monkeypatch):
+    monkeypatch.setattr(acid, "LANCZOS_SETTINGS", acid.LANCZOS_SETTINGS._replace(max_seconds=0))
     graph = nx.connected_watts_strogatz_graph(3000, 4, 0.01, seed=1)
     with pytest.raises(ConvergenceError, match="the algebraic connectivity of 3000 nodes is only known to be from"):
         acid_constants_of(graph)
@@ -186,7 +186,7 @@ def test_the_exponential_schedules_are_the_authors_graph(nodes):
         (nx.empty_graph(1), None, "at least 2 nodes, got 1"),
     ],
 )
-def test_what_has_no_rates_is_refused(source, rate, message):
+def test_natural_rates_refuse_unsupported_sources(source, rate, message):
     with pytest.raises(InputError, match=message):
         acid_constants_of(source, rate)
 
@@ -201,7 +201,7 @@ def test_what_has_no_rates_is_refused(source, rate, message):
         (2, [(0, 2)], [1], ScheduleError, "two different nodes of 0 to 1"),
     ],
 )
-def test_what_has_no_constants_is_refused(nodes, edges, rates, error, message):
+def test_acid_constants_refuse_invalid_input(nodes, edges, rates, error, message):
     with pytest.raises(error, match=message):
         acid_constants(nodes, edges, rates)
 

@@ -39,7 +39,7 @@ def test_closed_forms_of_larger_sizes(name, size):
     assert inner_mixing(name, 300)[0][size - 1] == pytest.approx(dense_time(name, size), rel=1e-7)
 
 
-def test_without_time_some_sizes_are_left_out(monkeypatch):
+def test_sizes_beyond_the_work_limit_are_left_out(monkeypatch):
     monkeypatch.setattr("topokit.topologies.inner_mixing.MAX_WORK", 2e5)
     times, missing, errors = inner_mixing(Inner("star", "metropolis"), 200)  # with weights, nothing is cached
     known = np.flatnonzero(np.isfinite(times)) + 1
@@ -54,7 +54,7 @@ SETTINGS = [(30, 10**5, 1, 1, 1, 1), (37, 3000, 5, 2, 0.3, 2), (20, 10**9, 1, 1,
 
 
 @pytest.mark.parametrize(("name", "setting"), [(name, SETTINGS[k % 4]) for k, name in enumerate([*INNER, "ring"])])
-def test_the_best_of_all(name, setting):
+def test_optimal_active_nodes_match_exhaustive_search(name, setting):
     nodes, T, L, r0, sigma, zeta = setting
     found = optimal_active_nodes(
         nodes, name, iterations=T, smoothness=L, initial_gap=r0, noise=sigma, heterogeneity=zeta
@@ -75,7 +75,7 @@ def test_the_best_of_all(name, setting):
 
 
 @pytest.mark.parametrize(("name", "power", "rate"), [("ring", 1 / 7, -4 / 7), ("torus", 1 / 5, -3 / 5)])
-def test_growth_with_the_iterations(name, power, rate):
+def test_optimal_active_nodes_grow_with_the_iterations(name, power, rate):
     iterations = np.logspace(9, 13, 5) * (1 if name == "ring" else 10)
     found = [optimal_active_nodes(3000, name, iterations=int(T), heterogeneity=0) for T in iterations]
     # Of the torus near-squares alone, where the law holds: other numbers have longer sides.
@@ -89,12 +89,12 @@ def test_growth_with_the_iterations(name, power, rate):
 
 
 @pytest.mark.parametrize("nodes", [32, 64, 128])
-def test_a_lucky_size_is_no_reason_to_leave_a_node_idle(nodes):
+def test_all_nodes_stay_active_if_fewer_are_only_slightly_better(nodes):
     found = optimal_active_nodes(nodes, "exponential", iterations=10**5)
     assert found.counts[found.bounds.argmin()] < found.active == nodes
 
 
-def test_where_the_inner_topology_is_missing():
+def test_sizes_without_an_inner_topology_are_skipped():
     found = optimal_active_nodes(100, "torus", iterations=10**6)
     assert found.plan == CandidatePlan((1, 4, 8, 16, 32), 100)
     found = optimal_active_nodes(100, "hypercube", iterations=10**6)
@@ -117,13 +117,13 @@ def test_where_the_inner_topology_is_missing():
         ((8, "ceca-2p"), {"iterations": 5}, "one value per node"),
     ],
 )
-def test_what_makes_no_sense_is_refused(arguments, options, message):
+def test_invalid_arguments_are_refused(arguments, options, message):
     with pytest.raises(InputError, match=message):
         optimal_active_nodes(*arguments, **options)
 
 
 @pytest.mark.parametrize("inner", ["torus", "base-2"])
-def test_a_best_number_that_the_search_tries_is_the_best_of_the_search(inner):
+def test_an_optimum_among_the_candidates_is_the_chosen_candidate(inner):
     found = optimal_active_nodes(100, inner, iterations=10_000)
     assert found.counts[found.bounds.argmin()] < 100  # all nodes win only by the factor of 1.25
     assert found.active == found.candidate == 100

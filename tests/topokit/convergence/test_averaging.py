@@ -23,7 +23,7 @@ from topokit.weights import laplacian_weights, metropolis_boyd_weights, metropol
 from support.oracles.fraction_products import dense_norm, floats, from_rows, random_rounds
 
 
-def test_floats():
+def test_proof_status_of_floating_point_weights():
     dyadic = [floats(W) for W in one_peer_exponential(8)]
     assert prove_exact_averaging(dyadic).status == "proved"
     thirds = MixingMatrix.from_matrix(np.full((3, 3), 1 / 3))
@@ -104,7 +104,7 @@ def step_by_step(rounds, factor, cap=3000):
 
 @settings(max_examples=6, deadline=None)
 @given(st.integers(3, 9), st.integers(0, 10**6), st.sampled_from([1.5, 10, 1000]))
-def test_worst_case_rounds_agree_with_stepping(nodes, seed, factor):
+def test_worst_case_rounds_match_round_by_round_products(nodes, seed, factor):
     rounds = random_rounds(nodes, seed)
     assert worst_case_rounds(rounds, factor) == step_by_step(rounds, factor)
 
@@ -124,7 +124,7 @@ def test_worst_case_rounds_by_every_method(monkeypatch):
     assert worst_case_rounds([enlarging, shrinking, strong]) == 3
 
 
-def test_what_never_converges(monkeypatch):
+def test_schedules_that_never_converge(monkeypatch):
     monkeypatch.setattr(consensus, "MAX_SIMULATED", 500)
     swapping = metropolis_boyd_weights(graphs.ring_graph(6))
     assert worst_case_rounds([swapping]) is None
@@ -137,7 +137,7 @@ def test_what_never_converges(monkeypatch):
     assert simulated_rounds([diverging]) is None
 
 
-def test_large_counts_cost_nothing():
+def test_worst_case_rounds_of_a_large_ring_match_the_closed_form():
     n = 2000
     slem = 1 - 2 / 3 * (1 - np.cos(2 * pi / n))
     assert worst_case_rounds([uniform_weights(graphs.ring_graph(n))]) == ceil(np.log(1e-3) / np.log(slem))
@@ -202,7 +202,7 @@ def test_a_witness_of_hundreds_of_digits_is_shown_short():
     assert "instead of 1/2" in sentence
 
 
-def test_floats_that_arrive_at_one_stroke_are_numerical():
+def test_floats_whose_error_vanishes_in_one_round_are_numerical():
     thirds = [floats(W) for W in base_graph(12, peers=2)]
     for period in (thirds, [*thirds, *thirds]):
         assert prove_exact_averaging(period).status == "numerical"

@@ -45,12 +45,12 @@ def check(rounds, copies=1):
     wrong, P, run = wrong_entries(rounds, copies), product(rounds), range(len(rounds))
     proof, products = prove_exact_averaging(rounds, copies=copies), ExactProducts(rounds, copies)
     assert proof.status == ("false" if wrong else "proved")
-    assert products.averages(run) == (not wrong)
+    assert products.averages_exactly(run) == (not wrong)
     assert products.wrong_column(run) == (wrong[0][1] if wrong else None)
     rows = P[: len(P) // copies]
-    assert products.equal_rows(run) == (rows == rows[0]).all()
-    with patch.object(exact, "SMALL", 0):  # the way of large products
-        assert products.equal_rows(run) == (rows == rows[0]).all()
+    assert products.has_equal_rows(run) == (rows == rows[0]).all()
+    with patch.object(exact, "MAX_PYTHON_INTEGER_WORK", 0):  # the way of large products
+        assert products.has_equal_rows(run) == (rows == rows[0]).all()
     if not wrong:
         assert (proof.witness, proof.contraction) == (None, 0.0)
         return True
@@ -65,7 +65,7 @@ def check(rounds, copies=1):
 
 @settings(max_examples=15, deadline=None)
 @given(st.integers(2, 7), st.integers(0, 10**6), st.sampled_from([3, 30, 10**6]))
-def test_random_rounds(nodes, seed, largest):
+def test_exact_products_of_random_rounds_match_fractions(nodes, seed, largest):
     check(random_rounds(nodes, seed, largest))
 
 
@@ -79,7 +79,7 @@ def test_exact_families(name):
 
 @settings(max_examples=8, deadline=None)
 @given(st.sampled_from(sorted(EXACT)), st.integers(0), st.integers(0, 3))
-def test_one_little_change(name, seed, moves):
+def test_exact_products_match_fractions_after_a_tiny_change(name, seed, moves):
     """An entry, its row, or its row and column are changed in the 15th digit, or two edges swap their sources."""
     rng, (rounds, copies) = np.random.default_rng(seed), EXACT[name]
     t = int(rng.integers(len(rounds)))
@@ -105,11 +105,11 @@ def test_one_little_change(name, seed, moves):
         [[[1]]],
     ],
 )
-def test_nothing_is_assumed_of_rounds(rounds):
+def test_exact_products_accept_arbitrary_matrices(rounds):
     check([from_rows(rows) for rows in rounds])
 
 
-def test_both_copies_mixed_alike_are_not_the_mean_of_the_first():
+def test_averaging_over_both_copies_is_not_exact_averaging():
     check([from_rows(np.full((6, 6), Fraction(1, 6)))], 2)
 
 
@@ -142,15 +142,15 @@ def test_many_different_denominators():
     assert not check([from_rows(rows), from_rows(J)])
 
 
-def test_rows_of_the_same_fingerprint_are_not_taken_for_equal(monkeypatch):
+def test_different_rows_with_the_same_hash_are_not_merged(monkeypatch):
     class Constant:
         integers = staticmethod(lambda high, size: np.ones(size, dtype=np.int64))
 
     monkeypatch.setattr(exact.np.random, "default_rng", lambda seed: Constant)
-    monkeypatch.setattr(exact, "SMALL", 0)
+    monkeypatch.setattr(exact, "MAX_PYTHON_INTEGER_WORK", 0)
     rounds = [from_rows(rows) for rows in ([[1, 0], [0, 1]], [[HALF, HALF], [HALF, HALF]])]
-    assert ExactProducts(rounds).equal_rows([0, 1])
-    assert not ExactProducts(rounds).equal_rows([0])
+    assert ExactProducts(rounds).has_equal_rows([0, 1])
+    assert not ExactProducts(rounds).has_equal_rows([0])
 
 
 def test_work_is_limited():
@@ -186,7 +186,7 @@ def test_floating_point_products_are_probed(copies):
 
 @pytest.mark.parametrize("block", [1, 7, 1000])
 def test_rows_are_compared_in_every_block_of_columns(monkeypatch, block):
-    monkeypatch.setattr("topokit.convergence.proofs.exact.BLOCK", block)
+    monkeypatch.setattr("topokit.convergence.proofs.exact.MAX_BLOCK_ENTRIES", block)
     first = np.arange(15).reshape(3, 5)
     equal = sparse.csr_array(np.ones((3, 3), dtype=np.int64))
     assert _equal_rows_modulo([sparse.csr_array(first), equal], 11)

@@ -120,7 +120,7 @@ KINDS = [
 
 
 @pytest.mark.parametrize(("kind", "contraction", "neighbours"), KINDS)
-def test_kinds_against_everything_that_they_can_draw(kind, contraction, neighbours):
+def test_expectations_match_an_enumeration_of_all_possible_rounds(kind, contraction, neighbours):
     steps = list(outcomes(kind))
     if contraction is not None:
         largest = np.linalg.eigvalsh(sum(p * W.T @ W for p, W in steps) - 1 / kind.nodes)[-1]
@@ -176,8 +176,8 @@ def test_large_schedules_with_known_values():
     assert expected_contraction(Sampled(rounds, ["1/11"] * 11, 0)).value == pytest.approx(10 / 11, abs=1e-9)
 
 
-def test_what_does_not_come_together_is_not_told_as_a_value(monkeypatch):
-    monkeypatch.setattr(expectation, "GOAL", expectation.LANCZOS_SETTINGS._replace(max_seconds=0))
+def test_an_unconverged_eigenvalue_gives_a_reason_instead_of_a_value(monkeypatch):
+    monkeypatch.setattr(expectation, "LANCZOS_SETTINGS", expectation.LANCZOS_SETTINGS._replace(max_seconds=0))
     graph = nx.random_regular_graph(3, 2002, seed=0)
     kind = Pairwise(2002, graph.edges, [1] * 3003, 0)
     assert expected_contraction(kind) is None
@@ -205,7 +205,7 @@ def test_kinds_without_a_formula():
     assert "(by simulation)" in found.sentence()
 
 
-def test_nothing_is_said_where_nothing_is_known():
+def test_an_undefined_expected_contraction_gives_a_reason():
     rounds = one_peer_hypercube(4)
     for kind, reason in (
         (Cyclic(rounds), "the rounds are not random"),
@@ -217,7 +217,7 @@ def test_nothing_is_said_where_nothing_is_known():
         assert reason in expectation_or_reason(kind)
 
 
-def test_walks_that_no_algorithm_takes_are_refused():
+def test_effective_neighbours_refuse_unsupported_schedules():
     column = MixingMatrix.from_matrix(np.array([[0.5, 0.0], [0.5, 1.0]]))
     for what, message in (
         (Cyclic([column], mixing="column-stochastic"), "column-stochastic rounds are meant for push-sum"),

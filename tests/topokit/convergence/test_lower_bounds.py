@@ -8,7 +8,7 @@ from topokit.convergence.lower_bounds import least_mean_degree, stays_above
 
 
 @pytest.mark.parametrize("name", ["generalized-de-bruijn", "inner-outer-exponential", "euclid", "ring"])
-def test_the_probe_is_sound_and_close_to_the_norm(name):
+def test_the_power_method_bound_is_below_and_close_to_the_norm(name):
     schedule, product = design(name, 30), np.eye(30)
     for steps in range(12):
         norm = np.linalg.norm(product - 1 / 30, 2)
@@ -19,14 +19,14 @@ def test_the_probe_is_sound_and_close_to_the_norm(name):
 
 @pytest.mark.parametrize("name", ["random-matching", "random-groups", "epidemic"])
 @pytest.mark.parametrize("peers", [1, 3])
-def test_random_rounds_have_at_least_the_least_degree(name, peers):
+def test_random_rounds_satisfy_the_lower_bound_on_the_degree(name, peers):
     schedule = design(name, 31, peers=peers)
     mean = np.mean([np.count_nonzero(schedule.round(t).to_dense()) / 31 - 1 for t in range(100)])
     assert 0.9 * mean < least_mean_degree(31, schedule.claims.expected_contraction) <= mean + 1e-9
 
 
 @pytest.mark.slow
-def test_the_rounds_of_a_large_schedule_whose_early_norms_defeat_lanczos():
+def test_rounds_are_counted_if_lanczos_fails_on_early_norms():
     schedule = design("euclid", 10007)
     values = np.random.default_rng(1).standard_normal(schedule.nodes)
     rounds = worst_case_rounds(schedule)

@@ -53,7 +53,7 @@ SOUND += ["random-matching", "no-communication"]
 
 
 @pytest.mark.parametrize(("name", "nodes"), [*((name, 17) for name in SOUND), ("torus", 16), ("de-bruijn", 256)])
-def test_sound_schedules_are_not_scaled(name, nodes):
+def test_stable_schedules_are_not_scaled(name, nodes):
     rule = design(name, nodes).rule
     assert overlap_scaling(rule, mixed_momentum=True).scale == 1
     assert overlap_scaling(rule, mixed_momentum=False).scale == 1

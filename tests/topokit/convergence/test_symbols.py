@@ -38,7 +38,7 @@ def test_removed_modes_are_the_zeros_of_the_fourier_transform(nodes, seed):
 
 
 @pytest.mark.parametrize("nodes", [5, 8, 9, 12])
-def test_filters_remove_what_they_say(nodes):
+def test_null_filters_remove_the_modes_that_they_report(nodes):
     for shift in range(1, (nodes + 1) // 2):
         for turn in {Fraction(k, q) for q in range(2, 13) for k in range(1, q // 2 + 1)}:
             W = MixingMatrix.from_filter(nodes, NullFilter(shift, turn))

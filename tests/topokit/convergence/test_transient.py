@@ -22,7 +22,7 @@ def dense_time(rounds):
 
 @pytest.mark.parametrize("name", ["ring", "torus", "star", "exponential", "one-peer-exponential", "grid", "path"])
 @pytest.mark.parametrize("nodes", [6, 16])
-def test_times_of_periods(name, nodes):
+def test_mixing_times_of_periods_match_dense_products(name, nodes):
     schedule = design(name, nodes)
     expected = dense_time(schedule.rounds)
     for source in (schedule, schedule.rule):
@@ -44,13 +44,13 @@ def test_times_of_periods(name, nodes):
         ("de-bruijn", 8, 4, 4, "norm of 4 periods"),  # one round contracts nothing
     ],
 )
-def test_times_that_are_known(name, nodes, value, period, method):
+def test_mixing_times_match_known_values(name, nodes, value, period, method):
     schedule = design(name, nodes)
     for found in map(effective_mixing_time, (schedule, schedule.rule)):
         assert (found.value, found.period, found.method) == (pytest.approx(value, rel=2e-3), period, method)
 
 
-def test_what_never_mixes_takes_for_ever():
+def test_mixing_time_is_infinite_without_contraction():
     swap = MixingMatrix.from_matrix(np.roll(np.eye(4), 1, axis=1))
     found = effective_mixing_time(swap)
     assert isinf(found.value)
@@ -66,7 +66,7 @@ def test_what_never_mixes_takes_for_ever():
         (np.eye(3), "needs a schedule, got ndarray"),
     ],
 )
-def test_other_algorithms_have_another_bound(schedule, message):
+def test_mixing_time_is_refused_for_schedules_of_other_algorithms(schedule, message):
     with pytest.raises(InputError, match=message):
         effective_mixing_time(schedule)
 
@@ -84,7 +84,7 @@ positive = st.floats(0.05, 20)
 
 
 @given(st.integers(1, 500), st.floats(1, 1e4), positive, positive, positive, st.sampled_from([0.0, 0.02, 1.0, 9.0]))
-def test_the_first_term_takes_over_when_the_formula_says(nodes, h, L, r0, sigma, zeta):
+def test_the_speed_up_term_dominates_after_the_transient_iterations(nodes, h, L, r0, sigma, zeta):
     found = transient_iterations(nodes, h, smoothness=L, initial_gap=r0, noise=sigma, heterogeneity=zeta)
 
     def lead(log_T, together):
@@ -119,6 +119,6 @@ def test_orders_of_growth(name, iid, non_iid):
         ((4, 2.0), {"heterogeneity": -0.1}, "heterogeneity must be a nonnegative number"),
     ],
 )
-def test_what_makes_no_sense_is_refused(arguments, options, message):
+def test_invalid_arguments_are_refused(arguments, options, message):
     with pytest.raises(InputError, match=message):
         transient_iterations(*arguments, **options)

@@ -31,7 +31,7 @@ def check(rounds, limit, copies=1):
     exact = [{t for t in range(1, limit + 1) if not wrong_entries(run(rounds, s, t), copies)} for s in starts]
     length = min(set.intersection(*exact), default=None)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(windows, "MIN_SEARCHED", limit)
+        patch.setattr(windows, "MIN_SEARCHED_ROUNDS", limit)
         found = worst_window(rounds, copies=copies)
     assert found.rounds_to_exact == length
     assert length in (None, 1) or length - 1 not in exact[found.start]
@@ -45,7 +45,7 @@ def check(rounds, limit, copies=1):
     ("rounds", "copies"),
     [(base_graph(3), 1), (base_graph(5), 1), (base_graph(6), 1), (base_graph(5, 2), 1), (ceca_2p(6).rounds, 2)],
 )
-def test_exact_periods_take_longer_from_elsewhere(rounds, copies):
+def test_exact_periods_need_more_rounds_from_other_start_rounds(rounds, copies):
     anywhere, from_the_start = check(rounds, 2 * len(rounds), copies)
     assert from_the_start == len(rounds) != anywhere
 
@@ -54,7 +54,7 @@ def test_exact_periods_take_longer_from_elsewhere(rounds, copies):
     "rounds", [one_peer_exponential(16), one_peer_hypercube(16), graphs.hyper_hypercube(24, 2), graphs.null_cascade(30)]
 )
 @pytest.mark.parametrize("seed", [None, 0])
-def test_rounds_that_commute_do_not_mind_where_they_start(rounds, seed):
+def test_commuting_rounds_are_exact_from_every_start_round(rounds, seed):
     if seed is not None and all(W.is_exact for W in rounds):
         rounds = renumbered(rounds, seed)
     period = len(rounds)
@@ -73,12 +73,12 @@ def test_runs_longer_than_needed_are_exact_only_where_sums_are_one():
 
 @settings(max_examples=4, deadline=None)
 @given(st.integers(2, 4), st.integers(0, 10**6))
-def test_random_rounds_agree_with_trying(nodes, seed):
+def test_windows_of_random_rounds_match_brute_force(nodes, seed):
     check(random_rounds(nodes, seed), 12)
 
 
 @pytest.mark.parametrize(("base", "power"), [(2, 3), (2, 5), (3, 2), (3, 3), (4, 2), (2, 7)])
-def test_de_bruijn_matrices_are_roots(base, power):
+def test_a_power_of_a_de_bruijn_matrix_averages_exactly(base, power):
     W = de_bruijn(base**power, base)
     assert exact_after([W]) == power
     assert exact_after([W], limit=power - 1) is None
@@ -100,7 +100,7 @@ def test_powers_of_normal_matrices():
     assert exact_after([from_rows([[HALF, HALF + e], [HALF, HALF - e]])]) is None
 
 
-def test_only_exact_weights_count():
+def test_only_exact_weights_prove_a_window():
     thirds = MixingMatrix.from_matrix(np.full((3, 3), 1 / 3))
     assert exact_after([thirds]) is None
     found = worst_window([thirds, thirds])
@@ -126,11 +126,11 @@ CASES = {
 
 
 @pytest.mark.parametrize("path", ["modes", "small", "formed", "applied"])
-def test_every_path_agrees_with_singular_values(path, monkeypatch):
+def test_every_contraction_method_matches_singular_values(path, monkeypatch):
     if path != "modes":
         monkeypatch.setattr(numerical, "squared_symbols", lambda rounds: None)
     if path == "formed":
-        monkeypatch.setattr(numerical, "MAX_SVD", 0)
+        monkeypatch.setattr(numerical, "MAX_SVD_ROWS", 0)
     if path == "applied":
         monkeypatch.setattr(numerical, "DENSE_LIMIT", 0)
         monkeypatch.setattr("topokit.spectral.periods.DENSE_LIMIT", 0)

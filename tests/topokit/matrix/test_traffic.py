@@ -27,7 +27,7 @@ def test_peers_and_messages(name):
         assert (found.in_degree.tolist(), found.out_degree.tolist(), found.messages) == expected
 
 
-def test_messages_that_are_one_two_or_none():
+def test_message_counts_with_several_copies():
     # Row 0 (copy 0 of node 0) takes both copies of node 1; its other copy takes one of them again.
     both = traffic(MixingMatrix.from_entries(4, [0, 0, 1, 2, 3], [1, 3, 1, 3, 3], [0.5, 0.5, 1.0, 1.0, 1.0]), 2)
     assert (both.in_degree.tolist(), both.out_degree.tolist(), both.messages) == ([1, 0], [0, 1], 2)

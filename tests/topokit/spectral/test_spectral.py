@@ -76,7 +76,7 @@ def method(request, monkeypatch):
 
 
 @pytest.mark.parametrize("name", MATRICES)
-def test_every_method_against_numpy(name, method):
+def test_every_spectral_method_matches_numpy(name, method):
     W = MATRICES[name]
     n = len(W)
     norm = np.linalg.norm(W - 1 / n, 2)
@@ -97,7 +97,7 @@ def test_every_method_against_numpy(name, method):
 
 
 @pytest.mark.parametrize("name", GRAPHS)
-def test_laplacians_against_numpy(name, method):
+def test_laplacian_bounds_match_numpy(name, method):
     values = np.linalg.eigvalsh(nx.laplacian_matrix(GRAPHS[name]).toarray().astype(float))
     found = laplacians.laplacian_bounds(GRAPHS[name])
     for end, value in ((found.fiedler, values[1]), (found.largest, values[-1])):
@@ -198,7 +198,7 @@ def test_pivots_prove_true_bounds_and_no_others(name):
 
 
 @pytest.mark.integration
-def test_what_is_said():
+def test_spectrum_sentence_describes_the_bounds_and_their_method():
     W = metropolis_hastings_weights(nx.random_regular_graph(4, 3000, seed=0))
     said = spectrum(W, tolerance=0.01, failure=1e-200).sentence()  # whose square is 0 in floating point
     assert said.startswith("SLEM 0.8")
@@ -209,7 +209,7 @@ def test_what_is_said():
     assert result.reason in result.sentence()
 
 
-def test_periods():
+def test_period_product_contraction_and_eigenvalues():
     A, B = (MixingMatrix.from_matrix(permutations(6, seed)) for seed in (1, 2))
     product = B.to_dense() @ A.to_dense()  # round 0 acts first
     np.testing.assert_allclose(period_product([A, B]), product, atol=1e-15)
@@ -222,8 +222,8 @@ def test_periods():
     assert run_contraction(one_peer_hypercube(2048)[:-1]) == pytest.approx(1, abs=1e-12)
 
 
-def test_an_eigensolver_that_gives_up_says_so(monkeypatch):
-    monkeypatch.setattr(periods, "MAX_RESTARTS", 1)
+def test_an_eigensolver_that_does_not_converge_raises(monkeypatch):
+    monkeypatch.setattr(periods, "MAX_ARPACK_RESTARTS", 1)
     W = metropolis_hastings_weights(graphs.path_graph(3000))
     with pytest.raises(ConvergenceError, match="did not converge on 3000 nodes"):
         iterative_norm(*centred([W]), 3000)

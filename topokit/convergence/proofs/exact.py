@@ -38,14 +38,12 @@ from topokit.matrix.mixing_matrix import DENSE_ROWS
 from topokit.matrix.null_filter import NullFilter
 from topokit.matrix.trace import Trace
 
-DYADIC_DENOMINATOR = 1 << 20  # floating-point weights that are multiples of 1 / DYADIC (0.5, 0.25, ...) count as exact
+DYADIC_DENOMINATOR = 1 << 20  # floats that are fractions with this denominator (0.5, 0.25, ...) count as exact
 PRIME_UPPER_BOUND = 1 << 20  # small enough that a sum of 2^23 products of two residues fits into 64 bits
-NUM_PROBE_VECTORS = (
-    4  # number of random test vectors; together they miss a difference with a probability of about 2^-80
-)
-MAX_PYTHON_INTEGER_WORK = (
-    50_000  # up to this many multiplications, Python's integers are no slower than merging duplicate rows
-)
+# Number of random test vectors; together they miss a difference with a probability of about 2^-80.
+NUM_PROBE_VECTORS = 4
+# Up to this many multiplications, Python's integers are no slower than merging duplicate rows.
+MAX_PYTHON_INTEGER_WORK = 50_000
 LONG = 64  # a longer run is proved by an exact part of it, because the work grows with the square of the length
 PROBE_WORK_PER_ROUND = 25_000  # fixed cost of a round in a test with random vectors, in multiplications
 PROOF_WORK_PER_ROUND = 200_000  # the same in a proof
@@ -53,9 +51,8 @@ MAX_BLOCK_ENTRIES = 1 << 19  # maximum number of entries of a dense product that
 
 IntMatrix: TypeAlias = Any  # sparse.csr_array of int64; SciPy's type stubs work well only for float matrices
 
-_REFUTED_COLUMN_CACHE: WeakKeyDictionary[Trace, int | None] = (
-    WeakKeyDictionary()
-)  # the results of `provably_wrong_column`
+# The results of `provably_wrong_column`.
+_REFUTED_COLUMN_CACHE: WeakKeyDictionary[Trace, int | None] = WeakKeyDictionary()
 
 
 def as_exact_rounds(rounds: Sequence[MixingMatrix]) -> Sequence[MixingMatrix] | None:
@@ -215,7 +212,7 @@ class ExactProducts:
         return state, total_denominator
 
     @cached_property
-    def mean(self) -> list[Fraction]:
+    def averaging_row(self) -> list[Fraction]:
         """The row that averaging must produce: 1/n for each node's first copy, and 0 for any second copy."""
         return [Fraction(1, self.nodes)] * self.nodes + [Fraction(0)] * (self.rows - self.nodes)
 
@@ -226,18 +223,18 @@ class ExactProducts:
             sum_fault(W, axis) is None for W in self.rounds for axis in ("row", "column")
         )
 
-    def averages(self, run: Sequence[int]) -> bool:
+    def averages_exactly(self, run: Sequence[int]) -> bool:
         """Return whether the product of the rounds in `run` equals J, decided in exact arithmetic.
 
         With two copies, its first block row must equal [J, 0].
         """
-        if len(run) > LONG and self.doubly_stochastic and self.exact_part(run) is not None:
+        if len(run) > LONG and self.doubly_stochastic and self.first_exact_subrun(run) is not None:
             return True
-        if not self.equal_rows(run):
+        if not self.has_equal_rows(run):
             return False
-        return self.doubly_stochastic or self.row(run, 0) == self.mean
+        return self.doubly_stochastic or self.row(run, 0) == self.averaging_row
 
-    def candidates(self, run: Iterable[int], *, transposed: bool = False) -> Iterator[int]:
+    def candidate_lengths(self, run: Iterable[int], *, transposed: bool = False) -> Iterator[int]:
         """Yield the numbers of rounds of a run after which random vectors, mixed modulo a prime, equal their means."""
         nodes = self.nodes
         prime = self.prime
@@ -251,19 +248,19 @@ class ExactProducts:
             if state[0, 0] == state[nodes - 1, 0] and (state[:nodes] * nodes % prime == mean).all():
                 yield length
 
-    def exact_part(self, run: Sequence[int]) -> range | None:
+    def first_exact_subrun(self, run: Sequence[int]) -> range | None:
         """Return the positions of the first part of a run that provably averages and cannot be shortened, or None.
 
         The rounds must be doubly stochastic, so that every run that contains this part averages too.
         """
-        stop = next(self.candidates(run), None)
+        stop = next(self.candidate_lengths(run), None)
         if stop is None:
             return None
         # Going backwards from that end finds the latest start.
-        length = next(self.candidates(run[:stop][::-1], transposed=True), stop)
+        length = next(self.candidate_lengths(run[:stop][::-1], transposed=True), stop)
         start = stop - length
         self.budget.spend(PROOF_WORK_PER_ROUND * length)
-        if not self.equal_rows(run[start:stop]):
+        if not self.has_equal_rows(run[start:stop]):
             return None
         return range(start, stop)
 
@@ -282,12 +279,12 @@ class ExactProducts:
         state[: self.nodes] -= start.sum(axis=0) % self.prime
         if state.any():
             return int(state.any(axis=1).argmax())
-        if self.averages(run):
+        if self.averages_exactly(run):
             return None
         columns = (self.column(run, j)[: self.nodes] for j in range(self.rows))
-        return next(j for j, column in enumerate(columns) if set(column) != {self.mean[j]})
+        return next(j for j, column in enumerate(columns) if set(column) != {self.averaging_row[j]})
 
-    def equal_rows(self, run: Sequence[int]) -> bool:
+    def has_equal_rows(self, run: Sequence[int]) -> bool:
         """Return whether all rows of the product of `run` are equal, in exact arithmetic.
 
         Only the first copy is checked.
@@ -462,7 +459,7 @@ class CirculantProducts(NamedTuple):
             sums.append(row_sum)
         return cls(np.array(removed), sums)
 
-    def averages(self) -> bool:
+    def averages_exactly(self) -> bool:
         """Return whether the product of all rounds is exactly J."""
         return prod(self.sums) == 1 and bool(self.removed[:, 1:].any(axis=0).all())
 

@@ -35,12 +35,11 @@ from topokit.spectral.products import (
 )
 
 TOLERANCE = 1e-9  # far above rounding errors, far below any wrong weight
-# An error that was below DROP * TOLERANCE one round earlier has decayed gradually, and does not count as exact.
+# An error that was below this multiple of the tolerance one round earlier has decayed gradually, and is not exact.
 MIN_ABRUPT_DROP_FACTOR = 1000
 NUM_PROBE_VECTORS = 16  # number of random row combinations that select the columns of a product to check
-SUSPECT_TOLERANCE_FRACTION = (
-    0.1  # a column is checked if its error in a combination exceeds this fraction of the tolerance
-)
+# A column is checked if its error in a combination exceeds this fraction of the tolerance.
+SUSPECT_TOLERANCE_FRACTION = 0.1
 MAX_SVD_ROWS = 200  # up to this many rows, a singular value decomposition is cheap
 MAX_WORK = 5e9  # default limit on the multiplications for computing a norm iteratively
 FFT_ZERO_TOLERANCE = 1e-14  # a Fourier transform returns up to this much for a mode that a round removes

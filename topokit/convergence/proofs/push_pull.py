@@ -175,7 +175,7 @@ def _find_agreement(period: Sequence[MixingMatrix], part: PullOrPush, limit: int
         run = order[:num_rounds]
         if part == "push":
             run.reverse()
-        if not error.any() and products.equal_rows(run):
+        if not error.any() and products.has_equal_rows(run):
             return Agreement(num_rounds, {i: weight for i, weight in enumerate(products.row(run, 0)) if weight})
     if error.any():
         return _find_mismatched_nodes(factors, part, limit, int(error.any(axis=1).argmax()), prime)

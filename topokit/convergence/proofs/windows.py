@@ -125,7 +125,7 @@ def exact_after(
     if copies == 1 and limit <= 2 * len(rounds) and provably_wrong_column(rounds) is not None:
         return None
     runs = _ExactRunProver(rounds, copies, max_work)
-    return next((length for length in runs.candidates(0, limit) if runs.proves_exact(0, length)), None)
+    return next((length for length in runs.candidate_lengths(0, limit) if runs.proves_exact(0, length)), None)
 
 
 def worst_window(rounds: Rounds, *, copies: int = 1, max_work: float = MAX_WINDOW_WORK) -> Windows:
@@ -185,7 +185,7 @@ def _worst_window_of_long_period(products: ExactProducts, max_work: float) -> Wi
     lengths: list[int] = []  # of the shortest exact run from each start round
     while len(lengths) < period:
         start = len(lengths)
-        part = products.exact_part(order[start : start + 2 * period - 1])
+        part = products.first_exact_subrun(order[start : start + 2 * period - 1])
         if part is None:
             return Windows(
                 period, None, None, *_worst_contraction_over_starts(products.rounds, list(range(period)), 1, max_work)
@@ -203,7 +203,7 @@ def _candidate_lengths_by_start(runs: _ExactRunProver, period: int) -> dict[int,
     """Map each start round to the run lengths that may average exactly. Stop at the first start without any."""
     lengths_by_start: dict[int, set[int]] = {start: set() for start in range(period)}
     for start in range(period):
-        lengths_by_start[start] = set(runs.candidates(start, max(2 * period - 1, MIN_SEARCHED_ROUNDS)))
+        lengths_by_start[start] = set(runs.candidate_lengths(start, max(2 * period - 1, MIN_SEARCHED_ROUNDS)))
         if not lengths_by_start[start]:
             break
     return lengths_by_start
@@ -272,7 +272,7 @@ class _ExactRunProver:
                 self._products = ExactProducts(exact, copies, max_work)
         self._proofs: set[tuple[int, int]] = set()  # the start and the length of each run that is proved exact
 
-    def candidates(self, start: int, limit: int) -> Iterator[int]:
+    def candidate_lengths(self, start: int, limit: int) -> Iterator[int]:
         """Yield, in ascending order, the run lengths from round `start` that may average exactly.
 
         Every other length up to `limit` is certainly not exact, or cannot be proved exact.
@@ -280,7 +280,7 @@ class _ExactRunProver:
         if self.circulant is not None:
             yield from self._lengths_removing_all_modes(self.circulant, start, limit)
         elif self._products is not None:
-            yield from self._products.candidates(t % self._period for t in range(start, start + limit))
+            yield from self._products.candidate_lengths(t % self._period for t in range(start, start + limit))
 
     def proves_exact_from_every_start(self, length: int) -> bool:
         """Return whether `length` consecutive rounds provably average exactly, from every start round."""
@@ -308,7 +308,7 @@ class _ExactRunProver:
         contains_exact_run = any((first - start) % period + size <= length for first, size in self._proofs)
         if contains_exact_run and products.doubly_stochastic:
             return True
-        if not products.averages([t % period for t in range(start, start + length)]):
+        if not products.averages_exactly([t % period for t in range(start, start + length)]):
             return False
         self._proofs.add((start, length))
         return True
