@@ -37,14 +37,6 @@ class LanczosSettings(NamedTuple):
     max_seconds: float = MAX_SECONDS
 
 
-class LanczosStep(NamedTuple):
-    """One step's diagonal and off-diagonal entry of the tridiagonal matrix, and an estimate of the operator's norm."""
-
-    alpha: float
-    beta: float
-    norm: float
-
-
 class ExtremeEigenvalues(NamedTuple):
     """The result of a Lanczos run: intervals for the smallest and the largest eigenvalue, and the number of steps.
 
@@ -78,7 +70,7 @@ def lanczos(
     # A component of a random unit vector is below t with a probability of at most t sqrt(2 n / pi).
     min_component = settings.failure / 2 * sqrt(pi / (2 * nodes))
     coefficients = _lanczos_steps(apply, nodes, settings.seed)
-    steps: list[LanczosStep] = []
+    steps: list[tuple[float, float, float]] = []
     # The bounds are updated only after a batch of steps, which grows with the steps so far.
     while batch := list(islice(coefficients, max(8, len(steps) // 8))):
         steps += batch
@@ -99,8 +91,8 @@ def lanczos(
     return ExtremeEigenvalues(low, high, len(steps))
 
 
-def _lanczos_steps(apply: MatVec, nodes: int, seed: int) -> Iterator[LanczosStep]:
-    """Yield each Lanczos step's entries of the tridiagonal matrix, and an estimate of the operator's norm."""
+def _lanczos_steps(apply: MatVec, nodes: int, seed: int) -> Iterator[tuple[float, float, float]]:
+    """Yield each step's entries alpha and beta of the tridiagonal matrix, and an estimate of the operator's norm."""
     start = np.random.default_rng(seed).standard_normal(nodes)
     previous_v = np.zeros(nodes)
     v = start / np.linalg.norm(start)
@@ -113,9 +105,9 @@ def _lanczos_steps(apply: MatVec, nodes: int, seed: int) -> Iterator[LanczosStep
         beta = float(np.linalg.norm(w))
         norm = max(norm, coupling + abs(alpha) + beta)
         if beta <= 10 * EPS * norm:  # the vectors span an invariant subspace, so further steps add no information
-            yield LanczosStep(alpha, EPS * EPS * norm, norm)
+            yield alpha, EPS * EPS * norm, norm
             return
-        yield LanczosStep(alpha, beta, norm)
+        yield alpha, beta, norm
         w /= beta
         previous_v, v = v, w
         coupling = beta

@@ -42,7 +42,7 @@ def test_expected_messages_are_the_mean_of_many_rounds(name):
     assert busiest_messages(rule, 10) == pytest.approx(10 * drawn.max(), rel=0.08)
 
 
-def test_messages_of_periods_that_begin_anew():
+def test_busiest_messages_are_counted_across_periods():
     rule = design("base-3", 25).rule
     for rounds in (1, 4, 9, 23):
         sent = sum((rule.round(t).to_dense() != 0).sum(axis=0) - 1 for t in range(rounds))
