@@ -40,8 +40,10 @@ from topokit.learned.moves import Batch, Moves, State, candidate_moves, diagonal
 from topokit.learned.objectives import Objective
 from topokit.matrix import FloatArray, IntArray
 
-WIDE, NARROW = 0.15, 0.01  # slack of the levels at the beginning of a cycle and at its end
-HOT, COLD = 0.5, 0.005  # temperature in units of the potential, at the beginning of a cycle and at its end
+WIDE = 0.15  # slack of the levels at the beginning of a cycle
+NARROW = 0.01  # and at its end
+HOT = 0.5  # in units of the potential, at the beginning of a cycle
+COLD = 0.005  # and at its end
 COOLER = 16  # above this number of nodes, a cycle starts at a lower temperature
 CYCLE = 60  # evaluations of the spectrum per cycle
 MOST_MOVES = 6000  # candidate moves of each kind per step
@@ -49,7 +51,8 @@ SELDOM = 4  # optimal weights are computed at every fourth evaluation of the spe
 BETTER = 1e-9  # smallest relative decrease of the cost that counts as an improvement
 FAR = 1e-12  # determinant ratios below this count as 0
 # The matrices K of a swap and of an exchange. Each is its own inverse.
-SWAP, EXCHANGE = np.array([[0.0, 1.0], [1.0, 0.0]]), np.diag([-1.0, 1.0])
+SWAP = np.array([[0.0, 1.0], [1.0, 0.0]])
+EXCHANGE = np.diag([-1.0, 1.0])
 
 
 @dataclass(eq=False)
@@ -83,7 +86,9 @@ def barrier_search(
     # Moves between two evaluations of the spectrum. Optimal weights take milliseconds, so they get more moves.
     steps = max(1, batch.nodes // 48) if objective.fixed else 4
     hot = max(COLD, HOT * min(1.0, (COOLER / batch.nodes) ** 2))
-    at_most = bound + BETTER * max(abs(bound), 1) if math.isfinite(bound) else bound
+    at_most = bound
+    if math.isfinite(bound):
+        at_most = bound + BETTER * max(abs(bound), 1)
     while walks:
         for walk in walks:
             walk.idle_cycles += 1

@@ -40,7 +40,8 @@ from topokit.matrix import FloatArray, IntArray
 MOST_DISTANCE = 2000  # limit on the radius of balls, which matters if they grow slowly
 MOST_TERMS = 30  # maximum degree of the polynomial f
 PROGRAMS = 12  # linear programs per interval; each adds constraints at the maxima of the previous f
-PIECES, FEWER = 50, 20  # bisection steps per bound: for up to 50 nodes, and for more nodes
+PIECES = 50  # bisection steps per bound, for up to 50 nodes
+FEWER = 20  # and for more nodes
 PIECES_A_SECOND = 5  # bisection steps per second of the time limit
 CLOSE = 5e-7  # relative tolerance at which the bisection of a bound stops
 MARGIN = 1e-10  # f(d) must be below n by this fraction, to allow for rounding errors
@@ -61,32 +62,46 @@ def lower_bound(objective: Objective, limits: Limits, time_limit: float = inf) -
     If `limits.regular` is set, the bound covers only regular graphs of that degree. A shorter time limit gives a looser
     bound. On a typical machine, the computation uses up to a fifth of the time limit.
     """
-    n, edges, regular = limits.nodes, limits.most_edges, limits.regular
-    degree = regular or int(min(limits.degrees.max(), n - 1))
-    slem, distance = ball_slem(n, degree, edges)
-    name = "second moment" if distance == 1 else f"sizes of balls of radius {distance}"
-    found = [Bound(objective.of_ends(1 - slem, 1 + slem), name if slem else "trivial")]
+    n = limits.nodes
+    edges = limits.most_edges
+    degree = limits.regular or int(min(limits.degrees.max(), n - 1))
+    slem, radius = ball_slem(n, degree, edges)
+    name = "second moment"
+    if radius != 1:
+        name = f"sizes of balls of radius {radius}"
+    bounds = [Bound(objective.of_ends(1 - slem, 1 + slem), name if slem else "trivial")]
     if objective.name == "fiedler":
         # mu_n is at most n, and at most twice the maximum degree. mu_2 is at most the minimum degree, unless the graph
         # is complete.
-        found = [Bound(-min(n, 2 * degree) * (1 - slem) / (1 + slem), name if slem else "complete graph")]
-        if 2 * edges // n < n - 1:
-            found.append(Bound(-float(2 * edges // n), "smallest degree"))
-    if regular is not None and objective.fixed:
-        scale = 1 / (1 + degree) if objective.weights == "metropolis-hastings" else 1.0
-        if degree == n - 1:
-            found.append(Bound(objective.of_ends(scale * n, scale * n), "only the complete graph"))
-        elif degree == 2:
-            low, high = (scale * (2 - 2 * cos(2 * pi * k / n)) for k in (1, n // 2))
-            found.append(Bound(objective.of_ends(low, high), "only the ring"))
-        else:
-            pieces = int(min(PIECES if n <= 50 else FEWER, PIECES_A_SECOND * time_limit))
-            alone = objective.name in ("fiedler", "metropolis-hastings")
-            cost = _regular_cost(objective.name if alone else "laplacian", n, degree, pieces)
-            # The remaining objectives depend only on mu_n / mu_2, which follows from the SLEM with the best constant
-            # weight.
-            found.append(Bound(cost if alone else objective.of_ends(1 - cost, 1 + cost), "linear programming"))
-    return max(found, key=lambda bound: bound.cost)
+        max_mu_n = min(n, 2 * degree)
+        bounds = [Bound(-max_mu_n * (1 - slem) / (1 + slem), name if slem else "complete graph")]
+        mean_degree = 2 * edges // n
+        if mean_degree < n - 1:
+            bounds.append(Bound(-float(mean_degree), "smallest degree"))
+    if limits.regular is not None and objective.fixed:
+        bounds.append(_regular_graph_bound(objective, n, degree, time_limit))
+    return max(bounds, key=lambda bound: bound.cost)
+
+
+def _regular_graph_bound(objective: Objective, n: int, degree: int, time_limit: float) -> Bound:
+    """Return a lower bound on the cost of connected regular graphs, whose weights are not optimised."""
+    scale = 1.0
+    if objective.weights == "metropolis-hastings":
+        scale = 1 / (1 + degree)
+    if degree == n - 1:
+        return Bound(objective.of_ends(scale * n, scale * n), "only the complete graph")
+    if degree == 2:
+        low, high = (scale * (2 - 2 * cos(2 * pi * k / n)) for k in (1, n // 2))
+        return Bound(objective.of_ends(low, high), "only the ring")
+    max_bisections = PIECES if n <= 50 else FEWER
+    bisections = int(min(max_bisections, PIECES_A_SECOND * time_limit))
+    if objective.name in ("fiedler", "metropolis-hastings"):
+        cost = _regular_cost(objective.name, n, degree, bisections)
+    else:
+        # These objectives depend only on mu_n / mu_2, which follows from the SLEM with the best constant weight.
+        slem = _regular_cost("laplacian", n, degree, bisections)
+        cost = objective.of_ends(1 - slem, 1 + slem)
+    return Bound(cost, "linear programming")
 
 
 def ball_slem(nodes: int, degree: int, edges: int) -> tuple[float, int]:
@@ -95,20 +110,23 @@ def ball_slem(nodes: int, degree: int, edges: int) -> tuple[float, int]:
     The bound holds for all graphs with `nodes` nodes, maximum degree `degree` and at most `edges` edges. It follows
     from counting the nodes within a given distance of each node; see the module's docstring.
     """
-    ends = min(2 * edges, nodes * degree)
-    each, more = divmod(ends, nodes)
-    inverse = (nodes - more) / (each + 1) + more / (each + 2)  # sum of 1/(d_i + 1), smallest for near-equal degrees
-    best, at = 0.0, 1
+    edge_ends = min(2 * edges, nodes * degree)
+    low_degree, nodes_above = divmod(edge_ends, nodes)
+    # The sum of 1/V_i. For the radius 1, it is that of 1/(d_i + 1), which is smallest for near-equal degrees.
+    inverse_sizes = (nodes - nodes_above) / (low_degree + 1) + nodes_above / (low_degree + 2)
+    best_slem = 0.0
+    best_radius = 1
     paths = float(degree - 1)  # maximum number of nodes within k - 1 steps of an edge's end, without going back
-    for distance in range(1, MOST_DISTANCE):
-        if inverse <= 1:
+    for radius in range(1, MOST_DISTANCE):
+        if inverse_sizes <= 1:
             break
-        slem = 1 / cosh(acosh(sqrt((nodes - 1) / (inverse - 1))) / distance)
-        if slem > best:
-            best, at = slem, distance
-        inverse = nodes / (1 + ends / nodes * (1 + paths))
+        slem = 1 / cosh(acosh(sqrt((nodes - 1) / (inverse_sizes - 1))) / radius)
+        if slem > best_slem:
+            best_slem = slem
+            best_radius = radius
+        inverse_sizes = nodes / (1 + edge_ends / nodes * (1 + paths))
         paths = (degree - 1) * (1 + paths)
-    return best, at
+    return best_slem, best_radius
 
 
 @lru_cache(maxsize=256)
@@ -130,29 +148,43 @@ def _regular_cost(name: str, nodes: int, degree: int, pieces: int) -> float:
     return _least_slem(programs, lowest, pieces)
 
 
-def _least_slem(programs: _Programs, first: float, count: int) -> float:
+class _Interval(NamedTuple):
+    """A range [left, right] of the smallest adjacency eigenvalue, with a bound on the SLEM of its graphs."""
+
+    bound: float  # comes first, because it orders the heap
+    left: float
+    right: float
+    min_h_left: float  # the lower and the upper estimate of h(left); see `_least_slem`
+    max_h_left: float
+    max_h: float
+
+
+def _least_slem(programs: _Programs, lowest: float, bisections: int) -> float:
     """Return a lower bound on the SLEM with the best constant weight, which falls with mu_2 and grows with mu_n.
 
     Let h(a) be a lower bound on the second largest eigenvalue of A, given that the smallest eigenvalue is at least a. h
     increases with a. If the smallest eigenvalue is in [left, right], then mu_2 <= d - h(left) and mu_n >= d - right.
-    The interval with the smallest bound is bisected `count` times (branch and bound).
+    The interval with the smallest bound is bisected repeatedly (branch and bound).
     """
     degree = programs.degree
-    cost, last = SPECTRAL["laplacian"].of_ends, -degree / (programs.nodes - 1)
-    # Each heap entry is (bound on the cost, left, right, lower and upper estimate of h(left), upper limit of h).
-    pieces = [(cost(degree, degree - last), first, last, 0.0, float(degree), float(degree))]
-    for _ in range(count):
-        bound, left, right, least, most, top = pieces[0]
-        gap = (cost(degree - most, degree - left) - bound) / max(abs(bound), CLOSE)
+    slem_of = SPECTRAL["laplacian"].of_ends
+    highest = -degree / (programs.nodes - 1)
+    heap = [_Interval(slem_of(degree, degree - highest), lowest, highest, 0.0, float(degree), float(degree))]
+    for _ in range(bisections):
+        bound, left, right, min_h_left, max_h_left, max_h = heap[0]
+        gap = (slem_of(degree - max_h_left, degree - left) - bound) / max(abs(bound), CLOSE)
         if gap <= CLOSE:
             break
-        heappop(pieces)
-        middle, close = (left + right) / 2, (right - left) / 20
-        here = _least_high(programs, left, least, most, close)
-        there = _least_high(programs, middle, here, top, close)
-        heappush(pieces, (cost(degree - here, degree - middle), left, middle, here, here + close, there + close))
-        heappush(pieces, (cost(degree - there, degree - right), middle, right, there, there + close, top))
-    return pieces[0][0]
+        heappop(heap)
+        middle = (left + right) / 2
+        tolerance = (right - left) / 20
+        h_left = _least_high(programs, left, min_h_left, max_h_left, tolerance)
+        h_middle = _least_high(programs, middle, h_left, max_h, tolerance)
+        left_bound = slem_of(degree - h_left, degree - middle)
+        heappush(heap, _Interval(left_bound, left, middle, h_left, h_left + tolerance, h_middle + tolerance))
+        right_bound = slem_of(degree - h_middle, degree - right)
+        heappush(heap, _Interval(right_bound, middle, right, h_middle, h_middle + tolerance, max_h))
+    return heap[0].bound
 
 
 def _least_high(programs: _Programs, low: float, least: float, most: float, close: float) -> float:
@@ -164,7 +196,10 @@ def _largest(excluded: Callable[[float], bool], least: float, most: float, close
     """Bisect for the largest excluded number, given that `least` is excluded and `most` is not."""
     while most - least > close:
         middle = (least + most) / 2
-        least, most = (middle, most) if excluded(middle) else (least, middle)
+        if excluded(middle):
+            least = middle
+        else:
+            most = middle
     return least
 
 
@@ -205,7 +240,8 @@ class _Programs:
         costs = self.at_degree[1:]
         signs = -np.eye(self.terms + 1)[3:]  # f_i >= 0 for i >= 3
         constraints = np.vstack((signs, -self.at_degree, _orthonormal(self.degree, self.terms, places)))
-        rows, upper = constraints[:, 1:], -constraints[:, 0]
+        rows = constraints[:, 1:]
+        upper = -constraints[:, 0]  # f_0 = 1
         # A bisection solves hundreds of similar programs, whose solutions are a few pivots apart. These take much less
         # time than a call of the solver.
         solution = None
@@ -251,9 +287,13 @@ def _solve_by_pivots(costs: FloatArray, rows: FloatArray, upper: FloatArray, tig
 
 def _terms(nodes: int, degree: int) -> int:
     """Return the degree of the polynomials: twice the smallest diameter that the Moore bound allows."""
-    distance, ball, sphere = 0, 1, degree
+    distance = 0
+    ball = 1
+    sphere = degree
     while ball < nodes:
-        distance, ball, sphere = distance + 1, ball + sphere, sphere * (degree - 1)
+        distance += 1
+        ball += sphere
+        sphere *= degree - 1
     return max(4, min(2 * distance, MOST_TERMS))
 
 

@@ -36,13 +36,15 @@ from topokit.skew.memories import DATA_MEMORY
 from topokit.system.search import ENDINGS, News, Tell, deadline_of
 
 SEARCHES = ((12, 4), (24, 2), (math.inf, 1))  # pairs of (maximum number of nodes, number of restarts)
-STEPS_PER_NODE, MOST_STEPS = 12, 400
+STEPS_PER_NODE = 12
+MOST_STEPS = 400
 MOST_MOVES = 3000  # candidate moves of each kind per step
 NODES_PER_MOVE = 48  # on large graphs, a step applies several moves that have no node in common
 EXACT = 1e-20  # a disagreement below this is 0 up to rounding
 CLIMB = 20  # a step may raise the disagreement by about this many times the temperature
 TRIES = 6  # proposals per step
-HOT, COLD = 0.15, 0.002  # the first and the last temperature, in units of the disagreement divided by the nodes
+HOT = 0.15  # in units of the disagreement divided by the nodes
+COLD = 0.002
 
 
 @checks_positions
@@ -113,19 +115,26 @@ def learn_for_data(
         if progress is not None:
             progress(News(searches.seconds, f"search {found.number}: disagreement {found.cost:.4g}"))
 
-    usual = next(usual for most, usual in SEARCHES if limits.nodes <= most)
-    searches = Restarts(restarts or (usual if time_limit is None else 10**9), EXACT, deadline, report)
+    if restarts is None and time_limit is None:
+        restarts = next(default for max_nodes, default in SEARCHES if limits.nodes <= max_nodes)
+    searches = Restarts(restarts or 10**9, EXACT, deadline, report)  # without a number, until the time limit
     annealing = _Annealing(limits, bias_products(counts), directed, seed)
     searches.run(annealing, min(workers, searches.count), limits.nodes)
-    linked, value = searches.best.what, searches.best.cost
-    symmetric = np.array_equal(linked, linked.T)
-    weights = "metropolis-hastings" if symmetric else "uniform"
+    linked = searches.best.what
+    value = searches.best.cost
+    if np.array_equal(linked, linked.T):
+        weights = "metropolis-hastings"
+        kind = "an undirected graph"
+    else:
+        weights = "uniform"
+        kind = "a directed graph"
     schedule = design_plain_graph(sparse.csr_array(linked.T.astype(np.int64)), weights, name="learned")
-    kind = f"{'an undirected' if symmetric else 'a directed'} graph of degree {linked.sum(axis=1).max()}"
-    summary = f"{kind} for the data: disagreement {value:.4g}{ENDINGS.get(searches.stopped, '')}"
-    said = {"objective": "disagreement", "value": value, "seed": seed, "stopped": searches.stopped, "summary": summary}
-    names = {"labels": list(counts.names)} if counts.names else {}
-    return schedule.recording(search=said, **names)
+    degree = linked.sum(axis=1).max()
+    summary = f"{kind} of degree {degree} for the data: disagreement {value:.4g}{ENDINGS.get(searches.stopped, '')}"
+    entry = {"objective": "disagreement", "value": value, "seed": seed, "stopped": searches.stopped, "summary": summary}
+    if counts.names:
+        return schedule.recording(search=entry, labels=list(counts.names))
+    return schedule.recording(search=entry)
 
 
 def _limits_only_the_degree(limits: Limits) -> bool:
@@ -160,7 +169,8 @@ class _Annealing:
             for proposal in self._proposals(linked, temperature, rng):
                 value = self._cost(proposal)
                 if value < cost + CLIMB * temperature * rng.exponential() and self._is_valid(proposal):
-                    linked, cost = proposal, value
+                    linked = proposal
+                    cost = value
                     break
             if cost < least * (1 - 1e-9):
                 least = cost
@@ -194,9 +204,10 @@ class _Annealing:
             proposal = linked.copy()
             for move in _disjoint(moves[first:], together):
                 for (target, source), present in zip(move, (False, False, True, True), strict=True):
-                    if target >= 0:
-                        proposal[target, source] = present
-                    if target >= 0 and not self.directed:
+                    if target < 0:  # the move has no such edge
+                        continue
+                    proposal[target, source] = present
+                    if not self.directed:
                         proposal[source, target] = present
             yield proposal
 
@@ -210,18 +221,22 @@ class _Annealing:
         if not self.directed:
             return candidate_moves(Batch(linked[None]), [self.limits], [rng], 2 * MOST_MOVES).edges()
         arcs = np.argwhere(linked)
-        (a, b), (y, x) = (arcs[rng.integers(len(arcs), size=min(MOST_MOVES, len(arcs) ** 2))].T for _ in range(2))
+        samples = min(MOST_MOVES, len(arcs) ** 2)
+        a, b = arcs[rng.integers(len(arcs), size=samples)].T
+        y, x = arcs[rng.integers(len(arcs), size=samples)].T
         fits = ~(linked[a, x] | linked[y, b]) & (a != x) & (y != b)
         return np.stack((a, b, y, x, a, x, y, b), axis=1).compress(fits, axis=0).reshape(-1, 4, 2)
 
     def _changes(self, linked: BoolArray, moves: IntArray) -> FloatArray:
         """Return each move's change of the disagreement if all edges have one weight; exact on a regular graph."""
-        n, weight = len(linked), 1 / (1 + linked.sum(axis=1).max())
+        n = len(linked)
+        weight = 1 / (1 + linked.sum(axis=1).max())
         M = _resolvent(weight * linked)
         U, V = _factors(moves, self.directed)
         # Woodbury: M changes by M U S V' M.
         S = _inverses(np.eye(U.shape[1]) / (DATA_MEMORY * weight) - _between(V, M, U))
-        MG, MM = M @ self.products, M.T @ M
+        MG = M @ self.products
+        MM = M.T @ M
         linear = _between(V, MG @ (MM - M), U)
         quadratic = _between(V, MG @ M.T, V) @ S.transpose(0, 2, 1) @ _between(U, MM, U)
         return np.asarray(np.einsum("kij,kji->k", S, 2 * linear + quadratic) / (n * DATA_MEMORY**2))
@@ -249,12 +264,15 @@ def _factors(moves: IntArray, directed: bool) -> tuple[IntArray, IntArray]:
 
 def _between(left: IntArray, matrix: FloatArray, right: IntArray) -> FloatArray:
     """Return left' matrix right for each move, with factors as `_factors` gives them."""
-    (a, b), (x, y) = np.moveaxis(left[:, :, None], -1, 0), np.moveaxis(right[:, None], -1, 0)
+    a, b = np.moveaxis(left[:, :, None], -1, 0)
+    x, y = np.moveaxis(right[:, None], -1, 0)
     return np.asarray(matrix[a, x] - matrix[a, y] - matrix[b, x] + matrix[b, y])
 
 
 def _inverses(matrices: FloatArray) -> FloatArray:
-    return np.asarray(1 / matrices if matrices.shape[1] == 1 else np.linalg.inv(matrices))
+    if matrices.shape[1] == 1:
+        return np.asarray(1 / matrices)
+    return np.asarray(np.linalg.inv(matrices))
 
 
 def _disjoint(moves: IntArray, most: int) -> Iterator[IntArray]:

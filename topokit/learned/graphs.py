@@ -31,7 +31,8 @@ from topokit.system.search import ENDINGS, News, Stopped, Tell, deadline_of
 SEARCHES = ((5, 16), (12, 48), (32, 16), (64, 8), (256, 4), (sys.maxsize, 2))
 # objectives that can get worse when an edge is added
 FEWER = ("laplacian", "metropolis-hastings", "eigenratio", "mixing-time")
-SMALL, MEDIUM = 32, 256  # above SMALL nodes, every second restart tries symmetry; above MEDIUM, every restart does
+SMALL = 32  # above this many nodes, every second restart tries symmetry
+MEDIUM = 256  # above this many nodes, every restart does
 LARGE = 1500  # above this many nodes, only every second restart refines its graph, because a step takes seconds
 MOST = 4000  # maximum number of nodes for local search, which uses dense matrices
 SYMMETRIC_SHARE = 0.75  # fraction of the remaining time that the search for graphs with symmetry may use
@@ -95,20 +96,27 @@ class LearnedGraph:
         """The kind of graph that the bound covers, in words."""
         nodes = self.limits.nodes
         regular = self.limits.regular
-        return f"{regular}-regular graph of {nodes} nodes" if regular else f"graph of {nodes} nodes within the limits"
+        if regular:
+            return f"{regular}-regular graph of {nodes} nodes"
+        return f"graph of {nodes} nodes within the limits"
 
     def sentence(self, *, as_gap: bool = True) -> str:
         """Describe the graph and its distance from the bound in one line. `as_gap` states a SLEM as a spectral gap."""
         value = f"{self.objective} {self.value:.6g}"
-        beyond = f"a value {'above' if self.objective == 'fiedler' else 'below'} {self.bound:.6g}"
+        direction = "above" if self.objective == "fiedler" else "below"
+        beyond = f"a value {direction} {self.bound:.6g}"
         if as_gap and self.objective in SLEMS:
             value = f"gap {1 - self.value:.4g} with {self.objective} weights,"
             beyond = f"a gap above {1 - self.bound:.6g}"
-        low, high = int(self.degree.min()), int(self.degree.max())
-        degrees = f"{low}-regular" if low == high else f"degrees {low} to {high}"
-        # Few users know the names of symmetries, such as lifts; `method` keeps them.
-        how = "a search among symmetric graphs" if "lift" in self.method or "Z_" in self.method else self.method
-        text = f"{value} by {how}; {count(len(self.edges), 'edge')}, {degrees}"
+        min_degree = int(self.degree.min())
+        max_degree = int(self.degree.max())
+        degrees = f"degrees {min_degree} to {max_degree}"
+        if min_degree == max_degree:
+            degrees = f"{min_degree}-regular"
+        method = self.method
+        if "lift" in method or "Z_" in method:  # few users know the names of symmetries; `self.method` keeps them
+            method = "a search among symmetric graphs"
+        text = f"{value} by {method}; {count(len(self.edges), 'edge')}, {degrees}"
         if self.stopped == "bound":
             return f"{text}; no {self.rival} is better ({self.bound_name})"
         if self.bound_name != "trivial":
@@ -204,10 +212,13 @@ def learn(
     for what, given in (("workers", workers), ("searches", searches)):
         if given is not None and given < 1:
             raise InputError(f"{what} must be at least 1, got {given}")
-    begin, deadline = time.monotonic(), deadline_of(time_limit)
+    begin = time.monotonic()
+    deadline = deadline_of(time_limit)
     limits.require()
     symmetric = structured and (limits.regular or 0) > 1
-    number = searches or (default_searches(limits.nodes) if time_limit is None else 10**9)
+    if searches is None and time_limit is None:
+        searches = default_searches(limits.nodes)
+    number = searches or 10**9  # without a number, until the time limit
     if limits.nodes > MOST:
         if not symmetric or not kind.fixed:
             raise InputError(
@@ -217,12 +228,15 @@ def learn(
         number = 1
     bound = lower_bound(kind, limits, time_limit or math.inf)
     at_most = bound.cost + 2e-6 * max(1e-3, abs(bound.cost))  # a cost within this relative tolerance meets the bound
-    of_degree = "regular " if limits.regular else ""
-    limit = "" if bound.name == "trivial" else f", no {of_degree}graph is better than {kind.shown(bound.cost):.6g}"
+    limit = ""
+    if bound.name != "trivial":
+        rival = "regular graph" if limits.regular else "graph"
+        limit = f", no {rival} is better than {kind.shown(bound.cost):.6g}"
     measure = "gap" if objective in SLEMS else objective
 
     def report(found: Found) -> None:
-        value, seconds = kind.value(found.cost), time.monotonic() - begin
+        value = kind.value(found.cost)
+        seconds = time.monotonic() - begin
         if on_better is not None:
             on_better(seconds, value)
         if progress is not None:
@@ -262,6 +276,15 @@ class _Result(NamedTuple):
     structure: dict[str, Any] | None = None
 
 
+class _Start(NamedTuple):
+    """A graph from which a local search may start, with its cost and its origin."""
+
+    state: State
+    cost: float
+    method: str
+    structure: dict[str, Any] | None
+
+
 _ReportResult: TypeAlias = Callable[[float, _Result], None]  # called with the cost of each better graph
 
 
@@ -297,9 +320,12 @@ class _Searches:
             report(Found(batch, cost, result))
 
         # Local search suffices for small graphs. The larger a graph is, the more symmetry helps.
-        if self.symmetric and (first == 0 or nodes > MEDIUM or (nodes > SMALL and first % 2 == 0)):
+        tries_symmetry = first == 0 or nodes > MEDIUM or (nodes > SMALL and first % 2 == 0)
+        if self.symmetric and tries_symmetry:
             self._from_symmetry(first, deadline, report_result)
-        elif walks := self._random_walks(range(first, min(last + 1, self.restarts)), deadline):
+            return
+        walks = self._random_walks(range(first, min(last + 1, self.restarts)), deadline)
+        if walks:
             self._walk_together(walks, deadline, report_result)
 
     def _random_walks(self, numbers: range, deadline: float) -> list[Walk]:
@@ -307,7 +333,9 @@ class _Searches:
         walks = []
         for number in numbers:
             rng = np.random.default_rng([self.seed, number])
-            limits = self._fewer(rng) if number % 2 and not self.limits.regular else self.limits
+            limits = self.limits
+            if number % 2 == 1 and not limits.regular:
+                limits = self._fewer(rng)
             try:
                 walks.append(Walk(number, random_start(limits, rng), limits, rng))
             except GraphError:
@@ -354,8 +382,12 @@ class _Searches:
         is_far_ahead = nodes > MEDIUM and costs[-1] < (costs[0] + self.at_most) / 2
         if is_far_ahead or (nodes > LARGE and number % 2 == 0):
             return
-        wide = WIDE if is_random or number % 2 else 2 * NARROW
-        method = "local search" if is_random else f"{origin}, refined"
+        if is_random:
+            wide = WIDE
+            method = "local search"
+        else:
+            wide = WIDE if number % 2 else 2 * NARROW
+            method = f"{origin}, refined"
         walks = [Walk(number, start, self.limits, rng)]
         for _, state, cost in barrier_search(
             objective, walks, cycles=1, wide=wide, bound=self.at_most, deadline=deadline
@@ -367,30 +399,36 @@ class _Searches:
 
         Graphs with fewer edges can be better, but local moves rarely reach them.
         """
-        most, fewest = self.limits.most_edges, self.limits.fewest_edges
+        most = self.limits.most_edges
+        fewest = self.limits.fewest_edges
         if fewest == most or self.objective not in FEWER:
             return self.limits
         edges = max(fewest, most - int(rng.geometric(0.5)))
         return replace(self.limits, edges=edges, min_edges=edges)
 
-    def _symmetric(
-        self, objective: Objective, rng: np.random.Generator, deadline: float
-    ) -> Iterator[tuple[State, float, str, dict[str, Any] | None]]:
-        """Search for graphs with symmetry. Yield each graph with its cost, its description, and its structure."""
-        n, degree = self.limits.nodes, self.limits.regular or 0
+    def _symmetric(self, objective: Objective, rng: np.random.Generator, deadline: float) -> Iterator[_Start]:
+        """Search for graphs with symmetry, and yield each better one."""
+        n = self.limits.nodes
+        degree = self.limits.regular or 0
         if n <= MOST:  # yield a random graph first, so that there is a result even if time runs out
             state = random_start(self.limits, rng)
-            yield state, objective.cost(state), "random graph", None
+            yield _Start(state, objective.cost(state), "random graph", None)
         # On a graph with symmetry, the optimal weights are close to the Laplacian weights.
         judge = objective if objective.fixed else SPECTRAL["laplacian"]
-        scale = 1.0 / (1 + degree) if objective.weights == "metropolis-hastings" else 1.0
+        scale = 1.0
+        if objective.weights == "metropolis-hastings":
+            scale = 1.0 / (1 + degree)
 
         def cost(low: float, high: float) -> float:
-            return judge.of_ends(low * scale, high * scale) if low > CONNECTED else math.inf
+            if low > CONNECTED:
+                return judge.of_ends(low * scale, high * scale)
+            return math.inf
 
         until = time.monotonic() + SYMMETRIC_SHARE * (deadline - time.monotonic())
         at_most = self.at_most if objective.fixed else -math.inf
         for lift in search_lifts(n, degree, cost, rng, at_most=at_most, deadline=until):
             state = State(n, lift.edges())
-            own = lift.cost if objective.fixed else objective.cost(state)
-            yield state, own, lift.symmetry.group.name, lift.parameters
+            true_cost = lift.cost
+            if not objective.fixed:
+                true_cost = objective.cost(state)
+            yield _Start(state, true_cost, lift.symmetry.group.name, lift.parameters)

@@ -33,15 +33,17 @@ from topokit.system.search import Search, Stopped, Tell
 from topokit.system.threads import few_threads
 from topokit.weights.optimal.connectivity import ConnectivityProblem, path_of
 
-MOST_NODES, MOST_BOUNDED = 6000, 2000  # maximum number of nodes for greedy_edges, and for fiedler_upper_bound
+MOST_NODES = 6000  # for `greedy_edges`
+MOST_BOUNDED = 2000  # for `fiedler_upper_bound`
 DENSE = 300  # up to this many nodes, a dense solver computes all eigenvectors
 VECTORS = 12  # number of smallest eigenvalues whose eigenvectors are used to score edges
 NEAR = 0.3  # the barrier is NEAR * min(1, spread of the smallest eigenvalues) below mu_2
 SHIFT = 1e-3  # added to the diagonal of a Laplacian to make it invertible
-# Relative tolerance for ties, and relative margin that is added to a bound for rounding errors.
-SAME, ROUNDING = 1e-9, 1e-12
-# Column generation: initial candidate edges, candidates added per iteration, and maximum number of iterations.
-COLUMNS, MORE, ROUNDS = 800, 400, 60
+SAME = 1e-9  # relative
+ROUNDING = 1e-12  # relative; added to a bound
+COLUMNS = 800  # the candidate edges with which column generation starts
+MORE = 400  # the candidates that each iteration adds
+ROUNDS = 60  # of column generation
 UNUSED = 1e-3  # a candidate is dropped if its weight is below this fraction of the largest weight
 
 
@@ -155,7 +157,9 @@ def greedy_edges(
             search.offer([*search.best, float(values[0])], -len(added))
             search.say(f"{len(added):,} of {k:,} edges added, Fiedler value {values[0]:.6g}")
     new = np.array(added[: len(search.best) - 1], dtype=np.int64).reshape(-1, 2)
-    stopped = "full" if search.stopped == "end" and len(new) < k else search.stopped
+    stopped: Stopped | Literal["full"] = search.stopped
+    if search.stopped == "end" and len(new) < k:
+        stopped = "full"
     everything = sorted_edges(nodes, *np.concatenate((choice.edges, new)).T)
     return GreedyGraph(everything, new, search.best[-1], np.array(search.best), stopped)
 
@@ -185,7 +189,8 @@ def _best_pair(values: FloatArray, vectors: FloatArray, candidates: BoolArray) -
     """
     apart = min(NEAR, NEAR * float(values[-1] - values[0]))
     distance = values - values[0] + max(apart, SAME * (1 + float(values[-1])))
-    far, near = vectors / distance, vectors / np.sqrt(distance)
+    far = vectors / distance
+    near = vectors / np.sqrt(distance)
     score = cdist(far, far, "sqeuclidean") / (1 + cdist(near, near, "sqeuclidean"))
     score[~candidates] = -1
     u, v = divmod(int(np.argmax(score >= score.max() * (1 - SAME))), len(score))
@@ -231,7 +236,8 @@ def fiedler_upper_bound(
     all_fit = k >= len(pairs) and (np.bincount(pairs.reshape(-1), minlength=nodes) <= choice.room).all()
     with few_threads(nodes):
         if part.any():  # the graph is disconnected even with all candidate edges
-            return choice.proved(pairs[:0], np.zeros(0), (part == 0)[:, None] * 1.0, np.zeros(nodes))[0]
+            indicator = (part == 0)[:, None].astype(np.float64)
+            return choice.proved(pairs[:0], np.zeros(0), indicator, np.zeros(nodes))[0]
         if all_fit:
             slowest = _smallest(nodes, np.concatenate((choice.edges, pairs)))[1][:, :1]
             return choice.proved(pairs, np.ones(len(pairs)), slowest, np.zeros(nodes))[0]
@@ -242,8 +248,11 @@ def fiedler_upper_bound(
         search.offer(trivial, trivial.value)
         width = 1.0
         for _ in range(ROUNDS):
-            accuracy = tolerance / 4 if chosen.all() else max(tolerance / 4, width / 10)
-            found, net = choice.proved(pairs[chosen], *_relaxed(choice, pairs[chosen], accuracy, deadline))
+            accuracy = tolerance / 4
+            if not chosen.all():  # more candidates will follow, so a rough solution suffices
+                accuracy = max(accuracy, width / 10)
+            weights, factor, prices = _relaxed(choice, pairs[chosen], accuracy, deadline)
+            found, net = choice.proved(pairs[chosen], weights, factor, prices)
             search.offer(found, found.value)
             search.say(search.best.sentence())
             width = (search.cost - found.mu2) / search.cost
@@ -260,20 +269,24 @@ def _relaxed(
     choice: _Choice, pairs: IntArray, accuracy: float, deadline: float
 ) -> tuple[FloatArray, FloatArray, FloatArray]:
     """Solve the relaxation for the candidates `pairs`. Return their weights, a factor of Z, and the node prices."""
-    m, p = len(choice.edges), len(pairs)
+    m = len(choice.edges)
+    p = len(pairs)
     # Existing edges also get weights of at most 1. If there are many existing edges, they share one variable.
     given = m if m <= COLUMNS else 1
     K = given + p
     groups = np.concatenate((np.minimum(np.arange(m), given - 1), np.arange(given, K)))
-    ends = sparse.csr_array((np.ones(2 * p), (pairs.T.reshape(-1), np.tile(np.arange(given, K), 2))), (choice.nodes, K))
+    variables = np.tile(np.arange(given, K), 2)
+    ends = sparse.csr_array((np.ones(2 * p), (pairs.T.reshape(-1), variables)), (choice.nodes, K))
     limited = np.flatnonzero(ends.sum(axis=1) > choice.room)
-    total = sparse.csr_array((np.arange(K) >= given)[None] * 1.0)
+    is_candidate = np.arange(K) >= given
+    total = sparse.csr_array(is_candidate[None].astype(np.float64))
     limits = sparse.csr_array(sparse.vstack([sparse.eye_array(K), total, ends[limited]]))
     most = np.concatenate((np.ones(K), [choice.k], choice.room[limited]))
     problem = ConnectivityProblem(choice.nodes, np.concatenate((choice.edges, pairs)), limits, most, groups)
     bound = np.inf
     for point in path_of(problem, accuracy / 100):
-        factor, of_limits = point.dual_factors[0], point.multipliers[K:]
+        factor = point.dual_factors[0]
+        of_limits = point.multipliers[K:]
         bound = min(bound, problem.bound(factor, of_limits))
         if bound + point.s <= accuracy * bound or time.monotonic() >= deadline:
             break
@@ -294,14 +307,16 @@ class _Choice:
         if mask is not None and mask.dtype == np.bool_ and mask.shape == (nodes, nodes):
             mask = mask | mask.T
         limits = Limits(nodes, max_degree=max_degree, allowed=mask)
-        self.nodes, self.k = nodes, k
+        self.nodes = nodes
+        self.k = k
         self.edges = edge_array(nodes, np.asarray(edges, dtype=np.int64).reshape(-1, 2).tolist(), "edges")
         degree = np.bincount(self.edges.reshape(-1), minlength=nodes)
         self.room = limits.degrees - degree
         if (self.room < 0).any():
             i = int(np.argmax(self.room < 0))
             raise InputError(f"node {i} already has {degree[i]} edges, more than its max_degree of {limits.degrees[i]}")
-        self.open = limits.pairs & ~State(nodes, self.edges).adjacency & (self.room > 0) & (self.room > 0)[:, None]
+        has_room = self.room > 0
+        self.open = limits.pairs & ~State(nodes, self.edges).adjacency & has_room & has_room[:, None]
 
     @cached_property
     def pairs(self) -> IntArray:
@@ -322,7 +337,8 @@ class _Choice:
 
         The returned `FiedlerBound` also holds the mu_2 that the relaxed `weights` of `pairs` achieve.
         """
-        F, paid = factor - factor.mean(axis=0), np.maximum(prices, 0)
+        F = factor - factor.mean(axis=0)
+        paid = np.maximum(prices, 0)
         Z = F @ F.T / np.vdot(F, F)
         apart = np.diag(Z)[:, None] + np.diag(Z) - 2 * Z
         net = apart[*self.pairs.T] - paid[self.pairs].sum(axis=1)

@@ -77,7 +77,9 @@ class Climb:
         self.work = 0.0
         self.has_begun = False
         self._softness = SOFT * math.sqrt(degree - 1) / max(group.nodes, 32) ** 1.2
-        self._screened: list[int] = self.symmetry.blocks.tolist() if group.rows >= SCREENED else []
+        self._screened: list[int] = []
+        if group.rows >= SCREENED:
+            self._screened = self.symmetry.blocks.tolist()
         # A small group has few graphs, which a climb meets again and again.
         self._evaluated: dict[frozenset[Orbit], tuple[float, float, float]] = {}
         self._restart()
@@ -135,8 +137,12 @@ class Climb:
         """Return levels just outside the adjacency spectrum. A level is infinite if the cost ignores that end."""
         cost = self.cost_of(low, high) + SAME
         slack = self._softness
-        least = self.degree - high - slack if self.cost_of(low, high + slack) > cost else -math.inf
-        most = self.degree - low + slack if self.cost_of(low - slack, high) > cost else math.inf
+        least = -math.inf
+        if self.cost_of(low, high + slack) > cost:
+            least = self.degree - high - slack
+        most = math.inf
+        if self.cost_of(low - slack, high) > cost:
+            most = self.degree - low + slack
         return least, most
 
     def _within_levels(self, orbits: list[Orbit]) -> bool:
@@ -161,7 +167,9 @@ class Climb:
         """
         orbits = list(self._orbits)
         # `free` lists each cycle of block rows once for every neighbour that its nodes still lack.
-        free = [] if orbits else list(range(len(self.symmetry.group.cycles))) * self.degree
+        free: list[int] = []
+        if not orbits:
+            free = list(range(len(self.symmetry.group.cycles))) * self.degree
         removals = 2 if self.rng.random() < 0.6 else 1
         for _ in range(4 if orbits else 25):
             for _ in range(min(removals, len(orbits))):
@@ -186,7 +194,8 @@ class Climb:
             u = starts[tail]
             v = starts[head] + int(uniform() * cycles[head])
             # The shifts 0 and m/2 have short orbits, which odd degrees and short cycles need.
-            shift = int(uniform() * m) if uniform() < 0.9 else int(uniform() * 2) * (m // 2)
+            allows_any_shift = uniform() < 0.9
+            shift = int(uniform() * m) if allows_any_shift else int(uniform() * 2) * (m // 2)
             orbit = self.symmetry.orbit(u, v, shift)
             fits = orbit.ends.count(tail) <= free.count(tail) and orbit.ends.count(head) <= free.count(head)
             if not fits or orbit in orbits or (u == v and shift == 0):

@@ -83,7 +83,7 @@ class Limits:
             raise InputError(f"max_degree of node {node} is {self.degrees[node]}; expected at least 1")
         if self.host_of is not None and self.leaving.min() < 0:
             raise InputError(f"host_edges must not be negative, got {self.leaving.min()}")
-        _ = self.partners
+        _ = self.partners  # validates `allowed`
 
     @classmethod
     def of_network(cls, network: Network, **limits: Any) -> Limits:
@@ -96,10 +96,14 @@ class Limits:
         (4, [0, 0, 1, 1])
         """
         SEARCH.check(network.nodes)
-        mask, own = network.linked, limits.pop("allowed", None)
-        if own is not None:
-            mask &= cls(network.nodes, allowed=own).pairs
-        limits.setdefault("names", None if are_unnamed(network) else tuple(node_names(network)))
+        mask = network.linked
+        allowed = limits.pop("allowed", None)
+        if allowed is not None:
+            mask &= cls(network.nodes, allowed=allowed).pairs
+        names = None
+        if not are_unnamed(network):
+            names = tuple(node_names(network))
+        limits.setdefault("names", names)
         return cls(network.nodes, allowed=mask, hosts=network.host_of, **limits)
 
     @cached_property
@@ -152,14 +156,18 @@ class Limits:
     @cached_property
     def leaving(self) -> IntArray:
         """Maximum number of edges that leave each host, shape (hosts,)."""
-        count = 1 if self.host_of is None else int(self.host_of.max()) + 1
+        count = 1
+        if self.host_of is not None:
+            count = int(self.host_of.max()) + 1
         return _each(self.host_edges, "host_edges", count, "hosts", self.nodes**2)
 
     @cached_property
     def most_edges(self) -> int:
         """Maximum number of edges of any graph within the limits on edges and degrees."""
-        reach = int(np.minimum(self.degrees, self.partners).sum() // 2)
-        return reach if self.edges is None else min(reach, self.edges)
+        max_by_degrees = int(np.minimum(self.degrees, self.partners).sum() // 2)
+        if self.edges is None:
+            return max_by_degrees
+        return min(max_by_degrees, self.edges)
 
     @cached_property
     def fewest_edges(self) -> int:
@@ -169,10 +177,14 @@ class Limits:
     @cached_property
     def regular(self) -> int | None:
         """The degree d, if a common maximum degree is the only limit and d-regular graphs exist; otherwise None."""
-        n, d = self.nodes, int(self.degrees[0])
-        free = self.host_edges is None and bool((self.partners == n - 1).all())
-        alike = bool((self.degrees == d).all()) and n * d % 2 == 0
-        return d if free and alike and self.most_edges == n * d // 2 and (d > 1 or n == 2) else None
+        n = self.nodes
+        d = int(self.degrees[0])
+        allows_all_pairs = self.host_edges is None and bool((self.partners == n - 1).all())
+        has_common_degree = bool((self.degrees == d).all())
+        regular_graph_exists = n * d % 2 == 0 and (d > 1 or n == 2)
+        if allows_all_pairs and has_common_degree and regular_graph_exists and self.most_edges == n * d // 2:
+            return d
+        return None
 
     def require(self) -> None:
         """Raise `GraphError` if no connected graph can meet the limits. The message names the limit at fault.
@@ -187,8 +199,10 @@ class Limits:
         topokit.errors.GraphError: at most 6 edges cannot connect 8 nodes: allow 7 or more
         """
         n = self.nodes
-        if self.allowed is not None and (other := reached_from(sparse.csr_array(self.pairs), 0).argmin()):
-            raise GraphError(f"the allowed edges never connect node {other} with node 0: allow more pairs")
+        if self.allowed is not None:
+            unreached = reached_from(sparse.csr_array(self.pairs), 0).argmin()  # 0 if all nodes are reached
+            if unreached:
+                raise GraphError(f"the allowed edges never connect node {unreached} with node 0: allow more pairs")
         if self.edges is not None and self.edges < n - 1:
             raise GraphError(f"at most {self.edges} edges cannot connect {n} nodes: allow {n - 1} or more")
         ends = int(np.minimum(self.degrees, self.partners).sum())
@@ -202,7 +216,10 @@ class Limits:
                 f"{self.name_of('min_edges')} asks for {self.fewest_edges} edges, but the other limits allow "
                 f"at most {self.most_edges}"
             )
-        if self.host_of is None or (used := np.unique(self.host_of)).size == 1:
+        if self.host_of is None:
+            return
+        used = np.unique(self.host_of)
+        if used.size == 1:
             return
         most = self.leaving[used]
         limit = self.name_of("host_edges")
@@ -226,17 +243,22 @@ class Limits:
         >>> [name for name, _ in Limits(4, max_degree=2, edges=4).relaxed()]
         ['max_degree', 'edges']
         """
-        names = ("max_degree", "edges", "min_edges", "host_edges", "allowed")
-        lifted: list[dict[str, Any]] = [{name: None} for name in names if getattr(self, name) is not None]
-        return [(next(iter(none)), replace(self, **none)) for none in lifted]
+        relaxations = []
+        for name in ("max_degree", "edges", "min_edges", "host_edges", "allowed"):
+            if getattr(self, name) is not None:
+                without_limit: dict[str, Any] = {name: None}
+                relaxations.append((name, replace(self, **without_limit)))
+        return relaxations
 
     def broken(self, edges: IntArray) -> str | None:
         """Describe the first limit that the edges violate, or return None for a valid, connected, simple graph."""
-        n, (u, v) = self.nodes, edges.T
+        n = self.nodes
+        u, v = edges.T
         if (u == v).any() or len(np.unique(np.sort(edges, axis=1), axis=0)) < len(edges):
             return "the graph has a self-loop or a duplicate edge"
-        if other := reached_from(adjacency_of_edges(n, edges), 0).argmin():
-            return f"the graph is not connected: no path joins nodes 0 and {other}"
+        unreached = reached_from(adjacency_of_edges(n, edges), 0).argmin()  # 0 if all nodes are reached
+        if unreached:
+            return f"the graph is not connected: no path joins nodes 0 and {unreached}"
         degree = np.bincount(edges.ravel(), minlength=n)
         if (degree > self.degrees).any():
             node = int((degree - self.degrees).argmax())
@@ -260,7 +282,9 @@ class Limits:
         >>> Limits(4, hosts=[0, 0, 1, 1]).crossing(np.array([[0, 1], [1, 2], [0, 3]]))
         array([2, 2])
         """
-        ends = 0 * edges if self.host_of is None else self.host_of[edges]
+        if self.host_of is None:  # all nodes are on host 0
+            return np.zeros(self.leaving.size, dtype=np.int64)
+        ends = self.host_of[edges]
         return np.bincount(ends[ends[:, 0] != ends[:, 1]].ravel(), minlength=self.leaving.size)
 
 
@@ -275,7 +299,8 @@ def _whole(given: Any, what: str, shape: tuple[int, ...] | None = None) -> IntAr
     """Validate and return integers. Floats such as 2.5 are rejected instead of truncated."""
     array = _array(given, what)
     if array.dtype.kind not in "iu" or shape not in (None, array.shape):
-        raise InputError(f"{what} must be {'an integer' if shape == () else 'integers'}, got {given!r}")
+        expected = "an integer" if shape == () else "integers"
+        raise InputError(f"{what} must be {expected}, got {given!r}")
     return array.astype(np.int64)
 
 

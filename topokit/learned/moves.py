@@ -218,7 +218,8 @@ class _Lister:
 
     def keeps_host_limits(self, moves: Moves) -> BoolArray:
         """Return a mask of the moves that respect every host's limit on edges to other hosts."""
-        host_of, leaving = self.limits[0].host_of, self.limits[0].leaving
+        host_of = self.limits[0].host_of
+        leaving = self.limits[0].leaving
         assert host_of is not None
         edge_hosts = host_of.take(self.edges[1:])
         crosses = edge_hosts[0] != edge_hosts[1]

@@ -42,7 +42,9 @@ class Objective:
 
     def costs(self, batch: Batch) -> list[float]:
         """Return the cost of each graph of a batch."""
-        weighted_ends = batch.metropolis_ends() if self.weights == "metropolis-hastings" else batch.ends
+        weighted_ends = batch.ends
+        if self.weights == "metropolis-hastings":
+            weighted_ends = batch.metropolis_ends()
         costs = []
         for index, (low, high) in enumerate(batch.ends):
             if low <= 1e-9 * high:
@@ -72,7 +74,9 @@ class Objective:
 
     def shown(self, cost: float) -> float:
         """Convert a cost to the number that texts show, which is the spectral gap in place of a SLEM."""
-        return 1 - cost if self.name in SLEMS else self.value(cost)
+        if self.name in SLEMS:
+            return 1 - cost
+        return self.value(cost)
 
 
 @lru_cache(maxsize=20_000)  # the search often revisits small graphs

@@ -34,7 +34,7 @@ from topokit.weights.optimal.weights import optimal_weights
 MESSAGES = (1, 2, 3, 4, 6, 8)  # limits to try on the number of messages that the slowest network card sends per round
 FAR = 2  # a link is far if it takes this many times as long as one message
 DELAYS = 4  # the number of limits to try on the seconds of far links
-WIDTH = 1e-4
+WIDTH = 1e-4  # the SLEM of optimal weights is computed to this certified accuracy
 
 
 @dataclass(frozen=True)
@@ -128,7 +128,9 @@ def learn_on_network(
         raise GraphError("no connected graph meets the limits on this network: relax the limits")
     with search.running(network.nodes):
         for k, level in enumerate(levels):
-            share = None if search.time_left is None else search.time_left / (len(levels) - k)
+            share = None
+            if search.time_left is not None:
+                share = search.time_left / (len(levels) - k)
             try:
                 graph = learn(level, seed=seed, time_limit=share, searches=None if share else 2, workers=workers)
             except GraphError:  # these limits passed `require`, but the search found no graph within them
@@ -181,7 +183,9 @@ def _levels(network: Network, alone: FloatArray, size: float, own: Limits) -> It
         if len(network.hosts) == network.nodes:
             limits = replace(limits, max_degree=np.minimum(own.degrees, np.maximum(carried[network.host_of], 1)))
         else:
-            most = carried if own.host_edges is None else np.minimum(carried, own.leaving)
+            most = carried
+            if own.host_edges is not None:
+                most = np.minimum(carried, own.leaving)
             limits = replace(limits, hosts=network.host_of, host_edges=most)
         with suppress(GraphError):
             limits.require()
@@ -193,8 +197,10 @@ def _budgets(unit: float, alone: FloatArray) -> list[float]:
     linked = alone < np.inf
     necessary = max(unit, float(minimum_spanning_tree(np.where(linked, alone, 0)).max()))
     slowest = float(alone[linked].max())
-    far = np.geomspace(necessary, slowest, DELAYS).tolist() if slowest > FAR * unit > 0 else []
-    return sorted([*(count * unit for count in MESSAGES), *far])
+    budgets = [count * unit for count in MESSAGES]
+    if slowest > FAR * unit > 0:
+        budgets += np.geomspace(necessary, slowest, DELAYS).tolist()
+    return sorted(budgets)
 
 
 def _weighed(graph: LearnedGraph, network: Network, size: float, own: Limits) -> NetworkGraph:
@@ -206,9 +212,11 @@ def _weighed(graph: LearnedGraph, network: Network, size: float, own: Limits) ->
         optimal = optimal_weights(graph.adjacency, "fmmc", width=WIDTH)
         if optimal.stopped == "interrupt":
             raise KeyboardInterrupt
-        reached, weights = optimal.slem, "fmmc"
+        reached = optimal.slem
+        weights = "fmmc"
     else:
-        reached, weights = slem(laplacian_weights(graph.adjacency)), "laplacian"
+        reached = slem(laplacian_weights(graph.adjacency))
+        weights = "laplacian"
     u, v = graph.edges.T
     seconds = message_seconds(network, np.append(u, v), np.append(v, u), size).seconds
     graph = replace(graph, limits=own, bound=-math.inf, bound_name="trivial")

@@ -43,7 +43,8 @@ class Restarts(Search[Found]):
 
     def __init__(self, count: int, at_most: float, deadline: float, on_better: Report) -> None:
         super().__init__(deadline, on_better=on_better)
-        self.count, self.at_most = count, at_most
+        self.count = count
+        self.at_most = at_most
 
     def run(self, restart: Restart, workers: int = 1, order: int = 0) -> None:
         """Run the restarts in `workers` processes. With several workers, `restart` must be picklable.
@@ -55,7 +56,9 @@ class Restarts(Search[Found]):
                 _in_processes(restart, self, min(workers, self.count), order)
             if self.cost is None:  # one worker, or the time ran out before the worker processes found anything
                 number = 0
-                while number < self.count and not (number and self.timed_out):
+                while number < self.count:  # `count` falls when a restart meets the bound
+                    if number > 0 and self.timed_out:
+                        break
                     restart(number, self.deadline, self.take)
                     number += 1
 
@@ -63,7 +66,8 @@ class Restarts(Search[Found]):
         """Record a solution. Ties go to the earliest restart, so the result does not depend on the order of arrival."""
         cost = float(f"{found.cost:.{DIGITS - 1}e}")
         if found.cost <= self.at_most:
-            self.count, self.stopped = min(self.count, found.number + 1), "bound"
+            self.count = min(self.count, found.number + 1)
+            self.stopped = "bound"
             self.offer(found, (-math.inf, found.number, cost))
         else:
             self.offer(found, (cost, found.number))
@@ -80,7 +84,9 @@ def _in_processes(restart: Restart, board: Restarts, workers: int, order: int) -
     ]
     # Only this process should handle Ctrl-C, because it holds the results. The workers inherit the blocked signal.
     # Windows has no signal masks.
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT}) if hasattr(signal, "pthread_sigmask") else None
+    mask = None
+    if hasattr(signal, "pthread_sigmask"):
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
     try:
         for process in processes:
             process.start()
@@ -102,7 +108,7 @@ def _in_processes(restart: Restart, board: Restarts, workers: int, order: int) -
                 raise answer
             if isinstance(answer, Found):
                 board.take(answer)
-            else:
+            else:  # the number of a finished restart
                 at[answer % workers] = answer + workers
     finally:
         for process in processes:

@@ -62,5 +62,6 @@ def sequence_schedule(found: LearnedSequence, *, name: str = "learned-sequence")
 
 
 def _with_search(schedule: Schedule, said: Mapping[str, Any]) -> Schedule:
-    provenance = {**schedule.provenance, "search": {key: value for key, value in said.items() if value is not None}}
+    search = {key: value for key, value in said.items() if value is not None}
+    provenance = {**schedule.provenance, "search": search}
     return Schedule.of(schedule.rule, provenance=provenance, claims=schedule.claims, placement=schedule.placement)

@@ -11,7 +11,8 @@ from topokit.learned.moves import State
 from topokit.matrix import BoolArray, IntArray
 
 TRIES = 20
-EVEN, HUBS = 1, -1  # prefer equal degrees, or unequal degrees; 0 means no preference
+EVEN = 1  # 0 means no preference
+HUBS = -1
 
 
 def random_start(limits: Limits, rng: np.random.Generator) -> State:
@@ -22,10 +23,15 @@ def random_start(limits: Limits, rng: np.random.Generator) -> State:
         return found
     culprits = [limits.name_of(name) for name, other in limits.relaxed() if _attempt(other, rng) is not None]
     named = " or ".join(culprits) or "several limits at once"
+    if not culprits:
+        advice = "the limits"
+    elif len(culprits) == 1:
+        advice = "that limit"
+    else:
+        advice = "one of these limits"
     raise GraphError(
         f"no connected graph of {limits.nodes} nodes was found within the limits ({TRIES} attempts); a graph exists "
-        f"without {named}: "
-        f"relax {'that limit' if len(culprits) == 1 else 'one of these limits' if culprits else 'the limits'}"
+        f"without {named}: relax {advice}"
     )
 
 
@@ -44,13 +50,19 @@ class _Room:
 
     def __init__(self, limits: Limits, rng: np.random.Generator) -> None:
         n = limits.nodes
-        self.limits, self.rng = limits, rng
+        self.limits = limits
+        self.rng = rng
         self.adjacency = np.zeros((n, n), dtype=np.bool_)
         self.left = limits.degrees.copy()
-        self.host = np.zeros(n, dtype=np.int64) if limits.host_of is None else limits.host_of
+        if limits.host_of is None:
+            self.host = np.zeros(n, dtype=np.int64)
+        else:
+            self.host = limits.host_of
         self.leaving = limits.leaving.copy()
         # If degrees may differ, the best graph can be very irregular. With few edges, for example, it can be a star.
-        self.shape = EVEN if limits.regular is not None else int(rng.integers(HUBS, EVEN + 1))
+        self.shape = EVEN
+        if limits.regular is None:
+            self.shape = int(rng.integers(HUBS, EVEN + 1))
 
     def edges(self) -> IntArray:
         return np.argwhere(np.triu(self.adjacency))

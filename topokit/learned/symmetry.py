@@ -67,12 +67,18 @@ class SymmetryGroup(NamedTuple):
     def name(self) -> str:
         """A description of the graph family with this symmetry, such as "circulant graph" or "Cayley graph of ..."."""
         m, k, r, cycles = self
-        group = f"Z_{m} × Z_{k}" if r == 1 else f"Z_{m} ⋊ Z_{k} (by {r})"
+        group = f"Z_{m} × Z_{k}"
+        if r != 1:
+            group = f"Z_{m} ⋊ Z_{k} (by {r})"
         if set(cycles) != {k}:
-            return f"graph with the symmetry {group} on {' + '.join(str(m * length) for length in cycles)} nodes"
+            sizes = " + ".join(str(m * length) for length in cycles)
+            return f"graph with the symmetry {group} on {sizes} nodes"
         if len(cycles) == 1:
             return "circulant graph" if k == 1 else f"Cayley graph of {group}"
-        return f"{m * k}-fold lift of {len(cycles)} nodes" + (f" over {group}" if k > 1 else "")
+        name = f"{m * k}-fold lift of {len(cycles)} nodes"
+        if k > 1:
+            name += f" over {group}"
+        return name
 
 
 def groups_of(nodes: int) -> list[SymmetryGroup]:
@@ -116,7 +122,8 @@ def _cycles(rows: int, k: int, *, short: bool) -> Iterator[tuple[int, ...]]:
     If `short` is true, a few cycles may be shorter, with at most k rows in total.
     """
     lengths = [length for length in range(k - 1, 0, -1) if k % length == 0]
-    for count in range(SHORT_CYCLES + 1 if short else 1):
+    max_short_cycles = SHORT_CYCLES if short else 0
+    for count in range(max_short_cycles + 1):
         for rest in combinations_with_replacement(lengths, count):
             whole, left = divmod(rows - sum(rest), k)
             if whole > 0 and left == 0 and sum(rest) <= k:
@@ -177,7 +184,8 @@ class Symmetry:
 
     def _matrices(self, arcs: IntArray, blocks: IntArray) -> Any:
         """Return Fourier blocks of the adjacency matrix, with the trivial eigenvalue set to the mean of the others."""
-        m, rows = self.group.m, len(self._identity)
+        m = self.group.m
+        rows = len(self._identity)
         tail, head, shift = arcs.T
         entries = np.zeros(len(blocks) * rows**2, dtype=np.complex128)
         places = np.arange(0, entries.size, rows**2)[:, None] + (tail * rows + head)
@@ -200,6 +208,7 @@ class Symmetry:
     def is_between(self, arcs: IntArray, block: int, least: float, most: float) -> bool:
         """Return whether all eigenvalues of one Fourier block lie between `least` and `most`."""
         (matrix,) = self._matrices(arcs, np.array([block]))
+        # A Cholesky factorisation returns a nonzero status if its matrix is not positive definite.
         if most < math.inf and lapack.zpotrf(most * self._identity - matrix, clean=False)[1]:
             return False
         return least == -math.inf or not lapack.zpotrf(matrix - least * self._identity, clean=False)[1]

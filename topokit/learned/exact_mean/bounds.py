@@ -40,8 +40,10 @@ def bound_from_peers(nodes: int, peers: int, *, symmetric: bool = False) -> Lowe
     LowerBound(rounds=4, reason='with 1 peer per round, a value needs 4 rounds to reach 12 nodes')
     """
     rounds = least_rounds(nodes, peers, directed=True)
-    if symmetric and (in_pairs := least_rounds(nodes, peers)) > rounds:
-        return LowerBound(in_pairs, f"in pairs, one of the {nodes} nodes is idle in every round")
+    if symmetric:
+        rounds_in_pairs = least_rounds(nodes, peers)
+        if rounds_in_pairs > rounds:
+            return LowerBound(rounds_in_pairs, f"in pairs, one of the {nodes} nodes is idle in every round")
     limit = f"with {count(peers, 'peer')} per round"
     return LowerBound(rounds, f"{limit}, a value needs {count(rounds, 'round')} to reach {nodes} nodes")
 

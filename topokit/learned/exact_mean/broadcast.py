@@ -19,7 +19,8 @@ from scipy.sparse.csgraph import dijkstra
 
 from topokit.matrix import IntArray
 
-ROOT_EDGES, ROOT_NODES = 24, 8  # the numbers of central edges and nodes from which a broadcast may start
+ROOT_EDGES = 24  # the number of central edges from which a broadcast may start
+ROOT_NODES = 8  # and that of central nodes
 KEPT_ROOTS = (None, 16, 8, 4)  # each stage of the search continues with so many of the most promising roots
 MAX_ATTEMPTS = 80  # in a stage
 MAX_WORK = 100_000  # in a stage; an attempt costs 1 for each edge, and for each round in which a node waits
@@ -49,7 +50,9 @@ class Broadcast:
 
 def _period(roots: Sequence[int], depth: int) -> int:
     """Count the rounds towards the roots and back, and the one in which several roots exchange their values."""
-    return 2 * depth + int(len(roots) > 1)
+    if len(roots) > 1:
+        return 2 * depth + 1
+    return 2 * depth
 
 
 def find_broadcast(
@@ -85,7 +88,8 @@ def find_broadcast(
 
 def _central_roots(neighbours: list[list[int]], eccentricity: IntArray, peers: int) -> list[tuple[int, ...]]:
     """Return central edges, the cliques that grow from them, and central nodes. Higher degrees win ties."""
-    farthest, degree = eccentricity.tolist(), [len(row) for row in neighbours]
+    farthest = eccentricity.tolist()
+    degree = [len(row) for row in neighbours]
     edges = [(u, v) for u, row in enumerate(neighbours) for v in row if u < v]
     edges.sort(key=lambda edge: (farthest[edge[0]] + farthest[edge[1]], -degree[edge[0]] - degree[edge[1]]))
     roots: list[tuple[int, ...]] = list(edges[:ROOT_EDGES])
@@ -120,7 +124,9 @@ class _Search:
     def __init__(
         self, adjacency: sparse.csr_array, neighbours: list[list[int]], roots: tuple[int, ...], peers: int
     ) -> None:
-        self.neighbours, self.roots, self.peers = neighbours, roots, peers
+        self.neighbours = neighbours
+        self.roots = roots
+        self.peers = peers
         distances = dijkstra(adjacency, indices=roots, unweighted=True, min_only=True)
         self.depth: list[int] = distances.astype(np.int64).tolist()
         self.least_period = _period(roots, max(self.depth))
@@ -184,7 +190,8 @@ def _match(nodes: list[int], offers: dict[int, list[int]], peers: int) -> dict[i
     for node in nodes:
         # Search breadth first for a free sender. On the way, each busy sender would hand one of its nodes on.
         wanted_by: dict[int, int] = {}
-        queue, free = [node], None
+        queue = [node]
+        free = None
         for asking in queue:
             for sender in offers[asking]:
                 if sender in wanted_by or sender in exhausted:

@@ -15,7 +15,8 @@ from topokit.learned.exact_mean.broadcast import Broadcast
 from topokit.matrix import Graph, MixingMatrix
 from topokit.schedule import Claims, Schedule
 
-TREE_MEAN, RING_PAIRS = "tree-mean", "alternating-pairs"
+TREE_MEAN = "tree-mean"
+RING_PAIRS = "alternating-pairs"
 MAX_CHECKED = 40_000  # rounds times nodes; multiplying so many in exact arithmetic takes seconds
 
 
@@ -78,13 +79,15 @@ def alternating_pairs(ring: Graph) -> Schedule:
     """
     nodes = len(ring)
     order = np.array([node for node, _ in nx.find_cycle(ring, 0)])
-    weights = [*((t, t + 1) for t in range(1, nodes // 2)), (1, 2)]
+    weights = [(t, t + 1) for t in range(1, nodes // 2)]
+    weights.append((1, 2))
     rounds = []
     for t, (numerator, denominator) in enumerate(weights):
         own = np.roll(order, t % 2)
         partner = own.reshape(-1, 2)[:, ::-1].ravel()
         numerators = np.repeat([denominator - numerator, numerator], nodes)
-        target, source = np.tile(own, 2), np.concatenate([own, partner])
+        target = np.tile(own, 2)
+        source = np.concatenate([own, partner])
         rounds.append(MixingMatrix.from_quotients(nodes, target, source, numerators, denominator))
     return _exact_schedule(RING_PAIRS, rounds, symmetric=True)
 

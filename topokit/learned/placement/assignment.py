@@ -25,15 +25,19 @@ def random_swaps(
 
     Yield the permutation and its cost, at the start and after each step.
     """
-    place, least = start, cost(start)
+    place = start
+    least = cost(start)
     yield place, least
     for _ in range(steps):
         if time.monotonic() > deadline:
             return
-        trial, pair = place.copy(), free[rng.integers(free.size, size=2)]
+        trial = place.copy()
+        pair = free[rng.integers(free.size, size=2)]
         trial[pair] = trial[pair[::-1]]
-        if (value := cost(trial)) <= least:
-            place, least = trial, value
+        trial_cost = cost(trial)
+        if trial_cost <= least:
+            place = trial
+            least = trial_cost
         yield place, least
 
 
@@ -59,16 +63,18 @@ def assign(
     free = np.setdiff1d(np.arange(n), pinned)
     with search.running(n):
         search.offer(np.arange(n), cost(np.arange(n)))
-        for k in range(restarts + 1 if free.size > 1 else 0):
+        if free.size <= 1:
+            return
+        for k in range(restarts + 1):
             place = search.best.copy()
-            if k % 2:
+            if k % 2 == 1:
                 place = _grown(flow, distance, pinned, rng)
-            elif k:
+            elif k > 0:
                 for pair in free[rng.integers(free.size, size=(max(2, n // KICK), 2))]:
                     place[pair] = place[pair[::-1]]
             place = _descended(flow, distance, place, free, search.deadline)
-            for found in random_swaps(place, free, cost, rng, polish * free.size, search.deadline):
-                search.offer(*found)
+            for trial, trial_cost in random_swaps(place, free, cost, rng, polish * free.size, search.deadline):
+                search.offer(trial, trial_cost)
                 if search.cost[0] <= at_most:
                     search.stopped = "bound"
                     return
@@ -82,16 +88,22 @@ def _grown(flow: FloatArray, distance: FloatArray, pinned: IntArray, rng: np.ran
     Each position gets the unplaced node with the most flow to the nodes placed nearby. If all placed nodes are far
     away, as on a new host, the flow to all placed nodes counts equally.
     """
-    n, far = len(flow), float(distance.max(initial=0.0))
-    place, left, there = np.arange(n), np.ones(n, dtype=np.bool_), np.ones(n, dtype=np.bool_)
-    left[pinned] = there[pinned] = False
-    at = int(rng.choice(np.flatnonzero(there)))
-    while left.any():
-        near = (1.001 * far - distance[at, place]) * ~left
-        pull = flow @ near + 1e-9 * far * flow.max(initial=0.0) * rng.random(n)
-        node = int(np.where(left, pull, -np.inf).argmax())
-        place[node], left[node], there[at] = at, False, False
-        at = int(np.where(there, distance[at], np.inf).argmin())
+    n = len(flow)
+    max_distance = float(distance.max(initial=0.0))
+    place = np.arange(n)
+    is_unplaced = np.ones(n, dtype=np.bool_)  # by node
+    is_vacant = np.ones(n, dtype=np.bool_)  # by position
+    is_unplaced[pinned] = is_vacant[pinned] = False
+    position = int(rng.choice(np.flatnonzero(is_vacant)))
+    while is_unplaced.any():
+        closeness = (1.001 * max_distance - distance[position, place]) * ~is_unplaced
+        tie_breaker = 1e-9 * max_distance * flow.max(initial=0.0) * rng.random(n)
+        attraction = flow @ closeness + tie_breaker
+        node = int(np.where(is_unplaced, attraction, -np.inf).argmax())
+        place[node] = position
+        is_unplaced[node] = False
+        is_vacant[position] = False
+        position = int(np.where(is_vacant, distance[position], np.inf).argmin())
     return place
 
 
@@ -112,7 +124,8 @@ def _descended(flow: FloatArray, distance: FloatArray, place: IntArray, free: In
         if change.min() >= -rounding:
             break
         r, s = free[np.argwhere(change <= change.min() + rounding)[0]]
-        pair, swapped = [r, s], [s, r]
+        pair = [r, s]
+        swapped = [s, r]
         place[pair] = place[swapped]
         before = D[pair]
         D[pair] = D[swapped]

@@ -69,7 +69,8 @@ def place_for_data(
     counts = as_label_counts(label_counts).of_free_nodes(schedule.names)
     fixed = checked_pins(pinned, schedule.nodes)
     require_renumberable(schedule)
-    form, products = quadratic_form(schedule), bias_products(counts)
+    form = quadratic_form(schedule)
+    products = bias_products(counts)
 
     def cost(place: IntArray) -> tuple[float, float]:
         value = np.vdot(form, products[np.ix_(place, place)])
@@ -84,13 +85,16 @@ def place_for_data(
     search: Search[IntArray] = Search(deadline, tell_cost=tell)
     restarts = min(MOST_RESTARTS, WORK // schedule.nodes**3)
     assign(search, flow, distance, fixed, np.random.default_rng(seed), cost, restarts=restarts)
-    before, value = cost(np.arange(schedule.nodes))[0], search.cost[0]
+    before = cost(np.arange(schedule.nodes))[0]
+    value = search.cost[0]
     summary = f"placed for the data: disagreement {value:.4g} (before: {before:.4g}){ENDINGS.get(search.stopped, '')}"
     said = {"objective": "disagreement", "value": value, "before": before, "seed": seed, "stopped": search.stopped}
-    if (amplification := schedule.origin.search.amplification) is not None:
+    amplification = schedule.origin.search.amplification
+    if amplification is not None:
         said["amplification"] = amplification
     placed = renumbered(schedule, search.best, placement=schedule.placement)
     provenance = {**placed.provenance, "search": said | {"summary": summary}}
-    if names := schedule.labels or counts.names:
+    names = schedule.labels or counts.names
+    if names:
         provenance["labels"] = list(names)
     return replace(placed, provenance=provenance)

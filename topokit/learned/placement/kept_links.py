@@ -74,22 +74,27 @@ def keep_links(
         raise InputError(
             f"{n} nodes are too many to renumber so that they keep the old links; expected at most {MOST_NODES}"
         )
-    new, before = _linked(schedule), _linked(old)
-    names, old_names = machines_of(schedule), machines_of(old)
+    new = _linked(schedule)
+    before = _linked(old)
+    names = machines_of(schedule)
+    old_names = machines_of(old)
     if names is None or old_names is None:
-        if known := names or old_names:
-            warn_of(NodeNames(len(known), known).match(None, "the older schedule").note)
-        names, old_names = list(range(n)), list(range(old.nodes))
-    number = {name: k for k, name in enumerate(old_names)}
-    still = [k for k, name in enumerate(names) if name in number]
-    then = [number[names[k]] for k in still]
-    again = np.zeros((n, n))
-    again[np.ix_(still, still)] = before[np.ix_(then, then)]
+        known_names = names or old_names
+        if known_names:
+            warn_of(NodeNames(len(known_names), known_names).match(None, "the older schedule").note)
+        names = list(range(n))
+        old_names = list(range(old.nodes))
+    old_number_of = {name: k for k, name in enumerate(old_names)}
+    shared_nodes = [k for k, name in enumerate(names) if name in old_number_of]
+    old_numbers = [old_number_of[names[k]] for k in shared_nodes]
+    again = np.zeros((n, n))  # the old links, with the new numbers of their machines
+    again[np.ix_(shared_nodes, shared_nodes)] = before[np.ix_(old_numbers, old_numbers)]
     worth = again.copy()
     if network is not None:
         worth[~network.linked] -= new.sum()  # the penalty for a missing link outweighs all reused links together
         np.fill_diagonal(worth, 0)
-    flow, rng = new.astype(np.float64), np.random.default_rng(seed)
+    flow = new.astype(np.float64)
+    rng = np.random.default_rng(seed)
     search: Search[IntArray] = Search()
 
     def cost(place: IntArray) -> tuple[float, float]:
@@ -99,7 +104,8 @@ def keep_links(
     if search.stopped == "interrupt":  # the result cannot say that it is unfinished
         raise KeyboardInterrupt
     place = search.best
-    kept, links = int((new * again[np.ix_(place, place)]).sum()) // 2, int(before.sum()) // 2
+    kept = int((new * again[np.ix_(place, place)]).sum()) // 2
+    links = int(before.sum()) // 2
     if np.array_equal(place, np.arange(n)):
         return KeptLinks(schedule, kept, links)
     made = renumbered(schedule, place, placement=schedule.placement)
@@ -113,7 +119,9 @@ def machines_of(schedule: Schedule) -> list[int | str] | None:
     if schedule.labels is not None:
         return list(schedule.labels)
     hosts = {place.node: place.host for place in schedule.placement or () if place.host is not None}
-    return [*names_on_hosts([hosts[k] for k in range(schedule.nodes)])] if len(hosts) == schedule.nodes else None
+    if len(hosts) != schedule.nodes:
+        return None
+    return list(names_on_hosts([hosts[k] for k in range(schedule.nodes)]))
 
 
 def _linked(schedule: Schedule) -> BoolArray:
@@ -121,13 +129,16 @@ def _linked(schedule: Schedule) -> BoolArray:
 
     For random schedules, only the first 100 rounds may be examined.
     """
-    rule, found = schedule.rule, np.zeros((schedule.nodes, schedule.nodes), dtype=bool)
+    rule = schedule.rule
+    found = np.zeros((schedule.nodes, schedule.nodes), dtype=bool)
     if schedule.trees is not None:  # the mixing matrix of trees joins all pairs, so use their actual messages
         messages = rule.phases(0)
-    elif (rounds := rule.connections()) is not None:
-        messages = [messages_of_matrix(W, rule.copies) for W in rounds]
     else:
-        messages = [phase for t in rounds_looked_at(rule) for phase in rule.phases(t)]
+        rounds = rule.connections()
+        if rounds is None:
+            messages = [phase for t in rounds_looked_at(rule) for phase in rule.phases(t)]
+        else:
+            messages = [messages_of_matrix(W, rule.copies) for W in rounds]
     for phase in messages:
         found[phase.source, phase.target] = True
     return found | found.T

@@ -94,12 +94,17 @@ class Placement:
             ranks = sorted({node // nodes_per_rank for node in host.nodes})
             for node in host.nodes:
                 rank = node // nodes_per_rank
-                found[node] = host.name, rank, None if device is None else f"{device}:{ranks.index(rank)}"
+                rank_device = None
+                if device is not None:
+                    rank_device = f"{device}:{ranks.index(rank)}"
+                found[node] = host.name, rank, rank_device
         return [Place(node, *found[there]) for node, there in enumerate(self.permutation.tolist())]
 
     def sentence(self) -> str:
         """Describe the seconds per round before and after placement, and their lower bound."""
-        before = "a link was missing" if math.isinf(self.before) else f"{self.before:.3g} s"
+        before = f"{self.before:.3g} s"
+        if math.isinf(self.before):
+            before = "a link was missing"
         return f"placed: {self.seconds:.3g} s per round (before: {before}; lower bound: {self.lower:.3g} s)"
 
 
@@ -171,7 +176,9 @@ def place(
         for (source, target, vectors), share in rounds:
             busy = busy_seconds(network, MessageList(place[source], place[target], vectors), size)
             total += share * np.array([busy.max(initial=0.0), math.sqrt(np.square(busy).sum())])  # no BLAS
-        return (float(total[0]), float(total[1])) if np.isfinite(total[0]) else (math.inf, math.inf)
+        if not np.isfinite(total[0]):
+            return math.inf, math.inf
+        return float(total[0]), float(total[1])
 
     def better(place: IntArray) -> None:
         if search.cost[0] + overhead < before:
@@ -187,7 +194,8 @@ def place(
     before = seconds(np.arange(schedule.nodes))[0] + overhead
     lower = least_seconds(network, rounds, traffic, size) * (1 - SAME) + overhead
     search = Search(deadline, tell, better)
-    fixed, rng = checked_pins(pinned, schedule.nodes), np.random.default_rng(seed)
+    fixed = checked_pins(pinned, schedule.nodes)
+    rng = np.random.default_rng(seed)
     at_most = (lower - overhead) * (1 + 3 * SAME)
     distance = _distances(network, size)
     assign(search, traffic, distance, fixed, rng, seconds, restarts=restarts, polish=POLISH, at_most=at_most)
@@ -204,7 +212,8 @@ def _rounds_of(schedule: Schedule) -> list[tuple[MessageList, float]]:
     for t in rounds:
         for messages in schedule.rule.phases(t):
             key = tuple(values.tobytes() for values in messages)
-            found[key] = messages, found.get(key, (messages, 0))[1] + 1
+            _, occurrences = found.get(key, (messages, 0))
+            found[key] = messages, occurrences + 1
     return [(messages, count / len(rounds)) for messages, count in found.values()]
 
 

@@ -38,7 +38,9 @@ def renumbered(schedule: Schedule, permutation: ArrayLike, *, placement: Iterabl
     require_renumberable(schedule)
     order = np.argsort(new)
     moved = (new != np.arange(new.size)).any()
-    rule = _rule(schedule.rule, new) if moved else schedule.rule
+    rule = schedule.rule
+    if moved:
+        rule = _rule(rule, new)
     provenance = for_nodes(schedule.provenance, schedule.nodes, order.tolist())
     provenance |= {"order": order.tolist(), "of": schedule.content_hash}
     if moved:

@@ -1,9 +1,9 @@
 """The steady distance of a period of symmetric rounds, and its derivatives with respect to the weights of the links.
 
 A round is W = I - sum_e w_e d_e d_e', where d_e is the difference of the unit vectors of the two ends of link e. The
-nodes' deviations follow x <- W (memory x + g), as in `topokit.skew.steady`. Up to a constant, the objective
+nodes' deviations follow x <- W (decay x + g), as in `topokit.skew.steady`. Up to a constant, the objective
 is the logarithm of the steady distance (N B)^(1/2), where N and B are the squared responses to noise and to a bias.
-With several rounds per step, the memory and g enter only before the first, and x counts only after the last.
+With several rounds per step, the decay and g enter only before the first, and x counts only after the last.
 
 If a link works with probability p, the mean deviation sees the weight p w. The failures also add noise along d, with
 the variance p (1 - p) w^2 (d' x)^2.
@@ -35,7 +35,7 @@ FLOOR = 1e-6  # keeps the logarithms finite for exact averaging
 
 @dataclass(frozen=True, eq=False)
 class Objective:
-    """What the rounds are designed for.
+    """The links, the bias and the training dynamics that define the steady distance of rounds.
 
     Attributes
     ----------
@@ -67,11 +67,15 @@ class Objective:
 
     def kept(self, t: int) -> float:
         """Return the share of a deviation that is kept between round t - 1 and round t."""
-        return 1.0 if t % self.rounds_per_step else self.memory
+        if t % self.rounds_per_step:  # within one optimizer step
+            return 1.0
+        return self.memory
 
     def stepped(self, t: int, state: Any, source: Any, power: int = 1) -> Any:
-        """Return memory^power state + source if an optimizer step precedes round t, and otherwise the state."""
-        return state if t % self.rounds_per_step else self.memory**power * state + source
+        """Return decay^power state + source if an optimizer step precedes round t, and otherwise the state."""
+        if t % self.rounds_per_step:
+            return state
+        return self.memory**power * state + source
 
     @cached_property
     def centring(self) -> Matrix:
@@ -86,7 +90,8 @@ class Objective:
 
 def between(matrix: Matrix, first: IntArray, second: IntArray) -> FloatArray:
     """Return d_e' M d_f for each pair of links e and f in the same row of `first` and `second`."""
-    (i, j), (u, v) = first.T, second.T
+    i, j = first.T
+    u, v = second.T
     return np.asarray(matrix[i, u] - matrix[i, v] - matrix[j, u] + matrix[j, v], dtype=np.float64)
 
 
@@ -96,7 +101,8 @@ class _Round:
     def __init__(self, objective: Objective, weights: FloatArray) -> None:
         used = np.flatnonzero(weights)
         delivery = objective.delivery[used]
-        self.nodes, self.edges = objective.nodes, objective.edges[used]
+        self.nodes = objective.nodes
+        self.edges = objective.edges[used]
         self.mean = self._laplacian(-delivery * weights[used], shift=1)
         self.variance = delivery * (1 - delivery) * weights[used] ** 2
 
@@ -109,7 +115,8 @@ class _Round:
         return self._laplacian(self.variance * between(covariance, self.edges, self.edges), shift=0)
 
     def _laplacian(self, weights: FloatArray, shift: float) -> Any:
-        n, (i, j) = self.nodes, self.edges.T
+        n = self.nodes
+        i, j = self.edges.T
         diagonal = shift + np.bincount(i, weights, n) + np.bincount(j, weights, n)
         if n > DENSE_NODES:
             own = np.arange(n)
@@ -142,14 +149,16 @@ class Response:
 
     def _follow_noise(self) -> float:
         """Return N. Keep for each round the matrix A for which x' A x sums all squared deviations that follow x."""
-        period, P = len(self._rounds), self.objective.centring
+        period = len(self._rounds)
+        P = self.objective.centring
         before = self._covariances(P, backwards=True)
         self._after = [self.objective.stepped(t + 1, before[(t + 1) % period], P, 2) for t in range(period)]
         return sum(float(A.trace()) for A in before[:: self.objective.rounds_per_step]) + FLOOR * period * len(P)
 
     def _follow_bias(self) -> float:
         """Return B. Keep the mean deviations after each round, and those that the round receives."""
-        period, bias = len(self._rounds), self.objective.bias
+        period = len(self._rounds)
+        bias = self.objective.bias
         self._means = self._settled([self.objective.stepped(t, 0, bias) for t in range(period)], backwards=False)
         self._inputs = [self.objective.stepped(t, self._means[t - 1], bias) for t in range(period)]
         per_step = self.objective.rounds_per_step
@@ -161,8 +170,10 @@ class Response:
 
     def slopes(self, t: int, links: IntArray) -> FloatArray:
         """Return the derivatives of `value` with respect to the weights of some links in round t."""
-        edges, p = self.objective.edges[links], self.objective.delivery[links]
-        after, W = self._after[t], self._rounds[t].mean
+        edges = self.objective.edges[links]
+        p = self.objective.delivery[links]
+        after = self._after[t]
+        W = self._rounds[t].mean
         through_mean = _along_product(after, (W @ self._before[t]).T, edges)
         through_mean += self._bias_scale * _along_product(self._adjoints[t], self._inputs[t], edges)
         slopes = -2 * p * through_mean
@@ -196,7 +207,8 @@ class Response:
     @cached_property
     def _adjoints(self) -> list[Matrix]:
         """Half the derivatives of B with respect to the mean deviations after each round."""
-        period, objective = len(self._rounds), self.objective
+        period = len(self._rounds)
+        objective = self.objective
         later = self._penalties if objective.has_failures else [np.zeros_like(objective.bias)] * period
         direct = [objective.stepped(t + 1, later[(t + 1) % period], x) for t, x in enumerate(self._means)]
         before = self._settled(direct, backwards=True)
@@ -207,38 +219,47 @@ class Response:
         return rounds[::-1] if backwards else rounds
 
     def _settled(self, sources: Sequence[Matrix], backwards: bool) -> list[Matrix]:
-        """Return the periodic solution of x <- W (memory x + source) after each round."""
+        """Return the periodic solution of x <- W (decay x + source) after each round."""
         states = list(sources)
+        offset = 1 if backwards else 0  # going backwards, the step that follows round t comes first
 
         def one_period(state: Any) -> Any:
             for t in self._order(backwards):
-                state = states[t] = self._rounds[t].mean @ (self.objective.kept(t + backwards) * state + sources[t])
+                state = self._rounds[t].mean @ (self.objective.kept(t + offset) * state + sources[t])
+                states[t] = state
             return state
 
-        one_period(linalg.lu_solve(self._factors, one_period(0), trans=1 if backwards else 0, check_finite=False))
+        fixed_point = linalg.lu_solve(self._factors, one_period(0), trans=1 if backwards else 0, check_finite=False)
+        one_period(fixed_point)
         return states
 
     def _covariances(self, source: Matrix, backwards: bool, added: list[Any] | None = None) -> list[Matrix]:
-        """Return the periodic solution of C <- E[W (memory^2 C + source) W] + added after each round."""
-        states, stepped, order = [source] * len(self._rounds), self.objective.stepped, self._order(backwards)
+        """Return the periodic solution of C <- E[W (decay^2 C + source) W] + added after each round."""
+        states = [source] * len(self._rounds)
+        stepped = self.objective.stepped
+        order = self._order(backwards)
+        offset = 1 if backwards else 0  # going backwards, the step that follows round t comes first
         failures: list[Any] = added or [0] * len(states)
 
         def one_period(state: Any) -> Any:
             for t in order:
                 if time.monotonic() > self.objective.deadline:
                     raise TimeoutError
-                state = states[t] = self._rounds[t].mixed(stepped(t + backwards, state, source, 2)) + failures[t]
+                state = self._rounds[t].mixed(stepped(t + offset, state, source, 2)) + failures[t]
+                states[t] = state
             return state
 
-        for repeat in range(1 + REPEATED_FAILURES * self.objective.has_failures):
-            if repeat:
+        repeats = REPEATED_FAILURES if self.objective.has_failures else 0
+        for repeat in range(1 + repeats):
+            if repeat > 0:
                 failures = list(added or [0] * len(states))
                 for k, t in enumerate(order):
-                    received = stepped(t + backwards, states[order[k - 1]], source, 2)
+                    received = stepped(t + offset, states[order[k - 1]], source, 2)
                     failures[t] = failures[t] + self._rounds[t].added(received)
             total = one_period(0)
             for power in self._powers:
-                total = total + (power.T @ total @ power if backwards else power @ total @ power.T)
+                factor = power.T if backwards else power
+                total = total + factor @ total @ factor.T
             one_period(total)
         return states
 

@@ -35,7 +35,8 @@ from topokit.system.sizes import SEARCHED_ROUNDS
 LEARNED_ROUNDS = "learned-rounds"
 PERIOD = 6  # periods of 4 to 12 rounds trained equally well
 STAGES = 3  # each stage consists of moves, and then of steps on the weights
-MOVES, WEIGHT_STEPS = 40, 10  # in each stage
+MOVES = 40  # in each stage
+WEIGHT_STEPS = 10  # in each stage
 # An evaluation costs about the period times the squared number of nodes. Large searches take fewer moves and steps, so
 # that they stay within this work. Unlike a time limit, that gives the same result on a slower machine.
 WORK = 3e8
@@ -52,10 +53,13 @@ def objective_of(
     """Return the objective on connected, sorted `edges`. Without label counts, each node has a class of its own."""
     bias = np.eye(nodes) - 1 / nodes
     if counts is not None:
-        labels = counts.bias if counts.bias.shape[1] <= nodes else np.linalg.qr(counts.bias.T)[1].T
+        labels = counts.bias
+        if labels.shape[1] > nodes:  # fewer columns with the same products suffice
+            labels = np.linalg.qr(labels.T)[1].T
         bias = np.hstack((labels, np.sqrt(OWN_BIAS) * bias))
     # Links that share a failing node are treated as independent, which is exact for one peer.
-    delivery = (1 - loss_rates(failures[0], *edges.T)) * (1 - failures[1]) ** 2
+    link_loss, node_loss = failures
+    delivery = (1 - loss_rates(link_loss, *edges.T)) * (1 - node_loss) ** 2
     return Objective(edges, delivery, bias.astype(DTYPE), MEMORY)
 
 
@@ -87,9 +91,11 @@ def learn_rounds(
 
 
 def _effort(objective: Objective, period: int) -> float:
-    """Return the share of the usual moves and steps that a search can afford."""
+    """Return the fraction of the usual moves and steps that fits into the limit on the work."""
     SEARCHED_ROUNDS.check(period * objective.nodes**2)
-    evaluation = max(period, PERIOD) * objective.nodes**2 * (FAILURES_COST if objective.has_failures else 1)
+    evaluation = max(period, PERIOD) * objective.nodes**2
+    if objective.has_failures:
+        evaluation *= FAILURES_COST
     return min(WORK / evaluation / (STAGES * (MOVES + WEIGHT_STEPS)), 1)
 
 
@@ -98,7 +104,8 @@ def _on_all_links(objective: Objective, search: Search[FloatArray]) -> None:
     period = objective.rounds_per_step
     steps = ceil(_effort(objective, period) * STAGES * WEIGHT_STEPS * 2)
     degrees = np.bincount(objective.edges.ravel())
-    found = _offer_start(objective, np.tile(1 / (1 + degrees[objective.edges].max(axis=1)), (period, 1)), search)
+    metropolis_weights = 1 / (1 + degrees[objective.edges].max(axis=1))
+    found = _offer_start(objective, np.tile(metropolis_weights, (period, 1)), search)
     found = with_better_weights(found, [np.arange(len(objective.edges))] * period, steps, search.deadline)
     search.offer(found.weights, found.value)
 
@@ -119,8 +126,11 @@ class _Period(NamedTuple):
     @property
     def links(self) -> list[IntArray]:
         """The links of each round."""
-        rounds = range(len(self.response.weights))
-        return [np.concatenate([links for (t, _), links in self.matchings.items() if t == each]) for each in rounds]
+        links_by_round = []
+        for t in range(len(self.response.weights)):
+            matchings = [links for (round_number, _), links in self.matchings.items() if round_number == t]
+            links_by_round.append(np.concatenate(matchings))
+        return links_by_round
 
 
 def _on_matchings(objective: Objective, peers: int, rng: np.random.Generator, search: Search[FloatArray]) -> None:
@@ -147,7 +157,8 @@ def _on_matchings(objective: Objective, peers: int, rng: np.random.Generator, se
 
 def _offer_colouring(objective: Objective, peers: int, period: int, steps: int, search: Search[FloatArray]) -> None:
     """Offer an edge colouring that fits the period, with optimized weights. On a ring, moves do not find its order."""
-    n, edges = objective.nodes, objective.edges
+    n = objective.nodes
+    edges = objective.edges
     links = [np.searchsorted(edges @ [n, 1], pairs @ [n, 1]) for pairs in colour_classes(n, edges, peers)]
     if period % len(links) == 0:
         links *= period // len(links)
@@ -158,7 +169,8 @@ def _offer_colouring(objective: Objective, peers: int, period: int, steps: int, 
 
 def _tree_matchings(objective: Objective, rng: np.random.Generator) -> list[IntArray]:
     """Return matchings that together connect all nodes. A depth-first tree has low degrees, and so needs few."""
-    n, edges = objective.nodes, objective.edges
+    n = objective.nodes
+    edges = objective.edges
     order = rng.permutation(n)
     tree = csgraph.depth_first_tree(adjacency_of_edges(n, order.argsort()[edges]), 0).tocoo()
     matchings = decompose(graph_of_edges(n, sorted_edges(n, order[tree.row], order[tree.col])))
@@ -182,7 +194,8 @@ def _start(
 
 def _moved(state: _Period, place: tuple[int, int], heat: float, rng: np.random.Generator) -> _Period:
     """Replace one matching, unless that is clearly worse or disconnects the nodes."""
-    old, t = state.response, place[0]
+    old = state.response
+    t, _ = place
     objective = old.objective
     weights = old.weights.copy()
     weights[t, state.matchings[place]] = 0
@@ -192,7 +205,9 @@ def _moved(state: _Period, place: tuple[int, int], heat: float, rng: np.random.G
     if not connects(objective, weights):
         return state
     new = Response(objective, weights)
-    return _Period(new, state.matchings | {place: chosen}) if new.value < old.value + TOLERANCE * heat else state
+    if new.value < old.value + TOLERANCE * heat:
+        return _Period(new, state.matchings | {place: chosen})
+    return state
 
 
 def _offers(response: Response, t: int, removed: IntArray, rest: FloatArray) -> tuple[FloatArray, FloatArray]:
@@ -201,15 +216,18 @@ def _offers(response: Response, t: int, removed: IntArray, rest: FloatArray) -> 
     `rest` holds the weights that stay in round t. At the weight w, a link gains 2 pull w - curvature w^2.
     """
     objective = response.objective
-    edges, delivery = objective.edges, objective.delivery
+    edges = objective.edges
+    delivery = objective.delivery
     curvature = np.maximum(delivery * response.coupling(t, edges, edges), 1e-30)
     # The removed link at each node, and its mean weight. That is 0 for nodes without one.
-    link_at, weight_at = np.zeros(objective.nodes, dtype=np.int64), np.zeros(objective.nodes)
+    link_at = np.zeros(objective.nodes, dtype=np.int64)
+    weight_at = np.zeros(objective.nodes)
     link_at[edges[removed]] = removed[:, None]
     weight_at[edges[removed]] = (delivery * response.weights[t])[removed, None]
     pull = delivery * sum(weight_at[end] * response.coupling(t, edges, edges[link_at[end]]) for end in edges.T)
     pull[removed] = (curvature * response.weights[t])[removed]
     pull -= response.slopes(t, np.arange(len(edges))) / 2
     room = 1 - np.bincount(edges.ravel(), rest.repeat(2), objective.nodes)
-    wanted = np.clip(pull / curvature, 0, np.maximum(room[edges].min(axis=1), 0) * (rest == 0))
+    max_weights = np.maximum(room[edges].min(axis=1), 0) * (rest == 0)  # 0 for links that the round already uses
+    wanted = np.clip(pull / curvature, 0, max_weights)
     return wanted, 2 * pull * wanted - curvature * wanted**2

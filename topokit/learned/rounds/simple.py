@@ -14,7 +14,7 @@ from topokit.matrix import IntArray
 from topokit.schedule import Schedule
 from topokit.skew.steady import MOST_ROUNDS
 
-RANDOM_ROUNDS = 60  # random pairs repeat after this many rounds, which is much longer than training remembers
+RANDOM_ROUNDS = 60  # random pairs repeat after this many rounds, long after a deviation has decayed
 
 
 def colour_classes(nodes: int, edges: IntArray, peers: int) -> list[IntArray]:
@@ -42,7 +42,8 @@ def random_pairs(nodes: int, edges: IntArray, peers: int, seed: int) -> list[Int
 
 def _random_round(nodes: int, edges: IntArray, peers: int, rng: np.random.Generator) -> IntArray:
     """Take the links in random order, as long as both ends have fewer than `peers`."""
-    free, links = [peers] * nodes, []
+    free = [peers] * nodes
+    links = []
     for u, v in rng.permutation(edges).tolist():
         if free[u] and free[v]:
             free[u] -= 1

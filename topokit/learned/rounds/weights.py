@@ -28,9 +28,12 @@ def with_better_weights(start: Response, links: list[IntArray], steps: int, dead
 
     A node's weights may sum to at most 1. Where they sum to more, they are divided by that sum.
     """
-    objective, best = start.objective, start
-    places = np.repeat(np.arange(len(links)), list(map(len, links))), np.concatenate(links)
-    ends = objective.edges[places[1]] + objective.nodes * places[0][:, None]  # numbered through all rounds
+    objective = start.objective
+    best = start
+    round_numbers = np.repeat(np.arange(len(links)), list(map(len, links)))
+    link_numbers = np.concatenate(links)
+    places = round_numbers, link_numbers
+    ends = objective.edges[link_numbers] + objective.nodes * round_numbers[:, None]  # numbered through all rounds
     scale = _scale(start, links)
 
     def value_and_slopes(scaled: FloatArray) -> tuple[float, FloatArray]:
@@ -67,7 +70,8 @@ def with_better_weights(start: Response, links: list[IntArray], steps: int, dead
 
 def _scale(response: Response, links: list[IntArray]) -> FloatArray:
     """Return the factors that give all weights about the same curvature. L-BFGS-B then needs only a few steps."""
-    edges, delivery = response.objective.edges, response.objective.delivery
+    edges = response.objective.edges
+    delivery = response.objective.delivery
     curvature = np.concatenate([delivery[e] * response.coupling(t, edges[e], edges[e]) for t, e in enumerate(links)])
     return np.asarray(np.sqrt(2 * np.abs(curvature) + 0.2 * np.abs(curvature).mean() + 1e-12))
 

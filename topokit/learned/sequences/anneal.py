@@ -15,7 +15,8 @@ from topokit.matrix import BoolArray, FloatArray, IntArray, MixingMatrix
 
 Chains: TypeAlias = dict[str, NDArray[Any]]  # arrays with a row for each chain; "cost" is ln ||product - J||_2
 
-HEAT = (0.1, 0.003)  # first and last temperature, in ln(norm)
+FIRST_TEMPERATURE = 0.1  # in ln(norm)
+LAST_TEMPERATURE = 0.003
 WORK = 150_000  # total entries in the normal equations of all chains; determines the number of chains
 DIRECTED = 24  # number of chains in a search for directed rounds
 SHIFTS = 200_000  # number of random shift sequences to try; enough to cover a small search space
@@ -27,7 +28,6 @@ def anneal(periods: UndirectedPeriods | Permutations, steps: int, deadline: floa
 
     Each chain accepts or rejects its own move by the Metropolis rule.
     """
-    hot, cold = HEAT
     chains = periods.start
     yield chains
     for step in range(steps):
@@ -35,7 +35,8 @@ def anneal(periods: UndirectedPeriods | Permutations, steps: int, deadline: floa
             return
         trial = periods.moved(chains)
         loss = np.maximum(trial["cost"] - chains["cost"], 0.0)
-        kept = periods.rng.random(loss.size) < np.exp(-loss / (hot * (cold / hot) ** (step / steps)))
+        temperature = FIRST_TEMPERATURE * (LAST_TEMPERATURE / FIRST_TEMPERATURE) ** (step / steps)
+        kept = periods.rng.random(loss.size) < np.exp(-loss / temperature)
         for name, values in chains.items():
             values[kept] = trial[name][kept]
         yield chains
@@ -59,15 +60,22 @@ class UndirectedPeriods:
         nonnegative: bool,
         deadline: float = np.inf,
     ) -> None:
-        self.allowed, self.degree, self.period, self.rng = allowed, degree, period, rng
-        self.free, self.nonnegative, self.deadline = free, nonnegative, deadline
+        self.allowed = allowed
+        self.degree = degree
+        self.period = period
+        self.rng = rng
+        self.free = free
+        self.nonnegative = nonnegative
+        self.deadline = deadline
         self.asked: set[bytes] = set()  # stub arrays for which the search has already tried to solve for exact weights
         self.pairs = np.argwhere(np.triu(allowed, 1))
         stubs = np.repeat(np.arange(len(allowed)), degree)
         self.edges = stubs.size // 2
         count = max(6, min(48, WORK // max(1, (period * self.edges) ** 2)))
         shape = (count, period, self.edges)
-        weights = 0.5 / degree * rng.uniform(0.8, 1.2, shape) if free else np.full(shape, 1 / (degree + 1))
+        weights = np.full(shape, 1 / (degree + 1))
+        if free:
+            weights = 0.5 / degree * rng.uniform(0.8, 1.2, shape)
         order = rng.permuted(np.tile(stubs, (count, period, 1)), axis=2)
         self.start = self._fitted(order, weights, 15)
 
@@ -78,16 +86,21 @@ class UndirectedPeriods:
 
     def moved(self, chains: Chains) -> Chains:
         """Propose a move for every chain: rewire one random round so that a random allowed pair becomes an edge."""
-        stubs, rng = chains["stubs"].copy(), self.rng
+        stubs = chains["stubs"].copy()
+        rng = self.rng
         count = len(stubs)
-        b, t = np.arange(count), rng.integers(self.period, size=count)
+        b = np.arange(count)
+        t = rng.integers(self.period, size=count)
         pair = self.pairs[rng.integers(len(self.pairs), size=count)]
         pair = np.where(rng.random((count, 1)) < 0.5, pair, pair[:, ::-1])
         row = stubs[b, t]
         # Draw one random stub of each node of the pair.
-        one, other = ((rng.random(row.shape) * (row == pair[:, k : k + 1])).argmax(axis=1) for k in (0, 1))
-        alone = (one ^ 1) >= row.shape[1]
-        first, second = np.where(alone, one, one ^ 1), np.where(alone, np.minimum(other ^ 1, row.shape[1] - 1), other)
+        one = (rng.random(row.shape) * (row == pair[:, :1])).argmax(axis=1)
+        other = (rng.random(row.shape) * (row == pair[:, 1:])).argmax(axis=1)
+        # Stub s forms an edge with stub s ^ 1. If the number of stubs is odd, the last has no partner.
+        is_unpaired = (one ^ 1) >= row.shape[1]
+        first = np.where(is_unpaired, one, one ^ 1)
+        second = np.where(is_unpaired, np.minimum(other ^ 1, row.shape[1] - 1), other)
         stubs[b, t, first], stubs[b, t, second] = stubs[b, t, second], stubs[b, t, first]
         return self._fitted(stubs, chains["weights"], 6)
 
@@ -98,7 +111,8 @@ class UndirectedPeriods:
         if self.free:
             every = np.ones(weights.shape, dtype=np.bool_)
             weights, _ = fit_weights(D, weights, every, self.nonnegative, iterations, self.deadline)
-        return {"stubs": stubs, "weights": weights, "cost": np.log(error_norms(products(D, weights)[0][-1]) + SMALLEST)}
+        norms = error_norms(products(D, weights)[0][-1])
+        return {"stubs": stubs, "weights": weights, "cost": np.log(norms + SMALLEST)}
 
     def rounds(self, chain: Chains) -> tuple[MixingMatrix, ...]:
         """Return the rounds of one chain, with exact fractions unless the weights are free."""
@@ -121,7 +135,10 @@ class Permutations:
     """
 
     def __init__(self, allowed: BoolArray, degree: int, period: int, rng: np.random.Generator) -> None:
-        self.allowed, self.degree, self.period, self.rng = allowed, degree, period, rng
+        self.allowed = allowed
+        self.degree = degree
+        self.period = period
+        self.rng = rng
         self.possible = allowed | np.eye(len(allowed), dtype=np.bool_)
         heard = np.tile(np.arange(len(allowed)), (DIRECTED, period, degree, 1))
         if self.possible.all():
@@ -132,9 +149,13 @@ class Permutations:
 
     def moved(self, chains: Chains) -> Chains:
         """Propose a move for every chain: swap the senders of two random nodes in one random round."""
-        heard, trial = chains["heard"], chains["heard"].copy()
-        most = (self.period, self.degree, len(self.allowed), len(self.allowed))
-        b, (t, j, one, other) = np.arange(DIRECTED), (self.rng.integers(limit, size=DIRECTED) for limit in most)
+        heard = chains["heard"]
+        trial = heard.copy()
+        b = np.arange(DIRECTED)
+        t = self.rng.integers(self.period, size=DIRECTED)
+        j = self.rng.integers(self.degree, size=DIRECTED)
+        one = self.rng.integers(len(self.allowed), size=DIRECTED)
+        other = self.rng.integers(len(self.allowed), size=DIRECTED)
         trial[b, t, j, one], trial[b, t, j, other] = heard[b, t, j, other], heard[b, t, j, one]
         fits = self.possible[one, trial[b, t, j, one]] & self.possible[other, trial[b, t, j, other]]
         return {"heard": trial, "cost": np.where(fits, np.log(_directed_norms(trial)), np.inf)}
@@ -153,7 +174,9 @@ def directed_rounds(heard: IntArray) -> tuple[MixingMatrix, ...]:
     _, degree, nodes = heard.shape
     own = np.arange(nodes)
     for row in heard:
-        place, count = np.unique(np.concatenate((own, *row)) + np.tile(own, degree + 1) * nodes, return_counts=True)
+        sources = np.concatenate((own, *row))
+        targets = np.tile(own, degree + 1)
+        place, count = np.unique(sources + targets * nodes, return_counts=True)
         rounds.append(MixingMatrix.from_quotients(nodes, place // nodes, place % nodes, count, degree + 1))
     return tuple(rounds)
 
@@ -166,13 +189,15 @@ def best_shifts(nodes: int, degree: int, period: int, rng: np.random.Generator) 
     turn = np.exp(2j * np.pi * np.outer(np.arange(nodes), np.arange(1, nodes // 2 + 1)) / nodes)
     # Limits the Fourier coefficients per batch.
     batch = min(SHIFTS, max(1, 4_000_000 // (degree * period * turn.shape[1])))
-    best, least = np.zeros((period, degree), dtype=np.int64), np.inf
+    best = np.zeros((period, degree), dtype=np.int64)
+    least = np.inf
     for _ in range(0, SHIFTS, batch):
         shifts = rng.integers(nodes, size=(batch, period, degree))
         moduli = np.abs((1 + turn[shifts].sum(axis=2)).prod(axis=1)).max(axis=1)
         k = int(moduli.argmin())
         if moduli[k] < least - 1e-12:
-            best, least = shifts[k], float(moduli[k])
+            best = shifts[k]
+            least = float(moduli[k])
     return best
 
 

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from fractions import Fraction
 from functools import cache
 from itertools import combinations
+from typing import NamedTuple
 
 import numpy as np
 from scipy.sparse.csgraph import connected_components
@@ -113,6 +114,18 @@ def host_sequence(
     return found.result()
 
 
+class _Message(NamedTuple):
+    """One of the messages per direction that carry an exchange between two hosts."""
+
+    weight: Fraction | float
+    exchange: int  # the index of the exchange in its round
+
+
+class _TimedRounds(NamedTuple):
+    rounds: tuple[MixingMatrix, ...]
+    seconds: float
+
+
 @dataclass
 class _HostSearch:
     """The search on one network, with at most `most` peers per node per round."""
@@ -126,7 +139,8 @@ class _HostSearch:
 
     def __post_init__(self) -> None:
         network = self.network
-        self.seconds, self.fastest = cache(self._seconds), cache(self._fastest)
+        self.seconds = cache(self._seconds)
+        self.fastest = cache(self._fastest)
         self.links = exchange_seconds(network, self.size, self.allowed)
         self.joined = np.isfinite(self.links)
         self.masses = [len(host.nodes) for host in network.hosts]
@@ -136,7 +150,8 @@ class _HostSearch:
         self.lanes = np.bincount(network.host_of, apart.any(axis=1), hosts).astype(np.int64)
         self.between = np.zeros((hosts, hosts), dtype=np.bool_)
         self.between[*network.host_of[np.argwhere(apart)].T] = True
-        if other := connected_components(self.between, directed=False)[1].argmax():
+        other = connected_components(self.between, directed=False)[1].argmax()  # 0 if all hosts are connected
+        if other:
             raise InputError(
                 f"hosts {network.hosts[0].name} and {network.hosts[other].name} are not connected by allowed pairs "
                 "with links both ways; allow more pairs or add links, so that every host can reach every other host"
@@ -150,7 +165,8 @@ class _HostSearch:
             self._offer(self.inside, [])
             return
         rates = card_rates(self.network)
-        kinds = list(zip(np.round(np.log(rates) / math.log(ALIKE)).tolist(), self.masses, strict=True))
+        rate_classes = np.round(np.log(rates) / math.log(ALIKE)).tolist()
+        kinds = list(zip(rate_classes, self.masses, strict=True))
         # Among hosts with equal rates, those with the most common number of nodes come first.
         fastest_first = np.array(sorted(range(hosts), key=lambda k: (kinds[k][0], kinds.count(kinds[k])), reverse=True))
 
@@ -161,8 +177,8 @@ class _HostSearch:
         def cost(order: IntArray) -> tuple[float, float]:
             return sum(map(self.seconds, rounds(order))), 0.0
 
-        # Fewer swaps for many hosts, where each takes longer.
-        order, swaps = np.arange(hosts), steps // hosts**2 * hosts
+        order = np.arange(hosts)
+        swaps = steps // hosts**2 * hosts  # fewer for many hosts, where each takes longer
         try:
             for found, _ in random_swaps(order, order, cost, np.random.default_rng(seed), swaps, self.found.deadline):
                 order = found
@@ -180,11 +196,14 @@ class _HostSearch:
         """Predict the seconds of a round of exchanges between hosts, plus the averaging inside the hosts."""
         if not exchanges:
             return 0.0
-        hosts, lanes = np.array([(a, b) for a, b, _ in exchanges]), list(map(self._lanes, exchanges))
+        hosts = np.array([(a, b) for a, b, _ in exchanges])
+        lanes = list(map(self._lanes, exchanges))
         weights = [float(weight) for *_, weight in exchanges]
-        busy, moved = (np.bincount(hosts.ravel(), np.repeat(each, 2), len(self.masses)) for each in (lanes, weights))
-        crowded = self.nonnegative and (moved > self.lanes + 1e-9).any()
-        if crowded or not self.between[*hosts.T].all() or (busy > self.lanes * self.most).any():
+        messages_per_host = np.bincount(hosts.ravel(), np.repeat(lanes, 2), len(self.masses))
+        weight_per_host = np.bincount(hosts.ravel(), np.repeat(weights, 2), len(self.masses))
+        if self.nonnegative and (weight_per_host > self.lanes + 1e-9).any():  # a self weight would be negative
+            return math.inf
+        if not self.between[*hosts.T].all() or (messages_per_host > self.lanes * self.most).any():
             return math.inf
         one, other = np.array([self.fastest(a, b) for a, b in hosts.tolist()]).T
         sizes = [self.size * count for count in lanes]
@@ -200,14 +219,18 @@ class _HostSearch:
 
     def _lanes(self, exchange: Exchange) -> int:
         """Return the number of messages per direction that an exchange between hosts needs."""
+        if not self.nonnegative:
+            return 1
         a, b, weight = exchange
-        return max(1, min(math.ceil(weight - 1e-9), *self.lanes[[a, b]].tolist())) if self.nonnegative else 1
+        return max(1, min(math.ceil(weight - 1e-9), *self.lanes[[a, b]].tolist()))
 
     def _try(self, exchanges: Rounds) -> None:
         """Expand exchanges between hosts into rounds between nodes. Record them if they respect the degree limit."""
         lifted = [self._lifted(row) for row in exchanges]
         if all(int(W.in_degree.max()) <= self.most for W, _ in lifted):
-            rounds = [*self.inside, *(part for W, _ in lifted for part in (W, *self.inside))]
+            rounds = list(self.inside)
+            for W, _ in lifted:
+                rounds += [W, *self.inside]
             self._offer(tuple(rounds), [named for _, named in lifted])
 
     def _lifted(self, exchanges: tuple[Exchange, ...]) -> tuple[MixingMatrix, list[tuple[str, str, float]]]:
@@ -218,15 +241,18 @@ class _HostSearch:
         If self weights must be nonnegative, each weight is divided by the larger total weight of its two nodes, if that
         total exceeds 1.
         """
-        hosts, load = self.network.hosts, np.zeros(self.network.nodes, dtype=np.int64)
-        parts: list[tuple[Fraction | float, int]] = []  # the weight of each message, and the number of its exchange
+        hosts = self.network.hosts
+        load = np.zeros(self.network.nodes, dtype=np.int64)
+        messages: list[_Message] = []
         for k, (a, b, weight) in enumerate(exchanges):
-            whole = self._lanes((a, b, weight)) - 1
-            parts += [(Fraction(1), k)] * whole + [(weight - whole, k)]
+            full_messages = self._lanes((a, b, weight)) - 1
+            messages += [_Message(Fraction(1), k)] * full_messages
+            messages.append(_Message(weight - full_messages, k))
         total: list[Fraction | float] = [Fraction(0)] * self.network.nodes
         pairs: list[tuple[int, int]] = []
-        parts.sort(key=lambda part: -part[0])  # assign large weights first, because small weights are easier to fit
-        for weight, k in parts:
+        messages.sort(key=lambda message: -message.weight)  # large weights first, because small ones are easier to fit
+        for weight, k in messages:
+            # Prefer nodes whose total weight stays within 1, then those with few messages, then a fast link.
             *_, i, j = min(
                 (total[i] + weight > 1 or total[j] + weight > 1, max(load[i], load[j]), self.links[i, j], i, j)
                 for i in hosts[exchanges[k][0]].nodes
@@ -236,14 +262,16 @@ class _HostSearch:
             load[[i, j]] += 1
             total[i], total[j] = total[i] + weight, total[j] + weight
             pairs.append((i, j))
-        of, weights = [k for _, k in parts], [weight for weight, _ in parts]
+        exchange_numbers = [message.exchange for message in messages]
+        weights = [message.weight for message in messages]
         if self.nonnegative:
             weights = [w / max(1, total[i], total[j]) for (i, j), w in zip(pairs, weights, strict=True)]
-        moved = np.bincount(of, list(map(float, weights)))
+        moved = np.bincount(exchange_numbers, list(map(float, weights)))
         named = [(hosts[a].name, hosts[b].name, float(w)) for (a, b, _), w in zip(exchanges, moved, strict=True)]
-        return round_of(self.network.nodes, ((*pair, w) for pair, w in zip(pairs, weights, strict=True))), named
+        node_exchanges = ((i, j, w) for (i, j), w in zip(pairs, weights, strict=True))
+        return round_of(self.network.nodes, node_exchanges), named
 
-    def _inside(self) -> tuple[tuple[MixingMatrix, ...], float]:
+    def _inside(self) -> _TimedRounds:
         """Return the fastest sequence that averages exactly inside every host, and its duration in seconds."""
         hosts = self.network.hosts
         for host in hosts:
@@ -253,12 +281,17 @@ class _HostSearch:
                         f"nodes {i} and {j} of host {host.name} may not exchange; allow all pairs of nodes within a "
                         "host"
                     )
-        choices, n = [], self.network.nodes
+        n = self.network.nodes
+        choices = []
         for peers in range(1, min(max(self.masses) - 1, self.most) + 1):
             each = (exchanges_of(exact_rounds(len(host.nodes), peers), host.nodes, [1] * n) for host in hosts)
             rounds = tuple(round_of(n, exchanges) for exchanges in in_parallel(*each))
-            choices.append((rounds, sum(round_seconds(W, self.network, self.size).seconds for W in rounds)))
-        return min(choices, key=lambda choice: (float(f"{choice[1]:.9g}"), len(choice[0])), default=((), 0.0))
+            seconds = sum(round_seconds(W, self.network, self.size).seconds for W in rounds)
+            choices.append(_TimedRounds(rounds, seconds))
+        if not choices:
+            return _TimedRounds((), 0.0)
+        # The seconds are rounded, so that floating-point noise cannot break ties.
+        return min(choices, key=lambda choice: (float(f"{choice.seconds:.9g}"), len(choice.rounds)))
 
     def _offer(self, rounds: tuple[MixingMatrix, ...], exchanges: list[list[tuple[str, str, float]]]) -> None:
         """Record a converging sequence, without the rounds that a 1000-fold error reduction does not need."""
@@ -267,9 +300,12 @@ class _HostSearch:
         needed = worst_case_rounds(rounds)
         if needed is not None and needed < len(rounds):
             rounds = rounds[:needed]
-            exchanges = exchanges[: -(-(needed - len(self.inside)) // (1 + len(self.inside)))]
+            # The period starts with the rounds inside the hosts, which also follow each round between hosts.
+            rounds_between_hosts = math.ceil((needed - len(self.inside)) / (1 + len(self.inside)))
+            exchanges = exchanges[:rounds_between_hosts]
         seconds = sequence_seconds(rounds, self.network, self.size)
         if math.isfinite(seconds):
-            bound, details = least_rounds(self.network.nodes, self.most), {"exchanges": exchanges}
+            bound = least_rounds(self.network.nodes, self.most)
+            details = {"exchanges": exchanges}
             made = LearnedSequence.of(rounds, bound, "exchanges of hosts", seconds=seconds, details=details)
             self.found.keep(made)

@@ -37,7 +37,9 @@ def exact_rounds(nodes: int, peers: int) -> tuple[MixingMatrix, ...]:
     """Return a short sequence that averages exactly, with at most `peers` peers per node."""
     if nodes == 1:
         return ()
-    return euclid_sequence(nodes) if peers == 1 else base_graph(nodes, peers=min(peers, nodes - 1))
+    if peers == 1:
+        return euclid_sequence(nodes)
+    return base_graph(nodes, peers=min(peers, nodes - 1))
 
 
 def tiers(
@@ -61,13 +63,16 @@ def tiers(
         """Return the fastest rounds that average these hosts as a single tier."""
         if len(hosts) < 2:
             return ()
-        found: list[Rounds] = [(_at_once(hosts, masses),)] if len(hosts) <= ALL_AT_ONCE else []
+        found: list[Rounds] = []
+        if len(hosts) <= ALL_AT_ONCE:
+            found.append((_at_once(hosts, masses),))
         sizes = {masses[host] for host in hosts}
         if len(sizes) == 1:
             sequences = (exact_rounds(len(hosts), peers) for peers in range(1, min(MOST_PEERS, len(hosts))))
             found += [exchanges_of(rounds, hosts, masses) for rounds in sequences]
         if sizes != {1}:
-            one, other = hosts[: len(hosts) // 2], hosts[len(hosts) // 2 :]
+            one = hosts[: len(hosts) // 2]
+            other = hosts[len(hosts) // 2 :]
             found.append((*in_parallel(among(one), among(other)), _merged(one, other, masses)))
         return min(found, key=total)
 
@@ -80,7 +85,8 @@ def tiers(
         if len(slow) <= len(fast):
             meet = tuple((a, b, masses[a] * share) for a, b in zip(slow, fast, strict=False))
             found.append((*apart, meet, *fastest(len(fast))))
-        hub, others = fast[0], fast[1:]
+        hub = fast[0]
+        others = fast[1:]
         star = tuple((hub, a, Fraction(masses[hub] * masses[a], mass)) for a in others)
         meet = tuple((a, hub, masses[a] * share) for a in slow)
         found.append((*in_parallel((star,), among(slow)), *in_parallel((meet,), among(others)), star))
@@ -90,8 +96,9 @@ def tiers(
     def fastest(count: int) -> Rounds:
         """Return the fastest rounds that average the first `count` hosts."""
         found = [among(tuple(order[:count]))]
-        for fast in (end for end in ends if end < count):
-            found += in_two_tiers(tuple(order[:fast]), tuple(order[fast:count]))
+        for end in ends:
+            if end < count:
+                found += in_two_tiers(tuple(order[:end]), tuple(order[end:count]))
         return min(found, key=total)
 
     return tuple(filter(None, fastest(len(order))))
@@ -138,6 +145,11 @@ def exchanges_of(rounds: Sequence[MixingMatrix], hosts: Sequence[int], masses: S
     found = []
     for W in rounds:
         entries = zip(W.target.tolist(), W.source.tolist(), W.fractions() or W.weight.tolist(), strict=True)
-        ends = ((hosts[i], hosts[j], w) for i, j, w in entries if i < j)
-        found.append(tuple((a, b, w * Fraction(2 * masses[a] * masses[b], masses[a] + masses[b])) for a, b, w in ends))
+        exchanges = []
+        for i, j, weight in entries:
+            if i < j:
+                a, b = hosts[i], hosts[j]
+                harmonic_mean = Fraction(2 * masses[a] * masses[b], masses[a] + masses[b])
+                exchanges.append((a, b, weight * harmonic_mean))
+        found.append(tuple(exchanges))
     return tuple(found)

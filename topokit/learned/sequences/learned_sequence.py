@@ -69,7 +69,8 @@ class LearnedSequence:
         '3 rounds, exact (at least 3 are needed)'
         """
         exact = prove_exact_averaging(rounds).status == "proved"
-        return cls(rounds, 0.0 if exact else period_norm(rounds), exact, bound, method, **more)
+        contraction = 0.0 if exact else period_norm(rounds)
+        return cls(rounds, contraction, exact, bound, method, **more)
 
     @property
     def period(self) -> int:
@@ -102,7 +103,9 @@ class LearnedSequence:
         rounds = count(self.period, "round")
         if self.solved:
             how = "exact" if self.exact else "exact up to rounding"
-            found = f"{rounds}, {how}" + f" (at least {self.bound} are needed)" * (self.bound > 1)
+            found = f"{rounds}, {how}"
+            if self.bound > 1:
+                found += f" (at least {self.bound} are needed)"
         else:
             found = f"{rounds} with contraction {self.contraction:.6g}, or {self.per_round:.6g} per round"
         if self.seconds is not None:
@@ -131,7 +134,9 @@ def _rank(found: LearnedSequence) -> tuple[float, float, int]:
     """Return a sort key: the seconds if known; otherwise exact sequences by length, then the rest by contraction."""
     if found.seconds is not None:
         return 0, float(f"{found.seconds:.9g}"), 0
-    return (0, found.period, not found.exact) if found.solved else (1, found.per_round, found.period)
+    if found.solved:
+        return 0, found.period, not found.exact
+    return 1, found.per_round, found.period
 
 
 def least_rounds(nodes: int, degree: int, *, directed: bool = False) -> int:
@@ -142,8 +147,10 @@ def least_rounds(nodes: int, degree: int, *, directed: bool = False) -> int:
     (Knödel, "New gossips and telephones", Discrete Mathematics 13, 1975). This does not apply if nodes may receive from
     one peer and send to another.
     """
-    pause = degree == 1 and not directed and nodes % 2 == 1
-    return floor_log(nodes - 1, degree + 1) + 1 + pause
+    rounds = floor_log(nodes - 1, degree + 1) + 1
+    if degree == 1 and not directed and nodes % 2 == 1:
+        rounds += 1
+    return rounds
 
 
 def sequence_seconds(rounds: tuple[MixingMatrix, ...], network: Network, message_bytes: str | float) -> float:

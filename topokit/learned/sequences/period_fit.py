@@ -57,7 +57,8 @@ def products(D: FloatArray, w: FloatArray) -> tuple[list[FloatArray], list[Float
     chains, rounds, n, _ = D.shape
     W = np.eye(n) - (D * w[:, :, None, :]) @ D.swapaxes(2, 3)
     one = np.broadcast_to(np.eye(n), (chains, n, n))
-    before, after = [one], [one]
+    before = [one]
+    after = [one]
     for t in range(rounds):
         before.append(W[:, t] @ before[-1])
     for t in range(rounds - 1, 0, -1):
@@ -83,8 +84,9 @@ def fit_weights(
     if len(D) > 1 and w[0].size > LARGE:
         each = (slice(k, k + 1) for k in range(len(D)))
         fits = [fit_weights(D[k], w[k], free[k], nonnegative, iterations, deadline) for k in each]
-        return np.concatenate([fit[0] for fit in fits]), np.concatenate([fit[1] for fit in fits])
-    touches, damping = (D != 0).astype(np.float64), np.full((len(D), 1, 1), 1e-2)
+        return np.concatenate([weights for weights, _ in fits]), np.concatenate([errors for _, errors in fits])
+    touches = (D != 0).astype(np.float64)
+    damping = np.full((len(D), 1, 1), 1e-2)
 
     def within(w: FloatArray) -> FloatArray:
         """Clip weights to their limits, and scale each edge down by the larger overload at its two ends."""
@@ -98,17 +100,20 @@ def fit_weights(
     if time.monotonic() > deadline:
         return w, ((products(D, w)[0][-1] - 1 / D.shape[2]) ** 2).sum((1, 2))
     moves = free.reshape(len(D), -1)
-    both, identity = moves[:, :, None] & moves[:, None, :], np.eye(moves.shape[1])
+    both = moves[:, :, None] & moves[:, None, :]
+    identity = np.eye(moves.shape[1])
     normal, slope, squares = _linearised(D, w)
     for _ in range(iterations):
         if time.monotonic() > deadline:
             break
         step = np.linalg.solve(normal * both + damping * identity, (slope * moves)[..., None])
         trial = within(w + step.reshape(w.shape))
-        there = _linearised(D, trial)
-        better = there[2] < squares
-        for old, new in zip((w, normal, slope, squares), (trial, *there), strict=True):
-            old[better] = new[better]
+        trial_normal, trial_slope, trial_squares = _linearised(D, trial)
+        better = trial_squares < squares
+        w[better] = trial[better]
+        normal[better] = trial_normal[better]
+        slope[better] = trial_slope[better]
+        squares[better] = trial_squares[better]
         damping = np.clip(np.where(better[:, None, None], 0.3, 5) * damping, 1e-12, 1e4)
     return w, squares
 
@@ -124,7 +129,9 @@ def _linearised(D: FloatArray, w: FloatArray) -> tuple[FloatArray, FloatArray, F
 
 
 def _range(nonnegative: bool) -> tuple[float, float]:
-    return (0.0, 1.0) if nonnegative else (-LARGEST, LARGEST)
+    if nonnegative:
+        return 0.0, 1.0
+    return -LARGEST, LARGEST
 
 
 def exact_weights(
@@ -144,7 +151,10 @@ def exact_weights(
     w, good = solved(weights * free, 60)
     if not good:
         return w, None
-    while time.monotonic() < deadline and (at := _most_movable(D, w, free)) is not None:
+    while time.monotonic() < deadline:
+        at = _most_movable(D, w, free)
+        if at is None:
+            break
         # Fix this weight even if no simple fraction fits, because the other weights may still become fractions.
         free[at] = False
         for value in _simple_fractions(float(w[at]), *_range(nonnegative)):
@@ -156,7 +166,9 @@ def exact_weights(
                 break
     fractions = [[Fraction(float(x)).limit_denominator(LARGEST_DENOMINATOR) for x in row] for row in w]
     off = np.array([[float(f) for f in row] for row in fractions]) - w
-    return w, fractions if (np.abs(off) < ROUNDING).all() else None
+    if (np.abs(off) < ROUNDING).all():
+        return w, fractions
+    return w, None
 
 
 def _most_movable(D: FloatArray, w: FloatArray, free: BoolArray) -> tuple[int, int] | None:
@@ -187,11 +199,18 @@ def round_of(nodes: int, exchanges: Iterable[Exchange]) -> MixingMatrix:
                 entries[i, j] += w
                 entries[i, i] -= w
     # Drop zero entries. A float of at most 1e-15 is a zero with a rounding error.
-    kept = {key: w for key, w in entries.items() if abs(float(w)) > (0 if isinstance(w, Fraction) else 1e-15)}
+    kept = {}
+    for key, w in entries.items():
+        tolerance = 0 if isinstance(w, Fraction) else 1e-15
+        if abs(float(w)) > tolerance:
+            kept[key] = w
     return matrix_of_entries(nodes, kept)
 
 
 def rounds_of(nodes: int, edges: IntArray, weights: Sequence[Sequence[Fraction | float]]) -> tuple[MixingMatrix, ...]:
     """Build the mixing matrices of one period from the edges and the weights of each round."""
-    rows = zip(edges.tolist(), weights, strict=True)
-    return tuple(round_of(nodes, ((a, b, w) for (a, b), w in zip(*row, strict=True))) for row in rows)
+    rounds = []
+    for pairs, round_weights in zip(edges.tolist(), weights, strict=True):
+        exchanges = ((a, b, w) for (a, b), w in zip(pairs, round_weights, strict=True))
+        rounds.append(round_of(nodes, exchanges))
+    return tuple(rounds)

@@ -62,7 +62,8 @@ class SequenceSearch:
             self._offer(rounds, name)
         self._products()
         for period in range(found.best.period - 1, self.bound - 1, -1):
-            if found.best.period > period + 1 or period * (self.nodes * self.degree // 2) > MOST_WEIGHTS:
+            num_weights = period * (self.nodes * self.degree // 2)
+            if found.best.period > period + 1 or num_weights > MOST_WEIGHTS:
                 break
             self._anneal(self._exchanges(period), exact=True)
         if found.best.period <= self.bound:
@@ -81,8 +82,9 @@ class SequenceSearch:
                 parts.append(factor.shortest().rounds)
                 self.found.evaluations += factor.found.evaluations
             # First average within groups of b consecutive nodes, then among the a nodes at each position in the groups.
-            rounds = (*(kronecker(a, W, 1) for W in parts[1]), *(kronecker(1, W, b) for W in parts[0]))
-            self._offer(rounds, f"product of {a} x {b}")
+            within_groups = [kronecker(a, W, 1) for W in parts[1]]
+            across_groups = [kronecker(1, W, b) for W in parts[0]]
+            self._offer((*within_groups, *across_groups), f"product of {a} x {b}")
 
     def of_period(self, period: int) -> LearnedSequence:
         """Search among sequences of `period` rounds for an exact one or, failing that, for the best contraction."""
@@ -106,13 +108,15 @@ class SequenceSearch:
 
         If `exact`, try to solve for exact averaging; otherwise record the best contraction.
         """
-        least, best = math.inf, {name: values[0].copy() for name, values in periods.start.items()}
+        least = math.inf
+        best = {name: values[0].copy() for name, values in periods.start.items()}
         try:
             for chains in anneal(periods, self.steps, self.found.deadline):
                 self.found.evaluations += len(chains["cost"])
                 k = int(chains["cost"].argmin())
                 if chains["cost"][k] < least - 1e-9:
-                    least, best = float(chains["cost"][k]), {name: values[k].copy() for name, values in chains.items()}
+                    best = {name: values[k].copy() for name, values in chains.items()}
+                    least = float(chains["cost"][k])
                     self.found.say(f"{periods.period} rounds with contraction {math.exp(least):.3g}")
                 if exact and isinstance(periods, UndirectedPeriods):
                     close = np.flatnonzero(chains["cost"] < CLOSE)

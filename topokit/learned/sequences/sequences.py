@@ -145,9 +145,10 @@ def _connected(
     """
     if found.exact or found.contraction <= 1 - STANDSTILL:
         return found
-    every = None if directed else colour_rounds(pairs, degree, period)
-    if every is not None:
-        return LearnedSequence.of(every, found.bound, "edge colouring", stopped=found.stopped)
+    if not directed:
+        rounds = colour_rounds(pairs, degree, period)
+        if rounds is not None:
+            return LearnedSequence.of(rounds, found.bound, "edge colouring", stopped=found.stopped)
     if found.stopped in ("time", "interrupt"):
         raise InputError("no sequence whose rounds connect all nodes was found: allow more time, or more rounds")
     return found
