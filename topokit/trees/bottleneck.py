@@ -37,9 +37,8 @@ class Bottleneck:
         """Describe the bottleneck and the possible saving in one sentence."""
         if self.saving < WORTH_NAMING:
             return "latency and the CPU time per piece; doubling the busiest bandwidths would save under 2%"
-        return (
-            f"{self.name}: doubling {'its' if len(self.parts) == 1 else 'their'} bandwidth would save {self.saving:.0%}"
-        )
+        pronoun = "its" if len(self.parts) == 1 else "their"
+        return f"{self.name}: doubling {pronoun} bandwidth would save {self.saving:.0%}"
 
 
 def find_bottleneck(
@@ -51,13 +50,16 @@ def find_bottleneck(
     little, all limits that have a positive price or are saturated are doubled together. Each attempt designs the trees
     again for the faster network, so the saving accounts for latency and for the next bottleneck.
     """
-    load = capacities.loads(np.array([tree.parents for tree in trees])) @ np.array([float(t.share) for t in trees])
+    parents = np.array([tree.parents for tree in trees])
+    shares = np.array([float(tree.share) for tree in trees])
+    load = capacities.loads(parents) @ shares
     full = (load > 0) & (load >= FULL * load.max())
     if prices.max() > prices.sum() / 2:
         single = _doubling([capacities.limits[int(prices.argmax())]], capacities, size, seconds)
         if single.saving >= WORTH_NAMING:
             return single
-    return _doubling([capacities.limits[k] for k in np.flatnonzero(full | (prices > 0))], capacities, size, seconds)
+    limits = [capacities.limits[k] for k in np.flatnonzero(full | (prices > 0))]
+    return _doubling(limits, capacities, size, seconds)
 
 
 def _doubling(limits: Sequence[Limit], capacities: Capacities, size: float, seconds: float) -> Bottleneck:

@@ -52,8 +52,10 @@ def position_coding(count: int, length: int) -> tuple[int, int | None]:
     >>> position_coding(128, 4096), position_coding(2048, 4096)
     ((895, 4), (4096, None))
     """
-    size, low = min((count * (low + 1) + ((length - 1) >> low), low) for low in range(length.bit_length()))
-    return (size, low) if size < length else (length, None)
+    size, low_bits = min((count * (low + 1) + ((length - 1) >> low), low) for low in range(length.bit_length()))
+    if size < length:
+        return size, low_bits
+    return length, None
 
 
 @takes_numpy
@@ -80,7 +82,8 @@ def sparse_message_bytes(parameters: int, density: float = DENSITY, bits: int = 
         raise InputError(f"parameters must be at least 1 and density must be in (0, 1], got {parameters} and {density}")
     count = math.ceil(density * parameters)
     positions, _ = position_coding(count, int(parameters) + count)  # unused slots hold positions past the end
-    return math.ceil((positions + bits * count) / 8) + 4 * (tensors << bits)
+    table_bytes = 4 * (tensors << bits)
+    return math.ceil((positions + bits * count) / 8) + table_bytes
 
 
 class Flood(NamedTuple):
@@ -119,7 +122,9 @@ def gather_routes(nodes: int, trees: Sequence[Tree] | None, linked: NDArray[np.b
     (1, 2)
     """
     if trees is None:
-        return [_direct(nodes) if linked is None else _along_shortest_paths(linked)]
+        if linked is None:
+            return [_direct(nodes)]
+        return [_along_shortest_paths(linked)]
     if _is_all_to_all(trees):  # direct messages put the same load on every link, and need one hop instead of two
         return [_direct(nodes)]
     return [_along_tree(tree) for tree in trees]

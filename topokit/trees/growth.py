@@ -83,7 +83,8 @@ def cheapest_trees(costs: FloatArray, roots: IntArray, delays: FloatArray, most_
         cost = costs[trees, newest]
         if most_delay < np.inf:
             cost = np.where(through > most_delay, cost + TOO_LATE * through / most_delay, cost)
-        better = outside & ((cost < best_cost) | ((cost == best_cost) & (through < arrival)))
+        is_nearer_tie = (cost == best_cost) & (through < arrival)
+        better = outside & ((cost < best_cost) | is_nearer_tie)
         best_cost = np.where(better, cost, best_cost)
         arrival = np.where(better, through, arrival)
         parents = np.where(better, newest[:, None], parents)
@@ -113,7 +114,8 @@ def trees_around_each_other(capacities: Capacities, number: int, weight: float, 
     parents = np.zeros((number, capacities.nodes), dtype=np.int64)
     loads = np.zeros((number, len(capacities.limits)))
     reach = shortest_path(csgraph_from_dense(delays, null_value=np.inf)).max(axis=1)
-    for k in [*range(number)] * min(number, 2):
+    passes = min(number, 2)  # a single tree has no others to avoid
+    for k in list(range(number)) * passes:
         loads[k] = 0.0
         load = loads.sum(axis=0)
         root = _best_root(capacities, load, weight / number, reach)
@@ -163,7 +165,8 @@ def _tree_around(
         cost = (_penalty(before + step[used]) - _penalty(before)).sum(axis=0) + delays[node]
         arrival[node] = 0.0
         if node != root:
-            parent = parents[node] = (cost + arrival).argmin()
+            parent = (cost + arrival).argmin()
+            parents[node] = parent
             arrival[node] = arrival[parent] + delays[node, parent]
             np.add.at(total, used[:, parent], step[used[:, parent]])
         estimate = np.where(np.isinf(arrival), np.minimum(estimate, cost + arrival[node]), np.inf)

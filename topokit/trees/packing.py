@@ -174,7 +174,8 @@ class _Search:
         chosen = self._simplest()
         # If no candidate is faster than n stars with equal shares, use those stars, unless the chosen candidate has
         # fewer stars. Deeper trees do not count as simpler, because they compress each value more often.
-        if len(stars) == self.capacities.nodes and (chosen.depth > 1 or len(chosen.shares) == len(stars)):
+        is_deep_or_as_many = chosen.depth > 1 or len(chosen.shares) == len(stars)
+        if len(stars) == self.capacities.nodes and is_deep_or_as_many:
             even = self._timed(stars, np.full(len(stars), 1 / len(stars)))
             if even.seconds <= self._fastest().seconds * (1 + 1e-6):
                 return even_trees(len(stars))
@@ -190,7 +191,8 @@ class _Search:
 
     def _timed(self, parents: IntArray, shares: FloatArray) -> _Candidate:
         seconds = cost_of_shares(parents, shares, self.capacities, self.size).seconds
-        return _Candidate(parents, shares, seconds, int(longest_paths(parents, np.ones(parents.shape)).max()))
+        depth = int(longest_paths(parents, np.ones(parents.shape)).max())
+        return _Candidate(parents, shares, seconds, depth)
 
     def _consider(self, parents: IntArray, shares: FloatArray) -> _Candidate:
         self.candidates.append(self._timed(parents, shares))
@@ -221,7 +223,8 @@ class _Search:
                 return
             seconds = [self._grow(number, transfer + slack * least_delay, weight) for slack, weight in balances]
             simplest = self._simplest()
-            if simplest.seconds <= max(transfer, least_delay) * WORTH_MORE_TREES and len(simplest.shares) <= 2 * number:
+            is_near_bound = simplest.seconds <= max(transfer, least_delay) * WORTH_MORE_TREES
+            if is_near_bound and len(simplest.shares) <= 2 * number:
                 return
             if number >= 4:
                 if min(seconds) * WORTH_MORE_TREES > before:

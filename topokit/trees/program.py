@@ -113,9 +113,11 @@ class TreePool:
         nodes = np.arange(self.capacities.nodes)
         edges = np.where(parents < 0, -1, np.minimum(parents, nodes) * nodes.size + np.maximum(parents, nodes))
         added = 0
-        for tree, key, delay in zip(parents, np.sort(edges), self.delay_of(parents), strict=True):
-            if delay < self._trees.get(key.tobytes(), (np.inf,))[0]:
-                self._trees[key.tobytes()] = (float(delay), tree)
+        for tree, sorted_edges, delay in zip(parents, np.sort(edges), self.delay_of(parents), strict=True):
+            key = sorted_edges.tobytes()
+            known_delay, _ = self._trees.get(key, (np.inf, None))
+            if delay < known_delay:
+                self._trees[key] = (float(delay), tree)
                 added += 1
         return added
 

@@ -50,7 +50,9 @@ class TreeBounds:
 
     def sentence(self) -> str:
         """Describe the proved bound and the schedules that it applies to."""
-        ratio = f" ({self.seconds / self.bound:.2f} times the bound)" if self.bound else ""
+        ratio = ""
+        if self.bound:
+            ratio = f" ({self.seconds / self.bound:.2f} times the bound)"
         return (
             f"{self.seconds:.4g} s predicted for {format_size(self.message_bytes)}{ratio}; proved: no schedule that "
             f"sums each entry along a tree and returns it along the same edges takes less than {self.bound:.4g} s"
@@ -58,7 +60,9 @@ class TreeBounds:
 
     def cut_sentence(self) -> str:
         """Describe the bound from the narrowest cut."""
-        side = ", ".join(self.cut[:SHOWN]) + (f" and {len(self.cut) - SHOWN} more" if len(self.cut) > SHOWN else "")
+        side = ", ".join(self.cut[:SHOWN])
+        if len(self.cut) > SHOWN:
+            side += f" and {len(self.cut) - SHOWN} more"
         return f"{self.cut_bound:.4g} s for any algorithm: one vector must leave {side}, and one must enter"
 
 
