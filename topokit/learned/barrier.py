@@ -36,23 +36,23 @@ from dataclasses import dataclass
 import numpy as np
 
 from topokit.learned.limits import Limits
-from topokit.learned.moves import Batch, Moves, State, candidate_moves, diagonals_of, gather
-from topokit.learned.objectives import Objective
+from topokit.learned.moves import Batch, Moves, State, candidate_moves, diagonals_of, take_unchecked
+from topokit.learned.objectives import GraphObjective
 from topokit.matrix import FloatArray, IntArray
 
-WIDE = 0.15  # slack of the levels at the beginning of a cycle
-NARROW = 0.01  # and at its end
-HOT = 0.5  # in units of the potential, at the beginning of a cycle
-COLD = 0.005  # and at its end
-COOLER = 16  # above this number of nodes, a cycle starts at a lower temperature
-CYCLE = 60  # evaluations of the spectrum per cycle
-MOST_MOVES = 6000  # candidate moves of each kind per step
-SELDOM = 4  # optimal weights are computed at every fourth evaluation of the spectrum
-BETTER = 1e-9  # smallest relative decrease of the cost that counts as an improvement
-FAR = 1e-12  # determinant ratios below this count as 0
+START_SLACK = 0.15  # slack of the levels at the beginning of a cycle
+END_SLACK = 0.01  # and at its end
+START_TEMPERATURE = 0.5  # in units of the potential, at the beginning of a cycle
+END_TEMPERATURE = 0.005  # and at its end
+MAX_NODES_AT_FULL_TEMPERATURE = 16  # above this number of nodes, a cycle starts at a lower temperature
+EVALUATIONS_PER_CYCLE = 60  # evaluations of the spectrum per cycle
+MAX_CANDIDATE_MOVES = 6000  # candidate moves of each kind per step
+OPTIMAL_WEIGHTS_INTERVAL = 4  # optimal weights are computed at every fourth evaluation of the spectrum
+MIN_IMPROVEMENT = 1e-9  # smallest relative decrease of the cost that counts as an improvement
+MIN_DETERMINANT_RATIO = 1e-12  # determinant ratios below this count as 0
 # The matrices K of a swap and of an exchange. Each is its own inverse.
-SWAP = np.array([[0.0, 1.0], [1.0, 0.0]])
-EXCHANGE = np.diag([-1.0, 1.0])
+SWAP_MATRIX = np.array([[0.0, 1.0], [1.0, 0.0]])
+EXCHANGE_MATRIX = np.diag([-1.0, 1.0])
 
 
 @dataclass(eq=False)
@@ -64,66 +64,72 @@ class Walk:
     limits: Limits
     rng: np.random.Generator
     least_cost: float = math.inf
-    idle_cycles: int = 0  # cycles that have begun since the last improvement
+    cycles_without_gain: int = 0  # cycles that have begun since the last improvement
 
 
 def barrier_search(
-    objective: Objective,
+    objective: GraphObjective,
     walks: Sequence[Walk],
     *,
     cycles: int,
-    wide: float = WIDE,
+    start_slack: float = START_SLACK,
     bound: float = -math.inf,
     deadline: float = math.inf,
 ) -> Iterator[tuple[Walk, State, float]]:
     """Run local searches together, and yield the initial graph and every improvement of each, with its cost.
 
     A walk ends after `cycles` annealing cycles in a row without improvement, at the deadline, or when its cost or that
-    of an earlier walk reaches `bound`. At the start of each cycle, the barrier levels leave a slack of `wide` times the
-    spectral gap. The limits of the walks may differ only in their numbers of edges.
+    of an earlier walk reaches `bound`. At the start of each cycle, the barrier levels leave a slack of
+    `start_slack` times the spectral gap. The limits of the walks may differ only in their numbers of edges.
     """
     batch = Batch.of(*(walk.start for walk in walks))
     # Moves between two evaluations of the spectrum. Optimal weights take milliseconds, so they get more moves.
-    steps = max(1, batch.nodes // 48) if objective.fixed else 4
-    hot = max(COLD, HOT * min(1.0, (COOLER / batch.nodes) ** 2))
-    at_most = bound
+    steps = max(1, batch.nodes // 48) if objective.has_fixed_weights else 4
+    start_temperature = max(
+        END_TEMPERATURE, START_TEMPERATURE * min(1.0, (MAX_NODES_AT_FULL_TEMPERATURE / batch.nodes) ** 2)
+    )
+    target_cost = bound
     if math.isfinite(bound):
-        at_most = bound + BETTER * max(abs(bound), 1)
+        target_cost = bound + MIN_IMPROVEMENT * max(abs(bound), 1)
     while walks:
         for walk in walks:
-            walk.idle_cycles += 1
-        for k in range(CYCLE):
+            walk.cycles_without_gain += 1
+        for k in range(EVALUATIONS_PER_CYCLE):
             is_start = walks[0].least_cost == math.inf
-            if objective.fixed or is_start or k % SELDOM == SELDOM - 1:
+            if objective.has_fixed_weights or is_start or k % OPTIMAL_WEIGHTS_INTERVAL == OPTIMAL_WEIGHTS_INTERVAL - 1:
                 for index, (walk, cost) in enumerate(zip(walks, objective.costs(batch), strict=True)):
-                    if cost < walk.least_cost - BETTER * max(abs(cost), BETTER):
+                    if cost < walk.least_cost - MIN_IMPROVEMENT * max(abs(cost), MIN_IMPROVEMENT):
                         walk.least_cost = cost
-                        walk.idle_cycles = 0
+                        walk.cycles_without_gain = 0
                         yield walk, batch[index], cost
-                    if cost <= at_most:
+                    if cost <= target_cost:
                         walks = walks[:index]
                         batch = Batch(batch.adjacency[:index])
                         break
             if not walks or time.monotonic() > deadline:
                 return
-            done = k / (CYCLE - 1)
-            slack = wide * (NARROW / wide) ** done
-            temperature = hot * (COLD / hot) ** done
+            progress = k / (EVALUATIONS_PER_CYCLE - 1)
+            slack = start_slack * (END_SLACK / start_slack) ** progress
+            temperature = start_temperature * (END_TEMPERATURE / start_temperature) ** progress
             levels = [objective.levels(low, high, slack) for low, high in batch.ends]
-            batch = _take_steps(batch, walks, Barrier(batch.laplacians, levels), temperature, steps)
-        running = [index for index, walk in enumerate(walks) if walk.idle_cycles < cycles]
+            batch = _take_annealing_steps(batch, walks, Barrier(batch.laplacians, levels), temperature, steps)
+        running = [index for index, walk in enumerate(walks) if walk.cycles_without_gain < cycles]
         walks = [walks[index] for index in running]
         batch = Batch(batch.adjacency[running])
 
 
-def _take_steps(batch: Batch, walks: Sequence[Walk], barrier: Barrier, temperature: float, steps: int) -> Batch:
+def _take_annealing_steps(
+    batch: Batch, walks: Sequence[Walk], barrier: Barrier, temperature: float, steps: int
+) -> Batch:
     """Return the graphs after `steps` moves each. A graph stops early if no candidate move stays between its levels."""
     adjacency = batch.adjacency.copy()
     moving = np.arange(len(walks))
     for step in range(steps):
         limits = [walks[index].limits for index in moving.tolist()]
         rngs = [walks[index].rng for index in moving.tolist()]
-        moves = _draw_moves(candidate_moves(batch, limits, rngs, MOST_MOVES), barrier, temperature, rngs)
+        moves = _pick_noisy_best_moves(
+            candidate_moves(batch, limits, rngs, MAX_CANDIDATE_MOVES), barrier, temperature, rngs
+        )
         adjacency[moving] = batch.after(moves).adjacency
         if not len(moves) or step == steps - 1:  # the barrier is not needed after the last step
             break
@@ -131,12 +137,14 @@ def _take_steps(batch: Batch, walks: Sequence[Walk], barrier: Barrier, temperatu
         if len(moves) < len(moving):
             moved = np.sort(moves.graph)
             moving = moving[moved]
-            barrier.keep(moved)
+            barrier.keep_graphs(moved)
         batch = Batch(adjacency[moving])
     return Batch(adjacency)
 
 
-def _draw_moves(candidates: Moves, barrier: Barrier, temperature: float, rngs: Sequence[np.random.Generator]) -> Moves:
+def _pick_noisy_best_moves(
+    candidates: Moves, barrier: Barrier, temperature: float, rngs: Sequence[np.random.Generator]
+) -> Moves:
     """Return each graph's allowed move with the largest gain after adding Gumbel noise, if it has an allowed move."""
     counts = np.bincount(candidates.graph, minlength=len(rngs)).tolist()
     uniform = np.empty(len(candidates))
@@ -180,7 +188,7 @@ class Barrier:
         self.resistances += diagonals[:, :, :, None]
         self.resistances += diagonals[:, :, None, :]
 
-    def keep(self, graphs: IntArray) -> None:
+    def keep_graphs(self, graphs: IntArray) -> None:
         """Drop all graphs but those with the given indices."""
         self.resistances = self.resistances.take(graphs, axis=1)
 
@@ -194,13 +202,17 @@ class Barrier:
         product = np.ones(len(moves))
         for D in self.resistances.reshape(len(self.resistances), -1):
             # The entries of U^T R U.
-            one = gather(D, ab)
-            other = gather(D, xy)
-            both = (gather(D, ay) + gather(D, bx) - gather(D, ax) - gather(D, by)) / 2
-            linear = other - one
-            linear[: moves.swaps] = 2 * both[: moves.swaps]
-            ratio = 1 + linear + both * both - one * other  # det(L + U K U^T - level I) / det(L - level I)
-            is_allowed &= ratio > FAR
+            ab_entry = take_unchecked(D, ab)
+            xy_entry = take_unchecked(D, xy)
+            cross_entry = (
+                take_unchecked(D, ay) + take_unchecked(D, bx) - take_unchecked(D, ax) - take_unchecked(D, by)
+            ) / 2
+            linear = xy_entry - ab_entry
+            linear[: moves.swaps] = 2 * cross_entry[: moves.swaps]
+            ratio = (
+                1 + linear + cross_entry * cross_entry - ab_entry * xy_entry
+            )  # det(L + U K U^T - level I) / det(L - level I)
+            is_allowed &= ratio > MIN_DETERMINANT_RATIO
             product *= ratio
         (allowed,) = is_allowed.nonzero()
         return allowed, np.log(product.take(allowed))
@@ -213,8 +225,8 @@ class Barrier:
         for column, (plus, minus) in enumerate(((a, b), (x, y))):
             U[moves.graph, plus, column] += 1
             U[moves.graph, minus, column] -= 1
-        K = np.array([EXCHANGE] * graphs)
-        K[moves.graph[: moves.swaps]] = SWAP
+        K = np.array([EXCHANGE_MATRIX] * graphs)
+        K[moves.graph[: moves.swaps]] = SWAP_MATRIX
         for D in self.resistances:
             columns = D @ U / -2  # R U, up to a constant in each column
             solved = columns @ np.linalg.inv(K + U.mT @ columns)

@@ -35,16 +35,16 @@ from topokit.skew.disagreement import bias_products
 from topokit.skew.memories import DATA_MEMORY
 from topokit.system.search import ENDINGS, News, Tell, deadline_of
 
-SEARCHES = ((12, 4), (24, 2), (math.inf, 1))  # pairs of (maximum number of nodes, number of restarts)
+RESTARTS_BY_SIZE = ((12, 4), (24, 2), (math.inf, 1))  # pairs of (maximum number of nodes, number of restarts)
 STEPS_PER_NODE = 12
-MOST_STEPS = 400
-MOST_MOVES = 3000  # candidate moves of each kind per step
+MAX_STEPS = 400
+MAX_CANDIDATE_MOVES = 3000  # candidate moves of each kind per step
 NODES_PER_MOVE = 48  # on large graphs, a step applies several moves that have no node in common
-EXACT = 1e-20  # a disagreement below this is 0 up to rounding
-CLIMB = 20  # a step may raise the disagreement by about this many times the temperature
-TRIES = 6  # proposals per step
-HOT = 0.15  # in units of the disagreement divided by the nodes
-COLD = 0.002
+ZERO_DISAGREEMENT = 1e-20  # a disagreement below this is 0 up to rounding
+UPHILL_TOLERANCE_FACTOR = 20  # a step may raise the disagreement by about this many times the temperature
+PROPOSALS_PER_STEP = 6  # proposals per step
+START_TEMPERATURE = 0.15  # in units of the disagreement divided by the nodes
+END_TEMPERATURE = 0.002
 
 
 @checks_positions
@@ -116,11 +116,13 @@ def learn_for_data(
             progress(News(searches.seconds, f"search {found.number}: disagreement {found.cost:.4g}"))
 
     if restarts is None and time_limit is None:
-        restarts = next(default for max_nodes, default in SEARCHES if limits.nodes <= max_nodes)
-    searches = Restarts(restarts or 10**9, EXACT, deadline, report)  # without a number, until the time limit
-    annealing = _Annealing(limits, bias_products(counts), directed, seed)
+        restarts = next(default for max_nodes, default in RESTARTS_BY_SIZE if limits.nodes <= max_nodes)
+    searches = Restarts(
+        restarts or 10**9, ZERO_DISAGREEMENT, deadline, report
+    )  # without a number, until the time limit
+    annealing = _GraphAnnealing(limits, bias_products(counts), directed, seed)
     searches.run(annealing, min(workers, searches.count), limits.nodes)
-    linked = searches.best.what
+    linked = searches.best.solution
     value = searches.best.cost
     if np.array_equal(linked, linked.T):
         weights = "metropolis-hastings"
@@ -143,7 +145,7 @@ def _limits_only_the_degree(limits: Limits) -> bool:
 
 
 @dataclass(frozen=True)
-class _Annealing:
+class _GraphAnnealing:
     """A callable that runs one numbered restart. A graph is a mask `linked`: node i receives from j if linked[i, j]."""
 
     limits: Limits
@@ -154,29 +156,34 @@ class _Annealing:
     def __call__(self, number: int, deadline: float, report: Report) -> None:
         rng = np.random.default_rng([self.seed, number])
         try:
-            linked = self._start(rng)
+            linked = self._random_graph(rng)
         except GraphError:
             if number:  # rely on the other restarts
                 return
             raise
         n = self.limits.nodes
-        cost = least = self._cost(linked)
+        cost = best_cost = self._disagreement(linked)
         report(Found(number, cost, linked))
-        for heat in np.geomspace(HOT, COLD, min(MOST_STEPS, STEPS_PER_NODE * n)):
-            if time.monotonic() > deadline or least < EXACT:
+        for relative_temperature in np.geomspace(
+            START_TEMPERATURE, END_TEMPERATURE, min(MAX_STEPS, STEPS_PER_NODE * n)
+        ):
+            if time.monotonic() > deadline or best_cost < ZERO_DISAGREEMENT:
                 return
-            temperature = heat * cost / n
-            for proposal in self._proposals(linked, temperature, rng):
-                value = self._cost(proposal)
-                if value < cost + CLIMB * temperature * rng.exponential() and self._is_valid(proposal):
+            temperature = relative_temperature * cost / n
+            for proposal in self._propose_graphs(linked, temperature, rng):
+                proposal_cost = self._disagreement(proposal)
+                if (
+                    proposal_cost < cost + UPHILL_TOLERANCE_FACTOR * temperature * rng.exponential()
+                    and self._is_connected_within_limits(proposal)
+                ):
                     linked = proposal
-                    cost = value
+                    cost = proposal_cost
                     break
-            if cost < least * (1 - 1e-9):
-                least = cost
+            if cost < best_cost * (1 - 1e-9):
+                best_cost = cost
                 report(Found(number, cost, linked))
 
-    def _start(self, rng: np.random.Generator) -> BoolArray:
+    def _random_graph(self, rng: np.random.Generator) -> BoolArray:
         """Return a random connected graph. A directed one is a circulant graph with shuffled nodes."""
         if not self.directed:
             return random_start(self.limits, rng).adjacency
@@ -185,24 +192,26 @@ class _Annealing:
         position = rng.permutation(n)
         return np.isin((position - position[:, None]) % n, shifts)
 
-    def _cost(self, linked: BoolArray) -> float:
+    def _disagreement(self, linked: BoolArray) -> float:
         """Return the disagreement with Metropolis-Hastings weights, which are uniform on a regular graph."""
         degree = linked.sum(axis=1)
-        away = _resolvent(linked / (1 + np.maximum(degree, degree[:, None]))) - np.eye(len(linked))
-        away -= away.mean(axis=1, keepdims=True)  # the large response to a common bias would only add rounding errors
-        return float(np.vdot(away @ self.products, away)) / (len(linked) * DATA_MEMORY**2)
+        response = _resolvent(linked / (1 + np.maximum(degree, degree[:, None]))) - np.eye(len(linked))
+        response -= response.mean(
+            axis=1, keepdims=True
+        )  # the large response to a common bias would only add rounding errors
+        return float(np.vdot(response @ self.products, response)) / (len(linked) * DATA_MEMORY**2)
 
-    def _proposals(self, linked: BoolArray, temperature: float, rng: np.random.Generator) -> Iterator[BoolArray]:
+    def _propose_graphs(self, linked: BoolArray, temperature: float, rng: np.random.Generator) -> Iterator[BoolArray]:
         """Yield graphs that are a few moves away, the most promising first. They may be disconnected."""
-        moves = self._moves(linked, rng)
+        moves = self._candidate_moves(linked, rng)
         if not len(moves):
             return
-        changes = self._changes(linked, moves) - temperature * rng.gumbel(size=len(moves))
+        changes = self._disagreement_changes(linked, moves) - temperature * rng.gumbel(size=len(moves))
         moves = moves[np.argsort(changes)]
-        together = max(1, len(linked) // NODES_PER_MOVE)
-        for first in range(0, min(len(moves), TRIES * together), together):
+        moves_per_proposal = max(1, len(linked) // NODES_PER_MOVE)
+        for first in range(0, min(len(moves), PROPOSALS_PER_STEP * moves_per_proposal), moves_per_proposal):
             proposal = linked.copy()
-            for move in _disjoint(moves[first:], together):
+            for move in _first_disjoint_moves(moves[first:], moves_per_proposal):
                 for (target, source), present in zip(move, (False, False, True, True), strict=True):
                     if target < 0:  # the move has no such edge
                         continue
@@ -211,34 +220,34 @@ class _Annealing:
                         proposal[source, target] = present
             yield proposal
 
-    def _is_valid(self, linked: BoolArray) -> bool:
+    def _is_connected_within_limits(self, linked: BoolArray) -> bool:
         if len(linked) >= 2 * NODES_PER_MOVE and not self.directed:  # several moves together may exceed a limit
             return self.limits.broken(np.argwhere(np.triu(linked))) is None
         return bool(connected_components(linked)[0] == 1)  # in-degrees equal out-degrees
 
-    def _moves(self, linked: BoolArray, rng: np.random.Generator) -> IntArray:
+    def _candidate_moves(self, linked: BoolArray, rng: np.random.Generator) -> IntArray:
         """Return candidate moves as `Moves.edges` does. In a directed graph, two nodes exchange a sender."""
         if not self.directed:
-            return candidate_moves(Batch(linked[None]), [self.limits], [rng], 2 * MOST_MOVES).edges()
+            return candidate_moves(Batch(linked[None]), [self.limits], [rng], 2 * MAX_CANDIDATE_MOVES).edges()
         arcs = np.argwhere(linked)
-        samples = min(MOST_MOVES, len(arcs) ** 2)
+        samples = min(MAX_CANDIDATE_MOVES, len(arcs) ** 2)
         a, b = arcs[rng.integers(len(arcs), size=samples)].T
         y, x = arcs[rng.integers(len(arcs), size=samples)].T
         fits = ~(linked[a, x] | linked[y, b]) & (a != x) & (y != b)
         return np.stack((a, b, y, x, a, x, y, b), axis=1).compress(fits, axis=0).reshape(-1, 4, 2)
 
-    def _changes(self, linked: BoolArray, moves: IntArray) -> FloatArray:
+    def _disagreement_changes(self, linked: BoolArray, moves: IntArray) -> FloatArray:
         """Return each move's change of the disagreement if all edges have one weight; exact on a regular graph."""
         n = len(linked)
         weight = 1 / (1 + linked.sum(axis=1).max())
         M = _resolvent(weight * linked)
-        U, V = _factors(moves, self.directed)
+        U, V = _low_rank_factors(moves, self.directed)
         # Woodbury: M changes by M U S V' M.
-        S = _inverses(np.eye(U.shape[1]) / (DATA_MEMORY * weight) - _between(V, M, U))
+        S = _invert_batch(np.eye(U.shape[1]) / (DATA_MEMORY * weight) - _bilinear_forms(V, M, U))
         MG = M @ self.products
         MM = M.T @ M
-        linear = _between(V, MG @ (MM - M), U)
-        quadratic = _between(V, MG @ M.T, V) @ S.transpose(0, 2, 1) @ _between(U, MM, U)
+        linear = _bilinear_forms(V, MG @ (MM - M), U)
+        quadratic = _bilinear_forms(V, MG @ M.T, V) @ S.transpose(0, 2, 1) @ _bilinear_forms(U, MM, U)
         return np.asarray(np.einsum("kij,kji->k", S, 2 * linear + quadratic) / (n * DATA_MEMORY**2))
 
 
@@ -247,7 +256,7 @@ def _resolvent(weights: FloatArray) -> FloatArray:
     return np.asarray(np.linalg.inv(np.diag(1 - DATA_MEMORY * (1 - weights.sum(axis=1))) - DATA_MEMORY * weights))
 
 
-def _factors(moves: IntArray, directed: bool) -> tuple[IntArray, IntArray]:
+def _low_rank_factors(moves: IntArray, directed: bool) -> tuple[IntArray, IntArray]:
     """Return U and V, such that a move adds the edge weight times U V' to W.
 
     Each column of U and V is the difference of two unit vectors, and is given by their two nodes. The shape is (moves,
@@ -262,27 +271,27 @@ def _factors(moves: IntArray, directed: bool) -> tuple[IntArray, IntArray]:
     return U.reshape(-1, 2, 2), V.reshape(-1, 2, 2)
 
 
-def _between(left: IntArray, matrix: FloatArray, right: IntArray) -> FloatArray:
-    """Return left' matrix right for each move, with factors as `_factors` gives them."""
+def _bilinear_forms(left: IntArray, matrix: FloatArray, right: IntArray) -> FloatArray:
+    """Return left' matrix right for each move, with factors as `_low_rank_factors` gives them."""
     a, b = np.moveaxis(left[:, :, None], -1, 0)
     x, y = np.moveaxis(right[:, None], -1, 0)
     return np.asarray(matrix[a, x] - matrix[a, y] - matrix[b, x] + matrix[b, y])
 
 
-def _inverses(matrices: FloatArray) -> FloatArray:
+def _invert_batch(matrices: FloatArray) -> FloatArray:
     if matrices.shape[1] == 1:
         return np.asarray(1 / matrices)
     return np.asarray(np.linalg.inv(matrices))
 
 
-def _disjoint(moves: IntArray, most: int) -> Iterator[IntArray]:
-    """Yield the first `most` moves that have no node in common."""
+def _first_disjoint_moves(moves: IntArray, count: int) -> Iterator[IntArray]:
+    """Yield the first `count` moves that have no node in common."""
     used: set[int] = set()
     for move in moves:
         nodes = set(move[move >= 0].tolist())
         if used.isdisjoint(nodes):
             used |= nodes
-            most -= 1
+            count -= 1
             yield move
-        if not most:
+        if not count:
             return

@@ -15,12 +15,12 @@ from scipy import sparse
 
 from topokit.errors import GraphError, InputError, count
 from topokit.graphs.adjacency import adjacency_of_edges
-from topokit.learned.barrier import NARROW, WIDE, Walk, barrier_search
+from topokit.learned.barrier import END_SLACK, START_SLACK, Walk, barrier_search
 from topokit.learned.bounds import lower_bound
-from topokit.learned.lifts import search_lifts
+from topokit.learned.lifts import search_symmetric_graphs
 from topokit.learned.limits import Limits
 from topokit.learned.moves import State
-from topokit.learned.objectives import SLEMS, SPECTRAL, Objective, objective_of
+from topokit.learned.objectives import SLEM_OBJECTIVES, SPECTRAL, GraphObjective, objective_by_name
 from topokit.learned.restarts import Found, Report, Restarts
 from topokit.learned.starts import random_start
 from topokit.matrix import IntArray
@@ -28,18 +28,20 @@ from topokit.schedule.arguments import checks_positions
 from topokit.system.search import ENDINGS, News, Stopped, Tell, deadline_of
 
 # Pairs of (maximum number of nodes, number of restarts), used if there is no time limit.
-SEARCHES = ((5, 16), (12, 48), (32, 16), (64, 8), (256, 4), (sys.maxsize, 2))
+RESTARTS_BY_SIZE = ((5, 16), (12, 48), (32, 16), (64, 8), (256, 4), (sys.maxsize, 2))
 # objectives that can get worse when an edge is added
-FEWER = ("laplacian", "metropolis-hastings", "eigenratio", "mixing-time")
-SMALL = 32  # above this many nodes, every second restart tries symmetry
-MEDIUM = 256  # above this many nodes, every restart does
-LARGE = 1500  # above this many nodes, only every second restart refines its graph, because a step takes seconds
-MOST = 4000  # maximum number of nodes for local search, which uses dense matrices
-SYMMETRIC_SHARE = 0.75  # fraction of the remaining time that the search for graphs with symmetry may use
+NON_MONOTONE_OBJECTIVES = ("laplacian", "metropolis-hastings", "eigenratio", "mixing-time")
+MAX_SMALL_NODES = 32  # above this many nodes, every second restart tries symmetry
+MAX_MEDIUM_NODES = 256  # above this many nodes, every restart does
+MAX_ALWAYS_REFINED_NODES = (
+    1500  # above this many nodes, only every second restart refines its graph, because a step takes seconds
+)
+MAX_LOCAL_SEARCH_NODES = 4000  # maximum number of nodes for local search, which uses dense matrices
+SYMMETRY_TIME_FRACTION = 0.75  # fraction of the remaining time that the search for graphs with symmetry may use
 # Pairs of (maximum number of nodes, number of restarts that take their steps together). Larger batches are no faster,
-# because their arrays take longer to allocate. Above SMALL nodes, every second restart may need a batch of its own.
-BATCH_SIZES = ((12, 16), (SMALL, 5), (sys.maxsize, 1))
-CONNECTED = 1e-9  # a graph counts as connected if its mu_2 exceeds this
+# because their arrays take longer to allocate. On larger graphs, every second restart may need a batch of its own.
+BATCH_SIZES = ((12, 16), (MAX_SMALL_NODES, 5), (sys.maxsize, 1))
+MIN_CONNECTED_FIEDLER = 1e-9  # a graph counts as connected if its mu_2 exceeds this
 
 
 @dataclass(frozen=True)
@@ -104,10 +106,10 @@ class LearnedGraph:
         """Describe the graph and its distance from the bound in one line. `as_gap` states a SLEM as a spectral gap."""
         value = f"{self.objective} {self.value:.6g}"
         direction = "above" if self.objective == "fiedler" else "below"
-        beyond = f"a value {direction} {self.bound:.6g}"
-        if as_gap and self.objective in SLEMS:
+        unreachable = f"a value {direction} {self.bound:.6g}"
+        if as_gap and self.objective in SLEM_OBJECTIVES:
             value = f"gap {1 - self.value:.4g} with {self.objective} weights,"
-            beyond = f"a gap above {1 - self.bound:.6g}"
+            unreachable = f"a gap above {1 - self.bound:.6g}"
         min_degree = int(self.degree.min())
         max_degree = int(self.degree.max())
         degrees = f"degrees {min_degree} to {max_degree}"
@@ -120,27 +122,27 @@ class LearnedGraph:
         if self.stopped == "bound":
             return f"{text}; no {self.rival} is better ({self.bound_name})"
         if self.bound_name != "trivial":
-            text += f"; no {self.rival} has {beyond} ({self.bound_name})"
+            text += f"; no {self.rival} has {unreachable} ({self.bound_name})"
         return text + ENDINGS.get(self.stopped, "")
 
     def provenance(self) -> dict[str, Any]:
         """Return the entry for the provenance of a schedule file."""
-        said = {name: getattr(self, name) for name in ("objective", "value", "method", "search", "seed", "stopped")}
-        said["summary"] = self.sentence()
-        if self.objective in SLEMS:
-            said["gap"] = 1 - self.value
+        entry = {name: getattr(self, name) for name in ("objective", "value", "method", "search", "seed", "stopped")}
+        entry["summary"] = self.sentence()
+        if self.objective in SLEM_OBJECTIVES:
+            entry["gap"] = 1 - self.value
         if self.bound_name != "trivial":
-            said |= {"bound": self.bound, "bound_name": self.bound_name}
+            entry |= {"bound": self.bound, "bound_name": self.bound_name}
         if self.structure is not None:
-            said["structure"] = self.structure
-        return said
+            entry["structure"] = self.structure
+        return entry
 
 
 def default_searches(nodes: int) -> int:
     """Return the number of restarts of `learn` without a time limit."""
-    if nodes > MOST:
+    if nodes > MAX_LOCAL_SEARCH_NODES:
         return 1
-    return next(searches for most, searches in SEARCHES if nodes <= most)
+    return next(searches for max_nodes, searches in RESTARTS_BY_SIZE if nodes <= max_nodes)
 
 
 @checks_positions
@@ -208,66 +210,70 @@ def learn(
     """
     if not isinstance(limits, Limits):
         raise InputError(f"limits must be a topokit.learned.Limits, such as Limits(16, max_degree=4); got {limits!r}")
-    kind = objective_of(objective)
-    for what, given in (("workers", workers), ("searches", searches)):
-        if given is not None and given < 1:
-            raise InputError(f"{what} must be at least 1, got {given}")
-    begin = time.monotonic()
+    cost_function = objective_by_name(objective)
+    for what, argument in (("workers", workers), ("searches", searches)):
+        if argument is not None and argument < 1:
+            raise InputError(f"{what} must be at least 1, got {argument}")
+    start_time = time.monotonic()
     deadline = deadline_of(time_limit)
     limits.require()
     symmetric = structured and (limits.regular or 0) > 1
     if searches is None and time_limit is None:
         searches = default_searches(limits.nodes)
-    number = searches or 10**9  # without a number, until the time limit
-    if limits.nodes > MOST:
-        if not symmetric or not kind.fixed:
+    num_restarts = searches or 10**9  # without a number, until the time limit
+    if limits.nodes > MAX_LOCAL_SEARCH_NODES:
+        if not symmetric or not cost_function.has_fixed_weights:
             raise InputError(
-                f"above {MOST:,} nodes, only regular graphs with symmetry can be searched: set one degree limit "
-                "for all nodes (degree times nodes must be even), and do not use optimal weights as the objective"
+                f"above {MAX_LOCAL_SEARCH_NODES:,} nodes, only regular graphs with symmetry can be searched: set one "
+                "degree limit for all nodes (degree times nodes must be even), and do not use optimal weights as the "
+                "objective"
             )
-        number = 1
-    bound = lower_bound(kind, limits, time_limit or math.inf)
-    at_most = bound.cost + 2e-6 * max(1e-3, abs(bound.cost))  # a cost within this relative tolerance meets the bound
-    limit = ""
+        num_restarts = 1
+    bound = lower_bound(cost_function, limits, time_limit or math.inf)
+    target_cost = bound.cost + 2e-6 * max(
+        1e-3, abs(bound.cost)
+    )  # a cost within this relative tolerance meets the bound
+    bound_text = ""
     if bound.name != "trivial":
         rival = "regular graph" if limits.regular else "graph"
-        limit = f", no {rival} is better than {kind.shown(bound.cost):.6g}"
-    measure = "gap" if objective in SLEMS else objective
+        bound_text = f", no {rival} is better than {cost_function.displayed_value(bound.cost):.6g}"
+    measure = "gap" if objective in SLEM_OBJECTIVES else objective
 
     def report(found: Found) -> None:
-        value = kind.value(found.cost)
-        seconds = time.monotonic() - begin
+        value = cost_function.value(found.cost)
+        seconds = time.monotonic() - start_time
         if on_better is not None:
             on_better(seconds, value)
         if progress is not None:
-            progress(News(seconds, f"search {found.what.search}: {measure} {kind.shown(found.cost):.6g}{limit}"))
+            displayed = cost_function.displayed_value(found.cost)
+            progress(News(seconds, f"search {found.solution.search}: {measure} {displayed:.6g}{bound_text}"))
 
-    batches = _Searches(limits, objective, seed, symmetric, at_most, number)
-    restarts = Restarts(len(batches), at_most, deadline, report)
+    batches = _RestartBatches(limits, objective, seed, symmetric, target_cost, num_restarts)
+    restarts = Restarts(len(batches), target_cost, deadline, report)
     restarts.run(batches, workers, limits.nodes)
     if restarts.cost is None:
         raise InputError(f"no graph was found within {time_limit:g} s: allow more time")
-    search, edges, method, structure = restarts.best.what
-    broken = limits.broken(edges)
-    assert broken is None, broken
+    search, edges, method, structure = restarts.best.solution
+    violation = limits.broken(edges)
+    assert violation is None, violation
     return LearnedGraph(
         limits=limits,
         edges=edges,
         objective=objective,
-        weights=kind.weights,
-        value=kind.value(restarts.best.cost),
-        bound=kind.value(bound.cost),
+        weights=cost_function.weights,
+        value=cost_function.value(restarts.best.cost),
+        bound=cost_function.value(bound.cost),
         bound_name=bound.name,
         method=method,
         search=search,
         seed=seed,
         stopped=restarts.stopped,
-        elapsed=time.monotonic() - begin,
+        elapsed=time.monotonic() - start_time,
         structure=structure,
     )
 
 
-class _Result(NamedTuple):
+class _FoundGraph(NamedTuple):
     """A graph, the number of the restart that found it, and how it was found."""
 
     search: int
@@ -276,7 +282,7 @@ class _Result(NamedTuple):
     structure: dict[str, Any] | None = None
 
 
-class _Start(NamedTuple):
+class _StartGraph(NamedTuple):
     """A graph from which a local search may start, with its cost and its origin."""
 
     state: State
@@ -285,11 +291,11 @@ class _Start(NamedTuple):
     structure: dict[str, Any] | None
 
 
-_ReportResult: TypeAlias = Callable[[float, _Result], None]  # called with the cost of each better graph
+_GraphCallback: TypeAlias = Callable[[float, _FoundGraph], None]  # called with the cost of each better graph
 
 
 @dataclass(frozen=True)
-class _Searches:
+class _RestartBatches:
     """A callable that runs one numbered batch of restarts, from the best graph with symmetry or from random graphs.
 
     It reports the same graphs in the same order as if the restarts ran one after the other. The first restart is a
@@ -300,13 +306,13 @@ class _Searches:
     objective: str
     seed: int
     symmetric: bool
-    at_most: float  # the search stops at this cost, which meets the lower bound
+    target_cost: float  # the search stops at this cost, which meets the lower bound
     restarts: int
 
     @property
     def batch_size(self) -> int:
         """The number of restarts in each batch after the first."""
-        return next(size for most, size in BATCH_SIZES if self.limits.nodes <= most)
+        return next(size for max_nodes, size in BATCH_SIZES if self.limits.nodes <= max_nodes)
 
     def __len__(self) -> int:
         return 1 + math.ceil((self.restarts - 1) / self.batch_size)
@@ -316,26 +322,26 @@ class _Searches:
         first = max(0, last - self.batch_size + 1)
         nodes = self.limits.nodes
 
-        def report_result(cost: float, result: _Result) -> None:
+        def report_result(cost: float, result: _FoundGraph) -> None:
             report(Found(batch, cost, result))
 
         # Local search suffices for small graphs. The larger a graph is, the more symmetry helps.
-        tries_symmetry = first == 0 or nodes > MEDIUM or (nodes > SMALL and first % 2 == 0)
+        tries_symmetry = first == 0 or nodes > MAX_MEDIUM_NODES or (nodes > MAX_SMALL_NODES and first % 2 == 0)
         if self.symmetric and tries_symmetry:
-            self._from_symmetry(first, deadline, report_result)
+            self._search_symmetric_and_refine(first, deadline, report_result)
             return
-        walks = self._random_walks(range(first, min(last + 1, self.restarts)), deadline)
+        walks = self._start_from_random_graphs(range(first, min(last + 1, self.restarts)), deadline)
         if walks:
-            self._walk_together(walks, deadline, report_result)
+            self._run_local_searches(walks, deadline, report_result)
 
-    def _random_walks(self, numbers: range, deadline: float) -> list[Walk]:
+    def _start_from_random_graphs(self, numbers: range, deadline: float) -> list[Walk]:
         """Return a local search from a random graph for each restart that finds such a graph."""
         walks = []
         for number in numbers:
             rng = np.random.default_rng([self.seed, number])
             limits = self.limits
             if number % 2 == 1 and not limits.regular:
-                limits = self._fewer(rng)
+                limits = self._limits_with_fewer_edges(rng)
             try:
                 walks.append(Walk(number, random_start(limits, rng), limits, rng))
             except GraphError:
@@ -345,13 +351,15 @@ class _Searches:
                 break
         return walks
 
-    def _walk_together(self, walks: list[Walk], deadline: float, report: _ReportResult) -> None:
+    def _run_local_searches(self, walks: list[Walk], deadline: float, report: _GraphCallback) -> None:
         """Run local searches, and report the improvements of the first at once and those of the others at the end."""
-        objective = objective_of(self.objective)
-        postponed: dict[Walk, list[tuple[float, _Result]]] = {walk: [] for walk in walks}
+        objective = objective_by_name(self.objective)
+        postponed: dict[Walk, list[tuple[float, _FoundGraph]]] = {walk: [] for walk in walks}
         try:
-            for walk, state, cost in barrier_search(objective, walks, cycles=2, bound=self.at_most, deadline=deadline):
-                result = _Result(walk.number, state.edges, "local search")
+            for walk, state, cost in barrier_search(
+                objective, walks, cycles=2, bound=self.target_cost, deadline=deadline
+            ):
+                result = _FoundGraph(walk.number, state.edges, "local search")
                 if walk is walks[0]:
                     report(cost, result)
                 else:
@@ -360,75 +368,77 @@ class _Searches:
             for walk in walks:
                 for cost, result in postponed[walk]:
                     report(cost, result)
-                if walk.least_cost <= self.at_most:  # later restarts do not count
+                if walk.least_cost <= self.target_cost:  # later restarts do not count
                     break
 
-    def _from_symmetry(self, number: int, deadline: float, report: _ReportResult) -> None:
+    def _search_symmetric_and_refine(self, number: int, deadline: float, report: _GraphCallback) -> None:
         """Search for graphs with symmetry, and refine the best one by local search if that is likely to help."""
-        objective = objective_of(self.objective)
+        objective = objective_by_name(self.objective)
         rng = np.random.default_rng([self.seed, number])
         costs: list[float] = []
-        for state, cost, name, structure in self._symmetric(objective, rng, deadline):
+        for state, cost, name, structure in self._search_symmetric_graphs(objective, rng, deadline):
             if cost < min(costs, default=math.inf):
                 costs.append(cost)
                 start = state
                 origin = name
-                report(cost, _Result(number, state.edges, name, structure))
+                report(cost, _FoundGraph(number, state.edges, name, structure))
         nodes = self.limits.nodes
-        if not costs or nodes > MOST or costs[-1] <= self.at_most or time.monotonic() > deadline:
+        if not costs or nodes > MAX_LOCAL_SEARCH_NODES or costs[-1] <= self.target_cost or time.monotonic() > deadline:
             return
         is_random = len(costs) == 1  # the first graph is a random one
         # On large graphs, a local search takes minutes and does not get halfway from a random graph to the bound.
-        is_far_ahead = nodes > MEDIUM and costs[-1] < (costs[0] + self.at_most) / 2
-        if is_far_ahead or (nodes > LARGE and number % 2 == 0):
+        is_far_ahead = nodes > MAX_MEDIUM_NODES and costs[-1] < (costs[0] + self.target_cost) / 2
+        if is_far_ahead or (nodes > MAX_ALWAYS_REFINED_NODES and number % 2 == 0):
             return
         if is_random:
-            wide = WIDE
+            start_slack = START_SLACK
             method = "local search"
         else:
-            wide = WIDE if number % 2 else 2 * NARROW
+            start_slack = START_SLACK if number % 2 else 2 * END_SLACK
             method = f"{origin}, refined"
         walks = [Walk(number, start, self.limits, rng)]
         for _, state, cost in barrier_search(
-            objective, walks, cycles=1, wide=wide, bound=self.at_most, deadline=deadline
+            objective, walks, cycles=1, start_slack=start_slack, bound=self.target_cost, deadline=deadline
         ):
-            report(cost, _Result(number, state.edges, method))
+            report(cost, _FoundGraph(number, state.edges, method))
 
-    def _fewer(self, rng: np.random.Generator) -> Limits:
+    def _limits_with_fewer_edges(self, rng: np.random.Generator) -> Limits:
         """Return a copy of the limits that fixes the number of edges slightly below the maximum.
 
         Graphs with fewer edges can be better, but local moves rarely reach them.
         """
         most = self.limits.most_edges
         fewest = self.limits.fewest_edges
-        if fewest == most or self.objective not in FEWER:
+        if fewest == most or self.objective not in NON_MONOTONE_OBJECTIVES:
             return self.limits
         edges = max(fewest, most - int(rng.geometric(0.5)))
         return replace(self.limits, edges=edges, min_edges=edges)
 
-    def _symmetric(self, objective: Objective, rng: np.random.Generator, deadline: float) -> Iterator[_Start]:
+    def _search_symmetric_graphs(
+        self, objective: GraphObjective, rng: np.random.Generator, deadline: float
+    ) -> Iterator[_StartGraph]:
         """Search for graphs with symmetry, and yield each better one."""
         n = self.limits.nodes
         degree = self.limits.regular or 0
-        if n <= MOST:  # yield a random graph first, so that there is a result even if time runs out
+        if n <= MAX_LOCAL_SEARCH_NODES:  # yield a random graph first, so that there is a result even if time runs out
             state = random_start(self.limits, rng)
-            yield _Start(state, objective.cost(state), "random graph", None)
+            yield _StartGraph(state, objective.cost(state), "random graph", None)
         # On a graph with symmetry, the optimal weights are close to the Laplacian weights.
-        judge = objective if objective.fixed else SPECTRAL["laplacian"]
+        proxy_objective = objective if objective.has_fixed_weights else SPECTRAL["laplacian"]
         scale = 1.0
         if objective.weights == "metropolis-hastings":
             scale = 1.0 / (1 + degree)
 
         def cost(low: float, high: float) -> float:
-            if low > CONNECTED:
-                return judge.of_ends(low * scale, high * scale)
+            if low > MIN_CONNECTED_FIEDLER:
+                return proxy_objective.cost_from_eigenvalues(low * scale, high * scale)
             return math.inf
 
-        until = time.monotonic() + SYMMETRIC_SHARE * (deadline - time.monotonic())
-        at_most = self.at_most if objective.fixed else -math.inf
-        for lift in search_lifts(n, degree, cost, rng, at_most=at_most, deadline=until):
+        lift_deadline = time.monotonic() + SYMMETRY_TIME_FRACTION * (deadline - time.monotonic())
+        at_most = self.target_cost if objective.has_fixed_weights else -math.inf
+        for lift in search_symmetric_graphs(n, degree, cost, rng, at_most=at_most, deadline=lift_deadline):
             state = State(n, lift.edges())
             true_cost = lift.cost
-            if not objective.fixed:
+            if not objective.has_fixed_weights:
                 true_cost = objective.cost(state)
-            yield _Start(state, true_cost, lift.symmetry.group.name, lift.parameters)
+            yield _StartGraph(state, true_cost, lift.symmetry.group.name, lift.parameters)

@@ -33,18 +33,18 @@ from topokit.system.search import Search, Stopped, Tell
 from topokit.system.threads import few_threads
 from topokit.weights.optimal.connectivity import ConnectivityProblem, path_of
 
-MOST_NODES = 6000  # for `greedy_edges`
-MOST_BOUNDED = 2000  # for `fiedler_upper_bound`
-DENSE = 300  # up to this many nodes, a dense solver computes all eigenvectors
-VECTORS = 12  # number of smallest eigenvalues whose eigenvectors are used to score edges
-NEAR = 0.3  # the barrier is NEAR * min(1, spread of the smallest eigenvalues) below mu_2
-SHIFT = 1e-3  # added to the diagonal of a Laplacian to make it invertible
-SAME = 1e-9  # relative
-ROUNDING = 1e-12  # relative; added to a bound
-COLUMNS = 800  # the candidate edges with which column generation starts
-MORE = 400  # the candidates that each iteration adds
-ROUNDS = 60  # of column generation
-UNUSED = 1e-3  # a candidate is dropped if its weight is below this fraction of the largest weight
+MAX_GREEDY_NODES = 6000  # for `greedy_edges`
+MAX_BOUND_NODES = 2000  # for `fiedler_upper_bound`
+MAX_DENSE_NODES = 300  # up to this many nodes, a dense solver computes all eigenvectors
+NUM_EIGENVECTORS = 12  # number of smallest eigenvalues whose eigenvectors are used to score edges
+BARRIER_DISTANCE = 0.3  # the barrier is this times min(1, spread of the smallest eigenvalues) below mu_2
+DIAGONAL_SHIFT = 1e-3  # added to the diagonal of a Laplacian to make it invertible
+TIE_TOLERANCE = 1e-9  # relative
+ROUNDING_MARGIN = 1e-12  # relative; added to a bound
+INITIAL_CANDIDATES = 800  # the candidate edges with which column generation starts
+CANDIDATES_PER_ITERATION = 400  # the candidates that each iteration adds
+MAX_ITERATIONS = 60  # of column generation
+MIN_RELATIVE_WEIGHT = 1e-3  # a candidate is dropped if its weight is below this fraction of the largest weight
 
 
 @dataclass(frozen=True)
@@ -144,56 +144,56 @@ def greedy_edges(
     >>> grown.added.tolist(), round(grown.fiedler, 6)
     ([[0, 3]], 2.0)
     """
-    choice = _Choice(edges, nodes, k, allowed, max_degree, MOST_NODES)
+    problem = _EdgeAdditionProblem(edges, nodes, k, allowed, max_degree, MAX_GREEDY_NODES)
     search: Search[list[float]] = Search(deadline, tell)  # stores the longest history of mu_2 so far
     added: list[tuple[int, int]] = []
     with search.running(nodes):
-        values, vectors = _smallest(nodes, choice.edges)
+        values, vectors = _smallest_eigenpairs(nodes, problem.edges)
         search.offer([float(values[0])], 0)
-        while len(added) < k and choice.open.any() and not search.timed_out:
-            added.append(_best_pair(values, vectors, choice.open))
-            choice.join(*added[-1])
-            values, vectors = _smallest(nodes, np.concatenate((choice.edges, added)))
+        while len(added) < k and problem.is_addable.any() and not search.timed_out:
+            added.append(_best_edge_to_add(values, vectors, problem.is_addable))
+            problem.add_edge(*added[-1])
+            values, vectors = _smallest_eigenpairs(nodes, np.concatenate((problem.edges, added)))
             search.offer([*search.best, float(values[0])], -len(added))
             search.say(f"{len(added):,} of {k:,} edges added, Fiedler value {values[0]:.6g}")
-    new = np.array(added[: len(search.best) - 1], dtype=np.int64).reshape(-1, 2)
+    added_edges = np.array(added[: len(search.best) - 1], dtype=np.int64).reshape(-1, 2)
     stopped: Stopped | Literal["full"] = search.stopped
-    if search.stopped == "end" and len(new) < k:
+    if search.stopped == "end" and len(added_edges) < k:
         stopped = "full"
-    everything = sorted_edges(nodes, *np.concatenate((choice.edges, new)).T)
-    return GreedyGraph(everything, new, search.best[-1], np.array(search.best), stopped)
+    all_edges = sorted_edges(nodes, *np.concatenate((problem.edges, added_edges)).T)
+    return GreedyGraph(all_edges, added_edges, search.best[-1], np.array(search.best), stopped)
 
 
-def _smallest(nodes: int, edges: IntArray) -> tuple[FloatArray, FloatArray]:
+def _smallest_eigenpairs(nodes: int, edges: IntArray) -> tuple[FloatArray, FloatArray]:
     """Return the smallest Laplacian eigenvalues, except that of the constant vector, and their eigenvectors."""
     L = weighted_laplacian(nodes, edges, np.ones(len(edges)))
-    if nodes <= DENSE:
+    if nodes <= MAX_DENSE_NODES:
         values, vectors = np.linalg.eigh(L.toarray() + 2.0)  # the constant vector comes last, with the eigenvalue 2n
         others = values[:-1]
         # Include every copy of a repeated eigenvalue, because a partial eigenspace would depend on the solver.
-        count = int((others <= others[:VECTORS][-1] + SAME * (1 + others[-1])).sum())
+        count = int((others <= others[:NUM_EIGENVECTORS][-1] + TIE_TOLERANCE * (1 + others[-1])).sum())
         return np.maximum(values[:count], 0), vectors[:, :count]
     options = {"SymmetricMode": True}
-    shifted = sparse.csc_array(L + SHIFT * sparse.eye_array(nodes))
+    shifted = sparse.csc_array(L + DIAGONAL_SHIFT * sparse.eye_array(nodes))
     factors: Any = splu(shifted, permc_spec="MMD_AT_PLUS_A", diag_pivot_thresh=0, options=options)
     inverse = LinearOperator((nodes, nodes), lambda x: factors.solve(x - x.mean()), dtype=np.float64)
     start = np.random.default_rng(0).standard_normal(nodes)
-    inverses, vectors = eigsh(inverse, k=VECTORS, which="LA", v0=start - start.mean())
-    return np.maximum(1 / inverses[::-1] - SHIFT, 0), vectors[:, ::-1]
+    inverses, vectors = eigsh(inverse, k=NUM_EIGENVECTORS, which="LA", v0=start - start.mean())
+    return np.maximum(1 / inverses[::-1] - DIAGONAL_SHIFT, 0), vectors[:, ::-1]
 
 
-def _best_pair(values: FloatArray, vectors: FloatArray, candidates: BoolArray) -> tuple[int, int]:
+def _best_edge_to_add(values: FloatArray, vectors: FloatArray, candidates: BoolArray) -> tuple[int, int]:
     """Return the pair whose edge lowers the trace of the resolvent most (Sherman-Morrison).
 
     Ties go to the first pair.
     """
-    apart = min(NEAR, NEAR * float(values[-1] - values[0]))
-    distance = values - values[0] + max(apart, SAME * (1 + float(values[-1])))
+    barrier_gap = min(BARRIER_DISTANCE, BARRIER_DISTANCE * float(values[-1] - values[0]))
+    distance = values - values[0] + max(barrier_gap, TIE_TOLERANCE * (1 + float(values[-1])))
     far = vectors / distance
     near = vectors / np.sqrt(distance)
     score = cdist(far, far, "sqeuclidean") / (1 + cdist(near, near, "sqeuclidean"))
     score[~candidates] = -1
-    u, v = divmod(int(np.argmax(score >= score.max() * (1 - SAME))), len(score))
+    u, v = divmod(int(np.argmax(score >= score.max() * (1 - TIE_TOLERANCE))), len(score))
     return min(u, v), max(u, v)
 
 
@@ -228,81 +228,83 @@ def fiedler_upper_bound(
     >>> round(fiedler_upper_bound(np.array([[0, 1], [1, 2], [2, 3]]), 4, 1).value, 6)
     2.0
     """
-    choice = _Choice(edges, nodes, k, allowed, max_degree, MOST_BOUNDED)
+    problem = _EdgeAdditionProblem(edges, nodes, k, allowed, max_degree, MAX_BOUND_NODES)
     search: Search[FiedlerBound] = Search(deadline, tell)  # stores the smallest bound so far
-    pairs = choice.pairs
-    everything = adjacency_of_edges(nodes, np.concatenate((choice.edges, pairs)))
-    part = connected_components(everything, directed=False)[1]
-    all_fit = k >= len(pairs) and (np.bincount(pairs.reshape(-1), minlength=nodes) <= choice.room).all()
+    pairs = problem.pairs
+    full_adjacency = adjacency_of_edges(nodes, np.concatenate((problem.edges, pairs)))
+    component = connected_components(full_adjacency, directed=False)[1]
+    all_fit = k >= len(pairs) and (np.bincount(pairs.reshape(-1), minlength=nodes) <= problem.spare_degree).all()
     with few_threads(nodes):
-        if part.any():  # the graph is disconnected even with all candidate edges
-            indicator = (part == 0)[:, None].astype(np.float64)
-            return choice.proved(pairs[:0], np.zeros(0), indicator, np.zeros(nodes))[0]
+        if component.any():  # the graph is disconnected even with all candidate edges
+            indicator = (component == 0)[:, None].astype(np.float64)
+            return problem.bound_from_dual(pairs[:0], np.zeros(0), indicator, np.zeros(nodes))[0]
         if all_fit:
-            slowest = _smallest(nodes, np.concatenate((choice.edges, pairs)))[1][:, :1]
-            return choice.proved(pairs, np.ones(len(pairs)), slowest, np.zeros(nodes))[0]
-        tree = breadth_first_tree(everything, 0, directed=False).toarray()
-        needed = (tree + tree.T)[*pairs.T] > 0  # to keep the nodes connected
-        chosen = needed | (np.random.default_rng(0).permutation(len(pairs)) < COLUMNS)
-        trivial = choice.proved(pairs[:0], np.zeros(0), np.eye(nodes), np.zeros(nodes))[0]
+            fiedler_vector = _smallest_eigenpairs(nodes, np.concatenate((problem.edges, pairs)))[1][:, :1]
+            return problem.bound_from_dual(pairs, np.ones(len(pairs)), fiedler_vector, np.zeros(nodes))[0]
+        tree = breadth_first_tree(full_adjacency, 0, directed=False).toarray()
+        in_tree = (tree + tree.T)[*pairs.T] > 0  # to keep the nodes connected
+        chosen = in_tree | (np.random.default_rng(0).permutation(len(pairs)) < INITIAL_CANDIDATES)
+        trivial = problem.bound_from_dual(pairs[:0], np.zeros(0), np.eye(nodes), np.zeros(nodes))[0]
         search.offer(trivial, trivial.value)
-        width = 1.0
-        for _ in range(ROUNDS):
+        relative_gap = 1.0
+        for _ in range(MAX_ITERATIONS):
             accuracy = tolerance / 4
             if not chosen.all():  # more candidates will follow, so a rough solution suffices
-                accuracy = max(accuracy, width / 10)
-            weights, factor, prices = _relaxed(choice, pairs[chosen], accuracy, deadline)
-            found, net = choice.proved(pairs[chosen], weights, factor, prices)
-            search.offer(found, found.value)
+                accuracy = max(accuracy, relative_gap / 10)
+            weights, factor, prices = _solve_relaxation(problem, pairs[chosen], accuracy, deadline)
+            bound, reduced_gains = problem.bound_from_dual(pairs[chosen], weights, factor, prices)
+            search.offer(bound, bound.value)
             search.say(search.best.sentence())
-            width = (search.cost - found.mu2) / search.cost
-            if width <= tolerance or chosen.all() or search.timed_out:
+            relative_gap = (search.cost - bound.mu2) / search.cost
+            if relative_gap <= tolerance or chosen.all() or search.timed_out:
                 break
-            net[chosen] = -np.inf
-            chosen[chosen] = found.weights >= UNUSED * found.weights.max()
-            chosen[np.argsort(-net)[:MORE]] = True
-            chosen |= needed
-    return replace(search.best, mu2=found.mu2, pairs=found.pairs, weights=found.weights)
+            reduced_gains[chosen] = -np.inf
+            chosen[chosen] = bound.weights >= MIN_RELATIVE_WEIGHT * bound.weights.max()
+            chosen[np.argsort(-reduced_gains)[:CANDIDATES_PER_ITERATION]] = True
+            chosen |= in_tree
+    return replace(search.best, mu2=bound.mu2, pairs=bound.pairs, weights=bound.weights)
 
 
-def _relaxed(
-    choice: _Choice, pairs: IntArray, accuracy: float, deadline: float
+def _solve_relaxation(
+    candidates: _EdgeAdditionProblem, pairs: IntArray, accuracy: float, deadline: float
 ) -> tuple[FloatArray, FloatArray, FloatArray]:
     """Solve the relaxation for the candidates `pairs`. Return their weights, a factor of Z, and the node prices."""
-    m = len(choice.edges)
+    m = len(candidates.edges)
     p = len(pairs)
     # Existing edges also get weights of at most 1. If there are many existing edges, they share one variable.
-    given = m if m <= COLUMNS else 1
-    K = given + p
-    groups = np.concatenate((np.minimum(np.arange(m), given - 1), np.arange(given, K)))
-    variables = np.tile(np.arange(given, K), 2)
-    ends = sparse.csr_array((np.ones(2 * p), (pairs.T.reshape(-1), variables)), (choice.nodes, K))
-    limited = np.flatnonzero(ends.sum(axis=1) > choice.room)
-    is_candidate = np.arange(K) >= given
+    fixed_variables = m if m <= INITIAL_CANDIDATES else 1
+    K = fixed_variables + p
+    groups = np.concatenate((np.minimum(np.arange(m), fixed_variables - 1), np.arange(fixed_variables, K)))
+    variables = np.tile(np.arange(fixed_variables, K), 2)
+    ends = sparse.csr_array((np.ones(2 * p), (pairs.T.reshape(-1), variables)), (candidates.nodes, K))
+    limited_nodes = np.flatnonzero(ends.sum(axis=1) > candidates.spare_degree)
+    is_candidate = np.arange(K) >= fixed_variables
     total = sparse.csr_array(is_candidate[None].astype(np.float64))
-    limits = sparse.csr_array(sparse.vstack([sparse.eye_array(K), total, ends[limited]]))
-    most = np.concatenate((np.ones(K), [choice.k], choice.room[limited]))
-    problem = ConnectivityProblem(choice.nodes, np.concatenate((choice.edges, pairs)), limits, most, groups)
+    limits = sparse.csr_array(sparse.vstack([sparse.eye_array(K), total, ends[limited_nodes]]))
+    upper_limits = np.concatenate((np.ones(K), [candidates.k], candidates.spare_degree[limited_nodes]))
+    problem = ConnectivityProblem(
+        candidates.nodes, np.concatenate((candidates.edges, pairs)), limits, upper_limits, groups
+    )
     bound = np.inf
     for point in path_of(problem, accuracy / 100):
         factor = point.dual_factors[0]
-        of_limits = point.multipliers[K:]
-        bound = min(bound, problem.bound(factor, of_limits))
+        limit_multipliers = point.multipliers[K:]
+        bound = min(bound, problem.bound(factor, limit_multipliers))
         if bound + point.s <= accuracy * bound or time.monotonic() >= deadline:
             break
-    prices = np.zeros(choice.nodes)
-    prices[limited] = of_limits[K + 1 :] / np.square(factor - factor.mean(axis=0)).sum()
-    return np.minimum(point.x[given:], 1), factor, prices
+    prices = np.zeros(candidates.nodes)
+    prices[limited_nodes] = limit_multipliers[K + 1 :] / np.square(factor - factor.mean(axis=0)).sum()
+    return np.minimum(point.x[fixed_variables:], 1), factor, prices
 
 
-class _Choice:
+class _EdgeAdditionProblem:
     """The graph, and the pairs that may be added to it."""
 
-    def __init__(self, edges: Any, nodes: int, k: int, allowed: Any, max_degree: Any, most: int) -> None:
+    def __init__(self, edges: Any, nodes: int, k: int, allowed: Any, max_degree: Any, max_nodes: int) -> None:
         if k < 0:
             raise InputError(f"the number of edges to add cannot be negative, got {k}")
-        if nodes > most:
-            raise InputError(f"the graph has {nodes:,} nodes; expected at most {most:,}")
+        if nodes > max_nodes:
+            raise InputError(f"the graph has {nodes:,} nodes; expected at most {max_nodes:,}")
         mask = None if allowed is None else np.asarray(allowed)
         if mask is not None and mask.dtype == np.bool_ and mask.shape == (nodes, nodes):
             mask = mask | mask.T
@@ -311,26 +313,26 @@ class _Choice:
         self.k = k
         self.edges = edge_array(nodes, np.asarray(edges, dtype=np.int64).reshape(-1, 2).tolist(), "edges")
         degree = np.bincount(self.edges.reshape(-1), minlength=nodes)
-        self.room = limits.degrees - degree
-        if (self.room < 0).any():
-            i = int(np.argmax(self.room < 0))
+        self.spare_degree = limits.degrees - degree
+        if (self.spare_degree < 0).any():
+            i = int(np.argmax(self.spare_degree < 0))
             raise InputError(f"node {i} already has {degree[i]} edges, more than its max_degree of {limits.degrees[i]}")
-        has_room = self.room > 0
-        self.open = limits.pairs & ~State(nodes, self.edges).adjacency & has_room & has_room[:, None]
+        has_room = self.spare_degree > 0
+        self.is_addable = limits.pairs & ~State(nodes, self.edges).adjacency & has_room & has_room[:, None]
 
     @cached_property
     def pairs(self) -> IntArray:
         """The candidate pairs, shape (p, 2). There are none if k is 0."""
-        return np.argwhere(np.triu(self.open & (self.k > 0))).astype(np.int64)
+        return np.argwhere(np.triu(self.is_addable & (self.k > 0))).astype(np.int64)
 
-    def join(self, u: int, v: int) -> None:
+    def add_edge(self, u: int, v: int) -> None:
         """Record the new edge u-v: close this pair, and all pairs of a node that has reached its maximum degree."""
-        self.room[[u, v]] -= 1
-        self.open[u, v] = self.open[v, u] = False
-        full = [node for node in (u, v) if self.room[node] <= 0]
-        self.open[full] = self.open[:, full] = False
+        self.spare_degree[[u, v]] -= 1
+        self.is_addable[u, v] = self.is_addable[v, u] = False
+        full = [node for node in (u, v) if self.spare_degree[node] <= 0]
+        self.is_addable[full] = self.is_addable[:, full] = False
 
-    def proved(
+    def bound_from_dual(
         self, pairs: IntArray, weights: FloatArray, factor: FloatArray, prices: FloatArray
     ) -> tuple[FiedlerBound, FloatArray]:
         """Evaluate a dual point. Return the bound that it proves, and the reduced gain of each candidate pair.
@@ -338,13 +340,15 @@ class _Choice:
         The returned `FiedlerBound` also holds the mu_2 that the relaxed `weights` of `pairs` achieve.
         """
         F = factor - factor.mean(axis=0)
-        paid = np.maximum(prices, 0)
+        node_prices = np.maximum(prices, 0)
         Z = F @ F.T / np.vdot(F, F)
-        apart = np.diag(Z)[:, None] + np.diag(Z) - 2 * Z
-        net = apart[*self.pairs.T] - paid[self.pairs].sum(axis=1)
-        best = np.sort(np.maximum(net, 0))[::-1][: self.k]
-        value = float(apart[*self.edges.T].sum() + paid @ self.room + best.sum()) * (1 + ROUNDING)
+        squared_distances = np.diag(Z)[:, None] + np.diag(Z) - 2 * Z
+        reduced_gains = squared_distances[*self.pairs.T] - node_prices[self.pairs].sum(axis=1)
+        top_gains = np.sort(np.maximum(reduced_gains, 0))[::-1][: self.k]
+        value = float(squared_distances[*self.edges.T].sum() + node_prices @ self.spare_degree + top_gains.sum()) * (
+            1 + ROUNDING_MARGIN
+        )
         all_weights = np.concatenate((np.ones(len(self.edges)), weights))
         L = weighted_laplacian(self.nodes, np.concatenate((self.edges, pairs)), all_weights)
         mu2 = max(float(np.linalg.eigvalsh(L.toarray())[1]), 0.0)
-        return FiedlerBound(value, mu2, pairs, weights, factor, prices), net
+        return FiedlerBound(value, mu2, pairs, weights, factor, prices), reduced_gains

@@ -18,23 +18,25 @@ from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 
-from topokit.learned.symmetry import Orbit, Symmetry, SymmetryGroup, groups_of
+from topokit.learned.symmetry import Orbit, Symmetry, SymmetryGroup, candidate_symmetry_groups
 from topokit.matrix import FloatArray, IntArray
 
-STAGES = 4  # stages of successive halving
-KEPT = 3  # one climb in three continues to the next stage of successive halving
-FIRST = 60  # steps of a climb before it is first compared
-REPEATS = 4  # maximum number of climbs per group
-PATIENCE = 0.05  # steps without progress before a climb starts again, relative to the number of possible moves
-SOFT = 56  # temperature of the soft extremes of the spectrum, in units of sqrt(degree - 1)/nodes^1.2
-SCREENED = 8  # for blocks with at least this many rows, a factorisation is much cheaper than the eigenvalues
-MISSES = 8  # after this many random orbits in a row do not fit, another orbit is removed from the graph
-SAME = 1e-9  # costs that differ by less than this count as equal
+HALVING_STAGES = 4  # stages of successive halving
+HALVING_REDUCTION_FACTOR = 3  # one climb in three continues to the next stage of successive halving
+FIRST_STAGE_STEPS = 60  # steps of a climb before it is first compared
+MAX_CLIMBS_PER_GROUP = 4  # maximum number of climbs per group
+RESTART_PATIENCE = 0.05  # steps without progress before a climb starts again, relative to the number of possible moves
+SOFT_EXTREME_TEMPERATURE = (
+    56  # temperature of the soft extremes of the spectrum, in units of sqrt(degree - 1)/nodes^1.2
+)
+MIN_ROWS_TO_SCREEN = 8  # for blocks with at least this many rows, a factorisation is much cheaper than the eigenvalues
+MAX_FAILED_DRAWS = 8  # after this many random orbits in a row do not fit, another orbit is removed from the graph
+COST_TOLERANCE = 1e-9  # costs that differ by less than this count as equal
 
-Cost: TypeAlias = Callable[[float, float], float]  # maps the Laplacian's mu_2 and mu_n to a cost
+SpectralCost: TypeAlias = Callable[[float, float], float]  # maps the Laplacian's mu_2 and mu_n to a cost
 
 
-class Lift(NamedTuple):
+class SymmetricGraph(NamedTuple):
     """A graph with symmetry, and its cost."""
 
     symmetry: Symmetry
@@ -52,7 +54,7 @@ class Lift(NamedTuple):
         return {"group": [m, k, r], "cycles": list(cycles), "arcs": self.arcs.tolist()}
 
 
-class Climb:
+class HillClimb:
     """Hill climbing over the regular graphs with one symmetry, which restarts when it is stuck.
 
     The cost is evaluated on soft extremes of the spectrum, to which all eigenvalues near an end contribute. The true
@@ -64,103 +66,103 @@ class Climb:
         The best graph by the true cost, which is infinite until a connected graph is found.
     work : float
         Work done so far, in nominal microseconds.
-    has_begun : bool
+    has_found_graph : bool
         Whether any regular graph of the required degree has been found, connected or not.
     """
 
-    def __init__(self, group: SymmetryGroup, degree: int, cost: Cost, rng: random.Random) -> None:
+    def __init__(self, group: SymmetryGroup, degree: int, cost: SpectralCost, rng: random.Random) -> None:
         self.symmetry = Symmetry(group)
         self.degree = degree
         self.cost_of = cost
         self.rng = rng
-        self.best = Lift(self.symmetry, np.zeros((0, 3), dtype=np.int64), math.inf)
+        self.best = SymmetricGraph(self.symmetry, np.zeros((0, 3), dtype=np.int64), math.inf)
         self.work = 0.0
-        self.has_begun = False
-        self._softness = SOFT * math.sqrt(degree - 1) / max(group.nodes, 32) ** 1.2
-        self._screened: list[int] = []
-        if group.rows >= SCREENED:
-            self._screened = self.symmetry.blocks.tolist()
+        self.has_found_graph = False
+        self._softness = SOFT_EXTREME_TEMPERATURE * math.sqrt(degree - 1) / max(group.nodes, 32) ** 1.2
+        self._blocks_to_screen: list[int] = []
+        if group.rows >= MIN_ROWS_TO_SCREEN:
+            self._blocks_to_screen = self.symmetry.blocks.tolist()
         # A small group has few graphs, which a climb meets again and again.
-        self._evaluated: dict[frozenset[Orbit], tuple[float, float, float]] = {}
-        self._restart()
+        self._evaluation_cache: dict[frozenset[Orbit], tuple[float, float, float]] = {}
+        self._reset_climb()
 
-    def _restart(self) -> None:
+    def _reset_climb(self) -> None:
         self._orbits: list[Orbit] = []
         self._soft_cost = math.inf
         self._levels = (-math.inf, math.inf)  # adjacency eigenvalues beyond these rule a graph out
-        self._idle = 0
+        self._idle_steps = 0
 
     def step(self) -> None:
         """Take one hill-climbing step: draw a neighbouring graph, and accept it unless its smoothed cost is worse."""
         group = self.symmetry.group
         self.work += 5
-        self._idle += 1
-        if self._idle > PATIENCE * max(len(self._orbits), 4) ** 2 * group.m * group.k:
-            self._restart()
-        orbits = self._neighbour()
+        self._idle_steps += 1
+        if self._idle_steps > RESTART_PATIENCE * max(len(self._orbits), 4) ** 2 * group.m * group.k:
+            self._reset_climb()
+        orbits = self._draw_neighbouring_graph()
         if orbits is None:
             return
         graph = frozenset(orbits)
         if graph == frozenset(self._orbits):
             return
-        self.has_begun = True
-        if not self._within_levels(orbits):
+        self.has_found_graph = True
+        if not self._is_spectrum_within_levels(orbits):
             return
         self.work += 60 + len(self.symmetry.blocks) * (0.3 + 0.085 * group.rows**2 + 0.001 * group.rows**3)
-        if graph not in self._evaluated:
-            self._evaluated[graph] = self._evaluate(orbits)
-        low, high, soft_cost = self._evaluated[graph]
-        if soft_cost < self._soft_cost - SAME:
-            self._idle = 0
-        if soft_cost <= self._soft_cost + SAME:
+        if graph not in self._evaluation_cache:
+            self._evaluation_cache[graph] = self._evaluate_spectrum(orbits)
+        low, high, soft_cost = self._evaluation_cache[graph]
+        if soft_cost < self._soft_cost - COST_TOLERANCE:
+            self._idle_steps = 0
+        if soft_cost <= self._soft_cost + COST_TOLERANCE:
             self._orbits = orbits
             self._soft_cost = soft_cost
-            self._levels = self._levels_around(low, high)
+            self._levels = self._eigenvalue_limits_around(low, high)
 
-    def _evaluate(self, orbits: list[Orbit]) -> tuple[float, float, float]:
+    def _evaluate_spectrum(self, orbits: list[Orbit]) -> tuple[float, float, float]:
         """Return mu_2, mu_n and the smoothed cost of a graph, and keep the graph if it is the best so far."""
         arcs = np.concatenate([orbit.arcs for orbit in orbits])
         values = self.degree - self.symmetry.eigenvalues(arcs)
         low = float(values.min())
         high = float(values.max())
-        if self.cost_of(low, high) < self.best.cost - SAME:
-            self.best = Lift(self.symmetry, arcs, self.cost_of(low, high))
-        soft_cost = self.cost_of(low + self._inset(values - low), high - self._inset(high - values))
+        if self.cost_of(low, high) < self.best.cost - COST_TOLERANCE:
+            self.best = SymmetricGraph(self.symmetry, arcs, self.cost_of(low, high))
+        soft_cost = self.cost_of(low + self._soft_minimum(values - low), high - self._soft_minimum(high - values))
         return low, high, soft_cost
 
-    def _inset(self, distances: FloatArray) -> float:
+    def _soft_minimum(self, distances: FloatArray) -> float:
         """Return a soft minimum of the eigenvalues' distances from one end of the spectrum."""
-        near = self.symmetry.copies @ np.exp(-distances / self._softness).sum(axis=1)
+        near = self.symmetry.multiplicities @ np.exp(-distances / self._softness).sum(axis=1)
         return float(-self._softness * math.log(near / self.symmetry.group.nodes))
 
-    def _levels_around(self, low: float, high: float) -> tuple[float, float]:
+    def _eigenvalue_limits_around(self, low: float, high: float) -> tuple[float, float]:
         """Return levels just outside the adjacency spectrum. A level is infinite if the cost ignores that end."""
-        cost = self.cost_of(low, high) + SAME
+        cost = self.cost_of(low, high) + COST_TOLERANCE
         slack = self._softness
-        least = -math.inf
+        lower_level = -math.inf
         if self.cost_of(low, high + slack) > cost:
-            least = self.degree - high - slack
-        most = math.inf
+            lower_level = self.degree - high - slack
+        upper_level = math.inf
         if self.cost_of(low - slack, high) > cost:
-            most = self.degree - low + slack
-        return least, most
+            upper_level = self.degree - low + slack
+        return lower_level, upper_level
 
-    def _within_levels(self, orbits: list[Orbit]) -> bool:
+    def _is_spectrum_within_levels(self, orbits: list[Orbit]) -> bool:
         """Return whether all blocks have their eigenvalues within the levels.
 
         The block that failed last is tested first.
         """
-        if not self._orbits or not self._screened:
+        if not self._orbits or not self._blocks_to_screen:
             return True
         arcs = np.concatenate([orbit.arcs for orbit in orbits])
-        for place, block in enumerate(self._screened):
+        for place, block in enumerate(self._blocks_to_screen):
             self.work += 20 + 0.02 * self.symmetry.group.rows**2
-            if not self.symmetry.is_between(arcs, block, *self._levels):
-                self._screened.insert(0, self._screened.pop(place))
+            if not self.symmetry.has_eigenvalues_between(arcs, block, *self._levels):
+                self._blocks_to_screen.insert(0, self._blocks_to_screen.pop(place))
                 return False
         return True
 
-    def _neighbour(self) -> list[Orbit] | None:
+    def _draw_neighbouring_graph(self) -> list[Orbit] | None:
         """Remove one or two orbits, and add random ones until the graph is regular.
 
         Return the orbits of the new graph, or None if no regular graph was found.
@@ -174,20 +176,20 @@ class Climb:
         for _ in range(4 if orbits else 25):
             for _ in range(min(removals, len(orbits))):
                 free += orbits.pop(int(self.rng.random() * len(orbits))).ends
-            self._fill(orbits, free)
+            self._add_random_orbits(orbits, free)
             if not free:
                 return orbits
             removals = 1
         return None
 
-    def _fill(self, orbits: list[Orbit], free: list[int]) -> None:
-        """Add random orbits between free edge ends, until no end is free or `MISSES` orbits in a row do not fit."""
+    def _add_random_orbits(self, orbits: list[Orbit], free: list[int]) -> None:
+        """Add random orbits between free edge ends, until no end is free or too many in a row do not fit."""
         m, k, _, cycles = self.symmetry.group
         starts = self.symmetry.starts
         # Only `random` has a sequence that is stable across Python versions.
         uniform = self.rng.random
         misses = 0
-        while free and misses < MISSES:
+        while free and misses < MAX_FAILED_DRAWS:
             self.work += 4 + k / 2
             tail = free[int(uniform() * len(free))]
             head = free[int(uniform() * len(free))]
@@ -207,50 +209,52 @@ class Climb:
                 free.remove(end)
 
 
-def search_lifts(
+def search_symmetric_graphs(
     nodes: int,
     degree: int,
-    cost: Cost,
+    cost: SpectralCost,
     rng: np.random.Generator,
     *,
     at_most: float = -math.inf,
     deadline: float = math.inf,
-) -> Iterator[Lift]:
+) -> Iterator[SymmetricGraph]:
     """Search for a connected regular graph with symmetry and low cost, and yield each new best graph."""
-    least = math.inf
-    for climb in _turns(nodes, degree, cost, random.Random(int(rng.integers(2**62)))):
+    best_cost = math.inf
+    for climb in _successive_halving(nodes, degree, cost, random.Random(int(rng.integers(2**62)))):
         climb.step()
-        if climb.best.cost < least - SAME:
-            least = climb.best.cost
+        if climb.best.cost < best_cost - COST_TOLERANCE:
+            best_cost = climb.best.cost
             yield climb.best
-        if least <= at_most or time.monotonic() > deadline:
+        if best_cost <= at_most or time.monotonic() > deadline:
             return
 
 
-def _turns(nodes: int, degree: int, cost: Cost, rng: random.Random) -> Iterator[Climb]:
+def _successive_halving(nodes: int, degree: int, cost: SpectralCost, rng: random.Random) -> Iterator[HillClimb]:
     """Yield the climb that makes the next step, by successive halving."""
     # A circulant graph exists for every size. The other groups are shuffled, with a bias towards small blocks and
     # groups that are far from Abelian.
-    circulant, *others = groups_of(nodes)
+    circulant, *others = candidate_symmetry_groups(nodes)
     others.sort(key=lambda group: rng.random() * group.rows * group.k / group.order_of_r)
-    allowed = 1000 * min(40 * nodes**0.85, 14_000) / STAGES  # work budget per stage, in nominal microseconds
-    climbs: list[Climb] = []
+    stage_budget = (
+        1000 * min(40 * nodes**0.85, 14_000) / HALVING_STAGES
+    )  # work budget per stage, in nominal microseconds
+    climbs: list[HillClimb] = []
     spent = 0.0
-    for group in [circulant, *others * REPEATS]:
-        climb = Climb(group, degree, cost, rng)
+    for group in [circulant, *others * MAX_CLIMBS_PER_GROUP]:
+        climb = HillClimb(group, degree, cost, rng)
         climbs.append(climb)
-        for step in range(FIRST):
+        for step in range(FIRST_STAGE_STEPS):
             yield climb
             # Some symmetries allow no graph of this degree.
-            if climb.work > allowed / 4 or (step > 3 and not climb.has_begun):
+            if climb.work > stage_budget / 4 or (step > 3 and not climb.has_found_graph):
                 break
         spent += climb.work
-        if spent > allowed:
+        if spent > stage_budget:
             break
-    for _ in range(STAGES - 1):
+    for _ in range(HALVING_STAGES - 1):
         climbs.sort(key=lambda climb: round(climb.best.cost, 8))
-        climbs = climbs[: math.ceil(len(climbs) / KEPT)]
+        climbs = climbs[: math.ceil(len(climbs) / HALVING_REDUCTION_FACTOR)]
         for climb in climbs:
-            until = climb.work + spent / len(climbs)
-            while climb.work < until:
+            work_limit = climb.work + spent / len(climbs)
+            while climb.work < work_limit:
                 yield climb

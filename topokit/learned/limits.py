@@ -70,11 +70,11 @@ class Limits:
 
     def __post_init__(self) -> None:
         make_plain(self)
-        if int(_whole(self.nodes, "the number of nodes", ())) < 2:
+        if int(_as_integers(self.nodes, "the number of nodes", ())) < 2:
             raise InputError(f"a graph to learn needs at least 2 nodes, got {self.nodes}")
         SEARCH.check(self.nodes)
         for what, value in (("edges", self.edges), ("min_edges", self.min_edges)):
-            if value is not None and int(_whole(value, what, ())) < 1:
+            if value is not None and int(_as_integers(value, what, ())) < 1:
                 raise InputError(f"{what} must be at least 1, got {value}")
         if self.hosts is None and self.host_edges is not None:
             raise InputError("host_edges needs the host of each node: pass hosts= too")
@@ -112,7 +112,7 @@ class Limits:
         n = self.nodes
         mask = np.ones((n, n), dtype=np.bool_)
         if self.allowed is not None:
-            given = _array(self.allowed, "allowed")
+            given = _as_array(self.allowed, "allowed")
             if given.shape == (n, n):
                 if not np.array_equal(given, given.T):
                     u, v = np.argwhere(given != given.T)[0]
@@ -139,14 +139,16 @@ class Limits:
     @cached_property
     def degrees(self) -> IntArray:
         """Maximum degree of each node, shape (n,)."""
-        return np.minimum(self.nodes - 1, _each(self.max_degree, "max_degree", self.nodes, "nodes", self.nodes))
+        return np.minimum(
+            self.nodes - 1, _broadcast_integers(self.max_degree, "max_degree", self.nodes, "nodes", self.nodes)
+        )
 
     @cached_property
     def host_of(self) -> IntArray | None:
         """Host index of each node, or None."""
         if self.hosts is None:
             return None
-        given = _whole(self.hosts, "hosts")
+        given = _as_integers(self.hosts, "hosts")
         if given.shape != (self.nodes,) or given.min() < 0:
             raise InputError(
                 f"hosts must be {self.nodes} numbers: for each node, the index of its host, counted from 0"
@@ -159,7 +161,7 @@ class Limits:
         count = 1
         if self.host_of is not None:
             count = int(self.host_of.max()) + 1
-        return _each(self.host_edges, "host_edges", count, "hosts", self.nodes**2)
+        return _broadcast_integers(self.host_edges, "host_edges", count, "hosts", self.nodes**2)
 
     @cached_property
     def most_edges(self) -> int:
@@ -205,10 +207,10 @@ class Limits:
                 raise GraphError(f"the allowed edges never connect node {unreached} with node 0: allow more pairs")
         if self.edges is not None and self.edges < n - 1:
             raise GraphError(f"at most {self.edges} edges cannot connect {n} nodes: allow {n - 1} or more")
-        ends = int(np.minimum(self.degrees, self.partners).sum())
-        if ends < 2 * (n - 1):
+        edge_ends = int(np.minimum(self.degrees, self.partners).sum())
+        if edge_ends < 2 * (n - 1):
             raise GraphError(
-                f"the degree limits allow only {ends // 2} edges, but connecting {n} nodes takes {n - 1}: raise "
+                f"the degree limits allow only {edge_ends // 2} edges, but connecting {n} nodes takes {n - 1}: raise "
                 f"{self.name_of('max_degree')}"
             )
         if self.fewest_edges > self.most_edges:
@@ -218,17 +220,19 @@ class Limits:
             )
         if self.host_of is None:
             return
-        used = np.unique(self.host_of)
-        if used.size == 1:
+        used_hosts = np.unique(self.host_of)
+        if used_hosts.size == 1:
             return
-        most = self.leaving[used]
+        max_leaving = self.leaving[used_hosts]
         limit = self.name_of("host_edges")
-        if most.min() < 1:
-            raise GraphError(f"no edge may leave host {used[most.argmin()]}, so it is isolated: raise {limit}")
-        if most.sum() < 2 * (used.size - 1):
+        if max_leaving.min() < 1:
             raise GraphError(
-                f"{limit} allows only {int(most.sum()) // 2} edges between {used.size} hosts, but connecting "
-                f"them takes {used.size - 1}: raise {limit}"
+                f"no edge may leave host {used_hosts[max_leaving.argmin()]}, so it is isolated: raise {limit}"
+            )
+        if max_leaving.sum() < 2 * (used_hosts.size - 1):
+            raise GraphError(
+                f"{limit} allows only {int(max_leaving.sum()) // 2} edges between {used_hosts.size} hosts, but "
+                f"connecting them takes {used_hosts.size - 1}: raise {limit}"
             )
 
     def name_of(self, limit: str) -> str:
@@ -268,10 +272,10 @@ class Limits:
         if self.allowed is not None and not self.pairs[u, v].all():
             i, j = edges[~self.pairs[u, v]][0]
             return f"nodes {i} and {j} are joined, which is not allowed"
-        busy = self.crossing(edges)
-        if (busy > self.leaving).any():
-            host = int((busy - self.leaving).argmax())
-            return f"{busy[host]} edges leave host {host}, at most {self.leaving[host]} are allowed"
+        crossing_edges = self.crossing(edges)
+        if (crossing_edges > self.leaving).any():
+            host = int((crossing_edges - self.leaving).argmax())
+            return f"{crossing_edges[host]} edges leave host {host}, at most {self.leaving[host]} are allowed"
         return None
 
     def crossing(self, edges: IntArray) -> IntArray:
@@ -288,25 +292,25 @@ class Limits:
         return np.bincount(ends[ends[:, 0] != ends[:, 1]].ravel(), minlength=self.leaving.size)
 
 
-def _array(given: Any, what: str) -> NDArray[Any]:
+def _as_array(given: Any, what: str) -> NDArray[Any]:
     try:
         return np.asarray(given)
     except ValueError as error:
         raise InputError(f"{what} is not an array: its rows differ in length") from error
 
 
-def _whole(given: Any, what: str, shape: tuple[int, ...] | None = None) -> IntArray:
+def _as_integers(given: Any, what: str, shape: tuple[int, ...] | None = None) -> IntArray:
     """Validate and return integers. Floats such as 2.5 are rejected instead of truncated."""
-    array = _array(given, what)
+    array = _as_array(given, what)
     if array.dtype.kind not in "iu" or shape not in (None, array.shape):
         expected = "an integer" if shape == () else "integers"
         raise InputError(f"{what} must be {expected}, got {given!r}")
     return array.astype(np.int64)
 
 
-def _each(given: Any, what: str, count: int, things: str, default: int) -> IntArray:
+def _broadcast_integers(given: Any, what: str, count: int, things: str, default: int) -> IntArray:
     """Broadcast one integer to `count` integers, or validate an array of `count` integers."""
-    array = _whole(default if given is None else given, what)
+    array = _as_integers(default if given is None else given, what)
     if array.shape not in ((), (count,)):
         raise InputError(f"{what} has shape {array.shape}; expected a number, or one for each of {count} {things}")
     return np.full(count, array)

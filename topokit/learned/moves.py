@@ -19,8 +19,8 @@ from topokit.matrix import BoolArray, FloatArray, IntArray
 
 # The two edges that a move removes and the two that it adds, as positions in its nodes (a, b, x, y). An exchange has
 # no second edges, so it lists a loop in their place.
-SWAP_EDGES = np.array([[0, 2], [3, 1], [0, 3], [2, 1]])
-EXCHANGE_EDGES = np.array([[0, 1], [0, 0], [2, 3], [0, 0]])
+SWAP_EDGE_POSITIONS = np.array([[0, 2], [3, 1], [0, 3], [2, 1]])
+EXCHANGE_EDGE_POSITIONS = np.array([[0, 1], [0, 0], [2, 3], [0, 0]])
 
 
 @dataclass(frozen=True)
@@ -61,8 +61,8 @@ class Moves:
 
     def edges(self) -> IntArray:
         """Return two edges to remove and two to add for each move, shape (moves, 4, 2). An unused edge is (-1, -1)."""
-        swaps = self.nodes.T[: self.swaps].take(SWAP_EDGES, axis=1)
-        exchanges = self.nodes.T[self.swaps :].take(EXCHANGE_EDGES, axis=1)
+        swaps = self.nodes.T[: self.swaps].take(SWAP_EDGE_POSITIONS, axis=1)
+        exchanges = self.nodes.T[self.swaps :].take(EXCHANGE_EDGE_POSITIONS, axis=1)
         edges = np.concatenate((swaps, exchanges))
         edges[edges[:, :, 0] == edges[:, :, 1]] = -1
         return edges
@@ -105,14 +105,14 @@ class Batch:
     @cached_property
     def ends(self) -> list[tuple[float, float]]:
         """The second smallest and the largest eigenvalue, mu_2 and mu_n, of each Laplacian with unit weights."""
-        return _ends_of(self.laplacians)
+        return _extreme_eigenvalues(self.laplacians)
 
-    def metropolis_ends(self) -> list[tuple[float, float]]:
+    def metropolis_extreme_eigenvalues(self) -> list[tuple[float, float]]:
         """Return mu_2 and mu_n of each Laplacian with Metropolis-Hastings weights."""
         larger_degree = np.maximum(self.degree[:, :, None], self.degree[:, None])
         matrices = 0.0 - self.adjacency / (1 + larger_degree)
         diagonals_of(matrices)[:] = -matrices.sum(axis=2)
-        return _ends_of(matrices)
+        return _extreme_eigenvalues(matrices)
 
     def after(self, moves: Moves) -> Batch:
         """Return the graphs that result from at most one move each."""
@@ -131,19 +131,21 @@ def diagonals_of(matrices: FloatArray) -> FloatArray:
     return np.asarray(np.einsum("...ii->...i", matrices))
 
 
-def gather(array: NDArray[Any], indices: IntArray) -> NDArray[Any]:
+def take_unchecked(array: NDArray[Any], indices: IntArray) -> NDArray[Any]:
     """Return array[..., indices] for valid indices, in half the time that NumPy needs if it may have to raise."""
     return array.take(indices, axis=-1, mode="clip")
 
 
-def candidate_moves(batch: Batch, limits: Sequence[Limits], rngs: Sequence[np.random.Generator], most: int) -> Moves:
+def candidate_moves(
+    batch: Batch, limits: Sequence[Limits], rngs: Sequence[np.random.Generator], max_moves: int
+) -> Moves:
     """Return moves within each graph's limits, which may disconnect it. Large sets of moves are sampled at random.
 
     The limits of the graphs may differ only in their numbers of edges.
     """
-    lister = _Lister(batch, limits, rngs)
-    swaps = lister.swaps(most)
-    exchanges = lister.deletions() + lister.exchanges(most)
+    lister = _MoveLister(batch, limits, rngs)
+    swaps = lister.swaps(max_moves)
+    exchanges = lister.list_deletions() + lister.list_exchanges(max_moves)
     table = np.concatenate(swaps + exchanges, axis=1)
     moves = Moves(table[0], table[1:], swaps=sum(part.shape[1] for part in swaps))
     if limits[0].host_edges is None:
@@ -151,68 +153,68 @@ def candidate_moves(batch: Batch, limits: Sequence[Limits], rngs: Sequence[np.ra
     return moves.select(np.flatnonzero(lister.keeps_host_limits(moves)))
 
 
-class _Lister:
+class _MoveLister:
     """Lists the moves of a batch by kind, in arrays with the five rows graph, a, b, x and y."""
 
     def __init__(self, batch: Batch, limits: Sequence[Limits], rngs: Sequence[np.random.Generator]) -> None:
         self.batch = batch
         self.limits = limits
         self.rngs = rngs
-        self.free = limits[0].pairs & ~batch.adjacency  # the pairs that are allowed and not yet joined
-        self.edges = _pairs_in(batch.adjacency)
+        self.is_addable = limits[0].pairs & ~batch.adjacency  # the pairs that are allowed and not yet joined
+        self.edges = _pairs_in_masks(batch.adjacency)
         self.edge_counts = self._count_per_graph(self.edges)
 
-    def swaps(self, most: int) -> list[IntArray]:
+    def swaps(self, max_moves: int) -> list[IntArray]:
         """List the swaps. Two edges can be swapped in two ways."""
-        pairs = self._index_pairs(self.edge_counts, self.edge_counts, most)
+        pairs = self._sample_index_pairs(self.edge_counts, self.edge_counts, max_moves)
         pairs = _columns_where(pairs[0] < pairs[1], pairs)
-        graph, a, x = gather(self.edges, pairs[0])
-        u, v = gather(self.edges[1:], pairs[1])
+        graph, a, x = take_unchecked(self.edges, pairs[0])
+        u, v = take_unchecked(self.edges[1:], pairs[1])
         parts = []
         for b, y in ((v, u), (u, v)):
-            fits = self._is_free(graph, a, y) & self._is_free(graph, b, x)
+            fits = self._can_add_edge(graph, a, y) & self._can_add_edge(graph, b, x)
             parts.append(_columns_where(fits, np.array((graph, a, b, x, y))))
         return parts
 
-    def deletions(self) -> list[IntArray]:
+    def list_deletions(self) -> list[IntArray]:
         """List the deletions."""
         may_delete = self.edge_counts > [limits.fewest_edges for limits in self.limits]
         removed = _columns_where(may_delete.repeat(self.edge_counts), self.edges)
         return [np.concatenate((removed, np.zeros((2, removed.shape[1]), dtype=np.int64)))]
 
-    def exchanges(self, most: int) -> list[IntArray]:
+    def list_exchanges(self, max_moves: int) -> list[IntArray]:
         """List the additions and the exchanges. A node that gains an edge must be below its degree limit."""
         has_room = self.batch.degree < self.limits[0].degrees
         open_nodes = np.array(has_room.nonzero())
         if not open_nodes.size:
             return []
         node_counts = self._count_per_graph(open_nodes)
-        open_pairs = _pairs_in(self.free & has_room[:, :, None] & has_room[:, None])
+        open_pairs = _pairs_in_masks(self.is_addable & has_room[:, :, None] & has_room[:, None])
         pair_counts = self._count_per_graph(open_pairs)
-        parts = self._additions(open_pairs, pair_counts, most)
+        parts = self._list_additions(open_pairs, pair_counts, max_moves)
         for kept_end in (0, 1):  # the new edge keeps one end of the old one
-            edge, node = self._index_pairs(self.edge_counts, node_counts, most // 4)
-            graph, a, b = gather(self.edges, edge)
+            edge, node = self._sample_index_pairs(self.edge_counts, node_counts, max_moves // 4)
+            graph, a, b = take_unchecked(self.edges, edge)
             x = (a, b)[kept_end]
-            y = gather(open_nodes[1], node)
-            parts.append(_columns_where(self._is_free(graph, x, y), np.array((graph, a, b, x, y))))
-        edge, pair = self._index_pairs(self.edge_counts, pair_counts, most // 2)
-        parts.append(np.concatenate((gather(self.edges, edge), gather(open_pairs[1:], pair))))
+            y = take_unchecked(open_nodes[1], node)
+            parts.append(_columns_where(self._can_add_edge(graph, x, y), np.array((graph, a, b, x, y))))
+        edge, pair = self._sample_index_pairs(self.edge_counts, pair_counts, max_moves // 2)
+        parts.append(np.concatenate((take_unchecked(self.edges, edge), take_unchecked(open_pairs[1:], pair))))
         return parts
 
-    def _additions(self, open_pairs: IntArray, pair_counts: IntArray, most: int) -> list[IntArray]:
+    def _list_additions(self, open_pairs: IntArray, pair_counts: IntArray, max_moves: int) -> list[IntArray]:
         may_add = self.edge_counts < [limits.most_edges for limits in self.limits]
         chosen = []
         start = 0
         for rng, count, is_allowed in zip(self.rngs, pair_counts.tolist(), may_add.tolist(), strict=True):
-            if is_allowed and count <= most:
+            if is_allowed and count <= max_moves:
                 chosen.append(np.arange(start, start + count))
             elif is_allowed:
-                chosen.append(start + rng.choice(count, most, replace=False))
+                chosen.append(start + rng.choice(count, max_moves, replace=False))
             start += count
         if not chosen:
             return []
-        graph, x, y = gather(open_pairs, np.concatenate(chosen))
+        graph, x, y = take_unchecked(open_pairs, np.concatenate(chosen))
         zeros = np.zeros(len(graph), dtype=np.int64)
         return [np.array((graph, zeros, zeros, x, y))]
 
@@ -227,7 +229,7 @@ class _Lister:
         used = np.bincount(crossing_ends.ravel(), minlength=len(self.batch) * leaving.size)
         room = leaving - used.reshape(len(self.batch), -1)
         # For each of a move's four nodes, count how many more of its edges leave its host.
-        hosts = gather(host_of, moves.nodes)
+        hosts = take_unchecked(host_of, moves.nodes)
         gained = np.zeros(hosts.shape, dtype=np.int8)
         lost = np.zeros(hosts.shape, dtype=np.int8)
         a, b, x, y = hosts[:, : moves.swaps]
@@ -240,25 +242,25 @@ class _Lister:
         change_of_host = ((gained - lost) * same_host).sum(axis=1, dtype=np.int8)
         return np.asarray((change_of_host <= room.take(moves.graph * leaving.size + hosts)).all(axis=0))
 
-    def _is_free(self, graph: IntArray, u: IntArray, v: IntArray) -> BoolArray:
+    def _can_add_edge(self, graph: IntArray, u: IntArray, v: IntArray) -> BoolArray:
         n = self.batch.nodes
-        return gather(self.free.ravel(), (graph * n + u) * n + v)  # faster than three indices
+        return take_unchecked(self.is_addable.ravel(), (graph * n + u) * n + v)  # faster than three indices
 
     def _count_per_graph(self, table: IntArray) -> IntArray:
         return np.bincount(table[0], minlength=len(self.batch))
 
-    def _index_pairs(self, first_counts: IntArray, second_counts: IntArray, most: int) -> IntArray:
+    def _sample_index_pairs(self, first_counts: IntArray, second_counts: IntArray, max_pairs: int) -> IntArray:
         """Pair the items of two tables within each graph, and return their indices, shape (2, pairs).
 
-        The tables are sorted by graph, and the counts say how many items each graph has. A graph with more than `most`
-        pairs gets a random sample.
+        The tables are sorted by graph, and the counts say how many items each graph has. A graph with more than
+        `max_pairs` pairs gets a random sample.
         """
         parts = []
         for rng, first, second in zip(self.rngs, first_counts.tolist(), second_counts.tolist(), strict=True):
-            if first * second <= most:
+            if first * second <= max_pairs:
                 parts.append(_all_index_pairs(first, second))
             else:
-                parts.append(np.array((rng.integers(first, size=most), rng.integers(second, size=most))))
+                parts.append(np.array((rng.integers(first, size=max_pairs), rng.integers(second, size=max_pairs))))
         counts = np.array((first_counts, second_counts))
         starts = counts.cumsum(axis=1) - counts
         pairs = np.concatenate(parts, axis=1)
@@ -267,15 +269,15 @@ class _Lister:
 
 
 def _columns_where(mask: BoolArray, table: IntArray) -> IntArray:
-    return gather(table, mask.nonzero()[0])
+    return take_unchecked(table, mask.nonzero()[0])
 
 
-def _ends_of(laplacians: FloatArray) -> list[tuple[float, float]]:
+def _extreme_eigenvalues(laplacians: FloatArray) -> list[tuple[float, float]]:
     values = np.linalg.eigvalsh(laplacians)
     return list(zip(values[:, 1].tolist(), values[:, -1].tolist(), strict=True))
 
 
-def _pairs_in(masks: BoolArray) -> IntArray:
+def _pairs_in_masks(masks: BoolArray) -> IntArray:
     """Return the graph and the nodes u < v of each pair in symmetric masks, in ascending order, shape (3, pairs)."""
     (positions,) = (masks & _upper_triangle(masks.shape[1])).ravel().nonzero()
     return np.array(np.unravel_index(positions, masks.shape))

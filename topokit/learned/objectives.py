@@ -14,25 +14,30 @@ from topokit.graphs.adjacency import adjacency_of_edges
 from topokit.learned.moves import Batch, State
 from topokit.weights.optimal.weights import optimal_weights
 
-WIDTH = 1e-5  # during the search, the SLEM of optimal weights is computed to this certified accuracy
-SLEMS = ("laplacian", "metropolis-hastings", "fmmc", "fdla")  # the objectives that are the SLEM with these weights
+SLEM_TOLERANCE = 1e-5  # during the search, the SLEM of optimal weights is computed to this certified accuracy
+SLEM_OBJECTIVES = (
+    "laplacian",
+    "metropolis-hastings",
+    "fmmc",
+    "fdla",
+)  # the objectives that are the SLEM with these weights
 
 
 @dataclass(frozen=True)
-class Objective:
+class GraphObjective:
     """An objective of the graph search, expressed as a cost to minimise.
 
-    `of_ends` computes the cost from mu_2 and mu_n, the second smallest and the largest eigenvalue of the weighted
-    Laplacian. `weights` is the weighting for schedules on graphs that were learned with this objective.
+    `cost_from_eigenvalues` computes the cost from mu_2 and mu_n, the second smallest and the largest eigenvalue of the
+    weighted Laplacian. `weights` is the weighting for schedules on graphs that were learned with this objective.
     """
 
     name: str
     summary: str
-    of_ends: Callable[[float, float], float] = field(repr=False)
+    cost_from_eigenvalues: Callable[[float, float], float] = field(repr=False)
     weights: str = "laplacian"
 
     @property
-    def fixed(self) -> bool:
+    def has_fixed_weights(self) -> bool:
         """Whether the weights of a graph are known without optimising them."""
         return self.weights not in ("fmmc", "fdla")
 
@@ -44,13 +49,13 @@ class Objective:
         """Return the cost of each graph of a batch."""
         weighted_ends = batch.ends
         if self.weights == "metropolis-hastings":
-            weighted_ends = batch.metropolis_ends()
+            weighted_ends = batch.metropolis_extreme_eigenvalues()
         costs = []
         for index, (low, high) in enumerate(batch.ends):
             if low <= 1e-9 * high:
                 costs.append(math.inf)
-            elif self.fixed:
-                costs.append(self.of_ends(*weighted_ends[index]))
+            elif self.has_fixed_weights:
+                costs.append(self.cost_from_eigenvalues(*weighted_ends[index]))
             else:
                 costs.append(_optimal_slem(batch.nodes, batch[index].edges.tobytes(), self.name))
         return costs
@@ -72,9 +77,9 @@ class Objective:
         """Convert a cost to the value of the objective."""
         return -cost if self.name == "fiedler" else cost
 
-    def shown(self, cost: float) -> float:
+    def displayed_value(self, cost: float) -> float:
         """Convert a cost to the number that texts show, which is the spectral gap in place of a SLEM."""
-        if self.name in SLEMS:
+        if self.name in SLEM_OBJECTIVES:
             return 1 - cost
         return self.value(cost)
 
@@ -82,13 +87,13 @@ class Objective:
 @lru_cache(maxsize=20_000)  # the search often revisits small graphs
 def _optimal_slem(nodes: int, edges: bytes, name: str) -> float:
     adjacency = adjacency_of_edges(nodes, np.frombuffer(edges, dtype=np.int64).reshape(-1, 2))
-    found = optimal_weights(adjacency, "fmmc" if name == "fmmc" else "fdla", width=WIDTH)
-    if found.stopped == "interrupt":  # optimal_weights catches Ctrl-C, so raise it again
+    optimal = optimal_weights(adjacency, "fmmc" if name == "fmmc" else "fdla", width=SLEM_TOLERANCE)
+    if optimal.stopped == "interrupt":  # optimal_weights catches Ctrl-C, so raise it again
         raise KeyboardInterrupt
-    return found.slem
+    return optimal.slem
 
 
-def _slem(low: float, high: float) -> float:
+def _slem_from_eigenvalues(low: float, high: float) -> float:
     return max(1 - low, high - 1)
 
 
@@ -96,18 +101,23 @@ SPECTRAL = {
     objective.name: objective
     for objective in (
         # The best constant is 2/(mu_2 + mu_n) (Xiao, Boyd 2004).
-        Objective(
+        GraphObjective(
             "laplacian", "SLEM with Laplacian weights, the best constant", lambda low, high: (high - low) / (high + low)
         ),
-        Objective("metropolis-hastings", "SLEM with Metropolis-Hastings weights", _slem, "metropolis-hastings"),
-        Objective("fiedler", "Fiedler value (maximised)", lambda low, high: -low),
-        Objective(
+        GraphObjective(
+            "metropolis-hastings",
+            "SLEM with Metropolis-Hastings weights",
+            _slem_from_eigenvalues,
+            "metropolis-hastings",
+        ),
+        GraphObjective("fiedler", "Fiedler value (maximised)", lambda low, high: -low),
+        GraphObjective(
             "eigenratio",
             "largest eigenvalue of the Laplacian over the Fiedler value",
             lambda low, high: high / low if low > 0 else math.inf,
         ),
         # tau/p = 1/(1 - SLEM^2) of decentralized SGD (Koloskova et al. 2020).
-        Objective(
+        GraphObjective(
             "mixing-time",
             "effective mixing time tau/p with Laplacian weights",
             lambda low, high: (high + low) ** 2 / (4 * high * low) if low > 0 else math.inf,
@@ -117,8 +127,8 @@ SPECTRAL = {
 OBJECTIVES = (*SPECTRAL, "fmmc", "fdla")
 
 
-def objective_of(name: str) -> Objective:
+def objective_by_name(name: str) -> GraphObjective:
     """Return an objective by its name."""
     if name not in OBJECTIVES:
         raise InputError(f"unknown objective {name!r}; known: {', '.join(OBJECTIVES)}")
-    return SPECTRAL.get(name) or Objective(name, f"SLEM with {name.upper()} weights", _slem, name)
+    return SPECTRAL.get(name) or GraphObjective(name, f"SLEM with {name.upper()} weights", _slem_from_eigenvalues, name)

@@ -31,10 +31,17 @@ from topokit.weights import laplacian_weights
 from topokit.weights.optimal.on_network import rounds_to_shrink
 from topokit.weights.optimal.weights import optimal_weights
 
-MESSAGES = (1, 2, 3, 4, 6, 8)  # limits to try on the number of messages that the slowest network card sends per round
-FAR = 2  # a link is far if it takes this many times as long as one message
-DELAYS = 4  # the number of limits to try on the seconds of far links
-WIDTH = 1e-4  # the SLEM of optimal weights is computed to this certified accuracy
+MESSAGES_PER_ROUND_CHOICES = (
+    1,
+    2,
+    3,
+    4,
+    6,
+    8,
+)  # limits to try on the number of messages that the slowest network card sends per round
+SLOW_LINK_FACTOR = 2  # a link is far if it takes this many times as long as one message
+NUM_SLOW_LINK_BUDGETS = 4  # the number of limits to try on the seconds of far links
+SLEM_TOLERANCE = 1e-4  # the SLEM of optimal weights is computed to this certified accuracy
 
 
 @dataclass(frozen=True)
@@ -117,35 +124,43 @@ def learn_on_network(
     """
     search = Search(deadline_of(time_limit), progress, on_better)
     size = parse_size(message_bytes, "the size of a message")
-    own = Limits(network.nodes) if limits is None else limits
-    require_nodes(own.nodes, network)
-    if own.host_of is not None and own.host_edges is not None and not np.array_equal(own.host_of, network.host_of):
+    user_limits = Limits(network.nodes) if limits is None else limits
+    require_nodes(user_limits.nodes, network)
+    if (
+        user_limits.host_of is not None
+        and user_limits.host_edges is not None
+        and not np.array_equal(user_limits.host_of, network.host_of)
+    ):
         raise InputError("the limits assign nodes to other hosts than the network does: omit hosts= and host_edges=")
-    alone = exchange_seconds(network, size)
-    levels = list(_levels(network, alone, size, own))
-    if not levels:
-        replace(own, allowed=own.pairs & np.isfinite(alone)).require()
+    pair_seconds = exchange_seconds(network, size)
+    candidate_limits = list(_limits_per_time_budget(network, pair_seconds, size, user_limits))
+    if not candidate_limits:
+        replace(user_limits, allowed=user_limits.pairs & np.isfinite(pair_seconds)).require()
         raise GraphError("no connected graph meets the limits on this network: relax the limits")
     with search.running(network.nodes):
-        for k, level in enumerate(levels):
-            share = None
+        for k, graph_limits in enumerate(candidate_limits):
+            time_share = None
             if search.time_left is not None:
-                share = search.time_left / (len(levels) - k)
+                time_share = search.time_left / (len(candidate_limits) - k)
             try:
-                graph = learn(level, seed=seed, time_limit=share, searches=None if share else 2, workers=workers)
+                graph = learn(
+                    graph_limits, seed=seed, time_limit=time_share, searches=None if time_share else 2, workers=workers
+                )
             except GraphError:  # these limits passed `require`, but the search found no graph within them
                 continue
-            found = _weighed(graph, network, size, own)
-            search.offer(found, found.seconds)
+            candidate = _choose_weights_and_predict_time(graph, network, size, user_limits)
+            search.offer(candidate, candidate.seconds)
             search.say(f"static graph: {search.cost:.4g} s to reduce the error 1000-fold")
             if graph.stopped == "interrupt":
                 raise KeyboardInterrupt
             if search.timed_out:
                 break
-        if _is_complete_faster(network, size, own, search.cost):
-            complete = replace(own, min_edges=math.comb(network.nodes, 2))
-            found = _weighed(learn(complete, seed=seed, searches=1), network, size, own)
-            search.offer(found, found.seconds)
+        if _is_complete_faster(network, size, user_limits, search.cost):
+            complete = replace(user_limits, min_edges=math.comb(network.nodes, 2))
+            candidate = _choose_weights_and_predict_time(
+                learn(complete, seed=seed, searches=1), network, size, user_limits
+            )
+            search.offer(candidate, candidate.seconds)
     if search.cost is None:
         raise InputError(
             "no connected graph was found within the limits and the time: relax the limits, or allow more time"
@@ -153,71 +168,77 @@ def learn_on_network(
     return replace(search.best, graph=replace(search.best.graph, stopped=search.stopped))
 
 
-def _is_complete_faster(network: Network, size: float, own: Limits, seconds: float | None) -> bool:
+def _is_complete_faster(network: Network, size: float, user_limits: Limits, seconds: float | None) -> bool:
     """Return whether the links and the limits allow the complete graph, and its round takes less than `seconds`."""
-    others = ~np.eye(network.nodes, dtype=np.bool_)
-    if not network.linked[others].all() or own.broken(np.argwhere(np.triu(others))):
+    off_diagonal = ~np.eye(network.nodes, dtype=np.bool_)
+    if not network.linked[off_diagonal].all() or user_limits.broken(np.argwhere(np.triu(off_diagonal))):
         return False
-    source, target = np.nonzero(others)
+    source, target = np.nonzero(off_diagonal)
     return seconds is None or message_seconds(network, source, target, size).seconds < seconds
 
 
-def _levels(network: Network, alone: FloatArray, size: float, own: Limits) -> Iterator[Limits]:
+def _limits_per_time_budget(
+    network: Network, pair_seconds: FloatArray, size: float, user_limits: Limits
+) -> Iterator[Limits]:
     """Yield graph limits that correspond to increasing budgets for the time of a round."""
-    seconds = size / card_rates(network)
-    usable = own.pairs & np.isfinite(alone)
+    card_seconds = size / card_rates(network)
+    usable = user_limits.pairs & np.isfinite(pair_seconds)
     if not usable.any():
         return
     # If the network cards are unlimited, the fastest link sets the time unit.
-    unit = max(float(seconds.max()), float(alone[usable].min()))
+    unit = max(float(card_seconds.max()), float(pair_seconds[usable].min()))
     seen = set()
-    for budget in _budgets(unit, np.where(usable, alone, np.inf)):
+    for budget in _round_time_budgets(unit, np.where(usable, pair_seconds, np.inf)):
         limit = budget * (1 + 1e-9)
         with np.errstate(divide="ignore"):
-            carried = np.minimum(np.floor(limit / seconds), network.nodes**2).astype(np.int64)
-        limits = replace(own, allowed=usable & (alone <= limit))
-        key = carried.tobytes() + limits.pairs.tobytes()
+            messages_per_card = np.minimum(np.floor(limit / card_seconds), network.nodes**2).astype(np.int64)
+        limits = replace(user_limits, allowed=usable & (pair_seconds <= limit))
+        key = messages_per_card.tobytes() + limits.pairs.tobytes()
         if key in seen:
             continue
         seen.add(key)
         if len(network.hosts) == network.nodes:
-            limits = replace(limits, max_degree=np.minimum(own.degrees, np.maximum(carried[network.host_of], 1)))
+            limits = replace(
+                limits, max_degree=np.minimum(user_limits.degrees, np.maximum(messages_per_card[network.host_of], 1))
+            )
         else:
-            most = carried
-            if own.host_edges is not None:
-                most = np.minimum(carried, own.leaving)
-            limits = replace(limits, hosts=network.host_of, host_edges=most)
+            host_edges = messages_per_card
+            if user_limits.host_edges is not None:
+                host_edges = np.minimum(messages_per_card, user_limits.leaving)
+            limits = replace(limits, hosts=network.host_of, host_edges=host_edges)
         with suppress(GraphError):
             limits.require()
             yield limits
 
 
-def _budgets(unit: float, alone: FloatArray) -> list[float]:
+def _round_time_budgets(unit: float, pair_seconds: FloatArray) -> list[float]:
     """Return seconds per round: those of a few messages, and steps from the slowest necessary link to the slowest."""
-    linked = alone < np.inf
-    necessary = max(unit, float(minimum_spanning_tree(np.where(linked, alone, 0)).max()))
-    slowest = float(alone[linked].max())
-    budgets = [count * unit for count in MESSAGES]
-    if slowest > FAR * unit > 0:
-        budgets += np.geomspace(necessary, slowest, DELAYS).tolist()
+    linked = pair_seconds < np.inf
+    necessary = max(unit, float(minimum_spanning_tree(np.where(linked, pair_seconds, 0)).max()))
+    slowest = float(pair_seconds[linked].max())
+    budgets = [count * unit for count in MESSAGES_PER_ROUND_CHOICES]
+    if slowest > SLOW_LINK_FACTOR * unit > 0:
+        budgets += np.geomspace(necessary, slowest, NUM_SLOW_LINK_BUDGETS).tolist()
     return sorted(budgets)
 
 
-def _weighed(graph: LearnedGraph, network: Network, size: float, own: Limits) -> NetworkGraph:
+def _choose_weights_and_predict_time(
+    graph: LearnedGraph, network: Network, size: float, user_limits: Limits
+) -> NetworkGraph:
     """Choose weights for the graph, and predict its time to consensus.
 
     The graph's lower bound on the SLEM is dropped, because it does not bound the time.
     """
     if len(graph.edges) <= 1000:  # optimising the weights of more edges is too slow
-        optimal = optimal_weights(graph.adjacency, "fmmc", width=WIDTH)
+        optimal = optimal_weights(graph.adjacency, "fmmc", width=SLEM_TOLERANCE)
         if optimal.stopped == "interrupt":
             raise KeyboardInterrupt
-        reached = optimal.slem
+        weighted_slem = optimal.slem
         weights = "fmmc"
     else:
-        reached = slem(laplacian_weights(graph.adjacency))
+        weighted_slem = slem(laplacian_weights(graph.adjacency))
         weights = "laplacian"
     u, v = graph.edges.T
     seconds = message_seconds(network, np.append(u, v), np.append(v, u), size).seconds
-    graph = replace(graph, limits=own, bound=-math.inf, bound_name="trivial")
-    return NetworkGraph(graph, weights, reached, seconds, seconds * rounds_to_shrink(reached, FACTOR))
+    graph = replace(graph, limits=user_limits, bound=-math.inf, bound_name="trivial")
+    return NetworkGraph(graph, weights, weighted_slem, seconds, seconds * rounds_to_shrink(weighted_slem, FACTOR))

@@ -19,7 +19,9 @@ from topokit.errors import TopokitError
 from topokit.system.search import Search
 from topokit.system.threads import few_threads
 
-DIGITS = 10  # significant digits for comparing costs, because renumbering a graph changes the rounding of its cost
+COST_SIGNIFICANT_DIGITS = (
+    10  # significant digits for comparing costs, because renumbering a graph changes the rounding of its cost
+)
 
 
 class Found(NamedTuple):
@@ -27,12 +29,12 @@ class Found(NamedTuple):
 
     number: int
     cost: float
-    what: Any
+    solution: Any
 
 
 Report: TypeAlias = Callable[[Found], None]
 # Called with the restart's number, a deadline, and a callback for better graphs.
-Restart: TypeAlias = Callable[[int, float, Report], None]
+RestartFunction: TypeAlias = Callable[[int, float, Report], None]
 
 
 class Restarts(Search[Found]):
@@ -46,14 +48,14 @@ class Restarts(Search[Found]):
         self.count = count
         self.at_most = at_most
 
-    def run(self, restart: Restart, workers: int = 1, order: int = 0) -> None:
+    def run(self, restart: RestartFunction, workers: int = 1, order: int = 0) -> None:
         """Run the restarts in `workers` processes. With several workers, `restart` must be picklable.
 
         `order` is the size of the matrices involved, which determines the number of BLAS threads.
         """
         with self.running(order):
             if workers > 1:
-                _in_processes(restart, self, min(workers, self.count), order)
+                _run_in_processes(restart, self, min(workers, self.count), order)
             if self.cost is None:  # one worker, or the time ran out before the worker processes found anything
                 number = 0
                 while number < self.count:  # `count` falls when a restart meets the bound
@@ -64,7 +66,7 @@ class Restarts(Search[Found]):
 
     def take(self, found: Found) -> None:
         """Record a solution. Ties go to the earliest restart, so the result does not depend on the order of arrival."""
-        cost = float(f"{found.cost:.{DIGITS - 1}e}")
+        cost = float(f"{found.cost:.{COST_SIGNIFICANT_DIGITS - 1}e}")
         if found.cost <= self.at_most:
             self.count = min(self.count, found.number + 1)
             self.stopped = "bound"
@@ -73,13 +75,19 @@ class Restarts(Search[Found]):
             self.offer(found, (cost, found.number))
 
 
-def _in_processes(restart: Restart, board: Restarts, workers: int, order: int) -> None:
+def _run_in_processes(restart: RestartFunction, restarts: Restarts, workers: int, order: int) -> None:
     """Run the restarts in P worker processes. Process k runs restarts k, k + P, k + 2 P, ..."""
     context = multiprocessing.get_context("spawn")
     answers: Any = context.Queue()
-    left = board.deadline - time.monotonic()  # pass a duration, because monotonic clocks may differ between processes
+    seconds_left = (
+        restarts.deadline - time.monotonic()
+    )  # pass a duration, because monotonic clocks may differ between processes
     processes = [
-        context.Process(target=_work, args=(restart, range(k, board.count, workers), answers, left, order), daemon=True)
+        context.Process(
+            target=_run_worker,
+            args=(restart, range(k, restarts.count, workers), answers, seconds_left, order),
+            daemon=True,
+        )
         for k in range(workers)
     ]
     # Only this process should handle Ctrl-C, because it holds the results. The workers inherit the blocked signal.
@@ -93,10 +101,10 @@ def _in_processes(restart: Restart, board: Restarts, workers: int, order: int) -
     finally:
         if mask is not None:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-    at = list(range(workers))  # the number of the restart that each process is running
+    running_numbers = list(range(workers))  # the number of the restart that each process is running
     try:
         # 2 s for workers to notice the deadline.
-        while min(at) < board.count and time.monotonic() < board.deadline + 2.0:
+        while min(running_numbers) < restarts.count and time.monotonic() < restarts.deadline + 2.0:
             try:
                 answer = answers.get(timeout=0.2)  # wake up regularly to check that the workers are alive
             except queue.Empty:
@@ -107,9 +115,9 @@ def _in_processes(restart: Restart, board: Restarts, workers: int, order: int) -
             if isinstance(answer, BaseException):
                 raise answer
             if isinstance(answer, Found):
-                board.take(answer)
+                restarts.take(answer)
             else:  # the number of a finished restart
-                at[answer % workers] = answer + workers
+                running_numbers[answer % workers] = answer + workers
     finally:
         for process in processes:
             process.terminate()
@@ -117,9 +125,9 @@ def _in_processes(restart: Restart, board: Restarts, workers: int, order: int) -
             process.join()
 
 
-def _work(restart: Restart, numbers: range, answers: Any, left: float, order: int) -> None:
+def _run_worker(restart: RestartFunction, numbers: range, answers: Any, seconds_left: float, order: int) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    deadline = time.monotonic() + left
+    deadline = time.monotonic() + seconds_left
     try:
         with few_threads(order):
             for number in numbers:

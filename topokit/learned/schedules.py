@@ -41,10 +41,10 @@ def graph_schedule(
     """
     graph = found.graph if isinstance(found, NetworkGraph) else found
     schedule = design_plain_graph(graph.adjacency, weights or found.weights, weight_options=weight_options, name=name)
-    said = graph.provenance()
+    entry = graph.provenance()
     if isinstance(found, NetworkGraph) and weights in (None, found.weights):
-        said |= {"objective": "seconds", "value": found.seconds, "summary": found.sentence()}
-    return _with_search(schedule, said)
+        entry |= {"objective": "seconds", "value": found.seconds, "summary": found.sentence()}
+    return _with_search_provenance(schedule, entry)
 
 
 def sequence_schedule(found: LearnedSequence, *, name: str = "learned-sequence") -> Schedule:
@@ -58,10 +58,10 @@ def sequence_schedule(found: LearnedSequence, *, name: str = "learned-sequence")
     (3, True)
     """
     schedule = Schedule.cyclic(found.rounds, provenance={"topology": name, "topokit": __version__})
-    return _with_search(schedule, found.provenance())
+    return _with_search_provenance(schedule, found.provenance())
 
 
-def _with_search(schedule: Schedule, said: Mapping[str, Any]) -> Schedule:
-    search = {key: value for key, value in said.items() if value is not None}
+def _with_search_provenance(schedule: Schedule, entry: Mapping[str, Any]) -> Schedule:
+    search = {key: value for key, value in entry.items() if value is not None}
     provenance = {**schedule.provenance, "search": search}
     return Schedule.of(schedule.rule, provenance=provenance, claims=schedule.claims, placement=schedule.placement)

@@ -10,19 +10,19 @@ from topokit.learned.limits import Limits
 from topokit.learned.moves import State
 from topokit.matrix import BoolArray, IntArray
 
-TRIES = 20
-EVEN = 1  # 0 means no preference
-HUBS = -1
+MAX_ATTEMPTS = 20
+PREFER_EQUAL_DEGREES = 1  # 0 means no preference
+PREFER_HUBS = -1
 
 
 def random_start(limits: Limits, rng: np.random.Generator) -> State:
     """Draw a connected graph within limits, with as many edges as fit."""
     limits.require()
-    found = _attempt(limits, rng)
-    if found is not None:
-        return found
-    culprits = [limits.name_of(name) for name, other in limits.relaxed() if _attempt(other, rng) is not None]
-    named = " or ".join(culprits) or "several limits at once"
+    graph = _try_random_graph(limits, rng)
+    if graph is not None:
+        return graph
+    culprits = [limits.name_of(name) for name, other in limits.relaxed() if _try_random_graph(other, rng) is not None]
+    culprit_names = " or ".join(culprits) or "several limits at once"
     if not culprits:
         advice = "the limits"
     elif len(culprits) == 1:
@@ -30,22 +30,22 @@ def random_start(limits: Limits, rng: np.random.Generator) -> State:
     else:
         advice = "one of these limits"
     raise GraphError(
-        f"no connected graph of {limits.nodes} nodes was found within the limits ({TRIES} attempts); a graph exists "
-        f"without {named}: relax {advice}"
+        f"no connected graph of {limits.nodes} nodes was found within the limits ({MAX_ATTEMPTS} attempts); a "
+        f"graph exists without {culprit_names}: relax {advice}"
     )
 
 
-def _attempt(limits: Limits, rng: np.random.Generator) -> State | None:
-    for _ in range(TRIES):
-        room = _Room(limits, rng)
-        if room.span():
-            room.fill()
-            if len(room.edges()) >= limits.fewest_edges:
-                return State(limits.nodes, room.edges())
+def _try_random_graph(limits: Limits, rng: np.random.Generator) -> State | None:
+    for _ in range(MAX_ATTEMPTS):
+        builder = _RandomGraphBuilder(limits, rng)
+        if builder.build_spanning_tree():
+            builder.add_random_edges()
+            if len(builder.edges()) >= limits.fewest_edges:
+                return State(limits.nodes, builder.edges())
     return None
 
 
-class _Room:
+class _RandomGraphBuilder:
     """A graph under construction, with the number of edges that each node and each host may still get."""
 
     def __init__(self, limits: Limits, rng: np.random.Generator) -> None:
@@ -53,98 +53,98 @@ class _Room:
         self.limits = limits
         self.rng = rng
         self.adjacency = np.zeros((n, n), dtype=np.bool_)
-        self.left = limits.degrees.copy()
+        self.spare_degree = limits.degrees.copy()
         if limits.host_of is None:
             self.host = np.zeros(n, dtype=np.int64)
         else:
             self.host = limits.host_of
         self.leaving = limits.leaving.copy()
         # If degrees may differ, the best graph can be very irregular. With few edges, for example, it can be a star.
-        self.shape = EVEN
+        self.degree_preference = PREFER_EQUAL_DEGREES
         if limits.regular is None:
-            self.shape = int(rng.integers(HUBS, EVEN + 1))
+            self.degree_preference = int(rng.integers(PREFER_HUBS, PREFER_EQUAL_DEGREES + 1))
 
     def edges(self) -> IntArray:
         return np.argwhere(np.triu(self.adjacency))
 
-    def put(self, u: int, v: int, sign: int = 1) -> None:
+    def change_edge(self, u: int, v: int, sign: int = 1) -> None:
         """Add the edge u-v if `sign` is 1, or remove it if `sign` is -1."""
         self.adjacency[u, v] = self.adjacency[v, u] = sign > 0
-        self.left[u] -= sign
-        self.left[v] -= sign
+        self.spare_degree[u] -= sign
+        self.spare_degree[v] -= sign
         if self.host[u] != self.host[v]:
             self.leaving[self.host[u]] -= sign
             self.leaving[self.host[v]] -= sign
 
-    def partners(self, u: int) -> BoolArray:
+    def addable_partners(self, u: int) -> BoolArray:
         """Return a mask of the nodes to which a new edge from u can be added within the limits."""
-        fits = self.limits.pairs[u] & ~self.adjacency[u] & (self.left > 0) & (self.left[u] > 0)
+        fits = self.limits.pairs[u] & ~self.adjacency[u] & (self.spare_degree > 0) & (self.spare_degree[u] > 0)
         may_leave = self.leaving[self.host] > 0
         return np.asarray(fits & ((self.host == self.host[u]) | (may_leave & may_leave[u])))
 
-    def span(self) -> bool:
+    def build_spanning_tree(self) -> bool:
         """Build a random spanning tree within the limits, and return whether that succeeded."""
         n = self.limits.nodes
-        inside = np.zeros(n, dtype=np.bool_)
-        inside[self.rng.integers(n)] = True
+        in_tree = np.zeros(n, dtype=np.bool_)
+        in_tree[self.rng.integers(n)] = True
         repairs = 50 * n  # limit on how often a subtree is removed to make room for a node
-        while not inside.all():
-            outside = self.rng.permutation(np.flatnonzero(~inside))
+        while not in_tree.all():
+            outside = self.rng.permutation(np.flatnonzero(~in_tree))
             for u in outside.tolist():
-                open_ends = np.flatnonzero(self.partners(u) & inside)
+                open_ends = np.flatnonzero(self.addable_partners(u) & in_tree)
                 if open_ends.size:
-                    room = self.shape * self.left[open_ends] + self.rng.random(open_ends.size)
-                    self.put(u, int(open_ends[room.argmax()]))
-                    inside[u] = True
+                    priority = self.degree_preference * self.spare_degree[open_ends] + self.rng.random(open_ends.size)
+                    self.change_edge(u, int(open_ends[priority.argmax()]))
+                    in_tree[u] = True
                     break
             else:
                 repairs -= 1
-                if repairs < 0 or not self._repair(int(outside[0]), inside):
+                if repairs < 0 or not self._detach_subtree(int(outside[0]), in_tree):
                     return False
         return True
 
-    def _repair(self, u: int, inside: BoolArray) -> bool:
+    def _detach_subtree(self, u: int, in_tree: BoolArray) -> bool:
         """Remove a subtree to free a slot for node u; the removed nodes are attached again later."""
-        ends = np.flatnonzero(self.limits.pairs[u] & inside)
+        ends = np.flatnonzero(self.limits.pairs[u] & in_tree)
         if not ends.size:
-            ends = np.flatnonzero(inside)
+            ends = np.flatnonzero(in_tree)
         t = int(self.rng.choice(ends))
         neighbours = np.flatnonzero(self.adjacency[t])
         if not neighbours.size:
             return False
         x = int(self.rng.choice(neighbours))
-        self.put(t, x, -1)
-        piece = connected_components(self.adjacency, directed=False)[1]
-        lost = piece == piece[x]
-        if self.rng.random() >= 0.5 and 2 * lost.sum() > inside.sum():
-            lost = inside & ~lost
-        for node in np.flatnonzero(lost).tolist():
+        self.change_edge(t, x, -1)
+        component = connected_components(self.adjacency, directed=False)[1]
+        detached = component == component[x]
+        if self.rng.random() >= 0.5 and 2 * detached.sum() > in_tree.sum():
+            detached = in_tree & ~detached
+        for node in np.flatnonzero(detached).tolist():
             for y in np.flatnonzero(self.adjacency[node]).tolist():
-                self.put(node, y, -1)
-        inside[lost] = False
+                self.change_edge(node, y, -1)
+        in_tree[detached] = False
         return True
 
-    def fill(self) -> None:
+    def add_random_edges(self) -> None:
         """Add random edges to the spanning tree until the limits allow no more."""
         for _ in range(self.limits.nodes - 1, self.limits.most_edges):
             # In a regular graph, first connect the nodes that lack the most edges. Otherwise, the last nodes would have
             # only each other left as partners.
-            need = self.shape * self.left + self.rng.random(self.left.size)
-            for u in np.argsort(-need).tolist():
-                fits = np.flatnonzero(self.partners(u))
+            priority = self.degree_preference * self.spare_degree + self.rng.random(self.spare_degree.size)
+            for u in np.argsort(-priority).tolist():
+                fits = np.flatnonzero(self.addable_partners(u))
                 if fits.size:
-                    self.put(u, int(fits[need[fits].argmax()]))
+                    self.change_edge(u, int(fits[priority[fits].argmax()]))
                     break
             else:
-                if not self._make_room():
+                if not self._rewire_to_add_edge():
                     return
 
-    def _make_room(self) -> bool:
+    def _rewire_to_add_edge(self) -> bool:
         """Replace an edge x-y by u-x and v-y, where u and v are below their degree limits.
 
         Return whether that succeeded.
         """
-        open_nodes = np.repeat(np.arange(self.left.size), np.minimum(self.left, 2).clip(0))
+        open_nodes = np.repeat(np.arange(self.spare_degree.size), np.minimum(self.spare_degree, 2).clip(0))
         if open_nodes.size < 2 or self.limits.host_edges is not None:
             return False
         x, y = np.concatenate((self.edges(), self.edges()[:, ::-1])).T
@@ -156,9 +156,9 @@ class _Room:
                 k = int(self.rng.choice(fits))
                 detour = ((int(x[k]), int(y[k]), -1), (u, int(x[k]), 1), (v, int(y[k]), 1))
                 for one, other, sign in detour:
-                    self.put(one, other, sign)
+                    self.change_edge(one, other, sign)
                 if connected_components(self.adjacency, directed=False)[0] == 1:
                     return True
                 for one, other, sign in reversed(detour):
-                    self.put(one, other, -sign)
+                    self.change_edge(one, other, -sign)
         return False

@@ -29,11 +29,12 @@ from scipy.linalg import lapack
 
 from topokit.matrix import FloatArray, IntArray
 
-MOST_ROWS = 64
-FEW = 4  # if an Abelian group has b orbits on a graph, the graph mixes well only up to 2^(b + FEW) nodes
-SHORT_CYCLES = 3  # maximum number of cycles shorter than k in a group
-SMALL = 128  # short cycles are tried only up to this many nodes
-ENTRIES = 2**20  # maximum number of block entries in memory at a time
+MAX_BLOCK_ROWS = 64
+# If an Abelian group has b orbits on a graph, the graph mixes well only if log2(nodes) - b is at most this.
+MAX_ORBIT_DEFICIT = 4
+MAX_SHORT_CYCLES = 3  # maximum number of cycles shorter than k in a group
+MAX_NODES_FOR_SHORT_CYCLES = 128  # short cycles are tried only up to this many nodes
+MAX_BLOCK_ENTRIES = 2**20  # maximum number of block entries in memory at a time
 
 
 class SymmetryGroup(NamedTuple):
@@ -81,33 +82,33 @@ class SymmetryGroup(NamedTuple):
         return name
 
 
-def groups_of(nodes: int) -> list[SymmetryGroup]:
+def candidate_symmetry_groups(nodes: int) -> list[SymmetryGroup]:
     """Return the symmetry groups to try for graphs with `nodes` nodes.
 
     The first group is the cyclic group, which gives circulant graphs.
 
     Examples
     --------
-    >>> [group.name for group in groups_of(6)][:3]
+    >>> [group.name for group in candidate_symmetry_groups(6)][:3]
     ['circulant graph', '3-fold lift of 2 nodes', 'Cayley graph of Z_3 × Z_2']
     """
     groups = [SymmetryGroup(nodes, 1, 1, (1,))]
-    least_orbits = math.log2(nodes) - FEW
-    for rows in range(max(2, math.ceil(least_orbits)), min(MOST_ROWS, nodes // 2) + 1):
+    min_orbits = math.log2(nodes) - MAX_ORBIT_DEFICIT
+    for rows in range(max(2, math.ceil(min_orbits)), min(MAX_BLOCK_ROWS, nodes // 2) + 1):
         if nodes % rows:
             continue
-        for k, r in _multipliers(nodes // rows, rows):
-            for cycles in _cycles(rows, k, short=nodes <= SMALL and r > 1):
+        for k, r in _orders_and_multipliers(nodes // rows, rows):
+            for cycles in _partitions_into_cycles(rows, k, allow_short=nodes <= MAX_NODES_FOR_SHORT_CYCLES and r > 1):
                 group = SymmetryGroup(nodes // rows, k, r, cycles)
-                if len(cycles) * group.order_of_r >= least_orbits:
+                if len(cycles) * group.order_of_r >= min_orbits:
                     groups.append(group)
     return groups
 
 
-def _multipliers(m: int, most: int) -> Iterator[tuple[int, int]]:
-    """Yield the pairs (k, r) with r^k = 1 modulo m and k up to `most`, one for each group."""
+def _orders_and_multipliers(m: int, max_k: int) -> Iterator[tuple[int, int]]:
+    """Yield the pairs (k, r) with r^k = 1 modulo m and k up to `max_k`, one for each group."""
     powers = np.ones(m, dtype=np.int64)
-    for k in range(1, most + 1):
+    for k in range(1, max_k + 1):
         powers = powers * np.arange(m) % m
         seen = set()
         for r in np.flatnonzero(powers == 1).tolist():
@@ -116,18 +117,18 @@ def _multipliers(m: int, most: int) -> Iterator[tuple[int, int]]:
                 yield k, r
 
 
-def _cycles(rows: int, k: int, *, short: bool) -> Iterator[tuple[int, ...]]:
+def _partitions_into_cycles(rows: int, k: int, *, allow_short: bool) -> Iterator[tuple[int, ...]]:
     """Yield ways to divide the rows into cycles of length k.
 
-    If `short` is true, a few cycles may be shorter, with at most k rows in total.
+    If `allow_short` is true, a few cycles may be shorter, with at most k rows in total.
     """
     lengths = [length for length in range(k - 1, 0, -1) if k % length == 0]
-    max_short_cycles = SHORT_CYCLES if short else 0
+    max_short_cycles = MAX_SHORT_CYCLES if allow_short else 0
     for count in range(max_short_cycles + 1):
-        for rest in combinations_with_replacement(lengths, count):
-            whole, left = divmod(rows - sum(rest), k)
-            if whole > 0 and left == 0 and sum(rest) <= k:
-                yield (k,) * whole + rest
+        for short_cycles in combinations_with_replacement(lengths, count):
+            full_cycles, leftover = divmod(rows - sum(short_cycles), k)
+            if full_cycles > 0 and leftover == 0 and sum(short_cycles) <= k:
+                yield (k,) * full_cycles + short_cycles
 
 
 @dataclass(frozen=True, eq=False)
@@ -145,7 +146,7 @@ class Symmetry:
     ----------
     starts : list of int
         The first row of each cycle.
-    blocks, copies : ndarray of int64
+    blocks, multiplicities : ndarray of int64
         One index j from each set of blocks with the same eigenvalues, and the size of that set.
     """
 
@@ -158,13 +159,13 @@ class Symmetry:
         for start, length in zip(self.starts, cycles, strict=True):
             self._next_row += [*range(start + 1, start + length), start]
         self._orbits: dict[tuple[int, int, int], Orbit] = {}
-        self._roots = np.exp(2j * np.pi * np.arange(m) / m)
+        self._roots_of_unity = np.exp(2j * np.pi * np.arange(m) / m)
         self._identity = np.eye(group.rows)
-        least = np.arange(m)
+        representative = np.arange(m)
         for power in range(k):
             image = np.arange(m) * pow(r, power, m) % m
-            least = np.minimum(least, np.minimum(image, -image % m))
-        self.blocks, self.copies = np.unique(least, return_counts=True)
+            representative = np.minimum(representative, np.minimum(image, -image % m))
+        self.blocks, self.multiplicities = np.unique(representative, return_counts=True)
 
     def orbit(self, u: int, v: int, shift: int) -> Orbit:
         """Return the orbit of the arc (u, v, shift) under the group.
@@ -182,14 +183,14 @@ class Symmetry:
             self._orbits |= dict.fromkeys(ordered, Orbit(np.array(ordered), ends))
         return self._orbits[u, v, shift]
 
-    def _matrices(self, arcs: IntArray, blocks: IntArray) -> Any:
+    def _fourier_blocks(self, arcs: IntArray, blocks: IntArray) -> Any:
         """Return Fourier blocks of the adjacency matrix, with the trivial eigenvalue set to the mean of the others."""
         m = self.group.m
         rows = len(self._identity)
         tail, head, shift = arcs.T
         entries = np.zeros(len(blocks) * rows**2, dtype=np.complex128)
         places = np.arange(0, entries.size, rows**2)[:, None] + (tail * rows + head)
-        np.add.at(entries, places.ravel(), self._roots[blocks[:, None] * shift % m].ravel())
+        np.add.at(entries, places.ravel(), self._roots_of_unity[blocks[:, None] * shift % m].ravel())
         if blocks[0] == 0:
             degree = len(arcs) / rows
             entries[: rows**2] -= (degree + degree / (m * rows - 1)) / rows
@@ -201,17 +202,17 @@ class Symmetry:
         The trivial eigenvalue, which equals the degree, is replaced by the mean of the others, so that the minimum and
         the maximum of the result are nontrivial eigenvalues.
         """
-        step = ENTRIES // self._identity.size
+        step = MAX_BLOCK_ENTRIES // self._identity.size
         parts = (self.blocks[begin : begin + step] for begin in range(0, len(self.blocks), step))
-        return np.concatenate([np.linalg.eigvalsh(self._matrices(arcs, part)) for part in parts])
+        return np.concatenate([np.linalg.eigvalsh(self._fourier_blocks(arcs, part)) for part in parts])
 
-    def is_between(self, arcs: IntArray, block: int, least: float, most: float) -> bool:
-        """Return whether all eigenvalues of one Fourier block lie between `least` and `most`."""
-        (matrix,) = self._matrices(arcs, np.array([block]))
+    def has_eigenvalues_between(self, arcs: IntArray, block: int, lower: float, upper: float) -> bool:
+        """Return whether all eigenvalues of one Fourier block lie between `lower` and `upper`."""
+        (matrix,) = self._fourier_blocks(arcs, np.array([block]))
         # A Cholesky factorisation returns a nonzero status if its matrix is not positive definite.
-        if most < math.inf and lapack.zpotrf(most * self._identity - matrix, clean=False)[1]:
+        if upper < math.inf and lapack.zpotrf(upper * self._identity - matrix, clean=False)[1]:
             return False
-        return least == -math.inf or not lapack.zpotrf(matrix - least * self._identity, clean=False)[1]
+        return lower == -math.inf or not lapack.zpotrf(matrix - lower * self._identity, clean=False)[1]
 
     def edges(self, arcs: IntArray) -> IntArray:
         """Expand arcs to the graph's edges, in ascending order and with the smaller node first, shape (edges, 2)."""

@@ -20,8 +20,8 @@ import pytest
 
 from topokit import design
 from topokit.learned import Limits, learn
-from topokit.learned.lifts import Climb
-from topokit.learned.symmetry import SymmetryGroup, groups_of
+from topokit.learned.lifts import HillClimb
+from topokit.learned.symmetry import SymmetryGroup, candidate_symmetry_groups
 from topokit.system.search import Search
 from topokit.weights.optimal import weight_problem
 from topokit.weights.optimal.methods import iterates
@@ -64,8 +64,8 @@ def test_known_optima_are_found(nodes, degree, second, smallest):
 @pytest.mark.slow
 def test_the_gewirtz_graph_is_found_in_a_group_that_the_search_tries():
     group = SymmetryGroup(7, 6, 3, (6, 2))
-    assert group in groups_of(56)
-    climb = Climb(group, 10, lambda low, high: (high - low) / (high + low), random.Random(0))
+    assert group in candidate_symmetry_groups(56)
+    climb = HillClimb(group, 10, lambda low, high: (high - low) / (high + low), random.Random(0))
     for _ in range(20_000):
         climb.step()
         if climb.best.cost < 0.28:
@@ -75,7 +75,7 @@ def test_the_gewirtz_graph_is_found_in_a_group_that_the_search_tries():
 
 @pytest.mark.timeout(600)  # the largest searches take a minute on an idle machine
 @pytest.mark.parametrize(("nodes", "degree", "record", "searches"), RECORDS)
-def test_records_are_reached(nodes, degree, record, searches):
+def test_the_best_known_slems_are_reached(nodes, degree, record, searches):
     found = learn(Limits(nodes, max_degree=degree), searches=searches)
     assert round(slem_of(found, nodes, degree), 4) <= record
 

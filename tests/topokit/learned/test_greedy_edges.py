@@ -48,7 +48,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_greedy_below_exhaustive_below_semidefinite(name):
+def test_the_exhaustive_optimum_lies_between_the_greedy_value_and_the_bound(name):
     edges, nodes, k, limits = CASES[name]
     pairs, room = open_pairs(edges, nodes, limits.get("allowed")), room_of_nodes(edges, nodes, limits.get("max_degree"))
     best = 0.0
@@ -79,11 +79,11 @@ def test_greedy_below_exhaustive_below_semidefinite(name):
     assert reached == pytest.approx(bound.mu2, abs=1e-9)
 
 
-def test_the_bound_with_some_candidates_at_a_time(monkeypatch):
+def test_the_bound_by_column_generation(monkeypatch):
     edges = edges_of(nx.convert_node_labels_to_integers(nx.grid_2d_graph(4, 6)))
     whole = fiedler_upper_bound(edges, 24, 10, max_degree=4, tolerance=1e-5)
-    monkeypatch.setattr(growth, "COLUMNS", 30)
-    monkeypatch.setattr(growth, "MORE", 20)
+    monkeypatch.setattr(growth, "INITIAL_CANDIDATES", 30)
+    monkeypatch.setattr(growth, "CANDIDATES_PER_ITERATION", 20)
     said = []
     parts = fiedler_upper_bound(edges, 24, 10, max_degree=4, tolerance=1e-5, tell=said.append)
     assert parts.value == pytest.approx(whole.value, rel=2e-5)
@@ -93,10 +93,10 @@ def test_the_bound_with_some_candidates_at_a_time(monkeypatch):
 
 def test_the_edge_is_the_one_that_lowers_the_trace_most():
     """With so few nodes, all eigenvectors count, and inverses of whole matrices say the same."""
-    nodes = growth.VECTORS
+    nodes = growth.NUM_EIGENVECTORS
     edges = edges_of(nx.gnm_random_graph(nodes, 18, seed=1))
     values = np.linalg.eigvalsh(laplacian(nodes, edges))[1:]
-    barrier = values[0] - growth.NEAR * min(1, values[-1] - values[0])
+    barrier = values[0] - growth.BARRIER_DISTANCE * min(1, values[-1] - values[0])
     traces = {}
     for u, v in open_pairs(edges, nodes).tolist():
         after = np.linalg.eigvalsh(laplacian(nodes, np.concatenate((edges, [[u, v]]))))[1:]
@@ -123,7 +123,7 @@ def test_greedy_edges_keep_limits():
 def test_lanczos_iteration_agrees_with_all_eigenvectors(graph, monkeypatch):
     edges, nodes, k = edges_of(graph), len(graph), 15 + 25 * (graph.number_of_edges() == 0)
     dense = greedy_edges(edges, nodes, k)
-    monkeypatch.setattr(growth, "DENSE", 10)
+    monkeypatch.setattr(growth, "MAX_DENSE_NODES", 10)
     found = greedy_edges(edges, nodes, k)
     assert found.fiedler > 0.9 * dense.fiedler
     trace = [mu2(nodes, np.concatenate((edges, found.added[:count]))) for count in range(k + 1)]
@@ -142,7 +142,7 @@ def test_lanczos_iteration_agrees_with_all_eigenvectors(graph, monkeypatch):
         (NONE, 10**5, 1, {}, "at most"),
     ],
 )
-def test_requests_that_make_no_sense(edges, nodes, k, limits, message):
+def test_invalid_arguments_are_refused(edges, nodes, k, limits, message):
     for asked in (greedy_edges, fiedler_upper_bound):
         with pytest.raises(InputError, match=message):
             asked(np.array(edges), nodes, k, **limits)

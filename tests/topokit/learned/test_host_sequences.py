@@ -46,7 +46,7 @@ def test_two_hosts_need_one_message_each_way():
     ("rates", "sizes", "seconds"),  # with any weights, one message of the slowest host is enough; else it needs 3 or 4
     [([1000, 500, 100], [2, 3, 4], (1.153, 2.417)), ([114, 83, 13, 192], [5, 6, 3, 1], (8.12, 24.3))],
 )
-def test_exact_and_as_long_as_predicted(nonnegative, rates, sizes, seconds):
+def test_host_sequences_are_exact_and_take_the_predicted_time(nonnegative, rates, sizes, seconds):
     network, seen = uneven_hosts(rates, sizes), []
     found = host_sequence(network, 1e7, nonnegative=nonnegative, on_better=seen.append)
     assert not wrong_entries(found.rounds)
@@ -71,7 +71,7 @@ def test_a_slow_host_exchanges_once():
 
 
 @pytest.mark.parametrize(("rates", "nonnegative", "seconds"), [([100] * 4, True, 0.2416), ([100] * 8, False, 0.2432)])
-def test_equal_hosts(rates, nonnegative, seconds):
+def test_equal_hosts_average_exactly_in_the_expected_time(rates, nonnegative, seconds):
     """With nonnegative weights four hosts exchange all at once, three messages each."""
     found = host_sequence(uneven_hosts(rates, [4] * len(rates)), 1e6, nonnegative=nonnegative, steps=20)
     assert found.exact
@@ -85,14 +85,14 @@ def test_a_smaller_host_does_not_keep_the_others_from_being_exact():
     assert other.seconds < 1.6 * equal.seconds
 
 
-def test_one_host():
+def test_a_single_host_needs_no_exchanges_between_hosts():
     found = host_sequence(Network.uniform(8, 100.0, nodes_per_host=8, inside_bandwidth=100.0), 100)
     assert found.exact
     assert found.seconds == pytest.approx(1.0)
     assert found.details["exchanges"] == []
 
 
-def test_limits_on_nodes():
+def test_host_sequences_respect_the_degree_and_the_allowed_pairs():
     network = uneven_hosts([100, 100, 100], [2, 2, 2])
     allowed = np.ones((6, 6), dtype=bool)
     for i, j in ((0, 2), (0, 4), (2, 4)):
@@ -107,7 +107,7 @@ def test_limits_on_nodes():
         host_sequence(network, 1e6, allowed=allowed)
 
 
-def test_hosts_linked_by_other_nodes_than_the_first():
+def test_hosts_may_be_linked_by_any_of_their_nodes():
     hosts = (Host("a", (0, 1), 100.0, 100.0), Host("b", (2, 3), 100.0, 100.0))
     inside = (Link("a", "a", 1e4), Link("b", "b", 1e4))
     network = Network(hosts, (*inside, Link(1, 3, 50.0), Link(3, 1, 50.0)))
@@ -119,7 +119,7 @@ def test_hosts_linked_by_other_nodes_than_the_first():
 
 
 @pytest.mark.parametrize(("degree", "nonnegative"), [(1, True), (2, False)])
-def test_degrees_where_only_first_nodes_are_linked(degree, nonnegative):
+def test_the_degree_limit_holds_if_one_node_per_host_is_linked(degree, nonnegative):
     hosts = tuple(Host(f"h{k}", (2 * k, 2 * k + 1), 100.0, 100.0) for k in range(3))
     links = [Link(host.name, host.name, 1e4) for host in hosts]
     links += [Link(i, j, 1e3) for i, j in permutations((0, 2, 4), 2)]
@@ -129,7 +129,7 @@ def test_degrees_where_only_first_nodes_are_linked(degree, nonnegative):
 
 
 @pytest.mark.parametrize("nodes", [3, pytest.param(5, marks=pytest.mark.slow)])
-def test_stars_of_links(nodes):
+def test_a_star_network_gets_a_converging_sequence(nodes):
     hosts = tuple(Host(f"h{k}", (k,), 100.0, 100.0) for k in range(nodes))
     links = [Link(i, j, 100.0) for k in range(1, nodes) for i, j in ((0, k), (k, 0))]
     found = learn_sequence(nodes, network=Network(hosts, tuple(links)), message_bytes=100, steps=2)

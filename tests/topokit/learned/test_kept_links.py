@@ -56,7 +56,7 @@ def test_no_numbering_of_five_nodes_keeps_more(name, old_nodes):
     assert found.schedule.claims == new.claims
 
 
-def test_machines_are_known_by_their_names():
+def test_machines_are_matched_by_name():
     old = labelled(design("path", 5), "edcba")
     new = labelled(design("path", 4), "badc")  # the links that are left are d-c, c-b and b-a
     found = keep_links(new, old)
@@ -79,7 +79,7 @@ def test_pairs_without_a_link_stay_apart():
     assert found.kept == 2
 
 
-def test_old_schedules_of_every_kind_and_new_ones_that_can_be_numbered():
+def test_any_old_schedule_is_accepted_but_the_new_one_must_be_renumberable():
     ring = design("ring", 6)
     drawn = Schedule.of(Pairwise(6, [(k, (k + 2) % 6) for k in range(6)] + [(0, 1)], [1] * 7, seed=0))
     assert keep_links(ring, drawn)[1:] == (5, 7)  # two triangles and the pair that joins them
@@ -95,7 +95,7 @@ def test_old_schedules_of_every_kind_and_new_ones_that_can_be_numbered():
         keep_links(design("ring", 513), ring)
 
 
-def test_a_network_without_some_hosts():
+def test_removing_hosts_keeps_the_other_links():
     """What is left costs as much as before between the same machines."""
     hosts = (Host("a", (0, 3), 5.0, 5.0), Host("b", (1,), 2.0, 3.0), Host("c", (2, 4), 4.0, 4.0, 4.0, 9.0))
     links = (Link(None, None, 7.0, 0.5), Link("b", None, 1.0), Link("a", "c", 2.0), Link(3, 4, 0.5), Link(1, 4, 0.1))
@@ -116,6 +116,6 @@ def test_ctrl_c_is_not_mistaken_for_the_end_of_the_search(monkeypatch):
     def interrupt(*_):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("topokit.learned.placement.assignment._descended", interrupt)
+    monkeypatch.setattr("topokit.learned.placement.assignment._descend_by_swaps", interrupt)
     with pytest.raises(KeyboardInterrupt):
         keep_links(design("ring", 6), design("path", 6))

@@ -55,7 +55,7 @@ def test_the_value_is_that_of_the_graph(objective, limits):
 
 @pytest.mark.dist
 @pytest.mark.slow
-def test_workers_do_not_matter():
+def test_the_result_does_not_depend_on_the_number_of_workers():
     limits, searches = Limits(10, max_degree=3), 4
     one, two = (learn(limits, seed=1, searches=searches, workers=workers) for workers in (1, 2))
     np.testing.assert_array_equal(one.edges, two.edges)
@@ -77,7 +77,7 @@ def test_workers_do_not_matter():
 def test_restarts_find_the_same_together_as_one_after_the_other(limits, objective, most_moves, monkeypatch):
     def reports(batch_size):
         def take(self, found):
-            taken.append((found.what.search, found.what.edges.tolist()))
+            taken.append((found.solution.search, found.solution.edges.tolist()))
             original(self, found)
 
         taken = []
@@ -87,8 +87,8 @@ def test_restarts_find_the_same_together_as_one_after_the_other(limits, objectiv
         return taken
 
     original = Restarts.take
-    monkeypatch.setattr("topokit.learned.barrier.MOST_MOVES", most_moves)
-    monkeypatch.setattr("topokit.learned.barrier.CYCLE", 8)
+    monkeypatch.setattr("topokit.learned.barrier.MAX_CANDIDATE_MOVES", most_moves)
+    monkeypatch.setattr("topokit.learned.barrier.EVALUATIONS_PER_CYCLE", 8)
     alone = reports(1)
     assert alone[-1][0] > 0
     assert reports(3) == alone
@@ -107,7 +107,7 @@ def test_ctrl_c_keeps_the_graphs_of_all_restarts_in_a_batch(monkeypatch):
 
 
 @pytest.mark.integration
-def test_news_come_in_order_and_get_better():
+def test_progress_reports_come_in_order_and_improve():
     news, better = [], []
     found = learn(
         Limits(10, max_degree=3),
@@ -127,7 +127,7 @@ def test_news_come_in_order_and_get_better():
     assert "no regular graph is better than" in news[-1].text
 
 
-def test_a_start_that_is_not_found_later_costs_nothing(monkeypatch):
+def test_only_the_first_restart_must_find_a_starting_graph(monkeypatch):
     starts = iter([graphs.random_start, None])
 
     def sometimes(limits, rng):
@@ -153,7 +153,7 @@ def test_a_start_that_is_not_found_later_costs_nothing(monkeypatch):
         ({"time_limit": math.nan}, "time limit must be a positive"),
     ],
 )
-def test_arguments_that_make_no_sense_are_refused(given, said):
+def test_invalid_arguments_are_refused(given, said):
     with pytest.raises(InputError, match=said):
         learn(Limits(6, edges=7), **given)
 
@@ -162,7 +162,7 @@ def test_arguments_that_make_no_sense_are_refused(given, said):
 
 
 @pytest.mark.slow
-def test_seconds_on_a_network():
+def test_the_seconds_of_a_graph_match_the_prediction_for_its_network():
     hosts = tuple(Host(f"h{i}", (i,), rate, rate) for i, rate in enumerate([1e9] * 2 + [1e8, 2.5e8]))
     network, heard = Network(hosts, (Link(None, None, 1e9, 1e-4),)), []
     found = learn_on_network(network, "1MB", on_better=heard.append)
@@ -185,7 +185,7 @@ def test_limits_on_a_network_hold_too():
     assert limits.broken(found.graph.edges) is None
 
 
-def test_errors_on_networks():
+def test_invalid_searches_on_networks_are_refused():
     network = Network.uniform(8, "1Gbit/s", nodes_per_host=4)
     with pytest.raises(InputError, match="8"):
         learn_on_network(network, "1MB", Limits(7))
@@ -200,7 +200,7 @@ def test_errors_on_networks():
 # Schedules
 
 
-def test_schedules_say_how_they_were_found(tmp_path):
+def test_schedules_record_the_search_in_their_provenance(tmp_path):
     found = learn(Limits(5, edges=6), "laplacian", searches=1, seed=5)
     schedule = graph_schedule(found)
     search = schedule.provenance["search"]

@@ -167,7 +167,7 @@ IMPOSSIBLE = [
 
 @pytest.mark.parametrize(("given", "said"), IMPOSSIBLE)
 def test_limits_that_cannot_be_met_are_named(given, said, monkeypatch):
-    monkeypatch.setattr("topokit.learned.starts.TRIES", 2)
+    monkeypatch.setattr("topokit.learned.starts.MAX_ATTEMPTS", 2)
     with pytest.raises(GraphError, match=said):
         random_start(Limits(**given), np.random.default_rng(0))
 
@@ -194,13 +194,13 @@ BAD = [
 ]
 
 
-def test_arguments_that_make_no_sense_are_refused():
+def test_invalid_arguments_are_refused():
     for arguments, said in BAD:
         with pytest.raises(InputError, match=said):
             Limits(**arguments)
 
 
-def test_numbers_that_follow_from_limits():
+def test_derived_properties_of_limits():
     limits = Limits(np.int64(6), max_degree=np.int32(3))
     assert (limits.regular, limits.most_edges, limits.fewest_edges) == (3, 9, 5)
     assert (Limits(7, max_degree=3).regular, Limits(7, max_degree=3).most_edges) == (None, 10)

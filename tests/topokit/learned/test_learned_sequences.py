@@ -10,9 +10,15 @@ import pytest
 from topokit.convergence.averaging import prove_exact_averaging
 from topokit.errors import InputError
 from topokit.learned.sequences import period_fit
-from topokit.learned.sequences.anneal import best_shifts, directed_rounds
+from topokit.learned.sequences.anneal import best_circulant_shifts, directed_rounds
 from topokit.learned.sequences.learned_sequence import least_rounds
-from topokit.learned.sequences.period_fit import error_norms, exact_weights, incidence, products, rounds_of
+from topokit.learned.sequences.period_fit import (
+    error_norms,
+    incidence_matrices,
+    matrices_from_edges,
+    partial_products,
+    refine_to_exact_weights,
+)
 from topokit.learned.sequences.sequences import learn_sequence
 from topokit.network import Network
 from topokit.topologies import base_graph, one_peer_exponential
@@ -39,10 +45,10 @@ class TestFit:
     def test_products_and_norms_are_those_of_dense_matrices(self):
         rng = np.random.default_rng(0)
         edges, w = rng.integers(6, size=(3, 4, 5, 2)), rng.uniform(-1, 1, (3, 4, 5))
-        D = incidence(edges, np.ones(w.shape), 6)
-        before, after = products(D, w)
+        D = incidence_matrices(edges, np.ones(w.shape), 6)
+        before, after = partial_products(D, w)
         for c in range(3):
-            rounds = [W.to_dense() for W in rounds_of(6, edges[c], w[c].tolist())]
+            rounds = [W.to_dense() for W in matrices_from_edges(6, edges[c], w[c].tolist())]
             P = reduce(lambda P, W: W @ P, rounds)
             assert np.allclose(before[-1][c], P)
             assert np.allclose(after[1][c] @ rounds[1] @ before[1][c], P)
@@ -52,16 +58,16 @@ class TestFit:
         # The second exchange of the same pair is idle: its weight is free.
         edges = np.array([[[0, 1], [2, 3]], [[0, 2], [1, 3]], [[0, 2], [1, 3]]])
         start = np.array([[0.5, 0.5], [0.5, 0.5], [0.2345, 0.7654]]) + 0.01
-        _, found = exact_weights(edges, np.ones((3, 2)), start, 4, True, np.inf)
+        _, found = refine_to_exact_weights(edges, np.ones((3, 2)), start, 4, True, np.inf)
         assert found is not None
         assert max(w.denominator for row in found for w in row) <= 6
-        rounds = rounds_of(4, edges, found)
+        rounds = matrices_from_edges(4, edges, found)
         assert not wrong_entries(rounds)
 
 
 class TestBounds:
     @pytest.mark.parametrize(("nodes", "rounds"), [(2, 1), (3, 3), (4, 2), (5, 4), (6, 3)])
-    def test_nobody_hears_of_all_before_the_bound(self, nodes, rounds):
+    def test_no_shorter_sequence_than_the_bound_reaches_all_nodes(self, nodes, rounds):
         assert least_rounds(nodes, 1) == rounds
         choices = [pairs for pairs in matchings(nodes) if len(pairs) == nodes // 2]  # to exchange more never hurts
         everything = ((1 << nodes) - 1,) * nodes
@@ -80,7 +86,7 @@ class TestBounds:
 
 class TestSequences:
     @pytest.mark.parametrize(("nodes", "period"), [(4, 2), (5, 3)])
-    def test_means_of_pairs_are_the_best_of_all(self, nodes, period):
+    def test_pairwise_means_match_exhaustive_search(self, nodes, period):
         all_rounds = np.stack([averaging(nodes, pairs) for pairs in matchings(nodes)])
         states = np.eye(nodes)[None]
         for _ in range(period):
@@ -118,7 +124,7 @@ class TestSequences:
         assert found.per_round == found.contraction**0.5
 
     @pytest.mark.parametrize(("nodes", "rounds"), [(5, 4), (6, 3)])
-    def test_what_is_not_known_is_searched(self, nodes, rounds):
+    def test_the_search_finds_sequences_without_a_known_construction(self, nodes, rounds):
         mask = np.ones((nodes, nodes), dtype=bool)
         mask[0, 1] = mask[1, 0] = False
         found = learn_sequence(nodes, allowed=mask)
@@ -142,15 +148,15 @@ class TestSequences:
             ({"nodes": 4, "network": Network.uniform(5, 1.0), "message_bytes": 1}, "the same number"),
         ],
     )
-    def test_nonsense_is_refused(self, options, words):
+    def test_invalid_arguments_are_refused(self, options, words):
         with pytest.raises(InputError, match=words):
             learn_sequence(**options)
 
 
 class TestDirected:
     @pytest.mark.parametrize(("nodes", "degree", "period"), [(5, 1, 3), (4, 2, 2)])
-    def test_the_best_shifts_are_the_best_of_all(self, nodes, degree, period):
-        shifts = best_shifts(nodes, degree, period, np.random.default_rng(0))
+    def test_circulant_shifts_match_exhaustive_search(self, nodes, degree, period):
+        shifts = best_circulant_shifts(nodes, degree, period, np.random.default_rng(0))
         own = np.arange(nodes)
 
         def norm(each: np.ndarray) -> float:
@@ -159,7 +165,7 @@ class TestDirected:
         every = [np.array(s).reshape(period, degree) for s in product(range(nodes), repeat=degree * period)]
         assert norm(shifts) == pytest.approx(min(map(norm, every)))
 
-    def test_permutations_are_the_best_of_all(self):
+    def test_directed_rounds_match_exhaustive_search(self):
         own = np.arange(4)
         every = [np.array([[p], [q]]) for p in permutations(own) for q in permutations(own)]
         best = min(dense_norm(directed_rounds(each)) for each in every)
@@ -177,7 +183,7 @@ class TestEuclid:
             assert W.weight.min() >= 1 / nodes
             assert np.array_equal(W.to_dense(), W.to_dense().T)
 
-    def test_cuts_are_the_fewest_of_all(self):
+    def test_the_number_of_cuts_is_minimal(self):
         # Prime rings are cut at once: count the subtractions from every start.
         def subtractions(x: int, y: int) -> int:
             return 0 if x == y else 1 + subtractions(max(x, y) - min(x, y), min(x, y))
@@ -210,7 +216,7 @@ def test_on_a_grid_there_is_always_a_sequence_that_mixes(rows, degree, period, o
 
 
 def test_no_weights_are_fitted_after_the_deadline(monkeypatch):
-    monkeypatch.setattr(period_fit, "_linearised", lambda *_: pytest.fail("a fit began after the deadline"))
+    monkeypatch.setattr(period_fit, "_normal_equations", lambda *_: pytest.fail("a fit began after the deadline"))
     allowed = ~np.eye(12, dtype=bool)
     allowed[0, 1] = allowed[1, 0] = False  # so that no exact sequence is known
     found = learn_sequence(12, degree=4, period=4, allowed=allowed, deadline=0)
@@ -221,8 +227,8 @@ def test_no_weights_are_fitted_after_the_deadline(monkeypatch):
 def test_large_periods_get_the_same_weights_one_at_a_time(monkeypatch):
     edges = np.random.default_rng(0).permuted(np.tile(np.arange(6), (3, 2, 1)), axis=2).reshape(3, 2, 3, 2)
     every = np.ones((3, 2, 3), dtype=bool)
-    arguments = period_fit.incidence(edges, every, 6), 0.3 * every, every, True, 3
+    arguments = period_fit.incidence_matrices(edges, every, 6), 0.3 * every, every, True, 3
     together = period_fit.fit_weights(*arguments)
-    monkeypatch.setattr(period_fit, "LARGE", 0)
+    monkeypatch.setattr(period_fit, "MAX_BATCHED_WEIGHTS", 0)
     for apart, expected in zip(period_fit.fit_weights(*arguments), together, strict=True):
         assert apart == pytest.approx(expected)

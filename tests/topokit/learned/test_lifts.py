@@ -7,7 +7,7 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from topokit.learned.lifts import Climb, search_lifts
+from topokit.learned.lifts import HillClimb, search_symmetric_graphs
 from topokit.learned.symmetry import SymmetryGroup
 
 GROUPS = [(7, 1, 1), (12, 1, 1), (4, 2, 3), (7, 3, 2), (9, 6, 4), (6, 2, 1)]
@@ -23,7 +23,7 @@ def slem(low, high):
     return (high - low) / (high + low) if low > 1e-9 else np.inf
 
 
-def check(edges, nodes, degree, cost):
+def assert_regular_with_cost(edges, nodes, degree, cost):
     graph = nx.Graph(edges.tolist())
     assert sorted(graph) == list(range(nodes))
     assert {own for _, own in graph.degree} == {degree}
@@ -34,15 +34,15 @@ def check(edges, nodes, degree, cost):
 
 @pytest.mark.parametrize("group", GROUPS)
 @pytest.mark.parametrize(("base", "degree"), [(1, 4), (2, 3), (3, 4), (3, 3)])
-def test_blocks_have_the_eigenvalues_of_the_whole(group, base, degree):
+def test_fourier_blocks_have_the_eigenvalues_of_the_whole_graph(group, base, degree):
     if base * degree % 2 and group[0] % 2:
         return  # there is no element that is its own inverse
-    best = climbed(SymmetryGroup(*group, (group[1],) * base), degree)
-    check(best.edges(), base * group[0] * group[1], degree, best.cost)
+    best = best_after_climbing(SymmetryGroup(*group, (group[1],) * base), degree)
+    assert_regular_with_cost(best.edges(), base * group[0] * group[1], degree, best.cost)
 
 
-def climbed(group, degree):
-    climb = Climb(group, degree, slem, random.Random(0))
+def best_after_climbing(group, degree):
+    climb = HillClimb(group, degree, slem, random.Random(0))
     for _ in range(60):
         climb.step()
     return climb.best
@@ -50,8 +50,8 @@ def climbed(group, degree):
 
 @pytest.mark.parametrize("group", SHORT)
 def test_graphs_on_short_cycles_have_the_symmetry(group):
-    best = climbed(group, 7 if group.m == 5 else 10)
-    check(best.edges(), group.nodes, 7 if group.m == 5 else 10, best.cost)
+    best = best_after_climbing(group, 7 if group.m == 5 else 10)
+    assert_regular_with_cost(best.edges(), group.nodes, 7 if group.m == 5 else 10, best.cost)
     following = np.concatenate([np.roll(rows, -1) for rows in np.split(range(group.rows), np.cumsum(group.cycles))])
     row, a = np.divmod(best.edges(), group.m)
     for image in (row * group.m + (a + 1) % group.m, following[row] * group.m + a * group.r % group.m):
@@ -60,20 +60,20 @@ def test_graphs_on_short_cycles_have_the_symmetry(group):
 
 @pytest.mark.parametrize("group", SHORT[:2])
 def test_screening_agrees_with_eigenvalues(group):
-    symmetry, arcs, _ = climbed(group, 10)
+    symmetry, arcs, _ = best_after_climbing(group, 10)
     for block, values in zip(symmetry.blocks, symmetry.eigenvalues(arcs), strict=True):
-        assert symmetry.is_between(arcs, block, values[0] - 1e-6, values[-1] + 1e-6)
-        assert not symmetry.is_between(arcs, block, values[0] + 1e-6, np.inf)
-        assert not symmetry.is_between(arcs, block, -np.inf, values[-1] - 1e-6)
+        assert symmetry.has_eigenvalues_between(arcs, block, values[0] - 1e-6, values[-1] + 1e-6)
+        assert not symmetry.has_eigenvalues_between(arcs, block, values[0] + 1e-6, np.inf)
+        assert not symmetry.has_eigenvalues_between(arcs, block, -np.inf, values[-1] - 1e-6)
 
 
 @pytest.mark.parametrize("nodes", [3, 8, 13])
-def test_complete_graphs(nodes):
-    assert searched(nodes, nodes - 1, at_most=1e-9)[-1][0] == pytest.approx(0, abs=1e-9)
+def test_the_search_finds_complete_graphs(nodes):
+    assert search_results(nodes, nodes - 1, at_most=1e-9)[-1][0] == pytest.approx(0, abs=1e-9)
 
 
-def searched(nodes, degree, **options):
-    lifts = search_lifts(nodes, degree, slem, np.random.default_rng(0), **options)
+def search_results(nodes, degree, **options):
+    lifts = search_symmetric_graphs(nodes, degree, slem, np.random.default_rng(0), **options)
     return [(lift.cost, lift.edges()) for lift in lifts]
 
 
@@ -83,13 +83,13 @@ def searched(nodes, degree, **options):
     ids=["ring", "Petersen", "Paley", "Moebius-Kantor", "64", "odd degree", "odd nodes"],
 )
 def test_graphs_are_regular_and_get_better_until_a_known_one_is_found(nodes, degree, most):
-    told, again = (searched(nodes, degree, at_most=most + 1e-9) for _ in range(2))
+    told, again = (search_results(nodes, degree, at_most=most + 1e-9) for _ in range(2))
     for cost, edges in told:
-        check(edges, nodes, degree, cost)
+        assert_regular_with_cost(edges, nodes, degree, cost)
     assert [cost for cost, _ in told] == sorted((cost for cost, _ in again), reverse=True)
     assert told[-1][0] <= most + 1e-9
 
 
 def test_a_deadline_ends_the_search():
-    for _, edges in searched(5000, 4, deadline=time.monotonic() + 0.2):
+    for _, edges in search_results(5000, 4, deadline=time.monotonic() + 0.2):
         assert np.bincount(edges.ravel()).tolist() == [4] * 5000

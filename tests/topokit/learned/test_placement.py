@@ -11,7 +11,7 @@ import pytest
 from topokit.designer import design, design_graph
 from topokit.errors import InputError
 from topokit.kinds import Sampled
-from topokit.learned.placement.assignment import random_swaps
+from topokit.learned.placement.assignment import climb_by_random_swaps
 from topokit.learned.placement.placement import place
 from topokit.learned.placement.renumbering import renumbered
 from topokit.matrix import MixingMatrix
@@ -63,7 +63,7 @@ def test_pinned_nodes_stay_and_no_permutation_of_the_others_is_better(case):
 
 
 @pytest.mark.slow
-def test_one_peer_exponential_is_better_off_elsewhere():
+def test_placement_of_one_peer_exponential_matches_grouping_by_residue():
     """Of distances 1, 2, 4, 8, 16, those of 4 and more stay on hosts that hold the nodes of one residue modulo 4."""
     network = Network.uniform(32, 1.0, nodes_per_host=8)
     schedule = design("one-peer-exponential", 32)
@@ -74,7 +74,7 @@ def test_one_peer_exponential_is_better_off_elsewhere():
     assert round_seconds(residues, network, 1.0).seconds == pytest.approx(found.seconds)
 
 
-def test_places_and_files(tmp_path):
+def test_placements_give_hosts_ranks_and_devices_and_are_saved(tmp_path):
     network = Network.uniform(8, 1.0, nodes_per_host=4)
     ring = shuffled(design("ring", 8))
     found = place(ring, network, 1.0, restarts=2)
@@ -93,7 +93,7 @@ def test_places_and_files(tmp_path):
     assert found.sentence() == "placed: 2 s per round (before: 6 s; lower bound: 1.17 s)"
 
 
-def test_links_that_are_missing():
+def test_placement_avoids_missing_links_or_raises():
     names = tuple(Host(f"h{k}", (k,)) for k in range(6))
     order = [0, 3, 1, 5, 2, 4]
     links = [Link(a, b, 1.0) for k, a in enumerate(order) for b in (order[k - 1], order[(k + 1) % 6])]
@@ -106,7 +106,7 @@ def test_links_that_are_missing():
         place(design("star", 6), network, 2.0)
 
 
-def test_what_cannot_be_placed():
+def test_invalid_placements_are_refused():
     network = Network.uniform(8, 1.0)
     for name, match in (("random-matching", "by node number"), ("pairwise", "pairwise"), ("ring", "same number")):
         nodes = 7 if name == "ring" else 8
@@ -166,7 +166,7 @@ def test_renumbering_keeps_fractions_draws_and_names():
         assert np.array_equal(there.round(t).to_dense()[np.ix_([2, 0, 1], [2, 0, 1])], drawn.round(t).to_dense())
 
 
-def test_null_filters_outlive_only_the_numbering_as_it_is():
+def test_renumbering_null_filters_drops_the_claim_of_exact_averaging():
     schedule = design("null-cascade", 10)
     assert renumbered(schedule, np.arange(10)).claims.exact_averaging
     elsewhere = shuffled(schedule)
@@ -179,7 +179,7 @@ def test_random_swaps_cross_plateaus_and_never_raise_the_cost():
         return float(place[0] != 0), 0.0
 
     start = np.arange(5)
-    steps = list(random_swaps(start, start, cost, np.random.default_rng(0), 50, np.inf))
+    steps = list(climb_by_random_swaps(start, start, cost, np.random.default_rng(0), 50, np.inf))
     assert len(steps) == 51
     assert all(place[0] == 0 for place, _ in steps)
     assert len({tuple(place) for place, _ in steps}) > 1

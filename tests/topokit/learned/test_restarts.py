@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from topokit.errors import GraphError
-from topokit.learned.restarts import Restarts, _work
+from topokit.learned.restarts import Restarts, _run_worker
 
 from support.cases.numbered_searches import Listed, unmet
 
@@ -25,12 +25,12 @@ def run_searches(restart, count, report=None, at_most=-math.inf, deadline=math.i
 
 @pytest.fixture
 def forked(monkeypatch):
-    """Start processes that have loaded everything; `test_workers_do_not_matter` starts them as users do."""
+    """Start processes that have loaded everything. The test of `learn` with workers starts them as users do."""
     context = multiprocessing.get_context("fork")
     monkeypatch.setattr(multiprocessing, "get_context", lambda method: context)
 
 
-def alone_by_hand(costs, at_most):
+def expected_winner(costs, at_most):
     """What searches find one after the other: the first of the best, and no search after the bound is met."""
     best = None
     for number, found in enumerate(costs):
@@ -44,15 +44,15 @@ def alone_by_hand(costs, at_most):
 
 @settings(max_examples=12, deadline=None)
 @given(st.lists(st.lists(st.integers(0, 6), max_size=4), min_size=1, max_size=6), st.integers(-1, 4))
-def test_searches_one_after_the_other(costs, at_most):
+def test_sequential_restarts_return_the_best_result_and_report_improvements(costs, at_most):
     heard = []
     search = Listed(tuple(map(tuple, costs)), (0,) * len(costs))
     best, stopped = run_searches(search, len(costs), report=heard.append, at_most=at_most)
-    expected = alone_by_hand(costs, at_most)
+    expected = expected_winner(costs, at_most)
     if expected is None:
         assert (best, stopped) == (None, "end")
         return
-    assert (best.cost, best.number, best.what[1]) == expected
+    assert (best.cost, best.number, best.solution[1]) == expected
     assert stopped == ("bound" if best.cost <= at_most else "end")
     told = [found.cost for found in heard]
     assert told == sorted(set(told), reverse=True)
@@ -78,14 +78,14 @@ def test_two_processes_find_what_one_finds(forked, costs, seconds, at_most):
     search = Listed(costs, seconds)
     alone = run_searches(search, len(costs), at_most=at_most)
     assert run_searches(search, len(costs), at_most=at_most, workers=2) == alone
-    expected = alone_by_hand(costs, at_most)
-    assert (alone[0].cost, alone[0].number, alone[0].what[1]) == expected
+    expected = expected_winner(costs, at_most)
+    assert (alone[0].cost, alone[0].number, alone[0].solution[1]) == expected
 
 
 def test_a_worker_past_its_deadline_reports_that_it_has_finished(monkeypatch):
     monkeypatch.setattr("signal.signal", lambda *_: None)
     answers = queue.SimpleQueue()
-    _work(Listed((), ()), range(1, 10**9, 2), answers, left=0.0, order=0)
+    _run_worker(Listed((), ()), range(1, 10**9, 2), answers, seconds_left=0.0, order=0)
     assert answers.get_nowait() == 10**9 - 1
     assert answers.empty()
 
@@ -97,7 +97,7 @@ def test_costs_that_differ_by_rounding_are_equal():
 
 @pytest.mark.dist
 @pytest.mark.parametrize("workers", [1, 2])
-def test_errors_of_processes_arrive(forked, workers):
+def test_errors_of_workers_are_raised_in_the_caller(forked, workers):
     with pytest.raises(GraphError, match="there is none"):
         run_searches(unmet, 2, workers=workers)
 
@@ -123,7 +123,7 @@ def test_an_interrupt_keeps_what_was_found(forked, workers):
     assert (best.cost, stopped) == (3.0, "interrupt")
 
 
-def test_an_interrupt_before_anything_was_found_is_raised_on():
+def test_an_interrupt_before_the_first_result_is_reraised():
     def interrupted(number, deadline, report):
         raise KeyboardInterrupt
 

@@ -12,10 +12,10 @@ from topokit.graphs.matchings import heavy_matching
 from topokit.kinds.link_losses import LinkLosses
 from topokit.learned.rounds import objective as objective_module
 from topokit.learned.rounds import search as search_module
-from topokit.learned.rounds.objective import Response
+from topokit.learned.rounds.objective import PeriodEvaluation
 from topokit.learned.rounds.search import learn_rounds, objective_of
 from topokit.learned.rounds.simple import colour_classes, random_pairs, with_common_weight
-from topokit.learned.rounds.weights import mixing_matrix, with_better_weights
+from topokit.learned.rounds.weights import mixing_matrix, optimize_link_weights
 from topokit.skew import as_label_counts, steady_distance
 
 HOUSE = np.array([[0, 1], [0, 2], [1, 3], [2, 3], [2, 4], [3, 4]])
@@ -56,42 +56,44 @@ def logarithm_by_enumeration(objective, weights):
 @pytest.mark.parametrize("counts", [None, COUNTS], ids=["no labels", "labels"])
 @pytest.mark.parametrize("losses", [0 * LOSSES, LOSSES], ids=["reliable", "failing"])
 @pytest.mark.parametrize("dense_nodes", [0, 100], ids=["sparse", "dense"])
-def test_the_objective_and_its_slopes_equal_those_of_enumeration(counts, losses, dense_nodes, monkeypatch):
-    monkeypatch.setattr(objective_module, "DENSE_NODES", dense_nodes)
+def test_objective_and_gradient_match_enumeration(counts, losses, dense_nodes, monkeypatch):
+    monkeypatch.setattr(objective_module, "MAX_DENSE_NODES", dense_nodes)
     objective = objective_of(5, HOUSE, counts, (LinkLosses(5, *HOUSE.T, losses), 0))
-    response = Response(objective, WEIGHTS)
+    response = PeriodEvaluation(objective, WEIGHTS)
     assert response.value == pytest.approx(logarithm_by_enumeration(objective, WEIGHTS), abs=3e-3)
     step = 0.001 * np.eye(6)[2] * np.eye(3)[1][:, None]
     above, below = (logarithm_by_enumeration(objective, WEIGHTS + sign * step) for sign in (1, -1))
     for links in ([2], [2, 0, 1, 3, 4, 5]):  # few and many links take different paths
-        assert response.slopes(1, np.array(links))[0] == pytest.approx((above - below) / 0.002, abs=3e-3)
+        assert response.weight_gradient(1, np.array(links))[0] == pytest.approx((above - below) / 0.002, abs=3e-3)
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("losses", [0 * LOSSES, LOSSES], ids=["reliable", "failing"])
 @pytest.mark.parametrize("rounds_per_step", [2, 3])
-def test_so_do_those_of_several_rounds_per_step(losses, rounds_per_step):
+def test_objective_and_gradient_match_enumeration_with_several_rounds_per_step(losses, rounds_per_step):
     objective = objective_of(5, HOUSE, COUNTS, (LinkLosses(5, *HOUSE.T, losses), 0))
     objective, weights = replace(objective, rounds_per_step=rounds_per_step), np.vstack((WEIGHTS, WEIGHTS / 2))
-    response = Response(objective, weights)
+    response = PeriodEvaluation(objective, weights)
     assert response.value == pytest.approx(logarithm_by_enumeration(objective, weights), abs=3e-3)
     for t, link in enumerate([0, 2, 5]):
         step = 0.001 * np.outer(np.eye(6)[t], np.eye(6)[link])
         above, below = (logarithm_by_enumeration(objective, weights + sign * step) for sign in (1, -1))
-        assert response.slopes(t, np.array([link]))[0] == pytest.approx((above - below) / 0.002, abs=5e-3)
+        assert response.weight_gradient(t, np.array([link]))[0] == pytest.approx((above - below) / 0.002, abs=5e-3)
 
 
 @pytest.mark.parametrize("peers", [1, 3])
 def test_if_no_evaluation_ends_in_time_the_search_returns_its_start(peers, monkeypatch):
-    monkeypatch.setattr(search_module, "GRACE", -1)
-    monkeypatch.setattr(Response, "_follow_bias", lambda self: pytest.fail("the evaluation went on"))
+    monkeypatch.setattr(search_module, "GRACE_SECONDS", -1)
+    monkeypatch.setattr(PeriodEvaluation, "_compute_bias_response", lambda self: pytest.fail("the evaluation went on"))
     assert learn_rounds(objective_of(5, HOUSE, None), peers, time_limit=1e-9).origin.was_stopped_by("time")
 
 
 def test_with_labels_the_objective_is_the_logarithm_of_the_steady_distance():
     def difference(weights):
         schedule = Schedule.cyclic([mixing_matrix(5, HOUSE, row) for row in weights])
-        return Response(objective_of(5, HOUSE, COUNTS), weights).value - np.log(steady_distance(schedule, COUNTS))
+        return PeriodEvaluation(objective_of(5, HOUSE, COUNTS), weights).value - np.log(
+            steady_distance(schedule, COUNTS)
+        )
 
     assert difference(WEIGHTS) == pytest.approx(difference(WEIGHTS / 3), abs=3e-3)
 
@@ -172,11 +174,11 @@ def test_on_a_ring_with_sorted_labels_the_search_is_as_good_as_an_edge_colouring
 
 @pytest.mark.parametrize("factor", [0.8, 1.5], ids=["within the limits", "with sums above 1"])
 def test_the_optimizer_of_the_weights_gets_the_gradient_of_its_objective(factor, monkeypatch):
-    monkeypatch.setattr(objective_module, "FORGOTTEN", 1e-12)
+    monkeypatch.setattr(objective_module, "NEGLIGIBLE_SQUARED_NORM", 1e-12)
     asked = []
     monkeypatch.setattr("topokit.learned.rounds.weights.minimize", lambda *problem, **options: asked.extend(problem))
-    start = Response(objective_of(5, HOUSE, COUNTS), WEIGHTS)
-    with_better_weights(start, [np.flatnonzero(row) for row in WEIGHTS], 1, np.inf)
+    start = PeriodEvaluation(objective_of(5, HOUSE, COUNTS), WEIGHTS)
+    optimize_link_weights(start, [np.flatnonzero(row) for row in WEIGHTS], 1, np.inf)
     function, x = asked[0], factor * asked[1]
     differences = [(function(x + step)[0] - function(x - step)[0]) / 0.004 for step in 0.002 * np.eye(len(x))]
     assert function(x)[1] == pytest.approx(differences, abs=2e-3)

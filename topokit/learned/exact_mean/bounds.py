@@ -20,7 +20,7 @@ from topokit.errors import count
 from topokit.learned.sequences.learned_sequence import least_rounds
 from topokit.matrix import Graph, IntArray
 
-SOURCES_AT_ONCE = 64  # the distances from this many nodes are in memory at a time
+SOURCES_PER_BATCH = 64  # the distances from this many nodes are in memory at a time
 
 
 @dataclass(frozen=True)
@@ -57,7 +57,7 @@ def eccentricities(adjacency: sparse.csr_array, first: int | None = None) -> Int
     [3, 2, 2, 3]
     """
     nodes = first or adjacency.shape[0]
-    blocks = np.split(np.arange(nodes), range(SOURCES_AT_ONCE, nodes, SOURCES_AT_ONCE))
+    blocks = np.split(np.arange(nodes), range(SOURCES_PER_BATCH, nodes, SOURCES_PER_BATCH))
     farthest = [dijkstra(adjacency, indices=block, unweighted=True).max(axis=1) for block in blocks]
     return np.concatenate(farthest).astype(np.int64)
 
@@ -78,10 +78,10 @@ def bounds_from_cut_nodes(graph: Graph, adjacency: sparse.csr_array, peers: int)
             name = graph.nodes[node].get("label", node)
             joins = f"only node {name} joins {parts[node]} parts of the graph"
             reason = f"{joins}, and it sends to {count(peers, 'peer')} per round"
-            yield LowerBound(_rounds_through(adjacency, node, peers), reason)
+            yield LowerBound(_rounds_through_cut_node(adjacency, node, peers), reason)
 
 
-def _rounds_through(adjacency: sparse.csr_array, node: int, peers: int) -> int:
+def _rounds_through_cut_node(adjacency: sparse.csr_array, node: int, peers: int) -> int:
     """Return the rounds in which a value from the deepest part can pass through a node to the end of all others."""
     others = np.delete(np.arange(adjacency.shape[0]), node)
     parts, part_of = connected_components(adjacency[others][:, others])

@@ -19,9 +19,9 @@ from scipy.sparse.csgraph import dijkstra
 
 from topokit.matrix import IntArray
 
-ROOT_EDGES = 24  # the number of central edges from which a broadcast may start
-ROOT_NODES = 8  # and that of central nodes
-KEPT_ROOTS = (None, 16, 8, 4)  # each stage of the search continues with so many of the most promising roots
+MAX_ROOT_EDGES = 24  # the number of central edges from which a broadcast may start
+MAX_ROOT_NODES = 8  # and that of central nodes
+ROOTS_PER_STAGE = (None, 16, 8, 4)  # each stage of the search continues with so many of the most promising roots
 MAX_ATTEMPTS = 80  # in a stage
 MAX_WORK = 100_000  # in a stage; an attempt costs 1 for each edge, and for each round in which a node waits
 PRIORITY_STEP = 1.0  # in rounds; the mean increase for a node that has delayed an attempt
@@ -45,10 +45,10 @@ class Broadcast:
     @property
     def period(self) -> int:
         """The rounds that compute the mean along this broadcast."""
-        return _period(self.roots, len(self.senders))
+        return _gather_and_broadcast_rounds(self.roots, len(self.senders))
 
 
-def _period(roots: Sequence[int], depth: int) -> int:
+def _gather_and_broadcast_rounds(roots: Sequence[int], depth: int) -> int:
     """Count the rounds towards the roots and back, and the one in which several roots exchange their values."""
     if len(roots) > 1:
         return 2 * depth + 1
@@ -70,19 +70,19 @@ def find_broadcast(
     neighbours = [row.tolist() for row in np.split(adjacency.indices, adjacency.indptr[1:-1])]
     rng = Random(seed)
     central = _central_roots(neighbours, eccentricity, peers)
-    searches = [_Search(adjacency, neighbours, roots, peers) for roots in central]
-    searches.sort(key=lambda search: search.least_period)
-    best = searches[0].attempt(rng)
+    searches = [_BroadcastSearch(adjacency, neighbours, roots, peers) for roots in central]
+    searches.sort(key=lambda search: search.min_period)
+    best = searches[0].attempt_broadcast(rng)
     work = adjacency.nnz // 2 + sum(t * len(senders) for t, senders in enumerate(best.senders, start=1))
     attempts = min(MAX_WORK // work, MAX_ATTEMPTS)
-    for kept in KEPT_ROOTS:
-        searches = [search for search in searches if search.least_period < best.period][:kept]
+    for max_roots in ROOTS_PER_STAGE:
+        searches = [search for search in searches if search.min_period < best.period][:max_roots]
         for search in islice(cycle(searches), attempts):
             if best.period <= lower_bound:
                 return best
-            if search.least_period < best.period:
-                best = min(best, search.attempt(rng), key=lambda broadcast: broadcast.period)
-        searches.sort(key=lambda search: search.shortest)
+            if search.min_period < best.period:
+                best = min(best, search.attempt_broadcast(rng), key=lambda broadcast: broadcast.period)
+        searches.sort(key=lambda search: search.best_attempt)
     return best
 
 
@@ -92,10 +92,10 @@ def _central_roots(neighbours: list[list[int]], eccentricity: IntArray, peers: i
     degree = [len(row) for row in neighbours]
     edges = [(u, v) for u, row in enumerate(neighbours) for v in row if u < v]
     edges.sort(key=lambda edge: (farthest[edge[0]] + farthest[edge[1]], -degree[edge[0]] - degree[edge[1]]))
-    roots: list[tuple[int, ...]] = list(edges[:ROOT_EDGES])
+    roots: list[tuple[int, ...]] = list(edges[:MAX_ROOT_EDGES])
     nodes = sorted(range(len(neighbours)), key=lambda node: (farthest[node], -degree[node]))
     cliques = [_grow_clique(neighbours, edge, peers + 1) for edge in roots]
-    singles = [(node,) for node in nodes[:ROOT_NODES]]
+    singles = [(node,) for node in nodes[:MAX_ROOT_NODES]]
     return list(dict.fromkeys([*singles, *cliques, *roots]))
 
 
@@ -110,14 +110,14 @@ def _grow_clique(neighbours: list[list[int]], edge: Sequence[int], max_size: int
     return tuple(sorted(clique))
 
 
-class _Search:
+class _BroadcastSearch:
     """The attempts to broadcast from one set of roots.
 
     Attributes
     ----------
-    least_period : int
+    min_period : int
         No attempt can be shorter, because of the distance to the farthest node.
-    shortest : tuple of int
+    best_attempt : tuple of int
         The period of the best attempt so far, and the number of nodes that its last round informs.
     """
 
@@ -129,22 +129,22 @@ class _Search:
         self.peers = peers
         distances = dijkstra(adjacency, indices=roots, unweighted=True, min_only=True)
         self.depth: list[int] = distances.astype(np.int64).tolist()
-        self.least_period = _period(roots, max(self.depth))
-        self.shortest = (2 * len(neighbours), 0)
+        self.min_period = _gather_and_broadcast_rounds(roots, max(self.depth))
+        self.best_attempt = (2 * len(neighbours), 0)
         self.priority: list[float] = []
 
-    def attempt(self, rng: Random) -> Broadcast:
+    def attempt_broadcast(self, rng: Random) -> Broadcast:
         """Broadcast with the current priorities, and raise those of the nodes that delayed the end."""
         if not self.priority:
             self.priority = self._estimate_remaining_rounds(rng)
-        rounds = self._spread()
+        rounds = self._simulate_broadcast()
         broadcast = Broadcast(self.roots, rounds)
         if len(self.roots) == 1 and len(rounds[0]) == 1:  # one exchange replaces a message there and one back
             broadcast = Broadcast((*self.roots, *rounds[0]), rounds[1:])
         if not rounds:
             return broadcast
         delayed = set(rounds[-1])
-        self.shortest = min(self.shortest, (broadcast.period, len(delayed)))
+        self.best_attempt = min(self.best_attempt, (broadcast.period, len(delayed)))
         for senders in reversed(rounds):
             delayed.update([sender for node, sender in senders.items() if node in delayed])
         for node in sorted(delayed):
@@ -162,7 +162,7 @@ class _Search:
             remaining[node] = max(ends, default=0) + 0.1 * rng.random()
         return remaining
 
-    def _spread(self) -> list[dict[int, int]]:
+    def _simulate_broadcast(self) -> list[dict[int, int]]:
         """Return the senders of each round, until all nodes are informed."""
         informed = set(self.roots)
         newest = list(self.roots)
@@ -173,7 +173,7 @@ class _Search:
                 for node in self.neighbours[sender]:
                     if node not in informed:
                         offers[node].append(sender)
-            senders = _match(sorted(offers, key=self.priority.__getitem__, reverse=True), offers, self.peers)
+            senders = _assign_senders(sorted(offers, key=self.priority.__getitem__, reverse=True), offers, self.peers)
             newest = list(senders)
             informed.update(newest)
             for node in newest:
@@ -182,7 +182,7 @@ class _Search:
         return rounds
 
 
-def _match(nodes: list[int], offers: dict[int, list[int]], peers: int) -> dict[int, int]:
+def _assign_senders(nodes: list[int], offers: dict[int, list[int]], peers: int) -> dict[int, int]:
     """Give as many nodes as possible a sender, the first nodes first. A sender serves at most `peers` nodes."""
     senders: dict[int, int] = {}
     served: dict[int, list[int]] = defaultdict(list)
@@ -191,26 +191,26 @@ def _match(nodes: list[int], offers: dict[int, list[int]], peers: int) -> dict[i
         # Search breadth first for a free sender. On the way, each busy sender would hand one of its nodes on.
         wanted_by: dict[int, int] = {}
         queue = [node]
-        free = None
-        for asking in queue:
-            for sender in offers[asking]:
+        free_sender = None
+        for receiver in queue:
+            for sender in offers[receiver]:
                 if sender in wanted_by or sender in exhausted:
                     continue
-                wanted_by[sender] = asking
+                wanted_by[sender] = receiver
                 if len(served[sender]) < peers:
-                    free = sender
+                    free_sender = sender
                     break
                 queue.extend(served[sender])
-            if free is not None:
+            if free_sender is not None:
                 break
-        if free is None:
+        if free_sender is None:
             exhausted.update(wanted_by)
-        while free is not None:
-            moved = wanted_by[free]
+        while free_sender is not None:
+            moved = wanted_by[free_sender]
             previous = senders.get(moved)
-            senders[moved] = free
-            served[free].append(moved)
+            senders[moved] = free_sender
+            served[free_sender].append(moved)
             if previous is not None:
                 served[previous].remove(moved)
-            free = previous
+            free_sender = previous
     return senders

@@ -17,7 +17,7 @@ from topokit.schedule import Claims, Schedule
 
 TREE_MEAN = "tree-mean"
 RING_PAIRS = "alternating-pairs"
-MAX_CHECKED = 40_000  # rounds times nodes; multiplying so many in exact arithmetic takes seconds
+MAX_VERIFIED_NODE_ROUNDS = 40_000  # rounds times nodes; multiplying so many in exact arithmetic takes seconds
 
 
 def tree_mean(nodes: int, broadcast: Broadcast) -> Schedule:
@@ -38,18 +38,18 @@ def tree_mean(nodes: int, broadcast: Broadcast) -> Schedule:
         children = defaultdict(list)
         for child, parent in senders.items():
             children[parent].append(child)
-        rounds.append(_weighted_means({parent: [parent, *own] for parent, own in children.items()}, sizes))
+        rounds.append(_weighted_mean_round({parent: [parent, *own] for parent, own in children.items()}, sizes))
         for child, parent in senders.items():
             sizes[parent] += sizes[child]
     if len(broadcast.roots) > 1:
-        rounds.append(_weighted_means(dict.fromkeys(broadcast.roots, broadcast.roots), sizes))
+        rounds.append(_weighted_mean_round(dict.fromkeys(broadcast.roots, broadcast.roots), sizes))
     for senders in broadcast.senders:
         copies = {child: [parent] for child, parent in senders.items()}
-        rounds.append(_weighted_means(copies, sizes))
+        rounds.append(_weighted_mean_round(copies, sizes))
     return _exact_schedule(TREE_MEAN, rounds, symmetric=len(broadcast.roots) == nodes)
 
 
-def _weighted_means(sources: Mapping[int, Sequence[int]], sizes: Sequence[int]) -> MixingMatrix:
+def _weighted_mean_round(sources: Mapping[int, Sequence[int]], sizes: Sequence[int]) -> MixingMatrix:
     """Return the round in which some nodes take the mean of their sources, weighted by size. The others are idle."""
     entries = []
     for target, group in sources.items():
@@ -96,7 +96,7 @@ def _exact_schedule(name: str, rounds: Sequence[MixingMatrix], *, symmetric: boo
     """Return the schedule of rounds that are exact by construction. If that is quick, their product is checked."""
     provenance = {"topology": name, "topokit": __version__}
     rule = Cyclic(rounds, mixing="doubly-stochastic" if symmetric else "row-stochastic")
-    if len(rounds) <= LONG and len(rounds) * rule.nodes <= MAX_CHECKED:
+    if len(rounds) <= LONG and len(rounds) * rule.nodes <= MAX_VERIFIED_NODE_ROUNDS:
         checked = Schedule.of(rule, provenance=provenance)
         if checked.claims.exact_averaging is not None:  # otherwise, the check has reached its limit on the work
             return checked

@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import numpy as np
 
-from topokit.learned.placement.assignment import assign
-from topokit.learned.placement.renumbering import checked_pins, renumbered, require_renumberable
-from topokit.learned.restarts import DIGITS
+from topokit.learned.placement.assignment import search_assignment
+from topokit.learned.placement.renumbering import renumbered, require_renumberable, validate_pinned_nodes
+from topokit.learned.restarts import COST_SIGNIFICANT_DIGITS
 from topokit.matrix import IntArray
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
@@ -17,8 +17,8 @@ from topokit.skew import LabelCountsLike, as_label_counts
 from topokit.skew.disagreement import bias_products, quadratic_form
 from topokit.system.search import ENDINGS, Search, Tell, deadline_of, in_words
 
-MOST_RESTARTS = 200
-WORK = 2**27  # restarts times nodes^3, since a descent takes about n swaps of n^2 operations
+MAX_RESTARTS = 200
+MAX_OPERATIONS = 2**27  # restarts times nodes^3, since a descent takes about n swaps of n^2 operations
 
 
 @checks_positions
@@ -67,14 +67,14 @@ def place_for_data(
     """
     deadline = deadline_of(time_limit)
     counts = as_label_counts(label_counts).of_free_nodes(schedule.names)
-    fixed = checked_pins(pinned, schedule.nodes)
+    pinned_nodes = validate_pinned_nodes(pinned, schedule.nodes)
     require_renumberable(schedule)
     form = quadratic_form(schedule)
     products = bias_products(counts)
 
     def cost(place: IntArray) -> tuple[float, float]:
         value = np.vdot(form, products[np.ix_(place, place)])
-        return float(f"{value:.{DIGITS - 1}e}"), 0.0  # rounded, so that all ranks break ties alike
+        return float(f"{value:.{COST_SIGNIFICANT_DIGITS - 1}e}"), 0.0  # rounded, so that all ranks break ties alike
 
     # The rows of the form sum to 0, so the cost is a constant plus the sum of flow times the squared distances between
     # the biases: positions that hardly affect each other have a large flow, and get similar data.
@@ -83,17 +83,17 @@ def place_for_data(
     distance = np.diag(products) + np.diag(products)[:, None] - 2 * products
     tell = in_words(progress, "disagreement {0[0]:.4g}")
     search: Search[IntArray] = Search(deadline, tell_cost=tell)
-    restarts = min(MOST_RESTARTS, WORK // schedule.nodes**3)
-    assign(search, flow, distance, fixed, np.random.default_rng(seed), cost, restarts=restarts)
+    restarts = min(MAX_RESTARTS, MAX_OPERATIONS // schedule.nodes**3)
+    search_assignment(search, flow, distance, pinned_nodes, np.random.default_rng(seed), cost, restarts=restarts)
     before = cost(np.arange(schedule.nodes))[0]
     value = search.cost[0]
     summary = f"placed for the data: disagreement {value:.4g} (before: {before:.4g}){ENDINGS.get(search.stopped, '')}"
-    said = {"objective": "disagreement", "value": value, "before": before, "seed": seed, "stopped": search.stopped}
+    entry = {"objective": "disagreement", "value": value, "before": before, "seed": seed, "stopped": search.stopped}
     amplification = schedule.origin.search.amplification
     if amplification is not None:
-        said["amplification"] = amplification
+        entry["amplification"] = amplification
     placed = renumbered(schedule, search.best, placement=schedule.placement)
-    provenance = {**placed.provenance, "search": said | {"summary": summary}}
+    provenance = {**placed.provenance, "search": entry | {"summary": summary}}
     names = schedule.labels or counts.names
     if names:
         provenance["labels"] = list(names)

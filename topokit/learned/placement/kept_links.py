@@ -9,8 +9,8 @@ import numpy as np
 
 from topokit.convergence.messages import rounds_looked_at
 from topokit.errors import InputError, warn_of
-from topokit.learned.placement.assignment import assign
-from topokit.learned.placement.renumbering import checked_pins, renumbered, require_renumberable
+from topokit.learned.placement.assignment import search_assignment
+from topokit.learned.placement.renumbering import renumbered, require_renumberable, validate_pinned_nodes
 from topokit.matrix import BoolArray, IntArray
 from topokit.matrix.traffic import messages_of_matrix
 from topokit.network import Network
@@ -20,8 +20,8 @@ from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.system.search import Search
 
-MOST_NODES = 512  # at this size, the search takes seconds
-RESTARTS = 40  # number of restarts for up to 64 nodes; larger schedules get fewer
+MAX_NODES = 512  # at this size, the search takes seconds
+MAX_RESTARTS = 40  # number of restarts for up to 64 nodes; larger schedules get fewer
 
 
 class KeptLinks(NamedTuple):
@@ -69,13 +69,13 @@ def keep_links(
     """
     n = schedule.nodes
     require_renumberable(schedule)
-    fixed = checked_pins(pinned, n)
-    if n > MOST_NODES:
+    pinned_nodes = validate_pinned_nodes(pinned, n)
+    if n > MAX_NODES:
         raise InputError(
-            f"{n} nodes are too many to renumber so that they keep the old links; expected at most {MOST_NODES}"
+            f"{n} nodes are too many to renumber so that they keep the old links; expected at most {MAX_NODES}"
         )
-    new = _linked(schedule)
-    before = _linked(old)
+    new_links = _communicating_pairs(schedule)
+    old_links = _communicating_pairs(old)
     names = machines_of(schedule)
     old_names = machines_of(old)
     if names is None or old_names is None:
@@ -87,31 +87,33 @@ def keep_links(
     old_number_of = {name: k for k, name in enumerate(old_names)}
     shared_nodes = [k for k, name in enumerate(names) if name in old_number_of]
     old_numbers = [old_number_of[names[k]] for k in shared_nodes]
-    again = np.zeros((n, n))  # the old links, with the new numbers of their machines
-    again[np.ix_(shared_nodes, shared_nodes)] = before[np.ix_(old_numbers, old_numbers)]
-    worth = again.copy()
+    reusable = np.zeros((n, n))  # the old links, with the new numbers of their machines
+    reusable[np.ix_(shared_nodes, shared_nodes)] = old_links[np.ix_(old_numbers, old_numbers)]
+    reward = reusable.copy()
     if network is not None:
-        worth[~network.linked] -= new.sum()  # the penalty for a missing link outweighs all reused links together
-        np.fill_diagonal(worth, 0)
-    flow = new.astype(np.float64)
+        reward[~network.linked] -= new_links.sum()  # the penalty for a missing link outweighs all reused links together
+        np.fill_diagonal(reward, 0)
+    flow = new_links.astype(np.float64)
     rng = np.random.default_rng(seed)
     search: Search[IntArray] = Search()
 
     def cost(place: IntArray) -> tuple[float, float]:
-        return -float((flow * worth[np.ix_(place, place)]).sum()), 0.0
+        return -float((flow * reward[np.ix_(place, place)]).sum()), 0.0
 
-    assign(search, flow, -worth, fixed, rng, cost, restarts=min(RESTARTS, RESTARTS * 64 // n))
+    search_assignment(
+        search, flow, -reward, pinned_nodes, rng, cost, restarts=min(MAX_RESTARTS, MAX_RESTARTS * 64 // n)
+    )
     if search.stopped == "interrupt":  # the result cannot say that it is unfinished
         raise KeyboardInterrupt
     place = search.best
-    kept = int((new * again[np.ix_(place, place)]).sum()) // 2
-    links = int(before.sum()) // 2
+    kept = int((new_links * reusable[np.ix_(place, place)]).sum()) // 2
+    links = int(old_links.sum()) // 2
     if np.array_equal(place, np.arange(n)):
         return KeptLinks(schedule, kept, links)
-    made = renumbered(schedule, place, placement=schedule.placement)
+    result = renumbered(schedule, place, placement=schedule.placement)
     if schedule.labels is not None:
-        made = made.recording(labels=list(schedule.labels))
-    return KeptLinks(made, kept, links)
+        result = result.recording(labels=list(schedule.labels))
+    return KeptLinks(result, kept, links)
 
 
 def machines_of(schedule: Schedule) -> list[int | str] | None:
@@ -124,13 +126,13 @@ def machines_of(schedule: Schedule) -> list[int | str] | None:
     return list(names_on_hosts([hosts[k] for k in range(schedule.nodes)]))
 
 
-def _linked(schedule: Schedule) -> BoolArray:
+def _communicating_pairs(schedule: Schedule) -> BoolArray:
     """Return a mask of the pairs that ever exchange a message, shape (n, n).
 
     For random schedules, only the first 100 rounds may be examined.
     """
     rule = schedule.rule
-    found = np.zeros((schedule.nodes, schedule.nodes), dtype=bool)
+    is_linked = np.zeros((schedule.nodes, schedule.nodes), dtype=bool)
     if schedule.trees is not None:  # the mixing matrix of trees joins all pairs, so use their actual messages
         messages = rule.phases(0)
     else:
@@ -140,5 +142,5 @@ def _linked(schedule: Schedule) -> BoolArray:
         else:
             messages = [messages_of_matrix(W, rule.copies) for W in rounds]
     for phase in messages:
-        found[phase.source, phase.target] = True
-    return found | found.T
+        is_linked[phase.source, phase.target] = True
+    return is_linked | is_linked.T

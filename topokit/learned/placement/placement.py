@@ -11,8 +11,8 @@ import numpy as np
 from topokit.convergence.messages import rounds_looked_at
 from topokit.errors import InputError, LinkError
 from topokit.kinds import Pairwise
-from topokit.learned.placement.assignment import SAME, assign
-from topokit.learned.placement.renumbering import checked_pins, renumbered, require_renumberable
+from topokit.learned.placement.assignment import RELATIVE_TOLERANCE, search_assignment
+from topokit.learned.placement.renumbering import renumbered, require_renumberable, validate_pinned_nodes
 from topokit.matrix import FloatArray, IntArray
 from topokit.matrix.traffic import MessageList
 from topokit.network import Network, parse_size
@@ -22,7 +22,7 @@ from topokit.schedule.arguments import checks_positions
 from topokit.system.search import Search, Tell
 from topokit.system.sizes import PLACEMENT
 
-POLISH = 8  # random swaps per node after each descent, judged by the predicted seconds
+SWAPS_PER_NODE = 8  # random swaps per node after each descent, judged by the predicted seconds
 
 
 @dataclass(frozen=True)
@@ -62,12 +62,12 @@ class Placement:
         """
         require_nodes(schedule.nodes, self.network)
         places = self.places(device=device, nodes_per_rank=nodes_per_rank)
-        where = [replace(places[old], node=new) for new, old in enumerate(np.argsort(self.permutation))]
-        made = renumbered(schedule, self.permutation, placement=where)
+        new_places = [replace(places[old], node=new) for new, old in enumerate(np.argsort(self.permutation))]
+        result = renumbered(schedule, self.permutation, placement=new_places)
         hosts = [self.network.hosts[k].name for k in self.network.host_of]
-        if sorted(hosts) != sorted(map(str, made.labels or ())):
-            return made
-        return made.recording(labels=hosts)  # each node is labelled with its host
+        if sorted(hosts) != sorted(map(str, result.labels or ())):
+            return result
+        return result.recording(labels=hosts)  # each node is labelled with its host
 
     def places(self, *, device: str | None = None, nodes_per_rank: int = 1) -> list[Place]:
         """Return the host and rank of each node, indexed by the schedule's original node numbers.
@@ -89,7 +89,7 @@ class Placement:
             raise InputError(
                 f"{n} nodes cannot be split into ranks of {nodes_per_rank} nodes; expected a divisor of {n}"
             )
-        found = {}
+        locations = {}
         for host in self.network.hosts:
             ranks = sorted({node // nodes_per_rank for node in host.nodes})
             for node in host.nodes:
@@ -97,8 +97,8 @@ class Placement:
                 rank_device = None
                 if device is not None:
                     rank_device = f"{device}:{ranks.index(rank)}"
-                found[node] = host.name, rank, rank_device
-        return [Place(node, *found[there]) for node, there in enumerate(self.permutation.tolist())]
+                locations[node] = host.name, rank, rank_device
+        return [Place(node, *locations[network_node]) for node, network_node in enumerate(self.permutation.tolist())]
 
     def sentence(self) -> str:
         """Describe the seconds per round before and after placement, and their lower bound."""
@@ -168,7 +168,7 @@ def place(
     if isinstance(schedule.rule, Pairwise):
         raise InputError(f"{schedule.name} is asynchronous; expected a schedule that has rounds")
     require_renumberable(schedule)
-    rounds = _rounds_of(schedule)
+    rounds = _phases_with_frequencies(schedule)
 
     def seconds(place: IntArray) -> tuple[float, float]:
         """Return the seconds per round without overhead and, to break ties, the 2-norm of all busy times."""
@@ -180,7 +180,7 @@ def place(
             return math.inf, math.inf
         return float(total[0]), float(total[1])
 
-    def better(place: IntArray) -> None:
+    def report_improvement(place: IntArray) -> None:
         if search.cost[0] + overhead < before:
             search.say(f"{search.cost[0] + overhead:.3g} s per round, lower bound {lower:.3g} s")
 
@@ -189,35 +189,45 @@ def place(
         np.add.at(traffic, (source, target), share * vectors)
     traffic += traffic.T
     # The overhead does not depend on the placement, so compute it on a fully connected network.
-    linked = replace(Network.uniform(schedule.nodes, 1.0), overhead=network.overhead)
-    overhead = sum(share * message_seconds(linked, *messages).overhead for messages, share in rounds)
+    complete_network = replace(Network.uniform(schedule.nodes, 1.0), overhead=network.overhead)
+    overhead = sum(share * message_seconds(complete_network, *messages).overhead for messages, share in rounds)
     before = seconds(np.arange(schedule.nodes))[0] + overhead
-    lower = least_seconds(network, rounds, traffic, size) * (1 - SAME) + overhead
-    search = Search(deadline, tell, better)
-    fixed = checked_pins(pinned, schedule.nodes)
+    lower = least_seconds(network, rounds, traffic, size) * (1 - RELATIVE_TOLERANCE) + overhead
+    search = Search(deadline, tell, report_improvement)
+    pinned_nodes = validate_pinned_nodes(pinned, schedule.nodes)
     rng = np.random.default_rng(seed)
-    at_most = (lower - overhead) * (1 + 3 * SAME)
-    distance = _distances(network, size)
-    assign(search, traffic, distance, fixed, rng, seconds, restarts=restarts, polish=POLISH, at_most=at_most)
-    least = search.cost[0] + overhead
-    if math.isinf(least):
+    target_cost = (lower - overhead) * (1 + 3 * RELATIVE_TOLERANCE)
+    distance = _exchange_seconds_matrix(network, size)
+    search_assignment(
+        search,
+        traffic,
+        distance,
+        pinned_nodes,
+        rng,
+        seconds,
+        restarts=restarts,
+        swaps_per_node=SWAPS_PER_NODE,
+        target_cost=target_cost,
+    )
+    best_seconds = search.cost[0] + overhead
+    if math.isinf(best_seconds):
         raise LinkError(f"no placement was found in which every message of {schedule.name} has a link")
-    return Placement(search.best, before, least, min(lower, least), search.stopped, network)
+    return Placement(search.best, before, best_seconds, min(lower, best_seconds), search.stopped, network)
 
 
-def _rounds_of(schedule: Schedule) -> list[tuple[MessageList, float]]:
+def _phases_with_frequencies(schedule: Schedule) -> list[tuple[MessageList, float]]:
     """Return the distinct phases of a schedule's rounds, each with the fraction of rounds in which it occurs."""
     rounds = rounds_looked_at(schedule.rule)
-    found: dict[tuple[bytes, ...], tuple[MessageList, int]] = {}
+    phase_counts: dict[tuple[bytes, ...], tuple[MessageList, int]] = {}
     for t in rounds:
         for messages in schedule.rule.phases(t):
             key = tuple(values.tobytes() for values in messages)
-            _, occurrences = found.get(key, (messages, 0))
-            found[key] = messages, occurrences + 1
-    return [(messages, count / len(rounds)) for messages, count in found.values()]
+            _, occurrences = phase_counts.get(key, (messages, 0))
+            phase_counts[key] = messages, occurrences + 1
+    return [(messages, count / len(rounds)) for messages, count in phase_counts.values()]
 
 
-def _distances(network: Network, size: float) -> FloatArray:
+def _exchange_seconds_matrix(network: Network, size: float) -> FloatArray:
     """Return the seconds of an exchange for each pair of nodes, with a large penalty where a link is missing."""
     seconds = np.zeros((network.nodes, network.nodes))
     seconds[network.linked] = np.add(*pair_seconds(network, np.argwhere(network.linked), size))

@@ -34,33 +34,35 @@ def renumbered(schedule: Schedule, permutation: ArrayLike, *, placement: Iterabl
     """
     if np.shape(permutation) != (schedule.nodes,) or not np.array_equal(np.sort(permutation), range(schedule.nodes)):
         raise InputError(f"the permutation must contain each of the nodes 0 to {schedule.nodes - 1} once")
-    new = np.asarray(permutation, dtype=np.int64)
+    new_numbers = np.asarray(permutation, dtype=np.int64)
     require_renumberable(schedule)
-    order = np.argsort(new)
-    moved = (new != np.arange(new.size)).any()
+    order = np.argsort(new_numbers)
+    is_changed = (new_numbers != np.arange(new_numbers.size)).any()
     rule = schedule.rule
-    if moved:
-        rule = _rule(rule, new)
+    if is_changed:
+        rule = _renumber_rule(rule, new_numbers)
     provenance = for_nodes(schedule.provenance, schedule.nodes, order.tolist())
     provenance |= {"order": order.tolist(), "of": schedule.content_hash}
-    if moved:
+    if is_changed:
         provenance.pop("packing", None)  # this entry describes the trees' network with the old node numbers
     stored = provenance.get(KEY)
     if isinstance(stored, dict) and "certificate" in stored:
-        provenance[KEY] = stored | {"certificate": _certificate(schedule.nodes, stored["certificate"], new)}
+        provenance[KEY] = stored | {
+            "certificate": _renumber_certificate(schedule.nodes, stored["certificate"], new_numbers)
+        }
     if placement is None and schedule.placement is not None:
-        placement = [replace(place, node=int(new[place.node])) for place in schedule.placement]
-    filtered = isinstance(schedule.rule, Cyclic | Sampled) and any(W.filter for W in schedule.rule.rounds)
-    claims = None if filtered and moved else schedule.claims
+        placement = [replace(place, node=int(new_numbers[place.node])) for place in schedule.placement]
+    has_filter = isinstance(schedule.rule, Cyclic | Sampled) and any(W.filter for W in schedule.rule.rounds)
+    claims = None if has_filter and is_changed else schedule.claims
     return Schedule.of(rule, provenance=provenance, claims=claims, placement=placement)
 
 
-def checked_pins(pinned: Iterable[int], nodes: int) -> IntArray:
+def validate_pinned_nodes(pinned: Iterable[int], nodes: int) -> IntArray:
     """Validate and return the pinned nodes, which keep their number."""
-    fixed = np.unique(np.array(list(pinned), dtype=np.int64))
-    if fixed.size and not 0 <= fixed[0] <= fixed[-1] < nodes:
+    pinned_nodes = np.unique(np.array(list(pinned), dtype=np.int64))
+    if pinned_nodes.size and not 0 <= pinned_nodes[0] <= pinned_nodes[-1] < nodes:
         raise InputError(f"pinned nodes must be node numbers from 0 to {nodes - 1}")
-    return fixed
+    return pinned_nodes
 
 
 def require_renumberable(schedule: Schedule) -> None:
@@ -73,32 +75,32 @@ def require_renumberable(schedule: Schedule) -> None:
         )
 
 
-def _rule(rule: Kind, new: IntArray) -> Kind:
+def _renumber_rule(rule: Kind, new_numbers: IntArray) -> Kind:
     if isinstance(rule, Trees):
-        order = np.argsort(new)
-        number = np.append(new, -1)  # the root's parent, -1, indexes the last entry and stays -1
+        order = np.argsort(new_numbers)
+        number = np.append(new_numbers, -1)  # the root's parent, -1, indexes the last entry and stays -1
         return Trees(Tree(tree.share, tuple(number[np.array(tree.parents)[order]])) for tree in rule.trees)
     if isinstance(rule, Cyclic):
-        rows = np.concatenate([new + copy * rule.nodes for copy in range(rule.copies)])
+        rows = np.concatenate([new_numbers + copy * rule.nodes for copy in range(rule.copies)])
         rounds = [W.between(W.nodes, rows[W.target], rows[W.source]) for W in rule.rounds]
         return Cyclic(rounds, copies=rule.copies, mixing=rule.mixing)
     if isinstance(rule, Sampled):
-        rounds = [W.between(W.nodes, new[W.target], new[W.source]) for W in rule.rounds]
+        rounds = [W.between(W.nodes, new_numbers[W.target], new_numbers[W.source]) for W in rule.rounds]
         return Sampled(rounds, rule.probabilities, rule.seed, rule.mixing)
     if isinstance(rule, Matchings):
         # Keep the order of the edges, because the random draws depend on it.
-        matchings = [new[edges].tolist() for edges in rule.matchings]
+        matchings = [new_numbers[edges].tolist() for edges in rule.matchings]
         return Matchings(rule.nodes, matchings, rule.probabilities, rule.weight, rule.seed)
     assert isinstance(rule, Pairwise)
-    return Pairwise(rule.nodes, new[rule.edges].tolist(), rule.rates, rule.seed)
+    return Pairwise(rule.nodes, new_numbers[rule.edges].tolist(), rule.rates, rule.seed)
 
 
-def _certificate(nodes: int, content: dict[str, Any], new: IntArray) -> dict[str, Any]:
+def _renumber_certificate(nodes: int, content: dict[str, Any], new_numbers: IntArray) -> dict[str, Any]:
     old = Certificate.from_dict(nodes, content)
-    edges = new[old.problem.edges]
+    edges = new_numbers[old.problem.edges]
     if not old.problem.directed:
         edges = np.sort(edges, axis=1)
-    order = np.argsort(new)
+    order = np.argsort(new_numbers)
     problem = replace(old.problem, edges=edges)
     potentials = None if old.potentials is None else old.potentials[order]
     return Certificate(problem, old.left[order], old.right[order], old.prices[order], potentials).to_dict()

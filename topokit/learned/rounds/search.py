@@ -21,9 +21,9 @@ from topokit.graphs.adjacency import adjacency_of_edges, graph_of_edges, sorted_
 from topokit.graphs.edge_colouring import decompose
 from topokit.graphs.matchings import heavy_matching
 from topokit.kinds.link_losses import LinkLosses, loss_rates
-from topokit.learned.rounds.objective import DTYPE, Objective, Response
+from topokit.learned.rounds.objective import EVALUATION_DTYPE, PeriodEvaluation, SteadyDistanceObjective
 from topokit.learned.rounds.simple import colour_classes
-from topokit.learned.rounds.weights import connects, mixing_matrix, with_better_weights
+from topokit.learned.rounds.weights import connects_all_nodes, mixing_matrix, optimize_link_weights
 from topokit.matrix import FloatArray, IntArray
 from topokit.schedule import Schedule
 from topokit.skew import LabelCounts
@@ -39,17 +39,17 @@ MOVES = 40  # in each stage
 WEIGHT_STEPS = 10  # in each stage
 # An evaluation costs about the period times the squared number of nodes. Large searches take fewer moves and steps, so
 # that they stay within this work. Unlike a time limit, that gives the same result on a slower machine.
-WORK = 3e8
-FAILURES_COST = 3  # failures make an evaluation this many times as expensive
-GRACE = 2.0  # the seconds after the time limit in which an evaluation may still finish
-UNMEASURED = 1e30  # the value of the start, which is the result if not even its evaluation finishes
-HEAT = 0.4  # the first standard deviation of the logarithms of the gains; it falls to 0
-TOLERANCE = 0.1  # times the heat: how much worse a move may make the objective
+MAX_OPERATIONS = 3e8
+FAILURES_COST_FACTOR = 3  # failures make an evaluation this many times as expensive
+GRACE_SECONDS = 2.0  # the seconds after the time limit in which an evaluation may still finish
+UNEVALUATED_COST = 1e30  # the value of the start, which is the result if not even its evaluation finishes
+START_TEMPERATURE = 0.4  # the first standard deviation of the logarithms of the gains; it falls to 0
+UPHILL_TOLERANCE_FACTOR = 0.1  # times the temperature: how much worse a move may make the objective
 
 
 def objective_of(
     nodes: int, edges: IntArray, counts: LabelCounts | None, failures: tuple[float | LinkLosses, float] = (0, 0)
-) -> Objective:
+) -> SteadyDistanceObjective:
     """Return the objective on connected, sorted `edges`. Without label counts, each node has a class of its own."""
     bias = np.eye(nodes) - 1 / nodes
     if counts is not None:
@@ -60,11 +60,16 @@ def objective_of(
     # Links that share a failing node are treated as independent, which is exact for one peer.
     link_loss, node_loss = failures
     delivery = (1 - loss_rates(link_loss, *edges.T)) * (1 - node_loss) ** 2
-    return Objective(edges, delivery, bias.astype(DTYPE), MEMORY)
+    return SteadyDistanceObjective(edges, delivery, bias.astype(EVALUATION_DTYPE), MEMORY)
 
 
 def learn_rounds(
-    objective: Objective, peers: int, *, seed: int = 0, time_limit: float | None = None, progress: Tell | None = None
+    objective: SteadyDistanceObjective,
+    peers: int,
+    *,
+    seed: int = 0,
+    time_limit: float | None = None,
+    progress: Tell | None = None,
 ) -> Schedule:
     """Search for a period of symmetric, nonnegative rounds in which each node has at most `peers` peers.
 
@@ -79,83 +84,92 @@ def learn_rounds(
     [6, 1]
     """
     search: Search[FloatArray] = Search(deadline_of(time_limit), progress)
-    objective = replace(objective, deadline=search.deadline + GRACE)
+    objective = replace(objective, deadline=search.deadline + GRACE_SECONDS)
     with search.running(objective.nodes), suppress(TimeoutError):
         if peers >= np.bincount(objective.edges.ravel()).max():
-            _on_all_links(objective, search)
+            _optimize_weights_on_all_links(objective, search)
         else:
-            _on_matchings(objective, peers, np.random.default_rng(seed), search)
+            _anneal_matchings(objective, peers, np.random.default_rng(seed), search)
     rounds = [mixing_matrix(objective.nodes, objective.edges, weights) for weights in search.best]
-    said = {"objective": "steady-distance", "peers": peers, "seed": seed, "stopped": search.stopped}
-    return Schedule.cyclic(rounds, provenance={"topology": LEARNED_ROUNDS, "topokit": __version__, "search": said})
+    entry = {"objective": "steady-distance", "peers": peers, "seed": seed, "stopped": search.stopped}
+    return Schedule.cyclic(rounds, provenance={"topology": LEARNED_ROUNDS, "topokit": __version__, "search": entry})
 
 
-def _effort(objective: Objective, period: int) -> float:
+def _affordable_effort_fraction(objective: SteadyDistanceObjective, period: int) -> float:
     """Return the fraction of the usual moves and steps that fits into the limit on the work."""
     SEARCHED_ROUNDS.check(period * objective.nodes**2)
     evaluation = max(period, PERIOD) * objective.nodes**2
     if objective.has_failures:
-        evaluation *= FAILURES_COST
-    return min(WORK / evaluation / (STAGES * (MOVES + WEIGHT_STEPS)), 1)
+        evaluation *= FAILURES_COST_FACTOR
+    return min(MAX_OPERATIONS / evaluation / (STAGES * (MOVES + WEIGHT_STEPS)), 1)
 
 
-def _on_all_links(objective: Objective, search: Search[FloatArray]) -> None:
+def _optimize_weights_on_all_links(objective: SteadyDistanceObjective, search: Search[FloatArray]) -> None:
     """Optimize the weights of one step's rounds, starting with those of Metropolis-Hastings."""
     period = objective.rounds_per_step
-    steps = ceil(_effort(objective, period) * STAGES * WEIGHT_STEPS * 2)
+    steps = ceil(_affordable_effort_fraction(objective, period) * STAGES * WEIGHT_STEPS * 2)
     degrees = np.bincount(objective.edges.ravel())
     metropolis_weights = 1 / (1 + degrees[objective.edges].max(axis=1))
-    found = _offer_start(objective, np.tile(metropolis_weights, (period, 1)), search)
-    found = with_better_weights(found, [np.arange(len(objective.edges))] * period, steps, search.deadline)
-    search.offer(found.weights, found.value)
+    evaluation = _evaluate_and_offer_start(objective, np.tile(metropolis_weights, (period, 1)), search)
+    evaluation = optimize_link_weights(evaluation, [np.arange(len(objective.edges))] * period, steps, search.deadline)
+    search.offer(evaluation.weights, evaluation.value)
 
 
-def _offer_start(objective: Objective, weights: FloatArray, search: Search[FloatArray]) -> Response:
-    search.offer(weights, UNMEASURED)
-    found = Response(objective, weights)
-    search.offer(weights, found.value)
-    return found
+def _evaluate_and_offer_start(
+    objective: SteadyDistanceObjective, weights: FloatArray, search: Search[FloatArray]
+) -> PeriodEvaluation:
+    search.offer(weights, UNEVALUATED_COST)
+    evaluation = PeriodEvaluation(objective, weights)
+    search.offer(weights, evaluation.value)
+    return evaluation
 
 
-class _Period(NamedTuple):
+class _PeriodState(NamedTuple):
     """The state of a search. `matchings` holds the numbers of the links, by round and peer."""
 
-    response: Response
+    evaluation: PeriodEvaluation
     matchings: dict[tuple[int, int], IntArray]
 
     @property
-    def links(self) -> list[IntArray]:
+    def links_by_round(self) -> list[IntArray]:
         """The links of each round."""
         links_by_round = []
-        for t in range(len(self.response.weights)):
+        for t in range(len(self.evaluation.weights)):
             matchings = [links for (round_number, _), links in self.matchings.items() if round_number == t]
             links_by_round.append(np.concatenate(matchings))
         return links_by_round
 
 
-def _on_matchings(objective: Objective, peers: int, rng: np.random.Generator, search: Search[FloatArray]) -> None:
-    required = _tree_matchings(objective, rng)
+def _anneal_matchings(
+    objective: SteadyDistanceObjective, peers: int, rng: np.random.Generator, search: Search[FloatArray]
+) -> None:
+    required = _spanning_tree_matchings(objective, rng)
     period = objective.rounds_per_step * ceil(max(PERIOD, len(required) / peers) / objective.rounds_per_step)
-    effort = _effort(objective, period)
+    effort = _affordable_effort_fraction(objective, period)
     moves = ceil(effort * MOVES)
-    weights, matchings = _start(objective, period, peers, required, rng)
-    state = _Period(_offer_start(objective, weights, search), matchings)
-    _offer_colouring(objective, peers, period, ceil(effort * WEIGHT_STEPS), search)
-    places = cycle(sorted(state.matchings))
-    heats = iter(np.linspace(effort * HEAT, 0, STAGES * moves))  # a short search has no time to recover from heat
+    weights, matchings = _initial_weights_and_matchings(objective, period, peers, required, rng)
+    state = _PeriodState(_evaluate_and_offer_start(objective, weights, search), matchings)
+    _offer_edge_colouring(objective, peers, period, ceil(effort * WEIGHT_STEPS), search)
+    slots = cycle(sorted(state.matchings))
+    # A short search has no time to recover from a high temperature.
+    temperatures = iter(np.linspace(effort * START_TEMPERATURE, 0, STAGES * moves))
     for stage in range(STAGES):
         search.say(f"searching for rounds, stage {stage + 1} of {STAGES}")
-        for place in islice(places, moves):
+        for slot in islice(slots, moves):
             if search.timed_out:
                 return
-            state = _moved(state, place, next(heats), rng)
-            search.offer(state.response.weights, state.response.value)
-        response = with_better_weights(state.response, state.links, ceil(effort * WEIGHT_STEPS), search.deadline)
-        state = state._replace(response=response)
-        search.offer(response.weights, response.value)
+            state = _try_replacing_matching(state, slot, next(temperatures), rng)
+            search.offer(state.evaluation.weights, state.evaluation.value)
+        evaluation = optimize_link_weights(
+            state.evaluation, state.links_by_round, ceil(effort * WEIGHT_STEPS), search.deadline
+        )
+        state = state._replace(evaluation=evaluation)
+        search.offer(evaluation.weights, evaluation.value)
 
 
-def _offer_colouring(objective: Objective, peers: int, period: int, steps: int, search: Search[FloatArray]) -> None:
+def _offer_edge_colouring(
+    objective: SteadyDistanceObjective, peers: int, period: int, steps: int, search: Search[FloatArray]
+) -> None:
     """Offer an edge colouring that fits the period, with optimized weights. On a ring, moves do not find its order."""
     n = objective.nodes
     edges = objective.edges
@@ -163,11 +177,13 @@ def _offer_colouring(objective: Objective, peers: int, period: int, steps: int, 
     if period % len(links) == 0:
         links *= period // len(links)
         weights = np.array([np.bincount(used, minlength=len(edges)) for used in links]) / (peers + 0.25)
-        found = with_better_weights(Response(objective, weights), links, steps, search.deadline)
-        search.offer(found.weights, found.value + 0.01)  # the moves win ties, so rounding does not decide them
+        evaluation = optimize_link_weights(PeriodEvaluation(objective, weights), links, steps, search.deadline)
+        search.offer(
+            evaluation.weights, evaluation.value + 0.01
+        )  # the moves win ties, so rounding does not decide them
 
 
-def _tree_matchings(objective: Objective, rng: np.random.Generator) -> list[IntArray]:
+def _spanning_tree_matchings(objective: SteadyDistanceObjective, rng: np.random.Generator) -> list[IntArray]:
     """Return matchings that together connect all nodes. A depth-first tree has low degrees, and so needs few."""
     n = objective.nodes
     edges = objective.edges
@@ -177,8 +193,8 @@ def _tree_matchings(objective: Objective, rng: np.random.Generator) -> list[IntA
     return [np.searchsorted(edges @ [n, 1], pairs @ [n, 1]) for pairs in matchings]
 
 
-def _start(
-    objective: Objective, period: int, peers: int, required: list[IntArray], rng: np.random.Generator
+def _initial_weights_and_matchings(
+    objective: SteadyDistanceObjective, period: int, peers: int, required: list[IntArray], rng: np.random.Generator
 ) -> tuple[FloatArray, dict[tuple[int, int], IntArray]]:
     """Extend the required matchings, and add more. Like an edge colouring, they prefer links that were used least."""
     weights = np.zeros((period, len(objective.edges)))
@@ -192,42 +208,48 @@ def _start(
     return weights, matchings
 
 
-def _moved(state: _Period, place: tuple[int, int], heat: float, rng: np.random.Generator) -> _Period:
+def _try_replacing_matching(
+    state: _PeriodState, slot: tuple[int, int], temperature: float, rng: np.random.Generator
+) -> _PeriodState:
     """Replace one matching, unless that is clearly worse or disconnects the nodes."""
-    old = state.response
-    t, _ = place
+    old = state.evaluation
+    t, _ = slot
     objective = old.objective
     weights = old.weights.copy()
-    weights[t, state.matchings[place]] = 0
-    wanted, gains = _offers(old, t, state.matchings[place], weights[t])
-    chosen = heavy_matching(objective.nodes, objective.edges, gains * rng.lognormal(0, heat, len(gains)))
-    weights[t, chosen] = wanted[chosen]
-    if not connects(objective, weights):
+    weights[t, state.matchings[slot]] = 0
+    best_weights, gains = _replacement_weights_and_gains(old, t, state.matchings[slot], weights[t])
+    chosen = heavy_matching(objective.nodes, objective.edges, gains * rng.lognormal(0, temperature, len(gains)))
+    weights[t, chosen] = best_weights[chosen]
+    if not connects_all_nodes(objective, weights):
         return state
-    new = Response(objective, weights)
-    if new.value < old.value + TOLERANCE * heat:
-        return _Period(new, state.matchings | {place: chosen})
+    new = PeriodEvaluation(objective, weights)
+    if new.value < old.value + UPHILL_TOLERANCE_FACTOR * temperature:
+        return _PeriodState(new, state.matchings | {slot: chosen})
     return state
 
 
-def _offers(response: Response, t: int, removed: IntArray, rest: FloatArray) -> tuple[FloatArray, FloatArray]:
+def _replacement_weights_and_gains(
+    evaluation: PeriodEvaluation, t: int, removed: IntArray, remaining: FloatArray
+) -> tuple[FloatArray, FloatArray]:
     """Return each link's best weight and its gain, if it replaces the `removed` links at its two ends.
 
-    `rest` holds the weights that stay in round t. At the weight w, a link gains 2 pull w - curvature w^2.
+    `remaining` holds the weights that stay in round t. At the weight w, a link gains 2 pull w - curvature w^2.
     """
-    objective = response.objective
+    objective = evaluation.objective
     edges = objective.edges
     delivery = objective.delivery
-    curvature = np.maximum(delivery * response.coupling(t, edges, edges), 1e-30)
+    curvature = np.maximum(delivery * evaluation.half_hessian_entries(t, edges, edges), 1e-30)
     # The removed link at each node, and its mean weight. That is 0 for nodes without one.
     link_at = np.zeros(objective.nodes, dtype=np.int64)
     weight_at = np.zeros(objective.nodes)
     link_at[edges[removed]] = removed[:, None]
-    weight_at[edges[removed]] = (delivery * response.weights[t])[removed, None]
-    pull = delivery * sum(weight_at[end] * response.coupling(t, edges, edges[link_at[end]]) for end in edges.T)
-    pull[removed] = (curvature * response.weights[t])[removed]
-    pull -= response.slopes(t, np.arange(len(edges))) / 2
-    room = 1 - np.bincount(edges.ravel(), rest.repeat(2), objective.nodes)
-    max_weights = np.maximum(room[edges].min(axis=1), 0) * (rest == 0)  # 0 for links that the round already uses
-    wanted = np.clip(pull / curvature, 0, max_weights)
-    return wanted, 2 * pull * wanted - curvature * wanted**2
+    weight_at[edges[removed]] = (delivery * evaluation.weights[t])[removed, None]
+    pull = delivery * sum(
+        weight_at[end] * evaluation.half_hessian_entries(t, edges, edges[link_at[end]]) for end in edges.T
+    )
+    pull[removed] = (curvature * evaluation.weights[t])[removed]
+    pull -= evaluation.weight_gradient(t, np.arange(len(edges))) / 2
+    room = 1 - np.bincount(edges.ravel(), remaining.repeat(2), objective.nodes)
+    max_weights = np.maximum(room[edges].min(axis=1), 0) * (remaining == 0)  # 0 for links that the round already uses
+    best_weights = np.clip(pull / curvature, 0, max_weights)
+    return best_weights, 2 * pull * best_weights - curvature * best_weights**2

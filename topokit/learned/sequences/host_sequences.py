@@ -23,11 +23,22 @@ from scipy.sparse.csgraph import connected_components
 
 from topokit.convergence.consensus import worst_case_rounds
 from topokit.errors import InputError
-from topokit.learned.placement.assignment import random_swaps
-from topokit.learned.sequences.host_tiers import Rounds, exact_rounds, exchanges_of, in_parallel, tiers
-from topokit.learned.sequences.learned_sequence import BestSequence, LearnedSequence, least_rounds, sequence_seconds
-from topokit.learned.sequences.period_fit import Exchange, round_of
-from topokit.learned.sequences.sequence_search import SequenceSearch, colour_rounds
+from topokit.learned.placement.assignment import climb_by_random_swaps
+from topokit.learned.sequences.host_tiers import (
+    ExchangeRounds,
+    exact_averaging_rounds,
+    fastest_tiered_rounds,
+    merge_parallel_rounds,
+    to_host_exchanges,
+)
+from topokit.learned.sequences.learned_sequence import (
+    BestSequenceTracker,
+    LearnedSequence,
+    least_rounds,
+    sequence_seconds,
+)
+from topokit.learned.sequences.period_fit import Exchange, matrix_from_exchanges
+from topokit.learned.sequences.sequence_search import SequenceSearch, edge_colouring_rounds
 from topokit.matrix import BoolArray, IntArray, MixingMatrix
 from topokit.network.cost import card_rates, exchange_seconds, message_seconds, round_seconds
 from topokit.network.model import Network
@@ -36,10 +47,10 @@ from topokit.schedule.arguments import checks_positions
 from topokit.system.search import Tell
 from topokit.weights.optimal.period import period_norm
 
-HOST_STEPS = 400  # default effort of the search over orderings of the hosts
-ALIKE = 1.1  # network card rates are grouped into classes that differ by this factor
-SEARCHED = 16  # if links are missing, a sequence search runs on networks of up to this many hosts
-STANDSTILL = 1e-6  # a period that reduces the error by less than this fraction counts as not converging
+DEFAULT_HOST_STEPS = 400  # default effort of the search over orderings of the hosts
+RATE_CLASS_RATIO = 1.1  # network card rates are grouped into classes that differ by this factor
+MAX_SEARCHED_HOSTS = 16  # if links are missing, a sequence search runs on networks of up to this many hosts
+MIN_ERROR_REDUCTION = 1e-6  # a period that reduces the error by less than this fraction counts as not converging
 
 
 @checks_positions
@@ -51,7 +62,7 @@ def host_sequence(
     allowed: BoolArray | None = None,
     nonnegative: bool = False,
     seed: int = 0,
-    steps: int = HOST_STEPS,
+    steps: int = DEFAULT_HOST_STEPS,
     deadline: float = math.inf,
     tell: Tell | None = None,
     on_better: Callable[[LearnedSequence], None] | None = None,
@@ -101,17 +112,17 @@ def host_sequence(
     >>> found.exact, [W.messages for W in found.rounds], round(found.seconds, 2)
     (True, [24, 2, 24], 0.96)
     """
-    found = BestSequence(deadline, tell, on_better)
+    best = BestSequenceTracker(deadline, tell, on_better)
     size = parse_size(message_bytes, "the size of a message")
-    most = network.nodes - 1 if degree is None else degree
-    search = _HostSearch(network, size, most, allowed, nonnegative, found)
-    with found.running(network.nodes):
+    max_peers = network.nodes - 1 if degree is None else degree
+    search = _HostSequenceSearch(network, size, max_peers, allowed, nonnegative, best)
+    with best.running(network.nodes):
         search.run(seed, steps)
-    if found.cost is None:
+    if best.cost is None:
         raise InputError(
             "no converging sequence of exchanges between the hosts was found; allow the search more time or more pairs"
         )
-    return found.result()
+    return best.result()
 
 
 class _Message(NamedTuple):
@@ -127,52 +138,52 @@ class _TimedRounds(NamedTuple):
 
 
 @dataclass
-class _HostSearch:
-    """The search on one network, with at most `most` peers per node per round."""
+class _HostSequenceSearch:
+    """The search on one network, with at most `max_peers` peers per node per round."""
 
     network: Network
     size: float
-    most: int
+    max_peers: int
     allowed: BoolArray | None
     nonnegative: bool
-    found: BestSequence
+    best_sequence: BestSequenceTracker
 
     def __post_init__(self) -> None:
         network = self.network
-        self.seconds = cache(self._seconds)
-        self.fastest = cache(self._fastest)
-        self.links = exchange_seconds(network, self.size, self.allowed)
-        self.joined = np.isfinite(self.links)
-        self.masses = [len(host.nodes) for host in network.hosts]
-        hosts = len(self.masses)
-        apart = self.joined & (network.host_of[:, None] != network.host_of)
+        self.seconds = cache(self._exchange_round_seconds)
+        self.fastest_node_pair = cache(self._fastest_node_pair)
+        self.link_seconds = exchange_seconds(network, self.size, self.allowed)
+        self.nodes_linked = np.isfinite(self.link_seconds)
+        self.host_sizes = [len(host.nodes) for host in network.hosts]
+        hosts = len(self.host_sizes)
+        crosses_hosts = self.nodes_linked & (network.host_of[:, None] != network.host_of)
         # Number of nodes per host that can reach another host, and so can exchange at the same time.
-        self.lanes = np.bincount(network.host_of, apart.any(axis=1), hosts).astype(np.int64)
-        self.between = np.zeros((hosts, hosts), dtype=np.bool_)
-        self.between[*network.host_of[np.argwhere(apart)].T] = True
-        other = connected_components(self.between, directed=False)[1].argmax()  # 0 if all hosts are connected
-        if other:
+        self.gateways_per_host = np.bincount(network.host_of, crosses_hosts.any(axis=1), hosts).astype(np.int64)
+        self.hosts_linked = np.zeros((hosts, hosts), dtype=np.bool_)
+        self.hosts_linked[*network.host_of[np.argwhere(crosses_hosts)].T] = True
+        unreached = connected_components(self.hosts_linked, directed=False)[1].argmax()  # 0 if all hosts are connected
+        if unreached:
             raise InputError(
-                f"hosts {network.hosts[0].name} and {network.hosts[other].name} are not connected by allowed pairs "
+                f"hosts {network.hosts[0].name} and {network.hosts[unreached].name} are not connected by allowed pairs "
                 "with links both ways; allow more pairs or add links, so that every host can reach every other host"
             )
-        self.inside, self.inside_seconds = self._inside()
+        self.intra_host_rounds, self.intra_host_seconds = self._fastest_intra_host_rounds()
 
     def run(self, seed: int, steps: int) -> None:
         """Search over orderings of the hosts, and expand the best exchanges between hosts into rounds between nodes."""
-        hosts = len(self.masses)
+        hosts = len(self.host_sizes)
         if hosts == 1:
-            self._offer(self.inside, [])
+            self._offer_if_converging(self.intra_host_rounds, [])
             return
         rates = card_rates(self.network)
-        rate_classes = np.round(np.log(rates) / math.log(ALIKE)).tolist()
-        kinds = list(zip(rate_classes, self.masses, strict=True))
+        rate_classes = np.round(np.log(rates) / math.log(RATE_CLASS_RATIO)).tolist()
+        kinds = list(zip(rate_classes, self.host_sizes, strict=True))
         # Among hosts with equal rates, those with the most common number of nodes come first.
         fastest_first = np.array(sorted(range(hosts), key=lambda k: (kinds[k][0], kinds.count(kinds[k])), reverse=True))
 
-        def rounds(order: IntArray) -> Rounds:
-            self.found.evaluations += 1
-            return tiers(fastest_first[order].tolist(), self.masses, kinds, self.seconds)
+        def rounds(order: IntArray) -> ExchangeRounds:
+            self.best_sequence.evaluations += 1
+            return fastest_tiered_rounds(fastest_first[order].tolist(), self.host_sizes, kinds, self.seconds)
 
         def cost(order: IntArray) -> tuple[float, float]:
             return sum(map(self.seconds, rounds(order))), 0.0
@@ -180,60 +191,70 @@ class _HostSearch:
         order = np.arange(hosts)
         swaps = steps // hosts**2 * hosts  # fewer for many hosts, where each takes longer
         try:
-            for found, _ in random_swaps(order, order, cost, np.random.default_rng(seed), swaps, self.found.deadline):
-                order = found
+            for next_order, _ in climb_by_random_swaps(
+                order, order, cost, np.random.default_rng(seed), swaps, self.best_sequence.deadline
+            ):
+                order = next_order
         finally:  # also runs after Ctrl-C
             if math.isfinite(cost(order)[0]):
-                self._try(rounds(order))
-        if self.found.cost is None:  # some hosts have no links to each other
-            self._try(exchanges_of(colour_rounds(self.between, 1, None) or (), range(hosts), self.masses))
-            if hosts <= SEARCHED:
-                best = BestSequence(self.found.deadline)
-                SequenceSearch(best, self.between, 1, self.nonnegative, seed, steps).shortest()
-                self._try(exchanges_of(best.best.rounds, range(hosts), self.masses))
+                self._expand_and_offer(rounds(order))
+        if self.best_sequence.cost is None:  # some hosts have no links to each other
+            self._expand_and_offer(
+                to_host_exchanges(
+                    edge_colouring_rounds(self.hosts_linked, 1, None) or (), range(hosts), self.host_sizes
+                )
+            )
+            if hosts <= MAX_SEARCHED_HOSTS:
+                best = BestSequenceTracker(self.best_sequence.deadline)
+                SequenceSearch(best, self.hosts_linked, 1, self.nonnegative, seed, steps).find_shortest()
+                self._expand_and_offer(to_host_exchanges(best.best.rounds, range(hosts), self.host_sizes))
 
-    def _seconds(self, exchanges: tuple[Exchange, ...]) -> float:
+    def _exchange_round_seconds(self, exchanges: tuple[Exchange, ...]) -> float:
         """Predict the seconds of a round of exchanges between hosts, plus the averaging inside the hosts."""
         if not exchanges:
             return 0.0
         hosts = np.array([(a, b) for a, b, _ in exchanges])
-        lanes = list(map(self._lanes, exchanges))
+        lanes = list(map(self._messages_per_exchange, exchanges))
         weights = [float(weight) for *_, weight in exchanges]
-        messages_per_host = np.bincount(hosts.ravel(), np.repeat(lanes, 2), len(self.masses))
-        weight_per_host = np.bincount(hosts.ravel(), np.repeat(weights, 2), len(self.masses))
-        if self.nonnegative and (weight_per_host > self.lanes + 1e-9).any():  # a self weight would be negative
+        messages_per_host = np.bincount(hosts.ravel(), np.repeat(lanes, 2), len(self.host_sizes))
+        weight_per_host = np.bincount(hosts.ravel(), np.repeat(weights, 2), len(self.host_sizes))
+        if (
+            self.nonnegative and (weight_per_host > self.gateways_per_host + 1e-9).any()
+        ):  # a self weight would be negative
             return math.inf
-        if not self.between[*hosts.T].all() or (messages_per_host > self.lanes * self.most).any():
+        if not self.hosts_linked[*hosts.T].all() or (messages_per_host > self.gateways_per_host * self.max_peers).any():
             return math.inf
-        one, other = np.array([self.fastest(a, b) for a, b in hosts.tolist()]).T
+        one, other = np.array([self.fastest_node_pair(a, b) for a, b in hosts.tolist()]).T
         sizes = [self.size * count for count in lanes]
         seconds = message_seconds(self.network, np.append(one, other), np.append(other, one), sizes * 2).seconds
-        return seconds + self.inside_seconds
+        return seconds + self.intra_host_seconds
 
-    def _fastest(self, a: int, b: int) -> tuple[int, int]:
+    def _fastest_node_pair(self, a: int, b: int) -> tuple[int, int]:
         """Return the pair of nodes, one on host `a` and one on host `b`, that has the fastest link."""
         one, other = (np.array(self.network.hosts[k].nodes) for k in (a, b))
-        links = self.links[np.ix_(one, other)]
+        links = self.link_seconds[np.ix_(one, other)]
         i, j = np.unravel_index(links.argmin(), links.shape)
         return int(one[i]), int(other[j])
 
-    def _lanes(self, exchange: Exchange) -> int:
+    def _messages_per_exchange(self, exchange: Exchange) -> int:
         """Return the number of messages per direction that an exchange between hosts needs."""
         if not self.nonnegative:
             return 1
         a, b, weight = exchange
-        return max(1, min(math.ceil(weight - 1e-9), *self.lanes[[a, b]].tolist()))
+        return max(1, min(math.ceil(weight - 1e-9), *self.gateways_per_host[[a, b]].tolist()))
 
-    def _try(self, exchanges: Rounds) -> None:
+    def _expand_and_offer(self, exchanges: ExchangeRounds) -> None:
         """Expand exchanges between hosts into rounds between nodes. Record them if they respect the degree limit."""
-        lifted = [self._lifted(row) for row in exchanges]
-        if all(int(W.in_degree.max()) <= self.most for W, _ in lifted):
-            rounds = list(self.inside)
-            for W, _ in lifted:
-                rounds += [W, *self.inside]
-            self._offer(tuple(rounds), [named for _, named in lifted])
+        node_rounds = [self._expand_to_node_round(row) for row in exchanges]
+        if all(int(W.in_degree.max()) <= self.max_peers for W, _ in node_rounds):
+            rounds = list(self.intra_host_rounds)
+            for W, _ in node_rounds:
+                rounds += [W, *self.intra_host_rounds]
+            self._offer_if_converging(tuple(rounds), [named for _, named in node_rounds])
 
-    def _lifted(self, exchanges: tuple[Exchange, ...]) -> tuple[MixingMatrix, list[tuple[str, str, float]]]:
+    def _expand_to_node_round(
+        self, exchanges: tuple[Exchange, ...]
+    ) -> tuple[MixingMatrix, list[tuple[str, str, float]]]:
         """Assign each exchange between two hosts to the least loaded nodes of those hosts.
 
         Return the round, and the exchanges by host name.
@@ -245,7 +266,7 @@ class _HostSearch:
         load = np.zeros(self.network.nodes, dtype=np.int64)
         messages: list[_Message] = []
         for k, (a, b, weight) in enumerate(exchanges):
-            full_messages = self._lanes((a, b, weight)) - 1
+            full_messages = self._messages_per_exchange((a, b, weight)) - 1
             messages += [_Message(Fraction(1), k)] * full_messages
             messages.append(_Message(weight - full_messages, k))
         total: list[Fraction | float] = [Fraction(0)] * self.network.nodes
@@ -254,10 +275,10 @@ class _HostSearch:
         for weight, k in messages:
             # Prefer nodes whose total weight stays within 1, then those with few messages, then a fast link.
             *_, i, j = min(
-                (total[i] + weight > 1 or total[j] + weight > 1, max(load[i], load[j]), self.links[i, j], i, j)
+                (total[i] + weight > 1 or total[j] + weight > 1, max(load[i], load[j]), self.link_seconds[i, j], i, j)
                 for i in hosts[exchanges[k][0]].nodes
                 for j in hosts[exchanges[k][1]].nodes
-                if self.joined[i, j]
+                if self.nodes_linked[i, j]
             )
             load[[i, j]] += 1
             total[i], total[j] = total[i] + weight, total[j] + weight
@@ -266,26 +287,30 @@ class _HostSearch:
         weights = [message.weight for message in messages]
         if self.nonnegative:
             weights = [w / max(1, total[i], total[j]) for (i, j), w in zip(pairs, weights, strict=True)]
-        moved = np.bincount(exchange_numbers, list(map(float, weights)))
-        named = [(hosts[a].name, hosts[b].name, float(w)) for (a, b, _), w in zip(exchanges, moved, strict=True)]
+        exchanged_weights = np.bincount(exchange_numbers, list(map(float, weights)))
+        named_exchanges = [
+            (hosts[a].name, hosts[b].name, float(w)) for (a, b, _), w in zip(exchanges, exchanged_weights, strict=True)
+        ]
         node_exchanges = ((i, j, w) for (i, j), w in zip(pairs, weights, strict=True))
-        return round_of(self.network.nodes, node_exchanges), named
+        return matrix_from_exchanges(self.network.nodes, node_exchanges), named_exchanges
 
-    def _inside(self) -> _TimedRounds:
+    def _fastest_intra_host_rounds(self) -> _TimedRounds:
         """Return the fastest sequence that averages exactly inside every host, and its duration in seconds."""
         hosts = self.network.hosts
         for host in hosts:
             for i, j in combinations(host.nodes, 2):
-                if not self.joined[i, j]:
+                if not self.nodes_linked[i, j]:
                     raise InputError(
                         f"nodes {i} and {j} of host {host.name} may not exchange; allow all pairs of nodes within a "
                         "host"
                     )
         n = self.network.nodes
         choices = []
-        for peers in range(1, min(max(self.masses) - 1, self.most) + 1):
-            each = (exchanges_of(exact_rounds(len(host.nodes), peers), host.nodes, [1] * n) for host in hosts)
-            rounds = tuple(round_of(n, exchanges) for exchanges in in_parallel(*each))
+        for peers in range(1, min(max(self.host_sizes) - 1, self.max_peers) + 1):
+            rounds_by_host = (
+                to_host_exchanges(exact_averaging_rounds(len(host.nodes), peers), host.nodes, [1] * n) for host in hosts
+            )
+            rounds = tuple(matrix_from_exchanges(n, exchanges) for exchanges in merge_parallel_rounds(*rounds_by_host))
             seconds = sum(round_seconds(W, self.network, self.size).seconds for W in rounds)
             choices.append(_TimedRounds(rounds, seconds))
         if not choices:
@@ -293,19 +318,23 @@ class _HostSearch:
         # The seconds are rounded, so that floating-point noise cannot break ties.
         return min(choices, key=lambda choice: (float(f"{choice.seconds:.9g}"), len(choice.rounds)))
 
-    def _offer(self, rounds: tuple[MixingMatrix, ...], exchanges: list[list[tuple[str, str, float]]]) -> None:
+    def _offer_if_converging(
+        self, rounds: tuple[MixingMatrix, ...], exchanges: list[list[tuple[str, str, float]]]
+    ) -> None:
         """Record a converging sequence, without the rounds that a 1000-fold error reduction does not need."""
-        if not rounds or period_norm(rounds) > 1 - STANDSTILL:
+        if not rounds or period_norm(rounds) > 1 - MIN_ERROR_REDUCTION:
             return
-        needed = worst_case_rounds(rounds)
-        if needed is not None and needed < len(rounds):
-            rounds = rounds[:needed]
+        needed_rounds = worst_case_rounds(rounds)
+        if needed_rounds is not None and needed_rounds < len(rounds):
+            rounds = rounds[:needed_rounds]
             # The period starts with the rounds inside the hosts, which also follow each round between hosts.
-            rounds_between_hosts = math.ceil((needed - len(self.inside)) / (1 + len(self.inside)))
+            rounds_between_hosts = math.ceil(
+                (needed_rounds - len(self.intra_host_rounds)) / (1 + len(self.intra_host_rounds))
+            )
             exchanges = exchanges[:rounds_between_hosts]
         seconds = sequence_seconds(rounds, self.network, self.size)
         if math.isfinite(seconds):
-            bound = least_rounds(self.network.nodes, self.most)
+            bound = least_rounds(self.network.nodes, self.max_peers)
             details = {"exchanges": exchanges}
-            made = LearnedSequence.of(rounds, bound, "exchanges of hosts", seconds=seconds, details=details)
-            self.found.keep(made)
+            sequence = LearnedSequence.of(rounds, bound, "exchanges of hosts", seconds=seconds, details=details)
+            self.best_sequence.keep_if_better(sequence)

@@ -25,15 +25,15 @@ from topokit.matrix import MixingMatrix
 from topokit.topologies import base_graph
 from topokit.topologies.euclid import euclid_sequence
 
-MOST_PEERS = 4  # maximum number of peers per round inside a group, except in an all-to-all round
-ALL_AT_ONCE = 8  # maximum number of hosts in an all-to-all round
+MAX_PEERS = 4  # maximum number of peers per round inside a group, except in an all-to-all round
+MAX_ALL_TO_ALL_HOSTS = 8  # maximum number of hosts in an all-to-all round
 
 # Rounds of exchanges between hosts. A weight w changes a host's sum by w times the difference of the two means.
-Rounds = tuple[tuple[Exchange, ...], ...]
+ExchangeRounds = tuple[tuple[Exchange, ...], ...]
 
 
 @lru_cache(maxsize=256)
-def exact_rounds(nodes: int, peers: int) -> tuple[MixingMatrix, ...]:
+def exact_averaging_rounds(nodes: int, peers: int) -> tuple[MixingMatrix, ...]:
     """Return a short sequence that averages exactly, with at most `peers` peers per node."""
     if nodes == 1:
         return ()
@@ -42,114 +42,127 @@ def exact_rounds(nodes: int, peers: int) -> tuple[MixingMatrix, ...]:
     return base_graph(nodes, peers=min(peers, nodes - 1))
 
 
-def tiers(
+def fastest_tiered_rounds(
     order: Sequence[int],
-    masses: Sequence[int],
+    host_sizes: Sequence[int],
     kinds: Sequence[object],
     seconds: Callable[[tuple[Exchange, ...]], float],
-) -> Rounds:
+) -> ExchangeRounds:
     """Return the fastest tiered rounds. The hosts that come first in `order` send the most.
 
-    `masses` are the numbers of nodes of the hosts. A tier ends only where `kinds` changes, because splitting identical
-    hosts gains nothing.
+    `host_sizes` are the numbers of nodes of the hosts. A tier ends only where `kinds` changes, because splitting
+    identical hosts gains nothing.
     """
-    ends = [k for k in range(1, len(order)) if kinds[order[k - 1]] != kinds[order[k]]]
+    tier_ends = [k for k in range(1, len(order)) if kinds[order[k - 1]] != kinds[order[k]]]
 
-    def total(rounds: Rounds) -> float:
+    def total_seconds(rounds: ExchangeRounds) -> float:
         return float(f"{sum(map(seconds, rounds)):.9g}")  # round, so that floating-point noise cannot break ties
 
     @cache
-    def among(hosts: tuple[int, ...]) -> Rounds:
+    def single_tier_rounds(hosts: tuple[int, ...]) -> ExchangeRounds:
         """Return the fastest rounds that average these hosts as a single tier."""
         if len(hosts) < 2:
             return ()
-        found: list[Rounds] = []
-        if len(hosts) <= ALL_AT_ONCE:
-            found.append((_at_once(hosts, masses),))
-        sizes = {masses[host] for host in hosts}
+        candidates: list[ExchangeRounds] = []
+        if len(hosts) <= MAX_ALL_TO_ALL_HOSTS:
+            candidates.append((_all_to_all_round(hosts, host_sizes),))
+        sizes = {host_sizes[host] for host in hosts}
         if len(sizes) == 1:
-            sequences = (exact_rounds(len(hosts), peers) for peers in range(1, min(MOST_PEERS, len(hosts))))
-            found += [exchanges_of(rounds, hosts, masses) for rounds in sequences]
+            sequences = (exact_averaging_rounds(len(hosts), peers) for peers in range(1, min(MAX_PEERS, len(hosts))))
+            candidates += [to_host_exchanges(rounds, hosts, host_sizes) for rounds in sequences]
         if sizes != {1}:
             one = hosts[: len(hosts) // 2]
             other = hosts[len(hosts) // 2 :]
-            found.append((*in_parallel(among(one), among(other)), _merged(one, other, masses)))
-        return min(found, key=total)
+            candidates.append(
+                (
+                    *merge_parallel_rounds(single_tier_rounds(one), single_tier_rounds(other)),
+                    _merge_groups_round(one, other, host_sizes),
+                )
+            )
+        return min(candidates, key=total_seconds)
 
-    def in_two_tiers(fast: tuple[int, ...], slow: tuple[int, ...]) -> list[Rounds]:
+    def two_tier_candidates(fast: tuple[int, ...], slow: tuple[int, ...]) -> list[ExchangeRounds]:
         """Return the candidate sequences that average a fast tier of hosts together with a slow tier."""
-        apart = in_parallel(fastest(len(fast)), among(slow))
-        found = [(*apart, _merged(fast, slow, masses))]
-        mass = _mass(fast, masses)
-        share = Fraction(mass, mass + _mass(slow, masses))
+        within_tiers = merge_parallel_rounds(fastest_rounds(len(fast)), single_tier_rounds(slow))
+        candidates = [(*within_tiers, _merge_groups_round(fast, slow, host_sizes))]
+        fast_nodes = _num_nodes(fast, host_sizes)
+        share = Fraction(fast_nodes, fast_nodes + _num_nodes(slow, host_sizes))
         if len(slow) <= len(fast):
-            meet = tuple((a, b, masses[a] * share) for a, b in zip(slow, fast, strict=False))
-            found.append((*apart, meet, *fastest(len(fast))))
+            across_tiers = tuple((a, b, host_sizes[a] * share) for a, b in zip(slow, fast, strict=False))
+            candidates.append((*within_tiers, across_tiers, *fastest_rounds(len(fast))))
         hub = fast[0]
         others = fast[1:]
-        star = tuple((hub, a, Fraction(masses[hub] * masses[a], mass)) for a in others)
-        meet = tuple((a, hub, masses[a] * share) for a in slow)
-        found.append((*in_parallel((star,), among(slow)), *in_parallel((meet,), among(others)), star))
-        return found
+        star = tuple((hub, a, Fraction(host_sizes[hub] * host_sizes[a], fast_nodes)) for a in others)
+        across_tiers = tuple((a, hub, host_sizes[a] * share) for a in slow)
+        candidates.append(
+            (
+                *merge_parallel_rounds((star,), single_tier_rounds(slow)),
+                *merge_parallel_rounds((across_tiers,), single_tier_rounds(others)),
+                star,
+            )
+        )
+        return candidates
 
     @cache
-    def fastest(count: int) -> Rounds:
+    def fastest_rounds(count: int) -> ExchangeRounds:
         """Return the fastest rounds that average the first `count` hosts."""
-        found = [among(tuple(order[:count]))]
-        for end in ends:
+        candidates = [single_tier_rounds(tuple(order[:count]))]
+        for end in tier_ends:
             if end < count:
-                found += in_two_tiers(tuple(order[:end]), tuple(order[end:count]))
-        return min(found, key=total)
+                candidates += two_tier_candidates(tuple(order[:end]), tuple(order[end:count]))
+        return min(candidates, key=total_seconds)
 
-    return tuple(filter(None, fastest(len(order))))
-
-
-def _mass(hosts: Sequence[int], masses: Sequence[int]) -> int:
-    return sum(masses[host] for host in hosts)
+    return tuple(filter(None, fastest_rounds(len(order))))
 
 
-def _at_once(hosts: Sequence[int], masses: Sequence[int]) -> tuple[Exchange, ...]:
+def _num_nodes(hosts: Sequence[int], host_sizes: Sequence[int]) -> int:
+    return sum(host_sizes[host] for host in hosts)
+
+
+def _all_to_all_round(hosts: Sequence[int], host_sizes: Sequence[int]) -> tuple[Exchange, ...]:
     """Return one all-to-all round, after which all the hosts hold their mean."""
-    mass = _mass(hosts, masses)
-    return tuple((a, b, Fraction(masses[a] * masses[b], mass)) for a, b in combinations(hosts, 2))
+    total_nodes = _num_nodes(hosts, host_sizes)
+    return tuple((a, b, Fraction(host_sizes[a] * host_sizes[b], total_nodes)) for a, b in combinations(hosts, 2))
 
 
-def _merged(one: Sequence[int], other: Sequence[int], masses: Sequence[int]) -> tuple[Exchange, ...]:
+def _merge_groups_round(one: Sequence[int], other: Sequence[int], host_sizes: Sequence[int]) -> tuple[Exchange, ...]:
     """Return one round that averages two groups of hosts, each of which has already reached consensus.
 
     The weights of each host must add up to a given total. This is a transportation problem, which is solved by the
     northwest corner rule.
     """
-    share = Fraction(_mass(one, masses), _mass((*one, *other), masses))
-    left = [(a, masses[a] * (1 - share)) for a in reversed(one)]
-    right = [(b, masses[b] * share) for b in reversed(other)]
-    found = []
+    share = Fraction(_num_nodes(one, host_sizes), _num_nodes((*one, *other), host_sizes))
+    left = [(a, host_sizes[a] * (1 - share)) for a in reversed(one)]
+    right = [(b, host_sizes[b] * share) for b in reversed(other)]
+    exchanges = []
     while left:
         a, x = left.pop()
         b, y = right.pop()
-        found.append((a, b, min(x, y)))
+        exchanges.append((a, b, min(x, y)))
         if x > y:
             left.append((a, x - y))
         elif y > x:
             right.append((b, y - x))
-    return tuple(found)
+    return tuple(exchanges)
 
 
-def in_parallel(*groups: Rounds) -> Rounds:
+def merge_parallel_rounds(*groups: ExchangeRounds) -> ExchangeRounds:
     """Merge the rounds of several groups so that they run in parallel. Groups with fewer rounds idle at the end."""
     return tuple(sum(parts, ()) for parts in zip_longest(*groups, fillvalue=()))
 
 
-def exchanges_of(rounds: Sequence[MixingMatrix], hosts: Sequence[int], masses: Sequence[int]) -> Rounds:
+def to_host_exchanges(
+    rounds: Sequence[MixingMatrix], hosts: Sequence[int], host_sizes: Sequence[int]
+) -> ExchangeRounds:
     """Convert the rounds of a sequence to exchanges between hosts."""
-    found = []
+    host_rounds = []
     for W in rounds:
         entries = zip(W.target.tolist(), W.source.tolist(), W.fractions() or W.weight.tolist(), strict=True)
         exchanges = []
         for i, j, weight in entries:
             if i < j:
                 a, b = hosts[i], hosts[j]
-                harmonic_mean = Fraction(2 * masses[a] * masses[b], masses[a] + masses[b])
+                harmonic_mean = Fraction(2 * host_sizes[a] * host_sizes[b], host_sizes[a] + host_sizes[b])
                 exchanges.append((a, b, weight * harmonic_mean))
-        found.append(tuple(exchanges))
-    return tuple(found)
+        host_rounds.append(tuple(exchanges))
+    return tuple(host_rounds)

@@ -103,40 +103,40 @@ class LearnedSequence:
         rounds = count(self.period, "round")
         if self.solved:
             how = "exact" if self.exact else "exact up to rounding"
-            found = f"{rounds}, {how}"
+            text = f"{rounds}, {how}"
             if self.bound > 1:
-                found += f" (at least {self.bound} are needed)"
+                text += f" (at least {self.bound} are needed)"
         else:
-            found = f"{rounds} with contraction {self.contraction:.6g}, or {self.per_round:.6g} per round"
+            text = f"{rounds} with contraction {self.contraction:.6g}, or {self.per_round:.6g} per round"
         if self.seconds is not None:
-            found += f", {self.seconds:.4g} s to reduce the error 1000-fold"
+            text += f", {self.seconds:.4g} s to reduce the error 1000-fold"
         if self.amplification > 1 + 1e-9:
-            found += f"; a single round can amplify the error {self.amplification:.3g}-fold"
-        return found + {**ENDINGS, "bound": "; no sequence is shorter"}.get(self.stopped, "")
+            text += f"; a single round can amplify the error {self.amplification:.3g}-fold"
+        return text + {**ENDINGS, "bound": "; no sequence is shorter"}.get(self.stopped, "")
 
 
-class BestSequence(Search[LearnedSequence]):
+class BestSequenceTracker(Search[LearnedSequence]):
     """The state of a sequence search: the best sequence so far, and the number of candidates evaluated."""
 
     evaluations = 0
 
-    def keep(self, found: LearnedSequence) -> None:
+    def keep_if_better(self, sequence: LearnedSequence) -> None:
         """Store the sequence and report it as progress, if it is better than the best so far."""
-        if self.offer(found, _rank(found)):
-            self.say(found.sentence())
+        if self.offer(sequence, _sequence_sort_key(sequence)):
+            self.say(sequence.sentence())
 
     def result(self) -> LearnedSequence:
         """Return the best sequence, with how the search ended."""
         return replace(self.best, stopped=self.stopped, evaluations=self.evaluations)
 
 
-def _rank(found: LearnedSequence) -> tuple[float, float, int]:
+def _sequence_sort_key(sequence: LearnedSequence) -> tuple[float, float, int]:
     """Return a sort key: the seconds if known; otherwise exact sequences by length, then the rest by contraction."""
-    if found.seconds is not None:
-        return 0, float(f"{found.seconds:.9g}"), 0
-    if found.solved:
-        return 0, found.period, not found.exact
-    return 1, found.per_round, found.period
+    if sequence.seconds is not None:
+        return 0, float(f"{sequence.seconds:.9g}"), 0
+    if sequence.solved:
+        return 0, sequence.period, not sequence.exact
+    return 1, sequence.per_round, sequence.period
 
 
 def least_rounds(nodes: int, degree: int, *, directed: bool = False) -> int:
@@ -159,9 +159,9 @@ def sequence_seconds(rounds: tuple[MixingMatrix, ...], network: Network, message
     The result is the larger of `consensus_seconds` and the total time of the rounds that are actually needed. If rounds
     differ in duration, the needed rounds can be slower than the mean round.
     """
-    found = consensus_seconds(Schedule.cyclic(rounds), network, message_bytes)
-    if found.worst_rounds is None or found.worst_seconds is None:
+    prediction = consensus_seconds(Schedule.cyclic(rounds), network, message_bytes)
+    if prediction.worst_rounds is None or prediction.worst_seconds is None:
         return math.inf
-    each = [round_seconds(W, network, message_bytes).seconds for W in rounds]
-    periods, rest = divmod(found.worst_rounds, len(rounds))
-    return max(found.worst_seconds, periods * sum(each) + sum(each[:rest]))
+    seconds_by_round = [round_seconds(W, network, message_bytes).seconds for W in rounds]
+    periods, rest = divmod(prediction.worst_rounds, len(rounds))
+    return max(prediction.worst_seconds, periods * sum(seconds_by_round) + sum(seconds_by_round[:rest]))

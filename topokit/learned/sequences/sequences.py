@@ -15,9 +15,9 @@ import numpy as np
 
 from topokit.errors import InputError
 from topokit.learned.limits import Limits
-from topokit.learned.sequences.host_sequences import HOST_STEPS, STANDSTILL, host_sequence
-from topokit.learned.sequences.learned_sequence import BestSequence, LearnedSequence
-from topokit.learned.sequences.sequence_search import STEPS, SequenceSearch, colour_rounds
+from topokit.learned.sequences.host_sequences import DEFAULT_HOST_STEPS, MIN_ERROR_REDUCTION, host_sequence
+from topokit.learned.sequences.learned_sequence import BestSequenceTracker, LearnedSequence
+from topokit.learned.sequences.sequence_search import DEFAULT_ANNEALING_STEPS, SequenceSearch, edge_colouring_rounds
 from topokit.matrix import BoolArray
 from topokit.network.cost import require_nodes
 from topokit.network.model import Network
@@ -91,7 +91,7 @@ def learn_sequence(
     >>> found.sentence()
     '3 rounds, exact (at least 3 are needed); no sequence is shorter'
     """
-    _check(degree, period, steps, weights)
+    _check_arguments(degree, period, steps, weights)
     limits = Limits(nodes, allowed=allowed)
     if network is not None:
         require_nodes(nodes, network)
@@ -113,22 +113,24 @@ def learn_sequence(
             allowed=limits.pairs,
             nonnegative=nonnegative,
             seed=seed,
-            steps=steps or HOST_STEPS,
+            steps=steps or DEFAULT_HOST_STEPS,
             deadline=deadline,
             tell=tell,
             on_better=on_better,
         )
-    best = BestSequence(deadline, tell, on_better)
-    search = SequenceSearch(best, limits.pairs, degree, nonnegative, seed, steps or STEPS, weights == "free", directed)
+    best = BestSequenceTracker(deadline, tell, on_better)
+    search = SequenceSearch(
+        best, limits.pairs, degree, nonnegative, seed, steps or DEFAULT_ANNEALING_STEPS, weights == "free", directed
+    )
     with best.running(nodes):
         if period is None:
-            search.shortest()
+            search.find_shortest()
         else:
-            search.of_period(period)
-    return _connected(best.result(), limits.pairs, degree, period, directed)
+            search.find_with_period(period)
+    return _replace_if_not_converging(best.result(), limits.pairs, degree, period, directed)
 
 
-def _check(degree: int, period: int | None, steps: int | None, weights: str) -> None:
+def _check_arguments(degree: int, period: int | None, steps: int | None, weights: str) -> None:
     for name, value in (("degree", degree), ("period", period), ("steps", steps)):
         if value is not None and value < 1:
             raise InputError(f"the {name} must be at least 1, got {value}")
@@ -136,19 +138,19 @@ def _check(degree: int, period: int | None, steps: int | None, weights: str) -> 
         raise InputError(f"weights is {weights!r}; expected 'free' or 'equal'")
 
 
-def _connected(
-    found: LearnedSequence, pairs: BoolArray, degree: int, period: int | None, directed: bool
+def _replace_if_not_converging(
+    sequence: LearnedSequence, pairs: BoolArray, degree: int, period: int | None, directed: bool
 ) -> LearnedSequence:
     """Replace a sequence that does not converge by rounds from an edge colouring of the allowed pairs.
 
     If no colouring fits the period, and the time limit or Ctrl-C ended the search, raise `InputError`.
     """
-    if found.exact or found.contraction <= 1 - STANDSTILL:
-        return found
+    if sequence.exact or sequence.contraction <= 1 - MIN_ERROR_REDUCTION:
+        return sequence
     if not directed:
-        rounds = colour_rounds(pairs, degree, period)
+        rounds = edge_colouring_rounds(pairs, degree, period)
         if rounds is not None:
-            return LearnedSequence.of(rounds, found.bound, "edge colouring", stopped=found.stopped)
-    if found.stopped in ("time", "interrupt"):
+            return LearnedSequence.of(rounds, sequence.bound, "edge colouring", stopped=sequence.stopped)
+    if sequence.stopped in ("time", "interrupt"):
         raise InputError("no sequence whose rounds connect all nodes was found: allow more time, or more rounds")
-    return found
+    return sequence
