@@ -17,10 +17,10 @@ from topokit.network.model import Network
 from topokit.network.parts import Host, Link, Site
 from topokit.trees.packing import pack_trees
 
-WORTH_NAMING = 0.02  # a network part is a bottleneck if doubling its bandwidth saves this fraction of the time
-FULL = 0.97  # a rate limit counts as saturated at this fraction of the highest load
-MOST_NAMED = 3
-NOUNS = {"card": "network card", "inside": "intra-host connection"}
+MIN_BOTTLENECK_SAVING = 0.02  # a network part is a bottleneck if doubling its bandwidth saves this fraction of the time
+SATURATED_LOAD = 0.97  # a rate limit counts as saturated at this fraction of the highest load
+MAX_NAMED_PARTS = 3
+PART_NOUNS = {"card": "network card", "inside": "intra-host connection"}
 
 PlaceT = TypeVar("PlaceT", Host, Site)
 
@@ -35,7 +35,7 @@ class Bottleneck:
 
     def sentence(self) -> str:
         """Describe the bottleneck and the possible saving in one sentence."""
-        if self.saving < WORTH_NAMING:
+        if self.saving < MIN_BOTTLENECK_SAVING:
             return "latency and the CPU time per piece; doubling the busiest bandwidths would save under 2%"
         pronoun = "its" if len(self.parts) == 1 else "their"
         return f"{self.name}: doubling {pronoun} bandwidth would save {self.saving:.0%}"
@@ -53,29 +53,29 @@ def find_bottleneck(
     parents = np.array([tree.parents for tree in trees])
     shares = np.array([float(tree.share) for tree in trees])
     load = capacities.loads(parents) @ shares
-    full = (load > 0) & (load >= FULL * load.max())
+    is_saturated = (load > 0) & (load >= SATURATED_LOAD * load.max())
     if prices.max() > prices.sum() / 2:
-        single = _doubling([capacities.limits[int(prices.argmax())]], capacities, size, seconds)
-        if single.saving >= WORTH_NAMING:
+        single = _evaluate_doubling([capacities.limits[int(prices.argmax())]], capacities, size, seconds)
+        if single.saving >= MIN_BOTTLENECK_SAVING:
             return single
-    limits = [capacities.limits[k] for k in np.flatnonzero(full | (prices > 0))]
-    return _doubling(limits, capacities, size, seconds)
+    limits = [capacities.limits[k] for k in np.flatnonzero(is_saturated | (prices > 0))]
+    return _evaluate_doubling(limits, capacities, size, seconds)
 
 
-def _doubling(limits: Sequence[Limit], capacities: Capacities, size: float, seconds: float) -> Bottleneck:
+def _evaluate_doubling(limits: Sequence[Limit], capacities: Capacities, size: float, seconds: float) -> Bottleneck:
     # The send and receive limits of a network card, an uplink or a link count as one part of the network.
     parts = list(dict.fromkeys(Limit(limit.part, tuple(sorted(limit.where))) for limit in limits))
     names = tuple(map(capacities.name_of, parts))
-    if len(parts) <= MOST_NAMED:
+    if len(parts) <= MAX_NAMED_PARTS:
         name = listed(names)
     else:
-        sorts = Counter(NOUNS.get(part.part, part.part) for part in parts)
-        name = listed([count(number, noun) for noun, number in sorts.items()])
-    faster = pack_trees(doubled(capacities.network, parts), size).seconds
-    return Bottleneck(names, name, max(0.0, 1 - faster / seconds))
+        part_counts = Counter(PART_NOUNS.get(part.part, part.part) for part in parts)
+        name = listed([count(number, noun) for noun, number in part_counts.items()])
+    doubled_seconds = pack_trees(with_doubled_bandwidth(capacities.network, parts), size).seconds
+    return Bottleneck(names, name, max(0.0, 1 - doubled_seconds / seconds))
 
 
-def doubled(network: Network, parts: Sequence[Limit]) -> Network:
+def with_doubled_bandwidth(network: Network, parts: Sequence[Limit]) -> Network:
     """Return a copy of the network in which the rates of the given parts are doubled, in both directions."""
     hosts = list(network.hosts)
     sites = list(network.sites)
@@ -87,9 +87,9 @@ def doubled(network: Network, parts: Sequence[Limit]) -> Network:
         if part == "fabric":
             fabric *= 2
         elif part == "uplink":
-            sites[where[0]] = _doubled_port(sites[where[0]])
+            sites[where[0]] = _with_doubled_rates(sites[where[0]])
         elif part == "card":
-            hosts[where[0]] = _doubled_port(hosts[where[0]])
+            hosts[where[0]] = _with_doubled_rates(hosts[where[0]])
         elif part == "inside":
             hosts[where[0]] = replace(hosts[where[0]], inside=2 * hosts[where[0]].inside)
         else:
@@ -99,5 +99,5 @@ def doubled(network: Network, parts: Sequence[Limit]) -> Network:
     return replace(network, hosts=tuple(hosts), sites=tuple(sites), links=tuple(links), fabric=fabric, window=window)
 
 
-def _doubled_port(place: PlaceT) -> PlaceT:
+def _with_doubled_rates(place: PlaceT) -> PlaceT:
     return replace(place, send=2 * place.send, receive=2 * place.receive, both=2 * place.both)

@@ -11,7 +11,7 @@ from scipy.sparse.csgraph import csgraph_from_dense, shortest_path
 from topokit.matrix import BoolArray, FloatArray
 from topokit.network.capacities import Capacities
 from topokit.network.model import Network
-from topokit.trees.growth import cheapest_cost
+from topokit.trees.growth import minimum_spanning_tree_cost
 
 
 def price_bound(capacities: Capacities, prices: FloatArray) -> float:
@@ -22,7 +22,7 @@ def price_bound(capacities: Capacities, prices: FloatArray) -> float:
     """
     if not prices.any():
         return 0.0
-    return cheapest_cost(capacities.edge_costs(prices / prices.sum()))
+    return minimum_spanning_tree_cost(capacities.edge_costs(prices / prices.sum()))
 
 
 def latency_bound(capacities: Capacities) -> float:
@@ -50,17 +50,17 @@ def narrowest_cut(network: Network) -> Cut:
     """
     bandwidth = np.nan_to_num(network.link_matrices[0], nan=0.0, posinf=np.inf)
     best = Cut((0,), 0.0)
-    for inside in _sets_of_nodes(network, bandwidth):
+    for inside in _candidate_cuts(network, bandwidth):
         if inside.all() or not inside.any():
             continue
-        rate = min(_rate_out_of(network, bandwidth, inside), _rate_out_of(network, bandwidth, ~inside))
+        rate = min(_max_rate_across_cut(network, bandwidth, inside), _max_rate_across_cut(network, bandwidth, ~inside))
         if 1 / rate > best.byte_seconds * (1 + 1e-9):
             smaller_side = inside if 2 * inside.sum() <= inside.size else ~inside
             best = Cut(tuple(np.flatnonzero(smaller_side).tolist()), 1 / rate)
     return best
 
 
-def _sets_of_nodes(network: Network, bandwidth: FloatArray) -> Iterator[BoolArray]:
+def _candidate_cuts(network: Network, bandwidth: FloatArray) -> Iterator[BoolArray]:
     nodes = np.arange(network.nodes)
     for site in range(len(network.sites)):
         yield network.site_of == site
@@ -76,7 +76,7 @@ def _sets_of_nodes(network: Network, bandwidth: FloatArray) -> Iterator[BoolArra
             yield group == group[one]
 
 
-def _rate_out_of(network: Network, bandwidth: FloatArray, inside: BoolArray) -> float:
+def _max_rate_across_cut(network: Network, bandwidth: FloatArray, inside: BoolArray) -> float:
     """Return an upper bound on the send rate from the nodes `inside` to the rest, with equal traffic both ways."""
     rates = [float(bandwidth[np.ix_(inside, ~inside)].sum())]
     for places, place_of in ((network.hosts, network.host_of), (network.sites, network.site_of)):

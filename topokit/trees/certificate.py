@@ -18,7 +18,7 @@ from topokit.schedule import Schedule
 from topokit.schedule.formats import FileModel
 from topokit.trees.packing import pack_trees
 
-KEY = "packing"  # the key of the design data in a schedule's provenance
+PROVENANCE_KEY = "packing"  # the key of the design data in a schedule's provenance
 
 
 class _PriceFile(FileModel):
@@ -56,7 +56,9 @@ class StoredDesign(NamedTuple):
         """Return the dual price of each rate limit of the network. Raise if a price refers to an unknown limit."""
         unknown = self.prices.keys() - set(capacities.limits[1:])
         if unknown:
-            raise ScheduleError(f"provenance.{KEY} has a price for {min(unknown)}, which its network does not have")
+            raise ScheduleError(
+                f"provenance.{PROVENANCE_KEY} has a price for {min(unknown)}, which its network does not have"
+            )
         return np.array([self.prices.get(limit, 0.0) for limit in capacities.limits])
 
 
@@ -65,7 +67,7 @@ def certified_trees(network: Network, message_bytes: float) -> Trees:
     packing = pack_trees(network, message_bytes)
     prices = [{**limit._asdict(), "price": price} for limit, price in packing.prices.items()]
     remarks: dict[str, Any] = {
-        KEY: {
+        PROVENANCE_KEY: {
             "message_bytes": message_bytes,
             "seconds": packing.seconds,
             "bound": packing.bound,
@@ -95,15 +97,17 @@ def stored_design(schedule: Schedule) -> StoredDesign | None:
     >>> stored.network.nodes, stored.message_bytes, round(stored.bound, 6)
     (4, 1000000000.0, 12.0)
     """
-    if schedule.trees is None or KEY not in schedule.provenance:
+    if schedule.trees is None or PROVENANCE_KEY not in schedule.provenance:
         return None
     try:
-        file = _PackingFile.model_validate(schedule.provenance[KEY])
+        file = _PackingFile.model_validate(schedule.provenance[PROVENANCE_KEY])
     except ValidationError as error:
         fault = error.errors()[0]
-        place = ".".join(["provenance", KEY, *map(str, fault["loc"])])
-        raise ScheduleError(f"{place!a}: {fault['msg']}; design the trees again, or remove the key {KEY!r}") from None
-    with located(f"provenance.{KEY}", ScheduleError):
+        place = ".".join(["provenance", PROVENANCE_KEY, *map(str, fault["loc"])])
+        raise ScheduleError(
+            f"{place!a}: {fault['msg']}; design the trees again, or remove the key {PROVENANCE_KEY!r}"
+        ) from None
+    with located(f"provenance.{PROVENANCE_KEY}", ScheduleError):
         network = Network.loads(file.certificate.links, "its links", nodes=schedule.nodes)
     prices = {Limit(each.part, tuple(each.where), each.direction): each.price for each in file.certificate.prices}
     return StoredDesign(network, file.message_bytes, file.bound, prices)

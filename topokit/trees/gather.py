@@ -123,11 +123,11 @@ def gather_routes(nodes: int, trees: Sequence[Tree] | None, linked: NDArray[np.b
     """
     if trees is None:
         if linked is None:
-            return [_direct(nodes)]
-        return [_along_shortest_paths(linked)]
+            return [_direct_routes(nodes)]
+        return [_shortest_path_routes(linked)]
     if _is_all_to_all(trees):  # direct messages put the same load on every link, and need one hop instead of two
-        return [_direct(nodes)]
-    return [_along_tree(tree) for tree in trees]
+        return [_direct_routes(nodes)]
+    return [_routes_along_tree(tree) for tree in trees]
 
 
 def _is_all_to_all(trees: Sequence[Tree]) -> bool:
@@ -136,12 +136,12 @@ def _is_all_to_all(trees: Sequence[Tree]) -> bool:
     return are_equal_stars and len({tree.root for tree in trees}) == nodes
 
 
-def _direct(nodes: int) -> Flood:
+def _direct_routes(nodes: int) -> Flood:
     senders = np.broadcast_to(np.arange(nodes)[:, None], (nodes, nodes))
     return Flood(Fraction(1), senders, 1 - np.eye(nodes, dtype=np.int64))
 
 
-def _along_tree(tree: Tree) -> Flood:
+def _routes_along_tree(tree: Tree) -> Flood:
     parents = np.array(tree.parents)
     children = np.flatnonzero(parents >= 0)
     edges = np.zeros((len(parents), len(parents)), dtype=np.bool_)
@@ -150,10 +150,10 @@ def _along_tree(tree: Tree) -> Flood:
     return Flood(tree.share, senders.astype(np.int64), hops.astype(np.int64))
 
 
-def _along_shortest_paths(linked: NDArray[np.bool_]) -> Flood:
+def _shortest_path_routes(linked: NDArray[np.bool_]) -> Flood:
     nodes = len(linked)
     if (linked | np.eye(nodes, dtype=np.bool_)).all():
-        return _direct(nodes)
+        return _direct_routes(nodes)
     hops = shortest_path(sparse.csr_array(linked), directed=False, unweighted=True)
     if not np.isfinite(hops).all():
         one, other = np.argwhere(np.isinf(hops))[0]
@@ -197,16 +197,16 @@ def gather_seconds(trees: Sequence[Tree] | None, network: Network, message_bytes
     if network.nodes == 1:
         return 0.0
     floods = gather_routes(network.nodes, trees, capacities.linked)
-    loads, latencies = _stage_costs(floods, capacities)
+    loads, latencies = _stage_loads_and_latencies(floods, capacities)
     loads *= size
     blocks = max(1.0, size / BLOCK_BYTES)
     # Add the time that the busiest rate limit needs for all blocks but one, and the time of one block in each stage.
-    steady = loads.sum(axis=0).max() * (1 - 1 / blocks)
-    filling = loads.max(axis=1).sum() / blocks
-    return float(steady + filling + latencies.sum())
+    steady_seconds = loads.sum(axis=0).max() * (1 - 1 / blocks)
+    pipeline_fill_seconds = loads.max(axis=1).sum() / blocks
+    return float(steady_seconds + pipeline_fill_seconds + latencies.sum())
 
 
-def _stage_costs(floods: Sequence[Flood], capacities: Capacities) -> tuple[FloatArray, FloatArray]:
+def _stage_loads_and_latencies(floods: Sequence[Flood], capacities: Capacities) -> tuple[FloatArray, FloatArray]:
     """Return the loads of the stages in seconds per message byte, shape (stages, limits), and their latencies."""
     stages = max(int(flood.hops.max()) for flood in floods)
     limits = len(capacities.limits)

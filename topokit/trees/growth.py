@@ -9,11 +9,11 @@ from topokit.matrix import FloatArray, IntArray
 from topokit.network.capacities import Capacities
 from topokit.network.tree_cost import root_distances
 
-TOO_LATE = 1e6  # the penalty for an edge that would exceed the delay limit; ordinary edge costs are about 1
-STEEPNESS = 12.0  # a rate limit's penalty grows by a factor of e when its load grows by 1/12 of the target time
+DELAY_LIMIT_PENALTY = 1e6  # the penalty for an edge that would exceed the delay limit; ordinary edge costs are about 1
+PENALTY_STEEPNESS = 12.0  # a rate limit's penalty grows by a factor of e when its load grows by 1/12 of the target time
 
 
-def nearest_trees(delays: FloatArray) -> IntArray:
+def shortest_path_trees(delays: FloatArray) -> IntArray:
     """Return the shortest-path tree rooted at each node, as parent arrays of shape (n, n).
 
     `delays` holds the edge lengths, and is infinite where there is no edge.
@@ -22,7 +22,7 @@ def nearest_trees(delays: FloatArray) -> IntArray:
     return np.maximum(parents, -1).astype(np.int64)
 
 
-def centred(parents: IntArray, delays: FloatArray) -> IntArray:
+def reroot_at_centres(parents: IntArray, delays: FloatArray) -> IntArray:
     """Re-root each tree at the centre of its longest path.
 
     The edges stay the same, and the largest delay from a node to the root is minimised.
@@ -31,7 +31,7 @@ def centred(parents: IntArray, delays: FloatArray) -> IntArray:
     nodes = np.arange(len(delays))
     # The node farthest from any root is one end of the slowest path, and the node farthest from that end is the other
     # end.
-    from_end = _rooted_at(parents, root_distances(parents, delays[nodes, parents]).argmax(axis=1))
+    from_end = _reroot(parents, root_distances(parents, delays[nodes, parents]).argmax(axis=1))
     distance = root_distances(from_end, delays[nodes, from_end])
     reach = np.maximum(distance, distance.max(axis=1, keepdims=True) - distance)
     node = distance.argmax(axis=1)
@@ -39,10 +39,10 @@ def centred(parents: IntArray, delays: FloatArray) -> IntArray:
     while (node >= 0).any():
         centre = np.where((node >= 0) & (reach[trees, node] < reach[trees, centre]), node, centre)
         node = np.where(node >= 0, from_end[trees, node], -1)
-    return _rooted_at(parents, centre)
+    return _reroot(parents, centre)
 
 
-def _rooted_at(parents: IntArray, roots: IntArray) -> IntArray:
+def _reroot(parents: IntArray, roots: IntArray) -> IntArray:
     """Re-root each tree at its node in `roots`, by reversing the path from the new root to the old root."""
     result = parents.copy()
     trees = np.arange(len(parents))
@@ -57,17 +57,17 @@ def _rooted_at(parents: IntArray, roots: IntArray) -> IntArray:
     return result
 
 
-def cheapest_trees(costs: FloatArray, roots: IntArray, delays: FloatArray, most_delay: float = np.inf) -> IntArray:
+def grow_prim_trees(costs: FloatArray, roots: IntArray, delays: FloatArray, max_delay: float = np.inf) -> IntArray:
     """Grow one tree per root by Prim's algorithm, and return their parents, shape (trees, n).
 
-    Without `most_delay` these are minimum spanning trees; ties go to the edge that is nearer to the root.
+    Without `max_delay` these are minimum spanning trees; ties go to the edge that is nearer to the root.
 
     Parameters
     ----------
     costs : ndarray of shape (trees, n, n)
         Edge costs for each tree; about 1 or less, and infinite where there is no edge.
     delays : ndarray of shape (n, n)
-        Edge delays. Paths from the root stay within `most_delay` as long as any edge allows that.
+        Edge delays. Paths from the root stay within `max_delay` as long as any edge allows that.
     """
     trees = np.arange(len(roots))
     shape = (len(roots), len(delays))
@@ -79,30 +79,30 @@ def cheapest_trees(costs: FloatArray, roots: IntArray, delays: FloatArray, most_
     for _ in range(len(delays) - 1):
         outside[trees, newest] = False
         best_cost[trees, newest] = np.inf
-        through = arrival[trees, newest][:, None] + delays[newest]
+        path_delay = arrival[trees, newest][:, None] + delays[newest]
         cost = costs[trees, newest]
-        if most_delay < np.inf:
-            cost = np.where(through > most_delay, cost + TOO_LATE * through / most_delay, cost)
-        is_nearer_tie = (cost == best_cost) & (through < arrival)
+        if max_delay < np.inf:
+            cost = np.where(path_delay > max_delay, cost + DELAY_LIMIT_PENALTY * path_delay / max_delay, cost)
+        is_nearer_tie = (cost == best_cost) & (path_delay < arrival)
         better = outside & ((cost < best_cost) | is_nearer_tie)
         best_cost = np.where(better, cost, best_cost)
-        arrival = np.where(better, through, arrival)
+        arrival = np.where(better, path_delay, arrival)
         parents = np.where(better, newest[:, None], parents)
         newest = best_cost.argmin(axis=1)
     return parents
 
 
-def cheapest_cost(costs: FloatArray) -> float:
+def minimum_spanning_tree_cost(costs: FloatArray) -> float:
     """Return the cost of a minimum spanning tree, given the costs of the edges, shape (n, n)."""
-    parents = cheapest_trees(costs[None], np.array([0]), np.zeros(costs.shape))[0]
+    parents = grow_prim_trees(costs[None], np.array([0]), np.zeros(costs.shape))[0]
     return float(costs[np.arange(1, len(costs)), parents[1:]].sum())
 
 
-def trees_around_each_other(capacities: Capacities, number: int, weight: float, delays: FloatArray) -> IntArray:
-    """Grow `number` spanning trees with equal shares, each avoiding the resources that the other trees load.
+def grow_load_balanced_trees(capacities: Capacities, num_trees: int, weight: float, delays: FloatArray) -> IntArray:
+    """Grow `num_trees` spanning trees with equal shares, each avoiding the resources that the other trees load.
 
     The trees are grown one at a time, and then each is rebuilt once, given the load of all other trees. Return the
-    parent of each node in each tree, shape (number, n).
+    parent of each node in each tree, shape (num_trees, n).
 
     Parameters
     ----------
@@ -111,27 +111,27 @@ def trees_around_each_other(capacities: Capacities, number: int, weight: float, 
     delays : ndarray of shape (n, n)
         The penalty for each edge on a path from the root; infinite where there is no edge.
     """
-    parents = np.zeros((number, capacities.nodes), dtype=np.int64)
-    loads = np.zeros((number, len(capacities.limits)))
-    reach = shortest_path(csgraph_from_dense(delays, null_value=np.inf)).max(axis=1)
-    passes = min(number, 2)  # a single tree has no others to avoid
-    for k in list(range(number)) * passes:
+    parents = np.zeros((num_trees, capacities.nodes), dtype=np.int64)
+    loads = np.zeros((num_trees, len(capacities.limits)))
+    eccentricity = shortest_path(csgraph_from_dense(delays, null_value=np.inf)).max(axis=1)
+    passes = min(num_trees, 2)  # a single tree has no others to avoid
+    for k in list(range(num_trees)) * passes:
         loads[k] = 0.0
         load = loads.sum(axis=0)
-        root = _best_root(capacities, load, weight / number, reach)
-        parents[k], loads[k] = _tree_around(capacities, load, weight / number, root, delays)
-    return centred(parents, delays)
+        root = _best_root(capacities, load, weight / num_trees, eccentricity)
+        parents[k], loads[k] = _grow_tree_avoiding_load(capacities, load, weight / num_trees, root, delays)
+    return reroot_at_centres(parents, delays)
 
 
-def _best_root(capacities: Capacities, load: FloatArray, weight: float, reach: FloatArray) -> int:
+def _best_root(capacities: Capacities, load: FloatArray, weight: float, eccentricity: FloatArray) -> int:
     """Choose a root that is close to all other nodes, and has spare capacity for several children."""
-    added = _penalty(load + 3 * weight * capacities.byte_seconds) - _penalty(load)
+    added = _load_penalty(load + 3 * weight * capacities.byte_seconds) - _load_penalty(load)
     one_way = added[capacities.used].sum(axis=0)
     mean_cost = np.mean(one_way + one_way.T, axis=1, where=capacities.linked)
-    return int((mean_cost + reach).argmin())
+    return int((mean_cost + eccentricity).argmin())
 
 
-def _tree_around(
+def _grow_tree_avoiding_load(
     capacities: Capacities, load: FloatArray, weight: float, root: int, delays: FloatArray
 ) -> tuple[IntArray, FloatArray]:
     """Grow a tree that has short paths and, where possible, keeps every rate limit busy for less than the target time.
@@ -162,7 +162,7 @@ def _tree_around(
     for _ in range(capacities.nodes):
         used = np.concatenate((capacities.used[:, node], capacities.used[:, :, node]))
         before = total[used]
-        cost = (_penalty(before + step[used]) - _penalty(before)).sum(axis=0) + delays[node]
+        cost = (_load_penalty(before + step[used]) - _load_penalty(before)).sum(axis=0) + delays[node]
         arrival[node] = 0.0
         if node != root:
             parent = (cost + arrival).argmin()
@@ -174,8 +174,8 @@ def _tree_around(
     return parents, total - load
 
 
-def _penalty(load: FloatArray) -> FloatArray:
+def _load_penalty(load: FloatArray) -> FloatArray:
     """Return the penalty for a load: exponential with slope 1 at load 1, and linear above load 3 to avoid overflow."""
     capped = np.minimum(load, 3.0)
-    penalty: FloatArray = np.exp(STEEPNESS * (capped - 1)) * (1 / STEEPNESS + load - capped)
+    penalty: FloatArray = np.exp(PENALTY_STEEPNESS * (capped - 1)) * (1 / PENALTY_STEEPNESS + load - capped)
     return penalty

@@ -32,17 +32,17 @@ from topokit.network.tree_cost import (
 )
 from topokit.schedule.arguments import checks_positions
 from topokit.trees.bounds import latency_bound, narrowest_cut
-from topokit.trees.growth import nearest_trees, trees_around_each_other
-from topokit.trees.program import SOLVED, Solution, TreePool, best_shares
+from topokit.trees.growth import grow_load_balanced_trees, shortest_path_trees
+from topokit.trees.program import OPTIMALITY_GAP, ShareSolution, TreePool, best_shares
 
-MOST_NODES = 512
-FULL_SEARCH_NODES = 64  # larger networks get less search per node, so the result may be further from the bound
-WORTH_MORE_TREES = 1.01
+MAX_NODES = 512
+MAX_FULL_SEARCH_NODES = 64  # larger networks get less search per node, so the result may be further from the bound
+MIN_SPEEDUP_FOR_MORE_TREES = 1.01
 # Pairs (slack, weight of delays) for growing a few trees. The target time is the bandwidth bound plus slack times the
 # smallest delay of any tree. If delays dominate the transfer time, a shallower tree is worth a busier network card.
-BALANCES = ((0.0, 0.3), (0.25, 1.0), (1.0, 3.0))
+SLACKS_AND_DELAY_WEIGHTS = ((0.0, 0.3), (0.25, 1.0), (1.0, 3.0))
 HOP_PENALTY = 1e-3  # cost per edge, relative to the target time; keeps trees shallow even if delays are negligible
-UNITS = 1_000_000  # shares are rounded to multiples of 1 / UNITS
+SHARE_DENOMINATOR = 1_000_000  # shares are rounded to multiples of its reciprocal
 
 
 @dataclass(frozen=True)
@@ -68,7 +68,7 @@ class Packing:
     prices: Mapping[Limit, float]
 
 
-class _Candidate(NamedTuple):
+class _TimedTrees(NamedTuple):
     parents: IntArray
     shares: FloatArray
     seconds: float
@@ -103,15 +103,15 @@ def pack_trees(network: Network, message_bytes: str | float) -> Packing:
     (1, 101, 100)
     """
     size = parse_size(message_bytes, "the size of a message")
-    if network.nodes > MOST_NODES:
+    if network.nodes > MAX_NODES:
         raise GraphError(
-            f"trees are designed for at most {MOST_NODES} nodes, and the network has {network.nodes}; describe it "
+            f"trees are designed for at most {MAX_NODES} nodes, and the network has {network.nodes}; describe it "
             "with one node per host or site, or omit the network to get n stars with equal shares"
         )
     if network.nodes == 1:
         return Packing(even_trees(1), 0.0, 0.0, {})
     capacities = Capacities(network)
-    search = _Search(capacities, size)
+    search = _TreeSearch(capacities, size)
     trees = search.best_trees()
     pool = search.pool
     prices = {capacities.limits[k]: float(pool.prices[k]) for k in np.flatnonzero(pool.prices)}
@@ -135,129 +135,132 @@ def balanced_stars(network: Network) -> tuple[Tree, ...]:
     ['1/4', '1/4', '1/4', '1/4']
     """
     capacities = Capacities(network)
-    stars = _stars(capacities)
+    stars = _star_trees(capacities)
     if not len(stars):
         raise LinkError("stars need a node that has links to and from all others, and the network has none")
     solution = best_shares(stars, capacities)
-    return _exact_trees(solution.parents, solution.shares)
+    return _trees_with_exact_shares(solution.parents, solution.shares)
 
 
-class _Search:
+class _TreeSearch:
     """The search for trees for one network and one vector size. It collects candidate sets of trees."""
 
     def __init__(self, capacities: Capacities, size: float) -> None:
         self.capacities = capacities
         self.size = size
         self.pool = TreePool(capacities, _edge_delays(capacities, size))
-        self.candidates: list[_Candidate] = []
-        self.effort = min(1.0, FULL_SEARCH_NODES / capacities.nodes)
+        self.candidates: list[_TimedTrees] = []
+        self.effort = min(1.0, MAX_FULL_SEARCH_NODES / capacities.nodes)
         # The linear program has a constraint per link, so large networks get fewer rounds of column generation.
         self.rounds = round(np.clip(3000 / (1 + len(capacities.tightest)), 5, 60) * self.effort)
 
     def best_trees(self) -> tuple[Tree, ...]:
         """Generate all candidates, and return the simplest set of trees whose time is close to the fastest."""
-        nearest = nearest_trees(self.pool.delays)
-        nearest = nearest[np.argsort(self.pool.delay_of(nearest), kind="stable")[:FULL_SEARCH_NODES]]
-        least_delay = float(self.pool.delay_of(nearest)[0])
+        nearest = shortest_path_trees(self.pool.delays)
+        nearest = nearest[np.argsort(self.pool.max_root_delays(nearest), kind="stable")[:MAX_FULL_SEARCH_NODES]]
+        min_delay = float(self.pool.max_root_delays(nearest)[0])
         self.pool.add(nearest)
         for tree in nearest[:8]:
-            self._balance(tree[None])
-        stars = _stars(self.capacities)
+            self._add_with_best_shares(tree[None])
+        stars = _star_trees(self.capacities)
         if len(stars):
-            self.pool.add(self._balance(stars).parents)
-        optimum = self._solve(self.rounds)
-        self._try_few_trees(least_delay)
-        if optimum.byte_seconds > self.pool.bound * WORTH_MORE_TREES:
-            optimum = self._solve(0)  # solve again, now that the pool includes the trees just grown
-        self._try_short_delays(least_delay, float(self.pool.delay_of(optimum.parents).max()))
+            self.pool.add(self._add_with_best_shares(stars).parents)
+        optimum = self._solve_linear_program(self.rounds)
+        self._try_few_trees(min_delay)
+        if optimum.byte_seconds > self.pool.bound * MIN_SPEEDUP_FOR_MORE_TREES:
+            optimum = self._solve_linear_program(0)  # solve again, now that the pool includes the trees just grown
+        self._try_delay_limits(min_delay, float(self.pool.max_root_delays(optimum.parents).max()))
         self._drop_small_trees()
-        chosen = self._simplest()
+        chosen = self._simplest_fast_candidate()
         # If no candidate is faster than n stars with equal shares, use those stars, unless the chosen candidate has
         # fewer stars. Deeper trees do not count as simpler, because they compress each value more often.
         is_deep_or_as_many = chosen.depth > 1 or len(chosen.shares) == len(stars)
         if len(stars) == self.capacities.nodes and is_deep_or_as_many:
-            even = self._timed(stars, np.full(len(stars), 1 / len(stars)))
-            if even.seconds <= self._fastest().seconds * (1 + 1e-6):
+            even_stars = self._predict_time(stars, np.full(len(stars), 1 / len(stars)))
+            if even_stars.seconds <= self._fastest_candidate().seconds * (1 + 1e-6):
                 return even_trees(len(stars))
-        return _exact_trees(chosen.parents, chosen.shares)
+        return _trees_with_exact_shares(chosen.parents, chosen.shares)
 
-    def _solve(self, rounds: int) -> Solution:
+    def _solve_linear_program(self, rounds: int) -> ShareSolution:
         """Solve the linear program, which considers only bandwidth. This also updates the pool's dual prices."""
         optimum = self.pool.solve(rounds)
-        if optimum.byte_seconds > self.pool.bound * (1 + SOLVED):
+        if optimum.byte_seconds > self.pool.bound * (1 + OPTIMALITY_GAP):
             self.pool.guess_prices(optimum.load)
-        self._consider(optimum.parents, optimum.shares)
+        self._add_candidate(optimum.parents, optimum.shares)
         return optimum
 
-    def _timed(self, parents: IntArray, shares: FloatArray) -> _Candidate:
+    def _predict_time(self, parents: IntArray, shares: FloatArray) -> _TimedTrees:
         seconds = cost_of_shares(parents, shares, self.capacities, self.size).seconds
         depth = int(longest_paths(parents, np.ones(parents.shape)).max())
-        return _Candidate(parents, shares, seconds, depth)
+        return _TimedTrees(parents, shares, seconds, depth)
 
-    def _consider(self, parents: IntArray, shares: FloatArray) -> _Candidate:
-        self.candidates.append(self._timed(parents, shares))
+    def _add_candidate(self, parents: IntArray, shares: FloatArray) -> _TimedTrees:
+        self.candidates.append(self._predict_time(parents, shares))
         return self.candidates[-1]
 
-    def _balance(self, parents: IntArray) -> _Candidate:
+    def _add_with_best_shares(self, parents: IntArray) -> _TimedTrees:
         if len(parents) == 1:
-            return self._consider(parents, np.ones(1))
+            return self._add_candidate(parents, np.ones(1))
         solution = best_shares(parents, self.capacities)
-        return self._consider(solution.parents, solution.shares)
+        return self._add_candidate(solution.parents, solution.shares)
 
-    def _fastest(self) -> _Candidate:
+    def _fastest_candidate(self) -> _TimedTrees:
         return min(self.candidates, key=lambda candidate: candidate.seconds)
 
-    def _simplest(self) -> _Candidate:
+    def _simplest_fast_candidate(self) -> _TimedTrees:
         """Among the candidates within 1% of the fastest, return the shallowest of those with the fewest trees."""
-        slowest = self._fastest().seconds * WORTH_MORE_TREES
+        slowest = self._fastest_candidate().seconds * MIN_SPEEDUP_FOR_MORE_TREES
         close = [candidate for candidate in self.candidates if candidate.seconds <= slowest]
         return min(close, key=lambda candidate: (len(candidate.shares), candidate.depth, candidate.seconds))
 
-    def _try_few_trees(self, least_delay: float) -> None:
+    def _try_few_trees(self, min_delay: float) -> None:
         """Try 1, 2, 4, ... trees with equal shares, as long as more trees reduce the time."""
-        transfer = self.pool.bound * self.size
-        balances = list(BALANCES)
-        before = np.inf
-        for number in (1, 2, 4, 8, 16, 32, 64, 128):
-            if number > self.capacities.nodes * 2 * self.effort**3 + 1:
+        transfer_seconds = self.pool.bound * self.size
+        balances = list(SLACKS_AND_DELAY_WEIGHTS)
+        previous_seconds = np.inf
+        for num_trees in (1, 2, 4, 8, 16, 32, 64, 128):
+            if num_trees > self.capacities.nodes * 2 * self.effort**3 + 1:
                 return
-            seconds = [self._grow(number, transfer + slack * least_delay, weight) for slack, weight in balances]
-            simplest = self._simplest()
-            is_near_bound = simplest.seconds <= max(transfer, least_delay) * WORTH_MORE_TREES
-            if is_near_bound and len(simplest.shares) <= 2 * number:
+            seconds = [
+                self._grow_and_time_trees(num_trees, transfer_seconds + slack * min_delay, weight)
+                for slack, weight in balances
+            ]
+            simplest = self._simplest_fast_candidate()
+            is_near_bound = simplest.seconds <= max(transfer_seconds, min_delay) * MIN_SPEEDUP_FOR_MORE_TREES
+            if is_near_bound and len(simplest.shares) <= 2 * num_trees:
                 return
-            if number >= 4:
-                if min(seconds) * WORTH_MORE_TREES > before:
+            if num_trees >= 4:
+                if min(seconds) * MIN_SPEEDUP_FOR_MORE_TREES > previous_seconds:
                     return
                 balances = [balances[int(np.argmin(seconds))]]
-            before = min(seconds)
+            previous_seconds = min(seconds)
 
-    def _grow(self, number: int, target: float, delay_weight: float) -> float:
+    def _grow_and_time_trees(self, num_trees: int, target: float, delay_weight: float) -> float:
         """Grow trees that aim to keep every rate limit busy for under `target` seconds. Return their predicted time."""
         target = max(target, PIECE_SECONDS)
         penalties = delay_weight * (self.pool.delays / target + HOP_PENALTY)
-        parents = trees_around_each_other(self.capacities, number, self.size / target, penalties)
+        parents = grow_load_balanced_trees(self.capacities, num_trees, self.size / target, penalties)
         self.pool.add(parents)
-        return self._balance(parents).seconds
+        return self._add_with_best_shares(parents).seconds
 
-    def _try_short_delays(self, least_delay: float, delay_of_optimum: float) -> None:
+    def _try_delay_limits(self, min_delay: float, delay_of_optimum: float) -> None:
         """Solve the linear program again with several upper bounds on the delay of a tree."""
-        fastest = self._fastest().seconds
+        fastest = self._fastest_candidate().seconds
         longest = min(fastest - self.pool.bound * self.size, delay_of_optimum)
-        if longest - least_delay < fastest * (WORTH_MORE_TREES - 1) / 2:
+        if longest - min_delay < fastest * (MIN_SPEEDUP_FOR_MORE_TREES - 1) / 2:
             return
-        for most_delay in np.geomspace(least_delay, longest, 6)[1:]:
-            solution = self.pool.solve(self.rounds // 6, most_delay)
-            self._consider(solution.parents, solution.shares)
+        for max_delay in np.geomspace(min_delay, longest, 6)[1:]:
+            solution = self.pool.solve(self.rounds // 6, max_delay)
+            self._add_candidate(solution.parents, solution.shares)
 
     def _drop_small_trees(self) -> None:
         """Drop the trees with the smallest shares from the best candidate, while the time grows by under 1%."""
-        current = self._simplest()
+        current = self._simplest_fast_candidate()
         step = max(1, len(current.shares) // 4)
         while step and len(current.shares) > 1:
-            kept = np.argsort(-current.shares, kind="stable")[: max(1, len(current.shares) - step)]
-            smaller = self._balance(current.parents[kept])
-            if smaller.seconds <= self._fastest().seconds * WORTH_MORE_TREES:
+            largest = np.argsort(-current.shares, kind="stable")[: max(1, len(current.shares) - step)]
+            smaller = self._add_with_best_shares(current.parents[largest])
+            if smaller.seconds <= self._fastest_candidate().seconds * MIN_SPEEDUP_FOR_MORE_TREES:
                 current = smaller
             else:
                 step //= 2
@@ -271,14 +274,16 @@ def _edge_delays(capacities: Capacities, size: float) -> FloatArray:
     return delays
 
 
-def _stars(capacities: Capacities) -> IntArray:
+def _star_trees(capacities: Capacities) -> IntArray:
     """Return the parent array of a star for each node that is linked to all other nodes, shape (stars, n)."""
     hubs = np.flatnonzero(capacities.linked.sum(axis=1) == capacities.nodes - 1)[:, None]
     return np.where(hubs == np.arange(capacities.nodes), -1, hubs)
 
 
-def _exact_trees(parents: IntArray, shares: FloatArray) -> tuple[Tree, ...]:
+def _trees_with_exact_shares(parents: IntArray, shares: FloatArray) -> tuple[Tree, ...]:
     """Round shares to fractions that add up to exactly 1, and sort the trees by decreasing share."""
-    units = np.diff(np.rint(np.cumsum(shares) * UNITS), prepend=0).astype(np.int64)
-    trees = [Tree(Fraction(int(k), UNITS), tuple(tree.tolist())) for k, tree in zip(units, parents, strict=True)]
+    units = np.diff(np.rint(np.cumsum(shares) * SHARE_DENOMINATOR), prepend=0).astype(np.int64)
+    trees = [
+        Tree(Fraction(int(k), SHARE_DENOMINATOR), tuple(tree.tolist())) for k, tree in zip(units, parents, strict=True)
+    ]
     return tuple(sorted(trees, key=lambda tree: (-tree.share, tree.root, tree.parents)))

@@ -18,15 +18,15 @@ from topokit.matrix import FloatArray, IntArray
 from topokit.network.capacities import Capacities
 from topokit.network.tree_cost import longest_paths
 from topokit.trees.bounds import price_bound
-from topokit.trees.growth import centred, cheapest_trees
+from topokit.trees.growth import grow_prim_trees, reroot_at_centres
 
-SMALLEST_SHARE = 1e-5
-SOLVED = 1e-4  # the relative gap at which column generation stops
-SPARE = 48  # the number of trees with a share of 0 that stay in the linear program
-BATCH = 24  # the number of new trees in each round of column generation
+MIN_SHARE = 1e-5
+OPTIMALITY_GAP = 1e-4  # the relative gap at which column generation stops
+MAX_UNUSED_TREES = 48  # the number of trees with a share of 0 that stay in the linear program
+NEW_TREES_PER_ROUND = 24  # the number of new trees in each round of column generation
 
 
-class Solution(NamedTuple):
+class ShareSolution(NamedTuple):
     """A solution of the linear program for the shares of trees.
 
     Attributes
@@ -52,16 +52,16 @@ class Solution(NamedTuple):
         return float(self.load.max())
 
 
-def best_shares(parents: IntArray, capacities: Capacities) -> Solution:
+def best_shares(parents: IntArray, capacities: Capacities) -> ShareSolution:
     """Choose the shares of the given trees that minimise the busy time of the busiest rate limit."""
     from scipy.optimize import linprog  # imported here because it is slow to import
 
     loads = capacities.loads(parents).tocsr()
     prices = np.zeros(len(capacities.limits))
-    alone = loads.max(axis=0).toarray().ravel()
-    scale = alone.min()  # the time of the best single tree
+    single_tree_seconds = loads.max(axis=0).toarray().ravel()
+    scale = single_tree_seconds.min()  # the time of the best single tree
     if scale == 0:
-        return Solution(parents[[alone.argmin()]], np.ones(1), prices, prices)
+        return ShareSolution(parents[[single_tree_seconds.argmin()]], np.ones(1), prices, prices)
     peaks = loads.max(axis=1).toarray().ravel()
     # The optimum is at least the best single tree's time divided by the number of trees. A rate limit whose load is
     # always below that value cannot be an active constraint, so leave it out.
@@ -78,10 +78,10 @@ def best_shares(parents: IntArray, capacities: Capacities) -> Solution:
     )
     if not result.success or result.x is None:
         raise ConvergenceError(f"the linear program for the shares of the trees failed: {result.message}")
-    shares = np.where(result.x[:-1] >= SMALLEST_SHARE, result.x[:-1], 0.0)
+    shares = np.where(result.x[:-1] >= MIN_SHARE, result.x[:-1], 0.0)
     shares /= shares.sum()
     prices[rows] = np.maximum(-result.ineqlin.marginals, 0.0)
-    return Solution(parents[shares > 0], shares[shares > 0], loads @ shares, prices)
+    return ShareSolution(parents[shares > 0], shares[shares > 0], loads @ shares, prices)
 
 
 class TreePool:
@@ -101,7 +101,7 @@ class TreePool:
         self._trees: dict[bytes, tuple[float, IntArray]] = {}  # maps a set of edges to (delay, parents)
         self._random = np.random.default_rng(0)
 
-    def delay_of(self, parents: IntArray) -> FloatArray:
+    def max_root_delays(self, parents: IntArray) -> FloatArray:
         """Return each tree's largest delay from the root to a node; infinite if the network lacks one of its edges."""
         return longest_paths(parents, self.delays[np.arange(self.capacities.nodes), parents])
 
@@ -113,7 +113,7 @@ class TreePool:
         nodes = np.arange(self.capacities.nodes)
         edges = np.where(parents < 0, -1, np.minimum(parents, nodes) * nodes.size + np.maximum(parents, nodes))
         added = 0
-        for tree, sorted_edges, delay in zip(parents, np.sort(edges), self.delay_of(parents), strict=True):
+        for tree, sorted_edges, delay in zip(parents, np.sort(edges), self.max_root_delays(parents), strict=True):
             key = sorted_edges.tobytes()
             known_delay, _ = self._trees.get(key, (np.inf, None))
             if delay < known_delay:
@@ -121,9 +121,9 @@ class TreePool:
                 added += 1
         return added
 
-    def within(self, most_delay: float) -> IntArray:
-        """Return the trees whose delay is at most `most_delay`."""
-        return np.array([tree for delay, tree in self._trees.values() if delay <= most_delay])
+    def trees_within_delay(self, max_delay: float) -> IntArray:
+        """Return the trees whose delay is at most `max_delay`."""
+        return np.array([tree for delay, tree in self._trees.values() if delay <= max_delay])
 
     def offer_prices(self, prices: FloatArray) -> None:
         """Store these dual prices if they prove a higher lower bound than the best prices so far."""
@@ -146,30 +146,32 @@ class TreePool:
                 prices[full] = 1 / self.capacities.byte_seconds[full]
                 self.offer_prices(prices)
 
-    def solve(self, rounds: int, most_delay: float = np.inf) -> Solution:
+    def solve(self, rounds: int, max_delay: float = np.inf) -> ShareSolution:
         """Run up to `rounds` rounds of column generation, and return the best shares.
 
-        Only trees with a delay of at most `most_delay` are used. The pool must contain at least one such tree.
+        Only trees with a delay of at most `max_delay` are used. The pool must contain at least one such tree.
         """
-        trees = self.within(most_delay)
+        trees = self.trees_within_delay(max_delay)
         solution = best_shares(trees, self.capacities)
         self.offer_prices(solution.prices)
         for _ in range(rounds):
-            if solution.byte_seconds <= self.bound * (1 + SOLVED):
+            if solution.byte_seconds <= self.bound * (1 + OPTIMALITY_GAP):
                 break
-            grown = self._grow(solution, most_delay)
-            grown = grown[self.delay_of(grown) <= most_delay]
-            if not (self._costs(grown, solution) < 1 - SOLVED / 2).any():
+            new_trees = self._generate_trees(solution, max_delay)
+            new_trees = new_trees[self.max_root_delays(new_trees) <= max_delay]
+            if not (self._relative_tree_costs(new_trees, solution) < 1 - OPTIMALITY_GAP / 2).any():
                 break
-            self.add(grown)
+            self.add(new_trees)
             # Trees that are too expensive at these prices would only slow down the linear program.
-            cheapest = np.argsort(self._costs(trees, solution), kind="stable")[: len(solution.shares) + SPARE]
-            trees = np.unique(np.concatenate((solution.parents, trees[cheapest], grown)), axis=0)
+            cheapest = np.argsort(self._relative_tree_costs(trees, solution), kind="stable")[
+                : len(solution.shares) + MAX_UNUSED_TREES
+            ]
+            trees = np.unique(np.concatenate((solution.parents, trees[cheapest], new_trees)), axis=0)
             solution = best_shares(trees, self.capacities)
             self.offer_prices(solution.prices)
         return solution
 
-    def _costs(self, trees: IntArray, solution: Solution) -> FloatArray:
+    def _relative_tree_costs(self, trees: IntArray, solution: ShareSolution) -> FloatArray:
         """Return each tree's relative cost at a solution's dual prices.
 
         A tree that costs less than 1 improves the solution.
@@ -177,15 +179,15 @@ class TreePool:
         costs: FloatArray = solution.prices @ self.capacities.loads(trees) / solution.byte_seconds
         return costs
 
-    def _grow(self, solution: Solution, most_delay: float) -> IntArray:
+    def _generate_trees(self, solution: ShareSolution, max_delay: float) -> IntArray:
         """Generate new trees: the cheapest at the solution's dual prices, and others at smoothed, perturbed prices."""
         fullness = np.exp(8 * (solution.load / solution.byte_seconds - 1))
-        steady = (self.prices + fullness / fullness.sum()) / 2
+        smoothed_prices = (self.prices + fullness / fullness.sum()) / 2
         exact = self.capacities.edge_costs(solution.prices / solution.byte_seconds)
-        smooth = self.capacities.edge_costs(steady / solution.byte_seconds)
+        smooth = self.capacities.edge_costs(smoothed_prices / solution.byte_seconds)
         # Noise makes the trees of a batch differ. It is seeded, so that equal input gives equal trees.
-        noise = self._random.uniform(0.5, 1.5, (BATCH, *exact.shape))
-        costs = exact + np.geomspace(0.01, 3, BATCH)[:, None, None] * smooth * (noise + noise.mT) / 2
+        noise = self._random.uniform(0.5, 1.5, (NEW_TREES_PER_ROUND, *exact.shape))
+        costs = exact + np.geomspace(0.01, 3, NEW_TREES_PER_ROUND)[:, None, None] * smooth * (noise + noise.mT) / 2
         costs[0] = exact
-        roots = self._random.integers(self.capacities.nodes, size=BATCH)
-        return centred(cheapest_trees(costs, roots, self.delays, most_delay), self.delays)
+        roots = self._random.integers(self.capacities.nodes, size=NEW_TREES_PER_ROUND)
+        return reroot_at_centres(grow_prim_trees(costs, roots, self.delays, max_delay), self.delays)

@@ -14,10 +14,10 @@ from topokit.network.tree_cost import cost_of_trees
 from topokit.schedule import Schedule
 from topokit.trees.bottleneck import Bottleneck, find_bottleneck
 from topokit.trees.bounds import latency_bound, narrowest_cut, price_bound
-from topokit.trees.certificate import KEY, stored_design
+from topokit.trees.certificate import PROVENANCE_KEY, stored_design
 
-TOLERANCE = 1e-6  # the stored bound may exceed the recomputed bound by this fraction
-SHOWN = 3  # the most nodes of a cut that the report names
+BOUND_TOLERANCE = 1e-6  # the stored bound may exceed the recomputed bound by this fraction
+MAX_NAMED_NODES = 3  # the most nodes of a cut that the report names
 
 
 @dataclass(frozen=True)
@@ -60,9 +60,9 @@ class TreeBounds:
 
     def cut_sentence(self) -> str:
         """Describe the bound from the narrowest cut."""
-        side = ", ".join(self.cut[:SHOWN])
-        if len(self.cut) > SHOWN:
-            side += f" and {len(self.cut) - SHOWN} more"
+        side = ", ".join(self.cut[:MAX_NAMED_NODES])
+        if len(self.cut) > MAX_NAMED_NODES:
+            side += f" and {len(self.cut) - MAX_NAMED_NODES} more"
         return f"{self.cut_bound:.4g} s for any algorithm: one vector must leave {side}, and one must enter"
 
 
@@ -107,10 +107,10 @@ def prove_trees(schedule: Schedule) -> TreeProof | None:
         return None
     # Exactness needs no further check: `Tree` validates that each node has one path to the root, and `Trees` validates
     # that the shares add up to 1.
-    return TreeProof(len(trees), max(tree.depth for tree in trees), _bounds(schedule, trees))
+    return TreeProof(len(trees), max(tree.depth for tree in trees), _verify_stored_bounds(schedule, trees))
 
 
-def _bounds(schedule: Schedule, trees: Sequence[Tree]) -> TreeBounds | None:
+def _verify_stored_bounds(schedule: Schedule, trees: Sequence[Tree]) -> TreeBounds | None:
     stored = stored_design(schedule)
     if stored is None or schedule.nodes == 1:
         return None
@@ -121,10 +121,10 @@ def _bounds(schedule: Schedule, trees: Sequence[Tree]) -> TreeBounds | None:
     from_latency = latency_bound(capacities)
     cut = narrowest_cut(stored.network)
     bound = max(from_prices, from_latency, cut.byte_seconds * size)
-    if stored.bound > bound * (1 + TOLERANCE):
+    if stored.bound > bound * (1 + BOUND_TOLERANCE):
         raise ScheduleError(
-            f"provenance.{KEY} claims a lower bound of {stored.bound:.6g} s, but its prices prove only {bound:.6g} s; "
-            "design the trees again"
+            f"provenance.{PROVENANCE_KEY} claims a lower bound of {stored.bound:.6g} s, but its prices prove only "
+            f"{bound:.6g} s; design the trees again"
         )
     seconds = cost_of_trees(trees, capacities, size).seconds
     return TreeBounds(

@@ -35,6 +35,6 @@ def test_resistances_of_a_weighted_tree_against_the_pseudo_inverse():
 @pytest.mark.parametrize(
     ("given", "said"), [({"probes": 1}, "at least 2 probes"), ({"confidence": 1}, "between 0 and")]
 )
-def test_estimates_that_make_no_sense_are_refused(given, said):
+def test_invalid_arguments_of_size_estimates_are_refused(given, said):
     with pytest.raises(InputError, match=said):
         effective_neighbours(design("path", 4), **given)

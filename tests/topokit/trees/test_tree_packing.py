@@ -14,7 +14,7 @@ from topokit.network import Host, Link, Network, Site
 from topokit.network.capacities import Capacities
 from topokit.trees import Tree, balanced_stars, even_trees, pack_trees, piece_count, tree_seconds
 from topokit.trees.bounds import latency_bound, narrowest_cut
-from topokit.trees.growth import centred
+from topokit.trees.growth import reroot_at_centres
 
 from support.oracles.trees import Simulation, hosts_in_a_plane, optimum_over_all_trees, transfer_seconds
 
@@ -77,7 +77,7 @@ def test_bound_and_trees_against_the_program_over_all_spanning_trees(seed):
         (two_sites(), 1, 1e6, 1),
     ],
 )
-def test_closed_forms(network, vectors, rate, trees):
+def test_packings_match_closed_form_optima(network, vectors, rate, trees):
     packing = pack_trees(network, HUGE)
     assert packing.bound == pytest.approx(vectors * HUGE / rate, rel=1e-4)
     assert packing.seconds == pytest.approx(packing.bound, rel=0.01)
@@ -116,7 +116,7 @@ def test_roots_move_to_the_node_with_the_least_delay_to_all_others():
     delays = random.random((9, 9))
     delays += delays.T
     given = np.array([[-1, *(random.integers(node) for node in range(1, 9))] for _ in range(20)])
-    for before, after in zip(given, centred(given, delays), strict=True):
+    for before, after in zip(given, reroot_at_centres(given, delays), strict=True):
         graph = nx.Graph((node, before[node], {"delay": delays[node, before[node]]}) for node in range(1, 9))
         (centre,) = nx.center(graph, weight="delay")
         assert dict(enumerate(after)) == {centre: -1, **dict(nx.bfs_predecessors(graph, centre))}
@@ -156,7 +156,7 @@ def test_pieces_stay_between_their_limits_and_shrink_with_depth():
     assert piece_count(1e6, 1, 1) < piece_count(1e6, 1, 2) > piece_count(1e6, 20, 2)
 
 
-def test_networks_without_limits_and_of_one_node():
+def test_packing_handles_unlimited_bandwidth_and_a_single_node():
     assert pack_trees(Network.uniform(1, 1e6), 1e6).trees == (Tree(Fraction(1), (-1,)),)
     free = pack_trees(replace(cards([math.inf] * 3, latency=0.5), window=math.inf), 1e3)
     assert (free.bound, free.prices) == (1.0, {})

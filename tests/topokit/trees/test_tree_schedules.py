@@ -120,7 +120,7 @@ def test_the_report_has_the_bounds_and_the_bottleneck(schedule):
         (Network.uniform(4, 1e9, 0.1), "1kB", "latency and the CPU time per piece"),
     ],
 )
-def test_bottlenecks_that_are_not_one_part(network, size, sentence):
+def test_the_bottleneck_is_described_if_it_is_not_a_single_part(network, size, sentence):
     assert sentence in prove_trees(designed(network, size)).bounds.bottleneck.sentence()
 
 
