@@ -14,7 +14,7 @@ from topokit.convergence.drift import drift_rule, unsaved_drift_rule
 from topokit.errors import InputError
 from topokit_cli.main import main
 from topokit_trainer import Problem, TrainConfig, compare_runs, sweep, train
-from topokit_trainer.compat.stored_runs import RULES_FILE
+from topokit_trainer.compat.stored_runs import RULES_FILE, RULES_KEY, VERSION_KEY
 from topokit_trainer.runner.algorithms import Algorithm
 from topokit_trainer.runner.record.plots import plot_details
 
@@ -304,10 +304,11 @@ def as_stored_by_0_10(folder, *, was_resumed):
         header = json.loads(file.read_text())
         del header["progress"]["constants"], header["progress"]["link_groups"]
         file.write_text(json.dumps(header))
+    settings = json.loads((folder / "config.json").read_text())
+    del settings[VERSION_KEY], settings[RULES_KEY]
     if not was_resumed:
-        settings = json.loads((folder / "config.json").read_text())
         del settings["rounds_per_step"]
-        (folder / "config.json").write_text(json.dumps(settings))
+    (folder / "config.json").write_text(json.dumps(settings))
 
 
 @pytest.mark.parametrize("was_resumed", [False, True])

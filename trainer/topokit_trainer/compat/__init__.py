@@ -1,1 +1,1 @@
-"""What keeps released versions working: `formats` and `flattened` convert their files, `stored_runs` dates runs."""
+"""Keeps the files of released versions working: their states, checkpoints, logs, runs and schedules."""

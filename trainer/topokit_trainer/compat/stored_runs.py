@@ -1,51 +1,101 @@
-"""Which release's rules a run follows: those with which it began, or with which the other seeds of its sweep began."""
+"""How the runs of released versions differ from new ones, and which release's rules a stored run follows.
+
+A run follows the rules with which it began, or with which the other seeds of its sweep began. `runner.stored_run` reads
+the files, and the functions here interpret their contents.
+"""
 
 from __future__ import annotations
 
-import json
-import re
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from pathlib import Path
+from dataclasses import dataclass
+from typing import Any
 
-from topokit.text.files import read_bytes
+from topokit import __version__
 
-CURRENT_RULES = "0.11"
-RELEASES = ("0.9", "0.10", CURRENT_RULES)  # the first also stands for all earlier ones
-RULES_FILE = ".partition-rule"  # in runs with the user's own split
-RATE_AND_SEED = re.compile(r"(-lr[\d.e+-]+)?-seed\d+$")  # the end of a folder's name in a sweep
-
-
-def rules_of_run(folder: Path | None, overwrite: bool) -> str:
-    """Return one of `RELEASES` for the run that is, or will be, stored in `folder`."""
-    if folder is None or overwrite:
-        return CURRENT_RULES
-    if (folder / "config.json").exists():
-        return _rules_of_stored_run(folder)
-    # A table shows the mean of a row's seeds, so they must all train alike.
-    stored = [_rules_of_stored_run(other) for other in _stored_runs_of_row(folder)]
-    return min(stored, key=RELEASES.index, default=CURRENT_RULES)
+# Stored runs name their rules by these texts, so they must not follow the package's version. Add one when rules change.
+RELEASES = ("0.9", "0.10", "0.11")  # the first also stands for all earlier ones
+RULES_FILE = ".partition-rule"  # in runs with the user's own split; it takes precedence over config.json
+VERSION_KEY = "topokit_version"  # the entry of config.json with the version that wrote this file
+RULES_KEY = "topokit_rules"  # the entry of config.json with one of `RELEASES`
 
 
-def _stored_runs_of_row(folder: Path) -> list[Path]:
-    """Return the runs of a sweep that differ from the one in `folder` only in their seed and learning rate."""
-    row, is_in_sweep = RATE_AND_SEED.subn("", folder.name)
-    if not is_in_sweep:
-        return []
-    runs = [file.parent for file in folder.parent.glob("*-seed*/method.json")]
-    return [run for run in runs if RATE_AND_SEED.sub("", run.name) == row and (run / "config.json").exists()]
+@dataclass(frozen=True)
+class Rules:
+    """The behaviour of a run, where releases differ. `release` is one of `RELEASES`."""
+
+    release: str
+
+    @property
+    def _predates_0_11(self) -> bool:
+        return self.release not in RELEASES[RELEASES.index("0.11") :]
+
+    @property
+    def checks_node_names(self) -> bool:
+        """Whether a split is refused if its rows contradict the names that the user gave to the nodes."""
+        return not self._predates_0_11
+
+    @property
+    def keeps_order_of_ids(self) -> bool:
+        """Whether lists of samples stay in the order of their file, instead of being sorted by their ids."""
+        return self.release == "0.10"
+
+    @property
+    def tests_own_classes(self) -> bool:
+        """Whether a split of a built-in dataset is tested only on the classes that its nodes have."""
+        return not self._predates_0_11
+
+    @property
+    def uses_unsaved_drift_rule(self) -> bool:
+        """Whether the drift correction has the scale and the gain of the releases that did not save them."""
+        return self._predates_0_11
+
+    def link_groups(self, ranks: int) -> int | None:
+        """Return the number of groups in `GivenLinks`, or None if each node is its own group."""
+        return {"0.9": 1, "0.10": ranks}.get(self.release)
 
 
-def _rules_of_stored_run(folder: Path) -> str:
-    if (folder / RULES_FILE).exists():
-        return read_bytes(folder / RULES_FILE).decode()
-    settings = read_bytes(folder / "config.json")
-    if b'"node": null' not in settings:  # 0.10 added this setting
-        return "0.9"
-    if b'"rounds_per_step":' not in settings:  # and 0.11 this one
-        return "0.10"
-    # Resuming rewrites the settings, but the checkpoints still show how the run began; see `RunProgress`.
-    for header in folder.glob("checkpoints/step-*/run.json"):
-        with suppress(ValueError, KeyError, TypeError):  # resuming reports a damaged file
-            if json.loads(read_bytes(header))["progress"].get("link_groups", 1) is not None:
-                return "0.10"
-    return CURRENT_RULES
+CURRENT_RULES = Rules(RELEASES[-1])
+
+
+def version_entries(rules: Rules) -> dict[str, str]:
+    """Return the entries of config.json that record this version, and the rules that the run follows."""
+    return {VERSION_KEY: __version__, RULES_KEY: rules.release}
+
+
+def oldest_rules(candidates: Iterable[Rules]) -> Rules:
+    """Return the rules of the earliest release, or the current ones if there are no candidates."""
+    return min(candidates, key=lambda rules: RELEASES.index(rules.release), default=CURRENT_RULES)
+
+
+def rules_of_stored_run(settings: Mapping[str, Any], checkpoint_headers: Iterable[Any]) -> Rules:
+    """Return the rules that a run's config.json records. For a run without that record, infer them."""
+    if settings.get(RULES_KEY) in RELEASES:
+        return Rules(settings[RULES_KEY])
+    if _predates_0_10(settings):
+        return Rules("0.9")
+    if "rounds_per_step" not in settings:  # 0.11 added this setting
+        return Rules("0.10")
+    # Resuming has rewritten the settings, but the checkpoints still show how the run began; see `RunProgress`.
+    for header in checkpoint_headers:
+        with suppress(KeyError, TypeError):  # resuming reports a damaged file
+            if header["progress"].get("link_groups", 1) is not None:
+                return Rules("0.10")
+    return Rules("0.11")
+
+
+def _predates_0_10(settings: Mapping[str, Any]) -> bool:
+    return "node" not in settings  # 0.10 added this setting
+
+
+def unsaved_link_groups(settings: Mapping[str, Any], ranks: int) -> int:
+    """Return the number of groups in `GivenLinks` for a checkpoint of `ranks` ranks that does not store it."""
+    return 1 if _predates_0_10(settings) else ranks
+
+
+def averaged_local_layers(first_metrics: Mapping[str, Any], shared_bytes: int, algorithm: str) -> bool:
+    """Return whether a stored run has averaged the layers that its model lists as rank-local, as old releases did.
+
+    This shows in the size of a message, which is `shared_bytes` without them. New TELEPORTATION runs refuse them.
+    """
+    return first_metrics.get("model_bytes") != shared_bytes or algorithm == "teleportation"

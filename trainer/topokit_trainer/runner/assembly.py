@@ -23,6 +23,7 @@ from topokit_trainer.common.torch_private import (
     names_ignored_by_ddp,
     tensors_ignored_by_ddp,
 )
+from topokit_trainer.compat.stored_runs import averaged_local_layers
 from topokit_trainer.runner.algorithms import Algorithm
 from topokit_trainer.runner.checks import require_known_optimum
 from topokit_trainer.runner.config import ASYNCHRONOUS, TYPES, TrainConfig
@@ -62,8 +63,9 @@ from topokit_trainer.runner.problems.evaluation import ProblemEvaluator
 from topokit_trainer.runner.problems.gradients import Point, ProblemBatches, ProblemGradients
 from topokit_trainer.runner.problems.loading import ProblemLike, load_problem
 from topokit_trainer.runner.record.evaluation import EvaluationFunction, Evaluator
-from topokit_trainer.runner.record.telemetry import Observer, read_lines
+from topokit_trainer.runner.record.telemetry import Observer
 from topokit_trainer.runner.schedules import with_label_counts
+from topokit_trainer.runner.stored_run import StoredRun
 
 Keywords = dict[str, Any]
 STORED_AVERAGED = f"the stored run averages the layers in {IGNORED_NAMES}; to keep them local, pass --overwrite"
@@ -277,10 +279,9 @@ def _keeping_local(
         warn(f"{IGNORED_NAMES} takes names such as {modules[0]}.weight, so the module {modules[0]} is still averaged")
     if stacks.slots == stacks.all_slots and stacks.buffers.keys().isdisjoint(names):
         return stacks, []  # whatever is listed never changes
-    # Released versions averaged these layers, which shows in the size of a message. Such a run goes on as it began.
-    file = None if config.out is None or config.overwrite else config.out / "metrics.jsonl"
-    stored = read_lines(file) if file and file.exists() else []
-    if stored and (stored[0].get("model_bytes") != stacks.bytes_per_node or config.algorithm == "teleportation"):
+    stored = StoredRun.to_resume(config.out, config.overwrite)
+    stored_metrics = stored.metrics() if stored else []
+    if stored_metrics and averaged_local_layers(stored_metrics[0], stacks.bytes_per_node, config.algorithm):
         return stacks_without(()), [STORED_AVERAGED]
     if obstacle := _obstacle_to_local(stacks, config, ranks):
         raise InputError(f"the model lists {listed(names, most=4)} in {IGNORED_NAMES}, but {obstacle}")

@@ -17,7 +17,7 @@ from topokit.schedule import Schedule
 from topokit.system.sizes import COUNTED_CLASSES, COUNTED_NODES
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.local.data import labels_of, partition
-from topokit_trainer.runner.record.telemetry import DESIGNED_FILE
+from topokit_trainer.runner.stored_run import StoredRun
 
 _DESIGNED: dict[str, Schedule] = {}  # the runs of a sweep that differ only in their learning rate share one search
 
@@ -53,10 +53,13 @@ def for_data(
 
 def _stored(config: TrainConfig, key: str) -> Schedule | None:
     """Return the schedule that this run has used so far, so that it resumes with it on any machine and version."""
-    if config.out is not None and not config.overwrite:
-        with suppress(InputError):  # a new run has no such file
-            stored = Schedule.load(config.out / DESIGNED_FILE)
-            return stored if stored.origin.designed_for == key else None
+    stored = StoredRun.to_resume(config.out, config.overwrite)
+    if stored is None:
+        return None
+    with suppress(InputError):  # a damaged schedule is designed again
+        schedule = stored.designed_schedule()
+        if schedule is not None and schedule.origin.designed_for == key:
+            return schedule
     return None
 
 

@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any
 from topokit.errors import InputError
 from topokit.text.files import write_bytes
 from topokit.text.frames import is_frame
-from topokit_trainer.compat.stored_runs import RULES_FILE, rules_of_run
 
 if TYPE_CHECKING:
     from topokit.skew import LabelCounts
@@ -67,11 +66,6 @@ def save_partition(partition: str, folder: Path) -> None:
     """Write the file of a split that a script has passed."""
     if isinstance(partition, GivenPartition):
         write_bytes(folder / partition, partition.content)
-
-
-def save_rule(folder: Path, overwrite: bool) -> None:
-    """Record the release whose rule matches a split's rows with the nodes, before the run rewrites its settings."""
-    write_bytes(folder / RULES_FILE, rules_of_run(folder, overwrite).encode())
 
 
 def is_given(partition: str) -> bool:

@@ -27,7 +27,6 @@ from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.timing import seconds_when_done
 from topokit_trainer.common.transport.mailbox import begin_anew
-from topokit_trainer.compat.stored_runs import rules_of_run
 from topokit_trainer.runner.advice import notes_on_divergence, notes_on_rounding, notes_on_schedule, notes_on_traffic
 from topokit_trainer.runner.algorithms import make_algorithm
 from topokit_trainer.runner.assembly import Overrides, assemble, perturb, read_keywords, with_problem
@@ -57,6 +56,7 @@ from topokit_trainer.runner.record.estimates import EXACT, is_checked
 from topokit_trainer.runner.record.evaluation import EvaluationFunction, predicted_contraction
 from topokit_trainer.runner.record.telemetry import Metrics, Observer, Reporter, RunFolder, RunResult
 from topokit_trainer.runner.schedules import schedule_of_run
+from topokit_trainer.runner.stored_run import CHECKPOINTS_FOLDER, SUMMARY_FILE, StoredRun, rules_of_run
 
 Result = TypeVar("Result")
 
@@ -204,8 +204,9 @@ class Trainer:
         self._code = RunCode(config, vars(given), self.folder.path)
         self.folder.code = self._code.record
         self.algorithm = make_algorithm(config)
-        self.checkpoints = self._checkpoints()
-        saved = self.checkpoints.progress() if self.checkpoints and not config.overwrite else None
+        stored = StoredRun.to_resume(config.out, config.overwrite)
+        self.checkpoints = self._checkpoints(stored)
+        saved = self.checkpoints.progress() if self.checkpoints and stored else None
         self.progress = saved or self._first_progress()
         self._resumes = saved is not None
         if saved:
@@ -230,8 +231,8 @@ class Trainer:
 
     def _first_progress(self) -> RunProgress:
         """Return the progress of a new run. A further seed of a stored sweep gets the `GivenLinks` of the others."""
-        released_groups = {"0.9": 1, "0.10": self.world.size}
-        return RunProgress(link_groups=released_groups.get(rules_of_run(self.config.out, self.config.overwrite)))
+        rules = rules_of_run(self.config.out, self.config.overwrite)
+        return RunProgress(link_groups=rules.link_groups(self.world.size))
 
     def _prepare(self, notes: list[str]) -> None:
         """Create the algorithm's state, load the checkpoint, and report all notes."""
@@ -252,18 +253,17 @@ class Trainer:
         for note in notes:
             self.report(f"note: {note}")
 
-    def _checkpoints(self) -> Checkpoints | None:
+    def _checkpoints(self, stored: StoredRun | None) -> Checkpoints | None:
         out = self.config.out
         if out is None:
             return None
-        telemetry.refuse_search(out)
-        found = (out / "checkpoints").exists()
-        if not found and (out / "metrics.jsonl").exists() and not self.config.overwrite:
+        StoredRun(out).refuse_search()
+        if stored is not None and stored.has_metrics and not stored.has_checkpoint_folder:
             raise InputError(
                 f"{out} holds a run without checkpoints, which cannot be resumed; use another --out or --overwrite"
             )
         trajectory = self.config.trajectory() | {"schedule": self._passed.content_hash}
-        return Checkpoints(out / "checkpoints", self.world, trajectory, self.config.keep_checkpoints)
+        return Checkpoints(out, self.world, trajectory, self.config.keep_checkpoints)
 
     def _agree(self) -> None:
         """Check that all ranks have the same schedule, partition, data and first step, and adopt rank 0's engine."""
@@ -324,7 +324,7 @@ class Trainer:
         """Open the run's folder, and report the starting step. A new run also evaluates its initial model."""
         config = self.config
         if config.overwrite and config.out is not None and self.world.process == 0:
-            shutil.rmtree(config.out / "checkpoints", ignore_errors=True)
+            shutil.rmtree(config.out / CHECKPOINTS_FOLDER, ignore_errors=True)
         if self.checkpoints and config.checkpoint_every:
             self.checkpoints.open()  # do this first: a folder with metrics but no checkpoints cannot be resumed
         self.folder.open(config, self._passed, self.progress.step, self.progress.engine, self.given, self.world.size)
@@ -497,7 +497,7 @@ class Trainer:
             summary["loss_function"] = self._assembly.loss_name
             if self.recovery is not None:
                 summary["lost"] = self.lost
-            telemetry.write_json(out / "summary.json", summary)
+            telemetry.write_json(out / SUMMARY_FILE, summary)
         # Send rank 0's evaluations to all ranks. This also makes them wait until rank 0 has written the run's folder.
         self.folder.rows = self.world.by_process().first(self.folder.rows)
 

@@ -168,7 +168,7 @@ def schedule_of_run(what: Any, options: Mapping[str, Any], config: TrainConfig) 
     released = schedules.released_draw(options)
     if released is not None and has_released_graph(draw, released, config):
         draw = released
-    return schedule_of_seed(draw, config.seed, config.out, config.overwrite)
+    return schedule_of_seed(draw, config)
 
 
 def _unlabelled(source: Any) -> Any:

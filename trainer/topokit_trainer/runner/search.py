@@ -35,6 +35,7 @@ from topokit_trainer.runner.loop import Trainer
 from topokit_trainer.runner.record.runs import read_record, rows_of_teams, team_sizes
 from topokit_trainer.runner.record.seed_draws import stored_form
 from topokit_trainer.runner.record.telemetry import Metrics, score, write_json
+from topokit_trainer.runner.stored_run import SCHEDULE_FILE, SEARCH_FILE, StoredRun
 
 __all__ = ["Candidate", "SearchPlan", "SearchResult", "plan_search", "search_active"]
 
@@ -271,32 +272,36 @@ def search_active(
     came_from = next(name for name, part in plan.runs.items() if best.active in team_sizes(part))
     result = SearchResult(candidates, best, plan.schedule(best.active), metrics[came_from])
     if config.out and world.rank == 0:
-        result.schedule.save(config.out / "schedule.json")
+        result.schedule.save(config.out / SCHEDULE_FILE)
         shutil.copyfile(config.out / came_from / "averaged-model.pt", config.out / "averaged-model.pt")
         content = {"nodes": plan.nodes, "inner": plan.inner, "best": best.active}
-        write_json(config.out / "search.json", content | {"candidates": [asdict(one) for one in candidates]})
+        write_json(config.out / SEARCH_FILE, content | {"candidates": [asdict(one) for one in candidates]})
     return result
 
 
 def _plan_of_seed(schedule: Schedule, config: TrainConfig, all_powers: bool, inner: Inner | None) -> SearchPlan:
     """Plan with the run's seed. A search that has stored the active nodes of seed 0, as up to 0.8, keeps them."""
     plan = plan_search(schedule, all_powers=all_powers, seed=config.seed, inner=inner)
-    if config.out is None or plan.seed != config.seed:
+    stored = StoredRun.to_resume(config.out, config.overwrite)
+    if stored is None or plan.seed != config.seed:
         return plan
     first = plan_search(schedule.recording(seed=0), all_powers=all_powers, inner=inner)
-    return plan if stored_form(first.together, config.out / "together", config.overwrite) is None else first
+    return plan if stored_form(first.together, stored.first_run_of_search()) is None else first
 
 
 def _fitting_the_folder(settings: TrainConfig, config: TrainConfig) -> TrainConfig:
     """Refuse the folder of a single run. A search of a released version held out no data, and resumes that way."""
     if config.out is None:
         return settings
-    if (config.out / "metrics.jsonl").exists():
+    if StoredRun(config.out).has_metrics:
         raise InputError(f"{config.out} already holds a single run; pass a different --out for the search")
-    first = config.out / "together"
-    if config.overwrite or config.validate or not (first / "metrics.jsonl").exists():
+    stored = StoredRun.to_resume(config.out, config.overwrite)
+    if stored is None or config.validate:
         return settings
-    return replace(settings, validate=read_record(first).config.validate)
+    first_run = stored.first_run_of_search()
+    if not first_run.has_metrics:
+        return settings
+    return replace(settings, validate=read_record(first_run.folder).config.validate)
 
 
 def _candidate(active: int, row: Metrics) -> Candidate:

@@ -105,7 +105,8 @@ class Launch:
         """
         from topokit_trainer.runner.launch.command import run_schedule
         from topokit_trainer.runner.launch.forked import start_server
-        from topokit_trainer.runner.record.telemetry import make_folder, read_metrics
+        from topokit_trainer.runner.record.telemetry import make_folder
+        from topokit_trainer.runner.stored_run import read_metrics
 
         config = run.config
         say = None if out.quiet else partial(_say, noted)

@@ -44,7 +44,6 @@ from topokit_trainer.common.drift import (
     with_second_moments,
 )
 from topokit_trainer.common.mixing.consensus import row_blocks
-from topokit_trainer.compat.stored_runs import CURRENT_RULES, rules_of_run
 from topokit_trainer.runner.algorithms.algorithm import (
     Configured,
     alternative,
@@ -54,6 +53,7 @@ from topokit_trainer.runner.algorithms.algorithm import (
 )
 from topokit_trainer.runner.local.optimizers import NodeOptimizer, StackedOptimizer
 from topokit_trainer.runner.nodes import Nodes
+from topokit_trainer.runner.stored_run import rules_of_run
 
 LIMIT = -1 / 3 + 1e-11  # even rings have exactly -1/3, which is not stable
 OPTION = "--correct-drift"
@@ -153,7 +153,7 @@ class CorrectedDsgd(Corrected):
         """Return whether this run belongs to a sweep's row that began before the rule was saved."""
         config = self.config
         # The older rule is only for one round per step.
-        return config.rounds_per_step == 1 and rules_of_run(config.out, config.overwrite) != CURRENT_RULES
+        return config.rounds_per_step == 1 and rules_of_run(config.out, config.overwrite).uses_unsaved_drift_rule
 
     def _follow_rates(self, nodes: Nodes) -> list[float]:
         rates = nodes.hyperparameter("lr")

@@ -27,14 +27,8 @@ from topokit_trainer.runner.local.fingerprint import Fingerprint, require_same_d
 from topokit_trainer.runner.record.code_hashes import RunCode, partition_hash, require_same_as_first
 from topokit_trainer.runner.record.estimates import SampleSizes, corrected
 from topokit_trainer.runner.record.evaluation import MEASURED, Evaluator, figures
-from topokit_trainer.runner.record.telemetry import (
-    Metrics,
-    RunFolder,
-    append_line,
-    read_lines,
-    read_metrics,
-    write_json,
-)
+from topokit_trainer.runner.record.telemetry import Metrics, RunFolder, append_line, write_json
+from topokit_trainer.runner.stored_run import StoredRun, read_lines, read_metrics
 
 SENTENCES = {
     "lost": "was lost after {gradients} gradients",
@@ -67,7 +61,7 @@ class Recorder:
             raise InputError(found["refused"])
         require_same_as_first(rank, self._hashes(), found)
         require_same_data(data, found["data"], "rank 0")
-        if not (self.out / "config.json").exists():
+        if not StoredRun(self.out).has_settings:
             raise InputError(
                 f"rank {rank} does not see what rank 0 wrote in --out {self.out}: all ranks must share this folder"
             )
@@ -94,11 +88,11 @@ class Recorder:
     @property
     def finished(self) -> bool:
         """Whether the run's summary has been written."""
-        return (self.out / "summary.json").exists()
+        return StoredRun(self.out).is_finished
 
     def rows(self) -> list[Metrics]:
         """Return the evaluations so far, including those by other ranks."""
-        return read_metrics(self.out) if (self.out / "metrics.jsonl").exists() else []
+        return read_metrics(self.out) if StoredRun(self.out).has_metrics else []
 
     def last(self) -> int:
         """Return the last evaluated step, or -1 if there has been no evaluation."""

@@ -19,7 +19,8 @@ from topokit.errors import InputError
 from topokit.text.files import replacing
 from topokit_trainer.runner.local.fingerprint import Fingerprint, require_same_as_saved
 from topokit_trainer.runner.record.checkpoint import read_header, read_state, require_same_settings
-from topokit_trainer.runner.record.telemetry import make_folder, refuse_search, write_json
+from topokit_trainer.runner.record.telemetry import make_folder, write_json
+from topokit_trainer.runner.stored_run import StoredRun
 
 VERSION = 1
 Snapshot = dict[str, Any]
@@ -40,7 +41,8 @@ class Snapshots:
     def begin(self, trajectory: dict[str, Any], overwrite: bool, data: Fingerprint | None = None) -> bool:
         """Prepare the folder for these settings, and return whether the run resumes. Call this on one rank only."""
         make_folder(self.out)
-        refuse_search(self.out)
+        stored = StoredRun(self.out)
+        stored.refuse_search()
         header, resumed = self.folder / "run.json", False
         if overwrite:
             for folder in (self.folder, self.out / "checkpoints", self.out / "ranks"):
@@ -53,7 +55,7 @@ class Snapshots:
             require_same_as_saved(data or {}, saved.get("data", {}), self.out)
             if self.planned < trajectory["steps"]:
                 (self.out / "summary.json").unlink(missing_ok=True)
-        elif (self.out / "checkpoints").exists() or (self.out / "metrics.jsonl").exists():
+        elif stored.has_checkpoint_folder or stored.has_metrics:
             raise InputError(
                 f"{self.out} holds a run that was not asynchronous, so an asynchronous run cannot resume it; use "
                 "another --out or --overwrite"

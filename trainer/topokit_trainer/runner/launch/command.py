@@ -20,6 +20,7 @@ from topokit_trainer.runner.config_file import SCHEDULE, is_settings_file, overr
 from topokit_trainer.runner.launch.forked import end_with
 from topokit_trainer.runner.record.telemetry import Metrics, Reporter, how_to_resume
 from topokit_trainer.runner.schedules import schedule_of_run, with_label_counts
+from topokit_trainer.runner.stored_run import StoredRun
 
 FAILED, REFUSED, INTERRUPTED = 1, 2, 130  # exit statuses; REFUSED tells the launcher that a restart is useless
 LAUNCHED = "TOPOKIT_LAUNCHED"  # this environment variable tells a rank that the launcher will report its errors
@@ -60,8 +61,11 @@ def run_schedule(
             if world.process == 0 and config.out:
                 from topokit_trainer.runner.record.plots import plot_run  # slow to import
 
-                for summary in config.out.glob("*/summary.json" if config.search_active else "summary.json"):
-                    plot_run(summary.parent, line.say)
+                stored = StoredRun(config.out)
+                runs = stored.runs_in_subfolders() if config.search_active else [stored]
+                for run in runs:
+                    if run.is_finished:
+                        plot_run(run.folder, line.say)
             if config.on_failure == "stop":  # with reweight, a rank that is lost at this point does not matter
                 world.barrier()
         return metrics

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import warnings
-from pathlib import Path
 from typing import Any
 
 from topokit.schedule import Schedule
@@ -15,10 +14,11 @@ from topokit_trainer.runner.checks import with_algorithm
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.launch.launcher import check_launch
 from topokit_trainer.runner.local.default_batch import with_default_batch
-from topokit_trainer.runner.local.fingerprint import Fingerprint, require_same_as_saved
+from topokit_trainer.runner.local.fingerprint import require_same_as_saved
 from topokit_trainer.runner.local.pace import pace_of
 from topokit_trainer.runner.record.code_hashes import RunCode
-from topokit_trainer.runner.record.telemetry import FINGERPRINT, folder_to_resume, observers, read_json
+from topokit_trainer.runner.record.telemetry import folder_to_resume, observers
+from topokit_trainer.runner.stored_run import StoredRun
 
 
 def check_run(
@@ -37,15 +37,8 @@ def check_run(
     if out := folder_to_resume(config):
         if STORED_AVERAGED in assembly.notes:  # a sweep does not start a finished run, which would say so
             warn(STORED_AVERAGED)
-        saved = _saved_data(out)
+        saved = StoredRun(out).data_fingerprint()
         require_same_as_saved(assembly.fingerprint, saved, out)
         if not saved and config.data_path:
             since = f"since the runs in {out.parent}"
             warn(f"cannot check whether {config.data_path} changed {since}; if so, pass --overwrite")
-
-
-def _saved_data(out: Path) -> Fingerprint:
-    """Return the fingerprint of the data that a run trained on. It is empty if the run did not store one."""
-    headers = [read_json(file).get("progress", {}) for file in sorted(out.glob("checkpoints/step-*/run.json"))[-1:]]
-    header = headers[0] if headers else read_json(out / "marks" / "run.json")  # a real clock has no checkpoints
-    return dict(read_json(out / "config.json").get(FINGERPRINT) or header.get("data", {}))

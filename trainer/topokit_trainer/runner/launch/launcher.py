@@ -6,7 +6,6 @@ a suspended rank (SIGSTOP) is killed, because its open connections would keep th
 
 from __future__ import annotations
 
-import json
 import signal
 import time
 from collections import Counter
@@ -25,6 +24,7 @@ from topokit_trainer.runner.launch.rank_processes import POLL, Exit, RankProcess
 from topokit_trainer.runner.ranks.process_group import kind_of_device
 from topokit_trainer.runner.ranks.signals import stop_request
 from topokit_trainer.runner.record.telemetry import Reporter, append_line, how_to_resume, make_folder, write_json
+from topokit_trainer.runner.stored_run import SUMMARY_FILE, StoredRun
 
 RESTARTS = 3  # the default maximum number of restarts per rank in an asynchronous run
 FIRST_BACKOFF = 1.0  # seconds before a rank's first restart; doubles with each restart
@@ -226,12 +226,12 @@ class Launcher:
         """Check that a run with ``--survive`` has finished, and add the lost ranks to its summary."""
         if self._log is None:
             return 0
-        path = self._log.with_name("summary.json")
-        if self._finished is None or not path.exists():
+        stored = StoredRun(self._log.parent)
+        if self._finished is None or not stored.is_finished:
             raise TopokitError("all ranks have exited, but the run is not finished")
         self._note("finished")
         if told := [event for event in self.events if event["kind"] in ("lost", "restarted", "hung")]:
-            write_json(path, json.loads(path.read_text()) | {"launcher": told})
+            write_json(stored.folder / SUMMARY_FILE, stored.summary() | {"launcher": told})
         return 0
 
     def _note(self, kind: str, **details: Any) -> None:

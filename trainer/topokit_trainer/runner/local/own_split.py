@@ -22,12 +22,12 @@ from topokit.skew.partitions import SampleLists, partition_of_json, read_partiti
 from topokit.text.files import read_bytes
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.seeding import keyed_generator
-from topokit_trainer.compat.stored_runs import CURRENT_RULES, rules_of_run
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.given_partition import GivenPartition, is_given
 from topokit_trainer.runner.local.data import Data, labels_of, load_data, subset, validation_samples
 from topokit_trainer.runner.local.samples import Samples
 from topokit_trainer.runner.option_values import PARTITIONS
+from topokit_trainer.runner.stored_run import rules_of_run
 
 NUMBERED = re.compile(r"(?:(?:class|label|digit)[\W_]*)?([0-9]+)(?:\.0)?", re.IGNORECASE)  # a heading such as class_3
 IMAGES = ("digits", "mnist", "fashion-mnist", "cifar10")
@@ -52,16 +52,16 @@ def own_split(data: Data, schedule: Schedule, config: TrainConfig, is_built_in: 
         is_held[validation_samples(data)] = True
     found = _read(config, lambda: _count_classes(data.train))
     name = "partition" if isinstance(config.partition, GivenPartition) else config.partition
-    rule = rules_of_run(config.out, config.overwrite)
+    rules = rules_of_run(config.out, config.overwrite)
     names = schedule.names
-    if rule != CURRENT_RULES:  # older rules refused less
+    if not rules.checks_node_names:
         names = replace(names, is_given=False)
     with located(name):
         if isinstance(found, LabelCounts):
             counts = found.of_nodes(schedule.nodes, names)
             shares, notes = _drawn(counts, data.train, is_held, config, is_built_in)
         else:
-            shares, note = (found.unsorted(names) if rule == "0.10" else found).of_nodes(names, size)
+            shares, note = (found.unsorted(names) if rules.keeps_order_of_ids else found).of_nodes(names, size)
             notes = ["read sample indices", *filter(None, [note])]
         largest = max(map(len, shares))  # with its validation samples, whose number depends on the seed
         position = np.cumsum(~is_held) - 1  # of each sample, once the validation samples are removed
@@ -79,7 +79,7 @@ def largest_share(digits: Data, schedule: Schedule, config: TrainConfig) -> int:
 
 def tests_own_classes(config: TrainConfig) -> bool:
     """Return whether a split is tested only on its own classes. Runs of topokit 0.10 resume with all classes."""
-    return config.data in IMAGES and rules_of_run(config.out, config.overwrite) == CURRENT_RULES
+    return config.data in IMAGES and rules_of_run(config.out, config.overwrite).tests_own_classes
 
 
 def untested_classes(schedule: Schedule, config: TrainConfig) -> frozenset[int]:

@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import json
 from contextlib import suppress
 from dataclasses import replace
 from math import floor, log10
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit.text.files import read_bytes
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.problem_specs import PROBLEMS, parse_problem
 from topokit_trainer.runner.problems.linear import Linear
 from topokit_trainer.runner.problems.loading import load_problem, problem_key
 from topokit_trainer.runner.problems.quadratic import Quadratic
 from topokit_trainer.runner.settings import DEFAULT_LR
+from topokit_trainer.runner.stored_run import StoredRun
 
 # Gradient descent is stable up to 2 / L. Gossip that mixes before its step, or that tracks gradients, needs less.
 SAFE = 0.5
@@ -72,7 +71,8 @@ def _rounded_down(rate: float) -> float:
 
 def stored_rate(config: TrainConfig) -> float | None:
     """Return the rate of the run that this one continues. Up to topokit 0.8, the default was 0.1 for all problems."""
-    if config.out is not None and not config.overwrite:
+    stored = StoredRun.to_resume(config.out, config.overwrite)
+    if stored is not None:
         with suppress(InputError, ValueError, KeyError):  # the folder is new, or the file is damaged
-            return float(json.loads(read_bytes(config.out / "config.json"))["lr"])
+            return float(stored.settings()["lr"])
     return None

@@ -29,11 +29,13 @@ from topokit_trainer.common.averaging.arithmetic import CURRENT, arithmetic_of
 from topokit_trainer.common.averaging.engine import Counts
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
 from topokit_trainer.common.ranks.world import World
+from topokit_trainer.compat.stored_runs import unsaved_link_groups
 from topokit_trainer.runner.config import TrainConfig, stored_settings
 from topokit_trainer.runner.local.fingerprint import Fingerprint
 from topokit_trainer.runner.nodes import Losses, Nodes
 from topokit_trainer.runner.record.seed_draws import stored_form
 from topokit_trainer.runner.record.telemetry import make_folder, write_json
+from topokit_trainer.runner.stored_run import CHECKPOINTS_FOLDER, StoredRun
 
 VERSION = 3
 MODEL = "model.safetensors" if find_spec("safetensors") else "model.pt"
@@ -64,8 +66,12 @@ class Checkpoints:
         The number of recent checkpoints to keep.
     """
 
-    def __init__(self, folder: Path, world: World, trajectory: dict[str, Any], keep: int) -> None:
-        self.folder, self.world, self.trajectory, self.keep = folder, world, trajectory, keep
+    def __init__(self, out: Path, world: World, trajectory: dict[str, Any], keep: int) -> None:
+        self.folder = out / CHECKPOINTS_FOLDER
+        self._stored = StoredRun(out)
+        self.world = world
+        self.trajectory = trajectory
+        self.keep = keep
         self.planned = trajectory["steps"]  # `progress` replaces this with the saved run's configured steps
 
     def open(self) -> None:
@@ -123,13 +129,13 @@ class Checkpoints:
             if target.exists():
                 shutil.rmtree(target)
             temporary.rename(target)
-            for old in self._complete()[: -self.keep]:
+            for old in self._stored.checkpoints()[: -self.keep]:
                 shutil.rmtree(old.rename(old.with_name(f".{old.name}.tmp")))
         self.world.barrier()
 
     def progress(self) -> RunProgress | None:
         """Return the progress of the latest checkpoint, or None if there is none."""
-        if not (complete := self._complete()):
+        if not (complete := self._stored.checkpoints()):
             return None
         path = complete[-1]
         advice = f"remove {path} to resume from an older one"
@@ -143,10 +149,9 @@ class Checkpoints:
         return RunProgress(**progress)
 
     def _released_link_groups(self, path: Path, header: dict[str, Any]) -> int:
-        """Tell topokit 0.10 from earlier versions by config.json. Save the answer, as resuming rewrites that file."""
-        settings = self.folder.parent / "config.json"
+        """Infer an entry that old checkpoints lack from config.json. Save it, as resuming rewrites that file."""
         ranks = len(header["places"])
-        groups = ranks if settings.exists() and b'"node":' in read_bytes(settings) else 1
+        groups = unsaved_link_groups(self._stored.salvaged_settings(), ranks)
         if groups != ranks and self.world.rank == 0:
             write_json(path / "run.json", header | {"progress": header["progress"] | {"link_groups": groups}})
         return groups
@@ -178,9 +183,6 @@ class Checkpoints:
             _load_counts(nodes, [read(name) for name in files])
         return revived
 
-    def _complete(self) -> list[Path]:
-        return sorted(p for p in self.folder.glob("step-*") if re.fullmatch(r"step-\d{8,}", p.name))
-
 
 def read_header(path: Path, version: int, needed: Collection[str], advice: str) -> dict[str, Any]:
     """Read a run's JSON header. Raise `InputError` if it is damaged or has another version."""
@@ -207,7 +209,7 @@ def read_state(file: Path, advice: str, *, mmap: bool = False) -> dict[str, Any]
 
 def schedule_to_resume(schedule: Schedule, config: TrainConfig) -> Schedule:
     """Return `schedule`, or its released form if the run in ``--out`` was started with that."""
-    return stored_form(schedule, config.out, config.overwrite) or schedule
+    return stored_form(schedule, StoredRun.to_resume(config.out, config.overwrite)) or schedule
 
 
 def require_same_settings(out: Path, then: dict[str, Any], now: dict[str, Any]) -> int:
@@ -216,9 +218,10 @@ def require_same_settings(out: Path, then: dict[str, Any], now: dict[str, Any]) 
     Only the number of steps may grow. Settings missing from the stored ones count as defaults.
     """
     then = TrainConfig().trajectory() | stored_settings(then)
-    if then.get("schedule") != now.get("schedule") and (out / "schedule.json").exists():
-        schedule = Schedule.load(out / "schedule.json")
-        if schedule.has_hash(then["schedule"]):  # the run may have stored a hash in the format of topokit 0.1.0
+    if then.get("schedule") != now.get("schedule"):
+        schedule = StoredRun(out).schedule()
+        # The run may have stored a hash in the format of topokit 0.1.0.
+        if schedule is not None and schedule.has_hash(then["schedule"]):
             then["schedule"] = schedule.content_hash
     for name, value in now.items():
         if _unnumbered(then.get(name)) != _unnumbered(value) and not (name == "steps" and then["steps"] < value):

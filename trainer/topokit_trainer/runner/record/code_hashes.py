@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import inspect
-import json
 import re
 import sys
 from collections.abc import Iterator, Mapping
@@ -24,7 +23,7 @@ from topokit_trainer.runner.local.losses import cross_entropy
 from topokit_trainer.runner.option_values import PARTITIONS
 from topokit_trainer.runner.record.float_sums import differ_by_rounding, float_sums
 from topokit_trainer.runner.record.object_hashes import WEIGHTS, ObjectHashes, is_library
-from topokit_trainer.runner.record.telemetry import CODE
+from topokit_trainer.runner.stored_run import CODE_KEY, SETTINGS_FILE, StoredRun
 
 # The record has the hash of each module's file under its name, and those of objects under "part: name".
 PARTITION = "--partition"  # the name of that file's hash, which no module can have
@@ -87,11 +86,12 @@ class RunCode:
         These changes only warn: floats that differ by rounding, an option in ``args`` that the code never names and, if
         steps remain, the initial weights and the variables of ``evaluate``.
         """
-        out = self._out
-        if out is None or self._config.overwrite or not (file := out / "config.json").exists():
+        stored = StoredRun.to_resume(self._out, self._config.overwrite)
+        if stored is None or not stored.has_settings:
             return
-        then = _stored(file, CODE)
-        if omitted := sorted(_stored(file, "given").keys() - self._objects.keys() - {"data"}):
+        out = stored.folder
+        then = stored.settings_or_empty(CODE_KEY)
+        if omitted := sorted(stored.settings_or_empty("given").keys() - self._objects.keys() - {"data"}):
             raise InputError(f"{out} holds a run with your own {listed(omitted)}; pass another --out or --overwrite")
         changed = self._changed(then)
         if PARTITION in changed:
@@ -99,15 +99,15 @@ class RunCode:
                 f"--partition {self._config.partition} differs from the file that the run in {out} began with; restore "
                 "that file, or pass another --out or --overwrite"
             )
-        steps = _stored(file).get("steps")
+        steps = stored.settings_or_empty().get("steps")
         # A scheduler may read the number of steps, which may grow: see `notes_on_more_steps`.
         grown = [ObjectHashes(each).found[""].digest for each in (steps, self._config.steps)]
         changed = [x for x in changed if not x.startswith("scheduler: ") or [then.get(x), self.record.get(x)] != grown]
-        tolerated = self._tolerated(goes_on=steps != self._config.steps or not (out / "summary.json").exists())
+        tolerated = self._tolerated(goes_on=steps != self._config.steps or not stored.is_finished)
         old, new = then.get(FLOATS, {}), self.record.get(FLOATS, {})
         rounded = {name for name in old.keys() & new.keys() if differ_by_rounding(old[name], new[name])}
         if refused := [name for name in changed if name not in tolerated | rounded]:
-            raise InputError(self._refusal(refused, file, then.get(PYTHON, self.record[PYTHON])))
+            raise InputError(self._refusal(refused, out / SETTINGS_FILE, then.get(PYTHON, self.record[PYTHON])))
         if changed:
             how = ", but no more than rounding would" if rounded.issuperset(changed) else ""
             advice = "if that affects the results, pass --overwrite"
@@ -119,7 +119,7 @@ class RunCode:
         cause = "" if python == self.record[PYTHON] else f", perhaps only because it used Python {python}"
         message = (
             f"the code of {_shown(changed)} changed since the run in {file.parent}{cause}; pass another --out or "
-            f'--overwrite, or remove "{CODE}" from {file} if the change does not affect the results'
+            f'--overwrite, or remove "{CODE_KEY}" from {file} if the change does not affect the results'
         )
         found = ((part, name, x) for part, each in self._objects.items() for name, x in each.found.items())
         for part, name, hashed in found:
@@ -185,13 +185,6 @@ def _digests(objects: Mapping[str, ObjectHashes]) -> dict[str, str]:
 
 def _shown(names: list[str]) -> str:
     return listed([re.sub(r"^(\w+): (.+)", r"\1 (\2)", name[:80].removesuffix(": ")) for name in names], 4)
-
-
-def _stored(file: Path, entry: str | None = None) -> dict[str, Any]:
-    with suppress(OSError, ValueError, TypeError, KeyError):
-        content = json.loads(file.read_bytes())
-        return dict(content[entry] if entry else content)
-    return {}
 
 
 def _is_given(value: object) -> bool:

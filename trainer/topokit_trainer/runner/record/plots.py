@@ -27,7 +27,8 @@ from topokit_trainer.runner.record.criteria import (
 )
 from topokit_trainer.runner.record.predicted import is_reduced, rounds_key, with_predicted_seconds
 from topokit_trainer.runner.record.runs import Record, Runs, at_common_steps, column
-from topokit_trainer.runner.record.telemetry import Metrics, is_of_problem, quality_of, read_metrics
+from topokit_trainer.runner.record.telemetry import Metrics, is_of_problem, quality_of
+from topokit_trainer.runner.stored_run import read_metrics
 
 ACROSS = {
     "step": "step",

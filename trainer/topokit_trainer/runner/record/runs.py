@@ -49,15 +49,8 @@ from topokit_trainer.runner.record.criteria import (
     in_words,
 )
 from topokit_trainer.runner.record.seed_draws import first_draw, notes_on_shared_draws
-from topokit_trainer.runner.record.telemetry import (
-    DESIGNED_FILE,
-    METHOD_FILE,
-    Metrics,
-    is_of_problem,
-    quality_of,
-    read_json,
-    read_metrics,
-)
+from topokit_trainer.runner.record.telemetry import Metrics, is_of_problem, quality_of
+from topokit_trainer.runner.stored_run import METHOD_FILE, RATE_AND_SEED_SUFFIX, StoredRun, read_metrics
 
 OLD_COLUMNS = {"MB sent a node": "MB sent per node"}  # earlier names that `Runs.table` still accepts
 SENT = "MB sent per node"
@@ -184,19 +177,19 @@ def rows_of_teams(schedule: Schedule, rows: Sequence[Metrics]) -> dict[int, list
 def read_record(folder: Path, name: str | None = None) -> Record:
     """Read a run's folder. Only the metrics file is required."""
     rows = read_metrics(folder)
-    settings = read_json(folder / "config.json")
-    row = read_json(folder / METHOD_FILE)
-    along = folder / "schedule.json"
+    stored = StoredRun(folder)
+    settings = stored.settings()
+    row = stored.method()
     return Record(
         name or str(folder),
         config_from_arguments(stored_settings(settings)),
-        Schedule.load(along) if along.exists() else None,
+        stored.schedule(),
         rows,
-        (folder / "summary.json").exists(),
+        stored.is_finished,
         settings.get("given"),
         row.get("method", ""),
         row.get("position", 0),
-        Schedule.load(folder / DESIGNED_FILE) if (folder / DESIGNED_FILE).exists() else None,
+        stored.designed_schedule(),
         row.get("search", ""),
         label=row.get("label", ""),
         criterion=Criterion(**row["criterion"]) if "criterion" in row else None,
@@ -210,7 +203,7 @@ def write_method(
     row = {"method": method, "label": label, "position": position} | ({"search": search} if search else {})
     if criterion:
         row["criterion"] = criterion._asdict()
-    if read_json(folder / METHOD_FILE) != row:
+    if StoredRun(folder).method() != row:
         write_text(folder / METHOD_FILE, json.dumps(row) + "\n")
 
 
@@ -261,7 +254,7 @@ class Runs:
         diverged = {choice for choice, seeds in tried.items() if any(run.has_diverged for run in seeds)}
         best, reason = choose(finals, choices[best][0].criteria, diverged)
         first = choices[best][0]
-        folder = re.sub(r"(-lr[\d.e+-]+)?-seed\d+$", "", first.name)
+        folder = RATE_AND_SEED_SUFFIX.sub("", first.name)
         name = first.method or folder
         self.notes.append(f"{name}: {reason}")
         if first.active is not None and first.schedule is not None and len(team_sizes(first.schedule)) > 1:
@@ -500,8 +493,9 @@ def compare_runs(folders: str | Path | Iterable[str | Path], labels: Sequence[st
     given = list(map(Path, [folders] if isinstance(folders, str | Path) else folders))
     records = []
     for folder in given:
-        whole = (folder / "metrics.jsonl").exists() or (folder / "search.json").exists()
-        inside = [] if whole else sorted(path.parent for path in folder.glob("*/metrics.jsonl"))
+        stored = StoredRun(folder)
+        whole = stored.has_metrics or stored.is_finished_search
+        inside = [] if whole else [run.folder for run in stored.runs_in_subfolders()]
         found = [read_record(run, run.name if len(given) == 1 else None) for run in inside] or [read_record(folder)]
         records += sorted(found, key=lambda run: run.position)
     return Runs(records, labels)

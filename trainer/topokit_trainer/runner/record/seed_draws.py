@@ -8,65 +8,51 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from pathlib import Path
 
 from topokit.building.find_topology import families_in
-from topokit.errors import InputError, listed, located, warn_of
+from topokit.errors import InputError, listed, located
 from topokit.kinds.failing import Failing
 from topokit.schedule import Schedule
-from topokit_trainer.common.released_schedules import as_released, is_unsorted_form
+from topokit_trainer.compat.stored_schedules import match_stored_schedule
 from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.stored_run import StoredRun
 
 Draw = Callable[[int], Schedule]  # returns the schedule of a seed
 
 
-def stored_form(schedule: Schedule, out: Path | None, overwrite: bool) -> Schedule | None:
-    """Return `schedule` or its released form, if the run in `out` was started with it, and otherwise None."""
-    if out is None or overwrite or not (out / "schedule.json").exists():
+def stored_form(schedule: Schedule, run: StoredRun | None) -> Schedule | None:
+    """Return `schedule` or its released form, if the stored `run` was started with it, and otherwise None."""
+    if run is None:
         return None
     with suppress(InputError):  # a run can resume although this file is damaged
-        stored = Schedule.load(out / "schedule.json")
-        if stored == schedule and stored.kind == "pairwise" and schedule.labels and not stored.labels:
-            return stored  # up to topokit 0.10, pairs had no names, and got their data by position
-        if stored == schedule:
-            return schedule
-        if is_unsorted_form(stored, schedule) or stored == as_released(schedule):
-            return stored
-        if _ignored_rates(stored, schedule):
-            warn_of(f"the run in {out} began without the graph's loss rates, and resumes without them")
-            return stored
+        stored = run.schedule()
+        if stored is not None:
+            return match_stored_schedule(stored, schedule, run.folder)
     return None
-
-
-def _ignored_rates(stored: Schedule, schedule: Schedule) -> bool:
-    """Return whether `stored` is `schedule` as topokit read it up to 0.9: with all listed links, and none failing."""
-    rule = schedule.rule
-    is_default = schedule.origin.loss_rates == "applied" and stored.origin.loss_rates is None
-    if not (is_default and isinstance(rule, Failing) and not rule.node_failures and stored.period == 1):
-        return False
-    is_alike = (stored.origin.topology, stored.labels) == (schedule.origin.topology, schedule.labels)
-    then, now = ({*zip(W.source, W.target, strict=True)} for W in (stored.round(0), rule.base.round(0)))
-    return is_alike and stored.nodes == rule.nodes and (stored == Schedule(rule.base) or now < then)
 
 
 def has_released_graph(draw: Draw, released: Draw, config: TrainConfig) -> bool:
     """Return whether the run in ``--out`` was started with a schedule of `released`, and not with one of `draw`."""
-    if config.out is None or config.overwrite or not (config.out / "schedule.json").exists():
+    run = StoredRun.to_resume(config.out, config.overwrite)
+    if run is None:
         return False
     with suppress(InputError):  # a run can resume although this file is damaged
-        stored = Schedule.load(config.out / "schedule.json")
+        stored = run.schedule()
+        if stored is None:
+            return False
         seeds = {0, config.seed}
         return all(stored != draw(seed) for seed in seeds) and any(stored == released(seed) for seed in seeds)
     return False
 
 
-def schedule_of_seed(draw: Draw, seed: int, out: Path | None, overwrite: bool) -> Schedule:
+def schedule_of_seed(draw: Draw, config: TrainConfig) -> Schedule:
     """Return the schedule that a run's seed draws.
 
-    Up to topokit 0.8, all seeds trained with seed 0's draw. A run in `out` that has stored that draw keeps it.
+    Up to topokit 0.8, all seeds trained with seed 0's draw. A run in ``--out`` that has stored that draw keeps it.
     """
+    seed = config.seed
     first = draw(0)
-    if seed == 0 or stored_form(first, out, overwrite) is not None:
+    if seed == 0 or stored_form(first, StoredRun.to_resume(config.out, config.overwrite)) is not None:
         return first
     with located(f"seed {seed}"):
         drawn = draw(seed)

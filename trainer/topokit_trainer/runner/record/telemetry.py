@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from math import inf, isfinite, isnan, nan
 from pathlib import Path
@@ -12,21 +11,31 @@ from typing import TYPE_CHECKING, Any
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit.text.files import read_bytes, write_text
+from topokit.text.files import write_bytes, write_text
 from topokit.text.tables import to_csv
+from topokit_trainer.compat.stored_runs import RULES_FILE, version_entries
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.config_file import write_run
-from topokit_trainer.runner.given_partition import save_partition, save_rule
+from topokit_trainer.runner.given_partition import save_partition
 from topokit_trainer.runner.option_values import PARTITIONS
+from topokit_trainer.runner.stored_run import (
+    CODE_KEY,
+    DESIGNED_FILE,
+    FINGERPRINT_KEY,
+    METHOD_FILE,
+    METRICS_FILE,
+    SCHEDULE_FILE,
+    SETTINGS_FILE,
+    SUMMARY_FILE,
+    StoredRun,
+    read_metrics,
+    rules_of_run,
+)
 
 if TYPE_CHECKING:
     from torch import nn
 
 Metrics = dict[str, Any]
-CODE = "code"  # the entry of config.json with the hashes of the user's code
-FINGERPRINT = "fingerprint"  # its entry for the data of a run without checkpoints, which would hold it
-DESIGNED_FILE = "designed-schedule.json"  # the schedule that --for-data made from schedule.json
-METHOD_FILE = "method.json"  # in each run folder of a sweep: the name and the position of the run's row
 Observer = Callable[[Metrics], None]
 Reporter = Callable[[str], None]
 
@@ -87,14 +96,6 @@ def write_json(path: Path, content: Mapping[str, Any]) -> None:
     write_text(path, json.dumps(content, indent=1, sort_keys=True) + "\n")
 
 
-def read_json(file: Path) -> Any:
-    """Read a JSON file of a run. A missing file counts as empty."""
-    try:
-        return json.loads(read_bytes(file)) if file.exists() else {}
-    except ValueError as error:
-        raise InputError(f"{file} is not JSON: {error}") from None
-
-
 def append_line(path: Path, entry: Mapping[str, Any]) -> None:
     """Append to a file of JSON lines."""
     _append(path, json.dumps(entry) + "\n")
@@ -106,21 +107,6 @@ def _append(path: Path, text: str) -> None:
             file.write(text.encode())
     except OSError as error:
         raise InputError(f"cannot write {path}: {error.strerror}") from error
-
-
-def read_lines(path: Path) -> list[dict[str, Any]]:
-    """Read a file of JSON lines, skipping lines that a crash has truncated."""
-    entries = []
-    for line in read_bytes(path).splitlines():
-        with suppress(ValueError):
-            entries.append(json.loads(line))
-    return entries
-
-
-def refuse_search(out: Path) -> None:
-    """Raise an error if the folder holds a search for active nodes."""
-    if (out / "search.json").exists() or (out / "together").exists():
-        raise InputError(f"{out} holds the results of --search-active; pass a different --out for this run")
 
 
 def make_folder(out: Path) -> None:
@@ -148,19 +134,21 @@ class RunFolder:
         if self.path is None:
             return
         make_folder(self.path)
+        rules = rules_of_run(self.path, config.overwrite)  # first, because the old settings may be what shows them
         if config.partition not in PARTITIONS:
-            save_rule(self.path, config.overwrite)
+            write_bytes(self.path / RULES_FILE, rules.release.encode())
         config = config.canonical()
-        settings = config.to_dict() | {"engine": engine} | ({"given": dict(given)} if given else {})
-        settings[CODE] = self.code
+        settings = config.to_dict() | version_entries(rules) | {"engine": engine, CODE_KEY: self.code}
+        if given:
+            settings["given"] = dict(given)
         if not config.checkpoint_every:
-            settings[FINGERPRINT] = self.data
-        write_json(self.path / "config.json", settings)
-        schedule.save(self.path / "schedule.json")
+            settings[FINGERPRINT_KEY] = self.data
+        write_json(self.path / SETTINGS_FILE, settings)
+        schedule.save(self.path / SCHEDULE_FILE)
         save_partition(config.partition, self.path)
-        write_run(self.path / "run.toml", config, self.path / "schedule.json", ranks)
+        write_run(self.path / "run.toml", config, self.path / SCHEDULE_FILE, ranks)
         if step < config.steps:
-            (self.path / "summary.json").unlink(missing_ok=True)  # the run is being extended or replaced
+            (self.path / SUMMARY_FILE).unlink(missing_ok=True)  # the run is being extended or replaced
         if step == 0:
             (self.path / METHOD_FILE).unlink(missing_ok=True)  # it named the run that is being replaced
         self.take_over(self.path, step)
@@ -176,13 +164,13 @@ class RunFolder:
         """Drop the evaluations after a step, and rewrite the files."""
         self.rows = [row for row in self.rows if row["step"] <= step]
         if self.path is not None:
-            write_text(self.path / "metrics.jsonl", "".join(json.dumps(row) + "\n" for row in self.rows))
+            write_text(self.path / METRICS_FILE, "".join(json.dumps(row) + "\n" for row in self.rows))
             self._write_table(self.path / "metrics.csv")
 
     def take_over(self, path: Path | None, step: float = inf) -> None:
         """Start writing to the folder `path`. Keep its existing evaluations up to `step`, and drop later ones."""
         self.path = path
-        if step and path is not None and (path / "metrics.jsonl").exists():
+        if step and path is not None and StoredRun(path).has_metrics:
             self.rows = read_metrics(path)
         self.truncate(step)
 
@@ -198,7 +186,7 @@ class RunFolder:
         self.rows.append(finite(row))
         if self.path is None:
             return
-        append_line(self.path / "metrics.jsonl", self.rows[-1])
+        append_line(self.path / METRICS_FILE, self.rows[-1])
         cells = _cells(self.rows[-1])
         if list(cells) != self._columns:
             self._write_table(self.path / "metrics.csv")
@@ -217,19 +205,6 @@ def finite(value: Any) -> Any:
     if isinstance(value, dict):
         return {name: finite(v) for name, v in value.items()}
     return None if isinstance(value, float) and not isfinite(value) else value
-
-
-def read_metrics(folder: Path) -> list[Metrics]:
-    """Read the evaluations of a run, skipping a last line that a crash has truncated."""
-    path = folder / "metrics.jsonl"
-    if (folder / "search.json").exists():
-        raise InputError(
-            f"{folder} holds the results of --search-active, not a single run; its runs are {folder / 'together'} and "
-            f"{folder / 'everyone'}"
-        )
-    if not path.exists():
-        raise InputError(f"{folder} holds no run: {path} is missing")
-    return read_lines(path)
 
 
 def is_of_problem(row: Metrics) -> bool:
@@ -322,10 +297,10 @@ def _skipped(row: Metrics) -> str:
 
 def folder_to_resume(config: TrainConfig) -> Path | None:
     """Return the run's folder if it holds results or progress that the run would keep."""
-    out = config.out
-    if out is None or config.overwrite:
+    stored = StoredRun.to_resume(config.out, config.overwrite)
+    if stored is None or not stored.has_progress:
         return None
-    return out if (out / "summary.json").exists() or any(out.glob("checkpoints/step-*")) else None
+    return stored.folder
 
 
 def interruption(config: TrainConfig) -> str:
@@ -338,7 +313,7 @@ def how_to_resume(config: TrainConfig) -> str:
     """Return the advice for resuming a run that ended without saving."""
     if config.out is None or not config.checkpoint_every:
         return "nothing was saved; pass --out and --checkpoint-every to make a run resumable"
-    if not any(config.out.rglob("[!.]*/rank-*.pt")):
+    if not StoredRun(config.out).has_node_states:
         return "there was no checkpoint yet; the same command restarts the run from the beginning"
     return f"{_again(config)} from the last checkpoint"
 

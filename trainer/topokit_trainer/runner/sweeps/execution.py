@@ -200,22 +200,24 @@ class TimeLeft:
 def _labelled(run: Run, position: int) -> Iterator[None]:
     """Store the name of the run's method in its folder after the block, even if training is interrupted."""
     from topokit_trainer.runner.record.runs import write_method
+    from topokit_trainer.runner.stored_run import StoredRun
 
     try:
         yield
     finally:
         folder = run.config.out
-        if folder is not None and (folder / "metrics.jsonl").exists():
+        if folder is not None and StoredRun(folder).has_metrics:
             write_method(folder, run.method, position, run.search, run.label, run.criterion)
 
 
 def _finished(run: Run) -> Evaluations | None:
     """Return the stored evaluations if this run already finished with the same schedule and settings, else None."""
     from topokit_trainer.runner.record.runs import read_record
+    from topokit_trainer.runner.stored_run import StoredRun
 
-    folder = run.config.out
-    if folder is None or run.config.overwrite or run.parts or not (folder / "summary.json").exists():
+    stored = StoredRun.to_resume(run.config.out, run.config.overwrite)
+    if stored is None or run.parts or not stored.is_finished:
         return None
-    stored = read_record(folder)
-    then, now = _trajectories(run, stored)
-    return stored.rows if then == now else None
+    record = read_record(stored.folder)
+    then, now = _trajectories(run, record)
+    return record.rows if then == now else None

@@ -61,7 +61,7 @@ class Run:
 
         config = self.config
         draw = self.released_draw if self.released_draw and self.has_released_graph else self.draw
-        return replace(self, schedule=schedule_of_seed(draw, config.seed, config.out, config.overwrite))
+        return replace(self, schedule=schedule_of_seed(draw, config))
 
 
 @dataclass(frozen=True)
@@ -320,14 +320,15 @@ def _read_by_algorithm(options: Mapping[str, Any], schedules: Schedules) -> set[
 
 def as_sweep(runs: Sequence[Run], note: Note) -> list[Run]:
     """Return the runs as a sweep trains them: each search as several runs, and each run in a subfolder of ``--out``."""
-    from topokit_trainer.runner.record.telemetry import refuse_search
+    from topokit_trainer.runner.stored_run import StoredRun
 
     runs = _with_searches(runs, note)
     folder = runs[0].config.out
     if folder is None:
         return [run.drawn() for run in runs]
-    refuse_search(folder)
-    if (folder / "metrics.jsonl").exists():
+    stored = StoredRun(folder)
+    stored.refuse_search()
+    if stored.has_metrics:
         raise InputError(f"{folder} already holds a single run; pass a different --out for a sweep")
     placed = [replace(run, config=replace(run.config, out=folder / run.name)) for run in runs]
     placed = [run.drawn() for run in _with_stored_graphs(placed)]

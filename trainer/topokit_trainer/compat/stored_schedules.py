@@ -1,0 +1,38 @@
+"""Recognize the schedule in a run's folder as the form that a released version gave to today's schedule."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from topokit.errors import warn_of
+from topokit.kinds.failing import Failing
+from topokit.schedule import Schedule
+from topokit_trainer.common.released_schedules import as_released, is_unsorted_form
+
+
+def match_stored_schedule(stored: Schedule, schedule: Schedule, folder: Path) -> Schedule | None:
+    """Return the schedule with which the run in `folder` resumes, or None if `stored` is no form of `schedule`."""
+    if stored == schedule:
+        # Up to topokit 0.10, pairs had no names, and got their data by position.
+        lacks_names = stored.kind == "pairwise" and schedule.labels and not stored.labels
+        return stored if lacks_names else schedule
+    if is_unsorted_form(stored, schedule) or stored == as_released(schedule):
+        return stored
+    if _ignores_loss_rates(stored, schedule):
+        warn_of(f"the run in {folder} began without the graph's loss rates, and resumes without them")
+        return stored
+    return None
+
+
+def _ignores_loss_rates(stored: Schedule, schedule: Schedule) -> bool:
+    """Return whether `stored` is `schedule` as topokit read it up to 0.9: with all listed links, and none failing."""
+    rule = schedule.rule
+    if schedule.origin.loss_rates != "applied" or stored.origin.loss_rates is not None:
+        return False
+    if not isinstance(rule, Failing) or rule.node_failures or stored.period != 1:
+        return False
+    has_same_names = (stored.origin.topology, stored.labels) == (schedule.origin.topology, schedule.labels)
+    stored_links, links = ({*zip(W.source, W.target, strict=True)} for W in (stored.round(0), rule.base.round(0)))
+    if not has_same_names or stored.nodes != rule.nodes:
+        return False
+    return stored == Schedule(rule.base) or links < stored_links
