@@ -121,10 +121,11 @@ def design(
     >>> design("learned:degree=3", 6).name
     'learned-6'
     """
-    own = find_topology(topology)[0].parameters if is_name(topology) else {}
-    inputs = Inputs.of(
-        {name: parameters.pop(name) for name in (Keywords.__optional_keys__ - set(own)) & set(parameters)}
-    )
+    input_keywords = Keywords.__optional_keys__ & set(parameters)
+    if is_name(topology):  # a topology may have a parameter of the same name, such as `directed`
+        entry, _ = find_topology(topology)
+        input_keywords -= set(entry.parameters)
+    inputs = Inputs.of({name: parameters.pop(name) for name in input_keywords})
     if is_name(topology):
         built = design_named(topology, nodes, weights, weight_options, seed, parameters, inputs)
         schedule = built.schedule
@@ -134,28 +135,37 @@ def design(
         if parameters:
             raise InputError(f"a graph has no parameters, got {next(iter(parameters))!r}")
         schedule = design_facts(facts, weights, weight_options)
-    return facts.unmeasured().failing(schedule, seed if isinstance(seed, int) else 0)[0]
+    failure_seed = seed if isinstance(seed, int) else 0
+    return facts.unmeasured().failing(schedule, failure_seed)[0]
 
 
 def design_facts(
     facts: Facts, weights: WeightsLike | None = None, options: Mapping[str, Any] | None = None
 ) -> Schedule:
-    """Give the user's links their weights, and judge the chosen `weights` at the links' own loss rates."""
+    """Create the schedule of the user's graph. Warn if the chosen `weights` do not suit its loss rates."""
     assert facts.links is not None
     schedule = design_links(facts.links, weights, options)
-    return schedule if weights is None else judged(schedule, facts.links, facts.link_failures[-1])
+    if weights is None:
+        return schedule
+    return judged(schedule, facts.links, facts.link_failures[-1])
 
 
 def judged(schedule: Schedule, links: Links, rates: float | LinkLosses) -> Schedule:
     """Warn if the weights diverge at the links' own rates, or are much slower than the default. Record the warning."""
     if not isinstance(rates, LinkLosses) or schedule.mixing != "doubly-stochastic" or was_interrupted(schedule):
         return schedule
-    rules = (str(schedule.origin.weights), default_rule(links.graph))
-    if rules[0] == rules[1]:
+    chosen_name = str(schedule.origin.weights)
+    default_name = default_rule(links.graph)
+    if chosen_name == default_name:
         return schedule
-    chosen, default = (Failing(each.rule, rates, 0, 0) for each in (schedule, design_links(links, rules[1])))
-    warn_of(warning := warning_on_weights(chosen, default, *rules))
-    return schedule.recording(warning=warning) if warning else schedule
+    default_schedule = design_links(links, default_name)
+    chosen = Failing(schedule.rule, rates, 0, 0)
+    default = Failing(default_schedule.rule, rates, 0, 0)
+    warning = warning_on_weights(chosen, default, chosen_name, default_name)
+    if not warning:
+        return schedule
+    warn_of(warning)
+    return schedule.recording(warning=warning)
 
 
 @checks_positions
@@ -233,7 +243,8 @@ def design_graph(
         inputs = Inputs.of(keywords)
         links = read_links(graph, None, weights, inputs)
         facts = read_facts(replace(links, name=name or links.name), inputs)
-        return facts.unmeasured().failing(design_facts(facts, weights, weight_options))[0]
+        schedule = design_facts(facts, weights, weight_options)
+        return facts.unmeasured().failing(schedule)[0]
     return design_plain_graph(graph, weights, weight_options, name).recording(**order_of_object(graph))
 
 
@@ -271,8 +282,10 @@ def design_matrix(matrix: MatrixLike, *, name: str = "matrix") -> Schedule:
     >>> design_matrix(np.full((4, 4), 0.25)).claims.exact_averaging
     True
     """
-    labels = {"labels": names} if (names := matrix_names(matrix)) else {}
-    return repeat_rounds([matrix], WEIGHTS["given"], {"topology": name, "weights": "given", **labels})
+    provenance: dict[str, Any] = {"topology": name, "weights": "given"}
+    if labels := matrix_names(matrix):
+        provenance["labels"] = labels
+    return repeat_rounds([matrix], WEIGHTS["given"], provenance)
 
 
 def was_interrupted(schedule: Schedule) -> bool:

@@ -69,7 +69,7 @@ class InputWarning(UserWarning):
 
 
 def warn_of(message: str, category: type[Warning] = InputWarning) -> None:
-    """Warn at the user's line, because Python shows a warning only once for each line. An empty message is none."""
+    """Warn at the user's line, because Python shows a warning only once for each line. Ignore an empty message."""
     if message:
         modules = (frame.f_globals.get("__name__", "") for frame, _ in walk_stack(sys._getframe()))
         level = next((level for level, module in enumerate(modules, 1) if not module.startswith(OWN_CALLS)), 1)
@@ -93,13 +93,19 @@ def by_name(message: str, labels: Sequence[int | str] | None) -> str:
     """
 
     def label(number: str) -> int | str:
-        return labels[int(number)] if labels and int(number) < len(labels) else int(number)
+        index = int(number)
+        if labels and index < len(labels):
+            return labels[index]
+        return index
 
-    def name(found: re.Match[str]) -> str:
-        if found[1] is None:
-            return f"{label(found[2])} -> {label(found[3])}"
-        node = label(found[1])
-        return f"node {node}" if isinstance(node, int) or node.isdigit() else node
+    def name(match: re.Match[str]) -> str:
+        node, source, target = match.groups()
+        if node is None:
+            return f"{label(source)} -> {label(target)}"
+        node_label = label(node)
+        if isinstance(node_label, int) or node_label.isdigit():
+            return f"node {node_label}"
+        return node_label
 
     return re.sub(r"\bnode ([0-9]+)\b|\b([0-9]+) -> ([0-9]+)\b", name, message)
 
@@ -116,14 +122,21 @@ def did_you_mean(name: object, known: Iterable[str]) -> str:
 
     typed = str(name).lower()
     names = list(known)
-    longer = [each for each in names if len(typed) > 2 and re.search(rf"(^|[-_]){re.escape(typed)}", each)]
-    near = sorted(longer, key=len) or get_close_matches(typed, names)
-    return f"did you mean {near[0]!r}?" if near else ""
+    completions = []  # the names that have a word which begins with the typed text
+    if len(typed) > 2:
+        completions = [each for each in names if re.search(rf"(^|[-_]){re.escape(typed)}", each)]
+    suggestions = sorted(completions, key=len) or get_close_matches(typed, names)
+    if not suggestions:
+        return ""
+    return f"did you mean {suggestions[0]!r}?"
 
 
 def choices(name: object, known: Collection[str], label: str = "known") -> str:
     """Return the end of a message about an unknown name: all known names, and the closest one if there is one."""
-    return "; ".join(filter(None, (f"{label}: {', '.join(known) or 'none'}", did_you_mean(name, known))))
+    text = f"{label}: {', '.join(known) or 'none'}"
+    if suggestion := did_you_mean(name, known):
+        text += f"; {suggestion}"
+    return text
 
 
 def how_to_install(extra: str) -> str:
@@ -168,7 +181,8 @@ def listed(items: Iterable[object], most: int | None = None) -> str:
     names = [str(item) for item in items]
     if most is not None and len(names) > most:
         names[most - 1 :] = [f"{len(names) - most + 1} more"]
-    return " and ".join(filter(None, (", ".join(names[:-1]), *names[-1:])))
+    all_but_last = ", ".join(names[:-1])
+    return " and ".join(filter(None, (all_but_last, *names[-1:])))
 
 
 def factor(value: float) -> str:
@@ -180,4 +194,7 @@ def factor(value: float) -> str:
     ('0.5', '1', '1 - 2.2e-05')
     """
     text = f"{value:.4g}"
-    return f"1 - {1 - value:.2g}" if text == "1" and 1 - value > 1e-13 else text
+    gap = 1 - value
+    if text == "1" and gap > 1e-13:
+        return f"1 - {gap:.2g}"
+    return text

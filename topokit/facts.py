@@ -58,7 +58,8 @@ class Facts:
 
     def failing(self, schedule: Schedule, seed: int = 0) -> list[Schedule]:
         """Return a schedule of these nodes with each combination of their failures."""
-        return [add_failures(schedule, *each, seed) for each in product(self.link_failures, self.node_failures)]
+        combinations = product(self.link_failures, self.node_failures)
+        return [add_failures(schedule, link_rates, node_rate, seed) for link_rates, node_rate in combinations]
 
     def unmeasured(self) -> Facts:
         """Drop the measured loss rates, for a result that is about the links or their weights, such as a schedule."""
@@ -98,22 +99,40 @@ def read_facts(nodes: Links | Schedule | NodeNames, inputs: Inputs, *, are_free:
     """
     if isinstance(nodes, Links):
         nodes = links = without_named(nodes, inputs.without, _listed_elsewhere(inputs))
-        names, positions = names_in(links), positions_in(graph_provenance(links.graph), links.nodes)
+        names = names_in(links)
+        positions = positions_in(graph_provenance(links.graph), links.nodes)
+    elif isinstance(nodes, Schedule):
+        links = None
+        names = nodes.names
+        positions = nodes.positions
+        if not are_removed(inputs.without, names):
+            raise InputError(f"{nodes.name}: {ONLY_GRAPHS}")
     else:
         links = None
-        names, positions = (nodes.names, nodes.positions) if isinstance(nodes, Schedule) else (nodes, None)
+        names = nodes
+        positions = None
         if not are_removed(inputs.without, names):
-            raise InputError(f"{nodes.name}: {ONLY_GRAPHS}" if isinstance(nodes, Schedule) else ONLY_GRAPHS)
-    if (counts := inputs.label_counts) is not None:
-        with nullcontext() if isinstance(nodes, NodeNames) else located(nodes.name):
+            raise InputError(ONLY_GRAPHS)
+
+    counts = inputs.label_counts
+    if counts is not None:
+        error_context = nullcontext() if isinstance(nodes, NodeNames) else located(nodes.name)
+        with error_context:
             counts = counts.of_free_nodes(names) if are_free else counts.of_nodes(names.nodes, names)
-    if (measured := None if inputs.link_failures else measured_losses(links)) is not None:
-        rates: tuple[float | LinkLosses, ...] = (measured.of_nodes(names),)
+
+    # Rates that the user passed replace those that came with the graph.
+    measured = None if inputs.link_failures else measured_losses(links)
+    link_rates: tuple[float | LinkLosses, ...]
+    if measured is not None:
+        link_rates = (measured.of_nodes(names),)
     else:
-        pairs = _pairs(nodes) if names.listing and inputs.link_failures else ()
-        rates = tuple(as_link_failures(each, named_by(counts, names), pairs) for each in inputs.link_failures or [0])
-    down = tuple(check_probability(each, "node") for each in inputs.node_failures or [0])
-    return Facts(named_by(counts, names), links, positions, rates, down, measured, counts)
+        known_links: IntArray | tuple[()] = ()
+        if names.listing and inputs.link_failures:
+            known_links = _pairs(nodes)
+        given_rates = inputs.link_failures or (0,)
+        link_rates = tuple(as_link_failures(rates, named_by(counts, names), known_links) for rates in given_rates)
+    node_rates = tuple(check_probability(rate, "node") for rate in inputs.node_failures or [0])
+    return Facts(named_by(counts, names), links, positions, link_rates, node_rates, measured, counts)
 
 
 def warn_of_columns(links: Links | None, header: object) -> None:
@@ -129,7 +148,8 @@ def named_by(counts: LabelCounts | None, names: NodeNames) -> NodeNames:
     """Give numbered nodes the names of their rows of label counts. They keep their numbers as aliases."""
     if counts is None or not counts.names or names.has_names:
         return names
-    return replace(names, labels=counts.names, aliases=dict(zip(counts.names, range(names.nodes), strict=True)))
+    numbers = dict(zip(counts.names, range(names.nodes), strict=True))
+    return replace(names, labels=counts.names, aliases=numbers)
 
 
 def add_failures(schedule: Schedule, links: float | LinkLosses, nodes: float, seed: int) -> Schedule:
@@ -144,12 +164,20 @@ def add_failures(schedule: Schedule, links: float | LinkLosses, nodes: float, se
 
 def _listed_elsewhere(inputs: Inputs) -> set[object]:
     """Return the nodes in the label counts and the loss rates, which the graph may lack."""
-    counted = () if inputs.label_counts is None else inputs.label_counts.row_names or ()
-    return {*counted, *(name for table in inputs.loss_tables for row in table.rows for name in row[:2])}
+    names: set[object] = set()
+    if inputs.label_counts is not None:
+        names.update(inputs.label_counts.row_names or ())
+    for table in inputs.loss_tables:
+        for source, target, *_ in table.rows:
+            names.update((source, target))
+    return names
 
 
 def _pairs(nodes: Links | Schedule | NodeNames) -> IntArray:
     """Return the known links, shape (m, 2), which can show that a matrix of rates has another order."""
     if isinstance(nodes, Schedule):
-        return np.concatenate([nodes.graph_links, *(links_of(W)[2] for W in nodes.rule.connections() or ())])
-    return np.array(nodes.merged().edges if isinstance(nodes, Links) else ())
+        links_by_round = (links_of(W)[2] for W in nodes.rule.connections() or ())
+        return np.concatenate([nodes.graph_links, *links_by_round])
+    if isinstance(nodes, Links):
+        return np.array(nodes.merged().edges)
+    return np.array(())

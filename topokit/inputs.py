@@ -78,17 +78,20 @@ class Inputs:
             counts = read_label_counts(label_counts, _last(of_counts))
             headers = [header for header in headers if header not in of_counts]
         failures = _values(keywords.get("link_failures"), several)
-        if of_rates := _last(filter(names_rates, headers)) if any(map(has_own_rates, failures)) else None:
-            headers.remove(of_rates)
+        rates_header = None
+        if any(map(has_own_rates, failures)):
+            rates_header = _last(filter(names_rates, headers))
+        if rates_header:
+            headers.remove(rates_header)
         return cls(
-            keywords.get("directed"),
-            _last(headers),
-            of_rates,
-            keywords.get("round_length"),
-            removals_of(keywords.get("without")),
-            tuple(_rates(each, of_rates) for each in failures),
-            _values(keywords.get("node_failures"), several),
-            counts,
+            directed=keywords.get("directed"),
+            graph_header=_last(headers),
+            rates_header=rates_header,
+            round_length=keywords.get("round_length"),
+            without=removals_of(keywords.get("without")),
+            link_failures=tuple(_rates(each, rates_header) for each in failures),
+            node_failures=_values(keywords.get("node_failures"), several),
+            label_counts=counts,
         )
 
     @property
@@ -114,14 +117,23 @@ class Inputs:
 
     def header_of(self, what: object) -> str | None:
         """Return the header of a graph, which is that of the rates if both are the same file."""
-        is_same = isinstance(what, str | os.PathLike) and any(_is_same(what, each.origin) for each in self.loss_tables)
-        return self.rates_header if is_same and self.rates_header else self.graph_header
+        if isinstance(what, str | os.PathLike):
+            is_rates_file = any(_is_same(what, table.origin) for table in self.loss_tables)
+            if is_rates_file and self.rates_header:
+                return self.rates_header
+        return self.graph_header
 
     def read(self, what: Any, weights: WeightsLike | None = None, *, as_graph: bool = False) -> Links | Schedule:
         """Read a graph, matrices or a schedule; see `read_input`."""
-        how: dict[str, Any] = {"directed": self.directed, "round_length": self.round_length}
         header = self.header_of(what)
-        return topokit.schedule.given.read_input(what, header=header, weights=weights, as_graph=as_graph, **how)
+        return topokit.schedule.given.read_input(
+            what,
+            header=header,
+            weights=weights,
+            as_graph=as_graph,
+            directed=self.directed,
+            round_length=self.round_length,
+        )
 
     def require_use(self, read: Sequence[Links | Schedule], topology: str = "a topology") -> None:
         """Refuse the keywords for edge lists if they apply to nothing that was `read`."""
@@ -151,15 +163,17 @@ def checked(keywords: Mapping[str, Any]) -> Mapping[str, Any]:
 
 def headers_in(header: object) -> tuple[str, ...]:
     """Return the values of the keyword ``header``, which takes one for each kind of table."""
-    if isinstance(header, str | None):
-        return () if header is None else (header,)
+    if header is None:
+        return ()
+    if isinstance(header, str):
+        return (header,)
     if not isinstance(header, list | tuple) or not all(map(_is_header, header)):
         raise InputError(f"header must be text such as 'time,source,target', or one for each table; got {header!r}")
     return tuple(header)
 
 
 def _is_header(text: object) -> bool:
-    """Tell a whole header from one item of a list of roles."""
+    """Return whether `text` is a whole header, and not one item of a list of column roles."""
     return isinstance(text, str) and text not in ("source", "sender")
 
 
@@ -174,10 +188,14 @@ def _is_same(file: str | os.PathLike[str], other: str) -> bool:
 def _values(given: Any, several: bool) -> tuple[Any, ...]:
     if several and isinstance(given, Iterable) and not isinstance(given, str) and not has_own_rates(given):
         return tuple(given)
-    return () if given is None else (given,)
+    if given is None:
+        return ()
+    return (given,)
 
 
-def _rates(given: Any, header: str | None) -> LinkFailuresLike:
+def _rates(given: LinkFailuresLike, header: str | None) -> LinkFailuresLike:
     """Read a file of rates, or an object that has a header. How to read other objects depends on the nodes."""
     is_unread = has_own_rates(given) and not isinstance(given, LossTable)
-    return read_losses(given, header) if is_unread and (header or isinstance(given, str | os.PathLike)) else given
+    if is_unread and (header or isinstance(given, str | os.PathLike)):
+        return read_losses(given, header)
+    return given

@@ -129,7 +129,7 @@ def as_schedule(
 
 @dataclass(frozen=True, eq=False)
 class Source:
-    """An argument that stands for a schedule: what it is called, what it was read as, and the inputs beside it."""
+    """An argument that describes a schedule: its name in messages, its parsed content, and the input keywords."""
 
     text: str
     content: Name | Links | Schedule
@@ -141,27 +141,34 @@ class Source:
         if is_name(what):
             return cls(name_of(what), Name.read(what), inputs)
         content = inputs.read(what, weights)
-        return cls(str(what) if isinstance(what, str | Path) else content.name, content, inputs)
+        text = str(what) if isinstance(what, str | Path) else content.name
+        return cls(text, content, inputs)
 
     @classmethod
     def alone(cls, what: Any, inputs: Inputs, weights: WeightsLike | None = None) -> Source:
-        """Read the only argument."""
+        """Read the argument of a function that takes one schedule, and check that the inputs apply to it."""
         return together([cls.read(what, inputs, weights)])[0]
 
     @cached_property
     def facts(self) -> Facts | None:
         """What is known about the nodes. A topology has none before it is designed."""
-        return None if isinstance(self.content, Name) else read_facts(self.content, self.inputs)
+        if isinstance(self.content, Name):
+            return None
+        return read_facts(self.content, self.inputs)
 
     @property
     def nodes(self) -> int | None:
         """The number of nodes that remain, or None for a topology."""
-        return None if self.facts is None else self.facts.names.nodes
+        if self.facts is None:
+            return None
+        return self.facts.names.nodes
 
     @property
     def is_graph(self) -> bool:
-        """Whether it says only which nodes are linked."""
-        return self.content.entry.leaves_weights if isinstance(self.content, Name) else isinstance(self.content, Links)
+        """Whether it has only links, and no mixing weights of its own."""
+        if isinstance(self.content, Name):
+            return self.content.entry.leaves_weights
+        return isinstance(self.content, Links)
 
     @property
     def takes_weights(self) -> bool:
@@ -203,13 +210,19 @@ def removed_from(sources: Iterable[Source]) -> list[int | str]:
 
 def together(sources: Sequence[Source]) -> list[Source]:
     """Refuse inputs that apply to none of the sources. Topologies get the nodes that ``without`` leaves of a graph."""
-    own = [source for source in sources if not isinstance(source.content, Name)]
-    if sources:
-        sources[0].inputs.require_use([s.content for s in own if not isinstance(s.content, Name)], sources[0].text)
-    if not (0 < len(own) < len(sources) and own[0].inputs.without and own[0].facts):
+    if not sources:
+        return []
+    contents = [source.content for source in sources if not isinstance(source.content, Name)]
+    sources[0].inputs.require_use(contents, sources[0].text)
+    given = [source for source in sources if not isinstance(source.content, Name)]  # graphs, matrices and schedules
+    is_mixed_with_topologies = 0 < len(given) < len(sources)
+    if not is_mixed_with_topologies:
         return list(sources)
-    remaining = replace(own[0].inputs, without=(), label_counts=own[0].facts.label_counts)
-    return [source if source in own else replace(source, inputs=remaining) for source in sources]
+    first = given[0]
+    if not first.inputs.without or first.facts is None:
+        return list(sources)
+    topology_inputs = replace(first.inputs, without=(), label_counts=first.facts.label_counts)
+    return [source if source in given else replace(source, inputs=topology_inputs) for source in sources]
 
 
 @dataclass(frozen=True)
@@ -229,7 +242,8 @@ class Name:
         if not isinstance(text, str):
             entry, _ = find_topology(text)
             is_registered = TOPOLOGIES.get(entry.name) is entry
-            return cls(entry.name if is_registered else f"function:{entry.name}", {}, function=text)
+            topology = entry.name if is_registered else f"function:{entry.name}"
+            return cls(topology, {}, function=text)
         return cls(*read_name(text))
 
     @property
@@ -290,8 +304,10 @@ def name_in_words(text: str) -> str:
     >>> name_in_words("random-regular:degree=4"), name_in_words("ours: k=4")
     ('random-regular (degree 4)', 'ours: k=4')
     """
-    found = WITH_PARAMETERS.fullmatch(text)
-    return f"{found[1]} ({parameters_in_words(text)})" if found else text
+    match = WITH_PARAMETERS.fullmatch(text)
+    if match is None:
+        return text
+    return f"{match[1]} ({parameters_in_words(text)})"
 
 
 def parameters_in_words(text: str) -> str:
@@ -302,5 +318,7 @@ def parameters_in_words(text: str) -> str:
     >>> parameters_in_words("random-regular:degree=4"), parameters_in_words("ring")
     ('degree 4', '')
     """
-    found = WITH_PARAMETERS.fullmatch(text)
-    return ", ".join(each.replace("=", " ") for each in PARAMETERS.split(found[2])) if found else ""
+    match = WITH_PARAMETERS.fullmatch(text)
+    if match is None:
+        return ""
+    return ", ".join(pair.replace("=", " ") for pair in PARAMETERS.split(match[2]))

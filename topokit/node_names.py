@@ -70,21 +70,29 @@ class NodeNames:
         """Read the names from a schedule's provenance, which may hold anything if it comes from a file."""
 
         def entry(key: str, kind: type) -> Any:
-            return value if isinstance(value := provenance.get(key), kind) else kind()
+            value = provenance.get(key)
+            return value if isinstance(value, kind) else kind()
 
         labels = entry("labels", list)
         is_built = "topology" not in provenance or "parameters" in provenance or "search" in provenance
-        is_given = "graph_links" in provenance or not is_built
-        others = entry("aliases", dict), entry("removed", list), entry("listing", list)
-        return cls(nodes, labels if len(labels) == nodes else None, *others, is_given)
+        return cls(
+            nodes,
+            labels=labels if len(labels) == nodes else None,
+            aliases=entry("aliases", dict),
+            removed=entry("removed", list),
+            listing=entry("listing", list),
+            is_given="graph_links" in provenance or not is_built,
+        )
 
     @cached_property
     def spellings(self) -> list[list[str]]:
         """The complete lists of the nodes' names: the labels or numbers, and then the aliases if they are distinct."""
         names = list(map(spelled, self.labels or range(self.nodes)))
         aliases = {spelled(name): spelled(alias) for name, alias in self.aliases.items()}
-        others = [aliases.get(name, name) for name in names]
-        return [names, others] if others != names and len(set(others)) == self.nodes else [names]
+        second_names = [aliases.get(name, name) for name in names]
+        if second_names != names and len(set(second_names)) == self.nodes:
+            return [names, second_names]
+        return [names]
 
     @property
     def has_names(self) -> bool:
@@ -104,22 +112,28 @@ class NodeNames:
             Unless all names are labels, or all are aliases that cannot be mistaken for labels.
         """
         given = list(map(spelled, names))
-        own = max(self.spellings, key=lambda each: len(set(each).intersection(given)))
-        gone = [name if own is self.spellings[0] else self.aliases.get(str(name), name) for name in self.removed]
-        number = dict.fromkeys(map(spelled, gone), -1) | {name: k for k, name in enumerate(own)}
-        if unknown := [name for name in dict.fromkeys(given) if name not in number]:
-            unused = [name for name in own if name not in set(given)] if len(unknown) == 1 else []
-            advice = did_you_mean(unknown[0], unused) if unknown[0][:1].isalpha() else ""
+        own_names = max(self.spellings, key=lambda spelling: len(set(spelling).intersection(given)))
+        uses_aliases = own_names is not self.spellings[0]
+        removed = self.removed
+        if uses_aliases:
+            removed = [self.aliases.get(str(name), name) for name in removed]
+        node_of = dict.fromkeys(map(spelled, removed), -1)
+        node_of |= {name: node for node, name in enumerate(own_names)}
+        if unknown := [name for name in dict.fromkeys(given) if name not in node_of]:
+            advice = ""
+            if len(unknown) == 1 and unknown[0][:1].isalpha():  # it may be a typo
+                unused = [name for name in own_names if name not in set(given)]
+                advice = did_you_mean(unknown[0], unused)
             raise InputError(
-                f"{what}: no node is called {_shown(unknown)}; the nodes are {_shown(own)}; "
+                f"{what}: no node is called {_shown(unknown)}; the nodes are {_shown(own_names)}; "
                 f"{advice or 'use the same names in both'}"
             )
-        if own is not self.spellings[0] and _disagree(own, _without_stem(self.spellings[0])):
+        if uses_aliases and _disagree(own_names, _without_stem(self.spellings[0])):
             raise InputError(
                 f"{what}: the names could be the graph's ids, or the numbers in its labels, which differ; "
                 f"use the labels {_shown(self.spellings[0])}"
             )
-        return [number[name] for name in given]
+        return [node_of[name] for name in given]
 
     def match(self, names: Sequence[Name] | None, what: str) -> Match:
         """Match the nodes with the rows of `what`. `names` are the rows' distinct names, or None for one row per node.
@@ -144,6 +158,7 @@ class NodeNames:
         return Match([row_of[node] for node in range(self.nodes)])
 
     def _in_order(self, what: str) -> Match:
+        """Match rows without names by position, with a note if that may be wrong. Raise if the order is ambiguous."""
         rows = list(range(self.nodes))
         own = self.spellings[0]
         if self._keeps_graphs_order():
@@ -159,7 +174,10 @@ class NodeNames:
         if were_sorted:
             order = f"the sorted nodes, although the graph lists them as {_shown(self.listing)}"
             return Match(rows, f"{what}: matched by position with {order}; name the rows to be sure")
-        return Match(rows, _note(what, rows, self.spellings[0 if self.labels else -1]) if self.has_names else "")
+        if not self.has_names:
+            return Match(rows)
+        labels_or_aliases = own if self.labels else self.spellings[-1]
+        return Match(rows, _note(what, rows, labels_or_aliases))
 
     def _keeps_graphs_order(self) -> bool:
         """Return whether the nodes still have the order in which a networkx graph lists names such as gpu0, gpu2."""
@@ -173,14 +191,18 @@ class NodeNames:
         own = self.spellings[0]
         if len(rows) != self.nodes or any(set(each) == set(rows) for each in self.spellings):
             return None
-        if not (_is_numbering(rows) or (_is_numbering(own) and len(self.spellings) == 1)):
+        are_only_numbered = _is_numbering(own) and len(self.spellings) == 1
+        if not (_is_numbering(rows) or are_only_numbered):
             return None
         nodes = _ascending(own) if _is_numbering(own) else range(self.nodes)
         order = [row for _, row in sorted(zip(nodes, _ascending(rows), strict=True))]
         paired = [rows[row] for row in order]
+        # The nodes of a built-in topology are no particular machines, so no id can contradict their numbers.
         are_free_ids = not (self.is_given or self.has_names) and _are_ids(rows)
-        if not are_free_ids and _disagree(_without_stem(paired) if self.is_given else paired, _without_stem(own)):
-            return None
+        if not are_free_ids:
+            row_names = _without_stem(paired) if self.is_given else paired
+            if _disagree(row_names, _without_stem(own)):
+                return None
         return Match(order, _note(what, paired, own))
 
 
@@ -188,15 +210,20 @@ def integer_of(name: object) -> int | None:
     """Return the integer that a node's name stands for, such as 7 for "7" and for 7.0, or None."""
     if isinstance(name, Integral):
         return int(name)
-    if found := INTEGER.fullmatch(text := str(name)):
-        return int(found[1])
-    return int(float(text)) if SCIENTIFIC.fullmatch(text) and float(text).is_integer() else None
+    text = str(name)
+    if match := INTEGER.fullmatch(text):
+        return int(match[1])
+    if SCIENTIFIC.fullmatch(text) and float(text).is_integer():
+        return int(float(text))
+    return None
 
 
 def spelled(name: object) -> str:
     """Spell a node's name as the readers of graphs do, for which 7 and "7.0" are the same node."""
     number = integer_of(name)
-    return normalize("NFC", str(name)) if number is None else str(number)
+    if number is not None:
+        return str(number)
+    return normalize("NFC", str(name))
 
 
 def are_numbered_out_of_order(names: Sequence[Name]) -> bool:
@@ -220,16 +247,20 @@ def _are_ids(names: Iterable[str]) -> bool:
 
 
 def _ascending(names: Sequence[str]) -> list[int]:
-    """Return the places of the names: sorted if they are numbers, and otherwise in their own order."""
-    places = range(len(names))
-    return sorted(places, key=lambda k: int(names[k])) if _are_ids(names) else list(places)
+    """Return the indices that sort the names if they are numbers, and otherwise 0 to n - 1."""
+    indices = list(range(len(names)))
+    if _are_ids(names):
+        indices.sort(key=lambda k: int(names[k]))
+    return indices
 
 
 def _without_stem(names: Sequence[str]) -> Sequence[str]:
-    """Return the numbers in names such as client_7, if all have the same stem. Other names stay as they are."""
-    parts = [found for name in names if (found := WITH_NUMBER.fullmatch(name))]
-    has_stem = len(parts) == len(names) and len({part[1] for part in parts}) == 1
-    return [str(int(part[2])) for part in parts] if has_stem else names
+    """Return the numbers in names such as client_7, if all have the same prefix. Other names stay as they are."""
+    matches = [match for match in map(WITH_NUMBER.fullmatch, names) if match]
+    prefixes = {match[1] for match in matches}
+    if len(matches) != len(names) or len(prefixes) != 1:
+        return names
+    return [str(int(match[2])) for match in matches]
 
 
 def _disagree(one: Sequence[str], other: Sequence[str]) -> bool:
@@ -238,7 +269,8 @@ def _disagree(one: Sequence[str], other: Sequence[str]) -> bool:
         return False
     if not all(name.isdecimal() and len(name) < 19 for name in (*one, *other)):
         return True
-    return len({int(a) - int(b) for a, b in zip(one, other, strict=True)}) > 1
+    offsets = {int(a) - int(b) for a, b in zip(one, other, strict=True)}
+    return len(offsets) > 1
 
 
 def _note(what: str, rows: Sequence[Name], nodes: Sequence[Name]) -> str:

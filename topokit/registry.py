@@ -271,11 +271,11 @@ class Topology:
 
     def changed_parameters(self, recorded: Mapping[str, Any], fixed: Collection[str] = ()) -> list[str]:
         """Return ``key=value`` for each parameter that differs from its default, unless the name has `fixed` it."""
-        return [
-            f"{key}={_typed(value)}"
-            for key, value in recorded.items()
-            if key not in fixed and _typed(value) != _typed(self.parameters.get(key))
-        ]
+        pairs = []
+        for key, value in recorded.items():
+            if key not in fixed and _typed(value) != _typed(self.parameters.get(key)):
+                pairs.append(f"{key}={_typed(value)}")
+        return pairs
 
     def read_parameters(self, pairs: Sequence[str]) -> dict[str, Any]:
         """Parse ``key=value`` pairs, and convert the values to the types in the builder's signature."""
@@ -296,15 +296,18 @@ class Topology:
             annotation = signature[key].annotation
             if key == "seed":  # its annotation may also allow a generator
                 values[key] = check_seed(_literal(text))
-                continue
-            values[key] = _literal(text) if annotation is inspect.Parameter.empty else _read(key, text, str(annotation))
+            elif annotation is inspect.Parameter.empty:
+                values[key] = _literal(text)
+            else:
+                values[key] = _read(key, text, str(annotation))
         return values
 
     def _with_nested_name(self, pairs: Sequence[str]) -> list[str]:
         """Join the pieces of the nested topology's name, as in ``inner=learned:degree=3,active=8``."""
         joined: list[str] = []
         for pair in pairs:
-            key, _, nested_name = joined[-1].partition("=") if joined else ("", "", "")
+            previous = joined[-1] if joined else ""
+            key, _, nested_name = previous.partition("=")
             if key.strip() == self.nested and self._continues(nested_name, pair):
                 joined[-1] += f":{pair}"
             else:
@@ -330,7 +333,8 @@ class Topology:
             known = choices(unknown[0], self.parameters, "its parameters")
             raise InputError(f"{self.name} has no parameter {unknown[0]!r}; {known}")
         for name, least in self.least.items():
-            if (value := parameters.get(name)) is not None and value < least:
+            value = parameters.get(name)
+            if value is not None and value < least:
                 raise InputError(f"{name} must be at least {least}, got {value}")
         if not self.leaves_weights:  # topologies that build only a graph also accept a NumPy Generator as the seed
             check_seed(parameters.get("seed", 0))
@@ -343,12 +347,16 @@ class Topology:
 
     def _alternatives(self, nodes: int, parameters: Mapping[str, Any]) -> str:
         """Name the nearest sizes at which the family exists, and other families that exist for this size."""
-        near = self.nearest(nodes, **parameters)
-        hint = f": use {' or '.join(map(str, near))} nodes" if near else ""
-        others = [name for name in self.instead if TOPOLOGIES.exists(name, nodes)] if nodes >= 2 else []
-        if others:
-            hint += f"{';' if near else ':'} {' and '.join(others)} exist{'s' if len(others) == 1 else ''} for {nodes}"
-        return hint
+        hints = []
+        if sizes := self.nearest(nodes, **parameters):
+            hints.append(f"use {' or '.join(map(str, sizes))} nodes")
+        families = [name for name in self.instead if nodes >= 2 and TOPOLOGIES.exists(name, nodes)]
+        if families:
+            verb = "exists" if len(families) == 1 else "exist"
+            hints.append(f"{' and '.join(families)} {verb} for {nodes}")
+        if not hints:
+            return ""
+        return ": " + "; ".join(hints)
 
     def nearest(self, nodes: int, **parameters: Any) -> list[int]:
         """Return the nearest smaller and the nearest larger number of nodes for which the family exists.
@@ -356,7 +364,8 @@ class Topology:
         The search stops at about twice `nodes`, and at a distance of 500,000, so the list may have fewer than two
         entries.
         """
-        least, most = max(2, nodes - MAX_TRIED), min(2 * max(nodes, 4), nodes + MAX_TRIED)
+        least = max(2, nodes - MAX_TRIED)
+        most = min(2 * max(nodes, 4), nodes + MAX_TRIED)
         below = next((m for m in range(nodes - 1, least - 1, -1) if self.obstacle(m, **parameters) is None), None)
         above = next((m for m in range(nodes + 1, most) if self.obstacle(m, **parameters) is None), None)
         return [m for m in (below, above) if m is not None]
@@ -406,11 +415,16 @@ class TopologyRegistry(Registry[Topology]):
     def resolve(self, name: str) -> tuple[Topology, dict[str, Any]]:
         """Return the family that a name refers to, and the parameters that the name fixes."""
         match = re.fullmatch(r"(.+?)[-_ ]?([0-9]+)", name.lower())
-        if name not in self and match and match[1] in self and (rule := self[match[1]].numbered) is not None:
-            if name != (meant := f"{match[1]}-{match[2]}"):
-                raise InputError(f"unknown topology {name!r}; did you mean {meant!r}?")
-            return self[match[1]], {rule.parameter: int(match[2]) - rule.offset}
-        return self[name], {}
+        if name in self or match is None or match[1] not in self:
+            return self[name], {}
+        family, number = match.groups()
+        rule = self[family].numbered
+        if rule is None:
+            return self[name], {}
+        correct_name = f"{family}-{number}"
+        if name != correct_name:
+            raise InputError(f"unknown topology {name!r}; did you mean {correct_name!r}?")
+        return self[family], {rule.parameter: int(number) - rule.offset}
 
     def knows(self, name: str) -> bool:
         """Return whether a name refers to a registered family."""
@@ -435,7 +449,9 @@ def _typed(value: Any) -> str:
     """Write the value of a parameter as a user would type it."""
     if isinstance(value, bool):
         return str(value).lower()
-    return ",".join(map(str, value)) if isinstance(value, list | tuple) else str(value)
+    if isinstance(value, list | tuple):
+        return ",".join(map(str, value))
+    return str(value)
 
 
 def _literal(text: str) -> Any:
