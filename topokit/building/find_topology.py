@@ -45,7 +45,7 @@ class Inner:
 
     @classmethod
     def of(cls, what: Any) -> Inner:
-        """Return `what`, or else a topology with its default weights."""
+        """Wrap a topology, which then has its default weights. Return an `Inner` unchanged."""
         return what if isinstance(what, Inner) else cls(what)
 
     @property
@@ -66,8 +66,10 @@ def own_path(text: str) -> str | None:
     >>> own_path("mine:ladder:rungs=2"), own_path("ring:degree"), own_path("mine:rungs=2")
     ('mine:ladder', None, None)
     """
-    found = PATH.match(text)
-    return None if found is None or TOPOLOGIES.knows(found[1]) else found[0]
+    match = PATH.match(text)
+    if match is None or TOPOLOGIES.knows(match[1]):
+        return None
+    return match[0]
 
 
 def is_name(what: object) -> TypeGuard[Named]:
@@ -83,7 +85,8 @@ def is_name(what: object) -> TypeGuard[Named]:
     head = what.partition(":")[0]
     if TOPOLOGIES.knows(head) or own_path(what):
         return True
-    return not ({".", "/", "\\"} & set(head) or os.path.exists(what))
+    looks_like_path = any(character in head for character in "./\\")
+    return not (looks_like_path or os.path.exists(what))
 
 
 def name_of(what: Named) -> str:
@@ -98,7 +101,10 @@ def name_of(what: Named) -> str:
         return what
     if isinstance(what, partial) and not hasattr(what, "__name__"):
         pairs = [f"{key}={value}" for key, value in what.keywords.items() if isinstance(value, str | Real)]
-        return name_of(what.func) + (f":{','.join(pairs)}" if pairs else "")
+        name = name_of(what.func)
+        if pairs:
+            name += f":{','.join(pairs)}"
+        return name
     return str(getattr(what, "__name__", type(what).__name__)).strip("<>")
 
 
@@ -144,12 +150,19 @@ def find_topology(name: Named) -> tuple[Topology, dict[str, Any]]:
     """Return the family that a name refers to, and the parameters that the name fixes. This may import a module."""
     if isinstance(name, str) and own_path(name) != name:
         head, given = read_name(name)
-        entry, preset = find_topology(head) if own_path(head) else TOPOLOGIES.resolve(head)
+        if own_path(head):
+            entry, preset = find_topology(head)
+        else:
+            entry, preset = TOPOLOGIES.resolve(head)
         if twice := sorted(preset.keys() & given.keys()):
             raise InputError(f"the name {head} already sets {twice[0]}; omit the parameter")
         return entry, preset | given
-    function = import_object(name, "the topology") if isinstance(name, str) else name
-    path = name if isinstance(name, str) else name_of(name).partition(":")[0]
+    if isinstance(name, str):
+        function = import_object(name, "the topology")
+        path = name
+    else:
+        function = name
+        path = name_of(name).partition(":")[0]
     registered = next((entry for entry in TOPOLOGIES.values() if entry.build is function), None)
     return registered or _family(path, function), {}
 
@@ -173,8 +186,9 @@ def _family(path: str, function: Callable[..., Any]) -> Topology:
 
     def build(nodes: int, **arguments: Any) -> Any:
         built = _checked(path, call(nodes, arguments))
-        if (found := len(built) if isinstance(built, nx.Graph) else built.nodes) != nodes:
-            raise GraphError(f"{path} returned {found} nodes, but {nodes} were asked for")
+        built_nodes = len(built) if isinstance(built, nx.Graph) else built.nodes
+        if built_nodes != nodes:
+            raise GraphError(f"{path} returned {built_nodes} nodes, but {nodes} were asked for")
         return built
 
     if turn is not None:
@@ -208,7 +222,9 @@ def _round_parameter(named: Mapping[str, Parameter]) -> str | None:
     if second is None or second.kind is Parameter.KEYWORD_ONLY or second.name in ("seed", "period"):
         return None
     is_round = second.name in ("round", "t", "step") and "period" in named
-    return second.name if is_round or second.default is Parameter.empty else None
+    if is_round or second.default is Parameter.empty:
+        return second.name
+    return None
 
 
 def _rounds(path: str, turn: str, period: Any) -> range:
@@ -233,8 +249,10 @@ def _checked(path: str, built: Any) -> Any:
     """Convert what a user's function returned to a graph with numbered nodes, to links, or to a `Kind` of rounds."""
     if isinstance(built, nx.Graph) and topokit.schedule.given.is_plain(built):
         return relabel(built)
-    if isinstance(built, Kind | Schedule):
-        return built.rule if isinstance(built, Schedule) else built
+    if isinstance(built, Schedule):
+        return built.rule
+    if isinstance(built, Kind):
+        return built
     if built is None or (isinstance(built, list) and any(each is None for each in built)):
         raise InputError(f"{path} returned None; expected a networkx graph, a mixing matrix, or a list of matrices")
     if isinstance(built, list) and built and readers.objects.needs_conversion(built[0]):

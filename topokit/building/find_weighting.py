@@ -56,7 +56,9 @@ def find_weighting(weights: WeightsLike) -> Weighting:
         name = _name_of_function(weights)
         function = weights
     else:
-        advice = "; a matrix is a schedule, so pass it instead of the graph" if is_matrix(weights) else ""
+        advice = ""
+        if is_matrix(weights):
+            advice = "; a matrix is a schedule, so pass it instead of the graph"
         raise InputError(
             f"weights must be the name of a weighting, or a function from a networkx graph to a matrix; got "
             f"{type(weights).__name__}{advice}"
@@ -91,7 +93,9 @@ def listed_weightings(weights: WeightsLike | Iterable[WeightsLike | None] | None
 
 def name_of_weighting(weights: WeightsLike) -> str:
     """Return a name as the user typed it, or the name of a function."""
-    return weights if isinstance(weights, str) else find_weighting(weights).name
+    if isinstance(weights, str):
+        return weights
+    return find_weighting(weights).name
 
 
 def _name_of_function(function: Callable[..., Any]) -> str:
@@ -132,7 +136,9 @@ def _repaired(computed: MixingMatrix, mixing: Mixing) -> MixingMatrix:
     """Repair the sums. Unlike typed numbers, computed ones always have rounding errors, which need no note."""
     repaired = unrounded(computed, mixing)
     change = abs(repaired.to_csr() - computed.to_csr()).max()
-    return replace(repaired, note="") if change < ROUNDING else repaired
+    if change < ROUNDING:
+        return replace(repaired, note="")
+    return repaired
 
 
 def _checked_matrix(name: str, result: Any, graph: Graph) -> MixingMatrix:
@@ -155,8 +161,9 @@ def _checked_matrix(name: str, result: Any, graph: Graph) -> MixingMatrix:
     matrix = _repaired(matrix, mixing)
     for target, source, weight in zip(matrix.target.tolist(), matrix.source.tolist(), matrix.weight, strict=True):
         if target != source and not graph.has_edge(source, target):
-            is_transposed = graph.has_edge(target, source)
-            advice = "; W[i, j] belongs to the edge from j to i, so transpose the matrix" if is_transposed else ""
+            advice = ""
+            if graph.has_edge(target, source):
+                advice = "; W[i, j] belongs to the edge from j to i, so transpose the matrix"
             raise GraphError(
                 f"the weighting {name} returned W[{target}, {source}] = {weight:.6g}, but the graph has no edge from "
                 f"node {source} to node {target}{advice}"

@@ -72,8 +72,10 @@ def design_links(
     if not links.form:
         return schedule.recording(**links.provenance)
     form = f"a directed {links.form}" if links.directed else f"an undirected {links.form}"
-    rounds = f" and {count(len(links.rounds), 'round')}" if links.rounds else ""
-    reading = f"read as {form} of {count(links.nodes, 'node')}{rounds}, with {schedule.origin.weights} weights"
+    size = count(links.nodes, "node")
+    if links.rounds:
+        size += f" and {count(len(links.rounds), 'round')}"
+    reading = f"read as {form} of {size}, with {schedule.origin.weights} weights"
     if form in ("an undirected edge list", "an undirected adjacency list") and not links.losses:
         reading += "; for one-way links, pass --directed"
     notes = [reading, *links.notes, *schedule.notes]
@@ -84,23 +86,26 @@ def _design_rounds(links: Links, weights: WeightsLike | None, options: Mapping[s
     """Create the schedule that repeats the rounds of links that change."""
     provenance = {"topology": links.name, **graph_provenance(links.graph), **links.provenance}
     chosen = None if weights is None else find_weighting(weights)
-    # Optimal weights start from the default ones.
-    optimal = chosen if chosen is not None and chosen.name in ("fmmc", "fdla", "auto") else None
+    optimal_rule = None
+    initial_rule = chosen
+    if chosen is not None and chosen.name in ("fmmc", "fdla", "auto"):
+        optimal_rule = chosen
+        initial_rule = None  # optimal weights start from the default ones
     try:
         require_connected(links.graph)
-        rule, rounds = _rule_and_rounds(links, None if optimal else chosen)
+        rule, rounds = _rule_and_rounds(links, initial_rule)
     except GraphError as error:
         raise GraphError(by_name(str(error), provenance.get("labels"))) from None
     provenance["weights"] = rule.name
     kind = Cyclic(rounds, mixing=mixing_of_rule(rule, rounds))
-    if optimal:
-        kind = reweight_period(kind, links.name, optimal, options, provenance)
+    if optimal_rule:
+        kind = reweight_period(kind, links.name, optimal_rule, options, provenance)
     elif options:
         raise InputError(f"{next(iter(options))} applies only to optimal weights ('fdla', 'fmmc'), not to {rule.name}")
     has_values = any(weight not in (None, 1) for edges in links.rounds for _, _, weight in edges)
     if has_values and not _is_users_own(rule):
         provenance |= _ignored(links.graph, provenance["weights"], is_chosen=chosen is not None)
-    return repeat_rounds(kind.rounds, optimal or rule, provenance)
+    return repeat_rounds(kind.rounds, optimal_rule or rule, provenance)
 
 
 def _rule_and_rounds(links: Links, chosen: Weighting | None) -> tuple[Weighting, Sequence[MixingMatrix]]:
@@ -111,7 +116,8 @@ def _rule_and_rounds(links: Links, chosen: Weighting | None) -> tuple[Weighting,
     if chosen is None and directed:
         with suppress(GraphError):  # these weights exist only if every link lies on a cycle within its round
             return WEIGHTS["balanced"], weighted_rounds(links.nodes, links.rounds, "balanced", directed=True)
-    rule = chosen or WEIGHTS["push-sum" if directed else "metropolis-hastings"]
+    default_name = "push-sum" if directed else "metropolis-hastings"
+    rule = chosen or WEIGHTS[default_name]
     return rule, weighted_rounds(links.nodes, links.rounds, rule.name, directed=directed)
 
 
@@ -122,7 +128,11 @@ def _own_rounds(links: Links, rule: Weighting) -> Iterator[MixingMatrix]:
     for t, edges in enumerate(links.rounds):
         graph: Graph = nx.DiGraph() if links.directed else nx.Graph()
         graph.add_nodes_from(nodes)
-        graph.add_edges_from((u, v, {} if weight is None else {"weight": weight}) for u, v, weight in edges)
+        for u, v, weight in edges:
+            if weight is None:
+                graph.add_edge(u, v)
+            else:
+                graph.add_edge(u, v, weight=weight)
         with located(f"round {t}", GraphError):
             yield rule.build(graph)
 
@@ -132,7 +142,9 @@ def reweight_period(
 ) -> Cyclic:
     """Optimise the weights of all rounds in a period, keeping their edges. Raise if the topology forbids that."""
     refusal = f"{topology} does not accept weights (got {rule.name}): its construction fixes the weights"
-    if isinstance(kind, Trees) or not isinstance(kind, Cyclic) or kind.copies > 1 or kind.mixing != "doubly-stochastic":
+    if isinstance(kind, Trees) or not isinstance(kind, Cyclic):
+        raise InputError(refusal)
+    if kind.copies > 1 or kind.mixing != "doubly-stochastic":
         raise InputError(refusal)
     if rule.optimise is None or rule.name == "sdp":  # the weights of a period are not a semidefinite program
         raise InputError(
@@ -184,7 +196,8 @@ def apply_weights(
     if not _is_users_own(rule) and _is_two_way(graph):
         graph = nx.Graph(graph)
     if not rule.sparse and not isinstance(graph, nx.Graph):
-        graph = nx.from_scipy_sparse_array(graph, create_using=nx.DiGraph if Links(graph).directed else nx.Graph)
+        graph_type = nx.DiGraph if Links(graph).directed else nx.Graph
+        graph = nx.from_scipy_sparse_array(graph, create_using=graph_type)
     check_option_names(options or {})
     if rule.optimise is None and options:
         raise InputError(
@@ -203,10 +216,13 @@ def apply_weights(
         raise GraphError(by_name(str(error), provenance.get("labels"))) from None
     schedule = repeat_rounds([matrix], rule, provenance)
     if schedule.claims.symmetric and (schedule.claims.period_contraction or 0) > 1 + 1e-9:
-        advice = "mixing weights must be fractions of 1; latencies and bandwidths belong in a links file (--links)"
+        if rule.is_own:
+            advice = "use smaller weights on the edges"
+        else:
+            advice = "mixing weights must be fractions of 1; latencies and bandwidths belong in a links file (--links)"
         raise GraphError(
             f"with the weights {rule.name}, every round multiplies errors by "
-            f"{schedule.claims.period_contraction:.4g}; {'use smaller weights on the edges' if rule.is_own else advice}"
+            f"{schedule.claims.period_contraction:.4g}; {advice}"
         )
     return schedule
 
@@ -227,7 +243,7 @@ def _is_users_own(rule: Weighting) -> bool:
 def mixing_of_rule(rule: Weighting, rounds: Sequence[MixingMatrix]) -> Mixing:
     """Return which sums are 1. On regular graphs, a rule for the rows also preserves the mean."""
     if _is_users_own(rule):
-        return mixing_of(rounds) or "doubly-stochastic"  # the schedule then names a wrong sum
+        return mixing_of(rounds) or "doubly-stochastic"  # the schedule's check then reports the wrong sum
     mixing = rule.mixing
     if mixing == "row-stochastic" and first_fault(rounds, "doubly_stochastic") is None:
         return "doubly-stochastic"
@@ -236,7 +252,9 @@ def mixing_of_rule(rule: Weighting, rounds: Sequence[MixingMatrix]) -> Mixing:
 
 def notes_on_rule(graph: object, rule: Weighting, *, is_chosen: bool) -> dict[str, Any]:
     """Return the notes on a rule that the user may not expect, as a provenance entry."""
-    entry = {} if _is_users_own(rule) else notes_on_values(graph, rule.name, is_chosen=is_chosen)
+    entry: dict[str, Any] = {}
+    if not _is_users_own(rule):
+        entry = notes_on_values(graph, rule.name, is_chosen=is_chosen)
     if rule.name == "balanced" and not is_chosen and _is_two_way(graph):
         entry.setdefault("notes", []).append(TWO_WAY)
     return entry
@@ -244,17 +262,20 @@ def notes_on_rule(graph: object, rule: Weighting, *, is_chosen: bool) -> dict[st
 
 def notes_on_values(graph: object, rule: str, *, is_chosen: bool) -> dict[str, Any]:
     """Return the note that a rule or a topology ignores the values on a graph's edges, if it has any."""
-    return _ignored(graph, rule, is_chosen=is_chosen) if is_weighted(graph) else {}
+    if not is_weighted(graph):
+        return {}
+    return _ignored(graph, rule, is_chosen=is_chosen)
 
 
 def _is_two_way(graph: object) -> TypeGuard[Graph]:
-    """Return whether a graph is directed in form only."""
+    """Return whether a graph is directed, but has the reverse of every edge."""
     if not isinstance(graph, nx.DiGraph) or graph.is_multigraph():
         return False
     return all(graph.has_edge(v, u) for u, v in graph.edges)
 
 
 def _ignored(graph: object, rule: str, *, is_chosen: bool) -> dict[str, Any]:
+    """Return the provenance entry that says that edge weights were ignored. Also warn, unless the rule `is_chosen`."""
     note = f"the values on the graph's edges were ignored, and {rule} weights were computed"
     if not isinstance(graph, nx.Graph):
         note += "; to use the values as mixing weights, pass the matrix to topokit.design_matrix"

@@ -90,7 +90,9 @@ def design_named(
         provenance["parameters"]["seed"] = arguments["seed"]
     elif "seed" in arguments:
         provenance["seed"] = None if isinstance(arguments["seed"], np.random.Generator) else arguments["seed"]
-    provenance |= graph_provenance(arguments.get("graph"), with_links=True) | ({"removed": removed} if removed else {})
+    provenance |= graph_provenance(arguments.get("graph"), with_links=True)
+    if removed:
+        provenance["removed"] = removed
     provenance |= listing
     if entry.name == "grid" and not any(arguments.values()) and size > 3 and _is_prime(size):
         provenance["notes"] = [f"{size} is prime, so this grid has one row and is a path"]
@@ -99,8 +101,10 @@ def design_named(
         arguments[entry.nested] = Inner(arguments[entry.nested], weights, weight_options)
         provenance["weights"] = find_weighting(weights).name
         weights = None
+    # With an adjacency matrix, large graphs never become networkx objects.
     built = entry.build(size, **arguments) if entry.edges is None else entry.adjacency(size, **arguments)
-    return Built(_of_built(built, entry, arguments, weights, weight_options, provenance), measured_losses(built))
+    schedule = _of_built(built, entry, arguments, weights, weight_options, provenance)
+    return Built(schedule, measured_losses(built))
 
 
 def _is_prime(number: int) -> bool:
@@ -156,8 +160,12 @@ def _of_built(
 
 def _names(built: GraphLike) -> dict[str, Any]:
     """Keep the names that a user's function gave its nodes. Numbers and tuples, as in a grid, are only positions."""
-    labels = [label for _, label in sorted(built.nodes(data="label"))] if isinstance(built, nx.Graph) else []
-    return {"labels": labels} if labels and all(isinstance(label, str) for label in labels) else {}
+    if not isinstance(built, nx.Graph):
+        return {}
+    labels = [label for _, label in sorted(built.nodes(data="label"))]
+    if labels and all(isinstance(label, str) for label in labels):
+        return {"labels": labels}
+    return {}
 
 
 def _as_graph(what: Any, nodes: int, inputs: Inputs) -> tuple[Graph, Sequence[int | str]]:
@@ -177,10 +185,13 @@ def _as_graph(what: Any, nodes: int, inputs: Inputs) -> tuple[Graph, Sequence[in
     assert links is not None
     if isinstance(links.graph, nx.Graph):
         return links.merged(), facts.names.removed
-    return nx.from_scipy_sparse_array(links.graph, create_using=nx.DiGraph if links.directed else nx.Graph), ()
+    graph_type = nx.DiGraph if links.directed else nx.Graph
+    return nx.from_scipy_sparse_array(links.graph, create_using=graph_type), ()
 
 
 def _recorded(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments of a topology as JSON values for the provenance, without the seed."""
+
     def plain(value: Any) -> Any:
         if isinstance(value, nx.Graph):
             return str(value.name or "graph")
@@ -194,7 +205,8 @@ def _recorded(arguments: Mapping[str, Any]) -> dict[str, Any]:
             return list(map(plain, value))
         if isinstance(value, dict):
             return {str(key): plain(each) for key, each in value.items()}
-        # The parameters of a user's function may be any objects, but a schedule file is JSON.
-        return value if isinstance(value, str | int | float | None) else type(value).__name__
+        if isinstance(value, str | int | float | None):
+            return value
+        return type(value).__name__  # the parameters of a user's function may be any objects
 
     return {name: plain(value) for name, value in arguments.items() if name != "seed" and value is not None}

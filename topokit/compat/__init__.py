@@ -45,7 +45,8 @@ def old_keywords(convert: Callable[..., None], instead: str) -> Callable[[Class]
 
     If one of them is passed, ``convert(init, instance, *args, **kwargs)`` replaces the constructor ``init``.
     """
-    old = {name: p for name, p in inspect.signature(convert).parameters.items() if p.kind is p.KEYWORD_ONLY}
+    parameters = inspect.signature(convert).parameters
+    old = {name: parameter for name, parameter in parameters.items() if parameter.kind is parameter.KEYWORD_ONLY}
 
     def decorate(cls: Any) -> Any:
         init = cls.__init__

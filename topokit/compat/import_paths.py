@@ -73,7 +73,9 @@ class MovedModules(MetaPathFinder, Loader):
         """Return a specification if `fullname` is a superseded path."""
         if fullname in _FORMER_PACKAGES:
             return ModuleSpec(fullname, self, is_package=True)
-        return ModuleSpec(fullname, self) if fullname in MOVED else None
+        if fullname in MOVED:
+            return ModuleSpec(fullname, self)
+        return None
 
     def exec_module(self, module: ModuleType) -> None:
         """Make the superseded path another name for the present module and its submodules."""
