@@ -6,8 +6,23 @@ import re
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
-MEMINFO, OWN_GROUPS, GROUPS = Path("/proc/meminfo"), Path("/proc/self/cgroup"), Path("/sys/fs/cgroup")
+MEMINFO = Path("/proc/meminfo")
+OWN_GROUPS = Path("/proc/self/cgroup")
+GROUPS = Path("/sys/fs/cgroup")
+
+
+class _CgroupFiles(NamedTuple):
+    """Where one version of cgroups keeps its figures on memory."""
+
+    limit: str
+    usage: str
+    cache_pattern: str  # finds the size of the inactive file cache in memory.stat
+
+
+_CGROUP_V1_FILES = _CgroupFiles("memory.limit_in_bytes", "memory.usage_in_bytes", r"^total_inactive_file (\d+)")
+_CGROUP_V2_FILES = _CgroupFiles("memory.max", "memory.current", r"^inactive_file (\d+)")
 
 
 def free_memory() -> int:
@@ -16,33 +31,32 @@ def free_memory() -> int:
         free = 1024 * _number(r"^MemAvailable: +(\d+)", MEMINFO)
     except (OSError, ValueError):
         return 0
-    for folder, limit, used, cache in _groups():
+    for folder, files in _groups():
         with suppress(OSError, ValueError):  # the cgroup has no limit, or its files are not visible inside a container
-            most = _number(r"^(\d+)", folder / limit)
-            free = min(free, most - _number(r"^(\d+)", folder / used) + _number(cache, folder / "memory.stat"))
+            limit = _number(r"^(\d+)", folder / files.limit)
+            usage = _number(r"^(\d+)", folder / files.usage)
+            reclaimable = _number(files.cache_pattern, folder / "memory.stat")
+            free = min(free, limit - usage + reclaimable)
     return max(free, 0)
 
 
-def _groups() -> Iterator[tuple[Path, str, str, str]]:
-    """Yield each cgroup that can limit this process's memory.
-
-    Each item has the cgroup's folder, the names of its limit and usage files, and a regular expression that finds the
-    size of the inactive file cache in ``memory.stat``.
-    """
+def _groups() -> Iterator[tuple[Path, _CgroupFiles]]:
+    """Yield the folder of each cgroup that can limit this process's memory, and the names of its files."""
     with suppress(OSError):
         for line in OWN_GROUPS.read_text().splitlines():
             _, controllers, path = line.split(":", 2)
             if not controllers:
-                root, files = GROUPS, ("memory.max", "memory.current", r"^inactive_file (\d+)")
+                root = GROUPS
+                files = _CGROUP_V2_FILES
             elif "memory" in controllers.split(","):
-                names = "memory.limit_in_bytes", "memory.usage_in_bytes"
-                root, files = GROUPS / "memory", (*names, r"^total_inactive_file (\d+)")
+                root = GROUPS / "memory"
+                files = _CGROUP_V1_FILES
             else:
                 continue
             own = root / path.strip("/")
             for folder in (own, *own.parents):
                 if folder.is_relative_to(root):
-                    yield folder, *files
+                    yield folder, files
 
 
 def _number(pattern: str, file: Path) -> int:

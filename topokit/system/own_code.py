@@ -10,7 +10,6 @@ import importlib
 import os
 import sys
 from collections.abc import Iterable
-from itertools import count
 from typing import Any
 
 from topokit.errors import InputError
@@ -57,4 +56,7 @@ def path_of(made: Any) -> str:
     if getattr(sys.modules.get(made.__module__), made.__name__, None) is made:
         return path
     # One function may create several classes of the same name.
-    return next(each for k in count(1) if _LOCAL.setdefault(each := f"{path}#{k}", made) is made)
+    number = 1
+    while _LOCAL.setdefault(f"{path}#{number}", made) is not made:
+        number += 1
+    return f"{path}#{number}"

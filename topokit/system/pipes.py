@@ -1,4 +1,4 @@
-"""Let a command finish its files after the reader of its output has left, as ``head`` does."""
+"""Let a command finish writing its files after its output pipe was closed, for example by ``head``."""
 
 from __future__ import annotations
 

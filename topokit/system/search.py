@@ -48,7 +48,9 @@ def in_words(tell: Tell | None, words: str) -> TellValue | None:
 
     Return None if `tell` is None.
     """
-    return None if tell is None else lambda value, seconds: tell(News(seconds, words.format(value)))
+    if tell is None:
+        return None
+    return lambda value, seconds: tell(News(seconds, words.format(value)))
 
 
 def deadline_of(time_limit: float | None) -> float:
@@ -83,7 +85,9 @@ class Search(Generic[T]):
     @property
     def time_left(self) -> float | None:
         """The seconds until the deadline, or None if there is none. Always positive, so it is a valid time limit."""
-        return None if self.deadline == math.inf else max(self.deadline - time.monotonic(), 1e-9)
+        if self.deadline == math.inf:
+            return None
+        return max(self.deadline - time.monotonic(), 1e-9)
 
     @property
     def timed_out(self) -> bool:

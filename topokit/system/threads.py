@@ -23,7 +23,9 @@ def few_threads(order: int) -> AbstractContextManager[object]:
     BLAS threads wait for each other by spinning. If another process occupies one of their cores, a factorisation takes
     much longer on two threads than on one: 20 times as long for 1,000 rows, and 100 times for 100 rows.
     """
-    return _thread_pools(len(sys.modules)).limit(limits=1, user_api="blas") if order <= SMALL else nullcontext()
+    if order > SMALL:
+        return nullcontext()
+    return _thread_pools(len(sys.modules)).limit(limits=1, user_api="blas")
 
 
 @lru_cache(maxsize=1)
@@ -34,7 +36,9 @@ def _thread_pools(modules: int) -> ThreadpoolController:
 
 def usable_cores() -> int:
     """Count the cores that this process may use, respecting CPU affinity and container quotas."""
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    cores = os.cpu_count() or 1
+    if hasattr(os, "sched_getaffinity"):  # not on macOS and Windows
+        cores = len(os.sched_getaffinity(0))
     for files in QUOTAS:
         with suppress(OSError, ValueError):  # the files belong to the other cgroup version, or the quota is "max"
             time, period = (int(number) for file in files for number in (GROUPS / file).read_text().split())
