@@ -19,7 +19,8 @@ def design_command(schedule: Schedule) -> str | None:
     if schedule.kind == "failures":
         return None
     origin = schedule.origin
-    name, given, seed = origin.topology, origin.parameters, origin.seed
+    name = origin.topology
+    given = origin.parameters
     if name is None or given is None or origin.is_changed or not TOPOLOGIES.knows(name):
         return None
     entry, preset = TOPOLOGIES.resolve(name)
@@ -27,12 +28,16 @@ def design_command(schedule: Schedule) -> str | None:
     if entry.nested is not None and not _is_built_in(given.get(entry.nested)):
         return None
     takes_weights = entry.leaves_weights or entry.passes_weights
-    weights = origin.weights if takes_weights and origin.weights != entry.weights else None
+    weights = None
+    if takes_weights and origin.weights != entry.weights:
+        weights = origin.weights
     if weights is not None and weights not in WEIGHTS:
         return None
     changed = entry.changed_parameters(given, preset)
     file = f"{schedule.name}.json"
-    return command_line("design", topology=name, nodes=schedule.nodes, weights=weights, p=changed, seed=seed, o=file)
+    return command_line(
+        "design", topology=name, nodes=schedule.nodes, weights=weights, p=changed, seed=origin.seed, o=file
+    )
 
 
 def _is_built_in(name: object) -> bool:

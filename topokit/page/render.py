@@ -84,17 +84,23 @@ def render_page(entries: Sequence[PageEntry], *, title: str | None = None) -> st
     if len(entries) > MAX_ENTRIES:
         raise InputError(f"{len(entries)} schedules do not fit on one page; pass at most {MAX_ENTRIES}")
     names = distinct([entry.report.name for entry in entries], [str(k + 1) for k in range(len(entries))])
-    alone = len(entries) == 1
-    heading = title or (names[0] if alone else count(len(entries), "schedule"))
-    parts = [] if alone else [_overview(dict(zip(names, entries, strict=True)))]
+    is_single = len(entries) == 1
+    parts = []
+    if is_single:
+        heading = title or names[0]
+    else:
+        heading = title or count(len(entries), "schedule")
+        parts.append(_overview(dict(zip(names, entries, strict=True))))
     for k, (name, entry) in enumerate(zip(names, entries, strict=True)):
-        parts.append(_section(name, entry, f"schedule-{k}", headed=not alone or heading != name))
+        is_named_by_page = is_single and heading == name
+        parts.append(_section(name, entry, f"schedule-{k}", headed=not is_named_by_page))
     labels = {label for entry in entries for label, _ in (*entry.report.lines(), *main_lines(entry.report))}
+    first_sentence = answer(entries[0].report) if is_single else _best(names, entries)
     folder = files("topokit.page")
     return Template((folder / "page.html").read_text(encoding="utf-8")).substitute(
         title=text(heading),
         style=(folder / "page.css").read_text(encoding="utf-8").strip(),
-        lead=_lead(answer(entries[0].report) if alone else _best(names, entries)),
+        lead=_lead(first_sentence),
         parts="\n".join(parts),
         glossary=_glossary(labels),
         version=text(__version__),
@@ -119,7 +125,9 @@ def _best(names: Sequence[str], entries: Sequence[PageEntry]) -> str:
     if (goal := entries[0].report.goal) is not None:
         return best_for(goal, {name: [report] for name, report in comparable.items()})
     gaps = {name: report.gap_per_round for name, report in comparable.items() if report.gap_per_round is not None}
-    return f"{winner(gaps, 'spectral gap', 'largest')}." if gaps else ""
+    if not gaps:
+        return ""
+    return f"{winner(gaps, 'spectral gap', 'largest')}."
 
 
 def _overview(entries: Mapping[str, PageEntry]) -> str:
@@ -153,25 +161,31 @@ def _metrics(figures: Mapping[str, Mapping[str, str]]) -> str:
     # The gap is a key metric here, because the page's first sentence ranks by it.
     theory = {column.title or column.heading for key, column in THEORY_COLUMNS.items() if key != "gap_per_round"}
     heads = ["metric", *(f'<a href="#schedule-{k}">{text(name)}</a>' for k, name in enumerate(figures))]
-    rows = {
-        metric: [text(metric), *(text(each.get(metric, NO_VALUE)) for each in figures.values())] for metric in metrics
-    }
-    groups = {
-        "Key metrics of all schedules": [row for metric, row in rows.items() if metric not in theory],
-        "Theory": [row for metric, row in rows.items() if metric in theory],
-    }
+    groups: dict[str, list[list[str]]] = {"Key metrics of all schedules": [], "Theory": []}
+    for metric in metrics:
+        values = [text(each.get(metric, NO_VALUE)) for each in figures.values()]
+        title = "Theory" if metric in theory else "Key metrics of all schedules"
+        groups[title].append([text(metric), *values])
     return "\n".join(table(heads, group, title) for title, group in groups.items() if group)
 
 
 def _section(name: str, entry: PageEntry, anchor: str, *, headed: bool) -> str:
-    schedule, report = entry.schedule, entry.report
-    level = "h3" if headed else "h2"
-    head = f'<h2 id="{anchor}-name">{text(name)}</h2>{_lead(answer(report))}' if headed else ""
+    schedule = entry.schedule
+    report = entry.report
+    if headed:
+        level = "h3"
+        head = f'<h2 id="{anchor}-name">{text(name)}</h2>{_lead(answer(report))}'
+        attributes = f'id="{anchor}" aria-labelledby="{anchor}-name"'
+    else:
+        level = "h2"
+        head = ""
+        attributes = f'id="{anchor}"'
     named = Analysed({name: schedule}, {name: report})
     consensus = partial(plot_consensus, named, seed=report.seed, width=WIDTH)
-    kind = "wide" if schedule.period == 1 and schedule.trees is None else "rounds"
+    has_one_panel = schedule.period == 1 and schedule.trees is None
+    kind = "wide" if has_one_panel else "rounds"
     rounds = first_rounds(schedule, ROUNDS_DRAWN)
-    graphs = None if is_long_trace(schedule) else rounds
+    graphs = None if is_long_trace(schedule) else rounds  # without rounds, a long trace shows its activity
     parts = [
         fact_table(_linked(main_lines(report)), f"Main metrics of {name}"),
         _group(
@@ -188,13 +202,14 @@ def _section(name: str, entry: PageEntry, anchor: str, *, headed: bool) -> str:
         _rounds(report),
         f"<{level}>The schedule</{level}>{_origin(schedule, report)}",
     ]
-    attributes = f'id="{anchor}" aria-labelledby="{anchor}-name"' if headed else f'id="{anchor}"'
     return f"<section {attributes}>{head}\n" + "\n".join(parts) + "</section>"
 
 
 def _group(heading: str, *pictures: str) -> str:
-    shown = "".join(pictures)
-    return f'<div class="together">{heading}<div class="pictures">{shown}</div></div>' if shown else ""
+    content = "".join(pictures)
+    if not content:
+        return ""
+    return f'<div class="together">{heading}<div class="pictures">{content}</div></div>'
 
 
 def _picture(draw: Callable[[], Figure], what: str, kind: str = "wide") -> str:
@@ -204,10 +219,12 @@ def _picture(draw: Callable[[], Figure], what: str, kind: str = "wide") -> str:
     except InputError:
         return ""
     width, height = (round(float(inches) * 96) for inches in figure.get_size_inches())
-    suffix, data = "svg+xml", figure_bytes(figure, "svg")
+    subtype = "svg+xml"
+    data = figure_bytes(figure, "svg")
     if len(data) > VECTORS:
-        suffix, data = "png", figure_bytes(figure, "png")
-    source = f"data:image/{suffix};base64,{b64encode(data).decode()}"
+        subtype = "png"
+        data = figure_bytes(figure, "png")
+    source = f"data:image/{subtype};base64,{b64encode(data).decode()}"
     image = f'<img src="{source}" width="{width}" height="{height}" alt="{text(what)}">'
     return f'<figure class="{kind}">{image}<figcaption>{text(caption(figure))}</figcaption></figure>'
 
@@ -222,8 +239,11 @@ def _lines(report: Report, level: str) -> str:
     practice, theory = grouped_lines(report)
     facts = _linked(line for line in practice if line[0] != "note")
     faults = [(f"not {text(what.replace('_', ' '))}", text(where)) for what, where in report.faults.items()]
-    more = f"<{level}>Theory</{level}>{fact_table(_linked(theory), f'Theory of {report.name}')}" if theory else ""
-    return fact_table([*facts, *faults], f"Analysis of {report.name}") + more
+    html = fact_table([*facts, *faults], f"Analysis of {report.name}")
+    if theory:
+        html += f"<{level}>Theory</{level}>"
+        html += fact_table(_linked(theory), f"Theory of {report.name}")
+    return html
 
 
 def _rounds(report: Report) -> str:
@@ -234,16 +254,20 @@ def _rounds(report: Report) -> str:
     names = [COLUMNS.get(key, key.replace("_", " ")) for key in keys]
     shown = rounds[:MAX_ROUNDS_LISTED]
     rows = [[str(t), *(text(value_text(each[key])) for key in keys)] for t, each in enumerate(shown)]
-    more = "" if len(shown) == len(rounds) else f"<p>The first {len(shown)} of {len(rounds)} rounds.</p>"
-    content = table(["round", *map(text, names)], rows, f"Rounds of {report.name}") + more
+    content = table(["round", *map(text, names)], rows, f"Rounds of {report.name}")
+    if len(shown) < len(rounds):
+        content += f"<p>The first {len(shown)} of {len(rounds)} rounds.</p>"
     opened = " open" if len(rounds) <= OPEN_ROUNDS else ""  # the print style always expands the table
     return f"<details{opened}><summary>Details of the {count(len(rounds), 'round')}</summary>{content}</details>"
 
 
 def _origin(schedule: Schedule, report: Report) -> str:
-    claims, provenance = schedule.claims.to_dict(), summary(schedule.provenance)
-    provenance = {key: value for key, value in provenance.items() if key not in ("positions", "graph_links")}  # drawn
-    parts = [mapping_table(claims, "Verified claims")] if claims else []
+    claims = schedule.claims.to_dict()
+    drawn_keys = ("positions", "graph_links")  # the pictures show these
+    provenance = {key: value for key, value in summary(schedule.provenance).items() if key not in drawn_keys}
+    parts = []
+    if claims:
+        parts.append(mapping_table(claims, "Verified claims"))
     if schedule.unchecked:
         parts.append(f"<p>Not checked, because it would take too long: {text(', '.join(schedule.unchecked))}.</p>")
     if provenance:
@@ -278,9 +302,13 @@ def value_text(value: Any) -> str:
     """Format a value for display: four significant digits, yes or no for booleans, and a dash for None."""
     if isinstance(value, Mapping):
         shown = ", ".join(f"{key} = {value_text(each)}" for key, each in value.items()) or "none"
+    elif isinstance(value, list | tuple):
+        shown = json.dumps(value, ensure_ascii=False, default=str)
     else:
-        shown = json.dumps(value, ensure_ascii=False, default=str) if isinstance(value, list | tuple) else show(value)
-    return shown if len(shown) <= MAX_TEXT else shown[:MAX_TEXT] + " ..."
+        shown = show(value)
+    if len(shown) > MAX_TEXT:
+        return shown[:MAX_TEXT] + " ..."
+    return shown
 
 
 def identifier(term: str) -> str:
@@ -291,9 +319,10 @@ def identifier(term: str) -> str:
 def table(columns: Sequence[str], rows: Iterable[Sequence[str]], caption: str) -> str:
     """Return a scrollable table whose first column names the rows. The cells must already be HTML."""
     head = "".join(f'<th scope="col">{column}</th>' for column in columns)
-    body = "".join(
-        f'<tr><th scope="row">{row[0]}</th>{"".join(f"<td>{cell}</td>" for cell in row[1:])}</tr>\n' for row in rows
-    )
+    body = ""
+    for label, *values in rows:
+        cells = "".join(f"<td>{value}</td>" for value in values)
+        body += f'<tr><th scope="row">{label}</th>{cells}</tr>\n'
     return (
         f'<div class="scroll" role="region" tabindex="0" aria-label="{text(caption)}">'
         f"<table><caption>{text(caption)}</caption>\n<thead><tr>{head}</tr></thead>\n"

@@ -21,7 +21,10 @@ MAX_NAMED = 16  # more names do not fit on the axis
 
 def time_axis(schedules: Iterable[Schedule], rounds: Iterable[int]) -> tuple[list[float], str]:
     """Return the width of a round of each schedule on an axis that shows so many `rounds` of it, and the label."""
-    lengths = [(line.round_seconds or 0.0) if line else 0.0 for line in map(Timeline.of, schedules)]
+    lengths = []  # the seconds of a round, or 0 if they are unknown
+    for timeline in map(Timeline.of, schedules):
+        seconds = timeline.round_seconds if timeline else None
+        lengths.append(seconds or 0.0)
     if not all(lengths):
         return [1.0] * len(lengths), "round"
     unit = unit_of(max(length * shown for length, shown in zip(lengths, rounds, strict=True)))

@@ -22,8 +22,10 @@ def band_title(band: Band, seeds: Collection[int]) -> str:
     """Return the legend title for the bands, given each curve's number of seeds. Empty if there are no bands."""
     if band not in BANDS:
         raise InputError(f"band must be one of {', '.join(BANDS)}; got {band!r}")
-    several = " or ".join(map(str, sorted(set(seeds) - {1})))
-    return f"{BANDS[band]}, {several} seeds" if several else ""
+    seed_counts = " or ".join(map(str, sorted(set(seeds) - {1})))
+    if not seed_counts:
+        return ""
+    return f"{BANDS[band]}, {seed_counts} seeds"
 
 
 def draw_mean(axes: Axes, x: Sequence[float], samples: Sequence[Sequence[float]], band: Band, **style: Any) -> Line2D:
@@ -32,17 +34,25 @@ def draw_mean(axes: Axes, x: Sequence[float], samples: Sequence[Sequence[float]]
     A curve that overlaps earlier ones gets larger, hollow markers.
     """
     mean, low, high = np.array([spread_of(values, band) for values in samples]).T
-    earlier = (dict(np.asarray(line.get_xydata()).tolist()) for line in axes.lines)
-    covered = sum(np.isclose(mean, [y.get(at, np.nan) for at in x], rtol=1e-3, atol=0).mean() > 0.5 for y in earlier)
-    style |= {"fillstyle": "none" if covered else "full", "markersize": style["markersize"] + 2.5 * covered}
+    covered = 0  # the number of earlier curves that coincide with this one at most points
+    for line in axes.lines:
+        y_at = dict(np.asarray(line.get_xydata()).tolist())
+        coincides = np.isclose(mean, [y_at.get(point, np.nan) for point in x], rtol=1e-3, atol=0)
+        if coincides.mean() > 0.5:
+            covered += 1
+    style["fillstyle"] = "none" if covered else "full"
+    style["markersize"] += 2.5 * covered
     axes.fill_between(x, low, high, color=style["color"], alpha=0.2, linewidth=0)
     return axes.plot(x, mean, markevery=max(1, len(x) // 8), **style)[0]
 
 
 def spread_of(values: Sequence[float], band: Band) -> tuple[float, float, float]:
     """Return the mean of the values, and the lower and the upper end of their band."""
-    mean, count = float(np.mean(values)), len(values)
+    mean = float(np.mean(values))
+    count = len(values)
     if band == "range" or count == 1:
         return mean, np.min(values), np.max(values)
-    half = float(np.std(values, ddof=1) * (1 if band == "std" else stdtrit(count - 1, 0.975) / count**0.5))
-    return mean, mean - half, mean + half
+    half_width = np.std(values, ddof=1)
+    if band != "std":  # Student's interval of the mean
+        half_width *= stdtrit(count - 1, 0.975) / count**0.5
+    return mean, mean - float(half_width), mean + float(half_width)

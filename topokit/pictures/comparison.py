@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 from math import ceil, log
-from typing import TYPE_CHECKING, Any, TypeAlias, Unpack
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, Unpack
 
 from topokit.analysis.figures import Column
 from topokit.analysis.table import FAILURES, VARIED, Comparison
@@ -36,7 +36,15 @@ if TYPE_CHECKING:
 
 PANEL = 2.35  # the least width in inches of panels that stand side by side, and their height
 
-Line: TypeAlias = tuple[Any, Any, str]  # the name and the weights of a schedule, and any failures that tell it apart
+
+class Line(NamedTuple):
+    """What identifies one curve of a sweep."""
+
+    name: Any
+    weights: Any
+    failures: str  # the end of its label, if failures distinguish it from other curves
+
+
 Values: TypeAlias = dict[Line, dict[Any, list[float]]]  # for each line and each number of nodes, one value per seed
 
 
@@ -179,8 +187,11 @@ def plot_sweep(comparison: Comparison, *, width: float = 7.2, band: Band = "rang
     if not found:
         raise InputError("there is nothing to plot: no column has numbers")
     styles = _sweep_styles(comparison, line_of_row)
-    seeds = [len(some) for lines in found.values() for line in lines.values() for some in line.values()]
-    title = band_title(band, seeds)
+    seed_counts: list[int] = []
+    for lines in found.values():
+        for values in lines.values():
+            seed_counts.extend(map(len, values.values()))
+    title = band_title(band, seed_counts)
     curves: dict[str, Any] = {}
     rows = ceil(len(found) / max(1, width // PANEL))
     columns = ceil(len(found) / rows)
@@ -202,15 +213,18 @@ def _sweep_layout(comparison: Comparison) -> tuple[Column, list[Line]]:
     possible = [column for column in (VARIED[0], *FAILURES) if column in comparison.columns]
     # The links' own rates have a name instead of a number.
     axes = [column for column in possible if not any(isinstance(row[column.key], str) for row in comparison.rows)]
-    if not (set(VARIED) <= set(comparison.columns) or set(FAILURES) & set(axes)):
+    has_sizes_and_seeds = set(VARIED) <= set(comparison.columns)
+    has_failure_rates = any(column in axes for column in FAILURES)
+    if not (has_sizes_and_seeds or has_failure_rates):
         raise InputError("there is no sweep to plot: compare several numbers of nodes or seeds")
     varying = [column for column in possible if len({row[column.key] for row in comparison.rows}) > 1]
     across = next((column for column in varying if column in axes), axes[0])
     others = [column for column in varying if column != across]
-    return across, [
-        (row["name"], row.get("weights"), "".join(f", {column.heading} {row[column.key]}" for column in others))
-        for row in comparison.rows
-    ]
+    line_of_row = []
+    for row in comparison.rows:
+        failures = "".join(f", {column.heading} {row[column.key]}" for column in others)
+        line_of_row.append(Line(row["name"], row.get("weights"), failures))
+    return across, line_of_row
 
 
 def _values_by_column(comparison: Comparison, across: Column, line_of_row: list[Line]) -> dict[Column, Values]:
@@ -220,7 +234,8 @@ def _values_by_column(comparison: Comparison, across: Column, line_of_row: list[
         for column in metrics:
             value = row[column.key]
             if row[across.key] is not None and is_number(value):
-                found.setdefault(column, {}).setdefault(line, {}).setdefault(row[across.key], []).append(value)
+                values_of_line = found.setdefault(column, {}).setdefault(line, {})
+                values_of_line.setdefault(row[across.key], []).append(value)
     return found
 
 
@@ -228,13 +243,13 @@ def _sweep_styles(comparison: Comparison, line_of_row: list[Line]) -> dict[Line,
     """Return each line's colour, marker, dashes and label. The labels name the weightings if these differ."""
     rows = dict(zip(line_of_row, comparison.compared, strict=True))
     labels = with_weights([row.label or row.name for row in rows.values()], [row.weights for row in rows.values()])
-    weightings = Counter((name, failures) for name, _, failures in rows)
+    weightings = Counter((line.name, line.failures) for line in rows)
     styles = dict(zip(rows, topology_styles([row.schedule for row in rows.values()]), strict=True))
     for (line, row), label in zip(rows.items(), labels, strict=True):
-        name, _, failures = line
         # The user's own label stays as it is, unless several weightings share it.
-        keeps_label = row.has_own_label and weightings[name, failures] == 1
-        styles[line]["label"] = (row.label if keeps_label else label) + failures
+        if row.has_own_label and weightings[line.name, line.failures] == 1:
+            label = row.label
+        styles[line]["label"] = label + line.failures
     return styles
 
 

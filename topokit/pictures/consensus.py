@@ -165,11 +165,16 @@ def draw_consensus(
     for k, (label, curve, style) in enumerate(zip(named, curves, topology_styles(list(named.values())), strict=True)):
         x = steps[k] * samples[k]
         every = max(1, ceil(np.count_nonzero(samples[k] > first) / 10))
-        gone = np.flatnonzero(curve < ROUNDING)
-        shown = np.append(curve[: gone[0]], min(floor, curve[gone[0] - 1])) if gone.size else curve
+        shown = curve
+        exact_points = np.flatnonzero(curve < ROUNDING)
+        if exact_points.size:  # the curve ends on the axis
+            first_exact = exact_points[0]
+            shown = np.append(curve[:first_exact], min(floor, curve[first_exact - 1]))
         # Curves may coincide. Later curves are thinner and have markers at other rounds, so earlier ones stay visible.
         width = max(1.8 - 0.2 * k, style["linewidth"]) * scale
-        style |= {"linewidth": width, "markersize": style["markersize"] * scale**0.5, "markevery": (k % every, every)}
+        style["linewidth"] = width
+        style["markersize"] *= scale**0.5
+        style["markevery"] = (k % every, every)
         style["linestyle"] = "-"  # dashes mark the predicted curves
         (lines[label],) = axes.plot(x[: len(shown)], shown, label=label, **style)
         proof = measured[label].exact_averaging
@@ -185,7 +190,8 @@ def draw_consensus(
             bounds[bound] = None
     axes.set_yscale("log")
     axes.yaxis.set_minor_locator(NullLocator())  # ticks at powers of ten are enough
-    axes.set_ylim(floor, 2 * max(1.0, *(min(float(curve.max()), 1e6) for curve in curves)))
+    peaks = [min(float(curve.max()), 1e6) for curve in curves]
+    axes.set_ylim(floor, 2 * max(1.0, *peaks))
     margin = 0.02 * (end - first * min(steps))  # for the first and the last markers
     axes.set_xlim(first * min(steps) - margin, end + margin)
     axes.xaxis.set_major_locator(MaxNLocator(nbins="auto", steps=[1, 2, 5, 10], integer=unit == "round"))
@@ -202,7 +208,8 @@ def draw_consensus(
 
 def _mark_ends(axes: Axes, named: Mapping[str, Schedule], steps: list[float], shown: float) -> dict[str, Any]:
     """Draw a line where a trace begins to repeat, and return its entry in the legend."""
-    ends = {step * line.rounds for step, line in zip(steps, map(Timeline.of, named.values()), strict=True) if line}
+    timelines = map(Timeline.of, named.values())
+    ends = {step * timeline.rounds for step, timeline in zip(steps, timelines, strict=True) if timeline}
     marks = [axes.axvline(end, color=MUTED, linewidth=0.8) for end in sorted(ends) if end < shown]
     if not marks:
         return {}
@@ -225,11 +232,18 @@ def _spans(
 ) -> tuple[int, list[int]]:
     """Return the first round to draw, and the last of each schedule."""
     if rounds is None:
-        traces = {label: line for label, schedule in named.items() if (line := Timeline.of(schedule))}
-        own = {label: _trace_horizon(line, measured[label]) for label, line in traces.items()}
-        others = min(max(own.values()), MAX_ROUNDS) if own else _horizon(measured)
-        return 0, [own.get(label, others) for label in named]
-    first, last = (rounds.start, rounds.stop) if isinstance(rounds, range) else (0, rounds)
+        last_of_trace = {}
+        for label, schedule in named.items():
+            if timeline := Timeline.of(schedule):
+                last_of_trace[label] = _trace_horizon(timeline, measured[label])
+        if not last_of_trace:
+            return 0, [_horizon(measured)] * len(named)
+        last_of_others = min(max(last_of_trace.values()), MAX_ROUNDS)
+        return 0, [last_of_trace.get(label, last_of_others) for label in named]
+    if isinstance(rounds, range):
+        first, last = rounds.start, rounds.stop
+    else:
+        first, last = 0, rounds
     if not 0 <= first < last <= MAX_ROUNDS:
         raise InputError(f"cannot draw the rounds from {first} to {last}; expected 0 <= start < stop <= {MAX_ROUNDS}")
     return first, [last] * len(named)
@@ -293,7 +307,9 @@ def _worst_case(schedule: Schedule, rate: float, times: IntArray) -> tuple[Predi
         return EVERY_ROUND, np.array([product_norm(each) for each in _errors(schedule, np.eye(schedule.nodes), times)])
     if schedule.copies == 1 and not sums_are_one(schedule.rule.rounds):
         return None  # the rate holds only in the long run, so its powers are no bound
-    return EVERY_ROUND if schedule.period == 1 else PERIODS, powers
+    if schedule.period == 1:
+        return EVERY_ROUND, powers
+    return PERIODS, powers
 
 
 def _predicted_curve(schedule: Schedule, measured: Report, times: IntArray) -> tuple[PredictedCurve, FloatArray] | None:
@@ -316,4 +332,6 @@ def _horizon(measured: Mapping[str, Report]) -> int:
     # only their trend.
     connected = [report for report in measured.values() if report.connected]  # the others never agree
     needed = [report.simulated_rounds or report.worst_case_rounds or 1000 for report in connected] or [100]
-    return int(min(max(needed), max(24, 6 * min(needed)), 1000) * 1.15) + 1
+    limit_by_fastest = max(24, 6 * min(needed))
+    last_round = min(max(needed), limit_by_fastest, 1000)
+    return int(last_round * 1.15) + 1

@@ -40,8 +40,13 @@ def plot_steady_distance(result: Recommendation | Comparison, *, width: float = 
         named, others, styles = _of_ranking(result)
     if not named:
         raise InputError("there is nothing to plot: no schedule has a steady distance")
-    is_timed, rounds = hasattr(result, "distance_cost"), getattr(result, "rounds_per_step", 1)
-    sent = f"messages per node and {'step' if rounds > 1 else 'round'}"
+    rounds = getattr(result, "rounds_per_step", 1)
+    if hasattr(result, "distance_cost"):  # a ranking on a network
+        xlabel = "predicted seconds per step"
+    elif rounds > 1:
+        xlabel = "messages per node and step"
+    else:
+        xlabel = "messages per node and round"
     with canvas(ax, width, min(3.6, 0.7 * width)) as (axes,):
         marks = {}
         for (label, point), style in zip(named.items(), styles, strict=True):
@@ -55,7 +60,7 @@ def plot_steady_distance(result: Recommendation | Comparison, *, width: float = 
         if min(distances) > 0:
             scale_to(axes.yaxis, distances)
         axes.set(
-            xlabel="predicted seconds per step" if is_timed else sent,
+            xlabel=xlabel,
             ylabel=with_memory("steady distance", getattr(result, "memory", MEMORY), rounds),
         )
         add_legend(axes, marks, ax is None)
@@ -87,10 +92,17 @@ def _of_ranking(ranking: Recommendation) -> tuple[Points, Points, list[dict[str,
 
     if not isinstance(ranking, TrainingRecommendation):
         raise InputError("expected the result of topokit.compare, or of topokit.recommend with goal='training'")
-    finalists, baselines = ranking.finalists, {c.label for c in ranking.baselines}
-    measured = (c for c in ranking.candidates if c.ranked or c.label in baselines)
-    rounds = ranking.rounds_per_step
-    points = {c.label: (c.seconds or rounds * (c.messages_per_round or 0), c.steady_distance or 0) for c in measured}
-    roles = dict.fromkeys(baselines, " (baseline)") | {c.label: " (recommended)" for c in finalists[:1]}
-    named = {c.label + roles.get(c.label, ""): points.pop(c.label) for c in finalists}
-    return named, points, topology_styles([c.schedule for c in finalists])
+    finalists = ranking.finalists
+    baselines = {candidate.label for candidate in ranking.baselines}
+    points: Points = {}
+    for candidate in ranking.candidates:
+        if candidate.ranked or candidate.label in baselines:
+            cost = candidate.seconds or ranking.rounds_per_step * (candidate.messages_per_round or 0)
+            points[candidate.label] = (cost, candidate.steady_distance or 0)
+    suffixes = dict.fromkeys(baselines, " (baseline)")
+    if finalists:
+        suffixes[finalists[0].label] = " (recommended)"
+    named: Points = {}
+    for finalist in finalists:
+        named[finalist.label + suffixes.get(finalist.label, "")] = points.pop(finalist.label)
+    return named, points, topology_styles([finalist.schedule for finalist in finalists])

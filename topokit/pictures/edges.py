@@ -41,7 +41,7 @@ def edges_of(W: MixingMatrix, copies: int = 1) -> Edges:
     # The weights of a node do not describe a swap if it keeps several copies, or if one of them is negative.
     can_swap = mutual & (copies == 1) & ~np.isin(pairs[first], W.target[W.weight < -1e-9]).any(axis=1)
     mean_weight = np.bincount(edge, W.weight[sent]) / 2  # of the two directions
-    swap = np.searchsorted(SWAP_WEIGHTS, mean_weight.round(9)) * can_swap
+    swap = np.where(can_swap, np.searchsorted(SWAP_WEIGHTS, mean_weight.round(9)), 0)
     return Edges(pairs[first], W.weight[sent[first]], mutual, swap)
 
 
@@ -65,10 +65,12 @@ def curves_of(pairs: IntArray, layout: GraphLayout, point: float, disc: float) -
         # The edges that wrap around a torus arch above their row, or to the right of their column.
         spacing = float(np.linalg.norm(layout.at[1] - layout.at[0]))
         span = np.abs(end - start)
-        middle = middle + (span > 1.5 * spacing)[:, ::-1] * 2 * min(0.7 * spacing, ARCH)
+        wraps_around = span > 1.5 * spacing
+        middle = middle + np.where(wraps_around[:, ::-1], 2 * min(0.7 * spacing, ARCH), 0.0)
     curves = np.stack((start, middle, end), axis=1)
     if layout.name not in ("circle", "grid") and len(curves) * len(layout.at) <= MAX_BENT:
-        positions, gap = layout.at.astype(np.float64).tobytes(), (disc / 2 + 1) * point
+        positions = layout.at.astype(np.float64).tobytes()  # hashable, for the cache
+        gap = (disc / 2 + 1) * point
         curves[:, 1] = np.reshape([_control_point(positions, u, v, gap) for u, v in pairs.tolist()], (-1, 2))
     return curves
 
@@ -77,17 +79,20 @@ def curves_of(pairs: IntArray, layout: GraphLayout, point: float, disc: float) -
 def _control_point(positions: bytes, source: int, target: int, gap: float) -> FloatArray:
     """Bend an edge that passes within `gap` of another node, by the smallest amount that clears it."""
     at = np.frombuffer(positions).reshape(-1, 2)
-    start, end, others = at[source], at[target], np.delete(at, (source, target), axis=0)
+    start, end = at[source], at[target]
+    others = np.delete(at, (source, target), axis=0)
     line = end - start
     count = int(2 * np.linalg.norm(line) / gap) + 3  # sample densely enough that no node fits between points
-    rooms = []
+    controls = []
+    clearances = []
     for along, beside in BENDS:
         control = start + along * line + beside * np.array((-line[1], line[0]))
         points = _on_curve(np.array((start, control, end)), count)
-        rooms.append((float(cdist(points, others).min(initial=np.inf)), control))
-        if rooms[-1][0] >= gap:
+        controls.append(control)
+        clearances.append(float(cdist(points, others).min(initial=np.inf)))
+        if clearances[-1] >= gap:
             break
-    return np.asarray(max(rooms, key=lambda room: room[0])[1])
+    return np.asarray(controls[clearances.index(max(clearances))])
 
 
 def _on_curve(curve: FloatArray, count: int) -> FloatArray:
@@ -113,7 +118,9 @@ def heads_of(curves: FloatArray, length: float, gap: float, *, back: bool) -> Fl
     # Shrink the heads on short edges, so that no head is longer than its edge.
     head = np.minimum(length, 0.9 * np.maximum(size - 2 * gap, 0.3 * size))
     s = 1 - gap / size
-    s = np.maximum(np.minimum(s, 0.8) if back else s, 0.55)
+    if back:
+        s = np.minimum(s, 0.8)
+    s = np.maximum(s, 0.55)
     tip = (1 - s) ** 2 * start + 2 * s * (1 - s) * control + s**2 * end
     along = (1 - s) * (control - start) + s * (end - control)
     along = along / np.maximum(np.linalg.norm(along, axis=1, keepdims=True), 1e-12)

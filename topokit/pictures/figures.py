@@ -8,7 +8,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set, ValuesView
 from contextlib import contextmanager
 from itertools import product
-from typing import TYPE_CHECKING, Any, TypeAlias
+from math import ceil
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 from weakref import WeakKeyDictionary
 from zlib import crc32
 
@@ -49,7 +50,10 @@ FREE = (*LIGHT, *UNCOMMON, *range(GREY + 1, BLACK))
 RIVALS = {f"rival {k}": colour for k, colour in enumerate(FREE, start=1)}  # of a design, as its ranking numbers them
 PLAIN = {"linewidth": 1.2, "markersize": 4.5}
 BOLD = {"linewidth": 2.4, "markersize": 8, "linestyle": "-", "zorder": 1.9}  # below the lines that it would hide
-HANDLE, HANDLE_PAD, COLUMN_GAP = 1.8, 0.5, 1.0  # spacing of a legend below the curves, in units of the font size
+# The spacing of a legend below the curves, in units of the font size.
+HANDLE = 1.8
+HANDLE_PAD = 0.5
+COLUMN_GAP = 1.0
 
 Schedules: TypeAlias = "ScheduleLike | Iterable[ScheduleLike] | Mapping[str, ScheduleLike] | Comparison"
 Weights: TypeAlias = WeightsLike | Sequence[WeightsLike] | None
@@ -61,6 +65,26 @@ class Analysed(dict[str, Schedule]):
     def __init__(self, schedules: Mapping[str, Schedule], reports: Mapping[str, Report]) -> None:
         super().__init__(schedules)
         self.reports = reports
+
+
+class _ColourKey(NamedTuple):
+    """A sort key for schedules, so that their colours do not depend on the input order."""
+
+    topology: str
+    has_other_weights: bool = False  # than the topology's default
+    weights: str = ""
+    parameters: str = ""
+    nodes: int = 0
+
+
+class _ColourPriority(NamedTuple):
+    """A sort key for the order in which schedules choose their colours."""
+
+    repetition: int  # the number of earlier schedules of the same topology
+    is_built_in: bool
+    is_uncommon: bool
+    topology: str
+    position: int  # in the input
 
 
 def reports_of(named: Mapping[str, Schedule]) -> Mapping[str, Report]:
@@ -86,13 +110,15 @@ def labelled(
     if isinstance(schedules, Analysed) and schedules:
         return schedules
     rules = listed_weightings(weights)
-    items, inputs = _items(schedules), Inputs.of(keywords or {})
+    items = _items(schedules)
+    inputs = Inputs.of(keywords or {})
     if not (items and rules):
         raise InputError("there is nothing to plot: no schedule was given")
     sources = together([Source.read(item, inputs, rules[0]) for _, item in items])
     designed = [source.design(nodes, None, rule) for source, rule in product(sources, rules)]
     made = [schedule for (schedule,) in side_by_side(designed, seed, uses_rates=uses_rates)]
-    names, details = [], []
+    names = []
+    details = []
     for ((label, item), _), schedule in zip(product(items, rules), made, strict=True):
         names.append(schedule.name if label is None else str(label))
         if len(rules) == 1 and (isinstance(item, str) or is_name(item)):
@@ -146,21 +172,23 @@ def topology_styles(schedules: Sequence[Schedule | None]) -> list[dict[str, Any]
     black, and is also bold if at least half of the lines are built-in topologies.
     """
     keys = [_colour_key(schedule) for schedule in schedules]
-    own = [_is_own(name) for name, *_ in keys]
+    own = [_is_own(key.topology) for key in keys]
     # Assign colours to the first schedule of every topology before any second schedule, and to common topologies before
     # uncommon ones.
     seen = Counter[str]()
-    turns = []
+    priorities = []
     for k in sorted(range(len(keys)), key=keys.__getitem__):
-        name = keys[k][0]
-        turns.append((seen[name], not own[k], name not in COMMON, name, k))
+        name = keys[k].topology
+        priorities.append(_ColourPriority(seen[name], not own[k], name not in COMMON, name, k))
         seen[name] += 1
     unused = dict(enumerate(line_styles(max(len(keys), len(COLOURS)))))
+    are_own_few = 2 * sum(own) <= len(own)
     styles = {}
-    for turn, (*_, name, k) in enumerate(sorted(turns)):
-        place = next(place for place in [*_preferred(name), *unused] if place in unused)
-        weight = BOLD if own[k] and 2 * sum(own) <= len(own) else PLAIN
-        styles[k] = unused.pop(place) | {"linestyle": DASHES[turn % len(DASHES)]} | weight
+    for turn, priority in enumerate(sorted(priorities)):
+        k = priority.position
+        colour = next(colour for colour in [*_preferred(priority.topology), *unused] if colour in unused)
+        emphasis = BOLD if own[k] and are_own_few else PLAIN
+        styles[k] = unused.pop(colour) | {"linestyle": DASHES[turn % len(DASHES)]} | emphasis
     return [styles[k] for k in range(len(keys))]
 
 
@@ -172,24 +200,28 @@ def _is_own(topology: str) -> bool:
     return entry.searches or not entry.build.__module__.startswith("topokit.")
 
 
-def _colour_key(schedule: Schedule | None) -> tuple[str, bool, str, str, int]:
-    """Return a sort key that starts with the topology's name, so that colours do not depend on the input order."""
+def _colour_key(schedule: Schedule | None) -> _ColourKey:
     if schedule is None:
-        return "all-reduce", False, "", "", 0
+        return _ColourKey("all-reduce")
     name = str(schedule.origin.topology)
     weights = schedule.origin.weights
     usual = TOPOLOGIES[name].weights if name in TOPOLOGIES else "metropolis-hastings"
-    if name not in COMMON and (rival := f"rival {schedule.origin.rival}") in RIVALS:
-        name = rival
-    return name, weights != usual, str(weights), str(schedule.origin.parameters), schedule.nodes
+    if name not in COMMON:
+        rival = f"rival {schedule.origin.rival}"
+        if rival in RIVALS:
+            name = rival
+    return _ColourKey(name, weights != usual, str(weights), str(schedule.origin.parameters), schedule.nodes)
 
 
 def _preferred(topology: str) -> list[int]:
     """Return indices into `COLOURS`, in the order of a topology's preference."""
     if topology in COMMON:
         return [COMMON.index(topology), *FREE]
-    usual = RIVALS.get(topology, UNCOMMON[crc32(ascii(topology).encode()) % len(UNCOMMON)])
-    return [BLACK, usual, *FREE] if _is_own(topology) else [usual, *FREE]
+    hashed = UNCOMMON[crc32(ascii(topology).encode()) % len(UNCOMMON)]
+    usual = RIVALS.get(topology, hashed)
+    if _is_own(topology):
+        return [BLACK, usual, *FREE]
+    return [usual, *FREE]
 
 
 def require_few(count: int, what: str) -> None:
@@ -214,7 +246,8 @@ def canvas(ax: Any, width: float, height: float, panels: int = 1, columns: int =
         return
     with styled(8 if width < COLUMN else 10):
         figure = new_figure(width, height)
-        made = [figure.add_subplot(-(-panels // columns), columns, k + 1) for k in range(panels)]
+        rows = ceil(panels / columns)
+        made = [figure.add_subplot(rows, columns, k + 1) for k in range(panels)]
         for axes in made:
             axes.tick_params(labelsize=font_size(axes))  # ticks are created later, outside this style context
         yield made
@@ -231,9 +264,16 @@ def add_legend(axes: Any, lines: Mapping[str, Any], own: bool, title: str = "") 
     width, height = figure.get_size_inches()
     place: dict[str, Any] = {"loc": "outside right upper"} if own else {}
     below = own and (width < WIDE or len(lines) > 2 * height or axes.get_gridspec().ncols > 1)
-    size = font_size(axes) - below  # the smaller font fits two columns of names into one column of a paper
-    in_wide_figure = width / 2 - 0.7 if below else 2.0  # below the curves, there is room for two wide columns
-    labels = [fitted_label(label, in_wide_figure if width >= WIDE else width - 0.7, size, 3) for label in lines]
+    size = font_size(axes)
+    if below:
+        size -= 1  # the smaller font fits two columns of names into one column of a paper
+    if width < WIDE:
+        label_width = width - 0.7
+    elif below:
+        label_width = width / 2 - 0.7  # there is room for two wide columns
+    else:
+        label_width = 2.0
+    labels = [fitted_label(label, label_width, size, 3) for label in lines]
     if below:
         place = {
             "loc": "outside lower left",
@@ -246,7 +286,8 @@ def add_legend(axes: Any, lines: Mapping[str, Any], own: bool, title: str = "") 
             "labelspacing": 0.25,
             "borderpad": 0.1,
         }
-    legend = (axes.figure if own else axes).legend(lines.values(), labels, title=title, alignment="left", **place)
+    parent = axes.figure if own else axes
+    legend = parent.legend(lines.values(), labels, title=title, alignment="left", **place)
     if below:
         with warnings.catch_warnings(action="ignore"):  # matplotlib warns about glyphs that the font lacks
             needed = legend.get_window_extent().height / figure.dpi
@@ -259,7 +300,7 @@ def _legend_columns(labels: Sequence[str], width: float, size: float) -> int:
     widths = [max(inches_of(line, size) for line in label.split("\n")) for label in labels]
     beside_text = (HANDLE + HANDLE_PAD + COLUMN_GAP) * size / 72
     for rows in range(1, len(labels)):
-        columns = -(-len(labels) // rows)
+        columns = ceil(len(labels) / rows)
         # Matplotlib splits the labels into columns as `array_split` does.
         needed = sum(column.max() + beside_text for column in np.array_split(widths, columns))
         if needed <= width - 0.1:
@@ -276,7 +317,8 @@ def caption(drawn: Any) -> str:
     >>> caption(plot_graph("ring", nodes=4))
     'Lines are exchanges both ways.'
     """
-    return " ".join(filter(None, map(CAPTIONS.get, np.ravel(getattr(drawn, "axes", drawn)))))
+    all_axes = np.ravel(getattr(drawn, "axes", drawn))
+    return " ".join(filter(None, map(CAPTIONS.get, all_axes)))
 
 
 def fitted(text: str, inches: float, size: float, lines: int = 2) -> str:
@@ -349,7 +391,9 @@ def scale_to(axis: XAxis | YAxis, values: Sequence[float]) -> None:
     from matplotlib.ticker import LogLocator, NullFormatter
 
     positive = [value for value in values if value > 0]
-    span = max(positive) / min(positive) if positive else 1
+    if not positive:
+        return
+    span = max(positive) / min(positive)
     if span <= 10:
         return
     getattr(axis.axes, f"set_{axis.axis_name}scale")("log", nonpositive="mask")

@@ -81,7 +81,10 @@ def plot_weights(
         require_nodes(label, schedule.nodes, "weights")
     shown = {label: rounds_to_draw(schedule, rounds, len(named)) for label, schedule in named.items()}
     with round_panels(named, shown, width, ax) as panels:
-        cells = {each: _cells(named[each.label].round(shown[each.label][each.position]), each.side) for each in panels}
+        cells = {}
+        for panel in panels:
+            t = shown[panel.label][panel.position]
+            cells[panel] = _cells(named[panel.label].round(t), panel.side)
         lowest = min(0.0, *(values.min() for values, _ in cells.values()))
         strongest = max(np.abs(values).max() for values, _ in cells.values())
         for panel, (values, block) in cells.items():
@@ -93,13 +96,14 @@ def plot_weights(
         if ax is None:
             first.figure.set_layout_engine("compressed")  # the default cuts off labels of square panels
             first.figure.set_figheight(0.85 * first.figure.get_figheight())  # the bar has made the panels smaller
-    occurs = {
-        "Row i, column j is the weight that node i gives to the value from node j. White is 0.": True,
-        "Orange is negative.": lowest < 0,
-        "A cell shows the strongest weight in a block of nodes.": any(block > 1 for _, block in cells.values()),
-        "Of n nodes with two copies, node i has the rows i and n + i.": any(s.copies > 1 for s in named.values()),
-    }
-    CAPTIONS[first] = " ".join(words for words, found in occurs.items() if found)
+    sentences = ["Row i, column j is the weight that node i gives to the value from node j. White is 0."]
+    if lowest < 0:
+        sentences.append("Orange is negative.")
+    if any(block > 1 for _, block in cells.values()):
+        sentences.append("A cell shows the strongest weight in a block of nodes.")
+    if any(schedule.copies > 1 for schedule in named.values()):
+        sentences.append("Of n nodes with two copies, node i has the rows i and n + i.")
+    CAPTIONS[first] = " ".join(sentences)
     return first.figure if ax is None else ax
 
 
@@ -133,7 +137,8 @@ def _draw_cells(panel: RoundPanel, values: FloatArray, block: int, strongest: fl
 
 
 def _label_nodes(panel: RoundPanel, schedule: Schedule) -> None:
-    axes, rows = panel.axes, schedule.nodes * schedule.copies
+    axes = panel.axes
+    rows = schedule.nodes * schedule.copies
     axes.tick_params(length=0, labelsize=7)
     if schedule.labels is not None and panel.side / rows >= NAME_ROOM:
         names = [fitted(str(name), panel.side / 5, 7, 1) for name in schedule.labels] * schedule.copies

@@ -36,18 +36,22 @@ class GraphLayout(NamedTuple):
     @property
     def height(self) -> float:
         """The height of a panel, relative to its width. It is less than 1 only for a wide map of the user's."""
-        return min(max(float(self.at[:, 1].max()) + 0.1, 0.3), 1.0) if self.name == "given" else 1.0
+        if self.name != "given":
+            return 1.0
+        top = float(self.at[:, 1].max()) + 0.1
+        return min(max(top, 0.3), 1.0)
 
 
 def lay_out(schedule: Schedule, layout: str = "auto") -> GraphLayout:
     """Choose node positions.
 
-    ``auto`` uses the positions of the user's graph, and only parts nodes that would hide each other. Without them, it
+    ``auto`` uses the positions of the user's graph, and only moves nodes that would hide each other. Without them, it
     detects hosts, grids and stars, or else uses a spring layout or a circle.
     """
     if layout not in LAYOUTS:
         raise InputError(f"there is no layout {layout!r}; expected one of {', '.join(LAYOUTS)}")
-    n, edges = schedule.nodes, union_edges(schedule)
+    n = schedule.nodes
+    edges = union_edges(schedule)
     if layout == "auto":
         if (given := schedule.positions) is not None:
             return GraphLayout("given", _separated(_normalised(given), HIDDEN))
@@ -93,11 +97,13 @@ def _grid_cells(n: int, edges: IntArray) -> IntArray | None:
     """
     for columns in (side for side in range(n // 2, 1, -1) if n % side == 0):
         rows = n // columns
-        if not GRID_SHARE * (2 * n - rows - columns) < len(edges) <= 2 * n:
+        grid_edges = 2 * n - rows - columns  # a torus has 2 * n
+        if not GRID_SHARE * grid_edges < len(edges) <= 2 * n:
             continue
         cells = np.column_stack((np.arange(n) % columns, -(np.arange(n) // columns)))
         apart = np.abs(cells[edges[:, 0]] - cells[edges[:, 1]])
-        if (np.minimum(apart, np.array((columns, rows)) - apart).sum(axis=1) == 1).all():
+        torus_distance = np.minimum(apart, np.array((columns, rows)) - apart).sum(axis=1)
+        if (torus_distance == 1).all():
             return cells
     return None
 
@@ -144,7 +150,8 @@ def _hosts(schedule: Schedule) -> tuple[IntArray, ...] | None:
         # A file's values may be invalid.
         if all(side is None or (isinstance(side, int) and side > 0) for side in sides):
             hosts, gpus = rectangle(n, *sides)
-            return tuple(np.arange(n).reshape(hosts, gpus)) if hosts * gpus == n else None
+            if hosts * gpus == n:
+                return tuple(np.arange(n).reshape(hosts, gpus))
     return None
 
 
@@ -155,7 +162,8 @@ def grouped(n: int, hosts: Sequence[IntArray]) -> FloatArray:
     radius = ratio / (1.45 + ratio)  # leaves a gap between neighbouring circles
     for centre, nodes in zip(_circle(len(hosts)) * (1 - radius), hosts, strict=True):
         # Rotate the nodes slightly, so that an edge to the same position in another host misses this host's nodes.
-        at[nodes] = centre + (radius * _circle(len(nodes), 0.25) if len(nodes) > 1 else 0)
+        offsets = radius * _circle(len(nodes), 0.25) if len(nodes) > 1 else 0
+        at[nodes] = centre + offsets
     return at
 
 
@@ -169,8 +177,8 @@ def _spring(graph: nx.Graph[int]) -> dict[int, Any]:
     hops[np.isinf(hops)] = hops[np.isfinite(hops)].max() + 1  # components lie next to each other
     squares = hops**2 - (hops**2).mean(axis=0)
     values, vectors = eigh((squares.mean(axis=1, keepdims=True) - squares) / 2, subset_by_index=(n - 2, n - 1))
-    # The springs cannot part nodes that start at one place.
-    places = dict(enumerate(vectors * np.sqrt(values.clip(0)) + np.random.default_rng(0).normal(0, 0.05, (n, 2))))
+    noise = np.random.default_rng(0).normal(0, 0.05, (n, 2))  # the springs cannot separate nodes at one place
+    places = dict(enumerate(vectors * np.sqrt(values.clip(0)) + noise))
     if n > STRESS_LIMIT:
         return places
     distances: Any = {node: dict(enumerate(row)) for node, row in enumerate(hops.tolist())}
@@ -198,4 +206,6 @@ def _normalised(places: Any) -> FloatArray:
     """Centre the positions, which are indexed by node, and scale both axes by the same factor to fit into [-1, 1]."""
     at = np.array([places[node] for node in range(len(places))], dtype=np.float64)
     low, high = at.min(axis=0), at.max(axis=0)
-    return np.asarray((at - (low + high) / 2) / max(float((high - low).max()) / 2, 1e-12), dtype=np.float64)
+    centre = (low + high) / 2
+    half_side = max(float((high - low).max()) / 2, 1e-12)
+    return np.asarray((at - centre) / half_side, dtype=np.float64)

@@ -47,7 +47,9 @@ class Panel:
 
     def __init__(self, axes: Axes, layout: GraphLayout, side: float, *, on_graph: bool = False) -> None:
         self.on_graph = on_graph
-        self.axes, self.layout, at = axes, layout, layout.at
+        self.axes = axes
+        self.layout = layout
+        at = layout.at
         self.point = 2 * EXTENT / (side * 72)  # a typographic point in the coordinates of the layout
         nearest = np.asarray(KDTree(at).query(at, k=2)[0])[:, 1].clip(max=4 * EXTENT) / self.point
         # The diameter of nodes in points. The quantile keeps a few close nodes from shrinking all nodes.
@@ -56,7 +58,12 @@ class Panel:
             disc = min(disc, 0.4 * float(nearest.min()), 0.2 / self.point)  # the arches of a torus need room
         if layout.name == "given":  # real positions are uneven, so the closest nodes may touch
             disc = min(1.15 * float(nearest.min()), 0.07 / self.point)
-        self.number_size = disc * (0.56 if len(at) <= 100 else 0.44 if len(at) <= 1000 else 0.34)
+        if len(at) <= 100:  # numbers of up to two digits
+            self.number_size = disc * 0.56
+        elif len(at) <= 1000:
+            self.number_size = disc * 0.44
+        else:
+            self.number_size = disc * 0.34
         self.fits_numbers = self.number_size >= READABLE
         # If the node numbers do not fit, draw smaller dots, which hide less of the edges.
         self.disc = disc if self.fits_numbers else max(0.75 * disc, 2.0)
@@ -72,7 +79,13 @@ class Panel:
     def draw_unused(self, pairs: IntArray, *, failed: bool = False) -> None:
         """Draw the edges that this round does not use, or that have `failed`."""
         paths = paths_of(curves_of(pairs, self.layout, self.point, self.disc))
-        look = (FAILED if failed else UNUSED) if self.on_graph else {"color": FAINT, "linewidth": 0.8}
+        look: dict[str, Any]
+        if not self.on_graph:
+            look = {"color": FAINT, "linewidth": 0.8}
+        elif failed:
+            look = FAILED
+        else:
+            look = UNUSED
         self.axes.add_collection(LineCollection(paths, zorder=0.7, **look))
 
     def widest_line(self, edges: Edges, strongest: float) -> float:
@@ -89,19 +102,18 @@ class Panel:
 
         Widths are proportional to the weights, and the weight `strongest` is `widest` points wide.
         """
-        point, disc = self.point, self.disc
+        point = self.point
+        disc = self.disc
         curves = curves_of(edges.pairs, self.layout, point, disc)
         widths = np.maximum(THINNEST, widest * np.abs(edges.weight) / max(strongest, 1e-300))
         # Lines that would fill the panel are translucent. Many short ones do not.
         ink = max(float(widths @ np.linalg.norm(curves[:, 2] - curves[:, 0], axis=1)), 1.0)
         look: dict[str, Any] = {"alpha": float(np.clip(300 / ink, 0.04, 1.0)), "zorder": 1}
-        solid = [((edges.weight >= 0) & (edges.swap == k), colour, "solid") for k, colour in enumerate(SWAP_COLOURS)]
-        for chosen, colour, dashes in (*solid, (edges.weight < 0, COLOURS[0], (0, (2.5, 1.5)))):
-            if chosen.any():
-                own = widths[chosen]
-                width = float(own[0]) if np.ptp(own) < 1e-9 else own  # a scalar width makes files much smaller
-                style: dict[str, Any] = {"colors": colour, "linewidths": width, "linestyles": dashes}
-                self.axes.add_collection(LineCollection(paths_of(curves[chosen]), **style, **look))
+        for swap, colour in enumerate(SWAP_COLOURS):
+            chosen = (edges.weight >= 0) & (edges.swap == swap)
+            self._draw_lines(curves[chosen], widths[chosen], colors=colour, linestyles="solid", **look)
+        negative = edges.weight < 0
+        self._draw_lines(curves[negative], widths[negative], colors=COLOURS[0], linestyles=(0, (2.5, 1.5)), **look)
         if edges.mutual.all():
             return
         length = self.head_length
@@ -110,6 +122,12 @@ class Panel:
         crowded = arrivals > 2 and arrivals * HEAD * length > (disc + 2) * point
         heads = heads_of(curves[~edges.mutual], length, gap=(disc / 2 + 0.6) * point, back=crowded)
         self.axes.add_collection(PolyCollection(list(heads), facecolors=COLOURS[0], linewidths=0, **look))
+
+    def _draw_lines(self, curves: FloatArray, widths: FloatArray, **style: Any) -> None:
+        if not len(curves):
+            return
+        linewidths = float(widths[0]) if np.ptp(widths) < 1e-9 else widths  # a scalar width makes files much smaller
+        self.axes.add_collection(LineCollection(paths_of(curves), linewidths=linewidths, **style))
 
     def draw_handovers(self, pairs: IntArray) -> None:
         """Draw TELEPORTATION's hand-overs, as arrows from each model's old node to its new node."""
@@ -128,9 +146,16 @@ class Panel:
 
     def draw_nodes(self, names: Sequence[int | str] | None, active: IntArray | None = None) -> None:
         """Draw the nodes with their names, or with numbers if there is room. Nodes not in `active` are pale."""
-        axes, at, point, disc = self.axes, self.layout.at, self.point, self.disc
-        dark = np.ones(len(at), dtype=bool) if active is None else np.isin(np.arange(len(at)), active)
-        faces = INK if active is None else np.where(dark, INK, FAINT).tolist()
+        axes = self.axes
+        at = self.layout.at
+        point = self.point
+        disc = self.disc
+        if active is None:
+            dark = np.ones(len(at), dtype=bool)
+            faces: Any = INK
+        else:
+            dark = np.isin(np.arange(len(at)), active)
+            faces = np.where(dark, INK, FAINT).tolist()
         look: dict[str, Any] = {"facecolors": faces, "edgecolors": "white", "linewidths": 0.8 if disc > 6 else 0.3}
         look |= {"units": "xy", "offsets": at, "transOffset": axes.transData, "zorder": 3}
         axes.add_collection(EllipseCollection(disc * point, disc * point, 0, **look))
@@ -157,7 +182,8 @@ class Panel:
 
     def draw_names_beside(self, names: Sequence[int | str], pairs: IntArray) -> None:
         """Write each name beside its node, where it covers the least of the nodes, the edges and the other names."""
-        at, point = self.layout.at, self.point
+        at = self.layout.at
+        point = self.point
         size = float(np.clip(4 + self.disc / 4, READABLE, 8))
         look: dict[str, Any] = {"fontsize": size, "color": INK, "ha": "center", "va": "center", "zorder": 4}
         texts = [fitted(str(name), LONGEST_NAME, size, 1) for name in names]
@@ -171,8 +197,10 @@ class Panel:
         for shown, half, node in zip(texts, boxes / 2, at, strict=True):
             spots = np.clip(node + SIDES * (half + radius), half - limits, limits - half)
             centres, halves = np.array(taken).swapaxes(0, 1)
-            covered = (half + halves - np.abs(spots[:, None] - centres)).clip(min=1e-9).prod(axis=2).sum(axis=1)
-            x, y = spot = spots[covered.round(7).argmin()]
+            overlaps = (half + halves - np.abs(spots[:, None] - centres)).clip(min=1e-9)
+            covered_area = overlaps.prod(axis=2).sum(axis=1)
+            spot = spots[covered_area.round(7).argmin()]
+            x, y = spot
             taken.append((spot, half))
             self.axes.text(x, y, shown, path_effects=[withStroke(linewidth=1.5, foreground="white")], **look)
 
@@ -181,9 +209,11 @@ def weight_marks(weights: FloatArray, widest: float) -> dict[str, Line2D]:
     """Return the legend handles for the widths of three weights."""
     sizes = np.abs(weights)
     sizes = sizes.clip(min=sizes.max(initial=0) * min(THINNEST / widest, 1))  # smaller weights look the same
+    if not sizes.size:
+        return {}
     return {
         f"weight {size:.2g}": Line2D([], [], color=COLOURS[0], linewidth=widest * size / sizes.max())
-        for size in (np.linspace(sizes.max(), sizes.min(), 3) if sizes.size else ())
+        for size in np.linspace(sizes.max(), sizes.min(), 3)
     }
 
 
@@ -198,8 +228,12 @@ def swap_marks(weights: FloatArray, swaps: IntArray, widest: float) -> dict[str,
 
 def link_marks(*, unused: bool, failed: bool) -> dict[str, Line2D]:
     """Return the legend handles for the links of the user's graph that carry no message."""
-    others = (("unused link", UNUSED, unused), ("failed link", FAILED, failed))
-    return {label: Line2D([], [], **look) for label, look, occurs in others if occurs}
+    handles = {}
+    if unused:
+        handles["unused link"] = Line2D([], [], **UNUSED)
+    if failed:
+        handles["failed link"] = Line2D([], [], **FAILED)
+    return handles
 
 
 def teleportation_marks(mixing: dict[str, Line2D]) -> dict[str, Line2D]:

@@ -46,7 +46,8 @@ def first_rounds(schedule: Schedule, most: int) -> Sequence[int]:
     if schedule.period is not None and schedule.period <= most:
         return range(schedule.period)
     rule = schedule.rule.base if isinstance(schedule.rule, Failing) else schedule.rule
-    most = most if schedule.period else MAX_RANDOM_DRAWN
+    if not schedule.period:
+        most = MAX_RANDOM_DRAWN
     if rule.period is None or rule.period <= most:
         return range(most)
     messages = counts_by_round(rule).messages
@@ -78,7 +79,10 @@ def round_panels(
     longest = max(map(len, shown.values()))
     flat = longest == 1  # single-round schedules can share a row
     nodes = max(schedule.nodes for schedule in named.values())
-    columns, side = _grid(len(shown) if flat else longest, 4 if flat else 5, nodes, width)
+    if flat:
+        columns, side = _grid(len(shown), 4, nodes, width)
+    else:
+        columns, side = _grid(longest, 5, nodes, width)
     row_length = 1 if flat or ax is not None else columns
     cells = _cells(shown, row_length)
     row_height = height * side + 0.5
@@ -92,9 +96,11 @@ def round_panels(
             if cell is None:
                 axes.remove()
                 continue
-            panel = RoundPanel(
-                axes, *cell, side if ax is None else min(axes.bbox.width, axes.bbox.height / height) / axes.figure.dpi
-            )
+            label, position = cell
+            panel_side = side
+            if ax is not None:
+                panel_side = min(axes.bbox.width, axes.bbox.height / height) / axes.figure.dpi
+            panel = RoundPanel(axes, label, position, panel_side)
             _label(panel, shown[panel.label], named[panel.label].period, row_length, title_lines)
             panels.append(panel)
         yield panels
@@ -105,8 +111,10 @@ def _label(panel: RoundPanel, rounds: Sequence[int], period: int | None, row_len
     if panel.position == 0:
         panel.axes.set_title(fitted_label(panel.label, row_length * panel.side - 0.15, size + 1, title_lines), pad=2)
     if period != 1:
-        part = f" of {period}" if period is not None and period > len(rounds) else ""
-        panel.axes.set_xlabel(f"round {rounds[panel.position]}{part}", fontsize=size - 1, labelpad=1)
+        text = f"round {rounds[panel.position]}"
+        if period is not None and period > len(rounds):
+            text += f" of {period}"
+        panel.axes.set_xlabel(text, fontsize=size - 1, labelpad=1)
 
 
 def _grid(panels: int, most: int, nodes: int, width: float | None) -> tuple[int, float]:
@@ -118,8 +126,11 @@ def _grid(panels: int, most: int, nodes: int, width: float | None) -> tuple[int,
         return columns, width / columns
     if columns == 1:
         return columns, 4.6
-    small, large = (3.2, 3.4) if columns <= 3 else (2.4, 2.8)
-    return columns, small if nodes <= 40 else large
+    if columns <= 3:
+        side = 3.2 if nodes <= 40 else 3.4
+        return columns, side
+    side = 2.4 if nodes <= 40 else 2.8
+    return columns, side
 
 
 def _cells(shown: Mapping[str, Sequence[int]], row_length: int) -> list[tuple[str, int] | None]:

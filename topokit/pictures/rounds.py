@@ -46,16 +46,22 @@ class Drawing:
 
     def unused(self, position: int) -> IntArray:
         """Return the edges of the user's graph that a round does not try to use."""
-        return _without(self.possible, self.planned[position] if self.planned else self.edges[position].pairs)
+        if self.planned:
+            return _without(self.possible, self.planned[position])
+        return _without(self.possible, self.edges[position].pairs)
 
     def failed(self, position: int) -> IntArray:
         """Return the edges that fail in a round."""
-        return _without(self.planned[position], self.edges[position].pairs) if self.planned else self.possible[:0]
+        if not self.planned:
+            return self.possible[:0]
+        return _without(self.planned[position], self.edges[position].pairs)
 
 
 def _without(pairs: IntArray, others: IntArray) -> IntArray:
-    keys, known = (np.sort(each) @ (1 << 32, 1) for each in (pairs, others))
-    return np.asarray(pairs[~np.isin(keys, known)])
+    """Return the undirected edges of `pairs` that are not among `others`."""
+    keys = np.sort(pairs) @ (1 << 32, 1)  # one integer for each edge
+    other_keys = np.sort(others) @ (1 << 32, 1)
+    return np.asarray(pairs[~np.isin(keys, other_keys)])
 
 
 @checks_positions
@@ -130,8 +136,10 @@ def plot_graph(
     height = max(drawing.layout.height for drawing in drawings.values())
     with round_panels(named, shown, width, ax, height) as cells:
         widest = _draw_rounds(cells, named, drawings)
-        if ax is None and (marks := _legend_marks(drawings.values(), widest)):
-            add_legend(cells[0].axes, marks, own=True)
+        if ax is None:
+            handles = _legend_marks(drawings.values(), widest)
+            if handles:
+                add_legend(cells[0].axes, handles, own=True)
     CAPTIONS[cells[0].axes] = _caption(list(drawings.values()))
     return cells[0].axes.figure if ax is None else ax
 
@@ -162,17 +170,22 @@ def _legend_marks(drawings: Collection[Drawing], widest: float) -> dict[str, Any
     from topokit.pictures.panel import link_marks, swap_marks, teleportation_marks, weight_marks
 
     swaps = _swaps(drawings)
-    colours = swap_marks(_weights(drawings), swaps, widest) if swaps.any() else {}
+    colours = {}
+    if swaps.any():
+        colours = swap_marks(_weights(drawings), swaps, widest)
     if any(drawing.active for drawing in drawings):
         return teleportation_marks(colours)
     if any(drawing.on_graph for drawing in drawings):
-        return (colours or weight_marks(_weights(drawings), widest)) | link_marks(**_other_links(drawings))
+        edge_handles = colours or weight_marks(_weights(drawings), widest)
+        return edge_handles | link_marks(**_other_links(drawings))
     return colours
 
 
 def _swaps(drawings: Collection[Drawing]) -> IntArray:
     swaps = [edges.swap for drawing in drawings for edges in drawing.edges]
-    return np.concatenate(swaps) if swaps else np.zeros(0, dtype=np.int64)  # trees have no edges
+    if not swaps:  # trees have no edges
+        return np.zeros(0, dtype=np.int64)
+    return np.concatenate(swaps)
 
 
 def _weights(drawings: Collection[Drawing]) -> FloatArray:
@@ -197,8 +210,10 @@ def _draw_all_but_mixing(panel: Panel, schedule: Schedule, drawing: Drawing, pos
             if position == 0:  # in every round, they would hide too many links
                 panel.draw_names_beside(names or range(schedule.nodes), drawing.edges[0].pairs)
             names = ()
+    elif drawing.planned:
+        panel.draw_unused(drawing.planned[position])
     else:
-        panel.draw_unused(drawing.planned[position] if drawing.planned else drawing.possible)
+        panel.draw_unused(drawing.possible)
     active = None
     if drawing.trees:
         draw_trees(panel, drawing.trees[position], float(drawing.trees[0].shares.max(initial=0)))
@@ -240,8 +255,11 @@ def _caption(drawings: Sequence[Drawing]) -> str:
     """Explain the kinds of lines that occur."""
     others = [drawing for drawing in drawings if not drawing.trees]
     if len(others) < len(drawings):
-        return f"{CAPTION} Other schedules: {_caption(others).lower()}" if others else CAPTION
-    weights, links = _weights(drawings), _other_links(drawings)
+        if not others:
+            return CAPTION
+        return f"{CAPTION} Other schedules: {_caption(others).lower()}"
+    weights = _weights(drawings)
+    links = _other_links(drawings)
     mutual = np.concatenate([edges.mutual for drawing in drawings for edges in drawing.edges])
     occurs = {
         "arrows go from sender to receiver": not mutual.all(),
@@ -259,4 +277,5 @@ def _caption(drawings: Sequence[Drawing]) -> str:
             len(pairs) for drawing in drawings for pairs in drawing.handovers
         ),
     }
-    return ("; ".join(words for words, found in occurs.items() if found) or "nothing is sent").capitalize() + "."
+    sentence = "; ".join(clause for clause, applies in occurs.items() if applies) or "nothing is sent"
+    return sentence.capitalize() + "."

@@ -46,8 +46,10 @@ IMAGINARY = 0.46 * TALL  # in row heights: the imaginary unit
 # Moduli within this fraction of the spectral gap count as the SLEM, because optimal weights tie only approximately.
 TIED = 1e-4
 ARROW = 0.6  # a gap has room for an arrow if its product with the width in inches exceeds this
-ROW, NARROW_ROW = 0.52, 0.26  # row height in inches, for wide figures and for narrow figures
-LONG_LABEL, LONG_LABEL_ROW = 20, 0.34  # in a narrow figure, more characters may need three lines, and so higher rows
+ROW = 0.52  # row height in inches, for wide figures
+NARROW_ROW = 0.26
+LONG_LABEL = 20  # in a narrow figure, more characters may need three lines, and so higher rows
+LONG_LABEL_ROW = 0.34
 
 
 class SpectrumOfPeriod(NamedTuple):
@@ -166,11 +168,15 @@ def _spectrum(schedule: Schedule, report: Report) -> SpectrumOfPeriod | str:
     if schedule.nodes > MAX_NODES:
         return f"has more than {MAX_NODES} nodes"
     if schedule.period is None:
-        if (expected := expected_eigenvalues(schedule.rule)) is None:
-            other = ", or its graph with --link-failures 0" if schedule.origin.loss_rates else ""
-            return f"has random rounds: there is no single spectrum; plot its consensus instead{other}"
+        expected = expected_eigenvalues(schedule.rule)
+        if expected is None:
+            reason = "has random rounds: there is no single spectrum; plot its consensus instead"
+            if schedule.origin.loss_rates:
+                reason += ", or its graph with --link-failures 0"
+            return reason
         squares, period = expected
-        return SpectrumOfPeriod(False, squares ** (0.5 / period), period, len(squares) == schedule.nodes - 1, True)
+        is_complete = len(squares) == schedule.nodes - 1
+        return SpectrumOfPeriod(False, squares ** (0.5 / period), period, is_complete, is_random=True)
     rounds = schedule.rule.connections() or ()  # unlike `schedule.rounds`, a trace stays compact
     if schedule.claims.exact_averaging:
         return SpectrumOfPeriod(True, np.zeros(schedule.nodes - 1), len(rounds))
@@ -180,10 +186,12 @@ def _spectrum(schedule: Schedule, report: Report) -> SpectrumOfPeriod | str:
         why = context_of(report).unknown.get(RATE, "some weights are negative")
         return f"has no known gap: {why}; plot its consensus instead"
     else:
-        normal, values = True, reliable_eigenvalues(rounds)
-    is_real = np.abs(values.imag).max(initial=0.0) < SAME
+        normal = True
+        values = reliable_eigenvalues(rounds)
+    if np.abs(values.imag).max(initial=0.0) < SAME:
+        values = values.real
     is_complete = len(values) == schedule.nodes - 1
-    return SpectrumOfPeriod(normal, values.real if is_real else values, len(rounds), is_complete)
+    return SpectrumOfPeriod(normal, values, len(rounds), is_complete)
 
 
 def _is_disc(row: Row) -> bool:
@@ -206,21 +214,26 @@ def spectra_height(spectra: Spectra, width: float) -> float:
 
 def draw_spectra(axes: Axes, spectra: Spectra) -> None:
     """Draw spectra. If a schedule has no spectrum, its row states the reason."""
-    size, width = font_size(axes), axes.bbox.width / axes.figure.dpi
-    narrow = size < 9
-    small = 6 if narrow else 7  # font size of remarks, in points
-    size = 7 if narrow else size
-    remark_width = 0.38 * width
-    if not narrow:  # the labels take some of the width, and a gap can fill the right half of the rest
-        remark_width = min(remark_width, width / 2 - 0.65)
+    size = font_size(axes)
+    width = axes.bbox.width / axes.figure.dpi
+    if size < 9:  # a narrow figure
+        size = 7
+        remark_size = 6
+        remark_lines = 2
+        remark_width = 0.38 * width
+    else:
+        remark_size = 7
+        remark_lines = 3
+        # The labels take some of the width, and a gap can fill the right half of the rest.
+        remark_width = min(0.38 * width, width / 2 - 0.65)
     shown: list[SpectrumOfPeriod] = []
     heights = np.array(_row_heights(spectra))
     middles = heights / 2 - heights.cumsum()
     for y, row in zip(middles, spectra.values(), strict=True):
         axes.axhline(y, color=FAINT, linewidth=0.8, zorder=0.5)
-        if words := fitted(_remark(row), remark_width, small, 2 if narrow else 3):
+        if words := fitted(_remark(row), remark_width, remark_size, remark_lines):
             blank = {"facecolor": "white", "linewidth": 0, "pad": 1}
-            axes.text(-1, y, words, va="center", color=MUTED, fontsize=small, bbox=blank)
+            axes.text(-1, y, words, va="center", color=MUTED, fontsize=remark_size, bbox=blank)
         if not isinstance(row.spectrum, str):
             _draw_values(axes, y, row.spectrum, row.colour)
             shown.append(row.spectrum)
@@ -230,7 +243,9 @@ def draw_spectra(axes: Axes, spectra: Spectra) -> None:
             _add_gap_legend(axes, y, row.colour, f"{sign}{gap:.4g}", size)
     reach = 1.03 * max([1.0, *(np.abs(each.values).max(initial=0.0) for each in shown)])
     periodic = any(each.period > 1 for each in shown)
-    heading = "spectral gap\nper round" if periodic or len(shown) < len(spectra) else "spectral gap"
+    heading = "spectral gap"
+    if periodic or len(shown) < len(spectra):
+        heading += "\nper round"
     axes.text(1.02, 1, heading, fontsize=size, linespacing=1, va="bottom", transform=axes.transAxes)
     axes.set(xlim=(-reach, reach), ylim=(-heights.sum(), 0))
     axes.set_xticks([-1, -0.5, 0, 0.5, 1], ["-1", "-0.5", "0", "0.5", "1"])
@@ -239,8 +254,12 @@ def draw_spectra(axes: Axes, spectra: Spectra) -> None:
     axes.tick_params(axis="y", length=0)
     axes.grid(axis="y", visible=False)
     axes.spines["left"].set_visible(False)
-    quantity = "eigenvalue" if all(each.normal for each in shown) else "eigenvalue or singular value"
-    axes.set_xlabel(f"{quantity}, per round" if periodic else quantity)
+    xlabel = "eigenvalue"
+    if not all(each.normal for each in shown):
+        xlabel += " or singular value"
+    if periodic:
+        xlabel += ", per round"
+    axes.set_xlabel(xlabel)
     CAPTIONS[axes] = _caption(shown)
 
 
@@ -266,7 +285,8 @@ def _mark_gap(axes: Axes, y: float, row: Row, gap: float) -> None:
     """Shade the moduli from 1 - gap to 1: a ring of the unit disc, or the ends of the real axis."""
     from matplotlib.patches import Ellipse, Rectangle
 
-    shade, radius = _shade(row.colour), 1 - max(gap, 0.0)
+    shade = _shade(row.colour)
+    radius = 1 - max(gap, 0.0)
     if _is_disc(row):
         axes.add_patch(Ellipse((0, y), 2, 2 * IMAGINARY, **shade))
         axes.add_patch(Ellipse((0, y), 2 * radius, 2 * IMAGINARY * radius, **shade)).set_facecolor("white")
@@ -294,7 +314,8 @@ def _add_gap_legend(axes: Axes, y: float, colour: str, value: str, size: float) 
 def _is_largest(values: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
     """Return which values have the largest modulus."""
     radius = np.abs(values).max(initial=0.0)
-    return np.asarray(np.abs(values) > radius - max(2 * SAME, TIED * min(radius, abs(1 - radius))))
+    tolerance = max(2 * SAME, TIED * min(radius, abs(1 - radius)))
+    return np.asarray(np.abs(values) > radius - tolerance)
 
 
 def _draw_values(axes: Axes, y: float, spectrum: SpectrumOfPeriod, colour: str) -> None:

@@ -22,9 +22,12 @@ COLOURS = (
     "#0072B2", "#D55E00", "#009E73", "#CC79A7", "#56B4E9", "#E69F00", "#5B5B5B", "#332288", "#000000", "#800000",
     "#8A8A1F", "#8844EE",
 )  # fmt: skip
-INK, MUTED, FAINT = "#222222", "#6E6E6E", "#DDDDDD"
+INK = "#222222"
+MUTED = "#6E6E6E"
+FAINT = "#DDDDDD"
 # Each line also has its own marker, for colour-blind readers and for greyscale print.
-HOURGLASS, BOW_TIE = ((-1, -1), (1, 1), (-1, 1), (1, -1), (-1, -1)), ((-1, -1), (1, 1), (1, -1), (-1, 1), (-1, -1))
+HOURGLASS = ((-1, -1), (1, 1), (-1, 1), (1, -1), (-1, -1))
+BOW_TIE = ((-1, -1), (1, 1), (1, -1), (-1, 1), (-1, -1))
 MARKERS = ("o", "s", "^", "D", "v", "P", "X", ">", "*", "<", HOURGLASS, BOW_TIE)
 DASHES = ("-", (0, (4, 1.5)), (0, (1, 1)), (0, (5, 1.5, 1, 1.5)))
 
