@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 import lazy_loader
 
-from topokit.compat.import_paths import MovedModules, former_submodules
+from topokit.compat.import_paths import MovedModuleFinder, former_submodules
 
 if TYPE_CHECKING:
     from topokit.analysis.analyzer import analyze, spectral_gap, steady_distance
@@ -99,7 +99,7 @@ __all__ = [
     "worst_case_rounds",
 ]
 
-_HOMES = {
+_EXPORTS_BY_MODULE = {
     "analysis.comparison": ("compare",),
     "analysis.table": ("Comparison",),
     "analysis.analyzer": ("analyze", "spectral_gap", "steady_distance"),
@@ -128,8 +128,8 @@ _HOMES = {
 
 _SUBMODULES = [module.name for module in iter_modules(__path__)]
 
-sys.meta_path.insert(0, MovedModules())
-__getattr__, _, _ = lazy_loader.attach(__name__, _SUBMODULES + former_submodules(__name__), _HOMES)
+sys.meta_path.insert(0, MovedModuleFinder())
+__getattr__, _, _ = lazy_loader.attach(__name__, _SUBMODULES + former_submodules(__name__), _EXPORTS_BY_MODULE)
 
 
 def __dir__() -> list[str]:

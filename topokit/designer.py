@@ -13,14 +13,14 @@ import topokit.topologies  # fills the registry
 from topokit import readers
 from topokit.building.find_topology import Named, find_topology, is_name
 from topokit.building.links import (
-    default_rule,
+    default_weighting_name,
     design_links,
     design_plain_graph,
+    make_cyclic_schedule,
     read_links,
-    repeat_rounds,
 )
 from topokit.building.named import Seed, design_named
-from topokit.compat import moved_names
+from topokit.compat import getattr_for_moved_names
 from topokit.convergence.failures import warning_on_weights
 from topokit.errors import InputError, warn_of
 from topokit.facts import Facts, read_facts
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 __all__ = ["ScheduleLike", "as_schedule", "design", "design_graph", "design_matrix"]  # noqa: F822
 
-__getattr__ = moved_names(__name__, {"ScheduleLike": "topokit.names", "as_schedule": "topokit.names"})
+__getattr__ = getattr_for_moved_names(__name__, {"ScheduleLike": "topokit.names", "as_schedule": "topokit.names"})
 
 
 @checks_positions
@@ -134,12 +134,12 @@ def design(
         facts = read_facts(read_links(topology, nodes, weights, inputs), inputs)
         if parameters:
             raise InputError(f"a graph has no parameters, got {next(iter(parameters))!r}")
-        schedule = design_facts(facts, weights, weight_options)
+        schedule = design_from_facts(facts, weights, weight_options)
     failure_seed = seed if isinstance(seed, int) else 0
     return facts.unmeasured().failing(schedule, failure_seed)[0]
 
 
-def design_facts(
+def design_from_facts(
     facts: Facts, weights: WeightsLike | None = None, options: Mapping[str, Any] | None = None
 ) -> Schedule:
     """Create the schedule of the user's graph. Warn if the chosen `weights` do not suit its loss rates."""
@@ -155,7 +155,7 @@ def judged(schedule: Schedule, links: Links, rates: float | LinkLosses) -> Sched
     if not isinstance(rates, LinkLosses) or schedule.mixing != "doubly-stochastic" or was_interrupted(schedule):
         return schedule
     chosen_name = str(schedule.origin.weights)
-    default_name = default_rule(links.graph)
+    default_name = default_weighting_name(links.graph)
     if chosen_name == default_name:
         return schedule
     default_schedule = design_links(links, default_name)
@@ -243,7 +243,7 @@ def design_graph(
         inputs = Inputs.of(keywords)
         links = read_links(graph, None, weights, inputs)
         facts = read_facts(replace(links, name=name or links.name), inputs)
-        schedule = design_facts(facts, weights, weight_options)
+        schedule = design_from_facts(facts, weights, weight_options)
         return facts.unmeasured().failing(schedule)[0]
     return design_plain_graph(graph, weights, weight_options, name).recording(**order_of_object(graph))
 
@@ -285,7 +285,7 @@ def design_matrix(matrix: MatrixLike, *, name: str = "matrix") -> Schedule:
     provenance: dict[str, Any] = {"topology": name, "weights": "given"}
     if labels := matrix_names(matrix):
         provenance["labels"] = labels
-    return repeat_rounds([matrix], WEIGHTS["given"], provenance)
+    return make_cyclic_schedule([matrix], WEIGHTS["given"], provenance)
 
 
 def was_interrupted(schedule: Schedule) -> bool:

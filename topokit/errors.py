@@ -29,7 +29,7 @@ __all__ = [
     "factor",
 ]
 
-OWN_CALLS = ("topokit", "functools")  # cached properties are called through functools
+INTERNAL_MODULE_PREFIXES = ("topokit", "functools")  # cached properties are called through functools
 
 
 class TopokitError(Exception):
@@ -72,7 +72,9 @@ def warn_of(message: str, category: type[Warning] = InputWarning) -> None:
     """Warn at the user's line, because Python shows a warning only once for each line. Ignore an empty message."""
     if message:
         modules = (frame.f_globals.get("__name__", "") for frame, _ in walk_stack(sys._getframe()))
-        level = next((level for level, module in enumerate(modules, 1) if not module.startswith(OWN_CALLS)), 1)
+        level = next(
+            (level for level, module in enumerate(modules, 1) if not module.startswith(INTERNAL_MODULE_PREFIXES)), 1
+        )
         warnings.warn(message, category, stacklevel=level)
 
 
@@ -92,22 +94,22 @@ def by_name(message: str, labels: Sequence[int | str] | None) -> str:
     'oslo sends to node 7'
     """
 
-    def label(number: str) -> int | str:
+    def label_of(number: str) -> int | str:
         index = int(number)
         if labels and index < len(labels):
             return labels[index]
         return index
 
-    def name(match: re.Match[str]) -> str:
+    def replace_match(match: re.Match[str]) -> str:
         node, source, target = match.groups()
         if node is None:
-            return f"{label(source)} -> {label(target)}"
-        node_label = label(node)
+            return f"{label_of(source)} -> {label_of(target)}"
+        node_label = label_of(node)
         if isinstance(node_label, int) or node_label.isdigit():
             return f"node {node_label}"
         return node_label
 
-    return re.sub(r"\bnode ([0-9]+)\b|\b([0-9]+) -> ([0-9]+)\b", name, message)
+    return re.sub(r"\bnode ([0-9]+)\b|\b([0-9]+) -> ([0-9]+)\b", replace_match, message)
 
 
 def did_you_mean(name: object, known: Iterable[str]) -> str:

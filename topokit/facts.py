@@ -22,8 +22,8 @@ from topokit.schedule import Schedule
 from topokit.schedule.claims import compute_claims
 from topokit.skew import LabelCounts
 
-OUTDATED = ("optimality", "search")  # these parts of the provenance hold only without failures
-ONLY_GRAPHS = "only the nodes of a graph can be removed; pass its links, or pass fewer nodes"
+FAILURE_FREE_PROVENANCE_KEYS = ("optimality", "search")  # these parts of the provenance hold only without failures
+REMOVAL_NEEDS_GRAPH_MESSAGE = "only the nodes of a graph can be removed; pass its links, or pass fewer nodes"
 UNUSED = (
     "this result is for reliable links, and may differ at the loss rates, which analyze, compare and train simulate; "
     "to accept reliable links, pass --link-failures 0 (in Python, link_failures=0)"
@@ -98,7 +98,7 @@ def read_facts(nodes: Links | Schedule | NodeNames, inputs: Inputs, *, are_free:
     (['b', 'c'], [0.3], [[7.0, 2.0], [1.0, 4.0]])
     """
     if isinstance(nodes, Links):
-        nodes = links = without_named(nodes, inputs.without, _listed_elsewhere(inputs))
+        nodes = links = without_named(nodes, inputs.without, _nodes_in_counts_and_rates(inputs))
         names = names_in(links)
         positions = positions_in(graph_provenance(links.graph), links.nodes)
     elif isinstance(nodes, Schedule):
@@ -106,13 +106,13 @@ def read_facts(nodes: Links | Schedule | NodeNames, inputs: Inputs, *, are_free:
         names = nodes.names
         positions = nodes.positions
         if not are_removed(inputs.without, names):
-            raise InputError(f"{nodes.name}: {ONLY_GRAPHS}")
+            raise InputError(f"{nodes.name}: {REMOVAL_NEEDS_GRAPH_MESSAGE}")
     else:
         links = None
         names = nodes
         positions = None
         if not are_removed(inputs.without, names):
-            raise InputError(ONLY_GRAPHS)
+            raise InputError(REMOVAL_NEEDS_GRAPH_MESSAGE)
 
     counts = inputs.label_counts
     if counts is not None:
@@ -128,7 +128,7 @@ def read_facts(nodes: Links | Schedule | NodeNames, inputs: Inputs, *, are_free:
     else:
         known_links: IntArray | tuple[()] = ()
         if names.listing and inputs.link_failures:
-            known_links = _pairs(nodes)
+            known_links = _known_link_pairs(nodes)
         given_rates = inputs.link_failures or (0,)
         link_rates = tuple(as_link_failures(rates, named_by(counts, names), known_links) for rates in given_rates)
     node_rates = tuple(check_probability(rate, "node") for rate in inputs.node_failures or [0])
@@ -152,17 +152,17 @@ def named_by(counts: LabelCounts | None, names: NodeNames) -> NodeNames:
     return replace(names, labels=counts.names, aliases=numbers)
 
 
-def add_failures(schedule: Schedule, links: float | LinkLosses, nodes: float, seed: int) -> Schedule:
+def add_failures(schedule: Schedule, link_rates: float | LinkLosses, node_rate: float, seed: int) -> Schedule:
     """Return the schedule in whose rounds links and nodes fail; see `topokit.with_failures`."""
-    if links == 0 and nodes == 0:
+    if link_rates == 0 and node_rate == 0:
         return schedule
     with located(schedule.name):
-        rule = Failing(schedule.rule, links, nodes, seed)
-    provenance = {key: value for key, value in schedule.provenance.items() if key not in OUTDATED}
+        rule = Failing(schedule.rule, link_rates, node_rate, seed)
+    provenance = {key: value for key, value in schedule.provenance.items() if key not in FAILURE_FREE_PROVENANCE_KEYS}
     return Schedule(rule, provenance, compute_claims(rule), schedule.placement)
 
 
-def _listed_elsewhere(inputs: Inputs) -> set[object]:
+def _nodes_in_counts_and_rates(inputs: Inputs) -> set[object]:
     """Return the nodes in the label counts and the loss rates, which the graph may lack."""
     names: set[object] = set()
     if inputs.label_counts is not None:
@@ -173,7 +173,7 @@ def _listed_elsewhere(inputs: Inputs) -> set[object]:
     return names
 
 
-def _pairs(nodes: Links | Schedule | NodeNames) -> IntArray:
+def _known_link_pairs(nodes: Links | Schedule | NodeNames) -> IntArray:
     """Return the known links, shape (m, 2), which can show that a matrix of rates has another order."""
     if isinstance(nodes, Schedule):
         links_by_round = (links_of(W)[2] for W in nodes.rule.connections() or ())

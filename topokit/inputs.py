@@ -74,23 +74,23 @@ class Inputs:
         headers = list(headers_in(checked(keywords).get("header")))
         counts = None
         if label_counts is not None:
-            of_counts = [header for header in headers if kind_of_table(header) == "label_counts"]
-            counts = read_label_counts(label_counts, _last(of_counts))
-            headers = [header for header in headers if header not in of_counts]
-        failures = _values(keywords.get("link_failures"), several)
+            counts_headers = [header for header in headers if kind_of_table(header) == "label_counts"]
+            counts = read_label_counts(label_counts, _last_or_none(counts_headers))
+            headers = [header for header in headers if header not in counts_headers]
+        failures = _as_value_tuple(keywords.get("link_failures"), several)
         rates_header = None
         if any(map(has_own_rates, failures)):
-            rates_header = _last(filter(names_rates, headers))
+            rates_header = _last_or_none(filter(names_rates, headers))
         if rates_header:
             headers.remove(rates_header)
         return cls(
             directed=keywords.get("directed"),
-            graph_header=_last(headers),
+            graph_header=_last_or_none(headers),
             rates_header=rates_header,
             round_length=keywords.get("round_length"),
             without=removals_of(keywords.get("without")),
-            link_failures=tuple(_rates(each, rates_header) for each in failures),
-            node_failures=_values(keywords.get("node_failures"), several),
+            link_failures=tuple(_read_loss_rates(each, rates_header) for each in failures),
+            node_failures=_as_value_tuple(keywords.get("node_failures"), several),
             label_counts=counts,
         )
 
@@ -118,7 +118,7 @@ class Inputs:
     def header_of(self, what: object) -> str | None:
         """Return the header of a graph, which is that of the rates if both are the same file."""
         if isinstance(what, str | os.PathLike):
-            is_rates_file = any(_is_same(what, table.origin) for table in self.loss_tables)
+            is_rates_file = any(_is_same_path(what, table.origin) for table in self.loss_tables)
             if is_rates_file and self.rates_header:
                 return self.rates_header
         return self.graph_header
@@ -144,10 +144,10 @@ class Inputs:
 
 def require_table(inputs: Iterable[object], header: str | None, round_length: RoundLength | None) -> None:
     """Refuse a header or a round length that applies to none of the inputs, as `read_input` returned them."""
-    read = [found for found in inputs if isinstance(found, Links)]
-    if header is not None and not any(links.has_columns for links in read):
+    edge_lists = [each for each in inputs if isinstance(each, Links)]
+    if header is not None and not any(links.has_columns for links in edge_lists):
         raise InputError("--header names the columns of an edge list in a text file, but none was passed")
-    if round_length is not None and not any(links.has_times for links in read):
+    if round_length is not None and not any(links.has_times for links in edge_lists):
         raise InputError(
             "--round-length needs an edge list with times; name its columns as in --header time,source,target"
         )
@@ -167,25 +167,25 @@ def headers_in(header: object) -> tuple[str, ...]:
         return ()
     if isinstance(header, str):
         return (header,)
-    if not isinstance(header, list | tuple) or not all(map(_is_header, header)):
+    if not isinstance(header, list | tuple) or not all(map(_is_whole_header, header)):
         raise InputError(f"header must be text such as 'time,source,target', or one for each table; got {header!r}")
     return tuple(header)
 
 
-def _is_header(text: object) -> bool:
+def _is_whole_header(text: object) -> bool:
     """Return whether `text` is a whole header, and not one item of a list of column roles."""
     return isinstance(text, str) and text not in ("source", "sender")
 
 
-def _last(headers: Iterable[str]) -> str | None:
+def _last_or_none(headers: Iterable[str]) -> str | None:
     return [None, *headers][-1]
 
 
-def _is_same(file: str | os.PathLike[str], other: str) -> bool:
+def _is_same_path(file: str | os.PathLike[str], other: str) -> bool:
     return os.path.abspath(file) == os.path.abspath(other)
 
 
-def _values(given: Any, several: bool) -> tuple[Any, ...]:
+def _as_value_tuple(given: Any, several: bool) -> tuple[Any, ...]:
     if several and isinstance(given, Iterable) and not isinstance(given, str) and not has_own_rates(given):
         return tuple(given)
     if given is None:
@@ -193,7 +193,7 @@ def _values(given: Any, several: bool) -> tuple[Any, ...]:
     return (given,)
 
 
-def _rates(given: LinkFailuresLike, header: str | None) -> LinkFailuresLike:
+def _read_loss_rates(given: LinkFailuresLike, header: str | None) -> LinkFailuresLike:
     """Read a file of rates, or an object that has a header. How to read other objects depends on the nodes."""
     is_unread = has_own_rates(given) and not isinstance(given, LossTable)
     if is_unread and (header or isinstance(given, str | os.PathLike)):

@@ -11,7 +11,7 @@ from typing import Any, TypeAlias, Unpack
 
 from topokit.building.find_topology import Named, find_topology, is_name, name_of, own_path, read_name
 from topokit.building.named import Built, design_named
-from topokit.designer import design_facts, finished
+from topokit.designer import design_from_facts, finished
 from topokit.errors import GraphError, InputError
 from topokit.facts import Facts, read_facts
 from topokit.graphs.links import Links
@@ -26,8 +26,8 @@ from topokit.topologies.learned import LEARNED
 
 __all__ = ["LEARNED", "Name", "ScheduleLike", "as_schedule", "is_name", "name_of"]
 
-WITH_PARAMETERS = re.compile(r"([\w.:-]+):([\w-]+=\S+)")
-DRAWS = 4  # a function counts as deterministic if this many calls agree
+NAME_WITH_PARAMETERS_PATTERN = re.compile(r"([\w.:-]+):([\w-]+=\S+)")
+DETERMINISM_CHECK_CALLS = 4  # a function counts as deterministic if this many calls agree
 
 ScheduleLike: TypeAlias = "Schedule | Named | Path | Graph | MatrixLike | Frame | Collection[Any]"
 
@@ -195,7 +195,7 @@ class Source:
             return built.schedule, built.facts(self.inputs)
         assert self.facts is not None
         if isinstance(self.content, Links):
-            return design_facts(self.facts, weights, weight_options), self.facts
+            return design_from_facts(self.facts, weights, weight_options), self.facts
         if weights not in (None, "given"):
             raise InputError(
                 "weights= applies only to graphs and named topologies; schedules and matrices have their own"
@@ -282,16 +282,16 @@ class Name:
         if own_path(self.topology) is None or "seed" in self.entry.parameters:
             return
         outcomes = set()
-        for _ in range(DRAWS):
+        for _ in range(DETERMINISM_CHECK_CALLS):
             try:
                 outcomes.add(self.schedule(nodes).content_hash)
             except GraphError as error:  # such as a draw that is not connected
                 outcomes.add(str(error))
         if len(outcomes) > 1:
             function = self.topology.partition(":")[2]
-            shown = function if self.function else self.topology
+            display_name = function if self.function else self.topology
             raise InputError(
-                f"{shown} returns another topology on each call, but has no parameter for the seeds; define it "
+                f"{display_name} returns another topology on each call, but has no parameter for the seeds; define it "
                 f"as `def {function}(nodes, seed=0)`, and draw its random numbers from that seed"
             )
 
@@ -304,7 +304,7 @@ def name_in_words(text: str) -> str:
     >>> name_in_words("random-regular:degree=4"), name_in_words("ours: k=4")
     ('random-regular (degree 4)', 'ours: k=4')
     """
-    match = WITH_PARAMETERS.fullmatch(text)
+    match = NAME_WITH_PARAMETERS_PATTERN.fullmatch(text)
     if match is None:
         return text
     return f"{match[1]} ({parameters_in_words(text)})"
@@ -318,7 +318,7 @@ def parameters_in_words(text: str) -> str:
     >>> parameters_in_words("random-regular:degree=4"), parameters_in_words("ring")
     ('degree 4', '')
     """
-    match = WITH_PARAMETERS.fullmatch(text)
+    match = NAME_WITH_PARAMETERS_PATTERN.fullmatch(text)
     if match is None:
         return ""
     return ", ".join(pair.replace("=", " ") for pair in PARAMETERS.split(match[2]))

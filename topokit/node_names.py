@@ -18,13 +18,13 @@ from topokit.errors import InputError, did_you_mean, listed
 
 Name: TypeAlias = int | str
 # Float columns write integers as "1.0"; "07" is a name, not an integer.
-INTEGER = re.compile(r"(-?(?:0|[1-9][0-9]{0,17}))(?:\.0+)?")
-SCIENTIFIC = re.compile(r"[0-9](\.[0-9]+)?[eE]\+0[0-9]")  # as numpy.savetxt writes integers
-WITH_NUMBER = re.compile(r"([^0-9]*)([0-9]{1,18})")
-SHOWN = 4  # the most names that a message lists
+INTEGER_PATTERN = re.compile(r"(-?(?:0|[1-9][0-9]{0,17}))(?:\.0+)?")
+SCIENTIFIC_INTEGER_PATTERN = re.compile(r"[0-9](\.[0-9]+)?[eE]\+0[0-9]")  # as numpy.savetxt writes integers
+PREFIX_AND_NUMBER_PATTERN = re.compile(r"([^0-9]*)([0-9]{1,18})")
+MAX_NAMES_IN_MESSAGE = 4  # the most names that a message lists
 
 
-class Match(NamedTuple):
+class RowMatch(NamedTuple):
     """The row of each node, and the text for a warning if positions decided although one side has names."""
 
     rows: list[int]
@@ -69,18 +69,18 @@ class NodeNames:
     def of(cls, provenance: Mapping[str, Any], nodes: int) -> NodeNames:
         """Read the names from a schedule's provenance, which may hold anything if it comes from a file."""
 
-        def entry(key: str, kind: type) -> Any:
+        def typed_entry(key: str, kind: type) -> Any:
             value = provenance.get(key)
             return value if isinstance(value, kind) else kind()
 
-        labels = entry("labels", list)
+        labels = typed_entry("labels", list)
         is_built = "topology" not in provenance or "parameters" in provenance or "search" in provenance
         return cls(
             nodes,
             labels=labels if len(labels) == nodes else None,
-            aliases=entry("aliases", dict),
-            removed=entry("removed", list),
-            listing=entry("listing", list),
+            aliases=typed_entry("aliases", dict),
+            removed=typed_entry("removed", list),
+            listing=typed_entry("listing", list),
             is_given="graph_links" in provenance or not is_built,
         )
 
@@ -125,17 +125,17 @@ class NodeNames:
                 unused = [name for name in own_names if name not in set(given)]
                 advice = did_you_mean(unknown[0], unused)
             raise InputError(
-                f"{what}: no node is called {_shown(unknown)}; the nodes are {_shown(own_names)}; "
-                f"{advice or 'use the same names in both'}"
+                f"{what}: no node is called {_format_name_list(unknown)}; "
+                f"the nodes are {_format_name_list(own_names)}; {advice or 'use the same names in both'}"
             )
-        if uses_aliases and _disagree(own_names, _without_stem(self.spellings[0])):
+        if uses_aliases and _names_conflict(own_names, _strip_common_prefix(self.spellings[0])):
             raise InputError(
                 f"{what}: the names could be the graph's ids, or the numbers in its labels, which differ; "
-                f"use the labels {_shown(self.spellings[0])}"
+                f"use the labels {_format_name_list(self.spellings[0])}"
             )
         return [node_of[name] for name in given]
 
-    def match(self, names: Sequence[Name] | None, what: str) -> Match:
+    def match(self, names: Sequence[Name] | None, what: str) -> RowMatch:
         """Match the nodes with the rows of `what`. `names` are the rows' distinct names, or None for one row per node.
 
         The names 0 to n - 1, and 1 to n, count as positions if the other side has other names. Rows whose names are
@@ -148,36 +148,36 @@ class NodeNames:
             node than client_7.
         """
         if names is None:
-            return self._in_order(what)
+            return self._match_unnamed_rows(what)
         rows = list(map(spelled, names))
-        if (by_position := self._by_position(rows, what)) is not None:
+        if (by_position := self._try_match_by_position(rows, what)) is not None:
             return by_position
         row_of = {node: row for row, node in enumerate(self.find(rows, what))}
         if missing := [name for node, name in enumerate(self.spellings[0]) if node not in row_of]:
-            raise InputError(f"{what}: there is no row for {_shown(missing)}; expected one for every node")
-        return Match([row_of[node] for node in range(self.nodes)])
+            raise InputError(f"{what}: there is no row for {_format_name_list(missing)}; expected one for every node")
+        return RowMatch([row_of[node] for node in range(self.nodes)])
 
-    def _in_order(self, what: str) -> Match:
+    def _match_unnamed_rows(self, what: str) -> RowMatch:
         """Match rows without names by position, with a note if that may be wrong. Raise if the order is ambiguous."""
         rows = list(range(self.nodes))
-        own = self.spellings[0]
+        own_names = self.spellings[0]
         if self._keeps_graphs_order():
-            order = f"the graph's order ({_shown(own)}), and not with the numbers in these names"
-            return Match(rows, f"{what}: matched by position with {order}; name the rows to be sure")
+            order = f"the graph's order ({_format_name_list(own_names)}), and not with the numbers in these names"
+            return RowMatch(rows, f"{what}: matched by position with {order}; name the rows to be sure")
         # The arrays that networkx makes of a graph have its order. Nothing shows the order of a file's nodes.
         were_sorted = bool(self.listing) and all(isinstance(name, int) for name in self.listing)
-        if self.is_given and are_numbered_out_of_order(own) and not were_sorted:
+        if self.is_given and are_numbered_out_of_order(own_names) and not were_sorted:
             raise InputError(
                 f"{what}: the rows have no names, and could follow the numbers in the nodes' names, or the graph's "
-                f"order ({_shown(own)}); name each row like its node"
+                f"order ({_format_name_list(own_names)}); name each row like its node"
             )
         if were_sorted:
-            order = f"the sorted nodes, although the graph lists them as {_shown(self.listing)}"
-            return Match(rows, f"{what}: matched by position with {order}; name the rows to be sure")
+            order = f"the sorted nodes, although the graph lists them as {_format_name_list(self.listing)}"
+            return RowMatch(rows, f"{what}: matched by position with {order}; name the rows to be sure")
         if not self.has_names:
-            return Match(rows)
-        labels_or_aliases = own if self.labels else self.spellings[-1]
-        return Match(rows, _note(what, rows, labels_or_aliases))
+            return RowMatch(rows)
+        labels_or_aliases = own_names if self.labels else self.spellings[-1]
+        return RowMatch(rows, _matched_by_position_note(what, rows, labels_or_aliases))
 
     def _keeps_graphs_order(self) -> bool:
         """Return whether the nodes still have the order in which a networkx graph lists names such as gpu0, gpu2."""
@@ -186,24 +186,24 @@ class NodeNames:
         remaining = [spelled(name) for name in self.listing if name not in self.removed]
         return remaining == self.spellings[0]
 
-    def _by_position(self, rows: list[str], what: str) -> Match | None:
+    def _try_match_by_position(self, rows: list[str], what: str) -> RowMatch | None:
         """Match the rows if one side is only numbered, and no name contradicts the positions."""
-        own = self.spellings[0]
+        own_names = self.spellings[0]
         if len(rows) != self.nodes or any(set(each) == set(rows) for each in self.spellings):
             return None
-        are_only_numbered = _is_numbering(own) and len(self.spellings) == 1
-        if not (_is_numbering(rows) or are_only_numbered):
+        are_only_numbered = _are_consecutive_numbers(own_names) and len(self.spellings) == 1
+        if not (_are_consecutive_numbers(rows) or are_only_numbered):
             return None
-        nodes = _ascending(own) if _is_numbering(own) else range(self.nodes)
-        order = [row for _, row in sorted(zip(nodes, _ascending(rows), strict=True))]
-        paired = [rows[row] for row in order]
+        nodes = _argsort_if_numeric(own_names) if _are_consecutive_numbers(own_names) else range(self.nodes)
+        order = [row for _, row in sorted(zip(nodes, _argsort_if_numeric(rows), strict=True))]
+        ordered_rows = [rows[row] for row in order]
         # The nodes of a built-in topology are no particular machines, so no id can contradict their numbers.
-        are_free_ids = not (self.is_given or self.has_names) and _are_ids(rows)
+        are_free_ids = not (self.is_given or self.has_names) and _are_numeric_ids(rows)
         if not are_free_ids:
-            row_names = _without_stem(paired) if self.is_given else paired
-            if _disagree(row_names, _without_stem(own)):
+            row_names = _strip_common_prefix(ordered_rows) if self.is_given else ordered_rows
+            if _names_conflict(row_names, _strip_common_prefix(own_names)):
                 return None
-        return Match(order, _note(what, paired, own))
+        return RowMatch(order, _matched_by_position_note(what, ordered_rows, own_names))
 
 
 def integer_of(name: object) -> int | None:
@@ -211,9 +211,9 @@ def integer_of(name: object) -> int | None:
     if isinstance(name, Integral):
         return int(name)
     text = str(name)
-    if match := INTEGER.fullmatch(text):
+    if match := INTEGER_PATTERN.fullmatch(text):
         return int(match[1])
-    if SCIENTIFIC.fullmatch(text) and float(text).is_integer():
+    if SCIENTIFIC_INTEGER_PATTERN.fullmatch(text) and float(text).is_integer():
         return int(float(text))
     return None
 
@@ -234,36 +234,36 @@ def are_numbered_out_of_order(names: Sequence[Name]) -> bool:
     >>> are_numbered_out_of_order(["gpu0", "gpu2", "gpu1"]), are_numbered_out_of_order(["gpu1", "gpu2", "gpu3"])
     (True, False)
     """
-    numbers = _without_stem(list(map(spelled, names)))
-    return _is_numbering(numbers) and _ascending(numbers) != list(range(len(names)))
+    numbers = _strip_common_prefix(list(map(spelled, names)))
+    return _are_consecutive_numbers(numbers) and _argsort_if_numeric(numbers) != list(range(len(names)))
 
 
-def _is_numbering(names: Sequence[str]) -> bool:
+def _are_consecutive_numbers(names: Sequence[str]) -> bool:
     return any(set(names) == set(map(str, range(start, start + len(names)))) for start in (0, 1))
 
 
-def _are_ids(names: Iterable[str]) -> bool:
+def _are_numeric_ids(names: Iterable[str]) -> bool:
     return all(name.isdecimal() and len(name) < 10 for name in names)
 
 
-def _ascending(names: Sequence[str]) -> list[int]:
+def _argsort_if_numeric(names: Sequence[str]) -> list[int]:
     """Return the indices that sort the names if they are numbers, and otherwise 0 to n - 1."""
     indices = list(range(len(names)))
-    if _are_ids(names):
+    if _are_numeric_ids(names):
         indices.sort(key=lambda k: int(names[k]))
     return indices
 
 
-def _without_stem(names: Sequence[str]) -> Sequence[str]:
+def _strip_common_prefix(names: Sequence[str]) -> Sequence[str]:
     """Return the numbers in names such as client_7, if all have the same prefix. Other names stay as they are."""
-    matches = [match for match in map(WITH_NUMBER.fullmatch, names) if match]
+    matches = [match for match in map(PREFIX_AND_NUMBER_PATTERN.fullmatch, names) if match]
     prefixes = {match[1] for match in matches}
     if len(matches) != len(names) or len(prefixes) != 1:
         return names
     return [str(int(match[2])) for match in matches]
 
 
-def _disagree(one: Sequence[str], other: Sequence[str]) -> bool:
+def _names_conflict(one: Sequence[str], other: Sequence[str]) -> bool:
     """Return whether two lists share names at different places, other than by counting from another start."""
     if one == other or set(one).isdisjoint(other):
         return False
@@ -273,10 +273,10 @@ def _disagree(one: Sequence[str], other: Sequence[str]) -> bool:
     return len(offsets) > 1
 
 
-def _note(what: str, rows: Sequence[Name], nodes: Sequence[Name]) -> str:
+def _matched_by_position_note(what: str, rows: Sequence[Name], nodes: Sequence[Name]) -> str:
     pairs = [f"{row} is {node}" for row, node in zip(rows, nodes, strict=True)]
-    return f"{what}: matched by position, because only one side has names: {listed(pairs, SHOWN)}"
+    return f"{what}: matched by position, because only one side has names: {listed(pairs, MAX_NAMES_IN_MESSAGE)}"
 
 
-def _shown(names: Sequence[Name]) -> str:
-    return listed([str(name)[:40] for name in names], SHOWN)
+def _format_name_list(names: Sequence[Name]) -> str:
+    return listed([str(name)[:40] for name in names], MAX_NAMES_IN_MESSAGE)

@@ -37,9 +37,13 @@ __all__ = [
     "weighting",
 ]
 
-MAX_TRIED = 500_000  # the most node counts that are tried in search of a valid one; trying all takes about a second
+MAX_NODE_COUNTS_TRIED = (
+    500_000  # the most node counts that are tried in search of a valid one; trying all takes about a second
+)
 PARAMETERS = re.compile(r":|,(?=[^,:=]+=)")  # a comma may also separate the numbers within one value
-SMALL = 1000  # up to this many nodes, a period is built without first checking its number of nonzero weights
+MAX_NODES_WITHOUT_SIZE_CHECK = (
+    1000  # up to this many nodes, a period is built without first checking its number of nonzero weights
+)
 # What papers and other libraries call our topologies and weightings. An error suggests our name.
 SYNONYMS = {
     "all-to-all": "complete",
@@ -99,15 +103,15 @@ class Registry(dict[str, EntryT]):
     def __missing__(self, name: str) -> EntryT:
         if name in self.short_names:
             return self[self.short_names[name]]
-        hint = self._suggestion(name) or f"known: {', '.join(self)}; or pass package.module:function"
+        hint = self._suggest_name(name) or f"known: {', '.join(self)}; or pass package.module:function"
         raise InputError(f"unknown {self.what} {name!r}; {hint}")
 
-    def _suggestion(self, name: str) -> str:
+    def _suggest_name(self, name: str) -> str:
         typed = re.sub("[_ ]", "-", str(name).lower())
         return did_you_mean(SYNONYMS.get(typed, typed), [*self, *self.short_names])
 
 
-def _any_size(nodes: int, **_: Any) -> str | None:
+def _default_size_obstacle(nodes: int, **_: Any) -> str | None:
     return None if nodes >= 2 else "needs at least 2 nodes"
 
 
@@ -202,7 +206,7 @@ class Topology:
     summary: str
     source: str
     build: Callable[..., Any]
-    obstacle: Callable[..., str | None] = _any_size
+    obstacle: Callable[..., str | None] = _default_size_obstacle
     edges: Callable[..., IntArray] | None = None
     weights: str | None = "metropolis-hastings"
     directed: bool = False
@@ -249,9 +253,9 @@ class Topology:
         else:
             self.require(nodes, **parameters)
             edges = self.edges(nodes, **parameters)
-        return adjacency_of_edges(nodes, edges, directed=self._one_way(parameters))
+        return adjacency_of_edges(nodes, edges, directed=self._is_directed(parameters))
 
-    def _one_way(self, parameters: Mapping[str, Any]) -> bool:
+    def _is_directed(self, parameters: Mapping[str, Any]) -> bool:
         return self.directed or bool(parameters.get("directed"))
 
     def label(self, parameters: Mapping[str, Any]) -> str:
@@ -273,15 +277,15 @@ class Topology:
         """Return ``key=value`` for each parameter that differs from its default, unless the name has `fixed` it."""
         pairs = []
         for key, value in recorded.items():
-            if key not in fixed and _typed(value) != _typed(self.parameters.get(key)):
-                pairs.append(f"{key}={_typed(value)}")
+            if key not in fixed and _format_parameter_value(value) != _format_parameter_value(self.parameters.get(key)):
+                pairs.append(f"{key}={_format_parameter_value(value)}")
         return pairs
 
     def read_parameters(self, pairs: Sequence[str]) -> dict[str, Any]:
         """Parse ``key=value`` pairs, and convert the values to the types in the builder's signature."""
         signature = inspect.signature(self.build).parameters
         values: dict[str, Any] = {}
-        for pair in self._with_nested_name(pairs):
+        for pair in self._join_nested_name_pieces(pairs):
             key, equals, text = (part.strip() for part in pair.partition("="))
             key = key.replace("-", "_")
             if not equals or not key:
@@ -295,26 +299,26 @@ class Topology:
                 raise InputError(f"the parameter {key!r} is given twice")
             annotation = signature[key].annotation
             if key == "seed":  # its annotation may also allow a generator
-                values[key] = check_seed(_literal(text))
+                values[key] = check_seed(_parse_untyped_value(text))
             elif annotation is inspect.Parameter.empty:
-                values[key] = _literal(text)
+                values[key] = _parse_untyped_value(text)
             else:
-                values[key] = _read(key, text, str(annotation))
+                values[key] = _parse_typed_value(key, text, str(annotation))
         return values
 
-    def _with_nested_name(self, pairs: Sequence[str]) -> list[str]:
+    def _join_nested_name_pieces(self, pairs: Sequence[str]) -> list[str]:
         """Join the pieces of the nested topology's name, as in ``inner=learned:degree=3,active=8``."""
         joined: list[str] = []
         for pair in pairs:
             previous = joined[-1] if joined else ""
             key, _, nested_name = previous.partition("=")
-            if key.strip() == self.nested and self._continues(nested_name, pair):
+            if key.strip() == self.nested and self._belongs_to_nested_name(nested_name, pair):
                 joined[-1] += f":{pair}"
             else:
                 joined.append(pair)
         return joined
 
-    def _continues(self, nested_name: str, pair: str) -> bool:
+    def _belongs_to_nested_name(self, nested_name: str, pair: str) -> bool:
         """Return whether a piece of a name belongs to the nested topology before it, and not to this family."""
         key, equals, _ = pair.partition("=")
         key = key.strip().replace("-", "_")
@@ -340,12 +344,12 @@ class Topology:
             check_seed(parameters.get("seed", 0))
         reason = self.obstacle(nodes, **parameters)
         if reason is not None:
-            raise GraphError(f"{self.name} {reason}, got {nodes}{self._alternatives(nodes, parameters)}")
-        if nodes > SMALL and self.promise is not None:
+            raise GraphError(f"{self.name} {reason}, got {nodes}{self._suggest_alternatives(nodes, parameters)}")
+        if nodes > MAX_NODES_WITHOUT_SIZE_CHECK and self.promise is not None:
             with located(f"{self.name} with {nodes:,} nodes", GraphError):
                 PERIOD.check(self.promise(nodes, **parameters).nonzeros(nodes))
 
-    def _alternatives(self, nodes: int, parameters: Mapping[str, Any]) -> str:
+    def _suggest_alternatives(self, nodes: int, parameters: Mapping[str, Any]) -> str:
         """Name the nearest sizes at which the family exists, and other families that exist for this size."""
         hints = []
         if sizes := self.nearest(nodes, **parameters):
@@ -364,8 +368,8 @@ class Topology:
         The search stops at about twice `nodes`, and at a distance of 500,000, so the list may have fewer than two
         entries.
         """
-        least = max(2, nodes - MAX_TRIED)
-        most = min(2 * max(nodes, 4), nodes + MAX_TRIED)
+        least = max(2, nodes - MAX_NODE_COUNTS_TRIED)
+        most = min(2 * max(nodes, 4), nodes + MAX_NODE_COUNTS_TRIED)
         below = next((m for m in range(nodes - 1, least - 1, -1) if self.obstacle(m, **parameters) is None), None)
         above = next((m for m in range(nodes + 1, most) if self.obstacle(m, **parameters) is None), None)
         return [m for m in (below, above) if m is not None]
@@ -445,7 +449,7 @@ class TopologyRegistry(Registry[Topology]):
         return entry.obstacle(nodes, **parameters) is None
 
 
-def _typed(value: Any) -> str:
+def _format_parameter_value(value: Any) -> str:
     """Write the value of a parameter as a user would type it."""
     if isinstance(value, bool):
         return str(value).lower()
@@ -454,7 +458,7 @@ def _typed(value: Any) -> str:
     return str(value)
 
 
-def _literal(text: str) -> Any:
+def _parse_untyped_value(text: str) -> Any:
     """Read the value of a parameter without a type hint: a number, a boolean, or else the text itself."""
     with suppress(ValueError, RecursionError):
         return json.loads(text.lower())
@@ -463,11 +467,11 @@ def _literal(text: str) -> Any:
     return text
 
 
-def _read(name: str, text: str, annotation: str) -> Any:
+def _parse_typed_value(name: str, text: str, annotation: str) -> Any:
     # The annotation is matched as text, because evaluating it would need names that only type checkers import.
     kinds = re.findall(r"\w+", annotation)
     if "Sequence" in kinds:
-        return tuple(_read(name, part.strip(), "int") for part in text.split(","))
+        return tuple(_parse_typed_value(name, part.strip(), "int") for part in text.split(","))
     if "bool" in kinds:
         if text.lower() not in ("true", "false"):
             raise InputError(f"the parameter {name} must be true or false, got {text!r}")
@@ -505,14 +509,14 @@ def topology(
 
         @takes_numpy
         @wraps(build)
-        def checked(*values: Any, **named: Any) -> Any:
-            given = signature.bind(*values, **named)
-            given.apply_defaults()
-            TOPOLOGIES[name].require(**given.arguments)
-            return build(**given.arguments)
+        def checked_build(*args: Any, **kwargs: Any) -> Any:
+            bound = signature.bind(*args, **kwargs)
+            bound.apply_defaults()
+            TOPOLOGIES[name].require(**bound.arguments)
+            return build(**bound.arguments)
 
-        TOPOLOGIES.add(Topology(name=name, kind=kind, build=checked, **attributes))
-        return cast(BuilderT, checked)
+        TOPOLOGIES.add(Topology(name=name, kind=kind, build=checked_build, **attributes))
+        return cast(BuilderT, checked_build)
 
     return register
 
@@ -527,7 +531,7 @@ def graph_topology(name: str, **attributes: Any) -> Callable[[Callable[P, IntArr
         @wraps(edges)
         def build(nodes: int, **parameters: Any) -> Graph:
             pairs = cast(Callable[..., IntArray], edges)(nodes, **parameters)
-            return graph_of_edges(nodes, pairs, directed=TOPOLOGIES[name]._one_way(parameters))
+            return graph_of_edges(nodes, pairs, directed=TOPOLOGIES[name]._is_directed(parameters))
 
         build.__signature__ = inspect.signature(edges).replace(return_annotation="Graph")  # type: ignore[attr-defined]
         return cast(Callable[P, Graph], topology(name, "static", edges=edges, **attributes)(build))

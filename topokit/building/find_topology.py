@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 Named: TypeAlias = str | Callable[..., Any]  # a name with its parameters, or a function
 
-PATH = re.compile(r"([^\W\d][\w.]*):([^\W\d]\w*)(?=$|[:,])")
+IMPORT_PATH_PATTERN = re.compile(r"([^\W\d][\w.]*):([^\W\d]\w*)(?=$|[:,])")
 
 
 @dataclass(frozen=True, eq=False)
@@ -66,7 +66,7 @@ def own_path(text: str) -> str | None:
     >>> own_path("mine:ladder:rungs=2"), own_path("ring:degree"), own_path("mine:rungs=2")
     ('mine:ladder', None, None)
     """
-    match = PATH.match(text)
+    match = IMPORT_PATH_PATTERN.match(text)
     if match is None or TOPOLOGIES.knows(match[1]):
         return None
     return match[0]
@@ -154,8 +154,8 @@ def find_topology(name: Named) -> tuple[Topology, dict[str, Any]]:
             entry, preset = find_topology(head)
         else:
             entry, preset = TOPOLOGIES.resolve(head)
-        if twice := sorted(preset.keys() & given.keys()):
-            raise InputError(f"the name {head} already sets {twice[0]}; omit the parameter")
+        if duplicates := sorted(preset.keys() & given.keys()):
+            raise InputError(f"the name {head} already sets {duplicates[0]}; omit the parameter")
         return entry, preset | given
     if isinstance(name, str):
         function = import_object(name, "the topology")
@@ -164,77 +164,79 @@ def find_topology(name: Named) -> tuple[Topology, dict[str, Any]]:
         function = name
         path = name_of(name).partition(":")[0]
     registered = next((entry for entry in TOPOLOGIES.values() if entry.build is function), None)
-    return registered or _family(path, function), {}
+    return registered or _topology_from_function(path, function), {}
 
 
-def _family(path: str, function: Callable[..., Any]) -> Topology:
+def _topology_from_function(path: str, function: Callable[..., Any]) -> Topology:
     """Describe a plain function, whose first argument is the number of nodes, as a family of topologies."""
-    named = _parameters(path, function)
-    turn = _round_parameter(named)
-    takes_period = "period" in named
+    parameters = _parameters_after_nodes(path, function)
+    round_name = _find_round_parameter(parameters)
+    takes_period = "period" in parameters
 
-    def call(nodes: int, arguments: dict[str, Any]) -> Any:
-        if turn is None:
+    def call_function(nodes: int, arguments: dict[str, Any]) -> Any:
+        if round_name is None:
             return function(nodes, **arguments)
         period = arguments["period"] if takes_period else arguments.pop("period")
-        given = arguments.pop(turn)
+        given = arguments.pop(round_name)
         if given is None:
-            return [function(nodes, number, **arguments) for number in _rounds(path, turn, period)]
+            return [function(nodes, number, **arguments) for number in _rounds_of_period(path, round_name, period)]
         if period is not None and not takes_period:
-            raise InputError(f"with a period, {turn!r} is the round of {path}; omit its value, or omit the period")
+            raise InputError(
+                f"with a period, {round_name!r} is the round of {path}; omit its value, or omit the period"
+            )
         return function(nodes, given, **arguments)  # it is an ordinary parameter, such as a degree
 
     def build(nodes: int, **arguments: Any) -> Any:
-        built = _checked(path, call(nodes, arguments))
+        built = _convert_user_topology(path, call_function(nodes, arguments))
         built_nodes = len(built) if isinstance(built, nx.Graph) else built.nodes
         if built_nodes != nodes:
             raise GraphError(f"{path} returned {built_nodes} nodes, but {nodes} were asked for")
         return built
 
-    if turn is not None:
-        named[turn] = named[turn].replace(default=None)
-        if not takes_period or named["period"].default is Parameter.empty:
-            named["period"] = Parameter("period", Parameter.KEYWORD_ONLY, default=None)
-    keywords = [each.replace(kind=Parameter.KEYWORD_ONLY) for each in named.values()]
+    if round_name is not None:
+        parameters[round_name] = parameters[round_name].replace(default=None)
+        if not takes_period or parameters["period"].default is Parameter.empty:
+            parameters["period"] = Parameter("period", Parameter.KEYWORD_ONLY, default=None)
+    keywords = [each.replace(kind=Parameter.KEYWORD_ONLY) for each in parameters.values()]
     build.__signature__ = Signature(keywords)  # type: ignore[attr-defined]
     # Schedule names become file names, which cannot have a colon on every system.
     return Topology(path.replace(":", "."), "static", summary="", source=path, build=build, ranked=False)
 
 
-def _parameters(path: str, function: Callable[..., Any]) -> dict[str, Parameter]:
+def _parameters_after_nodes(path: str, function: Callable[..., Any]) -> dict[str, Parameter]:
     """Return the parameters of a function that follow the number of nodes."""
     parameters = []
     with suppress(TypeError, ValueError):  # it is no function, or a built-in one without a signature
         parameters = list(signature(function).parameters.values())
     if not parameters or parameters[0].kind in (Parameter.KEYWORD_ONLY, Parameter.VAR_KEYWORD):
         raise InputError(f"the topology {path} must be a function that takes the number of nodes as its first argument")
-    named = {each.name: each for each in parameters[1:] if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)}
+    by_name = {each.name: each for each in parameters[1:] if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)}
     if isinstance(function, partial) and "seed" in function.keywords:  # the user has fixed the draw
-        named.pop("seed", None)
-    elif "seed" in named and named["seed"].default in (None, Parameter.empty):  # all ranks must draw the same graph
-        named["seed"] = named["seed"].replace(default=0)
-    return named
+        by_name.pop("seed", None)
+    elif "seed" in by_name and by_name["seed"].default in (None, Parameter.empty):  # all ranks must draw the same graph
+        by_name["seed"] = by_name["seed"].replace(default=0)
+    return by_name
 
 
-def _round_parameter(named: Mapping[str, Parameter]) -> str | None:
+def _find_round_parameter(parameters: Mapping[str, Parameter]) -> str | None:
     """Return the name of a function's second parameter, if it can stand for the round."""
-    second = next(iter(named.values()), None)
+    second = next(iter(parameters.values()), None)
     if second is None or second.kind is Parameter.KEYWORD_ONLY or second.name in ("seed", "period"):
         return None
-    is_round = second.name in ("round", "t", "step") and "period" in named
+    is_round = second.name in ("round", "t", "step") and "period" in parameters
     if is_round or second.default is Parameter.empty:
         return second.name
     return None
 
 
-def _rounds(path: str, turn: str, period: Any) -> range:
+def _rounds_of_period(path: str, round_name: str, period: Any) -> range:
     """Return the rounds for which to call a function of the nodes and the round."""
     if period is None:
         function = path.rpartition(":")[2]
         option = f"{path}:period=4" if ":" in path else f"topokit.design({path}, nodes, period=4)"
         raise InputError(
-            f"{path} needs a value for {turn!r}; if that is the round, state after how many rounds they repeat, as in "
-            f"`def {function}(nodes, {turn}, period=4)` or {option}"
+            f"{path} needs a value for {round_name!r}; if that is the round, state after how many rounds they "
+            f"repeat, as in `def {function}(nodes, {round_name}, period=4)` or {option}"
         )
     if not isinstance(period, Integral) or int(period) < 1:
         raise InputError(
@@ -245,7 +247,7 @@ def _rounds(path: str, turn: str, period: Any) -> range:
     return range(period)
 
 
-def _checked(path: str, built: Any) -> Any:
+def _convert_user_topology(path: str, built: Any) -> Any:
     """Convert what a user's function returned to a graph with numbered nodes, to links, or to a `Kind` of rounds."""
     if isinstance(built, nx.Graph) and topokit.schedule.given.is_plain(built):
         return relabel(built)

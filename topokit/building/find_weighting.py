@@ -13,7 +13,7 @@ import networkx as nx
 from scipy import sparse
 
 import topokit.weights  # noqa: F401  # fills the registry
-from topokit.building.find_topology import PATH, name_of
+from topokit.building.find_topology import IMPORT_PATH_PATTERN, name_of
 from topokit.errors import GraphError, InputError, located
 from topokit.kinds import Mixing
 from topokit.kinds.kind import found_value, is_matrix, rounds_of
@@ -23,8 +23,10 @@ from topokit.registry import WEIGHTS, Weighting, WeightsLike
 from topokit.schedule.arguments import is_rule
 from topokit.system.own_code import import_object, is_function
 
-ROUNDING = 1e-12
-EXPECTED = "expected an n x n matrix, in which W[i, j] is the weight that node i gives to the value from node j"
+ROUNDING_TOLERANCE = 1e-12
+EXPECTED_MATRIX_MESSAGE = (
+    "expected an n x n matrix, in which W[i, j] is the weight that node i gives to the value from node j"
+)
 
 
 def find_weighting(weights: WeightsLike) -> Weighting:
@@ -45,7 +47,7 @@ def find_weighting(weights: WeightsLike) -> Weighting:
     if isinstance(weights, str) and ":" not in weights:
         return WEIGHTS[weights]
     if isinstance(weights, str):
-        if not PATH.fullmatch(weights):
+        if not IMPORT_PATH_PATTERN.fullmatch(weights):
             raise InputError(
                 f"unknown weighting {weights!r}; a weighting takes no parameters, and a function of your own is named "
                 "package.module:function"
@@ -64,7 +66,7 @@ def find_weighting(weights: WeightsLike) -> Weighting:
             f"{type(weights).__name__}{advice}"
         )
     registered = next((entry for entry in WEIGHTS.values() if entry.build is function), None)
-    return registered or _own_weighting(name, function)
+    return registered or _weighting_from_function(name, function)
 
 
 def listed_weightings(weights: WeightsLike | Iterable[WeightsLike | None] | None) -> list[WeightsLike | None]:
@@ -104,11 +106,11 @@ def _name_of_function(function: Callable[..., Any]) -> str:
     return f"own {name}" if is_rule(name) else name
 
 
-def _own_weighting(name: str, function: Callable[..., Any]) -> Weighting:
+def _weighting_from_function(name: str, function: Callable[..., Any]) -> Weighting:
     _check_signature(name, function)
 
     def build(graph: Graph) -> MixingMatrix:
-        return _checked_matrix(name, function(_in_order(graph)), graph)
+        return _validate_user_matrix(name, function(_copy_with_sorted_nodes(graph)), graph)
 
     return Weighting(name, summary="", source=name, build=build, exact=False, is_own=True)
 
@@ -124,7 +126,7 @@ def _check_signature(name: str, function: Callable[..., Any]) -> None:
         ) from None
 
 
-def _in_order(graph: Graph) -> Graph:
+def _copy_with_sorted_nodes(graph: Graph) -> Graph:
     """Copy a graph with its nodes in the order 0 to n - 1, because networkx's matrices follow a graph's order."""
     copy: Graph = nx.DiGraph() if graph.is_directed() else nx.Graph()
     copy.add_nodes_from(sorted(graph.nodes(data=True), key=lambda node: node[0]))
@@ -132,19 +134,19 @@ def _in_order(graph: Graph) -> Graph:
     return copy
 
 
-def _repaired(computed: MixingMatrix, mixing: Mixing) -> MixingMatrix:
+def _repair_rounding_errors(computed: MixingMatrix, mixing: Mixing) -> MixingMatrix:
     """Repair the sums. Unlike typed numbers, computed ones always have rounding errors, which need no note."""
     repaired = unrounded(computed, mixing)
     change = abs(repaired.to_csr() - computed.to_csr()).max()
-    if change < ROUNDING:
+    if change < ROUNDING_TOLERANCE:
         return replace(repaired, note="")
     return repaired
 
 
-def _checked_matrix(name: str, result: Any, graph: Graph) -> MixingMatrix:
+def _validate_user_matrix(name: str, result: Any, graph: Graph) -> MixingMatrix:
     """Read a function's result like a given matrix, and check that it has weights only on the graph's edges."""
     if result is None or isinstance(result, nx.Graph) or not is_matrix(result):
-        raise InputError(f"the weighting {name} returned {found_value(result)}; {EXPECTED}")
+        raise InputError(f"the weighting {name} returned {found_value(result)}; {EXPECTED_MATRIX_MESSAGE}")
     with located(f"the weighting {name}"):
         (matrix,) = rounds_of([result])
     if matrix.nodes != len(graph):
@@ -158,7 +160,7 @@ def _checked_matrix(name: str, result: Any, graph: Graph) -> MixingMatrix:
             f"node {worst} sums to {sums[worst]:.6g}; the diagonal must hold the weight that each node keeps"
         )
     # This also drops the tiny weights that solvers leave where there is no edge.
-    matrix = _repaired(matrix, mixing)
+    matrix = _repair_rounding_errors(matrix, mixing)
     for target, source, weight in zip(matrix.target.tolist(), matrix.source.tolist(), matrix.weight, strict=True):
         if target != source and not graph.has_edge(source, target):
             advice = ""

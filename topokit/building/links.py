@@ -33,7 +33,7 @@ from topokit.weights import optimal
 from topokit.weights.by_round import weighted_rounds
 from topokit.weights.smallest_slem import check_option_names, refuse_unknown_options
 
-TWO_WAY = (
+TWO_WAY_GRAPH_NOTE = (
     "all links go both ways, but the graph is directed and so got balanced weights; for the default of undirected "
     'graphs, pass --weights metropolis (in Python, weights="metropolis")'
 )
@@ -63,7 +63,7 @@ def design_links(
     """Give a user's links their weights. The schedule's first note says how they were read, and names the rule."""
     try:
         if links.rounds:
-            schedule = _design_rounds(links, weights, weight_options)
+            schedule = _design_time_varying_links(links, weights, weight_options)
         else:
             schedule = design_plain_graph(links.graph, weights, weight_options, links.name)
     except GraphError as error:  # how the input was read may be the cause
@@ -75,14 +75,16 @@ def design_links(
     size = count(links.nodes, "node")
     if links.rounds:
         size += f" and {count(len(links.rounds), 'round')}"
-    reading = f"read as {form} of {size}, with {schedule.origin.weights} weights"
+    reading_note = f"read as {form} of {size}, with {schedule.origin.weights} weights"
     if form in ("an undirected edge list", "an undirected adjacency list") and not links.losses:
-        reading += "; for one-way links, pass --directed"
-    notes = [reading, *links.notes, *schedule.notes]
+        reading_note += "; for one-way links, pass --directed"
+    notes = [reading_note, *links.notes, *schedule.notes]
     return schedule.recording(**links.provenance, notes=notes)
 
 
-def _design_rounds(links: Links, weights: WeightsLike | None, options: Mapping[str, Any] | None) -> Schedule:
+def _design_time_varying_links(
+    links: Links, weights: WeightsLike | None, options: Mapping[str, Any] | None
+) -> Schedule:
     """Create the schedule that repeats the rounds of links that change."""
     provenance = {"topology": links.name, **graph_provenance(links.graph), **links.provenance}
     chosen = None if weights is None else find_weighting(weights)
@@ -93,25 +95,25 @@ def _design_rounds(links: Links, weights: WeightsLike | None, options: Mapping[s
         initial_rule = None  # optimal weights start from the default ones
     try:
         require_connected(links.graph)
-        rule, rounds = _rule_and_rounds(links, initial_rule)
+        rule, rounds = _choose_rule_and_weight_rounds(links, initial_rule)
     except GraphError as error:
         raise GraphError(by_name(str(error), provenance.get("labels"))) from None
     provenance["weights"] = rule.name
-    kind = Cyclic(rounds, mixing=mixing_of_rule(rule, rounds))
+    kind = Cyclic(rounds, mixing=stochasticity_of_rule(rule, rounds))
     if optimal_rule:
         kind = reweight_period(kind, links.name, optimal_rule, options, provenance)
     elif options:
         raise InputError(f"{next(iter(options))} applies only to optimal weights ('fdla', 'fmmc'), not to {rule.name}")
     has_values = any(weight not in (None, 1) for edges in links.rounds for _, _, weight in edges)
-    if has_values and not _is_users_own(rule):
-        provenance |= _ignored(links.graph, provenance["weights"], is_chosen=chosen is not None)
-    return repeat_rounds(kind.rounds, optimal_rule or rule, provenance)
+    if has_values and not _has_user_supplied_weights(rule):
+        provenance |= _note_ignored_edge_weights(links.graph, provenance["weights"], is_chosen=chosen is not None)
+    return make_cyclic_schedule(kind.rounds, optimal_rule or rule, provenance)
 
 
-def _rule_and_rounds(links: Links, chosen: Weighting | None) -> tuple[Weighting, Sequence[MixingMatrix]]:
+def _choose_rule_and_weight_rounds(links: Links, chosen: Weighting | None) -> tuple[Weighting, Sequence[MixingMatrix]]:
     """Apply the chosen rule to each round, or else the default rule."""
     if chosen is not None and chosen.is_own:
-        return chosen, list(_own_rounds(links, chosen))
+        return chosen, list(_apply_user_rule_per_round(links, chosen))
     directed = links.directed
     if chosen is None and directed:
         with suppress(GraphError):  # these weights exist only if every link lies on a cycle within its round
@@ -121,7 +123,7 @@ def _rule_and_rounds(links: Links, chosen: Weighting | None) -> tuple[Weighting,
     return rule, weighted_rounds(links.nodes, links.rounds, rule.name, directed=directed)
 
 
-def _own_rounds(links: Links, rule: Weighting) -> Iterator[MixingMatrix]:
+def _apply_user_rule_per_round(links: Links, rule: Weighting) -> Iterator[MixingMatrix]:
     """Call a user's weighting with the graph of each round, which has all nodes, and may be disconnected."""
     TRACE_NODES.check(links.nodes * len(links.rounds))
     nodes = links.merged().nodes(data=True)
@@ -151,18 +153,18 @@ def reweight_period(
             f"{refusal}; only the weights 'fmmc' and 'fdla' can be used, which keep the edges and optimise the whole "
             "period"
         )
-    wanted = dict(options or {})
-    check_option_names(wanted)
-    refuse_unknown_options(wanted, {"time_limit", "progress"}, f"the weights of a period such as {topology}")
-    found = optimal.period_weights(
+    options_given = dict(options or {})
+    check_option_names(options_given)
+    refuse_unknown_options(options_given, {"time_limit", "progress"}, f"the weights of a period such as {topology}")
+    optimum = optimal.period_weights(
         kind.rounds,
         nonnegative=rule.name != "fdla",
-        time_limit=wanted.get("time_limit"),
-        progress=in_words(wanted.get("progress"), "contraction per period {:.6g}"),
+        time_limit=options_given.get("time_limit"),
+        progress=in_words(options_given.get("progress"), "contraction per period {:.6g}"),
     )
     provenance["weights"] = rule.name
-    provenance["optimality"] = found.provenance()
-    return Cyclic(found.rounds)
+    provenance["optimality"] = optimum.provenance()
+    return Cyclic(optimum.rounds)
 
 
 def design_plain_graph(
@@ -172,18 +174,18 @@ def design_plain_graph(
     name: str | None = None,
 ) -> Schedule:
     """Give weights to a graph that needs no conversion. The arguments are those of `topokit.design_graph`."""
-    rule = find_weighting(default_rule(graph) if weights is None else weights)
+    rule = find_weighting(default_weighting_name(graph) if weights is None else weights)
     title = graph.name if isinstance(graph, nx.Graph) else ""
     provenance = {
         "topology": name or str(title or "graph"),
-        **notes_on_rule(graph, rule, is_chosen=weights is not None),
+        **notes_on_weighting(graph, rule, is_chosen=weights is not None),
     }
     if isinstance(graph, nx.Graph) and set(graph) != set(range(len(graph))):
         graph = relabel(graph)
     return apply_weights(graph, rule, weight_options, provenance | graph_provenance(graph))
 
 
-def default_rule(graph: GraphLike) -> str:
+def default_weighting_name(graph: GraphLike) -> str:
     """Return the name of the weighting for a user's graph."""
     return "balanced" if Links(graph).directed else "metropolis-hastings"
 
@@ -193,7 +195,7 @@ def apply_weights(
 ) -> Schedule:
     """Apply a weighting to a graph, and return the schedule. An optimality proof is stored in the provenance."""
     provenance["weights"] = rule.name
-    if not _is_users_own(rule) and _is_two_way(graph):
+    if not _has_user_supplied_weights(rule) and _is_symmetric_digraph(graph):
         graph = nx.Graph(graph)
     if not rule.sparse and not isinstance(graph, nx.Graph):
         graph_type = nx.DiGraph if Links(graph).directed else nx.Graph
@@ -209,12 +211,12 @@ def apply_weights(
         if rule.optimise is None:
             matrix = rule.build(graph)
         else:
-            found = rule.optimise(graph, **(options or {}))
-            matrix = found.matrix
-            provenance["optimality"] = found.provenance()
+            optimum = rule.optimise(graph, **(options or {}))
+            matrix = optimum.matrix
+            provenance["optimality"] = optimum.provenance()
     except GraphError as error:
         raise GraphError(by_name(str(error), provenance.get("labels"))) from None
-    schedule = repeat_rounds([matrix], rule, provenance)
+    schedule = make_cyclic_schedule([matrix], rule, provenance)
     if schedule.claims.symmetric and (schedule.claims.period_contraction or 0) > 1 + 1e-9:
         if rule.is_own:
             advice = "use smaller weights on the edges"
@@ -227,22 +229,22 @@ def apply_weights(
     return schedule
 
 
-def repeat_rounds(rounds: Sequence[MatrixLike], rule: Weighting, provenance: dict[str, Any]) -> Schedule:
+def make_cyclic_schedule(rounds: Sequence[MatrixLike], rule: Weighting, provenance: dict[str, Any]) -> Schedule:
     """Create the schedule that repeats the rounds that a rule has weighted."""
-    mixing = mixing_of_rule(rule, rounds if isinstance(rounds, Trace) else rounds_of(rounds))
-    if _is_users_own(rule) and (notes := notes_on_sums(mixing)):
+    mixing = stochasticity_of_rule(rule, rounds if isinstance(rounds, Trace) else rounds_of(rounds))
+    if _has_user_supplied_weights(rule) and (notes := notes_on_sums(mixing)):
         provenance["notes"] = [*provenance.get("notes", ()), *notes]
-    return Schedule.cyclic(rounds, mixing=mixing, provenance=with_version(provenance))
+    return Schedule.cyclic(rounds, mixing=mixing, provenance=with_topokit_version(provenance))
 
 
-def _is_users_own(rule: Weighting) -> bool:
+def _has_user_supplied_weights(rule: Weighting) -> bool:
     """Return whether the user supplies the weights, as a function or as the values on the edges."""
     return rule.is_own or rule.name == "given"
 
 
-def mixing_of_rule(rule: Weighting, rounds: Sequence[MixingMatrix]) -> Mixing:
+def stochasticity_of_rule(rule: Weighting, rounds: Sequence[MixingMatrix]) -> Mixing:
     """Return which sums are 1. On regular graphs, a rule for the rows also preserves the mean."""
-    if _is_users_own(rule):
+    if _has_user_supplied_weights(rule):
         return mixing_of(rounds) or "doubly-stochastic"  # the schedule's check then reports the wrong sum
     mixing = rule.mixing
     if mixing == "row-stochastic" and first_fault(rounds, "doubly_stochastic") is None:
@@ -250,31 +252,31 @@ def mixing_of_rule(rule: Weighting, rounds: Sequence[MixingMatrix]) -> Mixing:
     return mixing
 
 
-def notes_on_rule(graph: object, rule: Weighting, *, is_chosen: bool) -> dict[str, Any]:
+def notes_on_weighting(graph: object, rule: Weighting, *, is_chosen: bool) -> dict[str, Any]:
     """Return the notes on a rule that the user may not expect, as a provenance entry."""
     entry: dict[str, Any] = {}
-    if not _is_users_own(rule):
-        entry = notes_on_values(graph, rule.name, is_chosen=is_chosen)
-    if rule.name == "balanced" and not is_chosen and _is_two_way(graph):
-        entry.setdefault("notes", []).append(TWO_WAY)
+    if not _has_user_supplied_weights(rule):
+        entry = notes_on_edge_weights(graph, rule.name, is_chosen=is_chosen)
+    if rule.name == "balanced" and not is_chosen and _is_symmetric_digraph(graph):
+        entry.setdefault("notes", []).append(TWO_WAY_GRAPH_NOTE)
     return entry
 
 
-def notes_on_values(graph: object, rule: str, *, is_chosen: bool) -> dict[str, Any]:
+def notes_on_edge_weights(graph: object, rule: str, *, is_chosen: bool) -> dict[str, Any]:
     """Return the note that a rule or a topology ignores the values on a graph's edges, if it has any."""
     if not is_weighted(graph):
         return {}
-    return _ignored(graph, rule, is_chosen=is_chosen)
+    return _note_ignored_edge_weights(graph, rule, is_chosen=is_chosen)
 
 
-def _is_two_way(graph: object) -> TypeGuard[Graph]:
+def _is_symmetric_digraph(graph: object) -> TypeGuard[Graph]:
     """Return whether a graph is directed, but has the reverse of every edge."""
     if not isinstance(graph, nx.DiGraph) or graph.is_multigraph():
         return False
     return all(graph.has_edge(v, u) for u, v in graph.edges)
 
 
-def _ignored(graph: object, rule: str, *, is_chosen: bool) -> dict[str, Any]:
+def _note_ignored_edge_weights(graph: object, rule: str, *, is_chosen: bool) -> dict[str, Any]:
     """Return the provenance entry that says that edge weights were ignored. Also warn, unless the rule `is_chosen`."""
     note = f"the values on the graph's edges were ignored, and {rule} weights were computed"
     if not isinstance(graph, nx.Graph):
@@ -289,6 +291,6 @@ def _ignored(graph: object, rule: str, *, is_chosen: bool) -> dict[str, Any]:
     return {"notes": [note]}
 
 
-def with_version(provenance: dict[str, Any]) -> dict[str, Any]:
+def with_topokit_version(provenance: dict[str, Any]) -> dict[str, Any]:
     """Add the version of topokit to a provenance."""
     return {**provenance, "topokit": __version__}

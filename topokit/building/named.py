@@ -19,11 +19,11 @@ from topokit.building.find_weighting import find_weighting
 from topokit.building.links import (
     apply_weights,
     design_links,
-    notes_on_rule,
-    notes_on_values,
+    notes_on_edge_weights,
+    notes_on_weighting,
     read_links,
     reweight_period,
-    with_version,
+    with_topokit_version,
 )
 from topokit.errors import InputError
 from topokit.facts import Facts, read_facts
@@ -71,21 +71,21 @@ def design_named(
     """Build a topology and give it weights. The arguments are those of `topokit.design`."""
     entry, preset = find_topology(topology)
     size = require_nodes(topology, nodes)
-    if twice := sorted(set(preset) & set(parameters)):
+    if duplicates := sorted(set(preset) & set(parameters)):
         raise InputError(
-            f"the name {topology} already sets {twice[0]} = {preset[twice[0]]}: omit the parameter, or use the "
-            f"topology {entry.name}"
+            f"the name {topology} already sets {duplicates[0]} = {preset[duplicates[0]]}: omit the parameter, "
+            f"or use the topology {entry.name}"
         )
     # Defaults are included, so that the schedule file records them.
     arguments = entry.arguments({**preset, **parameters}, seed)
     removed: Sequence[int | str] = ()
     listing = order_of_object(arguments.get("graph"))
     if entry.takes_graph and _is_users_graph(arguments["graph"]):
-        arguments["graph"], removed = _as_graph(arguments["graph"], size, inputs)
+        arguments["graph"], removed = _read_graph_parameter(arguments["graph"], size, inputs)
     else:
         inputs.require_use([], name_of(topology))
     entry.require(size, **arguments)
-    provenance: dict[str, Any] = {"topology": entry.label(arguments), "parameters": _recorded(arguments)}
+    provenance: dict[str, Any] = {"topology": entry.label(arguments), "parameters": _arguments_as_json(arguments)}
     if entry.searches:  # its seed is an ordinary parameter, which the seeds of runs do not change
         provenance["parameters"]["seed"] = arguments["seed"]
     elif "seed" in arguments:
@@ -103,7 +103,7 @@ def design_named(
         weights = None
     # With an adjacency matrix, large graphs never become networkx objects.
     built = entry.build(size, **arguments) if entry.edges is None else entry.adjacency(size, **arguments)
-    schedule = _of_built(built, entry, arguments, weights, weight_options, provenance)
+    schedule = _schedule_from_builder_result(built, entry, arguments, weights, weight_options, provenance)
     return Built(schedule, measured_losses(built))
 
 
@@ -125,7 +125,7 @@ def require_nodes(topology: Named, nodes: int | None) -> int:
     return operator.index(nodes)
 
 
-def _of_built(
+def _schedule_from_builder_result(
     built: Any,
     entry: Topology,
     arguments: Mapping[str, Any],
@@ -142,23 +142,23 @@ def _of_built(
         if default == "metropolis-hastings" and isinstance(built, nx.DiGraph):
             default = "balanced"
         rule = find_weighting(default if weights is None else weights)
-        provenance |= notes_on_rule(built, rule, is_chosen=weights is not None)
+        provenance |= notes_on_weighting(built, rule, is_chosen=weights is not None)
         if isinstance(built, nx.Graph) and entry.searches:
             provenance |= built.graph["provenance"]
         if isinstance(built, nx.Graph) and entry not in TOPOLOGIES.values():  # the user's own function
             provenance |= positions_of(built)
-        return apply_weights(built, rule, weight_options, provenance | _names(built))
+        return apply_weights(built, rule, weight_options, provenance | _node_label_provenance(built))
     if entry.takes_graph:
-        provenance |= notes_on_values(arguments["graph"], entry.name, is_chosen=False)
+        provenance |= notes_on_edge_weights(arguments["graph"], entry.name, is_chosen=False)
     if isinstance(built, MixingMatrix | np.ndarray):
         built = [built]
     kind = built if isinstance(built, Kind) else Cyclic(built)
     if weights is not None:
         kind = reweight_period(kind, provenance["topology"], find_weighting(weights), weight_options, provenance)
-    return Schedule.of(kind, provenance=with_version({**provenance, **kind.remarks}))
+    return Schedule.of(kind, provenance=with_topokit_version({**provenance, **kind.remarks}))
 
 
-def _names(built: GraphLike) -> dict[str, Any]:
+def _node_label_provenance(built: GraphLike) -> dict[str, Any]:
     """Keep the names that a user's function gave its nodes. Numbers and tuples, as in a grid, are only positions."""
     if not isinstance(built, nx.Graph):
         return {}
@@ -168,7 +168,7 @@ def _names(built: GraphLike) -> dict[str, Any]:
     return {}
 
 
-def _as_graph(what: Any, nodes: int, inputs: Inputs) -> tuple[Graph, Sequence[int | str]]:
+def _read_graph_parameter(what: Any, nodes: int, inputs: Inputs) -> tuple[Graph, Sequence[int | str]]:
     """Read the parameter ``graph`` of a topology such as MATCHA. Also return the nodes that were removed."""
     if is_function(what) or isinstance(what, str):
         entry, parameters = find_topology(what)
@@ -189,10 +189,10 @@ def _as_graph(what: Any, nodes: int, inputs: Inputs) -> tuple[Graph, Sequence[in
     return nx.from_scipy_sparse_array(links.graph, create_using=graph_type), ()
 
 
-def _recorded(arguments: Mapping[str, Any]) -> dict[str, Any]:
+def _arguments_as_json(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Return the arguments of a topology as JSON values for the provenance, without the seed."""
 
-    def plain(value: Any) -> Any:
+    def to_json(value: Any) -> Any:
         if isinstance(value, nx.Graph):
             return str(value.name or "graph")
         if is_function(value):  # the prefix tells it from a registered topology of the same name
@@ -200,13 +200,13 @@ def _recorded(arguments: Mapping[str, Any]) -> dict[str, Any]:
         if isinstance(value, topokit.network.Network | Path) or is_frame(value):
             return "network"  # the trees' certificate stores the full network
         if isinstance(value, np.ndarray | np.generic):
-            return plain(value.tolist())
+            return to_json(value.tolist())
         if isinstance(value, list | tuple):
-            return list(map(plain, value))
+            return list(map(to_json, value))
         if isinstance(value, dict):
-            return {str(key): plain(each) for key, each in value.items()}
+            return {str(key): to_json(each) for key, each in value.items()}
         if isinstance(value, str | int | float | None):
             return value
         return type(value).__name__  # the parameters of a user's function may be any objects
 
-    return {name: plain(value) for name, value in arguments.items() if name != "seed" and value is not None}
+    return {name: to_json(value) for name, value in arguments.items() if name != "seed" and value is not None}

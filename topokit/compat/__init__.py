@@ -13,18 +13,18 @@ from typing import Any, TypeVar
 Class = TypeVar("Class", bound=type)
 
 
-def warn(old: str, new: str) -> None:
+def warn_deprecated(old: str, new: str) -> None:
     """Warn that `old` is superseded. The warning names the line that called the caller of this function."""
     warnings.warn(f"{old} is deprecated; use {new}", DeprecationWarning, stacklevel=3)
 
 
-def moved_names(module: str, homes: Mapping[str, str]) -> Callable[[str], Any]:
+def getattr_for_moved_names(module: str, homes: Mapping[str, str]) -> Callable[[str], Any]:
     """Return a ``__getattr__`` for a module whose names have moved. `homes` maps each name to its present module."""
 
     def __getattr__(name: str) -> Any:  # noqa: N807
         if name not in homes:
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
-        warn(f"{module}.{name}", f"{homes[name]}.{name}")
+        warn_deprecated(f"{module}.{name}", f"{homes[name]}.{name}")
         return getattr(import_module(homes[name]), name)
 
     return __getattr__
@@ -34,7 +34,7 @@ def old_property(old: str, *new: str) -> property:
     """Return a property that reads the attribute that replaced it, or a tuple of several."""
 
     def read(self: object) -> Any:
-        warn(f"{type(self).__name__}.{old}", " and ".join(new))
+        warn_deprecated(f"{type(self).__name__}.{old}", " and ".join(new))
         return attrgetter(*new)(self)
 
     return property(read)
@@ -55,7 +55,7 @@ def old_keywords(convert: Callable[..., None], instead: str) -> Callable[[Class]
         def __init__(self: Any, *args: Any, **kwargs: Any) -> None:  # noqa: N807
             passed = ", ".join(f"{name}=" for name in old if name in kwargs)
             if passed:
-                warn(f"{cls.__name__}({passed})", instead)
+                warn_deprecated(f"{cls.__name__}({passed})", instead)
                 convert(init, self, *args, **kwargs)
             else:
                 init(self, *args, **kwargs)

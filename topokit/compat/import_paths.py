@@ -66,7 +66,7 @@ def former_submodules(package: str) -> list[str]:
     return [name for parent, _, name in paths if parent == package]
 
 
-class MovedModules(MetaPathFinder, Loader):
+class MovedModuleFinder(MetaPathFinder, Loader):
     """The entry of `sys.meta_path` that imports the paths of `MOVED`."""
 
     def find_spec(self, fullname: str, path: object = None, target: object = None) -> ModuleSpec | None:
