@@ -28,19 +28,19 @@ _CGROUP_V2_FILES = _CgroupFiles("memory.max", "memory.current", r"^inactive_file
 def free_memory() -> int:
     """Return the free bytes on this machine, within this process's cgroup limits. Return 0 if unknown."""
     try:
-        free = 1024 * _number(r"^MemAvailable: +(\d+)", MEMINFO)
+        free = 1024 * _read_integer(r"^MemAvailable: +(\d+)", MEMINFO)
     except (OSError, ValueError):
         return 0
-    for folder, files in _groups():
+    for folder, files in _memory_cgroups():
         with suppress(OSError, ValueError):  # the cgroup has no limit, or its files are not visible inside a container
-            limit = _number(r"^(\d+)", folder / files.limit)
-            usage = _number(r"^(\d+)", folder / files.usage)
-            reclaimable = _number(files.cache_pattern, folder / "memory.stat")
+            limit = _read_integer(r"^(\d+)", folder / files.limit)
+            usage = _read_integer(r"^(\d+)", folder / files.usage)
+            reclaimable = _read_integer(files.cache_pattern, folder / "memory.stat")
             free = min(free, limit - usage + reclaimable)
     return max(free, 0)
 
 
-def _groups() -> Iterator[tuple[Path, _CgroupFiles]]:
+def _memory_cgroups() -> Iterator[tuple[Path, _CgroupFiles]]:
     """Yield the folder of each cgroup that can limit this process's memory, and the names of its files."""
     with suppress(OSError):
         for line in OWN_GROUPS.read_text().splitlines():
@@ -59,8 +59,8 @@ def _groups() -> Iterator[tuple[Path, _CgroupFiles]]:
                     yield folder, files
 
 
-def _number(pattern: str, file: Path) -> int:
-    found = re.search(pattern, file.read_text(), re.MULTILINE)
-    if found is None:
+def _read_integer(pattern: str, file: Path) -> int:
+    match = re.search(pattern, file.read_text(), re.MULTILINE)
+    if match is None:
         raise ValueError(f"{file} has no {pattern}")
-    return int(found[1])
+    return int(match[1])

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 # A full collection waits for this many collections of the middle generation, instead of 10. That is about as many as
 # the imports of PyTorch and numba cause.
-FIRST_FULL_THRESHOLD = 100
+FIRST_FULL_COLLECTION_THRESHOLD = 100
 
 
 @contextmanager
@@ -42,5 +42,5 @@ def postpone_first_full_collection() -> None:
             gc.set_threshold(young, middle, full)
             gc.callbacks.remove(restore_threshold)
 
-    gc.set_threshold(young, middle, FIRST_FULL_THRESHOLD)
+    gc.set_threshold(young, middle, FIRST_FULL_COLLECTION_THRESHOLD)
     gc.callbacks.append(restore_threshold)

@@ -35,10 +35,10 @@ def takes_numpy(function: Callable[P, ResultT]) -> Callable[P, ResultT]:
     """Make a function's arguments `plain`."""
 
     @wraps(function)
-    def converting(*values: Any, **named: Any) -> ResultT:
-        return function(*map(plain, values), **{name: plain(value) for name, value in named.items()})
+    def wrapper(*args: Any, **kwargs: Any) -> ResultT:
+        return function(*map(plain, args), **{name: plain(value) for name, value in kwargs.items()})
 
-    return converting
+    return wrapper
 
 
 def make_plain(instance: Any) -> None:

@@ -14,19 +14,23 @@ from typing import Any
 
 from topokit.errors import InputError
 
-_LOCAL: dict[str, Any] = {}  # objects that were passed in Python and cannot be imported, by the path they were given
-_IMPORTED: set[str] = set()  # the modules that `import_object` was asked for
+_UNIMPORTABLE_OBJECTS: dict[
+    str, Any
+] = {}  # objects that were passed in Python and cannot be imported, by the path they were given
+_IMPORTED_USER_MODULES: set[str] = set()  # the modules that `import_object` was asked for
 
 
 def import_object(path: str, what: str) -> Any:
     """Import ``package.module:name``. If that fails, the error begins with `what`, such as a command-line option."""
-    if path in _LOCAL:
-        return _LOCAL[path]
+    if path in _UNIMPORTABLE_OBJECTS:
+        return _UNIMPORTABLE_OBJECTS[path]
     module, _, name = path.partition(":")
-    here = os.getcwd()
-    if here not in sys.path:
-        sys.path.append(here)  # an installed command, unlike `python -m`, does not look into the current folder
-    _IMPORTED.add(module)
+    working_directory = os.getcwd()
+    if working_directory not in sys.path:
+        sys.path.append(
+            working_directory
+        )  # an installed command, unlike `python -m`, does not look into the current folder
+    _IMPORTED_USER_MODULES.add(module)
     try:
         return getattr(importlib.import_module(module), name)
     except (ImportError, AttributeError) as error:
@@ -36,7 +40,7 @@ def import_object(path: str, what: str) -> Any:
 
 def has_imported_own_code() -> bool:
     """Return whether this process has run a module that the user named."""
-    return bool(_IMPORTED)
+    return bool(_IMPORTED_USER_MODULES)
 
 
 def is_function(what: object) -> bool:
@@ -44,7 +48,7 @@ def is_function(what: object) -> bool:
     return callable(what) and not isinstance(what, Iterable)
 
 
-def path_of(made: Any) -> str:
+def path_of(definition: Any) -> str:
     """Return a path under which `import_object` finds a class or a function, even if it is local to a function.
 
     Examples
@@ -52,11 +56,11 @@ def path_of(made: Any) -> str:
     >>> path_of(InputError)
     'topokit.errors:InputError'
     """
-    path = f"{made.__module__}:{made.__name__}"
-    if getattr(sys.modules.get(made.__module__), made.__name__, None) is made:
+    path = f"{definition.__module__}:{definition.__name__}"
+    if getattr(sys.modules.get(definition.__module__), definition.__name__, None) is definition:
         return path
     # One function may create several classes of the same name.
     number = 1
-    while _LOCAL.setdefault(f"{path}#{number}", made) is not made:
+    while _UNIMPORTABLE_OBJECTS.setdefault(f"{path}#{number}", definition) is not definition:
         number += 1
     return f"{path}#{number}"

@@ -9,7 +9,7 @@ from contextlib import contextmanager, redirect_stderr, redirect_stdout, suppres
 from typing import IO, Any
 
 
-class PipedStream:
+class BrokenPipeSafeStream:
     """A stream that discards its output once its pipe is closed, instead of raising `BrokenPipeError`."""
 
     def __init__(self, stream: IO[Any]) -> None:
@@ -21,17 +21,17 @@ class PipedStream:
 
     def write(self, text: str) -> int:
         """Write to the stream."""
-        with self._until_closed():
+        with self._ignoring_broken_pipe():
             self._stream.write(text)
         return len(text)
 
     def flush(self) -> None:
         """Flush the stream."""
-        with self._until_closed():
+        with self._ignoring_broken_pipe():
             self._stream.flush()
 
     @contextmanager
-    def _until_closed(self) -> Iterator[None]:
+    def _ignoring_broken_pipe(self) -> Iterator[None]:
         try:
             yield
         except BrokenPipeError:
@@ -40,13 +40,13 @@ class PipedStream:
 
 
 @contextmanager
-def ignoring_closed_pipes() -> Iterator[PipedStream]:
+def ignoring_closed_pipes() -> Iterator[BrokenPipeSafeStream]:
     """Wrap standard output and standard error during the block, and yield the former.
 
     The streams themselves are replaced, because libraries and the user's own code print too.
     """
-    stdout: Any = PipedStream(sys.stdout)
-    stderr: Any = PipedStream(sys.stderr)
+    stdout: Any = BrokenPipeSafeStream(sys.stdout)
+    stderr: Any = BrokenPipeSafeStream(sys.stderr)
     with redirect_stdout(stdout), redirect_stderr(stderr):
         yield stdout
 

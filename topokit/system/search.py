@@ -43,14 +43,14 @@ class News:
         return f"{self.text} ({self.seconds:.1f} s)"
 
 
-def in_words(tell: Tell | None, words: str) -> TellValue | None:
+def in_words(callback: Tell | None, template: str) -> TellValue | None:
     """Return a progress callback that formats each new value with the template `words` and passes it to `tell`.
 
     Return None if `tell` is None.
     """
-    if tell is None:
+    if callback is None:
         return None
-    return lambda value, seconds: tell(News(seconds, words.format(value)))
+    return lambda value, seconds: callback(News(seconds, template.format(value)))
 
 
 def deadline_of(time_limit: float | None) -> float:

@@ -11,10 +11,12 @@ from pathlib import Path
 
 from threadpoolctl import ThreadpoolController
 
-GROUPS = Path("/sys/fs/cgroup")
+CGROUP_ROOT = Path("/sys/fs/cgroup")
 # The files that hold a container's CPU quota and period in microseconds, for cgroup v2 and for cgroup v1.
-QUOTAS = (("cpu.max",), ("cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us"))
-SMALL = 1500  # up to this many matrix rows, extra BLAS threads gain less time than they can lose waiting for each other
+CPU_QUOTA_FILES = (("cpu.max",), ("cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us"))
+MAX_SINGLE_THREAD_ROWS = (
+    1500  # up to this many matrix rows, extra BLAS threads gain less time than they can lose waiting for each other
+)
 
 
 def few_threads(order: int) -> AbstractContextManager[object]:
@@ -23,13 +25,13 @@ def few_threads(order: int) -> AbstractContextManager[object]:
     BLAS threads wait for each other by spinning. If another process occupies one of their cores, a factorisation takes
     much longer on two threads than on one: 20 times as long for 1,000 rows, and 100 times for 100 rows.
     """
-    if order > SMALL:
+    if order > MAX_SINGLE_THREAD_ROWS:
         return nullcontext()
-    return _thread_pools(len(sys.modules)).limit(limits=1, user_api="blas")
+    return _threadpool_controller(len(sys.modules)).limit(limits=1, user_api="blas")
 
 
 @lru_cache(maxsize=1)
-def _thread_pools(modules: int) -> ThreadpoolController:
+def _threadpool_controller(modules: int) -> ThreadpoolController:
     """Find the loaded libraries, which is slow. An import may load another, so the key is the number of `modules`."""
     return ThreadpoolController()
 
@@ -39,9 +41,9 @@ def usable_cores() -> int:
     cores = os.cpu_count() or 1
     if hasattr(os, "sched_getaffinity"):  # not on macOS and Windows
         cores = len(os.sched_getaffinity(0))
-    for files in QUOTAS:
+    for files in CPU_QUOTA_FILES:
         with suppress(OSError, ValueError):  # the files belong to the other cgroup version, or the quota is "max"
-            time, period = (int(number) for file in files for number in (GROUPS / file).read_text().split())
-            if time > 0:  # -1 means no quota
-                cores = min(cores, max(1, math.ceil(time / period)))
+            quota, period = (int(number) for file in files for number in (CGROUP_ROOT / file).read_text().split())
+            if quota > 0:  # -1 means no quota
+                cores = min(cores, max(1, math.ceil(quota / period)))
     return cores
