@@ -20,12 +20,12 @@ def design_command(schedule: Schedule) -> str | None:
         return None
     origin = schedule.origin
     name = origin.topology
-    given = origin.parameters
-    if name is None or given is None or origin.is_changed or not TOPOLOGIES.knows(name):
+    parameters = origin.parameters
+    if name is None or parameters is None or origin.is_changed or not TOPOLOGIES.knows(name):
         return None
     entry, preset = TOPOLOGIES.resolve(name)
     # A command that came from a file must not import the user's code, and cannot name a graph or a function.
-    if entry.nested is not None and not _is_built_in(given.get(entry.nested)):
+    if entry.nested is not None and not _is_built_in_topology(parameters.get(entry.nested)):
         return None
     takes_weights = entry.leaves_weights or entry.passes_weights
     weights = None
@@ -33,14 +33,14 @@ def design_command(schedule: Schedule) -> str | None:
         weights = origin.weights
     if weights is not None and weights not in WEIGHTS:
         return None
-    changed = entry.changed_parameters(given, preset)
+    changed = entry.changed_parameters(parameters, preset)
     file = f"{schedule.name}.json"
     return command_line(
         "design", topology=name, nodes=schedule.nodes, weights=weights, p=changed, seed=origin.seed, o=file
     )
 
 
-def _is_built_in(name: object) -> bool:
+def _is_built_in_topology(name: object) -> bool:
     with suppress(InputError):  # a file may hold any text
         return isinstance(name, str) and is_built_in(name)
     return False

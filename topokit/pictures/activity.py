@@ -11,15 +11,15 @@ import numpy as np
 from topokit.analysis.timeline import UNITS, Timeline, unit_of
 from topokit.matrix.trace import Trace
 from topokit.pictures.figures import CAPTIONS, canvas, fitted, font_size
-from topokit.pictures.style import COLOURS, INK
+from topokit.pictures.style import COLOURS, INK_COLOUR
 from topokit.schedule import Schedule
 
 CELLS_PER_INCH = 50  # smaller cells would vanish between the pixels, so they are merged
-HEIGHT = 4.4  # inches for each trace
-MAX_NAMED = 16  # more names do not fit on the axis
+TRACE_HEIGHT_INCHES = 4.4  # inches for each trace
+MAX_NODE_LABELS = 16  # more names do not fit on the axis
 
 
-def time_axis(schedules: Iterable[Schedule], rounds: Iterable[int]) -> tuple[list[float], str]:
+def time_axis_scale(schedules: Iterable[Schedule], rounds: Iterable[int]) -> tuple[list[float], str]:
     """Return the width of a round of each schedule on an axis that shows so many `rounds` of it, and the label."""
     lengths = []  # the seconds of a round, or 0 if they are unknown
     for timeline in map(Timeline.of, schedules):
@@ -33,49 +33,53 @@ def time_axis(schedules: Iterable[Schedule], rounds: Iterable[int]) -> tuple[lis
 
 def plot_activity(named: Mapping[str, Schedule], width: float) -> Any:
     """Draw two panels for each trace, one above the other."""
-    with canvas(None, width, min(HEIGHT, width) * len(named), 2 * len(named)) as panels:
-        first: Any = panels[0]
-        first.get_gridspec().set_height_ratios([1, 2.5] * len(named))
+    with canvas(None, width, min(TRACE_HEIGHT_INCHES, width) * len(named), 2 * len(named)) as panels:
+        first_axes: Any = panels[0]
+        first_axes.get_gridspec().set_height_ratios([1, 2.5] * len(named))
         for (label, schedule), top, bottom in zip(named.items(), panels[::2], panels[1::2], strict=True):
             top.set_title(fitted(label, width - 1, font_size(top)))
             _draw_activity(top, bottom, schedule, width)
-    CAPTIONS[first] = (
+    CAPTIONS[first_axes] = (
         "Top: the messages of a round, averaged over each interval. Bottom: the share of an interval's rounds in which "
         "a node has a contact; white is none."
     )
     if any(schedule.kind == "failures" for schedule in named.values()):
-        CAPTIONS[first] += " Links that fail are included."
-    return first.figure
+        CAPTIONS[first_axes] += " Links that fail are included."
+    return first_axes.figure
 
 
 def _draw_activity(top: Any, bottom: Any, schedule: Schedule, width: float) -> None:
     from matplotlib.colors import LinearSegmentedColormap
 
     trace = Trace.of(schedule.rule.connections() or ())
-    (step,), label = time_axis([schedule], [len(trace)])
-    times = _edges(len(trace), CELLS_PER_INCH * width)
-    rows = _edges(trace.nodes, CELLS_PER_INCH * HEIGHT)
-    messages, _ = np.histogram(trace.round_of_row, times, weights=trace.whole.in_degree)
-    top.stairs(messages / np.diff(times), step * times, fill=True, color=COLOURS[0])
-    top.set(ylabel="messages", xlim=(0, step * len(trace)))
+    (round_width,), label = time_axis_scale([schedule], [len(trace)])
+    time_bins = _bin_edges(len(trace), CELLS_PER_INCH * width)
+    node_bins = _bin_edges(trace.nodes, CELLS_PER_INCH * TRACE_HEIGHT_INCHES)
+    messages, _ = np.histogram(trace.round_of_row, time_bins, weights=trace.whole.in_degree)
+    top.stairs(messages / np.diff(time_bins), round_width * time_bins, fill=True, color=COLOURS[0])
+    top.set(ylabel="messages", xlim=(0, round_width * len(trace)))
     top.tick_params(labelbottom=False)
 
-    meets = trace.whole.in_degree + trace.whole.out_degree > 0
-    active, _, _ = np.histogram2d(trace.members[meets], trace.round_of_row[meets], (rows, times))
-    shares = np.ma.masked_equal(active / np.outer(np.diff(rows), np.diff(times)), 0)
+    has_contact = trace.whole.in_degree + trace.whole.out_degree > 0
+    active, _, _ = np.histogram2d(trace.members[has_contact], trace.round_of_row[has_contact], (node_bins, time_bins))
+    shares = np.ma.masked_equal(active / np.outer(np.diff(node_bins), np.diff(time_bins)), 0)
     # Only 0 is white, as idle cells are: the rarest contacts must stay visible.
-    colours = LinearSegmentedColormap.from_list("activity", ["#C3DAEC", COLOURS[0], INK]).with_extremes(under="white")
-    least = min(shares.filled(1).min(), (shares.filled(0).max() or 1) / 2)  # equal shares still need a range
-    cells = bottom.pcolormesh(step * times, rows - 0.5, shares, cmap=colours, vmin=least, rasterized=True)
+    colours = LinearSegmentedColormap.from_list("activity", ["#C3DAEC", COLOURS[0], INK_COLOUR]).with_extremes(
+        under="white"
+    )
+    min_share = min(shares.filled(1).min(), (shares.filled(0).max() or 1) / 2)  # equal shares still need a range
+    cells = bottom.pcolormesh(
+        round_width * time_bins, node_bins - 0.5, shares, cmap=colours, vmin=min_share, rasterized=True
+    )
     bar = bottom.figure.colorbar(cells, ax=bottom, label="share of rounds", pad=0.02, extend="min", extendrect=True)
     bar.ax.annotate("0", (0.5, -0.06), xycoords="axes fraction", ha="center", va="top", size="small")
     bottom.set(xlabel=label, ylabel="node", ylim=(trace.nodes - 0.5, -0.5))
     bottom.grid(visible=False)
     names = schedule.labels or range(trace.nodes)
-    ticks = range(0, trace.nodes, ceil(trace.nodes / MAX_NAMED))
+    ticks = range(0, trace.nodes, ceil(trace.nodes / MAX_NODE_LABELS))
     bottom.set_yticks(ticks, [fitted(str(names[node]), width / 8, 7, 1) for node in ticks], size=7)
 
 
-def _edges(items: int, most: float) -> Any:
-    """Return the edges of at most `most` bins. All but the last hold equally many items."""
-    return np.append(np.arange(0, items, ceil(items / most)), items)
+def _bin_edges(items: int, max_bins: float) -> Any:
+    """Return the edges of at most `max_bins` bins. All but the last hold equally many items."""
+    return np.append(np.arange(0, items, ceil(items / max_bins)), items)

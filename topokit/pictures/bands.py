@@ -15,17 +15,17 @@ if TYPE_CHECKING:
     from matplotlib.lines import Line2D
 
 Band = Literal["std", "ci95", "range"]
-BANDS = {"std": "mean ± s.d.", "ci95": "mean, 95% CI", "range": "mean, min to max"}
+BAND_LEGEND_TITLES = {"std": "mean ± s.d.", "ci95": "mean, 95% CI", "range": "mean, min to max"}
 
 
 def band_title(band: Band, seeds: Collection[int]) -> str:
     """Return the legend title for the bands, given each curve's number of seeds. Empty if there are no bands."""
-    if band not in BANDS:
-        raise InputError(f"band must be one of {', '.join(BANDS)}; got {band!r}")
+    if band not in BAND_LEGEND_TITLES:
+        raise InputError(f"band must be one of {', '.join(BAND_LEGEND_TITLES)}; got {band!r}")
     seed_counts = " or ".join(map(str, sorted(set(seeds) - {1})))
     if not seed_counts:
         return ""
-    return f"{BANDS[band]}, {seed_counts} seeds"
+    return f"{BAND_LEGEND_TITLES[band]}, {seed_counts} seeds"
 
 
 def draw_mean(axes: Axes, x: Sequence[float], samples: Sequence[Sequence[float]], band: Band, **style: Any) -> Line2D:

@@ -14,7 +14,7 @@ from topokit.inputs import Keywords
 from topokit.pictures.bands import Band, band_title, draw_mean
 from topokit.pictures.consensus import draw_consensus
 from topokit.pictures.figures import (
-    COLUMN,
+    NARROW_FIGURE_INCHES,
     Schedules,
     Weights,
     add_legend,
@@ -34,10 +34,10 @@ from topokit.text.tables import is_number, with_weights
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-PANEL = 2.35  # the least width in inches of panels that stand side by side, and their height
+PANEL_INCHES = 2.35  # the least width in inches of panels that stand side by side, and their height
 
 
-class Line(NamedTuple):
+class SweepLine(NamedTuple):
     """What identifies one curve of a sweep."""
 
     name: Any
@@ -45,7 +45,9 @@ class Line(NamedTuple):
     failures: str  # the end of its label, if failures distinguish it from other curves
 
 
-Values: TypeAlias = dict[Line, dict[Any, list[float]]]  # for each line and each number of nodes, one value per seed
+SweepValues: TypeAlias = dict[
+    SweepLine, dict[Any, list[float]]
+]  # for each line and each number of nodes, one value per seed
 
 
 @checks_positions
@@ -105,12 +107,12 @@ def plot_comparison(
     curves_height = min(4.2, 0.66 * width)
     spectra = spectra_of(named)
     rows_height = spectra_height(spectra, width)
-    with styled(8 if width < COLUMN else 10):
+    with styled(8 if width < NARROW_FIGURE_INCHES else 10):
         figure = new_figure(width, curves_height + rows_height)
         grid = figure.add_gridspec(2, 1)
         curves = figure.add_subfigure(grid[0]).add_subplot()
         curves.set_title(fitted(title, width - 0.8, font_size(curves)), size=font_size(curves), pad=3)
-        draw_consensus(curves, named, own=True, seed=seed)
+        draw_consensus(curves, named, owns_figure=True, seed=seed)
         # A legend below the curves may have made the figure taller.
         grid.set_height_ratios([figure.get_figheight() - rows_height, rows_height])
         draw_spectra(figure.add_subfigure(grid[1]).add_subplot(), spectra)
@@ -182,64 +184,68 @@ def plot_sweep(comparison: Comparison, *, width: float = 7.2, band: Band = "rang
     >>> len(figure.axes)
     1
     """
-    across, line_of_row = _sweep_layout(comparison)
-    found = _values_by_column(comparison, across, line_of_row)
-    if not found:
+    x_column, line_of_row = _sweep_x_column_and_lines(comparison)
+    values_by_column = _values_by_column(comparison, x_column, line_of_row)
+    if not values_by_column:
         raise InputError("there is nothing to plot: no column has numbers")
     styles = _sweep_styles(comparison, line_of_row)
     seed_counts: list[int] = []
-    for lines in found.values():
+    for lines in values_by_column.values():
         for values in lines.values():
             seed_counts.extend(map(len, values.values()))
     title = band_title(band, seed_counts)
     curves: dict[str, Any] = {}
-    rows = ceil(len(found) / max(1, width // PANEL))
-    columns = ceil(len(found) / rows)
-    height = min(3.2, 0.62 * width) if columns == 1 else PANEL
-    with canvas(ax, width, height * rows, len(found), columns) as panels:
-        for axes, (column, lines) in zip(panels, found.items(), strict=True):
+    rows = ceil(len(values_by_column) / max(1, width // PANEL_INCHES))
+    columns = ceil(len(values_by_column) / rows)
+    height = min(3.2, 0.62 * width) if columns == 1 else PANEL_INCHES
+    with canvas(ax, width, height * rows, len(values_by_column), columns) as panels:
+        for axes, (column, lines) in zip(panels, values_by_column.items(), strict=True):
             for line, values in lines.items():
                 sizes = sorted(values)
                 curve = draw_mean(axes, sizes, [values[n] for n in sizes], band, **styles[line])
                 curves.setdefault(styles[line]["label"], curve)
-            _scale_sweep(axes, lines, across)
+            _format_sweep_axes(axes, lines, x_column)
             axes.set_ylabel(column.latex)
         add_legend(panels[0], curves, ax is None, title)
     return panels[0].figure if ax is None else ax
 
 
-def _sweep_layout(comparison: Comparison) -> tuple[Column, list[Line]]:
+def _sweep_x_column_and_lines(comparison: Comparison) -> tuple[Column, list[SweepLine]]:
     """Return the column of the horizontal axis, and the line to which each row belongs."""
-    possible = [column for column in (VARIED[0], *FAILURES) if column in comparison.columns]
+    sweep_columns = [column for column in (VARIED[0], *FAILURES) if column in comparison.columns]
     # The links' own rates have a name instead of a number.
-    axes = [column for column in possible if not any(isinstance(row[column.key], str) for row in comparison.rows)]
+    numeric_columns = [
+        column for column in sweep_columns if not any(isinstance(row[column.key], str) for row in comparison.rows)
+    ]
     has_sizes_and_seeds = set(VARIED) <= set(comparison.columns)
-    has_failure_rates = any(column in axes for column in FAILURES)
+    has_failure_rates = any(column in numeric_columns for column in FAILURES)
     if not (has_sizes_and_seeds or has_failure_rates):
         raise InputError("there is no sweep to plot: compare several numbers of nodes or seeds")
-    varying = [column for column in possible if len({row[column.key] for row in comparison.rows}) > 1]
-    across = next((column for column in varying if column in axes), axes[0])
-    others = [column for column in varying if column != across]
+    varying = [column for column in sweep_columns if len({row[column.key] for row in comparison.rows}) > 1]
+    x_column = next((column for column in varying if column in numeric_columns), numeric_columns[0])
+    others = [column for column in varying if column != x_column]
     line_of_row = []
     for row in comparison.rows:
         failures = "".join(f", {column.heading} {row[column.key]}" for column in others)
-        line_of_row.append(Line(row["name"], row.get("weights"), failures))
-    return across, line_of_row
+        line_of_row.append(SweepLine(row["name"], row.get("weights"), failures))
+    return x_column, line_of_row
 
 
-def _values_by_column(comparison: Comparison, across: Column, line_of_row: list[Line]) -> dict[Column, Values]:
-    found: dict[Column, Values] = {}
+def _values_by_column(
+    comparison: Comparison, x_column: Column, line_of_row: list[SweepLine]
+) -> dict[Column, SweepValues]:
+    values_by_column: dict[Column, SweepValues] = {}
     metrics = [each for each in comparison.columns if each not in (*VARIED, *FAILURES) and each.key != "rounds_margin"]
     for row, line in zip(comparison.rows, line_of_row, strict=True):
         for column in metrics:
             value = row[column.key]
-            if row[across.key] is not None and is_number(value):
-                values_of_line = found.setdefault(column, {}).setdefault(line, {})
-                values_of_line.setdefault(row[across.key], []).append(value)
-    return found
+            if row[x_column.key] is not None and is_number(value):
+                values_of_line = values_by_column.setdefault(column, {}).setdefault(line, {})
+                values_of_line.setdefault(row[x_column.key], []).append(value)
+    return values_by_column
 
 
-def _sweep_styles(comparison: Comparison, line_of_row: list[Line]) -> dict[Line, dict[str, Any]]:
+def _sweep_styles(comparison: Comparison, line_of_row: list[SweepLine]) -> dict[SweepLine, dict[str, Any]]:
     """Return each line's colour, marker, dashes and label. The labels name the weightings if these differ."""
     rows = dict(zip(line_of_row, comparison.compared, strict=True))
     labels = with_weights([row.label or row.name for row in rows.values()], [row.weights for row in rows.values()])
@@ -253,27 +259,27 @@ def _sweep_styles(comparison: Comparison, line_of_row: list[Line]) -> dict[Line,
     return styles
 
 
-def _scale_sweep(axes: Any, lines: Values, across: Column) -> None:
-    every = [value for values in lines.values() for some in values.values() for value in some]
-    if min(every) > 0:
-        scale_to(axes.yaxis, every)
-    if across in FAILURES:
-        axes.set_xlabel(f"{across.heading.removesuffix('s')} probability")
+def _format_sweep_axes(axes: Any, lines: SweepValues, x_column: Column) -> None:
+    all_values = [value for values in lines.values() for per_seed in values.values() for value in per_seed]
+    if min(all_values) > 0:
+        scale_to(axes.yaxis, all_values)
+    if x_column in FAILURES:
+        axes.set_xlabel(f"{x_column.heading.removesuffix('s')} probability")
         return
     axes.set_xlabel("nodes $n$")
     sizes = sorted({n for values in lines.values() for n in values})
-    ticks = _size_ticks(sizes, axes.bbox.width / axes.figure.dpi)
+    ticks = _node_count_ticks(sizes, axes.bbox.width / axes.figure.dpi)
     axes.set_xscale("log", base=2)
     axes.set_xticks(ticks, map(str, ticks))
     axes.set_xticks([], minor=True)
 
 
-def _size_ticks(sizes: list[int], inches: float) -> list[int]:
+def _node_count_ticks(sizes: list[int], inches: float) -> list[int]:
     """Return the sizes to label on a logarithmic axis: the first, the last, and at most three per inch."""
     first, last = sizes[0], sizes[-1]
-    apart = log(last / first) / (3 * inches)
+    min_log_gap = log(last / first) / (3 * inches)
     ticks = [first]
     for size in sizes[1:]:
-        if size == last or min(log(size / ticks[-1]), log(last / size)) >= apart:
+        if size == last or min(log(size / ticks[-1]), log(last / size)) >= min_log_gap:
             ticks.append(size)
     return ticks

@@ -20,7 +20,7 @@ from topokit.inputs import Keywords
 from topokit.kinds import Cyclic
 from topokit.kinds.failing import Failing
 from topokit.matrix import FloatArray, IntArray
-from topokit.pictures.activity import time_axis
+from topokit.pictures.activity import time_axis_scale
 from topokit.pictures.figures import (
     CAPTIONS,
     Schedules,
@@ -41,12 +41,12 @@ from topokit.spectral.products import sums_are_one
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-ROUNDING = 1e-13  # a relative consensus distance below this counts as exact averaging
-MAX_WORK = 4e9  # limit on the multiplications for the worst case of every round
+EXACT_AVERAGING_TOLERANCE = 1e-13  # a relative consensus distance below this counts as exact averaging
+MAX_WORST_CASE_MULTIPLICATIONS = 4e9  # limit on the multiplications for the worst case of every round
 MAX_ROUNDS = 100_000
-POINTS = 400  # on the curve of a trace
-MAX_RATIO = 20  # of the length of an axis to a part that must be visible
-RING: dict[str, Any] = {"marker": "o", "fillstyle": "none", "linestyle": "none"}
+TRACE_CURVE_POINTS = 400  # on the curve of a trace
+MAX_AXIS_STRETCH = 20  # of the length of an axis to a part that must be visible
+RING_MARKER_STYLE: dict[str, Any] = {"marker": "o", "fillstyle": "none", "linestyle": "none"}
 
 
 class PredictedCurve(NamedTuple):
@@ -57,16 +57,16 @@ class PredictedCurve(NamedTuple):
     caption: str
 
 
-EVERY_ROUND = PredictedCurve("worst case", (4, 3), "Dashed: the worst case over all initial values.")
-PERIODS = PredictedCurve(
+WORST_CASE_CURVE = PredictedCurve("worst case", (4, 3), "Dashed: the worst case over all initial values.")
+PER_PERIOD_BOUND_CURVE = PredictedCurve(
     "worst case, per period", (5, 2, 1, 2), "Dash-dotted: a bound that holds only after whole periods."
 )
-EXPECTED = PredictedCurve(
+EXPECTED_BOUND_CURVE = PredictedCurve(
     "worst case, expected",
     (1, 2),
     "Dotted: for random rounds, a bound on the root of the expected square; a single run may exceed it.",
 )
-FAILING = PredictedCurve(
+EXPECTED_WITH_FAILURES_CURVE = PredictedCurve(
     "expected", (1, 1), "Finely dotted: with failures, the root of the expected square over all runs."
 )
 
@@ -135,38 +135,43 @@ def plot_consensus(
     """
     named = labelled(schedules, nodes, weights, keywords, seed=seed)
     with canvas(ax, width, min(4.2, 0.66 * width)) as (axes,):
-        draw_consensus(axes, named, own=ax is None, rounds=rounds, seed=seed)
+        draw_consensus(axes, named, owns_figure=ax is None, rounds=rounds, seed=seed)
     return axes.figure if ax is None else ax
 
 
 def draw_consensus(
-    axes: Axes, named: Mapping[str, Schedule], *, own: bool, rounds: int | range | None = None, seed: int = 0
+    axes: Axes, named: Mapping[str, Schedule], *, owns_figure: bool, rounds: int | range | None = None, seed: int = 0
 ) -> None:
-    """Draw consensus curves. `own` is True if topokit created the axes; see `plot_consensus` for the rest."""
+    """Draw consensus curves. `owns_figure` is True if topokit created the axes; see `plot_consensus`."""
     from matplotlib.lines import Line2D
     from matplotlib.ticker import MaxNLocator, NullLocator
 
-    _require_consensus(named)
-    measured = reports_of(named)
-    first, horizons = _spans(named, measured, rounds)
-    steps, unit = time_axis(named.values(), horizons)
-    end = max(step * horizon for step, horizon in zip(steps, horizons, strict=True))
-    samples = [_sampled_rounds(each, first, last) for each, last in zip(named.values(), horizons, strict=True)]
-    curves = [_distances(schedule, times, seed) for schedule, times in zip(named.values(), samples, strict=True)]
+    _check_has_consensus_curve(named)
+    reports = reports_of(named)
+    first, last_rounds = _round_ranges_to_draw(named, reports, rounds)
+    round_widths, unit = time_axis_scale(named.values(), last_rounds)
+    end = max(step * horizon for step, horizon in zip(round_widths, last_rounds, strict=True))
+    sampled_rounds = [
+        _sampled_rounds(each, first, last) for each, last in zip(named.values(), last_rounds, strict=True)
+    ]
+    curves = [
+        _simulate_consensus_distances(schedule, times, seed)
+        for schedule, times in zip(named.values(), sampled_rounds, strict=True)
+    ]
     curves = [curve / curve[0] for curve in curves]
     # Place the bottom of the y-axis below the curves that do not reach exact averaging.
-    lowest = min((float(curve[-1]) for curve in curves if curve[-1] > ROUNDING), default=1e-6)
+    lowest = min((float(curve[-1]) for curve in curves if curve[-1] > EXACT_AVERAGING_TOLERANCE), default=1e-6)
     floor = float(10 ** np.clip(np.floor(np.log10(lowest)) - 1, -8, -4))
     lines = {}
     scale = 1 if font_size(axes) > 9 else 0.7
     rings = Counter[int]()
     bounds: dict[PredictedCurve, None] = {}
-    thin = scale * (1.2 if len(named) <= 3 else 0.6)  # among many curves, bounds stay in the background
+    bound_width = scale * (1.2 if len(named) <= 3 else 0.6)  # among many curves, bounds stay in the background
     for k, (label, curve, style) in enumerate(zip(named, curves, topology_styles(list(named.values())), strict=True)):
-        x = steps[k] * samples[k]
-        every = max(1, ceil(np.count_nonzero(samples[k] > first) / 10))
+        x = round_widths[k] * sampled_rounds[k]
+        marker_interval = max(1, ceil(np.count_nonzero(sampled_rounds[k] > first) / 10))
         shown = curve
-        exact_points = np.flatnonzero(curve < ROUNDING)
+        exact_points = np.flatnonzero(curve < EXACT_AVERAGING_TOLERANCE)
         if exact_points.size:  # the curve ends on the axis
             first_exact = exact_points[0]
             shown = np.append(curve[:first_exact], min(floor, curve[first_exact - 1]))
@@ -174,26 +179,33 @@ def draw_consensus(
         width = max(1.8 - 0.2 * k, style["linewidth"]) * scale
         style["linewidth"] = width
         style["markersize"] *= scale**0.5
-        style["markevery"] = (k % every, every)
+        style["markevery"] = (k % marker_interval, marker_interval)
         style["linestyle"] = "-"  # dashes mark the predicted curves
         (lines[label],) = axes.plot(x[: len(shown)], shown, label=label, **style)
-        proof = measured[label].exact_averaging
-        exact_after = proof.period if proof else measured[label].exact_after
-        if exact_after is not None and first <= exact_after <= horizons[k]:
+        proof = reports[label].exact_averaging
+        exact_after = proof.period if proof else reports[label].exact_after
+        if exact_after is not None and first <= exact_after <= last_rounds[k]:
             size = 8 + 4 * rings[exact_after]  # rings at the same round are drawn concentrically
-            axes.plot([steps[k] * exact_after], [floor], markersize=size, clip_on=False, color=style["color"], **RING)
+            axes.plot(
+                [round_widths[k] * exact_after],
+                [floor],
+                markersize=size,
+                clip_on=False,
+                color=style["color"],
+                **RING_MARKER_STYLE,
+            )
             rings[exact_after] += 1
-        elif exact_after is None and (predicted := _predicted_curve(named[label], measured[label], samples[k])):
+        elif exact_after is None and (predicted := _predicted_curve(named[label], reports[label], sampled_rounds[k])):
             bound, heights = predicted
             heights = np.maximum(heights, 1e-300)
-            axes.plot(x[: len(heights)], heights, color=style["color"], dashes=bound.dashes, linewidth=thin)
+            axes.plot(x[: len(heights)], heights, color=style["color"], dashes=bound.dashes, linewidth=bound_width)
             bounds[bound] = None
     axes.set_yscale("log")
     axes.yaxis.set_minor_locator(NullLocator())  # ticks at powers of ten are enough
     peaks = [min(float(curve.max()), 1e6) for curve in curves]
     axes.set_ylim(floor, 2 * max(1.0, *peaks))
-    margin = 0.02 * (end - first * min(steps))  # for the first and the last markers
-    axes.set_xlim(first * min(steps) - margin, end + margin)
+    margin = 0.02 * (end - first * min(round_widths))  # for the first and the last markers
+    axes.set_xlim(first * min(round_widths) - margin, end + margin)
     axes.xaxis.set_major_locator(MaxNLocator(nbins="auto", steps=[1, 2, 5, 10], integer=unit == "round"))
     axes.set(xlabel=unit, ylabel="consensus distance")
     CAPTIONS[axes] = "Simulated consensus distance, relative to its initial value."
@@ -201,23 +213,25 @@ def draw_consensus(
         lines.setdefault(bound.label, Line2D([], [], color=MUTED, dashes=bound.dashes, linewidth=1.2 * scale))
         CAPTIONS[axes] += f" {bound.caption}"
     if rings:
-        lines.setdefault("exact", Line2D([], [], color=MUTED, markersize=8, **RING))
+        lines.setdefault("exact", Line2D([], [], color=MUTED, markersize=8, **RING_MARKER_STYLE))
         CAPTIONS[axes] += " A ring on the axis marks exact averaging."
-    add_legend(axes, lines | _mark_ends(axes, named, steps, end), own)
+    add_legend(axes, lines | _mark_trace_ends(axes, named, round_widths, end), owns_figure)
 
 
-def _mark_ends(axes: Axes, named: Mapping[str, Schedule], steps: list[float], shown: float) -> dict[str, Any]:
+def _mark_trace_ends(
+    axes: Axes, named: Mapping[str, Schedule], round_widths: list[float], axis_end: float
+) -> dict[str, Any]:
     """Draw a line where a trace begins to repeat, and return its entry in the legend."""
     timelines = map(Timeline.of, named.values())
-    ends = {step * timeline.rounds for step, timeline in zip(steps, timelines, strict=True) if timeline}
-    marks = [axes.axvline(end, color=MUTED, linewidth=0.8) for end in sorted(ends) if end < shown]
+    ends = {step * timeline.rounds for step, timeline in zip(round_widths, timelines, strict=True) if timeline}
+    marks = [axes.axvline(end, color=MUTED, linewidth=0.8) for end in sorted(ends) if end < axis_end]
     if not marks:
         return {}
     CAPTIONS[axes] += " After the vertical line, the trace repeats."
     return {"end of the trace": marks[0]}
 
 
-def _require_consensus(named: Mapping[str, Schedule]) -> None:
+def _check_has_consensus_curve(named: Mapping[str, Schedule]) -> None:
     for label, schedule in named.items():
         if schedule.nodes == 1:
             raise InputError(f"{label} has a single node, and so no consensus distance")
@@ -227,17 +241,17 @@ def _require_consensus(named: Mapping[str, Schedule]) -> None:
             )
 
 
-def _spans(
-    named: Mapping[str, Schedule], measured: Mapping[str, Report], rounds: int | range | None
+def _round_ranges_to_draw(
+    named: Mapping[str, Schedule], reports: Mapping[str, Report], rounds: int | range | None
 ) -> tuple[int, list[int]]:
     """Return the first round to draw, and the last of each schedule."""
     if rounds is None:
         last_of_trace = {}
         for label, schedule in named.items():
             if timeline := Timeline.of(schedule):
-                last_of_trace[label] = _trace_horizon(timeline, measured[label])
+                last_of_trace[label] = _last_round_for_trace(timeline, reports[label])
         if not last_of_trace:
-            return 0, [_horizon(measured)] * len(named)
+            return 0, [_default_last_round(reports)] * len(named)
         last_of_others = min(max(last_of_trace.values()), MAX_ROUNDS)
         return 0, [last_of_trace.get(label, last_of_others) for label in named]
     if isinstance(rounds, range):
@@ -249,21 +263,21 @@ def _spans(
     return first, [last] * len(named)
 
 
-def _trace_horizon(timeline: Timeline, report: Report) -> int:
+def _last_round_for_trace(timeline: Timeline, report: Report) -> int:
     """Cover both the trace and the rounds to consensus, unless the shorter of them would be hard to see."""
     needed = report.worst_case_rounds or report.simulated_rounds or timeline.rounds
     shorter, longer = sorted((timeline.rounds, ceil(1.1 * needed)))
-    return min(longer, MAX_RATIO * shorter, max(MAX_ROUNDS, 2 * timeline.rounds))
+    return min(longer, MAX_AXIS_STRETCH * shorter, max(MAX_ROUNDS, 2 * timeline.rounds))
 
 
 def _sampled_rounds(schedule: Schedule, first: int, last: int) -> IntArray:
     """Return the numbers of rounds after which a curve has a point."""
     if schedule.period is None or Timeline.of(schedule) is None:
         return np.arange(last + 1)
-    return np.union1d(0, np.linspace(first, last, POINTS).round()).astype(np.int64)
+    return np.union1d(0, np.linspace(first, last, TRACE_CURVE_POINTS).round()).astype(np.int64)
 
 
-def _states(schedule: Schedule, state: FloatArray, times: IntArray) -> Iterator[FloatArray]:
+def _simulate_states(schedule: Schedule, state: FloatArray, times: IntArray) -> Iterator[FloatArray]:
     """Mix a state, and yield it after each of these numbers of rounds."""
     rule = schedule.rule
     t = 0
@@ -277,60 +291,64 @@ def _states(schedule: Schedule, state: FloatArray, times: IntArray) -> Iterator[
         yield state
 
 
-def _errors(schedule: Schedule, X: FloatArray, times: IntArray) -> Iterator[FloatArray]:
+def _simulate_consensus_errors(schedule: Schedule, X: FloatArray, times: IntArray) -> Iterator[FloatArray]:
     """Yield the nodes' differences from their mean after these numbers of rounds. Push-sum divides by its weights."""
     if is_push_sum(schedule.rule):
-        return map(push_sum_error, _states(schedule, push_sum_start(X), times))
-    states = _states(schedule, np.tile(X, (schedule.copies, 1)), times)  # all copies start with the value
+        return map(push_sum_error, _simulate_states(schedule, push_sum_start(X), times))
+    states = _simulate_states(schedule, np.tile(X, (schedule.copies, 1)), times)  # all copies start with the value
     return (state[: len(X)] - state[: len(X)].mean(axis=0) for state in states)
 
 
-def _distances(schedule: Schedule, times: IntArray, seed: int) -> FloatArray:
+def _simulate_consensus_distances(schedule: Schedule, times: IntArray, seed: int) -> FloatArray:
     """Simulate the consensus distance, up to a constant factor."""
     if Timeline.of(schedule) is None:
         return simulate_consensus(schedule.rule, int(times[-1]), seed=seed)
     X = np.random.default_rng(seed).standard_normal((schedule.nodes, 64))
-    return np.array([np.linalg.norm(error) for error in _errors(schedule, X, times)])
+    return np.array([np.linalg.norm(error) for error in _simulate_consensus_errors(schedule, X, times)])
 
 
-def _worst_case(schedule: Schedule, rate: float, times: IntArray) -> tuple[PredictedCurve, FloatArray] | None:
+def _worst_case_curve(schedule: Schedule, rate: float, times: IntArray) -> tuple[PredictedCurve, FloatArray] | None:
     """Return the kind of bound and its value after these numbers of rounds; `rate` is the contraction per round."""
     powers = rate ** times.astype(np.float64)
     if not isinstance(schedule.rule, Cyclic):
-        return EXPECTED, powers
+        return EXPECTED_BOUND_CURVE, powers
     if schedule.copies == 1 and schedule.period == 1 and schedule.claims.symmetric:
-        return EVERY_ROUND, powers
+        return WORST_CASE_CURVE, powers
     if schedule.copies == 1 and (squares := squared_symbols(schedule.rule.rounds)) is not None:
         symbols = accumulate(islice(cycle(np.sqrt(squares)), times[-1]), np.multiply)
-        return EVERY_ROUND, np.array([1, *(moduli.max() for moduli in symbols)])[times]
-    if (len(times) - 1) * schedule.nodes**3 <= MAX_WORK:
-        return EVERY_ROUND, np.array([product_norm(each) for each in _errors(schedule, np.eye(schedule.nodes), times)])
+        return WORST_CASE_CURVE, np.array([1, *(moduli.max() for moduli in symbols)])[times]
+    if (len(times) - 1) * schedule.nodes**3 <= MAX_WORST_CASE_MULTIPLICATIONS:
+        return WORST_CASE_CURVE, np.array(
+            [product_norm(each) for each in _simulate_consensus_errors(schedule, np.eye(schedule.nodes), times)]
+        )
     if schedule.copies == 1 and not sums_are_one(schedule.rule.rounds):
         return None  # the rate holds only in the long run, so its powers are no bound
     if schedule.period == 1:
-        return EVERY_ROUND, powers
-    return PERIODS, powers
+        return WORST_CASE_CURVE, powers
+    return PER_PERIOD_BOUND_CURVE, powers
 
 
-def _predicted_curve(schedule: Schedule, measured: Report, times: IntArray) -> tuple[PredictedCurve, FloatArray] | None:
+def _predicted_curve(schedule: Schedule, report: Report, times: IntArray) -> tuple[PredictedCurve, FloatArray] | None:
     """Return the expected error under failures, or else the worst case. Return None if that is not known."""
     if isinstance(schedule.rule, Failing):
-        found = measured.failures
-        if found is None or found.method == "simulated":
+        failures = report.failures
+        if failures is None or failures.method == "simulated":
             return None
         horizon = min(int(times[-1]), 2 * exact_limit(schedule.rule))
         squares = (square for square, _ in islice(expected_errors(schedule.rule), horizon))
         # Beyond these limits, the squares are rounding errors or have diverged.
-        return FAILING, np.sqrt([1, *takewhile(lambda square: ROUNDING < square < 1 / ROUNDING, squares)])
-    if measured.contraction_per_round is None:
+        return EXPECTED_WITH_FAILURES_CURVE, np.sqrt(
+            [1, *takewhile(lambda square: EXACT_AVERAGING_TOLERANCE < square < 1 / EXACT_AVERAGING_TOLERANCE, squares)]
+        )
+    if report.contraction_per_round is None:
         return None
-    return _worst_case(schedule, measured.contraction_per_round, times)
+    return _worst_case_curve(schedule, report.contraction_per_round, times)
 
 
-def _horizon(measured: Mapping[str, Report]) -> int:
+def _default_last_round(reports: Mapping[str, Report]) -> int:
     # A linear axis cannot show both 4 rounds and 4,000. The fastest schedule sets the range, and slower schedules show
     # only their trend.
-    connected = [report for report in measured.values() if report.connected]  # the others never agree
+    connected = [report for report in reports.values() if report.connected]  # the others never agree
     needed = [report.simulated_rounds or report.worst_case_rounds or 1000 for report in connected] or [100]
     limit_by_fastest = max(24, 6 * min(needed))
     last_round = min(max(needed), limit_by_fastest, 1000)

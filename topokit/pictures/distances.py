@@ -12,7 +12,7 @@ from topokit.request.ranking import Recommendation
 from topokit.skew.memories import MEMORY, with_memory
 from topokit.text.tables import with_weights
 
-Points = dict[str, tuple[float, float]]  # messages and distance by label
+PointsByLabel = dict[str, tuple[float, float]]  # messages and distance by label
 
 
 def plot_steady_distance(result: Recommendation | Comparison, *, width: float = 7.2, ax: Any = None) -> Any:
@@ -33,12 +33,12 @@ def plot_steady_distance(result: Recommendation | Comparison, *, width: float = 
     'steady distance'
     """
     if isinstance(result, Comparison):
-        named = _of_comparison(result)
-        others: Points = {}
-        styles = line_styles(len(named))
+        points = _points_of_comparison(result)
+        other_points: PointsByLabel = {}
+        styles = line_styles(len(points))
     else:
-        named, others, styles = _of_ranking(result)
-    if not named:
+        points, other_points, styles = _points_of_ranking(result)
+    if not points:
         raise InputError("there is nothing to plot: no schedule has a steady distance")
     rounds = getattr(result, "rounds_per_step", 1)
     if hasattr(result, "distance_cost"):  # a ranking on a network
@@ -48,13 +48,13 @@ def plot_steady_distance(result: Recommendation | Comparison, *, width: float = 
     else:
         xlabel = "messages per node and round"
     with canvas(ax, width, min(3.6, 0.7 * width)) as (axes,):
-        marks = {}
-        for (label, point), style in zip(named.items(), styles, strict=True):
+        handles = {}
+        for (label, point), style in zip(points.items(), styles, strict=True):
             style.update(linestyle="", markersize=7, zorder=3)
-            (marks[label],) = axes.plot(*point, **style)
-        if others:
-            (marks["other candidates"],) = axes.plot(*zip(*others.values(), strict=True), ".", color=MUTED)
-        messages, distances = zip(*(named | others).values(), strict=True)
+            (handles[label],) = axes.plot(*point, **style)
+        if other_points:
+            (handles["other candidates"],) = axes.plot(*zip(*other_points.values(), strict=True), ".", color=MUTED)
+        messages, distances = zip(*(points | other_points).values(), strict=True)
         if min(messages) > 0:  # a logarithmic axis would hide a zero
             scale_to(axes.xaxis, messages)
         if min(distances) > 0:
@@ -63,12 +63,12 @@ def plot_steady_distance(result: Recommendation | Comparison, *, width: float = 
             xlabel=xlabel,
             ylabel=with_memory("steady distance", getattr(result, "memory", MEMORY), rounds),
         )
-        add_legend(axes, marks, ax is None)
+        add_legend(axes, handles, ax is None)
         CAPTIONS[axes] = "A lower steady distance predicts a lower loss of the nodes' own models."
     return axes.figure if ax is None else ax
 
 
-def _of_comparison(table: Comparison) -> Points:
+def _points_of_comparison(table: Comparison) -> PointsByLabel:
     labels = [row.label or row.name for row in table.compared]
     if not any(row.has_own_label for row in table.compared):
         labels = with_weights(labels, [row.weights for row in table.compared])
@@ -86,7 +86,7 @@ def _of_comparison(table: Comparison) -> Points:
     return points
 
 
-def _of_ranking(ranking: Recommendation) -> tuple[Points, Points, list[dict[str, Any]]]:
+def _points_of_ranking(ranking: Recommendation) -> tuple[PointsByLabel, PointsByLabel, list[dict[str, Any]]]:
     """Return the finalists, the other candidates, and the styles that the finalists also have in a race."""
     from topokit.request.training import TrainingRecommendation  # slow to import
 
@@ -94,7 +94,7 @@ def _of_ranking(ranking: Recommendation) -> tuple[Points, Points, list[dict[str,
         raise InputError("expected the result of topokit.compare, or of topokit.recommend with goal='training'")
     finalists = ranking.finalists
     baselines = {candidate.label for candidate in ranking.baselines}
-    points: Points = {}
+    points: PointsByLabel = {}
     for candidate in ranking.candidates:
         if candidate.ranked or candidate.label in baselines:
             cost = candidate.seconds or ranking.rounds_per_step * (candidate.messages_per_round or 0)
@@ -102,7 +102,7 @@ def _of_ranking(ranking: Recommendation) -> tuple[Points, Points, list[dict[str,
     suffixes = dict.fromkeys(baselines, " (baseline)")
     if finalists:
         suffixes[finalists[0].label] = " (recommended)"
-    named: Points = {}
+    finalist_points: PointsByLabel = {}
     for finalist in finalists:
-        named[finalist.label + suffixes.get(finalist.label, "")] = points.pop(finalist.label)
-    return named, points, topology_styles([finalist.schedule for finalist in finalists])
+        finalist_points[finalist.label + suffixes.get(finalist.label, "")] = points.pop(finalist.label)
+    return finalist_points, points, topology_styles([finalist.schedule for finalist in finalists])

@@ -36,30 +36,48 @@ if TYPE_CHECKING:
 
 MAX_PANELS = 12
 MAX_NODES = 2000
-COLUMN = 4.0  # figures narrower than this many inches use 8-point text instead of 10-point
+NARROW_FIGURE_INCHES = 4.0  # figures narrower than this many inches use 8-point text instead of 10-point
 WIDE = 6.0  # figures at least this many inches wide have the legend beside the curves
 CAPTIONS: WeakKeyDictionary[Axes, str] = WeakKeyDictionary()
 # Topologies that have a fixed colour, in the order of `COLOURS`.
-COMMON = ("ring", "torus", "exponential", "one-peer-exponential", "hypercube", "base-2", "all-reduce", "random-regular")
-LIGHT = (0, 1, 2, 3, 4, 5)  # indices into COLOURS
-BLACK = len(COMMON)  # for the user's own topology
-UNCOMMON = range(BLACK + 1, len(COLOURS))  # the colours of all other topologies, which no common topology takes
-GREY = COMMON.index("all-reduce")
+COMMON_TOPOLOGIES = (
+    "ring",
+    "torus",
+    "exponential",
+    "one-peer-exponential",
+    "hypercube",
+    "base-2",
+    "all-reduce",
+    "random-regular",
+)
+LIGHT_COLOUR_INDICES = (0, 1, 2, 3, 4, 5)  # indices into COLOURS
+BLACK_INDEX = len(COMMON_TOPOLOGIES)  # for the user's own topology
+UNCOMMON_COLOUR_INDICES = range(
+    BLACK_INDEX + 1, len(COLOURS)
+)  # the colours of all other topologies, which no common topology takes
+GREY_INDEX = COMMON_TOPOLOGIES.index("all-reduce")
 # Grey and black are not free: grey marks the all-reduce and the legend's "worst case", and black the user's topology.
-FREE = (*LIGHT, *UNCOMMON, *range(GREY + 1, BLACK))
-RIVALS = {f"rival {k}": colour for k, colour in enumerate(FREE, start=1)}  # of a design, as its ranking numbers them
-PLAIN = {"linewidth": 1.2, "markersize": 4.5}
-BOLD = {"linewidth": 2.4, "markersize": 8, "linestyle": "-", "zorder": 1.9}  # below the lines that it would hide
+FREE_COLOUR_INDICES = (*LIGHT_COLOUR_INDICES, *UNCOMMON_COLOUR_INDICES, *range(GREY_INDEX + 1, BLACK_INDEX))
+RIVAL_COLOUR_INDICES = {
+    f"rival {k}": colour for k, colour in enumerate(FREE_COLOUR_INDICES, start=1)
+}  # of a design, as its ranking numbers them
+PLAIN_LINE_STYLE = {"linewidth": 1.2, "markersize": 4.5}
+BOLD_LINE_STYLE = {
+    "linewidth": 2.4,
+    "markersize": 8,
+    "linestyle": "-",
+    "zorder": 1.9,
+}  # below the lines that it would hide
 # The spacing of a legend below the curves, in units of the font size.
-HANDLE = 1.8
-HANDLE_PAD = 0.5
-COLUMN_GAP = 1.0
+LEGEND_HANDLE_LENGTH = 1.8
+LEGEND_HANDLE_PAD = 0.5
+LEGEND_COLUMN_GAP = 1.0
 
 Schedules: TypeAlias = "ScheduleLike | Iterable[ScheduleLike] | Mapping[str, ScheduleLike] | Comparison"
 Weights: TypeAlias = WeightsLike | Sequence[WeightsLike] | None
 
 
-class Analysed(dict[str, Schedule]):
+class SchedulesWithReports(dict[str, Schedule]):
     """Labelled schedules with their reports, so that plots need not repeat the analysis."""
 
     def __init__(self, schedules: Mapping[str, Schedule], reports: Mapping[str, Report]) -> None:
@@ -89,7 +107,7 @@ class _ColourPriority(NamedTuple):
 
 def reports_of(named: Mapping[str, Schedule]) -> Mapping[str, Report]:
     """Return the report of each schedule. A new one computes only the metrics that are read."""
-    if isinstance(named, Analysed):
+    if isinstance(named, SchedulesWithReports):
         return named.reports
     return {label: Report.of(schedule.rule) for label, schedule in named.items()}
 
@@ -107,10 +125,10 @@ def labelled(
 
     If the weightings differ, the labels name them, except for labels that the user chose.
     """
-    if isinstance(schedules, Analysed) and schedules:
+    if isinstance(schedules, SchedulesWithReports) and schedules:
         return schedules
     rules = listed_weightings(weights)
-    items = _items(schedules)
+    items = _label_item_pairs(schedules)
     inputs = Inputs.of(keywords or {})
     if not (items and rules):
         raise InputError("there is nothing to plot: no schedule was given")
@@ -141,7 +159,7 @@ def show_weights(named: Mapping[str, Schedule]) -> dict[str, Schedule]:
     return dict(zip(distinct(labels, list(named)), named.values(), strict=True))
 
 
-def _items(schedules: Any) -> list[tuple[str | None, ScheduleLike]]:
+def _label_item_pairs(schedules: Any) -> list[tuple[str | None, ScheduleLike]]:
     """Return (label, item) pairs. The label is None if the user gave none."""
     if isinstance(schedules, Comparison):
         rows = [(row.name, row.schedule) for row in schedules.compared if row.schedule is not None]
@@ -172,30 +190,30 @@ def topology_styles(schedules: Sequence[Schedule | None]) -> list[dict[str, Any]
     black, and is also bold if at least half of the lines are built-in topologies.
     """
     keys = [_colour_key(schedule) for schedule in schedules]
-    own = [_is_own(key.topology) for key in keys]
+    is_users = [_is_users_topology(key.topology) for key in keys]
     # Assign colours to the first schedule of every topology before any second schedule, and to common topologies before
     # uncommon ones.
     seen = Counter[str]()
     priorities = []
     for k in sorted(range(len(keys)), key=keys.__getitem__):
         name = keys[k].topology
-        priorities.append(_ColourPriority(seen[name], not own[k], name not in COMMON, name, k))
+        priorities.append(_ColourPriority(seen[name], not is_users[k], name not in COMMON_TOPOLOGIES, name, k))
         seen[name] += 1
     unused = dict(enumerate(line_styles(max(len(keys), len(COLOURS)))))
-    are_own_few = 2 * sum(own) <= len(own)
+    are_own_few = 2 * sum(is_users) <= len(is_users)
     styles = {}
     for turn, priority in enumerate(sorted(priorities)):
         k = priority.position
-        colour = next(colour for colour in [*_preferred(priority.topology), *unused] if colour in unused)
-        emphasis = BOLD if own[k] and are_own_few else PLAIN
+        colour = next(colour for colour in [*_preferred_colour_indices(priority.topology), *unused] if colour in unused)
+        emphasis = BOLD_LINE_STYLE if is_users[k] and are_own_few else PLAIN_LINE_STYLE
         styles[k] = unused.pop(colour) | {"linestyle": DASHES[turn % len(DASHES)]} | emphasis
     return [styles[k] for k in range(len(keys))]
 
 
-def _is_own(topology: str) -> bool:
+def _is_users_topology(topology: str) -> bool:
     """Return whether a topology is the user's function, graph or matrix, or was designed for the user."""
     if not TOPOLOGIES.knows(topology):
-        return topology not in (*COMMON, *RIVALS)
+        return topology not in (*COMMON_TOPOLOGIES, *RIVAL_COLOUR_INDICES)
     entry, _ = TOPOLOGIES.resolve(topology)
     return entry.searches or not entry.build.__module__.startswith("topokit.")
 
@@ -206,31 +224,31 @@ def _colour_key(schedule: Schedule | None) -> _ColourKey:
     name = str(schedule.origin.topology)
     weights = schedule.origin.weights
     usual = TOPOLOGIES[name].weights if name in TOPOLOGIES else "metropolis-hastings"
-    if name not in COMMON:
+    if name not in COMMON_TOPOLOGIES:
         rival = f"rival {schedule.origin.rival}"
-        if rival in RIVALS:
+        if rival in RIVAL_COLOUR_INDICES:
             name = rival
     return _ColourKey(name, weights != usual, str(weights), str(schedule.origin.parameters), schedule.nodes)
 
 
-def _preferred(topology: str) -> list[int]:
+def _preferred_colour_indices(topology: str) -> list[int]:
     """Return indices into `COLOURS`, in the order of a topology's preference."""
-    if topology in COMMON:
-        return [COMMON.index(topology), *FREE]
-    hashed = UNCOMMON[crc32(ascii(topology).encode()) % len(UNCOMMON)]
-    usual = RIVALS.get(topology, hashed)
-    if _is_own(topology):
-        return [BLACK, usual, *FREE]
-    return [usual, *FREE]
+    if topology in COMMON_TOPOLOGIES:
+        return [COMMON_TOPOLOGIES.index(topology), *FREE_COLOUR_INDICES]
+    hashed = UNCOMMON_COLOUR_INDICES[crc32(ascii(topology).encode()) % len(UNCOMMON_COLOUR_INDICES)]
+    usual = RIVAL_COLOUR_INDICES.get(topology, hashed)
+    if _is_users_topology(topology):
+        return [BLACK_INDEX, usual, *FREE_COLOUR_INDICES]
+    return [usual, *FREE_COLOUR_INDICES]
 
 
-def require_few(count: int, what: str) -> None:
+def check_panel_count(count: int, what: str) -> None:
     """Raise `InputError` if there are more panels than fit in one figure."""
     if count > MAX_PANELS:
         raise InputError(f"{count} {what} do not fit in one figure; draw at most {MAX_PANELS} together")
 
 
-def require_nodes(label: str, nodes: int, what: str) -> None:
+def check_drawable_node_count(label: str, nodes: int, what: str) -> None:
     """Raise `InputError` if there are too many nodes to draw."""
     if nodes > MAX_NODES:
         raise InputError(f"{label} has {nodes} nodes; {what} can be drawn for at most {MAX_NODES}")
@@ -244,7 +262,7 @@ def canvas(ax: Any, width: float, height: float, panels: int = 1, columns: int =
             raise InputError(f"ax must hold one Axes for each panel: expected {panels}, got {np.size(ax)}")
         yield list(np.ravel(ax))
         return
-    with styled(8 if width < COLUMN else 10):
+    with styled(8 if width < NARROW_FIGURE_INCHES else 10):
         figure = new_figure(width, height)
         rows = ceil(panels / columns)
         made = [figure.add_subplot(rows, columns, k + 1) for k in range(panels)]
@@ -262,7 +280,7 @@ def add_legend(axes: Any, lines: Mapping[str, Any], own: bool, title: str = "") 
     """Add a legend: inside axes that the caller passed, otherwise beside or below the plot."""
     figure = axes.figure.figure
     width, height = figure.get_size_inches()
-    place: dict[str, Any] = {"loc": "outside right upper"} if own else {}
+    placement: dict[str, Any] = {"loc": "outside right upper"} if own else {}
     below = own and (width < WIDE or len(lines) > 2 * height or axes.get_gridspec().ncols > 1)
     size = font_size(axes)
     if below:
@@ -273,32 +291,32 @@ def add_legend(axes: Any, lines: Mapping[str, Any], own: bool, title: str = "") 
         label_width = width / 2 - 0.7  # there is room for two wide columns
     else:
         label_width = 2.0
-    labels = [fitted_label(label, label_width, size, 3) for label in lines]
+    labels = [wrap_schedule_label(label, label_width, size, 3) for label in lines]
     if below:
-        place = {
+        placement = {
             "loc": "outside lower left",
-            "ncols": _legend_columns(labels, width, size),
+            "ncols": _count_legend_columns(labels, width, size),
             "fontsize": size,
             "title_fontsize": size,
-            "handlelength": HANDLE,
-            "handletextpad": HANDLE_PAD,
-            "columnspacing": COLUMN_GAP,
+            "handlelength": LEGEND_HANDLE_LENGTH,
+            "handletextpad": LEGEND_HANDLE_PAD,
+            "columnspacing": LEGEND_COLUMN_GAP,
             "labelspacing": 0.25,
             "borderpad": 0.1,
         }
     parent = axes.figure if own else axes
-    legend = parent.legend(lines.values(), labels, title=title, alignment="left", **place)
+    legend = parent.legend(lines.values(), labels, title=title, alignment="left", **placement)
     if below:
         with warnings.catch_warnings(action="ignore"):  # matplotlib warns about glyphs that the font lacks
-            needed = legend.get_window_extent().height / figure.dpi
+            legend_height = legend.get_window_extent().height / figure.dpi
         # Many curves need more room: the plot grows, at most to a square, so that the legend takes at most a fifth.
-        figure.set_figheight(max(height, min(4 * needed, width)) + needed)
+        figure.set_figheight(max(height, min(4 * legend_height, width)) + legend_height)
 
 
-def _legend_columns(labels: Sequence[str], width: float, size: float) -> int:
+def _count_legend_columns(labels: Sequence[str], width: float, size: float) -> int:
     """Return the number of legend columns that fits `width` inches with the fewest, most evenly filled rows."""
-    widths = [max(inches_of(line, size) for line in label.split("\n")) for label in labels]
-    beside_text = (HANDLE + HANDLE_PAD + COLUMN_GAP) * size / 72
+    widths = [max(text_width_inches(line, size) for line in label.split("\n")) for label in labels]
+    beside_text = (LEGEND_HANDLE_LENGTH + LEGEND_HANDLE_PAD + LEGEND_COLUMN_GAP) * size / 72
     for rows in range(1, len(labels)):
         columns = ceil(len(labels) / rows)
         # Matplotlib splits the labels into columns as `array_split` does.
@@ -327,19 +345,19 @@ def fitted(text: str, inches: float, size: float, lines: int = 2) -> str:
     Lines break at spaces and punctuation, but not inside a formula. A word is truncated only if it exceeds 1.5 times
     the width.
     """
-    found = [""]
-    for word in _words(text, 1.5 * inches, size):
-        if not found[-1] or inches_of((found[-1] + word).rstrip(), size) <= inches:
-            found[-1] += word
-        elif len(found) < lines:
-            found.append(word)
+    wrapped_lines = [""]
+    for word in _split_label_into_words(text, 1.5 * inches, size):
+        if not wrapped_lines[-1] or text_width_inches((wrapped_lines[-1] + word).rstrip(), size) <= inches:
+            wrapped_lines[-1] += word
+        elif len(wrapped_lines) < lines:
+            wrapped_lines.append(word)
         else:
-            found[-1] += "..."
+            wrapped_lines[-1] += "..."
             break
-    return "\n".join(line.rstrip() for line in found)
+    return "\n".join(line.rstrip() for line in wrapped_lines)
 
 
-def fitted_label(label: str, inches: float, size: float, lines: int) -> str:
+def wrap_schedule_label(label: str, inches: float, size: float, lines: int) -> str:
     """Fit a schedule's label like `fitted`. If it is too long, keep a line for its details, such as the weighting."""
     whole = fitted(label, inches, size, lines)
     match = LABEL_WITH_DETAILS.fullmatch(label)
@@ -350,19 +368,19 @@ def fitted_label(label: str, inches: float, size: float, lines: int) -> str:
     return f"{fitted(name, inches, size, lines - 1)}\n{fitted(details, inches, size, 1)}"
 
 
-def _words(text: str, inches: float, size: float) -> Iterator[str]:
+def _split_label_into_words(text: str, inches: float, size: float) -> Iterator[str]:
     """Yield the formulas and the words of a label, in matplotlib's notation. Words are truncated to `inches`."""
     for part, is_math in split_math(" ".join(text.split())):
-        if is_math and (formula := _mathtext(part)):
+        if is_math and (formula := _latex_to_mathtext(part)):
             yield formula
             continue
         for word in re.split(r"(?<=[ :,_/-])(?! )", part):
-            while inches_of(word.replace("$", r"\$"), size) > inches and len(word) > 6:
+            while text_width_inches(word.replace("$", r"\$"), size) > inches and len(word) > 6:
                 word = word[: len(word) * 9 // 10 - 3] + "..."
             yield word.replace("$", r"\$")
 
 
-def _mathtext(formula: str) -> str | None:
+def _latex_to_mathtext(formula: str) -> str | None:
     """Translate a formula from LaTeX to matplotlib's notation. Return None if matplotlib cannot typeset it."""
     from matplotlib.mathtext import MathTextParser
 
@@ -375,7 +393,7 @@ def _mathtext(formula: str) -> str | None:
     return formula
 
 
-def inches_of(text: str, size: float) -> float:
+def text_width_inches(text: str, size: float) -> float:
     """Return the width in inches of a line of text in matplotlib's notation, at a font size in points."""
     from matplotlib.cbook import is_math_text
     from matplotlib.font_manager import FontProperties

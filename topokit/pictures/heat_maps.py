@@ -11,17 +11,25 @@ import numpy as np
 
 from topokit.inputs import Keywords
 from topokit.matrix import FloatArray, MixingMatrix
-from topokit.pictures.figures import CAPTIONS, Schedules, Weights, fitted, labelled, require_few, require_nodes
+from topokit.pictures.figures import (
+    CAPTIONS,
+    Schedules,
+    Weights,
+    check_drawable_node_count,
+    check_panel_count,
+    fitted,
+    labelled,
+)
 from topokit.pictures.round_panels import RoundPanel, round_panels, rounds_to_draw
-from topokit.pictures.style import COLOURS, INK
+from topokit.pictures.style import COLOURS, INK_COLOUR
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 
 CELLS_PER_INCH = 60  # smaller cells would vanish between the pixels, so they are merged
-NUMBER_ROOM = 0.28  # inches per cell at which its weight is printed
-NAME_ROOM = 0.14  # inches per cell at which every node is labelled
-ZERO = 1e-9  # a solver can return a weight of 0 with this error
-PALE = "#E3E9EE"  # the colour of tiny weights, which must differ from the white of a missing link
+MIN_CELL_INCHES_FOR_NUMBER = 0.28  # inches per cell at which its weight is printed
+MIN_CELL_INCHES_FOR_NAME = 0.14  # inches per cell at which every node is labelled
+ZERO_WEIGHT_TOLERANCE = 1e-9  # a solver can return a weight of 0 with this error
+TINY_WEIGHT_COLOUR = "#E3E9EE"  # the colour of tiny weights, which must differ from the white of a missing link
 
 
 @checks_positions
@@ -76,26 +84,30 @@ def plot_weights(
     [[0.5, 0.5], [0.5, 0.5]]
     """
     named = labelled(schedules, nodes, weights, keywords, uses_rates=False)
-    require_few(len(named), "schedules")
+    check_panel_count(len(named), "schedules")
     for label, schedule in named.items():
-        require_nodes(label, schedule.nodes, "weights")
-    shown = {label: rounds_to_draw(schedule, rounds, len(named)) for label, schedule in named.items()}
-    with round_panels(named, shown, width, ax) as panels:
+        check_drawable_node_count(label, schedule.nodes, "weights")
+    rounds_by_label = {label: rounds_to_draw(schedule, rounds, len(named)) for label, schedule in named.items()}
+    with round_panels(named, rounds_by_label, width, ax) as panels:
         cells = {}
         for panel in panels:
-            t = shown[panel.label][panel.position]
-            cells[panel] = _cells(named[panel.label].round(t), panel.side)
+            t = rounds_by_label[panel.label][panel.position]
+            cells[panel] = _downsample_matrix(named[panel.label].round(t), panel.side)
         lowest = min(0.0, *(values.min() for values, _ in cells.values()))
         strongest = max(np.abs(values).max() for values, _ in cells.values())
         for panel, (values, block) in cells.items():
-            image = _draw_cells(panel, values, block, strongest)
+            image = _draw_heat_map(panel, values, block, strongest)
             _label_nodes(panel, named[panel.label])
-        first = panels[0].axes
-        bar = first.figure.colorbar(image, ax=[panel.axes for panel in panels], label="weight", shrink=0.6, pad=0.02)
+        first_axes = panels[0].axes
+        bar = first_axes.figure.colorbar(
+            image, ax=[panel.axes for panel in panels], label="weight", shrink=0.6, pad=0.02
+        )
         bar.ax.set_ylim(lowest, strongest)
         if ax is None:
-            first.figure.set_layout_engine("compressed")  # the default cuts off labels of square panels
-            first.figure.set_figheight(0.85 * first.figure.get_figheight())  # the bar has made the panels smaller
+            first_axes.figure.set_layout_engine("compressed")  # the default cuts off labels of square panels
+            first_axes.figure.set_figheight(
+                0.85 * first_axes.figure.get_figheight()
+            )  # the bar has made the panels smaller
     sentences = ["Row i, column j is the weight that node i gives to the value from node j. White is 0."]
     if lowest < 0:
         sentences.append("Orange is negative.")
@@ -103,11 +115,11 @@ def plot_weights(
         sentences.append("A cell shows the strongest weight in a block of nodes.")
     if any(schedule.copies > 1 for schedule in named.values()):
         sentences.append("Of n nodes with two copies, node i has the rows i and n + i.")
-    CAPTIONS[first] = " ".join(sentences)
-    return first.figure if ax is None else ax
+    CAPTIONS[first_axes] = " ".join(sentences)
+    return first_axes.figure if ax is None else ax
 
 
-def _cells(W: MixingMatrix, side: float) -> tuple[FloatArray, int]:
+def _downsample_matrix(W: MixingMatrix, side: float) -> tuple[FloatArray, int]:
     """Return the weight with the largest modulus in each block of a matrix, and the side of a block in nodes."""
     block = ceil(W.nodes / (CELLS_PER_INCH * side))
     size = ceil(W.nodes / block)
@@ -115,22 +127,22 @@ def _cells(W: MixingMatrix, side: float) -> tuple[FloatArray, int]:
     np.maximum.at(high, (W.target // block, W.source // block), W.weight)
     np.minimum.at(low, (W.target // block, W.source // block), W.weight)
     values = np.where(high >= -low, high, low)
-    return np.where(np.abs(values) < ZERO, 0, values), block
+    return np.where(np.abs(values) < ZERO_WEIGHT_TOLERANCE, 0, values), block
 
 
-def _draw_cells(panel: RoundPanel, values: FloatArray, block: int, strongest: float) -> Any:
+def _draw_heat_map(panel: RoundPanel, values: FloatArray, block: int, strongest: float) -> Any:
     from matplotlib.colors import LinearSegmentedColormap
 
-    colours = LinearSegmentedColormap.from_list("weights", [COLOURS[1], PALE, COLOURS[0]])
+    colours = LinearSegmentedColormap.from_list("weights", [COLOURS[1], TINY_WEIGHT_COLOUR, COLOURS[0]])
     end = len(values) * block - 0.5
-    look = {"cmap": colours, "vmin": -strongest, "vmax": strongest, "interpolation": "none"}
-    image = panel.axes.imshow(np.ma.masked_equal(values, 0), extent=(-0.5, end, end, -0.5), **look)
+    style = {"cmap": colours, "vmin": -strongest, "vmax": strongest, "interpolation": "none"}
+    image = panel.axes.imshow(np.ma.masked_equal(values, 0), extent=(-0.5, end, end, -0.5), **style)
     panel.axes.grid(visible=False)
     panel.axes.spines[:].set_visible(True)
-    if panel.side / len(values) >= NUMBER_ROOM:
+    if panel.side / len(values) >= MIN_CELL_INCHES_FOR_NUMBER:
         size = min(9, 21 * panel.side / len(values))
         for i, j in np.argwhere(values):
-            colour = "white" if abs(values[i, j]) > 0.7 * strongest else INK
+            colour = "white" if abs(values[i, j]) > 0.7 * strongest else INK_COLOUR
             number = re.sub(r"\b0\.", ".", f"{values[i, j]:.2f}")
             panel.axes.text(j, i, number, ha="center", va="center", size=size, color=colour, in_layout=False)
     return image
@@ -140,7 +152,7 @@ def _label_nodes(panel: RoundPanel, schedule: Schedule) -> None:
     axes = panel.axes
     rows = schedule.nodes * schedule.copies
     axes.tick_params(length=0, labelsize=7)
-    if schedule.labels is not None and panel.side / rows >= NAME_ROOM:
+    if schedule.labels is not None and panel.side / rows >= MIN_CELL_INCHES_FOR_NAME:
         names = [fitted(str(name), panel.side / 5, 7, 1) for name in schedule.labels] * schedule.copies
         axes.set_xticks(range(rows), names, rotation=90)
         axes.set_yticks(range(rows), names)

@@ -13,14 +13,14 @@ from topokit.analysis.timeline import Timeline
 from topokit.convergence.messages import counts_by_round
 from topokit.errors import InputError
 from topokit.kinds.failing import Failing
-from topokit.pictures.figures import canvas, fitted_label, font_size
+from topokit.pictures.figures import canvas, font_size, wrap_schedule_label
 from topokit.schedule import Schedule
 from topokit.text.tables import LABEL_WITH_DETAILS
 
 MAX_ROUNDS_DRAWN = 24  # default maximum number of rounds per schedule
-MAX_RANDOM_DRAWN = 4  # default number of rounds for a schedule without a period
-MAX_ROUNDS_ASKED = 60
-MAX_TOGETHER = 96  # default maximum number of rounds for all schedules together
+MAX_RANDOM_ROUNDS_DRAWN = 4  # default number of rounds for a schedule without a period
+MAX_ROUNDS_REQUESTED = 60
+MAX_TOTAL_ROUNDS_DRAWN = 96  # default maximum number of rounds for all schedules together
 
 
 class RoundPanel(NamedTuple):
@@ -38,31 +38,31 @@ def is_long_trace(schedule: Schedule) -> bool:
     return timeline is not None and timeline.rounds > MAX_ROUNDS_DRAWN
 
 
-def first_rounds(schedule: Schedule, most: int) -> Sequence[int]:
-    """Return a whole period if it has at most `most` rounds, and otherwise the first ones in which anything is sent.
+def representative_rounds(schedule: Schedule, max_rounds: int) -> Sequence[int]:
+    """Return a whole period if it has at most `max_rounds` rounds, or else the first ones with any message.
 
-    Of a trace, return the busiest round in each of `most` equal parts.
+    Of a trace, return the busiest round in each of `max_rounds` equal parts.
     """
-    if schedule.period is not None and schedule.period <= most:
+    if schedule.period is not None and schedule.period <= max_rounds:
         return range(schedule.period)
     rule = schedule.rule.base if isinstance(schedule.rule, Failing) else schedule.rule
     if not schedule.period:
-        most = MAX_RANDOM_DRAWN
-    if rule.period is None or rule.period <= most:
-        return range(most)
+        max_rounds = MAX_RANDOM_ROUNDS_DRAWN
+    if rule.period is None or rule.period <= max_rounds:
+        return range(max_rounds)
     messages = counts_by_round(rule).messages
     busy = np.flatnonzero(messages)
-    if is_long_trace(schedule) and len(busy) > most:
-        return [int(part[messages[part].argmax()]) for part in np.array_split(busy, most)]
-    return busy[:most].tolist() or range(1)
+    if is_long_trace(schedule) and len(busy) > max_rounds:
+        return [int(part[messages[part].argmax()]) for part in np.array_split(busy, max_rounds)]
+    return busy[:max_rounds].tolist() or range(1)
 
 
-def rounds_to_draw(schedule: Schedule, rounds: Sequence[int] | None, together: int) -> Sequence[int]:
-    """Check the requested rounds, or choose them for one of `together` schedules."""
+def rounds_to_draw(schedule: Schedule, rounds: Sequence[int] | None, num_schedules: int) -> Sequence[int]:
+    """Check the requested rounds, or choose them for one of `num_schedules` schedules."""
     if rounds is None:
-        return first_rounds(schedule, min(MAX_ROUNDS_DRAWN, MAX_TOGETHER // together))
-    if len(rounds) > MAX_ROUNDS_ASKED:
-        raise InputError(f"{len(rounds)} rounds do not fit in one figure; draw at most {MAX_ROUNDS_ASKED}")
+        return representative_rounds(schedule, min(MAX_ROUNDS_DRAWN, MAX_TOTAL_ROUNDS_DRAWN // num_schedules))
+    if len(rounds) > MAX_ROUNDS_REQUESTED:
+        raise InputError(f"{len(rounds)} rounds do not fit in one figure; draw at most {MAX_ROUNDS_REQUESTED}")
     if not len(rounds) or min(rounds) < 0:
         raise InputError(f"there is no round to draw in {rounds}; expected at least one, counted from 0")
     return rounds
@@ -77,14 +77,14 @@ def round_panels(
     The `height` of a panel is relative to its width.
     """
     longest = max(map(len, shown.values()))
-    flat = longest == 1  # single-round schedules can share a row
+    has_single_rounds = longest == 1  # single-round schedules can share a row
     nodes = max(schedule.nodes for schedule in named.values())
-    if flat:
-        columns, side = _grid(len(shown), 4, nodes, width)
+    if has_single_rounds:
+        columns, side = _columns_and_panel_size(len(shown), 4, nodes, width)
     else:
-        columns, side = _grid(longest, 5, nodes, width)
-    row_length = 1 if flat or ax is not None else columns
-    cells = _cells(shown, row_length)
+        columns, side = _columns_and_panel_size(longest, 5, nodes, width)
+    row_length = 1 if has_single_rounds or ax is not None else columns
+    cells = _assign_rounds_to_cells(shown, row_length)
     row_height = height * side + 0.5
     title_lines = 2
     if row_length == 1 and any(map(LABEL_WITH_DETAILS.fullmatch, named)):  # a narrow title needs a line for these
@@ -101,15 +101,19 @@ def round_panels(
             if ax is not None:
                 panel_side = min(axes.bbox.width, axes.bbox.height / height) / axes.figure.dpi
             panel = RoundPanel(axes, label, position, panel_side)
-            _label(panel, shown[panel.label], named[panel.label].period, row_length, title_lines)
+            _label_panel(panel, shown[panel.label], named[panel.label].period, row_length, title_lines)
             panels.append(panel)
         yield panels
 
 
-def _label(panel: RoundPanel, rounds: Sequence[int], period: int | None, row_length: int, title_lines: int) -> None:
+def _label_panel(
+    panel: RoundPanel, rounds: Sequence[int], period: int | None, row_length: int, title_lines: int
+) -> None:
     size = font_size(panel.axes)
     if panel.position == 0:
-        panel.axes.set_title(fitted_label(panel.label, row_length * panel.side - 0.15, size + 1, title_lines), pad=2)
+        panel.axes.set_title(
+            wrap_schedule_label(panel.label, row_length * panel.side - 0.15, size + 1, title_lines), pad=2
+        )
     if period != 1:
         text = f"round {rounds[panel.position]}"
         if period is not None and period > len(rounds):
@@ -117,11 +121,11 @@ def _label(panel: RoundPanel, rounds: Sequence[int], period: int | None, row_len
         panel.axes.set_xlabel(text, fontsize=size - 1, labelpad=1)
 
 
-def _grid(panels: int, most: int, nodes: int, width: float | None) -> tuple[int, float]:
-    """Return the number of columns, which is at most `most`, and the side of a panel in inches."""
+def _columns_and_panel_size(panels: int, max_columns: int, nodes: int, width: float | None) -> tuple[int, float]:
+    """Return the number of columns, which is at most `max_columns`, and the side of a panel in inches."""
     if width is not None:
-        most = min(most, max(1, int(width)))  # at least one inch per panel
-    columns = ceil(panels / ceil(panels / most))  # fills the last row best
+        max_columns = min(max_columns, max(1, int(width)))  # at least one inch per panel
+    columns = ceil(panels / ceil(panels / max_columns))  # fills the last row best
     if width:
         return columns, width / columns
     if columns == 1:
@@ -133,7 +137,7 @@ def _grid(panels: int, most: int, nodes: int, width: float | None) -> tuple[int,
     return columns, side
 
 
-def _cells(shown: Mapping[str, Sequence[int]], row_length: int) -> list[tuple[str, int] | None]:
+def _assign_rounds_to_cells(shown: Mapping[str, Sequence[int]], row_length: int) -> list[tuple[str, int] | None]:
     """Return (label, index of the round) for each panel. None pads the last row of each schedule."""
     cells: list[tuple[str, int] | None] = []
     for label, rounds in shown.items():

@@ -14,29 +14,37 @@ from topokit.kinds import Matchings, Pairwise, Teleport, Trees
 from topokit.kinds.failing import Failing
 from topokit.matrix import FloatArray, IntArray
 from topokit.pictures.activity import plot_activity
-from topokit.pictures.edges import Edges, edges_of
-from topokit.pictures.figures import CAPTIONS, Schedules, Weights, add_legend, labelled, require_few, require_nodes
-from topokit.pictures.layouts import GraphLayout, lay_out, union_edges
+from topokit.pictures.edges import RoundEdges, edges_of_round
+from topokit.pictures.figures import (
+    CAPTIONS,
+    Schedules,
+    Weights,
+    add_legend,
+    check_drawable_node_count,
+    check_panel_count,
+    labelled,
+)
+from topokit.pictures.layouts import GraphLayout, compute_layout, union_edges
 from topokit.pictures.round_panels import RoundPanel, is_long_trace, round_panels, rounds_to_draw
-from topokit.pictures.trees import CAPTION, TreePanel, draw_trees, network_layout, tree_panels
+from topokit.pictures.trees import TREES_CAPTION, TreePanel, draw_trees, network_layout, tree_panels
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 
 if TYPE_CHECKING:
-    from topokit.pictures.panel import Panel
+    from topokit.pictures.panel import GraphPanel
 
-MAX_UNFRAMED = 8  # more rounds are hard to tell apart without lines between them
+MAX_ROUNDS_WITHOUT_FRAMES = 8  # more rounds are hard to tell apart without lines between them
 MAX_EDGES = 300_000  # drawing this many edges takes seconds
-MAX_NAMED = 40  # node names are shown only up to this many nodes
+MAX_NODES_WITH_NAMES = 40  # node names are shown only up to this many nodes
 
 
 @dataclass(frozen=True)
-class Drawing:
+class ScheduleDrawing:
     """The parts of a schedule to draw: node positions, and the edges of each round."""
 
     layout: GraphLayout
     rounds: Sequence[int]
-    edges: tuple[Edges, ...]
+    edges: tuple[RoundEdges, ...]
     possible: IntArray  # edges that random rounds may use, drawn in grey; shape (m, 2)
     planned: tuple[IntArray, ...] = ()  # with failures: the edges of each round if nothing failed, drawn in grey
     active: tuple[IntArray, ...] = ()  # for TELEPORTATION: the nodes that hold a model in each round
@@ -44,20 +52,20 @@ class Drawing:
     trees: tuple[TreePanel, ...] = ()  # for a schedule of trees: the panels to show instead of rounds
     on_graph: bool = False  # whether the `possible` edges are those of the user's graph
 
-    def unused(self, position: int) -> IntArray:
+    def unused_edges(self, position: int) -> IntArray:
         """Return the edges of the user's graph that a round does not try to use."""
         if self.planned:
-            return _without(self.possible, self.planned[position])
-        return _without(self.possible, self.edges[position].pairs)
+            return _subtract_edges(self.possible, self.planned[position])
+        return _subtract_edges(self.possible, self.edges[position].pairs)
 
-    def failed(self, position: int) -> IntArray:
+    def failed_edges(self, position: int) -> IntArray:
         """Return the edges that fail in a round."""
         if not self.planned:
             return self.possible[:0]
-        return _without(self.planned[position], self.edges[position].pairs)
+        return _subtract_edges(self.planned[position], self.edges[position].pairs)
 
 
-def _without(pairs: IntArray, others: IntArray) -> IntArray:
+def _subtract_edges(pairs: IntArray, others: IntArray) -> IntArray:
     """Return the undirected edges of `pairs` that are not among `others`."""
     keys = np.sort(pairs) @ (1 << 32, 1)  # one integer for each edge
     other_keys = np.sort(others) @ (1 << 32, 1)
@@ -128,92 +136,99 @@ def plot_graph(
     3
     """
     named = labelled(schedules, nodes, weights, keywords, uses_rates=False)
-    require_few(len(named), "schedules")
+    check_panel_count(len(named), "schedules")
     if rounds is None and ax is None and layout == "auto" and all(map(is_long_trace, named.values())):
         return plot_activity(named, width or 7.2)
-    drawings = {label: _prepare(label, each, rounds, layout, len(named)) for label, each in named.items()}
+    drawings = {label: _prepare_drawing(label, each, rounds, layout, len(named)) for label, each in named.items()}
     shown = {label: drawing.rounds for label, drawing in drawings.items()}
     height = max(drawing.layout.height for drawing in drawings.values())
     with round_panels(named, shown, width, ax, height) as cells:
         widest = _draw_rounds(cells, named, drawings)
         if ax is None:
-            handles = _legend_marks(drawings.values(), widest)
+            handles = _legend_handles(drawings.values(), widest)
             if handles:
                 add_legend(cells[0].axes, handles, own=True)
-    CAPTIONS[cells[0].axes] = _caption(list(drawings.values()))
+    CAPTIONS[cells[0].axes] = _graph_caption(list(drawings.values()))
     return cells[0].axes.figure if ax is None else ax
 
 
-def _draw_rounds(cells: Sequence[RoundPanel], named: Mapping[str, Schedule], drawings: Mapping[str, Drawing]) -> float:
+def _draw_rounds(
+    cells: Sequence[RoundPanel], named: Mapping[str, Schedule], drawings: Mapping[str, ScheduleDrawing]
+) -> float:
     """Draw all panels, with one scale for their edges, and return the line width of the largest weight."""
-    from topokit.pictures.panel import Panel  # imports matplotlib
+    from topokit.pictures.panel import GraphPanel  # imports matplotlib
 
-    rounds = {}
+    edges_by_panel = {}
     for axes, label, position, side in cells:
         drawing = drawings[label]
-        panel = Panel(axes, drawing.layout, side, on_graph=drawing.on_graph)
-        _draw_all_but_mixing(panel, named[label], drawing, position)
-        if len(drawing.rounds) > MAX_UNFRAMED and drawing.layout.name != "given":
+        panel = GraphPanel(axes, drawing.layout, side, on_graph=drawing.on_graph)
+        _draw_nodes_and_background(panel, named[label], drawing, position)
+        if len(drawing.rounds) > MAX_ROUNDS_WITHOUT_FRAMES and drawing.layout.name != "given":
             axes.set_frame_on(True)
             axes.spines[:].set(visible=True, color="0.8", linewidth=0.6)
             axes.spines[["top", "bottom"]].set_visible(False)  # they would cross the names of nodes
         if drawing.edges:
-            rounds[panel] = drawing.edges[position]
-    strongest = max((float(np.abs(edges.weight).max(initial=0)) for edges in rounds.values()), default=0)
-    widest = min((panel.widest_line(edges, strongest) for panel, edges in rounds.items()), default=0)
-    for panel, edges in rounds.items():
+            edges_by_panel[panel] = drawing.edges[position]
+    strongest = max((float(np.abs(edges.weight).max(initial=0)) for edges in edges_by_panel.values()), default=0)
+    widest = min((panel.max_line_width(edges, strongest) for panel, edges in edges_by_panel.items()), default=0)
+    for panel, edges in edges_by_panel.items():
         panel.draw_edges(edges, strongest, widest)
     return widest
 
 
-def _legend_marks(drawings: Collection[Drawing], widest: float) -> dict[str, Any]:
-    from topokit.pictures.panel import link_marks, swap_marks, teleportation_marks, weight_marks
+def _legend_handles(drawings: Collection[ScheduleDrawing], widest: float) -> dict[str, Any]:
+    from topokit.pictures.panel import (
+        link_legend_handles,
+        swap_legend_handles,
+        teleportation_legend_handles,
+        weight_legend_handles,
+    )
 
-    swaps = _swaps(drawings)
+    swaps = _all_swap_levels(drawings)
     colours = {}
     if swaps.any():
-        colours = swap_marks(_weights(drawings), swaps, widest)
+        colours = swap_legend_handles(_all_edge_weights(drawings), swaps, widest)
     if any(drawing.active for drawing in drawings):
-        return teleportation_marks(colours)
+        return teleportation_legend_handles(colours)
     if any(drawing.on_graph for drawing in drawings):
-        edge_handles = colours or weight_marks(_weights(drawings), widest)
-        return edge_handles | link_marks(**_other_links(drawings))
+        edge_handles = colours or weight_legend_handles(_all_edge_weights(drawings), widest)
+        return edge_handles | link_legend_handles(**_has_unused_and_failed_links(drawings))
     return colours
 
 
-def _swaps(drawings: Collection[Drawing]) -> IntArray:
+def _all_swap_levels(drawings: Collection[ScheduleDrawing]) -> IntArray:
     swaps = [edges.swap for drawing in drawings for edges in drawing.edges]
     if not swaps:  # trees have no edges
         return np.zeros(0, dtype=np.int64)
     return np.concatenate(swaps)
 
 
-def _weights(drawings: Collection[Drawing]) -> FloatArray:
+def _all_edge_weights(drawings: Collection[ScheduleDrawing]) -> FloatArray:
     return np.concatenate([edges.weight for drawing in drawings for edges in drawing.edges])
 
 
-def _other_links(drawings: Collection[Drawing]) -> dict[str, bool]:
+def _has_unused_and_failed_links(drawings: Collection[ScheduleDrawing]) -> dict[str, bool]:
     """Return whether any round on a user's graph has unused links, and failed ones."""
     rounds = [(drawing, k) for drawing in drawings if drawing.on_graph for k in range(len(drawing.rounds))]
     return {
-        "unused": any(len(drawing.unused(k)) for drawing, k in rounds),
-        "failed": any(len(drawing.failed(k)) for drawing, k in rounds),
+        "unused": any(len(drawing.unused_edges(k)) for drawing, k in rounds),
+        "failed": any(len(drawing.failed_edges(k)) for drawing, k in rounds),
     }
 
 
-def _draw_all_but_mixing(panel: Panel, schedule: Schedule, drawing: Drawing, position: int) -> None:
-    names = schedule.labels if schedule.nodes <= MAX_NAMED else None
+def _draw_nodes_and_background(panel: GraphPanel, schedule: Schedule, drawing: ScheduleDrawing, position: int) -> None:
+    names = schedule.labels if schedule.nodes <= MAX_NODES_WITH_NAMES else None
     if drawing.on_graph:
-        panel.draw_unused(drawing.unused(position))
-        panel.draw_unused(drawing.failed(position), failed=True)
-        if names or (schedule.nodes <= MAX_NAMED and not panel.fits_numbers):
+        panel.draw_unused_edges(drawing.unused_edges(position))
+        panel.draw_unused_edges(drawing.failed_edges(position), failed=True)
+        if names or (schedule.nodes <= MAX_NODES_WITH_NAMES and not panel.fits_numbers):
             if position == 0:  # in every round, they would hide too many links
                 panel.draw_names_beside(names or range(schedule.nodes), drawing.edges[0].pairs)
             names = ()
     elif drawing.planned:
-        panel.draw_unused(drawing.planned[position])
+        panel.draw_unused_edges(drawing.planned[position])
     else:
-        panel.draw_unused(drawing.possible)
+        panel.draw_unused_edges(drawing.possible)
     active = None
     if drawing.trees:
         draw_trees(panel, drawing.trees[position], float(drawing.trees[0].shares.max(initial=0)))
@@ -224,15 +239,17 @@ def _draw_all_but_mixing(panel: Panel, schedule: Schedule, drawing: Drawing, pos
     panel.draw_nodes(names, active)
 
 
-def _prepare(label: str, schedule: Schedule, rounds: Sequence[int] | None, layout: str, together: int) -> Drawing:
+def _prepare_drawing(
+    label: str, schedule: Schedule, rounds: Sequence[int] | None, layout: str, num_schedules: int
+) -> ScheduleDrawing:
     """Lay out a schedule, and collect the edges of the rounds to draw."""
-    require_nodes(label, schedule.nodes, "graphs")
+    check_drawable_node_count(label, schedule.nodes, "graphs")
     if isinstance(schedule.rule, Trees):
         trees = tree_panels(schedule.rule)
         places, links = network_layout(schedule, layout)
-        return Drawing(places, range(len(trees)), (), links, trees=trees)
-    rounds = rounds_to_draw(schedule, rounds, together)
-    edges = tuple(edges_of(schedule.round(t), schedule.copies) for t in rounds)
+        return ScheduleDrawing(places, range(len(trees)), (), links, trees=trees)
+    rounds = rounds_to_draw(schedule, rounds, num_schedules)
+    edges = tuple(edges_of_round(schedule.round(t), schedule.copies) for t in rounds)
     weights = np.abs(np.concatenate([each.weight for each in edges]))
     if weights.size > MAX_EDGES:
         drawn = f"{weights.size} edges in {count(len(rounds), 'round')}"
@@ -240,10 +257,10 @@ def _prepare(label: str, schedule: Schedule, rounds: Sequence[int] | None, layou
     on_graph = len(schedule.graph_links) > 0
     has_graph = on_graph or isinstance(schedule.rule, (Matchings, Pairwise))
     possible = union_edges(schedule) if has_graph else np.zeros((0, 2), dtype=np.int64)
-    drawing = Drawing(lay_out(schedule, layout), rounds, edges, possible, on_graph=on_graph)
+    drawing = ScheduleDrawing(compute_layout(schedule, layout), rounds, edges, possible, on_graph=on_graph)
     rule = schedule.rule
     if isinstance(rule, Failing):
-        return replace(drawing, planned=tuple(edges_of(rule.base.round(t)).pairs for t in rounds))
+        return replace(drawing, planned=tuple(edges_of_round(rule.base.round(t)).pairs for t in rounds))
     if not isinstance(rule, Teleport):
         return drawing
     active = tuple(np.concatenate(rule.holders(t)) for t in rounds)
@@ -251,22 +268,22 @@ def _prepare(label: str, schedule: Schedule, rounds: Sequence[int] | None, layou
     return replace(drawing, active=active, handovers=handovers)
 
 
-def _caption(drawings: Sequence[Drawing]) -> str:
+def _graph_caption(drawings: Sequence[ScheduleDrawing]) -> str:
     """Explain the kinds of lines that occur."""
     others = [drawing for drawing in drawings if not drawing.trees]
     if len(others) < len(drawings):
         if not others:
-            return CAPTION
-        return f"{CAPTION} Other schedules: {_caption(others).lower()}"
-    weights = _weights(drawings)
-    links = _other_links(drawings)
+            return TREES_CAPTION
+        return f"{TREES_CAPTION} Other schedules: {_graph_caption(others).lower()}"
+    weights = _all_edge_weights(drawings)
+    links = _has_unused_and_failed_links(drawings)
     mutual = np.concatenate([edges.mutual for drawing in drawings for edges in drawing.edges])
     occurs = {
         "arrows go from sender to receiver": not mutual.all(),
         "lines are exchanges both ways": mutual.any(),
         "wider lines have more weight": weights.size and np.ptp(np.abs(weights)) > 1e-9,
-        "amber pairs partly swap their models": 1 in _swaps(drawings),
-        "dark red pairs swap their models": 2 in _swaps(drawings),
+        "amber pairs partly swap their models": 1 in _all_swap_levels(drawings),
+        "dark red pairs swap their models": 2 in _all_swap_levels(drawings),
         "dashed lines have negative weight": (weights < 0).any(),
         "grey edges are used in other rounds": any(len(each.possible) and not each.on_graph for each in drawings),
         "grey edges have failed": any(each.planned and not each.on_graph for each in drawings),

@@ -16,21 +16,21 @@ from topokit.errors import InputError, count
 from topokit.inputs import Keywords
 from topokit.pictures.figures import (
     CAPTIONS,
-    COLUMN,
     MAX_NODES,
+    NARROW_FIGURE_INCHES,
     Schedules,
     Weights,
     canvas,
+    check_drawable_node_count,
+    check_panel_count,
     fitted,
-    fitted_label,
     font_size,
     labelled,
     reports_of,
-    require_few,
-    require_nodes,
     topology_styles,
+    wrap_schedule_label,
 )
-from topokit.pictures.style import FAINT, MUTED
+from topokit.pictures.style import FAINT_COLOUR, MUTED
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.spectral.products import reversible_eigenvalues, spectrum_per_round
@@ -38,18 +38,18 @@ from topokit.spectral.products import reversible_eigenvalues, spectrum_per_round
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-SAME = 1e-8  # values closer than this count as equal
-TINT = 0.22  # the share of a schedule's colour in the shade of its gap; the rest is white
-HALF = 0.36  # in row heights: half the length of the longest tick
-TALL = 2.4  # in row heights: a row with complex eigenvalues
-IMAGINARY = 0.46 * TALL  # in row heights: the imaginary unit
+EQUALITY_TOLERANCE = 1e-8  # values closer than this count as equal
+GAP_SHADE_STRENGTH = 0.22  # the share of a schedule's colour in the shade of its gap; the rest is white
+MAX_TICK_HALF_LENGTH = 0.36  # in row heights: half the length of the longest tick
+COMPLEX_ROW_HEIGHT = 2.4  # in row heights: a row with complex eigenvalues
+IMAGINARY_AXIS_SCALE = 0.46 * COMPLEX_ROW_HEIGHT  # in row heights: the imaginary unit
 # Moduli within this fraction of the spectral gap count as the SLEM, because optimal weights tie only approximately.
-TIED = 1e-4
-ARROW = 0.6  # a gap has room for an arrow if its product with the width in inches exceeds this
-ROW = 0.52  # row height in inches, for wide figures
-NARROW_ROW = 0.26
-LONG_LABEL = 20  # in a narrow figure, more characters may need three lines, and so higher rows
-LONG_LABEL_ROW = 0.34
+SLEM_TIE_TOLERANCE = 1e-4
+MIN_GAP_INCHES_FOR_ARROW = 0.6  # a gap has room for an arrow if its product with the width in inches exceeds this
+ROW_INCHES = 0.52  # row height in inches, for wide figures
+NARROW_ROW_INCHES = 0.26
+LONG_LABEL_CHARACTERS = 20  # in a narrow figure, more characters may need three lines, and so higher rows
+LONG_LABEL_ROW_INCHES = 0.34
 
 
 class SpectrumOfPeriod(NamedTuple):
@@ -62,7 +62,7 @@ class SpectrumOfPeriod(NamedTuple):
     is_random: bool = False  # if true, `values` are the roots of the eigenvalues of E[W^T (I - J) W]
 
 
-class Row(NamedTuple):
+class SpectrumRow(NamedTuple):
     """What the picture shows of one schedule."""
 
     spectrum: SpectrumOfPeriod | str  # or the reason why there is none
@@ -70,7 +70,7 @@ class Row(NamedTuple):
     colour: str
 
 
-Spectra = Mapping[str, Row]
+Spectra = Mapping[str, SpectrumRow]
 
 
 @checks_positions
@@ -130,9 +130,9 @@ def plot_spectra(
     5.0
     """
     named = labelled(schedules, nodes, weights, keywords)
-    require_few(len(named), "spectra")
+    check_panel_count(len(named), "spectra")
     for label, schedule in named.items():
-        require_nodes(label, schedule.nodes, "spectra")
+        check_drawable_node_count(label, schedule.nodes, "spectra")
     spectra = spectra_of(named)
     for label, row in spectra.items():
         if isinstance(row.spectrum, str):
@@ -157,12 +157,12 @@ def spectra_of(schedules: Mapping[str, Schedule]) -> Spectra:
     reports = reports_of(schedules)
     styles = topology_styles(list(schedules.values()))
     return {
-        label: Row(_spectrum(schedule, reports[label]), reports[label], style["color"])
+        label: SpectrumRow(_spectrum_or_reason(schedule, reports[label]), reports[label], style["color"])
         for (label, schedule), style in zip(schedules.items(), styles, strict=True)
     }
 
 
-def _spectrum(schedule: Schedule, report: Report) -> SpectrumOfPeriod | str:
+def _spectrum_or_reason(schedule: Schedule, report: Report) -> SpectrumOfPeriod | str:
     if schedule.copies > 1:
         return "keeps two copies: there is no single spectrum; plot its rounds instead"
     if schedule.nodes > MAX_NODES:
@@ -188,28 +188,28 @@ def _spectrum(schedule: Schedule, report: Report) -> SpectrumOfPeriod | str:
     else:
         normal = True
         values = reliable_eigenvalues(rounds)
-    if np.abs(values.imag).max(initial=0.0) < SAME:
+    if np.abs(values.imag).max(initial=0.0) < EQUALITY_TOLERANCE:
         values = values.real
     is_complete = len(values) == schedule.nodes - 1
     return SpectrumOfPeriod(normal, values, len(rounds), is_complete)
 
 
-def _is_disc(row: Row) -> bool:
+def _has_complex_eigenvalues(row: SpectrumRow) -> bool:
     return not isinstance(row.spectrum, str) and np.iscomplexobj(row.spectrum.values)
 
 
 def _row_heights(spectra: Spectra) -> list[float]:
-    return [TALL if _is_disc(row) else 1 for row in spectra.values()]
+    return [COMPLEX_ROW_HEIGHT if _has_complex_eigenvalues(row) else 1 for row in spectra.values()]
 
 
 def spectra_height(spectra: Spectra, width: float) -> float:
     """Return the height, in inches, that `draw_spectra` needs."""
     rows = sum(_row_heights(spectra))
-    if width >= COLUMN:
-        return 0.8 + ROW * rows
-    if any(len(label) > LONG_LABEL for label in spectra):
-        return 0.6 + LONG_LABEL_ROW * rows
-    return 0.6 + NARROW_ROW * rows
+    if width >= NARROW_FIGURE_INCHES:
+        return 0.8 + ROW_INCHES * rows
+    if any(len(label) > LONG_LABEL_CHARACTERS for label in spectra):
+        return 0.6 + LONG_LABEL_ROW_INCHES * rows
+    return 0.6 + NARROW_ROW_INCHES * rows
 
 
 def draw_spectra(axes: Axes, spectra: Spectra) -> None:
@@ -230,26 +230,26 @@ def draw_spectra(axes: Axes, spectra: Spectra) -> None:
     heights = np.array(_row_heights(spectra))
     middles = heights / 2 - heights.cumsum()
     for y, row in zip(middles, spectra.values(), strict=True):
-        axes.axhline(y, color=FAINT, linewidth=0.8, zorder=0.5)
-        if words := fitted(_remark(row), remark_width, remark_size, remark_lines):
-            blank = {"facecolor": "white", "linewidth": 0, "pad": 1}
-            axes.text(-1, y, words, va="center", color=MUTED, fontsize=remark_size, bbox=blank)
+        axes.axhline(y, color=FAINT_COLOUR, linewidth=0.8, zorder=0.5)
+        if words := fitted(_row_annotation(row), remark_width, remark_size, remark_lines):
+            white_box = {"facecolor": "white", "linewidth": 0, "pad": 1}
+            axes.text(-1, y, words, va="center", color=MUTED, fontsize=remark_size, bbox=white_box)
         if not isinstance(row.spectrum, str):
-            _draw_values(axes, y, row.spectrum, row.colour)
+            _draw_eigenvalues(axes, y, row.spectrum, row.colour)
             shown.append(row.spectrum)
         if (gap := row.report.gap_per_round) is not None:
             _mark_gap(axes, y, row, gap)
             sign = "≥ " if context_of(row.report).is_lower_bound else ""
             _add_gap_legend(axes, y, row.colour, f"{sign}{gap:.4g}", size)
-    reach = 1.03 * max([1.0, *(np.abs(each.values).max(initial=0.0) for each in shown)])
+    x_limit = 1.03 * max([1.0, *(np.abs(each.values).max(initial=0.0) for each in shown)])
     periodic = any(each.period > 1 for each in shown)
     heading = "spectral gap"
     if periodic or len(shown) < len(spectra):
         heading += "\nper round"
     axes.text(1.02, 1, heading, fontsize=size, linespacing=1, va="bottom", transform=axes.transAxes)
-    axes.set(xlim=(-reach, reach), ylim=(-heights.sum(), 0))
+    axes.set(xlim=(-x_limit, x_limit), ylim=(-heights.sum(), 0))
     axes.set_xticks([-1, -0.5, 0, 0.5, 1], ["-1", "-0.5", "0", "0.5", "1"])
-    labels = [fitted_label(label, max(width / 3.5, size / 9), size, 3) for label in spectra]
+    labels = [wrap_schedule_label(label, max(width / 3.5, size / 9), size, 3) for label in spectra]
     axes.set_yticks(middles, labels, fontsize=size, linespacing=1)
     axes.tick_params(axis="y", length=0)
     axes.grid(axis="y", visible=False)
@@ -260,10 +260,10 @@ def draw_spectra(axes: Axes, spectra: Spectra) -> None:
     if periodic:
         xlabel += ", per round"
     axes.set_xlabel(xlabel)
-    CAPTIONS[axes] = _caption(shown)
+    CAPTIONS[axes] = _spectra_caption(shown)
 
 
-def _remark(row: Row) -> str:
+def _row_annotation(row: SpectrumRow) -> str:
     """Say why a row has no spectrum, that it is an expected one, or after how many rounds the mean is exact."""
     if isinstance(row.spectrum, str):
         return f"no spectrum: it {row.spectrum.split(':')[0]}"
@@ -274,28 +274,31 @@ def _remark(row: Row) -> str:
     return f"exact after {count(row.report.exact_after, 'round')}"
 
 
-def _shade(colour: str) -> dict[str, Any]:
+def _gap_shade_style(colour: str) -> dict[str, Any]:
     """Return the style of the area that marks a gap. Its outline keeps a tiny gap visible."""
     from matplotlib.colors import to_rgb
 
-    return {"facecolor": 1 - TINT * (1 - np.array(to_rgb(colour))), "edgecolor": colour, "linewidth": 0.5}
+    return {"facecolor": 1 - GAP_SHADE_STRENGTH * (1 - np.array(to_rgb(colour))), "edgecolor": colour, "linewidth": 0.5}
 
 
-def _mark_gap(axes: Axes, y: float, row: Row, gap: float) -> None:
+def _mark_gap(axes: Axes, y: float, row: SpectrumRow, gap: float) -> None:
     """Shade the moduli from 1 - gap to 1: a ring of the unit disc, or the ends of the real axis."""
     from matplotlib.patches import Ellipse, Rectangle
 
-    shade = _shade(row.colour)
+    shade = _gap_shade_style(row.colour)
     radius = 1 - max(gap, 0.0)
-    if _is_disc(row):
-        axes.add_patch(Ellipse((0, y), 2, 2 * IMAGINARY, **shade))
-        axes.add_patch(Ellipse((0, y), 2 * radius, 2 * IMAGINARY * radius, **shade)).set_facecolor("white")
+    if _has_complex_eigenvalues(row):
+        axes.add_patch(Ellipse((0, y), 2, 2 * IMAGINARY_AXIS_SCALE, **shade))
+        axes.add_patch(Ellipse((0, y), 2 * radius, 2 * IMAGINARY_AXIS_SCALE * radius, **shade)).set_facecolor("white")
     elif gap >= 0:
-        axes.add_patch(Rectangle((radius, y - HALF), gap, 2 * HALF, **shade))
+        axes.add_patch(Rectangle((radius, y - MAX_TICK_HALF_LENGTH), gap, 2 * MAX_TICK_HALF_LENGTH, **shade))
         # The left end is shaded only if a negative eigenvalue determines the gap.
-        if not isinstance(row.spectrum, str) and (row.spectrum.values[_is_largest(row.spectrum.values)] < 0).any():
-            axes.add_patch(Rectangle((-1, y - HALF), gap, 2 * HALF, **shade))
-    if gap * axes.bbox.width / axes.figure.dpi > ARROW:
+        if (
+            not isinstance(row.spectrum, str)
+            and (row.spectrum.values[_has_largest_modulus(row.spectrum.values)] < 0).any()
+        ):
+            axes.add_patch(Rectangle((-1, y - MAX_TICK_HALF_LENGTH), gap, 2 * MAX_TICK_HALF_LENGTH, **shade))
+    if gap * axes.bbox.width / axes.figure.dpi > MIN_GAP_INCHES_FOR_ARROW:
         arrow = {"arrowstyle": "<->", "color": row.colour, "linewidth": 0.9, "shrinkA": 1, "shrinkB": 1}
         axes.annotate("", (1, y), (radius, y), arrowprops=arrow)
 
@@ -305,48 +308,61 @@ def _add_gap_legend(axes: Axes, y: float, colour: str, value: str, size: float) 
     from matplotlib.legend import Legend
     from matplotlib.patches import Patch
 
-    place: dict[str, Any] = {"bbox_to_anchor": (1.02, y), "bbox_transform": axes.get_yaxis_transform()}
-    place |= {"loc": "center left", "borderaxespad": 0, "borderpad": 0, "handlelength": 1, "handletextpad": 0.5}
-    legend = Legend(axes, [Patch(**_shade(colour))], [value], fontsize=size, frameon=False, **place)
+    placement: dict[str, Any] = {"bbox_to_anchor": (1.02, y), "bbox_transform": axes.get_yaxis_transform()}
+    placement |= {"loc": "center left", "borderaxespad": 0, "borderpad": 0, "handlelength": 1, "handletextpad": 0.5}
+    legend = Legend(axes, [Patch(**_gap_shade_style(colour))], [value], fontsize=size, frameon=False, **placement)
     axes.add_artist(legend).set_clip_on(False)  # the layout leaves no room for a clipped artist
 
 
-def _is_largest(values: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
+def _has_largest_modulus(values: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
     """Return which values have the largest modulus."""
     radius = np.abs(values).max(initial=0.0)
-    tolerance = max(2 * SAME, TIED * min(radius, abs(1 - radius)))
+    tolerance = max(2 * EQUALITY_TOLERANCE, SLEM_TIE_TOLERANCE * min(radius, abs(1 - radius)))
     return np.asarray(np.abs(values) > radius - tolerance)
 
 
-def _draw_values(axes: Axes, y: float, spectrum: SpectrumOfPeriod, colour: str) -> None:
-    places, counts = np.unique(np.round(spectrum.values / SAME) * SAME, return_counts=True)
-    if np.iscomplexobj(places):
-        size = np.clip(200 / places.size, 3, 12) * (1 + np.log(counts))
-        axes.scatter(places.real, y + IMAGINARY * places.imag, s=size, color=colour, linewidths=0, zorder=3)
+def _draw_eigenvalues(axes: Axes, y: float, spectrum: SpectrumOfPeriod, colour: str) -> None:
+    distinct_values, counts = np.unique(
+        np.round(spectrum.values / EQUALITY_TOLERANCE) * EQUALITY_TOLERANCE, return_counts=True
+    )
+    if np.iscomplexobj(distinct_values):
+        size = np.clip(200 / distinct_values.size, 3, 12) * (1 + np.log(counts))
+        axes.scatter(
+            distinct_values.real,
+            y + IMAGINARY_AXIS_SCALE * distinct_values.imag,
+            s=size,
+            color=colour,
+            linewidths=0,
+            zorder=3,
+        )
         return
-    length = HALF * (0.4 + 0.6 * np.log(counts) / np.log(max(spectrum.values.size, 2)))
-    width = np.where(_is_largest(places), 2.4, np.clip(60 / max(places.size, 1), 0.5, 1.6))
+    length = MAX_TICK_HALF_LENGTH * (0.4 + 0.6 * np.log(counts) / np.log(max(spectrum.values.size, 2)))
+    width = np.where(_has_largest_modulus(distinct_values), 2.4, np.clip(60 / max(distinct_values.size, 1), 0.5, 1.6))
     style = "solid" if spectrum.normal else (0, (1, 1))
-    axes.vlines(places, y - length, y + length, color=colour, linewidth=width, linestyle=style)
+    axes.vlines(distinct_values, y - length, y + length, color=colour, linewidth=width, linestyle=style)
 
 
-def _caption(shown: list[SpectrumOfPeriod]) -> str:
+def _spectra_caption(shown: list[SpectrumOfPeriod]) -> str:
     """Explain the kinds of marks that occur."""
     if not shown:
         return ""
-    words = ["W is one round, or the product of a period. Its eigenvalue 1 is omitted, and the spectral gap is shaded."]
+    sentences = [
+        "W is one round, or the product of a period. Its eigenvalue 1 is omitted, and the spectral gap is shaded."
+    ]
     if any(each.period > 1 for each in shown):
-        words.append("For a period of k rounds, each modulus is replaced by its k-th root.")
+        sentences.append("For a period of k rounds, each modulus is replaced by its k-th root.")
     if any(each.normal and not np.iscomplexobj(each.values) for each in shown):
-        words.append("Ticks are eigenvalues of W; longer ticks have higher multiplicity.")
+        sentences.append("Ticks are eigenvalues of W; longer ticks have higher multiplicity.")
     if any(np.iscomplexobj(each.values) for each in shown):
-        words.append("Dots are complex eigenvalues in the unit disc, drawn flat: their height is the imaginary part.")
+        sentences.append(
+            "Dots are complex eigenvalues in the unit disc, drawn flat: their height is the imaginary part."
+        )
     if not all(each.normal or each.is_random for each in shown):
-        words.append("Dotted ticks are singular values of W - J, shown if W is not normal.")
+        sentences.append("Dotted ticks are singular values of W - J, shown if W is not normal.")
     if any(each.is_random for each in shown):
-        words.append("For random rounds, dotted ticks are the roots of the eigenvalues of E[W^T (I - J) W].")
+        sentences.append("For random rounds, dotted ticks are the roots of the eigenvalues of E[W^T (I - J) W].")
     if not all(each.normal for each in shown):
-        words.append("They can lie inside the gap if later periods contract more than the first.")
+        sentences.append("They can lie inside the gap if later periods contract more than the first.")
     if not all(each.is_complete for each in shown):
-        words.append("Values that are too small or too sensitive to compute are omitted.")
-    return " ".join(words)
+        sentences.append("Values that are too small or too sensitive to compute are omitted.")
+    return " ".join(sentences)

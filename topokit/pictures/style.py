@@ -22,28 +22,32 @@ COLOURS = (
     "#0072B2", "#D55E00", "#009E73", "#CC79A7", "#56B4E9", "#E69F00", "#5B5B5B", "#332288", "#000000", "#800000",
     "#8A8A1F", "#8844EE",
 )  # fmt: skip
-INK = "#222222"
+INK_COLOUR = "#222222"
 MUTED = "#6E6E6E"
-FAINT = "#DDDDDD"
+FAINT_COLOUR = "#DDDDDD"
 # Each line also has its own marker, for colour-blind readers and for greyscale print.
-HOURGLASS = ((-1, -1), (1, 1), (-1, 1), (1, -1), (-1, -1))
-BOW_TIE = ((-1, -1), (1, 1), (1, -1), (-1, 1), (-1, -1))
-MARKERS = ("o", "s", "^", "D", "v", "P", "X", ">", "*", "<", HOURGLASS, BOW_TIE)
+HOURGLASS_MARKER = ((-1, -1), (1, 1), (-1, 1), (1, -1), (-1, -1))
+BOW_TIE_MARKER = ((-1, -1), (1, 1), (1, -1), (-1, 1), (-1, -1))
+MARKERS = ("o", "s", "^", "D", "v", "P", "X", ">", "*", "<", HOURGLASS_MARKER, BOW_TIE_MARKER)
 DASHES = ("-", (0, (4, 1.5)), (0, (1, 1)), (0, (5, 1.5, 1, 1.5)))
 
 PRINT_DPI = 300  # what journals ask of figures
 MOST_PIXELS = 8e6  # of a command's PNG: a whole page at that resolution
 SCREEN_DPI = 160  # for notebooks, web pages and the plot in a run's folder
-UNDATED: dict[str, Any] = {"png": {"Software": None}, "svg": {"Date": None}, "pdf": {"CreationDate": None}}
+UNDATED_METADATA_BY_FORMAT: dict[str, Any] = {
+    "png": {"Software": None},
+    "svg": {"Date": None},
+    "pdf": {"CreationDate": None},
+}
 
-RC: Any = {
+RC_PARAMS: Any = {
     "figure.dpi": 100,
     "figure.facecolor": "white",
     "figure.constrained_layout.use": True,
     "font.family": "DejaVu Sans",
     "axes.titlelocation": "left",
     "axes.titlepad": 8,
-    "axes.labelcolor": INK,
+    "axes.labelcolor": INK_COLOUR,
     "axes.edgecolor": MUTED,
     "axes.linewidth": 0.8,
     "axes.spines.top": False,
@@ -51,13 +55,13 @@ RC: Any = {
     "axes.axisbelow": True,
     "axes.ymargin": 0.07,  # room for large markers
     "axes.grid": True,
-    "grid.color": FAINT,
+    "grid.color": FAINT_COLOUR,
     "grid.linewidth": 0.7,
     "xtick.color": MUTED,
     "ytick.color": MUTED,
-    "xtick.labelcolor": INK,
-    "ytick.labelcolor": INK,
-    "text.color": INK,
+    "xtick.labelcolor": INK_COLOUR,
+    "ytick.labelcolor": INK_COLOUR,
+    "text.color": INK_COLOUR,
     "lines.linewidth": 1.8,
     "lines.markersize": 4,
     "lines.markeredgewidth": 0.7,  # wider edges blur the shapes of small markers
@@ -80,7 +84,7 @@ def styled(size: float = 10) -> Iterator[None]:
     require_matplotlib()
     import matplotlib
 
-    with matplotlib.rc_context(RC | {"font.size": size, "axes.labelsize": size, "axes.titlesize": size + 1}):
+    with matplotlib.rc_context(RC_PARAMS | {"font.size": size, "axes.labelsize": size, "axes.titlesize": size + 1}):
         yield
 
 
@@ -105,7 +109,7 @@ def line_styles(count: int) -> list[dict[str, Any]]:
 def check_suffix(path: str | Path) -> str:
     """Return the lower-case suffix of a figure's path. Raise if it is unsupported or matplotlib is missing."""
     suffix = Path(path).suffix.lower()
-    if suffix[1:] not in UNDATED:
+    if suffix[1:] not in UNDATED_METADATA_BY_FORMAT:
         raise InputError(f"cannot write a figure to {path}: the name must end in .png, .svg or .pdf")
     require_matplotlib()
     return suffix
@@ -122,5 +126,5 @@ def figure_bytes(figure: Figure, kind: str, dpi: int = SCREEN_DPI) -> bytes:
     with styled(), warnings.catch_warnings():
         # Names may contain characters that the font lacks. These are drawn as boxes, so no warning is needed.
         warnings.filterwarnings("ignore", message="Glyph .* missing from font")
-        figure.savefig(buffer, format=kind, dpi=dpi, metadata=UNDATED[kind])
+        figure.savefig(buffer, format=kind, dpi=dpi, metadata=UNDATED_METADATA_BY_FORMAT[kind])
     return buffer.getvalue()

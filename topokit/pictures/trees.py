@@ -9,17 +9,17 @@ import numpy as np
 from topokit.errors import count
 from topokit.kinds import Tree, Trees
 from topokit.matrix import FloatArray, IntArray
-from topokit.pictures.edges import curves_of, paths_of
-from topokit.pictures.layouts import GraphLayout, grouped, lay_out
+from topokit.pictures.edges import curves_to_polylines, edge_bezier_curves
+from topokit.pictures.layouts import GraphLayout, compute_layout, positions_grouped_by_host
 from topokit.pictures.style import COLOURS
 from topokit.schedule import Schedule
 from topokit.trees.certificate import stored_design
 
 if TYPE_CHECKING:
-    from topokit.pictures.panel import Panel
+    from topokit.pictures.panel import GraphPanel
 
-MOST_TREES = 7  # maximum number of trees that get their own panel
-CAPTION = "Lines carry a share of the vector both ways; wider means a larger share; dark nodes are roots."
+MAX_TREE_PANELS = 7  # maximum number of trees that get their own panel
+TREES_CAPTION = "Lines carry a share of the vector both ways; wider means a larger share; dark nodes are roots."
 
 
 class TreePanel(NamedTuple):
@@ -34,18 +34,18 @@ class TreePanel(NamedTuple):
 def tree_panels(rule: Trees) -> tuple[TreePanel, ...]:
     """Return one panel with all trees and, if there are several trees, a panel for each of the largest."""
     source, target, shares = rule.phases(0)[0]
-    once = source < target
+    is_forward = source < target
     roots = np.array([tree.root for tree in rule.trees])
     depth = max(tree.depth for tree in rule.trees)
     text = f"{count(len(rule.trees), 'tree')}, depth {depth}"
-    together = TreePanel(np.column_stack((source[once], target[once])), shares[once], roots, text)
+    all_trees = TreePanel(np.column_stack((source[is_forward], target[is_forward])), shares[is_forward], roots, text)
     if len(rule.trees) == 1:
-        return (together,)
-    largest = sorted(rule.trees, key=lambda tree: -tree.share)[:MOST_TREES]
-    return (together, *map(_panel_of, largest))
+        return (all_trees,)
+    largest = sorted(rule.trees, key=lambda tree: -tree.share)[:MAX_TREE_PANELS]
+    return (all_trees, *map(_single_tree_panel, largest))
 
 
-def _panel_of(tree: Tree) -> TreePanel:
+def _single_tree_panel(tree: Tree) -> TreePanel:
     pairs = np.array([(child, parent) for child, parent in enumerate(tree.parents) if parent >= 0])
     share = float(tree.share)
     return TreePanel(pairs, np.full(len(pairs), share), np.array([tree.root]), f"{share:.1%}, depth {tree.depth}")
@@ -60,22 +60,24 @@ def network_layout(schedule: Schedule, layout: str) -> tuple[GraphLayout, IntArr
     stored = stored_design(schedule)
     links = np.zeros((0, 2), dtype=np.int64)
     if stored is None:
-        return lay_out(schedule, layout), links
+        return compute_layout(schedule, layout), links
     network = stored.network
     if network.linked.sum() < network.nodes * (network.nodes - 1):
         links = np.argwhere(np.triu(network.linked))
     group = np.where(network.site_of >= 0, network.site_of, len(network.sites) + network.host_of)
     groups = tuple(np.flatnonzero(group == k) for k in np.unique(group))
     if layout == "auto" and 1 < len(groups) < network.nodes:
-        return GraphLayout("hosts", grouped(network.nodes, groups), groups), links
-    return lay_out(schedule, layout), links
+        return GraphLayout("hosts", positions_grouped_by_host(network.nodes, groups), groups), links
+    return compute_layout(schedule, layout), links
 
 
-def draw_trees(panel: Panel, trees: TreePanel, largest_share: float) -> None:
+def draw_trees(panel: GraphPanel, trees: TreePanel, largest_share: float) -> None:
     """Draw the edges of a tree panel, with line widths proportional to their shares, and label the panel."""
     from matplotlib.collections import LineCollection
 
-    curves = curves_of(trees.pairs, panel.layout, panel.point, panel.disc)
-    widths = np.maximum(0.25 * panel.disc * trees.shares / largest_share, 0.3)
-    panel.axes.add_collection(LineCollection(paths_of(curves), colors=COLOURS[0], linewidths=widths, zorder=1))
+    curves = edge_bezier_curves(trees.pairs, panel.layout, panel.units_per_point, panel.node_diameter)
+    widths = np.maximum(0.25 * panel.node_diameter * trees.shares / largest_share, 0.3)
+    panel.axes.add_collection(
+        LineCollection(curves_to_polylines(curves), colors=COLOURS[0], linewidths=widths, zorder=1)
+    )
     panel.axes.set_xlabel(trees.text, fontsize=panel.axes.xaxis.label.get_fontsize(), labelpad=9)  # below the names

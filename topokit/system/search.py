@@ -44,9 +44,9 @@ class News:
 
 
 def in_words(callback: Tell | None, template: str) -> TellValue | None:
-    """Return a progress callback that formats each new value with the template `words` and passes it to `tell`.
+    """Return a progress callback that formats each new value with `template` and passes it to `callback`.
 
-    Return None if `tell` is None.
+    Return None if `callback` is None.
     """
     if callback is None:
         return None

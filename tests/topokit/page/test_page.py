@@ -78,7 +78,7 @@ def pages():
 
 
 @pytest.mark.parametrize("name", ["one-peer-exponential", "ceca-2p", "tree-push-pull", "two"])
-def test_the_page_is_whole_and_says_what_the_report_says(pages, name):
+def test_the_page_is_self_contained_and_matches_the_report(pages, name):
     entries, html = pages[name]
     page = Document(html)
     assert html.startswith("<!doctype html>")
@@ -127,7 +127,7 @@ def test_the_overview_has_a_row_for_each_metric_with_its_full_name(pages):
     assert "transient iterations, non-i.i.d. data" in rows
 
 
-def test_pictures_are_those_that_exist(pages):
+def test_the_page_omits_pictures_that_cannot_be_drawn(pages):
     counts = {name: len(Document(html).all("img")) for name, (_, html) in pages.items()}
     # The rounds, their weights, a consensus curve and a spectrum; no spectrum for two copies.
     assert counts == {"one-peer-exponential": 4, "ceca-2p": 3, "tree-push-pull": 2, "two": 2 + 4 + 2}
@@ -179,7 +179,7 @@ def test_rounds_have_a_table(pages):
 HOSTILE = "</title></style><script>alert(1)</script><img src=x onerror='alert(2)'>\"&amp;\x00\u202e$title" + "x" * 300
 
 
-def test_names_and_notes_cannot_break_out(monkeypatch):
+def test_names_and_notes_are_escaped(monkeypatch):
     leave_unpainted(monkeypatch)
     schedule = Schedule.cyclic(
         design("ring", 3).rounds,
@@ -202,9 +202,9 @@ def test_pages_of_large_schedules_stay_small():
     assert len(Document(html).all("img")) == 4
 
 
-def test_large_pictures_are_pixels_or_left_out(monkeypatch):
+def test_large_pictures_are_rasterised_or_omitted(monkeypatch):
     leave_unpainted(monkeypatch)
-    monkeypatch.setattr("topokit.page.render.VECTORS", -1)
+    monkeypatch.setattr("topokit.page.render.MAX_SVG_BYTES", -1)
     page = Document(render_page([entry("ring", 2100)]))
     assert [image["src"][:14] for image in page.all("img")] == ["data:image/png"]
     assert "Who sends to whom" not in page.text
@@ -220,7 +220,7 @@ def test_several_schedules_are_put_side_by_side(pages, monkeypatch):
     assert "tree-push-pull-7 (2)" in same.text  # told apart
 
 
-def test_nothing_and_too_much_are_refused(pages):
+def test_no_entries_and_too_many_entries_are_refused(pages):
     entries, _ = pages["tree-push-pull"]
     with pytest.raises(InputError, match="nothing to put on the page"):
         render_page([])
@@ -239,7 +239,7 @@ def test_nothing_and_too_much_are_refused(pages):
         ("od-equidyn", 6, {"eta": "1/3", "seed": 2}),
     ],
 )
-def test_the_command_makes_the_same_schedule_again(tmp_path, monkeypatch, name, nodes, parameters):
+def test_the_design_command_reproduces_the_schedule(tmp_path, monkeypatch, name, nodes, parameters):
     monkeypatch.chdir(tmp_path)
     schedule = design(name, nodes, **parameters)
     words = shlex.split(design_command(schedule))
@@ -248,7 +248,7 @@ def test_the_command_makes_the_same_schedule_again(tmp_path, monkeypatch, name, 
     assert Schedule.load(words[-1]).content_hash == schedule.content_hash
 
 
-def test_no_command_where_a_name_does_not_say_all():
+def test_no_design_command_if_the_name_cannot_reproduce_the_schedule():
     for schedule in (
         design_graph(nx.cycle_graph(4)),
         design("matcha", 4, graph=nx.path_graph(4)),

@@ -18,7 +18,7 @@ from topokit.designer import design, design_graph, design_matrix
 from topokit.errors import InputError
 from topokit.pictures import PLOTS, caption, plot_comparison, plot_consensus, plot_graph, plot_spectra
 from topokit.pictures.comparison import short_labels
-from topokit.pictures.figures import COMMON, topology_styles
+from topokit.pictures.figures import COMMON_TOPOLOGIES, topology_styles
 from topokit.pictures.style import COLOURS, check_suffix, save_figure
 
 FAILING_AT_RANDOM = topokit.with_failures("random-matching", 8, link_failures=0.1)
@@ -31,7 +31,7 @@ def schedules(*names, nodes=8):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("suffix", MAGIC)
-def test_figures_are_written_in_every_format_and_twice_the_same(tmp_path, suffix):
+def test_figures_are_saved_reproducibly_in_every_format(tmp_path, suffix):
     for name in ("a", "b"):
         save_figure(plot_graph(schedules("exponential", nodes=4)), tmp_path / f"{name}{suffix}")
     first, second = (tmp_path / f"{name}{suffix}").read_bytes(), (tmp_path / f"b{suffix}").read_bytes()
@@ -47,7 +47,7 @@ PUSH_SUM = design_graph(nx.DiGraph([(0, 1), (1, 2), (2, 0), (0, 2), (2, 3), (3, 
 
 
 @pytest.mark.parametrize("schedule", [design("ring", 8), PUSH_SUM])
-def test_consensus_curves_are_the_distances_of_what_the_nodes_hold(schedule):
+def test_consensus_curves_show_the_simulated_consensus_distance(schedule):
     curve = plot_consensus(schedule, rounds=20, seed=5).axes[0].lines[0]
     X, w = np.random.default_rng(5).standard_normal((schedule.nodes, 64)), np.ones((schedule.nodes, 1))
     W, mean, expected = schedule.rounds[0].to_dense(), X.mean(axis=0), []
@@ -57,11 +57,11 @@ def test_consensus_curves_are_the_distances_of_what_the_nodes_hold(schedule):
     np.testing.assert_allclose(curve.get_ydata(), np.array(expected) / expected[0], rtol=1e-6, atol=1e-12)
 
 
-def test_a_topology_has_its_colour_in_any_order_and_company():
+def test_a_topologys_colour_does_not_depend_on_the_other_schedules():
     def colours(*names):
         return {line.get_label(): line.get_color() for line in plot_consensus(schedules(*names)).axes[0].lines}
 
-    one, other = colours("star", "ring", "base-2"), colours(*COMMON[:6], "random-regular", "star")
+    one, other = colours("star", "ring", "base-2"), colours(*COMMON_TOPOLOGIES[:6], "random-regular", "star")
     assert all(one[name] == other[name] for name in ("star", "ring", "base-2"))
 
 
@@ -189,7 +189,7 @@ def test_complex_eigenvalues_are_dots_in_a_flat_unit_disc(name, nodes):
     assert "Ticks" not in words
 
 
-def test_singular_values_stand_in_where_the_matrix_is_not_normal():
+def test_singular_values_are_drawn_if_the_matrix_is_not_normal():
     de_bruijn = design("de-bruijn", 4).round(0).to_dense()
     figure = plot_spectra(design_matrix(de_bruijn))
     assert "singular values of W - J" in caption(figure)
@@ -223,7 +223,7 @@ def test_a_dozen_curves_stay_apart_and_clear_of_the_legend():
     assert figure.bbox.y0 <= legend.y0
 
 
-def test_rings_of_the_same_round_lie_around_each_other():
+def test_rings_of_the_same_round_are_concentric():
     figure = plot_consensus(schedules("one-peer-exponential", "base", "one-peer-hypercube"), rounds=5)
     sizes = [line.get_markersize() for line in figure.axes[0].lines if line.get_fillstyle() == "none"]
     assert sizes == sorted(set(sizes))
@@ -238,7 +238,7 @@ def test_rings_of_the_same_round_lie_around_each_other():
         (plot_consensus, design("tree-push-pull", 7), "push-pull schedule, whose mixing alone does not average"),
     ],
 )
-def test_what_cannot_be_drawn_is_said(draw, schedule, why):
+def test_input_that_cannot_be_drawn_raises_an_error(draw, schedule, why):
     with pytest.raises(InputError, match=why):
         draw(schedule)
 
@@ -280,7 +280,7 @@ def test_without_matplotlib_it_says_what_to_install(monkeypatch):
             use()
 
 
-def test_a_column_cuts_nothing_and_breaks_no_word():
+def test_a_column_wide_figure_clips_nothing_and_breaks_no_word():
     figure = plot_comparison(
         {f"{name}-16": design(name, 16) for name in ("hypercube", "one-peer-exponential")}, width=3.3
     )
@@ -348,7 +348,7 @@ def test_six_schedules_fit_two_thirds_of_a_column():
     assert not any(upper.overlaps(lower) for upper, lower in pairwise(boxes))
 
 
-def test_labels_lose_only_what_all_share():
+def test_short_labels_drop_only_the_common_part():
     ring = design("ring", 8)
     assert short_labels({"ring-8 (fmmc)": ring, "ring-8 (fdla)": ring}) == (
         "ring, 8 nodes",

@@ -16,10 +16,10 @@ from topokit.graphs.sketch import graph_provenance
 from topokit.learned.placement.renumbering import renumbered
 from topokit.matrix import MixingMatrix
 from topokit.pictures import caption, plot_graph, plot_weights
-from topokit.pictures.edges import _control_point, edges_of
-from topokit.pictures.layouts import LAYOUTS, lay_out
-from topokit.pictures.panel import FAILED, SWAP_COLOURS, UNUSED
-from topokit.pictures.style import COLOURS, FAINT, INK
+from topokit.pictures.edges import _bezier_control_point, edges_of_round
+from topokit.pictures.layouts import LAYOUTS, compute_layout
+from topokit.pictures.panel import FAILED_LINK_STYLE, SWAP_COLOURS, UNUSED_LINK_STYLE
+from topokit.pictures.style import COLOURS, FAINT_COLOUR, INK_COLOUR
 from topokit.readers.files import relabel
 from topokit.registry import TOPOLOGIES
 from topokit.schedule import Place, Schedule
@@ -33,7 +33,7 @@ def drawn(axes):
     lines = [
         path.vertices
         for collection in axes.collections
-        if isinstance(collection, LineCollection) and to_hex(collection.get_color()[0]) != FAINT.lower()
+        if isinstance(collection, LineCollection) and to_hex(collection.get_color()[0]) != FAINT_COLOUR.lower()
         for path in collection.get_paths()
     ]
     heads = [path.vertices for c in axes.collections if isinstance(c, PolyCollection) for path in c.get_paths()]
@@ -57,7 +57,7 @@ def test_arrows_point_from_the_sender_to_the_receiver(name):
     figure = plot_graph(schedule, rounds=range(2))
     figure.draw_without_rendering()
     for t, axes in enumerate(figure.axes):
-        edges = edges_of(schedule.round(t))
+        edges = edges_of_round(schedule.round(t))
         oneway = edges.pairs[~edges.mutual]
         _, heads, nodes = drawn(axes)
         at = nodes.get_offsets()
@@ -76,7 +76,7 @@ def test_edges_are_those_of_the_matrix():
     n = 9
     W = sum(rng.uniform() * np.eye(n)[rng.permutation(n)] for _ in range(5))
     W /= W[0].sum()
-    edges = edges_of(design_matrix(W).rounds[0])
+    edges = edges_of_round(design_matrix(W).rounds[0])
     off = (W != 0) & ~np.eye(n, dtype=bool)
     assert {frozenset(pair) for pair in edges.pairs[edges.mutual]} == set(map(frozenset, np.argwhere(off & off.T)))
     assert {tuple(pair) for pair in edges.pairs[~edges.mutual]} == {(j, i) for i, j in np.argwhere(off & ~off.T)}
@@ -121,12 +121,12 @@ def test_too_many_edges_are_refused(monkeypatch):
         ("matcha", 16, "spring"),
     ],
 )
-def test_layouts_show_how_topologies_are_made(name, nodes, expected):
-    layout = lay_out(design(name, nodes))
+def test_the_automatic_layout_suits_the_topology(name, nodes, expected):
+    layout = compute_layout(design(name, nodes))
     assert layout.name == expected
-    assert layout.at.shape == (nodes, 2)
-    assert np.abs(layout.at).max() == pytest.approx(1, abs=0.05)
-    assert len(np.unique(layout.at.round(6), axis=0)) == nodes  # no two nodes at one place
+    assert layout.positions.shape == (nodes, 2)
+    assert np.abs(layout.positions).max() == pytest.approx(1, abs=0.05)
+    assert len(np.unique(layout.positions.round(6), axis=0)) == nodes  # no two nodes at one place
 
 
 # Some of each layout, and what is dense or random.
@@ -159,29 +159,29 @@ def test_no_edge_runs_through_a_node_that_is_not_its_own(name, tried, rounds):
 
 
 def test_a_star_has_its_hub_in_the_middle_and_hosts_keep_their_nodes_together():
-    at = lay_out(design("star", 17)).at
+    at = compute_layout(design("star", 17)).positions
     np.testing.assert_allclose(np.linalg.norm(at, axis=1), [0] + 16 * [1], atol=0.05)
     plain = design("two-level", 12, hosts=3)
     placed = Schedule.cyclic(
         design("ring", 12).rounds, placement=[Place(node=i, host=f"host-{i % 3}") for i in range(12)]
     )
     for schedule, host_of in ((plain, np.arange(12) // 4), (placed, np.arange(12) % 3)):
-        layout = lay_out(schedule)
+        layout = compute_layout(schedule)
         assert sorted(tuple(nodes) for nodes in layout.hosts) == [
             tuple(np.flatnonzero(host_of == host)) for host in range(3)
         ]
-        centres = np.array([layout.at[host_of == host].mean(axis=0) for host in range(3)])
-        nearest = np.linalg.norm(layout.at[:, None] - centres[None], axis=2).argmin(axis=1)
+        centres = np.array([layout.positions[host_of == host].mean(axis=0) for host in range(3)])
+        nearest = np.linalg.norm(layout.positions[:, None] - centres[None], axis=2).argmin(axis=1)
         assert (nearest == host_of).all()
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_every_layout_can_be_asked_for_and_is_always_the_same(layout):
     graph = nx.connected_watts_strogatz_graph(20, 4, 0.3, seed=2)
-    first, second = (lay_out(design_graph(graph), layout).at for _ in range(2))
+    first, second = (compute_layout(design_graph(graph), layout).positions for _ in range(2))
     np.testing.assert_array_equal(first, second)
     with pytest.raises(InputError, match="there is no layout 'star'; expected one of auto, circle"):
-        lay_out(design("ring", 4), "star")
+        compute_layout(design("ring", 4), "star")
 
 
 def test_numbers_are_inside_the_nodes_where_there_is_room_and_around_them_where_not():
@@ -212,7 +212,7 @@ def test_titles_and_captions_are_never_cut():
             assert all(figure.bbox.contains(*corner) for corner in text.get_window_extent().corners())
 
 
-def test_captions_say_what_occurs_and_only_that():
+def test_captions_explain_only_the_marks_that_are_drawn():
     def caption(*schedules):
         return pictures.caption(plot_graph({str(k): each for k, each in enumerate(schedules)}))
 
@@ -246,7 +246,7 @@ def test_teleportation_shows_its_active_nodes_and_hand_overs(active):
     for t, axes in enumerate(figure.axes):
         _, heads, nodes = drawn(axes)
         at = nodes.get_offsets()
-        dark = [node for node, colour in enumerate(nodes.get_facecolor()) if to_hex(colour) == INK]
+        dark = [node for node, colour in enumerate(nodes.get_facecolor()) if to_hex(colour) == INK_COLOUR]
         assert dark == sorted(holders[t])
         orange = [
             c for c in axes.collections if isinstance(c, LineCollection) and to_hex(c.get_color()[0]) == "#d55e00"
@@ -264,7 +264,7 @@ def test_teleportation_shows_its_active_nodes_and_hand_overs(active):
 @pytest.mark.parametrize(("rows", "columns"), [(2, 3), (3, 3), (3, 8), (8, 3)])
 def test_grids_and_tori_are_drawn_in_rows_and_columns(rows, columns, periodic):
     graph = nx.grid_2d_graph(rows, columns, periodic=periodic)
-    at = lay_out(design_graph(nx.convert_node_labels_to_integers(graph))).at
+    at = compute_layout(design_graph(nx.convert_node_labels_to_integers(graph))).positions
     spacing = 2 / (max(rows, columns) - 1)
     np.testing.assert_allclose((at - at[0]) / spacing, [(column, -row) for row, column in graph], atol=1e-9)
 
@@ -272,7 +272,7 @@ def test_grids_and_tori_are_drawn_in_rows_and_columns(rows, columns, periodic):
 @pytest.mark.parametrize("nodes", [60, 500])
 def test_sparse_graphs_have_short_edges_and_no_overlapping_nodes(nodes):
     graph = nx.barabasi_albert_graph(nodes, 1, seed=1)
-    at = lay_out(design_graph(graph)).at
+    at = compute_layout(design_graph(graph)).positions
     assert np.mean([np.linalg.norm(at[u] - at[v]) for u, v in graph.edges]) < 0.4 * pdist(at).mean()
     assert pdist(at).min() > 0.4 / nodes**0.5
 
@@ -350,7 +350,7 @@ def test_rounds_are_drawn_on_the_users_graph():
     assert {link: width / widths["ab"] for link, width in widths.items()} == pytest.approx(
         {"ab": 1, "cd": 2.2, "bc": 2, "ae": 2}
     )
-    assert set(links_drawn(first, UNUSED["color"])) == {"ad", "ae", "bc", "be", "ce", "de"}
+    assert set(links_drawn(first, UNUSED_LINK_STYLE["color"])) == {"ad", "ae", "bc", "be", "ce", "de"}
     assert [[text.get_text() for text in axes.texts] for axes in figure.axes] == [list("abcde"), []]
     (legend,) = figure.legends
     marks = {text.get_text(): line.get_linewidth() for text, line in zip(legend.texts, legend.get_lines(), strict=True)}
@@ -386,7 +386,7 @@ def test_colour_shows_whether_a_pair_averages_or_swaps(weight, swap, label):
     ],
 )
 def test_only_exchanges_with_nonnegative_weights_are_swaps(W, swap):
-    assert edges_of(MixingMatrix.from_matrix(np.array(W, dtype=float))).swap.tolist() == swap
+    assert edges_of_round(MixingMatrix.from_matrix(np.array(W, dtype=float))).swap.tolist() == swap
 
 
 def test_swaps_have_a_legend_without_a_users_graph():
@@ -408,12 +408,12 @@ def test_failed_links_differ_from_unused_ones():
     with pytest.warns(InputWarning, match="matched by position"):
         failing = with_failures(on_a_map(), link_failures=losses)
     (axes,) = plot_graph(failing, rounds=[0]).axes
-    assert (set(links_drawn(axes, FAILED["color"])), set(links_drawn(axes, COLOURS[0]))) == ({"ab"}, {"cd"})
-    assert len(links_drawn(axes, UNUSED["color"])) == 6
+    assert (set(links_drawn(axes, FAILED_LINK_STYLE["color"])), set(links_drawn(axes, COLOURS[0]))) == ({"ab"}, {"cd"})
+    assert len(links_drawn(axes, UNUSED_LINK_STYLE["color"])) == 6
 
 
-def test_nodes_at_one_place_are_parted():
-    assert pdist(lay_out(on_a_map(MAP | {"e": MAP["a"], "d": MAP["a"]})).at).min() > 0.1
+def test_nodes_at_the_same_position_are_separated():
+    assert pdist(compute_layout(on_a_map(MAP | {"e": MAP["a"], "d": MAP["a"]})).positions).min() > 0.1
 
 
 def test_positions_follow_their_nodes():
@@ -427,10 +427,12 @@ def test_positions_follow_their_nodes():
 @pytest.mark.parametrize("stored", ["left", {"x": [1], "y": [2]}, {"source": [0, 9], "target": [1, 2]}, {"x": None}])
 def test_invalid_positions_and_links_in_a_file_are_ignored(stored):
     ring = Schedule.of(design("ring", 5).rule, provenance={"positions": stored, "graph_links": stored})
-    assert lay_out(ring).name == "circle"
+    assert compute_layout(ring).name == "circle"
 
 
 def test_a_link_is_bent_once_for_all_rounds():
-    _control_point.cache_clear()
+    _bezier_control_point.cache_clear()
     plot_graph(on_a_map(), rounds=range(4))
-    assert 0 < _control_point.cache_info().misses <= 8 + 4  # the links, and the used ones in their other direction
+    assert (
+        0 < _bezier_control_point.cache_info().misses <= 8 + 4
+    )  # the links, and the used ones in their other direction
