@@ -17,7 +17,7 @@ PERIODIC = [name for name in EXISTING if TOPOLOGIES[name].kind != "random"]
 
 
 @pytest.mark.parametrize("name", PERIODIC)
-def test_claims_are_what_the_dense_product_says(name):
+def test_claims_match_the_dense_product(name):
     schedule = design(name, SIZE)
     assert schedule.claims.period == schedule.period
     assert schedule.unchecked == ()
@@ -37,7 +37,7 @@ def test_claims_are_what_the_dense_product_says(name):
 
 
 @pytest.mark.parametrize("name", EXISTING)
-def test_provenance_is_enough_to_design_it_again(name):
+def test_provenance_reproduces_the_schedule(name):
     schedule = design(name, SIZE)
     origin = dict(schedule.provenance)
     label = origin.pop("topology")
@@ -53,7 +53,7 @@ def test_provenance_is_enough_to_design_it_again(name):
 
 
 @pytest.mark.parametrize("name", [w for w in WEIGHTS if w != "given"])
-def test_every_weighting_serves_a_ring(name):
+def test_every_weighting_works_on_a_ring(name):
     schedule = design("ring", 6, weights=name)
     assert schedule.provenance["weights"] == name
     assert schedule.claims.symmetric is True
@@ -68,7 +68,7 @@ def test_a_directed_graph_gets_doubly_stochastic_weights_by_default():
     assert design_graph(graph, "push-sum").mixing == "column-stochastic"
 
 
-def test_seed_decides_what_is_drawn():
+def test_the_seed_determines_a_random_topology():
     hashes = [design("random-regular", 20, seed=seed).content_hash for seed in (0, 0, 1)]
     assert hashes[0] == hashes[1] != hashes[2]
     assert design("random-regular", 20).content_hash == hashes[0]
@@ -77,7 +77,7 @@ def test_seed_decides_what_is_drawn():
     assert design("ring", 20, seed=1).content_hash == design("ring", 20).content_hash
 
 
-def test_refusals():
+def test_invalid_design_arguments_are_refused():
     with pytest.raises(InputError, match="ring has no parameter 'degree'"):
         design("ring", 8, degree=3)
     with pytest.raises(InputError, match="one-peer-exponential does not accept weights"):
@@ -96,7 +96,7 @@ def test_a_parameter_without_default_must_be_given(monkeypatch):
     assert design("lattice", 8, side=2).provenance["parameters"] == {"side": 2}
 
 
-def test_graphs_of_your_own():
+def test_design_graph_weights_a_users_graph():
     graph = nx.petersen_graph()
     schedule = design_graph(graph, "uniform", name="petersen")
     assert schedule.name == "petersen-10"
@@ -107,7 +107,7 @@ def test_graphs_of_your_own():
         design_graph(nx.empty_graph(3))
 
 
-def test_matrices_of_your_own():
+def test_design_matrix_repeats_a_users_matrix():
     W = np.array([[0.5, 0.5, 0.0], [0.5, 0.25, 0.25], [0.0, 0.25, 0.75]])
     np.testing.assert_array_equal(design_matrix(W).round(0).to_dense(), W)
     with pytest.raises(ScheduleError, match=r"round 0: row 0 sums to 1\.5"):
@@ -160,6 +160,6 @@ def test_a_learned_graph_refuses_wrong_arguments(keywords, message):
         design("learned:degree=3", **{"nodes": 6, **keywords})
 
 
-def test_a_grid_says_if_it_became_a_path():
+def test_a_grid_of_prime_size_notes_that_it_is_a_path():
     assert design("grid", 7).notes == ("7 is prime, so this grid has one row and is a path",)
     assert design("grid", 7, rows=1).notes == design("grid", 6).notes == ()

@@ -86,7 +86,7 @@ def test_two_nodes_keep_their_error_with_the_probability_of_a_failure():
 
 
 @pytest.mark.parametrize("name", ["ring", "one-peer-exponential"])
-def test_rare_failures_leave_the_gap_as_it_is(name):
+def test_rare_failures_do_not_change_the_gap(name):
     base = design(name, 6)
     assert with_failures(base) is base
     assert topokit.spectral_gap(with_failures(base, link_failures=1e-12)) == pytest.approx(topokit.spectral_gap(base))
@@ -226,7 +226,7 @@ def test_other_values_than_probabilities_are_refused(p):
         ({"rounds": [{"target": [0, 1], "source": [1, 0], "weight": [1, 2]}]}, "sums to 2"),
     ],
 )
-def test_the_base_in_a_file_is_checked(change, words):
+def test_the_base_schedule_in_a_file_is_validated(change, words):
     content = with_failures("complete", 2, link_failures=0.1).content()
     content["base"] |= change
     with pytest.raises(ScheduleError, match=words):

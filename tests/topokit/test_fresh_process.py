@@ -42,7 +42,7 @@ def drawn_rounds():
     return digests
 
 
-def test_it_loads_little_leaves_global_state_alone_and_draws_the_same_rounds():
+def test_a_fresh_process_imports_little_keeps_global_state_and_draws_the_same_rounds():
     here = drawn_rounds()
     names = "import hashlib\nfrom topokit.registry import TOPOLOGIES\n"
     there = subprocess.run(

@@ -60,7 +60,7 @@ def test_a_function_gives_the_schedule_of_its_graph(function, name):
     assert [row["name"] for row in compare([function, "ring"], [8, 12]).rows] == [name, name, "ring", "ring"]
 
 
-def test_functions_of_one_name_stay_apart_in_tables_and_legends():
+def test_functions_of_the_same_name_get_distinct_labels():
     functions = [partial(lazy, own=0.5), partial(lazy, own=0.75), lambda n: ladder(n), lambda n: nx.path_graph(n)]
     names = [row["name"] for row in compare(functions, [6, 8]).rows[::2]]
     assert names == ["lazy:own=0.5", "lazy:own=0.75", "lambda 3", "lambda 4"]
@@ -70,7 +70,7 @@ def test_functions_of_one_name_stay_apart_in_tables_and_legends():
         assert expected in text.get_text()
 
 
-def test_a_function_is_not_confused_with_its_namesake():
+def test_a_function_is_not_confused_with_another_of_the_same_name():
     def ring(nodes):
         return nx.path_graph(nodes)
 
@@ -125,7 +125,7 @@ def test_any_parameter_can_be_saved(tmp_path):
         (lambda: as_schedule([ladder, lazy], 8), "for several, use topokit.compare"),
     ],
 )
-def test_a_wrong_function_is_refused_with_the_way_out(call, message):
+def test_an_invalid_function_is_refused_with_advice(call, message):
     with pytest.raises(InputError, match=message):
         call()
 

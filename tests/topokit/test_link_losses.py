@@ -54,7 +54,7 @@ def test_rounds_follow_the_specification_after_saving(name, tmp_path):
         assert failing.round(t).to_dense() == pytest.approx(thinned(W, works))
 
 
-def test_equal_rates_are_the_common_rate():
+def test_equal_rates_per_link_match_a_single_failure_rate():
     assert with_failures("ring", 6, link_failures=np.full((6, 6), 0.3)) == with_failures("ring", 6, link_failures=0.3)
     table = topokit.compare("one-peer-exponential", 6, link_failures=[0, np.zeros((6, 6))])
     assert table.rows[0] | {"link_failures": "own rates"} == table.rows[1]
@@ -108,7 +108,7 @@ def test_a_report_has_the_rates():
 
 
 @pytest.mark.parametrize("other", [0.3, 1 - 0.7, 0.3001])
-def test_rates_that_print_alike_are_no_range(other):
+def test_rates_that_print_equally_are_not_shown_as_a_range(other):
     assert failure_words(LinkLosses(3, [0, 1], [1, 2], [0.3, other]), 0) == "30% of the links"
 
 

@@ -11,7 +11,7 @@ from topokit.errors import InputError
 from topokit.schedule.given import holds_edges
 
 
-def test_first_guesses_give_the_same_schedules():
+def test_natural_ways_to_pass_a_topology_give_the_same_schedule():
     assert design("grid", 6, weights="metropolis").dumps() == design("grid", 6, weights="metropolis-hastings").dumps()
     assert design("ring-lattice:degree=6", 9) == design("ring-lattice", 9, degree=6)
     assert design(nx.grid_2d_graph(3, 3)).content_hash == design("grid", 9).content_hash
@@ -34,7 +34,7 @@ def test_first_guesses_give_the_same_schedules():
         ("ring", {"weights": "fdla", "weight_options": {"method": "first_order"}}, "first-order"),
     ],
 )
-def test_a_near_miss_gets_a_suggestion(topology, arguments, meant):
+def test_a_misspelt_name_gets_a_suggestion(topology, arguments, meant):
     with pytest.raises(InputError, match=f"did you mean '{meant}'"):
         design(topology, 8, **arguments)
 
@@ -60,7 +60,7 @@ def test_arguments_that_cannot_apply_are_refused():
         ("", False),
     ],
 )
-def test_edges_are_told_from_matrices(text, is_graph):
+def test_edge_lists_are_distinguished_from_matrices(text, is_graph):
     assert holds_edges("file.csv", text.encode()) is is_graph
 
 

@@ -38,11 +38,11 @@ client = "client_{}".format
 
 
 @pytest.mark.parametrize("name", [client, int, str, lambda i: 101 + i, lambda i: f"{i}.0"])
-def test_equal_names_decide(name):
+def test_rows_are_matched_by_name(name):
     assert distance(ring(name), name) == pytest.approx(RIGHT, abs=5e-5)
 
 
-def test_a_number_does_not_go_to_another_node_than_its_client():
+def test_a_numbered_row_is_not_matched_with_a_node_of_another_number():
     with pytest.raises(InputError, match="no node is called 0, 1, 2 and 21 more; the nodes are client_0, client_1, cl"):
         distance(ring(client), str)
     with pytest.raises(InputError, match="no node is called client_0"):
@@ -56,7 +56,7 @@ def test_one_misspelt_id_is_refused(start):
 
 
 @pytest.mark.parametrize(("nodes", "rows"), [(int, client), (lambda i: i + 1, int), (int, lambda i: i + 1)])
-def test_numbers_are_positions_with_a_warning(nodes, rows):
+def test_numbered_rows_are_matched_by_position_with_a_warning(nodes, rows):
     with pytest.warns(InputWarning, match=f"matched by position.*: {rows(0)} is {nodes(0)}, ") as caught:
         assert distance(ring(nodes), rows) == pytest.approx(RIGHT, abs=5e-5)
     assert [each.filename for each in caught] == [__file__]
@@ -72,7 +72,7 @@ def test_rows_without_names_warn_only_if_the_nodes_have_names_or_another_order()
 
 
 @pytest.mark.parametrize("start", [0, 1])
-def test_an_unnamed_row_does_not_go_to_another_node_than_its_client_in_a_file(start, tmp_path):
+def test_unnamed_rows_are_not_matched_with_misordered_numbered_nodes_of_a_file(start, tmp_path):
     graph = tmp_path / "ring.edges"
     graph.write_text("".join(f"{client(start + u)} {client(start + v)}\n" for u, v in RING))
     with pytest.raises(InputError, match="label counts: the rows have no names"):
@@ -187,7 +187,7 @@ def test_ids_that_contradict_the_numbers_in_the_labels_are_refused(tmp_path):
         distance(tmp_path / "ring.gml", str)
 
 
-def test_a_matrix_in_the_order_of_networkx_is_refused_and_both_ways_out_work():
+def test_a_matrix_in_the_order_of_networkx_is_refused_and_both_remedies_work():
     graph = nx.Graph((u, v, {"rate": 0.3 + u / 100}) for u, v in RING)
     with pytest.raises(InputError, match=r"graph's own order .*to_pandas_adjacency.*DataFrame"):
         Request.of(graph, link_failures=nx.to_numpy_array(graph, weight="rate"))
@@ -216,7 +216,7 @@ def test_a_network_leaves_each_node_its_unnamed_row_and_rates():
     assert request.link_failures.rates([1, 3, 0], [3, 0, 2]).tolist() == [0.1, 0.2, 0.3]
 
 
-def test_hosts_follow_the_rule():
+def test_hosts_are_matched_with_nodes_like_other_names():
     network = hosts("abc", Link("a", "b", 1e6))
     assert round_seconds(topokit.design(nx.path_graph("acb")), network, 1e6).seconds < 0.1
     assert round_seconds(topokit.design("path", 3), network, 1e6).seconds >= 1  # a topology fits any hosts
@@ -238,7 +238,7 @@ def test_a_design_that_takes_its_names_from_the_counts_keeps_the_graphs_numbers(
     assert best.best.schedule.names.spellings == [list("xyz"), list("012")]
 
 
-def test_a_pin_is_a_name_before_it_is_a_number():
+def test_a_pinned_node_is_looked_up_by_name_before_number():
     assert pinned_nodes(Request.of(nx.path_graph(range(1, 7)), pin=["3"])) == [2]
 
 
@@ -309,7 +309,7 @@ def test_shuffled_rows_give_the_same_design(name, order, edges):
 
 @settings(max_examples=30)
 @given(st.sampled_from(NAMINGS), orders, orders)
-def test_sample_indices_follow_the_rule(name, nodes, rows):
+def test_sample_indices_are_matched_with_nodes_like_other_rows(name, nodes, rows):
     lists = SampleLists([np.array([float(i)]) for i in rows], [name(i) for i in rows])
     shares, note = lists.of_nodes(NodeNames(6, [name(i) for i in nodes]), 6)
     assert (np.concatenate(shares).tolist(), note) == (nodes, "")

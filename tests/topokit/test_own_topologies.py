@@ -72,7 +72,7 @@ def test_a_directed_matrix_is_the_same_in_every_format_as_a_schedule_and_as_a_gr
     assert as_schedule("title.csv").labels == tuple("abcdef")
 
 
-def test_an_exported_matrix_comes_back_as_it_was():
+def test_an_exported_matrix_is_read_back_unchanged():
     schedule = topokit.design("exponential", 7)
     (file,) = export(schedule, "npz", "exported.npz")
     assert as_schedule(file) == schedule
@@ -96,7 +96,7 @@ def test_the_rounds_of_a_period_keep_their_order_in_every_format(matlab):
         read_graph("a.npy")
 
 
-def test_three_rows_of_three_numbers_are_a_matrix_or_edges_or_a_question(folder):
+def test_three_rows_of_three_numbers_are_read_as_a_matrix_or_edges_or_refused_as_ambiguous(folder):
     def read(content):
         (folder / "three.csv").write_text(content)
         return read_graph("three.csv")
@@ -184,7 +184,7 @@ def pushes(*edges):
     return matrix / matrix.sum(axis=0)
 
 
-def test_push_sum_has_the_rate_and_the_weights_that_running_it_shows():
+def test_the_rate_and_weights_of_push_sum_match_a_simulation():
     rounds = [pushes((0, 1), (0, 3), (1, 2)), pushes((2, 4), (3, 4)), pushes((4, 0), (2, 1))]
     products = [np.eye(5)]
     for t in range(120):

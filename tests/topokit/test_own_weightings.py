@@ -59,7 +59,7 @@ def test_numbered_nodes_are_in_order_although_the_graph_lists_them_otherwise():
         np.testing.assert_allclose(np.asarray(design(graph, weights=constant)), expected)
 
 
-def test_values_on_the_edges_are_not_called_ignored():
+def test_a_users_weighting_gives_no_note_on_ignored_edge_weights():
     assert topokit.design(nx.karate_club_graph(), weights=partial(constant, weight=0.05)).notes == ()
 
 
@@ -86,7 +86,7 @@ def test_the_sums_decide_the_kind_of_mixing():
         ("zzz", "or pass package.module:function"),
     ],
 )
-def test_faults_are_named(weights, message):
+def test_errors_describe_what_is_wrong_with_a_weighting(weights, message):
     with pytest.raises(InputError, match=message):
         topokit.design("path", 4, weights=weights)
 

@@ -9,7 +9,7 @@ import pytest
 import topokit
 
 
-def test_every_public_name_is_there_also_for_type_checkers():
+def test_every_public_name_exists_also_for_type_checkers():
     assert set(topokit.__all__) <= set(dir(topokit))
     typed = Path(topokit.__file__).read_text(encoding="utf-8").partition("if TYPE_CHECKING:")[2].partition("__all__")[0]
     for name in topokit.__all__:

@@ -111,7 +111,7 @@ def assert_promise(case, nodes, kind):
 
 
 @pytest.mark.parametrize("case", FAMILIES, ids=str)
-def test_topology_keeps_its_promises(case):
+def test_topology_has_its_promised_properties(case):
     for nodes in sizes(case):
         kind = case.kind(nodes)
         assert kind.nodes == nodes
@@ -126,7 +126,7 @@ def test_topology_keeps_its_promises(case):
 
 @given(st.data())
 @settings(max_examples=8, deadline=None)
-def test_any_number_of_nodes(data):
+def test_promised_properties_hold_for_any_valid_number_of_nodes(data):
     case = data.draw(st.sampled_from(FAMILIES))
     nodes = data.draw(st.integers(2, 100))
     assume(case.exists(nodes))
@@ -178,7 +178,7 @@ def test_impossible_sizes_are_refused_with_the_nearest_possible():
         assert all(case.exists(m) and str(m) in str(caught.value) for m in near)
 
 
-def test_nearest_sizes_are_looked_for_so_far_and_no_further():
+def test_the_search_for_the_nearest_valid_sizes_is_bounded():
     assert TOPOLOGIES["hypercube"].nearest(1_000_003) == [2**19, 2**20]
     tried = []
     never = Topology("none", "static", "", "", build=str, obstacle=lambda nodes: tried.append(nodes) or "never")
@@ -186,7 +186,7 @@ def test_nearest_sizes_are_looked_for_so_far_and_no_further():
     assert len(tried) <= 1_000_000
 
 
-def test_topologies_describe_themselves():
+def test_topologies_have_descriptions():
     for entry in TOPOLOGIES.values():
         texts = (entry.summary, entry.source, entry.sizes, entry.degree, entry.period, entry.exact, entry.build.__doc__)
         assert all(texts), entry.name

@@ -31,5 +31,5 @@ CALLS = {
 
 
 @pytest.mark.parametrize("call", CALLS)
-def test_numpy_integers_are_integers(call):
+def test_numpy_integers_are_accepted_as_integers(call):
     assert CALLS[call](np.int8) == CALLS[call](int)  # the smallest type shows overflows too

@@ -54,7 +54,7 @@ def test_ctrl_c_keeps_the_best_so_far(name):
 
 
 @pytest.mark.parametrize("name", SEARCHES)
-def test_without_time_there_is_still_an_answer(name):
+def test_a_search_returns_a_result_despite_a_tiny_time_limit(name):
     search, arguments, figure = SEARCHES[name]
     found = search(*arguments, **({"deadline": time.monotonic() - 1} if name in BY_DEADLINE else {"time_limit": 1e-9}))
     assert found.stopped == "time"

@@ -23,7 +23,7 @@ V1 = ("cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us")
         (dict(zip(V1, ("-1", "100000"), strict=True)), 8),
     ],
 )
-def test_quotas_and_affinity_count(monkeypatch, tmp_path, files, cores):
+def test_usable_cores_respects_quotas_and_affinity(monkeypatch, tmp_path, files, cores):
     monkeypatch.setattr(os, "sched_getaffinity", lambda process: set(range(8)), raising=False)
     monkeypatch.setattr(threads, "CGROUP_ROOT", tmp_path)
     (tmp_path / "cpu").mkdir()
