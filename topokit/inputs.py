@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypedDict
+from typing import TYPE_CHECKING, Any, TypedDict, cast
 
 import topokit
 from topokit.errors import InputError, choices
@@ -193,9 +193,9 @@ def _as_value_tuple(given: Any, several: bool) -> tuple[Any, ...]:
     return (given,)
 
 
-def _read_loss_rates(given: LinkFailuresLike, header: str | None) -> LinkFailuresLike:
+def _read_loss_rates(given: Any, header: str | None) -> LinkFailuresLike:
     """Read a file of rates, or an object that has a header. How to read other objects depends on the nodes."""
     is_unread = has_own_rates(given) and not isinstance(given, LossTable)
     if is_unread and (header or isinstance(given, str | os.PathLike)):
         return read_losses(given, header)
-    return given
+    return cast(LinkFailuresLike, given)

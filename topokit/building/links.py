@@ -198,7 +198,7 @@ def apply_weights(
     if not _has_user_supplied_weights(rule) and _is_symmetric_digraph(graph):
         graph = nx.Graph(graph)
     if not rule.sparse and not isinstance(graph, nx.Graph):
-        graph_type = nx.DiGraph if Links(graph).directed else nx.Graph
+        graph_type: type[Graph] = nx.DiGraph if Links(graph).directed else nx.Graph
         graph = nx.from_scipy_sparse_array(graph, create_using=graph_type)
     check_option_names(options or {})
     if rule.optimise is None and options:

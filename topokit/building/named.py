@@ -185,7 +185,7 @@ def _read_graph_parameter(what: Any, nodes: int, inputs: Inputs) -> tuple[Graph,
     assert links is not None
     if isinstance(links.graph, nx.Graph):
         return links.merged(), facts.names.removed
-    graph_type = nx.DiGraph if links.directed else nx.Graph
+    graph_type: type[Graph] = nx.DiGraph if links.directed else nx.Graph
     return nx.from_scipy_sparse_array(links.graph, create_using=graph_type), ()
 
 

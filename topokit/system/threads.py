@@ -27,7 +27,9 @@ def few_threads(order: int) -> AbstractContextManager[object]:
     """
     if order > MAX_SINGLE_THREAD_ROWS:
         return nullcontext()
-    return _threadpool_controller(len(sys.modules)).limit(limits=1, user_api="blas")
+    controller = _threadpool_controller(len(sys.modules))
+    one_thread: AbstractContextManager[object] = controller.limit(limits=1, user_api="blas")
+    return one_thread
 
 
 @lru_cache(maxsize=1)
