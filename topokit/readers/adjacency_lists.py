@@ -24,14 +24,20 @@ def require_spaces(rows: Sequence[Sequence[str]], text: str) -> None:
     """Raise `GraphError` unless the words in the `rows` of a file with this `text` are the names of its nodes."""
     heads = dict.fromkeys(row[0] for row in rows)
     neighbours = [word for row in rows for word in row[1:]]
-    odd = [word for word in (*heads, *neighbours) if re.search(r"[,;{]|:$", word)]
+    suspects = [word for word in (*heads, *neighbours) if re.search(r"[,;{]|:$", word)]
     # Names such as host:port have their colon everywhere.
-    if not neighbours or (all(":" in head for head in heads) and not any(":" in word for word in neighbours)):
-        odd += [head for head in heads if re.search(r"[:|]", head)]
-    if odd:
-        raise GraphError(f"each line must list a node and its neighbours with spaces between them; see {odd[0][:40]!r}")
-    if BY_NETWORKX.match(text) and (parts := [word for word in neighbours if word not in heads]):
+    only_heads_have_colons = all(":" in head for head in heads) and not any(":" in word for word in neighbours)
+    if not neighbours or only_heads_have_colons:
+        suspects += [head for head in heads if re.search(r"[:|]", head)]
+    if suspects:
         raise GraphError(
-            f"networkx begins a line with each node, but none begins with {parts[0][:40]!r}; if the names of the nodes "
-            "contain spaces, save the graph with networkx.write_graphml, and otherwise add a line with that node"
+            f"each line must list a node and its neighbours with spaces between them; see {suspects[0][:40]!r}"
+        )
+    if not BY_NETWORKX.match(text):
+        return
+    unknown = [word for word in neighbours if word not in heads]
+    if unknown:
+        raise GraphError(
+            f"networkx begins a line with each node, but none begins with {unknown[0][:40]!r}; if the names of the "
+            "nodes contain spaces, save the graph with networkx.write_graphml, and otherwise add a line with that node"
         )

@@ -23,14 +23,15 @@ def without_counts(rows: list[Row], notes: list[str]) -> list[Row]:
     """
     (line, cells), *edges = rows
     numbers = [number for number in map(integer_of, cells) if number is not None and number >= 0]
-    if not edges or not len(numbers) == len(cells) <= 3:
+    if not edges or len(numbers) != len(cells) or len(cells) > 3:
         return rows
     names = {name for _, row in edges for name in _ends(row)}
     if len(numbers) == 1:  # as DecentralizePy writes it
         if numbers[0] != len(names):
             raise GraphError(f"line {line}: {cells[0]} is not an edge, nor the number of nodes, which is {len(names)}")
         return edges
-    counts = numbers[1:] if len(numbers) == 3 and numbers[0] == numbers[1] else numbers[:2]
+    repeats_nodes = len(numbers) == 3 and numbers[0] == numbers[1]  # rows, columns and entries, as in MatrixMarket
+    counts = numbers[1:] if repeats_nodes else numbers[:2]
     distinct = len({frozenset(_ends(row)) for _, row in edges})  # a file may list both directions of an edge
     sizes = (len(edges), distinct)
     fits = any(sorted(counts) == sorted((len(names), size)) for size in sizes)
@@ -50,24 +51,34 @@ def without_counts(rows: list[Row], notes: list[str]) -> list[Row]:
 
 
 def _refuse_size_of_matrix(line: int, numbers: list[int], rows: list[Row]) -> None:
-    if numbers == [len(rows)] * 2 and len(rows) > 2 and all(len(row) == len(rows) for _, row in rows):
+    size = len(rows)
+    if numbers == [size, size] and size > 2 and all(len(row) == size for _, row in rows):
         raise GraphError(f"line {line} gives the size of the matrix below it; delete that line")
 
 
 def _nearly_fit(counts: list[int], nodes: int, sizes: tuple[int, int]) -> bool:
     """Return whether the counts would fit, but for nodes without edges, or edges that were added or deleted since."""
-    return (counts[0] == nodes <= counts[1] + 1) or (counts[1] in sizes and counts[0] > nodes)
+    stated_nodes, stated_edges = counts
+    if stated_nodes == nodes:
+        return stated_edges >= nodes - 1  # enough to connect the nodes
+    return stated_nodes > nodes and stated_edges in sizes
 
 
 def _ends(cells: Sequence[str]) -> list[str]:
     """Return the two nodes of an edge, with one spelling for each number."""
-    return [cell if (number := integer_of(cell)) is None else str(number) for cell in cells[:2]]
+    names = []
+    for cell in cells[:2]:
+        number = integer_of(cell)
+        names.append(cell if number is None else str(number))
+    return names
 
 
 def _cannot_be_edge(cells: Sequence[str], edges: list[Row], names: set[str]) -> bool:
     """Return whether a row differs from all edges in its width or as a loop, or leaves a gap in the nodes' numbers."""
     u, v = _ends(cells)
-    if all(len(row) != len(cells) for _, row in edges) or (u == v and all(len(set(row[:2])) > 1 for _, row in edges)):
+    if all(len(row) != len(cells) for _, row in edges):
         return True
-    new = {u, v} - names
-    return len(new) == 2 or any(str(int(name) - 1) not in names for name in new)
+    if u == v and all(len(set(row[:2])) > 1 for _, row in edges):  # it would be the only self-loop
+        return True
+    new_nodes = {u, v} - names
+    return len(new_nodes) == 2 or any(str(int(name) - 1) not in names for name in new_nodes)

@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from fractions import Fraction
 from math import isfinite
-from typing import Any
+from typing import Any, NamedTuple
 from unicodedata import normalize
 
 import networkx as nx
@@ -52,6 +52,15 @@ IDENTIFIERS = {"id", "index", "key", "label", "name"}  # edge attributes whose n
 GENERATED = re.compile("n?[0-9]+")  # node ids that programs generate, such as "n0"; the real name is then an attribute
 
 
+class DraftEdge(NamedTuple):
+    """An edge between two named nodes, with its place in the file for messages, and its weight or None."""
+
+    source: Hashable
+    target: Hashable
+    place: str
+    weight: Any = None
+
+
 @dataclass
 class Draft:
     """The graph while it is being read: nodes by name, and edges with their weights and places in the file."""
@@ -61,7 +70,7 @@ class Draft:
     form: str = "graph"
     rounds: list[Edges] = field(default_factory=list)
     nodes: dict[Hashable, dict[str, Any]] = field(default_factory=dict)
-    edges: list[tuple[Hashable, Hashable, str, Any]] = field(default_factory=list)
+    edges: list[DraftEdge] = field(default_factory=list)
     rated: list[Rated] = field(default_factory=list)
     roles: Sequence[str] = ()  # those that the user gave to the columns
     unread: set[str] = field(default_factory=set)  # the edge attributes that may have been meant as weights
@@ -79,11 +88,15 @@ class Draft:
         weight = named.pop("weight", None)
         if weight is None and NUMBER.fullmatch(str(named.get("value", ""))):
             weight = named.pop("value")
-        self.unread.update(name for name in named if name in MEASURED or read_number(str(named[name])) is not None)
+        for name, value in named.items():
+            if name in MEASURED or read_number(str(value)) is not None:
+                self.unread.add(name)
         if u != v and is_zero(weight):
             self.has_zeros = True
             return
-        self.edges.append((u, v, place, None if weight is None else _weight(weight, place)))
+        if weight is not None:
+            weight = _weight(weight, place)
+        self.edges.append(DraftEdge(u, v, place, weight))
 
     def add_rates(self, u: Hashable, v: Hashable, place: str, columns: Sequence[Column], row: int = 0) -> None:
         """Add the delivery rate from u to v, if any of the columns has one."""
@@ -92,9 +105,11 @@ class Draft:
 
     def add_rate_matrix(self, found: RateMatrix) -> None:
         """Add an edge for each cell of a matrix of rates."""
-        self.form, self.rated, self.roles = "matrix of rates", found.cells, [str(self.how.header)]
+        self.form = "matrix of rates"
+        self.rated = found.cells
+        self.roles = [str(self.how.header)]
         self.nodes = {node: {} for node in found.nodes}
-        self.edges = [(each.source, each.target, each.place, None) for each in found.cells]
+        self.edges = [DraftEdge(cell.source, cell.target, cell.place) for cell in found.cells]
         self.provenance["columns"] = {"used": {}, "ignored": []}
 
     def add_matrices(self, found: Matrices) -> None:
@@ -105,13 +120,19 @@ class Draft:
                 "period, pass the file as a schedule, as in `topokit analyze FILE`"
             )
         matrix = sparse.csr_array(found.rounds[0].astype(np.float64))
-        mixes = any(np.allclose(matrix.sum(axis=axis), 1, atol=0.02) for axis in (0, 1)) and (matrix.data != 1).any()
-        self.add_matrix(matrix.T if mixes else matrix, found.names)
-        self.form = "graph" if mixes else "adjacency matrix"
+        sums_to_one = any(np.allclose(matrix.sum(axis=axis), 1, atol=0.02) for axis in (0, 1))
+        has_weights = (matrix.data != 1).any()
+        is_mixing_matrix = sums_to_one and has_weights
+        if is_mixing_matrix:
+            self.add_matrix(matrix.T, found.names)
+            self.form = "graph"
+        else:
+            self.add_matrix(matrix, found.names)
+            self.form = "adjacency matrix"
         self.notes += found.notes
-        if not mixes and (matrix.data != 1).any():
+        if has_weights and not is_mixing_matrix:
             self.notes.append(AS_DELIVERY)
-        if self.directed and mixes:
+        if self.directed and is_mixing_matrix:
             self.notes.append("its sums are 1, so it was read as a mixing matrix: W[i, j] is what i receives from j")
         elif self.directed:
             self.notes.append(ROWS_SEND)
@@ -120,8 +141,10 @@ class Draft:
         """Add the edges of a square adjacency matrix, dense or sparse."""
         csr = sparse.csr_array(matrix.astype(np.float64))
         sources, targets, weights = sparse.find(csr)
-        self.directed, weighted = bool((csr - csr.T).count_nonzero()), bool((weights != 1).any())
-        names = range(csr.shape[0]) if names is None else names
+        self.directed = bool((csr - csr.T).count_nonzero())
+        weighted = bool((weights != 1).any())
+        if names is None:
+            names = range(csr.shape[0])
         self.nodes.update((name, {}) for name in names)
         for u, v, weight in zip(sources.tolist(), targets.tolist(), weights.tolist(), strict=True):
             if self.directed or u <= v:
@@ -132,15 +155,19 @@ class Draft:
         """Validate the collected edges, and return them with the nodes numbered 0 to n - 1."""
         if not self.edges:
             raise GraphError("the file contains no edges")
-        self.notes += [NO_LINK] if self.has_zeros else []
+        if self.has_zeros:
+            self.notes.append(NO_LINK)
         names = self._typed_names()
-        self.edges = [(names[u], names[v], place, weight) for u, v, place, weight in self.edges]
+        self.edges = [DraftEdge(names[u], names[v], place, weight) for u, v, place, weight in self.edges]
         self.rated = [each._replace(source=names[each.source], target=names[each.target]) for each in self.rated]
         self._drop_plain_loops()
-        losses, left_out = self._keep_working_links() if self.rated else ({}, "")
+        losses: dict[tuple[Hashable, Hashable], float] = {}
+        dropped_pairs_note = ""
+        if self.rated:
+            losses, dropped_pairs_note = self._keep_working_links()
         graph = self._graph(names)
         nx.set_edge_attributes(graph, losses, "loss")
-        warn_of(left_out)
+        warn_of(dropped_pairs_note)
         self._note_spellings(names.values())
         self._note_single_directions(graph)
         self._note_missing_weights()
@@ -154,15 +181,20 @@ class Draft:
 
     def _check_unread_attributes(self, has_losses: bool) -> None:
         """Note the edge attributes whose numbers were ignored, and refuse a file that can only be a network."""
-        if what := " and ".join(sorted(self.unread & MEASURED)):
+        measurements = " and ".join(sorted(self.unread & MEASURED))
+        if measurements:
             if "*" in self.nodes:
                 raise GraphError("* stands for all hosts only in a network; pass this file with --links FILE")
-            self.notes.append(f"the {what} of its edges was ignored; pass latencies and bandwidths with --links")
-        rates = set(filter(rate_named, self.unread)) if has_losses or not self.how.uses_rates else set()
-        unread = sorted(self.unread - MEASURED - IDENTIFIERS - rates)
-        if what := listed(map(repr, unread), most=4):
             self.notes.append(
-                f"the numbers in {what} were ignored; edge weights must have the name 'weight', rounds 'round', and "
+                f"the {measurements} of its edges was ignored; pass latencies and bandwidths with --links"
+            )
+        unread = self.unread - MEASURED - IDENTIFIERS
+        if has_losses or not self.how.uses_rates:  # the rates were used, or have their own note
+            unread -= set(filter(rate_named, self.unread))
+        ignored = listed(map(repr, sorted(unread)), most=4)
+        if ignored:
+            self.notes.append(
+                f"the numbers in {ignored} were ignored; edge weights must have the name 'weight', rounds 'round', and "
                 "the rates of one graph 'delivery' or 'loss'"
             )
 
@@ -170,9 +202,10 @@ class Draft:
         """Return the graph and its rounds with numbered nodes. `names` is the result of `_typed_names`."""
         result = relabel(graph)
         order = {name: k for k, name in enumerate(node_order(graph))}
-        called = [name_in(graph.nodes[name]) for name in order]
-        if all(GENERATED.fullmatch(str(name)) for name in graph) and all(called) and len(set(called)) == len(called):
-            nx.set_node_attributes(result, dict(enumerate(called)), "label")
+        labels = [name_in(graph.nodes[name]) for name in order]
+        has_generated_ids = all(GENERATED.fullmatch(str(name)) for name in graph)
+        if has_generated_ids and all(labels) and len(set(labels)) == len(labels):
+            nx.set_node_attributes(result, dict(enumerate(labels)), "label")
         add_aliases(result, graph)
         rounds = renumbered(self.rounds, {name: order[typed] for name, typed in names.items()})
         notes = self.notes + self.summary
@@ -183,28 +216,37 @@ class Draft:
         rows = measured(self.rated, self.notes, is_given=bool(self.roles), may_repeat=IGNORED in self.roles)
         if not (self.roles or self.how.directed):
             require_directions(rows)
-        self.directed = bool(self.how.directed) or (self.directed and not has_both_directions(rows))
+        if self.how.directed:
+            self.directed = True
+        elif self.directed and has_both_directions(rows):
+            self.directed = False
         losses, note = link_losses(rows, one_way=self.directed)
-        self.notes = [each for each in (*self.notes, note) if each and (self.directed or each != ONE_WAY_HEADER)]
-        self.notes += [ONE_RATE] if repeats_losses(rows) else []
+        self.notes = list(filter(None, (*self.notes, note)))
+        if not self.directed:
+            self.notes = [text for text in self.notes if text != ONE_WAY_HEADER]
+        if repeats_losses(rows):
+            self.notes.append(ONE_RATE)
         self.provenance["loss_rates"] = "read"
-        kept: dict[object, tuple[Hashable, Hashable, str, Any]] = {}
-        for u, v, place, weight in self.edges:
+        working_edges: dict[object, DraftEdge] = {}
+        for edge in self.edges:
+            u, v, place, weight = edge
             if u != v and (u, v) not in losses:
                 raise GraphError(f"{place} has no delivery or loss rate, unlike other edges; give every edge one")
             if losses.get((u, v)) != 1:
-                kept.setdefault(((u, v) if self.directed else frozenset((u, v)), weight), (u, v, place, weight))
-        self.edges = list(kept.values())
+                link = (u, v) if self.directed else frozenset((u, v))
+                working_edges.setdefault((link, weight), edge)
+        self.edges = list(working_edges.values())
         if not self.edges:
             raise GraphError(f"no link works: {note}")
         return losses, note
 
     def _drop_plain_loops(self) -> None:
         """Drop the self-loops without a weight, such as the ones on the diagonal of an adjacency matrix."""
-        kept = [(u, v, place, weight) for u, v, place, weight in self.edges if u != v or weight is not None]
-        if dropped := len(self.edges) - len(kept):
+        remaining = [edge for edge in self.edges if edge.source != edge.target or edge.weight is not None]
+        dropped = len(self.edges) - len(remaining)
+        if dropped:
             self.notes.append(f"{count(dropped, 'self-loop')} dropped: the rule for the weights sets the self weights")
-        self.edges = kept
+        self.edges = remaining
 
     def _typed_names(self) -> dict[Hashable, Any]:
         """Map each node's name in the file to its name in the graph: an integer if all names are integers."""
@@ -235,7 +277,7 @@ class Draft:
         graph: Graph = nx.DiGraph() if self.directed else nx.Graph()
         graph.add_nodes_from((names[name], data) for name, data in self.nodes.items())
         places: dict[Any, str] = {}
-        again: list[str] = []
+        duplicates: list[str] = []
         for u, v, place, weight in self.edges:
             data = {} if weight is None else {"weight": weight}
             if not graph.has_edge(u, v):
@@ -245,10 +287,14 @@ class Draft:
             before = places.get((u, v)) or places[v, u]
             if graph.edges[u, v] != data:
                 raise GraphError(f"{place}: the edge {u} - {v} was given with another weight before, in {before}")
-            again.append(f"{u} - {v}" + (f", in {before} and {place}" if before != place else ""))
-        if again and not self.rounds:
+            if before == place:
+                duplicates.append(f"{u} - {v}")
+            else:
+                duplicates.append(f"{u} - {v}, in {before} and {place}")
+        if duplicates and not self.rounds:
             self.notes.append(
-                f"{count(len(again), 'edge')} given more than once, the first {again[0]}: duplicates were merged"
+                f"{count(len(duplicates), 'edge')} given more than once, the first {duplicates[0]}: duplicates were "
+                "merged"
             )
         return graph
 
@@ -266,12 +312,15 @@ class Draft:
             warn_of(self.notes[-1])
 
     def _note_spellings(self, names: Iterable[Any]) -> None:
-        spelt: dict[str, str] = {}
+        first_spellings: dict[str, str] = {}
         for name in names:
-            plain = normalize("NFKC", str(name)).casefold().rstrip(".")
-            if isinstance(name, str) and (other := spelt.setdefault(plain, name)) != name:
-                how = "case" if other.casefold() == name.casefold() else "spelling"
-                self.notes.append(f"{other} and {name} differ only in {how}: treated as two nodes")
+            if not isinstance(name, str):
+                continue
+            normalized = normalize("NFKC", str(name)).casefold().rstrip(".")
+            other = first_spellings.setdefault(normalized, name)
+            if other != name:
+                difference = "case" if other.casefold() == name.casefold() else "spelling"
+                self.notes.append(f"{other} and {name} differ only in {difference}: treated as two nodes")
 
 
 def _weight(value: Any, place: str) -> Fraction | float:

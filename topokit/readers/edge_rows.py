@@ -23,7 +23,9 @@ CLOCKS = ("round", "time", "date")
 def is_on(cell: str) -> bool | None:
     """Return whether a cell such as 1, False or "down" says that a link exists, or None if it says neither."""
     number = read_number(cell)
-    return SWITCHES.get(cell.lower()) if number is None or number < 0 else number != 0
+    if number is None or number < 0:
+        return SWITCHES.get(cell.lower())
+    return number != 0
 
 
 @dataclass(frozen=True)
@@ -83,13 +85,16 @@ class EdgeTable:
     @cached_property
     def zeros(self) -> set[str]:
         """The spellings of the weight 0, which means that there is no link."""
-        cells = self.values(self.used["weight"]) if "weight" in self.used else set()
-        return {cell for cell in cells if read_number(cell) == 0}
+        if "weight" not in self.used:
+            return set()
+        return {cell for cell in self.values(self.used["weight"]) if read_number(cell) == 0}
 
     @cached_property
     def linked(self) -> list[bool]:
         """Whether each row stands for a link. The other rows only name nodes, or a time."""
-        weights = self.used["weight"].cells if self.zeros else [""] * len(self.rows)
+        weights: Sequence[str] = [""] * len(self.rows)
+        if self.zeros:
+            weights = self.used["weight"].cells
         rows = zip(self.pairs, self.switches("connected"), weights, strict=True)
         return [is_up and any(pair) and weight not in self.zeros for pair, is_up, weight in rows]
 
@@ -101,9 +106,8 @@ def is_directed(table: EdgeTable, asked: bool | None, notes: list[str]) -> bool:
         place = f"line {table.rows[kinds.index(kind)][0]}"
         directed = {"directed": True, "undirected": False}.get(kind.lower())
         if directed is None:
-            ignoring = as_option(
-                [IGNORED if each.role == "type" else each.role for each in table.columns], table.one_way
-            )
+            roles = [IGNORED if column.role == "type" else column.role for column in table.columns]
+            ignoring = as_option(roles, table.one_way)
             raise GraphError(
                 f"{place}: the type of an edge must be 'Directed' or 'Undirected', not {kind!r}; pass "
                 f"{ignoring} to ignore each column marked -, or write delivery or loss for columns of rates"
@@ -141,14 +145,28 @@ def has_attributes(cells: Sequence[str]) -> bool:
     return len(cells) > 2 and cells[2].startswith("{")
 
 
+def _attribute_columns(table: EdgeTable) -> dict[str, Column]:
+    """Return the columns that become edge attributes, by name: the weights, and those that topokit chose to ignore."""
+    columns = {}
+    if not table.is_given:
+        for number, column in enumerate(table.columns, 1):
+            if column.role != IGNORED:
+                continue
+            if column.heading.lower() == "weight":  # under this name, it would not be ignored
+                columns[f"column {number}"] = column
+            else:
+                columns[column.heading] = column
+    if "weight" in table.used:
+        columns["weight"] = table.used["weight"]
+    return columns
+
+
 def attributes_in(table: EdgeTable, row: int, separator: str) -> dict[str, Any]:
     """Return the weight in a row and its ignored cells, or the Python dict that networkx writes in their place."""
     line, cells = table.rows[row]
     if not has_attributes(cells):
-        ignored = [] if table.is_given else [pair for pair in enumerate(table.columns, 1) if pair[1].role == IGNORED]
-        named = {f"column {k}" if each.heading.lower() == "weight" else each.heading: each for k, each in ignored}
-        named |= {"weight": table.used["weight"]} if "weight" in table.used else {}
-        return {name: each.cells[row] for name, each in named.items() if each.cells[row]}
+        columns = _attribute_columns(table)
+        return {name: column.cells[row] for name, column in columns.items() if column.cells[row]}
     text = separator.join(cells[2:])
     try:
         return dict(ast.literal_eval(text))

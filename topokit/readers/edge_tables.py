@@ -42,16 +42,29 @@ class Reading(NamedTuple):
 def edge_columns(table: Table) -> tuple[int, list[Column]]:
     """Return the number of rows above the edges, and the header's columns if it names those of the two nodes."""
     first = find_header(table, _names_ends)
-    columns = by_headings(table.rows[first - 1][1], EDGES) if first else []
-    roles = dict(zip(_ends(columns), ENDS, strict=False))
-    columns = [Column(each.heading) if each.role in ENDS else each for each in columns]
-    return first, [column._replace(role=roles.get(k, column.role)) for k, column in enumerate(columns) if roles]
+    if not first:
+        return first, []
+    _, headings = table.rows[first - 1]
+    columns = by_headings(headings, EDGES)
+    positions = _ends(columns)
+    if not positions:
+        return first, []
+    columns = [Column(column.heading) if column.role in ENDS else column for column in columns]
+    for position, role in zip(positions, ENDS, strict=True):
+        columns[position] = columns[position]._replace(role=role)
+    return first, columns
 
 
 def _names_ends(rows: list[Row], k: int) -> bool:
-    cells = rows[k][1]
-    names = {cells[end] for end in _ends(by_headings(cells, EDGES))}
-    return bool(names and (SURE & {*map(str.lower, names)} or sum(not names.isdisjoint(row) for _, row in rows) == 1))
+    """Return whether row k has headings for the two columns of nodes."""
+    _, cells = rows[k]
+    names = {cells[position] for position in _ends(by_headings(cells, EDGES))}
+    if not names:
+        return False
+    if SURE & {name.lower() for name in names}:
+        return True
+    # Names of nodes would occur in other rows too.
+    return sum(not names.isdisjoint(row) for _, row in rows) == 1
 
 
 def _ends(columns: list[Column]) -> list[int]:
@@ -60,11 +73,16 @@ def _ends(columns: list[Column]) -> list[int]:
     names = [column.heading.lower() for column in columns]
     pairs = [[*map(names.index, pair)] for pair in PAIRS if set(pair) <= set(names)]
     if set(ENDS) <= set(roles):
-        return [] if pairs and "from" in names else [*map(roles.index, ENDS)]  # from and to may also be times
+        if pairs and "from" in names:  # from and to may also be times
+            return []
+        return [roles.index(role) for role in ENDS]
     others = [k for k, role in enumerate(roles) if role not in CLOCKS]
-    if len(columns) == 3 and others in ([0, 1], [1, 2]):  # t,a,b, but not s,t,w
-        pairs += [others] if all(roles[k] in (IGNORED, *ENDS) for k in others) else []
-    return pairs[0] if pairs and not any(map(form_of, names)) else []
+    are_two_adjacent = len(columns) == 3 and others in ([0, 1], [1, 2])
+    if are_two_adjacent and all(roles[k] in (IGNORED, *ENDS) for k in others):  # t,a,b, but not s,t,w
+        pairs.append(others)
+    if not pairs or any(map(form_of, names)):  # a header has no numbers or dates
+        return []
+    return pairs[0]
 
 
 def table_with_header(text: str) -> Table:
@@ -72,15 +90,21 @@ def table_with_header(text: str) -> Table:
     table = table_of(text)
     if text.startswith("% "):  # the comments of KONECT
         return table._replace(rows=list(dropwhile(lambda row: row[1][0].startswith("%"), table.rows)))
-    if not text.startswith("#") or not table.rows or edge_columns(table)[1]:
+    if not text.startswith("#") or not table.rows:
+        return table
+    _, own_columns = edge_columns(table)
+    if own_columns:
         return table
     names = re.findall(r"\w+", text.partition("\n")[0])
-    headed = table._replace(rows=[(1, names), *table.rows])
-    columns = edge_columns(headed)[1]
+    with_header = table._replace(rows=[(1, names), *table.rows])
+    _, columns = edge_columns(with_header)
     # A title such as "# round robin pairs" also has three words, so the nodes' columns need known names.
     is_known = any(name.lower() in (*SURE, "sender", "i", "u") for name in names)
-    matters = _has_clock(columns) or _is_one_way(columns)
-    return headed if matters and is_known and len(names) == len(table.rows[0][1]) else table
+    changes_graph = _has_clock(columns) or _is_one_way(columns)
+    _, first_cells = table.rows[0]
+    if changes_graph and is_known and len(names) == len(first_cells):
+        return with_header
+    return table
 
 
 def _has_clock(columns: list[Column]) -> bool:
@@ -92,7 +116,9 @@ def _is_one_way(columns: list[Column]) -> bool:
 
 
 def _is_one_event(row: Row) -> bool:
-    return row[1][1:2] == ["CONN"] and "".join(row[1][4:5]).lower() in EVENTS
+    """Return whether a row is a connection event of the ONE simulator, such as ``10 CONN 1 2 up``."""
+    _, cells = row
+    return len(cells) > 4 and cells[1] == "CONN" and cells[4].lower() in EVENTS
 
 
 def edge_table(table: Table, how: Reading, notes: list[str]) -> EdgeTable:
@@ -108,7 +134,9 @@ def edge_table(table: Table, how: Reading, notes: list[str]) -> EdgeTable:
         raise GraphError("the file contains no edges")
     if any(map(_is_one_event, rows[:1000])):
         return _of_one_simulator(rows, header, how, notes)
-    columns = filled(header, [(row[0], row[1][:2]) if has_attributes(row[1]) else row for row in rows])
+    without_attributes = [(line, cells[:2] if has_attributes(cells) else cells) for line, cells in rows]
+    columns = filled(header, without_attributes)
+    del without_attributes  # the list may be long
     if how.header is not None:
         return _given(rows, columns, how.header)
     if not header:
@@ -118,7 +146,8 @@ def edge_table(table: Table, how: Reading, notes: list[str]) -> EdgeTable:
     elif _has_clock(columns) and len(columns) > len(header):
         line, cells = next(row for row in rows if len(row[1]) > len(header))
         raise unclear(rows, filled([], rows), f"line {line} has {len(cells)} cells, but the header has {len(header)}")
-    return _confirmed(EdgeTable(rows, columns, has_header=bool(header), one_way=_is_one_way(columns)), how, notes)
+    edges = EdgeTable(rows, columns, has_header=bool(header), one_way=_is_one_way(columns))
+    return _confirmed(edges, how, notes)
 
 
 def _unknown_header(table: Table, first: int, how: Reading, notes: list[str]) -> list[Column]:
@@ -127,7 +156,8 @@ def _unknown_header(table: Table, first: int, how: Reading, notes: list[str]) ->
     columns = by_headings(cells, EDGES) if first else []
     if first == 1 and counts_up(cells):
         notes.append(f"line {line} was read as the header, because it counts up; if it is a link, add a header")
-    if how.header is not None or table.header_rows or len(columns) > 2 or any(each.role != IGNORED for each in columns):
+    has_known_heading = any(column.role != IGNORED for column in columns)
+    if how.header is not None or table.header_rows or len(columns) > 2 or has_known_heading:
         return columns
     if first:
         names = " and ".join(cells)
@@ -139,27 +169,33 @@ def _confirmed(table: EdgeTable, how: Reading, notes: list[str]) -> EdgeTable:
     """Check the roles against the cells."""
     if not table.has_header and any(each.role == IGNORED and "-1" in each.cells for each in table.columns[2:3]):
         return table  # CAIDA's relationships, of which 0 is also a link
-    table = replace(table, columns=[each._replace(role=_role_in(table, each, how)) for each in table.columns])
+    columns = [column._replace(role=_role_in(table, column, how)) for column in table.columns]
+    table = replace(table, columns=columns)
     require_clear(table, notes, is_graph=how.is_graph, needs_times=how.round_length is not None)
     return table
 
 
 def _of_one_simulator(rows: list[Row], header: list[Column], how: Reading, notes: list[str]) -> EdgeTable:
-    kept = [row for row in rows if ONE_MESSAGES.isdisjoint(row[1][1:2])]
-    if len(kept) < len(rows):
-        notes.append(f"{count(len(rows) - len(kept), 'line')} about the ONE simulator's messages skipped")
-    columns = filled(header, kept)
-    return _given(kept, columns, how.header or "time,-,source,target,state" + ",-" * (len(columns) - 5))
+    """Read the connection events in a trace of the ONE simulator."""
+    link_rows = [row for row in rows if ONE_MESSAGES.isdisjoint(row[1][1:2])]
+    if len(link_rows) < len(rows):
+        notes.append(f"{count(len(rows) - len(link_rows), 'line')} about the ONE simulator's messages skipped")
+    columns = filled(header, link_rows)
+    default_roles = "time,-,source,target,state" + ",-" * (len(columns) - 5)
+    return _given(link_rows, columns, how.header or default_roles)
 
 
 def _given(rows: list[Row], columns: list[Column], header: str) -> EdgeTable:
+    """Give the columns the roles in ``--header``, and check that these fit together."""
     given = with_roles(columns, header, EDGES)
     roles = {column.role for column in given}
     if not roles >= set(ENDS):
         raise unclear(rows, columns, "--header needs the roles source and target")
-    if roles.isdisjoint({"time", "date"}) and (span := roles & {"end", "duration"}):
-        raise GraphError(f"--header has the role {min(span)}, so it also needs the role start")
-    if len(roles & {"end", "duration", "state"}) > 1 or ("round" in roles and roles & {"time", "date"}):
+    has_times = not roles.isdisjoint({"time", "date"})
+    span_roles = roles & {"end", "duration"}
+    if span_roles and not has_times:
+        raise GraphError(f"--header has the role {min(span_roles)}, so it also needs the role start")
+    if len(roles & {"end", "duration", "state"}) > 1 or ("round" in roles and has_times):
         raise GraphError("--header may name either rounds or times, and only one of end, duration and state")
     if _has_clock(given) and not roles.isdisjoint(RATES):
         raise GraphError(
@@ -171,17 +207,22 @@ def _given(rows: list[Row], columns: list[Column], header: str) -> EdgeTable:
 
 
 def _without_header(rows: list[Row], columns: list[Column], separator: str) -> list[Column]:
+    """Give the columns of a table without a header their roles by position: source, target and weight."""
     line, cells = rows[0]
     if len(columns) < 2:
         raise GraphError(f"line {line}: an edge needs source,target, found {cells[0][:40]!r}")
-    if len(columns) > 3 and (odd := [k for k, row in rows if row[-1].endswith("}") and not has_attributes(row)]):
-        raise GraphError(
-            f"line {odd[0]} has more than two words before its attributes; if the names of the nodes contain spaces, "
-            "save the graph with networkx.write_graphml"
-        )
+    if len(columns) > 3:
+        bad_lines = [k for k, row in rows if row[-1].endswith("}") and not has_attributes(row)]
+        if bad_lines:
+            raise GraphError(
+                f"line {bad_lines[0]} has more than two words before its attributes; if the names of the nodes contain "
+                "spaces, save the graph with networkx.write_graphml"
+            )
     if separator != "|" and len(columns) > 3 and len(cells) > 3:
         raise unclear(rows, columns, f"line {line}: {len(cells)} columns without a header")
-    roles = dict(enumerate(ENDS if separator == "|" else (*ENDS, "weight")))
+    roles = dict(enumerate(ENDS))
+    if separator != "|":  # in CAIDA's files, the third column is a relationship
+        roles[2] = "weight"
     return [column._replace(role=roles.get(k, IGNORED)) for k, column in enumerate(columns)]
 
 
@@ -230,12 +271,15 @@ def _fits_as_value(table: EdgeTable, column: Column, how: Reading, is_trace: boo
 
 def is_long_list(table: Table) -> bool:
     """Return whether a table has two columns of nodes, and too many rows for a matrix, or is the ONE simulator's."""
-    rows = table.rows[find_header(table, _names_ends) :][:1000]
+    first = find_header(table, _names_ends)
+    rows = table.rows[first : first + 1000]
     width = max((len(cells) for _, cells in rows), default=0)
     # Stacked adjacency matrices have zeros on their diagonals.
     diagonals = ("".join(row[k % width :][:1]) for k, (_, row) in enumerate(rows))
     may_be_matrices = len(rows) <= width + 1 or all(read_number(cell) == 0 for cell in diagonals)
-    return any(map(_is_one_event, rows)) or (not may_be_matrices and bool(node_columns(filled([], rows))))
+    if any(map(_is_one_event, rows)):
+        return True
+    return not may_be_matrices and bool(node_columns(filled([], rows)))
 
 
 def lists_edges(table: Table) -> bool:
@@ -245,7 +289,8 @@ def lists_edges(table: Table) -> bool:
         return False
     if _edge_header(table) or (is_long_list(table) and not _has_unusual_weights(rows)):
         return True
-    body = rows[find_header(table, numbers_columns, of_numbers=True) :] or rows
+    first = find_header(table, numbers_columns, of_numbers=True)
+    body = rows[first:] or rows
     is_narrow = all(len(cells) <= 3 or has_attributes(cells) for _, cells in body)
     # With no other nodes than 0 and 1, the rows may be small matrices.
     ends = {read_number(cell) for _, cells in body for cell in cells[:2]}
@@ -268,7 +313,9 @@ def _edge_header(table: Table) -> list[Column]:
     ends = [k for k, column in enumerate(columns) if column.role in ENDS]
     rows = [(line, [cells[k] for k in ends if k < len(cells)]) for line, cells in table.rows[first : first + 1000]]
     is_sure = bool(SURE & {column.heading.lower() for column in columns})
-    return columns if is_sure or not _begins_with_weights(rows, table.separator) else []
+    if is_sure or not _begins_with_weights(rows, table.separator):
+        return columns
+    return []
 
 
 def is_matrix(table: Table) -> bool:
@@ -278,7 +325,8 @@ def is_matrix(table: Table) -> bool:
     if _has_clock(_edge_header(table)) or is_long_list(table):
         return False
     first = find_header(table, numbers_columns, of_numbers=True)
-    above, rows = table.rows[:first], table.rows[first:]
+    above = table.rows[:first]
+    rows = table.rows[first:]
     if not rows or any(SURE & {cell.lower() for cell in cells} for _, cells in above):
         return False
     return _begins_with_weights(rows, table.separator) or _is_adjacency_matrix(rows, has_header=bool(above))
@@ -314,9 +362,12 @@ def _is_adjacency_matrix(rows: list[Row], has_header: bool) -> bool:
     if len(rows) < 3 or any(len(cells) != len(rows) for _, cells in rows):
         return False
     matrix = np.array([[read_number(cell) for cell in cells] for _, cells in rows], dtype=np.float64)
-    symmetric, hollow = (matrix == matrix.T).all(), not matrix.diagonal().any()
-    if not (symmetric or hollow or np.isin(matrix, (0, 1)).all()) or (has_header and len(rows) == 3 and not hollow):
+    is_symmetric = (matrix == matrix.T).all()
+    has_zero_diagonal = not matrix.diagonal().any()
+    if not (is_symmetric or has_zero_diagonal or np.isin(matrix, (0, 1)).all()):
         return False
-    if len(rows) == 3 and not (symmetric and hollow):
+    if has_header and len(rows) == 3 and not has_zero_diagonal:
+        return False
+    if len(rows) == 3 and not (is_symmetric and has_zero_diagonal):
         raise GraphError(f"these numbers could be a 3 x 3 matrix or three edges; {CHOOSE}")
     return True

@@ -24,7 +24,7 @@ from topokit.graphs.links import (
 from topokit.matrix import Graph
 from topokit.readers import matrix_files
 from topokit.readers.adjacency_lists import other_names, require_spaces
-from topokit.readers.draft import IDENTIFIERS, Draft
+from topokit.readers.draft import IDENTIFIERS, Draft, DraftEdge
 from topokit.readers.edge_rows import EdgeTable, attributes_in, has_attributes, is_directed
 from topokit.readers.edge_tables import MEASURED, Reading, edge_table, is_matrix, table_with_header
 from topokit.readers.matrix_files import Matrices, named_numbers
@@ -113,7 +113,11 @@ def _graph_suffix(path: str | Path) -> str:
 
 def links_of_file(path: str | Path, data: bytes, how: Reading, *, is_edges: bool = False) -> Links:
     """Read the content of a graph file. If it `is_edges` for sure, an unknown suffix means a table."""
-    read = READERS.get(matrix_files.suffix_of(path), _read_table) if is_edges else READERS[_graph_suffix(path)]
+    if is_edges:
+        suffix = matrix_files.suffix_of(path)
+        read = READERS.get(suffix, _read_table)
+    else:
+        read = READERS[_graph_suffix(path)]
 
     def fill(draft: Draft) -> None:
         content = matrix_files.unpacked(data)
@@ -136,7 +140,8 @@ def links_of_object(what: Matrices | RateMatrix | Table | Graph, how: Reading) -
 
 def _links(fill: Callable[[Draft], None], how: Reading) -> Links:
     """Read links. If values are only named like rates, and do not work as such, warn and read the links alone."""
-    fill(draft := Draft(how))
+    draft = Draft(how)
+    fill(draft)
     try:
         return draft.finish()
     except GraphError as error:
@@ -145,7 +150,8 @@ def _links(fill: Callable[[Draft], None], how: Reading) -> Links:
         heading = draft.rated[0].columns[0].heading
         note = f"{heading!r} was not used as the links' rates, so every listed pair counts as a reliable link: {error}"
         try:
-            fill(draft := Draft(how._replace(uses_rates=False), notes=[note]))
+            draft = Draft(how._replace(uses_rates=False), notes=[note])
+            fill(draft)
         except InputError:  # the column cannot be ignored either, as when its zeros may mean that there is no link
             raise error from None
     links = draft.finish()
@@ -179,8 +185,11 @@ def _read_adjlist(draft: Draft, data: bytes) -> None:
     kind: Any = nx.DiGraph if draft.how.directed else nx.Graph
     _read_by_networkx(draft, "adjacency list", lambda: nx.parse_adjlist(lines, create_using=kind))
     draft.form = "adjacency list"
-    require_spaces(rows := [line.partition("#")[0].split() for line in lines], text)
-    warn_of(other_names([row[0] for row in rows], [word for row in rows for word in row[1:]]))
+    rows = [line.partition("#")[0].split() for line in lines]
+    require_spaces(rows, text)
+    nodes = [row[0] for row in rows]
+    neighbours = [word for row in rows for word in row[1:]]
+    warn_of(other_names(nodes, neighbours))
 
 
 def _add_table(draft: Draft, table: Table) -> None:
@@ -211,20 +220,27 @@ def _read_edges(draft: Draft, table: EdgeTable, separator: str) -> None:
         has_clock = False
     if has_clock:
         draft.rounds, draft.provenance = rounds_of_table(table, how.round_length, draft.directed, draft.notes)
-        rows = dict(zip(reversed(table.pairs), reversed(table.rows), strict=True))
+        first_rows = dict(zip(reversed(table.pairs), reversed(table.rows), strict=True))
         links = dict.fromkeys((u, v) for edges in draft.rounds for u, v, _ in edges)
-        draft.edges += [(u, v, f"line {rows[u, v][0]}", None) for u, v in links]
+        for u, v in links:
+            line, _ = first_rows[u, v]
+            draft.edges.append(DraftEdge(u, v, f"line {line}"))
     else:
         for row in compress(range(len(table.rows)), table.linked):
-            (line, cells), attributes = table.rows[row], attributes_in(table, row, separator)
-            draft.add_edge(*table.pairs[row], f"line {line}", attributes)
-            rates, k = (rates_among(attributes), 0) if has_attributes(cells) else (table.rates, row)
-            draft.add_rates(*table.pairs[row], f"line {line}", rates, k)
+            line, cells = table.rows[row]
+            u, v = table.pairs[row]
+            place = f"line {line}"
+            attributes = attributes_in(table, row, separator)
+            draft.add_edge(u, v, place, attributes)
+            if has_attributes(cells):
+                draft.add_rates(u, v, place, rates_among(attributes))
+            else:
+                draft.add_rates(u, v, place, table.rates, row)
     _note_columns(draft, table)
 
 
 def _note_columns(draft: Draft, table: EdgeTable) -> None:
-    draft.roles = [column.role for column in table.columns if table.is_given]
+    draft.roles = [column.role for column in table.columns] if table.is_given else []
     draft.has_zeros |= bool(table.zeros)
     if len(table.columns) > 2 or table.is_given:
         draft.summary = [summary(table.columns)]
@@ -249,10 +265,12 @@ def _read_by_networkx(draft: Draft, what: str, read: Callable[[], Graph]) -> Non
     try:
         graph = read()
     except (nx.NetworkXError, LookupError, ValueError, TypeError, AttributeError, SyntaxError) as error:
-        told = isinstance(error, (nx.NetworkXError, ValueError, SyntaxError)) and str(error)
-        reason = (
-            f"{error} is missing" if isinstance(error, KeyError) else told or "some of its fields have the wrong type"
-        )
+        if isinstance(error, KeyError):
+            reason = f"{error} is missing"
+        elif isinstance(error, (nx.NetworkXError, ValueError, SyntaxError)) and str(error):
+            reason = str(error)
+        else:
+            reason = "some of its fields have the wrong type"
         raise GraphError(f"the file is not a {what} graph that can be used: {reason}") from None
     draft.directed = graph.is_directed()
     draft.nodes.update((node, dict(attributes)) for node, attributes in graph.nodes(data=True))
@@ -301,7 +319,8 @@ def _read_pajek(draft: Draft, data: bytes) -> None:
     file = Pajek()
     for number, line in enumerate(as_text(data).split("\n"), 1):
         file.read(line, f"line {number}")
-    labels, matrix = file.labels, file.matrix
+    labels = file.labels
+    matrix = file.matrix
     if len(set(labels.values())) < len(labels):
         labels = {vertex: vertex for vertex in labels}
     draft.nodes.update((label, {"alias": vertex}) for vertex, label in labels.items())
@@ -310,12 +329,13 @@ def _read_pajek(draft: Draft, data: bytes) -> None:
             raise GraphError(f"there are {len(labels)} vertices, but the matrix has {count(len(matrix), 'row')}")
         numbers = named_numbers([(k, ["", *row]) for k, row in enumerate(matrix, 1)])
         draft.add_matrix(numbers, list(labels.values()) or None)
-    draft.directed |= any(one_way for one_way, *_ in file.edges)
-    for one_way, one, other, place, weight in file.edges:
-        u, v = labels.get(one, one), labels.get(other, other)
-        draft.add_edge(u, v, place, weight)
-        if draft.directed and not one_way and u != v:
-            draft.add_edge(v, u, place, weight)
+    draft.directed |= any(edge.directed for edge in file.edges)
+    for edge in file.edges:
+        u = labels.get(edge.source, edge.source)
+        v = labels.get(edge.target, edge.target)
+        draft.add_edge(u, v, edge.place, edge.attributes)
+        if draft.directed and not edge.directed and u != v:
+            draft.add_edge(v, u, edge.place, edge.attributes)
 
 
 def _read_json(draft: Draft, data: bytes) -> None:
@@ -334,19 +354,27 @@ def _read_json(draft: Draft, data: bytes) -> None:
         )
     if len(lists) > 1:
         raise GraphError("the file has both 'edges' and 'links'; keep one")
-    if not isinstance(directed := document.get("directed", False), bool):
+    directed = document.get("directed", False)
+    if not isinstance(directed, bool):
         raise GraphError(f"'directed' must be true or false, not {directed!r}")
     # Old versions of networkx refer to nodes by their position in the list, not by id.
-    counted = lists == ["links"] and document.get("graph") == []
+    by_position = lists == ["links"] and document.get("graph") == []
 
     def read() -> Graph:
         plain = document | {"graph": {}, "multigraph": True}
-        graph: Graph = nx.node_link_graph(plain, edges=lists[0], name="position" if counted else "id")
-        names = graph if counted else [node.get("id", k) for k, node in enumerate(document["nodes"])]
+        graph: Graph = nx.node_link_graph(plain, edges=lists[0], name="position" if by_position else "id")
+        if by_position:
+            names = list(graph)
+        else:
+            declared = document["nodes"]
+            names = [node.get("id", k) for k, node in enumerate(declared)]
+        # Each node occurs once in the graph, and must occur once among the declared names.
         for name, times in Counter([*names, *graph]).items():
             if times != 2:
                 raise ValueError(f"'nodes' declares the node {name!r} {count(times - 1, 'time')}; expected once")
-        return nx.relabel_nodes(graph, dict(graph.nodes(data="id"))) if counted else graph
+        if by_position:
+            return nx.relabel_nodes(graph, dict(graph.nodes(data="id")))
+        return graph
 
     _read_by_networkx(draft, "node-link", read)
 

@@ -52,7 +52,9 @@ def unpacked(data: bytes) -> bytes:
     """Decompress the data if it is compressed with gzip."""
     if not data.startswith(b"\x1f\x8b"):
         return data
-    UNPACKED.check(int.from_bytes(data[-4:], "little") if len(data) * 1100 > UNPACKED.most else 0)
+    # gzip compresses less than 1100-fold. Its last four bytes state the size of the content.
+    may_be_too_large = len(data) * 1100 > UNPACKED.most
+    UNPACKED.check(int.from_bytes(data[-4:], "little") if may_be_too_large else 0)
     try:
         data = gzip.GzipFile(fileobj=io.BytesIO(data)).read(UNPACKED.most + 1)
     except (OSError, EOFError, zlib.error) as error:
@@ -86,9 +88,11 @@ def read_matrices(data: bytes, suffix: str) -> Matrices:
         DENSE.check(len(lines) * len(re.findall(r"[^\s,;|]+", lines[-1])))  # before millions of cells are split
         table = table_of(text)
         with explained(table.rows):
-            found = table_matrices(table)
-        names = [_unescaped(name) for name in found.names or ()]
-        return found._replace(names=names) if names and lines[0].rstrip() == csv_header(names) else found
+            matrices = table_matrices(table)
+        names = [_unescaped(name) for name in matrices.names or ()]
+        if names and lines[0].rstrip() == csv_header(names):
+            return matrices._replace(names=names)
+        return matrices
     what, read = BINARY[suffix]
     try:
         return _chosen(read(io.BytesIO(data)), is_matlab=suffix == ".mat")
@@ -116,7 +120,9 @@ def csv_header(names: Sequence[str]) -> str:
 
 
 def _escaped(name: str) -> str:
-    return str(csv_text(name)) if read_number(name) is None else f"node {name}"
+    if read_number(name) is not None:
+        return f"node {name}"
+    return str(csv_text(name))
 
 
 def _unescaped(cell: str) -> str:
@@ -138,10 +144,14 @@ def table_of(text: str) -> Table:
         raise InputError(f"the printed matrix is shortened with '...'; {ALONE}")
     if text.count("[") != text.count("]"):
         raise InputError("the list of rows is incomplete: its brackets do not match")
-    rows, line, position = [], 1, 0
+    rows = []
+    line = 1
+    position = 0
     for row in re.finditer(r"\[([^\[\]]*)\]", text):
-        line, position = line + text.count("\n", position, row.start()), row.start()
-        if cells := [cell.strip("'\"") for cell in CELL.findall(row[1])]:
+        line += text.count("\n", position, row.start())
+        position = row.start()
+        cells = [cell.strip("'\"") for cell in CELL.findall(row[1])]
+        if cells:
             rows.append((line, cells))
     return Table(rows, ",", [])
 
@@ -153,9 +163,11 @@ def named_rows(rows: list[Row]) -> list[Row]:
         below = rows[first + 1 :]
         if all(len(cells) == len(header) + 1 for _, cells in below):  # R writes no cell above the rows' names
             header = ["", *header]
-        weights = any(0 < (read_number(cell) or 0) < 1 for cell in header)  # a first row of numbers has no names
-        if not weights and len(named := matrix_rows([(line, header), *below])) == len(below):
-            return named
+        has_weights = any(0 < (read_number(cell) or 0) < 1 for cell in header)  # a first row of numbers has no names
+        if not has_weights:
+            named = matrix_rows([(line, header), *below])
+            if len(named) == len(below):
+                return named
         if len(rows[first][1]) > 1:  # only titles may be above the header
             break
     return []
@@ -163,12 +175,14 @@ def named_rows(rows: list[Row]) -> list[Row]:
 
 def table_matrices(table: Table) -> Matrices:
     """Read a table as a matrix, with or without names, or as several matrices one below the other."""
-    if named := named_rows(table.rows):
+    named = named_rows(table.rows)
+    if named:
         matrix = named_numbers(named)
         refuse(margins(matrix) or totals_row(named))
         return Matrices([matrix], [cells[0] for _, cells in named], table.notes)
     first = find_header(table, numbers_columns, of_numbers=True)
-    above, rows = table.rows[:first], table.rows[first:]
+    above = table.rows[:first]
+    rows = table.rows[first:]
     if all(read_number(cell) is None for _, cells in rows for cell in cells):
         raise InputError("the file has no row of numbers")
     if all(read_number(cells[0]) is None for _, cells in rows):
@@ -184,13 +198,16 @@ def table_matrices(table: Table) -> Matrices:
         refuse(margins(numbers))
     header = above[-1][1] if above else []
     names = header if len(set(header)) == len(header) == size else None
-    notes = [f"line {line} was skipped as a title" for line, _ in (above[:-1] if names else above)[:TITLES]]
+    titles = above[:-1] if names else above
+    notes = [f"line {line} was skipped as a title" for line, _ in titles[:TITLES]]
     return Matrices(list(numbers.reshape(-1, size, size)), names, [*table.notes, *notes])
 
 
 def numbers_columns(rows: list[Row], k: int) -> bool:
     """Return whether a row numbers the columns of the square matrix below it, as pandas does."""
-    return len(rows) - k - 1 == len(rows[k][1]) and rows[k][1][0].isdecimal() and counts_up(rows[k][1])
+    _, cells = rows[k]
+    num_rows_below = len(rows) - k - 1
+    return num_rows_below == len(cells) and cells[0].isdecimal() and counts_up(cells)
 
 
 def named_numbers(rows: list[Row]) -> Any:
@@ -199,13 +216,15 @@ def named_numbers(rows: list[Row]) -> Any:
     for line, (name, *cells) in rows:
         if len(cells) > len(rows):
             raise InputError(f"line {line}: a matrix must have {len(rows)} numbers beside {name}, not {len(cells)}")
-        matrix.append(_row(line, [cell or "0" for cell in cells] + ["0"] * (len(rows) - len(cells))))
+        padding = ["0"] * (len(rows) - len(cells))
+        matrix.append(_row(line, [cell or "0" for cell in cells] + padding))
     return np.array(matrix)
 
 
 def _row(line: int, cells: Sequence[str]) -> Any:
     with suppress(ValueError):  # the fast way, for plain numbers
-        if np.isfinite(values := np.array(cells, dtype=np.float64)).all():
+        values = np.array(cells, dtype=np.float64)
+        if np.isfinite(values).all():
             return values
     numbers = [read_number(cell) for cell in cells]
     if None in numbers:
@@ -224,10 +243,15 @@ def _chosen(arrays: dict[str, Any], is_matlab: bool) -> Matrices:
             f"{ALONE}"
         )
     names = sorted((name for name in large if name.rstrip(digits) in stems), key=lambda name: (len(name), name))
-    notes = [f"the rounds were read in the order {', '.join(names)}"] if names[1:] else []
-    if skipped := [name for name in large if name not in names]:
+    notes = []
+    if len(names) > 1:
+        notes.append(f"the rounds were read in the order {', '.join(names)}")
+    skipped = [name for name in large if name not in names]
+    if skipped:
         notes.append(f"{listed(names, most=4)} was read, and not {listed(skipped, most=4)}")
-    rounds = [matrix for name in names for matrix in _square(_rounds_first(large[name], is_matlab, notes))]
+    rounds = []
+    for name in names:
+        rounds += _square(_rounds_first(large[name], is_matlab, notes))
     return Matrices(rounds, notes=notes)
 
 
@@ -238,14 +262,20 @@ def _rounds_first(array: Any, is_matlab: bool, notes: list[str]) -> Any:
     if array.shape[1] != array.shape[2]:
         return np.moveaxis(array, -1, 0)
     # With n rounds on n nodes, the sums decide: they are 1 along a round's rows or columns, and seldom across rounds.
-    first, last = (np.allclose(array.sum(axis=axis), 1, atol=0.02) for axis in (0, 2))
-    is_last = is_matlab if first == last else first
-    taken = "last axis, as in W(:, :, t)" if is_last else "first axis, as in W[t]"
-    notes.append(f"there are as many rounds as nodes; the rounds were read along the {taken}")
-    return np.moveaxis(array, -1, 0) if is_last else array
+    first_sums_to_one = np.allclose(array.sum(axis=0), 1, atol=0.02)
+    last_sums_to_one = np.allclose(array.sum(axis=2), 1, atol=0.02)
+    sums_decide = first_sums_to_one != last_sums_to_one
+    rounds_are_last = first_sums_to_one if sums_decide else is_matlab
+    note = "there are as many rounds as nodes; the rounds were read along the"
+    if rounds_are_last:
+        notes.append(f"{note} last axis, as in W(:, :, t)")
+        return np.moveaxis(array, -1, 0)
+    notes.append(f"{note} first axis, as in W[t]")
+    return array
 
 
 def _square(array: Any) -> list[Any]:
+    """Check that an array is one square matrix of real numbers or a stack of them, and return the matrices."""
     if array.ndim not in (2, 3) or array.shape[-1] != array.shape[-2] or 0 in array.shape:
         raise InputError(f"a matrix must be square, got shape {array.shape}; several rounds have shape (rounds, n, n)")
     if array.dtype.kind not in "bifu":
@@ -258,8 +288,10 @@ def _square(array: Any) -> list[Any]:
 
 def _npy(file: Any) -> dict[str, Any]:
     formats: Any = np.lib.format
-    read_header = formats.read_array_header_1_0 if formats.read_magic(file) == (1, 0) else formats.read_array_header_2_0
-    shape, _, dtype = read_header(file)
+    if formats.read_magic(file) == (1, 0):
+        shape, _, dtype = formats.read_array_header_1_0(file)
+    else:
+        shape, _, dtype = formats.read_array_header_2_0(file)
     if dtype.hasobject:
         raise InputError("the array holds pickled objects, which are not loaded; save it as an array of floats")
     DENSE.check(prod(shape))
@@ -280,7 +312,8 @@ def _mtx(file: io.BytesIO) -> dict[str, Any]:
 
     # SciPy allocates what the line of sizes declares, and can crash on a last line without an end.
     text = as_text(file.getvalue()) + "\n"
-    if sizes := re.search(r"(?m)^[ \t]*([0-9]+)[ \t]+([0-9]+)(?:[ \t]+([0-9]+))?", text):
+    sizes = re.search(r"(?m)^[ \t]*([0-9]+)[ \t]+([0-9]+)(?:[ \t]+([0-9]+))?", text)
+    if sizes:
         rows, columns, entries = sizes.groups()
         SCHEDULE.check(int(rows))
         if entries is None:

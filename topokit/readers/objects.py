@@ -47,9 +47,10 @@ def needs_conversion(what: Any) -> bool:
 def converted(what: Any, directed: bool | None, has_roles: bool) -> Table | Graph:
     """Convert an object that `needs_conversion`, or any rows if the user has named the roles of their columns."""
     if _is_edge_view(what):
-        is_directed = type(what).__name__.startswith(("Out", "In")) if directed is None else directed
+        if directed is None:
+            directed = type(what).__name__.startswith(("Out", "In"))
         edges = list(what() if callable(what) else what)  # the call omits the keys of a multigraph
-        return _graph([(u, v, *rest[-1:]) for u, v, *rest in edges], is_directed)
+        return _graph([(u, v, *rest[-1:]) for u, v, *rest in edges], directed)
     if isinstance(what, Mapping):
         if _has_columns_of_edges(what):
             raise GraphError("this dictionary holds the columns of an edge list; pass pandas.DataFrame(dictionary)")
@@ -61,15 +62,18 @@ def converted(what: Any, directed: bool | None, has_roles: bool) -> Table | Grap
         )
     if _are_records(what):
         keys = list(dict.fromkeys(chain.from_iterable(what)))
-        return _table([keys, *([record.get(key) for key in keys] for record in what)])._replace(header_rows=1)
+        values = [[record.get(key) for key in keys] for record in what]
+        return _table([keys, *values])._replace(header_rows=1)
     if is_frame(what):
         table = table_of_frame(what)
-        return table._replace(rows=table.rows[1:], header_rows=0) if is_numbered(what.columns) else table
+        if is_numbered(what.columns):  # the default column numbers are no header
+            return table._replace(rows=table.rows[1:], header_rows=0)
+        return table
     rows = _listed(what)
     if not has_roles:
         _refuse_other_meanings(rows)
-    if not has_roles and _is_edge_index(what):  # it lists both directions of a two-way link
-        return _table([("sender", "receiver"), *zip(*rows, strict=True)])._replace(header_rows=1)
+        if _is_edge_index(what):  # it lists both directions of a two-way link
+            return _table([("sender", "receiver"), *zip(*rows, strict=True)])._replace(header_rows=1)
     if all(len(row) == 3 and isinstance(row[2], Mapping) for row in rows):
         return _graph(rows, bool(directed))
     return _table(rows)
@@ -79,13 +83,18 @@ def _refuse_other_meanings(rows: list[Any]) -> None:
     """Refuse rows that look like edges, but may be neighbours or a short ``edge_index``."""
     if _may_be_neighbours(rows):
         raise GraphError(f"if row i lists the neighbours of node i, pass dict(enumerate(rows)); {AS_TUPLES}")
-    if not isinstance(rows[0], tuple) and [list(map(type, _listed(row))) for row in rows[:3]] == [[int] * 3] * 2:
+    if isinstance(rows[0], tuple):
+        return
+    cell_types = [list(map(type, _listed(row))) for row in rows[:3]]
+    if cell_types == [[int, int, int], [int, int, int]]:
         raise GraphError(f"if the two rows are sources and targets, pass list(zip(*rows)); {AS_TUPLES}")
 
 
 def require_matrix(what: Any) -> None:
     """Refuse a small adjacency matrix that may as well be two edges, or three with weights."""
-    rows = what.to_numpy() if is_frame(what) and is_numbered(what.columns) else what
+    rows = what
+    if is_frame(what) and is_numbered(what.columns):
+        rows = what.to_numpy()
     if has_rows(rows) and len(rows) in (2, 3) and _are_edges([tuple(_listed(row)) for row in _listed(rows)]):
         raise GraphError(f"if the {len(rows)} rows are an adjacency matrix, write it with 0 and 1; {AS_TUPLES}")
 
@@ -124,12 +133,19 @@ def _listed(items: Any) -> list[Any]:
     """Convert an array, a tensor or a collection. A set is sorted, because its order may differ between ranks."""
     if isinstance(items, set | frozenset):
         return sorted(items, key=str)
-    return list(items.tolist() if hasattr(items, "tolist") else items)
+    if hasattr(items, "tolist"):
+        return list(items.tolist())
+    return list(items)
 
 
 def _table(rows: list[Any]) -> Table:
-    cells = (["" if cell is None else str(cell) for cell in _listed(row)] for row in rows)
-    return Table([(line, row) for line, row in enumerate(cells, 1) if any(row)], ",", [], header_rows=0)
+    """Convert rows of any values to a table of text. None is an empty cell, and empty rows are dropped."""
+    text_rows = []
+    for line, row in enumerate(rows, 1):
+        cells = ["" if cell is None else str(cell) for cell in _listed(row)]
+        if any(cells):
+            text_rows.append((line, cells))
+    return Table(text_rows, ",", [], header_rows=0)
 
 
 def _is_edge_view(what: Any) -> bool:
@@ -159,7 +175,10 @@ def _are_edges(what: Any) -> bool:
     if width == len(rows) and _is_small_adjacency(rows):
         return False
     table = _table(rows)
-    return bool(table.rows) and ((len(rows) == 1 and isinstance(first, tuple)) or lists_edges(table))
+    if not table.rows:
+        return False
+    is_single_tuple = len(rows) == 1 and isinstance(first, tuple)
+    return is_single_tuple or lists_edges(table)
 
 
 def _is_grid_edge(row: Any) -> bool:
@@ -174,11 +193,14 @@ def _is_small_adjacency(rows: list[Any]) -> bool:
         return False
     matrix = np.array(rows)
     is_symmetric = (matrix == matrix.T).all()
-    is_hollow = not matrix.diagonal().any()
+    has_zero_diagonal = not matrix.diagonal().any()
+    if np.isin(matrix, (0, 1)).all():
+        return True
     if len(rows) == 2:
-        return bool(np.isin(matrix, (0, 1)).all() or (is_symmetric and is_hollow))
-    is_regular = len(set(matrix.diagonal())) == 1  # the edges (0, 1, 2), (1, 2, 3), (2, 3, 4) are symmetric too
-    return bool(np.isin(matrix, (0, 1)).all() or is_hollow or (is_symmetric and (is_regular or matrix.min() < 0)))
+        return bool(is_symmetric and has_zero_diagonal)
+    # Symmetry is not enough: the edges (0, 1, 2), (1, 2, 3), (2, 3, 4) are symmetric too.
+    has_constant_diagonal = len(set(matrix.diagonal())) == 1
+    return bool(has_zero_diagonal or (is_symmetric and (has_constant_diagonal or matrix.min() < 0)))
 
 
 def _may_be_neighbours(what: Any) -> bool:
@@ -187,7 +209,9 @@ def _may_be_neighbours(what: Any) -> bool:
     if len(what) < 4 or len(first) >= len(what) or isinstance(first, tuple):
         return False
     rows = list(map(_listed, _listed(what)))
-    if {cell if type(cell) is int else None for row in rows for cell in row} != set(range(len(rows))):
+    if any(type(cell) is not int for row in rows for cell in row):
+        return False
+    if set(chain.from_iterable(rows)) != set(range(len(rows))):
         return False
     pairs = {(node, peer) for node, row in enumerate(rows) for peer in row}
     return all(u != v for u, v in pairs) or all((v, u) in pairs for u, v in pairs)
@@ -198,7 +222,8 @@ def _is_matrix_frame(frame: Any) -> bool:
         return True
     if len(frame.index) != len(frame.columns) or any(dtype.kind not in "biuf" for dtype in frame.dtypes):
         return False
-    return not edge_columns(table_of_frame(frame.iloc[:0]))[1]
+    _, columns = edge_columns(table_of_frame(frame.iloc[:0]))
+    return not columns
 
 
 def _are_peers(peers: Any, nodes: Mapping[Any, Any]) -> bool:
@@ -221,30 +246,35 @@ def _is_tuple_in(peer: Any, nodes: Mapping[Any, Any]) -> bool:
 
 
 def _has_columns_of_edges(what: Mapping[Any, Any]) -> bool:
-    """Return whether "source" and "target" are keys that name columns: as nodes, somebody would list them."""
+    """Return whether the keys "source" and "target" name columns. If they were nodes, they would be neighbours too."""
     ends = {"source", "target"}
     return ends <= what.keys() and ends.isdisjoint(str(peer) for peers in what.values() for peer in _listed(peers))
 
 
 def _listing(neighbours: Mapping[Any, Any]) -> tuple[list[Any], dict[tuple[Any, Any], Any]]:
     """Return the nodes that list neighbours, and the weight or the attributes of each listed pair, if it has any."""
-    same = numbers_of_texts({*neighbours, *chain.from_iterable(map(_listed, neighbours.values()))})
-    nodes = [same.get(node, node) for node in neighbours]
-    listing = {
-        (node, same.get(peer, peer)): peers[peer] if isinstance(peers, Mapping) else None
-        for node, peers in zip(nodes, neighbours.values(), strict=True)
-        for peer in _listed(peers)
-    }
+    as_number = numbers_of_texts({*neighbours, *chain.from_iterable(map(_listed, neighbours.values()))})
+    nodes = [as_number.get(node, node) for node in neighbours]
+    listing = {}
+    for node, peers in zip(nodes, neighbours.values(), strict=True):
+        for peer in _listed(peers):
+            pair = (node, as_number.get(peer, peer))
+            listing[pair] = peers[peer] if isinstance(peers, Mapping) else None
     # A frame's `to_dict` has this form. As there, an empty cell is 0.
     if any(isinstance(data, Number) for data in listing.values()):
-        listing = {pair: 0 if data is None or data != data else data for pair, data in listing.items()}
+        for pair, data in listing.items():
+            if data is None or data != data:  # only NaN differs from itself
+                listing[pair] = 0
     return nodes, listing
 
 
 def _of_neighbours(neighbours: Mapping[Any, Any], directed: bool | None) -> Graph:
     nodes, listing = _listing(neighbours)
-    if (doubt := other_names(nodes, [peer for _, peer in listing])) and directed is None:
-        raise GraphError(doubt if all(data is None for data in listing.values()) else f"{doubt}; {AS_MATRIX}")
+    doubt = other_names(nodes, [peer for _, peer in listing])
+    if doubt and directed is None:
+        if all(data is None for data in listing.values()):
+            raise GraphError(doubt)
+        raise GraphError(f"{doubt}; {AS_MATRIX}")
     warn_of(doubt)
     absent = {pair for pair, data in listing.items() if is_zero(_attributes(data).get("weight"))}
     edges = {pair: data for pair, data in listing.items() if pair not in absent}
@@ -253,28 +283,31 @@ def _of_neighbours(neighbours: Mapping[Any, Any], directed: bool | None) -> Grap
     if not directed:
         edges = _two_way(edges, is_asked=directed is False)
     zeros = [(u, v, 0) for u, v in listing if (u, v) in absent and u != v]  # they name nodes, and cause a note
-    return _graph([*((*pair, data) for pair, data in edges.items()), *zeros], bool(directed), nodes)
+    links = [(u, v, data) for (u, v), data in edges.items()]
+    return _graph(links + zeros, bool(directed), nodes)
 
 
 def _two_way(edges: dict[tuple[Any, Any], Any], is_asked: bool) -> dict[tuple[Any, Any], Any]:
     """Return each two-way link once. Raise `GraphError` if its two directions differ."""
-    kept: dict[tuple[Any, Any], Any] = {}
+    links: dict[tuple[Any, Any], Any] = {}
     for (u, v), data in edges.items():
-        weights = [_attributes(each).get("weight") for each in (data, edges.get((v, u), data))]
+        weight = _attributes(data).get("weight")
+        reverse_weight = _attributes(edges.get((v, u), data)).get("weight")
         if (v, u) not in edges and not is_asked:
+            matrix_advice = "" if weight is None else f"; {AS_MATRIX}"
             raise GraphError(
                 f"{u!s:.40} lists {v!s:.40} as a neighbour, but {v!s:.40} does not list {u!s:.40}; pass --undirected "
                 "for two-way links, or --directed if each node sends to those in its list (in Python, directed= of "
-                f"topokit.as_schedule){'' if weights[0] is None else f'; {AS_MATRIX}'}"
+                f"topokit.as_schedule){matrix_advice}"
             )
-        if weights[0] != weights[1]:
+        if weight != reverse_weight:
             raise GraphError(
-                f"{u!s:.40} has the weight {weights[0]} for {v!s:.40}, but the reverse weight is {weights[1]}; "
+                f"{u!s:.40} has the weight {weight} for {v!s:.40}, but the reverse weight is {reverse_weight}; "
                 f"{AS_MATRIX}; if each node sends with its weights, pass --directed (in Python, directed=True)"
             )
-        if (v, u) not in kept:
-            kept[u, v] = data
-    return kept
+        if (v, u) not in links:
+            links[u, v] = data
+    return links
 
 
 def _attributes(data: Any) -> dict[Any, Any]:
@@ -285,10 +318,11 @@ def _graph(edges: list[Any], directed: bool, nodes: Collection[Any] = ()) -> Gra
     """Build a multigraph, so that duplicates are checked as in files. An edge may end in its attributes or weight."""
     graph: Graph = nx.MultiDiGraph() if directed else nx.MultiGraph()
     try:
-        same = numbers_of_texts({node for edge in edges for node in edge[:2]})
+        as_number = numbers_of_texts({node for edge in edges for node in edge[:2]})
         graph.add_nodes_from(nodes)
-        for u, v, data, *_ in ((*edge, None) for edge in edges):
-            graph.add_edges_from([(same.get(u, u), same.get(v, v), _attributes(data))])
+        for edge in edges:
+            u, v, data, *_ = (*edge, None)  # the data are None if the edge has none
+            graph.add_edges_from([(as_number.get(u, u), as_number.get(v, v), _attributes(data))])
     except (TypeError, ValueError) as error:
         raise InputError(f"a node must be a name or a number: {error}") from None
     return graph

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from topokit.errors import GraphError
 from topokit.readers.matrix_files import NUMBER
@@ -12,19 +13,28 @@ from topokit.system.sizes import SCHEDULE
 WORD = re.compile(r"""\"([^"]*)"|'([^']*)'|(\S+)""")  # one word of a Pajek file, which may be quoted
 
 
+class PajekEdge(NamedTuple):
+    """An edge or an arc between two vertex numbers, and its place in the file."""
+
+    directed: bool
+    source: str
+    target: str
+    place: str
+    attributes: dict[str, str]
+
+
 @dataclass
 class Pajek:
     """The sections of a Pajek file."""
 
     labels: dict[str, str] = field(default_factory=dict)  # maps each vertex number to its label
     matrix: list[list[str]] = field(default_factory=list)
-    # Each edge is (directed, source, target, location in the file, attributes).
-    edges: list[tuple[bool, str, str, str, dict[str, str]]] = field(default_factory=list)
+    edges: list[PajekEdge] = field(default_factory=list)
     section: str = ""
 
     def read(self, line: str, place: str) -> None:
         """Parse one line of a Pajek file: a section header, a vertex, a matrix row, or edges."""
-        words = ["".join(found) for found in WORD.findall(line)]
+        words = ["".join(groups) for groups in WORD.findall(line)]
         if not words or words[0].startswith("%"):
             return
         if words[0].startswith("*"):
@@ -37,14 +47,15 @@ class Pajek:
             self.matrix.append(words)
         elif self.section.startswith(("*edge", "*arc")):
             source, *targets = words
-            weight = {}
+            attributes = {}
             if not self.section.endswith("list"):
                 if not targets:
                     raise GraphError(f"{place}: an edge must join two vertices, found {line.strip()!r}")
-                if targets[1:] and NUMBER.fullmatch(targets[1]):
-                    weight = {"weight": targets[1]}
+                if len(targets) > 1 and NUMBER.fullmatch(targets[1]):
+                    attributes = {"weight": targets[1]}
                 targets = targets[:1]
-            self.edges += [(self.section.startswith("*arc"), source, target, place, weight) for target in targets]
+            directed = self.section.startswith("*arc")
+            self.edges += [PajekEdge(directed, source, target, place, attributes) for target in targets]
 
     def _declare(self, number: str, place: str) -> None:
         if not number.isdecimal() or len(number) > 30:

@@ -38,25 +38,33 @@ def read_rate_matrix(what: Any, header: str, suffix: str = "") -> RateMatrix:
     table = _as_table(what, suffix)
     refuse(units_row(table.rows) or totals_row(table.rows))
     nodes: list[str] | range
-    if named := named_rows(table.rows):
-        nodes, rows = [cells[0] for _, cells in named], [cells[1:] for _, cells in named]
+    named = named_rows(table.rows)
+    if named:
+        nodes = [cells[0] for _, cells in named]
+        rows = [cells[1:] for _, cells in named]
     else:
         first = find_header(table, numbers_columns, of_numbers=True)
         rows = [cells for _, cells in table.rows[first:]]
-        nodes = table.rows[first - 1][1] if first else range(len(rows))
+        if first:
+            _, nodes = table.rows[first - 1]
+        else:
+            nodes = range(len(rows))
     width = max(map(len, rows), default=0)
-    if len(set(nodes) - {""}) != len(rows) or width > len(rows) or (width < len(rows) and not named):
+    has_one_node_per_row = len(set(nodes) - {""}) == len(rows)
+    # Rows with names may all end in empty cells, which were dropped.
+    if not has_one_node_per_row or width > len(rows) or (width < len(rows) and not named):
         raise InputError(f"found {count(len(rows), 'row')} of {count(width, 'cell')}; {EXPECTED}")
     column = column_of(header.strip(), RATES)
-    if named and PERCENT.search(table.rows[-len(rows) - 1][1][0]):
-        column = column._replace(unit="%")
-    cells = [
-        Rated(u, v, [column._replace(cells=row)], k, f"row {u}, column {v}")
-        for u, row in zip(nodes, rows, strict=True)
-        for k, v in enumerate(nodes[: len(row)])
-        if u != v and row[k] and row[k].lower() not in MISSING
-    ]
-    return RateMatrix(nodes, cells)
+    if named:
+        _, header_cells = table.rows[-len(rows) - 1]
+        if PERCENT.search(header_cells[0]):  # the corner of the table may give the unit
+            column = column._replace(unit="%")
+    rate_cells = []
+    for u, row in zip(nodes, rows, strict=True):
+        for k, v in enumerate(nodes[: len(row)]):
+            if u != v and row[k] and row[k].lower() not in MISSING:
+                rate_cells.append(Rated(u, v, [column._replace(cells=row)], k, f"row {u}, column {v}"))
+    return RateMatrix(nodes, rate_cells)
 
 
 def _as_table(what: Any, suffix: str) -> Table:
@@ -68,7 +76,10 @@ def _as_table(what: Any, suffix: str) -> Table:
     if is_frame(what) and not (is_numbered(what.index) and is_numbered(what.columns)):
         return table_of_frame(what)
     cells: Any = what
-    matrix = np.asarray(cells.toarray() if sparse.issparse(what) else cells, dtype=np.object_)
+    if sparse.issparse(what):
+        cells = cells.toarray()
+    matrix = np.asarray(cells, dtype=np.object_)
     if matrix.ndim != 2:
         raise InputError(EXPECTED)
-    return Table([(k, list(map(str, row))) for k, row in enumerate(matrix, 1)], ",", [], header_rows=0)
+    rows = [(line, list(map(str, row))) for line, row in enumerate(matrix, 1)]
+    return Table(rows, ",", [], header_rows=0)

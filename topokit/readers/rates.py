@@ -41,46 +41,58 @@ class Measured(NamedTuple):
     place: str
     role: str = "delivery"  # how the user gave the rate
 
+    @property
+    def pair(self) -> Pair:
+        """The source and the target."""
+        return self.source, self.target
+
 
 def measured(cells: Iterable[Rated], notes: list[str], *, is_given: bool, may_repeat: bool = False) -> list[Measured]:
     """Read one rate for each direction. The columns' role `is_given` by ``--header``, or else by their headings.
 
     Pairs `may_repeat` if the user has left out a column, such as a time, that tells their rows apart.
     """
-    found: dict[Pair, list[Measured]] = {}
+    rates_by_pair: dict[Pair, list[Measured]] = {}
     for u, v, columns, row, place in cells:
         if not is_given and has_other_unit(columns[0]):
             raise GraphError(f"{columns[0].heading!r} is in {columns[0].unit}; expected a share of the messages")
         delivery = prod((_delivery(column, column.cells[row], place) for column in columns), start=Decimal(1))
-        (rows := found.setdefault((u, v), [])).append(Measured(u, v, delivery, place, columns[0].role))
+        rows = rates_by_pair.setdefault((u, v), [])
+        rows.append(Measured(u, v, delivery, place, columns[0].role))
         if delivery != rows[0].delivery and not may_repeat:
             raise GraphError(
                 f"{place}: {u} - {v} has another rate than in {rows[0].place}; give it one row, or for the mean of "
                 "its rows, pass --header with - for the column that tells them apart"
             )
-    if may_repeat and any(rows[1:] for rows in found.values()):
+    if may_repeat and any(len(rows) > 1 for rows in rates_by_pair.values()):
         notes.append("pairs with several rows got the mean of their rates")
-        return [rows[0]._replace(delivery=mean(row.delivery for row in rows)) for rows in found.values()]
-    return [rows[0] for rows in found.values()]
+        return [rows[0]._replace(delivery=mean(row.delivery for row in rows)) for rows in rates_by_pair.values()]
+    return [rows[0] for rows in rates_by_pair.values()]
 
 
 def _delivery(column: Column, cell: str, place: str) -> Decimal:
+    """Read a cell with a delivery or a loss rate, and return the share of the messages that arrive."""
     if not cell:
+        reliable_rate = 1 if column.role == "delivery" else 0
         raise GraphError(
             f"{place}: the {column.role} is ''; enter a rate for a link that was not measured, such as "
-            f"{int(column.role == 'delivery')} if it is reliable, or delete the row"
+            f"{reliable_rate} if it is reliable, or delete the row"
         )
     number = read_number(cell.removesuffix("%").strip())
-    share = None if number is None else Decimal(repr(float(number)))
-    if share is not None and PERCENT.search(f"{column.heading} {column.unit} {cell}"):
-        share /= 100
+    share = None
+    if number is not None:
+        share = Decimal(repr(float(number)))
+        if PERCENT.search(f"{column.heading} {column.unit} {cell}"):
+            share /= 100
     if share is None or not share.is_finite() or not 0 <= share <= 1:
         other = "if it is no share of the messages, rename it, or write - for it in --header"
         raise GraphError(
             f"{place}: the {column.role} is {cell[:40]!r}; expected 0 to 1, or a percentage with % in "
             f"the cell or in the heading; {other}"
         )
-    return share if column.role == "delivery" else 1 - share
+    if column.role == "delivery":
+        return share
+    return 1 - share
 
 
 @lru_cache(maxsize=100)
@@ -93,13 +105,18 @@ def rate_named(name: str) -> Column | None:
     ('delivery', None)
     """
     column = column_of(name, RATES)
-    return column if column.role in RATES and name.lower() not in COUNTED else None
+    if column.role in RATES and name.lower() not in COUNTED:
+        return column
+    return None
 
 
 def rates_among(attributes: Mapping[Any, Any]) -> list[Column]:
     """Return the first attribute of an edge that is a rate, as a column with one cell, or nothing."""
-    found = ((rate_named(str(name)), value) for name, value in attributes.items())
-    columns = [column._replace(cells=[str(value)]) for column, value in found if column is not None]
+    columns = []
+    for name, value in attributes.items():
+        column = rate_named(str(name))
+        if column is not None:
+            columns.append(column._replace(cells=[str(value)]))
     return sorted(columns, key=has_other_unit)[:1]
 
 
@@ -110,28 +127,34 @@ def has_rates(graph: Graph) -> bool:
 
 def has_both_directions(rows: Iterable[Measured]) -> bool:
     """Return whether the rows are directions and not links, because some pair has a row for each direction."""
-    pairs = {(row.source, row.target) for row in rows}
+    pairs = {row.pair for row in rows}
     return any((v, u) in pairs for u, v in pairs)
 
 
 def require_directions(rows: Sequence[Measured]) -> None:
     """Refuse to take rows for directions if most pairs have only one, and the others do not connect the nodes."""
-    pairs = {row[:2] for row in rows}
-    twice = [row[:2] for row in rows if (row.target, row.source) in pairs]
-    if twice and len(twice) <= 2 * (len(pairs) - len(twice)):
-        graph: Graph = nx.Graph(twice)
-        graph.add_nodes_from(node for pair in pairs for node in pair)
-        if not nx.is_connected(graph):
-            raise GraphError(
-                f"{twice[0][0]} - {twice[0][1]} is listed in both directions, but too few other pairs are; list each "
-                "link once, or all in both directions, or for one-way links, pass --directed"
-            )
+    pairs = {row.pair for row in rows}
+    with_reverse = [row.pair for row in rows if (row.target, row.source) in pairs]
+    num_without_reverse = len(pairs) - len(with_reverse)
+    if not with_reverse or len(with_reverse) > 2 * num_without_reverse:
+        return
+    graph: Graph = nx.Graph(with_reverse)
+    graph.add_nodes_from(node for pair in pairs for node in pair)
+    if not nx.is_connected(graph):
+        u, v = with_reverse[0]
+        raise GraphError(
+            f"{u} - {v} is listed in both directions, but too few other pairs are; list each "
+            "link once, or all in both directions, or for one-way links, pass --directed"
+        )
 
 
 def repeats_losses(rows: Sequence[Measured]) -> bool:
     """Return whether the rows repeat each link's loss in its other direction, as a symmetric matrix does."""
-    rates = {(frozenset(row[:2]), row.delivery) for row in rows}
-    return has_both_directions(rows) and rows[0].role == "loss" and len(rates) == len({pair for pair, _ in rates})
+    if not has_both_directions(rows) or rows[0].role != "loss":
+        return False
+    link_rates = {(frozenset(row.pair), row.delivery) for row in rows}
+    links = {link for link, _ in link_rates}
+    return len(link_rates) == len(links)
 
 
 def link_losses(rows: Sequence[Measured], *, one_way: bool = False) -> tuple[dict[Pair, float], str]:
@@ -146,19 +169,38 @@ def link_losses(rows: Sequence[Measured], *, one_way: bool = False) -> tuple[dic
     >>> link_losses([Measured(u, v, Decimal(rate), "") for u, v, rate in heard])[0]
     {('a', 'b'): 0.55, ('b', 'a'): 0.55, ('a', 'c'): 1.0}
     """
-    found = {(row.source, row.target): row for row in rows}
+    deliveries = {row.pair: row.delivery for row in rows}
     needs_reverse = not one_way and has_both_directions(rows)
     is_repeated = repeats_losses(rows)
-    losses, halves = {}, []
-    for (u, v), row in found.items():
-        back = found[v, u].delivery if (v, u) in found else Decimal(0)
-        counts = (back and not is_repeated) or (needs_reverse and not back)
-        losses[u, v] = float(1 - row.delivery * (back if counts else 1))
-        halves += [f"{u} to {v}"] if needs_reverse and row.delivery and not back else []
-    dead = len({frozenset(pair) for pair, loss in losses.items() if loss == 1}) - len(halves)
-    parts = [f"{count(dead, 'pair')} with no delivery"] if dead else []
-    parts += (
-        [f"{count(len(halves), 'pair')} with delivery in one direction only, such as {halves[0]}"] if halves else []
-    )
-    advice = "; if each row is a two-way link, list no pair twice" if 2 * len(halves) > len(losses) else ""
-    return losses, f"left out {listed(parts)}{advice}" if parts else ""
+    losses = {}
+    one_way_pairs = []
+    for (u, v), forward_delivery in deliveries.items():
+        reverse_delivery = deliveries.get((v, u), Decimal(0))
+        delivery = forward_delivery
+        if reverse_delivery == 0:
+            if needs_reverse and delivery > 0:
+                one_way_pairs.append(f"{u} to {v}")
+                delivery = Decimal(0)
+        elif not is_repeated:  # an exchange needs both directions
+            delivery *= reverse_delivery
+        losses[u, v] = float(1 - delivery)
+    return losses, _describe_dropped_pairs(losses, one_way_pairs)
+
+
+def _describe_dropped_pairs(losses: Mapping[Pair, float], one_way_pairs: Sequence[str]) -> str:
+    """Return a note that counts the pairs that are no links, or an empty string if there are none."""
+    dropped_pairs = {frozenset(pair) for pair, loss in losses.items() if loss == 1}
+    num_without_delivery = len(dropped_pairs) - len(one_way_pairs)
+    parts = []
+    if num_without_delivery:
+        parts.append(f"{count(num_without_delivery, 'pair')} with no delivery")
+    if one_way_pairs:
+        parts.append(
+            f"{count(len(one_way_pairs), 'pair')} with delivery in one direction only, such as {one_way_pairs[0]}"
+        )
+    if not parts:
+        return ""
+    note = f"left out {listed(parts)}"
+    if 2 * len(one_way_pairs) > len(losses):
+        note += "; if each row is a two-way link, list no pair twice"
+    return note

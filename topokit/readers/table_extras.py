@@ -50,7 +50,9 @@ def are_units(cells: Sequence[str]) -> bool:
 def units_row(rows: Sequence[Row]) -> str | None:
     """Describe a row of units below a header, if there is one."""
     line = next((line for line, cells in rows[1:] if are_units(cells)), None)
-    return f"line {line} is a row of units; remove it, or move the units into the header" if line else None
+    if not line:
+        return None
+    return f"line {line} is a row of units; remove it, or move the units into the header"
 
 
 def totals_row(rows: Sequence[Row]) -> str | None:
@@ -94,7 +96,8 @@ def split_names(rows: Sequence[Row]) -> str | None:
     if len(rows) > 1 and len(rows[0][1]) == 1:  # a header without commas
         rows = rows[1:]
     pairs = [re.split(r"[\s;|]+", ",".join(cells))[:2] for _, cells in rows]
-    if not rows or not all(len(pair) == 2 and all(map(WITH_COMMAS.fullmatch, pair)) for pair in pairs):
+    have_commas = all(len(pair) == 2 and all(map(WITH_COMMAS.fullmatch, pair)) for pair in pairs)
+    if not rows or not have_commas:
         return None
     if any(TIME_OF_DAY.match(target) for _, target in pairs):  # the space is within a date and time
         return None
@@ -157,6 +160,6 @@ def explained(rows: Sequence[Row], *finders: Callable[[Sequence[Row]], str | Non
     try:
         yield
     except InputError:
-        for find in finders or (units_row, totals_row, neighbour_lists, split_names, beside_matrix):
-            refuse(find(rows))
+        for find_cause in finders or (units_row, totals_row, neighbour_lists, split_names, beside_matrix):
+            refuse(find_cause(rows))
         raise

@@ -29,17 +29,28 @@ SPREADSHEET_DAYS = range(36_526, 73_051)  # the years 2000 to 2099
 LASTING = {"end": "intervals", "duration": "intervals", "state": "up and down events"}
 
 
+class Contact(NamedTuple):
+    """The link in a row of the table, which exists from `start` until just before `end`."""
+
+    row: int
+    start: Decimal
+    end: Decimal
+
+
 class Trace(NamedTuple):
     """The contacts in a table. Times are in seconds, or are the numbers of rounds."""
 
-    contacts: list[tuple[int, Decimal, Decimal]]  # the row, the start, and the end, which is no longer part of it
+    contacts: list[Contact]
     times: list[Decimal]  # the distinct times that belong to the trace, ascending
     end: Decimal  # the last time at which a contact begins or ends
     nodes: int
 
     def period(self, length: Decimal) -> int:
         """Count the rounds. A contact that ends with a round does not begin another one."""
-        return max(floor((self.times[-1] - self.times[0]) / length) + 1, ceil((self.end - self.times[0]) / length))
+        first = self.times[0]
+        until_last_start = floor((self.times[-1] - first) / length) + 1
+        until_last_end = ceil((self.end - first) / length)
+        return max(until_last_start, until_last_end)
 
     def check(self, period: int, length: Decimal) -> None:
         """Raise `InputError` if the rounds exceed a limit."""
@@ -71,7 +82,8 @@ def rounds_of_table(
     trace = _trace(table, length is not None, directed, notes)
     seconds = Decimal(1) if length is None else round_seconds(length)
     by_rank = length is None and not is_numbered
-    if by_rank and (lasting := LASTING.keys() & table.used):
+    lasting = LASTING.keys() & table.used
+    if by_rank and lasting:
         advice = trace.fitting_length(most=30 + 2 * len(trace.contacts))
         raise GraphError(f"{LASTING[min(lasting)]} need the length of a round; for instance, {advice}")
     period = len(trace.times) if by_rank else trace.period(seconds)
@@ -81,7 +93,7 @@ def rounds_of_table(
         way = "if --header gives the rounds the role time, " if is_numbered else ""
         raise GraphError(f"{error}; {way}{trace.fitting_length()}{_about_unit(trace)}") from None
     first = trace.times[0]
-    if period == 1 < len(trace.times) and int(first) in SPREADSHEET_DAYS:
+    if period == 1 and len(trace.times) > 1 and int(first) in SPREADSHEET_DAYS:
         raise GraphError(
             "all times fall into one round; if they count days, as in spreadsheets, name them date in --header"
         )
@@ -97,21 +109,26 @@ def rounds_of_table(
 def _rounds(table: EdgeTable, trace: Trace, period: int, seconds: Decimal, by_rank: bool) -> list[Edges]:
     """Put each contact into all rounds during which it exists."""
     first = trace.times[0]
-    number = {time: rank if by_rank else int((time - first) // seconds) for rank, time in enumerate(trace.times)}
+    if by_rank:
+        round_at = {time: rank for rank, time in enumerate(trace.times)}
+    else:
+        round_at = {time: int((time - first) // seconds) for time in trace.times}
     weights = _weights(table)
     rounds: list[Edges] = [[] for _ in range(period)]
     for row, start, end in trace.contacts:
         edge = (*table.pairs[row], weights[row])
-        rounds[number[start]].append(edge)
+        rounds[round_at[start]].append(edge)
         if end > start:
-            for edges in rounds[number[start] + 1 : period if end == NEVER else ceil((end - first) / seconds)]:
+            stop = period if end == NEVER else ceil((end - first) / seconds)
+            for edges in rounds[round_at[start] + 1 : stop]:
                 edges.append(edge)
     return rounds
 
 
 def _about_unit(trace: Trace) -> str:
-    is_late = trace.times[0] > 10**11  # as seconds since 1970, this is after the year 5000
-    return "; if the times are not seconds, name them time_ms or time_ns in --header" if is_late else ""
+    if trace.times[0] > 10**11:  # as seconds since 1970, this is after the year 5000
+        return "; if the times are not seconds, name them time_ms or time_ns in --header"
+    return ""
 
 
 def _notes(table: EdgeTable, trace: Trace, length: RoundLength | None, period: int) -> list[str]:
@@ -120,7 +137,9 @@ def _notes(table: EdgeTable, trace: Trace, length: RoundLength | None, period: i
         return [lasts + _about_unit(trace)]
     if "round" not in table.used:
         return ["each distinct time is one round; for rounds of equal length, pass --round-length"]
-    notes = [f"round {trace.times[0]:.0f} of the file is round 0 of the schedule"] if trace.times[0] else []
+    notes = []
+    if trace.times[0] != 0:
+        notes.append(f"round {trace.times[0]:.0f} of the file is round 0 of the schedule")
     if period > len(trace.times) and "state" not in table.used:
         notes.append(f"the file skips {count(period - len(trace.times), 'round')}, in which no node communicates")
     return notes
@@ -144,25 +163,28 @@ def _trace(table: EdgeTable, needs_unit: bool, directed: bool, notes: list[str])
     if clock.role == "round":
         _require_whole(clock, lines)
     span = table.used.get("end") or table.used.get("duration")
-    # Otherwise, only the order of the times matters, and their unit may be unknown.
-    needs_unit |= clock.role != "round" and bool(table.used.keys() & {*LASTING, "date"} - {clock.role})
-    own = _times(clock, lines) if needs_unit else _ordering_times(clock, lines)
-    starts = own
+    # Without durations or dates, only the order of the times matters, and their unit may be unknown.
+    other_time_roles = {*LASTING, "date"} - {clock.role}
+    if clock.role != "round" and not other_time_roles.isdisjoint(table.used):
+        needs_unit = True
+    clock_times = _times(clock, lines) if needs_unit else _ordering_times(clock, lines)
+    starts = clock_times
     if clock.role == "time" and "date" in table.used:
         dates = table.used["date"]
         days = _times(dates._replace(cells=[CLOCK_IN_DATE.sub("", cell) for cell in dates.cells]), lines)
-        starts = [day + time for day, time in zip(days, own, strict=True)]
+        starts = [day + time for day, time in zip(days, clock_times, strict=True)]
     elif form_of(clock.cells[0]) == "time of day":
-        _refuse_midnight(own, lines)
+        _refuse_midnight(clock_times, lines)
     nodes = len({*table.used["source"].cells, *table.used["target"].cells} - {""})
     if "state" in table.used:
         contacts = _of_events(table, starts, directed, notes)
-        return Trace(contacts, sorted({min(starts), *(start for _, start, _ in contacts)}), max(starts), nodes)
+        times = sorted({min(starts), *(contact.start for contact in contacts)})
+        return Trace(contacts, times, max(starts), nodes)
     ends = starts
     if span is not None:
-        spans = _durations(span._replace(unit=span.unit or clock.unit), clock, own, lines)
-        ends = [start + duration for start, duration in zip(starts, spans, strict=True)]
-    contacts = [(row, starts[row], ends[row]) for row, is_link in enumerate(table.linked) if is_link]
+        durations = _durations(span._replace(unit=span.unit or clock.unit), clock, clock_times, lines)
+        ends = [start + duration for start, duration in zip(starts, durations, strict=True)]
+    contacts = [Contact(row, starts[row], ends[row]) for row, is_link in enumerate(table.linked) if is_link]
     times = sorted(dict.fromkeys(starts))
     return Trace(contacts, times, max({times[-1], *ends} - {NEVER}), nodes)
 
@@ -177,7 +199,9 @@ def _ordering_times(clock: Column, lines: Sequence[int]) -> list[Decimal]:
 
 def _times(column: Column, lines: Sequence[int], endless: Collection[str] = ()) -> list[Decimal]:
     """Read a column of times, or of dates, whose numbers count days unless they have the form 20240131."""
-    dates = [cell for cell in column.cells if cell not in endless] if column.role == "date" else []
+    if column.role != "date":
+        return read_times(column, lines, endless)
+    dates = [cell for cell in column.cells if cell not in endless]
     if dates and all(len(cell) == 8 and cell.isdecimal() for cell in dates):
         with_hyphens = {cell: f"{cell[:4]}-{cell[4:6]}-{cell[6:]}" for cell in dates}
         column = column._replace(cells=[with_hyphens.get(cell, cell) for cell in column.cells])
@@ -188,7 +212,10 @@ def _times(column: Column, lines: Sequence[int], endless: Collection[str] = ()) 
 
 def _require_whole(rounds: Column, lines: Sequence[int]) -> None:
     for cell in dict.fromkeys(rounds.cells):
-        if not cell.isdecimal() and ((number := read_number(cell)) is None or number % 1):
+        if cell.isdecimal():
+            continue
+        number = read_number(cell)
+        if number is None or number % 1:
             line = lines[rounds.cells.index(cell)]
             raise GraphError(
                 f"line {line}: the round {cell[:40]!r} is not a whole number; for times, name the column 'time'"
@@ -207,42 +234,50 @@ def _durations(span: Column, clock: Column, starts: Sequence[Decimal], lines: Se
     is_positive = span.role == "duration" or min(starts) >= 0
     endless = {cell for cell in set(span.cells) if cell.lower() in ("", "inf", "nat", *MISSING)}
     endless |= {cell for cell in set(span.cells) if is_positive and read_number(cell) == -1}
-    durations = _times(span._replace(role=clock.role) if span.role == "end" else span, lines, endless)
-    if span.role == "end":
+    if span.role != "end":
+        durations = _times(span, lines, endless)
+    else:
+        ends = _times(span._replace(role=clock.role), lines, endless)
         example = next((cell for cell in span.cells if cell not in endless), clock.cells[0])
         if form_of(example) != form_of(clock.cells[0]):
             raise GraphError(f"write the start and the end in one form, unlike {clock.cells[0]!r} and {example!r}")
-        durations = [end - start for start, end in zip(starts, durations, strict=True)]
+        durations = [end - start for start, end in zip(starts, ends, strict=True)]
     for line, duration in zip(lines, durations, strict=True):
         if duration < 0:
             raise GraphError(f"line {line}: the link ends before it starts; check the role of {span.heading!r}")
     return durations
 
 
-def _of_events(
-    table: EdgeTable, times: Sequence[Decimal], directed: bool, notes: list[str]
-) -> list[tuple[int, Decimal, Decimal]]:
+def _of_events(table: EdgeTable, times: Sequence[Decimal], directed: bool, notes: list[str]) -> list[Contact]:
     """Pair each event that turns a link on with the next one that turns it off. The rows may be in any order."""
     is_up = table.switches("state")
-    links = table.pairs if directed else [(u, v) if u < v else (v, u) for u, v in table.pairs]
+    links = table.pairs
+    if not directed:
+        links = [(min(u, v), max(u, v)) for u, v in links]
     events = sorted((times[row], link, row) for row, link in enumerate(links) if table.linked[row])
-    since: dict[tuple[str, str], int] = {}
+    up_since_row: dict[tuple[str, str], int] = {}
     contacts = []
-    strays = []
-    for (time, link), group in groupby(events, key=lambda event: event[:2]):
-        rows = {is_up[row]: row for *_, row in group}
-        if len(rows) == 2:  # a link that was up stays up, and another one exists for a moment
-            contacts.append((rows[True], time, time))
-        elif True in rows:
-            since.setdefault(link, rows[True])
-        elif link in since:
-            row = since.pop(link)
-            contacts.append((row, times[row], time))
+    ignored_lines = []
+    for (time, link), simultaneous in groupby(events, key=lambda event: event[:2]):
+        row_by_state = {is_up[row]: row for *_, row in simultaneous}
+        up_row = row_by_state.get(True)
+        if up_row is not None and False in row_by_state:
+            # A link that was up stays up, and another one exists for a moment.
+            contacts.append(Contact(up_row, time, time))
+        elif up_row is not None:
+            up_since_row.setdefault(link, up_row)
+        elif link in up_since_row:
+            row = up_since_row.pop(link)
+            contacts.append(Contact(row, times[row], time))
         else:
-            strays.append(table.rows[rows[False]][0])
-    if strays:
-        notes.append(f"{count(len(strays), 'down event')} of links that were not up ignored, first in line {strays[0]}")
-    return contacts + [(row, times[row], NEVER) for row in since.values()]
+            line, _ = table.rows[row_by_state[False]]
+            ignored_lines.append(line)
+    if ignored_lines:
+        notes.append(
+            f"{count(len(ignored_lines), 'down event')} of links that were not up ignored, first in line "
+            f"{ignored_lines[0]}"
+        )
+    return contacts + [Contact(row, times[row], NEVER) for row in up_since_row.values()]
 
 
 def links_of_graphs(graphs: Sequence[Graph]) -> Links:
@@ -259,7 +294,8 @@ def links_of_graphs(graphs: Sequence[Graph]) -> Links:
     rounds: list[Edges] = []
     has_zeros = False
     for graph in graphs:
-        listed: Edges = list((graph.to_directed(as_view=True) if directed else graph).edges(data="weight"))
+        view = graph.to_directed(as_view=True) if directed else graph
+        listed: Edges = list(view.edges(data="weight"))
         union.add_nodes_from(graph.nodes(data=True))
         rounds.append([(u, v, weight) for u, v, weight in listed if u == v or not is_zero(weight)])
         union.add_edges_from(edge[:2] for edge in rounds[-1])
@@ -267,4 +303,5 @@ def links_of_graphs(graphs: Sequence[Graph]) -> Links:
     if not union.number_of_edges():
         raise GraphError("none of the graphs has an edge")
     number = {name: k for k, name in enumerate(node_order(union))}
-    return Links(relabel(union), renumbered(rounds, number), "list of graphs", [NO_LINK] if has_zeros else [], "graphs")
+    notes = [NO_LINK] if has_zeros else []
+    return Links(relabel(union), renumbered(rounds, number), form="list of graphs", notes=notes, name="graphs")

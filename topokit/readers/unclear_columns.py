@@ -40,45 +40,53 @@ class Doubt(NamedTuple):
 def unclear(rows: list[Row], columns: list[Column], reason: str) -> GraphError:
     """Return the error for a table whose columns of nodes are unknown."""
     row = " ".join(rows[0][1])[:60]
-    if advice := _advice_on_rates(columns):
+    advice = _advice_on_rates(columns)
+    if advice:
         return GraphError(f"{reason}; {advice}")
     guess = suggestion(columns) if len(columns) > 1 else "--header source,target"
     if guess is None:
-        are_positions = any({*axes} <= {column.heading.lower() for column in columns} for axes in AXES)
-        roles = f"name the role of each of the {len(columns)} columns in --header: source, target, and - to ignore one"
-        return GraphError(f"{reason}; {POSITIONS if are_positions else f'for rows such as {row!r}, {roles}'}")
-    times = ", and for rounds of equal length, --round-length 5min or the like" if "time" in guess else ""
-    return GraphError(f"{reason}; name the role of each column: for {row!r}, pass {guess} (- ignores one){times}")
+        headings = {column.heading.lower() for column in columns}
+        if any(headings.issuperset(axes) for axes in AXES):
+            return GraphError(f"{reason}; {POSITIONS}")
+        advice = f"name the role of each of the {len(columns)} columns in --header: source, target, and - to ignore one"
+        return GraphError(f"{reason}; for rows such as {row!r}, {advice}")
+    advice = f"name the role of each column: for {row!r}, pass {guess} (- ignores one)"
+    if "time" in guess:
+        advice += ", and for rounds of equal length, --round-length 5min or the like"
+    return GraphError(f"{reason}; {advice}")
 
 
 def _advice_on_rates(columns: Sequence[Column]) -> str:
     """List the roles if an unused column may hold rates. A suggested header would drop them, and link dead pairs."""
-    unused = (each for each in columns if each.role == IGNORED)
-    rated = [
-        each.heading
-        for each in unused
-        if "%" in each.heading or MENTIONS_RATES.search(each.heading) or _may_be_rates(each.cells)
-    ]
-    return f"{rated[0]!r} may hold rates, so {ROLES}" if rated else ""
+    for column in columns:
+        if column.role != IGNORED:
+            continue
+        if "%" in column.heading or MENTIONS_RATES.search(column.heading) or _may_be_rates(column.cells):
+            return f"{column.heading!r} may hold rates, so {ROLES}"
+    return ""
 
 
 def require_clear(table: EdgeTable, notes: list[str], *, is_graph: bool, needs_times: bool) -> None:
     """Raise `GraphError` if another role for a column could change the answer."""
-    found = sorted(_doubts(table), key=lambda doubt: doubt.mild)
+    doubts = sorted(_doubts(table), key=lambda doubt: doubt.mild)
     if needs_times and not table.has_header and len(table.columns) > 2:
-        found = [Doubt("no column is known to hold the times")]
-    if found:
-        message = f"{found[0].reason}; {_ways_out(table, found[0])}"
-        if not (found[0].mild and is_graph):
-            raise GraphError(message)
-        notes.append(message)
+        doubts = [Doubt("no column is known to hold the times")]
+    if not doubts:
+        return
+    gravest = doubts[0]
+    message = f"{gravest.reason}; {_ways_out(table, gravest)}"
+    if not (gravest.mild and is_graph):
+        raise GraphError(message)
+    notes.append(message)
 
 
 def _ways_out(table: EdgeTable, doubt: Doubt) -> str:
     """Name the values of ``--header`` that use and that ignore the doubtful column."""
     roles = [each.role for each in table.columns]
     weight = table.used.get("weight")
-    doubted = set(roles) if table.columns[-1].heading == f"column {len(roles)}" else set()
+    doubted = set()
+    if table.columns[-1].heading == f"column {len(roles)}":  # without headings, every role is a guess
+        doubted.update(roles)
     if weight and weight.heading in doubt.reason:
         doubted.add("weight")
         # As a weight, a 0 would remove its link, and a pair could have only one value.
@@ -87,27 +95,31 @@ def _ways_out(table: EdgeTable, doubt: Doubt) -> str:
     columns = [each._replace(role=IGNORED) if each.role in doubted else each for each in table.columns]
     guess = suggestion(columns, table.one_way)
     ignoring = f"{as_option(roles, table.one_way)} to take every row as a link"
-    if (advice := _advice_on_rates(columns)) or table.rates:
+    advice = _advice_on_rates(columns)
+    if advice or table.rates:
         return advice or ROLES
     if guess is None or guess == as_option(roles, table.one_way):
         return f"pass {ignoring}, or give that column a role such as time, duration, connected or state"
     if "connected" in guess and "connected" not in roles:
         guess += " (0 or empty means no link)"
-    if table.clocks and "connected" in guess and "connected" not in roles:
-        ignoring += "; if a link lasts until a later row ends it, write state for connected"
+        if table.clocks:
+            ignoring += "; if a link lasts until a later row ends it, write state for connected"
     return f"pass {guess} to use it, or {ignoring}"
 
 
 def _doubts(table: EdgeTable) -> Iterator[Doubt]:
     """Yield the reasons why the roles that were not given by the user may lead to a wrong answer."""
-    for column in (each for each in table.columns if each.role == IGNORED):
+    for column in table.columns:
+        if column.role != IGNORED:
+            continue
         keys = list(zip(table.pairs, *table.clocks, strict=True))
         if _may_end_links(table, column):
             yield Doubt(f"{column.heading!r} may say how long the links last")
         elif column_of(column.heading, EDGES).role not in (*CLOCKS, "end") and not _has_times(column.cells):
             yield from _of_ignored(table, column, keys)
         elif any(table.values(column)) and not _adds_no_time(table, column):
-            yield Doubt(f"{column.heading!r} may say when the links exist", not table.clocks and _are_distinct(keys))
+            is_mild = not table.clocks and _are_distinct(keys)
+            yield Doubt(f"{column.heading!r} may say when the links exist", mild=is_mild)
     if "weight" in table.used:
         yield from _of_weights(table, table.used["weight"])
     first, *others = table.columns
@@ -125,19 +137,29 @@ def _may_end_links(table: EdgeTable, column: Column) -> bool:
 
 
 def _precedes_nodes(first: Sequence[str], second: Sequence[str], third: Sequence[str]) -> bool:
+    """Return whether the first column may hold times or row numbers, and the next two the nodes."""
+    if _has_times(first):
+        return True
     # Weights would seldom have the same values as nodes, and yet hardly ever equal the node beside them.
     are_nodes = 2 * len(set(second) & set(third)) >= len(set(third)) > 2
+    if not are_nodes:
+        return False
+    first_values = set(first)
+    shared_with_nodes = first_values & {*second, *third}
+    if len(first_values) > 3 and 2 * len(shared_with_nodes) < len(first_values):
+        return True
     has_loops = sum(map(str.__eq__, second, third)) > 0.01 * len(first)
-    is_apart = len(set(first)) > 3 and 2 * len(set(first) & {*second, *third}) < len(set(first))
-    return _has_times(first) or (are_nodes and (is_apart or (_ascends(first) and not has_loops)))
+    return _ascends(first) and not has_loops
 
 
 def _of_ignored(table: EdgeTable, column: Column, keys: Sequence[object]) -> Iterator[Doubt]:
     """Yield the doubt about an ignored column without times. `keys` are the nodes and the time of each row."""
     values = table.values(column)
     name = column.heading
+    if len(values) < 2 and values.isdisjoint(EVENTS):
+        return
     is_id = IDENTIFIER.fullmatch(name) and _are_distinct(column.cells)
-    if (len(values) < 2 and values.isdisjoint(EVENTS)) or (is_id and (_are_distinct(keys) or counts_up(column.cells))):
+    if is_id and (_are_distinct(keys) or counts_up(column.cells)):
         return
     if _are_switches(values) or _says_absent(values, column, is_measured=bool(table.rates)):
         yield Doubt(f"{name!r} may say which links exist")
@@ -155,12 +177,14 @@ def _of_ignored(table: EdgeTable, column: Column, keys: Sequence[object]) -> Ite
 
 
 def _says_absent(values: set[str], column: Column, *, is_measured: bool) -> bool:
+    """Return whether a column has zeros or words that may say that a link does not exist."""
     is_loss = column_of(column.heading, ["loss"]).role != IGNORED  # a link with the loss 0 is the best
     has_zeros = 0 in map(read_number, values) and not counts_up(column.cells) and not (is_loss or is_measured)
     return has_zeros or not {"down", "false", "failed"}.isdisjoint(map(str.lower, values))
 
 
 def _of_weights(table: EdgeTable, column: Column) -> Iterator[Doubt]:
+    """Yield the reasons why the column that was taken for the weights may hold something else."""
     values = table.values(column)
     if not table.has_header and (_ascends(column.cells) or _has_times(column.cells)):
         yield Doubt("column 3 may hold times", mild=not table.zeros)
@@ -169,9 +193,10 @@ def _of_weights(table: EdgeTable, column: Column) -> Iterator[Doubt]:
     # A column without a heading may hold distances, of which 0 is a link.
     if table.zeros and not (table.has_header or len(values) == 2 or table.lists_all_pairs):
         yield Doubt(f"a 0 in {column.heading!r} may mean that there is no link", mild=True)
+    has_missing_values = not {"", "-1", "inf", *MISSING}.isdisjoint(map(str.lower, values))
     if values and all(cell[:1].isalpha() and cell.lower() not in MISSING for cell in values):
         yield Doubt(f"{column.heading} holds text, such as {column.cells[0][:40]!r}")
-    elif len(values) > 1 and {"", "-1", "inf", *MISSING} & set(map(str.lower, values)) and table.lists_all_pairs:
+    elif len(values) > 1 and has_missing_values and table.lists_all_pairs:
         yield Doubt(f"all pairs of nodes are listed, so {column.heading!r} may say which links exist")
 
 
@@ -206,7 +231,7 @@ def _are_switches(values: set[str]) -> bool:
 
 def _may_be_rates(cells: Sequence[str]) -> bool:
     """Return whether a column has fractions and zeros, of which 0 may be the best link as well as none."""
-    numbers = {number for cell in set(cells) if (number := read_number(cell)) is not None}
+    numbers = {number for number in map(read_number, set(cells)) if number is not None}
     return 0 in numbers and 0 <= min(numbers) <= max(numbers) <= 1 and not numbers <= {0, 1}
 
 
@@ -220,33 +245,49 @@ def _has_times(cells: Sequence[str]) -> bool:
 def _ascends(cells: Sequence[str]) -> bool:
     """Return whether a column holds ascending numbers that are not the fractions of sorted mixing weights."""
     numbers = [number for number in map(read_number, cells) if number is not None]
-    return len(numbers) == len(cells) > 3 and numbers[0] < numbers[-1] >= 1 and numbers == sorted(numbers)
+    if len(numbers) != len(cells) or len(cells) <= 3:
+        return False
+    return numbers[0] < numbers[-1] and numbers[-1] >= 1 and numbers == sorted(numbers)
 
 
 def node_columns(columns: Sequence[Column]) -> list[int]:
     """Return the first of each two adjacent columns that may hold nodes: they share names, but seldom within a row."""
-    found = []
+    without_loops = []
+    with_loops = []
     for k, (one, other) in enumerate(pairwise(column.cells for column in columns)):
         names = {*one, *other}
-        loops = sum(map(str.__eq__, one, other)) / len(one)
+        loop_share = sum(map(str.__eq__, one, other)) / len(one)
         are_names = len(names) > 2 and not _has_times(one) and not any((read_number(name) or 0) % 1 for name in names)
-        if are_names and loops < 0.3 and len(set(one) & set(other)) / len(names) > 0.2:
-            found.append((loops > 0.02, k))
-    return [k for has_loops, k in found if has_loops == min(found)[0]]
+        if not are_names or loop_share >= 0.3:
+            continue
+        overlap = len(set(one) & set(other)) / len(names)
+        if overlap <= 0.2:
+            continue
+        if loop_share > 0.02:
+            with_loops.append(k)
+        else:
+            without_loops.append(k)
+    return without_loops or with_loops
 
 
 def suggestion(columns: Sequence[Column], one_way: bool = False) -> str | None:
     """Return the option with the roles that the cells show, or None unless exactly two columns can hold the nodes."""
-    if (roles := _roles_with_nodes(columns)) is None:
+    roles = _roles_with_nodes(columns)
+    if roles is None:
         return None
-    pairs = list(zip(*(columns[roles.index(role)].cells for role in ("source", "target")), strict=True))
+    sources = columns[roles.index("source")].cells
+    targets = columns[roles.index("target")].cells
+    pairs = list(zip(sources, targets, strict=True))
     for k, column in enumerate(columns):
         if roles[k] == IGNORED and _is_informative(column, may_be_index=k == 0 and _are_distinct(pairs)):
-            start = columns[k - 1].cells if k and roles[k - 1] == "time" else ()
+            start: Sequence[str] = ()
+            if k > 0 and roles[k - 1] == "time":
+                start = columns[k - 1].cells
             role = _likely_time(column, start) or _likely_value(column.cells, _are_distinct(pairs))
             lacks_start = role in ("end", "duration") and {"time", "date"}.isdisjoint(roles)
             has_two_weights = role == "weight" and not one_way and _varies(column, list(map(frozenset, pairs)))
-            roles[k] = IGNORED if role in roles or lacks_start or has_two_weights else role
+            if not (role in roles or lacks_start or has_two_weights):
+                roles[k] = role
     return as_option(roles, one_way)
 
 
@@ -255,9 +296,11 @@ def _roles_with_nodes(columns: Sequence[Column]) -> list[str] | None:
     roles = [column.role for column in columns]
     if not {"source", "target"} <= set(roles):
         roles = [IGNORED if role in ("source", "target") else role for role in roles]
-        if len(found := [0] if len(columns) == 2 else node_columns(columns)) != 1:
+        candidates = [0] if len(columns) == 2 else node_columns(columns)
+        if len(candidates) != 1:
             return None
-        roles[found[0] : found[0] + 2] = ["source", "target"]
+        source = candidates[0]
+        roles[source : source + 2] = ["source", "target"]
     return roles
 
 
@@ -269,20 +312,27 @@ def _is_informative(column: Column, may_be_index: bool) -> bool:
 def _likely_time(column: Column, start: Sequence[str]) -> str | None:
     """Guess which part of the time a column holds, if any. `start` is the column before, if it has times."""
     cells = column.cells
-    if not (form := form_of(cells[0])):
+    form = form_of(cells[0])
+    if not form:
         return None
-    if lasts := LASTS.search(column.heading):
+    lasts = LASTS.search(column.heading)
+    if lasts:
         return "duration" if lasts[0].lower() == "duration" else "end"
     if (form == "date" and ":" not in cells[0] and not start) or column.heading.lower() == "day":
         return "date"
     if start and all((read_number(a) or 0) <= (read_number(b) or 0) for a, b in zip(start, cells, strict=True)):
         return "end"
-    return "time" if _ascends(cells) or _has_times(cells) else None
+    if _ascends(cells) or _has_times(cells):
+        return "time"
+    return None
 
 
 def _likely_value(cells: Sequence[str], pairs_differ: bool) -> str:
+    """Guess the role of a column that is not clearly a time. `pairs_differ` if no pair of nodes has two rows."""
     if set(map(str.lower, cells)) <= EVENTS.keys():
         return "state"
     if _are_switches(set(cells)) or (pairs_differ and set(map(is_on, cells)) == {True, False}):
         return "connected"
-    return ("weight" if pairs_differ else "time") if form_of(cells[0]) else IGNORED
+    if not form_of(cells[0]):
+        return IGNORED
+    return "weight" if pairs_differ else "time"
