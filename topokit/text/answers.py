@@ -15,18 +15,23 @@ def pace(rounds: int, *, exact: bool, random: bool = False) -> str:
     """Say what a schedule achieves in a number of rounds. The sentence lacks its subject."""
     if exact:
         return f"averages exactly in {count(rounds, 'round')}"
-    return f"needs {'about ' if random else ''}{count(rounds, 'round')} to {GOAL}"
+    qualifier = "about " if random else ""
+    return f"needs {qualifier}{count(rounds, 'round')} to {GOAL}"
 
 
 def gap_words(gap: float, period: int | None) -> str:
     """Format a spectral gap, which is per round if a period has several."""
-    return f"{gap:.4g}{'' if period == 1 or gap == 1 else ' per round'}"
+    if period == 1 or gap == 1:
+        return f"{gap:.4g}"
+    return f"{gap:.4g} per round"
 
 
 def gap_sentence(name: str, gap: float, period: int | None) -> str:
     """State a spectral gap, and what it means if it is not positive."""
     sentence = f"{name} has a spectral gap of {gap_words(gap, period)}"
-    return sentence if gap > 0 else f"{sentence}: its nodes may never agree"
+    if gap > 0:
+        return sentence
+    return f"{sentence}: its nodes may never agree"
 
 
 def winner(values: dict[str, float], metric: str, superlative: str) -> str:
@@ -35,10 +40,11 @@ def winner(values: dict[str, float], metric: str, superlative: str) -> str:
     names = [name for name, value in values.items() if isclose(value, best, rel_tol=1e-4)]  # as far as a table shows
     if len(values) == 1:
         return f"{names[0]} has a {metric} of {best:.4g}"
-    return f"{listed(names, most=3)} {'share' if names[1:] else 'has'} the {superlative} {metric}: {best:.4g}"
+    verb = "share" if len(names) > 1 else "has"
+    return f"{listed(names, most=3)} {verb} the {superlative} {metric}: {best:.4g}"
 
 
 def finite_means(values: dict[str, list[Any]]) -> dict[str, float]:
     """Return the mean of each list. Lists with a missing or infinite value are left out."""
-    means = {name: sum(own) / len(own) for name, own in values.items() if all(map(is_number, own))}
+    means = {name: sum(row) / len(row) for name, row in values.items() if all(map(is_number, row))}
     return {name: mean for name, mean in means.items() if isfinite(mean)}

@@ -81,20 +81,30 @@ def column_of(heading: str, roles: Collection[str]) -> Column:
 
 def name_and_unit(heading: str) -> tuple[str, str]:
     """Split a heading such as "delay [ms]". A rate alone, such as "Gbps", names the bandwidth."""
-    found = WITH_UNIT.fullmatch(heading[:80])
-    if found is None:
+    match = WITH_UNIT.fullmatch(heading[:80])
+    if match is None:
         return heading[:80], ""
-    unit = found[2] or found[3]
-    return found[1] or ("bandwidth" if re.fullmatch(RATE, unit.lower()) else ""), unit
+    name, unit_in_brackets, unit_as_suffix = match.group(1, 2, 3)
+    unit = unit_in_brackets or unit_as_suffix
+    if not name and re.fullmatch(RATE, unit.lower()):
+        name = "bandwidth"
+    return name, unit
 
 
 def by_headings(headings: Sequence[str], roles: Collection[str]) -> list[Column]:
     """Give each role to one column: the first of those with the plainest heading. One column of rates is enough."""
     columns = [column_of(heading, roles) for heading in headings]
     best: dict[str, Column] = {}
-    for column in sorted(columns, key=lambda each: (has_other_unit(each), each.role == "loss", _vagueness(each))):
+    for column in sorted(columns, key=_heading_sort_key):
         best.setdefault("rates" if column.role in RATES else column.role, column)
-    return [column if any(column is each for each in best.values()) else Column(column.heading) for column in columns]
+    # Two columns may be equal, so they are compared by identity.
+    chosen_ids = {id(column) for column in best.values()}
+    return [column if id(column) in chosen_ids else Column(column.heading) for column in columns]
+
+
+def _heading_sort_key(column: Column) -> tuple[bool, bool, int]:
+    """Sort shares before other units, delivery before loss, and plain headings before vague ones."""
+    return has_other_unit(column), column.role == "loss", _vagueness(column)
 
 
 def has_other_unit(column: Column) -> bool:
@@ -106,7 +116,7 @@ def _vagueness(column: Column) -> int:
     name = re.split(r"\s*[\[(]", column.heading.lower())[0]
     if column.role in ("source", "target"):  # by length, source_id goes with target_id and not with target_name
         return 0 if name in ("from", "to", "source", "target", "src", "dst") else len(name)
-    return name != column.role
+    return 0 if name == column.role else 1
 
 
 def with_roles(own: Sequence[Column], header: str, roles: Collection[str]) -> list[Column]:
@@ -115,29 +125,43 @@ def with_roles(own: Sequence[Column], header: str, roles: Collection[str]) -> li
     columns = [column_of(word.strip(), roles) for word in header.split(",")]
     given = [column.role for column in columns]
     for word, role, *_ in columns:
-        if role == IGNORED != word:
+        if role == IGNORED and word != IGNORED:
             raise InputError(f"--header has no role {word[:40]!r}; {choices(word, [*roles, IGNORED])}")
-        if given.count(role) > (2 if role in RATES else 1) and role not in (IGNORED, "count"):
+        max_columns = 2 if role in RATES else 1  # each direction may have a column of rates
+        if given.count(role) > max_columns and role not in (IGNORED, "count"):
             raise InputError(f"--header gives the role {role} to several columns; write - for a column to ignore")
     if set(RATES) <= set(given):
         raise InputError("--header may name either delivery or loss; name it twice if each direction has a column")
-    if len(columns) < width or {*given[width:]} - {IGNORED, "end"}:  # the last columns may be empty
+    surplus_roles = set(given[width:]) - {IGNORED, "end"}  # the last columns may be empty
+    if len(columns) < width or surplus_roles:
         raise InputError(
             f"--header names {count(len(columns), 'column')}, but the table has {width}; write - for a column to ignore"
         )
-    empty = [column._replace(cells=[""] * len(own[0].cells)) for column in columns[width:] if own]
-    return [
-        column._replace(role=role, unit=unit or ("%" if PERCENT.search(word) else _unit_as(role, column.heading)))
-        for column, (word, role, unit, _) in zip([*own, *empty], columns, strict=False)
-    ]
+    table_columns = list(own)
+    if own:
+        table_columns += [column._replace(cells=[""] * len(own[0].cells)) for column in columns[width:]]
+    result = []
+    for column, named in zip(table_columns, columns, strict=False):
+        if named.unit:
+            unit = named.unit
+        elif PERCENT.search(named.heading):
+            unit = "%"
+        else:
+            unit = _unit_as(named.role, column.heading)
+        result.append(column._replace(role=named.role, unit=unit))
+    return result
 
 
 def _unit_as(role: str, heading: str) -> str:
     """Return the unit in the heading of a column to which the user has given a role."""
-    if role in ("time", "end", "duration") and (found := LONG_UNIT.search(heading)):
-        return found[0]
-    unit = name_and_unit(heading)[1]
-    return "" if role in LINKS and unit.lower() == "min" else unit  # rtt_min is a minimum
+    if role in ("time", "end", "duration"):
+        match = LONG_UNIT.search(heading)
+        if match:
+            return match[0]
+    _, unit = name_and_unit(heading)
+    if role in LINKS and unit.lower() == "min":  # rtt_min is a minimum
+        return ""
+    return unit
 
 
 def kind_of_table(header: str) -> str:
@@ -145,7 +169,9 @@ def kind_of_table(header: str) -> str:
     roles = {column_of(word.strip(), (*LINKS, *EDGES, *COUNTS)).role for word in header.split(",")} - {IGNORED}
     if roles and roles <= set(COUNTS):
         return "label_counts"
-    return "links" if roles <= set(LINKS) and roles & {"bandwidth", "rtt", "latency"} else "edges"
+    if roles <= set(LINKS) and roles & {"bandwidth", "rtt", "latency"}:
+        return "links"
+    return "edges"
 
 
 def names_rates(header: str | None) -> bool:
@@ -162,9 +188,16 @@ def find_header(table: Table, is_header: Callable[[list[Row], int], object], *, 
     if table.header_rows is not None:
         return table.header_rows
     rows = table.rows
-    first = _first_row_of_numbers(rows) if of_numbers else _first_record(rows)
-    last = first if of_numbers else TITLES
-    return next((k + 1 for k in range(min(last + 1, len(rows))) if is_header(rows, k)), first)
+    if of_numbers:
+        first_data_row = _first_row_of_numbers(rows)
+        last_candidate = first_data_row
+    else:
+        first_data_row = _first_record(rows)
+        last_candidate = TITLES
+    for k in range(min(last_candidate + 1, len(rows))):
+        if is_header(rows, k):
+            return k + 1
+    return first_data_row
 
 
 def _first_record(rows: list[Row]) -> int:
@@ -191,7 +224,8 @@ def is_number(cell: str) -> bool:
 
 def are_names(cells: Sequence[str]) -> bool:
     """Return whether most cells are words."""
-    return 2 * sum(bool(cell) and not is_number(cell) for cell in cells) > len(cells)
+    words = [cell for cell in cells if cell and not is_number(cell)]
+    return 2 * len(words) > len(cells)
 
 
 def is_text(cells: Sequence[str]) -> bool:
@@ -206,15 +240,27 @@ def counts_up(cells: Sequence[str]) -> bool:
 
 def filled(columns: Sequence[Column], rows: Sequence[Row]) -> list[Column]:
     """Put the cells of the rows into the columns. Surplus cells form further columns, which have no role."""
-    below = zip_longest([""] * len(columns), *(cells for _, cells in rows), fillvalue="")
-    found = [(column or Column(""))._replace(cells=cells[1:]) for column, cells in zip_longest(columns, below)]
-    return [each._replace(heading=" ".join(each.heading.split()) or f"column {k}") for k, each in enumerate(found, 1)]
+    # A first row of empty cells gives each column an entry, even if no row reaches it.
+    cells_by_column = zip_longest([""] * len(columns), *(cells for _, cells in rows), fillvalue="")
+    result = []
+    for number, (known_column, cells) in enumerate(zip_longest(columns, cells_by_column), 1):
+        column = known_column or Column("")
+        heading = " ".join(column.heading.split()) or f"column {number}"
+        result.append(column._replace(heading=heading, cells=cells[1:]))
+    return result
 
 
 def summary(columns: Sequence[Column]) -> str:
     """Say which columns were used, and which were ignored."""
-    used = [name if name.lower() == role else f"{name} as {role}" for name, role, *_ in columns if role != IGNORED]
-    ignored = [column.heading for column in columns if column.role == IGNORED]
+    used = []
+    ignored = []
+    for column in columns:
+        if column.role == IGNORED:
+            ignored.append(column.heading)
+        elif column.heading.lower() == column.role:
+            used.append(column.heading)
+        else:
+            used.append(f"{column.heading} as {column.role}")
     return f"columns used: {', '.join(used)}; ignored: {', '.join(filter(None, ignored)) or 'none'}"
 
 
@@ -223,4 +269,6 @@ def as_option(roles: Sequence[str], one_way: bool = False) -> str:
     value = ",".join(roles)
     if one_way:
         value = value.replace("source", "sender").replace("target", "receiver")
-    return f"--header={value}" if value.startswith("-") else f"--header {value}"
+    if value.startswith("-"):
+        return f"--header={value}"
+    return f"--header {value}"

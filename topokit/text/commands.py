@@ -39,7 +39,8 @@ def option_words(options: Mapping[str, object]) -> Iterator[str]:
     """
     for name, given in options.items():
         flag = f"-{name}" if len(name) == 1 else f"--{name.replace('_', '-')}"
-        for value in given if isinstance(given, list | tuple) else [given]:
+        values = given if isinstance(given, list | tuple) else [given]
+        for value in values:
             if value is True:
                 yield flag
             elif len(name) > 1 and _is_like_a_flag(str(value)):

@@ -68,12 +68,17 @@ def as_text(data: bytes) -> str:
     >>> as_text("Zürich\r\n".encode("utf-16")), as_text(b"Zu\xcc\x88rich"), as_text(b"Z\xfcrich")
     ('Zürich\n', 'Zürich', 'Zürich')
     """
-    marked = data[:2] in (b"\xff\xfe", b"\xfe\xff")
-    if marked or b"\0" not in data:
-        for encoding in ("utf-16",) if marked else ("utf-8-sig", "cp1252"):
-            with suppress(UnicodeDecodeError):
-                text = data.decode(encoding).replace("\r\n", "\n").replace("\r", "\n")
-                return unicodedata.normalize("NFC", text)
+    encodings: tuple[str, ...]
+    if data[:2] in (b"\xff\xfe", b"\xfe\xff"):  # a byte order mark
+        encodings = ("utf-16",)
+    elif b"\0" in data:  # binary data
+        encodings = ()
+    else:
+        encodings = ("utf-8-sig", "cp1252")
+    for encoding in encodings:
+        with suppress(UnicodeDecodeError):
+            text = data.decode(encoding).replace("\r\n", "\n").replace("\r", "\n")
+            return unicodedata.normalize("NFC", text)
     raise InputError("the file is not text; if it is a spreadsheet, save it as CSV")
 
 
@@ -105,8 +110,13 @@ def read_json(text: str, *, finite: bool = True) -> Any:
 def read_number(text: str) -> Fraction | float | None:
     """Read a finite number, which may be a fraction or have a decimal comma. Return None for any other text."""
     with suppress(ValueError, ZeroDivisionError, OverflowError):
-        decimal = text.replace(",", ".") if DECIMAL_COMMA.fullmatch(text) else text
-        number = Fraction(text) if FRACTION.fullmatch(text) else float(decimal.replace("\N{MINUS SIGN}", "-"))
+        number: Fraction | float
+        if FRACTION.fullmatch(text):
+            number = Fraction(text)
+        else:
+            if DECIMAL_COMMA.fullmatch(text):
+                text = text.replace(",", ".")
+            number = float(text.replace("\N{MINUS SIGN}", "-"))
         if isfinite(number):
             return number
     return None
@@ -130,13 +140,18 @@ def read_table(text: str) -> Table:
         text = TUPLE_CELL.sub(_quote_tuple, text)
     lines = text.split("\n")
     has_comments = "#" in text or "```" in text
-    kept = list(map(_without_comment, lines) if has_comments else lines)
-    if markdown := "---" in text and any(map(MARKDOWN_RULE.fullmatch, kept)):
-        kept = ["" if MARKDOWN_RULE.fullmatch(line) else MARKDOWN_MARKS.sub("", line) for line in kept]
-    separator = "|" if markdown else _separator(kept[:SAMPLE])
-    if kept[0].lower() == f"sep={separator}":  # Excel declares the separator in a first line such as "sep=;"
-        kept[0] = ""
-    return Table(split_rows(kept, separator), separator, _notes_on_comments(lines, separator) if has_comments else [])
+    content = list(map(_without_comment, lines) if has_comments else lines)
+    is_markdown = "---" in text and any(map(MARKDOWN_RULE.fullmatch, content))
+    if is_markdown:
+        content = ["" if MARKDOWN_RULE.fullmatch(line) else MARKDOWN_MARKS.sub("", line) for line in content]
+        separator = "|"
+    else:
+        separator = _separator(content[:SAMPLE])
+    if content[0].lower() == f"sep={separator}":  # Excel declares the separator in a first line such as "sep=;"
+        content[0] = ""
+    rows = split_rows(content, separator)
+    notes = _notes_on_comments(lines, separator) if has_comments else []
+    return Table(rows, separator, notes)
 
 
 def _quote_tuple(found: re.Match[str]) -> str:
@@ -147,13 +162,16 @@ def _quote_tuple(found: re.Match[str]) -> str:
 def _without_comment(line: str) -> str:
     if line.lstrip().startswith(("#", "```")):
         return ""
-    return line if '"' in line or "#" not in line else REMARK.sub("", line)
+    if '"' in line or "#" not in line:
+        return line
+    return REMARK.sub("", line)
 
 
 def split_rows(lines: list[str], separator: str) -> list[Row]:
     """Split the lines into cells. Empty rows, and the empty cells at the end of a row, are dropped."""
     reader = csv.reader((line + "\n" for line in lines), delimiter=separator, skipinitialspace=True, strict=True)
-    rows, begin = [], 1
+    rows = []
+    begin = 1  # the line on which the next row begins; a quoted cell may span lines
     try:
         for row in reader:
             cells = list(map(str.strip, row))
@@ -183,7 +201,8 @@ def _notes_on_comments(lines: list[str], separator: str) -> list[str]:
 def _separator(lines: list[str]) -> str:
     plain = QUOTED.sub("", BRACES.sub("", "\n".join(lines)))
     filled = [line.strip() for line in lines if line.strip()]
-    if between_names := _separator_of_names(filled):
+    between_names = _separator_of_names(filled)
+    if between_names:
         return between_names
     if 2 * sum(";" in line or "\t" in line for line in filled) > len(filled):
         plain = re.sub("(?<=[0-9]),(?=[0-9])", "", plain)  # decimal commas may outnumber the separators
@@ -228,10 +247,18 @@ def matrix_rows(rows: list[Row], first: int = 0) -> list[Row]:
     [(3, ['a', '0', '7']), (2, ['b', '7', '0'])]
     """
     corner, *names = rows[first][1]
-    beside = {cells[0].casefold(): (line, cells) for line, cells in rows[first + 1 : first + 1 + len(names)]}
-    if sorted(beside) != sorted(map(str.casefold, names)) or len(names) <= bool(corner) or corner[:1].isdigit():
+    below = rows[first + 1 : first + 1 + len(names)]
+    rows_by_name = {cells[0].casefold(): (line, cells) for line, cells in below}
+    if sorted(rows_by_name) != sorted(map(str.casefold, names)):
         return []
-    return [(line, [name, *cells[1:]]) for name in names for line, cells in [beside[name.casefold()]]]
+    min_names = 2 if corner else 1  # "a,b" above "b,c" is a list of edges
+    if len(names) < min_names or corner[:1].isdigit():
+        return []
+    ordered_rows = []
+    for name in names:
+        line, cells = rows_by_name[name.casefold()]
+        ordered_rows.append((line, [name, *cells[1:]]))
+    return ordered_rows
 
 
 def write_bytes(path: str | Path, data: bytes) -> None:
@@ -290,7 +317,9 @@ def move(source: Path, target: Path) -> None:
 
 def _reason(error: OSError, folder: Path | None = None) -> str:
     if isinstance(error, FileNotFoundError):
-        return "there is no such file" if folder is None else f"the folder {folder} does not exist"
+        if folder is None:
+            return "there is no such file"
+        return f"the folder {folder} does not exist"
     if isinstance(error, PermissionError):
         return "permission denied"
     if isinstance(error, IsADirectoryError):

@@ -24,7 +24,9 @@ def is_frame(what: object) -> bool:
 
 def refuse_schedule(what: object, expected: str) -> None:
     """Raise `InputError` for a `Schedule` where an array is `expected`. NumPy would convert it to its matrix."""
-    first = what[0] if isinstance(what, list | tuple) and what else what
+    first = what
+    if isinstance(what, list | tuple) and what:
+        first = what[0]
     if getattr(first, "FORMAT", None) == "topokit-schedule":  # the class is in a higher layer
         raise InputError(f"expected {expected}, got a schedule; schedule.round(t) is the mixing matrix of its round t")
 
@@ -65,31 +67,38 @@ def matrix_names(matrix: Any) -> list[str] | None:
         return None
     # Rows with other numbers than the columns are not their names: a pivot table omits nodes that only send or receive.
     has_row_names = matrix.index.dtype.kind not in "iu" and not has_same_names(matrix)
-    axes = [matrix.columns, matrix.index] if has_row_names else [matrix.columns]
-    return next((list(map(str, axis)) for axis in axes if not is_numbered(axis)), None)
+    if not is_numbered(matrix.columns):
+        return list(map(str, matrix.columns))
+    if has_row_names and not is_numbered(matrix.index):
+        return list(map(str, matrix.index))
+    return None
 
 
 def by_names(matrices: Sequence[Any]) -> list[Any]:
     """Convert square frames to arrays with the order of nodes of the first one. Other matrices stay as they are."""
     names = None
-    found = list(matrices)
+    arrays = list(matrices)
     for k, frame in enumerate(matrices):
         refuse_schedule(frame, "a matrix")
         if is_frame(frame) and len(frame.index) == len(frame.columns):
-            own = matrix_names(frame) or list(map(str, frame.columns))
-            names = names or own
+            column_names = matrix_names(frame) or list(map(str, frame.columns))
+            names = names or column_names
             is_unnamed = is_numbered(frame.index) and frame.index.name is None
-            rows = own if is_unnamed and not has_same_names(frame) else list(map(str, frame.index))
-            ordered = frame.iloc[_places(names, rows), _places(names, own)]
-            found[k] = ordered.to_numpy(na_value=0)  # as in a file, an empty cell is 0
-    return found
+            rows_follow_columns = is_unnamed and not has_same_names(frame)
+            row_names = column_names if rows_follow_columns else list(map(str, frame.index))
+            ordered = frame.iloc[_places(names, row_names), _places(names, column_names)]
+            arrays[k] = ordered.to_numpy(na_value=0)  # as in a file, an empty cell is 0
+    return arrays
 
 
 def _places(names: list[str], own: list[str]) -> list[int]:
-    times = Counter(own)
-    if odd := [name for name in names if times[name] != 1] or sorted(times.keys() - names):
+    """Return the position of each of the `names` along an axis, which must have each of them once, and no other."""
+    occurrences = Counter(own)
+    wrong = [name for name in names if occurrences[name] != 1] or sorted(occurrences.keys() - names)
+    if wrong:
         raise InputError(
-            f"a matrix needs the same names for its rows and columns, each once, in all rounds; see {odd[0][:40]!r}; "
+            "a matrix needs the same names for its rows and columns, each once, in all rounds; "
+            f"see {wrong[0][:40]!r}; "
             "use frame.reindex(index=nodes, columns=nodes), or frame.to_numpy() to ignore the names"
         )
     place = {name: k for k, name in enumerate(own)}

@@ -36,7 +36,8 @@ class Mean:
     spread: tuple[float, ...] = ()
 
     def __str__(self) -> str:
-        return show(self.value) + ("", " ± {:.2g}", " ({:.4g} to {:.4g})")[len(self.spread)].format(*self.spread)
+        template_by_length = ("", " ± {:.2g}", " ({:.4g} to {:.4g})")
+        return show(self.value) + template_by_length[len(self.spread)].format(*self.spread)
 
 
 def format_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> list[str]:
@@ -44,14 +45,15 @@ def format_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> li
     body = [list(row) for row in rows]
     cells = [list(columns), *([show(value) for value in row] for row in body)]
     widths = [max(len(row[i]) for row in cells) for i in range(len(columns))]
-    right = [all(row[i] is None or is_number(row[i]) for row in body) for i in range(len(columns))]
-    return [
-        "  ".join(
-            cell.rjust(width) if to_right else cell.ljust(width)
-            for cell, width, to_right in zip(row, widths, right, strict=True)
-        ).rstrip()
-        for row in cells
-    ]
+    is_numeric = [all(row[i] is None or is_number(row[i]) for row in body) for i in range(len(columns))]
+    lines = []
+    for row in cells:
+        padded = [
+            cell.rjust(width) if align_right else cell.ljust(width)
+            for cell, width, align_right in zip(row, widths, is_numeric, strict=True)
+        ]
+        lines.append("  ".join(padded).rstrip())
+    return lines
 
 
 def is_terminal(stream: TextIO) -> bool:
@@ -77,7 +79,9 @@ def show(value: object) -> str:
     if isinstance(value, bool):
         return "yes" if value else "no"
     if isinstance(value, float):
-        return f"{value:.0f}" if 1e4 <= abs(value) < 1e6 else f"{value:.4g}"  # 23781 is shorter than 2.378e+04
+        if 1e4 <= abs(value) < 1e6:  # 23781 is shorter than 2.378e+04
+            return f"{value:.0f}"
+        return f"{value:.4g}"
     return str(value)
 
 
@@ -92,7 +96,9 @@ def to_csv(columns: Sequence[str], rows: Sequence[Mapping[str, object]]) -> str:
 
 def csv_text(cell: object) -> object:
     """Put an apostrophe before text that a spreadsheet would run as a formula. Other cells stay as they are."""
-    return f"'{cell}" if isinstance(cell, str) and re.match(r"\s*[-+=@].", cell) else cell
+    if isinstance(cell, str) and re.match(r"\s*[-+=@].", cell):
+        return f"'{cell}"
+    return cell
 
 
 def to_latex(headings: Sequence[str], rows: Sequence[Sequence[object]], title: str = "") -> str:
@@ -115,7 +121,9 @@ def to_latex(headings: Sequence[str], rows: Sequence[Sequence[object]], title: s
     """
     columns = [_latex_column([row[i] for row in rows]) for i in range(len(headings))]
     last = len(headings)
-    spanning = [rf"& \multicolumn{{{last - 1}}}{{c}}{{{title}}} \\", rf"\cmidrule(l){{2-{last}}}"] if title else []
+    spanning = []
+    if title:
+        spanning = [rf"& \multicolumn{{{last - 1}}}{{c}}{{{title}}} \\", rf"\cmidrule(l){{2-{last}}}"]
     lines = [
         rf"\begin{{tabular}}{{{''.join(alignment for alignment, _ in columns)}}}",
         r"\toprule",
@@ -132,7 +140,7 @@ def to_latex(headings: Sequence[str], rows: Sequence[Sequence[object]], title: s
 def _latex_column(values: Sequence[object]) -> tuple[str, list[str]]:
     """Return the alignment of a column, and its cells."""
     cells = ["--" if value is None else latex_text(show(value)) for value in values]
-    numbers = {k: found for k, value in enumerate(values) if (found := _finite(value)) is not None}
+    numbers = {k: number for k, number in enumerate(map(_finite, values)) if number is not None}
     if not numbers:
         return "l", cells
     decimals = _decimals(numbers.values())
@@ -143,30 +151,40 @@ def _latex_column(values: Sequence[object]) -> tuple[str, list[str]]:
     for k, (mean, spread) in parts.items():
         # Blank space in place of a missing or shorter spread keeps the decimal points of the means aligned.
         blank = "0" * (len(widest) - len(spread)) if spread else widest
-        cells[k] = mean + spread + (rf"\phantom{{{blank}}}" if blank else "")
+        cells[k] = mean + spread
+        if blank:
+            cells[k] += rf"\phantom{{{blank}}}"
     return "r", cells
 
 
 def _finite(value: object) -> Mean | None:
     """Return a numeric cell as a `Mean`, or None if the cell is not a finite number."""
     number = Mean(value) if is_number(value) else value
-    return number if isinstance(number, Mean) and all(map(isfinite, (number.value, *number.spread))) else None
+    if isinstance(number, Mean) and all(map(isfinite, (number.value, *number.spread))):
+        return number
+    return None
 
 
 def _decimals(numbers: Collection[Mean]) -> int | None:
     """Return the number of decimals for a column, or None if the column needs powers of ten."""
     exponents = [floor(log10(abs(number.value))) for number in numbers if number.value] or [0]
     # Four significant digits for the largest number and at least two for the smallest, unless they end earlier.
-    most = max(0, 3 - max(exponents), 1 - min(exponents))
-    every = [value for number in numbers for value in (number.value, *number.spread)]
-    decimals = next((d for d in range(most) if all(isclose(round(value, d), value) for value in every)), most)
-    return decimals if max(0, *exponents) + 1 + decimals <= MAX_DIGITS else None
+    max_decimals = max(0, 3 - max(exponents), 1 - min(exponents))
+    values = [value for number in numbers for value in (number.value, *number.spread)]
+    decimals = 0
+    while decimals < max_decimals and not all(isclose(round(value, decimals), value) for value in values):
+        decimals += 1
+    integer_digits = max(0, *exponents) + 1
+    if integer_digits + decimals > MAX_DIGITS:
+        return None
+    return decimals
 
 
 def _fixed(number: Mean, decimals: int, unit: float = 1.0) -> tuple[str, str]:
     """Return the LaTeX of a mean and of its spread, in multiples of `unit`."""
     mean, *spread = (f"{value / unit:.{decimals}f}".replace("-", "$-$") for value in (number.value, *number.spread))
-    return mean, ("", r" $\pm$ {}", " ({} to {})")[len(spread)].format(*spread)
+    template_by_length = ("", r" $\pm$ {}", " ({} to {})")
+    return mean, template_by_length[len(spread)].format(*spread)
 
 
 def _scientific(number: Mean) -> str:
@@ -200,8 +218,10 @@ def split_math(text: str) -> list[tuple[str, bool]]:
 def _is_only_math(formula: str) -> bool:
     """Return whether a formula stays within its table cell. Names may come from other people's files."""
     unescaped = re.sub(r"\\[{}%&#]", "", formula)
-    depths = list(accumulate((letter == "{") - (letter == "}") for letter in unescaped))
-    return min(depths) == depths[-1] == 0 and not NOT_MATH.search(unescaped)
+    depth_change = {"{": 1, "}": -1}
+    depths = list(accumulate(depth_change.get(letter, 0) for letter in unescaped))
+    is_balanced = min(depths) == 0 and depths[-1] == 0
+    return is_balanced and not NOT_MATH.search(unescaped)
 
 
 def find_column(key: str, known: Mapping[str, str], other_headings: Iterable[str] = ()) -> str:
@@ -211,21 +231,28 @@ def find_column(key: str, known: Mapping[str, str], other_headings: Iterable[str
     are only suggested if nothing matches.
     """
     for fits in (str.__eq__, str.startswith, str.__contains__):
-        if matches := [name for name, heading in known.items() if key and (fits(name, key) or fits(heading, key))]:
-            break
-    if len(matches) != 1:
-        problem = "several columns match" if matches else "there is no column"
-        message = f"{problem} {key!r}; the columns are {', '.join(matches or known)}"
-        hint = "" if matches else did_you_mean(key, [*known, *known.values(), *other_headings])
-        raise InputError(f"{message}; {hint}" if hint else message)
-    return matches[0]
+        matches = [name for name, heading in known.items() if key and (fits(name, key) or fits(heading, key))]
+        if len(matches) == 1:
+            return matches[0]
+        if matches:
+            raise InputError(f"several columns match {key!r}; the columns are {', '.join(matches)}")
+    message = f"there is no column {key!r}; the columns are {', '.join(known)}"
+    hint = did_you_mean(key, [*known, *known.values(), *other_headings])
+    if hint:
+        message += f"; {hint}"
+    raise InputError(message)
 
 
 def to_html(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
     """Return an HTML table, for display in a notebook."""
-    lines = [("th", headings), *(("td", [show(value) for value in row]) for row in rows)]
-    cells = ("".join(f"<{tag}>{escape(text)}</{tag}>" for text in line) for tag, line in lines)
-    return f"<table>{''.join(f'<tr>{line}</tr>' for line in cells)}</table>"
+    lines = [_html_row("th", headings)]
+    lines += [_html_row("td", map(show, row)) for row in rows]
+    return f"<table>{''.join(lines)}</table>"
+
+
+def _html_row(tag: str, texts: Iterable[str]) -> str:
+    cells = "".join(f"<{tag}>{escape(text)}</{tag}>" for text in texts)
+    return f"<tr>{cells}</tr>"
 
 
 def distinct(names: Sequence[str], sources: Sequence[str]) -> list[str]:

@@ -63,19 +63,23 @@ def form_of(cell: str) -> str:
         return "time of day"
     if TIMEDELTA.fullmatch(cell):
         return "duration"
-    return "date" if DATE.fullmatch(cell) or _seconds(cell, Decimal(1), day_first=True) else ""
+    if DATE.fullmatch(cell) or _seconds(cell, Decimal(1), day_first=True):
+        return "date"
+    return ""
 
 
 def read_times(column: Column, lines: Sequence[int], endless: Collection[str] = ()) -> list[Decimal]:
     """Return the seconds in each row, since 1970 for dates. The cells in `endless` stand for infinity."""
     cells = [cell for cell in dict.fromkeys(column.cells) if cell not in endless]
-    unit = unit_seconds(column.unit if cells and form_of(cells[0]) == "number" else "")
+    are_numbers = bool(cells) and form_of(cells[0]) == "number"
+    unit = unit_seconds(column.unit if are_numbers else "")
     if not column.unit:
         _refuse_thousands(cells)
     # Only the other dates of the file can tell whether 01/02/2024 is in January.
-    unclear = [found for found in map(DATE.fullmatch, cells) if found and len(found[1]) < 4 and found[2] != "."]
-    day_first = not any(int(found[3]) > 12 for found in unclear)
-    is_clear = not day_first or any(int(found[1]) > 12 for found in unclear)
+    dates = filter(None, map(DATE.fullmatch, cells))
+    unclear = [date for date in dates if len(date[1]) < 4 and date[2] != "."]  # no year first, and no 1.2.2024
+    day_first = not any(int(date[3]) > 12 for date in unclear)
+    is_clear = not day_first or any(int(date[1]) > 12 for date in unclear)
     seconds = dict.fromkeys(endless, Decimal("Infinity"))
     for cell in cells:
         value = _seconds(cell, unit, day_first)
@@ -100,30 +104,56 @@ def _refuse_thousands(cells: Sequence[str]) -> None:
 
 
 def _seconds(cell: str, unit: Decimal, day_first: bool) -> Decimal | None:
+    """Read a number of units, a time of day, a duration, or a date as seconds since 1970. Return None for others."""
     if cell.isdecimal() and len(cell) < 25:  # nanoseconds since 1970 have more digits than a float
         return Decimal(cell) * unit
-    if ":" not in cell and (number := read_number(cell)) is not None:
-        return Decimal(repr(float(number))) * unit
-    if found := TIME_OF_DAY.fullmatch(cell):
-        return _since_midnight(found)
-    if (days := TIMEDELTA.fullmatch(cell)) and (clock := TIME_OF_DAY.fullmatch(days[2] or "0:00")):
-        return DAY * int(days[1]) + _since_midnight(clock)
+    if ":" not in cell:
+        number = read_number(cell)
+        if number is not None:
+            return Decimal(repr(float(number))) * unit
+    clock = TIME_OF_DAY.fullmatch(cell)
+    if clock:
+        return _since_midnight(clock)
+    duration = TIMEDELTA.fullmatch(cell)
+    if duration:
+        clock = TIME_OF_DAY.fullmatch(duration[2] or "0:00")
+        if clock:
+            return DAY * int(duration[1]) + _since_midnight(clock)
     with suppress(ValueError, OverflowError):
         return _since_1970(datetime.fromisoformat(cell.replace("/", "-").replace(" UTC", "Z")))
+    return _parse_local_date(cell, day_first)
+
+
+def _parse_local_date(cell: str, day_first: bool) -> Decimal | None:
+    """Read a date such as 31/01/2024 9:30, which is not in the ISO format, as seconds since 1970."""
     date = DATE.fullmatch(cell)
-    if date and (clock := TIME_OF_DAY.fullmatch(date[5] or "0:00")) and 4 in (len(date[1]), len(date[4])):
-        order = (1, 3, 4) if len(date[1]) == 4 else (4, 3, 1) if day_first else (4, 1, 3)
-        year, month, day = (int(date[k]) for k in order)
-        with suppress(ValueError):
-            return _since_1970(datetime(year, month, day, tzinfo=UTC)) + _since_midnight(clock)
+    if date is None:
+        return None
+    first, _, second, third, time_of_day = date.groups()
+    clock = TIME_OF_DAY.fullmatch(time_of_day or "0:00")
+    if clock is None or 4 not in (len(first), len(third)):
+        return None
+    if len(first) == 4:
+        year, month, day = first, second, third
+    elif day_first:
+        day, month, year = first, second, third
+    else:
+        month, day, year = first, second, third
+    with suppress(ValueError):
+        return _since_1970(datetime(int(year), int(month), int(day), tzinfo=UTC)) + _since_midnight(clock)
     return None
 
 
 def _since_midnight(clock: re.Match[str]) -> Decimal:
     hours = int(clock[1])
-    if clock[4]:
-        hours = hours % 12 + 12 * (clock[4].lower() == "pm")
-    return 3600 * hours + 60 * int(clock[2]) + Decimal((clock[3] or "0").replace(",", "."))
+    am_or_pm = clock[4]
+    if am_or_pm:
+        hours %= 12
+        if am_or_pm.lower() == "pm":
+            hours += 12
+    minutes = int(clock[2])
+    seconds = Decimal((clock[3] or "0").replace(",", "."))
+    return 3600 * hours + 60 * minutes + seconds
 
 
 def _since_1970(moment: datetime) -> Decimal:
