@@ -2,7 +2,7 @@
 
 The deviations of `topokit.skew.steady` get the correction d of `topokit.convergence.drift`, with its scale and gain:
 
-    y = memory e + d + g,    e+ = W y,    d+ = (1 - leak) d + gain (W y - y)
+    y = decay e + d + g,    e+ = W y,    d+ = (1 - leak) d + gain (W y - y)
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ from topokit.skew.counts import LabelCounts
 from topokit.skew.disagreement import OWN_BIAS
 from topokit.skew.responses import directions
 
-SETTLING, MEASURED = 150, 200  # steps; the first is three times the memory of the correction
+SETTLING = 150  # three times as long as the correction takes to decay
+MEASURED = 200
 DIRECTIONS = 16  # of the noise, and of the nodes' own biases
 
 
@@ -35,13 +36,20 @@ def corrected_distance(steps: Steps, drift: DriftRule | None, counts: LabelCount
     >>> [round(corrected_distance(Steps(ring, 1), drift, None, 0.9), 2) for drift in (None, drift_rule(ring, ""))]
     [0.1, 0.01]
     """
-    nodes, rng = steps.rule.nodes, np.random.default_rng(0)
-    scale, gain = (1.0, 0.0) if drift is None else (drift.scaling.scale, drift.gain())
+    nodes = steps.rule.nodes
+    rng = np.random.default_rng(0)
+    scale = 1.0
+    gain = 0.0
+    if drift is not None:
+        scale = drift.scaling.scale
+        gain = drift.gain()
     bias = directions(nodes, DIRECTIONS, rng)
     if counts is not None:
         bias = np.hstack((counts.bias, np.sqrt(OWN_BIAS) * bias))
     g = np.hstack((np.zeros((nodes, DIRECTIONS)), bias / np.linalg.norm(bias)))
-    e, d, squares = np.zeros_like(g), np.zeros_like(g), []
+    e = np.zeros_like(g)
+    d = np.zeros_like(g)
+    squares = []
     measured = steps.count * ceil(MEASURED / steps.count)
     for W in islice(cycle(steps.products(scale)), SETTLING + measured):
         noise = rng.standard_normal((nodes, DIRECTIONS))

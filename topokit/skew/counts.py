@@ -86,31 +86,36 @@ class LabelCounts:
 
         An `InputWarning` says if rows decided although one side has names. The result has it as its last note.
         """
-        called = names if isinstance(names, NodeNames) else NodeNames(nodes, names)
-        own = self.row_names
-        if own is None and called.were_numbered(self.nodes):
-            own = range(self.nodes)
-        if nodes != self.nodes and not (own and (called.has_names or called.removed)):
-            turned = "; transpose the table" if self.counts.shape[1] == nodes else ""
+        node_names = names if isinstance(names, NodeNames) else NodeNames(nodes, names)
+        row_names = self.row_names
+        if row_names is None and node_names.were_numbered(self.nodes):
+            row_names = range(self.nodes)
+        can_match_by_name = row_names and (node_names.has_names or node_names.removed)
+        if nodes != self.nodes and not can_match_by_name:
+            advice = "; transpose the table" if self.counts.shape[1] == nodes else ""
             rows = count(self.nodes, "row")
-            raise InputError(f"the label counts have {rows}, but there are {nodes} nodes; {SHAPE}{turned}")
-        if self.is_matched and not called.has_names:
+            raise InputError(f"the label counts have {rows}, but there are {nodes} nodes; {SHAPE}{advice}")
+        if self.is_matched and not node_names.has_names:
             return self
-        order, note = called.match(own, "label counts")
+        order, note = node_names.match(row_names, "label counts")
         self._require_samples(order)
         warn_of(note)
-        if called.labels is not None:
-            ordered = tuple(map(str, called.labels))
-        else:  # the rows then name the nodes
-            ordered = tuple(self.names[row] for row in order) if self.names else ()
+        if node_names.labels is not None:
+            ordered = tuple(map(str, node_names.labels))
+        elif self.names:  # the rows then name the nodes
+            ordered = tuple(self.names[row] for row in order)
+        else:
+            ordered = ()
         notes = (*self.notes, note) if note else self.notes
-        numbered = not ordered and (self.numbered or called.has_names)
+        numbered = not ordered and (self.numbered or node_names.has_names)
         return LabelCounts(
             self.counts[order], ordered or None, notes, numbered, self.classes, is_matched=True, by_position=note
         )
 
     def _require_samples(self, rows: Iterable[int]) -> None:
-        if empty := [(self.names or range(self.nodes))[row] for row in rows if not self.counts[row].any()]:
+        names = self.names or range(self.nodes)
+        empty = [names[row] for row in rows if not self.counts[row].any()]
+        if empty:
             where = f"{self.origin}: " if self.origin else ""
             raise InputError(f"{where}node {empty[0]} has no samples; every node needs training data")
 
@@ -162,7 +167,9 @@ def read_label_counts(what: LabelCountsLike, header: str | None = None) -> Label
         return what
     if not isinstance(what, str | os.PathLike):
         found = _of_object(what)
-        return _validated(_classes_only(found) if found.classes else found)
+        if found.classes:
+            found = _classes_only(found)
+        return _validated(found)
     with located(os.fspath(what)), suppress(OSError):
         COUNTS_FILE.check(os.path.getsize(what))
     data = read_bytes(os.fspath(what))
@@ -170,13 +177,16 @@ def read_label_counts(what: LabelCountsLike, header: str | None = None) -> Label
         if header is None:
             found = _classes_only(_of_file(data))
         else:
-            found = table_counts(read_table(text := as_text(data)), text.split("\n"), header)
+            text = as_text(data)
+            found = table_counts(read_table(text), text.split("\n"), header)
         return replace(_validated(found), origin=os.fspath(what))
 
 
 def unseen_notes(counts: LabelCounts | None, given: LabelCountsLike | None) -> list[str]:
     """Return the notes on how `counts` were read from `given`, unless the caller has read them itself."""
-    return [] if counts is None or counts is given else [f"label counts: {note}" for note in counts.notes]
+    if counts is None or counts is given:
+        return []
+    return [f"label counts: {note}" for note in counts.notes]
 
 
 def _of_file(data: bytes) -> Counted:
@@ -201,7 +211,9 @@ def counts_of_csv(data: bytes, header: str | None = None) -> LabelCounts:
     """Read the result of `counts_as_csv`."""
     with located("the frame as CSV"):
         found = table_counts(table_of_csv(data), roles=header)
-    return _validated(found if header else _classes_only(found))
+    if not header:
+        found = _classes_only(found)
+    return _validated(found)
 
 
 def counts_as_csv(frame: Any, header: str | None = None) -> bytes:
@@ -220,7 +232,8 @@ def counts_as_csv(frame: Any, header: str | None = None) -> bytes:
 
 
 def _of_object(what: Any) -> Counted:
-    names, classes = None, list[str]()
+    names = None
+    classes: list[str] = []
     if isinstance(what, Mapping):
         names = list(map(str, what))
         what = list(what.values())
@@ -252,14 +265,16 @@ def _classes_only(found: Counted) -> Counted:
         return found  # the validation names the count
     with np.errstate(over="ignore", invalid="ignore"):  # the sums of huge counts overflow, and then match nothing
         counts, names, notes, classes = without_extras(found)
-    of_nodes, of_classes = (f" ({listed(each, most=4)})" if each else "" for each in (names, classes))
+    of_nodes = f" ({listed(names, most=4)})" if names else ""
+    of_classes = f" ({listed(classes, most=4)})" if classes else ""
     summary = f"read {count(len(counts), 'node')}{of_nodes} and {counts.shape[1]} classes{of_classes}"
     return Counted(counts, names, [*notes, summary], classes)
 
 
 def _name_nodes(headings: Sequence[str]) -> bool:
     """Return whether most headings are such as ``client_0``. Others may be those of totals."""
-    return 2 * sum(map(bool, map(NUMBERED_NODE.fullmatch, headings))) > len(headings)
+    node_headings = list(filter(NUMBERED_NODE.fullmatch, headings))
+    return 2 * len(node_headings) > len(headings)
 
 
 def _are_indices(counts: FloatArray) -> bool:
@@ -288,14 +303,16 @@ def _without_ids(records: Sequence[Mapping[Any, Any]]) -> tuple[list[str] | None
 
 
 def _validated(found: Counted) -> LabelCounts:
-    counts, names = found.counts, found.names
+    counts = found.counts
+    names = found.names
     _require_table(counts)
     COUNTED_NODES.check(len(counts))
     COUNTED_CLASSES.check(counts.shape[1])
-    called = names or range(len(counts))
-    if (wrong := np.argwhere(~np.isfinite(counts) | (counts < 0))).size:
-        row, column = wrong[0]
-        raise InputError(f"node {called[row]} has the count {counts[row, column]:g}; expected a number of at least 0")
+    invalid = np.argwhere(~np.isfinite(counts) | (counts < 0))
+    if invalid.size:
+        row, column = invalid[0]
+        node = (names or range(len(counts)))[row]
+        raise InputError(f"node {node} has the count {counts[row, column]:g}; expected a number of at least 0")
     return replace(_in_node_order(counts, names), notes=tuple(found.notes), classes=tuple(found.classes))
 
 
@@ -314,5 +331,6 @@ def _in_node_order(counts: FloatArray, names: Sequence[str] | None) -> LabelCoun
     # Numbered nodes are sorted, as in a graph file. The numbers 0 to n - 1 are no names.
     order = np.argsort(list(map(int, names)))
     numbers = tuple(names[row] for row in order)
-    plain = numbers == tuple(map(str, range(len(names))))
-    return LabelCounts(counts[order], None if plain else numbers, numbered=plain)
+    if numbers == tuple(map(str, range(len(names)))):
+        return LabelCounts(counts[order], numbered=True)
+    return LabelCounts(counts[order], numbers)

@@ -29,7 +29,10 @@ from topokit.skew.memories import DATA_MEMORY
 from topokit.system.threads import few_threads
 
 OWN_BIAS = 0.02  # the squared length of a node's own bias; the label bias of a node with one class has nearly 1
-SETTLING, MEASURED, EVERY = 500, 1000, 7  # random schedules: rounds to settle, rounds to measure, and their stride
+# Random schedules are simulated for so many rounds.
+SETTLING = 500
+MEASURED = 1000
+EVERY = 7  # the stride of the measured rounds
 DOUBLINGS = 14  # DATA_MEMORY^(2^14) is 0 in float64
 NEGLIGIBLE = 1e-15
 
@@ -82,7 +85,8 @@ def data_disagreement(schedule: Schedule, label_counts: LabelCountsLike) -> Data
     0.034
     """
     counts = as_label_counts(label_counts).of_nodes(schedule.nodes, schedule.names)
-    form, products = quadratic_form(schedule), bias_products(counts)
+    form = quadratic_form(schedule)
+    products = bias_products(counts)
     # The rows of both matrices sum to 0, so the mean over all permutations depends only on their traces.
     shuffled = np.trace(form) * np.trace(products) / (schedule.nodes - 1)
     return DataDisagreement(float(np.vdot(form, products)), float(shuffled))
@@ -97,7 +101,8 @@ def bias_products(counts: LabelCounts) -> FloatArray:
 def quadratic_form(schedule: Schedule) -> FloatArray:
     """Return Q, shape (n, n). The disagreement is the sum of the entries of Q times those of `bias_products`."""
     _require_plain_gossip(schedule)
-    form, rounds = np.zeros((schedule.nodes, schedule.nodes)), 0
+    form = np.zeros((schedule.nodes, schedule.nodes))
+    rounds = 0
     with few_threads(schedule.nodes), np.errstate(over="ignore", invalid="ignore"):
         for response in _responses(schedule):
             form += response.T @ response
@@ -109,16 +114,17 @@ def quadratic_form(schedule: Schedule) -> FloatArray:
 
 
 def _require_plain_gossip(schedule: Schedule) -> None:
-    for wrong, why in (
-        (schedule.kind == "pairwise", "is asynchronous"),
-        (schedule.kind == "teleport", "moves its models between the nodes"),
-        (schedule.copies > 1, "keeps two copies per node"),
-        (schedule.mixing != "doubly-stochastic", f"is {schedule.mixing}"),
-    ):
-        if wrong:
-            raise InputError(
-                f"{schedule.name} {why}, but label counts only apply to D-SGD with doubly stochastic rounds"
-            )
+    if schedule.kind == "pairwise":
+        reason = "is asynchronous"
+    elif schedule.kind == "teleport":
+        reason = "moves its models between the nodes"
+    elif schedule.copies > 1:
+        reason = "keeps two copies per node"
+    elif schedule.mixing != "doubly-stochastic":
+        reason = f"is {schedule.mixing}"
+    else:
+        return
+    raise InputError(f"{schedule.name} {reason}, but label counts only apply to D-SGD with doubly stochastic rounds")
 
 
 def _centring(nodes: int) -> FloatArray:

@@ -20,7 +20,8 @@ from topokit.readers.table_extras import is_mean, is_total
 from topokit.skew.tables import Counted
 from topokit.text.columns import HEADINGS
 
-DOUBTFUL, CERTAIN = 1, 2  # the evidence that leads to an error, and to leaving out
+DOUBTFUL = 1  # leads to an error
+CERTAIN = 2  # leads to leaving out
 NAMED = 4  # the evidence of a heading that cannot mean a class
 MARGIN = 3  # the most columns at each end of a table that are tested together
 ADDITIONS = 4  # a sum that holds over this many additions of nonzero numbers is no coincidence
@@ -76,7 +77,9 @@ def _without(found: Counted, findings: Sequence[_Finding], line: str = "column",
     places, notes = [], list(found.notes)
     for place, why, evidence in findings:
         heading = headings[place] if headings else ""
-        called = f"the {line} {heading[:40]}" if heading else f"{line} {place + 1} of the numbers"
+        called = f"{line} {place + 1} of the numbers"
+        if heading:
+            called = f"the {line} {heading[:40]}"
         is_declared = DECLARED[line].match(heading.casefold()) and evidence < NAMED
         evidence += _evidence_of_heading(heading, headings)
         if is_declared or evidence < DOUBTFUL:
@@ -104,7 +107,7 @@ def _evidence_of_heading(heading: str, headings: Sequence[str]) -> int:
     is_odd = _common_stem(headings) is not None
     is_number = heading.casefold() in NUMBERS and heading != "N"  # "N" is often a large class: normal, or negative
     is_hint = _is_sum(heading) or is_number or bool(HEADINGS["node"].fullmatch(heading))
-    return int(is_odd or is_hint)
+    return 1 if is_odd or is_hint else 0
 
 
 def _stem(heading: str) -> str | None:
@@ -116,7 +119,12 @@ def _stem(heading: str) -> str | None:
 def _common_stem(headings: Sequence[str]) -> str | None:
     """Return the stem of numbered headings such as class0 and class1, if at least half of all are numbered so."""
     stems = Counter(stem for stem in map(_stem, headings) if stem is not None)
-    return next((stem for stem, times in stems.most_common(1) if times > 1 and 2 * times >= len(headings)), None)
+    if not stems:
+        return None
+    stem, times = stems.most_common(1)[0]
+    if times > 1 and 2 * times >= len(headings):
+        return stem
+    return None
 
 
 def _is_numbered(heading: str, headings: Sequence[str]) -> bool:
@@ -130,7 +138,9 @@ def _is_sum(heading: str) -> bool:
 def _is_size(heading: str) -> bool:
     """Return whether a heading can only mean a number of samples. "N", "ALL" and "train" are classes in some data."""
     words = {word.casefold() for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+|\d+", heading)}
-    return words <= SIZES | NUMBERS | PARTS | FILLERS and bool(words & SIZES or (words & NUMBERS and words & PARTS))
+    if not words <= SIZES | NUMBERS | PARTS | FILLERS:
+        return False
+    return bool(words & SIZES or (words & NUMBERS and words & PARTS))
 
 
 def _named_sizes(counts: FloatArray, headings: Sequence[str]) -> list[_Finding]:
@@ -156,33 +166,47 @@ def _named_means(counts: FloatArray, headings: Sequence[str]) -> list[_Finding]:
 
 def _indices(found: Counted) -> list[_Finding]:
     """Find the columns that number the rows."""
-    counts, headings = found.counts, found.classes
+    counts = found.counts
+    headings = found.classes
     # If a total includes all columns, or all nodes have the same size, a column that counts up does so by chance.
     if counts.shape[1] < 3 or _sums(counts) or not np.ptp(counts.sum(axis=1)):
         return []
     steps = np.diff(np.sort(counts, axis=0), axis=0)
     findings = []
-    for place in np.flatnonzero((steps > 0).all(axis=0) & (counts % 1 == 0).all(axis=0)).tolist():
+    is_distinct = (steps > 0).all(axis=0)
+    is_integer = (counts % 1 == 0).all(axis=0)
+    for place in np.flatnonzero(is_distinct & is_integer).tolist():
         if headings and INDEX.fullmatch(headings[place].casefold()):
             findings.append(_Finding(place, "is named like an index", NAMED))
-        elif evidence := _evidence_of_index(found, place):
-            # Nodes that have names need no index.
-            findings.append(_Finding(place, "seems to number the nodes", evidence - (found.names is not None)))
+            continue
+        evidence = _evidence_of_index(found, place)
+        if not evidence:
+            continue
+        if found.names is not None:  # nodes that have names need no index
+            evidence -= 1
+        findings.append(_Finding(place, "seems to number the nodes", evidence))
     return findings
 
 
 def _evidence_of_index(found: Counted, place: int) -> int:
     """Return how surely a column of distinct whole numbers is an index."""
-    column, headings = found.counts[:, place], found.classes
+    column = found.counts[:, place]
+    headings = found.classes
     is_usual_place = place == 0 and found.names is None and not (headings and _is_numbered(headings[0], headings))
     is_gapless = np.ptp(column) == len(column) - 1
-    if is_gapless and column.min() <= 1 and len(column) > 2 and (np.diff(column) == 1).all():
-        return DOUBTFUL + (len(column) > 3) + is_usual_place
+    starts_at_0_or_1 = column.min() <= 1
+    evidence = DOUBTFUL
+    if is_usual_place:
+        evidence += 1
+    if is_gapless and starts_at_0_or_1 and len(column) > 2 and (np.diff(column) == 1).all():
+        return evidence + 1 if len(column) > 3 else evidence
     if is_gapless and len(column) > 4:  # in another order, or from another start
-        return DOUBTFUL + bool(column.min() <= 1) + is_usual_place
+        return evidence + 1 if starts_at_0_or_1 else evidence
     # A first column with its own heading beside numbered classes holds ids, unless it holds sizes.
     is_beside_classes = is_usual_place and headings and all(_is_numbered(name, headings) for name in headings[1:3])
-    return int(bool(is_beside_classes and not _is_size(headings[0]) and not _sizes(found.counts)))
+    if is_beside_classes and not _is_size(headings[0]) and not _sizes(found.counts):
+        return DOUBTFUL
+    return 0
 
 
 def _rounding(counts: FloatArray) -> float:
@@ -215,8 +239,12 @@ def _sums(counts: FloatArray) -> list[_Finding]:
 
 def _whole_of(shares: FloatArray) -> int | None:
     """Return 1 or 100 if all rows have that sum up to rounding, and otherwise None."""
-    sums, error = shares.sum(axis=1), _rounding(shares)
-    return next((w for w in (1, 100) if np.abs(sums - w).max() <= min(error, MOST_ROUNDING * w)), None)
+    sums = shares.sum(axis=1)
+    error = _rounding(shares)
+    for total in (1, 100):
+        if np.abs(sums - total).max() <= min(error, MOST_ROUNDING * total):
+            return total
+    return None
 
 
 def _evidence_of_shares(shares: FloatArray, beside: FloatArray) -> int:
@@ -228,9 +256,13 @@ def _evidence_of_shares(shares: FloatArray, beside: FloatArray) -> int:
         return CERTAIN
     # Whole percentages resemble counts. Similar nodes often have about 100 samples in some of their classes.
     is_skewed = np.ptp(shares, axis=0).max() > 10
-    if not beside.all(axis=0).any() or beside.max() < (50 if is_skewed else 110):
+    min_size = 50 if is_skewed else 110
+    has_column_without_zeros = beside.all(axis=0).any()
+    if not has_column_without_zeros or beside.max() < min_size:
         return 0
-    return CERTAIN if is_skewed and len(np.unique(shares, axis=0)) > 5 else DOUBTFUL
+    if is_skewed and len(np.unique(shares, axis=0)) > 5:
+        return CERTAIN
+    return DOUBTFUL
 
 
 def _sizes(counts: FloatArray) -> list[_Finding]:
@@ -238,7 +270,8 @@ def _sizes(counts: FloatArray) -> list[_Finding]:
     rest = counts.sum(axis=1, keepdims=True) - counts
     for whole in (1, 100):
         place = int(np.abs(rest - whole).max(axis=0).argmin())
-        if evidence := _evidence_of_shares(np.delete(counts, place, axis=1), counts[:, [place]]):
+        evidence = _evidence_of_shares(np.delete(counts, place, axis=1), counts[:, [place]])
+        if evidence:
             return [_Finding(place, "stands beside shares that are complete without it", evidence)]
     fractional = np.flatnonzero((counts % 1).any(axis=0))
     if len(fractional) == 1:
@@ -253,14 +286,20 @@ def _several_sizes(counts: FloatArray) -> list[_Finding]:
         if not 2 <= left + right <= width - 2:
             continue
         places = [*range(left), *range(width - right, width)]
-        inner, outer = counts[:, left : width - right], counts[:, places]
+        inner = counts[:, left : width - right]
+        outer = counts[:, places]
         if _evidence_of_shares(inner, outer) == CERTAIN:
             return [_Finding(place, "stands beside shares that are complete without it", CERTAIN) for place in places]
         is_sum = (outer == inner.sum(axis=1, keepdims=True)).all(axis=0)
         # Many groups of columns are tried, so only a sum over many rows counts.
         if is_sum.any() and np.count_nonzero(np.unique(inner, axis=0)) >= len(counts) + 2 * ADDITIONS:
-            total, other = ("is the sum of the classes", CERTAIN), ("is not part of the rows' totals", DOUBTFUL)
-            return [_Finding(place, *(total if sums else other)) for place, sums in zip(places, is_sum, strict=True)]
+            findings = []
+            for place, is_row_total in zip(places, is_sum, strict=True):
+                if is_row_total:
+                    findings.append(_Finding(place, "is the sum of the classes", CERTAIN))
+                else:
+                    findings.append(_Finding(place, "is not part of the rows' totals", DOUBTFUL))
+            return findings
     return []
 
 
@@ -270,7 +309,8 @@ def _inexact_sizes(counts: FloatArray) -> list[_Finding]:
     A majority class can also exceed all others together, so that alone only leads to a note.
     """
     place = int(counts.sum(axis=0).argmax())
-    column, others = counts[:, place], np.delete(counts, place, axis=1)
+    column = counts[:, place]
+    others = np.delete(counts, place, axis=1)
     if _is_proportional(column, others):
         return [_Finding(place, "is proportional to the sum of the others", DOUBTFUL)]
     if (column >= others.sum(axis=1)).all():

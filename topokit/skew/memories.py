@@ -1,6 +1,7 @@
-"""The memories of the measures of training: the share of a deviation from the mean that survives a step.
+"""The decay factors of the measures of training: the share of a deviation from the mean that survives a step.
 
-A longer memory stands for a lower learning rate, and gives more weight to the modes that mix slowly.
+Users know this factor as the option ``memory``. A factor closer to 1 stands for a lower learning rate, and gives more
+weight to the modes that mix slowly.
 """
 
 # The default of the steady distance, chosen on three training settings; `make reproduce NAME=topologies` tests it on
@@ -24,6 +25,11 @@ def with_memory(text: str, memory: float, rounds_per_step: int = 1) -> str:
     >>> with_memory("distance", 0.9), with_memory("distance", 0.98)
     ('distance', 'distance (memory 0.98)')
     """
-    parts = [] if memory == MEMORY else [f"memory {memory:g}"]
-    parts += [] if rounds_per_step == 1 else [f"{rounds_per_step} rounds"]
-    return f"{text} ({', '.join(parts)})" if parts else text
+    details = []
+    if memory != MEMORY:
+        details.append(f"memory {memory:g}")
+    if rounds_per_step != 1:
+        details.append(f"{rounds_per_step} rounds")
+    if not details:
+        return text
+    return f"{text} ({', '.join(details)})"

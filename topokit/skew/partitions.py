@@ -16,7 +16,10 @@ from topokit.skew.counts import FEWEST_INDICES, LabelCounts, read_label_counts
 from topokit.text.columns import counts_up
 from topokit.text.files import as_text, read_bytes, read_json, read_number, read_table
 
-NPY, ZIP, PICKLE = b"\x93NUMPY", b"PK", b"\x80"  # the first bytes of these files
+# The first bytes of these files.
+NPY = b"\x93NUMPY"
+ZIP = b"PK"
+PICKLE = b"\x80"
 FORMATS = "save it with json.dump as {node: [indices]}, or with np.savez as one array per node"
 EXTRAS = 8  # a table of counts has at most this many columns beside its classes, such as numbers and totals
 
@@ -31,7 +34,8 @@ class SampleLists:
     def unsorted(self, names: NodeNames) -> SampleLists:
         """Return lists that match as in topokit 0.10, in which ids such as 101, 17 and 9 kept the file's order."""
         ids = list(map(spelled, self.names or ()))
-        if counts_up(sorted(sorted(ids), key=len)) or not names.match(ids, "sample indices").note:
+        numeric_order = sorted(ids, key=lambda name: (len(name), name))
+        if counts_up(numeric_order) or not names.match(ids, "sample indices").note:
             return self
         return SampleLists(self.lists, [f"id {name}" for name in ids])
 
@@ -79,7 +83,9 @@ def read_partition(path: str, classes: Callable[[], int]) -> LabelCounts | Sampl
         if not _is_too_long(max(lengths), classes):
             raise
         return found
-    return found if _is_too_long(max(lengths), classes) else counts
+    if _is_too_long(max(lengths), classes):
+        return found
+    return counts
 
 
 def partition_of_json(data: bytes, classes: Callable[[], int]) -> tuple[LabelCounts | SampleLists, bool]:
@@ -129,12 +135,15 @@ def _of_arrays(data: bytes) -> SampleLists | None:
     if found is None:
         raise InputError(f"the archive does not hold one list of sample indices per node; {FORMATS}")
     is_unnamed = loaded.files == [f"arr_{k}" for k in range(len(loaded.files))]  # the names that np.savez makes up
-    return SampleLists(found.lists) if is_unnamed else found
+    if is_unnamed:
+        return SampleLists(found.lists)
+    return found
 
 
 def _of_lines(text: str) -> SampleLists | None:
     """Read one line per node. Either all lines or none begin with a name, which may end in a colon."""
-    rows = [cells for _, cells in read_table(text.replace(":", " " if "," not in text else ",")).rows]
+    separator = "," if "," in text else " "
+    rows = [cells for _, cells in read_table(text.replace(":", separator)).rows]
     if ":" in text or all(read_number(cells[0]) is None for cells in rows):
         return _of_rows([cells[1:] for cells in rows], [cells[0] for cells in rows])
     return _of_rows(rows, None)
@@ -145,7 +154,9 @@ def _of_rows(rows: Sequence[Any], names: Sequence[str] | None) -> SampleLists | 
         lists = [np.asarray(row, dtype=np.float64) for row in rows]
     except (TypeError, ValueError, OverflowError):
         return None
-    return SampleLists(lists, names) if lists and all(numbers.ndim == 1 for numbers in lists) else None
+    if not lists or any(numbers.ndim != 1 for numbers in lists):
+        return None
+    return SampleLists(lists, names)
 
 
 def _require_indices(node: str, indices: FloatArray, samples: int) -> None:

@@ -1,4 +1,4 @@
-"""The deviations e <- W (memory e + g) that noise and constant biases g cause, if some rounds repeat for ever."""
+"""The deviations e <- W (decay e + g) that noise and constant biases g cause, if some rounds repeat for ever."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SAMPLES = 2**13  # nodes times random directions of noise
 
 
 class Loop(NamedTuple):
-    """Rounds that repeat. The first `settling` of them forget the start, and are not measured."""
+    """Rounds that repeat. The first `settling` of them are a burn-in, and are not measured."""
 
     nodes: int
     rounds: list[Any]
@@ -26,7 +26,8 @@ class Loop(NamedTuple):
 
     def noise(self, measured: int, count: int, rng: np.random.Generator) -> FloatArray:
         """Return the squared response to noise in `count` `directions`, after each of the `measured` rounds."""
-        n, squares = self.nodes, []
+        n = self.nodes
+        squares = []
         noise = directions(n, count, rng)
         state = np.zeros_like(noise)
         for W in self._repeated(measured):
@@ -54,7 +55,9 @@ class Loop(NamedTuple):
         """Return the column with the largest response: the first eigenvector of the sum of A'A over the responses A."""
         n = self.nodes
         if n <= EXACT_NODES:
-            return np.asarray(np.linalg.eigh(sum(A.T @ A for A in self.responses(directions(n, n, rng))))[1][:, -1:])
+            gram = sum(A.T @ A for A in self.responses(directions(n, n, rng)))
+            _, eigenvectors = np.linalg.eigh(gram)
+            return np.asarray(eigenvectors[:, -1:])
         transposes = self._replace(rounds=[W.transpose() for W in self.rounds])
         backwards = list(transposes._repeated(len(self.rounds)))[::-1]
 
@@ -62,14 +65,16 @@ class Loop(NamedTuple):
             responses = list(self.responses(bias - bias.mean()))
             state, total = np.zeros((2, n))
             for W in backwards:
-                state = W @ (self.memory * state + (responses.pop() if responses else 0))
+                response = responses.pop() if responses else 0  # the burn-in has no responses
+                state = W @ (self.memory * state + response)
                 total += state
             return np.asarray(total - total.mean())
 
         start = form(rng.standard_normal(n))
         if not start.any():  # these rounds average exactly, so no bias is worse than another
             return directions(n, 1, rng)
-        return np.asarray(eigsh(LinearOperator((n, n), form, dtype=float), 1, v0=start, ncv=8, tol=0.03)[1])
+        _, eigenvector = eigsh(LinearOperator((n, n), form, dtype=float), 1, v0=start, ncv=8, tol=0.03)
+        return np.asarray(eigenvector)
 
     def _repeated(self, measured: int) -> Iterator[Any]:
         return islice(cycle(self.rounds), self.settling + measured)
@@ -78,7 +83,9 @@ class Loop(NamedTuple):
 def direction_count(nodes: int, effort: int = 1, fewest: int = 1) -> int:
     """Return the number of directions to follow. All are followed if that costs little more than random ones."""
     count = effort * max(fewest, ceil(SAMPLES / nodes))
-    return nodes if nodes <= max(EXACT_NODES, 2 * count) else count
+    if nodes <= max(EXACT_NODES, 2 * count):
+        return nodes
+    return count
 
 
 def directions(nodes: int, count: int, rng: np.random.Generator) -> FloatArray:

@@ -1,8 +1,8 @@
 """The steady distance: how far gossip keeps the nodes' models from the model that exact averaging would give.
 
-On a quadratic loss, these deviations follow e <- W (memory e + g), where g is a node's gradient minus the mean
+On a quadratic loss, these deviations follow e <- W (decay e + g), where g is a node's gradient minus the mean
 gradient. For independent noise g, their mean square is the excess variance behind the effective number of neighbours.
-For a constant g, it is the quadratic form of `topokit.skew.disagreement`, with a shorter memory. Neither predicts
+For a constant g, it is the quadratic form of `topokit.skew.disagreement`, with a faster decay. Neither predicts
 training alone: noise overlooks unlucky placements of the data, and the worst constant sees only one direction.
 """
 
@@ -30,7 +30,8 @@ from topokit.skew.responses import Loop, direction_count, directions
 from topokit.text.tables import Mean
 
 # These were chosen on three training settings; `make reproduce NAME=topologies` tests them on others.
-WORST_SHARE, KNOWN_SHARE = 0.25, 0.5  # the exponents of the worst bias, which may not occur, and of the labels' bias
+WORST_SHARE = 0.25  # small, because the worst bias may not occur
+KNOWN_SHARE = 0.5
 
 EQUAL = 1.1  # distances within this factor do not predict which schedule trains better
 TOLERANCE = 0.05  # a distance with a larger relative error is marked as an estimate
@@ -43,7 +44,8 @@ EXACT = 1e-14  # a smaller response consists of rounding errors
 MOST_ROUNDS = 500  # limit on a period, and on the rounds that forget the start
 MOST_WEIGHTS = 1e7  # limit on the weights in all those rounds, which then take about a second
 MOST_WORK = 1e9  # limit on the multiplications that reduce an error, which also take about a second
-FEWEST_DRAWS, MOST_DRAWS = 32, 400  # random rounds in a measurement
+FEWEST_DRAWS = 32  # random rounds in a measurement
+MOST_DRAWS = 400
 DRAWN_NODES = 2**15  # nodes times random rounds, up to which more are drawn to reduce an error
 DENSE_GAIN = 8  # a dense matrix multiplies at least this many times faster per entry than a sparse one
 
@@ -134,23 +136,34 @@ def estimate_distance(
     """
     check_memory(memory)
     check_rounds_per_step(rounds_per_step)
-    rule, names = (schedule.rule, schedule.names) if isinstance(schedule, Schedule) else (schedule, None)
+    if isinstance(schedule, Schedule):
+        rule = schedule.rule
+        names = schedule.names
+    else:
+        rule = schedule
+        names = None
     if not isinstance(rule, Kind):
         raise InputError(f"expected a Schedule, got a {type(rule).__name__}; convert it with topokit.as_schedule")
     if isinstance(rule, Pairwise | Teleport) or rule.copies > 1 or rule.mixing == "push-pull":
         raise InputError("the steady distance needs synchronous rounds that mix one model per node")
-    counts = None if label_counts is None else as_label_counts(label_counts).of_nodes(rule.nodes, names)
+    counts = None
+    if label_counts is not None:
+        counts = as_label_counts(label_counts).of_nodes(rule.nodes, names)
     if isinstance(rule, Trees) or rule.nodes == 1:
         return Estimate(0.0)
     share = WORST_SHARE if counts is None else KNOWN_SHARE
     scale = (1 - memory**2) ** (1 - share) * (1 - memory) ** (2 * share)
-    if (known := _in_closed_form(rule, memory, rounds_per_step)) is not None:
-        return Estimate(float(scale * known[0] ** (1 - share) * known[1] ** share))
+    closed_form = _in_closed_form(rule, memory, rounds_per_step)
+    if closed_form is not None:
+        noise_response, bias_response = closed_form
+        return Estimate(float(scale * noise_response ** (1 - share) * bias_response**share))
     sampling = _Sampling(rule, memory, rounds_per_step)
     noise = sampling.noise()
     if noise.value < EXACT:
+        if rule.period:
+            return Estimate(0.0)
         # Random rounds that never occurred in k draws may still have a probability of 3 / k.
-        return Estimate(0.0, 0.0 if rule.period else scale * 3 / sampling.draws)
+        return Estimate(0.0, scale * 3 / sampling.draws)
     bias = sampling.worst_bias() if counts is None else sampling.label_bias(counts)
     value = float(scale * noise.value ** (1 - share) * bias.value**share)
     return Estimate(value, value * ((1 - share) * noise.relative_error + share * bias.relative_error))
@@ -196,7 +209,8 @@ def notes_on_steps(schedules: Iterable[Schedule], rounds_per_step: int) -> list[
     notes = []
     for schedule in schedules:
         designed = schedule.origin.rounds_per_step
-        if why := why_mean_changes(schedule.rule, rounds_per_step, ROUNDS_OPTION):
+        why = why_mean_changes(schedule.rule, rounds_per_step, ROUNDS_OPTION)
+        if why:
             notes.append(f"in training, {schedule.name} {why}")
         elif rounds_per_step == 1 and designed:
             notes.append(
@@ -214,16 +228,21 @@ def distance_cell(value: float | None, error: float | None) -> float | Mean | No
     >>> print(distance_cell(0.2, 0.03), distance_cell(0.2, 0.003))
     0.2 ± 0.03 0.2
     """
-    return Mean(value, (error,)) if value is not None and error and Estimate(value, error).is_rough else value
+    if value is not None and error and Estimate(value, error).is_rough:
+        return Mean(value, (error,))
+    return value
 
 
 def _in_closed_form(rule: Kind, memory: float, rounds_per_step: int) -> tuple[float, float] | None:
     """Return the responses to noise and to a bias, if the random rounds treat all directions alike."""
-    factor = expected_contraction(rule) if isinstance(rule, Drawn) else None
+    if not isinstance(rule, Drawn):
+        return None
+    factor = expected_contraction(rule)
     if factor is None or factor.method != "closed form":
         return None
     W = rule.round(0)  # all rounds of these samplers have the same trace
-    mean_factor = memory * ((W.weight[W.target == W.source].sum() - 1) / (rule.nodes - 1)) ** rounds_per_step
+    trace = W.weight[W.target == W.source].sum()
+    mean_factor = memory * ((trace - 1) / (rule.nodes - 1)) ** rounds_per_step
     contraction = factor.value**rounds_per_step  # the rounds are independent
     noise = contraction / (1 - memory**2 * contraction)
     return noise, noise * (1 + mean_factor) / (1 - mean_factor)
@@ -233,14 +252,17 @@ class _Sampling:
     """Measure the mean squared responses of a schedule to noise and to biases, each of mean square 1."""
 
     def __init__(self, rule: Kind, memory: float, rounds_per_step: int) -> None:
-        self.rule, self.nodes, self.memory = rule, rule.nodes, memory
+        self.rule = rule
+        self.nodes = rule.nodes
+        self.memory = memory
         self.rounds_per_step = rounds_per_step  # below, the product of these counts as one round
         self.cycle = period_in_steps(rule.period, rounds_per_step)  # None if anything is random
-        self.period = period_in_steps((rule.base if isinstance(rule, Failing) else rule).period, rounds_per_step) or 1
+        without_failures = rule.base if isinstance(rule, Failing) else rule
+        self.period = period_in_steps(without_failures.period, rounds_per_step) or 1
         if self.period > MOST_ROUNDS:
             raise ConvergenceError(f"the steady distance is computed only for periods of up to {MOST_ROUNDS} rounds")
         self.rng = np.random.default_rng(0)
-        self.patience = ceil((1 - MEMORY) / (1 - memory))  # a long memory raises the limits
+        self.patience = ceil((1 - MEMORY) / (1 - memory))  # a slow decay raises the limits
         self.operators: list[Any] = []
         self.work = 0.0  # the multiplications that these operators need for one vector
         self.settling = self._rounds_to_forget()
@@ -252,12 +274,14 @@ class _Sampling:
         """Return the response to independent noise."""
 
         def measure(effort: int) -> Estimate:
-            loop, count = self._loop(effort), direction_count(self.nodes, effort)
+            loop = self._loop(effort)
+            count = direction_count(self.nodes, effort)
             if self.cycle and count == self.nodes:
                 return Estimate(float(loop.noise(self.period, count, self.rng).mean()))
             return _mean_of(loop.noise(max(self.draws, len(loop.rounds)), count, self.rng))
 
-        return _refined(measure, self._most_effort((self.settling + self.draws) * direction_count(self.nodes)))
+        products = (self.settling + self.draws) * direction_count(self.nodes)
+        return _refined(measure, self._most_effort(products))
 
     def worst_bias(self) -> Estimate:
         """Return the response to the worst constant bias."""
@@ -265,16 +289,20 @@ class _Sampling:
             return Estimate(float(self._loop().squares(self._loop().worst_bias(self.rng)).mean()))
         # On the same random rounds that it was found for, the worst bias would seem worse than it is.
         effort = max(1, self._most_effort(self.draws) // 2)
-        both, half = self._loop(2 * effort), effort * self.draws
-        searched, measured = both._replace(rounds=both.rounds[:half]), both._replace(rounds=both.rounds[half:])
-        found = _mean_of(measured.squares(searched.worst_bias(self.rng)))
+        loop = self._loop(2 * effort)
+        half = effort * self.draws
+        search_loop = loop._replace(rounds=loop.rounds[:half])
+        test_loop = loop._replace(rounds=loop.rounds[half:])
+        to_worst_bias = _mean_of(test_loop.squares(search_loop.worst_bias(self.rng)))
         # If failures are rare, that bias may suit only the nodes that happened to fail. The mean one is then worse.
-        every = directions(self.nodes, direction_count(self.nodes), self.rng)
-        return max(found, _mean_of(measured.squares(every).sum(axis=1) / (self.nodes - 1)))
+        all_biases = directions(self.nodes, direction_count(self.nodes), self.rng)
+        to_mean_bias = _mean_of(test_loop.squares(all_biases).sum(axis=1) / (self.nodes - 1))
+        return max(to_worst_bias, to_mean_bias)
 
     def label_bias(self, counts: LabelCounts) -> Estimate:
         """Return the response to the biases of `topokit.skew.disagreement.bias_products`."""
-        n, labels = self.nodes, counts.bias
+        n = self.nodes
+        labels = counts.bias
         if labels.shape[1] > n:
             labels = np.linalg.qr(labels.T)[1].T  # the same products with fewer columns
 
@@ -283,13 +311,16 @@ class _Sampling:
             bias = np.hstack((labels, own))
             squares = self._loop(effort).squares(bias) / np.vdot(bias, bias)
             of_own = squares[:, labels.shape[1] :].mean(axis=0)
-            by_directions = 0 if len(of_own) == n else _mean_of(of_own, len(of_own)).error * len(of_own)
-            by_rounds = 0 if self.cycle else _mean_of(squares.sum(axis=1)).error
-            return Estimate(float(squares.sum(axis=1).mean()), float(np.hypot(by_directions, by_rounds)))
+            direction_error = 0.0
+            if len(of_own) != n:  # the directions were sampled
+                direction_error = _mean_of(of_own, len(of_own)).error * len(of_own)
+            round_error = 0.0
+            if not self.cycle:  # the rounds were sampled
+                round_error = _mean_of(squares.sum(axis=1)).error
+            return Estimate(float(squares.sum(axis=1).mean()), float(np.hypot(direction_error, round_error)))
 
-        return _refined(
-            measure, self._most_effort((self.settling + self.period) * direction_count(n, 1, OWN_DIRECTIONS))
-        )
+        products = (self.settling + self.period) * direction_count(n, 1, OWN_DIRECTIONS)
+        return _refined(measure, self._most_effort(products))
 
     def _most_effort(self, products: int) -> int:
         """Return how many times a measurement may grow, if it multiplies a round with a vector `products` times."""
@@ -305,7 +336,8 @@ class _Sampling:
 
     def _operator(self, t: int) -> Any:
         """Return the rounds of step t as one operator. The steps before it must have been asked for."""
-        t = t % self.cycle if self.cycle else t
+        if self.cycle:
+            t %= self.cycle
         if t == len(self.operators):
             self.operators.append(Product(list(map(self._matrix, rounds_of_step(t, self.rounds_per_step)))))
         return self.operators[t]
@@ -330,7 +362,8 @@ class _Sampling:
             if left > 1e50:
                 break
             state = self.memory * (self._operator(t) @ state)
-            if self.work / len(self.operators) * max(t, fewest) > MOST_WEIGHTS * self.patience * self.rounds_per_step:
+            work_per_step = self.work / len(self.operators)
+            if work_per_step * max(t, fewest) > MOST_WEIGHTS * self.patience * self.rounds_per_step:
                 raise ConvergenceError("the rounds are too large to compute the steady distance")
         raise InputError("the rounds amplify the differences between the nodes, so there is no steady distance")
 

@@ -80,9 +80,13 @@ def table_counts(table: Table, lines: Sequence[str] = (), roles: str | None = No
     if lines:
         _require_full_rows(rows, len(header), lines, table.separator)
     columns = filled(list(map(Column, header)), rows)
-    columns = with_roles(columns, roles, COUNTS) if roles else _with_wide_roles(columns, header, turned)
-    notes += [summary(columns)] if roles else []
-    return _of_columns(columns, [line for line, _ in rows], header, is_file=bool(lines))._replace(notes=notes)
+    if not roles:
+        columns = _with_wide_roles(columns, header, turned)
+    else:
+        columns = with_roles(columns, roles, COUNTS)
+        notes.append(summary(columns))
+    line_numbers = [line for line, _ in rows]
+    return _of_columns(columns, line_numbers, header, is_file=bool(lines))._replace(notes=notes)
 
 
 def _header_and_rows(table: Table, notes: list[str]) -> tuple[list[str], list[Row]]:
@@ -92,7 +96,10 @@ def _header_and_rows(table: Table, notes: list[str]) -> tuple[list[str], list[Ro
     numeric = [k for k in range(first, len(rows)) if any(map(is_number, rows[k][1]))]
     if not numeric:
         raise InputError("the file has no row of counts; expected one row per node and one column per class")
-    line, header = rows[first - 1] if first else (0, [])
+    line = 0
+    header: list[str] = []
+    if first:
+        line, header = rows[first - 1]
     width = max(len(cells) for _, cells in rows[first : numeric[-1] + 1])
     if len(header) < max(2, width - 1):
         header = []
@@ -104,7 +111,8 @@ def _header_and_rows(table: Table, notes: list[str]) -> tuple[list[str], list[Ro
     # A last row without numbers may still be a node: a name without counts, or a full row with typos.
     while end < len(rows) and (len(rows[end][1]) == width or " " not in " ".join(rows[end][1])):
         end += 1
-    skipped = [*rows[: first - bool(header)], *rows[end:]]
+    num_titles = first - 1 if header else first
+    skipped = [*rows[:num_titles], *rows[end:]]
     notes += [f"line {line} was skipped as text: {' '.join(cells)[:40]!r}" for line, cells in skipped[:4]]
     return header, rows[first:end]
 
@@ -112,7 +120,8 @@ def _header_and_rows(table: Table, notes: list[str]) -> tuple[list[str], list[Ro
 def _numbers_classes(rows: list[Row], k: int) -> bool:
     """Return whether a row contains numbers, and yet is a header."""
     corner, *others = rows[k][1]
-    if not (numbers := sum(map(is_number, others))):
+    numbers = sum(map(is_number, others))
+    if not numbers:
         return False
     below = [cells[0] for _, cells in rows[k + 1 : k + COUNTED_NODES.most] if any(map(is_number, cells))]
     # Numbered classes may stand beside the headings of totals.
@@ -128,7 +137,8 @@ def _numbers_classes(rows: list[Row], k: int) -> bool:
 
 def long_roles(header: Sequence[str]) -> str | None:
     """Return the roles of a table with one row per node and class, if the header has just these columns."""
-    start = int(len(header) == 4 and not header[0])  # pandas numbers the rows
+    has_index = len(header) == 4 and not header[0]  # pandas numbers the rows
+    start = 1 if has_index else 0
     roles = [_role(heading) for heading in header[start:]]
     # A header that begins with "label" belongs to a table with one row per class, unless a node and a count follow.
     if sorted(roles) != sorted(COUNTS):
@@ -137,17 +147,24 @@ def long_roles(header: Sequence[str]) -> str | None:
         if header[start].casefold() in ROW_NUMBERS and "count" not in roles:  # each row may be one sample
             return None
         missing = set(COUNTS) - set(roles)
-        is_clear = len(missing) == 1 and IGNORED in roles
-        roles = [min(missing) if role == IGNORED else role for role in roles] if is_clear else list(COUNTS)
+        if len(missing) == 1 and IGNORED in roles:
+            roles[roles.index(IGNORED)] = missing.pop()
+        else:
+            roles = list(COUNTS)
     return ",".join([IGNORED] * start + roles)
 
 
 def _with_wide_roles(columns: list[Column], header: Sequence[str], turned: bool) -> list[Column]:
     """Give roles to the columns of a table with one row per node, or per class if it is `turned`."""
-    (COUNTED_CLASSES if turned else COUNTED_NODES).check(len(columns[0].cells))
-    (COUNTED_NODES if turned else COUNTED_CLASSES).check(len(columns) - 2)  # without a name and a total
+    if turned:
+        row_limit, column_limit = COUNTED_CLASSES, COUNTED_NODES
+    else:
+        row_limit, column_limit = COUNTED_NODES, COUNTED_CLASSES
+    row_limit.check(len(columns[0].cells))
+    column_limit.check(len(columns) - 2)  # without a name and a total
     has_ids = node_column(header[1:]) is not None and header[0].casefold() in ROW_NUMBERS
-    start = int(has_ids and all(map(str.isdecimal, columns[0].cells)))
+    has_index = has_ids and all(map(str.isdecimal, columns[0].cells))
+    start = 1 if has_index else 0
     named = 0 if turned else _column_of_names(columns, header, start)
     texts = [k for k, column in enumerate(columns) if k != named and _has_only_words(column)]
     roles = [IGNORED if k < start or k in texts else "count" for k in range(len(columns))]
@@ -185,10 +202,13 @@ def _of_columns(columns: list[Column], lines: list[int], header: Sequence[str], 
     last = {column.role: column.cells for column in columns}
     cells = {role: [cell.removesuffix(".0") for cell in own] for role, own in last.items()}
     counted = [column for column in columns if column.role == "count"]
-    counts = _numbers([(line, [column.cells[k] for column in counted]) for k, line in enumerate(lines)], is_file)
+    count_rows = [(line, [column.cells[k] for column in counted]) for k, line in enumerate(lines)]
+    counts = _numbers(count_rows, is_file)
+    del count_rows  # the list may be long
     headings = [heading for heading, column in zip(header, columns, strict=False) if column.role == "count"]
     if "label" not in cells:
-        return Counted(counts, cells["node"] if any(cells.get("node", ())) else None, classes=headings)
+        has_names = any(cells.get("node", ()))
+        return Counted(counts, cells["node"] if has_names else None, classes=headings)
     if "node" not in cells:
         return Counted(counts.T, headings or None, classes=cells["label"])
     nodes: dict[str, dict[str, float]] = {}
@@ -207,7 +227,9 @@ def _require_full_rows(rows: list[Row], columns: int, lines: Sequence[str], sepa
     lengths = [len(cells) for _, cells in rows]
     width = columns or max(lengths)
     for (line, _), length in zip(rows, lengths, strict=True):
-        written = length if separator == " " else max(length, lines[line - 1].count(separator) + 1)
+        written = length
+        if separator != " ":
+            written = max(length, lines[line - 1].count(separator) + 1)
         if length > width or written < width:
             other = "the header" if columns else f"line {rows[lengths.index(width)][0]}"
             raise InputError(
@@ -219,7 +241,11 @@ def _require_full_rows(rows: list[Row], columns: int, lines: Sequence[str], sepa
 def _without_totals(rows: list[Row], notes: list[str], *, are_classes: bool) -> list[Row]:
     """Drop the last rows if they begin with a word such as "Total". They need not be complete, or hold numbers."""
     end = len(rows)
-    while end > 1 and is_total(name := next(filter(None, rows[end - 1][1]))):
+    while end > 1:
+        _, cells = rows[end - 1]
+        name = next(filter(None, cells))
+        if not is_total(name):
+            break
         if are_classes and is_mean(name):  # its values tell whether it is a class
             break
         end -= 1
@@ -230,7 +256,8 @@ def _without_totals(rows: list[Row], notes: list[str], *, are_classes: bool) -> 
 def _require_counts(rows: list[Row], values: Mapping[str, Any]) -> None:
     """Raise `InputError` for the first cell whose value is negative, or is not a number."""
     for line, row in rows:
-        if (wrong := next((cell for cell in row if values[cell] is None or values[cell] < 0), None)) is not None:
+        wrong = next((cell for cell in row if values[cell] is None or values[cell] < 0), None)
+        if wrong is not None:
             advice = "; write 0 for a class that a node lacks" if wrong.casefold() in MISSING else ""
             raise InputError(f"line {line}: {wrong[:40]!r} is not a count; expected a number of at least 0{advice}")
 
