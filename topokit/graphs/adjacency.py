@@ -35,7 +35,11 @@ def adjacency_of_edges(nodes: int, edges: IntArray, *, directed: bool = False) -
     """Build the adjacency matrix of edges, each listed once: A[u, v] = 1 if u sends to v."""
     # SciPy keeps the dtype of the indices, and its graph algorithms convert them to int32 on every call otherwise.
     u, v = edges.astype(np.int32 if nodes < 2**31 else np.int64).T
-    rows, columns = (u, v) if directed else (np.concatenate((u, v)), np.concatenate((v, u)))
+    if directed:
+        rows, columns = u, v
+    else:
+        rows = np.concatenate((u, v))
+        columns = np.concatenate((v, u))
     matrix = sparse.csr_array((np.ones(rows.size, dtype=np.int64), (rows, columns)), shape=(nodes, nodes))
     matrix.sort_indices()
     return matrix
@@ -82,12 +86,15 @@ def as_csr(matrix: MatrixLike) -> sparse.csr_array:
 def asymmetric_pair(pattern: sparse.csr_array) -> tuple[int, int] | None:
     """Return the first edge (u, v) that has no reverse edge, or None if the sparsity pattern is symmetric."""
     u, v = (pattern > pattern.T).nonzero()
-    return (int(u[0]), int(v[0])) if u.size else None
+    if not u.size:
+        return None
+    return int(u[0]), int(v[0])
 
 
 def reached_from(adjacency: sparse.csr_array, node: int) -> BoolArray:
     """Return a boolean mask of the nodes that are reachable from `node`."""
-    return np.isin(np.arange(adjacency.shape[0]), csgraph.breadth_first_order(adjacency, node)[0])
+    reached, _ = csgraph.breadth_first_order(adjacency, node)
+    return np.isin(np.arange(adjacency.shape[0]), reached)
 
 
 def weighted_laplacian(nodes: int, edges: IntArray, weights: FloatArray) -> sparse.csr_array:

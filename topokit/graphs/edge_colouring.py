@@ -73,6 +73,7 @@ def largest_first(
 def _large_matching(graph: Graph) -> list[tuple[int, int]]:
     """Return a matching with nearly the most edges, and among those nearly the largest weight."""
     edges, weights = np.hsplit(np.array(list(graph.edges(data="weight"))), [2])
+    # The offset favours more edges over heavier ones.
     chosen = edges[heavy_matching(len(graph), edges, (weights.ravel() + weights.max()).astype(float))]
     left = graph.subgraph(set(graph).difference(chosen.ravel().tolist()))  # one node of each odd cycle
     return [*map(tuple, chosen.tolist()), *nx.maximal_matching(left)]
@@ -87,14 +88,16 @@ class _Colouring:
 
     def add_bipartite(self, u: int, v: int) -> None:
         """Colour the edge u-v of a bipartite graph, after swapping two colours along a path from v to free one."""
-        wanted, other = next(self._free(u)), next(self._free(v))
+        wanted = next(self._free(u))
+        other = next(self._free(v))
         self._swap(self._path(v, wanted, other), wanted, other)
         self._set(u, v, wanted)
 
     def add(self, u: int, v: int) -> None:
         """Colour an edge of any graph (Misra and Gries)."""
         fan = self._fan(u, v)
-        at_u, at_end = next(self._free(u)), next(self._free(fan[-1]))
+        at_u = next(self._free(u))
+        at_end = next(self._free(fan[-1]))
         self._swap(self._path(u, at_end, at_u), at_end, at_u)
         # The swap may have broken the fan. Rotate the intact prefix that ends at a node where the colour is free.
         last = next(k for k, x in enumerate(fan) if at_end not in self.at[x])
@@ -123,13 +126,16 @@ class _Colouring:
         return (colour for colour in range(self.colours) if colour not in self.at[node])
 
     def _set(self, u: int, v: int, colour: int) -> None:
-        self.at[u][colour], self.at[v][colour] = v, u
+        self.at[u][colour] = v
+        self.at[v][colour] = u
 
     def _path(self, node: int, first: int, second: int) -> list[int]:
         """Return the path from `node` whose edges alternate between two colours. `second` must be free at `node`."""
-        path, colours = [node], (first, second)
-        while (ahead := self.at[path[-1]].get(colours[(len(path) - 1) % 2])) is not None:
-            path.append(ahead)
+        path = [node]
+        colour, next_colour = first, second
+        while colour in self.at[path[-1]]:
+            path.append(self.at[path[-1]][colour])
+            colour, next_colour = next_colour, colour
         return path
 
     def _swap(self, path: list[int], first: int, second: int) -> None:
@@ -144,10 +150,13 @@ class _Colouring:
 
         The colour of the edge from u to each further neighbour is free at the previous neighbour.
         """
-        fan, waiting = [v], dict(sorted(self.at[u].items()))
-        while (colour := next((c for c in waiting if c not in self.at[fan[-1]]), None)) is not None:
-            fan.append(waiting.pop(colour))
-        return fan
+        fan = [v]
+        unused = dict(sorted(self.at[u].items()))
+        while True:
+            colour = next((c for c in unused if c not in self.at[fan[-1]]), None)
+            if colour is None:
+                return fan
+            fan.append(unused.pop(colour))
 
     def _rotate(self, u: int, fan: list[int]) -> None:
         """Give every edge of a fan the colour of the next edge. The last edge is left uncoloured."""

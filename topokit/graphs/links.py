@@ -69,7 +69,9 @@ class Links:
     @property
     def nodes(self) -> int:
         """Number of nodes."""
-        return len(self.graph) if isinstance(self.graph, nx.Graph) else int(pattern_of(self.graph).shape[0])
+        if isinstance(self.graph, nx.Graph):
+            return len(self.graph)
+        return int(pattern_of(self.graph).shape[0])
 
     @property
     def directed(self) -> bool:
@@ -81,18 +83,24 @@ class Links:
     @property
     def losses(self) -> list[tuple[int, int, float]]:
         """The nodes and the loss rate of each link, if the rates were measured."""
-        edges: Any = self.graph.edges(data="loss") if isinstance(self.graph, nx.Graph) else ()
+        if not isinstance(self.graph, nx.Graph):
+            return []
+        edges: Any = self.graph.edges(data="loss")
         return [(u, v, loss) for u, v, loss in edges if loss is not None]
 
     def merged(self) -> Graph:
         """Return the links of a file as one graph, with the notes in ``graph["notes"]``."""
         assert isinstance(self.graph, nx.Graph)
-        merging = [f"the links of {count(len(self.rounds), 'round')} were merged into one graph"] if self.rounds else []
-        self.graph.graph["notes"] = [*self.notes, *merging]
-        graph = self.graph.copy() if self.rounds else self.graph
+        notes = list(self.notes)
+        self.graph.graph["notes"] = notes
+        if not self.rounds:
+            return self.graph
+        notes.append(f"the links of {count(len(self.rounds), 'round')} were merged into one graph")
+        graph = self.graph.copy()
         weights: dict[tuple[int, int], set[Any]] = {}
         for u, v, weight in chain.from_iterable(self.rounds):
-            weights.setdefault((u, v) if graph.is_directed() or u < v else (v, u), set()).add(weight)
+            link = (u, v) if graph.is_directed() or u < v else (v, u)
+            weights.setdefault(link, set()).add(weight)
         if all(len(values) == 1 for values in weights.values()):  # weights that change by round cannot be merged
             graph.add_weighted_edges_from((u, v, weight) for (u, v), (weight,) in weights.items() if weight is not None)
         return graph
@@ -108,19 +116,31 @@ def is_zero(weight: object) -> bool:
 def numbers_of_texts(nodes: Collection[Any]) -> dict[Any, Any]:
     """Find the names such as "3" whose number is a node too, as after JSON has turned the keys into text."""
     numbers: dict[Any, Any] = {node: node for node in nodes if isinstance(node, Number)}
-    texts = (node for node in nodes if numbers and isinstance(node, str))
-    return {text: numbers[number] for text in texts if (number := integer_of(text)) in numbers}
+    if not numbers:
+        return {}
+    number_of_text = {}
+    for node in nodes:
+        if isinstance(node, str):
+            number = integer_of(node)
+            if number in numbers:
+                number_of_text[node] = numbers[number]
+    return number_of_text
 
 
 def node_order(graph: Graph) -> dict[Any, Any]:
     """Return the label of each node, in the order in which `relabel` numbers them."""
-    if twice := numbers_of_texts(graph):
-        text, number = twice.popitem()
+    duplicates = numbers_of_texts(graph)
+    if duplicates:
+        text, number = duplicates.popitem()
         raise GraphError(
             f"the graph has both the node {text!r} and the node {number}; if they are one node, pass "
             "networkx.relabel_nodes(graph, str), and otherwise networkx.convert_node_labels_to_integers(graph)"
         )
-    nodes = {number: name for name in graph if (number := integer_of(name)) is not None}
+    nodes = {}
+    for name in graph:
+        number = integer_of(name)
+        if number is not None:
+            nodes[number] = name
     if len(nodes) < len(graph):
         return {name: name for name in graph}
     return {nodes[number]: number for number in sorted(nodes)}
@@ -132,17 +152,24 @@ def relabel(graph: Graph) -> Graph:
     Integers are sorted, even if they are written as text, and other names keep the graph's order.
     """
     names = node_order(graph)
-    same = list(names.values()) == list(range(len(names)))
+    is_numbered = list(names.values()) == list(range(len(names)))
     result: Graph = graph.__class__()
     number = {name: i for i, name in enumerate(names)}
-    result.add_nodes_from((number[u], graph.nodes[u] | ({} if same else {"label": names[u]})) for u in names)
+    if is_numbered:
+        result.add_nodes_from((number[u], graph.nodes[u]) for u in names)
+    else:
+        result.add_nodes_from((number[u], graph.nodes[u] | {"label": names[u]}) for u in names)
     result.add_edges_from((number[u], number[v], data) for u, v, data in graph.edges(data=True))
     return result
 
 
 def name_in(attributes: Mapping[str, Any]) -> str | None:
     """Return a node's ``label`` or ``name`` attribute, or None."""
-    return next((name for key in ("label", "name") if isinstance(name := attributes.get(key), str) and name), None)
+    for key in ("label", "name"):
+        name = attributes.get(key)
+        if isinstance(name, str) and name:
+            return name
+    return None
 
 
 def add_aliases(numbered: Graph, graph: Graph) -> None:
@@ -151,7 +178,8 @@ def add_aliases(numbered: Graph, graph: Graph) -> None:
         attributes = numbered.nodes[k]
         names = (attributes.pop("alias", None), name_in(graph.nodes[node]), node)
         label = spelled(attributes.get("label", k))
-        if others := [name for name in names if name is not None and spelled(name) != label]:
+        others = [name for name in names if name is not None and spelled(name) != label]
+        if others:
             attributes["alias"] = others[0]
 
 

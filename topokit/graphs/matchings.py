@@ -21,10 +21,12 @@ def heavy_matching(nodes: int, edges: IntArray, gains: FloatArray) -> IntArray:
     """
     useful = np.flatnonzero(gains > 0)
     i, j = edges[useful].T
-    table, index = np.zeros((nodes, nodes)), np.full((nodes, nodes), -1)
+    table = np.zeros((nodes, nodes))
+    index = np.full((nodes, nodes), -1)  # -1 stands for no edge
     table[i, j] = table[j, i] = gains[useful]
     index[i, j] = index[j, i] = useful
-    following = scipy.optimize.linear_sum_assignment(table, maximize=True)[1].tolist()
+    _, assignment = scipy.optimize.linear_sum_assignment(table, maximize=True)
+    following = assignment.tolist()
     seen: set[int] = set()
     chosen: list[int] = []
     for node in range(nodes):
@@ -43,11 +45,15 @@ def heavy_matching(nodes: int, edges: IntArray, gains: FloatArray) -> IntArray:
 
 def _best_in_cycle(gains: list[float]) -> list[int]:
     """Return the positions in a cycle of which no two are adjacent, and that have the largest total gain."""
-    found = []
+    # A choice is its total gain and its positions. These stay plain tuples, because searches run this loop very often.
+    choices = []
     for path in (range(len(gains) - 1), range(1, len(gains))):  # the first or the last position is not used
-        skipped: tuple[float, list[int]] = (0.0, [])
-        best = skipped
+        best: tuple[float, list[int]] = (0.0, [])
+        best_without_previous = best
         for k in path:
-            skipped, best = best, max(best, (skipped[0] + gains[k], [*skipped[1], k]))
-        found.append(best)
-    return max(found)[1]
+            gain, positions = best_without_previous
+            best_without_previous = best
+            best = max(best, (gain + gains[k], [*positions, k]))
+        choices.append(best)
+    _, positions = max(choices)
+    return positions

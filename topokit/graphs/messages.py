@@ -66,12 +66,21 @@ def require_connected(graph: GraphLike) -> None:
     count, component = connected_components(pattern, connection="strong")
     if count == 1:
         return
-    directed = graph.is_directed() if isinstance(graph, nx.Graph) else asymmetric_pair(pattern) is not None
+    if isinstance(graph, nx.Graph):
+        directed = graph.is_directed()
+    else:
+        one_way_edge = asymmetric_pair(pattern)
+        directed = one_way_edge is not None
     unreached = np.flatnonzero(~reached_from(pattern, 0))
-    # If node 0 reaches all nodes, then the nodes outside its strong component cannot reach node 0.
-    start, end = (0, int(unreached[0])) if unreached.size else (int(np.argmax(component != component[0])), 0)
-    how, kind = ("not strongly connected", "strong components") if directed else ("disconnected", "components")
-    raise GraphError(f"the graph is {how} ({count} {kind}): node {names[start]} cannot reach node {names[end]}")
+    if unreached.size:
+        start, end = 0, int(unreached[0])
+    else:  # node 0 reaches all nodes, so those outside its strong component cannot reach it
+        start, end = int(np.argmax(component != component[0])), 0
+    if directed:
+        problem = f"not strongly connected ({count} strong components)"
+    else:
+        problem = f"disconnected ({count} components)"
+    raise GraphError(f"the graph is {problem}: node {names[start]} cannot reach node {names[end]}")
 
 
 def messages_of(
@@ -93,14 +102,19 @@ def messages_of(
         if graph.directed and not directed:
             raise GraphError(f"{rule} weights need two-way links; for one-way links, use 'push-sum' or 'balanced'")
         return graph
+    where = ""
     if isinstance(graph, nx.Graph):
-        pattern, one_way = _pattern_of_networkx(graph), graph.is_directed()
-        remedy, where = "graph.to_undirected()", ""
+        pattern = _pattern_of_networkx(graph)
+        one_way = graph.is_directed()
+        remedy = "graph.to_undirected()"
     else:
         pattern = pattern_of(graph)
         pair = asymmetric_pair(pattern)
-        one_way, remedy = pair is not None, "A + A.T"
-        where = "" if pair is None else " (A[{0}, {1}] is not 0, A[{1}, {0}] is)".format(*pair)
+        one_way = pair is not None
+        remedy = "A + A.T"
+        if pair is not None:
+            u, v = pair
+            where = f" (A[{u}, {v}] is not 0, A[{v}, {u}] is)"
     nodes = int(pattern.shape[0])
     if nodes == 0:
         raise GraphError("the graph has no nodes")

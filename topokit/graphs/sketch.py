@@ -35,7 +35,8 @@ def graph_provenance(graph: GraphLike | str | int | None, *, with_links: bool = 
         return {}
     entries: dict[str, Any] = {}
     if isinstance(graph, nx.Graph):
-        graph = graph if set(graph) == set(range(len(graph))) else relabel(graph)
+        if set(graph) != set(range(len(graph))):
+            graph = relabel(graph)
         entries = _labels(graph) | _aliases(graph) | positions_of(graph)
     if with_links or "positions" in entries:
         entries |= _links(graph)
@@ -72,7 +73,8 @@ def positions_in(provenance: Mapping[str, Any], nodes: int) -> FloatArray | None
     """Return the stored positions, shape (n, 2), or None if there are no valid ones."""
     with suppress(LookupError, TypeError, ValueError, OverflowError):  # a file's provenance may hold anything
         points = np.array([provenance["positions"][axis] for axis in "xy"], dtype=np.float64).T
-        return points if points.shape == (nodes, 2) and np.isfinite(points).all() else None
+        if points.shape == (nodes, 2) and np.isfinite(points).all():
+            return points
     return None
 
 
@@ -87,17 +89,21 @@ def links_in(provenance: Mapping[str, Any], nodes: int) -> IntArray:
 
 def for_nodes(provenance: Mapping[str, Any], nodes: int, kept: Sequence[int]) -> dict[str, Any]:
     """Return the provenance of a schedule whose node k was the node ``kept[k]`` of `nodes`."""
-    found = dict(provenance)
-    if isinstance(labels := found.get("labels"), list) and len(labels) == nodes:
-        found["labels"] = [labels[node] for node in kept]
-    if (points := positions_in(found, nodes)) is not None:
-        found["positions"] = dict(zip("xy", points[list(kept)].T.tolist(), strict=True))
-    if len(links := links_in(found, nodes)):
-        number = np.full(nodes, -1)
-        number[list(kept)] = range(len(kept))
-        links = number[links]
-        found["graph_links"] = dict(zip(ENDS, links[(links >= 0).all(axis=1)].T.tolist(), strict=True))
-    return found
+    result = dict(provenance)
+    labels = result.get("labels")
+    if isinstance(labels, list) and len(labels) == nodes:
+        result["labels"] = [labels[node] for node in kept]
+    points = positions_in(result, nodes)
+    if points is not None:
+        result["positions"] = dict(zip("xy", points[list(kept)].T.tolist(), strict=True))
+    links = links_in(result, nodes)
+    if len(links):
+        new_number = np.full(nodes, -1)
+        new_number[list(kept)] = range(len(kept))
+        links = new_number[links]
+        has_both_ends = (links >= 0).all(axis=1)
+        result["graph_links"] = dict(zip(ENDS, links[has_both_ends].T.tolist(), strict=True))
+    return result
 
 
 def _labels(graph: Any) -> dict[str, Any]:
@@ -134,7 +140,8 @@ def _position(attributes: Mapping[Any, Any]) -> FloatArray:
     pos = named.get("pos", ())
     if isinstance(pos, str):  # as in "1,2!" of Graphviz, and "(1, 2)"
         pos = pos.strip("()[]! ").replace(",", " ").split()
-    for candidate in (pos, *([named.get(axis, "") for axis in axes] for axes in AXES)):
+    coordinates = [[named.get(axis, "") for axis in axes] for axes in AXES]
+    for candidate in (pos, *coordinates):
         with suppress(TypeError, ValueError, OverflowError):
             x, y, *_ = map(float, candidate)
             return np.array([x, y])

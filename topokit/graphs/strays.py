@@ -37,11 +37,17 @@ def strays_of(links: Links) -> list[int]:
     >>> strays_of(Links(nx.Graph([(0, 1), (2, 3), (3, 4)])))
     [0, 1]
     """
-    if not isinstance(graph := links.graph, nx.Graph):
+    graph = links.graph
+    if not isinstance(graph, nx.Graph):
         return []
-    parts = nx.strongly_connected_components(graph) if isinstance(graph, nx.DiGraph) else nx.connected_components(graph)
-    largest = max(parts, key=len, default=set())
-    return sorted(set(graph) - largest) if len(largest) > 1 else []
+    if isinstance(graph, nx.DiGraph):
+        components = nx.strongly_connected_components(graph)
+    else:
+        components = nx.connected_components(graph)
+    largest = max(components, key=len, default=set())
+    if len(largest) <= 1:
+        return []
+    return sorted(set(graph) - largest)
 
 
 def advice_on_strays(links: Links) -> list[str]:
@@ -146,14 +152,18 @@ def without_named(links: Links, removals: Collection[Hashable], elsewhere: Itera
         return links
     if not isinstance(links.graph, nx.Graph):
         raise GraphError("nodes cannot be removed from a sparse matrix; pass a networkx graph")
-    names, others = names_in(links), set(map(spelled, elsewhere))
+    names = names_in(links)
+    others = set(map(spelled, elsewhere))
     words = nodes_listed(removals, names, others)
     unlinked = others.difference(*names.spellings)
     # If no name is shared, the other table is matched by position, and lists no further nodes.
     extra = [word for word in words if spelled(word) in unlinked and unlinked != others]
     gone = {node_called(names, word) for word in words if word not in extra and not _were_removed([word], names)}
-    left = without_nodes(replace(links, provenance={**links.provenance, "removed": [*names.removed, *extra]}), gone)
-    return without_nodes(left, strays_of(left)) if STRAYS in words and STRAYS not in names.spellings[0] else left
+    provenance = {**links.provenance, "removed": [*names.removed, *extra]}
+    remaining = without_nodes(replace(links, provenance=provenance), gone)
+    if STRAYS in words and STRAYS not in names.spellings[0]:  # a node may have that name
+        return without_nodes(remaining, strays_of(remaining))
+    return remaining
 
 
 def _has_numbered_part(name: str) -> bool:
@@ -168,11 +178,13 @@ def node_called(names: NodeNames, word: str) -> int:
             return spelling.index(spelled(word))
     own = names.spellings[0]
     # Among names such as 0,1, a number is more likely a part of a misspelt name than a rank.
-    if with_commas := [name for name in own if _has_numbered_part(name)]:
+    with_commas = [name for name in own if _has_numbered_part(name)]
+    if with_commas:
         raise InputError(
             f"--without expects whole names of nodes, such as {with_commas[0]!r}, but no node is called {word!r}"
         )
-    if (number := integer_of(word)) is None:
+    number = integer_of(word)
+    if number is None:
         known = f" or names ({listed(own, most=8)})" if names.has_names else ""
         raise InputError(f"--without expects comma-separated node numbers{known}, got {word!r}")
     if not 0 <= number < len(own):
@@ -198,7 +210,10 @@ def without_nodes(links: Links, gone: Collection[int]) -> Links:
     graph = type(links.graph)()
     graph.add_nodes_from((k, links.graph.nodes[node] | {"label": names[node]}) for node, k in number.items())
     graph.add_edges_from((number[u], number[v], data) for u, v, data in links.graph.subgraph(number).edges(data=True))
-    rounds = [[(number[u], number[v], w) for u, v, w in edges if u in number and v in number] for edges in links.rounds]
+    rounds = [
+        [(number[u], number[v], weight) for u, v, weight in edges if u in number and v in number]
+        for edges in links.rounds
+    ]
     removed = [names[node] for node in sorted(gone)]
     note = f"removed {count(len(removed), 'node')} before computing the weights: {listed(removed, MAX_NAMED)}"
     provenance = {**links.provenance, "removed": [*names_in(links).removed, *removed]}
