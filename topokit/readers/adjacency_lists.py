@@ -7,10 +7,10 @@ from collections.abc import Sequence
 
 from topokit.errors import GraphError
 
-BY_NETWORKX = re.compile(r"#.*\n# GMT ")  # the header of `networkx.write_adjlist`
+NETWORKX_HEADER_PATTERN = re.compile(r"#.*\n# GMT ")  # the header of `networkx.write_adjlist`
 
 
-def other_names(keys: Sequence[object], neighbours: Sequence[object]) -> str:
+def describe_name_mismatch(keys: Sequence[object], neighbours: Sequence[object]) -> str:
     """Describe lists of neighbours in which each node may have two names, such as node1 and 1."""
     if len(keys) < 2 or not neighbours or not set(keys).isdisjoint(neighbours):
         return ""
@@ -20,7 +20,7 @@ def other_names(keys: Sequence[object], neighbours: Sequence[object]) -> str:
     )
 
 
-def require_spaces(rows: Sequence[Sequence[str]], text: str) -> None:
+def require_space_separated_names(rows: Sequence[Sequence[str]], text: str) -> None:
     """Raise `GraphError` unless the words in the `rows` of a file with this `text` are the names of its nodes."""
     heads = dict.fromkeys(row[0] for row in rows)
     neighbours = [word for row in rows for word in row[1:]]
@@ -33,7 +33,7 @@ def require_spaces(rows: Sequence[Sequence[str]], text: str) -> None:
         raise GraphError(
             f"each line must list a node and its neighbours with spaces between them; see {suspects[0][:40]!r}"
         )
-    if not BY_NETWORKX.match(text):
+    if not NETWORKX_HEADER_PATTERN.match(text):
         return
     unknown = [word for word in neighbours if word not in heads]
     if unknown:

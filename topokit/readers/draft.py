@@ -17,22 +17,22 @@ from scipy import sparse
 
 from topokit.errors import GraphError, count, listed, warn_of
 from topokit.graphs.links import (
-    NO_LINK,
-    ONE_WAY_HEADER,
+    ONE_WAY_HEADER_NOTE,
     ROWS_SEND,
+    ZERO_WEIGHT_NOTE,
     Edges,
     Links,
     add_aliases,
     is_zero,
-    name_in,
+    name_from_attributes,
     node_order,
     relabel,
-    renumbered,
+    renumber_rounds,
 )
 from topokit.matrix import Graph
 from topokit.node_names import integer_of
-from topokit.readers.edge_tables import MEASURED, Reading
-from topokit.readers.matrix_files import NUMBER, Matrices
+from topokit.readers.edge_tables import NETWORK_ATTRIBUTES, Reading
+from topokit.readers.matrix_files import NUMBER_PATTERN, Matrices
 from topokit.readers.rate_matrices import RateMatrix
 from topokit.readers.rates import (
     AS_DELIVERY,
@@ -41,18 +41,20 @@ from topokit.readers.rates import (
     has_both_directions,
     link_losses,
     measured,
-    rate_named,
+    rate_column_for_name,
     repeats_losses,
-    require_directions,
+    require_enough_reverse_rows,
 )
 from topokit.text.columns import IGNORED, Column
 from topokit.text.files import MISSING, read_number
 
-IDENTIFIERS = {"id", "index", "key", "label", "name"}  # edge attributes whose numbers are no quantities
-GENERATED = re.compile("n?[0-9]+")  # node ids that programs generate, such as "n0"; the real name is then an attribute
+ID_ATTRIBUTES = {"id", "index", "key", "label", "name"}  # edge attributes whose numbers are no quantities
+GENERATED_ID_PATTERN = re.compile(
+    "n?[0-9]+"
+)  # node ids that programs generate, such as "n0"; the real name is then an attribute
 
 
-class DraftEdge(NamedTuple):
+class NamedEdge(NamedTuple):
     """An edge between two named nodes, with its place in the file for messages, and its weight or None."""
 
     source: Hashable
@@ -62,20 +64,20 @@ class DraftEdge(NamedTuple):
 
 
 @dataclass
-class Draft:
+class GraphBuilder:
     """The graph while it is being read: nodes by name, and edges with their weights and places in the file."""
 
-    how: Reading = field(default_factory=Reading)
+    options: Reading = field(default_factory=Reading)
     directed: bool = False
     form: str = "graph"
     rounds: list[Edges] = field(default_factory=list)
     nodes: dict[Hashable, dict[str, Any]] = field(default_factory=dict)
-    edges: list[DraftEdge] = field(default_factory=list)
-    rated: list[Rated] = field(default_factory=list)
-    roles: Sequence[str] = ()  # those that the user gave to the columns
-    unread: set[str] = field(default_factory=set)  # the edge attributes that may have been meant as weights
+    edges: list[NamedEdge] = field(default_factory=list)
+    rate_cells: list[Rated] = field(default_factory=list)
+    given_roles: Sequence[str] = ()  # those that the user gave to the columns
+    unread_attributes: set[str] = field(default_factory=set)  # the edge attributes that may have been meant as weights
     possible_rates: Sequence[str] = ()  # see `Links`
-    has_zeros: bool = False
+    has_zero_weights: bool = False
     notes: list[str] = field(default_factory=list)
     summary: list[str] = field(default_factory=list)  # the last note, on the columns of a table
     provenance: dict[str, Any] = field(default_factory=dict)
@@ -84,52 +86,52 @@ class Draft:
         """Add an edge, reading its weight from the attribute ``weight``, or from ``value`` as in Gephi's GML."""
         self.nodes.setdefault(u, {})
         self.nodes.setdefault(v, {})
-        named = {str(name).lower(): value for name, value in attributes.items()}
-        weight = named.pop("weight", None)
-        if weight is None and NUMBER.fullmatch(str(named.get("value", ""))):
-            weight = named.pop("value")
-        for name, value in named.items():
-            if name in MEASURED or read_number(str(value)) is not None:
-                self.unread.add(name)
+        lower_case = {str(name).lower(): value for name, value in attributes.items()}
+        weight = lower_case.pop("weight", None)
+        if weight is None and NUMBER_PATTERN.fullmatch(str(lower_case.get("value", ""))):
+            weight = lower_case.pop("value")
+        for name, value in lower_case.items():
+            if name in NETWORK_ATTRIBUTES or read_number(str(value)) is not None:
+                self.unread_attributes.add(name)
         if u != v and is_zero(weight):
-            self.has_zeros = True
+            self.has_zero_weights = True
             return
         if weight is not None:
-            weight = _weight(weight, place)
-        self.edges.append(DraftEdge(u, v, place, weight))
+            weight = _parse_weight(weight, place)
+        self.edges.append(NamedEdge(u, v, place, weight))
 
     def add_rates(self, u: Hashable, v: Hashable, place: str, columns: Sequence[Column], row: int = 0) -> None:
         """Add the delivery rate from u to v, if any of the columns has one."""
-        if columns and u != v and self.how.uses_rates:
-            self.rated.append(Rated(u, v, columns, row, place))
+        if columns and u != v and self.options.uses_rates:
+            self.rate_cells.append(Rated(u, v, columns, row, place))
 
-    def add_rate_matrix(self, found: RateMatrix) -> None:
+    def add_rate_matrix(self, rate_matrix: RateMatrix) -> None:
         """Add an edge for each cell of a matrix of rates."""
         self.form = "matrix of rates"
-        self.rated = found.cells
-        self.roles = [str(self.how.header)]
-        self.nodes = {node: {} for node in found.nodes}
-        self.edges = [DraftEdge(cell.source, cell.target, cell.place) for cell in found.cells]
+        self.rate_cells = rate_matrix.cells
+        self.given_roles = [str(self.options.header)]
+        self.nodes = {node: {} for node in rate_matrix.nodes}
+        self.edges = [NamedEdge(cell.source, cell.target, cell.place) for cell in rate_matrix.cells]
         self.provenance["columns"] = {"used": {}, "ignored": []}
 
-    def add_matrices(self, found: Matrices) -> None:
+    def add_matrices(self, matrices: Matrices) -> None:
         """Add the edges of the only matrix in a file, which is an adjacency matrix or a mixing matrix."""
-        if len(found.rounds) > 1:
+        if len(matrices.rounds) > 1:
             raise GraphError(
-                f"the file has {len(found.rounds)} matrices, but a graph is one; to use them as the rounds of a "
+                f"the file has {len(matrices.rounds)} matrices, but a graph is one; to use them as the rounds of a "
                 "period, pass the file as a schedule, as in `topokit analyze FILE`"
             )
-        matrix = sparse.csr_array(found.rounds[0].astype(np.float64))
+        matrix = sparse.csr_array(matrices.rounds[0].astype(np.float64))
         sums_to_one = any(np.allclose(matrix.sum(axis=axis), 1, atol=0.02) for axis in (0, 1))
         has_weights = (matrix.data != 1).any()
         is_mixing_matrix = sums_to_one and has_weights
         if is_mixing_matrix:
-            self.add_matrix(matrix.T, found.names)
+            self.add_matrix(matrix.T, matrices.names)
             self.form = "graph"
         else:
-            self.add_matrix(matrix, found.names)
+            self.add_matrix(matrix, matrices.names)
             self.form = "adjacency matrix"
-        self.notes += found.notes
+        self.notes += matrices.notes
         if has_weights and not is_mixing_matrix:
             self.notes.append(AS_DELIVERY)
         if self.directed and is_mixing_matrix:
@@ -151,28 +153,30 @@ class Draft:
                 place = f"entry ({names[u]}, {names[v]})"
                 self.add_edge(names[u], names[v], place, {"weight": weight} if weighted else {})
 
-    def finish(self) -> Links:
+    def build_links(self) -> Links:
         """Validate the collected edges, and return them with the nodes numbered 0 to n - 1."""
         if not self.edges:
             raise GraphError("the file contains no edges")
-        if self.has_zeros:
-            self.notes.append(NO_LINK)
-        names = self._typed_names()
-        self.edges = [DraftEdge(names[u], names[v], place, weight) for u, v, place, weight in self.edges]
-        self.rated = [each._replace(source=names[each.source], target=names[each.target]) for each in self.rated]
-        self._drop_plain_loops()
+        if self.has_zero_weights:
+            self.notes.append(ZERO_WEIGHT_NOTE)
+        names = self._convert_names_to_integers()
+        self.edges = [NamedEdge(names[u], names[v], place, weight) for u, v, place, weight in self.edges]
+        self.rate_cells = [
+            cell._replace(source=names[cell.source], target=names[cell.target]) for cell in self.rate_cells
+        ]
+        self._drop_unweighted_self_loops()
         losses: dict[tuple[Hashable, Hashable], float] = {}
         dropped_pairs_note = ""
-        if self.rated:
+        if self.rate_cells:
             losses, dropped_pairs_note = self._keep_working_links()
-        graph = self._graph(names)
+        graph = self._build_graph(names)
         nx.set_edge_attributes(graph, losses, "loss")
         warn_of(dropped_pairs_note)
-        self._note_spellings(names.values())
-        self._note_single_directions(graph)
+        self._note_similar_names(names.values())
+        self._warn_of_missing_reverse_rows(graph)
         self._note_missing_weights()
         self._check_unread_attributes(has_losses=bool(losses))
-        return self._numbered(graph, names)
+        return self._build_numbered_links(graph, names)
 
     def _note_missing_weights(self) -> None:
         unweighted = [f"{place}: the edge {u} - {v}" for u, v, place, weight in self.edges if weight is None]
@@ -181,16 +185,16 @@ class Draft:
 
     def _check_unread_attributes(self, has_losses: bool) -> None:
         """Note the edge attributes whose numbers were ignored, and refuse a file that can only be a network."""
-        measurements = " and ".join(sorted(self.unread & MEASURED))
+        measurements = " and ".join(sorted(self.unread_attributes & NETWORK_ATTRIBUTES))
         if measurements:
             if "*" in self.nodes:
                 raise GraphError("* stands for all hosts only in a network; pass this file with --links FILE")
             self.notes.append(
                 f"the {measurements} of its edges was ignored; pass latencies and bandwidths with --links"
             )
-        unread = self.unread - MEASURED - IDENTIFIERS
-        if has_losses or not self.how.uses_rates:  # the rates were used, or have their own note
-            unread -= set(filter(rate_named, self.unread))
+        unread = self.unread_attributes - NETWORK_ATTRIBUTES - ID_ATTRIBUTES
+        if has_losses or not self.options.uses_rates:  # the rates were used, or have their own note
+            unread -= set(filter(rate_column_for_name, self.unread_attributes))
         ignored = listed(map(repr, sorted(unread)), most=4)
         if ignored:
             self.notes.append(
@@ -198,36 +202,38 @@ class Draft:
                 "the rates of one graph 'delivery' or 'loss'"
             )
 
-    def _numbered(self, graph: Graph, names: Mapping[Hashable, Any]) -> Links:
-        """Return the graph and its rounds with numbered nodes. `names` is the result of `_typed_names`."""
+    def _build_numbered_links(self, graph: Graph, names: Mapping[Hashable, Any]) -> Links:
+        """Return the graph and its rounds with numbered nodes. `names` comes from `_convert_names_to_integers`."""
         result = relabel(graph)
         order = {name: k for k, name in enumerate(node_order(graph))}
-        labels = [name_in(graph.nodes[name]) for name in order]
-        has_generated_ids = all(GENERATED.fullmatch(str(name)) for name in graph)
+        labels = [name_from_attributes(graph.nodes[name]) for name in order]
+        has_generated_ids = all(GENERATED_ID_PATTERN.fullmatch(str(name)) for name in graph)
         if has_generated_ids and all(labels) and len(set(labels)) == len(labels):
             nx.set_node_attributes(result, dict(enumerate(labels)), "label")
         add_aliases(result, graph)
-        rounds = renumbered(self.rounds, {name: order[typed] for name, typed in names.items()})
+        rounds = renumber_rounds(self.rounds, {name: order[typed] for name, typed in names.items()})
         notes = self.notes + self.summary
         return Links(result, rounds, self.form, notes, provenance=self.provenance, possible_rates=self.possible_rates)
 
     def _keep_working_links(self) -> tuple[dict[tuple[Hashable, Hashable], float], str]:
         """Keep one edge for each measured link that works, and return the result of `link_losses`."""
-        rows = measured(self.rated, self.notes, is_given=bool(self.roles), may_repeat=IGNORED in self.roles)
-        if not (self.roles or self.how.directed):
-            require_directions(rows)
-        if self.how.directed:
+        rows = measured(
+            self.rate_cells, self.notes, is_given=bool(self.given_roles), may_repeat=IGNORED in self.given_roles
+        )
+        if not (self.given_roles or self.options.directed):
+            require_enough_reverse_rows(rows)
+        if self.options.directed:
             self.directed = True
         elif self.directed and has_both_directions(rows):
             self.directed = False
         losses, note = link_losses(rows, one_way=self.directed)
         self.notes = list(filter(None, (*self.notes, note)))
         if not self.directed:
-            self.notes = [text for text in self.notes if text != ONE_WAY_HEADER]
+            self.notes = [text for text in self.notes if text != ONE_WAY_HEADER_NOTE]
         if repeats_losses(rows):
             self.notes.append(ONE_RATE)
         self.provenance["loss_rates"] = "read"
-        working_edges: dict[object, DraftEdge] = {}
+        working_edges: dict[object, NamedEdge] = {}
         for edge in self.edges:
             u, v, place, weight = edge
             if u != v and (u, v) not in losses:
@@ -240,7 +246,7 @@ class Draft:
             raise GraphError(f"no link works: {note}")
         return losses, note
 
-    def _drop_plain_loops(self) -> None:
+    def _drop_unweighted_self_loops(self) -> None:
         """Drop the self-loops without a weight, such as the ones on the diagonal of an adjacency matrix."""
         remaining = [edge for edge in self.edges if edge.source != edge.target or edge.weight is not None]
         dropped = len(self.edges) - len(remaining)
@@ -248,31 +254,31 @@ class Draft:
             self.notes.append(f"{count(dropped, 'self-loop')} dropped: the rule for the weights sets the self weights")
         self.edges = remaining
 
-    def _typed_names(self) -> dict[Hashable, Any]:
+    def _convert_names_to_integers(self) -> dict[Hashable, Any]:
         """Map each node's name in the file to its name in the graph: an integer if all names are integers."""
         numbers: dict[Hashable, Any] = {name: integer_of(name) for name in self.nodes if isinstance(name, str)}
-        others = [name for name in self.nodes if numbers.get(name) is None]
-        if not others:
+        non_numeric = [name for name in self.nodes if numbers.get(name) is None]
+        if not non_numeric:
             return numbers
-        if len(self.nodes) > 2 * len(others):
-            self._check_strays(others)
+        if len(self.nodes) > 2 * len(non_numeric):
+            self._check_non_numeric_names(non_numeric)
         return {name: name for name in self.nodes}
 
-    def _check_strays(self, strays: Sequence[Hashable]) -> None:
+    def _check_non_numeric_names(self, non_numeric: Sequence[Hashable]) -> None:
         """Check non-numeric names among numbered nodes: reject missing values, and note any other name."""
-        missing = [name for name in strays if str(name).lower() in MISSING]
-        stray = (missing or strays)[0]
-        place = next((place for u, v, place, _ in self.edges if stray in (u, v)), "a node")
+        missing = [name for name in non_numeric if str(name).lower() in MISSING]
+        example = (missing or non_numeric)[0]
+        place = next((place for u, v, place, _ in self.edges if example in (u, v)), "a node")
         if missing:
             raise GraphError(
-                f"{place}: {stray!r} looks like a missing value, because the other nodes are numbers; complete or "
+                f"{place}: {example!r} looks like a missing value, because the other nodes are numbers; complete or "
                 "delete the edge"
             )
         self.notes.append(
-            f"{place}: {stray!r} is not a number, unlike most nodes: all nodes are read as names and renumbered"
+            f"{place}: {example!r} is not a number, unlike most nodes: all nodes are read as names and renumbered"
         )
 
-    def _graph(self, names: Mapping[Hashable, Any]) -> Graph:
+    def _build_graph(self, names: Mapping[Hashable, Any]) -> Graph:
         """Build the networkx graph from the collected nodes and edges. Duplicate edges are merged."""
         graph: Graph = nx.DiGraph() if self.directed else nx.Graph()
         graph.add_nodes_from((names[name], data) for name, data in self.nodes.items())
@@ -284,13 +290,15 @@ class Draft:
                 graph.add_edge(u, v, **data)
                 places[u, v] = place
                 continue
-            before = places.get((u, v)) or places[v, u]
+            earlier_place = places.get((u, v)) or places[v, u]
             if graph.edges[u, v] != data:
-                raise GraphError(f"{place}: the edge {u} - {v} was given with another weight before, in {before}")
-            if before == place:
+                raise GraphError(
+                    f"{place}: the edge {u} - {v} was given with another weight before, in {earlier_place}"
+                )
+            if earlier_place == place:
                 duplicates.append(f"{u} - {v}")
             else:
-                duplicates.append(f"{u} - {v}, in {before} and {place}")
+                duplicates.append(f"{u} - {v}, in {earlier_place} and {place}")
         if duplicates and not self.rounds:
             self.notes.append(
                 f"{count(len(duplicates), 'edge')} given more than once, the first {duplicates[0]}: duplicates were "
@@ -298,20 +306,20 @@ class Draft:
             )
         return graph
 
-    def _note_single_directions(self, graph: Graph) -> None:
+    def _warn_of_missing_reverse_rows(self, graph: Graph) -> None:
         """Warn if an edge list seems to list directions, because most pairs have both, but some have only one."""
-        if self.form != "edge list" or self.directed or self.rounds or self.how.directed is not None:
+        if self.form != "edge list" or self.directed or self.rounds or self.options.directed is not None:
             return
         places = {(u, v): place for u, v, place, _ in self.edges}
-        single = [place for (u, v), place in places.items() if (v, u) not in places]
-        if 0 < 2 * len(single) < graph.number_of_edges():
+        without_reverse = [place for (u, v), place in places.items() if (v, u) not in places]
+        if 0 < 2 * len(without_reverse) < graph.number_of_edges():
             self.notes.append(
-                f"{count(len(single), 'row')} without a reverse, the first in {single[0]}, became two-way links; to "
-                "leave out pairs that work in one direction only, add a column delivery"
+                f"{count(len(without_reverse), 'row')} without a reverse, the first in {without_reverse[0]}, became "
+                "two-way links; to leave out pairs that work in one direction only, add a column delivery"
             )
             warn_of(self.notes[-1])
 
-    def _note_spellings(self, names: Iterable[Any]) -> None:
+    def _note_similar_names(self, names: Iterable[Any]) -> None:
         first_spellings: dict[str, str] = {}
         for name in names:
             if not isinstance(name, str):
@@ -323,7 +331,7 @@ class Draft:
                 self.notes.append(f"{other} and {name} differ only in {difference}: treated as two nodes")
 
 
-def _weight(value: Any, place: str) -> Fraction | float:
+def _parse_weight(value: Any, place: str) -> Fraction | float:
     """Read a weight, which may be text."""
     with suppress(TypeError, ValueError, OverflowError):
         number = read_number(value) if isinstance(value, str) else float(value)

@@ -10,21 +10,45 @@ from typing import NamedTuple
 import numpy as np
 
 from topokit.errors import GraphError, count
-from topokit.readers.counts_line import without_counts
-from topokit.readers.edge_rows import CLOCKS, EVENTS, EdgeTable, has_attributes, is_on
-from topokit.readers.matrix_files import named_rows, numbers_columns, table_of
-from topokit.readers.rates import rate_named
-from topokit.readers.unclear_columns import node_columns, require_clear, unclear
-from topokit.text.columns import EDGES, IGNORED, RATES, Column, by_headings, counts_up, filled, find_header, with_roles
-from topokit.text.files import COORDINATES, Row, Table, read_number
-from topokit.text.times import RoundLength, form_of
+from topokit.readers.counts_line import drop_counts_line
+from topokit.readers.edge_rows import LINK_EVENT_WORDS, TIME_ROLES, EdgeTable, has_attribute_dict, is_on
+from topokit.readers.matrix_files import find_named_matrix_rows, is_column_number_row, table_of
+from topokit.readers.rates import rate_column_for_name
+from topokit.readers.unclear_columns import find_node_column_pairs, require_unambiguous_columns, unclear_columns_error
+from topokit.text.columns import (
+    EDGE_ROLES,
+    IGNORED,
+    RATES,
+    Column,
+    by_headings,
+    filled,
+    find_header,
+    is_index_sequence,
+    with_roles,
+)
+from topokit.text.files import GRID_NODE_PATTERN, Row, Table, read_number
+from topokit.text.times import RoundLength, detect_time_format
 
-ENDS = ("source", "target")
-SURE = {"source", "from", "src"}  # any other heading may also be the name of a node
-PAIRS = [("host", "peer"), ("node1", "node2"), ("u", "v"), ("i", "j")]  # these are headings only together
-MEASURED = {"bandwidth", "capacity", "delay", "latency", "rtt"}  # edge attributes that are not mixing weights
-ONE_MESSAGES = {"C", "S", "DE", "A", "DR", "R"}  # the ONE simulator's events that concern messages, not links
-CHOOSE = "for edges, pass --header source,target,weight; for a matrix, name its rows and columns, or save it as .npy"
+ENDPOINT_ROLES = ("source", "target")
+UNAMBIGUOUS_SOURCE_HEADINGS = {"source", "from", "src"}  # any other heading may also be the name of a node
+ENDPOINT_HEADING_PAIRS = [
+    ("host", "peer"),
+    ("node1", "node2"),
+    ("u", "v"),
+    ("i", "j"),
+]  # these are headings only together
+NETWORK_ATTRIBUTES = {"bandwidth", "capacity", "delay", "latency", "rtt"}  # edge attributes that are not mixing weights
+ONE_SIMULATOR_MESSAGE_EVENTS = {
+    "C",
+    "S",
+    "DE",
+    "A",
+    "DR",
+    "R",
+}  # the ONE simulator's events that concern messages, not links
+EDGES_OR_MATRIX_ADVICE = (
+    "for edges, pass --header source,target,weight; for a matrix, name its rows and columns, or save it as .npy"
+)
 
 
 class Reading(NamedTuple):
@@ -41,46 +65,46 @@ class Reading(NamedTuple):
 
 def edge_columns(table: Table) -> tuple[int, list[Column]]:
     """Return the number of rows above the edges, and the header's columns if it names those of the two nodes."""
-    first = find_header(table, _names_ends)
+    first = find_header(table, _is_edge_header_row)
     if not first:
         return first, []
     _, headings = table.rows[first - 1]
-    columns = by_headings(headings, EDGES)
-    positions = _ends(columns)
+    columns = by_headings(headings, EDGE_ROLES)
+    positions = _find_endpoint_columns(columns)
     if not positions:
         return first, []
-    columns = [Column(column.heading) if column.role in ENDS else column for column in columns]
-    for position, role in zip(positions, ENDS, strict=True):
+    columns = [Column(column.heading) if column.role in ENDPOINT_ROLES else column for column in columns]
+    for position, role in zip(positions, ENDPOINT_ROLES, strict=True):
         columns[position] = columns[position]._replace(role=role)
     return first, columns
 
 
-def _names_ends(rows: list[Row], k: int) -> bool:
+def _is_edge_header_row(rows: list[Row], k: int) -> bool:
     """Return whether row k has headings for the two columns of nodes."""
     _, cells = rows[k]
-    names = {cells[position] for position in _ends(by_headings(cells, EDGES))}
+    names = {cells[position] for position in _find_endpoint_columns(by_headings(cells, EDGE_ROLES))}
     if not names:
         return False
-    if SURE & {name.lower() for name in names}:
+    if UNAMBIGUOUS_SOURCE_HEADINGS & {name.lower() for name in names}:
         return True
     # Names of nodes would occur in other rows too.
     return sum(not names.isdisjoint(row) for _, row in rows) == 1
 
 
-def _ends(columns: list[Column]) -> list[int]:
+def _find_endpoint_columns(columns: list[Column]) -> list[int]:
     """Return the places of the source and the target, or nothing if the row is not a header."""
     roles = [column.role for column in columns]
     names = [column.heading.lower() for column in columns]
-    pairs = [[*map(names.index, pair)] for pair in PAIRS if set(pair) <= set(names)]
-    if set(ENDS) <= set(roles):
+    pairs = [[*map(names.index, pair)] for pair in ENDPOINT_HEADING_PAIRS if set(pair) <= set(names)]
+    if set(ENDPOINT_ROLES) <= set(roles):
         if pairs and "from" in names:  # from and to may also be times
             return []
-        return [roles.index(role) for role in ENDS]
-    others = [k for k, role in enumerate(roles) if role not in CLOCKS]
+        return [roles.index(role) for role in ENDPOINT_ROLES]
+    others = [k for k, role in enumerate(roles) if role not in TIME_ROLES]
     are_two_adjacent = len(columns) == 3 and others in ([0, 1], [1, 2])
-    if are_two_adjacent and all(roles[k] in (IGNORED, *ENDS) for k in others):  # t,a,b, but not s,t,w
+    if are_two_adjacent and all(roles[k] in (IGNORED, *ENDPOINT_ROLES) for k in others):  # t,a,b, but not s,t,w
         pairs.append(others)
-    if not pairs or any(map(form_of, names)):  # a header has no numbers or dates
+    if not pairs or any(map(detect_time_format, names)):  # a header has no numbers or dates
         return []
     return pairs[0]
 
@@ -99,65 +123,69 @@ def table_with_header(text: str) -> Table:
     with_header = table._replace(rows=[(1, names), *table.rows])
     _, columns = edge_columns(with_header)
     # A title such as "# round robin pairs" also has three words, so the nodes' columns need known names.
-    is_known = any(name.lower() in (*SURE, "sender", "i", "u") for name in names)
-    changes_graph = _has_clock(columns) or _is_one_way(columns)
+    is_known = any(name.lower() in (*UNAMBIGUOUS_SOURCE_HEADINGS, "sender", "i", "u") for name in names)
+    changes_graph = _has_time_column(columns) or _has_sender_heading(columns)
     _, first_cells = table.rows[0]
     if changes_graph and is_known and len(names) == len(first_cells):
         return with_header
     return table
 
 
-def _has_clock(columns: list[Column]) -> bool:
-    return any(column.role in CLOCKS for column in columns)
+def _has_time_column(columns: list[Column]) -> bool:
+    return any(column.role in TIME_ROLES for column in columns)
 
 
-def _is_one_way(columns: list[Column]) -> bool:
+def _has_sender_heading(columns: list[Column]) -> bool:
     return any(column.role == "source" and "sender" in column.heading.lower() for column in columns)
 
 
-def _is_one_event(row: Row) -> bool:
+def _is_one_simulator_event(row: Row) -> bool:
     """Return whether a row is a connection event of the ONE simulator, such as ``10 CONN 1 2 up``."""
     _, cells = row
-    return len(cells) > 4 and cells[1] == "CONN" and cells[4].lower() in EVENTS
+    return len(cells) > 4 and cells[1] == "CONN" and cells[4].lower() in LINK_EVENT_WORDS
 
 
-def edge_table(table: Table, how: Reading, notes: list[str]) -> EdgeTable:
+def build_edge_table(table: Table, options: Reading, notes: list[str]) -> EdgeTable:
     """Give the columns their roles. Raise `GraphError`, with a value for ``--header``, if they are unclear."""
-    if how.header is None and table.header_rows is None:
-        table = table._replace(rows=without_counts(table.rows, notes))
-    first, named = edge_columns(table)
-    header = named or _unknown_header(table, first, how, notes)
+    if options.header is None and table.header_rows is None:
+        table = table._replace(rows=drop_counts_line(table.rows, notes))
+    first, known_header = edge_columns(table)
+    header = known_header or _read_unrecognized_header(table, first, options, notes)
     if header and first > 1:
         notes.append(f"the lines above the header in line {table.rows[first - 1][0]} were skipped")
     rows = table.rows[first:] if header else table.rows
     if not rows:
         raise GraphError("the file contains no edges")
-    if any(map(_is_one_event, rows[:1000])):
-        return _of_one_simulator(rows, header, how, notes)
-    without_attributes = [(line, cells[:2] if has_attributes(cells) else cells) for line, cells in rows]
+    if any(map(_is_one_simulator_event, rows[:1000])):
+        return _read_one_simulator_table(rows, header, options, notes)
+    without_attributes = [(line, cells[:2] if has_attribute_dict(cells) else cells) for line, cells in rows]
     columns = filled(header, without_attributes)
     del without_attributes  # the list may be long
-    if how.header is not None:
-        return _given(rows, columns, how.header)
+    if options.header is not None:
+        return _apply_header_option(rows, columns, options.header)
     if not header:
-        columns = _without_header(rows, columns, table.separator)
-    elif not named:
-        raise unclear(rows, columns, f"line {table.rows[first - 1][0]} does not name the two node columns")
-    elif _has_clock(columns) and len(columns) > len(header):
+        columns = _assign_roles_by_position(rows, columns, table.separator)
+    elif not known_header:
+        raise unclear_columns_error(
+            rows, columns, f"line {table.rows[first - 1][0]} does not name the two node columns"
+        )
+    elif _has_time_column(columns) and len(columns) > len(header):
         line, cells = next(row for row in rows if len(row[1]) > len(header))
-        raise unclear(rows, filled([], rows), f"line {line} has {len(cells)} cells, but the header has {len(header)}")
-    edges = EdgeTable(rows, columns, has_header=bool(header), one_way=_is_one_way(columns))
-    return _confirmed(edges, how, notes)
+        raise unclear_columns_error(
+            rows, filled([], rows), f"line {line} has {len(cells)} cells, but the header has {len(header)}"
+        )
+    edges = EdgeTable(rows, columns, has_header=bool(header), one_way=_has_sender_heading(columns))
+    return _verify_column_roles(edges, options, notes)
 
 
-def _unknown_header(table: Table, first: int, how: Reading, notes: list[str]) -> list[Column]:
+def _read_unrecognized_header(table: Table, first: int, options: Reading, notes: list[str]) -> list[Column]:
     """Return the columns of a header that does not name the nodes' columns, unless it may as well be an edge."""
     line, cells = table.rows[first - 1]
-    columns = by_headings(cells, EDGES) if first else []
-    if first == 1 and counts_up(cells):
+    columns = by_headings(cells, EDGE_ROLES) if first else []
+    if first == 1 and is_index_sequence(cells):
         notes.append(f"line {line} was read as the header, because it counts up; if it is a link, add a header")
     has_known_heading = any(column.role != IGNORED for column in columns)
-    if how.header is not None or table.header_rows or len(columns) > 2 or has_known_heading:
+    if options.header is not None or table.header_rows or len(columns) > 2 or has_known_heading:
         return columns
     if first:
         names = " and ".join(cells)
@@ -165,140 +193,153 @@ def _unknown_header(table: Table, first: int, how: Reading, notes: list[str]) ->
     return []
 
 
-def _confirmed(table: EdgeTable, how: Reading, notes: list[str]) -> EdgeTable:
+def _verify_column_roles(table: EdgeTable, options: Reading, notes: list[str]) -> EdgeTable:
     """Check the roles against the cells."""
-    if not table.has_header and any(each.role == IGNORED and "-1" in each.cells for each in table.columns[2:3]):
+    if not table.has_header and any(column.role == IGNORED and "-1" in column.cells for column in table.columns[2:3]):
         return table  # CAIDA's relationships, of which 0 is also a link
-    columns = [column._replace(role=_role_in(table, column, how)) for column in table.columns]
+    columns = [column._replace(role=_verified_role(table, column, options)) for column in table.columns]
     table = replace(table, columns=columns)
-    require_clear(table, notes, is_graph=how.is_graph, needs_times=how.round_length is not None)
+    require_unambiguous_columns(table, notes, is_graph=options.is_graph, needs_times=options.round_length is not None)
     return table
 
 
-def _of_one_simulator(rows: list[Row], header: list[Column], how: Reading, notes: list[str]) -> EdgeTable:
+def _read_one_simulator_table(rows: list[Row], header: list[Column], options: Reading, notes: list[str]) -> EdgeTable:
     """Read the connection events in a trace of the ONE simulator."""
-    link_rows = [row for row in rows if ONE_MESSAGES.isdisjoint(row[1][1:2])]
+    link_rows = [row for row in rows if ONE_SIMULATOR_MESSAGE_EVENTS.isdisjoint(row[1][1:2])]
     if len(link_rows) < len(rows):
         notes.append(f"{count(len(rows) - len(link_rows), 'line')} about the ONE simulator's messages skipped")
     columns = filled(header, link_rows)
     default_roles = "time,-,source,target,state" + ",-" * (len(columns) - 5)
-    return _given(link_rows, columns, how.header or default_roles)
+    return _apply_header_option(link_rows, columns, options.header or default_roles)
 
 
-def _given(rows: list[Row], columns: list[Column], header: str) -> EdgeTable:
+def _apply_header_option(rows: list[Row], columns: list[Column], header: str) -> EdgeTable:
     """Give the columns the roles in ``--header``, and check that these fit together."""
-    given = with_roles(columns, header, EDGES)
-    roles = {column.role for column in given}
-    if not roles >= set(ENDS):
-        raise unclear(rows, columns, "--header needs the roles source and target")
+    given_columns = with_roles(columns, header, EDGE_ROLES)
+    roles = {column.role for column in given_columns}
+    if not roles >= set(ENDPOINT_ROLES):
+        raise unclear_columns_error(rows, columns, "--header needs the roles source and target")
     has_times = not roles.isdisjoint({"time", "date"})
     span_roles = roles & {"end", "duration"}
     if span_roles and not has_times:
         raise GraphError(f"--header has the role {min(span_roles)}, so it also needs the role start")
     if len(roles & {"end", "duration", "state"}) > 1 or ("round" in roles and has_times):
         raise GraphError("--header may name either rounds or times, and only one of end, duration and state")
-    if _has_clock(given) and not roles.isdisjoint(RATES):
+    if _has_time_column(given_columns) and not roles.isdisjoint(RATES):
         raise GraphError(
             "--header may name either times or rates; for the mean rate of each link, write - for the times"
         )
-    if not _has_clock(given):
-        given = [column._replace(role="connected") if column.role == "state" else column for column in given]
-    return EdgeTable(rows, given, has_header=True, is_given=True, one_way="sender" in header.lower())
+    if not _has_time_column(given_columns):
+        given_columns = [
+            column._replace(role="connected") if column.role == "state" else column for column in given_columns
+        ]
+    return EdgeTable(rows, given_columns, has_header=True, is_given=True, one_way="sender" in header.lower())
 
 
-def _without_header(rows: list[Row], columns: list[Column], separator: str) -> list[Column]:
+def _assign_roles_by_position(rows: list[Row], columns: list[Column], separator: str) -> list[Column]:
     """Give the columns of a table without a header their roles by position: source, target and weight."""
     line, cells = rows[0]
     if len(columns) < 2:
         raise GraphError(f"line {line}: an edge needs source,target, found {cells[0][:40]!r}")
     if len(columns) > 3:
-        bad_lines = [k for k, row in rows if row[-1].endswith("}") and not has_attributes(row)]
+        bad_lines = [k for k, row in rows if row[-1].endswith("}") and not has_attribute_dict(row)]
         if bad_lines:
             raise GraphError(
                 f"line {bad_lines[0]} has more than two words before its attributes; if the names of the nodes contain "
                 "spaces, save the graph with networkx.write_graphml"
             )
     if separator != "|" and len(columns) > 3 and len(cells) > 3:
-        raise unclear(rows, columns, f"line {line}: {len(cells)} columns without a header")
-    roles = dict(enumerate(ENDS))
+        raise unclear_columns_error(rows, columns, f"line {line}: {len(cells)} columns without a header")
+    roles = dict(enumerate(ENDPOINT_ROLES))
     if separator != "|":  # in CAIDA's files, the third column is a relationship
         roles[2] = "weight"
     return [column._replace(role=roles.get(k, IGNORED)) for k, column in enumerate(columns)]
 
 
-def _role_in(table: EdgeTable, column: Column, how: Reading) -> str:
+def _verified_role(table: EdgeTable, column: Column, options: Reading) -> str:
     """Return the role of a heading if its cells and the other columns agree with it. Otherwise, ignore the column."""
-    times = [role for role in CLOCKS[1:] if role in table.used and any(map(form_of, table.used[role].cells))]
-    has_rounds = "round" in table.used and any(map(form_of, table.used["round"].cells))
-    if has_rounds and how.round_length is None:
+    times = [
+        role
+        for role in TIME_ROLES[1:]
+        if role in table.columns_by_role and any(map(detect_time_format, table.columns_by_role[role].cells))
+    ]
+    has_rounds = "round" in table.columns_by_role and any(map(detect_time_format, table.columns_by_role["round"].cells))
+    if has_rounds and options.round_length is None:
         times = []
     if column.role in ("round", "date", "time", "end", "duration"):
-        fits = _fits_as_time(table, column, times, has_rounds)
+        fits = _fits_time_role(table, column, times, has_rounds)
     else:
-        fits = _fits_as_value(table, column, how, is_trace=bool(times) or has_rounds)
+        fits = _fits_value_role(table, column, options, is_trace=bool(times) or has_rounds)
     return column.role if fits else IGNORED
 
 
-def _fits_as_time(table: EdgeTable, column: Column, times: list[str], has_rounds: bool) -> bool:
+def _fits_time_role(table: EdgeTable, column: Column, times: list[str], has_rounds: bool) -> bool:
     """Return whether a column says when its links exist. `times` has the roles of the usable dates and times."""
     match column.role:
         case "round":
             return has_rounds and not times
         case "date" if "time" in times:
-            return any(column.cells) and form_of(table.used["time"].cells[0]) in ("time of day", "duration")
+            return any(column.cells) and detect_time_format(table.columns_by_role["time"].cells[0]) in (
+                "time of day",
+                "duration",
+            )
         case "date" | "time":
             return column.role in times
         case _:  # "end" or "duration"
-            return bool(times) and (column.role == "end" or "end" not in table.used)
+            return bool(times) and (column.role == "end" or "end" not in table.columns_by_role)
 
 
-def _fits_as_value(table: EdgeTable, column: Column, how: Reading, is_trace: bool) -> bool:
+def _fits_value_role(table: EdgeTable, column: Column, options: Reading, is_trace: bool) -> bool:
     """Return whether a column of nodes, states, rates or weights can have the role of its heading."""
     match column.role:
         case "state" if is_trace:
             words = set(map(str.lower, table.values(column)))
-            return len(words) > 1 and words <= EVENTS.keys() and not table.used.keys() & {"end", "duration"}
+            return (
+                len(words) > 1
+                and words <= LINK_EVENT_WORDS.keys()
+                and not table.columns_by_role.keys() & {"end", "duration"}
+            )
         case "connected":  # at several times, true and false may also be events
             meanings = set(map(is_on, table.values(column)))
             return None not in meanings and (not is_trace or table.lists_all_pairs)
         case "delivery" | "loss":  # a trace has no rates
-            return how.uses_rates and not is_trace and rate_named(column.heading) is not None
+            return options.uses_rates and not is_trace and rate_column_for_name(column.heading) is not None
         case "weight":
-            return column.heading.lower() != "value" or any(map(form_of, column.cells))
+            return column.heading.lower() != "value" or any(map(detect_time_format, column.cells))
         case _:
             return column.role != "state"
 
 
 def is_long_list(table: Table) -> bool:
     """Return whether a table has two columns of nodes, and too many rows for a matrix, or is the ONE simulator's."""
-    first = find_header(table, _names_ends)
+    first = find_header(table, _is_edge_header_row)
     rows = table.rows[first : first + 1000]
     width = max((len(cells) for _, cells in rows), default=0)
     # Stacked adjacency matrices have zeros on their diagonals.
     diagonals = ("".join(row[k % width :][:1]) for k, (_, row) in enumerate(rows))
     may_be_matrices = len(rows) <= width + 1 or all(read_number(cell) == 0 for cell in diagonals)
-    if any(map(_is_one_event, rows)):
+    if any(map(_is_one_simulator_event, rows)):
         return True
-    return not may_be_matrices and bool(node_columns(filled([], rows)))
+    return not may_be_matrices and bool(find_node_column_pairs(filled([], rows)))
 
 
 def lists_edges(table: Table) -> bool:
     """Return whether the first rows of a table can only be edges, and not matrices."""
     rows = table.rows
-    if named_rows(rows):
+    if find_named_matrix_rows(rows):
         return False
-    if _edge_header(table) or (is_long_list(table) and not _has_unusual_weights(rows)):
+    if _edge_header_columns(table) or (is_long_list(table) and not _has_percent_or_negative_weights(rows)):
         return True
-    first = find_header(table, numbers_columns, of_numbers=True)
+    first = find_header(table, is_column_number_row, of_numbers=True)
     body = rows[first:] or rows
-    is_narrow = all(len(cells) <= 3 or has_attributes(cells) for _, cells in body)
+    is_narrow = all(len(cells) <= 3 or has_attribute_dict(cells) for _, cells in body)
     # With no other nodes than 0 and 1, the rows may be small matrices.
     ends = {read_number(cell) for _, cells in body for cell in cells[:2]}
-    has_weights = _begins_with_weights(body, table.separator) or _has_unusual_weights(body)
+    has_weights = _begins_with_weights(body, table.separator) or _has_percent_or_negative_weights(body)
     return is_narrow and not ends <= {0, 1} and not has_weights
 
 
-def _has_unusual_weights(rows: list[Row]) -> bool:
+def _has_percent_or_negative_weights(rows: list[Row]) -> bool:
     """Return whether the first two columns hold percentages, or negative numbers in rows that sum to 1."""
     ends = [cell for _, cells in rows for cell in cells[:2]]
     if any(cell.endswith("%") for cell in ends):
@@ -307,12 +348,12 @@ def _has_unusual_weights(rows: list[Row]) -> bool:
     return any(cell.startswith("-") for cell in ends) and all(0.98 < total < 1.02 for total in sums)
 
 
-def _edge_header(table: Table) -> list[Column]:
+def _edge_header_columns(table: Table) -> list[Column]:
     """Return the header of edges, unless its columns of nodes hold weights, as in a matrix of the nodes u and v."""
     first, columns = edge_columns(table)
-    ends = [k for k, column in enumerate(columns) if column.role in ENDS]
+    ends = [k for k, column in enumerate(columns) if column.role in ENDPOINT_ROLES]
     rows = [(line, [cells[k] for k in ends if k < len(cells)]) for line, cells in table.rows[first : first + 1000]]
-    is_sure = bool(SURE & {column.heading.lower() for column in columns})
+    is_sure = bool(UNAMBIGUOUS_SOURCE_HEADINGS & {column.heading.lower() for column in columns})
     if is_sure or not _begins_with_weights(rows, table.separator):
         return columns
     return []
@@ -320,14 +361,14 @@ def _edge_header(table: Table) -> list[Column]:
 
 def is_matrix(table: Table) -> bool:
     """Return whether a table is a matrix and not a list of edges. Raise `GraphError` if it could be either."""
-    if named_rows(table.rows):
+    if find_named_matrix_rows(table.rows):
         return True
-    if _has_clock(_edge_header(table)) or is_long_list(table):
+    if _has_time_column(_edge_header_columns(table)) or is_long_list(table):
         return False
-    first = find_header(table, numbers_columns, of_numbers=True)
+    first = find_header(table, is_column_number_row, of_numbers=True)
     above = table.rows[:first]
     rows = table.rows[first:]
-    if not rows or any(SURE & {cell.lower() for cell in cells} for _, cells in above):
+    if not rows or any(UNAMBIGUOUS_SOURCE_HEADINGS & {cell.lower() for cell in cells} for _, cells in above):
         return False
     return _begins_with_weights(rows, table.separator) or _is_adjacency_matrix(rows, has_header=bool(above))
 
@@ -344,9 +385,9 @@ def _begins_with_weights(rows: list[Row], separator: str) -> bool:
 def _begins_with_coordinates(rows: list[Row], separator: str) -> bool:
     """Return whether the first two columns hold names such as 0,1, and not weights with decimal commas."""
     numeric_ends = [cell for _, cells in rows for cell in cells[:2] if read_number(cell) is not None]
-    if not numeric_ends or not all(map(COORDINATES.fullmatch, numeric_ends)):
+    if not numeric_ends or not all(map(GRID_NODE_PATTERN.fullmatch, numeric_ends)):
         return False
-    if any(len(cells) > 3 and not has_attributes(cells) for _, cells in rows):
+    if any(len(cells) > 3 and not has_attribute_dict(cells) for _, cells in rows):
         return False
     numbers = [read_number(cell) or 0 for _, cells in rows for cell in cells]
     if 0.98 < sum(numbers) / len(rows) < 1.02:  # the rows or the columns of mixing matrices sum to 1
@@ -369,5 +410,5 @@ def _is_adjacency_matrix(rows: list[Row], has_header: bool) -> bool:
     if has_header and len(rows) == 3 and not has_zero_diagonal:
         return False
     if len(rows) == 3 and not (is_symmetric and has_zero_diagonal):
-        raise GraphError(f"these numbers could be a 3 x 3 matrix or three edges; {CHOOSE}")
+        raise GraphError(f"these numbers could be a 3 x 3 matrix or three edges; {EDGES_OR_MATRIX_ADVICE}")
     return True

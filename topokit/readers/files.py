@@ -1,6 +1,6 @@
 """Read a user's graph from files written by spreadsheets, networkx, SciPy, Gephi, yEd, igraph and Pajek.
 
-Every reader produces the same list of edges between named nodes, which is validated and numbered in `Draft`.
+Every reader produces the same list of edges between named nodes, which is validated and numbered in `GraphBuilder`.
 """
 
 from __future__ import annotations
@@ -23,24 +23,24 @@ from topokit.graphs.links import (
 )
 from topokit.matrix import Graph
 from topokit.readers import matrix_files
-from topokit.readers.adjacency_lists import other_names, require_spaces
-from topokit.readers.draft import IDENTIFIERS, Draft, DraftEdge
-from topokit.readers.edge_rows import EdgeTable, attributes_in, has_attributes, is_directed
-from topokit.readers.edge_tables import MEASURED, Reading, edge_table, is_matrix, table_with_header
-from topokit.readers.matrix_files import Matrices, named_numbers
+from topokit.readers.adjacency_lists import describe_name_mismatch, require_space_separated_names
+from topokit.readers.draft import ID_ATTRIBUTES, GraphBuilder, NamedEdge
+from topokit.readers.edge_rows import EdgeTable, has_attribute_dict, infer_directed, read_edge_attributes
+from topokit.readers.edge_tables import NETWORK_ATTRIBUTES, Reading, build_edge_table, is_matrix, table_with_header
+from topokit.readers.matrix_files import Matrices, matrix_from_named_rows
 from topokit.readers.objects import converted, needs_conversion
-from topokit.readers.pajek import Pajek
+from topokit.readers.pajek import PajekParser
 from topokit.readers.rate_matrices import RateMatrix, is_matrix_header, read_rate_matrix
-from topokit.readers.rates import rates_among
+from topokit.readers.rates import find_rate_attribute
 from topokit.readers.table_extras import explained, refuse, totals_row
-from topokit.readers.traces import LASTING, rounds_of_table
+from topokit.readers.traces import DURATION_ROLES, split_table_into_rounds
 from topokit.system.garbage import collector_paused
 from topokit.text.columns import IGNORED, Column, summary
 from topokit.text.files import MISSING, Table, as_text, read_bytes, read_json, read_number
 
 __all__ = ["READERS", "links_of_file", "links_of_object", "read_graph", "relabel"]
 
-TUPLE = re.compile(r"(?m)^\([0-9]+, [0-9]+[0-9, ]*\) \(")  # as networkx writes the nodes of a grid
+TUPLE_NODES_PATTERN = re.compile(r"(?m)^\([0-9]+, [0-9]+[0-9, ]*\) \(")  # as networkx writes the nodes of a grid
 
 
 def read_graph(path: str | Path, *, directed: bool | None = None, header: str | None = None) -> Graph:
@@ -92,7 +92,7 @@ def read_graph(path: str | Path, *, directed: bool | None = None, header: str | 
     >>> list(graph.edges), graph.nodes[2]
     ([(0, 1), (0, 2), (1, 2)], {'label': 'c'})
     """
-    suffix = _graph_suffix(path)
+    suffix = _require_graph_suffix(path)
     if directed is not None and READERS[suffix] not in (_read_table, _read_adjlist, _read_json):
         raise GraphError(f"{path}: a {suffix} file already specifies whether it is directed; omit the option")
     try:
@@ -102,7 +102,7 @@ def read_graph(path: str | Path, *, directed: bool | None = None, header: str | 
     return links_of_file(path, data, Reading(directed, header, is_graph=True, merges=True)).merged()
 
 
-def _graph_suffix(path: str | Path) -> str:
+def _require_graph_suffix(path: str | Path) -> str:
     suffix = matrix_files.suffix_of(path)
     if suffix not in READERS:
         raise GraphError(
@@ -117,153 +117,157 @@ def links_of_file(path: str | Path, data: bytes, how: Reading, *, is_edges: bool
         suffix = matrix_files.suffix_of(path)
         read = READERS.get(suffix, _read_table)
     else:
-        read = READERS[_graph_suffix(path)]
+        read = READERS[_require_graph_suffix(path)]
 
-    def fill(draft: Draft) -> None:
+    def fill_builder(builder: GraphBuilder) -> None:
         content = matrix_files.unpacked(data)
         if how.header and is_matrix_header(how.header) and matrix_files.holds_matrices(path, content):
-            draft.add_rate_matrix(read_rate_matrix(content, how.header, matrix_files.suffix_of(path)))
+            builder.add_rate_matrix(read_rate_matrix(content, how.header, matrix_files.suffix_of(path)))
             return
-        read(draft, content)
-        if read is not _read_table and how.directed not in (None, draft.directed):
-            raise GraphError(f"a {_graph_suffix(path)} file already specifies whether it is directed; omit the option")
+        read(builder, content)
+        if read is not _read_table and how.directed not in (None, builder.directed):
+            raise GraphError(
+                f"a {_require_graph_suffix(path)} file already specifies whether it is directed; omit the option"
+            )
 
     # The rows of a long table form no cycles, but the collector would search them again and again.
     with located(str(path), GraphError), collector_paused():
-        return _links(fill, how)
+        return _build_links(fill_builder, how)
 
 
 def links_of_object(what: Matrices | RateMatrix | Table | Graph, how: Reading) -> Links:
     """Read a matrix, a table or a networkx graph as its file would be read."""
-    return _links(partial(_add_object, what=what), how)
+    return _build_links(partial(_add_object, what=what), how)
 
 
-def _links(fill: Callable[[Draft], None], how: Reading) -> Links:
+def _build_links(fill_builder: Callable[[GraphBuilder], None], options: Reading) -> Links:
     """Read links. If values are only named like rates, and do not work as such, warn and read the links alone."""
-    draft = Draft(how)
-    fill(draft)
+    builder = GraphBuilder(options)
+    fill_builder(builder)
     try:
-        return draft.finish()
+        return builder.build_links()
     except GraphError as error:
-        if draft.roles or not draft.rated:
+        if builder.given_roles or not builder.rate_cells:
             raise
-        heading = draft.rated[0].columns[0].heading
+        heading = builder.rate_cells[0].columns[0].heading
         note = f"{heading!r} was not used as the links' rates, so every listed pair counts as a reliable link: {error}"
         try:
-            draft = Draft(how._replace(uses_rates=False), notes=[note])
-            fill(draft)
+            builder = GraphBuilder(options._replace(uses_rates=False), notes=[note])
+            fill_builder(builder)
         except InputError:  # the column cannot be ignored either, as when its zeros may mean that there is no link
             raise error from None
-    links = draft.finish()
+    links = builder.build_links()
     warn_of(note)
     return links
 
 
-def _add_object(draft: Draft, what: Matrices | RateMatrix | Table | Graph) -> None:
+def _add_object(builder: GraphBuilder, what: Matrices | RateMatrix | Table | Graph) -> None:
     if isinstance(what, RateMatrix):
-        draft.add_rate_matrix(what)
+        builder.add_rate_matrix(what)
     elif isinstance(what, Matrices):
-        draft.add_matrices(what)
+        builder.add_matrices(what)
     elif isinstance(what, Table):
-        _add_table(draft, what)
+        _add_table(builder, what)
     else:
-        _read_by_networkx(draft, "networkx", lambda: what)
+        _read_with_networkx(builder, "networkx", lambda: what)
 
 
-def _read_table(draft: Draft, data: bytes) -> None:
-    _add_table(draft, table_with_header(as_text(data)))
+def _read_table(builder: GraphBuilder, data: bytes) -> None:
+    _add_table(builder, table_with_header(as_text(data)))
 
 
-def _read_adjlist(draft: Draft, data: bytes) -> None:
+def _read_adjlist(builder: GraphBuilder, data: bytes) -> None:
     text = as_text(data)
-    if TUPLE.search(text[:10_000]):
+    if TUPLE_NODES_PATTERN.search(text[:10_000]):
         raise GraphError(
             "the names of the nodes contain commas and spaces, as in (0, 1); save the graph with "
             "networkx.write_edgelist or networkx.write_graphml"
         )
     lines = [line for line in text.split("\n") if line.partition("#")[0].strip()]
-    kind: Any = nx.DiGraph if draft.how.directed else nx.Graph
-    _read_by_networkx(draft, "adjacency list", lambda: nx.parse_adjlist(lines, create_using=kind))
-    draft.form = "adjacency list"
+    kind: Any = nx.DiGraph if builder.options.directed else nx.Graph
+    _read_with_networkx(builder, "adjacency list", lambda: nx.parse_adjlist(lines, create_using=kind))
+    builder.form = "adjacency list"
     rows = [line.partition("#")[0].split() for line in lines]
-    require_spaces(rows, text)
+    require_space_separated_names(rows, text)
     nodes = [row[0] for row in rows]
     neighbours = [word for row in rows for word in row[1:]]
-    warn_of(other_names(nodes, neighbours))
+    warn_of(describe_name_mismatch(nodes, neighbours))
 
 
-def _add_table(draft: Draft, table: Table) -> None:
+def _add_table(builder: GraphBuilder, table: Table) -> None:
     with explained(table.rows):
-        if draft.how.header is None and is_matrix(table):
-            draft.add_matrices(matrix_files.table_matrices(table))
+        if builder.options.header is None and is_matrix(table):
+            builder.add_matrices(matrix_files.table_matrices(table))
             return
         refuse(totals_row(table.rows))  # its label would become a node
-        draft.notes += table.notes
+        builder.notes += table.notes
         if table.rows:
-            _read_edges(draft, edge_table(table, draft.how, draft.notes), table.separator)
+            _add_edge_table(builder, build_edge_table(table, builder.options, builder.notes), table.separator)
 
 
-def _read_edges(draft: Draft, table: EdgeTable, separator: str) -> None:
-    draft.form = "edge list"
-    draft.directed = is_directed(table, draft.how.directed, draft.notes)
-    has_clock = bool(table.clocks)
+def _add_edge_table(builder: GraphBuilder, table: EdgeTable, separator: str) -> None:
+    builder.form = "edge list"
+    builder.directed = infer_directed(table, builder.options.directed, builder.notes)
+    has_times = bool(table.time_columns)
     for u, v in dict.fromkeys(table.pairs):
         if u and v:
-            draft.nodes.update({u: {}, v: {}})
-        elif u or v or not has_clock:
+            builder.nodes.update({u: {}, v: {}})
+        elif u or v or not has_times:
             line, cells = table.rows[table.pairs.index((u, v))]
             raise GraphError(f"line {line}: an edge needs source{separator}target, found {separator.join(cells)!r}")
-    how = draft.how
-    is_one_graph = how.merges or (how.is_graph and "end" in table.used and not table.is_given)
-    if is_one_graph and how.round_length is None and LASTING.keys() & table.used:
-        draft.notes.append("the links of all times were merged into one graph; for rounds, pass --round-length")
-        has_clock = False
-    if has_clock:
-        draft.rounds, draft.provenance = rounds_of_table(table, how.round_length, draft.directed, draft.notes)
+    options = builder.options
+    is_one_graph = options.merges or (options.is_graph and "end" in table.columns_by_role and not table.is_given)
+    if is_one_graph and options.round_length is None and DURATION_ROLES.keys() & table.columns_by_role:
+        builder.notes.append("the links of all times were merged into one graph; for rounds, pass --round-length")
+        has_times = False
+    if has_times:
+        builder.rounds, builder.provenance = split_table_into_rounds(
+            table, options.round_length, builder.directed, builder.notes
+        )
         first_rows = dict(zip(reversed(table.pairs), reversed(table.rows), strict=True))
-        links = dict.fromkeys((u, v) for edges in draft.rounds for u, v, _ in edges)
+        links = dict.fromkeys((u, v) for edges in builder.rounds for u, v, _ in edges)
         for u, v in links:
             line, _ = first_rows[u, v]
-            draft.edges.append(DraftEdge(u, v, f"line {line}"))
+            builder.edges.append(NamedEdge(u, v, f"line {line}"))
     else:
-        for row in compress(range(len(table.rows)), table.linked):
+        for row in compress(range(len(table.rows)), table.row_is_link):
             line, cells = table.rows[row]
             u, v = table.pairs[row]
             place = f"line {line}"
-            attributes = attributes_in(table, row, separator)
-            draft.add_edge(u, v, place, attributes)
-            if has_attributes(cells):
-                draft.add_rates(u, v, place, rates_among(attributes))
+            attributes = read_edge_attributes(table, row, separator)
+            builder.add_edge(u, v, place, attributes)
+            if has_attribute_dict(cells):
+                builder.add_rates(u, v, place, find_rate_attribute(attributes))
             else:
-                draft.add_rates(u, v, place, table.rates, row)
-    _note_columns(draft, table)
+                builder.add_rates(u, v, place, table.rate_columns, row)
+    _record_column_roles(builder, table)
 
 
-def _note_columns(draft: Draft, table: EdgeTable) -> None:
-    draft.roles = [column.role for column in table.columns] if table.is_given else []
-    draft.has_zeros |= bool(table.zeros)
+def _record_column_roles(builder: GraphBuilder, table: EdgeTable) -> None:
+    builder.given_roles = [column.role for column in table.columns] if table.is_given else []
+    builder.has_zero_weights |= bool(table.zero_weight_cells)
     if len(table.columns) > 2 or table.is_given:
-        draft.summary = [summary(table.columns)]
-    draft.provenance["columns"] = {
-        "used": {role: column.heading for role, column in table.used.items()},
+        builder.summary = [summary(table.columns)]
+    builder.provenance["columns"] = {
+        "used": {role: column.heading for role, column in table.columns_by_role.items()},
         "ignored": [column.heading for column in table.columns if column.role == IGNORED],
     }
-    if not table.clocks:  # a trace has no rates
-        draft.possible_rates = [column.heading for column in table.columns if _may_hold_rates(column)]
+    if not table.time_columns:  # a trace has no rates
+        builder.possible_rates = [column.heading for column in table.columns if _may_hold_rates(column)]
 
 
 def _may_hold_rates(column: Column) -> bool:
     """Return whether a column has no role and no other known meaning, and holds fractions or percentages."""
-    if column.role != IGNORED or column.heading.lower() in MEASURED | IDENTIFIERS:
+    if column.role != IGNORED or column.heading.lower() in NETWORK_ATTRIBUTES | ID_ATTRIBUTES:
         return False
     cells = {cell for cell in column.cells if cell and cell.lower() not in MISSING}
     numbers = (read_number(cell.removesuffix("%")) for cell in cells)
     return bool(cells) and all(number is not None and 0 <= number <= 100 for number in numbers)
 
 
-def _read_by_networkx(draft: Draft, what: str, read: Callable[[], Graph]) -> None:
+def _read_with_networkx(builder: GraphBuilder, format_name: str, parse_graph: Callable[[], Graph]) -> None:
     try:
-        graph = read()
+        graph = parse_graph()
     except (nx.NetworkXError, LookupError, ValueError, TypeError, AttributeError, SyntaxError) as error:
         if isinstance(error, KeyError):
             reason = f"{error} is missing"
@@ -271,16 +275,16 @@ def _read_by_networkx(draft: Draft, what: str, read: Callable[[], Graph]) -> Non
             reason = str(error)
         else:
             reason = "some of its fields have the wrong type"
-        raise GraphError(f"the file is not a {what} graph that can be used: {reason}") from None
-    draft.directed = graph.is_directed()
-    draft.nodes.update((node, dict(attributes)) for node, attributes in graph.nodes(data=True))
-    defaults = graph.graph.get("edge_default", {}) if what == "GraphML" else {}
+        raise GraphError(f"the file is not a {format_name} graph that can be used: {reason}") from None
+    builder.directed = graph.is_directed()
+    builder.nodes.update((node, dict(attributes)) for node, attributes in graph.nodes(data=True))
+    defaults = graph.graph.get("edge_default", {}) if format_name == "GraphML" else {}
     for u, v, attributes in graph.edges(data=True):
-        draft.add_edge(u, v, f"the edge {u} - {v}", defaults | attributes)
-        draft.add_rates(u, v, f"the edge {u} - {v}", rates_among(defaults | attributes))
+        builder.add_edge(u, v, f"the edge {u} - {v}", defaults | attributes)
+        builder.add_rates(u, v, f"the edge {u} - {v}", find_rate_attribute(defaults | attributes))
 
 
-def _read_graphml(draft: Draft, data: bytes) -> None:
+def _read_graphml(builder: GraphBuilder, data: bytes) -> None:
     from xml.etree import ElementTree
 
     try:
@@ -288,81 +292,83 @@ def _read_graphml(draft: Draft, data: bytes) -> None:
     # LookupError and ValueError come from an unknown or unsupported encoding.
     except (ElementTree.ParseError, LookupError, ValueError) as error:
         raise GraphError(f"the file is not well-formed XML: {error}") from None
-    _read_by_networkx(draft, "GraphML", lambda: nx.read_graphml(io.BytesIO(data), node_type=str))
+    _read_with_networkx(builder, "GraphML", lambda: nx.read_graphml(io.BytesIO(data), node_type=str))
     # yEd marks all edges as directed, and draws undirected edges without arrows.
-    arrows = [(each.get("source"), each.get("target")) for each in elements if each.tag.endswith("}Arrows")]
-    if len(arrows) == len(draft.edges) and set(arrows) == {("none", "none")}:
-        draft.directed = False
+    arrows = [(element.get("source"), element.get("target")) for element in elements if element.tag.endswith("}Arrows")]
+    if len(arrows) == len(builder.edges) and set(arrows) == {("none", "none")}:
+        builder.directed = False
 
 
-def _read_gml(draft: Draft, data: bytes) -> None:
+def _read_gml(builder: GraphBuilder, data: bytes) -> None:
     text = as_text(data)
     if "multigraph" not in text:  # otherwise networkx rejects parallel edges
         text = re.sub(r"(?m)^(\s*graph\s*\[)", r"\1\n multigraph 1", text, count=1)
     labels = re.findall(r'(?m)^\s*label\s+("[^"]*"|\S+)\s*$', text)
     # networkx writes each node's name as a unique `label`, next to a generated `id`.
-    named = len(set(labels)) == len(re.findall(r"(?m)^\s*node\b", text))
+    has_unique_labels = len(set(labels)) == len(re.findall(r"(?m)^\s*node\b", text))
 
-    def read() -> Graph:
+    def parse_graph() -> Graph:
         graph: Graph = nx.parse_gml(text, label="id")
-        names = {node: data.pop("label") for node, data in graph.nodes(data=True) if named}
+        names = {node: data.pop("label") for node, data in graph.nodes(data=True) if has_unique_labels}
         if len(set(names.values())) < len(names):
             raise ValueError("two nodes have the same label")
         nx.set_node_attributes(graph, {node: node for node in names}, "alias")
         return nx.relabel_nodes(graph, names)
 
-    _read_by_networkx(draft, "GML", read)
+    _read_with_networkx(builder, "GML", parse_graph)
 
 
-def _read_pajek(draft: Draft, data: bytes) -> None:
+def _read_pajek(builder: GraphBuilder, data: bytes) -> None:
     """Read a Pajek file. networkx's own reader supports neither mixed edge types nor edge lists."""
-    file = Pajek()
+    parser = PajekParser()
     for number, line in enumerate(as_text(data).split("\n"), 1):
-        file.read(line, f"line {number}")
-    labels = file.labels
-    matrix = file.matrix
+        parser.read(line, f"line {number}")
+    labels = parser.labels
+    matrix = parser.matrix
     if len(set(labels.values())) < len(labels):
         labels = {vertex: vertex for vertex in labels}
-    draft.nodes.update((label, {"alias": vertex}) for vertex, label in labels.items())
+    builder.nodes.update((label, {"alias": vertex}) for vertex, label in labels.items())
     if matrix:
         if labels and len(labels) != len(matrix):
             raise GraphError(f"there are {len(labels)} vertices, but the matrix has {count(len(matrix), 'row')}")
-        numbers = named_numbers([(k, ["", *row]) for k, row in enumerate(matrix, 1)])
-        draft.add_matrix(numbers, list(labels.values()) or None)
-    draft.directed |= any(edge.directed for edge in file.edges)
-    for edge in file.edges:
+        numbers = matrix_from_named_rows([(k, ["", *row]) for k, row in enumerate(matrix, 1)])
+        builder.add_matrix(numbers, list(labels.values()) or None)
+    builder.directed |= any(edge.directed for edge in parser.edges)
+    for edge in parser.edges:
         u = labels.get(edge.source, edge.source)
         v = labels.get(edge.target, edge.target)
-        draft.add_edge(u, v, edge.place, edge.attributes)
-        if draft.directed and not edge.directed and u != v:
-            draft.add_edge(v, u, edge.place, edge.attributes)
+        builder.add_edge(u, v, edge.place, edge.attributes)
+        if builder.directed and not edge.directed and u != v:
+            builder.add_edge(v, u, edge.place, edge.attributes)
 
 
-def _read_json(draft: Draft, data: bytes) -> None:
+def _read_json(builder: GraphBuilder, data: bytes) -> None:
     if matrix_files.NESTED.match(as_text(data)):
-        _read_table(draft, data)
+        _read_table(builder, data)
         return
     document = read_json(as_text(data), finite=False)
-    lists = [key for key in ("edges", "links") if isinstance(document, dict) and isinstance(document.get(key), list)]
-    if not lists and needs_conversion(document):
-        _add_object(draft, converted(document, draft.how.directed, has_roles=False))
+    edge_keys = [
+        key for key in ("edges", "links") if isinstance(document, dict) and isinstance(document.get(key), list)
+    ]
+    if not edge_keys and needs_conversion(document):
+        _add_object(builder, converted(document, builder.options.directed, has_roles=False))
         return
-    if not lists or not isinstance(document.get("nodes"), list):
+    if not edge_keys or not isinstance(document.get("nodes"), list):
         raise GraphError(
             "node-link data must be an object with a list 'nodes' and a list 'edges'; save a matrix or a list of "
             "edges alone, as a JSON list of rows or as CSV"
         )
-    if len(lists) > 1:
+    if len(edge_keys) > 1:
         raise GraphError("the file has both 'edges' and 'links'; keep one")
     directed = document.get("directed", False)
     if not isinstance(directed, bool):
         raise GraphError(f"'directed' must be true or false, not {directed!r}")
     # Old versions of networkx refer to nodes by their position in the list, not by id.
-    by_position = lists == ["links"] and document.get("graph") == []
+    by_position = edge_keys == ["links"] and document.get("graph") == []
 
-    def read() -> Graph:
+    def parse_graph() -> Graph:
         plain = document | {"graph": {}, "multigraph": True}
-        graph: Graph = nx.node_link_graph(plain, edges=lists[0], name="position" if by_position else "id")
+        graph: Graph = nx.node_link_graph(plain, edges=edge_keys[0], name="position" if by_position else "id")
         if by_position:
             names = list(graph)
         else:
@@ -376,14 +382,14 @@ def _read_json(draft: Draft, data: bytes) -> None:
             return nx.relabel_nodes(graph, dict(graph.nodes(data="id")))
         return graph
 
-    _read_by_networkx(draft, "node-link", read)
+    _read_with_networkx(builder, "node-link", parse_graph)
 
 
-def _read_matrix(suffix: str, draft: Draft, data: bytes) -> None:
-    draft.add_matrices(matrix_files.read_matrices(data, suffix))
+def _read_matrix(suffix: str, builder: GraphBuilder, data: bytes) -> None:
+    builder.add_matrices(matrix_files.read_matrices(data, suffix))
 
 
-READERS: dict[str, Callable[[Draft, bytes], None]] = {
+READERS: dict[str, Callable[[GraphBuilder, bytes], None]] = {
     **dict.fromkeys((*matrix_files.TEXT, ".edgelist", ".edges"), _read_table),
     ".graphml": _read_graphml,
     ".gml": _read_gml,

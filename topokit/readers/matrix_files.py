@@ -21,18 +21,20 @@ import numpy as np
 from scipy import sparse
 
 from topokit.errors import InputError, count, listed
-from topokit.readers.table_extras import explained, margins, refuse, totals_row
+from topokit.readers.table_extras import diagnose_matrix_totals, explained, refuse, totals_row
 from topokit.system.sizes import DENSE, PERIOD, SCHEDULE, UNPACKED
-from topokit.text.columns import TITLES, counts_up, find_header
+from topokit.text.columns import MAX_TITLE_ROWS, find_header, is_index_sequence
 from topokit.text.files import Row, Table, as_text, matrix_rows, read_number, read_table
-from topokit.text.tables import csv_text
+from topokit.text.tables import escape_spreadsheet_formula
 
-NUMBER = re.compile(r"[-+0-9.,/eE]+")
-TRY_MAT = "import io, sys, scipy.io; scipy.io.loadmat(io.BytesIO(sys.stdin.buffer.read()))"
+NUMBER_PATTERN = re.compile(r"[-+0-9.,/eE]+")
+LOADMAT_TRIAL_SCRIPT = "import io, sys, scipy.io; scipy.io.loadmat(io.BytesIO(sys.stdin.buffer.read()))"
 TEXT = (".csv", ".tsv", ".txt", ".dat")
 NESTED = re.compile(r"\s*(\w+\()?\[\s*\[")  # the start of a list of rows: in JSON, or as NumPy and PyTorch print it
-CELL = re.compile(r"""'[^']*'|"[^"]*"|[^\s,"']+""")  # in a list of rows; a name in quotes may contain spaces
-ALONE = "save the matrix alone, as .npy or CSV"
+LIST_CELL_PATTERN = re.compile(
+    r"""'[^']*'|"[^"]*"|[^\s,"']+"""
+)  # in a list of rows; a name in quotes may contain spaces
+SAVE_MATRIX_ADVICE = "save the matrix alone, as .npy or CSV"
 
 
 class Matrices(NamedTuple):
@@ -89,18 +91,18 @@ def read_matrices(data: bytes, suffix: str) -> Matrices:
         table = table_of(text)
         with explained(table.rows):
             matrices = table_matrices(table)
-        names = [_unescaped(name) for name in matrices.names or ()]
+        names = [_unescape_node_name(name) for name in matrices.names or ()]
         if names and lines[0].rstrip() == csv_header(names):
             return matrices._replace(names=names)
         return matrices
-    what, read = BINARY[suffix]
+    format_name, read = BINARY[suffix]
     try:
-        return _chosen(read(io.BytesIO(data)), is_matlab=suffix == ".mat")
+        return _select_matrices(read(io.BytesIO(data)), is_matlab=suffix == ".mat")
     except InputError:
         raise
     except Exception as error:  # these readers raise many different exceptions on damaged files
         reason = " ".join(str(error).split())[:200] or type(error).__name__
-        raise InputError(f"the file is not {what}: {reason}") from None
+        raise InputError(f"the file is not {format_name}: {reason}") from None
 
 
 def csv_header(names: Sequence[str]) -> str:
@@ -111,23 +113,23 @@ def csv_header(names: Sequence[str]) -> str:
     >>> print(csv_header(["a", "17"]), csv_header(["a", "node 17"]))
     "a","node 17" a,node 17
     """
-    cells = [_escaped(name) for name in names]
+    cells = [_escape_node_name(name) for name in names]
     # Only a fully quoted row is restored, so names that merely look escaped stay as they are.
-    is_reversible = list(map(_unescaped, cells)) == list(names)
+    is_reversible = list(map(_unescape_node_name, cells)) == list(names)
     text = io.StringIO()
     csv.writer(text, quoting=csv.QUOTE_ALL if is_reversible else csv.QUOTE_MINIMAL).writerow(cells)
     return text.getvalue().removesuffix("\r\n")
 
 
-def _escaped(name: str) -> str:
+def _escape_node_name(name: str) -> str:
     if read_number(name) is not None:
         return f"node {name}"
-    return str(csv_text(name))
+    return str(escape_spreadsheet_formula(name))
 
 
-def _unescaped(cell: str) -> str:
+def _unescape_node_name(cell: str) -> str:
     name = re.sub("^(node |')", "", cell)
-    return name if _escaped(name) == cell else cell
+    return name if _escape_node_name(name) == cell else cell
 
 
 def table_of(text: str) -> Table:
@@ -141,7 +143,7 @@ def table_of(text: str) -> Table:
     if not NESTED.match(text):
         return read_table(text)
     if "..." in text:
-        raise InputError(f"the printed matrix is shortened with '...'; {ALONE}")
+        raise InputError(f"the printed matrix is shortened with '...'; {SAVE_MATRIX_ADVICE}")
     if text.count("[") != text.count("]"):
         raise InputError("the list of rows is incomplete: its brackets do not match")
     rows = []
@@ -150,15 +152,15 @@ def table_of(text: str) -> Table:
     for row in re.finditer(r"\[([^\[\]]*)\]", text):
         line += text.count("\n", position, row.start())
         position = row.start()
-        cells = [cell.strip("'\"") for cell in CELL.findall(row[1])]
+        cells = [cell.strip("'\"") for cell in LIST_CELL_PATTERN.findall(row[1])]
         if cells:
             rows.append((line, cells))
     return Table(rows, ",", [])
 
 
-def named_rows(rows: list[Row]) -> list[Row]:
+def find_named_matrix_rows(rows: list[Row]) -> list[Row]:
     """Return the rows of a matrix with names for its rows and columns, or an empty list if the table is none."""
-    for first in range(min(TITLES, len(rows) - 1)):
+    for first in range(min(MAX_TITLE_ROWS, len(rows) - 1)):
         line, header = rows[first]
         below = rows[first + 1 :]
         if all(len(cells) == len(header) + 1 for _, cells in below):  # R writes no cell above the rows' names
@@ -175,12 +177,12 @@ def named_rows(rows: list[Row]) -> list[Row]:
 
 def table_matrices(table: Table) -> Matrices:
     """Read a table as a matrix, with or without names, or as several matrices one below the other."""
-    named = named_rows(table.rows)
+    named = find_named_matrix_rows(table.rows)
     if named:
-        matrix = named_numbers(named)
-        refuse(margins(matrix) or totals_row(named))
+        matrix = matrix_from_named_rows(named)
+        refuse(diagnose_matrix_totals(matrix) or totals_row(named))
         return Matrices([matrix], [cells[0] for _, cells in named], table.notes)
-    first = find_header(table, numbers_columns, of_numbers=True)
+    first = find_header(table, is_column_number_row, of_numbers=True)
     above = table.rows[:first]
     rows = table.rows[first:]
     if all(read_number(cell) is None for _, cells in rows for cell in cells):
@@ -191,37 +193,37 @@ def table_matrices(table: Table) -> Matrices:
     for line, cells in rows:
         if len(cells) != size:
             raise InputError(f"line {line} has {count(len(cells), 'cell')}, but line {rows[0][0]} has {size}")
-    numbers = np.array([_row(line, cells) for line, cells in rows])
+    numbers = np.array([_parse_number_row(line, cells) for line, cells in rows])
     if len(rows) % size:
         raise InputError(f"a matrix must be square, but there are {count(len(rows), 'row')} of {count(size, 'number')}")
     if len(rows) == size:
-        refuse(margins(numbers))
+        refuse(diagnose_matrix_totals(numbers))
     header = above[-1][1] if above else []
     names = header if len(set(header)) == len(header) == size else None
     titles = above[:-1] if names else above
-    notes = [f"line {line} was skipped as a title" for line, _ in titles[:TITLES]]
+    notes = [f"line {line} was skipped as a title" for line, _ in titles[:MAX_TITLE_ROWS]]
     return Matrices(list(numbers.reshape(-1, size, size)), names, [*table.notes, *notes])
 
 
-def numbers_columns(rows: list[Row], k: int) -> bool:
+def is_column_number_row(rows: list[Row], k: int) -> bool:
     """Return whether a row numbers the columns of the square matrix below it, as pandas does."""
     _, cells = rows[k]
     num_rows_below = len(rows) - k - 1
-    return num_rows_below == len(cells) and cells[0].isdecimal() and counts_up(cells)
+    return num_rows_below == len(cells) and cells[0].isdecimal() and is_index_sequence(cells)
 
 
-def named_numbers(rows: list[Row]) -> Any:
+def matrix_from_named_rows(rows: list[Row]) -> Any:
     """Return the matrix of the numbers that follow the name in each row. Empty cells are 0."""
     matrix = []
     for line, (name, *cells) in rows:
         if len(cells) > len(rows):
             raise InputError(f"line {line}: a matrix must have {len(rows)} numbers beside {name}, not {len(cells)}")
         padding = ["0"] * (len(rows) - len(cells))
-        matrix.append(_row(line, [cell or "0" for cell in cells] + padding))
+        matrix.append(_parse_number_row(line, [cell or "0" for cell in cells] + padding))
     return np.array(matrix)
 
 
-def _row(line: int, cells: Sequence[str]) -> Any:
+def _parse_number_row(line: int, cells: Sequence[str]) -> Any:
     with suppress(ValueError):  # the fast way, for plain numbers
         values = np.array(cells, dtype=np.float64)
         if np.isfinite(values).all():
@@ -232,30 +234,32 @@ def _row(line: int, cells: Sequence[str]) -> Any:
     return np.array(numbers)
 
 
-def _chosen(arrays: dict[str, Any], is_matlab: bool) -> Matrices:
+def _select_matrices(arrays: dict[str, Any], is_matlab: bool) -> Matrices:
     """Choose the matrices among a file's variables: the only square one, or those that are numbered like W1, W2."""
-    large = {name: array for name, array in arrays.items() if array.ndim > 1 and min(array.shape[-2:]) > 1} or arrays
-    square = [name for name, array in large.items() if len(set(array.shape)) < array.ndim] or list(large)
+    non_vectors = {
+        name: array for name, array in arrays.items() if array.ndim > 1 and min(array.shape[-2:]) > 1
+    } or arrays
+    square = [name for name, array in non_vectors.items() if len(set(array.shape)) < array.ndim] or list(non_vectors)
     stems = {name.rstrip(digits) for name in square}
     if len(stems) != 1:
         raise InputError(
             f"expected one matrix, or numbered rounds such as W1 and W2, but the file has the variables {square}; "
-            f"{ALONE}"
+            f"{SAVE_MATRIX_ADVICE}"
         )
-    names = sorted((name for name in large if name.rstrip(digits) in stems), key=lambda name: (len(name), name))
+    names = sorted((name for name in non_vectors if name.rstrip(digits) in stems), key=lambda name: (len(name), name))
     notes = []
     if len(names) > 1:
         notes.append(f"the rounds were read in the order {', '.join(names)}")
-    skipped = [name for name in large if name not in names]
+    skipped = [name for name in non_vectors if name not in names]
     if skipped:
         notes.append(f"{listed(names, most=4)} was read, and not {listed(skipped, most=4)}")
     rounds = []
     for name in names:
-        rounds += _square(_rounds_first(large[name], is_matlab, notes))
+        rounds += _split_into_square_matrices(_move_round_axis_first(non_vectors[name], is_matlab, notes))
     return Matrices(rounds, notes=notes)
 
 
-def _rounds_first(array: Any, is_matlab: bool, notes: list[str]) -> Any:
+def _move_round_axis_first(array: Any, is_matlab: bool, notes: list[str]) -> Any:
     """Give stacked rounds the shape (rounds, n, n). NumPy users write W[t], and MATLAB users W(:, :, t)."""
     if array.ndim != 3 or array.shape[0] != array.shape[1] or array.dtype.kind not in "bifu":
         return array
@@ -274,7 +278,7 @@ def _rounds_first(array: Any, is_matlab: bool, notes: list[str]) -> Any:
     return array
 
 
-def _square(array: Any) -> list[Any]:
+def _split_into_square_matrices(array: Any) -> list[Any]:
     """Check that an array is one square matrix of real numbers or a stack of them, and return the matrices."""
     if array.ndim not in (2, 3) or array.shape[-1] != array.shape[-2] or 0 in array.shape:
         raise InputError(f"a matrix must be square, got shape {array.shape}; several rounds have shape (rounds, n, n)")
@@ -286,7 +290,7 @@ def _square(array: Any) -> list[Any]:
     return list(array) if array.ndim == 3 else [array]
 
 
-def _npy(file: Any) -> dict[str, Any]:
+def _read_npy(file: Any) -> dict[str, Any]:
     formats: Any = np.lib.format
     if formats.read_magic(file) == (1, 0):
         shape, _, dtype = formats.read_array_header_1_0(file)
@@ -299,15 +303,15 @@ def _npy(file: Any) -> dict[str, Any]:
     return {"": formats.read_array(file, allow_pickle=False)}
 
 
-def _npz(file: io.BytesIO) -> dict[str, Any]:
+def _read_npz(file: io.BytesIO) -> dict[str, Any]:
     with zipfile.ZipFile(file) as archive:
         UNPACKED.check(sum(member.file_size for member in archive.infolist()))
         if {"format.npy", "shape.npy"} <= set(archive.namelist()):
             return {"": sparse.load_npz(io.BytesIO(file.getvalue()))}
-        return {name.removesuffix(".npy"): _npy(archive.open(name))[""] for name in archive.namelist()}
+        return {name.removesuffix(".npy"): _read_npy(archive.open(name))[""] for name in archive.namelist()}
 
 
-def _mtx(file: io.BytesIO) -> dict[str, Any]:
+def _read_mtx(file: io.BytesIO) -> dict[str, Any]:
     from scipy.io import mmread
 
     # SciPy allocates what the line of sizes declares, and can crash on a last line without an end.
@@ -325,7 +329,7 @@ def _mtx(file: io.BytesIO) -> dict[str, Any]:
     return {"": mmread(io.BytesIO(text.encode()))}
 
 
-def _mat(file: Any) -> dict[str, Any]:
+def _read_mat(file: Any) -> dict[str, Any]:
     from scipy.io import loadmat, whosmat
 
     if file.getvalue().startswith((b"MATLAB 7.3", b"# Created by Octave")):
@@ -335,31 +339,31 @@ def _mat(file: Any) -> dict[str, Any]:
             DENSE.check(prod(shape))
     # Some damaged files crash SciPy's reader, so another process tries first. An exception recurs below.
     trial = subprocess.run(
-        [sys.executable, "-P", "-c", TRY_MAT], input=file.getvalue(), capture_output=True, check=False
+        [sys.executable, "-P", "-c", LOADMAT_TRIAL_SCRIPT], input=file.getvalue(), capture_output=True, check=False
     )
     if trial.returncode not in (0, 1):
         raise InputError("the MATLAB file is damaged")
     variables = {name: value for name, value in loadmat(file).items() if not name.startswith("__")}
-    return dict(pair for name, value in variables.items() for pair in _arrays_in(name, value))
+    return dict(pair for name, value in variables.items() for pair in _flatten_matlab_variable(name, value))
 
 
-def _arrays_in(name: str, value: Any) -> Iterator[tuple[str, Any]]:
+def _flatten_matlab_variable(name: str, value: Any) -> Iterator[tuple[str, Any]]:
     """Yield the arrays in a MATLAB variable, with names for the fields of structs and the cells of cell arrays."""
     if value.dtype.names:
         for field in value.dtype.names:
-            yield from _arrays_in(f"{name}.{field}", value[field])
+            yield from _flatten_matlab_variable(f"{name}.{field}", value[field])
     elif value.dtype != object:
         yield name, value
     else:
         # MATLAB counts cells down the columns, so that W2 is its W{2}.
         for k, cell in enumerate(value.ravel(order="F"), 1):
             if hasattr(cell, "dtype"):  # the fields of an empty struct are None
-                yield from _arrays_in(f"{name}{k}" if value.size > 1 else name, cell)
+                yield from _flatten_matlab_variable(f"{name}{k}" if value.size > 1 else name, cell)
 
 
 BINARY: dict[str, tuple[str, Callable[[io.BytesIO], dict[str, Any]]]] = {
-    ".npy": ("an array saved by NumPy", _npy),
-    ".npz": ("an archive saved by NumPy or SciPy", _npz),
-    ".mtx": ("in MatrixMarket format", _mtx),
-    ".mat": ("a MATLAB file", _mat),
+    ".npy": ("an array saved by NumPy", _read_npy),
+    ".npz": ("an archive saved by NumPy or SciPy", _read_npz),
+    ".mtx": ("in MatrixMarket format", _read_mtx),
+    ".mat": ("a MATLAB file", _read_mat),
 }

@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from topokit.errors import GraphError
-from topokit.readers.matrix_files import NUMBER
+from topokit.readers.matrix_files import NUMBER_PATTERN
 from topokit.system.sizes import SCHEDULE
 
-WORD = re.compile(r"""\"([^"]*)"|'([^']*)'|(\S+)""")  # one word of a Pajek file, which may be quoted
+WORD_PATTERN = re.compile(r"""\"([^"]*)"|'([^']*)'|(\S+)""")  # one word of a Pajek file, which may be quoted
 
 
 class PajekEdge(NamedTuple):
@@ -24,7 +24,7 @@ class PajekEdge(NamedTuple):
 
 
 @dataclass
-class Pajek:
+class PajekParser:
     """The sections of a Pajek file."""
 
     labels: dict[str, str] = field(default_factory=dict)  # maps each vertex number to its label
@@ -34,13 +34,13 @@ class Pajek:
 
     def read(self, line: str, place: str) -> None:
         """Parse one line of a Pajek file: a section header, a vertex, a matrix row, or edges."""
-        words = ["".join(groups) for groups in WORD.findall(line)]
+        words = ["".join(groups) for groups in WORD_PATTERN.findall(line)]
         if not words or words[0].startswith("%"):
             return
         if words[0].startswith("*"):
             self.section = words[0].lower()
             if self.section == "*vertices":
-                self._declare("".join(words[1:2]), place)
+                self._declare_vertices("".join(words[1:2]), place)
         elif self.section == "*vertices":
             self.labels[words[0]] = "".join(words[1:2]) or words[0]
         elif self.section == "*matrix":
@@ -51,13 +51,13 @@ class Pajek:
             if not self.section.endswith("list"):
                 if not targets:
                     raise GraphError(f"{place}: an edge must join two vertices, found {line.strip()!r}")
-                if len(targets) > 1 and NUMBER.fullmatch(targets[1]):
+                if len(targets) > 1 and NUMBER_PATTERN.fullmatch(targets[1]):
                     attributes = {"weight": targets[1]}
                 targets = targets[:1]
             directed = self.section.startswith("*arc")
             self.edges += [PajekEdge(directed, source, target, place, attributes) for target in targets]
 
-    def _declare(self, number: str, place: str) -> None:
+    def _declare_vertices(self, number: str, place: str) -> None:
         if not number.isdecimal() or len(number) > 30:
             raise GraphError(f"{place}: *Vertices must be followed by the number of vertices, as in *Vertices 4")
         SCHEDULE.check(int(number))

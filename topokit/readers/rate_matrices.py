@@ -8,14 +8,14 @@ import numpy as np
 from scipy import sparse
 
 from topokit.errors import InputError, count
-from topokit.readers.matrix_files import BINARY, named_rows, numbers_columns, read_matrices, table_of
+from topokit.readers.matrix_files import BINARY, find_named_matrix_rows, is_column_number_row, read_matrices, table_of
 from topokit.readers.rates import Rated
 from topokit.readers.table_extras import refuse, totals_row, units_row
-from topokit.text.columns import PERCENT, RATES, column_of, find_header
+from topokit.text.columns import PERCENT_PATTERN, RATES, column_of, find_header
 from topokit.text.files import MISSING, Table, as_text
 from topokit.text.frames import is_frame, is_numbered, table_of_frame
 
-EXPECTED = (
+SQUARE_MATRIX_ADVICE = (
     "one role in --header needs a square matrix, with the same names for its rows and columns, or with none; for a "
     "list of links, name every column, as in source,target,delivery"
 )
@@ -35,15 +35,15 @@ def is_matrix_header(header: str | None) -> bool:
 
 def read_rate_matrix(what: Any, header: str, suffix: str = "") -> RateMatrix:
     """Read an array, a frame, or the bytes of a file with this `suffix`."""
-    table = _as_table(what, suffix)
+    table = _matrix_to_table(what, suffix)
     refuse(units_row(table.rows) or totals_row(table.rows))
     nodes: list[str] | range
-    named = named_rows(table.rows)
+    named = find_named_matrix_rows(table.rows)
     if named:
         nodes = [cells[0] for _, cells in named]
         rows = [cells[1:] for _, cells in named]
     else:
-        first = find_header(table, numbers_columns, of_numbers=True)
+        first = find_header(table, is_column_number_row, of_numbers=True)
         rows = [cells for _, cells in table.rows[first:]]
         if first:
             _, nodes = table.rows[first - 1]
@@ -53,11 +53,11 @@ def read_rate_matrix(what: Any, header: str, suffix: str = "") -> RateMatrix:
     has_one_node_per_row = len(set(nodes) - {""}) == len(rows)
     # Rows with names may all end in empty cells, which were dropped.
     if not has_one_node_per_row or width > len(rows) or (width < len(rows) and not named):
-        raise InputError(f"found {count(len(rows), 'row')} of {count(width, 'cell')}; {EXPECTED}")
+        raise InputError(f"found {count(len(rows), 'row')} of {count(width, 'cell')}; {SQUARE_MATRIX_ADVICE}")
     column = column_of(header.strip(), RATES)
     if named:
         _, header_cells = table.rows[-len(rows) - 1]
-        if PERCENT.search(header_cells[0]):  # the corner of the table may give the unit
+        if PERCENT_PATTERN.search(header_cells[0]):  # the corner of the table may give the unit
             column = column._replace(unit="%")
     rate_cells = []
     for u, row in zip(nodes, rows, strict=True):
@@ -67,7 +67,7 @@ def read_rate_matrix(what: Any, header: str, suffix: str = "") -> RateMatrix:
     return RateMatrix(nodes, rate_cells)
 
 
-def _as_table(what: Any, suffix: str) -> Table:
+def _matrix_to_table(what: Any, suffix: str) -> Table:
     if isinstance(what, bytes):
         if suffix not in BINARY:
             return table_of(as_text(what))
@@ -80,6 +80,6 @@ def _as_table(what: Any, suffix: str) -> Table:
         cells = cells.toarray()
     matrix = np.asarray(cells, dtype=np.object_)
     if matrix.ndim != 2:
-        raise InputError(EXPECTED)
+        raise InputError(SQUARE_MATRIX_ADVICE)
     rows = [(line, list(map(str, row))) for line, row in enumerate(matrix, 1)]
     return Table(rows, ",", [], header_rows=0)

@@ -13,11 +13,11 @@ import networkx as nx
 
 from topokit.errors import GraphError, count, listed
 from topokit.matrix import Graph
-from topokit.text.columns import PERCENT, RATES, Column, column_of, has_other_unit
+from topokit.text.columns import PERCENT_PATTERN, RATES, Column, column_of, has_non_share_unit
 from topokit.text.files import read_number
 
-Pair: TypeAlias = tuple[Hashable, Hashable]
-COUNTED = ("lost", "losses", "failures")  # beside other columns of a graph, these hold numbers of events
+NodePair: TypeAlias = tuple[Hashable, Hashable]
+EVENT_COUNT_HEADINGS = ("lost", "losses", "failures")  # beside other columns of a graph, these hold numbers of events
 ONE_RATE = "each link has the same loss in both directions, and got that rate; to multiply them, pass a column delivery"
 AS_DELIVERY = "if its entries are delivery rates, pass --header delivery (in Python, header=)"
 
@@ -42,7 +42,7 @@ class Measured(NamedTuple):
     role: str = "delivery"  # how the user gave the rate
 
     @property
-    def pair(self) -> Pair:
+    def pair(self) -> NodePair:
         """The source and the target."""
         return self.source, self.target
 
@@ -52,11 +52,13 @@ def measured(cells: Iterable[Rated], notes: list[str], *, is_given: bool, may_re
 
     Pairs `may_repeat` if the user has left out a column, such as a time, that tells their rows apart.
     """
-    rates_by_pair: dict[Pair, list[Measured]] = {}
+    rates_by_pair: dict[NodePair, list[Measured]] = {}
     for u, v, columns, row, place in cells:
-        if not is_given and has_other_unit(columns[0]):
+        if not is_given and has_non_share_unit(columns[0]):
             raise GraphError(f"{columns[0].heading!r} is in {columns[0].unit}; expected a share of the messages")
-        delivery = prod((_delivery(column, column.cells[row], place) for column in columns), start=Decimal(1))
+        delivery = prod(
+            (_parse_delivery_rate(column, column.cells[row], place) for column in columns), start=Decimal(1)
+        )
         rows = rates_by_pair.setdefault((u, v), [])
         rows.append(Measured(u, v, delivery, place, columns[0].role))
         if delivery != rows[0].delivery and not may_repeat:
@@ -70,7 +72,7 @@ def measured(cells: Iterable[Rated], notes: list[str], *, is_given: bool, may_re
     return [rows[0] for rows in rates_by_pair.values()]
 
 
-def _delivery(column: Column, cell: str, place: str) -> Decimal:
+def _parse_delivery_rate(column: Column, cell: str, place: str) -> Decimal:
     """Read a cell with a delivery or a loss rate, and return the share of the messages that arrive."""
     if not cell:
         reliable_rate = 1 if column.role == "delivery" else 0
@@ -82,13 +84,13 @@ def _delivery(column: Column, cell: str, place: str) -> Decimal:
     share = None
     if number is not None:
         share = Decimal(repr(float(number)))
-        if PERCENT.search(f"{column.heading} {column.unit} {cell}"):
+        if PERCENT_PATTERN.search(f"{column.heading} {column.unit} {cell}"):
             share /= 100
     if share is None or not share.is_finite() or not 0 <= share <= 1:
-        other = "if it is no share of the messages, rename it, or write - for it in --header"
+        advice = "if it is no share of the messages, rename it, or write - for it in --header"
         raise GraphError(
             f"{place}: the {column.role} is {cell[:40]!r}; expected 0 to 1, or a percentage with % in "
-            f"the cell or in the heading; {other}"
+            f"the cell or in the heading; {advice}"
         )
     if column.role == "delivery":
         return share
@@ -96,33 +98,33 @@ def _delivery(column: Column, cell: str, place: str) -> Decimal:
 
 
 @lru_cache(maxsize=100)
-def rate_named(name: str) -> Column | None:
+def rate_column_for_name(name: str) -> Column | None:
     """Return the column of rates that a heading or the name of an edge's attribute stands for, if any.
 
     Examples
     --------
-    >>> rate_named("PDR").role, rate_named("weight")
+    >>> rate_column_for_name("PDR").role, rate_column_for_name("weight")
     ('delivery', None)
     """
     column = column_of(name, RATES)
-    if column.role in RATES and name.lower() not in COUNTED:
+    if column.role in RATES and name.lower() not in EVENT_COUNT_HEADINGS:
         return column
     return None
 
 
-def rates_among(attributes: Mapping[Any, Any]) -> list[Column]:
+def find_rate_attribute(attributes: Mapping[Any, Any]) -> list[Column]:
     """Return the first attribute of an edge that is a rate, as a column with one cell, or nothing."""
     columns = []
     for name, value in attributes.items():
-        column = rate_named(str(name))
+        column = rate_column_for_name(str(name))
         if column is not None:
             columns.append(column._replace(cells=[str(value)]))
-    return sorted(columns, key=has_other_unit)[:1]
+    return sorted(columns, key=has_non_share_unit)[:1]
 
 
 def has_rates(graph: Graph) -> bool:
     """Return whether an edge of a networkx graph has a delivery or loss rate."""
-    return any(rates_among(data) for *_, data in graph.edges(data=True) if data)
+    return any(find_rate_attribute(data) for *_, data in graph.edges(data=True) if data)
 
 
 def has_both_directions(rows: Iterable[Measured]) -> bool:
@@ -131,7 +133,7 @@ def has_both_directions(rows: Iterable[Measured]) -> bool:
     return any((v, u) in pairs for u, v in pairs)
 
 
-def require_directions(rows: Sequence[Measured]) -> None:
+def require_enough_reverse_rows(rows: Sequence[Measured]) -> None:
     """Refuse to take rows for directions if most pairs have only one, and the others do not connect the nodes."""
     pairs = {row.pair for row in rows}
     with_reverse = [row.pair for row in rows if (row.target, row.source) in pairs]
@@ -157,7 +159,7 @@ def repeats_losses(rows: Sequence[Measured]) -> bool:
     return len(link_rates) == len(links)
 
 
-def link_losses(rows: Sequence[Measured], *, one_way: bool = False) -> tuple[dict[Pair, float], str]:
+def link_losses(rows: Sequence[Measured], *, one_way: bool = False) -> tuple[dict[NodePair, float], str]:
     """Return the loss rate of each listed pair, which is 1 if it is no link, and a note that counts those pairs.
 
     An exchange needs both directions, so their delivery rates multiply, unless `repeats_losses` holds. If the rows are
@@ -187,7 +189,7 @@ def link_losses(rows: Sequence[Measured], *, one_way: bool = False) -> tuple[dic
     return losses, _describe_dropped_pairs(losses, one_way_pairs)
 
 
-def _describe_dropped_pairs(losses: Mapping[Pair, float], one_way_pairs: Sequence[str]) -> str:
+def _describe_dropped_pairs(losses: Mapping[NodePair, float], one_way_pairs: Sequence[str]) -> str:
     """Return a note that counts the pairs that are no links, or an empty string if there are none."""
     dropped_pairs = {frozenset(pair) for pair, loss in losses.items() if loss == 1}
     num_without_delivery = len(dropped_pairs) - len(one_way_pairs)

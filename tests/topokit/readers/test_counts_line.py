@@ -18,7 +18,7 @@ def written(folder, first, start, weight="", edges=EDGES):
     ("first", "start", "weight"),
     [("5 6", 0, ""), ("6 5", 0, ""), ("5.0 6.00e+00", 0, ""), ("5 6", 1, "0.2"), ("5 5 6", 1, ""), ("5 5 6", 1, "2")],
 )
-def test_counts_are_skipped(tmp_path, first, start, weight):
+def test_a_first_line_of_node_and_edge_counts_is_skipped(tmp_path, first, start, weight):
     graph = read_graph(written(tmp_path, first, start, weight))
     assert sorted(graph.edges) == EDGES
     assert "line 1 was read as the counts of 5 nodes and 6 edges" in graph.graph["notes"][0]
@@ -35,7 +35,7 @@ def test_a_doubtful_edge_is_kept_with_a_note(tmp_path, first, edges):
     assert f"line 1: {first} was read as an edge" in as_schedule(written(tmp_path, first, 1, edges=edges)).notes[1]
 
 
-def test_the_size_of_a_matrix_is_no_edge(tmp_path):
+def test_a_matrix_size_line_is_not_read_as_an_edge(tmp_path):
     with pytest.raises(GraphError, match="line 1 gives the size of the matrix"):
         read_graph(written(tmp_path, "3 3\n0 1 1\n1 0 1\n1 1 0", 0, edges=[]))
 

@@ -167,7 +167,7 @@ def test_timedeltas_are_times():
     assert as_schedule(deltas, round_length="1h") == as_schedule(dated, round_length="1h") == expected
 
 
-def test_label_counts_in_another_layout_get_the_way_out():
+def test_label_counts_in_another_layout_get_advice():
     samples = pd.DataFrame({"hospital": np.arange(1200) % 4 + 1, "label": np.arange(1200) % 3 + 1})
     for table in (samples, samples[:60], saved("few.csv", pd.DataFrame.to_csv, samples[:60]), samples["label"]):
         with pytest.raises(InputError, match=r"pandas\.crosstab"):

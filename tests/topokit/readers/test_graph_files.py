@@ -106,7 +106,7 @@ def test_direction_and_names_of_tables(read):
         assert labels(read("g.csv", text)) == names
 
 
-def test_relabel_keeps_everything_else():
+def test_relabel_changes_only_the_node_numbers():
     graph = nx.DiGraph([("b", "a", {"weight": 2})])
     graph.nodes["a"]["rack"] = 3
     result = relabel(graph)
@@ -144,7 +144,7 @@ def test_relabel_keeps_everything_else():
         ),
     ],
 )
-def test_what_could_be_meant_otherwise_is_told(read, text, notes):
+def test_ambiguous_input_gets_a_note(read, text, notes):
     assert read("g.csv", text).graph["notes"] == notes
 
 
@@ -181,7 +181,7 @@ def test_what_networkx_and_scipy_write_is_read(read, tmp_path, directed, attribu
         assert (found.is_directed(), edges(found)) == (directed, weights), name
 
 
-def test_names_beside_ids_and_lines_without_arrows(read):
+def test_graphml_node_names_and_undirected_yed_edges_are_read(read):
     """As Gephi and igraph name nodes, and yEd draws edges that have no direction."""
     keys = '<key id="n" for="node" attr.name="name" attr.type="string"/>'
     keys += '<key id="g" for="edge" yfiles.type="edgegraphics"/>'
@@ -197,7 +197,7 @@ def test_names_beside_ids_and_lines_without_arrows(read):
         assert (graph.is_directed(), labels(graph)) == (directed, ["host 0", "host 1", "host 2"])
 
 
-def test_links_that_count_positions(read):
+def test_old_node_link_json_refers_to_nodes_by_position(read):
     """As networkx wrote them before version 2: known by a list under "graph"."""
     nodes = [{"id": node} for node in (2, 0, 1, 3)]
     links = [{"source": k, "target": k + 1} for k in range(3)]
@@ -290,7 +290,7 @@ def test_malformed_files_are_refused_with_the_place(read, tmp_path, name, conten
     assert "\n" not in str(caught.value)
 
 
-def test_directions_that_a_file_says_itself(read):
+def test_directed_option_is_refused_if_the_file_states_the_direction(read):
     with pytest.raises(GraphError, match="omit the option"):
         read("g.json", link([0, 1], []), directed=True)
     with pytest.raises(GraphError, match="or with the requested direction"):

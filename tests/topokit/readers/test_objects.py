@@ -109,7 +109,7 @@ def test_the_header_of_an_object_is_never_guessed():
         (np.full((3, 3), 0.33), "at least four decimals"),
     ],
 )
-def test_an_unclear_object_is_refused_with_a_way_out(what, message):
+def test_an_ambiguous_object_is_refused_with_advice(what, message):
     with pytest.raises(InputError, match=message):
         as_schedule(what)
 

@@ -42,7 +42,7 @@ def table(tmp_path, header, rows, cell=str):
         ("source,target,loss", lambda p: f"{1 - p:.0%}"),
     ],
 )
-def test_the_directions_multiply_and_dead_ones_leave_no_link(tmp_path, header, cell):
+def test_delivery_rates_multiply_and_zero_delivery_removes_the_link(tmp_path, header, cell):
     path = table(tmp_path, header, HEARD, cell)
     with pytest.warns(InputWarning, match=LEFT_OUT):
         assert losses_of(path) == LOSSES
@@ -86,7 +86,7 @@ def test_one_way_links_remain_if_they_are_asked_for(tmp_path):
     assert read_input(nx.DiGraph((k, (k + 1) % 3, {"loss": 0.1}) for k in range(3))).directed
 
 
-def test_other_measurements_beside_the_rates_raise_no_doubt(tmp_path):
+def test_other_measurements_beside_the_rates_are_not_ambiguous(tmp_path):
     rows = [(u, v, f"0.{u + v + 1},{-u * v},{1 - (u + v + 1) / 10:.1f}") for u in range(5) for v in range(u)]
     assert losses_of(table(tmp_path, "src,dst,pdr,rssi,loss", rows))["01"] == 0.8
 
@@ -102,7 +102,7 @@ def test_other_measurements_beside_the_rates_raise_no_doubt(tmp_path):
     ],
 )
 @pytest.mark.filterwarnings("ignore::topokit.errors.InputWarning")
-def test_bad_rates_are_named(tmp_path, rows, message):
+def test_errors_name_the_invalid_rate(tmp_path, rows, message):
     with pytest.raises(InputError, match=message):
         read_input(table(tmp_path, "src,dst,pdr", rows), header="source,target,delivery")
 
@@ -149,7 +149,7 @@ def test_percentages_with_zeros_do_not_link_dead_pairs(tmp_path):
 
 
 @pytest.mark.parametrize("headings", ["delivery_ms,loss", "loss (dB),loss_rate", "x,loss (0-1)", "x,loss [fraction]"])
-def test_a_share_comes_before_another_unit(tmp_path, headings):
+def test_a_rate_column_is_preferred_to_one_with_another_unit(tmp_path, headings):
     path = table(tmp_path, f"source,target,{headings}", [("a", "b", "0.5,0.1")])
     assert losses_of(path) == losses_of(nx.from_pandas_edgelist(pd.read_csv(path), edge_attr=True)) == {"ab": 0.1}
     assert read_losses(path).rows == (("a", "b", 0.1),)

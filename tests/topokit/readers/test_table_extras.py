@@ -103,7 +103,7 @@ CAUSES = {
 
 @pytest.mark.parametrize("named", [False, True])
 @pytest.mark.parametrize(("extra", "cause"), CAUSES.items())
-def test_extras_beside_a_matrix_are_named(file, extra, cause, named):
+def test_errors_name_extra_rows_and_columns_of_a_matrix(file, extra, cause, named):
     for read, matrix in ((as_schedule, W), (read_graph, W), (read_graph, RING)):
         with pytest.raises(InputError, match=cause):
             read(file(with_extra(matrix, extra, named)))
@@ -130,7 +130,7 @@ LINKS = "from,to,bandwidth [Mbit/s]\n{}a,b,10\nb,a,20\n{}"
         (Network.load, "Mbit/s,a,b,remark\na,,10,new\nb,20,,old", "see 'remark'"),
     ],
 )
-def test_extras_in_matrices_edges_and_links_are_named(file, read, text, cause):
+def test_errors_name_extras_in_matrices_edges_and_links(file, read, text, cause):
     with pytest.raises(InputError, match=cause):
         read(file(text))
 

@@ -158,7 +158,7 @@ def test_unusual_weights_are_not_read_as_the_names_of_nodes(read):
         read("75%,25%\n25%,75%")
 
 
-def test_ones_do_not_silently_become_other_weights():
+def test_a_binary_matrix_is_reweighted_only_with_a_warning():
     assert not topokit.prove_exact_averaging(np.ones((4, 4)))
     swap = [[0, 1], [1, 0]]
     assert topokit.spectral_gap(swap, weights="given") == 0
@@ -179,5 +179,5 @@ def test_a_long_trace_with_names_is_proved_only_once(monkeypatch):
     assert topokit.analyze(schedule).exact_averaging.labels == tuple("abc")
 
 
-def test_a_comparison_says_why_graphs_are_one_row():
+def test_compare_notes_that_a_list_of_graphs_is_one_sequence():
     assert "sequence of 2 graphs" in str(topokit.compare(PAIRS, columns=["gap"]))
