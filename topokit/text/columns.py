@@ -11,48 +11,71 @@ from topokit.errors import InputError, choices, count
 from topokit.text.files import Row, Table, read_number
 
 
-def _headings(words: str, qualifiers: str = "id|name|index|number|no") -> re.Pattern[str]:
+def _compile_heading_pattern(words: str, qualifiers: str = "id|name|index|number|no") -> re.Pattern[str]:
     """Match one of the words with a few qualifiers, in any order, as in "src_host" or "Avg RTT"."""
     return re.compile(rf"(?i)(({qualifiers})[\W_]*){{0,4}}({words})([\W_]*({words}|{qualifiers})){{0,5}}\W*")
 
 
-PLACE = "region|zone|az|site|host|machine|node|name|id|ip|address"
-STATISTIC = "avg|average|mean|median|p50|min|tcp|measured"
-SHARE = f"{STATISTIC}|packet|link|rate|ratio|prob(ability)?|percent(age)?|pct"
+NODE_QUALIFIERS = "region|zone|az|site|host|machine|node|name|id|ip|address"
+STATISTIC_QUALIFIERS = "avg|average|mean|median|p50|min|tcp|measured"
+SHARE_QUALIFIERS = f"{STATISTIC_QUALIFIERS}|packet|link|rate|ratio|prob(ability)?|percent(age)?|pct"
 HEADINGS = {  # any other role has only its own name as a heading
-    "source": _headings("from|source|src|sender|origin|client", PLACE),
-    "target": _headings("to|target|dst|dest|destination|receiver|recipient|server", PLACE),
-    "round": _headings("(round|step|iteration|slot|snapshot|time[ _]?(step|slot))s?"),
-    "date": _headings("date|day", "start|utc"),
-    "time": _headings("t|times?|epoch|start|begin|onset", "date|stamp|utc|round|step"),
-    "end": _headings("end|stop|terminus", "t|time|date|stamp|utc|round|step"),
+    "source": _compile_heading_pattern("from|source|src|sender|origin|client", NODE_QUALIFIERS),
+    "target": _compile_heading_pattern("to|target|dst|dest|destination|receiver|recipient|server", NODE_QUALIFIERS),
+    "round": _compile_heading_pattern("(round|step|iteration|slot|snapshot|time[ _]?(step|slot))s?"),
+    "date": _compile_heading_pattern("date|day", "start|utc"),
+    "time": _compile_heading_pattern("t|times?|epoch|start|begin|onset", "date|stamp|utc|round|step"),
+    "end": _compile_heading_pattern("end|stop|terminus", "t|time|date|stamp|utc|round|step"),
     "weight": re.compile("(?i)weight|value"),
     "state": re.compile("(?i)state|status|event"),
-    "bandwidth": _headings("bandwidth|bw|throughput|bitrate|goodput|bits_per_second", f"{STATISTIC}|sent|received"),
-    "rtt": _headings("rtt|ping|trip", f"{STATISTIC}|round|time|latency|delay"),
-    "latency": _headings("latency|delay", f"{STATISTIC}|one|way"),
+    "bandwidth": _compile_heading_pattern(
+        "bandwidth|bw|throughput|bitrate|goodput|bits_per_second", f"{STATISTIC_QUALIFIERS}|sent|received"
+    ),
+    "rtt": _compile_heading_pattern("rtt|ping|trip", f"{STATISTIC_QUALIFIERS}|round|time|latency|delay"),
+    "latency": _compile_heading_pattern("latency|delay", f"{STATISTIC_QUALIFIERS}|one|way"),
     "success": re.compile("(?i)success(ful)?|ok|connected|reachable"),
-    "loss": _headings("loss(es)?|lost|failures?", SHARE),
-    "delivery": _headings("delivery|pdr|prr", SHARE),
-    "node": _headings("unnamed: 0|id|name|index|(node|client|worker|rank|site|host|machine|party|user|device)s?"),
-    "label": _headings("(label|classe?|category|target)s?"),
+    "loss": _compile_heading_pattern("loss(es)?|lost|failures?", SHARE_QUALIFIERS),
+    "delivery": _compile_heading_pattern("delivery|pdr|prr", SHARE_QUALIFIERS),
+    "node": _compile_heading_pattern(
+        "unnamed: 0|id|name|index|(node|client|worker|rank|site|host|machine|party|user|device)s?"
+    ),
+    "label": _compile_heading_pattern("(label|classe?|category|target)s?"),
     "count": re.compile("(?i)counts?|n|size|samples|n(um)?[ _]samples|share|proportion"),
 }
 IGNORED = "-"
 RATES = ("delivery", "loss")
-EDGES = ("source", "target", "weight", "connected", "round", "date", "time", "end", "duration", "state", "type", *RATES)
+EDGE_ROLES = (
+    "source",
+    "target",
+    "weight",
+    "connected",
+    "round",
+    "date",
+    "time",
+    "end",
+    "duration",
+    "state",
+    "type",
+    *RATES,
+)
 LINKS = ("source", "target", "bandwidth", "rtt", "latency", "success")
 LOSSES = ("source", "target", *RATES)
-COUNTS = ("node", "label", "count")
-RATE = r"[kmgt]?i?(b|bits?|bytes?)(/s|/sec|ps)|[kmgt]?bit"
-TIME = "[mun\N{MICRO SIGN}]?s(ec)?|min"
-WITH_UNIT = re.compile(rf"(?i)(.*?)(?:\s*[\[(]\s*([^\[(]+?)\s*[\])]|(?:^|[\s_.-]+)(?:in[ _])?({RATE}|{TIME}))")
-LONG_UNIT = re.compile(r"(?i)(?<![a-z])((milli)?second|minute|hour|day)s$|^(minute|hour|day)$")
-NUMERIC = re.compile(rf"[-+]?[0-9.][-+0-9.,:/eTZ ]*(?i:{RATE}|{TIME})?")  # a number, a quantity, a date or a time
-THOUSANDS = re.compile(r"[1-9][0-9]{0,2}([.,'\u2019\s])[0-9]{3}(\1[0-9]{3})*")
-PERCENT = re.compile(r"(?i)%|percent|pct")
-SHARE_UNIT = re.compile(rf"(?i)({SHARE}|fraction|share|proportion|pdr|prr|plr|per|p|to|[\W01])*")  # as in "loss (0-1)"
-TITLES = 4  # the most rows above a header
+LABEL_COUNT_ROLES = ("node", "label", "count")
+BANDWIDTH_UNIT_REGEX = r"[kmgt]?i?(b|bits?|bytes?)(/s|/sec|ps)|[kmgt]?bit"
+TIME_UNIT_REGEX = "[mun\N{MICRO SIGN}]?s(ec)?|min"
+NAME_AND_UNIT_PATTERN = re.compile(
+    rf"(?i)(.*?)(?:\s*[\[(]\s*([^\[(]+?)\s*[\])]|(?:^|[\s_.-]+)(?:in[ _])?({BANDWIDTH_UNIT_REGEX}|{TIME_UNIT_REGEX}))"
+)
+TIME_UNIT_WORD_PATTERN = re.compile(r"(?i)(?<![a-z])((milli)?second|minute|hour|day)s$|^(minute|hour|day)$")
+NUMERIC_CELL_PATTERN = re.compile(
+    rf"[-+]?[0-9.][-+0-9.,:/eTZ ]*(?i:{BANDWIDTH_UNIT_REGEX}|{TIME_UNIT_REGEX})?"
+)  # a number, a quantity, a date or a time
+GROUPED_DIGITS_PATTERN = re.compile(r"[1-9][0-9]{0,2}([.,'\u2019\s])[0-9]{3}(\1[0-9]{3})*")
+PERCENT_PATTERN = re.compile(r"(?i)%|percent|pct")
+SHARE_UNIT_PATTERN = re.compile(
+    rf"(?i)({SHARE_QUALIFIERS}|fraction|share|proportion|pdr|prr|plr|per|p|to|[\W01])*"
+)  # as in "loss (0-1)"
+MAX_TITLE_ROWS = 4  # the most rows above a header
 
 
 class Column(NamedTuple):
@@ -69,8 +92,10 @@ def column_of(heading: str, roles: Collection[str]) -> Column:
 
     Examples
     --------
-    >>> column_of("Avg RTT (ms)", LINKS)[1:3], column_of("src_host", EDGES).role, column_of("colour", EDGES).role
-    (('rtt', 'ms'), 'source', '-')
+    >>> column_of("Avg RTT (ms)", LINKS)[1:3]
+    ('rtt', 'ms')
+    >>> column_of("src_host", EDGE_ROLES).role, column_of("colour", EDGE_ROLES).role
+    ('source', '-')
     """
     for name, unit in ((heading[:80], ""), name_and_unit(heading)):
         for role in roles:
@@ -81,12 +106,12 @@ def column_of(heading: str, roles: Collection[str]) -> Column:
 
 def name_and_unit(heading: str) -> tuple[str, str]:
     """Split a heading such as "delay [ms]". A rate alone, such as "Gbps", names the bandwidth."""
-    match = WITH_UNIT.fullmatch(heading[:80])
+    match = NAME_AND_UNIT_PATTERN.fullmatch(heading[:80])
     if match is None:
         return heading[:80], ""
     name, unit_in_brackets, unit_as_suffix = match.group(1, 2, 3)
     unit = unit_in_brackets or unit_as_suffix
-    if not name and re.fullmatch(RATE, unit.lower()):
+    if not name and re.fullmatch(BANDWIDTH_UNIT_REGEX, unit.lower()):
         name = "bandwidth"
     return name, unit
 
@@ -104,58 +129,60 @@ def by_headings(headings: Sequence[str], roles: Collection[str]) -> list[Column]
 
 def _heading_sort_key(column: Column) -> tuple[bool, bool, int]:
     """Sort shares before other units, delivery before loss, and plain headings before vague ones."""
-    return has_other_unit(column), column.role == "loss", _vagueness(column)
+    return has_non_share_unit(column), column.role == "loss", _heading_vagueness(column)
 
 
-def has_other_unit(column: Column) -> bool:
+def has_non_share_unit(column: Column) -> bool:
     """Return whether a column is named like a rate, but has a unit such as dB or ms."""
-    return column.role in RATES and not (PERCENT.search(column.unit) or SHARE_UNIT.fullmatch(column.unit))
+    return column.role in RATES and not (
+        PERCENT_PATTERN.search(column.unit) or SHARE_UNIT_PATTERN.fullmatch(column.unit)
+    )
 
 
-def _vagueness(column: Column) -> int:
+def _heading_vagueness(column: Column) -> int:
     name = re.split(r"\s*[\[(]", column.heading.lower())[0]
     if column.role in ("source", "target"):  # by length, source_id goes with target_id and not with target_name
         return 0 if name in ("from", "to", "source", "target", "src", "dst") else len(name)
     return 0 if name == column.role else 1
 
 
-def with_roles(own: Sequence[Column], header: str, roles: Collection[str]) -> list[Column]:
+def with_roles(file_columns: Sequence[Column], header: str, roles: Collection[str]) -> list[Column]:
     """Give a table's columns the roles in ``--header``. They keep their headings, and by default their units."""
-    width = len(own)
+    width = len(file_columns)
     columns = [column_of(word.strip(), roles) for word in header.split(",")]
-    given = [column.role for column in columns]
+    given_roles = [column.role for column in columns]
     for word, role, *_ in columns:
         if role == IGNORED and word != IGNORED:
             raise InputError(f"--header has no role {word[:40]!r}; {choices(word, [*roles, IGNORED])}")
         max_columns = 2 if role in RATES else 1  # each direction may have a column of rates
-        if given.count(role) > max_columns and role not in (IGNORED, "count"):
+        if given_roles.count(role) > max_columns and role not in (IGNORED, "count"):
             raise InputError(f"--header gives the role {role} to several columns; write - for a column to ignore")
-    if set(RATES) <= set(given):
+    if set(RATES) <= set(given_roles):
         raise InputError("--header may name either delivery or loss; name it twice if each direction has a column")
-    surplus_roles = set(given[width:]) - {IGNORED, "end"}  # the last columns may be empty
+    surplus_roles = set(given_roles[width:]) - {IGNORED, "end"}  # the last columns may be empty
     if len(columns) < width or surplus_roles:
         raise InputError(
             f"--header names {count(len(columns), 'column')}, but the table has {width}; write - for a column to ignore"
         )
-    table_columns = list(own)
-    if own:
-        table_columns += [column._replace(cells=[""] * len(own[0].cells)) for column in columns[width:]]
+    table_columns = list(file_columns)
+    if file_columns:
+        table_columns += [column._replace(cells=[""] * len(file_columns[0].cells)) for column in columns[width:]]
     result = []
     for column, named in zip(table_columns, columns, strict=False):
         if named.unit:
             unit = named.unit
-        elif PERCENT.search(named.heading):
+        elif PERCENT_PATTERN.search(named.heading):
             unit = "%"
         else:
-            unit = _unit_as(named.role, column.heading)
+            unit = _unit_from_heading(named.role, column.heading)
         result.append(column._replace(role=named.role, unit=unit))
     return result
 
 
-def _unit_as(role: str, heading: str) -> str:
+def _unit_from_heading(role: str, heading: str) -> str:
     """Return the unit in the heading of a column to which the user has given a role."""
     if role in ("time", "end", "duration"):
-        match = LONG_UNIT.search(heading)
+        match = TIME_UNIT_WORD_PATTERN.search(heading)
         if match:
             return match[0]
     _, unit = name_and_unit(heading)
@@ -166,8 +193,10 @@ def _unit_as(role: str, heading: str) -> str:
 
 def kind_of_table(header: str) -> str:
     """Return whether the roles in ``--header`` describe "edges", "links" or "label_counts". Edges may have rates."""
-    roles = {column_of(word.strip(), (*LINKS, *EDGES, *COUNTS)).role for word in header.split(",")} - {IGNORED}
-    if roles and roles <= set(COUNTS):
+    roles = {column_of(word.strip(), (*LINKS, *EDGE_ROLES, *LABEL_COUNT_ROLES)).role for word in header.split(",")} - {
+        IGNORED
+    }
+    if roles and roles <= set(LABEL_COUNT_ROLES):
         return "label_counts"
     if roles <= set(LINKS) and roles & {"bandwidth", "rtt", "latency"}:
         return "links"
@@ -192,20 +221,22 @@ def find_header(table: Table, is_header: Callable[[list[Row], int], object], *, 
         first_data_row = _first_row_of_numbers(rows)
         last_candidate = first_data_row
     else:
-        first_data_row = _first_record(rows)
-        last_candidate = TITLES
+        first_data_row = _first_data_row(rows)
+        last_candidate = MAX_TITLE_ROWS
     for k in range(min(last_candidate + 1, len(rows))):
         if is_header(rows, k):
             return k + 1
     return first_data_row
 
 
-def _first_record(rows: list[Row]) -> int:
+def _first_data_row(rows: list[Row]) -> int:
     """Return the first row that has a number, or a word that a later row repeats."""
-    for k, (_, cells) in enumerate(rows[: TITLES + 2]):
+    for k, (_, cells) in enumerate(rows[: MAX_TITLE_ROWS + 2]):
         words = set(cells) - {""}
-        is_data = any(map(NUMERIC.fullmatch, words)) or not all(words.isdisjoint(row) for _, row in rows[k + 1 :])
-        is_numbering = k == 0 and len(cells) > 3 and cells[0] == "0" and counts_up(cells)  # as pandas writes it
+        is_data = any(map(NUMERIC_CELL_PATTERN.fullmatch, words)) or not all(
+            words.isdisjoint(row) for _, row in rows[k + 1 :]
+        )
+        is_numbering = k == 0 and len(cells) > 3 and cells[0] == "0" and is_index_sequence(cells)  # as pandas writes it
         if is_data and not is_numbering:
             return k
     return 0
@@ -213,27 +244,27 @@ def _first_record(rows: list[Row]) -> int:
 
 def _first_row_of_numbers(rows: list[Row]) -> int:
     """Return the first row that is not text. If columns of text prevail in all rows, the first that has a number."""
-    numeric = [k for k, (_, cells) in enumerate(rows) if any(map(is_number, cells))]
-    return next((k for k in numeric if not is_text(rows[k][1])), min(numeric, default=len(rows)))
+    numeric = [k for k, (_, cells) in enumerate(rows) if any(map(is_number_cell, cells))]
+    return next((k for k in numeric if not is_text_row(rows[k][1])), min(numeric, default=len(rows)))
 
 
-def is_number(cell: str) -> bool:
+def is_number_cell(cell: str) -> bool:
     """Return whether a cell is a number, which may be a percentage or have separators of thousands."""
-    return read_number(cell.removesuffix("%")) is not None or bool(THOUSANDS.fullmatch(cell))
+    return read_number(cell.removesuffix("%")) is not None or bool(GROUPED_DIGITS_PATTERN.fullmatch(cell))
 
 
-def are_names(cells: Sequence[str]) -> bool:
+def are_mostly_words(cells: Sequence[str]) -> bool:
     """Return whether most cells are words."""
-    words = [cell for cell in cells if cell and not is_number(cell)]
+    words = [cell for cell in cells if cell and not is_number_cell(cell)]
     return 2 * len(words) > len(cells)
 
 
-def is_text(cells: Sequence[str]) -> bool:
+def is_text_row(cells: Sequence[str]) -> bool:
     """Return whether a row that contains a number is a title or a footer, and not a row of numbers with a typo."""
-    return not is_number(cells[0]) and are_names(cells[1:])
+    return not is_number_cell(cells[0]) and are_mostly_words(cells[1:])
 
 
-def counts_up(cells: Sequence[str]) -> bool:
+def is_index_sequence(cells: Sequence[str]) -> bool:
     """Return whether the cells are 0, 1, 2, ... or 1, 2, 3, ..., as programs number rows and columns."""
     return any(all(cell.removesuffix(".0") == str(k) for k, cell in enumerate(cells, start)) for start in (0, 1))
 

@@ -25,7 +25,7 @@ def command_line(command: str, /, *arguments: object, **options: object) -> str:
     >>> print(command_line("analyze", "-a.csv", header=["-,source,target", "node,label"]))
     topokit analyze ./-a.csv --header=-,source,target --header node,label
     """
-    sources = (f"./{text}" if _is_like_a_flag(text) else text for text in map(str, arguments))
+    sources = (f"./{text}" if _looks_like_flag(text) else text for text in map(str, arguments))
     return shlex.join(["topokit", command, *sources, *option_words(options)])
 
 
@@ -43,11 +43,11 @@ def option_words(options: Mapping[str, object]) -> Iterator[str]:
         for value in values:
             if value is True:
                 yield flag
-            elif len(name) > 1 and _is_like_a_flag(str(value)):
+            elif len(name) > 1 and _looks_like_flag(str(value)):
                 yield f"{flag}={value}"
             elif value is not None and value is not False:
                 yield from (flag, str(value))
 
 
-def _is_like_a_flag(word: str) -> bool:
+def _looks_like_flag(word: str) -> bool:
     return word.startswith("-") and word != "-"

@@ -20,20 +20,26 @@ from typing import Any, BinaryIO, NamedTuple, TypeAlias
 
 from topokit.errors import InputError
 
-BRACES = re.compile(r"\{[^{}\n]*\}")  # attributes of an edge, as networkx writes them
-REMARK = re.compile(r"\s+#\s.*$")
-DECIMAL_COMMA = re.compile(r"[-+]?(?![1-9][0-9]{0,2},[0-9]{3}$)[0-9]*,[0-9]+(?:[eE][-+]?[0-9]+)?")  # not "1,000"
-COORDINATES = re.compile(r"-?[0-9]+(?:,-?[0-9]+)+")  # the name of a node in a grid, such as 0,1
-WITH_COMMAS = re.compile(r'[^\s,;|"]+(?:,[^\s,;|"]+)+')  # any name with commas, such as rack1,gpu0
-TUPLE = r'\((?=[^)\n]*,)(?:[^()"\n]|\([^()"\n]*\))*\)'  # such as (0, 1) or ((0, 1), 2)
-TWO_TUPLES = re.compile(rf"(?m)^ *(?:[0-9.]+[,;|\s] *)?{TUPLE}[,;|\t ]+{TUPLE}")  # an edge of a grid, after any time
-QUOTED = re.compile(r'"[^"\n]*"')
-TUPLE_CELL = re.compile(rf"{BRACES.pattern}|{QUOTED.pattern}|({TUPLE})(?: +(?=[,;|\t]))?")
-FRACTION = re.compile(r"[-+]?[0-9]+/[0-9]+")
-MARKDOWN_RULE = re.compile(r" *\|?(?: *:?-{3,}:? *\|)+(?: *:?-{3,}:?)? *")  # the line below a header
-MARKDOWN_MARKS = re.compile(r"^ *\||\*\*|`")  # the left border of a table, bold and code
+ATTRIBUTE_DICT_PATTERN = re.compile(r"\{[^{}\n]*\}")  # attributes of an edge, as networkx writes them
+TRAILING_COMMENT_PATTERN = re.compile(r"\s+#\s.*$")
+DECIMAL_COMMA_PATTERN = re.compile(
+    r"[-+]?(?![1-9][0-9]{0,2},[0-9]{3}$)[0-9]*,[0-9]+(?:[eE][-+]?[0-9]+)?"
+)  # not "1,000"
+GRID_NODE_PATTERN = re.compile(r"-?[0-9]+(?:,-?[0-9]+)+")  # the name of a node in a grid, such as 0,1
+NAME_WITH_COMMAS_PATTERN = re.compile(r'[^\s,;|"]+(?:,[^\s,;|"]+)+')  # any name with commas, such as rack1,gpu0
+TUPLE_REGEX = r'\((?=[^)\n]*,)(?:[^()"\n]|\([^()"\n]*\))*\)'  # such as (0, 1) or ((0, 1), 2)
+TUPLE_EDGE_PATTERN = re.compile(
+    rf"(?m)^ *(?:[0-9.]+[,;|\s] *)?{TUPLE_REGEX}[,;|\t ]+{TUPLE_REGEX}"
+)  # an edge of a grid, after any time
+QUOTED_CELL_PATTERN = re.compile(r'"[^"\n]*"')
+TUPLE_CELL_PATTERN = re.compile(
+    rf"{ATTRIBUTE_DICT_PATTERN.pattern}|{QUOTED_CELL_PATTERN.pattern}|({TUPLE_REGEX})(?: +(?=[,;|\t]))?"
+)
+FRACTION_PATTERN = re.compile(r"[-+]?[0-9]+/[0-9]+")
+MARKDOWN_RULE_PATTERN = re.compile(r" *\|?(?: *:?-{3,}:? *\|)+(?: *:?-{3,}:?)? *")  # the line below a header
+MARKDOWN_MARKUP_PATTERN = re.compile(r"^ *\||\*\*|`")  # the left border of a table, bold and code
 MISSING = {"n/a", "na", "#n/a", "<na>", "nan", "null", "none", "-", "--", "?"}  # cells without a value, in lower case
-SAMPLE = 5000  # the lines that decide on the separator
+SEPARATOR_SAMPLE_LINES = 5000  # the lines that decide on the separator
 MOVE_RETRIES = 20 if os.name == "nt" else 0  # Windows refuses to rename a file while a reader has it or its target open
 
 Row: TypeAlias = "tuple[int, list[str]]"  # the line number where the row begins, and the row's cells
@@ -53,7 +59,7 @@ def read_bytes(path: str | Path) -> bytes:
     try:
         return Path(path).read_bytes()
     except OSError as error:
-        raise InputError(f"cannot read {path}: {_reason(error)}") from None
+        raise InputError(f"cannot read {path}: {_describe_os_error(error)}") from None
     except ValueError as error:
         raise InputError(f"cannot read {str(path)!r}: {error}") from None
 
@@ -85,20 +91,22 @@ def as_text(data: bytes) -> str:
 def read_json(text: str, *, finite: bool = True) -> Any:
     """Parse JSON. Reject duplicate keys and, if `finite` is True, NaN and infinity (which networkx writes)."""
 
-    def unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-        found = dict(pairs)
-        if len(found) < len(pairs):
+    def reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+        members = dict(pairs)
+        if len(members) < len(pairs):
             key = Counter(key for key, _ in pairs).most_common(1)[0][0]
             raise InputError(f"the key {key[:60]!r} is given twice in one object; each key may appear only once")
-        return found
+        return members
 
-    def refuse(token: str) -> None:
+    def reject_non_finite(token: str) -> None:
         raise InputError(f"{token} is not a number that JSON allows; expected finite numbers")
 
     if not text.strip():
         raise InputError("the file is empty")
     try:
-        return json.loads(text, object_pairs_hook=unique, parse_constant=refuse if finite else None)
+        return json.loads(
+            text, object_pairs_hook=reject_duplicate_keys, parse_constant=reject_non_finite if finite else None
+        )
     except InputError:
         raise
     except json.JSONDecodeError as error:
@@ -111,10 +119,10 @@ def read_number(text: str) -> Fraction | float | None:
     """Read a finite number, which may be a fraction or have a decimal comma. Return None for any other text."""
     with suppress(ValueError, ZeroDivisionError, OverflowError):
         number: Fraction | float
-        if FRACTION.fullmatch(text):
+        if FRACTION_PATTERN.fullmatch(text):
             number = Fraction(text)
         else:
-            if DECIMAL_COMMA.fullmatch(text):
+            if DECIMAL_COMMA_PATTERN.fullmatch(text):
                 text = text.replace(",", ".")
             number = float(text.replace("\N{MINUS SIGN}", "-"))
         if isfinite(number):
@@ -136,17 +144,19 @@ def read_table(text: str) -> Table:
     >>> read_table("(0, 1) (0, 2)").rows, read_table("0,1 0,2").rows
     ([(1, ['(0, 1)', '(0, 2)'])], [(1, ['0,1', '0,2'])])
     """
-    if "(" in text and TWO_TUPLES.search(text):
-        text = TUPLE_CELL.sub(_quote_tuple, text)
+    if "(" in text and TUPLE_EDGE_PATTERN.search(text):
+        text = TUPLE_CELL_PATTERN.sub(_quote_tuple, text)
     lines = text.split("\n")
     has_comments = "#" in text or "```" in text
-    content = list(map(_without_comment, lines) if has_comments else lines)
-    is_markdown = "---" in text and any(map(MARKDOWN_RULE.fullmatch, content))
+    content = list(map(_strip_comment, lines) if has_comments else lines)
+    is_markdown = "---" in text and any(map(MARKDOWN_RULE_PATTERN.fullmatch, content))
     if is_markdown:
-        content = ["" if MARKDOWN_RULE.fullmatch(line) else MARKDOWN_MARKS.sub("", line) for line in content]
+        content = [
+            "" if MARKDOWN_RULE_PATTERN.fullmatch(line) else MARKDOWN_MARKUP_PATTERN.sub("", line) for line in content
+        ]
         separator = "|"
     else:
-        separator = _separator(content[:SAMPLE])
+        separator = _detect_separator(content[:SEPARATOR_SAMPLE_LINES])
     if content[0].lower() == f"sep={separator}":  # Excel declares the separator in a first line such as "sep=;"
         content[0] = ""
     rows = split_rows(content, separator)
@@ -154,17 +164,17 @@ def read_table(text: str) -> Table:
     return Table(rows, separator, notes)
 
 
-def _quote_tuple(found: re.Match[str]) -> str:
+def _quote_tuple(match: re.Match[str]) -> str:
     """Put a tuple in quotes, and leave attributes and quoted cells as they are."""
-    return f'"{found[1]}"' if found[1] else found[0]
+    return f'"{match[1]}"' if match[1] else match[0]
 
 
-def _without_comment(line: str) -> str:
+def _strip_comment(line: str) -> str:
     if line.lstrip().startswith(("#", "```")):
         return ""
     if '"' in line or "#" not in line:
         return line
-    return REMARK.sub("", line)
+    return TRAILING_COMMENT_PATTERN.sub("", line)
 
 
 def split_rows(lines: list[str], separator: str) -> list[Row]:
@@ -188,29 +198,29 @@ def split_rows(lines: list[str], separator: str) -> list[Row]:
 def _notes_on_comments(lines: list[str], separator: str) -> list[str]:
     """Return notes on the first comments that could be rows whose first cell begins with ``#``."""
     comments = [k for k, line in enumerate(lines) if line.lstrip().startswith("#")]
-    doubts = [k for k in comments if separator in lines[k].strip() and not lines[k].lstrip().startswith("# ")]
+    possible_rows = [k for k in comments if separator in lines[k].strip() and not lines[k].lstrip().startswith("# ")]
     return [
         (
             f"line {k + 1} begins with # and was skipped as a comment: {lines[k].strip()[:60]!r}; if it begins with a "
             "name, put the name in quotes"
         )
-        for k in doubts[:3]
+        for k in possible_rows[:3]
     ]
 
 
-def _separator(lines: list[str]) -> str:
-    plain = QUOTED.sub("", BRACES.sub("", "\n".join(lines)))
-    filled = [line.strip() for line in lines if line.strip()]
-    between_names = _separator_of_names(filled)
+def _detect_separator(lines: list[str]) -> str:
+    unquoted = QUOTED_CELL_PATTERN.sub("", ATTRIBUTE_DICT_PATTERN.sub("", "\n".join(lines)))
+    nonempty = [line.strip() for line in lines if line.strip()]
+    between_names = _detect_separator_between_comma_names(nonempty)
     if between_names:
         return between_names
-    if 2 * sum(";" in line or "\t" in line for line in filled) > len(filled):
-        plain = re.sub("(?<=[0-9]),(?=[0-9])", "", plain)  # decimal commas may outnumber the separators
-    separator = max(",;\t|", key=plain.count)
-    return separator if separator in plain else " "
+    if 2 * sum(";" in line or "\t" in line for line in nonempty) > len(nonempty):
+        unquoted = re.sub("(?<=[0-9]),(?=[0-9])", "", unquoted)  # decimal commas may outnumber the separators
+    separator = max(",;\t|", key=unquoted.count)
+    return separator if separator in unquoted else " "
 
 
-def _separator_of_names(lines: list[str]) -> str | None:
+def _detect_separator_between_comma_names(lines: list[str]) -> str | None:
     """Return the separator of two columns whose names contain commas, if the lines have such columns."""
     has_header = len(lines) > 1 and "," not in lines[0]
     body = lines[1:] if has_header else lines
@@ -229,9 +239,9 @@ def _separator_of_names(lines: list[str]) -> str | None:
 def _are_names_with_commas(one: Sequence[str], other: Sequence[str]) -> bool:
     """Tell two columns of names from the halves of rows such as ``oslo,new york,5``, which share no name."""
     cells = (*one, *other)
-    if all(map(COORDINATES.fullmatch, cells)) and len({cell.count(",") for cell in cells}) == 1:
+    if all(map(GRID_NODE_PATTERN.fullmatch, cells)) and len({cell.count(",") for cell in cells}) == 1:
         return True
-    return any(map(WITH_COMMAS.fullmatch, set(one).intersection(other)))
+    return any(map(NAME_WITH_COMMAS_PATTERN.fullmatch, set(one).intersection(other)))
 
 
 def matrix_rows(rows: list[Row], first: int = 0) -> list[Row]:
@@ -281,20 +291,20 @@ def replacing(path: str | Path) -> Iterator[BinaryIO]:
     written directly, and symbolic links are followed.
     """
     try:
-        final = Path(os.path.realpath(path))
-        if final.is_dir():
+        target = Path(os.path.realpath(path))
+        if target.is_dir():
             raise InputError(f"cannot write {path}: it is a folder; specify a file name")
-        if final.exists() and not final.is_file():
-            with final.open("wb") as device:
+        if target.exists() and not target.is_file():
+            with target.open("wb") as device:
                 yield device
             return
-        temporary = final.with_name(f".{final.name[:100]}.{token_hex(6)}.tmp")
+        temporary = target.with_name(f".{target.name[:100]}.{token_hex(6)}.tmp")
         try:
             with temporary.open("xb") as file:
                 yield file
                 file.flush()
                 os.fsync(file.fileno())
-            move(temporary, final)
+            move(temporary, target)
         finally:
             with suppress(OSError):
                 temporary.unlink()
@@ -303,7 +313,7 @@ def replacing(path: str | Path) -> Iterator[BinaryIO]:
         # On a full disk, `torch.save` raises a RuntimeError whose context is the OSError.
         if not isinstance(cause, OSError):
             raise
-        raise InputError(f"cannot write {path}: {_reason(cause, folder=Path(path).parent)}") from error
+        raise InputError(f"cannot write {path}: {_describe_os_error(cause, folder=Path(path).parent)}") from error
 
 
 def move(source: Path, target: Path) -> None:
@@ -315,7 +325,7 @@ def move(source: Path, target: Path) -> None:
     os.replace(source, target)
 
 
-def _reason(error: OSError, folder: Path | None = None) -> str:
+def _describe_os_error(error: OSError, folder: Path | None = None) -> str:
     if isinstance(error, FileNotFoundError):
         if folder is None:
             return "there is no such file"

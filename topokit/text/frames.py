@@ -86,14 +86,14 @@ def by_names(matrices: Sequence[Any]) -> list[Any]:
             is_unnamed = is_numbered(frame.index) and frame.index.name is None
             rows_follow_columns = is_unnamed and not has_same_names(frame)
             row_names = column_names if rows_follow_columns else list(map(str, frame.index))
-            ordered = frame.iloc[_places(names, row_names), _places(names, column_names)]
+            ordered = frame.iloc[_positions_of_names(names, row_names), _positions_of_names(names, column_names)]
             arrays[k] = ordered.to_numpy(na_value=0)  # as in a file, an empty cell is 0
     return arrays
 
 
-def _places(names: list[str], own: list[str]) -> list[int]:
+def _positions_of_names(names: list[str], axis_names: list[str]) -> list[int]:
     """Return the position of each of the `names` along an axis, which must have each of them once, and no other."""
-    occurrences = Counter(own)
+    occurrences = Counter(axis_names)
     wrong = [name for name in names if occurrences[name] != 1] or sorted(occurrences.keys() - names)
     if wrong:
         raise InputError(
@@ -101,5 +101,5 @@ def _places(names: list[str], own: list[str]) -> list[int]:
             f"see {wrong[0][:40]!r}; "
             "use frame.reindex(index=nodes, columns=nodes), or frame.to_numpy() to ignore the names"
         )
-    place = {name: k for k, name in enumerate(own)}
-    return [place[name] for name in names]
+    position = {name: k for k, name in enumerate(axis_names)}
+    return [position[name] for name in names]

@@ -15,17 +15,19 @@ from typing import TextIO, TypeGuard
 
 from topokit.errors import InputError, did_you_mean
 
-ESCAPED = {letter: f"\\{letter}" for letter in "{}&%$#_"}
-ESCAPED |= {"\\": r"\textbackslash{}", "^": r"\textasciicircum{}", "~": r"\textasciitilde{}"}
-ESCAPED |= {letter: f"${letter}$" for letter in "<>|"}  # LaTeX's default text font has other glyphs there
-ESCAPED |= {letter: f"{{{letter}}}" for letter in "[*"}  # at the start of a row, they would be options of \\
-LATEX_ESCAPES = str.maketrans(ESCAPED)
-FORMULA = re.compile(r"(\$(?!\s)[^$\n]+(?<![\s\\])\$(?!\d))")
-NOT_MATH = re.compile(r"[%&#]|\^\^|\\(\\|input|include|open|read|write|csname|catcode|[egx]?def|let|begin|end)")
+LATEX_REPLACEMENTS = {letter: f"\\{letter}" for letter in "{}&%$#_"}
+LATEX_REPLACEMENTS |= {"\\": r"\textbackslash{}", "^": r"\textasciicircum{}", "~": r"\textasciitilde{}"}
+LATEX_REPLACEMENTS |= {letter: f"${letter}$" for letter in "<>|"}  # LaTeX's default text font has other glyphs there
+LATEX_REPLACEMENTS |= {letter: f"{{{letter}}}" for letter in "[*"}  # at the start of a row, they would be options of \\
+LATEX_ESCAPES = str.maketrans(LATEX_REPLACEMENTS)
+INLINE_MATH_PATTERN = re.compile(r"(\$(?!\s)[^$\n]+(?<![\s\\])\$(?!\d))")
+UNSAFE_LATEX_PATTERN = re.compile(
+    r"[%&#]|\^\^|\\(\\|input|include|open|read|write|csname|catcode|[egx]?def|let|begin|end)"
+)
 LABEL_WITH_DETAILS = re.compile(r"(?P<name>.*) \((?P<details>.*)\)(?P<primes>'*)")  # as `distinct` writes it
 # Labels use the short name that ``--weights`` accepts, so that a legend fits one column of a paper.
-SHORT_WEIGHTINGS = {"metropolis-hastings": "metropolis"}
-MAX_DIGITS = 7  # a column of LaTeX whose numbers would need more digits uses powers of ten
+SHORT_WEIGHTING_NAMES = {"metropolis-hastings": "metropolis"}
+MAX_FIXED_POINT_DIGITS = 7  # a column of LaTeX whose numbers would need more digits uses powers of ten
 
 
 @dataclass(frozen=True)
@@ -90,11 +92,11 @@ def to_csv(columns: Sequence[str], rows: Sequence[Mapping[str, object]]) -> str:
     text = io.StringIO()
     writer = csv.DictWriter(text, fieldnames=list(columns), lineterminator="\n")
     writer.writeheader()
-    writer.writerows({column: csv_text(row[column]) for column in columns} for row in rows)
+    writer.writerows({column: escape_spreadsheet_formula(row[column]) for column in columns} for row in rows)
     return text.getvalue()
 
 
-def csv_text(cell: object) -> object:
+def escape_spreadsheet_formula(cell: object) -> object:
     """Put an apostrophe before text that a spreadsheet would run as a formula. Other cells stay as they are."""
     if isinstance(cell, str) and re.match(r"\s*[-+=@].", cell):
         return f"'{cell}"
@@ -119,7 +121,7 @@ def to_latex(headings: Sequence[str], rows: Sequence[Sequence[object]], title: s
     \bottomrule
     \end{tabular}
     """
-    columns = [_latex_column([row[i] for row in rows]) for i in range(len(headings))]
+    columns = [_format_latex_column([row[i] for row in rows]) for i in range(len(headings))]
     last = len(headings)
     spanning = []
     if title:
@@ -137,16 +139,16 @@ def to_latex(headings: Sequence[str], rows: Sequence[Sequence[object]], title: s
     return "".join(f"{line}\n" for line in lines)
 
 
-def _latex_column(values: Sequence[object]) -> tuple[str, list[str]]:
+def _format_latex_column(values: Sequence[object]) -> tuple[str, list[str]]:
     """Return the alignment of a column, and its cells."""
     cells = ["--" if value is None else latex_text(show(value)) for value in values]
-    numbers = {k: number for k, number in enumerate(map(_finite, values)) if number is not None}
+    numbers = {k: number for k, number in enumerate(map(_as_finite_mean, values)) if number is not None}
     if not numbers:
         return "l", cells
-    decimals = _decimals(numbers.values())
+    decimals = _choose_decimals(numbers.values())
     if decimals is None:
-        return "l", [_scientific(numbers[k]) if k in numbers else cell for k, cell in enumerate(cells)]
-    parts = {k: _fixed(number, decimals) for k, number in numbers.items()}
+        return "l", [_format_scientific(numbers[k]) if k in numbers else cell for k, cell in enumerate(cells)]
+    parts = {k: _format_fixed_point(number, decimals) for k, number in numbers.items()}
     widest = max((spread for _, spread in parts.values()), key=len)
     for k, (mean, spread) in parts.items():
         # Blank space in place of a missing or shorter spread keeps the decimal points of the means aligned.
@@ -157,7 +159,7 @@ def _latex_column(values: Sequence[object]) -> tuple[str, list[str]]:
     return "r", cells
 
 
-def _finite(value: object) -> Mean | None:
+def _as_finite_mean(value: object) -> Mean | None:
     """Return a numeric cell as a `Mean`, or None if the cell is not a finite number."""
     number = Mean(value) if is_number(value) else value
     if isinstance(number, Mean) and all(map(isfinite, (number.value, *number.spread))):
@@ -165,7 +167,7 @@ def _finite(value: object) -> Mean | None:
     return None
 
 
-def _decimals(numbers: Collection[Mean]) -> int | None:
+def _choose_decimals(numbers: Collection[Mean]) -> int | None:
     """Return the number of decimals for a column, or None if the column needs powers of ten."""
     exponents = [floor(log10(abs(number.value))) for number in numbers if number.value] or [0]
     # Four significant digits for the largest number and at least two for the smallest, unless they end earlier.
@@ -175,21 +177,21 @@ def _decimals(numbers: Collection[Mean]) -> int | None:
     while decimals < max_decimals and not all(isclose(round(value, decimals), value) for value in values):
         decimals += 1
     integer_digits = max(0, *exponents) + 1
-    if integer_digits + decimals > MAX_DIGITS:
+    if integer_digits + decimals > MAX_FIXED_POINT_DIGITS:
         return None
     return decimals
 
 
-def _fixed(number: Mean, decimals: int, unit: float = 1.0) -> tuple[str, str]:
+def _format_fixed_point(number: Mean, decimals: int, unit: float = 1.0) -> tuple[str, str]:
     """Return the LaTeX of a mean and of its spread, in multiples of `unit`."""
     mean, *spread = (f"{value / unit:.{decimals}f}".replace("-", "$-$") for value in (number.value, *number.spread))
     template_by_length = ("", r" $\pm$ {}", " ({} to {})")
     return mean, template_by_length[len(spread)].format(*spread)
 
 
-def _scientific(number: Mean) -> str:
+def _format_scientific(number: Mean) -> str:
     exponent = int(f"{number.value:.2e}".partition("e")[2])
-    mean, spread = _fixed(number, 2, 10.0**exponent)
+    mean, spread = _format_fixed_point(number, 2, 10.0**exponent)
     if exponent == 0:
         return mean + spread
     digits = f"({mean}{spread})" if spread else mean
@@ -211,17 +213,17 @@ def split_math(text: str) -> list[tuple[str, bool]]:
     >>> split_math("ring $C_n$"), split_math("$5 or $6")
     ([('ring ', False), ('$C_n$', True)], [('$5 or $6', False)])
     """
-    parts = enumerate(FORMULA.split(text))
-    return [(part, k % 2 == 1 and _is_only_math(part)) for k, part in parts if part]
+    parts = enumerate(INLINE_MATH_PATTERN.split(text))
+    return [(part, k % 2 == 1 and _is_safe_formula(part)) for k, part in parts if part]
 
 
-def _is_only_math(formula: str) -> bool:
+def _is_safe_formula(formula: str) -> bool:
     """Return whether a formula stays within its table cell. Names may come from other people's files."""
     unescaped = re.sub(r"\\[{}%&#]", "", formula)
     depth_change = {"{": 1, "}": -1}
     depths = list(accumulate(depth_change.get(letter, 0) for letter in unescaped))
     is_balanced = min(depths) == 0 and depths[-1] == 0
-    return is_balanced and not NOT_MATH.search(unescaped)
+    return is_balanced and not UNSAFE_LATEX_PATTERN.search(unescaped)
 
 
 def find_column(key: str, known: Mapping[str, str], other_headings: Iterable[str] = ()) -> str:
@@ -257,13 +259,13 @@ def _html_row(tag: str, texts: Iterable[str]) -> str:
 
 def distinct(names: Sequence[str], sources: Sequence[str]) -> list[str]:
     """Make repeated names unique by appending their sources: ``ring-8 (mine.json)``."""
-    found: list[str] = []
+    labels: list[str] = []
     for name, source in zip(names, sources, strict=True):
         label = name if names.count(name) == 1 else f"{name} ({source})"
-        while label in found:
+        while label in labels:
             label += "'"
-        found.append(label)
-    return found
+        labels.append(label)
+    return labels
 
 
 def weights_differ(weights: Iterable[str | None]) -> bool:
@@ -284,11 +286,13 @@ def with_weights(labels: Sequence[str], weights: Sequence[str | None]) -> list[s
     if not weights_differ(weights):
         return list(labels)
     # A user's own weighting may have a short name.
-    short_names = {name: short for name, short in SHORT_WEIGHTINGS.items() if short not in weights}
-    return [_add_weighting(label, weighting, short_names) for label, weighting in zip(labels, weights, strict=True)]
+    short_names = {name: short for name, short in SHORT_WEIGHTING_NAMES.items() if short not in weights}
+    return [
+        _add_weighting_to_label(label, weighting, short_names) for label, weighting in zip(labels, weights, strict=True)
+    ]
 
 
-def _add_weighting(label: str, weighting: str | None, short_names: Mapping[str, str]) -> str:
+def _add_weighting_to_label(label: str, weighting: str | None, short_names: Mapping[str, str]) -> str:
     if weighting is None:
         return label
     shown = short_names.get(weighting, weighting)

@@ -79,7 +79,7 @@ def test_a_table_of_all_pairs_is_the_ring(file, header, on, off, asks, weights):
         ("", "{s} CONN {u} {v} up\n{s} C M1 0 1 5\n{s}.5 CONN {v} {u} down", False),
     ],
 )
-def test_meetings_one_after_another_stay_so(file, header, row, asks):
+def test_consecutive_contacts_fall_into_separate_rounds(file, header, row, asks):
     lines = (row.format(k=k, s=100 + 60 * k, u=u, v=v) for k, (u, v) in enumerate(PAIRS))
     path = file(header, *lines, name="contacts.log")
     roles = suggested(read_input, path) if asks else None
@@ -103,7 +103,7 @@ def test_a_round_has_the_links_that_exist_at_any_moment(file, role, seed):
     assert rounds(read_input(file(f"source,target,time,{role}", *lines), round_length=length / 10)) == expected
 
 
-def test_links_without_an_end_last_and_silent_rounds_count(file):
+def test_open_ended_links_persist_and_empty_rounds_are_kept(file):
     plan = file("src,dst,start,end,delay", "0,1,30,-1,0.1", "1,2,0,10,0.2", "1,2,40,40,0.2")
     assert rounds(read_input(plan, round_length=10)) == [{(1, 2)}, set(), set(), {(0, 1)}, {(0, 1), (1, 2)}]
     assert set(topokit.read_graph(plan).edges) == {(0, 1), (1, 2)}
@@ -126,7 +126,7 @@ def test_links_without_an_end_last_and_silent_rounds_count(file):
         ("date,time_ms,source,target 1,5,a,b 1,86405,b,c 2,5,c,a", "date,time,source,target", None, [1, 1, 1]),
     ],
 )
-def test_all_parts_of_a_time_count_once(file, text, header, length, contacts):
+def test_date_and_time_columns_are_not_counted_twice(file, text, header, length, contacts):
     path = file(*text.split())
     roles = suggested(read_input, path, round_length=length) if header == "asks" else header
     assert list(map(len, read_input(path, header=roles, round_length=length).rounds)) == contacts
@@ -173,7 +173,7 @@ def test_the_clock_and_the_columns_survive_saving(file):
 
 
 @pytest.mark.parametrize("limit", ["TRACE", "TRACE_NODES", "TRACE_CONTACTS"])
-def test_a_trace_past_a_limit_is_told_a_length_that_fits(file, monkeypatch, limit):
+def test_a_trace_over_a_limit_gets_a_suggested_round_length(file, monkeypatch, limit):
     monkeypatch.setattr(f"topokit.readers.traces.{limit}", topokit.system.sizes.TRACE._replace(most=100))
     path = file("start,end,source,target", "0,7200,a,b", "0,7200,b,c")
     assert suggested(read_input, path, "--round-length", round_length=1) == "5min"

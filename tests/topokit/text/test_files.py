@@ -9,7 +9,7 @@ from topokit.errors import InputError
 from topokit.text.files import read_bytes, read_table, replacing, write_bytes, write_text
 
 
-def test_a_table_tells_where_quotes_do_not_match():
+def test_errors_give_the_line_of_unmatched_quotes():
     with pytest.raises(InputError, match="line 2: the file is not CSV"):
         read_table('a,b\n"c,d\n')
 
@@ -55,7 +55,7 @@ def test_on_windows_a_write_waits_for_a_reader_to_close_the_file(tmp_path, monke
     assert (tmp_path / "log").read_text() == "new"
 
 
-def test_links_are_followed_devices_written_and_the_umask_kept(tmp_path):
+def test_writes_follow_symlinks_support_devices_and_respect_the_umask(tmp_path):
     (tmp_path / "link.txt").symlink_to("real.txt")
     old = os.umask(0o027)
     try:
@@ -68,7 +68,7 @@ def test_links_are_followed_devices_written_and_the_umask_kept(tmp_path):
     write_text("/dev/null", "gone")
 
 
-def test_places_that_are_no_files(tmp_path):
+def test_errors_for_paths_that_are_not_files(tmp_path):
     (tmp_path / "file").write_text("")
     for name, message in ((".", "it is a folder"), ("file/a", "a part of the path is a file"), ("no/a", "not exist")):
         with pytest.raises(InputError, match=f"cannot write .*{message}"):
