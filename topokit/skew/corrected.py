@@ -15,14 +15,14 @@ import numpy as np
 from topokit.convergence.drift import LEAK, DriftRule, Steps
 from topokit.skew.counts import LabelCounts
 from topokit.skew.disagreement import OWN_BIAS
-from topokit.skew.responses import directions
+from topokit.skew.responses import zero_mean_directions
 
-SETTLING = 150  # three times as long as the correction takes to decay
-MEASURED = 200
-DIRECTIONS = 16  # of the noise, and of the nodes' own biases
+BURN_IN_STEPS = 150  # three times as long as the correction takes to decay
+MEASURED_STEPS = 200
+NUM_RANDOM_DIRECTIONS = 16  # of the noise, and of the nodes' own biases
 
 
-def corrected_distance(steps: Steps, drift: DriftRule | None, counts: LabelCounts | None, memory: float) -> float:
+def corrected_distance(steps: Steps, drift: DriftRule | None, counts: LabelCounts | None, decay: float) -> float:
     """Simulate the distance (N B)^(1/2) with the correction `drift`, or with plain steps if that is None.
 
     N and B are the responses to noise and to the bias of the labels, or to a random bias without `counts`. All
@@ -43,20 +43,20 @@ def corrected_distance(steps: Steps, drift: DriftRule | None, counts: LabelCount
     if drift is not None:
         scale = drift.scaling.scale
         gain = drift.gain()
-    bias = directions(nodes, DIRECTIONS, rng)
+    bias = zero_mean_directions(nodes, NUM_RANDOM_DIRECTIONS, rng)
     if counts is not None:
         bias = np.hstack((counts.bias, np.sqrt(OWN_BIAS) * bias))
-    g = np.hstack((np.zeros((nodes, DIRECTIONS)), bias / np.linalg.norm(bias)))
+    g = np.hstack((np.zeros((nodes, NUM_RANDOM_DIRECTIONS)), bias / np.linalg.norm(bias)))
     e = np.zeros_like(g)
     d = np.zeros_like(g)
     squares = []
-    measured = steps.count * ceil(MEASURED / steps.count)
-    for W in islice(cycle(steps.products(scale)), SETTLING + measured):
-        noise = rng.standard_normal((nodes, DIRECTIONS))
-        g[:, :DIRECTIONS] = noise - noise.mean(axis=0)
-        y = memory * e + d + g
+    measured_steps = steps.count * ceil(MEASURED_STEPS / steps.count)
+    for W in islice(cycle(steps.products(scale)), BURN_IN_STEPS + measured_steps):
+        noise = rng.standard_normal((nodes, NUM_RANDOM_DIRECTIONS))
+        g[:, :NUM_RANDOM_DIRECTIONS] = noise - noise.mean(axis=0)
+        y = decay * e + d + g
         e = W @ y
         d = (1 - LEAK) * d + gain * (e - y)
         squares.append(np.einsum("ij,ij->j", e, e))
-    to_noise, to_bias = np.split(np.mean(squares[SETTLING:], axis=0), [DIRECTIONS])
-    return float((1 - memory) * np.sqrt((1 - memory**2) * to_noise.mean() / (nodes - 1) * to_bias.sum()))
+    to_noise, to_bias = np.split(np.mean(squares[BURN_IN_STEPS:], axis=0), [NUM_RANDOM_DIRECTIONS])
+    return float((1 - decay) * np.sqrt((1 - decay**2) * to_noise.mean() / (nodes - 1) * to_bias.sum()))

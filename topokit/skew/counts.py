@@ -18,19 +18,25 @@ from numpy.typing import ArrayLike
 from topokit.errors import InputError, count, listed, located, warn_of
 from topokit.matrix import FloatArray
 from topokit.node_names import NodeNames
-from topokit.skew.extras import without_extras
-from topokit.skew.tables import Counted, by_class, long_roles, node_column, table_counts
+from topokit.skew.extras import drop_totals_and_indices
+from topokit.skew.tables import (
+    RawLabelCounts,
+    count_dicts_to_rows,
+    counts_from_table,
+    find_node_column,
+    long_format_roles,
+)
 from topokit.system.sizes import COUNTED_CLASSES, COUNTED_NODES, COUNTS_FILE, PER_SAMPLE
-from topokit.text.columns import HEADINGS, are_names
+from topokit.text.columns import HEADINGS, are_mostly_words
 from topokit.text.files import as_text, read_bytes, read_json, read_table
 from topokit.text.frames import csv_of_frame, is_frame, is_numbered, refuse_schedule, table_of_csv
 
 LabelCountsLike: TypeAlias = "LabelCounts | str | Path | ArrayLike | Mapping[Any, Any]"
-SHAPE = "expected one row per node and one column per class"
-MAPPING = 'JSON of the form {node: {label: count}}, such as {"0": {"cat": 30, "dog": 5}, "1": {"dog": 20}}'
-LOGGED = re.compile(r"\{\s*([0-9]+|'[^']*')\s*:")  # the start of a dictionary, as Python prints it
-NUMBERED_NODE = re.compile(r"(?i)(node|client|worker|rank|site|host|machine|party|user|device)[\W_]?[0-9]+")
-FEWEST_INDICES = 20  # lists of sample indices are recognised from this length
+EXPECTED_SHAPE_TEXT = "expected one row per node and one column per class"
+JSON_FORMAT_TEXT = 'JSON of the form {node: {label: count}}, such as {"0": {"cat": 30, "dog": 5}, "1": {"dog": 20}}'
+PRINTED_DICT_PATTERN = re.compile(r"\{\s*([0-9]+|'[^']*')\s*:")  # the start of a dictionary, as Python prints it
+NUMBERED_NODE_PATTERN = re.compile(r"(?i)(node|client|worker|rank|site|host|machine|party|user|device)[\W_]?[0-9]+")
+MIN_INDEX_LIST_LENGTH = 20  # lists of sample indices are recognised from this length
 
 
 @dataclass(frozen=True, eq=False)
@@ -94,7 +100,9 @@ class LabelCounts:
         if nodes != self.nodes and not can_match_by_name:
             advice = "; transpose the table" if self.counts.shape[1] == nodes else ""
             rows = count(self.nodes, "row")
-            raise InputError(f"the label counts have {rows}, but there are {nodes} nodes; {SHAPE}{advice}")
+            raise InputError(
+                f"the label counts have {rows}, but there are {nodes} nodes; {EXPECTED_SHAPE_TEXT}{advice}"
+            )
         if self.is_matched and not node_names.has_names:
             return self
         order, note = node_names.match(row_names, "label counts")
@@ -159,27 +167,27 @@ def read_label_counts(what: LabelCountsLike, header: str | None = None) -> Label
     """Like `as_label_counts`, but leave rows without samples to `LabelCounts.of_nodes`: their nodes may be removed."""
     if is_frame(what):
         with located("the frame as CSV"):
-            written = counts_as_csv(what, header)
-        return counts_of_csv(written, header)
+            csv_data = counts_as_csv(what, header)
+        return counts_of_csv(csv_data, header)
     if header is not None and not isinstance(what, str | os.PathLike):
         raise InputError("header= applies only to a file or a frame of label counts")
     if isinstance(what, LabelCounts):
         return what
     if not isinstance(what, str | os.PathLike):
-        found = _of_object(what)
-        if found.classes:
-            found = _classes_only(found)
-        return _validated(found)
+        raw = _counts_from_object(what)
+        if raw.classes:
+            raw = _keep_only_class_counts(raw)
+        return _validate_counts(raw)
     with located(os.fspath(what)), suppress(OSError):
         COUNTS_FILE.check(os.path.getsize(what))
     data = read_bytes(os.fspath(what))
     with located(os.fspath(what)):
         if header is None:
-            found = _classes_only(_of_file(data))
+            raw = _keep_only_class_counts(_parse_counts_file(data))
         else:
             text = as_text(data)
-            found = table_counts(read_table(text), text.split("\n"), header)
-        return replace(_validated(found), origin=os.fspath(what))
+            raw = counts_from_table(read_table(text), text.split("\n"), header)
+        return replace(_validate_counts(raw), origin=os.fspath(what))
 
 
 def unseen_notes(counts: LabelCounts | None, given: LabelCountsLike | None) -> list[str]:
@@ -189,31 +197,33 @@ def unseen_notes(counts: LabelCounts | None, given: LabelCountsLike | None) -> l
     return [f"label counts: {note}" for note in counts.notes]
 
 
-def _of_file(data: bytes) -> Counted:
+def _parse_counts_file(data: bytes) -> RawLabelCounts:
     if data.startswith(b"\x93NUMPY"):
         try:
             array = np.load(io.BytesIO(data), allow_pickle=False)
         except Exception as error:  # NumPy raises many different exceptions on damaged files
             raise InputError(f"the file is not an array of numbers: {error}") from None
-        return _of_object(array)
+        return _counts_from_object(array)
     text = as_text(data)
     try:
         if text.lstrip().startswith(("{", "[")):
-            return _of_object(read_json(text))
-        return table_counts(read_table(text), text.split("\n"))
+            return _counts_from_object(read_json(text))
+        return counts_from_table(read_table(text), text.split("\n"))
     except InputError:
-        if LOGGED.search(text):
-            raise InputError(f"the file has a printed dictionary; use json.dump to save it as {MAPPING}") from None
+        if PRINTED_DICT_PATTERN.search(text):
+            raise InputError(
+                f"the file has a printed dictionary; use json.dump to save it as {JSON_FORMAT_TEXT}"
+            ) from None
         raise
 
 
 def counts_of_csv(data: bytes, header: str | None = None) -> LabelCounts:
     """Read the result of `counts_as_csv`."""
     with located("the frame as CSV"):
-        found = table_counts(table_of_csv(data), roles=header)
+        raw = counts_from_table(table_of_csv(data), roles=header)
     if not header:
-        found = _classes_only(found)
-    return _validated(found)
+        raw = _keep_only_class_counts(raw)
+    return _validate_counts(raw)
 
 
 def counts_as_csv(frame: Any, header: str | None = None) -> bytes:
@@ -222,16 +232,16 @@ def counts_as_csv(frame: Any, header: str | None = None) -> bytes:
     if header is not None:
         return csv_of_frame(frame)
     headings = list(map(str, frame.columns))
-    has_text = any(are_names(list(map(str, cells.dropna()[:100]))) for _, cells in frame.items())
-    has_ids = node_column(headings) is not None or long_roles(headings) or headings[:1] == ["label"]
+    has_text = any(are_mostly_words(list(map(str, cells.dropna()[:100]))) for _, cells in frame.items())
+    has_ids = find_node_column(headings) is not None or long_format_roles(headings) or headings[:1] == ["label"]
     may_be_samples = "label" in headings and is_numbered(frame.index)
     if frame.index.nlevels > 1 or has_text or has_ids or may_be_samples:
         return csv_of_frame(frame)
-    is_turned = HEADINGS["label"].fullmatch(str(frame.index.name))
-    return csv_of_frame(frame.rename_axis("label" if is_turned else "node"))
+    is_transposed = HEADINGS["label"].fullmatch(str(frame.index.name))
+    return csv_of_frame(frame.rename_axis("label" if is_transposed else "node"))
 
 
-def _of_object(what: Any) -> Counted:
+def _counts_from_object(what: Any) -> RawLabelCounts:
     names = None
     classes: list[str] = []
     if isinstance(what, Mapping):
@@ -239,73 +249,76 @@ def _of_object(what: Any) -> Counted:
         what = list(what.values())
     if isinstance(what, list | tuple) and what and all(isinstance(row, Mapping) for row in what):
         if names is None:
-            names, what = _without_ids(what)
-        what, classes = by_class(what)
+            names, what = _split_off_node_ids(what)
+        what, classes = count_dicts_to_rows(what)
     refuse_schedule(what, "label counts")
     try:
-        return Counted(np.asarray(what, dtype=np.float64), names, classes=classes)
+        return RawLabelCounts(np.asarray(what, dtype=np.float64), names, classes=classes)
     except (TypeError, ValueError, OverflowError):
-        raise InputError(f"the label counts must be numbers, equally many in each row; {SHAPE}, or {MAPPING}") from None
-
-
-def _classes_only(found: Counted) -> Counted:
-    """Leave out what is no node or no class, and say what was read."""
-    _require_table(found.counts)
-    if _name_nodes(found.classes) and not _name_nodes(found.names or ()):
         raise InputError(
-            f"the columns {listed(found.classes, most=3)} seem to be nodes; {SHAPE}: transpose the table, as with "
-            "frame.T, or if they are classes, rename them"
+            f"the label counts must be numbers, equally many in each row; {EXPECTED_SHAPE_TEXT}, or {JSON_FORMAT_TEXT}"
+        ) from None
+
+
+def _keep_only_class_counts(raw: RawLabelCounts) -> RawLabelCounts:
+    """Leave out what is no node or no class, and say what was read."""
+    _require_2d_counts(raw.counts)
+    if _look_like_node_names(raw.classes) and not _look_like_node_names(raw.names or ()):
+        raise InputError(
+            f"the columns {listed(raw.classes, most=3)} seem to be nodes; {EXPECTED_SHAPE_TEXT}: transpose the table, "
+            "as with frame.T, or if they are classes, rename them"
         )
-    if not found.classes and _are_indices(found.counts):
+    if not raw.classes and _look_like_sample_indices(raw.counts):
         raise InputError(
             "no number occurs twice, so the rows seem to list the indices of samples; count each node's labels, for "
-            f"instance with np.bincount(labels[indices], minlength=classes), and save a table or {MAPPING}"
+            f"instance with np.bincount(labels[indices], minlength=classes), and save a table or {JSON_FORMAT_TEXT}"
         )
-    if not np.isfinite(found.counts).all():
-        return found  # the validation names the count
+    if not np.isfinite(raw.counts).all():
+        return raw  # the validation names the count
     with np.errstate(over="ignore", invalid="ignore"):  # the sums of huge counts overflow, and then match nothing
-        counts, names, notes, classes = without_extras(found)
+        counts, names, notes, classes = drop_totals_and_indices(raw)
     of_nodes = f" ({listed(names, most=4)})" if names else ""
     of_classes = f" ({listed(classes, most=4)})" if classes else ""
     summary = f"read {count(len(counts), 'node')}{of_nodes} and {counts.shape[1]} classes{of_classes}"
-    return Counted(counts, names, [*notes, summary], classes)
+    return RawLabelCounts(counts, names, [*notes, summary], classes)
 
 
-def _name_nodes(headings: Sequence[str]) -> bool:
+def _look_like_node_names(headings: Sequence[str]) -> bool:
     """Return whether most headings are such as ``client_0``. Others may be those of totals."""
-    node_headings = list(filter(NUMBERED_NODE.fullmatch, headings))
+    node_headings = list(filter(NUMBERED_NODE_PATTERN.fullmatch, headings))
     return 2 * len(node_headings) > len(headings)
 
 
-def _are_indices(counts: FloatArray) -> bool:
+def _look_like_sample_indices(counts: FloatArray) -> bool:
     """Return whether the numbers are whole and all differ, although so many counts of that size would repeat."""
-    if counts.shape[1] < FEWEST_INDICES or not np.array_equal(counts, counts.round()):
+    if counts.shape[1] < MIN_INDEX_LIST_LENGTH or not np.array_equal(counts, counts.round()):
         return False
     return bool(len(np.unique(counts)) == counts.size and counts.size**2 > 40 * counts.max())
 
 
-def _require_table(counts: FloatArray) -> None:
+def _require_2d_counts(counts: FloatArray) -> None:
     if counts.ndim != 2 or min(counts.shape) < 2:
         advice = f"; {PER_SAMPLE}" if counts.shape[1:] in ((), (1,)) else ""
         raise InputError(
-            f"the label counts have shape {counts.shape}; {SHAPE}, and at least 2 of each, or {MAPPING}{advice}"
+            f"the label counts have shape {counts.shape}; {EXPECTED_SHAPE_TEXT}, and at least 2 of each, or "
+            f"{JSON_FORMAT_TEXT}{advice}"
         )
 
 
-def _without_ids(records: Sequence[Mapping[Any, Any]]) -> tuple[list[str] | None, Sequence[Mapping[Any, Any]]]:
+def _split_off_node_ids(records: Sequence[Mapping[Any, Any]]) -> tuple[list[str] | None, Sequence[Mapping[Any, Any]]]:
     """Split records such as ``{"node": 3, "cat": 30}`` into the nodes' names and their counts."""
     keys = list(records[0])
-    column = node_column(keys)
+    column = find_node_column(keys)
     if column is None or not all(keys[column] in record for record in records):
         return None, records
     names = [str(record[keys[column]]) for record in records]
     return names, [{key: value for key, value in record.items() if key != keys[column]} for record in records]
 
 
-def _validated(found: Counted) -> LabelCounts:
-    counts = found.counts
-    names = found.names
-    _require_table(counts)
+def _validate_counts(raw: RawLabelCounts) -> LabelCounts:
+    counts = raw.counts
+    names = raw.names
+    _require_2d_counts(counts)
     COUNTED_NODES.check(len(counts))
     COUNTED_CLASSES.check(counts.shape[1])
     invalid = np.argwhere(~np.isfinite(counts) | (counts < 0))
@@ -313,10 +326,10 @@ def _validated(found: Counted) -> LabelCounts:
         row, column = invalid[0]
         node = (names or range(len(counts)))[row]
         raise InputError(f"node {node} has the count {counts[row, column]:g}; expected a number of at least 0")
-    return replace(_in_node_order(counts, names), notes=tuple(found.notes), classes=tuple(found.classes))
+    return replace(_sort_rows_by_node_number(counts, names), notes=tuple(raw.notes), classes=tuple(raw.classes))
 
 
-def _in_node_order(counts: FloatArray, names: Sequence[str] | None) -> LabelCounts:
+def _sort_rows_by_node_number(counts: FloatArray, names: Sequence[str] | None) -> LabelCounts:
     """Name the rows of a table, and sort them if their names are numbers."""
     if names is None:
         return LabelCounts(counts)

@@ -32,9 +32,9 @@ OWN_BIAS = 0.02  # the squared length of a node's own bias; the label bias of a 
 # Random schedules are simulated for so many rounds.
 SETTLING = 500
 MEASURED = 1000
-EVERY = 7  # the stride of the measured rounds
-DOUBLINGS = 14  # DATA_MEMORY^(2^14) is 0 in float64
-NEGLIGIBLE = 1e-15
+MEASUREMENT_STRIDE = 7  # the stride of the measured rounds
+MAX_PERIOD_DOUBLINGS = 14  # DATA_MEMORY^(2^14) is 0 in float64
+ZERO_TOLERANCE = 1e-15
 
 
 @dataclass(frozen=True)
@@ -95,7 +95,7 @@ def data_disagreement(schedule: Schedule, label_counts: LabelCountsLike) -> Data
 def bias_products(counts: LabelCounts) -> FloatArray:
     """Return the inner products of the nodes' biases, shape (n, n)."""
     bias = counts.bias
-    return np.asarray(bias @ bias.T + OWN_BIAS * _centring(counts.nodes))
+    return np.asarray(bias @ bias.T + OWN_BIAS * _centring_matrix(counts.nodes))
 
 
 def quadratic_form(schedule: Schedule) -> FloatArray:
@@ -104,13 +104,15 @@ def quadratic_form(schedule: Schedule) -> FloatArray:
     form = np.zeros((schedule.nodes, schedule.nodes))
     rounds = 0
     with few_threads(schedule.nodes), np.errstate(over="ignore", invalid="ignore"):
-        for response in _responses(schedule):
+        for response in _steady_state_responses(schedule):
             form += response.T @ response
             rounds += 1
     if not np.isfinite(form).all():
         raise InputError(f"{schedule.name} amplifies the consensus error, so its nodes never settle")
     form /= rounds * schedule.nodes
-    return np.where(np.abs(form) < NEGLIGIBLE**1.5, 0.0, form)  # exact averaging gives 0, and not its rounding errors
+    return np.where(
+        np.abs(form) < ZERO_TOLERANCE**1.5, 0.0, form
+    )  # exact averaging gives 0, and not its rounding errors
 
 
 def _require_plain_gossip(schedule: Schedule) -> None:
@@ -127,29 +129,29 @@ def _require_plain_gossip(schedule: Schedule) -> None:
     raise InputError(f"{schedule.name} {reason}, but label counts only apply to D-SGD with doubly stochastic rounds")
 
 
-def _centring(nodes: int) -> FloatArray:
+def _centring_matrix(nodes: int) -> FloatArray:
     return np.eye(nodes) - 1 / nodes
 
 
-def _responses(schedule: Schedule) -> Iterator[FloatArray]:
+def _steady_state_responses(schedule: Schedule) -> Iterator[FloatArray]:
     """Yield the settled response A after each round of a period, or after a sample of random rounds."""
-    centring = _centring(schedule.nodes)
+    centring = _centring_matrix(schedule.nodes)
     response = np.zeros_like(centring)
     if schedule.period is None:
         for t in range(SETTLING + MEASURED):
             response = schedule.round(t) @ (DATA_MEMORY * response + centring)
-            if t >= SETTLING and t % EVERY == 0:
+            if t >= SETTLING and t % MEASUREMENT_STRIDE == 0:
                 yield response
         return
-    carried = centring  # maps the deviations before a period to what is left of them after the period
+    period_map = centring  # maps the deviations before a period to what is left of them after the period
     for t in range(schedule.period):
         response = schedule.round(t) @ (DATA_MEMORY * response + centring)
-        carried = schedule.round(t) @ (DATA_MEMORY * carried)
-    for _ in range(DOUBLINGS):  # each pass doubles the number of periods
-        if np.abs(carried).max() < NEGLIGIBLE:
+        period_map = schedule.round(t) @ (DATA_MEMORY * period_map)
+    for _ in range(MAX_PERIOD_DOUBLINGS):  # each pass doubles the number of periods
+        if np.abs(period_map).max() < ZERO_TOLERANCE:
             break
-        response = response + carried @ response
-        carried = carried @ carried
+        response = response + period_map @ response
+        period_map = period_map @ period_map
     else:
         response = np.full_like(response, np.inf)
     for t in range(schedule.period):

@@ -14,10 +14,10 @@ LINKS_MEMORY = 0.98
 AGREEMENT_MEMORY = 0.98
 # The disagreement of the data, which `learn` and `place` minimize, counts a bias that persists for about 100 steps.
 DATA_MEMORY = 0.99
-MOST_MEMORY = 0.99  # the work of measuring a steady distance grows as 1 / (1 - memory)
+MAX_DECAY = 0.99  # the work of measuring a steady distance grows as 1 / (1 - memory)
 
 
-def with_memory(text: str, memory: float, rounds_per_step: int = 1) -> str:
+def with_memory(text: str, decay: float, rounds_per_step: int = 1) -> str:
     """Add the memory and the rounds per step to a steady distance or to its heading, unless they are the defaults.
 
     Examples
@@ -26,8 +26,8 @@ def with_memory(text: str, memory: float, rounds_per_step: int = 1) -> str:
     ('distance', 'distance (memory 0.98)')
     """
     details = []
-    if memory != MEMORY:
-        details.append(f"memory {memory:g}")
+    if decay != MEMORY:
+        details.append(f"memory {decay:g}")
     if rounds_per_step != 1:
         details.append(f"{rounds_per_step} rounds")
     if not details:

@@ -25,31 +25,31 @@ from topokit.matrix import FloatArray
 from topokit.schedule import Schedule
 from topokit.skew.counts import LabelCounts, LabelCountsLike, as_label_counts
 from topokit.skew.disagreement import OWN_BIAS
-from topokit.skew.memories import MEMORY, MOST_MEMORY
-from topokit.skew.responses import Loop, direction_count, directions
+from topokit.skew.memories import MAX_DECAY, MEMORY
+from topokit.skew.responses import RepeatedRounds, choose_num_directions, zero_mean_directions
 from topokit.text.tables import Mean
 
 # These were chosen on three training settings; `make reproduce NAME=topologies` tests them on others.
-WORST_SHARE = 0.25  # small, because the worst bias may not occur
-KNOWN_SHARE = 0.5
+WORST_BIAS_EXPONENT = 0.25  # small, because the worst bias may not occur
+LABEL_BIAS_EXPONENT = 0.5
 
 EQUAL = 1.1  # distances within this factor do not predict which schedule trains better
 TOLERANCE = 0.05  # a distance with a larger relative error is marked as an estimate
-DEVIATIONS = 4  # standard errors in an error; with eight batches, that gives a confidence of about 99 %
-BATCHES = 8  # parts of a measurement, whose spread gives its standard error
-OWN_DIRECTIONS = 16  # the fewest random directions for the nodes' own biases
-FORGOTTEN = 1e-4  # the share of the start that may be left when the measurement begins
-EXACT = 1e-14  # a smaller response consists of rounding errors
+NUM_STANDARD_ERRORS = 4  # standard errors in an error; with eight batches, that gives a confidence of about 99 %
+NUM_SAMPLE_BATCHES = 8  # parts of a measurement, whose spread gives its standard error
+MIN_OWN_BIAS_DIRECTIONS = 16  # the fewest random directions for the nodes' own biases
+BURN_IN_TOLERANCE = 1e-4  # the share of the start that may be left when the measurement begins
+ZERO_RESPONSE_THRESHOLD = 1e-14  # a smaller response consists of rounding errors
 
 MOST_ROUNDS = 500  # limit on a period, and on the rounds that forget the start
-MOST_WEIGHTS = 1e7  # limit on the weights in all those rounds, which then take about a second
-MOST_WORK = 1e9  # limit on the multiplications that reduce an error, which also take about a second
-FEWEST_DRAWS = 32  # random rounds in a measurement
+MAX_TOTAL_WEIGHTS = 1e7  # limit on the weights in all those rounds, which then take about a second
+MAX_MULTIPLICATIONS = 1e9  # limit on the multiplications that reduce an error, which also take about a second
+MIN_RANDOM_ROUNDS = 32  # random rounds in a measurement
 MOST_DRAWS = 400
-DRAWN_NODES = 2**15  # nodes times random rounds, up to which more are drawn to reduce an error
-DENSE_GAIN = 8  # a dense matrix multiplies at least this many times faster per entry than a sparse one
+MAX_NODES_TIMES_ROUNDS = 2**15  # nodes times random rounds, up to which more are drawn to reduce an error
+DENSE_SPEEDUP = 8  # a dense matrix multiplies at least this many times faster per entry than a sparse one
 
-ROUNDS_OPTION = "--rounds-per-step {0} (in Python, rounds_per_step={0})"
+ROUNDS_OPTION_TEMPLATE = "--rounds-per-step {0} (in Python, rounds_per_step={0})"
 
 
 class Estimate(NamedTuple):
@@ -134,7 +134,7 @@ def estimate_distance(
     >>> estimate_distance(ring).error, estimate_distance(with_failures(ring, node_failures=0.1)).is_rough
     (0.0, True)
     """
-    check_memory(memory)
+    check_decay(memory)
     check_rounds_per_step(rounds_per_step)
     if isinstance(schedule, Schedule):
         rule = schedule.rule
@@ -151,32 +151,32 @@ def estimate_distance(
         counts = as_label_counts(label_counts).of_nodes(rule.nodes, names)
     if isinstance(rule, Trees) or rule.nodes == 1:
         return Estimate(0.0)
-    share = WORST_SHARE if counts is None else KNOWN_SHARE
-    scale = (1 - memory**2) ** (1 - share) * (1 - memory) ** (2 * share)
-    closed_form = _in_closed_form(rule, memory, rounds_per_step)
+    bias_exponent = WORST_BIAS_EXPONENT if counts is None else LABEL_BIAS_EXPONENT
+    scale = (1 - memory**2) ** (1 - bias_exponent) * (1 - memory) ** (2 * bias_exponent)
+    closed_form = _closed_form_responses(rule, memory, rounds_per_step)
     if closed_form is not None:
         noise_response, bias_response = closed_form
-        return Estimate(float(scale * noise_response ** (1 - share) * bias_response**share))
-    sampling = _Sampling(rule, memory, rounds_per_step)
-    noise = sampling.noise()
-    if noise.value < EXACT:
+        return Estimate(float(scale * noise_response ** (1 - bias_exponent) * bias_response**bias_exponent))
+    sampler = _ResponseSampler(rule, memory, rounds_per_step)
+    noise = sampler.noise_response()
+    if noise.value < ZERO_RESPONSE_THRESHOLD:
         if rule.period:
             return Estimate(0.0)
         # Random rounds that never occurred in k draws may still have a probability of 3 / k.
-        return Estimate(0.0, scale * 3 / sampling.draws)
-    bias = sampling.worst_bias() if counts is None else sampling.label_bias(counts)
-    value = float(scale * noise.value ** (1 - share) * bias.value**share)
-    return Estimate(value, value * ((1 - share) * noise.relative_error + share * bias.relative_error))
+        return Estimate(0.0, scale * 3 / sampler.draws)
+    bias = sampler.worst_bias_response() if counts is None else sampler.label_bias_response(counts)
+    value = float(scale * noise.value ** (1 - bias_exponent) * bias.value**bias_exponent)
+    return Estimate(value, value * ((1 - bias_exponent) * noise.relative_error + bias_exponent * bias.relative_error))
 
 
-def check_memory(memory: float) -> None:
-    """Raise `InputError` if the steady distance is not defined for this memory, or would take too long."""
-    if not 0 <= memory <= MOST_MEMORY:
-        raise InputError(f"memory must be a number from 0 to {MOST_MEMORY}, got {memory}")
+def check_decay(decay: float) -> None:
+    """Raise `InputError` if the steady distance is not defined for this decay factor, or would take too long."""
+    if not 0 <= decay <= MAX_DECAY:
+        raise InputError(f"memory must be a number from 0 to {MAX_DECAY}, got {decay}")
 
 
 def memory_for(schedules: Iterable[Schedule], memory: float | None) -> tuple[float, list[str]]:
-    """Return `memory`, or else the longest that one of the schedules was ranked with, with a note if that matters.
+    """Return `memory`, or else the largest decay factor that a schedule was ranked with, and a note if it matters.
 
     Examples
     --------
@@ -185,14 +185,14 @@ def memory_for(schedules: Iterable[Schedule], memory: float | None) -> tuple[flo
     (0.9, [])
     """
     if memory is not None:
-        check_memory(memory)
+        check_decay(memory)
         return memory, []
     stored = (schedule.origin.memory for schedule in schedules)
-    longest = max((each for each in stored if each and MEMORY < each <= MOST_MEMORY), default=None)
-    if longest is None:
+    slowest = max((decay for decay in stored if decay and MEMORY < decay <= MAX_DECAY), default=None)
+    if slowest is None:
         return MEMORY, []
-    return longest, [
-        f"the steady distance has the memory {longest}, as in the design's ranking; --memory changes it; the ranking's "
+    return slowest, [
+        f"the steady distance has the memory {slowest}, as in the design's ranking; --memory changes it; the ranking's "
         "label counts and failures count only if you pass them again"
     ]
 
@@ -208,14 +208,14 @@ def notes_on_steps(schedules: Iterable[Schedule], rounds_per_step: int) -> list[
     """
     notes = []
     for schedule in schedules:
-        designed = schedule.origin.rounds_per_step
-        why = why_mean_changes(schedule.rule, rounds_per_step, ROUNDS_OPTION)
+        designed_rounds = schedule.origin.rounds_per_step
+        why = why_mean_changes(schedule.rule, rounds_per_step, ROUNDS_OPTION_TEMPLATE)
         if why:
             notes.append(f"in training, {schedule.name} {why}")
-        elif rounds_per_step == 1 and designed:
+        elif rounds_per_step == 1 and designed_rounds:
             notes.append(
-                f"the steady distance is for one round per step, but {schedule.name} was designed for {designed}; pass "
-                f"{ROUNDS_OPTION.format(designed)}"
+                f"the steady distance is for one round per step, but {schedule.name} was designed for "
+                f"{designed_rounds}; pass {ROUNDS_OPTION_TEMPLATE.format(designed_rounds)}"
             )
     return notes
 
@@ -233,7 +233,7 @@ def distance_cell(value: float | None, error: float | None) -> float | Mean | No
     return value
 
 
-def _in_closed_form(rule: Kind, memory: float, rounds_per_step: int) -> tuple[float, float] | None:
+def _closed_form_responses(rule: Kind, decay: float, rounds_per_step: int) -> tuple[float, float] | None:
     """Return the responses to noise and to a bias, if the random rounds treat all directions alike."""
     if not isinstance(rule, Drawn):
         return None
@@ -242,19 +242,19 @@ def _in_closed_form(rule: Kind, memory: float, rounds_per_step: int) -> tuple[fl
         return None
     W = rule.round(0)  # all rounds of these samplers have the same trace
     trace = W.weight[W.target == W.source].sum()
-    mean_factor = memory * ((trace - 1) / (rule.nodes - 1)) ** rounds_per_step
+    mean_factor = decay * ((trace - 1) / (rule.nodes - 1)) ** rounds_per_step
     contraction = factor.value**rounds_per_step  # the rounds are independent
-    noise = contraction / (1 - memory**2 * contraction)
+    noise = contraction / (1 - decay**2 * contraction)
     return noise, noise * (1 + mean_factor) / (1 - mean_factor)
 
 
-class _Sampling:
+class _ResponseSampler:
     """Measure the mean squared responses of a schedule to noise and to biases, each of mean square 1."""
 
-    def __init__(self, rule: Kind, memory: float, rounds_per_step: int) -> None:
+    def __init__(self, rule: Kind, decay: float, rounds_per_step: int) -> None:
         self.rule = rule
         self.nodes = rule.nodes
-        self.memory = memory
+        self.decay = decay
         self.rounds_per_step = rounds_per_step  # below, the product of these counts as one round
         self.cycle = period_in_steps(rule.period, rounds_per_step)  # None if anything is random
         without_failures = rule.base if isinstance(rule, Failing) else rule
@@ -262,44 +262,52 @@ class _Sampling:
         if self.period > MOST_ROUNDS:
             raise ConvergenceError(f"the steady distance is computed only for periods of up to {MOST_ROUNDS} rounds")
         self.rng = np.random.default_rng(0)
-        self.patience = ceil((1 - MEMORY) / (1 - memory))  # a slow decay raises the limits
+        self.limit_factor = ceil((1 - MEMORY) / (1 - decay))  # a slow decay raises the limits
         self.operators: list[Any] = []
-        self.work = 0.0  # the multiplications that these operators need for one vector
-        self.settling = self._rounds_to_forget()
+        self.multiplications = 0.0  # the multiplications that these operators need for one vector
+        self.settling = self._count_burn_in_rounds()
         # Batches consist of whole periods, and are long enough to be nearly independent.
-        self.batch = self.period * ceil(max(self.settling / 6, FEWEST_DRAWS / BATCHES) / self.period)
-        self.draws = BATCHES * self.batch
+        self.batch_rounds = self.period * ceil(
+            max(self.settling / 6, MIN_RANDOM_ROUNDS / NUM_SAMPLE_BATCHES) / self.period
+        )
+        self.draws = NUM_SAMPLE_BATCHES * self.batch_rounds
 
-    def noise(self) -> Estimate:
+    def noise_response(self) -> Estimate:
         """Return the response to independent noise."""
 
         def measure(effort: int) -> Estimate:
-            loop = self._loop(effort)
-            count = direction_count(self.nodes, effort)
+            loop = self._build_repeated_rounds(effort)
+            count = choose_num_directions(self.nodes, effort)
             if self.cycle and count == self.nodes:
-                return Estimate(float(loop.noise(self.period, count, self.rng).mean()))
-            return _mean_of(loop.noise(max(self.draws, len(loop.rounds)), count, self.rng))
+                return Estimate(float(loop.noise_response(self.period, count, self.rng).mean()))
+            return _mean_with_error(loop.noise_response(max(self.draws, len(loop.rounds)), count, self.rng))
 
-        products = (self.settling + self.draws) * direction_count(self.nodes)
-        return _refined(measure, self._most_effort(products))
+        products = (self.settling + self.draws) * choose_num_directions(self.nodes)
+        return _measure_until_precise(measure, self._max_effort_factor(products))
 
-    def worst_bias(self) -> Estimate:
+    def worst_bias_response(self) -> Estimate:
         """Return the response to the worst constant bias."""
         if self.cycle:
-            return Estimate(float(self._loop().squares(self._loop().worst_bias(self.rng)).mean()))
+            return Estimate(
+                float(
+                    self._build_repeated_rounds()
+                    .squared_responses(self._build_repeated_rounds().find_worst_bias(self.rng))
+                    .mean()
+                )
+            )
         # On the same random rounds that it was found for, the worst bias would seem worse than it is.
-        effort = max(1, self._most_effort(self.draws) // 2)
-        loop = self._loop(2 * effort)
+        effort = max(1, self._max_effort_factor(self.draws) // 2)
+        loop = self._build_repeated_rounds(2 * effort)
         half = effort * self.draws
         search_loop = loop._replace(rounds=loop.rounds[:half])
         test_loop = loop._replace(rounds=loop.rounds[half:])
-        to_worst_bias = _mean_of(test_loop.squares(search_loop.worst_bias(self.rng)))
+        to_worst_bias = _mean_with_error(test_loop.squared_responses(search_loop.find_worst_bias(self.rng)))
         # If failures are rare, that bias may suit only the nodes that happened to fail. The mean one is then worse.
-        all_biases = directions(self.nodes, direction_count(self.nodes), self.rng)
-        to_mean_bias = _mean_of(test_loop.squares(all_biases).sum(axis=1) / (self.nodes - 1))
+        all_biases = zero_mean_directions(self.nodes, choose_num_directions(self.nodes), self.rng)
+        to_mean_bias = _mean_with_error(test_loop.squared_responses(all_biases).sum(axis=1) / (self.nodes - 1))
         return max(to_worst_bias, to_mean_bias)
 
-    def label_bias(self, counts: LabelCounts) -> Estimate:
+    def label_bias_response(self, counts: LabelCounts) -> Estimate:
         """Return the response to the biases of `topokit.skew.disagreement.bias_products`."""
         n = self.nodes
         labels = counts.bias
@@ -307,78 +315,86 @@ class _Sampling:
             labels = np.linalg.qr(labels.T)[1].T  # the same products with fewer columns
 
         def measure(effort: int) -> Estimate:
-            own = np.sqrt(OWN_BIAS) * directions(n, direction_count(n, effort, OWN_DIRECTIONS), self.rng)
+            own = np.sqrt(OWN_BIAS) * zero_mean_directions(
+                n, choose_num_directions(n, effort, MIN_OWN_BIAS_DIRECTIONS), self.rng
+            )
             bias = np.hstack((labels, own))
-            squares = self._loop(effort).squares(bias) / np.vdot(bias, bias)
-            of_own = squares[:, labels.shape[1] :].mean(axis=0)
+            squares = self._build_repeated_rounds(effort).squared_responses(bias) / np.vdot(bias, bias)
+            own_bias_squares = squares[:, labels.shape[1] :].mean(axis=0)
             direction_error = 0.0
-            if len(of_own) != n:  # the directions were sampled
-                direction_error = _mean_of(of_own, len(of_own)).error * len(of_own)
+            if len(own_bias_squares) != n:  # the directions were sampled
+                direction_error = _mean_with_error(own_bias_squares, len(own_bias_squares)).error * len(
+                    own_bias_squares
+                )
             round_error = 0.0
             if not self.cycle:  # the rounds were sampled
-                round_error = _mean_of(squares.sum(axis=1)).error
+                round_error = _mean_with_error(squares.sum(axis=1)).error
             return Estimate(float(squares.sum(axis=1).mean()), float(np.hypot(direction_error, round_error)))
 
-        products = (self.settling + self.period) * direction_count(n, 1, OWN_DIRECTIONS)
-        return _refined(measure, self._most_effort(products))
+        products = (self.settling + self.period) * choose_num_directions(n, 1, MIN_OWN_BIAS_DIRECTIONS)
+        return _measure_until_precise(measure, self._max_effort_factor(products))
 
-    def _most_effort(self, products: int) -> int:
+    def _max_effort_factor(self, products: int) -> int:
         """Return how many times a measurement may grow, if it multiplies a round with a vector `products` times."""
-        most = MOST_WORK * self.patience / (products * self.work / len(self.operators))
+        max_effort = MAX_MULTIPLICATIONS * self.limit_factor / (products * self.multiplications / len(self.operators))
         if not self.cycle:
-            most = min(most, min(MOST_DRAWS, DRAWN_NODES / self.nodes) / self.rounds_per_step / self.draws)
-        return max(1, int(most))
+            max_effort = min(
+                max_effort, min(MOST_DRAWS, MAX_NODES_TIMES_ROUNDS / self.nodes) / self.rounds_per_step / self.draws
+            )
+        return max(1, int(max_effort))
 
-    def _loop(self, effort: int = 1) -> Loop:
+    def _build_repeated_rounds(self, effort: int = 1) -> RepeatedRounds:
         """Return the period, or `effort` times the fewest random rounds."""
-        rounds = [self._operator(t) for t in range(self.cycle or effort * self.draws)]
-        return Loop(self.nodes, rounds, self.settling, self.memory)
+        rounds = [self._step_operator(t) for t in range(self.cycle or effort * self.draws)]
+        return RepeatedRounds(self.nodes, rounds, self.settling, self.decay)
 
-    def _operator(self, t: int) -> Any:
+    def _step_operator(self, t: int) -> Any:
         """Return the rounds of step t as one operator. The steps before it must have been asked for."""
         if self.cycle:
             t %= self.cycle
         if t == len(self.operators):
-            self.operators.append(Product(list(map(self._matrix, rounds_of_step(t, self.rounds_per_step)))))
+            self.operators.append(Product(list(map(self._round_matrix, rounds_of_step(t, self.rounds_per_step)))))
         return self.operators[t]
 
-    def _matrix(self, round_number: int) -> Any:
+    def _round_matrix(self, round_number: int) -> Any:
         """Return a round in the form that multiplies fastest."""
         W = self.rule.round(round_number)
         if sum_fault(W, "row") is not None:
             raise InputError("the steady distance needs rows that sum to 1, so it is not defined for push-sum")
-        dense_work = self.nodes**2 / DENSE_GAIN
-        self.work += min(dense_work, W.nonzeros)
+        dense_work = self.nodes**2 / DENSE_SPEEDUP
+        self.multiplications += min(dense_work, W.nonzeros)
         return W.to_dense() if dense_work < W.nonzeros else W.operator
 
-    def _rounds_to_forget(self) -> int:
+    def _count_burn_in_rounds(self) -> int:
         """Count the rounds after which initial deviations no longer matter."""
-        state = directions(self.nodes, direction_count(self.nodes), self.rng)
-        fewest = self.cycle or 2 * max(self.period, FEWEST_DRAWS)
-        for t in range(MOST_ROUNDS * self.patience):
-            left = np.linalg.norm(state) / np.sqrt(self.nodes)
-            if left < FORGOTTEN:
+        state = zero_mean_directions(self.nodes, choose_num_directions(self.nodes), self.rng)
+        min_rounds = self.cycle or 2 * max(self.period, MIN_RANDOM_ROUNDS)
+        for t in range(MOST_ROUNDS * self.limit_factor):
+            remaining = np.linalg.norm(state) / np.sqrt(self.nodes)
+            if remaining < BURN_IN_TOLERANCE:
                 return t
-            if left > 1e50:
+            if remaining > 1e50:
                 break
-            state = self.memory * (self._operator(t) @ state)
-            work_per_step = self.work / len(self.operators)
-            if work_per_step * max(t, fewest) > MOST_WEIGHTS * self.patience * self.rounds_per_step:
+            state = self.decay * (self._step_operator(t) @ state)
+            work_per_step = self.multiplications / len(self.operators)
+            if work_per_step * max(t, min_rounds) > MAX_TOTAL_WEIGHTS * self.limit_factor * self.rounds_per_step:
                 raise ConvergenceError("the rounds are too large to compute the steady distance")
         raise InputError("the rounds amplify the differences between the nodes, so there is no steady distance")
 
 
-def _mean_of(samples: FloatArray, batches: int = BATCHES) -> Estimate:
+def _mean_with_error(samples: FloatArray, batches: int = NUM_SAMPLE_BATCHES) -> Estimate:
     """Return the mean of samples, with the error that the spread of consecutive batches of them indicates."""
     means = samples.reshape(batches, -1).mean(axis=1)
-    return Estimate(float(means.mean()), float(DEVIATIONS * means.std(ddof=1) / np.sqrt(batches)))
+    return Estimate(float(means.mean()), float(NUM_STANDARD_ERRORS * means.std(ddof=1) / np.sqrt(batches)))
 
 
-def _refined(measure: Callable[[int], Estimate], most_effort: int) -> Estimate:
+def _measure_until_precise(measure: Callable[[int], Estimate], max_effort: int) -> Estimate:
     """Repeat a measurement with more effort until its error is well within the tolerance, or the effort is used up."""
     effort = 1
-    found = measure(effort)
-    while effort < most_effort and found.value >= EXACT and found.relative_error > 0.8 * TOLERANCE:
-        effort = min(most_effort, ceil(effort * (found.relative_error / (0.6 * TOLERANCE)) ** 2))
-        found = measure(effort)
-    return found
+    estimate = measure(effort)
+    while (
+        effort < max_effort and estimate.value >= ZERO_RESPONSE_THRESHOLD and estimate.relative_error > 0.8 * TOLERANCE
+    ):
+        effort = min(max_effort, ceil(effort * (estimate.relative_error / (0.6 * TOLERANCE)) ** 2))
+        estimate = measure(effort)
+    return estimate

@@ -180,6 +180,6 @@ FORM = r"\{node: \{label: count\}\}"
         (json.dumps({k: list(range(k, 160, 4)) for k in range(4)}), "indices of samples"),
     ],
 )
-def test_what_cannot_be_read_is_named(read, text, words):
+def test_errors_name_what_cannot_be_read(read, text, words):
     with pytest.raises(InputError, match=words):
         read(text)

@@ -154,9 +154,9 @@ def test_the_package_takes_every_form_of_a_schedule(tmp_path):
 def test_estimates_are_close_to_exact_values(name, monkeypatch):
     schedule, counts = as_schedule(name, 60), 9 * np.eye(6, dtype=int).repeat(10, axis=0)
     exact = steady_distance(schedule), steady_distance(schedule, counts)
-    monkeypatch.setattr(responses, "SAMPLES", 600)
-    monkeypatch.setattr(responses, "EXACT_NODES", 10)
-    monkeypatch.setattr(steady, "_in_closed_form", lambda *_: None)
+    monkeypatch.setattr(responses, "NUM_NOISE_SAMPLES", 600)
+    monkeypatch.setattr(responses, "MAX_NODES_WITHOUT_SAMPLING", 10)
+    monkeypatch.setattr(steady, "_closed_form_responses", lambda *_: None)
     assert (steady_distance(schedule), steady_distance(schedule, counts)) == pytest.approx(exact, rel=0.05)
 
 
@@ -167,7 +167,7 @@ def test_a_large_ring_by_its_effective_neighbours_and_slowest_mode():
 
 
 @pytest.mark.parametrize("memory", [0, 0.5, 0.98, 0.99])
-def test_another_memory_by_the_eigenvalues(memory):
+def test_another_decay_factor_matches_the_eigenvalue_formula(memory):
     path = design("path", 30)
     values = np.linalg.eigvalsh(path.round(0).to_dense())[:-1]
     noise = (1 - memory**2) * np.mean(values**2 / (1 - (memory * values) ** 2))
@@ -187,7 +187,7 @@ def test_a_large_directed_graph_by_dense_linear_algebra():
 
 
 @pytest.mark.parametrize("nodes", [2, 7, 150])
-def test_the_ends_of_the_scale(nodes):
+def test_distance_is_0_for_the_complete_graph_and_1_without_communication(nodes):
     assert steady_distance(design("complete", nodes)) == 0
     assert steady_distance(design("no-communication", nodes)) == pytest.approx(1, rel=0.02)
 
