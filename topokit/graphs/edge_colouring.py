@@ -29,17 +29,17 @@ def decompose(graph: Graph) -> list[IntArray]:
     not for all.
     """
     messages = messages_of(graph, "MATCHA")
-    largest = int(messages.in_degree.max(initial=0))
+    max_degree = int(messages.in_degree.max(initial=0))
     bipartite = nx.is_bipartite(graph)
-    colouring = _Colouring(messages.nodes, largest if bipartite else largest + 1)
+    colouring = _EdgeColouring(messages.nodes, max_degree if bipartite else max_degree + 1)
     for u, v in messages.edges.tolist():
         if bipartite:
-            colouring.add_bipartite(u, v)
+            colouring.colour_bipartite_edge(u, v)
         else:
-            colouring.add(u, v)
+            colouring.colour_edge(u, v)
     if not bipartite:
-        colouring.save_last()
-    classes = (colouring.edges(colour) for colour in range(largest + 1))
+        colouring.try_to_remove_last_colour()
+    classes = (colouring.edges(colour) for colour in range(max_degree + 1))
     return [np.array(edges, dtype=np.int64) for edges in classes if edges]
 
 
@@ -57,112 +57,116 @@ def largest_first(
     >>> [pairs.tolist() for pairs in largest_first(nx.path_graph(4), lambda rest, node: 1)]
     [[[0, 1], [2, 3]], [[1, 2]]]
     """
-    rest = graph_of_edges(len(graph), messages_of(graph, "MATCHA").edges)
-    draws = Random(seed)  # Python guarantees the sequence of `random` for all its versions
+    remaining = graph_of_edges(len(graph), messages_of(graph, "MATCHA").edges)
+    rng = Random(seed)  # Python guarantees the sequence of `random` for all its versions
     matchings = []
-    while rest.number_of_edges():
-        of_node = [priority(rest, node) for node in rest]
-        for u, v, data in rest.edges(data=True):
-            data["weight"] = (of_node[u] + of_node[v]) * 2**40 + int(draws.random() * 2**30)
-        pairs = nx.max_weight_matching(rest, maxcardinality=True) if exact else _large_matching(rest)
-        rest.remove_edges_from(pairs)
+    while remaining.number_of_edges():
+        priorities = [priority(remaining, node) for node in remaining]
+        for u, v, data in remaining.edges(data=True):
+            data["weight"] = (priorities[u] + priorities[v]) * 2**40 + int(rng.random() * 2**30)
+        pairs = (
+            nx.max_weight_matching(remaining, maxcardinality=True)
+            if exact
+            else _approximate_maximum_matching(remaining)
+        )
+        remaining.remove_edges_from(pairs)
         matchings.append(sorted_edges(len(graph), *np.array(list(pairs), dtype=np.int64).T))
     return matchings
 
 
-def _large_matching(graph: Graph) -> list[tuple[int, int]]:
+def _approximate_maximum_matching(graph: Graph) -> list[tuple[int, int]]:
     """Return a matching with nearly the most edges, and among those nearly the largest weight."""
     edges, weights = np.hsplit(np.array(list(graph.edges(data="weight"))), [2])
     # The offset favours more edges over heavier ones.
     chosen = edges[heavy_matching(len(graph), edges, (weights.ravel() + weights.max()).astype(float))]
-    left = graph.subgraph(set(graph).difference(chosen.ravel().tolist()))  # one node of each odd cycle
-    return [*map(tuple, chosen.tolist()), *nx.maximal_matching(left)]
+    unmatched = graph.subgraph(set(graph).difference(chosen.ravel().tolist()))  # one node of each odd cycle
+    return [*map(tuple, chosen.tolist()), *nx.maximal_matching(unmatched)]
 
 
-class _Colouring:
+class _EdgeColouring:
     """A partial edge colouring: ``at[node][colour]`` is the neighbour that an edge of this colour leads to."""
 
     def __init__(self, nodes: int, colours: int) -> None:
         self.colours = colours
-        self.at: list[dict[int, int]] = [{} for _ in range(nodes)]
+        self.neighbour_by_colour: list[dict[int, int]] = [{} for _ in range(nodes)]
 
-    def add_bipartite(self, u: int, v: int) -> None:
+    def colour_bipartite_edge(self, u: int, v: int) -> None:
         """Colour the edge u-v of a bipartite graph, after swapping two colours along a path from v to free one."""
-        wanted = next(self._free(u))
-        other = next(self._free(v))
-        self._swap(self._path(v, wanted, other), wanted, other)
-        self._set(u, v, wanted)
+        wanted = next(self._free_colours(u))
+        other = next(self._free_colours(v))
+        self._swap_path_colours(self._alternating_path(v, wanted, other), wanted, other)
+        self._set_edge_colour(u, v, wanted)
 
-    def add(self, u: int, v: int) -> None:
+    def colour_edge(self, u: int, v: int) -> None:
         """Colour an edge of any graph (Misra and Gries)."""
-        fan = self._fan(u, v)
-        at_u = next(self._free(u))
-        at_end = next(self._free(fan[-1]))
-        self._swap(self._path(u, at_end, at_u), at_end, at_u)
+        fan = self._build_fan(u, v)
+        free_at_u = next(self._free_colours(u))
+        free_at_end = next(self._free_colours(fan[-1]))
+        self._swap_path_colours(self._alternating_path(u, free_at_end, free_at_u), free_at_end, free_at_u)
         # The swap may have broken the fan. Rotate the intact prefix that ends at a node where the colour is free.
-        last = next(k for k, x in enumerate(fan) if at_end not in self.at[x])
-        self._rotate(u, fan[: last + 1])
-        self._set(u, fan[last], at_end)
+        last = next(k for k, x in enumerate(fan) if free_at_end not in self.neighbour_by_colour[x])
+        self._rotate_fan(u, fan[: last + 1])
+        self._set_edge_colour(u, fan[last], free_at_end)
 
-    def save_last(self) -> None:
+    def try_to_remove_last_colour(self) -> None:
         """Recolour edges of the last colour wherever a single swap suffices. This often eliminates the colour."""
         self.colours -= 1
         last = self.colours
         for u, v in self.edges(last):
-            for wanted, other in product(self._free(u), self._free(v)):
-                path = self._path(v, wanted, other)
+            for wanted, other in product(self._free_colours(u), self._free_colours(v)):
+                path = self._alternating_path(v, wanted, other)
                 if path[-1] != u:
-                    self._swap(path, wanted, other)
-                    del self.at[u][last], self.at[v][last]
-                    self._set(u, v, wanted)
+                    self._swap_path_colours(path, wanted, other)
+                    del self.neighbour_by_colour[u][last], self.neighbour_by_colour[v][last]
+                    self._set_edge_colour(u, v, wanted)
                     break
 
     def edges(self, colour: int) -> list[tuple[int, int]]:
         """Return the edges that have the given colour, with the smaller node first."""
-        partners = ((u, at.get(colour, -1)) for u, at in enumerate(self.at))
+        partners = ((u, at.get(colour, -1)) for u, at in enumerate(self.neighbour_by_colour))
         return [(u, v) for u, v in partners if u < v]
 
-    def _free(self, node: int) -> Iterator[int]:
-        return (colour for colour in range(self.colours) if colour not in self.at[node])
+    def _free_colours(self, node: int) -> Iterator[int]:
+        return (colour for colour in range(self.colours) if colour not in self.neighbour_by_colour[node])
 
-    def _set(self, u: int, v: int, colour: int) -> None:
-        self.at[u][colour] = v
-        self.at[v][colour] = u
+    def _set_edge_colour(self, u: int, v: int, colour: int) -> None:
+        self.neighbour_by_colour[u][colour] = v
+        self.neighbour_by_colour[v][colour] = u
 
-    def _path(self, node: int, first: int, second: int) -> list[int]:
+    def _alternating_path(self, node: int, first: int, second: int) -> list[int]:
         """Return the path from `node` whose edges alternate between two colours. `second` must be free at `node`."""
         path = [node]
         colour, next_colour = first, second
-        while colour in self.at[path[-1]]:
-            path.append(self.at[path[-1]][colour])
+        while colour in self.neighbour_by_colour[path[-1]]:
+            path.append(self.neighbour_by_colour[path[-1]][colour])
             colour, next_colour = next_colour, colour
         return path
 
-    def _swap(self, path: list[int], first: int, second: int) -> None:
+    def _swap_path_colours(self, path: list[int], first: int, second: int) -> None:
         colours = (first, second)
         for k, (u, v) in enumerate(pairwise(path)):
-            del self.at[u][colours[k % 2]], self.at[v][colours[k % 2]]
+            del self.neighbour_by_colour[u][colours[k % 2]], self.neighbour_by_colour[v][colours[k % 2]]
         for k, (u, v) in enumerate(pairwise(path)):
-            self._set(u, v, colours[(k + 1) % 2])
+            self._set_edge_colour(u, v, colours[(k + 1) % 2])
 
-    def _fan(self, u: int, v: int) -> list[int]:
+    def _build_fan(self, u: int, v: int) -> list[int]:
         """Return a fan of u: a list of neighbours of u that starts with v.
 
         The colour of the edge from u to each further neighbour is free at the previous neighbour.
         """
         fan = [v]
-        unused = dict(sorted(self.at[u].items()))
+        unused = dict(sorted(self.neighbour_by_colour[u].items()))
         while True:
-            colour = next((c for c in unused if c not in self.at[fan[-1]]), None)
+            colour = next((c for c in unused if c not in self.neighbour_by_colour[fan[-1]]), None)
             if colour is None:
                 return fan
             fan.append(unused.pop(colour))
 
-    def _rotate(self, u: int, fan: list[int]) -> None:
+    def _rotate_fan(self, u: int, fan: list[int]) -> None:
         """Give every edge of a fan the colour of the next edge. The last edge is left uncoloured."""
-        colour_to = {x: colour for colour, x in self.at[u].items()}
+        colour_to = {x: colour for colour, x in self.neighbour_by_colour[u].items()}
         colours = [colour_to[x] for x in fan[1:]]
         for x, colour in zip(fan[1:], colours, strict=True):
-            del self.at[u][colour], self.at[x][colour]
+            del self.neighbour_by_colour[u][colour], self.neighbour_by_colour[x][colour]
         for x, colour in zip(fan, colours, strict=False):
-            self._set(u, x, colour)
+            self._set_edge_colour(u, x, colour)

@@ -20,8 +20,8 @@ from topokit.text.files import read_number
 Edges: TypeAlias = list[tuple[Any, Any, Any]]  # source, target, and the user's weight or None
 
 ROWS_SEND = "in an adjacency matrix, A[u, v] is the edge from u to v"
-NO_LINK = "a weight of 0 was read as no link"
-ONE_WAY_HEADER = "the header makes the links one-way; for two-way links, pass --undirected"
+ZERO_WEIGHT_NOTE = "a weight of 0 was read as no link"
+ONE_WAY_HEADER_NOTE = "the header makes the links one-way; for two-way links, pass --undirected"
 
 
 @dataclass(frozen=True)
@@ -113,7 +113,7 @@ def is_zero(weight: object) -> bool:
     return weight is not None and isinstance(weight, Number | np.bool_) and weight == 0
 
 
-def numbers_of_texts(nodes: Collection[Any]) -> dict[Any, Any]:
+def map_texts_to_equal_numbers(nodes: Collection[Any]) -> dict[Any, Any]:
     """Find the names such as "3" whose number is a node too, as after JSON has turned the keys into text."""
     numbers: dict[Any, Any] = {node: node for node in nodes if isinstance(node, Number)}
     if not numbers:
@@ -129,7 +129,7 @@ def numbers_of_texts(nodes: Collection[Any]) -> dict[Any, Any]:
 
 def node_order(graph: Graph) -> dict[Any, Any]:
     """Return the label of each node, in the order in which `relabel` numbers them."""
-    duplicates = numbers_of_texts(graph)
+    duplicates = map_texts_to_equal_numbers(graph)
     if duplicates:
         text, number = duplicates.popitem()
         raise GraphError(
@@ -163,7 +163,7 @@ def relabel(graph: Graph) -> Graph:
     return result
 
 
-def name_in(attributes: Mapping[str, Any]) -> str | None:
+def name_from_attributes(attributes: Mapping[str, Any]) -> str | None:
     """Return a node's ``label`` or ``name`` attribute, or None."""
     for key in ("label", "name"):
         name = attributes.get(key)
@@ -176,13 +176,13 @@ def add_aliases(numbered: Graph, graph: Graph) -> None:
     """Keep the second name of each node of `graph`, an id or a label, as the attribute ``alias`` after `relabel`."""
     for k, node in enumerate(node_order(graph)):
         attributes = numbered.nodes[k]
-        names = (attributes.pop("alias", None), name_in(graph.nodes[node]), node)
+        names = (attributes.pop("alias", None), name_from_attributes(graph.nodes[node]), node)
         label = spelled(attributes.get("label", k))
         others = [name for name in names if name is not None and spelled(name) != label]
         if others:
             attributes["alias"] = others[0]
 
 
-def renumbered(rounds: Sequence[Edges], number: Mapping[Hashable, int]) -> list[Edges]:
+def renumber_rounds(rounds: Sequence[Edges], number: Mapping[Hashable, int]) -> list[Edges]:
     """Replace the names of the nodes by their numbers."""
     return [[(number[u], number[v], weight) for u, v, weight in edges] for edges in rounds]

@@ -21,12 +21,12 @@ def heavy_matching(nodes: int, edges: IntArray, gains: FloatArray) -> IntArray:
     """
     useful = np.flatnonzero(gains > 0)
     i, j = edges[useful].T
-    table = np.zeros((nodes, nodes))
-    index = np.full((nodes, nodes), -1)  # -1 stands for no edge
-    table[i, j] = table[j, i] = gains[useful]
-    index[i, j] = index[j, i] = useful
-    _, assignment = scipy.optimize.linear_sum_assignment(table, maximize=True)
-    following = assignment.tolist()
+    gain_matrix = np.zeros((nodes, nodes))
+    edge_index = np.full((nodes, nodes), -1)  # -1 stands for no edge
+    gain_matrix[i, j] = gain_matrix[j, i] = gains[useful]
+    edge_index[i, j] = edge_index[j, i] = useful
+    _, assignment = scipy.optimize.linear_sum_assignment(gain_matrix, maximize=True)
+    successor = assignment.tolist()
     seen: set[int] = set()
     chosen: list[int] = []
     for node in range(nodes):
@@ -34,16 +34,16 @@ def heavy_matching(nodes: int, edges: IntArray, gains: FloatArray) -> IntArray:
         while node not in seen:
             seen.add(node)
             cycle.append(node)
-            node = following[node]
+            node = successor[node]
         if len(cycle) == 2:
-            chosen.append(index[cycle[0], cycle[1]])
+            chosen.append(edge_index[cycle[0], cycle[1]])
         elif len(cycle) > 2:
             ends = cycle, [*cycle[1:], cycle[0]]
-            chosen.extend(index[ends][_best_in_cycle(table[ends].tolist())])
+            chosen.extend(edge_index[ends][_best_matching_in_cycle(gain_matrix[ends].tolist())])
     return np.array([link for link in chosen if link >= 0], dtype=np.int64)
 
 
-def _best_in_cycle(gains: list[float]) -> list[int]:
+def _best_matching_in_cycle(gains: list[float]) -> list[int]:
     """Return the positions in a cycle of which no two are adjacent, and that have the largest total gain."""
     # A choice is its total gain and its positions. These stay plain tuples, because searches run this loop very often.
     choices = []

@@ -104,7 +104,7 @@ def messages_of(
         return graph
     where = ""
     if isinstance(graph, nx.Graph):
-        pattern = _pattern_of_networkx(graph)
+        pattern = _adjacency_from_networkx(graph)
         one_way = graph.is_directed()
         remedy = "graph.to_undirected()"
     else:
@@ -126,23 +126,24 @@ def messages_of(
         )
     target = pattern.indices.astype(np.int64)
     source = np.arange(nodes).repeat(np.diff(pattern.indptr))
-    own = target == source
-    if own.any() and not loops:
+    is_self_loop = target == source
+    if is_self_loop.any() and not loops:
         raise GraphError(
-            f"node {target[own][0]} has a self-loop, but {rule} weights set the self weights; remove the loop"
+            f"node {target[is_self_loop][0]} has a self-loop, but {rule} weights set the self weights; remove the loop"
         )
     if not disconnected:
         require_connected(pattern)
-    return Messages(nodes, target[~own], source[~own], one_way)
+    return Messages(nodes, target[~is_self_loop], source[~is_self_loop], one_way)
 
 
-def _pattern_of_networkx(graph: Graph) -> sparse.csr_array:
+def _adjacency_from_networkx(graph: Graph) -> sparse.csr_array:
     """Return the adjacency matrix of a simple graph with numbered nodes, without zeros and weighted loops."""
     nodes = graph.number_of_nodes()
     if set(graph.nodes) != set(range(nodes)):
-        odd = next(node for node in graph.nodes if not isinstance(node, int) or not 0 <= node < nodes)
+        invalid_node = next(node for node in graph.nodes if not isinstance(node, int) or not 0 <= node < nodes)
         raise GraphError(
-            f"nodes must be numbered 0 to {nodes - 1}, found {odd!r}; topokit.readers.files.relabel numbers them"
+            f"nodes must be numbered 0 to {nodes - 1}, found {invalid_node!r}; "
+            "topokit.readers.files.relabel numbers them"
         )
     if graph.is_multigraph():
         pair = next(((u, v) for u, v in graph.edges() if graph.number_of_edges(u, v) > 1), None)

@@ -15,10 +15,10 @@ from topokit.graphs.links import Links, relabel
 from topokit.matrix import FloatArray, IntArray
 from topokit.node_names import NodeNames, are_numbered_out_of_order, integer_of
 
-MOST_NODES = 2000  # larger graphs are not drawn, so their files stay small
-MOST_LINKS = 20_000
-ENDS = ("source", "target")
-AXES = (("x", "y"), ("longitude", "latitude"), ("lon", "lat"))
+MAX_NODES_WITH_POSITIONS = 2000  # larger graphs are not drawn, so their files stay small
+MAX_STORED_LINKS = 20_000
+ENDPOINT_KEYS = ("source", "target")
+COORDINATE_NAME_PAIRS = (("x", "y"), ("longitude", "latitude"), ("lon", "lat"))
 
 
 def graph_provenance(graph: GraphLike | str | int | None, *, with_links: bool = False) -> dict[str, Any]:
@@ -37,9 +37,9 @@ def graph_provenance(graph: GraphLike | str | int | None, *, with_links: bool = 
     if isinstance(graph, nx.Graph):
         if set(graph) != set(range(len(graph))):
             graph = relabel(graph)
-        entries = _labels(graph) | _aliases(graph) | positions_of(graph)
+        entries = _label_provenance(graph) | _alias_provenance(graph) | positions_of(graph)
     if with_links or "positions" in entries:
-        entries |= _links(graph)
+        entries |= _link_provenance(graph)
     return entries
 
 
@@ -55,7 +55,7 @@ def order_of_object(graph: object) -> dict[str, Any]:
         return {}
     names = list(graph)
     if set(names) == set(range(len(graph))):  # as `read_graph` returns it
-        names = _labels(graph).get("labels", [])
+        names = _label_provenance(graph).get("labels", [])
     # Integers are sorted, also if they are written as text.
     if all(isinstance(name, str) and integer_of(name) is None for name in names) and are_numbered_out_of_order(names):
         return {"listing": names}
@@ -65,7 +65,7 @@ def order_of_object(graph: object) -> dict[str, Any]:
 def names_in(links: Links) -> NodeNames:
     """Return what the nodes of a user's links are called."""
     graph = links.graph
-    entries = _labels(graph) | _aliases(graph) if isinstance(graph, nx.Graph) else {}
+    entries = _label_provenance(graph) | _alias_provenance(graph) if isinstance(graph, nx.Graph) else {}
     return replace(NodeNames.of({**links.provenance, **entries}, links.nodes), is_given=True)
 
 
@@ -81,7 +81,7 @@ def positions_in(provenance: Mapping[str, Any], nodes: int) -> FloatArray | None
 def links_in(provenance: Mapping[str, Any], nodes: int) -> IntArray:
     """Return the stored links, shape (m, 2). There are none if they are not valid."""
     with suppress(LookupError, TypeError, ValueError, OverflowError):
-        links = np.array([provenance["graph_links"][end] for end in ENDS], dtype=np.int64).T
+        links = np.array([provenance["graph_links"][end] for end in ENDPOINT_KEYS], dtype=np.int64).T
         if links.ndim == 2 and np.isin(links, range(nodes)).all():
             return np.asarray(links[links[:, 0] != links[:, 1]])
     return np.zeros((0, 2), dtype=np.int64)
@@ -102,11 +102,11 @@ def for_nodes(provenance: Mapping[str, Any], nodes: int, kept: Sequence[int]) ->
         new_number[list(kept)] = range(len(kept))
         links = new_number[links]
         has_both_ends = (links >= 0).all(axis=1)
-        result["graph_links"] = dict(zip(ENDS, links[has_both_ends].T.tolist(), strict=True))
+        result["graph_links"] = dict(zip(ENDPOINT_KEYS, links[has_both_ends].T.tolist(), strict=True))
     return result
 
 
-def _labels(graph: Any) -> dict[str, Any]:
+def _label_provenance(graph: Any) -> dict[str, Any]:
     labels = dict(graph.nodes(data="label"))
     if all(label is None for label in labels.values()):
         return {}
@@ -114,7 +114,7 @@ def _labels(graph: Any) -> dict[str, Any]:
     return {"labels": [label if isinstance(label, int) else str(label) for label in given]}
 
 
-def _aliases(graph: Any) -> dict[str, Any]:
+def _alias_provenance(graph: Any) -> dict[str, Any]:
     """Map names to second names, which stays true if the nodes get other numbers."""
     nodes = graph.nodes(data=True)
     aliases = {str(data.get("label", node)): str(data["alias"]) for node, data in nodes if "alias" in data}
@@ -123,16 +123,16 @@ def _aliases(graph: Any) -> dict[str, Any]:
 
 def positions_of(graph: Any) -> dict[str, Any]:
     """Return the entry ``positions`` for a networkx graph with numbered nodes, if all of them have one."""
-    if not 0 < len(graph) <= MOST_NODES:
+    if not 0 < len(graph) <= MAX_NODES_WITH_POSITIONS:
         return {}
-    points = np.array([_position(graph.nodes[node]) for node in range(len(graph))])
+    points = np.array([_read_node_position(graph.nodes[node]) for node in range(len(graph))])
     # Programs that need coordinates write the same ones for all nodes.
     if not np.isfinite(points).all() or (points == points[0]).all():
         return {}
     return {"positions": {"x": points[:, 0].tolist(), "y": points[:, 1].tolist()}}
 
 
-def _position(attributes: Mapping[Any, Any]) -> FloatArray:
+def _read_node_position(attributes: Mapping[Any, Any]) -> FloatArray:
     """Read a node's ``pos``, or its two coordinates, which GML has in ``graphics``. NaN stands for no position."""
     named = {str(name).lower(): value for name, value in attributes.items()}
     if isinstance(named.get("graphics"), Mapping):
@@ -140,7 +140,7 @@ def _position(attributes: Mapping[Any, Any]) -> FloatArray:
     pos = named.get("pos", ())
     if isinstance(pos, str):  # as in "1,2!" of Graphviz, and "(1, 2)"
         pos = pos.strip("()[]! ").replace(",", " ").split()
-    coordinates = [[named.get(axis, "") for axis in axes] for axes in AXES]
+    coordinates = [[named.get(axis, "") for axis in axes] for axes in COORDINATE_NAME_PAIRS]
     for candidate in (pos, *coordinates):
         with suppress(TypeError, ValueError, OverflowError):
             x, y, *_ = map(float, candidate)
@@ -148,13 +148,13 @@ def _position(attributes: Mapping[Any, Any]) -> FloatArray:
     return np.full(2, np.nan)
 
 
-def _links(graph: GraphLike) -> dict[str, Any]:
+def _link_provenance(graph: GraphLike) -> dict[str, Any]:
     pairs = graph.edges() if isinstance(graph, nx.Graph) else zip(*pattern_of(graph).nonzero(), strict=True)
     links: set[tuple[int, int]] = set()
     for u, v in pairs:
         if u != v:
             links.add((int(min(u, v)), int(max(u, v))))
-        if len(links) > MOST_LINKS:
+        if len(links) > MAX_STORED_LINKS:
             return {}
     ordered = sorted(links)
     return {"graph_links": {"source": [u for u, _ in ordered], "target": [v for _, v in ordered]}}

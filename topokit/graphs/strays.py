@@ -17,9 +17,9 @@ from topokit.graphs.sketch import names_in
 from topokit.node_names import Name, NodeNames, integer_of, spelled
 
 STRAYS = "strays"  # the word for all of them in --without
-MAX_NAMED = 12
-SPACED_COMMA = re.compile(r"\s*,\s*")
-BARE_COMMA = re.compile(r",(?![^()]*\))")  # outside of parentheses
+MAX_LISTED_NODES = 12
+SPACED_COMMA_PATTERN = re.compile(r"\s*,\s*")
+TOP_LEVEL_COMMA_PATTERN = re.compile(r",(?![^()]*\))")  # outside of parentheses
 
 Without: TypeAlias = Name | Iterable[Hashable]
 
@@ -57,11 +57,11 @@ def advice_on_strays(links: Links) -> list[str]:
     if not strays:
         return []
     words = [*map(str, names_in(links).removed), *strays]
-    if len(strays) > MAX_NAMED or any("," in name for name in strays):
+    if len(strays) > MAX_LISTED_NODES or any("," in name for name in strays):
         words[-len(strays) :] = [STRAYS]
     return [
         f"{links.nodes - len(strays)} nodes are connected, apart from {count(len(strays), 'stray node')} "
-        f"({listed(strays, MAX_NAMED)}): pass --without {shlex.quote(','.join(words))} (in Python, without=)"
+        f"({listed(strays, MAX_LISTED_NODES)}): pass --without {shlex.quote(','.join(words))} (in Python, without=)"
     ]
 
 
@@ -89,34 +89,34 @@ def nodes_listed(removals: Collection[Hashable], names: NodeNames, elsewhere: It
     all_names = map(spelled, (*(names.labels or ()), *names.aliases.values(), *names.removed, *elsewhere))
     with_commas = {name: name for name in all_names if "," in name}
     # Spaces around commas are optional, unless two names differ only in them.
-    with_commas = {SPACED_COMMA.sub(",", name): name for name in with_commas} | with_commas
+    with_commas = {SPACED_COMMA_PATTERN.sub(",", name): name for name in with_commas} | with_commas
     for value in removals:
-        words += _split_removal(value, with_commas)
+        words += _split_one_removal(value, with_commas)
     return words
 
 
-def _split_removal(value: object, with_commas: Mapping[str, str]) -> Iterator[str]:
+def _split_one_removal(value: object, with_commas: Mapping[str, str]) -> Iterator[str]:
     """Yield the nodes in one value. `with_commas` maps the spellings of the names that have commas to those names."""
     if spelled(value) in with_commas:
         yield with_commas[spelled(value)]
     elif isinstance(value, str):
-        yield from _split_text(value, with_commas)
+        yield from _split_node_names(value, with_commas)
     elif not isinstance(value, tuple):
         yield str(value)
     elif all(isinstance(item, Integral) for item in value) and any(name[0] == "(" for name in with_commas):
         yield str(tuple(map(int, value)))  # among nodes that are tuples, it is no list of ranks, even if it is unknown
     else:
         for item in value:
-            yield from _split_removal(item, with_commas)
+            yield from _split_one_removal(item, with_commas)
 
 
-def _split_text(text: str, with_commas: Mapping[str, str]) -> list[str]:
+def _split_node_names(text: str, with_commas: Mapping[str, str]) -> list[str]:
     """Split text at the commas that are not within a name. Longer names come first."""
-    text = SPACED_COMMA.sub(",", text.strip())
+    text = SPACED_COMMA_PATTERN.sub(",", text.strip())
     if not with_commas:
         return text.split(",")
-    parts = BARE_COMMA.split(text)
-    most_parts = max((len(BARE_COMMA.split(name)) for name in with_commas), default=1)
+    parts = TOP_LEVEL_COMMA_PATTERN.split(text)
+    most_parts = max((len(TOP_LEVEL_COMMA_PATTERN.split(name)) for name in with_commas), default=1)
     words = []
     while parts:
         lengths = range(most_parts, 0, -1)
@@ -131,13 +131,13 @@ def are_removed(removals: Collection[Hashable], names: NodeNames) -> bool:
     """Return whether the nodes of ``--without`` were removed before a schedule was designed."""
     if not removals:  # spelling the names of millions of nodes would take gigabytes
         return True
-    return _were_removed(nodes_listed(removals, names), names)
+    return _names_were_removed(nodes_listed(removals, names), names)
 
 
-def _were_removed(words: Sequence[str], names: NodeNames) -> bool:
+def _names_were_removed(words: Sequence[str], names: NodeNames) -> bool:
     aliases = (names.aliases.get(str(name), name) for name in names.removed)
-    gone = {STRAYS, *map(spelled, (*names.removed, *aliases))}.difference(*names.spellings)
-    return gone.issuperset(map(spelled, words))
+    removed_names = {STRAYS, *map(spelled, (*names.removed, *aliases))}.difference(*names.spellings)
+    return removed_names.issuperset(map(spelled, words))
 
 
 def without_named(links: Links, removals: Collection[Hashable], elsewhere: Iterable[object] = ()) -> Links:
@@ -157,17 +157,21 @@ def without_named(links: Links, removals: Collection[Hashable], elsewhere: Itera
     words = nodes_listed(removals, names, others)
     unlinked = others.difference(*names.spellings)
     # If no name is shared, the other table is matched by position, and lists no further nodes.
-    extra = [word for word in words if spelled(word) in unlinked and unlinked != others]
-    gone = {node_called(names, word) for word in words if word not in extra and not _were_removed([word], names)}
-    provenance = {**links.provenance, "removed": [*names.removed, *extra]}
-    remaining = without_nodes(replace(links, provenance=provenance), gone)
+    only_elsewhere = [word for word in words if spelled(word) in unlinked and unlinked != others]
+    nodes_to_remove = {
+        node_called(names, word)
+        for word in words
+        if word not in only_elsewhere and not _names_were_removed([word], names)
+    }
+    provenance = {**links.provenance, "removed": [*names.removed, *only_elsewhere]}
+    remaining = without_nodes(replace(links, provenance=provenance), nodes_to_remove)
     if STRAYS in words and STRAYS not in names.spellings[0]:  # a node may have that name
         return without_nodes(remaining, strays_of(remaining))
     return remaining
 
 
 def _has_numbered_part(name: str) -> bool:
-    parts = BARE_COMMA.split(name)
+    parts = TOP_LEVEL_COMMA_PATTERN.split(name)
     return len(parts) > 1 and any(integer_of(part.strip()) is not None for part in parts)
 
 
@@ -176,24 +180,24 @@ def node_called(names: NodeNames, word: str) -> int:
     for spelling in names.spellings:
         if spelled(word) in spelling:
             return spelling.index(spelled(word))
-    own = names.spellings[0]
+    node_names = names.spellings[0]
     # Among names such as 0,1, a number is more likely a part of a misspelt name than a rank.
-    with_commas = [name for name in own if _has_numbered_part(name)]
+    with_commas = [name for name in node_names if _has_numbered_part(name)]
     if with_commas:
         raise InputError(
             f"--without expects whole names of nodes, such as {with_commas[0]!r}, but no node is called {word!r}"
         )
     number = integer_of(word)
     if number is None:
-        known = f" or names ({listed(own, most=8)})" if names.has_names else ""
+        known = f" or names ({listed(node_names, most=8)})" if names.has_names else ""
         raise InputError(f"--without expects comma-separated node numbers{known}, got {word!r}")
-    if not 0 <= number < len(own):
-        raise InputError(f"there is no node {number} to lose; nodes are numbered 0 to {len(own) - 1}")
-    warn_of(f"no node has the name {word}, so --without {word} was read as the rank of {own[number]}")
+    if not 0 <= number < len(node_names):
+        raise InputError(f"there is no node {number} to lose; nodes are numbered 0 to {len(node_names) - 1}")
+    warn_of(f"no node has the name {word}, so --without {word} was read as the rank of {node_names[number]}")
     return number
 
 
-def without_nodes(links: Links, gone: Collection[int]) -> Links:
+def without_nodes(links: Links, nodes_to_remove: Collection[int]) -> Links:
     """Remove nodes and their links. The others keep their names, and all rounds keep their numbers.
 
     Examples
@@ -204,7 +208,7 @@ def without_nodes(links: Links, gone: Collection[int]) -> Links:
     """
     assert isinstance(links.graph, nx.Graph)
     names = names_of(links)
-    number = {node: k for k, node in enumerate(sorted(set(links.graph).difference(gone)))}
+    number = {node: k for k, node in enumerate(sorted(set(links.graph).difference(nodes_to_remove)))}
     if len(number) < 2:
         raise GraphError(f"--without leaves {count(len(number), 'node')} of {links.name}; at least 2 must remain")
     graph = type(links.graph)()
@@ -214,8 +218,8 @@ def without_nodes(links: Links, gone: Collection[int]) -> Links:
         [(number[u], number[v], weight) for u, v, weight in edges if u in number and v in number]
         for edges in links.rounds
     ]
-    removed = [names[node] for node in sorted(gone)]
-    note = f"removed {count(len(removed), 'node')} before computing the weights: {listed(removed, MAX_NAMED)}"
+    removed = [names[node] for node in sorted(nodes_to_remove)]
+    note = f"removed {count(len(removed), 'node')} before computing the weights: {listed(removed, MAX_LISTED_NODES)}"
     provenance = {**links.provenance, "removed": [*names_in(links).removed, *removed]}
-    notes = [*links.notes, note] if gone else links.notes
+    notes = [*links.notes, note] if nodes_to_remove else links.notes
     return replace(links, graph=graph, rounds=rounds, form=links.form or "graph", notes=notes, provenance=provenance)

@@ -34,7 +34,7 @@ def random_problem(nodes, seed, rows=4):
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_any_limits_against_a_general_solver(seed):
+def test_optimal_rates_match_a_general_solver(seed):
     cp = pytest.importorskip("cvxpy")
     problem = random_problem(5 + seed, seed)
     best = maximal_connectivity(problem)
@@ -81,13 +81,13 @@ def test_the_absolute_algebraic_connectivity(graph, weights, value):
         (nx.petersen_graph(), 1 / 3, 2 / 3),
     ],
 )
-def test_where_all_edges_are_alike_or_every_node_is_busy_rates_are_equal(graph, rate, value):
+def test_rates_are_equal_on_edge_transitive_graphs_or_at_tight_node_limits(graph, rate, value):
     best = optimal_rates(graph, limit=0.3)
     np.testing.assert_allclose(best.weights, 0.3 * rate, rtol=1e-6)
     assert best.mu2 == pytest.approx(0.3 * value, rel=1e-8)
 
 
-def test_bounds_and_groups():
+def test_optimal_rates_respect_upper_bounds_and_groups():
     path = optimal_rates(nx.path_graph(6))
     best = optimal_rates(nx.cycle_graph(6), upper=[1, 0, 1, 1, 1, 1])
     assert (best.edges[1].tolist(), best.weights[1]) == ([0, 5], 0)
@@ -100,7 +100,7 @@ def test_bounds_and_groups():
     np.testing.assert_allclose(tied.weights, free.weights, atol=1e-5)
 
 
-def test_time_may_run_out():
+def test_the_time_limit_returns_a_feasible_result_with_a_bound():
     graph = connected(40, 0.1, 3)
     some, best = (fastest_mixing_process(graph, time_limit=limit) for limit in (1e-9, 60))
     assert some.iterations == 0
@@ -121,13 +121,13 @@ def test_time_may_run_out():
         (optimal_rates, {"upper": [1, 0, 1]}, GraphError, "without the edges whose rate is bounded by 0, the graph is"),
     ],
 )
-def test_what_cannot_be_solved_is_refused(call, arguments, error, message):
+def test_unsolvable_problems_are_refused(call, arguments, error, message):
     with pytest.raises(error, match=message):
         call(**{"graph": nx.path_graph(4), **arguments})
 
 
 @pytest.mark.parametrize("graph", [PAW, nx.barbell_graph(4, 2), nx.balanced_tree(2, 3)])
-def test_pairwise_gossip_takes_these_rates(graph):
+def test_pairwise_gossip_uses_the_optimal_rates(graph):
     nodes = len(graph)
     kinds = {
         r: pairwise_topology(nodes, graph=graph, rate=0.5, rates=r) for r in ("degrees", "optimal", "optimal-mean")

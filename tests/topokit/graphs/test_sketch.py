@@ -55,5 +55,5 @@ def test_without_all_positions_only_the_labels_are_kept(attributes):
 def test_links_are_kept_on_request_unless_there_are_too_many(monkeypatch):
     adjacency = sparse.csr_array([[1, 1, 0], [1, 0, 0], [1, 0, 0]])
     assert sketch.graph_provenance(adjacency, with_links=True) == {"graph_links": LINKS}
-    monkeypatch.setattr(sketch, "MOST_LINKS", 1)
+    monkeypatch.setattr(sketch, "MAX_STORED_LINKS", 1)
     assert sketch.graph_provenance(adjacency, with_links=True) == {}
