@@ -326,7 +326,8 @@ def _build_multigraph(edges: list[Any], directed: bool, nodes: Collection[Any] =
         as_number = map_texts_to_equal_numbers({node for edge in edges for node in edge[:2]})
         graph.add_nodes_from(nodes)
         for edge in edges:
-            u, v, data, *_ = (*edge, None)  # the data are None if the edge has none
+            padded: Any = (*edge, None)  # the data are None if the edge has none
+            u, v, data, *_ = padded
             graph.add_edges_from([(as_number.get(u, u), as_number.get(v, v), _as_edge_attributes(data))])
     except (TypeError, ValueError) as error:
         raise InputError(f"a node must be a name or a number: {error}") from None
