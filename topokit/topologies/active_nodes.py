@@ -135,15 +135,12 @@ class ActiveNodes:
         bound = f"a bound of {self.bound:.4g} after {self.iterations} iterations (unit constants)"
         lines = [("active nodes", f"{self.active} of {self.nodes} on {self.inner}, with {bound}")]
         if self.growth is not None:
-            lines.append(
-                (
-                    "growth",
-                    f"the best k grows like {self.growth} and the bound falls like {self.rate}, while k < {self.nodes}",
-                )
-            )
-        together = ", ".join(map(str, self.plan.together))
-        then = "" if self.plan.alone is None else f", then {self.plan.alone}"
-        lines.append(("search", f"try {together} in one run{then}; the best of these is {self.candidate}"))
+            growth = f"the best k grows like {self.growth} and the bound falls like {self.rate}"
+            lines.append(("growth", f"{growth}, while k < {self.nodes}"))
+        runs = f"try {', '.join(map(str, self.plan.together))} in one run"
+        if self.plan.alone is not None:
+            runs += f", then {self.plan.alone}"
+        lines.append(("search", f"{runs}; the best of these is {self.candidate}"))
         return lines + [("note", note) for note in self.notes]
 
     @property
@@ -151,8 +148,10 @@ class ActiveNodes:
         """Which numbers of active nodes were not compared, and why."""
         notes = []
         if self.left_out:
-            compared = f"; only {', '.join(map(str, self.counts))} were compared" if len(self.counts) <= FEW else ""
-            notes.append(f"{_range_of(self.left_out)} skipped: too expensive to compute{compared}")
+            note = f"{_range_of(self.left_out)} skipped: too expensive to compute"
+            if len(self.counts) <= FEW:
+                note += f"; only {', '.join(map(str, self.counts))} were compared"
+            notes.append(note)
         if self.refusal is not None:
             notes.append(self.refusal)
         return notes
@@ -170,22 +169,31 @@ def best_of(found: Sequence[ActiveNodes]) -> ActiveNodes:
     A result with inactive nodes is chosen only if its bound is lower by the factor `EQUAL`. The complete graph is
     chosen only if there is no other topology, because an all-reduce would be cheaper.
     """
-    sparse = [one for one in found if one.inner != "complete"] or found
-    return min(sparse, key=lambda one: one.bound * (1 if one.active == one.nodes else EQUAL))
+
+    def penalised_bound(result: ActiveNodes) -> float:
+        if result.active == result.nodes:
+            return result.bound
+        return result.bound * EQUAL
+
+    not_complete = [result for result in found if result.inner != "complete"]
+    return min(not_complete or found, key=penalised_bound)
 
 
 def conclusion(found: Sequence[ActiveNodes]) -> str:
     """Return a sentence on the best inner topology, its number of active nodes, and whether TELEPORTATION helps."""
     best = best_of(found)
-    most = int(best.counts[-1])
-    if best.active == most and max(best.left_out, default=0) > most:
-        return f"By the bound, {most} of {best.nodes} nodes active on {best.inner} are best, but more were not compared"
-    if best.active == most:
-        which = "all" if most == best.nodes else f"the largest possible number, {most} of"
-        return f"By the bound, TELEPORTATION does not help: keep {which} {best.nodes} nodes active on {best.inner}"
+    largest = int(best.counts[-1])
+    on_inner = f"{best.nodes} nodes active on {best.inner}"
+    if best.active == largest:
+        if max(best.left_out, default=0) > largest:
+            return f"By the bound, {largest} of {on_inner} are best, but more were not compared"
+        if largest == best.nodes:
+            return f"By the bound, TELEPORTATION does not help: keep all {on_inner}"
+        return f"By the bound, TELEPORTATION does not help: keep the largest possible number, {largest} of {on_inner}"
+    ratio = best.bound / float(best.bounds[-1])
     return (
-        f"By the bound, TELEPORTATION helps: {best.active} of {best.nodes} nodes active on {best.inner} are best, "
-        f"with {best.bound / float(best.bounds[-1]):.4g} times the bound of {most} active nodes"
+        f"By the bound, TELEPORTATION helps: {best.active} of {on_inner} are best, "
+        f"with {ratio:.4g} times the bound of {largest} active nodes"
     )
 
 
@@ -276,8 +284,13 @@ def optimal_active_nodes(
     >>> found.active, found.closed_form, found.growth
     (18, 26, 'T^(1/7)')
     """
-    counted = {"the number of nodes": nodes, "the number of iterations": iterations}
-    for name, value in {**counted, "smoothness": smoothness, "initial_gap": initial_gap}.items():
+    must_be_positive = {
+        "the number of nodes": nodes,
+        "the number of iterations": iterations,
+        "smoothness": smoothness,
+        "initial_gap": initial_gap,
+    }
+    for name, value in must_be_positive.items():
         if not 0 < value < inf:
             raise InputError(f"{name} must be a positive number, got {value}")
     for name, value in (("noise", noise), ("heterogeneity", heterogeneity)):
@@ -294,19 +307,19 @@ def optimal_active_nodes(
     if counts.size == 1 and nodes > 1:
         raise InputError(f"{topology.name} does not converge for any number of active nodes from 2 to {nodes}")
     h = times[counts - 1]
-    pull = smoothness * initial_gap
-    spread = noise**2 + heterogeneity**2
-    idle = (nodes - counts) / max(nodes - 1, 1)
-    bounds = (
-        np.sqrt(pull * (noise**2 + idle * heterogeneity**2) / (counts * iterations))
-        + np.cbrt(pull**2 * (h - 1) * spread / iterations**2)
-        + pull * h / iterations
-    )
+    L_r0 = smoothness * initial_gap
+    variance = noise**2 + heterogeneity**2
+    idle_share = (nodes - counts) / max(nodes - 1, 1)
+    noise_term = np.sqrt(L_r0 * (noise**2 + idle_share * heterogeneity**2) / (counts * iterations))
+    consensus_term = np.cbrt(L_r0**2 * (h - 1) * variance / iterations**2)
+    bounds = noise_term + consensus_term + L_r0 * h / iterations
     family = _known_family(topology)
     growth, rate = GROWTHS.get(family, (None, None))
     bound_of = dict(zip(counts.tolist(), bounds.tolist(), strict=True))
     best = _best(bound_of, nodes)
-    plan = CandidatePlan(tuple(k for k in search_plan(nodes) if k in bound_of), nodes if nodes in bound_of else None)
+    together = tuple(k for k in search_plan(nodes) if k in bound_of)
+    plan = CandidatePlan(together, alone=nodes if nodes in bound_of else None)
+    planned_bounds = {k: bound_of[k] for k in (*together, nodes) if k in bound_of}
     return ActiveNodes(
         active=best,
         bound=bound_of[best],
@@ -317,11 +330,11 @@ def optimal_active_nodes(
         bounds=bounds,
         mixing_times=h,
         left_out=left_out,
-        closed_form=_balanced(nodes, family, iterations * spread / pull),
+        closed_form=_balanced(nodes, family, iterations * variance / L_r0),
         growth=growth,
         rate=rate,
         plan=plan,
-        candidate=_best({k: bound_of[k] for k in (*plan.together, nodes) if k in bound_of}, nodes),
+        candidate=_best(planned_bounds, nodes),
         weights=None if weights is None else find_weighting(weights).name,
         refusal=_refusal_of(errors),
     )
@@ -332,7 +345,9 @@ def _known_family(inner: Inner) -> str:
     if not isinstance(inner.topology, str) or not is_name(inner.topology) or inner.weights is not None:
         return ""
     entry, parameters = find_topology(inner.topology)
-    return entry.name if parameters.keys() <= {"peers"} else ""  # the rows of a torus, for example, change its law
+    if parameters.keys() - {"peers"}:  # the rows of a torus, for example, change its law
+        return ""
+    return entry.name
 
 
 def _refusal_of(errors: Mapping[int, Exception]) -> str | None:
@@ -345,7 +360,9 @@ def _refusal_of(errors: Mapping[int, Exception]) -> str | None:
 def _best(bound_of: dict[int, float], nodes: int) -> int:
     """Return the number of active nodes with the lowest bound, or n if the bound for n is within the factor `EQUAL`."""
     lowest = min(bound_of, key=bound_of.__getitem__)
-    return nodes if bound_of.get(nodes, inf) <= EQUAL * bound_of[lowest] else lowest
+    if bound_of.get(nodes, inf) <= EQUAL * bound_of[lowest]:
+        return nodes
+    return lowest
 
 
 def _balanced(nodes: int, inner: str, ratio: float) -> int | None:
@@ -355,4 +372,5 @@ def _balanced(nodes: int, inner: str, ratio: float) -> int | None:
     if inner not in POWER_LAWS:
         return None
     c, a = POWER_LAWS[inner]
-    return int(np.clip(ceil((ratio / c**2) ** (1 / (3 + 2 * a))), 1, nodes))
+    k = (ratio / c**2) ** (1 / (3 + 2 * a))
+    return int(np.clip(ceil(k), 1, nodes))

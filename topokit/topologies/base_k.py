@@ -25,7 +25,7 @@ from topokit.topologies.hypercuboid import cliques, hyper_cuboid_rounds
 
 @dataclass(frozen=True)
 class _NodeSet:
-    """The nodes of one digit of n: `blocks` (the digit) consecutive blocks of `block` (a power of the base) nodes."""
+    """The consecutive nodes of one digit of n. The digit is the number of blocks, and its place value is their size."""
 
     start: int
     blocks: int
@@ -41,8 +41,10 @@ def _node_sets(nodes: int, base: int) -> list[_NodeSet]:
     sets: list[_NodeSet] = []
     for exponent in range(floor_log(nodes, base), -1, -1):
         block = base**exponent
-        if digit := nodes // block % base:
-            sets.append(_NodeSet(nodes - nodes % (block * base), digit, block))
+        digit = nodes // block % base
+        if digit:
+            start = nodes - nodes % (block * base)
+            sets.append(_NodeSet(start, digit, block))
     return sets
 
 
@@ -63,33 +65,45 @@ def _serve(nodes: int, hub: _NodeSet, base: int) -> list[Part]:
     later = np.arange(hub.start + hub.size, nodes)
     link = Fraction(hub.block, nodes - hub.start)
     blocks = hub.start + np.arange(hub.size).reshape(hub.blocks, hub.block)
-    linked, left = blocks[:, : later.size], blocks[:, later.size :].ravel()
-    meetings = [(later, linked, link), (linked, later, link)]
-    kept = [(later, later, 1 - hub.blocks * link), (linked, linked, 1 - link)]
+    linked = blocks[:, : later.size]
+    unlinked = blocks[:, later.size :].ravel()
+    exchanges = [(later, linked, link), (linked, later, link)]
+    self_weights = [(later, later, 1 - hub.blocks * link), (linked, linked, 1 - link)]
     # The remaining nodes already agree. They still average, in case training changes their values between rounds.
-    whole = left.size // base * base
-    return [*meetings, *kept, *means_within(left[:whole].reshape(-1, base)), *means_within(left[None, whole:])]
+    num_in_full_groups = unlinked.size // base * base
+    full_groups = unlinked[:num_in_full_groups].reshape(-1, base)
+    last_group = unlinked[None, num_in_full_groups:]
+    return [*exchanges, *self_weights, *means_within(full_groups), *means_within(last_group)]
 
 
 def _simple_base(nodes: int, peers: int) -> list[MixingMatrix]:
     """Build Simple Base for a number of nodes that is not (k+1)-smooth."""
     base = peers + 1
     sets = _node_sets(nodes, base)
-    whole = [fewest_factors(node_set.size, base) for node_set in sets]
-    # If a set's blocks are single nodes, there is nothing to average within a block, so the whole set averages instead.
-    block = [fewest_factors(each.block if each.block > 1 else each.size, base) for each in sets]
-    rounds = [
-        [part for node_set, factors in zip(sets, whole, strict=True) for part in _step(node_set, factors, t)]
-        for t in range(len(whole[0]))
-    ]
-    for c in range(1 + len(block[0])):
-        rounds.append([])
-        for number, (node_set, factors) in enumerate(zip(sets, block, strict=True)):
-            served = number + (number < len(sets) - 1)  # the first round after the set's last hub exchange
-            if c >= served:
-                rounds[-1] += _step(node_set, factors, c - served)
-            elif c == number:
-                rounds[-1] += _serve(nodes, node_set, base)
+    set_factors = [fewest_factors(node_set.size, base) for node_set in sets]
+    block_factors = []
+    for node_set in sets:
+        if node_set.block > 1:
+            block_factors.append(fewest_factors(node_set.block, base))
+        else:  # there is nothing to average within a single node, so the whole set averages instead
+            block_factors.append(fewest_factors(node_set.size, base))
+    rounds = []
+    # First, each set averages internally.
+    for t in range(len(set_factors[0])):
+        parts: list[Part] = []
+        for node_set, factors in zip(sets, set_factors, strict=True):
+            parts += _step(node_set, factors, t)
+        rounds.append(parts)
+    # Then set number t is the hub in round t, and afterwards averages within its blocks.
+    for t in range(1 + len(block_factors[0])):
+        parts = []
+        for number, (node_set, factors) in enumerate(zip(sets, block_factors, strict=True)):
+            first_free_round = min(number + 1, len(sets) - 1)  # the last set is never a hub
+            if t >= first_free_round:
+                parts += _step(node_set, factors, t - first_free_round)
+            elif t == number:
+                parts += _serve(nodes, node_set, base)
+        rounds.append(parts)
     return [round_of_parts(nodes, parts) for parts in rounds]
 
 
@@ -99,11 +113,15 @@ def _length(nodes: int, peers: int, smooth: int) -> int:
     If its number of nodes is not (k+1)-smooth, Simple Base has 2 p + 1 + [a >= 2] rounds, where a (k+1)^p is the
     leading term of that number in base k + 1.
     """
-    rest, base = nodes // smooth, peers + 1
+    rest = nodes // smooth
+    base = peers + 1
     if smooth_part(rest, base) == rest:
         return len(fewest_factors(nodes, base))
-    leading = _node_sets(rest, base)[0]
-    return 2 * floor_log(rest, base) + 1 + (leading.blocks >= 2) + len(fewest_factors(smooth, base))
+    leading_digit = _node_sets(rest, base)[0].blocks
+    simple_base_rounds = 2 * floor_log(rest, base) + 1
+    if leading_digit >= 2:
+        simple_base_rounds += 1
+    return simple_base_rounds + len(fewest_factors(smooth, base))
 
 
 def _smooth_part_used(nodes: int, peers: int) -> int:
@@ -113,8 +131,11 @@ def _smooth_part_used(nodes: int, peers: int) -> int:
 
 def _promise(nodes: int, peers: int, smooth: int) -> Promise:
     """Return the guarantees of Simple Base of n / smooth nodes, followed by a hyper-hypercube of `smooth` nodes."""
-    # Where n is not smooth, the largest blocks end by averaging in cliques of k + 1.
-    degree = peers if smooth_part(nodes, peers + 1) < nodes else fewest_factors(nodes, peers + 1)[-1] - 1
+    if smooth_part(nodes, peers + 1) < nodes:
+        degree = peers  # the largest blocks end by averaging in cliques of k + 1
+    else:
+        largest_clique = fewest_factors(nodes, peers + 1)[-1]
+        degree = largest_clique - 1
     return Promise(degree=degree, period=_length(nodes, peers, smooth), exact=True)
 
 
@@ -154,8 +175,11 @@ def base_graph(nodes: int, peers: int = 1) -> tuple[MixingMatrix, ...]:
     """
     smooth = _smooth_part_used(nodes, peers)
     rest = nodes // smooth
-    within = [kronecker(smooth, W, 1) for W in _simple_base(rest, peers)] if rest > 1 else []
-    return (*within, *hyper_cuboid_rounds(fewest_factors(smooth, peers + 1), stride=rest))
+    within_groups = []
+    if rest > 1:
+        within_groups = [kronecker(smooth, W, 1) for W in _simple_base(rest, peers)]
+    across_groups = hyper_cuboid_rounds(fewest_factors(smooth, peers + 1), stride=rest)
+    return (*within_groups, *across_groups)
 
 
 @topology(

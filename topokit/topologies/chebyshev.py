@@ -25,7 +25,9 @@ from topokit.topologies.underlying import graph_obstacle, underlying_graph
 from topokit.weights import optimal
 
 SAME = 1e-11  # eigenvalues that are closer than this share of the largest one count as one
-OPTIMAL_NODES, OPTIMAL_EDGES = 100, 600  # up to here, optimal weights take about a second
+# Up to these sizes, optimal weights take about a second.
+OPTIMAL_NODES = 100
+OPTIMAL_EDGES = 600
 PROBES = 16  # random vectors with which a period is tried
 MARGIN = 3  # the error on them may be this many times smaller than the largest one
 
@@ -47,8 +49,10 @@ def _no_chebyshev(
 
 def _promise(nodes: int, graph: str | Graph = "erdos-renyi", rounds: int | None = None, seed: int = 0) -> Promise:
     links = underlying_graph(nodes, graph, seed, "chebyshev")
-    period = len(_best_polynomial(links, messages_of(links, "chebyshev").edges, rounds).roots)
-    return Promise(max(dict(links.degree).values()), period, mean_degree=2 * links.number_of_edges() / nodes)
+    edges = messages_of(links, "chebyshev").edges
+    period = len(_best_polynomial(links, edges, rounds).roots)
+    max_degree = max(dict(links.degree).values())
+    return Promise(max_degree, period, mean_degree=2 * links.number_of_edges() / nodes)
 
 
 @topology(
@@ -107,18 +111,26 @@ def chebyshev_topology(
 
 def _best_polynomial(graph: Graph, edges: IntArray, rounds: int | None) -> Polynomial:
     """Return the shortest period that reduces the error 1000-fold, or the best one of at most `rounds` rounds."""
-    nodes, ones = len(graph), np.ones(len(edges))
+    nodes = len(graph)
+    ones = np.ones(len(edges))
     values = _eigenvalues(nodes, edges, ones)
     best = _of_interval(values, ones, rounds)
-    if (weights := _optimal_edge_weights(graph, edges)) is not None:
+    weights = _optimal_edge_weights(graph, edges)
+    if weights is not None:
         weighted = _of_interval(_eigenvalues(nodes, edges, weights), weights, rounds)
-        is_better = len(weighted.roots) < len(best.roots) if rounds is None else weighted.error < 0.99 * best.error
-        best = weighted if is_better else best
+        if rounds is None:
+            if len(weighted.roots) < len(best.roots):
+                best = weighted
+        elif weighted.error < 0.99 * best.error:
+            best = weighted
     distinct = _distinct(values)
     if len(distinct) > (rounds or len(best.roots)):
         return best
     exact = _tried(nodes, edges, _in_stable_order(distinct))
-    return exact if MARGIN * exact.error <= max(best.error, 1 / FACTOR if rounds is None else 1e-9) else best
+    target_error = 1 / FACTOR if rounds is None else 1e-9
+    if MARGIN * exact.error <= max(best.error, target_error):
+        return exact
+    return best
 
 
 def _eigenvalues(nodes: int, edges: IntArray, weights: FloatArray) -> FloatArray:
@@ -138,20 +150,25 @@ def _optimal_edge_weights(graph: Graph, edges: IntArray) -> FloatArray | None:
 def _of_interval(values: FloatArray, weights: FloatArray, rounds: int | None) -> Polynomial:
     """Return the Chebyshev polynomial for the interval of the eigenvalues."""
     # With a margin and few digits, the interval holds all eigenvalues, and is the same on all machines.
-    low, high = (float(f"{end:.6g}") for end in (values[0] * (1 - 1e-5), values[-1] * (1 + 1e-5)))
+    low = float(f"{values[0] * (1 - 1e-5):.6g}")
+    high = float(f"{values[-1] * (1 + 1e-5):.6g}")
     rate = acosh((high + low) / (high - low))
     count = rounds or ceil(acosh(FACTOR) / rate)
     CHEBYSHEV_PERIOD.check(count * len(weights))
     roots = (high + low + (high - low) * np.cos(np.pi * (np.arange(count) + 0.5) / count)) / 2
     decay = exp(-count * rate)
-    return Polynomial(_in_stable_order(roots), weights, 2 * decay / (1 + decay**2))  # 1 / cosh, which would overflow
+    error = 2 * decay / (1 + decay**2)  # 1 / cosh, which would overflow
+    return Polynomial(_in_stable_order(roots), weights, error)
 
 
 def _distinct(values: FloatArray) -> FloatArray:
     """Return each of the ascending eigenvalues once, as integers if they all are."""
-    groups = np.split(values, np.flatnonzero(np.diff(values) > SAME * values[-1]) + 1)
-    means = np.array([group.mean() for group in groups])
-    return np.asarray(means.round()) if np.abs(means - means.round()).max() < SAME * values[-1] else means
+    tolerance = SAME * values[-1]
+    group_starts = np.flatnonzero(np.diff(values) > tolerance) + 1
+    means = np.array([group.mean() for group in np.split(values, group_starts)])
+    if np.abs(means - means.round()).max() < tolerance:
+        return np.asarray(means.round())
+    return means
 
 
 def _in_stable_order(roots: FloatArray) -> FloatArray:
@@ -161,7 +178,8 @@ def _in_stable_order(roots: FloatArray) -> FloatArray:
     errors would grow exponentially during a period.
     """
     left = np.sort(roots)[::-1]
-    distance, order = np.zeros(len(left)), []
+    distance = np.zeros(len(left))
+    order = []
     while left.size:
         k = int(np.argmax(distance > distance.max() - 1e-6))  # all machines break ties alike
         order.append(left[k])
@@ -190,5 +208,7 @@ def _round(nodes: int, edges: IntArray, weights: FloatArray, root: float) -> Mix
         whole = sparse.coo_array(root * eye - weighted_laplacian(nodes, edges, weights))
         return MixingMatrix.from_quotients(nodes, whole.row, whole.col, whole.data.astype(np.int64), round(root))
     # Large weights would sum to 1 only roughly. Multiples of this unit are added without a rounding error.
-    unit = 2.0 ** (ceil(log2(1 + np.bincount(edges.ravel(), np.abs(weights).repeat(2)).max() / root)) - 52)
-    return MixingMatrix.from_matrix(eye - weighted_laplacian(nodes, edges, (weights / root / unit).round() * unit))
+    max_weighted_degree = np.bincount(edges.ravel(), np.abs(weights).repeat(2)).max()
+    unit = 2.0 ** (ceil(log2(1 + max_weighted_degree / root)) - 52)
+    rounded_weights = (weights / root / unit).round() * unit
+    return MixingMatrix.from_matrix(eye - weighted_laplacian(nodes, edges, rounded_weights))

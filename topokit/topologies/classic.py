@@ -94,13 +94,16 @@ def _rectangle_promise(nodes: int, rows: int | None = None, columns: int | None 
 def _grid_edges(nodes: int, rows: int | None, columns: int | None, *, wrapped: bool) -> IntArray:
     """Join each node to the next one in its column and in its row."""
     grid = np.arange(nodes).reshape(rectangle(nodes, rows, columns))
-    starts, ends = [], []
+    starts = []
+    ends = []
     for lines in (grid, grid.T):
+        edges_per_line = len(lines) - 1
         # On a side of 2, the step around the border would repeat an edge.
-        steps = len(lines) if wrapped and len(lines) > 2 else len(lines) - 1
+        if wrapped and len(lines) > 2:
+            edges_per_line += 1
         following = np.roll(lines, -1, axis=0)
-        starts.append(lines[:steps].ravel())
-        ends.append(following[:steps].ravel())
+        starts.append(lines[:edges_per_line].ravel())
+        ends.append(following[:edges_per_line].ravel())
     return sorted_edges(nodes, np.concatenate(starts), np.concatenate(ends))
 
 
@@ -184,7 +187,8 @@ def hypercube_graph(nodes: int) -> IntArray:
     [1, 4, 7]
     """
     bits = 2 ** np.arange(nodes.bit_length() - 1)
-    node, position = np.nonzero(np.arange(nodes)[:, None] & bits == 0)  # each edge once, from the end without the bit
+    # List each edge once, from the end that lacks the bit.
+    node, position = np.nonzero((np.arange(nodes)[:, None] & bits) == 0)
     return sorted_edges(nodes, node, node ^ bits[position])
 
 
@@ -337,7 +341,9 @@ def no_ring_lattice(nodes: int, degree: int = 4) -> str | None:
     """Return an error text if no ring lattice has this size and degree, otherwise None."""
     if degree < 2 or degree % 2:
         raise InputError(f"degree must be even (half of the neighbours are on each side) and at least 2, got {degree}")
-    return None if nodes > degree else f"of degree {degree} needs more than {degree} nodes"
+    if nodes <= degree:
+        return f"of degree {degree} needs more than {degree} nodes"
+    return None
 
 
 @graph_topology(
@@ -375,7 +381,10 @@ def ring_lattice_graph(nodes: int, degree: int = 4) -> IntArray:
 def _distances(nodes: int, offsets: Sequence[int], directed: bool) -> list[int]:
     """Return the distances 1 ... n - 1 at which a node has neighbours."""
     ahead = {offset % nodes for offset in offsets}
-    return sorted(ahead if directed else ahead | {-offset % nodes for offset in ahead})
+    if directed:
+        return sorted(ahead)
+    behind = {-offset % nodes for offset in ahead}
+    return sorted(ahead | behind)
 
 
 def circulant_edges(nodes: int, offsets: Sequence[int], directed: bool = False) -> IntArray:
@@ -384,7 +393,9 @@ def circulant_edges(nodes: int, offsets: Sequence[int], directed: bool = False) 
     for distance in _distances(nodes, offsets, directed):
         if not directed and 2 * distance > nodes:
             break  # distance n - d gives the same edges as distance d
-        is_opposite = not directed and 2 * distance == nodes  # the other half of the nodes would repeat these edges
-        i = np.arange(nodes // 2 if is_opposite else nodes)
-        edges.append(np.column_stack(((i + distance) % nodes, i)))
+        num_edges = nodes
+        if not directed and 2 * distance == nodes:
+            num_edges = nodes // 2  # the other half of the nodes would repeat these edges
+        receivers = np.arange(num_edges)
+        edges.append(np.column_stack(((receivers + distance) % nodes, receivers)))
     return np.concatenate(edges)

@@ -51,8 +51,10 @@ def kronecker(outer: int, W: MixingMatrix, inner: int) -> MixingMatrix:
     number = np.arange(outer * W.nodes * inner).reshape(outer, W.nodes, inner)
     if W.filter is not None and outer == 1:
         return MixingMatrix.from_filter(number.size, replace(W.filter, shift=W.filter.shift * inner))
-    each = np.tile(np.arange(W.nonzeros).repeat(inner), outer)
-    return W.between(number.size, number[:, W.target].ravel(), number[:, W.source].ravel(), each)
+    entry_of_original = np.tile(np.arange(W.nonzeros).repeat(inner), outer)
+    target = number[:, W.target].ravel()
+    source = number[:, W.source].ravel()
+    return W.between(number.size, target, source, entry_of_original)
 
 
 def six_decimals(values: FloatArray) -> FloatArray:
@@ -62,18 +64,23 @@ def six_decimals(values: FloatArray) -> FloatArray:
 
 def no_power_of_two(nodes: int) -> str | None:
     """Return an error text if the number of nodes is not a power of two, otherwise None."""
-    return None if nodes >= 2 and nodes & (nodes - 1) == 0 else "needs a power of two"
+    if nodes < 2 or nodes & (nodes - 1) != 0:
+        return "needs a power of two"
+    return None
 
 
 def too_few_for_peers(nodes: int, peers: int = 1, **_: Any) -> str | None:
     """Return an error text if there are too few nodes for this number of peers, otherwise None."""
-    return None if nodes > peers else f"with {count(peers, 'peer')} per round needs at least {peers + 1} nodes"
+    if nodes <= peers:
+        return f"with {count(peers, 'peer')} per round needs at least {peers + 1} nodes"
+    return None
 
 
 def tree_degree(nodes: int, arity: int) -> int:
     """Return the largest degree in a complete tree of `nodes` nodes with `arity` children per node."""
-    root = min(arity, nodes - 1)
-    return max(root, 1 + min(arity, nodes - 1 - root))
+    root_degree = min(arity, nodes - 1)
+    first_child_degree = 1 + min(arity, nodes - 1 - root_degree)
+    return max(root_degree, first_child_degree)
 
 
 def rectangle(nodes: int, first: int | None = None, second: int | None = None) -> tuple[int, int]:
@@ -82,9 +89,13 @@ def rectangle(nodes: int, first: int | None = None, second: int | None = None) -
     If neither is given, they are the two factors of `nodes` closest to each other, the smaller first.
     """
     if first is None:
-        square = (side for side in range(isqrt(nodes), 0, -1) if nodes % side == 0)
-        first = next(square) if second is None else nodes // second
-    return first, nodes // first if second is None else second
+        if second is None:
+            first = next(side for side in range(isqrt(nodes), 0, -1) if nodes % side == 0)
+        else:
+            first = nodes // second
+    if second is None:
+        second = nodes // first
+    return first, second
 
 
 def no_rectangle(nodes: int, least: tuple[int, int], **sides: int | None) -> str | None:
@@ -92,13 +103,16 @@ def no_rectangle(nodes: int, least: tuple[int, int], **sides: int | None) -> str
     for (name, side), shortest in zip(sides.items(), least, strict=True):
         if side is not None and side < shortest:
             raise InputError(f"{name} must be at least {shortest}, got {side}")
-    if nodes < max(2, prod(least)):
-        return f"needs at least {max(2, prod(least))} nodes"
-    found = rectangle(nodes, *sides.values())
-    if prod(found) != nodes:
+    min_nodes = max(2, prod(least))
+    if nodes < min_nodes:
+        return f"needs at least {min_nodes} nodes"
+    first, second = rectangle(nodes, *sides.values())
+    if first * second != nodes:
         given = {name: side for name, side in sides.items() if side is not None}
         listed = " and ".join(f"{side} {name}" for name, side in given.items())
-        return f"with {listed} needs {'a multiple of ' if len(given) == 1 else ''}{prod(given.values())} nodes"
-    if found[0] < least[0] or found[1] < least[1]:
+        if len(given) == 1:
+            return f"with {listed} needs a multiple of {prod(given.values())} nodes"
+        return f"with {listed} needs {prod(given.values())} nodes"
+    if first < least[0] or second < least[1]:
         return f"needs {' x '.join(sides)} nodes, at least {least[0]} x {least[1]}"
     return None

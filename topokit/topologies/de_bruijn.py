@@ -14,7 +14,9 @@ from topokit.registry import Promise, topology
 
 
 def _no_de_bruijn(nodes: int, base: int = 2) -> str | None:
-    return None if nodes > 1 and base ** floor_log(nodes, base) == nodes else f"of base {base} needs a power of {base}"
+    if nodes > 1 and base ** floor_log(nodes, base) == nodes:
+        return None
+    return f"of base {base} needs a power of {base}"
 
 
 def _promise(nodes: int, base: int = 2) -> Promise:

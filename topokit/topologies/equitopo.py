@@ -43,15 +43,20 @@ def equistatic_shifts(nodes: int, epsilon: float, failure: float) -> int:
 
 
 def _number_of_shifts(nodes: int, shifts: int | None) -> int:
-    return (nodes - 1).bit_length() if shifts is None else shifts
+    if shifts is None:
+        return (nodes - 1).bit_length()  # ceil(log2 n)
+    return shifts
 
 
 def _equistatic_promise(nodes: int, shifts: int | None, neighbours_per_shift: int) -> Promise:
     """Return the guarantees of EquiStatic. It is exact only if every peer is drawn equally often."""
     hits = neighbours_per_shift * _number_of_shifts(nodes, shifts)
-    always = nodes - 1 <= neighbours_per_shift
-    by_luck = hits % (nodes - 1) == 0
-    return Promise(degree=min(hits, nodes - 1), exact=True if always else None if by_luck else False)
+    exact: bool | None = False
+    if nodes - 1 <= neighbours_per_shift:
+        exact = True
+    elif hits % (nodes - 1) == 0:
+        exact = None  # depends on the draw
+    return Promise(degree=min(hits, nodes - 1), exact=exact)
 
 
 @topology(
@@ -128,9 +133,12 @@ def u_equistatic(nodes: int, shifts: int | None = None, tries: int = 20, seed: i
 
 
 def _best_of(nodes: int, shifts: int, tries: int, seed: int, *, mirrored: bool) -> MixingMatrix:
-    best, least = None, np.inf
+    """Draw `tries` sets of shifts, and return the connected circulant matrix with the smallest ||W - J||_2."""
+    best = None
+    best_norm = np.inf
     for attempt in range(tries):
-        hits = np.bincount(1 + Words(seed, attempt).below_each([nodes - 1] * shifts), minlength=nodes)
+        drawn_shifts = 1 + Words(seed, attempt).below_each([nodes - 1] * shifts)
+        hits = np.bincount(drawn_shifts, minlength=nodes)
         if mirrored:
             hits += np.roll(hits[::-1], 1)
         # Positive self weights make the graph aperiodic. It is connected if n and the shifts have no common divisor.
@@ -140,8 +148,9 @@ def _best_of(nodes: int, shifts: int, tries: int, seed: int, *, mirrored: bool) 
         row = hits * ((nodes - 1) / (nodes * hits.sum()))
         row[0] = 1 / nodes
         norm = float(np.abs(np.fft.rfft(row)[1:]).max())
-        if norm < least - ROUNDING:
-            best, least = hits, norm
+        if norm < best_norm - ROUNDING:
+            best = hits
+            best_norm = norm
     if best is None:
         raise GraphError(
             f"none of {tries} sets of {shifts} shifts connects {nodes} nodes: use more shifts, more tries, or "

@@ -19,6 +19,7 @@ from __future__ import annotations
 from fractions import Fraction
 from functools import lru_cache
 from math import isqrt
+from typing import NamedTuple
 
 import numpy as np
 
@@ -26,7 +27,12 @@ from topokit.kinds.kind import pair_averages
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.registry import Promise, topology
 
-Step = tuple[int, Fraction]  # shift and weight
+
+class Step(NamedTuple):
+    """One round: the shift that determines its pairs, and the weight that a node gives to its partner."""
+
+    shift: int
+    weight: Fraction
 
 
 @topology(
@@ -53,19 +59,22 @@ def euclid_sequence(nodes: int) -> tuple[MixingMatrix, ...]:
 
 def _steps(nodes: int) -> list[Step]:
     stride = nodes if nodes % 2 else nodes // 2  # the number of nodes per ring
-    steps: list[Step] = [(0, Fraction(1, 2))]
+    steps = [Step(0, Fraction(1, 2))]
     for factor in _factors(stride):
         stride //= factor
-        steps += [(stride * shift, weight) for shift, weight in _cuts(factor)]
+        steps += [Step(stride * shift, weight) for shift, weight in _cuts(factor)]
     return steps
 
 
 def _pairs(nodes: int, shift: int) -> IntArray:
     """Return the pairs for shift s: node 2 i with node 2 (i + s) + 1 if n is even, node i with s - i if n is odd."""
-    node = np.arange(0, nodes, 1 if nodes % 2 else 2)
-    partner = (shift - node if nodes % 2 else node + 2 * shift + 1) % nodes
-    pairs = np.stack((node, partner), axis=1)
-    return pairs[node < partner] if nodes % 2 else pairs
+    if nodes % 2 == 0:
+        node = np.arange(0, nodes, 2)
+        partner = (node + 2 * shift + 1) % nodes
+        return np.stack((node, partner), axis=1)
+    node = np.arange(nodes)
+    partner = (shift - node) % nodes
+    return np.stack((node, partner), axis=1)[node < partner]  # each pair once, and without the idle node
 
 
 @lru_cache
@@ -82,21 +91,26 @@ def _cuts(ring: int) -> tuple[Step, ...]:
     """Return the shortest list of rounds that cuts a ring into arcs of length 1, plus the final pairwise mean."""
     lengths = np.arange((ring + 1) // 2, ring)
     longest = int(lengths[_subtractions(lengths, ring - lengths).argmin()])
-    x, y, p, q = longest, ring - longest, 1, 1
+    x, y = longest, ring - longest  # the lengths of the arcs
+    p = q = 1  # the numbers of arcs of these lengths
     steps: list[Step] = []
     while x != y:
         if x < y:
-            x, y, p, q = y, x, q, p
-        steps.append((x, Fraction(p, 2 * p + q)))
-        x, q = x - y, p + q
-    return (*steps, (1, Fraction(1, 2)))
+            x, y = y, x
+            p, q = q, p
+        steps.append(Step(x, Fraction(p, 2 * p + q)))
+        x -= y
+        q += p
+    return (*steps, Step(1, Fraction(1, 2)))
 
 
 def _subtractions(x: IntArray, y: IntArray) -> IntArray:
     """Count the subtractions in which Euclid's algorithm reaches (1, 1); a huge value if x and y are not coprime."""
     total = np.full(x.size, -1)
     while y.any():
-        left = y > 0
-        total[left] += x[left] // y[left]
-        x, y = np.where(left, y, x), np.where(left, x % np.maximum(y, 1), 0)
+        unfinished = y > 0
+        total[unfinished] += x[unfinished] // y[unfinished]
+        remainder = np.where(unfinished, x % np.maximum(y, 1), 0)
+        x = np.where(unfinished, y, x)
+        y = remainder
     return np.where(x == 1, total, np.iinfo(np.int64).max)

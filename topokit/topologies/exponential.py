@@ -106,5 +106,7 @@ def k_peer_exponential(nodes: int, peers: int = 1) -> tuple[MixingMatrix, ...]:
     >>> [W.source[W.target == 0].tolist() for W in rounds]
     [[0, 1, 2], [0, 3, 6]]
     """
-    step = np.arange(peers + 1)
-    return tuple(circulant(nodes, (peers + 1) ** t * step) for t in range(floor_log(nodes, peers + 1)))
+    base = peers + 1
+    digits = np.arange(base)
+    period = floor_log(nodes, base)
+    return tuple(circulant(nodes, base**t * digits) for t in range(period))

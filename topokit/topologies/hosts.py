@@ -20,15 +20,14 @@ from topokit.topologies.underlying import rounds_obstacle, underlying_rounds
 def _no_two_level(
     nodes: int, hosts: int | None = None, gpus: int | None = None, outer: str = "exponential"
 ) -> str | None:
-    if (reason := no_rectangle(nodes, (2, 2), hosts=hosts, gpus=gpus)) is not None:
+    reason = no_rectangle(nodes, (2, 2), hosts=hosts, gpus=gpus)
+    if reason is not None:
         return reason
-    number, _ = rectangle(nodes, hosts, gpus)
-    among = rounds_obstacle(number, outer)
-    return (
-        None
-        if among is None
-        else f"of {number} hosts cannot use {outer} between the hosts, because that topology {among}"
-    )
+    num_hosts, _ = rectangle(nodes, hosts, gpus)
+    outer_reason = rounds_obstacle(num_hosts, outer)
+    if outer_reason is not None:
+        return f"of {num_hosts} hosts cannot use {outer} between the hosts, because that topology {outer_reason}"
+    return None
 
 
 def _two_level_promise(
@@ -36,11 +35,22 @@ def _two_level_promise(
 ) -> Promise:
     hosts, gpus = rectangle(nodes, hosts, gpus)
     entry, parameters = find_topology(outer)
-    unknown = Promise(hosts - 1, 1 if entry.kind == "static" else None)
-    among = entry.promise(hosts, **parameters) if entry.promise else unknown
-    period = None if among.period is None else 2 * among.period
-    between = among.degree if among.mean_degree is None else among.mean_degree
-    return Promise(max(gpus - 1, among.degree), period, among.exact, mean_degree=(gpus - 1 + between) / 2)
+    if entry.promise:
+        outer_promise = entry.promise(hosts, **parameters)
+    else:
+        outer_promise = Promise(degree=hosts - 1, period=1 if entry.kind == "static" else None)
+    period = None
+    if outer_promise.period is not None:
+        period = 2 * outer_promise.period
+    outer_mean_degree = outer_promise.mean_degree
+    if outer_mean_degree is None:
+        outer_mean_degree = outer_promise.degree
+    return Promise(
+        degree=max(gpus - 1, outer_promise.degree),
+        period=period,
+        exact=outer_promise.exact,
+        mean_degree=(gpus - 1 + outer_mean_degree) / 2,
+    )
 
 
 @topology(
@@ -86,8 +96,11 @@ def two_level(
     """
     hosts, gpus = rectangle(nodes, hosts, gpus)
     inside = hyper_cuboid_rounds((gpus, hosts))[0]
-    between = (kronecker(1, W, gpus) for W in underlying_rounds(hosts, outer, seed=0))
-    return tuple(W for lifted in between for W in (inside, lifted))
+    rounds = []
+    for W in underlying_rounds(hosts, outer, seed=0):
+        between = kronecker(1, W, gpus)
+        rounds += [inside, between]
+    return tuple(rounds)
 
 
 def _distances(hosts: int, gpus: int) -> tuple[int, int]:
@@ -97,8 +110,10 @@ def _distances(hosts: int, gpus: int) -> tuple[int, int]:
 
 def _inner_outer_promise(nodes: int, hosts: int | None = None, gpus: int | None = None) -> Promise:
     hosts, gpus = rectangle(nodes, hosts, gpus)
+    period = lcm(gpus, *_distances(hosts, gpus))
     # All weights are 1/2, so a product of rounds can have the entries 1/n only if n is a power of two.
-    return Promise(1, lcm(gpus, *_distances(hosts, gpus)), None if nodes & (nodes - 1) == 0 else False)
+    is_power_of_two = nodes & (nodes - 1) == 0
+    return Promise(degree=1, period=period, exact=None if is_power_of_two else False)
 
 
 @topology(

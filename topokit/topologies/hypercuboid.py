@@ -31,8 +31,11 @@ def hyper_cuboid_rounds(sides: Sequence[int], stride: int = 1) -> tuple[MixingMa
     With `stride` above 1, that many interleaved copies run in parallel: node i belongs to copy ``i % stride``.
     """
     nodes = stride * prod(sides)
-    groups = (cliques(nodes, side, stride * prod(sides[:t])) for t, side in enumerate(sides))
-    return tuple(round_of_parts(nodes, means_within(of_round)) for of_round in groups)
+    rounds = []
+    for t, side in enumerate(sides):
+        groups = cliques(nodes, side, stride * prod(sides[:t]))
+        rounds.append(round_of_parts(nodes, means_within(groups)))
+    return tuple(rounds)
 
 
 def _no_hypercube(nodes: int, peers: int = 1) -> str | None:
@@ -89,7 +92,9 @@ def _no_cuboid(nodes: int, sides: Sequence[int] | None = None) -> str | None:
             raise InputError(f"sides must be at least 2 each, got {min(sides)}")
         if prod(sides) != nodes:
             return f"of {' x '.join(map(str, sides))} needs {prod(sides)} nodes"
-    return None if nodes >= 2 else "needs at least 2 nodes"
+    if nodes < 2:
+        return "needs at least 2 nodes"
+    return None
 
 
 @topology(
@@ -123,4 +128,6 @@ def hyper_cuboid(nodes: int, sides: Sequence[int] | None = None) -> tuple[Mixing
     >>> len(hyper_cuboid(12, sides=(4, 3)))
     2
     """
-    return hyper_cuboid_rounds(prime_factors(nodes) if sides is None else sides)
+    if sides is None:
+        sides = prime_factors(nodes)
+    return hyper_cuboid_rounds(sides)

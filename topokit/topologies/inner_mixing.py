@@ -57,7 +57,9 @@ def _mixing_times(inner: Inner, nodes: int, seed: int) -> MixingTimes:
     times = np.full(nodes, np.inf)
     times[0] = 1.0
     sizes = _sizes_of(inner, nodes)
-    formula = CLOSED_FORMS.get(inner.name) if isinstance(inner.topology, str) and inner.weights is None else None
+    formula = None
+    if isinstance(inner.topology, str) and inner.weights is None:
+        formula = CLOSED_FORMS.get(inner.name)
     exact_periods = _exact_periods(inner, sizes, seed)
     work_of = _work_of_size(inner, nodes, has_formula=formula is not None)
     skipped = []
@@ -92,7 +94,9 @@ def _sizes_of(inner: Inner, nodes: int) -> list[int]:
     """Return the sizes from 2 to n for which the topology may exist."""
     if not is_name(inner.topology):
         size = Inputs().read(inner.topology, inner.weights).nodes
-        return [size] if size <= nodes else []
+        if size > nodes:
+            return []
+        return [size]
     rounds_obstacle(2, inner)  # raises if the rounds are random
     entry, parameters = find_topology(inner.topology)
     arguments = entry.arguments(parameters)
@@ -122,14 +126,18 @@ def _work_of_size(inner: Inner, nodes: int, *, has_formula: bool) -> Callable[[i
         if searches and not (_comes_first(size, nodes) and size <= MAX_SEARCHED):
             return np.inf
         analysis = BUILD_WORK * size + float(size) ** 2 * min(size, ITERATIVE_FROM)
-        return SOLVER_FACTOR * analysis if optimises else analysis
+        if optimises:
+            return SOLVER_FACTOR * analysis
+        return analysis
 
     return work
 
 
 def _built_time(size: int, inner: Inner, seed: int) -> float:
     schedule = underlying_schedule(size, inner, seed)
-    contraction = 0.0 if schedule.claims.exact_averaging else schedule.claims.period_contraction
+    contraction = schedule.claims.period_contraction
+    if schedule.claims.exact_averaging:
+        contraction = 0.0
     return effective_mixing_time(schedule, contraction=contraction).value
 
 
@@ -140,7 +148,11 @@ def _of_norm(contraction: float, period: int = 1) -> float:
 def _torus(*sides: int) -> float:
     # Each adjacency eigenvalue of a torus is a sum of one eigenvalue per ring. Only the two largest and the smallest
     # eigenvalue of each ring matter.
-    rings = [min(side - 1, 2) * np.cos(2 * np.pi * np.array([0, 1, side // 2]) / side) for side in sides]
+    rings = []
+    for side in sides:
+        degree = min(side - 1, 2)
+        modes = np.array([0, 1, side // 2])
+        rings.append(degree * np.cos(2 * np.pi * modes / side))
     values = 1 + reduce(np.add.outer, rings).ravel()
     return _of_norm(float(np.abs(values[1:]).max() / values[0]))
 
@@ -150,7 +162,8 @@ def _exponential(k: int) -> float:
     if k % 2 == 0:  # the second-largest eigenvalue modulus is (m - 1)/(m + 1), at the Fourier mode k/2
         return (1 + m) ** 2 / (4 * m)
     row = np.zeros(k)
-    row[[0, *(1 << j for j in range(m))]] = 1 / (1 + m)
+    offsets = [1 << j for j in range(m)]
+    row[[0, *offsets]] = 1 / (1 + m)
     return _of_norm(float(np.abs(np.fft.fft(row)[1:]).max()))
 
 

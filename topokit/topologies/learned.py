@@ -34,19 +34,23 @@ def degree_limit(degree: int | None, edges: int | None) -> int | None:
 
 
 def searches_of_name(nodes: int) -> int:
-    """Return the number of restarts that the name runs."""
+    """Return the number of restarts that the topology ``learned`` runs by default."""
     from topokit.learned.graphs import default_searches
 
-    return default_searches(nodes) if nodes <= FULL_SEARCH_NODES else 1
+    if nodes > FULL_SEARCH_NODES:
+        return 1
+    return default_searches(nodes)
 
 
 def notes_on_search(found: LearnedGraph) -> list[str]:
-    """Say so if ``--learn`` could improve on the graph that the name has found."""
+    """Return a note if ``--learn`` runs more searches than ``learned`` did, and so could find a better graph."""
     from topokit.learned.graphs import default_searches
 
     nodes = found.limits.nodes
     is_shorter = searches_of_name(nodes) < default_searches(nodes)
-    return [SHORT_SEARCH] if is_shorter and found.stopped == "end" else []
+    if is_shorter and found.stopped == "end":
+        return [SHORT_SEARCH]
+    return []
 
 
 def _no_learned_graph(nodes: int, degree: int | None = None, edges: int | None = None, **_: Any) -> str | None:
@@ -113,8 +117,10 @@ def learned_graph(
         _search.cache_clear()
     graph = graph_of_edges(nodes, found.edges)
     graph.graph["provenance"] = {"search": found.provenance()}
-    if searches is None and (notes := notes_on_search(found)):
-        graph.graph["provenance"]["notes"] = notes
+    if searches is None:
+        notes = notes_on_search(found)
+        if notes:
+            graph.graph["provenance"]["notes"] = notes
     return graph
 
 

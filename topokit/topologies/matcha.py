@@ -66,7 +66,8 @@ def activation_probabilities(matchings: Sequence[Any], nodes: int, budget: float
     most = np.append(everything, budget * everything.size)
     problem = optimal.connectivity.ConnectivityProblem(nodes, edges, limits, most, of_edge)
     best = optimal.connectivity.maximal_connectivity(problem, tolerance=TOLERANCE)
-    if best.bound - best.mu2 > ACCEPTED * best.mu2 + ROUNDING * float(np.bincount(edges.ravel()).max()):
+    max_degree = float(np.bincount(edges.ravel()).max())
+    if best.bound - best.mu2 > ACCEPTED * best.mu2 + ROUNDING * max_degree:
         raise ConvergenceError(
             "the activation probabilities of the matchings cannot be proved optimal because of rounding errors: they "
             f"reach an algebraic connectivity of {best.mu2:.6g}, and the upper bound is {best.bound:.6g}; try another "
@@ -83,7 +84,8 @@ def mixing_weight(matchings: Sequence[Any], nodes: int, probabilities: Sequence[
     its derivative along the eigenvector tells on which side the minimum is.
     """
     kind = _connected(matchings, nodes, probabilities)
-    edges, p = kind.edges, kind.chances
+    edges = kind.edges
+    p = kind.chances
     mean = weighted_laplacian(nodes, edges, p).toarray()
     square = mean @ mean + 2 * weighted_laplacian(nodes, edges, p * (1 - p)).toarray()
     eye = np.eye(nodes) - 1 / nodes
@@ -94,14 +96,15 @@ def mixing_weight(matchings: Sequence[Any], nodes: int, probabilities: Sequence[
         return float(values[-1]), vectors[:, -1]
 
     def slope(alpha: float) -> float:
-        x = slowest(alpha)[1]
+        _, x = slowest(alpha)
         return float(alpha * (x @ square @ x) - x @ mean @ x)
 
     # Bracket the minimum, with mu_n the largest eigenvalue of Lbar. Below alpha = 1/(mu_n + 2), a larger alpha improves
     # the contraction in every direction. At alpha = 2/mu_n, even the expected matrix E[W] does not contract.
     largest = float(np.linalg.eigvalsh(mean)[-1])
     weight = float(scipy.optimize.brentq(slope, 0.5 / (largest + 2), 2 / largest, xtol=1e-15))
-    return weight, max(slowest(weight)[0], 0.0)
+    rho, _ = slowest(weight)
+    return weight, max(rho, 0.0)
 
 
 def matcha_rounds(matchings: Sequence[Any], nodes: int, budget: float, seed: int = 0) -> Matchings:
@@ -154,7 +157,8 @@ def _other_splits(graph: Graph, exact: bool) -> Iterator[list[IntArray]]:
 
 
 def _contraction(kind: Matchings) -> float:
-    return mixing_weight(kind.matchings, kind.nodes, list(map(float, kind.probabilities)))[1]
+    _, rho = mixing_weight(kind.matchings, kind.nodes, list(map(float, kind.probabilities)))
+    return rho
 
 
 def _no_matcha(nodes: int, graph: str | Graph = "erdos-renyi", budget: float = 0.5, seed: int = 0) -> str | None:

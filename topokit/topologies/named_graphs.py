@@ -21,7 +21,14 @@ def _cliques_promise(nodes: int, size: int, cliques: int) -> Promise:
 
 
 def _only(size: int) -> Callable[[int], str | None]:
-    return lambda nodes: None if nodes == size else f"has {size} nodes"
+    """Return the size check of a graph that exists for one number of nodes only."""
+
+    def obstacle(nodes: int) -> str | None:
+        if nodes != size:
+            return f"has {size} nodes"
+        return None
+
+    return obstacle
 
 
 @graph_topology(
@@ -54,8 +61,11 @@ def _no_barbell(nodes: int, path: int = 0) -> str | None:
     least = 2 * LEAST_CLIQUE + path
     if nodes >= least and (nodes - path) % 2 == 0:
         return None
-    between = f"with {count(path, 'node')} between its cliques " if path else ""
-    return f"{between}needs an {'odd' if path % 2 else 'even'} number of nodes, at least {least}"
+    parity = "odd" if path % 2 else "even"
+    requirement = f"needs an {parity} number of nodes, at least {least}"
+    if path:
+        return f"with {count(path, 'node')} between its cliques {requirement}"
+    return requirement
 
 
 @graph_topology(
@@ -91,13 +101,18 @@ def barbell_graph(nodes: int, path: int = 0) -> IntArray:
 
 
 def _clique(nodes: int, clique: int | None) -> int:
-    return (2 * nodes + 1) // 3 if clique is None else clique
+    if clique is None:
+        return (2 * nodes + 1) // 3
+    return clique
 
 
 def _no_lollipop(nodes: int, clique: int | None = None) -> str | None:
     if clique is None:
-        return None if nodes > LEAST_CLIQUE else f"needs more than {LEAST_CLIQUE} nodes"
-    return None if nodes > clique else f"with a clique of {clique} needs more than {clique} nodes"
+        if nodes <= LEAST_CLIQUE:
+            return f"needs more than {LEAST_CLIQUE} nodes"
+    elif nodes <= clique:
+        return f"with a clique of {clique} needs more than {clique} nodes"
+    return None
 
 
 @graph_topology(

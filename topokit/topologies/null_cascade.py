@@ -21,13 +21,17 @@ from topokit.topologies.common import circulant
 def _factors(nodes: int, peers: int) -> tuple[tuple[int, ...], tuple[int, ...]]:
     """Return the factors of n up to k + 1, which use moving averages, and the larger primes, which use filters."""
     averaged = fewest_factors(smooth_part(nodes, peers + 1), peers + 1)
-    return averaged, tuple(p for p in prime_factors(nodes) if p > peers + 1)
+    filtered = tuple(p for p in prime_factors(nodes) if p > peers + 1)
+    return averaged, filtered
 
 
 def _promise(nodes: int, peers: int = 2) -> Promise:
     averaged, filtered = _factors(nodes, peers)
-    degrees = [*(factor - 1 for factor in averaged), *(2 for _ in filtered)]
-    return Promise(degree=max(degrees), period=len(averaged) + sum(p // 2 for p in filtered), exact=True)
+    degrees = [factor - 1 for factor in averaged]
+    if filtered:
+        degrees.append(2)  # a filter has two peers
+    filter_rounds = sum(p // 2 for p in filtered)
+    return Promise(degree=max(degrees), period=len(averaged) + filter_rounds, exact=True)
 
 
 @topology(

@@ -88,10 +88,13 @@ def pairwise_topology(
     >>> pairwise_topology(4, graph="path", rates="optimal-mean").rates
     (0.6, 0.8, 0.6)
     """
-    underlying, each = underlying_graph(nodes, graph, seed, "pairwise"), _rate(rate)
+    underlying = underlying_graph(nodes, graph, seed, "pairwise")
+    each = _rate(rate)
     if rates in (None, "degrees"):
-        edges, degree = edges_of(underlying).tolist(), dict(underlying.degree)
-        return Pairwise(nodes, edges, [(each / degree[u] + each / degree[v]) / 2 for u, v in edges], seed)
+        edges = edges_of(underlying).tolist()
+        degree = dict(underlying.degree)
+        edge_rates = [(each / degree[u] + each / degree[v]) / 2 for u, v in edges]
+        return Pairwise(nodes, edges, edge_rates, seed)
     if rates == "optimal":
         found = optimal.optimal_rates(underlying, limit=float(each), tolerance=TOLERANCE)
     else:

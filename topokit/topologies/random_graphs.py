@@ -56,7 +56,8 @@ def binomial_edges(nodes: int, probability: float, rng: np.random.Generator) -> 
     """
     pairs = nodes * (nodes - 1) // 2
     expected = pairs * probability
-    parts, last = [], -1
+    parts = []
+    last = -1
     while last < pairs:
         steps = rng.geometric(probability, int(expected + 4 * sqrt(expected)) + 16)
         # Any step past the last pair ends the list, so clip the steps to keep their sum from overflowing.
@@ -66,9 +67,10 @@ def binomial_edges(nodes: int, probability: float, rng: np.random.Generator) -> 
     chosen = chosen[: np.searchsorted(chosen, pairs)]
     # Pair number v (v - 1)/2 + u is (u, v) with u < v; the next lines correct the square root's rounding.
     larger = ((1 + np.sqrt(1 + 8 * chosen.astype(np.float64))) / 2).astype(np.int64)
-    larger -= larger * (larger - 1) // 2 > chosen
-    larger += larger * (larger + 1) // 2 <= chosen
-    return np.stack((chosen - larger * (larger - 1) // 2, larger), axis=1)
+    larger[larger * (larger - 1) // 2 > chosen] -= 1
+    larger[larger * (larger + 1) // 2 <= chosen] += 1
+    smaller = chosen - larger * (larger - 1) // 2
+    return np.stack((smaller, larger), axis=1)
 
 
 def geometric_edges(nodes: int, radius: float, rng: np.random.Generator) -> IntArray:
@@ -95,7 +97,9 @@ def _no_regular(nodes: int, degree: int = 4, **_: Any) -> str | None:
         return f"of degree {degree} needs more than {degree} nodes"
     if nodes * degree % 2:
         return f"of odd degree {degree} needs an even number of nodes"
-    return "of degree 1 is connected for 2 nodes only" if degree == 1 and nodes > 2 else None
+    if degree == 1 and nodes > 2:
+        return "of degree 1 is connected for 2 nodes only"
+    return None
 
 
 @graph_topology(
@@ -139,7 +143,9 @@ def random_regular_graph(nodes: int, degree: int = 4, seed: Seed = 0) -> IntArra
 def _no_erdos_renyi(nodes: int, probability: float | None = None, **_: Any) -> str | None:
     if probability is not None and not 0 < probability <= 1:
         raise InputError(f"probability must be above 0 and at most 1, got {probability}")
-    return None if nodes >= 2 else "needs at least 2 nodes"
+    if nodes < 2:
+        return "needs at least 2 nodes"
+    return None
 
 
 def _connected_binomial(nodes: int, p: float, seed: Seed) -> IntArray:
@@ -155,8 +161,10 @@ def _connected_binomial(nodes: int, p: float, seed: Seed) -> IntArray:
 
 
 def _erdos_renyi_promise(nodes: int, probability: float | None = None, **_: Any) -> Promise:
-    mean = 2 * log(nodes) if probability is None else probability * nodes
-    return Promise(nodes - 1, exact=probability == 1 or nodes == 2 or None, mean_degree=mean)
+    mean_degree = 2 * log(nodes) if probability is None else probability * nodes
+    always_complete = probability == 1 or nodes == 2
+    # Any other draw may be complete by chance, so whether it is exact is unknown (None).
+    return Promise(nodes - 1, exact=always_complete or None, mean_degree=mean_degree)
 
 
 @graph_topology(
@@ -181,8 +189,9 @@ def erdos_renyi_graph(nodes: int, probability: float | None = None, seed: Seed =
     >>> nx.is_connected(erdos_renyi_graph(20, seed=1))
     True
     """
-    default = min(1.0, 2 * log(nodes) / nodes)
-    return _connected_binomial(nodes, default if probability is None else probability, seed)
+    if probability is None:
+        probability = min(1.0, 2 * log(nodes) / nodes)
+    return _connected_binomial(nodes, probability, seed)
 
 
 @graph_topology(
@@ -210,13 +219,20 @@ def half_random_graph(nodes: int, seed: Seed = 0) -> IntArray:
 def _no_geometric(nodes: int, radius: float | None = None, **_: Any) -> str | None:
     if radius is not None and not radius > 0:
         raise InputError(f"radius must be above 0, got {radius}")
-    return None if nodes >= 2 else "needs at least 2 nodes"
+    if nodes < 2:
+        return "needs at least 2 nodes"
+    return None
 
 
 def _geometric_promise(nodes: int, radius: float | None = None, **_: Any) -> Promise:
-    everyone = radius is not None and radius > sqrt(2)  # the diagonal of the square
-    mean = 2 * log(nodes) if radius is None else nodes * min(1, pi * min(radius, 1) ** 2)
-    return Promise(degree=nodes - 1, exact=True if everyone or nodes == 2 else None, mean_degree=mean)
+    covers_square = radius is not None and radius > sqrt(2)  # the diagonal of the square
+    always_complete = covers_square or nodes == 2
+    if radius is None:
+        mean_degree = 2 * log(nodes)
+    else:
+        covered_area = min(1, pi * min(radius, 1) ** 2)
+        mean_degree = nodes * covered_area
+    return Promise(degree=nodes - 1, exact=True if always_complete else None, mean_degree=mean_degree)
 
 
 @graph_topology(
@@ -252,7 +268,9 @@ def random_geometric_graph(nodes: int, radius: float | None = None, seed: Seed =
 
 
 def _too_many(edges: int) -> str | None:
-    return f"needs a number of nodes with at most {MAX_NETWORKX_EDGES:,} edges" if edges > MAX_NETWORKX_EDGES else None
+    if edges > MAX_NETWORKX_EDGES:
+        return f"needs a number of nodes with at most {MAX_NETWORKX_EDGES:,} edges"
+    return None
 
 
 def _no_small_world(nodes: int, degree: int = 4, probability: float = 0.1, **_: Any) -> str | None:
@@ -296,7 +314,9 @@ def small_world_graph(nodes: int, degree: int = 4, probability: float = 0.1, see
 
 
 def _no_scale_free(nodes: int, links: int = 2, **_: Any) -> str | None:
-    return _too_many(nodes * links) if nodes > links else f"with links={links} needs at least {links + 1} nodes"
+    if nodes <= links:
+        return f"with links={links} needs at least {links + 1} nodes"
+    return _too_many(nodes * links)
 
 
 @topology(

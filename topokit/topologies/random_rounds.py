@@ -24,8 +24,10 @@ def _no_shifts(nodes: int, shifts: Sequence[int] | None = None, **_: Any) -> str
         return None
     if max(shifts) >= nodes:
         return f"with the shift {max(shifts)} needs more than {max(shifts)} nodes"
-    common = gcd(nodes, *shifts)
-    return None if common == 1 else f"with these shifts connects only nodes that are a multiple of {common} apart"
+    divisor = gcd(nodes, *shifts)
+    if divisor != 1:
+        return f"with these shifts connects only nodes that are a multiple of {divisor} apart"
+    return None
 
 
 # Registry arguments that several families share. Checks that do not depend on the number of nodes are in the samplers.

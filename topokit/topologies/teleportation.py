@@ -35,8 +35,10 @@ def search_plan(nodes: int) -> tuple[int, ...]:
 
 
 def _teams(active: Sequence[int] | int) -> tuple[int, ...]:
+    """Validate the parameter `active`, and return the number of active nodes of each team."""
+    sizes = (active,) if isinstance(active, int) else active
     try:
-        teams = tuple(operator.index(k) for k in ((active,) if isinstance(active, int) else active))
+        teams = tuple(operator.index(k) for k in sizes)
     except TypeError:
         raise InputError(f"active must be integers such as '4' or '1,2,4', got {active!r}") from None
     if not teams or min(teams) < 1:
@@ -49,15 +51,17 @@ def _no_teleportation(nodes: int, active: Sequence[int] | None = None, inner: An
         return "needs the parameter active (the number of active nodes, such as 4 or 1,2,4) besides the number of nodes"
     teams = _teams(active)
     for k in teams:
-        reason = rounds_obstacle(k, inner) if k > 1 else None
+        if k == 1:  # a single model needs no topology
+            continue
+        reason = rounds_obstacle(k, inner)
         if reason is not None:
             raise InputError(f"{Inner.of(inner).name} {reason}, got {k} active nodes")
     if nodes < 2:
         return "needs at least 2 nodes"
-    together = sum(teams)
-    return (
-        None if together <= nodes else f"with {'+'.join(map(str, teams))} active nodes needs at least {together} nodes"
-    )
+    total = sum(teams)
+    if total > nodes:
+        return f"with {'+'.join(map(str, teams))} active nodes needs at least {total} nodes"
+    return None
 
 
 def _mixing_of_team(active: int, inner: Any, seed: int) -> Schedule:
@@ -69,7 +73,8 @@ def _mixing_of_team(active: int, inner: Any, seed: int) -> Schedule:
 
 def _promise(nodes: int, active: Sequence[int] | None = None, inner: Any = "base-2", seed: int = 0) -> Promise:
     rounds = [W for k in _teams(active or ()) for W in _mixing_of_team(k, inner, seed).rounds]
-    return Promise(degree=max(int(max(W.in_degree.max(), W.out_degree.max())) for W in rounds), period=None)
+    degrees = [int(max(W.in_degree.max(), W.out_degree.max())) for W in rounds]
+    return Promise(degree=max(degrees), period=None)
 
 
 @topology(
@@ -121,6 +126,7 @@ def teleportation_topology(
     """
     teams = [_mixing_of_team(k, inner, seed) for k in _teams(active or ())]
     kind = Teleport(nodes, [team.rounds for team in teams], seed)
-    if notes := dict.fromkeys(note for team in teams for note in team.notes):
-        kind.remarks = {"notes": list(notes)}
+    distinct_notes = list(dict.fromkeys(note for team in teams for note in team.notes))
+    if distinct_notes:
+        kind.remarks = {"notes": distinct_notes}
     return kind

@@ -21,7 +21,9 @@ Size: TypeAlias = str | float  # an alias, so that the registry passes `-p messa
 
 
 def _no_trees(nodes: int, **_: object) -> str | None:
-    return None if 2 <= nodes <= MOST_NODES else f"needs 2 to {MOST_NODES} nodes"
+    if not 2 <= nodes <= MOST_NODES:
+        return f"needs 2 to {MOST_NODES} nodes"
+    return None
 
 
 @topology(

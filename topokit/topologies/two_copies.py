@@ -41,10 +41,17 @@ def _round(senders: IntArray, others: int, digit: int) -> MixingMatrix:
     """
     nodes = senders.size
     own = np.arange(nodes)
-    sent, heard = (senders, others + 1) if digit else (nodes + senders, others)
+    if digit:  # the peer sends copy 0, which includes its own value
+        sent_rows = senders
+        num_received = others + 1
+    else:
+        sent_rows = nodes + senders
+        num_received = others
     parts = []
-    for copy, kept in ((own, others + 1), (nodes + own, others)):
-        parts += [(copy, source, Fraction(over, kept + heard)) for source, over in ((copy, kept), (sent, heard))]
+    for rows, num_covered in ((own, others + 1), (nodes + own, others)):
+        total = num_covered + num_received
+        parts.append((rows, rows, Fraction(num_covered, total)))
+        parts.append((rows, sent_rows, Fraction(num_received, total)))
     return round_of_parts(2 * nodes, parts)
 
 
@@ -85,7 +92,9 @@ def ceca_2p(nodes: int) -> Cyclic:
 
 
 def _odd(nodes: int) -> str | None:
-    return None if nodes >= 2 and nodes % 2 == 0 else "needs an even number of nodes"
+    if nodes < 2 or nodes % 2:
+        return "needs an even number of nodes"
+    return None
 
 
 @topology(
@@ -158,6 +167,7 @@ def tree_push_pull(nodes: int, arity: int = 2) -> Cyclic:
     """
     own = np.arange(nodes)
     parent = np.maximum(own - 1, 0) // arity
-    target, source = np.concatenate((own, parent + nodes)), np.concatenate((parent, own + nodes))
+    target = np.concatenate((own, parent + nodes))
+    source = np.concatenate((parent, own + nodes))
     W = MixingMatrix.from_quotients(2 * nodes, target, source, 1, 1)
     return Cyclic([W], copies=2, mixing="push-pull")

@@ -23,10 +23,14 @@ def graph_obstacle(nodes: int, graph: str | Graph) -> str | None:
     """Return an error text if the graph does not exist for this number of nodes, otherwise None."""
     if isinstance(graph, nx.Graph):
         size = graph.number_of_nodes()
-        return None if nodes == size else f"on a graph of {size} nodes needs {size} nodes"
+        if nodes != size:
+            return f"on a graph of {size} nodes needs {size} nodes"
+        return None
     entry, parameters = _graph_family(graph)
     reason = entry.obstacle(nodes, **entry.arguments(parameters))
-    return None if reason is None else f"on {graph} {reason}"
+    if reason is not None:
+        return f"on {graph} {reason}"
+    return None
 
 
 def underlying_graph(nodes: int, graph: str | Graph, seed: int, what: str) -> Graph:
@@ -58,7 +62,9 @@ def rounds_obstacle(nodes: int, topology: Any) -> str | None:
     inner = Inner.of(topology)
     if not is_name(inner.topology):
         size = Inputs().read(inner.topology, inner.weights).nodes
-        return None if nodes == size else f"has {size} nodes"
+        if nodes != size:
+            return f"has {size} nodes"
+        return None
     entry, parameters = find_topology(inner.topology)
     if entry.kind == "random":
         raise _random_rounds(inner)
