@@ -181,7 +181,8 @@ def laplacian_weights(graph: GraphLike) -> MixingMatrix:
     if messages.nodes == 1:
         return MixingMatrix.from_entries(1, [0], [0], [1.0])
     adjacency = messages.adjacency()
-    W = sparse.eye_array(messages.nodes) - 2 / sum(laplacian_extremes(adjacency)) * laplacian_of(adjacency)
+    alpha = 2 / sum(laplacian_extremes(adjacency))
+    W = sparse.eye_array(messages.nodes) - alpha * laplacian_of(adjacency)
     # A self weight that should be 0, as in some dense graphs, comes out as a rounding error. Drop such entries.
     return MixingMatrix.from_matrix(W * (abs(W) > 1e-14))
 
@@ -189,18 +190,19 @@ def laplacian_weights(graph: GraphLike) -> MixingMatrix:
 def _common_degree(messages: Messages) -> int:
     """Return the degree of a regular graph, or raise `GraphError`."""
     d = int(messages.in_degree[0])
-    for degrees, way in ((messages.in_degree, "in-"), (messages.out_degree, "out-")):
-        odd = np.flatnonzero(degrees != d)
-        if odd.size:
-            i = int(odd[0])
-            if messages.directed:
-                raise GraphError(
-                    "uniform weights need a graph in which every in- and out-degree is the same: node 0 has "
-                    f"in-degree {d}, node {i} has {way}degree {degrees[i]}; 'balanced' weights work on any strongly "
-                    "connected graph"
-                )
+    for degrees, direction in ((messages.in_degree, "in-"), (messages.out_degree, "out-")):
+        irregular_nodes = np.flatnonzero(degrees != d)
+        if not irregular_nodes.size:
+            continue
+        i = int(irregular_nodes[0])
+        if messages.directed:
             raise GraphError(
-                f"uniform weights need a regular graph: node 0 has degree {d}, node {i} has {degrees[i]}; "
-                "'metropolis-hastings' weights work on any graph, and 'neighbour-mean' takes the plain mean"
+                "uniform weights need a graph in which every in- and out-degree is the same: node 0 has "
+                f"in-degree {d}, node {i} has {direction}degree {degrees[i]}; 'balanced' weights work on any strongly "
+                "connected graph"
             )
+        raise GraphError(
+            f"uniform weights need a regular graph: node 0 has degree {d}, node {i} has {degrees[i]}; "
+            "'metropolis-hastings' weights work on any graph, and 'neighbour-mean' takes the plain mean"
+        )
     return d

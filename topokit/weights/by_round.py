@@ -58,13 +58,15 @@ def _side_by_side(
     if W.is_exact or len(rounds) == 1:
         yield W, rows
     else:
-        yield from _side_by_side(nodes, rounds[: len(rounds) // 2], rule, directed)
-        yield from _side_by_side(nodes, rounds[len(rounds) // 2 :], rule, directed)
+        middle = len(rounds) // 2
+        yield from _side_by_side(nodes, rounds[:middle], rule, directed)
+        yield from _side_by_side(nodes, rounds[middle:], rule, directed)
 
 
 def _messages(nodes: int, rounds: Sequence[Edges], directed: bool) -> Messages:
     """Return the messages without duplicates and self-loops. Node u of round t has the number t * nodes + u."""
     size = nodes * len(rounds)
+    # Each message is encoded as one integer, source * size + target, so that `np.unique` can remove duplicates.
     keys = [(t * nodes + u) * size + t * nodes + v for t, edges in enumerate(rounds) for u, v, _ in edges if u != v]
     pairs = np.array(keys, dtype=np.int64)
     if not directed:

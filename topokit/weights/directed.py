@@ -57,7 +57,8 @@ def balanced_weights(graph: GraphLike | Messages) -> MixingMatrix:
     """
     messages = messages_of(graph, "balanced", directed=True, disconnected=True)
     if np.array_equal(messages.in_degree, messages.out_degree):  # one unit on each edge is a circulation
-        source, target, flow = messages.source, messages.target, np.ones_like(messages.source)
+        source, target = messages.source, messages.target
+        flow = np.ones_like(source)
     else:
         _require_cycles(messages)
         source, target, flow = _circulation(messages)
@@ -93,7 +94,8 @@ def _circulation(messages: Messages) -> tuple[IntArray, IntArray, IntArray]:
     sender's exit. The circulation exists if and only if the maximum flow from the supplies to the demands equals the
     number of edges. Otherwise, a minimum cut shows how far `limit` must be raised.
     """
-    n, edges = messages.nodes, messages.target.size
+    n = messages.nodes
+    edges = messages.target.size
     entrance, exit_ = np.arange(n), np.arange(n, 2 * n)
     supply, drain = 2 * n, 2 * n + 1
     tail = np.concatenate((np.full(n, supply), exit_, entrance, exit_[messages.source])).astype(np.int32)
@@ -111,7 +113,7 @@ def _circulation(messages: Messages) -> tuple[IntArray, IntArray, IntArray]:
         reached = reached_from(pattern_of(sparse.csr_array(network - result.flow)), supply)
         entering = int((reached[entrance[messages.target]] & ~reached[exit_[messages.source]]).sum())
         passing = int((reached[entrance] & ~reached[exit_]).sum())
-        limit = -(-entering // passing)
+        limit = (entering + passing - 1) // passing  # rounded up
     again = sparse.csr_array(result.flow)[n : 2 * n, :n]  # from exits to entrances
     flow = sparse.coo_array(messages.adjacency() + again.maximum(0))
     return flow.row.astype(np.int64), flow.col.astype(np.int64), flow.data.astype(np.int64)
@@ -151,6 +153,7 @@ def push_sum_weights(graph: GraphLike | Messages) -> MixingMatrix:
     """
     messages = messages_of(graph, "push-sum", directed=True)
     own = np.arange(messages.nodes)
-    target, source = np.concatenate((messages.target, own)), np.concatenate((messages.source, own))
+    target = np.concatenate((messages.target, own))
+    source = np.concatenate((messages.source, own))
     share = 1 + messages.out_degree[source]
     return MixingMatrix.from_quotients(messages.nodes, target, source, 1, share)

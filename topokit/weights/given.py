@@ -30,7 +30,9 @@ def _number(value: Any, source: int, target: int) -> Fraction | float:
         exact = isinstance(value, Fraction | int) or (isinstance(value, str) and "/" in value)
         number = Fraction(value) if exact else float(value)
         if isfinite(number):
-            return Fraction(number) if number * DYADIC % 1 == 0 else number
+            if number * DYADIC % 1 == 0:
+                return Fraction(number)
+            return number
     raise GraphError(f"the weight of the edge {source} -> {target} is {value!r}, which is not a finite number")
 
 
@@ -93,20 +95,24 @@ def matrix_of_edges(nodes: int, edges: Edges, directed: bool, attribute: str = "
             raise GraphError(f"the edge from node {u} to node {v} is given twice, with different weights")
         if not directed:
             entries[u, v] = entries[v, u]
-    exact = all(isinstance(w, Fraction) for w in entries.values())
-    tolerance = 0 if exact else FLOAT_TOLERANCE
-    if not exact:
+    tolerance: float = 0
+    if not all(isinstance(w, Fraction) for w in entries.values()):
+        tolerance = FLOAT_TOLERANCE
         entries = {key: float(w) for key, w in entries.items()}
-    rests = {(i, i): 1 - total for i, total in enumerate(_sums(nodes, entries, axis=0)) if abs(1 - total) > tolerance}
-    filled = rests | entries
-    matrix = _matrix(nodes, filled)
-    if (better := repaired(matrix, "doubly-stochastic")) is not matrix:
-        return better
-    if (fault := _wrong_sum(nodes, filled, tolerance)) is None:
+    row_sums = _sums(nodes, entries, axis=0)
+    self_weights = {(i, i): 1 - total for i, total in enumerate(row_sums) if abs(1 - total) > tolerance}
+    all_entries = self_weights | entries  # a given self weight takes precedence
+    matrix = _matrix(nodes, all_entries)
+    repaired_matrix = repaired(matrix, "doubly-stochastic")
+    if repaired_matrix is not matrix:
+        return repaired_matrix
+    fault = _wrong_sum(nodes, all_entries, tolerance)
+    if fault is None:
         return matrix
     if not directed:
         raise GraphError(fault)
-    if (one_sided := _one_sided(nodes, entries)) is None:
+    one_sided = _one_sided(nodes, entries)
+    if one_sided is None:
         raise GraphError(f"{fault}; if only the columns should (push-sum) or only the rows, list all self weights too")
     return one_sided
 
@@ -116,7 +122,9 @@ def _one_sided(nodes: int, entries: Entries) -> MixingMatrix | None:
     idle = set(range(nodes)).difference(*entries)
     matrix = _matrix(nodes, entries | {(i, i): Fraction(1) for i in idle})
     mixing = mixing_of([matrix])
-    return None if mixing is None else repaired(matrix, mixing)
+    if mixing is None:
+        return None
+    return repaired(matrix, mixing)
 
 
 def _matrix(nodes: int, entries: Entries) -> MixingMatrix:

@@ -67,7 +67,9 @@ def _through_cvxpy(graph: GraphLike, method: str = "sdp", **options: Any) -> Opt
 
 
 def _auto(graph: GraphLike, time_limit: float | None = None, **options: Any) -> Optimised:
-    half = {**options, "time_limit": None if time_limit is None else time_limit / 2}
+    """Solve both problems, each in half of the time, and prefer the nonnegative weights if they are nearly as fast."""
+    time_per_solver = None if time_limit is None else time_limit / 2
+    half = {**options, "time_limit": time_per_solver}
     free = _smallest("fdla", graph, **half)
     if free.stopped == "interrupt" or free.slem < 1e-12:
         return free
@@ -77,11 +79,16 @@ def _auto(graph: GraphLike, time_limit: float | None = None, **options: Any) -> 
         return replace(free, stopped="interrupt")
     except (ConvergenceError, GraphError):  # nonnegative weights may fail where unconstrained ones succeed
         return free
-    # The ratio of the rounds (on a network: seconds) of nonnegative weights to those of unconstrained ones.
-    more = nonnegative.seconds / free.seconds if "network" in options else log(free.slem) / log(nonnegative.slem)
-    if more <= WORTH:
+    if "network" in options:
+        slowdown = nonnegative.seconds / free.seconds
+    else:
+        # The number of rounds is proportional to -1 / log(SLEM).
+        slowdown = log(free.slem) / log(nonnegative.slem)
+    if slowdown <= WORTH:
         return nonnegative
-    return replace(free, stopped="interrupt") if nonnegative.stopped == "interrupt" else free
+    if nonnegative.stopped == "interrupt":
+        return replace(free, stopped="interrupt")
+    return free
 
 
 @weighting(

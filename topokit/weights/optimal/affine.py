@@ -29,18 +29,25 @@ class Laplacians:
         self, graph: WeightProblem, limits: LinearLimits, groups: IntArray | None = None, *, both: bool = False
     ) -> None:
         n, m = graph.nodes, len(graph.edges)
-        groups = np.arange(m) if groups is None else groups
+        if groups is None:
+            groups = np.arange(m)
         order = np.argsort(groups, kind="stable")
-        self.graph, self.groups = replace(graph, edges=graph.edges[order]), groups[order]
-        self.limits, self._sums = limits, group_sums(self.groups)
+        self.graph = replace(graph, edges=graph.edges[order])
+        self.groups = groups[order]
+        self.limits = limits
+        self._sums = group_sums(self.groups)
         J = np.full((n, n), 1 / n)
-        self.fixed: Matrices = (J, 2 * np.eye(n) - J) if both else (J,)
-        self._signs = (1, -1)[: len(self.fixed)]
+        self.fixed = [J]
+        self._signs = [1]  # the sign of L in each matrix
+        if both:
+            self.fixed.append(2 * np.eye(n) - J)
+            self._signs.append(-1)
 
     def change(self, s: float, x: FloatArray) -> Matrices:
         """Return the part of each constraint matrix that is linear in the objective `s` and the weights `x`."""
-        L, own = self.graph.laplacian(x[self.groups]), s * (np.eye(self.graph.nodes) - 1 / self.graph.nodes)
-        return [own + sign * L for sign in self._signs]
+        L = self.graph.laplacian(x[self.groups])
+        objective_term = s * (np.eye(self.graph.nodes) - 1 / self.graph.nodes)
+        return [objective_term + sign * L for sign in self._signs]
 
     def paired(self, matrices: Matrices) -> FloatArray:
         """Apply the adjoint of `change` to one matrix M per constraint.
@@ -62,12 +69,13 @@ class Laplacians:
         K, m = self._sums.shape
         system = np.zeros((1 + K, 1 + K))
         system[0] = system[:, 0] = self.paired([X @ Y for X, Y in zip(inverses, duals, strict=True)])
+        size = max(1, BLOCK // m)
         for X, Y in zip(inverses, duals, strict=True):
-            for first in range(0, m, size := max(1, BLOCK // m)):
+            for first in range(0, m, size):
                 part = slice(first, first + size)
                 entries = _differences(X, u, v, part)
                 entries *= _differences(Y, u, v, part)
-                if m == K:
+                if m == K:  # every edge is its own group
                     system[1:, 1 + first : 1 + first + size] += entries
                 else:
                     system[1:, 1:] += np.asarray(self._sums[:, part] @ (self._sums @ entries).T)
@@ -114,13 +122,18 @@ class AffineNorm:
         b. The bound is <G, M(0)> - b^T p + sum_k min x_k (<G, D_k> + (A^T p)_k), with each minimum over the range of
         x_k.
         """
-        n, Y, limits = len(self.constant), point.duals[0], self.limits
+        n = len(self.constant)
+        Y = point.duals[0]
+        limits = self.limits
         # The singular values of an off-diagonal block of Y >= 0 sum to at most half the trace.
-        G, prices = -2 * Y[:n, n:] / np.trace(Y), limits.prices(point.multipliers) / np.trace(Y)
-        worth = self.inner(G) + limits.sums.T @ prices
-        least = np.where(worth > 0, limits.low, limits.high) * worth
-        constant, paid = float(np.vdot(G, self.constant)), float(limits.most @ prices)
-        return constant - paid + float(least.sum() - 8 * n * EPS * (abs(constant) + paid + np.abs(least).sum()))
+        G = -2 * Y[:n, n:] / np.trace(Y)
+        prices = limits.prices(point.multipliers) / np.trace(Y)
+        reduced_costs = self.inner(G) + limits.sums.T @ prices
+        minima = np.where(reduced_costs > 0, limits.low, limits.high) * reduced_costs
+        constant_term = float(np.vdot(G, self.constant))
+        price_term = float(limits.most @ prices)
+        rounding = 8 * n * EPS * (abs(constant_term) + price_term + np.abs(minima).sum())
+        return constant_term - price_term + float(minima.sum() - rounding)
 
     @property
     def fixed(self) -> Matrices:
@@ -133,16 +146,21 @@ class AffineNorm:
 
     def paired(self, matrices: Matrices) -> FloatArray:
         """Apply the adjoint of `change`: return the inner product of ``matrices[0]`` with each coefficient matrix."""
-        T, n = matrices[0], len(self.constant)
+        T = matrices[0]
+        n = len(self.constant)
         return np.append(np.trace(T), self.inner(T[:n, n:] + T[n:, :n].T))
 
     def gram(self, inverses: Matrices, duals: Matrices) -> FloatArray:
         """Return the matrix of the Newton system (the Schur complement); see `Program.gram`."""
-        n, K, left, right = len(self.constant), self.limits.low.size, self.left, self.right
-        (Xll, Xlr, Xrr), (Yll, Ylr, Yrr) = (
-            (left @ T[:n, :n] @ left.T, left @ T[:n, n:] @ right.T, right @ T[n:, n:] @ right.T)
-            for T in (inverses[0], duals[0])
-        )
+        n = len(self.constant)
+        K = self.limits.low.size
+        left, right = self.left, self.right
+
+        def project_blocks(T: FloatArray) -> tuple[FloatArray, FloatArray, FloatArray]:
+            return left @ T[:n, :n] @ left.T, left @ T[:n, n:] @ right.T, right @ T[n:, n:] @ right.T
+
+        Xll, Xlr, Xrr = project_blocks(inverses[0])
+        Yll, Ylr, Yrr = project_blocks(duals[0])
         H = Xlr.T * Ylr + Xrr * Yll + Xll * Yrr + Xlr * Ylr.T
         if self.group.size > K:
             sums = group_sums(self.group)
@@ -158,7 +176,8 @@ def group_sums(group: IntArray) -> sparse.csc_array:
 
     ``group[i]`` is the group of entry i, from 0 to K - 1.
     """
-    m, K = group.size, int(group.max(initial=-1)) + 1
+    m = group.size
+    K = int(group.max(initial=-1)) + 1
     return sparse.csc_array((np.ones(m), group, np.arange(m + 1)), shape=(K, m))
 
 

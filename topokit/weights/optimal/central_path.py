@@ -34,7 +34,8 @@ from topokit.matrix import EPS, FloatArray
 Matrices: TypeAlias = "Sequence[FloatArray]"
 
 MOST = 100  # maximum number of steps
-PATIENCE, STUCK = 8, 0.5  # stop unless the duality gap shrinks by the factor STUCK in PATIENCE steps
+PATIENCE = 8  # the number of iterates over which progress is measured
+STUCK = 0.5  # stop unless the duality gap shrinks by this factor over those iterates
 BOUNDARY = 0.98  # step length, as a fraction of the distance to the boundary
 SHORTER = 0.8 ** np.arange(40)  # backtracking factors, because the distance to the boundary is only an estimate
 
@@ -66,8 +67,12 @@ class Point:
     """Primal and dual variables with their Cholesky factors. Raises LinAlgError unless the point is interior."""
 
     def __init__(self, program: Program, s: float, x: FloatArray, duals: Matrices, multipliers: FloatArray) -> None:
-        self.s, self.x, self.duals, self.multipliers = s, x, duals, multipliers
-        self.matrices, self.slacks = _matrices(program, s, x), program.limits.slacks(x)
+        self.s = s
+        self.x = x
+        self.duals = duals
+        self.multipliers = multipliers
+        self.matrices = _matrices(program, s, x)
+        self.slacks = program.limits.slacks(x)
         if min(self.slacks.min(initial=1), multipliers.min(initial=1)) <= 0:
             raise linalg.LinAlgError("rounding errors have made the point infeasible")
         self.factors = [_cholesky(S) for S in self.matrices]
@@ -88,7 +93,10 @@ def central_path(program: Program, x: FloatArray, optimum: float, accuracy: floa
     point = Point(program, s, x, [mu * inverse for inverse in inverses], mu / program.limits.slacks(x))
     yield point
     reached = [point.products]
-    while len(reached) <= MOST and (len(reached) <= PATIENCE or reached[-1] <= STUCK * reached[-PATIENCE]):
+    while len(reached) <= MOST:
+        is_progressing = len(reached) <= PATIENCE or reached[-1] <= STUCK * reached[-PATIENCE]
+        if not is_progressing:
+            return
         try:
             point = _step(program, point, accuracy * abs(point.s))
         except linalg.LinAlgError:
@@ -119,19 +127,23 @@ class _Direction(NamedTuple):
 
 def _step(program: Program, point: Point, least: float) -> Point:
     """Take one predictor-corrector step, aiming at a duality gap of at least `least`."""
-    slope, z, y = program.limits.slope, point.slacks, point.multipliers
+    slope = program.limits.slope
+    z = point.slacks
+    y = point.multipliers
     inverses = [_inverse(factor) for factor in point.factors]
     system = program.gram(inverses, point.duals)
     system[1:, 1:] = system[1:, 1:] + slope.T @ (slope * (y / z)[:, None])
     solve = _solver(system, program.basis)
 
     def direction(mu: float, second: Matrices, second_z: FloatArray | float) -> _Direction:
-        aim, aim_z = [mu * X - M for X, M in zip(inverses, second, strict=True)], mu / z - second_z
+        aim = [mu * X - M for X, M in zip(inverses, second, strict=True)]
+        aim_z = mu / z - second_z
         right = program.paired(aim)
         right[0] -= 1
         right[1:] += slope.T @ aim_z
         step = solve(right)
-        dS, dz = program.change(float(step[0]), step[1:]), slope @ step[1:]
+        dS = program.change(float(step[0]), step[1:])
+        dz = slope @ step[1:]
         dY = [T - Y - _symmetric(X @ (D @ Y)) for T, Y, X, D in zip(aim, point.duals, inverses, dS, strict=True)]
         dy = aim_z - y - dz * y / z
         primal = min(_longest(z, dz), *map(_longest_definite, point.factors, dS))
@@ -139,17 +151,22 @@ def _step(program: Program, point: Point, least: float) -> Point:
         return _Direction(step, dS, dY, dz, dy, primal, dual)
 
     guess = direction(0.0, [np.zeros(())] * len(inverses), 0.0)
-    a, b = min(1.0, BOUNDARY * guess.primal), min(1.0, BOUNDARY * guess.dual)
+    a = min(1.0, BOUNDARY * guess.primal)  # the primal step length
+    b = min(1.0, BOUNDARY * guess.dual)  # the dual step length
     after = _products(_along(point.matrices, guess.matrices, a), _along(point.duals, guess.duals, b))
     after += float((z + a * guess.slacks) @ (y + b * guess.multipliers))
     # If the predictor's steps are short, the corrector aims more at centrality and less at the optimum.
-    ratio = min(max(after / point.products, 1e-6), 1.0) ** max(1.0, 3 * min(a, b) ** 2)
-    mu = max(ratio * point.products, least) / (sum(map(len, inverses)) + z.size)
+    predicted_ratio = min(max(after / point.products, 1e-6), 1.0)
+    exponent = max(1.0, 3 * min(a, b) ** 2)
+    target_gap = max(predicted_ratio**exponent * point.products, least)
+    mu = target_gap / (sum(map(len, inverses)) + z.size)
     second = [_symmetric(X @ (D @ dY)) for X, D, dY in zip(inverses, guess.matrices, guess.duals, strict=True)]
     found = direction(mu, second, guess.slacks * guess.multipliers / z)
     boundary = BOUNDARY - 0.08 * (1 - min(1.0, found.primal, found.dual))
-    for a, b in np.outer(SHORTER, np.minimum(1.0, [boundary * found.primal, boundary * found.dual])):
-        s, x = point.s + float(a * found.step[0]), point.x + a * found.step[1:]
+    full_lengths = np.minimum(1.0, [boundary * found.primal, boundary * found.dual])
+    for a, b in np.outer(SHORTER, full_lengths):
+        s = point.s + float(a * found.step[0])
+        x = point.x + a * found.step[1:]
         with suppress(linalg.LinAlgError):
             return Point(program, s, x, _along(point.duals, found.duals, b), y + b * found.multipliers)
     raise linalg.LinAlgError("no step length keeps the point feasible")
@@ -161,19 +178,25 @@ def _along(matrices: Matrices, directions: Matrices, length: float) -> list[Floa
 
 def _solver(system: FloatArray, basis: FloatArray | None) -> Callable[[FloatArray], FloatArray]:
     """Factorise the Newton system. It is scaled to a unit diagonal, because weights near a bound give huge entries."""
-    free = None if basis is None else linalg.block_diag(np.ones((1, 1)), basis)
-    if free is not None:
+    free = None
+    if basis is not None:
+        free = linalg.block_diag(np.ones((1, 1)), basis)  # the objective is not constrained
         system = free.T @ system @ free
     scale = 1 / np.sqrt(np.maximum(np.diag(system), np.finfo(np.float64).tiny))
     system = system * scale * scale[:, None]
     factor = _cholesky(system + len(system) * EPS * np.eye(len(system)))  # the shift offsets rounding errors
 
     def solve(right: FloatArray) -> FloatArray:
-        scaled = scale * (right if free is None else free.T @ right)
-        solved = linalg.cho_solve((factor, True), scaled, check_finite=False)
-        solved += linalg.cho_solve((factor, True), scaled - system @ solved, check_finite=False)
-        solved *= scale
-        return np.asarray(solved if free is None else free @ solved)
+        if free is not None:
+            right = free.T @ right
+        scaled = scale * right
+        solution = linalg.cho_solve((factor, True), scaled, check_finite=False)
+        residual = scaled - system @ solution  # for one step of iterative refinement
+        solution += linalg.cho_solve((factor, True), residual, check_finite=False)
+        solution *= scale
+        if free is not None:
+            solution = free @ solution
+        return np.asarray(solution)
 
     return solve
 
@@ -211,12 +234,14 @@ def _longest_definite(factor: FloatArray, direction: FloatArray) -> float:
         scaled = sparse.linalg.LinearOperator((n, n), lambda v: solve(direction @ solve(v, 1)), dtype=np.float64)
         start = np.random.default_rng(n).standard_normal(n)
         smallest = sparse.linalg.eigsh(scaled, 1, which="SA", v0=start, ncv=10, tol=0.01, return_eigenvectors=False)[0]
-    return np.inf if smallest >= 0 else float(-1 / smallest)
+    if smallest >= 0:
+        return np.inf
+    return float(-1 / smallest)
 
 
 @dataclass(frozen=True)
 class LinearLimits:
-    """Linear constraints on a vector x: ``low <= x <= high`` and ``sums @ x <= most``."""
+    """Linear constraints on a vector x: ``low <= x <= high`` and ``sums @ x <= max_sums``."""
 
     low: FloatArray
     high: FloatArray
@@ -229,7 +254,9 @@ class LinearLimits:
         eye = sparse.eye_array(self.low.size, format="csr")
         rows = eye[np.isfinite(self.low)], -eye[np.isfinite(self.high)], -self.sums
         slope = sparse.csr_array(sparse.vstack(rows))
-        return slope.toarray() if slope.shape[0] * slope.shape[1] <= 100_000 else slope  # dense if it has few entries
+        if slope.shape[0] * slope.shape[1] <= 100_000:
+            return slope.toarray()
+        return slope
 
     @cached_property
     def _constant(self) -> FloatArray:
@@ -246,6 +273,7 @@ class LinearLimits:
     def inside(self, x: FloatArray) -> FloatArray:
         """Return a strictly feasible point near x. x must be feasible, and all ranges must be finite."""
         width = self.high - self.low
-        room, need = self.most - self.sums @ self.low, self.sums @ width
+        room = self.most - self.sums @ self.low
+        need = self.sums @ width
         share = min(0.5, 0.5 * float(np.min(room / np.maximum(need, EPS), initial=1.0)))
         return np.asarray(x + 0.3 * (self.low + share * width - x), dtype=np.float64)

@@ -45,9 +45,9 @@ def width(upper: float, lower: float) -> float:
 def dual_bound(problem: WeightProblem, trace: float, worth: FloatArray, prices: FloatArray, slem: float) -> float:
     """Return the bound on the optimal SLEM that a dual point proves, minus an allowance for rounding errors.
 
-    `trace` is <Y, I - J>, and `worth` is y_e = <Y, L_e> for each edge, with ||Y||_* <= 1. `prices` are the multipliers
-    of the node sums, which are clipped to their feasible range. `slem` is a value that some feasible weights achieve,
-    and thus an upper bound on the optimum.
+    `trace` is <Y, I - J>, and `edge_gains` are y_e = <Y, L_e>, with ||Y||_* <= 1. `prices` are the multipliers of the
+    node sums, which are clipped to their feasible range. `slem` is a value that some feasible weights achieve, and thus
+    an upper bound on the optimum.
     """
     if problem.self_weights == "free":
         prices = np.zeros_like(prices)
@@ -94,19 +94,26 @@ class Certificate:
         `slem` is a SLEM that some feasible weights achieve. It limits the range of weights that the bound has to cover.
         """
         # Centring the columns causes rounding errors, but any factors define a valid Y.
-        left, right = self.left - self.left.mean(axis=0), self.right - self.right.mean(axis=0)
+        left = self.left - self.left.mean(axis=0)
+        right = self.right - self.right.mean(axis=0)
         norm = float(np.linalg.norm(left, axis=0) @ np.linalg.norm(right, axis=0))
         if not 0 < norm < np.inf:
             return 0.0
-        left, (u, v) = left / norm, self.problem.edges.T
-        terms = (left[v] if self.problem.directed else left[v] - left[u]) * (right[v] - right[u])
-        if self.problem.directed and self.potentials is not None:
-            terms = np.column_stack((terms, self.potentials[u], -self.potentials[v]))
+        left = left / norm
+        u, v = self.problem.edges.T
+        # Row e of the terms sums to y_e.
+        if self.problem.directed:
+            terms = left[v] * (right[v] - right[u])
+            if self.potentials is not None:
+                terms = np.column_stack((terms, self.potentials[u], -self.potentials[v]))
+        else:
+            terms = (left[v] - left[u]) * (right[v] - right[u])
         trace = float(np.vdot(left, right) - left.sum(axis=0) @ right.sum(axis=0) / self.problem.nodes)
         # Rounding errors of sums are at most the unit roundoff times the number of terms and the sum of their sizes.
-        sizes = float(self.problem.box(slem)[1] @ np.abs(terms).sum(axis=1))
-        lost = EPS * (left.size + ALLOWED + (left.shape[1] + ALLOWED) * sizes)
-        return dual_bound(self.problem, trace - lost, terms.sum(axis=1), self.prices, slem)
+        _, max_weights = self.problem.box(slem)
+        sizes = float(max_weights @ np.abs(terms).sum(axis=1))
+        rounding = EPS * (left.size + ALLOWED + (left.shape[1] + ALLOWED) * sizes)
+        return dual_bound(self.problem, trace - rounding, terms.sum(axis=1), self.prices, slem)
 
     def to_dict(self) -> dict[str, Any]:
         """Return JSON values that `from_dict` can read back. Large certificates are stored in single precision.
@@ -127,7 +134,10 @@ class Certificate:
             "left": _packed(self.left),
             "prices": _packed(self.prices),
         }
-        content |= {"signs": signs.tolist()} if mirrored else {"right": _packed(self.right)}
+        if mirrored:
+            content["signs"] = signs.tolist()
+        else:
+            content["right"] = _packed(self.right)
         if self.potentials is not None:
             content["potentials"] = _packed(self.potentials)
         if problem.upper is not None:
@@ -138,22 +148,28 @@ class Certificate:
     def from_dict(cls, nodes: int, content: Mapping[str, Any]) -> Certificate:
         """Read a certificate for a graph with `nodes` nodes."""
         try:
-            edges, upper = np.array(content["edges"], dtype=np.int64).reshape(-1, 2), content.get("upper")
+            edges = np.array(content["edges"], dtype=np.int64).reshape(-1, 2)
+            upper = content.get("upper")
             if ((edges < 0) | (edges >= nodes)).any():
                 raise ValueError(f"an edge has a node outside 0 to {nodes - 1}")
             if upper is not None:
                 upper = np.array([np.inf if bound is None else float(bound) for bound in upper]).reshape(len(edges))
-            if (kind := content["self_weights"]) not in ("free", "nonnegative", "zero"):
-                raise ValueError(f"self_weights must be 'free', 'nonnegative' or 'zero', got {kind!r}")
-            signs = (content["nonnegative"] is True, content.get("directed", False) is True)
-            problem = WeightProblem(nodes, edges, signs[0], kind, upper, signs[1])
+            self_weights = content["self_weights"]
+            if self_weights not in ("free", "nonnegative", "zero"):
+                raise ValueError(f"self_weights must be 'free', 'nonnegative' or 'zero', got {self_weights!r}")
+            nonnegative = content["nonnegative"] is True
+            directed = content.get("directed", False) is True
+            problem = WeightProblem(nodes, edges, nonnegative, self_weights, upper, directed)
             left = _unpacked(content["left"], nodes)
             if "signs" in content:
                 right = left * np.sign(np.array(content["signs"], dtype=np.float64)).reshape(left.shape[1])
             else:
                 right = _unpacked(content["right"], nodes).reshape(left.shape)
-            potentials = _unpacked(content["potentials"], nodes).reshape(nodes) if "potentials" in content else None
-            return cls(problem, left, right, _unpacked(content["prices"], nodes).reshape(nodes), potentials)
+            potentials = None
+            if "potentials" in content:
+                potentials = _unpacked(content["potentials"], nodes).reshape(nodes)
+            prices = _unpacked(content["prices"], nodes).reshape(nodes)
+            return cls(problem, left, right, prices, potentials)
         except KeyError as error:
             raise ScheduleError(f"the certificate lacks the key {error.args[0]!r}") from None
         except (TypeError, ValueError, OverflowError) as error:
@@ -163,7 +179,8 @@ class Certificate:
 def _packed(values: FloatArray) -> dict[str, Any]:
     kind = "<f8" if values.size < LARGE else "<f4"
     text = base64.b64encode(np.ascontiguousarray(values, dtype=kind).tobytes()).decode("ascii")
-    return {"type": kind, "columns": values.shape[1] if values.ndim == 2 else 1, "base64": text}
+    columns = values.shape[1] if values.ndim == 2 else 1
+    return {"type": kind, "columns": columns, "base64": text}
 
 
 def _unpacked(stored: Mapping[str, Any], nodes: int) -> FloatArray:
@@ -199,8 +216,9 @@ class Iterate:
         """Combine two iterates: keep the better weights and the better lower bound."""
         if other is None:
             return self
-        best, proof = min(self, other, key=lambda one: one.upper), max(self, other, key=lambda one: one.lower)
-        return Iterate(best.weights, best.upper, proof.lower, proof.certificate)
+        best_primal = min(self, other, key=lambda iterate: iterate.upper)
+        best_dual = max(self, other, key=lambda iterate: iterate.lower)
+        return Iterate(best_primal.weights, best_primal.upper, best_dual.lower, best_dual.certificate)
 
 
 def compact(certificate: Certificate, upper: float) -> Certificate:
@@ -212,15 +230,18 @@ def compact(certificate: Certificate, upper: float) -> Certificate:
     basis, triangle = np.linalg.qr(left)
     values, vectors = np.linalg.eigh(triangle @ (right.T @ basis))
     order = np.argsort(-np.abs(values))
-    values, vectors = values[order], basis @ vectors[:, order]
+    values = values[order]
+    vectors = basis @ vectors[:, order]
     norm = np.abs(values).sum() / (left * left).sum()  # nuclear norm of Y, relative to its bound from the old factors
-    columns, signs = vectors * np.sqrt(np.abs(values)), np.sign(values)
+    columns = vectors * np.sqrt(np.abs(values))
+    signs = np.sign(values)
 
     def with_columns(count: int) -> Certificate:
         few = columns[:, :count]
         return Certificate(certificate.problem, few, few * signs[:count], certificate.prices / norm)
 
-    reached = with_columns(len(values)).bound(upper)
-    enough = reached - max(LOSS * (upper - reached), NOTHING * (1 - upper))
+    full_bound = with_columns(len(values)).bound(upper)
+    min_bound = full_bound - max(LOSS * (upper - full_bound), NOTHING * (1 - upper))
     # The bound usually grows with the number of columns, so bisection applies.
-    return with_columns(bisect_left(range(len(values)), True, 1, key=lambda k: with_columns(k).bound(upper) >= enough))
+    rank = bisect_left(range(len(values)), True, lo=1, key=lambda k: with_columns(k).bound(upper) >= min_bound)
+    return with_columns(rank)

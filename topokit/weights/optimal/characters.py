@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import time
 from itertools import product
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import scipy  # loads its subpackages on first use, which shortens the start of a command
@@ -39,7 +39,8 @@ PROGRAMS = 60  # maximum number of linear programs to solve
 def cayley_shape(problem: WeightProblem) -> tuple[int, ...] | None:
     """Return the shape of a product of cyclic groups whose shifts preserve the edges and their bounds, or None."""
     bounds = np.zeros(len(problem.edges)) if problem.upper is None else problem.upper
-    colours = np.unique(bounds, return_inverse=True)[1].astype(np.float64) + 1
+    _, bound_index = np.unique(bounds, return_inverse=True)
+    colours = bound_index.astype(np.float64) + 1  # edges with equal bounds get equal, nonzero weights
     return group_shape(off_diagonal(problem.sparse_laplacian(colours)))
 
 
@@ -48,31 +49,45 @@ def character_weights(problem: WeightProblem, shape: tuple[int, ...], deadline: 
     program = _Program(problem, shape)
     # The initial cuts are at the characters with the smallest and the largest d_k, for each k and for their sum.
     sizes = np.column_stack((program.parts.real, program.parts.real.sum(axis=1)))
-    cuts = list(product(np.union1d(sizes.argmin(axis=0), sizes.argmax(axis=0)).tolist(), (0.0, np.pi)))
-    best, reached = program.start, float(program.gaps(program.start).min())
+    extreme_modes = np.union1d(sizes.argmin(axis=0), sizes.argmax(axis=0))
+    cuts = list(product(extreme_modes.tolist(), (0.0, np.pi)))
+    best = program.start
+    reached = float(program.gaps(best).min())
     for _ in range(PROGRAMS):
         mode, angle = map(np.array, zip(*cuts, strict=True))
-        weights, most, worth, price = program.solve(mode, angle)
+        solution = program.solve(mode, angle)
+        weights = solution.weights
         gaps = program.gaps(weights)
         if gaps.min() > reached:
-            best, reached = weights, float(gaps.min())
+            best = weights
+            reached = float(gaps.min())
         allowed = TOLERANCE * program.unit
-        if most - reached <= allowed or time.monotonic() > deadline:
+        if solution.gap - reached <= allowed or time.monotonic() > deadline:
             break
         # Add cuts at the characters whose gap is a local minimum and is below the gap of the linear program.
         lowest = np.r_[gaps[1:] >= gaps[:-1], True] & np.r_[True, gaps[:-1] >= gaps[1:]]
-        new = np.flatnonzero(lowest & (gaps < most - allowed))
-        new = new[np.argsort(gaps[new], kind="stable")[: max(40, 2 * weights.size)]]
+        new = np.flatnonzero(lowest & (gaps < solution.gap - allowed))
+        max_new_cuts = max(40, 2 * weights.size)
+        new = new[np.argsort(gaps[new], kind="stable")[:max_new_cuts]]
         eigenvalues = 1 - program.parts[new] @ weights
         angles = np.angle(eigenvalues if problem.directed else eigenvalues.real)
         fresh = set(zip(new.tolist(), angles.tolist(), strict=True)).difference(cuts)
         if not fresh:
             break
         cuts += sorted(fresh)
-    used = worth > 0
-    certificate = program.certificate(mode[used], angle[used], worth[used], price)
+    active = solution.multipliers > 0
+    certificate = program.certificate(mode[active], angle[active], solution.multipliers[active], solution.price)
     upper = min(1.0, 1 - reached + (8 + best.size) * EPS)
     return Iterate(best[program.group], upper, certificate.bound(upper), lambda: certificate)
+
+
+class _LinearProgramSolution(NamedTuple):
+    """The optimum under some of the cuts. Its gap is an upper bound on the best spectral gap."""
+
+    weights: FloatArray
+    gap: float
+    multipliers: FloatArray  # of the cuts; they sum to 1
+    price: float  # the multiplier of the sum of a node's weights
 
 
 class _Program:
@@ -82,23 +97,26 @@ class _Program:
     ----------
     group
         The index of the difference of each edge.
-    peers
+    edges_per_node
         The number of edges per node with each difference.
-    modes, parts
+    modes, laplacian_eigenvalues
         One character of each conjugate pair, and d_k(chi) for these characters.
-    unit
+    typical_gap
         A typical spectral gap, by which the inequalities are scaled.
     """
 
     def __init__(self, problem: WeightProblem, shape: tuple[int, ...]) -> None:
-        self.problem, self.shape, n = problem, shape, problem.nodes
+        self.problem = problem
+        self.shape = shape
+        n = problem.nodes
         sizes = np.array(shape)[:, None]
         u, v = (np.stack(np.unravel_index(ends, shape)) for ends in problem.edges.T)
         ahead, back = (np.ravel_multi_index(tuple(way % sizes), shape) for way in (v - u, u - v))
-        classes, first, self.group = np.unique(
-            ahead if problem.directed else np.minimum(ahead, back), return_index=True, return_inverse=True
-        )
-        self.peers = np.where((ahead[first] != back[first]) & (not problem.directed), 2.0, 1.0)
+        differences = ahead if problem.directed else np.minimum(ahead, back)
+        classes, first, self.group = np.unique(differences, return_index=True, return_inverse=True)
+        self.peers = np.ones(classes.size)
+        if not problem.directed:
+            self.peers[ahead[first] != back[first]] = 2.0  # g and -g lead to different neighbours
         # Entries of W - J are at most its norm, which is at most 1 for zero weights or feasible nonnegative weights.
         most = np.full(classes.size, 1 + 1 / n)
         self.high = most if problem.upper is None else np.minimum(most, problem.upper[first])
@@ -107,10 +125,13 @@ class _Program:
             raise no_weights(problem)
         numbers = np.arange(1, n)
         digits = np.stack(np.unravel_index(numbers, shape))
-        self.modes = numbers[numbers <= np.ravel_multi_index(tuple(-digits % sizes), shape)]
+        conjugates = np.ravel_multi_index(tuple(-digits % sizes), shape)
+        self.modes = numbers[numbers <= conjugates]
         half = np.pi * turns(self.modes, classes, shape)
         sine = np.sin(half)  # 1 - cos is 2 sin^2, without cancellation
-        parts = 2 * sine**2 + (2j * sine * np.cos(half) if problem.directed else 0)
+        parts = 2 * sine**2
+        if problem.directed:
+            parts = parts + 2j * sine * np.cos(half)
         self.parts: NDArray[np.complex128] = self.peers * parts.astype(np.complex128)
         equal = np.minimum(self.high, 1 / (1 + self.peers.sum()))
         self.start = self.feasible(equal)
@@ -132,17 +153,20 @@ class _Program:
         square = 2 * lost.real - np.abs(lost) ** 2
         return np.asarray(square / (1 + np.sqrt(np.maximum(1 - square, 0))), dtype=np.float64)
 
-    def solve(self, mode: IntArray, angle: FloatArray) -> tuple[FloatArray, float, FloatArray, float]:
-        """Maximise the gap under the given cuts. Return the weights, the gap, and the multipliers of the cuts and sum.
+    def solve(self, mode: IntArray, angle: FloatArray) -> _LinearProgramSolution:
+        """Maximise the gap under the given cuts.
 
         The inequality of a character and an angle is Re(exp(-it) d(chi)) w - gap >= cos t - 1. All are written in units
         of the gap, as HiGHS works to an absolute tolerance.
         """
         a = (self.parts[mode] * np.exp(-1j * angle)[:, None]).real / self.unit
-        matrix, limits = np.column_stack((-a, np.ones(mode.size))), 2 * np.sin(angle / 2) ** 2 / self.unit
-        sums, options = np.r_[self.peers, 0.0][None], {}
+        matrix = np.column_stack((-a, np.ones(mode.size)))
+        limits = 2 * np.sin(angle / 2) ** 2 / self.unit
+        sums = np.r_[self.peers, 0.0][None]
+        options = {}
         if self.problem.self_weights == "nonnegative":
-            matrix, limits = np.vstack((matrix, sums)), np.r_[limits, 1.0]
+            matrix = np.vstack((matrix, sums))
+            limits = np.r_[limits, 1.0]
         elif self.problem.self_weights == "zero":
             options = {"A_eq": sums, "b_eq": np.ones(1)}
         found: Any = scipy.optimize.linprog(
@@ -160,11 +184,16 @@ class _Program:
                 "Fourier modes); try another method"
             )
         worth = np.maximum(-found.ineqlin.marginals[: mode.size], 0)
-        price = -self.unit * sum(float(m) for m in (*found.ineqlin.marginals[mode.size :], *found.eqlin.marginals))
-        return self.feasible(found.x[:-1]), self.unit * float(found.x[-1]), worth / worth.sum(), price
+        sum_marginals = (*found.ineqlin.marginals[mode.size :], *found.eqlin.marginals)  # at most one
+        return _LinearProgramSolution(
+            weights=self.feasible(found.x[:-1]),
+            gap=self.unit * float(found.x[-1]),
+            multipliers=worth / worth.sum(),
+            price=-self.unit * sum(map(float, sum_marginals)),
+        )
 
     def certificate(self, mode: IntArray, angle: FloatArray, worth: FloatArray, price: float) -> Certificate:
-        """Return the factored dual matrix Y[v, u] = sum over characters of worth / n cos(theta (u - v) - t)."""
+        """Return the factored dual matrix Y[v, u] = sum over characters of multiplier / n cos(theta (u - v) - t)."""
         n = self.problem.nodes
         theta = 2 * np.pi * turns(np.arange(n), self.modes[mode], self.shape)
         size = np.sqrt(worth / n)

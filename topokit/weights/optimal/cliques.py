@@ -34,7 +34,10 @@ class Clique:
     @property
     def size(self) -> int:
         """The rows of its constraint: its nodes, and the flows to its children and to its parent."""
-        return len(self.own) + len(self.shared) + len(self.children) + bool(self.shared)
+        flows = len(self.children)
+        if self.shared:  # only the root shares no nodes, and has no parent
+            flows += 1
+        return len(self.own) + len(self.shared) + flows
 
     @property
     def work(self) -> int:

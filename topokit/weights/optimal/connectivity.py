@@ -64,7 +64,9 @@ class Connectivity:
     @property
     def width(self) -> float:
         """The relative duality gap, (bound - mu2)/mu2."""
-        return (self.bound - self.mu2) / self.mu2 if self.mu2 > 0 else np.inf
+        if self.mu2 > 0:
+            return (self.bound - self.mu2) / self.mu2
+        return np.inf
 
 
 @dataclass(frozen=True)
@@ -91,7 +93,8 @@ class ConnectivityProblem:
 
     def start(self) -> FloatArray:
         """Return feasible initial weights. Each constraint's budget is divided equally among the groups that use it."""
-        return self.filled(self._within(np.maximum(np.diff(self.limits.tocsr().indptr), 1)))
+        groups_per_limit = np.maximum(np.diff(self.limits.tocsr().indptr), 1)
+        return self.filled(self._within(groups_per_limit))
 
     def _within(self, parts: FloatArray | IntArray) -> FloatArray:
         """Return the largest weight of each group that uses at most 1 / `parts` of each limit."""
@@ -104,11 +107,13 @@ class ConnectivityProblem:
 
     def connectivity(self, values: FloatArray) -> float:
         """Return the algebraic connectivity mu_2 of the graph, given the weight of each group of edges."""
-        return float(np.linalg.eigvalsh(WeightProblem(self.nodes, self.edges).laplacian(values[self.groups]))[1])
+        L = WeightProblem(self.nodes, self.edges).laplacian(values[self.groups])
+        return float(np.linalg.eigvalsh(L)[1])
 
     def filled(self, values: FloatArray) -> FloatArray:
         """Scale the weights by a common factor, so that the tightest constraint holds with equality."""
-        return np.asarray(values * ((1 - 4 * EPS) / float((self.limits @ values / self.bounds).max())))
+        max_load = float((self.limits @ values / self.bounds).max())
+        return np.asarray(values * ((1 - 4 * EPS) / max_load))
 
     def bound(self, factor: FloatArray, prices: FloatArray) -> float:
         """Return the upper bound on the algebraic connectivity that a dual point proves.
@@ -149,18 +154,28 @@ def maximal_connectivity(
     if not tolerance > 0:
         raise InputError(f"the tolerance must be a positive number, got {tolerance!r}")
     search: Search[None] = Search(deadline_of(time_limit))
-    values, most, bound, centring, last = problem.start(), 0.0, np.inf, 0, 0.0
+    values = problem.start()
+    best_mu2 = 0.0
+    bound = np.inf
+    converged_iterations = 0
+    previous_seconds = 0.0
     with few_threads(problem.nodes):
         for iterations, point in enumerate(path_of(problem, tolerance / 4)):  # noqa: B007
             now = search.seconds
             bound = min(bound, problem.bound(point.dual_factors[0], point.multipliers[problem.count :]))
-            if -point.s > most - (bound - most) * (centring > 0):
-                values, most = point.x, max(most, -point.s)
+            # After convergence, a more central point is preferred, even if it is worse by up to the duality gap.
+            min_mu2 = best_mu2
+            if converged_iterations > 0:
+                min_mu2 -= bound - best_mu2
+            if bound < np.inf and -point.s > min_mu2:
+                values = point.x
+                best_mu2 = max(best_mu2, -point.s)
             # Once the gap is small enough, two more iterations move towards the centre of the optimal set.
-            centring += bound - most <= tolerance / 2 * most
-            if centring > 2 or now - last > (search.time_left or np.inf):
+            if bound - best_mu2 <= tolerance / 2 * best_mu2:
+                converged_iterations += 1
+            if converged_iterations > 2 or now - previous_seconds > (search.time_left or np.inf):
                 break
-            last = now
+            previous_seconds = now
         values, mu2 = _without_remnants(problem, problem.filled(values), tolerance)
     return Connectivity(problem.edges, problem.groups, values, mu2, max(bound, mu2), iterations, search.seconds)
 
@@ -303,8 +318,9 @@ def optimal_rates(
     limits = numbers_of(np.arange(nodes), limit, "the limit", positive=True)
     most = np.full(int(tied.max()) + 1, np.inf)
     np.minimum.at(most, tied, numbers_of(edges, np.inf if upper is None else upper, "the largest rate"))
-    usable, kept = most > 0, most[tied] > 0
-    left = np.unique(tied[kept], return_inverse=True)[1]  # renumber the remaining groups
+    usable = most > 0
+    kept = usable[tied]
+    _, left = np.unique(tied[kept], return_inverse=True)  # renumber the remaining groups
     bounded = np.isfinite(most[usable])
     at_nodes = WeightProblem(nodes, edges[kept]).sums @ group_sums(left).T
     rows = sparse.csr_array(sparse.vstack((at_nodes, sparse.eye_array(bounded.size, format="csr")[bounded])))

@@ -44,7 +44,8 @@ STALLED = 150  # stop after this many multiplier updates that hardly reduce the 
 
 def first_order(problem: WeightProblem) -> Iterator[Iterate]:
     """Yield iterates that converge to the optimal symmetric weights. Each holds the best weights and bounds so far."""
-    solver, steps = _Solver(problem), 0
+    solver = _Solver(problem)
+    steps = 0
     while True:
         yield Iterate(solver.weights, solver.upper, min(solver.lower, solver.upper), solver.proof)
         if solver.stalled >= STALLED or width(solver.upper, solver.lower) <= 1e-10:
@@ -65,7 +66,7 @@ class _Repair:
         self.fixed = np.zeros(len(problem.edges), dtype=np.bool_)  # edges whose weight the constraints force to a bound
         simple = simple_weights(problem)
         if simple is not None:  # saves a linear program, which takes seconds on thousands of nodes
-            self.start = simple[0]
+            self.start = simple.weights
         elif problem.self_weights == "zero":
             self.start, self.fixed = weights_inside(problem)
 
@@ -91,11 +92,15 @@ class _Repair:
 
 
 class _Solver:
+    """The state of the method: the current point, and the best weights and bounds so far."""
+
     def __init__(self, problem: WeightProblem) -> None:
         self.problem = problem
         self.repair = _Repair(problem)
         self.weights = self.repair.start
-        self.upper, self.lower, self.width = np.inf, 0.0, np.inf
+        self.upper = np.inf
+        self.lower = 0.0
+        self.width = np.inf
         self.lagrangian = _Lagrangian(problem)
         self.proof = partial(self.lagrangian.centre.certificate, problem)
         self.history: deque[tuple[FloatArray, FloatArray]] = deque(maxlen=20)  # steps, and changes of the gradient
@@ -112,15 +117,17 @@ class _Solver:
         except ConvergenceError:
             reached = 1 + 2 * float(self.problem.node_sums(np.abs(weights)).max())
         if reached < self.upper:
-            self.weights, self.upper = weights, reached
+            self.weights = weights
+            self.upper = reached
         return reached
 
     def evaluate(self, weights: FloatArray) -> _Point:
         """Evaluate the augmented Lagrangian at the weights, and store its dual bound if it is the best so far."""
         point = self.lagrangian.at(weights)
-        bound = dual_bound(self.problem, point.trace, point.worth, point.nodes, self.upper)
+        bound = dual_bound(self.problem, point.trace, point.edge_gains, point.node_prices, self.upper)
         if bound > self.lower:
-            self.lower, self.proof = bound, partial(point.certificate, self.problem)
+            self.lower = bound
+            self.proof = partial(point.certificate, self.problem)
         return point
 
     def rescale(self) -> None:
@@ -128,7 +135,9 @@ class _Solver:
 
         The ratio is changed only if it is off by a factor of 1.5 or more, because a change resets the L-BFGS history.
         """
-        odds = (1 + self.upper) / max(1 - self.upper, 1e-9) if self.upper < 1 else 20.0
+        odds = 20.0  # until weights that converge are known
+        if self.upper < 1:
+            odds = (1 + self.upper) / max(1 - self.upper, 1e-9)
         if not 1 / 1.5 < odds / self.lagrangian.odds < 1.5:
             self.lagrangian.odds = odds
             self.history.clear()
@@ -139,13 +148,17 @@ class _Solver:
         Return whether a step was taken.
         """
         point = self.point
-        for _ in range(2):
+        for _ in range(2):  # the second attempt has no history, and so follows the gradient
             direction = self.direction(point.gradient)
-            slope, length = float(direction @ point.gradient), 1.0
-            for _ in range(8 if slope < 0 else 0):
+            slope = float(direction @ point.gradient)
+            length = 1.0
+            max_trials = 8 if slope < 0 else 0
+            for _ in range(max_trials):
                 new = self.evaluate(point.weights + length * direction)
+                # Armijo's condition, with an allowance for rounding errors.
                 if new.value <= point.value + 1e-4 * length * slope + 1e-13 * abs(point.value):
-                    step, change = new.weights - point.weights, new.gradient - point.gradient
+                    step = new.weights - point.weights
+                    change = new.gradient - point.gradient
                     if step @ change > 1e-10 * np.linalg.norm(step) * np.linalg.norm(change):
                         self.history.append((step, change))
                     self.point = new
@@ -170,14 +183,16 @@ class _Solver:
 
         The current weights are also made feasible, and their SLEM is computed if an estimate promises an improvement.
         """
-        point, lagrangian = self.point, self.lagrangian
-        fixed = self.repair(point.weights)
-        reached = lagrangian.estimate(fixed)
-        if reached < self.upper - min(0.2 * (self.upper - self.lower), 0.05 * abs(1 - self.upper)):
-            reached = self.measure(fixed)
+        point = self.point
+        lagrangian = self.lagrangian
+        feasible_weights = self.repair(point.weights)
+        slem = lagrangian.estimate(feasible_weights)
+        min_improvement = min(0.2 * (self.upper - self.lower), 0.05 * abs(1 - self.upper))
+        if slem < self.upper - min_improvement:
+            slem = self.measure(feasible_weights)
         # A larger penalty speeds up the convergence of the weights, a smaller one that of the dual point.
-        above = reached - point.level
-        below = point.level - dual_bound(self.problem, point.trace, point.worth, point.nodes, self.upper)
+        above = slem - point.level
+        below = point.level - dual_bound(self.problem, point.trace, point.edge_gains, point.node_prices, self.upper)
         if above > below:
             lagrangian.stiffness = min(lagrangian.stiffness * 1.1, 3.0)
         else:
@@ -187,9 +202,12 @@ class _Solver:
         lagrangian.accuracy = min(max(1e-2 * self.width, 1e-8), 1e-4)
         self.rescale()
         self.point = self.evaluate(point.weights)
-        reached = width(self.upper, self.lower)
-        self.stalled = self.stalled + 1 if reached >= 0.999 * self.width else 0
-        self.width = min(self.width, reached)
+        new_width = width(self.upper, self.lower)
+        if new_width >= 0.999 * self.width:
+            self.stalled += 1
+        else:
+            self.stalled = 0
+        self.width = min(self.width, new_width)
 
 
 @dataclass(frozen=True)
@@ -197,7 +215,7 @@ class _Point:
     """The augmented Lagrangian at some weights, and its maximiser, a dual point.
 
     The dual point is Y = positive positive^T - negative negative^T, with prices of node sums and of the weights'
-    bounds. `trace` is <Y, I - J>, `worth` is <Y, L_e> for each edge, and `level` approximates the SLEM.
+    bounds. `trace` is <Y, I - J>, `edge_gains` are <Y, L_e>, and `level` approximates the SLEM.
     """
 
     weights: FloatArray
@@ -205,22 +223,38 @@ class _Point:
     gradient: FloatArray
     level: float
     trace: float
-    worth: FloatArray
+    edge_gains: FloatArray
     positive: FloatArray
     negative: FloatArray
-    nodes: FloatArray
-    edges: FloatArray
+    node_prices: FloatArray
+    edge_prices: FloatArray
 
     def certificate(self, problem: WeightProblem) -> Certificate:
-        return Certificate.symmetric(problem, self.positive, self.negative, self.nodes)
+        return Certificate.symmetric(problem, self.positive, self.negative, self.node_prices)
 
 
 class _Lagrangian:
+    """The augmented Lagrangian as a function of the weights. `centre` holds the current multipliers."""
+
     def __init__(self, problem: WeightProblem) -> None:
-        edges, none = np.zeros(len(problem.edges)), np.zeros((problem.nodes, 0))
+        edge_zeros = np.zeros(len(problem.edges))
+        no_columns = np.zeros((problem.nodes, 0))
         self.problem = problem
-        self.centre = _Point(edges, 0.0, edges, 0.0, 0.0, edges, none, none, np.zeros(problem.nodes), edges)
-        self.accuracy, self.odds, self.stiffness = 1e-4, 1.0, 1.0
+        self.centre = _Point(
+            weights=edge_zeros,
+            value=0.0,
+            gradient=edge_zeros,
+            level=0.0,
+            trace=0.0,
+            edge_gains=edge_zeros,
+            positive=no_columns,
+            negative=no_columns,
+            node_prices=np.zeros(problem.nodes),
+            edge_prices=edge_zeros,
+        )
+        self.accuracy = 1e-4  # the largest residual of an eigenpair
+        self.odds = 1.0  # s_P / s_N
+        self.stiffness = 1.0  # the geometric mean of s_P and s_N
         rng = np.random.default_rng(0)
         self._blocks = [_Block(problem.nodes, 24, rng) for _ in range(2)]
 
@@ -231,10 +265,12 @@ class _Lagrangian:
 
     def at(self, weights: FloatArray) -> _Point:
         """Evaluate the augmented Lagrangian at the weights: its value, its gradient, and the maximising dual point."""
-        problem, centre = self.problem, self.centre
+        problem = self.problem
         self._solve_eigenproblems(weights)
         level = self._level()
-        value, traces, factors = 0.0, [], []
+        value = 0.0
+        traces = []
+        factors = []
         for block, s in zip(self._blocks, self.sizes, strict=True):
             values = block.values[block.values > s * level]
             share = values - s * level
@@ -242,21 +278,26 @@ class _Lagrangian:
             traces.append(float(share.sum()))
             factors.append(block.basis[:, : share.size] * np.sqrt(share))
         u, v = problem.edges.T
-        worth = ((factors[0][u] - factors[0][v]) ** 2).sum(axis=1) - ((factors[1][u] - factors[1][v]) ** 2).sum(axis=1)
-        gradient, nodes, edges, t = -worth, centre.nodes, centre.edges, self.stiffness / problem.nodes
+        positive, negative = factors
+        edge_gains = ((positive[u] - positive[v]) ** 2).sum(axis=1) - ((negative[u] - negative[v]) ** 2).sum(axis=1)
+        gradient = -edge_gains
+        node_prices = self.centre.node_prices
+        edge_prices = self.centre.edge_prices
+        t = self.stiffness / problem.nodes  # the penalty parameter of the linear constraints
         if problem.self_weights != "free":
-            nodes = nodes + t * (problem.node_sums(weights) - 1)
+            node_prices = node_prices + t * (problem.node_sums(weights) - 1)
             if problem.self_weights == "nonnegative":
-                nodes = np.maximum(nodes, 0)
-            value += float(nodes @ nodes) / (2 * t)
-            gradient = gradient + problem.ends_sum(nodes)
+                node_prices = np.maximum(node_prices, 0)
+            value += float(node_prices @ node_prices) / (2 * t)
+            gradient = gradient + problem.ends_sum(node_prices)
         if problem.nonnegative or problem.upper is not None:
-            moved = weights + edges / t
-            edges = t * (moved - np.clip(moved, 0.0 if problem.nonnegative else -np.inf, problem.upper))
-            value += float(edges @ edges) / (2 * t)
-            gradient = gradient + edges
-        trace, (positive, negative) = traces[0] - traces[1], factors
-        return _Point(weights, value, gradient, level, trace, worth, positive, negative, nodes, edges)
+            low = 0.0 if problem.nonnegative else -np.inf
+            shifted = weights + edge_prices / t
+            edge_prices = t * (shifted - np.clip(shifted, low, problem.upper))
+            value += float(edge_prices @ edge_prices) / (2 * t)
+            gradient = gradient + edge_prices
+        trace = traces[0] - traces[1]
+        return _Point(weights, value, gradient, level, trace, edge_gains, positive, negative, node_prices, edge_prices)
 
     def estimate(self, weights: FloatArray) -> float:
         """Return a lower estimate of the SLEM of the weights, from the Ritz values of the current subspaces."""
@@ -265,18 +306,23 @@ class _Lagrangian:
 
     def _solve_eigenproblems(self, weights: FloatArray) -> None:
         """Update the top eigenpairs of P' + s_P (W - J) and N' - s_N (W - J); all vectors are orthogonal to J."""
-        W, lower, (s_P, s_N) = self.problem.sparse_matrix(weights), self._blocks[1].basis, self.sizes
+        W = self.problem.sparse_matrix(weights)
+        s_P, s_N = self.sizes
+        lower_basis = self._blocks[1].basis
+        smallest_ritz_value = np.linalg.eigvalsh(lower_basis.T @ (W @ lower_basis))[0]
         # The Ritz value underestimates the largest eigenvalue of I - W by at most 2 %, so add that margin.
-        least = min(-1.0, 1 - 1.02 * (1 - np.linalg.eigvalsh(lower.T @ (W @ lower))[0]))
-        centre = self.centre
-        operators = _Operator(W * s_P, centre.positive, s_P * least), _Operator(W * -s_N, centre.negative, -s_N)
+        min_eigenvalue = min(-1.0, 1 - 1.02 * (1 - smallest_ritz_value))
+        operators = (
+            _Operator(W * s_P, self.centre.positive, low=s_P * min_eigenvalue),
+            _Operator(W * -s_N, self.centre.negative, low=-s_N),
+        )
         for block, A in zip(self._blocks, operators, strict=True):
             block.project(A)
         for k in range(12):  # maximum number of filter passes per evaluation
             # Ritz values underestimate the level, so every eigenvalue that matters exceeds this threshold.
             level = self._level()
             done = [
-                block.improve(A, s * level, self.accuracy, k == 0)
+                block.improve(A, s * level, self.accuracy, first=k == 0)
                 for block, A, s in zip(self._blocks, operators, self.sizes, strict=True)
             ]
             if not any(done):
@@ -312,10 +358,12 @@ class _Operator:
 
         Y. Zhou, Y. Saad, M. L. Tiago, J. R. Chelikowsky, J. Comput. Phys. 219, 2006, section 3.
         """
-        half, centre = (cut - self.low) / 2, (cut + self.low) / 2
+        half = (cut - self.low) / 2
+        centre = (cut + self.low) / 2
         twice = (self.matrix - centre * sparse.eye_array(len(X), format="csr")) * (2 / half)
         scaled = _Operator(twice, self.factors * np.sqrt(2 / half), 0.0)
-        before, now = X, scaled(X) / 2
+        before = X
+        now = scaled(X) / 2
         for _ in range(degree - 1):
             after = scaled(now)
             after -= before
@@ -330,27 +378,35 @@ class _Block:
     """
 
     def __init__(self, nodes: int, size: int, rng: np.random.Generator) -> None:
-        self._rng, size = rng, min(size, nodes - 1)
+        self._rng = rng
+        size = min(size, nodes - 1)
         self.basis = _orthonormal(rng.standard_normal((nodes, size)))
-        self.values, self.residuals = np.zeros(size), np.full(size, np.inf)
+        self.values = np.zeros(size)
+        self.residuals = np.full(size, np.inf)
 
     def project(self, A: _Operator) -> None:
         """Apply the Rayleigh-Ritz procedure: replace the basis by the Ritz vectors of `A` in its span."""
         image = A(self.basis)
         values, turn = np.linalg.eigh(self.basis.T @ image)
         turn = turn[:, ::-1]
-        self.basis, self.values = self.basis @ turn, values[::-1].copy()
+        self.basis = self.basis @ turn
+        self.values = values[::-1].copy()
         self.residuals = np.linalg.norm(image @ turn - self.basis * self.values, axis=0)
 
     def refine(self, A: _Operator, wanted: int) -> None:
         """Refine the first `wanted` Ritz vectors by one step of Chebyshev-filtered subspace iteration."""
-        top, last, cut = (float(self.values[k]) for k in (0, min(wanted, len(self.values)) - 1, -1))
+        top = float(self.values[0])
+        last = float(self.values[min(wanted, len(self.values)) - 1])
+        cut = float(self.values[-1])
         span = cut - A.low
         if top - cut > 1e-14 * abs(top) and span > 0:
-            highest, rate = (acosh(1 + 2 * (value - cut) / span) for value in (top, last))
+            highest = acosh(1 + 2 * (top - cut) / span)
+            rate = acosh(1 + 2 * (last - cut) / span)
             # Choose the degree that amplifies the wanted vectors 2000-fold relative to the others. Cap it, because
             # rounding errors along the first vector would otherwise swamp the last wanted vector.
-            degree = min(ceil(log(4e3) / max(rate, 1e-3)), int(20 / max(highest - rate, 1e-3)))
+            needed_degree = ceil(log(4e3) / max(rate, 1e-3))
+            max_stable_degree = int(20 / max(highest - rate, 1e-3))
+            degree = min(needed_degree, max_stable_degree)
             self.basis = _orthonormal(A.filter(self.basis, min(max(degree, 6), 120), cut))
         self.project(A)
 
@@ -372,8 +428,10 @@ class _Block:
             self.refine(A, max(1, min(wanted, size - SPARE // 2)))
             return bool(size < nodes - 1)
         if size > 2 * wanted + 2 * SPARE:
-            kept = slice(wanted + SPARE)
-            self.basis, self.values, self.residuals = self.basis[:, kept], self.values[kept], self.residuals[kept]
+            new_size = wanted + SPARE
+            self.basis = self.basis[:, :new_size]
+            self.values = self.values[:new_size]
+            self.residuals = self.residuals[:new_size]
         return False
 
 

@@ -25,32 +25,37 @@ from topokit.weights.optimal.problem import WeightProblem, no_weights
 
 ROOM = 0.1  # relative margin between the initial weights and their bounds
 TOLERANCE = 1e-10  # tolerance of the linear programs; a smaller slack counts as 0
-MOST_NODES, MOST_EDGES = 1000, 5000  # size limits for directed graphs, whose solver uses only dense matrices
+# The solver for directed graphs uses only dense matrices.
+MOST_NODES = 1000
+MOST_EDGES = 5000
 
 
 def interior_point(problem: WeightProblem) -> Iterator[Iterate]:
     """Yield strictly feasible iterates that converge to the optimum. Each holds the best weights and bound so far."""
     best: Iterate | None = None
-    for iterate in _directed(problem) if problem.directed else _undirected(problem):
+    solver = _directed if problem.directed else _undirected
+    for iterate in solver(problem):
         best = iterate.joined(best)
         yield best
 
 
 def _limits(problem: WeightProblem, fixed: BoolArray) -> LinearLimits:
     """Return the linear constraints of a problem, without the bounds of the `fixed` edges."""
-    sums = problem.sums[: problem.nodes if problem.self_weights == "nonnegative" else 0]
-    low, high = 0.0 if problem.nonnegative else -np.inf, np.inf if problem.upper is None else problem.upper
+    num_limited_sums = problem.nodes if problem.self_weights == "nonnegative" else 0
+    sums = problem.sums[:num_limited_sums]
+    low = 0.0 if problem.nonnegative else -np.inf
+    high = np.inf if problem.upper is None else problem.upper
     return LinearLimits(np.where(fixed, -np.inf, low), np.where(fixed, np.inf, high), sums, np.ones(sums.shape[0]))
 
 
 def _undirected(problem: WeightProblem) -> Iterator[Iterate]:
     start, fixed = weights_inside(problem)
     program = Laplacians(problem, _limits(problem, fixed), both=True)
+    margin = 0.0
     if problem.self_weights == "zero":
         program.basis = linalg.null_space(np.vstack((problem.sums.toarray(), np.eye(fixed.size)[fixed])))
-    # Initial weights without self weights may not mix at all, so start well above their SLEM.
-    above = 0.1 if problem.self_weights == "zero" else 0.0
-    for point in central_path(program, start, problem.dense_slem(start) - 1 + above):
+        margin = 0.1  # initial weights without self weights may not mix at all, so start well above their SLEM
+    for point in central_path(program, start, problem.dense_slem(start) - 1 + margin):
         yield _iterate(problem, program, point)
 
 
@@ -81,6 +86,7 @@ def weights_inside(problem: WeightProblem) -> tuple[FloatArray, BoolArray]:
     if problem.self_weights != "zero":
         safe = problem.metropolis_weights()
         upper = np.inf if problem.upper is None else problem.upper
+        # A margin in proportion to the bound would vanish at a bound of 0, which weights of any sign may have.
         most = (1 - ROOM) * upper if problem.nonnegative else upper - ROOM * safe
         return np.asarray(np.minimum(safe, most), dtype=np.float64), fixed
     low, high = problem.box(1.0)
@@ -114,7 +120,8 @@ def _without_self_weights(
 
 
 def _directed(problem: WeightProblem) -> Iterator[Iterate]:
-    n, m, (u, v) = problem.nodes, len(problem.edges), problem.edges.T
+    n, m = problem.nodes, len(problem.edges)
+    u, v = problem.edges.T
     limits = _limits(problem, np.zeros(m, dtype=np.bool_))
     if n > MOST_NODES or m > MOST_EDGES or problem.self_weights == "zero" or not limits.high.all():
         raise GraphError(
@@ -132,7 +139,9 @@ def _directed(problem: WeightProblem) -> Iterator[Iterate]:
         Y -= Y.mean(axis=0)
         left, values, right = np.linalg.svd(Y - Y.mean(axis=1, keepdims=True))
         scale = values.sum() or 1.0  # Y is 0 if the weights average exactly
-        prices = limits.prices(point.multipliers) / scale if limits.most.size else np.zeros(n)
+        prices = np.zeros(n)
+        if limits.most.size:
+            prices = limits.prices(point.multipliers) / scale
         # Recover the multipliers of the column sums from the residual of the dual equations.
         potentials = inverse @ (program.inner(Y) - limits.slope.T @ point.multipliers) / scale
         certificate = partial(Certificate, problem, left * values, right.T, prices, potentials)
@@ -142,7 +151,8 @@ def _directed(problem: WeightProblem) -> Iterator[Iterate]:
 
 def rebalanced(problem: WeightProblem, weights: FloatArray) -> FloatArray:
     """Return the nearest circulation on the edges with nonzero weight, scaled so that no self weight is negative."""
-    eye, (u, v) = np.eye(problem.nodes), problem.edges.T
+    eye = np.eye(problem.nodes)
+    u, v = problem.edges.T
     incidence = (eye[u] - eye[v]) * (weights != 0)[:, None]
     found: FloatArray = weights - incidence @ np.linalg.lstsq(incidence, weights)[0]
     return found / max(1.0, float(problem.node_sums(found).max()))

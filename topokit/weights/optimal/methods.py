@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from topokit.errors import GraphError, InputError
 from topokit.system.search import Search
@@ -18,10 +18,21 @@ from topokit.weights.optimal.sdp import sdp_iterates
 METHODS = ("auto", "closed-form", "characters", "interior-point", "first-order", "sdp")
 CLOSED_NODES = 1000  # `auto` tries the closed form only up to this many nodes, because it needs all eigenvectors
 PROVED = 1e-7  # a certificate of at most this width proves optimality, up to rounding errors
-# Above MOST_NODES or MOST_EDGES, the interior-point method is too slow. Up to FEW_NODES, it is the fastest method.
-MOST_NODES, MOST_EDGES, FEW_NODES = 2500, 10_000, 250
-# Pairs (iterations, width): `auto` leaves the first-order method if its certificate is still wider by then.
-CHECKPOINTS = ((400, 1e-2), (1000, 0.0))
+# Above these sizes, the interior-point method is too slow.
+MOST_NODES = 2500
+MOST_EDGES = 10_000
+FEW_NODES = 250  # up to this size, it is the fastest method
+
+
+class _WidthTarget(NamedTuple):
+    """A certificate width to reach within a number of iterations."""
+
+    iterations: int
+    width: float
+
+
+# `auto` leaves the first-order method if it misses one of these.
+CHECKPOINTS = (_WidthTarget(iterations=400, width=1e-2), _WidthTarget(iterations=1000, width=0.0))
 
 Iterates: TypeAlias = Iterator[tuple[str, Iterate]]
 
@@ -63,9 +74,10 @@ def _automatic(problem: WeightProblem, search: Search[Iterate]) -> Iterates:
         return iterates(problem, "characters", search)
     if problem.directed:
         return iterates(problem, "interior-point", search)
-    closed = _closed_form(problem) if problem.nodes <= CLOSED_NODES else None
-    if closed is not None:
-        return iter([("closed-form", closed)])
+    if problem.nodes <= CLOSED_NODES:
+        closed = _closed_form(problem)
+        if closed is not None:
+            return iter([("closed-form", closed)])
     if not _interior_point_fits(problem, search.time_left):
         return iterates(problem, "first-order", search)
     if problem.nodes <= FEW_NODES:
@@ -76,7 +88,9 @@ def _automatic(problem: WeightProblem, search: Search[Iterate]) -> Iterates:
 def _closed_form(problem: WeightProblem) -> Iterate | None:
     """Return the best constant edge weight if it is feasible and provably optimal, and None otherwise."""
     found = one_weight(problem)
-    return found if found.width <= PROVED and problem.excess(found.weights) <= KEPT else None
+    if found.width <= PROVED and problem.excess(found.weights) <= KEPT:
+        return found
+    return None
 
 
 def _interior_point_fits(problem: WeightProblem, seconds: float | None) -> bool:
@@ -97,7 +111,7 @@ def _first_order_then_interior_point(problem: WeightProblem) -> Iterates:
     best: Iterate | None = None
     for k, best in enumerate(first_order(problem)):
         yield "first-order", best
-        if any(k >= iterations and best.width > wanted for iterations, wanted in CHECKPOINTS):
+        if any(k >= target.iterations and best.width > target.width for target in CHECKPOINTS):
             break
     for found in interior_point(problem):
         yield "interior-point", found.joined(best)

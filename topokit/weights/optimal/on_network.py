@@ -152,12 +152,16 @@ def network_weights(
     if not (math.isfinite(factor) and factor > 1):
         raise InputError(f"the error reduction factor must be a number above 1, got {factor}")
     search: Search[_Support] = Search(deadline_of(time_limit), tell_cost=progress)
-    problem = weight_problem(sparse.csr_array(network.linked) if graph is None else graph, objective)
+    if graph is None:
+        problem = weight_problem(sparse.csr_array(network.linked), objective)
+    else:
+        problem = weight_problem(graph, objective)
     _require_fitting(problem, network)
     edges = _EdgeSearch(problem, network, size, factor, search)
     with search.running(problem.nodes):
         edges.run()
-    best, optimal = search.best, edges.solutions[0]
+    best = search.best
+    optimal = edges.solutions[0]  # the first solution may use all edges, and so has the smallest SLEM
     metropolis = problem.dense_slem(problem.metropolis_weights())
     # No subset of the edges has a smaller optimal SLEM than all edges together. A round takes at least as long as the
     # slowest edge of a minimum spanning tree.
@@ -185,7 +189,9 @@ def rounds_to_shrink(slem: float, factor: float) -> float:
     """Return the number of rounds that reduce the error by `factor`: at least 1, and not rounded up."""
     if slem >= 1:
         return math.inf
-    return 1.0 if slem <= 1 / factor else math.log(factor) / -math.log(slem)
+    if slem <= 1 / factor:
+        return 1.0
+    return math.log(factor) / -math.log(slem)
 
 
 def _require_fitting(problem: WeightProblem, network: Network) -> None:
@@ -220,7 +226,11 @@ class _EdgeSearch:
     def __init__(
         self, problem: WeightProblem, network: Network, size: float, factor: float, search: Search[_Support]
     ) -> None:
-        self.problem, self.network, self.size, self.factor, self.search = problem, network, size, factor, search
+        self.problem = problem
+        self.network = network
+        self.size = size
+        self.factor = factor
+        self.search = search
         self.all_edges = np.ones(len(problem.edges), dtype=np.bool_)
         self.limit = self.round(self.all_edges).seconds  # raises if an edge has no link
         self.solutions: list[_Support] = []
@@ -247,7 +257,8 @@ class _EdgeSearch:
 
     def round(self, chosen: BoolArray | list[int]) -> RoundCost:
         """Predict the cost of a round in which only the chosen edges are used."""
-        return message_seconds(self.network, *self.messages(chosen)[:2], self.size)
+        senders, receivers, _ = self.messages(chosen)
+        return message_seconds(self.network, senders, receivers, self.size)
 
     def excess(self, mask: BoolArray) -> float:
         """Return the total time by which the network's resources exceed `limit` with the edges in `mask`."""
@@ -261,10 +272,13 @@ class _EdgeSearch:
         Return None if the limit cannot be met with a connected graph, or if rounds already take no time.
         """
         self.limit = FALL * min(self.limit, found.round_seconds)
-        mask, edges, excess = found.mask, self.problem.edges, self.excess(found.mask)
+        edges = self.problem.edges
+        mask = found.mask
+        excess = self.excess(mask)
         if not excess:  # rounds take no time
             return None
-        for edge in np.flatnonzero(mask)[np.argsort(np.abs(found.weights[mask]), kind="stable")]:
+        lightest_first = np.flatnonzero(mask)[np.argsort(np.abs(found.weights[mask]), kind="stable")]
+        for edge in lightest_first:
             fewer = mask.copy()
             fewer[edge] = False
             degree = np.bincount(edges[mask].ravel())
@@ -273,7 +287,8 @@ class _EdgeSearch:
             after = self.excess(fewer)
             helps = after * ROUNDING < excess or busiest
             if helps and reached_from(adjacency_of_edges(self.problem.nodes, edges[fewer]), 0).all():
-                mask, excess = fewer, after
+                mask = fewer
+                excess = after
             if not excess:
                 return self.refill(self.solve(mask))
         return None
@@ -287,22 +302,27 @@ class _EdgeSearch:
         outside = np.flatnonzero(~mask & (found.gain > 1e-9))
         for edge in outside[np.argsort(-found.gain[outside], kind="stable")]:
             mask[edge] = True
-            mask[edge] = not self.excess(mask)
+            if self.excess(mask):
+                mask[edge] = False
         if np.array_equal(mask, found.mask) or self.search.timed_out:
             return found
         more = self.solve(mask)
-        return more if more.slem * ROUNDING < found.slem and more.cost <= found.cost else found
+        if more.slem * ROUNDING < found.slem and more.cost <= found.cost:
+            return more
+        return found
 
     def solve(self, mask: BoolArray) -> _Support:
         """Compute the optimal weights of the edges in `mask`, drop unused edges, and record the result."""
         for iterate in interior_point(replace(self.problem, edges=self.problem.edges[mask])):
             if iterate.width <= WIDTH or self.search.timed_out:
                 break
-        weights, gain = np.zeros(mask.size), self._gain(iterate.certificate())
+        gain = self._gain(iterate.certificate())
+        weights = np.zeros(mask.size)
         weights[mask] = iterate.weights
         choices = []
         for used in (np.abs(weights) > UNUSED, mask):
-            slem, each = self.problem.dense_slem(weights * used), self.round(used).seconds
+            slem = self.problem.dense_slem(weights * used)
+            each = self.round(used).seconds
             seconds = each * rounds_to_shrink(slem, self.factor)
             choices.append(_Support(used, weights * used, slem, iterate.lower, gain, each, seconds))
         found = min(choices, key=lambda support: support.cost)
@@ -316,4 +336,6 @@ class _EdgeSearch:
         left, right = certificate.left, certificate.right
         norm = float((np.linalg.norm(left, axis=0) * np.linalg.norm(right, axis=0)).sum()) or 1.0
         worth = ((left[u] - left[v]) * (right[u] - right[v])).sum(axis=1) / norm
-        return np.asarray(worth - self.problem.ends_sum(certificate.prices) if self.problem.nonnegative else abs(worth))
+        if self.problem.nonnegative:
+            return np.asarray(worth - self.problem.ends_sum(certificate.prices))
+        return np.asarray(abs(worth))  # a negative weight makes use of a negative gain

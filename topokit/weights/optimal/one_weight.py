@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import numpy as np
 
 from topokit.graphs.adjacency import adjacency_of_edges
@@ -12,6 +14,13 @@ from topokit.weights.optimal.problem import WeightProblem
 
 SAME = 1e-9  # eigenvalues within this relative distance count as equal
 KEPT = 1e-12  # tolerance on constraint violations
+
+
+class WeightsWithSlem(NamedTuple):
+    """Edge weights and the SLEM of their mixing matrix."""
+
+    weights: FloatArray
+    slem: float
 
 
 def one_weight(problem: WeightProblem) -> Iterate:
@@ -29,27 +38,43 @@ def one_weight(problem: WeightProblem) -> Iterate:
     low, high = float(values[1]), float(values[-1])
     best = 2 / (low + high)
     cap = np.inf if problem.upper is None else float(problem.upper.min())
-    weight = {"free": min(best, cap), "nonnegative": min(best, cap, 1 / most), "zero": 1 / most}[problem.self_weights]
+    if problem.self_weights == "free":
+        weight = min(best, cap)
+    elif problem.self_weights == "nonnegative":
+        weight = min(best, cap, 1 / most)
+    else:
+        weight = 1 / most
     # mu_2 determines the SLEM if the weight is below the best constant, and mu_n does if the weight is above it.
-    part = high / (low + high) if weight == best else 1.0 if weight < best else 0.0
+    if weight == best:
+        part = high / (low + high)
+    elif weight < best:
+        part = 1.0
+    else:
+        part = 0.0
     slow = vectors[:, 1:][:, values[1:] <= low * (1 + SAME)]
     fast = vectors[:, 1:][:, values[1:] >= high * (1 - SAME)]
-    positive, negative = _scaled(slow, part), _scaled(fast, 1 - part)
+    positive = _scaled(slow, part)
+    negative = _scaled(fast, 1 - part)
     worth = (part * low - (1 - part) * high) / count
     prices = np.zeros(problem.nodes)
     if problem.self_weights == "zero" or weight < min(best, cap):
         # The limit binds at the nodes of the largest degree: at one end of every edge, or at both.
-        prices[degree == most] = worth / (2 if (degree == most).all() else 1)
+        has_max_degree = degree == most
+        binding_ends = 2 if has_max_degree.all() else 1
+        prices[has_max_degree] = worth / binding_ends
     certificate = Certificate.symmetric(problem, positive, negative, prices)
     upper = max(abs(1 - weight * low), abs(1 - weight * high))
     return Iterate(np.full(count, weight), upper, certificate.bound(upper), lambda: certificate)
 
 
 def _scaled(vectors: FloatArray, part: float) -> FloatArray:
-    return np.asarray(vectors[:, : vectors.shape[1] if part else 0] * np.sqrt(part / max(1, vectors.shape[1])))
+    """Scale orthonormal columns F so that F F^T has the given trace. A trace of 0 needs no columns."""
+    if not part:
+        vectors = vectors[:, :0]
+    return np.asarray(vectors * np.sqrt(part / max(1, vectors.shape[1])))
 
 
-def simple_weights(problem: WeightProblem) -> tuple[FloatArray, float] | None:
+def simple_weights(problem: WeightProblem) -> WeightsWithSlem | None:
     """Return the best feasible closed-form weights and their SLEM, or None if no closed-form weights are feasible.
 
     The candidates are the constants 2/(mu_2 + mu_n) and 1/(largest degree), and Metropolis-Hastings weights, all
@@ -57,10 +82,11 @@ def simple_weights(problem: WeightProblem) -> tuple[FloatArray, float] | None:
     """
     low, high = laplacian_extremes(adjacency_of_edges(problem.nodes, problem.edges))
     degree = problem.degrees()
-    larger, most = degree[problem.edges].max(axis=1), np.inf if problem.upper is None else problem.upper
-    choices = []
-    for weights in (2 / (low + high), 1 / degree.max(), 1 / larger, problem.metropolis_weights()):
-        cut = np.minimum(np.resize(weights, larger.size), most)
-        if problem.excess(cut) <= KEPT:
-            choices.append((cut, slem(problem.matrix(cut))))
-    return min(choices, key=lambda pair: pair[1], default=None)
+    larger_degree = degree[problem.edges].max(axis=1)
+    max_weight = np.inf if problem.upper is None else problem.upper
+    candidates = []
+    for weights in (2 / (low + high), 1 / degree.max(), 1 / larger_degree, problem.metropolis_weights()):
+        clipped = np.minimum(np.resize(weights, larger_degree.size), max_weight)
+        if problem.excess(clipped) <= KEPT:
+            candidates.append(WeightsWithSlem(clipped, slem(problem.matrix(clipped))))
+    return min(candidates, key=lambda candidate: candidate.slem, default=None)

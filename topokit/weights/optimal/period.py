@@ -171,10 +171,16 @@ def period_weights(
     if search.best is not descent.first:
         found = tuple(graph.matrix(search.best[group]) for graph, group in descent.rounds)
     with few_threads(n):
-        norm, before, lower = period_norm(found), period_norm(matrices), descent.reach_bound()
+        norm = period_norm(found)
+        before = period_norm(matrices)
+        lower = descent.reach_bound()
     exact = norm <= TOLERANCE / n
     bounds = tuple(min(norm, max(bound, lower)) for bound in descent.bounds)
-    stopped: Any = "exact" if exact else "optimum of every round" if search.stopped == "end" else search.stopped
+    stopped: Any = search.stopped
+    if exact:
+        stopped = "exact"
+    elif stopped == "end":
+        stopped = "optimum of every round"
     return PeriodWeights(found, norm, before, lower, bounds, exact, stopped, descent.steps, search.seconds)
 
 
@@ -197,7 +203,8 @@ def _start_matrices(rounds: Schedule | Sequence[RoundLike], nodes: int | None) -
 
 def _equal_weights(graph: Any, t: int, nodes: int) -> MixingMatrix:
     if isinstance(graph, np.ndarray):
-        if graph.shape[1:] != (2,) or graph.dtype.kind not in "iu" or not ((graph >= 0) & (graph < nodes)).all():
+        has_integer_pairs = graph.shape[1:] == (2,) and graph.dtype.kind in "iu"
+        if not has_integer_pairs or not ((graph >= 0) & (graph < nodes)).all():
             raise InputError(f"round {t} is not an array of edges; expected shape (m, 2), with nodes 0 to {nodes - 1}")
         graph = adjacency_of_edges(nodes, graph)
     messages = messages_of(graph, "period", directed=True, disconnected=True)
@@ -207,21 +214,24 @@ def _equal_weights(graph: Any, t: int, nodes: int) -> MixingMatrix:
 
 def _read_round(W: MixingMatrix, t: int, nonnegative: bool) -> tuple[WeightProblem, IntArray, FloatArray]:
     """Return the graph of round t, the group of each edge, and the weight of each group."""
-    n, given = W.nodes, W.to_csr()
+    given = W.to_csr()
     messages = messages_of(given.T, "period", directed=True, loops=True, disconnected=True)
-    graph = WeightProblem(n, messages.edges, directed=messages.directed)
-    (u, v), group = graph.edges.T, np.arange(len(graph.edges))
+    graph = WeightProblem(W.nodes, messages.edges, directed=messages.directed)
+    u, v = graph.edges.T
+    group = np.arange(len(graph.edges))
     if graph.directed:
         heard, sent = W.in_degree, W.out_degree
-        if (wrong := np.flatnonzero((heard > 1) | (heard != sent))).size:
+        wrong = np.flatnonzero((heard > 1) | (heard != sent))
+        if wrong.size:
             i = wrong[0]
             raise GraphError(
-                f"round {t} is directed, and node {i} has in-degree {heard[i]}, out-degree {sent[i]}; a directed round "
-                "must be a permutation, as in the one-peer exponential graph"
+                f"round {t} is directed, and node {i} has in-degree {heard[i]}, out-degree {sent[i]}; a "
+                "directed round must be a permutation, as in the one-peer exponential graph"
             )
-        cycle = connected_components(messages.adjacency())[1]
-        group = np.unique(cycle[v], return_inverse=True)[1]
-    weights = given.toarray()[v, u][np.unique(group, return_index=True)[1]]
+        _, cycle = connected_components(messages.adjacency())
+        _, group = np.unique(cycle[v], return_inverse=True)
+    _, first_edges = np.unique(group, return_index=True)
+    weights = given.toarray()[v, u][first_edges]
     if abs(graph.sparse_matrix(weights[group]) - given).max() > 1e-9:
         raise InputError(
             f"the weights of round {t} cannot be used as initial weights: expected a symmetric matrix, or one "
@@ -250,7 +260,10 @@ class _Descent:
     def __init__(
         self, matrices: Sequence[MixingMatrix], nonnegative: bool, tolerance: float, search: Search[FloatArray]
     ) -> None:
-        self.nodes, self.nonnegative, self.tolerance, self.search = matrices[0].nodes, nonnegative, tolerance, search
+        self.nodes = matrices[0].nodes
+        self.nonnegative = nonnegative
+        self.tolerance = tolerance
+        self.search = search
         graphs, groups, weights = zip(*(_read_round(W, t, nonnegative) for t, W in enumerate(matrices)), strict=True)
         try:
             require_connected(adjacency_of_edges(self.nodes, np.concatenate([graph.edges for graph in graphs])))
@@ -258,12 +271,17 @@ class _Descent:
             raise GraphError(f"no weights can make these rounds converge: over all rounds, {error}") from None
         self.first = np.concatenate(weights)
         self.round_of = np.repeat(np.arange(len(graphs)), [w.size for w in weights])
-        self.rounds = [(graph, groups[t] + (self.round_of < t).sum()) for t, graph in enumerate(graphs)]
+        self.rounds = []
+        for t, graph in enumerate(graphs):
+            offset = (self.round_of < t).sum()  # the weights of the earlier rounds
+            self.rounds.append((graph, groups[t] + offset))
         self.low, self.high = (0.0, 1.0) if nonnegative else (-LARGEST, LARGEST)
         sums = sparse.block_diag([graph.sums @ group_sums(groups[t]).T for t, graph in enumerate(graphs)])
-        self.sums = sparse.csr_array(sums)[: None if nonnegative else 0]
+        num_limited_sums = sums.shape[0] if nonnegative else 0
+        self.sums = sparse.csr_array(sums)[:num_limited_sums]
         self.zero = 64 * EPS * len(graphs) * float(np.sqrt(self.nodes))
-        self.bounds, self.steps = [0.0] * len(graphs), 0
+        self.bounds = [0.0] * len(graphs)
+        self.steps = 0
 
     def reach_bound(self) -> float:
         """Return a lower bound on the norm for any weights, from the number of nodes that a value reaches in a period.
@@ -275,8 +293,11 @@ class _Descent:
         reached = np.eye(n, dtype=np.bool_)
         for W in self._matrices(np.full(self.first.size, 0.1 / n)):
             reached = W @ reached > 0
-        off = np.maximum(0.0, 1 / np.array([reached.sum(axis=0), reached.sum(axis=1)]) - 1 / n)
-        return float(np.sqrt(max(off.max(), off.sum(axis=1).max() / max(1, n - 1))) * (1 - 8 * EPS))
+        nonzeros = np.array([reached.sum(axis=0), reached.sum(axis=1)])
+        squared_distances = np.maximum(0.0, 1 / nonzeros - 1 / n)
+        # The squared norm is at least that of any row or column, and the squared Frobenius norm over the rank.
+        frobenius_bound = squared_distances.sum(axis=1).max() / max(1, n - 1)
+        return float(np.sqrt(max(squared_distances.max(), frobenius_bound)) * (1 - 8 * EPS))
 
     def starts(self, count: int, rng: np.random.Generator) -> Iterator[FloatArray]:
         """Yield `count` initial weight vectors: the given one, then random ones.
@@ -285,16 +306,21 @@ class _Descent:
         """
         yield self.first
         graphs = [graph for graph, _ in self.rounds]
-        one, p = graphs[0], len(graphs)
+        one = graphs[0]
+        p = len(graphs)
         degrees = np.array([graph.degrees().max() for graph in graphs])[self.round_of]
         if p > 1 and all(np.array_equal(one.edges, graph.edges) and not graph.directed for graph in graphs):
             # All edges of a round get the weight 1/x, where x is a root of the Chebyshev polynomial on the Laplacian's
             # spectrum. These are the best known constant weights if negative weights are allowed (Golub, Varga 1961).
             low, high = np.linalg.eigvalsh(one.laplacian(np.ones(len(one.edges))))[[1, -1]]
             roots = (high + low) / 2 + (high - low) / 2 * np.cos(np.pi * (2 * self.round_of + 1) / (2 * p))
-            yield np.minimum(1 / roots, 1 / degrees if self.nonnegative else LARGEST)
+            max_weights = 1 / degrees if self.nonnegative else LARGEST
+            yield np.minimum(1 / roots, max_weights)
         for _ in range(count - 1):
-            yield rng.uniform(0.1, 0.9, degrees.size) / (degrees if self.nonnegative else 1)
+            weights = rng.uniform(0.1, 0.9, degrees.size)
+            if self.nonnegative:
+                weights /= degrees  # keeps the self weights positive
+            yield weights
 
     def improve(self, weights: FloatArray) -> None:
         """Run a local search from `weights`, until no single round can be changed to lower the norm."""
@@ -311,7 +337,8 @@ class _Descent:
 
     def _move(self, weights: FloatArray, norm: float) -> None:
         """Continue from these weights, and keep them if they are the best."""
-        self.weights, self.norm = weights, norm
+        self.weights = weights
+        self.norm = norm
         if self.search.offer(weights, norm):
             self.bounds = [0.0] * len(self.rounds)
 
@@ -326,7 +353,8 @@ class _Descent:
         return products
 
     def _norm(self, weights: FloatArray) -> float:
-        return float(np.linalg.norm(self._products(self._matrices(weights))[-1] - 1 / self.nodes, 2))
+        product = self._products(self._matrices(weights))[-1]
+        return float(np.linalg.norm(product - 1 / self.nodes, 2))
 
     def _jointly(self) -> None:
         """Improve all rounds at once: minimise the norm of the product to first order, within a trust region."""
@@ -335,8 +363,11 @@ class _Descent:
             norm = self.norm
             trial, model, _ = self._least(range(len(self.rounds)), radius, 0.05 * norm)
             after = self._norm(trial)
-            kept = (norm - after) / max(norm - model, EPS * norm)
-            radius = radius / 4 if kept < 0.25 else 2 * radius if kept > 0.75 else radius
+            gain_ratio = (norm - after) / max(norm - model, EPS * norm)  # the actual gain over the predicted one
+            if gain_ratio < 0.25:
+                radius /= 4
+            elif gain_ratio > 0.75:
+                radius *= 2
             if after < norm * (1 - self.tolerance):
                 self._move(trial, after)
             elif after < norm or norm - model <= 0.1 * self.tolerance * norm:
@@ -347,14 +378,16 @@ class _Descent:
         trial = self.weights
         for value in (self.low, 0.0, self.high):
             trial = np.where(np.abs(trial - value) < NOTHING, value, trial)
-        if (after := self._norm(trial)) <= self.norm:
+        after = self._norm(trial)
+        if after <= self.norm:
             if self.search.best is self.weights:
                 self.search.best = trial
             self._move(trial, after)
 
     def _by_coordinates(self) -> bool:
         """Run one sweep of block coordinate descent over the rounds, and return whether the weights improved."""
-        before, bounds = self.weights, [self.norm] * len(self.rounds)
+        before = self.weights
+        bounds = [self.norm] * len(self.rounds)
         for t in np.unique(self.round_of).tolist():
             if not self._unfinished:
                 return False
@@ -362,9 +395,10 @@ class _Descent:
             # Ignore gains below the tolerance, so that the bounds of all rounds refer to the same weights.
             if after < self.norm * (1 - self.tolerance):
                 self._move(trial, self._norm(trial))
-        if self.weights is before is self.search.best:
+        improved = self.weights is not before
+        if not improved and self.weights is self.search.best:
             self.bounds = bounds
-        return self.weights is not before
+        return improved
 
     def _least(self, chosen: Sequence[int], radius: float, scale: float) -> tuple[FloatArray, float, float]:
         """Minimise the norm, linearised in the weights of the `chosen` rounds.
@@ -374,21 +408,27 @@ class _Descent:
         self.steps += 1
         free = np.isin(self.round_of, chosen)
         program = self._linearised(chosen, self._region(free, radius), self.weights[free])
-        trial, start = self.weights.copy(), program.limits.inside(self.weights[free])
-        least, bound = np.inf, -np.inf
+        trial = self.weights.copy()
+        start = program.limits.inside(self.weights[free])
+        least = np.inf
+        bound = -np.inf
         for point in central_path(program, start, program.norm(start)):
             bound = max(bound, program.bound(point))
-            if (norm := program.norm(point.x)) < least:
-                trial[free], least = point.x, norm
+            norm = program.norm(point.x)
+            if norm < least:
+                trial[free] = point.x
+                least = norm
             if least - bound <= scale * self.tolerance or self.search.timed_out:
                 break
         return trial, least, bound
 
     def _region(self, free: BoolArray, radius: float) -> LinearLimits:
         """Return the constraints on the `free` weights, restricted to a trust region of the given radius."""
-        w, sums = self.weights[free], self.sums[:, free]
+        w = self.weights[free]
+        sums = self.sums[:, free]
         sums = sums[sums.sum(axis=1) > 1]  # for a node with one edge, `high` already limits the sum
-        low, high = np.maximum(self.low, w - radius), np.minimum(self.high, w + radius)
+        low = np.maximum(self.low, w - radius)
+        high = np.minimum(self.high, w + radius)
         return LinearLimits(low, high, sums, np.ones(sums.shape[0]))
 
     def _linearised(self, chosen: Sequence[int], limits: LinearLimits, w: FloatArray) -> AffineNorm:
@@ -403,10 +443,13 @@ class _Descent:
         for t in chosen:
             graph, group = self.rounds[t]
             u, v = graph.edges.T
-            left.append(after[t][v] if graph.directed else after[t][v] - after[t][u])
+            if graph.directed:
+                left.append(after[t][v])
+            else:
+                left.append(after[t][v] - after[t][u])
             right.append(before[t][u] - before[t][v])
             groups.append(group)
-        group = np.unique(np.concatenate(groups), return_inverse=True)[1]
+        _, group = np.unique(np.concatenate(groups), return_inverse=True)
         program = AffineNorm(before[-1] - 1 / self.nodes, np.concatenate(left), np.concatenate(right), group, limits)
         program.constant -= program.linear(w)
         return program

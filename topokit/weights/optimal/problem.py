@@ -59,14 +59,17 @@ class WeightProblem:
     def ends_sum(self, of_nodes: FloatArray) -> FloatArray:
         """Sum per-node values over the ends of each edge. This is the transpose of `node_sums`."""
         u, v = self.edges.T
-        return np.asarray(of_nodes[v] if self.directed else of_nodes[u] + of_nodes[v], dtype=np.float64)
+        if self.directed:
+            return np.asarray(of_nodes[v], dtype=np.float64)
+        return np.asarray(of_nodes[u] + of_nodes[v], dtype=np.float64)
 
     @property
     def sums(self) -> sparse.csr_array:
         """The matrix of `node_sums`, shape (n, m)."""
         ends = self.edges[:, 1:] if self.directed else self.edges
-        entries = np.ones(ends.size), (ends.ravel(), np.arange(len(ends)).repeat(ends.shape[1]))
-        return sparse.csr_array(entries, shape=(self.nodes, len(ends)))
+        rows = ends.ravel()
+        columns = np.arange(len(ends)).repeat(ends.shape[1])
+        return sparse.csr_array((np.ones(ends.size), (rows, columns)), shape=(self.nodes, len(ends)))
 
     def degrees(self) -> IntArray:
         """Count the edges at each node. In a directed problem, only incoming edges count."""
@@ -78,9 +81,12 @@ class WeightProblem:
 
     def laplacian(self, weights: FloatArray) -> FloatArray:
         """Return the dense matrix I - W."""
-        n, (u, v) = self.nodes, self.edges.T
-        heard = np.bincount(v * n + u, weights, n * n).reshape(n, n)
-        return np.diag(self.node_sums(weights)) - (heard if self.directed else heard + heard.T)
+        n = self.nodes
+        u, v = self.edges.T
+        off_diagonal = np.bincount(v * n + u, weights, n * n).reshape(n, n)
+        if not self.directed:
+            off_diagonal = off_diagonal + off_diagonal.T
+        return np.diag(self.node_sums(weights)) - off_diagonal
 
     def dense_slem(self, weights: FloatArray) -> float:
         """Compute ||W - J||_2 of symmetric weights from all eigenvalues, for sizes at which that is cheap."""
@@ -88,8 +94,11 @@ class WeightProblem:
         return float(np.abs(np.linalg.eigvalsh(W)).max())
 
     def _sparse(self, of_edges: FloatArray, diagonal: FloatArray) -> sparse.csr_array:
-        (u, v), own = self.edges.T, np.arange(self.nodes)
-        parts = [(of_edges, v, u), (diagonal, own, own)] + ([] if self.directed else [(of_edges, u, v)])
+        u, v = self.edges.T
+        own = np.arange(self.nodes)
+        parts = [(of_edges, v, u), (diagonal, own, own)]
+        if not self.directed:
+            parts.append((of_edges, u, v))
         values, rows, columns = map(np.concatenate, zip(*parts, strict=True))
         return sparse.csr_array((values, (rows, columns)), shape=(self.nodes, self.nodes))
 
@@ -112,32 +121,39 @@ class WeightProblem:
 
         The entries of W - J are at most its norm, so the entries of W are at most the norm plus 1/n.
         """
-        most = np.full(len(self.edges), slem + 1 / self.nodes)
-        low = np.zeros(most.size) if self.nonnegative else -most
-        return low, most if self.upper is None else np.minimum(most, self.upper)
+        high = np.full(len(self.edges), slem + 1 / self.nodes)
+        low = np.zeros(high.size) if self.nonnegative else -high
+        if self.upper is not None:
+            return low, np.minimum(high, self.upper)
+        return low, high
 
     def repaired(self, weights: FloatArray) -> FloatArray:
         """Move the weights of an undirected problem to a nearby feasible point."""
         if self.self_weights == "zero":
             missing = 1 - self.node_sums(weights)
             return np.asarray(weights + sparse.linalg.lsqr(self.sums, missing, atol=1e-15, btol=1e-15)[0])
-        fixed = np.clip(weights, 0.0 if self.nonnegative else -np.inf, np.inf if self.upper is None else self.upper)
+        low = 0.0 if self.nonnegative else -np.inf
+        high = np.inf if self.upper is None else self.upper
+        clipped = np.clip(weights, low, high)
         if self.self_weights == "nonnegative":
+            # Shrink the positive weights at each node until its weights sum to at most 1.
             u, v = self.edges.T
-            gains, losses = self.node_sums(np.maximum(fixed, 0)), self.node_sums(np.maximum(-fixed, 0))
-            keep = np.minimum(1.0, (1 + losses) / np.maximum(gains, EPS)) * (1 - 4 * EPS)
-            fixed = np.where(fixed > 0, fixed * np.minimum(keep[u], keep[v]), fixed)
-        return np.asarray(fixed, dtype=np.float64)
+            positive_sums = self.node_sums(np.maximum(clipped, 0))
+            negative_sums = self.node_sums(np.maximum(-clipped, 0))
+            scale = np.minimum(1.0, (1 + negative_sums) / np.maximum(positive_sums, EPS)) * (1 - 4 * EPS)
+            clipped = np.where(clipped > 0, clipped * np.minimum(scale[u], scale[v]), clipped)
+        return np.asarray(clipped, dtype=np.float64)
 
     def excess(self, weights: FloatArray) -> float:
         """Return the largest constraint violation of the weights, or 0 if they are feasible."""
-        selves = 1 - self.node_sums(weights)
-        beyond = [np.zeros(1), {"free": 0 * selves, "nonnegative": -selves, "zero": abs(selves)}[self.self_weights]]
+        diagonal = 1 - self.node_sums(weights)
+        diagonal_violations = {"free": 0 * diagonal, "nonnegative": -diagonal, "zero": abs(diagonal)}
+        violations = [np.zeros(1), diagonal_violations[self.self_weights]]
         if self.nonnegative:
-            beyond.append(-weights)
+            violations.append(-weights)
         if self.upper is not None:
-            beyond.append(weights - self.upper)
-        return float(np.concatenate(beyond).max())
+            violations.append(weights - self.upper)
+        return float(np.concatenate(violations).max())
 
 
 def weight_problem(
@@ -179,25 +195,34 @@ def weight_problem(
         raise InputError(f"the objective of optimal weights must be 'fdla' or 'fmmc', got {objective!r}")
     messages = messages_of(graph, objective, directed=True)
     edges = messages.edges
-    bounds = None if upper is None else _upper(edges, upper, messages.directed)
+    bounds = None
+    if upper is not None:
+        bounds = _upper(edges, upper, messages.directed)
     nonnegative = objective == "fmmc"
     if nonnegative and bounds is not None:
         if edges.size and not bounds.any():
             raise GraphError("no weights within the limits converge, because every upper bound is 0; raise the bounds")
-        edges, bounds = edges[bounds > 0], bounds[bounds > 0]
+        usable = bounds > 0
+        edges = edges[usable]
+        bounds = bounds[usable]
     if not self_loops and not messages.directed and _is_bipartite(messages.nodes, edges):
         raise GraphError(
             "without self-loops, this graph never converges, because it is bipartite: the side with node "
             f"{edges[0, 0]} and the side with node {edges[0, 1]} would swap their means forever; allow self-loops"
         )
-    selves: SelfWeights = "zero" if not self_loops else "nonnegative" if nonnegative else "free"
-    return WeightProblem(messages.nodes, edges, nonnegative, selves, bounds, messages.directed)
+    self_weights: SelfWeights = "free"
+    if not self_loops:
+        self_weights = "zero"
+    elif nonnegative:
+        self_weights = "nonnegative"
+    return WeightProblem(messages.nodes, edges, nonnegative, self_weights, bounds, messages.directed)
 
 
 def _is_bipartite(nodes: int, edges: IntArray) -> bool:
     """Return whether the connected component of the first edge is bipartite, that is, has no odd cycle."""
     if not edges.size:
         return False
+    # In the bipartite double cover, the two copies of a node are connected only by way of an odd cycle.
     doubled = np.concatenate((edges + np.array([0, nodes]), edges + np.array([nodes, 0])))
     _, component = connected_components(adjacency_of_edges(2 * nodes, doubled), directed=False)
     return bool(component[edges[0, 0]] != component[edges[0, 0] + nodes])
@@ -238,12 +263,18 @@ def numbers_of(places: IntArray, values: Any, what: str, *, positive: bool = Fal
     try:
         numbers = np.array(np.broadcast_to(np.asarray(values, dtype=np.float64), (len(places),)))
     except (TypeError, ValueError):
-        each = f", or one for each of the {len(places)} {kind}s" if len(places) > 1 else ""
-        raise InputError(f"{what} must be one number{each}, got {values!r}") from None
-    wrong = ~((numbers > 0) & (numbers < np.inf) if positive else numbers >= 0)
-    if wrong.any():
-        k = int(wrong.argmax())
+        expected = "one number"
+        if len(places) > 1:
+            expected += f", or one for each of the {len(places)} {kind}s"
+        raise InputError(f"{what} must be {expected}, got {values!r}") from None
+    if positive:
+        is_valid = (numbers > 0) & (numbers < np.inf)
+        expected = "positive number"
+    else:
+        is_valid = numbers >= 0
+        expected = "number of at least 0"
+    if not is_valid.all():
+        k = int(is_valid.argmin())
         place = "-".join(map(str, np.atleast_1d(places[k]).tolist()))
-        expected = "positive number" if positive else "number of at least 0"
         raise InputError(f"{what} of {kind} {place} is {numbers[k]:g}; expected a {expected}")
     return numbers

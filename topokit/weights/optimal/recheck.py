@@ -45,14 +45,16 @@ class Optimality:
     def sentence(self) -> str:
         """Describe what is proved in one sentence."""
         kind = "nonnegative weights" if self.objective == "fmmc" else "weights"
+        if self.limits:
+            kind += f" ({self.limits})"
+        edges = "this one edge" if self.edges == 1 else f"these {self.edges} edges"
+        if self.unused:
+            edges += f" ({self.unused} of them unused)"
         shown = "0" if self.width < 1e-12 else f"{self.width:.2g}"
-        limits = f" ({self.limits})" if self.limits else ""
-        unused = f" ({self.unused} of them unused)" if self.unused else ""
-        edges = f"this one edge{unused}" if self.edges == 1 else f"these {self.edges} edges{unused}"
         ended = "" if self.width < NARROW else STOPPED.get(self.stopped, "")
         what = "beta" if self.directed else "SLEM"
         return (
-            f"proved: no {kind}{limits} on {edges} have a {what} below {self.lower:.8g} on reliable links; "
+            f"proved: no {kind} on {edges} have a {what} below {self.lower:.8g} on reliable links; "
             f"certificate width {shown} ({self.method}){ended}"
         )
 
@@ -89,31 +91,38 @@ def check_optimality(schedule: Schedule) -> Optimality | None:
     certificate = Certificate.from_dict(schedule.nodes, content)
     problem = certificate.problem
     weights = _weights(schedule.rule.rounds[0], problem)
-    if (excess := problem.excess(weights)) > TOLERANCE:
+    excess = problem.excess(weights)
+    if excess > TOLERANCE:
         raise ScheduleError(f"the schedule's weights violate the limits of the certificate by {excess:.3g}")
     found = beta(schedule.rule.rounds[0])
     lower = min(certificate.bound(found), found)
-    if (claimed := _claimed(stored, "lower")) > lower + TOLERANCE:
+    claimed = _claimed(stored, "lower")
+    if claimed > lower + TOLERANCE:
         raise ScheduleError(
             f"the certificate is rejected: the file claims that no weights have a SLEM below {claimed:.10g}, but "
             f"the certificate proves only {lower:.10g}"
         )
-    if abs((claimed := _claimed(stored, "slem")) - found) > TOLERANCE:
+    claimed = _claimed(stored, "slem")
+    if abs(claimed - found) > TOLERANCE:
         raise ScheduleError(
             f"the file claims a SLEM of {claimed:.10g} for its optimal weights; its matrix has {found:.10g}"
         )
-    limits = {"without self-loops": problem.self_weights == "zero", "within their bounds": problem.upper is not None}
+    limits = []
+    if problem.self_weights == "zero":
+        limits.append("without self-loops")
+    if problem.upper is not None:
+        limits.append("within their bounds")
     return Optimality(
-        problem.name,
-        found,
-        lower,
-        width(found, lower),
-        str(stored.get("method", "unknown method")),
-        len(problem.edges),
-        int((weights == 0).sum()),
-        ", ".join(words for words, holds in limits.items() if holds),
-        str(stored.get("stopped", "")),
-        problem.directed,
+        objective=problem.name,
+        slem=found,
+        lower=lower,
+        width=width(found, lower),
+        method=str(stored.get("method", "unknown method")),
+        edges=len(problem.edges),
+        unused=int((weights == 0).sum()),
+        limits=", ".join(limits),
+        stopped=str(stored.get("stopped", "")),
+        directed=problem.directed,
     )
 
 
@@ -129,7 +138,8 @@ def _claimed(stored: Mapping[str, Any], name: str) -> float:
 def _weights(W: MixingMatrix, problem: WeightProblem) -> FloatArray:
     """Return the matrix's weights on the certificate's edges. Raise `ScheduleError` if the matrix uses other edges."""
     u, v = problem.edges.T
-    A, listed = W.to_csr(), adjacency_of_edges(problem.nodes, problem.edges, directed=problem.directed).T
+    A = W.to_csr()
+    listed = adjacency_of_edges(problem.nodes, problem.edges, directed=problem.directed).T
     if not (problem.directed or is_symmetric(W, TOLERANCE)):
         raise ScheduleError("the certificate is for symmetric weights, but the schedule's weights are not symmetric")
     if listed.max() > 1:

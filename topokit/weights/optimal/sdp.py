@@ -66,7 +66,8 @@ def sdp_iterates(problem: WeightProblem, search: Search[Iterate]) -> Iterator[It
             if _is_too_slow(widths, clarabel_runs):
                 break
     is_costly = obstacle or (problem.nodes > DENSE_NODES and clarabel_runs > SCS_RUNS)
-    if best is not None and best.width <= (ACCEPTED if is_costly else GOOD):
+    max_width = ACCEPTED if is_costly else GOOD
+    if best is not None and best.width <= max_width:
         return
     if obstacle:
         raise ConvergenceError(
@@ -167,8 +168,11 @@ class _Program:
     def __init__(self, problem: WeightProblem, weights: Any, objective: Any, sides: list[Any]) -> None:
         self.problem = problem
         sums = problem.sums @ weights
-        node_sums = sums <= 1 if problem.self_weights == "nonnegative" else sums == 1
-        limits = [] if problem.self_weights == "free" else [node_sums]
+        limits = []
+        if problem.self_weights == "nonnegative":
+            limits.append(sums <= 1)
+        elif problem.self_weights == "zero":
+            limits.append(sums == 1)
         if problem.nonnegative:
             limits.append(weights >= 0)
         if problem.upper is not None:
@@ -186,7 +190,9 @@ class _Program:
         weights = problem.repaired(primal[1:])
         upper = problem.dense_slem(weights)
         prices = np.zeros(n) if problem.self_weights == "free" else dual[:n]
-        sides = np.split(dual[cones.zero + cones.nonneg :], [cones.psd[0] * (cones.psd[0] + 1) // 2])
+        num_linear_constraints = cones.zero + cones.nonneg
+        first_triangle_size = cones.psd[0] * (cones.psd[0] + 1) // 2
+        sides = np.split(dual[num_linear_constraints:], [first_triangle_size])
         duals = [_symmetric(side, rows, triangle)[:n, :n] for side, rows in zip(sides, cones.psd, strict=True)]
         spectra = map(np.linalg.eigh, duals)
         positive, negative = (vectors * np.sqrt(np.maximum(values, 0)) for values, vectors in spectra)

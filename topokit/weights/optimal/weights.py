@@ -22,8 +22,8 @@ from topokit.weights.optimal.one_weight import simple_weights
 from topokit.weights.optimal.problem import WeightProblem, weight_problem
 
 WIDTH = 1e-6
-# A lower bound within NEVER of 1 counts as 1. If no converging weights were found, the tolerance is HARDLY.
-NEVER, HARDLY = 1e-10, 1e-5
+NEVER = 1e-10  # a SLEM or a lower bound this close to 1 counts as 1
+HARDLY = 1e-5  # the same for a lower bound, if no converging weights were found
 MANY_NUMBERS = 1_500_000  # certificates with more entries take megabytes in a file, so they are compacted
 ROUNDED = 1e-9  # fraction of the spectral gap that dropping tiny weights may cost
 
@@ -171,8 +171,8 @@ def optimal_weights(
     if not isinstance(problem, WeightProblem):
         problem = weight_problem(problem, objective, upper=upper, self_loops=self_loops)
     if problem.nodes == 1:
-        alone = Certificate.symmetric(problem, np.zeros((1, 0)), np.zeros((1, 0)), np.zeros(1))
-        return OptimalWeights(problem, np.zeros(0), 0.0, 0.0, alone, "closed-form")
+        certificate = Certificate.symmetric(problem, np.zeros((1, 0)), np.zeros((1, 0)), np.zeros(1))
+        return OptimalWeights(problem, np.zeros(0), 0.0, 0.0, certificate, "closed-form")
     with search.running(problem.nodes):
         for iterations, (name, found) in enumerate(iterates(problem, method, search)):
             search.offer(found, found.upper - found.lower)
@@ -186,9 +186,12 @@ def optimal_weights(
                 break
     stopped: Stop = "width" if search.stopped == "bound" else search.stopped
     with few_threads(problem.nodes):
-        weights, reached = _without_unused(problem, search.best, width if name == "interior-point" else None)
-        if stopped != "width" and not problem.directed and (simple := simple_weights(problem)) is not None:
-            weights, reached = min((weights, reached), simple, key=lambda pair: pair[1])
+        rebalancing_width = width if name == "interior-point" else None
+        weights, reached = _without_unused(problem, search.best, rebalancing_width)
+        if stopped != "width" and not problem.directed:  # a solver that stopped early may be worse than a closed form
+            simple = simple_weights(problem)
+            if simple is not None and simple.slem < reached:
+                weights, reached = simple
         certificate = _as_stored(search.best).certificate()
     lower = min(certificate.bound(reached), reached)
     _require_mixing(problem, weights, reached, lower, stopped)
@@ -214,34 +217,42 @@ def _without_unused(problem: WeightProblem, best: Iterate, width: float | None) 
     Directed weights from the interior-point method must then be rebalanced. This may raise the SLEM, as long as the
     certificate stays within `width`.
     """
-    weights, reached = best.weights, beta(problem.matrix(best.weights))
+    slem = beta(problem.matrix(best.weights))
     if problem.nonnegative and problem.self_weights != "zero":
-        used = np.where(weights < UNUSED, 0.0, weights)
-        most = reached + ROUNDED * (1 - reached)
+        pruned = np.where(best.weights < UNUSED, 0.0, best.weights)
+        max_slem = slem + ROUNDED * (1 - slem)
         if problem.directed and width is not None:
-            used, most = rebalanced(problem, used), max(most, (best.lower + width) / (1 + width))
-        if problem.excess(used) <= 1e-9 and (found := beta(problem.matrix(used))) <= most:
-            return used, found
-    return weights, reached
+            pruned = rebalanced(problem, pruned)
+            max_slem = max(max_slem, (best.lower + width) / (1 + width))
+        if problem.excess(pruned) <= 1e-9:
+            pruned_slem = beta(problem.matrix(pruned))
+            if pruned_slem <= max_slem:
+                return pruned, pruned_slem
+    return best.weights, slem
 
 
 def _require_mixing(problem: WeightProblem, weights: FloatArray, reached: float, lower: float, stopped: Stop) -> None:
     """Raise an error if the weights do not converge or violate their constraints."""
-    remedies = ["raise the bounds"] if problem.upper is not None else []
-    remedies += ["allow self-loops"] if problem.self_weights == "zero" else []
+    remedies = []
+    if problem.upper is not None:
+        remedies.append("raise the bounds")
+    if problem.self_weights == "zero":
+        remedies.append("allow self-loops")
     remedy = " or ".join(remedies) or "add edges"
-    if lower > 1 - NEVER or (not reached < 1 - NEVER and lower > 1 - HARDLY):
+    converges = reached < 1 - NEVER
+    if lower > 1 - NEVER or (not converges and lower > 1 - HARDLY):
         if not remedies:  # a connected graph mixes, but here too slowly for the solver's precision
             raise GraphError(
                 "this graph mixes too slowly to optimize its weights: no weights have a spectral gap above "
                 f"{1 - lower:.1e}; add edges, or use 'metropolis-hastings' or 'laplacian' weights"
             )
         raise GraphError(f"no weights within the limits converge: the SLEM is at least {lower:.6g}; {remedy}")
-    if not reached < 1 - NEVER:
+    if not converges:
         when = "" if stopped == "end" else " in the available time"
         raise ConvergenceError(
             f"no weights that converge were found{when}: the best SLEM is {reached:.6g}, and the lower bound is "
             f"{lower:.6g}; allow more time, or {remedy}"
         )
-    if (excess := problem.excess(weights)) > 1e-9:  # smaller violations are rounding errors
+    excess = problem.excess(weights)
+    if excess > 1e-9:  # smaller violations are rounding errors
         raise ConvergenceError(f"the weights that were found violate their limits by {excess:.3g}; try another method")
