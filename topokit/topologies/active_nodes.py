@@ -38,18 +38,23 @@ from topokit.topologies.teleportation import search_plan
 __all__ = ["ActiveNodes", "CandidatePlan", "candidate_plan", "conclusion", "optimal_active_nodes"]
 
 EQUAL = 1.25  # bounds within this factor count as equal, because their constants are unknown
-FEW = 12  # a note lists up to this many numbers of active nodes
+MAX_LISTED_COUNTS = 12  # a note lists up to this many numbers of active nodes
 
 # How the best k grows with the iterations T, and how the bound falls, while k < n.
-LOGARITHMIC = ("T^(1/3), up to logarithms", "T^(-2/3), up to logarithms")
-GROWTHS = {
+LOG_DEGREE_GROWTH_LAW = ("T^(1/3), up to logarithms", "T^(-2/3), up to logarithms")
+GROWTH_LAWS = {
     "ring": ("T^(1/7)", "T^(-4/7)"),
     "torus": ("T^(1/5)", "T^(-3/5)"),
     "complete": ("n for any T", "T^(-1/2)"),
-    **dict.fromkeys(("exponential", "one-peer-exponential", "k-peer-exponential", "base", "simple-base"), LOGARITHMIC),
-    **dict.fromkeys(("hypercube", "one-peer-hypercube", "hyper-hypercube"), LOGARITHMIC),
+    **dict.fromkeys(
+        ("exponential", "one-peer-exponential", "k-peer-exponential", "base", "simple-base"), LOG_DEGREE_GROWTH_LAW
+    ),
+    **dict.fromkeys(("hypercube", "one-peer-hypercube", "hyper-hypercube"), LOG_DEGREE_GROWTH_LAW),
 }
-POWER_LAWS = {"ring": (3 / (8 * pi**2), 2), "torus": (5 / (8 * pi**2), 1)}  # c and a of h_k = c k^a, for large k
+MIXING_TIME_POWER_LAWS = {
+    "ring": (3 / (8 * pi**2), 2),
+    "torus": (5 / (8 * pi**2), 1),
+}  # c and a of h_k = c k^a, for large k
 
 
 @dataclass(frozen=True)
@@ -148,8 +153,8 @@ class ActiveNodes:
         """Which numbers of active nodes were not compared, and why."""
         notes = []
         if self.left_out:
-            note = f"{_range_of(self.left_out)} skipped: too expensive to compute"
-            if len(self.counts) <= FEW:
+            note = f"{_describe_sizes(self.left_out)} skipped: too expensive to compute"
+            if len(self.counts) <= MAX_LISTED_COUNTS:
                 note += f"; only {', '.join(map(str, self.counts))} were compared"
             notes.append(note)
         if self.refusal is not None:
@@ -157,13 +162,13 @@ class ActiveNodes:
         return notes
 
 
-def _range_of(sizes: Sequence[int]) -> str:
+def _describe_sizes(sizes: Sequence[int]) -> str:
     if len(sizes) == 1:
         return f"the number {sizes[0]}"
     return f"{count(len(sizes), 'number')} from {sizes[0]} to {sizes[-1]}"
 
 
-def best_of(found: Sequence[ActiveNodes]) -> ActiveNodes:
+def best_of(results: Sequence[ActiveNodes]) -> ActiveNodes:
     """Return the result with the lowest bound, among the results for several inner topologies.
 
     A result with inactive nodes is chosen only if its bound is lower by the factor `EQUAL`. The complete graph is
@@ -175,8 +180,8 @@ def best_of(found: Sequence[ActiveNodes]) -> ActiveNodes:
             return result.bound
         return result.bound * EQUAL
 
-    not_complete = [result for result in found if result.inner != "complete"]
-    return min(not_complete or found, key=penalised_bound)
+    not_complete = [result for result in results if result.inner != "complete"]
+    return min(not_complete or results, key=penalised_bound)
 
 
 def conclusion(found: Sequence[ActiveNodes]) -> str:
@@ -313,16 +318,16 @@ def optimal_active_nodes(
     noise_term = np.sqrt(L_r0 * (noise**2 + idle_share * heterogeneity**2) / (counts * iterations))
     consensus_term = np.cbrt(L_r0**2 * (h - 1) * variance / iterations**2)
     bounds = noise_term + consensus_term + L_r0 * h / iterations
-    family = _known_family(topology)
-    growth, rate = GROWTHS.get(family, (None, None))
-    bound_of = dict(zip(counts.tolist(), bounds.tolist(), strict=True))
-    best = _best(bound_of, nodes)
-    together = tuple(k for k in search_plan(nodes) if k in bound_of)
-    plan = CandidatePlan(together, alone=nodes if nodes in bound_of else None)
-    planned_bounds = {k: bound_of[k] for k in (*together, nodes) if k in bound_of}
+    family = _family_for_growth_laws(topology)
+    growth, rate = GROWTH_LAWS.get(family, (None, None))
+    bound_by_count = dict(zip(counts.tolist(), bounds.tolist(), strict=True))
+    best_count = _best_active_count(bound_by_count, nodes)
+    together = tuple(k for k in search_plan(nodes) if k in bound_by_count)
+    plan = CandidatePlan(together, alone=nodes if nodes in bound_by_count else None)
+    planned_bounds = {k: bound_by_count[k] for k in (*together, nodes) if k in bound_by_count}
     return ActiveNodes(
-        active=best,
-        bound=bound_of[best],
+        active=best_count,
+        bound=bound_by_count[best_count],
         nodes=nodes,
         inner=topology.name,
         iterations=iterations,
@@ -330,18 +335,18 @@ def optimal_active_nodes(
         bounds=bounds,
         mixing_times=h,
         left_out=left_out,
-        closed_form=_balanced(nodes, family, iterations * variance / L_r0),
+        closed_form=_closed_form_active_count(nodes, family, iterations * variance / L_r0),
         growth=growth,
         rate=rate,
         plan=plan,
-        candidate=_best(planned_bounds, nodes),
+        candidate=_best_active_count(planned_bounds, nodes),
         weights=None if weights is None else find_weighting(weights).name,
-        refusal=_refusal_of(errors),
+        refusal=_describe_build_errors(errors),
     )
 
 
-def _known_family(inner: Inner) -> str:
-    """Return the name under which `GROWTHS` and `POWER_LAWS` may describe a topology, or an empty string."""
+def _family_for_growth_laws(inner: Inner) -> str:
+    """Return the topology's key for `GROWTH_LAWS` and `MIXING_TIME_POWER_LAWS`, or "" if they do not apply."""
     if not isinstance(inner.topology, str) or not is_name(inner.topology) or inner.weights is not None:
         return ""
     entry, parameters = find_topology(inner.topology)
@@ -350,27 +355,28 @@ def _known_family(inner: Inner) -> str:
     return entry.name
 
 
-def _refusal_of(errors: Mapping[int, Exception]) -> str | None:
+def _describe_build_errors(errors: Mapping[int, Exception]) -> str | None:
     if not errors:
         return None
-    first = min(errors)
-    return f"{_range_of(list(errors))} left out; for {first} nodes, {type(errors[first]).__name__}: {errors[first]}"
+    smallest_size = min(errors)
+    error = errors[smallest_size]
+    return f"{_describe_sizes(list(errors))} left out; for {smallest_size} nodes, {type(error).__name__}: {error}"
 
 
-def _best(bound_of: dict[int, float], nodes: int) -> int:
+def _best_active_count(bound_by_count: dict[int, float], nodes: int) -> int:
     """Return the number of active nodes with the lowest bound, or n if the bound for n is within the factor `EQUAL`."""
-    lowest = min(bound_of, key=bound_of.__getitem__)
-    if bound_of.get(nodes, inf) <= EQUAL * bound_of[lowest]:
+    lowest = min(bound_by_count, key=bound_by_count.__getitem__)
+    if bound_by_count.get(nodes, inf) <= EQUAL * bound_by_count[lowest]:
         return nodes
     return lowest
 
 
-def _balanced(nodes: int, inner: str, ratio: float) -> int | None:
+def _closed_form_active_count(nodes: int, family: str, ratio: float) -> int | None:
     """Solve sqrt(L r0 s^2 / (k T)) = (L^2 r0^2 c k^a s^2 / T^2)^(1/3) for k; ratio is T s^2 / (L r0)."""
-    if inner == "complete":
+    if family == "complete":
         return nodes
-    if inner not in POWER_LAWS:
+    if family not in MIXING_TIME_POWER_LAWS:
         return None
-    c, a = POWER_LAWS[inner]
+    c, a = MIXING_TIME_POWER_LAWS[family]
     k = (ratio / c**2) ** (1 / (3 + 2 * a))
     return int(np.clip(ceil(k), 1, nodes))

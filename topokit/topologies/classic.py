@@ -17,7 +17,14 @@ from topokit.errors import InputError
 from topokit.graphs.adjacency import sorted_edges
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.registry import Promise, graph_topology, topology
-from topokit.topologies.common import circulant, complete_edges, no_power_of_two, no_rectangle, path_edges, rectangle
+from topokit.topologies.common import (
+    circulant_matrix,
+    complete_edges,
+    path_edges,
+    power_of_two_size_error,
+    rectangle,
+    rectangle_size_error,
+)
 
 
 @graph_topology(
@@ -86,7 +93,7 @@ def path_graph(nodes: int) -> IntArray:
     return path_edges(0, nodes - 1)
 
 
-def _rectangle_promise(nodes: int, rows: int | None = None, columns: int | None = None) -> Promise:
+def _grid_promise(nodes: int, rows: int | None = None, columns: int | None = None) -> Promise:
     sides = rectangle(nodes, rows, columns)
     return Promise(degree=sum(min(side - 1, 2) for side in sides), exact=nodes == 2)
 
@@ -111,10 +118,10 @@ def _grid_edges(nodes: int, rows: int | None, columns: int | None, *, wrapped: b
     "grid",
     summary="a 2-D mesh without wrap-around, as close to square as n allows",
     source="folklore",
-    obstacle=lambda nodes, rows=None, columns=None: no_rectangle(nodes, (1, 1), rows=rows, columns=columns),
+    obstacle=lambda nodes, rows=None, columns=None: rectangle_size_error(nodes, (1, 1), rows=rows, columns=columns),
     degree="4",
     exact="n = 2",
-    promise=_rectangle_promise,
+    promise=_grid_promise,
 )
 def grid_graph(nodes: int, rows: int | None = None, columns: int | None = None) -> IntArray:
     """Build the rows x columns grid; node number = row * columns + column.
@@ -137,12 +144,12 @@ def grid_graph(nodes: int, rows: int | None = None, columns: int | None = None) 
     "torus",
     summary="a 2-D grid whose rows and columns wrap around, as close to square as n allows",
     source="folklore",
-    obstacle=lambda nodes, rows=None, columns=None: no_rectangle(nodes, (2, 2), rows=rows, columns=columns),
+    obstacle=lambda nodes, rows=None, columns=None: rectangle_size_error(nodes, (2, 2), rows=rows, columns=columns),
     weights="uniform",
     sizes="n >= 4, not prime",
     degree="4",
     exact="never",
-    promise=_rectangle_promise,
+    promise=_grid_promise,
 )
 def torus_graph(nodes: int, rows: int | None = None, columns: int | None = None) -> IntArray:
     """Build the rows x columns torus; node number = row * columns + column.
@@ -169,7 +176,7 @@ def torus_graph(nodes: int, rows: int | None = None, columns: int | None = None)
     "hypercube",
     summary="nodes exchange if their numbers differ in one bit (n a power of two)",
     source="folklore",
-    obstacle=no_power_of_two,
+    obstacle=power_of_two_size_error,
     weights="uniform",
     sizes="2^m",
     degree="log2 n",
@@ -253,7 +260,7 @@ def no_communication(nodes: int) -> MixingMatrix:
     >>> no_communication(4).messages
     0
     """
-    return circulant(nodes, [0])
+    return circulant_matrix(nodes, [0])
 
 
 @graph_topology(
@@ -280,14 +287,14 @@ def exponential_graph(nodes: int) -> IntArray:
     return circulant_edges(nodes, [1 << k for k in range((nodes - 1).bit_length())], directed=True)
 
 
-def _no_circulant(nodes: int, offsets: Sequence[int] | None = None, directed: bool = False) -> str | None:
+def _circulant_size_error(nodes: int, offsets: Sequence[int] | None = None, directed: bool = False) -> str | None:
     if offsets is None:
         return "needs the parameter offsets (the distances to the neighbours, such as 1,3) besides the number of nodes"
     try:
-        whole = [operator.index(offset) for offset in offsets]
+        integer_offsets = [operator.index(offset) for offset in offsets]
     except TypeError:
-        whole = []
-    if not whole or 0 in whole:
+        integer_offsets = []
+    if not integer_offsets or 0 in integer_offsets:
         raise InputError(f"offsets must be nonzero integers, for instance 1,3; got {list(offsets)}")
     if nodes < 2:
         return "needs at least 2 nodes"
@@ -300,7 +307,7 @@ def _no_circulant(nodes: int, offsets: Sequence[int] | None = None, directed: bo
 
 
 def _circulant_promise(nodes: int, offsets: Sequence[int] | None = None, directed: bool = False) -> Promise:
-    degree = len(_distances(nodes, offsets or (), directed))
+    degree = len(_neighbour_distances(nodes, offsets or (), directed))
     return Promise(degree=degree, exact=degree == nodes - 1)
 
 
@@ -308,7 +315,7 @@ def _circulant_promise(nodes: int, offsets: Sequence[int] | None = None, directe
     "circulant",
     summary="node i exchanges with i + s and i - s (mod n) for each given offset s",
     source="folklore",
-    obstacle=_no_circulant,
+    obstacle=_circulant_size_error,
     weights="uniform",
     sizes="gcd(n, offsets) = 1",
     degree="<= 2 offsets",
@@ -337,7 +344,7 @@ def circulant_graph(nodes: int, offsets: Sequence[int] | None = None, directed: 
     return circulant_edges(nodes, offsets or (), directed)
 
 
-def no_ring_lattice(nodes: int, degree: int = 4) -> str | None:
+def ring_lattice_size_error(nodes: int, degree: int = 4) -> str | None:
     """Return an error text if no ring lattice has this size and degree, otherwise None."""
     if degree < 2 or degree % 2:
         raise InputError(f"degree must be even (half of the neighbours are on each side) and at least 2, got {degree}")
@@ -350,7 +357,7 @@ def no_ring_lattice(nodes: int, degree: int = 4) -> str | None:
     "ring-lattice",
     summary="a ring in which each node exchanges with its degree/2 nearest nodes on each side",
     source="Watts, Strogatz 1998 (their graph before rewiring)",
-    obstacle=no_ring_lattice,
+    obstacle=ring_lattice_size_error,
     weights="uniform",
     sizes="n > degree",
     degree="degree",
@@ -378,7 +385,7 @@ def ring_lattice_graph(nodes: int, degree: int = 4) -> IntArray:
     return circulant_edges(nodes, range(1, degree // 2 + 1))
 
 
-def _distances(nodes: int, offsets: Sequence[int], directed: bool) -> list[int]:
+def _neighbour_distances(nodes: int, offsets: Sequence[int], directed: bool) -> list[int]:
     """Return the distances 1 ... n - 1 at which a node has neighbours."""
     ahead = {offset % nodes for offset in offsets}
     if directed:
@@ -390,7 +397,7 @@ def _distances(nodes: int, offsets: Sequence[int], directed: bool) -> list[int]:
 def circulant_edges(nodes: int, offsets: Sequence[int], directed: bool = False) -> IntArray:
     """Return the edges i + s -> i for all offsets s. For an undirected graph, each edge is listed once."""
     edges = []
-    for distance in _distances(nodes, offsets, directed):
+    for distance in _neighbour_distances(nodes, offsets, directed):
         if not directed and 2 * distance > nodes:
             break  # distance n - d gives the same edges as distance d
         num_edges = nodes

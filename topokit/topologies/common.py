@@ -14,7 +14,7 @@ from topokit.graphs.adjacency import sorted_edges
 from topokit.matrix import FloatArray, Graph, IntArray, MixingMatrix
 
 
-def edges_of(graph: Graph) -> IntArray:
+def sorted_edges_of(graph: Graph) -> IntArray:
     """Return the edges of a networkx graph, sorted."""
     edges = np.array(graph.edges, dtype=np.int64).reshape(-1, 2)
     return sorted_edges(graph.number_of_nodes(), edges[:, 0], edges[:, 1])
@@ -27,56 +27,58 @@ def complete_edges(nodes: int) -> IntArray:
 
 def path_edges(first: int, last: int) -> IntArray:
     """Return the edges of the path first - (first + 1) - ... - last."""
-    own = np.arange(first, last)
-    return np.stack((own, own + 1), axis=1)
+    starts = np.arange(first, last)
+    return np.stack((starts, starts + 1), axis=1)
 
 
-def circulant(nodes: int, offsets: ArrayLike, numerator: ArrayLike = 1, denominator: int | None = None) -> MixingMatrix:
+def circulant_matrix(
+    nodes: int, offsets: ArrayLike, numerator: ArrayLike = 1, denominator: int | None = None
+) -> MixingMatrix:
     """Return the circulant mixing matrix with W[i, (i + offset) mod n] = numerator / denominator for each offset.
 
     `numerator` is one number, or one per offset. By default, all offsets have the same weight, and the weights sum to
     1. The offsets must be distinct modulo n.
     """
     distance = np.asarray(offsets)
-    own = np.arange(nodes)
-    source = (own[:, None] + distance) % nodes
+    node_ids = np.arange(nodes)
+    source = (node_ids[:, None] + distance) % nodes
     weight = np.broadcast_to(numerator, source.shape)
     return MixingMatrix.from_quotients(
-        nodes, own.repeat(distance.size), source, weight.ravel(), denominator or distance.size
+        nodes, node_ids.repeat(distance.size), source, weight.ravel(), denominator or distance.size
     )
 
 
 def kronecker(outer: int, W: MixingMatrix, inner: int) -> MixingMatrix:
     """Return I_outer (x) W (x) I_inner, which runs copies of a round in parallel. Exact weights stay exact."""
-    number = np.arange(outer * W.nodes * inner).reshape(outer, W.nodes, inner)
+    node_ids = np.arange(outer * W.nodes * inner).reshape(outer, W.nodes, inner)
     if W.filter is not None and outer == 1:
-        return MixingMatrix.from_filter(number.size, replace(W.filter, shift=W.filter.shift * inner))
+        return MixingMatrix.from_filter(node_ids.size, replace(W.filter, shift=W.filter.shift * inner))
     entry_of_original = np.tile(np.arange(W.nonzeros).repeat(inner), outer)
-    target = number[:, W.target].ravel()
-    source = number[:, W.source].ravel()
-    return W.between(number.size, target, source, entry_of_original)
+    target = node_ids[:, W.target].ravel()
+    source = node_ids[:, W.source].ravel()
+    return W.between(node_ids.size, target, source, entry_of_original)
 
 
-def six_decimals(values: FloatArray) -> FloatArray:
+def round_to_six_digits(values: FloatArray) -> FloatArray:
     """Round values to six digits relative to the largest one, because later digits differ between machines."""
     return values.round(6 - ceil(log10(values.max())))
 
 
-def no_power_of_two(nodes: int) -> str | None:
+def power_of_two_size_error(nodes: int) -> str | None:
     """Return an error text if the number of nodes is not a power of two, otherwise None."""
     if nodes < 2 or nodes & (nodes - 1) != 0:
         return "needs a power of two"
     return None
 
 
-def too_few_for_peers(nodes: int, peers: int = 1, **_: Any) -> str | None:
+def too_few_nodes_error(nodes: int, peers: int = 1, **_: Any) -> str | None:
     """Return an error text if there are too few nodes for this number of peers, otherwise None."""
     if nodes <= peers:
         return f"with {count(peers, 'peer')} per round needs at least {peers + 1} nodes"
     return None
 
 
-def tree_degree(nodes: int, arity: int) -> int:
+def max_tree_degree(nodes: int, arity: int) -> int:
     """Return the largest degree in a complete tree of `nodes` nodes with `arity` children per node."""
     root_degree = min(arity, nodes - 1)
     first_child_degree = 1 + min(arity, nodes - 1 - root_degree)
@@ -98,12 +100,12 @@ def rectangle(nodes: int, first: int | None = None, second: int | None = None) -
     return first, second
 
 
-def no_rectangle(nodes: int, least: tuple[int, int], **sides: int | None) -> str | None:
-    """Return an error text if the nodes do not fill a rectangle with sides of at least `least`, otherwise None."""
-    for (name, side), shortest in zip(sides.items(), least, strict=True):
+def rectangle_size_error(nodes: int, min_sides: tuple[int, int], **sides: int | None) -> str | None:
+    """Return an error text if the nodes do not fill a rectangle with sides of at least `min_sides`, otherwise None."""
+    for (name, side), shortest in zip(sides.items(), min_sides, strict=True):
         if side is not None and side < shortest:
             raise InputError(f"{name} must be at least {shortest}, got {side}")
-    min_nodes = max(2, prod(least))
+    min_nodes = max(2, prod(min_sides))
     if nodes < min_nodes:
         return f"needs at least {min_nodes} nodes"
     first, second = rectangle(nodes, *sides.values())
@@ -113,6 +115,6 @@ def no_rectangle(nodes: int, least: tuple[int, int], **sides: int | None) -> str
         if len(given) == 1:
             return f"with {listed} needs a multiple of {prod(given.values())} nodes"
         return f"with {listed} needs {prod(given.values())} nodes"
-    if first < least[0] or second < least[1]:
-        return f"needs {' x '.join(sides)} nodes, at least {least[0]} x {least[1]}"
+    if first < min_sides[0] or second < min_sides[1]:
+        return f"needs {' x '.join(sides)} nodes, at least {min_sides[0]} x {min_sides[1]}"
     return None

@@ -13,13 +13,13 @@ from topokit.matrix.factors import floor_log
 from topokit.registry import Promise, topology
 
 
-def _no_de_bruijn(nodes: int, base: int = 2) -> str | None:
+def _de_bruijn_size_error(nodes: int, base: int = 2) -> str | None:
     if nodes > 1 and base ** floor_log(nodes, base) == nodes:
         return None
     return f"of base {base} needs a power of {base}"
 
 
-def _promise(nodes: int, base: int = 2) -> Promise:
+def _de_bruijn_promise(nodes: int, base: int = 2) -> Promise:
     return Promise(degree=min(base, nodes - 1), exact=base % nodes == 0)
 
 
@@ -28,13 +28,13 @@ def _promise(nodes: int, base: int = 2) -> Promise:
     "static",
     summary="node i receives from p i, ..., p i + p - 1 (mod n): exact after log_p n repetitions of the same round",
     source="de Bruijn 1946; Nguyen, Jiang, Ying, Uribe 2023 (arXiv 2311.01317)",
-    obstacle=_no_de_bruijn,
+    obstacle=_de_bruijn_size_error,
     weights=None,
     directed=True,
     sizes="n = base^m",
     degree="base",
     exact="n = base",
-    promise=_promise,
+    promise=_de_bruijn_promise,
     least={"base": 2},
     instead=("generalized-de-bruijn", "base-2"),
     ranked=False,
@@ -69,7 +69,7 @@ def de_bruijn(nodes: int, base: int = 2) -> MixingMatrix:
     directed=True,
     degree="base",
     exact="n divides base",
-    promise=_promise,
+    promise=_de_bruijn_promise,
     least={"base": 2},
 )
 def generalized_de_bruijn(nodes: int, base: int = 2) -> MixingMatrix:
@@ -88,9 +88,9 @@ def generalized_de_bruijn(nodes: int, base: int = 2) -> MixingMatrix:
     >>> generalized_de_bruijn(6).to_dense()[2]
     array([0. , 0. , 0. , 0. , 0.5, 0.5])
     """
-    distinct = min(base, nodes)
-    digit = np.arange(distinct)
-    times = (base - 1 - digit) // nodes + 1  # how many of digit, digit + n, digit + 2n, ... are below the base
-    target = np.arange(nodes).repeat(distinct)
+    num_sources = min(base, nodes)
+    digit = np.arange(num_sources)
+    multiplicity = (base - 1 - digit) // nodes + 1  # how many of digit, digit + n, digit + 2n, ... are below the base
+    target = np.arange(nodes).repeat(num_sources)
     source = (target * (base % nodes) + np.tile(digit, nodes)) % nodes
-    return MixingMatrix.from_quotients(nodes, target, source, np.tile(times, nodes), base)
+    return MixingMatrix.from_quotients(nodes, target, source, np.tile(multiplicity, nodes), base)

@@ -15,10 +15,10 @@ from topokit.kinds.draws import Words
 from topokit.matrix import MixingMatrix
 from topokit.registry import Promise, topology
 from topokit.system.integers import takes_numpy
-from topokit.topologies.common import circulant
+from topokit.topologies.common import circulant_matrix
 
 # Norms closer than this count as equal, so that FFT rounding errors do not decide which shifts are chosen.
-ROUNDING = 1e-9
+NORM_TOLERANCE = 1e-9
 
 
 @takes_numpy
@@ -50,13 +50,13 @@ def _number_of_shifts(nodes: int, shifts: int | None) -> int:
 
 def _equistatic_promise(nodes: int, shifts: int | None, neighbours_per_shift: int) -> Promise:
     """Return the guarantees of EquiStatic. It is exact only if every peer is drawn equally often."""
-    hits = neighbours_per_shift * _number_of_shifts(nodes, shifts)
+    num_drawn_peers = neighbours_per_shift * _number_of_shifts(nodes, shifts)
     exact: bool | None = False
     if nodes - 1 <= neighbours_per_shift:
         exact = True
-    elif hits % (nodes - 1) == 0:
+    elif num_drawn_peers % (nodes - 1) == 0:
         exact = None  # depends on the draw
-    return Promise(degree=min(hits, nodes - 1), exact=exact)
+    return Promise(degree=min(num_drawn_peers, nodes - 1), exact=exact)
 
 
 @topology(
@@ -96,7 +96,7 @@ def d_equistatic(nodes: int, shifts: int | None = None, tries: int = 20, seed: i
     >>> print(*W.fractions()[:3])
     1/5 2/5 2/5
     """
-    return _best_of(nodes, _number_of_shifts(nodes, shifts), tries, seed, mirrored=False)
+    return _best_random_circulant(nodes, _number_of_shifts(nodes, shifts), tries, seed, mirrored=False)
 
 
 @topology(
@@ -129,34 +129,34 @@ def u_equistatic(nodes: int, shifts: int | None = None, tries: int = 20, seed: i
     >>> bool((W == W.T).all()), W[0].round(3).tolist()
     (True, [0.2, 0.4, 0.0, 0.0, 0.4])
     """
-    return _best_of(nodes, _number_of_shifts(nodes, shifts), tries, seed, mirrored=True)
+    return _best_random_circulant(nodes, _number_of_shifts(nodes, shifts), tries, seed, mirrored=True)
 
 
-def _best_of(nodes: int, shifts: int, tries: int, seed: int, *, mirrored: bool) -> MixingMatrix:
+def _best_random_circulant(nodes: int, shifts: int, tries: int, seed: int, *, mirrored: bool) -> MixingMatrix:
     """Draw `tries` sets of shifts, and return the connected circulant matrix with the smallest ||W - J||_2."""
-    best = None
+    best_counts = None
     best_norm = np.inf
     for attempt in range(tries):
         drawn_shifts = 1 + Words(seed, attempt).below_each([nodes - 1] * shifts)
-        hits = np.bincount(drawn_shifts, minlength=nodes)
+        shift_counts = np.bincount(drawn_shifts, minlength=nodes)
         if mirrored:
-            hits += np.roll(hits[::-1], 1)
+            shift_counts += np.roll(shift_counts[::-1], 1)
         # Positive self weights make the graph aperiodic. It is connected if n and the shifts have no common divisor.
-        if gcd(nodes, *np.flatnonzero(hits).tolist()) > 1:
+        if gcd(nodes, *np.flatnonzero(shift_counts).tolist()) > 1:
             continue
         # W is circulant: its eigenvalues are the Fourier transform of its first row.
-        row = hits * ((nodes - 1) / (nodes * hits.sum()))
+        row = shift_counts * ((nodes - 1) / (nodes * shift_counts.sum()))
         row[0] = 1 / nodes
         norm = float(np.abs(np.fft.rfft(row)[1:]).max())
-        if norm < best_norm - ROUNDING:
-            best = hits
+        if norm < best_norm - NORM_TOLERANCE:
+            best_counts = shift_counts
             best_norm = norm
-    if best is None:
+    if best_counts is None:
         raise GraphError(
             f"none of {tries} sets of {shifts} shifts connects {nodes} nodes: use more shifts, more tries, or "
             "another seed"
         )
-    distances = np.flatnonzero(best)
-    total = int(best.sum())
-    weights = [total, *(best[distances] * (nodes - 1))]
-    return circulant(nodes, [0, *distances], weights, nodes * total)
+    distances = np.flatnonzero(best_counts)
+    total = int(best_counts.sum())
+    numerators = [total, *(best_counts[distances] * (nodes - 1))]
+    return circulant_matrix(nodes, [0, *distances], numerators, nodes * total)

@@ -28,7 +28,7 @@ from topokit.matrix import IntArray, MixingMatrix
 from topokit.registry import Promise, topology
 
 
-class Step(NamedTuple):
+class _PairingRound(NamedTuple):
     """One round: the shift that determines its pairs, and the weight that a node gives to its partner."""
 
     shift: int
@@ -43,7 +43,7 @@ class Step(NamedTuple):
     degree="1",
     period="log2 n to about 1.44 log2 n",
     exact="always",
-    promise=lambda nodes: Promise(degree=1, period=len(_steps(nodes)), exact=True),
+    promise=lambda nodes: Promise(degree=1, period=len(_plan_rounds(nodes)), exact=True),
 )
 def euclid_sequence(nodes: int) -> tuple[MixingMatrix, ...]:
     """Build one period of the shortest Euclid sequence.
@@ -54,19 +54,19 @@ def euclid_sequence(nodes: int) -> tuple[MixingMatrix, ...]:
     The period has log2 n rounds for powers of two, and up to about 1.44 log2 n rounds otherwise. In comparison, base-2
     needs up to 2 log2 n rounds: 11 instead of 8 for 100 nodes.
     """
-    return tuple(pair_averages(nodes, _pairs(nodes, shift), weight) for shift, weight in _steps(nodes))
+    return tuple(pair_averages(nodes, _pairs_for_shift(nodes, shift), weight) for shift, weight in _plan_rounds(nodes))
 
 
-def _steps(nodes: int) -> list[Step]:
+def _plan_rounds(nodes: int) -> list[_PairingRound]:
     stride = nodes if nodes % 2 else nodes // 2  # the number of nodes per ring
-    steps = [Step(0, Fraction(1, 2))]
-    for factor in _factors(stride):
+    steps = [_PairingRound(0, Fraction(1, 2))]
+    for factor in _factors_with_fewest_rounds(stride):
         stride //= factor
-        steps += [Step(stride * shift, weight) for shift, weight in _cuts(factor)]
+        steps += [_PairingRound(stride * shift, weight) for shift, weight in _ring_cutting_rounds(factor)]
     return steps
 
 
-def _pairs(nodes: int, shift: int) -> IntArray:
+def _pairs_for_shift(nodes: int, shift: int) -> IntArray:
     """Return the pairs for shift s: node 2 i with node 2 (i + s) + 1 if n is even, node i with s - i if n is odd."""
     if nodes % 2 == 0:
         node = np.arange(0, nodes, 2)
@@ -78,33 +78,37 @@ def _pairs(nodes: int, shift: int) -> IntArray:
 
 
 @lru_cache
-def _factors(number: int) -> tuple[int, ...]:
+def _factors_with_fewest_rounds(number: int) -> tuple[int, ...]:
     """Factorise a number so that the total number of rounds for its factors is smallest."""
     if number == 1:
         return ()
-    splits = [_factors(a) + _factors(number // a) for a in range(isqrt(number), 1, -1) if number % a == 0]
-    return min([*splits, (number,)], key=lambda factors: sum(len(_cuts(factor)) for factor in factors))
+    splits = [
+        _factors_with_fewest_rounds(a) + _factors_with_fewest_rounds(number // a)
+        for a in range(isqrt(number), 1, -1)
+        if number % a == 0
+    ]
+    return min([*splits, (number,)], key=lambda factors: sum(len(_ring_cutting_rounds(factor)) for factor in factors))
 
 
 @lru_cache
-def _cuts(ring: int) -> tuple[Step, ...]:
+def _ring_cutting_rounds(ring_size: int) -> tuple[_PairingRound, ...]:
     """Return the shortest list of rounds that cuts a ring into arcs of length 1, plus the final pairwise mean."""
-    lengths = np.arange((ring + 1) // 2, ring)
-    longest = int(lengths[_subtractions(lengths, ring - lengths).argmin()])
-    x, y = longest, ring - longest  # the lengths of the arcs
+    lengths = np.arange((ring_size + 1) // 2, ring_size)
+    longest = int(lengths[_count_euclid_subtractions(lengths, ring_size - lengths).argmin()])
+    x, y = longest, ring_size - longest  # the lengths of the arcs
     p = q = 1  # the numbers of arcs of these lengths
-    steps: list[Step] = []
+    steps: list[_PairingRound] = []
     while x != y:
         if x < y:
             x, y = y, x
             p, q = q, p
-        steps.append(Step(x, Fraction(p, 2 * p + q)))
+        steps.append(_PairingRound(x, Fraction(p, 2 * p + q)))
         x -= y
         q += p
-    return (*steps, Step(1, Fraction(1, 2)))
+    return (*steps, _PairingRound(1, Fraction(1, 2)))
 
 
-def _subtractions(x: IntArray, y: IntArray) -> IntArray:
+def _count_euclid_subtractions(x: IntArray, y: IntArray) -> IntArray:
     """Count the subtractions in which Euclid's algorithm reaches (1, 1); a huge value if x and y are not coprime."""
     total = np.full(x.size, -1)
     while y.any():

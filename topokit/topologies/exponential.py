@@ -7,12 +7,12 @@ import numpy as np
 from topokit.matrix import MixingMatrix
 from topokit.matrix.factors import floor_log
 from topokit.registry import Promise, topology
-from topokit.topologies.common import circulant, no_power_of_two, too_few_for_peers
+from topokit.topologies.common import circulant_matrix, power_of_two_size_error, too_few_nodes_error
 from topokit.topologies.hypercuboid import hyper_cuboid_rounds
 
 
-def _promise(nodes: int) -> Promise:
-    return Promise(degree=1, period=(nodes - 1).bit_length(), exact=no_power_of_two(nodes) is None)
+def _one_peer_promise(nodes: int) -> Promise:
+    return Promise(degree=1, period=(nodes - 1).bit_length(), exact=power_of_two_size_error(nodes) is None)
 
 
 @topology(
@@ -24,7 +24,7 @@ def _promise(nodes: int) -> Promise:
     degree="1",
     period="ceil(log2 n)",
     exact="n = 2^m",
-    promise=_promise,
+    promise=_one_peer_promise,
 )
 def one_peer_exponential(nodes: int) -> tuple[MixingMatrix, ...]:
     """Build one period of the one-peer exponential sequence, for any number of nodes.
@@ -40,7 +40,7 @@ def one_peer_exponential(nodes: int) -> tuple[MixingMatrix, ...]:
     >>> (rounds[1].to_dense() @ rounds[0].to_dense())[0]
     array([0.25, 0.25, 0.25, 0.25])
     """
-    return tuple(circulant(nodes, [0, 1 << t]) for t in range((nodes - 1).bit_length()))
+    return tuple(circulant_matrix(nodes, [0, 1 << t]) for t in range((nodes - 1).bit_length()))
 
 
 @topology(
@@ -48,12 +48,12 @@ def one_peer_exponential(nodes: int) -> tuple[MixingMatrix, ...]:
     "sequence",
     summary="in round t node i exchanges with i XOR 2^t: pairs, exact after log2 n rounds (n a power of two)",
     source="folklore (recursive doubling); Nguyen, Jiang, Ying, Uribe 2023 (arXiv 2311.01317)",
-    obstacle=no_power_of_two,
+    obstacle=power_of_two_size_error,
     sizes="2^m",
     degree="1",
     period="log2 n",
     exact="always",
-    promise=_promise,
+    promise=_one_peer_promise,
     instead=("one-peer-exponential", "base-2"),
 )
 def one_peer_hypercube(nodes: int) -> tuple[MixingMatrix, ...]:
@@ -77,7 +77,7 @@ def _k_peer_promise(nodes: int, peers: int = 1) -> Promise:
     "sequence",
     summary="in round t node i averages i, i + m, ..., i + peers m (mod n), with m = (peers + 1)^t",
     source="Niwa, Zhang, Takezawa, Kleijn 2025 (OpenReview 8UMlKkCrNj)",
-    obstacle=too_few_for_peers,
+    obstacle=too_few_nodes_error,
     directed=True,
     sizes="n > peers",
     degree="peers",
@@ -109,4 +109,4 @@ def k_peer_exponential(nodes: int, peers: int = 1) -> tuple[MixingMatrix, ...]:
     base = peers + 1
     digits = np.arange(base)
     period = floor_log(nodes, base)
-    return tuple(circulant(nodes, base**t * digits) for t in range(period))
+    return tuple(circulant_matrix(nodes, base**t * digits) for t in range(period))

@@ -12,15 +12,15 @@ import numpy as np
 from topokit.building.find_topology import find_topology
 from topokit.matrix import MixingMatrix
 from topokit.registry import Promise, topology
-from topokit.topologies.common import kronecker, no_rectangle, rectangle
+from topokit.topologies.common import kronecker, rectangle, rectangle_size_error
 from topokit.topologies.hypercuboid import hyper_cuboid_rounds
 from topokit.topologies.underlying import rounds_obstacle, underlying_rounds
 
 
-def _no_two_level(
+def _two_level_size_error(
     nodes: int, hosts: int | None = None, gpus: int | None = None, outer: str = "exponential"
 ) -> str | None:
-    reason = no_rectangle(nodes, (2, 2), hosts=hosts, gpus=gpus)
+    reason = rectangle_size_error(nodes, (2, 2), hosts=hosts, gpus=gpus)
     if reason is not None:
         return reason
     num_hosts, _ = rectangle(nodes, hosts, gpus)
@@ -58,7 +58,7 @@ def _two_level_promise(
     "sequence",
     summary="alternates between averaging inside each host and mixing between hosts with any other topology",
     source="folklore (hierarchical averaging)",
-    obstacle=_no_two_level,
+    obstacle=_two_level_size_error,
     directed=True,
     sizes="hosts x GPUs, at least 2 x 2",
     degree="max(GPUs - 1, outer's)",
@@ -103,14 +103,14 @@ def two_level(
     return tuple(rounds)
 
 
-def _distances(hosts: int, gpus: int) -> tuple[int, int]:
+def _count_outer_and_inner_distances(hosts: int, gpus: int) -> tuple[int, int]:
     """Return the numbers of distances between hosts and inside a host: ceil(log2 hosts) and ceil(log2(G - 1))."""
     return (hosts - 1).bit_length(), (gpus - 2).bit_length()
 
 
 def _inner_outer_promise(nodes: int, hosts: int | None = None, gpus: int | None = None) -> Promise:
     hosts, gpus = rectangle(nodes, hosts, gpus)
-    period = lcm(gpus, *_distances(hosts, gpus))
+    period = lcm(gpus, *_count_outer_and_inner_distances(hosts, gpus))
     # All weights are 1/2, so a product of rounds can have the entries 1/n only if n is a power of two.
     is_power_of_two = nodes & (nodes - 1) == 0
     return Promise(degree=1, period=period, exact=None if is_power_of_two else False)
@@ -121,7 +121,7 @@ def _inner_outer_promise(nodes: int, hosts: int | None = None, gpus: int | None 
     "sequence",
     summary="in each round, one local rank per host mixes with another host, and the other ranks mix inside the host",
     source="BlueFog (Ying, Yuan, Hu, Chen, Yin 2021, arXiv 2111.04287)",
-    obstacle=lambda nodes, hosts=None, gpus=None: no_rectangle(nodes, (2, 3), hosts=hosts, gpus=gpus),
+    obstacle=lambda nodes, hosts=None, gpus=None: rectangle_size_error(nodes, (2, 3), hosts=hosts, gpus=gpus),
     directed=True,
     sizes="hosts x GPUs, at least 2 x 3",
     degree="1",
@@ -157,17 +157,19 @@ def inner_outer_exponential(nodes: int, hosts: int | None = None, gpus: int | No
     [3, 2, 1, 0, 5, 4]
     """
     hosts, gpus = rectangle(nodes, hosts, gpus)
-    out_distances, in_distances = _distances(hosts, gpus)
-    own = np.arange(nodes)
-    host, rank = np.divmod(own, gpus)
+    num_outer_distances, num_inner_distances = _count_outer_and_inner_distances(hosts, gpus)
+    node_ids = np.arange(nodes)
+    host, rank = np.divmod(node_ids, gpus)
     rounds = []
-    for t in range(lcm(gpus, out_distances, in_distances)):
-        outside = t % gpus
-        from_host = (host - (1 << t % out_distances)) % hosts
+    for t in range(lcm(gpus, num_outer_distances, num_inner_distances)):
+        outward_rank = t % gpus
+        from_host = (host - (1 << t % num_outer_distances)) % hosts
         # The position among the ranks that mix inside the host, starting after the rank that sends outside.
-        place = (rank - outside - 1) % gpus
-        from_place = (place - (1 << t % in_distances)) % (gpus - 1)
-        from_rank = (outside + 1 + from_place) % gpus
-        source = np.where(rank == outside, from_host * gpus + rank, host * gpus + from_rank)
-        rounds.append(MixingMatrix.from_quotients(nodes, np.append(own, own), np.append(own, source), 1, 2))
+        place = (rank - outward_rank - 1) % gpus
+        from_place = (place - (1 << t % num_inner_distances)) % (gpus - 1)
+        from_rank = (outward_rank + 1 + from_place) % gpus
+        source = np.where(rank == outward_rank, from_host * gpus + rank, host * gpus + from_rank)
+        rounds.append(
+            MixingMatrix.from_quotients(nodes, np.append(node_ids, node_ids), np.append(node_ids, source), 1, 2)
+        )
     return tuple(rounds)

@@ -17,7 +17,7 @@ from topokit.matrix.factors import fewest_factors, prime_factors
 from topokit.registry import Promise, topology
 
 
-def cliques(size: int, side: int, stride: int) -> IntArray:
+def cliques_along_digit(size: int, side: int, stride: int) -> IntArray:
     """Group the numbers 0 to `size` - 1 that differ only in one mixed-radix digit, with one group per row.
 
     The digit has the radix `side` and the place value `stride`.
@@ -33,12 +33,12 @@ def hyper_cuboid_rounds(sides: Sequence[int], stride: int = 1) -> tuple[MixingMa
     nodes = stride * prod(sides)
     rounds = []
     for t, side in enumerate(sides):
-        groups = cliques(nodes, side, stride * prod(sides[:t]))
+        groups = cliques_along_digit(nodes, side, stride * prod(sides[:t]))
         rounds.append(round_of_parts(nodes, means_within(groups)))
     return tuple(rounds)
 
 
-def _no_hypercube(nodes: int, peers: int = 1) -> str | None:
+def _hyper_hypercube_size_error(nodes: int, peers: int = 1) -> str | None:
     if nodes < 2:
         return "needs at least 2 nodes"
     if prime_factors(nodes)[-1] > peers + 1:
@@ -46,7 +46,7 @@ def _no_hypercube(nodes: int, peers: int = 1) -> str | None:
     return None
 
 
-def _promise(sides: Sequence[int]) -> Promise:
+def _cuboid_promise(sides: Sequence[int]) -> Promise:
     return Promise(degree=max(sides) - 1, period=len(sides), exact=True)
 
 
@@ -55,12 +55,12 @@ def _promise(sides: Sequence[int]) -> Promise:
     "sequence",
     summary="nodes that differ in one mixed-radix digit average in cliques of at most peers + 1: exact, fewest rounds",
     source="Takezawa, Sato, Bao, Niwa, Yamada 2023 (arXiv 2305.11420)",
-    obstacle=_no_hypercube,
+    obstacle=_hyper_hypercube_size_error,
     sizes="(peers+1)-smooth n",
     degree="<= peers",
     period="fewest factors <= peers+1",
     exact="always",
-    promise=lambda nodes, peers=1: _promise(fewest_factors(nodes, peers + 1)),
+    promise=lambda nodes, peers=1: _cuboid_promise(fewest_factors(nodes, peers + 1)),
     least={"peers": 1},
     ranked=False,  # "base" gives the same sequence for every n that hyper-hypercube supports
 )
@@ -84,7 +84,7 @@ def hyper_hypercube(nodes: int, peers: int = 1) -> tuple[MixingMatrix, ...]:
     return hyper_cuboid_rounds(fewest_factors(nodes, peers + 1))
 
 
-def _no_cuboid(nodes: int, sides: Sequence[int] | None = None) -> str | None:
+def _cuboid_size_error(nodes: int, sides: Sequence[int] | None = None) -> str | None:
     if sides is not None:
         if not sides:
             raise InputError("sides must contain at least one number, got none")
@@ -102,11 +102,11 @@ def _no_cuboid(nodes: int, sides: Sequence[int] | None = None) -> str | None:
     "sequence",
     summary="in round t nodes average if their numbers differ only in mixed-radix digit t: exact for every n",
     source="Nguyen, Jiang, Ying, Uribe 2023 (arXiv 2311.01317)",
-    obstacle=_no_cuboid,
+    obstacle=_cuboid_size_error,
     degree="largest side - 1",
     period="number of sides",
     exact="always",
-    promise=lambda nodes, sides=None: _promise(sides or prime_factors(nodes)),
+    promise=lambda nodes, sides=None: _cuboid_promise(sides or prime_factors(nodes)),
     ranked=False,  # with enough peers, "base" is at least as good
 )
 def hyper_cuboid(nodes: int, sides: Sequence[int] | None = None) -> tuple[MixingMatrix, ...]:

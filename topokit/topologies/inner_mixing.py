@@ -19,11 +19,11 @@ from topokit.topologies.common import rectangle
 from topokit.topologies.underlying import may_depend_on_size, rounds_obstacle, underlying_rounds, underlying_schedule
 
 MAX_WORK = 1e9  # the budget of arithmetic operations for all sizes together, which takes a few seconds
-FORMULA_WORK = 20  # operations per node to evaluate a closed form
-BUILD_WORK = 1000  # operations per node to build and analyse a round
-ITERATIVE_FROM = 100  # from this number of nodes, norms are computed by an iterative solver
-SOLVER_FACTOR = 50  # optimal weights take about this many times the work of analysing a round
-MAX_SEARCHED = 128  # a learned graph takes seconds for each size, and far longer above this number of nodes
+FORMULA_WORK_PER_NODE = 20  # operations per node to evaluate a closed form
+BUILD_WORK_PER_NODE = 1000  # operations per node to build and analyse a round
+MIN_ITERATIVE_SOLVER_NODES = 100  # from this number of nodes, norms are computed by an iterative solver
+OPTIMAL_WEIGHTS_WORK_FACTOR = 50  # optimal weights take about this many times the work of analysing a round
+MAX_LEARNED_GRAPH_NODES = 128  # a learned graph takes seconds for each size, and far longer above this number of nodes
 
 
 class MixingTimes(NamedTuple):
@@ -44,37 +44,37 @@ def inner_mixing(topology: Any, nodes: int, seed: int = 0) -> MixingTimes:
     """
     inner = Inner.of(topology)
     if isinstance(inner.topology, str) and is_built_in(inner.topology) and inner.weights is None:
-        return _of_built_in(inner.topology, nodes, seed)
-    return _mixing_times(inner, nodes, seed)
+        return _cached_mixing_times(inner.topology, nodes, seed)
+    return _compute_mixing_times(inner, nodes, seed)
 
 
 @lru_cache(maxsize=32)  # a user's function or file may change between two calls, so only names are cached
-def _of_built_in(name: str, nodes: int, seed: int) -> MixingTimes:
-    return _mixing_times(Inner(name), nodes, seed)
+def _cached_mixing_times(name: str, nodes: int, seed: int) -> MixingTimes:
+    return _compute_mixing_times(Inner(name), nodes, seed)
 
 
-def _mixing_times(inner: Inner, nodes: int, seed: int) -> MixingTimes:
+def _compute_mixing_times(inner: Inner, nodes: int, seed: int) -> MixingTimes:
     times = np.full(nodes, np.inf)
     times[0] = 1.0
-    sizes = _sizes_of(inner, nodes)
+    sizes = _supported_sizes(inner, nodes)
     formula = None
     if isinstance(inner.topology, str) and inner.weights is None:
         formula = CLOSED_FORMS.get(inner.name)
-    exact_periods = _exact_periods(inner, sizes, seed)
-    work_of = _work_of_size(inner, nodes, has_formula=formula is not None)
+    exact_periods = _exact_periods_by_size(inner, sizes, seed)
+    estimate_work = _make_work_estimator(inner, nodes, has_formula=formula is not None)
     skipped = []
     errors = {}
     work_left = MAX_WORK
-    for k in sorted(sizes, key=lambda k: (not _comes_first(k, nodes), k)):
+    for k in sorted(sizes, key=lambda k: (not _is_priority_size(k, nodes), k)):
         if k in exact_periods:
             times[k - 1] = exact_periods[k]
             continue
-        if work_of(k) > work_left:
+        if estimate_work(k) > work_left:
             skipped.append(k)
             continue
-        work_left -= work_of(k)
+        work_left -= estimate_work(k)
         try:
-            times[k - 1] = formula(k) if formula else _built_time(k, inner, seed)
+            times[k - 1] = formula(k) if formula else _mixing_time_from_schedule(k, inner, seed)
         except ConvergenceError:
             skipped.append(k)
         except Exception as error:
@@ -85,12 +85,12 @@ def _mixing_times(inner: Inner, nodes: int, seed: int) -> MixingTimes:
     return MixingTimes(times, tuple(sorted(skipped)), dict(sorted(errors.items())))
 
 
-def _comes_first(size: int, nodes: int) -> bool:
+def _is_priority_size(size: int, nodes: int) -> bool:
     is_power_of_two = size & (size - 1) == 0
     return is_power_of_two or size == nodes
 
 
-def _sizes_of(inner: Inner, nodes: int) -> list[int]:
+def _supported_sizes(inner: Inner, nodes: int) -> list[int]:
     """Return the sizes from 2 to n for which the topology may exist."""
     if not is_name(inner.topology):
         size = Inputs().read(inner.topology, inner.weights).nodes
@@ -103,7 +103,7 @@ def _sizes_of(inner: Inner, nodes: int) -> list[int]:
     return [k for k in range(2, nodes + 1) if entry.obstacle(k, **arguments) is None]
 
 
-def _exact_periods(inner: Inner, sizes: Sequence[int], seed: int) -> dict[int, int]:
+def _exact_periods_by_size(inner: Inner, sizes: Sequence[int], seed: int) -> dict[int, int]:
     """Return the period of each size for which the family guarantees the exact mean. That is its mixing time."""
     if not is_name(inner.topology) or inner.weights is not None:
         return {}
@@ -115,25 +115,25 @@ def _exact_periods(inner: Inner, sizes: Sequence[int], seed: int) -> dict[int, i
     return {k: promise.period for k, promise in promises.items() if promise.exact and promise.period is not None}
 
 
-def _work_of_size(inner: Inner, nodes: int, *, has_formula: bool) -> Callable[[int], float]:
+def _make_work_estimator(inner: Inner, nodes: int, *, has_formula: bool) -> Callable[[int], float]:
     """Return the function that estimates the work for one size. It counts no seconds, so that results repeat."""
     searches = is_name(inner.topology) and find_topology(inner.topology)[0].searches
     optimises = inner.weights is not None and find_weighting(inner.weights).optimise is not None
 
-    def work(size: int) -> float:
+    def estimate_work(size: int) -> float:
         if has_formula:
-            return FORMULA_WORK * size
-        if searches and not (_comes_first(size, nodes) and size <= MAX_SEARCHED):
+            return FORMULA_WORK_PER_NODE * size
+        if searches and not (_is_priority_size(size, nodes) and size <= MAX_LEARNED_GRAPH_NODES):
             return np.inf
-        analysis = BUILD_WORK * size + float(size) ** 2 * min(size, ITERATIVE_FROM)
+        analysis = BUILD_WORK_PER_NODE * size + float(size) ** 2 * min(size, MIN_ITERATIVE_SOLVER_NODES)
         if optimises:
-            return SOLVER_FACTOR * analysis
+            return OPTIMAL_WEIGHTS_WORK_FACTOR * analysis
         return analysis
 
-    return work
+    return estimate_work
 
 
-def _built_time(size: int, inner: Inner, seed: int) -> float:
+def _mixing_time_from_schedule(size: int, inner: Inner, seed: int) -> float:
     schedule = underlying_schedule(size, inner, seed)
     contraction = schedule.claims.period_contraction
     if schedule.claims.exact_averaging:
@@ -141,36 +141,38 @@ def _built_time(size: int, inner: Inner, seed: int) -> float:
     return effective_mixing_time(schedule, contraction=contraction).value
 
 
-def _of_norm(contraction: float, period: int = 1) -> float:
+def _mixing_time_from_contraction(contraction: float, period: int = 1) -> float:
     return period / ((1 - contraction) * (1 + contraction))
 
 
-def _torus(*sides: int) -> float:
+def _torus_mixing_time(*sides: int) -> float:
     # Each adjacency eigenvalue of a torus is a sum of one eigenvalue per ring. Only the two largest and the smallest
     # eigenvalue of each ring matter.
-    rings = []
+    ring_eigenvalues = []
     for side in sides:
         degree = min(side - 1, 2)
         modes = np.array([0, 1, side // 2])
-        rings.append(degree * np.cos(2 * np.pi * modes / side))
-    values = 1 + reduce(np.add.outer, rings).ravel()
-    return _of_norm(float(np.abs(values[1:]).max() / values[0]))
+        ring_eigenvalues.append(degree * np.cos(2 * np.pi * modes / side))
+    eigenvalues = 1 + reduce(np.add.outer, ring_eigenvalues).ravel()
+    return _mixing_time_from_contraction(float(np.abs(eigenvalues[1:]).max() / eigenvalues[0]))
 
 
-def _exponential(k: int) -> float:
+def _exponential_mixing_time(k: int) -> float:
     m = (k - 1).bit_length()
     if k % 2 == 0:  # the second-largest eigenvalue modulus is (m - 1)/(m + 1), at the Fourier mode k/2
         return (1 + m) ** 2 / (4 * m)
     row = np.zeros(k)
     offsets = [1 << j for j in range(m)]
     row[[0, *offsets]] = 1 / (1 + m)
-    return _of_norm(float(np.abs(np.fft.fft(row)[1:]).max()))
+    return _mixing_time_from_contraction(float(np.abs(np.fft.fft(row)[1:]).max()))
 
 
 CLOSED_FORMS: dict[str, Callable[[int], float]] = {
-    "ring": _torus,
-    "torus": lambda k: _torus(*rectangle(k)),
-    "hypercube": _exponential,
-    "exponential": _exponential,
-    "one-peer-exponential": lambda k: _of_norm(one_peer_exponential_contraction(k), (k - 1).bit_length()),
+    "ring": _torus_mixing_time,
+    "torus": lambda k: _torus_mixing_time(*rectangle(k)),
+    "hypercube": _exponential_mixing_time,
+    "exponential": _exponential_mixing_time,
+    "one-peer-exponential": lambda k: _mixing_time_from_contraction(
+        one_peer_exponential_contraction(k), (k - 1).bit_length()
+    ),
 }

@@ -17,10 +17,10 @@ if TYPE_CHECKING:
 
 LEARNED = "learned"
 DEFAULT_DEGREE = 4
-FULL_SEARCH_NODES = 32  # on more nodes, all restarts of ``--learn`` take too long for a name in any command
-SHORT_SEARCH = (
-    f"above {FULL_SEARCH_NODES} nodes, the name learned runs only the first search; `topokit design --learn` searches "
-    "longer, and may find a larger gap"
+MAX_FULL_SEARCH_NODES = 32  # on more nodes, all restarts of ``--learn`` take too long for a name in any command
+SHORT_SEARCH_NOTE = (
+    f"above {MAX_FULL_SEARCH_NODES} nodes, the name learned runs only the first search; `topokit design --learn` "
+    "searches longer, and may find a larger gap"
 )
 
 
@@ -37,23 +37,23 @@ def searches_of_name(nodes: int) -> int:
     """Return the number of restarts that the topology ``learned`` runs by default."""
     from topokit.learned.graphs import default_searches
 
-    if nodes > FULL_SEARCH_NODES:
+    if nodes > MAX_FULL_SEARCH_NODES:
         return 1
     return default_searches(nodes)
 
 
-def notes_on_search(found: LearnedGraph) -> list[str]:
+def notes_on_search(result: LearnedGraph) -> list[str]:
     """Return a note if ``--learn`` runs more searches than ``learned`` did, and so could find a better graph."""
     from topokit.learned.graphs import default_searches
 
-    nodes = found.limits.nodes
+    nodes = result.limits.nodes
     is_shorter = searches_of_name(nodes) < default_searches(nodes)
-    if is_shorter and found.stopped == "end":
-        return [SHORT_SEARCH]
+    if is_shorter and result.stopped == "end":
+        return [SHORT_SEARCH_NOTE]
     return []
 
 
-def _no_learned_graph(nodes: int, degree: int | None = None, edges: int | None = None, **_: Any) -> str | None:
+def _learned_size_error(nodes: int, degree: int | None = None, edges: int | None = None, **_: Any) -> str | None:
     if nodes < 2:
         return "needs at least 2 nodes"
     if degree_limit(degree, edges) == 1 and nodes > 2:
@@ -63,7 +63,7 @@ def _no_learned_graph(nodes: int, degree: int | None = None, edges: int | None =
     return None
 
 
-def _promise(nodes: int, degree: int | None = None, edges: int | None = None, **_: Any) -> Promise:
+def _learned_promise(nodes: int, degree: int | None = None, edges: int | None = None, **_: Any) -> Promise:
     limit = degree_limit(degree, edges)
     if limit is not None:
         return Promise(min(limit, nodes - 1))
@@ -76,10 +76,10 @@ def _promise(nodes: int, degree: int | None = None, edges: int | None = None, **
     "static",
     summary="the graph with the largest spectral gap that a search finds, within a limit on the degree or the edges",
     source="Jameel, Jawed, Schmidt-Thieme 2020 (Optimal Topology Search for Fast Model Averaging, PAKDD)",
-    obstacle=_no_learned_graph,
+    obstacle=_learned_size_error,
     weights="laplacian",
     degree="degree",
-    promise=_promise,
+    promise=_learned_promise,
     instead=(),
     ranked=False,
     searches=True,
@@ -112,20 +112,20 @@ def learned_graph(
     """
     if isinstance(seed, np.random.Generator):
         raise InputError("a learned graph needs an integer seed, not a generator")
-    found = _search(nodes, degree_limit(degree, edges), edges, searches or searches_of_name(nodes), seed)
-    if found.stopped == "interrupt":  # the next call must search again
-        _search.cache_clear()
-    graph = graph_of_edges(nodes, found.edges)
-    graph.graph["provenance"] = {"search": found.provenance()}
+    result = _cached_graph_search(nodes, degree_limit(degree, edges), edges, searches or searches_of_name(nodes), seed)
+    if result.stopped == "interrupt":  # the next call must search again
+        _cached_graph_search.cache_clear()
+    graph = graph_of_edges(nodes, result.edges)
+    graph.graph["provenance"] = {"search": result.provenance()}
     if searches is None:
-        notes = notes_on_search(found)
+        notes = notes_on_search(result)
         if notes:
             graph.graph["provenance"]["notes"] = notes
     return graph
 
 
 @lru_cache(maxsize=32)  # all weightings of a graph share one search, as do TELEPORTATION's bound and its schedule
-def _search(nodes: int, degree: int | None, edges: int | None, searches: int, seed: int) -> LearnedGraph:
+def _cached_graph_search(nodes: int, degree: int | None, edges: int | None, searches: int, seed: int) -> LearnedGraph:
     from topokit.learned import Limits, learn  # other topologies do not need to load the search
 
     return learn(Limits(nodes, max_degree=degree, edges=edges), seed=seed, searches=searches)

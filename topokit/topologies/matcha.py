@@ -24,26 +24,30 @@ from topokit.kinds import Matchings
 from topokit.matrix import FloatArray, Graph, IntArray
 from topokit.registry import Promise, topology
 from topokit.system.sizes import MATCHA
-from topokit.topologies.common import six_decimals
-from topokit.topologies.underlying import graph_obstacle, underlying_graph
+from topokit.topologies.common import round_to_six_digits
+from topokit.topologies.underlying import graph_size_error, underlying_graph
 from topokit.weights import optimal
 
-TOLERANCE = 1e-8  # the solver's relative tolerance; a tighter one adds rounding errors to the centre of the optimal set
-ACCEPTED = 1e-4  # the largest relative gap to the bound that is accepted if rounding errors stop the solver early
-ROUNDING = 1e-13  # the rounding error of eigenvalues, relative to the largest degree
-GAIN = 1.01  # another split must mix this many times as fast, so that rounding errors do not decide between equal ones
-SPLITS = 8  # the most splits that are tried besides the edge colouring
-SPLIT_EDGES = 1000  # the most edges in all those splits together, because maximum matchings of large graphs are slow
+# the solver's relative tolerance; a tighter one adds rounding errors to the centre of the optimal set
+SOLVER_TOLERANCE = 1e-8
+# the largest relative gap to the bound that is accepted if rounding errors stop the solver early
+MAX_RELATIVE_DUALITY_GAP = 1e-4
+EIGENVALUE_ROUNDING_ERROR = 1e-13  # the rounding error of eigenvalues, relative to the largest degree
+# another split must mix this many times as fast, so that rounding errors do not decide between equal ones
+MIN_MIXING_SPEEDUP = 1.01
+MAX_SPLITS_TRIED = 8  # the most splits that are tried besides the edge colouring
+# the most edges in all those splits together, because maximum matchings of large graphs are slow
+MAX_TOTAL_SPLIT_EDGES = 1000
 
 
-def _connected(matchings: Sequence[Any], nodes: int, probabilities: Sequence[float]) -> Matchings:
+def _validated_matchings(matchings: Sequence[Any], nodes: int, probabilities: Sequence[float]) -> Matchings:
     """Validate the matchings, and raise an error if those with positive probability do not connect the nodes."""
     kind = Matchings(nodes, matchings, probabilities, 1, seed=0)
     require_connected(adjacency_of_edges(nodes, kind.edges[kind.chances > 0]))
     return kind
 
 
-def _require_budget(budget: float) -> None:
+def _check_budget_range(budget: float) -> None:
     if not 0 < budget <= 1:
         raise InputError(f"budget must be more than 0 and at most 1 (all matchings active), got {budget}")
 
@@ -54,20 +58,20 @@ def activation_probabilities(matchings: Sequence[Any], nodes: int, budget: float
     Returns p, mu_2, and an upper bound on mu_2 for any choice of p. If the optimum is not unique, the centre of the
     optimal set is returned, so matchings that a symmetry of the problem interchanges get the same probability.
     """
-    _require_budget(budget)
-    everything = np.ones(len(matchings))
-    edges = _connected(matchings, nodes, everything.tolist()).edges
-    of_edge = np.arange(len(matchings)).repeat([len(pairs) for pairs in matchings])
+    _check_budget_range(budget)
+    ones = np.ones(len(matchings))
+    edges = _validated_matchings(matchings, nodes, ones.tolist()).edges
+    matching_of_edge = np.arange(len(matchings)).repeat([len(pairs) for pairs in matchings])
     if budget == 1:
         # Raising a probability never lowers an eigenvalue, so it is optimal to activate all matchings.
-        mu2 = float(np.linalg.eigvalsh(weighted_laplacian(nodes, edges, everything[of_edge]).toarray())[1])
-        return everything, mu2, mu2
-    limits = sparse.csr_array(np.vstack((np.eye(everything.size), everything)))
-    most = np.append(everything, budget * everything.size)
-    problem = optimal.connectivity.ConnectivityProblem(nodes, edges, limits, most, of_edge)
-    best = optimal.connectivity.maximal_connectivity(problem, tolerance=TOLERANCE)
+        mu2 = float(np.linalg.eigvalsh(weighted_laplacian(nodes, edges, ones[matching_of_edge]).toarray())[1])
+        return ones, mu2, mu2
+    limits = sparse.csr_array(np.vstack((np.eye(ones.size), ones)))
+    bounds = np.append(ones, budget * ones.size)
+    problem = optimal.connectivity.ConnectivityProblem(nodes, edges, limits, bounds, matching_of_edge)
+    best = optimal.connectivity.maximal_connectivity(problem, tolerance=SOLVER_TOLERANCE)
     max_degree = float(np.bincount(edges.ravel()).max())
-    if best.bound - best.mu2 > ACCEPTED * best.mu2 + ROUNDING * max_degree:
+    if best.bound - best.mu2 > MAX_RELATIVE_DUALITY_GAP * best.mu2 + EIGENVALUE_ROUNDING_ERROR * max_degree:
         raise ConvergenceError(
             "the activation probabilities of the matchings cannot be proved optimal because of rounding errors: they "
             f"reach an algebraic connectivity of {best.mu2:.6g}, and the upper bound is {best.bound:.6g}; try another "
@@ -83,27 +87,27 @@ def mixing_weight(matchings: Sequence[Any], nodes: int, probabilities: Sequence[
     E[W^T W] = I - 2 alpha Lbar + alpha^2 (Lbar^2 + 2 Ltilde), whose largest eigenvalue is convex in alpha: the sign of
     its derivative along the eigenvector tells on which side the minimum is.
     """
-    kind = _connected(matchings, nodes, probabilities)
+    kind = _validated_matchings(matchings, nodes, probabilities)
     edges = kind.edges
     p = kind.chances
     mean = weighted_laplacian(nodes, edges, p).toarray()
-    square = mean @ mean + 2 * weighted_laplacian(nodes, edges, p * (1 - p)).toarray()
-    eye = np.eye(nodes) - 1 / nodes
+    second_moment = mean @ mean + 2 * weighted_laplacian(nodes, edges, p * (1 - p)).toarray()
+    centring = np.eye(nodes) - 1 / nodes
 
-    def slowest(alpha: float) -> tuple[float, FloatArray]:
-        expected = eye - 2 * alpha * mean + alpha**2 * square
+    def top_eigenpair(alpha: float) -> tuple[float, FloatArray]:
+        expected = centring - 2 * alpha * mean + alpha**2 * second_moment
         values, vectors = np.linalg.eigh(expected)
         return float(values[-1]), vectors[:, -1]
 
     def slope(alpha: float) -> float:
-        _, x = slowest(alpha)
-        return float(alpha * (x @ square @ x) - x @ mean @ x)
+        _, x = top_eigenpair(alpha)
+        return float(alpha * (x @ second_moment @ x) - x @ mean @ x)
 
     # Bracket the minimum, with mu_n the largest eigenvalue of Lbar. Below alpha = 1/(mu_n + 2), a larger alpha improves
     # the contraction in every direction. At alpha = 2/mu_n, even the expected matrix E[W] does not contract.
-    largest = float(np.linalg.eigvalsh(mean)[-1])
-    weight = float(scipy.optimize.brentq(slope, 0.5 / (largest + 2), 2 / largest, xtol=1e-15))
-    rho, _ = slowest(weight)
+    mu_n = float(np.linalg.eigvalsh(mean)[-1])
+    weight = float(scipy.optimize.brentq(slope, 0.5 / (mu_n + 2), 2 / mu_n, xtol=1e-15))
+    rho, _ = top_eigenpair(weight)
     return weight, max(rho, 0.0)
 
 
@@ -113,10 +117,10 @@ def matcha_rounds(matchings: Sequence[Any], nodes: int, budget: float, seed: int
     Both are rounded to six digits, so that machines with different rounding errors build the same schedule.
     """
     probabilities, mu2, bound = activation_probabilities(matchings, nodes, budget)
-    p = six_decimals(probabilities).tolist()
+    p = round_to_six_digits(probabilities).tolist()
     weight, _ = mixing_weight(matchings, nodes, p)
     kind = Matchings(nodes, matchings, p, float(f"{weight:.6g}"), seed)
-    kind.remarks = optimal.connectivity.connectivity_remark(mu2, bound)
+    kind.remarks = optimal.connectivity.connectivity_provenance(mu2, bound)
     return kind
 
 
@@ -136,38 +140,40 @@ def fastest_rounds(graph: Graph, budget: float, seed: int, *, exact: bool = True
     best = matcha_rounds(colouring, len(graph), budget, seed)
     if budget == 1 or min(map(len, colouring)) == len(graph) // 2:  # no other split activates more edges
         return best
-    contraction = cache(_contraction)
-    for split in _other_splits(graph, exact):
+    contraction = cache(_expected_contraction)
+    for split in _alternative_matching_splits(graph, exact):
         if len(split) > len(colouring):  # its rounds would take longer
             continue
         with suppress(ConvergenceError):
-            other = matcha_rounds(split, len(graph), budget, seed)
-            if contraction(other) < contraction(best) ** GAIN:
-                best = other
+            candidate = matcha_rounds(split, len(graph), budget, seed)
+            if contraction(candidate) < contraction(best) ** MIN_MIXING_SPEEDUP:
+                best = candidate
     return best
 
 
-def _other_splits(graph: Graph, exact: bool) -> Iterator[list[IntArray]]:
+def _alternative_matching_splits(graph: Graph, exact: bool) -> Iterator[list[IntArray]]:
     priorities: list[Callable[[Graph, int], int]] = [
         lambda rest, node: len(rest[node]),  # busy nodes first, which keeps the matchings few
         lambda rest, node: len(graph) - len(graph[node]),  # poorly connected nodes first
     ]
-    for attempt in range(min(SPLITS, SPLIT_EDGES // graph.number_of_edges())):
+    for attempt in range(min(MAX_SPLITS_TRIED, MAX_TOTAL_SPLIT_EDGES // graph.number_of_edges())):
         yield largest_first(graph, priorities[attempt % 2], seed=attempt, exact=exact)
 
 
-def _contraction(kind: Matchings) -> float:
+def _expected_contraction(kind: Matchings) -> float:
     _, rho = mixing_weight(kind.matchings, kind.nodes, list(map(float, kind.probabilities)))
     return rho
 
 
-def _no_matcha(nodes: int, graph: str | Graph = "erdos-renyi", budget: float = 0.5, seed: int = 0) -> str | None:
-    _require_budget(budget)
+def _matcha_size_error(
+    nodes: int, graph: str | Graph = "erdos-renyi", budget: float = 0.5, seed: int = 0
+) -> str | None:
+    _check_budget_range(budget)
     MATCHA.check(nodes)
-    return graph_obstacle(nodes, graph)
+    return graph_size_error(nodes, graph)
 
 
-def _promise(nodes: int, graph: str | Graph = "erdos-renyi", budget: float = 0.5, seed: int = 0) -> Promise:
+def _matcha_promise(nodes: int, graph: str | Graph = "erdos-renyi", budget: float = 0.5, seed: int = 0) -> Promise:
     degrees = dict(underlying_graph(nodes, graph, seed, "matcha").degree)
     return Promise(degree=max(degrees.values()), period=None)
 
@@ -177,11 +183,11 @@ def _promise(nodes: int, graph: str | Graph = "erdos-renyi", budget: float = 0.5
     "random",
     summary="activates random matchings of a graph; the budget is the average fraction of matchings in use",
     source="Wang, Sahu, Yang, Joshi, Kar 2019 (arXiv 1905.09435)",
-    obstacle=_no_matcha,
+    obstacle=_matcha_size_error,
     sizes="as its graph",
     degree="<= degree of its graph",
     period="random",
-    promise=_promise,
+    promise=_matcha_promise,
     ranked=False,
     takes_graph=True,
 )

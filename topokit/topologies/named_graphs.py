@@ -10,17 +10,17 @@ import numpy as np
 from topokit.errors import count
 from topokit.matrix import IntArray
 from topokit.registry import Promise, graph_topology
-from topokit.topologies.common import complete_edges, edges_of, path_edges, tree_degree
+from topokit.topologies.common import complete_edges, max_tree_degree, path_edges, sorted_edges_of
 
-LEAST_CLIQUE = 3  # with cliques of only two nodes, the graph would be a path
+MIN_CLIQUE_SIZE = 3  # with cliques of only two nodes, the graph would be a path
 
 
-def _cliques_promise(nodes: int, size: int, cliques: int) -> Promise:
+def _cliques_and_path_promise(nodes: int, size: int, cliques: int) -> Promise:
     """Return the guarantees of a graph that consists of a path and cliques of `size` nodes."""
     return Promise(degree=size, exact=False, mean_degree=2 + cliques * size**2 / nodes)
 
 
-def _only(size: int) -> Callable[[int], str | None]:
+def _make_fixed_size_check(size: int) -> Callable[[int], str | None]:
     """Return the size check of a graph that exists for one number of nodes only."""
 
     def obstacle(nodes: int) -> str | None:
@@ -35,7 +35,7 @@ def _only(size: int) -> Callable[[int], str | None]:
     "petersen",
     summary="the Petersen graph: 10 nodes of degree 3, any two at most 2 steps apart",
     source="Petersen 1898",
-    obstacle=_only(10),
+    obstacle=_make_fixed_size_check(10),
     weights="uniform",
     sizes="n = 10",
     degree="3",
@@ -54,15 +54,15 @@ def petersen_graph(nodes: int = 10) -> IntArray:
     >>> sorted(petersen_graph()[0])
     [1, 4, 5]
     """
-    return edges_of(nx.petersen_graph())
+    return sorted_edges_of(nx.petersen_graph())
 
 
-def _no_barbell(nodes: int, path: int = 0) -> str | None:
-    least = 2 * LEAST_CLIQUE + path
-    if nodes >= least and (nodes - path) % 2 == 0:
+def _barbell_size_error(nodes: int, path: int = 0) -> str | None:
+    min_nodes = 2 * MIN_CLIQUE_SIZE + path
+    if nodes >= min_nodes and (nodes - path) % 2 == 0:
         return None
     parity = "odd" if path % 2 else "even"
-    requirement = f"needs an {parity} number of nodes, at least {least}"
+    requirement = f"needs an {parity} number of nodes, at least {min_nodes}"
     if path:
         return f"with {count(path, 'node')} between its cliques {requirement}"
     return requirement
@@ -72,11 +72,11 @@ def _no_barbell(nodes: int, path: int = 0) -> str | None:
     "barbell",
     summary="two cliques joined by an edge, or by a path: the bottleneck that slows gossip most",
     source="folklore",
-    obstacle=_no_barbell,
+    obstacle=_barbell_size_error,
     sizes="n - path even, >= 6",
     degree="(n - path)/2",
     exact="never",
-    promise=lambda nodes, path=0: _cliques_promise(nodes, (nodes - path) // 2, cliques=2),
+    promise=lambda nodes, path=0: _cliques_and_path_promise(nodes, (nodes - path) // 2, cliques=2),
     instead=("lollipop",),
     least={"path": 0},
     ranked=False,
@@ -100,16 +100,16 @@ def barbell_graph(nodes: int, path: int = 0) -> IntArray:
     return np.concatenate((clique, path_edges(size - 1, size + path), clique + size + path))
 
 
-def _clique(nodes: int, clique: int | None) -> int:
+def _lollipop_clique_size(nodes: int, clique: int | None) -> int:
     if clique is None:
         return (2 * nodes + 1) // 3
     return clique
 
 
-def _no_lollipop(nodes: int, clique: int | None = None) -> str | None:
+def _lollipop_size_error(nodes: int, clique: int | None = None) -> str | None:
     if clique is None:
-        if nodes <= LEAST_CLIQUE:
-            return f"needs more than {LEAST_CLIQUE} nodes"
+        if nodes <= MIN_CLIQUE_SIZE:
+            return f"needs more than {MIN_CLIQUE_SIZE} nodes"
     elif nodes <= clique:
         return f"with a clique of {clique} needs more than {clique} nodes"
     return None
@@ -119,12 +119,14 @@ def _no_lollipop(nodes: int, clique: int | None = None) -> str | None:
     "lollipop",
     summary="a clique with a path hanging from it: the graph on which random walks are slowest",
     source="Brightwell, Winkler 1990",
-    obstacle=_no_lollipop,
+    obstacle=_lollipop_size_error,
     sizes="n >= 4, n > clique",
     degree="clique",
     exact="never",
-    promise=lambda nodes, clique=None: _cliques_promise(nodes, _clique(nodes, clique), cliques=1),
-    least={"clique": LEAST_CLIQUE},
+    promise=lambda nodes, clique=None: _cliques_and_path_promise(
+        nodes, _lollipop_clique_size(nodes, clique), cliques=1
+    ),
+    least={"clique": MIN_CLIQUE_SIZE},
     ranked=False,
 )
 def lollipop_graph(nodes: int, clique: int | None = None) -> IntArray:
@@ -142,7 +144,7 @@ def lollipop_graph(nodes: int, clique: int | None = None) -> IntArray:
     >>> sorted(graph[3]), sorted(graph[5])
     ([0, 1, 2, 4], [4])
     """
-    size = _clique(nodes, clique)
+    size = _lollipop_clique_size(nodes, clique)
     return np.concatenate((complete_edges(size), path_edges(size - 1, nodes - 1)))
 
 
@@ -152,7 +154,7 @@ def lollipop_graph(nodes: int, clique: int | None = None) -> IntArray:
     source="folklore",
     degree="arity + 1",
     exact="n = 2",
-    promise=lambda nodes, arity=2: Promise(degree=tree_degree(nodes, arity), exact=nodes == 2, mean_degree=2),
+    promise=lambda nodes, arity=2: Promise(degree=max_tree_degree(nodes, arity), exact=nodes == 2, mean_degree=2),
     least={"arity": 1},
     ranked=False,
 )
@@ -177,7 +179,7 @@ def tree_graph(nodes: int, arity: int = 2) -> IntArray:
     "davis-women",
     summary="18 women and the 14 events they attended: a small bipartite social network",
     source="Davis, Gardner, Gardner 1941; gossip on it: Vogels, Karimireddy, Jaggi 2020 (arXiv 2008.01425)",
-    obstacle=_only(32),
+    obstacle=_make_fixed_size_check(32),
     sizes="n = 32",
     degree="14",
     exact="never",
@@ -194,14 +196,14 @@ def davis_women_graph(nodes: int = 32) -> IntArray:
     >>> davis_women_graph().number_of_edges()
     89
     """
-    return edges_of(nx.convert_node_labels_to_integers(nx.davis_southern_women_graph()))
+    return sorted_edges_of(nx.convert_node_labels_to_integers(nx.davis_southern_women_graph()))
 
 
 @graph_topology(
     "karate-club",
     summary="34 members of a karate club and their friendships: a small social network with two factions",
     source="Zachary 1977",
-    obstacle=_only(34),
+    obstacle=_make_fixed_size_check(34),
     sizes="n = 34",
     degree="17",
     exact="never",
@@ -216,4 +218,4 @@ def karate_club_graph(nodes: int = 34) -> IntArray:
     >>> karate_club_graph().number_of_edges()
     78
     """
-    return edges_of(nx.karate_club_graph())
+    return sorted_edges_of(nx.karate_club_graph())

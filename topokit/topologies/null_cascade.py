@@ -15,23 +15,23 @@ from topokit.matrix import MixingMatrix
 from topokit.matrix.factors import fewest_factors, prime_factors, smooth_part
 from topokit.matrix.null_filter import NullFilter
 from topokit.registry import Promise, topology
-from topokit.topologies.common import circulant
+from topokit.topologies.common import circulant_matrix
 
 
-def _factors(nodes: int, peers: int) -> tuple[tuple[int, ...], tuple[int, ...]]:
+def _split_small_and_large_factors(nodes: int, peers: int) -> tuple[tuple[int, ...], tuple[int, ...]]:
     """Return the factors of n up to k + 1, which use moving averages, and the larger primes, which use filters."""
-    averaged = fewest_factors(smooth_part(nodes, peers + 1), peers + 1)
-    filtered = tuple(p for p in prime_factors(nodes) if p > peers + 1)
-    return averaged, filtered
+    small_factors = fewest_factors(smooth_part(nodes, peers + 1), peers + 1)
+    large_primes = tuple(p for p in prime_factors(nodes) if p > peers + 1)
+    return small_factors, large_primes
 
 
-def _promise(nodes: int, peers: int = 2) -> Promise:
-    averaged, filtered = _factors(nodes, peers)
-    degrees = [factor - 1 for factor in averaged]
-    if filtered:
+def _null_cascade_promise(nodes: int, peers: int = 2) -> Promise:
+    small_factors, large_primes = _split_small_and_large_factors(nodes, peers)
+    degrees = [factor - 1 for factor in small_factors]
+    if large_primes:
         degrees.append(2)  # a filter has two peers
-    filter_rounds = sum(p // 2 for p in filtered)
-    return Promise(degree=max(degrees), period=len(averaged) + filter_rounds, exact=True)
+    filter_rounds = sum(p // 2 for p in large_primes)
+    return Promise(degree=max(degrees), period=len(small_factors) + filter_rounds, exact=True)
 
 
 @topology(
@@ -43,7 +43,7 @@ def _promise(nodes: int, peers: int = 2) -> Promise:
     degree="<= peers",
     period="by the prime factors of n",
     exact="always",
-    promise=_promise,
+    promise=_null_cascade_promise,
     least={"peers": 2},  # a filter round needs two peers
 )
 def null_cascade(nodes: int, peers: int = 2) -> tuple[MixingMatrix, ...]:
@@ -71,17 +71,17 @@ def null_cascade(nodes: int, peers: int = 2) -> tuple[MixingMatrix, ...]:
     >>> bool(np.allclose(rounds[2].to_dense() @ rounds[1].to_dense() @ rounds[0].to_dense(), 1 / 15))
     True
     """
-    averaged, filtered = _factors(nodes, peers)
+    small_factors, large_primes = _split_small_and_large_factors(nodes, peers)
     rounds = []
-    done = 1
-    for factor in averaged:
-        done *= factor
-        rounds.append(circulant(nodes, nodes // done * np.arange(factor)))
-    for prime in filtered:
-        done *= prime
+    product_so_far = 1
+    for factor in small_factors:
+        product_so_far *= factor
+        rounds.append(circulant_matrix(nodes, nodes // product_so_far * np.arange(factor)))
+    for prime in large_primes:
+        product_so_far *= prime
         half = prime // 2
         for s in range(1, half + 1):
             r = half * pow(s, -1, prime) % prime
-            shift = nodes // done * min(r, prime - r)
+            shift = nodes // product_so_far * min(r, prime - r)
             rounds.append(MixingMatrix.from_filter(nodes, NullFilter(shift, Fraction(half, prime))))
     return tuple(rounds)

@@ -9,16 +9,16 @@ from topokit.kinds import Pairwise
 from topokit.kinds.samplers import decimal
 from topokit.matrix import Graph
 from topokit.registry import Promise, topology
-from topokit.topologies.common import edges_of, six_decimals
-from topokit.topologies.underlying import graph_obstacle, underlying_graph
+from topokit.topologies.common import round_to_six_digits, sorted_edges_of
+from topokit.topologies.underlying import graph_size_error, underlying_graph
 from topokit.weights import optimal
 
 # The solver's relative tolerance on the connectivity. A tighter tolerance adds rounding errors to the rates if the
 # optimum is not unique.
-TOLERANCE = 1e-8
+SOLVER_TOLERANCE = 1e-8
 
 
-def _rate(rate: float | str) -> Fraction:
+def _parse_rate(rate: float | str) -> Fraction:
     try:
         value = decimal(rate)
     except ValueError:
@@ -30,13 +30,13 @@ def _rate(rate: float | str) -> Fraction:
     return value
 
 
-def _no_pairwise(
+def _pairwise_size_error(
     nodes: int, graph: str | Graph = "ring", rate: float = 1.0, rates: str | None = None, seed: int = 0
 ) -> str | None:
-    _rate(rate)
+    _parse_rate(rate)
     if rates not in (None, "degrees", "optimal", "optimal-mean"):
         raise InputError(f"rates must be 'degrees', 'optimal' or 'optimal-mean', got {rates!r}")
-    return graph_obstacle(nodes, graph)
+    return graph_size_error(nodes, graph)
 
 
 @topology(
@@ -44,7 +44,7 @@ def _no_pairwise(
     "random",
     summary="asynchronous: the edges of a graph fire at random times, and their two nodes average",
     source="Boyd, Ghosh, Prabhakar, Shah 2006; Lian, Zhang, Zhang, Liu 2018 (arXiv 1710.06952)",
-    obstacle=_no_pairwise,
+    obstacle=_pairwise_size_error,
     sizes="as its graph",
     degree="1",
     period="random",
@@ -89,18 +89,20 @@ def pairwise_topology(
     (0.6, 0.8, 0.6)
     """
     underlying = underlying_graph(nodes, graph, seed, "pairwise")
-    each = _rate(rate)
+    node_rate = _parse_rate(rate)
     if rates in (None, "degrees"):
-        edges = edges_of(underlying).tolist()
+        edges = sorted_edges_of(underlying).tolist()
         degree = dict(underlying.degree)
-        edge_rates = [(each / degree[u] + each / degree[v]) / 2 for u, v in edges]
+        edge_rates = [(node_rate / degree[u] + node_rate / degree[v]) / 2 for u, v in edges]
         return Pairwise(nodes, edges, edge_rates, seed)
     if rates == "optimal":
-        found = optimal.optimal_rates(underlying, limit=float(each), tolerance=TOLERANCE)
+        solution = optimal.optimal_rates(underlying, limit=float(node_rate), tolerance=SOLVER_TOLERANCE)
     else:
-        found = optimal.fastest_mixing_process(underlying, budget=float(each * nodes / 2), tolerance=TOLERANCE)
-    rounded = six_decimals(found.weights)
-    used = rounded > 0
-    kind = Pairwise(nodes, found.edges[used].tolist(), rounded[used].tolist(), seed)
-    kind.remarks = optimal.connectivity.connectivity_remark(found.mu2, found.bound)
+        solution = optimal.fastest_mixing_process(
+            underlying, budget=float(node_rate * nodes / 2), tolerance=SOLVER_TOLERANCE
+        )
+    rounded_rates = round_to_six_digits(solution.weights)
+    used = rounded_rates > 0
+    kind = Pairwise(nodes, solution.edges[used].tolist(), rounded_rates[used].tolist(), seed)
+    kind.remarks = optimal.connectivity.connectivity_provenance(solution.mu2, solution.bound)
     return kind

@@ -18,17 +18,17 @@ from topokit.errors import GraphError, InputError
 from topokit.graphs.adjacency import adjacency_of_edges, reached_from, sorted_edges
 from topokit.matrix import Graph, IntArray
 from topokit.registry import Promise, graph_topology, topology
-from topokit.topologies.classic import no_ring_lattice
-from topokit.topologies.common import complete_edges, edges_of
+from topokit.topologies.classic import ring_lattice_size_error
+from topokit.topologies.common import complete_edges, sorted_edges_of
 
 MAX_DRAWS = 200  # the most attempts to draw a connected graph
-NETWORKX_NODES = 10_000  # networkx draws graphs up to this size; it would take minutes for a million nodes
+MAX_NETWORKX_NODES = 10_000  # networkx draws graphs up to this size; it would take minutes for a million nodes
 MAX_NETWORKX_EDGES = 2_000_000  # for the graphs that only networkx draws, at several hundred bytes per edge
 
 Seed = int | np.random.Generator
 
 
-def regular_edges(nodes: int, degree: int, rng: np.random.Generator) -> IntArray:
+def draw_regular_edges(nodes: int, degree: int, rng: np.random.Generator) -> IntArray:
     """Draw a random simple regular graph, and return its sorted edges.
 
     The degree must be at most n/4. The graph may be disconnected.
@@ -48,40 +48,40 @@ def regular_edges(nodes: int, degree: int, rng: np.random.Generator) -> IntArray
         edges = sorted_edges(nodes, edges[:, 0], edges[:, 1])
 
 
-def binomial_edges(nodes: int, probability: float, rng: np.random.Generator) -> IntArray:
+def draw_erdos_renyi_edges(nodes: int, probability: float, rng: np.random.Generator) -> IntArray:
     """Draw the edges of an Erdos-Renyi graph, in time linear in their number. `probability` must be below 1.
 
     With the pairs in the order (0, 1), (0, 2), (1, 2), (0, 3), ..., the gaps between edges are geometrically
     distributed (Batagelj, Brandes 2005).
     """
-    pairs = nodes * (nodes - 1) // 2
-    expected = pairs * probability
+    num_pairs = nodes * (nodes - 1) // 2
+    expected_edges = num_pairs * probability
     parts = []
     last = -1
-    while last < pairs:
-        steps = rng.geometric(probability, int(expected + 4 * sqrt(expected)) + 16)
+    while last < num_pairs:
+        steps = rng.geometric(probability, int(expected_edges + 4 * sqrt(expected_edges)) + 16)
         # Any step past the last pair ends the list, so clip the steps to keep their sum from overflowing.
-        parts.append(last + np.cumsum(np.minimum(steps, pairs + 1)))
+        parts.append(last + np.cumsum(np.minimum(steps, num_pairs + 1)))
         last = int(parts[-1][-1])
-    chosen = np.concatenate(parts)
-    chosen = chosen[: np.searchsorted(chosen, pairs)]
+    pair_ids = np.concatenate(parts)
+    pair_ids = pair_ids[: np.searchsorted(pair_ids, num_pairs)]
     # Pair number v (v - 1)/2 + u is (u, v) with u < v; the next lines correct the square root's rounding.
-    larger = ((1 + np.sqrt(1 + 8 * chosen.astype(np.float64))) / 2).astype(np.int64)
-    larger[larger * (larger - 1) // 2 > chosen] -= 1
-    larger[larger * (larger + 1) // 2 <= chosen] += 1
-    smaller = chosen - larger * (larger - 1) // 2
+    larger = ((1 + np.sqrt(1 + 8 * pair_ids.astype(np.float64))) / 2).astype(np.int64)
+    larger[larger * (larger - 1) // 2 > pair_ids] -= 1
+    larger[larger * (larger + 1) // 2 <= pair_ids] += 1
+    smaller = pair_ids - larger * (larger - 1) // 2
     return np.stack((smaller, larger), axis=1)
 
 
-def geometric_edges(nodes: int, radius: float, rng: np.random.Generator) -> IntArray:
+def draw_geometric_edges(nodes: int, radius: float, rng: np.random.Generator) -> IntArray:
     """Place nodes in the unit square at random and join those at most `radius` apart."""
     from scipy.spatial import cKDTree
 
-    near = cKDTree(rng.random((nodes, 2))).query_pairs(radius, output_type="ndarray").astype(np.int64)
-    return sorted_edges(nodes, near[:, 0], near[:, 1])
+    pairs = cKDTree(rng.random((nodes, 2))).query_pairs(radius, output_type="ndarray").astype(np.int64)
+    return sorted_edges(nodes, pairs[:, 0], pairs[:, 1])
 
 
-def _first_connected(
+def _draw_until_connected(
     draw: Callable[[np.random.Generator], IntArray], seed: Seed, nodes: int, what: str, remedy: str
 ) -> IntArray:
     rng = np.random.default_rng(seed)
@@ -92,7 +92,7 @@ def _first_connected(
     raise GraphError(f"none of {MAX_DRAWS} random graphs of {nodes} nodes with {what} was connected{remedy}")
 
 
-def _no_regular(nodes: int, degree: int = 4, **_: Any) -> str | None:
+def _regular_size_error(nodes: int, degree: int = 4, **_: Any) -> str | None:
     if nodes <= degree:
         return f"of degree {degree} needs more than {degree} nodes"
     if nodes * degree % 2:
@@ -106,7 +106,7 @@ def _no_regular(nodes: int, degree: int = 4, **_: Any) -> str | None:
     "random-regular",
     summary="a connected graph drawn at random among those in which every node has the same degree",
     source="Kim, Vu 2003 (generator); Friedman 2008 (its gap is near the best a regular graph can have)",
-    obstacle=_no_regular,
+    obstacle=_regular_size_error,
     weights="uniform",
     sizes="n > degree, n degree even",
     degree="degree",
@@ -129,18 +129,18 @@ def random_regular_graph(nodes: int, degree: int = 4, seed: Seed = 0) -> IntArra
     """
 
     def draw(rng: np.random.Generator) -> IntArray:
-        if nodes <= NETWORKX_NODES or 4 * degree > nodes:
-            return edges_of(nx.random_regular_graph(degree, nodes, seed=rng))
+        if nodes <= MAX_NETWORKX_NODES or 4 * degree > nodes:
+            return sorted_edges_of(nx.random_regular_graph(degree, nodes, seed=rng))
         if degree == 2:  # a connected 2-regular graph is a ring through all nodes
             ring = rng.permutation(nodes)
             return sorted_edges(nodes, ring, np.roll(ring, 1))
-        return regular_edges(nodes, degree, rng)
+        return draw_regular_edges(nodes, degree, rng)
 
     remedy = ": graphs of degree 3 or more are nearly always connected; for degree 2, use the topology ring"
-    return _first_connected(draw, seed, nodes, f"degree {degree}", remedy)
+    return _draw_until_connected(draw, seed, nodes, f"degree {degree}", remedy)
 
 
-def _no_erdos_renyi(nodes: int, probability: float | None = None, **_: Any) -> str | None:
+def _erdos_renyi_size_error(nodes: int, probability: float | None = None, **_: Any) -> str | None:
     if probability is not None and not 0 < probability <= 1:
         raise InputError(f"probability must be above 0 and at most 1, got {probability}")
     if nodes < 2:
@@ -148,16 +148,16 @@ def _no_erdos_renyi(nodes: int, probability: float | None = None, **_: Any) -> s
     return None
 
 
-def _connected_binomial(nodes: int, p: float, seed: Seed) -> IntArray:
+def _draw_connected_erdos_renyi(nodes: int, p: float, seed: Seed) -> IntArray:
     def draw(rng: np.random.Generator) -> IntArray:
         if p == 1:
             return complete_edges(nodes)
-        if nodes <= NETWORKX_NODES:
-            return edges_of(nx.fast_gnp_random_graph(nodes, p, seed=rng))
-        return binomial_edges(nodes, p, rng)
+        if nodes <= MAX_NETWORKX_NODES:
+            return sorted_edges_of(nx.fast_gnp_random_graph(nodes, p, seed=rng))
+        return draw_erdos_renyi_edges(nodes, p, rng)
 
     remedy = f"; above ln(n)/n = {log(nodes) / nodes:.4g} most graphs are connected"
-    return _first_connected(draw, seed, nodes, f"edge probability {p:.4g}", remedy)
+    return _draw_until_connected(draw, seed, nodes, f"edge probability {p:.4g}", remedy)
 
 
 def _erdos_renyi_promise(nodes: int, probability: float | None = None, **_: Any) -> Promise:
@@ -171,7 +171,7 @@ def _erdos_renyi_promise(nodes: int, probability: float | None = None, **_: Any)
     "erdos-renyi",
     summary="every pair of nodes is an edge with the same probability, drawn until connected",
     source="Gilbert 1959; Erdos, Renyi 1959",
-    obstacle=_no_erdos_renyi,
+    obstacle=_erdos_renyi_size_error,
     degree="about (n - 1) probability",
     exact="n = 2",
     promise=_erdos_renyi_promise,
@@ -191,7 +191,7 @@ def erdos_renyi_graph(nodes: int, probability: float | None = None, seed: Seed =
     """
     if probability is None:
         probability = min(1.0, 2 * log(nodes) / nodes)
-    return _connected_binomial(nodes, probability, seed)
+    return _draw_connected_erdos_renyi(nodes, probability, seed)
 
 
 @graph_topology(
@@ -213,10 +213,10 @@ def half_random_graph(nodes: int, seed: Seed = 0) -> IntArray:
     >>> 300 < half_random_graph(40).number_of_edges() < 480
     True
     """
-    return _connected_binomial(nodes, 0.5, seed)
+    return _draw_connected_erdos_renyi(nodes, 0.5, seed)
 
 
-def _no_geometric(nodes: int, radius: float | None = None, **_: Any) -> str | None:
+def _geometric_size_error(nodes: int, radius: float | None = None, **_: Any) -> str | None:
     if radius is not None and not radius > 0:
         raise InputError(f"radius must be above 0, got {radius}")
     if nodes < 2:
@@ -239,7 +239,7 @@ def _geometric_promise(nodes: int, radius: float | None = None, **_: Any) -> Pro
     "random-geometric",
     summary="nodes at random positions in a square exchange with nearby nodes; redrawn until connected",
     source="Gupta, Kumar 1998 (radius); Boyd, Ghosh, Prabhakar, Shah 2006 (gossip on it)",
-    obstacle=_no_geometric,
+    obstacle=_geometric_size_error,
     degree="about 2 ln n",
     exact="n = 2",
     promise=_geometric_promise,
@@ -264,19 +264,21 @@ def random_geometric_graph(nodes: int, radius: float | None = None, seed: Seed =
     r = sqrt(2 * log(nodes) / (pi * nodes)) if radius is None else radius
     threshold = sqrt(log(nodes) / (pi * nodes))
     remedy = f"; well above sqrt(ln(n)/(pi n)) = {threshold:.4g} most graphs are connected"
-    return _first_connected(lambda rng: geometric_edges(nodes, r, rng), seed, nodes, f"radius {r:.4g}", remedy)
+    return _draw_until_connected(
+        lambda rng: draw_geometric_edges(nodes, r, rng), seed, nodes, f"radius {r:.4g}", remedy
+    )
 
 
-def _too_many(edges: int) -> str | None:
+def _too_many_edges_error(edges: int) -> str | None:
     if edges > MAX_NETWORKX_EDGES:
         return f"needs a number of nodes with at most {MAX_NETWORKX_EDGES:,} edges"
     return None
 
 
-def _no_small_world(nodes: int, degree: int = 4, probability: float = 0.1, **_: Any) -> str | None:
+def _small_world_size_error(nodes: int, degree: int = 4, probability: float = 0.1, **_: Any) -> str | None:
     if not 0 <= probability <= 1:
         raise InputError(f"probability must be from 0 to 1, got {probability}")
-    return no_ring_lattice(nodes, degree) or _too_many(nodes * degree // 2)
+    return ring_lattice_size_error(nodes, degree) or _too_many_edges_error(nodes * degree // 2)
 
 
 @topology(
@@ -284,7 +286,7 @@ def _no_small_world(nodes: int, degree: int = 4, probability: float = 0.1, **_: 
     "static",
     summary="a ring lattice in which some edges are rewired at random (Watts-Strogatz)",
     source="Watts, Strogatz 1998",
-    obstacle=_no_small_world,
+    obstacle=_small_world_size_error,
     sizes="n > degree",
     degree="about degree",
     exact="n = degree + 1",
@@ -307,16 +309,16 @@ def small_world_graph(nodes: int, degree: int = 4, probability: float = 0.1, see
     40
     """
     try:
-        graph: Graph = nx.connected_watts_strogatz_graph(nodes, degree, probability, MAX_DRAWS, _plain(seed))
+        graph: Graph = nx.connected_watts_strogatz_graph(nodes, degree, probability, MAX_DRAWS, _to_networkx_seed(seed))
     except nx.NetworkXError:
         raise GraphError(f"none of {MAX_DRAWS} small-world graphs of degree {degree} was connected") from None
     return graph
 
 
-def _no_scale_free(nodes: int, links: int = 2, **_: Any) -> str | None:
+def _scale_free_size_error(nodes: int, links: int = 2, **_: Any) -> str | None:
     if nodes <= links:
         return f"with links={links} needs at least {links + 1} nodes"
-    return _too_many(nodes * links)
+    return _too_many_edges_error(nodes * links)
 
 
 @topology(
@@ -324,7 +326,7 @@ def _no_scale_free(nodes: int, links: int = 2, **_: Any) -> str | None:
     "static",
     summary="each new node prefers nodes that have many neighbours, which creates hubs (Barabasi-Albert)",
     source="Barabasi, Albert 1999",
-    obstacle=_no_scale_free,
+    obstacle=_scale_free_size_error,
     sizes="n > links",
     degree="about links sqrt(n)",
     exact="n = 2",
@@ -345,9 +347,9 @@ def scale_free_graph(nodes: int, links: int = 2, seed: Seed = 0) -> Graph:
     >>> scale_free_graph(20).number_of_edges()
     36
     """
-    return nx.barabasi_albert_graph(nodes, links, _plain(seed))
+    return nx.barabasi_albert_graph(nodes, links, _to_networkx_seed(seed))
 
 
-def _plain(seed: Seed) -> Any:
+def _to_networkx_seed(seed: Seed) -> Any:
     """Return a seed for networkx, which does not accept NumPy's integers."""
     return int(seed) if isinstance(seed, np.integer) else seed

@@ -12,10 +12,10 @@ from typing import Any
 from topokit.errors import InputError
 from topokit.kinds import Drawn
 from topokit.registry import Promise, topology
-from topokit.topologies.common import too_few_for_peers
+from topokit.topologies.common import too_few_nodes_error
 
 
-def _no_shifts(nodes: int, shifts: Sequence[int] | None = None, **_: Any) -> str | None:
+def _shifts_size_error(nodes: int, shifts: Sequence[int] | None = None, **_: Any) -> str | None:
     if shifts is not None and (not shifts or min(shifts) < 1):
         raise InputError(f"shifts must be one or more positive integers, got {list(shifts)}")
     if nodes < 2:
@@ -31,16 +31,16 @@ def _no_shifts(nodes: int, shifts: Sequence[int] | None = None, **_: Any) -> str
 
 
 # Registry arguments that several families share. Checks that do not depend on the number of nodes are in the samplers.
-WITH_PEERS: dict[str, Any] = {
-    "obstacle": too_few_for_peers,
+PEER_FAMILY_KWARGS: dict[str, Any] = {
+    "obstacle": too_few_nodes_error,
     "sizes": "n > peers",
     "degree": "peers",
     "period": "drawn",
     "promise": lambda nodes, peers=1, **_: Promise(degree=peers, period=None),
     "least": {"peers": 1},
 }
-WITH_SHIFTS: dict[str, Any] = {
-    "obstacle": _no_shifts,
+SHIFT_FAMILY_KWARGS: dict[str, Any] = {
+    "obstacle": _shifts_size_error,
     "degree": "1",
     "period": "drawn",
     "promise": lambda nodes, **_: Promise(degree=1, period=None),
@@ -52,7 +52,7 @@ WITH_SHIFTS: dict[str, Any] = {
     "random",
     summary="new random pairs in every round; with k peers, a node averages with its partners in k random matchings",
     source="Boyd, Ghosh, Prabhakar, Shah 2006 (IEEE Trans. IT 52(6)): randomized gossip, here a matching a round",
-    **WITH_PEERS,
+    **PEER_FAMILY_KWARGS,
 )
 def random_matching(nodes: int, peers: int = 1, seed: int = 0) -> Drawn:
     """Draw `peers` random perfect matchings in every round: W = (I + sum_m P_m) / (peers + 1).
@@ -81,7 +81,7 @@ def random_matching(nodes: int, peers: int = 1, seed: int = 0) -> Drawn:
     "random",
     summary="new random groups of k + 1 nodes in every round; each group averages exactly",
     source='Niwa, Zhang, Takezawa, Kleijn 2025 (NeurIPS), as "(k+1)-partite random match"',
-    **WITH_PEERS,
+    **PEER_FAMILY_KWARGS,
 )
 def random_groups(nodes: int, peers: int = 1, seed: int = 0) -> Drawn:
     """Split the nodes into random groups of ``peers + 1`` in every round. Each group averages exactly.
@@ -108,7 +108,7 @@ def random_groups(nodes: int, peers: int = 1, seed: int = 0) -> Drawn:
     summary="node i averages with i + u (mod n) for a new random u in every round: halves the squared error",
     source="Song, Li, Jin, Shi, Yan, Yin, Yuan 2022 (arXiv 2210.07881)",
     directed=True,
-    **WITH_SHIFTS,
+    **SHIFT_FAMILY_KWARGS,
 )
 def od_equidyn(nodes: int, eta: str = "1/2", shifts: Sequence[int] | None = None, seed: int = 0) -> Drawn:
     """Draw a shift u in every round: W = (1 - eta) I + eta A_u, where A_u weighs i by 1/n and i + u by (n - 1)/n.
@@ -138,7 +138,7 @@ def od_equidyn(nodes: int, eta: str = "1/2", shifts: Sequence[int] | None = None
     "random",
     summary="the symmetric form of od-equidyn: nodes a random shift apart are matched greedily, and exchange",
     source="Song, Li, Jin, Shi, Yan, Yin, Yuan 2022 (arXiv 2210.07881)",
-    **WITH_SHIFTS,
+    **SHIFT_FAMILY_KWARGS,
 )
 def ou_equidyn(nodes: int, eta: str = "1/2", shifts: Sequence[int] | None = None, seed: int = 0) -> Drawn:
     """Draw a shift u and a start, and match i with i + u if both are unmatched; pairs mix with weight eta (n - 1)/n.
@@ -168,7 +168,7 @@ def ou_equidyn(nodes: int, eta: str = "1/2", shifts: Sequence[int] | None = None
     summary="a random directed graph in every round: every node sends to k others and receives from k (EL-Oracle)",
     source="de Vos, Farhadkhani, Guerraoui, Kermarrec, Pires, Sharma 2023 (arXiv 2310.01972)",
     directed=True,
-    **WITH_PEERS,
+    **PEER_FAMILY_KWARGS,
 )
 def epidemic(nodes: int, peers: int = 1, seed: int = 0) -> Drawn:
     """Draw a graph with `peers` senders and receivers at every node in every round; all weights are 1/(peers + 1).
@@ -197,7 +197,7 @@ def epidemic(nodes: int, peers: int = 1, seed: int = 0) -> Drawn:
     source="de Vos, Farhadkhani, Guerraoui, Kermarrec, Pires, Sharma 2023 (arXiv 2310.01972)",
     directed=True,
     ranked=False,
-    **WITH_PEERS
+    **PEER_FAMILY_KWARGS
     | {
         "degree": "out: peers, in: <= n - 1",
         # All nodes may choose the same peer, so the in-degree can reach n - 1.

@@ -34,7 +34,7 @@ def search_plan(nodes: int) -> tuple[int, ...]:
     return tuple(1 << i for i in range((nodes + 1).bit_length() - 1))
 
 
-def _teams(active: Sequence[int] | int) -> tuple[int, ...]:
+def _parse_team_sizes(active: Sequence[int] | int) -> tuple[int, ...]:
     """Validate the parameter `active`, and return the number of active nodes of each team."""
     sizes = (active,) if isinstance(active, int) else active
     try:
@@ -46,10 +46,12 @@ def _teams(active: Sequence[int] | int) -> tuple[int, ...]:
     return teams
 
 
-def _no_teleportation(nodes: int, active: Sequence[int] | None = None, inner: Any = "base-2", **_: Any) -> str | None:
+def _teleportation_size_error(
+    nodes: int, active: Sequence[int] | None = None, inner: Any = "base-2", **_: Any
+) -> str | None:
     if active is None:
         return "needs the parameter active (the number of active nodes, such as 4 or 1,2,4) besides the number of nodes"
-    teams = _teams(active)
+    teams = _parse_team_sizes(active)
     for k in teams:
         if k == 1:  # a single model needs no topology
             continue
@@ -64,15 +66,17 @@ def _no_teleportation(nodes: int, active: Sequence[int] | None = None, inner: An
     return None
 
 
-def _mixing_of_team(active: int, inner: Any, seed: int) -> Schedule:
+def _team_schedule(active: int, inner: Any, seed: int) -> Schedule:
     """Return the schedule with which the models of one team mix."""
     if active == 1:
         return Schedule(Cyclic([MixingMatrix.from_quotients(1, [0], [0], 1, 1)]))
     return underlying_schedule(active, inner, seed)
 
 
-def _promise(nodes: int, active: Sequence[int] | None = None, inner: Any = "base-2", seed: int = 0) -> Promise:
-    rounds = [W for k in _teams(active or ()) for W in _mixing_of_team(k, inner, seed).rounds]
+def _teleportation_promise(
+    nodes: int, active: Sequence[int] | None = None, inner: Any = "base-2", seed: int = 0
+) -> Promise:
+    rounds = [W for k in _parse_team_sizes(active or ()) for W in _team_schedule(k, inner, seed).rounds]
     degrees = [int(max(W.in_degree.max(), W.out_degree.max())) for W in rounds]
     return Promise(degree=max(degrees), period=None)
 
@@ -84,12 +88,12 @@ def _promise(nodes: int, active: Sequence[int] | None = None, inner: Any = "base
         "k models move to k random nodes in every round and mix with a small topology: cost and rate do not depend on n"
     ),
     source="Takezawa, Stich 2025 (Scalable Decentralized Learning with Teleportation, ICLR)",
-    obstacle=_no_teleportation,
+    obstacle=_teleportation_size_error,
     directed=True,
     sizes="n >= active",
     degree="inner's + hand-over",
     period="random",
-    promise=_promise,
+    promise=_teleportation_promise,
     ranked=False,
     instead=(),
     nested="inner",
@@ -124,7 +128,7 @@ def teleportation_topology(
     >>> [team.active for team in teleportation_topology(16, active=search_plan(16)).teams]
     [1, 2, 4, 8]
     """
-    teams = [_mixing_of_team(k, inner, seed) for k in _teams(active or ())]
+    teams = [_team_schedule(k, inner, seed) for k in _parse_team_sizes(active or ())]
     kind = Teleport(nodes, [team.rounds for team in teams], seed)
     distinct_notes = list(dict.fromkeys(note for team in teams for note in team.notes))
     if distinct_notes:

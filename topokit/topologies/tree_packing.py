@@ -20,7 +20,7 @@ TREE_PACKING = "tree-packing"
 Size: TypeAlias = str | float  # an alias, so that the registry passes `-p message_bytes=1GB` on as a string
 
 
-def _no_trees(nodes: int, **_: object) -> str | None:
+def _tree_packing_size_error(nodes: int, **_: object) -> str | None:
     if not 2 <= nodes <= MOST_NODES:
         return f"needs 2 to {MOST_NODES} nodes"
     return None
@@ -31,7 +31,7 @@ def _no_trees(nodes: int, **_: object) -> str | None:
     "static",
     summary="the exact mean along weighted trees designed for a network (--links); without a network, an all-to-all",
     source="packing of spanning trees: Tutte 1961, Nash-Williams 1961",
-    obstacle=_no_trees,
+    obstacle=_tree_packing_size_error,
     weights=None,
     sizes=f"up to {MOST_NODES}",
     degree="up to n-1",

@@ -20,10 +20,10 @@ from topokit.kinds import Cyclic
 from topokit.kinds.kind import round_of_parts
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.registry import Promise, topology
-from topokit.topologies.common import tree_degree
+from topokit.topologies.common import max_tree_degree
 
 
-def _digits(nodes: int) -> Iterator[tuple[int, int]]:
+def _binary_prefixes_and_digits(nodes: int) -> Iterator[tuple[int, int]]:
     """Yield (prefix, digit) for each binary digit of n - 1, most significant first.
 
     The prefix is the number formed by the earlier digits.
@@ -33,14 +33,14 @@ def _digits(nodes: int) -> Iterator[tuple[int, int]]:
         yield others >> 1, others & 1
 
 
-def _round(senders: IntArray, others: int, digit: int) -> MixingMatrix:
+def _ceca_round(senders: IntArray, others: int, digit: int) -> MixingMatrix:
     """Return the round on 2 n rows in which node i receives from node ``senders[i]``.
 
     The received mean is combined with both of the receiver's means, each weighted by the number of nodes that it
     covers.
     """
     nodes = senders.size
-    own = np.arange(nodes)
+    node_ids = np.arange(nodes)
     if digit:  # the peer sends copy 0, which includes its own value
         sent_rows = senders
         num_received = others + 1
@@ -48,19 +48,21 @@ def _round(senders: IntArray, others: int, digit: int) -> MixingMatrix:
         sent_rows = nodes + senders
         num_received = others
     parts = []
-    for rows, num_covered in ((own, others + 1), (nodes + own, others)):
+    for rows, num_covered in ((node_ids, others + 1), (nodes + node_ids, others)):
         total = num_covered + num_received
         parts.append((rows, rows, Fraction(num_covered, total)))
         parts.append((rows, sent_rows, Fraction(num_received, total)))
     return round_of_parts(2 * nodes, parts)
 
 
-def _ceca(nodes: int, senders: Callable[[int, int], IntArray]) -> Cyclic:
-    rounds = [_round(senders(others, digit), others, digit) for others, digit in _digits(nodes)]
+def _ceca_schedule(nodes: int, senders: Callable[[int, int], IntArray]) -> Cyclic:
+    rounds = [
+        _ceca_round(senders(others, digit), others, digit) for others, digit in _binary_prefixes_and_digits(nodes)
+    ]
     return Cyclic(rounds, copies=2, mixing="row-stochastic")
 
 
-def _promise(nodes: int) -> Promise:
+def _ceca_promise(nodes: int) -> Promise:
     return Promise(degree=1, period=(nodes - 1).bit_length(), exact=True)
 
 
@@ -73,7 +75,7 @@ def _promise(nodes: int) -> Promise:
     degree="1",
     period="ceil(log2 n)",
     exact="always",
-    promise=_promise,
+    promise=_ceca_promise,
 )
 def ceca_2p(nodes: int) -> Cyclic:
     """Build the CECA schedule with two ports: a node receives from one node and sends to another.
@@ -87,11 +89,11 @@ def ceca_2p(nodes: int) -> Cyclic:
     >>> (schedule.round(1).to_dense() @ schedule.round(0).to_dense()).round(3)[[0, 3]].tolist()
     [[0.333, 0.333, 0.333, 0.0, 0.0, 0.0], [0.0, 0.5, 0.5, 0.0, 0.0, 0.0]]
     """
-    own = np.arange(nodes)
-    return _ceca(nodes, lambda others, digit: (own - others - digit) % nodes)
+    node_ids = np.arange(nodes)
+    return _ceca_schedule(nodes, lambda others, digit: (node_ids - others - digit) % nodes)
 
 
-def _odd(nodes: int) -> str | None:
+def _even_size_error(nodes: int) -> str | None:
     if nodes < 2 or nodes % 2:
         return "needs an even number of nodes"
     return None
@@ -102,12 +104,12 @@ def _odd(nodes: int) -> str | None:
     "sequence",
     summary="CECA with pairwise exchanges, with two copies of the model: exact after ceil(log2 n) rounds for even n",
     source="Ding, Jin, Ying, Yuan, Yin 2023 (arXiv 2306.00256)",
-    obstacle=_odd,
+    obstacle=_even_size_error,
     sizes="even n",
     degree="1",
     period="ceil(log2 n)",
     exact="always",
-    promise=_promise,
+    promise=_ceca_promise,
     instead=("ceca-2p", "base-2"),
 )
 def ceca_1p(nodes: int) -> Cyclic:
@@ -121,9 +123,9 @@ def ceca_1p(nodes: int) -> Cyclic:
     >>> [W.source[W.target == 1].tolist() for W in ceca_1p(8).rounds]
     [[1, 2], [1, 4], [0, 1]]
     """
-    own = np.arange(nodes)
-    direction = np.where(own % 2, 1, -1)
-    return _ceca(nodes, lambda others, digit: (own + direction * (2 * others + 1)) % nodes)
+    node_ids = np.arange(nodes)
+    direction = np.where(node_ids % 2, 1, -1)
+    return _ceca_schedule(nodes, lambda others, digit: (node_ids + direction * (2 * others + 1)) % nodes)
 
 
 @topology(
@@ -135,7 +137,7 @@ def ceca_1p(nodes: int) -> Cyclic:
     directed=True,
     degree="arity + 1",
     exact="no (push-pull in tree depth)",
-    promise=lambda nodes, arity=2: Promise(degree=tree_degree(nodes, arity), mean_degree=2),
+    promise=lambda nodes, arity=2: Promise(degree=max_tree_degree(nodes, arity), mean_degree=2),
     least={"arity": 1},
 )
 def tree_push_pull(nodes: int, arity: int = 2) -> Cyclic:
@@ -165,9 +167,9 @@ def tree_push_pull(nodes: int, arity: int = 2) -> Cyclic:
            [0, 0, 0, 0, 0, 0],
            [0, 0, 0, 0, 0, 0]])
     """
-    own = np.arange(nodes)
-    parent = np.maximum(own - 1, 0) // arity
-    target = np.concatenate((own, parent + nodes))
-    source = np.concatenate((parent, own + nodes))
+    node_ids = np.arange(nodes)
+    parent = np.maximum(node_ids - 1, 0) // arity
+    target = np.concatenate((node_ids, parent + nodes))
+    source = np.concatenate((parent, node_ids + nodes))
     W = MixingMatrix.from_quotients(2 * nodes, target, source, 1, 1)
     return Cyclic([W], copies=2, mixing="push-pull")

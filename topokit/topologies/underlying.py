@@ -19,39 +19,41 @@ from topokit.registry import Topology
 from topokit.schedule import Schedule
 
 
-def graph_obstacle(nodes: int, graph: str | Graph) -> str | None:
+def graph_size_error(nodes: int, graph: str | Graph) -> str | None:
     """Return an error text if the graph does not exist for this number of nodes, otherwise None."""
     if isinstance(graph, nx.Graph):
         size = graph.number_of_nodes()
         if nodes != size:
             return f"on a graph of {size} nodes needs {size} nodes"
         return None
-    entry, parameters = _graph_family(graph)
+    entry, parameters = _find_undirected_topology(graph)
     reason = entry.obstacle(nodes, **entry.arguments(parameters))
     if reason is not None:
         return f"on {graph} {reason}"
     return None
 
 
-def underlying_graph(nodes: int, graph: str | Graph, seed: int, what: str) -> Graph:
+def underlying_graph(nodes: int, graph: str | Graph, seed: int, caller: str) -> Graph:
     """Return a validated undirected graph: the given one, or the named topology on `nodes` nodes.
 
-    `what` names the caller in error messages.
+    `caller` is the name to use in error messages.
     """
     if isinstance(graph, str):
-        entry, parameters = _graph_family(graph)
+        entry, parameters = _find_undirected_topology(graph)
         built = entry.build(nodes, **entry.arguments(parameters, seed))
         assert isinstance(built, nx.Graph)
         return built
     if graph.is_directed():
         raise GraphError(
-            f"{what} needs an undirected graph, but this one is directed; graph.to_undirected() converts it"
+            f"{caller} needs an undirected graph, but this one is directed; graph.to_undirected() converts it"
         )
-    messages_of(graph, what)
-    plain = graph.copy()
-    plain.remove_edges_from(list(nx.selfloop_edges(graph)))  # an exported round stores its self weights as self-loops
-    plain.remove_edges_from([(u, v) for u, v, data in graph.edges(data=True) if is_zero(data.get("weight"))])
-    return plain
+    messages_of(graph, caller)
+    cleaned_graph = graph.copy()
+    cleaned_graph.remove_edges_from(
+        list(nx.selfloop_edges(graph))
+    )  # an exported round stores its self weights as self-loops
+    cleaned_graph.remove_edges_from([(u, v) for u, v, data in graph.edges(data=True) if is_zero(data.get("weight"))])
+    return cleaned_graph
 
 
 def rounds_obstacle(nodes: int, topology: Any) -> str | None:
@@ -67,7 +69,7 @@ def rounds_obstacle(nodes: int, topology: Any) -> str | None:
         return None
     entry, parameters = find_topology(inner.topology)
     if entry.kind == "random":
-        raise _random_rounds(inner)
+        raise _random_rounds_error(inner)
     return entry.obstacle(nodes, **entry.arguments(parameters))
 
 
@@ -81,11 +83,11 @@ def underlying_schedule(nodes: int, topology: Any, seed: int) -> Schedule:
         if built.measured is not None:  # the rounds run on other links than those that were measured
             built.facts(inputs).warn_of_unused_rates()
     else:
-        schedule = _given_schedule(inner, inputs)
+        schedule = _read_inner_schedule(inner, inputs)
     if schedule.origin.was_stopped_by("interrupt"):
         raise KeyboardInterrupt
     if schedule.period is None:
-        raise _random_rounds(inner)
+        raise _random_rounds_error(inner)
     if schedule.copies != 1 or schedule.mixing != "doubly-stochastic":
         raise InputError(
             f"expected doubly stochastic rounds with one value per node, but {inner.name} has rounds of a different "
@@ -104,7 +106,7 @@ def may_depend_on_size(error: Exception) -> bool:
     return isinstance(error, GraphError | ScheduleError) or not isinstance(error, InputError)
 
 
-def _given_schedule(inner: Inner, inputs: Inputs) -> Schedule:
+def _read_inner_schedule(inner: Inner, inputs: Inputs) -> Schedule:
     """Read a graph, a file or matrices."""
     content = inputs.read(inner.topology, inner.weights)
     if isinstance(content, Links):
@@ -115,11 +117,11 @@ def _given_schedule(inner: Inner, inputs: Inputs) -> Schedule:
     return content
 
 
-def _random_rounds(inner: Inner) -> InputError:
+def _random_rounds_error(inner: Inner) -> InputError:
     return InputError(f"a static topology or a sequence is needed, but the rounds of {inner.name} are drawn at random")
 
 
-def _graph_family(name: Any) -> tuple[Topology, dict[str, Any]]:
+def _find_undirected_topology(name: Any) -> tuple[Topology, dict[str, Any]]:
     if not isinstance(name, str):
         raise InputError(f"the graph must be a networkx graph or the name of a topology, got {type(name).__name__}")
     entry, parameters = find_topology(name)

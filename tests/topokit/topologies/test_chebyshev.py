@@ -20,15 +20,15 @@ from topokit.convergence.stability import amplifies
 SENSORS = nx.random_geometric_graph(40, 0.28, seed=3)
 
 
-def product(schedule, dtype=float):
+def period_product(schedule, dtype=float):
     result = np.eye(schedule.nodes, dtype=dtype)
     for W in schedule.rounds:
         result = W.to_csr().astype(dtype) @ result
     return result
 
 
-def error(schedule, dtype=float):
-    return np.linalg.norm(product(schedule, dtype) - 1 / schedule.nodes, 2)
+def period_error(schedule, dtype=float):
+    return np.linalg.norm(period_product(schedule, dtype) - 1 / schedule.nodes, 2)
 
 
 def recurrence(graph):
@@ -47,8 +47,8 @@ def test_the_default_period_is_the_first_polynomial_that_reduces_the_error_1000_
     rounds, expected = next((k, P) for k, P in enumerate(recurrence(graph), 1) if np.linalg.norm(P - 1 / 110, 2) < 1e-3)
     schedule = design("chebyshev", 110, graph=graph)
     assert schedule.period == rounds
-    np.testing.assert_allclose(product(schedule), expected, atol=1e-5)
-    assert error(schedule) <= 1e-3 < error(design("chebyshev", 110, graph=graph, rounds=rounds - 1))
+    np.testing.assert_allclose(period_product(schedule), expected, atol=1e-5)
+    assert period_error(schedule) <= 1e-3 < period_error(design("chebyshev", 110, graph=graph, rounds=rounds - 1))
 
 
 def test_small_graphs_accelerate_their_optimal_weights():
@@ -56,7 +56,7 @@ def test_small_graphs_accelerate_their_optimal_weights():
     slem = np.linalg.norm(best.round(0).to_dense() - 1 / 40, 2)
     assert schedule.period == pytest.approx(np.arccosh(1000) / np.arccosh(1 / slem), abs=1)
     assert schedule.period < worst_case_rounds(best) / 4
-    assert error(schedule) <= 1e-3
+    assert period_error(schedule) <= 1e-3
     assert Schedule.loads(schedule.dumps()) == schedule
 
 
@@ -65,12 +65,12 @@ def test_small_graphs_accelerate_their_optimal_weights():
 def test_long_periods_are_exact_up_to_rounding(graph, rounds):
     schedule = design("chebyshev", 200, graph=graph)
     assert schedule.period == rounds
-    assert error(schedule) < 1e-10
-    assert error(schedule, np.float32) < 1e-2
+    assert period_error(schedule) < 1e-10
+    assert period_error(schedule, np.float32) < 1e-2
     assert not schedule.claims.exact_averaging
 
 
-def test_only_integer_eigenvalues_are_proved():
+def test_exactness_is_proved_only_for_integer_eigenvalues():
     for graph, nodes, period, status in (("petersen", 10, 2, "proved"), ("path", 10, 9, "numerical")):
         proof = analyze(design("chebyshev", nodes, graph=graph, rounds=period + 3)).exact_averaging
         assert (proof.period, proof.status) == (period, status)
@@ -78,17 +78,17 @@ def test_only_integer_eigenvalues_are_proved():
 
 
 @pytest.mark.integration
-def test_eigenvalues_that_rounding_would_ruin_are_not_used():
+def test_eigenvalues_are_not_used_as_roots_if_rounding_errors_grow():
     lollipop = nx.lollipop_graph(30, 90)  # it has fewer than 120 distinct eigenvalues
     schedule = design("chebyshev", 120, graph=lollipop)
     assert schedule.period > 120
-    assert error(schedule) <= 1e-3
+    assert period_error(schedule) <= 1e-3
 
 
 @pytest.mark.parametrize(
     "name", ["chebyshev", "chebyshev:graph=complete", "chebyshev:rounds=1", "null-cascade", "ring"]
 )
-def test_amplifying_rounds_are_told_by_their_norm(name):
+def test_amplifying_rounds_are_detected_by_their_norm(name):
     rounds = [W.to_dense() for W in as_schedule(name, 12).rounds]
     nameless = Schedule.cyclic(rounds)
     expected = max(np.linalg.norm(W - 1 / 12, 2) for W in rounds) > 1 + 1e-9
@@ -97,7 +97,7 @@ def test_amplifying_rounds_are_told_by_their_norm(name):
 
 
 @pytest.mark.integration
-def test_a_ranking_offers_it_only_for_agreement():
+def test_chebyshev_is_ranked_only_for_the_goal_agreement():
     graph = nx.random_geometric_graph(14, 0.45, seed=3)
     offered, left_out = (
         next(c for c in recommend(graph, goal=goal).candidates if c.name == "chebyshev")

@@ -48,12 +48,12 @@ def test_graphs_are_those_of_networkx(name, parameters, oracle):
         np.testing.assert_array_equal(TOPOLOGIES[name].adjacency(nodes, **parameters).toarray(), expected)
 
 
-def shift(nodes, distance):
+def shift_matrix(nodes, distance):
     """P with P[i, i + distance] = 1."""
     return np.roll(np.eye(nodes), distance, axis=1)
 
 
-def swap(nodes, t):
+def bit_flip_matrix(nodes, t):
     return np.eye(nodes)[np.arange(nodes) ^ 1 << t]
 
 
@@ -65,7 +65,7 @@ def clique_rounds(sides):
         yield np.array([[one == other for other in rest] for one in rest]) / side
 
 
-def leaving_rounds(hosts, gpus):
+def inner_outer_rounds(hosts, gpus):
     """In turn a rank of every host sends to the next hosts, and the others inside, not counting the one that leaves."""
     far, near = max(1, ceil(log2(hosts))), max(1, ceil(log2(gpus - 1)))
     for t in range(lcm(gpus, far, near)):
@@ -89,10 +89,10 @@ def de_bruijn(nodes, base):
 
 
 MATRICES = [
-    ("one-peer-exponential", 8, {}, [(np.eye(8) + shift(8, 2**t)) / 2 for t in range(3)]),
-    ("one-peer-exponential", 5, {}, [(np.eye(5) + shift(5, 2**t)) / 2 for t in range(3)]),
-    ("one-peer-hypercube", 8, {}, [(np.eye(8) + swap(8, t)) / 2 for t in range(3)]),
-    ("k-peer-exponential", 10, {"peers": 2}, [sum(shift(10, j * 3**t) for j in range(3)) / 3 for t in range(2)]),
+    ("one-peer-exponential", 8, {}, [(np.eye(8) + shift_matrix(8, 2**t)) / 2 for t in range(3)]),
+    ("one-peer-exponential", 5, {}, [(np.eye(5) + shift_matrix(5, 2**t)) / 2 for t in range(3)]),
+    ("one-peer-hypercube", 8, {}, [(np.eye(8) + bit_flip_matrix(8, t)) / 2 for t in range(3)]),
+    ("k-peer-exponential", 10, {"peers": 2}, [sum(shift_matrix(10, j * 3**t) for j in range(3)) / 3 for t in range(2)]),
     ("hyper-cuboid", 12, {"sides": (3, 4)}, clique_rounds((3, 4))),
     ("hyper-cuboid", 12, {}, clique_rounds((2, 2, 3))),
     ("hyper-hypercube", 12, {"peers": 3}, clique_rounds((3, 4))),
@@ -103,12 +103,12 @@ MATRICES = [
         "two-level",
         12,
         {"hosts": 4, "outer": "one-peer-exponential"},
-        two_levels(4, 3, [(np.eye(4) + shift(4, 2**t)) / 2 for t in range(2)]),
+        two_levels(4, 3, [(np.eye(4) + shift_matrix(4, 2**t)) / 2 for t in range(2)]),
     ),
     ("two-level", 6, {}, two_levels(2, 3, [np.full((2, 2), 0.5)])),
-    ("inner-outer-exponential", 6, {}, leaving_rounds(2, 3)),
-    ("inner-outer-exponential", 20, {"gpus": 4}, leaving_rounds(5, 4)),
-    ("inner-outer-exponential", 18, {"gpus": 6}, leaving_rounds(3, 6)),
+    ("inner-outer-exponential", 6, {}, inner_outer_rounds(2, 3)),
+    ("inner-outer-exponential", 20, {"gpus": 4}, inner_outer_rounds(5, 4)),
+    ("inner-outer-exponential", 18, {"gpus": 6}, inner_outer_rounds(3, 6)),
 ]
 
 
@@ -156,7 +156,7 @@ def test_factors_against_brute_force():
         ("ring-lattice", 400, {"degree": 6}, sin(7 * pi / 400) / (7 * sin(pi / 400))),
     ],
 )
-def test_contractions_that_docstrings_name(name, nodes, parameters, contraction):
+def test_contractions_match_the_formulas_in_the_docstrings(name, nodes, parameters, contraction):
     entry = TOPOLOGIES[name]
     W = WEIGHTS[entry.weights].build(entry.build(nodes, **parameters))
     assert np.linalg.norm(W.to_dense() - 1 / nodes, 2) == pytest.approx(contraction, abs=1e-12)
@@ -164,7 +164,7 @@ def test_contractions_that_docstrings_name(name, nodes, parameters, contraction)
 
 
 @pytest.mark.parametrize("nodes", [4, 7, 12, 24])
-def test_no_other_lollipop_keeps_a_random_walk_longer(nodes):
+def test_the_default_lollipop_has_the_longest_hitting_time(nodes):
     def longest_walk(graph):
         steps = nx.to_numpy_array(graph, nodelist=range(nodes))
         steps /= steps.sum(axis=1, keepdims=True)
@@ -175,7 +175,7 @@ def test_no_other_lollipop_keeps_a_random_walk_longer(nodes):
     assert longest_walk(build(nodes)) == pytest.approx(max(others), rel=1e-9)
 
 
-def test_davis_women_attended_as_reported():
+def test_the_davis_women_graph_matches_the_published_attendance():
     graph = TOPOLOGIES["davis-women"].build(32)
     # How often each woman went out, and how many came to each event, in the order of the study.
     women, events = (
@@ -198,7 +198,7 @@ def test_a_circulant_graph_exists_exactly_where_it_is_connected():
 # --- topologies among others ------------------------------------------------------------------------------------------
 
 
-def test_weights_among_hosts_stay_as_exact_as_they_are(monkeypatch):
+def test_two_level_preserves_the_exactness_of_the_outer_weights(monkeypatch):
     null = NullFilter(1, TOPOLOGIES["null-cascade"].build(5)[0].filter.turn)
     floats = MixingMatrix.from_matrix(np.array([[0.9, 0.1], [0.1, 0.9]]))
 
@@ -336,7 +336,7 @@ REFUSED = [
 
 
 @pytest.mark.parametrize(("name", "nodes", "parameters", "message"), REFUSED, ids=lambda value: str(value)[:24])
-def test_what_does_not_exist_is_refused_with_what_would_do(name, nodes, parameters, message):
+def test_unsupported_sizes_and_parameters_are_refused_with_alternatives(name, nodes, parameters, message):
     with pytest.raises(InputError, match=message) as caught:
         TOPOLOGIES[name].build(nodes, **parameters)
     assert (caught.type is GraphError) >= (", got " in message and ": use " in message)

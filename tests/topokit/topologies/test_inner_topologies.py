@@ -15,7 +15,7 @@ from support.cases import own_parts
 OWN = own_parts.__name__
 
 
-def among_models(schedule):
+def inner_matrices(schedule):
     return [W.to_dense() for W in schedule.rule.teams[0].rounds]
 
 
@@ -29,7 +29,7 @@ def among_models(schedule):
         ("chebyshev:graph=ring-lattice:degree=4,rounds=3", {"graph": "ring-lattice:degree=4", "rounds": 3}),
     ],
 )
-def test_a_name_within_a_name_keeps_its_parameters(text, parameters):
+def test_a_nested_topology_keeps_its_parameters(text, parameters):
     assert parameters.items() <= read_name(text)[1].items()
 
 
@@ -39,9 +39,9 @@ def test_a_misspelt_parameter_belongs_to_the_outer_family():
 
 
 @pytest.mark.parametrize("inner", ["base:peers=2", "ring-lattice:degree=4", own_parts.ladder, f"{OWN}:ladder"])
-def test_the_models_mix_as_the_topology_alone_does(inner):
+def test_teleportation_mixes_with_the_rounds_of_its_inner_topology(inner):
     schedule = topokit.design("teleportation", 20, active=8, inner=inner)
-    np.testing.assert_array_equal(among_models(schedule), [W.to_dense() for W in topokit.design(inner, 8).rounds])
+    np.testing.assert_array_equal(inner_matrices(schedule), [W.to_dense() for W in topokit.design(inner, 8).rounds])
     assert topokit.Schedule.loads(schedule.dumps()) == schedule
 
 
@@ -49,7 +49,7 @@ def test_a_graph_a_file_or_a_matrix_has_one_size(tmp_path):
     nx.write_edgelist(nx.path_graph(4), tmp_path / "path.edges", data=False)
     W = np.asarray(topokit.design("path", 4))
     for inner in (nx.path_graph(4), str(tmp_path / "path.edges"), W, topokit.design("path", 4)):
-        np.testing.assert_allclose(among_models(topokit.design("teleportation", 9, active=4, inner=inner)), [W])
+        np.testing.assert_allclose(inner_matrices(topokit.design("teleportation", 9, active=4, inner=inner)), [W])
         assert topokit.optimal_active_nodes(9, inner, iterations=100).counts.tolist() == [1, 4]
         with pytest.raises(InputError, match="has 4 nodes, got 5 active nodes"):
             topokit.design("teleportation", 9, active=5, inner=inner)
@@ -58,7 +58,7 @@ def test_a_graph_a_file_or_a_matrix_has_one_size(tmp_path):
 def test_the_weights_apply_to_the_inner_graph():
     schedule = topokit.design("teleportation:active=4,inner=star", 9, weights="fdla")
     assert schedule.origin.weights == "fdla"
-    np.testing.assert_allclose(among_models(schedule)[0][0], [-0.2, 0.4, 0.4, 0.4], atol=1e-4)
+    np.testing.assert_allclose(inner_matrices(schedule)[0][0], [-0.2, 0.4, 0.4, 0.4], atol=1e-4)
 
 
 def test_the_bound_leaves_out_the_sizes_that_a_function_refuses():
@@ -84,20 +84,20 @@ def test_a_learned_graph_is_searched_for_few_sizes(monkeypatch):
         searched.append(nodes)
         return topokit.learned.learn(topokit.learned.Limits(nodes), searches=1)  # the complete graph, at once
 
-    monkeypatch.setattr("topokit.topologies.learned._search", search)
-    monkeypatch.setattr("topokit.topologies.inner_mixing.MAX_SEARCHED", 8)
+    monkeypatch.setattr("topokit.topologies.learned._cached_graph_search", search)
+    monkeypatch.setattr("topokit.topologies.inner_mixing.MAX_LEARNED_GRAPH_NODES", 8)
     found = topokit.optimal_active_nodes(11, "learned:degree=10", iterations=10**6, weights="uniform")
     assert searched == [2, 4, 8]
     assert found.notes == ["7 numbers from 3 to 11 skipped: too expensive to compute; only 1, 2, 4, 8 were compared"]
     assert "more were not compared" in conclusion([found])
 
 
-def test_parameters_that_change_the_growth_hide_its_law():
+def test_no_growth_law_is_reported_if_parameters_change_it():
     assert topokit.optimal_active_nodes(24, "torus:rows=2", iterations=100).growth is None
     assert topokit.optimal_active_nodes(24, "base:peers=2", iterations=100).growth.startswith("T^(1/3)")
 
 
-def test_the_steps_are_not_taken_for_nodes():
+def test_iterations_passed_by_position_are_refused():
     with pytest.raises(InputError, match="pass iterations=1000"):
         topokit.optimal_active_nodes(100, 1000)
 
@@ -115,7 +115,7 @@ def test_a_report_has_the_active_nodes():
 
 
 @pytest.mark.parametrize("text", ["two-level:outer=mine:f", "matcha:graph=mine:f", "teleportation:inner=links.csv"])
-def test_code_and_files_within_a_name_are_found_without_loading_them(text):
+def test_nested_code_and_files_are_detected_without_loading_them(text):
     assert not is_built_in(text)
 
 

@@ -12,13 +12,13 @@ from topokit.topologies import learned
 @pytest.fixture
 def fresh_searches():
     """Keep searches with changed settings from other tests."""
-    learned._search.cache_clear()
+    learned._cached_graph_search.cache_clear()
     yield
-    learned._search.cache_clear()
+    learned._cached_graph_search.cache_clear()
 
 
 @pytest.mark.parametrize("nodes", [2, 5, 6, 12, 13, 32])
-def test_up_to_32_nodes_the_name_searches_as_long_as_learn(nodes, monkeypatch, fresh_searches):
+def test_up_to_32_nodes_learned_runs_as_many_searches_as_learn(nodes, monkeypatch, fresh_searches):
     def count_searches(self, searches, *_):
         counts.append(searches.restarts)
         raise ZeroDivisionError
@@ -33,7 +33,7 @@ def test_up_to_32_nodes_the_name_searches_as_long_as_learn(nodes, monkeypatch, f
 
 
 @pytest.mark.integration
-def test_the_name_finds_what_only_a_later_search_does():
+def test_learned_finds_a_graph_that_needs_several_searches():
     known = nx.Graph([(0, 2), (0, 3), (1, 2), (1, 8), (2, 6), (3, 5), (3, 7), (4, 5), (4, 6), (4, 8), (5, 6), (7, 8)])
     mu = np.linalg.eigvalsh(nx.laplacian_matrix(known).toarray())
     schedule = topokit.design("learned:degree=3", 9)
@@ -42,14 +42,14 @@ def test_the_name_finds_what_only_a_later_search_does():
     assert schedule.notes == ()
 
 
-def test_a_shorter_search_says_so(monkeypatch, fresh_searches):
-    monkeypatch.setattr(learned, "FULL_SEARCH_NODES", 6)
-    assert topokit.design("learned:edges=8", 7).notes == (learned.SHORT_SEARCH,)
+def test_a_shortened_search_adds_a_note(monkeypatch, fresh_searches):
+    monkeypatch.setattr(learned, "MAX_FULL_SEARCH_NODES", 6)
+    assert topokit.design("learned:edges=8", 7).notes == (learned.SHORT_SEARCH_NOTE,)
     assert topokit.design("learned:edges=8:searches=1", 7).notes == ()
     assert topokit.design("learned:degree=3", 10).notes == ()  # it is proved to be the best
 
 
-def test_texts_state_the_value_as_a_gap():
+def test_summary_and_progress_report_the_spectral_gap():
     news = []
     found = learn(Limits(6, edges=7), searches=1, progress=news.append)
     schedule = graph_schedule(found)

@@ -34,12 +34,12 @@ OPTIMA_0 = {
 }
 
 
-def colours(graph):
+def max_matchings(graph):
     return max(dict(graph.degree).values()) + (not nx.is_bipartite(graph))
 
 
 def assert_decomposition(graph, matchings):
-    assert len(matchings) <= colours(graph)
+    assert len(matchings) <= max_matchings(graph)
     assert all(len(np.unique(edges)) == edges.size > 0 for edges in matchings)
     found = sorted(tuple(edge) for edges in matchings for edge in edges.tolist())
     assert found == sorted((min(edge), max(edge)) for edge in graph.edges)
@@ -96,7 +96,7 @@ def test_the_number_of_matchings():
 
 
 @pytest.mark.parametrize("budget", OPTIMA_0)
-def test_the_optima_of_graph_0(budget):
+def test_probabilities_and_weight_match_the_known_optima_of_graph_0(budget):
     expected, mu2, alpha, rho = OPTIMA_0[budget]
     probabilities, found, bound = activation_probabilities(GRAPH_0, 8, budget)
     if expected is not None:
@@ -107,7 +107,7 @@ def test_the_optima_of_graph_0(budget):
 
 
 @pytest.mark.parametrize("budget", [0.15, 0.65])
-def test_no_point_of_a_grid_is_better(budget):
+def test_grid_search_finds_no_better_probabilities(budget):
     matchings = decompose(nx.lollipop_graph(3, 2))
     laplacians = [laplacian(5, edges) for edges in matchings]
     probabilities, mu2, bound = activation_probabilities(matchings, 5, budget)
@@ -130,7 +130,7 @@ def test_equal_matchings_get_equal_probabilities(graph):
     assert bound <= mu2 * (1 + 1e-5)
 
 
-def test_the_weight_is_the_best_by_the_definition():
+def test_the_mixing_weight_minimises_the_expected_contraction():
     graph = nx.compose(nx.gnp_random_graph(7, 0.3, seed=0), nx.path_graph(7))
     matchings = decompose(graph)
     chances = np.random.default_rng(0).uniform(0.1, 1, len(matchings)).tolist()
@@ -182,16 +182,16 @@ def test_graphs_are_given_or_drawn_with_the_seed():
         ([], 3, "there are 0 matchings"),
     ],
 )
-def test_what_are_no_matchings_is_refused(matchings, nodes, message):
+def test_invalid_matchings_are_refused(matchings, nodes, message):
     with pytest.raises(InputError, match=message):
         activation_probabilities(matchings, nodes, 0.5)
     with pytest.raises(InputError, match=message):
         mixing_weight(matchings, nodes, [0.5] * len(matchings))
 
 
-def test_what_cannot_be_proved_is_an_error(monkeypatch):
+def test_probabilities_that_are_not_proved_optimal_raise_an_error(monkeypatch):
     with pytest.raises(GraphError, match="node 0 cannot reach node 2"):
         mixing_weight([[(0, 1)], [(1, 2)]], 3, [1, 0])
-    monkeypatch.setattr("topokit.weights.optimal.central_path.MOST", 2)
+    monkeypatch.setattr("topokit.weights.optimal.central_path.MAX_ITERATIONS", 2)
     with pytest.raises(ConvergenceError, match="cannot be proved optimal because of rounding errors"):
         activation_probabilities(GRAPH_0, 8, 0.5)

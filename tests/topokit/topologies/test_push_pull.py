@@ -20,7 +20,7 @@ from support.oracles.fraction_products import floats, from_rows, to_rows
 ROOT = to_rows(de_bruijn(9, 3))  # of J: two rounds are exact
 
 
-def pair(R, C=None):
+def push_pull_round(R, C=None):
     """The round of a pull and a push matrix of fractions; by default the latter is the transpose."""
     R, zero = np.array(R, dtype=object), np.zeros((len(R), len(R)), dtype=object)
     return from_rows(np.block([[R, zero], [zero, R.T if C is None else np.array(C, dtype=object)]]))
@@ -65,7 +65,7 @@ def test_trees_pull_from_and_push_to_the_root_in_their_depth(nodes, arity):
     expected[0, 0] = 1
     for child, parent in nx.bfs_predecessors(tree, 0):
         expected[child, parent] = 1
-    np.testing.assert_array_equal(kind.round(0).to_dense(), pair(expected).to_dense())
+    np.testing.assert_array_equal(kind.round(0).to_dense(), push_pull_round(expected).to_dense())
     proof = assert_agrees(kind.rounds)
     assert proof.pull_rounds == proof.push_rounds == nx.eccentricity(tree, 0)
     assert proof.pull_weights == proof.push_shares == {0: 1}
@@ -80,13 +80,15 @@ def test_large_trees(nodes, arity, depth):
 
 
 def test_rounds_of_several_peers():
-    proof = assert_agrees([pair(ROOT, ROOT)])
+    proof = assert_agrees([push_pull_round(ROOT, ROOT)])
     assert (proof.pull_rounds, proof.push_rounds) == (2, 2)
     assert proof.pull_weights == proof.push_shares == dict.fromkeys(range(9), Fraction(1, 9))
     # A period of three rounds; the numbers of rounds of the two parts differ.
     rounds = [to_rows(W) for W in one_peer_exponential(8)]
     complete = [[Fraction(1, 8)] * 8 for _ in range(8)]
-    proof = assert_agrees([pair(R, C) for R, C in zip(rounds, (rounds[0], complete, rounds[2]), strict=True)])
+    proof = assert_agrees(
+        [push_pull_round(R, C) for R, C in zip(rounds, (rounds[0], complete, rounds[2]), strict=True)]
+    )
     assert (proof.pull_rounds, proof.push_rounds) == (3, 2)
     assert proof.sentence() == (
         "pull copies: all equal to the same mixture of 8 nodes after 3 rounds; "
@@ -97,25 +99,25 @@ def test_rounds_of_several_peers():
 def test_pairs_that_never_agree(monkeypatch):
     identity, tree = np.eye(5, dtype=int), to_rows(tree_push_pull(5).round(0))
     R, C = tree[:5, :5], tree[5:, 5:]
-    pull_fails = assert_agrees([pair(identity, C)])
+    pull_fails = assert_agrees([push_pull_round(identity, C)])
     assert pull_fails.apart == Mismatch("pull", 0, 1)
     assert (pull_fails.push_rounds, pull_fails.pull_rounds, pull_fails.never) == (2, None, True)
     assert pull_fails.sentence() == (
         "the pull copies of nodes 0 and 1 may still differ after 4 rounds, and after any other number of rounds"
     )
-    push_fails = assert_agrees([pair(R, identity)])
+    push_fails = assert_agrees([push_pull_round(R, identity)])
     assert push_fails.apart.part == "push"
     assert push_fails.sentence().startswith("the values that nodes 0 and ")
-    six = [pair(to_rows(W), to_rows(W)) for W in one_peer_exponential(6)]
+    six = [push_pull_round(to_rows(W), to_rows(W)) for W in one_peer_exponential(6)]
     assert assert_agrees(six).searched == 15
     monkeypatch.setattr(push_pull, "MAX_ROUNDS", 1)
-    early = assert_agrees([pair(R, C)])
+    early = assert_agrees([push_pull_round(R, C)])
     assert not early.never
     assert early.sentence().endswith("after 1 round")
 
 
 @st.composite
-def stochastic(draw, nodes):
+def draw_row_stochastic(draw, nodes):
     """A matrix with rows of sum 1: mostly of single entries, so that products do become equal."""
     rows = []
     for _ in range(nodes):
@@ -132,7 +134,10 @@ def stochastic(draw, nodes):
 def test_random_pairs_against_brute_force(data):
     nodes = data.draw(st.integers(1, 5))
     period = data.draw(st.integers(1, 3))
-    rounds = [pair(data.draw(stochastic(nodes)), data.draw(stochastic(nodes)).T) for _ in range(period)]
+    rounds = [
+        push_pull_round(data.draw(draw_row_stochastic(nodes)), data.draw(draw_row_stochastic(nodes)).T)
+        for _ in range(period)
+    ]
     proof = assert_agrees(rounds)
     if proof.never:  # one more period than is said to be enough
         (pull, push), _ = brute_force(rounds, proof.searched + period)
@@ -140,20 +145,20 @@ def test_random_pairs_against_brute_force(data):
 
 
 def test_floating_point_weights_are_decided_up_to_rounding():
-    third = floats(pair(ROOT, ROOT))
+    third = floats(push_pull_round(ROOT, ROOT))
     proof = prove_push_pull([third])
     assert (proof.status, proof.pull_rounds, proof.push_rounds) == ("numerical", 2, 2)
     assert proof.pull_weights == pytest.approx(dict.fromkeys(range(9), 1 / 9))
     assert proof.push_shares == pytest.approx(dict.fromkeys(range(9), 1 / 9))
     assert "up to rounding" in proof.sentence()
     skew = np.array([[1, 2, 0], [1, 2, 0], [0, 1, 2]], dtype=object) * Fraction(1, 3)
-    proof = prove_push_pull([floats(pair(skew))])
+    proof = prove_push_pull([floats(push_pull_round(skew))])
     assert proof.status == "false"
     assert proof.apart == Mismatch("pull", 0, 2)
-    proof = prove_push_pull([floats(pair(np.full((3, 3), Fraction(1, 3)), skew.T))])
+    proof = prove_push_pull([floats(push_pull_round(np.full((3, 3), Fraction(1, 3)), skew.T))])
     assert (proof.pull_rounds, proof.apart.part) == (1, "push")
     # Floats such as 0.5 are exact.
-    halves = [floats(pair(to_rows(W), to_rows(W))) for W in one_peer_exponential(4)]
+    halves = [floats(push_pull_round(to_rows(W), to_rows(W))) for W in one_peer_exponential(4)]
     assert prove_push_pull(halves).status == "proved"
 
 
@@ -163,16 +168,20 @@ def test_proofs_as_json_values():
     assert (values["pull_weights"], values["push_shares"], values["apart"]) == ({"0": "1"}, {"0": "1"}, None)
     assert values.keys() == {*vars(proof), "sentence"}
     identity = [[1, 0], [0, 1]]
-    assert prove_push_pull([pair(identity, identity)]).to_dict()["apart"] == {"part": "pull", "first": 0, "second": 1}
+    assert prove_push_pull([push_pull_round(identity, identity)]).to_dict()["apart"] == {
+        "part": "pull",
+        "first": 0,
+        "second": 1,
+    }
 
 
 @pytest.mark.parametrize(
     ("rounds", "message"),
     [
         (one_peer_exponential(4), r"W\[.*\] mixes the two copies"),
-        ([pair([[1, 1], [0, 1]], [[1, 0], [0, 1]])], "row 0 of the pull part sums to 2"),
+        ([push_pull_round([[1, 1], [0, 1]], [[1, 0], [0, 1]])], "row 0 of the pull part sums to 2"),
     ],
 )
-def test_rounds_that_are_no_push_pull_pairs(rounds, message):
+def test_rounds_that_are_not_push_pull_pairs(rounds, message):
     with pytest.raises(ScheduleError, match=message):
         Schedule.of(Cyclic(rounds, copies=2, mixing="push-pull"))

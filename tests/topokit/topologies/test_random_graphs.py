@@ -14,7 +14,7 @@ from topokit.designer import design
 from topokit.graphs.adjacency import adjacency_of_edges
 from topokit.registry import TOPOLOGIES
 from topokit.topologies import random_graphs
-from topokit.topologies.random_graphs import binomial_edges, geometric_edges, regular_edges
+from topokit.topologies.random_graphs import draw_erdos_renyi_edges, draw_geometric_edges, draw_regular_edges
 
 rng = np.random.default_rng
 
@@ -38,7 +38,7 @@ def test_small_graphs_are_those_of_networkx_for_the_same_seed():
 def test_regular_edges_are_simple_and_regular(nodes, degree, seed):
     nodes = max(nodes, 4 * degree)
     nodes += nodes * degree % 2
-    edges = regular_edges(nodes, degree, rng(seed))
+    edges = draw_regular_edges(nodes, degree, rng(seed))
     assert (edges[:, 0] < edges[:, 1]).all()
     np.testing.assert_array_equal(np.bincount(edges.ravel(), minlength=nodes), degree)
     np.testing.assert_array_equal(np.unique(edges, axis=0), edges)
@@ -49,7 +49,7 @@ def test_short_cycles_of_regular_graphs_are_as_frequent_as_in_uniform_ones():
     # (Bollobas 1980, Wormald 1981). Draws that favoured triangles or squares would show.
     triangles, squares, draws = 0, 0, 80
     for seed in range(draws):
-        A = adjacency_of_edges(1000, regular_edges(1000, 4, rng(seed)))
+        A = adjacency_of_edges(1000, draw_regular_edges(1000, 4, rng(seed)))
         walks = A @ A
         triangles += int(walks.multiply(A).sum()) // 6
         common = walks - sparse.diags_array(walks.diagonal(), dtype=np.int64)
@@ -62,14 +62,14 @@ def test_every_pair_is_an_edge_with_the_same_probability():
     nodes, p, draws = 7, 0.3, 2000
     source, count = rng(0), np.zeros((7, 7))
     for _ in range(draws):
-        edges = binomial_edges(nodes, p, source)
+        edges = draw_erdos_renyi_edges(nodes, p, source)
         count[edges[:, 0], edges[:, 1]] += 1  # counts an edge that comes twice once
     deviation = [abs(count[u, v] - p * draws) for u, v in combinations(range(nodes), 2)]
     assert max(deviation) < 4.5 * np.sqrt(draws * p * (1 - p))
-    assert all(len(binomial_edges(2, 1e-9, source)) == 0 for _ in range(20))
+    assert all(len(draw_erdos_renyi_edges(2, 1e-9, source)) == 0 for _ in range(20))
 
 
-def test_numbers_of_pairs_are_turned_into_pairs():
+def test_pair_indices_are_decoded_into_edges():
     class Steps:
         """A source of randomness that gives steps of one's own."""
 
@@ -82,14 +82,14 @@ def test_numbers_of_pairs_are_turned_into_pairs():
 
     wanted = [(u, v) for v in (2, 3, 4, 1000, 94_906_266 // 64, 2_999_999) for u in (0, v - 1)]
     place = np.array([v * (v - 1) // 2 + u for u, v in wanted])
-    edges = binomial_edges(3_000_000, 1e-9, Steps(np.diff(place, prepend=-1)))
+    edges = draw_erdos_renyi_edges(3_000_000, 1e-9, Steps(np.diff(place, prepend=-1)))
     assert list(map(tuple, edges.tolist())) == wanted
 
 
-def test_geometric_edges_join_what_is_near():
+def test_geometric_edges_join_nodes_within_the_radius():
     place = rng(5).random((60, 2))
     near = np.linalg.norm(place[:, None] - place, axis=2) <= 0.3
-    edges = geometric_edges(60, 0.3, rng(5))
+    edges = draw_geometric_edges(60, 0.3, rng(5))
     np.testing.assert_array_equal(adjacency_of_edges(60, edges).toarray(), near & ~np.eye(60, dtype=bool))
 
 
@@ -106,7 +106,7 @@ def test_large_graphs_are_connected_and_never_networkx_objects(monkeypatch):
     assert A.nnz == pytest.approx(20_000 * 2 * np.log(20_000), rel=0.02)
     schedule = design("random-regular", 30_000, weights="metropolis-hastings")
     assert (schedule.round(0).nonzeros, schedule.claims.exact_averaging) == (150_000, False)
-    monkeypatch.setattr(random_graphs, "NETWORKX_NODES", 0)
+    monkeypatch.setattr(random_graphs, "MAX_NETWORKX_NODES", 0)
     for entry in TOPOLOGIES.values():
         if entry.edges is not None and entry.obstacle(64) is None:
             design(entry.name, 64)

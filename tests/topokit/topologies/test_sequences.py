@@ -21,7 +21,7 @@ LENGTHS = {
 }
 
 
-def product(name, nodes, **parameters):
+def integer_period_product(name, nodes, **parameters):
     """The product of a period as whole numbers, and the common denominator."""
     rounds = TOPOLOGIES[name].build(nodes, **parameters)
     values, over = np.eye(rounds[0].nodes, dtype=object), 1
@@ -49,9 +49,9 @@ def test_lengths_of_base_are_those_of_the_reference(peers):
         *((name, {}) for name in ("euclid", "hyper-cuboid")),
     ],
 )
-def test_the_product_is_j_in_whole_numbers(name, parameters):
+def test_the_product_of_a_period_is_j_in_integer_arithmetic(name, parameters):
     for nodes in (*range(2, 16), 25):
-        values, over = product(name, nodes, **parameters)
+        values, over = integer_period_product(name, nodes, **parameters)
         assert (values * nodes == over).all()
 
 
@@ -132,7 +132,7 @@ def test_ceca_follows_the_published_recurrences(build):
 # --- Null-cascade -----------------------------------------------------------------------------------------------------
 
 
-def removed(W):
+def removed_modes(W):
     """Modes i at which the symbol of a circulant round is exactly 0, from integers alone."""
     n, i = W.nodes, np.arange(W.nodes)
     if W.filter is not None:
@@ -147,7 +147,7 @@ def removed(W):
 def test_null_cascades_remove_every_mode(peers):
     for nodes in (*range(2, 24), 59, 60, 105):
         rounds = null_cascade(nodes, peers)
-        assert set.union(*map(removed, rounds)) == set(range(1, nodes))
+        assert set.union(*map(removed_modes, rounds)) == set(range(1, nodes))
         for W in rounds:
             np.testing.assert_array_equal(np.roll(W.to_dense(), (1, 1), axis=(0, 1)), W.to_dense())
             if W.filter is not None:
@@ -186,7 +186,7 @@ def test_the_best_of_the_tries_is_kept(build, nodes, shifts):
 
 @pytest.mark.parametrize("name", ["d-equistatic", "u-equistatic", "erdos-renyi", "half-random", "random-geometric"])
 @pytest.mark.parametrize("nodes", [2, 3, 8])
-def test_promises_of_what_is_drawn_hold_for_every_seed(name, nodes):
+def test_promises_of_random_topologies_hold_for_every_seed(name, nodes):
     promise, exact = TOPOLOGIES[name].promise(nodes), set()
     for seed in range(8):
         [W] = underlying_rounds(nodes, name, seed)
