@@ -43,7 +43,7 @@ def uniform_weights(graph: GraphLike | Messages) -> MixingMatrix:
     Fraction(1, 3)
     """
     messages = messages_of(graph, "uniform", directed=True)
-    degree = _common_degree(messages)
+    degree = _regular_graph_degree(messages)
     return one_over(1 + degree, messages)
 
 
@@ -187,7 +187,7 @@ def laplacian_weights(graph: GraphLike) -> MixingMatrix:
     return MixingMatrix.from_matrix(W * (abs(W) > 1e-14))
 
 
-def _common_degree(messages: Messages) -> int:
+def _regular_graph_degree(messages: Messages) -> int:
     """Return the degree of a regular graph, or raise `GraphError`."""
     d = int(messages.in_degree[0])
     for degrees, direction in ((messages.in_degree, "in-"), (messages.out_degree, "out-")):

@@ -15,8 +15,20 @@ from topokit.registry import WEIGHTS
 from topokit.system.sizes import TRACE_NODES
 from topokit.weights.given import matrix_of_edges
 
-LOCAL = ("metropolis-hastings", "metropolis-boyd", "neighbour-mean", "push-sum")  # only an edge's ends set its weight
-RULES = (*LOCAL, "max-degree", "max-degree-plus-one", "uniform", "balanced", "given")  # these need no connected graph
+EDGE_LOCAL_RULES = (
+    "metropolis-hastings",
+    "metropolis-boyd",
+    "neighbour-mean",
+    "push-sum",
+)  # only an edge's ends set its weight
+RULES = (
+    *EDGE_LOCAL_RULES,
+    "max-degree",
+    "max-degree-plus-one",
+    "uniform",
+    "balanced",
+    "given",
+)  # these need no connected graph
 BATCH = 1000  # the rounds that get their weights at once
 
 
@@ -31,9 +43,9 @@ def weighted_rounds(nodes: int, rounds: Sequence[Edges], rule: str, *, directed:
     if rule not in RULES:
         raise GraphError(f"{rule} weights need one fixed graph; for several rounds, use {', '.join(RULES)} or fmmc")
     TRACE_NODES.check(nodes * len(rounds))
-    if rule in LOCAL:
+    if rule in EDGE_LOCAL_RULES:
         batches = (rounds[first : first + BATCH] for first in range(0, len(rounds), BATCH))
-        parts = (part for batch in batches for part in _side_by_side(nodes, batch, rule, directed))
+        parts = (part for batch in batches for part in _weight_rounds_as_one_graph(nodes, batch, rule, directed))
         return Trace.of_blocks(nodes, *zip(*parts, strict=True))
     matrices = []
     for t, edges in enumerate(rounds):
@@ -41,35 +53,35 @@ def weighted_rounds(nodes: int, rounds: Sequence[Edges], rule: str, *, directed:
             if rule == "given":
                 matrices.append(matrix_of_edges(nodes, edges, directed))
             else:
-                matrices.append(WEIGHTS[rule].build(_messages(nodes, [edges], directed)))
+                matrices.append(WEIGHTS[rule].build(_messages_of_rounds(nodes, [edges], directed)))
     return matrices
 
 
-def _side_by_side(
+def _weight_rounds_as_one_graph(
     nodes: int, rounds: Sequence[Edges], rule: str, directed: bool
 ) -> Iterator[tuple[MixingMatrix, IntArray]]:
     """Weight rounds as the disjoint parts of one graph without idle nodes. Yield the matrix and its `member_rows`.
 
     If a round has no exact weights, the rounds are split, so that the others still get theirs.
     """
-    _, target, source, _ = _messages(nodes, rounds, directed)
+    _, target, source, _ = _messages_of_rounds(nodes, rounds, directed)
     rows = member_rows(nodes, len(rounds), target, source)
     W = WEIGHTS[rule].build(Messages(len(rows), rows.searchsorted(target), rows.searchsorted(source), directed))
     if W.is_exact or len(rounds) == 1:
         yield W, rows
     else:
         middle = len(rounds) // 2
-        yield from _side_by_side(nodes, rounds[:middle], rule, directed)
-        yield from _side_by_side(nodes, rounds[middle:], rule, directed)
+        yield from _weight_rounds_as_one_graph(nodes, rounds[:middle], rule, directed)
+        yield from _weight_rounds_as_one_graph(nodes, rounds[middle:], rule, directed)
 
 
-def _messages(nodes: int, rounds: Sequence[Edges], directed: bool) -> Messages:
+def _messages_of_rounds(nodes: int, rounds: Sequence[Edges], directed: bool) -> Messages:
     """Return the messages without duplicates and self-loops. Node u of round t has the number t * nodes + u."""
     size = nodes * len(rounds)
     # Each message is encoded as one integer, source * size + target, so that `np.unique` can remove duplicates.
     keys = [(t * nodes + u) * size + t * nodes + v for t, edges in enumerate(rounds) for u, v, _ in edges if u != v]
-    pairs = np.array(keys, dtype=np.int64)
+    encoded = np.array(keys, dtype=np.int64)
     if not directed:
-        pairs = np.concatenate((pairs, pairs % size * size + pairs // size))
-    source, target = np.divmod(np.unique(pairs), size)
+        encoded = np.concatenate((encoded, encoded % size * size + encoded // size))
+    source, target = np.divmod(np.unique(encoded), size)
     return Messages(size, target, source, directed)

@@ -60,25 +60,25 @@ def balanced_weights(graph: GraphLike | Messages) -> MixingMatrix:
         source, target = messages.source, messages.target
         flow = np.ones_like(source)
     else:
-        _require_cycles(messages)
-        source, target, flow = _circulation(messages)
+        _require_every_edge_on_cycle(messages)
+        source, target, flow = _min_outflow_circulation(messages)
     if not isinstance(graph, Messages):
         require_connected(graph)
-    leaving = np.bincount(source, flow, messages.nodes).astype(np.int64)
-    whole = 1 + int(leaving.max())
-    own = np.arange(messages.nodes)
-    numerator = np.concatenate((flow, whole - leaving))
+    outflow = np.bincount(source, flow, messages.nodes).astype(np.int64)
+    denominator = 1 + int(outflow.max())
+    node_ids = np.arange(messages.nodes)
+    numerator = np.concatenate((flow, denominator - outflow))
     return MixingMatrix.from_quotients(
-        messages.nodes, np.concatenate((target, own)), np.concatenate((source, own)), numerator, whole
+        messages.nodes, np.concatenate((target, node_ids)), np.concatenate((source, node_ids)), numerator, denominator
     )
 
 
-def _require_cycles(messages: Messages) -> None:
+def _require_every_edge_on_cycle(messages: Messages) -> None:
     """Raise `GraphError` unless every edge lies on a cycle."""
     count, label = connected_components(messages.adjacency(), connection="strong")
-    between = np.flatnonzero(label[messages.source] != label[messages.target])
-    if between.size:
-        u, v = int(messages.source[between[0]]), int(messages.target[between[0]])
+    crossing_edges = np.flatnonzero(label[messages.source] != label[messages.target])
+    if crossing_edges.size:
+        u, v = int(messages.source[crossing_edges[0]]), int(messages.target[crossing_edges[0]])
         raise GraphError(
             f"the graph is not strongly connected ({count} strong components): the edge {u} -> {v} lies on no "
             f"cycle, so doubly stochastic weights would have to be 0 on it; add edges that lead back, such as {v} "
@@ -86,7 +86,7 @@ def _require_cycles(messages: Messages) -> None:
         )
 
 
-def _circulation(messages: Messages) -> tuple[IntArray, IntArray, IntArray]:
+def _min_outflow_circulation(messages: Messages) -> tuple[IntArray, IntArray, IntArray]:
     """Find the integer circulation, at least 1 on every edge, that minimises the largest outflow of a node.
 
     Return sources, targets and flows. Every node is split into an entrance and an exit, joined by an arc of capacity
@@ -95,17 +95,19 @@ def _circulation(messages: Messages) -> tuple[IntArray, IntArray, IntArray]:
     number of edges. Otherwise, a minimum cut shows how far `limit` must be raised.
     """
     n = messages.nodes
-    edges = messages.target.size
+    num_edges = messages.target.size
     entrance, exit_ = np.arange(n), np.arange(n, 2 * n)
     supply, drain = 2 * n, 2 * n + 1
     tail = np.concatenate((np.full(n, supply), exit_, entrance, exit_[messages.source])).astype(np.int32)
     head = np.concatenate((entrance, np.full(n, drain), exit_, entrance[messages.target])).astype(np.int32)
     limit = int(max(messages.in_degree.max(), messages.out_degree.max()))
     while True:
-        capacity = np.concatenate((messages.in_degree, messages.out_degree, np.full(n, limit), np.full(edges, edges)))
+        capacity = np.concatenate(
+            (messages.in_degree, messages.out_degree, np.full(n, limit), np.full(num_edges, num_edges))
+        )
         network = sparse.csr_array((capacity.astype(np.int32), (tail, head)), shape=(2 * n + 2, 2 * n + 2))
         result = maximum_flow(network, supply, drain)
-        if result.flow_value == edges:
+        if result.flow_value == num_edges:
             break
         # The vertices reachable from the supply in the residual graph form one side of a minimum cut. All flow that
         # enters this side must leave through the nodes whose entrance is reachable but whose exit is not. This gives a
@@ -114,8 +116,8 @@ def _circulation(messages: Messages) -> tuple[IntArray, IntArray, IntArray]:
         entering = int((reached[entrance[messages.target]] & ~reached[exit_[messages.source]]).sum())
         passing = int((reached[entrance] & ~reached[exit_]).sum())
         limit = (entering + passing - 1) // passing  # rounded up
-    again = sparse.csr_array(result.flow)[n : 2 * n, :n]  # from exits to entrances
-    flow = sparse.coo_array(messages.adjacency() + again.maximum(0))
+    extra_flow = sparse.csr_array(result.flow)[n : 2 * n, :n]  # from exits to entrances
+    flow = sparse.coo_array(messages.adjacency() + extra_flow.maximum(0))
     return flow.row.astype(np.int64), flow.col.astype(np.int64), flow.data.astype(np.int64)
 
 
@@ -152,8 +154,8 @@ def push_sum_weights(graph: GraphLike | Messages) -> MixingMatrix:
            [0.333, 0.5  , 0.5  ]])
     """
     messages = messages_of(graph, "push-sum", directed=True)
-    own = np.arange(messages.nodes)
-    target = np.concatenate((messages.target, own))
-    source = np.concatenate((messages.source, own))
-    share = 1 + messages.out_degree[source]
-    return MixingMatrix.from_quotients(messages.nodes, target, source, 1, share)
+    node_ids = np.arange(messages.nodes)
+    target = np.concatenate((messages.target, node_ids))
+    source = np.concatenate((messages.source, node_ids))
+    denominator = 1 + messages.out_degree[source]
+    return MixingMatrix.from_quotients(messages.nodes, target, source, 1, denominator)

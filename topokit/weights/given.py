@@ -18,19 +18,19 @@ from topokit.kinds.rounding import mixing_of, repaired
 from topokit.matrix import MixingMatrix
 from topokit.registry import weighting
 
-Entries = dict[tuple[int, int], Fraction | float]  # weights by receiver and sender
+MatrixEntries = dict[tuple[int, int], Fraction | float]  # weights by receiver and sender
 
 FLOAT_TOLERANCE = 1e-9  # tolerance for the row and column sums of float weights
-DYADIC = 1 << 20  # floats that are multiples of 1 / DYADIC are treated as exact
+MAX_EXACT_DENOMINATOR = 1 << 20  # floats that are multiples of 1 / MAX_EXACT_DENOMINATOR are treated as exact
 
 
-def _number(value: Any, source: int, target: int) -> Fraction | float:
-    """Parse one weight. Return a Fraction for a fraction, an integer or a multiple of 1 / DYADIC, else a float."""
+def _parse_weight(value: Any, source: int, target: int) -> Fraction | float:
+    """Parse one weight. Fractions, integers and multiples of 1 / MAX_EXACT_DENOMINATOR are exact; others are floats."""
     with suppress(TypeError, ValueError, ZeroDivisionError, OverflowError):
         exact = isinstance(value, Fraction | int) or (isinstance(value, str) and "/" in value)
         number = Fraction(value) if exact else float(value)
         if isfinite(number):
-            if number * DYADIC % 1 == 0:
+            if number * MAX_EXACT_DENOMINATOR % 1 == 0:
                 return Fraction(number)
             return number
     raise GraphError(f"the weight of the edge {source} -> {target} is {value!r}, which is not a finite number")
@@ -86,11 +86,11 @@ def given_weights(graph: GraphLike, attribute: str = "weight") -> MixingMatrix:
 
 def matrix_of_edges(nodes: int, edges: Edges, directed: bool, attribute: str = "weight") -> MixingMatrix:
     """Build the matrix of `given_weights` from edges that need not connect the nodes."""
-    entries: Entries = {}
+    entries: MatrixEntries = {}
     for u, v, value in edges:
         if value is None:
             raise GraphError(f"the edge from node {u} to node {v} has no {attribute!r}; every edge needs one")
-        weight = _number(value, u, v)
+        weight = _parse_weight(value, u, v)
         if entries.setdefault((v, u), weight) != weight:
             raise GraphError(f"the edge from node {u} to node {v} is given twice, with different weights")
         if not directed:
@@ -99,47 +99,47 @@ def matrix_of_edges(nodes: int, edges: Edges, directed: bool, attribute: str = "
     if not all(isinstance(w, Fraction) for w in entries.values()):
         tolerance = FLOAT_TOLERANCE
         entries = {key: float(w) for key, w in entries.items()}
-    row_sums = _sums(nodes, entries, axis=0)
+    row_sums = _sum_along_axis(nodes, entries, axis=0)
     self_weights = {(i, i): 1 - total for i, total in enumerate(row_sums) if abs(1 - total) > tolerance}
     all_entries = self_weights | entries  # a given self weight takes precedence
-    matrix = _matrix(nodes, all_entries)
+    matrix = _matrix_without_zeros(nodes, all_entries)
     repaired_matrix = repaired(matrix, "doubly-stochastic")
     if repaired_matrix is not matrix:
         return repaired_matrix
-    fault = _wrong_sum(nodes, all_entries, tolerance)
+    fault = _describe_wrong_sum(nodes, all_entries, tolerance)
     if fault is None:
         return matrix
     if not directed:
         raise GraphError(fault)
-    one_sided = _one_sided(nodes, entries)
+    one_sided = _row_or_column_stochastic_matrix(nodes, entries)
     if one_sided is None:
         raise GraphError(f"{fault}; if only the columns should (push-sum) or only the rows, list all self weights too")
     return one_sided
 
 
-def _one_sided(nodes: int, entries: Entries) -> MixingMatrix | None:
+def _row_or_column_stochastic_matrix(nodes: int, entries: MatrixEntries) -> MixingMatrix | None:
     """Return the matrix if its rows or its columns sum to 1. Filling up the rows would make any values pass."""
-    idle = set(range(nodes)).difference(*entries)
-    matrix = _matrix(nodes, entries | {(i, i): Fraction(1) for i in idle})
+    idle_nodes = set(range(nodes)).difference(*entries)
+    matrix = _matrix_without_zeros(nodes, entries | {(i, i): Fraction(1) for i in idle_nodes})
     mixing = mixing_of([matrix])
     if mixing is None:
         return None
     return repaired(matrix, mixing)
 
 
-def _matrix(nodes: int, entries: Entries) -> MixingMatrix:
+def _matrix_without_zeros(nodes: int, entries: MatrixEntries) -> MixingMatrix:
     return matrix_of_entries(nodes, {key: w for key, w in entries.items() if w != 0})
 
 
-def _wrong_sum(nodes: int, entries: Entries, tolerance: float) -> str | None:
-    for axis, (line, whose) in enumerate((("row", "what it receives"), ("column", "what it sends"))):
-        for i, total in enumerate(_sums(nodes, entries, axis)):
+def _describe_wrong_sum(nodes: int, entries: MatrixEntries, tolerance: float) -> str | None:
+    for axis, (line, meaning) in enumerate((("row", "what it receives"), ("column", "what it sends"))):
+        for i, total in enumerate(_sum_along_axis(nodes, entries, axis)):
             if abs(float(total - 1)) > tolerance:
-                return f"the {line} of node {i} ({whose}) sums to {total}; every row and column must sum to 1"
+                return f"the {line} of node {i} ({meaning}) sums to {total}; every row and column must sum to 1"
     return None
 
 
-def _sums(nodes: int, entries: Entries, axis: int) -> list[Fraction | float]:
+def _sum_along_axis(nodes: int, entries: MatrixEntries, axis: int) -> list[Fraction | float]:
     """Sum the entries of every row (axis 0) or column (axis 1)."""
     sums: list[Fraction | float] = [Fraction(0)] * nodes
     for key, w in entries.items():

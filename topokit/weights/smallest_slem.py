@@ -22,8 +22,9 @@ from topokit.weights import optimal
 if TYPE_CHECKING:
     from topokit.weights.optimal import NetworkWeights, OptimalWeights
 
-WORTH = 1.01  # prefer nonnegative weights if they need at most this many times the rounds of unconstrained weights
-OPTION_NAMES = {
+# prefer nonnegative weights if they need at most this many times the rounds of unconstrained weights
+MAX_NONNEGATIVE_SLOWDOWN = 1.01
+OPTION_DESCRIPTIONS = {
     "upper": "a bound on weights (--max-weight)",
     "self_loops": "disabling self-loops (--no-self-loops)",
     "width": "a certificate width (--width)",
@@ -33,11 +34,11 @@ OPTION_NAMES = {
 
 def check_option_names(options: Mapping[str, Any]) -> None:
     """Raise `InputError` for an option that no optimal weights have."""
-    known = (*OPTION_NAMES, "time_limit", "progress", "network", "message_bytes")
+    known = (*OPTION_DESCRIPTIONS, "time_limit", "progress", "network", "message_bytes")
     for name in options:
         if name not in known:
-            meant = "upper" if name == "max_weight" else name  # the command line calls it --max-weight
-            raise InputError(f"unknown weight option {name!r}; {choices(meant, known)}")
+            intended_name = "upper" if name == "max_weight" else name  # the command line calls it --max-weight
+            raise InputError(f"unknown weight option {name!r}; {choices(intended_name, known)}")
 
 
 def refuse_unknown_options(options: Mapping[str, Any], known: Collection[str], what: str) -> None:
@@ -45,11 +46,13 @@ def refuse_unknown_options(options: Mapping[str, Any], known: Collection[str], w
     for name in options:
         if name not in known:
             raise InputError(
-                f"{OPTION_NAMES.get(name, name)} applies only to minimising the SLEM of one graph, not to {what}"
+                f"{OPTION_DESCRIPTIONS.get(name, name)} applies only to minimising the SLEM of one graph, not to {what}"
             )
 
 
-def _smallest(objective: Literal["fdla", "fmmc"], graph: GraphLike, **options: Any) -> OptimalWeights | NetworkWeights:
+def _optimise_weights(
+    objective: Literal["fdla", "fmmc"], graph: GraphLike, **options: Any
+) -> OptimalWeights | NetworkWeights:
     if "network" not in options:
         return optimal.optimal_weights(graph, objective, **options)
     known = {"network", "message_bytes", "time_limit", "progress"}
@@ -58,37 +61,37 @@ def _smallest(objective: Literal["fdla", "fmmc"], graph: GraphLike, **options: A
     return optimal.network_weights(graph, objective=objective, **options)
 
 
-def _through_cvxpy(graph: GraphLike, method: str = "sdp", **options: Any) -> Optimised:
+def _optimise_with_cvxpy(graph: GraphLike, method: str = "sdp", **options: Any) -> Optimised:
     if method not in ("sdp", "auto"):
         raise InputError(f"the weights sdp always use cvxpy; to choose the method {method}, use --weights fdla")
     if "network" in options:
         raise InputError("the weights sdp do not depend on a network; to minimise the time on it, use --weights fdla")
-    return _smallest("fdla", graph, method="sdp", **options)
+    return _optimise_weights("fdla", graph, method="sdp", **options)
 
 
-def _auto(graph: GraphLike, time_limit: float | None = None, **options: Any) -> Optimised:
+def _optimise_preferring_nonnegative(graph: GraphLike, time_limit: float | None = None, **options: Any) -> Optimised:
     """Solve both problems, each in half of the time, and prefer the nonnegative weights if they are nearly as fast."""
     time_per_solver = None if time_limit is None else time_limit / 2
-    half = {**options, "time_limit": time_per_solver}
-    free = _smallest("fdla", graph, **half)
-    if free.stopped == "interrupt" or free.slem < 1e-12:
-        return free
+    solver_options = {**options, "time_limit": time_per_solver}
+    unconstrained = _optimise_weights("fdla", graph, **solver_options)
+    if unconstrained.stopped == "interrupt" or unconstrained.slem < 1e-12:
+        return unconstrained
     try:
-        nonnegative = _smallest("fmmc", graph, **half)
+        nonnegative = _optimise_weights("fmmc", graph, **solver_options)
     except KeyboardInterrupt:
-        return replace(free, stopped="interrupt")
+        return replace(unconstrained, stopped="interrupt")
     except (ConvergenceError, GraphError):  # nonnegative weights may fail where unconstrained ones succeed
-        return free
+        return unconstrained
     if "network" in options:
-        slowdown = nonnegative.seconds / free.seconds
+        slowdown = nonnegative.seconds / unconstrained.seconds
     else:
         # The number of rounds is proportional to -1 / log(SLEM).
-        slowdown = log(free.slem) / log(nonnegative.slem)
-    if slowdown <= WORTH:
+        slowdown = log(unconstrained.slem) / log(nonnegative.slem)
+    if slowdown <= MAX_NONNEGATIVE_SLOWDOWN:
         return nonnegative
     if nonnegative.stopped == "interrupt":
-        return replace(free, stopped="interrupt")
-    return free
+        return replace(unconstrained, stopped="interrupt")
+    return unconstrained
 
 
 @weighting(
@@ -96,7 +99,7 @@ def _auto(graph: GraphLike, time_limit: float | None = None, **options: Any) -> 
     summary="the smallest SLEM of all symmetric weights, with a certificate; weights may be negative",
     source="Xiao, Boyd 2004",
     exact=False,
-    optimise=partial(_smallest, "fdla"),
+    optimise=partial(_optimise_weights, "fdla"),
     sparse=True,
 )
 def fdla_weights(graph: GraphLike) -> MixingMatrix:
@@ -110,7 +113,7 @@ def fdla_weights(graph: GraphLike) -> MixingMatrix:
            [0.5, 0. , 0.5],
            [0. , 0.5, 0.5]])
     """
-    return _smallest("fdla", graph).matrix
+    return _optimise_weights("fdla", graph).matrix
 
 
 @weighting(
@@ -118,7 +121,7 @@ def fdla_weights(graph: GraphLike) -> MixingMatrix:
     summary="the smallest SLEM of nonnegative symmetric weights, with a certificate",
     source="Boyd, Diaconis, Xiao 2004",
     exact=False,
-    optimise=partial(_smallest, "fmmc"),
+    optimise=partial(_optimise_weights, "fmmc"),
     sparse=True,
 )
 def fmmc_weights(graph: GraphLike) -> MixingMatrix:
@@ -133,7 +136,7 @@ def fmmc_weights(graph: GraphLike) -> MixingMatrix:
     >>> round(slem(fmmc_weights(nx.star_graph(4))), 6)
     0.75
     """
-    return _smallest("fmmc", graph).matrix
+    return _optimise_weights("fmmc", graph).matrix
 
 
 @weighting(
@@ -141,7 +144,7 @@ def fmmc_weights(graph: GraphLike) -> MixingMatrix:
     summary="fmmc if it needs at most 1 % more rounds than fdla, otherwise fdla",
     source="Xiao, Boyd 2004; Boyd, Diaconis, Xiao 2004",
     exact=False,
-    optimise=_auto,
+    optimise=_optimise_preferring_nonnegative,
     sparse=True,
 )
 def auto_weights(graph: GraphLike) -> MixingMatrix:
@@ -155,7 +158,7 @@ def auto_weights(graph: GraphLike) -> MixingMatrix:
     >>> auto_weights(nx.cycle_graph(4)).to_dense()[0].round(6).tolist()
     [0.333333, 0.333333, 0.0, 0.333333]
     """
-    return _auto(graph).matrix
+    return _optimise_preferring_nonnegative(graph).matrix
 
 
 @weighting(
@@ -163,7 +166,7 @@ def auto_weights(graph: GraphLike) -> MixingMatrix:
     summary="the same optimum as fdla, from the semidefinite program (SDP) in cvxpy",
     source="Xiao, Boyd 2004",
     exact=False,
-    optimise=_through_cvxpy,
+    optimise=_optimise_with_cvxpy,
     sparse=True,
 )
 def sdp_weights(graph: GraphLike) -> MixingMatrix:
@@ -175,4 +178,4 @@ def sdp_weights(graph: GraphLike) -> MixingMatrix:
     >>> sdp_weights(nx.cycle_graph(4)).to_dense()[0].round(4).tolist()
     [0.3333, 0.3333, 0.0, 0.3333]
     """
-    return _through_cvxpy(graph).matrix
+    return _optimise_with_cvxpy(graph).matrix

@@ -19,21 +19,21 @@ def one_over(denominator: IntArray | int, messages: Messages) -> MixingMatrix:
     2/3 1/3 1
     """
     denominators = np.full(messages.target.size, denominator, dtype=np.int64)
-    own_numerators, own_denominators = _self_weights(messages, denominators)
-    own = np.flatnonzero(own_numerators)
-    target = np.concatenate((messages.target, own))
-    source = np.concatenate((messages.source, own))
-    weights = np.concatenate((1 / denominators, quotients(own_numerators, own_denominators)[own]))
-    if own_denominators.max() > INT64_MAX:
+    self_numerators, self_denominators = _self_weight_fractions(messages, denominators)
+    looped_nodes = np.flatnonzero(self_numerators)
+    target = np.concatenate((messages.target, looped_nodes))
+    source = np.concatenate((messages.source, looped_nodes))
+    weights = np.concatenate((1 / denominators, quotients(self_numerators, self_denominators)[looped_nodes]))
+    if self_denominators.max() > INT64_MAX:
         return MixingMatrix.from_entries(messages.nodes, target, source, weights)
-    numerators = np.concatenate((np.ones_like(denominators), own_numerators[own]))
-    denominators = np.concatenate((denominators, own_denominators[own]))
+    numerators = np.concatenate((np.ones_like(denominators), self_numerators[looped_nodes]))
+    denominators = np.concatenate((denominators, self_denominators[looped_nodes]))
     return MixingMatrix.from_entries(
         messages.nodes, target, source, weights, numerator=numerators, denominator=denominators
     )
 
 
-def _self_weights(messages: Messages, denominators: IntArray) -> tuple[IntArray, IntArray]:
+def _self_weight_fractions(messages: Messages, denominators: IntArray) -> tuple[IntArray, IntArray]:
     """Return 1 minus the weights that each node receives, as numerators and denominators in lowest terms."""
     # A node has few distinct denominators, so its sum has one term count / denominator for each.
     base = denominators.max(initial=0) + 1
@@ -42,9 +42,9 @@ def _self_weights(messages: Messages, denominators: IntArray) -> tuple[IntArray,
     bits = np.bincount(node, np.log2(denominator), messages.nodes)
     if bits.max() > 62:  # the common denominator may overflow, unless it is a Python integer
         denominator = denominator.astype(object)
-    common = np.ones(messages.nodes, dtype=denominator.dtype)
-    np.lcm.at(common, node, denominator)
-    remainder = common.copy()
-    np.subtract.at(remainder, node, count * (common[node] // denominator))
-    divisor = np.gcd(remainder, common)
-    return remainder // divisor, common // divisor
+    common_denominator = np.ones(messages.nodes, dtype=denominator.dtype)
+    np.lcm.at(common_denominator, node, denominator)
+    remainder = common_denominator.copy()
+    np.subtract.at(remainder, node, count * (common_denominator[node] // denominator))
+    divisor = np.gcd(remainder, common_denominator)
+    return remainder // divisor, common_denominator // divisor

@@ -100,7 +100,7 @@ def test_costs_are_those_of_dense_matrices(name):
 # One search
 
 
-def searched(objective, start, limits, rng, **options):
+def run_barrier_search(objective, start, limits, rng, **options):
     """The best graph of a search, and its cost."""
     found = list(barrier_search(SPECTRAL[objective], [Walk(0, start, limits, rng)], **options))
     costs = [cost for _, _, cost in found]
@@ -112,18 +112,18 @@ def test_a_search_ends_at_its_bound_and_at_its_deadline():
     limits = Limits(10, max_degree=3)
     for objective, bound in (("laplacian", 3 / 7), ("fiedler", -2.0), ("eigenratio", 2.5)):
         rng = np.random.default_rng(0)
-        _, least = searched(objective, random_start(limits, rng), limits, rng, cycles=1000, bound=bound)
+        _, least = run_barrier_search(objective, random_start(limits, rng), limits, rng, cycles=1000, bound=bound)
         assert least == pytest.approx(bound)
     start = random_start(limits, rng)
-    past = searched("laplacian", start, limits, rng, cycles=5, deadline=time.monotonic() - 1)
+    past = run_barrier_search("laplacian", start, limits, rng, cycles=5, deadline=time.monotonic() - 1)
     np.testing.assert_array_equal(past[0].edges, start.edges)
 
 
 @pytest.mark.parametrize("limits", [Limits(2), Limits(3), Limits(3, edges=2), Limits(4)])
-def test_where_there_is_nothing_to_change_a_search_ends(limits):
+def test_a_search_ends_if_no_move_is_possible(limits):
     rng = np.random.default_rng(0)
     fixed = Limits(limits.nodes, edges=limits.most_edges, min_edges=limits.most_edges)
-    assert math.isfinite(searched("laplacian", random_start(fixed, rng), fixed, rng, cycles=1)[1])
+    assert math.isfinite(run_barrier_search("laplacian", random_start(fixed, rng), fixed, rng, cycles=1)[1])
 
 
 # What is found, against all graphs

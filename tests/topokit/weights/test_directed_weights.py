@@ -61,7 +61,7 @@ def assert_balanced(matrix, graph):
 
 
 @pytest.mark.parametrize("nodes", [2, 3])
-def test_balanced_weights_exist_where_a_linear_program_finds_some_and_are_as_even(nodes):
+def test_balanced_weights_agree_with_a_linear_program(nodes):
     strong = 0
     for graph in all_digraphs(nodes):
         if not nx.is_weakly_connected(graph):
@@ -193,12 +193,12 @@ def test_perron_vector_of_a_long_ring_with_a_shortcut():
         (np.array([[0.5, 0.0], [0.5, 1.0]]), r"\(2 strong components\): node 1 cannot reach node 0"),
     ],
 )
-def test_perron_vector_refuses_what_has_none(matrix, message):
+def test_perron_vector_refuses_matrices_without_one(matrix, message):
     with pytest.raises(InputError, match=message):
         perron_vector(matrix)
 
 
-def test_perron_vector_is_not_given_where_rounding_decides():
+def test_perron_vector_raises_if_rounding_errors_dominate():
     # Two nodes that exchange 1e-12 of their mass in a round and back: the ratio is known to few digits, if any.
     lazy = np.array([[1 - 2e-12, 1e-12], [2e-12, 1 - 1e-12]])
     with pytest.raises(ConvergenceError, match="relative error may be"):
@@ -224,7 +224,7 @@ def test_a_bottleneck_raises_the_denominator_above_the_degrees():
     assert entries[0, 0] == Fraction(1, k * k + 1)
 
 
-def test_push_sum_divides_by_what_the_perron_vector_says():
+def test_push_sum_divisors_converge_to_the_scaled_perron_vector():
     W = push_sum_weights(random_digraph(4000, 12_000, seed=1))
     A, pi, values = W.to_csr(), perron_vector(W), np.stack((np.arange(4000.0), np.ones(4000)), axis=1)
     for _ in range(400):

@@ -44,7 +44,7 @@ def optima_of_subgraphs(edges, objective):
     [(EQUAL, "fmmc"), (UNEVEN, "fmmc"), pytest.param(UNEVEN, "fdla", marks=pytest.mark.slow), (TWO_HOSTS, "fmmc")],
     ids=["equal", "uneven", "any sign", "two hosts"],
 )
-def test_against_every_choice_of_edges(network, objective):
+def test_network_weights_are_near_the_best_of_all_edge_subsets(network, objective):
     graph = nx.gnm_random_graph(6, 7, seed=2)
     seconds = [seconds_of(W, network) for W in optima_of_subgraphs(tuple(graph.edges), objective)]
     found = network_weights(graph, network, 100.0, objective=objective)

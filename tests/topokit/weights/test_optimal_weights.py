@@ -23,7 +23,7 @@ from support.oracles.small_graphs import small_graphs
 EIGHT = "01 12 23 04 17 13 45 46 26 37 56 67 16"  # with 13 edges, in CVX's library (graph_laplacian)
 
 
-def numbered(graph):
+def with_integer_labels(graph):
     return nx.convert_node_labels_to_integers(graph, ordering="sorted")
 
 
@@ -48,13 +48,13 @@ OPTIMA = {
     "paw": (nx.Graph([(0, 1), (0, 2), (1, 2), (2, 3)]), 1 / sqrt(3), 7 / 11),
     "bowtie": (nx.Graph([(0, 1), (0, 2), (1, 2), (2, 3), (2, 4), (3, 4)]), 2 / 3, 3 / 4),
     "eight nodes": (nx.Graph([(int(a), int(b)) for a, b in EIGHT.split()]), 0.6433314028, 0.6809606766),
-    "grid": (numbered(nx.grid_2d_graph(4, 4)), 0.824388643, 0.824388643),
+    "grid": (with_integer_labels(nx.grid_2d_graph(4, 4)), 0.824388643, 0.824388643),
     "karate club": (nx.karate_club_graph(), 0.924588622, 0.953552320),
 }
 
 
-def check(found, optimum, width=1e-6):
-    """Hold weights against what is known, and what they say of themselves against the weights."""
+def assert_optimal(found, optimum, width=1e-6):
+    """Compare the result with the known optimum, and its reported values with its weights."""
     problem, W = found.problem, found.matrix.to_dense()
     n = problem.nodes
     np.testing.assert_allclose(W.sum(axis=1), 1, atol=1e-12)
@@ -86,7 +86,7 @@ def test_known_optima(name, method, objective):
         pytest.importorskip("cvxpy")
     width = {"sdp": 1e-4, "first-order": 1e-4}.get(method, 1e-6)
     found = optimal_weights(graph, objective, method=method, width=1e-6 if method == "sdp" else width)
-    check(found, optima[objective == "fmmc"], width)
+    assert_optimal(found, optima[objective == "fmmc"], width)
 
 
 def smallest_slem(problem):
@@ -114,7 +114,7 @@ def test_small_graphs_without_self_loops(step, first, objective):
     for graph in [graph for graph, _ in small_graphs(5) if not nx.is_bipartite(graph)][first % step :: step]:
         problem = weight_problem(graph, objective, upper=(None, 1 / 2, 1 / 3)[first], self_loops=False)
         if (optimum := smallest_slem(problem)) is not None and optimum < 1 - 1e-6:
-            check(optimal_weights(problem), optimum)
+            assert_optimal(optimal_weights(problem), optimum)
         else:
             with pytest.raises(GraphError, match=r"no (nonnegative )?weights (sum|between|within the limits)"):
                 optimal_weights(problem)
@@ -129,8 +129,8 @@ def test_limits_against_a_general_solver(nodes, objective, upper, self_loops):
     graph = nx.compose(nx.gnp_random_graph(nodes, 0.6, seed=nodes), nx.path_graph(nodes))
     problem = weight_problem(graph, objective, upper=upper, self_loops=self_loops)
     optimum = smallest_slem(problem)
-    check(optimal_weights(problem), optimum, 1e-5)
-    check(optimal_weights(problem, method="first-order", width=1e-3), optimum, 1e-3)
+    assert_optimal(optimal_weights(problem), optimum, 1e-5)
+    assert_optimal(optimal_weights(problem, method="first-order", width=1e-3), optimum, 1e-3)
 
 
 @pytest.mark.parametrize("method", ["interior-point", "first-order", "sdp"])
@@ -151,7 +151,7 @@ def test_the_method_that_is_asked_for_is_used_without_self_loops(graph, objectiv
         return
     found = optimal_weights(problem, method=method, width=1e-3)
     assert found.method == method
-    check(found, optimum, 1e-3)
+    assert_optimal(found, optimum, 1e-3)
 
 
 @pytest.mark.parametrize(("directed", "objective"), grid([False, True], ["fdla", "fmmc"]))
@@ -164,7 +164,7 @@ def test_circulants_against_a_general_solver(nodes, offsets, directed, objective
     for bounds in (None, upper):
         found = optimal_weights(graph, objective, upper=bounds)
         assert found.method == "characters"
-        check(found, smallest_slem(found.problem))
+        assert_optimal(found, smallest_slem(found.problem))
 
 
 @pytest.mark.parametrize("objective", ["fdla", "fmmc"])
@@ -173,7 +173,7 @@ def test_directed_graphs_against_a_general_solver(nodes, upper, objective):
     graph = nx.gnm_random_graph(nodes, 2 * nodes, seed=nodes, directed=True)
     nx.add_cycle(graph, range(nodes))
     found = optimal_weights(graph, objective, upper=upper)
-    check(found, smallest_slem(found.problem), 1e-5)
+    assert_optimal(found, smallest_slem(found.problem), 1e-5)
     stored = Schedule.cyclic([found.matrix], provenance={"optimality": found.provenance()}).dumps()
     proved = check_optimality(Schedule.loads(stored))
     assert proved.lower == pytest.approx(found.lower, abs=1e-12)
@@ -199,10 +199,10 @@ def test_the_method_suits_the_graph(graph, method):
     assert (found.method, found.stopped) == (method, "width")
 
 
-def test_the_first_order_method_keeps_its_promises():
+def test_first_order_iterates_are_feasible_and_their_bounds_tighten():
     problem = weight_problem(nx.random_regular_graph(4, 50, seed=1), "fmmc")
     upper, lower = 1.0, 0.0
-    for iterate in islice(first_order.first_order(problem), 120):
+    for iterate in islice(first_order.first_order_iterates(problem), 120):
         assert problem.excess(iterate.weights) <= 1e-12
         assert problem.dense_slem(iterate.weights) <= iterate.upper + 1e-10
         assert lower <= iterate.lower <= 0.7793277 + 1e-7 <= iterate.upper + 2e-7 <= upper + 2e-7
@@ -212,7 +212,7 @@ def test_the_first_order_method_keeps_its_promises():
 
 @pytest.mark.slow
 def test_a_thousand_nodes():
-    graphs = {"fmmc": nx.random_regular_graph(4, 1024, seed=1), "fdla": numbered(nx.grid_2d_graph(32, 32))}
+    graphs = {"fmmc": nx.random_regular_graph(4, 1024, seed=1), "fdla": with_integer_labels(nx.grid_2d_graph(32, 32))}
     for objective, graph in graphs.items():
         assert optimal_weights(graph, objective, width=1e-3).certificate_width <= 1e-3
 
@@ -233,7 +233,7 @@ def test_the_solver_stops_at_the_width():
 
 @pytest.mark.parametrize("mean", [0.0, 1.0, 1e16])
 @pytest.mark.parametrize("objective", ["fdla", "fmmc"])
-def test_no_dual_point_proves_more_than_is_true(objective, mean):
+def test_no_dual_bound_exceeds_the_optimum(objective, mean):
     nodes, rng = 9, np.random.default_rng(0)
     problem = weight_problem(nx.path_graph(nodes), objective)
     slow = np.cos(pi * (np.arange(nodes) + 0.5) / nodes)  # the eigenvector of the optimal weights
@@ -248,7 +248,7 @@ def schedule():
     return design_graph(nx.petersen_graph(), "fmmc")
 
 
-def changed(schedule, **changes):
+def with_changed_claim(schedule, **changes):
     stored = dict(schedule.provenance["optimality"])
     certificate = dict(stored["certificate"]) | changes.pop("certificate", {})
     stored |= {"certificate": certificate} | changes
@@ -274,7 +274,7 @@ def test_a_certificate_that_proves_less_is_rejected(schedule):
     text = base64.b64encode(values.tobytes()).decode()
     for change in ({"certificate": {"left": {**stored, "base64": text}}}, {"lower": 0.4286}):
         with pytest.raises(ScheduleError, match=r"rejected: the file claims .* below 0\.428"):
-            check_optimality(changed(schedule, **change))
+            check_optimality(with_changed_claim(schedule, **change))
 
 
 @pytest.mark.parametrize(
@@ -293,7 +293,7 @@ def test_a_certificate_that_proves_less_is_rejected(schedule):
 )
 def test_a_malformed_certificate_says_what_is_wrong(schedule, change, message):
     with pytest.raises(ScheduleError, match=message):
-        check_optimality(changed(schedule, **change))
+        check_optimality(with_changed_claim(schedule, **change))
 
 
 TWO_LEAVES = nx.Graph([(0, 1), (1, 2), (0, 2), (0, 3), (0, 4)])
@@ -345,7 +345,7 @@ def test_weights_of_a_whole_period():
         design("ring", 8, weights="uniform", weight_options={"time_limit": 3})
 
 
-def test_the_sdp_says_what_is_missing(monkeypatch):
+def test_the_sdp_reports_that_cvxpy_is_missing(monkeypatch):
     monkeypatch.setitem(sys.modules, "cvxpy", None)
     with pytest.raises(InputError, match=r'needs cvxpy; run pip install -e "\.\[sdp\]"'):
         optimal_weights(nx.path_graph(4), method="sdp")

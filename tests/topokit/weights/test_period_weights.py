@@ -25,7 +25,7 @@ def norm_of(rounds):
 
 
 @pytest.mark.parametrize("rounds", [one_peer_exponential(16), one_peer_hypercube(8), design("base-3", 6)])
-def test_what_is_exact_is_left_as_it_is(rounds):
+def test_an_exact_period_is_left_unchanged(rounds):
     found = period_weights(rounds)
     assert (found.stopped, found.steps, found.norm_before) == ("exact", 0, found.norm)
     assert all(W.is_exact for W in found.rounds)
@@ -56,7 +56,7 @@ def test_a_period_of_one_round_is_the_plain_problem(nonnegative, slem):
     assert (found.norm, found.bounds[0]) == pytest.approx((slem, slem), abs=1e-7)
 
 
-def test_the_sentence_says_that_time_was_up():
+def test_the_summary_mentions_the_time_limit():
     assert "stopped at the time limit" in period_weights([EIGHT], time_limit=1e-9).sentence()
 
 

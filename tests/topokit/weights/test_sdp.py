@@ -13,7 +13,7 @@ from topokit import Schedule, analyze, design
 from topokit.errors import ConvergenceError, InputError
 from topokit.system.search import Search
 from topokit.weights.optimal import optimal_weights, sdp, weight_problem
-from topokit.weights.optimal.cliques import clique_tree, sparse_mean
+from topokit.weights.optimal.cliques import build_clique_tree, sparse_averaging_form
 
 pytest.importorskip("cvxpy")
 GRAPH = nx.krackhardt_kite_graph()
@@ -21,12 +21,16 @@ GRAPH = nx.krackhardt_kite_graph()
 
 @pytest.fixture
 def only_scs(monkeypatch):
-    monkeypatch.setattr(sdp, "DENSE_NODES", 0)
+    monkeypatch.setattr(sdp, "MAX_CLARABEL_CLIQUE_SIZE", 0)
 
 
 @pytest.mark.parametrize(
     ("topology", "nodes", "gap", "unused"),
-    [("star", 51, 2 / 52, "_scs"), ("path", 200, 1 - cos(pi / 200), "_scs"), ("hypercube", 64, 2 / 7, "_clarabel")],
+    [
+        ("star", 51, 2 / 52, "_scs_iterates"),
+        ("path", 200, 1 - cos(pi / 200), "_scs_iterates"),
+        ("hypercube", 64, 2 / 7, "_solve_with_clarabel"),
+    ],
 )
 def test_either_solver_stores_a_certificate(monkeypatch, topology, nodes, gap, unused):
     monkeypatch.delattr(sdp, unused)
@@ -40,16 +44,16 @@ def test_either_solver_stores_a_certificate(monkeypatch, topology, nodes, gap, u
 def test_scs_agrees_with_the_interior_point_method(only_scs, limits):
     found = optimal_weights(GRAPH, method="sdp", **limits)
     assert found.lower <= optimal_weights(GRAPH, **limits).slem <= found.slem + 1e-6
-    assert found.certificate_width < sdp.ACCEPTED
+    assert found.certificate_width < sdp.MAX_ACCEPTED_WIDTH
 
 
 def test_unfinished_weights_go_to_clarabel_or_are_refused(only_scs, monkeypatch):
-    monkeypatch.setattr(sdp, "SCS_ITERATIONS", 3)
+    monkeypatch.setattr(sdp, "SCS_ITERATIONS_PER_RUN", 3)
     with pytest.raises(ConvergenceError, match="use --weights fdla"):
         design("path", 16, weights="sdp")
-    monkeypatch.setattr(sdp, "DENSE_NODES", 16)
-    monkeypatch.setattr(sdp, "FEW_NODES", 0)
-    monkeypatch.setattr(sdp, "FEW_RUNS", 0)
+    monkeypatch.setattr(sdp, "MAX_CLARABEL_CLIQUE_SIZE", 16)
+    monkeypatch.setattr(sdp, "MAX_NODES_TO_PREFER_CLARABEL", 0)
+    monkeypatch.setattr(sdp, "MIN_EXPECTED_SCS_RUNS", 0)
     assert optimal_weights(nx.path_graph(16), method="sdp").slem == pytest.approx(cos(pi / 16), abs=1e-7)
 
 
@@ -73,7 +77,9 @@ def test_refusals_come_before_cvxpy_and_their_advice_works(monkeypatch, topology
 @pytest.mark.parametrize("seed", range(8))
 def test_the_cliques_cover_the_edges_and_eliminating_the_flows_leaves_the_mean(seed):
     graph = nx.compose(nx.random_labeled_tree(30, seed=seed), nx.gnm_random_graph(30, 4 * seed, seed=seed))
-    K, pattern = (matrix.toarray() for matrix in sparse_mean(clique_tree(weight_problem(graph, "fdla"))))
+    K, pattern = (
+        matrix.toarray() for matrix in sparse_averaging_form(build_clique_tree(weight_problem(graph, "fdla")))
+    )
     assert len(K) > 30
     assert K[:30, :30] - K[:30, 30:] @ np.linalg.solve(K[30:, 30:], K[30:, :30]) == pytest.approx(1 / 30)
     assert all(pattern[edge] > 0 for edge in graph.edges)
@@ -86,7 +92,7 @@ def test_the_sparse_program_agrees_with_the_interior_point_method(nodes, limits)
     graph = nx.connected_watts_strogatz_graph(nodes, 4, 0.1, seed=1)
     found = optimal_weights(graph, method="sdp", **limits)
     assert found.lower <= optimal_weights(graph, **limits).slem <= found.slem + 1e-6
-    assert found.certificate_width < sdp.GOOD
+    assert found.certificate_width < sdp.GOOD_ENOUGH_WIDTH
 
 
 @pytest.mark.slow
@@ -98,7 +104,7 @@ def test_the_longest_ring():
 
 
 def test_clarabel_does_not_start_without_the_memory(monkeypatch):
-    monkeypatch.setattr(sdp, "SCS_RUNS", 0)
+    monkeypatch.setattr(sdp, "MAX_SCS_RUNS", 0)
     monkeypatch.setattr(sdp, "free_memory", lambda: 2e9)
     with pytest.raises(ConvergenceError, match=r"needs 4\.0 GB.*2\.0 GB.*fdla"):
         design("complete", 100, weights="sdp")

@@ -123,23 +123,23 @@ def test_unsuitable_graphs_are_refused(rule, graph, message):
         rule(graph)
 
 
-def weighted(*edges, directed=False):
+def weighted_graph(*edges, directed=False):
     graph = nx.DiGraph() if directed else nx.Graph()
     graph.add_weighted_edges_from(edges)
     return graph
 
 
-def test_given_weights_are_taken_over():
-    W = given_weights(weighted((0, 1, 0.5), (1, 2, "1/4")))
+def test_given_weights_are_read_from_the_edges():
+    W = given_weights(weighted_graph((0, 1, 0.5), (1, 2, "1/4")))
     assert W.fractions() == [*[Fraction(1, 2)] * 3, *[Fraction(1, 4)] * 3, Fraction(3, 4)]
     # An edge u -> v is a message from u to v: the weight stands in row v and column u.
-    shift = given_weights(weighted((0, 1, 0.25), (1, 2, 0.25), (2, 0, 0.25), directed=True)).to_dense()
+    shift = given_weights(weighted_graph((0, 1, 0.25), (1, 2, 0.25), (2, 0, 0.25), directed=True)).to_dense()
     np.testing.assert_array_equal(shift, np.eye(3) * 0.75 + np.roll(np.eye(3), 1, axis=0) * 0.25)
-    floats = given_weights(weighted((0, 1, 0.1), (0, 0, 0.9), (1, 1, 0.9)))
+    floats = given_weights(weighted_graph((0, 1, 0.1), (0, 0, 0.9), (1, 1, 0.9)))
     assert not floats.is_exact
-    full = given_weights(weighted((0, 1, 1 / 3), (1, 2, 1 / 3), (0, 2, 1 / 3), (0, 0, 1 / 3)))
+    full = given_weights(weighted_graph((0, 1, 1 / 3), (1, 2, 1 / 3), (0, 2, 1 / 3), (0, 0, 1 / 3)))
     np.testing.assert_allclose(full.to_dense(), np.full((3, 3), 1 / 3), atol=1e-15)
-    negative = given_weights(weighted((0, 1, 1.5)))
+    negative = given_weights(weighted_graph((0, 1, 1.5)))
     np.testing.assert_array_equal(negative.to_dense(), [[-0.5, 1.5], [1.5, -0.5]])
 
 
@@ -147,12 +147,15 @@ def test_given_weights_are_taken_over():
     ("graph", "message"),
     [
         (nx.path_graph(2), "the edge from node 0 to node 1 has no 'weight'"),
-        (weighted((0, 1, "x")), "the edge 0 -> 1 is 'x', which is not a finite number"),
-        (weighted((0, 1, float("nan"))), "is nan, which is not a finite number"),
-        (weighted((0, 1, 10**400)), "not a finite number"),
-        (weighted((0, 1, 0.5), (0, 0, 0.25)), r"the row of node 0 \(what it receives\) sums to 3/4"),
-        (weighted((0, 1, 0.1), (0, 0, 0.25)), r"the row of node 0 \(what it receives\) sums to 0.35"),
-        (weighted((0, 1, 0.5), (1, 0, 0.25), directed=True), r"the column of node 0 \(what it sends\) sums to 5/4"),
+        (weighted_graph((0, 1, "x")), "the edge 0 -> 1 is 'x', which is not a finite number"),
+        (weighted_graph((0, 1, float("nan"))), "is nan, which is not a finite number"),
+        (weighted_graph((0, 1, 10**400)), "not a finite number"),
+        (weighted_graph((0, 1, 0.5), (0, 0, 0.25)), r"the row of node 0 \(what it receives\) sums to 3/4"),
+        (weighted_graph((0, 1, 0.1), (0, 0, 0.25)), r"the row of node 0 \(what it receives\) sums to 0.35"),
+        (
+            weighted_graph((0, 1, 0.5), (1, 0, 0.25), directed=True),
+            r"the column of node 0 \(what it sends\) sums to 5/4",
+        ),
     ],
 )
 def test_given_weights_that_do_not_mix_are_refused(graph, message):

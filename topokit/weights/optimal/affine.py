@@ -8,16 +8,16 @@ import numpy as np
 from scipy import sparse
 
 from topokit.matrix import EPS, FloatArray, IntArray
-from topokit.weights.optimal.central_path import LinearLimits, Matrices, Point
+from topokit.weights.optimal.central_path import LinearConstraints, Matrices, PrimalDualPoint
 from topokit.weights.optimal.problem import WeightProblem
 
-BLOCK = 4_000_000  # entries of the Newton system that are computed at a time, to limit memory
+MAX_BLOCK_ENTRIES = 4_000_000  # entries of the Newton system that are computed at a time, to limit memory
 
 
-class Laplacians:
-    """The matrix inequalities that bound the eigenvalues of a weighted Laplacian L, as a `Program`.
+class LaplacianProgram:
+    """The matrix inequalities that bound the eigenvalues of a weighted Laplacian L, as a `SemidefiniteProgram`.
 
-    The first matrix, L + s (I - J) + J, is positive semidefinite if mu_2(L) >= -s. With ``both=True`` there is a
+    The first matrix, L + s (I - J) + J, is positive semidefinite if mu_2(L) >= -s. With ``both_ends=True`` there is a
     second, 2 I - L + s (I - J) - J, which is positive semidefinite if 2 - mu_n(L) >= -s.
 
     The Laplacian of edge e is a_e a_e^T, so the entries of the Newton system are sums of (a_e^T X a_f) (a_e^T Y a_f).
@@ -26,7 +26,12 @@ class Laplacians:
     basis: FloatArray | None = None
 
     def __init__(
-        self, graph: WeightProblem, limits: LinearLimits, groups: IntArray | None = None, *, both: bool = False
+        self,
+        graph: WeightProblem,
+        limits: LinearConstraints,
+        groups: IntArray | None = None,
+        *,
+        both_ends: bool = False,
     ) -> None:
         n, m = graph.nodes, len(graph.edges)
         if groups is None:
@@ -35,22 +40,22 @@ class Laplacians:
         self.graph = replace(graph, edges=graph.edges[order])
         self.groups = groups[order]
         self.limits = limits
-        self._sums = group_sums(self.groups)
+        self._group_sums = group_sum_matrix(self.groups)
         J = np.full((n, n), 1 / n)
-        self.fixed = [J]
+        self.constant_terms = [J]
         self._signs = [1]  # the sign of L in each matrix
-        if both:
-            self.fixed.append(2 * np.eye(n) - J)
+        if both_ends:
+            self.constant_terms.append(2 * np.eye(n) - J)
             self._signs.append(-1)
 
-    def change(self, s: float, x: FloatArray) -> Matrices:
+    def linear_terms(self, s: float, x: FloatArray) -> Matrices:
         """Return the part of each constraint matrix that is linear in the objective `s` and the weights `x`."""
         L = self.graph.laplacian(x[self.groups])
         objective_term = s * (np.eye(self.graph.nodes) - 1 / self.graph.nodes)
         return [objective_term + sign * L for sign in self._signs]
 
-    def paired(self, matrices: Matrices) -> FloatArray:
-        """Apply the adjoint of `change` to one matrix M per constraint.
+    def apply_adjoint(self, matrices: Matrices) -> FloatArray:
+        """Apply the adjoint of `linear_terms` to one matrix M per constraint.
 
         The first entry of the result is the sum of <I - J, M>. Each other entry is the signed sum of <L_k, M>, where
         L_k is the Laplacian of edge group k.
@@ -58,39 +63,39 @@ class Laplacians:
         u, v = self.graph.edges.T
         total = np.zeros(1 + self.limits.low.size)
         for sign, M in zip(self._signs, matrices, strict=True):
-            own = np.diag(M)
-            total[0] += own.sum() - M.mean() * len(M)
-            total[1:] += sign * (self._sums @ (own[u] + own[v] - M[u, v] - M[v, u]))
+            diagonal = np.diag(M)
+            total[0] += diagonal.sum() - M.mean() * len(M)
+            total[1:] += sign * (self._group_sums @ (diagonal[u] + diagonal[v] - M[u, v] - M[v, u]))
         return total
 
-    def gram(self, inverses: Matrices, duals: Matrices) -> FloatArray:
-        """Return the matrix of the Newton system (the Schur complement); see `Program.gram`."""
+    def newton_matrix(self, inverses: Matrices, duals: Matrices) -> FloatArray:
+        """Return the matrix of the Newton system (the Schur complement); see `SemidefiniteProgram.newton_matrix`."""
         u, v = self.graph.edges.T
-        K, m = self._sums.shape
+        K, m = self._group_sums.shape
         system = np.zeros((1 + K, 1 + K))
-        system[0] = system[:, 0] = self.paired([X @ Y for X, Y in zip(inverses, duals, strict=True)])
-        size = max(1, BLOCK // m)
+        system[0] = system[:, 0] = self.apply_adjoint([X @ Y for X, Y in zip(inverses, duals, strict=True)])
+        block_size = max(1, MAX_BLOCK_ENTRIES // m)
         for X, Y in zip(inverses, duals, strict=True):
-            for first in range(0, m, size):
-                part = slice(first, first + size)
-                entries = _differences(X, u, v, part)
-                entries *= _differences(Y, u, v, part)
+            for first in range(0, m, block_size):
+                part = slice(first, first + block_size)
+                entries = _edge_bilinear_forms(X, u, v, part)
+                entries *= _edge_bilinear_forms(Y, u, v, part)
                 if m == K:  # every edge is its own group
-                    system[1:, 1 + first : 1 + first + size] += entries
+                    system[1:, 1 + first : 1 + first + block_size] += entries
                 else:
-                    system[1:, 1:] += np.asarray(self._sums[:, part] @ (self._sums @ entries).T)
+                    system[1:, 1:] += np.asarray(self._group_sums[:, part] @ (self._group_sums @ entries).T)
         return system
 
 
-def _differences(matrix: FloatArray, u: IntArray, v: IntArray, part: slice) -> FloatArray:
+def _edge_bilinear_forms(matrix: FloatArray, u: IntArray, v: IntArray, part: slice) -> FloatArray:
     """Return a_e^T M a_f for all edges e and the edges f in `part`, shape (m, edges in `part`)."""
     columns = np.ascontiguousarray((matrix[u[part]] - matrix[v[part]]).T)
     return np.asarray(columns[u] - columns[v], dtype=np.float64)
 
 
 @dataclass
-class AffineNorm:
-    """The constraint ||M(x)||_2 <= s for a matrix M that is affine in the weights x, as a `Program`.
+class SpectralNormProgram:
+    """The constraint ||M(x)||_2 <= s for a matrix M that is affine in the weights x, as a `SemidefiniteProgram`.
 
     M(x) = constant + sum over i of x[group[i]] left_i right_i^T. The constraint holds if and only if the block matrix
     [[s I, M], [M^T, s I]] is positive semidefinite.
@@ -100,22 +105,22 @@ class AffineNorm:
     left: FloatArray
     right: FloatArray
     group: IntArray
-    limits: LinearLimits
+    limits: LinearConstraints
     basis: FloatArray | None = None
 
-    def linear(self, x: FloatArray) -> FloatArray:
+    def linear_part(self, x: FloatArray) -> FloatArray:
         """Return M(x) - M(0)."""
         return np.asarray((self.left * x[self.group, None]).T @ self.right, dtype=np.float64)
 
     def norm(self, x: FloatArray) -> float:
         """Return ||M(x)||_2."""
-        return float(np.linalg.norm(self.constant + self.linear(x), 2))
+        return float(np.linalg.norm(self.constant + self.linear_part(x), 2))
 
-    def inner(self, G: FloatArray) -> FloatArray:
+    def gradient_of_inner_product(self, G: FloatArray) -> FloatArray:
         """Return the inner product <G, D_k> for each weight k, where D_k is the derivative of M with respect to x_k."""
         return np.asarray(np.bincount(self.group, np.einsum("ri,ri->r", self.left @ G, self.right)), dtype=np.float64)
 
-    def bound(self, point: Point) -> float:
+    def dual_lower_bound(self, point: PrimalDualPoint) -> float:
         """Return the lower bound on the norm that a dual point proves, minus an allowance for rounding errors.
 
         Let G be a matrix whose singular values sum to at most 1, and p >= 0 the multipliers of the constraints A x <=
@@ -127,31 +132,31 @@ class AffineNorm:
         limits = self.limits
         # The singular values of an off-diagonal block of Y >= 0 sum to at most half the trace.
         G = -2 * Y[:n, n:] / np.trace(Y)
-        prices = limits.prices(point.multipliers) / np.trace(Y)
-        reduced_costs = self.inner(G) + limits.sums.T @ prices
+        prices = limits.sum_multipliers(point.multipliers) / np.trace(Y)
+        reduced_costs = self.gradient_of_inner_product(G) + limits.sums.T @ prices
         minima = np.where(reduced_costs > 0, limits.low, limits.high) * reduced_costs
         constant_term = float(np.vdot(G, self.constant))
-        price_term = float(limits.most @ prices)
+        price_term = float(limits.max_sums @ prices)
         rounding = 8 * n * EPS * (abs(constant_term) + price_term + np.abs(minima).sum())
         return constant_term - price_term + float(minima.sum() - rounding)
 
     @property
-    def fixed(self) -> Matrices:
+    def constant_terms(self) -> Matrices:
         """The constant term of the block matrix: its value at s = 0 and x = 0."""
-        return [_embedded(self.constant, 0.0)]
+        return [_symmetric_block_matrix(self.constant, 0.0)]
 
-    def change(self, s: float, x: FloatArray) -> Matrices:
+    def linear_terms(self, s: float, x: FloatArray) -> Matrices:
         """Return the part of the block matrix that is linear in the objective `s` and the weights `x`."""
-        return [_embedded(self.linear(x), s)]
+        return [_symmetric_block_matrix(self.linear_part(x), s)]
 
-    def paired(self, matrices: Matrices) -> FloatArray:
-        """Apply the adjoint of `change`: return the inner product of ``matrices[0]`` with each coefficient matrix."""
+    def apply_adjoint(self, matrices: Matrices) -> FloatArray:
+        """Apply the adjoint of `linear_terms`: the inner product of ``matrices[0]`` with each coefficient matrix."""
         T = matrices[0]
         n = len(self.constant)
-        return np.append(np.trace(T), self.inner(T[:n, n:] + T[n:, :n].T))
+        return np.append(np.trace(T), self.gradient_of_inner_product(T[:n, n:] + T[n:, :n].T))
 
-    def gram(self, inverses: Matrices, duals: Matrices) -> FloatArray:
-        """Return the matrix of the Newton system (the Schur complement); see `Program.gram`."""
+    def newton_matrix(self, inverses: Matrices, duals: Matrices) -> FloatArray:
+        """Return the matrix of the Newton system (the Schur complement); see `SemidefiniteProgram.newton_matrix`."""
         n = len(self.constant)
         K = self.limits.low.size
         left, right = self.left, self.right
@@ -163,15 +168,15 @@ class AffineNorm:
         Yll, Ylr, Yrr = project_blocks(duals[0])
         H = Xlr.T * Ylr + Xrr * Yll + Xll * Yrr + Xlr * Ylr.T
         if self.group.size > K:
-            sums = group_sums(self.group)
+            sums = group_sum_matrix(self.group)
             H = sums @ (sums @ H).T
         system = np.empty((K + 1, K + 1))
-        system[0] = system[:, 0] = self.paired([inverses[0] @ duals[0]])
+        system[0] = system[:, 0] = self.apply_adjoint([inverses[0] @ duals[0]])
         system[1:, 1:] = (H + H.T) / 2
         return system
 
 
-def group_sums(group: IntArray) -> sparse.csc_array:
+def group_sum_matrix(group: IntArray) -> sparse.csc_array:
     """Return the sparse 0/1 matrix that sums a vector of length m by group, shape (K, m).
 
     ``group[i]`` is the group of entry i, from 0 to K - 1.
@@ -181,6 +186,6 @@ def group_sums(group: IntArray) -> sparse.csc_array:
     return sparse.csc_array((np.ones(m), group, np.arange(m + 1)), shape=(K, m))
 
 
-def _embedded(M: FloatArray, s: float) -> FloatArray:
+def _symmetric_block_matrix(M: FloatArray, s: float) -> FloatArray:
     diagonal = s * np.eye(len(M))
     return np.block([[diagonal, M], [M.T, diagonal]])

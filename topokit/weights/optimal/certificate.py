@@ -28,21 +28,22 @@ from topokit.errors import ScheduleError
 from topokit.matrix import EPS, FloatArray
 from topokit.weights.optimal.problem import WeightProblem
 
-ALLOWED = 32  # number of rounding errors that a bound allows for, plus one per column of the factors
-LARGE = 2_000_000  # arrays with at least this many entries are stored in single precision
-UNUSED = 1e-6  # smaller weights count as 0, because solvers leave tiny weights on edges that the optimum does not use
-LOSS = 0.05  # fraction of the duality gap that truncating a certificate may cost
-NOTHING = 1e-8  # fraction of the spectral gap that truncation may always cost
+ROUNDING_ALLOWANCE_ULPS = 32  # number of rounding errors that a bound allows for, plus one per column of the factors
+MIN_FLOAT32_ARRAY_SIZE = 2_000_000  # arrays with at least this many entries are stored in single precision
+# smaller weights count as 0, because solvers leave tiny weights on edges that the optimum does not use
+MIN_USED_WEIGHT = 1e-6
+MAX_TRUNCATION_LOSS = 0.05  # fraction of the duality gap that truncating a certificate may cost
+NEGLIGIBLE_GAP_FRACTION = 1e-8  # fraction of the spectral gap that truncation may always cost
 
 
-def width(upper: float, lower: float) -> float:
+def relative_duality_gap(upper: float, lower: float) -> float:
     """Return the duality gap relative to the spectral gap."""
     if upper >= 1:
         return np.inf
     return max(0.0, (upper - lower) / (1 - upper))
 
 
-def dual_bound(problem: WeightProblem, trace: float, worth: FloatArray, prices: FloatArray, slem: float) -> float:
+def dual_bound(problem: WeightProblem, trace: float, edge_gains: FloatArray, prices: FloatArray, slem: float) -> float:
     """Return the bound on the optimal SLEM that a dual point proves, minus an allowance for rounding errors.
 
     `trace` is <Y, I - J>, and `edge_gains` are y_e = <Y, L_e>, with ||Y||_* <= 1. `prices` are the multipliers of the
@@ -54,10 +55,14 @@ def dual_bound(problem: WeightProblem, trace: float, worth: FloatArray, prices: 
     elif problem.self_weights == "nonnegative":
         prices = np.maximum(prices, 0)
     low, high = problem.box(slem)
-    left = worth - problem.ends_sum(prices)
-    most = np.where(left > 0, high, low) * left
-    bound = trace - prices.sum() - most.sum()
-    rounding = ALLOWED * EPS * (1 + np.abs(prices).sum() + np.abs(high) @ np.abs(left) + np.abs(high) @ np.abs(worth))
+    reduced_gains = edge_gains - problem.ends_sum(prices)
+    maxima = np.where(reduced_gains > 0, high, low) * reduced_gains
+    bound = trace - prices.sum() - maxima.sum()
+    rounding = (
+        ROUNDING_ALLOWANCE_ULPS
+        * EPS
+        * (1 + np.abs(prices).sum() + np.abs(high) @ np.abs(reduced_gains) + np.abs(high) @ np.abs(edge_gains))
+    )
     return max(0.0, float(bound - rounding))
 
 
@@ -112,7 +117,7 @@ class Certificate:
         # Rounding errors of sums are at most the unit roundoff times the number of terms and the sum of their sizes.
         _, max_weights = self.problem.box(slem)
         sizes = float(max_weights @ np.abs(terms).sum(axis=1))
-        rounding = EPS * (left.size + ALLOWED + (left.shape[1] + ALLOWED) * sizes)
+        rounding = EPS * (left.size + ROUNDING_ALLOWANCE_ULPS + (left.shape[1] + ROUNDING_ALLOWANCE_ULPS) * sizes)
         return dual_bound(self.problem, trace - rounding, terms.sum(axis=1), self.prices, slem)
 
     def to_dict(self) -> dict[str, Any]:
@@ -131,15 +136,15 @@ class Certificate:
             "self_weights": problem.self_weights,
             "directed": problem.directed,
             "edges": problem.edges.tolist(),
-            "left": _packed(self.left),
-            "prices": _packed(self.prices),
+            "left": _encode_array(self.left),
+            "prices": _encode_array(self.prices),
         }
         if mirrored:
             content["signs"] = signs.tolist()
         else:
-            content["right"] = _packed(self.right)
+            content["right"] = _encode_array(self.right)
         if self.potentials is not None:
-            content["potentials"] = _packed(self.potentials)
+            content["potentials"] = _encode_array(self.potentials)
         if problem.upper is not None:
             content["upper"] = [bound if np.isfinite(bound) else None for bound in problem.upper.tolist()]
         return content
@@ -160,15 +165,15 @@ class Certificate:
             nonnegative = content["nonnegative"] is True
             directed = content.get("directed", False) is True
             problem = WeightProblem(nodes, edges, nonnegative, self_weights, upper, directed)
-            left = _unpacked(content["left"], nodes)
+            left = _decode_array(content["left"], nodes)
             if "signs" in content:
                 right = left * np.sign(np.array(content["signs"], dtype=np.float64)).reshape(left.shape[1])
             else:
-                right = _unpacked(content["right"], nodes).reshape(left.shape)
+                right = _decode_array(content["right"], nodes).reshape(left.shape)
             potentials = None
             if "potentials" in content:
-                potentials = _unpacked(content["potentials"], nodes).reshape(nodes)
-            prices = _unpacked(content["prices"], nodes).reshape(nodes)
+                potentials = _decode_array(content["potentials"], nodes).reshape(nodes)
+            prices = _decode_array(content["prices"], nodes).reshape(nodes)
             return cls(problem, left, right, prices, potentials)
         except KeyError as error:
             raise ScheduleError(f"the certificate lacks the key {error.args[0]!r}") from None
@@ -176,14 +181,14 @@ class Certificate:
             raise ScheduleError(f"the certificate is malformed: {error}") from None
 
 
-def _packed(values: FloatArray) -> dict[str, Any]:
-    kind = "<f8" if values.size < LARGE else "<f4"
-    text = base64.b64encode(np.ascontiguousarray(values, dtype=kind).tobytes()).decode("ascii")
+def _encode_array(values: FloatArray) -> dict[str, Any]:
+    dtype = "<f8" if values.size < MIN_FLOAT32_ARRAY_SIZE else "<f4"
+    text = base64.b64encode(np.ascontiguousarray(values, dtype=dtype).tobytes()).decode("ascii")
     columns = values.shape[1] if values.ndim == 2 else 1
-    return {"type": kind, "columns": columns, "base64": text}
+    return {"type": dtype, "columns": columns, "base64": text}
 
 
-def _unpacked(stored: Mapping[str, Any], nodes: int) -> FloatArray:
+def _decode_array(stored: Mapping[str, Any], nodes: int) -> FloatArray:
     if stored["type"] not in ("<f8", "<f4"):
         raise ValueError(f"numbers must be stored as '<f8' or '<f4', got {stored['type']!r}")
     values = np.frombuffer(base64.b64decode(stored["base64"], validate=True), dtype=stored["type"])
@@ -196,7 +201,7 @@ def _unpacked(stored: Mapping[str, Any], nodes: int) -> FloatArray:
 
 
 @dataclass(frozen=True)
-class Iterate:
+class SolverIterate:
     """The state of a solver: feasible weights, an upper bound on their SLEM, and a lower bound on the optimum.
 
     ``certificate()`` returns the dual point that proves `lower`. It can be slow, so it is computed on demand.
@@ -210,18 +215,18 @@ class Iterate:
     @property
     def width(self) -> float:
         """The duality gap relative to the spectral gap, (upper - lower)/(1 - upper)."""
-        return width(self.upper, self.lower)
+        return relative_duality_gap(self.upper, self.lower)
 
-    def joined(self, other: Iterate | None) -> Iterate:
+    def best_of_both(self, other: SolverIterate | None) -> SolverIterate:
         """Combine two iterates: keep the better weights and the better lower bound."""
         if other is None:
             return self
         best_primal = min(self, other, key=lambda iterate: iterate.upper)
         best_dual = max(self, other, key=lambda iterate: iterate.lower)
-        return Iterate(best_primal.weights, best_primal.upper, best_dual.lower, best_dual.certificate)
+        return SolverIterate(best_primal.weights, best_primal.upper, best_dual.lower, best_dual.certificate)
 
 
-def compact(certificate: Certificate, upper: float) -> Certificate:
+def truncate_certificate(certificate: Certificate, upper: float) -> Certificate:
     """Return a low-rank certificate that proves nearly the same bound.
 
     The dual matrix Y is truncated to its eigenvalues of largest magnitude. `upper` is the SLEM of the weights found.
@@ -236,12 +241,14 @@ def compact(certificate: Certificate, upper: float) -> Certificate:
     columns = vectors * np.sqrt(np.abs(values))
     signs = np.sign(values)
 
-    def with_columns(count: int) -> Certificate:
-        few = columns[:, :count]
-        return Certificate(certificate.problem, few, few * signs[:count], certificate.prices / norm)
+    def truncated_to_rank(count: int) -> Certificate:
+        leading_columns = columns[:, :count]
+        return Certificate(
+            certificate.problem, leading_columns, leading_columns * signs[:count], certificate.prices / norm
+        )
 
-    full_bound = with_columns(len(values)).bound(upper)
-    min_bound = full_bound - max(LOSS * (upper - full_bound), NOTHING * (1 - upper))
+    full_bound = truncated_to_rank(len(values)).bound(upper)
+    min_bound = full_bound - max(MAX_TRUNCATION_LOSS * (upper - full_bound), NEGLIGIBLE_GAP_FRACTION * (1 - upper))
     # The bound usually grows with the number of columns, so bisection applies.
-    rank = bisect_left(range(len(values)), True, lo=1, key=lambda k: with_columns(k).bound(upper) >= min_bound)
-    return with_columns(rank)
+    rank = bisect_left(range(len(values)), True, lo=1, key=lambda k: truncated_to_rank(k).bound(upper) >= min_bound)
+    return truncated_to_rank(rank)

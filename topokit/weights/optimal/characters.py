@@ -29,14 +29,14 @@ from topokit.errors import ConvergenceError
 from topokit.matrix import EPS, FloatArray, IntArray
 from topokit.spectral.groups import group_shape, turns
 from topokit.spectral.laplacians import off_diagonal
-from topokit.weights.optimal.certificate import Certificate, Iterate
-from topokit.weights.optimal.problem import WeightProblem, no_weights
+from topokit.weights.optimal.certificate import Certificate, SolverIterate
+from topokit.weights.optimal.problem import WeightProblem, infeasible_weights_error
 
-TOLERANCE = 1e-9  # tolerance of HiGHS, and relative tolerance of the spectral gap
-PROGRAMS = 60  # maximum number of linear programs to solve
+LP_TOLERANCE = 1e-9  # tolerance of HiGHS, and relative tolerance of the spectral gap
+MAX_LINEAR_PROGRAMS = 60  # maximum number of linear programs to solve
 
 
-def cayley_shape(problem: WeightProblem) -> tuple[int, ...] | None:
+def find_cayley_group_shape(problem: WeightProblem) -> tuple[int, ...] | None:
     """Return the shape of a product of cyclic groups whose shifts preserve the edges and their bounds, or None."""
     bounds = np.zeros(len(problem.edges)) if problem.upper is None else problem.upper
     _, bound_index = np.unique(bounds, return_inverse=True)
@@ -44,41 +44,41 @@ def cayley_shape(problem: WeightProblem) -> tuple[int, ...] | None:
     return group_shape(off_diagonal(problem.sparse_laplacian(colours)))
 
 
-def character_weights(problem: WeightProblem, shape: tuple[int, ...], deadline: float) -> Iterate:
-    """Compute optimal weights of an Abelian Cayley graph by linear programming. `shape` comes from `cayley_shape`."""
-    program = _Program(problem, shape)
+def optimise_cayley_weights(problem: WeightProblem, shape: tuple[int, ...], deadline: float) -> SolverIterate:
+    """Compute optimal weights of an Abelian Cayley graph by linear programming. `shape` is that of its group."""
+    program = _CayleyLinearProgram(problem, shape)
     # The initial cuts are at the characters with the smallest and the largest d_k, for each k and for their sum.
-    sizes = np.column_stack((program.parts.real, program.parts.real.sum(axis=1)))
+    sizes = np.column_stack((program.laplacian_eigenvalues.real, program.laplacian_eigenvalues.real.sum(axis=1)))
     extreme_modes = np.union1d(sizes.argmin(axis=0), sizes.argmax(axis=0))
     cuts = list(product(extreme_modes.tolist(), (0.0, np.pi)))
-    best = program.start
-    reached = float(program.gaps(best).min())
-    for _ in range(PROGRAMS):
+    best_weights = program.initial_weights
+    best_gap = float(program.gaps_by_mode(best_weights).min())
+    for _ in range(MAX_LINEAR_PROGRAMS):
         mode, angle = map(np.array, zip(*cuts, strict=True))
         solution = program.solve(mode, angle)
         weights = solution.weights
-        gaps = program.gaps(weights)
-        if gaps.min() > reached:
-            best = weights
-            reached = float(gaps.min())
-        allowed = TOLERANCE * program.unit
-        if solution.gap - reached <= allowed or time.monotonic() > deadline:
+        gaps = program.gaps_by_mode(weights)
+        if gaps.min() > best_gap:
+            best_weights = weights
+            best_gap = float(gaps.min())
+        tolerance = LP_TOLERANCE * program.typical_gap
+        if solution.gap - best_gap <= tolerance or time.monotonic() > deadline:
             break
         # Add cuts at the characters whose gap is a local minimum and is below the gap of the linear program.
-        lowest = np.r_[gaps[1:] >= gaps[:-1], True] & np.r_[True, gaps[:-1] >= gaps[1:]]
-        new = np.flatnonzero(lowest & (gaps < solution.gap - allowed))
+        is_local_minimum = np.r_[gaps[1:] >= gaps[:-1], True] & np.r_[True, gaps[:-1] >= gaps[1:]]
+        violated_modes = np.flatnonzero(is_local_minimum & (gaps < solution.gap - tolerance))
         max_new_cuts = max(40, 2 * weights.size)
-        new = new[np.argsort(gaps[new], kind="stable")[:max_new_cuts]]
-        eigenvalues = 1 - program.parts[new] @ weights
+        violated_modes = violated_modes[np.argsort(gaps[violated_modes], kind="stable")[:max_new_cuts]]
+        eigenvalues = 1 - program.laplacian_eigenvalues[violated_modes] @ weights
         angles = np.angle(eigenvalues if problem.directed else eigenvalues.real)
-        fresh = set(zip(new.tolist(), angles.tolist(), strict=True)).difference(cuts)
-        if not fresh:
+        new_cuts = set(zip(violated_modes.tolist(), angles.tolist(), strict=True)).difference(cuts)
+        if not new_cuts:
             break
-        cuts += sorted(fresh)
+        cuts += sorted(new_cuts)
     active = solution.multipliers > 0
     certificate = program.certificate(mode[active], angle[active], solution.multipliers[active], solution.price)
-    upper = min(1.0, 1 - reached + (8 + best.size) * EPS)
-    return Iterate(best[program.group], upper, certificate.bound(upper), lambda: certificate)
+    upper = min(1.0, 1 - best_gap + (8 + best_weights.size) * EPS)
+    return SolverIterate(best_weights[program.group], upper, certificate.bound(upper), lambda: certificate)
 
 
 class _LinearProgramSolution(NamedTuple):
@@ -90,7 +90,7 @@ class _LinearProgramSolution(NamedTuple):
     price: float  # the multiplier of the sum of a node's weights
 
 
-class _Program:
+class _CayleyLinearProgram:
     """The linear program, with one weight for each difference g of node numbers, or for each pair of g and -g.
 
     Attributes
@@ -114,44 +114,44 @@ class _Program:
         ahead, back = (np.ravel_multi_index(tuple(way % sizes), shape) for way in (v - u, u - v))
         differences = ahead if problem.directed else np.minimum(ahead, back)
         classes, first, self.group = np.unique(differences, return_index=True, return_inverse=True)
-        self.peers = np.ones(classes.size)
+        self.edges_per_node = np.ones(classes.size)
         if not problem.directed:
-            self.peers[ahead[first] != back[first]] = 2.0  # g and -g lead to different neighbours
+            self.edges_per_node[ahead[first] != back[first]] = 2.0  # g and -g lead to different neighbours
         # Entries of W - J are at most its norm, which is at most 1 for zero weights or feasible nonnegative weights.
-        most = np.full(classes.size, 1 + 1 / n)
-        self.high = most if problem.upper is None else np.minimum(most, problem.upper[first])
-        self.low = np.zeros(classes.size) if problem.nonnegative else -most
-        if problem.self_weights == "zero" and self.peers @ self.high < 1:
-            raise no_weights(problem)
+        max_weights = np.full(classes.size, 1 + 1 / n)
+        self.high = max_weights if problem.upper is None else np.minimum(max_weights, problem.upper[first])
+        self.low = np.zeros(classes.size) if problem.nonnegative else -max_weights
+        if problem.self_weights == "zero" and self.edges_per_node @ self.high < 1:
+            raise infeasible_weights_error(problem)
         numbers = np.arange(1, n)
         digits = np.stack(np.unravel_index(numbers, shape))
         conjugates = np.ravel_multi_index(tuple(-digits % sizes), shape)
         self.modes = numbers[numbers <= conjugates]
-        half = np.pi * turns(self.modes, classes, shape)
-        sine = np.sin(half)  # 1 - cos is 2 sin^2, without cancellation
-        parts = 2 * sine**2
+        half_angles = np.pi * turns(self.modes, classes, shape)
+        sine = np.sin(half_angles)  # 1 - cos is 2 sin^2, without cancellation
+        eigenvalues = 2 * sine**2
         if problem.directed:
-            parts = parts + 2j * sine * np.cos(half)
-        self.parts: NDArray[np.complex128] = self.peers * parts.astype(np.complex128)
-        equal = np.minimum(self.high, 1 / (1 + self.peers.sum()))
-        self.start = self.feasible(equal)
-        lazy = float(self.gaps(equal).min())
-        self.unit = lazy if lazy > 0 else 1.0
+            eigenvalues = eigenvalues + 2j * sine * np.cos(half_angles)
+        self.laplacian_eigenvalues: NDArray[np.complex128] = self.edges_per_node * eigenvalues.astype(np.complex128)
+        equal_weights = np.minimum(self.high, 1 / (1 + self.edges_per_node.sum()))
+        self.initial_weights = self.project_onto_limits(equal_weights)
+        equal_weights_gap = float(self.gaps_by_mode(equal_weights).min())
+        self.typical_gap = equal_weights_gap if equal_weights_gap > 0 else 1.0
 
-    def feasible(self, weights: FloatArray) -> FloatArray:
+    def project_onto_limits(self, weights: FloatArray) -> FloatArray:
         """Project weights onto the limits, to undo rounding errors and the tolerance of HiGHS."""
         weights = np.clip(weights, self.low, self.high)
-        excess = float(self.peers @ weights) - 1
+        excess = float(self.edges_per_node @ weights) - 1
         if self.problem.self_weights == "free" or (excess < 0 and self.problem.self_weights == "nonnegative"):
             return weights
         room = weights - self.low if excess > 0 else self.high - weights
-        return np.asarray(weights - room * excess / max(self.peers @ room, EPS), dtype=np.float64)
+        return np.asarray(weights - room * excess / max(self.edges_per_node @ room, EPS), dtype=np.float64)
 
-    def gaps(self, weights: FloatArray) -> FloatArray:
+    def gaps_by_mode(self, weights: FloatArray) -> FloatArray:
         """Return 1 - |lambda| for every character, computed so that tiny values stay accurate."""
-        lost = self.parts @ weights
-        square = 2 * lost.real - np.abs(lost) ** 2
-        return np.asarray(square / (1 + np.sqrt(np.maximum(1 - square, 0))), dtype=np.float64)
+        one_minus_lambda = self.laplacian_eigenvalues @ weights
+        squared_gap = 2 * one_minus_lambda.real - np.abs(one_minus_lambda) ** 2
+        return np.asarray(squared_gap / (1 + np.sqrt(np.maximum(1 - squared_gap, 0))), dtype=np.float64)
 
     def solve(self, mode: IntArray, angle: FloatArray) -> _LinearProgramSolution:
         """Maximise the gap under the given cuts.
@@ -159,48 +159,48 @@ class _Program:
         The inequality of a character and an angle is Re(exp(-it) d(chi)) w - gap >= cos t - 1. All are written in units
         of the gap, as HiGHS works to an absolute tolerance.
         """
-        a = (self.parts[mode] * np.exp(-1j * angle)[:, None]).real / self.unit
+        a = (self.laplacian_eigenvalues[mode] * np.exp(-1j * angle)[:, None]).real / self.typical_gap
         matrix = np.column_stack((-a, np.ones(mode.size)))
-        limits = 2 * np.sin(angle / 2) ** 2 / self.unit
-        sums = np.r_[self.peers, 0.0][None]
+        limits = 2 * np.sin(angle / 2) ** 2 / self.typical_gap
+        sums = np.r_[self.edges_per_node, 0.0][None]
         options = {}
         if self.problem.self_weights == "nonnegative":
             matrix = np.vstack((matrix, sums))
             limits = np.r_[limits, 1.0]
         elif self.problem.self_weights == "zero":
             options = {"A_eq": sums, "b_eq": np.ones(1)}
-        found: Any = scipy.optimize.linprog(
-            np.r_[np.zeros(self.peers.size), -1.0],
+        result: Any = scipy.optimize.linprog(
+            np.r_[np.zeros(self.edges_per_node.size), -1.0],
             matrix,
             limits,
             bounds=[*zip(self.low, self.high, strict=True), (None, None)],
             method="highs",
-            options={"primal_feasibility_tolerance": TOLERANCE, "dual_feasibility_tolerance": TOLERANCE},
+            options={"primal_feasibility_tolerance": LP_TOLERANCE, "dual_feasibility_tolerance": LP_TOLERANCE},
             **options,
         )
-        if found.x is None:
+        if result.x is None:
             raise ConvergenceError(
                 f"the solver HiGHS found no weights for the linear program of the method 'characters' ({mode.size} "
                 "Fourier modes); try another method"
             )
-        worth = np.maximum(-found.ineqlin.marginals[: mode.size], 0)
-        sum_marginals = (*found.ineqlin.marginals[mode.size :], *found.eqlin.marginals)  # at most one
+        multipliers = np.maximum(-result.ineqlin.marginals[: mode.size], 0)
+        sum_marginals = (*result.ineqlin.marginals[mode.size :], *result.eqlin.marginals)  # at most one
         return _LinearProgramSolution(
-            weights=self.feasible(found.x[:-1]),
-            gap=self.unit * float(found.x[-1]),
-            multipliers=worth / worth.sum(),
-            price=-self.unit * sum(map(float, sum_marginals)),
+            weights=self.project_onto_limits(result.x[:-1]),
+            gap=self.typical_gap * float(result.x[-1]),
+            multipliers=multipliers / multipliers.sum(),
+            price=-self.typical_gap * sum(map(float, sum_marginals)),
         )
 
-    def certificate(self, mode: IntArray, angle: FloatArray, worth: FloatArray, price: float) -> Certificate:
+    def certificate(self, mode: IntArray, angle: FloatArray, multipliers: FloatArray, price: float) -> Certificate:
         """Return the factored dual matrix Y[v, u] = sum over characters of multiplier / n cos(theta (u - v) - t)."""
         n = self.problem.nodes
         theta = 2 * np.pi * turns(np.arange(n), self.modes[mode], self.shape)
-        size = np.sqrt(worth / n)
+        size = np.sqrt(multipliers / n)
         columns = [size * np.cos(theta), size * np.sin(theta)]
-        turned = [size * np.cos(theta - angle), size * np.sin(theta - angle)]
+        rotated_columns = [size * np.cos(theta - angle), size * np.sin(theta - angle)]
         if not self.problem.directed:  # the columns differ only in sign, so a certificate file stores them once
-            turned = [np.where(angle > 0, -1.0, 1.0) * column for column in columns]
-        left, right = np.hstack(columns), np.hstack(turned)
-        real = np.abs(left).max(axis=0, initial=0) > 1e-9 * np.abs(left).max(initial=0)
-        return Certificate(self.problem, left[:, real], right[:, real], np.full(n, price / n))
+            rotated_columns = [np.where(angle > 0, -1.0, 1.0) * column for column in columns]
+        left, right = np.hstack(columns), np.hstack(rotated_columns)
+        is_nonzero = np.abs(left).max(axis=0, initial=0) > 1e-9 * np.abs(left).max(initial=0)
+        return Certificate(self.problem, left[:, is_nonzero], right[:, is_nonzero], np.full(n, price / n))

@@ -24,12 +24,12 @@ from topokit.graphs.messages import messages_of, require_connected
 from topokit.matrix import EPS, FloatArray, IntArray
 from topokit.system.search import Search, deadline_of
 from topokit.system.threads import few_threads
-from topokit.weights.optimal.affine import Laplacians, group_sums
-from topokit.weights.optimal.central_path import LinearLimits, Point, central_path
-from topokit.weights.optimal.problem import WeightProblem, numbers_of
+from topokit.weights.optimal.affine import LaplacianProgram, group_sum_matrix
+from topokit.weights.optimal.central_path import LinearConstraints, PrimalDualPoint, follow_central_path
+from topokit.weights.optimal.problem import WeightProblem, broadcast_checked_numbers
 
-TOLERANCE = 1e-8  # relative duality gap at which to stop
-MEMORY = 4e9  # maximum bytes; the solver holds about 12 matrices of n^2 numbers and 4 of K^2
+DEFAULT_DUALITY_GAP = 1e-8  # relative duality gap at which to stop
+MAX_BYTES = 4e9  # maximum bytes; the solver holds about 12 matrices of n^2 numbers and 4 of K^2
 
 
 @dataclass(frozen=True)
@@ -91,26 +91,26 @@ class ConnectivityProblem:
         """Number K of groups."""
         return int(self.limits.shape[1])
 
-    def start(self) -> FloatArray:
+    def initial_weights(self) -> FloatArray:
         """Return feasible initial weights. Each constraint's budget is divided equally among the groups that use it."""
         groups_per_limit = np.maximum(np.diff(self.limits.tocsr().indptr), 1)
-        return self.filled(self._within(groups_per_limit))
+        return self.scale_to_tightest_limit(self._max_group_weights(groups_per_limit))
 
-    def _within(self, parts: FloatArray | IntArray) -> FloatArray:
+    def _max_group_weights(self, parts: FloatArray | IntArray) -> FloatArray:
         """Return the largest weight of each group that uses at most 1 / `parts` of each limit."""
         entries = self.limits.tocoo()
         used = entries.data > 0
         row, column = entries.row[used], entries.col[used]
-        share = np.full(self.count, np.inf)
-        np.minimum.at(share, column, self.bounds[row] / parts[row] / entries.data[used])
-        return share
+        max_weights = np.full(self.count, np.inf)
+        np.minimum.at(max_weights, column, self.bounds[row] / parts[row] / entries.data[used])
+        return max_weights
 
     def connectivity(self, values: FloatArray) -> float:
         """Return the algebraic connectivity mu_2 of the graph, given the weight of each group of edges."""
         L = WeightProblem(self.nodes, self.edges).laplacian(values[self.groups])
         return float(np.linalg.eigvalsh(L)[1])
 
-    def filled(self, values: FloatArray) -> FloatArray:
+    def scale_to_tightest_limit(self, values: FloatArray) -> FloatArray:
         """Scale the weights by a common factor, so that the tightest constraint holds with equality."""
         max_load = float((self.limits @ values / self.bounds).max())
         return np.asarray(values * ((1 - 4 * EPS) / max_load))
@@ -126,17 +126,19 @@ class ConnectivityProblem:
         trace = float(np.vdot(F, F)) * (1 - rounding)
         if not (np.isfinite(trace) and trace > 0):
             return np.inf
-        apart = F[self.edges[:, 0]] - F[self.edges[:, 1]]
-        worth = np.bincount(self.groups, np.einsum("ij,ij->i", apart, apart), self.count) * ((1 + rounding) / trace)
+        differences = F[self.edges[:, 0]] - F[self.edges[:, 1]]
+        gains = np.bincount(self.groups, np.einsum("ij,ij->i", differences, differences), self.count) * (
+            (1 + rounding) / trace
+        )
         prices = np.maximum(prices, 0) / trace
-        left = worth - self.limits.T @ prices * (1 - rounding)
+        reduced_gains = gains - self.limits.T @ prices * (1 - rounding)
         # Bound a positive reduced cost by the largest weight that the group could have on its own.
-        most = self._within(np.ones(self.limits.shape[0]))
-        return (float(self.bounds @ prices) + float(most @ np.maximum(left, 0))) * (1 + rounding)
+        max_weights = self._max_group_weights(np.ones(self.limits.shape[0]))
+        return (float(self.bounds @ prices) + float(max_weights @ np.maximum(reduced_gains, 0))) * (1 + rounding)
 
 
 def maximal_connectivity(
-    problem: ConnectivityProblem, *, tolerance: float = TOLERANCE, time_limit: float | None = None
+    problem: ConnectivityProblem, *, tolerance: float = DEFAULT_DUALITY_GAP, time_limit: float | None = None
 ) -> Connectivity:
     """Maximise mu_2(sum_k x_k L_k) by an interior-point method: about 15 iterations of O(n^3 + m^2 + K^3) each.
 
@@ -145,16 +147,16 @@ def maximal_connectivity(
     are returned, so groups that a symmetry of the problem interchanges get the same value.
     """
     memory = 8 * (12 * problem.nodes**2 + 4 * problem.count**2)
-    if memory > MEMORY:
+    if memory > MAX_BYTES:
         raise InputError(
             f"optimal connectivity of {problem.nodes:,} nodes with {problem.count:,} different weights would take "
-            f"{memory / 1000000000.0:.1f} GB of memory, more than {MEMORY / 1000000000.0:g} GB: use fewer nodes, "
+            f"{memory / 1000000000.0:.1f} GB of memory, more than {MAX_BYTES / 1000000000.0:g} GB: use fewer nodes, "
             "or pass groups so that edges share weights"
         )
     if not tolerance > 0:
         raise InputError(f"the tolerance must be a positive number, got {tolerance!r}")
     search: Search[None] = Search(deadline_of(time_limit))
-    values = problem.start()
+    values = problem.initial_weights()
     best_mu2 = 0.0
     bound = np.inf
     converged_iterations = 0
@@ -176,33 +178,33 @@ def maximal_connectivity(
             if converged_iterations > 2 or now - previous_seconds > (search.time_left or np.inf):
                 break
             previous_seconds = now
-        values, mu2 = _without_remnants(problem, problem.filled(values), tolerance)
+        values, mu2 = _prune_tiny_weights(problem, problem.scale_to_tightest_limit(values), tolerance)
     return Connectivity(problem.edges, problem.groups, values, mu2, max(bound, mu2), iterations, search.seconds)
 
 
-def path_of(problem: ConnectivityProblem, accuracy: float) -> Iterator[Point]:
+def path_of(problem: ConnectivityProblem, accuracy: float) -> Iterator[PrimalDualPoint]:
     """Yield interior-point iterates for the problem, down to a relative duality gap of `accuracy`.
 
     The objective `s` of each iterate is the negative of the algebraic connectivity that it guarantees.
     """
     K = problem.count
-    limits = LinearLimits(np.zeros(K), np.full(K, np.inf), problem.limits, problem.bounds)
-    start = 0.9 * problem.start()
-    program = Laplacians(WeightProblem(problem.nodes, problem.edges), limits, problem.groups)
-    return central_path(program, start, -problem.connectivity(start), accuracy)
+    limits = LinearConstraints(np.zeros(K), np.full(K, np.inf), problem.limits, problem.bounds)
+    start = 0.9 * problem.initial_weights()
+    program = LaplacianProgram(WeightProblem(problem.nodes, problem.edges), limits, problem.groups)
+    return follow_central_path(program, start, -problem.connectivity(start), accuracy)
 
 
-def _without_remnants(problem: ConnectivityProblem, values: FloatArray, tolerance: float) -> tuple[FloatArray, float]:
+def _prune_tiny_weights(problem: ConnectivityProblem, values: FloatArray, tolerance: float) -> tuple[FloatArray, float]:
     """Set tiny weights to 0 if the connectivity does not suffer. Return the weights and their connectivity."""
     mu2 = problem.connectivity(values)
-    for most in (1e-5, 1e-7, 1e-9):  # thresholds, as fractions of the largest weight
-        remnants = values < most * values.max()
-        if not remnants.any():
+    for threshold in (1e-5, 1e-7, 1e-9):  # thresholds, as fractions of the largest weight
+        is_tiny = values < threshold * values.max()
+        if not is_tiny.any():
             break
-        cut = problem.filled(np.where(remnants, 0, values))
-        after = problem.connectivity(cut)
-        if after >= mu2 * (1 - tolerance):
-            return cut, after
+        pruned = problem.scale_to_tightest_limit(np.where(is_tiny, 0, values))
+        pruned_mu2 = problem.connectivity(pruned)
+        if pruned_mu2 >= mu2 * (1 - tolerance):
+            return pruned, pruned_mu2
     return values, mu2
 
 
@@ -212,7 +214,7 @@ def fastest_mixing_process(
     costs: Sequence[float] | FloatArray | None = None,
     budget: float = 1.0,
     groups: IntArray | None = None,
-    tolerance: float = TOLERANCE,
+    tolerance: float = DEFAULT_DUALITY_GAP,
     time_limit: float | None = None,
 ) -> Connectivity:
     """Choose rates w_e of the edges that maximise mu_2 of their Laplacian subject to sum_e c_e w_e <= budget, w >= 0.
@@ -256,12 +258,12 @@ def fastest_mixing_process(
     >>> best.weights.round(5).tolist(), round(best.mu2, 6)
     ([0.9, 1.2, 0.9], 0.6)
     """
-    nodes, edges, tied = _edges_of(graph, groups)
-    price = numbers_of(edges, 1.0 if costs is None else costs, "the cost", positive=True)
+    nodes, edges, edge_groups = _read_edges_and_groups(graph, groups)
+    edge_costs = broadcast_checked_numbers(edges, 1.0 if costs is None else costs, "the cost", positive=True)
     if not 0 < budget < np.inf:
         raise InputError(f"the budget must be a positive number, got {budget!r}")
-    limits = sparse.csr_array(np.bincount(tied, weights=price)[np.newaxis])
-    problem = ConnectivityProblem(nodes, edges, limits, np.array([float(budget)]), tied)
+    limits = sparse.csr_array(np.bincount(edge_groups, weights=edge_costs)[np.newaxis])
+    problem = ConnectivityProblem(nodes, edges, limits, np.array([float(budget)]), edge_groups)
     return maximal_connectivity(problem, tolerance=tolerance, time_limit=time_limit)
 
 
@@ -271,7 +273,7 @@ def optimal_rates(
     limit: float | Any = 1.0,
     upper: float | Any | None = None,
     groups: IntArray | None = None,
-    tolerance: float = TOLERANCE,
+    tolerance: float = DEFAULT_DUALITY_GAP,
     time_limit: float | None = None,
 ) -> Connectivity:
     """Choose edge rates that maximise mu_2 of their Laplacian, such that no node averages more often than `limit`.
@@ -314,40 +316,44 @@ def optimal_rates(
     >>> best.edges.tolist()[-1], round(best.mu2, 5), best.width < 1e-8
     ([3, 4], 0.29925, True)
     """
-    nodes, edges, tied = _edges_of(graph, groups)
-    limits = numbers_of(np.arange(nodes), limit, "the limit", positive=True)
-    most = np.full(int(tied.max()) + 1, np.inf)
-    np.minimum.at(most, tied, numbers_of(edges, np.inf if upper is None else upper, "the largest rate"))
-    usable = most > 0
-    kept = usable[tied]
-    _, left = np.unique(tied[kept], return_inverse=True)  # renumber the remaining groups
-    bounded = np.isfinite(most[usable])
-    at_nodes = WeightProblem(nodes, edges[kept]).sums @ group_sums(left).T
+    nodes, edges, edge_groups = _read_edges_and_groups(graph, groups)
+    limits = broadcast_checked_numbers(np.arange(nodes), limit, "the limit", positive=True)
+    max_rates = np.full(int(edge_groups.max()) + 1, np.inf)
+    np.minimum.at(
+        max_rates, edge_groups, broadcast_checked_numbers(edges, np.inf if upper is None else upper, "the largest rate")
+    )
+    usable_groups = max_rates > 0
+    usable_edges = usable_groups[edge_groups]
+    _, renumbered_groups = np.unique(edge_groups[usable_edges], return_inverse=True)  # renumber the remaining groups
+    bounded = np.isfinite(max_rates[usable_groups])
+    at_nodes = WeightProblem(nodes, edges[usable_edges]).sums @ group_sum_matrix(renumbered_groups).T
     rows = sparse.csr_array(sparse.vstack((at_nodes, sparse.eye_array(bounded.size, format="csr")[bounded])))
     try:
-        problem = ConnectivityProblem(nodes, edges[kept], rows, np.append(limits, most[usable][bounded]), left)
+        problem = ConnectivityProblem(
+            nodes, edges[usable_edges], rows, np.append(limits, max_rates[usable_groups][bounded]), renumbered_groups
+        )
     except GraphError as error:
         raise GraphError(f"without the edges whose rate is bounded by 0, {error}") from None
-    found = maximal_connectivity(problem, tolerance=tolerance, time_limit=time_limit)
-    values = np.zeros(most.size)
-    values[usable] = found.values
-    return replace(found, edges=edges, groups=tied, values=values)
+    solution = maximal_connectivity(problem, tolerance=tolerance, time_limit=time_limit)
+    values = np.zeros(max_rates.size)
+    values[usable_groups] = solution.values
+    return replace(solution, edges=edges, groups=edge_groups, values=values)
 
 
-def connectivity_remark(mu2: float, bound: float) -> dict[str, Any]:
+def connectivity_provenance(mu2: float, bound: float) -> dict[str, Any]:
     """Return the provenance entry for a schedule's connectivity, rounded so that it is the same on all machines."""
     return {"connectivity": {"mu2": float(f"{mu2:.6g}"), "bound": float(f"{bound:.6g}")}}
 
 
-def _edges_of(graph: GraphLike, groups: Any) -> tuple[int, IntArray, IntArray]:
+def _read_edges_and_groups(graph: GraphLike, groups: Any) -> tuple[int, IntArray, IntArray]:
     """Return the number of nodes, the sorted edges (smaller node first), and the group of each edge."""
     messages = messages_of(graph, "optimal")
     if messages.nodes < 2:
         raise InputError(f"rates of edges need at least 2 nodes, got {messages.nodes}")
     edges = messages.edges
-    tied = np.arange(len(edges)) if groups is None else np.asarray(groups)
-    if tied.shape != (len(edges),) or not np.issubdtype(tied.dtype, np.integer):
+    edge_groups = np.arange(len(edges)) if groups is None else np.asarray(groups)
+    if edge_groups.shape != (len(edges),) or not np.issubdtype(edge_groups.dtype, np.integer):
         raise InputError(f"groups must contain one integer for each of the {len(edges)} edges")
-    if not np.array_equal(np.unique(tied), np.arange(tied.max(initial=-1) + 1)):
+    if not np.array_equal(np.unique(edge_groups), np.arange(edge_groups.max(initial=-1) + 1)):
         raise InputError("groups must be numbered 0 to K - 1, and each group must contain an edge")
-    return messages.nodes, edges, tied.astype(np.int64)
+    return messages.nodes, edges, edge_groups.astype(np.int64)

@@ -26,13 +26,13 @@ from topokit.network.model import Network
 from topokit.network.quantities import parse_size
 from topokit.schedule.arguments import checks_positions
 from topokit.system.search import ENDINGS, Search, Stopped, TellValue, deadline_of
-from topokit.weights.optimal.certificate import UNUSED, Certificate
-from topokit.weights.optimal.interior_point import interior_point
+from topokit.weights.optimal.certificate import MIN_USED_WEIGHT, Certificate
+from topokit.weights.optimal.interior_point import interior_point_iterates
 from topokit.weights.optimal.problem import WeightProblem, weight_problem
 
-WIDTH = 1e-5  # certificate width at which the solver stops for each set of edges
-FALL = 0.9  # each level multiplies the limit on the seconds per round by this factor
-ROUNDING = 1 + 1e-9
+TARGET_CERTIFICATE_WIDTH = 1e-5  # certificate width at which the solver stops for each set of edges
+ROUND_TIME_SHRINK_FACTOR = 0.9  # each level multiplies the limit on the seconds per round by this factor
+ROUNDING_SLACK_FACTOR = 1 + 1e-9
 
 
 @dataclass(frozen=True)
@@ -151,23 +151,23 @@ def network_weights(
     size = parse_size(message_bytes, "the size of a message")
     if not (math.isfinite(factor) and factor > 1):
         raise InputError(f"the error reduction factor must be a number above 1, got {factor}")
-    search: Search[_Support] = Search(deadline_of(time_limit), tell_cost=progress)
+    search: Search[_EdgeSubsetSolution] = Search(deadline_of(time_limit), tell_cost=progress)
     if graph is None:
         problem = weight_problem(sparse.csr_array(network.linked), objective)
     else:
         problem = weight_problem(graph, objective)
-    _require_fitting(problem, network)
-    edges = _EdgeSearch(problem, network, size, factor, search)
+    _require_graph_matches_network(problem, network)
+    edge_search = _EdgeSubsetSearch(problem, network, size, factor, search)
     with search.running(problem.nodes):
-        edges.run()
+        edge_search.run()
     best = search.best
-    optimal = edges.solutions[0]  # the first solution may use all edges, and so has the smallest SLEM
-    metropolis = problem.dense_slem(problem.metropolis_weights())
+    optimal = edge_search.solutions[0]  # the first solution may use all edges, and so has the smallest SLEM
+    metropolis_slem = problem.dense_slem(problem.metropolis_weights())
     # No subset of the edges has a smaller optimal SLEM than all edges together. A round takes at least as long as the
     # slowest edge of a minimum spanning tree.
-    alone = np.array([edges.round([edge]).seconds for edge in range(len(problem.edges))])
+    single_edge_seconds = np.array([edge_search.round_cost([edge]).seconds for edge in range(len(problem.edges))])
     ends = tuple(problem.edges.T.astype(np.int32))  # SciPy 1.14 refuses wider indices
-    tree = minimum_spanning_tree(sparse.csr_array((alone + 1e-300, ends), (problem.nodes,) * 2))
+    tree = minimum_spanning_tree(sparse.csr_array((single_edge_seconds + 1e-300, ends), (problem.nodes,) * 2))
     return NetworkWeights(
         matrix=problem.matrix(best.weights),
         edges=problem.edges[best.mask],
@@ -176,10 +176,11 @@ def network_weights(
         round_seconds=best.round_seconds,
         rounds=rounds_to_shrink(best.slem, factor),
         seconds=best.cost,
-        lower=min(best.cost, float(tree.data.max()) * rounds_to_shrink(optimal.lower, factor) / ROUNDING),
+        lower=min(best.cost, float(tree.data.max()) * rounds_to_shrink(optimal.lower, factor) / ROUNDING_SLACK_FACTOR),
         optimal_seconds=optimal.cost,
-        metropolis_seconds=edges.round(edges.all_edges).seconds * rounds_to_shrink(metropolis, factor),
-        solved=len(edges.solutions),
+        metropolis_seconds=edge_search.round_cost(edge_search.all_edges).seconds
+        * rounds_to_shrink(metropolis_slem, factor),
+        solved=len(edge_search.solutions),
         stopped=search.stopped,
         elapsed=search.seconds,
     )
@@ -194,7 +195,7 @@ def rounds_to_shrink(slem: float, factor: float) -> float:
     return math.log(factor) / -math.log(slem)
 
 
-def _require_fitting(problem: WeightProblem, network: Network) -> None:
+def _require_graph_matches_network(problem: WeightProblem, network: Network) -> None:
     if problem.directed:
         raise GraphError(
             "weights for a network need an undirected graph, but this graph is directed; convert it with "
@@ -208,7 +209,7 @@ def _require_fitting(problem: WeightProblem, network: Network) -> None:
         raise InputError("weights for a network need at least 2 nodes, got 1")
 
 
-class _Support(NamedTuple):
+class _EdgeSubsetSolution(NamedTuple):
     """A subset of the edges with its optimal weights. All other edges have weight 0."""
 
     mask: BoolArray
@@ -220,11 +221,11 @@ class _Support(NamedTuple):
     cost: float  # seconds to reduce the error by the required factor
 
 
-class _EdgeSearch:
-    """A search over subsets of the edges. `limit` caps the seconds per round, and is lowered level by level."""
+class _EdgeSubsetSearch:
+    """A search over subsets of the edges, which lowers the limit `max_round_seconds` level by level."""
 
     def __init__(
-        self, problem: WeightProblem, network: Network, size: float, factor: float, search: Search[_Support]
+        self, problem: WeightProblem, network: Network, size: float, factor: float, search: Search[_EdgeSubsetSolution]
     ) -> None:
         self.problem = problem
         self.network = network
@@ -232,110 +233,112 @@ class _EdgeSearch:
         self.factor = factor
         self.search = search
         self.all_edges = np.ones(len(problem.edges), dtype=np.bool_)
-        self.limit = self.round(self.all_edges).seconds  # raises if an edge has no link
-        self.solutions: list[_Support] = []
+        self.max_round_seconds = self.round_cost(self.all_edges).seconds  # raises if an edge has no link
+        self.solutions: list[_EdgeSubsetSolution] = []
 
     def run(self) -> None:
-        """Search all levels of `limit`.
+        """Search all levels of `max_round_seconds`.
 
         A level with a worse result does not end the search, because a later level may be better.
         """
-        found: _Support | None = self.solve(self.all_edges)
-        while found is not None and not self.search.timed_out:
-            found = self.next_level(found)
+        solution: _EdgeSubsetSolution | None = self.optimise_subset(self.all_edges)
+        while solution is not None and not self.search.timed_out:
+            solution = self.tighten_limit_and_prune(solution)
         if not self.problem.nonnegative and not self.search.timed_out:
             # Also try the best edges for nonnegative weights, so that weights of any sign never give a slower result.
             nonnegative = replace(self.problem, nonnegative=True, self_weights="nonnegative")
-            other = _EdgeSearch(nonnegative, self.network, self.size, self.factor, Search(self.search.deadline))
+            other = _EdgeSubsetSearch(nonnegative, self.network, self.size, self.factor, Search(self.search.deadline))
             other.run()
-            self.solve(other.search.best.mask)
+            self.optimise_subset(other.search.best.mask)
 
-    def messages(self, chosen: BoolArray | list[int]) -> MessageList:
+    def messages_on_edges(self, chosen: BoolArray | list[int]) -> MessageList:
         """Return the messages along the chosen edges, one in each direction."""
         u, v = self.problem.edges[chosen].T
         return MessageList(np.append(u, v), np.append(v, u), np.ones(2 * u.size))
 
-    def round(self, chosen: BoolArray | list[int]) -> RoundCost:
+    def round_cost(self, chosen: BoolArray | list[int]) -> RoundCost:
         """Predict the cost of a round in which only the chosen edges are used."""
-        senders, receivers, _ = self.messages(chosen)
+        senders, receivers, _ = self.messages_on_edges(chosen)
         return message_seconds(self.network, senders, receivers, self.size)
 
-    def excess(self, mask: BoolArray) -> float:
-        """Return the total time by which the network's resources exceed `limit` with the edges in `mask`."""
-        overhead = self.round(mask).overhead if self.network.overhead else 0.0
-        busy = busy_seconds(self.network, self.messages(mask), self.size) + overhead
-        return float(np.maximum(busy - self.limit * ROUNDING, 0).sum())
+    def seconds_over_limit(self, mask: BoolArray) -> float:
+        """Return the total time by which the network's resources exceed `max_round_seconds` with these edges."""
+        overhead = self.round_cost(mask).overhead if self.network.overhead else 0.0
+        busy = busy_seconds(self.network, self.messages_on_edges(mask), self.size) + overhead
+        return float(np.maximum(busy - self.max_round_seconds * ROUNDING_SLACK_FACTOR, 0).sum())
 
-    def next_level(self, found: _Support) -> _Support | None:
-        """Lower `limit`, remove low-weight edges until a round meets it, and optimise the weights again.
+    def tighten_limit_and_prune(self, solution: _EdgeSubsetSolution) -> _EdgeSubsetSolution | None:
+        """Lower `max_round_seconds`, remove low-weight edges until a round meets it, and optimise the weights again.
 
         Return None if the limit cannot be met with a connected graph, or if rounds already take no time.
         """
-        self.limit = FALL * min(self.limit, found.round_seconds)
+        self.max_round_seconds = ROUND_TIME_SHRINK_FACTOR * min(self.max_round_seconds, solution.round_seconds)
         edges = self.problem.edges
-        mask = found.mask
-        excess = self.excess(mask)
+        mask = solution.mask
+        excess = self.seconds_over_limit(mask)
         if not excess:  # rounds take no time
             return None
-        lightest_first = np.flatnonzero(mask)[np.argsort(np.abs(found.weights[mask]), kind="stable")]
+        lightest_first = np.flatnonzero(mask)[np.argsort(np.abs(solution.weights[mask]), kind="stable")]
         for edge in lightest_first:
-            fewer = mask.copy()
-            fewer[edge] = False
+            reduced_mask = mask.copy()
+            reduced_mask[edge] = False
             degree = np.bincount(edges[mask].ravel())
             # The overhead falls only when all of the busiest nodes have lost an edge.
-            busiest = self.network.overhead > 0 and degree[edges[edge]].max() == degree.max()
-            after = self.excess(fewer)
-            helps = after * ROUNDING < excess or busiest
-            if helps and reached_from(adjacency_of_edges(self.problem.nodes, edges[fewer]), 0).all():
-                mask = fewer
-                excess = after
+            touches_busiest_node = self.network.overhead > 0 and degree[edges[edge]].max() == degree.max()
+            reduced_excess = self.seconds_over_limit(reduced_mask)
+            helps = reduced_excess * ROUNDING_SLACK_FACTOR < excess or touches_busiest_node
+            if helps and reached_from(adjacency_of_edges(self.problem.nodes, edges[reduced_mask]), 0).all():
+                mask = reduced_mask
+                excess = reduced_excess
             if not excess:
-                return self.refill(self.solve(mask))
+                return self.add_edges_within_limit(self.optimise_subset(mask))
         return None
 
-    def refill(self, found: _Support) -> _Support:
-        """Add unused edges in order of their dual gain, as long as a round stays within `limit`.
+    def add_edges_within_limit(self, solution: _EdgeSubsetSolution) -> _EdgeSubsetSolution:
+        """Add unused edges in order of their dual gain, as long as a round stays within `max_round_seconds`.
 
-        Return the new solution if it is better, and `found` otherwise.
+        Return the new solution if it is better, and `solution` otherwise.
         """
-        mask = found.mask.copy()
-        outside = np.flatnonzero(~mask & (found.gain > 1e-9))
-        for edge in outside[np.argsort(-found.gain[outside], kind="stable")]:
+        mask = solution.mask.copy()
+        promising_edges = np.flatnonzero(~mask & (solution.gain > 1e-9))
+        for edge in promising_edges[np.argsort(-solution.gain[promising_edges], kind="stable")]:
             mask[edge] = True
-            if self.excess(mask):
+            if self.seconds_over_limit(mask):
                 mask[edge] = False
-        if np.array_equal(mask, found.mask) or self.search.timed_out:
-            return found
-        more = self.solve(mask)
-        if more.slem * ROUNDING < found.slem and more.cost <= found.cost:
-            return more
-        return found
+        if np.array_equal(mask, solution.mask) or self.search.timed_out:
+            return solution
+        extended = self.optimise_subset(mask)
+        if extended.slem * ROUNDING_SLACK_FACTOR < solution.slem and extended.cost <= solution.cost:
+            return extended
+        return solution
 
-    def solve(self, mask: BoolArray) -> _Support:
+    def optimise_subset(self, mask: BoolArray) -> _EdgeSubsetSolution:
         """Compute the optimal weights of the edges in `mask`, drop unused edges, and record the result."""
-        for iterate in interior_point(replace(self.problem, edges=self.problem.edges[mask])):
-            if iterate.width <= WIDTH or self.search.timed_out:
+        for iterate in interior_point_iterates(replace(self.problem, edges=self.problem.edges[mask])):
+            if iterate.width <= TARGET_CERTIFICATE_WIDTH or self.search.timed_out:
                 break
-        gain = self._gain(iterate.certificate())
+        gain = self._reduced_edge_gains(iterate.certificate())
         weights = np.zeros(mask.size)
         weights[mask] = iterate.weights
-        choices = []
-        for used in (np.abs(weights) > UNUSED, mask):
+        candidates = []
+        for used in (np.abs(weights) > MIN_USED_WEIGHT, mask):
             slem = self.problem.dense_slem(weights * used)
-            each = self.round(used).seconds
-            seconds = each * rounds_to_shrink(slem, self.factor)
-            choices.append(_Support(used, weights * used, slem, iterate.lower, gain, each, seconds))
-        found = min(choices, key=lambda support: support.cost)
-        self.solutions.append(found)
-        self.search.offer(found, found.cost)
-        return found
+            round_seconds = self.round_cost(used).seconds
+            seconds = round_seconds * rounds_to_shrink(slem, self.factor)
+            candidates.append(
+                _EdgeSubsetSolution(used, weights * used, slem, iterate.lower, gain, round_seconds, seconds)
+            )
+        solution = min(candidates, key=lambda support: support.cost)
+        self.solutions.append(solution)
+        self.search.offer(solution, solution.cost)
+        return solution
 
-    def _gain(self, certificate: Certificate) -> FloatArray:
+    def _reduced_edge_gains(self, certificate: Certificate) -> FloatArray:
         """Return the reduced gain of every edge, including the edges that the solution does not use."""
         u, v = self.problem.edges.T
         left, right = certificate.left, certificate.right
         norm = float((np.linalg.norm(left, axis=0) * np.linalg.norm(right, axis=0)).sum()) or 1.0
-        worth = ((left[u] - left[v]) * (right[u] - right[v])).sum(axis=1) / norm
+        gains = ((left[u] - left[v]) * (right[u] - right[v])).sum(axis=1) / norm
         if self.problem.nonnegative:
-            return np.asarray(worth - self.problem.ends_sum(certificate.prices))
-        return np.asarray(abs(worth))  # a negative weight makes use of a negative gain
+            return np.asarray(gains - self.problem.ends_sum(certificate.prices))
+        return np.asarray(abs(gains))  # a negative weight makes use of a negative gain

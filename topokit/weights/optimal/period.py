@@ -31,15 +31,15 @@ from topokit.schedule import Schedule
 from topokit.spectral import period_product
 from topokit.system.search import ENDINGS, Search, TellValue, deadline_of
 from topokit.system.threads import few_threads
-from topokit.weights.optimal.affine import AffineNorm, group_sums
-from topokit.weights.optimal.central_path import LinearLimits, central_path
+from topokit.weights.optimal.affine import SpectralNormProgram, group_sum_matrix
+from topokit.weights.optimal.central_path import LinearConstraints, follow_central_path
 from topokit.weights.optimal.problem import WeightProblem
 
 RoundLike: TypeAlias = "MixingMatrix | GraphLike | IntArray"
 
-LARGEST_PERIOD = 2000  # maximum number of nodes; from 300 nodes on, a step takes seconds
-NOTHING = 1e-6  # weights this close to 0 or to a bound are snapped to it, unless the norm grows
-LARGEST = 100.0  # maximum absolute weight, if negative weights are allowed
+MAX_NODES = 2000  # maximum number of nodes; from 300 nodes on, a step takes seconds
+SNAP_DISTANCE = 1e-6  # weights this close to 0 or to a bound are snapped to it, unless the norm grows
+MAX_ABS_WEIGHT = 100.0  # maximum absolute weight, if negative weights are allowed
 
 
 @dataclass(frozen=True)
@@ -157,34 +157,34 @@ def period_weights(
         raise InputError(
             f"the number of starts must be at least 1 and the tolerance above 0, got {starts} and {tolerance}"
         )
-    matrices = _start_matrices(rounds, nodes)
+    matrices = _initial_matrices(rounds, nodes)
     n = matrices[0].nodes
-    if n > LARGEST_PERIOD:
-        raise InputError(f"weights of a period are optimised for at most {LARGEST_PERIOD} nodes, got {n}")
-    descent = _Descent(matrices, nonnegative, tolerance, search)
+    if n > MAX_NODES:
+        raise InputError(f"weights of a period are optimised for at most {MAX_NODES} nodes, got {n}")
+    optimiser = _PeriodOptimiser(matrices, nonnegative, tolerance, search)
     with search.running(n):
-        for weights in descent.starts(starts, np.random.default_rng(seed)):
-            descent.improve(weights)
+        for weights in optimiser.starting_points(starts, np.random.default_rng(seed)):
+            optimiser.run_local_search(weights)
             if search.timed_out or search.cost <= TOLERANCE / n:
                 break
-    found = matrices  # unchanged rounds keep their exact fractions
-    if search.best is not descent.first:
-        found = tuple(graph.matrix(search.best[group]) for graph, group in descent.rounds)
+    best_rounds = matrices  # unchanged rounds keep their exact fractions
+    if search.best is not optimiser.initial_weights:
+        best_rounds = tuple(graph.matrix(search.best[group]) for graph, group in optimiser.rounds)
     with few_threads(n):
-        norm = period_norm(found)
-        before = period_norm(matrices)
-        lower = descent.reach_bound()
+        norm = period_norm(best_rounds)
+        norm_before = period_norm(matrices)
+        lower = optimiser.reachability_lower_bound()
     exact = norm <= TOLERANCE / n
-    bounds = tuple(min(norm, max(bound, lower)) for bound in descent.bounds)
+    bounds = tuple(min(norm, max(bound, lower)) for bound in optimiser.bounds)
     stopped: Any = search.stopped
     if exact:
         stopped = "exact"
     elif stopped == "end":
         stopped = "optimum of every round"
-    return PeriodWeights(found, norm, before, lower, bounds, exact, stopped, descent.steps, search.seconds)
+    return PeriodWeights(best_rounds, norm, norm_before, lower, bounds, exact, stopped, optimiser.steps, search.seconds)
 
 
-def _start_matrices(rounds: Schedule | Sequence[RoundLike], nodes: int | None) -> tuple[MixingMatrix, ...]:
+def _initial_matrices(rounds: Schedule | Sequence[RoundLike], nodes: int | None) -> tuple[MixingMatrix, ...]:
     """Return each round as a mixing matrix that holds the initial weights."""
     if isinstance(rounds, Schedule):
         rule = rounds.rule
@@ -198,10 +198,12 @@ def _start_matrices(rounds: Schedule | Sequence[RoundLike], nodes: int | None) -
     if nodes is None:
         arrays = [r for r in given if isinstance(r, np.ndarray) and r.dtype.kind in "iu"]
         nodes = 1 + max((int(edges.max(initial=0)) for edges in arrays), default=0)
-    return rounds_of(W if isinstance(W, MixingMatrix) else _equal_weights(W, t, nodes) for t, W in enumerate(given))
+    return rounds_of(
+        W if isinstance(W, MixingMatrix) else _matrix_with_equal_weights(W, t, nodes) for t, W in enumerate(given)
+    )
 
 
-def _equal_weights(graph: Any, t: int, nodes: int) -> MixingMatrix:
+def _matrix_with_equal_weights(graph: Any, t: int, nodes: int) -> MixingMatrix:
     if isinstance(graph, np.ndarray):
         has_integer_pairs = graph.shape[1:] == (2,) and graph.dtype.kind in "iu"
         if not has_integer_pairs or not ((graph >= 0) & (graph < nodes)).all():
@@ -212,7 +214,7 @@ def _equal_weights(graph: Any, t: int, nodes: int) -> MixingMatrix:
     return WeightProblem(messages.nodes, messages.edges, directed=messages.directed).matrix(equal)
 
 
-def _read_round(W: MixingMatrix, t: int, nonnegative: bool) -> tuple[WeightProblem, IntArray, FloatArray]:
+def _extract_round_weights(W: MixingMatrix, t: int, nonnegative: bool) -> tuple[WeightProblem, IntArray, FloatArray]:
     """Return the graph of round t, the group of each edge, and the weight of each group."""
     given = W.to_csr()
     messages = messages_of(given.T, "period", directed=True, loops=True, disconnected=True)
@@ -220,12 +222,12 @@ def _read_round(W: MixingMatrix, t: int, nonnegative: bool) -> tuple[WeightProbl
     u, v = graph.edges.T
     group = np.arange(len(graph.edges))
     if graph.directed:
-        heard, sent = W.in_degree, W.out_degree
-        wrong = np.flatnonzero((heard > 1) | (heard != sent))
-        if wrong.size:
-            i = wrong[0]
+        in_degree, out_degree = W.in_degree, W.out_degree
+        invalid_nodes = np.flatnonzero((in_degree > 1) | (in_degree != out_degree))
+        if invalid_nodes.size:
+            i = invalid_nodes[0]
             raise GraphError(
-                f"round {t} is directed, and node {i} has in-degree {heard[i]}, out-degree {sent[i]}; a "
+                f"round {t} is directed, and node {i} has in-degree {in_degree[i]}, out-degree {out_degree[i]}; a "
                 "directed round must be a permutation, as in the one-peer exponential graph"
             )
         _, cycle = connected_components(messages.adjacency())
@@ -242,14 +244,14 @@ def _read_round(W: MixingMatrix, t: int, nonnegative: bool) -> tuple[WeightProbl
     return graph, group, weights
 
 
-class _Descent:
+class _PeriodOptimiser:
     """The search for the weights that minimise the norm. One vector holds the weights of all rounds.
 
     Attributes
     ----------
     rounds
         For each round, its graph and the index of each edge's weight in the vector.
-    round_of
+    round_of_weight
         The round of each weight.
     sums
         The matrix that sums the weights at each node in each round. It has no rows if self weights may be negative.
@@ -264,26 +266,28 @@ class _Descent:
         self.nonnegative = nonnegative
         self.tolerance = tolerance
         self.search = search
-        graphs, groups, weights = zip(*(_read_round(W, t, nonnegative) for t, W in enumerate(matrices)), strict=True)
+        graphs, groups, weights = zip(
+            *(_extract_round_weights(W, t, nonnegative) for t, W in enumerate(matrices)), strict=True
+        )
         try:
             require_connected(adjacency_of_edges(self.nodes, np.concatenate([graph.edges for graph in graphs])))
         except GraphError as error:
             raise GraphError(f"no weights can make these rounds converge: over all rounds, {error}") from None
-        self.first = np.concatenate(weights)
-        self.round_of = np.repeat(np.arange(len(graphs)), [w.size for w in weights])
+        self.initial_weights = np.concatenate(weights)
+        self.round_of_weight = np.repeat(np.arange(len(graphs)), [w.size for w in weights])
         self.rounds = []
         for t, graph in enumerate(graphs):
-            offset = (self.round_of < t).sum()  # the weights of the earlier rounds
+            offset = (self.round_of_weight < t).sum()  # the weights of the earlier rounds
             self.rounds.append((graph, groups[t] + offset))
-        self.low, self.high = (0.0, 1.0) if nonnegative else (-LARGEST, LARGEST)
-        sums = sparse.block_diag([graph.sums @ group_sums(groups[t]).T for t, graph in enumerate(graphs)])
+        self.low, self.high = (0.0, 1.0) if nonnegative else (-MAX_ABS_WEIGHT, MAX_ABS_WEIGHT)
+        sums = sparse.block_diag([graph.sums @ group_sum_matrix(groups[t]).T for t, graph in enumerate(graphs)])
         num_limited_sums = sums.shape[0] if nonnegative else 0
         self.sums = sparse.csr_array(sums)[:num_limited_sums]
-        self.zero = 64 * EPS * len(graphs) * float(np.sqrt(self.nodes))
+        self.negligible_norm = 64 * EPS * len(graphs) * float(np.sqrt(self.nodes))
         self.bounds = [0.0] * len(graphs)
         self.steps = 0
 
-    def reach_bound(self) -> float:
+    def reachability_lower_bound(self) -> float:
         """Return a lower bound on the norm for any weights, from the number of nodes that a value reaches in a period.
 
         A row or column that sums to 1 and has only k nonzero entries is at least sqrt(1/k - 1/n) away from the uniform
@@ -291,7 +295,7 @@ class _Descent:
         """
         n = self.nodes
         reached = np.eye(n, dtype=np.bool_)
-        for W in self._matrices(np.full(self.first.size, 0.1 / n)):
+        for W in self._round_matrices(np.full(self.initial_weights.size, 0.1 / n)):
             reached = W @ reached > 0
         nonzeros = np.array([reached.sum(axis=0), reached.sum(axis=1)])
         squared_distances = np.maximum(0.0, 1 / nonzeros - 1 / n)
@@ -299,22 +303,22 @@ class _Descent:
         frobenius_bound = squared_distances.sum(axis=1).max() / max(1, n - 1)
         return float(np.sqrt(max(squared_distances.max(), frobenius_bound)) * (1 - 8 * EPS))
 
-    def starts(self, count: int, rng: np.random.Generator) -> Iterator[FloatArray]:
+    def starting_points(self, count: int, rng: np.random.Generator) -> Iterator[FloatArray]:
         """Yield `count` initial weight vectors: the given one, then random ones.
 
         If all rounds use the same graph, Chebyshev weights are also yielded, in second place.
         """
-        yield self.first
+        yield self.initial_weights
         graphs = [graph for graph, _ in self.rounds]
-        one = graphs[0]
+        first_graph = graphs[0]
         p = len(graphs)
-        degrees = np.array([graph.degrees().max() for graph in graphs])[self.round_of]
-        if p > 1 and all(np.array_equal(one.edges, graph.edges) and not graph.directed for graph in graphs):
+        degrees = np.array([graph.degrees().max() for graph in graphs])[self.round_of_weight]
+        if p > 1 and all(np.array_equal(first_graph.edges, graph.edges) and not graph.directed for graph in graphs):
             # All edges of a round get the weight 1/x, where x is a root of the Chebyshev polynomial on the Laplacian's
             # spectrum. These are the best known constant weights if negative weights are allowed (Golub, Varga 1961).
-            low, high = np.linalg.eigvalsh(one.laplacian(np.ones(len(one.edges))))[[1, -1]]
-            roots = (high + low) / 2 + (high - low) / 2 * np.cos(np.pi * (2 * self.round_of + 1) / (2 * p))
-            max_weights = 1 / degrees if self.nonnegative else LARGEST
+            low, high = np.linalg.eigvalsh(first_graph.laplacian(np.ones(len(first_graph.edges))))[[1, -1]]
+            roots = (high + low) / 2 + (high - low) / 2 * np.cos(np.pi * (2 * self.round_of_weight + 1) / (2 * p))
+            max_weights = 1 / degrees if self.nonnegative else MAX_ABS_WEIGHT
             yield np.minimum(1 / roots, max_weights)
         for _ in range(count - 1):
             weights = rng.uniform(0.1, 0.9, degrees.size)
@@ -322,125 +326,133 @@ class _Descent:
                 weights /= degrees  # keeps the self weights positive
             yield weights
 
-    def improve(self, weights: FloatArray) -> None:
+    def run_local_search(self, weights: FloatArray) -> None:
         """Run a local search from `weights`, until no single round can be changed to lower the norm."""
-        self._move(weights, self._norm(weights))
-        while self._unfinished:
-            self._jointly()
-            self._snap()
-            if not self._by_coordinates():
+        self._accept_weights(weights, self._period_norm(weights))
+        while self._should_continue:
+            self._improve_all_rounds_jointly()
+            self._snap_weights_to_bounds()
+            if not self._improve_round_by_round():
                 break
 
     @property
-    def _unfinished(self) -> bool:
-        return self.norm > self.zero and not self.search.timed_out
+    def _should_continue(self) -> bool:
+        return self.norm > self.negligible_norm and not self.search.timed_out
 
-    def _move(self, weights: FloatArray, norm: float) -> None:
+    def _accept_weights(self, weights: FloatArray, norm: float) -> None:
         """Continue from these weights, and keep them if they are the best."""
         self.weights = weights
         self.norm = norm
         if self.search.offer(weights, norm):
             self.bounds = [0.0] * len(self.rounds)
 
-    def _matrices(self, weights: FloatArray) -> list[sparse.csr_array]:
+    def _round_matrices(self, weights: FloatArray) -> list[sparse.csr_array]:
         return [graph.sparse_matrix(weights[group]) for graph, group in self.rounds]
 
-    def _products(self, matrices: Sequence[Any]) -> list[FloatArray]:
+    def _partial_products(self, matrices: Sequence[Any]) -> list[FloatArray]:
         """Return the partial products I, W_0, W_1 W_0, and so on up to the product of all matrices."""
         products = [np.eye(self.nodes)]
         for W in matrices:
             products.append(W @ products[-1])
         return products
 
-    def _norm(self, weights: FloatArray) -> float:
-        product = self._products(self._matrices(weights))[-1]
+    def _period_norm(self, weights: FloatArray) -> float:
+        product = self._partial_products(self._round_matrices(weights))[-1]
         return float(np.linalg.norm(product - 1 / self.nodes, 2))
 
-    def _jointly(self) -> None:
+    def _improve_all_rounds_jointly(self) -> None:
         """Improve all rounds at once: minimise the norm of the product to first order, within a trust region."""
         radius = 0.25
-        while self._unfinished and radius > 1e-9:
+        while self._should_continue and radius > 1e-9:
             norm = self.norm
-            trial, model, _ = self._least(range(len(self.rounds)), radius, 0.05 * norm)
-            after = self._norm(trial)
-            gain_ratio = (norm - after) / max(norm - model, EPS * norm)  # the actual gain over the predicted one
+            trial, predicted_norm, _ = self._minimise_linearised_norm(range(len(self.rounds)), radius, 0.05 * norm)
+            trial_norm = self._period_norm(trial)
+            gain_ratio = (norm - trial_norm) / max(
+                norm - predicted_norm, EPS * norm
+            )  # the actual gain over the predicted one
             if gain_ratio < 0.25:
                 radius /= 4
             elif gain_ratio > 0.75:
                 radius *= 2
-            if after < norm * (1 - self.tolerance):
-                self._move(trial, after)
-            elif after < norm or norm - model <= 0.1 * self.tolerance * norm:
+            if trial_norm < norm * (1 - self.tolerance):
+                self._accept_weights(trial, trial_norm)
+            elif trial_norm < norm or norm - predicted_norm <= 0.1 * self.tolerance * norm:
                 break  # ignore gains below the tolerance, so that optimal weights stay unchanged
 
-    def _snap(self) -> None:
+    def _snap_weights_to_bounds(self) -> None:
         """Snap weights that are close to 0 or to a bound, unless the norm grows. Edges of weight 0 send no messages."""
         trial = self.weights
         for value in (self.low, 0.0, self.high):
-            trial = np.where(np.abs(trial - value) < NOTHING, value, trial)
-        after = self._norm(trial)
-        if after <= self.norm:
+            trial = np.where(np.abs(trial - value) < SNAP_DISTANCE, value, trial)
+        trial_norm = self._period_norm(trial)
+        if trial_norm <= self.norm:
             if self.search.best is self.weights:
                 self.search.best = trial
-            self._move(trial, after)
+            self._accept_weights(trial, trial_norm)
 
-    def _by_coordinates(self) -> bool:
+    def _improve_round_by_round(self) -> bool:
         """Run one sweep of block coordinate descent over the rounds, and return whether the weights improved."""
         before = self.weights
         bounds = [self.norm] * len(self.rounds)
-        for t in np.unique(self.round_of).tolist():
-            if not self._unfinished:
+        for t in np.unique(self.round_of_weight).tolist():
+            if not self._should_continue:
                 return False
-            trial, after, bounds[t] = self._least([t], np.inf, 0.25 * self.norm)
+            trial, trial_norm, bounds[t] = self._minimise_linearised_norm([t], np.inf, 0.25 * self.norm)
             # Ignore gains below the tolerance, so that the bounds of all rounds refer to the same weights.
-            if after < self.norm * (1 - self.tolerance):
-                self._move(trial, self._norm(trial))
+            if trial_norm < self.norm * (1 - self.tolerance):
+                self._accept_weights(trial, self._period_norm(trial))
         improved = self.weights is not before
         if not improved and self.weights is self.search.best:
             self.bounds = bounds
         return improved
 
-    def _least(self, chosen: Sequence[int], radius: float, scale: float) -> tuple[FloatArray, float, float]:
-        """Minimise the norm, linearised in the weights of the `chosen` rounds.
+    def _minimise_linearised_norm(
+        self, round_indices: Sequence[int], radius: float, scale: float
+    ) -> tuple[FloatArray, float, float]:
+        """Minimise the norm, linearised in the weights of the given rounds.
 
         Return the weights, their linearised norm, and a lower bound on that norm.
         """
         self.steps += 1
-        free = np.isin(self.round_of, chosen)
-        program = self._linearised(chosen, self._region(free, radius), self.weights[free])
+        free = np.isin(self.round_of_weight, round_indices)
+        program = self._linearise_period(
+            round_indices, self._trust_region_constraints(free, radius), self.weights[free]
+        )
         trial = self.weights.copy()
-        start = program.limits.inside(self.weights[free])
-        least = np.inf
+        start = program.limits.interior_point_near(self.weights[free])
+        best_norm = np.inf
         bound = -np.inf
-        for point in central_path(program, start, program.norm(start)):
-            bound = max(bound, program.bound(point))
+        for point in follow_central_path(program, start, program.norm(start)):
+            bound = max(bound, program.dual_lower_bound(point))
             norm = program.norm(point.x)
-            if norm < least:
+            if norm < best_norm:
                 trial[free] = point.x
-                least = norm
-            if least - bound <= scale * self.tolerance or self.search.timed_out:
+                best_norm = norm
+            if best_norm - bound <= scale * self.tolerance or self.search.timed_out:
                 break
-        return trial, least, bound
+        return trial, best_norm, bound
 
-    def _region(self, free: BoolArray, radius: float) -> LinearLimits:
+    def _trust_region_constraints(self, free: BoolArray, radius: float) -> LinearConstraints:
         """Return the constraints on the `free` weights, restricted to a trust region of the given radius."""
         w = self.weights[free]
         sums = self.sums[:, free]
         sums = sums[sums.sum(axis=1) > 1]  # for a node with one edge, `high` already limits the sum
         low = np.maximum(self.low, w - radius)
         high = np.minimum(self.high, w + radius)
-        return LinearLimits(low, high, sums, np.ones(sums.shape[0]))
+        return LinearConstraints(low, high, sums, np.ones(sums.shape[0]))
 
-    def _linearised(self, chosen: Sequence[int], limits: LinearLimits, w: FloatArray) -> AffineNorm:
-        """Linearise the product of the rounds minus J, around the weights `w` of the chosen rounds.
+    def _linearise_period(
+        self, round_indices: Sequence[int], limits: LinearConstraints, w: FloatArray
+    ) -> SpectralNormProgram:
+        """Linearise the product of the rounds minus J, around the weights `w` of the given rounds.
 
         D is (e_v - e_u) (e_u - e_v)^T for an exchange of u and v, and e_v (e_u - e_v)^T for a message from u to v.
         """
-        matrices = self._matrices(self.weights)
-        before = self._products(matrices)
-        after = self._products([W.T for W in reversed(matrices)])[-2::-1]  # transposed
+        matrices = self._round_matrices(self.weights)
+        before = self._partial_products(matrices)
+        after = self._partial_products([W.T for W in reversed(matrices)])[-2::-1]  # transposed
         left, right, groups = [], [], []
-        for t in chosen:
+        for t in round_indices:
             graph, group = self.rounds[t]
             u, v = graph.edges.T
             if graph.directed:
@@ -450,6 +462,8 @@ class _Descent:
             right.append(before[t][u] - before[t][v])
             groups.append(group)
         _, group = np.unique(np.concatenate(groups), return_inverse=True)
-        program = AffineNorm(before[-1] - 1 / self.nodes, np.concatenate(left), np.concatenate(right), group, limits)
-        program.constant -= program.linear(w)
+        program = SpectralNormProgram(
+            before[-1] - 1 / self.nodes, np.concatenate(left), np.concatenate(right), group, limits
+        )
+        program.constant -= program.linear_part(w)
         return program

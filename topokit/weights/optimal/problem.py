@@ -93,22 +93,22 @@ class WeightProblem:
         W = np.eye(self.nodes) - 1 / self.nodes - self.laplacian(weights)
         return float(np.abs(np.linalg.eigvalsh(W)).max())
 
-    def _sparse(self, of_edges: FloatArray, diagonal: FloatArray) -> sparse.csr_array:
+    def _assemble_sparse_matrix(self, edge_values: FloatArray, diagonal: FloatArray) -> sparse.csr_array:
         u, v = self.edges.T
-        own = np.arange(self.nodes)
-        parts = [(of_edges, v, u), (diagonal, own, own)]
+        node_ids = np.arange(self.nodes)
+        parts = [(edge_values, v, u), (diagonal, node_ids, node_ids)]
         if not self.directed:
-            parts.append((of_edges, u, v))
+            parts.append((edge_values, u, v))
         values, rows, columns = map(np.concatenate, zip(*parts, strict=True))
         return sparse.csr_array((values, (rows, columns)), shape=(self.nodes, self.nodes))
 
     def sparse_laplacian(self, weights: FloatArray) -> sparse.csr_array:
         """Return the sparse matrix I - W, explicit zeros included."""
-        return self._sparse(-weights, self.node_sums(weights))
+        return self._assemble_sparse_matrix(-weights, self.node_sums(weights))
 
     def sparse_matrix(self, weights: FloatArray) -> sparse.csr_array:
         """Return the sparse matrix W, explicit zeros included."""
-        return self._sparse(weights, 1 - self.node_sums(weights))
+        return self._assemble_sparse_matrix(weights, 1 - self.node_sums(weights))
 
     def matrix(self, weights: FloatArray) -> MixingMatrix:
         """Return W as a `MixingMatrix`. Edges of weight 0 are omitted, so they send no messages."""
@@ -197,7 +197,7 @@ def weight_problem(
     edges = messages.edges
     bounds = None
     if upper is not None:
-        bounds = _upper(edges, upper, messages.directed)
+        bounds = _parse_upper_bounds(edges, upper, messages.directed)
     nonnegative = objective == "fmmc"
     if nonnegative and bounds is not None:
         if edges.size and not bounds.any():
@@ -228,7 +228,7 @@ def _is_bipartite(nodes: int, edges: IntArray) -> bool:
     return bool(component[edges[0, 0]] != component[edges[0, 0] + nodes])
 
 
-def no_weights(problem: WeightProblem) -> GraphError:
+def infeasible_weights_error(problem: WeightProblem) -> GraphError:
     """Return the error for a problem without self-loops that has no feasible weights."""
     if problem.upper is not None:
         return GraphError(
@@ -240,9 +240,9 @@ def no_weights(problem: WeightProblem) -> GraphError:
     return GraphError(f"without self-loops, no {which} sum to 1 at every node of this graph: allow self-loops")
 
 
-def _upper(edges: IntArray, upper: Any, directed: bool) -> FloatArray:
+def _parse_upper_bounds(edges: IntArray, upper: Any, directed: bool) -> FloatArray:
     if not isinstance(upper, Mapping):
-        return numbers_of(edges, upper, "the largest weight")
+        return broadcast_checked_numbers(edges, upper, "the largest weight")
     index = {(u, v): k for k, (u, v) in enumerate(edges.tolist())}
     if not directed:
         index |= {(v, u): k for (u, v), k in index.items()}
@@ -250,11 +250,11 @@ def _upper(edges: IntArray, upper: Any, directed: bool) -> FloatArray:
     for pair, bound in upper.items():
         if pair not in index:
             raise InputError(f"an upper bound was passed for {pair!r}, which is not an edge of the graph")
-        values[[index[pair]]] = numbers_of(edges[[index[pair]]], bound, "the largest weight")
+        values[[index[pair]]] = broadcast_checked_numbers(edges[[index[pair]]], bound, "the largest weight")
     return values
 
 
-def numbers_of(places: IntArray, values: Any, what: str, *, positive: bool = False) -> FloatArray:
+def broadcast_checked_numbers(places: IntArray, values: Any, what: str, *, positive: bool = False) -> FloatArray:
     """Broadcast `values` to one nonnegative number for each edge or node in `places`, or raise `InputError`.
 
     If `positive` is true, 0 and infinity are also rejected. `what` names the values in the error message.

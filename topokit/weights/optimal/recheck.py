@@ -16,15 +16,15 @@ from topokit.schedule import Schedule
 from topokit.spectral import beta, is_symmetric
 from topokit.spectral.laplacians import off_diagonal
 from topokit.system.search import ENDINGS
-from topokit.weights.optimal.certificate import Certificate, width
+from topokit.weights.optimal.certificate import Certificate, relative_duality_gap
 from topokit.weights.optimal.problem import WeightProblem
 
 KEY = "optimality"  # key of the optimality claim in a schedule's provenance
-SEARCHED = ("network", "period")  # heuristic methods, whose results have no certificate
-STOPPED = {**ENDINGS, "end": "; the solver could do no better"}
-HUGE = 1e6  # larger values in a file are rejected as malformed
-NARROW = 1e-6  # below this certificate width, the reason for stopping is not shown
-TOLERANCE = 1e-9  # tolerance when checking constraints, bounds and claimed values
+UNCERTIFIED_METHODS = ("network", "period")  # heuristic methods, whose results have no certificate
+STOP_REASON_TEXTS = {**ENDINGS, "end": "; the solver could do no better"}
+MAX_CLAIMED_VALUE = 1e6  # larger values in a file are rejected as malformed
+MIN_WIDTH_TO_SHOW_STOP_REASON = 1e-6  # below this certificate width, the reason for stopping is not shown
+CLAIM_TOLERANCE = 1e-9  # tolerance when checking constraints, bounds and claimed values
 
 
 @dataclass(frozen=True)
@@ -50,12 +50,12 @@ class Optimality:
         edges = "this one edge" if self.edges == 1 else f"these {self.edges} edges"
         if self.unused:
             edges += f" ({self.unused} of them unused)"
-        shown = "0" if self.width < 1e-12 else f"{self.width:.2g}"
-        ended = "" if self.width < NARROW else STOPPED.get(self.stopped, "")
-        what = "beta" if self.directed else "SLEM"
+        width_text = "0" if self.width < 1e-12 else f"{self.width:.2g}"
+        stop_reason = "" if self.width < MIN_WIDTH_TO_SHOW_STOP_REASON else STOP_REASON_TEXTS.get(self.stopped, "")
+        metric = "beta" if self.directed else "SLEM"
         return (
-            f"proved: no {kind} on {edges} have a {what} below {self.lower:.8g} on reliable links; "
-            f"certificate width {shown} ({self.method}){ended}"
+            f"proved: no {kind} on {edges} have a {metric} below {self.lower:.8g} on reliable links; "
+            f"certificate width {width_text} ({self.method}){stop_reason}"
         )
 
 
@@ -75,7 +75,7 @@ def check_optimality(schedule: Schedule) -> Optimality | None:
     proved.
     """
     stored = schedule.provenance.get(KEY)
-    if stored is None or (isinstance(stored, Mapping) and stored.get("method") in SEARCHED):
+    if stored is None or (isinstance(stored, Mapping) and stored.get("method") in UNCERTIFIED_METHODS):
         return None
     if not isinstance(stored, Mapping) or "certificate" not in stored:
         raise ScheduleError("the file claims optimal weights without a certificate to prove it")
@@ -90,22 +90,22 @@ def check_optimality(schedule: Schedule) -> Optimality | None:
         )
     certificate = Certificate.from_dict(schedule.nodes, content)
     problem = certificate.problem
-    weights = _weights(schedule.rule.rounds[0], problem)
+    weights = _weights_on_certificate_edges(schedule.rule.rounds[0], problem)
     excess = problem.excess(weights)
-    if excess > TOLERANCE:
+    if excess > CLAIM_TOLERANCE:
         raise ScheduleError(f"the schedule's weights violate the limits of the certificate by {excess:.3g}")
-    found = beta(schedule.rule.rounds[0])
-    lower = min(certificate.bound(found), found)
-    claimed = _claimed(stored, "lower")
-    if claimed > lower + TOLERANCE:
+    slem = beta(schedule.rule.rounds[0])
+    lower = min(certificate.bound(slem), slem)
+    claimed = _read_claimed_number(stored, "lower")
+    if claimed > lower + CLAIM_TOLERANCE:
         raise ScheduleError(
             f"the certificate is rejected: the file claims that no weights have a SLEM below {claimed:.10g}, but "
             f"the certificate proves only {lower:.10g}"
         )
-    claimed = _claimed(stored, "slem")
-    if abs(claimed - found) > TOLERANCE:
+    claimed = _read_claimed_number(stored, "slem")
+    if abs(claimed - slem) > CLAIM_TOLERANCE:
         raise ScheduleError(
-            f"the file claims a SLEM of {claimed:.10g} for its optimal weights; its matrix has {found:.10g}"
+            f"the file claims a SLEM of {claimed:.10g} for its optimal weights; its matrix has {slem:.10g}"
         )
     limits = []
     if problem.self_weights == "zero":
@@ -114,9 +114,9 @@ def check_optimality(schedule: Schedule) -> Optimality | None:
         limits.append("within their bounds")
     return Optimality(
         objective=problem.name,
-        slem=found,
+        slem=slem,
         lower=lower,
-        width=width(found, lower),
+        width=relative_duality_gap(slem, lower),
         method=str(stored.get("method", "unknown method")),
         edges=len(problem.edges),
         unused=int((weights == 0).sum()),
@@ -126,26 +126,27 @@ def check_optimality(schedule: Schedule) -> Optimality | None:
     )
 
 
-def _claimed(stored: Mapping[str, Any], name: str) -> float:
+def _read_claimed_number(stored: Mapping[str, Any], name: str) -> float:
     claimed = stored.get(name)
-    if isinstance(claimed, bool) or not isinstance(claimed, (int, float)) or abs(claimed) > HUGE:
+    if isinstance(claimed, bool) or not isinstance(claimed, (int, float)) or abs(claimed) > MAX_CLAIMED_VALUE:
         raise ScheduleError(
-            f"the file's provenance.{KEY}.{name} must be a number from {-HUGE:g} to {HUGE:g}, got {claimed!r}"
+            f"the file's provenance.{KEY}.{name} must be a number from {-MAX_CLAIMED_VALUE:g} to "
+            f"{MAX_CLAIMED_VALUE:g}, got {claimed!r}"
         )
     return claimed
 
 
-def _weights(W: MixingMatrix, problem: WeightProblem) -> FloatArray:
+def _weights_on_certificate_edges(W: MixingMatrix, problem: WeightProblem) -> FloatArray:
     """Return the matrix's weights on the certificate's edges. Raise `ScheduleError` if the matrix uses other edges."""
     u, v = problem.edges.T
     A = W.to_csr()
     listed = adjacency_of_edges(problem.nodes, problem.edges, directed=problem.directed).T
-    if not (problem.directed or is_symmetric(W, TOLERANCE)):
+    if not (problem.directed or is_symmetric(W, CLAIM_TOLERANCE)):
         raise ScheduleError("the certificate is for symmetric weights, but the schedule's weights are not symmetric")
     if listed.max() > 1:
         raise ScheduleError("the certificate is malformed: it lists an edge twice")
-    others = off_diagonal(A - A.multiply(listed)).tocoo()
-    if others.nnz:
-        edge = f"{others.col[0]}-{others.row[0]}"
+    unlisted = off_diagonal(A - A.multiply(listed)).tocoo()
+    if unlisted.nnz:
+        edge = f"{unlisted.col[0]}-{unlisted.row[0]}"
         raise ScheduleError(f"the certificate is for a graph without the edge {edge}, which the schedule uses")
     return np.asarray(A[v, u], dtype=np.float64).ravel()

@@ -14,24 +14,29 @@ from topokit.schedule.arguments import checks_positions
 from topokit.spectral import beta
 from topokit.system.search import News, Search, Tell, deadline_of
 from topokit.system.threads import few_threads
-from topokit.weights.optimal.certificate import UNUSED, Certificate, Iterate, compact
-from topokit.weights.optimal.certificate import width as width_of
-from topokit.weights.optimal.interior_point import rebalanced
+from topokit.weights.optimal.certificate import (
+    MIN_USED_WEIGHT,
+    Certificate,
+    SolverIterate,
+    relative_duality_gap,
+    truncate_certificate,
+)
+from topokit.weights.optimal.interior_point import project_onto_circulations
 from topokit.weights.optimal.methods import METHODS, iterates
-from topokit.weights.optimal.one_weight import simple_weights
+from topokit.weights.optimal.one_weight import best_closed_form_weights
 from topokit.weights.optimal.problem import WeightProblem, weight_problem
 
-WIDTH = 1e-6
-NEVER = 1e-10  # a SLEM or a lower bound this close to 1 counts as 1
-HARDLY = 1e-5  # the same for a lower bound, if no converging weights were found
-MANY_NUMBERS = 1_500_000  # certificates with more entries take megabytes in a file, so they are compacted
-ROUNDED = 1e-9  # fraction of the spectral gap that dropping tiny weights may cost
+DEFAULT_CERTIFICATE_WIDTH = 1e-6
+MIN_SPECTRAL_GAP = 1e-10  # a SLEM or a lower bound this close to 1 counts as 1
+MIN_GAP_IF_UNCONVERGED = 1e-5  # the same for a lower bound, if no converging weights were found
+MAX_UNCOMPACTED_ENTRIES = 1_500_000  # certificates with more entries take megabytes in a file, so they are compacted
+MAX_PRUNING_GAP_LOSS = 1e-9  # fraction of the spectral gap that dropping tiny weights may cost
 
 Stop = Literal["width", "end", "time", "interrupt"]
 
 
 @dataclass(frozen=True)
-class Reached(News):
+class SlemBoundsProgress(News):
     """Progress of a solver, with the upper and lower bound on the optimal SLEM."""
 
     upper: float
@@ -78,7 +83,7 @@ class OptimalWeights:
     @property
     def certificate_width(self) -> float:
         """The duality gap relative to the spectral gap, (slem - lower)/(1 - slem)."""
-        return width_of(self.slem, self.lower)
+        return relative_duality_gap(self.slem, self.lower)
 
     def sentence(self) -> str:
         """Describe how good the weights are, in one sentence.
@@ -89,12 +94,12 @@ class OptimalWeights:
         >>> optimal_weights(nx.petersen_graph(), "fdla").sentence()
         'SLEM 0.428571; no weights on these edges achieve less than 0.428571 (certificate width 0, by closed-form)'
         """
-        shown = "0" if self.certificate_width < 1e-12 else f"{self.certificate_width:.1e}"
-        what = "beta" if self.problem.directed else "SLEM"
+        width_text = "0" if self.certificate_width < 1e-12 else f"{self.certificate_width:.1e}"
+        metric = "beta" if self.problem.directed else "SLEM"
         kind = "nonnegative weights" if self.problem.nonnegative else "weights"
         return (
-            f"{what} {self.slem:.6g}; no {kind} on these edges achieve less than {self.lower:.6g} (certificate "
-            f"width {shown}, by {self.method})"
+            f"{metric} {self.slem:.6g}; no {kind} on these edges achieve less than {self.lower:.6g} (certificate "
+            f"width {width_text}, by {self.method})"
         )
 
     def provenance(self) -> dict[str, Any]:
@@ -111,7 +116,7 @@ def optimal_weights(
     graph: GraphLike | WeightProblem,
     objective: Literal["fdla", "fmmc"] = "fdla",
     *,
-    width: float = WIDTH,
+    width: float = DEFAULT_CERTIFICATE_WIDTH,
     time_limit: float | None = None,
     upper: Any | None = None,
     self_loops: bool = True,
@@ -166,7 +171,7 @@ def optimal_weights(
         raise InputError(f"the certificate width must be between 0 and 1, got {width}")
     if method not in METHODS:
         raise InputError(f"unknown method {method!r} of optimal weights; {choices(method, METHODS)}")
-    search: Search[Iterate] = Search(deadline_of(time_limit))
+    search: Search[SolverIterate] = Search(deadline_of(time_limit))
     problem = graph
     if not isinstance(problem, WeightProblem):
         problem = weight_problem(problem, objective, upper=upper, self_loops=self_loops)
@@ -174,44 +179,44 @@ def optimal_weights(
         certificate = Certificate.symmetric(problem, np.zeros((1, 0)), np.zeros((1, 0)), np.zeros(1))
         return OptimalWeights(problem, np.zeros(0), 0.0, 0.0, certificate, "closed-form")
     with search.running(problem.nodes):
-        for iterations, (name, found) in enumerate(iterates(problem, method, search)):
-            search.offer(found, found.upper - found.lower)
+        for iterations, (solver_name, iterate) in enumerate(iterates(problem, method, search)):
+            search.offer(iterate, iterate.upper - iterate.lower)
             if progress is not None:
-                said = f"{name} {iterations}: SLEM {found.upper:.8g}, lower bound {found.lower:.8g}"
-                progress(Reached(search.seconds, said, found.upper, found.lower))
-            if _near(found, width) and _near(_as_stored(found), width):
+                message = f"{solver_name} {iterations}: SLEM {iterate.upper:.8g}, lower bound {iterate.lower:.8g}"
+                progress(SlemBoundsProgress(search.seconds, message, iterate.upper, iterate.lower))
+            if _is_within_width(iterate, width) and _is_within_width(_with_round_tripped_certificate(iterate), width):
                 search.stopped = "bound"
                 break
-            if found.lower > 1 + NEVER or search.timed_out:
+            if iterate.lower > 1 + MIN_SPECTRAL_GAP or search.timed_out:
                 break
     stopped: Stop = "width" if search.stopped == "bound" else search.stopped
     with few_threads(problem.nodes):
-        rebalancing_width = width if name == "interior-point" else None
-        weights, reached = _without_unused(problem, search.best, rebalancing_width)
+        rebalancing_width = width if solver_name == "interior-point" else None
+        weights, slem = _prune_tiny_weights(problem, search.best, rebalancing_width)
         if stopped != "width" and not problem.directed:  # a solver that stopped early may be worse than a closed form
-            simple = simple_weights(problem)
-            if simple is not None and simple.slem < reached:
-                weights, reached = simple
-        certificate = _as_stored(search.best).certificate()
-    lower = min(certificate.bound(reached), reached)
-    _require_mixing(problem, weights, reached, lower, stopped)
-    return OptimalWeights(problem, weights, reached, lower, certificate, name, iterations, search.seconds, stopped)
+            simple = best_closed_form_weights(problem)
+            if simple is not None and simple.slem < slem:
+                weights, slem = simple
+        certificate = _with_round_tripped_certificate(search.best).certificate()
+    lower = min(certificate.bound(slem), slem)
+    _require_convergent_and_feasible(problem, weights, slem, lower, stopped)
+    return OptimalWeights(problem, weights, slem, lower, certificate, solver_name, iterations, search.seconds, stopped)
 
 
-def _near(found: Iterate, wanted: float) -> bool:
-    return found.width <= wanted or found.upper <= found.lower
+def _is_within_width(iterate: SolverIterate, max_width: float) -> bool:
+    return iterate.width <= max_width or iterate.upper <= iterate.lower
 
 
-def _as_stored(found: Iterate) -> Iterate:
+def _with_round_tripped_certificate(iterate: SolverIterate) -> SolverIterate:
     """Return the iterate with the bound that its certificate proves after being compacted and stored in a file."""
-    certificate = found.certificate()
-    if certificate.left.size > MANY_NUMBERS and not certificate.problem.directed:
-        certificate = compact(certificate, found.upper)
+    certificate = iterate.certificate()
+    if certificate.left.size > MAX_UNCOMPACTED_ENTRIES and not certificate.problem.directed:
+        certificate = truncate_certificate(certificate, iterate.upper)
     stored = Certificate.from_dict(certificate.problem.nodes, certificate.to_dict())
-    return replace(found, lower=min(found.lower, stored.bound(found.upper)), certificate=lambda: stored)
+    return replace(iterate, lower=min(iterate.lower, stored.bound(iterate.upper)), certificate=lambda: stored)
 
 
-def _without_unused(problem: WeightProblem, best: Iterate, width: float | None) -> tuple[FloatArray, float]:
+def _prune_tiny_weights(problem: WeightProblem, best: SolverIterate, width: float | None) -> tuple[FloatArray, float]:
     """Set tiny weights to 0 if the SLEM does not suffer. Return the weights and their independently computed SLEM.
 
     Directed weights from the interior-point method must then be rebalanced. This may raise the SLEM, as long as the
@@ -219,10 +224,10 @@ def _without_unused(problem: WeightProblem, best: Iterate, width: float | None) 
     """
     slem = beta(problem.matrix(best.weights))
     if problem.nonnegative and problem.self_weights != "zero":
-        pruned = np.where(best.weights < UNUSED, 0.0, best.weights)
-        max_slem = slem + ROUNDED * (1 - slem)
+        pruned = np.where(best.weights < MIN_USED_WEIGHT, 0.0, best.weights)
+        max_slem = slem + MAX_PRUNING_GAP_LOSS * (1 - slem)
         if problem.directed and width is not None:
-            pruned = rebalanced(problem, pruned)
+            pruned = project_onto_circulations(problem, pruned)
             max_slem = max(max_slem, (best.lower + width) / (1 + width))
         if problem.excess(pruned) <= 1e-9:
             pruned_slem = beta(problem.matrix(pruned))
@@ -231,7 +236,9 @@ def _without_unused(problem: WeightProblem, best: Iterate, width: float | None) 
     return best.weights, slem
 
 
-def _require_mixing(problem: WeightProblem, weights: FloatArray, reached: float, lower: float, stopped: Stop) -> None:
+def _require_convergent_and_feasible(
+    problem: WeightProblem, weights: FloatArray, slem: float, lower: float, stopped: Stop
+) -> None:
     """Raise an error if the weights do not converge or violate their constraints."""
     remedies = []
     if problem.upper is not None:
@@ -239,8 +246,8 @@ def _require_mixing(problem: WeightProblem, weights: FloatArray, reached: float,
     if problem.self_weights == "zero":
         remedies.append("allow self-loops")
     remedy = " or ".join(remedies) or "add edges"
-    converges = reached < 1 - NEVER
-    if lower > 1 - NEVER or (not converges and lower > 1 - HARDLY):
+    converges = slem < 1 - MIN_SPECTRAL_GAP
+    if lower > 1 - MIN_SPECTRAL_GAP or (not converges and lower > 1 - MIN_GAP_IF_UNCONVERGED):
         if not remedies:  # a connected graph mixes, but here too slowly for the solver's precision
             raise GraphError(
                 "this graph mixes too slowly to optimize its weights: no weights have a spectral gap above "
@@ -250,7 +257,7 @@ def _require_mixing(problem: WeightProblem, weights: FloatArray, reached: float,
     if not converges:
         when = "" if stopped == "end" else " in the available time"
         raise ConvergenceError(
-            f"no weights that converge were found{when}: the best SLEM is {reached:.6g}, and the lower bound is "
+            f"no weights that converge were found{when}: the best SLEM is {slem:.6g}, and the lower bound is "
             f"{lower:.6g}; allow more time, or {remedy}"
         )
     excess = problem.excess(weights)
