@@ -208,9 +208,8 @@ def _round_for_root(nodes: int, edges: IntArray, weights: FloatArray, root: floa
     eye = sparse.eye_array(nodes)
     if root == round(root) and (weights == 1).all():
         numerators = sparse.coo_array(root * eye - weighted_laplacian(nodes, edges, weights))
-        return MixingMatrix.from_quotients(
-            nodes, numerators.row, numerators.col, numerators.data.astype(np.int64), round(root)
-        )
+        integers = numerators.data.astype(np.int64)
+        return MixingMatrix.from_quotients(nodes, numerators.row, numerators.col, integers, round(root))
     # Large weights would sum to 1 only roughly. Multiples of this unit are added without a rounding error.
     max_weighted_degree = np.bincount(edges.ravel(), np.abs(weights).repeat(2)).max()
     unit = 2.0 ** (ceil(log2(1 + max_weighted_degree / root)) - 52)

@@ -169,7 +169,6 @@ def inner_outer_exponential(nodes: int, hosts: int | None = None, gpus: int | No
         from_place = (place - (1 << t % num_inner_distances)) % (gpus - 1)
         from_rank = (outward_rank + 1 + from_place) % gpus
         source = np.where(rank == outward_rank, from_host * gpus + rank, host * gpus + from_rank)
-        rounds.append(
-            MixingMatrix.from_quotients(nodes, np.append(node_ids, node_ids), np.append(node_ids, source), 1, 2)
-        )
+        W = MixingMatrix.from_quotients(nodes, np.append(node_ids, node_ids), np.append(node_ids, source), 1, 2)
+        rounds.append(W)
     return tuple(rounds)

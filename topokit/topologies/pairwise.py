@@ -98,9 +98,8 @@ def pairwise_topology(
     if rates == "optimal":
         solution = optimal.optimal_rates(underlying, limit=float(node_rate), tolerance=SOLVER_TOLERANCE)
     else:
-        solution = optimal.fastest_mixing_process(
-            underlying, budget=float(node_rate * nodes / 2), tolerance=SOLVER_TOLERANCE
-        )
+        total_rate = float(node_rate * nodes / 2)
+        solution = optimal.fastest_mixing_process(underlying, budget=total_rate, tolerance=SOLVER_TOLERANCE)
     rounded_rates = round_to_six_digits(solution.weights)
     used = rounded_rates > 0
     kind = Pairwise(nodes, solution.edges[used].tolist(), rounded_rates[used].tolist(), seed)

@@ -56,9 +56,9 @@ def _ceca_round(senders: IntArray, others: int, digit: int) -> MixingMatrix:
 
 
 def _ceca_schedule(nodes: int, senders: Callable[[int, int], IntArray]) -> Cyclic:
-    rounds = [
-        _ceca_round(senders(others, digit), others, digit) for others, digit in _binary_prefixes_and_digits(nodes)
-    ]
+    rounds = []
+    for others, digit in _binary_prefixes_and_digits(nodes):
+        rounds.append(_ceca_round(senders(others, digit), others, digit))
     return Cyclic(rounds, copies=2, mixing="row-stochastic")
 
 

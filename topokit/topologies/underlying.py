@@ -49,9 +49,8 @@ def underlying_graph(nodes: int, graph: str | Graph, seed: int, caller: str) -> 
         )
     messages_of(graph, caller)
     cleaned_graph = graph.copy()
-    cleaned_graph.remove_edges_from(
-        list(nx.selfloop_edges(graph))
-    )  # an exported round stores its self weights as self-loops
+    # An exported round stores its self weights as self-loops.
+    cleaned_graph.remove_edges_from(list(nx.selfloop_edges(graph)))
     cleaned_graph.remove_edges_from([(u, v) for u, v, data in graph.edges(data=True) if is_zero(data.get("weight"))])
     return cleaned_graph
 
