@@ -15,20 +15,10 @@ from topokit.registry import WEIGHTS
 from topokit.system.sizes import TRACE_NODES
 from topokit.weights.given import matrix_of_edges
 
-EDGE_LOCAL_RULES = (
-    "metropolis-hastings",
-    "metropolis-boyd",
-    "neighbour-mean",
-    "push-sum",
-)  # only an edge's ends set its weight
-RULES = (
-    *EDGE_LOCAL_RULES,
-    "max-degree",
-    "max-degree-plus-one",
-    "uniform",
-    "balanced",
-    "given",
-)  # these need no connected graph
+# In these rules, only the two ends of an edge determine its weight.
+EDGE_LOCAL_RULES = ("metropolis-hastings", "metropolis-boyd", "neighbour-mean", "push-sum")
+# These rules need no connected graph.
+RULES = (*EDGE_LOCAL_RULES, "max-degree", "max-degree-plus-one", "uniform", "balanced", "given")
 BATCH = 1000  # the rounds that get their weights at once
 
 

@@ -82,16 +82,20 @@ def _optimise_preferring_nonnegative(graph: GraphLike, time_limit: float | None 
         return replace(unconstrained, stopped="interrupt")
     except (ConvergenceError, GraphError):  # nonnegative weights may fail where unconstrained ones succeed
         return unconstrained
-    if "network" in options:
-        slowdown = nonnegative.seconds / unconstrained.seconds
-    else:
-        # The number of rounds is proportional to -1 / log(SLEM).
-        slowdown = log(unconstrained.slem) / log(nonnegative.slem)
-    if slowdown <= MAX_NONNEGATIVE_SLOWDOWN:
+    if _relative_cost(nonnegative, unconstrained, on_network="network" in options) <= MAX_NONNEGATIVE_SLOWDOWN:
         return nonnegative
     if nonnegative.stopped == "interrupt":
         return replace(unconstrained, stopped="interrupt")
     return unconstrained
+
+
+def _relative_cost(
+    result: OptimalWeights | NetworkWeights, baseline: OptimalWeights | NetworkWeights, *, on_network: bool
+) -> float:
+    """Return the ratio of the rounds (on a network: the seconds) that two results need to reach consensus."""
+    if on_network:
+        return result.seconds / baseline.seconds
+    return log(baseline.slem) / log(result.slem)
 
 
 @weighting(

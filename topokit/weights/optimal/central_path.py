@@ -37,9 +37,7 @@ MAX_ITERATIONS = 100  # maximum number of steps
 STALL_WINDOW = 8  # the number of iterates over which progress is measured
 STALL_RATIO = 0.5  # stop unless the duality gap shrinks by this factor over those iterates
 STEP_TO_BOUNDARY_FRACTION = 0.98  # step length, as a fraction of the distance to the boundary
-BACKTRACK_FACTORS = 0.8 ** np.arange(
-    40
-)  # backtracking factors, because the distance to the boundary is only an estimate
+BACKTRACK_FACTORS = 0.8 ** np.arange(40)  # needed because the distance to the boundary is only an estimate
 
 
 class SemidefiniteProgram(Protocol):
@@ -172,17 +170,15 @@ def _predictor_corrector_step(program: SemidefiniteProgram, point: PrimalDualPoi
         _symmetrise(X @ (D @ dY)) for X, D, dY in zip(inverses, predictor.matrices, predictor.duals, strict=True)
     ]
     corrector = newton_direction(mu, second_order, predictor.slacks * predictor.multipliers / z)
-    step_fraction = STEP_TO_BOUNDARY_FRACTION - 0.08 * (
-        1 - min(1.0, corrector.max_primal_step, corrector.max_dual_step)
-    )
+    max_step = min(1.0, corrector.max_primal_step, corrector.max_dual_step)
+    step_fraction = STEP_TO_BOUNDARY_FRACTION - 0.08 * (1 - max_step)  # short steps stay farther from the boundary
     full_lengths = np.minimum(1.0, [step_fraction * corrector.max_primal_step, step_fraction * corrector.max_dual_step])
     for a, b in np.outer(BACKTRACK_FACTORS, full_lengths):
         s = point.s + float(a * corrector.step[0])
         x = point.x + a * corrector.step[1:]
         with suppress(linalg.LinAlgError):
-            return PrimalDualPoint(
-                program, s, x, _add_scaled(point.duals, corrector.duals, b), y + b * corrector.multipliers
-            )
+            duals = _add_scaled(point.duals, corrector.duals, b)
+            return PrimalDualPoint(program, s, x, duals, y + b * corrector.multipliers)
     raise linalg.LinAlgError("no step length keeps the point feasible")
 
 

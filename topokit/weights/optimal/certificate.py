@@ -58,11 +58,8 @@ def dual_bound(problem: WeightProblem, trace: float, edge_gains: FloatArray, pri
     reduced_gains = edge_gains - problem.ends_sum(prices)
     maxima = np.where(reduced_gains > 0, high, low) * reduced_gains
     bound = trace - prices.sum() - maxima.sum()
-    rounding = (
-        ROUNDING_ALLOWANCE_ULPS
-        * EPS
-        * (1 + np.abs(prices).sum() + np.abs(high) @ np.abs(reduced_gains) + np.abs(high) @ np.abs(edge_gains))
-    )
+    magnitude = 1 + np.abs(prices).sum() + np.abs(high) @ np.abs(reduced_gains) + np.abs(high) @ np.abs(edge_gains)
+    rounding = ROUNDING_ALLOWANCE_ULPS * EPS * magnitude
     return max(0.0, float(bound - rounding))
 
 

@@ -145,13 +145,13 @@ class _CayleyLinearProgram:
         if self.problem.self_weights == "free" or (excess < 0 and self.problem.self_weights == "nonnegative"):
             return weights
         room = weights - self.low if excess > 0 else self.high - weights
-        return np.asarray(weights - room * excess / max(self.edges_per_node @ room, EPS), dtype=np.float64)
+        return np.asarray(weights - room * excess / max(float(self.edges_per_node @ room), EPS), dtype=np.float64)
 
     def gaps_by_mode(self, weights: FloatArray) -> FloatArray:
         """Return 1 - |lambda| for every character, computed so that tiny values stay accurate."""
         one_minus_lambda = self.laplacian_eigenvalues @ weights
-        squared_gap = 2 * one_minus_lambda.real - np.abs(one_minus_lambda) ** 2
-        return np.asarray(squared_gap / (1 + np.sqrt(np.maximum(1 - squared_gap, 0))), dtype=np.float64)
+        one_minus_square = 2 * one_minus_lambda.real - np.abs(one_minus_lambda) ** 2
+        return np.asarray(one_minus_square / (1 + np.sqrt(np.maximum(1 - one_minus_square, 0))), dtype=np.float64)
 
     def solve(self, mode: IntArray, angle: FloatArray) -> _LinearProgramSolution:
         """Maximise the gap under the given cuts.

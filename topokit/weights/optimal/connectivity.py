@@ -127,9 +127,8 @@ class ConnectivityProblem:
         if not (np.isfinite(trace) and trace > 0):
             return np.inf
         differences = F[self.edges[:, 0]] - F[self.edges[:, 1]]
-        gains = np.bincount(self.groups, np.einsum("ij,ij->i", differences, differences), self.count) * (
-            (1 + rounding) / trace
-        )
+        squared_distances = np.einsum("ij,ij->i", differences, differences)
+        gains = np.bincount(self.groups, squared_distances, self.count) * ((1 + rounding) / trace)
         prices = np.maximum(prices, 0) / trace
         reduced_gains = gains - self.limits.T @ prices * (1 - rounding)
         # Bound a positive reduced cost by the largest weight that the group could have on its own.
@@ -319,19 +318,17 @@ def optimal_rates(
     nodes, edges, edge_groups = _read_edges_and_groups(graph, groups)
     limits = broadcast_checked_numbers(np.arange(nodes), limit, "the limit", positive=True)
     max_rates = np.full(int(edge_groups.max()) + 1, np.inf)
-    np.minimum.at(
-        max_rates, edge_groups, broadcast_checked_numbers(edges, np.inf if upper is None else upper, "the largest rate")
-    )
+    edge_bounds = broadcast_checked_numbers(edges, np.inf if upper is None else upper, "the largest rate")
+    np.minimum.at(max_rates, edge_groups, edge_bounds)
     usable_groups = max_rates > 0
     usable_edges = usable_groups[edge_groups]
     _, renumbered_groups = np.unique(edge_groups[usable_edges], return_inverse=True)  # renumber the remaining groups
     bounded = np.isfinite(max_rates[usable_groups])
     at_nodes = WeightProblem(nodes, edges[usable_edges]).sums @ group_sum_matrix(renumbered_groups).T
     rows = sparse.csr_array(sparse.vstack((at_nodes, sparse.eye_array(bounded.size, format="csr")[bounded])))
+    bounds = np.append(limits, max_rates[usable_groups][bounded])
     try:
-        problem = ConnectivityProblem(
-            nodes, edges[usable_edges], rows, np.append(limits, max_rates[usable_groups][bounded]), renumbered_groups
-        )
+        problem = ConnectivityProblem(nodes, edges[usable_edges], rows, bounds, renumbered_groups)
     except GraphError as error:
         raise GraphError(f"without the edges whose rate is bounded by 0, {error}") from None
     solution = maximal_connectivity(problem, tolerance=tolerance, time_limit=time_limit)

@@ -192,9 +192,8 @@ class _AugmentedLagrangianSolver:
             slem = self.measure_slem_and_keep_best(feasible_weights)
         # A larger penalty speeds up the convergence of the weights, a smaller one that of the dual point.
         primal_error = slem - point.level
-        dual_error = point.level - dual_bound(
-            self.problem, point.trace, point.edge_gains, point.node_prices, self.upper
-        )
+        bound = dual_bound(self.problem, point.trace, point.edge_gains, point.node_prices, self.upper)
+        dual_error = point.level - bound
         if primal_error > dual_error:
             lagrangian.penalty_scale = min(lagrangian.penalty_scale * 1.1, 3.0)
         else:

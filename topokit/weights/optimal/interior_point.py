@@ -75,9 +75,8 @@ def _iterate_from_point(problem: WeightProblem, program: LaplacianProgram, point
     lower = dual_bound(problem, float(positive - negative) * scale, edge_gains, prices, upper)
 
     def certificate() -> Certificate:
-        return truncate_certificate(
-            Certificate.symmetric(problem, point.dual_factors[0], point.dual_factors[1], prices), upper
-        )
+        full_certificate = Certificate.symmetric(problem, point.dual_factors[0], point.dual_factors[1], prices)
+        return truncate_certificate(full_certificate, upper)
 
     return SolverIterate(point.x, upper, lower, certificate)
 
@@ -88,10 +87,10 @@ def strictly_feasible_weights(problem: WeightProblem) -> tuple[FloatArray, BoolA
     if problem.self_weights != "zero":
         metropolis = problem.metropolis_weights()
         upper = np.inf if problem.upper is None else problem.upper
-        # A margin in proportion to the bound would vanish at a bound of 0, which weights of any sign may have.
-        max_weights = (
-            (1 - INITIAL_BOUND_MARGIN) * upper if problem.nonnegative else upper - INITIAL_BOUND_MARGIN * metropolis
-        )
+        if problem.nonnegative:
+            max_weights = (1 - INITIAL_BOUND_MARGIN) * upper
+        else:  # the bound may be 0, where a margin in proportion to it would vanish
+            max_weights = upper - INITIAL_BOUND_MARGIN * metropolis
         return np.asarray(np.minimum(metropolis, max_weights), dtype=np.float64), fixed
     low, high = problem.box(1.0)
     while True:
