@@ -28,7 +28,9 @@ NO_NCCL = (
 
 def count_ranks() -> int:
     """Return the number of ranks, from the program's process group or from the launcher's environment."""
-    return dist.get_world_size() if dist.is_initialized() else int(os.environ.get("WORLD_SIZE", "1"))
+    if dist.is_initialized():
+        return dist.get_world_size()
+    return int(os.environ.get("WORLD_SIZE", "1"))
 
 
 def destroy_group() -> None:
@@ -46,7 +48,8 @@ def make_group(device: torch.device, asked: str = "auto", timeout: float = 600.0
     `InputError` that names this feature is raised.
     """
     launched = launcher_store(timeout)
-    rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+    rank = int(os.environ["RANK"])
+    size = int(os.environ["WORLD_SIZE"])
     run = agree_on_run(launched, timeout)
     store = PrefixStore(run, launched)
     # Compare UUIDs, not indices: if a launcher shows each rank only its own GPU, all have index 0.
@@ -60,7 +63,8 @@ def make_group(device: torch.device, asked: str = "auto", timeout: float = 600.0
         choose_interface(store, rank, size)
         found = probe_connections(store, rank, size)
     if backend == "nccl" and found is not None:
-        backend, why = "gloo", "through host memory, as some ranks cannot connect"
+        backend = "gloo"
+        why = "through host memory, as some ranks cannot connect"
         if rank == 0:
             warn(NO_NCCL)
     registered = backend
@@ -71,7 +75,10 @@ def make_group(device: torch.device, asked: str = "auto", timeout: float = 600.0
         # In this version, `device_id=` turns on NCCL's non-blocking mode, which can hang (pytorch/pytorch#153960).
         # The variable stays set, because groups that are created later read it too.
         os.environ.setdefault("TORCH_NCCL_USE_COMM_NONBLOCKING", "0")
-    with environment({NAME: "lo"} if found is not None and found.hidden[rank] else {}):
+    variables = {}
+    if found is not None and found.hidden[rank]:
+        variables[NAME] = "lo"
+    with environment(variables):
         dist.init_process_group(
             registered,
             # Give the process group its own connection to the store: a blocking wait on a shared connection would lock
@@ -123,7 +130,9 @@ def choose_backend(asked: str, devices: Sequence[str]) -> tuple[str, str]:
         return asked, ""
     if not obstacle:
         return "nccl", "each rank has a GPU of its own"
-    return "gloo", "" if set(devices) == {"cpu"} else f"through host memory, as {obstacle}"
+    if set(devices) == {"cpu"}:
+        return "gloo", ""
+    return "gloo", f"through host memory, as {obstacle}"
 
 
 def backends_of(group: dist.ProcessGroup | None) -> dict[str, str]:

@@ -61,8 +61,12 @@ class Routes:
     @classmethod
     def if_needed(cls, linked: BoolArray) -> Routes | None:
         """Return the routes, or None if all pairs are linked, or if the links do not connect the ranks."""
-        routes = None if linked.all() else cls(linked)
-        return routes if routes is not None and len(routes.tree) == len(linked) else None
+        if linked.all():
+            return None
+        routes = cls(linked)
+        if len(routes.tree) != len(linked):
+            return None
+        return routes
 
     def blocked_pair(self) -> tuple[int, int]:
         """Return the first pair of ranks that have no link."""

@@ -88,7 +88,9 @@ def environment(variables: dict[str, str]) -> Iterator[None]:
 
 def announced_address() -> str:
     """Return the address at which gloo listens."""
-    return own_host() if given_interface() else _address_of_hostname()
+    if given_interface():
+        return own_host()
+    return _address_of_hostname()
 
 
 def listen(host: str) -> socket.socket:

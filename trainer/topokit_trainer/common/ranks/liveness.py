@@ -244,14 +244,16 @@ def _reachable_host() -> str:
     store = torch_private.default_store() if dist.is_initialized() else None
     while isinstance(store, PrefixStore):
         store = store.underlying_store
-    return own_host(store.host if isinstance(store, TCPStore) else None)
+    store_host = store.host if isinstance(store, TCPStore) else None
+    return own_host(store_host)
 
 
 def _keep_alive(connection: socket.socket, timeout: float) -> None:
     """Let the operating system close a connection whose other host has not answered for most of `timeout` seconds."""
     interval = min(max(int(timeout / 10), 1), MAX_KEEPALIVE_INTERVAL)
     idle_option = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"  # the name on macOS
-    for name, value in (idle_option, interval), ("TCP_KEEPINTVL", interval), ("TCP_KEEPCNT", KEEPALIVE_PROBES):
+    options = {idle_option: interval, "TCP_KEEPINTVL": interval, "TCP_KEEPCNT": KEEPALIVE_PROBES}
+    for name, value in options.items():
         connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 
@@ -268,7 +270,10 @@ def _connect_to_all(addresses: dict[int, Sequence[Any]]) -> dict[int, socket.soc
                 connection.setblocking(False)
                 connection.connect_ex(address)
                 pending.register(connection, selectors.EVENT_WRITE, (rank, connection))
-        while pending.get_map() and (ready := pending.select(deadline - time.monotonic())):
+        while pending.get_map():
+            ready = pending.select(deadline - time.monotonic())
+            if not ready:
+                break
             for key, _ in ready:
                 rank, connection = key.data
                 pending.unregister(connection)
@@ -279,7 +284,8 @@ def _connect_to_all(addresses: dict[int, Sequence[Any]]) -> dict[int, socket.soc
                 else:
                     connections[rank] = connection
         for key in pending.get_map().values():  # a firewall drops these
-            key.data[1].close()
+            _, connection = key.data
+            connection.close()
     return connections
 
 

@@ -76,14 +76,17 @@ class Peers:
     """
 
     def __init__(self, rank: int, size: int, store: Store, *, lost_after: float = 3.0, timeout: float = 60.0) -> None:
-        self.rank, self.size, self.lost_after = rank, size, lost_after
+        self.rank = rank
+        self.size = size
+        self.lost_after = lost_after
         self.events: list[tuple[Change, int]] = []
         self.host = own_host()
         self._changed = Condition()
         self._status: dict[str, Any] = {}
         self._drops: Counter[int] = Counter()
         self._numbers = itertools.count()
-        self._closing = self._news = False
+        self._closing = False
+        self._news = False
         with ExitStack() as sockets:
             self.listener = sockets.enter_context(listen(self.host))
             self.listener.settimeout(SOCKET_TIMEOUT)
@@ -102,7 +105,8 @@ class Peers:
 
     def _rendezvous(self, store: Store, timeout: float) -> dict[int, _Peer]:
         """Publish this rank's address in the store, and wait for the addresses of all other ranks."""
-        keys, deadline = [f"peer {rank}" for rank in range(self.size)], time.monotonic() + timeout
+        keys = [f"peer {rank}" for rank in range(self.size)]
+        deadline = time.monotonic() + timeout
         try:
             self.token = store.compare_set("peers token", "", uuid.uuid4().hex).decode()
             self.incarnation = store.add(f"peers started {self.rank}", 1) - 1
@@ -147,7 +151,8 @@ class Peers:
         """
         with self._changed:
             living = [self._peers[rank] for rank in self.living()]
-            if 2 * sum(peer.drops > peer.known_drops for peer in living) <= self.size:
+            dropped_by = [peer for peer in living if peer.drops > peer.known_drops]
+            if 2 * len(dropped_by) <= self.size:
                 return False
             for peer in living:
                 peer.known_drops = peer.drops
@@ -156,7 +161,9 @@ class Peers:
     def status_of(self, rank: int) -> dict[str, Any]:
         """Return the last status that a rank has published since its last restart."""
         with self._changed:
-            return dict(self._status if rank == self.rank else self._peers[rank].status)
+            if rank == self.rank:
+                return dict(self._status)
+            return dict(self._peers[rank].status)
 
     def address_of(self, rank: int) -> Address:
         """Return the address at which a rank accepts connections."""
@@ -240,7 +247,8 @@ class Peers:
                     self._update(heartbeat, address)
 
     def _update(self, heartbeat: dict[str, Any], address: Address) -> None:
-        rank, incarnation = heartbeat["rank"], heartbeat["incarnation"]
+        rank = heartbeat["rank"]
+        incarnation = heartbeat["incarnation"]
         with self._changed:
             self._tick()
             peer = self._peers[rank]
@@ -251,9 +259,11 @@ class Peers:
                 return
             elif peer.condition == "silent":
                 self._note("back", rank)
-            peer.last_seen, peer.condition = self._ticked, "living"
+            peer.last_seen = self._ticked
+            peer.condition = "living"
             if heartbeat["number"] > peer.number:
-                peer.number, peer.status = heartbeat["number"], heartbeat["status"]
+                peer.number = heartbeat["number"]
+                peer.status = heartbeat["status"]
                 peer.drops = heartbeat["drops"].get(str(self.rank), 0)
             if heartbeat["leaves"]:
                 peer.condition = "ended"

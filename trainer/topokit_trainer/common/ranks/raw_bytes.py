@@ -69,7 +69,9 @@ def _column_summaries(tensor: Tensor) -> list[list[Tensor]]:
 
 
 def _as_words(data: Tensor) -> Tensor:
-    return (data.clone() if data.storage_offset() % 8 else data).view(torch.int64)
+    if data.storage_offset() % 8:  # a view as int64 must be aligned
+        data = data.clone()
+    return data.view(torch.int64)
 
 
 def range_fingerprints(tensor: Tensor, cuts: Sequence[int]) -> list[bytes]:

@@ -66,7 +66,9 @@ def _create_group(
     reachability = everyone.among(members) if members else everyone
     rank = options.group_rank
     is_complete = reachability.linked.all()
-    variables = {NAME: "lo"} if reachability.hidden[rank] else {}
+    variables = {}
+    if reachability.hidden[rank]:
+        variables[NAME] = "lo"
     if not is_complete:
         variables["TORCH_GLOO_LAZY_INIT"] = "1"
     with environment(variables):

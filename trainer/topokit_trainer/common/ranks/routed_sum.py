@@ -50,12 +50,13 @@ def start_on_thread(reduce_: Reduce, total: Tensor, group: Any, peers: Mapping[i
         note_progress()
 
     queue = _queues.get(group) or _queues.setdefault(group, _Queue())
-    send, receive = partial(transfer, group.send), partial(transfer, group.recv)
+    send = partial(transfer, group.send)
+    receive = partial(transfer, group.recv)
     return queue.thread.submit(queue.run, reduce_, total, send, receive).result
 
 
 def start_on_stream(reduce_: Reduce, total: Tensor, group: Any, peers: Mapping[int, int]) -> Callable[[], None]:
-    """Do the same with NCCL, whose waits block only a stream."""
+    """Start a sum with NCCL on a separate stream, and return a function that makes the current stream wait for it."""
 
     def transfer(act: Callable[..., Any], tensor: Tensor, peer: int) -> None:
         operation = dist.P2POp(act, as_bytes(tensor), dist.get_global_rank(group, peers[peer]), group)

@@ -37,8 +37,12 @@ def open_store(timeout: float) -> Store:
     store = launcher_store(timeout)
     if "TORCHELASTIC_RUN_ID" in os.environ:
         return PrefixStore(agree_on_run(store, timeout), store)
-    attempt, run = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0"), next(_runs)
-    return PrefixStore(f"topokit {attempt}" + (f" run {run}" if run else ""), store)
+    attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
+    run = next(_runs)
+    prefix = f"topokit {attempt}"
+    if run:
+        prefix += f" run {run}"
+    return PrefixStore(prefix, store)
 
 
 def gather(store: Store, name: str, rank: int, size: int, value: Any) -> list[Any]:
@@ -63,7 +67,8 @@ def launcher_store(timeout: float) -> TCPStore:
             f"several ranks need {', '.join(missing)} in the environment as well as WORLD_SIZE; start the script with "
             "torchrun, which sets them"
         )
-    host, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
+    host = os.environ["MASTER_ADDR"]
+    port = int(os.environ["MASTER_PORT"])
     place = f"{host}:{port} (MASTER_ADDR and MASTER_PORT)"
     if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True" and os.environ["RANK"] == "0":
         try:
@@ -90,7 +95,8 @@ def agree_on_run(store: Store, timeout: float) -> str:
     The store may hold keys of earlier runs and attempts. So each rank posts a new identifier, and rank 0 answers every
     identifier that it finds until all ranks have confirmed. Answers to old identifiers are never read.
     """
-    rank, own = int(os.environ["RANK"]), uuid.uuid4().hex
+    rank = int(os.environ["RANK"])
+    own = uuid.uuid4().hex
     if rank:
         store.set(f"topokit rank {rank}", own)
         try:
@@ -113,9 +119,12 @@ def _answer_ranks(store: Store, run: str, missing: list[int], timeout: float) ->
     answered = set()
     while missing:
         for other in missing:
-            if store.check([f"topokit rank {other}"]) and (found := store.get(f"topokit rank {other}")) not in answered:
-                store.set(f"topokit answer {found.decode()}", run)
-                answered.add(found)
+            if not store.check([f"topokit rank {other}"]):
+                continue
+            identifier = store.get(f"topokit rank {other}")
+            if identifier not in answered:
+                store.set(f"topokit answer {identifier.decode()}", run)
+                answered.add(identifier)
         missing[:] = [other for other in missing if not store.check([f"{run} {other}"])]
         if missing and time.monotonic() > until:
             raise TopokitError(f"rank {missing[0]} did not start within {timeout:g} seconds")

@@ -15,7 +15,10 @@ def name_ranks(ranks: Sequence[int]) -> str:
     """Format ranks for a message. A long list is cut off."""
     if len(ranks) == 1:
         return f"rank {ranks[0]}"
-    return f"ranks {', '.join(map(str, ranks[:SHOWN]))}{' ...' if len(ranks) > SHOWN else ''}"
+    text = f"ranks {', '.join(map(str, ranks[:SHOWN]))}"
+    if len(ranks) > SHOWN:
+        text += " ..."
+    return text
 
 
 class Wait(NamedTuple):

@@ -40,7 +40,8 @@ def separate_messages(group: dist.ProcessGroup | None, device: torch.device) -> 
     own: Any = group or dist.group.WORLD
     if own not in _twins and torch_private.checks_collectives(own, device):
         seconds = torch_private.timeout_of(own, device)
-        _twins[own] = _twin_of(own, default_pg_timeout if seconds is None else timedelta(seconds=seconds))
+        timeout = default_pg_timeout if seconds is None else timedelta(seconds=seconds)
+        _twins[own] = _twin_of(own, timeout)
 
 
 def _twin_of(group: dist.ProcessGroup, timeout: timedelta) -> dist.ProcessGroup:

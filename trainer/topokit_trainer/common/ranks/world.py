@@ -55,12 +55,16 @@ class PeerLostError(BrokenOffError):
     """A collective operation (``what``) failed because a rank (``peer``, if known) is lost or timed out."""
 
     def __init__(self, what: str, error: BaseException, peer: int | None = None, advice: str = AGAIN) -> None:
-        self.what, self.peer = what, peer
+        self.what = what
+        self.peer = peer
         self.advice = advice
         self.reason = reason_of(error)
         self.late = TIMED_OUT.search(self.reason) is not None
-        late = ", or took longer than --timeout" if self.late else ""
-        super().__init__(self.sentence(f"{'a rank' if peer is None else f'rank {peer}'} is lost{late}"))
+        who = "a rank" if peer is None else f"rank {peer}"
+        cause = f"{who} is lost"
+        if self.late:
+            cause += ", or took longer than --timeout"
+        super().__init__(self.sentence(cause))
 
     def sentence(self, cause: str) -> str:
         """Return the error message for a given cause."""
@@ -153,7 +157,9 @@ class World:
 
     def by_process(self) -> World:
         """Return the same ranks, numbered as in the process group."""
-        return self.among([self.rank_of(process) for process in range(self.size)]) if self.order else self
+        if not self.order:
+            return self
+        return self.among([self.rank_of(process) for process in range(self.size)])
 
     def linked(self, one: int, other: int) -> bool:
         """Return whether two ranks can exchange messages directly."""
@@ -168,7 +174,10 @@ class World:
 
     def global_rank(self, rank: int) -> int:
         """Convert a rank of this group to its rank in the default group, by which messages are addressed."""
-        return self.process_of(rank) if self.group is None else dist.get_global_rank(self.group, self.process_of(rank))
+        process = self.process_of(rank)
+        if self.group is None:
+            return process
+        return dist.get_global_rank(self.group, process)
 
     @property
     def staged(self) -> bool:
@@ -208,7 +217,9 @@ class World:
         def finish() -> Tensor:
             with collective("an all-reduce"):
                 wait()
-            return tensor if host is tensor else tensor.copy_(host)
+            if host is not tensor:
+                tensor.copy_(host)
+            return tensor
 
         return finish
 
@@ -236,8 +247,9 @@ class World:
             heads = self._gather_bytes(len(pickled).to_bytes(8) + pickled, SHORT + 8)
             self.traffic.round_trip = min(self.traffic.round_trip, (monotonic() - started) / max(self.size - 1, 1))
             longest = max(int.from_bytes(head[:8]) for head in heads)
-            found = [head[8:] for head in heads] if longest <= SHORT else self._gather_bytes(pickled, longest)
-            return [pickle.loads(data) for data in found]
+            if longest <= SHORT:
+                return [pickle.loads(head[8:]) for head in heads]
+            return [pickle.loads(data) for data in self._gather_bytes(pickled, longest)]
         values: list[Any] = [None] * self.size
         with collective("an all-gather"):
             dist.all_gather_object(values, pickled, group=self.group)
@@ -264,9 +276,11 @@ class World:
     def barrier(self) -> None:
         """Wait for all ranks."""
         if self.backend is not None:
-            index = self.device.index if self.backend == "nccl" else None  # without it, PyTorch guesses and warns
+            device_ids = None
+            if self.backend == "nccl" and self.device.index is not None:
+                device_ids = [self.device.index]  # without it, PyTorch guesses and warns
             with collective("a barrier"):
-                dist.barrier(group=self.group, device_ids=None if index is None else [index])
+                dist.barrier(group=self.group, device_ids=device_ids)
 
     def require_alive(self, what: str, awaited: Iterable[int]) -> None:
         """Raise `PeerLostError` if one of the `awaited` ranks is lost. Every wait outside the backend polls this."""
@@ -341,7 +355,9 @@ class World:
         if failures:
             rank, text = failures[0]
             everywhere = len(failures) == self.size and len({text for _, text in failures}) == 1
-            shared = InputError(text if everywhere else f"rank {rank}: {text}")
+            if not everywhere:
+                text = f"rank {rank}: {text}"
+            shared = InputError(text)
             setattr(shared, AGREED, True)
             raise shared
 
