@@ -34,7 +34,9 @@ class LongWaits:
     """
 
     def __init__(self, settings: Settings, *, can_overlap: bool, needs_whole_steps: bool = False) -> None:
-        remedies = [] if settings.message_dtype == "int8" else ['pass message_dtype="int8"']
+        remedies = []
+        if settings.message_dtype != "int8":
+            remedies.append('pass message_dtype="int8"')
         if settings.rounds_per_step > 1:
             remedies.append("lower rounds_per_step=")
         elif can_overlap:
@@ -44,18 +46,21 @@ class LongWaits:
         self._remedy = ", and ".join(remedies) or "raise every="
         self._has_told = False
         self._rounds = 0
-        self._first = 0.0, 0.0  # the time and the total wait after the first round, which also loads kernels
+        # The measurement starts after the first round, which also loads kernels.
+        self._start_time = 0.0
+        self._waited_at_start = 0.0
 
     def after_round(self, waited: float) -> None:
         """Call this after each blocking round, with the total seconds that this rank has waited."""
         now = perf_counter()
         if not self._rounds:
-            self._first = now, waited
+            self._start_time = now
+            self._waited_at_start = waited
         self._rounds += 1
-        seconds = now - self._first[0]
+        seconds = now - self._start_time
         if self._has_told or self._rounds <= ROUNDS or seconds < SECONDS:
             return
-        fraction = (waited - self._first[1]) / seconds
+        fraction = (waited - self._waited_at_start) / seconds
         if fraction > TOO_LONG:
             self._has_told = True
             logger.info(

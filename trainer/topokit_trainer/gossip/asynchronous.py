@@ -66,7 +66,9 @@ class AsynchronousGroup(FixedGroup):
     def __init__(self, world: World, schedule: Schedule, replica: Replica, *, broadcast: bool) -> None:
         super().__init__(world, schedule, replica)
         _require_all_links(world)
-        self._overwritten = initial_sync.broadcast_model(world, replica) if broadcast else None
+        self._overwritten: initial_sync.Overwritten | None = None
+        if broadcast:
+            self._overwritten = initial_sync.broadcast_model(world, replica)
         replica.untrained.restart(0)
         self._loaded = replica.watch_loads()
         self._finite = FiniteOnly(world.process)
@@ -206,7 +208,9 @@ class AsynchronousGroup(FixedGroup):
                 )
         for ended in self._peers.ended() & self._gossip.rates.keys():
             if self._is_news(ended):
-                advice = f". {USE_BUDGET}" if ("left", ended) in self._peers.events else ""
+                advice = ""
+                if ("left", ended) in self._peers.events:
+                    advice = f". {USE_BUDGET}"
                 logger.info(f"rank {ended} has ended, and rank {rank} trains on without it{advice}")
 
     def _warn_of_training_alone(self) -> None:
@@ -222,7 +226,8 @@ class AsynchronousGroup(FixedGroup):
 
     def _warn_of_undone_load(self) -> None:
         # A load is safe right after a meeting, and a script that loads in every step takes its steps that way.
-        if self._own_steps - 1 not in (self._steps_when_met, self._last_load) and self._is_news("load"):
+        is_safe = self._own_steps - 1 in (self._steps_when_met, self._last_load)
+        if not is_safe and self._is_news("load"):
             warn(UNDONE_LOAD)
         self._last_load = self._own_steps
 
@@ -237,8 +242,12 @@ class AsynchronousGroup(FixedGroup):
 
     def _warn_of_followed_state(self) -> None:
         untrained = self._replica.untrained
-        changed = untrained.values(sorted(untrained.changed().intersection(untrained.names(Kind.FOLLOWED))))
-        if names := [name for name, x in changed.items() if x.is_floating_point() and self._is_news(("state", name))]:
+        changed_names = untrained.changed().intersection(untrained.names(Kind.FOLLOWED))
+        names = []
+        for name, tensor in untrained.values(sorted(changed_names)).items():
+            if tensor.is_floating_point() and self._is_news(("state", name)):
+                names.append(name)
+        if names:
             warn(
                 f"{listed(names, NAMED)} changed without being trained, and asynchronous gossip does not copy such "
                 "state between ranks. The averaged model has the values of rank 0, which may not fit the mean of the "

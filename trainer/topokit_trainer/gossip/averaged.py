@@ -56,9 +56,11 @@ def averaged(
     copied = {name: x for name, x in state.items() if name not in means}
     share = _share(world, stacks, weight)
     rows_of_state = [_as_row(x, world) for x in means.values()]
-    share_of_state = _share(world, rows_of_state, 0.0 if has_nan(copied.values()) else weight)
-    first = world.rank_of(0) if leader is None else leader
-    source = _source(world, first, is_sound=bool(share and share_of_state)) if copied else first
+    weight_of_state = 0.0 if has_nan(copied.values()) else weight
+    share_of_state = _share(world, rows_of_state, weight_of_state)
+    source = world.rank_of(0) if leader is None else leader
+    if copied:
+        source = _source(world, source, is_sound=bool(share and share_of_state))
     if leader is None:
         late = [name for name in copied if replica.untrained.kind(name) is Kind.FOLLOWED]
         _warn_of_late_buffers(late, world.process_of(source))
@@ -124,10 +126,12 @@ def _warn_of_late_buffers(names: list[str], source: int) -> None:
 
 def _differing_state(world: World, untrained: UntrainedState) -> dict[str, Tensor]:
     """Return the saved buffers, and the frozen parameters that have changed, unless they are equal on all ranks."""
-    changed = set().union(*world.gather({name for name in untrained.changed() if not untrained.is_buffer(name)}))
+    changed_here = {name for name in untrained.changed() if not untrained.is_buffer(name)}
+    changed = set().union(*world.gather(changed_here))
     state = untrained.values(name for name in untrained.names(*Kind) if untrained.is_buffer(name) or name in changed)
     forms = {name: form_of(x) for name, x in state.items()}
-    if len(set(world.gather(short_hash(repr(list(forms.values())))))) > 1:  # ranks may name their layers differently
+    forms_hash = short_hash(repr(list(forms.values())))  # without the names: ranks may name their layers differently
+    if len(set(world.gather(forms_hash))) > 1:
         everyone = world.gather(forms)
         state = {name: state[name] for name in everyone[0] if len({theirs.get(name) for theirs in everyone}) == 1}
         if unequal := [name for name in forms if name not in state]:
@@ -139,15 +143,22 @@ def _differing_state(world: World, untrained: UntrainedState) -> dict[str, Tenso
 def _source(world: World, leader: int, *, is_sound: bool) -> int:
     """Return `leader` if it is sound, and otherwise the first rank that is."""
     sound = world.gather(is_sound)
-    return leader if sound[leader] or not any(sound) else sound.index(True)
+    if sound[leader] or not any(sound):
+        return leader
+    return sound.index(True)
 
 
 def _share(world: World, stacks: Sequence[Tensor], weight: float) -> Tensor:
     """Return this rank's share of the mean. A rank that is left out or not finite gets zero, unless all ranks do."""
-    fine = finite_rows(stacks)[0].double() if stacks else torch.ones(1, dtype=torch.float64, device=world.device)
-    own = fine * weight
-    total = float(world.sum(own.clone()))
-    return (own / total if total else torch.full_like(own, 1 / world.size)).cpu()
+    if stacks:
+        is_finite = finite_rows(stacks)[0].double()
+    else:
+        is_finite = torch.ones(1, dtype=torch.float64, device=world.device)
+    own_weight = is_finite * weight
+    total_weight = float(world.sum(own_weight.clone()))
+    if not total_weight:
+        return torch.full_like(own_weight, 1 / world.size).cpu()
+    return (own_weight / total_weight).cpu()
 
 
 def _average_exactly(world: World, stacks: Sequence[Tensor], share: Tensor) -> None:

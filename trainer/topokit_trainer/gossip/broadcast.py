@@ -47,8 +47,13 @@ def copy_from(world: World, tensors: Sequence[Tensor], receivers: Mapping[int, t
     for index, ranks in receivers.items():
         groups.setdefault((root, *ranks), []).append(tensors[index])
     for members, group in groups.items():
-        steps = _binomial_steps(world.rank, members) if world.routes is None else _linked_steps(world, members)
-        for bundle in _bundles(group) if steps else ():
+        if world.routes is None:
+            steps = _binomial_steps(world.rank, members)
+        else:
+            steps = _linked_steps(world, members)
+        if not steps:
+            continue
+        for bundle in _bundles(group):
             _pass_down(world, steps, bundle)
 
 

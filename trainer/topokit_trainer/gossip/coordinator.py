@@ -61,7 +61,8 @@ RELOADED_ALONE = (
 )
 SHARED = 16  # the number of a rank's shared values that the store keeps, because gossiping ranks can be rounds apart
 DESCRIBED = 256  # the number of a rank's last steps whose descriptions are kept, for the same reason
-BACKOFF = 1e-3, 0.1  # the initial and the maximum seconds between two polls of the store
+MIN_POLL_SECONDS = 1e-3  # the pause between two polls of the store doubles from this value
+MAX_POLL_SECONDS = 0.1
 
 
 class Counters(NamedTuple):
@@ -71,6 +72,18 @@ class Counters(NamedTuple):
     measured: int = 0
     sample: int | None = None  # the sample size of the last measurement
     overlapped: int = 0  # the number of the last round that began with `GossipMixer.start`
+
+    @property
+    def progress(self) -> tuple[int, int]:
+        """The counters by which ranks are compared."""
+        return self.steps, self.measured
+
+
+class _RoundWait(NamedTuple):
+    """A wait for peers, with the number of its round (from 1)."""
+
+    round_number: int
+    span: Span
 
 
 class Arrival(NamedTuple):
@@ -127,7 +140,7 @@ class Coordinator:
         self._publish()
         self._shared: deque[tuple[int, object]] = deque([(0, None)], maxlen=SHARED)  # numbered from 1
         self._write("shared", list(self._shared))
-        self._waits: deque[tuple[int, Span]] = deque()  # each wait, with the number of its round (from 1)
+        self._waits: deque[_RoundWait] = deque()
         self._round = 0
         self._lost: PeerLostError | None = None
         self._closed = Event()
@@ -145,17 +158,19 @@ class Coordinator:
         try:
             if self._lost is not None:
                 raise self._lost
-            self._waits.append((round_number, Span(self.world.device)))
+            self._waits.append(_RoundWait(round_number, Span(self.world.device)))
             try:
                 with waiting():
                     yield
             finally:
-                self._waits[-1][1].end()
+                self._waits[-1].span.end()
                 if self._lost is not None:  # the abort has ended this wait, or has caused its error
                     raise self._lost
         except PeerLostError as error:
             lost = self._lost_ranks(error)
-            peer = lost[0] if lost and error.peer is None else error.peer
+            peer = error.peer
+            if peer is None and lost:
+                peer = lost[0]
             who = "another rank" if peer is None else f"rank {peer}"
             cause = "that rank has failed, or has run fewer steps than the others"
             if lost and lost[0] != peer:
@@ -188,13 +203,14 @@ class Coordinator:
     def waited(self) -> float:
         """Return the total seconds of the waits for peers that have completed since the last call."""
         seconds = 0.0
-        while self._waits and self._waits[0][1].over:
-            seconds += self._waits.popleft()[1].seconds
+        while self._waits and self._waits[0].span.over:
+            seconds += self._waits.popleft().span.seconds
         return seconds
 
     def _watch(self) -> None:
         while not self._closed.wait(STALL / 2):
-            if (stalled := self._check_on_peers()) is not None:
+            stalled = self._check_on_peers()
+            if stalled is not None:
                 with waiting(call="a round of gossip on the GPU"):  # the program itself may be blocked anywhere
                     while not self._closed.wait(STALL / 2) and self._check_on_peers() is stalled:
                         pass
@@ -208,11 +224,14 @@ class Coordinator:
             if self._describes and self._store.add("asking", 0):
                 self._publish()
         with suppress(dist.DistError, RuntimeError):
-            waits = [(number, span) for number, span in tuple(self._waits) if not span.over]
-            if waits and self._is_stalled(waits[0][1]) and self._lost is None:
-                self._abort_if_lost(waits[0][1])  # first, because it works without the store
-                self._abort_if_ended(waits[0][0])
-                return waits[0][1]
+            open_waits = [wait for wait in tuple(self._waits) if not wait.span.over]
+            if not open_waits:
+                return None
+            oldest = open_waits[0]
+            if self._is_stalled(oldest.span) and self._lost is None:
+                self._abort_if_lost(oldest.span)  # first, because it works without the store
+                self._abort_if_ended(oldest.round_number)
+                return oldest.span
         return None
 
     def _is_stalled(self, wait: Span) -> bool:
@@ -247,7 +266,8 @@ class Coordinator:
             if self._descriptions:
                 self._publish()
             self._store.set(f"ended {self.world.rank}", str(self._round))
-        if (mailbox := mailbox_of(self.world)) is not None and mailbox.sent:
+        mailbox = mailbox_of(self.world)
+        if mailbox is not None and mailbox.sent:
             wait_until_delivered()
 
     # Leaving a loop
@@ -327,17 +347,19 @@ class Coordinator:
         came = self._own.steps
         first_round = rounds
         missing = deque(range(self.world.size))
-        pause = BACKOFF[0]
+        pause = MIN_POLL_SECONDS
         self._write(name, Arrival(self._own, what, came))
         while True:
             is_refused = self._store.check([f"refused {self._joins}"])  # if so, the counters below are final
             counters, arrivals = self._poll(name, missing)
-            if len({each.begun[:2] for each in arrivals}) == 1:
+            if len({each.begun.progress for each in arrivals}) == 1:
                 return arrivals
             steps = [each.steps for each in counters]
             latest = max(counters, key=lambda each: each.measured)
             if max(steps) > self._own.steps:
-                if what != JOIN and min(rounds - first_round, self._own.steps - came) >= CATCH_UP:
+                shadowed_rounds = rounds - first_round
+                shadowed_steps = self._own.steps - came
+                if what != JOIN and min(shadowed_rounds, shadowed_steps) >= CATCH_UP:
                     raise InputError(_left_behind(what, self.world.rank, came, first_round, steps.index(max(steps))))
                 self.overlapped = max(each.overlapped for each in counters)
                 self._ahead = steps.index(min(count for count in steps if count > self._own.steps))
@@ -348,11 +370,12 @@ class Coordinator:
                 self._refuse_reload()
             else:
                 self.world.require_alive(MEETING, range(self.world.size))  # none can leave before all have come
-                self._require_not_ended(missing[0] if missing else steps.index(min(steps)), name)
+                awaited_rank = missing[0] if missing else steps.index(min(steps))
+                self._require_not_ended(awaited_rank, name)
                 time.sleep(pause)
-                pause = min(2 * pause, BACKOFF[1])
+                pause = min(2 * pause, MAX_POLL_SECONDS)
                 continue
-            pause = BACKOFF[0]
+            pause = MIN_POLL_SECONDS
             self._write(name, Arrival(self._own, what, came))
 
     def _poll(self, name: str, missing: deque[int]) -> tuple[list[Counters], list[Arrival]]:
@@ -367,8 +390,11 @@ class Coordinator:
         if missing:
             return begun, []
         arrivals = [Arrival(Counters(*own), *rest) for own, *rest in self._read(name)]
-        pairs = zip(begun, arrivals, strict=True)
-        return [max(published, arrival.begun, key=lambda each: each[:2]) for published, arrival in pairs], arrivals
+        latest = [
+            max(published, arrival.begun, key=lambda counters: counters.progress)
+            for published, arrival in zip(begun, arrivals, strict=True)
+        ]
+        return latest, arrivals
 
     def _require_not_ended(self, rank: int, name: str) -> None:
         """Raise an error if a rank has ended in good order, without the arrival that this rank waits for."""
@@ -376,10 +402,13 @@ class Coordinator:
             return
         # Check the arrival after the exit, because the rank may have arrived just before it exited.
         key = f"{name} {rank}"
-        if not self._store.check([key]) or json.loads(self._store.get(key))[0][0] < self._own.steps:
-            if lost := self.liveness.lost():
-                raise PeerLostError(MEETING, RuntimeError(f"rank {rank} has ended too"), lost[0])
-            raise InputError(f"rank {rank} has ended, and rank {self.world.rank} waits for it: {COLLECTIVE}")
+        if self._store.check([key]):
+            counters, *_ = json.loads(self._store.get(key))
+            if Counters(*counters).steps >= self._own.steps:
+                return
+        if lost := self.liveness.lost():
+            raise PeerLostError(MEETING, RuntimeError(f"rank {rank} has ended too"), lost[0])
+        raise InputError(f"rank {rank} has ended, and rank {self.world.rank} waits for it: {COLLECTIVE}")
 
     def require_same_step(self) -> None:
         """Raise `InputError` unless all ranks start from the same step. This checks once per start or resume."""
@@ -400,12 +429,12 @@ class Coordinator:
         """Raise `InputError`, here and in `join`, if a rank waits there. It would never take part in a collective."""
         with using_store("a comparison of steps"):
             self._write_place(0)
-        places = self._wait_for(
-            "place",
-            lambda place: place[0] >= self._reloads or place[1] > self._joins,
-            "a comparison of steps",
-            TIMEOUTS["cpu"],
-        )
+
+        def has_reloaded_or_left_loop(place: list[int]) -> bool:
+            reloads, join = place
+            return reloads >= self._reloads or join > self._joins
+
+        places = self._wait_for("place", has_reloaded_or_left_loop, "a comparison of steps", TIMEOUTS["cpu"])
         if any(reloads < self._reloads for reloads, _ in places):
             self._store.set(f"refused {self._joins + 1}", "")
             self._refuse_reload()
@@ -420,7 +449,7 @@ class Coordinator:
             for rank in range(self.world.size):
                 while not self._store.check([f"refusing {rank}"]) and time.monotonic() < deadline:
                     self.world.require_alive("a comparison of steps", [rank])
-                    time.sleep(BACKOFF[1])
+                    time.sleep(MAX_POLL_SECONDS)
         raise InputError(RELOADED_ALONE)
 
     def _write_place(self, join: int) -> None:
@@ -484,7 +513,7 @@ class Coordinator:
     def _wait_for(self, name: str, is_ready: Callable[[list[Any]], bool], purpose: str, timeout: float) -> list[Any]:
         """Return all ranks' values under `name`, once each of them `is_ready`."""
         deadline = time.monotonic() + timeout
-        pause = BACKOFF[0]
+        pause = MIN_POLL_SECONDS
         ended = None
         with collective(purpose):
             while True:
@@ -499,7 +528,7 @@ class Coordinator:
                 # Read once more after an exit, because the rank may have shared its value just before.
                 ended = late if self._store.check([f"ended {late}"]) else None
                 time.sleep(pause)
-                pause = min(2 * pause, BACKOFF[1])
+                pause = min(2 * pause, MAX_POLL_SECONDS)
 
     def _note(self, own: Counters) -> None:
         self.require_same_step()

@@ -46,7 +46,9 @@ class FixedGroup(Group):
         self._given = replica.settings
         self._settings = replica.settings  # a split batch may choose other local steps than the given ones
         group = weakref.proxy(self)
-        self.share = RankShare(world, replica, lambda: group.steps) if self._settings.split_batch else None
+        self.share = None
+        if self._settings.split_batch:
+            self.share = RankShare(world, replica, lambda: group.steps)
 
     @property
     def active(self) -> bool:
@@ -96,7 +98,7 @@ class FixedGroup(Group):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the counters, and what a mixer must have in common with this one to load them."""
-        return {
+        state: dict[str, Any] = {
             "version": 2,
             "schedule": None if self.schedule is None else self.schedule.content_hash,
             "name": None if self.schedule is None else self.schedule.name,
@@ -106,8 +108,10 @@ class FixedGroup(Group):
             "unfrozen": self._replica.unfrozen,
             "compressed": None,
             "outer": None,
-            **({"speeds": None} if self.share is None else self.share.state_dict()),
         }
+        if self.share is None:
+            return state | {"speeds": None}
+        return state | self.share.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Resume from the result of `state_dict`."""
@@ -124,7 +128,8 @@ class FixedGroup(Group):
 
     def refusal_of(self, state: dict[str, Any]) -> str:
         """Return why a mixer's state cannot be loaded, if its rank played another node of the schedule."""
-        world, schedule = self.world, self.schedule
+        world = self.world
+        schedule = self.schedule
         saved = state.get("schedule")
         if schedule is None or not (schedule.has_hash(saved) or as_released(schedule).has_hash(saved)):
             return ""
@@ -135,10 +140,11 @@ class FixedGroup(Group):
             )
         if state.get("process") != world.process or state["rank"] == world.rank:
             return ""
-        then, now = (node_name(schedule, number) for number in (state["rank"], world.rank))
+        saved_node = node_name(schedule, state["rank"])
+        own_node = node_name(schedule, world.rank)
         return (
-            f"rank {world.process} plays node {now}, but has loaded the state of node {then}; save and load the "
-            f"files by mixer.node instead of the rank, or set {VARIABLE}={then} on this rank"
+            f"rank {world.process} plays node {own_node}, but has loaded the state of node {saved_node}; save and load "
+            f"the files by mixer.node instead of the rank, or set {VARIABLE}={saved_node} on this rank"
         )
 
     def _load_tensors(self, state: dict[str, Any]) -> None:
@@ -152,9 +158,11 @@ class FixedGroup(Group):
         else:
             fits = saved is not None and self.schedule.has_hash(saved)
             own = f"{self.schedule.name} ({self.schedule.content_hash})"
-            if not fits and (released := as_released(self.schedule)).has_hash(saved):
-                self._continue_with(released)
-                return
+            if not fits:
+                released = as_released(self.schedule)
+                if released.has_hash(saved):
+                    self._continue_with(released)
+                    return
         if not fits:
             raise InputError(
                 f"the state was saved with the schedule {state['name']} ({saved}), but this mixer has {own}; use "

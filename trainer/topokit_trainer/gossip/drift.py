@@ -82,7 +82,9 @@ class SecondMoments(OptimizerBuffers):
     def relayed(self) -> dict[int, Tensor]:
         """Return the moments that no optimizer of this rank saves, by their position in the rows."""
         states = self.states()
-        places = {} if self._rows is None else self._rows.places
+        if self._rows is None:
+            return {}
+        places = self._rows.places
         return {k: x.to("cpu", copy=True) for k, (parameter, x) in enumerate(places.items()) if parameter not in states}
 
     def load_relayed(self, saved: dict[int, Tensor]) -> None:
@@ -145,11 +147,13 @@ class CorrectedGroup(GossipGroup):
     def _describe_step(self, *, overlaps: bool) -> None:
         """Set the learning rates of the next step, and offer them to the ranks without data."""
         self._overlaps = overlaps
-        self._new_rates = {
-            (number, index): float(group["lr"]) if overlaps else self._step_rates[number].of_last_step(index)
-            for number, optimizer in enumerate(self._moments.optimizers)
-            for index, group in enumerate(optimizer.param_groups)
-        }
+        self._new_rates = {}
+        for number, optimizer in enumerate(self._moments.optimizers):
+            for index, group in enumerate(optimizer.param_groups):
+                if overlaps:  # the optimizer has yet to step
+                    self._new_rates[number, index] = float(group["lr"])
+                else:
+                    self._new_rates[number, index] = self._step_rates[number].of_last_step(index)
         if self._is_shadowing:
             self._has_rolled_back, rates = self.coordinator.description_to_shadow()
             self._new_rates |= {tuple(key): rate for key, rate in rates}
@@ -212,8 +216,10 @@ class CorrectedGroup(GossipGroup):
         factor = self._follow_rates()
         if not self._is_shadowing:
             self._equal_rates.after_step(self.steps, self._rates.values())
+        if self._rollback.is_pending:
+            gain = 0.0
         for x, correction in zip(stacks, self._correction.stacks, strict=True):
-            correct_(x, correction, 0.0 if self._rollback.is_pending else gain, LEAK, factor)
+            correct_(x, correction, gain, LEAK, factor)
 
     def _follow_rates(self) -> float:
         """Return a factor for the whole correction, and shrink the groups whose learning rates have fallen further."""

@@ -65,7 +65,9 @@ class FollowedState:
 
     @cached_property
     def _trees(self) -> BroadcastTrees:
-        return BroadcastTrees(self._world, None if self._schedule is None else pairs_of(self._schedule))
+        if self._schedule is None:
+            return BroadcastTrees(self._world, None)
+        return BroadcastTrees(self._world, pairs_of(self._schedule))
 
     def is_due(self, round_number: int) -> bool:
         """Return whether all ranks must call `follow` in a round."""
@@ -73,7 +75,9 @@ class FollowedState:
 
     def warn_of_new_state(self) -> None:
         """Warn of state that was added to a model that had none, since rounds have no messages for it."""
-        if not self.is_needed and (names := self._state.names(Kind.FOLLOWED)):
+        if self.is_needed:
+            return
+        if names := self._state.names(Kind.FOLLOWED):
             warn(
                 f"the model got {listed(names, NAMED)} after the mixer was created, so each rank keeps its own "
                 f"values; {NEW_MIXER}"
@@ -93,8 +97,9 @@ class FollowedState:
         self._send_offer(branch.children, offer._replace(forms={name: offer.forms[name] for name in own}))
         if branch.parent is not None and offer.forms:
             self._fetch(branch.parent, offer, own)
-        for child in branch.children if own else ():
-            self._serve(child, own)
+        if own:
+            for child in branch.children:
+                self._serve(child, own)
         self._note(offer, round_number)
 
     def _note(self, offer: Offer, round_number: int) -> None:
@@ -114,11 +119,12 @@ class FollowedState:
         return Offer(self.leader, {name: form_of(x) for name, x in values.items()}, changes)
 
     def _send_offer(self, children: list[int], offer: Offer) -> None:
-        is_news = offer != Offer(self.leader, {}, {})
-        text = json.dumps(offer).encode() if is_news else b""
+        if offer == Offer(self.leader, {}, {}):  # nothing has changed
+            self._send(children, torch.tensor([0]))
+            return
+        text = json.dumps(offer).encode()
         self._send(children, torch.tensor([len(text)]))
-        if is_news:
-            self._send(children, torch.frombuffer(bytearray(text), dtype=torch.uint8))
+        self._send(children, torch.frombuffer(bytearray(text), dtype=torch.uint8))
 
     def _receive_offer(self, parent: int) -> Offer:
         length = int(self._receive(parent, torch.empty(1, dtype=torch.int64)))

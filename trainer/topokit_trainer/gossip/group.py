@@ -7,7 +7,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -43,8 +43,99 @@ from topokit_trainer.mixer.guard import Guard
 from topokit_trainer.mixer.replica import Replica
 
 
+class _UpdateCounts(NamedTuple):
+    """The optimizers' steps, and the writes to one parameter. A forward pass may write too, as for max_norm."""
+
+    optimizer_steps: int
+    parameter_writes: int
+
+
 class GossipGroup(FixedGroup):
-    """One of several ranks that gossip. `GossipMixer` documents the arguments."""
+    """One of several ranks that gossip. `GossipMixer` documents the arguments.
+
+    Notes
+    -----
+    The lists below give the order of the methods that subclasses override. An indented method is called by the one
+    above it. *Collective* means that all ranks must make the call, and *peers* that it sends to or waits for the
+    ranks with which this one averages. Messages have no tags, so an override must keep both kinds in the same order on
+    all ranks, or the run hangs. A method without a mark communicates only through those that it calls, or as follows.
+
+    Ranks also all-gather their step counts once after construction and once after each `load_state_dict`. That
+    happens in the first call that announces a step, a measurement or a meeting to the `Coordinator`. In a step, this is
+    `_follow_loaded` with outer steps or a compressor, and otherwise `_count` or `_start_round`. While `SplitGroup`
+    averages gradients, it happens earlier, when a round is planned or the gradients are exchanged.
+
+    **Construction** is collective, and calls no overridden method. In order, it creates the `Coordinator`, broadcasts
+    the model, and creates `FollowedState` and `Memory`. Subclasses call it first. Then `CorrectedGroup` and
+    `TeleportGroup` each add an all-gather.
+
+    **A step with** `GossipMixer.mix`::
+
+        count_step
+            _follow_model              collective after unfreezing, or after a load that resets shared state
+                _follow_loaded         collective with shared state: in the first step, and after a load
+            _count_unchanged_step
+                _count                 TeleportGroup: collective in the first step
+        run_round                      only if count_step returns True
+            _start_gossip              peers; plain gossip only, once for each of the step's rounds
+                _roundings
+            _finish_gossip             peers; follows each _start_gossip
+                _apply_round
+            _mix_compressed            peers; instead of those two, with a compressor and no outer steps
+            _copy_followed_state       peers, in the rounds in which a copy is due
+                _can_lead
+        end_step
+
+    State is shared with compressed gossip, and with outer steps that compute an exact mean. A *first step* is also the
+    one after `load_state_dict`. With outer steps, `run_round` itself exchanges messages, with the peers or with all
+    ranks; if those steps overlap, it calls `_copy_followed_state` only right before an exchange begins.
+    `TeleportGroup` replaces all of `run_round`. While it averages gradients, `SplitGroup` replaces `count_step`,
+    `run_round` and `end_step`; of the above, it then calls only `_follow_model` and `_copy_followed_state`.
+
+    **A step with** `GossipMixer.start` **and** `GossipMixer.finish`::
+
+        start                          calls these only if no round is in progress
+            _follow_model              as above; only _follow_loaded if the loaded state was saved within a round
+            _start_round               peers
+                _start_gossip          peers; not with outer steps
+        count_started_step             first calls start, if a round of a loaded state has not been restarted
+            _count
+        finish_round                   peers; only if count_started_step returns True
+            _finish_gossip             peers; not with outer steps
+            _copy_followed_state       as above
+        end_step
+
+    **A meeting** (`_join`) is collective. `mean` and `shadow_others` hold one, and so does `_follow_model`: for a load
+    before `_follow_loaded` (not in a first step), and for unfreezing after it. Until all ranks have arrived, a rank
+    takes part in the others' calls of `consensus_distance`, which is collective, and in each of their steps::
+
+        _shadow_step                   calls neither count_step nor _follow_model
+            _follow_loaded             between rounds, unless a load has to wait for its own meeting
+            _start_round               between rounds, if another rank has started one
+            _count_unchanged_step      count_started_step if a round is in progress
+            run_round                  if due; finish_round if a round is in progress
+            end_step
+
+    **The averaged model.** After the meeting, `mean` enters `_mean_of_all`, which is collective. So does
+    `shadow_others` if another rank has asked for the mean. Only one rank calls `_rounds_agree` there, so that method
+    must not communicate.
+
+    **Saving.** `state_dict` calls no other overridden method, and is not collective. But it waits for the messages of
+    an outer step in progress, which needs the peers and the other ranks of a site.
+
+    **Loading.** `load_state_dict` checks the schedule and the settings, calls `_load_tensors`, and only then sets
+    `steps` and `rounds`. It is not collective, but may wait for the peers' messages of a round in progress, which it
+    discards. All ranks must load a state of the same step before their next step. `skip_to` calls `state_dict` and
+    then `load_state_dict`.
+
+    **Rolling back**, by loading the model or the optimizer without the mixer, calls none of these methods. The next
+    step or shadowed step notices it in `_follow_loaded`, as above. `CorrectedGroup` only takes note of it there, and
+    publishes it in `_count_unchanged_step` or `_start_round`. In the step's first `_start_gossip`, a rank that has
+    rolled back then waits until all ranks have begun that step; the others need no matching call.
+
+    **Closing** calls no overridden method, and is not collective. When the group is garbage-collected, or at exit, a
+    finalizer calls `Coordinator.close`, which publishes this rank's last round and lets its last messages arrive.
+    """
 
     schedule: Schedule
 
@@ -62,8 +153,10 @@ class GossipGroup(FixedGroup):
                 warn(note)
         self.coordinator = Coordinator(world.by_process())
         weakref.finalize(self, self.coordinator.close)
-        with self.coordinator.naming_lost_rank():
-            self._overwritten = initial_sync.broadcast_model(world, replica) if broadcast else None
+        self._overwritten: initial_sync.Overwritten | None = None
+        if broadcast:
+            with self.coordinator.naming_lost_rank():
+                self._overwritten = initial_sync.broadcast_model(world, replica)
 
         self.exchange = SiteExchange(world, TIMEOUTS["cpu"], tensors)
         replica.untrained.restart(0)
@@ -82,7 +175,7 @@ class GossipGroup(FixedGroup):
         )
         self._round_in_step = 0  # `rounds` counts a step's rounds only when all of them are complete
         self._started_step = -1  # the step count at the last call of `start`
-        self._updates_at_start = (0, 0)
+        self._updates_at_start = _UpdateCounts(0, 0)
         self._saved_messages: list[Tensor] | None = None  # of the round during which the loaded state was saved
 
     # Rounds after a step
@@ -96,7 +189,9 @@ class GossipGroup(FixedGroup):
         self._count()
         self._equal_steps.after_step()
         outer = self._replica.outer
-        return self.steps % self._settings.every == 0 if outer is None else outer.is_due(self.steps)
+        if outer is not None:
+            return outer.is_due(self.steps)
+        return self.steps % self._settings.every == 0
 
     def _count(self) -> None:
         self.steps += 1
@@ -112,26 +207,28 @@ class GossipGroup(FixedGroup):
         number = self.rounds + 1
         outer = self._replica.outer
         if outer is not None:
-            begins = self.steps % outer.pace == 0
-            self._discard_bad_update(stacks, begins=begins)
-            if begins and outer.step.overlap:  # afterwards, the exchange's messages are in flight
+            begins_exchange = self.steps % outer.pace == 0
+            self._discard_bad_update(stacks, begins_exchange=begins_exchange)
+            if begins_exchange and outer.step.overlap:  # afterwards, the exchange's messages are in flight
                 self._copy_followed_state()
             with self.coordinator.waiting(number):
-                if begins and self.share is not None:
-                    outer.averaging.weights = self.share.end_round()
-                if begins:
+                if begins_exchange:
+                    if self.share is not None:
+                        outer.averaging.weights = self.share.end_round()
                     self._hold_resting_layers(outer)
                 outer.after(self.steps, stacks)
         elif self._memory.compressed is not None:
             with self.coordinator.waiting(number):
-                self._finite.note(self._mix_compressed(self._memory.compressed, stacks), number)
+                is_finite = self._mix_compressed(self._memory.compressed, stacks)
+                self._finite.note(is_finite, number)
             self.replaced = self._finite.replaced
         else:
             self._mix_plain(stacks)
         if outer is None or not outer.step.overlap:
             self._copy_followed_state()
         self._end_round()
-        if not (self._settings.needs_state or self._is_shadowing) and self.world.global_rank(self.world.rank) == 0:
+        may_advise = not (self._settings.needs_state or self._is_shadowing)
+        if may_advise and self.world.global_rank(self.world.rank) == 0:
             self._long_waits.after_round(self.waited)
 
     def _mix_plain(self, stacks: list[Tensor]) -> None:
@@ -141,7 +238,8 @@ class GossipGroup(FixedGroup):
             self._finish_gossip(self._start_gossip(stacks, keep=False), stacks)
             if finite.replaced:  # the step's remaining rounds must not reset its count of consecutive failures
                 self._finite = FiniteOnly(finite.rank)
-        self._finite, self.replaced = finite, finite.replaced
+        self._finite = finite
+        self.replaced = finite.replaced
 
     def _mix_compressed(self, compressed: CompressedRounds, stacks: list[Tensor]) -> Tensor:
         return compressed.mix(stacks, self.rounds)
@@ -213,9 +311,8 @@ class GossipGroup(FixedGroup):
         self._started_step = self.steps
         self._updates_at_start = self._updates()
 
-    def _updates(self) -> tuple[int, int]:
-        """Count the optimizers' steps, and the writes to a parameter. A forward pass may write too, as for max_norm."""
-        return self._replica.training.steps, version_of(self._replica.rows.slots[0].parameter)
+    def _updates(self) -> _UpdateCounts:
+        return _UpdateCounts(self._replica.training.steps, version_of(self._replica.rows.slots[0].parameter))
 
     @property
     def _awaits_finish(self) -> bool:
@@ -231,7 +328,7 @@ class GossipGroup(FixedGroup):
             self.under_way = self._start_gossip(stacks, keep=True)
             return
         if not outer.under_way:  # a loaded state may have the exchange already
-            self._discard_bad_update(stacks, begins=True)
+            self._discard_bad_update(stacks, begins_exchange=True)
             with self.coordinator.waiting(self.rounds + 1):
                 outer.begin(stacks)
         self.under_way = outer
@@ -274,8 +371,8 @@ class GossipGroup(FixedGroup):
 
     # Bad updates
 
-    def _discard_bad_update(self, stacks: list[Tensor], *, begins: bool) -> None:
-        """Return to the last outer step if the update is not finite, or has exploded when an exchange `begins`."""
+    def _discard_bad_update(self, stacks: list[Tensor], *, begins_exchange: bool) -> None:
+        """Return to the last outer step if the update is not finite, or has exploded when an exchange begins."""
         rank = self.world.process
         number = self.rounds + 1
         self.replaced = not self._guard.are_finite(stacks)
@@ -284,7 +381,7 @@ class GossipGroup(FixedGroup):
         if not self._settings.compares_updates:
             if not self.replaced:
                 self._guard.end_streak()
-        elif begins:
+        elif begins_exchange:
             self._discard_exploded_update(stacks)
 
     def _discard_exploded_update(self, stacks: list[Tensor]) -> None:
@@ -315,7 +412,9 @@ class GossipGroup(FixedGroup):
             return ""
         stacks = self._replica.rows.gather()
         _, why = self._judge_update(stacks)
-        return why if why and self._guard.are_finite(stacks) else ""  # means leave out NaN and Inf by themselves
+        if why and self._guard.are_finite(stacks):  # means leave out NaN and Inf by themselves
+            return why
+        return ""
 
     # Changes to the model
 
@@ -333,7 +432,10 @@ class GossipGroup(FixedGroup):
             with self.coordinator.waiting(self.rounds + 1):
                 outer.finish(self._replica.stacks())
             self._end_round()
-        has_exploded = outer is not None and bool(self._judge_update(self._replica.stacks())[1])
+        has_exploded = False
+        if outer is not None:
+            _, why = self._judge_update(self._replica.stacks())
+            has_exploded = bool(why)
         self._replica.unfreeze(trained)
         with self.coordinator.naming_lost_rank():
             begin_anew(self.world)  # the early buffers have the old size
@@ -404,7 +506,9 @@ class GossipGroup(FixedGroup):
         tensors = self._replica.tensors
         self._wait_for_started_round()  # it preserves the mean, so it need not be applied
         why = self._explosion_since_last_round()
-        weight = float(self.active) if self.share is None else self.share.weight
+        weight = float(self.active)
+        if self.share is not None:
+            weight = self.share.weight
         if why:
             warn(f"rank {self.world.process} is left out of the averaged model: {why}")
             weight = 0.0
@@ -469,15 +573,17 @@ class GossipGroup(FixedGroup):
         """Return this rank's state."""
         if self._awaits_finish:
             raise InputError("a round is in progress; call finish() before the state is saved")
-        own = {"weights": initial_sync.fingerprint_of(self._replica), "updates": self._guard.state_dict()}
-        of_rounds = {"followed": self._followed.state_dict(), "messages": self._messages_to_save()}
-        return super().state_dict() | own | of_rounds | self._memory.state_dict()
+        checks = {"weights": initial_sync.fingerprint_of(self._replica), "updates": self._guard.state_dict()}
+        communication = {"followed": self._followed.state_dict(), "messages": self._messages_to_save()}
+        return super().state_dict() | checks | communication | self._memory.state_dict()
 
     def _messages_to_save(self) -> list[Tensor] | None:
         """Return what a resumed run must send again, or None between two rounds. Trees save their own exchange."""
         if isinstance(self.under_way, RoundUnderWay):
             return [x.to("cpu", copy=True) for x in self.under_way.start]
-        return self._saved_messages if self.under_way is None else []
+        if self.under_way is not None:
+            return []
+        return self._saved_messages
 
     def _continue_with(self, schedule: Schedule) -> None:
         super()._continue_with(schedule)
@@ -494,8 +600,10 @@ class GossipGroup(FixedGroup):
         self.under_way = None
         self._started_step = -1
         self._memory.load_state_dict(state)
-        fits = state["settings"] == self._given.values() and state.get("parameters") == self._memory.layout()
-        self._saved_messages = state.get("messages") if fits else None  # otherwise the round begins anew
+        if state["settings"] == self._given.values() and state.get("parameters") == self._memory.layout():
+            self._saved_messages = state.get("messages")
+        else:  # the round begins anew
+            self._saved_messages = None
         self._guard.load_state_dict(state["updates"])
         self._followed.load_state_dict(state.get("followed"), state["steps"] // self._settings.steps_per_round)
         self.coordinator.resume(state["steps"])

@@ -52,7 +52,9 @@ def optimizers_of(given: Optimizer | Sequence[Optimizer] | None) -> list[Optimiz
     """Return the mixer's argument ``optimizer`` as a list, without the wrappers of other libraries."""
     if given is None:
         return []
-    optimizers = [innermost_optimizer(one) for one in (given if isinstance(given, Sequence) else [given])]
+    if not isinstance(given, Sequence):
+        given = [given]
+    optimizers = [innermost_optimizer(optimizer) for optimizer in given]
     for optimizer in optimizers:
         if not isinstance(optimizer, Optimizer):
             raise InputError(
@@ -86,7 +88,8 @@ class Handover:
             )
         replica = self._replica
         trained = {name: p for name, p in replica.tensors.named_parameters().items() if p.requires_grad}
-        if missing := [name for name, p in trained.items() if p not in held and replica.master_of(p) not in held]:
+        missing = [name for name, p in trained.items() if p not in held and replica.master_of(p) not in held]
+        if missing:
             warn(
                 f"the optimizer does not update {listed(missing, NAMED)}. If another one does, its state does not move "
                 "with the model; pass all of them, as GossipMixer(..., optimizer=[first, second])"
@@ -137,7 +140,9 @@ class Handover:
         parameters = self._parameters()
         self._warn_of_hidden_masters()
         packed = Packed(self._state(parameters) | {"untrained": self._untrained(round_number)}, parameters)
-        label = Label(self._describe(parameters), self._rates(parameters) if in_loop else None, packed.header)
+        optimizers = self._describe(parameters)
+        rates = self._rates(parameters) if in_loop else None
+        label = Label(optimizers, rates, packed.header)
         return pickle.dumps(label), packed.messages()
 
     def _untrained(self, round_number: int) -> dict[str, Tensor]:
@@ -195,7 +200,10 @@ class Handover:
         for group, numbers in zip(groups, state["groups"], strict=True):
             group.update(numbers)
         for group, key, own in kept:
-            group[key] = group[key].copy_(own) if isinstance(group[key], Tensor) else own
+            if isinstance(group[key], Tensor):
+                group[key].copy_(own)
+            else:
+                group[key] = own
         self._install_untrained(state["untrained"], sender, round_number)
 
     def _compare_rates(self, theirs: list[float], own: list[float], sender: int) -> None:
@@ -210,7 +218,9 @@ class Handover:
 
     def _install_untrained(self, values: dict[str, Tensor], sender: int, round_number: int) -> None:
         untrained = self._replica.untrained
-        written = {} if has_nan(values.values()) else untrained.write(values)
+        written = {}
+        if not has_nan(values.values()):
+            written = untrained.write(values)
         self._record({name for name in written if untrained.kind(name) is not Kind.STATISTIC}, round_number)
         if kept := [name for name in values if name not in written]:
             warn(

@@ -90,7 +90,10 @@ def gossip(
             mixer.start()
 
     def around_step(stepping: Optimizer) -> None:
-        if _is_step(stepping) and (mixer.finish if overlap else mixer.mix)().replaced:
+        if not _is_step(stepping):
+            return
+        result = mixer.finish() if overlap else mixer.mix()
+        if result.replaced:
             stepping.state.clear()  # the NaN, Inf or explosion has probably reached the optimizer's momentum too
 
     with ExitStack() as hooks:

@@ -66,9 +66,13 @@ def meet(world: World, schedule: Schedule, replica: Replica, node: Name | None, 
     """Check that the ranks fit together, and return their world in the order of their nodes."""
     settings = replica.settings
     require_whole(world, replica.tensors.parameters)
-    more = {"broadcast": broadcast, "option acid": settings.acid}
-    more |= {"choice of the way to split the batch": settings.adapts, "scale_weights": settings.scale_weights}
-    claims = verify_across_ranks(world, schedule, replica, UNLISTED | settings.values() | more, node)
+    options = {
+        "broadcast": broadcast,
+        "option acid": settings.acid,
+        "choice of the way to split the batch": settings.adapts,
+        "scale_weights": settings.scale_weights,
+    }
+    claims = verify_across_ranks(world, schedule, replica, UNLISTED | settings.values() | options, node)
     for group in shard_groups(*replica.tensors.parameters):  # the other shards raise the same errors
         of_shards = world_of(group, world.device).gather(claims)
         require_one_node([assign(world, schedule, theirs)[0].order for theirs in of_shards])
@@ -90,8 +94,9 @@ def verify_across_ranks(
     if settings.get("broadcast"):  # it leaves out quantized weights, so they must agree already
         own.tensors |= quantized_forms(tensors)
         own.quantized = quantized_fingerprints(tensors)
-    mine = (schedule.content_hash, schedule.name, topokit.__version__), own, Claim.of(schedule, node)
-    schedules, descriptions, claims = zip(*world.by_process().gather(mine), strict=True)
+    schedule_identity = (schedule.content_hash, schedule.name, topokit.__version__)
+    everyone = world.by_process().gather((schedule_identity, own, Claim.of(schedule, node)))
+    schedules, descriptions, claims = zip(*everyone, strict=True)
     _require_same_schedule(schedules)
     _require_agreement(descriptions)
     if settings.get("correct_drift") or settings.get("rounds_per_step", 1) > 1:
@@ -129,9 +134,11 @@ def _require_agreement(everyone: Sequence[Description]) -> None:
         if list(own.tensors.values()) == list(first.tensors.values()):  # ranks may name their layers differently
             own.tensors = first.tensors
     differences = [first_difference(own, first) for own in everyone]
-    if found := next(filter(None, differences), None):
-        here, there = ([f"rank {k}" for k, one in enumerate(differences) if one == side] for side in (found, None))
-        raise InputError(f"{found.between(here, there)}. All ranks need the same model and settings")
+    difference = next(filter(None, differences), None)
+    if difference:
+        differing = [f"rank {rank}" for rank, other in enumerate(differences) if other == difference]
+        agreeing = [f"rank {rank}" for rank, other in enumerate(differences) if other is None]
+        raise InputError(f"{difference.between(differing, agreeing)}. All ranks need the same model and settings")
 
 
 @torch.no_grad()
@@ -145,8 +152,9 @@ def broadcast_model(world: World, replica: Replica) -> Overwritten | None:
     world = world.by_process()  # the script may have loaded its weights only on rank 0 of the process group
     rows = replica.rows
     model = replica.tensors
-    before = fingerprint_of(replica)
-    if_unfrozen = [_fingerprint_without_unfrozen(replica)] if replica.frozen else []
+    before = [fingerprint_of(replica)]
+    if replica.frozen:  # a state may have been saved after these layers were unfrozen
+        before.append(_fingerprint_without_unfrozen(replica))
     names = {parameter: name for name, parameter in model.named_parameters().items()}
     quantized = quantized_parameters(model)
     frozen = [(names[p], part) for p in model.frozen if p not in quantized for part in plain_tensors([p])]
@@ -161,7 +169,9 @@ def broadcast_model(world: World, replica: Replica) -> Overwritten | None:
     if model.model is None:
         _warn_of_unequal_buffers(world, model.buffers_left_out())
     after = fingerprint_of(replica)
-    return None if after == before else Overwritten((before, *if_unfrozen), after)
+    if after == before[0]:
+        return None
+    return Overwritten(tuple(before), after)
 
 
 def _warn_of_unequal_buffers(world: World, buffers: Sequence[Tensor]) -> None:

@@ -16,7 +16,7 @@ from topokit.errors import InputError
 from topokit_trainer.common.ranks.peers import Peers
 from topokit_trainer.common.ranks.waits import name_ranks, waiting
 from topokit_trainer.common.ranks.world import PeerLostError, collective
-from topokit_trainer.gossip.coordinator import BACKOFF, MEETING, Coordinator
+from topokit_trainer.gossip.coordinator import MAX_POLL_SECONDS, MEETING, MIN_POLL_SECONDS, Coordinator
 from topokit_trainer.gossip.ranks import TIMEOUTS
 
 UNANNOUNCED = 0.01  # the fraction of a budget that all ranks together may take before they tell each other
@@ -35,7 +35,10 @@ class Purpose(IntEnum):
 
 
 class Request(NamedTuple):
-    """What a rank asks of a meeting. `sample` is the argument of `GossipMixer.consensus_distance`."""
+    """What a rank asks of a meeting. `sample` is the argument of `GossipMixer.consensus_distance`.
+
+    Ranks exchange pickles of this class, so renaming it would break runs that mix versions of topokit.
+    """
 
     purpose: Purpose
     sample: int | None = None
@@ -85,10 +88,10 @@ class Meetings:
 
     def _wait_until(self, is_over: Callable[[], bool]) -> Iterator[int]:
         known = self._steps_of_others()
-        pause = BACKOFF[0]
+        pause = MIN_POLL_SECONDS
         while not is_over():
             time.sleep(pause)
-            pause = min(2 * pause, BACKOFF[1])
+            pause = min(2 * pause, MAX_POLL_SECONDS)
             steps = self._steps_of_others()
             if progress := max(steps[rank] - known[rank] for rank in self._others):
                 yield progress
@@ -127,7 +130,10 @@ class Meetings:
         while True:
             statuses = [peers.status_of(rank) for rank in range(peers.size)]
             step = sum(status.get("taken", 0) for status in statuses)
-            if step >= total or any(status.get("budget", 0) > statuses[peers.rank]["budget"] for status in statuses):
+            if step >= total:
+                return
+            own_loops = statuses[peers.rank]["budget"]
+            if any(status.get("budget", 0) > own_loops for status in statuses):  # a rank has reached the next loop
                 return
             taken += 1
             peers.publish(taken=taken)
@@ -153,6 +159,7 @@ class Meetings:
                 "own model. Otherwise, all ranks must call averaged(), average_state_dict(), save_average() and "
                 "consensus_distance() equally often, except inside `with mixer.join():`"
             ) from None
-        if (seconds := time.monotonic() - self._all_heard_at) > TIMEOUTS["cpu"]:
+        seconds = time.monotonic() - self._all_heard_at
+        if seconds > TIMEOUTS["cpu"]:
             silent = name_ranks(sorted(suspects))
             raise MissingRankError(f"rank {own} has heard nothing from {silent} for {seconds:.0f} seconds")

@@ -73,9 +73,9 @@ class Memory:
         if settings.outer is not None:
             packed = None if self.compressed is None else self.compressed.ready
             averaging = settings.outer.averaging(self._schedule, self._engine, settings.compressor, packed)
-            self._replica.start_outer_steps(
-                averaging, self._mean(stacks) if averaging.exact and not in_sync else stacks
-            )
+            if averaging.exact and not in_sync:
+                stacks = self._mean(stacks)
+            self._replica.start_outer_steps(averaging, stacks)
 
     def _mean(self, stacks: list[Tensor], *, left_out: bool = False) -> list[Tensor]:
         """Return the mean over the ranks, without those that are left out or not finite, unless all are.
@@ -86,7 +86,8 @@ class Memory:
         sound_ranks = sum(self._world.gather(is_sound))
         if sound_ranks and not is_sound:
             stacks = [torch.zeros_like(x) for x in stacks]
-        return [self._world.sum(x.to(sum_type(x.dtype)) / (sound_ranks or self._world.size)) for x in stacks]
+        divisor = sound_ranks or self._world.size
+        return [self._world.sum(x.to(sum_type(x.dtype)) / divisor) for x in stacks]
 
     def extend(self, *, left_out: bool) -> None:
         """Add state for newly unfrozen layers. All ranks must call this.
@@ -138,7 +139,8 @@ class Memory:
         stacks = self._replica.loaded.take()
         in_sync = False
         if self._is_shared and (self.is_new or stacks is not None):
-            everyone = self._world.gather(None if stacks is None else digests(stacks))
+            own_digests = None if stacks is None else digests(stacks)
+            everyone = self._world.gather(own_digests)
             in_sync = _all_equal(everyone)
             missing = [self._world.process_of(rank) for rank, own in enumerate(everyone) if own is None]
             if stacks is None and not in_sync:
@@ -155,7 +157,10 @@ class Memory:
             # Finish the exchange and discard its result, so that it counts as a round, as on the other ranks.
             if outer.under_way:
                 outer.finish([stack.clone() for stack in stacks])
-            outer.follow(self._mean(stacks) if outer.averaging.exact and not in_sync else stacks)
+            if outer.averaging.exact and not in_sync:
+                outer.follow(self._mean(stacks))
+            else:
+                outer.follow(stacks)
         if self.compressed is not None:
             self.compressed.follow(stacks, in_sync=in_sync)
 
@@ -212,7 +217,10 @@ class Memory:
         """Continue with the trees that the run began with. Before topokit 0.10, they ignored a graph's links."""
         engine = self._engine
         along_links = state.get("along links", "process" in state)
-        engine.given_links = None if along_links else GivenLinks(self._schedule, groups=1)
+        if along_links:
+            engine.given_links = None
+        else:
+            engine.given_links = GivenLinks(self._schedule, groups=1)
         if isinstance(outer.averaging, TreeMean) and self._schedule.trees is None and self._world.routes is not None:
             self._restart(self._replica.rows.gather())
 

@@ -26,9 +26,17 @@ def group_for(
 ) -> FixedGroup:
     """Create the group of the method that the schedule and the settings select."""
     settings = replica.settings
-    lr = None if settings.trigger is None else rates_for_trigger(optimizers)  # a single rank checks them too
-    buffers = MomentumBuffers(optimizers, replica) if settings.momentum_mixing in GROUPS else None
-    moments = SecondMoments(optimizers, replica) if settings.correct_drift else None
+    # These come first, because a single rank checks its optimizers too.
+    lr = None
+    if settings.trigger is not None:
+        lr = rates_for_trigger(optimizers)
+    buffers = None
+    if settings.momentum_mixing in GROUPS:
+        buffers = MomentumBuffers(optimizers, replica)
+    moments = None
+    if settings.correct_drift:
+        moments = SecondMoments(optimizers, replica)
+
     if schedule is None:
         return FixedGroup(world, None, replica)
     if schedule.kind == "pairwise":

@@ -225,7 +225,8 @@ class GossipMixer(Mixer[FixedGroup]):
         else:
             world = meet(world, self.schedule, replica, node, broadcast=broadcast)
             self.node = node_name(self.schedule, world.rank)
-            self.schedule = on_working_links(world, self.schedule) if is_name(schedule) else self.schedule
+            if is_name(schedule):
+                self.schedule = on_working_links(world, self.schedule)
         group = group_for(world, self.schedule, replica, optimizers, broadcast=broadcast, consensus_step=consensus_step)
         super().__init__(replica, group)
         if replica.settings.correct_drift:  # SGD and Adam do not clamp
@@ -250,7 +251,9 @@ class GossipMixer(Mixer[FixedGroup]):
     @property
     def averagings(self) -> int:
         """In asynchronous gossip, how often this rank has averaged with a neighbour since the mixer was created."""
-        return self._group.averagings if isinstance(self._group, AsynchronousGroup) else 0
+        if isinstance(self._group, AsynchronousGroup):
+            return self._group.averagings
+        return 0
 
     # An event trigger
 
@@ -270,7 +273,9 @@ class GossipMixer(Mixer[FixedGroup]):
     def shares(self) -> list[float]:
         """With ``split_batch``, each rank's fraction of the current round's samples. Empty before the first batch."""
         share = self._group.share
-        counts = share.counts() if share is not None and share.load else []
+        if share is None or not share.load:
+            return []
+        counts = share.counts()
         return [counts[self._group.world.rank_of(rank)] / sum(counts) for rank in range(len(counts))]
 
     def loader(
@@ -374,19 +379,20 @@ class GossipMixer(Mixer[FixedGroup]):
         return self._step(self._group.count_started_step, self._group.finish_round, measure)
 
     def _before_round(self, *, has_stepped: bool) -> None:
-        if self._checkpoints is not None and not (self._checkpoints.is_published or self._replica.training.paused):
-            self._checkpoints.before_round(self._group.steps, has_stepped=has_stepped, active=self.active)
+        if self._checkpoints is None or self._checkpoints.is_published or self._replica.training.paused:
+            return
+        self._checkpoints.before_round(self._group.steps, has_stepped=has_stepped, active=self.active)
 
     def _step(self, count_step: Callable[[], bool], run_round: Callable[[], None], measure: bool) -> Round:
-        rounds = self.rounds
+        rounds_before = self.rounds
         if self._replica.training.paused:
-            return Round(rounds)
-        done = self._take_step(count_step, run_round)
+            return Round(rounds_before)
+        result = self._take_step(count_step, run_round)
         if self._checkpoints is not None:
             self._checkpoints.after_step()
-        if measure and self.size > 1 and done.number != rounds:
-            return replace(done, consensus_distance=self.consensus_distance())
-        return done
+        if measure and self.size > 1 and result.number != rounds_before:
+            return replace(result, consensus_distance=self.consensus_distance())
+        return result
 
     @contextmanager
     def paused(self) -> Iterator[None]:
@@ -418,7 +424,9 @@ class GossipMixer(Mixer[FixedGroup]):
         >>> GossipMixer(nn.Linear(4, 2), "ring").consensus_distance(sample=4096)
         0.0
         """
-        return self._group.consensus_distance(None if sample is None else positive("sample", sample, "values"))
+        if sample is not None:
+            sample = positive("sample", sample, "values")
+        return self._group.consensus_distance(sample)
 
     @contextmanager
     def join(self) -> Iterator[None]:
@@ -462,9 +470,11 @@ class GossipMixer(Mixer[FixedGroup]):
 
         Each rank must save its own copy of all three, with ``torch.save`` or ``torch.distributed.checkpoint``.
         """
-        saved_with = self._checkpoints and self._checkpoints.state_dict()
-        place = {"rank": self._group.world.rank, "process": self.rank}  # "rank" is the number of the node
-        return self._format.pack(self._group.state_dict() | place | {"saved with": saved_with})
+        saved_with = None
+        if self._checkpoints is not None:
+            saved_with = self._checkpoints.state_dict()
+        identity = {"rank": self._group.world.rank, "process": self.rank}  # "rank" is the number of the node
+        return self._format.pack(self._group.state_dict() | identity | {"saved with": saved_with})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore this rank's result of `state_dict`. Load the model after creating the mixer, before or after this.
@@ -485,14 +495,17 @@ class GossipMixer(Mixer[FixedGroup]):
         super().load_state_dict(state)
         self.schedule = self._group.schedule  # a released state may bring its own rounds
         share = self._group.share
-        are_equal = share is not None and share.sync.is_on and not share.left_out
-        is_own = state.get("rank") in (None, self._group.world.rank)
+        averages_gradients = share is not None and share.sync.is_on
+        ranks_are_equal = share is not None and averages_gradients and not share.left_out
+        is_own_state = state.get("rank") in (None, self._group.world.rank)
         if self._checkpoints is not None:
             # A state of step 0 fits any weights, and ranks that average gradients may get those of another rank.
-            fits_any = not state["steps"] or (share is not None and share.sync.is_on)
-            saved_with = state.get("saved with") if is_own and not fits_any else None
+            fits_any_weights = not state["steps"] or averages_gradients
+            saved_with = None
+            if is_own_state and not fits_any_weights:
+                saved_with = state.get("saved with")
             self._checkpoints.load_state_dict(saved_with, state["steps"])
-        if not (is_own or are_equal):
+        if not (is_own_state or ranks_are_equal):
             warn(OTHER_RANK.format(rank=self.rank, other=state.get("process", state["rank"])))
 
     # For trainer callbacks

@@ -110,7 +110,8 @@ class QuasiGlobalGroup(GossipGroup):
     ) -> None:
         super().__init__(world, schedule, replica, **options)
         beta = max(float(group["momentum"]) for _, group, _ in buffers.groups())
-        if note := quasi_global_instability(schedule.rule, schedule.name, beta, 1.0, replica.settings.rounds_per_step):
+        note = quasi_global_instability(schedule.rule, schedule.name, beta, 1.0, replica.settings.rounds_per_step)
+        if note:
             warn(note)
         self._buffers = buffers
         self._momentum = StateRows(replica.rows, wide=True)
@@ -135,7 +136,8 @@ class QuasiGlobalGroup(GossipGroup):
                 self._rates.pop(key, None)
                 zero_each_([rows.places[p] for rows in (self._momentum, self._descent) for p in held])
                 for parameter, x in held.items():
-                    if (buffer := optimizer.state.get(x, {}).get(BUFFER)) is not None:
+                    buffer = optimizer.state.get(x, {}).get(BUFFER)
+                    if buffer is not None:
                         self._momentum.places[parameter].copy_(real_values(buffer))
 
     def _restart_cleared(self) -> None:
@@ -195,7 +197,8 @@ class QuasiGlobalGroup(GossipGroup):
 
     def _warn_of_jump(self, key: tuple[int, int]) -> None:
         """Warn if a group's rate jumps back up. The first warm-up is harmless, because the ranks still agree."""
-        if not (rate := self._rates.get(key)):
+        rate = self._rates.get(key)
+        if not rate:
             return
         last, largest = self._earlier_rates.get(key, (rate, rate))
         self._earlier_rates[key] = rate, max(largest, rate)

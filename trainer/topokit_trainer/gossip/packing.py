@@ -36,7 +36,9 @@ class Form(NamedTuple):
     @property
     def size(self) -> int:
         """The bytes of the tensor's message, or zero if it has none."""
-        return self.shape.numel() * self.dtype.itemsize if self.number is None else 0
+        if self.number is not None:
+            return 0
+        return self.shape.numel() * self.dtype.itemsize
 
 
 class Header(NamedTuple):
@@ -98,8 +100,11 @@ class Packed(pickle.Pickler):
 
 
 def _form_of(tensor: Tensor, beside: int | None) -> Form:
-    number = tensor.item() if tensor.is_cpu and tensor.numel() == 1 else None
-    return Form(tensor.shape, torch.empty_like(tensor, device="meta").stride(), tensor.dtype, beside, number)
+    number = None
+    if tensor.is_cpu and tensor.numel() == 1:
+        number = tensor.item()
+    stride = torch.empty_like(tensor, device="meta").stride()
+    return Form(tensor.shape, stride, tensor.dtype, beside, number)
 
 
 @torch.no_grad()

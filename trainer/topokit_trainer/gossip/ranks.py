@@ -144,11 +144,13 @@ def world_of(group: dist.ProcessGroup, device: torch.device) -> World:
     size = dist.get_world_size(group)
     if size == 1:
         return World(device=device)
-    if device.type == "cuda" and device.index != (current := torch.cuda.current_device()):
-        raise InputError(
-            f"the model is on {device}, and this process works on cuda:{current}; call "
-            f"torch.cuda.set_device({device.index}) before the model is moved there"
-        )
+    if device.type == "cuda":
+        current = torch.cuda.current_device()
+        if device.index != current:
+            raise InputError(
+                f"the model is on {device}, and this process works on cuda:{current}; call "
+                f"torch.cuda.set_device({device.index}) before the model is moved there"
+            )
     backend = "nccl" if backends_of(group).get(device.type) == "nccl" else "gloo"
     return World(dist.get_rank(group), size, device, backend, group=group, routes=reachability_of(group))
 

@@ -45,7 +45,9 @@ class StateFormat:
         """Return a group's state with the fixed keys."""
         keys = _each(COMMON, KEPT)
         keys |= _each([name for name in ("weights", "acid", "offsets") if name in state], KEPT)
-        keys["settings"] = _each(SETTINGS if self._settings.outer is None else SETTINGS + OUTER_SETTINGS, KEPT)
+        keys["settings"] = _each(SETTINGS, KEPT)
+        if self._settings.outer is not None:
+            keys["settings"] = _each(SETTINGS + OUTER_SETTINGS, KEPT)
         if "followed" in state:
             keys["followed"] = {"leader": KEPT}
             keys["updates"] = {"recent": KEPT, "longest": KEPT}
@@ -56,7 +58,9 @@ class StateFormat:
         return packed(state, keys | self._keys_of_tensors(state), "version")
 
     def _keys_of_tensors(self, state: dict[str, Any]) -> dict[str, Keys]:
-        keys = _each(("parameters", "loaded") if "loaded" in state else (), MOVED)
+        keys: dict[str, Keys] = {}
+        if "loaded" in state:
+            keys = _each(("parameters", "loaded"), MOVED)
         if compressed := state["compressed"]:
             keys["compressed"] = {"gamma": KEPT, "replicas": self._rows(compressed["replicas"], self._stacks)}
         if outer := state["outer"]:

@@ -74,7 +74,8 @@ class TeleportGroup(GossipGroup):
 
     def _count(self) -> None:
         super()._count()
-        self._has_idled |= not self.active
+        if not self.active:
+            self._has_idled = True
         if self._is_first_step:  # only frozen parameters that are known to change move with a model
             self._is_first_step = False
             with self.coordinator.waiting(self.rounds):
@@ -143,8 +144,10 @@ class TeleportGroup(GossipGroup):
 
         An optimizer creates its state in its first steps, so a label tells the receiver which tensors follow.
         """
-        in_loop = not self._is_shadowing
-        text, tensors = self._handover.pack(self.rounds + 1, in_loop=in_loop) if route.sends else (b"", [])
+        text = b""
+        tensors: list[Tensor] = []
+        if route.sends:
+            text, tensors = self._handover.pack(self.rounds + 1, in_loop=not self._is_shadowing)
         lengths = self._swap(route, [torch.tensor([len(text)], device="cpu")], [torch.int64.itemsize])
         data = torch.from_numpy(np.frombuffer(bytearray(text), dtype=np.uint8))
         texts = self._swap(route, [data], [int(x.view(torch.int64)) for x in lengths])

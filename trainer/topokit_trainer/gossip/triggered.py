@@ -64,7 +64,8 @@ class TriggeredGroup(GossipGroup):
         self._shortfall = ""  # why the last of the silent rounds was silent
 
     def _mix_compressed(self, compressed: CompressedRounds, stacks: list[Tensor]) -> Tensor:
-        sent, skipped = self.counts.messages, self.counts.silent
+        sent = self.counts.messages
+        skipped = self.counts.silent
         step = self.steps - 1  # the trigger numbers steps from 0
         lr = self._lr.of_last_step()
         fine = compressed.mix(stacks, self.rounds, self._trigger.limit(step, lr), self._measure)
@@ -80,7 +81,8 @@ class TriggeredGroup(GossipGroup):
             )
         if self._silent_in_a_row == LONG_SILENCE:
             self._warn_of_silence(LONG_SILENCE, LONG_SILENCE)
-        if (rounds := self._silent_rounds + self._sending_rounds) >= LONG_SILENCE:
+        rounds = self._silent_rounds + self._sending_rounds
+        if rounds >= LONG_SILENCE:
             self._warn_of_silence(self._silent_rounds, rounds)
         return fine
 
