@@ -32,7 +32,7 @@ from topokit_trainer.common import torch_private
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.ranks.liveness import Liveness
 from topokit_trainer.common.ranks.waits import name_ranks, note_progress, waiting
-from topokit_trainer.common.ranks.world import KILLED, PeerLostError, World, collective, using_store
+from topokit_trainer.common.ranks.world import KILLED_REASON, PeerLostError, World, collective, using_store
 from topokit_trainer.common.timing import Span
 from topokit_trainer.common.transport.delivery import wait_until_delivered
 from topokit_trainer.common.transport.mailbox import begin_anew, mailbox_of
@@ -242,7 +242,7 @@ class Coordinator:
         """Abort the process group if some rank is lost, and the GPU's wait is about to time out."""
         lost = self.liveness.lost()
         if lost and wait.lasted() > PATIENCE_OF_GPU * self.liveness.timeout:
-            self._abort(lost[0], KILLED)
+            self._abort(lost[0], KILLED_REASON)
 
     def _abort_if_ended(self, round_number: int) -> None:
         """Abort the process group if some rank has exited before round `round_number`, in which the GPU is waiting."""

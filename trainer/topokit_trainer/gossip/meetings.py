@@ -111,7 +111,7 @@ class Meetings:
     def reach(self, place: str) -> None:
         """Tell the other ranks that this one has reached a place in the script once more."""
         self._peers.publish(**{place: self._heard(self._peers.rank, place) + 1})
-        self._peers.beat_now()
+        self._peers.send_heartbeat_now()
 
     def wait_for_living(self, place: str) -> Iterator[int]:
         """Like `wait_for_all`, but wait until the living ranks have reached `place` as often as this rank."""
@@ -138,7 +138,7 @@ class Meetings:
             taken += 1
             peers.publish(taken=taken)
             if taken % interval == 0:
-                peers.beat_now()
+                peers.send_heartbeat_now()
             yield step
 
     def _heard(self, rank: int, counter: str) -> int:

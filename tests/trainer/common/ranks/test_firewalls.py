@@ -14,7 +14,7 @@ from topokit.errors import InputError, TopokitError
 from topokit.network import Network
 from topokit_trainer import TrainConfig, train
 from topokit_trainer.common.ranks.firewalls import Reachability
-from topokit_trainer.common.ranks.routed_group import FAILED, Handshakes
+from topokit_trainer.common.ranks.routed_group import FAILED, ConnectionHandshakes
 from topokit_trainer.gossip import init_process_group
 
 from support.gossip.network_workers import TASK, connections_after, measure_plan_train
@@ -49,12 +49,12 @@ def test_who_can_connect_depends_on_the_order_of_addresses():
 
 def test_nobody_waits_for_ever_for_a_first_connection():
     store = HashStore()
-    handshakes = Handshakes(connections("10.77.0", 0), 0, HashStore(), store, timedelta(0))
+    handshakes = ConnectionHandshakes(connections("10.77.0", 0), 0, HashStore(), store, timedelta(0))
     with pytest.raises(TopokitError, match="rank 1 did not connect to rank 0 within the time-out"):
-        handshakes.wait_for(1)
+        handshakes.wait_for_connection(1)
     store.set(FAILED, "rank 1: out of memory")
     with pytest.raises(TopokitError, match="rank 1: out of memory"):
-        handshakes.wait_for(1)
+        handshakes.wait_for_connection(1)
 
 
 def test_a_group_without_connections_is_refused():

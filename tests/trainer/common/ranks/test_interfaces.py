@@ -29,7 +29,7 @@ def test_an_address_that_others_cannot_reach_is_refused(monkeypatch):
     store.set("address 1", '"127.0.0.1"')
     interfaces.choose_interface(store, 0, 2)  # both are on this host
     store.set("address 1", '"192.0.2.1"')
-    monkeypatch.setattr(interfaces, "_address_towards", lambda host: "192.0.2.2")
+    monkeypatch.setattr(interfaces, "_local_address_towards", lambda host: "192.0.2.2")
     with pytest.raises(InputError, match=r"rank 0 would announce the address 127.0.0.1, which other hosts cannot"):
         interfaces.choose_interface(store, 0, 2)
 

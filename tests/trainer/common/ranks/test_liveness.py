@@ -77,7 +77,7 @@ def test_ranks_without_a_connection_learn_of_a_loss_from_the_store(connected, mo
     assert ranks[0].lost() == [2]
 
 
-@pytest.mark.parametrize("message", [b"", b"GET / HTTP/1.1\r\n" * 10, liveness.HELLO + (7).to_bytes(4)])
+@pytest.mark.parametrize("message", [b"", b"GET / HTTP/1.1\r\n" * 10, liveness.HELLO_MESSAGE + (7).to_bytes(4)])
 def test_another_program_that_connects_is_no_rank(connected, message):
     first, _ = connected(2)
     with socket.create_connection(tuple(first.address)) as stranger:

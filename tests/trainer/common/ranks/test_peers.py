@@ -51,16 +51,16 @@ def test_what_may_happen_to_a_rank():
     """Rank 0 sees rank 1 fall silent, come back, end, start again and leave; rank 2 is well all the time."""
     store = dist.HashStore()
     with peers_of(3, store, lost_after=1.5) as (watcher, silent, third):
-        silent._send, send = lambda leaves=False: None, silent._send
+        silent._send_heartbeat, send = lambda leaves=False: None, silent._send_heartbeat
         assert watcher.wait(lambda: watcher.living() == {2}, 20.0)
         assert third.wait(lambda: third.living() == {0}, 20.0)
         assert watcher.ended() == set(), "its process may live"
-        silent._send = send
+        silent._send_heartbeat = send
         assert watcher.wait(lambda: watcher.living() == {1, 2}, 20.0)
         assert silent.wait(silent.was_dropped, 20.0)
         assert not silent.was_dropped(), "it is told once"
         assert not watcher.was_dropped()
-        silent._send = lambda leaves=False: None  # its process ends without a word
+        silent._send_heartbeat = lambda leaves=False: None  # its process ends without a word
         silent.close()
         watcher.probe(2)
         watcher.probe(1)

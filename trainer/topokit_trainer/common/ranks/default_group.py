@@ -14,15 +14,22 @@ from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 from topokit.errors import InputError
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.ranks.firewalls import Reachability, probe_connections
-from topokit_trainer.common.ranks.interfaces import NAME, NCCL_NAME, check_interface, choose_interface, environment
-from topokit_trainer.common.ranks.routed_group import BACKEND, reachability_of, register_backend
-from topokit_trainer.common.ranks.run_store import agree_on_run, gather, launcher_store
+from topokit_trainer.common.ranks.interfaces import (
+    GLOO_INTERFACE_VARIABLE,
+    NCCL_INTERFACE_VARIABLE,
+    check_interface,
+    choose_interface,
+    temporary_environment,
+)
+from topokit_trainer.common.ranks.routed_group import ROUTED_BACKEND, reachability_of, register_backend
+from topokit_trainer.common.ranks.run_store import agree_on_run_name, gather, launcher_store
 from topokit_trainer.common.ranks.world import World
 
-LAST_TENSORS = 0.1  # seconds for gloo's threads to free the tensors of a finished collective
-NO_NCCL = (
+GLOO_CLEANUP_SECONDS = 0.1  # seconds for gloo's threads to free the tensors of a finished collective
+GLOO_FALLBACK_WARNING = (
     "the GPUs communicate with gloo, through host memory, because NCCL needs all ranks to accept connections from each "
-    f"other, and a firewall or NAT blocks some; if NCCL has another network, name its interface in {NCCL_NAME}"
+    "other, and a firewall or NAT blocks some; if NCCL has another network, name its interface in "
+    f"{NCCL_INTERFACE_VARIABLE}"
 )
 
 
@@ -37,7 +44,7 @@ def destroy_group() -> None:
     """Destroy the default process group."""
     # PyTorch 2.6 joins gloo's threads while it holds the GIL, and deadlocks if one of them still needs the GIL to free
     # a tensor. No call waits for that.
-    time.sleep(LAST_TENSORS)
+    time.sleep(GLOO_CLEANUP_SECONDS)
     dist.destroy_process_group()
 
 
@@ -47,40 +54,42 @@ def make_group(device: torch.device, asked: str = "auto", timeout: float = 600.0
     `needs_all` can name a feature that needs all pairs of ranks to be connected. If some pair cannot connect, an
     `InputError` that names this feature is raised.
     """
-    launched = launcher_store(timeout)
+    base_store = launcher_store(timeout)
     rank = int(os.environ["RANK"])
     size = int(os.environ["WORLD_SIZE"])
-    run = agree_on_run(launched, timeout)
-    store = PrefixStore(run, launched)
+    run = agree_on_run_name(base_store, timeout)
+    store = PrefixStore(run, base_store)
     # Compare UUIDs, not indices: if a launcher shows each rank only its own GPU, all have index 0.
-    name = "cpu" if device.type == "cpu" else f"GPU {torch.cuda.get_device_properties(device).uuid}"
-    backend, why = choose_backend(asked, gather(store, "device", rank, size, name))
-    found = None
+    device_name = "cpu" if device.type == "cpu" else f"GPU {torch.cuda.get_device_properties(device).uuid}"
+    backend, why = choose_backend(asked, gather(store, "device", rank, size, device_name))
+    reachability = None
     # The probe tries gloo's addresses, so it says nothing about an interface that the user has chosen for NCCL.
-    is_chosen = backend == "nccl" and any(gather(store, "interface", rank, size, NCCL_NAME in os.environ))
-    if asked != "nccl" and not is_chosen:
+    has_nccl_interface = backend == "nccl" and any(
+        gather(store, "interface", rank, size, NCCL_INTERFACE_VARIABLE in os.environ)
+    )
+    if asked != "nccl" and not has_nccl_interface:
         check_interface()
         choose_interface(store, rank, size)
-        found = probe_connections(store, rank, size)
-    if backend == "nccl" and found is not None:
+        reachability = probe_connections(store, rank, size)
+    if backend == "nccl" and reachability is not None:
         backend = "gloo"
         why = "through host memory, as some ranks cannot connect"
         if rank == 0:
-            warn(NO_NCCL)
-    registered = backend
-    if found is not None and not found.linked.all():
-        _require_routing(found, needs_all)
-        registered = register_backend(found, store)
+            warn(GLOO_FALLBACK_WARNING)
+    backend_name = backend
+    if reachability is not None and not reachability.linked.all():
+        _require_routing_support(reachability, needs_all)
+        backend_name = register_backend(reachability, store)
     if backend == "nccl" and torch.__version__.startswith("2.7.0"):
         # In this version, `device_id=` turns on NCCL's non-blocking mode, which can hang (pytorch/pytorch#153960).
         # The variable stays set, because groups that are created later read it too.
         os.environ.setdefault("TORCH_NCCL_USE_COMM_NONBLOCKING", "0")
     variables = {}
-    if found is not None and found.hidden[rank]:
-        variables[NAME] = "lo"
-    with environment(variables):
+    if reachability is not None and reachability.hidden[rank]:
+        variables[GLOO_INTERFACE_VARIABLE] = "lo"
+    with temporary_environment(variables):
         dist.init_process_group(
-            registered,
+            backend_name,
             # Give the process group its own connection to the store: a blocking wait on a shared connection would lock
             # the group out of the store.
             store=PrefixStore(f"{run} group", launcher_store(timeout)),
@@ -92,9 +101,9 @@ def make_group(device: torch.device, asked: str = "auto", timeout: float = 600.0
     return World(rank, size, device, backend, store, why=why, routes=reachability_of(None))
 
 
-def _require_routing(found: Reachability, needs_all: str) -> None:
+def _require_routing_support(reachability: Reachability, needs_all: str) -> None:
     if needs_all or torch.__version__ < "2.8":  # before 2.8, gloo always connects all pairs at the start
-        one, other = found.blocked_pair()
+        one, other = reachability.blocked_pair()
         raise InputError(
             f"ranks {one} and {other} cannot connect, but {needs_all or 'PyTorch before 2.8'} needs all pairs of "
             "ranks to be connected; open the firewall between the two ranks, or do not use "
@@ -137,5 +146,5 @@ def choose_backend(asked: str, devices: Sequence[str]) -> tuple[str, str]:
 
 def backends_of(group: dist.ProcessGroup | None) -> dict[str, str]:
     """Return the backend of a process group for each type of device."""
-    config = dist.get_backend_config(group).replace(BACKEND, "gloo")
+    config = dist.get_backend_config(group).replace(ROUTED_BACKEND, "gloo")
     return dict(carrier.split(":") for carrier in config.split(","))

@@ -36,12 +36,12 @@ def read_reason(path: Path) -> str:
 def record_errors() -> None:
     """Install a hook that records the reason when an uncaught exception ends this process."""
     hook = sys.excepthook
-    if FILE in os.environ and getattr(hook, "func", None) is not _record_and_show:
-        sys.excepthook = partial(_record_and_show, hook)
+    if FILE in os.environ and getattr(hook, "func", None) is not _recording_excepthook:
+        sys.excepthook = partial(_recording_excepthook, hook)
 
 
-def _record_and_show(show: Any, kind: type[BaseException], error: BaseException, trace: Any) -> None:
+def _recording_excepthook(previous_hook: Any, kind: type[BaseException], error: BaseException, trace: Any) -> None:
     # If another rank caused the error, that rank reports it. A reason already in the file is more specific: keep it.
     if not isinstance(error, BrokenOffError) and not Path(os.environ[FILE]).exists():
         record_reason(f"{kind.__name__}: {error}")
-    show(kind, error, trace)
+    previous_hook(kind, error, trace)

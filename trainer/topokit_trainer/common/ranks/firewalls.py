@@ -18,22 +18,22 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 
 from topokit.errors import InputError
 from topokit.matrix import BoolArray
-from topokit_trainer.common.ranks.interfaces import announced_address, listen
+from topokit_trainer.common.ranks.interfaces import gloo_listen_address, open_listener
 from topokit_trainer.common.ranks.run_store import gather
 
 CONNECT_TIMEOUT = 4.0  # seconds; long enough for TCP to make three connection attempts
-LOOPBACK = ip_address("127.0.0.1").packed
+LOOPBACK_ADDRESS = ip_address("127.0.0.1").packed
 Transfer = Callable[[Tensor, int], None]  # sends a tensor to a rank, or receives it from one, and waits
 
 
 def probe_connections(store: Store, rank: int, size: int) -> Reachability | None:
     """Try TCP connections between all ranks, collectively. Return None if every rank can connect to every other."""
-    with listen(announced_address()) as listener, ThreadPoolExecutor(64) as pool:
+    with open_listener(gloo_listen_address()) as listener, ThreadPoolExecutor(64) as pool:
         listener.listen(2 * size)
         addresses = gather(store, "probed at", rank, size, listener.getsockname()[:2])
         if len({host for host, _ in addresses}) == 1:
             return None
-        reaches = np.array(gather(store, "reaches", rank, size, list(pool.map(_connects, addresses))))
+        reaches = np.array(gather(store, "reaches", rank, size, list(pool.map(_can_connect, addresses))))
     if reaches.all():
         return None
     # The result may make all ranks raise an error. Rank 0 may host the store, so it waits until all have the result.
@@ -43,7 +43,7 @@ def probe_connections(store: Store, rank: int, size: int) -> Reachability | None
     return Reachability([host for host, _ in addresses], reaches)
 
 
-def _connects(address: tuple[str, int]) -> bool:
+def _can_connect(address: tuple[str, int]) -> bool:
     try:
         socket.create_connection(address, CONNECT_TIMEOUT).close()
     except OSError:
@@ -130,22 +130,22 @@ class Reachability(Routes):
     def __init__(self, hosts: Sequence[str], reaches: BoolArray, hidden: BoolArray | None = None) -> None:
         self._hosts = hosts
         self._reaches = reaches
-        own = [ip_address(host).packed for host in hosts]
+        addresses = [ip_address(host).packed for host in hosts]
         self.beside: BoolArray = np.equal.outer(hosts, hosts) & reaches & reaches.T
         if hidden is None:
-            low = np.array([len(one) == 4 and one < LOOPBACK for one in own])
-            hidden = low & ~(reaches & ~self.beside).any(axis=0)
+            is_below_loopback = np.array([len(one) == 4 and one < LOOPBACK_ADDRESS for one in addresses])
+            hidden = is_below_loopback & ~(reaches & ~self.beside).any(axis=0)
         self.hidden: BoolArray = hidden
-        announced = np.where(self.hidden, LOOPBACK.hex(), [one.hex() for one in own])
+        announced = np.where(self.hidden, LOOPBACK_ADDRESS.hex(), [one.hex() for one in addresses])
         self.opens: BoolArray = np.greater.outer(announced, announced) & reaches
         super().__init__(self.opens | self.opens.T | self.beside)
         self.has_ring = bool(np.roll(self.linked, -1, axis=1).diagonal().all())
-        apart = [rank for rank in range(len(hosts)) if rank not in self.tree]
-        if apart:
+        unreachable = [rank for rank in range(len(hosts)) if rank not in self.tree]
+        if unreachable:
             raise InputError(
-                f"no connections lead from rank 0 ({hosts[0]}) to rank {apart[0]} ({hosts[apart[0]]}): gloo opens "
-                "each connection from the host with the higher IP address to the host with the lower one; let the "
-                "host with the lowest address accept TCP connections"
+                f"no connections lead from rank 0 ({hosts[0]}) to rank {unreachable[0]} ({hosts[unreachable[0]]}): "
+                "gloo opens each connection from the host with the higher IP address to the host with the lower one; "
+                "let the host with the lowest address accept TCP connections"
             )
 
     def peers_in_sums(self, rank: int) -> set[int]:

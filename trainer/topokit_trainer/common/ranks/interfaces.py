@@ -16,14 +16,14 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 from topokit.errors import InputError
 from topokit_trainer.common.ranks.run_store import gather
 
-NAME = "GLOO_SOCKET_IFNAME"
-NCCL_NAME = "NCCL_SOCKET_IFNAME"
+GLOO_INTERFACE_VARIABLE = "GLOO_SOCKET_IFNAME"
+NCCL_INTERFACE_VARIABLE = "NCCL_SOCKET_IFNAME"
 SIOCGIFADDR = 0x8915  # Linux: the IPv4 address of an interface
 
 
-def given_interface() -> str:
+def configured_interface() -> str:
     """Return the first interface in ``GLOO_SOCKET_IFNAME``, or an empty string if it is not set."""
-    return os.environ.get(NAME, "").split(",")[0]
+    return os.environ.get(GLOO_INTERFACE_VARIABLE, "").split(",")[0]
 
 
 def is_loopback(host: str) -> bool:
@@ -37,17 +37,19 @@ def own_host(towards: str | None = None) -> str:
     That is the address of the interface in ``GLOO_SOCKET_IFNAME``, if set. Otherwise it is the local address that
     routes to the host `towards`, which defaults to ``MASTER_ADDR``.
     """
-    return _address_of(given_interface()) or _address_towards(towards or os.environ.get("MASTER_ADDR", "127.0.0.1"))
+    return _interface_address(configured_interface()) or _local_address_towards(
+        towards or os.environ.get("MASTER_ADDR", "127.0.0.1")
+    )
 
 
 def check_interface() -> None:
     """Raise `InputError` if gloo cannot use the interface in ``GLOO_SOCKET_IFNAME``."""
-    given = given_interface()
-    if given and not _is_usable(given):
-        there = ", ".join(name for _, name in socket.if_nameindex() if _is_usable(name))
+    given = configured_interface()
+    if given and not _gloo_can_use(given):
+        usable = ", ".join(name for _, name in socket.if_nameindex() if _gloo_can_use(name))
         raise InputError(
-            f"{NAME} is {given}, but host {socket.gethostname()} has no network interface of that name with an "
-            f"address; its usable interfaces are: {there}"
+            f"{GLOO_INTERFACE_VARIABLE} is {given}, but host {socket.gethostname()} has no network interface of "
+            f"that name with an address; its usable interfaces are: {usable}"
         )
 
 
@@ -58,23 +60,26 @@ def choose_interface(store: Store, rank: int, size: int) -> None:
     on many machines (Debian's ``/etc/hosts`` has 127.0.1.1). gloo also uses a loopback address in containers that
     cannot resolve their own names.
     """
-    outside = [address for address in gather(store, "address", rank, size, own_host()) if not is_loopback(address)]
-    announced = announced_address()
-    if not outside or not is_loopback(announced):
+    external_addresses = [
+        address for address in gather(store, "address", rank, size, own_host()) if not is_loopback(address)
+    ]
+    announced = gloo_listen_address()
+    if not external_addresses or not is_loopback(announced):
         return
-    way = _address_towards(outside[0])
-    name = next((name for _, name in socket.if_nameindex() if _address_of(name) == way), "")
-    if given_interface() or not name:
+    local_address = _local_address_towards(external_addresses[0])
+    name = next((name for _, name in socket.if_nameindex() if _interface_address(name) == local_address), "")
+    if configured_interface() or not name:
         raise InputError(
-            f"rank {rank} would announce the address {announced}, which other hosts cannot reach; set {NAME} to "
-            f"{name or 'the name of its network interface'}"
+            f"rank {rank} would announce the address {announced}, which other hosts cannot reach; set "
+            f"{GLOO_INTERFACE_VARIABLE} to {name or 'the name of its network interface'}"
         )
-    os.environ[NAME] = name
-    os.environ.setdefault(NCCL_NAME, f"={name}")  # without the equals sign, NCCL takes the name for a prefix
+    os.environ[GLOO_INTERFACE_VARIABLE] = name
+    # Without the equals sign, NCCL takes the name for a prefix.
+    os.environ.setdefault(NCCL_INTERFACE_VARIABLE, f"={name}")
 
 
 @contextmanager
-def environment(variables: dict[str, str]) -> Iterator[None]:
+def temporary_environment(variables: dict[str, str]) -> Iterator[None]:
     """Temporarily set environment variables, which gloo reads when it creates a process group."""
     before = {name: os.environ[name] for name in variables if name in os.environ}
     os.environ.update(variables)
@@ -86,20 +91,20 @@ def environment(variables: dict[str, str]) -> Iterator[None]:
         os.environ.update(before)
 
 
-def announced_address() -> str:
+def gloo_listen_address() -> str:
     """Return the address at which gloo listens."""
-    if given_interface():
+    if configured_interface():
         return own_host()
     return _address_of_hostname()
 
 
-def listen(host: str) -> socket.socket:
+def open_listener(host: str) -> socket.socket:
     """Open a TCP socket that listens on a free port."""
     family, _, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
     return socket.create_server(address[:2], family=family, backlog=128)
 
 
-def _is_usable(interface: str) -> bool:
+def _gloo_can_use(interface: str) -> bool:
     try:
         dist.ProcessGroupGloo.create_device(interface=interface)
     except RuntimeError:
@@ -107,19 +112,19 @@ def _is_usable(interface: str) -> bool:
     return True
 
 
-def _address_of(interface: str) -> str | None:
+def _interface_address(interface: str) -> str | None:
     """Return the IPv4 address of an interface, if it has one and the system is Linux."""
     if not interface or sys.platform != "linux":
         return None
     import fcntl  # imported here because Windows lacks it
 
     with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        found = fcntl.ioctl(probe.fileno(), SIOCGIFADDR, struct.pack("256s", interface.encode()[:15]))
-        return socket.inet_ntoa(found[20:24])
+        reply = fcntl.ioctl(probe.fileno(), SIOCGIFADDR, struct.pack("256s", interface.encode()[:15]))
+        return socket.inet_ntoa(reply[20:24])
     return None
 
 
-def _address_towards(host: str) -> str:
+def _local_address_towards(host: str) -> str:
     """Return the local address that this machine would use to send to `host`."""
     family, _, _, _, address = socket.getaddrinfo(host, 9, type=socket.SOCK_DGRAM)[0]
     with socket.socket(family, socket.SOCK_DGRAM) as probe:

@@ -27,7 +27,7 @@ from torch.distributed import PrefixStore, Store, TCPStore  # type: ignore[attr-
 
 from topokit_trainer.common import torch_private
 from topokit_trainer.common.ranks.firewalls import CONNECT_TIMEOUT
-from topokit_trainer.common.ranks.interfaces import announced_address, is_loopback, listen, own_host
+from topokit_trainer.common.ranks.interfaces import gloo_listen_address, is_loopback, open_listener, own_host
 from topokit_trainer.common.ranks.routed_group import reachability_of
 
 MAX_CONNECTIONS = 32  # that one rank opens, so that a large run stays within the limit on open files
@@ -35,10 +35,10 @@ CHECK_INTERVAL = 0.2  # the minimum seconds between two checks during a wait
 GRACE = 1.0  # seconds for a lost rank's last keys to reach the store, or for all its connections to close
 KEEPALIVE_PROBES = 8  # they are a tenth of the time-out apart, and the first follows an idle time of the same length
 MAX_KEEPALIVE_INTERVAL = 32767  # seconds; Linux refuses more
-LOST = "lost ranks"  # the store key that lists them, in the order in which they were noticed
-HELLO = b"topokit rank "  # the first message on a connection; the rank follows in four bytes
-HELLO_LENGTH = len(HELLO) + 4
-GOODBYE = b"goodbye"
+LOST_RANKS_KEY = "lost ranks"  # the store key that lists them, in the order in which they were noticed
+HELLO_MESSAGE = b"topokit rank "  # the first message on a connection; the rank follows in four bytes
+HELLO_LENGTH = len(HELLO_MESSAGE) + 4
+GOODBYE_MESSAGE = b"goodbye"
 
 
 @dataclass
@@ -72,13 +72,13 @@ class Liveness:
         self._listener: socket.socket | None = None
         self._connections: list[_Connection] = []
         self._lost_at: dict[int, float] = {}
-        self._left: set[int] = set()
+        self._exited_ranks: set[int] = set()
         self._checked_at = -inf
         self._lock = RLock()  # the main thread, the mixer's watchdog and a finalizer use the connections
         with suppress(OSError):
-            self._listener = listen(_reachable_host())
+            self._listener = open_listener(_reachable_host())
             self._listener.setblocking(False)
-            _keep_alive(self._listener, timeout)  # accepted connections inherit the options
+            _enable_tcp_keepalive(self._listener, timeout)  # accepted connections inherit the options
             self.address = list(self._listener.getsockname()[:2])
         _instances.add(self)
 
@@ -94,7 +94,7 @@ class Liveness:
         self._store = store
         is_inside_host = self.address is None or is_loopback(self.address[0])
         targets: dict[int, Sequence[Any]] = {}
-        for peer in self._candidates(group):
+        for peer in self._ranks_to_connect(group):
             address = addresses[peer]
             if address is None or len(targets) == MAX_CONNECTIONS:
                 continue
@@ -104,10 +104,10 @@ class Liveness:
         for peer, connection in _connect_to_all(targets).items():
             self._connections.append(_Connection(connection, peer))
             with suppress(OSError):  # the rank has just ended, which the next check shows
-                _keep_alive(connection, self.timeout)
-                connection.sendall(HELLO + self.rank.to_bytes(4))
+                _enable_tcp_keepalive(connection, self.timeout)
+                connection.sendall(HELLO_MESSAGE + self.rank.to_bytes(4))
 
-    def _candidates(self, group: dist.ProcessGroup | None) -> list[int]:
+    def _ranks_to_connect(self, group: dist.ProcessGroup | None) -> list[int]:
         """Return the other ranks from the next one on. Behind firewalls, keep to the links that gloo opens anyway."""
         others = [(self.rank + offset) % self._size for offset in range(1, self._size)]
         firewalls = reachability_of(group)
@@ -122,14 +122,14 @@ class Liveness:
     def lost(self) -> list[int]:
         """Return the ranks that were killed or whose hosts do not answer, beginning with the first that was noticed."""
         with self._lock:
-            self._check()
-            return [rank for rank in self._lost_at if rank not in self._left]
+            self._update_lost_ranks()
+            return [rank for rank in self._lost_at if rank not in self._exited_ranks]
 
     def left(self) -> list[int]:
         """Return the ranks that are known to have ended in good order."""
         with self._lock:
-            self._check()
-            return sorted(self._left)
+            self._update_lost_ranks()
+            return sorted(self._exited_ranks)
 
     def first_lost(self, awaited: Iterable[int]) -> int | None:
         """Return a rank among `awaited` that is lost, if any. A wait calls this after each poll that has failed.
@@ -139,8 +139,8 @@ class Liveness:
         with self._lock:
             now = time.monotonic()
             if now - self._checked_at > CHECK_INTERVAL:
-                self._check()
-            candidates = set(awaited) - self._left
+                self._update_lost_ranks()
+            candidates = set(awaited) - self._exited_ranks
             for rank, noticed_at in self._lost_at.items():
                 if rank in candidates and now - noticed_at > GRACE:
                     return rank
@@ -155,13 +155,13 @@ class Liveness:
 
     # The connections
 
-    def _check(self) -> None:
+    def _update_lost_ranks(self) -> None:
         self._checked_at = time.monotonic()
         newly_lost = self._read_connections()
         published: list[int] = []
         if self._store is not None:
             try:
-                published = _share_losses(self._store, newly_lost)
+                published = _publish_lost_ranks(self._store, newly_lost)
             except RuntimeError:  # the store's host has exited, and PyTorch would log every further failure
                 self._store = None
         for rank in [*published, *newly_lost]:
@@ -170,33 +170,33 @@ class Liveness:
 
     def _read_connections(self) -> list[int]:
         """Read what has arrived, and return the ranks whose last connection has just closed without a goodbye."""
-        self._accept()
+        self._accept_connections()
         closed = set()
         for connection in tuple(self._connections):
-            is_open = _receive(connection)
+            is_open = _read_available_bytes(connection)
             if connection.rank is None and len(connection.received) >= HELLO_LENGTH:
-                connection.rank = self._sender_of(connection.received)
+                connection.rank = self._rank_in_hello(connection.received)
                 is_open = is_open and connection.rank is not None
-            if connection.rank is not None and connection.received.endswith(GOODBYE):
-                self._left.add(connection.rank)
+            if connection.rank is not None and connection.received.endswith(GOODBYE_MESSAGE):
+                self._exited_ranks.add(connection.rank)
             if not is_open and connection in self._connections:  # a finalizer may have closed them all meanwhile
                 self._connections.remove(connection)
                 connection.socket.close()
                 closed.add(connection.rank)
         connected = {connection.rank for connection in self._connections}
-        return sorted(rank for rank in closed - connected - self._left if rank is not None)
+        return sorted(rank for rank in closed - connected - self._exited_ranks if rank is not None)
 
-    def _accept(self) -> None:
+    def _accept_connections(self) -> None:
         with suppress(OSError):  # no further connection is waiting
             while self._listener is not None:
                 accepted, _ = self._listener.accept()
                 accepted.setblocking(False)
                 self._connections.append(_Connection(accepted))
 
-    def _sender_of(self, message: bytes) -> int | None:
+    def _rank_in_hello(self, message: bytes) -> int | None:
         """Return the rank that a first message names, or None if it comes from another program."""
-        rank = int.from_bytes(message[len(HELLO) : HELLO_LENGTH])
-        if message.startswith(HELLO) and rank < self._size:
+        rank = int.from_bytes(message[len(HELLO_MESSAGE) : HELLO_LENGTH])
+        if message.startswith(HELLO_MESSAGE) and rank < self._size:
             return rank
         return None
 
@@ -206,10 +206,10 @@ class Liveness:
             newly_lost = self._read_connections()  # closing a connection with unread bytes would reset it
             if newly_lost and self._store is not None:  # no other rank may be connected to them
                 with suppress(RuntimeError):
-                    _share_losses(self._store, newly_lost)
+                    _publish_lost_ranks(self._store, newly_lost)
             for connection in self._connections:
                 with suppress(OSError):
-                    connection.socket.sendall(GOODBYE)
+                    connection.socket.sendall(GOODBYE_MESSAGE)
             self._close_sockets()
 
     def _close_sockets(self) -> None:
@@ -238,7 +238,7 @@ if hasattr(os, "register_at_fork"):  # Windows does not fork
 
 def _reachable_host() -> str:
     """Return gloo's address, or if other hosts cannot reach that, the address that leads to the store."""
-    announced = announced_address()
+    announced = gloo_listen_address()
     if not is_loopback(announced):
         return announced
     store = torch_private.default_store() if dist.is_initialized() else None
@@ -248,7 +248,7 @@ def _reachable_host() -> str:
     return own_host(store_host)
 
 
-def _keep_alive(connection: socket.socket, timeout: float) -> None:
+def _enable_tcp_keepalive(connection: socket.socket, timeout: float) -> None:
     """Let the operating system close a connection whose other host has not answered for most of `timeout` seconds."""
     interval = min(max(int(timeout / 10), 1), MAX_KEEPALIVE_INTERVAL)
     idle_option = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"  # the name on macOS
@@ -289,10 +289,10 @@ def _connect_to_all(addresses: dict[int, Sequence[Any]]) -> dict[int, socket.soc
     return connections
 
 
-def _receive(connection: _Connection) -> bool:
+def _read_available_bytes(connection: _Connection) -> bool:
     """Add the bytes that have arrived to `received`, and return whether the connection is still open."""
     try:
-        while len(connection.received) <= HELLO_LENGTH + len(GOODBYE):  # no rank sends more
+        while len(connection.received) <= HELLO_LENGTH + len(GOODBYE_MESSAGE):  # no rank sends more
             data = connection.socket.recv(HELLO_LENGTH)
             if not data:
                 break
@@ -304,10 +304,10 @@ def _receive(connection: _Connection) -> bool:
     return False
 
 
-def _share_losses(store: Any, ranks: Sequence[int]) -> list[int]:
+def _publish_lost_ranks(store: Any, ranks: Sequence[int]) -> list[int]:
     """Add `ranks` to the store's list of lost ranks, and return that list."""
     if ranks:
-        store.append(LOST, "".join(f"{rank} " for rank in ranks))
-    if not store.check([LOST]):
+        store.append(LOST_RANKS_KEY, "".join(f"{rank} " for rank in ranks))
+    if not store.check([LOST_RANKS_KEY]):
         return []
-    return [int(rank) for rank in store.get(LOST).split()]
+    return [int(rank) for rank in store.get(LOST_RANKS_KEY).split()]

@@ -24,17 +24,17 @@ from typing import Any, Literal
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from topokit.errors import TopokitError
-from topokit_trainer.common.ranks.interfaces import is_loopback, listen, own_host
+from topokit_trainer.common.ranks.interfaces import is_loopback, open_listener, own_host
 from topokit_trainer.common.ranks.world import reason_of
 
-BEATS = 6  # the number of heartbeats that a rank sends in `lost_after` seconds
-SHORTEST_INTERVAL = 0.1  # the minimum seconds between two heartbeats, when a status change triggers an early one
+HEARTBEATS_PER_TIMEOUT = 6  # the number of heartbeats that a rank sends in `lost_after` seconds
+MIN_HEARTBEAT_INTERVAL = 0.1  # the minimum seconds between two heartbeats, when a status change triggers an early one
 SOCKET_TIMEOUT = 0.25  # seconds to wait for one datagram or one connection
 POLL = 0.02  # seconds
 
 Address = tuple[Any, ...]  # a socket address: host and port, and for IPv6 also flow info and scope ID
 # "back": the same process answers again. "rejoined": the rank was restarted. "left": the rank announced its exit.
-Change = Literal["lost", "back", "rejoined", "left"]
+PeerEvent = Literal["lost", "back", "rejoined", "left"]
 
 
 def has_ended(address: Address) -> bool:
@@ -47,7 +47,7 @@ def has_ended(address: Address) -> bool:
 
 
 @dataclass
-class _Peer:
+class _PeerState:
     """The state of another rank, as of its last heartbeat."""
 
     address: Address  # the address from which the rank sends its heartbeats
@@ -79,16 +79,16 @@ class Peers:
         self.rank = rank
         self.size = size
         self.lost_after = lost_after
-        self.events: list[tuple[Change, int]] = []
+        self.events: list[tuple[PeerEvent, int]] = []
         self.host = own_host()
         self._changed = Condition()
         self._status: dict[str, Any] = {}
         self._drops: Counter[int] = Counter()
-        self._numbers = itertools.count()
+        self._sequence_numbers = itertools.count()
         self._closing = False
-        self._news = False
+        self._has_new_status = False
         with ExitStack() as sockets:
-            self.listener = sockets.enter_context(listen(self.host))
+            self.listener = sockets.enter_context(open_listener(self.host))
             self.listener.settimeout(SOCKET_TIMEOUT)
             self._port = self.listener.getsockname()[1]
             self._socket = sockets.enter_context(socket.socket(self.listener.family, socket.SOCK_DGRAM))
@@ -96,14 +96,15 @@ class Peers:
             self._socket.settimeout(SOCKET_TIMEOUT)
             self._peers = self._rendezvous(store, timeout)
             self._sockets = sockets.pop_all()
-        self._ticked = time.monotonic()
+        self._checked_at = time.monotonic()
         self._threads = [
-            Thread(target=run, name="topokit liveness", daemon=True) for run in (self._beat, self._receive)
+            Thread(target=run, name="topokit liveness", daemon=True)
+            for run in (self._send_heartbeats, self._receive_heartbeats)
         ]
         for thread in self._threads:
             thread.start()
 
-    def _rendezvous(self, store: Store, timeout: float) -> dict[int, _Peer]:
+    def _rendezvous(self, store: Store, timeout: float) -> dict[int, _PeerState]:
         """Publish this rank's address in the store, and wait for the addresses of all other ranks."""
         keys = [f"peer {rank}" for rank in range(self.size)]
         deadline = time.monotonic() + timeout
@@ -117,26 +118,26 @@ class Peers:
                     if time.monotonic() > deadline:
                         raise TopokitError(f"rank {rank} did not start within {timeout:g} seconds")
                     time.sleep(POLL)
-            found = [json.loads(store.get(key)) for key in keys]
+            records = [json.loads(store.get(key)) for key in keys]
         except RuntimeError as error:
             raise TopokitError(f"lost the connection to the rendezvous store: {reason_of(error)}") from error
-        hosts = [address[0] for address, _, _ in found]
-        inside = [rank for rank, host in enumerate(hosts) if is_loopback(host)]
-        if 0 < len(inside) < self.size:
+        hosts = [address[0] for address, _, _ in records]
+        loopback_ranks = [rank for rank, host in enumerate(hosts) if is_loopback(host)]
+        if 0 < len(loopback_ranks) < self.size:
             raise TopokitError(
-                f"rank {inside[0]} announces {hosts[inside[0]]} as its address, which other hosts cannot reach; set "
-                "GLOO_SOCKET_IFNAME to the name of its network interface"
+                f"rank {loopback_ranks[0]} announces {hosts[loopback_ranks[0]]} as its address, which other hosts "
+                "cannot reach; set GLOO_SOCKET_IFNAME to the name of its network interface"
             )
         return {
-            rank: _Peer(tuple(address), port, incarnation, "unknown" if self.incarnation else "living")
-            for rank, (address, port, incarnation) in enumerate(found)
+            rank: _PeerState(tuple(address), port, incarnation, "unknown" if self.incarnation else "living")
+            for rank, (address, port, incarnation) in enumerate(records)
             if rank != self.rank
         }
 
     def living(self) -> frozenset[int]:
         """Return the other ranks that have sent a heartbeat within ``lost_after``."""
         with self._changed:
-            self._tick()
+            self._expire_silent_peers()
             return frozenset(rank for rank, peer in self._peers.items() if peer.condition == "living")
 
     def ended(self) -> frozenset[int]:
@@ -176,7 +177,7 @@ class Peers:
         if has_ended((peer.address[0], peer.port)):
             with self._changed:
                 if peer is self._peers[rank] and peer.condition == "living":  # it may have rejoined meanwhile
-                    self._note("lost", rank)
+                    self._record_event("lost", rank)
                 peer.condition = "ended"
 
     def wait(self, predicate: Callable[[], bool], timeout: float) -> bool:
@@ -192,12 +193,12 @@ class Peers:
         with self._changed:
             if self._status | status != self._status:
                 self._status |= status
-                self._news = True
+                self._has_new_status = True
                 self._changed.notify_all()
 
-    def beat_now(self) -> None:
+    def send_heartbeat_now(self) -> None:
         """Send an extra heartbeat at once."""
-        self._send()
+        self._send_heartbeat()
 
     def close(self) -> None:
         """Tell the other ranks that this one is leaving, and stop the heartbeats."""
@@ -207,17 +208,17 @@ class Peers:
         for thread in self._threads:
             thread.join()
         for _ in range(3):  # send three times, because a datagram can be lost
-            self._send(leaves=True)
+            self._send_heartbeat(leaves=True)
         self._sockets.close()
 
-    def _send(self, leaves: bool = False) -> None:
+    def _send_heartbeat(self, leaves: bool = False) -> None:
         with self._changed:
             heartbeat = {
                 "token": self.token,
                 "rank": self.rank,
                 "incarnation": self.incarnation,
                 "port": self._port,
-                "number": next(self._numbers),
+                "number": next(self._sequence_numbers),
                 "status": self._status,
                 "drops": self._drops,
                 "leaves": leaves,
@@ -228,38 +229,38 @@ class Peers:
             with suppress(OSError):  # the peer is unreachable, or is no longer listening
                 self._socket.sendto(data, address)
 
-    def _beat(self) -> None:
-        interval = self.lost_after / BEATS
+    def _send_heartbeats(self) -> None:
+        interval = self.lost_after / HEARTBEATS_PER_TIMEOUT
         while not self._closing:
-            self._news = False
-            self._send()
-            time.sleep(min(SHORTEST_INTERVAL, interval))
+            self._has_new_status = False
+            self._send_heartbeat()
+            time.sleep(min(MIN_HEARTBEAT_INTERVAL, interval))
             with self._changed:
-                self._changed.wait_for(lambda: self._news or self._closing, interval - SHORTEST_INTERVAL)
-                self._tick()
+                self._changed.wait_for(lambda: self._has_new_status or self._closing, interval - MIN_HEARTBEAT_INTERVAL)
+                self._expire_silent_peers()
 
-    def _receive(self) -> None:
+    def _receive_heartbeats(self) -> None:
         while not self._closing:
             with suppress(OSError, ValueError):  # the receive timed out, or the datagram is not JSON
                 data, address = self._socket.recvfrom(65536)
                 heartbeat = json.loads(data)
                 if isinstance(heartbeat, dict) and heartbeat.get("token") == self.token:
-                    self._update(heartbeat, address)
+                    self._handle_heartbeat(heartbeat, address)
 
-    def _update(self, heartbeat: dict[str, Any], address: Address) -> None:
+    def _handle_heartbeat(self, heartbeat: dict[str, Any], address: Address) -> None:
         rank = heartbeat["rank"]
         incarnation = heartbeat["incarnation"]
         with self._changed:
-            self._tick()
+            self._expire_silent_peers()
             peer = self._peers[rank]
             if incarnation > peer.incarnation:
-                peer = self._peers[rank] = _Peer(address, heartbeat["port"], incarnation)
-                self._note("rejoined", rank)
+                peer = self._peers[rank] = _PeerState(address, heartbeat["port"], incarnation)
+                self._record_event("rejoined", rank)
             elif incarnation < peer.incarnation or peer.condition == "ended":
                 return
             elif peer.condition == "silent":
-                self._note("back", rank)
-            peer.last_seen = self._ticked
+                self._record_event("back", rank)
+            peer.last_seen = self._checked_at
             peer.condition = "living"
             if heartbeat["number"] > peer.number:
                 peer.number = heartbeat["number"]
@@ -267,22 +268,22 @@ class Peers:
                 peer.drops = heartbeat["drops"].get(str(self.rank), 0)
             if heartbeat["leaves"]:
                 peer.condition = "ended"
-                self._note("left", rank)
+                self._record_event("left", rank)
             self._changed.notify_all()
 
-    def _tick(self) -> None:
+    def _expire_silent_peers(self) -> None:
         """Mark ranks as lost if their heartbeats have timed out. The caller must hold the lock."""
         now = time.monotonic()
-        held_up = now - self._ticked  # while this process was stopped or starved, heartbeats went unread
-        self._ticked = now
+        held_up = now - self._checked_at  # while this process was stopped or starved, heartbeats went unread
+        self._checked_at = now
         for rank, peer in self._peers.items():
             if held_up > self.lost_after / 2:
                 peer.last_seen += held_up
             if peer.condition == "living" and now - peer.last_seen > self.lost_after:
                 peer.condition = "silent"
-                self._note("lost", rank)
+                self._record_event("lost", rank)
 
-    def _note(self, kind: Change, rank: int) -> None:
+    def _record_event(self, kind: PeerEvent, rank: int) -> None:
         self.events.append((kind, rank))
         if kind == "lost":
             self._drops[rank] += 1

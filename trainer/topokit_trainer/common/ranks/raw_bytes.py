@@ -10,8 +10,9 @@ import torch
 from torch import Tensor
 from torch.utils.dlpack import from_dlpack, to_dlpack  # type: ignore[attr-defined]
 
-BLOCK = 8192  # the fingerprint hashes one sum per block of this many bytes
-COLUMNS = 1021  # a prime, so that the columns of `ordered_fingerprints` line up neither with blocks nor with rows
+BLOCK_BYTES = 8192  # the fingerprint hashes one sum per block of this many bytes
+# a prime, so that the columns of `ordered_fingerprints` line up neither with blocks nor with rows
+CHECKSUM_COLUMNS = 1021
 DIGITS = 16  # the length of each half of an ordered fingerprint
 
 
@@ -42,7 +43,7 @@ def fingerprint(tensor: Tensor) -> bytes:
 
 def fingerprints(tensors: Iterable[Tensor]) -> list[bytes]:
     """Return the `fingerprint` of each tensor. This waits for a GPU only once."""
-    return _hashes([summary for tensor in tensors for summary in _summaries(tensor, [0, tensor.numel()])])
+    return _hash_checksums([summary for tensor in tensors for summary in _block_checksums(tensor, [0, tensor.numel()])])
 
 
 def ordered_fingerprints(tensors: Iterable[Tensor]) -> list[str]:
@@ -54,21 +55,21 @@ def ordered_fingerprints(tensors: Iterable[Tensor]) -> list[str]:
     >>> len(set(fingerprints([x, x.flip(0)]))), len(set(ordered_fingerprints([x, x.flip(0)])))
     (1, 2)
     """
-    summaries = [[*_summaries(x, [0, x.numel()]), *_column_summaries(x)] for x in tensors]
-    hashes = iter(_hashes([summary for own in summaries for summary in own]))
+    summaries = [[*_block_checksums(x, [0, x.numel()]), *_column_checksums(x)] for x in tensors]
+    hashes = iter(_hash_checksums([summary for own in summaries for summary in own]))
     return ["".join(next(hashes).hex()[:DIGITS] for _ in own) for own in summaries]
 
 
-def _column_summaries(tensor: Tensor) -> list[list[Tensor]]:
-    """Return the sums of `COLUMNS` columns and the remaining bytes, unless `_summaries` already has every byte."""
-    if tensor.nbytes < BLOCK:
+def _column_checksums(tensor: Tensor) -> list[list[Tensor]]:
+    """Return the sums of the columns and the remaining bytes, unless `_block_checksums` already has every byte."""
+    if tensor.nbytes < BLOCK_BYTES:
         return []
     data = as_bytes(tensor.contiguous())
-    whole = len(data) - len(data) % (8 * COLUMNS)
-    return [[as_bytes(_as_words(data[:whole]).view(-1, COLUMNS).sum(0)), data[whole:]]]
+    whole = len(data) - len(data) % (8 * CHECKSUM_COLUMNS)
+    return [[as_bytes(_view_as_int64(data[:whole]).view(-1, CHECKSUM_COLUMNS).sum(0)), data[whole:]]]
 
 
-def _as_words(data: Tensor) -> Tensor:
+def _view_as_int64(data: Tensor) -> Tensor:
     if data.storage_offset() % 8:  # a view as int64 must be aligned
         data = data.clone()
     return data.view(torch.int64)
@@ -85,10 +86,10 @@ def range_fingerprints(tensor: Tensor, cuts: Sequence[int]) -> list[bytes]:
     >>> [old == new for old, new in zip(before, range_fingerprints(x, [0, 5_000, 10_000]))]
     [True, False]
     """
-    return _hashes(_summaries(tensor, cuts))
+    return _hash_checksums(_block_checksums(tensor, cuts))
 
 
-def _hashes(summaries: Sequence[Sequence[Tensor]]) -> list[bytes]:
+def _hash_checksums(summaries: Sequence[Sequence[Tensor]]) -> list[bytes]:
     if not summaries:
         return []
     device = summaries[0][0].device
@@ -97,17 +98,19 @@ def _hashes(summaries: Sequence[Sequence[Tensor]]) -> list[bytes]:
     return [sha256(part.numpy().tobytes()).digest() for part in joined.split(sizes)]
 
 
-def _summaries(tensor: Tensor, cuts: Sequence[int]) -> list[list[Tensor]]:
+def _block_checksums(tensor: Tensor, cuts: Sequence[int]) -> list[list[Tensor]]:
     """Return the bytes that are hashed for each range: the sum of each whole block, and the rest as it is."""
     data = as_bytes(tensor.contiguous())
     ranges = list(pairwise(cut * tensor.element_size() for cut in cuts))
-    whole = len(data) // BLOCK * BLOCK
+    whole = len(data) // BLOCK_BYTES * BLOCK_BYTES
     if not whole:
         return [[data[start:stop]] for start, stop in ranges]
-    sums = _as_words(data[:whole]).view(-1, BLOCK // 8).sum(1)
+    sums = _view_as_int64(data[:whole]).view(-1, BLOCK_BYTES // 8).sum(1)
     summaries = []
     for start, stop in ranges:
-        first = min(start + -start % BLOCK, stop)
-        last = max(stop - stop % BLOCK, first)
-        summaries.append([data[start:first], as_bytes(sums[first // BLOCK : last // BLOCK]), data[last:stop]])
+        first = min(start + -start % BLOCK_BYTES, stop)
+        last = max(stop - stop % BLOCK_BYTES, first)
+        summaries.append(
+            [data[start:first], as_bytes(sums[first // BLOCK_BYTES : last // BLOCK_BYTES]), data[last:stop]]
+        )
     return summaries

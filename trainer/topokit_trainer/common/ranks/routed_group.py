@@ -23,17 +23,17 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 from topokit.errors import InputError, TopokitError
 from topokit_trainer.common import torch_private
 from topokit_trainer.common.ranks.firewalls import Reachability
-from topokit_trainer.common.ranks.interfaces import NAME, environment
+from topokit_trainer.common.ranks.interfaces import GLOO_INTERFACE_VARIABLE, temporary_environment
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
 from topokit_trainer.common.ranks.run_store import FAILED
 
-BACKEND = "routed_gloo"
+ROUTED_BACKEND = "routed_gloo"
 # These message tags differ from the tags of gossip and of the user's script, whose messages may be in flight.
-HELLO = 0x746B01
-COLLECTIVE = 0x746B02
+HELLO_TAG = 0x746B01
+COLLECTIVE_TAG = 0x746B02
 # Matches the names of a process group's collective methods.
-COLLECTIVES = re.compile(r"^(?!__).*(reduce|gather|scatter|all_?to_?all|anysource)")
-REDUCTIONS: dict[str, Callable[..., Tensor]] = {
+COLLECTIVE_NAME_PATTERN = re.compile(r"^(?!__).*(reduce|gather|scatter|all_?to_?all|anysource)")
+REDUCE_FUNCTIONS: dict[str, Callable[..., Tensor]] = {
     "SUM": torch.add,
     "AVG": torch.add,
     "PRODUCT": torch.mul,
@@ -48,8 +48,8 @@ REDUCTIONS: dict[str, Callable[..., Tensor]] = {
 def register_backend(reachability: Reachability, run_store: Store) -> str:
     """Register the backend of the default process group and of its subgroups; return its name."""
     create = partial(_create_group, reachability, run_store)
-    dist.Backend.register_backend(BACKEND, create, extended_api=True, devices=["cpu", "cuda"])
-    return BACKEND
+    dist.Backend.register_backend(ROUTED_BACKEND, create, extended_api=True, devices=["cpu", "cuda"])
+    return ROUTED_BACKEND
 
 
 def reachability_of(group: dist.ProcessGroup | None) -> Reachability | None:
@@ -68,17 +68,17 @@ def _create_group(
     is_complete = reachability.linked.all()
     variables = {}
     if reachability.hidden[rank]:
-        variables[NAME] = "lo"
+        variables[GLOO_INTERFACE_VARIABLE] = "lo"
     if not is_complete:
         variables["TORCH_GLOO_LAZY_INIT"] = "1"
-    with environment(variables):
+    with temporary_environment(variables):
         gloo = dist.ProcessGroupGloo(options.store, rank, options.group_size, options.timeout)
     if is_complete:
         return gloo
-    return RoutedGroup(gloo, Handshakes(reachability, rank, options.store, run_store, options.timeout))
+    return RoutedGroup(gloo, ConnectionHandshakes(reachability, rank, options.store, run_store, options.timeout))
 
 
-class Handshakes:
+class ConnectionHandshakes:
     """Synchronizes the two ends of a new connection. gloo alone would wait forever for a peer that has died.
 
     Parameters
@@ -98,11 +98,11 @@ class Handshakes:
         self._run_store = run_store
         self._timeout = timeout
 
-    def announce(self, peer: int) -> None:
+    def announce_connection(self, peer: int) -> None:
         """Tell rank `peer`, through the store, that this rank has connected to it."""
         self._store.set(f"connected {self.rank} {peer}", "")
 
-    def wait_for(self, peer: int) -> None:
+    def wait_for_connection(self, peer: int) -> None:
         """Wait until rank `peer` has connected to this rank."""
         until = time.monotonic() + self._timeout.total_seconds()
         while not self._store.check([f"connected {peer} {self.rank}"]):
@@ -119,7 +119,7 @@ class RoutedGroup(dist.ProcessGroup):
     Its collectives are synchronous.
     """
 
-    def __init__(self, gloo: dist.ProcessGroupGloo, handshakes: Handshakes) -> None:
+    def __init__(self, gloo: dist.ProcessGroupGloo, handshakes: ConnectionHandshakes) -> None:
         self.reachability = handshakes.reachability
         self._rank = handshakes.rank
         self._size = len(self.reachability.linked)
@@ -140,7 +140,7 @@ class RoutedGroup(dist.ProcessGroup):
         for peer in np.flatnonzero(self.reachability.beside[self._rank]).tolist():
             if peer != self._rank:
                 post = self._gloo.send if peer > self._rank else self._gloo.recv
-                post([torch.zeros(1, device="cpu")], peer, HELLO).wait()
+                post([torch.zeros(1, device="cpu")], peer, HELLO_TAG).wait()
                 self._hellos[peer] = None
 
     def connect(self, peer: int) -> None:
@@ -154,11 +154,11 @@ class RoutedGroup(dist.ProcessGroup):
                 "avoids blocked pairs"
             )
         if self.reachability.opens[self._rank, peer]:
-            self._hellos[peer] = self._gloo.send([torch.zeros(1, device="cpu")], peer, HELLO)
-            self._handshakes.announce(peer)
+            self._hellos[peer] = self._gloo.send([torch.zeros(1, device="cpu")], peer, HELLO_TAG)
+            self._handshakes.announce_connection(peer)
         else:
-            self._handshakes.wait_for(peer)
-            self._gloo.recv([torch.zeros(1, device="cpu")], peer, HELLO).wait()
+            self._handshakes.wait_for_connection(peer)
+            self._gloo.recv([torch.zeros(1, device="cpu")], peer, HELLO_TAG).wait()
             self._hellos[peer] = None
 
     # Methods that torch.distributed calls
@@ -182,10 +182,10 @@ class RoutedGroup(dist.ProcessGroup):
     @torch.no_grad()
     def allreduce(self, tensors: list[Tensor], options: Any = None) -> Any:  # type: ignore[override]
         """Reduce tensors over the ranks, in place."""
-        reduction = "SUM" if options is None else _name_of(options.reduceOp)
+        reduction = "SUM" if options is None else _reduce_op_name(options.reduceOp)
         for tensor in tensors:
-            total = _on_host(tensor)
-            self._reduce(total, reduction)
+            total = _contiguous_on_cpu(tensor)
+            self._all_reduce_on_links(total, reduction)
             tensor.copy_(total / self._size if reduction == "AVG" else total)
         return torch_private.completed_work(tensors)
 
@@ -193,8 +193,10 @@ class RoutedGroup(dist.ProcessGroup):
     def broadcast(self, tensors: list[Tensor], options: Any) -> Any:  # type: ignore[override]
         """Overwrite `tensors` on all ranks with the values of the root rank."""
         for tensor in tensors:
-            value = _on_host(tensor)
-            self.reachability.broadcast_(self._rank, value, self._send, self._receive, options.rootRank)
+            value = _contiguous_on_cpu(tensor)
+            self.reachability.broadcast_(
+                self._rank, value, self._send_blocking, self._receive_blocking, options.rootRank
+            )
             tensor.copy_(value)
         return torch_private.completed_work(tensors)
 
@@ -202,14 +204,14 @@ class RoutedGroup(dist.ProcessGroup):
     def allgather(self, outputs: list[list[Tensor]], tensors: list[Tensor], options: Any = None) -> Any:  # type: ignore[override]
         """All-gather each tensor into the corresponding list of `outputs`, in rank order."""
         for places, tensor in zip(outputs, tensors, strict=True):
-            for place, value in zip(places, self._gathered(tensor), strict=True):
+            for place, value in zip(places, self._all_gather_rows(tensor), strict=True):
                 place.copy_(value.view(place.shape))
         return torch_private.completed_work([place for places in outputs for place in places])
 
     @torch.no_grad()
     def all_gather_single(self, output: Tensor, tensor: Tensor, options: Any = None) -> Any:
         """All-gather `tensor` into the single tensor `output`, in rank order."""
-        output.copy_(self._gathered(tensor).view(output.shape))
+        output.copy_(self._all_gather_rows(tensor).view(output.shape))
         return torch_private.completed_work([output])
 
     def barrier(self, opts: Any = None) -> Any:  # torch.distributed passes `opts` as a keyword argument
@@ -218,44 +220,46 @@ class RoutedGroup(dist.ProcessGroup):
 
     # Collectives along the spanning tree
 
-    def _reduce(self, total: Tensor, reduction: str) -> None:
+    def _all_reduce_on_links(self, total: Tensor, reduction: str) -> None:
         # gloo's all-reduce needs only the links of the ring, and loads them equally.
         if self.reachability.has_ring and reduction == "SUM":
             self.connect((self._rank + 1) % self._size)
             self.connect((self._rank - 1) % self._size)
             self._gloo.allreduce([total]).wait()
         else:
-            self.reachability.reduce_(self._rank, total, self._send, self._receive, REDUCTIONS[reduction])
+            self.reachability.reduce_(
+                self._rank, total, self._send_blocking, self._receive_blocking, REDUCE_FUNCTIONS[reduction]
+            )
 
-    def _gathered(self, tensor: Tensor) -> Tensor:
+    def _all_gather_rows(self, tensor: Tensor) -> Tensor:
         """All-gather `tensor` into one row per rank, by summing zero buffers in which each rank fills its own row."""
         rows = torch.zeros(self._size, tensor.numel(), dtype=tensor.dtype, device="cpu")
         rows[self._rank] = tensor.flatten()
         if rows.numel():
-            self._reduce(as_bytes(rows), "SUM")
+            self._all_reduce_on_links(as_bytes(rows), "SUM")
         return rows
 
-    def _send(self, tensor: Tensor, peer: int) -> None:
+    def _send_blocking(self, tensor: Tensor, peer: int) -> None:
         if tensor.numel():
-            self.send([as_bytes(tensor)], peer, COLLECTIVE).wait()
+            self.send([as_bytes(tensor)], peer, COLLECTIVE_TAG).wait()
 
-    def _receive(self, tensor: Tensor, peer: int) -> None:
+    def _receive_blocking(self, tensor: Tensor, peer: int) -> None:
         if tensor.numel():
-            self.recv([as_bytes(tensor)], peer, COLLECTIVE).wait()
+            self.recv([as_bytes(tensor)], peer, COLLECTIVE_TAG).wait()
 
 
-def _on_host(tensor: Tensor) -> Tensor:
+def _contiguous_on_cpu(tensor: Tensor) -> Tensor:
     return tensor.detach().cpu().contiguous()
 
 
-def _name_of(reduction: Any) -> str:
-    for name in REDUCTIONS:
+def _reduce_op_name(reduction: Any) -> str:
+    for name in REDUCE_FUNCTIONS:
         if reduction == getattr(dist.ReduceOp, name):
             return name
-    _refuse("this kind of all_reduce")
+    _raise_unsupported("this kind of all_reduce")
 
 
-def _refuse(operation: str, *_: Any, **__: Any) -> NoReturn:
+def _raise_unsupported(operation: str, *_: Any, **__: Any) -> NoReturn:
     raise InputError(
         f"{operation} is not supported in a process group with pairs of ranks that cannot connect; use all_reduce, "
         "all_gather, broadcast or barrier, or a group within one site"
@@ -264,6 +268,6 @@ def _refuse(operation: str, *_: Any, **__: Any) -> NoReturn:
 
 # gloo would try the other collectives over blocked pairs, and hang. Their names differ between versions of PyTorch.
 for _name in dir(dist.ProcessGroup):
-    if COLLECTIVES.search(_name) and _name not in vars(RoutedGroup):
-        setattr(RoutedGroup, _name, staticmethod(partial(_refuse, _name.lstrip("_"))))
+    if COLLECTIVE_NAME_PATTERN.search(_name) and _name not in vars(RoutedGroup):
+        setattr(RoutedGroup, _name, staticmethod(partial(_raise_unsupported, _name.lstrip("_"))))
 setattr(RoutedGroup, torch_private.ALL_GATHER_INTO_TENSOR, RoutedGroup.all_gather_single)

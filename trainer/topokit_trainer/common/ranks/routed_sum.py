@@ -14,22 +14,22 @@ from torch import Tensor
 
 from topokit_trainer.common.ranks.firewalls import Transfer
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
-from topokit_trainer.common.ranks.routed_group import COLLECTIVE
+from topokit_trainer.common.ranks.routed_group import COLLECTIVE_TAG
 from topokit_trainer.common.ranks.waits import note_progress
 from topokit_trainer.common.ranks.watched import unprofiled
 
-Reduce = Callable[[Tensor, Transfer, Transfer], None]  # `Routes.reduce_` of one rank
-TAG = COLLECTIVE + 1
+AllReduceFunction = Callable[[Tensor, Transfer, Transfer], None]  # `Routes.reduce_` of one rank
+SUM_TAG = COLLECTIVE_TAG + 1
 
 
-class _Queue:
+class _SumQueue:
     """Runs the sums of one group in order. A process finishes them before it exits, because its peers need them."""
 
     def __init__(self) -> None:
         self.thread = ThreadPoolExecutor(1, "topokit-sum")
         self._failure = ""
 
-    def run(self, reduce_: Reduce, total: Tensor, send: Transfer, receive: Transfer) -> None:
+    def run(self, reduce_: AllReduceFunction, total: Tensor, send: Transfer, receive: Transfer) -> None:
         if not self._failure:  # otherwise, peers would take these messages for those of the sum that failed
             try:
                 with torch.inference_mode(), unprofiled("gloo"):  # `total` may be an inference tensor
@@ -39,23 +39,27 @@ class _Queue:
         raise RuntimeError(self._failure)
 
 
-_queues: WeakKeyDictionary[Any, _Queue] = WeakKeyDictionary()
+_queues: WeakKeyDictionary[Any, _SumQueue] = WeakKeyDictionary()
 
 
-def start_on_thread(reduce_: Reduce, total: Tensor, group: Any, peers: Mapping[int, int]) -> Callable[[], None]:
+def start_sum_on_thread(
+    reduce_: AllReduceFunction, total: Tensor, group: Any, peers: Mapping[int, int]
+) -> Callable[[], None]:
     """Start a sum with gloo, and return a function that waits. `peers` has the neighbours' numbers in the group."""
 
     def transfer(post: Callable[..., Any], tensor: Tensor, peer: int) -> None:
-        post([as_bytes(tensor)], peers[peer], TAG).wait()
+        post([as_bytes(tensor)], peers[peer], SUM_TAG).wait()
         note_progress()
 
-    queue = _queues.get(group) or _queues.setdefault(group, _Queue())
+    queue = _queues.get(group) or _queues.setdefault(group, _SumQueue())
     send = partial(transfer, group.send)
     receive = partial(transfer, group.recv)
     return queue.thread.submit(queue.run, reduce_, total, send, receive).result
 
 
-def start_on_stream(reduce_: Reduce, total: Tensor, group: Any, peers: Mapping[int, int]) -> Callable[[], None]:
+def start_sum_on_stream(
+    reduce_: AllReduceFunction, total: Tensor, group: Any, peers: Mapping[int, int]
+) -> Callable[[], None]:
     """Start a sum with NCCL on a separate stream, and return a function that makes the current stream wait for it."""
 
     def transfer(act: Callable[..., Any], tensor: Tensor, peer: int) -> None:
@@ -63,7 +67,7 @@ def start_on_stream(reduce_: Reduce, total: Tensor, group: Any, peers: Mapping[i
         for work in dist.batch_isend_irecv([operation]):
             work.wait()
 
-    stream = _stream_of(total.device)
+    stream = _side_stream(total.device)
     stream.wait_stream(torch.cuda.current_stream())
     total.record_stream(stream)
     with torch.cuda.stream(stream):
@@ -73,5 +77,5 @@ def start_on_stream(reduce_: Reduce, total: Tensor, group: Any, peers: Mapping[i
 
 
 @cache
-def _stream_of(device: torch.device) -> torch.cuda.Stream:
+def _side_stream(device: torch.device) -> torch.cuda.Stream:
     return torch.cuda.Stream(device)

@@ -23,9 +23,10 @@ from topokit.errors import InputError, TopokitError
 from topokit_trainer.common.ranks.waits import waiting
 
 FAILED = "failed"  # the store key that holds the reason for the first failure of a rank
-POLL = 0.002  # seconds
+POLL_SECONDS = 0.002  # seconds
 
-_runs = itertools.count()  # counts the runs for which this process has opened a store without `agree_on_run`
+# Counts the runs for which this process has opened a store without `agree_on_run_name`.
+_run_counter = itertools.count()
 
 
 def open_store(timeout: float) -> Store:
@@ -36,9 +37,9 @@ def open_store(timeout: float) -> Store:
     """
     store = launcher_store(timeout)
     if "TORCHELASTIC_RUN_ID" in os.environ:
-        return PrefixStore(agree_on_run(store, timeout), store)
+        return PrefixStore(agree_on_run_name(store, timeout), store)
     attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
-    run = next(_runs)
+    run = next(_run_counter)
     prefix = f"topokit {attempt}"
     if run:
         prefix += f" run {run}"
@@ -72,7 +73,7 @@ def launcher_store(timeout: float) -> TCPStore:
     place = f"{host}:{port} (MASTER_ADDR and MASTER_PORT)"
     if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True" and os.environ["RANK"] == "0":
         try:
-            _hold_store(host, port)
+            _host_store(host, port)
         except dist.DistNetworkError as error:
             why = str(error).splitlines()[0].rpartition("message: ")[2]
             raise TopokitError(f"rank 0 cannot listen at {place}: {why}") from error
@@ -84,12 +85,12 @@ def launcher_store(timeout: float) -> TCPStore:
 
 
 @cache
-def _hold_store(host: str, port: int) -> TCPStore:
+def _host_store(host: str, port: int) -> TCPStore:
     """Host the store until this process exits, because other ranks may start the next run before this one does."""
     return TCPStore(host, port, is_master=True, wait_for_workers=False, multi_tenant=True)
 
 
-def agree_on_run(store: Store, timeout: float) -> str:
+def agree_on_run_name(store: Store, timeout: float) -> str:
     """Wait for all ranks, and agree with them on a new, unique name for the run.
 
     The store may hold keys of earlier runs and attempts. So each rank posts a new identifier, and rank 0 answers every
@@ -109,11 +110,11 @@ def agree_on_run(store: Store, timeout: float) -> str:
     run = f"topokit {own}"
     missing = list(range(1, int(os.environ["WORLD_SIZE"])))
     with waiting(missing):
-        _answer_ranks(store, run, missing, timeout)
+        _send_run_name(store, run, missing, timeout)
     return run
 
 
-def _answer_ranks(store: Store, run: str, missing: list[int], timeout: float) -> None:
+def _send_run_name(store: Store, run: str, missing: list[int], timeout: float) -> None:
     """Tell the `missing` ranks the name of the run, and remove each from that list when it has confirmed."""
     until = time.monotonic() + timeout
     answered = set()
@@ -128,4 +129,4 @@ def _answer_ranks(store: Store, run: str, missing: list[int], timeout: float) ->
         missing[:] = [other for other in missing if not store.check([f"{run} {other}"])]
         if missing and time.monotonic() > until:
             raise TopokitError(f"rank {missing[0]} did not start within {timeout:g} seconds")
-        time.sleep(POLL)
+        time.sleep(POLL_SECONDS)

@@ -16,7 +16,7 @@ from torch.distributed.constants import default_pg_timeout
 
 from topokit_trainer.common import torch_private
 
-_twins: WeakKeyDictionary[Any, dist.ProcessGroup] = WeakKeyDictionary()
+_message_groups: WeakKeyDictionary[Any, dist.ProcessGroup] = WeakKeyDictionary()
 
 
 @contextmanager
@@ -38,13 +38,13 @@ def separate_messages(group: dist.ProcessGroup | None, device: torch.device) -> 
     The check counts messages as collectives, and so fails once a rank has sent more of them than another.
     """
     own: Any = group or dist.group.WORLD
-    if own not in _twins and torch_private.checks_collectives(own, device):
+    if own not in _message_groups and torch_private.checks_collectives(own, device):
         seconds = torch_private.timeout_of(own, device)
         timeout = default_pg_timeout if seconds is None else timedelta(seconds=seconds)
-        _twins[own] = _twin_of(own, timeout)
+        _message_groups[own] = _duplicate_gloo_group(own, timeout)
 
 
-def _twin_of(group: dist.ProcessGroup, timeout: timedelta) -> dist.ProcessGroup:
+def _duplicate_gloo_group(group: dist.ProcessGroup, timeout: timedelta) -> dist.ProcessGroup:
     """Return a new gloo group with the same ranks.
 
     ``new_group`` needs either all ranks of the job, or ranks that belong to equally many groups. It would also change
@@ -63,4 +63,4 @@ def _twin_of(group: dist.ProcessGroup, timeout: timedelta) -> dist.ProcessGroup:
 def message_group(group: dist.ProcessGroup | None = None) -> Any:
     """Return the process group that carries the messages of `group`, by default those of the default group."""
     own = group or dist.group.WORLD
-    return _twins.get(own, own)
+    return _message_groups.get(own, own)

@@ -28,23 +28,25 @@ from topokit_trainer.common.ranks.liveness import Liveness
 from topokit_trainer.common.ranks.node_split import NodeSplit
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
 from topokit_trainer.common.ranks.routed_group import RoutedGroup, reachability_of
-from topokit_trainer.common.ranks.routed_sum import start_on_stream, start_on_thread
+from topokit_trainer.common.ranks.routed_sum import start_sum_on_stream, start_sum_on_thread
 from topokit_trainer.common.ranks.run_store import FAILED
 from topokit_trainer.common.ranks.waits import waiting
 from topokit_trainer.common.ranks.watched import message_group, separate_messages, unprofiled
 from topokit_trainer.common.torch_private import is_profiling
 
 AGAIN = "start the same command again; it resumes from the last checkpoint, if --out has one"
-KILLED = "its process was killed, or its host is unreachable"
+KILLED_REASON = "its process was killed, or its host is unreachable"
 # Waits in the store are split into slices of this many seconds, so that signals and lost ranks are noticed in between.
 WAIT_SLICE = 5.0
-AGREED = "is_raised_on_all_ranks"  # the attribute that marks the errors of `World.agreed`
+ALL_RANKS_ERROR_MARK = "is_raised_on_all_ranks"  # the attribute that marks the errors of `World.agreed`
 SHORT = 256  # bytes; gathering a longer value takes twice the round trips
 # Matches the errors of gloo and NCCL when another process is dead, silent or unreachable. Other errors are local.
-CONTACT = re.compile(r"peer|connect|socket|pipe|network|unreachable|aborted|closed|time[d-]? ?out", re.IGNORECASE)
-TIMED_OUT = re.compile(r"timed? ?out", re.IGNORECASE)
+LOST_CONTACT_PATTERN = re.compile(
+    r"peer|connect|socket|pipe|network|unreachable|aborted|closed|time[d-]? ?out", re.IGNORECASE
+)
+TIMEOUT_PATTERN = re.compile(r"timed? ?out", re.IGNORECASE)
 
-_split_of = lru_cache(maxsize=8)(NodeSplit)  # a random schedule needs the split in every round
+_cached_node_split = lru_cache(maxsize=8)(NodeSplit)  # a random schedule needs the split in every round
 
 
 class BrokenOffError(TopokitError):
@@ -59,7 +61,7 @@ class PeerLostError(BrokenOffError):
         self.peer = peer
         self.advice = advice
         self.reason = reason_of(error)
-        self.late = TIMED_OUT.search(self.reason) is not None
+        self.late = TIMEOUT_PATTERN.search(self.reason) is not None
         who = "a rank" if peer is None else f"rank {peer}"
         cause = f"{who} is lost"
         if self.late:
@@ -76,14 +78,14 @@ def is_lost_contact(error: BaseException) -> bool:
     if isinstance(error, (dist.DistNetworkError, dist.DistStoreError)):
         return True
     of_backend = isinstance(error, dist.DistError) or (isinstance(error, RuntimeError) and "gloo" in str(error))
-    return of_backend and CONTACT.search(reason_of(error)) is not None
+    return of_backend and LOST_CONTACT_PATTERN.search(reason_of(error)) is not None
 
 
 def reason_of(error: BaseException) -> str:
     """Return a backend's error message, without its source location and its general advice."""
     text = str(error)
-    _, found, cause = text.partition("Last error:")  # NCCL's own error message follows this marker
-    if found and cause.strip():
+    _, marker, cause = text.partition("Last error:")  # NCCL's own error message follows this marker
+    if marker and cause.strip():
         return " ".join(cause.split())
     first = (text or type(error).__name__).splitlines()[0]
     return re.sub(r"^\[[^\]]*\.(cc|cpp|h):\d+\] ", "", first).partition(". This is typically")[0]
@@ -194,7 +196,7 @@ class World:
 
     def split(self, nodes: int) -> NodeSplit:
         """Return which rank holds which of so many nodes."""
-        return _split_of(nodes, self.size)
+        return _cached_node_split(nodes, self.size)
 
     def local_nodes(self, nodes: int) -> range:
         """Return which of so many nodes this rank holds."""
@@ -233,7 +235,7 @@ class World:
         for peer in peers:
             self.connect(peer)
         self.traffic.bytes += len(peers) * total.nbytes
-        start = start_on_stream if self.backend == "nccl" else start_on_thread
+        start = start_sum_on_stream if self.backend == "nccl" else start_sum_on_thread
         return start(partial(self.routes.reduce_, self.rank), total, message_group(self.group), peers)
 
     def gather(self, value: Any) -> list[Any]:
@@ -263,11 +265,11 @@ class World:
     def gather_tensors(self, tensor: Tensor) -> list[Tensor]:
         """All-gather a tensor that has the same shape and dtype on all ranks. It needs at least two ranks."""
         host = (tensor.cpu() if self.staged else tensor).contiguous()
-        found = [torch.empty_like(host) for _ in range(self.size)]
+        tensors = [torch.empty_like(host) for _ in range(self.size)]
         self.traffic.bytes += (self.size - 1) * tensor.nbytes
         with collective("an all-gather"):  # send bytes, because gloo does not support all dtypes
-            dist.all_gather([as_bytes(one) for one in found], as_bytes(host), group=self.group)
-        return [found[self.process_of(rank)].to(tensor.device) for rank in range(self.size)]
+            dist.all_gather([as_bytes(one) for one in tensors], as_bytes(host), group=self.group)
+        return [tensors[self.process_of(rank)].to(tensor.device) for rank in range(self.size)]
 
     def first(self, value: Any) -> Any:
         """Return rank 0's value on every rank."""
@@ -288,7 +290,7 @@ class World:
             return
         lost = self.liveness.first_lost(map(self.process_of, awaited))
         if lost is not None:
-            raise PeerLostError(what, RuntimeError(KILLED), lost)
+            raise PeerLostError(what, RuntimeError(KILLED_REASON), lost)
 
     def notify(self, name: str) -> None:
         """Set the store key `name`, to wake a rank that is blocked in `wait_for`."""
@@ -308,7 +310,7 @@ class World:
         if self.liveness is not None:  # a loss is noticed after one slice, and confirmed after the next
             seconds = min(seconds, self.liveness.timeout / 4)
         with using_store(what):
-            while not _is_set_within(self.store, name, seconds):
+            while not _wait_for_key(self.store, name, seconds):
                 if self.store.check([FAILED]):
                     raise TopokitError(f"another rank has failed ({self.store.get(FAILED).decode()}); {AGAIN}")
                 self.require_alive(what, range(self.size))
@@ -358,20 +360,20 @@ class World:
             if not everywhere:
                 text = f"rank {rank}: {text}"
             shared = InputError(text)
-            setattr(shared, AGREED, True)
+            setattr(shared, ALL_RANKS_ERROR_MARK, True)
             raise shared
 
 
 def is_raised_on_all_ranks(error: BaseException) -> bool:
     """Return whether an error comes from `World.agreed`, so that one rank can report it for all."""
-    return hasattr(error, AGREED)
+    return hasattr(error, ALL_RANKS_ERROR_MARK)
 
 
-def _is_set_within(store: Store, key: str, seconds: float) -> bool:
+def _wait_for_key(store: Store, key: str, seconds: float) -> bool:
     try:
         store.wait([key], timedelta(seconds=seconds))
     except RuntimeError as error:
-        if not TIMED_OUT.search(str(error)):
+        if not TIMEOUT_PATTERN.search(str(error)):
             raise
         return False
     return True
