@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from topokit import design
-from topokit_trainer.gossip.coordinator import CATCH_UP
+from topokit_trainer.gossip.coordinator import MAX_CATCH_UP_STEPS
 
 from support.gossip.uneven_loops import average_apart, loop, resumed
 from support.gossip.workers import COLUMNS, run_all
@@ -12,7 +12,7 @@ from support.processes.ranks import run_ranks
 
 pytestmark = pytest.mark.integration
 
-UNEVEN = [6, 3, 5 + CATCH_UP, 9]
+UNEVEN = [6, 3, 5 + MAX_CATCH_UP_STEPS, 9]
 CASES = {
     "few": ([8, 5, 8, 7], "mix", False, {}),
     "mix": (UNEVEN, "mix", True, {}),
@@ -65,7 +65,7 @@ def test_who_has_ended_mixes_without_steps_of_its_own(loops, name):
 
 @pytest.mark.dist
 def test_the_averaged_model_is_for_all_ranks():
-    told = run_ranks(average_apart, 2, [3, 3 + 2 * CATCH_UP], timeout=30)
+    told = run_ranks(average_apart, 2, [3, 3 + 2 * MAX_CATCH_UP_STEPS], timeout=30)
     assert "stopped gossiping: after 3 rounds it has left its training loop, or asked for the averaged model" in told[0]
     assert told[0].endswith("must be called on all ranks, not only on rank 0")
     assert "rank 1 waited for rank 0" in told[1]

@@ -144,7 +144,7 @@ def test_a_run_that_waits_for_over_a_third_is_told_once(dtype, per_step, can_ove
     told = []
     monkeypatch.setattr(advice.logger, "info", told.append)
     monkeypatch.setattr(advice, "perf_counter", iter(range(30)).__next__)
-    waits = advice.LongWaits(Settings(1, message_dtype=dtype, rounds_per_step=per_step), can_overlap=can_overlap)
+    waits = advice.SlowRoundAdvisor(Settings(1, message_dtype=dtype, rounds_per_step=per_step), can_overlap=can_overlap)
     for second in range(30):
         waits.after_round(100 + fraction * second)  # a long first round does not count
     assert len(told) == (remedy is not None)

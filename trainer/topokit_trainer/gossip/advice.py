@@ -22,7 +22,7 @@ def warn_before_first_round(steps: int, rounds: int, every: int) -> None:
         )
 
 
-class LongWaits:
+class SlowRoundAdvisor:
     """Logs what to pass if blocking rounds wait for too much of the run's time.
 
     Parameters
@@ -44,7 +44,7 @@ class LongWaits:
         if needs_whole_steps:
             remedies = ["use a doubly stochastic schedule with fewer rounds per step"]
         self._remedy = ", and ".join(remedies) or "raise every="
-        self._has_told = False
+        self._has_advised = False
         self._rounds = 0
         # The measurement starts after the first round, which also loads kernels.
         self._start_time = 0.0
@@ -58,11 +58,11 @@ class LongWaits:
             self._waited_at_start = waited
         self._rounds += 1
         seconds = now - self._start_time
-        if self._has_told or self._rounds <= ROUNDS or seconds < SECONDS:
+        if self._has_advised or self._rounds <= ROUNDS or seconds < SECONDS:
             return
         fraction = (waited - self._waited_at_start) / seconds
         if fraction > TOO_LONG:
-            self._has_told = True
+            self._has_advised = True
             logger.info(
                 f"rank 0 has waited for its peers for {fraction:.0%} of the time. If the network is slow, "
                 f'{self._remedy}. On very slow links, use outer="auto" instead; for slow peers, split_batch=True'

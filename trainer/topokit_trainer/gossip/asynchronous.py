@@ -48,10 +48,11 @@ from topokit_trainer.mixer.checks.equal_steps import EqualSteps
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import check_resumed
 
-JUDGED = 100  # a rank compares its averagings with the schedule's rate once it should have had this many
-ALONE = 20  # a rank warns if it takes this many steps, or up to twice as many, while half of the ranks wait
-USE_BUDGET = "With `for step in mixer.steps(total):`, all ranks stop together"
-UNDONE_LOAD = (
+# a rank compares its averagings with the schedule's rate once it should have had this many
+MIN_EXPECTED_AVERAGINGS = 100
+MAX_STEPS_ALONE = 20  # a rank warns if it takes this many steps, or up to twice as many, while half of the ranks wait
+SHARED_STEPS_ADVICE = "With `for step in mixer.steps(total):`, all ranks stop together"
+UNDONE_LOAD_WARNING = (
     "weights were loaded during asynchronous gossip, so neighbours that have not loaded yet partly undo the load. To "
     "return to a checkpoint, call mixer.consensus_distance() on all ranks right before loading: it waits for all "
     "ranks, and pauses the averaging until the next step"
@@ -66,28 +67,29 @@ class AsynchronousGroup(FixedGroup):
     def __init__(self, world: World, schedule: Schedule, replica: Replica, *, broadcast: bool) -> None:
         super().__init__(world, schedule, replica)
         _require_all_links(world)
-        self._overwritten: initial_sync.Overwritten | None = None
+        self._overwritten: initial_sync.OverwrittenWeights | None = None
         if broadcast:
             self._overwritten = initial_sync.broadcast_model(world, replica)
         replica.untrained.restart(0)
         self._loaded = replica.watch_loads()
-        self._finite = FiniteOnly(world.process)
+        self._finite_guard = FiniteOnly(world.process)
 
         rule = schedule.rule
         assert isinstance(rule, Pairwise)
         rates = {world.process_of(node): rate for node, rate in neighbour_rates(rule, world.rank).items()}
         self._rate = sum(rates.values())
-        self._credits = keyed_generator(rule.seed, "averagings", world.rank)
+        self._averaging_rng = keyed_generator(rule.seed, "averagings", world.rank)
         self._state = NodeState(replica.stacks(), dynamics_of(schedule, self._settings.acid), 1 / self._rate)
-        self._shown = self._state.snapshot()  # the parameters that the model had after the last round
-        self._resumed: dict[str, list[Tensor]] | None = None  # the saved `_offsets`, until the model is loaded too
+        self._model_snapshot = self._state.snapshot()  # the parameters that the model had after the last round
+        # the saved `_offsets_from_model`, until the model is loaded too
+        self._saved_offsets: dict[str, list[Tensor]] | None = None
 
         store = PrefixStore(f"topokit pairs {world.first(uuid4().hex)}", torch_private.default_store())
         self._peers = Peers(world.process, world.size, store, timeout=timeout_of(world))
         self._gossip = Gossip(self._peers, self._state, rates, keyed_generator(rule.seed, "partners", world.rank))
         self._gossip.pause()
         self._gossip.start()
-        weakref.finalize(self, _close, self._gossip)
+        weakref.finalize(self, _stop_gossip_threads, self._gossip)
 
         self.coordinator = Coordinator(world.by_process())
         weakref.finalize(self, self.coordinator.liveness.close)
@@ -98,7 +100,7 @@ class AsynchronousGroup(FixedGroup):
         self._last_load = 0  # and at the last step that followed a load
         self._alone_before: int | None = None  # the meeting at which half of the ranks waited at the last check
         self._holds_mean = False
-        self._told: set[object] = set()
+        self._reported: set[object] = set()
 
     @property
     def averagings(self) -> int:
@@ -111,7 +113,7 @@ class AsynchronousGroup(FixedGroup):
         return super().bytes_sent + self._bytes_of_averagings()
 
     def _bytes_of_averagings(self) -> int:
-        return self.averagings * sum(stack.nbytes for stack in self._shown)
+        return self.averagings * sum(stack.nbytes for stack in self._model_snapshot)
 
     # Steps
 
@@ -139,32 +141,32 @@ class AsynchronousGroup(FixedGroup):
             self._warn_of_undone_load()
         if self._gossip.is_paused:  # otherwise a load counts as a step, because a script may take its steps that way
             self._restart_from(loaded)
-        self._add_step()
-        self._show_state()
-        self._average_for(steps=1)
+        self._add_step_to_state()
+        self._copy_state_to_model()
+        self._allow_averagings(steps=1)
         self._meetings.publish_steps(self._own_steps)
         self.exchanged = self._bytes_of_averagings()
-        self._tell_of_missing_neighbours()
-        self._tell_of_missing_averagings()
-        if self._own_steps % ALONE == 0:
+        self._log_missing_neighbours()
+        self._log_low_averaging_rate()
+        if self._own_steps % MAX_STEPS_ALONE == 0:
             self._warn_of_training_alone()
         if self._own_steps == 1:
-            self._warn_of_followed_state()
+            self._warn_of_uncopied_buffers()
 
     def end_step(self) -> None:
         """Sample the parameters, to check whether the next step leaves all ranks equal."""
         self._equal_steps.before_step()
 
-    def _add_step(self) -> None:
+    def _add_step_to_state(self) -> None:
         """Add the model's change since the last round to the state, unless the model is not finite."""
         stacks = self._replica.stacks()
         # This waits for a GPU. Otherwise the averagings, and thus the neighbours, would wait for its queued work.
-        fine = finite_rows(stacks).cpu()
-        self._finite.note(fine, self.rounds)
-        self.replaced = self._finite.replaced
+        is_finite = finite_rows(stacks).cpu()
+        self._finite_guard.note(is_finite, self.rounds)
+        self.replaced = self._finite_guard.replaced
         if self.replaced:
             return
-        changes = [now.to(sum_type(now.dtype)) - shown for now, shown in zip(stacks, self._shown, strict=True)]
+        changes = [now.to(sum_type(now.dtype)) - shown for now, shown in zip(stacks, self._model_snapshot, strict=True)]
 
         def add(x: list[Tensor]) -> None:
             for values, change in zip(x, changes, strict=True):
@@ -172,34 +174,34 @@ class AsynchronousGroup(FixedGroup):
 
         self._state.step(add)
 
-    def _show_state(self) -> None:
-        self._shown = self._state.snapshot()
-        self._write(self._shown)
+    def _copy_state_to_model(self) -> None:
+        self._model_snapshot = self._state.snapshot()
+        self._write_to_model(self._model_snapshot)
 
     @torch.no_grad()
-    def _write(self, values: Sequence[Tensor]) -> None:
+    def _write_to_model(self, values: Sequence[Tensor]) -> None:
         for stack, given in zip(self._replica.rows.stacks, values, strict=True):
             stack.copy_(given)
         self._replica.write_back()
 
-    def _average_for(self, steps: int) -> None:
+    def _allow_averagings(self, steps: int) -> None:
         """Allow the averagings that the schedule has in the time of some steps."""
         if self._gossip.error is not None:
             raise self._gossip.error
-        self._gossip.credit(float(self._credits.poisson(steps * self._rate)))
+        self._gossip.credit(float(self._averaging_rng.poisson(steps * self._rate)))
         self._gossip.resume()
 
     # Messages for the user
 
-    def _is_news(self, what: object) -> bool:
-        is_news = what not in self._told
-        self._told.add(what)
+    def _is_first_report(self, what: object) -> bool:
+        is_news = what not in self._reported
+        self._reported.add(what)
         return is_news
 
-    def _tell_of_missing_neighbours(self) -> None:
+    def _log_missing_neighbours(self) -> None:
         rank = self.world.process
         for silent in self._gossip.rates.keys() - self._peers.living() - self._peers.ended():
-            if not self._is_news(("silent", silent)):
+            if not self._is_first_report(("silent", silent)):
                 continue
             self._peers.probe(silent)  # the threads ask only living ranks, so they would not notice its end
             if silent not in self._peers.ended():
@@ -207,45 +209,46 @@ class AsynchronousGroup(FixedGroup):
                     f"rank {rank} receives no heartbeats (UDP) from rank {silent}, and trains without it until it does"
                 )
         for ended in self._peers.ended() & self._gossip.rates.keys():
-            if self._is_news(ended):
+            if self._is_first_report(ended):
                 advice = ""
                 if ("left", ended) in self._peers.events:
-                    advice = f". {USE_BUDGET}"
+                    advice = f". {SHARED_STEPS_ADVICE}"
                 logger.info(f"rank {ended} has ended, and rank {rank} trains on without it{advice}")
 
     def _warn_of_training_alone(self) -> None:
         idle = self._meetings.waiting_ranks()
         if 2 * len(idle) < self.world.size:
             return
-        if self._alone_before == self._meetings.count and self._is_news("alone"):
+        if self._alone_before == self._meetings.count and self._is_first_report("alone"):
             warn(
-                f"rank {self.world.process} has taken over {ALONE} steps since {name_ranks(idle)} stopped training. "
-                f"All models follow these steps, which costs accuracy if the ranks' data differs. {USE_BUDGET}"
+                f"rank {self.world.process} has taken over {MAX_STEPS_ALONE} steps since {name_ranks(idle)} stopped "
+                "training. All models follow these steps, which costs accuracy if the ranks' data differs. "
+                f"{SHARED_STEPS_ADVICE}"
             )
         self._alone_before = self._meetings.count
 
     def _warn_of_undone_load(self) -> None:
         # A load is safe right after a meeting, and a script that loads in every step takes its steps that way.
         is_safe = self._own_steps - 1 in (self._steps_when_met, self._last_load)
-        if not is_safe and self._is_news("load"):
-            warn(UNDONE_LOAD)
+        if not is_safe and self._is_first_report("load"):
+            warn(UNDONE_LOAD_WARNING)
         self._last_load = self._own_steps
 
-    def _tell_of_missing_averagings(self) -> None:
+    def _log_low_averaging_rate(self) -> None:
         rank = self.world.process
         expected = self._own_steps * self._rate
-        if expected >= JUDGED and self.averagings < expected / 2 and self._is_news("rate"):
+        if expected >= MIN_EXPECTED_AVERAGINGS and self.averagings < expected / 2 and self._is_first_report("rate"):
             logger.info(
                 f"rank {rank} has {self.averagings / self._own_steps:.2g} averagings per step, against a target of "
                 f"{self._rate:.2g}: its steps are short, or its network or its neighbours are slow"
             )
 
-    def _warn_of_followed_state(self) -> None:
+    def _warn_of_uncopied_buffers(self) -> None:
         untrained = self._replica.untrained
         changed_names = untrained.changed().intersection(untrained.names(Kind.FOLLOWED))
         names = []
         for name, tensor in untrained.values(sorted(changed_names)).items():
-            if tensor.is_floating_point() and self._is_news(("state", name)):
+            if tensor.is_floating_point() and self._is_first_report(("state", name)):
                 names.append(name)
         if names:
             warn(
@@ -260,13 +263,13 @@ class AsynchronousGroup(FixedGroup):
         """Wait for all ranks, and return the distance of their models from the mean."""
         if self._holds_mean:
             return 0.0
-        self._meet(Request(Purpose.MEASURE, sample))
-        return self._measure(sample)
+        self._meet_all_ranks(Request(Purpose.MEASURE, sample))
+        return self._measure_consensus_distance(sample)
 
     @contextmanager
     def mean(self, *, exact: bool, final: bool) -> Iterator[None]:
         """Wait for all ranks, and replace this rank's weights by the mean over all ranks inside the context."""
-        self._meet(Request(Purpose.AVERAGE))
+        self._meet_all_ranks(Request(Purpose.AVERAGE))
         with self._mean_of_all():
             yield
 
@@ -274,52 +277,53 @@ class AsynchronousGroup(FixedGroup):
         """Keep averaging with the other ranks, and take part in their collective calls, until all their loops end."""
         if self._holds_mean:  # all ranks have already met
             return
-        self._meetings.reach("join")
+        self._meetings.announce_arrival("join")
         try:
-            self._meet(Request(Purpose.JOIN))
+            self._meet_all_ranks(Request(Purpose.JOIN))
         except (MissingRankError, PeerLostError):
-            for steps in self._meetings.wait_for_living("join"):
+            for steps in self._meetings.wait_for_living_ranks("join"):
                 note_progress()
-                self._average_for(steps)
+                self._allow_averagings(steps)
             self._gossip.pause()
-            self._show_state()
+            self._copy_state_to_model()
             self._steps_when_met = self._own_steps
-            if self._is_news("incomplete"):
+            if self._is_first_report("incomplete"):
                 logger.info(f"rank {self.world.process} leaves join() without the ranks that have ended or are silent")
 
-    def _meet(self, own: Request) -> None:
+    def _meet_all_ranks(self, request: Request) -> None:
         """Wait until it is the turn of this rank's request. Until then, take part in those of the other ranks."""
         loaded = self._loaded.take()
-        joins = own.purpose == Purpose.JOIN
+        joins = request.purpose == Purpose.JOIN
         # Loaded weights must not be mixed with those that other ranks will replace. But if the ranks start from the
         # load, then the others are paused until they have loaded too.
-        starts_from_load = self._own_steps == self._steps_when_met and (joins or self._resumed is not None)
+        starts_from_load = self._own_steps == self._steps_when_met and (joins or self._saved_offsets is not None)
         if loaded is not None:
             self._gossip.pause()
         self._restart_from(loaded)
-        self._add_step()
-        self._show_state()
+        self._add_step_to_state()
+        self._copy_state_to_model()
         while True:
             with self.coordinator.naming_lost_rank():
                 for steps in self._meetings.wait_for_all():
                     if joins:
                         note_progress()
                     if loaded is None or starts_from_load:
-                        self._average_for(steps)
+                        self._allow_averagings(steps)
                 self._gossip.pause()
-                first = self._meetings.first_of(own)  # after this collective call, no averaging is in progress
-            self._show_state()
+                # after this collective call, no averaging is in progress
+                first = self._meetings.choose_request(request)
+            self._copy_state_to_model()
             self._steps_when_met = self._own_steps
-            if first.purpose == own.purpose:
+            if first.purpose == request.purpose:
                 return
             if first.purpose == Purpose.MEASURE:
-                self._measure(first.sample)
+                self._measure_consensus_distance(first.sample)
             else:
                 with self._mean_of_all():
                     pass
 
-    def _measure(self, sample: int | None) -> float:
-        stacks = self._shown
+    def _measure_consensus_distance(self, sample: int | None) -> float:
+        stacks = self._model_snapshot
         if sample is not None:
             stacks = sampled_columns(stacks, sample, seed=self._meetings.count)
         with self.coordinator.naming_lost_rank():
@@ -327,9 +331,9 @@ class AsynchronousGroup(FixedGroup):
 
     @contextmanager
     def _mean_of_all(self) -> Iterator[None]:
-        self._warn_of_followed_state()
+        self._warn_of_uncopied_buffers()
         engine = RoundEngine(self.schedule, Exchange(self.world))
-        self._write(self._state.midpoint())
+        self._write_to_model(self._state.midpoint())
         self._holds_mean = True
         try:
             with (
@@ -339,15 +343,15 @@ class AsynchronousGroup(FixedGroup):
                 yield
         finally:
             self._holds_mean = False
-            self._write(self._shown)
+            self._write_to_model(self._model_snapshot)
 
     # Checkpoints
 
-    def _offsets(self) -> dict[str, list[Tensor]]:
+    def _offsets_from_model(self) -> dict[str, list[Tensor]]:
         """Return x and x~ as differences from the model, so that a checkpoint fits whichever weights are loaded."""
         copies = dict(zip(("x", "tilde"), self._state.pair(), strict=True))
         return {
-            name: [(values - shown).cpu() for values, shown in zip(copy, self._shown, strict=False)]
+            name: [(values - shown).cpu() for values, shown in zip(copy, self._model_snapshot, strict=False)]
             for name, copy in copies.items()
         }
 
@@ -355,30 +359,33 @@ class AsynchronousGroup(FixedGroup):
         """Set the state to weights that were loaded, plus the offsets of a checkpoint. The threads must be paused."""
         if loaded is None:
             return
-        self._shown = loaded
-        if self._resumed is None:
+        self._model_snapshot = loaded
+        if self._saved_offsets is None:
             self._state.adopt(loaded, [])
             return
         x, tilde = (
-            [values + offset.to(values.device) for values, offset in zip(loaded, self._resumed[name], strict=False)]
+            [
+                values + offset.to(values.device)
+                for values, offset in zip(loaded, self._saved_offsets[name], strict=False)
+            ]
             for name in ("x", "tilde")
         )
         self._state.adopt(x, tilde)
-        self._resumed = None
+        self._saved_offsets = None
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's state. No other rank takes part."""
-        own = {"acid": self._settings.acid, "offsets": self._resumed or self._offsets()}
-        return super().state_dict() | own | {"weights": initial_sync.fingerprint_of(self._replica)}
+        own = {"acid": self._settings.acid, "offsets": self._saved_offsets or self._offsets_from_model()}
+        return super().state_dict() | own | {"weights": initial_sync.weights_fingerprint(self._replica)}
 
     def _load_tensors(self, state: dict[str, Any]) -> None:
         saved = {"option acid": state["acid"], "number of values": [x.numel() for x in state["offsets"]["x"]]}
-        own = {"option acid": self._settings.acid, "number of values": [x.numel() for x in self._shown]}
+        own = {"option acid": self._settings.acid, "number of values": [x.numel() for x in self._model_snapshot]}
         check_resumed(saved, own)
         if self._overwritten is not None:
             self._overwritten.require_not_lost(self._replica, state)
         self._gossip.pause()
-        self._resumed = state["offsets"]
+        self._saved_offsets = state["offsets"]
         self._loaded.restart()
 
 
@@ -391,7 +398,7 @@ def _require_all_links(world: World) -> None:
         )
 
 
-def _close(gossip: Gossip) -> None:
+def _stop_gossip_threads(gossip: Gossip) -> None:
     """End the threads, and tell the other ranks. A thread that is inside PyTorch when Python exits would abort it."""
 
     def close() -> None:

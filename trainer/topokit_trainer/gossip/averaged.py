@@ -51,32 +51,32 @@ def averaged(
     world = engine.world
     rows = replica.rows
     stacks = rows.gather()
-    state = _differing_state(world, replica.untrained)
-    means = {name: real_values(x) for name, x in state.items() if replica.untrained.kind(name).has_mean(x)}
-    copied = {name: x for name, x in state.items() if name not in means}
-    share = _share(world, stacks, weight)
-    rows_of_state = [_as_row(x, world) for x in means.values()]
-    weight_of_state = 0.0 if has_nan(copied.values()) else weight
-    share_of_state = _share(world, rows_of_state, weight_of_state)
+    state = _state_differing_across_ranks(world, replica.untrained)
+    to_average = {name: real_values(x) for name, x in state.items() if replica.untrained.kind(name).has_mean(x)}
+    to_copy = {name: x for name, x in state.items() if name not in to_average}
+    own_share = _share_of_mean(world, stacks, weight)
+    rows_of_state = [_as_row(x, world) for x in to_average.values()]
+    weight_of_state = 0.0 if has_nan(to_copy.values()) else weight
+    share_of_state = _share_of_mean(world, rows_of_state, weight_of_state)
     source = world.rank_of(0) if leader is None else leader
-    if copied:
-        source = _source(world, source, is_sound=bool(share and share_of_state))
+    if to_copy:
+        source = _choose_source_rank(world, source, is_sound=bool(own_share and share_of_state))
     if leader is None:
-        late = [name for name in copied if replica.untrained.kind(name) is Kind.FOLLOWED]
+        late = [name for name in to_copy if replica.untrained.kind(name) is Kind.FOLLOWED]
         _warn_of_late_buffers(late, world.process_of(source))
 
-    restored = _state_to_restore(replica, state, is_broken=bool(weight and not share_of_state))
-    if share or not weight:
-        restored += stacks
-    with _restoring(restored, rows):
+    to_restore = _state_to_restore(replica, state, is_broken=bool(weight and not share_of_state))
+    if own_share or not weight:
+        to_restore += stacks
+    with _restore_on_exit(to_restore, rows):
         with torch.no_grad():
-            if _has_short_differences(replica, world, share, exact):
-                _average_differences(replica, engine, schedule, share)
+            if _can_average_differences(replica, world, own_share, exact):
+                _average_differences(replica, engine, schedule, own_share)
             else:
-                _average_exactly(world, _unequal(world, stacks), share)
-            _average_state(world, replica.untrained, means, share_of_state)
-            if copied:
-                tensors = list(copied.values())
+                _average_exactly(world, _unequal_stacks(world, stacks), own_share)
+            _average_untrained_state(world, replica.untrained, to_average, share_of_state)
+            if to_copy:
+                tensors = list(to_copy.values())
                 copy_from(world, tensors, find_differing(world, tensors, source), source)
             rows.scatter()
         yield
@@ -92,7 +92,7 @@ def _state_to_restore(replica: Replica, differing: dict[str, Tensor], *, is_brok
 
 
 @contextmanager
-def _restoring(tensors: Sequence[Tensor], rows: ParameterRows) -> Iterator[None]:
+def _restore_on_exit(tensors: Sequence[Tensor], rows: ParameterRows) -> Iterator[None]:
     """On exit, give the tensors their present values again, and write the rows to the model."""
     own = [tensor.clone() for tensor in tensors]
     try:
@@ -104,7 +104,7 @@ def _restoring(tensors: Sequence[Tensor], rows: ParameterRows) -> Iterator[None]
             rows.scatter()
 
 
-def _average_state(world: World, untrained: UntrainedState, own: dict[str, Tensor], share: Tensor) -> None:
+def _average_untrained_state(world: World, untrained: UntrainedState, own: dict[str, Tensor], share: Tensor) -> None:
     means = {}
     for name, tensor in own.items():
         mean = node_mean([_as_row(tensor, world)], share, world)[0]
@@ -124,7 +124,7 @@ def _warn_of_late_buffers(names: list[str], source: int) -> None:
         )
 
 
-def _differing_state(world: World, untrained: UntrainedState) -> dict[str, Tensor]:
+def _state_differing_across_ranks(world: World, untrained: UntrainedState) -> dict[str, Tensor]:
     """Return the saved buffers, and the frozen parameters that have changed, unless they are equal on all ranks."""
     changed_here = {name for name in untrained.changed() if not untrained.is_buffer(name)}
     changed = set().union(*world.gather(changed_here))
@@ -140,7 +140,7 @@ def _differing_state(world: World, untrained: UntrainedState) -> dict[str, Tenso
     return {names[index]: state[names[index]] for index in find_differing(world, list(state.values()))}
 
 
-def _source(world: World, leader: int, *, is_sound: bool) -> int:
+def _choose_source_rank(world: World, leader: int, *, is_sound: bool) -> int:
     """Return `leader` if it is sound, and otherwise the first rank that is."""
     sound = world.gather(is_sound)
     if sound[leader] or not any(sound):
@@ -148,7 +148,7 @@ def _source(world: World, leader: int, *, is_sound: bool) -> int:
     return sound.index(True)
 
 
-def _share(world: World, stacks: Sequence[Tensor], weight: float) -> Tensor:
+def _share_of_mean(world: World, stacks: Sequence[Tensor], weight: float) -> Tensor:
     """Return this rank's share of the mean. A rank that is left out or not finite gets zero, unless all ranks do."""
     if stacks:
         is_finite = finite_rows(stacks)[0].double()
@@ -167,7 +167,7 @@ def _average_exactly(world: World, stacks: Sequence[Tensor], share: Tensor) -> N
             stack[:, columns] = node_mean([stack[:, columns]], share, world)[0]
 
 
-def _has_short_differences(replica: Replica, world: World, share: Tensor, exact: bool) -> bool:
+def _can_average_differences(replica: Replica, world: World, share: Tensor, exact: bool) -> bool:
     """Return whether the outer steps compute a mean, and only local steps separate the models from the slow weights."""
     outer = replica.outer
     if outer is None or not (outer.averaging.exact or outer.step.all_reduces):
@@ -188,27 +188,27 @@ def _average_differences(replica: Replica, engine: RoundEngine, schedule: Schedu
     outer.wait_for_messages()  # messages have no tags, so two exchanges cannot run at once
     outer.wait_for_device()
     transport = engine.transport([*stacks, *outer.slow])
-    unequal = _unequal(world, stacks)
-    if not unequal or _unequal(world, outer.slow):  # different hardware rounds isotropic steps differently
+    unequal = _unequal_stacks(world, stacks)
+    if not unequal or _unequal_stacks(world, outer.slow):  # different hardware rounds isotropic steps differently
         _average_exactly(world, unequal, share)
         return
     in_rounds = engine.exchange.bytes_sent
-    averaging = _averaging(engine, schedule, compressor_for_mean(outer.step, replica.settings.compressor))
+    averaging = _new_exact_averaging(engine, schedule, compressor_for_mean(outer.step, replica.settings.compressor))
     average_differences_(averaging, transport, stacks, outer, float(share) * world.size)
     engine.exchange.bytes_sent = in_rounds  # these bytes belong to no round
 
 
-def _averaging(engine: RoundEngine, schedule: Schedule, compressor: str | None) -> Averaging:
+def _new_exact_averaging(engine: RoundEngine, schedule: Schedule, compressor: str | None) -> Averaging:
     """Return a new exact mean, which shares no error buffers or weights with that of the rounds."""
     if compressor is None and schedule.trees is None:
         return AllReduce(engine, exact=True)
     return TreeMean(engine, schedule.trees or engine.mean_trees(), compressor)
 
 
-def _unequal(world: World, stacks: Sequence[Tensor]) -> list[Tensor]:
+def _unequal_stacks(world: World, stacks: Sequence[Tensor]) -> list[Tensor]:
     """Return the stacks that may differ between ranks. Right after an exact mean, there are none."""
     everyone = world.gather([fingerprint(stack) for stack in stacks])
-    if any(found != everyone[0] for found in everyone):
+    if any(theirs != everyone[0] for theirs in everyone):
         return list(stacks)
     # The fast fingerprints can miss a difference, so a slower hash confirms that the stacks are equal.
     return [stacks[index] for index in find_differing(world, stacks)]

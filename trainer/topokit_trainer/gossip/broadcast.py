@@ -19,7 +19,7 @@ from topokit_trainer.mixer.fingerprints import differing, digests
 
 # Tensors are sent in bundles of this many bytes, so that small tensors do not each pay the link's latency.
 BUNDLE_BYTES = 1 << 26
-ONLY_ROW = np.array([0])
+SINGLE_ROW_INDEX = np.array([0])
 
 
 def find_differing(world: World, tensors: Sequence[Tensor], root: int = 0) -> dict[int, tuple[int, ...]]:
@@ -27,11 +27,11 @@ def find_differing(world: World, tensors: Sequence[Tensor], root: int = 0) -> di
     forms = [form_of(tensor) for tensor in tensors]
     everyone = world.gather((sha256(repr(forms).encode()).digest(), digests(tensors)))
     if len({all_forms for all_forms, _ in everyone}) > 1:
-        _refuse_forms(world.gather(forms))
+        _raise_tensor_mismatch(world.gather(forms))
     return differing([values for _, values in everyone], root)
 
 
-def _refuse_forms(everyone: list[list[str]]) -> None:
+def _raise_tensor_mismatch(everyone: list[list[str]]) -> None:
     for rank, forms in enumerate(everyone):
         for here, there in zip_longest(forms, everyone[0]):
             if here != there:
@@ -48,16 +48,16 @@ def copy_from(world: World, tensors: Sequence[Tensor], receivers: Mapping[int, t
         groups.setdefault((root, *ranks), []).append(tensors[index])
     for members, group in groups.items():
         if world.routes is None:
-            steps = _binomial_steps(world.rank, members)
+            steps = _binomial_broadcast_routes(world.rank, members)
         else:
-            steps = _linked_steps(world, members)
+            steps = _broadcast_routes_on_links(world, members)
         if not steps:
             continue
-        for bundle in _bundles(group):
-            _pass_down(world, steps, bundle)
+        for bundle in _split_into_bundles(group):
+            _broadcast_along(world, steps, bundle)
 
 
-def _bundles(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
+def _split_into_bundles(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
     bundle: list[Tensor] = []
     size = 0
     for tensor in tensors:
@@ -70,7 +70,7 @@ def _bundles(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
     yield bundle
 
 
-def _binomial_steps(rank: int, members: tuple[int, ...]) -> list[Route]:
+def _binomial_broadcast_routes(rank: int, members: tuple[int, ...]) -> list[Route]:
     """Return the receives and sends of `rank`, in order, for a binomial-tree broadcast from the first of `members`."""
     if rank not in members:
         return []
@@ -79,27 +79,27 @@ def _binomial_steps(rank: int, members: tuple[int, ...]) -> list[Route]:
     served = 1  # the number of members that already have the values; it doubles in each phase
     while served < len(members):
         if position < served and position + served < len(members):
-            steps.append(Route({members[position + served]: ONLY_ROW}, {}))
+            steps.append(Route({members[position + served]: SINGLE_ROW_INDEX}, {}))
         elif served <= position < 2 * served:
-            steps.append(Route({}, {members[position - served]: ONLY_ROW}))
+            steps.append(Route({}, {members[position - served]: SINGLE_ROW_INDEX}))
         served *= 2
     return steps
 
 
-def _linked_steps(world: World, members: tuple[int, ...]) -> list[Route]:
-    """Like `_binomial_steps`, but along the tree of the world's links.
+def _broadcast_routes_on_links(world: World, members: tuple[int, ...]) -> list[Route]:
+    """Like `_binomial_broadcast_routes`, but along the tree of the world's links.
 
     Ranks that are not in `members` already have the values, so they only send.
     """
     assert world.routes is not None
     parent, children = world.routes.parent_and_children(world.rank, members[0])
-    steps = [Route({child: ONLY_ROW}, {}) for child in children if child in members]
+    steps = [Route({child: SINGLE_ROW_INDEX}, {}) for child in children if child in members]
     if parent is not None and world.rank in members:
-        steps.insert(0, Route({}, {parent: ONLY_ROW}))
+        steps.insert(0, Route({}, {parent: SINGLE_ROW_INDEX}))
     return steps
 
 
-def _pass_down(world: World, steps: Sequence[Route], tensors: Sequence[Tensor]) -> None:
+def _broadcast_along(world: World, steps: Sequence[Route], tensors: Sequence[Tensor]) -> None:
     rows = [as_bytes(tensor.to(world.device).contiguous()).unsqueeze(0) for tensor in tensors]
     for route in steps:
         received = Exchange(world).start([(route, rows)]).wait()

@@ -41,31 +41,34 @@ from topokit_trainer.gossip.ranks import TIMEOUTS, timeout_of
 STALL = 1.0  # seconds that a GPU waits for a message before the watchdog checks whether the peer has ended
 # If a rank is lost, the watchdog aborts a GPU's wait after this fraction of the time-out, before NCCL ends the process.
 # It cannot do so earlier: the lost rank may have ended with `os._exit` after its last round, while another is slow.
-PATIENCE_OF_GPU = 0.9
-RESTART = "restart all ranks, and resume from a checkpoint"
+GPU_ABORT_TIMEOUT_FRACTION = 0.9
+RESTART_ADVICE = "restart all ranks, and resume from a checkpoint"
 # The reasons for which a rank can wait for all other ranks
-AVERAGE = "average"
-JOIN = "join"
-UNFREEZE = "unfreeze"
-LOAD = "load"
-ON_ALL_RANKS = {  # actions that all ranks must take together, with the two parts of each error message
-    UNFREEZE: ("has unfrozen a layer", "trains without it; unfreeze it"),
-    LOAD: ("has loaded weights", "has not; with this outer step or compressor, call load_state_dict"),
+WAIT_TO_AVERAGE = "average"
+WAIT_TO_JOIN = "join"
+WAIT_TO_UNFREEZE = "unfreeze"
+WAIT_TO_LOAD = "load"
+JOINT_ACTION_MESSAGES = {  # actions that all ranks must take together, with the two parts of each error message
+    WAIT_TO_UNFREEZE: ("has unfrozen a layer", "trains without it; unfreeze it"),
+    WAIT_TO_LOAD: ("has loaded weights", "has not; with this outer step or compressor, call load_state_dict"),
 }
-MEETING = "a meeting of all ranks"
-CATCH_UP = 10  # the maximum number of steps with rounds that a rank shadows outside of `GossipMixer.join`
-COLLECTIVE = "averaged(), average_state_dict() and save_average() must be called on all ranks, not only on rank 0"
-RELOADED_ALONE = (
+MEETING_DESCRIPTION = "a meeting of all ranks"
+MAX_CATCH_UP_STEPS = 10  # the maximum number of steps with rounds that a rank shadows outside of `GossipMixer.join`
+CALL_ON_ALL_RANKS_ADVICE = (
+    "averaged(), average_state_dict() and save_average() must be called on all ranks, not only on rank 0"
+)
+PARTIAL_RELOAD_ERROR = (
     "some ranks have loaded the mixer's state while others had left their training loops; load it on all ranks, "
     "outside of `with mixer.join():`, or reload only the model and the optimizer"
 )
-SHARED = 16  # the number of a rank's shared values that the store keeps, because gossiping ranks can be rounds apart
-DESCRIBED = 256  # the number of a rank's last steps whose descriptions are kept, for the same reason
+# the number of a rank's shared values that the store keeps, because gossiping ranks can be rounds apart
+MAX_SHARED_VALUES = 16
+MAX_STEP_DESCRIPTIONS = 256  # the number of a rank's last steps whose descriptions are kept, for the same reason
 MIN_POLL_SECONDS = 1e-3  # the pause between two polls of the store doubles from this value
 MAX_POLL_SECONDS = 0.1
 
 
-class Counters(NamedTuple):
+class StepCounters(NamedTuple):
     """The number of steps, and of consensus-distance measurements, that a rank has started."""
 
     steps: int = 0
@@ -91,17 +94,17 @@ class Arrival(NamedTuple):
 
     Attributes
     ----------
-    begun : Counters
+    counters : StepCounters
         The rank's current counters.
     what : str
-        Why it waits: `AVERAGE`, `JOIN`, `UNFREEZE` or `LOAD`.
-    came : int
+        Why it waits: `WAIT_TO_AVERAGE`, `WAIT_TO_JOIN`, `WAIT_TO_UNFREEZE` or `WAIT_TO_LOAD`.
+    steps_at_exit : int
         The number of steps that the rank had taken when it left the loop.
     """
 
-    begun: Counters
+    counters: StepCounters
     what: str
-    came: int
+    steps_at_exit: int
 
 
 class Coordinator:
@@ -112,7 +115,7 @@ class Coordinator:
     liveness : Liveness
         Finds the ranks that are lost.
     overlapped : int
-        During `join`, the number of the last round that any rank has begun with `begin_overlapped`.
+        During `join`, the number of the last round that any rank has begun with `announce_overlapped_round`.
     """
 
     def __init__(self, world: World) -> None:
@@ -125,24 +128,24 @@ class Coordinator:
         self._store = PrefixStore(f"topokit gossip {names[0]}", torch_private.default_store())
         addresses = [json.loads(name.partition(" ")[2] or "null") for name in names]
         self.liveness.connect(addresses, self._store, world.group)
-        self._own = Counters()
+        self._counters = StepCounters()
         self._joins = 0
         # Whether some rank has left its loop, and needs this rank's counters to shadow its steps.
-        self._shadowed = False
-        self._compared = False
+        self._is_shadowed = False
+        self._has_compared_steps = False
         self._reloads = 0  # the number of times that this rank has resumed after its first step
         self._is_reloading = False  # until all ranks have done so, the store keeps this rank's earlier counters
-        self._write_place(0)
-        self._describes = False
+        self._publish_reloads_and_join(0)
+        self._describes_steps = False
         self._lock = RLock()  # the main thread, the watchdog and a finalizer publish the counters
         self._descriptions: dict[int, object] = {}  # those that are not published yet
-        self._ahead = 0  # during `join`, a rank that has begun this rank's next step
+        self._rank_ahead = 0  # during `join`, a rank that has begun this rank's next step
         self._publish()
-        self._shared: deque[tuple[int, object]] = deque([(0, None)], maxlen=SHARED)  # numbered from 1
-        self._write("shared", list(self._shared))
+        self._shared: deque[tuple[int, object]] = deque([(0, None)], maxlen=MAX_SHARED_VALUES)  # numbered from 1
+        self._write_own_value("shared", list(self._shared))
         self._waits: deque[_RoundWait] = deque()
         self._round = 0
-        self._lost: PeerLostError | None = None
+        self._abort_error: PeerLostError | None = None
         self._closed = Event()
         self._watchdog: Thread | None = None
 
@@ -152,20 +155,20 @@ class Coordinator:
     def waiting(self, round_number: int) -> Iterator[None]:
         """Wrap a wait for peers in round `round_number` (from 1). Time the wait, and name the lost rank on failure."""
         if self._watchdog is None:
-            self._watchdog = Thread(target=self._watch, name="topokit gossip: watchdog", daemon=True)
+            self._watchdog = Thread(target=self._run_watchdog, name="topokit gossip: watchdog", daemon=True)
             self._watchdog.start()
         self._round = round_number
         try:
-            if self._lost is not None:
-                raise self._lost
+            if self._abort_error is not None:
+                raise self._abort_error
             self._waits.append(_RoundWait(round_number, Span(self.world.device)))
             try:
                 with waiting():
                     yield
             finally:
                 self._waits[-1].span.end()
-                if self._lost is not None:  # the abort has ended this wait, or has caused its error
-                    raise self._lost
+                if self._abort_error is not None:  # the abort has ended this wait, or has caused its error
+                    raise self._abort_error
         except PeerLostError as error:
             lost = self._lost_ranks(error)
             peer = error.peer
@@ -174,7 +177,7 @@ class Coordinator:
             who = "another rank" if peer is None else f"rank {peer}"
             cause = "that rank has failed, or has run fewer steps than the others"
             if lost and lost[0] != peer:
-                cause = f"rank {lost[0]} was lost first; {RESTART}"
+                cause = f"rank {lost[0]} was lost first; {RESTART_ADVICE}"
             raise TopokitError(
                 f"in round {round_number} of gossip, rank {self.world.rank} waited for {who}, which has ended or does "
                 f"not answer ({error.reason}); {cause}"
@@ -188,15 +191,15 @@ class Coordinator:
         except PeerLostError as error:
             lost = self._lost_ranks(error)
             peer = lost[0] if lost else error.peer
-            raise PeerLostError(error.what, RuntimeError(error.reason), peer, RESTART) from None
+            raise PeerLostError(error.what, RuntimeError(error.reason), peer, RESTART_ADVICE) from None
 
     def _lost_ranks(self, error: PeerLostError) -> list[int]:
         """Return the lost ranks, which may have caused `error`. The backend often knows only a rank that followed."""
-        if error.late or error is self._lost:  # no connection has just broken
+        if error.late or error is self._abort_error:  # no connection has just broken
             return self.liveness.lost()
         return self.liveness.lost_after_error()
 
-    def skip(self, round_number: int) -> None:
+    def skip_round(self, round_number: int) -> None:
         """Record that this rank has no part in a round, so that its exit is no failure for the ranks that do."""
         self._round = round_number
 
@@ -207,7 +210,7 @@ class Coordinator:
             seconds += self._waits.popleft().span.seconds
         return seconds
 
-    def _watch(self) -> None:
+    def _run_watchdog(self) -> None:
         while not self._closed.wait(STALL / 2):
             stalled = self._check_on_peers()
             if stalled is not None:
@@ -218,17 +221,17 @@ class Coordinator:
     def _check_on_peers(self) -> Span | None:
         """Check whether a rank has left its loop, or has exited while the GPU waits. Return the GPU's stalled wait."""
         with suppress(dist.DistError, RuntimeError):  # the process that hosted the store has exited
-            if not self._shadowed and self._store.check([f"left {self._joins + 1}"]):
-                self._shadowed = True
+            if not self._is_shadowed and self._store.check([f"left {self._joins + 1}"]):
+                self._is_shadowed = True
                 self._publish()
-            if self._describes and self._store.add("asking", 0):
+            if self._describes_steps and self._store.add("asking", 0):
                 self._publish()
         with suppress(dist.DistError, RuntimeError):
             open_waits = [wait for wait in tuple(self._waits) if not wait.span.over]
             if not open_waits:
                 return None
             oldest = open_waits[0]
-            if self._is_stalled(oldest.span) and self._lost is None:
+            if self._is_stalled(oldest.span) and self._abort_error is None:
                 self._abort_if_lost(oldest.span)  # first, because it works without the store
                 self._abort_if_ended(oldest.round_number)
                 return oldest.span
@@ -241,7 +244,7 @@ class Coordinator:
     def _abort_if_lost(self, wait: Span) -> None:
         """Abort the process group if some rank is lost, and the GPU's wait is about to time out."""
         lost = self.liveness.lost()
-        if lost and wait.lasted() > PATIENCE_OF_GPU * self.liveness.timeout:
+        if lost and wait.lasted() > GPU_ABORT_TIMEOUT_FRACTION * self.liveness.timeout:
             self._abort(lost[0], KILLED_REASON)
 
     def _abort_if_ended(self, round_number: int) -> None:
@@ -251,8 +254,8 @@ class Coordinator:
                 self._abort(rank, "its mixer no longer exists")
 
     def _abort(self, rank: int, reason: str) -> None:
-        if self._lost is None:
-            self._lost = PeerLostError("a round of gossip", RuntimeError(reason), rank)
+        if self._abort_error is None:
+            self._abort_error = PeerLostError("a round of gossip", RuntimeError(reason), rank)
             torch_private.abort_process_group(self.world.group)
 
     def close(self) -> None:
@@ -274,25 +277,25 @@ class Coordinator:
 
     def begin(self, steps: int) -> None:
         """Record that this rank is starting step number `steps`."""
-        self._note(self._own._replace(steps=steps))
+        self._update_counters(self._counters._replace(steps=steps))
 
-    def begin_overlapped(self, steps: int, round_number: int) -> None:
+    def announce_overlapped_round(self, steps: int, round_number: int) -> None:
         """Record that this rank is starting step number `steps`, and with it a round that ends later."""
-        self._note(self._own._replace(steps=steps, overlapped=round_number))
+        self._update_counters(self._counters._replace(steps=steps, overlapped=round_number))
 
-    def measure(self, sample: int | None) -> None:
+    def announce_measurement(self, sample: int | None) -> None:
         """Record that this rank is about to measure the consensus distance, from `sample` values or (None) exactly."""
-        self._note(self._own._replace(measured=self._own.measured + 1, sample=sample))
+        self._update_counters(self._counters._replace(measured=self._counters.measured + 1, sample=sample))
 
     def resume(self, steps: int) -> None:
         """Set the step counter from a checkpoint. Before the next step, all ranks check that their counters agree."""
-        if self._compared:
-            self._announce()
+        if self._has_compared_steps:
+            self._announce_counters()
             self._reloads += 1
             self._is_reloading = True
-        self._own = self._own._replace(steps=steps, overlapped=0)
-        self._compared = False
-        self._announce()
+        self._counters = self._counters._replace(steps=steps, overlapped=0)
+        self._has_compared_steps = False
+        self._announce_counters()
 
     def join(
         self, what: str, rounds: int, take_step: Callable[[], int], measure: Callable[[int | None], object]
@@ -304,7 +307,7 @@ class Coordinator:
         Parameters
         ----------
         what : str
-            Why this rank waits: `AVERAGE`, `JOIN`, `UNFREEZE` or `LOAD`.
+            Why this rank waits: `WAIT_TO_AVERAGE`, `WAIT_TO_JOIN`, `WAIT_TO_UNFREEZE` or `WAIT_TO_LOAD`.
         rounds : int
             The number of rounds that this rank has completed.
         take_step : callable
@@ -312,12 +315,12 @@ class Coordinator:
         measure : callable
             Measures the consensus distance, given a sample size or None.
         """
-        with self.naming_lost_rank(), collective(MEETING):
-            arrivals = self._meet(what, rounds, take_step, measure)
+        with self.naming_lost_rank(), collective(MEETING_DESCRIPTION):
+            arrivals = self._wait_for_all_arrivals(what, rounds, take_step, measure)
         _check_arrivals(arrivals)
-        return any(each.what == AVERAGE for each in arrivals)
+        return any(each.what == WAIT_TO_AVERAGE for each in arrivals)
 
-    def _meet(
+    def _wait_for_all_arrivals(
         self, what: str, rounds: int, take_step: Callable[[], int], measure: Callable[[int | None], object]
     ) -> list[Arrival]:
         name = f"arrived {self._joins + 1}"
@@ -328,70 +331,73 @@ class Coordinator:
                 self._require_not_ended(rank, name)
             raise
         self._joins += 1
-        self._shadowed = True
+        self._is_shadowed = True
         self._publish()
         self._store.set(f"left {self._joins}", "")
         try:
-            self._write_place(self._joins)
-            arrivals = self._shadow(name, what, rounds, take_step, measure)
+            self._publish_reloads_and_join(self._joins)
+            arrivals = self._shadow_until_all_arrive(name, what, rounds, take_step, measure)
         except KeyboardInterrupt:  # the program may load a checkpoint and continue
-            self._write_place(0)
+            self._publish_reloads_and_join(0)
             raise
-        self._shadowed = False
+        self._is_shadowed = False
         return arrivals
 
-    def _shadow(
+    def _shadow_until_all_arrive(
         self, name: str, what: str, rounds: int, take_step: Callable[[], int], measure: Callable[[int | None], object]
     ) -> list[Arrival]:
         """Take part in the steps and measurements that other ranks begin, until all ranks wait with equal counters."""
-        came = self._own.steps
+        steps_at_exit = self._counters.steps
         first_round = rounds
         missing = deque(range(self.world.size))
         pause = MIN_POLL_SECONDS
-        self._write(name, Arrival(self._own, what, came))
+        self._write_own_value(name, Arrival(self._counters, what, steps_at_exit))
         while True:
             is_refused = self._store.check([f"refused {self._joins}"])  # if so, the counters below are final
-            counters, arrivals = self._poll(name, missing)
-            if len({each.begun.progress for each in arrivals}) == 1:
+            counters, arrivals = self._read_progress(name, missing)
+            if len({each.counters.progress for each in arrivals}) == 1:
                 return arrivals
             steps = [each.steps for each in counters]
             latest = max(counters, key=lambda each: each.measured)
-            if max(steps) > self._own.steps:
+            if max(steps) > self._counters.steps:
                 shadowed_rounds = rounds - first_round
-                shadowed_steps = self._own.steps - came
-                if what != JOIN and min(shadowed_rounds, shadowed_steps) >= CATCH_UP:
-                    raise InputError(_left_behind(what, self.world.rank, came, first_round, steps.index(max(steps))))
+                shadowed_steps = self._counters.steps - steps_at_exit
+                if what != WAIT_TO_JOIN and min(shadowed_rounds, shadowed_steps) >= MAX_CATCH_UP_STEPS:
+                    raise InputError(
+                        _left_loop_message(what, self.world.rank, steps_at_exit, first_round, steps.index(max(steps)))
+                    )
                 self.overlapped = max(each.overlapped for each in counters)
-                self._ahead = steps.index(min(count for count in steps if count > self._own.steps))
+                self._rank_ahead = steps.index(min(count for count in steps if count > self._counters.steps))
                 rounds = take_step()
-            elif latest.measured > self._own.measured:
+            elif latest.measured > self._counters.measured:
                 measure(latest.sample)
             elif is_refused:
                 self._refuse_reload()
             else:
-                self.world.require_alive(MEETING, range(self.world.size))  # none can leave before all have come
+                # none can leave before all have come
+                self.world.require_alive(MEETING_DESCRIPTION, range(self.world.size))
                 awaited_rank = missing[0] if missing else steps.index(min(steps))
                 self._require_not_ended(awaited_rank, name)
                 time.sleep(pause)
                 pause = min(2 * pause, MAX_POLL_SECONDS)
                 continue
             pause = MIN_POLL_SECONDS
-            self._write(name, Arrival(self._own, what, came))
+            self._write_own_value(name, Arrival(self._counters, what, steps_at_exit))
 
-    def _poll(self, name: str, missing: deque[int]) -> tuple[list[Counters], list[Arrival]]:
+    def _read_progress(self, name: str, missing: deque[int]) -> tuple[list[StepCounters], list[Arrival]]:
         """Return each rank's latest counters, and the ranks' `Arrival` records if all ranks have published theirs.
 
         Ranks that have arrived are removed from the front of `missing`.
         """
         # Read the counters before the arrivals: a rank that has seen all ranks arrive resumes training.
-        begun = [Counters(*each) for each in self._read("begun")]
+        begun = [StepCounters(*each) for each in self._read_all_values("begun")]
         while missing and self._store.check([f"{name} {missing[0]}"]):
             missing.popleft()
         if missing:
             return begun, []
-        arrivals = [Arrival(Counters(*own), *rest) for own, *rest in self._read(name)]
+        arrivals = [Arrival(StepCounters(*own), *rest) for own, *rest in self._read_all_values(name)]
         latest = [
-            max(published, arrival.begun, key=lambda counters: counters.progress)
+            max(published, arrival.counters, key=lambda counters: counters.progress)
             for published, arrival in zip(begun, arrivals, strict=True)
         ]
         return latest, arrivals
@@ -404,37 +410,37 @@ class Coordinator:
         key = f"{name} {rank}"
         if self._store.check([key]):
             counters, *_ = json.loads(self._store.get(key))
-            if Counters(*counters).steps >= self._own.steps:
+            if StepCounters(*counters).steps >= self._counters.steps:
                 return
         if lost := self.liveness.lost():
-            raise PeerLostError(MEETING, RuntimeError(f"rank {rank} has ended too"), lost[0])
-        raise InputError(f"rank {rank} has ended, and rank {self.world.rank} waits for it: {COLLECTIVE}")
+            raise PeerLostError(MEETING_DESCRIPTION, RuntimeError(f"rank {rank} has ended too"), lost[0])
+        raise InputError(f"rank {rank} has ended, and rank {self.world.rank} waits for it: {CALL_ON_ALL_RANKS_ADVICE}")
 
     def require_same_step(self) -> None:
         """Raise `InputError` unless all ranks start from the same step. This checks once per start or resume."""
-        if self._compared:
+        if self._has_compared_steps:
             return
         with self.naming_lost_rank():
             if self._is_reloading:
                 self._require_all_reloaded()
-            self._compared = True
-            steps = begin_anew(self.world, self._own.steps)
+            self._has_compared_steps = True
+            steps = begin_anew(self.world, self._counters.steps)
         if len(set(steps)) > 1:
             raise InputError(
-                f"ranks resume from the states of different steps ({_by_steps(steps)}); on every rank, load the model, "
-                "the optimizer and the mixer from checkpoints of the same step"
+                f"ranks resume from the states of different steps ({_format_ranks_by_steps(steps)}); on every rank, "
+                "load the model, the optimizer and the mixer from checkpoints of the same step"
             )
 
     def _require_all_reloaded(self) -> None:
         """Raise `InputError`, here and in `join`, if a rank waits there. It would never take part in a collective."""
         with using_store("a comparison of steps"):
-            self._write_place(0)
+            self._publish_reloads_and_join(0)
 
         def has_reloaded_or_left_loop(place: list[int]) -> bool:
             reloads, join = place
             return reloads >= self._reloads or join > self._joins
 
-        places = self._wait_for("place", has_reloaded_or_left_loop, "a comparison of steps", TIMEOUTS["cpu"])
+        places = self._poll_until_ready("place", has_reloaded_or_left_loop, "a comparison of steps", TIMEOUTS["cpu"])
         if any(reloads < self._reloads for reloads, _ in places):
             self._store.set(f"refused {self._joins + 1}", "")
             self._refuse_reload()
@@ -445,16 +451,16 @@ class Coordinator:
         """Raise once all ranks know the reason. Otherwise they would only report that this rank has exited."""
         deadline = time.monotonic() + 60
         with suppress(dist.DistError, RuntimeError, PeerLostError):  # the store's host may be the first to raise
-            self._write("refusing", [])
+            self._write_own_value("refusing", [])
             for rank in range(self.world.size):
                 while not self._store.check([f"refusing {rank}"]) and time.monotonic() < deadline:
                     self.world.require_alive("a comparison of steps", [rank])
                     time.sleep(MAX_POLL_SECONDS)
-        raise InputError(RELOADED_ALONE)
+        raise InputError(PARTIAL_RELOAD_ERROR)
 
-    def _write_place(self, join: int) -> None:
+    def _publish_reloads_and_join(self, join: int) -> None:
         """Publish this rank's number of reloads, and the number of the `join` that it has entered since, or 0."""
-        self._write("place", [self._reloads, join])
+        self._write_own_value("place", [self._reloads, join])
 
     def publish(self, name: str, text: str) -> None:
         """Store this rank's `text` under `name`, so that `collect` can read it."""
@@ -478,12 +484,14 @@ class Coordinator:
         """Store a JSON value for the other ranks, without waiting. All ranks must call this equally often."""
         self._shared.append((self._shared[-1][0] + 1, value))
         with suppress(dist.DistError, RuntimeError):  # if the store's host has exited, the next round reports it
-            self._write("shared", list(self._shared))
+            self._write_own_value("shared", list(self._shared))
 
     def shared_by_others(self, timeout: float) -> list[Any]:
         """Wait until the other ranks have called `share` as often as this rank, and return their values."""
         number = self._shared[-1][0]
-        everyone = self._wait_for("shared", lambda shared: shared[-1][0] >= number, "a comparison of updates", timeout)
+        everyone = self._poll_until_ready(
+            "shared", lambda shared: shared[-1][0] >= number, "a comparison of updates", timeout
+        )
         del everyone[self.world.rank]
         return [next(value for k, value in shared if k >= number) for shared in everyone]
 
@@ -491,36 +499,42 @@ class Coordinator:
 
     def describe_next_step(self, value: object) -> None:
         """Attach a JSON value to the step that this rank begins next. It is sent only if another rank needs it."""
-        self._describes = True
+        self._describes_steps = True
         with self._lock:
-            self._descriptions[(self._own.steps + 1) % DESCRIBED] = value
+            self._descriptions[(self._counters.steps + 1) % MAX_STEP_DESCRIPTIONS] = value
 
-    def description_to_shadow(self) -> Any:
+    def shadowed_step_description(self) -> Any:
         """During `join`, return another rank's description of the step that this rank begins next."""
-        return json.loads(self._store.get(f"step {(self._own.steps + 1) % DESCRIBED} {self._ahead}"))
+        return json.loads(
+            self._store.get(f"step {(self._counters.steps + 1) % MAX_STEP_DESCRIPTIONS} {self._rank_ahead}")
+        )
 
-    def descriptions(self, timeout: float) -> list[Any]:
+    def gather_step_descriptions(self, timeout: float) -> list[Any]:
         """Wait until all ranks have begun this rank's step, and return their descriptions. They need not call this."""
         with collective("a comparison of steps"):
             self._publish()
             self._store.add("asking", 1)  # the other ranks' watchdogs answer
-            self._wait_for("begun", lambda own: own[0] >= self._own.steps, "a comparison of steps", timeout)
+            self._poll_until_ready(
+                "begun", lambda own: own[0] >= self._counters.steps, "a comparison of steps", timeout
+            )
             self._store.add("asking", -1)
-            return self._read(f"step {self._own.steps % DESCRIBED}")
+            return self._read_all_values(f"step {self._counters.steps % MAX_STEP_DESCRIPTIONS}")
 
     # The store
 
-    def _wait_for(self, name: str, is_ready: Callable[[list[Any]], bool], purpose: str, timeout: float) -> list[Any]:
+    def _poll_until_ready(
+        self, name: str, is_ready: Callable[[list[Any]], bool], purpose: str, timeout: float
+    ) -> list[Any]:
         """Return all ranks' values under `name`, once each of them `is_ready`."""
         deadline = time.monotonic() + timeout
         pause = MIN_POLL_SECONDS
         ended = None
         with collective(purpose):
             while True:
-                found = self._read(name)
-                awaited = [rank for rank, value in enumerate(found) if not is_ready(value)]
+                values = self._read_all_values(name)
+                awaited = [rank for rank, value in enumerate(values) if not is_ready(value)]
                 if not awaited:
-                    return found
+                    return values
                 self.world.require_alive(purpose, awaited)
                 late = awaited[0]
                 if late == ended or time.monotonic() > deadline:
@@ -530,72 +544,72 @@ class Coordinator:
                 time.sleep(pause)
                 pause = min(2 * pause, MAX_POLL_SECONDS)
 
-    def _note(self, own: Counters) -> None:
+    def _update_counters(self, own: StepCounters) -> None:
         self.require_same_step()
         note_progress()
-        self._own = own
-        if self._shadowed:
-            self._announce()
+        self._counters = own
+        if self._is_shadowed:
+            self._announce_counters()
 
-    def _announce(self) -> None:
+    def _announce_counters(self) -> None:
         """Publish the counters outside of any wait. If the store's host is lost, the error names it."""
         with self.naming_lost_rank(), using_store("announcing a step"):
             self._publish()
 
     def _publish(self) -> None:
         with self._lock:
-            own = self._own
+            own = self._counters
             if self._is_reloading:
                 return
             if self._descriptions:
                 keys = [f"step {step} {self.world.rank}" for step in self._descriptions]
                 self._store.multi_set(keys, list(map(json.dumps, self._descriptions.values())))  # type: ignore[attr-defined]
                 self._descriptions = {}
-            self._write("begun", own)
+            self._write_own_value("begun", own)
 
-    def _write(self, name: str, value: Sequence[object]) -> None:
+    def _write_own_value(self, name: str, value: Sequence[object]) -> None:
         self._store.set(f"{name} {self.world.rank}", json.dumps(value))
 
-    def _read(self, name: str) -> list[list[Any]]:
+    def _read_all_values(self, name: str) -> list[list[Any]]:
         return [json.loads(each) for each in self._store.multi_get([f"{name} {k}" for k in range(self.world.size)])]
 
 
 def _check_arrivals(arrivals: Sequence[Arrival]) -> None:
     """Raise an error if only some ranks unfroze a layer or loaded weights. Warn of uneven loops outside ``join()``."""
     reasons = [each.what for each in arrivals]
-    for what in ON_ALL_RANKS:
+    for what in JOINT_ACTION_MESSAGES:
         others = [rank for rank, reason in enumerate(reasons) if reason != what]
         if what in reasons and others:
             rank = reasons.index(what)
-            raise InputError(_done_alone(what, rank, arrivals[rank].came, others[0]))
-    steps = [each.came for each in arrivals]
-    if len(set(steps)) > 1 and JOIN not in reasons:
+            raise InputError(_acted_alone_message(what, rank, arrivals[rank].steps_at_exit, others[0]))
+    steps = [each.steps_at_exit for each in arrivals]
+    if len(set(steps)) > 1 and WAIT_TO_JOIN not in reasons:
         warn(
-            f"ranks have run different numbers of steps ({_by_steps(steps)}); the ranks with fewer steps have taken "
-            "part in the last rounds without training; if ranks can have different numbers of batches, wrap the "
-            "training loop in `with mixer.join():`"
+            f"ranks have run different numbers of steps ({_format_ranks_by_steps(steps)}); the ranks with fewer steps "
+            "have taken part in the last rounds without training; if ranks can have different numbers of batches, "
+            "wrap the training loop in `with mixer.join():`"
         )
 
 
-def _left_behind(what: str, rank: int, steps: int, rounds: int, other: int) -> str:
+def _left_loop_message(what: str, rank: int, steps: int, rounds: int, other: int) -> str:
     """Return the error message for a rank that has left its training loop while rank `other` keeps training."""
-    if what in ON_ALL_RANKS:
-        return _done_alone(what, rank, steps, other)
+    if what in JOINT_ACTION_MESSAGES:
+        return _acted_alone_message(what, rank, steps, other)
     return (
         f"rank {other} waits for a message from rank {rank}, which has stopped gossiping: after {rounds} rounds "
         "it has left its training loop, or asked for the averaged model; run the same number of steps on all ranks, "
-        f"or put the loop into `with mixer.join():`; {COLLECTIVE}"
+        f"or put the loop into `with mixer.join():`; {CALL_ON_ALL_RANKS_ADVICE}"
     )
 
 
-def _done_alone(what: str, rank: int, steps: int, other: int) -> str:
-    deed, remedy = ON_ALL_RANKS[what]
+def _acted_alone_message(what: str, rank: int, steps: int, other: int) -> str:
+    deed, remedy = JOINT_ACTION_MESSAGES[what]
     return (
         f"rank {rank} {deed} after {steps} steps, and rank {other} {remedy} on all ranks after the same number of steps"
     )
 
 
-def _by_steps(steps: Sequence[int]) -> str:
+def _format_ranks_by_steps(steps: Sequence[int]) -> str:
     """Format the ranks, grouped by their number of steps, for an error message."""
     ranks = {count: [rank for rank, own in enumerate(steps) if own == count] for count in sorted(set(steps))}
     return "; ".join(f"{name_ranks(those)}: {count}" for count, those in ranks.items())

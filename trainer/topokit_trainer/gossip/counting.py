@@ -118,7 +118,7 @@ class FixedGroup(Group):
         if not {"schedule", "steps", "rounds", "compressed"} <= state.keys():
             raise InputError("the state does not come from GossipMixer.state_dict()")
         state = formats.current_gossip_state(state)
-        self._require_schedule(state)
+        self._check_saved_schedule(state)
         check_resumed(UNLISTED | state["settings"], UNLISTED | self._given.values())
         self._load_tensors(state)
         self.steps = state["steps"]
@@ -150,7 +150,7 @@ class FixedGroup(Group):
     def _load_tensors(self, state: dict[str, Any]) -> None:
         self._replica.unfreeze(state["unfrozen"])
 
-    def _require_schedule(self, state: dict[str, Any]) -> None:
+    def _check_saved_schedule(self, state: dict[str, Any]) -> None:
         saved = state["schedule"]
         if self.schedule is None:
             fits = saved is None
@@ -161,7 +161,7 @@ class FixedGroup(Group):
             if not fits:
                 released = as_released(self.schedule)
                 if released.has_hash(saved):
-                    self._continue_with(released)
+                    self._switch_schedule(released)
                     return
         if not fits:
             raise InputError(
@@ -170,7 +170,7 @@ class FixedGroup(Group):
                 "nodes '0', '1', ... were not sorted; networkx.convert_node_labels_to_integers(graph) gives that order"
             )
 
-    def _continue_with(self, schedule: Schedule) -> None:
+    def _switch_schedule(self, schedule: Schedule) -> None:
         """Replace the schedule by one on the same graph, before the tensors of a state are loaded."""
         self.schedule = schedule
 

@@ -29,7 +29,7 @@ from topokit_trainer.mixer.description import form_of
 from topokit_trainer.mixer.untrained import UntrainedState, has_nan
 
 
-class Offer(NamedTuple):
+class StateOffer(NamedTuple):
     """The next leader, the forms of the tensors that the sender can pass on, and the fingerprints of all changes."""
 
     leader: int
@@ -87,7 +87,7 @@ class FollowedState:
         """Take the leader's changes, and pass them on. No other messages may be in flight."""
         branch = self._trees.branch(self.leader)
         if self._world.rank == self.leader:
-            offer = self._own_offer(round_number, can_lead)
+            offer = self._make_offer(round_number, can_lead)
         elif branch.parent is None:  # the schedule never connects this rank with the leader
             return
         else:
@@ -96,13 +96,13 @@ class FollowedState:
         own = {name: x for name, x in self._state.values(offer.forms).items() if form_of(x) == offer.forms[name]}
         self._send_offer(branch.children, offer._replace(forms={name: offer.forms[name] for name in own}))
         if branch.parent is not None and offer.forms:
-            self._fetch(branch.parent, offer, own)
+            self._fetch_changed_tensors(branch.parent, offer, own)
         if own:
             for child in branch.children:
-                self._serve(child, own)
-        self._note(offer, round_number)
+                self._send_requested_tensors(child, own)
+        self._record_offer(offer, round_number)
 
-    def _note(self, offer: Offer, round_number: int) -> None:
+    def _record_offer(self, offer: StateOffer, round_number: int) -> None:
         if offer.fingerprints:
             self._state.record(offer.fingerprints, round_number)
             self._last_change = round_number
@@ -110,39 +110,41 @@ class FollowedState:
             self.leader = offer.leader
             self._last_change += 1  # the new leader gets its turn as soon as the old one would have
 
-    def _own_offer(self, round_number: int, can_lead: bool) -> Offer:
+    def _make_offer(self, round_number: int, can_lead: bool) -> StateOffer:
         state = self._state
         changes = state.changes(name for name in state.names(Kind.FOLLOWED) if state.is_due(round_number, name))
         values = state.values(changes)
         if not can_lead or has_nan(values.values()):
-            return Offer(self._trees.next_after(self.leader), {}, {})
-        return Offer(self.leader, {name: form_of(x) for name, x in values.items()}, changes)
+            return StateOffer(self._trees.next_after(self.leader), {}, {})
+        return StateOffer(self.leader, {name: form_of(x) for name, x in values.items()}, changes)
 
-    def _send_offer(self, children: list[int], offer: Offer) -> None:
-        if offer == Offer(self.leader, {}, {}):  # nothing has changed
+    def _send_offer(self, children: list[int], offer: StateOffer) -> None:
+        if offer == StateOffer(self.leader, {}, {}):  # nothing has changed
             self._send(children, torch.tensor([0]))
             return
         text = json.dumps(offer).encode()
         self._send(children, torch.tensor([len(text)]))
         self._send(children, torch.frombuffer(bytearray(text), dtype=torch.uint8))
 
-    def _receive_offer(self, parent: int) -> Offer:
+    def _receive_offer(self, parent: int) -> StateOffer:
         length = int(self._receive(parent, torch.empty(1, dtype=torch.int64)))
         if not length:
-            return Offer(self.leader, {}, {})
+            return StateOffer(self.leader, {}, {})
         text = self._receive(parent, torch.empty(length, dtype=torch.uint8))
-        return Offer(*json.loads(text.numpy().tobytes()))
+        return StateOffer(*json.loads(text.numpy().tobytes()))
 
-    def _fetch(self, parent: int, offer: Offer, own: Mapping[str, Tensor]) -> None:
+    def _fetch_changed_tensors(self, parent: int, offer: StateOffer, own: Mapping[str, Tensor]) -> None:
         """Get the offered tensors that differ from this rank's `own`."""
-        wanted = [name for name, found in self._state.fingerprints(own).items() if found != offer.fingerprints[name]]
+        wanted = [
+            name for name, own_hash in self._state.fingerprints(own).items() if own_hash != offer.fingerprints[name]
+        ]
         self._send([parent], torch.tensor([name in wanted for name in offer.forms]))
         receive_tensors_(self._for_tensors, parent, [own[name] for name in wanted])
         self._state.after_write()
 
-    def _serve(self, child: int, own: Mapping[str, Tensor]) -> None:
-        wishes = self._receive(child, torch.empty(len(own), dtype=torch.bool)).tolist()
-        wanted = {name: x for (name, x), wish in zip(own.items(), wishes, strict=True) if wish}
+    def _send_requested_tensors(self, child: int, own: Mapping[str, Tensor]) -> None:
+        requests = self._receive(child, torch.empty(len(own), dtype=torch.bool)).tolist()
+        wanted = {name: x for (name, x), is_requested in zip(own.items(), requests, strict=True) if is_requested}
         send_tensors(self._for_tensors, self._world.device, [child], list(wanted.values()))
         self._state.note_copied(wanted, tell=self._world.global_rank(self._world.rank) == 0)
 

@@ -27,12 +27,18 @@ from topokit_trainer.common.torch_private import version_of
 from topokit_trainer.common.transport.exchange import CROWDED
 from topokit_trainer.common.transport.mailbox import begin_anew
 from topokit_trainer.gossip import initial_sync
-from topokit_trainer.gossip.advice import LongWaits, warn_before_first_round
+from topokit_trainer.gossip.advice import SlowRoundAdvisor, warn_before_first_round
 from topokit_trainer.gossip.averaged import averaged
-from topokit_trainer.gossip.coordinator import AVERAGE, JOIN, LOAD, UNFREEZE, Coordinator
+from topokit_trainer.gossip.coordinator import (
+    WAIT_TO_AVERAGE,
+    WAIT_TO_JOIN,
+    WAIT_TO_LOAD,
+    WAIT_TO_UNFREEZE,
+    Coordinator,
+)
 from topokit_trainer.gossip.counting import FixedGroup
 from topokit_trainer.gossip.followed import FollowedState
-from topokit_trainer.gossip.memory import Memory
+from topokit_trainer.gossip.memory import SlowState
 from topokit_trainer.gossip.ranks import TIMEOUTS, require_links, sum_over_shards
 from topokit_trainer.gossip.scaling import ScaledRounds
 from topokit_trainer.gossip.sites import SiteExchange
@@ -62,23 +68,23 @@ class GossipGroup(FixedGroup):
 
     Ranks also all-gather their step counts once after construction and once after each `load_state_dict`. That
     happens in the first call that announces a step, a measurement or a meeting to the `Coordinator`. In a step, this is
-    `_follow_loaded` with outer steps or a compressor, and otherwise `_count` or `_start_round`. While `SplitGroup`
-    averages gradients, it happens earlier, when a round is planned or the gradients are exchanged.
+    `_adopt_loaded_weights` with outer steps or a compressor, and otherwise `_advance_step` or `_start_round`. While
+    `SplitGroup` averages gradients, it happens earlier, when a round is planned or the gradients are exchanged.
 
     **Construction** is collective, and calls no overridden method. In order, it creates the `Coordinator`, broadcasts
-    the model, and creates `FollowedState` and `Memory`. Subclasses call it first. Then `CorrectedGroup` and
+    the model, and creates `FollowedState` and `SlowState`. Subclasses call it first. Then `CorrectedGroup` and
     `TeleportGroup` each add an all-gather.
 
     **A step with** `GossipMixer.mix`::
 
         count_step
             _follow_model              collective after unfreezing, or after a load that resets shared state
-                _follow_loaded         collective with shared state: in the first step, and after a load
-            _count_unchanged_step
-                _count                 TeleportGroup: collective in the first step
+                _adopt_loaded_weights  collective with shared state: in the first step, and after a load
+            _count_step_and_check_due
+                _advance_step          TeleportGroup: collective in the first step
         run_round                      only if count_step returns True
             _start_gossip              peers; plain gossip only, once for each of the step's rounds
-                _roundings
+                _message_roundings
             _finish_gossip             peers; follows each _start_gossip
                 _apply_round
             _mix_compressed            peers; instead of those two, with a compressor and no outer steps
@@ -95,30 +101,31 @@ class GossipGroup(FixedGroup):
     **A step with** `GossipMixer.start` **and** `GossipMixer.finish`::
 
         start                          calls these only if no round is in progress
-            _follow_model              as above; only _follow_loaded if the loaded state was saved within a round
+            _follow_model              as above; only _adopt_loaded_weights when resuming within a round
             _start_round               peers
                 _start_gossip          peers; not with outer steps
         count_started_step             first calls start, if a round of a loaded state has not been restarted
-            _count
+            _advance_step
         finish_round                   peers; only if count_started_step returns True
             _finish_gossip             peers; not with outer steps
             _copy_followed_state       as above
         end_step
 
-    **A meeting** (`_join`) is collective. `mean` and `shadow_others` hold one, and so does `_follow_model`: for a load
-    before `_follow_loaded` (not in a first step), and for unfreezing after it. Until all ranks have arrived, a rank
-    takes part in the others' calls of `consensus_distance`, which is collective, and in each of their steps::
+    **A meeting** (`_meet_all_ranks`) is collective. `mean` and `shadow_others` hold one, and so does `_follow_model`:
+    for a load before `_adopt_loaded_weights` (not in a first step), and for unfreezing after it. Until all ranks have
+    arrived, a rank takes part in the others' calls of `consensus_distance`, which is collective, and in each of their
+    steps::
 
         _shadow_step                   calls neither count_step nor _follow_model
-            _follow_loaded             between rounds, unless a load has to wait for its own meeting
+            _adopt_loaded_weights      between rounds, unless a load has to wait for its own meeting
             _start_round               between rounds, if another rank has started one
-            _count_unchanged_step      count_started_step if a round is in progress
+            _count_step_and_check_due  count_started_step if a round is in progress
             run_round                  if due; finish_round if a round is in progress
             end_step
 
     **The averaged model.** After the meeting, `mean` enters `_mean_of_all`, which is collective. So does
-    `shadow_others` if another rank has asked for the mean. Only one rank calls `_rounds_agree` there, so that method
-    must not communicate.
+    `shadow_others` if another rank has asked for the mean. Only one rank calls `_round_gives_consensus` there, so that
+    method must not communicate.
 
     **Saving.** `state_dict` calls no other overridden method, and is not collective. But it waits for the messages of
     an outer step in progress, which needs the peers and the other ranks of a site.
@@ -129,9 +136,9 @@ class GossipGroup(FixedGroup):
     then `load_state_dict`.
 
     **Rolling back**, by loading the model or the optimizer without the mixer, calls none of these methods. The next
-    step or shadowed step notices it in `_follow_loaded`, as above. `CorrectedGroup` only takes note of it there, and
-    publishes it in `_count_unchanged_step` or `_start_round`. In the step's first `_start_gossip`, a rank that has
-    rolled back then waits until all ranks have begun that step; the others need no matching call.
+    step or shadowed step notices it in `_adopt_loaded_weights`, as above. `CorrectedGroup` only takes note of it there,
+    and publishes it in `_count_step_and_check_due` or `_start_round`. In the step's first `_start_gossip`, a rank that
+    has rolled back then waits until all ranks have begun that step; the others need no matching call.
 
     **Closing** calls no overridden method, and is not collective. When the group is garbage-collected, or at exit, a
     finalizer calls `Coordinator.close`, which publishes this rank's last round and lets its last messages arrive.
@@ -153,7 +160,7 @@ class GossipGroup(FixedGroup):
                 warn(note)
         self.coordinator = Coordinator(world.by_process())
         weakref.finalize(self, self.coordinator.close)
-        self._overwritten: initial_sync.Overwritten | None = None
+        self._overwritten: initial_sync.OverwrittenWeights | None = None
         if broadcast:
             with self.coordinator.naming_lost_rank():
                 self._overwritten = initial_sync.broadcast_model(world, replica)
@@ -163,14 +170,14 @@ class GossipGroup(FixedGroup):
         self._followed = FollowedState(self.exchange, schedule if uses_links else None, replica.untrained)
         self._is_shadowing = False
         self._engine = RoundEngine(schedule, self.exchange)
-        self._scaled = ScaledRounds(schedule, self._engine, self._settings)
-        self._memory = Memory(schedule, self._engine, replica, consensus_step, in_sync=broadcast)
+        self._scaled_rounds = ScaledRounds(schedule, self._engine, self._settings)
+        self._memory = SlowState(schedule, self._engine, replica, consensus_step, in_sync=broadcast)
         self._guard = Guard(replica, partial(sum_over_shards, tensors.parameters, world.device))
         if outer is not None:
             self._guard.remember_buffers()
-        self._finite = FiniteOnly(world.process)
+        self._finite_guard = FiniteOnly(world.process)
         self._equal_steps = EqualSteps(replica.mixed_parameters(), self.coordinator)
-        self._long_waits = LongWaits(
+        self._long_waits = SlowRoundAdvisor(
             self._settings, can_overlap=not world.crowded, needs_whole_steps=needs_whole_steps(schedule.rule)
         )
         self._round_in_step = 0  # `rounds` counts a step's rounds only when all of them are complete
@@ -183,17 +190,17 @@ class GossipGroup(FixedGroup):
     def count_step(self) -> bool:
         """Follow changes to the model, count an optimizer step, and return whether a round is due."""
         self._follow_model()
-        return self._count_unchanged_step()
+        return self._count_step_and_check_due()
 
-    def _count_unchanged_step(self) -> bool:
-        self._count()
+    def _count_step_and_check_due(self) -> bool:
+        self._advance_step()
         self._equal_steps.after_step()
         outer = self._replica.outer
         if outer is not None:
             return outer.is_due(self.steps)
         return self.steps % self._settings.every == 0
 
-    def _count(self) -> None:
+    def _advance_step(self) -> None:
         self.steps += 1
         self.coordinator.begin(self.steps)
 
@@ -204,26 +211,26 @@ class GossipGroup(FixedGroup):
     def run_round(self) -> None:
         """Run a step's plain or compressed gossip, or begin, advance or end an outer step."""
         stacks = self._replica.stacks()
-        number = self.rounds + 1
+        round_number = self.rounds + 1
         outer = self._replica.outer
         if outer is not None:
             begins_exchange = self.steps % outer.pace == 0
             self._discard_bad_update(stacks, begins_exchange=begins_exchange)
             if begins_exchange and outer.step.overlap:  # afterwards, the exchange's messages are in flight
                 self._copy_followed_state()
-            with self.coordinator.waiting(number):
+            with self.coordinator.waiting(round_number):
                 if begins_exchange:
                     if self.share is not None:
                         outer.averaging.weights = self.share.end_round()
-                    self._hold_resting_layers(outer)
+                    self._freeze_untrained_layers(outer)
                 outer.after(self.steps, stacks)
         elif self._memory.compressed is not None:
-            with self.coordinator.waiting(number):
+            with self.coordinator.waiting(round_number):
                 is_finite = self._mix_compressed(self._memory.compressed, stacks)
-                self._finite.note(is_finite, number)
-            self.replaced = self._finite.replaced
+                self._finite_guard.note(is_finite, round_number)
+            self.replaced = self._finite_guard.replaced
         else:
-            self._mix_plain(stacks)
+            self._run_plain_rounds(stacks)
         if outer is None or not outer.step.overlap:
             self._copy_followed_state()
         self._end_round()
@@ -231,35 +238,35 @@ class GossipGroup(FixedGroup):
         if may_advise and self.world.global_rank(self.world.rank) == 0:
             self._long_waits.after_round(self.waited)
 
-    def _mix_plain(self, stacks: list[Tensor]) -> None:
-        finite = self._finite
+    def _run_plain_rounds(self, stacks: list[Tensor]) -> None:
+        finite = self._finite_guard
         for index in range(self._settings.rounds_per_step):
             self._round_in_step = index
-            self._finish_gossip(self._start_gossip(stacks, keep=False), stacks)
+            self._finish_gossip(self._start_gossip(stacks, overlaps=False), stacks)
             if finite.replaced:  # the step's remaining rounds must not reset its count of consecutive failures
-                self._finite = FiniteOnly(finite.rank)
-        self._finite = finite
+                self._finite_guard = FiniteOnly(finite.rank)
+        self._finite_guard = finite
         self.replaced = finite.replaced
 
     def _mix_compressed(self, compressed: CompressedRounds, stacks: list[Tensor]) -> Tensor:
         return compressed.mix(stacks, self.rounds)
 
-    def _roundings(self) -> list[Rounding] | None:
+    def _message_roundings(self) -> list[Rounding] | None:
         return self._replica.roundings
 
-    def _start_gossip(self, stacks: list[Tensor], *, keep: bool) -> RoundUnderWay:
-        number = self.rounds + self._round_in_step
-        plan = self._scaled.plan(number, overlaps=keep)
-        roundings = self._roundings()
-        with self.coordinator.waiting(number + 1):
-            if keep and self._saved_messages:
+    def _start_gossip(self, stacks: list[Tensor], *, overlaps: bool) -> RoundUnderWay:
+        round_index = self.rounds + self._round_in_step
+        plan = self._scaled_rounds.plan(round_index, overlaps=overlaps)
+        roundings = self._message_roundings()
+        with self.coordinator.waiting(round_index + 1):
+            if overlaps and self._saved_messages:
                 messages = [x.to(self._replica.device) for x in self._saved_messages]
                 under_way = self._engine.start_encoded(plan, messages, roundings or [EXACT] * len(messages), mark=True)
             else:
-                under_way = self._engine.start_rounded(plan, stacks, roundings, keep=keep, mark=True)
-        self._finite.begin(under_way.fine, number + 1)
-        if self._finite.is_failing:
-            self._scaled.explain_divergence()
+                under_way = self._engine.start_rounded(plan, stacks, roundings, keep=overlaps, mark=True)
+        self._finite_guard.begin(under_way.fine, round_index + 1)
+        if self._finite_guard.is_failing:
+            self._scaled_rounds.explain_divergence()
         return under_way
 
     def _finish_gossip(self, under_way: RoundUnderWay, stacks: list[Tensor]) -> None:
@@ -267,17 +274,17 @@ class GossipGroup(FixedGroup):
             under_way.wait()
         with under_way:
             self._apply_round(under_way, stacks)
-        self.replaced = self._finite.replaced
+        self.replaced = self._finite_guard.replaced
 
     def _apply_round(self, under_way: RoundUnderWay, stacks: list[Tensor]) -> None:
-        under_way.add_to(stacks, self._finite)
+        under_way.add_to(stacks, self._finite_guard)
 
     def _copy_followed_state(self) -> None:
-        number = self.steps // self._settings.steps_per_round
-        if self._followed.is_due(number):
+        round_number = self.steps // self._settings.steps_per_round
+        if self._followed.is_due(round_number):
             with self.coordinator.waiting(self.rounds + self._settings.rounds_per_step):
                 self._replica.wait_for_messages()  # messages have no tags, so two exchanges cannot run at once
-                self._followed.follow(number, can_lead=self._can_lead())
+                self._followed.follow(round_number, can_lead=self._can_lead())
 
     def _can_lead(self) -> bool:
         return not (self.replaced or self._is_shadowing)
@@ -302,16 +309,16 @@ class GossipGroup(FixedGroup):
             if self._saved_messages is None:
                 self._follow_model()
             else:  # the rows cannot change in the middle of a round
-                self._follow_loaded()
+                self._adopt_loaded_weights()
             self._start_round()
-        elif self._awaits_finish and all(map(operator.ne, self._updates(), self._updates_at_start)):
+        elif self._awaits_finish and all(map(operator.ne, self._count_updates(), self._updates_at_start)):
             raise InputError(
                 "the optimizer has stepped while a round was in progress; call finish() before optimizer.step()"
             )
         self._started_step = self.steps
-        self._updates_at_start = self._updates()
+        self._updates_at_start = self._count_updates()
 
-    def _updates(self) -> _UpdateCounts:
+    def _count_updates(self) -> _UpdateCounts:
         return _UpdateCounts(self._replica.training.steps, version_of(self._replica.rows.slots[0].parameter))
 
     @property
@@ -321,11 +328,11 @@ class GossipGroup(FixedGroup):
 
     def _start_round(self) -> None:
         # Ranks that have left their loops must take part in the round.
-        self.coordinator.begin_overlapped(self.steps + 1, self.rounds + 1)
+        self.coordinator.announce_overlapped_round(self.steps + 1, self.rounds + 1)
         stacks = self._replica.stacks()
         outer = self._replica.outer
         if outer is None:
-            self.under_way = self._start_gossip(stacks, keep=True)
+            self.under_way = self._start_gossip(stacks, overlaps=True)
             return
         if not outer.under_way:  # a loaded state may have the exchange already
             self._discard_bad_update(stacks, begins_exchange=True)
@@ -337,7 +344,7 @@ class GossipGroup(FixedGroup):
         """Count an optimizer step that follows `start`, and return whether it is the round's last step."""
         if self.under_way is None and self._saved_messages is not None:  # a loop may call `start` once per round
             self.start()
-        self._count()
+        self._advance_step()
         if self.steps > 1:  # `finish` precedes the optimizer's step, so the parameters show the step before
             self._equal_steps.after_step()
         return self.steps % self._settings.every == 0
@@ -385,7 +392,7 @@ class GossipGroup(FixedGroup):
             self._discard_exploded_update(stacks)
 
     def _discard_exploded_update(self, stacks: list[Tensor]) -> None:
-        update, why = self._judge_update(stacks)
+        update, why = self._check_update(stacks)
         if why:
             self._guard.discard(f"rank {self.world.process} is left out of round {self.rounds + 1} of gossip: {why}")
             self.replaced = True
@@ -393,7 +400,7 @@ class GossipGroup(FixedGroup):
             self._guard.accept(update)
             self._guard.remember_buffers()
 
-    def _judge_update(self, stacks: list[Tensor]) -> tuple[Update, str]:
+    def _check_update(self, stacks: list[Tensor]) -> tuple[Update, str]:
         """Return this rank's update, and how it has exploded, if it has. All ranks must call this equally often.
 
         Every rank writes its norms to the launcher's store, but only a rank whose update is suspect waits for others.
@@ -406,12 +413,12 @@ class GossipGroup(FixedGroup):
             others = self.coordinator.shared_by_others(TIMEOUTS["cpu"])
         return update, explosion(update, [Update(*numbers) for numbers in others])
 
-    def _explosion_since_last_round(self) -> str:
+    def _describe_recent_explosion(self) -> str:
         """Describe how this rank's steps since the last round have exploded, if they have. All ranks call this."""
         if not self._settings.compares_updates:
             return ""
         stacks = self._replica.rows.gather()
-        _, why = self._judge_update(stacks)
+        _, why = self._check_update(stacks)
         if why and self._guard.are_finite(stacks):  # means leave out NaN and Inf by themselves
             return why
         return ""
@@ -421,12 +428,12 @@ class GossipGroup(FixedGroup):
     def _follow_model(self) -> None:
         """Reset the state to any weights that were loaded since the last step, and add newly unfrozen layers."""
         if not self._memory.is_new and self._memory.has_shared_load():
-            self._join(LOAD)
-        self._follow_loaded()
+            self._meet_all_ranks(WAIT_TO_LOAD)
+        self._adopt_loaded_weights()
         trained = self._replica.trained_since_start()
         if trained == self._replica.unfrozen:
             return
-        self._join(UNFREEZE)
+        self._meet_all_ranks(WAIT_TO_UNFREEZE)
         outer = self._replica.outer
         if outer is not None and outer.under_way:  # its blocks belong to the old rows
             with self.coordinator.waiting(self.rounds + 1):
@@ -434,7 +441,7 @@ class GossipGroup(FixedGroup):
             self._end_round()
         has_exploded = False
         if outer is not None:
-            _, why = self._judge_update(self._replica.stacks())
+            _, why = self._check_update(self._replica.stacks())
             has_exploded = bool(why)
         self._replica.unfreeze(trained)
         with self.coordinator.naming_lost_rank():
@@ -443,7 +450,7 @@ class GossipGroup(FixedGroup):
             if self._settings.needs_state:
                 self._memory.extend(left_out=has_exploded)
 
-    def _hold_resting_layers(self, outer: OuterSteps) -> None:
+    def _freeze_untrained_layers(self, outer: OuterSteps) -> None:
         """Keep the outer step from moving the layers that are no longer trained."""
         if outer.step.is_plain_mean and outer.pace == 1:  # there is no momentum, and no time for the store
             return
@@ -455,17 +462,17 @@ class GossipGroup(FixedGroup):
                 resting.intersection_update(*self.coordinator.shared_by_others(TIMEOUTS["cpu"]))
         self._replica.hold_still(resting)
 
-    def _follow_loaded(self) -> None:
+    def _adopt_loaded_weights(self) -> None:
         if not self._settings.needs_state:
             return
         if self._memory.is_new:
-            self._follow_first_step()
+            self._adopt_initial_weights()
         else:
             self._memory.follow()
         if self._replica.outer is not None:
             self.rounds = self._replica.outer.rounds
 
-    def _follow_first_step(self) -> None:
+    def _adopt_initial_weights(self) -> None:
         # Announce the step before waiting, so that a rank without data takes part in it.
         self.coordinator.begin(self.steps + 1)
         with self.coordinator.waiting(self.rounds):
@@ -476,17 +483,17 @@ class GossipGroup(FixedGroup):
     # Collective operations
 
     @property
-    def _models(self) -> int:
+    def _active_count(self) -> int:
         """The number of ranks that are `active` at a time."""
         return self.world.size
 
     def consensus_distance(self, sample: int | None) -> float:
         """Return the consensus distance, estimated from `sample` values, or computed exactly if that is None."""
-        self.coordinator.measure(sample)
+        self.coordinator.announce_measurement(sample)
         stacks = self._replica.rows.gather()
         if sample is not None:
             stacks = sampled_columns(stacks, sample, seed=self.rounds)
-        weight = torch.tensor([self.active / self._models], dtype=torch.float64)
+        weight = torch.tensor([self.active / self._active_count], dtype=torch.float64)
         with self.coordinator.waiting(self.rounds):
             return consensus_distance(stacks, weight, self.world)
 
@@ -497,7 +504,7 @@ class GossipGroup(FixedGroup):
             raise InputError("a round is in progress; call finish() before you request the averaged model")
         warn_before_first_round(self.steps, self.rounds, self._settings.every)
         self._replica.tensors.require_same()
-        self._join(AVERAGE)
+        self._meet_all_ranks(WAIT_TO_AVERAGE)
         with self.coordinator.naming_lost_rank(), self._mean_of_all(exact=exact):
             yield
 
@@ -505,14 +512,14 @@ class GossipGroup(FixedGroup):
     def _mean_of_all(self, *, exact: bool) -> Iterator[None]:
         tensors = self._replica.tensors
         self._wait_for_started_round()  # it preserves the mean, so it need not be applied
-        why = self._explosion_since_last_round()
+        why = self._describe_recent_explosion()
         weight = float(self.active)
         if self.share is not None:
             weight = self.share.weight
         if why:
             warn(f"rank {self.world.process} is left out of the averaged model: {why}")
             weight = 0.0
-        if self.world.rank == self._followed.leader and not self._rounds_agree():
+        if self.world.rank == self._followed.leader and not self._round_gives_consensus():
             self._replica.untrained.warn_of_misfit(f"rank {self.world.process}")
         self._followed.warn_of_new_state()
         exact = exact or not self.steps  # before the first step, weights may have been set in place
@@ -524,7 +531,7 @@ class GossipGroup(FixedGroup):
         finally:
             tensors.reshard()
 
-    def _rounds_agree(self) -> bool:
+    def _round_gives_consensus(self) -> bool:
         """Return whether a round gives all ranks the same weights."""
         outer = self._replica.outer
         if outer is not None and (outer.averaging.exact or outer.step.all_reduces):
@@ -535,32 +542,32 @@ class GossipGroup(FixedGroup):
     def shadow_others(self) -> None:
         """Keep taking part in the other ranks' rounds and averages, without training, until all their loops end."""
         if self._awaits_finish:
-            self._shadow(self.count_started_step, self.finish_round)
-        while self._join(JOIN):
+            self._step_without_training(self.count_started_step, self.finish_round)
+        while self._meet_all_ranks(WAIT_TO_JOIN):
             with self.coordinator.naming_lost_rank(), self._mean_of_all(exact=False):
                 pass
         while self.under_way is not None:
-            self._shadow(self.count_started_step, self.finish_round)
+            self._step_without_training(self.count_started_step, self.finish_round)
 
-    def _join(self, what: str) -> bool:
-        return self.coordinator.join(what, self.rounds, self._shadow_step, self.consensus_distance)
+    def _meet_all_ranks(self, purpose: str) -> bool:
+        return self.coordinator.join(purpose, self.rounds, self._shadow_step, self.consensus_distance)
 
     def _shadow_step(self) -> int:
         """Take part in one step's communication without training; return the number of completed rounds."""
         self._is_shadowing = True
         if self.under_way is None:
             if self._memory.is_new or not self._memory.has_shared_load():  # a shared load needs all ranks
-                self._follow_loaded()
+                self._adopt_loaded_weights()
             if self.coordinator.overlapped > self.rounds:
                 self._start_round()
         if self.under_way is None:
-            self._shadow(self._count_unchanged_step, self.run_round)
+            self._step_without_training(self._count_step_and_check_due, self.run_round)
         else:
-            self._shadow(self.count_started_step, self.finish_round)
+            self._step_without_training(self.count_started_step, self.finish_round)
         return self.rounds
 
     @torch.no_grad()
-    def _shadow(self, count_step: Callable[[], bool], run_round: Callable[[], None]) -> None:
+    def _step_without_training(self, count_step: Callable[[], bool], run_round: Callable[[], None]) -> None:
         self._is_shadowing = True
         if count_step():
             run_round()
@@ -573,7 +580,7 @@ class GossipGroup(FixedGroup):
         """Return this rank's state."""
         if self._awaits_finish:
             raise InputError("a round is in progress; call finish() before the state is saved")
-        checks = {"weights": initial_sync.fingerprint_of(self._replica), "updates": self._guard.state_dict()}
+        checks = {"weights": initial_sync.weights_fingerprint(self._replica), "updates": self._guard.state_dict()}
         communication = {"followed": self._followed.state_dict(), "messages": self._messages_to_save()}
         return super().state_dict() | checks | communication | self._memory.state_dict()
 
@@ -585,10 +592,10 @@ class GossipGroup(FixedGroup):
             return []
         return self._saved_messages
 
-    def _continue_with(self, schedule: Schedule) -> None:
-        super()._continue_with(schedule)
+    def _switch_schedule(self, schedule: Schedule) -> None:
+        super()._switch_schedule(schedule)
         self._engine.take_over(schedule, self.exchange, schedule.copies)
-        self._scaled = ScaledRounds(schedule, self._engine, self._settings)
+        self._scaled_rounds = ScaledRounds(schedule, self._engine, self._settings)
         self._memory.change_schedule(schedule)
 
     def _load_tensors(self, state: dict[str, Any]) -> None:

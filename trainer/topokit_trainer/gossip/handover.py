@@ -19,14 +19,15 @@ from topokit.errors import InputError, listed
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.parameters.untrained import NAMED, Kind
 from topokit_trainer.common.torch_private import mark_as_stepped
-from topokit_trainer.gossip.packing import Header, Packed, unpack
+from topokit_trainer.gossip.packing import Header, PackedValue, unpack
 from topokit_trainer.mixer.checks.training import held_by
 from topokit_trainer.mixer.model_tensors import innermost_optimizer
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.schedule_free import refuse_schedule_free
 from topokit_trainer.mixer.untrained import has_nan
 
-SCHEDULED = ("lr", "momentum", "weight_decay")  # the numbers of a parameter group that training loops change
+# the numbers of a parameter group that training loops change
+SCHEDULED_HYPERPARAMETERS = ("lr", "momentum", "weight_decay")
 
 
 class Label(NamedTuple):
@@ -40,7 +41,7 @@ class Label(NamedTuple):
     header: Header
 
 
-class Arrival(NamedTuple):
+class ReceivedState(NamedTuple):
     """The result of `Handover.pack` on rank `sender`, with the tensors as bytes."""
 
     sender: int
@@ -80,7 +81,7 @@ class Handover:
             mark_as_stepped(optimizer)  # an inactive rank steps its scheduler before its optimizer has ever stepped
 
     def _require_parameters(self) -> None:
-        held = set(self._parameters())
+        held = set(self._optimized_parameters())
         if not held:
             raise InputError(
                 "the optimizer has none of the model's parameters, so its state cannot move with the model; if it "
@@ -97,69 +98,72 @@ class Handover:
 
     # The optimizers
 
-    def _parameters(self) -> list[Tensor]:
+    def _optimized_parameters(self) -> list[Tensor]:
         """Return the optimizers' parameters that belong to the model. Groups may be added at any time."""
         own = self._replica.tensors.parameters
         moving = {*own, *map(self._replica.master_of, own)}
         return [parameter for optimizer in self._optimizers for parameter in held_by(optimizer) if parameter in moving]
 
-    def _groups(self, parameters: Sequence[Tensor]) -> list[dict[str, Any]]:
+    def _param_groups(self, parameters: Sequence[Tensor]) -> list[dict[str, Any]]:
         moving = set(parameters)
         groups = [group for optimizer in self._optimizers for group in optimizer.param_groups]
         return [group for group in groups if not moving.isdisjoint(group["params"])]
 
-    def _state(self, parameters: Sequence[Tensor]) -> dict[str, Any]:
+    def _optimizer_state(self, parameters: Sequence[Tensor]) -> dict[str, Any]:
         """Return the optimizers' state, in the same order on all ranks."""
         return {
             # Some optimizers, such as Prodigy, keep a part of their state among the numbers of their groups.
-            "groups": [_numbers_of(group) for group in self._groups(parameters)],
+            "groups": [_numeric_hyperparameters(group) for group in self._param_groups(parameters)],
             "states": [
-                {key: optimizer.state[key] for key in _keys_of(optimizer, parameters)} for optimizer in self._optimizers
+                {key: optimizer.state[key] for key in _state_keys(optimizer, parameters)}
+                for optimizer in self._optimizers
             ],
         }
 
-    def _describe(self, parameters: Sequence[Tensor]) -> str:
+    def _describe_optimizers(self, parameters: Sequence[Tensor]) -> str:
         names = " and ".join(type(optimizer).__name__ for optimizer in self._optimizers)
-        return f"{names} with groups of {[len(group['params']) for group in self._groups(parameters)]} parameters"
+        return f"{names} with groups of {[len(group['params']) for group in self._param_groups(parameters)]} parameters"
 
-    def _rates(self, parameters: Sequence[Tensor]) -> list[float]:
+    def _scheduled_rates(self, parameters: Sequence[Tensor]) -> list[float]:
         """Return the learning rates of the groups that have a scheduler."""
-        return [float(group["lr"]) for group in self._groups(parameters) if "initial_lr" in group]
+        return [float(group["lr"]) for group in self._param_groups(parameters) if "initial_lr" in group]
 
     def clear(self) -> None:
         """Delete the optimizers' state of the model's parameters."""
-        parameters = self._parameters()
+        parameters = self._optimized_parameters()
         for optimizer in self._optimizers:
-            for key in _keys_of(optimizer, parameters):
+            for key in _state_keys(optimizer, parameters):
                 del optimizer.state[key]
 
     # Leaving
 
     def pack(self, round_number: int, *, in_loop: bool) -> tuple[bytes, list[Tensor]]:
         """Return the pickled `Label`, and the tensors to send after it."""
-        parameters = self._parameters()
-        self._warn_of_hidden_masters()
-        packed = Packed(self._state(parameters) | {"untrained": self._untrained(round_number)}, parameters)
-        optimizers = self._describe(parameters)
-        rates = self._rates(parameters) if in_loop else None
+        parameters = self._optimized_parameters()
+        self._warn_of_hidden_master_weights()
+        packed = PackedValue(
+            self._optimizer_state(parameters) | {"untrained": self._untrained_state(round_number)}, parameters
+        )
+        optimizers = self._describe_optimizers(parameters)
+        rates = self._scheduled_rates(parameters) if in_loop else None
         label = Label(optimizers, rates, packed.header)
         return pickle.dumps(label), packed.messages()
 
-    def _untrained(self, round_number: int) -> dict[str, Tensor]:
+    def _untrained_state(self, round_number: int) -> dict[str, Tensor]:
         """Return the running statistics, and the other buffers and frozen parameters that have ever changed."""
         untrained = self._replica.untrained
         changed = untrained.changed()
-        self._record(changed, round_number)
+        self._record_changed_state(changed, round_number)
         return untrained.values([*untrained.names(Kind.STATISTIC), *sorted(changed)])
 
-    def _record(self, names: set[str], round_number: int) -> None:
+    def _record_changed_state(self, names: set[str], round_number: int) -> None:
         untrained = self._replica.untrained
         if new := names - untrained.known_to_change():
             untrained.record(untrained.fingerprints(new), round_number)
         followed = [name for name in names if untrained.kind(name) is Kind.FOLLOWED]
         untrained.note_copied(untrained.values(followed), tell=False)
 
-    def _warn_of_hidden_masters(self) -> None:
+    def _warn_of_hidden_master_weights(self) -> None:
         """Warn if the optimizer's state has float32 copies of the parameters, which would undo the mixing."""
         if not self._may_hide_masters:
             return
@@ -176,37 +180,46 @@ class Handover:
 
     # Arriving
 
-    def install(self, arrival: Arrival, round_number: int, *, in_loop: bool) -> None:
-        """Replace this rank's state by the one that has arrived. `SCHEDULED` moves only between ranks `in_loop`."""
+    def install(self, arrival: ReceivedState, round_number: int, *, in_loop: bool) -> None:
+        """Replace this rank's state by the one that has arrived.
+
+        The `SCHEDULED_HYPERPARAMETERS` are replaced only if both ranks are still in their training loops (`in_loop`).
+        """
         sender, label, messages = arrival
-        parameters = self._parameters()
-        if label.optimizers != self._describe(parameters):
+        parameters = self._optimized_parameters()
+        if label.optimizers != self._describe_optimizers(parameters):
             raise InputError(
-                f"rank {sender} has the optimizer {label.optimizers}, and this rank has {self._describe(parameters)}; "
-                "all ranks need the same optimizer, and must add parameter groups in the same step, active or not"
+                f"rank {sender} has the optimizer {label.optimizers}, and this rank has "
+                f"{self._describe_optimizers(parameters)}; all ranks need the same optimizer, and must add parameter "
+                "groups in the same step, active or not"
             )
-        groups = self._groups(parameters)
-        kept = []
+        groups = self._param_groups(parameters)
+        own_hyperparameters = []
         if in_loop and label.rates is not None:
-            self._compare_rates(label.rates, self._rates(parameters), sender)
+            self._warn_if_rates_differ(label.rates, self._scheduled_rates(parameters), sender)
         else:
-            kept = [(group, key, deepcopy(group[key])) for group in groups for key in SCHEDULED if key in group]
+            own_hyperparameters = [
+                (group, key, deepcopy(group[key]))
+                for group in groups
+                for key in SCHEDULED_HYPERPARAMETERS
+                if key in group
+            ]
         # Captured CUDA graphs and master_weights= refer to the tensors of this rank's state.
-        reused = Packed(self._state(parameters), parameters).tensors
+        reused = PackedValue(self._optimizer_state(parameters), parameters).tensors
         state = unpack(label.header, messages, parameters, reused)
         self.clear()
         for optimizer, entries in zip(self._optimizers, state["states"], strict=True):
             optimizer.state.update(entries)
         for group, numbers in zip(groups, state["groups"], strict=True):
             group.update(numbers)
-        for group, key, own in kept:
+        for group, key, own in own_hyperparameters:
             if isinstance(group[key], Tensor):
                 group[key].copy_(own)
             else:
                 group[key] = own
         self._install_untrained(state["untrained"], sender, round_number)
 
-    def _compare_rates(self, theirs: list[float], own: list[float], sender: int) -> None:
+    def _warn_if_rates_differ(self, theirs: list[float], own: list[float], sender: int) -> None:
         agree = len(theirs) == len(own) and all(isclose(*pair, rel_tol=1e-6) for pair in zip(theirs, own, strict=True))
         if not agree and not self._has_warned_of_rates:
             self._has_warned_of_rates = True
@@ -221,20 +234,22 @@ class Handover:
         written = {}
         if not has_nan(values.values()):
             written = untrained.write(values)
-        self._record({name for name in written if untrained.kind(name) is not Kind.STATISTIC}, round_number)
-        if kept := [name for name in values if name not in written]:
+        self._record_changed_state(
+            {name for name in written if untrained.kind(name) is not Kind.STATISTIC}, round_number
+        )
+        if not_written := [name for name in values if name not in written]:
             warn(
-                f"the model of rank {sender} moves without {listed(kept, NAMED)}, because this state has NaN values, "
-                "or another shape than on the next rank; that rank continues with its own"
+                f"the model of rank {sender} moves without {listed(not_written, NAMED)}, because this state has NaN "
+                "values, or another shape than on the next rank; that rank continues with its own"
             )
 
 
-def _numbers_of(group: dict[str, Any]) -> dict[str, Any]:
+def _numeric_hyperparameters(group: dict[str, Any]) -> dict[str, Any]:
     """Return the numbers of a parameter group. Flags such as ``fused`` may depend on a rank's device."""
     return {key: x for key, x in group.items() if isinstance(x, int | float | Tensor) and not isinstance(x, bool)}
 
 
-def _keys_of(optimizer: Optimizer, parameters: Sequence[Tensor]) -> list[Any]:
+def _state_keys(optimizer: Optimizer, parameters: Sequence[Tensor]) -> list[Any]:
     """Return the keys of the optimizer's state that are among `parameters`, or belong to no parameter."""
     general = [key for key in optimizer.state if not isinstance(key, Tensor)]
     return [parameter for parameter in parameters if parameter in optimizer.state] + general

@@ -80,7 +80,7 @@ def gossip(
     >>> mixer.rounds
     3
     """
-    optimizer = _with_step_hooks(optimizer)
+    optimizer = _unwrap_optimizer(optimizer)
     mixer = GossipMixer(model, schedule, optimizer=optimizer, **options)
     if mixer.size > 1:
         refuse_schedule_free([optimizer])
@@ -90,7 +90,7 @@ def gossip(
             mixer.start()
 
     def around_step(stepping: Optimizer) -> None:
-        if not _is_step(stepping):
+        if not _is_training_step(stepping):
             return
         result = mixer.finish() if overlap else mixer.mix()
         if result.replaced:
@@ -100,97 +100,98 @@ def gossip(
         hooks.callback(mixer._replica.training.end)
         if overlap:
             hooks.enter_context(never_copied(model.register_forward_pre_hook(never_compiled(before_forward))))
-        steps = _TrainingSteps(optimizer, around_step, hooks, acts_before=overlap)
+        steps = _OptimizerStepHooks(optimizer, around_step, hooks, acts_before=overlap)
         _report_skipped_steps(steps, scaler, hooks)
         yield mixer
 
 
-class _TrainingSteps:
-    """Calls `act` in each step of the `given` optimizer, or of one that steps in its place, until `hooks` is closed."""
+class _OptimizerStepHooks:
+    """Calls `callback` in each step of the `given` optimizer, or of one that replaces it, until `hooks` is closed."""
 
     def __init__(
-        self, given: Optimizer, act: Callable[[Optimizer], None], hooks: ExitStack, *, acts_before: bool
+        self, given: Optimizer, callback: Callable[[Optimizer], None], hooks: ExitStack, *, acts_before: bool
     ) -> None:
-        self.taken = 0  # the steps of all optimizers
+        self.step_count = 0  # the steps of all optimizers
         self._given = given
-        self._act = act
+        self._callback = callback
         self._acts_before = acts_before
-        self._leader = given
-        self._has_led = False
-        self._has_rivals = False  # whether another optimizer has stepped the same parameters
+        self._hooked_optimizer = given
+        self._has_stepped = False
+        self._has_other_optimizer = False  # whether another optimizer has stepped the same parameters
         self._takes_turns = False  # whether the given optimizer has stepped after that, and so was not replaced
         self._is_stepping = False
         self._has_acted = False  # in the present step
         self._seen: WeakSet[Optimizer] = WeakSet()
-        self._hooks_of_leader = hooks.enter_context(ExitStack())
-        self._follow(given)
-        hooks.enter_context(register_optimizer_step_pre_hook(never_compiled(self._choose_leader)))
+        self._step_hooks = hooks.enter_context(ExitStack())
+        self._move_hooks_to(given)
+        hooks.enter_context(register_optimizer_step_pre_hook(never_compiled(self._choose_optimizer)))
 
-    def _follow(self, optimizer: Optimizer) -> None:
-        self._leader = optimizer
-        self._hooks_of_leader.close()
+    def _move_hooks_to(self, optimizer: Optimizer) -> None:
+        self._hooked_optimizer = optimizer
+        self._step_hooks.close()
         if self._acts_before:
-            self._hooks_of_leader.enter_context(optimizer.register_step_pre_hook(never_compiled(self._before)))
-        self._hooks_of_leader.enter_context(optimizer.register_step_post_hook(never_compiled(self._after)))
+            self._step_hooks.enter_context(optimizer.register_step_pre_hook(never_compiled(self._before_step)))
+        self._step_hooks.enter_context(optimizer.register_step_post_hook(never_compiled(self._after_step)))
 
-    def _choose_leader(self, optimizer: Optimizer, *_: Any) -> None:
-        self.taken += 1
-        if self._is_stepping:  # the leader's step calls an inner optimizer
+    def _choose_optimizer(self, optimizer: Optimizer, *_: Any) -> None:
+        self.step_count += 1
+        if self._is_stepping:  # the hooked optimizer's step calls an inner optimizer
             return
-        if self._is_given(optimizer):
-            self._return_to(optimizer)
-        elif optimizer is not self._leader and self._is_successor(optimizer):
-            self._follow(optimizer)
-        self._is_stepping = optimizer is self._leader
+        if self._is_given_optimizer(optimizer):
+            self._switch_back_to(optimizer)
+        elif optimizer is not self._hooked_optimizer and self._replaces_hooked_optimizer(optimizer):
+            self._move_hooks_to(optimizer)
+        self._is_stepping = optimizer is self._hooked_optimizer
 
-    def _is_given(self, optimizer: Optimizer) -> bool:
+    def _is_given_optimizer(self, optimizer: Optimizer) -> bool:
         """Return whether this is the given optimizer, or its inner one, which SAM steps."""
         return optimizer is self._given or any(optimizer is x for x in vars(self._given).values())
 
-    def _return_to(self, given: Optimizer) -> None:
-        self._takes_turns = self._has_rivals
-        if given is self._leader:
+    def _switch_back_to(self, given: Optimizer) -> None:
+        self._takes_turns = self._has_other_optimizer
+        if given is self._hooked_optimizer:
             return
-        if not self._is_given(self._leader):
+        if not self._is_given_optimizer(self._hooked_optimizer):
             warn(
                 "gossip() ran rounds in the steps of a new optimizer, but the given one has stepped again, so only its "
                 "steps count from now on; to choose the steps yourself, call GossipMixer.mix()"
             )
-        self._follow(given)
+        self._move_hooks_to(given)
 
-    def _is_successor(self, optimizer: Optimizer) -> bool:
-        if self._takes_turns or (self._has_led and optimizer in self._seen):
+    def _replaces_hooked_optimizer(self, optimizer: Optimizer) -> bool:
+        if self._takes_turns or (self._has_stepped and optimizer in self._seen):
             return False
         self._seen.add(optimizer)
-        if set(held_by(optimizer)).isdisjoint(held_by(self._leader)):
+        if set(held_by(optimizer)).isdisjoint(held_by(self._hooked_optimizer)):
             return False
-        self._has_rivals = True
-        return self._has_led or self.taken >= PATIENCE  # an inner loop may precede the given optimizer's first step
+        self._has_other_optimizer = True
+        # an inner loop may precede the given optimizer's first step
+        return self._has_stepped or self.step_count >= PATIENCE
 
-    def _before(self, *_: Any) -> None:
+    def _before_step(self, *_: Any) -> None:
         # Both hooks run twice if a subclass calls the step of its base class.
         if not self._has_acted:
-            self._act(self._leader)
+            self._callback(self._hooked_optimizer)
             self._has_acted = True
 
-    def _after(self, *_: Any) -> None:
+    def _after_step(self, *_: Any) -> None:
         self._has_acted = False
         is_due = self._is_stepping and not self._acts_before
         self._is_stepping = False
-        self._has_led = True
+        self._has_stepped = True
         if is_due:
-            self._act(self._leader)
+            self._callback(self._hooked_optimizer)
 
-    def skip(self, optimizer: Optimizer) -> None:
+    def handle_skipped_step(self, optimizer: Optimizer) -> None:
         """Treat a step that was skipped like one that was taken."""
-        self._choose_leader(optimizer)
-        if optimizer is self._leader:
+        self._choose_optimizer(optimizer)
+        if optimizer is self._hooked_optimizer:
             if self._acts_before:
-                self._before()
-            self._after()
+                self._before_step()
+            self._after_step()
 
 
-def _with_step_hooks(wrapper: Optimizer) -> Optimizer:
+def _unwrap_optimizer(wrapper: Optimizer) -> Optimizer:
     """Unwrap the optimizer that takes the steps and calls step hooks. Accelerate's wrapper does not call hooks."""
     optimizer: Optimizer = innermost_optimizer(wrapper)
     if not calls_step_hooks(optimizer):
@@ -201,7 +202,7 @@ def _with_step_hooks(wrapper: Optimizer) -> Optimizer:
     return optimizer
 
 
-def _is_step(optimizer: Optimizer) -> bool:
+def _is_training_step(optimizer: Optimizer) -> bool:
     """Return whether the current optimizer step is a real training step.
 
     `torch.distributed.checkpoint` initializes the optimizer's state by a step with zero gradients and learning rates.
@@ -213,17 +214,17 @@ def _is_step(optimizer: Optimizer) -> bool:
     return "torch.distributed.checkpoint.state_dict" not in callers
 
 
-def _report_skipped_steps(steps: _TrainingSteps, scaler: GradScaler | None, hooks: ExitStack) -> None:
+def _report_skipped_steps(steps: _OptimizerStepHooks, scaler: GradScaler | None, hooks: ExitStack) -> None:
     """Tell `steps` whenever a `GradScaler` skips a step, since no step hooks run then. Closing `hooks` undoes this."""
     owner: Any = GradScaler if scaler is None else scaler
     original = owner.step
 
     def step(*arguments: Any, **more: Any) -> Any:
-        taken = steps.taken
+        taken = steps.step_count
         result = original(*arguments, **more)
         for argument in (*arguments, *more.values()):
-            if steps.taken == taken and calls_step_hooks(argument):
-                steps.skip(argument)
+            if steps.step_count == taken and calls_step_hooks(argument):
+                steps.handle_skipped_step(argument)
         return result
 
     if "step" in vars(owner):

@@ -32,8 +32,8 @@ from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import UNLISTED
 
 
-class Overwritten(NamedTuple):
-    """A rank's weights before and after the broadcast, by the results of `fingerprint_of` that they could have."""
+class OverwrittenWeights(NamedTuple):
+    """A rank's weights before and after the broadcast, by the results of `weights_fingerprint` that they could have."""
 
     before: tuple[str, ...]
     after: str
@@ -44,14 +44,14 @@ class Overwritten(NamedTuple):
         That happens if each rank loads its model before the mixer is created.
         """
         belonged = state["weights"] in (None, *self.before)
-        if state["rounds"] and belonged and fingerprint_of(replica) == self.after:
+        if state["rounds"] and belonged and weights_fingerprint(replica) == self.after:
             raise InputError(
                 "the model that was loaded was replaced by that of rank 0 when the mixer was created; create the mixer "
                 "first, and then load the model, the optimizer and the mixer's state"
             )
 
 
-def fingerprint_of(replica: Replica) -> str:
+def weights_fingerprint(replica: Replica) -> str:
     """Return a fingerprint of the trained parameters, which a new mixer can compute before it unfreezes layers."""
     if replica.unfrozen:
         return _fingerprint_without_unfrozen(replica)
@@ -62,7 +62,9 @@ def _fingerprint_without_unfrozen(replica: Replica) -> str:
     return fingerprint_of_all(replica.mixed_parameters(unfrozen=()))
 
 
-def meet(world: World, schedule: Schedule, replica: Replica, node: Name | None, *, broadcast: bool) -> World:
+def verify_and_assign_nodes(
+    world: World, schedule: Schedule, replica: Replica, node: Name | None, *, broadcast: bool
+) -> World:
     """Check that the ranks fit together, and return their world in the order of their nodes."""
     settings = replica.settings
     require_whole(world, replica.tensors.parameters)
@@ -98,7 +100,7 @@ def verify_across_ranks(
     everyone = world.by_process().gather((schedule_identity, own, Claim.of(schedule, node)))
     schedules, descriptions, claims = zip(*everyone, strict=True)
     _require_same_schedule(schedules)
-    _require_agreement(descriptions)
+    _require_same_model_and_settings(descriptions)
     if settings.get("correct_drift") or settings.get("rounds_per_step", 1) > 1:
         _refuse_old_versions(descriptions)
     return list(claims)
@@ -128,7 +130,7 @@ def _require_same_schedule(everyone: Sequence[tuple[str, str, str]]) -> None:
             )
 
 
-def _require_agreement(everyone: Sequence[Description]) -> None:
+def _require_same_model_and_settings(everyone: Sequence[Description]) -> None:
     first = everyone[0]
     for own in everyone:
         if list(own.tensors.values()) == list(first.tensors.values()):  # ranks may name their layers differently
@@ -142,7 +144,7 @@ def _require_agreement(everyone: Sequence[Description]) -> None:
 
 
 @torch.no_grad()
-def broadcast_model(world: World, replica: Replica) -> Overwritten | None:
+def broadcast_model(world: World, replica: Replica) -> OverwrittenWeights | None:
     """Overwrite the parameter rows, the frozen parameters and the buffers with the values of rank 0.
 
     Quantized parameters stay, because their codes belong to their own scales.
@@ -152,7 +154,7 @@ def broadcast_model(world: World, replica: Replica) -> Overwritten | None:
     world = world.by_process()  # the script may have loaded its weights only on rank 0 of the process group
     rows = replica.rows
     model = replica.tensors
-    before = [fingerprint_of(replica)]
+    before = [weights_fingerprint(replica)]
     if replica.frozen:  # a state may have been saved after these layers were unfrozen
         before.append(_fingerprint_without_unfrozen(replica))
     names = {parameter: name for name, parameter in model.named_parameters().items()}
@@ -168,10 +170,10 @@ def broadcast_model(world: World, replica: Replica) -> Overwritten | None:
         logger.info(f"rank {world.rank} gets the frozen {which} of rank 0, because its own differ")
     if model.model is None:
         _warn_of_unequal_buffers(world, model.buffers_left_out())
-    after = fingerprint_of(replica)
+    after = weights_fingerprint(replica)
     if after == before[0]:
         return None
-    return Overwritten(tuple(before), after)
+    return OverwrittenWeights(tuple(before), after)
 
 
 def _warn_of_unequal_buffers(world: World, buffers: Sequence[Tensor]) -> None:

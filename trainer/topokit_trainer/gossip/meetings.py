@@ -16,10 +16,10 @@ from topokit.errors import InputError
 from topokit_trainer.common.ranks.peers import Peers
 from topokit_trainer.common.ranks.waits import name_ranks, waiting
 from topokit_trainer.common.ranks.world import PeerLostError, collective
-from topokit_trainer.gossip.coordinator import MAX_POLL_SECONDS, MEETING, MIN_POLL_SECONDS, Coordinator
+from topokit_trainer.gossip.coordinator import MAX_POLL_SECONDS, MEETING_DESCRIPTION, MIN_POLL_SECONDS, Coordinator
 from topokit_trainer.gossip.ranks import TIMEOUTS
 
-UNANNOUNCED = 0.01  # the fraction of a budget that all ranks together may take before they tell each other
+MAX_UNANNOUNCED_FRACTION = 0.01  # the fraction of a budget that all ranks together may take before they tell each other
 
 
 class MissingRankError(InputError):
@@ -63,17 +63,17 @@ class Meetings:
         """Wait until all ranks have come. Whenever others have trained on, yield the most steps that one has taken."""
         self.count += 1
         name = f"meeting {self.count}"
-        self._coordinator.publish(name, str(self._heard(self._peers.rank, "steps")))
+        self._coordinator.publish(name, str(self._reported_count(self._peers.rank, "steps")))
         self._peers.publish(meetings=self.count)
         self._all_heard_at = time.monotonic()
         try:
-            with collective(MEETING):  # without the store, living ranks would wait forever
-                yield from self._wait_until(lambda: self._have_all_come(name))
+            with collective(MEETING_DESCRIPTION):  # without the store, living ranks would wait forever
+                yield from self._wait_until(lambda: self._have_all_arrived(name))
         except PeerLostError:
             self._require_alive(self._others)
             raise
 
-    def _have_all_come(self, name: str) -> bool:
+    def _have_all_arrived(self, name: str) -> bool:
         silent = self._others - self._peers.living()
         if silent:
             self._require_alive(silent)
@@ -83,7 +83,7 @@ class Meetings:
         if arrived is not None:
             self._steps_when_met = list(map(int, arrived))
         else:  # missing heartbeats cannot tell a host that is down from a rank that is busy
-            self._coordinator.world.require_alive(MEETING, self._others)
+            self._coordinator.world.require_alive(MEETING_DESCRIPTION, self._others)
         return arrived is not None
 
     def _wait_until(self, is_over: Callable[[], bool]) -> Iterator[int]:
@@ -97,7 +97,7 @@ class Meetings:
                 yield progress
             known = steps
 
-    def first_of(self, own: Request) -> Request:
+    def choose_request(self, own: Request) -> Request:
         """Return the request that all ranks serve now. All ranks call this after `wait_for_all`."""
         if own.purpose == Purpose.JOIN:  # a rank may have ended after it came
             self._require_alive(self._others)
@@ -106,27 +106,29 @@ class Meetings:
 
     def waiting_ranks(self) -> list[int]:
         """Return the ranks that have already come to the next meeting."""
-        return sorted(rank for rank in self._others if self._heard(rank, "meetings") > self.count)
+        return sorted(rank for rank in self._others if self._reported_count(rank, "meetings") > self.count)
 
-    def reach(self, place: str) -> None:
+    def announce_arrival(self, place: str) -> None:
         """Tell the other ranks that this one has reached a place in the script once more."""
-        self._peers.publish(**{place: self._heard(self._peers.rank, place) + 1})
+        self._peers.publish(**{place: self._reported_count(self._peers.rank, place) + 1})
         self._peers.send_heartbeat_now()
 
-    def wait_for_living(self, place: str) -> Iterator[int]:
+    def wait_for_living_ranks(self, place: str) -> Iterator[int]:
         """Like `wait_for_all`, but wait until the living ranks have reached `place` as often as this rank."""
-        own = self._heard(self._peers.rank, place)
+        own = self._reported_count(self._peers.rank, place)
         with waiting():
-            yield from self._wait_until(lambda: all(self._heard(rank, place) >= own for rank in self._peers.living()))
+            yield from self._wait_until(
+                lambda: all(self._reported_count(rank, place) >= own for rank in self._peers.living())
+            )
 
     def share_steps(self, taken: int, total: int) -> Iterator[int]:
         """Yield the steps of all ranks so far, until there are `total`. This rank has already `taken` some."""
         peers = self._peers
         peers.publish(taken=taken)
-        self.reach("budget")
-        for _ in self.wait_for_living("budget"):  # until then, a rank may still load its count from a checkpoint
+        self.announce_arrival("budget")
+        for _ in self.wait_for_living_ranks("budget"):  # until then, a rank may still load its count from a checkpoint
             pass
-        interval = max(int(UNANNOUNCED * total / peers.size), 1)
+        interval = max(int(MAX_UNANNOUNCED_FRACTION * total / peers.size), 1)
         while True:
             statuses = [peers.status_of(rank) for rank in range(peers.size)]
             step = sum(status.get("taken", 0) for status in statuses)
@@ -141,12 +143,12 @@ class Meetings:
                 peers.send_heartbeat_now()
             yield step
 
-    def _heard(self, rank: int, counter: str) -> int:
+    def _reported_count(self, rank: int, counter: str) -> int:
         return int(self._peers.status_of(rank).get(counter, 0))
 
     def _steps_of_others(self) -> dict[int, int]:
         # A heartbeat that arrives after a meeting must not make the steps before that meeting look new.
-        return {rank: max(self._heard(rank, "steps"), self._steps_when_met[rank]) for rank in self._others}
+        return {rank: max(self._reported_count(rank, "steps"), self._steps_when_met[rank]) for rank in self._others}
 
     def _require_alive(self, suspects: frozenset[int]) -> None:
         own = self._peers.rank

@@ -26,7 +26,7 @@ from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import Settings, check_resumed
 
 
-class Memory:
+class SlowState:
     """Starts, resets and extends a replica's outer steps and public estimates, together with the other ranks.
 
     Parameters
@@ -74,10 +74,10 @@ class Memory:
             packed = None if self.compressed is None else self.compressed.ready
             averaging = settings.outer.averaging(self._schedule, self._engine, settings.compressor, packed)
             if averaging.exact and not in_sync:
-                stacks = self._mean(stacks)
+                stacks = self._mean_over_ranks(stacks)
             self._replica.start_outer_steps(averaging, stacks)
 
-    def _mean(self, stacks: list[Tensor], *, left_out: bool = False) -> list[Tensor]:
+    def _mean_over_ranks(self, stacks: list[Tensor], *, left_out: bool = False) -> list[Tensor]:
         """Return the mean over the ranks, without those that are left out or not finite, unless all are.
 
         With an exact mean of outer gradients, all ranks need the same slow weights.
@@ -94,9 +94,9 @@ class Memory:
 
         The layers have already taken a step, which may be bad, so their state starts at the mean of the sound ranks.
         """
-        self._restart(self._mean(self._replica.rows.gather(), left_out=left_out))
+        self._rebuild_from(self._mean_over_ranks(self._replica.rows.gather(), left_out=left_out))
 
-    def _restart(self, stacks: list[Tensor]) -> None:
+    def _rebuild_from(self, stacks: list[Tensor]) -> None:
         """Build the state for new rows from `stacks`, which are equal on all ranks. The outer state is inherited."""
         if self.compressed is not None:
             self.compressed.restart(self._replica.rows)
@@ -109,7 +109,7 @@ class Memory:
         self._schedule = schedule
         if self.compressed is not None:
             self.compressed.change_schedule(schedule)
-        self._restart(self._replica.rows.gather())
+        self._rebuild_from(self._replica.rows.gather())
 
     def change_settings(self, settings: Settings) -> None:
         """Begin the outer steps anew with other settings. All ranks must have the same weights, and an exact mean."""
@@ -149,16 +149,16 @@ class Memory:
                 warn(NOT_LOADED.format(ranks=name_ranks(missing)))
         self.is_new = False
         if stacks is not None:
-            self._reset(stacks, in_sync)
+            self._reset_to_loaded(stacks, in_sync)
 
-    def _reset(self, stacks: list[Tensor], in_sync: bool) -> None:
+    def _reset_to_loaded(self, stacks: list[Tensor], in_sync: bool) -> None:
         outer = self._replica.outer
         if outer is not None:
             # Finish the exchange and discard its result, so that it counts as a round, as on the other ranks.
             if outer.under_way:
                 outer.finish([stack.clone() for stack in stacks])
             if outer.averaging.exact and not in_sync:
-                outer.follow(self._mean(stacks))
+                outer.follow(self._mean_over_ranks(stacks))
             else:
                 outer.follow(stacks)
         if self.compressed is not None:
@@ -191,17 +191,17 @@ class Memory:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the state from a mixer's state dict. The model may be loaded before or after this call."""
         replica = self._replica
-        self._require_same_kind(state)
+        self._require_same_method(state)
         replica.wait_for_messages()
         if replica.unfreeze(state["unfrozen"]):
-            self._restart(replica.rows.gather())  # the saved tensors replace the new ones
+            self._rebuild_from(replica.rows.gather())  # the saved tensors replace the new ones
         if replica.loaded is None or not replica.settings.needs_state:
             return
         if state["parameters"] is not None:
             check_resumed({"model": state["parameters"]}, {"model": self.layout()})
         self.is_new = True
         if replica.outer is not None:
-            self._resume_links(replica.outer, state)
+            self._restore_link_choice(replica.outer, state)
             replica.outer.load_state_dict(formats.current_outer_state(state["outer"], replica.outer))
             # Compressors such as sign also change the padding between parameters. The model's state dict lacks the
             # padding, so restore it here, or it would count as an outer gradient.
@@ -213,7 +213,7 @@ class Memory:
         else:  # a state from step 0 has no training history, so it can be combined with any weights
             replica.loaded.restart()
 
-    def _resume_links(self, outer: OuterSteps, state: dict[str, Any]) -> None:
+    def _restore_link_choice(self, outer: OuterSteps, state: dict[str, Any]) -> None:
         """Continue with the trees that the run began with. Before topokit 0.10, they ignored a graph's links."""
         engine = self._engine
         along_links = state.get("along links", "process" in state)
@@ -222,9 +222,9 @@ class Memory:
         else:
             engine.given_links = GivenLinks(self._schedule, groups=1)
         if isinstance(outer.averaging, TreeMean) and self._schedule.trees is None and self._world.routes is not None:
-            self._restart(self._replica.rows.gather())
+            self._rebuild_from(self._replica.rows.gather())
 
-    def _require_same_kind(self, state: dict[str, Any]) -> None:
+    def _require_same_method(self, state: dict[str, Any]) -> None:
         """Check that a state has the same parts as this mixer, even if it records no settings."""
         if (state["compressed"] is None) != (self.compressed is None):
             raise InputError(

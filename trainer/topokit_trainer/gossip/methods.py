@@ -12,7 +12,7 @@ from topokit_trainer.gossip.asynchronous import AsynchronousGroup
 from topokit_trainer.gossip.counting import FixedGroup
 from topokit_trainer.gossip.drift import CorrectedGroup, SecondMoments
 from topokit_trainer.gossip.group import GossipGroup
-from topokit_trainer.gossip.momentum import GROUPS, MomentumBuffers
+from topokit_trainer.gossip.momentum import MOMENTUM_GROUPS, MomentumBuffers
 from topokit_trainer.gossip.split_group import SplitGroup
 from topokit_trainer.gossip.teleportation import TeleportGroup
 from topokit_trainer.gossip.triggered import TriggeredGroup, rates_for_trigger
@@ -21,17 +21,17 @@ from topokit_trainer.mixer.checks.switch import checks_are_on
 from topokit_trainer.mixer.replica import Replica
 
 
-def group_for(
+def create_group(
     world: World, schedule: Schedule | None, replica: Replica, optimizers: list[Optimizer], **options: Any
 ) -> FixedGroup:
     """Create the group of the method that the schedule and the settings select."""
     settings = replica.settings
     # These come first, because a single rank checks its optimizers too.
-    lr = None
+    learning_rates = None
     if settings.trigger is not None:
-        lr = rates_for_trigger(optimizers)
+        learning_rates = rates_for_trigger(optimizers)
     buffers = None
-    if settings.momentum_mixing in GROUPS:
+    if settings.momentum_mixing in MOMENTUM_GROUPS:
         buffers = MomentumBuffers(optimizers, replica)
     moments = None
     if settings.correct_drift:
@@ -44,25 +44,25 @@ def group_for(
     if schedule.kind == "teleport":
         return TeleportGroup(world, schedule, replica, optimizers, **options)
     if buffers is not None:
-        return GROUPS[settings.momentum_mixing](world, schedule, replica, buffers, **options)
+        return MOMENTUM_GROUPS[settings.momentum_mixing](world, schedule, replica, buffers, **options)
     if moments is not None:
         return CorrectedGroup(world, schedule, replica, moments, **options)
-    if lr is not None:
-        return TriggeredGroup(world, schedule, replica, lr, **options)
+    if learning_rates is not None:
+        return TriggeredGroup(world, schedule, replica, learning_rates, **options)
     if settings.split_batch:
         return SplitGroup(world, schedule, replica, **options)
     return GossipGroup(world, schedule, replica, **options)
 
 
-def begin_checks(
+def start_script_checks(
     group: FixedGroup, replica: Replica, optimizers: list[Optimizer], *, broadcast: bool
 ) -> Checkpoints | None:
     """Begin to check the script, if the rank has peers. Return the check that the mixer must call itself."""
     if not (isinstance(group, GossipGroup | AsynchronousGroup) and checks_are_on()):
         return None
-    uses_optimizers = isinstance(group, (TeleportGroup, TriggeredGroup, CorrectedGroup, *GROUPS.values()))
-    declared = optimizers if uses_optimizers else []
-    replica.training.begin(declared)
-    # With an exact outer mean or a compressor, `Memory` compares the loaded weights.
+    uses_optimizers = isinstance(group, (TeleportGroup, TriggeredGroup, CorrectedGroup, *MOMENTUM_GROUPS.values()))
+    checked_optimizers = optimizers if uses_optimizers else []
+    replica.training.begin(checked_optimizers)
+    # With an exact outer mean or a compressor, `SlowState` compares the loaded weights.
     is_compared = replica.settings.compressor or (replica.outer and replica.outer.averaging.exact)
-    return Checkpoints(replica, group.coordinator, declared, compares_start=broadcast and not is_compared)
+    return Checkpoints(replica, group.coordinator, checked_optimizers, compares_start=broadcast and not is_compared)

@@ -26,11 +26,11 @@ from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.gossip.asynchronous import AsynchronousGroup
 from topokit_trainer.gossip.counting import FixedGroup
 from topokit_trainer.gossip.handover import optimizers_of
-from topokit_trainer.gossip.initial_sync import meet
-from topokit_trainer.gossip.methods import begin_checks, group_for
+from topokit_trainer.gossip.initial_sync import verify_and_assign_nodes
+from topokit_trainer.gossip.methods import create_group, start_script_checks
 from topokit_trainer.gossip.ranks import on_working_links, ranks_of
 from topokit_trainer.gossip.split import LEFT_OUT, RankShare
-from topokit_trainer.gossip.state_format import OTHER_RANK, StateFormat
+from topokit_trainer.gossip.state_format import OTHER_RANK_WARNING, StateFormat
 from topokit_trainer.mixer.checks.long_waits import report_long_waits
 from topokit_trainer.mixer.combinations import combine
 from topokit_trainer.mixer.core import Mixer, Round
@@ -223,16 +223,18 @@ class GossipMixer(Mixer[FixedGroup]):
         if self.schedule is None:
             self.node = node_alone(combination.example, node)
         else:
-            world = meet(world, self.schedule, replica, node, broadcast=broadcast)
+            world = verify_and_assign_nodes(world, self.schedule, replica, node, broadcast=broadcast)
             self.node = node_name(self.schedule, world.rank)
             if is_name(schedule):
                 self.schedule = on_working_links(world, self.schedule)
-        group = group_for(world, self.schedule, replica, optimizers, broadcast=broadcast, consensus_step=consensus_step)
+        group = create_group(
+            world, self.schedule, replica, optimizers, broadcast=broadcast, consensus_step=consensus_step
+        )
         super().__init__(replica, group)
         if replica.settings.correct_drift:  # SGD and Adam do not clamp
             self._clamped.trust(optimizers)
-        self._format = StateFormat(replica, self.size)
-        self._checkpoints = begin_checks(group, replica, optimizers, broadcast=broadcast)
+        self._state_format = StateFormat(replica, self.size)
+        self._checkpoints = start_script_checks(group, replica, optimizers, broadcast=broadcast)
 
     @property
     def active(self) -> bool:
@@ -307,7 +309,7 @@ class GossipMixer(Mixer[FixedGroup]):
         (8, [1.0])
         """
         self._warn_of_repeated_end(self._group.steps, steps)
-        share = self._share()
+        share = self._require_batch_share()
         share.last_step = steps
         with closing(self._split_batches(loader, steps, accumulation, by_step=by_step)) as items:
             for item in items:
@@ -317,10 +319,10 @@ class GossipMixer(Mixer[FixedGroup]):
 
     def batches_of(self, source: SplitSource, last_step: int = 0) -> Generator[Any]:
         """Yield this rank's share of the batches of `source` indefinitely. Pass the run's `last_step`, if known."""
-        self._share().last_step = last_step
-        return source.batches(self._share())
+        self._require_batch_share().last_step = last_step
+        return source.batches(self._require_batch_share())
 
-    def _share(self) -> RankShare:
+    def _require_batch_share(self) -> RankShare:
         if self._group.share is None:
             raise InputError("loader() needs split_batch=True; without it, give the DataLoader a DistributedSampler")
         return self._group.share
@@ -343,8 +345,8 @@ class GossipMixer(Mixer[FixedGroup]):
         """
         if self.under_way:
             raise InputError("a round is in progress, and needs finish(); use mix() alone, or start() with finish()")
-        self._before_round(has_stepped=True)
-        return self._step(self._group.count_step, self._group.run_round, measure)
+        self._check_resumed_state(has_stepped=True)
+        return self._step_and_measure(self._group.count_step, self._group.run_round, measure)
 
     @torch.no_grad()
     def start(self) -> None:
@@ -361,8 +363,8 @@ class GossipMixer(Mixer[FixedGroup]):
         self._combination.require_overlap()
         if not self._replica.training.paused:
             self._require_ready()
-            self._format.require_messages(self._group.steps)
-            self._before_round(has_stepped=False)
+            self._state_format.require_saved_messages(self._group.steps)
+            self._check_resumed_state(has_stepped=False)
             self._group.start()
             self._undone.after_start()
             self._clamped.stop()
@@ -374,16 +376,16 @@ class GossipMixer(Mixer[FixedGroup]):
         The arguments, the return value and the exceptions are the same as for `mix`.
         """
         self._combination.require_overlap()
-        self._format.require_messages(self._group.steps)
-        self._before_round(has_stepped=False)
-        return self._step(self._group.count_started_step, self._group.finish_round, measure)
+        self._state_format.require_saved_messages(self._group.steps)
+        self._check_resumed_state(has_stepped=False)
+        return self._step_and_measure(self._group.count_started_step, self._group.finish_round, measure)
 
-    def _before_round(self, *, has_stepped: bool) -> None:
+    def _check_resumed_state(self, *, has_stepped: bool) -> None:
         if self._checkpoints is None or self._checkpoints.is_published or self._replica.training.paused:
             return
         self._checkpoints.before_round(self._group.steps, has_stepped=has_stepped, active=self.active)
 
-    def _step(self, count_step: Callable[[], bool], run_round: Callable[[], None], measure: bool) -> Round:
+    def _step_and_measure(self, count_step: Callable[[], bool], run_round: Callable[[], None], measure: bool) -> Round:
         rounds_before = self.rounds
         if self._replica.training.paused:
             return Round(rounds_before)
@@ -397,12 +399,12 @@ class GossipMixer(Mixer[FixedGroup]):
     @contextmanager
     def paused(self) -> Iterator[None]:
         """Inside the block, `mix`, `start` and `finish` do nothing, and steps do not count."""
-        before = self._replica.training.paused
+        was_paused = self._replica.training.paused
         self._replica.training.paused = True
         try:
             yield
         finally:
-            self._replica.training.paused = before
+            self._replica.training.paused = was_paused
 
     @property
     def under_way(self) -> bool:
@@ -474,7 +476,7 @@ class GossipMixer(Mixer[FixedGroup]):
         if self._checkpoints is not None:
             saved_with = self._checkpoints.state_dict()
         identity = {"rank": self._group.world.rank, "process": self.rank}  # "rank" is the number of the node
-        return self._format.pack(self._group.state_dict() | identity | {"saved with": saved_with})
+        return self._state_format.pack(self._group.state_dict() | identity | {"saved with": saved_with})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore this rank's result of `state_dict`. Load the model after creating the mixer, before or after this.
@@ -489,7 +491,7 @@ class GossipMixer(Mixer[FixedGroup]):
             If the state is not from a `GossipMixer`, or was saved with another node, model, schedule, outer step,
             compressor or ``rounds_per_step``.
         """
-        state = self._format.unpack(state)
+        state = self._state_format.unpack(state)
         if refusal := self._group.refusal_of(state):
             raise InputError(refusal)
         super().load_state_dict(state)
@@ -506,7 +508,7 @@ class GossipMixer(Mixer[FixedGroup]):
                 saved_with = state.get("saved with")
             self._checkpoints.load_state_dict(saved_with, state["steps"])
         if not (is_own_state or ranks_are_equal):
-            warn(OTHER_RANK.format(rank=self.rank, other=state.get("process", state["rank"])))
+            warn(OTHER_RANK_WARNING.format(rank=self.rank, other=state.get("process", state["rank"])))
 
     # For trainer callbacks
 

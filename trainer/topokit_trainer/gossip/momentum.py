@@ -25,7 +25,8 @@ from topokit_trainer.mixer.hooks import WeakHook, remove_lone_hooks
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import check_resumed
 
-JUMP = 100  # with momentum 0.9, a learning rate that rises by this factor repeats a round's change ten times in a step
+# with momentum 0.9, a learning rate that rises by this factor repeats a round's change ten times in a step
+MAX_RATE_INCREASE = 100
 
 
 class MomentumBuffers(OptimizerBuffers):
@@ -85,11 +86,11 @@ class MixedMomentumGroup(GossipGroup):
     def _after_load(self, _: Optimizer) -> None:
         self._was_loaded = True
 
-    def _start_gossip(self, stacks: list[Tensor], *, keep: bool) -> RoundUnderWay:
+    def _start_gossip(self, stacks: list[Tensor], *, overlaps: bool) -> RoundUnderWay:
         self._momentum.follow(self._replica.rows)
         self._was_loaded = False
         zero_each_(self._buffers.read(self._momentum))
-        return super()._start_gossip(stacks + self._momentum.stacks, keep=keep)
+        return super()._start_gossip(stacks + self._momentum.stacks, overlaps=overlaps)
 
     def _finish_gossip(self, under_way: RoundUnderWay, stacks: list[Tensor]) -> None:
         super()._finish_gossip(under_way, stacks + self._momentum.stacks)
@@ -120,17 +121,17 @@ class QuasiGlobalGroup(GossipGroup):
         self._earlier_rates: dict[tuple[int, int], tuple[float, float]] = {}  # its last and its largest such sum
         self._is_stepping = False
         self._is_resuming = False
-        self._with_state: set[Optimizer] = set()
-        call_after_loads(self, buffers.optimizers, self._restart)
+        self._optimizers_with_state: set[Optimizer] = set()
+        call_after_loads(self, buffers.optimizers, self._restart_momentum)
         for optimizer in buffers.optimizers:
             before = optimizer.register_step_pre_hook(WeakHook(self._before_step))
             after = optimizer.register_step_post_hook(WeakHook(self._after_step))
             weakref.finalize(self, remove_lone_hooks, before, after)
 
-    def _restart(self, optimizer: Optimizer) -> None:
+    def _restart_momentum(self, optimizer: Optimizer) -> None:
         if self._is_resuming:
             return
-        self._with_state.discard(optimizer)
+        self._optimizers_with_state.discard(optimizer)
         for key, _, held in self._buffers.groups():
             if self._buffers.optimizers[key[0]] is optimizer:
                 self._rates.pop(key, None)
@@ -140,9 +141,9 @@ class QuasiGlobalGroup(GossipGroup):
                     if buffer is not None:
                         self._momentum.places[parameter].copy_(real_values(buffer))
 
-    def _restart_cleared(self) -> None:
-        for optimizer in [each for each in self._with_state if not each.state]:
-            self._restart(optimizer)
+    def _restart_cleared_optimizers(self) -> None:
+        for optimizer in [each for each in self._optimizers_with_state if not each.state]:
+            self._restart_momentum(optimizer)
 
     def _add_to_descent(self, stacks: list[Tensor], sign: int) -> None:
         for descent, x in zip(self._descent.stacks, stacks, strict=True):
@@ -152,7 +153,7 @@ class QuasiGlobalGroup(GossipGroup):
         # The hooks run twice if a subclass calls the step of its base class.
         if self._is_stepping or not self._replica.training.is_mixed:
             return
-        self._restart_cleared()
+        self._restart_cleared_optimizers()
         self._is_stepping = True
         self._add_to_descent(self._replica.rows.gather(), 1)
         number = self._buffers.optimizers.index(optimizer)
@@ -182,7 +183,7 @@ class QuasiGlobalGroup(GossipGroup):
     def _start_round(self) -> None:
         # The last round was complete only after the optimizer's step that followed its `finish_round`.
         if self._saved_messages is None and not self._is_stepping:
-            self._restart_cleared()
+            self._restart_cleared_optimizers()
             self._update_momentum()
         super()._start_round()
 
@@ -191,29 +192,29 @@ class QuasiGlobalGroup(GossipGroup):
             momenta = [self._momentum.places[p] for p in parameters]
             descents = [self._descent.places[p] for p in parameters]
             update_quasi_global_(momenta, descents, group["momentum"], self._rates.get(key, 0.0))
-            self._warn_of_jump(key)
+            self._warn_of_rate_jump(key)
         zero_each_(self._descent.stacks)
         self._rates = {}
 
-    def _warn_of_jump(self, key: tuple[int, int]) -> None:
+    def _warn_of_rate_jump(self, key: tuple[int, int]) -> None:
         """Warn if a group's rate jumps back up. The first warm-up is harmless, because the ranks still agree."""
         rate = self._rates.get(key)
         if not rate:
             return
         last, largest = self._earlier_rates.get(key, (rate, rate))
         self._earlier_rates[key] = rate, max(largest, rate)
-        if min(rate, largest) > JUMP * last:
+        if min(rate, largest) > MAX_RATE_INCREASE * last:
             warn(
-                f"the learning rate has risen more than {JUMP}-fold between two rounds. Quasi-global momentum divides "
-                "a round's change by the earlier rate, so the run can diverge; raise the schedule's lowest rate, or "
-                "pass momentum_mixing='mixed'"
+                f"the learning rate has risen more than {MAX_RATE_INCREASE}-fold between two rounds. Quasi-global "
+                "momentum divides a round's change by the earlier rate, so the run can diverge; raise the schedule's "
+                "lowest rate, or pass momentum_mixing='mixed'"
             )
 
     def end_step(self) -> None:
         """Let the optimizer's next step start from the quasi-global momentum."""
         super().end_step()
         self._is_resuming = False
-        self._with_state.update(each for each in self._buffers.optimizers if each.state)
+        self._optimizers_with_state.update(each for each in self._buffers.optimizers if each.state)
         self._buffers.write(self._momentum)
 
     def _follow_model(self) -> None:
@@ -234,14 +235,14 @@ class QuasiGlobalGroup(GossipGroup):
         self._rates = {}
         self._is_stepping = False
         self._is_resuming = True
-        self._with_state.clear()
+        self._optimizers_with_state.clear()
         if saved := state.get("quasi-global"):
             check_resumed({"model": state["parameters"]}, {"model": self._memory.layout()})
             copy_each_(self._momentum.stacks + self._descent.stacks, saved["stacks"])
             self._rates = {(number, index): rate for number, index, rate in saved["rates"]}
 
 
-GROUPS: dict[str, type[MixedMomentumGroup | QuasiGlobalGroup]] = {
+MOMENTUM_GROUPS: dict[str, type[MixedMomentumGroup | QuasiGlobalGroup]] = {
     "mixed": MixedMomentumGroup,
     "quasi-global": QuasiGlobalGroup,
 }

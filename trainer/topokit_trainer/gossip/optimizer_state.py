@@ -69,11 +69,11 @@ class OptimizerBuffers:
 
     def states(self) -> dict[Tensor, dict[str, Any]]:
         """Return the state of each mixed parameter that has a buffer."""
-        found = {}
+        states = {}
         for (number, _), _, held in self.groups():
             state = self.optimizers[number].state
-            found.update({parameter: state[x] for parameter, x in held.items() if self._key in state.get(x, ())})
-        return found
+            states.update({parameter: state[x] for parameter, x in held.items() if self._key in state.get(x, ())})
+        return states
 
     def read(self, rows: StateRows) -> list[Tensor]:
         """Copy the buffers into `rows`, and return the places for which there is none.
@@ -81,14 +81,14 @@ class OptimizerBuffers:
         Where a parameter lives in its row, its buffer does so too from now on.
         """
         states = self.states()
-        apart = {p: state for p, state in states.items() if state[self._key] is not rows.places[p]}
-        copy_each_([rows.places[p] for p in apart], [real_values(state[self._key]) for state in apart.values()])
+        unshared = {p: state for p, state in states.items() if state[self._key] is not rows.places[p]}
+        copy_each_([rows.places[p] for p in unshared], [real_values(state[self._key]) for state in unshared.values()])
         for slot in rows.layout.slots:
-            if slot.parameter in apart and slot.parameter.data_ptr() == slot.address != 0:
-                apart[slot.parameter][self._key] = rows.places[slot.parameter]
+            if slot.parameter in unshared and slot.parameter.data_ptr() == slot.address != 0:
+                unshared[slot.parameter][self._key] = rows.places[slot.parameter]
         return [place for parameter, place in rows.places.items() if parameter not in states]
 
     def write(self, rows: StateRows) -> None:
         """Copy `rows` into the buffers."""
-        apart = {p: state[self._key] for p, state in self.states().items() if state[self._key] is not rows.places[p]}
-        copy_each_([real_values(buffer) for buffer in apart.values()], [rows.places[p] for p in apart])
+        unshared = {p: state[self._key] for p, state in self.states().items() if state[self._key] is not rows.places[p]}
+        copy_each_([real_values(buffer) for buffer in unshared.values()], [rows.places[p] for p in unshared])

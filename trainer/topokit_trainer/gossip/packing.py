@@ -52,13 +52,13 @@ class Header(NamedTuple):
         return [form.size for form in self.forms if form.size]
 
 
-class Packed(pickle.Pickler):
+class PackedValue(pickle.Pickler):
     """A value that is ready for sending. Of the `parameters`, which the receiver has too, only the indices are sent.
 
     Examples
     --------
     >>> here, there = torch.zeros(2), torch.zeros(2)
-    >>> packed = Packed({here: {"step": torch.tensor(3.0), "momentum": torch.ones(2)}}, [here])
+    >>> packed = PackedValue({here: {"step": torch.tensor(3.0), "momentum": torch.ones(2)}}, [here])
     >>> messages = [x.view(torch.uint8) for x in packed.messages()]
     >>> packed.header.sizes(), unpack(packed.header, messages, [there])[there]
     ([8], {'step': tensor(3.), 'momentum': tensor([1., 1.])})
@@ -111,14 +111,14 @@ def _form_of(tensor: Tensor, beside: int | None) -> Form:
 def unpack(
     header: Header, messages: Sequence[Tensor], parameters: Sequence[Tensor], reused: Sequence[Tensor] = ()
 ) -> Any:
-    """Return the value of a `Packed`, from its header and the bytes of its messages.
+    """Return the value of a `PackedValue`, from its header and the bytes of its messages.
 
     The value's first tensors are written into the `reused` ones where these fit, so that references stay valid.
     """
     tensors = []
     for index, form in enumerate(header.forms):
         device = torch.device("cpu") if form.beside is None else parameters[form.beside].device
-        if index < len(reused) and _fits(reused[index], form, device):
+        if index < len(reused) and _matches_form(reused[index], form, device):
             tensor = reused[index]
         else:
             tensor = torch.empty_strided(form.shape, form.stride, dtype=form.dtype, device=device)
@@ -130,7 +130,7 @@ def unpack(
     return _Unpickler(header.structure, [*parameters, *tensors]).load()
 
 
-def _fits(tensor: Tensor, form: Form, device: torch.device) -> bool:
+def _matches_form(tensor: Tensor, form: Form, device: torch.device) -> bool:
     return (tensor.shape, tensor.stride(), tensor.dtype, tensor.device) == (form.shape, form.stride, form.dtype, device)
 
 

@@ -77,10 +77,10 @@ def init_process_group(backend: str = "auto", *, timeout: float | None = None) -
         device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")) % torch.cuda.device_count())
         torch.cuda.set_device(device)
     with reporting_long_waits():
-        _create_group(device, backend, timeout)
+        _create_process_group(device, backend, timeout)
 
 
-def _create_group(device: torch.device, backend: str = "auto", timeout: float | None = None) -> None:
+def _create_process_group(device: torch.device, backend: str = "auto", timeout: float | None = None) -> None:
     record_errors()
     make_group(device, backend, timeout or TIMEOUTS[device.type])
     _destroy_at_exit(device)
@@ -120,7 +120,7 @@ def ranks_of(mesh: DeviceMesh | None, place: torch.device) -> World:
     if mesh is None and not dist.is_initialized():
         if count_ranks() == 1:
             return World(device=device)
-        _create_group(device)  # picks NCCL on GPUs, unless ranks share a GPU
+        _create_process_group(device)  # picks NCCL on GPUs, unless ranks share a GPU
     if mesh is not None and mesh.ndim != 1:
         names = ", ".join(mesh.mesh_dim_names or ())
         raise InputError(f"mesh has {mesh.ndim} axes ({names}); pass the one along which ranks gossip: mesh[NAME]")

@@ -13,7 +13,7 @@ from topokit_trainer.mixer.hooks import WeakHook, register_after_load, remove_lo
 from topokit_trainer.mixer.replica import Replica
 
 
-class Rollback:
+class RollbackDetector:
     """Watches ``load_state_dict`` of the model and the optimizers. Without a model, loading an optimizer suffices."""
 
     def __init__(self, optimizers: Sequence[Optimizer], replica: Replica) -> None:
@@ -41,7 +41,7 @@ class Rollback:
         """Whether there was a rollback since the last `take`."""
         return self._has_loaded_optimizer and (self._has_loaded_model or not self._has_model)
 
-    def take(self) -> bool:
+    def consume(self) -> bool:
         """Return `is_pending`, and forget all loads. Call this once per step."""
         was_pending = self.is_pending
         self._has_loaded_model = False

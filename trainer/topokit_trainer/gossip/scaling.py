@@ -30,7 +30,7 @@ class ScaledRounds:
                 scale_weights=settings.scale_weights,
                 rounds_per_step=settings.rounds_per_step,
             )
-            engine.scale_weights(self._announced(self.drift.scaling, "the drift correction"))
+            engine.scale_weights(self._log_and_get_scale(self.drift.scaling, "the drift correction"))
 
     def saved_rule(self) -> dict[str, Any]:
         """Return the correction's scale and gain, with the setting for which they were chosen."""
@@ -47,7 +47,9 @@ class ScaledRounds:
             return
         scale = self.drift.scaling.scale
         if scale != self._engine.scale:
-            self._log(f"the drift correction continues as in the saved run, with the weights scaled by {scale:g}")
+            self._log_on_rank_0(
+                f"the drift correction continues as in the saved run, with the weights scaled by {scale:g}"
+            )
             self._engine.scale_weights(scale)
 
     def plan(self, round_number: int, *, overlaps: bool) -> RoundPlan:
@@ -59,15 +61,15 @@ class ScaledRounds:
     def _overlapped_scale(self) -> float:
         if self._scale is None:
             scaling = overlap_scaling(self._schedule.rule, mixed_momentum=self._settings.momentum_mixing == "mixed")
-            self._scale = self._announced(scaling, "overlapped steps")
+            self._scale = self._log_and_get_scale(scaling, "overlapped steps")
         return self._scale
 
-    def _announced(self, scaling: Scaling, method: str) -> float:
+    def _log_and_get_scale(self, scaling: Scaling, method: str) -> float:
         if scaling.fault:
-            self._log(f"{scaling.sentence(self._schedule.name, method)}; scale_weights=False turns this off")
+            self._log_on_rank_0(f"{scaling.sentence(self._schedule.name, method)}; scale_weights=False turns this off")
         return scaling.scale
 
-    def _log(self, message: str) -> None:
+    def _log_on_rank_0(self, message: str) -> None:
         world = self._engine.world
         if world.global_rank(world.rank) == 0:
             logger.info(message)

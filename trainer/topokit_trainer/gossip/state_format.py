@@ -15,15 +15,15 @@ from topokit_trainer.gossip.split import name_of
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.state_keys import KEPT, MOVED, Keys, is_excerpt, packed, unpacked
 
-COMMON = ("schedule", "name", "steps", "rounds", "unfrozen", "compressed", "outer", "speeds", "rank")
-SETTINGS = ("number of local steps", "outer step", "compressor", "split_batch", "trigger", "message_dtype")
-OUTER_SETTINGS = ("outer lr", "outer momentum", "outer fragments", "outer overlap", "outer mix_momentum")
-PLAN = ("phase", "way", "first", "steps", "compressor", "every", "is_exact", "is_settled")
-BROADCAST = ("source", "receivers", "behind", "drifted")
-MEASURED = ("linked", "since", "latency", "transfer", "codec", "failures")
+COMMON_KEYS = ("schedule", "name", "steps", "rounds", "unfrozen", "compressed", "outer", "speeds", "rank")
+SETTING_KEYS = ("number of local steps", "outer step", "compressor", "split_batch", "trigger", "message_dtype")
+OUTER_SETTING_KEYS = ("outer lr", "outer momentum", "outer fragments", "outer overlap", "outer mix_momentum")
+PLAN_KEYS = ("phase", "way", "first", "steps", "compressor", "every", "is_exact", "is_settled")
+BROADCAST_KEYS = ("source", "receivers", "behind", "drifted")
+MEASUREMENT_KEYS = ("linked", "since", "latency", "transfer", "codec", "failures")
 # A state without these fits all shards.
-OF_ONE_SHARD = ("outer", "compressed", "messages", "quasi-global", "offsets", "drift")
-OTHER_RANK = (
+SHARD_SPECIFIC_KEYS = ("outer", "compressed", "messages", "quasi-global", "offsets", "drift")
+OTHER_RANK_WARNING = (
     "rank {rank} has loaded the mixer's state of rank {other}, so the run does not resume exactly. Each rank must save "
     "and load its own model, optimizer and mixer; Accelerator.save_state writes only those of the main process"
 )
@@ -43,47 +43,50 @@ class StateFormat:
 
     def pack(self, state: dict[str, Any]) -> dict[str, Any]:
         """Return a group's state with the fixed keys."""
-        keys = _each(COMMON, KEPT)
-        keys |= _each([name for name in ("weights", "acid", "offsets") if name in state], KEPT)
-        keys["settings"] = _each(SETTINGS, KEPT)
+        keys = _keys_of_kind(COMMON_KEYS, KEPT)
+        keys |= _keys_of_kind([name for name in ("weights", "acid", "offsets") if name in state], KEPT)
+        keys["settings"] = _keys_of_kind(SETTING_KEYS, KEPT)
         if self._settings.outer is not None:
-            keys["settings"] = _each(SETTINGS + OUTER_SETTINGS, KEPT)
+            keys["settings"] = _keys_of_kind(SETTING_KEYS + OUTER_SETTING_KEYS, KEPT)
         if "followed" in state:
             keys["followed"] = {"leader": KEPT}
             keys["updates"] = {"recent": KEPT, "longest": KEPT}
         if "split" in state:
-            keys["split"] = _each(("paces", "order", "is old"), KEPT) | {"plan": self._keys_of_plan()}
-        if any(map(state.get, OF_ONE_SHARD)):
+            keys["split"] = _keys_of_kind(("paces", "order", "is old"), KEPT) | {"plan": self._keys_of_plan()}
+        if any(map(state.get, SHARD_SPECIFIC_KEYS)):
             state = state | {"shard": self._replica.tensors.shard()}
         return packed(state, keys | self._keys_of_tensors(state), "version")
 
     def _keys_of_tensors(self, state: dict[str, Any]) -> dict[str, Keys]:
         keys: dict[str, Keys] = {}
         if "loaded" in state:
-            keys = _each(("parameters", "loaded"), MOVED)
+            keys = _keys_of_kind(("parameters", "loaded"), MOVED)
         if compressed := state["compressed"]:
-            keys["compressed"] = {"gamma": KEPT, "replicas": self._rows(compressed["replicas"], self._stacks)}
+            keys["compressed"] = {"gamma": KEPT, "replicas": self._keys_of_rows(compressed["replicas"], self._stacks)}
         if outer := state["outer"]:
-            rows = self._rows(outer["slow"], self._stacks)
-            errors = self._rows(outer["errors"], self._errors)
+            rows = self._keys_of_rows(outer["slow"], self._stacks)
+            errors = self._keys_of_rows(outer["errors"], self._errors)
             keys["outer"] = {"slow": rows, "kept": rows, "errors": errors, "rounds": KEPT, "under way": MOVED}
         if momentum := state.get("quasi-global"):
             keys["parameters"] = MOVED
-            keys["quasi-global"] = {"stacks": self._rows(momentum["stacks"], 2 * self._stacks), "rates": KEPT}
+            keys["quasi-global"] = {"stacks": self._keys_of_rows(momentum["stacks"], 2 * self._stacks), "rates": KEPT}
         return keys
 
-    def _rows(self, tensors: list[Any], at_start: int) -> Keys:
+    def _keys_of_rows(self, tensors: list[Any], at_start: int) -> Keys:
         """Keep a list of rows in its place, unless a new mixer has another number of them, or shorter ones."""
         if len(tensors) == at_start and not self._replica.unfrozen:
             return KEPT
-        return _each(map(str, range(at_start)), MOVED) or MOVED
+        return _keys_of_kind(map(str, range(at_start)), MOVED) or MOVED
 
     def _keys_of_plan(self) -> Keys:
         if not self._settings.adapts:
             return MOVED
-        ranks = _each(map(name_of, range(self._ranks)), MOVED)
-        keys = _each(PLAN, MOVED) | {"counts": ranks, "last_work": ranks if self._ranks > 1 else {}}
-        return keys | {"broadcast": _each(BROADCAST, MOVED), "measured": _each(MEASURED, MOVED)}
+        ranks = _keys_of_kind(map(name_of, range(self._ranks)), MOVED)
+        keys = _keys_of_kind(PLAN_KEYS, MOVED) | {"counts": ranks, "last_work": ranks if self._ranks > 1 else {}}
+        return keys | {
+            "broadcast": _keys_of_kind(BROADCAST_KEYS, MOVED),
+            "measured": _keys_of_kind(MEASUREMENT_KEYS, MOVED),
+        }
 
     def unpack(self, state: dict[str, Any]) -> dict[str, Any]:
         """Return the state that the group loads."""
@@ -96,11 +99,11 @@ class StateFormat:
             self._step_without_messages = whole["steps"]
         return flattened.completed_excerpt(whole, self._replica)
 
-    def require_messages(self, steps: int) -> None:
+    def require_saved_messages(self, steps: int) -> None:
         """Refuse to continue an overlapped round whose messages were left in the file."""
         if steps == self._step_without_messages:
             raise InputError(flattened.advice("the messages of the round in progress"))
 
 
-def _each(names: Iterable[str], kind: str) -> dict[str, Keys]:
+def _keys_of_kind(names: Iterable[str], kind: str) -> dict[str, Keys]:
     return dict.fromkeys(names, kind)

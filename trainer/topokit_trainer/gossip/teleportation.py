@@ -28,14 +28,14 @@ from topokit_trainer.common.mixing.rounds import RoundPlan, Route
 from topokit_trainer.common.ranks.world import PeerLostError, World
 from topokit_trainer.common.transport.distributed import RankTransport
 from topokit_trainer.gossip.group import GossipGroup
-from topokit_trainer.gossip.handover import Arrival, Handover
+from topokit_trainer.gossip.handover import Handover, ReceivedState
 from topokit_trainer.mixer.replica import Replica
 
-NO_REPLACEMENT = (
+NO_REPLACEMENT_WARNING = (
     "the parameters are not finite, and with one active rank, there is no other model to replace them; lower the "
     "learning rate, or use more active ranks"
 )
-NEVER_INACTIVE = (
+SKIPPED_MIXER_WARNING = (
     "rank {rank} has left its training loop as soon as it was not active. Unless it has run out of data, it skips the "
     "mixer: call mix(), or with gossip() optimizer.step(), in every step, outside of `if mixer.active:`"
 )
@@ -50,30 +50,30 @@ class TeleportGroup(GossipGroup):
         super().__init__(world, schedule, replica, **options)
         kind = cast(Teleport, schedule.rule)
         (self._team,) = kind.teams
-        self._drawn = lru_cache(2)(kind.holders)
+        self._cached_holders = lru_cache(2)(kind.holders)
         self._transport = RankTransport(world, self.exchange.count)
         self._has_idled = False  # whether this rank has counted a step in which it was not active
         self._is_first_step = True  # since the start, or since a state was loaded
         with world.agreed():
             self._handover = Handover(replica, optimizers)
 
-    def _holders(self, round_number: int) -> IntArray:
+    def _active_ranks_after(self, round_number: int) -> IntArray:
         """Return the rank of each model after `round_number` rounds."""
-        return self._drawn(round_number)[0]
+        return self._cached_holders(round_number)[0]
 
     @property
     def active(self) -> bool:
         """Whether this rank holds a model until the next round."""
-        return self.world.rank in self._holders(self.rounds)
+        return self.world.rank in self._active_ranks_after(self.rounds)
 
     @property
-    def _models(self) -> int:
+    def _active_count(self) -> int:
         return self._team.active
 
     # Steps
 
-    def _count(self) -> None:
-        super()._count()
+    def _advance_step(self) -> None:
+        super()._advance_step()
         if not self.active:
             self._has_idled = True
         if self._is_first_step:  # only frozen parameters that are known to change move with a model
@@ -87,30 +87,30 @@ class TeleportGroup(GossipGroup):
 
     def _shadow_step(self) -> int:
         if not (self.active or self._has_idled):
-            warn(NEVER_INACTIVE.format(rank=self.world.rank))
+            warn(SKIPPED_MIXER_WARNING.format(rank=self.world.rank))
         return super()._shadow_step()
 
     # A round
 
     def run_round(self) -> None:
         """Mix the models, and move them to the next active ranks."""
-        before = self._holders(self.rounds)
-        after = self._holders(self.rounds + 1)
+        before = self._active_ranks_after(self.rounds)
+        after = self._active_ranks_after(self.rounds + 1)
         self.replaced = False
         if self.world.rank in before or self.world.rank in after:
-            self._relocate(Relocation(self._team.round(self.rounds), before, after, self.world.rank))
+            self._mix_and_move_models(Relocation(self._team.round(self.rounds), before, after, self.world.rank))
         else:
-            self.coordinator.skip(self.rounds + 1)
+            self.coordinator.skip_round(self.rounds + 1)
         self.rounds += 1
         self.waited += self.coordinator.waited()
         self.exchanged = self.exchange.bytes_sent
 
-    def _relocate(self, plan: Relocation) -> None:
+    def _mix_and_move_models(self, plan: Relocation) -> None:
         stacks = self._replica.stacks()
         rows = stacks if self.active else [stack[:0] for stack in stacks]
-        with self._waiting():
+        with self._waiting_for_model():
             received = self.exchange.start([(plan.mixed, rows)], mark=True).wait()
-            arrival = self._hand_over(plan.moved)
+            arrival = self._hand_over_state(plan.moved)
         if arrival is not None:
             self._handover.install(arrival, self.rounds + 1, in_loop=not self._is_shadowing)
         if not plan.tokens.size:
@@ -127,19 +127,20 @@ class TeleportGroup(GossipGroup):
     def _mix_into(self, stacks: list[Tensor], plan: Relocation, operands: list[tuple[Tensor, Tensor]]) -> None:
         """Write this rank's next model into `stacks`. Models that are not finite are left out, as in gossip."""
         # Wait for a GPU here, because in the next round this rank has another model, or none.
-        fine = torch.cat([own[:, :1] for own, _ in operands]).isfinite().all().cpu()
-        if self._models > 1:
-            self._finite.rank = int(self._holders(self.rounds)[plan.tokens[0]])  # the rank that took the step
-            self._finite.begin(fine, self.rounds + 1)
-        elif not fine:
-            warn(NO_REPLACEMENT)
+        is_finite = torch.cat([own[:, :1] for own, _ in operands]).isfinite().all().cpu()
+        if self._active_count > 1:
+            # the rank that took the step
+            self._finite_guard.rank = int(self._active_ranks_after(self.rounds)[plan.tokens[0]])
+            self._finite_guard.begin(is_finite, self.rounds + 1)
+        elif not is_finite:
+            warn(NO_REPLACEMENT_WARNING)
         mixing = RoundPlan(plan.operator, plan.mixed, messages=0)
         for stack, (own, values) in zip(stacks, operands, strict=True):
-            self._finite.mix_(mixing, own, values, own)
+            self._finite_guard.mix_(mixing, own, values, own)
             stack.copy_(own)
-        self.replaced = self._finite.replaced
+        self.replaced = self._finite_guard.replaced
 
-    def _hand_over(self, route: Route) -> Arrival | None:
+    def _hand_over_state(self, route: Route) -> ReceivedState | None:
         """Send the state that is not mixed to the model's next rank, and receive that of this rank's next model.
 
         An optimizer creates its state in its first steps, so a label tells the receiver which tensors follow.
@@ -148,24 +149,24 @@ class TeleportGroup(GossipGroup):
         tensors: list[Tensor] = []
         if route.sends:
             text, tensors = self._handover.pack(self.rounds + 1, in_loop=not self._is_shadowing)
-        lengths = self._swap(route, [torch.tensor([len(text)], device="cpu")], [torch.int64.itemsize])
+        lengths = self._send_and_receive(route, [torch.tensor([len(text)], device="cpu")], [torch.int64.itemsize])
         data = torch.from_numpy(np.frombuffer(bytearray(text), dtype=np.uint8))
-        texts = self._swap(route, [data], [int(x.view(torch.int64)) for x in lengths])
+        texts = self._send_and_receive(route, [data], [int(x.view(torch.int64)) for x in lengths])
         if not route.receives:
-            self._swap(route, tensors, [])
+            self._send_and_receive(route, tensors, [])
             return None
         (sender,) = route.receives
         label = pickle.loads(texts[0].cpu().numpy().tobytes())
-        return Arrival(sender, label, self._swap(route, tensors, label.header.sizes()))
+        return ReceivedState(sender, label, self._send_and_receive(route, tensors, label.header.sizes()))
 
-    def _swap(self, route: Route, tensors: Sequence[Tensor], sizes: Sequence[int]) -> list[Tensor]:
+    def _send_and_receive(self, route: Route, tensors: Sequence[Tensor], sizes: Sequence[int]) -> list[Tensor]:
         """Send `tensors` along the route, and return the messages of `sizes` bytes that arrive along it."""
         sends = [(peer, to_device(x, self.world.device)) for peer in route.sends for x in tensors]
         receives = [(peer, size) for peer in route.receives for size in sizes]
         return self._transport.start(sends, receives)()
 
     @contextmanager
-    def _waiting(self) -> Iterator[None]:
+    def _waiting_for_model(self) -> Iterator[None]:
         with self.coordinator.waiting(self.rounds + 1):
             try:
                 yield
@@ -182,9 +183,10 @@ class TeleportGroup(GossipGroup):
 
     @contextmanager
     def _mean_of_all(self, *, exact: bool) -> Iterator[None]:
-        self._followed.leader = int(self._holders(self.rounds)[0])  # state without a mean is that of the first model
+        # state without a mean is that of the first model
+        self._followed.leader = int(self._active_ranks_after(self.rounds)[0])
         with super()._mean_of_all(exact=exact):
             yield
 
-    def _rounds_agree(self) -> bool:
-        return self._models == 1
+    def _round_gives_consensus(self) -> bool:
+        return self._active_count == 1

@@ -26,8 +26,9 @@ from topokit_trainer.gossip.optimizer_state import LearningRates
 from topokit_trainer.gossip.ranks import shard_groups, sum_over_shards
 from topokit_trainer.mixer.replica import Replica
 
-LONG_SILENCE = 30  # a rank warns once if it has skipped all its messages in this many consecutive rounds,
-NEARLY_ALL = 0.9  # or in this fraction of all rounds. Recent rounds would not do: a run that converges skips as many
+MAX_SILENT_ROUNDS = 30  # a rank warns once if it has skipped all its messages in this many consecutive rounds,
+# or in this fraction of all rounds. Recent rounds would not do: a run that converges skips as many
+MAX_SILENT_FRACTION = 0.9
 
 
 def rates_for_trigger(optimizers: Sequence[Optimizer]) -> LearningRates:
@@ -61,32 +62,32 @@ class TriggeredGroup(GossipGroup):
         self._silent_in_a_row = 0
         self._has_warned = False
         self._distance = 0.0  # the last round's largest squared distance from a public estimate
-        self._shortfall = ""  # why the last of the silent rounds was silent
+        self._silence_reason = ""  # why the last of the silent rounds was silent
 
     def _mix_compressed(self, compressed: CompressedRounds, stacks: list[Tensor]) -> Tensor:
         sent = self.counts.messages
         skipped = self.counts.silent
         step = self.steps - 1  # the trigger numbers steps from 0
         lr = self._lr.of_last_step()
-        fine = compressed.mix(stacks, self.rounds, self._trigger.limit(step, lr), self._measure)
+        is_finite = compressed.mix(stacks, self.rounds, self._trigger.limit(step, lr), self._whole_model_squared_norms)
         if self.counts.messages > sent:
             self._sending_rounds += 1
             self._silent_in_a_row = 0
         elif self.counts.silent > skipped and lr**2 > 0 and not self._is_shadowing:
             self._silent_rounds += 1
             self._silent_in_a_row += 1
-            self._shortfall = (
+            self._silence_reason = (
                 f"its squared change over the squared learning rate is {self._distance / lr**2:.3g}, and "
                 f"trigger='{self._trigger}' needs more than {self._trigger.threshold(step):.3g}"
             )
-        if self._silent_in_a_row == LONG_SILENCE:
-            self._warn_of_silence(LONG_SILENCE, LONG_SILENCE)
+        if self._silent_in_a_row == MAX_SILENT_ROUNDS:
+            self._warn_of_silence(MAX_SILENT_ROUNDS, MAX_SILENT_ROUNDS)
         rounds = self._silent_rounds + self._sending_rounds
-        if rounds >= LONG_SILENCE:
+        if rounds >= MAX_SILENT_ROUNDS:
             self._warn_of_silence(self._silent_rounds, rounds)
-        return fine
+        return is_finite
 
-    def _measure(self, differences: Sequence[Tensor]) -> Tensor:
+    def _whole_model_squared_norms(self, differences: Sequence[Tensor]) -> Tensor:
         """Return the squared norms for the whole model, so that the ranks with its shards all decide alike."""
         own = squared_norms(differences).tolist()
         whole = [sum_over_shards(self._parameters, self.world.device, number) for number in own]
@@ -96,18 +97,18 @@ class TriggeredGroup(GossipGroup):
     @contextmanager
     def mean(self, *, exact: bool, final: bool) -> Iterator[None]:
         """Provide the mean of all models. Judge the trigger now, if the run has been too short for that."""
-        if 0 < self.rounds < LONG_SILENCE:
+        if 0 < self.rounds < MAX_SILENT_ROUNDS:
             self._warn_of_silence(self._silent_rounds, self.rounds)
         with super().mean(exact=exact, final=final):
             yield
 
     def _warn_of_silence(self, silent: int, rounds: int) -> None:
-        if self._has_warned or silent < NEARLY_ALL * rounds:
+        if self._has_warned or silent < MAX_SILENT_FRACTION * rounds:
             return
         self._has_warned = True
         warn(
             f"rank {self.world.process} has sent no message for {silent} rounds of the last {rounds}, so its peers get "
-            f"its steps late or never: {self._shortfall}. Lower the threshold, unless the training has converged"
+            f"its steps late or never: {self._silence_reason}. Lower the threshold, unless the training has converged"
         )
 
 
