@@ -102,7 +102,7 @@ def test_fast_ranks_finish_while_one_is_blocked_and_the_mean_has_every_step(foun
 @pytest.mark.parametrize(
     ("dtype", "tolerance"), [(torch.float32, 1e-5), pytest.param(torch.bfloat16, 0.15, marks=pytest.mark.slow)]
 )
-def test_on_gpus_with_nccl(dtype, tolerance):
+def test_a_blocked_rank_does_not_delay_others_on_gpus_with_nccl(dtype, tolerance):
     check_blocked_rank(run_ranks(ranks.on_gpus, 4, dtype, gpus=4), tolerance)
 
 
@@ -126,7 +126,7 @@ def test_a_step_with_nan_is_discarded(found):
 
 @pytest.mark.dist
 @pytest.mark.parametrize("mixer_first", [False, True])
-def test_a_resumed_run_has_both_copies_and_nothing_of_the_new_models(found, mixer_first):
+def test_resuming_restores_both_copies_independently_of_the_initial_weights(found, mixer_first):
     for mean, rounds, plain, _ in found["resumed", mixer_first]:
         np.testing.assert_allclose(mean, mean_of_changes([20, 4, 5, 6]), atol=1e-12)
         assert rounds == 0
@@ -160,7 +160,7 @@ def test_ranks_that_resume_without_steps_average_and_the_last_rank_is_warned(fou
 
 
 @pytest.mark.dist
-def test_a_rollback_is_exact_after_a_meeting_and_otherwise_gets_that_advice(found):
+def test_a_rollback_is_exact_after_a_collective_call_and_warns_otherwise(found):
     for mean, warned in found["rolled back", True]:
         np.testing.assert_allclose(mean, mean_of_changes([3] * 4), atol=1e-12)
         assert warned == []
@@ -169,7 +169,7 @@ def test_a_rollback_is_exact_after_a_meeting_and_otherwise_gets_that_advice(foun
 
 
 @pytest.mark.dist
-def test_after_a_death_join_averages_until_the_living_ranks_have_finished():
+def test_after_a_rank_fails_join_averages_until_the_others_have_finished():
     with mortal_ranks(ranks.joining_after_a_death, 3) as group:
         for averagings, error in group.results(1, 2):
             assert averagings > 5
@@ -193,7 +193,7 @@ def test_different_settings_and_unfreezing_are_refused(found):
 
 
 @pytest.mark.dist
-def test_a_rank_says_once_that_a_neighbour_is_silent_or_has_ended_unnoticed(found):
+def test_a_silent_or_ended_neighbour_is_logged_once(found):
     for rank, (silent, ended) in enumerate(found["silent"]):
         assert silent.startswith(f"rank {rank} receives no heartbeats (UDP) from rank {(rank - 1) % 4}")
         assert ended.startswith(f"rank {(rank + 1) % 4} has ended")
@@ -220,7 +220,7 @@ def test_ranks_train_on_without_those_that_have_ended():
         ("tree-packing", {"acid": True}, "acid=True needs a pairwise schedule"),
     ],
 )
-def test_what_asynchronous_gossip_cannot_do_is_refused_on_any_number_of_ranks(topology, options, problem):
+def test_unsupported_options_are_refused_on_any_number_of_ranks(topology, options, problem):
     given = Settings.of(**{"every": None, "outer": None, "compressor": None} | options)
     for size in (1, 4):
         assert problem in error_of(combine, topology, given, size)

@@ -156,7 +156,7 @@ def test_a_step_neither_waits_for_the_gpu_nor_launches_a_kernel_per_tensor():
         ({"schedule": design("star", 4, weights="neighbour-mean")}, "use a doubly stochastic"),
     ],
 )
-def test_what_the_mixer_refuses(options, way_out):
+def test_the_mixer_refuses_unsupported_settings(options, way_out):
     model = nn.Linear(2, 2)
     optimizer = options.get("optimizer", SGD)(model.parameters())
     with pytest.raises(InputError, match=way_out):
@@ -173,6 +173,6 @@ def test_what_the_mixer_refuses(options, way_out):
         {"on_failure": "reweight"},
     ],
 )
-def test_what_the_runner_refuses(other):
+def test_the_runner_refuses_unsupported_settings(other):
     with pytest.raises(InputError, match=r"--correct-drift does not work with --.*; omit one"):
         TrainConfig(correct_drift=True, **other)

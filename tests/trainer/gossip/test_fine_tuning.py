@@ -72,7 +72,7 @@ def test_weights_written_before_the_first_step_are_no_gradient(memory, differing
 
 
 @pytest.mark.parametrize(("memory", "resumed"), grid(list(MEMORIES), [True, False]))
-def test_weights_loaded_in_a_run_stay(memory, resumed):
+def test_weights_loaded_during_a_run_are_not_undone(memory, resumed):
     for found, loaded in run_ranks(workers.loaded_in_a_run, 2, memory, resumed):
         np.testing.assert_allclose(found, loaded, rtol=0, atol=1e-7)
 
@@ -90,12 +90,12 @@ def test_loading_on_one_rank_is_reported(done):
         assert told[-1].startswith("rank 0 has loaded weights after 1 steps, and rank 1 has not")
 
 
-def test_copies_of_the_model_know_nothing_of_the_mixer(done):
+def test_copies_of_the_model_have_no_mixer_hooks(done):
     assert set(done["copies_of_the_model"]) == {(False, False)}
 
 
 @pytest.mark.parametrize("name", OTHER_SETTINGS)
-def test_other_settings_than_those_of_a_state_are_named(done, name):
+def test_settings_that_differ_from_the_saved_state_are_reported(done, name):
     for (told,) in done["settings", name]:
         assert OTHER_SETTINGS[name][2] in told
 
@@ -149,7 +149,7 @@ def test_optimizers_that_communicate_are_reported(done):
         assert not any(others)
 
 
-def test_only_tensors_that_differ_travel(done, folder):
+def test_only_tensors_that_differ_are_sent(done, folder):
     layer = 4 * 256 * 512
     for rank, (at_start, for_saving, same) in enumerate(done["frozen"]):
         assert same
@@ -179,7 +179,7 @@ def test_a_bad_sample_is_refused(sample):
         GossipMixer(nn.Linear(3, 2), "ring").consensus_distance(sample=sample)
 
 
-def test_what_ddp_ignores_stays_each_ranks_own(done):
+def test_tensors_that_ddp_ignores_are_not_synchronized(done):
     for rank, found in enumerate(done["own_experts"]):
         assert found == [[0, rank, rank], [1.5, rank, rank], [1.5, rank, rank]]
 

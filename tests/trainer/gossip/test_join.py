@@ -35,7 +35,7 @@ def loops():
 
 @pytest.mark.dist
 @pytest.mark.parametrize("name", CASES)
-def test_all_take_part_until_the_last_has_ended(loops, name):
+def test_all_ranks_gossip_until_the_last_loop_ends(loops, name):
     steps, how, joined, options = CASES[name]
     every = options.get("every", 1)
     ranks = loops[name]
@@ -51,7 +51,7 @@ def test_all_take_part_until_the_last_has_ended(loops, name):
 
 @pytest.mark.dist
 @pytest.mark.parametrize("name", ["few", "mix", "measure", "average"])
-def test_who_has_ended_mixes_without_steps_of_its_own(loops, name):
+def test_a_finished_rank_mixes_without_training(loops, name):
     steps, _, _, options = CASES[name]
     schedule, every = design("one-peer-hypercube", 4), options.get("every", 1)
     x = np.arange(4.0)
@@ -64,7 +64,7 @@ def test_who_has_ended_mixes_without_steps_of_its_own(loops, name):
 
 
 @pytest.mark.dist
-def test_the_averaged_model_is_for_all_ranks():
+def test_all_ranks_must_request_the_averaged_model():
     told = run_ranks(average_apart, 2, [3, 3 + 2 * MAX_CATCH_UP_STEPS], timeout=30)
     assert "stopped gossiping: after 3 rounds it has left its training loop, or asked for the averaged model" in told[0]
     assert told[0].endswith("must be called on all ranks, not only on rank 0")
@@ -72,7 +72,7 @@ def test_the_averaged_model_is_for_all_ranks():
 
 
 @pytest.mark.dist
-def test_states_of_different_steps_are_told_before_the_first_round():
+def test_states_of_different_steps_are_refused_before_the_first_round():
     found = run_all(3, {"apart": (resumed, [4, 2, 4]), "alike": (resumed, [3, 3, 3])})
     assert found["alike"] == ([], [], [])
     for (told,) in found["apart"]:

@@ -67,6 +67,6 @@ def test_two_processes_train_like_one(schedule):
 
 
 @pytest.mark.parametrize("algorithm", ["exact-diffusion", "relay-sgd"])
-def test_algorithms_for_one_matrix_name_another(schedule, algorithm):
+def test_algorithms_that_need_a_fixed_matrix_suggest_dsgd(schedule, algorithm):
     with pytest.raises(InputError, match=r"needs the same matrix in every round.*; use --algorithm dsgd"):
         train(schedule, algorithm=algorithm, **SETTINGS)

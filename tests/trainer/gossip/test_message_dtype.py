@@ -39,7 +39,7 @@ def found():
 
 @pytest.mark.dist
 @pytest.mark.parametrize("case", CASES, ids=str)
-def test_rounds_are_their_equation_and_the_average_is_exact(found, case):
+def test_rounds_match_their_equation_and_the_average_is_exact(found, case):
     topology, dtype, _, _ = case
     schedule = as_schedule(topology, RANKS)
     histories, _, averages = zip(*found[case], strict=True)
@@ -101,7 +101,7 @@ def test_ranks_must_agree(found):
         ("teleportation:active=2", {}, "use every="),
     ],
 )
-def test_what_is_refused(topology, options, way_out):
+def test_unsupported_settings_are_refused(topology, options, way_out):
     model = nn.Linear(2, 2)
     with pytest.raises(InputError, match=way_out):
         GossipMixer(
@@ -110,7 +110,7 @@ def test_what_is_refused(topology, options, way_out):
 
 
 @pytest.mark.parametrize(("spelling", "meant"), [("bf16", "bfloat16"), ("INT8", "int8"), ("auto", None)])
-def test_other_spellings(spelling, meant):
+def test_alternative_spellings_of_the_dtype_are_accepted(spelling, meant):
     mixer = GossipMixer(nn.Linear(2, 2), "ring", message_dtype=spelling)
     assert mixer.state_dict()["settings"]["message_dtype"] == meant
 
@@ -140,7 +140,9 @@ def test_only_the_first_rank_of_blocking_plain_gossip_gives_advice(found):
         ("int8", 1, False, 0.4, "slow, raise every="),
     ],
 )
-def test_a_run_that_waits_for_over_a_third_is_told_once(dtype, per_step, can_overlap, fraction, remedy, monkeypatch):
+def test_waiting_for_over_a_third_of_the_time_logs_advice_once(
+    dtype, per_step, can_overlap, fraction, remedy, monkeypatch
+):
     told = []
     monkeypatch.setattr(advice.logger, "info", told.append)
     monkeypatch.setattr(advice, "perf_counter", iter(range(30)).__next__)

@@ -153,7 +153,7 @@ def test_an_outer_momentum_that_can_be_unstable_gets_a_warning(done, case):
 @pytest.mark.dist
 @pytest.mark.parametrize("overlap", [False, True])
 @pytest.mark.integration
-def test_hooks_do_what_calls_do(done, overlap):
+def test_optimizer_hooks_match_explicit_calls(done, overlap):
     for by_calls, hooked in done["hooks", overlap]:
         np.testing.assert_array_equal(hooked, by_calls)
 
@@ -190,7 +190,7 @@ def test_mixers_of_some_ranks_do_not_disturb_those_of_all(done):
 
 @pytest.mark.integration
 @pytest.mark.dist
-def test_a_late_rank_holds_up_its_peers_only(done):
+def test_a_late_rank_delays_only_its_peers(done):
     assert done["held up"] == (2,) * 4
 
 
@@ -200,7 +200,7 @@ def test_the_watchdog_ends_with_the_mixer(done):
 
 
 @pytest.mark.dist
-def test_ranks_that_start_again_find_nothing_of_the_last_attempt():
+def test_restarted_ranks_ignore_the_state_of_the_last_attempt():
     with mortal_ranks(gossip_again, 2, timeout=40) as group:
         group.word("waits")
         group.store.set("again", "")
@@ -230,7 +230,7 @@ def test_a_rank_that_ends_early_is_named():
 
 @pytest.mark.dist
 @pytest.mark.gpu
-def test_waits_of_a_gpu():
+def test_gpu_waits_are_timed_and_name_an_ended_peer():
     assert run_ranks(late_peer, 2, gpus=2, timeout=60)[0] >= 0.5
     told = run_ranks(fewer_steps, 2, gpus=2, timeout=60)[0]
     assert told.startswith("in round 7 of gossip, rank 0 waited for rank 1, which has ended")
@@ -238,7 +238,7 @@ def test_waits_of_a_gpu():
 
 @pytest.mark.dist
 @pytest.mark.parametrize("device", DEVICES)
-def test_messages_are_through_before_other_groups_use_nccl(device):
+def test_messages_complete_before_other_groups_use_nccl(device):
     for (told,), under_way in run_ranks(beside_other_groups, 2, device, gpus=2 if device == "cuda" else 0):
         assert told.startswith("start() waits for the messages of gossip")
         assert not under_way
@@ -268,7 +268,7 @@ MISTAKES = {
 
 
 @pytest.mark.dist
-def test_mistakes_are_told():
+def test_misuse_raises_an_explanatory_error():
     for how, told in run_all(3, {how: (mistaken, how) for how in MISTAKES}).items():
         assert told[how == "loaded too early"].startswith(MISTAKES[how])  # rank 0 has lost nothing by that
 
@@ -282,7 +282,7 @@ def test_mistakes_are_told():
         ((nn.Linear(2, 2), "no-communication"), "use no mixer"),
     ],
 )
-def test_other_arguments_are_refused(arguments, told):
+def test_invalid_arguments_are_refused(arguments, told):
     with pytest.raises(InputError, match=told):
         GossipMixer(*arguments)
 
@@ -293,13 +293,13 @@ def test_a_schedule_may_be_a_name_with_parameters_or_a_matrix():
     np.testing.assert_array_equal(run_ranks(first_rounds, 3, "ring-lattice:degree=2", mean.round(4)), [[mean] * 2] * 3)
 
 
-def test_another_state_is_refused():
+def test_a_state_dict_of_another_object_is_refused():
     model = nn.Linear(2, 2)
     with pytest.raises(InputError, match=r"does not come from GossipMixer.state_dict\(\)"):
         GossipMixer(model, "ring").load_state_dict(model.state_dict())
 
 
-def test_alone_nothing_changes():
+def test_a_single_rank_leaves_the_model_unchanged():
     model = Model()
     before = {name: (value.data_ptr(), value.clone()) for name, value in model.state_dict().items()}
     mixer = GossipMixer(model, "one-peer-exponential", every=2)
@@ -314,7 +314,7 @@ def test_alone_nothing_changes():
         assert torch.equal(value, old)
 
 
-def test_without_safetensors_the_averaged_model_is_kept_all_the_same(tmp_path, monkeypatch):
+def test_the_averaged_model_is_saved_even_without_safetensors(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "safetensors", None)
     model = nn.Linear(3, 2)
     with pytest.warns(RuntimeWarning, match=r"model\.safetensors needs safetensors: pip install safetensors"):

@@ -129,7 +129,7 @@ def mixer_with(topology="ring", optimizer=lambda parameters: SGD(parameters, mom
         ({"every": 2}, r"use mix\(\)"),
     ],
 )
-def test_what_is_refused(options, way_out):
+def test_unsupported_settings_are_refused(options, way_out):
     with pytest.raises(InputError, match=way_out):
         mixer_with(**options).start()
 

@@ -63,7 +63,7 @@ def test_the_broadcast_and_the_average_keep_to_the_links(core):
     assert core["round"][0]["pairs"] == LINKS
 
 
-def test_one_line_says_who_plays_whom(core):
+def test_rank_0_logs_the_node_of_each_rank_once(core):
     nodes, (first, *others) = zip(*core["logged"], strict=True)
     assert list(nodes) == NODES
     assert len(first) == 1

@@ -54,7 +54,7 @@ def test_repeated_and_late_rollbacks_warn_once(found, action, text, overlap):
         assert sum(text in each for each in told) == 1
 
 
-def test_weights_at_rest_are_not_taken_for_clamped(found):
+def test_unchanged_weights_are_not_reported_as_clamped(found):
     assert not [text for told, _ in found["rest"] for text in told if "seems to clamp" in text]
 
 

@@ -171,7 +171,7 @@ def test_a_sweep_counts_the_rounds_and_the_bytes_of_each_run():
         {"algorithm": "gradient-tracking"},
     ],
 )
-def test_what_the_runner_refuses(other):
+def test_the_runner_refuses_unsupported_settings(other):
     with pytest.raises(InputError, match=r"--rounds-per-step (does not work with --|only applies to dsgd)"):
         TrainConfig(rounds_per_step=2, **other)
 

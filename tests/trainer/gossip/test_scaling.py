@@ -34,7 +34,7 @@ def test_ranks_equal_the_equations(results, way, scale, rate):
     np.testing.assert_allclose([x for x, _ in results[way]], X, rtol=0, atol=1e-12)
 
 
-def test_rank_0_says_so_once(results):
+def test_rank_0_logs_the_scaling_once(results):
     assert [log.count("0.22 I + 0.78 W; scale_weights=False") for _, log in results["overlapped"]] == [1, 0, 0, 0]
     assert not any("eigenvalue" in log for way in ("blocking", "off") for _, log in results[way])
 
@@ -43,7 +43,7 @@ def test_a_run_that_diverges_names_the_eigenvalue_once(results):
     assert sum("smallest eigenvalue -0.7071" in warning for warning in results["diverging"][0]) == 1
 
 
-def test_the_switch_is_a_boolean_that_all_ranks_share(results):
+def test_scale_weights_must_be_a_boolean_and_equal_on_all_ranks(results):
     assert all("scale_weights" in messages[-1] for messages in results["disagreeing"])
     with pytest.raises(InputError, match="True or False"):
         GossipMixer(nn.Linear(2, 2), "ring", scale_weights="no")

@@ -195,7 +195,7 @@ def test_step_counts_follow_the_model_through_skipped_steps_and_new_groups(mista
 
 @pytest.mark.dist
 @pytest.mark.slow
-def test_a_script_that_cannot_work_is_told_why(mistakes):
+def test_an_invalid_script_raises_an_explanatory_error(mistakes):
     assert all("pass the copies as master_weights=" in said for said in mistakes[loops.with_copies_as_parameters])
     assert all("does not update 2.weight" in said for (said,) in mistakes[loops.with_one_of_two_optimizers])
     assert "outside of `if mixer.active:`" in str(mistakes[loops.with_mix_only_while_active])

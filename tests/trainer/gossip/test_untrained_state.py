@@ -114,7 +114,7 @@ def test_a_callback_leaves_the_mean_of_a_moving_average_and_resumes_each_rank_s_
 
 
 @pytest.mark.slow
-def test_a_base_model_that_changes_is_named_and_not_sent():
+def test_a_base_model_that_changes_is_reported_and_not_sent():
     results, told = zip(*found("with_changing_base"), strict=True)
     assert all(state == [4, 4] and sent < 20_000 for state, sent in results)
     assert sum("the frozen base changed" in warning for warning in told[0]) == 1
@@ -133,7 +133,7 @@ def test_a_buffer_that_begins_as_none_is_copied():
 
 
 @pytest.mark.slow
-def test_a_buffer_that_rounds_do_not_know_is_named():
+def test_a_buffer_that_rounds_do_not_copy_is_reported():
     for _, (in_training, when_saving) in found(("late", False)):
         assert "the model got codes after the mixer was created" in in_training
         assert "rounds have not copied codes" in when_saving

@@ -40,14 +40,14 @@ def connections(prefix, accepting):
     return Reachability([f"{prefix}.{k}" for k in (1, 9, 10)], reaches)
 
 
-def test_who_can_connect_depends_on_the_order_of_addresses():
+def test_reachability_depends_on_the_order_of_addresses():
     assert connections("10.77.0", 2).linked.tolist() == [[1, 0, 1], [0, 1, 1], [1, 1, 1]]
     assert connections("192.0.2", 0).linked.tolist() == [[1, 1, 1], [1, 1, 0], [1, 0, 1]]
     with pytest.raises(InputError, match="let the host with the lowest address accept"):
         connections("192.0.2", 2)
 
 
-def test_nobody_waits_for_ever_for_a_first_connection():
+def test_the_wait_for_a_first_connection_ends_on_a_time_out_or_failure():
     store = HashStore()
     handshakes = ConnectionHandshakes(connections("10.77.0", 0), 0, HashStore(), store, timedelta(0))
     with pytest.raises(TopokitError, match="rank 1 did not connect to rank 0 within the time-out"):
@@ -162,7 +162,7 @@ def test_only_the_connections_that_are_needed_are_opened(algorithm, each):
 
 
 @on_hosts
-def test_what_needs_a_blocked_pair_is_refused():
+def test_operations_that_need_a_blocked_pair_are_refused():
     with network_hosts([1e9] * 3, closed=(1, 2)) as hosts:
         assert "between ranks 1 and 2, which a firewall" in hosts.run(error_of, train, design("ring", 3), SHORT)[1]
         said = hosts.run(error_of, train, design("ring", 3), replace(SHORT, on_failure="reweight"))

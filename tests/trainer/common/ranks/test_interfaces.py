@@ -15,7 +15,7 @@ from support.processes.hosts import network_hosts
 pytestmark = pytest.mark.integration
 
 
-def test_an_interface_that_is_not_there_is_named_with_those_that_are(monkeypatch):
+def test_an_unknown_interface_is_refused_with_a_list_of_usable_ones(monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "eth7,lo")
     with pytest.raises(InputError, match=f"is eth7, but host {socket.gethostname()} has no .* interfaces are: .*lo"):
         interfaces.check_interface()
@@ -36,7 +36,7 @@ def test_an_address_that_others_cannot_reach_is_refused(monkeypatch):
 
 @pytest.mark.dist
 @pytest.mark.namespaces
-def test_hosts_whose_names_lead_nowhere_find_one_another():
+def test_hosts_with_unresolvable_names_connect():
     with network_hosts([1e9] * 2) as hosts:
         found = hosts.run(gossip_on_hosts, timeout=50.0)
     expected = (start_of(0) + start_of(1)) / 2

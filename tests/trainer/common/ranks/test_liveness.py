@@ -78,7 +78,7 @@ def test_ranks_without_a_connection_learn_of_a_loss_from_the_store(connected, mo
 
 
 @pytest.mark.parametrize("message", [b"", b"GET / HTTP/1.1\r\n" * 10, liveness.HELLO_MESSAGE + (7).to_bytes(4)])
-def test_another_program_that_connects_is_no_rank(connected, message):
+def test_connections_from_other_programs_are_ignored(connected, message):
     first, _ = connected(2)
     with socket.create_connection(tuple(first.address)) as stranger:
         stranger.sendall(message)

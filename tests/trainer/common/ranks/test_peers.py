@@ -37,7 +37,7 @@ def peers_of(size, store=None, lost_after=LOST_AFTER):
         yield made
 
 
-def test_all_live_at_the_start_and_tell_how_they_are():
+def test_all_ranks_start_alive_and_publish_their_status():
     with peers_of(3, lost_after=60.0) as peers:
         assert [each.living() for each in peers] == [{1, 2}, {0, 2}, {0, 1}]
         peers[1].publish(count=4)
@@ -47,7 +47,7 @@ def test_all_live_at_the_start_and_tell_how_they_are():
         assert [each.events for each in peers] == [[], [], []]
 
 
-def test_what_may_happen_to_a_rank():
+def test_peers_see_a_rank_fall_silent_return_restart_and_leave():
     """Rank 0 sees rank 1 fall silent, come back, end, start again and leave; rank 2 is well all the time."""
     store = dist.HashStore()
     with peers_of(3, store, lost_after=1.5) as (watcher, silent, third):
@@ -103,7 +103,7 @@ def test_a_rank_that_does_not_start_is_named():
 @pytest.mark.dist
 @pytest.mark.slow
 @pytest.mark.timed
-def test_the_stopped_are_lost_and_come_back_and_the_busy_never_are():
+def test_stopped_ranks_are_lost_until_they_resume_but_busy_ranks_are_not():
     with mortal_ranks(watch, 4, 2.0, (1, 3)) as ranks:
         ranks.word(*(f"up {rank}" for rank in range(4)))
         ranks.signal(2, signal.SIGSTOP)

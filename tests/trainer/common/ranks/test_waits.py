@@ -47,7 +47,7 @@ def test_a_hang_is_reported_once_with_the_rank_that_does_not_wait():
     assert report.startswith("rank 0 is still waiting after 30 s in mix() for rank 2. Unless")
 
 
-def test_ranks_that_wait_in_different_calls_are_told_both():
+def test_ranks_that_wait_in_different_calls_report_both_calls():
     (report,) = simulate(60, lambda _: [(0, "mix()"), (0, "GossipMixer()")])
     assert "in mix() for rank 1, while rank 1 waits in GossipMixer()" in report
 
@@ -63,5 +63,5 @@ def test_an_idle_rank_is_quiet_as_long_as_the_others_advance():
     assert "after 215 s in mix() for rank 1" in report
 
 
-def test_an_exchange_in_the_background_holds_up_nothing():
+def test_a_background_exchange_is_not_reported_as_a_wait():
     assert simulate(60, lambda _: [(0, ""), (0, None)], Thread(name="topokit-exchange")) == []

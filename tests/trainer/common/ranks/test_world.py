@@ -21,7 +21,7 @@ pytestmark = pytest.mark.integration
 @pytest.mark.slow  # it waits
 @pytest.mark.dist
 @pytest.mark.timed
-def test_ranks_wait_for_those_that_are_later_than_the_time_out():
+def test_waits_in_the_store_outlast_the_process_group_time_out():
     assert LATE > PATIENCE
     seconds = run_ranks(wait_for_the_late, 3)
     assert all(LATE - 0.5 < rank["meet"] < LATE + 5 for rank in seconds), "none leaves before all are there"
@@ -37,7 +37,7 @@ def client(server):
     return dist.TCPStore("127.0.0.1", server.port, is_master=False, timeout=timedelta(seconds=20))
 
 
-def test_a_word_is_heard_once(monkeypatch):
+def test_a_notification_wakes_only_one_wait(monkeypatch):
     monkeypatch.setattr(worlds, "WAIT_SLICE", 0.05)
     server = open_store()
     speaker, listener = (World(rank, 2, store=client(server)) for rank in range(2))
@@ -87,7 +87,7 @@ def test_a_rank_that_hangs_is_named_as_one_that_does_not_answer():
         ([], "Connection closed by peer", "ranks 1, 2 do not answer"),
     ],
 )
-def test_no_more_is_said_than_is_known(monkeypatch, here, reason, cause):
+def test_the_error_states_only_the_known_cause_of_a_failure(monkeypatch, here, reason, cause):
     monkeypatch.setattr(liveness, "ROLL_CALL", 0.1)
     server = open_store()
     for rank in here:
@@ -116,6 +116,6 @@ def nccl(what, advice, cause):
         (dist.DistBackendError("NCCL communicator was aborted on rank 1."), True, "NCCL communicator was aborted"),
     ],
 )
-def test_a_lost_rank_is_told_from_other_errors_of_a_backend(error, lost, reason):
+def test_a_lost_rank_is_distinguished_from_other_backend_errors(error, lost, reason):
     assert is_lost_contact(error) == lost
     assert reason in reason_of(error)
