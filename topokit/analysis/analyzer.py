@@ -12,8 +12,8 @@ import topokit
 from topokit.analysis.fields import Goal, notes_so_far
 from topokit.analysis.goals import check_goal
 from topokit.analysis.metrics import Metrics
-from topokit.analysis.rates import LOWER_BOUND
-from topokit.analysis.report import Report, compute_full_report, rounds_of_answer
+from topokit.analysis.rates import GAP_LOWER_BOUND_NOTE
+from topokit.analysis.report import Report, compute_full_report, stated_rounds_to_agree
 from topokit.analysis.shortcuts import are_matrices
 from topokit.analysis.timeline import Timeline
 from topokit.analysis.without import losing_later, survivors_of, with_loss
@@ -44,14 +44,14 @@ if TYPE_CHECKING:
     import topokit.schedule.given
     import topokit.trees
 
-REPAIRED = (
+REPAIRED_WEIGHTS_WARNING = (
     "this report has the weights with which training continues after losing the nodes; to remove them before the "
     "weights are computed, as other functions do, analyze topokit.design(graph, without=...)"
 )
-MANY_ROUNDS = 50  # for fewer, limiting the threads of BLAS takes longer than they can lose
+MAX_PERIOD_WITH_ALL_THREADS = 50  # for fewer, limiting the threads of BLAS takes longer than they can lose
 
 
-def _checks_name(function: Callable[P, Report]) -> Callable[P, Report]:
+def _refuses_misplaced_name(function: Callable[P, Report]) -> Callable[P, Report]:
     """Refuse a second positional argument that was meant as a topology or a rule. With ``name=``, any name will do."""
 
     @wraps(function)
@@ -72,7 +72,7 @@ def _checks_name(function: Callable[P, Report]) -> Callable[P, Report]:
 
 
 @checks_positions
-@_checks_name
+@_refuses_misplaced_name
 def analyze(
     what: ScheduleLike,
     name: str | int | None = None,
@@ -184,30 +184,30 @@ def analyze(
     check_goal(goal)
     rounds_per_step = check_rounds_per_step(rounds_per_step)
     goal = goal or ("training" if rounds_per_step > 1 else None)
-    one_matrix = are_matrices(what) and is_matrix(what)
+    is_one_matrix = are_matrices(what) and is_matrix(what)
     inputs = Inputs.of(keywords, label_counts)
-    (source,) = losing_later([_source_of(what, inputs, weights)])
+    (source,) = losing_later([_read_source(what, inputs, weights)])
     schedule, facts = source.design(nodes, None, weights)
     schedule, loss = survivors_of(facts.failing(schedule, seed)[0], source, inputs.without, weights=weights)
-    name = name or ("matrix" if one_matrix else schedule.name)
+    name = name or ("matrix" if is_one_matrix else schedule.name)
     with threads_for(schedule):
         report = compute_full_report(lazy_report(schedule, name, seed, facts.label_counts, memory, rounds_per_step))
     if isinstance(source.content, Links) and loss is not None and loss.differs_from_removal(report.gap_per_round):
-        warn_of(REPAIRED)  # other functions remove nodes only from graphs
+        warn_of(REPAIRED_WEIGHTS_WARNING)  # other functions remove nodes only from graphs
     notes = (*report.notes, *unseen_notes(inputs.label_counts, label_counts))
-    return with_loss(report, loss).having(hash=None if one_matrix else schedule.content_hash, goal=goal, notes=notes)
+    return with_loss(report, loss).having(hash=None if is_one_matrix else schedule.content_hash, goal=goal, notes=notes)
 
 
 def threads_for(schedule: Schedule) -> AbstractContextManager[object]:
     """Return the context in which to compute the metrics of a schedule."""
-    return few_threads(schedule.nodes) if (schedule.period or 0) > MANY_ROUNDS else nullcontext()
+    return few_threads(schedule.nodes) if (schedule.period or 0) > MAX_PERIOD_WITH_ALL_THREADS else nullcontext()
 
 
 def lazy_report(
     schedule: Schedule, name: str, seed: int, counts: LabelCounts | None, memory: float | None, rounds_per_step: int = 1
 ) -> Report:
     """Return the report of `analyze` without its hash. It computes most metrics only when they are read."""
-    memory, on_memory = memory_for([schedule], memory)
+    memory, memory_notes = memory_for([schedule], memory)
     with located(name, ScheduleError):
         optimality = check_optimality(schedule)
         trees = None
@@ -230,9 +230,13 @@ def lazy_report(
     if isinstance(schedule.rule, Failing) and report.failures is not None:
         report = report.having(failures=with_worst_case(schedule.rule, report.failures))
     if (timeline := Timeline.of(schedule)) is not None:
-        report = report.having(trace=timeline.needing(rounds_of_answer(report)))
-    notes = _advice_on_proof(schedule, report.exact_averaging) + on_memory + notes_on_steps([schedule], rounds_per_step)
-    notes += _unverified_claims(schedule, is_certified=optimality is not None)
+        report = report.having(trace=timeline.with_rounds_to_agree(stated_rounds_to_agree(report)))
+    notes = (
+        _notes_on_getting_proof(schedule, report.exact_averaging)
+        + memory_notes
+        + notes_on_steps([schedule], rounds_per_step)
+    )
+    notes += _notes_on_unverified_claims(schedule, is_certified=optimality is not None)
     return report.having(
         notes=tuple(
             filter(None, (schedule.origin.warning, *notes_so_far(report), *notes, counts and counts.by_position))
@@ -240,20 +244,20 @@ def lazy_report(
     )
 
 
-def _source_of(what: ScheduleLike, inputs: Inputs, weights: WeightsLike | None) -> Source:
+def _read_source(what: ScheduleLike, inputs: Inputs, weights: WeightsLike | None) -> Source:
     """Like `Source.alone`, but accept one doubly stochastic matrix that is not connected, such as a single round."""
     try:
         return Source.alone(what, inputs, weights)
     except ScheduleError:
         with suppress(InputError):  # the first error names the cause
             if not isinstance(what, Iterator):
-                found = topokit.schedule.given.read_disconnected(what)
-                if isinstance(found, Schedule):
-                    return Source.alone(found, inputs)
+                schedule = topokit.schedule.given.read_disconnected(what)
+                if isinstance(schedule, Schedule):
+                    return Source.alone(schedule, inputs)
         raise
 
 
-def _advice_on_proof(schedule: Schedule, proof: AveragingProof | None) -> list[str]:
+def _notes_on_getting_proof(schedule: Schedule, proof: AveragingProof | None) -> list[str]:
     """Say how to get a proof, if all that prevents one is that fractions were passed as floats."""
     if proof is None or proof.status != "numerical":
         return []
@@ -262,7 +266,7 @@ def _advice_on_proof(schedule: Schedule, proof: AveragingProof | None) -> list[s
     return ["for a proof, pass the matrices to topokit.as_schedule, which recognises fractions such as 1/3"]
 
 
-def _unverified_claims(schedule: Schedule, *, is_certified: bool) -> tuple[str, ...]:
+def _notes_on_unverified_claims(schedule: Schedule, *, is_certified: bool) -> tuple[str, ...]:
     """Return notes on what a schedule says of itself, and the analysis has not checked."""
     notes = []
     if unchecked := ", ".join(schedule.unchecked):
@@ -330,14 +334,14 @@ def spectral_gap(
     >>> round(spectral_gap("hypercube", nodes=16), 12), spectral_gap("one-peer-exponential", nodes=16)
     (0.4, 1.0)
     """
-    schedule, _ = _schedule_for_number(matrix, nodes, weights, Inputs.of(keywords))
-    measured = Metrics(schedule.rule)
-    if measured.gap_per_round is None:
-        why = measured.notes[-1] if measured.notes else f"its rounds are for {schedule.mixing} methods"
+    schedule, _ = _design_for_single_metric(matrix, nodes, weights, Inputs.of(keywords))
+    metrics = Metrics(schedule.rule)
+    if metrics.gap_per_round is None:
+        why = metrics.notes[-1] if metrics.notes else f"its rounds are for {schedule.mixing} methods"
         raise InputError(f"{schedule.name} has no spectral gap: {why}")
-    if measured.is_lower_bound:
-        warnings.warn(f"{schedule.name}: {LOWER_BOUND}", RuntimeWarning, stacklevel=3)
-    return measured.gap_per_round
+    if metrics.is_lower_bound:
+        warnings.warn(f"{schedule.name}: {GAP_LOWER_BOUND_NOTE}", RuntimeWarning, stacklevel=3)
+    return metrics.gap_per_round
 
 
 @checks_positions
@@ -401,7 +405,7 @@ def steady_distance(
     >>> [round(steady_distance(name, 32), 2) for name in ("ring", "one-peer-exponential", "complete")]
     [0.25, 0.11, 0.0]
     """
-    schedule, counts = _schedule_for_number(what, nodes, weights, Inputs.of(keywords, label_counts))
+    schedule, counts = _design_for_single_metric(what, nodes, weights, Inputs.of(keywords, label_counts))
     if rounds_per_step is None:
         rounds_per_step = 1
         for note in notes_on_steps([schedule], rounds_per_step):
@@ -409,23 +413,23 @@ def steady_distance(
     with located(schedule.name):
         if diverges(schedule.rule, thorough=True):
             raise InputError(DIVERGES)
-        found = estimate_distance(
+        estimate = estimate_distance(
             schedule, counts, memory=MEMORY if memory is None else memory, rounds_per_step=rounds_per_step
         )
-    if found.is_rough:
+    if estimate.is_rough:
         warnings.warn(
-            f"{schedule.name}: the steady distance is only an estimate: {distance_cell(*found)}",
+            f"{schedule.name}: the steady distance is only an estimate: {distance_cell(*estimate)}",
             RuntimeWarning,
             stacklevel=3,
         )
-    return found.value
+    return estimate.value
 
 
-def _schedule_for_number(
+def _design_for_single_metric(
     what: ScheduleLike, nodes: int | None, weights: WeightsLike | None, inputs: Inputs
 ) -> tuple[Schedule, LabelCounts | None]:
     """Return the schedule and the counts. Warn if a matrix was read as links, because a number shows no notes."""
-    schedule, facts = _source_of(what, inputs, weights).design(nodes, None, weights)
+    schedule, facts = _read_source(what, inputs, weights).design(nodes, None, weights)
     if facts.links is not None and facts.links.may_be_weights and weights is None:
         warn(f"{schedule.notes[0]}; {topokit.schedule.given.ONES_ARE_LINKS}")
     warn_of_columns(facts.links, inputs.graph_header)

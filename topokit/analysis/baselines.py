@@ -17,7 +17,12 @@ from topokit.trees import pack_trees
 
 
 def all_reduce_rows(
-    schedules: Sequence[Schedule], network: Network, size: float, sigma: float, zeta: float, left_out: list[str]
+    schedules: Sequence[Schedule],
+    network: Network,
+    message_bytes: float,
+    sigma: float,
+    zeta: float,
+    left_out: list[str],
 ) -> list[Compared]:
     """Return the table rows of the all-reduce baselines. Add a note to `left_out` for each that cannot run."""
     n = network.nodes
@@ -25,16 +30,18 @@ def all_reduce_rows(
     degrees: dict[Algorithm, int] = {"ring": 1, "tree": 3 if n > 4 else min(2, n - 1)}
     rows = []
     for algorithm, degree in degrees.items():
-        seconds = linked_allreduce_seconds(network, size, algorithm)
+        seconds = linked_allreduce_seconds(network, message_bytes, algorithm)
         if seconds is None:
             left_out.append(f"all-reduce ({algorithm}) left out: it needs a link that the network does not have")
         else:
-            rows.append(_cells(algorithm, degree, seconds, n, size, transient))
+            rows.append(_all_reduce_cells(algorithm, degree, seconds, n, message_bytes, transient))
     if all(schedule.trees is None for schedule in schedules):
         try:
-            packing = pack_trees(network, size)
+            packing = pack_trees(network, message_bytes)
             rule = Trees(packing.trees)
-            cells = _cells(TREE_PACKING, int(rule.traffic(0).out_degree.max()), packing.seconds, n, size, transient)
+            cells = _all_reduce_cells(
+                TREE_PACKING, int(rule.traffic(0).out_degree.max()), packing.seconds, n, message_bytes, transient
+            )
             cells["messages_to_shrink"] = float(rule.vectors_sent().max())
             rows.append(cells)
         except (GraphError, LinkError) as error:
@@ -42,9 +49,11 @@ def all_reduce_rows(
     return [Compared(str(cells["name"]), cells) for cells in rows]
 
 
-def _cells(algorithm: str, degree: int, seconds: float, n: int, size: float, transient: Transient) -> dict[str, Cell]:
+def _all_reduce_cells(
+    algorithm: str, degree: int, seconds: float, n: int, message_bytes: float, transient: Transient
+) -> dict[str, Cell]:
     """Return the table cells of an all-reduce among `n` nodes."""
-    share = 2 * (n - 1) / n
+    vectors_per_node = 2 * (n - 1) / n
     return {
         "name": f"all-reduce ({algorithm})",
         "max_degree": degree,
@@ -57,9 +66,9 @@ def _cells(algorithm: str, degree: int, seconds: float, n: int, size: float, tra
         "steady_distance_error": 0.0,
         "worst_case_rounds": 1,
         "simulated_rounds": 1,
-        "messages_per_node_and_round": share,
-        "messages_to_shrink": share,
-        "bytes_per_node": share * size,
+        "messages_per_node_and_round": vectors_per_node,
+        "messages_to_shrink": vectors_per_node,
+        "bytes_per_node": vectors_per_node * message_bytes,
         "seconds_per_round": seconds,
         "seconds_to_shrink": seconds,
         "transient_iid": transient.iid,

@@ -11,30 +11,42 @@ from typing import Any, NamedTuple, Unpack
 
 from topokit.analysis.analyzer import lazy_report, threads_for
 from topokit.analysis.baselines import all_reduce_rows
-from topokit.analysis.conditions import UNEQUAL, Designed, conditions, with_shared_rates
-from topokit.analysis.costs import SIMULATED_DIM, diverges_with_failures
-from topokit.analysis.families import NamedRow, design_all, family_of, named_rows, read_items, sizes_for
+from topokit.analysis.conditions import (
+    UNEQUAL_FAILURES_WARNING,
+    ScheduleAndFacts,
+    describe_differing_failures,
+    with_shared_rates,
+)
+from topokit.analysis.costs import SIMULATED_VECTOR_LENGTH, diverges_with_failures
+from topokit.analysis.families import (
+    RowName,
+    design_families,
+    expand_to_family,
+    name_rows,
+    read_compared_items,
+    resolve_node_counts,
+)
 from topokit.analysis.fields import Goal, context_of, costs_per_step
-from topokit.analysis.figures import Column, column_with_memory
+from topokit.analysis.figures import Column, with_distance_heading
 from topokit.analysis.figures import columns as all_columns
 from topokit.analysis.goals import check_goal
 from topokit.analysis.metrics import Metrics
-from topokit.analysis.rates import LOWER_BOUND, RATE
+from topokit.analysis.rates import GAP_LOWER_BOUND_NOTE, RATE
 from topokit.analysis.report import Report, compute_full_report
 from topokit.analysis.table import (
-    CONDITIONS,
+    CONDITIONS_COLUMN,
     FAILURES,
-    NAME,
-    PER_STEP,
-    ROUNDS_TO_AGREE,
+    NAME_COLUMN,
+    PER_STEP_COLUMNS,
+    ROUNDS_TO_AGREE_COLUMN,
     VARIED,
-    WEIGHTING,
+    WEIGHTS_COLUMN,
     Compared,
     Comparison,
     columns_named,
-    is_transient,
+    is_transient_column,
 )
-from topokit.analysis.winners import first_sentence
+from topokit.analysis.winners import best_schedule_sentence
 from topokit.building.find_weighting import listed_weightings
 from topokit.convergence import FACTOR
 from topokit.convergence.failures import UnderFailures, under_failures
@@ -59,10 +71,15 @@ from topokit.system.search import Search, Tell
 from topokit.text.columns import names_rates
 from topokit.text.tables import Mean, weights_differ
 
-NO_GRAPH = (
+UNUSED_WEIGHTS_WARNING = (
     "the chosen weights were not used, because a comparison applies them only to graphs; these rows have their own"
 )
-UNDER_FAILURES = ("expected_rounds", "rounds_margin", "messages_to_shrink", "drift")  # the default columns
+DEFAULT_COLUMNS_WITH_FAILURES = (
+    "expected_rounds",
+    "rounds_margin",
+    "messages_to_shrink",
+    "drift",
+)  # the default columns
 
 
 @checks_positions
@@ -171,58 +188,62 @@ def compare(
     12
     """
     check_goal(goal)
-    inputs = _inputs({**reading, "link_failures": link_failures, "node_failures": node_failures}, label_counts)
+    inputs = _read_inputs({**reading, "link_failures": link_failures, "node_failures": node_failures}, label_counts)
     counts = inputs.label_counts
     rounds_per_step = check_rounds_per_step(rounds_per_step)
     goal = goal or (None if counts is None and rounds_per_step == 1 else "training")
-    sizes = _listed(nodes, Integral)
+    sizes = _as_list(nodes, Integral)
     rules = listed_weightings(weights)
-    swept = len(sizes) > 1 or seeds > 1
-    failures = _failure_cells(inputs)
-    chosen = _chosen_columns(columns, swept, goal, has_failures=bool(failures), has_network=network is not None)
-    _check_constants(chosen, sigma, zeta)
-    size = None if message_bytes is None else parse_size(message_bytes, "the size of the model")
-    items = read_items(what, rules[0], inputs)
+    is_sweep = len(sizes) > 1 or seeds > 1
+    failure_cells = _failure_cells(inputs)
+    chosen_columns = _columns_to_compute(
+        columns, is_sweep, goal, has_failures=bool(failure_cells), has_network=network is not None
+    )
+    _check_sigma_and_zeta(chosen_columns, sigma, zeta)
+    model_bytes = None if message_bytes is None else parse_size(message_bytes, "the size of the model")
+    items = read_compared_items(what, rules[0], inputs)
     if rules not in ([None], ["given"]) and not any(item.source.takes_weights for item in items):
-        warn_of(NO_GRAPH)
+        warn_of(UNUSED_WEIGHTS_WARNING)
     network = network and without_removed(network, removed_from(item.source for item in items))
-    on_network = _network_options(network, size)
-    sizes = sizes_for(items, sizes, counts)
-    families = [family_of(item, sizes, rules, range(seed, seed + seeds), on_network) for item in items]
+    network_options = _network_options(network, model_bytes)
+    sizes = resolve_node_counts(items, sizes, counts)
+    families = [expand_to_family(item, sizes, rules, range(seed, seed + seeds), network_options) for item in items]
     search: Search[None] = Search(tell=progress)
     total = sum(len(family.points) for family in families)
 
-    made, not_made = design_all(families, weight_options, lambda k: search.say(f"designed {k} of {total} schedules"))
-    schedules = [each.schedule for each in made]
-    memory, on_memory = memory_for(schedules, memory)
-    analysis = _Analysis(chosen, seed, network, size, memory, rounds_per_step)
-    left_out = [*not_made, *analysis.notes_on_distance(schedules, on_memory)]
+    members, design_notes = design_families(
+        families, weight_options, lambda k: search.say(f"designed {k} of {total} schedules")
+    )
+    schedules = [each.schedule for each in members]
+    memory, memory_notes = memory_for(schedules, memory)
+    builder = _RowBuilder(chosen_columns, seed, network, model_bytes, memory, rounds_per_step)
+    left_out = [*design_notes, *builder.notes_on_distance(schedules, memory_notes)]
     rows = []
-    designed = with_shared_rates([(each.schedule, each.facts) for each in made])
-    left_out += _notes_on_conditions(designed)
-    for row in analysis.rows(named_rows(made, swept, len(rules) > 1), designed, failures):
+    designed = with_shared_rates([(each.schedule, each.facts) for each in members])
+    left_out += _notes_on_loss_rates(designed)
+    for row in builder.schedule_rows(name_rows(members, is_sweep, len(rules) > 1), designed, failure_cells):
         rows.append(row)
-        search.say(f"analysed {len(rows)} of {total * max(len(failures), 1)} schedules")
-    rows = _with_transients(rows, chosen, sigma, zeta, left_out)
-    left_out += _notes_on_gaps(rows, chosen) + _notes_on_estimates(rows, chosen)
+        search.say(f"analysed {len(rows)} of {total * max(len(failure_cells), 1)} schedules")
+    rows = _rescale_transients(rows, chosen_columns, sigma, zeta, left_out)
+    left_out += _notes_on_gaps(rows, chosen_columns) + _notes_on_rough_distances(rows, chosen_columns)
     missing_baselines: list[str] = []
-    rows += analysis.baselines(schedules, designed, failures, sigma, zeta, missing_baselines)
+    rows += builder.baseline_rows(schedules, designed, failure_cells, sigma, zeta, missing_baselines)
     left_out += missing_baselines
-    for note in (*not_made, *missing_baselines):
+    for note in (*design_notes, *missing_baselines):
         warn_of(note)
     notes = (*_notes_on_input(rows), *_notes_on_failures(rows, goal), *left_out, *unseen_notes(counts, label_counts))
-    shown = _shown_columns(rows, chosen, swept, goal)
+    shown_columns = _shown_columns(rows, chosen_columns, is_sweep, goal)
     table = Comparison(
         tuple(rows),
-        tuple(column_with_memory(column, memory, rounds_per_step) for column in shown),
+        tuple(with_distance_heading(column, memory, rounds_per_step) for column in shown_columns),
         notes,
-        bool(chosen),
+        bool(chosen_columns),
         goal,
     )
-    return replace(table, answer=first_sentence(table))
+    return replace(table, answer=best_schedule_sentence(table))
 
 
-def _inputs(keywords: Mapping[str, Any], label_counts: LabelCountsLike | None) -> Inputs:
+def _read_inputs(keywords: Mapping[str, Any], label_counts: LabelCountsLike | None) -> Inputs:
     """Read the inputs. Here, a single header of an edge list always describes the graphs."""
     header = keywords.get("header")
     if not isinstance(header, str) or is_matrix_header(header) or not names_rates(header):
@@ -235,25 +256,25 @@ def _network_options(network: Network | None, size: float | None) -> dict[str, A
     return {} if network is None or size is None else {"network": network, "message_bytes": size}
 
 
-def _chosen_columns(
-    names: Sequence[str] | None, swept: bool, goal: Goal | None, *, has_failures: bool, has_network: bool
+def _columns_to_compute(
+    names: Sequence[str] | None, is_sweep: bool, goal: Goal | None, *, has_failures: bool, has_network: bool
 ) -> Sequence[Column]:
     """Return the columns to compute, or nothing for all of them."""
     seconds = ["seconds_to_shrink"] if has_network else []
-    if not (names or swept or has_failures):
+    if not (names or is_sweep or has_failures):
         return ()
     # Rounds with failures are random, so the column of the worst case would be empty.
     named = columns_named(names or (), shows_rounds_to_agree=goal == "agreement" or has_failures)
     if goal == "training":
         return (*named, *columns_named(["steady_distance"]))
     if has_failures and not names:
-        return columns_named([*UNDER_FAILURES, *seconds])
+        return columns_named([*DEFAULT_COLUMNS_WITH_FAILURES, *seconds])
     if goal == "agreement":
-        return (*named, ROUNDS_TO_AGREE, *columns_named(seconds))
+        return (*named, ROUNDS_TO_AGREE_COLUMN, *columns_named(seconds))
     return named or columns_named(["gap_per_round"])
 
 
-def _listed(given: Any, kind: type) -> list[Any]:
+def _as_list(given: Any, kind: type) -> list[Any]:
     """Convert None, a single value of type `kind`, or an iterable to a list."""
     if given is None:
         return []
@@ -267,7 +288,7 @@ def _failure_cells(inputs: Inputs) -> list[dict[str, Any]]:
     return [dict(zip(given, values, strict=True)) for values in product(*given.values()) if values]
 
 
-def _has_all_reduce(designed: Sequence[Designed], failures: Sequence[object], left_out: list[str]) -> bool:
+def _can_run_all_reduce(designed: Sequence[ScheduleAndFacts], failures: Sequence[object], left_out: list[str]) -> bool:
     """Return whether no link fails, as an all-reduce needs. If measured rates prevent it, add a note to `left_out`."""
     if any(facts.measured for _, facts in designed):
         left_out.append("the all-reduce was left out, because it needs every message")
@@ -275,98 +296,102 @@ def _has_all_reduce(designed: Sequence[Designed], failures: Sequence[object], le
     return not failures
 
 
-def _once_per_step(row: Compared) -> Compared:
+def _with_costs_per_step(row: Compared) -> Compared:
     """Add the costs per step to the row of an all-reduce."""
     per_round = map(row.cells.get, ("messages_per_node_and_round", "bytes_per_node", "seconds_per_round"))
-    return replace(row, cells=row.cells | {column.key: cell for column, cell in zip(PER_STEP, per_round, strict=True)})
+    return replace(
+        row, cells=row.cells | {column.key: cell for column, cell in zip(PER_STEP_COLUMNS, per_round, strict=True)}
+    )
 
 
-def _shows_distance(chosen: Sequence[Column]) -> bool:
+def _shows_steady_distance(chosen: Sequence[Column]) -> bool:
     return not chosen or any(column.key == "steady_distance" for column in chosen)
 
 
-def _notes_on_conditions(designed: Sequence[Designed]) -> list[str]:
+def _notes_on_loss_rates(designed: Sequence[ScheduleAndFacts]) -> list[str]:
     notes = dict.fromkeys(f"{facts.measured.origin}: {MEASURED}" for _, facts in designed if facts.measured)
-    return [*notes, UNEQUAL] if notes and conditions(designed) else list(notes)
+    return [*notes, UNEQUAL_FAILURES_WARNING] if notes and describe_differing_failures(designed) else list(notes)
 
 
-def _check_constants(chosen: Sequence[Column], sigma: float, zeta: float) -> None:
+def _check_sigma_and_zeta(chosen: Sequence[Column], sigma: float, zeta: float) -> None:
     """Reject values of sigma and zeta that are invalid or would have no effect."""
-    if chosen and not any(map(is_transient, chosen)) and (sigma, zeta) != (1, 1):
+    if chosen and not any(map(is_transient_column, chosen)) and (sigma, zeta) != (1, 1):
         raise InputError("sigma and zeta affect only the transient iterations: add the column 'transient_non_iid'")
     transient_iterations(1, 1, noise=sigma, heterogeneity=zeta)
 
 
-class _Analysis(NamedTuple):
+class _RowBuilder(NamedTuple):
     """What is the same for all rows: the columns to compute, or none for all, and the arguments of their metrics."""
 
-    chosen: Sequence[Column]
+    chosen_columns: Sequence[Column]
     seed: int
     network: Network | None
-    size: float | None
+    message_bytes: float | None
     memory: float
     rounds_per_step: int
 
-    def rows(
-        self, named: Sequence[NamedRow], designed: Sequence[Designed], failures: Sequence[Mapping[str, Any]]
+    def schedule_rows(
+        self, named: Sequence[RowName], designed: Sequence[ScheduleAndFacts], failures: Sequence[Mapping[str, Any]]
     ) -> Iterator[Compared]:
         """Yield a row for each schedule and each combination of failures."""
-        for (name, label, has_own_label), (schedule, facts), own in zip_longest(named, designed, conditions(designed)):
+        for (name, label, has_own_label), (schedule, facts), own in zip_longest(
+            named, designed, describe_differing_failures(designed)
+        ):
             for failing, cells in zip(facts.failing(schedule, self.seed), failures or [{}], strict=True):
-                row = self._row(name, failing, cells, facts)
+                row = self._build_row(name, failing, cells, facts)
                 if own:
-                    row = replace(row, cells=row.cells | {CONDITIONS.key: own})
+                    row = replace(row, cells=row.cells | {CONDITIONS_COLUMN.key: own})
                 yield replace(row, label=label, has_own_label=has_own_label)
 
-    def notes_on_distance(self, schedules: Sequence[Schedule], on_memory: Sequence[str]) -> list[str]:
+    def notes_on_distance(self, schedules: Sequence[Schedule], memory_notes: Sequence[str]) -> list[str]:
         """Return the notes on the steady distance, if the table shows it."""
-        if not _shows_distance(self.chosen):
+        if not _shows_steady_distance(self.chosen_columns):
             return []
-        return [*on_memory, *(notes_on_steps(schedules, self.rounds_per_step) if self.chosen else [])]
+        return [*memory_notes, *(notes_on_steps(schedules, self.rounds_per_step) if self.chosen_columns else [])]
 
-    def baselines(
+    def baseline_rows(
         self,
         schedules: Sequence[Schedule],
-        designed: Sequence[Designed],
+        designed: Sequence[ScheduleAndFacts],
         failures: Sequence[object],
         sigma: float,
         zeta: float,
         left_out: list[str],
     ) -> list[Compared]:
         """Return the rows of the all-reduce on the network. Add notes on those that cannot run to `left_out`."""
-        if self.network is None or self.size is None or not _has_all_reduce(designed, failures, left_out):
+        if self.network is None or self.message_bytes is None or not _can_run_all_reduce(designed, failures, left_out):
             return []
-        rows = all_reduce_rows(schedules, self.network, self.size, sigma, zeta, left_out)
-        return [_once_per_step(row) if self.rounds_per_step > 1 else row for row in rows]
+        rows = all_reduce_rows(schedules, self.network, self.message_bytes, sigma, zeta, left_out)
+        return [_with_costs_per_step(row) if self.rounds_per_step > 1 else row for row in rows]
 
-    def _row(self, name: str, schedule: Schedule, failures: Mapping[str, Any], facts: Facts) -> Compared:
-        report, cells = self._report(name, schedule, facts.label_counts), dict(failures)
+    def _build_row(self, name: str, schedule: Schedule, failures: Mapping[str, Any], facts: Facts) -> Compared:
+        report, cells = self._build_report(name, schedule, facts.label_counts), dict(failures)
         # Measure the row without failures in the same way as the others.
         if failures and not (isinstance(schedule.rule, Failing) and (facts.measured or any(cells.values()))):
             with located(name):
-                report = report.having(failures=_without_failures(schedule, report))
-        if self.network is not None and self.size is not None:
+                report = report.having(failures=_expected_rounds_without_failures(schedule, report))
+        if self.network is not None and self.message_bytes is not None:
             if schedule.nodes != self.network.nodes:
                 raise InputError(f"the network has {self.network.nodes} nodes, but {name} has {schedule.nodes}")
             timed = report.having(worst_case_rounds=None) if failures else report
-            report = report.having(prediction=predict(schedule, self.network, self.size, report=timed))
+            report = report.having(prediction=predict(schedule, self.network, self.message_bytes, report=timed))
         cells |= {
             "weights": schedule.origin.weights,
             "seed": schedule.origin.seed,
             "name": name,
-            "bytes_per_node": None if self.size is None else bytes_per_node(schedule, self.size).mean,
+            "bytes_per_node": None if self.message_bytes is None else bytes_per_node(schedule, self.message_bytes).mean,
         }
         if self.rounds_per_step > 1:
             cells |= costs_per_step(report) | {
-                "bytes_per_step": self.size and self.rounds_per_step * cells["bytes_per_node"]
+                "bytes_per_step": self.message_bytes and self.rounds_per_step * cells["bytes_per_node"]
             }
         row = Compared(name, cells, report, schedule)
-        for column in self.chosen:
+        for column in self.chosen_columns:
             row.cell(column)  # computed now, so that the progress report is true
         return row
 
-    def _report(self, name: str, schedule: Schedule, counts: LabelCounts | None) -> Report:
-        if self.chosen:
+    def _build_report(self, name: str, schedule: Schedule, counts: LabelCounts | None) -> Report:
+        if self.chosen_columns:
             metrics = Metrics(
                 schedule.rule,
                 seed=self.seed,
@@ -380,31 +405,34 @@ class _Analysis(NamedTuple):
             return compute_full_report(report).having(hash=schedule.content_hash)
 
 
-def _without_failures(schedule: Schedule, report: Report) -> UnderFailures:
+def _expected_rounds_without_failures(schedule: Schedule, report: Report) -> UnderFailures:
     """Return the expected rounds if nothing fails. The report's own simulation can follow many more rounds."""
-    found = under_failures(Failing(schedule.rule, 0, 0, report.seed))
-    if found.more_than is None or schedule.period is None or (rounds := report.simulated_rounds) is None:
-        return found
+    expected = under_failures(Failing(schedule.rule, 0, 0, report.seed))
+    if expected.more_than is None or schedule.period is None or (rounds := report.simulated_rounds) is None:
+        return expected
     # Two standard deviations of the squared error if a single mode is left, converted to rounds by that mode's rate.
-    margin = ceil(2 * sqrt(2 / SIMULATED_DIM) * (report.worst_case_rounds or rounds) / log(FACTOR**2))
+    margin = ceil(2 * sqrt(2 / SIMULATED_VECTOR_LENGTH) * (report.worst_case_rounds or rounds) / log(FACTOR**2))
     drift = None if schedule.mixing == "row-stochastic" else 0.0
-    return replace(found, method="simulated", rounds=rounds, margin=margin, drift=drift, more_than=None)
+    return replace(expected, method="simulated", rounds=rounds, margin=margin, drift=drift, more_than=None)
 
 
-def _with_transients(
+def _rescale_transients(
     rows: list[Compared], chosen: Sequence[Column], sigma: float, zeta: float, left_out: list[str]
 ) -> list[Compared]:
     """Return the rows with transient iterations computed for `sigma` and `zeta`.
 
     If some rows' values are not comparable with the rest, a note is appended to `left_out`.
     """
-    asked = any(map(is_transient, chosen))
-    if chosen and not asked:
+    is_requested = any(map(is_transient_column, chosen))
+    if chosen and not is_requested:
         return rows
-    unlike = incomparable((row.name, row.report) for row in rows)
-    if unlike:
-        left_out.append(transient_note(rows, asked=asked))
-    return [_with_transient(row, sigma, zeta, shown=asked or row.name not in unlike) for row in rows]
+    incomparable_names = incomparable((row.name, row.report) for row in rows)
+    if incomparable_names:
+        left_out.append(transient_note(rows, asked=is_requested))
+    return [
+        _rescale_row_transient(row, sigma, zeta, shown=is_requested or row.name not in incomparable_names)
+        for row in rows
+    ]
 
 
 def transient_note(rows: Sequence[Compared], *, asked: bool) -> str:
@@ -416,7 +444,7 @@ def transient_note(rows: Sequence[Compared], *, asked: bool) -> str:
     ) + ("" if asked else "; left out of the table unless --columns names them")
 
 
-def _with_transient(row: Compared, sigma: float, zeta: float, *, shown: bool) -> Compared:
+def _rescale_row_transient(row: Compared, sigma: float, zeta: float, *, shown: bool) -> Compared:
     if row.report is None or row.report.transient is None:
         return row
     unit = row.report.transient
@@ -439,13 +467,13 @@ def _notes_on_failures(rows: Sequence[Compared], goal: Goal | None) -> list[str]
     return list(dict.fromkeys(f"{name} {each.pace()}" for name, each in found if each and each.rounds is None))
 
 
-def _notes_on_estimates(rows: Sequence[Compared], chosen: Sequence[Column]) -> list[str]:
+def _notes_on_rough_distances(rows: Sequence[Compared], chosen: Sequence[Column]) -> list[str]:
     """Name the schedules whose steady distance is rough, because CSV, plots and means over seeds do not mark it."""
-    if not _shows_distance(chosen):
+    if not _shows_steady_distance(chosen):
         return []
-    rough = list(dict.fromkeys(row.name for row in rows if row.report and _has_rough_distance(row.report)))
+    rough_names = list(dict.fromkeys(row.name for row in rows if row.report and _has_rough_distance(row.report)))
     note = "may be off by more than 5 %; in JSON, steady_distance_error says by how much"
-    return [f"the steady distance of {listed(rough, most=3)} is an estimate, and {note}"] if rough else []
+    return [f"the steady distance of {listed(rough_names, most=3)} is an estimate, and {note}"] if rough_names else []
 
 
 def _has_rough_distance(report: Report) -> bool:
@@ -458,13 +486,13 @@ def _notes_on_gaps(rows: Sequence[Compared], chosen: Sequence[Column]) -> list[s
         return []
     reports = [row.report for row in rows if row.report is not None and row.report.period]
     doubts = (
-        (each.name, LOWER_BOUND if context_of(each).is_lower_bound else context_of(each).unknown.get(RATE))
+        (each.name, GAP_LOWER_BOUND_NOTE if context_of(each).is_lower_bound else context_of(each).unknown.get(RATE))
         for each in reports
     )
     notes = list(dict.fromkeys(f"{name}: {doubt}" for name, doubt in doubts if doubt))
     counted = [report for report in reports if not context_of(report).is_lower_bound]
     for one, other in permutations(counted, 2):
-        if one.nodes == other.nodes and _is_underrated(one, other):
+        if one.nodes == other.nodes and _has_smaller_gap_but_fewer_rounds(one, other):
             notes.append(
                 f"on {one.nodes} nodes, {one.name} has a smaller gap than {other.name}, but reduces the error "
                 f"1000-fold in fewer rounds ({one.worst_case_rounds} against {other.worst_case_rounds}): rank them by "
@@ -474,7 +502,7 @@ def _notes_on_gaps(rows: Sequence[Compared], chosen: Sequence[Column]) -> list[s
     return notes
 
 
-def _is_underrated(one: Report, other: Report) -> bool:
+def _has_smaller_gap_but_fewer_rounds(one: Report, other: Report) -> bool:
     """Return whether a schedule has a smaller gap than another, but needs fewer rounds."""
     if one.gap_per_round is None or other.gap_per_round is None or one.gap_per_round > other.gap_per_round - 1e-9:
         return False
@@ -487,26 +515,30 @@ def _is_underrated(one: Report, other: Report) -> bool:
 
 
 def _shown_columns(
-    rows: Sequence[Compared], chosen: Sequence[Column], swept: bool, goal: Goal | None
+    rows: Sequence[Compared], chosen: Sequence[Column], is_sweep: bool, goal: Goal | None
 ) -> tuple[Column, ...]:
     """Return the columns that identify a row, plus the `chosen` columns (by default, all that have a value)."""
     if not chosen:
-        chosen = [column for column in (*all_columns(), *PER_STEP) if any(row.cell(column) is not None for row in rows)]
-        chosen += [ROUNDS_TO_AGREE] if goal == "agreement" else []
+        chosen = [
+            column
+            for column in (*all_columns(), *PER_STEP_COLUMNS)
+            if any(row.cell(column) is not None for row in rows)
+        ]
+        chosen += [ROUNDS_TO_AGREE_COLUMN] if goal == "agreement" else []
     failures = [column for column in FAILURES if any(column.key in row.cells for row in rows)]
-    shown = [NAME, *(VARIED if swept else ()), *failures, *chosen]
+    shown = [NAME_COLUMN, *(VARIED if is_sweep else ()), *failures, *chosen]
     if weights_differ(row.weights for row in rows):
-        shown.append(WEIGHTING)
-    if any(CONDITIONS.key in row.cells for row in rows):
-        shown.append(CONDITIONS)
+        shown.append(WEIGHTS_COLUMN)
+    if any(CONDITIONS_COLUMN.key in row.cells for row in rows):
+        shown.append(CONDITIONS_COLUMN)
     if any(
         row.report and context_of(row.report).is_lower_bound for row in rows
     ):  # tables and plots do not show the notes
-        shown = list(map(_as_bound, shown))
+        shown = list(map(_mark_gap_as_lower_bound, shown))
     return tuple(dict.fromkeys(shown))
 
 
-def _as_bound(column: Column) -> Column:
+def _mark_gap_as_lower_bound(column: Column) -> Column:
     if column.key != "gap_per_round":
         return column
     return replace(column, heading=f"{column.heading}, at least", latex=f"{column.latex}, at least")

@@ -11,40 +11,40 @@ from topokit.kinds.failing import Failing, failure_words
 from topokit.network.losses import LossTable
 from topokit.schedule import Schedule
 
-Designed = tuple[Schedule, Facts]
-UNEQUAL = (
+ScheduleAndFacts = tuple[Schedule, Facts]
+UNEQUAL_FAILURES_WARNING = (
     "the schedules do not have the same failures; for equal ones, pass --link-failures (in Python, link_failures=)"
 )
 
 
-def with_shared_rates(designed: Sequence[Designed]) -> list[Designed]:
+def with_shared_rates(designed: Sequence[ScheduleAndFacts]) -> list[ScheduleAndFacts]:
     """If one graph has measured loss rates, give them to each other schedule that uses only its links."""
     tables = {facts.measured.rows: facts.measured for _, facts in designed if facts.measured}
     if len(tables) != 1:
         return list(designed)
-    return [(schedule, _shared(schedule, facts, *tables.values())) for schedule, facts in designed]
+    return [(schedule, _with_rates_if_they_fit(schedule, facts, *tables.values())) for schedule, facts in designed]
 
 
-def _shared(schedule: Schedule, facts: Facts, rates: LossTable) -> Facts:
-    with suppress(InputError):  # it has other nodes, other links, or failures of its own, which `conditions` shows
+def _with_rates_if_they_fit(schedule: Schedule, facts: Facts, rates: LossTable) -> Facts:
+    with suppress(InputError):  # it has other nodes, other links, or failures of its own, which the comparison shows
         shared = facts.measured_as(rates)
         Failing(schedule.rule, shared.link_failures[0], 0, 0)
         return shared
     return facts
 
 
-def conditions(designed: Sequence[Designed]) -> list[str]:
+def describe_differing_failures(designed: Sequence[ScheduleAndFacts]) -> list[str]:
     """Describe the failures of each schedule, apart from those passed for all. Return nothing if they are equal."""
     tables = {facts.measured.rows: facts.measured for _, facts in designed if facts.measured}
     described = []
     for schedule, facts in designed:
-        rates = facts.measured or next((each for each in tables.values() if _fails_at(schedule, each)), None)
-        described.append((rates.rows, f"as in {rates.origin}") if rates else (None, _own_failures(schedule)))
+        rates = facts.measured or next((each for each in tables.values() if _already_has_rates(schedule, each)), None)
+        described.append((rates.rows, f"as in {rates.origin}") if rates else (None, _describe_own_failures(schedule)))
     is_equal = len({rows or words for rows, words in described}) == 1
     return [] if is_equal else [words for _, words in described]
 
 
-def _fails_at(schedule: Schedule, rates: LossTable) -> bool:
+def _already_has_rates(schedule: Schedule, rates: LossTable) -> bool:
     """Return whether a schedule already has these rates, and no other failures."""
     if isinstance(rule := schedule.rule, Failing) and not rule.node_failures:
         with suppress(InputError):  # it has other nodes or other links
@@ -52,14 +52,14 @@ def _fails_at(schedule: Schedule, rates: LossTable) -> bool:
     return False
 
 
-def _own_failures(schedule: Schedule) -> str:
+def _describe_own_failures(schedule: Schedule) -> str:
     rule = schedule.rule
     return failure_words(rule.link_failures, rule.node_failures) if isinstance(rule, Failing) else "none"
 
 
-def side_by_side(designed: Sequence[Designed], seed: int, *, uses_rates: bool) -> list[list[Schedule]]:
+def side_by_side(designed: Sequence[ScheduleAndFacts], seed: int, *, uses_rates: bool) -> list[list[Schedule]]:
     """Return each schedule of a figure with its failures. Warn if measured rates are unused, or apply only to some."""
     designed = with_shared_rates(designed) if uses_rates else [(s, facts.unmeasured()) for s, facts in designed]
-    if any(facts.measured for _, facts in designed) and conditions(designed):
-        warn_of(UNEQUAL)
+    if any(facts.measured for _, facts in designed) and describe_differing_failures(designed):
+        warn_of(UNEQUAL_FAILURES_WARNING)
     return [facts.failing(schedule, seed) for schedule, facts in designed]

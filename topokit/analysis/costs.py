@@ -7,7 +7,7 @@ from functools import cached_property
 
 from scipy import sparse
 
-from topokit.analysis.rates import Rates
+from topokit.analysis.rates import RateMetrics
 from topokit.analysis.structure import ReportOrMetrics, is_one_sided
 from topokit.convergence import FACTOR
 from topokit.convergence.acid import AcidConstants, Resistances, acid_constants_of, effective_resistances, natural_rates
@@ -30,7 +30,7 @@ from topokit.system.sizes import TRAINING_RANKING
 
 # Limits for metrics that have no closed form or other shortcut. Beyond these limits, they would take minutes.
 MAX_SIMULATED_WORK = 5e9  # multiplications
-SIMULATED_DIM = 64
+SIMULATED_VECTOR_LENGTH = 64
 
 
 def diverges_with_failures(metrics: ReportOrMetrics) -> bool:
@@ -40,7 +40,7 @@ def diverges_with_failures(metrics: ReportOrMetrics) -> bool:
     return metrics.failures is not None and bool(metrics.failures.diverges)
 
 
-class Costs(Rates):
+class CostMetrics(RateMetrics):
     """The part of `Metrics` that concerns rounds, messages and training."""
 
     def __init__(
@@ -64,10 +64,12 @@ class Costs(Rates):
 
         It ranges from 1 (an isolated node) to n (exact averaging in every round).
         """
-        if not self._plain:
+        if not self._is_plain_averaging:
             return None
         try:
-            return self._attempt("the effective number of neighbours", effective_neighbours, self._plain_rule)
+            return self._compute_or_note(
+                "the effective number of neighbours", effective_neighbours, self._rule_as_plain_averaging
+            )
         except InputError:
             return None  # negative weights leave no stationary variance, or the linear system is too large
 
@@ -77,7 +79,7 @@ class Costs(Rates):
         return amplifies(self.rule, self.rounds_per_step)
 
     @cached_property
-    def _distance(self) -> Estimate | None:
+    def _distance_estimate(self) -> Estimate | None:
         # The memory can hide a slow divergence, but training refuses such a schedule.
         if self.nodes > TRAINING_RANKING.most or diverges_with_failures(self):
             return None
@@ -91,12 +93,12 @@ class Costs(Rates):
     @cached_property
     def steady_distance(self) -> float | None:
         """The value of `topokit.steady_distance`, with the label counts if there are any."""
-        return None if self._distance is None else self._distance.value
+        return None if self._distance_estimate is None else self._distance_estimate.value
 
     @cached_property
     def steady_distance_error(self) -> float | None:
         """How far `steady_distance` may be off, with a confidence of about 99 %. It is 0 if nothing was sampled."""
-        return None if self._distance is None else self._distance.error
+        return None if self._distance_estimate is None else self._distance_estimate.error
 
     @cached_property
     def mixing_time(self) -> MixingTime | None:
@@ -104,15 +106,17 @@ class Costs(Rates):
 
         This is how the schedule enters the convergence bounds of decentralized SGD.
         """
-        if not self._plain or self.contraction is None:
+        if not self._is_plain_averaging or self.contraction is None:
             return None
         what = "the effective mixing time"
-        return self._attempt(what, effective_mixing_time, self._plain_rule, contraction=self.contraction)
+        return self._compute_or_note(
+            what, effective_mixing_time, self._rule_as_plain_averaging, contraction=self.contraction
+        )
 
     @cached_property
-    def _plain_rule(self) -> Kind:
+    def _rule_as_plain_averaging(self) -> Kind:
         """The rule as plain averaging. Push-sum is plain averaging if its weights happen to be doubly stochastic."""
-        return self.rule if self.rule.mixing == "doubly-stochastic" else Cyclic(self._cycle)
+        return self.rule if self.rule.mixing == "doubly-stochastic" else Cyclic(self._matrices)
 
     @cached_property
     def simulated_rounds(self) -> int | None:
@@ -121,38 +125,43 @@ class Costs(Rates):
             return self.failures.rounds
         # Without doubly stochastic weights, there is no shortcut through many rounds.
         one_sided = is_one_sided(self) and (self.worst_case_rounds or MAX_SIMULATED) < MAX_SIMULATED
-        if not (self._averages or self._random or one_sided) or (self._plain and not self.connected):
+        if not (self._preserves_mean or self._is_random or one_sided) or (
+            self._is_plain_averaging and not self.connected
+        ):
             return None
         if self.kind == "teleport":
-            self._note(
+            self._add_note(
                 "message counts include the hand-overs of models; consensus is simulated among the models of the "
                 "first team of active nodes"
             )
-        if self._cycle and self._too_long_to_simulate():
-            self._note("consensus is not simulated: it would take too many rounds at this size")
+        if self._matrices and self._is_too_slow_to_simulate():
+            self._add_note("consensus is not simulated: it would take too many rounds at this size")
             return None
-        rule = self._plain_rule if self._plain else self.rule
-        return simulated_rounds(rule, FACTOR, dim=SIMULATED_DIM, seed=self.seed)
+        rule = self._rule_as_plain_averaging if self._is_plain_averaging else self.rule
+        return simulated_rounds(rule, FACTOR, dim=SIMULATED_VECTOR_LENGTH, seed=self.seed)
 
-    def _too_long_to_simulate(self) -> bool:
+    def _is_too_slow_to_simulate(self) -> bool:
         """Return whether simulating consensus round by round would exceed the work limit."""
-        worst, period = min(self.worst_case_rounds or 20_000, 20_000), len(self._cycle)
+        worst, period = min(self.worst_case_rounds or 20_000, 20_000), len(self._matrices)
         if self.exact_averaging is not None and self.exact_averaging.status != "false":
             worst = min(worst, period)
-        circulant = self._plain and squared_symbols(self._cycle) is not None
+        circulant = self._is_plain_averaging and squared_symbols(self._matrices) is not None
         if circulant or (period == 1 and self.symmetric and self.nodes <= DENSE_LIMIT):
             return False
-        return worst * sum(W.nonzeros for W in blocks_of(self._cycle)) / period * SIMULATED_DIM > MAX_SIMULATED_WORK
+        return (
+            worst * sum(W.nonzeros for W in blocks_of(self._matrices)) / period * SIMULATED_VECTOR_LENGTH
+            > MAX_SIMULATED_WORK
+        )
 
     @cached_property
     def messages_per_period(self) -> int | None:
         """Number of point-to-point messages that all nodes send in one period."""
-        return int(self._counts.messages.sum()) if self._cycle else None
+        return int(self._message_counts.messages.sum()) if self._matrices else None
 
     @cached_property
     def messages_per_round(self) -> float:
         """Mean number of messages per round, over the period or over the first 100 random rounds."""
-        return float(self._counts.messages.mean())
+        return float(self._message_counts.messages.mean())
 
     @cached_property
     def messages_per_node_and_round(self) -> float:
@@ -162,8 +171,8 @@ class Costs(Rates):
     @cached_property
     def messages_to_shrink(self) -> float | None:
         """Messages that the busiest node sends to reduce the error 1000-fold (in expectation, if rounds are random)."""
-        rounds = self.worst_case_rounds if self._averages else None
-        if self._random and self.expectation is not None:
+        rounds = self.worst_case_rounds if self._preserves_mean else None
+        if self._is_random and self.expectation is not None:
             rounds = expected_rounds(self.expectation.value, FACTOR)
         if self.failures is not None:
             rounds = self.failures.rounds
@@ -184,31 +193,33 @@ class Costs(Rates):
     def fiedler_value(self) -> float | None:
         """Second smallest Laplacian eigenvalue of the union of all rounds' graphs, unweighted."""
         n = self.nodes
-        if n < 2 or not self._cycle or self.kind == "trees":
+        if n < 2 or not self._matrices or self.kind == "trees":
             return None
-        support = union_of(self._cycle, n)
-        return self._attempt("the Fiedler value", fiedler_value, sparse.csr_array(support + support.T))
+        support = union_of(self._matrices, n)
+        return self._compute_or_note("the Fiedler value", fiedler_value, sparse.csr_array(support + support.T))
 
     @cached_property
-    def _one_graph(self) -> bool:
+    def _is_one_positive_graph(self) -> bool:
         """Whether there is one symmetric graph whose edges all have positive weights."""
         if self.kind == "trees":
             return False  # the complete graph of J is not the graph that carries the messages
         if self.mixing != "doubly-stochastic":
             return False  # on a regular graph, push-sum's matrix is symmetric, but its rounds are of another kind
-        if len(self._cycle) != 1:
-            return self._plain and self.kind == "pairwise"
-        (W,) = self._cycle
-        alone = self._plain and self.connected and self.nodes > 1 and is_symmetric(W)
+        if len(self._matrices) != 1:
+            return self._is_plain_averaging and self.kind == "pairwise"
+        (W,) = self._matrices
+        alone = self._is_plain_averaging and self.connected and self.nodes > 1 and is_symmetric(W)
         return alone and not (W.weight[W.target != W.source] < 0).any()
 
     @cached_property
     def resistance(self) -> Resistances | None:
         """Effective resistance between the two ends of an edge, with every edge a unit resistor. A bridge has 1."""
-        if not self._one_graph:
+        if not self._is_one_positive_graph:
             return None
         nodes, edges, _ = natural_rates(self.rule)
-        return self._attempt("the effective resistance", effective_resistances, adjacency_of_edges(nodes, edges))
+        return self._compute_or_note(
+            "the effective resistance", effective_resistances, adjacency_of_edges(nodes, edges)
+        )
 
     @cached_property
     def acid(self) -> AcidConstants | None:
@@ -217,4 +228,8 @@ class Costs(Rates):
         They belong to the Laplacian in which each edge is weighted by its rate of averaging: chi1 is the inverse of its
         second smallest eigenvalue, and chi2 is half the largest effective resistance of an edge.
         """
-        return self._attempt("the speed-up of A2CiD2", acid_constants_of, self.rule) if self._one_graph else None
+        return (
+            self._compute_or_note("the speed-up of A2CiD2", acid_constants_of, self.rule)
+            if self._is_one_positive_graph
+            else None
+        )

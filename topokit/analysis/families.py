@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import networkx as nx
 from scipy import sparse
 
-from topokit.analysis.shortcuts import are_rounds
+from topokit.analysis.shortcuts import are_rounds_of_one_schedule
 from topokit.building.find_weighting import find_weighting, name_of_weighting
 from topokit.designer import finished
 from topokit.errors import GraphError, InputError, count
@@ -27,7 +27,7 @@ from topokit.text.tables import distinct
 from topokit.topologies.tree_packing import TREE_PACKING
 
 
-class NamedRow(NamedTuple):
+class RowName(NamedTuple):
     """What a row is called."""
 
     name: str
@@ -35,7 +35,7 @@ class NamedRow(NamedTuple):
     has_own_label: bool
 
 
-class Item(NamedTuple):
+class ComparedItem(NamedTuple):
     """One of the things to compare, after it was read."""
 
     label: str | None
@@ -44,9 +44,9 @@ class Item(NamedTuple):
     is_file: bool = False
 
 
-def read_items(what: Any, weights: WeightsLike | None, inputs: Inputs) -> list[Item]:
+def read_compared_items(what: Any, weights: WeightsLike | None, inputs: Inputs) -> list[ComparedItem]:
     """Read the first argument of `topokit.compare`."""
-    pairs = _labelled(what)
+    pairs = _as_labelled_items(what)
     if all(is_name(each) for _, each in pairs):  # they have their own direction
         inputs = replace(inputs, directed=None)
     # As in `design_graph`, a sparse adjacency matrix may have any values.
@@ -57,13 +57,13 @@ def read_items(what: Any, weights: WeightsLike | None, inputs: Inputs) -> list[I
         if not is_text and sum(other.text == name for other in read) > 1:
             name = f"{name} {k}" if is_topology else f"item {k}"
         is_file = is_text and not is_topology
-        items.append(Item(label, Path(name).name if is_file else name, source, is_file))
+        items.append(ComparedItem(label, Path(name).name if is_file else name, source, is_file))
     return items
 
 
-def _labelled(what: Any) -> list[tuple[str | None, ScheduleLike]]:
+def _as_labelled_items(what: Any) -> list[tuple[str | None, ScheduleLike]]:
     """Return the items to compare as (label, item) pairs. The label is None if the item's own name will do."""
-    if are_rounds(what):  # the user may have expected one row for each
+    if are_rounds_of_one_schedule(what):  # the user may have expected one row for each
         return [(f"sequence of {count(len(what), 'graph')}", what)]
     if (
         isinstance(what, str | nx.Graph)
@@ -76,7 +76,7 @@ def _labelled(what: Any) -> list[tuple[str | None, ScheduleLike]]:
     return [(None, item) for item in what]
 
 
-def sizes_for(items: Sequence[Item], sizes: list[int], counts: LabelCounts | None) -> list[int]:
+def resolve_node_counts(items: Sequence[ComparedItem], sizes: list[int], counts: LabelCounts | None) -> list[int]:
     """Check the numbers of nodes against the files. Without any, use the first graph or schedule, or the `counts`."""
     for _, name, source, is_file in items:
         if is_file and isinstance(source.content, Schedule) and len(sizes) == 1 and source.nodes != sizes[0]:
@@ -84,7 +84,7 @@ def sizes_for(items: Sequence[Item], sizes: list[int], counts: LabelCounts | Non
     return sizes or [each.nodes for each in (*(item.source for item in items), counts) if each and each.nodes][:1]
 
 
-class Family(NamedTuple):
+class ScheduleFamily(NamedTuple):
     """The schedules that are compared under one name."""
 
     label: str | None  # the user's label for these schedules, if any
@@ -93,86 +93,86 @@ class Family(NamedTuple):
     points: Sequence[tuple[int, WeightsLike | None, int]]  # the (nodes, weights, seed) of each schedule
 
 
-def family_of(
-    item: Item,
+def expand_to_family(
+    item: ComparedItem,
     sizes: Sequence[int],
     rules: Sequence[WeightsLike | None],
     seeds: Sequence[int],
-    on_network: Mapping[str, Any],
-) -> Family:
+    network_options: Mapping[str, Any],
+) -> ScheduleFamily:
     """Return an item's schedules for all sizes, rules and seeds that apply to it."""
     source, named = item.source, item.source.content
     rules = rules if source.takes_weights else [None]
     if not isinstance(named, Name):
-        return Family(item.label, item.name, source, [(named.nodes, rule, 0) for rule in rules])
+        return ScheduleFamily(item.label, item.name, source, [(named.nodes, rule, 0) for rule in rules])
     if not sizes:
         raise InputError(f"{item.name} is a topology: specify the number of nodes")
     if named.topology == TREE_PACKING:
-        named = replace(named, parameters={**on_network, **named.parameters})
+        named = replace(named, parameters={**network_options, **named.parameters})
     if len(seeds) > 1:
         named.require_repeatable(max(sizes))
     points = product(sizes, rules, seeds if named.is_drawn else seeds[:1])
-    return Family(item.label, item.name, replace(source, content=named), list(points))
+    return ScheduleFamily(item.label, item.name, replace(source, content=named), list(points))
 
 
-class Made(NamedTuple):
+class FamilyMember(NamedTuple):
     """One schedule of a family, without added failures, and the facts about its nodes."""
 
-    family: Family
+    family: ScheduleFamily
     rule: WeightsLike | None
     schedule: Schedule
     facts: Facts
 
 
-def design_all(
-    families: Sequence[Family], weight_options: Mapping[str, Any] | None, tell: Callable[[int], None]
-) -> tuple[list[Made], list[str]]:
+def design_families(
+    families: Sequence[ScheduleFamily], weight_options: Mapping[str, Any] | None, report_progress: Callable[[int], None]
+) -> tuple[list[FamilyMember], list[str]]:
     """Design all schedules that exist, and list those that do not. Raise an error if a family has none at all."""
-    made: list[Made] = []
+    members: list[FamilyMember] = []
     left_out = []
     for family in families:
-        refused = []
+        errors = []
         for nodes, rule, seed in family.points:
             optimal = rule is not None and find_weighting(rule).optimise is not None
             try:
                 schedule, facts = family.source.design(nodes, seed, rule, weight_options if optimal else None)
             except GraphError as error:
-                refused.append(error)
+                errors.append(error)
                 continue
-            made.append(
-                Made(family, rule, schedule if schedule is family.source.content else finished(schedule), facts)
+            members.append(
+                FamilyMember(family, rule, schedule if schedule is family.source.content else finished(schedule), facts)
             )
-            tell(len(made))
-        if len(refused) == len(family.points):
-            is_named = family.name.partition(":")[0] in str(refused[0]).split() or len(families) == 1
-            raise refused[0] if is_named else GraphError(f"{family.name}: {refused[0]}")
-        if refused:
+            report_progress(len(members))
+        if len(errors) == len(family.points):
+            is_named = family.name.partition(":")[0] in str(errors[0]).split() or len(families) == 1
+            raise errors[0] if is_named else GraphError(f"{family.name}: {errors[0]}")
+        if errors:
             number = count(len(family.points), "schedule")
-            left_out.append(f"{family.name}: {len(refused)} of {number} left out: {refused[0]}")
-    return made, left_out
+            left_out.append(f"{family.name}: {len(errors)} of {number} left out: {errors[0]}")
+    return members, left_out
 
 
-def named_rows(made: Sequence[Made], swept: bool, several_rules: bool) -> list[NamedRow]:
+def name_rows(members: Sequence[FamilyMember], is_sweep: bool, several_rules: bool) -> list[RowName]:
     """Name each row. In a sweep, the rows of a family share a name, because other columns distinguish them."""
-    if swept:
-        families = [each.family for each in made]
+    if is_sweep:
+        families = [each.family for each in members]
         return [
-            NamedRow(family.label or family.name, family.label or name_in_words(family.name), bool(family.label))
+            RowName(family.label or family.name, family.label or name_in_words(family.name), bool(family.label))
             for family in families
         ]
-    schedules = [each.schedule for each in made]
+    schedules = [each.schedule for each in members]
     suffix = f"-{schedules[0].nodes}" if len({schedule.nodes for schedule in schedules}) == 1 else ""
     names, labels, sources, worded_sources = [], [], [], []
-    for family, rule, schedule, _ in made:
+    for family, rule, schedule, _ in members:
         names.append(family.label or schedule.name)
         labels.append(family.label or name_in_words(schedule.name.removesuffix(suffix)))
         varied = name_of_weighting(rule) if several_rules and rule is not None else None
         sources.append(varied or family.name)
         worded_source = parameters_in_words(family.name) or family.name
-        has_namesake = any(other.schedule.name == schedule.name and other.family is not family for other in made)
+        has_namesake = any(other.schedule.name == schedule.name and other.family is not family for other in members)
         if varied and has_namesake:
             worded_sources.append(f"{worded_source}, {varied}")
         else:
             worded_sources.append(varied or worded_source)
-    own_labels = [bool(each.family.label) for each in made]
-    return list(map(NamedRow, distinct(names, sources), distinct(labels, worded_sources), own_labels))
+    own_labels = [bool(each.family.label) for each in members]
+    return list(map(RowName, distinct(names, sources), distinct(labels, worded_sources), own_labels))

@@ -61,7 +61,7 @@ class Column:
         return getattr(report, self.marked) if self.marked else self.read(report)
 
 
-class Figure(NamedTuple):
+class ReportLine(NamedTuple):
     """A line of a report that `figure` has registered."""
 
     label: str
@@ -70,7 +70,7 @@ class Figure(NamedTuple):
     text: Callable[[Any], str | None]  # returns the line for a report, or None if it does not apply
 
 
-FIGURES: list[Figure] = []
+FIGURES: list[ReportLine] = []
 
 
 def figure(label: str, *columns: Column) -> Callable[[FunctionT], FunctionT]:
@@ -78,7 +78,7 @@ def figure(label: str, *columns: Column) -> Callable[[FunctionT], FunctionT]:
 
     def register(function: FunctionT) -> FunctionT:
         meaning = " ".join((function.__doc__ or "").split())
-        FIGURES.append(Figure(label, meaning, columns, function))
+        FIGURES.append(ReportLine(label, meaning, columns, function))
         return function
 
     return register
@@ -89,7 +89,7 @@ def columns() -> list[Column]:
     return sorted((column for each in FIGURES for column in each.columns), key=lambda column: column.last)
 
 
-def column_with_memory(column: Column, memory: float, rounds_per_step: int) -> Column:
+def with_distance_heading(column: Column, memory: float, rounds_per_step: int) -> Column:
     """Add the memory and the rounds per step to the headings of the steady distance."""
     if column.key != "steady_distance":
         return column

@@ -13,7 +13,7 @@ from topokit.skew.steady import EQUAL, distance_cell
 from topokit.text.answers import GOAL, finite_means, winner
 from topokit.text.tables import Mean, show
 
-AMPLIFY = "single rounds amplify the differences that each step adds"
+AMPLIFICATION_REASON = "single rounds amplify the differences that each step adds"
 
 
 def check_goal(goal: Goal | None) -> None:
@@ -24,10 +24,10 @@ def check_goal(goal: Goal | None) -> None:
 
 def best_for(goal: Goal, reports: Mapping[str, Sequence[ReportFields]]) -> str:
     """Name the schedules with the best measure of a goal. Each name has one report per seed."""
-    return _best_for_training(reports) if goal == "training" else _best_for_agreement(reports)
+    return _best_for_training_sentence(reports) if goal == "training" else _best_for_agreement_sentence(reports)
 
 
-def _best_for_agreement(reports: Mapping[str, Sequence[ReportFields]]) -> str:
+def _best_for_agreement_sentence(reports: Mapping[str, Sequence[ReportFields]]) -> str:
     rounds = finite_means({name: [each.rounds_to_agree for each in own] for name, own in reports.items()})
     if not rounds:
         return f"No schedule is known to {GOAL}."
@@ -39,9 +39,9 @@ def _best_for_agreement(reports: Mapping[str, Sequence[ReportFields]]) -> str:
     return f"{needs} the fewest rounds to {GOAL}: {least:.6g}."
 
 
-def _best_for_training(reports: Mapping[str, Sequence[ReportFields]]) -> str:
+def _best_for_training_sentence(reports: Mapping[str, Sequence[ReportFields]]) -> str:
     unfit = [name for name, own in reports.items() if any(each.amplifies for each in own)]
-    left_out = f" Left out, because {AMPLIFY}: {listed(unfit, most=3)}." if unfit else ""
+    left_out = f" Left out, because {AMPLIFICATION_REASON}: {listed(unfit, most=3)}." if unfit else ""
     fit = {name: own for name, own in reports.items() if name not in unfit}
     distances = finite_means({name: [each.steady_distance for each in own] for name, own in fit.items()})
     if not distances:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Protocol
 from topokit.analysis.fields import ReportFields, context_of, costs_per_step
 from topokit.analysis.figures import FIGURES, Column, figure
 from topokit.analysis.node_loss import NodeLoss
-from topokit.analysis.rates import LISTED, has_long_run_rate
+from topokit.analysis.rates import MAX_LISTED_ROUNDS, has_long_run_rate
 from topokit.convergence import FACTOR
 from topokit.convergence.stability import MIXED_THRESHOLD
 from topokit.errors import count, factor
@@ -209,8 +209,8 @@ def _describe_beta_of_each_round(report: ReportFields) -> str | None:
         return None
     if len(set(betas)) == 1:
         return f"{betas[0]} in every round"
-    text = ", ".join(betas[:LISTED])
-    if len(betas) > LISTED:
+    text = ", ".join(betas[:MAX_LISTED_ROUNDS])
+    if len(betas) > MAX_LISTED_ROUNDS:
         text += f", ... ({len(betas)} rounds)"
     return text
 
@@ -417,7 +417,7 @@ def _describe_worst_case_with_failures(report: ReportFields) -> str | None:
 @figure("time to agree")
 def _describe_time_to_agree(report: ReportFields) -> str | None:
     """The rounds that reduce the consensus error 1000-fold, as time and as passes through the trace."""
-    return None if report.trace is None else report.trace.verdict()
+    return None if report.trace is None else report.trace.time_to_agree_text()
 
 
 @figure(

@@ -6,10 +6,10 @@ from copy import copy
 from functools import cached_property
 from typing import Any, Self
 
-from topokit.analysis.costs import Costs
+from topokit.analysis.costs import CostMetrics
 
 
-class Metrics(Costs):
+class Metrics(CostMetrics):
     """Computes each metric of a schedule's rule when it is first read. `Report` describes the metrics.
 
     Parameters

@@ -24,7 +24,7 @@ from topokit.registry import WEIGHTS, WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import DRAWS
 
-MAX_LINKS, MAX_NODES = 100, 8  # text shortens longer lists
+MAX_LISTED_LINKS, MAX_LISTED_NODES = 100, 8  # text shortens longer lists
 MAX_OPTIMIZED_NODES = 200  # of a saved schedule; optimizing larger ones again can take minutes
 
 Name = int | str
@@ -70,11 +70,11 @@ class NodeLoss:
         """
         names = before.labels or range(before.nodes)
         living = np.delete(np.arange(before.nodes), lost).tolist()
-        remaining = _links(before)[living][:, living]
+        remaining = _link_matrix(before)[living][:, living]
         parts: dict[int, list[Name]] = {}
         for node, part in zip(living, connected_components(remaining, connection="strong")[1], strict=True):
             parts.setdefault(int(part), []).append(names[node])
-        added = [] if after is None else sorted(zip(*(_links(after) > remaining).nonzero(), strict=True))
+        added = [] if after is None else sorted(zip(*(_link_matrix(after) > remaining).nonzero(), strict=True))
         return cls(
             tuple(names[node] for node in lost),
             len(parts) == 1,
@@ -93,15 +93,15 @@ class NodeLoss:
     def headline(self) -> str:
         """Say whether the survivors are connected, and whether the rest of the report depends on added links."""
         if not self.is_repaired:
-            return f"Without {self._who()},"
+            return f"Without {self._lost_nodes_phrase()},"
         if not self.added_links:
-            return f"Without {self._verdict()}."
+            return f"Without {self._connectivity_phrase()}."
         gap = ""
         if self.remaining_gap:
             gap = f", and {self.remaining_weights} weights give them a spectral gap of {self.remaining_gap:.4g}"
         return (
-            f"Without {self._verdict()}{gap}. A run that loses a node passes its weights on to its neighbours, "
-            f"so the results below need {count(len(self._link_names()), 'added link')}."
+            f"Without {self._connectivity_phrase()}{gap}. A run that loses a node passes its weights on to its neighbours, "
+            f"so the results below need {count(len(self._added_link_names()), 'added link')}."
         )
 
     def gap_text(self) -> str | None:
@@ -114,23 +114,25 @@ class NodeLoss:
     def sentence(self) -> str:
         """Say whether the survivors are connected, and otherwise into which parts they fall."""
         if self.connected:
-            return f"without {self._verdict()}"
-        parts = " | ".join(listed(part, MAX_NODES) for part in self.parts[:MAX_NODES])
-        more = f" | ... ({len(self.parts)} parts)" if len(self.parts) > MAX_NODES else ""
-        return f"without {self._verdict()}: {parts}{more}"
+            return f"without {self._connectivity_phrase()}"
+        parts = " | ".join(listed(part, MAX_LISTED_NODES) for part in self.parts[:MAX_LISTED_NODES])
+        more = f" | ... ({len(self.parts)} parts)" if len(self.parts) > MAX_LISTED_NODES else ""
+        return f"without {self._connectivity_phrase()}: {parts}{more}"
 
     def links_text(self) -> str:
         """List the added links."""
-        links = self._link_names()
-        return (listed(links, MAX_LINKS) or "none") + (" (--json lists all)" if len(links) > MAX_LINKS else "")
+        links = self._added_link_names()
+        return (listed(links, MAX_LISTED_LINKS) or "none") + (
+            " (--json lists all)" if len(links) > MAX_LISTED_LINKS else ""
+        )
 
-    def _who(self) -> str:
-        return f"{'nodes' if len(self.lost) > 1 else 'node'} {listed(self.lost, MAX_NODES)}"
+    def _lost_nodes_phrase(self) -> str:
+        return f"{'nodes' if len(self.lost) > 1 else 'node'} {listed(self.lost, MAX_LISTED_NODES)}"
 
-    def _verdict(self) -> str:
-        return f"{self._who()}, the remaining links {'still' if self.connected else 'do not'} connect the survivors"
+    def _connectivity_phrase(self) -> str:
+        return f"{self._lost_nodes_phrase()}, the remaining links {'still' if self.connected else 'do not'} connect the survivors"
 
-    def _link_names(self) -> list[str]:
+    def _added_link_names(self) -> list[str]:
         """Name each added link once, also if it is used in both directions."""
         arrows: dict[tuple[Name, Name], str] = {}
         for sender, receiver in self.added_links:
@@ -141,7 +143,7 @@ class NodeLoss:
         return [f"{sender}{arrow}{receiver}" for (sender, receiver), arrow in arrows.items()]
 
 
-def remaining_schedule(
+def reweight_remaining_links(
     before: Schedule, lost: Sequence[int], weights: WeightsLike | None = None, given: Links | None = None
 ) -> Schedule:
     """Give new weights to the links of a period that remain: the chosen `weights`, or else the schedule's own.
@@ -152,10 +154,10 @@ def remaining_schedule(
     Examples
     --------
     >>> from topokit import design
-    >>> remaining_schedule(design("ring", 5), [0]) == design("path", 4)
+    >>> reweight_remaining_links(design("ring", 5), [0]) == design("path", 4)
     True
     """
-    union = _links(before)
+    union = _link_matrix(before)
     if given is not None and weights is not None and find_weighting(weights).is_own:
         links = without_nodes(given, lost)
     elif before.period == 1:
@@ -166,14 +168,14 @@ def remaining_schedule(
         messages = map(messages_of_matrix, before.rounds)
         rounds = [[(u, v, None) for u, v in zip(each.source, each.target, strict=True)] for each in messages]
         links = without_nodes(Links(graph, rounds), lost)
-    rule = weights or _own_rule(before)
+    rule = weights or _reusable_weighting(before)
     if rule not in (None, "given"):  # given weights no longer sum to 1
         with suppress(InputError):  # as for uniform weights, which need equal degrees
             return design_links(links, rule)
     return design_links(links)
 
 
-def _own_rule(schedule: Schedule) -> str | None:
+def _reusable_weighting(schedule: Schedule) -> str | None:
     """Return the registered rule that gave a schedule its weights, unless applying it again would take long."""
     rule = schedule.origin.weights
     if rule is None or rule not in WEIGHTS:
@@ -182,7 +184,7 @@ def _own_rule(schedule: Schedule) -> str | None:
     return None if is_slow else rule
 
 
-def _links(schedule: Schedule) -> Any:
+def _link_matrix(schedule: Schedule) -> Any:
     """Return a sparse boolean matrix of who sends (row) to whom (column) in any round."""
     if schedule.trees is None:
         rounds = schedule.rule.connections() or [schedule.round(t) for t in range(DRAWS)]

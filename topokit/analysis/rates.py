@@ -8,7 +8,7 @@ from math import ceil, sqrt
 
 import numpy as np
 
-from topokit.analysis.structure import ReportOrMetrics, Structure, is_one_sided
+from topokit.analysis.structure import ReportOrMetrics, StructureMetrics, is_one_sided
 from topokit.convergence import FACTOR
 from topokit.convergence.averaging import AveragingProof, prove_exact_averaging, simulated_rounds, worst_case_rounds
 from topokit.convergence.expectation import Expectation, expectation_or_reason
@@ -31,13 +31,15 @@ from topokit.spectral.periods import FEW_NODES, common_group, is_small
 from topokit.spectral.products import LARGE, reversible_eigenvalues
 
 MAX_PROOF_WORK = 2e10  # limit on the multiplications of a proof; more would take minutes
-MAX_NODES_SEARCH = 1000  # limit for the worst case of two copies, which has no shortcut
-IMAGINARY = 1e-12  # imaginary parts up to this fraction of the SLEM are treated as 0
-ROUNDING = 1e-13  # approximate rounding error of a computed norm near 1
-ONE_SIDED_ROUNDING = 1e-11  # a smaller gap from an eigenvalue near 1 has fewer than four correct digits
-LISTED = 8  # maximum number of rounds whose values are printed one by one
+MAX_NODES_WITH_TWO_COPIES = 1000  # limit for the worst case of two copies, which has no shortcut
+IMAGINARY_TOLERANCE = 1e-12  # imaginary parts up to this fraction of the SLEM are treated as 0
+NORM_ROUNDING_ERROR = 1e-13  # approximate rounding error of a computed norm near 1
+MIN_RELIABLE_ONE_SIDED_GAP = 1e-11  # a smaller gap from an eigenvalue near 1 has fewer than four correct digits
+MAX_LISTED_ROUNDS = 8  # maximum number of rounds whose values are printed one by one
 RATE = "the rate"  # the gap of push-sum, in a note that it is not known
-LOWER_BOUND = "the spectral gap may be larger: following the error far enough, with enough digits, takes too long"
+GAP_LOWER_BOUND_NOTE = (
+    "the spectral gap may be larger: following the error far enough, with enough digits, takes too long"
+)
 
 
 @dataclass(frozen=True)
@@ -60,26 +62,26 @@ def has_long_run_rate(metrics: ReportOrMetrics) -> bool:
     return is_one_sided(metrics) and not metrics.exact_averaging
 
 
-class Rates(Structure):
+class RateMetrics(StructureMetrics):
     """The part of `Metrics` that concerns convergence."""
 
-    def _spectrum_of(self, W: MixingMatrix) -> Spectrum | None:
-        return self._attempt("the spectrum of a round", spectrum, W) if self._plain else None
+    def _spectrum_of_round(self, W: MixingMatrix) -> Spectrum | None:
+        return self._compute_or_note("the spectrum of a round", spectrum, W) if self._is_plain_averaging else None
 
-    def _rates_of(self, t: int) -> RoundRates:
-        if not self._plain:
+    def _rates_of_round(self, t: int) -> RoundRates:
+        if not self._is_plain_averaging:
             return None, None, None
-        if self.symmetric and self.nonnegative and self._counts.pairs[t] < 2 * (self.nodes - 1):
+        if self.symmetric and self.nonnegative and self._message_counts.pairs[t] < 2 * (self.nodes - 1):
             return 1.0, 0.0, 1.0  # too few links to connect the nodes
-        W = self._cycle[t]
-        if len(self._cycle) > LISTED and self.nodes <= FEW_NODES:
-            return _dense_rates(W)
-        found = self._spectrum_of(W)
+        W = self._matrices[t]
+        if len(self._matrices) > MAX_LISTED_ROUNDS and self.nodes <= FEW_NODES:
+            return _rates_by_dense_eigensolver(W)
+        found = self._spectrum_of_round(W)
         return (None, None, None) if found is None else (found.slem, found.gap, found.beta)
 
-    def _note_lower_bound(self) -> None:
+    def _mark_gap_as_lower_bound(self) -> None:
         self.is_lower_bound = True
-        self._note(LOWER_BOUND)
+        self._add_note(GAP_LOWER_BOUND_NOTE)
 
     @cached_property
     def slem(self) -> float | None:
@@ -101,9 +103,9 @@ class Rates(Structure):
     @cached_property
     def spectrum(self) -> Spectrum | None:
         """The SLEM and beta with their bounds, if the period is one round; otherwise None."""
-        found = self._spectrum_of(self._cycle[0]) if len(self._cycle) == 1 else None
+        found = self._spectrum_of_round(self._matrices[0]) if len(self._matrices) == 1 else None
         if found is not None and found.slem is None:
-            self._note(
+            self._add_note(
                 "the SLEM is not reported: the matrix is not normal, so its eigenvalues cannot be computed reliably"
             )
         return found
@@ -114,14 +116,14 @@ class Rates(Structure):
 
         None if the product is neither normal nor like the plain mean over neighbours, or above 1,000 nodes.
         """
-        if not (self._cycle and (self._plain or is_one_sided(self))) or self.nodes > DENSE_LIMIT:
+        if not (self._matrices and (self._is_plain_averaging or is_one_sided(self))) or self.nodes > DENSE_LIMIT:
             return None
         if self.exact_averaging:
             return (1.0, *[0.0] * (self.nodes - 1))
-        values = eigenvalues(self._cycle) if self._plain else reversible_eigenvalues(self._cycle)
+        values = eigenvalues(self._matrices) if self._is_plain_averaging else reversible_eigenvalues(self._matrices)
         if values is None:
             return None
-        noise = IMAGINARY * np.abs(values[1:]).max(initial=0)
+        noise = IMAGINARY_TOLERANCE * np.abs(values[1:]).max(initial=0)
         return tuple(value if abs(value.imag) > noise else value.real for value in values.tolist())
 
     @cached_property
@@ -129,16 +131,17 @@ class Rates(Structure):
         """The smallest real part of an eigenvalue of W, if the period is one round with reliable eigenvalues."""
         if self.period != 1 or self.kind == "trees":
             return None
-        if self._plain and self.symmetric:
-            return self._attempt("the smallest eigenvalue", smallest_eigenvalue, self._cycle[0])
+        if self._is_plain_averaging and self.symmetric:
+            return self._compute_or_note("the smallest eigenvalue", smallest_eigenvalue, self._matrices[0])
         return None if self.eigenvalues is None else min(value.real for value in self.eigenvalues)
 
     @cached_property
     def rounds(self) -> tuple[RoundReport, ...]:
         """The metrics of each round of the period. Empty for random schedules."""
-        messages, _, max_in, max_out = (counts.tolist() for counts in self._counts)
+        messages, _, max_in, max_out = (counts.tolist() for counts in self._message_counts)
         return tuple(
-            RoundReport(*self._rates_of(t), messages[t], max_in[t], max_out[t]) for t in range(len(self._cycle))
+            RoundReport(*self._rates_of_round(t), messages[t], max_in[t], max_out[t])
+            for t in range(len(self._matrices))
         )
 
     @cached_property
@@ -149,15 +152,15 @@ class Rates(Structure):
         """
         if self.expectation is not None:
             return sqrt(self.expectation.value)
-        return None if self._norm is None else self._norm.value
+        return None if self._period_contraction is None else self._period_contraction.value
 
     @cached_property
-    def _norm(self) -> Contraction | None:
+    def _period_contraction(self) -> Contraction | None:
         found = None if self.exact_averaging is None else self.exact_averaging.norm
-        if found is None and self._cycle and self._plain:
-            found = contraction_of(self._cycle)
+        if found is None and self._matrices and self._is_plain_averaging:
+            found = contraction_of(self._matrices)
             if found is None:
-                self._note("the contraction of the period is not known: computing its norm would take too long")
+                self._add_note("the contraction of the period is not known: computing its norm would take too long")
         return found
 
     @cached_property
@@ -167,38 +170,42 @@ class Rates(Structure):
         If only the columns or only the rows sum to 1, it is the factor in the long run, ``|lambda_2| ** (1 / period)``.
         """
         if has_long_run_rate(self):
-            return self._attempt(RATE, asymptotic_rate, self._cycle) if self.slem is None else self.slem
-        if self._norm is None:
+            return self._compute_or_note(RATE, asymptotic_rate, self._matrices) if self.slem is None else self.slem
+        if self._period_contraction is None:
             return self.contraction
         if self.exact_averaging:
-            return self._norm.value if self.period == 1 else 0.0  # the root of a rounding error would be meaningless
-        if not self._norm.accurate:
-            self._note_lower_bound()
-        return self._norm.per_round
+            return (
+                self._period_contraction.value if self.period == 1 else 0.0
+            )  # the root of a rounding error would be meaningless
+        if not self._period_contraction.accurate:
+            self._mark_gap_as_lower_bound()
+        return self._period_contraction.per_round
 
     @cached_property
     def worst_case_rounds(self) -> int | None:
         """Rounds needed to reduce the consensus error 1000-fold in the worst case."""
-        if self._plain and not self.connected:
+        if self._is_plain_averaging and not self.connected:
             return None
-        if self._averages_by_product and self._needs_all_exact_rounds():
+        if self._only_product_preserves_mean and self._agrees_only_when_exact():
             return self.exact_after
-        if is_one_sided(self) or self._averages_by_product:
+        if is_one_sided(self) or self._only_product_preserves_mean:
             push_sum = self.mixing == "column-stochastic"
-            return self._attempt("the worst case", rounds_to_agree, self._cycle, FACTOR, push_sum=push_sum)
-        if not self._averages:
+            return self._compute_or_note("the worst case", rounds_to_agree, self._matrices, FACTOR, push_sum=push_sum)
+        if not self._preserves_mean:
             return None
-        if self.copies > 1 and self.nodes > MAX_NODES_SEARCH:
-            self._note(f"the worst case of a schedule with two copies is not computed above {MAX_NODES_SEARCH} nodes")
+        if self.copies > 1 and self.nodes > MAX_NODES_WITH_TWO_COPIES:
+            self._add_note(
+                f"the worst case of a schedule with two copies is not computed above {MAX_NODES_WITH_TWO_COPIES} nodes"
+            )
             return None
-        worst = self._attempt("the worst case", worst_case_rounds, self._cycle, FACTOR, copies=self.copies)
+        worst = self._compute_or_note("the worst case", worst_case_rounds, self._matrices, FACTOR, copies=self.copies)
         if worst is None:
-            self._note(
+            self._add_note(
                 f"the worst-case consensus error did not drop {FACTOR}-fold in any number of rounds that was tried"
             )
         return worst
 
-    def _needs_all_exact_rounds(self) -> bool:
+    def _agrees_only_when_exact(self) -> bool:
         """Return whether even random values agree only when the mean is exact. This needs no dense product."""
         return self.exact_after is not None and simulated_rounds(self.rule, FACTOR) == self.exact_after
 
@@ -210,43 +217,51 @@ class Rates(Structure):
         periods gives the same gap. Random rounds, two copies and push-sum have 1 - `contraction_per_round`.
         """
         if isinstance(self.rule, Failing) and self.failures is not None:
-            return self._attempt("the spectral gap", gap_under_failures, self.rule, self.failures)
+            return self._compute_or_note("the spectral gap", gap_under_failures, self.rule, self.failures)
         if self.spectrum is not None and self.spectrum.gap is not None:
-            return self._without_rounding(self.spectrum.gap)  # more accurate than a subtraction, if it is small
-        rate = self._sustained_rate()
-        return None if rate is None else self._without_rounding(1 - rate)
+            return self._snap_gap_to_0_or_1(self.spectrum.gap)  # more accurate than a subtraction, if it is small
+        rate = self._sustained_contraction_per_round()
+        return None if rate is None else self._snap_gap_to_0_or_1(1 - rate)
 
-    def _without_rounding(self, gap: float) -> float:
+    def _snap_gap_to_0_or_1(self, gap: float) -> float:
         """Return exactly 0 or 1 for a gap that differs from it only by rounding errors."""
-        if gap > 1 - ROUNDING and self._averages and not self.exact_averaging and self._sustained_rate():
+        if (
+            gap > 1 - NORM_ROUNDING_ERROR
+            and self._preserves_mean
+            and not self.exact_averaging
+            and self._sustained_contraction_per_round()
+        ):
             return min(gap, 1 - EPS)  # the gap 1 means exact averaging
-        if abs(gap) < (ONE_SIDED_ROUNDING if is_one_sided(self) else ROUNDING) and self._must_converge():
-            self._note_lower_bound()
+        if (
+            abs(gap) < (MIN_RELIABLE_ONE_SIDED_GAP if is_one_sided(self) else NORM_ROUNDING_ERROR)
+            and self._is_gap_certainly_positive()
+        ):
+            self._mark_gap_as_lower_bound()
             return 0.0
-        return float(round(gap)) if abs(gap - round(gap)) < ROUNDING else gap
+        return float(round(gap)) if abs(gap - round(gap)) < NORM_ROUNDING_ERROR else gap
 
-    def _must_converge(self) -> bool:
+    def _is_gap_certainly_positive(self) -> bool:
         """Return whether the gap is certainly positive, because connected nodes all keep a part of their values."""
-        keep = (W.to_csr().diagonal().all() for W in blocks_of(self._cycle))
-        return bool(self._cycle and self.copies == 1 and self.connected and self.nonnegative and all(keep))
+        keep = (W.to_csr().diagonal().all() for W in blocks_of(self._matrices))
+        return bool(self._matrices and self.copies == 1 and self.connected and self.nonnegative and all(keep))
 
-    def _sustained_rate(self) -> float | None:
+    def _sustained_contraction_per_round(self) -> float | None:
         """Return the contraction per round over the periods that reduce the error 1000-fold."""
-        rounds, rate = self._cycle, self.contraction_per_round
-        if not (rounds and self._plain and self.connected) or common_group(rounds) is not None:
+        rounds, rate = self._matrices, self.contraction_per_round
+        if not (rounds and self._is_plain_averaging and self.connected) or common_group(rounds) is not None:
             return rate
         if self.contraction is not None and not 1 / FACTOR < self.contraction < LARGE:
             return rate  # one period decides
         if not is_small(rounds):
-            found = self._attempt("the contraction of several periods", sustained_contraction, rounds, FACTOR)
+            found = self._compute_or_note("the contraction of several periods", sustained_contraction, rounds, FACTOR)
             if found is None or not found[1]:
-                self._note_lower_bound()
+                self._mark_gap_as_lower_bound()
             return rate if found is None else found[0]
         if is_normal(product := period_product(rounds)) or self.worst_case_rounds is None:
             return rate
         periods = ceil(self.worst_case_rounds / len(rounds))
         norm = product_norm(np.linalg.matrix_power(product - 1 / self.nodes, periods))
-        return self._attempt("the contraction of several periods", rate_over, rounds, periods, norm)
+        return self._compute_or_note("the contraction of several periods", rate_over, rounds, periods, norm)
 
     @cached_property
     def expectation(self) -> Expectation | None:
@@ -254,9 +269,9 @@ class Rates(Structure):
 
         A random round multiplies the expected squared consensus error by at most this factor.
         """
-        found = expectation_or_reason(self.rule) if self._random and self.kind != "failures" else None
+        found = expectation_or_reason(self.rule) if self._is_random and self.kind != "failures" else None
         if isinstance(found, str):
-            self._note(f"the expected contraction {found}")
+            self._add_note(f"the expected contraction {found}")
             return None
         return found
 
@@ -270,53 +285,53 @@ class Rates(Structure):
         """The result of checking whether one period averages exactly, that is, whether its product is J."""
         if self.rule in KEPT_PROOFS:
             return KEPT_PROOFS[self.rule]
-        prove = partial(prove_exact_averaging, self._cycle, copies=self.copies, max_work=MAX_PROOF_WORK)
-        return self._attempt("exact averaging", prove) if self._averages else None
+        prove = partial(prove_exact_averaging, self._matrices, copies=self.copies, max_work=MAX_PROOF_WORK)
+        return self._compute_or_note("exact averaging", prove) if self._preserves_mean else None
 
     @cached_property
     def exact_after(self) -> int | None:
         """Smallest number of rounds, starting at round 0, after which every node provably holds the average."""
-        if not self._averages or self.exact_averaging is None or self.exact_averaging.status == "numerical":
+        if not self._preserves_mean or self.exact_averaging is None or self.exact_averaging.status == "numerical":
             return None
-        search = partial(exact_after, self._cycle, copies=self.copies, max_work=MAX_PROOF_WORK)
-        return self._attempt("exactness before or after a period", search)
+        search = partial(exact_after, self._matrices, copies=self.copies, max_work=MAX_PROOF_WORK)
+        return self._compute_or_note("exactness before or after a period", search)
 
     @cached_property
     def windows(self) -> Windows | None:
         """How well the schedule averages if it starts at any round of the period, not only at round 0."""
-        if len(self._cycle) < 2 or self.exact_averaging is None:
+        if len(self._matrices) < 2 or self.exact_averaging is None:
             return None
-        return self._attempt("the worst start round", worst_window, self._cycle, copies=self.copies)
+        return self._compute_or_note("the worst start round", worst_window, self._matrices, copies=self.copies)
 
     @cached_property
     def push_pull(self) -> PushPullProof | None:
         """Rounds until parameters have spread down the tree (pull) and gradients are summed at its root (push)."""
-        return prove_push_pull(self._cycle) if self._cycle and self.mixing == "push-pull" else None
+        return prove_push_pull(self._matrices) if self._matrices and self.mixing == "push-pull" else None
 
     @cached_property
     def perron(self) -> tuple[float, float] | None:
         """Range of the limiting weights that push-sum divides by, at the end of a period."""
-        if self.mixing != "column-stochastic" or not self._cycle or not self.nonnegative:
+        if self.mixing != "column-stochastic" or not self._matrices or not self.nonnegative:
             return None
-        weights = self._attempt("the Perron vector", self._perron_vector)
+        weights = self._compute_or_note("the Perron vector", self._compute_perron_vector)
         return None if weights is None else (float(self.nodes * weights.min()), float(self.nodes * weights.max()))
 
-    def _perron_vector(self) -> FloatArray | None:
-        W = self._cycle[0]
+    def _compute_perron_vector(self) -> FloatArray | None:
+        W = self._matrices[0]
         if self.period != 1:
-            product = dense_product(self._cycle)
+            product = dense_product(self._matrices)
             W = MixingMatrix.from_matrix(product / product.sum(axis=0))  # the errors of the sums grow with the length
         if not (W.weight[W.target == W.source] > 0).any():
-            self._note("no node has a self-loop, so the push-sum weights may not converge")
+            self._add_note("no node has a self-loop, so the push-sum weights may not converge")
             return None
         try:
             return perron_vector(W)
         except GraphError:  # rounds without self weights can be connected although their product is not
-            self._note("the product of the period is not connected, so some push-sum weights may vanish")
+            self._add_note("the product of the period is not connected, so some push-sum weights may vanish")
             return None
 
 
-def _dense_rates(W: MixingMatrix) -> RoundRates:
+def _rates_by_dense_eigensolver(W: MixingMatrix) -> RoundRates:
     """Return the rates of a small round. Without the bounds of `spectrum`, this is fast enough for long periods."""
     error = W.to_dense() - 1 / W.nodes
     square = error.T @ error

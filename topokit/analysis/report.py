@@ -15,8 +15,8 @@ from typing import Any, Self, TypeVar
 
 from topokit.analysis.costs import diverges_with_failures
 from topokit.analysis.fields import ReportContext, ReportFields, context_of, costs_per_step, notes_so_far
-from topokit.analysis.figures import Figure, column_with_memory, columns
-from topokit.analysis.goals import AMPLIFY
+from topokit.analysis.figures import ReportLine, columns, with_distance_heading
+from topokit.analysis.goals import AMPLIFICATION_REASON
 from topokit.analysis.lines import FIGURES, describe_steady_distance
 from topokit.analysis.metrics import Metrics
 from topokit.analysis.rates import RoundReport
@@ -32,26 +32,34 @@ __all__ = ["Degree", "Report", "RoundReport", "answer", "main_lines"]
 
 ReportT = TypeVar("ReportT", bound="Report")
 
-NO_DISTANCE = (
+NO_DISTANCE_REASON = (
     "it is computed for synchronous rounds whose rows sum to 1, with one model per node, up to 5,000 nodes, and "
     "periods that are not very long or dense"
 )
 # These lines come before the spectral gap.
-FIRST_LINES = ("lost nodes", "added links", "remaining links", "trace", "active nodes", "expected rounds", "drift")
-MAIN_LINES = (
+LABELS_BEFORE_GAP = (
+    "lost nodes",
+    "added links",
+    "remaining links",
+    "trace",
+    "active nodes",
+    "expected rounds",
+    "drift",
+)
+LABELS_AFTER_GAP = (
     *("steady distance", "smallest eigenvalue"),
     *("exact averaging", "push-pull", "trees", "peers per node", "messages", "weights", "optimal weights"),
     *("seconds", "per step", "disagreement", "note"),
 )
 # These measures explain a schedule, but no goal ranks by them.
-THEORY = (
+THEORY_LABELS = (
     *("spectral gap", "beta", "smallest eigenvalue", "beta of each round", "bounds", "contraction"),
     *("expected contraction", "effective neighbours", "effective mixing time", "disagreement", "transient iterations"),
     *("Fiedler value", "resistance", "A2CiD2"),
 )
-THEORY_COLUMNS = {column.key: column for each in FIGURES if each.label in THEORY for column in each.columns}
+THEORY_COLUMNS = {column.key: column for each in FIGURES if each.label in THEORY_LABELS for column in each.columns}
 
-MAIN_FIGURES = [each for each in FIGURES if each.label in ("spectral gap", *FIRST_LINES, *MAIN_LINES)]
+MAIN_FIGURES = [each for each in FIGURES if each.label in ("spectral gap", *LABELS_BEFORE_GAP, *LABELS_AFTER_GAP)]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -109,7 +117,7 @@ class Report(ReportFields):
             elif metrics.computes(name):
                 values[name] = partial(getattr, metrics, name)
         values["notes"] = partial(_compute_all_notes, metrics, names)
-        return _with_source(cls(**values), metrics)
+        return _attach_source(cls(**values), metrics)
 
     def figures(self) -> dict[str, Any]:
         """Compute all metrics, and return them by name."""
@@ -120,7 +128,7 @@ class Report(ReportFields):
         values = self._known_fields() | figures
         if isinstance(self._source, Metrics):
             return self.of(self._source, **values)
-        return _with_source(type(self)(**values), self._source)
+        return _attach_source(type(self)(**values), self._source)
 
     def _known_fields(self) -> dict[str, Any]:
         """Return the fields that need no computation, with the notes so far."""
@@ -152,7 +160,7 @@ class Report(ReportFields):
             source = lazy._source
         for name, value in known.items():
             object.__setattr__(self, name, value)
-        _with_source(self, source)
+        _attach_source(self, source)
 
     def to_dict(self) -> dict[str, Any]:
         """Return the report as a JSON-serializable dict. The keys are stable across versions.
@@ -204,7 +212,7 @@ class Report(ReportFields):
             "simulated": values.pop("simulated_rounds"),
             "seed": values.pop("seed"),
         }
-        expectation = _plain(values.pop("expectation")) or {}
+        expectation = _to_json_value(values.pop("expectation")) or {}
         values["expected_contraction"] = expectation.get("value")
         values |= {f"expectation_{key}": expectation.get(key) for key in ("method", "interval", "confidence")}
         if (prediction := values.pop("prediction")) is not None:
@@ -218,7 +226,7 @@ class Report(ReportFields):
                 del values[key]
         for key in ("faults", "notes", "rounds", "eigenvalues"):  # put the long lists last, for readability
             values[key] = values.pop(key)
-        return {name: _plain(value) for name, value in values.items()}
+        return {name: _to_json_value(value) for name, value in values.items()}
 
     def __str__(self) -> str:
         return "\n".join(
@@ -239,10 +247,10 @@ class Report(ReportFields):
         >>> dict(analyze(design("hypercube", 16)).lines())["spectral gap"]
         '0.4 (SLEM 0.6, beta 0.6)'
         """
-        return _lines(self, FIGURES)
+        return _format_lines(self, FIGURES)
 
 
-def _with_source(report: ReportT, source: Metrics | ReportContext) -> ReportT:
+def _attach_source(report: ReportT, source: Metrics | ReportContext) -> ReportT:
     """Finish a new report by giving it its calculator or its context."""
     if source != ReportContext():
         object.__setattr__(report, "_source", source)
@@ -260,10 +268,10 @@ def _compute_all_notes(metrics: Metrics, field_names: Iterable[str]) -> tuple[st
 def compute_full_report(report: Report) -> Report:
     """Compute all metrics of a lazy report. The result keeps no mixing matrices in memory."""
     full_report = type(report)(**report.figures())
-    return _with_source(full_report, context_of(report))
+    return _attach_source(full_report, context_of(report))
 
 
-def _lines(report: Report, figures: Iterable[Figure]) -> list[tuple[str, str]]:
+def _format_lines(report: Report, figures: Iterable[ReportLine]) -> list[tuple[str, str]]:
     said = ((each.label, each.text(report)) for each in figures)
     return [(label, text) for label, text in said if text] + [("note", note) for note in notes_so_far(report)]
 
@@ -271,7 +279,9 @@ def _lines(report: Report, figures: Iterable[Figure]) -> list[tuple[str, str]]:
 def grouped_lines(report: Report) -> tuple[list[tuple[str, str]], list[tuple[str, str]]]:
     """Return the lines of a report that are not theory, and those that are."""
     lines = report.lines()
-    return [line for line in lines if line[0] not in THEORY], [line for line in lines if line[0] in THEORY]
+    return [line for line in lines if line[0] not in THEORY_LABELS], [
+        line for line in lines if line[0] in THEORY_LABELS
+    ]
 
 
 def answer(report: Report) -> str:
@@ -285,12 +295,12 @@ def answer(report: Report) -> str:
     """
     for_training = report.goal == "training"
     sentence = _training_sentence(report) if for_training else _speed_sentence(report)
-    if not for_training and report.trace is not None and (verdict := report.trace.verdict()):
+    if not for_training and report.trace is not None and (verdict := report.trace.time_to_agree_text()):
         sentence += f" That is {verdict}."
     return sentence if report.without is None else f"{report.without.headline()} {sentence}"
 
 
-def rounds_of_answer(report: Report) -> int | None:
+def stated_rounds_to_agree(report: Report) -> int | None:
     """Return the number of rounds that `answer` states."""
     if report.failures is not None:
         return report.failures.worst_case or report.failures.rounds
@@ -299,12 +309,12 @@ def rounds_of_answer(report: Report) -> int | None:
 
 def _training_sentence(report: Report) -> str:
     if report.amplifies:
-        return f"{report.name} does not suit training: {AMPLIFY}."
+        return f"{report.name} does not suit training: {AMPLIFICATION_REASON}."
     if diverges_with_failures(report):
         return _speed_sentence(report)
     distance = describe_steady_distance(report)
     if distance is None:
-        return f"{report.name} has no steady distance in training: {NO_DISTANCE}."
+        return f"{report.name} has no steady distance in training: {NO_DISTANCE_REASON}."
     return f"{report.name} has a steady distance of {distance}."
 
 
@@ -325,10 +335,10 @@ def _speed_sentence(report: Report) -> str:
         return f"{report.name} {pace(report.rounds_to_agree, exact=False, random=True)}."
     if report.gap_per_round is not None:
         return f"{gap_sentence(report.name, report.gap_per_round, report.period)}."
-    return f"{report.name}: {_without_gap(report)}."
+    return f"{report.name}: {_explain_missing_gap(report)}."
 
 
-def _without_gap(report: Report) -> str:
+def _explain_missing_gap(report: Report) -> str:
     if report.push_pull is not None:
         return f"for push-pull methods, {report.push_pull.sentence()}"
     if (factor := report.expected_contraction) is not None:
@@ -340,35 +350,37 @@ def _without_gap(report: Report) -> str:
 
 def main_lines(report: Report) -> list[tuple[str, str]]:
     """Return the spectral gap and the few other lines of a report that explain its `answer`, as (label, text)."""
-    every = _lines(report, MAIN_FIGURES)
-    lines = [line for label in MAIN_LINES for line in every if line[0] == label]
+    every = _format_lines(report, MAIN_FIGURES)
+    lines = [line for label in LABELS_AFTER_GAP for line in every if line[0] == label]
     if report.gap_per_round is not None:
         is_exact = report.gap_per_round == 1 and report.period
         scale = "as for every schedule that averages exactly" if is_exact else "0 never mixes, 1 is best"
         lines.insert(0, ("spectral gap", f"{gap_words(report.gap_per_round, report.period)} ({scale})"))
-    return [line for line in every if line[0] in FIRST_LINES] + lines
+    return [line for line in every if line[0] in LABELS_BEFORE_GAP] + lines
 
 
-def key_figures(r: Report) -> dict[str, str]:
+def key_figures(report: Report) -> dict[str, str]:
     """Return the metrics that a comparison would show, as a dict from label to text. Missing ones are omitted."""
-    context = context_of(r)
+    context = context_of(report)
     shown = (
-        column_with_memory(column, context.memory, context.rounds_per_step) for column in columns() if not column.of_row
+        with_distance_heading(column, context.memory, context.rounds_per_step)
+        for column in columns()
+        if not column.of_row
     )
-    cells = {column.title or column.heading: column.shown(r) for column in shown}
+    cells = {column.title or column.heading: column.shown(report) for column in shown}
     return {heading: show(value) for heading, value in cells.items() if value is not None}
 
 
-def _plain(value: Any) -> Any:
+def _to_json_value(value: Any) -> Any:
     """Convert to JSON values: fractions to text, tuples to lists, complex numbers to pairs, infinity to None."""
     if isinstance(value, int | float):  # most values of a long period
         return None if value in (inf, -inf) else value
     if is_dataclass(value) and not isinstance(value, type):
-        return {each.name: _plain(getattr(value, each.name)) for each in fields(value)}
+        return {each.name: _to_json_value(getattr(value, each.name)) for each in fields(value)}
     if isinstance(value, Mapping):
-        return {key: _plain(inner) for key, inner in value.items()}
+        return {key: _to_json_value(inner) for key, inner in value.items()}
     if isinstance(value, (list, tuple)):
-        return [_plain(inner) for inner in value]
+        return [_to_json_value(inner) for inner in value]
     if isinstance(value, complex):
         return [value.real, value.imag]
     return str(value) if isinstance(value, Fraction) else value

@@ -46,19 +46,19 @@ def are_matrices(what: object) -> bool:
 
 def is_several(what: object) -> bool:
     """Return whether `what` is a list of schedules, names or graphs, and not the rounds of one period."""
-    if not isinstance(what, list | tuple) or are_rounds(what):
+    if not isinstance(what, list | tuple) or are_rounds_of_one_schedule(what):
         return False
     return not readers.objects.needs_conversion(what) and not all(map(are_matrices, what))
 
 
-def are_rounds(what: Any) -> bool:
+def are_rounds_of_one_schedule(what: Any) -> bool:
     """Return whether `what` is a list of graphs that cannot be several schedules, because one is disconnected."""
     return topokit.schedule.given.are_graphs(what) and not all(
         len(graph) and nx.is_strongly_connected(graph.to_directed(as_view=True)) for graph in what
     )
 
 
-def _are_weights(what: Any) -> bool:
+def _are_raw_mixing_matrices(what: Any) -> bool:
     """Return whether `what` is matrices to use as they are, which allows weights that no schedule may have."""
     if not are_matrices(what):
         return False
@@ -130,7 +130,7 @@ def prove_exact_averaging(
     facts = None
     if keywords or weights is not None or not are_matrices(rounds):
         schedule, facts = Source.alone(rounds, Inputs.of(keywords), weights).design(nodes, None, weights)
-        period, copies = _period(facts.unmeasured().failing(schedule)[0])
+        period, copies = _rounds_and_copies(facts.unmeasured().failing(schedule)[0])
     period = list(period) if isinstance(period, Iterator) else period
     _warn_if_one_sided(period, "the proof", copies)
     proof = averaging.prove_exact_averaging(period, copies=copies, max_work=max_work)
@@ -194,7 +194,7 @@ def worst_case_rounds(
     >>> worst_case_rounds("ring", nodes=12)
     74
     """
-    if not keywords and weights is None and _are_weights(rounds):
+    if not keywords and weights is None and _are_raw_mixing_matrices(rounds):
         matrices: Any = list(rounds) if isinstance(rounds, Iterator) else rounds
         return worst_case_of_any(matrices, factor, copies)
     base, facts = Source.alone(rounds, Inputs.of(keywords), weights).design(nodes, None, weights)
@@ -204,11 +204,11 @@ def worst_case_rounds(
         facts = facts.unmeasured()
     (schedule,) = facts.failing(base)
     if isinstance(rule := schedule.rule, Failing) and rule.base.period and factor == FACTOR:
-        found = with_worst_case(rule, under_failures(rule))
-        if found.worst_case is None:
-            warn_of(f"the worst case is not known; {schedule.name} {found.pace()}")
-        return found.worst_case
-    period, copies = _period(schedule)
+        expected = with_worst_case(rule, under_failures(rule))
+        if expected.worst_case is None:
+            warn_of(f"the worst case is not known; {schedule.name} {expected.pace()}")
+        return expected.worst_case
+    period, copies = _rounds_and_copies(schedule)
     return worst_case_of_any(period, factor, copies)
 
 
@@ -269,7 +269,7 @@ def simulate_consensus(
     [1.0, 0.0]
     """
     rule: Any = rounds
-    if keywords or weights is not None or not (isinstance(rounds, Kind) or _are_weights(rounds)):
+    if keywords or weights is not None or not (isinstance(rounds, Kind) or _are_raw_mixing_matrices(rounds)):
         given = Schedule(rounds) if isinstance(rounds, Kind) else rounds
         schedule, facts = Source.alone(given, Inputs.of(keywords), weights).design(nodes, None, weights)
         warn_of_columns(facts.links, keywords.get("header"))
@@ -326,7 +326,7 @@ def slem(
     >>> round(slem("hypercube", 16), 12)
     0.6
     """
-    W = _one_matrix(matrix, nodes, weights, keywords)
+    W = _as_single_matrix(matrix, nodes, weights, keywords)
     if (rule := one_sided([W])) is None:
         return spectral.slem(W)
     metrics = Metrics(rule)
@@ -380,7 +380,7 @@ def beta(
     >>> beta(np.eye(3))
     1.0
     """
-    W = _one_matrix(matrix, nodes, weights, keywords)
+    W = _as_single_matrix(matrix, nodes, weights, keywords)
     _warn_if_one_sided([W], "beta")
     return spectral.beta(W)
 
@@ -435,7 +435,7 @@ def fiedler_value(graph: ScheduleLike, nodes: int | None = None, **keywords: Unp
     return metrics.fiedler_value
 
 
-def _period(schedule: Schedule) -> tuple[Any, int]:
+def _rounds_and_copies(schedule: Schedule) -> tuple[Any, int]:
     """Return the rounds of a period and the copies per node."""
     if not isinstance(schedule.rule, Cyclic):
         raise InputError(f"{schedule.name} has random rounds and no period; use topokit.analyze instead")
@@ -452,8 +452,8 @@ def _warn_if_one_sided(period: Any, what: str, copies: int = 1) -> None:
         )
 
 
-def _one_matrix(what: ScheduleLike, nodes: int | None, weights: WeightsLike | None, keywords: Keywords) -> Any:
-    if not keywords and weights is None and _are_weights(what):
+def _as_single_matrix(what: ScheduleLike, nodes: int | None, weights: WeightsLike | None, keywords: Keywords) -> Any:
+    if not keywords and weights is None and _are_raw_mixing_matrices(what):
         return what
     schedule = as_schedule(what, nodes, weights=weights, **keywords)
     if schedule.period != 1 or schedule.copies != 1:

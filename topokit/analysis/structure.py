@@ -45,7 +45,7 @@ def is_one_sided(metrics: ReportOrMetrics) -> bool:
     return bool(is_declared and metrics.period and metrics.nonnegative and not metrics.doubly_stochastic)
 
 
-class Structure:
+class StructureMetrics:
     """The part of `Metrics` that concerns the structure of the rounds."""
 
     symmetric: bool | None
@@ -67,10 +67,14 @@ class Structure:
         self.unknown: Mapping[str, str] = {}
         self.is_lower_bound = False
 
-        self._cycle: Sequence[MixingMatrix] = ()  # the rounds of a period
-        self._random = not isinstance(rule, Cyclic)
-        self._plain = False  # whether rounds are x <- W x with doubly stochastic W, as all convergence rates assume
-        self._averages = False  # whether a period preserves the mean, or has two copies per node and averages the first
+        self._matrices: Sequence[MixingMatrix] = ()  # the rounds of a period
+        self._is_random = not isinstance(rule, Cyclic)
+        self._is_plain_averaging = (
+            False  # whether rounds are x <- W x with doubly stochastic W, as all convergence rates assume
+        )
+        self._preserves_mean = (
+            False  # whether a period preserves the mean, or has two copies per node and averages the first
+        )
         if isinstance(rule, Cyclic):
             self._inspect_period(rule)
         else:
@@ -82,47 +86,53 @@ class Structure:
         self.symmetric = claims.symmetric
         self.doubly_stochastic = claims.doubly_stochastic
         self.nonnegative = claims.nonnegative
-        self._plain = self.mixing == "doubly-stochastic" and self.kind not in ("teleport", "failures")
+        self._is_plain_averaging = self.mixing == "doubly-stochastic" and self.kind not in ("teleport", "failures")
         if isinstance(rule, Failing):
-            without_failures = Structure(rule.base)
+            without_failures = StructureMetrics(rule.base)
             self.connected = without_failures.connected
             self.faults = without_failures.faults
 
     def _inspect_period(self, rule: Cyclic) -> None:
         """Set the properties of the weights by checking each round."""
-        self._cycle = rule.rounds
+        self._matrices = rule.rounds
         self.period = rule.period
         self.symmetric = "symmetric" not in self.faults
         self.doubly_stochastic = "doubly_stochastic" not in self.faults
         self.nonnegative = "nonnegative" not in self.faults
         self.connected = "connected" not in self.faults
-        self._plain = self.copies == 1 and self.doubly_stochastic
+        self._is_plain_averaging = self.copies == 1 and self.doubly_stochastic
         only_product_matters = self.mixing == "row-stochastic" or self.copies == 2
-        self._averages = self._plain or (only_product_matters and averages(rule))
-        if self._averages:
+        self._preserves_mean = self._is_plain_averaging or (only_product_matters and averages(rule))
+        if self._preserves_mean:
             return
         if is_one_sided(self):
             if self.mixing == "row-stochastic":
-                self._note("the columns do not sum to 1, so the nodes agree on a weighted mean, and not on the mean")
+                self._add_note(
+                    "the columns do not sum to 1, so the nodes agree on a weighted mean, and not on the mean"
+                )
         elif self.mixing != "push-pull":
-            self._note("a row or column does not sum to 1, so the convergence rates of plain averaging do not apply")
+            self._add_note(
+                "a row or column does not sum to 1, so the convergence rates of plain averaging do not apply"
+            )
 
     @property
-    def _averages_by_product(self) -> bool:
+    def _only_product_preserves_mean(self) -> bool:
         """Whether single rounds change the mean, but the product of a period preserves it."""
-        return self._averages and self.copies == 1 and not self._plain
+        return self._preserves_mean and self.copies == 1 and not self._is_plain_averaging
 
-    def _note(self, text: str) -> None:
+    def _add_note(self, text: str) -> None:
         if text not in self.notes:
             self.notes = (*self.notes, text)
 
-    def _attempt(self, what: str, find: Callable[P, ValueT], *values: P.args, **named: P.kwargs) -> ValueT | None:
+    def _compute_or_note(
+        self, subject: str, compute: Callable[P, ValueT], *args: P.args, **kwargs: P.kwargs
+    ) -> ValueT | None:
         """Call `find`. If it raises `ConvergenceError`, add a note that `what` is not known, and return None."""
         try:
-            return find(*values, **named)
+            return compute(*args, **kwargs)
         except ConvergenceError as error:
-            self.unknown = {**self.unknown, what: f"{what} is not known: {error}"}
-            self._note(self.unknown[what])
+            self.unknown = {**self.unknown, subject: f"{subject} is not known: {error}"}
+            self._add_note(self.unknown[subject])
             return None
 
     @cached_property
@@ -136,30 +146,32 @@ class Structure:
 
         The properties are ``symmetric``, ``doubly_stochastic``, ``nonnegative`` and ``connected``.
         """
-        found = {what: fault for what in EXPECTED if (fault := first_fault(self._cycle, what)) is not None}
+        found = {what: fault for what in EXPECTED if (fault := first_fault(self._matrices, what)) is not None}
         try:
-            if self._cycle:
-                check_connected(self._cycle, self.copies)
+            if self._matrices:
+                check_connected(self._matrices, self.copies)
         except ScheduleError as error:
             found["connected"] = str(error)
         return found
 
     @cached_property
-    def _counts(self) -> Counts:
+    def _message_counts(self) -> Counts:
         if isinstance(self.rule, Failing) and self.rule.base.period:
-            self._note("peers and messages include those of failed links")
+            self._add_note("peers and messages include those of failed links")
             return counts_by_round(self.rule.base)  # only whole periods give the exact mean
-        if self._random:
+        if self._is_random:
             lost = ", including those of failed links" if isinstance(self.rule, Failing) else ""
-            self._note(f"peers and messages are counted in rounds 0 to {DRAWN - 1}{lost}")
+            self._add_note(f"peers and messages are counted in rounds 0 to {DRAWN - 1}{lost}")
         return counts_by_round(self.rule)
 
     @cached_property
     def in_degree(self) -> Degree:
         """Number of peers that a node receives from. Random schedules are measured on their first 100 rounds."""
-        return Degree(int(self._counts.max_in_degree.max()), float(np.mean(self._counts.pairs / self.nodes)))
+        return Degree(
+            int(self._message_counts.max_in_degree.max()), float(np.mean(self._message_counts.pairs / self.nodes))
+        )
 
     @cached_property
     def out_degree(self) -> Degree:
         """Number of peers that a node sends to."""
-        return Degree(int(self._counts.max_out_degree.max()), self.in_degree.mean)
+        return Degree(int(self._message_counts.max_out_degree.max()), self.in_degree.mean)

@@ -28,29 +28,37 @@ from topokit.text.tables import (
     with_weights,
 )
 
-NAME = Column("name", "schedule", "topology", of_row=True)
-WEIGHTING = Column("weights", "weights", "weights", of_row=True)
+NAME_COLUMN = Column("name", "schedule", "topology", of_row=True)
+WEIGHTS_COLUMN = Column("weights", "weights", "weights", of_row=True)
 VARIED = (  # the columns that can differ between schedules of the same topology
     Column("nodes", "nodes", "$n$"),
-    WEIGHTING,
+    WEIGHTS_COLUMN,
     Column("seed", "seed", "seed", of_row=True),
 )
 FAILURES = (
     Column("link_failures", "link failures", "link failures", of_row=True),
     Column("node_failures", "node failures", "node failures", of_row=True),
 )
-CONDITIONS = Column("conditions", "failures", "failures", of_row=True)  # only if the rows' own failures differ
-PER_STEP = tuple(  # only with several rounds per step
+CONDITIONS_COLUMN = Column("conditions", "failures", "failures", of_row=True)  # only if the rows' own failures differ
+PER_STEP_COLUMNS = tuple(  # only with several rounds per step
     Column(f"{cost}_per_step", heading, heading, of_row=True)
     for cost, heading in (("messages", "messages/step"), ("bytes", "bytes/step"), ("seconds", "s/step"))
 )
 EIGENVALUES = Column("eigenvalues", "eigenvalues", "eigenvalues", "_eigenvalues_text")
 # Only the goal of agreement adds this column, which is also filled for random rounds.
-ROUNDS_TO_AGREE = Column("rounds_to_agree", "rounds to agree", "rounds")
-DISTANCE_ERROR = Column("steady_distance_error", "error", "error")
+ROUNDS_TO_AGREE_COLUMN = Column("rounds_to_agree", "rounds to agree", "rounds")
+DISTANCE_ERROR_COLUMN = Column("steady_distance_error", "error", "error")
 # The columns of a LaTeX table if the user selects none. Together, they fit the width of a page.
-MAIN = ("name", "max_degree", "period", "gap_per_round", "exact_averaging", "worst_case_rounds", "seconds_to_shrink")
-PAGE_WIDTH = 90  # characters
+DEFAULT_LATEX_KEYS = (
+    "name",
+    "max_degree",
+    "period",
+    "gap_per_round",
+    "exact_averaging",
+    "worst_case_rounds",
+    "seconds_to_shrink",
+)
+MAX_LATEX_TABLE_CHARACTERS = 90  # characters
 # The columns of the short table on a terminal, in their order, and their headings there.
 SHORT_HEADINGS = {
     "name": "schedule",
@@ -107,7 +115,7 @@ def columns_named(names: Sequence[str], *, shows_rounds_to_agree: bool = False) 
     """
     by_full_name = _columns_by_full_name()
     if shows_rounds_to_agree:
-        by_full_name["rounds"] = ROUNDS_TO_AGREE
+        by_full_name["rounds"] = ROUNDS_TO_AGREE_COLUMN
     headings = {column.key: column.heading for column in _abbreviable_columns()}
     columns = []
     for name in names:
@@ -120,13 +128,19 @@ def columns_named(names: Sequence[str], *, shows_rounds_to_agree: bool = False) 
 
 def _abbreviable_columns() -> tuple[Column, ...]:
     """Return the columns that a part of their name selects. More of them would make such parts ambiguous."""
-    return (NAME, *all_columns(), *VARIED, *FAILURES, EIGENVALUES)
+    return (NAME_COLUMN, *all_columns(), *VARIED, *FAILURES, EIGENVALUES)
 
 
 def _columns_by_full_name() -> dict[str, Column]:
     """Return all columns by their keys, and by their headings in text, LaTeX and HTML."""
     by_name: dict[str, Column] = {}
-    for column in (*_abbreviable_columns(), ROUNDS_TO_AGREE, DISTANCE_ERROR, CONDITIONS, *PER_STEP):
+    for column in (
+        *_abbreviable_columns(),
+        ROUNDS_TO_AGREE_COLUMN,
+        DISTANCE_ERROR_COLUMN,
+        CONDITIONS_COLUMN,
+        *PER_STEP_COLUMNS,
+    ):
         for name in (column.key, column.heading, SHORT_HEADINGS.get(column.key), column.latex, column.title):
             if name:
                 by_name.setdefault(name, column)
@@ -185,7 +199,7 @@ class Comparison:
     def rows(self) -> list[dict[str, Cell]]:
         """One dict per schedule, which maps column keys to values. The steady distance adds the key of its error."""
         has_distance = any(column.key == "steady_distance" for column in self.columns)
-        columns = (*self.columns, DISTANCE_ERROR) if has_distance else self.columns
+        columns = (*self.columns, DISTANCE_ERROR_COLUMN) if has_distance else self.columns
         return [{column.key: row.cell(column) for column in columns} for row in self.compared]
 
     @property
@@ -204,10 +218,10 @@ class Comparison:
 
     def to_latex(self) -> str:
         """Return the table in LaTeX, for the package booktabs. One metric gets a column per size, if they fit."""
-        main = (*MAIN, "steady_distance") if self.goal == "training" else MAIN
-        columns = [column for column in self.columns if self.selected or column.key in (*main, CONDITIONS.key)]
-        headings, rows = self._over_seeds(columns, latex=True)
-        if columns[:-1] == [NAME, *VARIED] and (by_size := _sizes_as_columns(rows)) is not None:
+        main = (*DEFAULT_LATEX_KEYS, "steady_distance") if self.goal == "training" else DEFAULT_LATEX_KEYS
+        columns = [column for column in self.columns if self.selected or column.key in (*main, CONDITIONS_COLUMN.key)]
+        headings, rows = self._table_with_merged_seeds(columns, latex=True)
+        if columns[:-1] == [NAME_COLUMN, *VARIED] and (by_size := _sizes_as_columns(rows)) is not None:
             return to_latex(*by_size, title=headings[-1])
         return to_latex(headings, rows)
 
@@ -221,7 +235,7 @@ class Comparison:
 
     def table(self) -> tuple[list[str], list[list[Cell | Mean]]]:
         """Return the headings and the rows of the printed table."""
-        return self._over_seeds(self.columns)
+        return self._table_with_merged_seeds(self.columns)
 
     def __str__(self) -> str:
         return "\n".join([*([self.answer] if self.goal else []), *format_table(*self.table())])
@@ -231,25 +245,29 @@ class Comparison:
     def _repr_html_(self) -> str:
         return (f"<p>{escape(self.answer)}</p>" if self.goal else "") + to_html(*self.table())
 
-    def _over_seeds(self, shown: Sequence[Column], *, latex: bool = False) -> tuple[list[str], list[list[Cell | Mean]]]:
+    def _table_with_merged_seeds(
+        self, shown: Sequence[Column], *, latex: bool = False
+    ) -> tuple[list[str], list[list[Cell | Mean]]]:
         """Return the headings and rows of the table, with rows that differ only in their seed merged."""
         columns = [column for column in shown if column.key != "seed"]
         groups: dict[Any, list[dict[str, Any]]] = {}
         names = [row.name for row in self.compared]
         if latex:
             names = [row.label or row.name for row in self.compared]
-        if WEIGHTING not in columns:
+        if WEIGHTS_COLUMN not in columns:
             names = with_weights(names, [row.weights for row in self.compared])
         for place, compared in enumerate(self.compared):
             row: dict[str, Any] = self.rows[place] | {"name": names[place]}
             if compared.report is not None:
                 row |= {column.key: column.shown(compared.report) for column in columns if column.marked}
             if not compared.shows_transient:
-                row = row | {column.key: None for column in columns if is_transient(column)}
+                row = row | {column.key: None for column in columns if is_transient_column(column)}
             drawn = row.get("seed") is not None
-            same = tuple(row.get(column.key) for column in (NAME, *VARIED, *FAILURES) if column.key != "seed")
+            same = tuple(row.get(column.key) for column in (NAME_COLUMN, *VARIED, *FAILURES) if column.key != "seed")
             groups.setdefault(same if drawn else place, []).append(row)
-        table = [[_summary([row[column.key] for row in rows]) for column in columns] for rows in groups.values()]
+        table = [
+            [_merge_seed_cells([row[column.key] for row in rows]) for column in columns] for rows in groups.values()
+        ]
         return [column.latex if latex else column.heading for column in columns], table
 
 
@@ -263,12 +281,12 @@ def _sizes_as_columns(rows: Sequence[Sequence[Any]]) -> tuple[list[str], list[li
         return None
     labels = with_weights([name for name, _ in values], [weights for _, weights in values])
     table = [[label, *map(own.get, sizes)] for label, own in zip(labels, values.values(), strict=True)]
-    if max(map(len, format_table(["", *(f"n={size}" for size in sizes)], table))) > PAGE_WIDTH:
+    if max(map(len, format_table(["", *(f"n={size}" for size in sizes)], table))) > MAX_LATEX_TABLE_CHARACTERS:
         return None
-    return [NAME.latex, *(f"$n={size}$" for size in sizes)], table
+    return [NAME_COLUMN.latex, *(f"$n={size}$" for size in sizes)], table
 
 
-def _summary(cells: Sequence[Cell | Mean]) -> Cell | Mean:
+def _merge_seed_cells(cells: Sequence[Cell | Mean]) -> Cell | Mean:
     """Merge the cells of several seeds into one cell. Numbers are shown as their mean and range."""
     different = sorted({cell for cell in cells if cell is not None}, key=str)
     if len(different) < 2:
@@ -279,6 +297,6 @@ def _summary(cells: Sequence[Cell | Mean]) -> Cell | Mean:
     return " or ".join(map(show, different))
 
 
-def is_transient(column: Column) -> bool:
+def is_transient_column(column: Column) -> bool:
     """Return whether a column holds transient iterations."""
     return column.key.startswith("transient")

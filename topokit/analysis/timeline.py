@@ -9,7 +9,7 @@ from topokit.kinds.failing import Failing
 from topokit.schedule import Schedule
 from topokit.weights.by_round import RULES
 
-SHORT = 24  # so few rounds without a length are a pattern that is meant to repeat
+MAX_PATTERN_ROUNDS = 24  # so few rounds without a length are a pattern that is meant to repeat
 UNITS = {"years": 365.25 * 86400, "days": 86400.0, "hours": 3600.0, "minutes": 60.0, "seconds": 1.0}
 
 
@@ -37,9 +37,9 @@ class Timeline:
         if period and (length := schedule.origin.round_seconds or 0) > 0:
             return cls(period, length)
         rule = schedule.origin.weights
-        return cls(period) if period > SHORT and rule in RULES and rule != "given" else None
+        return cls(period) if period > MAX_PATTERN_ROUNDS and rule in RULES and rule != "given" else None
 
-    def needing(self, rounds: int | None) -> Timeline:
+    def with_rounds_to_agree(self, rounds: int | None) -> Timeline:
         """Add the passes and the seconds of the rounds to consensus, if these are known."""
         if rounds is None:
             return self
@@ -49,24 +49,24 @@ class Timeline:
         """Say how long the trace is."""
         if self.round_seconds is None:
             return count(self.rounds, "round")
-        whole = duration(self.rounds * self.round_seconds)
-        return f"{whole}, in {count(self.rounds, 'round')} of {duration(self.round_seconds)}"
+        whole = format_duration(self.rounds * self.round_seconds)
+        return f"{whole}, in {count(self.rounds, 'round')} of {format_duration(self.round_seconds)}"
 
-    def verdict(self) -> str | None:
+    def time_to_agree_text(self) -> str | None:
         """Say how long the nodes need, and whether the trace is long enough.
 
         Examples
         --------
-        >>> Timeline(100, 300).needing(30).verdict()
+        >>> Timeline(100, 300).with_rounds_to_agree(30).time_to_agree_text()
         '2.5 hours, within one pass through the trace'
         """
         if self.passes is None:
             return None
         words = "within one pass through the trace"
         if self.passes > 1:
-            passes = "a little over one pass" if self.passes < 1.005 else f"{_rounded(self.passes)} passes"
+            passes = "a little over one pass" if self.passes < 1.005 else f"{_format_three_digits(self.passes)} passes"
             words = f"{'or ' if self.seconds else ''}{passes} through the trace, so its contacts would have to repeat"
-        return f"{duration(self.seconds)}, {words}" if self.seconds else words
+        return f"{format_duration(self.seconds)}, {words}" if self.seconds else words
 
 
 def unit_of(seconds: float) -> str:
@@ -74,17 +74,17 @@ def unit_of(seconds: float) -> str:
     return next((unit for unit, size in UNITS.items() if seconds >= 2 * size), "seconds")
 
 
-def duration(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Format a time with three digits.
 
     Examples
     --------
-    >>> duration(3600), duration(5400), duration(1e6)
+    >>> format_duration(3600), format_duration(5400), format_duration(1e6)
     ('1 hour', '90 minutes', '11.6 days')
     """
     whole = (f"1 {unit[:-1]}" for unit, size in UNITS.items() if seconds == size)
-    return next(whole, f"{_rounded(seconds / UNITS[unit_of(seconds)])} {unit_of(seconds)}")
+    return next(whole, f"{_format_three_digits(seconds / UNITS[unit_of(seconds)])} {unit_of(seconds)}")
 
 
-def _rounded(value: float) -> str:
+def _format_three_digits(value: float) -> str:
     return f"{value:.3g}" if value < 100 else f"{value:.0f}"

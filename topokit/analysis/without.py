@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import topokit
 from topokit.analysis.metrics import Metrics
-from topokit.analysis.node_loss import NodeLoss, remaining_schedule
+from topokit.analysis.node_loss import NodeLoss, reweight_remaining_links
 from topokit.analysis.report import Report
 from topokit.errors import CheckError, GraphError, InputError, warn_of
 from topokit.graphs.links import Links
@@ -24,20 +24,20 @@ from topokit.schedule.survivors import Survivors, survivors
 if TYPE_CHECKING:
     import topokit.trees
 
-MOST_NODES = 20_000  # above this, the gap of the remaining links can take minutes
+MAX_NODES_FOR_REMAINING_GAP = 20_000  # above this, the gap of the remaining links can take minutes
 
 
 def losing_later(sources: Sequence[Source]) -> list[Source]:
     """Keep the nodes of ``without`` until `survivors_of`, in each source that could be a running schedule."""
     if not sources[0].inputs.without:
         return list(sources)
-    first = [source for source in sources if _are_removed_first(source)]
+    first = [source for source in sources if _must_remove_before_design(source)]
     if first:  # topologies get the nodes that remain of a graph, and must not lose more
         first += [source for source in sources if isinstance(source.content, Name)]
     return [each if each in first else replace(each, inputs=replace(each.inputs, without=())) for each in sources]
 
 
-def _are_removed_first(source: Source) -> bool:
+def _must_remove_before_design(source: Source) -> bool:
     """Return whether other facts depend on the nodes, or the source is a trace, or measured or disconnected."""
     content, inputs = source.content, source.inputs
     if inputs.has_failures or inputs.label_counts is not None:
@@ -81,28 +81,30 @@ def survivors_of(
         raise error(
             f"{loss.sentence()}; new weights need doubly stochastic rounds, but {schedule.name} is {schedule.mixing}"
         )
-    left = Survivors(schedule, lost)
+    remaining = Survivors(schedule, lost)
     if schedule.trees is not None:  # trees are redesigned for the remaining nodes
-        after = topokit.trees.trees_among(schedule, list(left.living))
-    elif must_connect and len(left.parts()) > 1:
-        raise CheckError(f"{schedule.name}: {left.sentence()}")
+        after = topokit.trees.trees_among(schedule, list(remaining.living))
+    elif must_connect and len(remaining.parts()) > 1:
+        raise CheckError(f"{schedule.name}: {remaining.sentence()}")
     else:
-        after = survivors(schedule, left.lost)
+        after = survivors(schedule, remaining.lost)
     # The survivors keep their numbers as names, or the report would seem to speak of a lost node.
-    after = replace(after, provenance={"labels": list(left.living), **after.provenance})
-    return after, _with_gap(NodeLoss.between(schedule, after, left.lost), schedule, left.lost, weights, source)
+    after = replace(after, provenance={"labels": list(remaining.living), **after.provenance})
+    return after, _with_remaining_gap(
+        NodeLoss.between(schedule, after, remaining.lost), schedule, remaining.lost, weights, source
+    )
 
 
-def _with_gap(
+def _with_remaining_gap(
     loss: NodeLoss, before: Schedule, lost: Sequence[int], weights: WeightsLike | None, source: Source
 ) -> NodeLoss:
     """Add the spectral gap of the links that remain."""
     if not loss.connected:
         return replace(loss, remaining_gap=0.0)
-    if before.kind == "cyclic" and before.nodes <= MOST_NODES:
+    if before.kind == "cyclic" and before.nodes <= MAX_NODES_FOR_REMAINING_GAP:
         with suppress(InputError):  # one node is left, or the period exceeds the limits of a trace
             given = source.content if isinstance(source.content, Links) else None
-            left = remaining_schedule(before, lost, weights, given)
+            left = reweight_remaining_links(before, lost, weights, given)
             gap = Metrics(left.rule).gap_per_round
             return replace(loss, remaining_gap=gap, remaining_weights=left.origin.weights)
     return loss

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from topokit.analysis.goals import AMPLIFY
+from topokit.analysis.goals import AMPLIFICATION_REASON
 from topokit.convergence.drift import LEAST_LIMIT, DriftRule, UncorrectableError, drift_rule
 from topokit.convergence.expectation import expected_contraction
 from topokit.kinds import Drawn, Kind
@@ -80,5 +80,5 @@ def heterogeneity(counts: LabelCounts | None) -> float:
 def why_it_amplifies(rounds_per_step: int) -> str:
     """Say why a ranking excludes rounds that amplify errors, even if the product of a step's rounds does not."""
     if rounds_per_step == 1:
-        return AMPLIFY
+        return AMPLIFICATION_REASON
     return "single rounds amplify the errors of the 8-bit messages that this ranking assumes"

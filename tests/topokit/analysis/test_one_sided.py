@@ -10,7 +10,7 @@ import pytest
 
 import topokit
 from topokit import GraphError, InputError, MixingMatrix, Schedule
-from topokit.analysis.rates import LOWER_BOUND
+from topokit.analysis.rates import GAP_LOWER_BOUND_NOTE
 from topokit.convergence import failures, push_sum
 from topokit.network import Network, consensus_seconds
 from topokit.pictures.spectra import spectra_of
@@ -140,7 +140,7 @@ def test_a_gap_below_rounding_errors_has_its_note(half):
     right = np.repeat([1 / 16, 1 / 2], half)  # values drift to both ends of a path, and hardly ever cross it
     W = np.diag(right, -1) + np.diag(right[::-1] * np.where(np.arange(2 * half) == half - 1, 0.5, 1), 1)
     schedule = Schedule.cyclic([W + np.diag(1 - W.sum(axis=0))], mixing="column-stochastic")
-    with pytest.warns(RuntimeWarning, match=LOWER_BOUND):
+    with pytest.warns(RuntimeWarning, match=GAP_LOWER_BOUND_NOTE):
         assert topokit.spectral_gap(schedule) == 0
     table = topokit.compare([schedule], columns=["gap"])
     assert "at least" in str(table)

@@ -308,7 +308,7 @@ def test_a_metric_is_added_by_a_property_a_field_and_a_line(request, monkeypatch
     class WithDiameter(Metrics):
         @cached_property
         def diameter(self) -> int:
-            return nx.diameter(nx.from_numpy_array(self._cycle[0].to_dense()))
+            return nx.diameter(nx.from_numpy_array(self._matrices[0].to_dense()))
 
     @with_lazy_fields
     @dataclass(frozen=True, kw_only=True)
