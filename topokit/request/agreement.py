@@ -28,16 +28,16 @@ from topokit.network.allreduce import linked_allreduce_seconds
 from topokit.registry import TOPOLOGIES
 from topokit.request.judge import Judge
 from topokit.request.model import Request
-from topokit.request.placing import placed_seconds
+from topokit.request.placing import make_placed_round_timer
 from topokit.request.ranking import (
-    ONLY_A_BOUND,
+    UPPER_BOUND_NOTE,
     Candidate,
     Fewest,
     Recommendation,
-    cost_of,
-    described,
-    is_plain,
-    misfit,
+    candidate_from_schedule,
+    ranking_cost,
+    suits_plain_dsgd,
+    why_outside_limits,
     with_deferred_schedule,
 )
 from topokit.schedule import Schedule
@@ -46,13 +46,17 @@ from topokit.spectral.periods import squared_symbols
 from topokit.topologies.tree_packing import TREE_PACKING
 
 MAX_PEERS = 4
-MAX_KEPT = 1000  # above this many nodes, a ranking of named topologies keeps only its best schedule in memory
-MAX_ALL_FAILING = 64  # up to this many nodes, every periodic topology is measured with failures
-HOPELESS = 1.25  # the others are skipped if they cost this many times the leader's cost even without failures
-MAX_ITERATED = 10_000  # above this many weights in a period, counting rounds with an eigensolver can take minutes
+MAX_NODES_TO_KEEP_SCHEDULES = (
+    1000  # above this many nodes, a ranking of named topologies keeps only its best schedule in memory
+)
+MAX_NODES_TO_SIMULATE_ALL = 64  # up to this many nodes, every periodic topology is measured with failures
+PRUNING_COST_RATIO = 1.25  # the others are skipped if they cost this many times the leader's cost even without failures
+MAX_EIGENSOLVER_NONZEROS = (
+    10_000  # above this many weights in a period, counting rounds with an eigensolver can take minutes
+)
 
 
-class Agreement(Judge):
+class AgreementJudge(Judge):
     """Ranks by the rounds, messages or seconds that reduce the consensus error 1000-fold."""
 
     def __init__(self, request: Request) -> None:
@@ -61,7 +65,7 @@ class Agreement(Judge):
         default: Fewest = "messages" if request.graph is None else "rounds"
         self.fewest: Fewest = request.fewest or (default if request.network is None else "seconds")
         is_placed = request.place and request.network is not None
-        self.round_time = placed_seconds(request) if is_placed else request.round_time
+        self.round_time = make_placed_round_timer(request) if is_placed else request.round_time
 
     @property
     def peer_counts(self) -> tuple[int, ...]:
@@ -71,75 +75,81 @@ class Agreement(Judge):
     @property
     def leader(self) -> Candidate | None:
         """The best candidate so far."""
-        return next((c for c in self.found if c.ranked and not self.all_to_all(c)), None)
+        return next((c for c in self.candidates if c.ranked and not self.is_all_to_all(c)), None)
 
     def add(self, candidate: Candidate) -> None:
         """Let a candidate compete. Candidates are built one at a time, to save memory."""
-        self.found.append(candidate)
-        self.found.sort(key=self.sort_key)
-        if self.request.form.is_free and self.request.nodes > MAX_KEPT:
-            self.found[1:] = [with_deferred_schedule(loser) for loser in self.found[1:]]
+        self.candidates.append(candidate)
+        self.candidates.sort(key=self.sort_key)
+        if self.request.form.is_free and self.request.nodes > MAX_NODES_TO_KEEP_SCHEDULES:
+            self.candidates[1:] = [with_deferred_schedule(loser) for loser in self.candidates[1:]]
 
-    def ranking(self) -> Recommendation:
+    def build_ranking(self) -> Recommendation:
         """Rank the candidates that were added."""
         request, all_reduce, on_links = self.request, None, not self.request.form.is_free
         if request.network is not None and request.message_bytes is not None:
             all_reduce = linked_allreduce_seconds(request.network, request.message_bytes)
-        return Recommendation(request.nodes, tuple(self.found), all_reduce, self.fewest, on_links)
+        return Recommendation(request.nodes, tuple(self.candidates), all_reduce, self.fewest, on_links)
 
-    def measured(self, name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
+    def measure(self, name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
         """Return the candidate of a schedule, with its costs on the network and with failures."""
-        return self.best_of([self.counted(name, parameters, schedule)])
+        return self.best_of([self.measure_rounds(name, parameters, schedule)])
 
-    def counted(self, name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
+    def measure_rounds(self, name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
         """Return the candidate of a schedule with its rounds and messages, unless it is slow to measure and loses."""
         if _is_slow_to_measure(schedule):
-            found = described(name, parameters, schedule)
-            if against := misfit(found, self.request.max_degree, self.request.undirected) or self.beaten(
-                schedule, self.leader
-            ):
-                return replace(found, ranked=False, why=against)
-        found = _measured(name, parameters, schedule)
-        if found.rounds is not None or self.request.form.is_free:
-            return self.judged(found)
-        found = self.judged(_at_most(found, schedule))
-        return replace(found, why=f"{found.why}; {ONLY_A_BOUND}", is_bound=True) if found.ranked else found
+            candidate = candidate_from_schedule(name, parameters, schedule)
+            if against := why_outside_limits(
+                candidate, self.request.max_degree, self.request.undirected
+            ) or self.why_cannot_win(schedule, self.leader):
+                return replace(candidate, ranked=False, why=against)
+        candidate = _count_rounds_and_messages(name, parameters, schedule)
+        if candidate.rounds is not None or self.request.form.is_free:
+            return self.apply_limits(candidate)
+        candidate = self.apply_limits(_with_upper_bound_on_rounds(candidate, schedule))
+        return (
+            replace(candidate, why=f"{candidate.why}; {UPPER_BOUND_NOTE}", is_bound=True)
+            if candidate.ranked
+            else candidate
+        )
 
     def best_of(self, variants: Iterable[Candidate]) -> Candidate:
         """Return the best of some candidates, after adding their seconds and the failures, if there are any."""
-        variants = map(self.timed, variants)
+        variants = map(self.add_seconds, variants)
         if any(self.request.failures):
-            variants = (self.failing(each, self.leader) if each.ranked else each for each in variants)
+            variants = (self.add_failure_costs(each, self.leader) if each.ranked else each for each in variants)
         return min(variants, key=self.sort_key)
 
-    def failing(self, found: Candidate, leader: Candidate | None) -> Candidate:
+    def add_failure_costs(self, candidate: Candidate, leader: Candidate | None) -> Candidate:
         """Return a candidate with the costs that it has if links and nodes fail."""
-        unranked = replace(found, ranked=False, rounds=None, score=None, seconds=None)
-        if found.schedule is None or found.rounds is None:
+        unranked = replace(candidate, ranked=False, rounds=None, score=None, seconds=None)
+        if candidate.schedule is None or candidate.rounds is None:
             return replace(unranked, why="not measured with failures: it has too many links")
-        cost = cost_of(found, self.fewest)
-        is_cheap = found.period is not None and self.request.nodes <= MAX_ALL_FAILING
-        if not is_cheap and leader is not None and cost > HOPELESS * cost_of(leader, self.fewest):
+        cost = ranking_cost(candidate, self.fewest)
+        is_cheap = candidate.period is not None and self.request.nodes <= MAX_NODES_TO_SIMULATE_ALL
+        if not is_cheap and leader is not None and cost > PRUNING_COST_RATIO * ranking_cost(leader, self.fewest):
             return replace(unranked, why=f"not measured: it needs {cost:.4g} {self.fewest} even without failures")
-        rule = Failing(found.schedule.rule, *self.request.failures, self.request.seed)
+        rule = Failing(candidate.schedule.rule, *self.request.failures, self.request.seed)
         result = under_failures(rule, rough=True)
         if result.method == "simulated" and result.rounds is not None:
-            least_cost = cost * (result.rounds - (result.margin or 0)) / found.rounds
-            if leader is None or least_cost < cost_of(leader, self.fewest):  # only a possible winner needs all runs
+            least_cost = cost * (result.rounds - (result.margin or 0)) / candidate.rounds
+            if leader is None or least_cost < ranking_cost(
+                leader, self.fewest
+            ):  # only a possible winner needs all runs
                 result = under_failures(rule)
         why = f"{result.pace()}; {result.drift_sentence()}" if result.drift else result.pace()
         if result.rounds is None:
             return replace(unranked, why=why, failures=result)
-        score = busiest_messages(found.schedule.rule, result.rounds)
-        seconds = None if found.seconds is None else found.seconds * result.rounds / found.rounds
-        return replace(found, why=why, failures=result, rounds=result.rounds, score=score, seconds=seconds)
+        score = busiest_messages(candidate.schedule.rule, result.rounds)
+        seconds = None if candidate.seconds is None else candidate.seconds * result.rounds / candidate.rounds
+        return replace(candidate, why=why, failures=result, rounds=result.rounds, score=score, seconds=seconds)
 
     def sort_key(self, candidate: Candidate) -> tuple[object, ...]:
         """Return the sort key of a candidate in the ranking; smaller is better."""
         return (
             not candidate.ranked,
-            candidate.ranked and self.all_to_all(candidate),
-            cost_of(candidate, self.fewest),
+            candidate.ranked and self.is_all_to_all(candidate),
+            ranking_cost(candidate, self.fewest),
             candidate.rounds or 0,
             candidate.score or 0,
             not candidate.exact,
@@ -151,7 +161,7 @@ class Agreement(Judge):
             candidate.name not in TOPOLOGIES,
         )
 
-    def all_to_all(self, candidate: Candidate) -> bool:
+    def is_all_to_all(self, candidate: Candidate) -> bool:
         """Return whether every node sends to all others in a single round, which is ranked last."""
         if self.fewest == "seconds":
             return False  # on long links, one round can be faster than any all-reduce
@@ -162,7 +172,7 @@ class Agreement(Judge):
         one_round = candidate.rounds == 1 or (candidate.period == 1 and bool(candidate.exact))  # failures add rounds
         return candidate.max_degree == self.request.nodes - 1 > 2 and one_round
 
-    def beaten(self, schedule: Schedule, leader: Candidate | None) -> str | None:
+    def why_cannot_win(self, schedule: Schedule, leader: Candidate | None) -> str | None:
         """Return why a periodic schedule cannot win, if the rounds that cost as much as the leader are too few."""
         if leader is None or not schedule.claims.nonnegative:  # with negative weights, fewer rounds might be enough
             return None
@@ -176,7 +186,7 @@ class Agreement(Judge):
                 return busiest_messages(schedule.rule, rounds)
             return rounds * seconds if self.fewest == "seconds" else rounds
 
-        budget = cost_of(leader, self.fewest)
+        budget = ranking_cost(leader, self.fewest)
         affordable = bisect_right(range(1, MAX_APPLIED + 1), budget, key=cost)
         if affordable == MAX_APPLIED or not stays_above(schedule.rounds, affordable, 1 / FACTOR):
             return None
@@ -190,7 +200,7 @@ class Agreement(Judge):
             return self.round_time(schedule)
         return round_seconds(schedule, self.request.network, self.request.message_bytes).seconds
 
-    def timed(self, candidate: Candidate) -> Candidate:
+    def add_seconds(self, candidate: Candidate) -> Candidate:
         """Return the candidate with its predicted seconds, if there is a network."""
         if candidate.schedule is None or candidate.rounds is None:
             return candidate
@@ -200,47 +210,54 @@ class Agreement(Judge):
             return replace(candidate, ranked=False, why=str(error)) if candidate.ranked else candidate
         return candidate if seconds is None else replace(candidate, seconds=candidate.rounds * seconds)
 
-    def judged(self, found: Candidate) -> Candidate:
+    def apply_limits(self, candidate: Candidate) -> Candidate:
         """Check a candidate against the user's limits, and return it with `ranked` and `why` set accordingly."""
-        schedule, against = found.schedule, misfit(found, self.request.max_degree, self.request.undirected)
-        if against is None and found.rounds is None:
-            known = found.period is not None or schedule is None or schedule.claims.expected_contraction is not None
+        schedule, against = (
+            candidate.schedule,
+            why_outside_limits(candidate, self.request.max_degree, self.request.undirected),
+        )
+        if against is None and candidate.rounds is None:
+            known = candidate.period is not None or schedule is None or schedule.claims.expected_contraction is not None
             against = "does not converge for all initial values" if known else "its expected contraction is not known"
         if against is not None:
-            return replace(found, ranked=False, why=against, score=None)
-        return replace(found, why=self.why(found))
+            return replace(candidate, ranked=False, why=against, score=None)
+        return replace(candidate, why=self.describe_convergence(candidate))
 
-    def why(self, found: Candidate) -> str:
+    def describe_convergence(self, candidate: Candidate) -> str:
         """Describe how fast a candidate converges."""
-        rounds, after = count(found.rounds or 0, "round"), count(found.period or 0, "round")
-        if found.period is None:
+        rounds, after = count(candidate.rounds or 0, "round"), count(candidate.period or 0, "round")
+        if candidate.period is None:
             return f"random: reduces the error {FACTOR}-fold in {rounds}, in expectation"
-        if self.all_to_all(found) and found.exact:
+        if self.is_all_to_all(candidate) and candidate.exact:
             share = 2 * (self.request.nodes - 1) / self.request.nodes
             return f"exact after 1 round, but an all-reduce needs only {share:.3g} messages per node"
-        if found.schedule is not None and found.schedule.trees is not None:
-            return f"exact after 1 round, along {count(len(found.schedule.trees), 'tree')} designed for this network"
-        if found.exact:
+        if candidate.schedule is not None and candidate.schedule.trees is not None:
+            return (
+                f"exact after 1 round, along {count(len(candidate.schedule.trees), 'tree')} designed for this network"
+            )
+        if candidate.exact:
             return f"exact after {after}"
-        if found.contraction is None or found.contraction > 1 - 1e-9:
+        if candidate.contraction is None or candidate.contraction > 1 - 1e-9:
             return f"reduces the error {FACTOR}-fold in {rounds}"
-        left = f"multiplies the error by at most {found.contraction:.4g}"
-        if found.contraction > 0.9999:
-            left = f"multiplies the error by at most 1 - {1 - found.contraction:.2g}"
-        return f"each round {left}" if found.period == 1 else f"each period of {after} {left}"
+        left = f"multiplies the error by at most {candidate.contraction:.4g}"
+        if candidate.contraction > 0.9999:
+            left = f"multiplies the error by at most 1 - {1 - candidate.contraction:.2g}"
+        return f"each round {left}" if candidate.period == 1 else f"each period of {after} {left}"
 
 
 def _is_slow_to_measure(schedule: Schedule) -> bool:
     """Return whether a schedule is large, and has no structure from which its worst-case rounds follow."""
     claims = schedule.claims
-    if schedule.nodes <= DENSE_LIMIT or schedule.period is None or not is_plain(schedule):
+    if schedule.nodes <= DENSE_LIMIT or schedule.period is None or not suits_plain_dsgd(schedule):
         return False
     if claims.exact_averaging or (schedule.period == 1 and claims.symmetric):
         return False
-    return sum(W.nonzeros for W in schedule.rounds) > MAX_ITERATED and squared_symbols(schedule.rounds) is None
+    return (
+        sum(W.nonzeros for W in schedule.rounds) > MAX_EIGENSOLVER_NONZEROS and squared_symbols(schedule.rounds) is None
+    )
 
 
-def _needs_one_period(schedule: Schedule) -> bool:
+def _agrees_in_exactly_one_period(schedule: Schedule) -> bool:
     """Return whether a schedule that is too large for a proof of exact averaging needs precisely one period.
 
     This avoids the norms of its partial products, on which the eigensolver may not converge.
@@ -251,20 +268,20 @@ def _needs_one_period(schedule: Schedule) -> bool:
     return stays_above(rounds, len(rounds) - 1, limit) and iterative_norm(*centred(rounds), schedule.nodes)[0] <= limit
 
 
-def _at_most(found: Candidate, schedule: Schedule) -> Candidate:
+def _with_upper_bound_on_rounds(candidate: Candidate, schedule: Schedule) -> Candidate:
     """Bound the rounds by whole periods if they are too many to follow. Given links may allow nothing faster."""
-    if not (found.period and found.contraction and found.contraction < 1 - 1e-12):
-        return found
-    rounds = found.period * ceil(log(FACTOR) / -log(found.contraction))
-    return replace(found, rounds=rounds, score=busiest_messages(schedule.rule, rounds))
+    if not (candidate.period and candidate.contraction and candidate.contraction < 1 - 1e-12):
+        return candidate
+    rounds = candidate.period * ceil(log(FACTOR) / -log(candidate.contraction))
+    return replace(candidate, rounds=rounds, score=busiest_messages(schedule.rule, rounds))
 
 
-def _measured(name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
+def _count_rounds_and_messages(name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
     claims, rounds = schedule.claims, schedule.period
     if rounds is None:
         expected = claims.expected_contraction
         rounds = None if expected is None else expected_rounds(expected, FACTOR)
-    elif not (claims.exact_averaging or _needs_one_period(schedule)):
-        rounds = worst_case_rounds(schedule.rounds, FACTOR) if is_plain(schedule) else None
+    elif not (claims.exact_averaging or _agrees_in_exactly_one_period(schedule)):
+        rounds = worst_case_rounds(schedule.rounds, FACTOR) if suits_plain_dsgd(schedule) else None
     score = None if rounds is None else busiest_messages(schedule.rule, rounds)
-    return replace(described(name, parameters, schedule), rounds=rounds, score=score)
+    return replace(candidate_from_schedule(name, parameters, schedule), rounds=rounds, score=score)

@@ -17,40 +17,42 @@ from topokit.text.commands import command_line
 from topokit.topologies.active_nodes import optimal_active_nodes
 
 
-def chosen(request: Request) -> Schedule:
+def design_chosen_schedule(request: Request) -> Schedule:
     """Design the schedule of the named topology, or apply weights to the user's links."""
-    schedule = request.plain or _with_choices(request)
+    schedule = request.plain or _design_with_chosen_options(request)
     for note in schedule.notes:
         request.caller.note(f"{request.topology if request.links is None else request.caller.origin('graph')}: {note}")
     return schedule
 
 
-def chosen_candidate(judge: Judge) -> Iterator[Candidate]:
+def candidate_of_chosen_schedule(judge: Judge) -> Iterator[Candidate]:
     """Yield the user's choice, so that it is measured by the goal."""
-    schedule, weights = finished(chosen(judge.request)), judge.request.weights
-    yield judge.measured(str(schedule.origin.topology), {"weights": weights} if weights else {}, schedule)
+    schedule, weights = finished(design_chosen_schedule(judge.request)), judge.request.weights
+    yield judge.measure(str(schedule.origin.topology), {"weights": weights} if weights else {}, schedule)
 
 
-def _with_choices(request: Request) -> Schedule:
-    links, weighted = request.links, request.weight_options
-    on_network = {} if request.network is None else {"network": request.network, "message_bytes": request.message_bytes}
+def _design_with_chosen_options(request: Request) -> Schedule:
+    links, weight_options = request.links, request.weight_options
+    network_options = (
+        {} if request.network is None else {"network": request.network, "message_bytes": request.message_bytes}
+    )
     if request.optimises and not request.place:
-        weighted |= on_network
+        weight_options |= network_options
     if request.topology is None:
         assert links is not None
-        return judged(design_links(links, request.weights, weighted), links, request.link_failures)
-    arguments: dict[str, Any] = {"weights": request.weights, "weight_options": weighted}
+        return judged(design_links(links, request.weights, weight_options), links, request.link_failures)
+    arguments: dict[str, Any] = {"weights": request.weights, "weight_options": weight_options}
     if links is not None:
         arguments |= {"graph": links.graph, "link_failures": 0}  # the request has the graph's rates
     if request.packs_trees:
-        arguments |= on_network
+        arguments |= network_options
     if request.active == "auto":
         assert request.entry is not None
-        arguments |= request.entry.read_parameters([f"active={_guessed_active_nodes(request)}"])
+        arguments |= request.entry.read_parameters([f"active={_guess_active_nodes(request)}"])
     return request.named(**arguments).recording(**({} if links is None else other_nodes(request.node_names)))
 
 
-def _guessed_active_nodes(request: Request) -> int:
+def _guess_active_nodes(request: Request) -> int:
     """Minimize TELEPORTATION's bound with all constants set to 1."""
     assert request.entry is not None
     assert request.iterations is not None
@@ -67,7 +69,7 @@ def _guessed_active_nodes(request: Request) -> int:
     return active
 
 
-def require_limits(schedule: Schedule, request: Request) -> None:
+def check_degree_and_symmetry(schedule: Schedule, request: Request) -> None:
     """Raise an error if the schedule that the user chose breaks the limits."""
     limit, caller = request.max_degree, request.caller
     choice = caller.name("topology" if request.weights is None else "weights")

@@ -20,10 +20,10 @@ from topokit.learned.exact_mean.broadcast import find_broadcast
 from topokit.learned.exact_mean.rounds import RING_PAIRS, TREE_MEAN, alternating_pairs, is_even_ring, tree_mean
 from topokit.matrix import Graph, IntArray
 from topokit.network import Network
-from topokit.request.agreement import Agreement
+from topokit.request.agreement import AgreementJudge
 from topokit.request.model import Request, Task
-from topokit.request.ranking import Candidate, Recommendation, described, misfit
-from topokit.request.settings import settings_of
+from topokit.request.ranking import Candidate, Recommendation, candidate_from_schedule, why_outside_limits
+from topokit.request.settings import training_keywords
 from topokit.schedule import Schedule
 from topokit.system.sizes import EXACT_MEAN
 
@@ -61,7 +61,7 @@ class ExactMeanRecommendation(Recommendation):
         return f"{self.best.label} is {self.best.why}; {self.bound_sentence()}"
 
 
-class ExactMean(Agreement):
+class ExactMeanJudge(AgreementJudge):
     """Ranks the sequences that are proved to be exact by their rounds, or by their messages.
 
     In a request with another goal, it finds the reference: only the links and the limit on the peers then apply.
@@ -72,7 +72,7 @@ class ExactMean(Agreement):
         self.fewest, self.needs_symmetry = "rounds", False
         if request.form.task is Task.EXACT_MEAN:
             self.fewest, self.needs_symmetry = request.fewest or "rounds", request.undirected
-        self.peers = min(request.max_degree or request.possible_peers, request.possible_peers)
+        self.max_peers = min(request.max_degree or request.possible_peers, request.possible_peers)
         if request.graph is not None:
             require_connected(request.graph)
 
@@ -93,10 +93,13 @@ class ExactMean(Agreement):
         return eccentricities(self.adjacency)
 
     @cached_property
-    def bound_on_links(self) -> LowerBound:
+    def lower_bound_on_links(self) -> LowerBound:
         """The largest lower bound on the given links. Raises `GraphError` if so many rounds are too large to store."""
         nodes = self.request.nodes
-        bounds = [bound_from_peers(nodes, self.peers), *bounds_from_cut_nodes(self.graph, self.adjacency, self.peers)]
+        bounds = [
+            bound_from_peers(nodes, self.max_peers),
+            *bounds_from_cut_nodes(self.graph, self.adjacency, self.max_peers),
+        ]
         # The diameter takes longest to compute, and is at least the eccentricity of one node.
         least = max(eccentricities(self.adjacency, first=1)[0], *(bound.rounds for bound in bounds))
         EXACT_MEAN.check(nodes * least)
@@ -104,71 +107,77 @@ class ExactMean(Agreement):
         bounds.insert(0, LowerBound(diameter, f"the graph's diameter is {diameter}"))
         return max(bounds, key=lambda bound: bound.rounds)
 
-    def counted(self, name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
+    def measure_rounds(self, name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
         """Return the candidate of a schedule, with the rounds and the messages of one period."""
-        found = described(name, parameters, schedule)
+        candidate = candidate_from_schedule(name, parameters, schedule)
         period, rule = schedule.period, schedule.rule
-        if period is not None and found.exact:
+        if period is not None and candidate.exact:
             messages = sum(map(rule.messages, range(period))) / period / schedule.nodes
-            found = replace(found, rounds=period, score=busiest_messages(rule, period), messages_per_round=messages)
-            found = replace(found, settings={"rounds_per_step": period})
-        return self.judged(found)
+            candidate = replace(
+                candidate, rounds=period, score=busiest_messages(rule, period), messages_per_round=messages
+            )
+            candidate = replace(candidate, settings={"rounds_per_step": period})
+        return self.apply_limits(candidate)
 
-    def timed(self, candidate: Candidate) -> Candidate:
+    def add_seconds(self, candidate: Candidate) -> Candidate:
         """Return the candidate without seconds, which this ranking does not predict."""
         return candidate
 
-    def judged(self, found: Candidate) -> Candidate:
+    def apply_limits(self, candidate: Candidate) -> Candidate:
         """Rank a candidate only if it is proved to be exact, and fits the limits."""
-        against = self._misfit(found)
-        if against is not None:
-            return replace(found, ranked=False, why=against, rounds=None, score=None)
-        if self.all_to_all(found):
-            return replace(found, why=self.why(found))
-        is_unchecked = found.schedule is not None and "exact_averaging" in found.schedule.unchecked
+        why_excluded = self._why_excluded(candidate)
+        if why_excluded is not None:
+            return replace(candidate, ranked=False, why=why_excluded, rounds=None, score=None)
+        if self.is_all_to_all(candidate):
+            return replace(candidate, why=self.describe_convergence(candidate))
+        is_unchecked = candidate.schedule is not None and "exact_averaging" in candidate.schedule.unchecked
         proof = "by construction" if is_unchecked else "proved"
-        return replace(found, why=f"exact after {count(found.period or 0, 'round')}, {proof}")
+        return replace(candidate, why=f"exact after {count(candidate.period or 0, 'round')}, {proof}")
 
-    def _misfit(self, found: Candidate) -> str | None:
+    def _why_excluded(self, candidate: Candidate) -> str | None:
         request = self.request
-        if found.exact is False:
+        if candidate.exact is False:
             return "not exact"
-        if found.exact is None:
+        if candidate.exact is None:
             return "not proved to be exact"
-        if found.schedule is not None and found.schedule.copies > 1:
-            return misfit(found, None, undirected=False)
-        if self.needs_symmetry and not found.symmetric:
+        if candidate.schedule is not None and candidate.schedule.copies > 1:
+            return why_outside_limits(candidate, None, undirected=False)
+        if self.needs_symmetry and not candidate.symmetric:
             return request.caller.spelled("its rounds are not symmetric, which {undirected} requires")
         # Single rounds may be row-stochastic, which `misfit` would refuse in a schedule.
-        return misfit(replace(found, schedule=None), request.max_degree, undirected=False)
+        return why_outside_limits(replace(candidate, schedule=None), request.max_degree, undirected=False)
 
-    def ranking(self) -> ExactMeanRecommendation:
+    def build_ranking(self) -> ExactMeanRecommendation:
         """Rank the candidates that were added, and bound the rounds of all others."""
         request = self.request
         if request.form.is_free:
-            peers = self.peers
+            peers = self.max_peers
             if peers == request.possible_peers and self.leader is not None:  # all-to-all is ranked last
                 peers = self.leader.max_degree or peers
             bound = bound_from_peers(request.nodes, peers, symmetric=self.needs_symmetry)
         else:
-            bound = self.bound_on_links
+            bound = self.lower_bound_on_links
         return ExactMeanRecommendation(
-            request.nodes, tuple(self.found), fewest=self.fewest, on_links=not request.form.is_free, lower_bound=bound
+            request.nodes,
+            tuple(self.candidates),
+            fewest=self.fewest,
+            on_links=not request.form.is_free,
+            lower_bound=bound,
         )
 
 
-def rounds_on_links(judge: ExactMean) -> Iterator[Candidate]:
+def exact_candidates_on_links(judge: ExactMeanJudge) -> Iterator[Candidate]:
     """Yield the rounds along a tree, which every connected graph has, and the shorter ones of special graphs."""
-    request, graph, bound = judge.request, judge.graph, judge.bound_on_links
+    request, graph, bound = judge.request, judge.graph, judge.lower_bound_on_links
     if is_even_ring(graph):
         yield judge.try_build(RING_PAIRS, {}, partial(alternating_pairs, graph))
         if judge.fewest == "rounds":  # they reach the diameter, and a tree needs about twice as many
             return
     if _contains_hypercube(graph):
         yield judge.try_build(HYPERCUBE, {}, partial(design, HYPERCUBE, request.nodes))
-    judge.say("searching for a tree")
+    judge.report_progress("searching for a tree")
     broadcast = find_broadcast(
-        judge.adjacency, judge.eccentricity, judge.peers, lower_bound=bound.rounds, seed=request.seed
+        judge.adjacency, judge.eccentricity, judge.max_peers, lower_bound=bound.rounds, seed=request.seed
     )
     EXACT_MEAN.check(request.nodes * broadcast.period)
     yield judge.try_build(TREE_MEAN, {}, partial(tree_mean, request.nodes, broadcast))
@@ -184,13 +193,13 @@ def exact_mean_reference(request: Request) -> Candidate | None:
     if request.network is not None and not _has_all_links(request.network, request.graph):
         return None
     try:
-        judge = ExactMean(request)
-        best = min(rounds_on_links(judge), key=judge.sort_key)
+        judge = ExactMeanJudge(request)
+        best = min(exact_candidates_on_links(judge), key=judge.sort_key)
     except GraphError:  # too many rounds to store
         return None
     if not best.ranked:
         return None
-    return replace(best, settings={**settings_of(request.rounds_per_step, corrects=False), **best.settings})
+    return replace(best, settings={**training_keywords(request.rounds_per_step, corrects=False), **best.settings})
 
 
 def _has_all_links(network: Network, graph: Graph) -> bool:

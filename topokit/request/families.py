@@ -21,45 +21,47 @@ from topokit.learned.schedules import sequence_schedule
 from topokit.learned.sequences.sequences import learn_sequence
 from topokit.network import Link
 from topokit.registry import TOPOLOGIES, Topology
-from topokit.request.agreement import MAX_PEERS, Agreement
+from topokit.request.agreement import MAX_PEERS, AgreementJudge
 from topokit.request.judge import Judge
 from topokit.request.model import Request
-from topokit.request.ranking import LEARNED, Candidate, cost_of
-from topokit.request.training import Training
+from topokit.request.ranking import LEARNED_SEQUENCE, Candidate, ranking_cost
+from topokit.request.training import TrainingJudge
 from topokit.schedule import Schedule
 from topokit.spectral import DENSE_LIMIT
 from topokit.system.sizes import RANKED_PERIOD
 from topokit.topologies.tree_packing import TREE_PACKING
 
-MAX_PERIOD = 200  # topologies with a longer period, in rounds, are not ranked
-STEPS = 50  # number of moves in each chain of the search for exact sequences
-MAX_COMPLETE = 300  # above this many nodes, the complete graph is not built, because all its metrics are known
-ALL_EXACT_NODES = 64  # up to this many nodes, a placement is so fast that every exact sequence gets one
+MAX_RANKED_PERIOD = 200  # topologies with a longer period, in rounds, are not ranked
+SEQUENCE_SEARCH_STEPS = 50  # number of moves in each chain of the search for exact sequences
+MAX_NODES_TO_BUILD_COMPLETE = (
+    300  # above this many nodes, the complete graph is not built, because all its metrics are known
+)
+MAX_NODES_TO_PLACE_ALL_EXACT = 64  # up to this many nodes, a placement is so fast that every exact sequence gets one
 # The parameters that set a static graph's degree, and their smallest useful values. Degree 2 would be a ring.
-LEAST_VALUES = {"degree": 3, "base": 2, "shifts": 1}
+MIN_DEGREE_PARAMETERS = {"degree": 3, "base": 2, "shifts": 1}
 
 
-def _families(judge: Judge) -> Iterator[Topology]:
+def _families_with_progress(judge: Judge) -> Iterator[Topology]:
     entries = [entry for entry in TOPOLOGIES.values() if entry.ranked]
     for number, entry in enumerate(entries, start=1):
-        judge.say(f"ranking {number} of {len(entries)}: {entry.name}")
+        judge.report_progress(f"ranking {number} of {len(entries)}: {entry.name}")
         yield entry
 
 
-def fastest_of_each(judge: Agreement) -> Iterator[Candidate]:
+def fastest_of_each_family(judge: AgreementJudge) -> Iterator[Candidate]:
     """Yield the member of each family that agrees fastest."""
-    for entry in _families(judge):
-        yield judge.best_of(_variants(judge, entry))
+    for entry in _families_with_progress(judge):
+        yield judge.best_of(_family_candidates(judge, entry))
 
 
-def shortest_of_each(judge: Agreement) -> Iterator[Candidate]:
+def shortest_exact_of_each_family(judge: AgreementJudge) -> Iterator[Candidate]:
     """Yield the best member of each family of sequences that can be exact, and the complete graph."""
-    for entry in _families(judge):
+    for entry in _families_with_progress(judge):
         if entry.name == "complete" or (entry.kind == "sequence" and entry.exact != "no"):
-            yield judge.best_of(_variants(judge, entry))
+            yield judge.best_of(_family_candidates(judge, entry))
 
 
-def _variants(judge: Agreement, entry: Topology) -> Iterator[Candidate]:
+def _family_candidates(judge: AgreementJudge, entry: Topology) -> Iterator[Candidate]:
     """Yield the candidates of one topology family, one for each number of peers that is worth trying.
 
     If the family has a ``degree`` parameter, the largest feasible degree up to its default is used.
@@ -72,24 +74,27 @@ def _variants(judge: Agreement, entry: Topology) -> Iterator[Candidate]:
         exist = (degree for degree in fitting if entry.obstacle(request.nodes, degree=degree) is None)
         parameters["degree"] = next(exist, usual)
     if "peers" not in entry.parameters:
-        yield _candidate(judge, entry, parameters)
+        yield _build_agreement_candidate(judge, entry, parameters)
         return
     least = int(entry.parameters["peers"])
     most = max(least, min(MAX_PEERS, request.max_degree or MAX_PEERS))
-    tried = {*range(least, most + 1), *(_shortest(judge, entry, least) if judge.fewest == "rounds" else ())}
+    tried = {
+        *range(least, most + 1),
+        *(_fewest_peers_per_exact_period(judge, entry, least) if judge.fewest == "rounds" else ()),
+    }
     to_beat = inf
     for peers in sorted(tried):
         variant = {**parameters, "peers": peers}
-        if to_beat < inf and not any(request.failures) and _least_messages(judge, entry, variant) > to_beat:
+        if to_beat < inf and not any(request.failures) and _lower_bound_on_messages(judge, entry, variant) > to_beat:
             continue  # a ranking shows only the best candidate of a family
-        found = _candidate(judge, entry, variant)
+        found = _build_agreement_candidate(judge, entry, variant)
         # On a network, a candidate can still turn out to need a missing link.
         if found.ranked and judge.fewest == "messages" and request.network is None and request.nodes > DENSE_LIMIT:
-            to_beat = min(to_beat, cost_of(found, "messages"))
+            to_beat = min(to_beat, ranking_cost(found, "messages"))
         yield found
 
 
-def _least_messages(judge: Agreement, entry: Topology, parameters: Mapping[str, Any]) -> float:
+def _lower_bound_on_messages(judge: AgreementJudge, entry: Topology, parameters: Mapping[str, Any]) -> float:
     """Return a lower bound on the messages of a random topology without drawing its rounds, and 0 for others."""
     request = judge.request
     if entry.kind != "random" or entry.obstacle(request.nodes, **parameters) is not None:
@@ -100,76 +105,78 @@ def _least_messages(judge: Agreement, entry: Topology, parameters: Mapping[str, 
     return (expected_rounds(contraction, FACTOR) or 0) * least_mean_degree(request.nodes, contraction)
 
 
-def _shortest(judge: Agreement, entry: Topology, least: int) -> list[int]:
+def _fewest_peers_per_exact_period(judge: AgreementJudge, entry: Topology, min_peers: int) -> list[int]:
     """Return the numbers of peers to try when minimising rounds: the smallest for each achievable exact period.
 
     All-to-all exchanges are excluded.
     """
     request = judge.request
-    found: dict[int, int] = {}  # maps each period to the fewest peers that achieve it
-    for peers in range(least, min(request.nodes - 2, request.max_degree or request.nodes) + 1):
+    peers_by_period: dict[int, int] = {}  # maps each period to the fewest peers that achieve it
+    for peers in range(min_peers, min(request.nodes - 2, request.max_degree or request.nodes) + 1):
         if entry.obstacle(request.nodes, peers=peers) is None and entry.promise is not None:
             promise = entry.promise(request.nodes, peers=peers)
             if promise.exact and promise.period is not None:
-                found.setdefault(promise.period, peers)
-    return list(found.values())
+                peers_by_period.setdefault(promise.period, peers)
+    return list(peers_by_period.values())
 
 
-def _candidate(judge: Agreement, entry: Topology, parameters: dict[str, Any]) -> Candidate:
+def _build_agreement_candidate(judge: AgreementJudge, entry: Topology, parameters: dict[str, Any]) -> Candidate:
     """Build and evaluate one topology. It is not ranked if it does not exist or would take too long to evaluate."""
     request = judge.request
-    name, shown = _name_and_parameters(entry, parameters)
+    name, other_parameters = _name_and_parameters(entry, parameters)
     if (obstacle := entry.obstacle(request.nodes, **parameters)) is not None:
         near = " or ".join(map(str, entry.nearest(request.nodes, **parameters)))
-        return Candidate(name, shown, False, f"{obstacle}: use {near} nodes" if near else obstacle)
+        return Candidate(name, other_parameters, False, f"{obstacle}: use {near} nodes" if near else obstacle)
     promise = None if entry.promise is None else entry.promise(request.nodes, **parameters)
-    if promise is not None and promise.period is not None and promise.period > MAX_PERIOD:
-        return Candidate(name, shown, False, f"its period of {promise.period} rounds is too long")
+    if promise is not None and promise.period is not None and promise.period > MAX_RANKED_PERIOD:
+        return Candidate(name, other_parameters, False, f"its period of {promise.period} rounds is too long")
     if entry.name == "random-regular" and parameters["degree"] == 2 and request.nodes > DENSE_LIMIT:
         # Few such graphs are connected, so drawing one can take minutes.
-        return Candidate(name, shown, False, "not measured: it is a ring in random order, and mixes as slowly")
-    if entry.name == "complete" and request.nodes > MAX_COMPLETE:
+        return Candidate(
+            name, other_parameters, False, "not measured: it is a ring in random order, and mixes as slowly"
+        )
+    if entry.name == "complete" and request.nodes > MAX_NODES_TO_BUILD_COMPLETE:
         most = request.nodes - 1  # the metrics are known without building the n(n - 1) messages
-        known = Candidate(name, shown, True, "", period=1, max_degree=most, rounds=1, score=most)
-        return judge.judged(replace(known, exact=True, contraction=0.0, symmetric=True))
+        known = Candidate(name, other_parameters, True, "", period=1, max_degree=most, rounds=1, score=most)
+        return judge.apply_limits(replace(known, exact=True, contraction=0.0, symmetric=True))
     try:
         if promise is not None:
             RANKED_PERIOD.check(promise.nonzeros(request.nodes))
-        return judge.counted(name, shown, design(name, request.nodes, **shown))
+        return judge.measure_rounds(name, other_parameters, design(name, request.nodes, **other_parameters))
     except (GraphError, ConvergenceError) as error:
-        return Candidate(name, shown, False, str(error))
+        return Candidate(name, other_parameters, False, str(error))
 
 
-def exact_sequence(judge: Agreement) -> Iterator[Candidate]:
+def search_exact_sequence(judge: AgreementJudge) -> Iterator[Candidate]:
     """Yield the best result of a short search for exact sequences, which `topokit design --learn` reproduces."""
     nodes, seed, found = judge.request.nodes, judge.request.seed, []
     for degree in judge.peer_counts:
-        judge.say(f"searching for an exact sequence of degree {degree}")
-        short = learn_sequence(nodes, degree=degree, seed=seed, steps=STEPS)
+        judge.report_progress(f"searching for an exact sequence of degree {degree}")
+        short = learn_sequence(nodes, degree=degree, seed=seed, steps=SEQUENCE_SEARCH_STEPS)
         if short.method == "search" and short.exact:
             parameters = {"period": short.period, "max_degree": degree, "seed": seed}
             again = learn_sequence(nodes, degree=degree, seed=seed, period=short.period)
-            found.append(judge.counted(LEARNED, parameters, sequence_schedule(again)))
+            found.append(judge.measure_rounds(LEARNED_SEQUENCE, parameters, sequence_schedule(again)))
     if found:
         yield judge.best_of(found)
 
 
-def packed_trees(judge: Judge) -> Iterator[Candidate]:
+def tree_packing_candidates(judge: Judge) -> Iterator[Candidate]:
     """Yield trees for the network, unless it is too large or is not connected by links in both directions."""
     request = judge.request
     if request.graph is not None:
-        yield judge.try_build(TREE_PACKING, {}, partial(_trees_on_links, request))
+        yield judge.try_build(TREE_PACKING, {}, partial(_pack_trees_on_given_links, request))
         return
-    judge.say("packing trees")
+    judge.report_progress("packing trees")
     try:
         schedule = design(TREE_PACKING, request.nodes, network=request.network, message_bytes=request.message_bytes)
     except (GraphError, LinkError) as error:
         yield Candidate(TREE_PACKING, {}, False, str(error))
     else:
-        yield judge.measured(TREE_PACKING, {}, schedule)
+        yield judge.measure(TREE_PACKING, {}, schedule)
 
 
-def _trees_on_links(request: Request) -> Schedule:
+def _pack_trees_on_given_links(request: Request) -> Schedule:
     """Design trees for the network, without its links that the graph lacks."""
     assert request.network is not None
     assert request.graph is not None
@@ -181,34 +188,37 @@ def _trees_on_links(request: Request) -> Schedule:
     return design(TREE_PACKING, request.nodes, network=network, message_bytes=request.message_bytes)
 
 
-def closest_of_each(judge: Training) -> Iterator[Candidate]:
+def best_for_training_of_each_family(judge: TrainingJudge) -> Iterator[Candidate]:
     """Yield each family's best candidate for training with each number of peers, or one that says why none fits."""
     seed = judge.request.seed
-    for entry in _families(judge):
+    for entry in _families_with_progress(judge):
         fixed: dict[str, Any] = {"seed": seed} if seed and "seed" in entry.parameters else {}
-        least: dict[str, Any] = LEAST_VALUES if entry.kind == "static" else {"peers": entry.parameters.get("peers")}
+        least: dict[str, Any] = (
+            MIN_DEGREE_PARAMETERS if entry.kind == "static" else {"peers": entry.parameters.get("peers")}
+        )
         variants = [
             {name: k} for name in entry.parameters if name in least for k in judge.peer_counts if k >= least[name]
         ]
         tried = sorted(
-            (_for_training(judge, entry, variant | fixed) for variant in variants or [{}]), key=judge.sort_key
+            (_build_training_candidate(judge, entry, variant | fixed) for variant in variants or [{}]),
+            key=judge.sort_key,
         )
         yield from {c.max_degree: c for c in reversed(tried) if c.ranked}.values() or tried[:1]
 
 
-def _for_training(judge: Training, entry: Topology, parameters: Mapping[str, Any]) -> Candidate:
-    nodes, (name, shown) = judge.request.nodes, _name_and_parameters(entry, parameters)
+def _build_training_candidate(judge: TrainingJudge, entry: Topology, parameters: Mapping[str, Any]) -> Candidate:
+    nodes, (name, other_parameters) = judge.request.nodes, _name_and_parameters(entry, parameters)
     if (obstacle := entry.obstacle(nodes, **parameters)) is not None:
-        return Candidate(name, shown, False, obstacle)
+        return Candidate(name, other_parameters, False, obstacle)
     try:
         promise = None if entry.promise is None else entry.promise(nodes, **parameters)
         # Dense graphs take long to build. The factor allows for promises that are loose upper bounds.
         if promise is not None and (promise.mean_degree or promise.degree) > 2 * judge.most_peers:
             why = f"a node has up to {promise.degree} peers, more than the limit of {judge.most_peers}"
-            return Candidate(name, shown, False, why)
-        return judge.measured(name, shown, design(name, nodes, **shown))
+            return Candidate(name, other_parameters, False, why)
+        return judge.measure(name, other_parameters, design(name, nodes, **other_parameters))
     except (GraphError, ConvergenceError) as error:
-        return Candidate(name, shown, False, str(error))
+        return Candidate(name, other_parameters, False, str(error))
 
 
 def _name_and_parameters(entry: Topology, parameters: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
@@ -217,26 +227,28 @@ def _name_and_parameters(entry: Topology, parameters: Mapping[str, Any]) -> tupl
     return entry.label(parameters), {key: value for key, value in parameters.items() if key != in_name}
 
 
-def placed_and_learned(judge: Training) -> Iterator[Candidate]:
+def candidates_for_label_counts(judge: TrainingJudge) -> Iterator[Candidate]:
     """Yield for each number of peers the most promising periodic schedules after placing them, and a learned graph."""
     request = judge.request
     jobs: list[tuple[str, Mapping[str, Any], partial[Schedule]]] = []
     for peers in judge.peer_counts:
-        for named in _worth_placing(judge, peers):
+        for named in _candidates_worth_placing(judge, peers):
             assert named.schedule is not None
             jobs.append((f"placed {named.name}", named.parameters, partial(place_for_data, named.schedule)))
         if 1 < peers < request.nodes - 1:
             learn = partial(learn_for_data, Limits(request.nodes, peers), undirected=request.undirected, restarts=1)
             jobs.append(("learned", {"degree": peers}, learn))
     for done, (name, parameters, find) in enumerate(jobs):
-        seconds = judge.seconds(1 / (len(jobs) - done))
+        seconds = judge.share_of_time_left(1 / (len(jobs) - done))
         build = partial(find, request.label_counts, seed=request.seed, time_limit=seconds)
         yield judge.try_build(name, parameters, build)
 
 
-def _worth_placing(judge: Training, peers: int) -> list[Candidate]:
+def _candidates_worth_placing(judge: TrainingJudge, peers: int) -> list[Candidate]:
     """Return the best named periodic schedule, and the exact ones, whose distance depends most on the rows' order."""
-    named = (c for c in judge.found if c.ranked and c.period and c.max_degree == peers and c.name != LEARNED_ROUNDS)
+    named = (
+        c for c in judge.candidates if c.ranked and c.period and c.max_degree == peers and c.name != LEARNED_ROUNDS
+    )
     periodic = sorted(named, key=judge.sort_key)
-    exact = [c for c in periodic[1:] if c.exact and judge.request.nodes <= ALL_EXACT_NODES]
+    exact = [c for c in periodic[1:] if c.exact and judge.request.nodes <= MAX_NODES_TO_PLACE_ALL_EXACT]
     return [c for c in periodic[:1] + exact if c.steady_distance]

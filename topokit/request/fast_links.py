@@ -15,34 +15,40 @@ from topokit.matrix import FloatArray, Graph
 from topokit.network import parse_size
 from topokit.network.cost import exchange_seconds
 from topokit.request.judge import Judge
-from topokit.request.links import without_values
+from topokit.request.links import without_edge_values
 from topokit.request.model import Request
 from topokit.request.on_links import ALL_LINKS, learned_rounds
 from topokit.request.ranking import Candidate
 from topokit.schedule import Schedule
 
-RING, TREE, COMPLETE = BASELINES = "shortest-ring", "spanning-tree", "complete"
+RING, TREE, COMPLETE = BASELINE_NAMES = "shortest-ring", "spanning-tree", "complete"
 DELAYS = 6  # from the least delay that connects the nodes to the largest, in equal ratios
 PEERS = (1, 2, 4)
-LUCK = 0.8  # the search does not know the delays, so slower links shorten its step only by chance, to about this share
+PRUNING_MARGIN = (
+    0.8  # the search does not know the delays, so slower links shorten its step only by chance, to about this share
+)
 
 
-def baselines(judge: Judge) -> Iterator[Candidate]:
+def baseline_candidates(judge: Judge) -> Iterator[Candidate]:
     """Yield RING and MST of Marfoq et al. (2020), and the complete graph."""
-    request, delays = judge.request, _delays(judge.request)
+    request, delays = judge.request, _link_delays(judge.request)
     if not (is_complete := np.isfinite(delays).sum() == request.nodes * (request.nodes - 1)):
         yield Candidate(COMPLETE, {}, False, "some nodes are not linked")
-    yield judge.try_build(RING, {}, partial(_ring, delays, request.undirected))
-    yield judge.try_build(TREE, {}, lambda: design_graph(without_values(_tree(delays), TREE), "metropolis", name=TREE))
+    yield judge.try_build(RING, {}, partial(_design_shortest_ring, delays, request.undirected))
+    yield judge.try_build(
+        TREE,
+        {},
+        lambda: design_graph(without_edge_values(_minimum_spanning_tree(delays), TREE), "metropolis", name=TREE),
+    )
     if is_complete:
         yield judge.try_build(COMPLETE, {}, partial(design, COMPLETE, request.nodes))
 
 
-def searched_rounds(judge: Judge) -> Iterator[Candidate]:
+def search_on_fast_links(judge: Judge) -> Iterator[Candidate]:
     """Yield for each delay the learned weights of all faster links, and rounds with few peers on those links."""
-    request, delays = judge.request, _delays(judge.request)
+    request, delays = judge.request, _link_delays(judge.request)
     try:
-        least = max(delays[edge] for edge in _tree(delays).edges)
+        least = max(delays[edge] for edge in _minimum_spanning_tree(delays).edges)
     except GraphError:
         return  # the baselines say why
     known, searches = np.unique(delays[np.isfinite(delays)]), []
@@ -60,14 +66,16 @@ def searched_rounds(judge: Judge) -> Iterator[Candidate]:
         delay = np.format_float_positional(1000 * limit, precision=4, fractional=False, trim="-")
         named = {**parameters, "delay": f"{delay}ms"}
         kind = parameters.get("peers")
-        if LUCK * seconds.get(kind, 0) >= min((c.score for c in judge.found if c.ranked and c.score), default=np.inf):
+        if PRUNING_MARGIN * seconds.get(kind, 0) >= min(
+            (c.score for c in judge.candidates if c.ranked and c.score), default=np.inf
+        ):
             yield Candidate(name, named, False, "not searched: its step was too slow to win even on faster links")
             continue
         yield (found := judge.try_search(name, named, partial(learned_rounds, request, peers, edges=edges), 0.5))
         seconds[kind] = found.seconds or 0
 
 
-def _delays(request: Request) -> FloatArray:
+def _link_delays(request: Request) -> FloatArray:
     """Return the seconds of one message on each link alone. They are infinite for pairs that may not exchange any."""
     assert request.network is not None
     assert request.message_bytes is not None
@@ -79,7 +87,7 @@ def _delays(request: Request) -> FloatArray:
     return np.maximum(exchange_seconds(request.network, size, allowed), 1e-12)  # networkx reads 0 as no link
 
 
-def _tree(delays: FloatArray) -> Graph:
+def _minimum_spanning_tree(delays: FloatArray) -> Graph:
     graph = nx.from_numpy_array(np.where(np.isfinite(delays), delays, 0))
     if not nx.is_connected(graph):
         raise GraphError("the links that go both ways do not connect all nodes")
@@ -87,7 +95,7 @@ def _tree(delays: FloatArray) -> Graph:
     return tree
 
 
-def _ring(delays: FloatArray, undirected: bool) -> Schedule:
+def _design_shortest_ring(delays: FloatArray, undirected: bool) -> Schedule:
     """Return the ring along Christofides' tour. Missing links count as very slow ones, so that it avoids them."""
     nodes, slowest = len(delays), delays[np.isfinite(delays)].max(initial=1e-12)
     tour = nx.approximation.christofides(nx.from_numpy_array(np.minimum(delays, nodes * slowest)))

@@ -17,8 +17,8 @@ from topokit.request.ranking import Candidate, Recommendation
 from topokit.schedule import Schedule
 from topokit.system.search import Search, deadline_of
 
-SEARCH_SECONDS = 60.0  # default time limit of all searches of a ranking together
-FEWEST_SECONDS = 1e-3
+DEFAULT_SEARCH_SECONDS = 60.0  # default time limit of all searches of a ranking together
+MIN_SEARCH_SECONDS = 1e-3
 
 
 class Judge(ABC):
@@ -26,14 +26,14 @@ class Judge(ABC):
 
     Attributes
     ----------
-    found : list of Candidate
+    candidates : list of Candidate
         The candidates of the sources so far.
     """
 
     def __init__(self, request: Request) -> None:
         self.request = request
-        self.found: list[Candidate] = []
-        self.say = Search[None](tell=request.caller.status).say
+        self.candidates: list[Candidate] = []
+        self.report_progress = Search[None](tell=request.caller.status).say
 
     @property
     @abstractmethod
@@ -41,7 +41,7 @@ class Judge(ABC):
         """The numbers of peers that sources should try, in ascending order."""
 
     @abstractmethod
-    def measured(self, name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
+    def measure(self, name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
         """Return the candidate of a schedule. It is not ranked if it breaks a limit or cannot be measured."""
 
     @abstractmethod
@@ -49,47 +49,47 @@ class Judge(ABC):
         """Return the sort key of a candidate; smaller is better."""
 
     @abstractmethod
-    def ranking(self) -> Recommendation:
+    def build_ranking(self) -> Recommendation:
         """Rank the candidates that were added."""
 
     def add(self, candidate: Candidate) -> None:
         """Let a candidate compete."""
-        self.found.append(candidate)
+        self.candidates.append(candidate)
 
     def try_build(self, name: str, parameters: Mapping[str, Any], build: Callable[[], Schedule]) -> Candidate:
         """Build a schedule and measure it, or return a candidate that says why it cannot be built.
 
         On the user's links, the schedule keeps the graph's names and positions. Ctrl-C ends the ranking.
         """
-        self.say(f"trying {Candidate(name, parameters, False, '').label}")
+        self.report_progress(f"trying {Candidate(name, parameters, False, '').label}")
         try:
             schedule = finished(build())
-            found = self.measured(name, parameters, schedule.recording(**self._known))
+            candidate = self.measure(name, parameters, schedule.recording(**self._link_provenance))
         except (InputError, ConvergenceError) as error:
             return Candidate(name, parameters, False, str(error))
-        return found.cut_short() if schedule.origin.was_stopped_by("time") else found
+        return candidate.cut_short() if schedule.origin.was_stopped_by("time") else candidate
 
     def try_search(
         self, name: str, parameters: Mapping[str, Any], search: Callable[[float], Schedule], share: float
     ) -> Candidate:
         """Like `try_build`, for a search that takes a time limit. It does not start if no time is left."""
-        seconds = self.seconds(share)
-        if seconds == FEWEST_SECONDS:
+        seconds = self.share_of_time_left(share)
+        if seconds == MIN_SEARCH_SECONDS:
             return Candidate(name, parameters, False, "not searched").cut_short()
         return self.try_build(name, parameters, partial(search, seconds))
 
-    def seconds(self, share: float) -> float:
+    def share_of_time_left(self, share: float) -> float:
         """Return a time limit for one search: this share of the time that is left for all searches."""
-        return max(share * (self._deadline - time.monotonic()), FEWEST_SECONDS)
+        return max(share * (self._deadline - time.monotonic()), MIN_SEARCH_SECONDS)
 
     @cached_property
     def _deadline(self) -> float:
         """The clock starts with the first search."""
         limit = self.request.design_time_limit
-        return deadline_of(SEARCH_SECONDS if limit is None else limit)
+        return deadline_of(DEFAULT_SEARCH_SECONDS if limit is None else limit)
 
     @cached_property
-    def _known(self) -> dict[str, Any]:
+    def _link_provenance(self) -> dict[str, Any]:
         """What every schedule's provenance says about the user's links."""
         request, counts = self.request, self.request.label_counts
         known = graph_provenance(request.graph, with_links=True)

@@ -19,22 +19,22 @@ from topokit.names import as_schedule, is_name
 from topokit.node_names import NodeNames
 from topokit.schedule import Schedule
 
-IGNORED = "the values on its edges were ignored; pass latencies or bandwidths as a network (--links)"
+EDGE_VALUES_IGNORED_NOTE = "the values on its edges were ignored; pass latencies or bandwidths as a network (--links)"
 
 
 def as_links(what: Any, nodes: int | None, inputs: Inputs) -> Links:
     """Read a graph, and keep it as a networkx graph. Of a mixing matrix or a schedule, only the links count."""
     if is_name(what) or callable(what):
         what = as_schedule(what, nodes)
-    found = inputs.read(what, as_graph=True)
-    if isinstance(found, Schedule):
-        found = links_in_schedule(found)
-    if nodes not in (None, found.nodes):
-        raise InputError(f"the graph has {found.nodes} nodes, but the argument nodes is {nodes!r}; omit it")
-    if isinstance(found.graph, nx.Graph):
-        return found
-    kind: Any = nx.DiGraph if found.directed else nx.Graph
-    return replace(found, graph=nx.from_scipy_sparse_array(pattern_of(found.graph), create_using=kind))
+    content = inputs.read(what, as_graph=True)
+    if isinstance(content, Schedule):
+        content = links_in_schedule(content)
+    if nodes not in (None, content.nodes):
+        raise InputError(f"the graph has {content.nodes} nodes, but the argument nodes is {nodes!r}; omit it")
+    if isinstance(content.graph, nx.Graph):
+        return content
+    kind: Any = nx.DiGraph if content.directed else nx.Graph
+    return replace(content, graph=nx.from_scipy_sparse_array(pattern_of(content.graph), create_using=kind))
 
 
 def links_in_schedule(schedule: Schedule) -> Links:
@@ -45,15 +45,15 @@ def links_in_schedule(schedule: Schedule) -> Links:
     return Links(graph_of(schedule), name=name, provenance=other_nodes(schedule.names))
 
 
-def renumbered_links(links: Links, number: Sequence[int]) -> Links:
+def renumber_links(links: Links, new_numbers: Sequence[int]) -> Links:
     """Return the links after node k became node ``number[k]``. The nodes keep their names."""
     graph = links.merged()
-    labels = {} if list(number) == sorted(number) else dict(enumerate(names_of(links)))
-    moved: Graph = graph.__class__(**graph.graph)
-    moved.add_nodes_from(sorted((number[node], data) for node, data in graph.nodes(data=True)))
-    moved.add_edges_from((number[u], number[v], data) for u, v, data in graph.edges(data=True))
-    nx.set_node_attributes(moved, {number[node]: label for node, label in labels.items()}, "label")
-    return replace(links, graph=moved)
+    labels = {} if list(new_numbers) == sorted(new_numbers) else dict(enumerate(names_of(links)))
+    renumbered: Graph = graph.__class__(**graph.graph)
+    renumbered.add_nodes_from(sorted((new_numbers[node], data) for node, data in graph.nodes(data=True)))
+    renumbered.add_edges_from((new_numbers[u], new_numbers[v], data) for u, v, data in graph.edges(data=True))
+    nx.set_node_attributes(renumbered, {new_numbers[node]: label for node, label in labels.items()}, "label")
+    return replace(links, graph=renumbered)
 
 
 def other_nodes(names: NodeNames) -> dict[str, Any]:
@@ -71,10 +71,10 @@ def graph_of(schedule: Schedule) -> Graph:
     for aliases in schedule.names.spellings[1:]:
         nx.set_node_attributes(graph, dict(enumerate(aliases)), "alias")
     graph.add_edges_from(zip(W.source.tolist(), W.target.tolist(), strict=True))
-    return without_values(graph, "")
+    return without_edge_values(graph, "")
 
 
-def without_values(graph: Graph, name: str) -> Graph:
+def without_edge_values(graph: Graph, name: str) -> Graph:
     """Copy a graph without self-loops and without values on its edges. It is directed only if it has one-way links."""
     is_one_way = not all(graph.has_edge(v, u) for u, v in graph.edges)
     bare: Graph = nx.DiGraph(name=name) if is_one_way else nx.Graph(name=name)
@@ -83,10 +83,10 @@ def without_values(graph: Graph, name: str) -> Graph:
     return bare
 
 
-def reading_notes(links: Links) -> list[str]:
+def notes_on_reading_links(links: Links) -> list[str]:
     """Return how the links were read, for a design that uses nothing else of them."""
     form = f"a directed {links.form}" if links.directed else f"an undirected {links.form}"
     reading = [f"read as {form} of {count(links.nodes, 'node')}"] if links.form else []
     if links.form in ("edge list", "adjacency list") and not (links.directed or links.losses):
         reading[0] += "; for one-way links, pass --directed"
-    return [*reading, *links.notes, *([IGNORED] if is_weighted(links.graph) else [])]
+    return [*reading, *links.notes, *([EDGE_VALUES_IGNORED_NOTE] if is_weighted(links.graph) else [])]

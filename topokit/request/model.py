@@ -34,20 +34,29 @@ from topokit.network.steps import Waiting
 from topokit.node_names import NodeNames
 from topokit.registry import Topology
 from topokit.request.caller import Caller
-from topokit.request.links import as_links, graph_of, renumbered_links, without_values
-from topokit.request.options import Choice, Goal, Learn, Place, Problem, passed
+from topokit.request.links import as_links, graph_of, renumber_links, without_edge_values
+from topokit.request.options import (
+    ChoiceOptions,
+    Goal,
+    LearnOptions,
+    PlaceOptions,
+    ProblemOptions,
+    options_that_are_set,
+)
 from topokit.request.ranking import Fewest, most_peers
 from topokit.schedule import Schedule
 from topokit.skew import LabelCountsLike
 from topokit.system import sizes
 from topokit.topologies.tree_packing import TREE_PACKING
 
-FIRST_SHARE = 0.8  # share of the time limit for a search, if optimal weights or a placement follow
+SEARCH_TIME_SHARE = 0.8  # share of the time limit for a search, if optimal weights or a placement follow
 SEQUENCE_WEIGHTS = ("fmmc", "fdla")  # nonnegative weights, and weights of any sign
 
 
 @dataclass(frozen=True, eq=False)
-class Request(Place, Learn, Choice, Problem):  # dataclasses take the fields of the last base first
+class Request(
+    PlaceOptions, LearnOptions, ChoiceOptions, ProblemOptions
+):  # dataclasses take the fields of the last base first
     """What to design. Create it with `of`, and pass it to `topokit.request.answer`.
 
     The attributes are the arguments of `topokit.recommend`, and the options of ``topokit design`` under their names.
@@ -118,10 +127,10 @@ class Request(Place, Learn, Choice, Problem):  # dataclasses take the fields of 
             needs_names = inputs.label_counts is not None or inputs.has_failures  # they may call the user's function
             are_free = request.topology is None or request.learn or request.place
             facts = read_facts(request.node_names if needs_names else NodeNames(nodes), inputs, are_free=are_free)
-            if not inputs.link_failures and (measured := request._measured_by_function()) is not None:
+            if not inputs.link_failures and (measured := request._loss_rates_of_own_function()) is not None:
                 facts = read_facts(request.node_names, inputs, are_free=are_free).measured_as(measured)
         # Arrays have the user's order of the nodes, so they are matched before a network renumbers the graph.
-        return request._with_facts(facts)._on_hosts()
+        return request._with_facts(facts)._renumber_to_match_hosts()
 
     def __post_init__(self) -> None:
         if self.nodes < 2:
@@ -143,7 +152,7 @@ class Request(Place, Learn, Choice, Problem):  # dataclasses take the fields of 
             require_nodes(self.nodes, self.network)
         self.form.size_limit.check(self.nodes)
 
-    def _measured_by_function(self) -> LossTable | None:
+    def _loss_rates_of_own_function(self) -> LossTable | None:
         """Return the loss rates on the graph that the user's function returns, if it has any."""
         if self.topology is None or not own_path(self.topology):
             return None
@@ -175,12 +184,12 @@ class Request(Place, Learn, Choice, Problem):  # dataclasses take the fields of 
             is_measured=facts.measured is not None,
         )
 
-    def _on_hosts(self) -> Request:
+    def _renumber_to_match_hosts(self) -> Request:
         """Give the nodes of the user's graph the numbers of their hosts in the network."""
         if self.network is None or self.links is None or self.links.rounds:
             return self
         number = hosts_of_nodes(self.network, names_in(self.links))
-        links, losses, counts = renumbered_links(self.links, number), self.link_failures, self.label_counts
+        links, losses, counts = renumber_links(self.links, number), self.link_failures, self.label_counts
         if isinstance(losses, LinkLosses):
             losses = losses.renumbered(number, names_of(links))
         if counts is not None and number != sorted(number):
@@ -249,7 +258,7 @@ class Request(Place, Learn, Choice, Problem):  # dataclasses take the fields of 
             return None
         sizes.RANKING_ON_LINKS.check(self.nodes)
         graph = graph_of(self.plain) if self.links is None else self.links.merged()
-        return without_values(graph, str(self.plain.origin.topology))
+        return without_edge_values(graph, str(self.plain.origin.topology))
 
     @cached_property
     def possible_peers(self) -> int:
@@ -274,14 +283,14 @@ class Request(Place, Learn, Choice, Problem):  # dataclasses take the fields of 
     def design_time_limit(self) -> float | None:
         """The seconds for the design. If it searches, it leaves a share of the time limit to a placement."""
         if self.time_limit is not None and self.place and (self.learn or self.form.ranks or self.optimises):
-            return FIRST_SHARE * self.time_limit
+            return SEARCH_TIME_SHARE * self.time_limit
         return self.time_limit
 
     @property
     def placement_time_limit(self) -> float | None:
         """The seconds for the placement after the design."""
         limit = self.time_limit
-        return limit if limit is None or limit == self.design_time_limit else (1 - FIRST_SHARE) * limit
+        return limit if limit is None or limit == self.design_time_limit else (1 - SEARCH_TIME_SHARE) * limit
 
     @property
     def weight_options(self) -> dict[str, Any]:
@@ -302,7 +311,10 @@ class Request(Place, Learn, Choice, Problem):  # dataclasses take the fields of 
         """Return the names of the options that are set, and texts also as ``name=value``."""
         values = {part.name: getattr(self, part.name) for part in fields(self)}
         values |= {"parameters": self.parameters or None, "pin": self.pin or None}
-        return {*passed(**values), *(f"{name}={value}" for name, value in values.items() if isinstance(value, str))}
+        return {
+            *options_that_are_set(**values),
+            *(f"{name}={value}" for name, value in values.items() if isinstance(value, str)),
+        }
 
     ranks = old_property("ranks", "form.ranks")
     search = old_property("search", "form.search")
@@ -353,7 +365,7 @@ class Form:
         self.is_free = request.links is None and request.topology is None and not request.learn
         has_data = request.label_counts is not None and not (request.learn or request.place)
         self.for_training = request.goal == "training" or (request.goal is None and has_data)
-        self.search = self._search() if request.learn else None
+        self.search = self._choose_search_kind() if request.learn else None
         if request.learn:
             self.task, self.size_limit = Task.LEARN, sizes.SEARCH
         elif self.for_training and request.network is not None:
@@ -364,7 +376,7 @@ class Form:
             self.task = Task.EXACT_MEAN if request.goal == "exact-mean" else Task.AGREEMENT
             self.size_limit = sizes.PLACEMENT if request.place else sizes.RANKING if self.is_free else sizes.SCHEDULE
 
-    def _search(self) -> Search:
+    def _choose_search_kind(self) -> Search:
         request = self._request
         is_timed = request.network is not None and request.objective in (None, "seconds")
         # With one peer per node, a single graph is disconnected.

@@ -17,10 +17,10 @@ from topokit.learned.rounds.search import LEARNED_ROUNDS, PERIOD, learn_rounds, 
 from topokit.learned.rounds.simple import colour_classes, random_pairs, with_common_weight
 from topokit.matrix import Graph, IntArray
 from topokit.registry import TOPOLOGIES, WEIGHTS
-from topokit.request.judge import FEWEST_SECONDS, Judge
+from topokit.request.judge import MIN_SEARCH_SECONDS, Judge
 from topokit.request.model import Request
-from topokit.request.ranking import Candidate, misfit
-from topokit.request.settings import why_it_amplifies
+from topokit.request.ranking import Candidate, why_outside_limits
+from topokit.request.settings import amplification_reason
 from topokit.schedule import Schedule
 from topokit.skew.memories import AGREEMENT_MEMORY, MEMORY
 from topokit.spectral import DENSE_LIMIT
@@ -29,25 +29,30 @@ from topokit.topologies.matcha import fastest_rounds
 
 ALL_LINKS, MATCHA = "all-links", "matcha"
 COLOURING, RANDOM_PAIRS = "edge-colouring", "random-pairs"
-RULES = ("metropolis-hastings", "max-degree-plus-one", "fmmc")
-SIGNED_RULES = ("laplacian", "fdla")  # these may have negative weights, which training does not tolerate as well
-MATCHA_NODES = 500  # its solver has no time limit, and takes 20 s for 1,000 nodes
-EXACT_MATCHA_NODES = 50  # above this, maximum matchings for the baseline would take longer than the search
-SOLVER_SHARE = 0.4  # of the time that is left, for each optimal weighting
-ROUNDS_SHARE = 0.75  # of the time that is left, for each search for rounds
-PASSED_ON = (0, 0.3, 0.6, 0.8)  # the share of its own weight in the plain mean that a node gives to its peers instead
+NONNEGATIVE_WEIGHT_RULES = ("metropolis-hastings", "max-degree-plus-one", "fmmc")
+SIGNED_WEIGHT_RULES = ("laplacian", "fdla")  # these may have negative weights, which training does not tolerate as well
+MAX_MATCHA_NODES = 500  # its solver has no time limit, and takes 20 s for 1,000 nodes
+MAX_EXACT_MATCHA_NODES = 50  # above this, maximum matchings for the baseline would take longer than the search
+SOLVER_TIME_SHARE = 0.4  # of the time that is left, for each optimal weighting
+ROUND_SEARCH_TIME_SHARE = 0.75  # of the time that is left, for each search for rounds
+SELF_WEIGHT_SHARES_TO_GIVE_AWAY = (
+    0,
+    0.3,
+    0.6,
+    0.8,
+)  # the share of its own weight in the plain mean that a node gives to its peers instead
 
 
-def searched_rounds(judge: Judge) -> Iterator[Candidate]:
+def search_rounds_per_peer_count(judge: Judge) -> Iterator[Candidate]:
     """Yield the result of the search for each number of peers. With a limit on the peers, that limit comes first."""
     request = judge.request
-    counts = _fewer_than_all(judge)
+    counts = _peer_counts_below_max_degree(judge)
     for peers in counts if request.max_degree is None else counts[-1:] + counts[:-1]:
         search = partial(learned_rounds, request, peers)
-        yield judge.try_search(LEARNED_ROUNDS, {"peers": peers}, search, ROUNDS_SHARE)
+        yield judge.try_search(LEARNED_ROUNDS, {"peers": peers}, search, ROUND_SEARCH_TIME_SHARE)
 
 
-def simple_rules(judge: Judge) -> Iterator[Candidate]:
+def colouring_and_random_pairs(judge: Judge) -> Iterator[Candidate]:
     """Yield for each number of peers an edge colouring and random pairs, each with its best common weight."""
     nodes, seed = judge.request.nodes, judge.request.seed
     try:
@@ -55,70 +60,76 @@ def simple_rules(judge: Judge) -> Iterator[Candidate]:
     except GraphError as error:
         yield Candidate(COLOURING, {}, False, str(error))
         return
-    for peers in _fewer_than_all(judge):
-        yield _with_best_weight(judge, COLOURING, peers, colour_classes(nodes, edges, peers))
-        if _is_late(judge):
+    for peers in _peer_counts_below_max_degree(judge):
+        yield _tune_common_weight(judge, COLOURING, peers, colour_classes(nodes, edges, peers))
+        if _is_out_of_time(judge):
             yield Candidate(RANDOM_PAIRS, {"peers": peers}, False, "not tried").cut_short()
         else:
-            yield _with_best_weight(judge, RANDOM_PAIRS, peers, random_pairs(nodes, edges, peers, seed))
+            yield _tune_common_weight(judge, RANDOM_PAIRS, peers, random_pairs(nodes, edges, peers, seed))
 
 
-def _is_late(judge: Judge) -> bool:
+def _is_out_of_time(judge: Judge) -> bool:
     """Return whether to stop at an edge colouring with the plain mean. Only a limit that the user set does that."""
-    return judge.request.time_limit is not None and judge.seconds(1) == FEWEST_SECONDS
+    return judge.request.time_limit is not None and judge.share_of_time_left(1) == MIN_SEARCH_SECONDS
 
 
-def slow_to_count(request: Request) -> str | None:
+def why_too_large_to_search(request: Request) -> str | None:
     """Return why no rounds are searched for agreement on a large graph."""
     is_slow = not request.form.for_training and request.nodes > DENSE_LIMIT
     return f"not searched above {DENSE_LIMIT:,} nodes, where counting its rounds takes minutes" if is_slow else None
 
 
-def _with_best_weight(judge: Judge, name: str, peers: int, rounds: list[IntArray]) -> Candidate:
+def _tune_common_weight(judge: Judge, name: str, peers: int, rounds: list[IntArray]) -> Candidate:
     """Raise the weight from that of the plain mean, as long as that helps.
 
     Where counting takes longer the more rounds there are, lower it instead: graphs that mix slowly need high weights.
     """
     tried: list[Candidate] = []
-    for share in PASSED_ON[::-1] if slow_to_count(judge.request) and not _is_late(judge) else PASSED_ON:
+    for share in (
+        SELF_WEIGHT_SHARES_TO_GIVE_AWAY[::-1]
+        if why_too_large_to_search(judge.request) and not _is_out_of_time(judge)
+        else SELF_WEIGHT_SHARES_TO_GIVE_AWAY
+    ):
         weight = int(1e4 * (peers + share) / (peers * (peers + 1))) / 1e4
         build = partial(with_common_weight, name, judge.request.nodes, rounds, weight)
         tried.append(judge.try_build(name, {"peers": peers, "weight": weight}, build))
         if (best := min(tried, key=judge.sort_key)).ranked and best is not tried[-1]:
             break
-        if len(tried) < len(PASSED_ON) and _is_late(judge):
+        if len(tried) < len(SELF_WEIGHT_SHARES_TO_GIVE_AWAY) and _is_out_of_time(judge):
             return best.cut_short()
     return best
 
 
-def weightings(judge: Judge) -> Iterator[Candidate]:
+def all_links_candidates(judge: Judge) -> Iterator[Candidate]:
     """Yield one round on all links, with each rule for its weights.
 
     If that has too many peers, a ranking for training still measures the learned weights, as a baseline, up to the
     size at which rounds are searched.
     """
     request, graph = judge.request, _graph(judge)
-    too_many = _over_the_limit(judge, ALL_LINKS)
-    is_too_large = too_many is not None and PERIOD * request.nodes**2 > SEARCHED_ROUNDS.most
+    excluded = _exclude_if_too_many_peers(judge, ALL_LINKS)
+    is_too_large = excluded is not None and PERIOD * request.nodes**2 > SEARCHED_ROUNDS.most
     if request.form.for_training and not graph.is_directed() and not is_too_large:
         search = partial(learned_rounds, request, request.possible_peers)
-        yield judge.try_search(ALL_LINKS, {"weights": "learned"}, search, SOLVER_SHARE)
-    elif too_many is not None:
-        yield too_many
-    if too_many is not None:
+        yield judge.try_search(ALL_LINKS, {"weights": "learned"}, search, SOLVER_TIME_SHARE)
+    elif excluded is not None:
+        yield excluded
+    if excluded is not None:
         return
-    rules: tuple[str, ...] = RULES if request.form.for_training else (*RULES, *SIGNED_RULES)
+    rules: tuple[str, ...] = (
+        NONNEGATIVE_WEIGHT_RULES if request.form.for_training else (*NONNEGATIVE_WEIGHT_RULES, *SIGNED_WEIGHT_RULES)
+    )
     rules = ("balanced",) if graph.is_directed() else rules
     if request.form.for_training and not graph.is_directed():
-        yield Candidate(ALL_LINKS, {"weights": ",".join(SIGNED_RULES)}, False, "not tried: they may be negative")
+        yield Candidate(ALL_LINKS, {"weights": ",".join(SIGNED_WEIGHT_RULES)}, False, "not tried: they may be negative")
     if (plain := request.plain) is not None and (own := plain.origin.weights or "own") not in rules:
         yield judge.try_build(ALL_LINKS, {"weights": own}, lambda: plain)  # as those of de-bruijn, which no rule finds
     for rule in rules:
-        options = {} if WEIGHTS[rule].optimise is None else {"time_limit": judge.seconds(SOLVER_SHARE)}
+        options = {} if WEIGHTS[rule].optimise is None else {"time_limit": judge.share_of_time_left(SOLVER_TIME_SHARE)}
         yield judge.try_build(ALL_LINKS, {"weights": rule}, partial(design_graph, graph, rule, weight_options=options))
 
 
-def topologies(judge: Judge) -> Iterator[Candidate]:
+def graph_topology_candidates(judge: Judge) -> Iterator[Candidate]:
     """Yield the topologies that are designed on a graph, such as MATCHA. Any of their rounds may use all links.
 
     In a ranking for training, MATCHA is a baseline. It then has about as many matchings per round as peers are allowed.
@@ -128,31 +139,33 @@ def topologies(judge: Judge) -> Iterator[Candidate]:
         if not entry.takes_graph or "rate" in entry.parameters:  # asynchronous pairs have a rate, and no common rounds
             continue
         if entry.name == "chebyshev" and request.form.for_training:
-            yield Candidate(entry.name, {}, False, why_it_amplifies(request.rounds_per_step))
+            yield Candidate(entry.name, {}, False, amplification_reason(request.rounds_per_step))
             continue
-        if entry.name == MATCHA and request.nodes > MATCHA_NODES:
-            yield Candidate(entry.name, {}, False, f"not tried above {MATCHA_NODES} nodes, where its solver is slow")
+        if entry.name == MATCHA and request.nodes > MAX_MATCHA_NODES:
+            yield Candidate(
+                entry.name, {}, False, f"not tried above {MAX_MATCHA_NODES} nodes, where its solver is slow"
+            )
             continue
-        if entry.name == MATCHA and _is_late(judge):
+        if entry.name == MATCHA and _is_out_of_time(judge):
             yield Candidate(MATCHA, {}, False, "not tried").cut_short()
             continue
         build = partial(design, entry.name, request.nodes, graph=_graph(judge), seed=request.seed)
-        too_many = _over_the_limit(judge, entry.name)
-        if too_many is None:
+        excluded = _exclude_if_too_many_peers(judge, entry.name)
+        if excluded is None:
             yield replace(judge.try_build(entry.name, {}, build), max_degree=request.possible_peers)
         elif request.form.for_training and entry.name == MATCHA:
             budget = float(f"{judge.peer_counts[-1] / request.possible_peers:.2g}")
             baseline = judge.try_build(
-                MATCHA, {"budget": budget}, partial(_matcha, _graph(judge), budget, request.seed)
+                MATCHA, {"budget": budget}, partial(_design_matcha_baseline, _graph(judge), budget, request.seed)
             )
-            yield replace(baseline, max_degree=request.possible_peers, ranked=False, why=too_many.why)
+            yield replace(baseline, max_degree=request.possible_peers, ranked=False, why=excluded.why)
         else:
-            yield too_many
+            yield excluded
 
 
-def _matcha(graph: Graph, budget: float, seed: int) -> Schedule:
+def _design_matcha_baseline(graph: Graph, budget: float, seed: int) -> Schedule:
     """Return MATCHA as a baseline. On larger graphs, its gap can be a tenth below that of the named topology."""
-    if len(graph) <= EXACT_MATCHA_NODES or graph.is_directed():
+    if len(graph) <= MAX_EXACT_MATCHA_NODES or graph.is_directed():
         return design(MATCHA, len(graph), graph=graph, budget=budget, seed=seed)
     rule = fastest_rounds(graph, budget, seed, exact=False)
     return Schedule(rule, provenance={"topology": MATCHA, "seed": seed, "topokit": __version__})
@@ -174,13 +187,13 @@ def two_way_edges(request: Request) -> IntArray:
     graph = request.graph
     if graph is None:
         return np.column_stack(np.triu_indices(request.nodes, 1))
-    both: Graph = graph.to_undirected(reciprocal=True) if isinstance(graph, nx.DiGraph) else graph
-    if not nx.is_connected(both):
+    two_way: Graph = graph.to_undirected(reciprocal=True) if isinstance(graph, nx.DiGraph) else graph
+    if not nx.is_connected(two_way):
         raise GraphError("pairs need links that go both ways, and those do not connect all nodes")
-    return sorted_edges(request.nodes, *np.array(both.edges).T)
+    return sorted_edges(request.nodes, *np.array(two_way.edges).T)
 
 
-def _fewer_than_all(judge: Judge) -> list[int]:
+def _peer_counts_below_max_degree(judge: Judge) -> list[int]:
     return [peers for peers in judge.peer_counts if peers < judge.request.possible_peers]
 
 
@@ -189,8 +202,8 @@ def _graph(judge: Judge) -> Graph:
     return judge.request.graph
 
 
-def _over_the_limit(judge: Judge, name: str) -> Candidate | None:
+def _exclude_if_too_many_peers(judge: Judge, name: str) -> Candidate | None:
     """Return a candidate that is out if a round on all links has too many peers. It is then not worth building."""
     found = Candidate(name, {}, False, "", max_degree=judge.request.possible_peers)
-    why = misfit(found, judge.request.max_degree, undirected=False)
+    why = why_outside_limits(found, judge.request.max_degree, undirected=False)
     return None if why is None else replace(found, why=why)

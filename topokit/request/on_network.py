@@ -14,11 +14,11 @@ import numpy as np
 
 from topokit.errors import InputError
 from topokit.network import parse_size, seconds_per_step
-from topokit.request.fast_links import BASELINES
+from topokit.request.fast_links import BASELINE_NAMES
 from topokit.request.model import Request
 from topokit.request.ranking import Candidate
-from topokit.request.settings import INT8_SHARE, heterogeneity
-from topokit.request.training import Training, TrainingRecommendation, with_names
+from topokit.request.settings import INT8_BYTES_RATIO, heterogeneity
+from topokit.request.training import TrainingJudge, TrainingRecommendation, with_node_names
 from topokit.schedule import Schedule
 
 if TYPE_CHECKING:
@@ -40,11 +40,11 @@ class DistanceCost(NamedTuple):
 
 # `make reproduce NAME=links` fits these on two datasets, and tests them on other networks.
 PLAIN, CORRECTED = DistanceCost(11, 270, 20), DistanceCost(8.1, 29, 6.8)
-UNKNOWN_SKEW = 0.3  # about the mean heterogeneity of the cases to which the unknown costs were fitted
+DEFAULT_HETEROGENEITY = 0.3  # about the mean heterogeneity of the cases to which the unknown costs were fitted
 # A plan is advised if it is predicted to be this many times as fast. The planner predicts long runs, and local steps
 # lose about that factor in short ones. The steps of an all-reduce are certain.
-CLEARLY_FASTER, CLEARLY_FASTER_ALL_REDUCE = 3, 1.25
-SHOWN = 5  # candidates of the front
+CLEARLY_FASTER, MIN_ALL_REDUCE_SPEEDUP = 3, 1.25
+MAX_FRONT_CANDIDATES = 5  # candidates of the front
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,18 +70,18 @@ class NetworkRecommendation(TrainingRecommendation):
     @property
     def front(self) -> list[Candidate]:
         """The best five of the candidates that no other beats in both seconds per step and steps, best first."""
-        ranked = [(c, c.seconds or 0, _steps(c)) for c in self.candidates if c.ranked]
+        ranked = [(c, c.seconds or 0, _relative_steps_to_target(c)) for c in self.candidates if c.ranked]
         # Whatever beats a candidate in both has a better score, and so comes before it.
         unbeaten = (c for k, (c, s, d) in enumerate(ranked) if not any(t <= s and e <= d for _, t, e in ranked[:k]))
-        return list(unbeaten)[:SHOWN]
+        return list(unbeaten)[:MAX_FRONT_CANDIDATES]
 
-    def _rivals(self) -> list[Candidate]:
+    def _rival_candidates(self) -> list[Candidate]:
         return self.front
 
     @property
     def baselines(self) -> list[Candidate]:
         """The shortest ring, the minimum spanning tree and the complete graph, as far as they were measured."""
-        return [c for c in self.candidates if c.name in BASELINES and c.score is not None]
+        return [c for c in self.candidates if c.name in BASELINE_NAMES and c.score is not None]
 
     def relative_time(self, candidate: Candidate) -> float | None:
         """Return the predicted time to a target loss, divided by that of the recommended candidate."""
@@ -90,7 +90,7 @@ class NetworkRecommendation(TrainingRecommendation):
     @property
     def plan_speedup(self) -> float:
         """How many times as fast as the recommended candidate `plan` is predicted to be, or 0 without a plan."""
-        return 0.0 if self.plan is None else _speedup(self.plan, self.candidates[0])
+        return 0.0 if self.plan is None else _plan_speedup(self.plan, self.candidates[0])
 
     @property
     def advises_plan(self) -> bool:
@@ -110,7 +110,7 @@ class NetworkRecommendation(TrainingRecommendation):
         step = f"with {self.best.seconds:.3g} s per step{self.doubt}"
         return f"{self.best.label} is predicted to reach a target loss soonest{self.condition}, {step}"
 
-    def _with_error(self, c: Candidate) -> tuple[float, float]:
+    def _value_and_error(self, c: Candidate) -> tuple[float, float]:
         cost = self.corrected_cost if "correct_drift" in c.settings else self.distance_cost
         return c.score or 0, (c.seconds or 0) * cost * (c.steady_distance_error or 0)
 
@@ -126,19 +126,19 @@ class NetworkRecommendation(TrainingRecommendation):
         return self.table()
 
 
-def _steps(candidate: Candidate) -> float:
+def _relative_steps_to_target(candidate: Candidate) -> float:
     return round((candidate.score or 1) / (candidate.seconds or 1), 9)
 
 
-def _speedup(plan: Plan, best: Candidate) -> float:
+def _plan_speedup(plan: Plan, best: Candidate) -> float:
     return (best.score or 0) / (plan.step_seconds * plan.steps)
 
 
 def _is_clearly_faster(plan: Plan, best: Candidate) -> bool:
-    return _speedup(plan, best) >= (CLEARLY_FASTER if plan.method.local_steps > 1 else CLEARLY_FASTER_ALL_REDUCE)
+    return _plan_speedup(plan, best) >= (CLEARLY_FASTER if plan.method.local_steps > 1 else MIN_ALL_REDUCE_SPEEDUP)
 
 
-class TrainingOnNetwork(Training):
+class NetworkTrainingJudge(TrainingJudge):
     """Ranks by the seconds per step times the predicted steps to a target loss."""
 
     @property
@@ -148,27 +148,27 @@ class TrainingOnNetwork(Training):
 
     def sort_key(self, candidate: Candidate) -> tuple[object, ...]:
         """Return the sort key. It is rounded, so that all machines let a baseline win against an equal schedule."""
-        return not candidate.ranked, float(f"{candidate.score or np.inf:.5g}"), candidate.name not in BASELINES
+        return not candidate.ranked, float(f"{candidate.score or np.inf:.5g}"), candidate.name not in BASELINE_NAMES
 
-    def measured(self, name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
+    def measure(self, name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
         """Return the candidate of a schedule, with its steady distance, its seconds per step and its score."""
         request = self.request
-        found = super().measured(name, parameters, schedule)
-        if found.steady_distance is None or found.schedule is None:
-            return found
-        network, size, step = _timing(request)
-        if "message_dtype" in found.settings:
-            size = INT8_SHARE * parse_size(size, "the size of a message")
+        candidate = super().measure(name, parameters, schedule)
+        if candidate.steady_distance is None or candidate.schedule is None:
+            return candidate
+        network, size, step = _network_bytes_and_step_time(request)
+        if "message_dtype" in candidate.settings:
+            size = INT8_BYTES_RATIO * parse_size(size, "the size of a message")
         seconds = seconds_per_step(
-            found.schedule, network, size, step, waiting=request.waiting, rounds_per_step=request.rounds_per_step
+            candidate.schedule, network, size, step, waiting=request.waiting, rounds_per_step=request.rounds_per_step
         )
-        cost = (CORRECTED if "correct_drift" in found.settings else PLAIN).of(request)
-        return replace(found, seconds=seconds, score=seconds * (1 + cost * found.steady_distance))
+        cost = (CORRECTED if "correct_drift" in candidate.settings else PLAIN).of(request)
+        return replace(candidate, seconds=seconds, score=seconds * (1 + cost * candidate.steady_distance))
 
-    def ranking(self) -> NetworkRecommendation:
+    def build_ranking(self) -> NetworkRecommendation:
         """Rank the candidates that were added, and ask the planner for a faster way."""
-        self.say("comparing with outer steps")
-        candidates, plans = sorted(self.found, key=self.sort_key), _exact_plans(self.request)
+        self.report_progress("comparing with outer steps")
+        candidates, plans = sorted(self.candidates, key=self.sort_key), _exact_averaging_plans(self.request)
         advised = [plan for plan in plans if _is_clearly_faster(plan, candidates[0])]
         return NetworkRecommendation(
             self.request.nodes,
@@ -184,19 +184,19 @@ class TrainingOnNetwork(Training):
         )
 
 
-def _timing(request: Request) -> tuple[Any, Any, Any]:
+def _network_bytes_and_step_time(request: Request) -> tuple[Any, Any, Any]:
     return request.network, request.message_bytes, request.step_seconds
 
 
-def _exact_plans(request: Request) -> list[Plan]:
+def _exact_averaging_plans(request: Request) -> list[Plan]:
     """Return the plans that average all nodes exactly and that `topokit train` can run, the fastest first."""
     from topokit.planner import plan  # slow to import
 
     is_limited = request.max_degree is not None and request.max_degree < request.nodes - 1
     if not request.form.is_free or is_limited or any(request.failures) or not request.trees:
         return []
-    network, size, step = _timing(request)
-    skew = UNKNOWN_SKEW if request.label_counts is None else heterogeneity(request.label_counts)
+    network, size, step = _network_bytes_and_step_time(request)
+    skew = DEFAULT_HETEROGENEITY if request.label_counts is None else heterogeneity(request.label_counts)
     try:
         # With a list of schedules, it tries no gossip of its own, and keeps the order of the nodes.
         found = plan(
@@ -207,4 +207,4 @@ def _exact_plans(request: Request) -> list[Plan]:
     # With overlapped fragments, the nodes never have the same model, and their own losses stay high.
     known = (one for one in found.plans if one.checked and one.method.ends_equal and not one.method.extrapolated)
     runnable = (one for one in known if one.schedule.nodes == request.nodes and one.command())
-    return [replace(one, schedule=with_names(one.schedule, request)) for one in runnable]
+    return [replace(one, schedule=with_node_names(one.schedule, request)) for one in runnable]

@@ -20,7 +20,7 @@ Goal = Literal["agreement", "training", "exact-mean"]
 
 
 @dataclass(frozen=True, eq=False)
-class Problem:
+class ProblemOptions:
     """The nodes or the links that exist, the goal, the limits, and what is known."""
 
     nodes: int
@@ -53,7 +53,7 @@ class Problem:
 
 
 @dataclass(frozen=True, eq=False)
-class Choice:
+class ChoiceOptions:
     """The user's own choice of weights, or of TELEPORTATION's active nodes."""
 
     weights: WeightsLike | None = None
@@ -71,7 +71,7 @@ class Choice:
 
 
 @dataclass(frozen=True, eq=False)
-class Learn:
+class LearnOptions:
     """The user's own search for one graph, or for a sequence of rounds. `searches` runs it."""
 
     learn: bool = False
@@ -90,7 +90,7 @@ class Learn:
 
 
 @dataclass(frozen=True, eq=False)
-class Place:
+class PlaceOptions:
     """Which machine gets which node. `placing` decides that after the design."""
 
     place: bool = False
@@ -104,6 +104,6 @@ class Place:
         return self.place or self.keep is not None
 
 
-def passed(**options: object) -> list[str]:
+def options_that_are_set(**options: object) -> list[str]:
     """Return the names of the options that are set. The number 0 counts as set."""
     return [name for name, value in options.items() if value is not None and value is not False]

@@ -21,47 +21,49 @@ def pinned_nodes(request: Request) -> list[int]:
     pins, network = list(map(str, request.pin)), request.network
     if not pins:
         return []
-    named: dict[str, Sequence[int]] = {str(k): [k] for k in range(request.nodes)}
+    nodes_by_name: dict[str, Sequence[int]] = {str(k): [k] for k in range(request.nodes)}
     for names in reversed(request.node_names.spellings):  # a name comes before a number
-        named |= {name: [k] for k, name in enumerate(names)}
+        nodes_by_name |= {name: [k] for k, name in enumerate(names)}
     if network is not None:
-        named |= {name: [k] for k, name in enumerate(node_names(network))}
-        named |= {host.name: host.nodes for host in network.hosts}
-    if strange := [pin for pin in pins if pin not in named]:
+        nodes_by_name |= {name: [k] for k, name in enumerate(node_names(network))}
+        nodes_by_name |= {host.name: host.nodes for host in network.hosts}
+    if strange := [pin for pin in pins if pin not in nodes_by_name]:
         why = f"there is no node {strange[0]}: pass a number from 0 to {request.nodes - 1}, or a host of the network"
         raise RefusedError(request.caller.name("pin"), why)
-    return [node for pin in pins for node in named[pin]]
+    return [node for pin in pins for node in nodes_by_name[pin]]
 
 
-def _network_and_size(request: Request) -> tuple[Network, str | float]:
+def _network_and_message_bytes(request: Request) -> tuple[Network, str | float]:
     assert request.network is not None
     assert request.message_bytes is not None
     return request.network, request.message_bytes
 
 
-def placed_seconds(request: Request) -> Callable[[Schedule], float]:
+def make_placed_round_timer(request: Request) -> Callable[[Schedule], float]:
     """Return a function that predicts the seconds of a schedule's round after a short search for its placement."""
-    network, size = _network_and_size(request)
+    network, size = _network_and_message_bytes(request)
     deadline, pinned = deadline_of(request.design_time_limit), pinned_nodes(request)
 
     def seconds(schedule: Schedule) -> float:
         with suppress(InputError):  # rounds that are drawn by node number cannot be placed
-            found = place(schedule, network, size, seed=request.seed, restarts=1, deadline=deadline, pinned=pinned)
-            if found.stopped == "interrupt":
+            placement = place(schedule, network, size, seed=request.seed, restarts=1, deadline=deadline, pinned=pinned)
+            if placement.stopped == "interrupt":
                 raise KeyboardInterrupt
-            return found.seconds
+            return placement.seconds
         return round_seconds(schedule, network, size).seconds
 
     return seconds
 
 
-def placed(schedule: Schedule, request: Request) -> tuple[Schedule, Placement]:
+def place_on_network(schedule: Schedule, request: Request) -> tuple[Schedule, Placement]:
     """Renumber the nodes so that rounds take the least time. Also return the result of the search."""
-    (network, size), caller = _network_and_size(request), request.caller
+    (network, size), caller = _network_and_message_bytes(request), request.caller
     deadline, pinned = deadline_of(request.placement_time_limit), pinned_nodes(request)
-    found = place(schedule, network, size, seed=request.seed, deadline=deadline, tell=caller.progress, pinned=pinned)
-    caller.note(found.sentence())
-    hosts, moved = {host.name for host in network.hosts}, found.permutation.tolist() != list(range(schedule.nodes))
+    placement = place(
+        schedule, network, size, seed=request.seed, deadline=deadline, tell=caller.progress, pinned=pinned
+    )
+    caller.note(placement.sentence())
+    hosts, moved = {host.name for host in network.hosts}, placement.permutation.tolist() != list(range(schedule.nodes))
     if moved and hosts == set(schedule.labels or ()):
         caller.note(
             caller.spelled(
@@ -69,25 +71,25 @@ def placed(schedule: Schedule, request: Request) -> tuple[Schedule, Placement]:
                 "omit {place} to keep the original edges"
             )
         )
-    return found.relabelled(schedule), found
+    return placement.relabelled(schedule), placement
 
 
-def on_machines(schedule: Schedule, request: Request) -> Schedule:
+def assign_to_machines(schedule: Schedule, request: Request) -> Schedule:
     """Label the nodes with their machines' names and, with `keep`, renumber them to reuse old links."""
     old, network, hosts = request.keep, request.network, request.all_hosts
     if hosts is None and network is not None and not are_unnamed(network):
         hosts = network
     if network is not None and hosts is not None and (old or request.omits_hosts):
         if schedule.labels is None:
-            schedule = _named(schedule, node_names(network))
+            schedule = _with_labels(schedule, node_names(network))
         if request.label_counts is not None and (removed := request.node_names.removed):  # they may list these hosts
             schedule = schedule.recording(removed=list(removed))
         if old is not None and machines_of(old) is None:
             # The old schedule has no labels, so assume that its nodes are in the order of all hosts, including those
             # that were left out. Any further nodes of the old schedule are machines that no longer exist.
             names = node_names(hosts)
-            old = _named(old, [*names, *range(len(names), old.nodes)][: old.nodes])
-    return with_hosts(schedule, network) if old is None else _kept(schedule, old, request)
+            old = _with_labels(old, [*names, *range(len(names), old.nodes)][: old.nodes])
+    return with_hosts(schedule, network) if old is None else _renumber_to_keep_links(schedule, old, request)
 
 
 def with_hosts(schedule: Schedule, network: Network | None) -> Schedule:
@@ -99,42 +101,44 @@ def with_hosts(schedule: Schedule, network: Network | None) -> Schedule:
     return schedule.recording(labels=names, aliases=dict(zip(names, range(schedule.nodes), strict=True)))
 
 
-def _named(schedule: Schedule, names: Sequence[int | str]) -> Schedule:
+def _with_labels(schedule: Schedule, names: Sequence[int | str]) -> Schedule:
     return schedule.recording(labels=list(names))
 
 
-def _kept(schedule: Schedule, old: Schedule, request: Request) -> Schedule:
+def _renumber_to_keep_links(schedule: Schedule, old: Schedule, request: Request) -> Schedule:
     """Renumber a schedule to reuse the links of an old schedule. Note how many are reused, and any slowdown."""
     caller, origin = request.caller, request.caller.origin("keep")
-    found = keep_links(schedule, old, network=request.network, pinned=pinned_nodes(request), seed=request.seed)
-    told = f"keeps {found.kept} of the {found.links} links of {origin}"
+    reuse = keep_links(schedule, old, network=request.network, pinned=pinned_nodes(request), seed=request.seed)
+    note = f"keeps {reuse.kept} of the {reuse.links} links of {origin}"
     if request.network is not None:
-        before, after = (round_seconds(each, *_network_and_size(request)) for each in (schedule, found.schedule))
+        before, after = (
+            round_seconds(each, *_network_and_message_bytes(request)) for each in (schedule, reuse.schedule)
+        )
         if after.seconds > 1.01 * before.seconds:
-            told += (
+            note += (
                 f"; a round now takes {after.seconds:.3g} s instead of {before.seconds:.3g} s, limited by "
                 f"{after.bottleneck}: pass {caller.name('pin', 'HOST')} to keep a slow host at its node number"
             )
-    caller.note(told)
+    caller.note(note)
     if old.trees is not None:
         why = " uses trees, but {keep} designs a gossip schedule; omit {keep} to design trees again"
         caller.note(origin + caller.spelled(why))
-    return found.schedule
+    return reuse.schedule
 
 
-def placed_for_data(schedule: Schedule, request: Request) -> Schedule:
+def place_for_label_counts(schedule: Schedule, request: Request) -> Schedule:
     """Renumber the nodes so that they disagree least."""
     counts, caller, pinned = request.label_counts, request.caller, pinned_nodes(request)
     assert counts is not None
     limit = request.placement_time_limit
-    moved = place_for_data(
+    placed = place_for_data(
         schedule, counts, seed=request.seed, time_limit=limit, progress=caller.progress, pinned=pinned
     )
-    if request.links is not None and moved != schedule:
+    if request.links is not None and placed != schedule:
         caller.note(
             caller.spelled(
                 "{place} moved nodes to other positions in the graph, so its edges now connect different nodes; to use "
                 "only the graph's edges, pass {goal=training} or {learn} instead"
             )
         )
-    return moved
+    return placed

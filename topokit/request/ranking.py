@@ -14,7 +14,7 @@ from topokit.designer import design
 from topokit.errors import count, listed
 from topokit.kinds.failing import failure_words
 from topokit.learned.exact_mean.rounds import TREE_MEAN
-from topokit.request.settings import INT8_SHARE
+from topokit.request.settings import INT8_BYTES_RATIO
 from topokit.schedule import Schedule
 from topokit.skew.steady import distance_cell
 from topokit.system.lazy_fields import lazy_field, unevaluated_fields, with_lazy_fields
@@ -24,10 +24,10 @@ from topokit.topologies.tree_packing import TREE_PACKING
 
 Fewest = Literal["rounds", "messages", "seconds"]
 
-LEARNED = "learned-sequence"
-ONLY_A_BOUND = "the rounds are too many to follow, so their number is an upper bound"
+LEARNED_SEQUENCE = "learned-sequence"
+UPPER_BOUND_NOTE = "the rounds are too many to follow, so their number is an upper bound"
 DRAWN = 20  # number of rounds that are sampled to measure a random schedule
-SHOWN = 8  # number of candidates that a notebook displays
+MAX_NOTEBOOK_ROWS = 8  # number of candidates that a notebook displays
 
 
 @with_lazy_fields
@@ -120,7 +120,7 @@ class Candidate:
         """The mean bytes that a node sends in a training step with the `settings`, in float32 models."""
         rounds: int = self.settings.get("rounds_per_step", 1)
         messages = (self.messages_per_round or 0) * rounds
-        return messages * INT8_SHARE if self.settings.get("message_dtype") == "int8" else messages
+        return messages * INT8_BYTES_RATIO if self.settings.get("message_dtype") == "int8" else messages
 
     @property
     def distance_cell(self) -> float | Mean | None:
@@ -143,7 +143,7 @@ def with_deferred_schedule(candidate: Candidate) -> Candidate:
     values = unevaluated_fields(candidate)
     schedule = values["schedule"]
     # Searched sequences and packed trees cannot be designed from a name and parameters alone.
-    if not isinstance(schedule, Schedule) or candidate.name in (LEARNED, TREE_PACKING):
+    if not isinstance(schedule, Schedule) or candidate.name in (LEARNED_SEQUENCE, TREE_PACKING):
         return candidate
     values["schedule"] = partial(design, candidate.name, schedule.nodes, **candidate.parameters)
     return Candidate(**values)
@@ -192,13 +192,13 @@ class Recommendation:
     @property
     def doubt(self) -> str:
         """A clause such as "; its lead over ring is within the sampling error", or an empty string."""
-        best, *others = [(*self._with_error(c), c.label) for c in self.candidates if c.ranked] or [(0, 0, "")]
+        best, *others = [(*self._value_and_error(c), c.label) for c in self.candidates if c.ranked] or [(0, 0, "")]
         close = [label for value, error, label in others if 0 <= value - best[0] < error + best[1]]
         return f"; its lead over {listed(close, most=2)} is within the sampling error" if close else ""
 
-    def _with_error(self, candidate: Candidate) -> tuple[float, float]:
+    def _value_and_error(self, candidate: Candidate) -> tuple[float, float]:
         """Return the value that a candidate is ranked by, and how far it may be off."""
-        cost, failures = cost_of(candidate, self.fewest), candidate.failures
+        cost, failures = ranking_cost(candidate, self.fewest), candidate.failures
         return cost, 0 if failures is None else cost * (failures.margin or 0) / (candidate.rounds or 1)
 
     def with_round_time(self, seconds: float) -> Recommendation:
@@ -217,10 +217,10 @@ class Recommendation:
         """
         best = self.best
         if best is None:
-            return f"no topology fits: {self._way_out()}"
-        amount = cost_of(best, self.fewest)
+            return f"no topology fits: {self._explain_why_nothing_fits()}"
+        amount = ranking_cost(best, self.fewest)
         # All-to-all exchanges are ranked last even if they are cheaper.
-        beaten = any(cost_of(other, self.fewest) < amount for other in self.candidates if other.ranked)
+        beaten = any(ranking_cost(other, self.fewest) < amount for other in self.candidates if other.ranked)
         aside = " (excluding all-to-all)" if beaten else ""
         cost = {
             "rounds": f"in the fewest rounds{aside}: {best.rounds}",
@@ -271,12 +271,12 @@ class Recommendation:
 
     def _repr_html_(self) -> str:
         headings, rows = self.printed_table()
-        html = f"<p>{escape(self.sentence())}</p>{to_html(headings, rows[:SHOWN])}"
+        html = f"<p>{escape(self.sentence())}</p>{to_html(headings, rows[:MAX_NOTEBOOK_ROWS])}"
         if self.exact_mean is not None:
             html += f"<p>For reference, {escape(self.reference_sentence())}.</p>"
         return html
 
-    def _way_out(self) -> str:
+    def _explain_why_nothing_fits(self) -> str:
         if self.on_links:
             return "; ".join({c.why: f"{c.name}: {c.why}" for c in reversed(self.candidates)}.values())
         unlinked = [c for c in self.candidates if c.score is not None]  # unranked only because a link is missing
@@ -293,12 +293,12 @@ class Recommendation:
         return f"the smallest degree of any topology for {count(self.nodes, 'node')} is {degree} ({name})"
 
 
-def cost_of(candidate: Candidate, fewest: Fewest) -> float:
+def ranking_cost(candidate: Candidate, fewest: Fewest) -> float:
     """Return the cost of a candidate in the metric of a ranking, or 0 if it has none."""
     return {"rounds": candidate.rounds, "messages": candidate.score, "seconds": candidate.seconds}[fewest] or 0
 
 
-def described(name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
+def candidate_from_schedule(name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
     """Return a candidate with the properties of its schedule, but without its costs."""
     claims = schedule.claims
     found = Candidate(name, parameters, True, "", schedule, schedule.period, most_peers(schedule))
@@ -313,19 +313,19 @@ def most_peers(schedule: Schedule) -> int:
     return max(int(max(flow.in_degree.max(), flow.out_degree.max())) for flow in flows)
 
 
-def is_plain(schedule: Schedule) -> bool:
+def suits_plain_dsgd(schedule: Schedule) -> bool:
     """Return whether plain D-SGD can use a schedule."""
     return schedule.copies == 1 and schedule.mixing == "doubly-stochastic"
 
 
-def misfit(found: Candidate, max_degree: int | None, undirected: bool) -> str | None:
+def why_outside_limits(candidate: Candidate, max_degree: int | None, undirected: bool) -> str | None:
     """Return why a candidate does not fit plain D-SGD or the user's limits, or None if it fits."""
-    schedule, most = found.schedule, found.max_degree or 0
-    if schedule is not None and not is_plain(schedule):
+    schedule, most = candidate.schedule, candidate.max_degree or 0
+    if schedule is not None and not suits_plain_dsgd(schedule):
         what = f"keeps {schedule.copies} copies of the model" if schedule.copies > 1 else f"is {schedule.mixing}"
         return f"{what}, which plain D-SGD cannot use"
     if max_degree is not None and most > max_degree:
         return f"a node sends {count(most, 'message')} per round, more than the limit of {max_degree}"
-    if undirected and not found.symmetric:
+    if undirected and not candidate.symmetric:
         return "it is directed, but an undirected topology was requested"
     return None

@@ -22,21 +22,27 @@ from topokit.names import ScheduleLike
 from topokit.network import Network
 from topokit.network.losses import LinkFailuresLike
 from topokit.network.steps import Waiting
-from topokit.request.agreement import Agreement
+from topokit.request.agreement import AgreementJudge
 from topokit.request.caller import Caller
-from topokit.request.chosen import chosen, require_limits
-from topokit.request.exact_mean import ExactMean, exact_mean_reference
+from topokit.request.chosen import check_degree_and_symmetry, design_chosen_schedule
+from topokit.request.exact_mean import ExactMeanJudge, exact_mean_reference
 from topokit.request.judge import Judge
-from topokit.request.links import reading_notes, without_values
+from topokit.request.links import notes_on_reading_links, without_edge_values
 from topokit.request.model import Request, Task
-from topokit.request.on_network import TrainingOnNetwork
+from topokit.request.on_network import NetworkTrainingJudge
 from topokit.request.options import Goal
-from topokit.request.placing import on_machines, pinned_nodes, placed, placed_for_data, with_hosts
+from topokit.request.placing import (
+    assign_to_machines,
+    pinned_nodes,
+    place_for_label_counts,
+    place_on_network,
+    with_hosts,
+)
 from topokit.request.ranking import Candidate, Fewest, Recommendation
-from topokit.request.refusals import refuse_misfits
-from topokit.request.searches import learned
+from topokit.request.refusals import check_option_combinations
+from topokit.request.searches import learn_schedule
 from topokit.request.sources import sources_for
-from topokit.request.training import Training
+from topokit.request.training import TrainingJudge
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.skew import LabelCountsLike
@@ -47,15 +53,15 @@ __all__ = ["Answer", "Candidate", "Fewest", "NothingFitsError", "Recommendation"
 
 P = ParamSpec("P")
 
-JUDGES: dict[Task, Callable[[Request], Judge]] = {
-    Task.AGREEMENT: Agreement,
-    Task.TRAINING: Training,
-    Task.TRAINING_ON_NETWORK: TrainingOnNetwork,
-    Task.EXACT_MEAN: ExactMean,
+JUDGE_BY_TASK: dict[Task, Callable[[Request], Judge]] = {
+    Task.AGREEMENT: AgreementJudge,
+    Task.TRAINING: TrainingJudge,
+    Task.TRAINING_ON_NETWORK: NetworkTrainingJudge,
+    Task.EXACT_MEAN: ExactMeanJudge,
 }
 
 
-def _size_as_nodes(function: Callable[P, Recommendation]) -> Callable[P, Recommendation]:
+def _accepts_nodes_as_size(function: Callable[P, Recommendation]) -> Callable[P, Recommendation]:
     """Accept ``recommend("grid", nodes=36)`` as other functions do, although the first parameter is called `nodes`."""
 
     @wraps(function)
@@ -67,7 +73,7 @@ def _size_as_nodes(function: Callable[P, Recommendation]) -> Callable[P, Recomme
     return call
 
 
-@_size_as_nodes
+@_accepts_nodes_as_size
 @checks_positions
 def recommend(
     nodes: int | ScheduleLike | None = None,
@@ -215,8 +221,8 @@ def recommend(
         request = replace(request, goal="agreement")  # without a goal, links that fit the limits would not be ranked
     if (links := request.links) is not None and not links.rounds and is_weighted(links.graph):
         warn_if_weighted(links.graph, "recommend")
-        request = replace(request, links=replace(links, graph=without_values(links.merged(), links.name)))
-    check(request)
+        request = replace(request, links=replace(links, graph=without_edge_values(links.merged(), links.name)))
+    check_request(request)
     ranking = rank(request)
     if network is None:
         return ranking
@@ -260,23 +266,23 @@ def answer(request: Request, other_options: Set[str] = frozenset()) -> Answer:
     >>> answer(Request.of("ring", 8, max_degree=1)).schedule.period
     2
     """
-    check(request, other_options)
-    found = _renumbered(_designed(request), request)
-    require_limits(found.schedule, request)
+    check_request(request, other_options)
+    result = _place_nodes(_design_answer(request), request)
+    check_degree_and_symmetry(result.schedule, request)
     links, nodes = request.failures
-    if found.ranking is not None or not (nodes or (links and not request.is_measured)):
-        return found  # the schedule is meant for real links, and so simulates no failures
+    if result.ranking is not None or not (nodes or (links and not request.is_measured)):
+        return result  # the schedule is meant for real links, and so simulates no failures
     if request.learn:
         request.caller.note("the search assumed reliable links; the failures were added afterwards")
-    failing = add_failures(found.schedule, links, nodes, request.seed)
+    failing = add_failures(result.schedule, links, nodes, request.seed)
     if diverges(failing.rule):
         request.caller.note(DIVERGES)
-    return replace(found, schedule=failing, search=None)
+    return replace(result, schedule=failing, search=None)
 
 
-def check(request: Request, other_options: Set[str] = frozenset()) -> None:
+def check_request(request: Request, other_options: Set[str] = frozenset()) -> None:
     """Refuse options that do not combine, before any time is spent on a search."""
-    refuse_misfits(request, plots="plot" in other_options)
+    check_option_combinations(request, plots="plot" in other_options)
     pinned_nodes(request)
     if request.label_counts is not None and not (request.form.for_training or request.learn or request.place):
         goal = "the exact mean" if request.form.task is Task.EXACT_MEAN else "agreement"
@@ -287,7 +293,7 @@ def check(request: Request, other_options: Set[str] = frozenset()) -> None:
 def rank(request: Request) -> Recommendation:
     """Rank the candidates of all sources that serve a request, by the measure of its goal."""
     _require_loss_rates(request)
-    judge = JUDGES[request.form.task](request)
+    judge = JUDGE_BY_TASK[request.form.task](request)
     with few_threads(request.nodes) if request.form.for_training else nullcontext():
         for source in sources_for(request):
             why = source.obstacle(request)
@@ -295,8 +301,8 @@ def rank(request: Request) -> Recommendation:
                 judge.add(candidate)
                 del candidate  # free the schedule of a loser before the next one is built
     if request.form.task is Task.EXACT_MEAN:
-        return judge.ranking()
-    return replace(judge.ranking(), exact_mean=exact_mean_reference(request))
+        return judge.build_ranking()
+    return replace(judge.build_ranking(), exact_mean=exact_mean_reference(request))
 
 
 def _require_loss_rates(request: Request) -> None:
@@ -310,15 +316,15 @@ def _require_loss_rates(request: Request) -> None:
             losses.rates(*np.nonzero(np.triu(linked + linked.T, 1)))
 
 
-def _designed(request: Request) -> Answer:
+def _design_answer(request: Request) -> Answer:
     caller = request.caller
     if request.learn:
-        schedule, search = learned(request)
+        schedule, search = learn_schedule(request)
         return Answer(schedule, search=search)
     if not request.form.ranks:
-        return Answer(chosen(request))
+        return Answer(design_chosen_schedule(request))
     if request.graph is not None and request.links is not None:
-        for note in reading_notes(request.links):
+        for note in notes_on_reading_links(request.links):
             caller.note(f"{caller.origin('graph')}: {note}")
     ranking = rank(request)
     if ranking.best is None:
@@ -329,14 +335,14 @@ def _designed(request: Request) -> Answer:
     return Answer(ranking.best.schedule or design(ranking.best.name, request.nodes), ranking)
 
 
-def _renumbered(found: Answer, request: Request) -> Answer:
+def _place_nodes(result: Answer, request: Request) -> Answer:
     """Place the nodes for their data or on the network, or so that they keep the links of an older schedule."""
-    if request.place and request.label_counts is not None and not was_interrupted(found.schedule):
+    if request.place and request.label_counts is not None and not was_interrupted(result.schedule):
         # The schedule then describes the search for its placement.
-        found = replace(found, schedule=placed_for_data(found.schedule, request), search=None)
-    found = replace(found, interrupted=was_interrupted(found.schedule))
-    if request.place and request.network is not None and not found.interrupted:
-        schedule, placement = placed(found.schedule, request)
-        ranking = None if found.ranking is None else found.ranking.with_round_time(placement.seconds)
-        found = Answer(schedule, ranking, found.search, placement.stopped == "interrupt")
-    return replace(found, schedule=on_machines(found.schedule, request))
+        result = replace(result, schedule=place_for_label_counts(result.schedule, request), search=None)
+    result = replace(result, interrupted=was_interrupted(result.schedule))
+    if request.place and request.network is not None and not result.interrupted:
+        schedule, placement = place_on_network(result.schedule, request)
+        ranking = None if result.ranking is None else result.ranking.with_round_time(placement.seconds)
+        result = Answer(schedule, ranking, result.search, placement.stopped == "interrupt")
+    return replace(result, schedule=assign_to_machines(result.schedule, request))

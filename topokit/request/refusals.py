@@ -11,200 +11,219 @@ from itertools import chain
 
 from topokit.kinds.link_losses import LinkLosses
 from topokit.request.model import SEQUENCE_WEIGHTS, Request, Scope, Search, Task
-from topokit.request.options import passed
+from topokit.request.options import options_that_are_set
 from topokit.request.sources import sources_for
 
 Refusals = Iterator[tuple[str, str]]
 
-ONLY_OPTIMAL = "it only applies to optimal weights ({weights} sdp, fdla, fmmc or auto)"
-NO_NETWORK = "predicting seconds requires a network: pass {message_bytes}, and {network}"
+ONLY_OPTIMAL_WEIGHTS_REASON = "it only applies to optimal weights ({weights} sdp, fdla, fmmc or auto)"
+NEEDS_NETWORK_REASON = "predicting seconds requires a network: pass {message_bytes}, and {network}"
 
 
-def refuse_misfits(request: Request, *, plots: bool = False) -> None:
+def check_option_combinations(request: Request, *, plots: bool = False) -> None:
     """Raise `RefusedError` for the first refusal that applies. `plots` says whether the ranking is to be plotted.
 
     Examples
     --------
-    >>> refuse_misfits(Request.of(8, edges=9))
+    >>> check_option_combinations(Request.of(8, edges=9))
     Traceback (most recent call last):
     topokit.request.caller.RefusedError: edges: it only applies with learn: add learn
     """
     groups = (
-        _exact_mean(request),
-        _without_effect(request),
-        _only_for_training(request, plots),
+        _exact_mean_refusals(request),
+        _unused_option_refusals(request),
+        _training_only_refusals(request, plots),
         _conflicts(request),
-        _seconds(request),
-        _renumbering(request),
+        _time_prediction_refusals(request),
+        _renumbering_refusals(request),
     )
     # The last two depend on the links, which only a valid request may design.
-    for option, why in chain(*groups, _learning(request), _links_for_exact_mean(request), _time_limit(request)):
+    for option, why in chain(
+        *groups, _learn_refusals(request), _exact_mean_link_refusals(request), _time_limit_refusals(request)
+    ):
         raise request.caller.refusal(option, why)
 
 
-def _exact_mean(r: Request) -> Refusals:
+def _exact_mean_refusals(request: Request) -> Refusals:
     """Refuse the options that the exact mean cannot honour."""
-    if r.goal != "exact-mean":
+    if request.goal != "exact-mean":
         return
-    for option in passed(weights=r.weights, active=r.active, learn=r.learn, place=r.place):
+    for option in options_that_are_set(
+        weights=request.weights, active=request.active, learn=request.learn, place=request.place
+    ):
         yield option, "{goal=exact-mean} chooses the rounds and their weights itself: omit this option"
-    if r.rounds_per_step > 1:
+    if request.rounds_per_step > 1:
         yield "rounds_per_step", "{goal=exact-mean} finds the rounds that a step needs: omit this option"
-    if any(r.failures):
+    if any(request.failures):
         why = "one lost message spoils the exact mean, and these links or nodes fail"
         why += ": pass {goal=training} or {goal=agreement}, which design for the failures"
-        if r.is_measured:
+        if request.is_measured:
             why += ", or {link_failures=0} to ignore the loss rates"
         yield "goal", why
-    if r.network is not None or r.fewest == "seconds":
+    if request.network is not None or request.fewest == "seconds":
         why = "the exact mean is designed for few rounds, not for seconds: on a network, pass {goal=agreement}"
         yield "goal", why + ", whose ranking includes the exact mean along trees (tree-packing)"
 
 
-def _links_for_exact_mean(r: Request) -> Refusals:
+def _exact_mean_link_refusals(request: Request) -> Refusals:
     """Refuse links on which the exact mean cannot be designed."""
-    if r.goal != "exact-mean":
+    if request.goal != "exact-mean":
         return
-    if r.form.scope is Scope.OWN_CHOICE:
+    if request.form.scope is Scope.OWN_CHOICE:
         why = "the exact mean is designed on one fixed graph, and these links are not one"
         yield "goal", why + ": pass such a graph, or only the number of nodes"
-    if r.graph is not None and r.graph.is_directed():
-        one_way = next(edge for edge in r.graph.edges if not r.graph.has_edge(*edge[::-1]))
-        names = [str(r.graph.nodes[node].get("label", node)) for node in reversed(one_way)]
+    if request.graph is not None and request.graph.is_directed():
+        one_way = next(edge for edge in request.graph.edges if not request.graph.has_edge(*edge[::-1]))
+        names = [str(request.graph.nodes[node].get("label", node)) for node in reversed(one_way)]
         why = "the exact mean needs links that go both ways, but there is none back from " + " to ".join(names)
         yield "goal", why + ": pass only the two-way links, or {goal=agreement}, or {weights=push-sum} without a goal"
 
 
-def _without_effect(r: Request) -> Refusals:
+def _unused_option_refusals(request: Request) -> Refusals:
     """Refuse an option that has no effect without another."""
-    is_named, is_optimal = r.entry is not None, r.optimises  # unknown names raise an error here
-    if not r.learn:
-        for option in passed(objective=r.objective, period=r.period, **r.edge_limits, workers=r.workers):
+    is_named, is_optimal = request.entry is not None, request.optimises  # unknown names raise an error here
+    if not request.learn:
+        for option in options_that_are_set(
+            objective=request.objective, period=request.period, **request.edge_limits, workers=request.workers
+        ):
             yield option, "it only applies with {learn}: add {learn}"
-    yield from _topology_parameters(r, is_named)
-    if r.weights is not None and not (is_named or r.links is not None or r.learn):
+    yield from _topology_parameter_refusals(request, is_named)
+    if request.weights is not None and not (is_named or request.links is not None or request.learn):
         yield "weights", "weights require a graph: pass {topology} or {graph}"
     if not is_optimal:
-        for option in passed(width=r.width, max_weight=r.max_weight, no_self_loops=r.no_self_loops, method=r.method):
-            yield option, ONLY_OPTIMAL
-    if r.pin and not r.renumbers:
+        for option in options_that_are_set(
+            width=request.width,
+            max_weight=request.max_weight,
+            no_self_loops=request.no_self_loops,
+            method=request.method,
+        ):
+            yield option, ONLY_OPTIMAL_WEIGHTS_REASON
+    if request.pin and not request.renumbers:
         yield "pin", "it only applies when nodes are renumbered: pass {keep} or {place}"
-    if r.network is None and len(hosts := passed(host_edges=r.host_edges, nodes_per_host=r.nodes_per_host)) == 1:
+    if (
+        request.network is None
+        and len(hosts := options_that_are_set(host_edges=request.host_edges, nodes_per_host=request.nodes_per_host))
+        == 1
+    ):
         yield hosts[0], "without a network, pass {host_edges} and {nodes_per_host} together"
 
 
-def _topology_parameters(r: Request, is_named: bool) -> Refusals:
+def _topology_parameter_refusals(request: Request, is_named: bool) -> Refusals:
     """Refuse parameters without a topology, and an incomplete request to guess the active nodes."""
-    if r.parameters and not is_named:
+    if request.parameters and not is_named:
         yield "parameters", "parameters require a topology: pass {topology}"
-    if r.active is not None and not is_named:
+    if request.active is not None and not is_named:
         yield "active", "only a topology has active nodes: pass {topology=teleportation}"
-    if r.iterations is not None and r.active != "auto":
+    if request.iterations is not None and request.active != "auto":
         yield "iterations", "it only serves to guess the active nodes: pass {active=auto} and {iterations} together"
-    if r.active == "auto" and r.iterations is None:
+    if request.active == "auto" and request.iterations is None:
         yield "active", "the guess depends on the length of the run: pass {active=auto} and {iterations} together"
 
 
-def _only_for_training(r: Request, plots: bool) -> Refusals:
+def _training_only_refusals(request: Request, plots: bool) -> Refusals:
     """Refuse the options of a ranking for training in any other request."""
-    if r.rounds_per_step > 1 and not r.form.for_training:
+    if request.rounds_per_step > 1 and not request.form.for_training:
         yield "rounds_per_step", "only training has steps: pass {goal=training}"
-    if plots and not r.form.for_training:
+    if plots and not request.form.for_training:
         yield "plot", "it only applies with {goal=training}; to draw a schedule, run `topokit plot`"
 
 
-def _conflicts(r: Request) -> Refusals:
+def _conflicts(request: Request) -> Refusals:
     """Refuse two options that ask for different things."""
-    if r.label_counts is not None and r.network is not None and (r.learn or r.place):
+    if request.label_counts is not None and request.network is not None and (request.learn or request.place):
         why = "this search is either for the data or for a network: omit {network}"
         yield "label_counts", why + "; for both, pass {goal=training} and {step_seconds}"
-    if r.form.for_training:
-        for option in passed(fewest=r.fewest, place=r.place, learn=r.learn):
+    if request.form.for_training:
+        for option in options_that_are_set(fewest=request.fewest, place=request.place, learn=request.learn):
             yield option, "{goal=training} already searches by a measure of its own: omit this option"
-        if r.round_time is not None:
+        if request.round_time is not None:
             yield "round_time", "{goal=training} predicts the seconds of whole steps: omit it, and pass {step_seconds}"
-    if r.fewest is not None and r.learn:
+    if request.fewest is not None and request.learn:
         yield "fewest", "{learn} already searches by a measure of its own: omit this option"
-    if r.entry is not None and r.learn:
+    if request.entry is not None and request.learn:
         yield "learn", "{topology} already chooses the links: pass only one of them"
-    if r.entry is not None and r.links is not None and not r.entry.takes_graph:
+    if request.entry is not None and request.links is not None and not request.entry.takes_graph:
         yield (
             "graph",
             "only topologies such as matcha can be designed on a graph: omit {topology} or {graph}",
         )
 
 
-def _seconds(r: Request) -> Refusals:
+def _time_prediction_refusals(request: Request) -> Refusals:
     """Refuse a prediction of seconds that lacks one of its inputs."""
-    if r.network is None:
-        by_seconds = passed(fewest=r.fewest == "seconds", objective=r.objective == "seconds")
-        for option in by_seconds + passed(message_bytes=r.message_bytes, round_time=r.round_time):
-            yield option, NO_NETWORK
-        if r.place and r.label_counts is None:
-            yield "place", NO_NETWORK + "; to place the nodes for their data, pass {label_counts}"
-    elif r.message_bytes is None:
+    if request.network is None:
+        by_seconds = options_that_are_set(fewest=request.fewest == "seconds", objective=request.objective == "seconds")
+        for option in by_seconds + options_that_are_set(
+            message_bytes=request.message_bytes, round_time=request.round_time
+        ):
+            yield option, NEEDS_NETWORK_REASON
+        if request.place and request.label_counts is None:
+            yield "place", NEEDS_NETWORK_REASON + "; to place the nodes for their data, pass {label_counts}"
+    elif request.message_bytes is None:
         yield "network", "predicting seconds requires the size of the model: pass {message_bytes}"
-    elif r.links is not None and r.links.rounds:
+    elif request.links is not None and request.links.rounds:
         yield "network", "designing for a network needs one graph, but these links change by round"
-    if r.form.task is not Task.TRAINING_ON_NETWORK:
-        for option in passed(step_seconds=r.step_seconds, waiting=r.waiting != "mixer"):
+    if request.form.task is not Task.TRAINING_ON_NETWORK:
+        for option in options_that_are_set(step_seconds=request.step_seconds, waiting=request.waiting != "mixer"):
             yield option, "to predict the time to a target loss, pass {goal=training}, {network} and {step_seconds}"
-    elif r.step_seconds is None:
+    elif request.step_seconds is None:
         yield "network", "to predict the time to a target loss, pass the time of a step as {step_seconds}"
 
 
-def _renumbering(r: Request) -> Refusals:
+def _renumbering_refusals(request: Request) -> Refusals:
     """Refuse to renumber the nodes if something else depends on their numbers."""
-    if r.keep is not None and r.place:
+    if request.keep is not None and request.place:
         yield "keep", "{place} also chooses the nodes' numbers: pass only one of them"
-    if r.keep is not None and r.links is not None:
+    if request.keep is not None and request.links is not None:
         yield "keep", "{graph} already decides which nodes are linked: pass only one of them"
-    if r.keep is not None and r.label_counts is not None:
+    if request.keep is not None and request.label_counts is not None:
         yield "keep", "{label_counts} already ties the nodes to their data: pass only one of them"
-    if r.keep is not None and r.network is not None and (r.learn or r.step_seconds is not None):
+    if request.keep is not None and request.network is not None and (request.learn or request.step_seconds is not None):
         yield "keep", "a search on a network designs links for specific hosts: omit {keep}"
-    if r.place and r.form.search is Search.FOR_DATA:
+    if request.place and request.form.search is Search.FOR_DATA:
         yield "place", "{learn} already chooses each node's links for its data: pass only one of them"
-    for option in passed(keep=r.keep, place=r.place):
-        if r.packs_trees:
+    for option in options_that_are_set(keep=request.keep, place=request.place):
+        if request.packs_trees:
             yield option, "tree-packing is designed for specific hosts, so it cannot be renumbered: omit this option"
-        if isinstance(r.link_failures, LinkLosses):
+        if isinstance(request.link_failures, LinkLosses):
             yield option, "the loss rates of {link_failures} belong to specific links: pass only one of them"
 
 
-def _learning(r: Request) -> Refusals:
+def _learn_refusals(request: Request) -> Refusals:
     """Refuse what the search of `learn` does not support."""
-    if (search := r.form.search) is None:
+    if (search := request.form.search) is None:
         return
-    if r.objective == "disagreement" and r.label_counts is None:
+    if request.objective == "disagreement" and request.label_counts is None:
         yield "objective", "the disagreement depends on the nodes' data: pass {label_counts}"
-    for option in passed(max_weight=r.max_weight, no_self_loops=r.no_self_loops):
+    for option in options_that_are_set(max_weight=request.max_weight, no_self_loops=request.no_self_loops):
         yield option, "no search limits the weights: omit this option"
     if search in (Search.SEQUENCE, Search.FOR_SECONDS):
-        for option in passed(width=r.width, method=r.method):
+        for option in options_that_are_set(width=request.width, method=request.method):
             yield option, "it only applies when minimizing the SLEM of one graph: omit this option"
-    if r.objective is not None and r.period is not None:
+    if request.objective is not None and request.period is not None:
         yield "objective", "it only applies to one graph, but {period} asks for a sequence: pass only one of them"
     if search is Search.SEQUENCE:
-        for option in passed(**r.edge_limits, workers=r.workers):
+        for option in options_that_are_set(**request.edge_limits, workers=request.workers):
             yield option, "a sequence of rounds has only the limit {max_degree}, and one worker: omit this option"
-        if r.weights not in (None, *SEQUENCE_WEIGHTS):
+        if request.weights not in (None, *SEQUENCE_WEIGHTS):
             yield "weights", "a sequence supports only fmmc (nonnegative, the default) and fdla (weights of any sign)"
-    if r.weights == "given":
+    if request.weights == "given":
         yield "weights", "'given' reads weights from a file, but a search finds new links: omit {weights}"
-    if r.weights is not None and search is Search.FOR_DATA:
+    if request.weights is not None and search is Search.FOR_DATA:
         yield "weights", "a graph for the data has its own weights: omit {weights}"
-    if r.label_counts is not None and search is not Search.FOR_DATA and not r.place:
+    if request.label_counts is not None and search is not Search.FOR_DATA and not request.place:
         why = "only the search for one graph with the least disagreement uses them"
         yield "label_counts", why + ": omit {period} and {objective}, or add {place}"
-    if r.network is not None and r.period not in (None, "auto"):
+    if request.network is not None and request.period not in (None, "auto"):
         yield "period", "on a network the search chooses the period: pass auto"
 
 
-def _time_limit(r: Request) -> Refusals:
+def _time_limit_refusals(request: Request) -> Refusals:
     """Refuse a time limit if nothing would use it."""
-    if r.time_limit is None or r.optimises or r.learn or r.place:
+    if request.time_limit is None or request.optimises or request.learn or request.place:
         return
-    if not (r.form.ranks and any(source.searches and not source.obstacle(r) for source in sources_for(r))):
+    if not (
+        request.form.ranks and any(source.searches and not source.obstacle(request) for source in sources_for(request))
+    ):
         where = "with {learn} or {place}, and in a ranking for {graph} or {label_counts}"
-        yield "time_limit", f"{ONLY_OPTIMAL}, or to searches: {where}"
+        yield "time_limit", f"{ONLY_OPTIMAL_WEIGHTS_REASON}, or to searches: {where}"

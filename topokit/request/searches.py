@@ -29,17 +29,17 @@ from topokit.learned import (
 from topokit.learned.schedules import graph_schedule, sequence_schedule
 from topokit.network import Network, allreduce_seconds, consensus_seconds
 from topokit.request.caller import RefusedError
-from topokit.request.links import IGNORED, other_nodes
-from topokit.request.model import FIRST_SHARE, SEQUENCE_WEIGHTS, Request, Search
-from topokit.request.options import passed
+from topokit.request.links import EDGE_VALUES_IGNORED_NOTE, other_nodes
+from topokit.request.model import SEARCH_TIME_SHARE, SEQUENCE_WEIGHTS, Request, Search
+from topokit.request.options import options_that_are_set
 from topokit.schedule import Schedule
 from topokit.system.search import deadline_of
 from topokit.system.threads import usable_cores
 from topokit.topologies.learned import notes_on_search, searches_of_name
 
-FEW = 24  # up to this many nodes, a search ends before worker processes would have started
-BRIEF = 10.0  # seconds; with a shorter time limit, starting worker processes does not pay off
-SEQUENCE_SHARE = 0.5  # share of the time limit for the sequence, if both a graph and a sequence are tried
+MAX_NODES_WITHOUT_WORKERS = 24  # up to this many nodes, a search ends before worker processes would have started
+MIN_SECONDS_FOR_WORKERS = 10.0  # seconds; with a shorter time limit, starting worker processes does not pay off
+SEQUENCE_TIME_SHARE = 0.5  # share of the time limit for the sequence, if both a graph and a sequence are tried
 
 
 @dataclass(frozen=True)
@@ -53,29 +53,29 @@ class NamedLimits(Limits):
         return self.spellings.get(limit, limit)
 
 
-def learned(request: Request) -> tuple[Schedule, LearnedGraph | None]:
+def learn_schedule(request: Request) -> tuple[Schedule, LearnedGraph | None]:
     """Return the best schedule, and the result of a search for the one graph with the best gap."""
-    _check_values(request)
-    found: LearnedGraph | None = None
-    limits = _limits(request)
+    _check_objective_and_period(request)
+    learned_graph: LearnedGraph | None = None
+    limits = _build_limits(request)
     if request.weights == "uniform" and limits.regular is None:
         why = "uniform weights need a regular graph, which these limits do not guarantee: choose other {weights}"
         raise InputError(request.caller.spelled(why))
     if request.form.search is Search.SEQUENCE:
-        schedule = sequence_schedule(_sequence(limits, request, request.design_time_limit))
+        schedule = sequence_schedule(_learn_round_sequence(limits, request, request.design_time_limit))
     elif request.form.search is Search.FOR_SECONDS and request.network is not None:
-        schedule = _on_network(limits, request, request.network)
+        schedule = _learn_fastest_on_network(limits, request, request.network)
     elif request.form.search is Search.FOR_DATA:
-        schedule = _for_data(limits, request)
+        schedule = _learn_graph_for_data(limits, request)
     else:
-        schedule, found = _one_graph(limits, request)
+        schedule, learned_graph = _learn_one_graph(limits, request)
     if request.links is None:
-        return schedule, found
-    known = graph_provenance(request.links.merged(), with_links=True) | other_nodes(request.node_names)
-    return schedule.recording(**known), found
+        return schedule, learned_graph
+    provenance = graph_provenance(request.links.merged(), with_links=True) | other_nodes(request.node_names)
+    return schedule.recording(**provenance), learned_graph
 
 
-def _check_values(request: Request) -> None:
+def _check_objective_and_period(request: Request) -> None:
     objective, period, known = request.objective, request.period, (*OBJECTIVES, "seconds", "disagreement")
     if objective is not None and objective not in known:
         raise InputError(f"unknown objective {objective!r}; {choices(objective, known)}")
@@ -83,7 +83,7 @@ def _check_values(request: Request) -> None:
         raise RefusedError(request.caller.name("period"), f"expected a number of rounds or auto, got {period!r}")
 
 
-def _limits(request: Request) -> Limits:
+def _build_limits(request: Request) -> Limits:
     nodes, network, caller, allowed = request.nodes, request.network, request.caller, None
     if request.links is not None:
         graph = request.links.merged()
@@ -92,7 +92,7 @@ def _limits(request: Request) -> Limits:
                 caller.spelled("{learn} needs an undirected graph, but this one is directed: omit {directed}")
             )
         if is_weighted(graph):
-            caller.note(f"{caller.origin('graph')}: {IGNORED}")
+            caller.note(f"{caller.origin('graph')}: {EDGE_VALUES_IGNORED_NOTE}")
         allowed = [(min(pair), max(pair)) for pair in graph.edges if pair[0] != pair[1]]
     spellings = {limit: caller.name(limit) for limit in ("max_degree", *request.edge_limits)}
     given: dict[str, Any] = {
@@ -113,35 +113,35 @@ def _limits(request: Request) -> Limits:
     return limits
 
 
-def _one_graph(limits: Limits, request: Request) -> tuple[Schedule, LearnedGraph]:
+def _learn_one_graph(limits: Limits, request: Request) -> tuple[Schedule, LearnedGraph]:
     """Search for the single graph that minimizes the objective."""
     # On regular graphs, uniform weights equal Metropolis-Hastings weights.
     suits = {name: name for name in OBJECTIVES} | {"auto": "fmmc", "sdp": "fdla", "uniform": "metropolis-hastings"}
     limit, weighted = request.design_time_limit, dict(request.weight_options)
     if request.optimises and limit is not None:  # reserve time to optimize the weights of the resulting graph
-        limit, weighted["time_limit"] = FIRST_SHARE * limit, (1 - FIRST_SHARE) * limit
+        limit, weighted["time_limit"] = SEARCH_TIME_SHARE * limit, (1 - SEARCH_TIME_SHARE) * limit
     named = request.topology is not None  # learned:degree=3 is the same graph here as in every other command
     rule = "" if named or request.weights is None else find_weighting(request.weights).name
-    found = learn(
+    learned_graph = learn(
         limits,
         request.objective or suits.get(rule, "laplacian"),
         searches=searches_of_name(limits.nodes) if named else None,
         seed=request.seed,
         time_limit=limit,
-        workers=_workers(limits.nodes, request),
+        workers=_worker_count(limits.nodes, request),
         progress=request.caller.progress,
     )
     if (request.max_degree, request.edges, request.host_edges, request.links, request.network) == (None,) * 5:
         advice = "without a limit, the complete graph is best; for a sparse one, pass {max_degree} or {edges}"
         request.caller.note(request.caller.spelled(advice))
-    schedule = graph_schedule(found, request.weights, weight_options=weighted)
-    if named and (notes := notes_on_search(found)):
+    schedule = graph_schedule(learned_graph, request.weights, weight_options=weighted)
+    if named and (notes := notes_on_search(learned_graph)):
         request.caller.note(f"{request.topology}: {notes[0]}")
         schedule = schedule.recording(notes=notes)
-    return schedule, found
+    return schedule, learned_graph
 
 
-def _for_data(limits: Limits, request: Request) -> Schedule:
+def _learn_graph_for_data(limits: Limits, request: Request) -> Schedule:
     assert request.label_counts is not None
     return learn_for_data(
         limits,
@@ -149,17 +149,17 @@ def _for_data(limits: Limits, request: Request) -> Schedule:
         undirected=request.undirected,
         seed=request.seed,
         time_limit=request.design_time_limit,
-        workers=_workers(limits.nodes, request),
+        workers=_worker_count(limits.nodes, request),
         progress=request.caller.progress,
     )
 
 
-def _workers(nodes: int, request: Request) -> int:
-    brief = request.design_time_limit is not None and request.design_time_limit < BRIEF
-    return request.workers or (1 if nodes <= FEW or brief else usable_cores())
+def _worker_count(nodes: int, request: Request) -> int:
+    brief = request.design_time_limit is not None and request.design_time_limit < MIN_SECONDS_FOR_WORKERS
+    return request.workers or (1 if nodes <= MAX_NODES_WITHOUT_WORKERS or brief else usable_cores())
 
 
-def _sequence(limits: Limits, request: Request, time_limit: float | None) -> LearnedSequence:
+def _learn_round_sequence(limits: Limits, request: Request, time_limit: float | None) -> LearnedSequence:
     return learn_sequence(
         limits.nodes,
         degree=request.max_degree or (1 if request.network is None else limits.nodes - 1),
@@ -174,23 +174,23 @@ def _sequence(limits: Limits, request: Request, time_limit: float | None) -> Lea
     )
 
 
-def _on_network(limits: Limits, request: Request, network: Network) -> Schedule:
+def _learn_fastest_on_network(limits: Limits, request: Request, network: Network) -> Schedule:
     """Search for both a sequence of rounds and one graph, and return the one that reaches consensus sooner."""
     size, limit = request.message_bytes or "", request.design_time_limit
     begin, sequence = time.monotonic(), None
-    if passed(**request.edge_limits) or request.weights not in (None, *SEQUENCE_WEIGHTS):
+    if options_that_are_set(**request.edge_limits) or request.weights not in (None, *SEQUENCE_WEIGHTS):
         request.caller.note(
             "the edge limits or weights that you passed only apply to one graph, so no sequence of rounds is tried"
         )
     else:
         try:
-            sequence = _sequence(limits, request, None if limit is None else limit * SEQUENCE_SHARE)
+            sequence = _learn_round_sequence(limits, request, None if limit is None else limit * SEQUENCE_TIME_SHARE)
         except InputError as error:
             request.caller.note(f"found no sequence of rounds: {error}")
     if sequence is not None and sequence.stopped == "interrupt":
         return sequence_schedule(sequence)
     left = None if limit is None else max(0.1, limit - (time.monotonic() - begin))
-    workers = _workers(limits.nodes, request)
+    workers = _worker_count(limits.nodes, request)
     try:
         graph = learn_on_network(
             network, size, limits, seed=request.seed, time_limit=left, workers=workers, progress=request.caller.progress
@@ -199,17 +199,17 @@ def _on_network(limits: Limits, request: Request, network: Network) -> Schedule:
         if sequence is None:
             raise
         return sequence_schedule(replace(sequence, stopped="interrupt"))
-    one = graph_schedule(graph, request.weights)
+    one_graph = graph_schedule(graph, request.weights)
     if sequence is None or sequence.seconds is None:
-        return one
+        return one_graph
     if graph.graph.stopped == "interrupt":
         sequence = replace(sequence, stopped="interrupt")
-    seconds = consensus_seconds(one, network, size).worst_seconds or math.inf
-    told = (
+    seconds = consensus_seconds(one_graph, network, size).worst_seconds or math.inf
+    note = (
         f"time to reduce the consensus error 1000-fold: one graph {seconds:.4g} s, a sequence of rounds "
         f"{sequence.seconds:.4g} s"
     )
     with suppress(InputError):  # a ring all-reduce may be impossible if links are missing
-        told += f", a ring all-reduce {allreduce_seconds(network, size):.4g} s"
-    request.caller.note(told)
-    return sequence_schedule(sequence) if (sequence.seconds or 0) < seconds else one
+        note += f", a ring all-reduce {allreduce_seconds(network, size):.4g} s"
+    request.caller.note(note)
+    return sequence_schedule(sequence) if (sequence.seconds or 0) < seconds else one_graph

@@ -13,10 +13,10 @@ from topokit.kinds import Drawn, Kind
 from topokit.kinds.failing import Failing
 from topokit.skew import LabelCounts
 
-EQUAL_LABELS = 0.01  # a random split into shares of 100 samples has this heterogeneity
-FAILURE_MARGIN = 1.5  # on the least useful gain, because each seed of a run draws other failures
-GOOD_CONTRACTION = 0.7  # of the squared error in a random round; such rounds allow several times the least gain
-INT8_SHARE = (256 + 8) / (4 * 256)  # of the bytes of float32: each group of 256 values has a header of 8 bytes
+MIN_HETEROGENEITY_FOR_DRIFT = 0.01  # a random split into shares of 100 samples has this heterogeneity
+GAIN_MARGIN_WITH_FAILURES = 1.5  # on the least useful gain, because each seed of a run draws other failures
+MAX_SAFE_CONTRACTION = 0.7  # of the squared error in a random round; such rounds allow several times the least gain
+INT8_BYTES_RATIO = (256 + 8) / (4 * 256)  # of the bytes of float32: each group of 256 values has a header of 8 bytes
 
 
 def settings_for(rule: Kind, counts: LabelCounts | None, rounds_per_step: int = 1) -> dict[str, Any]:
@@ -31,17 +31,19 @@ def settings_for(rule: Kind, counts: LabelCounts | None, rounds_per_step: int = 
     >>> [settings_for(design(name, 12).rule, None) for name in ("ring", "directed-ring")]
     [{'correct_drift': True}, {}]
     """
-    corrects = may_drift(counts) and (_mixes_well(rule) or advised_correction(rule, rounds_per_step) is not None)
-    return settings_of(rounds_per_step, corrects=corrects)
+    corrects = may_drift(counts) and (
+        _random_peers_mix_well(rule) or stable_drift_correction(rule, rounds_per_step) is not None
+    )
+    return training_keywords(rounds_per_step, corrects=corrects)
 
 
-def _mixes_well(rule: Kind) -> bool:
+def _random_peers_mix_well(rule: Kind) -> bool:
     """Return whether new random peers mix so well that the correction is stable. Drawing their rounds is slow."""
     factor = expected_contraction(rule) if isinstance(rule, Drawn) and rule.mixing == "doubly-stochastic" else None
-    return factor is not None and factor.value <= GOOD_CONTRACTION
+    return factor is not None and factor.value <= MAX_SAFE_CONTRACTION
 
 
-def settings_of(rounds_per_step: int, *, corrects: bool) -> dict[str, Any]:
+def training_keywords(rounds_per_step: int, *, corrects: bool) -> dict[str, Any]:
     """Return the keywords for training with or without a correction. Several rounds per step get 8-bit messages."""
     settings: dict[str, Any] = {"correct_drift": True} if corrects else {}
     return settings | (
@@ -51,10 +53,10 @@ def settings_of(rounds_per_step: int, *, corrects: bool) -> dict[str, Any]:
 
 def may_drift(counts: LabelCounts | None) -> bool:
     """Return whether the nodes' labels differ, or are unknown."""
-    return counts is None or heterogeneity(counts) >= EQUAL_LABELS
+    return counts is None or heterogeneity(counts) >= MIN_HETEROGENEITY_FOR_DRIFT
 
 
-def advised_correction(rule: Kind, rounds_per_step: int) -> DriftRule | None:
+def stable_drift_correction(rule: Kind, rounds_per_step: int) -> DriftRule | None:
     """Return the scale and the gain of the correction, or None if the trainer may refuse it."""
     if rule.mixing != "doubly-stochastic":
         return None
@@ -65,7 +67,9 @@ def advised_correction(rule: Kind, rounds_per_step: int) -> DriftRule | None:
     if not isinstance(rule, Failing):
         return drift
     # The mixer gets the schedule without failures, and a simulation gets both.
-    is_stable = drift.limit >= FAILURE_MARGIN * LEAST_LIMIT and advised_correction(rule.base, rounds_per_step)
+    is_stable = drift.limit >= GAIN_MARGIN_WITH_FAILURES * LEAST_LIMIT and stable_drift_correction(
+        rule.base, rounds_per_step
+    )
     return drift if is_stable else None
 
 
@@ -77,7 +81,7 @@ def heterogeneity(counts: LabelCounts | None) -> float:
     return min(float(np.square(bias).sum(axis=1).mean() / (1 - 1 / max(bias.shape[1], 2))), 1.0)
 
 
-def why_it_amplifies(rounds_per_step: int) -> str:
+def amplification_reason(rounds_per_step: int) -> str:
     """Say why a ranking excludes rounds that amplify errors, even if the product of a step's rounds does not."""
     if rounds_per_step == 1:
         return AMPLIFICATION_REASON

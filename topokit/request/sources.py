@@ -8,14 +8,14 @@ from typing import Any, NamedTuple
 from topokit.kinds.link_losses import LinkLosses
 from topokit.learned.rounds.search import LEARNED_ROUNDS
 from topokit.request import exact_mean, families, fast_links, on_links
-from topokit.request.chosen import chosen_candidate
+from topokit.request.chosen import candidate_of_chosen_schedule
 from topokit.request.judge import Judge
 from topokit.request.model import Request, Scope, Task
-from topokit.request.ranking import LEARNED, Candidate
+from topokit.request.ranking import LEARNED_SEQUENCE, Candidate
 from topokit.topologies.tree_packing import TREE_PACKING
 
-MOST_FREE_NODES = 200  # if any node can talk to any other, the search for rounds is tried up to this size
-MOST_SEQUENCE_NODES = 10  # up to this size, the search for an exact sequence takes about a second
+MAX_NODES_FOR_ROUND_SEARCH = 200  # if any node can talk to any other, the search for rounds is tried up to this size
+MAX_NODES_FOR_SEQUENCE_SEARCH = 10  # up to this size, the search for an exact sequence takes about a second
 
 
 class Source(NamedTuple):
@@ -24,14 +24,14 @@ class Source(NamedTuple):
     Attributes
     ----------
     candidates : callable
-        Takes the `Judge` of the task, and yields candidates, usually from `Judge.try_build`. `Judge.found` has
+        Takes the `Judge` of the task, and yields candidates, usually from `Judge.try_build`. `Judge.candidates` has
         those of the rows above.
     tasks, scopes
         The forms of the requests that it serves.
     name, obstacle
         If ``obstacle(request)`` returns a reason, the source is left out, and the ranking lists it by this name.
     searches : bool
-        Whether it takes a share of the time limit, with `Judge.seconds`.
+        Whether it takes a share of the time limit, with `Judge.share_of_time_left`.
     """
 
     candidates: Callable[[Any], Iterable[Candidate]]
@@ -42,11 +42,15 @@ class Source(NamedTuple):
     searches: bool = False
 
 
-def _no_sequence(request: Request) -> str | None:
-    return f"not searched above {MOST_SEQUENCE_NODES} nodes" if request.nodes > MOST_SEQUENCE_NODES else None
+def _why_no_sequence_search(request: Request) -> str | None:
+    return (
+        f"not searched above {MAX_NODES_FOR_SEQUENCE_SEARCH} nodes"
+        if request.nodes > MAX_NODES_FOR_SEQUENCE_SEARCH
+        else None
+    )
 
 
-def _no_trees(request: Request) -> str | None:
+def _why_no_tree_packing(request: Request) -> str | None:
     if request.network is None or request.fewest not in (None, "seconds"):
         return "only tried in a ranking by seconds on a network"
     if request.renumbers:
@@ -58,46 +62,81 @@ def _no_trees(request: Request) -> str | None:
     return None if request.trees else "not tried: only gossip topologies were requested"
 
 
-def _trees_on_network(judge: Judge) -> Iterable[Candidate]:
+def _tree_candidates_on_links(judge: Judge) -> Iterable[Candidate]:
     """Return the trees on given links. Without a network, the ranking has the exact mean as its reference instead."""
     if judge.request.network is None:
         return []
-    if why := _no_trees(judge.request):
+    if why := _why_no_tree_packing(judge.request):
         return [Candidate(TREE_PACKING, {}, False, why)]
-    return families.packed_trees(judge)
+    return families.tree_packing_candidates(judge)
 
 
-def _no_rounds(request: Request) -> str | None:
+def _why_no_round_search(request: Request) -> str | None:
     if request.label_counts is None and not isinstance(request.link_failures, LinkLosses):
         return "not searched without label counts or each link's loss rate, where new random peers are closer"
-    return f"not searched above {MOST_FREE_NODES} nodes" if request.nodes > MOST_FREE_NODES else None
+    return (
+        f"not searched above {MAX_NODES_FOR_ROUND_SEARCH} nodes" if request.nodes > MAX_NODES_FOR_ROUND_SEARCH else None
+    )
 
 
-def _no_data(request: Request) -> str | None:
+def _why_no_search_for_data(request: Request) -> str | None:
     return "not searched without label counts" if request.label_counts is None else None
 
 
 SOURCES = (
-    Source(families.fastest_of_each, Task.AGREEMENT, Scope.ANY_LINKS),
-    Source(families.shortest_of_each, Task.EXACT_MEAN, Scope.ANY_LINKS),
-    Source(exact_mean.rounds_on_links, Task.EXACT_MEAN, Scope.GIVEN_LINKS),
-    Source(families.exact_sequence, Task.AGREEMENT | Task.EXACT_MEAN, Scope.ANY_LINKS, LEARNED, _no_sequence),
-    Source(families.packed_trees, Task.AGREEMENT, Scope.ANY_LINKS, TREE_PACKING, _no_trees),
-    Source(families.closest_of_each, Task.TRAINING, Scope.ANY_LINKS),
-    Source(on_links.searched_rounds, Task.TRAINING, Scope.ANY_LINKS, LEARNED_ROUNDS, _no_rounds, searches=True),
-    Source(families.placed_and_learned, Task.TRAINING, Scope.ANY_LINKS, "learned", _no_data, searches=True),
-    Source(on_links.searched_rounds, Task.TRAINING, Scope.GIVEN_LINKS, searches=True),
-    Source(on_links.searched_rounds, Task.AGREEMENT, Scope.GIVEN_LINKS, LEARNED_ROUNDS, on_links.slow_to_count, True),
-    Source(on_links.weightings, Task.AGREEMENT | Task.TRAINING, Scope.GIVEN_LINKS, searches=True),
-    Source(on_links.topologies, Task.AGREEMENT | Task.TRAINING, Scope.GIVEN_LINKS),
-    Source(on_links.simple_rules, Task.AGREEMENT | Task.TRAINING, Scope.GIVEN_LINKS),
-    Source(_trees_on_network, Task.AGREEMENT, Scope.GIVEN_LINKS),
-    Source(fast_links.baselines, Task.TRAINING_ON_NETWORK, Scope.ANY_LINKS | Scope.GIVEN_LINKS),
+    Source(families.fastest_of_each_family, Task.AGREEMENT, Scope.ANY_LINKS),
+    Source(families.shortest_exact_of_each_family, Task.EXACT_MEAN, Scope.ANY_LINKS),
+    Source(exact_mean.exact_candidates_on_links, Task.EXACT_MEAN, Scope.GIVEN_LINKS),
     Source(
-        families.packed_trees, Task.TRAINING_ON_NETWORK, Scope.ANY_LINKS | Scope.GIVEN_LINKS, TREE_PACKING, _no_trees
+        families.search_exact_sequence,
+        Task.AGREEMENT | Task.EXACT_MEAN,
+        Scope.ANY_LINKS,
+        LEARNED_SEQUENCE,
+        _why_no_sequence_search,
     ),
-    Source(fast_links.searched_rounds, Task.TRAINING_ON_NETWORK, Scope.ANY_LINKS | Scope.GIVEN_LINKS, searches=True),
-    Source(chosen_candidate, ~Task.LEARN, Scope.OWN_CHOICE),
+    Source(families.tree_packing_candidates, Task.AGREEMENT, Scope.ANY_LINKS, TREE_PACKING, _why_no_tree_packing),
+    Source(families.best_for_training_of_each_family, Task.TRAINING, Scope.ANY_LINKS),
+    Source(
+        on_links.search_rounds_per_peer_count,
+        Task.TRAINING,
+        Scope.ANY_LINKS,
+        LEARNED_ROUNDS,
+        _why_no_round_search,
+        searches=True,
+    ),
+    Source(
+        families.candidates_for_label_counts,
+        Task.TRAINING,
+        Scope.ANY_LINKS,
+        "learned",
+        _why_no_search_for_data,
+        searches=True,
+    ),
+    Source(on_links.search_rounds_per_peer_count, Task.TRAINING, Scope.GIVEN_LINKS, searches=True),
+    Source(
+        on_links.search_rounds_per_peer_count,
+        Task.AGREEMENT,
+        Scope.GIVEN_LINKS,
+        LEARNED_ROUNDS,
+        on_links.why_too_large_to_search,
+        True,
+    ),
+    Source(on_links.all_links_candidates, Task.AGREEMENT | Task.TRAINING, Scope.GIVEN_LINKS, searches=True),
+    Source(on_links.graph_topology_candidates, Task.AGREEMENT | Task.TRAINING, Scope.GIVEN_LINKS),
+    Source(on_links.colouring_and_random_pairs, Task.AGREEMENT | Task.TRAINING, Scope.GIVEN_LINKS),
+    Source(_tree_candidates_on_links, Task.AGREEMENT, Scope.GIVEN_LINKS),
+    Source(fast_links.baseline_candidates, Task.TRAINING_ON_NETWORK, Scope.ANY_LINKS | Scope.GIVEN_LINKS),
+    Source(
+        families.tree_packing_candidates,
+        Task.TRAINING_ON_NETWORK,
+        Scope.ANY_LINKS | Scope.GIVEN_LINKS,
+        TREE_PACKING,
+        _why_no_tree_packing,
+    ),
+    Source(
+        fast_links.search_on_fast_links, Task.TRAINING_ON_NETWORK, Scope.ANY_LINKS | Scope.GIVEN_LINKS, searches=True
+    ),
+    Source(candidate_of_chosen_schedule, ~Task.LEARN, Scope.OWN_CHOICE),
 )
 
 

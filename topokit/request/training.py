@@ -19,16 +19,22 @@ from topokit.learned.rounds.search import LEARNED_ROUNDS
 from topokit.request.judge import Judge
 from topokit.request.model import Request, Task
 from topokit.request.on_links import ALL_LINKS, MATCHA
-from topokit.request.ranking import Candidate, Recommendation, described, misfit
-from topokit.request.settings import advised_correction, may_drift, settings_for, settings_of, why_it_amplifies
+from topokit.request.ranking import Candidate, Recommendation, candidate_from_schedule, why_outside_limits
+from topokit.request.settings import (
+    amplification_reason,
+    may_drift,
+    settings_for,
+    stable_drift_correction,
+    training_keywords,
+)
 from topokit.schedule import Schedule
 from topokit.skew.corrected import corrected_distance
 from topokit.skew.memories import LINKS_MEMORY, MEMORY, with_memory
 from topokit.skew.steady import EQUAL, TOLERANCE, estimate_distance
 
-WORTH_A_PEER = 0.05  # each further peer should remove this share of the distance that the fewest peers leave
-MOST_PEERS = 32
-AS_TRAINED = "as trained"  # the heading of the scores
+MIN_GAIN_PER_PEER = 0.05  # each further peer should remove this share of the distance that the fewest peers leave
+MAX_TRAINING_PEERS = 32
+SCORE_HEADING = "as trained"  # the heading of the scores
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,19 +70,19 @@ class TrainingRecommendation(Recommendation):
     @property
     def by_peers(self) -> list[Candidate]:
         """The best candidate for each number of peers that was tried, if it beats all with fewer peers."""
-        fitting = ([c for c in self.candidates if c.ranked and _peers(c) <= peers] for peers in self.peers_tried)
-        return list({c.label: c for each in fitting for c in _in_order(each)[:1]}.values())
+        fitting = ([c for c in self.candidates if c.ranked and _peer_count(c) <= peers] for peers in self.peers_tried)
+        return list({c.label: c for each in fitting for c in _sort_by_trained_distance(each)[:1]}.values())
 
     @property
     def enough(self) -> Candidate:
         """The candidate of `by_peers` after which more peers hardly help."""
-        price = WORTH_A_PEER * _distance(self.by_peers[0])
-        return min(self.by_peers, key=lambda candidate: _distance(candidate) + price * _peers(candidate))
+        price = MIN_GAIN_PER_PEER * _ranking_distance(self.by_peers[0])
+        return min(self.by_peers, key=lambda candidate: _ranking_distance(candidate) + price * _peer_count(candidate))
 
     @property
     def baselines(self) -> list[Candidate]:
         """The best candidates of the usual choices, such as MATCHA on given links. They may have too many peers."""
-        measured = sorted((c for c in self.candidates if c.steady_distance is not None), key=_distance)
+        measured = sorted((c for c in self.candidates if c.steady_distance is not None), key=_ranking_distance)
         names = (MATCHA, ALL_LINKS) if self.on_links else ("one-peer-exponential", "ring")
         found = (next((c for c in measured if c.name == name), None) for name in names)
         return [candidate for candidate in found if candidate is not None]
@@ -89,45 +95,50 @@ class TrainingRecommendation(Recommendation):
         """
         if self.best is None:
             return []
-        best, *others = {c.label: c for c in (self.best, *self._rivals(), *self.baselines)}.values()
+        best, *others = {c.label: c for c in (self.best, *self._rival_candidates(), *self.baselines)}.values()
         rivals = enumerate(others, start=1)
-        return [best, *(replace(c, schedule=_as_rival(c.schedule, c.name, k)) for k, c in rivals if c.schedule)]
+        return [
+            best,
+            *(replace(c, schedule=_record_rival_place(c.schedule, c.name, k)) for k, c in rivals if c.schedule),
+        ]
 
-    def _rivals(self) -> list[Candidate]:
+    def _rival_candidates(self) -> list[Candidate]:
         """Return the best candidate for each number of peers, and the best other topology with as few peers."""
         best, *others = (c for c in self.candidates if c.ranked)
-        return [*self.by_peers, *[c for c in others if c.name != best.name and _peers(c) <= _peers(best)][:1]]
+        return [*self.by_peers, *[c for c in others if c.name != best.name and _peer_count(c) <= _peer_count(best)][:1]]
 
     def equals(self, candidate: Candidate) -> list[Candidate]:
         """Return the other candidates that have no more peers, and at most 10 % more distance."""
-        others = (c for c in self.candidates if c.ranked and c is not candidate and _peers(c) <= _peers(candidate))
-        return [other for other in others if _distance(other) <= EQUAL * _distance(candidate)]
+        others = (
+            c for c in self.candidates if c.ranked and c is not candidate and _peer_count(c) <= _peer_count(candidate)
+        )
+        return [other for other in others if _ranking_distance(other) <= EQUAL * _ranking_distance(candidate)]
 
     def sentence(self) -> str:
         """Return one sentence that names the recommended topology."""
         if self.best is None:
             return super().sentence()
-        limit = f"at most {count(_peers(self.best), 'peer')} per round"
+        limit = f"at most {count(_peer_count(self.best), 'peer')} per round"
         limit += f" and {self.rounds_per_step} rounds per step" if self.rounds_per_step > 1 else ""
         return f"{self.best.label} keeps the nodes' models closest with {limit}{self.condition}{self.doubt}"
 
-    def _with_error(self, candidate: Candidate) -> tuple[float, float]:
-        if (score := _trained(candidate)) is not None:
+    def _value_and_error(self, candidate: Candidate) -> tuple[float, float]:
+        if (score := _distance_as_trained(candidate)) is not None:
             return score, TOLERANCE * score / 2
-        return _distance(candidate), candidate.steady_distance_error or 0
+        return _ranking_distance(candidate), candidate.steady_distance_error or 0
 
     def table(self) -> tuple[list[str], list[list[Any]]]:
         """Return the column headings and one row per candidate. Each row begins with the rank, or with ``"out"``."""
-        return self._table_with({"steady distance": "distance_cell"})
+        return self._table_with_measures({"steady distance": "distance_cell"})
 
     def printed_table(self) -> tuple[list[str], list[list[Any]]]:
         """Return `table` with the memory in the distance's heading, and with the scores if there are any."""
         measures = {with_memory("steady distance", self.memory, self.rounds_per_step): "distance_cell"}
         if any(c.score is not None for c in self.candidates):
-            measures[AS_TRAINED] = "score"
-        return self._table_with(measures)
+            measures[SCORE_HEADING] = "score"
+        return self._table_with_measures(measures)
 
-    def _table_with(self, measures: dict[str, str]) -> tuple[list[str], list[list[Any]]]:
+    def _table_with_measures(self, measures: dict[str, str]) -> tuple[list[str], list[list[Any]]]:
         """Return the table with these headings and attributes of the candidates before the reason."""
         columns = {"topology": "label", "peers": "max_degree", "messages": "messages_per_round", **measures}
         return ["", *columns, "why"], [
@@ -136,47 +147,49 @@ class TrainingRecommendation(Recommendation):
         ]
 
 
-def _trained(candidate: Candidate) -> float | None:
+def _distance_as_trained(candidate: Candidate) -> float | None:
     """Return the distance with the candidate's settings, if it was measured. On a network, the score is a time."""
     return candidate.score if candidate.seconds is None else None
 
 
-def _distance(candidate: Candidate) -> float:
-    return round(_trained(candidate) or candidate.steady_distance or 0, 9)  # so that all machines break ties alike
+def _ranking_distance(candidate: Candidate) -> float:
+    return round(
+        _distance_as_trained(candidate) or candidate.steady_distance or 0, 9
+    )  # so that all machines break ties alike
 
 
-def _in_order(candidates: Iterable[Candidate]) -> list[Candidate]:
-    """Sort by the distance as trained. Within its sampling error, and without one, `sort_key` decides."""
-    left, ordered = sorted(candidates, key=sort_key), []
-    while scores := [_trained(c) or 0 for c in left if c.ranked]:
+def _sort_by_trained_distance(candidates: Iterable[Candidate]) -> list[Candidate]:
+    """Sort by the distance as trained. Within its sampling error, and without one, `plain_step_sort_key` decides."""
+    left, ordered = sorted(candidates, key=plain_step_sort_key), []
+    while scores := [_distance_as_trained(c) or 0 for c in left if c.ranked]:
         close = (1 + TOLERANCE) * min(scores)
         ordered.append(left.pop(next(k for k, score in enumerate(scores) if score <= close)))
     return ordered + left
 
 
-def _as_rival(schedule: Schedule, name: str, place: int) -> Schedule:
+def _record_rival_place(schedule: Schedule, name: str, place: int) -> Schedule:
     """Record a finalist's place. The search for rounds also finds weights for all links, which keep their own name."""
     renamed = {"topology": name} if schedule.origin.topology == LEARNED_ROUNDS else {}
     return schedule.recording(rival=place, **renamed)
 
 
-def _peers(candidate: Candidate) -> int:
+def _peer_count(candidate: Candidate) -> int:
     return candidate.max_degree or 0
 
 
-def sort_key(c: Candidate) -> tuple[object, ...]:
+def plain_step_sort_key(c: Candidate) -> tuple[object, ...]:
     """Return the sort key for plain steps. Symmetric rounds win ties, because they preserve the mean if links fail."""
     distance = round(c.steady_distance or 0, 9)
-    return not c.ranked, distance, _peers(c), not c.symmetric, len(c.parameters), c.name != "complete"
+    return not c.ranked, distance, _peer_count(c), not c.symmetric, len(c.parameters), c.name != "complete"
 
 
-def with_names(schedule: Schedule, request: Request) -> Schedule:
+def with_node_names(schedule: Schedule, request: Request) -> Schedule:
     """Add the nodes' names, by which `topokit train` finds the hosts and the label counts."""
     names = request.names
     return schedule if names is None else schedule.recording(labels=list(names))
 
 
-class Training(Judge):
+class TrainingJudge(Judge):
     """Ranks by the steady distance. Without a limit on the peers, it recommends those after which more hardly help."""
 
     @property
@@ -185,17 +198,17 @@ class Training(Judge):
         request = self.request
         if not request.form.is_free:
             return min(request.max_degree or request.possible_peers, request.possible_peers)
-        return min(request.max_degree or self._usual_peers, request.nodes - 1, MOST_PEERS)
+        return min(request.max_degree or self._log2_nodes, request.nodes - 1, MAX_TRAINING_PEERS)
 
     @property
-    def _usual_peers(self) -> int:
+    def _log2_nodes(self) -> int:
         return ceil(log2(self.request.nodes))
 
     @property
     def peer_counts(self) -> tuple[int, ...]:
         """The numbers of peers to try: all up to log2 n, and then only powers of two and the limit."""
         most = self.most_peers
-        return tuple(k for k in range(1, most + 1) if k <= self._usual_peers or k.bit_count() == 1 or k == most)
+        return tuple(k for k in range(1, most + 1) if k <= self._log2_nodes or k.bit_count() == 1 or k == most)
 
     @property
     def memory(self) -> float:
@@ -212,65 +225,67 @@ class Training(Judge):
 
     def sort_key(self, candidate: Candidate) -> tuple[object, ...]:
         """Return the sort key of a candidate; smaller is better."""
-        return sort_key(candidate)
+        return plain_step_sort_key(candidate)
 
-    def measured(self, name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
+    def measure(self, name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
         """Return the candidate of a schedule, with its steady distance for the label counts and the failures."""
         if self.request.form.is_free or self.request.network is not None:  # otherwise, it has the graph's names
-            schedule = with_names(schedule, self.request)
+            schedule = with_node_names(schedule, self.request)
         if self.memory != MEMORY:  # `analyze` and `compare` then measure the schedule in the same way
             schedule = schedule.recording(memory=self.memory)
         if self.request.rounds_per_step > 1:
             schedule = schedule.recording(rounds_per_step=int(self.request.rounds_per_step))
-        request, found, rule = self.request, described(name, parameters, schedule), schedule.rule
-        against = misfit(found, self.most_peers, request.undirected)
-        if against is not None and request.graph is None:  # on given links, the baselines may break the limits
-            return replace(found, ranked=False, why=against)
+        request, candidate, rule = self.request, candidate_from_schedule(name, parameters, schedule), schedule.rule
+        why_excluded = why_outside_limits(candidate, self.most_peers, request.undirected)
+        if why_excluded is not None and request.graph is None:  # on given links, the baselines may break the limits
+            return replace(candidate, ranked=False, why=why_excluded)
         if not request.form.is_free and amplifies(rule):
-            return replace(found, ranked=False, why=why_it_amplifies(request.rounds_per_step))
+            return replace(candidate, ranked=False, why=amplification_reason(request.rounds_per_step))
         try:
             failing, per_step = self._with_failures(rule), request.rounds_per_step
             distance, margin = estimate_distance(
                 failing, request.label_counts, memory=self.memory, rounds_per_step=per_step
             )
         except (InputError, ConvergenceError) as error:
-            return replace(found, ranked=False, why=str(error))
+            return replace(candidate, ranked=False, why=str(error))
         if period := rule.period:
             messages = sum(map(rule.messages, range(period))) / period / request.nodes
             why = "one graph" if period == 1 else f"a period of {period} rounds"
         else:
             messages, why = float(expected_messages(rule).mean()), "new peers in every round"
-        found = replace(found, steady_distance=distance, steady_distance_error=margin, messages_per_round=messages)
+        candidate = replace(
+            candidate, steady_distance=distance, steady_distance_error=margin, messages_per_round=messages
+        )
         # The settings need a simulation of their own, so they wait until they are read.
         settings: Any = (
             partial(settings_for, failing, request.label_counts, per_step)
             if distance
-            else settings_of(per_step, corrects=False)
+            else training_keywords(per_step, corrects=False)
         )
         settings = {} if distance and self._ranks_as_trained else settings  # `add` finds them
-        return replace(found, ranked=against is None, why=against or why, settings=settings)
+        return replace(candidate, ranked=why_excluded is None, why=why_excluded or why, settings=settings)
 
     def _with_failures(self, rule: Kind) -> Kind:
         return Failing(rule, *self.request.failures, self.request.seed) if any(self.request.failures) else rule
 
     def add(self, candidate: Candidate) -> None:
         """Let a candidate compete. On given links, first measure it with its settings."""
-        super().add(self._as_trained(candidate) if self._ranks_as_trained else candidate)
+        super().add(self._measure_with_settings(candidate) if self._ranks_as_trained else candidate)
 
-    def _as_trained(self, candidate: Candidate) -> Candidate:
+    def _measure_with_settings(self, candidate: Candidate) -> Candidate:
         if not candidate.steady_distance or candidate.schedule is None:
             return replace(candidate, score=candidate.steady_distance)
         rule, per_step = self._with_failures(candidate.schedule.rule), self.request.rounds_per_step
-        drift = advised_correction(rule, per_step)
+        drift = stable_drift_correction(rule, per_step)
         score = corrected_distance(Steps(rule, per_step), drift, self.request.label_counts, MEMORY)
-        return replace(candidate, score=score, settings=settings_of(per_step, corrects=drift is not None))
+        return replace(candidate, score=score, settings=training_keywords(per_step, corrects=drift is not None))
 
-    def ranking(self) -> TrainingRecommendation:
+    def build_ranking(self) -> TrainingRecommendation:
         """Rank the candidates that were added."""
-        request, found = self.request, _in_order(self.found)
+        request, candidates = self.request, _sort_by_trained_distance(self.candidates)
         ranking = TrainingRecommendation(
             request.nodes,
-            tuple(found),
+            tuple(candidates),
             on_links=not request.form.is_free,
             peers_tried=self.peer_counts,
             failures=request.failures,
@@ -278,7 +293,7 @@ class Training(Judge):
             rounds_per_step=request.rounds_per_step,
         )
         if request.max_degree is None and ranking.best is not None:
-            enough = _peers(ranking.enough)
-            first = _in_order(c for c in found if c.ranked and _peers(c) <= enough)
-            found = first + [c for c in found if not c.ranked or _peers(c) > enough]
-        return replace(ranking, candidates=tuple(found))
+            enough = _peer_count(ranking.enough)
+            first = _sort_by_trained_distance(c for c in candidates if c.ranked and _peer_count(c) <= enough)
+            candidates = first + [c for c in candidates if not c.ranked or _peer_count(c) > enough]
+        return replace(ranking, candidates=tuple(candidates))

@@ -31,7 +31,7 @@ def only(monkeypatch, *functions):
     ids=["labels", "labels on a network", "loss rates"],
 )
 def test_a_search_that_knows_more_beats_a_blind_one(known, where, short_searches, monkeypatch):
-    only(monkeypatch, on_links.searched_rounds, fast_links.searched_rounds)
+    only(monkeypatch, on_links.search_rounds_per_peer_count, fast_links.search_on_fast_links)
     failures = {name: value for name, value in known.items() if name != "label_counts"}
 
     def distance(**told):
@@ -42,7 +42,7 @@ def test_a_search_that_knows_more_beats_a_blind_one(known, where, short_searches
 
 
 def test_for_the_search_a_link_fails_whenever_one_of_its_nodes_does(short_searches, monkeypatch):
-    only(monkeypatch, on_links.searched_rounds)
+    only(monkeypatch, on_links.search_rounds_per_peer_count)
     nodes, links, blind = (
         recommend(GRAPH, goal="training", max_degree=1, **told).best.schedule.content_hash
         for told in ({"node_failures": 0.5}, {"link_failures": 0.75}, {})
@@ -51,14 +51,14 @@ def test_for_the_search_a_link_fails_whenever_one_of_its_nodes_does(short_search
 
 
 def test_the_simple_rules_are_tuned_above_300_nodes(monkeypatch):
-    only(monkeypatch, on_links.simple_rules)
+    only(monkeypatch, on_links.colouring_and_random_pairs)
     monkeypatch.setattr("topokit.learned.rounds.simple.RANDOM_ROUNDS", 8)
     best = recommend(nx.grid_2d_graph(16, 19), max_degree=1).best
     assert (best.label, best.rounds < 150) == ("edge-colouring peers=1 weight=0.9", True)
 
 
 def test_where_counting_is_slow_the_weights_are_still_tuned_and_the_search_is_listed(monkeypatch):
-    only(monkeypatch, on_links.simple_rules, on_links.searched_rounds)
+    only(monkeypatch, on_links.colouring_and_random_pairs, on_links.search_rounds_per_peer_count)
     monkeypatch.setattr(on_links, "DENSE_LIMIT", 20)
     ranking = recommend(nx.grid_2d_graph(6, 6), max_degree=1)
     assert ranking.best.parameters["weight"] > 0.5

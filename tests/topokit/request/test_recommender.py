@@ -28,7 +28,7 @@ def periodic(monkeypatch):
         if entry.kind != "random":
             chosen.add(entry)
     monkeypatch.setattr(families, "TOPOLOGIES", chosen)
-    monkeypatch.setattr(sources, "MOST_SEQUENCE_NODES", 0)
+    monkeypatch.setattr(sources, "MAX_NODES_FOR_SEQUENCE_SEARCH", 0)
     monkeypatch.setattr(families, "design", designed)
 
 
@@ -121,7 +121,7 @@ def test_refusals(arguments, message):
 
 @pytest.mark.slow
 def test_a_short_search_beats_what_has_a_name(periodic, monkeypatch):
-    monkeypatch.setattr(sources, "MOST_SEQUENCE_NODES", 7)
+    monkeypatch.setattr(sources, "MAX_NODES_FOR_SEQUENCE_SEARCH", 7)
     best = recommend(7, max_degree=2).best
     assert (best.name, best.parameters) == ("learned-sequence", {"period": 3, "max_degree": 2, "seed": 0})
     assert (best.score, best.exact) == (count_by_brute_force(best.schedule), True) == (4, True)
@@ -170,7 +170,7 @@ def test_where_nothing_fits_it_says_what_would():
 
 def test_the_complete_graph_is_not_built_where_it_is_large(periodic, monkeypatch):
     built = next(c for c in recommend(12).candidates if c.name == "complete")
-    monkeypatch.setattr(families, "MAX_COMPLETE", 10)
+    monkeypatch.setattr(families, "MAX_NODES_TO_BUILD_COMPLETE", 10)
     known = next(c for c in recommend(12).candidates if c.name == "complete")
     assert known.schedule is None
     assert known.to_dict() == built.to_dict()
@@ -232,7 +232,7 @@ def test_no_exact_family_needs_fewer_rounds(periodic, nodes, limit):
 
 def test_a_large_ranking_builds_the_schedules_of_the_losers_again(monkeypatch):
     kept = recommended(12)
-    monkeypatch.setattr(agreement, "MAX_KEPT", 11)
+    monkeypatch.setattr(agreement, "MAX_NODES_TO_KEEP_SCHEDULES", 11)
     released = recommend(12)
     assert sum(isinstance(vars(c)["schedule"], Schedule) for c in released.candidates) == 1
     for one, other in zip(kept.candidates, released.candidates, strict=True):
