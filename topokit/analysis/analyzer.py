@@ -48,7 +48,7 @@ REPAIRED_WEIGHTS_WARNING = (
     "this report has the weights with which training continues after losing the nodes; to remove them before the "
     "weights are computed, as other functions do, analyze topokit.design(graph, without=...)"
 )
-MAX_PERIOD_WITH_ALL_THREADS = 50  # for fewer, limiting the threads of BLAS takes longer than they can lose
+MAX_PERIOD_WITH_ALL_THREADS = 50  # for so few rounds, limiting the threads of BLAS costs more time than it saves
 
 
 def _refuses_misplaced_name(function: Callable[P, Report]) -> Callable[P, Report]:
@@ -56,8 +56,10 @@ def _refuses_misplaced_name(function: Callable[P, Report]) -> Callable[P, Report
 
     @wraps(function)
     def checked(*values: P.args, **named: P.kwargs) -> Report:
-        what, name = (values[k] if k < len(values) else None for k in range(2))
-        if all(isinstance(each, str) and each in TOPOLOGIES for each in (what, name)) and name != what:
+        what = values[0] if values else None
+        name = values[1] if len(values) > 1 else None
+        are_both_topologies = all(isinstance(each, str) and each in TOPOLOGIES for each in (what, name))
+        if are_both_topologies and name != what:
             raise InputError(f"the second argument is the report's name; use topokit.compare({[what, name]}, nodes)")
         report = function(*values, **named)
         has_default_weights = named.get("weights") is None and not isinstance(what, Schedule)
@@ -180,27 +182,35 @@ def analyze(
     if name is not None and not isinstance(name, str):
         if nodes is not None:
             raise InputError(f"the number of nodes was given twice, as {name} and as nodes={nodes}")
-        name, nodes = None, name
+        nodes = name
+        name = None
     check_goal(goal)
     rounds_per_step = check_rounds_per_step(rounds_per_step)
-    goal = goal or ("training" if rounds_per_step > 1 else None)
+    if goal is None and rounds_per_step > 1:
+        goal = "training"
     is_one_matrix = are_matrices(what) and is_matrix(what)
     inputs = Inputs.of(keywords, label_counts)
     (source,) = losing_later([_read_source(what, inputs, weights)])
     schedule, facts = source.design(nodes, None, weights)
-    schedule, loss = survivors_of(facts.failing(schedule, seed)[0], source, inputs.without, weights=weights)
-    name = name or ("matrix" if is_one_matrix else schedule.name)
+    schedule = facts.failing(schedule, seed)[0]
+    schedule, loss = survivors_of(schedule, source, inputs.without, weights=weights)
+    if not name:
+        name = "matrix" if is_one_matrix else schedule.name
     with threads_for(schedule):
         report = compute_full_report(lazy_report(schedule, name, seed, facts.label_counts, memory, rounds_per_step))
     if isinstance(source.content, Links) and loss is not None and loss.differs_from_removal(report.gap_per_round):
         warn_of(REPAIRED_WEIGHTS_WARNING)  # other functions remove nodes only from graphs
     notes = (*report.notes, *unseen_notes(inputs.label_counts, label_counts))
-    return with_loss(report, loss).having(hash=None if is_one_matrix else schedule.content_hash, goal=goal, notes=notes)
+    report = with_loss(report, loss)
+    content_hash = None if is_one_matrix else schedule.content_hash
+    return report.having(hash=content_hash, goal=goal, notes=notes)
 
 
 def threads_for(schedule: Schedule) -> AbstractContextManager[object]:
-    """Return the context in which to compute the metrics of a schedule."""
-    return few_threads(schedule.nodes) if (schedule.period or 0) > MAX_PERIOD_WITH_ALL_THREADS else nullcontext()
+    """Return a context that limits the threads of BLAS if the period is long."""
+    if (schedule.period or 0) > MAX_PERIOD_WITH_ALL_THREADS:
+        return few_threads(schedule.nodes)
+    return nullcontext()
 
 
 def lazy_report(
@@ -225,23 +235,25 @@ def lazy_report(
     # The disagreement assumes a gradient step before each round.
     if counts is not None and not needs_whole_steps(schedule.rule):
         report = report.having(disagreement=data_disagreement(schedule, counts))
-    if (rule := schedule.origin.weights) not in (None, "given"):
-        report = report.having(weighting=rule)
+    if schedule.origin.weights not in (None, "given"):
+        report = report.having(weighting=schedule.origin.weights)
     if isinstance(schedule.rule, Failing) and report.failures is not None:
         report = report.having(failures=with_worst_case(schedule.rule, report.failures))
-    if (timeline := Timeline.of(schedule)) is not None:
+    timeline = Timeline.of(schedule)
+    if timeline is not None:
         report = report.having(trace=timeline.with_rounds_to_agree(stated_rounds_to_agree(report)))
-    notes = (
-        _notes_on_getting_proof(schedule, report.exact_averaging)
-        + memory_notes
-        + notes_on_steps([schedule], rounds_per_step)
-    )
-    notes += _notes_on_unverified_claims(schedule, is_certified=optimality is not None)
-    return report.having(
-        notes=tuple(
-            filter(None, (schedule.origin.warning, *notes_so_far(report), *notes, counts and counts.by_position))
-        )
-    )
+    proof = report.exact_averaging  # read first, because it may add a note
+    notes = [
+        schedule.origin.warning,
+        *notes_so_far(report),
+        *_notes_on_getting_proof(schedule, proof),
+        *memory_notes,
+        *notes_on_steps([schedule], rounds_per_step),
+        *_notes_on_unverified_claims(schedule, is_certified=optimality is not None),
+    ]
+    if counts:
+        notes.append(counts.by_position)
+    return report.having(notes=tuple(note for note in notes if note))
 
 
 def _read_source(what: ScheduleLike, inputs: Inputs, weights: WeightsLike | None) -> Source:
@@ -269,7 +281,8 @@ def _notes_on_getting_proof(schedule: Schedule, proof: AveragingProof | None) ->
 def _notes_on_unverified_claims(schedule: Schedule, *, is_certified: bool) -> tuple[str, ...]:
     """Return notes on what a schedule says of itself, and the analysis has not checked."""
     notes = []
-    if unchecked := ", ".join(schedule.unchecked):
+    unchecked = ", ".join(schedule.unchecked)
+    if unchecked:
         notes.append(f"these claims were not checked, because that would take too long: {unchecked}")
     if schedule.origin.optimality.summary and not is_certified:
         notes.append(f"weights, according to the file: {schedule.origin.optimality.summary}")
@@ -337,7 +350,9 @@ def spectral_gap(
     schedule, _ = _design_for_single_metric(matrix, nodes, weights, Inputs.of(keywords))
     metrics = Metrics(schedule.rule)
     if metrics.gap_per_round is None:
-        why = metrics.notes[-1] if metrics.notes else f"its rounds are for {schedule.mixing} methods"
+        why = f"its rounds are for {schedule.mixing} methods"
+        if metrics.notes:
+            why = metrics.notes[-1]
         raise InputError(f"{schedule.name} has no spectral gap: {why}")
     if metrics.is_lower_bound:
         warnings.warn(f"{schedule.name}: {GAP_LOWER_BOUND_NOTE}", RuntimeWarning, stacklevel=3)
@@ -410,12 +425,12 @@ def steady_distance(
         rounds_per_step = 1
         for note in notes_on_steps([schedule], rounds_per_step):
             warn_of(note)
+    if memory is None:
+        memory = MEMORY
     with located(schedule.name):
         if diverges(schedule.rule, thorough=True):
             raise InputError(DIVERGES)
-        estimate = estimate_distance(
-            schedule, counts, memory=MEMORY if memory is None else memory, rounds_per_step=rounds_per_step
-        )
+        estimate = estimate_distance(schedule, counts, memory=memory, rounds_per_step=rounds_per_step)
     if estimate.is_rough:
         warnings.warn(
             f"{schedule.name}: the steady distance is only an estimate: {distance_cell(*estimate)}",

@@ -27,7 +27,8 @@ def all_reduce_rows(
     """Return the table rows of the all-reduce baselines. Add a note to `left_out` for each that cannot run."""
     n = network.nodes
     transient = transient_iterations(n, 1, noise=sigma, heterogeneity=zeta)
-    degrees: dict[Algorithm, int] = {"ring": 1, "tree": 3 if n > 4 else min(2, n - 1)}
+    tree_degree = 3 if n > 4 else min(2, n - 1)  # a parent and two children
+    degrees: dict[Algorithm, int] = {"ring": 1, "tree": tree_degree}
     rows = []
     for algorithm, degree in degrees.items():
         seconds = linked_allreduce_seconds(network, message_bytes, algorithm)
@@ -39,9 +40,8 @@ def all_reduce_rows(
         try:
             packing = pack_trees(network, message_bytes)
             rule = Trees(packing.trees)
-            cells = _all_reduce_cells(
-                TREE_PACKING, int(rule.traffic(0).out_degree.max()), packing.seconds, n, message_bytes, transient
-            )
+            degree = int(rule.traffic(0).out_degree.max())
+            cells = _all_reduce_cells(TREE_PACKING, degree, packing.seconds, n, message_bytes, transient)
             cells["messages_to_shrink"] = float(rule.vectors_sent().max())
             rows.append(cells)
         except (GraphError, LinkError) as error:

@@ -191,7 +191,8 @@ def compare(
     inputs = _read_inputs({**reading, "link_failures": link_failures, "node_failures": node_failures}, label_counts)
     counts = inputs.label_counts
     rounds_per_step = check_rounds_per_step(rounds_per_step)
-    goal = goal or (None if counts is None and rounds_per_step == 1 else "training")
+    if goal is None and (counts is not None or rounds_per_step > 1):
+        goal = "training"
     sizes = _as_list(nodes, Integral)
     rules = listed_weightings(weights)
     is_sweep = len(sizes) > 1 or seeds > 1
@@ -200,11 +201,14 @@ def compare(
         columns, is_sweep, goal, has_failures=bool(failure_cells), has_network=network is not None
     )
     _check_sigma_and_zeta(chosen_columns, sigma, zeta)
-    model_bytes = None if message_bytes is None else parse_size(message_bytes, "the size of the model")
+    model_bytes = None
+    if message_bytes is not None:
+        model_bytes = parse_size(message_bytes, "the size of the model")
     items = read_compared_items(what, rules[0], inputs)
     if rules not in ([None], ["given"]) and not any(item.source.takes_weights for item in items):
         warn_of(UNUSED_WEIGHTS_WARNING)
-    network = network and without_removed(network, removed_from(item.source for item in items))
+    if network:
+        network = without_removed(network, removed_from(item.source for item in items))
     network_options = _network_options(network, model_bytes)
     sizes = resolve_node_counts(items, sizes, counts)
     families = [expand_to_family(item, sizes, rules, range(seed, seed + seeds), network_options) for item in items]
@@ -253,7 +257,9 @@ def _read_inputs(keywords: Mapping[str, Any], label_counts: LabelCountsLike | No
 
 def _network_options(network: Network | None, size: float | None) -> dict[str, Any]:
     """Return the keywords that design for a network, which also needs the size of a message."""
-    return {} if network is None or size is None else {"network": network, "message_bytes": size}
+    if network is None or size is None:
+        return {}
+    return {"network": network, "message_bytes": size}
 
 
 def _columns_to_compute(
@@ -278,14 +284,23 @@ def _as_list(given: Any, kind: type) -> list[Any]:
     """Convert None, a single value of type `kind`, or an iterable to a list."""
     if given is None:
         return []
-    return [given] if isinstance(given, kind) else list(given)
+    if isinstance(given, kind):
+        return [given]
+    return list(given)
 
 
 def _failure_cells(inputs: Inputs) -> list[dict[str, Any]]:
     """Return the cells for each combination of the failures that were passed, in the order of `Facts.failing`."""
-    links = [name_of_losses(each) if has_own_rates(each) else each for each in inputs.link_failures]
-    given = {name: each for name, each in (("link_failures", links), ("node_failures", inputs.node_failures)) if each}
-    return [dict(zip(given, values, strict=True)) for values in product(*given.values()) if values]
+    values_by_key: dict[str, Sequence[Any]] = {}
+    if inputs.link_failures:
+        values_by_key["link_failures"] = [
+            name_of_losses(rates) if has_own_rates(rates) else rates for rates in inputs.link_failures
+        ]
+    if inputs.node_failures:
+        values_by_key["node_failures"] = inputs.node_failures
+    if not values_by_key:
+        return []
+    return [dict(zip(values_by_key, values, strict=True)) for values in product(*values_by_key.values())]
 
 
 def _can_run_all_reduce(designed: Sequence[ScheduleAndFacts], failures: Sequence[object], left_out: list[str]) -> bool:
@@ -297,11 +312,12 @@ def _can_run_all_reduce(designed: Sequence[ScheduleAndFacts], failures: Sequence
 
 
 def _with_costs_per_step(row: Compared) -> Compared:
-    """Add the costs per step to the row of an all-reduce."""
-    per_round = map(row.cells.get, ("messages_per_node_and_round", "bytes_per_node", "seconds_per_round"))
-    return replace(
-        row, cells=row.cells | {column.key: cell for column, cell in zip(PER_STEP_COLUMNS, per_round, strict=True)}
-    )
+    """Add the costs per step to the row of an all-reduce, which runs once per step."""
+    keys_per_round = ("messages_per_node_and_round", "bytes_per_node", "seconds_per_round")
+    cells = dict(row.cells)
+    for column, key in zip(PER_STEP_COLUMNS, keys_per_round, strict=True):
+        cells[column.key] = row.cells.get(key)
+    return replace(row, cells=cells)
 
 
 def _shows_steady_distance(chosen: Sequence[Column]) -> bool:
@@ -309,8 +325,11 @@ def _shows_steady_distance(chosen: Sequence[Column]) -> bool:
 
 
 def _notes_on_loss_rates(designed: Sequence[ScheduleAndFacts]) -> list[str]:
-    notes = dict.fromkeys(f"{facts.measured.origin}: {MEASURED}" for _, facts in designed if facts.measured)
-    return [*notes, UNEQUAL_FAILURES_WARNING] if notes and describe_differing_failures(designed) else list(notes)
+    origins = [facts.measured.origin for _, facts in designed if facts.measured]
+    notes = list(dict.fromkeys(f"{origin}: {MEASURED}" for origin in origins))
+    if notes and describe_differing_failures(designed):
+        notes.append(UNEQUAL_FAILURES_WARNING)
+    return notes
 
 
 def _check_sigma_and_zeta(chosen: Sequence[Column], sigma: float, zeta: float) -> None:
@@ -321,7 +340,7 @@ def _check_sigma_and_zeta(chosen: Sequence[Column], sigma: float, zeta: float) -
 
 
 class _RowBuilder(NamedTuple):
-    """What is the same for all rows: the columns to compute, or none for all, and the arguments of their metrics."""
+    """Builds the rows of a comparison. Without `chosen_columns`, it computes all metrics."""
 
     chosen_columns: Sequence[Column]
     seed: int
@@ -334,20 +353,24 @@ class _RowBuilder(NamedTuple):
         self, named: Sequence[RowName], designed: Sequence[ScheduleAndFacts], failures: Sequence[Mapping[str, Any]]
     ) -> Iterator[Compared]:
         """Yield a row for each schedule and each combination of failures."""
-        for (name, label, has_own_label), (schedule, facts), own in zip_longest(
-            named, designed, describe_differing_failures(designed)
-        ):
-            for failing, cells in zip(facts.failing(schedule, self.seed), failures or [{}], strict=True):
-                row = self._build_row(name, failing, cells, facts)
-                if own:
-                    row = replace(row, cells=row.cells | {CONDITIONS_COLUMN.key: own})
-                yield replace(row, label=label, has_own_label=has_own_label)
+        # There are no descriptions if all schedules have the same failures.
+        descriptions = describe_differing_failures(designed)
+        for row_name, (schedule, facts), description in zip_longest(named, designed, descriptions):
+            failing_schedules = facts.failing(schedule, self.seed)
+            for failing, cells in zip(failing_schedules, failures or [{}], strict=True):
+                row = self._build_row(row_name.name, failing, cells, facts)
+                if description:
+                    row = replace(row, cells=row.cells | {CONDITIONS_COLUMN.key: description})
+                yield replace(row, label=row_name.label, has_own_label=row_name.has_own_label)
 
     def notes_on_distance(self, schedules: Sequence[Schedule], memory_notes: Sequence[str]) -> list[str]:
         """Return the notes on the steady distance, if the table shows it."""
         if not _shows_steady_distance(self.chosen_columns):
             return []
-        return [*memory_notes, *(notes_on_steps(schedules, self.rounds_per_step) if self.chosen_columns else [])]
+        notes = list(memory_notes)
+        if self.chosen_columns:  # otherwise, the full reports have these notes
+            notes += notes_on_steps(schedules, self.rounds_per_step)
+        return notes
 
     def baseline_rows(
         self,
@@ -362,35 +385,43 @@ class _RowBuilder(NamedTuple):
         if self.network is None or self.message_bytes is None or not _can_run_all_reduce(designed, failures, left_out):
             return []
         rows = all_reduce_rows(schedules, self.network, self.message_bytes, sigma, zeta, left_out)
-        return [_with_costs_per_step(row) if self.rounds_per_step > 1 else row for row in rows]
+        if self.rounds_per_step > 1:
+            return [_with_costs_per_step(row) for row in rows]
+        return rows
 
     def _build_row(self, name: str, schedule: Schedule, failures: Mapping[str, Any], facts: Facts) -> Compared:
-        report, cells = self._build_report(name, schedule, facts.label_counts), dict(failures)
-        # Measure the row without failures in the same way as the others.
-        if failures and not (isinstance(schedule.rule, Failing) and (facts.measured or any(cells.values()))):
-            with located(name):
-                report = report.having(failures=_expected_rounds_without_failures(schedule, report))
+        report = self._build_report(name, schedule, facts.label_counts)
+        cells = dict(failures)
+        if failures:
+            can_fail = isinstance(schedule.rule, Failing) and (facts.measured or any(failures.values()))
+            if not can_fail:  # measure the row without failures in the same way as the others
+                with located(name):
+                    report = report.having(failures=_expected_rounds_without_failures(schedule, report))
         if self.network is not None and self.message_bytes is not None:
             if schedule.nodes != self.network.nodes:
                 raise InputError(f"the network has {self.network.nodes} nodes, but {name} has {schedule.nodes}")
-            timed = report.having(worst_case_rounds=None) if failures else report
-            report = report.having(prediction=predict(schedule, self.network, self.message_bytes, report=timed))
+            # With failures, all rows predict the seconds of the expected rounds.
+            report_to_time = report.having(worst_case_rounds=None) if failures else report
+            prediction = predict(schedule, self.network, self.message_bytes, report=report_to_time)
+            report = report.having(prediction=prediction)
         cells |= {
             "weights": schedule.origin.weights,
             "seed": schedule.origin.seed,
             "name": name,
-            "bytes_per_node": None if self.message_bytes is None else bytes_per_node(schedule, self.message_bytes).mean,
+            "bytes_per_node": None,
         }
+        if self.message_bytes is not None:
+            cells["bytes_per_node"] = bytes_per_node(schedule, self.message_bytes).mean
         if self.rounds_per_step > 1:
-            cells |= costs_per_step(report) | {
-                "bytes_per_step": self.message_bytes and self.rounds_per_step * cells["bytes_per_node"]
-            }
+            cells |= costs_per_step(report)
+            cells["bytes_per_step"] = self.message_bytes and self.rounds_per_step * cells["bytes_per_node"]
         row = Compared(name, cells, report, schedule)
         for column in self.chosen_columns:
             row.cell(column)  # computed now, so that the progress report is true
         return row
 
     def _build_report(self, name: str, schedule: Schedule, counts: LabelCounts | None) -> Report:
+        """Return a lazy report if columns were chosen, and otherwise a full one."""
         if self.chosen_columns:
             metrics = Metrics(
                 schedule.rule,
@@ -408,7 +439,10 @@ class _RowBuilder(NamedTuple):
 def _expected_rounds_without_failures(schedule: Schedule, report: Report) -> UnderFailures:
     """Return the expected rounds if nothing fails. The report's own simulation can follow many more rounds."""
     expected = under_failures(Failing(schedule.rule, 0, 0, report.seed))
-    if expected.more_than is None or schedule.period is None or (rounds := report.simulated_rounds) is None:
+    if expected.more_than is None or schedule.period is None:
+        return expected
+    rounds = report.simulated_rounds
+    if rounds is None:
         return expected
     # Two standard deviations of the squared error if a single mode is left, converted to rounds by that mode's rate.
     margin = ceil(2 * sqrt(2 / SIMULATED_VECTOR_LENGTH) * (report.worst_case_rounds or rounds) / log(FACTOR**2))
@@ -437,11 +471,14 @@ def _rescale_transients(
 
 def transient_note(rows: Sequence[Compared], *, asked: bool) -> str:
     """Say which rows have transient iterations that are not comparable, and are shown only if `asked` for."""
-    unlike = ", ".join(incomparable((row.name, row.report) for row in rows))
-    return (
-        f"the transient iterations of {unlike} come from a looser bound that spans several rounds: only their growth "
+    names = ", ".join(incomparable((row.name, row.report) for row in rows))
+    note = (
+        f"the transient iterations of {names} come from a looser bound that spans several rounds: only their growth "
         "with n is comparable with the other rows"
-    ) + ("" if asked else "; left out of the table unless --columns names them")
+    )
+    if not asked:
+        note += "; left out of the table unless --columns names them"
+    return note
 
 
 def _rescale_row_transient(row: Compared, sigma: float, zeta: float, *, shown: bool) -> Compared:
@@ -454,17 +491,25 @@ def _rescale_row_transient(row: Compared, sigma: float, zeta: float, *, shown: b
 
 def _notes_on_input(rows: Sequence[Compared]) -> list[str]:
     """Return the notes on how each schedule's input was read, for example that its edge weights were ignored."""
-    return list(dict.fromkeys(f"{row.name}: {note}" for row in rows if row.schedule for note in row.schedule.notes))
+    notes: list[str] = []
+    for row in rows:
+        if row.schedule:
+            notes += [f"{row.name}: {note}" for note in row.schedule.notes]
+    return list(dict.fromkeys(notes))
 
 
 def _notes_on_failures(rows: Sequence[Compared], goal: Goal | None) -> list[str]:
     """Explain the empty cells of schedules that diverge or are too slow with failures. Training needs no rounds."""
-    found = [
-        (row.schedule.name, row.report.failures)
-        for row in rows
-        if row.schedule and row.report and (goal != "training" or diverges_with_failures(row.report))
-    ]
-    return list(dict.fromkeys(f"{name} {each.pace()}" for name, each in found if each and each.rounds is None))
+    notes = []
+    for row in rows:
+        if not row.schedule or not row.report:
+            continue
+        if goal == "training" and not diverges_with_failures(row.report):
+            continue
+        failures = row.report.failures
+        if failures and failures.rounds is None:
+            notes.append(f"{row.schedule.name} {failures.pace()}")
+    return list(dict.fromkeys(notes))
 
 
 def _notes_on_rough_distances(rows: Sequence[Compared], chosen: Sequence[Column]) -> list[str]:
@@ -472,8 +517,12 @@ def _notes_on_rough_distances(rows: Sequence[Compared], chosen: Sequence[Column]
     if not _shows_steady_distance(chosen):
         return []
     rough_names = list(dict.fromkeys(row.name for row in rows if row.report and _has_rough_distance(row.report)))
-    note = "may be off by more than 5 %; in JSON, steady_distance_error says by how much"
-    return [f"the steady distance of {listed(rough_names, most=3)} is an estimate, and {note}"] if rough_names else []
+    if not rough_names:
+        return []
+    return [
+        f"the steady distance of {listed(rough_names, most=3)} is an estimate, and may be off by more than 5 %; in "
+        "JSON, steady_distance_error says by how much"
+    ]
 
 
 def _has_rough_distance(report: Report) -> bool:
@@ -485,13 +534,18 @@ def _notes_on_gaps(rows: Sequence[Compared], chosen: Sequence[Column]) -> list[s
     if chosen and all(column.key != "gap_per_round" for column in chosen):
         return []
     reports = [row.report for row in rows if row.report is not None and row.report.period]
-    doubts = (
-        (each.name, GAP_LOWER_BOUND_NOTE if context_of(each).is_lower_bound else context_of(each).unknown.get(RATE))
-        for each in reports
-    )
-    notes = list(dict.fromkeys(f"{name}: {doubt}" for name, doubt in doubts if doubt))
-    counted = [report for report in reports if not context_of(report).is_lower_bound]
-    for one, other in permutations(counted, 2):
+    notes = []
+    reliable_reports = []
+    for report in reports:
+        context = context_of(report)
+        if context.is_lower_bound:
+            notes.append(f"{report.name}: {GAP_LOWER_BOUND_NOTE}")
+            continue
+        reliable_reports.append(report)
+        if RATE in context.unknown:
+            notes.append(f"{report.name}: {context.unknown[RATE]}")
+    notes = list(dict.fromkeys(notes))
+    for one, other in permutations(reliable_reports, 2):
         if one.nodes == other.nodes and _has_smaller_gap_but_fewer_rounds(one, other):
             notes.append(
                 f"on {one.nodes} nodes, {one.name} has a smaller gap than {other.name}, but reduces the error "
@@ -504,10 +558,14 @@ def _notes_on_gaps(rows: Sequence[Compared], chosen: Sequence[Column]) -> list[s
 
 def _has_smaller_gap_but_fewer_rounds(one: Report, other: Report) -> bool:
     """Return whether a schedule has a smaller gap than another, but needs fewer rounds."""
-    if one.gap_per_round is None or other.gap_per_round is None or one.gap_per_round > other.gap_per_round - 1e-9:
+    if one.gap_per_round is None or other.gap_per_round is None:
+        return False
+    if one.gap_per_round > other.gap_per_round - 1e-9:
         return False
     # Counting rounds takes time. Those of normal matrices follow from their gaps, and an exact period bounds them.
-    if (one.slem is not None and other.slem is not None) or one.worst_case_rounds is None:
+    if one.slem is not None and other.slem is not None:
+        return False
+    if one.worst_case_rounds is None:
         return False
     if other.contraction_per_round == 0 and one.worst_case_rounds >= (other.period or 0):
         return False
@@ -519,14 +577,15 @@ def _shown_columns(
 ) -> tuple[Column, ...]:
     """Return the columns that identify a row, plus the `chosen` columns (by default, all that have a value)."""
     if not chosen:
-        chosen = [
-            column
-            for column in (*all_columns(), *PER_STEP_COLUMNS)
-            if any(row.cell(column) is not None for row in rows)
-        ]
-        chosen += [ROUNDS_TO_AGREE_COLUMN] if goal == "agreement" else []
-    failures = [column for column in FAILURES if any(column.key in row.cells for row in rows)]
-    shown = [NAME_COLUMN, *(VARIED if is_sweep else ()), *failures, *chosen]
+        possible = (*all_columns(), *PER_STEP_COLUMNS)
+        chosen = [column for column in possible if any(row.cell(column) is not None for row in rows)]
+        if goal == "agreement":
+            chosen.append(ROUNDS_TO_AGREE_COLUMN)
+    shown = [NAME_COLUMN]
+    if is_sweep:
+        shown += VARIED
+    shown += [column for column in FAILURES if any(column.key in row.cells for row in rows)]
+    shown += chosen
     if weights_differ(row.weights for row in rows):
         shown.append(WEIGHTS_COLUMN)
     if any(CONDITIONS_COLUMN.key in row.cells for row in rows):
@@ -550,6 +609,8 @@ def incomparable(reports: Iterable[tuple[str, Report | None]]) -> list[str]:
     These are the reports whose bound spans several rounds. The list is empty unless another report has a bound over a
     single round.
     """
-    times = [(name, report.mixing_time) for name, report in reports if report and report.transient]
-    several = [name for name, found in times if found and found.period > 1]
-    return list(dict.fromkeys(several)) if len(several) < len(times) else []
+    mixing_times = [(name, report.mixing_time) for name, report in reports if report and report.transient]
+    multi_round_names = [name for name, mixing_time in mixing_times if mixing_time and mixing_time.period > 1]
+    if len(multi_round_names) == len(mixing_times):
+        return []
+    return list(dict.fromkeys(multi_round_names))

@@ -19,34 +19,48 @@ UNEQUAL_FAILURES_WARNING = (
 
 def with_shared_rates(designed: Sequence[ScheduleAndFacts]) -> list[ScheduleAndFacts]:
     """If one graph has measured loss rates, give them to each other schedule that uses only its links."""
-    tables = {facts.measured.rows: facts.measured for _, facts in designed if facts.measured}
+    tables = _distinct_loss_tables(designed)
     if len(tables) != 1:
         return list(designed)
-    return [(schedule, _with_rates_if_they_fit(schedule, facts, *tables.values())) for schedule, facts in designed]
+    return [(schedule, _with_rates_if_they_fit(schedule, facts, tables[0])) for schedule, facts in designed]
+
+
+def _distinct_loss_tables(designed: Sequence[ScheduleAndFacts]) -> list[LossTable]:
+    tables_by_rows = {facts.measured.rows: facts.measured for _, facts in designed if facts.measured}
+    return list(tables_by_rows.values())
 
 
 def _with_rates_if_they_fit(schedule: Schedule, facts: Facts, rates: LossTable) -> Facts:
     with suppress(InputError):  # it has other nodes, other links, or failures of its own, which the comparison shows
         shared = facts.measured_as(rates)
-        Failing(schedule.rule, shared.link_failures[0], 0, 0)
+        Failing(schedule.rule, shared.link_failures[0], 0, 0)  # raises an error if the rates do not fit
         return shared
     return facts
 
 
 def describe_differing_failures(designed: Sequence[ScheduleAndFacts]) -> list[str]:
     """Describe the failures of each schedule, apart from those passed for all. Return nothing if they are equal."""
-    tables = {facts.measured.rows: facts.measured for _, facts in designed if facts.measured}
-    described = []
+    tables = _distinct_loss_tables(designed)
+    descriptions = []
+    distinct_failures: set[object] = set()  # tables are compared by their rows, because their origins may differ
     for schedule, facts in designed:
-        rates = facts.measured or next((each for each in tables.values() if _already_has_rates(schedule, each)), None)
-        described.append((rates.rows, f"as in {rates.origin}") if rates else (None, _describe_own_failures(schedule)))
-    is_equal = len({rows or words for rows, words in described}) == 1
-    return [] if is_equal else [words for _, words in described]
+        rates = facts.measured or next((table for table in tables if _already_has_rates(schedule, table)), None)
+        if rates:
+            description = f"as in {rates.origin}"
+            distinct_failures.add(rates.rows or description)
+        else:
+            description = _describe_own_failures(schedule)
+            distinct_failures.add(description)
+        descriptions.append(description)
+    if len(distinct_failures) == 1:
+        return []
+    return descriptions
 
 
 def _already_has_rates(schedule: Schedule, rates: LossTable) -> bool:
     """Return whether a schedule already has these rates, and no other failures."""
-    if isinstance(rule := schedule.rule, Failing) and not rule.node_failures:
+    rule = schedule.rule
+    if isinstance(rule, Failing) and not rule.node_failures:
         with suppress(InputError):  # it has other nodes or other links
             return rule.link_failures == Failing(rule.base, rates.of_nodes(schedule.names), 0, 0).link_failures
     return False
@@ -54,12 +68,17 @@ def _already_has_rates(schedule: Schedule, rates: LossTable) -> bool:
 
 def _describe_own_failures(schedule: Schedule) -> str:
     rule = schedule.rule
-    return failure_words(rule.link_failures, rule.node_failures) if isinstance(rule, Failing) else "none"
+    if isinstance(rule, Failing):
+        return failure_words(rule.link_failures, rule.node_failures)
+    return "none"
 
 
 def side_by_side(designed: Sequence[ScheduleAndFacts], seed: int, *, uses_rates: bool) -> list[list[Schedule]]:
     """Return each schedule of a figure with its failures. Warn if measured rates are unused, or apply only to some."""
-    designed = with_shared_rates(designed) if uses_rates else [(s, facts.unmeasured()) for s, facts in designed]
+    if uses_rates:
+        designed = with_shared_rates(designed)
+    else:
+        designed = [(schedule, facts.unmeasured()) for schedule, facts in designed]
     if any(facts.measured for _, facts in designed) and describe_differing_failures(designed):
         warn_of(UNEQUAL_FAILURES_WARNING)
     return [facts.failing(schedule, seed) for schedule, facts in designed]

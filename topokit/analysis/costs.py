@@ -30,6 +30,7 @@ from topokit.system.sizes import TRAINING_RANKING
 
 # Limits for metrics that have no closed form or other shortcut. Beyond these limits, they would take minutes.
 MAX_SIMULATED_WORK = 5e9  # multiplications
+MAX_ASSUMED_ROUNDS = 20_000  # in the estimate of that work
 SIMULATED_VECTOR_LENGTH = 64
 
 
@@ -80,7 +81,7 @@ class CostMetrics(RateMetrics):
 
     @cached_property
     def _distance_estimate(self) -> Estimate | None:
-        # The memory can hide a slow divergence, but training refuses such a schedule.
+        # The decay of deviations can hide a slow divergence, but training refuses such a schedule.
         if self.nodes > TRAINING_RANKING.most or diverges_with_failures(self):
             return None
         try:
@@ -108,15 +109,19 @@ class CostMetrics(RateMetrics):
         """
         if not self._is_plain_averaging or self.contraction is None:
             return None
-        what = "the effective mixing time"
         return self._compute_or_note(
-            what, effective_mixing_time, self._rule_as_plain_averaging, contraction=self.contraction
+            "the effective mixing time",
+            effective_mixing_time,
+            self._rule_as_plain_averaging,
+            contraction=self.contraction,
         )
 
     @cached_property
     def _rule_as_plain_averaging(self) -> Kind:
         """The rule as plain averaging. Push-sum is plain averaging if its weights happen to be doubly stochastic."""
-        return self.rule if self.rule.mixing == "doubly-stochastic" else Cyclic(self._matrices)
+        if self.rule.mixing == "doubly-stochastic":
+            return self.rule
+        return Cyclic(self._matrices)
 
     @cached_property
     def simulated_rounds(self) -> int | None:
@@ -124,10 +129,10 @@ class CostMetrics(RateMetrics):
         if self.failures is not None:
             return self.failures.rounds
         # Without doubly stochastic weights, there is no shortcut through many rounds.
-        one_sided = is_one_sided(self) and (self.worst_case_rounds or MAX_SIMULATED) < MAX_SIMULATED
-        if not (self._preserves_mean or self._is_random or one_sided) or (
-            self._is_plain_averaging and not self.connected
-        ):
+        is_fast_one_sided = is_one_sided(self) and (self.worst_case_rounds or MAX_SIMULATED) < MAX_SIMULATED
+        if not (self._preserves_mean or self._is_random or is_fast_one_sided):
+            return None
+        if self._is_plain_averaging and not self.connected:
             return None
         if self.kind == "teleport":
             self._add_note(
@@ -142,21 +147,24 @@ class CostMetrics(RateMetrics):
 
     def _is_too_slow_to_simulate(self) -> bool:
         """Return whether simulating consensus round by round would exceed the work limit."""
-        worst, period = min(self.worst_case_rounds or 20_000, 20_000), len(self._matrices)
+        rounds = min(self.worst_case_rounds or MAX_ASSUMED_ROUNDS, MAX_ASSUMED_ROUNDS)
+        period = len(self._matrices)
         if self.exact_averaging is not None and self.exact_averaging.status != "false":
-            worst = min(worst, period)
-        circulant = self._is_plain_averaging and squared_symbols(self._matrices) is not None
-        if circulant or (period == 1 and self.symmetric and self.nodes <= DENSE_LIMIT):
+            rounds = min(rounds, period)
+        # Circulant rounds and small symmetric matrices are simulated through their eigenvalues.
+        if self._is_plain_averaging and squared_symbols(self._matrices) is not None:
             return False
-        return (
-            worst * sum(W.nonzeros for W in blocks_of(self._matrices)) / period * SIMULATED_VECTOR_LENGTH
-            > MAX_SIMULATED_WORK
-        )
+        if period == 1 and self.symmetric and self.nodes <= DENSE_LIMIT:
+            return False
+        nonzeros_per_period = sum(W.nonzeros for W in blocks_of(self._matrices))
+        return rounds * nonzeros_per_period / period * SIMULATED_VECTOR_LENGTH > MAX_SIMULATED_WORK
 
     @cached_property
     def messages_per_period(self) -> int | None:
         """Number of point-to-point messages that all nodes send in one period."""
-        return int(self._message_counts.messages.sum()) if self._matrices else None
+        if not self._matrices:
+            return None
+        return int(self._message_counts.messages.sum())
 
     @cached_property
     def messages_per_round(self) -> float:
@@ -208,8 +216,10 @@ class CostMetrics(RateMetrics):
         if len(self._matrices) != 1:
             return self._is_plain_averaging and self.kind == "pairwise"
         (W,) = self._matrices
-        alone = self._is_plain_averaging and self.connected and self.nodes > 1 and is_symmetric(W)
-        return alone and not (W.weight[W.target != W.source] < 0).any()
+        if not (self._is_plain_averaging and self.connected and self.nodes > 1 and is_symmetric(W)):
+            return False
+        edge_weights = W.weight[W.target != W.source]
+        return not (edge_weights < 0).any()
 
     @cached_property
     def resistance(self) -> Resistances | None:
@@ -228,8 +238,6 @@ class CostMetrics(RateMetrics):
         They belong to the Laplacian in which each edge is weighted by its rate of averaging: chi1 is the inverse of its
         second smallest eigenvalue, and chi2 is half the largest effective resistance of an edge.
         """
-        return (
-            self._compute_or_note("the speed-up of A2CiD2", acid_constants_of, self.rule)
-            if self._is_one_positive_graph
-            else None
-        )
+        if not self._is_one_positive_graph:
+            return None
+        return self._compute_or_note("the speed-up of A2CiD2", acid_constants_of, self.rule)

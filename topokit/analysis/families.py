@@ -49,15 +49,22 @@ def read_compared_items(what: Any, weights: WeightsLike | None, inputs: Inputs) 
     pairs = _as_labelled_items(what)
     if all(is_name(each) for _, each in pairs):  # they have their own direction
         inputs = replace(inputs, directed=None)
-    # As in `design_graph`, a sparse adjacency matrix may have any values.
-    read = [Source.read(each, inputs, weights or ("balanced" if sparse.issparse(each) else None)) for _, each in pairs]
+    sources = []
+    for _, given in pairs:
+        # As in `design_graph`, a sparse adjacency matrix may have any values.
+        default_weights = "balanced" if sparse.issparse(given) else None
+        sources.append(Source.read(given, inputs, weights or default_weights))
     items = []
-    for k, ((label, given), source) in enumerate(zip(pairs, together(read), strict=True), start=1):
-        name, is_text, is_topology = source.text, isinstance(given, str | Path), isinstance(source.content, Name)
-        if not is_text and sum(other.text == name for other in read) > 1:
-            name = f"{name} {k}" if is_topology else f"item {k}"
+    for number, ((label, given), source) in enumerate(zip(pairs, together(sources), strict=True), start=1):
+        name = source.text
+        is_text = isinstance(given, str | Path)
+        is_topology = isinstance(source.content, Name)
         is_file = is_text and not is_topology
-        items.append(ComparedItem(label, Path(name).name if is_file else name, source, is_file))
+        if is_file:
+            name = Path(name).name
+        elif not is_text and [other.text for other in sources].count(name) > 1:
+            name = f"{name} {number}" if is_topology else f"item {number}"
+        items.append(ComparedItem(label, name, source, is_file))
     return items
 
 
@@ -65,14 +72,12 @@ def _as_labelled_items(what: Any) -> list[tuple[str | None, ScheduleLike]]:
     """Return the items to compare as (label, item) pairs. The label is None if the item's own name will do."""
     if are_rounds_of_one_schedule(what):  # the user may have expected one row for each
         return [(f"sequence of {count(len(what), 'graph')}", what)]
-    if (
-        isinstance(what, str | nx.Graph)
-        or needs_conversion(what)
-        or (not isinstance(what, Mapping) and is_matrix(what))
-    ):
+    if isinstance(what, str | nx.Graph) or needs_conversion(what):
         return [(None, what)]
     if isinstance(what, Mapping):
         return list(what.items())
+    if is_matrix(what):
+        return [(None, what)]
     return [(None, item) for item in what]
 
 
@@ -81,7 +86,11 @@ def resolve_node_counts(items: Sequence[ComparedItem], sizes: list[int], counts:
     for _, name, source, is_file in items:
         if is_file and isinstance(source.content, Schedule) and len(sizes) == 1 and source.nodes != sizes[0]:
             raise InputError(f"{name} has {source.nodes} nodes, but --nodes asks for {sizes[0]}")
-    return sizes or [each.nodes for each in (*(item.source for item in items), counts) if each and each.nodes][:1]
+    if sizes:
+        return sizes
+    sized_inputs = (*(item.source for item in items), counts)
+    known_sizes = [each.nodes for each in sized_inputs if each and each.nodes]
+    return known_sizes[:1]
 
 
 class ScheduleFamily(NamedTuple):
@@ -101,8 +110,10 @@ def expand_to_family(
     network_options: Mapping[str, Any],
 ) -> ScheduleFamily:
     """Return an item's schedules for all sizes, rules and seeds that apply to it."""
-    source, named = item.source, item.source.content
-    rules = rules if source.takes_weights else [None]
+    source = item.source
+    named = source.content
+    if not source.takes_weights:
+        rules = [None]
     if not isinstance(named, Name):
         return ScheduleFamily(item.label, item.name, source, [(named.nodes, rule, 0) for rule in rules])
     if not sizes:
@@ -111,7 +122,9 @@ def expand_to_family(
         named = replace(named, parameters={**network_options, **named.parameters})
     if len(seeds) > 1:
         named.require_repeatable(max(sizes))
-    points = product(sizes, rules, seeds if named.is_drawn else seeds[:1])
+    if not named.is_drawn:
+        seeds = seeds[:1]
+    points = product(sizes, rules, seeds)
     return ScheduleFamily(item.label, item.name, replace(source, content=named), list(points))
 
 
@@ -133,19 +146,22 @@ def design_families(
     for family in families:
         errors = []
         for nodes, rule, seed in family.points:
-            optimal = rule is not None and find_weighting(rule).optimise is not None
+            is_optimal = rule is not None and find_weighting(rule).optimise is not None
+            options = weight_options if is_optimal else None
             try:
-                schedule, facts = family.source.design(nodes, seed, rule, weight_options if optimal else None)
+                schedule, facts = family.source.design(nodes, seed, rule, options)
             except GraphError as error:
                 errors.append(error)
                 continue
-            members.append(
-                FamilyMember(family, rule, schedule if schedule is family.source.content else finished(schedule), facts)
-            )
+            if schedule is not family.source.content:  # it was designed, and not given
+                schedule = finished(schedule)
+            members.append(FamilyMember(family, rule, schedule, facts))
             report_progress(len(members))
         if len(errors) == len(family.points):
-            is_named = family.name.partition(":")[0] in str(errors[0]).split() or len(families) == 1
-            raise errors[0] if is_named else GraphError(f"{family.name}: {errors[0]}")
+            error_names_family = family.name.partition(":")[0] in str(errors[0]).split()
+            if error_names_family or len(families) == 1:
+                raise errors[0]
+            raise GraphError(f"{family.name}: {errors[0]}")
         if errors:
             number = count(len(family.points), "schedule")
             left_out.append(f"{family.name}: {len(errors)} of {number} left out: {errors[0]}")
@@ -155,24 +171,30 @@ def design_families(
 def name_rows(members: Sequence[FamilyMember], is_sweep: bool, several_rules: bool) -> list[RowName]:
     """Name each row. In a sweep, the rows of a family share a name, because other columns distinguish them."""
     if is_sweep:
-        families = [each.family for each in members]
+        families = [member.family for member in members]
         return [
             RowName(family.label or family.name, family.label or name_in_words(family.name), bool(family.label))
             for family in families
         ]
-    schedules = [each.schedule for each in members]
-    suffix = f"-{schedules[0].nodes}" if len({schedule.nodes for schedule in schedules}) == 1 else ""
-    names, labels, sources, worded_sources = [], [], [], []
+    sizes = {member.schedule.nodes for member in members}
+    common_suffix = f"-{sizes.pop()}" if len(sizes) == 1 else ""
+    names = []
+    labels = []
+    # What tells rows apart if their names or their labels are equal.
+    name_qualifiers = []
+    label_qualifiers = []
     for family, rule, schedule, _ in members:
         names.append(family.label or schedule.name)
-        labels.append(family.label or name_in_words(schedule.name.removesuffix(suffix)))
-        varied = name_of_weighting(rule) if several_rules and rule is not None else None
-        sources.append(varied or family.name)
-        worded_source = parameters_in_words(family.name) or family.name
+        labels.append(family.label or name_in_words(schedule.name.removesuffix(common_suffix)))
+        weighting = None
+        if several_rules and rule is not None:
+            weighting = name_of_weighting(rule)
+        name_qualifiers.append(weighting or family.name)
+        family_in_words = parameters_in_words(family.name) or family.name
         has_namesake = any(other.schedule.name == schedule.name and other.family is not family for other in members)
-        if varied and has_namesake:
-            worded_sources.append(f"{worded_source}, {varied}")
+        if weighting and has_namesake:
+            label_qualifiers.append(f"{family_in_words}, {weighting}")
         else:
-            worded_sources.append(varied or worded_source)
-    own_labels = [bool(each.family.label) for each in members]
-    return list(map(RowName, distinct(names, sources), distinct(labels, worded_sources), own_labels))
+            label_qualifiers.append(weighting or family_in_words)
+    own_labels = [bool(member.family.label) for member in members]
+    return list(map(RowName, distinct(names, name_qualifiers), distinct(labels, label_qualifiers), own_labels))

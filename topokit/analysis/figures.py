@@ -52,8 +52,12 @@ class Column:
         """Return this column's value in a report, or None if there is no finite value."""
         value = report
         for name in (self.path or self.key).split("."):
-            value = None if value is None else getattr(value, name)
-        cell: Cell = None if isinstance(value, float) and not isfinite(value) else value
+            value = getattr(value, name)
+            if value is None:
+                return None
+        if isinstance(value, float) and not isfinite(value):
+            return None
+        cell: Cell = value
         return cell
 
     def shown(self, report: Any) -> Cell | Mean:
@@ -93,5 +97,6 @@ def with_distance_heading(column: Column, memory: float, rounds_per_step: int) -
     """Add the memory and the rounds per step to the headings of the steady distance."""
     if column.key != "steady_distance":
         return column
-    heading, latex = (with_memory(text, memory, rounds_per_step) for text in (column.heading, column.latex))
+    heading = with_memory(column.heading, memory, rounds_per_step)
+    latex = with_memory(column.latex, memory, rounds_per_step)
     return replace(column, heading=heading, latex=latex)

@@ -24,39 +24,51 @@ def check_goal(goal: Goal | None) -> None:
 
 def best_for(goal: Goal, reports: Mapping[str, Sequence[ReportFields]]) -> str:
     """Name the schedules with the best measure of a goal. Each name has one report per seed."""
-    return _best_for_training_sentence(reports) if goal == "training" else _best_for_agreement_sentence(reports)
+    if goal == "training":
+        return _best_for_training_sentence(reports)
+    return _best_for_agreement_sentence(reports)
 
 
 def _best_for_agreement_sentence(reports: Mapping[str, Sequence[ReportFields]]) -> str:
-    rounds = finite_means({name: [each.rounds_to_agree for each in own] for name, own in reports.items()})
+    rounds = finite_means({name: [report.rounds_to_agree for report in by_seed] for name, by_seed in reports.items()})
     if not rounds:
         return f"No schedule is known to {GOAL}."
-    least = min(rounds.values())
-    names = [name for name, value in rounds.items() if value == least]
-    needs = f"{listed(names, most=3)} {'need' if names[1:] else 'needs'}"
+    fewest = min(rounds.values())
+    best_names = [name for name, value in rounds.items() if value == fewest]
+    subject = listed(best_names, most=3)
+    verb = "needs" if len(best_names) == 1 else "need"
     if len(reports) == 1:
-        return f"{needs} {least:.6g} round{'' if least == 1 else 's'} to {GOAL}."
-    return f"{needs} the fewest rounds to {GOAL}: {least:.6g}."
+        unit = "round" if fewest == 1 else "rounds"
+        return f"{subject} {verb} {fewest:.6g} {unit} to {GOAL}."
+    return f"{subject} {verb} the fewest rounds to {GOAL}: {fewest:.6g}."
 
 
 def _best_for_training_sentence(reports: Mapping[str, Sequence[ReportFields]]) -> str:
-    unfit = [name for name, own in reports.items() if any(each.amplifies for each in own)]
-    left_out = f" Left out, because {AMPLIFICATION_REASON}: {listed(unfit, most=3)}." if unfit else ""
-    fit = {name: own for name, own in reports.items() if name not in unfit}
-    distances = finite_means({name: [each.steady_distance for each in own] for name, own in fit.items()})
+    amplifying = [name for name, by_seed in reports.items() if any(report.amplifies for report in by_seed)]
+    left_out = ""
+    if amplifying:
+        left_out = f" Left out, because {AMPLIFICATION_REASON}: {listed(amplifying, most=3)}."
+    suitable = {name: by_seed for name, by_seed in reports.items() if name not in amplifying}
+    distances = finite_means(
+        {name: [report.steady_distance for report in by_seed] for name, by_seed in suitable.items()}
+    )
     if not distances:
         return f"No schedule has a steady distance in training.{left_out}"
     best = min(distances, key=distances.__getitem__)
-    errors = {name: fmean(each.steady_distance_error or 0 for each in fit[name]) for name in distances}
-    context = context_of(fit[best][0])
+    errors = {name: fmean(report.steady_distance_error or 0 for report in suitable[name]) for name in distances}
+    context = context_of(suitable[best][0])
     measure = with_memory("steady distance in training", context.memory, context.rounds_per_step)
-    sentence = winner(distances, measure, "lowest")
+    text = winner(distances, measure, "lowest")
     if isinstance(distance_cell(distances[best], errors[best]), Mean):
-        sentence += f" ± {errors[best]:.2g}"
-    equals = [
-        name
-        for name, value in distances.items()
-        if show(value) != show(distances[best])
-        and value <= max(EQUAL * distances[best], distances[best] + errors[best] + errors[name])
-    ]
-    return f"{sentence}.{f' About as good: {listed(equals, most=3)}.' if equals else ''}{left_out}"
+        text += f" ± {errors[best]:.2g}"
+    text += "."
+
+    about_as_good = []
+    for name, distance in distances.items():
+        is_named_as_best = show(distance) == show(distances[best])
+        limit = max(EQUAL * distances[best], distances[best] + errors[best] + errors[name])
+        if not is_named_as_best and distance <= limit:
+            about_as_good.append(name)
+    if about_as_good:
+        text += f" About as good: {listed(about_as_good, most=3)}."
+    return text + left_out

@@ -24,7 +24,9 @@ from topokit.registry import WEIGHTS, WeightsLike
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import DRAWS
 
-MAX_LISTED_LINKS, MAX_LISTED_NODES = 100, 8  # text shortens longer lists
+# Text shortens longer lists.
+MAX_LISTED_LINKS = 100
+MAX_LISTED_NODES = 8
 MAX_OPTIMIZED_NODES = 200  # of a saved schedule; optimizing larger ones again can take minutes
 
 Name = int | str
@@ -72,14 +74,18 @@ class NodeLoss:
         living = np.delete(np.arange(before.nodes), lost).tolist()
         remaining = _link_matrix(before)[living][:, living]
         parts: dict[int, list[Name]] = {}
-        for node, part in zip(living, connected_components(remaining, connection="strong")[1], strict=True):
+        _, part_of_node = connected_components(remaining, connection="strong")
+        for node, part in zip(living, part_of_node, strict=True):
             parts.setdefault(int(part), []).append(names[node])
-        added = [] if after is None else sorted(zip(*(_link_matrix(after) > remaining).nonzero(), strict=True))
+        added = []
+        if after is not None:
+            senders, receivers = (_link_matrix(after) > remaining).nonzero()
+            added = sorted(zip(senders, receivers, strict=True))
         return cls(
-            tuple(names[node] for node in lost),
-            len(parts) == 1,
-            tuple(tuple(part) for part in parts.values()),
-            tuple((names[living[sender]], names[living[receiver]]) for sender, receiver in added),
+            lost=tuple(names[node] for node in lost),
+            connected=len(parts) == 1,
+            parts=tuple(tuple(part) for part in parts.values()),
+            added_links=tuple((names[living[sender]], names[living[receiver]]) for sender, receiver in added),
         )
 
     def differs_from_removal(self, gap: float | None) -> bool:
@@ -100,8 +106,8 @@ class NodeLoss:
         if self.remaining_gap:
             gap = f", and {self.remaining_weights} weights give them a spectral gap of {self.remaining_gap:.4g}"
         return (
-            f"Without {self._connectivity_phrase()}{gap}. A run that loses a node passes its weights on to its neighbours, "
-            f"so the results below need {count(len(self._added_link_names()), 'added link')}."
+            f"Without {self._connectivity_phrase()}{gap}. A run that loses a node passes its weights on to its "
+            f"neighbours, so the results below need {count(len(self._added_link_names()), 'added link')}."
         )
 
     def gap_text(self) -> str | None:
@@ -113,24 +119,29 @@ class NodeLoss:
 
     def sentence(self) -> str:
         """Say whether the survivors are connected, and otherwise into which parts they fall."""
+        text = f"without {self._connectivity_phrase()}"
         if self.connected:
-            return f"without {self._connectivity_phrase()}"
-        parts = " | ".join(listed(part, MAX_LISTED_NODES) for part in self.parts[:MAX_LISTED_NODES])
-        more = f" | ... ({len(self.parts)} parts)" if len(self.parts) > MAX_LISTED_NODES else ""
-        return f"without {self._connectivity_phrase()}: {parts}{more}"
+            return text
+        text += ": " + " | ".join(listed(part, MAX_LISTED_NODES) for part in self.parts[:MAX_LISTED_NODES])
+        if len(self.parts) > MAX_LISTED_NODES:
+            text += f" | ... ({len(self.parts)} parts)"
+        return text
 
     def links_text(self) -> str:
         """List the added links."""
         links = self._added_link_names()
-        return (listed(links, MAX_LISTED_LINKS) or "none") + (
-            " (--json lists all)" if len(links) > MAX_LISTED_LINKS else ""
-        )
+        text = listed(links, MAX_LISTED_LINKS) or "none"
+        if len(links) > MAX_LISTED_LINKS:
+            text += " (--json lists all)"
+        return text
 
     def _lost_nodes_phrase(self) -> str:
-        return f"{'nodes' if len(self.lost) > 1 else 'node'} {listed(self.lost, MAX_LISTED_NODES)}"
+        noun = "nodes" if len(self.lost) > 1 else "node"
+        return f"{noun} {listed(self.lost, MAX_LISTED_NODES)}"
 
     def _connectivity_phrase(self) -> str:
-        return f"{self._lost_nodes_phrase()}, the remaining links {'still' if self.connected else 'do not'} connect the survivors"
+        verb = "still connect" if self.connected else "do not connect"
+        return f"{self._lost_nodes_phrase()}, the remaining links {verb} the survivors"
 
     def _added_link_names(self) -> list[str]:
         """Name each added link once, also if it is used in both directions."""
@@ -164,7 +175,8 @@ def reweight_remaining_links(
         living = np.delete(np.arange(before.nodes), lost)
         links = Links(union[living][:, living])
     else:
-        graph = nx.from_scipy_sparse_array(union, create_using=nx.Graph if before.claims.symmetric else nx.DiGraph)
+        graph_class: Any = nx.Graph if before.claims.symmetric else nx.DiGraph
+        graph = nx.from_scipy_sparse_array(union, create_using=graph_class)
         messages = map(messages_of_matrix, before.rounds)
         rounds = [[(u, v, None) for u, v in zip(each.source, each.target, strict=True)] for each in messages]
         links = without_nodes(Links(graph, rounds), lost)
@@ -180,8 +192,9 @@ def _reusable_weighting(schedule: Schedule) -> str | None:
     rule = schedule.origin.weights
     if rule is None or rule not in WEIGHTS:
         return None
-    is_slow = WEIGHTS[rule].optimise is not None and schedule.nodes > MAX_OPTIMIZED_NODES
-    return None if is_slow else rule
+    if WEIGHTS[rule].optimise is not None and schedule.nodes > MAX_OPTIMIZED_NODES:
+        return None
+    return rule
 
 
 def _link_matrix(schedule: Schedule) -> Any:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import cached_property, partial
 from math import ceil, sqrt
+from typing import NamedTuple
 
 import numpy as np
 
@@ -54,7 +55,12 @@ class RoundReport:
     max_out_degree: int
 
 
-RoundRates = tuple[float | None, float | None, float | None]  # SLEM, spectral gap and beta
+class RoundRates(NamedTuple):
+    """The first fields of a `RoundReport`. They are None if they are not known."""
+
+    slem: float | None = None
+    gap: float | None = None
+    beta: float | None = None
 
 
 def has_long_run_rate(metrics: ReportOrMetrics) -> bool:
@@ -66,18 +72,22 @@ class RateMetrics(StructureMetrics):
     """The part of `Metrics` that concerns convergence."""
 
     def _spectrum_of_round(self, W: MixingMatrix) -> Spectrum | None:
-        return self._compute_or_note("the spectrum of a round", spectrum, W) if self._is_plain_averaging else None
+        if not self._is_plain_averaging:
+            return None
+        return self._compute_or_note("the spectrum of a round", spectrum, W)
 
     def _rates_of_round(self, t: int) -> RoundRates:
         if not self._is_plain_averaging:
-            return None, None, None
+            return RoundRates()
         if self.symmetric and self.nonnegative and self._message_counts.pairs[t] < 2 * (self.nodes - 1):
-            return 1.0, 0.0, 1.0  # too few links to connect the nodes
+            return RoundRates(slem=1.0, gap=0.0, beta=1.0)  # too few links to connect the nodes
         W = self._matrices[t]
         if len(self._matrices) > MAX_LISTED_ROUNDS and self.nodes <= FEW_NODES:
             return _rates_by_dense_eigensolver(W)
-        found = self._spectrum_of_round(W)
-        return (None, None, None) if found is None else (found.slem, found.gap, found.beta)
+        round_spectrum = self._spectrum_of_round(W)
+        if round_spectrum is None:
+            return RoundRates()
+        return RoundRates(round_spectrum.slem, round_spectrum.gap, round_spectrum.beta)
 
     def _mark_gap_as_lower_bound(self) -> None:
         self.is_lower_bound = True
@@ -103,12 +113,14 @@ class RateMetrics(StructureMetrics):
     @cached_property
     def spectrum(self) -> Spectrum | None:
         """The SLEM and beta with their bounds, if the period is one round; otherwise None."""
-        found = self._spectrum_of_round(self._matrices[0]) if len(self._matrices) == 1 else None
-        if found is not None and found.slem is None:
+        if len(self._matrices) != 1:
+            return None
+        round_spectrum = self._spectrum_of_round(self._matrices[0])
+        if round_spectrum is not None and round_spectrum.slem is None:
             self._add_note(
                 "the SLEM is not reported: the matrix is not normal, so its eigenvalues cannot be computed reliably"
             )
-        return found
+        return round_spectrum
 
     @cached_property
     def eigenvalues(self) -> tuple[float | complex, ...] | None:
@@ -116,7 +128,9 @@ class RateMetrics(StructureMetrics):
 
         None if the product is neither normal nor like the plain mean over neighbours, or above 1,000 nodes.
         """
-        if not (self._matrices and (self._is_plain_averaging or is_one_sided(self))) or self.nodes > DENSE_LIMIT:
+        if not self._matrices or self.nodes > DENSE_LIMIT:
+            return None
+        if not (self._is_plain_averaging or is_one_sided(self)):
             return None
         if self.exact_averaging:
             return (1.0, *[0.0] * (self.nodes - 1))
@@ -133,7 +147,9 @@ class RateMetrics(StructureMetrics):
             return None
         if self._is_plain_averaging and self.symmetric:
             return self._compute_or_note("the smallest eigenvalue", smallest_eigenvalue, self._matrices[0])
-        return None if self.eigenvalues is None else min(value.real for value in self.eigenvalues)
+        if self.eigenvalues is None:
+            return None
+        return min(value.real for value in self.eigenvalues)
 
     @cached_property
     def rounds(self) -> tuple[RoundReport, ...]:
@@ -156,12 +172,14 @@ class RateMetrics(StructureMetrics):
 
     @cached_property
     def _period_contraction(self) -> Contraction | None:
-        found = None if self.exact_averaging is None else self.exact_averaging.norm
-        if found is None and self._matrices and self._is_plain_averaging:
-            found = contraction_of(self._matrices)
-            if found is None:
-                self._add_note("the contraction of the period is not known: computing its norm would take too long")
-        return found
+        if self.exact_averaging is not None and self.exact_averaging.norm is not None:
+            return self.exact_averaging.norm  # a by-product of the proof
+        if not (self._matrices and self._is_plain_averaging):
+            return None
+        contraction = contraction_of(self._matrices)
+        if contraction is None:
+            self._add_note("the contraction of the period is not known: computing its norm would take too long")
+        return contraction
 
     @cached_property
     def contraction_per_round(self) -> float | None:
@@ -170,16 +188,17 @@ class RateMetrics(StructureMetrics):
         If only the columns or only the rows sum to 1, it is the factor in the long run, ``|lambda_2| ** (1 / period)``.
         """
         if has_long_run_rate(self):
-            return self._compute_or_note(RATE, asymptotic_rate, self._matrices) if self.slem is None else self.slem
-        if self._period_contraction is None:
+            if self.slem is not None:
+                return self.slem
+            return self._compute_or_note(RATE, asymptotic_rate, self._matrices)
+        contraction = self._period_contraction
+        if contraction is None:
             return self.contraction
         if self.exact_averaging:
-            return (
-                self._period_contraction.value if self.period == 1 else 0.0
-            )  # the root of a rounding error would be meaningless
-        if not self._period_contraction.accurate:
+            return contraction.value if self.period == 1 else 0.0  # the root of a rounding error would be meaningless
+        if not contraction.accurate:
             self._mark_gap_as_lower_bound()
-        return self._period_contraction.per_round
+        return contraction.per_round
 
     @cached_property
     def worst_case_rounds(self) -> int | None:
@@ -221,47 +240,60 @@ class RateMetrics(StructureMetrics):
         if self.spectrum is not None and self.spectrum.gap is not None:
             return self._snap_gap_to_0_or_1(self.spectrum.gap)  # more accurate than a subtraction, if it is small
         rate = self._sustained_contraction_per_round()
-        return None if rate is None else self._snap_gap_to_0_or_1(1 - rate)
+        if rate is None:
+            return None
+        return self._snap_gap_to_0_or_1(1 - rate)
 
     def _snap_gap_to_0_or_1(self, gap: float) -> float:
         """Return exactly 0 or 1 for a gap that differs from it only by rounding errors."""
+        is_nearly_one = gap > 1 - NORM_ROUNDING_ERROR
         if (
-            gap > 1 - NORM_ROUNDING_ERROR
+            is_nearly_one
             and self._preserves_mean
             and not self.exact_averaging
             and self._sustained_contraction_per_round()
         ):
             return min(gap, 1 - EPS)  # the gap 1 means exact averaging
-        if (
-            abs(gap) < (MIN_RELIABLE_ONE_SIDED_GAP if is_one_sided(self) else NORM_ROUNDING_ERROR)
-            and self._is_gap_certainly_positive()
-        ):
+        min_reliable_gap = MIN_RELIABLE_ONE_SIDED_GAP if is_one_sided(self) else NORM_ROUNDING_ERROR
+        if abs(gap) < min_reliable_gap and self._is_gap_certainly_positive():
             self._mark_gap_as_lower_bound()
             return 0.0
-        return float(round(gap)) if abs(gap - round(gap)) < NORM_ROUNDING_ERROR else gap
+        if abs(gap - round(gap)) < NORM_ROUNDING_ERROR:
+            return float(round(gap))
+        return gap
 
     def _is_gap_certainly_positive(self) -> bool:
         """Return whether the gap is certainly positive, because connected nodes all keep a part of their values."""
-        keep = (W.to_csr().diagonal().all() for W in blocks_of(self._matrices))
-        return bool(self._matrices and self.copies == 1 and self.connected and self.nonnegative and all(keep))
+        if not (self._matrices and self.copies == 1 and self.connected and self.nonnegative):
+            return False
+        return all(W.to_csr().diagonal().all() for W in blocks_of(self._matrices))
 
     def _sustained_contraction_per_round(self) -> float | None:
         """Return the contraction per round over the periods that reduce the error 1000-fold."""
-        rounds, rate = self._matrices, self.contraction_per_round
-        if not (rounds and self._is_plain_averaging and self.connected) or common_group(rounds) is not None:
-            return rate
+        rounds = self._matrices
+        rate_of_one_period = self.contraction_per_round
+        if not (rounds and self._is_plain_averaging and self.connected):
+            return rate_of_one_period
+        if common_group(rounds) is not None:
+            return rate_of_one_period  # the product is normal
         if self.contraction is not None and not 1 / FACTOR < self.contraction < LARGE:
-            return rate  # one period decides
+            return rate_of_one_period  # one period decides
+        subject = "the contraction of several periods"
         if not is_small(rounds):
-            found = self._compute_or_note("the contraction of several periods", sustained_contraction, rounds, FACTOR)
-            if found is None or not found[1]:
+            result = self._compute_or_note(subject, sustained_contraction, rounds, FACTOR)
+            if result is None:
                 self._mark_gap_as_lower_bound()
-            return rate if found is None else found[0]
-        if is_normal(product := period_product(rounds)) or self.worst_case_rounds is None:
+                return rate_of_one_period
+            rate, has_reached_target = result
+            if not has_reached_target:
+                self._mark_gap_as_lower_bound()
             return rate
+        product = period_product(rounds)
+        if is_normal(product) or self.worst_case_rounds is None:
+            return rate_of_one_period
         periods = ceil(self.worst_case_rounds / len(rounds))
         norm = product_norm(np.linalg.matrix_power(product - 1 / self.nodes, periods))
-        return self._compute_or_note("the contraction of several periods", rate_over, rounds, periods, norm)
+        return self._compute_or_note(subject, rate_over, rounds, periods, norm)
 
     @cached_property
     def expectation(self) -> Expectation | None:
@@ -269,24 +301,30 @@ class RateMetrics(StructureMetrics):
 
         A random round multiplies the expected squared consensus error by at most this factor.
         """
-        found = expectation_or_reason(self.rule) if self._is_random and self.kind != "failures" else None
-        if isinstance(found, str):
-            self._add_note(f"the expected contraction {found}")
+        if not self._is_random or self.kind == "failures":
             return None
-        return found
+        result = expectation_or_reason(self.rule)
+        if isinstance(result, str):
+            self._add_note(f"the expected contraction {result}")
+            return None
+        return result
 
     @cached_property
     def failures(self) -> UnderFailures | None:
         """Rounds until the root of the expected squared error is 1000 times smaller, if links or nodes fail."""
-        return under_failures(self.rule) if isinstance(self.rule, Failing) else None
+        if not isinstance(self.rule, Failing):
+            return None
+        return under_failures(self.rule)
 
     @cached_property
     def exact_averaging(self) -> AveragingProof | None:
         """The result of checking whether one period averages exactly, that is, whether its product is J."""
         if self.rule in KEPT_PROOFS:
             return KEPT_PROOFS[self.rule]
+        if not self._preserves_mean:
+            return None
         prove = partial(prove_exact_averaging, self._matrices, copies=self.copies, max_work=MAX_PROOF_WORK)
-        return self._compute_or_note("exact averaging", prove) if self._preserves_mean else None
+        return self._compute_or_note("exact averaging", prove)
 
     @cached_property
     def exact_after(self) -> int | None:
@@ -306,7 +344,9 @@ class RateMetrics(StructureMetrics):
     @cached_property
     def push_pull(self) -> PushPullProof | None:
         """Rounds until parameters have spread down the tree (pull) and gradients are summed at its root (push)."""
-        return prove_push_pull(self._matrices) if self._matrices and self.mixing == "push-pull" else None
+        if not self._matrices or self.mixing != "push-pull":
+            return None
+        return prove_push_pull(self._matrices)
 
     @cached_property
     def perron(self) -> tuple[float, float] | None:
@@ -314,7 +354,9 @@ class RateMetrics(StructureMetrics):
         if self.mixing != "column-stochastic" or not self._matrices or not self.nonnegative:
             return None
         weights = self._compute_or_note("the Perron vector", self._compute_perron_vector)
-        return None if weights is None else (float(self.nodes * weights.min()), float(self.nodes * weights.max()))
+        if weights is None:
+            return None
+        return float(self.nodes * weights.min()), float(self.nodes * weights.max())
 
     def _compute_perron_vector(self) -> FloatArray | None:
         W = self._matrices[0]
@@ -337,4 +379,6 @@ def _rates_by_dense_eigensolver(W: MixingMatrix) -> RoundRates:
     square = error.T @ error
     beta = round(float(np.sqrt(np.linalg.eigvalsh(square)[-1])), 14)  # a disconnected round has exactly 1
     is_normal = np.abs(square - error @ error.T).max() <= SYMMETRIC
-    return (beta, 1 - beta, beta) if is_normal else (None, None, beta)
+    if is_normal:
+        return RoundRates(slem=beta, gap=1 - beta, beta=beta)
+    return RoundRates(beta=beta)

@@ -36,7 +36,7 @@ NO_DISTANCE_REASON = (
     "it is computed for synchronous rounds whose rows sum to 1, with one model per node, up to 5,000 nodes, and "
     "periods that are not very long or dense"
 )
-# These lines come before the spectral gap.
+# The lines of the short report.
 LABELS_BEFORE_GAP = (
     "lost nodes",
     "added links",
@@ -196,16 +196,28 @@ class Report(ReportFields):
         {'factor': 1000, 'worst_case': 14, 'simulated': 13, 'seed': 0}
         """
         values = self.figures()
-        if (proof := values["exact_averaging"]) is not None:
-            values["exact_averaging"] = {"status": proof.status, "rounds": proof.period, "sentence": proof.sentence()}
-            values["exact_averaging"] |= {"witness": proof.witness, "closed_form": proof.closed_form}
-        if (found := values["spectrum"]) is not None:
-            values["spectrum"] = {"method": found.method, **asdict(found.bounds)}
-            values["spectrum"] |= {"ends": found.ends, "sentence": found.sentence()}
-        values["push_pull"] = None if self.push_pull is None else self.push_pull.to_dict()
+        proof = self.exact_averaging
+        if proof is not None:
+            values["exact_averaging"] = {
+                "status": proof.status,
+                "rounds": proof.period,
+                "sentence": proof.sentence(),
+                "witness": proof.witness,
+                "closed_form": proof.closed_form,
+            }
+        spectrum = self.spectrum
+        if spectrum is not None:
+            values["spectrum"] = {
+                "method": spectrum.method,
+                **asdict(spectrum.bounds),
+                "ends": spectrum.ends,
+                "sentence": spectrum.sentence(),
+            }
+        if self.push_pull is not None:
+            values["push_pull"] = self.push_pull.to_dict()
         values["spectral_gap"] = None if self.slem is None else self.gap_per_round
-        prefix = "messages_"
-        values["messages"] = {key[len(prefix) :]: values.pop(key) for key in list(values) if key.startswith(prefix)}
+        message_keys = [key for key in values if key.startswith("messages_")]
+        values["messages"] = {key.removeprefix("messages_"): values.pop(key) for key in message_keys}
         values["rounds_to_shrink"] = {
             "factor": FACTOR,
             "worst_case": values.pop("worst_case_rounds"),
@@ -215,13 +227,16 @@ class Report(ReportFields):
         expectation = _to_json_value(values.pop("expectation")) or {}
         values["expected_contraction"] = expectation.get("value")
         values |= {f"expectation_{key}": expectation.get(key) for key in ("method", "interval", "confidence")}
-        if (prediction := values.pop("prediction")) is not None:
+        prediction = values.pop("prediction")
+        if prediction is not None:
             values["prediction"] = prediction.to_dict()
-        values["failures"] = values["failures"] and values["failures"].to_dict()
+        if self.failures:
+            values["failures"] = self.failures.to_dict()
         values |= costs_per_step(self)
         memory = context_of(self).memory
-        values["memory"] = None if memory == MEMORY else memory
-        for key in ("disagreement", "without", "failures", "trace", "goal", "memory"):
+        if memory != MEMORY:
+            values["memory"] = memory
+        for key in ("disagreement", "without", "failures", "trace", "goal"):
             if values[key] is None:
                 del values[key]
         for key in ("faults", "notes", "rounds", "eigenvalues"):  # put the long lists last, for readability
@@ -229,9 +244,9 @@ class Report(ReportFields):
         return {name: _to_json_value(value) for name, value in values.items()}
 
     def __str__(self) -> str:
-        return "\n".join(
-            [answer(self) if self.goal else self.name, *(f"  {label:<24}{text}" for label, text in self.lines())]
-        )
+        title = answer(self) if self.goal else self.name
+        lines = [f"  {label:<24}{text}" for label, text in self.lines()]
+        return "\n".join([title, *lines])
 
     __repr__ = __str__
 
@@ -272,16 +287,20 @@ def compute_full_report(report: Report) -> Report:
 
 
 def _format_lines(report: Report, figures: Iterable[ReportLine]) -> list[tuple[str, str]]:
-    said = ((each.label, each.text(report)) for each in figures)
-    return [(label, text) for label, text in said if text] + [("note", note) for note in notes_so_far(report)]
+    lines = []
+    for line in figures:
+        text = line.text(report)
+        if text:
+            lines.append((line.label, text))
+    return lines + [("note", note) for note in notes_so_far(report)]
 
 
 def grouped_lines(report: Report) -> tuple[list[tuple[str, str]], list[tuple[str, str]]]:
     """Return the lines of a report that are not theory, and those that are."""
     lines = report.lines()
-    return [line for line in lines if line[0] not in THEORY_LABELS], [
-        line for line in lines if line[0] in THEORY_LABELS
-    ]
+    practice = [(label, text) for label, text in lines if label not in THEORY_LABELS]
+    theory = [(label, text) for label, text in lines if label in THEORY_LABELS]
+    return practice, theory
 
 
 def answer(report: Report) -> str:
@@ -293,18 +312,27 @@ def answer(report: Report) -> str:
     >>> answer(analyze(design("ring", 12)))
     'ring-12 needs 74 rounds to reduce the consensus error 1000-fold.'
     """
-    for_training = report.goal == "training"
-    sentence = _training_sentence(report) if for_training else _speed_sentence(report)
-    if not for_training and report.trace is not None and (verdict := report.trace.time_to_agree_text()):
-        sentence += f" That is {verdict}."
-    return sentence if report.without is None else f"{report.without.headline()} {sentence}"
+    if report.goal == "training":
+        sentence = _training_sentence(report)
+    else:
+        sentence = _speed_sentence(report)
+        time_to_agree = None if report.trace is None else report.trace.time_to_agree_text()
+        if time_to_agree:
+            sentence += f" That is {time_to_agree}."
+    if report.without is not None:
+        return f"{report.without.headline()} {sentence}"
+    return sentence
 
 
 def stated_rounds_to_agree(report: Report) -> int | None:
     """Return the number of rounds that `answer` states."""
     if report.failures is not None:
         return report.failures.worst_case or report.failures.rounds
-    return report.exact_after or (report.period if report.exact_averaging else report.worst_case_rounds)
+    if report.exact_after:
+        return report.exact_after
+    if report.exact_averaging:
+        return report.period
+    return report.worst_case_rounds
 
 
 def _training_sentence(report: Report) -> str:
@@ -341,7 +369,8 @@ def _speed_sentence(report: Report) -> str:
 def _explain_missing_gap(report: Report) -> str:
     if report.push_pull is not None:
         return f"for push-pull methods, {report.push_pull.sentence()}"
-    if (factor := report.expected_contraction) is not None:
+    factor = report.expected_contraction
+    if factor is not None:
         return f"each random round multiplies the expected squared consensus error by at most {factor:.4g}"
     if report.period is None:
         return "its rounds are random"
@@ -350,13 +379,16 @@ def _explain_missing_gap(report: Report) -> str:
 
 def main_lines(report: Report) -> list[tuple[str, str]]:
     """Return the spectral gap and the few other lines of a report that explain its `answer`, as (label, text)."""
-    every = _format_lines(report, MAIN_FIGURES)
-    lines = [line for label in LABELS_AFTER_GAP for line in every if line[0] == label]
+    lines = _format_lines(report, MAIN_FIGURES)
+    ordered = [(label, text) for label, text in lines if label in LABELS_BEFORE_GAP]
     if report.gap_per_round is not None:
-        is_exact = report.gap_per_round == 1 and report.period
-        scale = "as for every schedule that averages exactly" if is_exact else "0 never mixes, 1 is best"
-        lines.insert(0, ("spectral gap", f"{gap_words(report.gap_per_round, report.period)} ({scale})"))
-    return [line for line in every if line[0] in LABELS_BEFORE_GAP] + lines
+        scale = "0 never mixes, 1 is best"
+        if report.gap_per_round == 1 and report.period:
+            scale = "as for every schedule that averages exactly"
+        ordered.append(("spectral gap", f"{gap_words(report.gap_per_round, report.period)} ({scale})"))
+    for next_label in LABELS_AFTER_GAP:
+        ordered += [(label, text) for label, text in lines if label == next_label]
+    return ordered
 
 
 def key_figures(report: Report) -> dict[str, str]:

@@ -53,9 +53,9 @@ def is_several(what: object) -> bool:
 
 def are_rounds_of_one_schedule(what: Any) -> bool:
     """Return whether `what` is a list of graphs that cannot be several schedules, because one is disconnected."""
-    return topokit.schedule.given.are_graphs(what) and not all(
-        len(graph) and nx.is_strongly_connected(graph.to_directed(as_view=True)) for graph in what
-    )
+    if not topokit.schedule.given.are_graphs(what):
+        return False
+    return not all(len(graph) and nx.is_strongly_connected(graph.to_directed(as_view=True)) for graph in what)
 
 
 def _are_raw_mixing_matrices(what: Any) -> bool:
@@ -131,7 +131,8 @@ def prove_exact_averaging(
     if keywords or weights is not None or not are_matrices(rounds):
         schedule, facts = Source.alone(rounds, Inputs.of(keywords), weights).design(nodes, None, weights)
         period, copies = _rounds_and_copies(facts.unmeasured().failing(schedule)[0])
-    period = list(period) if isinstance(period, Iterator) else period
+    if isinstance(period, Iterator):
+        period = list(period)
     _warn_if_one_sided(period, "the proof", copies)
     proof = averaging.prove_exact_averaging(period, copies=copies, max_work=max_work)
     if proof.status != "false" and facts is not None:  # failures cannot make a schedule exact
@@ -203,7 +204,8 @@ def worst_case_rounds(
         facts.warn_of_unused_rates()
         facts = facts.unmeasured()
     (schedule,) = facts.failing(base)
-    if isinstance(rule := schedule.rule, Failing) and rule.base.period and factor == FACTOR:
+    rule = schedule.rule
+    if isinstance(rule, Failing) and rule.base.period and factor == FACTOR:
         expected = with_worst_case(rule, under_failures(rule))
         if expected.worst_case is None:
             warn_of(f"the worst case is not known; {schedule.name} {expected.pace()}")
@@ -273,7 +275,8 @@ def simulate_consensus(
         given = Schedule(rounds) if isinstance(rounds, Kind) else rounds
         schedule, facts = Source.alone(given, Inputs.of(keywords), weights).design(nodes, None, weights)
         warn_of_columns(facts.links, keywords.get("header"))
-        rule = facts.failing(schedule, seed if isinstance(seed, int) else 0)[0].rule
+        failure_seed = seed if isinstance(seed, int) else 0
+        rule = facts.failing(schedule, failure_seed)[0].rule
     if not isinstance(rule, Kind):
         rule = Cyclic(rule)
         rule = one_sided(rule.rounds) or rule
@@ -327,7 +330,8 @@ def slem(
     0.6
     """
     W = _as_single_matrix(matrix, nodes, weights, keywords)
-    if (rule := one_sided([W])) is None:
+    rule = one_sided([W])
+    if rule is None:
         return spectral.slem(W)
     metrics = Metrics(rule)
     if metrics.contraction_per_round is None:
@@ -424,8 +428,10 @@ def fiedler_value(graph: ScheduleLike, nodes: int | None = None, **keywords: Unp
     if isinstance(graph, nx.Graph) or (are_matrices(graph) and not keywords):  # it need not be connected
         warn_if_weighted(graph, "fiedler_value")
         numbered: Any = graph
-        if isinstance(graph, nx.Graph) and (facts := Source.alone(graph, Inputs.of(keywords)).facts):
-            numbered = cast(Links, facts.links).graph
+        if isinstance(graph, nx.Graph):
+            facts = Source.alone(graph, Inputs.of(keywords)).facts
+            if facts:
+                numbered = cast(Links, facts.links).graph
         return spectral.fiedler_value(by_names([numbered])[0])
     schedule = as_schedule(graph, nodes, **keywords)
     metrics = Metrics(schedule.rule)

@@ -32,11 +32,15 @@ class Degree:
     @classmethod
     def of(cls, degrees: Sequence[IntArray]) -> Degree:
         """Summarise the degrees of the nodes in each round."""
-        return cls(max(int(d.max()) for d in degrees), float(np.mean([d.sum() / d.size for d in degrees])))
+        largest = max(int(of_round.max()) for of_round in degrees)
+        means = [of_round.sum() / of_round.size for of_round in degrees]
+        return cls(largest, float(np.mean(means)))
 
     def words(self) -> str:
         """Return the maximum as text, with the mean if it differs."""
-        return str(self.max) if self.mean == self.max else f"{self.max} (mean {self.mean:.4g})"
+        if self.mean == self.max:
+            return str(self.max)
+        return f"{self.max} (mean {self.mean:.4g})"
 
 
 def is_one_sided(metrics: ReportOrMetrics) -> bool:
@@ -127,7 +131,7 @@ class StructureMetrics:
     def _compute_or_note(
         self, subject: str, compute: Callable[P, ValueT], *args: P.args, **kwargs: P.kwargs
     ) -> ValueT | None:
-        """Call `find`. If it raises `ConvergenceError`, add a note that `what` is not known, and return None."""
+        """Call `compute`. After a `ConvergenceError`, note that `subject` is not known, and return None."""
         try:
             return compute(*args, **kwargs)
         except ConvergenceError as error:
@@ -138,7 +142,9 @@ class StructureMetrics:
     @cached_property
     def active_nodes(self) -> tuple[int, ...] | None:
         """For TELEPORTATION, the number of nodes that train in a round, for each team of models that mix together."""
-        return tuple(team.active for team in self.rule.teams) if isinstance(self.rule, Teleport) else None
+        if not isinstance(self.rule, Teleport):
+            return None
+        return tuple(team.active for team in self.rule.teams)
 
     @cached_property
     def faults(self) -> Mapping[str, str]:
@@ -146,13 +152,17 @@ class StructureMetrics:
 
         The properties are ``symmetric``, ``doubly_stochastic``, ``nonnegative`` and ``connected``.
         """
-        found = {what: fault for what in EXPECTED if (fault := first_fault(self._matrices, what)) is not None}
-        try:
-            if self._matrices:
+        faults = {}
+        for name in EXPECTED:
+            fault = first_fault(self._matrices, name)
+            if fault is not None:
+                faults[name] = fault
+        if self._matrices:
+            try:
                 check_connected(self._matrices, self.copies)
-        except ScheduleError as error:
-            found["connected"] = str(error)
-        return found
+            except ScheduleError as error:
+                faults["connected"] = str(error)
+        return faults
 
     @cached_property
     def _message_counts(self) -> Counts:
@@ -160,16 +170,17 @@ class StructureMetrics:
             self._add_note("peers and messages include those of failed links")
             return counts_by_round(self.rule.base)  # only whole periods give the exact mean
         if self._is_random:
-            lost = ", including those of failed links" if isinstance(self.rule, Failing) else ""
-            self._add_note(f"peers and messages are counted in rounds 0 to {DRAWN - 1}{lost}")
+            note = f"peers and messages are counted in rounds 0 to {DRAWN - 1}"
+            if isinstance(self.rule, Failing):
+                note += ", including those of failed links"
+            self._add_note(note)
         return counts_by_round(self.rule)
 
     @cached_property
     def in_degree(self) -> Degree:
         """Number of peers that a node receives from. Random schedules are measured on their first 100 rounds."""
-        return Degree(
-            int(self._message_counts.max_in_degree.max()), float(np.mean(self._message_counts.pairs / self.nodes))
-        )
+        counts = self._message_counts
+        return Degree(max=int(counts.max_in_degree.max()), mean=float(np.mean(counts.pairs / self.nodes)))
 
     @cached_property
     def out_degree(self) -> Degree:

@@ -58,7 +58,7 @@ DEFAULT_LATEX_KEYS = (
     "worst_case_rounds",
     "seconds_to_shrink",
 )
-MAX_LATEX_TABLE_CHARACTERS = 90  # characters
+MAX_LATEX_TABLE_CHARACTERS = 90  # the width of a page
 # The columns of the short table on a terminal, in their order, and their headings there.
 SHORT_HEADINGS = {
     "name": "schedule",
@@ -101,7 +101,9 @@ class Compared:
 
     def cell(self, column: Column) -> Cell:
         """Return the value in a column, or None if there is no value."""
-        return self.cells.get(column.key) if column.of_row or self.report is None else column.read(self.report)
+        if column.of_row or self.report is None:
+            return self.cells.get(column.key)
+        return column.read(self.report)
 
     def to_dict(self) -> dict[str, Any]:
         """Return the whole report as a JSON-serializable dict. For an all-reduce, return its cells."""
@@ -198,8 +200,9 @@ class Comparison:
     @cached_property
     def rows(self) -> list[dict[str, Cell]]:
         """One dict per schedule, which maps column keys to values. The steady distance adds the key of its error."""
-        has_distance = any(column.key == "steady_distance" for column in self.columns)
-        columns = (*self.columns, DISTANCE_ERROR_COLUMN) if has_distance else self.columns
+        columns = list(self.columns)
+        if any(column.key == "steady_distance" for column in columns):
+            columns.append(DISTANCE_ERROR_COLUMN)
         return [{column.key: row.cell(column) for column in columns} for row in self.compared]
 
     @property
@@ -218,11 +221,16 @@ class Comparison:
 
     def to_latex(self) -> str:
         """Return the table in LaTeX, for the package booktabs. One metric gets a column per size, if they fit."""
-        main = (*DEFAULT_LATEX_KEYS, "steady_distance") if self.goal == "training" else DEFAULT_LATEX_KEYS
-        columns = [column for column in self.columns if self.selected or column.key in (*main, CONDITIONS_COLUMN.key)]
+        main_keys = {*DEFAULT_LATEX_KEYS, CONDITIONS_COLUMN.key}
+        if self.goal == "training":
+            main_keys.add("steady_distance")
+        columns = [column for column in self.columns if self.selected or column.key in main_keys]
         headings, rows = self._table_with_merged_seeds(columns, latex=True)
-        if columns[:-1] == [NAME_COLUMN, *VARIED] and (by_size := _sizes_as_columns(rows)) is not None:
-            return to_latex(*by_size, title=headings[-1])
+        is_sweep_of_one_metric = columns[:-1] == [NAME_COLUMN, *VARIED]
+        if is_sweep_of_one_metric:
+            by_size = _sizes_as_columns(rows)
+            if by_size is not None:
+                return to_latex(*by_size, title=headings[-1])
         return to_latex(headings, rows)
 
     def to_pandas(self) -> Any:
@@ -238,12 +246,18 @@ class Comparison:
         return self._table_with_merged_seeds(self.columns)
 
     def __str__(self) -> str:
-        return "\n".join([*([self.answer] if self.goal else []), *format_table(*self.table())])
+        lines = format_table(*self.table())
+        if self.goal:
+            lines = [self.answer, *lines]
+        return "\n".join(lines)
 
     __repr__ = __str__
 
     def _repr_html_(self) -> str:
-        return (f"<p>{escape(self.answer)}</p>" if self.goal else "") + to_html(*self.table())
+        html = to_html(*self.table())
+        if self.goal:
+            return f"<p>{escape(self.answer)}</p>{html}"
+        return html
 
     def _table_with_merged_seeds(
         self, shown: Sequence[Column], *, latex: bool = False
@@ -256,19 +270,23 @@ class Comparison:
             names = [row.label or row.name for row in self.compared]
         if WEIGHTS_COLUMN not in columns:
             names = with_weights(names, [row.weights for row in self.compared])
+        identifying_keys = [column.key for column in (NAME_COLUMN, *VARIED, *FAILURES) if column.key != "seed"]
         for place, compared in enumerate(self.compared):
             row: dict[str, Any] = self.rows[place] | {"name": names[place]}
             if compared.report is not None:
                 row |= {column.key: column.shown(compared.report) for column in columns if column.marked}
             if not compared.shows_transient:
                 row = row | {column.key: None for column in columns if is_transient_column(column)}
-            drawn = row.get("seed") is not None
-            same = tuple(row.get(column.key) for column in (NAME_COLUMN, *VARIED, *FAILURES) if column.key != "seed")
-            groups.setdefault(same if drawn else place, []).append(row)
+            if row.get("seed") is None:
+                groups[place] = [row]
+            else:
+                identity = tuple(row.get(key) for key in identifying_keys)
+                groups.setdefault(identity, []).append(row)
         table = [
-            [_merge_seed_cells([row[column.key] for row in rows]) for column in columns] for rows in groups.values()
+            [_merge_seed_cells([row[column.key] for row in group]) for column in columns] for group in groups.values()
         ]
-        return [column.latex if latex else column.heading for column in columns], table
+        headings = [column.latex if latex else column.heading for column in columns]
+        return headings, table
 
 
 def _sizes_as_columns(rows: Sequence[Sequence[Any]]) -> tuple[list[str], list[list[Any]]] | None:
@@ -277,11 +295,13 @@ def _sizes_as_columns(rows: Sequence[Sequence[Any]]) -> tuple[list[str], list[li
     values: dict[tuple[str, str], dict[int, Any]] = {}
     for name, nodes, weights, value in rows:
         values.setdefault((name, weights), {})[nodes] = value
-    if len(sizes) < 2 or sum(map(len, values.values())) < len(rows):  # namesakes would share a cell
+    cell_count = sum(len(by_size) for by_size in values.values())
+    if len(sizes) < 2 or cell_count < len(rows):  # rows with equal names would share a cell
         return None
     labels = with_weights([name for name, _ in values], [weights for _, weights in values])
-    table = [[label, *map(own.get, sizes)] for label, own in zip(labels, values.values(), strict=True)]
-    if max(map(len, format_table(["", *(f"n={size}" for size in sizes)], table))) > MAX_LATEX_TABLE_CHARACTERS:
+    table = [[label, *map(by_size.get, sizes)] for label, by_size in zip(labels, values.values(), strict=True)]
+    text_lines = format_table(["", *(f"n={size}" for size in sizes)], table)
+    if max(map(len, text_lines)) > MAX_LATEX_TABLE_CHARACTERS:
         return None
     return [NAME_COLUMN.latex, *(f"$n={size}$" for size in sizes)], table
 
@@ -289,8 +309,10 @@ def _sizes_as_columns(rows: Sequence[Sequence[Any]]) -> tuple[list[str], list[li
 def _merge_seed_cells(cells: Sequence[Cell | Mean]) -> Cell | Mean:
     """Merge the cells of several seeds into one cell. Numbers are shown as their mean and range."""
     different = sorted({cell for cell in cells if cell is not None}, key=str)
-    if len(different) < 2:
-        return different[0] if different else None
+    if not different:
+        return None
+    if len(different) == 1:
+        return different[0]
     if all(is_number(cell) or isinstance(cell, Mean) for cell in different):
         numbers = [cell.value if isinstance(cell, Mean) else float(cell) for cell in cells if cell is not None]
         return Mean(sum(numbers) / len(numbers), (min(numbers), max(numbers)))

@@ -33,17 +33,25 @@ class Timeline:
     @classmethod
     def of(cls, schedule: Schedule) -> Timeline | None:
         """Return the timeline of a schedule that was made from a trace, and None for any other."""
-        period = (schedule.rule.base if isinstance(schedule.rule, Failing) else schedule.rule).period or 0
-        if period and (length := schedule.origin.round_seconds or 0) > 0:
-            return cls(period, length)
-        rule = schedule.origin.weights
-        return cls(period) if period > MAX_PATTERN_ROUNDS and rule in RULES and rule != "given" else None
+        rule = schedule.rule
+        if isinstance(rule, Failing):
+            rule = rule.base
+        period = rule.period or 0
+        round_seconds = schedule.origin.round_seconds or 0
+        if period and round_seconds > 0:
+            return cls(period, round_seconds)
+        weighting = schedule.origin.weights
+        has_weights_of_trace = weighting in RULES and weighting != "given"
+        if period > MAX_PATTERN_ROUNDS and has_weights_of_trace:
+            return cls(period)
+        return None
 
     def with_rounds_to_agree(self, rounds: int | None) -> Timeline:
         """Add the passes and the seconds of the rounds to consensus, if these are known."""
         if rounds is None:
             return self
-        return replace(self, passes=rounds / self.rounds, seconds=self.round_seconds and rounds * self.round_seconds)
+        seconds = self.round_seconds and rounds * self.round_seconds
+        return replace(self, passes=rounds / self.rounds, seconds=seconds)
 
     def sentence(self) -> str:
         """Say how long the trace is."""
@@ -65,8 +73,12 @@ class Timeline:
         words = "within one pass through the trace"
         if self.passes > 1:
             passes = "a little over one pass" if self.passes < 1.005 else f"{_format_three_digits(self.passes)} passes"
-            words = f"{'or ' if self.seconds else ''}{passes} through the trace, so its contacts would have to repeat"
-        return f"{format_duration(self.seconds)}, {words}" if self.seconds else words
+            words = f"{passes} through the trace, so its contacts would have to repeat"
+            if self.seconds:
+                words = f"or {words}"
+        if self.seconds:
+            return f"{format_duration(self.seconds)}, {words}"
+        return words
 
 
 def unit_of(seconds: float) -> str:
@@ -82,8 +94,11 @@ def format_duration(seconds: float) -> str:
     >>> format_duration(3600), format_duration(5400), format_duration(1e6)
     ('1 hour', '90 minutes', '11.6 days')
     """
-    whole = (f"1 {unit[:-1]}" for unit, size in UNITS.items() if seconds == size)
-    return next(whole, f"{_format_three_digits(seconds / UNITS[unit_of(seconds)])} {unit_of(seconds)}")
+    for unit, size in UNITS.items():
+        if seconds == size:
+            return f"1 {unit.removesuffix('s')}"
+    unit = unit_of(seconds)
+    return f"{_format_three_digits(seconds / UNITS[unit])} {unit}"
 
 
 def _format_three_digits(value: float) -> str:

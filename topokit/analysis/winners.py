@@ -15,24 +15,36 @@ def best_schedule_sentence(table: Comparison) -> str:
 
     A sweep is judged at its largest size, and with the most failures. The sentence is empty if there is no measure.
     """
-    rows, where = _rows_of_hardest_case(table)
+    rows, prefix = _rows_of_hardest_case(table)
     # TELEPORTATION is not comparable, because only its active nodes reach consensus.
     comparable = [row for row in rows if row.schedule is None or row.schedule.kind != "teleport"]
-    named = _group_seeds_by_name(comparable)
-    if table.goal != "training" and (seconds := _column_means_over_seeds(table, named, "seconds_to_shrink")):
-        aside = " (TELEPORTATION averages only its active nodes)" if len(comparable) < len(rows) else ""
-        return where + winner(seconds, "time to a 1000-fold smaller error", "lowest") + f" s{aside}."
+    rows_by_name = _group_seeds_by_name(comparable)
+    if table.goal != "training":
+        seconds = _column_means_over_seeds(table, rows_by_name, "seconds_to_shrink")
+        if seconds:
+            sentence = winner(seconds, "time to a 1000-fold smaller error", "lowest") + " s"
+            if len(comparable) < len(rows):
+                sentence += " (TELEPORTATION averages only its active nodes)"
+            return f"{prefix}{sentence}."
     if table.goal is not None:
-        reports = {name: [row.report for row in own if row.report] for name, own in named.items() if own[0].report}
+        reports = {}
+        for name, seed_rows in rows_by_name.items():
+            if seed_rows[0].report:  # an all-reduce has none
+                reports[name] = [row.report for row in seed_rows if row.report]
         sentence = best_for(table.goal, reports)
-        return where + sentence.replace("No schedule", "no schedule", 1) if where else sentence
-    gaps = _column_means_over_seeds(table, named, "gap_per_round")
-    return where + winner(gaps, "spectral gap", "largest") + "." if gaps else ""
+        if prefix:
+            sentence = sentence.replace("No schedule", "no schedule", 1)
+        return prefix + sentence
+    gaps = _column_means_over_seeds(table, rows_by_name, "gap_per_round")
+    if not gaps:
+        return ""
+    return prefix + winner(gaps, "spectral gap", "largest") + "."
 
 
 def _rows_of_hardest_case(table: Comparison) -> tuple[list[Compared], str]:
     """Return the rows that decide, and the beginning of a sentence that says which these are."""
-    rows, conditions = list(table.compared), []
+    rows = list(table.compared)
+    conditions = []
     sizes = {row.schedule.nodes for row in rows if row.schedule is not None}
     if len(sizes) > 1 and any(column.key == "nodes" for column in table.columns):
         rows = [row for row in rows if row.schedule is None or row.schedule.nodes == max(sizes)]
@@ -40,11 +52,18 @@ def _rows_of_hardest_case(table: Comparison) -> tuple[list[Compared], str]:
     for column in FAILURES:
         values: list[Any] = [row.cells[column.key] for row in rows if column.key in row.cells]
         # The links' own rates have a name instead of a probability, and count as the most.
-        if most := max(values, key=lambda value: 1 if isinstance(value, str) else value, default=0):
-            rows = [row for row in rows if row.cells[column.key] == most]
-            conditions.append(f"{column.heading} {f'as in {most}' if isinstance(most, str) else f'of {100 * most:g}%'}")
+        highest = max(values, key=lambda value: 1 if isinstance(value, str) else value, default=0)
+        if not highest:
+            continue
+        rows = [row for row in rows if row.cells[column.key] == highest]
+        if isinstance(highest, str):
+            conditions.append(f"{column.heading} as in {highest}")
+        else:
+            conditions.append(f"{column.heading} of {100 * highest:g}%")
     conditions += _describe_own_failures(table)
-    return rows, f"With {' and '.join(conditions)}, " if conditions else ""
+    if not conditions:
+        return rows, ""
+    return rows, f"With {' and '.join(conditions)}, "
 
 
 def _describe_own_failures(table: Comparison) -> list[str]:
@@ -54,20 +73,29 @@ def _describe_own_failures(table: Comparison) -> list[str]:
     all_fail = all(row.schedule is not None and row.schedule.kind == "failures" for row in table.compared)
     if not all_fail or any(column in table.columns for column in FAILURES):
         return []
-    return ["the same failures in all rows" if table.compared[1:] else "its failures"]
+    if len(table.compared) > 1:
+        return ["the same failures in all rows"]
+    return ["its failures"]
 
 
 def _group_seeds_by_name(rows: Sequence[Compared]) -> dict[str, list[Compared]]:
     """Group the seeds of each schedule. A name with several weightings gets the weighting."""
-    weighted = {(row.name, row.weights) for row in rows}
-    named: dict[str, list[Compared]] = {}
+    weightings_by_name: dict[str, set[str | None]] = {}
     for row in rows:
-        is_ambiguous = sum(name == row.name for name, _ in weighted) > 1
-        named.setdefault(row.name + (f" ({row.weights})" if is_ambiguous else ""), []).append(row)
-    return named
+        weightings_by_name.setdefault(row.name, set()).add(row.weights)
+    rows_by_name: dict[str, list[Compared]] = {}
+    for row in rows:
+        name = row.name
+        if len(weightings_by_name[name]) > 1:
+            name += f" ({row.weights})"
+        rows_by_name.setdefault(name, []).append(row)
+    return rows_by_name
 
 
 def _column_means_over_seeds(table: Comparison, named: dict[str, list[Compared]], key: str) -> dict[str, float]:
     """Average a column over the seeds of each schedule, if the table has that column."""
-    columns = [column for column in table.columns if column.key == key]
-    return finite_means({name: [row.cell(column) for row in own] for column in columns for name, own in named.items()})
+    cells_by_name: dict[str, list[Any]] = {}
+    for column in table.columns:
+        if column.key == key:
+            cells_by_name = {name: [row.cell(column) for row in seed_rows] for name, seed_rows in named.items()}
+    return finite_means(cells_by_name)

@@ -31,15 +31,22 @@ def losing_later(sources: Sequence[Source]) -> list[Source]:
     """Keep the nodes of ``without`` until `survivors_of`, in each source that could be a running schedule."""
     if not sources[0].inputs.without:
         return list(sources)
-    first = [source for source in sources if _must_remove_before_design(source)]
-    if first:  # topologies get the nodes that remain of a graph, and must not lose more
-        first += [source for source in sources if isinstance(source.content, Name)]
-    return [each if each in first else replace(each, inputs=replace(each.inputs, without=())) for each in sources]
+    removed_now = [source for source in sources if _must_remove_before_design(source)]
+    if removed_now:  # topologies get the nodes that remain of a graph, and must not lose more
+        removed_now += [source for source in sources if isinstance(source.content, Name)]
+    result = []
+    for source in sources:
+        if source in removed_now:
+            result.append(source)
+        else:
+            result.append(replace(source, inputs=replace(source.inputs, without=())))
+    return result
 
 
 def _must_remove_before_design(source: Source) -> bool:
     """Return whether other facts depend on the nodes, or the source is a trace, or measured or disconnected."""
-    content, inputs = source.content, source.inputs
+    content = source.content
+    inputs = source.inputs
     if inputs.has_failures or inputs.label_counts is not None:
         return True
     if not isinstance(content, Links):
@@ -69,7 +76,9 @@ def survivors_of(
         return schedule, None
     if source.inputs.without:
         removed = tuple(schedule.names.removed)
-        return schedule, NodeLoss(removed, True, (tuple(names),), (), is_repaired=False) if removed else None
+        if not removed:
+            return schedule, None
+        return schedule, NodeLoss(removed, connected=True, parts=(tuple(names),), added_links=(), is_repaired=False)
     lost = [node_called(schedule.names, word) for word in nodes_listed(without, schedule.names)]
     for node in lost:
         name = names[node]
@@ -77,8 +86,8 @@ def survivors_of(
             warn_of(f"the lost node with the name {name} has the rank {node}; for rank {name}, pass {names[name]}")
     if schedule.mixing != "doubly-stochastic" and schedule.copies == 1 and len(set(lost)) < schedule.nodes:
         loss = NodeLoss.between(schedule, None, lost)
-        error = CheckError if must_connect and not loss.connected else InputError
-        raise error(
+        error_class = CheckError if must_connect and not loss.connected else InputError
+        raise error_class(
             f"{loss.sentence()}; new weights need doubly stochastic rounds, but {schedule.name} is {schedule.mixing}"
         )
     remaining = Survivors(schedule, lost)
@@ -90,9 +99,8 @@ def survivors_of(
         after = survivors(schedule, remaining.lost)
     # The survivors keep their numbers as names, or the report would seem to speak of a lost node.
     after = replace(after, provenance={"labels": list(remaining.living), **after.provenance})
-    return after, _with_remaining_gap(
-        NodeLoss.between(schedule, after, remaining.lost), schedule, remaining.lost, weights, source
-    )
+    loss = NodeLoss.between(schedule, after, remaining.lost)
+    return after, _with_remaining_gap(loss, schedule, remaining.lost, weights, source)
 
 
 def _with_remaining_gap(
@@ -104,9 +112,9 @@ def _with_remaining_gap(
     if before.kind == "cyclic" and before.nodes <= MAX_NODES_FOR_REMAINING_GAP:
         with suppress(InputError):  # one node is left, or the period exceeds the limits of a trace
             given = source.content if isinstance(source.content, Links) else None
-            left = reweight_remaining_links(before, lost, weights, given)
-            gap = Metrics(left.rule).gap_per_round
-            return replace(loss, remaining_gap=gap, remaining_weights=left.origin.weights)
+            remaining = reweight_remaining_links(before, lost, weights, given)
+            gap = Metrics(remaining.rule).gap_per_round
+            return replace(loss, remaining_gap=gap, remaining_weights=remaining.origin.weights)
     return loss
 
 
