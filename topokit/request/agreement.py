@@ -46,14 +46,12 @@ from topokit.spectral.periods import squared_symbols
 from topokit.topologies.tree_packing import TREE_PACKING
 
 MAX_PEERS = 4
-MAX_NODES_TO_KEEP_SCHEDULES = (
-    1000  # above this many nodes, a ranking of named topologies keeps only its best schedule in memory
-)
+# Above this many nodes, a ranking of named topologies keeps only its best schedule in memory.
+MAX_NODES_TO_KEEP_SCHEDULES = 1000
 MAX_NODES_TO_SIMULATE_ALL = 64  # up to this many nodes, every periodic topology is measured with failures
 PRUNING_COST_RATIO = 1.25  # the others are skipped if they cost this many times the leader's cost even without failures
-MAX_EIGENSOLVER_NONZEROS = (
-    10_000  # above this many weights in a period, counting rounds with an eigensolver can take minutes
-)
+# Above this many weights in a period, counting rounds with an eigensolver can take minutes.
+MAX_EIGENSOLVER_NONZEROS = 10_000
 
 
 class AgreementJudge(Judge):
@@ -63,9 +61,12 @@ class AgreementJudge(Judge):
         super().__init__(request)
         # On given links, the fewest rounds also need no more messages than the default weights, which use every link.
         default: Fewest = "messages" if request.graph is None else "rounds"
-        self.fewest: Fewest = request.fewest or (default if request.network is None else "seconds")
-        is_placed = request.place and request.network is not None
-        self.round_time = make_placed_round_timer(request) if is_placed else request.round_time
+        if request.network is not None:
+            default = "seconds"
+        self.fewest: Fewest = request.fewest or default
+        self.round_time = request.round_time
+        if request.place and request.network is not None:
+            self.round_time = make_placed_round_timer(request)
 
     @property
     def peer_counts(self) -> tuple[int, ...]:
@@ -78,7 +79,7 @@ class AgreementJudge(Judge):
         return next((c for c in self.candidates if c.ranked and not self.is_all_to_all(c)), None)
 
     def add(self, candidate: Candidate) -> None:
-        """Let a candidate compete. Candidates are built one at a time, to save memory."""
+        """Add a candidate to the ranking. In a large ranking, only the best one keeps its schedule."""
         self.candidates.append(candidate)
         self.candidates.sort(key=self.sort_key)
         if self.request.form.is_free and self.request.nodes > MAX_NODES_TO_KEEP_SCHEDULES:
@@ -86,7 +87,9 @@ class AgreementJudge(Judge):
 
     def build_ranking(self) -> Recommendation:
         """Rank the candidates that were added."""
-        request, all_reduce, on_links = self.request, None, not self.request.form.is_free
+        request = self.request
+        on_links = not request.form.is_free
+        all_reduce = None
         if request.network is not None and request.message_bytes is not None:
             all_reduce = linked_allreduce_seconds(request.network, request.message_bytes)
         return Recommendation(request.nodes, tuple(self.candidates), all_reduce, self.fewest, on_links)
@@ -99,19 +102,18 @@ class AgreementJudge(Judge):
         """Return the candidate of a schedule with its rounds and messages, unless it is slow to measure and loses."""
         if _is_slow_to_measure(schedule):
             candidate = candidate_from_schedule(name, parameters, schedule)
-            if against := why_outside_limits(
-                candidate, self.request.max_degree, self.request.undirected
-            ) or self.why_cannot_win(schedule, self.leader):
-                return replace(candidate, ranked=False, why=against)
+            why_excluded = why_outside_limits(candidate, self.request.max_degree, self.request.undirected)
+            if not why_excluded:
+                why_excluded = self.why_cannot_win(schedule, self.leader)
+            if why_excluded:
+                return replace(candidate, ranked=False, why=why_excluded)
         candidate = _count_rounds_and_messages(name, parameters, schedule)
         if candidate.rounds is not None or self.request.form.is_free:
             return self.apply_limits(candidate)
         candidate = self.apply_limits(_with_upper_bound_on_rounds(candidate, schedule))
-        return (
-            replace(candidate, why=f"{candidate.why}; {UPPER_BOUND_NOTE}", is_bound=True)
-            if candidate.ranked
-            else candidate
-        )
+        if not candidate.ranked:
+            return candidate
+        return replace(candidate, why=f"{candidate.why}; {UPPER_BOUND_NOTE}", is_bound=True)
 
     def best_of(self, variants: Iterable[Candidate]) -> Candidate:
         """Return the best of some candidates, after adding their seconds and the failures, if there are any."""
@@ -137,11 +139,15 @@ class AgreementJudge(Judge):
                 leader, self.fewest
             ):  # only a possible winner needs all runs
                 result = under_failures(rule)
-        why = f"{result.pace()}; {result.drift_sentence()}" if result.drift else result.pace()
+        why = result.pace()
+        if result.drift:
+            why += f"; {result.drift_sentence()}"
         if result.rounds is None:
             return replace(unranked, why=why, failures=result)
         score = busiest_messages(candidate.schedule.rule, result.rounds)
-        seconds = None if candidate.seconds is None else candidate.seconds * result.rounds / candidate.rounds
+        seconds = None
+        if candidate.seconds is not None:
+            seconds = candidate.seconds * result.rounds / candidate.rounds
         return replace(candidate, why=why, failures=result, rounds=result.rounds, score=score, seconds=seconds)
 
     def sort_key(self, candidate: Candidate) -> tuple[object, ...]:
@@ -170,7 +176,8 @@ class AgreementJudge(Judge):
         if candidate.name == TREE_PACKING:
             return False  # tree packing sends only shares of the vector, as an all-reduce does
         one_round = candidate.rounds == 1 or (candidate.period == 1 and bool(candidate.exact))  # failures add rounds
-        return candidate.max_degree == self.request.nodes - 1 > 2 and one_round
+        other_nodes = self.request.nodes - 1
+        return candidate.max_degree == other_nodes and other_nodes > 2 and one_round
 
     def why_cannot_win(self, schedule: Schedule, leader: Candidate | None) -> str | None:
         """Return why a periodic schedule cannot win, if the rounds that cost as much as the leader are too few."""
@@ -184,11 +191,13 @@ class AgreementJudge(Judge):
         def cost(rounds: int) -> float:
             if self.fewest == "messages":
                 return busiest_messages(schedule.rule, rounds)
-            return rounds * seconds if self.fewest == "seconds" else rounds
+            if self.fewest == "seconds":
+                return rounds * seconds
+            return rounds
 
         budget = ranking_cost(leader, self.fewest)
-        affordable = bisect_right(range(1, MAX_APPLIED + 1), budget, key=cost)
-        if affordable == MAX_APPLIED or not stays_above(schedule.rounds, affordable, 1 / FACTOR):
+        affordable_rounds = bisect_right(range(1, MAX_APPLIED + 1), budget, key=cost)
+        if affordable_rounds == MAX_APPLIED or not stays_above(schedule.rounds, affordable_rounds, 1 / FACTOR):
             return None
         return f"cannot win: it needs more than the {budget:.4g} {self.fewest} of {leader.name}"
 
@@ -207,42 +216,46 @@ class AgreementJudge(Judge):
         try:
             seconds = self.seconds_per_round(candidate.schedule)
         except LinkError as error:
-            return replace(candidate, ranked=False, why=str(error)) if candidate.ranked else candidate
-        return candidate if seconds is None else replace(candidate, seconds=candidate.rounds * seconds)
+            if not candidate.ranked:
+                return candidate  # it keeps its first reason
+            return replace(candidate, ranked=False, why=str(error))
+        if seconds is None:
+            return candidate
+        return replace(candidate, seconds=candidate.rounds * seconds)
 
     def apply_limits(self, candidate: Candidate) -> Candidate:
         """Check a candidate against the user's limits, and return it with `ranked` and `why` set accordingly."""
-        schedule, against = (
-            candidate.schedule,
-            why_outside_limits(candidate, self.request.max_degree, self.request.undirected),
-        )
-        if against is None and candidate.rounds is None:
-            known = candidate.period is not None or schedule is None or schedule.claims.expected_contraction is not None
-            against = "does not converge for all initial values" if known else "its expected contraction is not known"
-        if against is not None:
-            return replace(candidate, ranked=False, why=against, score=None)
+        why_excluded = why_outside_limits(candidate, self.request.max_degree, self.request.undirected)
+        if why_excluded is None and candidate.rounds is None:
+            schedule = candidate.schedule
+            why_excluded = "does not converge for all initial values"
+            if candidate.period is None and schedule is not None and schedule.claims.expected_contraction is None:
+                why_excluded = "its expected contraction is not known"
+        if why_excluded is not None:
+            return replace(candidate, ranked=False, why=why_excluded, score=None)
         return replace(candidate, why=self.describe_convergence(candidate))
 
     def describe_convergence(self, candidate: Candidate) -> str:
         """Describe how fast a candidate converges."""
-        rounds, after = count(candidate.rounds or 0, "round"), count(candidate.period or 0, "round")
+        rounds = count(candidate.rounds or 0, "round")
+        period = count(candidate.period or 0, "round")
         if candidate.period is None:
             return f"random: reduces the error {FACTOR}-fold in {rounds}, in expectation"
         if self.is_all_to_all(candidate) and candidate.exact:
-            share = 2 * (self.request.nodes - 1) / self.request.nodes
-            return f"exact after 1 round, but an all-reduce needs only {share:.3g} messages per node"
+            messages = 2 * (self.request.nodes - 1) / self.request.nodes
+            return f"exact after 1 round, but an all-reduce needs only {messages:.3g} messages per node"
         if candidate.schedule is not None and candidate.schedule.trees is not None:
-            return (
-                f"exact after 1 round, along {count(len(candidate.schedule.trees), 'tree')} designed for this network"
-            )
+            trees = count(len(candidate.schedule.trees), "tree")
+            return f"exact after 1 round, along {trees} designed for this network"
         if candidate.exact:
-            return f"exact after {after}"
+            return f"exact after {period}"
         if candidate.contraction is None or candidate.contraction > 1 - 1e-9:
             return f"reduces the error {FACTOR}-fold in {rounds}"
-        left = f"multiplies the error by at most {candidate.contraction:.4g}"
+        factor = f"{candidate.contraction:.4g}"
         if candidate.contraction > 0.9999:
-            left = f"multiplies the error by at most 1 - {1 - candidate.contraction:.2g}"
-        return f"each round {left}" if candidate.period == 1 else f"each period of {after} {left}"
+            factor = f"1 - {1 - candidate.contraction:.2g}"
+        subject = "each round" if candidate.period == 1 else f"each period of {period}"
+        return f"{subject} multiplies the error by at most {factor}"
 
 
 def _is_slow_to_measure(schedule: Schedule) -> bool:
@@ -264,8 +277,11 @@ def _agrees_in_exactly_one_period(schedule: Schedule) -> bool:
     """
     if schedule.claims.exact_averaging is False or not schedule.claims.nonnegative or not _is_slow_to_measure(schedule):
         return False
-    rounds, limit = schedule.rounds, 1 / FACTOR
-    return stays_above(rounds, len(rounds) - 1, limit) and iterative_norm(*centred(rounds), schedule.nodes)[0] <= limit
+    rounds = schedule.rounds
+    target_error = 1 / FACTOR
+    if not stays_above(rounds, len(rounds) - 1, target_error):
+        return False
+    return iterative_norm(*centred(rounds), schedule.nodes)[0] <= target_error
 
 
 def _with_upper_bound_on_rounds(candidate: Candidate, schedule: Schedule) -> Candidate:
@@ -277,11 +293,14 @@ def _with_upper_bound_on_rounds(candidate: Candidate, schedule: Schedule) -> Can
 
 
 def _count_rounds_and_messages(name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
-    claims, rounds = schedule.claims, schedule.period
-    if rounds is None:
-        expected = claims.expected_contraction
-        rounds = None if expected is None else expected_rounds(expected, FACTOR)
-    elif not (claims.exact_averaging or _agrees_in_exactly_one_period(schedule)):
-        rounds = worst_case_rounds(schedule.rounds, FACTOR) if suits_plain_dsgd(schedule) else None
-    score = None if rounds is None else busiest_messages(schedule.rule, rounds)
-    return replace(candidate_from_schedule(name, parameters, schedule), rounds=rounds, score=score)
+    claims = schedule.claims
+    rounds = None
+    if schedule.period is None:
+        if claims.expected_contraction is not None:
+            rounds = expected_rounds(claims.expected_contraction, FACTOR)
+    elif claims.exact_averaging or _agrees_in_exactly_one_period(schedule):
+        rounds = schedule.period
+    elif suits_plain_dsgd(schedule):
+        rounds = worst_case_rounds(schedule.rounds, FACTOR)
+    messages = None if rounds is None else busiest_messages(schedule.rule, rounds)
+    return replace(candidate_from_schedule(name, parameters, schedule), rounds=rounds, score=messages)

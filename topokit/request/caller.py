@@ -18,7 +18,8 @@ class RefusedError(InputError):
 
     def __init__(self, option: str, why: str) -> None:
         super().__init__(option, why)
-        self.option, self.why = option, why
+        self.option = option
+        self.why = why
 
     def __str__(self) -> str:
         return f"{self.option}: {self.why}"
@@ -44,7 +45,9 @@ class Caller:
         """Return how the caller writes an option, or an option with a value."""
         if not value:
             return "a graph" if option == "graph" else option
-        return f"{option}={value if value.isdecimal() else repr(value)}"
+        if value.isdecimal():
+            return f"{option}={value}"
+        return f"{option}={value!r}"
 
     def origin(self, option: str) -> str:
         """Return what to call the input that was passed as ``graph`` or as ``keep``."""
@@ -74,4 +77,4 @@ class Caller:
         >>> Caller().spelled("pass {goal=training} or {max_degree}")
         "pass goal='training' or max_degree"
         """
-        return re.sub(r"\{([a-z_]+)=?([\w-]*)\}", lambda found: self.name(found[1], found[2]), text)
+        return re.sub(r"\{([a-z_]+)=?([\w-]*)\}", lambda match: self.name(match[1], match[2]), text)

@@ -21,21 +21,25 @@ def design_chosen_schedule(request: Request) -> Schedule:
     """Design the schedule of the named topology, or apply weights to the user's links."""
     schedule = request.plain or _design_with_chosen_options(request)
     for note in schedule.notes:
-        request.caller.note(f"{request.topology if request.links is None else request.caller.origin('graph')}: {note}")
+        origin = request.topology if request.links is None else request.caller.origin("graph")
+        request.caller.note(f"{origin}: {note}")
     return schedule
 
 
 def candidate_of_chosen_schedule(judge: Judge) -> Iterator[Candidate]:
     """Yield the user's choice, so that it is measured by the goal."""
-    schedule, weights = finished(design_chosen_schedule(judge.request)), judge.request.weights
-    yield judge.measure(str(schedule.origin.topology), {"weights": weights} if weights else {}, schedule)
+    request = judge.request
+    schedule = finished(design_chosen_schedule(request))
+    parameters = {"weights": request.weights} if request.weights else {}
+    yield judge.measure(str(schedule.origin.topology), parameters, schedule)
 
 
 def _design_with_chosen_options(request: Request) -> Schedule:
-    links, weight_options = request.links, request.weight_options
-    network_options = (
-        {} if request.network is None else {"network": request.network, "message_bytes": request.message_bytes}
-    )
+    links = request.links
+    weight_options = request.weight_options
+    network_options: dict[str, Any] = {}
+    if request.network is not None:
+        network_options = {"network": request.network, "message_bytes": request.message_bytes}
     if request.optimises and not request.place:
         weight_options |= network_options
     if request.topology is None:
@@ -49,7 +53,9 @@ def _design_with_chosen_options(request: Request) -> Schedule:
     if request.active == "auto":
         assert request.entry is not None
         arguments |= request.entry.read_parameters([f"active={_guess_active_nodes(request)}"])
-    return request.named(**arguments).recording(**({} if links is None else other_nodes(request.node_names)))
+    schedule = request.named(**arguments)
+    provenance = {} if links is None else other_nodes(request.node_names)
+    return schedule.recording(**provenance)
 
 
 def _guess_active_nodes(request: Request) -> int:
@@ -57,7 +63,9 @@ def _guess_active_nodes(request: Request) -> int:
     assert request.entry is not None
     assert request.iterations is not None
     request.entry.read_parameters(["active=1"])  # raises an error if the topology has no active nodes
-    nodes, steps, caller = request.nodes, request.iterations, request.caller
+    nodes = request.nodes
+    steps = request.iterations
+    caller = request.caller
     inner = {**request.entry.parameters, **request.given_parameters}["inner"]
     active = optimal_active_nodes(nodes, inner, iterations=steps, weights=request.weights, seed=request.seed).active
     caller.note(
@@ -71,14 +79,18 @@ def _guess_active_nodes(request: Request) -> int:
 
 def check_degree_and_symmetry(schedule: Schedule, request: Request) -> None:
     """Raise an error if the schedule that the user chose breaks the limits."""
-    limit, caller = request.max_degree, request.caller
+    limit = request.max_degree
+    caller = request.caller
     choice = caller.name("topology" if request.weights is None else "weights")
-    if limit is not None and (most := most_peers(schedule)) > limit:
-        is_fixed = request.topology is None and request.weights is None  # links that change by round
-        raise InputError(
-            f"{schedule.name} has {most} peers in a round, more than {caller.name('max_degree', str(limit))}: raise it "
-            f"to {most}, or {'pass one graph' if is_fixed else f'omit {choice}'} to see what fits"
-        )
+    if limit is not None:
+        peers = most_peers(schedule)
+        if peers > limit:
+            links_change_by_round = request.topology is None and request.weights is None
+            remedy = "pass one graph" if links_change_by_round else f"omit {choice}"
+            raise InputError(
+                f"{schedule.name} has {peers} peers in a round, more than {caller.name('max_degree', str(limit))}: "
+                f"raise it to {peers}, or {remedy} to see what fits"
+            )
     if request.undirected and not schedule.claims.symmetric:
         raise InputError(
             f"{schedule.name} is not symmetric, but {caller.name('undirected')} requires that: omit {choice} to see "

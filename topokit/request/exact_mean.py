@@ -69,9 +69,11 @@ class ExactMeanJudge(AgreementJudge):
 
     def __init__(self, request: Request) -> None:
         super().__init__(request)
-        self.fewest, self.needs_symmetry = "rounds", False
+        self.fewest = "rounds"
+        self.needs_symmetry = False
         if request.form.task is Task.EXACT_MEAN:
-            self.fewest, self.needs_symmetry = request.fewest or "rounds", request.undirected
+            self.fewest = request.fewest or "rounds"
+            self.needs_symmetry = request.undirected
         self.max_peers = min(request.max_degree or request.possible_peers, request.possible_peers)
         if request.graph is not None:
             require_connected(request.graph)
@@ -101,8 +103,8 @@ class ExactMeanJudge(AgreementJudge):
             *bounds_from_cut_nodes(self.graph, self.adjacency, self.max_peers),
         ]
         # The diameter takes longest to compute, and is at least the eccentricity of one node.
-        least = max(eccentricities(self.adjacency, first=1)[0], *(bound.rounds for bound in bounds))
-        EXACT_MEAN.check(nodes * least)
+        min_rounds = max(eccentricities(self.adjacency, first=1)[0], *(bound.rounds for bound in bounds))
+        EXACT_MEAN.check(nodes * min_rounds)
         diameter = int(self.eccentricity.max())
         bounds.insert(0, LowerBound(diameter, f"the graph's diameter is {diameter}"))
         return max(bounds, key=lambda bound: bound.rounds)
@@ -110,7 +112,8 @@ class ExactMeanJudge(AgreementJudge):
     def measure_rounds(self, name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
         """Return the candidate of a schedule, with the rounds and the messages of one period."""
         candidate = candidate_from_schedule(name, parameters, schedule)
-        period, rule = schedule.period, schedule.rule
+        period = schedule.period
+        rule = schedule.rule
         if period is not None and candidate.exact:
             messages = sum(map(rule.messages, range(period))) / period / schedule.nodes
             candidate = replace(
@@ -144,7 +147,7 @@ class ExactMeanJudge(AgreementJudge):
             return why_outside_limits(candidate, None, undirected=False)
         if self.needs_symmetry and not candidate.symmetric:
             return request.caller.spelled("its rounds are not symmetric, which {undirected} requires")
-        # Single rounds may be row-stochastic, which `misfit` would refuse in a schedule.
+        # Single rounds may be row-stochastic, which would be refused if the schedule were passed.
         return why_outside_limits(replace(candidate, schedule=None), request.max_degree, undirected=False)
 
     def build_ranking(self) -> ExactMeanRecommendation:
@@ -168,7 +171,9 @@ class ExactMeanJudge(AgreementJudge):
 
 def exact_candidates_on_links(judge: ExactMeanJudge) -> Iterator[Candidate]:
     """Yield the rounds along a tree, which every connected graph has, and the shorter ones of special graphs."""
-    request, graph, bound = judge.request, judge.graph, judge.lower_bound_on_links
+    request = judge.request
+    graph = judge.graph
+    bound = judge.lower_bound_on_links
     if is_even_ring(graph):
         yield judge.try_build(RING_PAIRS, {}, partial(alternating_pairs, graph))
         if judge.fewest == "rounds":  # they reach the diameter, and a tree needs about twice as many

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from math import inf, isnan
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -33,9 +33,8 @@ from topokit.topologies.tree_packing import TREE_PACKING
 
 MAX_RANKED_PERIOD = 200  # topologies with a longer period, in rounds, are not ranked
 SEQUENCE_SEARCH_STEPS = 50  # number of moves in each chain of the search for exact sequences
-MAX_NODES_TO_BUILD_COMPLETE = (
-    300  # above this many nodes, the complete graph is not built, because all its metrics are known
-)
+# Above this many nodes, the complete graph is not built, because all its metrics are known.
+MAX_NODES_TO_BUILD_COMPLETE = 300
 MAX_NODES_TO_PLACE_ALL_EXACT = 64  # up to this many nodes, a placement is so fast that every exact sequence gets one
 # The parameters that set a static graph's degree, and their smallest useful values. Degree 2 would be a ring.
 MIN_DEGREE_PARAMETERS = {"degree": 3, "base": 2, "shifts": 1}
@@ -69,29 +68,33 @@ def _family_candidates(judge: AgreementJudge, entry: Topology) -> Iterator[Candi
     request = judge.request
     parameters: dict[str, Any] = {"seed": request.seed} if "seed" in entry.parameters else {}
     if "degree" in entry.parameters:
-        usual = int(entry.parameters["degree"])
-        fitting = range(min(usual, request.max_degree or usual), 1, -1)
-        exist = (degree for degree in fitting if entry.obstacle(request.nodes, degree=degree) is None)
-        parameters["degree"] = next(exist, usual)
+        default_degree = int(entry.parameters["degree"])
+        highest_degree = min(default_degree, request.max_degree or default_degree)
+        parameters["degree"] = default_degree
+        for degree in range(highest_degree, 1, -1):
+            if entry.obstacle(request.nodes, degree=degree) is None:
+                parameters["degree"] = degree
+                break
     if "peers" not in entry.parameters:
         yield _build_agreement_candidate(judge, entry, parameters)
         return
-    least = int(entry.parameters["peers"])
-    most = max(least, min(MAX_PEERS, request.max_degree or MAX_PEERS))
-    tried = {
-        *range(least, most + 1),
-        *(_fewest_peers_per_exact_period(judge, entry, least) if judge.fewest == "rounds" else ()),
-    }
-    to_beat = inf
-    for peers in sorted(tried):
+    min_peers = int(entry.parameters["peers"])
+    max_peers = max(min_peers, min(MAX_PEERS, request.max_degree or MAX_PEERS))
+    peer_counts = set(range(min_peers, max_peers + 1))
+    if judge.fewest == "rounds":
+        peer_counts.update(_fewest_peers_per_exact_period(judge, entry, min_peers))
+    # On a network, a candidate can still turn out to need a missing link, so it must not rule out others.
+    may_prune = judge.fewest == "messages" and request.network is None and request.nodes > DENSE_LIMIT
+    messages_to_beat = inf
+    for peers in sorted(peer_counts):
         variant = {**parameters, "peers": peers}
-        if to_beat < inf and not any(request.failures) and _lower_bound_on_messages(judge, entry, variant) > to_beat:
+        has_reliable_rival = messages_to_beat < inf and not any(request.failures)
+        if has_reliable_rival and _lower_bound_on_messages(judge, entry, variant) > messages_to_beat:
             continue  # a ranking shows only the best candidate of a family
-        found = _build_agreement_candidate(judge, entry, variant)
-        # On a network, a candidate can still turn out to need a missing link.
-        if found.ranked and judge.fewest == "messages" and request.network is None and request.nodes > DENSE_LIMIT:
-            to_beat = min(to_beat, ranking_cost(found, "messages"))
-        yield found
+        candidate = _build_agreement_candidate(judge, entry, variant)
+        if candidate.ranked and may_prune:
+            messages_to_beat = min(messages_to_beat, ranking_cost(candidate, "messages"))
+        yield candidate
 
 
 def _lower_bound_on_messages(judge: AgreementJudge, entry: Topology, parameters: Mapping[str, Any]) -> float:
@@ -124,9 +127,12 @@ def _build_agreement_candidate(judge: AgreementJudge, entry: Topology, parameter
     """Build and evaluate one topology. It is not ranked if it does not exist or would take too long to evaluate."""
     request = judge.request
     name, other_parameters = _name_and_parameters(entry, parameters)
-    if (obstacle := entry.obstacle(request.nodes, **parameters)) is not None:
-        near = " or ".join(map(str, entry.nearest(request.nodes, **parameters)))
-        return Candidate(name, other_parameters, False, f"{obstacle}: use {near} nodes" if near else obstacle)
+    obstacle = entry.obstacle(request.nodes, **parameters)
+    if obstacle is not None:
+        nearest_sizes = " or ".join(map(str, entry.nearest(request.nodes, **parameters)))
+        if nearest_sizes:
+            obstacle += f": use {nearest_sizes} nodes"
+        return Candidate(name, other_parameters, False, obstacle)
     promise = None if entry.promise is None else entry.promise(request.nodes, **parameters)
     if promise is not None and promise.period is not None and promise.period > MAX_RANKED_PERIOD:
         return Candidate(name, other_parameters, False, f"its period of {promise.period} rounds is too long")
@@ -136,9 +142,9 @@ def _build_agreement_candidate(judge: AgreementJudge, entry: Topology, parameter
             name, other_parameters, False, "not measured: it is a ring in random order, and mixes as slowly"
         )
     if entry.name == "complete" and request.nodes > MAX_NODES_TO_BUILD_COMPLETE:
-        most = request.nodes - 1  # the metrics are known without building the n(n - 1) messages
-        known = Candidate(name, other_parameters, True, "", period=1, max_degree=most, rounds=1, score=most)
-        return judge.apply_limits(replace(known, exact=True, contraction=0.0, symmetric=True))
+        peers = request.nodes - 1  # the metrics are known without building the n(n - 1) messages
+        candidate = Candidate(name, other_parameters, True, "", period=1, max_degree=peers, rounds=1, score=peers)
+        return judge.apply_limits(replace(candidate, exact=True, contraction=0.0, symmetric=True))
     try:
         if promise is not None:
             RANKED_PERIOD.check(promise.nonzeros(request.nodes))
@@ -149,16 +155,19 @@ def _build_agreement_candidate(judge: AgreementJudge, entry: Topology, parameter
 
 def search_exact_sequence(judge: AgreementJudge) -> Iterator[Candidate]:
     """Yield the best result of a short search for exact sequences, which `topokit design --learn` reproduces."""
-    nodes, seed, found = judge.request.nodes, judge.request.seed, []
+    nodes = judge.request.nodes
+    seed = judge.request.seed
+    candidates = []
     for degree in judge.peer_counts:
         judge.report_progress(f"searching for an exact sequence of degree {degree}")
-        short = learn_sequence(nodes, degree=degree, seed=seed, steps=SEQUENCE_SEARCH_STEPS)
-        if short.method == "search" and short.exact:
-            parameters = {"period": short.period, "max_degree": degree, "seed": seed}
-            again = learn_sequence(nodes, degree=degree, seed=seed, period=short.period)
-            found.append(judge.measure_rounds(LEARNED_SEQUENCE, parameters, sequence_schedule(again)))
-    if found:
-        yield judge.best_of(found)
+        trial = learn_sequence(nodes, degree=degree, seed=seed, steps=SEQUENCE_SEARCH_STEPS)
+        if trial.method == "search" and trial.exact:
+            parameters = {"period": trial.period, "max_degree": degree, "seed": seed}
+            # Search again with the options of the command, so that it gives the same rounds.
+            sequence = learn_sequence(nodes, degree=degree, seed=seed, period=trial.period)
+            candidates.append(judge.measure_rounds(LEARNED_SEQUENCE, parameters, sequence_schedule(sequence)))
+    if candidates:
+        yield judge.best_of(candidates)
 
 
 def tree_packing_candidates(judge: Judge) -> Iterator[Candidate]:
@@ -190,25 +199,40 @@ def _pack_trees_on_given_links(request: Request) -> Schedule:
 
 def best_for_training_of_each_family(judge: TrainingJudge) -> Iterator[Candidate]:
     """Yield each family's best candidate for training with each number of peers, or one that says why none fits."""
-    seed = judge.request.seed
     for entry in _families_with_progress(judge):
-        fixed: dict[str, Any] = {"seed": seed} if seed and "seed" in entry.parameters else {}
-        least: dict[str, Any] = (
-            MIN_DEGREE_PARAMETERS if entry.kind == "static" else {"peers": entry.parameters.get("peers")}
-        )
-        variants = [
-            {name: k} for name in entry.parameters if name in least for k in judge.peer_counts if k >= least[name]
+        candidates = [
+            _build_training_candidate(judge, entry, parameters) for parameters in _parameters_to_try(judge, entry)
         ]
-        tried = sorted(
-            (_build_training_candidate(judge, entry, variant | fixed) for variant in variants or [{}]),
-            key=judge.sort_key,
-        )
-        yield from {c.max_degree: c for c in reversed(tried) if c.ranked}.values() or tried[:1]
+        candidates.sort(key=judge.sort_key)
+        # In reverse order, a better candidate replaces a worse one with as many peers.
+        best_by_peers = {c.max_degree: c for c in reversed(candidates) if c.ranked}
+        if best_by_peers:
+            yield from best_by_peers.values()
+        else:
+            yield candidates[0]
+
+
+def _parameters_to_try(judge: TrainingJudge, entry: Topology) -> list[dict[str, Any]]:
+    """Return a family's parameters for each number of peers, or only the seed if no parameter sets the peers."""
+    seed = judge.request.seed
+    seed_parameter: dict[str, Any] = {}
+    if seed and "seed" in entry.parameters:
+        seed_parameter["seed"] = seed
+    min_values: dict[str, Any] = MIN_DEGREE_PARAMETERS
+    if entry.kind != "static":
+        min_values = {"peers": entry.parameters.get("peers")}
+    variants = []
+    for name in entry.parameters:
+        if name in min_values:
+            variants += [{name: k} | seed_parameter for k in judge.peer_counts if k >= min_values[name]]
+    return variants or [seed_parameter]
 
 
 def _build_training_candidate(judge: TrainingJudge, entry: Topology, parameters: Mapping[str, Any]) -> Candidate:
-    nodes, (name, other_parameters) = judge.request.nodes, _name_and_parameters(entry, parameters)
-    if (obstacle := entry.obstacle(nodes, **parameters)) is not None:
+    nodes = judge.request.nodes
+    name, other_parameters = _name_and_parameters(entry, parameters)
+    obstacle = entry.obstacle(nodes, **parameters)
+    if obstacle is not None:
         return Candidate(name, other_parameters, False, obstacle)
     try:
         promise = None if entry.promise is None else entry.promise(nodes, **parameters)
@@ -227,21 +251,29 @@ def _name_and_parameters(entry: Topology, parameters: Mapping[str, Any]) -> tupl
     return entry.label(parameters), {key: value for key, value in parameters.items() if key != in_name}
 
 
+class _DataSearch(NamedTuple):
+    """A search that takes the label counts, and the name and parameters of its candidate."""
+
+    name: str
+    parameters: Mapping[str, Any]
+    search: partial[Schedule]
+
+
 def candidates_for_label_counts(judge: TrainingJudge) -> Iterator[Candidate]:
     """Yield for each number of peers the most promising periodic schedules after placing them, and a learned graph."""
     request = judge.request
-    jobs: list[tuple[str, Mapping[str, Any], partial[Schedule]]] = []
+    jobs: list[_DataSearch] = []
     for peers in judge.peer_counts:
         for named in _candidates_worth_placing(judge, peers):
             assert named.schedule is not None
-            jobs.append((f"placed {named.name}", named.parameters, partial(place_for_data, named.schedule)))
+            jobs.append(_DataSearch(f"placed {named.name}", named.parameters, partial(place_for_data, named.schedule)))
         if 1 < peers < request.nodes - 1:
             learn = partial(learn_for_data, Limits(request.nodes, peers), undirected=request.undirected, restarts=1)
-            jobs.append(("learned", {"degree": peers}, learn))
-    for done, (name, parameters, find) in enumerate(jobs):
+            jobs.append(_DataSearch("learned", {"degree": peers}, learn))
+    for done, job in enumerate(jobs):
         seconds = judge.share_of_time_left(1 / (len(jobs) - done))
-        build = partial(find, request.label_counts, seed=request.seed, time_limit=seconds)
-        yield judge.try_build(name, parameters, build)
+        build = partial(job.search, request.label_counts, seed=request.seed, time_limit=seconds)
+        yield judge.try_build(job.name, job.parameters, build)
 
 
 def _candidates_worth_placing(judge: TrainingJudge, peers: int) -> list[Candidate]:

@@ -53,7 +53,7 @@ class Judge(ABC):
         """Rank the candidates that were added."""
 
     def add(self, candidate: Candidate) -> None:
-        """Let a candidate compete."""
+        """Add a candidate to the ranking."""
         self.candidates.append(candidate)
 
     def try_build(self, name: str, parameters: Mapping[str, Any], build: Callable[[], Schedule]) -> Candidate:
@@ -67,7 +67,9 @@ class Judge(ABC):
             candidate = self.measure(name, parameters, schedule.recording(**self._link_provenance))
         except (InputError, ConvergenceError) as error:
             return Candidate(name, parameters, False, str(error))
-        return candidate.cut_short() if schedule.origin.was_stopped_by("time") else candidate
+        if schedule.origin.was_stopped_by("time"):
+            return candidate.cut_short()
+        return candidate
 
     def try_search(
         self, name: str, parameters: Mapping[str, Any], search: Callable[[float], Schedule], share: float
@@ -91,9 +93,14 @@ class Judge(ABC):
     @cached_property
     def _link_provenance(self) -> dict[str, Any]:
         """What every schedule's provenance says about the user's links."""
-        request, counts = self.request, self.request.label_counts
-        known = graph_provenance(request.graph, with_links=True)
-        if counts is not None and counts.names and (names := request.node_names).has_names:  # they may name the nodes
-            known |= {"labels": list(names.labels)} if names.labels else {}
-            known |= {"aliases": dict(names.aliases)} if names.aliases else {}
-        return known | ({} if request.links is None else other_nodes(request.node_names))
+        request = self.request
+        provenance = graph_provenance(request.graph, with_links=True)
+        if request.label_counts is not None and request.label_counts.names:  # they may name the nodes
+            names = request.node_names
+            if names.has_names and names.labels:
+                provenance["labels"] = list(names.labels)
+            if names.has_names and names.aliases:
+                provenance["aliases"] = dict(names.aliases)
+        if request.links is not None:
+            provenance |= other_nodes(request.node_names)
+        return provenance

@@ -33,8 +33,8 @@ def as_links(what: Any, nodes: int | None, inputs: Inputs) -> Links:
         raise InputError(f"the graph has {content.nodes} nodes, but the argument nodes is {nodes!r}; omit it")
     if isinstance(content.graph, nx.Graph):
         return content
-    kind: Any = nx.DiGraph if content.directed else nx.Graph
-    return replace(content, graph=nx.from_scipy_sparse_array(pattern_of(content.graph), create_using=kind))
+    graph_class: Any = nx.DiGraph if content.directed else nx.Graph
+    return replace(content, graph=nx.from_scipy_sparse_array(pattern_of(content.graph), create_using=graph_class))
 
 
 def links_in_schedule(schedule: Schedule) -> Links:
@@ -46,9 +46,11 @@ def links_in_schedule(schedule: Schedule) -> Links:
 
 
 def renumber_links(links: Links, new_numbers: Sequence[int]) -> Links:
-    """Return the links after node k became node ``number[k]``. The nodes keep their names."""
+    """Return the links after node k became node ``new_numbers[k]``. The nodes keep their names."""
     graph = links.merged()
-    labels = {} if list(new_numbers) == sorted(new_numbers) else dict(enumerate(names_of(links)))
+    labels = {}
+    if list(new_numbers) != sorted(new_numbers):
+        labels = dict(enumerate(names_of(links)))
     renumbered: Graph = graph.__class__(**graph.graph)
     renumbered.add_nodes_from(sorted((new_numbers[node], data) for node, data in graph.nodes(data=True)))
     renumbered.add_edges_from((new_numbers[u], new_numbers[v], data) for u, v, data in graph.edges(data=True))
@@ -58,7 +60,12 @@ def renumber_links(links: Links, new_numbers: Sequence[int]) -> Links:
 
 def other_nodes(names: NodeNames) -> dict[str, Any]:
     """Return the entries on the nodes' names that a graph's attributes do not hold; see `NodeNames`."""
-    return {key: list(nodes) for key, nodes in (("removed", names.removed), ("listing", names.listing)) if nodes}
+    provenance = {}
+    if names.removed:
+        provenance["removed"] = list(names.removed)
+    if names.listing:
+        provenance["listing"] = list(names.listing)
+    return provenance
 
 
 def graph_of(schedule: Schedule) -> Graph:
@@ -67,7 +74,8 @@ def graph_of(schedule: Schedule) -> Graph:
     graph: Graph = nx.DiGraph()
     graph.add_nodes_from(range(schedule.nodes))
     nx.set_node_attributes(graph, dict(enumerate(schedule.labels or ())), "label")
-    nx.set_node_attributes(graph, dict(enumerate(() if schedule.positions is None else schedule.positions)), "pos")
+    if schedule.positions is not None:
+        nx.set_node_attributes(graph, dict(enumerate(schedule.positions)), "pos")
     for aliases in schedule.names.spellings[1:]:
         nx.set_node_attributes(graph, dict(enumerate(aliases)), "alias")
     graph.add_edges_from(zip(W.source.tolist(), W.target.tolist(), strict=True))
@@ -85,8 +93,14 @@ def without_edge_values(graph: Graph, name: str) -> Graph:
 
 def notes_on_reading_links(links: Links) -> list[str]:
     """Return how the links were read, for a design that uses nothing else of them."""
-    form = f"a directed {links.form}" if links.directed else f"an undirected {links.form}"
-    reading = [f"read as {form} of {count(links.nodes, 'node')}"] if links.form else []
-    if links.form in ("edge list", "adjacency list") and not (links.directed or links.losses):
-        reading[0] += "; for one-way links, pass --directed"
-    return [*reading, *links.notes, *([EDGE_VALUES_IGNORED_NOTE] if is_weighted(links.graph) else [])]
+    notes = []
+    if links.form:
+        direction = "a directed" if links.directed else "an undirected"
+        note = f"read as {direction} {links.form} of {count(links.nodes, 'node')}"
+        if links.form in ("edge list", "adjacency list") and not (links.directed or links.losses):
+            note += "; for one-way links, pass --directed"
+        notes.append(note)
+    notes += links.notes
+    if is_weighted(links.graph):
+        notes.append(EDGE_VALUES_IGNORED_NOTE)
+    return notes

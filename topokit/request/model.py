@@ -95,9 +95,8 @@ class Request(
         `what` is a number of nodes, the name of a topology, or any graph that `topokit.as_schedule` reads. The
         `options` include that function's keywords for the input.
         """
-        inputs = Inputs.of(
-            {name: options.pop(name) for name in Keywords.__optional_keys__ & set(options)}, label_counts
-        )
+        input_keywords = {name: options.pop(name) for name in Keywords.__optional_keys__ & set(options)}
+        inputs = Inputs.of(input_keywords, label_counts)
         links = None
         if isinstance(what, Integral | int):
             if nodes is not None:
@@ -106,9 +105,13 @@ class Request(
         elif isinstance(what, str) and is_name(what):
             options["topology"] = what
         elif what is not None:
-            links = as_links(what, nodes, replace(inputs, directed=False) if options.get("undirected") else inputs)
-        inputs.require_use([] if links is None else [links])
-        return cls.from_facts(None if links is None else read_facts(links, inputs), nodes, inputs, **options)
+            link_inputs = replace(inputs, directed=False) if options.get("undirected") else inputs
+            links = as_links(what, nodes, link_inputs)
+        if links is None:
+            inputs.require_use([])
+            return cls.from_facts(None, nodes, inputs, **options)
+        inputs.require_use([links])
+        return cls.from_facts(read_facts(links, inputs), nodes, inputs, **options)
 
     @classmethod
     def from_facts(cls, facts: Facts | None, nodes: int | None, inputs: Inputs, **options: Any) -> Request:
@@ -120,15 +123,13 @@ class Request(
                 options["network"] = without_removed(options["network"], facts.names.removed)
             request = cls(facts.names.nodes, facts.links, **options)
         else:
-            sized = (each.nodes for each in (options.get("network"), inputs.label_counts) if each is not None)
-            if nodes is None and (nodes := next(sized, None)) is None:
+            if nodes is None:
+                sized_inputs = (options.get("network"), inputs.label_counts)
+                nodes = next((each.nodes for each in sized_inputs if each is not None), None)
+            if nodes is None:
                 raise InputError("pass the number of nodes, or a graph, as in recommend(8) or recommend('grid', 36)")
             request = cls(nodes, **options)
-            needs_names = inputs.label_counts is not None or inputs.has_failures  # they may call the user's function
-            are_free = request.topology is None or request.learn or request.place
-            facts = read_facts(request.node_names if needs_names else NodeNames(nodes), inputs, are_free=are_free)
-            if not inputs.link_failures and (measured := request._loss_rates_of_own_function()) is not None:
-                facts = read_facts(request.node_names, inputs, are_free=are_free).measured_as(measured)
+            facts = request._read_facts_without_graph(inputs)
         # Arrays have the user's order of the nodes, so they are matched before a network renumbers the graph.
         return request._with_facts(facts)._renumber_to_match_hosts()
 
@@ -151,6 +152,20 @@ class Request(
         if self.network is not None:
             require_nodes(self.nodes, self.network)
         self.form.size_limit.check(self.nodes)
+
+    def _read_facts_without_graph(self, inputs: Inputs) -> Facts:
+        """Match the label counts and the loss rates with the nodes of a topology, or with nodes that have no links."""
+        are_free = self.topology is None or self.learn or self.place
+        # Finding the names may call the user's function, so that is avoided unless they are needed.
+        needs_names = inputs.label_counts is not None or inputs.has_failures
+        names = self.node_names if needs_names else NodeNames(self.nodes)
+        facts = read_facts(names, inputs, are_free=are_free)
+        if inputs.link_failures:
+            return facts
+        loss_rates = self._loss_rates_of_own_function()
+        if loss_rates is None:
+            return facts
+        return read_facts(self.node_names, inputs, are_free=are_free).measured_as(loss_rates)
 
     def _loss_rates_of_own_function(self) -> LossTable | None:
         """Return the loss rates on the graph that the user's function returns, if it has any."""
@@ -188,11 +203,13 @@ class Request(
         """Give the nodes of the user's graph the numbers of their hosts in the network."""
         if self.network is None or self.links is None or self.links.rounds:
             return self
-        number = hosts_of_nodes(self.network, names_in(self.links))
-        links, losses, counts = renumber_links(self.links, number), self.link_failures, self.label_counts
+        host_numbers = hosts_of_nodes(self.network, names_in(self.links))
+        links = renumber_links(self.links, host_numbers)
+        losses = self.link_failures
+        counts = self.label_counts
         if isinstance(losses, LinkLosses):
-            losses = losses.renumbered(number, names_of(links))
-        if counts is not None and number != sorted(number):
+            losses = losses.renumbered(host_numbers, names_of(links))
+        if counts is not None and host_numbers != sorted(host_numbers):
             counts = counts.of_nodes(self.nodes, names_in(links))
         return replace(self, links=links, link_failures=losses, label_counts=counts)
 
@@ -204,21 +221,28 @@ class Request(
     @property
     def node_names(self) -> NodeNames:
         """What the nodes are called: in the user's links or function, or else in the network or the label counts."""
-        counted = None if self.label_counts is None else self.label_counts.names
         if self.links is not None:
             return named_by(self.label_counts, names_in(self.links))
-        if self.topology is not None and own_path(self.topology) and (names := self.named().names).has_names:
-            return names
+        if self.topology is not None and own_path(self.topology):
+            names = self.named().names
+            if names.has_names:
+                return names
         if self.network is not None and not are_unnamed(self.network):
             hosts = node_names(self.network)
             avoided = sorted(set(node_names(self.all_hosts or self.network)).difference(hosts))
             return NodeNames(self.nodes, hosts, removed=avoided)
-        return NodeNames(self.nodes, counted)
+        names_in_counts = None if self.label_counts is None else self.label_counts.names
+        return NodeNames(self.nodes, names_in_counts)
 
     @property
     def names(self) -> Sequence[int | str] | None:
         """The name of each node, if the user has named them or passed a graph."""
-        return self.node_names.labels or (None if self.links is None else list(range(self.nodes)))
+        labels = self.node_names.labels
+        if labels:
+            return labels
+        if self.links is None:
+            return None
+        return list(range(self.nodes))
 
     @property
     def entry(self) -> Topology | None:
@@ -237,8 +261,12 @@ class Request(
     @property
     def given_parameters(self) -> dict[str, Any]:
         """The parameters of the named topology. ``active="auto"`` is not among them, because it needs a search."""
-        active = [] if self.active in (None, "auto") else [f"active={self.active}"]
-        return {} if self.entry is None else self.entry.read_parameters([*self.parameters, *active])
+        if self.entry is None:
+            return {}
+        parameters = list(self.parameters)
+        if self.active not in (None, "auto"):
+            parameters.append(f"active={self.active}")
+        return self.entry.read_parameters(parameters)
 
     @cached_property
     def plain(self) -> Schedule | None:
@@ -246,7 +274,9 @@ class Request(
         if self.learn or self.weights is not None or self.active is not None:
             return None
         if self.entry is None:
-            return None if self.links is None or self.links.rounds else design_links(self.links)
+            if self.links is None or self.links.rounds:
+                return None
+            return design_links(self.links)
         if self.entry.kind != "static" or self.packs_trees:
             return None
         return self.named()
@@ -290,7 +320,9 @@ class Request(
     def placement_time_limit(self) -> float | None:
         """The seconds for the placement after the design."""
         limit = self.time_limit
-        return limit if limit is None or limit == self.design_time_limit else (1 - SEARCH_TIME_SHARE) * limit
+        if limit is None or limit == self.design_time_limit:
+            return limit
+        return (1 - SEARCH_TIME_SHARE) * limit
 
     @property
     def weight_options(self) -> dict[str, Any]:
@@ -311,10 +343,8 @@ class Request(
         """Return the names of the options that are set, and texts also as ``name=value``."""
         values = {part.name: getattr(self, part.name) for part in fields(self)}
         values |= {"parameters": self.parameters or None, "pin": self.pin or None}
-        return {
-            *options_that_are_set(**values),
-            *(f"{name}={value}" for name, value in values.items() if isinstance(value, str)),
-        }
+        texts = [f"{name}={value}" for name, value in values.items() if isinstance(value, str)]
+        return {*options_that_are_set(**values), *texts}
 
     ranks = old_property("ranks", "form.ranks")
     search = old_property("search", "form.search")
@@ -366,15 +396,31 @@ class Form:
         has_data = request.label_counts is not None and not (request.learn or request.place)
         self.for_training = request.goal == "training" or (request.goal is None and has_data)
         self.search = self._choose_search_kind() if request.learn else None
+        self.task = self._choose_task()
+        self.size_limit = self._choose_size_limit()
+
+    def _choose_task(self) -> Task:
+        request = self._request
         if request.learn:
-            self.task, self.size_limit = Task.LEARN, sizes.SEARCH
-        elif self.for_training and request.network is not None:
-            self.task, self.size_limit = Task.TRAINING_ON_NETWORK, sizes.TRAINING_ON_NETWORK
-        elif self.for_training:
-            self.task, self.size_limit = Task.TRAINING, sizes.TRAINING_RANKING
-        else:
-            self.task = Task.EXACT_MEAN if request.goal == "exact-mean" else Task.AGREEMENT
-            self.size_limit = sizes.PLACEMENT if request.place else sizes.RANKING if self.is_free else sizes.SCHEDULE
+            return Task.LEARN
+        if self.for_training:
+            return Task.TRAINING if request.network is None else Task.TRAINING_ON_NETWORK
+        if request.goal == "exact-mean":
+            return Task.EXACT_MEAN
+        return Task.AGREEMENT
+
+    def _choose_size_limit(self) -> sizes.SizeLimit:
+        if self.task is Task.LEARN:
+            return sizes.SEARCH
+        if self.task is Task.TRAINING_ON_NETWORK:
+            return sizes.TRAINING_ON_NETWORK
+        if self.task is Task.TRAINING:
+            return sizes.TRAINING_RANKING
+        if self._request.place:
+            return sizes.PLACEMENT
+        if self.is_free:
+            return sizes.RANKING
+        return sizes.SCHEDULE
 
     def _choose_search_kind(self) -> Search:
         request = self._request
@@ -392,7 +438,9 @@ class Form:
         """What the candidates of a ranking may use."""
         if self.is_free:
             return Scope.ANY_LINKS
-        return Scope.OWN_CHOICE if self._request.graph is None else Scope.GIVEN_LINKS
+        if self._request.graph is None:
+            return Scope.OWN_CHOICE
+        return Scope.GIVEN_LINKS
 
     @cached_property
     def ranks(self) -> bool:

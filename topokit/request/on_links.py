@@ -27,34 +27,37 @@ from topokit.spectral import DENSE_LIMIT
 from topokit.system.sizes import SEARCHED_ROUNDS
 from topokit.topologies.matcha import fastest_rounds
 
-ALL_LINKS, MATCHA = "all-links", "matcha"
-COLOURING, RANDOM_PAIRS = "edge-colouring", "random-pairs"
+# The names of candidates.
+ALL_LINKS = "all-links"
+MATCHA = "matcha"
+COLOURING = "edge-colouring"
+RANDOM_PAIRS = "random-pairs"
+
 NONNEGATIVE_WEIGHT_RULES = ("metropolis-hastings", "max-degree-plus-one", "fmmc")
 SIGNED_WEIGHT_RULES = ("laplacian", "fdla")  # these may have negative weights, which training does not tolerate as well
 MAX_MATCHA_NODES = 500  # its solver has no time limit, and takes 20 s for 1,000 nodes
 MAX_EXACT_MATCHA_NODES = 50  # above this, maximum matchings for the baseline would take longer than the search
 SOLVER_TIME_SHARE = 0.4  # of the time that is left, for each optimal weighting
 ROUND_SEARCH_TIME_SHARE = 0.75  # of the time that is left, for each search for rounds
-SELF_WEIGHT_SHARES_TO_GIVE_AWAY = (
-    0,
-    0.3,
-    0.6,
-    0.8,
-)  # the share of its own weight in the plain mean that a node gives to its peers instead
+# The share of its own weight in the plain mean that a node gives to its peers instead.
+SELF_WEIGHT_SHARES_TO_GIVE_AWAY = (0, 0.3, 0.6, 0.8)
 
 
 def search_rounds_per_peer_count(judge: Judge) -> Iterator[Candidate]:
     """Yield the result of the search for each number of peers. With a limit on the peers, that limit comes first."""
     request = judge.request
-    counts = _peer_counts_below_max_degree(judge)
-    for peers in counts if request.max_degree is None else counts[-1:] + counts[:-1]:
+    peer_counts = _peer_counts_below_max_degree(judge)
+    if request.max_degree is not None:
+        peer_counts = peer_counts[-1:] + peer_counts[:-1]
+    for peers in peer_counts:
         search = partial(learned_rounds, request, peers)
         yield judge.try_search(LEARNED_ROUNDS, {"peers": peers}, search, ROUND_SEARCH_TIME_SHARE)
 
 
 def colouring_and_random_pairs(judge: Judge) -> Iterator[Candidate]:
     """Yield for each number of peers an edge colouring and random pairs, each with its best common weight."""
-    nodes, seed = judge.request.nodes, judge.request.seed
+    nodes = judge.request.nodes
+    seed = judge.request.seed
     try:
         edges = two_way_edges(judge.request)
     except GraphError as error:
@@ -75,8 +78,9 @@ def _is_out_of_time(judge: Judge) -> bool:
 
 def why_too_large_to_search(request: Request) -> str | None:
     """Return why no rounds are searched for agreement on a large graph."""
-    is_slow = not request.form.for_training and request.nodes > DENSE_LIMIT
-    return f"not searched above {DENSE_LIMIT:,} nodes, where counting its rounds takes minutes" if is_slow else None
+    if not request.form.for_training and request.nodes > DENSE_LIMIT:
+        return f"not searched above {DENSE_LIMIT:,} nodes, where counting its rounds takes minutes"
+    return None
 
 
 def _tune_common_weight(judge: Judge, name: str, peers: int, rounds: list[IntArray]) -> Candidate:
@@ -84,18 +88,18 @@ def _tune_common_weight(judge: Judge, name: str, peers: int, rounds: list[IntArr
 
     Where counting takes longer the more rounds there are, lower it instead: graphs that mix slowly need high weights.
     """
-    tried: list[Candidate] = []
-    for share in (
-        SELF_WEIGHT_SHARES_TO_GIVE_AWAY[::-1]
-        if why_too_large_to_search(judge.request) and not _is_out_of_time(judge)
-        else SELF_WEIGHT_SHARES_TO_GIVE_AWAY
-    ):
-        weight = int(1e4 * (peers + share) / (peers * (peers + 1))) / 1e4
+    shares: tuple[float, ...] = SELF_WEIGHT_SHARES_TO_GIVE_AWAY
+    if why_too_large_to_search(judge.request) and not _is_out_of_time(judge):
+        shares = shares[::-1]
+    candidates: list[Candidate] = []
+    for share in shares:
+        weight = int(1e4 * (peers + share) / (peers * (peers + 1))) / 1e4  # rounded down to four decimals
         build = partial(with_common_weight, name, judge.request.nodes, rounds, weight)
-        tried.append(judge.try_build(name, {"peers": peers, "weight": weight}, build))
-        if (best := min(tried, key=judge.sort_key)).ranked and best is not tried[-1]:
+        candidates.append(judge.try_build(name, {"peers": peers, "weight": weight}, build))
+        best = min(candidates, key=judge.sort_key)
+        if best.ranked and best is not candidates[-1]:
             break
-        if len(tried) < len(SELF_WEIGHT_SHARES_TO_GIVE_AWAY) and _is_out_of_time(judge):
+        if len(candidates) < len(shares) and _is_out_of_time(judge):
             return best.cut_short()
     return best
 
@@ -106,7 +110,8 @@ def all_links_candidates(judge: Judge) -> Iterator[Candidate]:
     If that has too many peers, a ranking for training still measures the learned weights, as a baseline, up to the
     size at which rounds are searched.
     """
-    request, graph = judge.request, _graph(judge)
+    request = judge.request
+    graph = _graph(judge)
     excluded = _exclude_if_too_many_peers(judge, ALL_LINKS)
     is_too_large = excluded is not None and PERIOD * request.nodes**2 > SEARCHED_ROUNDS.most
     if request.form.for_training and not graph.is_directed() and not is_too_large:
@@ -116,16 +121,22 @@ def all_links_candidates(judge: Judge) -> Iterator[Candidate]:
         yield excluded
     if excluded is not None:
         return
-    rules: tuple[str, ...] = (
-        NONNEGATIVE_WEIGHT_RULES if request.form.for_training else (*NONNEGATIVE_WEIGHT_RULES, *SIGNED_WEIGHT_RULES)
-    )
-    rules = ("balanced",) if graph.is_directed() else rules
-    if request.form.for_training and not graph.is_directed():
+    rules: tuple[str, ...] = NONNEGATIVE_WEIGHT_RULES
+    if graph.is_directed():
+        rules = ("balanced",)
+    elif request.form.for_training:
         yield Candidate(ALL_LINKS, {"weights": ",".join(SIGNED_WEIGHT_RULES)}, False, "not tried: they may be negative")
-    if (plain := request.plain) is not None and (own := plain.origin.weights or "own") not in rules:
-        yield judge.try_build(ALL_LINKS, {"weights": own}, lambda: plain)  # as those of de-bruijn, which no rule finds
+    else:
+        rules += SIGNED_WEIGHT_RULES
+    plain = request.plain
+    if plain is not None:
+        default_rule = plain.origin.weights or "own"
+        if default_rule not in rules:  # such as the weights of de-bruijn, which no rule finds
+            yield judge.try_build(ALL_LINKS, {"weights": default_rule}, lambda: plain)
     for rule in rules:
-        options = {} if WEIGHTS[rule].optimise is None else {"time_limit": judge.share_of_time_left(SOLVER_TIME_SHARE)}
+        options = {}
+        if WEIGHTS[rule].optimise is not None:
+            options["time_limit"] = judge.share_of_time_left(SOLVER_TIME_SHARE)
         yield judge.try_build(ALL_LINKS, {"weights": rule}, partial(design_graph, graph, rule, weight_options=options))
 
 
@@ -173,12 +184,16 @@ def _design_matcha_baseline(graph: Graph, budget: float, seed: int) -> Schedule:
 
 def learned_rounds(request: Request, peers: int, time_limit: float, *, edges: IntArray | None = None) -> Schedule:
     """Search for rounds on `edges`, or on all links that go both ways, with all that the request knows."""
-    counts = request.label_counts if request.form.for_training else None
-    # With the memory of one round for a whole step, the search finds swaps that allow the correction only a small gain.
-    memory = MEMORY**request.rounds_per_step if request.form.for_training else AGREEMENT_MEMORY
-    edges = two_way_edges(request) if edges is None else edges
+    counts = None
+    decay = AGREEMENT_MEMORY
+    if request.form.for_training:
+        counts = request.label_counts
+        # With the decay of one round for a whole step, the search finds swaps that allow only a small correction gain.
+        decay = MEMORY**request.rounds_per_step
+    if edges is None:
+        edges = two_way_edges(request)
     objective = objective_of(request.nodes, edges, counts, request.failures)
-    objective = replace(objective, memory=memory, rounds_per_step=request.rounds_per_step)
+    objective = replace(objective, memory=decay, rounds_per_step=request.rounds_per_step)
     return learn_rounds(objective, peers, seed=request.seed, time_limit=time_limit, progress=request.caller.status)
 
 
@@ -203,7 +218,9 @@ def _graph(judge: Judge) -> Graph:
 
 
 def _exclude_if_too_many_peers(judge: Judge, name: str) -> Candidate | None:
-    """Return a candidate that is out if a round on all links has too many peers. It is then not worth building."""
-    found = Candidate(name, {}, False, "", max_degree=judge.request.possible_peers)
-    why = why_outside_limits(found, judge.request.max_degree, undirected=False)
-    return None if why is None else replace(found, why=why)
+    """Return an unranked candidate if a round on all links has too many peers. It is then not worth building."""
+    candidate = Candidate(name, {}, False, "", max_degree=judge.request.possible_peers)
+    why = why_outside_limits(candidate, judge.request.max_degree, undirected=False)
+    if why is None:
+        return None
+    return replace(candidate, why=why)

@@ -35,16 +35,20 @@ class DistanceCost(NamedTuple):
     def of(self, request: Request) -> float:
         """Return the further steps per unit of the steady distance, relative to the steps of exact averaging."""
         counts = request.label_counts
-        return self.unknown if counts is None else self.noise + self.skew * heterogeneity(counts)
+        if counts is None:
+            return self.unknown
+        return self.noise + self.skew * heterogeneity(counts)
 
 
 # `make reproduce NAME=links` fits these on two datasets, and tests them on other networks.
-PLAIN, CORRECTED = DistanceCost(11, 270, 20), DistanceCost(8.1, 29, 6.8)
+PLAIN = DistanceCost(noise=11, skew=270, unknown=20)
+CORRECTED = DistanceCost(noise=8.1, skew=29, unknown=6.8)
 DEFAULT_HETEROGENEITY = 0.3  # about the mean heterogeneity of the cases to which the unknown costs were fitted
 # A plan is advised if it is predicted to be this many times as fast. The planner predicts long runs, and local steps
 # lose about that factor in short ones. The steps of an all-reduce are certain.
-CLEARLY_FASTER, MIN_ALL_REDUCE_SPEEDUP = 3, 1.25
-MAX_FRONT_CANDIDATES = 5  # candidates of the front
+CLEARLY_FASTER = 3
+MIN_ALL_REDUCE_SPEEDUP = 1.25
+MAX_FRONT_CANDIDATES = 5
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,10 +74,13 @@ class NetworkRecommendation(TrainingRecommendation):
     @property
     def front(self) -> list[Candidate]:
         """The best five of the candidates that no other beats in both seconds per step and steps, best first."""
-        ranked = [(c, c.seconds or 0, _relative_steps_to_target(c)) for c in self.candidates if c.ranked]
-        # Whatever beats a candidate in both has a better score, and so comes before it.
-        unbeaten = (c for k, (c, s, d) in enumerate(ranked) if not any(t <= s and e <= d for _, t, e in ranked[:k]))
-        return list(unbeaten)[:MAX_FRONT_CANDIDATES]
+        ranked = [candidate for candidate in self.candidates if candidate.ranked]
+        front = []
+        for place, candidate in enumerate(ranked):
+            # Whatever beats a candidate in both has a better score, and so comes before it.
+            if not any(_dominates_in_seconds_and_steps(better, candidate) for better in ranked[:place]):
+                front.append(candidate)
+        return front[:MAX_FRONT_CANDIDATES]
 
     def _rival_candidates(self) -> list[Candidate]:
         return self.front
@@ -102,24 +109,27 @@ class NetworkRecommendation(TrainingRecommendation):
         if self.best is None:
             return super().sentence()
         if self.plan is not None and self.advises_plan:
-            every = self.plan.method.local_steps
-            way = f"averaging all models once in {every} steps" if every > 1 else "an all-reduce"
-            way = f"outer steps, {way}, are" if self.plan.method.has_outer_momentum else f"{way} is"
+            local_steps = self.plan.method.local_steps
+            method = f"averaging all models once in {local_steps} steps" if local_steps > 1 else "an all-reduce"
+            subject = f"outer steps, {method}, are" if self.plan.method.has_outer_momentum else f"{method} is"
             gain = f"{self.plan_speedup:.1f} times as fast as the best schedule, {self.best.label}"
-            return f"{way} predicted to reach a target loss soonest, {gain}"
+            return f"{subject} predicted to reach a target loss soonest, {gain}"
         step = f"with {self.best.seconds:.3g} s per step{self.doubt}"
         return f"{self.best.label} is predicted to reach a target loss soonest{self.condition}, {step}"
 
-    def _value_and_error(self, c: Candidate) -> tuple[float, float]:
-        cost = self.corrected_cost if "correct_drift" in c.settings else self.distance_cost
-        return c.score or 0, (c.seconds or 0) * cost * (c.steady_distance_error or 0)
+    def _value_and_error(self, candidate: Candidate) -> tuple[float, float]:
+        cost = self.corrected_cost if "correct_drift" in candidate.settings else self.distance_cost
+        error = (candidate.seconds or 0) * cost * (candidate.steady_distance_error or 0)
+        return candidate.score or 0, error
 
     def table(self) -> tuple[list[str], list[list[Any]]]:
         """Return the column headings and one row per candidate. Each row begins with the rank, or with ``"out"``."""
-        return ["", "topology", "peers", "step [s]", "steady distance", "relative time", "why"], [
-            [k if c.ranked else "out", c.label, c.max_degree, c.seconds, c.distance_cell, self.relative_time(c), c.why]
-            for k, c in enumerate(self.candidates, start=1)
-        ]
+        headings = ["", "topology", "peers", "step [s]", "steady distance", "relative time", "why"]
+        rows = []
+        for place, c in enumerate(self.candidates, start=1):
+            rank = place if c.ranked else "out"
+            rows.append([rank, c.label, c.max_degree, c.seconds, c.distance_cell, self.relative_time(c), c.why])
+        return headings, rows
 
     def printed_table(self) -> tuple[list[str], list[list[Any]]]:
         """Return `table`. Its scores are times, which it already shows."""
@@ -130,12 +140,20 @@ def _relative_steps_to_target(candidate: Candidate) -> float:
     return round((candidate.score or 1) / (candidate.seconds or 1), 9)
 
 
+def _dominates_in_seconds_and_steps(one: Candidate, other: Candidate) -> bool:
+    """Return whether `one` needs neither more seconds per step nor more steps than `other`."""
+    if (one.seconds or 0) > (other.seconds or 0):
+        return False
+    return _relative_steps_to_target(one) <= _relative_steps_to_target(other)
+
+
 def _plan_speedup(plan: Plan, best: Candidate) -> float:
     return (best.score or 0) / (plan.step_seconds * plan.steps)
 
 
 def _is_clearly_faster(plan: Plan, best: Candidate) -> bool:
-    return _plan_speedup(plan, best) >= (CLEARLY_FASTER if plan.method.local_steps > 1 else MIN_ALL_REDUCE_SPEEDUP)
+    min_speedup = CLEARLY_FASTER if plan.method.local_steps > 1 else MIN_ALL_REDUCE_SPEEDUP
+    return _plan_speedup(plan, best) >= min_speedup
 
 
 class NetworkTrainingJudge(TrainingJudge):
@@ -148,7 +166,8 @@ class NetworkTrainingJudge(TrainingJudge):
 
     def sort_key(self, candidate: Candidate) -> tuple[object, ...]:
         """Return the sort key. It is rounded, so that all machines let a baseline win against an equal schedule."""
-        return not candidate.ranked, float(f"{candidate.score or np.inf:.5g}"), candidate.name not in BASELINE_NAMES
+        rounded_score = float(f"{candidate.score or np.inf:.5g}")
+        return not candidate.ranked, rounded_score, candidate.name not in BASELINE_NAMES
 
     def measure(self, name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
         """Return the candidate of a schedule, with its steady distance, its seconds per step and its score."""
@@ -162,13 +181,15 @@ class NetworkTrainingJudge(TrainingJudge):
         seconds = seconds_per_step(
             candidate.schedule, network, size, step, waiting=request.waiting, rounds_per_step=request.rounds_per_step
         )
-        cost = (CORRECTED if "correct_drift" in candidate.settings else PLAIN).of(request)
+        constants = CORRECTED if "correct_drift" in candidate.settings else PLAIN
+        cost = constants.of(request)
         return replace(candidate, seconds=seconds, score=seconds * (1 + cost * candidate.steady_distance))
 
     def build_ranking(self) -> NetworkRecommendation:
         """Rank the candidates that were added, and ask the planner for a faster way."""
         self.report_progress("comparing with outer steps")
-        candidates, plans = sorted(self.candidates, key=self.sort_key), _exact_averaging_plans(self.request)
+        candidates = sorted(self.candidates, key=self.sort_key)
+        plans = _exact_averaging_plans(self.request)
         advised = [plan for plan in plans if _is_clearly_faster(plan, candidates[0])]
         return NetworkRecommendation(
             self.request.nodes,
@@ -199,12 +220,15 @@ def _exact_averaging_plans(request: Request) -> list[Plan]:
     skew = DEFAULT_HETEROGENEITY if request.label_counts is None else heterogeneity(request.label_counts)
     try:
         # With a list of schedules, it tries no gossip of its own, and keeps the order of the nodes.
-        found = plan(
+        result = plan(
             request.nodes, network=network, message_bytes=size, step_seconds=step, heterogeneity=skew, schedules=[]
         )
     except InputError:  # the planner refuses steps without computation, for example
         return []
-    # With overlapped fragments, the nodes never have the same model, and their own losses stay high.
-    known = (one for one in found.plans if one.checked and one.method.ends_equal and not one.method.extrapolated)
-    runnable = (one for one in known if one.schedule.nodes == request.nodes and one.command())
-    return [replace(one, schedule=with_node_names(one.schedule, request)) for one in runnable]
+    plans = []
+    for option in result.plans:
+        # With overlapped fragments, the nodes never have the same model, and their own losses stay high.
+        is_reliable = option.checked and option.method.ends_equal and not option.method.extrapolated
+        if is_reliable and option.schedule.nodes == request.nodes and option.command():
+            plans.append(replace(option, schedule=with_node_names(option.schedule, request)))
+    return plans

@@ -18,7 +18,8 @@ from topokit.system.search import deadline_of
 
 def pinned_nodes(request: Request) -> list[int]:
     """Return the numbers of the pinned nodes. Each pin is a node's number or name, or the name of a host."""
-    pins, network = list(map(str, request.pin)), request.network
+    pins = [str(pin) for pin in request.pin]
+    network = request.network
     if not pins:
         return []
     nodes_by_name: dict[str, Sequence[int]] = {str(k): [k] for k in range(request.nodes)}
@@ -27,8 +28,11 @@ def pinned_nodes(request: Request) -> list[int]:
     if network is not None:
         nodes_by_name |= {name: [k] for k, name in enumerate(node_names(network))}
         nodes_by_name |= {host.name: host.nodes for host in network.hosts}
-    if strange := [pin for pin in pins if pin not in nodes_by_name]:
-        why = f"there is no node {strange[0]}: pass a number from 0 to {request.nodes - 1}, or a host of the network"
+    unknown_pins = [pin for pin in pins if pin not in nodes_by_name]
+    if unknown_pins:
+        why = (
+            f"there is no node {unknown_pins[0]}: pass a number from 0 to {request.nodes - 1}, or a host of the network"
+        )
         raise RefusedError(request.caller.name("pin"), why)
     return [node for pin in pins for node in nodes_by_name[pin]]
 
@@ -42,7 +46,8 @@ def _network_and_message_bytes(request: Request) -> tuple[Network, str | float]:
 def make_placed_round_timer(request: Request) -> Callable[[Schedule], float]:
     """Return a function that predicts the seconds of a schedule's round after a short search for its placement."""
     network, size = _network_and_message_bytes(request)
-    deadline, pinned = deadline_of(request.design_time_limit), pinned_nodes(request)
+    deadline = deadline_of(request.design_time_limit)
+    pinned = pinned_nodes(request)
 
     def seconds(schedule: Schedule) -> float:
         with suppress(InputError):  # rounds that are drawn by node number cannot be placed
@@ -57,14 +62,17 @@ def make_placed_round_timer(request: Request) -> Callable[[Schedule], float]:
 
 def place_on_network(schedule: Schedule, request: Request) -> tuple[Schedule, Placement]:
     """Renumber the nodes so that rounds take the least time. Also return the result of the search."""
-    (network, size), caller = _network_and_message_bytes(request), request.caller
-    deadline, pinned = deadline_of(request.placement_time_limit), pinned_nodes(request)
+    network, size = _network_and_message_bytes(request)
+    caller = request.caller
+    deadline = deadline_of(request.placement_time_limit)
+    pinned = pinned_nodes(request)
     placement = place(
         schedule, network, size, seed=request.seed, deadline=deadline, tell=caller.progress, pinned=pinned
     )
     caller.note(placement.sentence())
-    hosts, moved = {host.name for host in network.hosts}, placement.permutation.tolist() != list(range(schedule.nodes))
-    if moved and hosts == set(schedule.labels or ()):
+    host_names = {host.name for host in network.hosts}
+    has_moved = placement.permutation.tolist() != list(range(schedule.nodes))
+    if has_moved and host_names == set(schedule.labels or ()):
         caller.note(
             caller.spelled(
                 "{place} moved machines to other positions in the graph, so its edges now connect different machines; "
@@ -76,20 +84,26 @@ def place_on_network(schedule: Schedule, request: Request) -> tuple[Schedule, Pl
 
 def assign_to_machines(schedule: Schedule, request: Request) -> Schedule:
     """Label the nodes with their machines' names and, with `keep`, renumber them to reuse old links."""
-    old, network, hosts = request.keep, request.network, request.all_hosts
+    old = request.keep
+    network = request.network
+    hosts = request.all_hosts
     if hosts is None and network is not None and not are_unnamed(network):
         hosts = network
     if network is not None and hosts is not None and (old or request.omits_hosts):
         if schedule.labels is None:
             schedule = _with_labels(schedule, node_names(network))
-        if request.label_counts is not None and (removed := request.node_names.removed):  # they may list these hosts
-            schedule = schedule.recording(removed=list(removed))
+        if request.label_counts is not None:  # they may list the hosts that were left out
+            removed = request.node_names.removed
+            if removed:
+                schedule = schedule.recording(removed=list(removed))
         if old is not None and machines_of(old) is None:
             # The old schedule has no labels, so assume that its nodes are in the order of all hosts, including those
             # that were left out. Any further nodes of the old schedule are machines that no longer exist.
             names = node_names(hosts)
             old = _with_labels(old, [*names, *range(len(names), old.nodes)][: old.nodes])
-    return with_hosts(schedule, network) if old is None else _renumber_to_keep_links(schedule, old, request)
+    if old is None:
+        return with_hosts(schedule, network)
+    return _renumber_to_keep_links(schedule, old, request)
 
 
 def with_hosts(schedule: Schedule, network: Network | None) -> Schedule:
@@ -107,13 +121,14 @@ def _with_labels(schedule: Schedule, names: Sequence[int | str]) -> Schedule:
 
 def _renumber_to_keep_links(schedule: Schedule, old: Schedule, request: Request) -> Schedule:
     """Renumber a schedule to reuse the links of an old schedule. Note how many are reused, and any slowdown."""
-    caller, origin = request.caller, request.caller.origin("keep")
+    caller = request.caller
+    origin = caller.origin("keep")
     reuse = keep_links(schedule, old, network=request.network, pinned=pinned_nodes(request), seed=request.seed)
     note = f"keeps {reuse.kept} of the {reuse.links} links of {origin}"
     if request.network is not None:
-        before, after = (
-            round_seconds(each, *_network_and_message_bytes(request)) for each in (schedule, reuse.schedule)
-        )
+        network, size = _network_and_message_bytes(request)
+        before = round_seconds(schedule, network, size)
+        after = round_seconds(reuse.schedule, network, size)
         if after.seconds > 1.01 * before.seconds:
             note += (
                 f"; a round now takes {after.seconds:.3g} s instead of {before.seconds:.3g} s, limited by "
@@ -128,7 +143,9 @@ def _renumber_to_keep_links(schedule: Schedule, old: Schedule, request: Request)
 
 def place_for_label_counts(schedule: Schedule, request: Request) -> Schedule:
     """Renumber the nodes so that they disagree least."""
-    counts, caller, pinned = request.label_counts, request.caller, pinned_nodes(request)
+    counts = request.label_counts
+    caller = request.caller
+    pinned = pinned_nodes(request)
     assert counts is not None
     limit = request.placement_time_limit
     placed = place_for_data(

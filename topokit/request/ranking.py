@@ -120,7 +120,9 @@ class Candidate:
         """The mean bytes that a node sends in a training step with the `settings`, in float32 models."""
         rounds: int = self.settings.get("rounds_per_step", 1)
         messages = (self.messages_per_round or 0) * rounds
-        return messages * INT8_BYTES_RATIO if self.settings.get("message_dtype") == "int8" else messages
+        if self.settings.get("message_dtype") == "int8":
+            return messages * INT8_BYTES_RATIO
+        return messages
 
     @property
     def distance_cell(self) -> float | Mean | None:
@@ -129,13 +131,14 @@ class Candidate:
 
     def to_dict(self) -> dict[str, Any]:
         """Return all attributes except the schedule as a JSON-serializable dict."""
-        found = {part.name: getattr(self, part.name) for part in fields(self) if part.name != "schedule"}
-        del found["is_cut_short"], found["is_bound"]  # `why` says both
-        if (failures := found.pop("failures")) is not None:
-            found["failures"] = failures.to_dict()
+        omitted = ("schedule", "is_cut_short", "is_bound", "failures")  # `why` includes the two flags
+        values = {each.name: getattr(self, each.name) for each in fields(self) if each.name not in omitted}
+        if self.failures is not None:
+            values["failures"] = self.failures.to_dict()
         if self.steady_distance is None:
-            del found["steady_distance"], found["messages_per_round"], found["steady_distance_error"], found["settings"]
-        return found | {"parameters": dict(self.parameters)}
+            for key in ("steady_distance", "messages_per_round", "steady_distance_error", "settings"):
+                del values[key]
+        return values | {"parameters": dict(self.parameters)}
 
 
 def with_deferred_schedule(candidate: Candidate) -> Candidate:
@@ -186,20 +189,33 @@ class Recommendation:
     @property
     def condition(self) -> str:
         """The failures that the ranking assumes, such as " if 10% of the links fail"; usually empty."""
-        failures = None if self.best is None else self.best.failures
-        return "" if failures is None else f" if {failure_words(failures.link_failures, failures.node_failures)} fail"
+        if self.best is None or self.best.failures is None:
+            return ""
+        failures = self.best.failures
+        return f" if {failure_words(failures.link_failures, failures.node_failures)} fail"
 
     @property
     def doubt(self) -> str:
         """A clause such as "; its lead over ring is within the sampling error", or an empty string."""
-        best, *others = [(*self._value_and_error(c), c.label) for c in self.candidates if c.ranked] or [(0, 0, "")]
-        close = [label for value, error, label in others if 0 <= value - best[0] < error + best[1]]
-        return f"; its lead over {listed(close, most=2)} is within the sampling error" if close else ""
+        ranked = [candidate for candidate in self.candidates if candidate.ranked]
+        if not ranked:
+            return ""
+        best_value, best_error = self._value_and_error(ranked[0])
+        close_labels = []
+        for other in ranked[1:]:
+            value, error = self._value_and_error(other)
+            if 0 <= value - best_value < error + best_error:
+                close_labels.append(other.label)
+        if not close_labels:
+            return ""
+        return f"; its lead over {listed(close_labels, most=2)} is within the sampling error"
 
     def _value_and_error(self, candidate: Candidate) -> tuple[float, float]:
         """Return the value that a candidate is ranked by, and how far it may be off."""
-        cost, failures = ranking_cost(candidate, self.fewest), candidate.failures
-        return cost, 0 if failures is None else cost * (failures.margin or 0) / (candidate.rounds or 1)
+        cost = ranking_cost(candidate, self.fewest)
+        if candidate.failures is None:
+            return cost, 0
+        return cost, cost * (candidate.failures.margin or 0) / (candidate.rounds or 1)
 
     def with_round_time(self, seconds: float) -> Recommendation:
         """Return the ranking with other seconds per round for its first candidate, such as those after placing it."""
@@ -220,8 +236,8 @@ class Recommendation:
             return f"no topology fits: {self._explain_why_nothing_fits()}"
         amount = ranking_cost(best, self.fewest)
         # All-to-all exchanges are ranked last even if they are cheaper.
-        beaten = any(ranking_cost(other, self.fewest) < amount for other in self.candidates if other.ranked)
-        aside = " (excluding all-to-all)" if beaten else ""
+        has_cheaper = any(ranking_cost(other, self.fewest) < amount for other in self.candidates if other.ranked)
+        aside = " (excluding all-to-all)" if has_cheaper else ""
         cost = {
             "rounds": f"in the fewest rounds{aside}: {best.rounds}",
             "messages": f"with the fewest messages{aside}: at most {amount:.4g} per node",
@@ -244,9 +260,11 @@ class Recommendation:
         >>> print(recommend("path", 4, max_degree=1).reference_sentence())
         the exact mean takes 3 rounds and up to 2 messages per node
         """
-        if (exact := self.exact_mean) is None:
+        exact = self.exact_mean
+        if exact is None:
             return ""
-        rounds, messages = count(exact.rounds or 0, "round"), count(int(exact.score or 0), "message")
+        rounds = count(exact.rounds or 0, "round")
+        messages = count(int(exact.score or 0), "message")
         sentence = f"the exact mean takes {rounds} and up to {messages} per node"
         if "message_dtype" in exact.settings and exact.name == TREE_MEAN:
             sentence += "; with 8-bit messages it is no longer exact, so `train` runs it, but a mixer does not"
@@ -258,12 +276,17 @@ class Recommendation:
     def table(self) -> tuple[list[str], list[list[Any]]]:
         """Return the column headings and one row per candidate. Each row begins with the rank, or with ``"out"``."""
         columns = {"topology": "label", "peers per round": "max_degree", "rounds": "rounds", "messages": "score"}
-        columns |= {"seconds": "seconds"} if any(c.seconds is not None for c in self.candidates) else {}
-        columns |= {"symmetric": "symmetric", "why": "why"}
-        return ["", *columns], [
-            [place if c.ranked else "out", *(getattr(c, name) for name in columns.values())]
-            for place, c in enumerate(self.candidates, start=1)
-        ]
+        if any(c.seconds is not None for c in self.candidates):
+            columns["seconds"] = "seconds"
+        return self._table_of_attributes(columns | {"symmetric": "symmetric", "why": "why"})
+
+    def _table_of_attributes(self, attribute_by_heading: Mapping[str, str]) -> tuple[list[str], list[list[Any]]]:
+        """Return a table with each candidate's rank, followed by some of its attributes."""
+        rows = []
+        for place, candidate in enumerate(self.candidates, start=1):
+            cells = [getattr(candidate, name) for name in attribute_by_heading.values()]
+            rows.append([place if candidate.ranked else "out", *cells])
+        return ["", *attribute_by_heading], rows
 
     def printed_table(self) -> tuple[list[str], list[list[Any]]]:
         """Return the table that is shown to people. Unlike those of `table`, its columns depend on the request."""
@@ -278,7 +301,9 @@ class Recommendation:
 
     def _explain_why_nothing_fits(self) -> str:
         if self.on_links:
-            return "; ".join({c.why: f"{c.name}: {c.why}" for c in reversed(self.candidates)}.values())
+            # Each reason is given once, with the first candidate that has it.
+            text_by_reason = {c.why: f"{c.name}: {c.why}" for c in reversed(self.candidates)}
+            return "; ".join(text_by_reason.values())
         unlinked = [c for c in self.candidates if c.score is not None]  # unranked only because a link is missing
         if unlinked:
             return (
@@ -286,11 +311,12 @@ class Recommendation:
                 f"{unlinked[0].why}); each row of a links file describes one direction only; `topokit design "
                 "--learn` uses only links that exist in both directions"
             )
-        degrees = [(c.max_degree, c.name) for c in self.candidates if c.max_degree is not None]
-        if not degrees:
+        with_degree = [c for c in self.candidates if c.max_degree is not None]
+        if not with_degree:
             return "; ".join(f"{c.name} {c.why}" for c in self.candidates)
-        degree, name = min(degrees, key=lambda pair: pair[0])
-        return f"the smallest degree of any topology for {count(self.nodes, 'node')} is {degree} ({name})"
+        sparsest = min(with_degree, key=lambda candidate: candidate.max_degree or 0)
+        nodes = count(self.nodes, "node")
+        return f"the smallest degree of any topology for {nodes} is {sparsest.max_degree} ({sparsest.name})"
 
 
 def ranking_cost(candidate: Candidate, fewest: Fewest) -> float:
@@ -301,9 +327,17 @@ def ranking_cost(candidate: Candidate, fewest: Fewest) -> float:
 def candidate_from_schedule(name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
     """Return a candidate with the properties of its schedule, but without its costs."""
     claims = schedule.claims
-    found = Candidate(name, parameters, True, "", schedule, schedule.period, most_peers(schedule))
-    return replace(
-        found, exact=claims.exact_averaging, contraction=claims.period_contraction, symmetric=claims.symmetric
+    return Candidate(
+        name,
+        parameters,
+        ranked=True,
+        why="",
+        schedule=schedule,
+        period=schedule.period,
+        max_degree=most_peers(schedule),
+        exact=claims.exact_averaging,
+        contraction=claims.period_contraction,
+        symmetric=claims.symmetric,
     )
 
 
@@ -320,12 +354,13 @@ def suits_plain_dsgd(schedule: Schedule) -> bool:
 
 def why_outside_limits(candidate: Candidate, max_degree: int | None, undirected: bool) -> str | None:
     """Return why a candidate does not fit plain D-SGD or the user's limits, or None if it fits."""
-    schedule, most = candidate.schedule, candidate.max_degree or 0
+    schedule = candidate.schedule
+    peers = candidate.max_degree or 0
     if schedule is not None and not suits_plain_dsgd(schedule):
         what = f"keeps {schedule.copies} copies of the model" if schedule.copies > 1 else f"is {schedule.mixing}"
         return f"{what}, which plain D-SGD cannot use"
-    if max_degree is not None and most > max_degree:
-        return f"a node sends {count(most, 'message')} per round, more than the limit of {max_degree}"
+    if max_degree is not None and peers > max_degree:
+        return f"a node sends {count(peers, 'message')} per round, more than the limit of {max_degree}"
     if undirected and not candidate.symmetric:
         return "it is directed, but an undirected topology was requested"
     return None

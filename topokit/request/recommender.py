@@ -219,15 +219,16 @@ def recommend(
     warn_of_columns(request.links, reading.get("header"))
     if goal is None and not request.form.for_training:
         request = replace(request, goal="agreement")  # without a goal, links that fit the limits would not be ranked
-    if (links := request.links) is not None and not links.rounds and is_weighted(links.graph):
+    links = request.links
+    if links is not None and not links.rounds and is_weighted(links.graph):
         warn_if_weighted(links.graph, "recommend")
         request = replace(request, links=replace(links, graph=without_edge_values(links.merged(), links.name)))
     check_request(request)
     ranking = rank(request)
     if network is None:
         return ranking
-    named = (each.edited(partial(with_hosts, network=network)) for each in ranking.candidates)
-    return replace(ranking, candidates=tuple(named))
+    name_nodes = partial(with_hosts, network=network)
+    return replace(ranking, candidates=tuple(candidate.edited(name_nodes) for candidate in ranking.candidates))
 
 
 @dataclass(frozen=True)
@@ -269,12 +270,13 @@ def answer(request: Request, other_options: Set[str] = frozenset()) -> Answer:
     check_request(request, other_options)
     result = _place_nodes(_design_answer(request), request)
     check_degree_and_symmetry(result.schedule, request)
-    links, nodes = request.failures
-    if result.ranking is not None or not (nodes or (links and not request.is_measured)):
+    link_failures, node_failures = request.failures
+    asks_for_failures = node_failures or (link_failures and not request.is_measured)
+    if result.ranking is not None or not asks_for_failures:
         return result  # the schedule is meant for real links, and so simulates no failures
     if request.learn:
         request.caller.note("the search assumed reliable links; the failures were added afterwards")
-    failing = add_failures(result.schedule, links, nodes, request.seed)
+    failing = add_failures(result.schedule, link_failures, node_failures, request.seed)
     if diverges(failing.rule):
         request.caller.note(DIVERGES)
     return replace(result, schedule=failing, search=None)
@@ -294,10 +296,14 @@ def rank(request: Request) -> Recommendation:
     """Rank the candidates of all sources that serve a request, by the measure of its goal."""
     _require_loss_rates(request)
     judge = JUDGE_BY_TASK[request.form.task](request)
-    with few_threads(request.nodes) if request.form.for_training else nullcontext():
+    thread_limit = few_threads(request.nodes) if request.form.for_training else nullcontext()
+    with thread_limit:
         for source in sources_for(request):
             why = source.obstacle(request)
-            for candidate in [Candidate(source.name, {}, False, why)] if why else source.candidates(judge):
+            if why:
+                judge.add(Candidate(source.name, {}, False, why))
+                continue
+            for candidate in source.candidates(judge):
                 judge.add(candidate)
                 del candidate  # free the schedule of a loser before the next one is built
     if request.form.task is Task.EXACT_MEAN:

@@ -29,18 +29,22 @@ def check_option_combinations(request: Request, *, plots: bool = False) -> None:
     Traceback (most recent call last):
     topokit.request.caller.RefusedError: edges: it only applies with learn: add learn
     """
-    groups = (
+    # These generators run one after the other, and only up to the first refusal.
+    refusals = chain(
         _exact_mean_refusals(request),
         _unused_option_refusals(request),
         _training_only_refusals(request, plots),
         _conflicts(request),
         _time_prediction_refusals(request),
         _renumbering_refusals(request),
+        _learn_refusals(request),
+        # The last two depend on the links, which only a valid request may design.
+        _exact_mean_link_refusals(request),
+        _time_limit_refusals(request),
     )
-    # The last two depend on the links, which only a valid request may design.
-    for option, why in chain(
-        *groups, _learn_refusals(request), _exact_mean_link_refusals(request), _time_limit_refusals(request)
-    ):
+    first = next(refusals, None)
+    if first is not None:
+        option, why = first
         raise request.caller.refusal(option, why)
 
 
@@ -81,7 +85,9 @@ def _exact_mean_link_refusals(request: Request) -> Refusals:
 
 def _unused_option_refusals(request: Request) -> Refusals:
     """Refuse an option that has no effect without another."""
-    is_named, is_optimal = request.entry is not None, request.optimises  # unknown names raise an error here
+    # Unknown names of topologies and weights raise an error here.
+    is_named = request.entry is not None
+    is_optimal = request.optimises
     if not request.learn:
         for option in options_that_are_set(
             objective=request.objective, period=request.period, **request.edge_limits, workers=request.workers
@@ -100,12 +106,9 @@ def _unused_option_refusals(request: Request) -> Refusals:
             yield option, ONLY_OPTIMAL_WEIGHTS_REASON
     if request.pin and not request.renumbers:
         yield "pin", "it only applies when nodes are renumbered: pass {keep} or {place}"
-    if (
-        request.network is None
-        and len(hosts := options_that_are_set(host_edges=request.host_edges, nodes_per_host=request.nodes_per_host))
-        == 1
-    ):
-        yield hosts[0], "without a network, pass {host_edges} and {nodes_per_host} together"
+    host_options = options_that_are_set(host_edges=request.host_edges, nodes_per_host=request.nodes_per_host)
+    if request.network is None and len(host_options) == 1:
+        yield host_options[0], "without a network, pass {host_edges} and {nodes_per_host} together"
 
 
 def _topology_parameter_refusals(request: Request, is_named: bool) -> Refusals:
@@ -191,7 +194,8 @@ def _renumbering_refusals(request: Request) -> Refusals:
 
 def _learn_refusals(request: Request) -> Refusals:
     """Refuse what the search of `learn` does not support."""
-    if (search := request.form.search) is None:
+    search = request.form.search
+    if search is None:
         return
     if request.objective == "disagreement" and request.label_counts is None:
         yield "objective", "the disagreement depends on the nodes' data: pass {label_counts}"
@@ -222,8 +226,7 @@ def _time_limit_refusals(request: Request) -> Refusals:
     """Refuse a time limit if nothing would use it."""
     if request.time_limit is None or request.optimises or request.learn or request.place:
         return
-    if not (
-        request.form.ranks and any(source.searches and not source.obstacle(request) for source in sources_for(request))
-    ):
-        where = "with {learn} or {place}, and in a ranking for {graph} or {label_counts}"
-        yield "time_limit", f"{ONLY_OPTIMAL_WEIGHTS_REASON}, or to searches: {where}"
+    if request.form.ranks and any(source.searches and not source.obstacle(request) for source in sources_for(request)):
+        return
+    where = "with {learn} or {place}, and in a ranking for {graph} or {label_counts}"
+    yield "time_limit", f"{ONLY_OPTIMAL_WEIGHTS_REASON}, or to searches: {where}"

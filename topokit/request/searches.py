@@ -76,7 +76,9 @@ def learn_schedule(request: Request) -> tuple[Schedule, LearnedGraph | None]:
 
 
 def _check_objective_and_period(request: Request) -> None:
-    objective, period, known = request.objective, request.period, (*OBJECTIVES, "seconds", "disagreement")
+    objective = request.objective
+    period = request.period
+    known = (*OBJECTIVES, "seconds", "disagreement")
     if objective is not None and objective not in known:
         raise InputError(f"unknown objective {objective!r}; {choices(objective, known)}")
     if period is not None and not re.fullmatch("auto|[1-9][0-9]{0,5}", str(period)):
@@ -84,7 +86,10 @@ def _check_objective_and_period(request: Request) -> None:
 
 
 def _build_limits(request: Request) -> Limits:
-    nodes, network, caller, allowed = request.nodes, request.network, request.caller, None
+    nodes = request.nodes
+    network = request.network
+    caller = request.caller
+    allowed = None
     if request.links is not None:
         graph = request.links.merged()
         if graph.is_directed():
@@ -108,7 +113,8 @@ def _build_limits(request: Request) -> Limits:
         per_host = request.nodes_per_host
         if per_host is not None and nodes % per_host:
             raise InputError(f"{nodes} nodes cannot be split into hosts of {per_host}; expected a divisor of {nodes}")
-        limits = NamedLimits(nodes, hosts=None if per_host is None else np.arange(nodes) // per_host, **given)
+        hosts = None if per_host is None else np.arange(nodes) // per_host
+        limits = NamedLimits(nodes, hosts=hosts, **given)
     limits.require()
     return limits
 
@@ -116,28 +122,36 @@ def _build_limits(request: Request) -> Limits:
 def _learn_one_graph(limits: Limits, request: Request) -> tuple[Schedule, LearnedGraph]:
     """Search for the single graph that minimizes the objective."""
     # On regular graphs, uniform weights equal Metropolis-Hastings weights.
-    suits = {name: name for name in OBJECTIVES} | {"auto": "fmmc", "sdp": "fdla", "uniform": "metropolis-hastings"}
-    limit, weighted = request.design_time_limit, dict(request.weight_options)
+    objective_by_weights = {name: name for name in OBJECTIVES}
+    objective_by_weights |= {"auto": "fmmc", "sdp": "fdla", "uniform": "metropolis-hastings"}
+    limit = request.design_time_limit
+    weight_options = dict(request.weight_options)
     if request.optimises and limit is not None:  # reserve time to optimize the weights of the resulting graph
-        limit, weighted["time_limit"] = SEARCH_TIME_SHARE * limit, (1 - SEARCH_TIME_SHARE) * limit
-    named = request.topology is not None  # learned:degree=3 is the same graph here as in every other command
-    rule = "" if named or request.weights is None else find_weighting(request.weights).name
+        weight_options["time_limit"] = (1 - SEARCH_TIME_SHARE) * limit
+        limit = SEARCH_TIME_SHARE * limit
+    is_named = request.topology is not None  # learned:degree=3 is the same graph here as in every other command
+    rule = ""
+    if not is_named and request.weights is not None:
+        rule = find_weighting(request.weights).name
     learned_graph = learn(
         limits,
-        request.objective or suits.get(rule, "laplacian"),
-        searches=searches_of_name(limits.nodes) if named else None,
+        request.objective or objective_by_weights.get(rule, "laplacian"),
+        searches=searches_of_name(limits.nodes) if is_named else None,
         seed=request.seed,
         time_limit=limit,
         workers=_worker_count(limits.nodes, request),
         progress=request.caller.progress,
     )
-    if (request.max_degree, request.edges, request.host_edges, request.links, request.network) == (None,) * 5:
+    constraints = (request.max_degree, request.edges, request.host_edges, request.links, request.network)
+    if all(constraint is None for constraint in constraints):
         advice = "without a limit, the complete graph is best; for a sparse one, pass {max_degree} or {edges}"
         request.caller.note(request.caller.spelled(advice))
-    schedule = graph_schedule(learned_graph, request.weights, weight_options=weighted)
-    if named and (notes := notes_on_search(learned_graph)):
-        request.caller.note(f"{request.topology}: {notes[0]}")
-        schedule = schedule.recording(notes=notes)
+    schedule = graph_schedule(learned_graph, request.weights, weight_options=weight_options)
+    if is_named:
+        notes = notes_on_search(learned_graph)
+        if notes:
+            request.caller.note(f"{request.topology}: {notes[0]}")
+            schedule = schedule.recording(notes=notes)
     return schedule, learned_graph
 
 
@@ -155,15 +169,23 @@ def _learn_graph_for_data(limits: Limits, request: Request) -> Schedule:
 
 
 def _worker_count(nodes: int, request: Request) -> int:
-    brief = request.design_time_limit is not None and request.design_time_limit < MIN_SECONDS_FOR_WORKERS
-    return request.workers or (1 if nodes <= MAX_NODES_WITHOUT_WORKERS or brief else usable_cores())
+    if request.workers:
+        return request.workers
+    is_brief = request.design_time_limit is not None and request.design_time_limit < MIN_SECONDS_FOR_WORKERS
+    if nodes <= MAX_NODES_WITHOUT_WORKERS or is_brief:
+        return 1
+    return usable_cores()
 
 
 def _learn_round_sequence(limits: Limits, request: Request, time_limit: float | None) -> LearnedSequence:
+    default_degree = 1 if request.network is None else limits.nodes - 1
+    period = None
+    if request.period is not None and request.period != "auto":
+        period = int(request.period)
     return learn_sequence(
         limits.nodes,
-        degree=request.max_degree or (1 if request.network is None else limits.nodes - 1),
-        period=None if request.period in (None, "auto") else int(request.period or 0),
+        degree=request.max_degree or default_degree,
+        period=period,
         allowed=limits.pairs,
         network=request.network,
         message_bytes=request.message_bytes or "",
@@ -176,8 +198,10 @@ def _learn_round_sequence(limits: Limits, request: Request, time_limit: float | 
 
 def _learn_fastest_on_network(limits: Limits, request: Request, network: Network) -> Schedule:
     """Search for both a sequence of rounds and one graph, and return the one that reaches consensus sooner."""
-    size, limit = request.message_bytes or "", request.design_time_limit
-    begin, sequence = time.monotonic(), None
+    size = request.message_bytes or ""
+    limit = request.design_time_limit
+    start_time = time.monotonic()
+    sequence = None
     if options_that_are_set(**request.edge_limits) or request.weights not in (None, *SEQUENCE_WEIGHTS):
         request.caller.note(
             "the edge limits or weights that you passed only apply to one graph, so no sequence of rounds is tried"
@@ -189,11 +213,19 @@ def _learn_fastest_on_network(limits: Limits, request: Request, network: Network
             request.caller.note(f"found no sequence of rounds: {error}")
     if sequence is not None and sequence.stopped == "interrupt":
         return sequence_schedule(sequence)
-    left = None if limit is None else max(0.1, limit - (time.monotonic() - begin))
+    seconds_left = None
+    if limit is not None:
+        seconds_left = max(0.1, limit - (time.monotonic() - start_time))
     workers = _worker_count(limits.nodes, request)
     try:
         graph = learn_on_network(
-            network, size, limits, seed=request.seed, time_limit=left, workers=workers, progress=request.caller.progress
+            network,
+            size,
+            limits,
+            seed=request.seed,
+            time_limit=seconds_left,
+            workers=workers,
+            progress=request.caller.progress,
         )
     except KeyboardInterrupt:
         if sequence is None:
@@ -212,4 +244,6 @@ def _learn_fastest_on_network(limits: Limits, request: Request, network: Network
     with suppress(InputError):  # a ring all-reduce may be impossible if links are missing
         note += f", a ring all-reduce {allreduce_seconds(network, size):.4g} s"
     request.caller.note(note)
-    return sequence_schedule(sequence) if (sequence.seconds or 0) < seconds else one_graph
+    if (sequence.seconds or 0) < seconds:
+        return sequence_schedule(sequence)
+    return one_graph

@@ -31,24 +31,29 @@ def settings_for(rule: Kind, counts: LabelCounts | None, rounds_per_step: int = 
     >>> [settings_for(design(name, 12).rule, None) for name in ("ring", "directed-ring")]
     [{'correct_drift': True}, {}]
     """
-    corrects = may_drift(counts) and (
-        _random_peers_mix_well(rule) or stable_drift_correction(rule, rounds_per_step) is not None
-    )
+    corrects = False
+    if may_drift(counts):
+        corrects = _random_peers_mix_well(rule) or stable_drift_correction(rule, rounds_per_step) is not None
     return training_keywords(rounds_per_step, corrects=corrects)
 
 
 def _random_peers_mix_well(rule: Kind) -> bool:
     """Return whether new random peers mix so well that the correction is stable. Drawing their rounds is slow."""
-    factor = expected_contraction(rule) if isinstance(rule, Drawn) and rule.mixing == "doubly-stochastic" else None
-    return factor is not None and factor.value <= MAX_SAFE_CONTRACTION
+    if not isinstance(rule, Drawn) or rule.mixing != "doubly-stochastic":
+        return False
+    contraction = expected_contraction(rule)
+    return contraction is not None and contraction.value <= MAX_SAFE_CONTRACTION
 
 
 def training_keywords(rounds_per_step: int, *, corrects: bool) -> dict[str, Any]:
     """Return the keywords for training with or without a correction. Several rounds per step get 8-bit messages."""
-    settings: dict[str, Any] = {"correct_drift": True} if corrects else {}
-    return settings | (
-        {"rounds_per_step": int(rounds_per_step), "message_dtype": "int8"} if rounds_per_step > 1 else {}
-    )
+    settings: dict[str, Any] = {}
+    if corrects:
+        settings["correct_drift"] = True
+    if rounds_per_step > 1:
+        settings["rounds_per_step"] = int(rounds_per_step)
+        settings["message_dtype"] = "int8"
+    return settings
 
 
 def may_drift(counts: LabelCounts | None) -> bool:
@@ -67,10 +72,10 @@ def stable_drift_correction(rule: Kind, rounds_per_step: int) -> DriftRule | Non
     if not isinstance(rule, Failing):
         return drift
     # The mixer gets the schedule without failures, and a simulation gets both.
-    is_stable = drift.limit >= GAIN_MARGIN_WITH_FAILURES * LEAST_LIMIT and stable_drift_correction(
-        rule.base, rounds_per_step
-    )
-    return drift if is_stable else None
+    has_margin = drift.limit >= GAIN_MARGIN_WITH_FAILURES * LEAST_LIMIT
+    if has_margin and stable_drift_correction(rule.base, rounds_per_step):
+        return drift
+    return None
 
 
 def heterogeneity(counts: LabelCounts | None) -> float:
@@ -78,7 +83,10 @@ def heterogeneity(counts: LabelCounts | None) -> float:
     if counts is None:
         return 0.0
     bias = counts.bias
-    return min(float(np.square(bias).sum(axis=1).mean() / (1 - 1 / max(bias.shape[1], 2))), 1.0)
+    classes = max(bias.shape[1], 2)
+    mean_squared_bias = np.square(bias).sum(axis=1).mean()
+    with_one_class_per_node = 1 - 1 / classes
+    return min(float(mean_squared_bias / with_one_class_per_node), 1.0)
 
 
 def amplification_reason(rounds_per_step: int) -> str:

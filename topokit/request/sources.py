@@ -43,11 +43,9 @@ class Source(NamedTuple):
 
 
 def _why_no_sequence_search(request: Request) -> str | None:
-    return (
-        f"not searched above {MAX_NODES_FOR_SEQUENCE_SEARCH} nodes"
-        if request.nodes > MAX_NODES_FOR_SEQUENCE_SEARCH
-        else None
-    )
+    if request.nodes > MAX_NODES_FOR_SEQUENCE_SEARCH:
+        return f"not searched above {MAX_NODES_FOR_SEQUENCE_SEARCH} nodes"
+    return None
 
 
 def _why_no_tree_packing(request: Request) -> str | None:
@@ -59,14 +57,17 @@ def _why_no_tree_packing(request: Request) -> str | None:
         return "not tried with failures"
     if request.rounds_per_step > 1:
         return "not tried with several rounds per step"
-    return None if request.trees else "not tried: only gossip topologies were requested"
+    if not request.trees:
+        return "not tried: only gossip topologies were requested"
+    return None
 
 
 def _tree_candidates_on_links(judge: Judge) -> Iterable[Candidate]:
     """Return the trees on given links. Without a network, the ranking has the exact mean as its reference instead."""
     if judge.request.network is None:
         return []
-    if why := _why_no_tree_packing(judge.request):
+    why = _why_no_tree_packing(judge.request)
+    if why:
         return [Candidate(TREE_PACKING, {}, False, why)]
     return families.tree_packing_candidates(judge)
 
@@ -74,13 +75,15 @@ def _tree_candidates_on_links(judge: Judge) -> Iterable[Candidate]:
 def _why_no_round_search(request: Request) -> str | None:
     if request.label_counts is None and not isinstance(request.link_failures, LinkLosses):
         return "not searched without label counts or each link's loss rate, where new random peers are closer"
-    return (
-        f"not searched above {MAX_NODES_FOR_ROUND_SEARCH} nodes" if request.nodes > MAX_NODES_FOR_ROUND_SEARCH else None
-    )
+    if request.nodes > MAX_NODES_FOR_ROUND_SEARCH:
+        return f"not searched above {MAX_NODES_FOR_ROUND_SEARCH} nodes"
+    return None
 
 
 def _why_no_search_for_data(request: Request) -> str | None:
-    return "not searched without label counts" if request.label_counts is None else None
+    if request.label_counts is None:
+        return "not searched without label counts"
+    return None
 
 
 SOURCES = (
@@ -119,7 +122,7 @@ SOURCES = (
         Scope.GIVEN_LINKS,
         LEARNED_ROUNDS,
         on_links.why_too_large_to_search,
-        True,
+        searches=True,
     ),
     Source(on_links.all_links_candidates, Task.AGREEMENT | Task.TRAINING, Scope.GIVEN_LINKS, searches=True),
     Source(on_links.graph_topology_candidates, Task.AGREEMENT | Task.TRAINING, Scope.GIVEN_LINKS),

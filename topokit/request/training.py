@@ -65,27 +65,36 @@ class TrainingRecommendation(Recommendation):
     @property
     def condition(self) -> str:
         """The failures that the ranking assumes, such as " if 10% of the links fail"; usually empty."""
-        return f" if {failure_words(*self.failures)} fail" if any(self.failures) else ""
+        if not any(self.failures):
+            return ""
+        return f" if {failure_words(*self.failures)} fail"
 
     @property
     def by_peers(self) -> list[Candidate]:
         """The best candidate for each number of peers that was tried, if it beats all with fewer peers."""
-        fitting = ([c for c in self.candidates if c.ranked and _peer_count(c) <= peers] for peers in self.peers_tried)
-        return list({c.label: c for each in fitting for c in _sort_by_trained_distance(each)[:1]}.values())
+        best_by_label = {}
+        for peers in self.peers_tried:
+            fitting = [c for c in self.candidates if c.ranked and _peer_count(c) <= peers]
+            if fitting:
+                best = _sort_by_trained_distance(fitting)[0]
+                best_by_label[best.label] = best
+        return list(best_by_label.values())
 
     @property
     def enough(self) -> Candidate:
         """The candidate of `by_peers` after which more peers hardly help."""
-        price = MIN_GAIN_PER_PEER * _ranking_distance(self.by_peers[0])
-        return min(self.by_peers, key=lambda candidate: _ranking_distance(candidate) + price * _peer_count(candidate))
+        price_per_peer = MIN_GAIN_PER_PEER * _ranking_distance(self.by_peers[0])
+        return min(
+            self.by_peers, key=lambda candidate: _ranking_distance(candidate) + price_per_peer * _peer_count(candidate)
+        )
 
     @property
     def baselines(self) -> list[Candidate]:
         """The best candidates of the usual choices, such as MATCHA on given links. They may have too many peers."""
         measured = sorted((c for c in self.candidates if c.steady_distance is not None), key=_ranking_distance)
         names = (MATCHA, ALL_LINKS) if self.on_links else ("one-peer-exponential", "ring")
-        found = (next((c for c in measured if c.name == name), None) for name in names)
-        return [candidate for candidate in found if candidate is not None]
+        best_of_names = (next((c for c in measured if c.name == name), None) for name in names)
+        return [candidate for candidate in best_of_names if candidate is not None]
 
     @property
     def finalists(self) -> list[Candidate]:
@@ -95,17 +104,19 @@ class TrainingRecommendation(Recommendation):
         """
         if self.best is None:
             return []
-        best, *others = {c.label: c for c in (self.best, *self._rival_candidates(), *self.baselines)}.values()
-        rivals = enumerate(others, start=1)
-        return [
-            best,
-            *(replace(c, schedule=_record_rival_place(c.schedule, c.name, k)) for k, c in rivals if c.schedule),
-        ]
+        by_label = {c.label: c for c in (self.best, *self._rival_candidates(), *self.baselines)}
+        best, *others = by_label.values()
+        finalists = [best]
+        for place, other in enumerate(others, start=1):
+            if other.schedule:
+                finalists.append(replace(other, schedule=_record_rival_place(other.schedule, other.name, place)))
+        return finalists
 
     def _rival_candidates(self) -> list[Candidate]:
         """Return the best candidate for each number of peers, and the best other topology with as few peers."""
         best, *others = (c for c in self.candidates if c.ranked)
-        return [*self.by_peers, *[c for c in others if c.name != best.name and _peer_count(c) <= _peer_count(best)][:1]]
+        other_topologies = [c for c in others if c.name != best.name and _peer_count(c) <= _peer_count(best)]
+        return self.by_peers + other_topologies[:1]
 
     def equals(self, candidate: Candidate) -> list[Candidate]:
         """Return the other candidates that have no more peers, and at most 10 % more distance."""
@@ -119,11 +130,13 @@ class TrainingRecommendation(Recommendation):
         if self.best is None:
             return super().sentence()
         limit = f"at most {count(_peer_count(self.best), 'peer')} per round"
-        limit += f" and {self.rounds_per_step} rounds per step" if self.rounds_per_step > 1 else ""
+        if self.rounds_per_step > 1:
+            limit += f" and {self.rounds_per_step} rounds per step"
         return f"{self.best.label} keeps the nodes' models closest with {limit}{self.condition}{self.doubt}"
 
     def _value_and_error(self, candidate: Candidate) -> tuple[float, float]:
-        if (score := _distance_as_trained(candidate)) is not None:
+        score = _distance_as_trained(candidate)
+        if score is not None:
             return score, TOLERANCE * score / 2
         return _ranking_distance(candidate), candidate.steady_distance_error or 0
 
@@ -141,10 +154,7 @@ class TrainingRecommendation(Recommendation):
     def _table_with_measures(self, measures: dict[str, str]) -> tuple[list[str], list[list[Any]]]:
         """Return the table with these headings and attributes of the candidates before the reason."""
         columns = {"topology": "label", "peers": "max_degree", "messages": "messages_per_round", **measures}
-        return ["", *columns, "why"], [
-            [place if c.ranked else "out", *(getattr(c, name) for name in columns.values()), c.why]
-            for place, c in enumerate(self.candidates, start=1)
-        ]
+        return self._table_of_attributes(columns | {"why": "why"})
 
 
 def _distance_as_trained(candidate: Candidate) -> float | None:
@@ -153,18 +163,21 @@ def _distance_as_trained(candidate: Candidate) -> float | None:
 
 
 def _ranking_distance(candidate: Candidate) -> float:
-    return round(
-        _distance_as_trained(candidate) or candidate.steady_distance or 0, 9
-    )  # so that all machines break ties alike
+    distance = _distance_as_trained(candidate) or candidate.steady_distance or 0
+    return round(distance, 9)  # so that all machines break ties alike
 
 
 def _sort_by_trained_distance(candidates: Iterable[Candidate]) -> list[Candidate]:
     """Sort by the distance as trained. Within its sampling error, and without one, `plain_step_sort_key` decides."""
-    left, ordered = sorted(candidates, key=plain_step_sort_key), []
-    while scores := [_distance_as_trained(c) or 0 for c in left if c.ranked]:
-        close = (1 + TOLERANCE) * min(scores)
-        ordered.append(left.pop(next(k for k, score in enumerate(scores) if score <= close)))
-    return ordered + left
+    presorted = sorted(candidates, key=plain_step_sort_key)
+    remaining = [candidate for candidate in presorted if candidate.ranked]
+    ordered = []
+    while remaining:
+        distances = [_distance_as_trained(candidate) or 0 for candidate in remaining]
+        tie_limit = (1 + TOLERANCE) * min(distances)
+        first_within_limit = next(k for k, distance in enumerate(distances) if distance <= tie_limit)
+        ordered.append(remaining.pop(first_within_limit))
+    return ordered + [candidate for candidate in presorted if not candidate.ranked]
 
 
 def _record_rival_place(schedule: Schedule, name: str, place: int) -> Schedule:
@@ -186,7 +199,9 @@ def plain_step_sort_key(c: Candidate) -> tuple[object, ...]:
 def with_node_names(schedule: Schedule, request: Request) -> Schedule:
     """Add the nodes' names, by which `topokit train` finds the hosts and the label counts."""
     names = request.names
-    return schedule if names is None else schedule.recording(labels=list(names))
+    if names is None:
+        return schedule
+    return schedule.recording(labels=list(names))
 
 
 class TrainingJudge(Judge):
@@ -235,54 +250,66 @@ class TrainingJudge(Judge):
             schedule = schedule.recording(memory=self.memory)
         if self.request.rounds_per_step > 1:
             schedule = schedule.recording(rounds_per_step=int(self.request.rounds_per_step))
-        request, candidate, rule = self.request, candidate_from_schedule(name, parameters, schedule), schedule.rule
+        request = self.request
+        rule = schedule.rule
+        rounds_per_step = request.rounds_per_step
+        candidate = candidate_from_schedule(name, parameters, schedule)
         why_excluded = why_outside_limits(candidate, self.most_peers, request.undirected)
         if why_excluded is not None and request.graph is None:  # on given links, the baselines may break the limits
             return replace(candidate, ranked=False, why=why_excluded)
         if not request.form.is_free and amplifies(rule):
             return replace(candidate, ranked=False, why=amplification_reason(request.rounds_per_step))
         try:
-            failing, per_step = self._with_failures(rule), request.rounds_per_step
+            failing = self._with_failures(rule)
             distance, margin = estimate_distance(
-                failing, request.label_counts, memory=self.memory, rounds_per_step=per_step
+                failing, request.label_counts, memory=self.memory, rounds_per_step=rounds_per_step
             )
         except (InputError, ConvergenceError) as error:
             return replace(candidate, ranked=False, why=str(error))
-        if period := rule.period:
+        period = rule.period
+        if period:
             messages = sum(map(rule.messages, range(period))) / period / request.nodes
             why = "one graph" if period == 1 else f"a period of {period} rounds"
         else:
-            messages, why = float(expected_messages(rule).mean()), "new peers in every round"
+            messages = float(expected_messages(rule).mean())
+            why = "new peers in every round"
         candidate = replace(
             candidate, steady_distance=distance, steady_distance_error=margin, messages_per_round=messages
         )
-        # The settings need a simulation of their own, so they wait until they are read.
-        settings: Any = (
-            partial(settings_for, failing, request.label_counts, per_step)
-            if distance
-            else training_keywords(per_step, corrects=False)
-        )
-        settings = {} if distance and self._ranks_as_trained else settings  # `add` finds them
+        settings: Any
+        if not distance:
+            settings = training_keywords(rounds_per_step, corrects=False)
+        elif self._ranks_as_trained:
+            settings = {}  # `add` finds them
+        else:
+            # They need a simulation of their own, so they wait until they are read.
+            settings = partial(settings_for, failing, request.label_counts, rounds_per_step)
         return replace(candidate, ranked=why_excluded is None, why=why_excluded or why, settings=settings)
 
     def _with_failures(self, rule: Kind) -> Kind:
-        return Failing(rule, *self.request.failures, self.request.seed) if any(self.request.failures) else rule
+        if any(self.request.failures):
+            return Failing(rule, *self.request.failures, self.request.seed)
+        return rule
 
     def add(self, candidate: Candidate) -> None:
-        """Let a candidate compete. On given links, first measure it with its settings."""
-        super().add(self._measure_with_settings(candidate) if self._ranks_as_trained else candidate)
+        """Add a candidate to the ranking. On given links, first measure it with its settings."""
+        if self._ranks_as_trained:
+            candidate = self._measure_with_settings(candidate)
+        super().add(candidate)
 
     def _measure_with_settings(self, candidate: Candidate) -> Candidate:
         if not candidate.steady_distance or candidate.schedule is None:
             return replace(candidate, score=candidate.steady_distance)
-        rule, per_step = self._with_failures(candidate.schedule.rule), self.request.rounds_per_step
-        drift = stable_drift_correction(rule, per_step)
-        score = corrected_distance(Steps(rule, per_step), drift, self.request.label_counts, MEMORY)
-        return replace(candidate, score=score, settings=training_keywords(per_step, corrects=drift is not None))
+        rule = self._with_failures(candidate.schedule.rule)
+        rounds_per_step = self.request.rounds_per_step
+        drift = stable_drift_correction(rule, rounds_per_step)
+        score = corrected_distance(Steps(rule, rounds_per_step), drift, self.request.label_counts, MEMORY)
+        return replace(candidate, score=score, settings=training_keywords(rounds_per_step, corrects=drift is not None))
 
     def build_ranking(self) -> TrainingRecommendation:
         """Rank the candidates that were added."""
-        request, candidates = self.request, _sort_by_trained_distance(self.candidates)
+        request = self.request
+        candidates = _sort_by_trained_distance(self.candidates)
         ranking = TrainingRecommendation(
             request.nodes,
             tuple(candidates),
