@@ -1,4 +1,4 @@
-"""The calls that somebody writes without reading the manual."""
+"""Calls that a user would try without reading the manual either work or name the right call."""
 
 from dataclasses import replace
 
@@ -24,7 +24,7 @@ def test_a_proof_is_true_only_if_the_schedule_is_exact(name, nodes, exact):
     assert bool(topokit.prove_exact_averaging(design(name, nodes))) is exact
 
 
-def test_other_verdicts_have_truth_values():
+def test_other_proofs_convert_to_bool():
     assert [bool(analyze("one-peer-exponential", n).windows) for n in (8, 12)] == [True, False]
     report = analyze("tree-push-pull", 7)
     refuted = report.having(push_pull=replace(report.push_pull, status="false"))
@@ -44,7 +44,7 @@ def test_metrics_accept_every_form_of_a_schedule(ring):
     assert topokit.simulate_consensus(ring, 1, nodes=8, start=[1, -1] * 4) == pytest.approx([1, 1 / 3])
 
 
-def test_a_graph_takes_weights():
+def test_metrics_of_a_graph_accept_the_weights_keyword():
     path = nx.path_graph(5)
     mu = nx.laplacian_spectrum(path)
     found = [analyze(path, weights="laplacian").spectral_gap, topokit.spectral_gap(path, weights="laplacian")]
@@ -85,7 +85,7 @@ def test_every_schedule_of_a_plot_gets_its_own_label():
         (lambda: topokit.prove_exact_averaging("random-matching", 8), "random rounds"),
     ],
 )
-def test_a_wrong_guess_says_what_would_be_right(call, advice):
+def test_errors_for_misplaced_arguments_name_the_right_call(call, advice):
     with pytest.raises(InputError, match=advice):
         call()
 

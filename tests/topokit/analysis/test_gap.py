@@ -41,7 +41,7 @@ def check_everywhere(schedule, expected):
 @pytest.mark.parametrize(
     "name", ["ring", "grid", "complete", "exponential", "one-peer-exponential", "base-2", "ceca-2p"]
 )
-def test_named_topologies(name):
+def test_the_gap_of_named_topologies_matches_its_definition(name):
     schedule = design(name, 12)
     check_everywhere(schedule, by_definition(schedule))
 
@@ -76,13 +76,13 @@ def test_a_gap_that_takes_too_long_is_a_lower_bound_and_says_so(monkeypatch):
 
 
 @pytest.mark.parametrize("dense_limit", [1000, 10])
-def test_push_sum_has_the_gap_of_the_long_run(monkeypatch, dense_limit):
+def test_push_sum_has_the_asymptotic_gap(monkeypatch, dense_limit):
     monkeypatch.setattr("topokit.spectral.periods.DENSE_LIMIT", dense_limit)
     schedule = topokit.design_graph(nx.gnp_random_graph(80, 0.1, seed=1, directed=True), "push-sum")
     check_everywhere(schedule, 1 - np.sort(np.abs(np.linalg.eigvals(product_of(schedule))))[-2])
 
 
-def test_random_rounds_have_the_gap_of_the_expected_square():
+def test_the_gap_of_random_rounds_follows_from_the_expected_squared_error():
     rounds = directed(8, 2).rounds
     square = sum(W.to_dense().T @ W.to_dense() for W in rounds) / 2
     schedule = Schedule.of(Sampled(rounds, [0.5, 0.5], seed=0))
@@ -90,7 +90,7 @@ def test_random_rounds_have_the_gap_of_the_expected_square():
     assert "per round, in expectation" in str(topokit.analyze(schedule))
 
 
-def test_a_tiny_gap_keeps_its_digits():
+def test_a_tiny_gap_has_a_small_relative_error():
     gap = Report.of(design("ring", 50_000).rule).gap_per_round
     assert gap == pytest.approx(4 / 3 * np.sin(np.pi / 50_000) ** 2, rel=1e-10, abs=0)
 

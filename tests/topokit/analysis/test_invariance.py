@@ -124,7 +124,7 @@ def assert_same(one, other, paths):
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("case", [case for case in CASES if "drawn" not in case])  # a sampler names no nodes
-def test_renumbering_the_nodes(case, seed):
+def test_metrics_are_invariant_under_renumbering_the_nodes(case, seed):
     schedule, report = analysed(case, seed)
     other = topokit.analyze(Schedule.of(renumbered_rule(schedule.rule, seed)))
     assert_same(report, other, OF_SEQUENCE + OF_PERIOD)
@@ -136,7 +136,7 @@ def test_renumbering_the_nodes(case, seed):
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("case", [case for case in CASES if case not in RULES or RULES[case].name == "cyclic"])
-def test_repeating_the_period(case, seed):
+def test_metrics_of_the_sequence_are_invariant_under_repeating_the_period(case, seed):
     schedule, report = analysed(case, seed)
     times = (30, 70, 2, 3, 7, 10)[seed]
     other = topokit.analyze(Schedule.of(with_rounds(schedule.rule, lambda rounds: rounds * times)))
@@ -153,7 +153,7 @@ def test_repeating_the_period(case, seed):
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("case", CASES)
-def test_saving_and_reading(case, seed, tmp_path):
+def test_metrics_are_unchanged_after_saving_and_loading(case, seed, tmp_path):
     schedule, report = analysed(case, seed)
     path = tmp_path / ("schedule.json", "schedule.npz", "schedule.json.gz")[seed % 3]
     schedule.save(path)

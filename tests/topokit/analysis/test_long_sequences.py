@@ -81,7 +81,7 @@ def test_a_round_that_cancels_the_largest_error_reveals_the_tiny_ones(monkeypatc
         assert 0 < topokit.spectral_gap(rounds) < gap
 
 
-def test_two_copies_are_accurate():
+def test_the_gap_with_two_copies_agrees_with_high_precision():
     rounds = [from_rows(np.kron([[1, 0], [1, 0]], to_rows(W))) for W in trace("symmetric", 4, 120)]
     report = Report.of(Cyclic(rounds, copies=2, mixing="row-stochastic"))
     assert report.spectral_gap == pytest.approx(1 - norm_per_round(rounds, 2), rel=1e-10)
@@ -102,7 +102,7 @@ def test_an_exact_round_counts_after_the_error_has_become_tiny(change, status):
 
 
 @pytest.mark.parametrize("exact_parts", [0, 1, 2])
-def test_the_worst_start_of_a_long_period_is_that_of_trying_all(monkeypatch, exact_parts):
+def test_the_worst_start_round_equals_that_of_an_exhaustive_search(monkeypatch, exact_parts):
     rounds = trace("symmetric", 5, 17)
     for place in (12, 3)[:exact_parts]:
         rounds[place:place] = design("base-2", 5).rounds

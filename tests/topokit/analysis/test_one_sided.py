@@ -98,7 +98,7 @@ def plots(case, _):
 @pytest.mark.parametrize("check", [reports, functions, exports, pytest.param(plots, marks=pytest.mark.integration)])
 @pytest.mark.parametrize("rule", ["push-sum", "neighbour-mean"])
 @pytest.mark.parametrize("period", PERIODS)
-def test_everything_agrees(period, rule, check, tmp_path):
+def test_all_functions_agree_with_numpy_on_one_sided_weights(period, rule, check, tmp_path):
     check(Case(PERIODS[period], rule), tmp_path)
 
 
@@ -111,7 +111,7 @@ def skewed(nodes):
 
 
 @pytest.mark.parametrize("dense", [True, pytest.param(False, marks=pytest.mark.integration)])
-def test_a_sensitive_rate_is_unknown(dense, monkeypatch):
+def test_an_ill_conditioned_rate_is_reported_as_unknown(dense, monkeypatch):
     monkeypatch.setattr(push_sum, "is_small", lambda _: dense)
     monkeypatch.setattr(push_sum, "MAX_WORK", 1e7)
     for nodes in range(8, 40) if dense else [45]:

@@ -1,4 +1,4 @@
-"""`topokit.analysis.report`: closed forms, and plain numpy as the second opinion."""
+"""`topokit.analysis.report`: metrics against closed forms and dense NumPy."""
 
 import json
 import pickle
@@ -120,7 +120,7 @@ def test_a_matrix_that_is_not_normal_has_no_slem_and_says_why():
         ([[-0.5, 1.5], [1.5, -0.5]], "nonnegative", "W[0, 0] is -1/2"),
     ],
 )
-def test_what_does_not_hold_comes_with_its_place(matrix, fact, fault):
+def test_a_violated_property_names_the_offending_entry(matrix, fact, fault):
     report = analyze(np.array(matrix))
     assert getattr(report, fact) is False
     assert fault in report.faults[fact]
@@ -135,7 +135,7 @@ def test_what_does_not_hold_comes_with_its_place(matrix, fact, fault):
         ([[1.0, 0.0], [0.5, 0.5]], "node 1 cannot reach node 0"),
     ],
 )
-def test_a_matrix_is_refused_as_its_file_is(tmp_path, function, matrix, fault):
+def test_an_invalid_matrix_gives_the_same_error_as_an_array_and_as_a_file(tmp_path, function, matrix, fault):
     np.save(tmp_path / "W.npy", matrix)
     for what in (np.array(matrix), tmp_path / "W.npy"):
         with pytest.raises(ScheduleError, match=fault):
@@ -155,7 +155,7 @@ def test_a_matrix_that_never_averages_says_so():
     assert any("did not drop 1000-fold" in note for note in report.notes)
 
 
-def test_what_is_too_expensive_is_left_out_with_a_reason(monkeypatch):
+def test_metrics_over_the_work_limit_are_skipped_with_a_note(monkeypatch):
     monkeypatch.setattr(costs, "MAX_SIMULATED_WORK", 10)
     schedule = design("base-2", 6)
     with monkeypatch.context() as small:
@@ -219,7 +219,7 @@ def test_a_report_is_a_frozen_dataclass(name):
         report.slem = 0.0
 
 
-def test_a_random_schedule_reports_what_its_rules_say():
+def test_the_report_of_random_matchings_matches_their_closed_forms():
     report = analyze(design("random-matching", 12))
     assert (report.kind, report.period, report.rounds) == ("sampled", None, ())
     assert report.expected_contraction == pytest.approx(1 / 2 - 1 / 22, abs=1e-15)
@@ -239,7 +239,7 @@ def test_a_random_schedule_reports_what_its_rules_say():
         ("ring", 8, {}, "false", None, 32),
     ],
 )
-def test_when_averages_are_exact(name, nodes, parameters, status, exact_after, worst):
+def test_the_report_has_the_round_after_which_averaging_is_exact(name, nodes, parameters, status, exact_after, worst):
     report = analyze(design(name, nodes, **parameters))
     assert (report.exact_averaging.status, report.exact_after, report.worst_case_rounds) == (status, exact_after, worst)
     assert (f"exact after {exact_after} rounds, proved" in str(report)) == (exact_after is not None)
@@ -257,7 +257,7 @@ def test_push_sum_and_push_pull_are_told_apart():
     assert pulled.simulated_rounds is None
 
 
-def test_every_computed_figure_is_a_field_that_is_computed_when_read():
+def test_every_metric_is_a_lazy_field():
     computed = {name for name in dir(Metrics) if not name.startswith("_") and Metrics.computes(name)}
     assert computed == {each.name for each in fields(Report) if each.metadata.get("lazy")} - {"notes"}
     lazy = Report.of(design("hypercube", 16).rule)

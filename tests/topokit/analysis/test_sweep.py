@@ -26,7 +26,7 @@ def gap(schedule):
     return 1 - (norm if norm > 1e-12 else 0)
 
 
-def test_there_is_a_row_for_each_size_and_for_each_seed_of_what_is_drawn():
+def test_there_is_a_row_for_each_size_and_each_seed_of_a_random_topology():
     rows = topokit.compare(FAMILIES, [8, 16], seeds=3, seed=5).rows
     assert [(row["name"], row["nodes"], row["seed"]) for row in rows] == [
         *((name, nodes, None) for name in FAMILIES[:2] for nodes in (8, 16)),
@@ -40,7 +40,7 @@ def test_there_is_a_row_for_each_size_and_for_each_seed_of_what_is_drawn():
         assert row["gap_per_round"] == pytest.approx(gap(schedule), abs=1e-12)
 
 
-def test_only_what_is_asked_for_is_computed(monkeypatch):
+def test_only_the_selected_columns_are_computed(monkeypatch):
     def refuse(*_, **__):
         pytest.fail("nobody asked for this")
 
@@ -50,7 +50,7 @@ def test_only_what_is_asked_for_is_computed(monkeypatch):
     assert topokit.compare("ring", 8, columns=["gap", "symmetric"]).rows[0]["symmetric"] is True
 
 
-def test_every_column_is_what_the_report_says():
+def test_selected_columns_equal_those_of_the_full_table():
     for name in ("ring", "one-peer-exponential", "random-matching"):
         [whole] = topokit.compare(name, 12).rows
         [row] = topokit.compare(name, 12, columns=list(whole)).rows
@@ -62,7 +62,7 @@ def test_every_column_is_what_the_report_says():
     ("name", "exact"),
     [("ring", "no"), ("one-peer-exponential", "proved"), ("random-matching", None), ("de-bruijn", "after 4")],
 )
-def test_cells_follow_from_each_other(name, exact):
+def test_the_cells_of_a_row_are_consistent(name, exact):
     schedule, network = topokit.design(name, 16), Network.uniform(16, "100MB/s", "1ms")
     table = topokit.compare(schedule, network=network, message_bytes=5e7)
     row = table.rows[0]
@@ -96,7 +96,7 @@ def test_a_note_says_if_a_smaller_gap_needs_fewer_rounds():
     assert "dense has a smaller gap than exact, but reduces the error 1000-fold in fewer rounds (3 against 9)" in note
 
 
-def test_columns_without_anything_to_say_are_left_out():
+def test_empty_columns_are_left_out():
     [row] = topokit.compare("ring", 16).rows
     assert {"seconds_per_round", "bytes_per_node"}.isdisjoint(row)
     assert len({column.heading for column in columns()}) == len(columns())
@@ -129,7 +129,7 @@ def test_a_learned_graph_is_compared_too():
     assert (row["gap_per_round"], row["weights"]) == (pytest.approx(4 / 7), "laplacian")  # the Petersen graph
 
 
-def test_tables_for_people_show_the_mean_and_the_spread():
+def test_printed_tables_show_the_mean_and_the_range_over_seeds():
     table = topokit.compare(["ring", "random-regular"], 16, seeds=4, columns=["gap", "period"])
     gaps = [row["gap_per_round"] for row in table.rows[1:]]
     spread = f"{np.mean(gaps):.4g} ({min(gaps):.4g} to {max(gaps):.4g})"
@@ -162,7 +162,7 @@ def test_only_formulas_in_labels_are_latex(label, latex):
     assert topokit.compare({label: "ring"}, 4, columns=["period"]).to_latex().splitlines()[4] == rf"{latex} & 1 \\"
 
 
-def test_pandas_is_asked_for_only_where_it_is_needed(monkeypatch):
+def test_only_to_pandas_requires_pandas(monkeypatch):
     table = topokit.compare("ring", [8, 16])
     monkeypatch.setitem(sys.modules, "pandas", SimpleNamespace(DataFrame=lambda rows, columns: (rows, columns)))
     assert table.to_pandas() == (table.rows, ["name", "nodes", "weights", "seed", "gap_per_round"])
@@ -189,7 +189,7 @@ def test_the_figure_shows_means_in_a_band():
     ("columns", "message"),
     [(["gaps"], "there is no column 'gaps'; the columns are name,"), (["messages_"], "several columns match")],
 )
-def test_columns_that_are_not_clear_are_refused(columns, message):
+def test_unknown_and_ambiguous_columns_are_refused(columns, message):
     with pytest.raises(InputError, match=message):
         topokit.compare("ring", 8, columns=columns)
 

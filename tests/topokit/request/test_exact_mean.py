@@ -144,7 +144,7 @@ def test_too_many_rounds_are_refused_before_the_search(name, monkeypatch):
         exact_mean(name, 5000, max_degree=1)
 
 
-def test_names_survive_and_the_seed_decides_the_rounds():
+def test_node_names_are_kept_and_the_seed_determines_the_rounds():
     graph = nx.florentine_families_graph()
     schedule = exact_mean(graph, max_degree=1).best.schedule
     assert set(schedule.labels) == set(graph)

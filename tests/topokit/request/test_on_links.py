@@ -30,7 +30,7 @@ def only(monkeypatch, *functions):
     ],
     ids=["labels", "labels on a network", "loss rates"],
 )
-def test_a_search_that_knows_more_beats_a_blind_one(known, where, short_searches, monkeypatch):
+def test_a_search_with_more_information_beats_one_without(known, where, short_searches, monkeypatch):
     only(monkeypatch, on_links.search_rounds_per_peer_count, fast_links.search_on_fast_links)
     failures = {name: value for name, value in known.items() if name != "label_counts"}
 
@@ -74,7 +74,7 @@ def test_what_the_time_limit_left_out_is_listed():
 
 
 @pytest.mark.parametrize(("rival", "is_doubted"), [(0.13, True), (0.15, False), (0.05, False)])
-def test_a_lead_within_the_errors_is_named(rival, is_doubted):
+def test_a_lead_within_the_sampling_error_is_mentioned(rival, is_doubted):
     found = [
         Candidate(name, {}, True, "", max_degree=peers, steady_distance=value, steady_distance_error=0.03)
         for name, peers, value in (("first", 1, 0.08), ("second", 2, rival))

@@ -95,7 +95,7 @@ def test_no_named_schedule_needs_fewer_messages_than_the_recommended_one(periodi
                 assert candidate.score == count_by_brute_force(candidate.schedule)
 
 
-def test_what_to_rank_by_can_be_chosen(periodic):
+def test_fewest_selects_the_metric_of_the_ranking(periodic):
     found = recommend(12, fewest="rounds")
     ranked = [c.rounds for c in found.candidates if c.ranked and c.name != "complete"]
     assert ranked == sorted(ranked)
@@ -120,7 +120,7 @@ def test_refusals(arguments, message):
 
 
 @pytest.mark.slow
-def test_a_short_search_beats_what_has_a_name(periodic, monkeypatch):
+def test_a_short_search_beats_the_named_topologies(periodic, monkeypatch):
     monkeypatch.setattr(sources, "MAX_NODES_FOR_SEQUENCE_SEARCH", 7)
     best = recommend(7, max_degree=2).best
     assert (best.name, best.parameters) == ("learned-sequence", {"period": 3, "max_degree": 2, "seed": 0})
@@ -128,7 +128,7 @@ def test_a_short_search_beats_what_has_a_name(periodic, monkeypatch):
 
 
 @pytest.mark.parametrize("nodes", [2, 12])
-def test_every_topology_is_named_once_and_those_that_are_out_say_why(nodes):
+def test_every_topology_is_listed_once_and_unranked_ones_have_a_reason(nodes):
     candidates = [c for c in recommended(nodes).candidates if c.name not in ("learned-sequence", "tree-packing")]
     names = [TOPOLOGIES.resolve(c.name)[0].name for c in candidates]
     assert sorted(names) == sorted(entry.name for entry in TOPOLOGIES.values() if entry.ranked)
@@ -144,7 +144,7 @@ def test_every_topology_is_named_once_and_those_that_are_out_say_why(nodes):
 
 
 @pytest.mark.parametrize("limits", [{"max_degree": 1}, {"max_degree": 3, "undirected": True}])
-def test_limits_are_kept(limits):
+def test_ranked_candidates_respect_the_limits(limits):
     ranked = [c for c in recommended(12, **limits).candidates if c.ranked]
     assert ranked
     for candidate in ranked:
@@ -156,7 +156,7 @@ def test_limits_are_kept(limits):
             assert "undirected" not in limits or (dense == dense.T).all()
 
 
-def test_where_nothing_fits_it_says_what_would():
+def test_if_nothing_fits_the_sentence_names_the_smallest_degree():
     out = (
         Candidate("torus", {}, False, "too much", max_degree=4),
         Candidate("ring", {}, False, "too much", max_degree=2),
@@ -193,7 +193,7 @@ def test_a_network_with_shared_cards_prefers_messages_inside_hosts(periodic):
 
 
 @pytest.mark.integration
-def test_what_a_network_cannot_carry_is_out(periodic):
+def test_topologies_that_need_a_missing_link_are_unranked(periodic):
     hosts = tuple(Host(f"h{k}", (k,)) for k in range(4))
     both_ways = [(k, (k + step) % 4) for k in range(4) for step in (1, 3)]
     ring = Network(hosts, tuple(Link(*ends, 1e8) for ends in both_ways))

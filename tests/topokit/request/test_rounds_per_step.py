@@ -70,7 +70,7 @@ def test_random_rounds_have_about_the_distance_of_their_products(name):
 
 @pytest.mark.parametrize(("rounds", "dense_nodes"), [(1, 64), (2, 0), (3, 64), (4, 0)])
 @pytest.mark.parametrize("is_fixed", [False, True])
-def test_the_limit_is_where_the_products_become_unstable(rounds, dense_nodes, is_fixed, monkeypatch):
+def test_the_gain_limit_is_where_the_products_become_unstable(rounds, dense_nodes, is_fixed, monkeypatch):
     monkeypatch.setattr(drift, "DENSE_NODES", dense_nodes)
     schedule = design("grid", 12, weights="laplacian") if is_fixed else pairs(nx.lollipop_graph(5, 5), 0.8)
     rule = drift_rule(schedule.rule, "", rounds_per_step=rounds)
@@ -147,6 +147,6 @@ def test_other_values_than_a_few_whole_rounds_are_refused(function):
             function("ring", 6, rounds_per_step=rounds)
 
 
-def test_agreement_has_no_steps():
+def test_rounds_per_step_is_refused_for_agreement():
     with pytest.raises(InputError, match="only training has steps"):
         recommend(6, rounds_per_step=2)
