@@ -57,14 +57,18 @@ class Pair:
     """
 
     def __init__(self, dynamics: Dynamics, x: Sequence[Tensor], lead: Sequence[Tensor], scale: FloatArray) -> None:
-        self.dynamics, self.x, self.lead, self.scale = dynamics, x, lead, scale
+        self.dynamics = dynamics
+        self.x = x
+        self.lead = lead
+        self.scale = scale
 
     @torch.no_grad()
     def mix(self, elapsed: float) -> None:
         """Let x and x~ approach each other for the time `elapsed`, in units of one gradient."""
         if not self.lead:
             return
-        share, scale = -math.expm1(-2 * self.dynamics.eta * elapsed) / 2, float(self.scale[0])
+        share = -math.expm1(-2 * self.dynamics.eta * elapsed) / 2  # of x~ - x, by which each copy moves
+        scale = float(self.scale[0])
         for x, lead in zip(self.x, self.lead, strict=True):
             x.add_(lead, alpha=scale * share)
         self.scale[0] = scale * (1 - 2 * share)
@@ -80,8 +84,9 @@ class Pair:
         `differences` is this node's x minus the partner's x, or the reverse if `sign` is -1. It is computed from the
         values that were sent, so gradient steps taken since then are preserved.
         """
-        alpha, ahead = self.dynamics.alpha, self.dynamics.alpha_tilde - self.dynamics.alpha
+        alpha = self.dynamics.alpha
+        lead_alpha = self.dynamics.alpha_tilde - alpha
         for x, m in zip(self.x, differences, strict=True):
             x.sub_(m, alpha=sign * alpha)
         for lead, m in zip(self.lead, differences, strict=False):
-            lead.sub_(m, alpha=sign * ahead / float(self.scale[0]))
+            lead.sub_(m, alpha=sign * lead_alpha / float(self.scale[0]))

@@ -30,7 +30,8 @@ class AllReduce(Averaging):
         """Sum the values of this rank's nodes, all-reduce the sum, and give every node the mean over all nodes."""
         assert isinstance(transport, RankTransport), "only a process group has an all-reduce"
         nodes = self.members.living
-        self.members.count_bytes(nodes * ring_bytes(nodes, sum(x[:1].nbytes for x in block.values)))
+        row_bytes = sum(x[:1].nbytes for x in block.values)
+        self.members.count_bytes(nodes * ring_bytes(nodes, row_bytes))
         totals = [_local_sum(x) for x in block.values]
         factor = self.own_factor
         if factor != 1:
@@ -42,5 +43,8 @@ class AllReduce(Averaging):
 
 
 def _local_sum(x: Tensor) -> Tensor:
-    total = x if len(x) == 1 else sum_of_rows(x).unsqueeze(0)
-    return total.to(sum_type(x.dtype))
+    """Return the sum of the rows as one row, in at least float32."""
+    dtype = sum_type(x.dtype)
+    if len(x) == 1:
+        return x.to(dtype)
+    return sum_of_rows(x).unsqueeze(0).to(dtype)

@@ -18,4 +18,8 @@ def arithmetic_of(state: Mapping[str, Any]) -> int:
     >>> [arithmetic_of(state) for state in ({}, {"unscaled": False}, {"arithmetic": CURRENT})]
     [0, 1, 2]
     """
-    return int(state.get("arithmetic", UNSCALED if state.get("unscaled", True) else MERGED_PAIRS))
+    if "arithmetic" in state:
+        return int(state["arithmetic"])
+    if state.get("unscaled", True):
+        return UNSCALED
+    return MERGED_PAIRS

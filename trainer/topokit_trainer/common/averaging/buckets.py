@@ -100,11 +100,10 @@ class BucketMean(ABC):
         self._errors.update({parameter: [] for parameter in earlier})
         bounds = list(pairwise(accumulate(map(len, earlier.values()), initial=0)))
         for block in blocks:
-            covered = {
-                parameter: error[max(block.start - start, 0) : block.stop - start]
-                for (parameter, error), (start, stop) in zip(earlier.items(), bounds, strict=True)
-                if max(start, block.start) < min(stop, block.stop)
-            }
+            covered = {}
+            for (parameter, error), (start, stop) in zip(earlier.items(), bounds, strict=True):
+                if max(start, block.start) < min(stop, block.stop):
+                    covered[parameter] = error[max(block.start - start, 0) : block.stop - start]
             sizes = [len(error) for error in covered.values()]
             errors = torch.cat(list(covered.values())).to(dtype)
             for parameter, view in zip(covered, errors.split(sizes), strict=True):
@@ -125,7 +124,8 @@ class FourBitBuckets(BucketMean):
     def _split(self, bucket: Tensor, parameters: Sequence[Tensor]) -> Iterator[Part]:
         matrices = [matrix for parameter in parameters for matrix in matrices_of(real_values(parameter))]
         # With gloo, one block is encoded while others travel. With NCCL, more blocks would only add launches.
-        blocks = list(blocks_of(matrices, NCCL_BLOCK if self._world.backend == "nccl" else layout.BLOCK))
+        block_size = NCCL_BLOCK if self._world.backend == "nccl" else layout.BLOCK
+        blocks = list(blocks_of(matrices, block_size))
         sizes = [sum(rows * columns for rows, columns in block) for block in blocks]
         spans = [slice(*bound) for bound in pairwise(accumulate(sizes, initial=0))]
         moved = self._move_errors(parameters, spans, torch.float32)
@@ -135,24 +135,29 @@ class FourBitBuckets(BucketMean):
     def _plan(self, tiles: IntArray) -> FourBitPlan:
         """Return one plan for all pieces of a block, so that they share their launches and transfers."""
         trees = self._trees
-        count = piece_count(int(message_bytes(tiles).sum()), len(trees), max(tree.depth for tree in trees))
-        pieces = divide_tiles(tiles, trees, 1 if is_all_to_all(trees) else min(PIECES, count))
-        shares = [
-            TileShare(route, part, first=piece)
-            for piece, parts in enumerate(pieces)
-            for route, part in zip(self._routes, parts, strict=True)
-        ]
+        depth = max(tree.depth for tree in trees)
+        count = min(PIECES, piece_count(int(message_bytes(tiles).sum()), len(trees), depth))
+        if is_all_to_all(trees):
+            count = 1
+        shares = []
+        for piece, tiles_by_tree in enumerate(divide_tiles(tiles, trees, count)):
+            for route, tree_tiles in zip(self._routes, tiles_by_tree, strict=True):
+                shares.append(TileShare(route, tree_tiles, first=piece))
         return FourBitPlan(shares, self._world.device)
 
     def _average_(
         self, plan: FourBitPlan, errors: Tensor, gradients: Tensor, turn: int, transport: RankTransport
     ) -> None:
         transport.announce(plan.receives)
-        values = gradients.float() if gradients.is_cpu else gradients  # or each stage would convert them
+        values = gradients
+        if gradients.is_cpu:
+            values = gradients.float()  # or each stage would convert them
         stages = FourBitMean(plan, values[None], errors[None], self._world.size).stages()
         post = next(stages, None)
         while post is not None:
-            post = resumed(stages, transport.start(*post)())
+            wait = transport.start(*post)
+            post = resumed(stages, wait())
+            del wait  # it holds the received messages
         if values is not gradients:
             gradients.copy_(values)
 
@@ -180,7 +185,9 @@ class TreeBuckets(BucketMean):
         self._averaging = TreeMean(members, trees, compressor)
         self._with_header = WithHeader(self._averaging) if has_unused else None
         # Uncompressed gradients in half precision are summed in float32, but travel in their own dtype.
-        self._casts = {} if compressor else {dtype: TreeMean(members, trees, cast) for dtype, cast in CASTS.items()}
+        self._casts: dict[torch.dtype, TreeMean] = {}
+        if not compressor:
+            self._casts = {dtype: TreeMean(members, trees, cast) for dtype, cast in CASTS.items()}
         self._roles = Roles(model)
         size = sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
         self._whole_model = Fragment([], Layout([]), size)
@@ -231,7 +238,8 @@ class TreeBuckets(BucketMean):
         if block.errors:
             self._average_compressed_(block, sizes, transport)
         else:
-            Pipeline(self._casts.get(gradients.dtype, self._averaging), transport, [block]).advance(1.0)
+            averaging = self._casts.get(gradients.dtype, self._averaging)
+            Pipeline(averaging, transport, [block]).advance(1.0)
         gradients.copy_(values)
 
     def _average_compressed_(self, block: ExchangeBlock, sizes: list[int], transport: Transport) -> None:
@@ -257,6 +265,7 @@ def _keep_unused_(means: Sequence[Tensor], errors: Sequence[Tensor], is_unused: 
 
 
 def _fill_unless_finite_(tensors: Sequence[Tensor], number: Tensor, value: float) -> None:
+    """Fill the tensors with `value` if the scalar `number` is NaN or Inf."""
     if number.is_cpu and isfinite(number.item()):  # on a GPU, reading the number would wait for the device
         return
     overflow = ~number.isfinite()

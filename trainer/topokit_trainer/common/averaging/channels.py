@@ -39,14 +39,17 @@ class Channels:
 
     def __init__(self, schedule: Schedule) -> None:
         self.nodes = n = schedule.nodes
-        parts = _numbered_edges(schedule)
-        self.edges = np.unique(np.concatenate(parts))
-        open_in = np.stack([np.isin(self.edges, part) for part in parts])
-        when = np.unique(np.packbits(open_in, axis=0), axis=1, return_inverse=True)[1].reshape(-1)
+        groups = _numbered_edges(schedule)
+        self.edges = np.unique(np.concatenate(groups))
+        is_in_group = np.stack([np.isin(self.edges, group) for group in groups])
+        # Edges that are in the same groups have the same pattern.
+        _, pattern = np.unique(np.packbits(is_in_group, axis=0), axis=1, return_inverse=True)
         # Channels of a sender are numbered in the order in which they first open.
-        first, sender = open_in.argmax(axis=0), self.edges % n
-        channels, number = np.unique(np.stack((sender, first, when)), axis=1, return_inverse=True)
-        self._channel = number.reshape(-1) - np.searchsorted(channels[0], sender)
+        first_group = is_in_group.argmax(axis=0)
+        sender = self.edges % n
+        channel_keys = np.stack((sender, first_group, pattern.reshape(-1)))
+        channels, channel_of_edge = np.unique(channel_keys, axis=1, return_inverse=True)
+        self._channel = channel_of_edge.reshape(-1) - np.searchsorted(channels[0], sender)
         self.count = int(self._channel.max(initial=0)) + 1
 
     def of(self, receiver: IntArray, sender: IntArray) -> IntArray:
@@ -104,20 +107,22 @@ class ChannelPlans:
 
     def __init__(self, schedule: Schedule, world: World, kept: int = 1) -> None:
         self.channels = channels = Channels(schedule)
-        self._schedule, self._world = schedule, world
+        self._schedule = schedule
+        self._world = world
         self.local = world.local_nodes(schedule.nodes)
         self._split = split = world.split(schedule.nodes)
         self.rows = channels.count * len(self.local)
         self._most_rows = channels.count * int(split.sizes.max())  # of any rank
         receiver, sender = np.divmod(channels.edges, channels.nodes)
-        leaves, row = self._place_of(sender, receiver)
-        self.everything, _ = route_rows(world.rank, leaves, row, split.rank_of[receiver], self.rows)
+        sender_rank, row = self._place_of(sender, receiver)
+        self.everything, _ = route_rows(world.rank, sender_rank, row, split.rank_of[receiver], self.rows)
         self._arriving = _arrivals(self.everything, self._most_rows)
         rank, row = np.divmod(self._arriving, self._most_rows)
         numbers, node_on_rank = np.divmod(row, split.sizes[rank])
         nodes = split.starts[rank] + node_on_rank
         self.arriving: list[tuple[int, int]] = list(zip(nodes.tolist(), numbers.tolist(), strict=True))
-        self._kept = lru_cache(kept if schedule.period is None else 1024)(self._round)
+        cache_size = kept if schedule.period is None else 1024
+        self._kept = lru_cache(cache_size)(self._round)
 
     def node_of(self, row: int) -> tuple[int, int]:
         """Return the node and the channel number that row `row` of this rank's tensors belongs to.
@@ -130,7 +135,9 @@ class ChannelPlans:
     def __call__(self, round_number: int) -> ChannelRound:
         """Return this rank's plan for a round."""
         period = self._schedule.period
-        return self._kept(round_number if period is None else round_number % period)
+        if period is not None:
+            round_number %= period
+        return self._kept(round_number)
 
     def _place_of(self, node: IntArray, receiver: IntArray) -> tuple[IntArray, IntArray]:
         """Return the rank that holds each node, and the row on that rank of the node's channel to `receiver`."""
@@ -138,19 +145,27 @@ class ChannelPlans:
         rank = split.rank_of[node]
         return rank, self.channels.of(receiver, node) * split.sizes[rank] + split.row_of[node]
 
-    def _round(self, place: int) -> ChannelRound:
-        receiver, sender, weight = off_diagonal(self._schedule.round(place))
-        (arrives, own), (leaves, row) = self._place_of(receiver, sender), self._place_of(sender, receiver)
-        channel = row // self._split.sizes[leaves]
-        order = np.lexsort((sender, channel, own))  # sort each row's neighbours by channel, then by node
-        arrives, own, leaves, row = (part[order] for part in (arrives, own, leaves, row))
-        route, index = route_rows(self._world.rank, leaves, row, arrives, self.rows)
-        fan_out = np.bincount(row[leaves == self._world.rank], minlength=self.rows)
-        rows, mine = np.flatnonzero(fan_out), arrives == self._world.rank
-        index = np.where(index < self.rows, np.searchsorted(rows, index), index - self.rows + rows.size)
-        operator = MixingOperator(rows.size, np.searchsorted(own[mine], [*rows, self.rows]), index, weight[order][mine])
-        kept = np.searchsorted(self._arriving, _arrivals(route, self._most_rows))
-        return ChannelRound(route, operator, rows, rows % len(self.local), fan_out[rows], kept)
+    def _round(self, round_number: int) -> ChannelRound:
+        rank = self._world.rank
+        receiver, sender, weight = off_diagonal(self._schedule.round(round_number))
+        receiver_rank, receiver_row = self._place_of(receiver, sender)
+        sender_rank, sender_row = self._place_of(sender, receiver)
+        channel = sender_row // self._split.sizes[sender_rank]
+        order = np.lexsort((sender, channel, receiver_row))  # sort each row's neighbours by channel, then by node
+        receiver_rank, receiver_row = receiver_rank[order], receiver_row[order]
+        sender_rank, sender_row = sender_rank[order], sender_row[order]
+
+        route, index = route_rows(rank, sender_rank, sender_row, receiver_rank, self.rows)
+        fan_out = np.bincount(sender_row[sender_rank == rank], minlength=self.rows)
+        open_rows = np.flatnonzero(fan_out)
+        # The operator sees only the open rows, followed by the received rows.
+        index = np.where(index < self.rows, np.searchsorted(open_rows, index), index - self.rows + open_rows.size)
+        is_received_here = receiver_rank == rank
+        indptr = np.searchsorted(receiver_row[is_received_here], [*open_rows, self.rows])
+        operator = MixingOperator(open_rows.size, indptr, index, weight[order][is_received_here])
+        remote_rows = np.searchsorted(self._arriving, _arrivals(route, self._most_rows))
+        owners = open_rows % len(self.local)
+        return ChannelRound(route, operator, open_rows, owners, fan_out[open_rows], remote_rows)
 
 
 class LinkEnds:
@@ -170,16 +185,20 @@ class LinkEnds:
     """
 
     def __init__(self, schedule: Schedule, world: World) -> None:
-        n, self.local = schedule.nodes, world.local_nodes(schedule.nodes)
-        self._rank, self._rank_of = world.rank, world.split(n).rank_of
-        edges, opened = np.unique(np.concatenate(_numbered_edges(schedule)), return_index=True)
-        edges = edges[np.lexsort((opened, edges % n))]
+        n = schedule.nodes
+        self.local = world.local_nodes(n)
+        self._rank = world.rank
+        self._rank_of = world.split(n).rank_of
+        edges, first_use = np.unique(np.concatenate(_numbered_edges(schedule)), return_index=True)
+        edges = edges[np.lexsort((first_use, edges % n))]
         neighbour, owner = np.divmod(edges, n)
         ascending = np.argsort(edges)
         back = ascending[np.searchsorted(edges, owner * n + neighbour, sorter=ascending)]  # the other end of each link
         bounds = np.searchsorted(owner, np.arange(self.local.start, self.local.stop + 1)).tolist()
         self._here = slice(bounds[0], bounds[-1])
-        self.owner, self.neighbour, self._back = owner[self._here], neighbour[self._here], back[self._here]
+        self.owner = owner[self._here]
+        self.neighbour = neighbour[self._here]
+        self._back = back[self._here]
         self.of_nodes = [slice(first - bounds[0], last - bounds[0]) for first, last in pairwise(bounds)]
 
     def route(self, ends: IntArray) -> tuple[Route, IntArray]:
@@ -188,14 +207,16 @@ class LinkEnds:
         Return the route, and for each endpoint the index of the opposite endpoint's row. Local rows are indexed first,
         followed by the received rows.
         """
-        back, peer = self._back[ends], self._rank_of[self.neighbour[ends]]
-        away = peer != self._rank
-        arriving = np.sort(back[away])
-        place = np.searchsorted(ends, back - self._here.start)
-        place[away] = ends.size + np.searchsorted(arriving, back[away])
-        peers = np.unique(peer[away]).tolist()
+        opposite = self._back[ends]
+        peer = self._rank_of[self.neighbour[ends]]
+        is_remote = peer != self._rank
+        arriving = np.sort(opposite[is_remote])
+        opposite_row = np.searchsorted(ends, opposite - self._here.start)
+        opposite_row[is_remote] = ends.size + np.searchsorted(arriving, opposite[is_remote])
+        peers = np.unique(peer[is_remote]).tolist()
         sends = {other: np.flatnonzero(peer == other) for other in peers}
-        return Route(sends, {other: np.sort(back[rows]) for other, rows in sends.items()}), place
+        receives = {other: np.sort(opposite[rows]) for other, rows in sends.items()}
+        return Route(sends, receives), opposite_row
 
 
 def require_channels(schedule: Schedule, algorithm: str) -> None:
@@ -238,4 +259,6 @@ def _numbered_edges(schedule: Schedule) -> list[IntArray]:
 def _arrivals(route: Route, most_rows: int) -> IntArray:
     """Return an ID for each row that this rank receives: ``sender's rank * most_rows + row index on the sender``."""
     parts = [peer * most_rows + there for peer, there in sorted(route.receives.items())]
-    return np.concatenate(parts) if parts else np.zeros(0, dtype=np.int64)
+    if not parts:
+        return np.zeros(0, dtype=np.int64)
+    return np.concatenate(parts)

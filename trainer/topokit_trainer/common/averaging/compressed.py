@@ -95,7 +95,10 @@ class CompressedRounds:
 
     def restart(self, rows: ParameterRows) -> None:
         """Start new public estimates at the values of `rows`. The ranks exchange them before the next round."""
-        start = [stack[0].to(sum_type(stack.dtype)) if self._wide else stack[0] for stack in rows.gather()]
+        if self._wide:
+            start = [stack[0].to(sum_type(stack.dtype)) for stack in rows.gather()]
+        else:
+            start = [stack[0] for stack in rows.gather()]
         pieces = [Piece(slot.stack, slot.columns, slot.place.shape, start[slot.stack].dtype) for slot in rows.slots]
         self._replicas = Replicas(self._plans, Codec(pieces, self._make, seed=0), self._engine, start, self._triggered)
         self._in_sync = False
@@ -136,7 +139,8 @@ class CompressedRounds:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a saved state. In the next round, each rank sends its public estimates to its peers."""
-        self.gamma, self._in_sync = state["gamma"], False
+        self.gamma = state["gamma"]
+        self._in_sync = False
         for own, saved in zip(self._replicas.own, state["replicas"], strict=True):
             own.copy_(saved)
 
@@ -144,12 +148,12 @@ class CompressedRounds:
 def theoretical_step(matrix: MixingMatrix, omega: float) -> float:
     """Return the consensus step size from the proof of SQuARM-SGD (Singh et al. 2021), given the contraction omega."""
     least = float(np.linalg.eigvalsh(matrix.to_dense())[0])
-    if (gap := 1 - slem(matrix)) < 1e-12:
-        why = (
-            "has the eigenvalue -1; use --consensus-step tuned, or a number"
-            if least < 1e-12 - 1
-            else "does not connect all nodes"
-        )
+    gap = 1 - slem(matrix)
+    if gap < 1e-12:
+        if least < 1e-12 - 1:
+            why = "has the eigenvalue -1; use --consensus-step tuned, or a number"
+        else:
+            why = "does not connect all nodes"
         raise InputError(f"--consensus-step theory needs a spectral gap, and this mixing matrix {why}")
     beta = 1 - least  # ||I - W||_2
     return 2 * gap * omega / (64 * gap + gap**2 + 16 * beta**2 + 8 * gap * beta**2 - 16 * gap * omega)
@@ -172,8 +176,9 @@ def tuned_step(schedule: Schedule, codec: Codec, make: CompressorFactory, seed: 
         torch.set_num_threads(1)  # the trial vectors are short, so several threads would mostly wait for one another
         trial = _Trial(schedule, codec, make, seed)
         residual = cache(trial.residual)
-        coarse = STEPS.index(min(STEPS[::COARSE], key=residual))
-        return min(STEPS[max(coarse - COARSE + 1, 0) : coarse + COARSE], key=residual) * trial.scale
+        coarse_best = STEPS.index(min(STEPS[::COARSE], key=residual))
+        nearby_steps = STEPS[max(coarse_best - COARSE + 1, 0) : coarse_best + COARSE]
+        return min(nearby_steps, key=residual) * trial.scale
     finally:
         torch.set_num_threads(threads)
 
@@ -193,38 +198,48 @@ class _Trial:
         omegas = _contractions(self.codec, self.start)
         full = Codec(_smaller(shapes, sum(map(torch.Size.numel, shapes))), make, seed)
         columns = full.segments[-1].columns.stop
-        rows = generator.standard_normal((max(1, min(SAMPLE, NUMBERS // columns)), columns), dtype=np.float32)
-        pairs = zip(omegas, _contractions(full, torch.from_numpy(rows)), strict=True)
-        scale = min(large / small if 0 < large < NOISE * small else 1.0 for small, large in pairs)
-        wanted = PATIENCE / max(min(omegas), 1e-6)
-        self.rounds = int(np.clip(wanted, *ROUNDS))
+        sample_count = max(1, min(SAMPLE, NUMBERS // columns))
+        samples = generator.standard_normal((sample_count, columns), dtype=np.float32)
+        full_omegas = _contractions(full, torch.from_numpy(samples))
+        scale = 1.0
+        for omega, full_omega in zip(omegas, full_omegas, strict=True):
+            if 0 < full_omega < NOISE * omega:
+                scale = min(scale, full_omega / omega)
+        needed_rounds = PATIENCE / max(min(omegas), 1e-6)
+        self.rounds = int(np.clip(needed_rounds, *ROUNDS))
         # Reduce the step size further if the trial is too short to reveal divergence.
-        self.scale = scale * min(1.0, ROUNDS[1] / wanted)
+        self.scale = scale * min(1.0, ROUNDS[1] / needed_rounds)
 
     def residual(self, gamma: float) -> float:
         """Return the fraction of the consensus distance left with step size `gamma`; inf if it does not converge."""
         replicas = Replicas(self.plans, self.codec, self.engine, [torch.zeros(self.start.shape[1])], False)
-        x, before, last = self.start.clone(), _distance(self.start), inf
+        x = self.start.clone()
+        initial_distance = _distance(self.start)
+        last_fraction = inf
         for t in range(1, self.rounds + 1):
             x.add_(replicas.exchange([x], t - 1)[0], alpha=gamma)
             if t % (self.rounds // 6) == 0:
-                left = _distance(x) / before
-                # Once the vectors agree, only rounding noise is left, which may grow or shrink.
-                if not (left < last or left < TOLERANCE or t <= self.rounds // 2) or not left < DIVERGED:
+                fraction = _distance(x) / initial_distance
+                if not fraction < DIVERGED:  # also true for NaN
                     return inf
-                last = left
-        return last
+                # Once the vectors agree, only rounding noise is left, which may grow or shrink.
+                is_converging = fraction < last_fraction or fraction < TOLERANCE
+                if t > self.rounds // 2 and not is_converging:
+                    return inf
+                last_fraction = fraction
+        return last_fraction
 
 
 def _contractions(codec: Codec, rows: Tensor) -> list[float]:
     """Measure the contraction omega, 1 - ||x - C(x)||^2 / ||x||^2, of each segment of the codec on `rows`."""
     keys: list[Key] = [(row, 0, 0) for row in range(len(rows))]
     (decoded,) = codec.decode(codec.encode([rows], keys), keys, [rows])
-    shares = []
+    omegas = []
     for segment in codec.segments:
-        part, rest = rows[:, segment.columns], (rows - decoded)[:, segment.columns]
-        shares.append(float(1 - rest.square().sum() / part.square().sum()))
-    return shares
+        values = rows[:, segment.columns]
+        error = (rows - decoded)[:, segment.columns]
+        omegas.append(float(1 - error.square().sum() / values.square().sum()))
+    return omegas
 
 
 def _distance(x: Tensor) -> float:
@@ -237,9 +252,12 @@ def _smaller(shapes: Sequence[torch.Size], room: int) -> list[Piece]:
     `shapes` is sorted by size. Each tensor gets at most an equal part of the elements that remain, and all its
     dimensions shrink by the same factor.
     """
-    pieces, start = [], 0
-    for done, whole in enumerate(shapes):
-        shape = whole if len(whole) < 2 else torch.Size(as_matrix(whole))
+    pieces = []
+    start = 0
+    for done, full_shape in enumerate(shapes):
+        shape = full_shape
+        if len(full_shape) >= 2:
+            shape = torch.Size(as_matrix(full_shape))
         numbers = min(shape.numel(), room // (len(shapes) - done))
         room -= numbers
         factor = (numbers / shape.numel()) ** (1 / max(len(shape), 1))

@@ -36,8 +36,11 @@ class RoundUnderWay:
     """
 
     def __init__(self, plans: Sequence[RoundPlan], messages: PendingMessages) -> None:
-        self.plans, self.start, self.fine = plans, messages.start, messages.fine
-        self._messages, self.can_be_dropped = messages, messages.can_be_dropped
+        self.plans = plans
+        self.start = messages.start
+        self.fine = messages.fine
+        self.can_be_dropped = messages.can_be_dropped
+        self._messages = messages
         self.roundings: Sequence[Rounding] = [EXACT] * len(plans)
         self._received: list[Tensor | None] | None = None
 
@@ -60,8 +63,8 @@ class RoundUnderWay:
         If there are fewer targets than messages, they get the changes of the first ones.
         """
         assert len(targets) <= len(self.plans)
-        each = zip(self.plans, targets, self.wait(), self.start, self.roundings, strict=False)
-        for plan, target, rows, start, rounding in each:
+        per_tensor = zip(self.plans, targets, self.wait(), self.start, self.roundings, strict=False)
+        for plan, target, rows, start, rounding in per_tensor:
             if finite is None:
                 rounding.mix_(plan, target, rows, start)
             else:
@@ -107,15 +110,18 @@ class RoundEngine:
     """
 
     def __init__(self, schedule: Schedule, exchange: Exchange) -> None:
-        self.bytes_per_node, self.counts = 0.0, Counts()
+        self.bytes_per_node = 0.0
+        self.counts = Counts()
         self.scale = 1.0
         self.given_links: GivenLinks | None = None
         self.take_over(schedule, exchange, schedule.copies)
 
     def take_over(self, rounds: Schedule | Survivors, exchange: Exchange, copies: int = 1) -> None:
         """Continue with a new schedule and a new set of ranks."""
-        self.rounds, self.living = rounds, rounds.nodes
-        self.exchange, self.world = exchange, exchange.world
+        self.rounds = rounds
+        self.living = rounds.nodes
+        self.exchange = exchange
+        self.world = exchange.world
         scale = self.scale  # the plans must not refer to the engine, or its buffers would be freed late
         self.plans = RoundPlans(lambda t: towards_identity(rounds.round(t), scale), rounds.period, self.world, copies)
 
@@ -137,8 +143,12 @@ class RoundEngine:
             self.count_messages(plan.messages, tensors)
         routes = [(plan.route, tensors) for plan, tensors in parts]
         lockstep = self.world.size == self.living > 1  # one node on each rank
-        ahead = parts[0][0].upcoming() if early else None
-        return RoundUnderWay(plans, self.exchange.start(routes, lockstep=lockstep, keep=keep, mark=mark, ahead=ahead))
+        upcoming_routes = None
+        if early:
+            first_plan, _ = parts[0]
+            upcoming_routes = first_plan.upcoming()
+        messages = self.exchange.start(routes, lockstep=lockstep, keep=keep, mark=mark, ahead=upcoming_routes)
+        return RoundUnderWay(plans, messages)
 
     def start_rounded(
         self,
@@ -158,7 +168,7 @@ class RoundEngine:
             return self.start((plan, tensors), keep=keep, mark=mark, early=True)
         roundings = list(roundings) * (len(tensors) // len(roundings))
         messages = [rounding.encode(x.detach()) for rounding, x in zip(roundings, tensors, strict=True)]
-        if keep:
+        if keep:  # a rounded message is a copy already
             messages = [x.clone() if rounding is EXACT else x for rounding, x in zip(roundings, messages, strict=True)]
         return self.start_encoded(plan, messages, roundings, mark=mark)
 
@@ -167,10 +177,12 @@ class RoundEngine:
     ) -> RoundUnderWay:
         """Like `start_rounded`, for messages that are encoded already, such as the `RoundUnderWay.start` of a round."""
         checked = [rounding.checked(message) for rounding, message in zip(roundings, messages, strict=True)]
-        fine = mark_(checked, (), known=False) if mark else None
+        is_finite = None
+        if mark:
+            is_finite = mark_(checked, (), known=False)
         under_way = self.start((plan, messages), early=True)  # the messages need no further copy
         under_way.roundings = roundings
-        under_way.fine = fine
+        under_way.fine = is_finite
         return under_way
 
     def transport(self, state: Sequence[Tensor]) -> RankTransport:
@@ -184,10 +196,13 @@ class RoundEngine:
 
     def mean_trees(self) -> tuple[Tree, ...]:
         """Return the trees of an exact mean, for a schedule that has none."""
-        if self.given_links is None:
-            return shallowest_trees(self.living, None if self.world.routes is None else self.linked)
-        routes = self.given_links.routes(self.world)
-        return shallowest_trees(self.living, None if routes is None else routes.linked.item)
+        if self.given_links is not None:
+            routes = self.given_links.routes(self.world)
+            if routes is not None:
+                return shallowest_trees(self.living, routes.linked.item)
+        elif self.world.routes is not None:
+            return shallowest_trees(self.living, self.linked)
+        return shallowest_trees(self.living, None)  # all pairs are linked
 
     def combine(self, *parts: tuple[RoundPlan, Sequence[Tensor]]) -> None:
         """Mix tensors in place, each according to its plan. The messages of all parts are sent concurrently."""
@@ -201,8 +216,8 @@ class RoundEngine:
 
     def count_messages(self, messages: float, tensors: Sequence[Tensor]) -> None:
         """Add traffic to `bytes_per_node`: `messages` messages over all nodes, each with one row of every tensor."""
-        row = sum(tensor.shape[1:].numel() * tensor.element_size() for tensor in tensors)
-        self.count_bytes(messages * row)
+        row_bytes = sum(tensor.shape[1:].numel() * tensor.element_size() for tensor in tensors)
+        self.count_bytes(messages * row_bytes)
 
     def count_bytes(self, size: float) -> None:
         """Add traffic to `bytes_per_node`. `size` is the total number of bytes that all nodes have sent."""

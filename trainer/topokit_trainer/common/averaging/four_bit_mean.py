@@ -102,7 +102,8 @@ class FourBitPlan:
             if stage.encoded:
                 stage.batch = Batch([self._run_of(message) for message in stage.encoded], device)
         self.receives = [_transfers(stage.received) for stage in self.stages]
-        self.decoded = Batch([Run(moved(sent.tiles, -self.columns.start), sent.position) for sent in self.sums], device)
+        sum_runs = [Run(moved(total.tiles, -self.columns.start), total.position) for total in self.sums]
+        self.decoded = Batch(sum_runs, device)
 
     def _plan_reduction(self, share: TileShare) -> _Message:
         """Add the messages towards the root to the stages. Return the message with the sum over all nodes."""
@@ -117,12 +118,16 @@ class FourBitPlan:
                 stage.sent[peer, share.bundle] += [own[sender] for sender in listed_rows(senders)]
             for peer, parents in ascent.receives.items():
                 for parent in parents:
-                    children[parent].append(_Message(share.tiles, size))
-                    stage.received[peer, share.bundle].append(children[parent][-1])
+                    message = _Message(share.tiles, size)
+                    children[parent].append(message)
+                    stage.received[peer, share.bundle].append(message)
         root = share.route.root
-        return _Message(share.tiles, size) if root is None else _Message(share.tiles, size, root, children[root])
+        if root is None:
+            return _Message(share.tiles, size)
+        return _Message(share.tiles, size, root, children[root])
 
     def _plan_broadcast(self, share: TileShare, total: _Message) -> _Message:
+        """Add the messages that pass `total` from the root to all ranks to the stages, and return `total`."""
         route = share.route
         stages = self.stages[share.first + len(route.ascents) :]
         if route.root is None:
@@ -135,6 +140,7 @@ class FourBitPlan:
         return total
 
     def _reserve(self, messages: Sequence[_Message]) -> slice:
+        """Give the messages consecutive positions at the end of the buffer, and return the range that they fill."""
         start = self.buffer_bytes
         for message in messages:
             message.position = self.buffer_bytes
@@ -159,7 +165,10 @@ class FourBitMean:
         self.size = sum(message.size for message in plan.sums)
         self._plan = plan
         self._values = values[:, plan.columns]
-        self._errors = torch.zeros_like(self._values) if errors is None else errors[:, plan.columns]
+        if errors is None:
+            self._errors = torch.zeros_like(self._values)
+        else:
+            self._errors = errors[:, plan.columns]
         self._nodes = nodes
         self._dtype = torch.float32 if values.is_cpu else values.dtype  # the CPU's kernels have only this one
         self._kernels = kernels_for(values.device, self._dtype)
@@ -202,8 +211,11 @@ class FourBitMean:
         parts = [self._buffer[message.span] for bundle in stage.sent.values() for message in bundle]
         if len(parts) > len(stage.sent):
             parts = list(torch.cat(parts).split_with_sizes([size for _, size in _transfers(stage.sent)]))
-        bundles = zip(stage.sent.items(), parts, strict=True)
-        return [(peer, data if self._lost.isdisjoint(bundle) else None) for ((peer, _), bundle), data in bundles]
+        sends: list[Send] = []
+        for ((peer, _), bundle), data in zip(stage.sent.items(), parts, strict=True):
+            is_complete = self._lost.isdisjoint(bundle)
+            sends.append((peer, data if is_complete else None))
+        return sends
 
     def _store(self, stage: _Stage, arrived: Sequence[Tensor | None]) -> None:
         """Put received messages into the buffer. Lost ones become bytes of zero, which encode values of zero."""
@@ -211,7 +223,9 @@ class FourBitMean:
         for bundle, data in zip(stage.received.values(), arrived, strict=True):
             if data is None:
                 self._lost.update(bundle)
-            parts.append(self._buffer.new_zeros(sum(message.size for message in bundle)) if data is None else data)
+                parts.append(self._buffer.new_zeros(sum(message.size for message in bundle)))
+            else:
+                parts.append(data)
         if parts:
             torch.cat(parts, out=self._buffer[stage.incoming])
 

@@ -83,7 +83,9 @@ class SparseGather(Averaging):
         self.results: Results | None = None
         self._sparsity = parse_sparsity(compressor)
         self._local = world.local_nodes(members.living)
-        floods = _floods(members.living, trees, linked) if world.size > 1 else []
+        floods = []
+        if world.size > 1:
+            floods = _floods(members.living, trees, linked)
         self._share_bounds = list(accumulate((flood.share for flood in floods), initial=Fraction(0)))
         self._stages = stages_of(floods, world)
         self.stages = len(self._stages)
@@ -96,7 +98,10 @@ class SparseGather(Averaging):
     def receives(self, block: ExchangeBlock, piece: int) -> list[list[Receive]]:
         """Return, for each stage, the sender's rank and the size in bytes of every message that this rank receives."""
         sizes = [cut.stop - cut.start for cut in self._cuts(self._codec(block).size)]
-        return [[(one.peer, sizes[one.share]) for one in stage.receives if sizes[one.share]] for stage in self._stages]
+        receives = []
+        for stage in self._stages:
+            receives.append([(one.peer, sizes[one.share]) for one in stage.receives if sizes[one.share]])
+        return receives
 
     def run(self, transport: Transport, block: ExchangeBlock, piece: int) -> Iterator[None]:
         """Add the values to the error buffers, compress those buffers, all-gather the messages, and average them."""
@@ -116,7 +121,8 @@ class SparseGather(Averaging):
 
     def _codec(self, block: ExchangeBlock) -> SparseCodec:
         pieces = block.shape.layout.pieces(block.dtypes)
-        return SparseCodec(pieces, self._sparsity.density, self._sparsity.bits, block.arithmetic <= MERGED_PAIRS)
+        merges_pairs = block.arithmetic <= MERGED_PAIRS
+        return SparseCodec(pieces, self._sparsity.density, self._sparsity.bits, merges_pairs)
 
     def _cuts(self, size: int) -> list[slice]:
         """Split a message of `size` bytes into byte ranges, one for each share that is routed separately."""
@@ -132,17 +138,19 @@ class SparseGather(Averaging):
             return [(one, part) for one, part in views if len(part)]
 
         for stage in self._stages:
-            sends: list[Send] = [
-                (one.peer, None if (one.origin, one.share) in lost else to_device(part, self.members.world.device))
-                for one, part in parts(stage.sends)
-            ]
+            sends: list[Send] = []
+            for one, part in parts(stage.sends):
+                if (one.origin, one.share) in lost:
+                    sends.append((one.peer, None))
+                else:
+                    sends.append((one.peer, to_device(part, self.members.world.device)))
             expected = parts(stage.receives)
             wait = transport.start(sends, [(one.peer, len(part)) for one, part in expected])
             yield
             arrived = list(zip(expected, wait(), strict=True))
             lost.update((one.origin, one.share) for (one, _), data in arrived if data is None)
-            found = [(part, data) for (_, part), data in arrived if data is not None]
-            for (part, _), data in zip(found, copies_on_cpu([data for _, data in found]), strict=True):
+            delivered = [(part, data) for (_, part), data in arrived if data is not None]
+            for (part, _), data in zip(delivered, copies_on_cpu([data for _, data in delivered]), strict=True):
                 part.copy_(data)
         return {origin for origin, _ in lost}
 
@@ -151,7 +159,9 @@ class SparseGather(Averaging):
         totals = [x[0].zero_() for x in block.values]
         divisors = [torch.zeros_like(total) for total in totals]
         for node, (message, weight) in enumerate(zip(messages, self.weights, strict=True)):
-            for entries in () if message is None else codec.decode(message):
+            if message is None:
+                continue
+            for entries in codec.decode(message):
                 total = totals[entries.stack]
                 columns = to_device(entries.columns, total.device)
                 values = to_device(entries.values, total.device)

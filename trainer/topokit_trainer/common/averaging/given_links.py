@@ -28,11 +28,14 @@ class GivenLinks(NamedTuple):
         """Return the routes between the nodes, which also avoid firewalls. None stands for all pairs."""
         nodes = self.schedule.nodes
         working = np.ones((nodes, nodes), dtype=bool)
-        if world.routes is not None and (reachable := reachability_of(world.group)) is not None:
-            processes = [world.process_of(rank) for rank in world.split(nodes).rank_of.tolist()]
-            working = reachable.linked[np.ix_(processes, processes)]
+        if world.routes is not None:
+            reachable = reachability_of(world.group)
+            if reachable is not None:
+                processes = [world.process_of(rank) for rank in world.split(nodes).rank_of.tolist()]
+                working = reachable.linked[np.ix_(processes, processes)]
         linked = np.eye(self.groups, dtype=bool)
         for one, other in pairs_of(self.schedule, self.groups) or ():
             linked[one, other] = linked[other, one] = True
-        groups = NodeSplit(nodes, self.groups).rank_of
-        return Routes.if_needed(linked[np.ix_(groups, groups)] & working) or Routes.if_needed(working)
+        group_of = NodeSplit(nodes, self.groups).rank_of
+        given = linked[np.ix_(group_of, group_of)]
+        return Routes.if_needed(given & working) or Routes.if_needed(working)

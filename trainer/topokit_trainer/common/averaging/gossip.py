@@ -23,7 +23,10 @@ CompressedRound: TypeAlias = Callable[[], tuple[Replicas, float]]
 def gossip_dtype(compressor: str | None) -> torch.dtype | None:
     """Return the dtype in which plain gossip sends the weights, or None if `compressor` does not call for one."""
     facts = COMPRESSORS.get(compressor or "identity")
-    return getattr(torch, facts.gossip_dtype) if facts and facts.gossip_dtype else None
+    if not facts or not facts.gossip_dtype:
+        return None
+    dtype: torch.dtype = getattr(torch, facts.gossip_dtype)
+    return dtype
 
 
 class GossipRound(Averaging):
@@ -53,8 +56,12 @@ class GossipRound(Averaging):
         wait = start_rows(transport, plan.route, sent)
         yield
         for x, own, others in zip(block.values, sent, wait(), strict=True):
-            if x.numel():
-                x.add_(plan.change(own.to(x.dtype), None if others is None else others.to(x.dtype)))
+            if not x.numel():
+                continue
+            if others is None:
+                x.add_(plan.change(own.to(x.dtype), None))
+            else:
+                x.add_(plan.change(own.to(x.dtype), others.to(x.dtype)))
 
 
 class CompressedGossipRound(Averaging):
@@ -88,11 +95,16 @@ def start_rows(transport: Transport, route: Route, tensors: Sequence[Tensor]) ->
 
     def wait() -> list[Tensor | None]:
         arrived = iter(arrivals())
-        found: list[Tensor | None] = []
+        received: list[Tensor | None] = []
         for x in tensors:
             parts = [_as_rows(next(arrived), len(rows), x) for _, rows in senders]
-            found.append(torch.cat(parts) if len(parts) > 1 else next(iter(parts), None))
-        return found
+            if not parts:
+                received.append(None)
+            elif len(parts) == 1:
+                received.append(parts[0])
+            else:
+                received.append(torch.cat(parts))
+        return received
 
     return wait
 

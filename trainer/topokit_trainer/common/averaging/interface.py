@@ -153,5 +153,6 @@ class Averaging(ABC):
         """Return the pipeline's lag: the number of pieces that start before the first piece enters its next stage."""
         if overlap:
             return pieces  # each communication stage then overlaps with its own range of local steps
-        window = max(WINDOW, blocks // WINDOW_SHARE) * pieces // blocks
-        return max(window // max(self.stages, 1), LEAST_LAG)
+        blocks_in_flight = max(WINDOW, blocks // WINDOW_SHARE)
+        pieces_in_flight = blocks_in_flight * pieces // blocks
+        return max(pieces_in_flight // max(self.stages, 1), LEAST_LAG)

@@ -39,8 +39,9 @@ class NodeState:
         self._pair = Pair(dynamics, x, lead, np.ones(1))
         self._lock = Lock()
         self.device = x[0].device
-        self._last = torch.cuda.Event() if x[0].is_cuda else None
-        if self._last is not None:
+        self._last: torch.cuda.Event | None = None
+        if x[0].is_cuda:
+            self._last = torch.cuda.Event()
             self._last.record()
 
     @contextmanager
@@ -75,7 +76,7 @@ class NodeState:
             return [x.add(lead, alpha=float(pair.scale[0]) / 2) for x, lead in zip(pair.x, pair.lead, strict=True)]
 
     def average(self, shown: Sequence[Tensor], seen: Sequence[Tensor]) -> None:
-        """Apply this node's half of an averaging, given the values that it sent (`shown`) and received (`seen`)."""
+        """Apply this node's half of an averaging, given the values that it sent and received."""
         with self._locked() as pair:
             pair.average([mine - theirs for mine, theirs in zip(shown, seen, strict=True)])
             pair.mix(self.interval)

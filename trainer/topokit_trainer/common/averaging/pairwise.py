@@ -35,8 +35,13 @@ AVOIDED = 1.0  # after a connection breaks, that neighbour is not asked for this
 
 def neighbour_rates(rule: Pairwise, node: int) -> dict[int, float]:
     """Return for each neighbour of a node the expected averagings with it in the time of one gradient."""
-    edges = zip(rule.edges.tolist(), map(float, rule.rates), strict=True)
-    return dict(sorted((u + v - node, rate) for (u, v), rate in edges if node in (u, v)))
+    rates = []
+    for (u, v), rate in zip(rule.edges.tolist(), rule.rates, strict=True):
+        if u == node:
+            rates.append((v, float(rate)))
+        elif v == node:
+            rates.append((u, float(rate)))
+    return dict(sorted(rates))
 
 
 class Gossip:
@@ -45,7 +50,9 @@ class Gossip:
     def __init__(
         self, peers: Peers, state: NodeState, rates: dict[int, float], draw: np.random.Generator, late: bool = False
     ) -> None:
-        self.peers, self.state, self.draw = peers, state, draw
+        self.peers = peers
+        self.state = state
+        self.draw = draw
         self.rates = rates  # the result of `neighbour_rates`
         self.late = late  # whether an averaging costs only the asking node a credit, as in AD-PSGD
         self.averagings = 0
@@ -53,10 +60,13 @@ class Gossip:
         self._stream = torch.cuda.Stream(state.device) if state.device.type == "cuda" else None
         self._turn = Condition()
         self._credit = 0.0
-        self._engaged = self.is_paused = self._stopping = False
-        self._refused: set[int] = set()
-        self._avoided: dict[int, float] = {}
-        self._backoff, self._resume_at = FIRST_BACKOFF, 0.0
+        self.is_paused = False
+        self._engaged = False  # whether this node is asking a neighbour, or averaging with one
+        self._stopping = False
+        self._refused: set[int] = set()  # the neighbours that have declined since the last averaging or backoff
+        self._avoided: dict[int, float] = {}  # the time until which each neighbour is not asked
+        self._backoff = FIRST_BACKOFF
+        self._resume_at = 0.0
 
     def start(self) -> None:
         """Start the threads that ask and answer neighbours."""
@@ -125,9 +135,11 @@ class Gossip:
         self.state.average(shown, seen)
         with self._turn:
             self.averagings += 1
-            self._credit -= pays
+            if pays:
+                self._credit -= 1
             self._refused.clear()
-            self._backoff, self._resume_at = FIRST_BACKOFF, 0.0
+            self._backoff = FIRST_BACKOFF
+            self._resume_at = 0.0
 
     # Asking
 
@@ -173,7 +185,8 @@ class Gossip:
 
     def _choose(self) -> int | None:
         """Draw a live neighbour that has not yet declined in this series of requests. Return None if there is none."""
-        now, living = time.monotonic(), self.peers.living() - self._refused
+        now = time.monotonic()
+        living = self.peers.living() - self._refused
         candidates = [rank for rank in self.rates if rank in living and self._avoided.get(rank, 0.0) <= now]
         if not candidates:
             return None

@@ -42,9 +42,10 @@ def _merges_groups(schedule: Schedule, order: Sequence[int]) -> bool:
         terms: list[list[tuple[int, float]]] = [[] for _ in groups]
         for target, source, weight in zip(W.target, W.source, W.weight.round(12), strict=True):
             terms[target].append((groups[source], weight))
-        seen: dict[tuple[tuple[int, float], ...], int] = {}
-        groups = [seen.setdefault(tuple(sorted(own)), len(seen)) for own in terms]
-    return not any(groups)
+        # Nodes that mix the same groups with the same weights form a new group.
+        group_of_terms: dict[tuple[tuple[int, float], ...], int] = {}
+        groups = [group_of_terms.setdefault(tuple(sorted(own)), len(group_of_terms)) for own in terms]
+    return all(group == 0 for group in groups)
 
 
 def order_of_rounds(schedule: Schedule) -> Sequence[int]:
@@ -82,7 +83,8 @@ class PeriodMean(Averaging):
         self._is_four_bits = is_four_bits(compressor)
         self._order = order_of_rounds(schedule)
         self.stages = len(self._order)
-        matrices, self._scales = zip(*(_in_integers(schedule.round(t)) for t in range(self.stages)), strict=True)
+        integer_rounds = [_in_integers(schedule.round(t)) for t in range(self.stages)]
+        matrices, self._scales = zip(*integer_rounds, strict=True)
         self._plans = RoundPlans(matrices.__getitem__, self.stages, members.world)
 
     def run(self, transport: Transport, block: ExchangeBlock, piece: int) -> Iterator[None]:

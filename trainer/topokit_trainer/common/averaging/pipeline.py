@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
 
 from torch import Tensor
 
@@ -16,6 +17,14 @@ from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock
 from topokit_trainer.common.parameters.layout import Fragment, Layout
 from topokit_trainer.common.transport.distributed import RankTransport
 from topokit_trainer.common.transport.interface import Transport
+
+
+class _Task(NamedTuple):
+    """The time at which a piece enters a stage. Tasks run in ascending order."""
+
+    time: int
+    stage: int
+    piece: int
 
 
 class Pipeline:
@@ -49,19 +58,24 @@ class Pipeline:
         self._runs = [run(*piece) for piece in pieces]
         self._lag = max(1, min(averaging.lag(len(blocks), len(pieces), overlap), len(pieces)))
         stages = range(averaging.stages + 1)  # the extra stage processes the last messages
-        self._due = deque(sorted((k + stage * self._lag, stage, k) for k in range(len(pieces)) for stage in stages))
-        self._last_window = self._due[-1][0] // self._lag
+        tasks = (_Task(k + stage * self._lag, stage, k) for k in range(len(pieces)) for stage in stages)
+        self._due = deque(sorted(tasks))
+        self._last_window = self._due[-1].time // self._lag
         if isinstance(transport, RankTransport) and not overlap:
-            receives = [found for piece in pieces if (found := averaging.receives(*piece)) is not None]
+            receives = []
+            for block, piece in pieces:
+                receives_by_stage = averaging.receives(block, piece)
+                if receives_by_stage is not None:
+                    receives.append(receives_by_stage)
             if receives:
                 transport.announce([receives[k][stage] for _, stage, k in self._due if stage < averaging.stages])
 
     def advance(self, share: float) -> None:
         """Run the pipeline up to the fraction `share` (0 to 1) of the exchange. With 0, only start the first sends."""
         until = self._lag * (1 + int(share * self._last_window))
-        while self._due and self._due[0][0] < until:
-            _, _, piece = self._due.popleft()
-            next(self._runs[piece], None)
+        while self._due and self._due[0].time < until:
+            task = self._due.popleft()
+            next(self._runs[task.piece], None)
 
 
 def whole_blocks(averaging: Averaging, stacks: Sequence[Tensor], layout: Layout | None = None) -> list[ExchangeBlock]:

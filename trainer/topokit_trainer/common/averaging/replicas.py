@@ -52,7 +52,10 @@ class Replicas:
     def __init__(
         self, plans: ChannelPlans, codec: Codec, engine: RoundEngine, start: Sequence[Tensor], triggered: bool
     ) -> None:
-        self.plans, self.codec, self.engine, self.triggered = plans, codec, engine, triggered
+        self.plans = plans
+        self.codec = codec
+        self.engine = engine
+        self.triggered = triggered
         self.counts_messages = True
         self.own = [row.repeat(plans.rows, 1) for row in start]
         self.remote = [row.repeat(len(plans.arriving), 1) for row in start]
@@ -82,7 +85,8 @@ class Replicas:
         With `triggered`, a channel sends nothing unless the squared distance between its node's values and its estimate
         exceeds `limit`. `measure` computes those squared distances from the differences.
         """
-        return self.start(values, round_number, self._start_rows, limit, measure)()
+        finish = self.start(values, round_number, self._start_rows, limit, measure)
+        return finish()
 
     def _start_rows(self, route: Route, tensors: Sequence[Tensor]) -> Callable[[], list[Tensor | None]]:
         return self.engine.exchange.start([(route, tensors)]).wait
@@ -126,7 +130,9 @@ class Replicas:
 
     def _count(self, plan: ChannelRound, fires: np.ndarray) -> None:
         counts = self.engine.counts
-        sizes = self.triggered + fires * self.codec.size
+        sizes = np.where(fires, self.codec.size, 0)
+        if self.triggered:
+            sizes += 1  # the flag
         counts.bytes += int(plan.fan_out @ sizes)
         counts.packed += int(sizes.sum())
         if self.counts_messages:
@@ -148,14 +154,20 @@ class Replicas:
 
 
 def _difference(plan: ChannelRound, x: Tensor, own: Tensor) -> Tensor:
+    """Return, for each open channel, its node's values minus its public estimate."""
     if plan.rows.size == len(own) == len(x):
         return x - own
     return x[_indices(plan.owners, x)] - own[_indices(plan.rows, x)]
 
 
 def _change(plan: ChannelRound, own: Tensor, remote: Tensor, nodes: int) -> Tensor:
-    senders = own if plan.rows.size == len(own) else own[_indices(plan.rows, own)]
-    others = remote if plan.kept.size == len(remote) else remote[_indices(plan.kept, own)]
+    """Return sum_j w_ij (hat x_j - hat x_i) for each local node, given the own and the remote public estimates."""
+    senders = own
+    if plan.rows.size != len(own):
+        senders = own[_indices(plan.rows, own)]
+    others = remote
+    if plan.kept.size != len(remote):
+        others = remote[_indices(plan.kept, own)]
     change = plan.operator.correction(senders, others if plan.kept.size else None)
     if np.array_equal(plan.owners, np.arange(nodes)):  # each node sends on exactly one channel in this round
         return change
@@ -164,7 +176,9 @@ def _change(plan: ChannelRound, own: Tensor, remote: Tensor, nodes: int) -> Tens
 
 def _rows(chosen: np.ndarray, count: int, like: Tensor) -> Tensor | None:
     """Return the indices of the chosen rows, or None if all rows are chosen."""
-    return None if chosen.size == count else _indices(chosen, like)
+    if chosen.size == count:
+        return None
+    return _indices(chosen, like)
 
 
 def _indices(rows: np.ndarray, like: Tensor) -> Tensor:

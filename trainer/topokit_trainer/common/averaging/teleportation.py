@@ -27,16 +27,19 @@ class Relocation:
 
     def __init__(self, matrix: MixingMatrix, before: IntArray, after: IntArray, rank: int) -> None:
         target, source, weight = off_diagonal(matrix)
-        every = np.arange(before.size)
+        all_tokens = np.arange(before.size)
         row = np.empty_like(before)  # each token's parameter row on its current rank
         for holder in np.unique(before).tolist():
             here = before == holder
             row[here] = np.arange(np.count_nonzero(here))
-        self.tokens, rows = np.flatnonzero(after == rank), int(np.count_nonzero(before == rank))
-        taken, into = np.concatenate((source, every)), np.concatenate((target, every))
+        self.tokens = np.flatnonzero(after == rank)
+        rows = int(np.count_nonzero(before == rank))
+        # Each token also sends to itself, since it moves.
+        senders = np.concatenate((source, all_tokens))
+        receivers = np.concatenate((target, all_tokens))
         # `mixed` routes the parameters, and `moved` routes the optimizer state and buffers, which are not mixed. For
         # these two routes, `own` and `carried` index each token's own values: local rows first, then received rows.
-        self.mixed, place = route_rows(rank, before[taken], row[taken], after[into], rows)
+        self.mixed, place = route_rows(rank, before[senders], row[senders], after[receivers], rows)
         self.moved, self.carried = route_rows(rank, before, row, after, rows)
         mine = after[target] == rank
         others, self.own = np.split(place, [np.count_nonzero(mine)])

@@ -90,7 +90,9 @@ class TreeRoute:
     def receives(self, size: int) -> list[list[tuple[int, int]]]:
         """Return each stage's receives as (sender's rank, bytes), given that one node's message has `size` bytes."""
         upward = [[(peer, len(rows) * size) for peer, rows in ascent.receives.items()] for ascent in self.ascents]
-        downward = [[(self.source, size)] if stage == self.arrival else [] for stage in range(len(self.forwards))]
+        downward: list[list[tuple[int, int]]] = [[] for _ in self.forwards]
+        if self.root is None:
+            downward[self.arrival].append((self.source, size))
         return upward + downward
 
 
@@ -107,7 +109,9 @@ def route_of(tree: Tree, rank: int, ranks: int) -> TreeRoute:
     sources = split.rank_of[parents[nearest]]
     sources[nearest == tree.root] = -1  # the root has no parent
     forwards = [np.flatnonzero((sources == rank) & (arrivals == stage)).tolist() for stage in range(tree.depth)]
-    root = int(split.row_of[tree.root]) if split.rank_of[tree.root] == rank else None
+    root = None
+    if split.rank_of[tree.root] == rank:
+        root = int(split.row_of[tree.root])
     return TreeRoute(ascents, root, int(sources[rank]), int(arrivals[rank]), forwards)
 
 
@@ -134,7 +138,9 @@ def _as_rows(numbers: IntArray) -> Rows:
 
 def listed_rows(rows: Rows) -> Sequence[int]:
     """Return the numbers that `rows` selects."""
-    return range(rows.start, rows.stop) if isinstance(rows, slice) else rows
+    if isinstance(rows, slice):
+        return range(rows.start, rows.stop)
+    return rows
 
 
 def is_all_to_all(trees: Sequence[Tree]) -> bool:
@@ -158,7 +164,10 @@ def shallowest_trees(
         return even_trees(nodes)
     graph = nx.empty_graph(nodes)
     graph.add_edges_from((one, other) for one in range(nodes) for other in range(one) if linked(one, other))
-    roots = sorted(nx.center(graph)) if central else list(range(nodes))
+    if central:
+        roots = sorted(nx.center(graph))
+    else:
+        roots = list(range(nodes))
     trees = []
     for root in roots:
         parents = dict(nx.bfs_predecessors(graph, root))

@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterator, Sequence
 from itertools import accumulate, pairwise, zip_longest
 from math import ceil
-from typing import TypeAlias
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -41,9 +41,15 @@ from topokit_trainer.common.specs import is_four_bits
 from topokit_trainer.common.transport.distributed import RankTransport
 from topokit_trainer.common.transport.interface import Receive, Send, Transport
 
-Cut: TypeAlias = tuple[TreeRoute, list[slice], Codec]  # the columns of each stack that travel along one tree
-
 SAMPLE = 1 << 16  # the length of the vector whose compressed size gives the bytes per value
+
+
+class Cut(NamedTuple):
+    """The columns of each stack that travel along one tree, and their codec."""
+
+    route: TreeRoute
+    columns: list[slice]
+    codec: Codec
 
 
 def bytes_per_number(compressor: str | None) -> float:
@@ -56,7 +62,8 @@ def bytes_per_number(compressor: str | None) -> float:
     >>> bytes_per_number(None), bytes_per_number("int:4")
     (4.0, 0.5625)
     """
-    return make_compressor(compressor or "identity", "compressor")((SAMPLE,), torch.float32).size / SAMPLE
+    make = make_compressor(compressor or "identity", "compressor")
+    return make((SAMPLE,), torch.float32).size / SAMPLE
 
 
 def connect_along(trees: Sequence[Tree], world: World) -> None:
@@ -128,7 +135,7 @@ class TreeMean(Averaging):
         if self._has_tiles(block):
             shares = [plan.receives for plan in self._plans(block)[piece].values()]
         else:
-            shares = [route.receives(codec.size) for route, _, codec in self._cuts(block, piece)]
+            shares = [cut.route.receives(cut.codec.size) for cut in self._cuts(block, piece)]
         for share in shares:
             for stage, receives in zip(stages, share, strict=False):
                 stage += receives
@@ -139,19 +146,24 @@ class TreeMean(Averaging):
         if piece == 0:
             self._weigh(block)
         # Fixed ranks wait for their sends in each stage. Sites keep their messages, which must therefore be copies.
-        shares = self._shares(block, piece, sends_views=not self.feedback and isinstance(transport, RankTransport))
+        sends_views = not self.feedback and isinstance(transport, RankTransport)
+        shares = self._shares(block, piece, sends_views=sends_views)
         self.members.count_bytes(2 * (self.members.living - 1) * sum(share.size for share in shares))
         running = [share.stages() for share in shares]
         posts = [next(stages, None) for stages in running]
         for _ in range(self.stages):
-            sends = [send for post in posts if post for send in post[0]]
-            receives = [receive for post in posts if post for receive in post[1]]
+            sends: list[Send] = []
+            receives: list[Receive] = []
+            for share_sends, share_receives in filter(None, posts):
+                sends += share_sends
+                receives += share_receives
             wait = transport.start(sends, receives)
             yield
             arrived = iter(wait())
             for number, post in enumerate(posts):
                 if post is not None:
-                    posts[number] = resumed(running[number], [next(arrived) for _ in post[1]])
+                    _, share_receives = post
+                    posts[number] = resumed(running[number], [next(arrived) for _ in share_receives])
         if self.results is not None:
             self.results[block.number, piece] = [share.message for share in shares]
 
@@ -173,8 +185,9 @@ class TreeMean(Averaging):
         if key not in self._known_plans:
             plans: list[dict[int, FourBitPlan]] = [{} for _ in range(block.pieces)]
             for stack, matrices in enumerate(block.shape.matrices):
-                pieces = divide_tiles(tiles_of(matrices), self.trees, block.pieces) if matrices else []
-                for piece, parts in enumerate(pieces):
+                if not matrices:
+                    continue
+                for piece, parts in enumerate(divide_tiles(tiles_of(matrices), self.trees, block.pieces)):
                     shares = [TileShare(self._routes[k], tiles, bundle=k) for k, tiles in enumerate(parts)]
                     if any(map(len, parts)):
                         plans[piece][stack] = FourBitPlan(shares, self.members.world.device)
@@ -183,11 +196,13 @@ class TreeMean(Averaging):
 
     def _shares(self, block: ExchangeBlock, piece: int, *, sends_views: bool = False) -> Sequence[Share | FourBitMean]:
         if self._has_tiles(block):
-            return [
-                FourBitMean(plan, block.values[k], block.errors[k] if block.errors else None, self.members.living)
-                for k, plan in self._plans(block)[piece].items()
-            ]
-        keys = (block.turn, 0), (block.turn, self._downward_draw)
+            means = []
+            for stack, plan in self._plans(block)[piece].items():
+                stack_errors = block.errors[stack] if block.errors else None
+                means.append(FourBitMean(plan, block.values[stack], stack_errors, self.members.living))
+            return means
+        up_key = (block.turn, 0)
+        down_key = (block.turn, self._downward_draw)
         shares = []
         kind = Share
         # A rank with one node is not enough: a peer with several may send it the messages of several children at once.
@@ -197,7 +212,7 @@ class TreeMean(Averaging):
         for route, columns, codec in self._cuts(block, piece):
             values = [x[:, part] for x, part in zip(block.values, columns, strict=True)]
             errors = [error[:, part] for error, part in zip(block.errors, columns, strict=False)]
-            shares.append(kind(route, values, errors, codec, keys, self.members.living))
+            shares.append(kind(route, values, errors, codec, (up_key, down_key), self.members.living))
         return shares
 
     def _cuts(self, block: ExchangeBlock, piece: int) -> list[Cut]:
@@ -210,7 +225,7 @@ class TreeMean(Averaging):
         if self.unit == "tensors":
             codec = Codec(block.shape.layout.pieces(block.dtypes), self._make, seed)
             route = self._routes[(block.turn + block.number) % len(self._routes)]
-            return [(route, [slice(0, width) for width in widths], codec)]
+            return [Cut(route, [slice(0, width) for width in widths], codec)]
         key = (tuple(widths), tuple(block.dtypes), seed, piece, block.pieces)
         if key not in self._known_cuts:
             self._known_cuts[key] = self._cuts_by_share(widths, block, piece, seed)
@@ -223,7 +238,7 @@ class TreeMean(Averaging):
             sizes = [part.stop - part.start for part in columns]
             vectors = [Piece(k, slice(0, size), torch.Size([size]), block.dtypes[k]) for k, size in enumerate(sizes)]
             if any(sizes):
-                cuts.append((route, columns, Codec(vectors, self._make, seed)))
+                cuts.append(Cut(route, columns, Codec(vectors, self._make, seed)))
         return cuts
 
     def _by_share(self, columns: slice) -> list[slice]:
@@ -247,7 +262,10 @@ class RecordedTreeMean(TreeMean):
         """Replace the values of one piece of a block by the means decoded from the roots' recorded messages."""
         assert self.results is not None
         for share, message in zip(self._shares(block, piece), self.results[block.number, piece], strict=True):
-            share.take_mean(None if message is None else to_device(message, block.values[0].device))
+            if message is None:
+                share.take_mean(None)
+            else:
+                share.take_mean(to_device(message, block.values[0].device))
         for _ in range(self.stages):
             yield
 
@@ -291,7 +309,9 @@ class Share:
             for parents, data in zip(ascent.receives.values(), arrived, strict=True):
                 if data is not None:
                     self._add_message(parents, data.view(len(parents), -1))
-        message = None if route.root is None else self._root_message(route.root)
+        message = None
+        if route.root is not None:
+            message = self._root_message(route.root)
         for targets in route.forwards:
             arrived = yield [(peer, message) for peer in targets], next(receives)
             if arrived:
