@@ -54,7 +54,9 @@ class Background(Protocol):
 
 def background_of(world: World, count: Callable[[int], None]) -> Background:
     """Return the `Background` for the backend. All ranks call this together. `count` is told the bytes sent."""
-    return _OnStream(world, count) if world.backend == "nccl" else _OnThreads(world, count)
+    if world.backend == "nccl":
+        return _OnStream(world, count)
+    return _OnThreads(world, count)
 
 
 class _OnStream:
@@ -92,7 +94,8 @@ class _OnThreads:
         self._recent.append(outcome)
 
     def future(self, result: Tensor) -> torch.futures.Future[Tensor]:
-        outcomes, self._recent = self._recent, []
+        outcomes = self._recent
+        self._recent = []
         ends: list[Any] = [torch.futures.Future() for _ in outcomes]
         for outcome, end in zip(outcomes, ends, strict=True):
             outcome.add_done_callback(lambda _, end=end: end.set_result(None))  # type: ignore[misc]

@@ -78,7 +78,10 @@ def pairs_of(schedule: Schedule, ranks: int | None = None) -> list[tuple[int, in
     first = 0
     for matrix in blocks_of(matrices):
         rows = np.array(off_diagonal(matrix)[:2])  # rows beyond the number of nodes are further copies of the nodes
-        nodes = matrices.members[first + rows] if isinstance(matrices, Trace) else rows % schedule.nodes
+        if isinstance(matrices, Trace):
+            nodes = matrices.members[first + rows]
+        else:
+            nodes = rows % schedule.nodes
         pairs += zip(*rank_of[nodes].tolist(), strict=True)
         first += matrix.nodes
     return pairs
@@ -87,7 +90,8 @@ def pairs_of(schedule: Schedule, ranks: int | None = None) -> list[tuple[int, in
 def send_tensors(transport: RankTransport, device: torch.device, peers: list[int], tensors: Sequence[Tensor]) -> None:
     """Send `tensors` from `device` to each of `peers`, and wait until they are sent."""
     messages = [x.to(device).contiguous() for x in tensors] if peers else []
-    transport.start([(peer, x) for peer in peers for x in messages], [])()
+    wait = transport.start([(peer, x) for peer in peers for x in messages], [])
+    wait()
 
 
 @torch.no_grad()

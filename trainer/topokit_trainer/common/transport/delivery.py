@@ -17,16 +17,26 @@ POLL = 0.01  # seconds
 
 def wait_until_delivered() -> None:
     """Wait until the other ends of this process's TCP connections have acknowledged everything. Linux only."""
-    least = deadline = inf
-    while (left := _unacknowledged_bytes()) and time.monotonic() < deadline:
-        if left < least:
-            least = left
+    fewest_bytes = inf
+    deadline = inf
+    while True:
+        pending_bytes = _unacknowledged_bytes()
+        if not pending_bytes or time.monotonic() >= deadline:
+            return
+        if pending_bytes < fewest_bytes:
+            fewest_bytes = pending_bytes
             deadline = time.monotonic() + PATIENCE
         time.sleep(POLL)
 
 
 def _unacknowledged_bytes() -> int:
-    own = {Path(os.path.realpath(file)).name for file in Path("/proc/self/fd").glob("*")}
-    rows = [line.split() for table in Path("/proc/self/net").glob("tcp*") for line in table.read_text().splitlines()]
-    # These columns are "tx_queue:rx_queue" in hexadecimal, and the socket's inode.
-    return sum(int(row[4].partition(":")[0], 16) for row in rows if f"socket:[{row[9]}]" in own)
+    open_files = {Path(os.path.realpath(file)).name for file in Path("/proc/self/fd").glob("*")}
+    total = 0
+    for table in Path("/proc/self/net").glob("tcp*"):
+        for line in table.read_text().splitlines():
+            columns = line.split()
+            inode = columns[9]
+            if f"socket:[{inode}]" in open_files:
+                send_queue, _, _ = columns[4].partition(":")  # "tx_queue:rx_queue" in hexadecimal
+                total += int(send_queue, 16)
+    return total

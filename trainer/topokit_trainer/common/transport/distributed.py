@@ -52,7 +52,10 @@ class RankTransport:
             self._post_ahead()
 
     def _post_ahead(self) -> None:
-        while self._posted_bytes < AHEAD and (receives := next(self._announced, None)) is not None:
+        while self._posted_bytes < AHEAD:
+            receives = next(self._announced, None)
+            if receives is None:
+                return
             inboxes = Inboxes(self._world, receives)
             self._posted.append((inboxes, Transfers(self._world, [], inboxes.tensors, self._tag)))
             self._posted_bytes += inboxes.size
@@ -86,16 +89,20 @@ class RankTransport:
         size = sum(data.nbytes for _, data in messages)
         self._count(size)
         self._world.traffic.bytes += size
-        return [
-            (peer, torch.cat([messages[k][1] for k in group]) if len(group) > 1 else messages[group[0]][1])
-            for peer, group in _bundles([(peer, data.nbytes) for peer, data in messages])
-        ]
+        outgoing = []
+        for peer, indices in _bundles([(peer, data.nbytes) for peer, data in messages]):
+            parts = [messages[k][1] for k in indices]
+            if len(parts) == 1:
+                outgoing.append((peer, parts[0]))
+            else:
+                outgoing.append((peer, torch.cat(parts)))
+        return outgoing
 
     def start_sum(self, tensors: Sequence[Tensor]) -> Callable[[], list[Tensor]]:
         """Start an in-place all-reduce of each tensor. Return a function that waits, and returns the sums."""
         self._count(round(ring_bytes(self._world.size, sum(tensor.nbytes for tensor in tensors))))
-        sums = [self._world.start_sum(tensor) for tensor in tensors]
-        return lambda: [total() for total in sums]
+        waits = [self._world.start_sum(tensor) for tensor in tensors]
+        return lambda: [wait() for wait in waits]
 
 
 class Inboxes:
@@ -112,10 +119,10 @@ class Inboxes:
         self.size = sum(size for _, size in receives)
         self._device = world.device
         self._bundles = _bundles(receives)
-        self.tensors = [
-            (peer, empty_inbox(world, (sum(receives[k][1] for k in group),), torch.uint8))
-            for peer, group in self._bundles
-        ]
+        self.tensors: list[tuple[int, Tensor]] = []
+        for peer, indices in self._bundles:
+            bundle_bytes = sum(receives[k][1] for k in indices)
+            self.tensors.append((peer, empty_inbox(world, (bundle_bytes,), torch.uint8)))
 
     def messages(self) -> list[Tensor]:
         """Return the received bytes of each receive, in order."""
@@ -148,20 +155,30 @@ def _bundles(messages: Sequence[Receive]) -> list[tuple[int, list[int]]]:
 
 def _aligned(data: Tensor) -> Tensor:
     """Return `data`, or a copy of it if that is needed to align it for a view as any dtype."""
-    return data.clone() if data.storage_offset() % torch.complex128.itemsize else data
+    if data.storage_offset() % torch.complex128.itemsize:
+        return data.clone()
+    return data
 
 
 class Transfers:
     """Point-to-point operations of torch.distributed that are in progress."""
 
     def __init__(self, world: World, sends: Messages, inboxes: Messages, tag: int = 0) -> None:
-        sends = for_backend(world, sends) if sends or inboxes else []
+        if sends or inboxes:
+            sends = for_backend(world, sends)
         # Receives come first: gloo accepts a message at once if its receive is already posted.
         posts: list[tuple[Any, int, Tensor]] = [(dist.irecv, peer, x) for peer, x in inboxes if x.numel()]
         posts += [(dist.isend, peer, tensor.contiguous()) for peer, tensor in sends if tensor.numel()]
         if world.backend == "nccl":  # in debug mode, older PyTorch runs a batch in order, so one of a pair sends first
-            posts.sort(key=lambda post: (post[1], (post[0] is dist.isend) == (post[1] < world.rank)))
-        self._peers, self._process_of = [peer for _, peer, _ in posts], world.process_of
+
+            def batch_order(post: tuple[Any, int, Tensor]) -> tuple[int, bool]:
+                operation, peer, _ = post
+                is_second = (operation is dist.isend) == (peer < world.rank)  # the lower rank sends first
+                return peer, is_second
+
+            posts.sort(key=batch_order)
+        self._peers = [peer for _, peer, _ in posts]
+        self._process_of = world.process_of
         for peer in self._peers:  # connect first, so that a blocked pair fails before any operation is posted
             world.connect(peer)
         group = message_group(world.group) if posts else None
@@ -177,7 +194,10 @@ class Transfers:
         """Wait until everything is sent and received."""
         one_for_all = len(self._works) <= 1  # NCCL returns a single work object for the whole batch
         for number, work in enumerate(self._works):
-            with collective("a round of gossip", None if one_for_all else self._process_of(self._peers[number])):
+            process = None
+            if not one_for_all:
+                process = self._process_of(self._peers[number])
+            with collective("a round of gossip", process):
                 work.wait()
         self._works = []
         self._operations = []

@@ -39,7 +39,8 @@ class Exchange:
     """
 
     def __init__(self, world: World, timeout: float | None = None) -> None:
-        self.world, self.timeout = world, timeout
+        self.world = world
+        self.timeout = timeout
         self.bytes_sent = 0
         self._shared: SharedMemory | None = None
         self._room = -1  # the size in bytes of the last request for shared memory
@@ -66,21 +67,24 @@ class Exchange:
         ahead : iterable of Route, optional
             The likely routes of the next rounds, whose receives gloo then posts early. All ranks pass this, or none.
         """
-        routes = [route for route, several in parts for _ in several]
-        values = [tensor.detach() for _, several in parts for tensor in several]
+        routes = [route for route, tensors in parts for _ in tensors]
+        values = [tensor.detach() for _, tensors in parts for tensor in tensors]
         shared = self._memory_for(values) if lockstep else None
-        near = frozenset() if shared is None else shared.peers
         copies = []
         if shared is not None:
-            copies = shared.places(values, {peer for route in routes for peer in route.sends} & near)
-        finite = [copy_finite_(copy, tensor) for copy, tensor in zip(copies, values, strict=False)]
-        fine = mark_(values, copies, known=bool(finite) and all(finite)) if mark else None
+            receivers = {peer for route in routes for peer in route.sends}
+            copies = shared.places(values, receivers & shared.peers)
+        are_finite = [copy_finite_(copy, tensor) for copy, tensor in zip(copies, values, strict=False)]
+        fine = None
+        if mark:
+            fine = mark_(values, copies, known=bool(are_finite) and all(are_finite))
         if shared is not None:
             shared.put()
         if keep:
             values = copies or [tensor.clone() for tensor in values]
         for route, tensor in zip(routes, values, strict=True):
-            size = sum(map(len, route.sends.values())) * tensor.shape[1:].numel() * tensor.element_size()
+            rows_sent = sum(map(len, route.sends.values()))
+            size = rows_sent * tensor.shape[1:].numel() * tensor.element_size()
             self.bytes_sent += size
             self.world.traffic.bytes += size
         messages = PendingMessages(self, routes, values, shared, fine, ahead)
@@ -109,10 +113,11 @@ class Exchange:
         On a fast network, allocating a new buffer in every round would take half of the round's time.
         """
         key = number, like.shape[1:], like.dtype
-        kept = self._inboxes.get(key)
-        if kept is None or len(kept) < rows:
-            kept = self._inboxes[key] = empty_inbox(self.world, (rows, *like.shape[1:]), like.dtype, like.device)
-        return kept[:rows]
+        buffer = self._inboxes.get(key)
+        if buffer is None or len(buffer) < rows:
+            buffer = empty_inbox(self.world, (rows, *like.shape[1:]), like.dtype, like.device)
+            self._inboxes[key] = buffer
+        return buffer[:rows]
 
 
 class PendingMessages:
@@ -129,20 +134,26 @@ class PendingMessages:
         fine: Tensor | None,
         ahead: Ahead,
     ) -> None:
-        self.start, self.fine = values, fine
-        self._exchange, self._routes, self._shared = exchange, routes, shared
+        self.start = values
+        self.fine = fine
+        self._exchange = exchange
+        self._routes = routes
+        self._shared = shared
         self._near = frozenset() if shared is None else shared.peers
         # Every rank posts in the same order, by tensor and then by peer, so that messages between two ranks match.
         self._remote = [(k, peer) for k, route in enumerate(routes) for peer, _ in self._receives(k, route)]
         inboxes = [(peer, self._place(number, peer)) for number, peer in self._remote]
-        sends = [
-            (peer, selected_rows(tensor, route.sends[peer]))
-            for route, tensor in zip(routes, values, strict=True)
-            for peer in sorted(route.sends.keys() - self._near)
-            if tensor.numel()
-        ]
+        sends = []
+        for route, tensor in zip(routes, values, strict=True):
+            if tensor.numel():
+                for peer in sorted(route.sends.keys() - self._near):
+                    sends.append((peer, selected_rows(tensor, route.sends[peer])))
         world = exchange.world
-        if ahead is None or len(self._near) == world.size - 1 or (mailbox := mailbox_of(world)) is None:
+        all_share_memory = len(self._near) == world.size - 1
+        mailbox = None
+        if ahead is not None and not all_share_memory:
+            mailbox = mailbox_of(world)
+        if ahead is None or mailbox is None:
             self._wait: Callable[[], list[Tensor | None] | None] = Transfers(world, sends, inboxes).wait
         else:
             receives = (self._receives(number, route) for route in ahead for number in range(len(values)))
@@ -151,8 +162,12 @@ class PendingMessages:
 
     def _receives(self, number: int, route: Route) -> list[Receive]:
         """Return the ranks whose rows of the tensor with index `number` come through the backend, with their bytes."""
-        row = self.start[number].shape[1:].numel() * self.start[number].element_size()
-        return [(peer, len(route.receives[peer]) * row) for peer in sorted(route.receives.keys() - self._near) if row]
+        tensor = self.start[number]
+        row_bytes = tensor.shape[1:].numel() * tensor.element_size()
+        if not row_bytes:
+            return []
+        senders = sorted(route.receives.keys() - self._near)
+        return [(peer, len(route.receives[peer]) * row_bytes) for peer in senders]
 
     def _place(self, number: int, peer: int) -> Tensor:
         """Return the part of an inbox that receives the rows from `peer`. An inbox's rows are sorted by sender."""
@@ -166,12 +181,16 @@ class PendingMessages:
 
     def wait(self) -> list[Tensor | None]:
         """Wait for all sends and receives, and return the received rows. They stay valid until `done` is called."""
-        early = {key: data for key, data in zip(self._remote, self._wait() or (), strict=False) if data is not None}
-        senders = {peer for route in self._routes for peer in route.receives} & self._near
-        shared = {peer: self._shared.get(peer, self.start) for peer in senders} if self._shared is not None else {}
+        early_data = self._wait() or ()  # only a `Mailbox` returns data, that of its early receives
+        early = {key: data for key, data in zip(self._remote, early_data, strict=False) if data is not None}
+        shared = {}
+        if self._shared is not None:
+            senders = {peer for route in self._routes for peer in route.receives} & self._near
+            shared = {peer: self._shared.get(peer, self.start) for peer in senders}
         return [self._received(number, shared, early) for number in range(len(self._routes))]
 
     def _received(self, number: int, shared: dict[int, list[Tensor]], early: dict[Any, Tensor]) -> Tensor | None:
+        """Join one tensor's rows from shared memory, from early receives and from its inbox, sorted by sender."""
         receives = self._routes[number].receives
         if not receives:
             return None
@@ -182,7 +201,7 @@ class PendingMessages:
             self._place(number, peer).copy_(rows)
         inbox = self._inbox(number)
         parts = {peer: early[number, peer] for peer in sorted(receives) if (number, peer) in early}
-        if len(parts) == len(receives) and _fill_one_block(list(parts.values())):  # as was expected
+        if len(parts) == len(receives) and _fill_one_block(list(parts.values())):  # no copy is needed
             inbox = parts[min(parts)].as_strided((inbox.nbytes,), (1,)).view(inbox.dtype).view(inbox.shape)
         else:
             for peer, data in parts.items():

@@ -62,8 +62,11 @@ class Mailbox:
         """
         if self._is_interrupted:
             raise TopokitError(INTERRUPTED)
-        sends = _by_process(world, for_backend(world, sends) if sends or inboxes else [])
-        inboxes, upcoming = _by_process(world, inboxes), (_by_process(world, receives) for receives in upcoming)
+        if sends or inboxes:
+            sends = for_backend(world, sends)
+        sends = _by_process(world, sends)
+        inboxes = _by_process(world, inboxes)
+        upcoming = (_by_process(world, receives) for receives in upcoming)
         try:
             taken = [self._take(world, peer, inbox) for peer, inbox in inboxes]
             if all(self._were_short):
@@ -73,8 +76,11 @@ class Mailbox:
         except BaseException as error:
             self._is_interrupted = not isinstance(error, PeerLostError)
             raise
-        before, self._senders = self._senders, {peer for peer, _ in inboxes}
-        short_until = monotonic() + EARLY_TRIPS[before != self._senders] * self._round_trip
+        senders = {peer for peer, _ in inboxes}
+        trips_with_same_peers, trips_with_new_peers = EARLY_TRIPS
+        max_trips = trips_with_same_peers if senders == self._senders else trips_with_new_peers
+        self._senders = senders
+        short_until = monotonic() + max_trips * self._round_trip
         mismatches = self._mismatches
 
         def wait() -> list[Tensor | None]:
@@ -91,6 +97,7 @@ class Mailbox:
         return wait
 
     def _take(self, world: World, peer: int, inbox: Tensor) -> tuple[dist.Work, Tensor | None]:
+        """Return the oldest early receive of this size with its buffer, or else post a receive into `inbox`."""
         if not self._early[peer, inbox.nbytes]:
             return self._post(world, "recv", peer, inbox), None
         self._early_bytes -= inbox.nbytes
@@ -102,7 +109,8 @@ class Mailbox:
             for receive in receives:
                 needed[receive] += 1
             # A peer's first receive is never early: it may block until the peer connects, which it does in that round.
-            if missing := [one for one in receives if self._posted.get(one) and needed[one] > len(self._early[one])]:
+            missing = [one for one in receives if self._posted.get(one) and needed[one] > len(self._early[one])]
+            if missing:
                 sizes = [size for _, size in missing]
                 if self._early_bytes + sum(sizes) > EARLY_BYTES:
                     return
@@ -118,8 +126,9 @@ class Mailbox:
         world.connect(world.rank_of(peer))
         # The call is lazy, so that no KeyboardInterrupt can come between counting it, making it and keeping its result.
         posting = zip(map(getattr(message_group(world.group), act), [[data]], [peer], [tag]), [peer], strict=True)
+        counts = self.sent if act == "send" else self._posted
         with collective(ROUND, peer), unprofiled(world.backend):
-            (self.sent if act == "send" else self._posted)[peer, size] += 1
+            counts[peer, size] += 1
             self._open.update(posting)
         return next(reversed(self._open))
 
@@ -132,11 +141,14 @@ class Mailbox:
     def settle(self, world: World, value: Any) -> list[Any]:
         """Do the work of `begin_anew`. A round that all ranks have begun, as another mixer may, keeps its messages."""
         everyone = world.gather((value, self.sent, self._posted, world.traffic.round_trip))
-        self._round_trip = max(seconds if seconds >= 2 * LONG_LINK else 0.0 for *_, seconds in everyone)
+        long_trips = [seconds for *_, seconds in everyone if seconds >= 2 * LONG_LINK]
+        self._round_trip = max(long_trips, default=0.0)
         self._is_interrupted = True
         for peer, (_, sent, posted, _) in enumerate(everyone):
             for size in {size for rank, size in sent | posted if rank == world.rank}:
-                self._mismatches += sent[world.rank, size] != self._posted[peer, size] - len(self._early[peer, size])
+                awaited = self._posted[peer, size] - len(self._early[peer, size])  # by rounds that have begun
+                if sent[world.rank, size] != awaited:
+                    self._mismatches += 1
                 for _ in range(sent[world.rank, size] - self._posted[peer, size]):
                     self._post(world, "recv", peer, empty_inbox(world, (size,), torch.uint8))
                 for _ in range(posted[world.rank, size] - self.sent[peer, size]):
@@ -168,5 +180,8 @@ def mailbox_of(world: World) -> Mailbox | None:
 
 def begin_anew(world: World, value: Any = None) -> list[Any]:
     """End the early receives and the interrupted rounds of the process group, and all-gather `value`."""
-    mailbox, world = mailbox_of(world), world.by_process()
-    return world.gather(value) if mailbox is None else mailbox.settle(world, value)
+    mailbox = mailbox_of(world)
+    world = world.by_process()
+    if mailbox is None:
+        return world.gather(value)
+    return mailbox.settle(world, value)

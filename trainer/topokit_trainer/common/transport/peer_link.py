@@ -22,7 +22,8 @@ class PeerLink:
 
     def __init__(self, connection: socket.socket) -> None:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.connection, self._reader = connection, connection.makefile("rb")
+        self.connection = connection
+        self._reader = connection.makefile("rb")
 
     def close(self) -> None:
         """Close the connection, which the other end notices immediately."""
@@ -71,6 +72,7 @@ class PeerLink:
         return received
 
     def _write(self, data: Any) -> None:
-        left = memoryview(data)
-        while left:  # with `sendall`, the timeout would limit the whole transfer instead of each pause
-            left = left[self.connection.send(left) :]
+        unsent = memoryview(data)
+        while unsent:  # with `sendall`, the timeout would limit the whole transfer instead of each pause
+            sent_bytes = self.connection.send(unsent)
+            unsent = unsent[sent_bytes:]

@@ -22,6 +22,7 @@ from contextlib import suppress
 from mmap import mmap
 from pathlib import Path
 from threading import Lock
+from typing import NamedTuple
 from uuid import uuid4
 
 import numpy as np
@@ -43,8 +44,20 @@ SLOTS = 3  # with two slots, an occasionally late rank would delay the other ran
 LINE = 64  # bytes in a cache line; each tensor starts at a multiple of this
 SHARE = 0.5  # the largest fraction of the free memory that may be used
 CLOSE_ON_EXEC = 1
-BACKOFF = 5e-5, 1e-3  # the initial and the maximum number of seconds between polls
-PUT, READ = 0, LINE // 8  # the indices of the two counters, each in its own cache line
+MIN_POLL_SECONDS = 5e-5  # the pause between polls doubles from this
+MAX_POLL_SECONDS = 1e-3
+# The indices of the two counters, each in its own cache line:
+PUT = 0
+READ = LINE // 8
+
+
+class _MemoryOffer(NamedTuple):
+    """What a rank tells the others about its memory. `place` is the path of its file within `FOLDER`."""
+
+    host: str
+    free_bytes: int
+    place: str
+    name: str
 
 
 class SharedBlock:
@@ -72,9 +85,11 @@ class SharedMemory:
 
     def __init__(self, world: World, blocks: dict[int, SharedBlock], timeout: float) -> None:
         rank = self.rank = world.rank
-        self.timeout, self._process_of = timeout, world.process_of
+        self.timeout = timeout
+        self._process_of = world.process_of
         self.peers = frozenset(blocks) - {rank}
-        self._blocks, self._own = blocks, blocks[rank]
+        self._blocks = blocks
+        self._own = blocks[rank]
         self._turn = 0
         self._readers: list[tuple[int, ...]] = [()] * SLOTS  # the ranks that read each slot
 
@@ -86,20 +101,23 @@ class SharedMemory:
         """
         if world.backend != "gloo" or world.device.type != "cpu":
             return None
-        name, length = f"topokit-{uuid4().hex}", _length(size)
+        name = f"topokit-{uuid4().hex}"
         own = _new_file(name)
         files = {} if own is None else {world.rank: own}
         everyone = world.gather((_host(), free_memory(), f"{os.getpid()}/fd/{own}", name))
-        if len({host for host, *_ in everyone}) == world.size:  # each further all-gather would take round trips
+        offers = [_MemoryOffer(*offer) for offer in everyone]
+        if len({offer.host for offer in offers}) == world.size:  # each further all-gather would take round trips
             if own is not None:
                 os.close(own)
             return None
-        files |= _files_of_peers(world.rank, everyone)
-        shared = _agree_on_ranks(world, files, length, [free for _, free, *_ in everyone])
+        files |= _files_of_peers(world.rank, offers)
+        shared = _agree_on_ranks(world, files, _length(size), [offer.free_bytes for offer in offers])
         blocks = {peer: SharedBlock(files.pop(peer), size) for peer in shared}
         for file in files.values():
             os.close(file)
-        return cls(world, blocks, timeout) if len(blocks) > 1 else None
+        if len(blocks) <= 1:
+            return None
+        return cls(world, blocks, timeout)
 
     @staticmethod
     def room_for(tensors: Iterable[Tensor]) -> int:
@@ -117,7 +135,9 @@ class SharedMemory:
         for reader in self._readers[slot]:
             self._wait(reader, READ, self._turn - SLOTS + 1)
         self._readers[slot] = tuple(readers)
-        return self._places(self.rank, tensors, self._turn) if self._readers[slot] else []
+        if not self._readers[slot]:
+            return []
+        return self._places(self.rank, tensors, self._turn)
 
     def put(self) -> None:
         """Publish the next slot, which starts an exchange. All ranks must call this, with equally shaped tensors."""
@@ -137,7 +157,8 @@ class SharedMemory:
 
     def _places(self, peer: int, like: Sequence[Tensor], turn: int) -> list[Tensor]:
         slot = self._blocks[peer].slots[turn % SLOTS]
-        places, end = [], 0
+        places = []
+        end = 0
         for tensor in like:
             places.append(slot[end : end + tensor.nbytes].view(tensor.dtype).view(tensor.shape))
             end += _whole_lines(tensor.nbytes)
@@ -148,11 +169,12 @@ class SharedMemory:
         block = self._blocks[peer]
         if block.counts[which] >= count:
             return
-        pause, who = BACKOFF[0], self._process_of(peer)
+        pause = MIN_POLL_SECONDS
+        who = self._process_of(peer)
         probed = started = time.monotonic()
         while block.counts[which] < count:
             time.sleep(pause)
-            pause = min(2 * pause, BACKOFF[1])
+            pause = min(2 * pause, MAX_POLL_SECONDS)
             now = time.monotonic()
             if now - probed > 0.1:  # seconds between two liveness probes
                 probed = now
@@ -197,26 +219,27 @@ def _host() -> str:
         return ""
 
 
-def _files_of_peers(rank: int, everyone: Sequence[tuple[str, int, str, str]]) -> dict[int, int]:
-    """Open the files of the other ranks on this host. `everyone` has each rank's host, free bytes, place and name."""
+def _files_of_peers(rank: int, offers: Sequence[_MemoryOffer]) -> dict[int, int]:
+    """Open the files of the other ranks on this host, and return their descriptors by rank."""
     files = {}
-    for peer, (host, _, place, name) in enumerate(everyone):
-        if peer != rank and host == _host():
+    for peer, offer in enumerate(offers):
+        if peer != rank and offer.host == _host():
             with suppress(OSError):
-                files[peer] = _open_file(place, name)
+                files[peer] = _open_file(offer.place, offer.name)
     return files
 
 
 def _agree_on_ranks(world: World, files: dict[int, int], length: int, free: Sequence[int]) -> list[int]:
     """Reserve `length` bytes, and return the ranks that can share memory with this one. All ranks must call this."""
-    seen = world.gather(set(files))
-    near = [peer for peer in files if world.rank in seen[peer]]
-    ready = world.gather(
-        len(near) > 1
-        and len(near) * length < SHARE * min(free[peer] for peer in near)
-        and _is_reserved(files[world.rank], length)
-    )
-    return [peer for peer in near if ready[peer]] if ready[world.rank] else []
+    visible_ranks = world.gather(set(files))
+    peers = [peer for peer in files if world.rank in visible_ranks[peer]]
+    is_reserved = False
+    if len(peers) > 1 and len(peers) * length < SHARE * min(free[peer] for peer in peers):
+        is_reserved = _is_reserved(files[world.rank], length)
+    is_ready = world.gather(is_reserved)
+    if not is_ready[world.rank]:
+        return []
+    return [peer for peer in peers if is_ready[peer]]
 
 
 def _new_file(name: str) -> int | None:
