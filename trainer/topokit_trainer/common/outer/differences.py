@@ -48,10 +48,16 @@ def compressor_for_mean(step: OuterStep, compressor: str | None, rounds: float =
     >>> [compressor_for_mean(OuterStep("auto"), compressor) for compressor in (None, "bf16", "int:4", "sign")]
     [None, 'int:8', 'int:8', 'int:4']
     """
-    if step.is_sparse or make_compressor(compressor or "identity", "compressor")((1,), torch.float32).needs_matrices:
+    if step.is_sparse:
         return COARSEST
-    size = rounds * bytes_per_number(compressor)
-    return next((each for each in CANDIDATES if bytes_per_number(each) <= size), COARSEST)
+    make = make_compressor(compressor or "identity", "compressor")
+    if make((1,), torch.float32).needs_matrices:
+        return COARSEST
+    max_bytes = rounds * bytes_per_number(compressor)
+    for candidate in CANDIDATES:
+        if bytes_per_number(candidate) <= max_bytes:
+            return candidate
+    return COARSEST
 
 
 def _rounded(slow: Tensor, like: Tensor) -> Tensor:
@@ -72,7 +78,10 @@ def average_differences_(
     def subtract(block: ExchangeBlock) -> None:
         pairs = zip(block.shape.of(stacks), block.shape.of(slow), strict=True)
         differences = [x - _rounded(phi, x) for x, phi in pairs]
-        block.values = [x.mul_(factor) if factor else x.zero_() for x in differences]
+        if factor:
+            block.values = [x.mul_(factor) for x in differences]
+        else:  # 0 times NaN would be NaN
+            block.values = [x.zero_() for x in differences]
 
     def add(block: ExchangeBlock) -> None:
         for x, phi, mean in zip(block.shape.of(stacks), block.shape.of(slow), block.values, strict=True):
@@ -104,7 +113,10 @@ class DifferenceCodec:
         """Yield the message of each block on the CPU, or None if the block equals the slow weights."""
         for block, codec in zip(self._blocks, self._codecs, strict=True):
             differences = [x - _rounded(phi, x) for x, phi in zip(block(stacks), block(slow), strict=True)]
-            yield codec.encode(differences, NO_DRAWS).cpu() if any(x.any() for x in differences) else None
+            if any(x.any() for x in differences):
+                yield codec.encode(differences, NO_DRAWS).cpu()
+            else:
+                yield None
 
     @torch.no_grad()
     def decode(self, messages: Sequence[Tensor | None], slow: Sequence[Tensor]) -> list[Tensor]:

@@ -90,7 +90,10 @@ def _transform_together_(batches: Sequence[MatrixBatch], function: Callable[[Ten
 
 
 def _wide(G: Tensor) -> Tensor:
-    return G.mT if G.shape[1] > G.shape[2] else G
+    """Return a view of the matrices that has no more rows than columns."""
+    if G.shape[1] > G.shape[2]:
+        return G.mT
+    return G
 
 
 def scaled_halfway_(G: Tensor, V: Tensor) -> Tensor:
@@ -141,7 +144,9 @@ def _scaled_polar(G: Tensor, columns: Tensor) -> Tensor:
     norms = (G / columns).square_().sum(2, keepdim=True).sqrt_()
     rows = _scales(norms)
     rows.mul_(torch.linalg.matrix_norm(norms.div_(rows), keepdim=True))  # the norm of X must be 1
-    polar = partial(polar_by_eigenvalues, transposed=G.stride(1) == 1) if G.is_cpu else polar_by_newton_schulz
+    polar: Callable[[Tensor], Tensor] = polar_by_newton_schulz
+    if G.is_cpu:
+        polar = partial(polar_by_eigenvalues, transposed=G.stride(1) == 1)
     P = polar((G / columns).div_(rows).nan_to_num_(0.0, 0.0, 0.0))
     P.mul_(torch.ne(G, 0, out=torch.empty_like(G)))  # on a CPU, this is much faster than a Boolean mask
     return P.mul_(rows / torch.linalg.matrix_norm(P, keepdim=True).clamp_(min=LEAST_NORM)).mul_(columns)
@@ -180,7 +185,9 @@ def _polar(G: Tensor, norm: Tensor, refine: bool) -> Tensor:
     if G.device.type != "cpu":
         return polar_by_newton_schulz(_normalized(G, norm))
     X = _normalized(G, norm)
-    return polar_by_eigenvalues(X) if refine else _inverse_root(*_eigenvalues(X)) @ X
+    if refine:
+        return polar_by_eigenvalues(X)
+    return _inverse_root(*_eigenvalues(X)) @ X
 
 
 def _normalized(G: Tensor, norm: Tensor) -> Tensor:
@@ -197,7 +204,9 @@ def polar_by_eigenvalues(X: Tensor, *, transposed: bool = False) -> Tensor:
     for index in torch.nonzero(_rounding_errors(squares) > ROUNDING).flatten().tolist():
         squares[index], U[index] = _eigenvalues(X[index].double())
     root = _inverse_root(squares, U)
-    return (X.mT @ root.mT).mT if transposed else root @ X
+    if transposed:
+        return (X.mT @ root.mT).mT
+    return root @ X
 
 
 def _eigenvalues(X: Tensor) -> tuple[Tensor, Tensor]:

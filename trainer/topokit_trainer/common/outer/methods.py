@@ -211,7 +211,8 @@ def momentum_for(nodes: float, earlier_rounds: int, local_steps: int, floor: flo
     """
     warm_up = earlier_rounds / (earlier_rounds + 2)
     full = 1 - 1 / sqrt(nodes)
-    return max(full * warm_up * min(1.0, local_steps / SHORT_ROUND), min(full, floor) * warm_up)
+    short_round_factor = min(1.0, local_steps / SHORT_ROUND)
+    return max(full * warm_up * short_round_factor, min(full, floor) * warm_up)
 
 
 METHODS = {  # the defaults of diloco, noloco and gasloc are as published, the others as tuned

@@ -104,7 +104,10 @@ class OuterSteps:
         self.fragments = layout.fragments([stack.shape[1] for stack in stacks], step.fragments, by_tensor)
         self._blocks = [fragment.blocks(by_tensor, averaging.shares) for fragment in self.fragments]
         self.slow = [self._state_like(stack) for stack in stacks]
-        self.kept = [self._state_like(stack if self._optimizer.has_state else stack[:, :0]) for stack in stacks]
+        if self._optimizer.has_state:
+            self.kept = [self._state_like(stack) for stack in stacks]
+        else:
+            self.kept = [self._state_like(stack[:, :0]) for stack in stacks]
         self.errors = [torch.empty_like(stack, dtype=sum_type(stack.dtype)) for stack in stacks if averaging.feedback]
         self.follow(stacks)
 
@@ -144,8 +147,11 @@ class OuterSteps:
         self.arithmetic = other.arithmetic
         earlier = {entry.parameter: entry for entry in other.layout.entries}
         for own, theirs in ((self.slow, other.slow), (self.kept, other.kept), (self.errors, other.errors)):
-            for entry in self.layout.entries if own else ():
-                if (old := earlier.get(entry.parameter)) is not None:
+            if not own:
+                continue
+            for entry in self.layout.entries:
+                old = earlier.get(entry.parameter)
+                if old is not None:
                     own[entry.stack][:, entry.columns] = theirs[old.stack][:, old.columns]
 
     # Layers that are no longer trained
@@ -353,7 +359,9 @@ class OuterSteps:
     def _make_isotropic(self, block: Selection, message: Message, kept: Sequence[Tensor]) -> None:
         legacy = self.averaging.legacy_isotropy
         halfway = self.step.kind.halfway
-        momenta = kept if halfway and self.arithmetic > UNSCALED else []
+        momenta: Sequence[Tensor] = []
+        if halfway and self.arithmetic > UNSCALED:
+            momenta = kept
         make_isotropic_(message.values, block.shape.layout, momenta, halfway=halfway, legacy=legacy)
 
     def _apply(self, block: Selection, message: Message, stacks: Sequence[Tensor]) -> None:
@@ -371,7 +379,10 @@ class OuterSteps:
         for number, (slow_target, kept_target, fast, (weights, state)) in enumerate(targets):
             slow_target.copy_(weights, non_blocking=True)
             kept_target.copy_(state, non_blocking=True)
-            fast.copy_(weights + (fast - message.before[number]) if message.before else weights)
+            if message.before:  # keep the progress of the local steps during the overlap
+                fast.copy_(weights + (fast - message.before[number]))
+            else:
+                fast.copy_(weights)
         for tensors in vars(message).values():
             tensors.clear()
 
@@ -382,9 +393,12 @@ class OuterSteps:
         self.wait_for_messages()
         self.wait_for_device()
         tensors = {"slow": self.slow, "kept": self.kept, "errors": self.errors}
-        state: dict[str, Any] = {
-            name: [x.to("cpu", copy=True) if copy else x for x in xs] for name, xs in tensors.items()
-        }
+        state: dict[str, Any] = {}
+        for name, stacks in tensors.items():
+            if copy:
+                state[name] = [stack.to("cpu", copy=True) for stack in stacks]
+            else:
+                state[name] = list(stacks)
         return state | {"rounds": self.rounds, "arithmetic": self.arithmetic, "under way": self._saved_exchange()}
 
     def _saved_exchange(self) -> dict[str, Any] | None:
@@ -397,7 +411,9 @@ class OuterSteps:
         saved["nodes"] = self._nodes
         saved["effective nodes"] = self._effective_nodes
         for name, used in vars(self._under_way.messages[0]).items():
-            saved[name] = [torch.zeros_like(x, device="cpu") for x in fragment.of(self.slow)] if used else []
+            saved[name] = []
+            if used:
+                saved[name] = [torch.zeros_like(x, device="cpu") for x in fragment.of(self.slow)]
             for block, message in self._blocks_under_way():
                 for target, x in zip(block.shape.of(saved[name]), getattr(message, name), strict=True):
                     target.copy_(x)
@@ -430,7 +446,8 @@ class OuterSteps:
         for shape in self._blocks[saved["fragment"]]:
             message = Message()
             for name, tensors in vars(message).items():
-                tensors += [x.to(to, copy=True) for x, to in zip(shape.of(saved[name]), self._devices, strict=False)]
+                pairs = zip(shape.of(saved[name]), self._devices, strict=False)
+                tensors += [x.to(device, copy=True) for x, device in pairs]
             messages.append(message)
         self._under_way = UnderWay(saved["steps"], saved["fragment"], messages, None)
 

@@ -108,14 +108,18 @@ class OuterStep:
 
     def optimizer(self, nodes: float, earlier_rounds: int, local_steps: int, floor: float = 0.0) -> OuterOptimizer:
         """Return the outer optimizer for one round. Only the momentum of ``auto`` depends on the arguments."""
-        momentum = momentum_for(nodes, earlier_rounds, local_steps, floor) if self.momentum is None else self.momentum
+        momentum = self.momentum
+        if momentum is None:
+            momentum = momentum_for(nodes, earlier_rounds, local_steps, floor)
         return self.optimizer_class(self.rate, momentum)
 
     @property
     def optimizer_class(self) -> type[OuterOptimizer]:
         """The class of the outer optimizer. A method whose momentum is off by default, and stays off, has no buffer."""
         without_momentum = self.kind.momentum == 0 and self.momentum == 0
-        return Descent if without_momentum and self.kind.optimizer is Nesterov else self.kind.optimizer
+        if without_momentum and self.kind.optimizer is Nesterov:
+            return Descent
+        return self.kind.optimizer
 
     @property
     def rate(self) -> float:
@@ -218,7 +222,9 @@ class OuterStep:
             return "period"
         if self.all_reduces:
             return "all-reduce" if compressor is None else "trees"
-        return "round" if compressor is None or gossip_dtype(compressor) else "compressed round"
+        if compressor is None or gossip_dtype(compressor):
+            return "round"
+        return "compressed round"
 
     def packs_weights(self, compressor: str | None, schedule: Schedule | None = None) -> bool:
         """Return whether nodes compress the difference from the weights that their neighbours know (CHOCO-SGD)."""
@@ -248,7 +254,9 @@ class OuterStep:
                 return TreeMean(engine, schedule.trees or engine.mean_trees(), compressor)
             case "period":
                 return PeriodMean(engine, schedule, compressor)
-        return AllReduce(engine, exact=True) if self.averages_gradients else None
+        if self.averages_gradients:
+            return AllReduce(engine, exact=True)
+        return None
 
     def rounds_on(self, engine: RoundEngine, compressor: str | None, packed: CompressedRound | None) -> Averaging:
         """Return the averaging of weights: an all-reduce, a round of the schedule, or compressed gossip."""
