@@ -69,7 +69,7 @@ def channel_of(channels, i, j):
 
 
 @pytest.mark.parametrize("name", SCHEDULES)
-def test_receivers_of_the_same_rounds_share_a_channel(name):
+def test_neighbours_that_receive_in_the_same_rounds_share_a_channel(name):
     schedule = SCHEDULES[name]
     channels, heard, most = Channels(schedule), open_rounds(schedule), 0
     for sender in range(schedule.nodes):
@@ -115,7 +115,7 @@ def check_ranks(schedule, size, rounds):
             assert arrived == [(p, row) for p in range(size) for row in turns[p].route.sends.get(rank, [])]
             keys = [plans[peer].node_of(row) for peer, row in arrived]
             assert sorted((rank, *key) for key in keys) == sorted(each for each in crossing if each[0] == rank)
-            assert [plan.arriving[k] for k in turn.kept] == keys
+            assert [plan.arriving[k] for k in turn.remote_rows] == keys
             ever[rank].update(keys)
             received = torch.cat([rows_of(peer, [row]) for peer, row in arrived]) if arrived else None
             change = turn.operator.correction(rows_of(rank, turn.rows), received)
@@ -126,7 +126,7 @@ def check_ranks(schedule, size, rounds):
 
 @pytest.mark.parametrize("size", [1, 4, 5])
 @pytest.mark.parametrize("name", [name for name, schedule in SCHEDULES.items() if schedule.nodes == 8])
-def test_ranks_send_what_the_others_expect_and_know_whose_it_is(name, size):
+def test_sent_rows_match_the_receivers_routes_and_senders(name, size):
     check_ranks(SCHEDULES[name], size, listed_rounds(SCHEDULES[name])[:8])
 
 
@@ -165,12 +165,12 @@ def lists_of_graphs(draw):
 
 @effort(max_examples=20, deadline=None)
 @given(lists_of_graphs())
-def test_any_list_of_graphs_will_do(case):
+def test_channel_plans_are_consistent_for_any_list_of_graphs(case):
     schedule, size = case
     check_ranks(schedule, size, range(schedule.period))
 
 
-def test_weights_of_zero_open_nothing():
+def test_zero_weights_create_no_channels():
     # Files may hold them; nodes 0 and 2 have one in one round, and another weight in the other.
     def matrix(weight):
         W = {(0, 1): 0.25, (1, 2): 0.25, (2, 3): 0.25, (0, 2): weight, (0, 3): 0.0}
@@ -186,7 +186,7 @@ def test_weights_of_zero_open_nothing():
         check_ranks(schedule, 2, range(len(rounds)))
 
 
-def test_plans_of_rounds_that_come_back_are_made_once():
+def test_plans_of_repeating_rounds_are_cached():
     repeated, drawn = (ChannelPlans(schedule, World()) for schedule in (SCHEDULES["irregular"], SCHEDULES["sampled"]))
     assert repeated(1) is repeated(7)
     first = drawn(3)
@@ -208,19 +208,19 @@ DIRECTED = design("one-peer-exponential", 8)
         (Schedule.of(Teleport(4, [design("ring", 2).rounds], seed=0)), "^gossip keeps state for every possible"),
     ],
 )
-def test_other_schedules_are_refused(schedule, words):
+def test_schedules_without_fixed_symmetric_graphs_are_refused(schedule, words):
     with pytest.raises(InputError, match=words):
         require_channels(schedule, "gossip")
 
 
-def test_what_can_never_come_up_is_not_asked():
+def test_graphs_with_probability_zero_are_ignored():
     ring, directed = design("ring", 8).rounds[0], DIRECTED.rounds[0]
     require_channels(Schedule.of(Sampled([ring, directed], [1, 0], seed=0)), "gossip")
     assert Channels(Schedule.of(Sampled([ring, directed], [1, 0], seed=0))).count == 1
 
 
 @pytest.mark.parametrize("rule", [Cyclic([MixingMatrix.from_matrix(np.eye(1))]), Matchings(1, [[]], [0], 0.5, seed=0)])
-def test_one_node_has_nobody_to_talk_to(rule):
+def test_a_single_node_has_no_links(rule):
     schedule = Schedule.of(rule)
     require_channels(schedule, "gossip")
     check_ranks(schedule, 1, range(2))

@@ -7,7 +7,7 @@ from torch import nn
 
 from topokit.designer import design, design_matrix
 from topokit_trainer import Trainer
-from topokit_trainer.common.averaging.compressed import STEPS, _smaller, theoretical_step
+from topokit_trainer.common.averaging.compressed import CANDIDATE_STEP_SIZES, _shrink_shapes, theoretical_step
 from topokit_trainer.runner.algorithms import compressed
 from topokit_trainer.runner.ranks.process_group import open_world
 
@@ -29,13 +29,13 @@ def step_by_hand(W, omega):
 @pytest.mark.parametrize(
     "schedule", [RING, design("star", 8), design("torus", 8), design_matrix([[0.1, 0.9], [0.9, 0.1]])]
 )
-def test_theory_is_the_papers_formula(schedule):
+def test_theoretical_step_matches_the_published_formula(schedule):
     matrix = schedule.round(0)
     for omega in (1e-3, 1.0):
         assert theoretical_step(matrix, omega) == pytest.approx(step_by_hand(matrix.to_dense(), omega), rel=1e-9)
 
 
-def test_a_run_takes_the_least_contraction_of_its_tensors_and_says_so():
+def test_a_run_uses_the_smallest_contraction_and_reports_the_step():
     trainer = case_of("choco-sgd", schedule=RING, consensus_step="theory", compressor="sign", steps=1)
     gamma = step_by_hand(RING.round(0).to_dense(), 1 / 15)
     assert trainer.algorithm.gamma == pytest.approx(gamma, rel=1e-9)
@@ -58,14 +58,14 @@ def tuned(**changes):
 @pytest.mark.slow
 def test_no_other_step_is_much_better_than_the_tuned_one():
     found = tuned()
-    assert found in STEPS[:-1]
-    left = {step: left_by(step) for step in (STEPS[0], *STEPS[10::4], found)}
+    assert found in CANDIDATE_STEP_SIZES[:-1]
+    left = {step: left_by(step) for step in (CANDIDATE_STEP_SIZES[0], *CANDIDATE_STEP_SIZES[10::4], found)}
     assert left[found] < 3 * min(left.values())
-    assert left[found] < 0.2 * min(left[STEPS[0]], left[1.0])  # the choice matters
+    assert left[found] < 0.2 * min(left[CANDIDATE_STEP_SIZES[0]], left[1.0])  # the choice matters
 
 
 @pytest.mark.integration
-def test_it_depends_on_nothing_but_schedule_model_and_compressor(monkeypatch):
+def test_tuned_step_depends_only_on_schedule_model_and_compressor(monkeypatch):
     monkeypatch.setattr("topokit_trainer.common.averaging.compressed.ROUNDS", (12, 12))
     assert tuned(schedule=design("complete", 4, weights="uniform"), compressor="identity") == 1
     first = tuned()
@@ -87,25 +87,25 @@ class Matrix(nn.Module):
 @pytest.mark.slow
 def test_stronger_compression_gets_a_smaller_consensus_step(monkeypatch):
     monkeypatch.setattr(
-        "topokit_trainer.common.averaging.compressed.NUMBERS", 1 << 14
+        "topokit_trainer.common.averaging.compressed.TRIAL_VALUE_COUNT", 1 << 14
     )  # a matrix with a side of some 45
     config, found = settings(algorithm="choco-sgd", compressor="low-rank:1", consensus_step="tuned"), {}
     for side in (30, 120):
         trainer = Trainer(design("ring", 8), config, model=lambda side=side: Matrix(side), data=blobs())
         found[side] = trainer.algorithm.gamma
-    assert found[30] in STEPS
+    assert found[30] in CANDIDATE_STEP_SIZES
     assert 2 < found[30] / found[120] < 8  # rank 1 keeps a quarter as much of the larger matrix
 
 
-def test_large_models_are_tried_small():
+def test_trials_shrink_the_shapes_of_large_models():
     shapes = [torch.Size(shape) for shape in ((), (1,), (2, 4), (1000,), (64, 32, 3, 3), (1000, 2000))]
-    pieces = _smaller(shapes, 10_000)
+    pieces = _shrink_shapes(shapes, 10_000)
     assert [piece.columns.start for piece in pieces] == [0, *(piece.columns.stop for piece in pieces[:-1])]
     assert all(piece.columns.stop - piece.columns.start == piece.shape.numel() > 0 for piece in pieces)
     assert 8_000 < pieces[-1].columns.stop < 11_000
     assert [len(piece.shape) for piece in pieces] == [0, 1, 2, 1, 2, 2]
     assert pieces[-1].shape[1] / pieces[-1].shape[0] == pytest.approx(2, rel=0.05)
-    assert [piece.shape for piece in _smaller(shapes[:3], 10_000)] == shapes[:3]
+    assert [piece.shape for piece in _shrink_shapes(shapes[:3], 10_000)] == shapes[:3]
 
 
 def find_apart(folder, stop):
@@ -122,6 +122,6 @@ def find_apart(folder, stop):
 
 @pytest.mark.slow
 @pytest.mark.dist
-def test_all_ranks_take_what_rank_0_has_found_and_keep_it(tmp_path):
+def test_all_ranks_use_the_step_tuned_by_rank_0_also_after_resuming(tmp_path):
     calls = [(find_apart, tmp_path, stop) for stop in (6, None)]
     assert run_ranks(in_turn, 2, calls) == [[(0.1, 6), (0.1, 14)]] * 2

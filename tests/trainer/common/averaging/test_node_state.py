@@ -54,7 +54,7 @@ def total_of(*states):
     return sum(values.item() for state in states for copy in state.pair() for values in copy)
 
 
-def test_an_averaging_keeps_the_steps_that_came_in_between():
+def test_an_averaging_preserves_concurrent_gradient_steps():
     a, b = node(3.0, -1.0, interval=0.0), node(1.0, 5.0, interval=0.0)
     shown, seen = a.snapshot(), b.snapshot()
     a.step(lambda x: x[0].sub_(0.25))
@@ -67,7 +67,7 @@ def test_an_averaging_keeps_the_steps_that_came_in_between():
     assert total_of(a, b) == total
 
 
-def test_half_precision_is_sent_as_it_is_and_loses_nothing():
+def test_half_precision_is_sent_in_its_dtype_and_accumulated_in_float32():
     a, b = (NodeState([torch.tensor([x], dtype=torch.bfloat16)], ACID, 1.0) for x in (1.0, 1 + 2**-7))
     for _ in range(20):
         average(a, b)

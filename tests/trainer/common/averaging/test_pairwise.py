@@ -103,11 +103,11 @@ def train(graph, gradients, pace, slow=None, least=0, **options):
 
 
 @pytest.mark.parametrize("graph", [RING, nx.star_graph(3), nx.complete_graph(2)], ids=["ring", "star", "pair"])
-def test_nothing_is_lost_and_all_take_part(graph):
+def test_the_sum_is_conserved_and_all_nodes_average(graph):
     assert train(graph, 40, 0.005, least=5).min() > 0.1
 
 
-def test_a_slow_node_stays_a_partner():
+def test_a_slow_node_still_takes_part_in_averagings():
     assert train(RING, 60, 0.01, slow=3, least=4)[3] > 0.5
 
 
@@ -125,7 +125,7 @@ def pair():
         yield nodes
 
 
-def test_one_averaging_is_lent_and_credits_expire(pair):
+def test_a_node_may_owe_one_credit_and_unused_credits_are_capped(pair):
     asking, asked = (node.gossip for node in pair)
     asking.credit(2.0)
     eventually(lambda: asking.averagings == asked.averagings == 1)
@@ -143,26 +143,26 @@ def test_a_paused_node_neither_asks_nor_accepts(pair):
     paused.pause()
     paused.credit(1.0)
     other.credit(1.0)
-    eventually(lambda: other._backoff > 4 * module.FIRST_BACKOFF)  # it has been declined several times
+    eventually(lambda: other._backoff > 4 * module.MIN_BACKOFF_SECONDS)  # it has been declined several times
     assert paused.averagings == 0
     paused.resume()
     eventually(lambda: paused.averagings == other.averagings == 1)
 
 
-def test_a_neighbour_that_does_not_answer_costs_nothing_but_time(pair, monkeypatch):
+def test_an_unresponsive_neighbour_only_delays_averaging(pair, monkeypatch):
     monkeypatch.setattr(module, "ANSWER", 0.1)
-    monkeypatch.setattr(module, "AVOIDED", 0.1)
+    monkeypatch.setattr(module, "AVOID_NEIGHBOUR_SECONDS", 0.1)
     asking, other = pair
-    engage, other.gossip._answer = other.gossip._answer, lambda connection: connection.close()
+    engage, other.gossip._answer_request = other.gossip._answer_request, lambda connection: connection.close()
     asking.gossip.credit(1.0)
-    eventually(lambda: asking.gossip._avoided)
+    eventually(lambda: asking.gossip._avoid_until)
     assert (asking.gossip.averagings, asking.gossip._credit) == (0, 1.0)
     assert torch.equal(asking.state.snapshot()[0], asking.start)
-    other.gossip._answer = engage
+    other.gossip._answer_request = engage
     eventually(lambda: asking.gossip.averagings == 1)
 
 
-def test_the_state_of_another_node_is_taken_over(pair):
+def test_fetch_from_copies_the_state_of_another_node(pair):
     one, other = pair
     one.gossip.fetch_from(1)
     assert torch.equal(one.state.snapshot()[0], other.start)
@@ -171,7 +171,7 @@ def test_the_state_of_another_node_is_taken_over(pair):
         one.gossip.fetch_from(1)
 
 
-def test_an_error_in_a_thread_can_be_seen(pair):
+def test_an_error_in_a_background_thread_is_recorded(pair):
     gossip, pair[0].gossip.state = pair[0].gossip, None
     gossip.credit(1.0)
     eventually(lambda: gossip.error is not None)

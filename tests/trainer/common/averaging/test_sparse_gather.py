@@ -55,7 +55,7 @@ def steps_of_rows(nodes, width, dtype=torch.float32):
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_a_node_at_rest_is_no_sender_and_a_model_at_rest_stays(dtype):
+def test_nodes_without_an_update_do_not_count_as_senders(dtype):
     x, outer = steps_of_rows(4, 256, dtype)
     expected = x.clone()
     x[2, 0] += 0.5
@@ -187,7 +187,7 @@ def on_ranks():
 @pytest.mark.dist
 @pytest.mark.parametrize("overlap", [0, 2])
 @pytest.mark.parametrize("name", SCHEDULES)
-def test_ranks_get_the_bits_of_virtual_nodes(on_ranks, name, overlap):
+def test_ranks_match_virtual_nodes_bit_for_bit(on_ranks, name, overlap):
     virtual, per_node, _ = gather_rows(SCHEDULES[name], overlap=overlap)
     weights, counted, _ = zip(*on_ranks[name, overlap], strict=True)
     np.testing.assert_array_equal(np.concatenate(weights), virtual)

@@ -105,7 +105,7 @@ def on_ranks():
 
 @pytest.mark.dist
 @pytest.mark.parametrize("case", fast_only([(4, 0), (4, 3), (12, 0)], (4, 3)), ids=str)
-def test_ranks_get_what_virtual_nodes_get(case):
+def test_ranks_match_virtual_nodes(case):
     nodes, overlap = case
     common = random_trees(nodes, 3, nodes), "int:4", TURNS, WIDTH
     virtual = average_rows(*common, False, overlap, True)
@@ -150,7 +150,7 @@ def test_a_node_with_nan_returns_to_its_last_outer_step():
 
 @pytest.mark.dist
 @pytest.mark.parametrize("every", [1, 2])
-def test_start_and_finish_add_the_way_to_the_mean_of_the_start(on_ranks, every):
+def test_finish_applies_the_averaging_of_the_weights_at_start(on_ranks, every):
     x = np.zeros((4, WIDTH))
     for step in range(6):
         if step % every == 0:

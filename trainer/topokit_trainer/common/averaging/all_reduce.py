@@ -32,7 +32,7 @@ class AllReduce(Averaging):
         nodes = self.members.living
         row_bytes = sum(x[:1].nbytes for x in block.values)
         self.members.count_bytes(nodes * ring_bytes(nodes, row_bytes))
-        totals = [_local_sum(x) for x in block.values]
+        totals = [_sum_local_rows(x) for x in block.values]
         factor = self.own_factor
         if factor != 1:
             totals = [total.mul_(factor) for total in totals]
@@ -42,7 +42,7 @@ class AllReduce(Averaging):
             x.copy_(total.div_(nodes))
 
 
-def _local_sum(x: Tensor) -> Tensor:
+def _sum_local_rows(x: Tensor) -> Tensor:
     """Return the sum of the rows as one row, in at least float32."""
     dtype = sum_type(x.dtype)
     if len(x) == 1:

@@ -25,7 +25,7 @@ from topokit_trainer.common.averaging.header import WithHeader, header_block
 from topokit_trainer.common.averaging.interface import ExchangeBlock, Membership
 from topokit_trainer.common.averaging.pipeline import Pipeline
 from topokit_trainer.common.averaging.tree_routes import is_all_to_all, resumed, route_of
-from topokit_trainer.common.averaging.trees import TreeMean, connect_along
+from topokit_trainer.common.averaging.trees import TreeMean, connect_to_tree_neighbours
 from topokit_trainer.common.batches import joined
 from topokit_trainer.common.compression.four_bits.layout import blocks_of, matrices_of, message_bytes, tiles_of
 from topokit_trainer.common.mixing.consensus import sum_type
@@ -38,12 +38,16 @@ from topokit_trainer.common.transport.distributed import RankTransport
 from topokit_trainer.common.transport.interface import Transport
 
 # The columns of a block in its bucket, and a function that averages those gradients, given the turn and a transport.
-Part: TypeAlias = tuple[slice, Callable[[Tensor, int, RankTransport], None]]
+BlockAverager: TypeAlias = tuple[slice, Callable[[Tensor, int, RankTransport], None]]
 
-SPIKE = 100  # times the last step's norm; from here on, even the error of 4 bits is ten times a usual gradient
-NCCL_BLOCK = 1 << 25  # values; this bounds the memory in DDP's first step, whose bucket is the whole model
-PIECES = 8  # the most pieces of a block; each one adds a stage, and lets more levels of a tree work at the same time
-CASTS = {torch.bfloat16: "bf16", torch.float16: "fp16"}
+GRADIENT_SPIKE_FACTOR = (
+    100  # times the last step's norm; from here on, even the error of 4 bits is ten times a usual gradient
+)
+MAX_NCCL_BLOCK_VALUES = 1 << 25  # values; this bounds the memory in DDP's first step, whose bucket is the whole model
+MAX_PIECES_PER_BLOCK = (
+    8  # the most pieces of a block; each one adds a stage, and lets more levels of a tree work at the same time
+)
+COMPRESSOR_OF_HALF_DTYPE = {torch.bfloat16: "bf16", torch.float16: "fp16"}
 
 
 class BucketMean(ABC):
@@ -53,8 +57,8 @@ class BucketMean(ABC):
         self.turn = 0  # the number of buckets so far, which seeds random compressors
         self._background = background
         self._errors: dict[Tensor, list[Tensor]] = {}  # each parameter's views into the errors of the blocks
-        self._parts: dict[tuple[int, ...], list[Part]] = {}  # by the ids of a bucket's parameters
-        self._seen: set[int] = set()  # the ids of the parameters in this step's buckets
+        self._blocks_of_bucket: dict[tuple[int, ...], list[BlockAverager]] = {}  # by the ids of a bucket's parameters
+        self._ids_in_step: set[int] = set()  # the ids of the parameters in this step's buckets
 
     def error_of(self, parameter: Tensor) -> Tensor:
         """Return what compression has left out of a parameter's gradients so far, as a vector."""
@@ -66,18 +70,20 @@ class BucketMean(ABC):
     def replace_errors(self, errors: Mapping[Tensor, Tensor]) -> None:
         """Set the errors of some parameters, and clear those of the others."""
         self._errors = {parameter: [x.to(self.error_of(parameter), copy=True)] for parameter, x in errors.items()}
-        self._parts = {}
+        self._blocks_of_bucket = {}
 
     def start(self, bucket: Tensor, parameters: Sequence[Tensor]) -> torch.futures.Future[Tensor]:
         """Start averaging a vector with the gradients of `parameters` in place."""
         ids = tuple(map(id, parameters))
-        if not self._seen.isdisjoint(ids):  # DDP marks no bucket as the last in the first step of a static graph
+        if not self._ids_in_step.isdisjoint(ids):  # DDP marks no bucket as the last in the first step of a static graph
             self.end_step()
-        self._seen.update(ids)
-        if ids not in self._parts:
-            self._parts = {key: parts for key, parts in self._parts.items() if set(ids).isdisjoint(key)}
-            self._parts[ids] = list(self._split(bucket, parameters))
-        for columns, average_ in self._parts[ids]:
+        self._ids_in_step.update(ids)
+        if ids not in self._blocks_of_bucket:
+            self._blocks_of_bucket = {
+                key: parts for key, parts in self._blocks_of_bucket.items() if set(ids).isdisjoint(key)
+            }
+            self._blocks_of_bucket[ids] = list(self._split_into_blocks(bucket, parameters))
+        for columns, average_ in self._blocks_of_bucket[ids]:
             self._background.submit(partial(average_, bucket.detach()[columns], self.turn))
         self.turn += 1
         return self._background.future(bucket)
@@ -85,28 +91,28 @@ class BucketMean(ABC):
     def end_step(self) -> None:
         """Wait for the buckets."""
         self._background.wait()
-        self._seen = set()
+        self._ids_in_step = set()
 
     @abstractmethod
-    def _split(self, bucket: Tensor, parameters: Sequence[Tensor]) -> Iterator[Part]:
+    def _split_into_blocks(self, bucket: Tensor, parameters: Sequence[Tensor]) -> Iterator[BlockAverager]:
         """Divide a new bucket into blocks."""
 
-    def _move_errors(
+    def _regroup_errors_by_block(
         self, parameters: Sequence[Tensor], blocks: Sequence[slice], dtype: torch.dtype
     ) -> Iterator[tuple[Tensor, list[int]]]:
         """Yield one tensor of errors for each block of a new bucket, and how many of them each parameter has."""
         # Taking the errors out frees the blocks of earlier buckets one by one.
-        earlier = {parameter: self.error_of(parameter) for parameter in parameters if parameter.numel()}
-        self._errors.update({parameter: [] for parameter in earlier})
-        bounds = list(pairwise(accumulate(map(len, earlier.values()), initial=0)))
+        old_errors = {parameter: self.error_of(parameter) for parameter in parameters if parameter.numel()}
+        self._errors.update({parameter: [] for parameter in old_errors})
+        bounds = list(pairwise(accumulate(map(len, old_errors.values()), initial=0)))
         for block in blocks:
-            covered = {}
-            for (parameter, error), (start, stop) in zip(earlier.items(), bounds, strict=True):
+            errors_in_block = {}
+            for (parameter, error), (start, stop) in zip(old_errors.items(), bounds, strict=True):
                 if max(start, block.start) < min(stop, block.stop):
-                    covered[parameter] = error[max(block.start - start, 0) : block.stop - start]
-            sizes = [len(error) for error in covered.values()]
-            errors = torch.cat(list(covered.values())).to(dtype)
-            for parameter, view in zip(covered, errors.split(sizes), strict=True):
+                    errors_in_block[parameter] = error[max(block.start - start, 0) : block.stop - start]
+            sizes = [len(error) for error in errors_in_block.values()]
+            errors = torch.cat(list(errors_in_block.values())).to(dtype)
+            for parameter, view in zip(errors_in_block, errors.split(sizes), strict=True):
                 self._errors[parameter].append(view)
             yield errors, sizes
 
@@ -119,24 +125,24 @@ class FourBitBuckets(BucketMean):
         self._world = world
         self._trees = trees
         self._routes = [route_of(tree, world.rank, world.size) for tree in trees]
-        connect_along(trees, world)
+        connect_to_tree_neighbours(trees, world)
 
-    def _split(self, bucket: Tensor, parameters: Sequence[Tensor]) -> Iterator[Part]:
+    def _split_into_blocks(self, bucket: Tensor, parameters: Sequence[Tensor]) -> Iterator[BlockAverager]:
         matrices = [matrix for parameter in parameters for matrix in matrices_of(real_values(parameter))]
         # With gloo, one block is encoded while others travel. With NCCL, more blocks would only add launches.
-        block_size = NCCL_BLOCK if self._world.backend == "nccl" else layout.BLOCK
+        block_size = MAX_NCCL_BLOCK_VALUES if self._world.backend == "nccl" else layout.BLOCK
         blocks = list(blocks_of(matrices, block_size))
         sizes = [sum(rows * columns for rows, columns in block) for block in blocks]
         spans = [slice(*bound) for bound in pairwise(accumulate(sizes, initial=0))]
-        moved = self._move_errors(parameters, spans, torch.float32)
-        for block, span, (errors, _) in zip(blocks, spans, moved, strict=True):
-            yield span, partial(self._average_, self._plan(tiles_of(block)), errors)
+        block_errors = self._regroup_errors_by_block(parameters, spans, torch.float32)
+        for block, span, (errors, _) in zip(blocks, spans, block_errors, strict=True):
+            yield span, partial(self._average_block_, self._plan_block(tiles_of(block)), errors)
 
-    def _plan(self, tiles: IntArray) -> FourBitPlan:
+    def _plan_block(self, tiles: IntArray) -> FourBitPlan:
         """Return one plan for all pieces of a block, so that they share their launches and transfers."""
         trees = self._trees
         depth = max(tree.depth for tree in trees)
-        count = min(PIECES, piece_count(int(message_bytes(tiles).sum()), len(trees), depth))
+        count = min(MAX_PIECES_PER_BLOCK, piece_count(int(message_bytes(tiles).sum()), len(trees), depth))
         if is_all_to_all(trees):
             count = 1
         shares = []
@@ -145,7 +151,7 @@ class FourBitBuckets(BucketMean):
                 shares.append(TileShare(route, tree_tiles, first=piece))
         return FourBitPlan(shares, self._world.device)
 
-    def _average_(
+    def _average_block_(
         self, plan: FourBitPlan, errors: Tensor, gradients: Tensor, turn: int, transport: RankTransport
     ) -> None:
         transport.announce(plan.receives)
@@ -185,13 +191,15 @@ class TreeBuckets(BucketMean):
         self._averaging = TreeMean(members, trees, compressor)
         self._with_header = WithHeader(self._averaging) if has_unused else None
         # Uncompressed gradients in half precision are summed in float32, but travel in their own dtype.
-        self._casts: dict[torch.dtype, TreeMean] = {}
+        self._half_precision_means: dict[torch.dtype, TreeMean] = {}
         if not compressor:
-            self._casts = {dtype: TreeMean(members, trees, cast) for dtype, cast in CASTS.items()}
+            self._half_precision_means = {
+                dtype: TreeMean(members, trees, cast) for dtype, cast in COMPRESSOR_OF_HALF_DTYPE.items()
+            }
         self._roles = Roles(model)
         size = sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
         self._whole_model = Fragment([], Layout([]), size)
-        self._finished: list[tuple[Tensor, Tensor]] = []  # each block's squared norm and errors in this step
+        self._norms_and_errors: list[tuple[Tensor, Tensor]] = []  # each block's squared norm and errors in this step
         self._last_norm: Tensor | float = inf
 
     def end_step(self) -> None:
@@ -202,35 +210,35 @@ class TreeBuckets(BucketMean):
         would dominate the next gradients.
         """
         super().end_step()
-        if self._finished:
-            squares, errors = zip(*self._finished, strict=True)
+        if self._norms_and_errors:
+            squares, errors = zip(*self._norms_and_errors, strict=True)
             norm = torch.stack(squares).sum().sqrt()
-            is_spike = norm > SPIKE * self._last_norm
+            is_spike = norm > GRADIENT_SPIKE_FACTOR * self._last_norm
             _fill_unless_finite_(errors, norm.masked_fill(is_spike, nan), 0.0)
             self._last_norm = norm
-        self._finished = []
+        self._norms_and_errors = []
 
-    def _split(self, bucket: Tensor, parameters: Sequence[Tensor]) -> Iterator[Part]:
+    def _split_into_blocks(self, bucket: Tensor, parameters: Sequence[Tensor]) -> Iterator[BlockAverager]:
         averaging = self._averaging
         bounds = pairwise(accumulate((real_values(parameter).numel() for parameter in parameters), initial=0))
         entries = [
             self._roles.entry(parameter, 0, slice(*bound), real_values(parameter))
             for parameter, bound in zip(parameters, bounds, strict=True)
         ]
-        whole = Fragment([slice(0, len(bucket))], Layout(entries), len(bucket))
-        shapes = whole.blocks(averaging.unit == "tensors", averaging.shares)
+        whole_bucket = Fragment([slice(0, len(bucket))], Layout(entries), len(bucket))
+        shapes = whole_bucket.blocks(averaging.unit == "tensors", averaging.shares)
         shapes = [shape for shape in shapes if shape.columns[0].start < shape.columns[0].stop]
         dtype = sum_type(bucket.dtype)
-        moved = self._move_errors(parameters, [shape.columns[0] for shape in shapes], dtype)
+        block_errors = self._regroup_errors_by_block(parameters, [shape.columns[0] for shape in shapes], dtype)
         for number, shape in enumerate(shapes):
             block = ExchangeBlock(0, number, shape, [dtype], averaging.pieces(shape, self._whole_model))
             sizes: list[int] = []
             if averaging.feedback:
-                errors, sizes = next(moved)
+                errors, sizes = next(block_errors)
                 block.errors = [errors.view(1, -1)]
-            yield shape.columns[0], partial(self._average_, block, sizes)
+            yield shape.columns[0], partial(self._average_block_, block, sizes)
 
-    def _average_(
+    def _average_block_(
         self, block: ExchangeBlock, sizes: list[int], gradients: Tensor, turn: int, transport: Transport
     ) -> None:
         values = gradients.to(block.dtypes[0])
@@ -238,7 +246,7 @@ class TreeBuckets(BucketMean):
         if block.errors:
             self._average_compressed_(block, sizes, transport)
         else:
-            averaging = self._casts.get(gradients.dtype, self._averaging)
+            averaging = self._half_precision_means.get(gradients.dtype, self._averaging)
             Pipeline(averaging, transport, [block]).advance(1.0)
         gradients.copy_(values)
 
@@ -252,11 +260,11 @@ class TreeBuckets(BucketMean):
             gradients = values[0].split(sizes)
             used = torch.stack([gradient.abs().sum() != 0 for gradient in gradients]).float()
             Pipeline(self._with_header, transport, [header_block(used.view(1, -1)), block]).advance(1.0)
-            _keep_unused_(gradients, block.errors[0][0].split(sizes), used == 0)
-        self._finished.append((values[0].dot(values[0]), block.errors[0]))
+            _return_unused_means_to_errors_(gradients, block.errors[0][0].split(sizes), used == 0)
+        self._norms_and_errors.append((values[0].dot(values[0]), block.errors[0]))
 
 
-def _keep_unused_(means: Sequence[Tensor], errors: Sequence[Tensor], is_unused: Tensor) -> None:
+def _return_unused_means_to_errors_(means: Sequence[Tensor], errors: Sequence[Tensor], is_unused: Tensor) -> None:
     """Move the means of parameters that no rank has used back into the errors, because DDP would discard them."""
     for mean, error, unused in zip(means, errors, is_unused, strict=True):
         if not unused.is_cpu or unused:  # reading the flag would wait for a GPU

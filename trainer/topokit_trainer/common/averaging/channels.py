@@ -39,7 +39,7 @@ class Channels:
 
     def __init__(self, schedule: Schedule) -> None:
         self.nodes = n = schedule.nodes
-        groups = _numbered_edges(schedule)
+        groups = _edge_ids_by_group(schedule)
         self.edges = np.unique(np.concatenate(groups))
         is_in_group = np.stack([np.isin(self.edges, group) for group in groups])
         # Edges that are in the same groups have the same pattern.
@@ -49,12 +49,12 @@ class Channels:
         sender = self.edges % n
         channel_keys = np.stack((sender, first_group, pattern.reshape(-1)))
         channels, channel_of_edge = np.unique(channel_keys, axis=1, return_inverse=True)
-        self._channel = channel_of_edge.reshape(-1) - np.searchsorted(channels[0], sender)
-        self.count = int(self._channel.max(initial=0)) + 1
+        self._channel_of_edge = channel_of_edge.reshape(-1) - np.searchsorted(channels[0], sender)
+        self.count = int(self._channel_of_edge.max(initial=0)) + 1
 
     def of(self, receiver: IntArray, sender: IntArray) -> IntArray:
         """Return, for each pair of a receiver and a sender, the index of the sender's channel that connects them."""
-        return self._channel[np.searchsorted(self.edges, receiver * self.nodes + sender)]
+        return self._channel_of_edge[np.searchsorted(self.edges, receiver * self.nodes + sender)]
 
 
 @dataclass(frozen=True)
@@ -75,7 +75,7 @@ class ChannelRound:
         The local node that each of `rows` belongs to.
     fan_out : ndarray
         The number of nodes that receive each row in `rows`.
-    kept : ndarray
+    remote_rows : ndarray
         The index in `ChannelPlans.arriving` of each row that is received in this round.
     """
 
@@ -84,7 +84,7 @@ class ChannelRound:
     rows: IntArray
     owners: IntArray
     fan_out: IntArray
-    kept: IntArray
+    remote_rows: IntArray
 
 
 class ChannelPlans:
@@ -92,7 +92,7 @@ class ChannelPlans:
 
     Parameters
     ----------
-    kept : int
+    cached_random_rounds : int
         The number of plans to cache for a random schedule. Random rounds repeat only if the same run is repeated.
 
     Attributes
@@ -105,24 +105,24 @@ class ChannelPlans:
         The node and the channel of each row that this rank receives in any round.
     """
 
-    def __init__(self, schedule: Schedule, world: World, kept: int = 1) -> None:
+    def __init__(self, schedule: Schedule, world: World, cached_random_rounds: int = 1) -> None:
         self.channels = channels = Channels(schedule)
         self._schedule = schedule
         self._world = world
         self.local = world.local_nodes(schedule.nodes)
         self._split = split = world.split(schedule.nodes)
         self.rows = channels.count * len(self.local)
-        self._most_rows = channels.count * int(split.sizes.max())  # of any rank
+        self._max_rows = channels.count * int(split.sizes.max())  # of any rank
         receiver, sender = np.divmod(channels.edges, channels.nodes)
-        sender_rank, row = self._place_of(sender, receiver)
+        sender_rank, row = self._rank_and_row_of(sender, receiver)
         self.everything, _ = route_rows(world.rank, sender_rank, row, split.rank_of[receiver], self.rows)
-        self._arriving = _arrivals(self.everything, self._most_rows)
-        rank, row = np.divmod(self._arriving, self._most_rows)
+        self._arriving_ids = _received_row_ids(self.everything, self._max_rows)
+        rank, row = np.divmod(self._arriving_ids, self._max_rows)
         numbers, node_on_rank = np.divmod(row, split.sizes[rank])
         nodes = split.starts[rank] + node_on_rank
         self.arriving: list[tuple[int, int]] = list(zip(nodes.tolist(), numbers.tolist(), strict=True))
-        cache_size = kept if schedule.period is None else 1024
-        self._kept = lru_cache(cache_size)(self._round)
+        cache_size = cached_random_rounds if schedule.period is None else 1024
+        self._cached_plan = lru_cache(cache_size)(self._plan_round)
 
     def node_of(self, row: int) -> tuple[int, int]:
         """Return the node and the channel number that row `row` of this rank's tensors belongs to.
@@ -137,19 +137,19 @@ class ChannelPlans:
         period = self._schedule.period
         if period is not None:
             round_number %= period
-        return self._kept(round_number)
+        return self._cached_plan(round_number)
 
-    def _place_of(self, node: IntArray, receiver: IntArray) -> tuple[IntArray, IntArray]:
+    def _rank_and_row_of(self, node: IntArray, receiver: IntArray) -> tuple[IntArray, IntArray]:
         """Return the rank that holds each node, and the row on that rank of the node's channel to `receiver`."""
         split = self._split
         rank = split.rank_of[node]
         return rank, self.channels.of(receiver, node) * split.sizes[rank] + split.row_of[node]
 
-    def _round(self, round_number: int) -> ChannelRound:
+    def _plan_round(self, round_number: int) -> ChannelRound:
         rank = self._world.rank
         receiver, sender, weight = off_diagonal(self._schedule.round(round_number))
-        receiver_rank, receiver_row = self._place_of(receiver, sender)
-        sender_rank, sender_row = self._place_of(sender, receiver)
+        receiver_rank, receiver_row = self._rank_and_row_of(receiver, sender)
+        sender_rank, sender_row = self._rank_and_row_of(sender, receiver)
         channel = sender_row // self._split.sizes[sender_rank]
         order = np.lexsort((sender, channel, receiver_row))  # sort each row's neighbours by channel, then by node
         receiver_rank, receiver_row = receiver_rank[order], receiver_row[order]
@@ -163,7 +163,7 @@ class ChannelPlans:
         is_received_here = receiver_rank == rank
         indptr = np.searchsorted(receiver_row[is_received_here], [*open_rows, self.rows])
         operator = MixingOperator(open_rows.size, indptr, index, weight[order][is_received_here])
-        remote_rows = np.searchsorted(self._arriving, _arrivals(route, self._most_rows))
+        remote_rows = np.searchsorted(self._arriving_ids, _received_row_ids(route, self._max_rows))
         owners = open_rows % len(self.local)
         return ChannelRound(route, operator, open_rows, owners, fan_out[open_rows], remote_rows)
 
@@ -189,16 +189,18 @@ class LinkEnds:
         self.local = world.local_nodes(n)
         self._rank = world.rank
         self._rank_of = world.split(n).rank_of
-        edges, first_use = np.unique(np.concatenate(_numbered_edges(schedule)), return_index=True)
+        edges, first_use = np.unique(np.concatenate(_edge_ids_by_group(schedule)), return_index=True)
         edges = edges[np.lexsort((first_use, edges % n))]
         neighbour, owner = np.divmod(edges, n)
         ascending = np.argsort(edges)
-        back = ascending[np.searchsorted(edges, owner * n + neighbour, sorter=ascending)]  # the other end of each link
+        opposite_end = ascending[
+            np.searchsorted(edges, owner * n + neighbour, sorter=ascending)
+        ]  # the other end of each link
         bounds = np.searchsorted(owner, np.arange(self.local.start, self.local.stop + 1)).tolist()
-        self._here = slice(bounds[0], bounds[-1])
-        self.owner = owner[self._here]
-        self.neighbour = neighbour[self._here]
-        self._back = back[self._here]
+        self._local_ends = slice(bounds[0], bounds[-1])
+        self.owner = owner[self._local_ends]
+        self.neighbour = neighbour[self._local_ends]
+        self._opposite_end = opposite_end[self._local_ends]
         self.of_nodes = [slice(first - bounds[0], last - bounds[0]) for first, last in pairwise(bounds)]
 
     def route(self, ends: IntArray) -> tuple[Route, IntArray]:
@@ -207,11 +209,11 @@ class LinkEnds:
         Return the route, and for each endpoint the index of the opposite endpoint's row. Local rows are indexed first,
         followed by the received rows.
         """
-        opposite = self._back[ends]
+        opposite = self._opposite_end[ends]
         peer = self._rank_of[self.neighbour[ends]]
         is_remote = peer != self._rank
         arriving = np.sort(opposite[is_remote])
-        opposite_row = np.searchsorted(ends, opposite - self._here.start)
+        opposite_row = np.searchsorted(ends, opposite - self._local_ends.start)
         opposite_row[is_remote] = ends.size + np.searchsorted(arriving, opposite[is_remote])
         peers = np.unique(peer[is_remote]).tolist()
         sends = {other: np.flatnonzero(peer == other) for other in peers}
@@ -231,34 +233,34 @@ def require_channels(schedule: Schedule, algorithm: str) -> None:
             f"{algorithm} keeps state for every possible neighbour, and in {schedule.name} any two nodes can be "
             "neighbours; use a schedule of fixed graphs (cyclic, sampled from a list, or matchings)"
         )
-    if not all(map(is_symmetric, _edge_groups(schedule))):
+    if not all(map(is_symmetric, _edge_group_matrices(schedule))):
         raise InputError(
             f"{algorithm} needs symmetric mixing matrices, and {schedule.name} has asymmetric ones; use an undirected "
             "schedule, such as 'ring' or 'base-2'"
         )
 
 
-def _edge_groups(schedule: Schedule) -> Sequence[MixingMatrix]:
+def _edge_group_matrices(schedule: Schedule) -> Sequence[MixingMatrix]:
     """Split the schedule's edges into groups that are always used in the same rounds; return one matrix per group."""
     rule = schedule.rule
     if isinstance(rule, Matchings):
         chances = list(zip(rule.matchings, rule.probabilities, strict=True))
-        always = [edges for edges, p in chances if p == 1]
-        live = [np.concatenate([np.zeros((0, 2), dtype=np.int64), *always])]
-        live += [edges for edges, p in chances if 0 < p < 1]
-        return [pair_averages(rule.nodes, edges, rule.weight) for edges in live]
+        always_used = [edges for edges, p in chances if p == 1]
+        groups = [np.concatenate([np.zeros((0, 2), dtype=np.int64), *always_used])]
+        groups += [edges for edges, p in chances if 0 < p < 1]
+        return [pair_averages(rule.nodes, edges, rule.weight) for edges in groups]
     return rule.connections() or ()
 
 
-def _numbered_edges(schedule: Schedule) -> list[IntArray]:
-    """Return the edges of each matrix in `_edge_groups`, encoded as ``receiver * nodes + sender``."""
-    groups = map(off_diagonal, _edge_groups(schedule))
+def _edge_ids_by_group(schedule: Schedule) -> list[IntArray]:
+    """Return the edges of each matrix in `_edge_group_matrices`, encoded as ``receiver * nodes + sender``."""
+    groups = map(off_diagonal, _edge_group_matrices(schedule))
     return [target * schedule.nodes + source for target, source, _ in groups]
 
 
-def _arrivals(route: Route, most_rows: int) -> IntArray:
+def _received_row_ids(route: Route, max_rows: int) -> IntArray:
     """Return an ID for each row that this rank receives: ``sender's rank * most_rows + row index on the sender``."""
-    parts = [peer * most_rows + there for peer, there in sorted(route.receives.items())]
+    parts = [peer * max_rows + sender_rows for peer, sender_rows in sorted(route.receives.items())]
     if not parts:
         return np.zeros(0, dtype=np.int64)
     return np.concatenate(parts)

@@ -26,7 +26,7 @@ from topokit.schedule import Schedule
 from topokit.spectral import slem
 from topokit_trainer.common.averaging.channels import ChannelPlans, require_channels
 from topokit_trainer.common.averaging.engine import RoundEngine
-from topokit_trainer.common.averaging.replicas import Measure, Replicas, squared_norms
+from topokit_trainer.common.averaging.replicas import MeasureSquaredNorms, Replicas, squared_norms
 from topokit_trainer.common.compression import Codec, CompressorFactory, make_compressor
 from topokit_trainer.common.compression.codec import Key, Piece
 from topokit_trainer.common.compression.low_rank import as_matrix
@@ -37,16 +37,18 @@ from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import keyed_generator
 from topokit_trainer.common.transport.exchange import Exchange
 
-STEPS = tuple(float(f"{step:.3g}") for step in np.logspace(-3, 0, 19))
-COARSE = 3  # every third step size is tried first, and then the neighbours of the best one
+CANDIDATE_STEP_SIZES = tuple(float(f"{step:.3g}") for step in np.logspace(-3, 0, 19))
+COARSE_SEARCH_STRIDE = 3  # every third step size is tried first, and then the neighbours of the best one
 ROUNDS = (60, 400)  # the minimum and maximum number of rounds in a trial of one step size
-PATIENCE = 4  # a trial runs PATIENCE / omega rounds, clamped to ROUNDS
-NOISE = 0.7  # a full-size contraction above this fraction of the trial's contraction is not treated as smaller
-SAMPLE = 32  # the maximum number of full-size random vectors on which the contraction is measured
-TENSORS = 3  # the number of the model's tensors that a trial uses
-NUMBERS = 1 << 16  # the approximate number of values in a trial, over all nodes
-TOLERANCE = 1e-5  # below this fraction of the initial consensus distance, only rounding noise is left
-DIVERGED = 10.0  # a trial stops if the consensus distance grows by this factor
+TRIAL_LENGTH_FACTOR = 4  # a trial runs this many times 1 / omega rounds, clamped to ROUNDS
+SIGNIFICANT_OMEGA_RATIO = (
+    0.7  # a full-size contraction above this fraction of the trial's contraction is not treated as smaller
+)
+MAX_FULL_SIZE_SAMPLES = 32  # the maximum number of full-size random vectors on which the contraction is measured
+TRIAL_TENSOR_COUNT = 3  # the number of the model's tensors that a trial uses
+TRIAL_VALUE_COUNT = 1 << 16  # the approximate number of values in a trial, over all nodes
+CONVERGED_DISTANCE_RATIO = 1e-5  # below this fraction of the initial consensus distance, only rounding noise is left
+DIVERGED_DISTANCE_RATIO = 10.0  # a trial stops if the consensus distance grows by this factor
 
 
 class CompressedRounds:
@@ -78,15 +80,15 @@ class CompressedRounds:
         triggered: bool = False,
     ) -> None:
         require_channels(schedule, "compressed gossip")
-        self._make = make_compressor(compressor, "compressor")
+        self._make_compressor = make_compressor(compressor, "compressor")
         self._plans = ChannelPlans(schedule, engine.world)
         self._engine = engine
-        self._wide = wide
+        self._stores_float32 = wide
         self._triggered = triggered
         self.restart(rows)
         self._in_sync = in_sync
         if consensus_step is None and engine.world.rank == 0:
-            consensus_step = tuned_step(schedule, self._replicas.codec, self._make, 0)
+            consensus_step = tuned_step(schedule, self._replicas.codec, self._make_compressor, 0)
         self.gamma = float(engine.world.first(consensus_step))
 
     def change_schedule(self, schedule: Schedule) -> None:
@@ -95,29 +97,35 @@ class CompressedRounds:
 
     def restart(self, rows: ParameterRows) -> None:
         """Start new public estimates at the values of `rows`. The ranks exchange them before the next round."""
-        if self._wide:
+        if self._stores_float32:
             start = [stack[0].to(sum_type(stack.dtype)) for stack in rows.gather()]
         else:
             start = [stack[0] for stack in rows.gather()]
         pieces = [Piece(slot.stack, slot.columns, slot.place.shape, start[slot.stack].dtype) for slot in rows.slots]
-        self._replicas = Replicas(self._plans, Codec(pieces, self._make, seed=0), self._engine, start, self._triggered)
+        self._replicas = Replicas(
+            self._plans, Codec(pieces, self._make_compressor, seed=0), self._engine, start, self._triggered
+        )
         self._in_sync = False
 
     def mix(
-        self, stacks: Sequence[Tensor], round_number: int, limit: float = 0.0, measure: Measure = squared_norms
+        self,
+        stacks: Sequence[Tensor],
+        round_number: int,
+        limit: float = 0.0,
+        measure: MeasureSquaredNorms = squared_norms,
     ) -> Tensor:
         """Run one round of compressed gossip in place, and return whether the model was finite before the round.
 
         A model with NaN or Inf is first reset to its public estimate. `limit` and `measure` are those of
         `Replicas.exchange`.
         """
-        fine = finite_rows(stacks)
+        is_finite = finite_rows(stacks)
         for stack, own in zip(stacks, self._replicas.own, strict=True):
-            stack.copy_(rows_or(stack, fine, own[:1]))
+            stack.copy_(rows_or(stack, is_finite, own[:1]))
         replicas, gamma = self.ready()
         for stack, change in zip(stacks, replicas.exchange(stacks, round_number, limit, measure), strict=True):
             stack.add_(change.mul_(gamma))
-        return fine
+        return is_finite
 
     def ready(self) -> tuple[Replicas, float]:
         """Return the public estimates and the consensus step size. Ranks first exchange estimates if needed."""
@@ -147,24 +155,24 @@ class CompressedRounds:
 
 def theoretical_step(matrix: MixingMatrix, omega: float) -> float:
     """Return the consensus step size from the proof of SQuARM-SGD (Singh et al. 2021), given the contraction omega."""
-    least = float(np.linalg.eigvalsh(matrix.to_dense())[0])
+    min_eigenvalue = float(np.linalg.eigvalsh(matrix.to_dense())[0])
     gap = 1 - slem(matrix)
     if gap < 1e-12:
-        if least < 1e-12 - 1:
+        if min_eigenvalue < 1e-12 - 1:
             why = "has the eigenvalue -1; use --consensus-step tuned, or a number"
         else:
             why = "does not connect all nodes"
         raise InputError(f"--consensus-step theory needs a spectral gap, and this mixing matrix {why}")
-    beta = 1 - least  # ||I - W||_2
+    beta = 1 - min_eigenvalue  # ||I - W||_2
     return 2 * gap * omega / (64 * gap + gap**2 + 16 * beta**2 + 8 * gap * beta**2 - 16 * gap * omega)
 
 
 def tuned_step(schedule: Schedule, codec: Codec, make: CompressorFactory, seed: int) -> float:
     """Tune the consensus step size: return the one with which compressed gossip averages random vectors fastest.
 
-    The candidates are `STEPS`. The random vectors are scaled-down versions of the model's largest tensors. If the
-    compressor loses more on full-size tensors, as a low-rank compressor does, the step size is reduced in proportion,
-    as theory suggests.
+    The candidates are `CANDIDATE_STEP_SIZES`. The random vectors are scaled-down versions of the model's largest
+    tensors. If the compressor loses more on full-size tensors, as a low-rank compressor does, the step size is reduced
+    in proportion, as theory suggests.
 
     A step size that is too large diverges only after about 1 / omega rounds, where omega is the compressor's
     contraction. Each trial therefore runs several times that long.
@@ -174,63 +182,69 @@ def tuned_step(schedule: Schedule, codec: Codec, make: CompressorFactory, seed: 
     threads = torch.get_num_threads()
     try:
         torch.set_num_threads(1)  # the trial vectors are short, so several threads would mostly wait for one another
-        trial = _Trial(schedule, codec, make, seed)
-        residual = cache(trial.residual)
-        coarse_best = STEPS.index(min(STEPS[::COARSE], key=residual))
-        nearby_steps = STEPS[max(coarse_best - COARSE + 1, 0) : coarse_best + COARSE]
-        return min(nearby_steps, key=residual) * trial.scale
+        trial = _StepSizeTrial(schedule, codec, make, seed)
+        remaining_distance = cache(trial.remaining_distance)
+        coarse_best = CANDIDATE_STEP_SIZES.index(
+            min(CANDIDATE_STEP_SIZES[::COARSE_SEARCH_STRIDE], key=remaining_distance)
+        )
+        nearby_steps = CANDIDATE_STEP_SIZES[
+            max(coarse_best - COARSE_SEARCH_STRIDE + 1, 0) : coarse_best + COARSE_SEARCH_STRIDE
+        ]
+        return min(nearby_steps, key=remaining_distance) * trial.scale
     finally:
         torch.set_num_threads(threads)
 
 
-class _Trial:
+class _StepSizeTrial:
     """Tries step sizes on the same random vectors; the best step size is then multiplied by `scale`."""
 
     def __init__(self, schedule: Schedule, codec: Codec, make: CompressorFactory, seed: int) -> None:
-        self.plans = ChannelPlans(schedule, World(), kept=ROUNDS[1])
+        self.plans = ChannelPlans(schedule, World(), cached_random_rounds=ROUNDS[1])
         self.engine = RoundEngine(schedule, Exchange(World()))
-        shapes = sorted((segment.compressor.shape for segment in codec.segments), key=torch.Size.numel)[-TENSORS:]
-        pieces = _smaller(shapes, max(NUMBERS // self.plans.rows, 64 * TENSORS))
+        shapes = sorted((segment.compressor.shape for segment in codec.segments), key=torch.Size.numel)[
+            -TRIAL_TENSOR_COUNT:
+        ]
+        pieces = _shrink_shapes(shapes, max(TRIAL_VALUE_COUNT // self.plans.rows, 64 * TRIAL_TENSOR_COUNT))
         self.codec = Codec(pieces, make, seed)
         generator = keyed_generator(seed, "consensus step")
         numbers = generator.standard_normal((schedule.nodes, pieces[-1].columns.stop), dtype=np.float32)
         self.start = torch.from_numpy(numbers)
-        omegas = _contractions(self.codec, self.start)
-        full = Codec(_smaller(shapes, sum(map(torch.Size.numel, shapes))), make, seed)
-        columns = full.segments[-1].columns.stop
-        sample_count = max(1, min(SAMPLE, NUMBERS // columns))
+        omegas = _measure_contractions(self.codec, self.start)
+        full_size_codec = Codec(_shrink_shapes(shapes, sum(map(torch.Size.numel, shapes))), make, seed)
+        columns = full_size_codec.segments[-1].columns.stop
+        sample_count = max(1, min(MAX_FULL_SIZE_SAMPLES, TRIAL_VALUE_COUNT // columns))
         samples = generator.standard_normal((sample_count, columns), dtype=np.float32)
-        full_omegas = _contractions(full, torch.from_numpy(samples))
+        full_omegas = _measure_contractions(full_size_codec, torch.from_numpy(samples))
         scale = 1.0
         for omega, full_omega in zip(omegas, full_omegas, strict=True):
-            if 0 < full_omega < NOISE * omega:
+            if 0 < full_omega < SIGNIFICANT_OMEGA_RATIO * omega:
                 scale = min(scale, full_omega / omega)
-        needed_rounds = PATIENCE / max(min(omegas), 1e-6)
+        needed_rounds = TRIAL_LENGTH_FACTOR / max(min(omegas), 1e-6)
         self.rounds = int(np.clip(needed_rounds, *ROUNDS))
         # Reduce the step size further if the trial is too short to reveal divergence.
         self.scale = scale * min(1.0, ROUNDS[1] / needed_rounds)
 
-    def residual(self, gamma: float) -> float:
+    def remaining_distance(self, gamma: float) -> float:
         """Return the fraction of the consensus distance left with step size `gamma`; inf if it does not converge."""
         replicas = Replicas(self.plans, self.codec, self.engine, [torch.zeros(self.start.shape[1])], False)
         x = self.start.clone()
-        initial_distance = _distance(self.start)
+        initial_distance = _consensus_distance(self.start)
         last_fraction = inf
         for t in range(1, self.rounds + 1):
             x.add_(replicas.exchange([x], t - 1)[0], alpha=gamma)
             if t % (self.rounds // 6) == 0:
-                fraction = _distance(x) / initial_distance
-                if not fraction < DIVERGED:  # also true for NaN
+                fraction = _consensus_distance(x) / initial_distance
+                if not fraction < DIVERGED_DISTANCE_RATIO:  # also true for NaN
                     return inf
                 # Once the vectors agree, only rounding noise is left, which may grow or shrink.
-                is_converging = fraction < last_fraction or fraction < TOLERANCE
+                is_converging = fraction < last_fraction or fraction < CONVERGED_DISTANCE_RATIO
                 if t > self.rounds // 2 and not is_converging:
                     return inf
                 last_fraction = fraction
         return last_fraction
 
 
-def _contractions(codec: Codec, rows: Tensor) -> list[float]:
+def _measure_contractions(codec: Codec, rows: Tensor) -> list[float]:
     """Measure the contraction omega, 1 - ||x - C(x)||^2 / ||x||^2, of each segment of the codec on `rows`."""
     keys: list[Key] = [(row, 0, 0) for row in range(len(rows))]
     (decoded,) = codec.decode(codec.encode([rows], keys), keys, [rows])
@@ -242,11 +256,11 @@ def _contractions(codec: Codec, rows: Tensor) -> list[float]:
     return omegas
 
 
-def _distance(x: Tensor) -> float:
+def _consensus_distance(x: Tensor) -> float:
     return float((x - x.mean(0)).norm())
 
 
-def _smaller(shapes: Sequence[torch.Size], room: int) -> list[Piece]:
+def _shrink_shapes(shapes: Sequence[torch.Size], budget: int) -> list[Piece]:
     """Shrink tensor shapes so that together they have about `room` elements.
 
     `shapes` is sorted by size. Each tensor gets at most an equal part of the elements that remain, and all its
@@ -254,14 +268,14 @@ def _smaller(shapes: Sequence[torch.Size], room: int) -> list[Piece]:
     """
     pieces = []
     start = 0
-    for done, full_shape in enumerate(shapes):
+    for index, full_shape in enumerate(shapes):
         shape = full_shape
         if len(full_shape) >= 2:
             shape = torch.Size(as_matrix(full_shape))
-        numbers = min(shape.numel(), room // (len(shapes) - done))
-        room -= numbers
-        factor = (numbers / shape.numel()) ** (1 / max(len(shape), 1))
-        fewer = torch.Size(max(round(side * factor), min(side, 4)) for side in shape)
-        pieces.append(Piece(0, slice(start, start + fewer.numel()), fewer, torch.float32))
-        start += fewer.numel()
+        elements = min(shape.numel(), budget // (len(shapes) - index))
+        budget -= elements
+        factor = (elements / shape.numel()) ** (1 / max(len(shape), 1))
+        small_shape = torch.Size(max(round(side * factor), min(side, 4)) for side in shape)
+        pieces.append(Piece(0, slice(start, start + small_shape.numel()), small_shape, torch.float32))
+        start += small_shape.numel()
     return pieces

@@ -20,12 +20,12 @@ from torch import Tensor
 
 from topokit.kinds.trees import Tree
 from topokit.matrix import IntArray
-from topokit_trainer.common.averaging.tree_routes import Stages, TreeRoute, listed_rows
+from topokit_trainer.common.averaging.tree_routes import StageGenerator, TreeRoute, row_numbers
 from topokit_trainer.common.compression.four_bits import kernels_for
 from topokit_trainer.common.compression.four_bits.layout import Batch, Run, message_bytes, moved, split_tiles
 from topokit_trainer.common.transport.interface import Receive, Send
 
-Link: TypeAlias = tuple[int, int]  # a peer and a bundle
+PeerAndBundle: TypeAlias = tuple[int, int]  # a peer and a bundle
 
 
 class TileShare(NamedTuple):
@@ -49,27 +49,27 @@ def divide_tiles(tiles: IntArray, trees: Sequence[Tree], pieces: int) -> list[li
 
 
 @dataclass(eq=False)
-class _Message:
+class _EncodedShare:
     """The encoded tiles of one share. The local node `row` adds the messages `children` before it encodes them."""
 
     tiles: IntArray
     size: int
     row: int = 0
-    children: Sequence[_Message] = ()
+    children: Sequence[_EncodedShare] = ()
     position: int = 0
 
     @property
-    def span(self) -> slice:
+    def buffer_range(self) -> slice:
         return slice(self.position, self.position + self.size)
 
 
 @dataclass
-class _Stage:
+class _StageMessages:
     """The messages that a rank encodes, sends and receives in one stage."""
 
-    encoded: list[_Message] = field(default_factory=list)
-    sent: dict[Link, list[_Message]] = field(default_factory=lambda: defaultdict(list))
-    received: dict[Link, list[_Message]] = field(default_factory=lambda: defaultdict(list))
+    encoded: list[_EncodedShare] = field(default_factory=list)
+    sent: dict[PeerAndBundle, list[_EncodedShare]] = field(default_factory=lambda: defaultdict(list))
+    received: dict[PeerAndBundle, list[_EncodedShare]] = field(default_factory=lambda: defaultdict(list))
     batch: Batch | None = None  # of `encoded`
     incoming: slice = field(default_factory=lambda: slice(0))  # the place of `received` in the buffer
 
@@ -93,40 +93,42 @@ class FourBitPlan:
         self.columns = slice(int(starts.min()), int((starts + (heights - 1) * strides + widths).max()))
         # A root encodes in the first stage of the broadcast. A single node needs that stage too.
         count = max(share.first + max(2 * len(share.route.ascents), 1) for share in shares)
-        self.stages = [_Stage() for _ in range(count)]
+        self.stages = [_StageMessages() for _ in range(count)]
         self.sums = [self._plan_broadcast(share, self._plan_reduction(share)) for share in shares]
         self.buffer_bytes = 0
         for stage in self.stages:
-            self._reserve(stage.encoded)
-            stage.incoming = self._reserve([message for bundle in stage.received.values() for message in bundle])
+            self._reserve_buffer_space(stage.encoded)
+            stage.incoming = self._reserve_buffer_space(
+                [message for bundle in stage.received.values() for message in bundle]
+            )
             if stage.encoded:
-                stage.batch = Batch([self._run_of(message) for message in stage.encoded], device)
-        self.receives = [_transfers(stage.received) for stage in self.stages]
+                stage.batch = Batch([self._encoding_run_of(message) for message in stage.encoded], device)
+        self.receives = [_peers_and_sizes(stage.received) for stage in self.stages]
         sum_runs = [Run(moved(total.tiles, -self.columns.start), total.position) for total in self.sums]
-        self.decoded = Batch(sum_runs, device)
+        self.decode_batch = Batch(sum_runs, device)
 
-    def _plan_reduction(self, share: TileShare) -> _Message:
+    def _plan_reduction(self, share: TileShare) -> _EncodedShare:
         """Add the messages towards the root to the stages. Return the message with the sum over all nodes."""
         size = int(message_bytes(share.tiles).sum())
-        children: dict[int, list[_Message]] = defaultdict(list)
+        children: dict[int, list[_EncodedShare]] = defaultdict(list)
         for stage, ascent in zip(self.stages[share.first :], share.route.ascents, strict=False):
-            own = [_Message(share.tiles, size, row, children[row]) for row in listed_rows(ascent.rows)]
+            own = [_EncodedShare(share.tiles, size, row, children[row]) for row in row_numbers(ascent.rows)]
             stage.encoded += own
-            for sender, parent in zip(listed_rows(ascent.inside), ascent.parents, strict=True):
+            for sender, parent in zip(row_numbers(ascent.inside), ascent.parents, strict=True):
                 children[parent].append(own[sender])
             for peer, senders in ascent.sends.items():
-                stage.sent[peer, share.bundle] += [own[sender] for sender in listed_rows(senders)]
+                stage.sent[peer, share.bundle] += [own[sender] for sender in row_numbers(senders)]
             for peer, parents in ascent.receives.items():
                 for parent in parents:
-                    message = _Message(share.tiles, size)
+                    message = _EncodedShare(share.tiles, size)
                     children[parent].append(message)
                     stage.received[peer, share.bundle].append(message)
         root = share.route.root
         if root is None:
-            return _Message(share.tiles, size)
-        return _Message(share.tiles, size, root, children[root])
+            return _EncodedShare(share.tiles, size)
+        return _EncodedShare(share.tiles, size, root, children[root])
 
-    def _plan_broadcast(self, share: TileShare, total: _Message) -> _Message:
+    def _plan_broadcast(self, share: TileShare, total: _EncodedShare) -> _EncodedShare:
         """Add the messages that pass `total` from the root to all ranks to the stages, and return `total`."""
         route = share.route
         stages = self.stages[share.first + len(route.ascents) :]
@@ -139,7 +141,7 @@ class FourBitPlan:
                 stage.sent[peer, share.bundle].append(total)
         return total
 
-    def _reserve(self, messages: Sequence[_Message]) -> slice:
+    def _reserve_buffer_space(self, messages: Sequence[_EncodedShare]) -> slice:
         """Give the messages consecutive positions at the end of the buffer, and return the range that they fill."""
         start = self.buffer_bytes
         for message in messages:
@@ -147,7 +149,7 @@ class FourBitPlan:
             self.buffer_bytes += message.size
         return slice(start, self.buffer_bytes)
 
-    def _run_of(self, message: _Message) -> Run:
+    def _encoding_run_of(self, message: _EncodedShare) -> Run:
         offset = message.row * (self.columns.stop - self.columns.start) - self.columns.start
         return Run(moved(message.tiles, offset), message.position, [child.position for child in message.children])
 
@@ -173,51 +175,51 @@ class FourBitMean:
         self._dtype = torch.float32 if values.is_cpu else values.dtype  # the CPU's kernels have only this one
         self._kernels = kernels_for(values.device, self._dtype)
         self._buffer = values.new_empty(plan.buffer_bytes, dtype=torch.uint8)
-        self._lost: set[_Message] = set()
+        self._lost: set[_EncodedShare] = set()
 
-    def stages(self) -> Stages:
+    def stages(self) -> StageGenerator:
         """Yield the sends and receives of each stage, and be sent the received data."""
         for stage, receives in zip(self._plan.stages, self._plan.receives, strict=True):
             if stage.batch:
-                self._encode(stage.batch)
+                self._encode_batch(stage.batch)
             if self._nodes > 1:
-                self._store(stage, (yield self._sends(stage), receives))
-        self._decode()
+                self._store_received(stage, (yield self._outgoing_messages(stage), receives))
+        self._decode_mean()
 
     @property
     def message(self) -> Tensor:
         """The compressed sums that the roots have broadcast."""
-        return torch.cat([self._buffer[message.span] for message in self._plan.sums])
+        return torch.cat([self._buffer[message.buffer_range] for message in self._plan.sums])
 
     def take_mean(self, message: Tensor | None) -> None:
         """Replace the values by the mean that another rank's `message` holds."""
         assert message is not None
         sums = self._plan.sums
         for total, data in zip(sums, message.split_with_sizes([total.size for total in sums]), strict=True):
-            self._buffer[total.span] = data
-        self._decode()
+            self._buffer[total.buffer_range] = data
+        self._decode_mean()
 
-    def _encode(self, batch: Batch) -> None:
-        with _as_vector(self._errors, torch.float32) as errors:
+    def _encode_batch(self, batch: Batch) -> None:
+        with _as_writable_vector(self._errors, torch.float32) as errors:
             self._kernels.encode(self._values.to(self._dtype).contiguous().view(-1), errors, self._buffer, batch)
 
-    def _decode(self) -> None:
+    def _decode_mean(self) -> None:
         # Copying one row to the others would overwrite the tiles of other pieces that lie in these columns.
         for row in self._values:
-            with _as_vector(row, self._dtype) as values:
-                self._kernels.decode(values, self._buffer, self._plan.decoded, 1 / self._nodes)
+            with _as_writable_vector(row, self._dtype) as values:
+                self._kernels.decode(values, self._buffer, self._plan.decode_batch, 1 / self._nodes)
 
-    def _sends(self, stage: _Stage) -> list[Send]:
-        parts = [self._buffer[message.span] for bundle in stage.sent.values() for message in bundle]
+    def _outgoing_messages(self, stage: _StageMessages) -> list[Send]:
+        parts = [self._buffer[message.buffer_range] for bundle in stage.sent.values() for message in bundle]
         if len(parts) > len(stage.sent):
-            parts = list(torch.cat(parts).split_with_sizes([size for _, size in _transfers(stage.sent)]))
+            parts = list(torch.cat(parts).split_with_sizes([size for _, size in _peers_and_sizes(stage.sent)]))
         sends: list[Send] = []
         for ((peer, _), bundle), data in zip(stage.sent.items(), parts, strict=True):
             is_complete = self._lost.isdisjoint(bundle)
             sends.append((peer, data if is_complete else None))
         return sends
 
-    def _store(self, stage: _Stage, arrived: Sequence[Tensor | None]) -> None:
+    def _store_received(self, stage: _StageMessages, arrived: Sequence[Tensor | None]) -> None:
         """Put received messages into the buffer. Lost ones become bytes of zero, which encode values of zero."""
         parts = []
         for bundle, data in zip(stage.received.values(), arrived, strict=True):
@@ -231,7 +233,7 @@ class FourBitMean:
 
 
 @contextmanager
-def _as_vector(x: Tensor, dtype: torch.dtype) -> Iterator[Tensor]:
+def _as_writable_vector(x: Tensor, dtype: torch.dtype) -> Iterator[Tensor]:
     """Yield a tensor as a contiguous vector of a dtype. If that needs a copy, write it back afterwards."""
     dense = x.to(dtype).contiguous()
     yield dense.view(-1)
@@ -239,5 +241,5 @@ def _as_vector(x: Tensor, dtype: torch.dtype) -> Iterator[Tensor]:
         x.copy_(dense)
 
 
-def _transfers(bundles: dict[Link, list[_Message]]) -> list[Receive]:
+def _peers_and_sizes(bundles: dict[PeerAndBundle, list[_EncodedShare]]) -> list[Receive]:
     return [(peer, sum(message.size for message in bundle)) for (peer, _), bundle in bundles.items()]

@@ -82,79 +82,81 @@ class SparseGather(Averaging):
         world = members.world
         self.results: Results | None = None
         self._sparsity = parse_sparsity(compressor)
-        self._local = world.local_nodes(members.living)
+        self._local_nodes = world.local_nodes(members.living)
         floods = []
         if world.size > 1:
-            floods = _floods(members.living, trees, linked)
+            floods = _gather_routes_along_links(members.living, trees, linked)
         self._share_bounds = list(accumulate((flood.share for flood in floods), initial=Fraction(0)))
-        self._stages = stages_of(floods, world)
+        self._stages = plan_gather_stages(floods, world)
         self.stages = len(self._stages)
         if world.routes is not None:
             # Connect now. Otherwise a receive that is posted early would block until its connection is open, and delay
             # the sends that come before it.
-            for peer in sorted({one.peer for stage in self._stages for one in stage.sends + stage.receives}):
+            for peer in sorted({transfer.peer for stage in self._stages for transfer in stage.sends + stage.receives}):
                 world.connect(peer)
 
     def receives(self, block: ExchangeBlock, piece: int) -> list[list[Receive]]:
         """Return, for each stage, the sender's rank and the size in bytes of every message that this rank receives."""
-        sizes = [cut.stop - cut.start for cut in self._cuts(self._codec(block).size)]
+        sizes = [cut.stop - cut.start for cut in self._share_byte_ranges(self._make_codec(block).size)]
         receives = []
         for stage in self._stages:
-            receives.append([(one.peer, sizes[one.share]) for one in stage.receives if sizes[one.share]])
+            receives.append(
+                [(transfer.peer, sizes[transfer.share]) for transfer in stage.receives if sizes[transfer.share]]
+            )
         return receives
 
     def run(self, transport: Transport, block: ExchangeBlock, piece: int) -> Iterator[None]:
         """Add the values to the error buffers, compress those buffers, all-gather the messages, and average them."""
-        codec = self._codec(block)
+        codec = self._make_codec(block)
         nodes = self.members.living
         for x, error in zip(block.values, block.errors, strict=True):
             # Replace NaN and Inf by zero, or they would stay in the error buffer forever.
             error.mul_(self._sparsity.decay).add_(x).nan_to_num_(0.0, 0.0, 0.0)
         table = torch.empty((nodes, codec.size), dtype=torch.uint8, device="cpu")
-        table[self._local.start : self._local.stop] = codec.encode(block.errors)
+        table[self._local_nodes.start : self._local_nodes.stop] = codec.encode(block.errors)
         self.members.count_bytes(nodes * (nodes - 1) * codec.size)
-        lost = yield from self._gather(transport, table)
+        lost = yield from self._all_gather_messages(transport, table)
         messages = [None if node in lost else message for node, message in enumerate(table)]
         if self.results is not None:
             self.results[block.number, piece] = messages
-        self._average(block, codec, messages)
+        self._average_messages(block, codec, messages)
 
-    def _codec(self, block: ExchangeBlock) -> SparseCodec:
+    def _make_codec(self, block: ExchangeBlock) -> SparseCodec:
         pieces = block.shape.layout.pieces(block.dtypes)
         merges_pairs = block.arithmetic <= MERGED_PAIRS
         return SparseCodec(pieces, self._sparsity.density, self._sparsity.bits, merges_pairs)
 
-    def _cuts(self, size: int) -> list[slice]:
+    def _share_byte_ranges(self, size: int) -> list[slice]:
         """Split a message of `size` bytes into byte ranges, one for each share that is routed separately."""
         return [slice(int(first * size), int(last * size)) for first, last in pairwise(self._share_bounds)]
 
-    def _gather(self, transport: Transport, table: Tensor) -> Generator[None, None, set[int]]:
+    def _all_gather_messages(self, transport: Transport, table: Tensor) -> Generator[None, None, set[int]]:
         """Receive the remote nodes' messages into `table`; return the nodes whose messages are incomplete."""
-        cuts = self._cuts(table.shape[1])
+        byte_ranges = self._share_byte_ranges(table.shape[1])
         lost: set[tuple[int, int]] = set()
 
-        def parts(transfers: list[GatherTransfer]) -> list[tuple[GatherTransfer, Tensor]]:
-            views = [(one, table[one.origin, cuts[one.share]]) for one in transfers]
-            return [(one, part) for one, part in views if len(part)]
+        def with_table_views(transfers: list[GatherTransfer]) -> list[tuple[GatherTransfer, Tensor]]:
+            views = [(transfer, table[transfer.origin, byte_ranges[transfer.share]]) for transfer in transfers]
+            return [(transfer, part) for transfer, part in views if len(part)]
 
         for stage in self._stages:
             sends: list[Send] = []
-            for one, part in parts(stage.sends):
-                if (one.origin, one.share) in lost:
-                    sends.append((one.peer, None))
+            for transfer, part in with_table_views(stage.sends):
+                if (transfer.origin, transfer.share) in lost:
+                    sends.append((transfer.peer, None))
                 else:
-                    sends.append((one.peer, to_device(part, self.members.world.device)))
-            expected = parts(stage.receives)
-            wait = transport.start(sends, [(one.peer, len(part)) for one, part in expected])
+                    sends.append((transfer.peer, to_device(part, self.members.world.device)))
+            expected = with_table_views(stage.receives)
+            wait = transport.start(sends, [(transfer.peer, len(part)) for transfer, part in expected])
             yield
             arrived = list(zip(expected, wait(), strict=True))
-            lost.update((one.origin, one.share) for (one, _), data in arrived if data is None)
+            lost.update((transfer.origin, transfer.share) for (transfer, _), data in arrived if data is None)
             delivered = [(part, data) for (_, part), data in arrived if data is not None]
             for (part, _), data in zip(delivered, copies_on_cpu([data for _, data in delivered]), strict=True):
                 part.copy_(data)
         return {origin for origin, _ in lost}
 
-    def _average(self, block: ExchangeBlock, codec: SparseCodec, messages: Sequence[Tensor | None]) -> None:
+    def _average_messages(self, block: ExchangeBlock, codec: SparseCodec, messages: Sequence[Tensor | None]) -> None:
         """Replace each local node's values by the mean, and subtract the entries it sent from its error buffer."""
         totals = [x[0].zero_() for x in block.values]
         divisors = [torch.zeros_like(total) for total in totals]
@@ -167,8 +169,8 @@ class SparseGather(Averaging):
                 values = to_device(entries.values, total.device)
                 total.index_add_(0, columns, values * weight)
                 divisors[entries.stack].index_add_(0, columns, torch.full_like(values, weight))
-                if node in self._local:
-                    block.errors[entries.stack][node - self._local.start].index_add_(0, columns, -values)
+                if node in self._local_nodes:
+                    block.errors[entries.stack][node - self._local_nodes.start].index_add_(0, columns, -values)
         for x, total, divisor in zip(block.values, totals, divisors, strict=True):
             total.div_(divisor.clamp_(min=min(self.weights)))  # entries that no node has sent stay 0
             x[1:] = total
@@ -184,19 +186,21 @@ class RecordedGather(SparseGather):
         """Average the recorded messages. The caller resets the error buffer afterwards."""
         assert self.results is not None
         messages = [None if message is None else message.cpu() for message in self.results[block.number, piece]]
-        self._average(block, self._codec(block), messages)
+        self._average_messages(block, self._make_codec(block), messages)
         for _ in range(self.stages):
             yield
 
 
-def _floods(nodes: int, trees: Sequence[Tree] | None, linked: Callable[[int, int], bool] | None) -> list[Flood]:
+def _gather_routes_along_links(
+    nodes: int, trees: Sequence[Tree] | None, linked: Callable[[int, int], bool] | None
+) -> list[Flood]:
     if linked is None:
         return gather_routes(nodes, trees)
     pairs = np.array([[one != other and linked(one, other) for other in range(nodes)] for one in range(nodes)])
     return gather_routes(nodes, trees, pairs)
 
 
-def stages_of(floods: Sequence[Flood], world: World) -> list[GatherStage]:
+def plan_gather_stages(floods: Sequence[Flood], world: World) -> list[GatherStage]:
     """Return the transfers of this rank in each stage of the gather.
 
     Each message is delivered to each rank once, through the rank's node that is nearest to the message's origin. All

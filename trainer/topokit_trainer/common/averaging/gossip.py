@@ -13,19 +13,19 @@ from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock,
 from topokit_trainer.common.averaging.replicas import Replicas
 from topokit_trainer.common.mixing.rounds import RoundPlan, Route
 from topokit_trainer.common.specs import COMPRESSORS
-from topokit_trainer.common.transport.exchange import selected_rows
+from topokit_trainer.common.transport.exchange import select_rows
 from topokit_trainer.common.transport.interface import Transport
 
 # Returns the synchronized public estimates and the consensus step size.
-CompressedRound: TypeAlias = Callable[[], tuple[Replicas, float]]
+GetReplicasAndStep: TypeAlias = Callable[[], tuple[Replicas, float]]
 
 
 def gossip_dtype(compressor: str | None) -> torch.dtype | None:
     """Return the dtype in which plain gossip sends the weights, or None if `compressor` does not call for one."""
-    facts = COMPRESSORS.get(compressor or "identity")
-    if not facts or not facts.gossip_dtype:
+    compressor_spec = COMPRESSORS.get(compressor or "identity")
+    if not compressor_spec or not compressor_spec.gossip_dtype:
         return None
-    dtype: torch.dtype = getattr(torch, facts.gossip_dtype)
+    dtype: torch.dtype = getattr(torch, compressor_spec.gossip_dtype)
     return dtype
 
 
@@ -45,15 +45,15 @@ class GossipRound(Averaging):
         self, members: Membership, plans: Callable[[int], RoundPlan], dtype: torch.dtype | None = None
     ) -> None:
         super().__init__(members)
-        self._plans = plans
+        self._plan_of_round = plans
         self._dtype = dtype
 
     def run(self, transport: Transport, block: ExchangeBlock, piece: int) -> Iterator[None]:
         """Send this block of the model to the neighbours, and mix it with the blocks received from them."""
-        plan = self._plans(block.turn)
+        plan = self._plan_of_round(block.turn)
         sent = [x.to(self._dtype or x.dtype) for x in block.values]
         self.members.count_bytes(plan.messages * sum(x[:1].nbytes for x in sent))
-        wait = start_rows(transport, plan.route, sent)
+        wait = start_sending_rows(transport, plan.route, sent)
         yield
         for x, own, others in zip(block.values, sent, wait(), strict=True):
             if not x.numel():
@@ -72,24 +72,26 @@ class CompressedGossipRound(Averaging):
 
     unit = "tensors"
 
-    def __init__(self, members: Membership, ready: CompressedRound) -> None:
+    def __init__(self, members: Membership, get_replicas_and_step: GetReplicasAndStep) -> None:
         super().__init__(members)
-        self._ready = ready
+        self._get_replicas_and_step = get_replicas_and_step
 
     def run(self, transport: Transport, block: ExchangeBlock, piece: int) -> Iterator[None]:
         """Update the block's public estimates, and move the values towards the estimates of the neighbours."""
-        replicas, consensus_step = self._ready()
+        replicas, consensus_step = self._get_replicas_and_step()
         part = replicas.part(block.shape, block.number)
-        finish = part.start(block.values, block.turn, partial(start_rows, transport))
+        finish = part.start(block.values, block.turn, partial(start_sending_rows, transport))
         yield
         for x, change in zip(block.values, finish(), strict=True):
             x.add_(change.mul_(consensus_step))
 
 
-def start_rows(transport: Transport, route: Route, tensors: Sequence[Tensor]) -> Callable[[], list[Tensor | None]]:
+def start_sending_rows(
+    transport: Transport, route: Route, tensors: Sequence[Tensor]
+) -> Callable[[], list[Tensor | None]]:
     """Start sending tensor rows along a route; return a function that waits for the rows from other ranks."""
     senders = sorted(route.receives.items())
-    sends = [(peer, selected_rows(x, rows)) for x in tensors for peer, rows in sorted(route.sends.items())]
+    sends = [(peer, select_rows(x, rows)) for x in tensors for peer, rows in sorted(route.sends.items())]
     receives = [(peer, len(rows) * x.shape[1] * x.element_size()) for x in tensors for peer, rows in senders]
     arrivals = transport.start(sends, receives)
 
@@ -97,7 +99,7 @@ def start_rows(transport: Transport, route: Route, tensors: Sequence[Tensor]) ->
         arrived = iter(arrivals())
         received: list[Tensor | None] = []
         for x in tensors:
-            parts = [_as_rows(next(arrived), len(rows), x) for _, rows in senders]
+            parts = [_view_bytes_as_rows(next(arrived), len(rows), x) for _, rows in senders]
             if not parts:
                 received.append(None)
             elif len(parts) == 1:
@@ -109,7 +111,7 @@ def start_rows(transport: Transport, route: Route, tensors: Sequence[Tensor]) ->
     return wait
 
 
-def _as_rows(data: Tensor | None, rows: int, like: Tensor) -> Tensor:
+def _view_bytes_as_rows(data: Tensor | None, rows: int, like: Tensor) -> Tensor:
     assert data is not None, "fixed ranks lose no messages"
     if not like.shape[1]:
         return like.new_empty((rows, 0))

@@ -13,14 +13,14 @@ from topokit_trainer.common.parameters.layout import Fragment, Layout
 from topokit_trainer.common.transport.interface import Receive, Transport
 
 
-class _Header(ExchangeBlock):
+class _HeaderBlock(ExchangeBlock):
     """The block that is not compressed."""
 
 
 def header_block(row: Tensor) -> ExchangeBlock:
     """Return the block in which `WithHeader` averages a tensor of one row."""
     shape = Fragment([slice(0, row.numel())], Layout([]), row.numel())
-    return _Header(0, 0, shape, [row.dtype], values=[row])
+    return _HeaderBlock(0, 0, shape, [row.dtype], values=[row])
 
 
 class WithHeader(Averaging):
@@ -34,16 +34,16 @@ class WithHeader(Averaging):
         if isinstance(of_values, TreeMean):
             self.of_header = TreeMean(self.members, of_values.trees, None)
 
-    def _for(self, block: ExchangeBlock) -> Averaging:
-        return self.of_header if isinstance(block, _Header) else self.of_values
+    def _averaging_for(self, block: ExchangeBlock) -> Averaging:
+        return self.of_header if isinstance(block, _HeaderBlock) else self.of_values
 
     def run(self, transport: Transport, block: ExchangeBlock, piece: int) -> Iterator[None]:
         """Average one piece of a block."""
-        return self._for(block).run(transport, block, piece)
+        return self._averaging_for(block).run(transport, block, piece)
 
     def receives(self, block: ExchangeBlock, piece: int) -> Sequence[Sequence[Receive]] | None:
         """Return the messages that `run` will receive in each stage."""
-        return self._for(block).receives(block, piece)
+        return self._averaging_for(block).receives(block, piece)
 
     def lag(self, blocks: int, pieces: int, overlap: int) -> int:
         """Return the lag of the values, with room for the header."""

@@ -18,9 +18,11 @@ from topokit_trainer.common.transport.interface import Receive, Transport
 
 Results: TypeAlias = dict[tuple[int, int], list[Tensor | None]]  # recorded messages, by block and piece
 
-LEAST_LAG = 2  # the minimum number of pieces in flight per pipeline stage, so that links stay busy during processing
-WINDOW = 8  # the number of blocks that may be in flight at once, for a small model
-WINDOW_SHARE = 16  # a larger model may have 1 / WINDOW_SHARE of its blocks in flight at once
+MIN_PIPELINE_LAG = (
+    2  # the minimum number of pieces in flight per pipeline stage, so that links stay busy during processing
+)
+BLOCKS_IN_FLIGHT = 8  # the number of blocks that may be in flight at once, for a small model
+BLOCKS_IN_FLIGHT_DIVISOR = 16  # a larger model may have its number of blocks, divided by this, in flight at once
 
 
 class Membership(Protocol):
@@ -153,6 +155,6 @@ class Averaging(ABC):
         """Return the pipeline's lag: the number of pieces that start before the first piece enters its next stage."""
         if overlap:
             return pieces  # each communication stage then overlaps with its own range of local steps
-        blocks_in_flight = max(WINDOW, blocks // WINDOW_SHARE)
+        blocks_in_flight = max(BLOCKS_IN_FLIGHT, blocks // BLOCKS_IN_FLIGHT_DIVISOR)
         pieces_in_flight = blocks_in_flight * pieces // blocks
-        return max(pieces_in_flight // max(self.stages, 1), LEAST_LAG)
+        return max(pieces_in_flight // max(self.stages, 1), MIN_PIPELINE_LAG)

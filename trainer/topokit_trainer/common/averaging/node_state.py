@@ -39,58 +39,58 @@ class NodeState:
         self._pair = Pair(dynamics, x, lead, np.ones(1))
         self._lock = Lock()
         self.device = x[0].device
-        self._last: torch.cuda.Event | None = None
+        self._last_use_event: torch.cuda.Event | None = None
         if x[0].is_cuda:
-            self._last = torch.cuda.Event()
-            self._last.record()
+            self._last_use_event = torch.cuda.Event()
+            self._last_use_event.record()
 
     @contextmanager
-    def _locked(self) -> Iterator[Pair]:
+    def _lock_pair(self) -> Iterator[Pair]:
         """Lock x and x~, and yield them.
 
         On a GPU, a CUDA event makes the threads' kernels run in the order in which the threads took the lock.
         """
         with self._lock:
-            if self._last is not None:
-                torch.cuda.current_stream(self.device).wait_event(self._last)
+            if self._last_use_event is not None:
+                torch.cuda.current_stream(self.device).wait_event(self._last_use_event)
             yield self._pair
-            if self._last is not None:
-                self._last.record(torch.cuda.current_stream(self.device))
+            if self._last_use_event is not None:
+                self._last_use_event.record(torch.cuda.current_stream(self.device))
 
     def snapshot(self) -> list[Tensor]:
         """Return a copy of x in the model's dtypes, for sending to a partner or for computing a gradient."""
-        with self._locked() as pair:
+        with self._lock_pair() as pair:
             return [values.to(dtype, copy=True) for values, dtype in zip(pair.x, self._dtypes, strict=True)]
 
     def pair(self) -> tuple[list[Tensor], list[Tensor]]:
         """Return copies of the current x and x~. Without acceleration, x~ is empty."""
-        with self._locked() as pair:
+        with self._lock_pair() as pair:
             tilde = [x.add(lead, alpha=float(pair.scale[0])) for x, lead in zip(pair.x, pair.lead, strict=False)]
             return [values.clone() for values in pair.x], tilde
 
     def midpoint(self) -> list[Tensor]:
         """Return (x + x~) / 2, or x without acceleration. Only gradient steps change its mean over all nodes."""
-        with self._locked() as pair:
+        with self._lock_pair() as pair:
             if not pair.lead:
                 return [values.clone() for values in pair.x]
             return [x.add(lead, alpha=float(pair.scale[0]) / 2) for x, lead in zip(pair.x, pair.lead, strict=True)]
 
-    def average(self, shown: Sequence[Tensor], seen: Sequence[Tensor]) -> None:
+    def average(self, sent: Sequence[Tensor], received: Sequence[Tensor]) -> None:
         """Apply this node's half of an averaging, given the values that it sent and received."""
-        with self._locked() as pair:
-            pair.average([mine - theirs for mine, theirs in zip(shown, seen, strict=True)])
+        with self._lock_pair() as pair:
+            pair.average([mine - theirs for mine, theirs in zip(sent, received, strict=True)])
             pair.mix(self.interval)
 
     @torch.no_grad()
     def step(self, apply: Callable[[list[Tensor]], None]) -> None:
         """Take a gradient step: ``apply`` changes x in place, and x~ moves by the same amount."""
-        with self._locked() as pair:
+        with self._lock_pair() as pair:
             apply(list(pair.x))
 
     @torch.no_grad()
     def adopt(self, x: Sequence[Tensor], tilde: Sequence[Tensor]) -> None:
         """Replace x and x~. If `tilde` is empty, x~ is set to x."""
-        with self._locked() as pair:
+        with self._lock_pair() as pair:
             for mine, values in zip(pair.x, x, strict=True):
                 mine.copy_(values)
             pair.scale[0] = 1.0

@@ -29,8 +29,8 @@ from topokit_trainer.common.transport.peer_link import PeerLink
 
 ANSWER = 1.0  # seconds that a neighbour has to answer
 SILENCE = 4.0  # an exchange is abandoned after this many seconds without traffic
-FIRST_BACKOFF, LONGEST_BACKOFF = 0.001, 0.05  # seconds to pause after all neighbours have declined
-AVOIDED = 1.0  # after a connection breaks, that neighbour is not asked for this many seconds
+MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.001, 0.05  # seconds to pause after all neighbours have declined
+AVOID_NEIGHBOUR_SECONDS = 1.0  # after a connection breaks, that neighbour is not asked for this many seconds
 
 
 def neighbour_rates(rule: Pairwise, node: int) -> dict[int, float]:
@@ -58,102 +58,102 @@ class Gossip:
         self.averagings = 0
         self.error: Exception | None = None  # the exception that ended a background thread
         self._stream = torch.cuda.Stream(state.device) if state.device.type == "cuda" else None
-        self._turn = Condition()
+        self._condition = Condition()
         self._credit = 0.0
         self.is_paused = False
         self._engaged = False  # whether this node is asking a neighbour, or averaging with one
         self._stopping = False
-        self._refused: set[int] = set()  # the neighbours that have declined since the last averaging or backoff
-        self._avoided: dict[int, float] = {}  # the time until which each neighbour is not asked
-        self._backoff = FIRST_BACKOFF
+        self._declined_ranks: set[int] = set()  # the neighbours that have declined since the last averaging or backoff
+        self._avoid_until: dict[int, float] = {}  # the time until which each neighbour is not asked
+        self._backoff = MIN_BACKOFF_SECONDS
         self._resume_at = 0.0
 
     def start(self) -> None:
         """Start the threads that ask and answer neighbours."""
-        self._begin(self._accept)
-        self._begin(self._ask_neighbours)
+        self._start_thread(self._accept_connections)
+        self._start_thread(self._ask_neighbours)
 
     def credit(self, averagings: float) -> None:
         """Allow this node to take part in `averagings` more averagings. Call this after each gradient."""
-        with self._turn:
+        with self._condition:
             self._credit = min(self._credit + averagings, max(4.0, 2 * averagings))  # the cap on unused credit
-            self._turn.notify_all()
+            self._condition.notify_all()
 
     def pause(self) -> None:
         """Wait for the current exchange to finish, and neither ask nor accept until `resume`."""
-        with self._turn:
+        with self._condition:
             self.is_paused = True
-            self._turn.wait_for(lambda: not self._engaged)
+            self._condition.wait_for(lambda: not self._engaged)
 
     def resume(self) -> None:
         """End a pause."""
-        with self._turn:
+        with self._condition:
             self.is_paused = False
-            self._turn.notify_all()
+            self._condition.notify_all()
 
     def stop(self) -> None:
         """Stop averaging, and wait for the current exchange to finish."""
-        with self._turn:
+        with self._condition:
             self._stopping = True
-            self._turn.notify_all()
-            self._turn.wait_for(lambda: not self._engaged)
+            self._condition.notify_all()
+            self._condition.wait_for(lambda: not self._engaged)
 
     def fetch_from(self, rank: int) -> None:
         """Replace this node's state with another node's. Raise `OSError` if that node is unreachable."""
-        with self._turn:
-            self._turn.wait_for(lambda: not self._engaged)
+        with self._condition:
+            self._condition.wait_for(lambda: not self._engaged)
             self._engaged = True
-        with self._engagement(), self._ask(rank, "fetch") as (_, link):
+        with self._mark_free_on_exit(), self._ask(rank, "fetch") as (_, link):
             x, tilde = self.state.pair()
             self.state.adopt(link.receive(x), link.receive(tilde))
 
     # Threads
 
-    def _begin(self, act: Callable[..., None], *arguments: object) -> None:
+    def _start_thread(self, function: Callable[..., None], *arguments: object) -> None:
         def run() -> None:
             try:
                 with torch.cuda.stream(self._stream) if self._stream else nullcontext():
-                    act(*arguments)
+                    function(*arguments)
             except Exception as error:  # the main thread re-raises the error
                 self.error = error
 
         Thread(target=run, name="topokit gossip", daemon=True).start()
 
     @contextmanager
-    def _engagement(self) -> Iterator[None]:
+    def _mark_free_on_exit(self) -> Iterator[None]:
         """Mark this node as free again when the exchange with a neighbour ends."""
         try:
             yield
         finally:
-            with self._turn:
+            with self._condition:
                 self._engaged = False
-                self._turn.notify_all()
+                self._condition.notify_all()
 
     def _average(self, link: PeerLink, pays: bool) -> None:
-        shown = self.state.snapshot()
-        seen = link.exchange(shown)
-        self.state.average(shown, seen)
-        with self._turn:
+        sent = self.state.snapshot()
+        received = link.exchange(sent)
+        self.state.average(sent, received)
+        with self._condition:
             self.averagings += 1
             if pays:
                 self._credit -= 1
-            self._refused.clear()
-            self._backoff = FIRST_BACKOFF
+            self._declined_ranks.clear()
+            self._backoff = MIN_BACKOFF_SECONDS
             self._resume_at = 0.0
 
     # Asking
 
     def _ask_neighbours(self) -> None:
-        while (rank := self._next()) is not None:
-            with self._engagement():
+        while (rank := self._wait_for_neighbour_to_ask()) is not None:
+            with self._mark_free_on_exit():
                 try:
                     with self._ask(rank, "average") as (accepted, link):
                         if accepted:
                             self._average(link, pays=True)
                         else:
-                            self._refused.add(rank)
+                            self._declined_ranks.add(rank)
                 except OSError:
-                    self._avoided[rank] = time.monotonic() + AVOIDED
+                    self._avoid_until[rank] = time.monotonic() + AVOID_NEIGHBOUR_SECONDS
                     self.peers.probe(rank)
 
     @contextmanager
@@ -165,29 +165,29 @@ class Gossip:
             link.connection.settimeout(SILENCE)
             yield accepted, link
 
-    def _next(self) -> int | None:
+    def _wait_for_neighbour_to_ask(self) -> int | None:
         """Wait for credit, mark this node as busy, and return the neighbour to ask. Return None once stopped."""
-        with self._turn:
+        with self._condition:
             while not self._stopping:
                 pause = self._resume_at - time.monotonic()
                 if self._engaged or self.is_paused or self._credit <= 0:
-                    self._turn.wait()
+                    self._condition.wait()
                 elif pause > 0:
-                    self._turn.wait(pause)
-                elif (rank := self._choose()) is not None:
+                    self._condition.wait(pause)
+                elif (rank := self._draw_neighbour()) is not None:
                     self._engaged = True
                     return rank
                 else:  # all neighbours have declined
-                    self._refused.clear()
+                    self._declined_ranks.clear()
                     self._resume_at = time.monotonic() + self._backoff * self.draw.uniform(0.5, 1.5)
-                    self._backoff = min(2 * self._backoff, LONGEST_BACKOFF)
+                    self._backoff = min(2 * self._backoff, MAX_BACKOFF_SECONDS)
         return None
 
-    def _choose(self) -> int | None:
+    def _draw_neighbour(self) -> int | None:
         """Draw a live neighbour that has not yet declined in this series of requests. Return None if there is none."""
         now = time.monotonic()
-        living = self.peers.living() - self._refused
-        candidates = [rank for rank in self.rates if rank in living and self._avoided.get(rank, 0.0) <= now]
+        living = self.peers.living() - self._declined_ranks
+        candidates = [rank for rank in self.rates if rank in living and self._avoid_until.get(rank, 0.0) <= now]
         if not candidates:
             return None
         weights = np.array([self.rates[rank] for rank in candidates])
@@ -195,7 +195,7 @@ class Gossip:
 
     # Answering
 
-    def _accept(self) -> None:
+    def _accept_connections(self) -> None:
         while True:
             try:
                 connection, _ = self.peers.listener.accept()
@@ -204,30 +204,30 @@ class Gossip:
             except OSError:  # the listener is closed
                 return
             connection.settimeout(SILENCE)
-            self._begin(self._answer, connection)
+            self._start_thread(self._answer_request, connection)
 
-    def _answer(self, connection: socket.socket) -> None:
+    def _answer_request(self, connection: socket.socket) -> None:
         with suppress(OSError), closing(PeerLink(connection)) as link:
-            question = link.receive_json()
-            if question.get("token") != self.peers.token:
+            request = link.receive_json()
+            if request.get("token") != self.peers.token:
                 return
-            if question["purpose"] == "fetch":
+            if request["purpose"] == "fetch":
                 link.send_json({"accepted": True})
                 x, tilde = self.state.pair()
                 link.send([*x, *tilde])
-            elif not self._engage_with(question["rank"]):
+            elif not self._try_reserve_for(request["rank"]):
                 link.send_json({"accepted": False})
             else:
-                with self._engagement():
+                with self._mark_free_on_exit():
                     link.send_json({"accepted": True})
                     self._average(link, pays=not self.late)
 
-    def _engage_with(self, rank: int) -> bool:
+    def _try_reserve_for(self, rank: int) -> bool:
         """Mark this node as busy with `rank` and return True. Return False if the node is busy or out of credit."""
-        with self._turn:
-            busy = self._engaged or self.is_paused or self._stopping
-            spent = not self.late and self._credit <= -1
-            if busy or spent or rank not in self.rates:
+        with self._condition:
+            is_busy = self._engaged or self.is_paused or self._stopping
+            is_out_of_credit = not self.late and self._credit <= -1
+            if is_busy or is_out_of_credit or rank not in self.rates:
                 return False
             self._engaged = True
             return True

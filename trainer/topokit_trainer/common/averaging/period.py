@@ -24,7 +24,7 @@ from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.arithmetic import UNSCALED
-from topokit_trainer.common.averaging.gossip import start_rows
+from topokit_trainer.common.averaging.gossip import start_sending_rows
 from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock, Membership
 from topokit_trainer.common.compression import Codec, make_compressor
 from topokit_trainer.common.compression.four_bits.compressor import four_bit_codec
@@ -34,7 +34,7 @@ from topokit_trainer.common.transport.exchange import with_received
 from topokit_trainer.common.transport.interface import Transport
 
 
-def _merges_groups(schedule: Schedule, order: Sequence[int]) -> bool:
+def _gives_identical_values(schedule: Schedule, order: Sequence[int]) -> bool:
     """Return whether the rounds in `order` leave all nodes with identical values, even if messages are compressed."""
     groups = list(range(schedule.nodes))
     for number in order:
@@ -55,7 +55,7 @@ def order_of_rounds(schedule: Schedule) -> Sequence[int]:
     """
     period = range(schedule.period or 0)
     for order in (period, period[::-1]):
-        if _merges_groups(schedule, order):
+        if _gives_identical_values(schedule, order):
             return order
     raise InputError(
         f"gossip-isoloco needs rounds that give all nodes a bit-identical mean, but the rounds of {schedule.name} on "
@@ -64,7 +64,7 @@ def order_of_rounds(schedule: Schedule) -> Sequence[int]:
     )
 
 
-def _in_integers(W: MixingMatrix) -> tuple[MixingMatrix, int]:
+def _scale_to_integer_weights(W: MixingMatrix) -> tuple[MixingMatrix, int]:
     """Scale a mixing matrix by the common denominator of its weights; return the scaled matrix and the denominator."""
     scale = lcm(*(Fraction(w).limit_denominator(W.nodes).denominator for w in np.unique(W.weight).tolist()))
     return MixingMatrix.from_entries(W.nodes, W.target, W.source, (scale * W.weight).round(9)), scale
@@ -79,12 +79,12 @@ class PeriodMean(Averaging):
     def __init__(self, members: Membership, schedule: Schedule, compressor: str | None) -> None:
         super().__init__(members)
         self.feedback = compressor is not None
-        self._make = make_compressor(compressor or "identity", "compressor")
+        self._make_compressor = make_compressor(compressor or "identity", "compressor")
         self._is_four_bits = is_four_bits(compressor)
         self._order = order_of_rounds(schedule)
         self.stages = len(self._order)
-        integer_rounds = [_in_integers(schedule.round(t)) for t in range(self.stages)]
-        matrices, self._scales = zip(*integer_rounds, strict=True)
+        integer_rounds = [_scale_to_integer_weights(schedule.round(t)) for t in range(self.stages)]
+        matrices, self._denominators = zip(*integer_rounds, strict=True)
         self._plans = RoundPlans(matrices.__getitem__, self.stages, members.world)
 
     def run(self, transport: Transport, block: ExchangeBlock, piece: int) -> Iterator[None]:
@@ -94,7 +94,7 @@ class PeriodMean(Averaging):
         if self._is_four_bits and block.arithmetic > UNSCALED:
             codec = four_bit_codec(block.shape.matrices, block.dtypes)
         else:
-            codec = Codec(block.shape.layout.pieces(block.dtypes), self._make, seed=block.number)
+            codec = Codec(block.shape.layout.pieces(block.dtypes), self._make_compressor, seed=block.number)
         for x, error in zip(values, block.errors, strict=False):
             x.add_(error)
             error.zero_()
@@ -103,16 +103,16 @@ class PeriodMean(Averaging):
             key = (block.turn, number)
             packed = codec.encode(values, [key] * rows)
             self.members.count_bytes(plan.messages * codec.size)
-            wait = start_rows(transport, plan.route, [packed])
+            wait = start_sending_rows(transport, plan.route, [packed])
             yield
             (arrived,) = wait()
             messages = with_received(packed, arrived)
             decoded = codec.decode(messages, [key] * len(messages), values)
-            for x, error, known in zip(values, block.errors, decoded, strict=False):
-                error.add_(x.sub_(known[:rows]))
-            for x, known in zip(values, decoded, strict=True):
+            for x, error, decoded_rows in zip(values, block.errors, decoded, strict=False):
+                error.add_(x.sub_(decoded_rows[:rows]))
+            for x, decoded_rows in zip(values, decoded, strict=True):
                 if x.numel():
                     # Integer multiples of float32 numbers add up exactly in float64, in any order.
-                    own = known[:rows].double()
-                    others = None if arrived is None else known[rows:].double()
-                    x.copy_(plan.change(own, others).add_(own).div_(self._scales[number]))
+                    own = decoded_rows[:rows].double()
+                    others = None if arrived is None else decoded_rows[rows:].double()
+                    x.copy_(plan.change(own, others).add_(own).div_(self._denominators[number]))

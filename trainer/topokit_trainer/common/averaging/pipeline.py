@@ -19,7 +19,7 @@ from topokit_trainer.common.transport.distributed import RankTransport
 from topokit_trainer.common.transport.interface import Transport
 
 
-class _Task(NamedTuple):
+class _ScheduledStage(NamedTuple):
     """The time at which a piece enters a stage. Tasks run in ascending order."""
 
     time: int
@@ -55,12 +55,12 @@ class Pipeline:
                 after(block)
 
         pieces = [(block, piece) for block in blocks for piece in range(block.pieces)]
-        self._runs = [run(*piece) for piece in pieces]
+        self._piece_runs = [run(*piece) for piece in pieces]
         self._lag = max(1, min(averaging.lag(len(blocks), len(pieces), overlap), len(pieces)))
         stages = range(averaging.stages + 1)  # the extra stage processes the last messages
-        tasks = (_Task(k + stage * self._lag, stage, k) for k in range(len(pieces)) for stage in stages)
-        self._due = deque(sorted(tasks))
-        self._last_window = self._due[-1].time // self._lag
+        tasks = (_ScheduledStage(k + stage * self._lag, stage, k) for k in range(len(pieces)) for stage in stages)
+        self._pending_tasks = deque(sorted(tasks))
+        self._last_window = self._pending_tasks[-1].time // self._lag
         if isinstance(transport, RankTransport) and not overlap:
             receives = []
             for block, piece in pieces:
@@ -68,14 +68,16 @@ class Pipeline:
                 if receives_by_stage is not None:
                     receives.append(receives_by_stage)
             if receives:
-                transport.announce([receives[k][stage] for _, stage, k in self._due if stage < averaging.stages])
+                transport.announce(
+                    [receives[k][stage] for _, stage, k in self._pending_tasks if stage < averaging.stages]
+                )
 
     def advance(self, share: float) -> None:
         """Run the pipeline up to the fraction `share` (0 to 1) of the exchange. With 0, only start the first sends."""
         until = self._lag * (1 + int(share * self._last_window))
-        while self._due and self._due[0].time < until:
-            task = self._due.popleft()
-            next(self._runs[task.piece], None)
+        while self._pending_tasks and self._pending_tasks[0].time < until:
+            task = self._pending_tasks.popleft()
+            next(self._piece_runs[task.piece], None)
 
 
 def whole_blocks(averaging: Averaging, stacks: Sequence[Tensor], layout: Layout | None = None) -> list[ExchangeBlock]:

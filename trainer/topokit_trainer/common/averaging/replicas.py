@@ -22,8 +22,8 @@ from topokit_trainer.common.mixing.consensus import row_norms
 from topokit_trainer.common.mixing.rounds import Route
 from topokit_trainer.common.parameters.layout import Fragment
 
-StartRows: TypeAlias = Callable[[Route, Sequence[Tensor]], Callable[[], list[Tensor | None]]]
-Measure: TypeAlias = Callable[[Sequence[Tensor]], Tensor]  # the signature of `squared_norms`
+StartSendingRows: TypeAlias = Callable[[Route, Sequence[Tensor]], Callable[[], list[Tensor | None]]]
+MeasureSquaredNorms: TypeAlias = Callable[[Sequence[Tensor]], Tensor]  # the signature of `squared_norms`
 
 
 def squared_norms(stacks: Sequence[Tensor]) -> Tensor:
@@ -78,17 +78,21 @@ class Replicas:
         return part
 
     def exchange(
-        self, values: Sequence[Tensor], round_number: int, limit: float = 0.0, measure: Measure = squared_norms
+        self,
+        values: Sequence[Tensor],
+        round_number: int,
+        limit: float = 0.0,
+        measure: MeasureSquaredNorms = squared_norms,
     ) -> list[Tensor]:
         """Update the public estimates hat x, and return sum_j w_ij (hat x_j - hat x_i) in the shapes of `values`.
 
         With `triggered`, a channel sends nothing unless the squared distance between its node's values and its estimate
         exceeds `limit`. `measure` computes those squared distances from the differences.
         """
-        finish = self.start(values, round_number, self._start_rows, limit, measure)
+        finish = self.start(values, round_number, self._start_sending_rows, limit, measure)
         return finish()
 
-    def _start_rows(self, route: Route, tensors: Sequence[Tensor]) -> Callable[[], list[Tensor | None]]:
+    def _start_sending_rows(self, route: Route, tensors: Sequence[Tensor]) -> Callable[[], list[Tensor | None]]:
         return self.engine.exchange.start([(route, tensors)]).wait
 
     @torch.no_grad()
@@ -96,90 +100,94 @@ class Replicas:
         self,
         values: Sequence[Tensor],
         round_number: int,
-        start_rows: StartRows,
+        start_rows: StartSendingRows,
         limit: float = 0.0,
-        measure: Measure = squared_norms,
+        measure: MeasureSquaredNorms = squared_norms,
     ) -> Callable[[], list[Tensor]]:
         """Start an `exchange` without waiting, and return a function that completes it. `start_rows` sends the rows."""
         plan = self.plans(round_number)
-        differences = [_difference(plan, x, own) for x, own in zip(values, self.own, strict=True)]
-        fires = np.ones(plan.rows.size, dtype=bool)
+        differences = [_difference_from_estimate(plan, x, own) for x, own in zip(values, self.own, strict=True)]
+        is_sent = np.ones(plan.rows.size, dtype=bool)
         if self.triggered:
             # A NaN also triggers a message. Skipping the message would hide that the run has diverged.
-            fires = (~(measure(differences) <= limit)).cpu().numpy()
-            if not fires.all():
-                chosen = _indices(np.flatnonzero(fires), differences[0])
+            is_sent = (~(measure(differences) <= limit)).cpu().numpy()
+            if not is_sent.all():
+                chosen = _index_tensor(np.flatnonzero(is_sent), differences[0])
                 differences = [d[chosen] for d in differences]
-        keys: list[Key] = [(*self.plans.node_of(row), round_number) for row in plan.rows[fires].tolist()]
+        keys: list[Key] = [(*self.plans.node_of(row), round_number) for row in plan.rows[is_sent].tolist()]
         packed = self.codec.encode(differences, keys)
-        route, kept = self._route(plan, fires, packed.device)
+        route, remote_rows = self._route_of_sent_rows(plan, is_sent, packed.device)
         wait = start_rows(route, [packed])
-        self.codec.add_(self.own, _rows(plan.rows[fires], self.plans.rows, packed), packed, keys)
-        self._count(plan, fires)
+        self.codec.add_(self.own, _indices_unless_all(plan.rows[is_sent], self.plans.rows, packed), packed, keys)
+        self._count_traffic(plan, is_sent)
 
         @torch.no_grad()
         def finish() -> list[Tensor]:
             (received,) = wait()
             if received is not None:
-                keys: list[Key] = [(*self.plans.arriving[place], round_number) for place in kept.tolist()]
-                self.codec.add_(self.remote, _rows(kept, len(self.plans.arriving), received), received, keys)
+                keys: list[Key] = [(*self.plans.arriving[place], round_number) for place in remote_rows.tolist()]
+                self.codec.add_(
+                    self.remote, _indices_unless_all(remote_rows, len(self.plans.arriving), received), received, keys
+                )
             replicas = zip(values, self.own, self.remote, strict=True)
-            return [_change(plan, own, remote, len(x)) for x, own, remote in replicas]
+            return [_gossip_change(plan, own, remote, len(x)) for x, own, remote in replicas]
 
         return finish
 
-    def _count(self, plan: ChannelRound, fires: np.ndarray) -> None:
+    def _count_traffic(self, plan: ChannelRound, is_sent: np.ndarray) -> None:
         counts = self.engine.counts
-        sizes = np.where(fires, self.codec.size, 0)
+        sizes = np.where(is_sent, self.codec.size, 0)
         if self.triggered:
             sizes += 1  # the flag
         counts.bytes += int(plan.fan_out @ sizes)
         counts.packed += int(sizes.sum())
         if self.counts_messages:
-            counts.messages += int(plan.fan_out[fires].sum())
-            counts.silent += int(plan.fan_out[~fires].sum())
+            counts.messages += int(plan.fan_out[is_sent].sum())
+            counts.silent += int(plan.fan_out[~is_sent].sum())
 
-    def _route(self, plan: ChannelRound, fires: np.ndarray, device: torch.device) -> tuple[Route, np.ndarray]:
+    def _route_of_sent_rows(
+        self, plan: ChannelRound, is_sent: np.ndarray, device: torch.device
+    ) -> tuple[Route, np.ndarray]:
         """Return the route of the rows that are sent in this round, and the index in `remote` of each arriving row."""
-        fired = plan.rows[fires]
-        place = np.full(self.plans.rows, -1)
-        place[fired] = np.arange(fired.size)
-        arrives = np.ones(plan.kept.size, dtype=bool)
+        sent_rows = plan.rows[is_sent]
+        index_in_message = np.full(self.plans.rows, -1)
+        index_in_message[sent_rows] = np.arange(sent_rows.size)
+        arrives = np.ones(plan.remote_rows.size, dtype=bool)
         if self.triggered:
-            flags = torch.from_numpy((place >= 0).astype(np.uint8)).unsqueeze(1).to(device)
-            (remote_flags,) = self._start_rows(plan.route, [flags])()
+            flags = torch.from_numpy((index_in_message >= 0).astype(np.uint8)).unsqueeze(1).to(device)
+            (remote_flags,) = self._start_sending_rows(plan.route, [flags])()
             if remote_flags is not None:
                 arrives = remote_flags[:, 0].cpu().numpy().astype(bool)
-        return plan.route.narrowed(place, arrives), plan.kept[arrives]
+        return plan.route.narrowed(index_in_message, arrives), plan.remote_rows[arrives]
 
 
-def _difference(plan: ChannelRound, x: Tensor, own: Tensor) -> Tensor:
+def _difference_from_estimate(plan: ChannelRound, x: Tensor, own: Tensor) -> Tensor:
     """Return, for each open channel, its node's values minus its public estimate."""
     if plan.rows.size == len(own) == len(x):
         return x - own
-    return x[_indices(plan.owners, x)] - own[_indices(plan.rows, x)]
+    return x[_index_tensor(plan.owners, x)] - own[_index_tensor(plan.rows, x)]
 
 
-def _change(plan: ChannelRound, own: Tensor, remote: Tensor, nodes: int) -> Tensor:
+def _gossip_change(plan: ChannelRound, own: Tensor, remote: Tensor, nodes: int) -> Tensor:
     """Return sum_j w_ij (hat x_j - hat x_i) for each local node, given the own and the remote public estimates."""
     senders = own
     if plan.rows.size != len(own):
-        senders = own[_indices(plan.rows, own)]
+        senders = own[_index_tensor(plan.rows, own)]
     others = remote
-    if plan.kept.size != len(remote):
-        others = remote[_indices(plan.kept, own)]
-    change = plan.operator.correction(senders, others if plan.kept.size else None)
+    if plan.remote_rows.size != len(remote):
+        others = remote[_index_tensor(plan.remote_rows, own)]
+    change = plan.operator.correction(senders, others if plan.remote_rows.size else None)
     if np.array_equal(plan.owners, np.arange(nodes)):  # each node sends on exactly one channel in this round
         return change
-    return change.new_zeros((nodes, change.shape[1])).index_add_(0, _indices(plan.owners, own), change)
+    return change.new_zeros((nodes, change.shape[1])).index_add_(0, _index_tensor(plan.owners, own), change)
 
 
-def _rows(chosen: np.ndarray, count: int, like: Tensor) -> Tensor | None:
+def _indices_unless_all(chosen: np.ndarray, count: int, like: Tensor) -> Tensor | None:
     """Return the indices of the chosen rows, or None if all rows are chosen."""
     if chosen.size == count:
         return None
-    return _indices(chosen, like)
+    return _index_tensor(chosen, like)
 
 
-def _indices(rows: np.ndarray, like: Tensor) -> Tensor:
+def _index_tensor(rows: np.ndarray, like: Tensor) -> Tensor:
     return to_device(torch.from_numpy(rows), like.device)

@@ -30,8 +30,8 @@ class Relocation:
         all_tokens = np.arange(before.size)
         row = np.empty_like(before)  # each token's parameter row on its current rank
         for holder in np.unique(before).tolist():
-            here = before == holder
-            row[here] = np.arange(np.count_nonzero(here))
+            is_held = before == holder
+            row[is_held] = np.arange(np.count_nonzero(is_held))
         self.tokens = np.flatnonzero(after == rank)
         rows = int(np.count_nonzero(before == rank))
         # Each token also sends to itself, since it moves.
@@ -41,10 +41,12 @@ class Relocation:
         # these two routes, `own` and `carried` index each token's own values: local rows first, then received rows.
         self.mixed, place = route_rows(rank, before[senders], row[senders], after[receivers], rows)
         self.moved, self.carried = route_rows(rank, before, row, after, rows)
-        mine = after[target] == rank
-        others, self.own = np.split(place, [np.count_nonzero(mine)])
-        indptr = np.searchsorted(np.searchsorted(self.tokens, target[mine]), np.arange(self.tokens.size + 1))
-        self.operator = MixingOperator(self.tokens.size, indptr, others + self.tokens.size, weight[mine])
+        is_received_here = after[target] == rank
+        others, self.own = np.split(place, [np.count_nonzero(is_received_here)])
+        indptr = np.searchsorted(
+            np.searchsorted(self.tokens, target[is_received_here]), np.arange(self.tokens.size + 1)
+        )
+        self.operator = MixingOperator(self.tokens.size, indptr, others + self.tokens.size, weight[is_received_here])
 
     def operands(self, rows: Tensor, received: Tensor | None) -> tuple[Tensor, Tensor]:
         """Return the arguments of `operator`: a copy of this rank's next tokens, and the rows that they mix with.

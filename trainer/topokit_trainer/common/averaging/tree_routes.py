@@ -17,13 +17,13 @@ from topokit.network.tree_cost import heights_of
 from topokit_trainer.common.ranks.node_split import NodeSplit
 from topokit_trainer.common.transport.interface import Receive, Send
 
-Rows: TypeAlias = slice | list[int]
-Post: TypeAlias = tuple[list[Send], list[Receive]]
+RowSelection: TypeAlias = slice | list[int]
+SendsAndReceives: TypeAlias = tuple[list[Send], list[Receive]]
 # Yields the sends and receives to start, and is sent the received data.
-Stages: TypeAlias = Generator[Post, Sequence[Tensor | None], None]
+StageGenerator: TypeAlias = Generator[SendsAndReceives, Sequence[Tensor | None], None]
 
 
-def resumed(stages: Stages, arrived: Sequence[Tensor | None]) -> Post | None:
+def resumed(stages: StageGenerator, arrived: Sequence[Tensor | None]) -> SendsAndReceives | None:
     """Pass received data to a generator; return its next sends and receives, or None if it is done."""
     try:
         return stages.send(arrived)
@@ -32,7 +32,7 @@ def resumed(stages: Stages, arrived: Sequence[Tensor | None]) -> Post | None:
 
 
 @dataclass(frozen=True)
-class Ascent:
+class ReductionStage:
     """One stage of the reduction towards a tree's root, as seen by one rank.
 
     The senders of a stage are the nodes that have received the sums of all their children.
@@ -53,10 +53,10 @@ class Ascent:
         For each other rank, the local rows to which the messages from that rank are added.
     """
 
-    rows: Rows
+    rows: RowSelection
     count: int
-    sends: dict[int, Rows]
-    inside: Rows
+    sends: dict[int, RowSelection]
+    inside: RowSelection
     parents: list[int]
     receives: dict[int, list[int]]
 
@@ -81,7 +81,7 @@ class TreeRoute:
         For each stage of the broadcast, the ranks to which this rank forwards the message.
     """
 
-    ascents: list[Ascent]
+    ascents: list[ReductionStage]
     root: int | None
     source: int
     arrival: int
@@ -102,7 +102,9 @@ def route_of(tree: Tree, rank: int, ranks: int) -> TreeRoute:
     levels = np.array(tree.levels)
     split = NodeSplit(len(parents), ranks)
     heights = heights_of(parents[None], levels[None])[0]
-    ascents = [_ascent(np.flatnonzero(heights == height), parents, rank, split) for height in range(tree.depth)]
+    ascents = [
+        _plan_reduction_stage(np.flatnonzero(heights == height), parents, rank, split) for height in range(tree.depth)
+    ]
     # Each rank receives the broadcast once: at the local node that is nearest to the root, from that node's parent.
     nearest = split.nearest_nodes(levels)
     arrivals = levels[nearest] - 1
@@ -115,28 +117,32 @@ def route_of(tree: Tree, rank: int, ranks: int) -> TreeRoute:
     return TreeRoute(ascents, root, int(sources[rank]), int(arrivals[rank]), forwards)
 
 
-def _ascent(senders: IntArray, parents: IntArray, rank: int, split: NodeSplit) -> Ascent:
+def _plan_reduction_stage(senders: IntArray, parents: IntArray, rank: int, split: NodeSplit) -> ReductionStage:
     rank_of, row_of = split.rank_of, split.row_of
     is_local = rank_of[senders] == rank
     local = senders[is_local]
     targets = rank_of[parents[local]]
-    sends = {peer: _as_rows(np.flatnonzero(targets == peer)) for peer in np.unique(targets).tolist() if peer != rank}
+    sends = {
+        peer: _as_slice_or_list(np.flatnonzero(targets == peer)) for peer in np.unique(targets).tolist() if peer != rank
+    }
     inside = np.flatnonzero(targets == rank)
     arriving = senders[~is_local & (rank_of[parents[senders]] == rank)]
     origins = rank_of[arriving]
     receives = {peer: row_of[parents[arriving[origins == peer]]].tolist() for peer in np.unique(origins).tolist()}
     local_parents = row_of[parents[local[inside]]].tolist()
-    return Ascent(_as_rows(row_of[local]), len(local), sends, _as_rows(inside), local_parents, receives)
+    return ReductionStage(
+        _as_slice_or_list(row_of[local]), len(local), sends, _as_slice_or_list(inside), local_parents, receives
+    )
 
 
-def _as_rows(numbers: IntArray) -> Rows:
+def _as_slice_or_list(numbers: IntArray) -> RowSelection:
     """Return ascending numbers as a slice where possible, because indexing with a slice copies nothing."""
     if len(numbers) and numbers[-1] - numbers[0] == len(numbers) - 1:
         return slice(int(numbers[0]), int(numbers[-1]) + 1)
     return [int(number) for number in numbers]
 
 
-def listed_rows(rows: Rows) -> Sequence[int]:
+def row_numbers(rows: RowSelection) -> Sequence[int]:
     """Return the numbers that `rows` selects."""
     if isinstance(rows, slice):
         return range(rows.start, rows.stop)

@@ -27,8 +27,15 @@ from topokit.kinds.trees import Tree
 from topokit.network.tree_cost import coupled_lag, piece_count
 from topokit_trainer.common.averaging.arithmetic import UNSCALED
 from topokit_trainer.common.averaging.four_bit_mean import FourBitMean, FourBitPlan, TileShare, divide_tiles
-from topokit_trainer.common.averaging.interface import LEAST_LAG, Averaging, ExchangeBlock, Membership, Results
-from topokit_trainer.common.averaging.tree_routes import Ascent, Stages, TreeRoute, is_all_to_all, resumed, route_of
+from topokit_trainer.common.averaging.interface import MIN_PIPELINE_LAG, Averaging, ExchangeBlock, Membership, Results
+from topokit_trainer.common.averaging.tree_routes import (
+    ReductionStage,
+    StageGenerator,
+    TreeRoute,
+    is_all_to_all,
+    resumed,
+    route_of,
+)
 from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.compression import Codec, Compressor, make_compressor
 from topokit_trainer.common.compression.codec import Key, Piece
@@ -44,7 +51,7 @@ from topokit_trainer.common.transport.interface import Receive, Send, Transport
 SAMPLE = 1 << 16  # the length of the vector whose compressed size gives the bytes per value
 
 
-class Cut(NamedTuple):
+class TreeColumns(NamedTuple):
     """The columns of each stack that travel along one tree, and their codec."""
 
     route: TreeRoute
@@ -66,7 +73,7 @@ def bytes_per_number(compressor: str | None) -> float:
     return make((SAMPLE,), torch.float32).size / SAMPLE
 
 
-def connect_along(trees: Sequence[Tree], world: World) -> None:
+def connect_to_tree_neighbours(trees: Sequence[Tree], world: World) -> None:
     """Open all connections now. Otherwise an early receive would block until connected, and delay earlier sends."""
     if world.routes is None:
         return
@@ -94,48 +101,48 @@ class TreeMean(Averaging):
         self.feedback = compressor is not None
         self.stages = 2 * max(tree.depth for tree in trees)
         self.results: Results | None = None
-        self._known_cuts: dict[Hashable, list[Cut]] = {}
-        self._known_plans: dict[Hashable, list[dict[int, FourBitPlan]]] = {}
+        self._cached_columns: dict[Hashable, list[TreeColumns]] = {}
+        self._cached_plans: dict[Hashable, list[dict[int, FourBitPlan]]] = {}
         self._is_four_bits = is_four_bits(compressor)
         if self._is_four_bits:  # compile now, and not while peers wait for a message
             kernels_for(members.world.device, torch.float32)
-        self._make = make_compressor(compressor or "identity", "compressor")
+        self._make_compressor = make_compressor(compressor or "identity", "compressor")
         self._routes = [route_of(tree, members.world.rank, members.world.size) for tree in trees]
-        connect_along(trees, members.world)
-        sample = self._make((SAMPLE,), torch.float32)
+        connect_to_tree_neighbours(trees, members.world)
+        sample = self._make_compressor((SAMPLE,), torch.float32)
         self.unit = "tensors" if sample.needs_matrices else "numbers"
         self.hides_overflow = not isinstance(sample, Integers)  # which sends the largest value of each group
         # If the positions are drawn, the broadcast uses those of the reduction. With new positions, each value would
         # need twice as many exchanges to arrive.
         self._downward_draw = 0 if sample.draws_places else 1
         self._bytes_per_number = sample.size / SAMPLE
-        self._pipelined = self.stages > 0 and not is_all_to_all(trees) and self.unit == "numbers"
-        self.shares = len(trees) if self._pipelined else 1
+        self._is_pipelined = self.stages > 0 and not is_all_to_all(trees) and self.unit == "numbers"
+        self.shares = len(trees) if self._is_pipelined else 1
 
     def pieces(self, block: Fragment, fragment: Fragment) -> int:
         """Return the number of pipeline pieces of a block: the cost model's count for the fragment, scaled by size."""
-        if not self._pipelined:
+        if not self._is_pipelined:
             return 1
         count = piece_count(fragment.size * self._bytes_per_number, len(self.trees), self.stages // 2)
         return max(1, round(count * block.size / max(fragment.size, 1)))
 
     def lag(self, blocks: int, pieces: int, overlap: int) -> int:
         """Return the pipeline's lag. It is kept small, so that the links of all stages are busy at the same time."""
-        usual = super().lag(blocks, pieces, overlap)
-        if not self._pipelined:
-            return usual
+        default_lag = super().lag(blocks, pieces, overlap)
+        if not self._is_pipelined:
+            return default_lag
         if overlap:  # a stage then waits only for messages that were sent at least one local step before
             return ceil(pieces / max(overlap + 1 - self.stages, 1))
         coupled = coupled_lag(pieces, len(self.trees), self.stages // 2)
-        return min(usual, coupled or max(LEAST_LAG, pieces // self.stages))
+        return min(default_lag, coupled or max(MIN_PIPELINE_LAG, pieces // self.stages))
 
     def receives(self, block: ExchangeBlock, piece: int) -> list[list[Receive]]:
         """Return, for each stage, the sender's rank and the size of every message received for a piece."""
         stages: list[list[Receive]] = [[] for _ in range(self.stages)]
-        if self._has_tiles(block):
-            shares = [plan.receives for plan in self._plans(block)[piece].values()]
+        if self._uses_four_bit_tiles(block):
+            shares = [plan.receives for plan in self._four_bit_plans(block)[piece].values()]
         else:
-            shares = [cut.route.receives(cut.codec.size) for cut in self._cuts(block, piece)]
+            shares = [cut.route.receives(cut.codec.size) for cut in self._assign_columns_to_trees(block, piece)]
         for share in shares:
             for stage, receives in zip(stages, share, strict=False):
                 stage += receives
@@ -144,13 +151,13 @@ class TreeMean(Averaging):
     def run(self, transport: Transport, block: ExchangeBlock, piece: int) -> Iterator[None]:
         """Average one piece by a reduction and a broadcast, along all trees concurrently."""
         if piece == 0:
-            self._weigh(block)
+            self._apply_weight_and_errors(block)
         # Fixed ranks wait for their sends in each stage. Sites keep their messages, which must therefore be copies.
         sends_views = not self.feedback and isinstance(transport, RankTransport)
-        shares = self._shares(block, piece, sends_views=sends_views)
+        shares = self._make_shares(block, piece, sends_views=sends_views)
         self.members.count_bytes(2 * (self.members.living - 1) * sum(share.size for share in shares))
-        running = [share.stages() for share in shares]
-        posts = [next(stages, None) for stages in running]
+        generators = [share.stages() for share in shares]
+        posts = [next(stages, None) for stages in generators]
         for _ in range(self.stages):
             sends: list[Send] = []
             receives: list[Receive] = []
@@ -163,26 +170,26 @@ class TreeMean(Averaging):
             for number, post in enumerate(posts):
                 if post is not None:
                     _, share_receives = post
-                    posts[number] = resumed(running[number], [next(arrived) for _ in share_receives])
+                    posts[number] = resumed(generators[number], [next(arrived) for _ in share_receives])
         if self.results is not None:
             self.results[block.number, piece] = [share.message for share in shares]
 
-    def _weigh(self, block: ExchangeBlock) -> None:
+    def _apply_weight_and_errors(self, block: ExchangeBlock) -> None:
         """Multiply the values by this node's factor, and add the errors, unless the codec does that itself."""
         factor = self.own_factor
         for x, error in zip_longest(block.values, block.errors):
             if factor != 1:
                 x.mul_(factor)
-            if error is not None and not self._has_tiles(block):
+            if error is not None and not self._uses_four_bit_tiles(block):
                 x.add_(error)
 
-    def _has_tiles(self, block: ExchangeBlock) -> bool:
+    def _uses_four_bit_tiles(self, block: ExchangeBlock) -> bool:
         return self._is_four_bits and block.arithmetic > UNSCALED
 
-    def _plans(self, block: ExchangeBlock) -> list[dict[int, FourBitPlan]]:
+    def _four_bit_plans(self, block: ExchangeBlock) -> list[dict[int, FourBitPlan]]:
         """Return, for each piece of a block, the plan of each stack that has tiles in it."""
         key = block.shape.matrices, block.pieces
-        if key not in self._known_plans:
+        if key not in self._cached_plans:
             plans: list[dict[int, FourBitPlan]] = [{} for _ in range(block.pieces)]
             for stack, matrices in enumerate(block.shape.matrices):
                 if not matrices:
@@ -191,31 +198,33 @@ class TreeMean(Averaging):
                     shares = [TileShare(self._routes[k], tiles, bundle=k) for k, tiles in enumerate(parts)]
                     if any(map(len, parts)):
                         plans[piece][stack] = FourBitPlan(shares, self.members.world.device)
-            self._known_plans[key] = plans
-        return self._known_plans[key]
+            self._cached_plans[key] = plans
+        return self._cached_plans[key]
 
-    def _shares(self, block: ExchangeBlock, piece: int, *, sends_views: bool = False) -> Sequence[Share | FourBitMean]:
-        if self._has_tiles(block):
+    def _make_shares(
+        self, block: ExchangeBlock, piece: int, *, sends_views: bool = False
+    ) -> Sequence[TreeShare | FourBitMean]:
+        if self._uses_four_bit_tiles(block):
             means = []
-            for stack, plan in self._plans(block)[piece].items():
+            for stack, plan in self._four_bit_plans(block)[piece].items():
                 stack_errors = block.errors[stack] if block.errors else None
                 means.append(FourBitMean(plan, block.values[stack], stack_errors, self.members.living))
             return means
         up_key = (block.turn, 0)
         down_key = (block.turn, self._downward_draw)
         shares = []
-        kind = Share
+        share_class = TreeShare
         # A rank with one node is not enough: a peer with several may send it the messages of several children at once.
         has_one_node_per_rank = self.members.world.size == self.members.living
         if has_one_node_per_rank and len(block.values) == 1 and self.unit == "numbers":
-            kind = UncompressedShare if sends_views else VectorShare
-        for route, columns, codec in self._cuts(block, piece):
+            share_class = UncompressedShare if sends_views else SingleVectorShare
+        for route, columns, codec in self._assign_columns_to_trees(block, piece):
             values = [x[:, part] for x, part in zip(block.values, columns, strict=True)]
             errors = [error[:, part] for error, part in zip(block.errors, columns, strict=False)]
-            shares.append(kind(route, values, errors, codec, (up_key, down_key), self.members.living))
+            shares.append(share_class(route, values, errors, codec, (up_key, down_key), self.members.living))
         return shares
 
-    def _cuts(self, block: ExchangeBlock, piece: int) -> list[Cut]:
+    def _assign_columns_to_trees(self, block: ExchangeBlock, piece: int) -> list[TreeColumns]:
         """Divide a piece's columns among the trees. With low-rank compression, each whole block uses one tree instead.
 
         The trees then take turns, from block to block and from exchange to exchange.
@@ -223,32 +232,36 @@ class TreeMean(Averaging):
         seed = block.number * block.pieces + piece
         widths = [columns.stop - columns.start for columns in block.shape.columns]
         if self.unit == "tensors":
-            codec = Codec(block.shape.layout.pieces(block.dtypes), self._make, seed)
+            codec = Codec(block.shape.layout.pieces(block.dtypes), self._make_compressor, seed)
             route = self._routes[(block.turn + block.number) % len(self._routes)]
-            return [Cut(route, [slice(0, width) for width in widths], codec)]
+            return [TreeColumns(route, [slice(0, width) for width in widths], codec)]
         key = (tuple(widths), tuple(block.dtypes), seed, piece, block.pieces)
-        if key not in self._known_cuts:
-            self._known_cuts[key] = self._cuts_by_share(widths, block, piece, seed)
-        return self._known_cuts[key]
+        if key not in self._cached_columns:
+            self._cached_columns[key] = self._assign_columns_by_share(widths, block, piece, seed)
+        return self._cached_columns[key]
 
-    def _cuts_by_share(self, widths: Sequence[int], block: ExchangeBlock, piece: int, seed: int) -> list[Cut]:
-        by_stack = [self._by_share(_piece_of(width, piece, block.pieces)) for width in widths]
+    def _assign_columns_by_share(
+        self, widths: Sequence[int], block: ExchangeBlock, piece: int, seed: int
+    ) -> list[TreeColumns]:
+        by_stack = [
+            self._split_columns_by_share(_column_range_of_piece(width, piece, block.pieces)) for width in widths
+        ]
         cuts = []
         for route, *columns in zip(self._routes, *by_stack, strict=True):
             sizes = [part.stop - part.start for part in columns]
             vectors = [Piece(k, slice(0, size), torch.Size([size]), block.dtypes[k]) for k, size in enumerate(sizes)]
             if any(sizes):
-                cuts.append(Cut(route, columns, Codec(vectors, self._make, seed)))
+                cuts.append(TreeColumns(route, columns, Codec(vectors, self._make_compressor, seed)))
         return cuts
 
-    def _by_share(self, columns: slice) -> list[slice]:
+    def _split_columns_by_share(self, columns: slice) -> list[slice]:
         """Split a range of columns into one range per tree, in proportion to the trees' shares."""
         widths = (ceil(tree.share * (columns.stop - columns.start)) for tree in self.trees)
         bounds = (min(bound, columns.stop) for bound in accumulate(widths, initial=columns.start))
         return [slice(first, last) for first, last in pairwise(bounds)]
 
 
-def _piece_of(width: int, piece: int, pieces: int) -> slice:
+def _column_range_of_piece(width: int, piece: int, pieces: int) -> slice:
     return slice(width * piece // pieces, width * (piece + 1) // pieces)
 
 
@@ -261,7 +274,7 @@ class RecordedTreeMean(TreeMean):
     def run(self, transport: Transport, block: ExchangeBlock, piece: int) -> Iterator[None]:
         """Replace the values of one piece of a block by the means decoded from the roots' recorded messages."""
         assert self.results is not None
-        for share, message in zip(self._shares(block, piece), self.results[block.number, piece], strict=True):
+        for share, message in zip(self._make_shares(block, piece), self.results[block.number, piece], strict=True):
             if message is None:
                 share.take_mean(None)
             else:
@@ -270,7 +283,7 @@ class RecordedTreeMean(TreeMean):
             yield
 
 
-class Share:
+class TreeShare:
     """The part of a block's values that is averaged along one tree, in one piece of the pipeline.
 
     Attributes
@@ -297,7 +310,7 @@ class Share:
         self._up_key, self._down_key = keys
         self._nodes = nodes
 
-    def stages(self) -> Stages:
+    def stages(self) -> StageGenerator:
         """Reduce to the root, and then broadcast the mean.
 
         For each stage, this generator yields the sends and receives to start. The caller sends back the received data.
@@ -305,20 +318,20 @@ class Share:
         route = self._route
         receives = iter(route.receives(self.codec.size))
         for ascent in route.ascents:
-            arrived = yield self._send_up(ascent), next(receives)
+            arrived = yield self._encode_for_parents(ascent), next(receives)
             for parents, data in zip(ascent.receives.values(), arrived, strict=True):
                 if data is not None:
-                    self._add_message(parents, data.view(len(parents), -1))
+                    self._add_child_messages(parents, data.view(len(parents), -1))
         message = None
         if route.root is not None:
-            message = self._root_message(route.root)
+            message = self._encode_mean_at_root(route.root)
         for targets in route.forwards:
             arrived = yield [(peer, message) for peer in targets], next(receives)
             if arrived:
                 (message,) = arrived
         self.take_mean(message)
 
-    def _send_up(self, ascent: Ascent) -> list[Send]:
+    def _encode_for_parents(self, ascent: ReductionStage) -> list[Send]:
         """Compress the finished subtree sums, add them to local parents, and return the sends to remote parents."""
         if not ascent.count:
             return []
@@ -327,27 +340,27 @@ class Share:
         packed = self.codec.encode(sums, keys)
         if self._errors or ascent.parents:
             decoded = self.codec.decode(packed, keys, sums)
-            for error, total, known in zip(self._errors, sums, decoded, strict=False):
-                error[ascent.rows] = total.sub_(known)
+            for error, total, decoded_rows in zip(self._errors, sums, decoded, strict=False):
+                error[ascent.rows] = total.sub_(decoded_rows)
             if ascent.parents:
-                self._add_to(ascent.parents, [known[ascent.inside] for known in decoded])
+                self._add_to_parents(ascent.parents, [decoded_rows[ascent.inside] for decoded_rows in decoded])
         return [(peer, packed[rows]) for peer, rows in ascent.sends.items()]
 
-    def _add_message(self, parents: list[int], packed: Tensor) -> None:
+    def _add_child_messages(self, parents: list[int], packed: Tensor) -> None:
         keys = [self._up_key] * len(parents)
         if len(parents) == 1:
             self.codec.add_([x[parents[0] : parents[0] + 1] for x in self._values], None, packed, keys)
         else:
-            self._add_to(parents, self.codec.decode(packed, keys, self._values))
+            self._add_to_parents(parents, self.codec.decode(packed, keys, self._values))
 
-    def _add_to(self, parents: list[int], children: Sequence[Tensor]) -> None:
+    def _add_to_parents(self, parents: list[int], children: Sequence[Tensor]) -> None:
         for x, rows in zip(self._values, children, strict=True):
             if len(set(parents)) == 1:  # faster, and deterministic on a GPU
                 x[parents[0]] += rows.sum(0)
             else:
                 x.index_add_(0, to_device(torch.tensor(parents, device="cpu"), x.device), rows)
 
-    def _root_message(self, root: int) -> Tensor:
+    def _encode_mean_at_root(self, root: int) -> Tensor:
         for x, error in zip(self._values, self._errors, strict=False):
             error[root] = x[root]
         means = [x[root : root + 1].div_(self._nodes) for x in self._values]
@@ -367,8 +380,8 @@ class Share:
                 error[self._route.root].sub_(mean[0], alpha=self._nodes)
 
 
-class VectorShare(Share):
-    """A `Share` of one node's values of one dtype. It gives the same results with fewer calls and passes over memory.
+class SingleVectorShare(TreeShare):
+    """A `TreeShare` of one node's values of one dtype. It gives the same results with fewer calls and copies.
 
     Gradients are averaged in many small blocks in every step, so the cost of each call matters.
     """
@@ -377,25 +390,25 @@ class VectorShare(Share):
     def _compressor(self) -> Compressor:
         return self.codec.segments[0].compressor
 
-    def _draws(self, key: Key) -> list[int]:
+    def _random_seeds(self, key: Key) -> list[int]:
         return self.codec.draws([key])[0]
 
     def _encode(self, x: Tensor, key: Key) -> Tensor:
-        return self._compressor.encode(x, self._draws(key))
+        return self._compressor.encode(x, self._random_seeds(key))
 
-    def _send_up(self, ascent: Ascent) -> list[Send]:
+    def _encode_for_parents(self, ascent: ReductionStage) -> list[Send]:
         if not ascent.count:
             return []
         (parent,) = ascent.sends
         if self._errors:
-            draws = self._draws(self._up_key)
+            draws = self._random_seeds(self._up_key)
             return [(parent, self._compressor.encode_with_error(self._values[0], draws, self._errors[0]))]
         return [(parent, self._encode(self._values[0], self._up_key))]
 
-    def _add_message(self, parents: list[int], packed: Tensor) -> None:
-        self._compressor.add_(self._values[0], None, packed, self._draws(self._up_key))
+    def _add_child_messages(self, parents: list[int], packed: Tensor) -> None:
+        self._compressor.add_(self._values[0], None, packed, self._random_seeds(self._up_key))
 
-    def _root_message(self, root: int) -> Tensor:
+    def _encode_mean_at_root(self, root: int) -> Tensor:
         for error in self._errors:
             error.copy_(self._values[0])
         return self._encode(self._values[0].div_(self._nodes), self._down_key)
@@ -407,13 +420,13 @@ class VectorShare(Share):
         if message is None:
             mean.zero_()
         else:
-            self._compressor.decode_into(mean, message.view(1, -1), self._draws(self._down_key))
+            self._compressor.decode_into(mean, message.view(1, -1), self._random_seeds(self._down_key))
         if self._errors and self._route.root is not None:
             self._errors[0].sub_(mean, alpha=self._nodes)
 
 
-class UncompressedShare(VectorShare):
-    """A `VectorShare` that sends its values without copying them."""
+class UncompressedShare(SingleVectorShare):
+    """A `SingleVectorShare` that sends its values without copying them."""
 
     def _encode(self, x: Tensor, key: Key) -> Tensor:
         return x.view(torch.uint8)
