@@ -10,7 +10,7 @@ from topokit.matrix import MixingMatrix
 from topokit.matrix.traffic import traffic
 from topokit_trainer.common.mixing.rounds import RoundPlans, plan_round
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.transport.distributed import Inboxes
+from topokit_trainer.common.transport.distributed import ReceiveBuffers
 
 NODES = 8
 
@@ -63,7 +63,7 @@ def test_ranks_compute_the_product_from_what_they_send(size, dtype):
 
 
 @pytest.mark.parametrize(("period", "asked"), [(3, [0, 1, 2]), (None, [0, 4, 3, 5, 6, 7, 0])])
-def test_plans_are_kept_where_rounds_come_back(period, asked):
+def test_plans_are_cached_if_rounds_repeat(period, asked):
     found = []
     plans = RoundPlans(lambda t: found.append(t) or design("ring", 4).rounds[0], period, World())
     for t in (0, 4, 3, 3, 5, 6, 7, 4, 0) if period is None else (0, 1, 5, 3, 4):
@@ -73,7 +73,7 @@ def test_plans_are_kept_where_rounds_come_back(period, asked):
 
 def test_small_messages_that_share_a_buffer_can_be_viewed_in_their_dtypes():
     sent = [torch.tensor([3]), torch.tensor([1 + 2j], dtype=torch.complex128), torch.tensor([True]), torch.ones(2)]
-    inboxes = Inboxes(World(), [(1, x.nbytes) for x in sent])
+    inboxes = ReceiveBuffers(World(), [(1, x.nbytes) for x in sent])
     ((_, buffer),) = inboxes.tensors
     buffer.copy_(torch.cat([x.view(torch.uint8) for x in sent]))
     for x, data in zip(sent, inboxes.messages(), strict=True):

@@ -133,7 +133,7 @@ def test_each_rank_asks_for_the_messages_of_the_next_rounds(name, overlaps):
 
 
 @pytest.mark.parametrize("name", [name for name in FURTHER if name[0] in ("mixer", "run")], ids=str)
-def test_the_results_are_the_same_bit_for_bit(name):
+def test_early_receives_do_not_change_the_results(name):
     for with_early, without, posted in found(name):
         assert with_early == without
         assert posted

@@ -35,7 +35,7 @@ def values(seed):
     return [torch.randn(shape, generator=generator).to(dtype) for shape, dtype in shapes]
 
 
-def test_both_get_the_other_s_tensors(ends):
+def test_exchange_swaps_the_tensors_of_both_ends(ends):
     with ThreadPoolExecutor(2) as pool:
         for _ in range(2):
             seen = [pool.submit(end.exchange, values(seed)) for seed, end in enumerate(ends)]
@@ -55,7 +55,7 @@ def test_the_sending_thread_does_not_read_from_the_gpu():
     assert [sent.device.type for sent in send.call_args.args[0]] == ["cpu"]
 
 
-def test_questions_answers_and_a_state_that_is_given(ends):
+def test_json_messages_and_tensors_arrive_unchanged(ends):
     here, there = ends
     here.send_json({"purpose": "fetch"})
     assert there.receive_json() == {"purpose": "fetch"}
@@ -66,7 +66,7 @@ def test_questions_answers_and_a_state_that_is_given(ends):
 
 
 @pytest.mark.parametrize("received", [False, True])
-def test_neither_takes_what_the_other_end_did_not_confirm(ends, received):
+def test_exchange_fails_without_an_acknowledgement(ends, received):
     here, there = ends
     small = [torch.ones(3)]
     if received:  # all but the acknowledgement
@@ -76,13 +76,13 @@ def test_neither_takes_what_the_other_end_did_not_confirm(ends, received):
         here.exchange(small)
 
 
-def test_silence_ends_the_wait(ends):
+def test_a_silent_peer_causes_a_timeout(ends):
     ends[0].connection.settimeout(0.1)
     with pytest.raises(TimeoutError):
         ends[0].exchange(values(0))
 
 
-def test_strangers_are_not_understood(ends):
-    ends[0]._write(b"GET / HTTP/1.1\r\n")
+def test_a_message_that_is_not_json_raises_connection_error(ends):
+    ends[0]._send_all_bytes(b"GET / HTTP/1.1\r\n")
     with pytest.raises(ConnectionError, match="not a rank of this run"):
         ends[1].receive_json()

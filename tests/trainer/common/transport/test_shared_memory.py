@@ -7,7 +7,13 @@ import pytest
 
 from topokit.system import free_memory as limits
 from topokit_trainer.common.transport import shared_memory
-from topokit_trainer.common.transport.shared_memory import SharedBlock, _is_reserved, _length, _new_file, _open_file
+from topokit_trainer.common.transport.shared_memory import (
+    SharedBlock,
+    _create_memory_file,
+    _open_peer_file,
+    _shared_file_bytes,
+    _try_reserve_memory,
+)
 
 from support.gossip.workers import gossip_in_containers, start_of
 from support.processes.ranks import run_ranks
@@ -23,20 +29,20 @@ def test_ranks_that_do_not_see_one_another_send_messages():
     np.testing.assert_allclose([x for x, _ in found], [expected] * 4, rtol=0, atol=1e-15)
 
 
-def test_memory_has_no_name_and_is_found_by_who_sees_its_owner(monkeypatch, tmp_path):
-    file = _new_file("topokit-test")
-    assert _is_reserved(file, _length(SIZE))
+def test_anonymous_memory_is_opened_through_its_owners_descriptors(monkeypatch, tmp_path):
+    file = _create_memory_file("topokit-test")
+    assert _try_reserve_memory(file, _shared_file_bytes(SIZE))
     assert os.fstat(file).st_nlink == 0, "something would stay behind"
-    assert os.fstat(file).st_blocks * 512 >= _length(SIZE), "a write could end the process"
+    assert os.fstat(file).st_blocks * 512 >= _shared_file_bytes(SIZE), "a write could end the process"
     own, place = SharedBlock(file, SIZE), f"{os.getpid()}/fd/{file}"
-    other = SharedBlock(_open_file(place, "topokit-test"), SIZE)
+    other = SharedBlock(_open_peer_file(place, "topokit-test"), SIZE)
     own.slots[1][:] = 7
     assert (other.slots[1] == 7).all()
     with pytest.raises(OSError, match="fd"):  # another container has another process of that number
-        _open_file(place, "topokit-other")
+        _open_peer_file(place, "topokit-other")
     monkeypatch.setattr(shared_memory, "FOLDER", tmp_path)
     with pytest.raises(OSError, match="fd"):
-        _open_file(place, "topokit-test")
+        _open_peer_file(place, "topokit-test")
 
 
 @pytest.mark.parametrize("version", [1, 2])

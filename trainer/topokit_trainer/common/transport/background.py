@@ -27,19 +27,21 @@ from torch import Tensor
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.transport.distributed import RankTransport
 
-Job: TypeAlias = Callable[[RankTransport], None]  # a blocking exchange, which sends only through the given transport
-Tasks: TypeAlias = SimpleQueue[tuple[Callable[[], None], Future[None]] | None]
+ExchangeJob: TypeAlias = Callable[
+    [RankTransport], None
+]  # a blocking exchange, which sends only through the given transport
+TaskQueue: TypeAlias = SimpleQueue[tuple[Callable[[], None], Future[None]] | None]
 
-WORKERS = 8  # the most exchanges in flight, which bounds the memory of their messages
-LAST_WAIT = 3.0  # seconds for which a process that exits waits for exchanges in flight
-_outcomes: weakref.WeakSet[Future[None]] = weakref.WeakSet()
-_first_tags = itertools.count(0x750000, WORKERS)  # far from the tags that a script would choose
+WORKER_THREADS = 8  # the most exchanges in flight, which bounds the memory of their messages
+EXIT_WAIT_SECONDS = 3.0  # seconds for which a process that exits waits for exchanges in flight
+_live_futures: weakref.WeakSet[Future[None]] = weakref.WeakSet()
+_first_tags = itertools.count(0x750000, WORKER_THREADS)  # far from the tags that a script would choose
 
 
 class Background(Protocol):
     """Runs exchanges without blocking the computation. Their tensors must stay alive and untouched until they end."""
 
-    def submit(self, job: Job) -> None:
+    def submit(self, job: ExchangeJob) -> None:
         """Start an exchange, after the computation that has been launched so far."""
         ...
 
@@ -55,17 +57,17 @@ class Background(Protocol):
 def background_of(world: World, count: Callable[[int], None]) -> Background:
     """Return the `Background` for the backend. All ranks call this together. `count` is told the bytes sent."""
     if world.backend == "nccl":
-        return _OnStream(world, count)
-    return _OnThreads(world, count)
+        return _CudaStreamBackground(world, count)
+    return _ThreadBackground(world, count)
 
 
-class _OnStream:
+class _CudaStreamBackground:
     def __init__(self, world: World, count: Callable[[int], None]) -> None:
         self._device = world.device
         self._stream = torch.cuda.Stream(world.device)
         self._transport = RankTransport(world, count)
 
-    def submit(self, job: Job) -> None:
+    def submit(self, job: ExchangeJob) -> None:
         self._stream.wait_stream(torch.cuda.current_stream(self._device))
         # Some scripts call backward() under autocast.
         with torch.cuda.stream(self._stream), torch.autocast("cuda", enabled=False):
@@ -81,15 +83,17 @@ class _OnStream:
         torch.cuda.current_stream(self._device).wait_stream(self._stream)
 
 
-class _OnThreads:
+class _ThreadBackground:
     def __init__(self, world: World, count: Callable[[int], None]) -> None:
         first_tag = world.first(next(_first_tags))
-        self._workers = [_Worker(RankTransport(world, count, first_tag + k), world.device) for k in range(WORKERS)]
+        self._workers = [
+            _WorkerThread(RankTransport(world, count, first_tag + k), world.device) for k in range(WORKER_THREADS)
+        ]
         self._pending: list[Future[None]] = []
         self._recent: list[Future[None]] = []  # since the last `future`
 
-    def submit(self, job: Job) -> None:
-        outcome = self._workers[len(self._pending) % WORKERS].submit(job)
+    def submit(self, job: ExchangeJob) -> None:
+        outcome = self._workers[len(self._pending) % WORKER_THREADS].submit(job)
         self._pending.append(outcome)
         self._recent.append(outcome)
 
@@ -100,12 +104,12 @@ class _OnThreads:
         for outcome, end in zip(outcomes, ends, strict=True):
             outcome.add_done_callback(lambda _, end=end: end.set_result(None))  # type: ignore[misc]
 
-        def checked(_: object) -> Tensor:  # C++ sees the error of a callback, but not that of `set_exception`
+        def result_or_raise(_: object) -> Tensor:  # C++ sees the error of a callback, but not that of `set_exception`
             for outcome in outcomes:
                 outcome.result()
             return result
 
-        return torch.futures.collect_all(ends).then(checked)
+        return torch.futures.collect_all(ends).then(result_or_raise)
 
     def wait(self) -> None:
         for outcome in as_completed(self._pending):
@@ -114,24 +118,24 @@ class _OnThreads:
         self._recent = []
 
 
-class _Worker:
+class _WorkerThread:
     """A thread with its transport. A `ThreadPoolExecutor` would block the exit while it waits for a peer."""
 
     def __init__(self, transport: RankTransport, device: torch.device) -> None:
         self._transport = transport
         self._device = device
         self._stream = torch.cuda.Stream(device) if device.type == "cuda" else None
-        self._tasks: Tasks = SimpleQueue()
-        Thread(target=_work, args=(self._tasks,), name="topokit-exchange", daemon=True).start()
+        self._tasks: TaskQueue = SimpleQueue()
+        Thread(target=_run_queued_tasks, args=(self._tasks,), name="topokit-exchange", daemon=True).start()
         weakref.finalize(self, self._tasks.put, None).atexit = False
 
-    def submit(self, job: Job) -> Future[None]:
+    def submit(self, job: ExchangeJob) -> Future[None]:
         task = partial(job, self._transport)
         if self._stream is not None:
             computed = torch.cuda.current_stream(self._device).record_event()
             task = partial(self._run_on_stream, task, computed)
         outcome: Future[None] = Future()
-        _outcomes.add(outcome)
+        _live_futures.add(outcome)
         self._tasks.put((task, outcome))
         return outcome
 
@@ -144,13 +148,13 @@ class _Worker:
         self._stream.synchronize()
 
 
-def _work(tasks: Tasks) -> None:
+def _run_queued_tasks(tasks: TaskQueue) -> None:
     while (entry := tasks.get()) is not None:
-        _run(*entry)
+        _run_and_resolve_future(*entry)
         del entry  # it would keep the worker and the tensors alive while this thread waits
 
 
-def _run(task: Callable[[], None], outcome: Future[None]) -> None:
+def _run_and_resolve_future(task: Callable[[], None], outcome: Future[None]) -> None:
     try:
         task()
     except Exception as error:
@@ -160,6 +164,6 @@ def _run(task: Callable[[], None], outcome: Future[None]) -> None:
 
 
 @atexit.register
-def _end_exchanges() -> None:
+def _wait_for_exchanges_at_exit() -> None:
     """Let the exchanges of a failed backward pass end. A thread that leaves gloo during the exit aborts the process."""
-    wait(list(_outcomes), LAST_WAIT)
+    wait(list(_live_futures), EXIT_WAIT_SECONDS)

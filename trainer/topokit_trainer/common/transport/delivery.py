@@ -11,8 +11,8 @@ import time
 from math import inf
 from pathlib import Path
 
-PATIENCE = 5.0  # seconds without progress, after which a peer counts as lost
-POLL = 0.01  # seconds
+STALL_TIMEOUT_SECONDS = 5.0  # seconds without progress, after which a peer counts as lost
+POLL_SECONDS = 0.01  # seconds
 
 
 def wait_until_delivered() -> None:
@@ -25,8 +25,8 @@ def wait_until_delivered() -> None:
             return
         if pending_bytes < fewest_bytes:
             fewest_bytes = pending_bytes
-            deadline = time.monotonic() + PATIENCE
-        time.sleep(POLL)
+            deadline = time.monotonic() + STALL_TIMEOUT_SECONDS
+        time.sleep(POLL_SECONDS)
 
 
 def _unacknowledged_bytes() -> int:

@@ -16,8 +16,8 @@ from topokit_trainer.common.ranks.world import World, collective
 from topokit_trainer.common.transport.interface import Receive, Send
 
 Messages: TypeAlias = Sequence[tuple[int, Tensor]]  # tensors to send or to receive into, each with its peer
-SMALL = 1 << 16  # bytes; messages up to this size for the same rank are concatenated
-AHEAD = 1 << 24  # the number of bytes of announced receives to post in advance
+MAX_BUNDLED_MESSAGE_BYTES = 1 << 16  # bytes; messages up to this size for the same rank are concatenated
+MAX_EARLY_RECEIVE_BYTES = 1 << 24  # the number of bytes of announced receives to post in advance
 
 
 class RankTransport:
@@ -34,9 +34,9 @@ class RankTransport:
     def __init__(self, world: World, count: Callable[[int], None], tag: int = 0) -> None:
         self._tag = tag
         self._world = world
-        self._count = count
+        self._count_bytes = count
         self._announced: Iterator[Sequence[Receive]] = iter(())
-        self._posted: deque[tuple[Inboxes, Transfers]] = deque()
+        self._posted: deque[tuple[ReceiveBuffers, Transfers]] = deque()
         self._posted_bytes = 0
 
     def announce(self, receives: Iterable[Sequence[Receive]]) -> None:
@@ -49,29 +49,29 @@ class RankTransport:
         """
         if self._world.backend == "gloo":  # NCCL needs the sends and receives of a stage in one batch
             self._announced = iter(receives)
-            self._post_ahead()
+            self._post_early_receives()
 
-    def _post_ahead(self) -> None:
-        while self._posted_bytes < AHEAD:
+    def _post_early_receives(self) -> None:
+        while self._posted_bytes < MAX_EARLY_RECEIVE_BYTES:
             receives = next(self._announced, None)
             if receives is None:
                 return
-            inboxes = Inboxes(self._world, receives)
+            inboxes = ReceiveBuffers(self._world, receives)
             self._posted.append((inboxes, Transfers(self._world, [], inboxes.tensors, self._tag)))
             self._posted_bytes += inboxes.size
 
     def start(self, sends: Sequence[Send], receives: Sequence[Receive]) -> Callable[[], list[Tensor]]:
         """Start the sends and receives. Return a function that waits for them, and returns the received bytes."""
         world = self._world
-        outgoing = self._bundled(sends)
+        outgoing = self._count_and_bundle(sends)
         if self._posted:
             inboxes, receiving = self._posted.popleft()
             assert inboxes.receives == receives, "these receives differ from the announced receives"
             self._posted_bytes -= inboxes.size
-            self._post_ahead()
+            self._post_early_receives()
             sending = Transfers(world, outgoing, [], self._tag)
         else:
-            inboxes = Inboxes(world, receives)
+            inboxes = ReceiveBuffers(world, receives)
             sending = receiving = Transfers(world, outgoing, inboxes.tensors, self._tag)
         if world.crowded:
             sending.wait()
@@ -83,14 +83,14 @@ class RankTransport:
 
         return wait
 
-    def _bundled(self, sends: Sequence[Send]) -> list[tuple[int, Tensor]]:
+    def _count_and_bundle(self, sends: Sequence[Send]) -> list[tuple[int, Tensor]]:
         """Count the bytes of the messages, and concatenate the small messages for each rank."""
         messages = [(peer, as_bytes(tensor)) for peer, tensor in sends if tensor is not None]
         size = sum(data.nbytes for _, data in messages)
-        self._count(size)
+        self._count_bytes(size)
         self._world.traffic.bytes += size
         outgoing = []
-        for peer, indices in _bundles([(peer, data.nbytes) for peer, data in messages]):
+        for peer, indices in _group_small_messages([(peer, data.nbytes) for peer, data in messages]):
             parts = [messages[k][1] for k in indices]
             if len(parts) == 1:
                 outgoing.append((peer, parts[0]))
@@ -100,12 +100,12 @@ class RankTransport:
 
     def start_sum(self, tensors: Sequence[Tensor]) -> Callable[[], list[Tensor]]:
         """Start an in-place all-reduce of each tensor. Return a function that waits, and returns the sums."""
-        self._count(round(ring_bytes(self._world.size, sum(tensor.nbytes for tensor in tensors))))
+        self._count_bytes(round(ring_bytes(self._world.size, sum(tensor.nbytes for tensor in tensors))))
         waits = [self._world.start_sum(tensor) for tensor in tensors]
         return lambda: [wait() for wait in waits]
 
 
-class Inboxes:
+class ReceiveBuffers:
     """The buffers for a list of receives. Small messages from the same rank share one buffer.
 
     Attributes
@@ -118,11 +118,11 @@ class Inboxes:
         self.receives = receives
         self.size = sum(size for _, size in receives)
         self._device = world.device
-        self._bundles = _bundles(receives)
+        self._bundles = _group_small_messages(receives)
         self.tensors: list[tuple[int, Tensor]] = []
         for peer, indices in self._bundles:
             bundle_bytes = sum(receives[k][1] for k in indices)
-            self.tensors.append((peer, empty_inbox(world, (bundle_bytes,), torch.uint8)))
+            self.tensors.append((peer, allocate_receive_buffer(world, (bundle_bytes,), torch.uint8)))
 
     def messages(self) -> list[Tensor]:
         """Return the received bytes of each receive, in order."""
@@ -131,11 +131,11 @@ class Inboxes:
         arrived: dict[int, Tensor] = {}
         for (_, group), (_, inbox) in zip(self._bundles, self.tensors, strict=True):
             parts = inbox.to(self._device, non_blocking=True).split_with_sizes([self.receives[k][1] for k in group])
-            arrived.update(zip(group, map(_aligned, parts), strict=True))
+            arrived.update(zip(group, map(_clone_if_unaligned, parts), strict=True))
         return [arrived[k] for k in range(len(self.receives))]
 
 
-def _bundles(messages: Sequence[Receive]) -> list[tuple[int, list[int]]]:
+def _group_small_messages(messages: Sequence[Receive]) -> list[tuple[int, list[int]]]:
     """Group the small messages of each rank, since every message costs a handshake and a system call.
 
     Return pairs of a rank and the indices of the messages that are sent together.
@@ -143,7 +143,7 @@ def _bundles(messages: Sequence[Receive]) -> list[tuple[int, list[int]]]:
     bundles: list[tuple[int, list[int]]] = []
     small: dict[int, list[int]] = {}
     for index, (peer, size) in enumerate(messages):
-        if size > SMALL:
+        if size > MAX_BUNDLED_MESSAGE_BYTES:
             bundles.append((peer, [index]))
         elif peer in small:
             small[peer].append(index)
@@ -153,7 +153,7 @@ def _bundles(messages: Sequence[Receive]) -> list[tuple[int, list[int]]]:
     return bundles
 
 
-def _aligned(data: Tensor) -> Tensor:
+def _clone_if_unaligned(data: Tensor) -> Tensor:
     """Return `data`, or a copy of it if that is needed to align it for a view as any dtype."""
     if data.storage_offset() % torch.complex128.itemsize:
         return data.clone()
@@ -165,7 +165,7 @@ class Transfers:
 
     def __init__(self, world: World, sends: Messages, inboxes: Messages, tag: int = 0) -> None:
         if sends or inboxes:
-            sends = for_backend(world, sends)
+            sends = stage_for_backend(world, sends)
         # Receives come first: gloo accepts a message at once if its receive is already posted.
         posts: list[tuple[Any, int, Tensor]] = [(dist.irecv, peer, x) for peer, x in inboxes if x.numel()]
         posts += [(dist.isend, peer, tensor.contiguous()) for peer, tensor in sends if tensor.numel()]
@@ -208,23 +208,25 @@ def ring_bytes(members: int, size: int) -> float:
     return 2 * (members - 1) / members * size
 
 
-def empty_inbox(world: World, shape: Sequence[int], dtype: torch.dtype, device: torch.device | None = None) -> Tensor:
+def allocate_receive_buffer(
+    world: World, shape: Sequence[int], dtype: torch.dtype, device: torch.device | None = None
+) -> Tensor:
     """Allocate a tensor that the backend can receive into: in pinned CPU memory if messages pass through the CPU."""
     if world.staged:
         return torch.empty(shape, dtype=dtype, device="cpu", pin_memory=True)
     return torch.empty(shape, dtype=dtype, device=device or world.device)
 
 
-def for_backend(world: World, sends: Messages) -> Messages:
+def stage_for_backend(world: World, sends: Messages) -> Messages:
     """Return the messages in memory that the backend can send from."""
     if world.staged:
-        sends = [(peer, _on_host(tensor)) for peer, tensor in sends]
+        sends = [(peer, _copy_to_pinned_memory(tensor)) for peer, tensor in sends]
         # Wait for the copies of the outgoing data, and for earlier copies out of the inboxes.
         torch.cuda.current_stream(world.device).synchronize()
     return sends
 
 
-def _on_host(tensor: Tensor) -> Tensor:
+def _copy_to_pinned_memory(tensor: Tensor) -> Tensor:
     """Start an asynchronous copy of a GPU tensor to pinned CPU memory. Synchronize the stream before reading it."""
     pinned = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)
     return pinned.copy_(tensor, non_blocking=True)

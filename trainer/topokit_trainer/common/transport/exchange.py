@@ -15,7 +15,7 @@ from topokit_trainer.common.mixing.finite import copy_finite_, mark_
 from topokit_trainer.common.mixing.rounds import Route
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.transport.distributed import RankTransport, Transfers, empty_inbox
+from topokit_trainer.common.transport.distributed import RankTransport, Transfers, allocate_receive_buffer
 from topokit_trainer.common.transport.interface import Receive
 from topokit_trainer.common.transport.mailbox import mailbox_of
 from topokit_trainer.common.transport.shared_memory import SharedMemory
@@ -43,7 +43,7 @@ class Exchange:
         self.timeout = timeout
         self.bytes_sent = 0
         self._shared: SharedMemory | None = None
-        self._room = -1  # the size in bytes of the last request for shared memory
+        self._requested_bytes = -1  # the size in bytes of the last request for shared memory
         self._inboxes: dict[tuple[int, torch.Size, torch.dtype], Tensor] = {}
 
     def start(
@@ -69,17 +69,17 @@ class Exchange:
         """
         routes = [route for route, tensors in parts for _ in tensors]
         values = [tensor.detach() for _, tensors in parts for tensor in tensors]
-        shared = self._memory_for(values) if lockstep else None
+        shared = self._ensure_shared_memory(values) if lockstep else None
         copies = []
         if shared is not None:
             receivers = {peer for route in routes for peer in route.sends}
-            copies = shared.places(values, receivers & shared.peers)
+            copies = shared.next_slot_buffers(values, receivers & shared.peers)
         are_finite = [copy_finite_(copy, tensor) for copy, tensor in zip(copies, values, strict=False)]
         fine = None
         if mark:
             fine = mark_(values, copies, known=bool(are_finite) and all(are_finite))
         if shared is not None:
-            shared.put()
+            shared.publish()
         if keep:
             values = copies or [tensor.clone() for tensor in values]
         for route, tensor in zip(routes, values, strict=True):
@@ -100,10 +100,10 @@ class Exchange:
         """Count bytes that this rank sends."""
         self.bytes_sent += size
 
-    def _memory_for(self, values: Sequence[Tensor]) -> SharedMemory | None:
-        size = SharedMemory.room_for(values)
-        if self.timeout is not None and size > self._room:
-            self._room = size
+    def _ensure_shared_memory(self, values: Sequence[Tensor]) -> SharedMemory | None:
+        size = SharedMemory.bytes_needed(values)
+        if self.timeout is not None and size > self._requested_bytes:
+            self._requested_bytes = size
             self._shared = SharedMemory.open(self.world, size, self.timeout)
         return self._shared
 
@@ -115,7 +115,7 @@ class Exchange:
         key = number, like.shape[1:], like.dtype
         buffer = self._inboxes.get(key)
         if buffer is None or len(buffer) < rows:
-            buffer = empty_inbox(self.world, (rows, *like.shape[1:]), like.dtype, like.device)
+            buffer = allocate_receive_buffer(self.world, (rows, *like.shape[1:]), like.dtype, like.device)
             self._inboxes[key] = buffer
         return buffer[:rows]
 
@@ -139,73 +139,79 @@ class PendingMessages:
         self._exchange = exchange
         self._routes = routes
         self._shared = shared
-        self._near = frozenset() if shared is None else shared.peers
+        self._shared_peers = frozenset() if shared is None else shared.peers
         # Every rank posts in the same order, by tensor and then by peer, so that messages between two ranks match.
-        self._remote = [(k, peer) for k, route in enumerate(routes) for peer, _ in self._receives(k, route)]
-        inboxes = [(peer, self._place(number, peer)) for number, peer in self._remote]
+        self._backend_receives = [
+            (k, peer) for k, route in enumerate(routes) for peer, _ in self._receives_via_backend(k, route)
+        ]
+        inboxes = [(peer, self._inbox_rows_from(number, peer)) for number, peer in self._backend_receives]
         sends = []
         for route, tensor in zip(routes, values, strict=True):
             if tensor.numel():
-                for peer in sorted(route.sends.keys() - self._near):
-                    sends.append((peer, selected_rows(tensor, route.sends[peer])))
+                for peer in sorted(route.sends.keys() - self._shared_peers):
+                    sends.append((peer, select_rows(tensor, route.sends[peer])))
         world = exchange.world
-        all_share_memory = len(self._near) == world.size - 1
+        all_share_memory = len(self._shared_peers) == world.size - 1
         mailbox = None
         if ahead is not None and not all_share_memory:
             mailbox = mailbox_of(world)
         if ahead is None or mailbox is None:
             self._wait: Callable[[], list[Tensor | None] | None] = Transfers(world, sends, inboxes).wait
         else:
-            receives = (self._receives(number, route) for route in ahead for number in range(len(values)))
+            receives = (self._receives_via_backend(number, route) for route in ahead for number in range(len(values)))
             self._wait = mailbox.start(world, sends, inboxes, receives)
             self.can_be_dropped = shared is None
 
-    def _receives(self, number: int, route: Route) -> list[Receive]:
+    def _receives_via_backend(self, number: int, route: Route) -> list[Receive]:
         """Return the ranks whose rows of the tensor with index `number` come through the backend, with their bytes."""
         tensor = self.start[number]
         row_bytes = tensor.shape[1:].numel() * tensor.element_size()
         if not row_bytes:
             return []
-        senders = sorted(route.receives.keys() - self._near)
+        senders = sorted(route.receives.keys() - self._shared_peers)
         return [(peer, len(route.receives[peer]) * row_bytes) for peer in senders]
 
-    def _place(self, number: int, peer: int) -> Tensor:
+    def _inbox_rows_from(self, number: int, peer: int) -> Tensor:
         """Return the part of an inbox that receives the rows from `peer`. An inbox's rows are sorted by sender."""
         receives = self._routes[number].receives
         before = sum(len(rows) for other, rows in receives.items() if other < peer)
-        return self._inbox(number)[before : before + len(receives[peer])]
+        return self._inbox_of_tensor(number)[before : before + len(receives[peer])]
 
-    def _inbox(self, number: int) -> Tensor:
+    def _inbox_of_tensor(self, number: int) -> Tensor:
         rows = sum(map(len, self._routes[number].receives.values()))
         return self._exchange.inbox(number, rows, self.start[number])
 
     def wait(self) -> list[Tensor | None]:
         """Wait for all sends and receives, and return the received rows. They stay valid until `done` is called."""
         early_data = self._wait() or ()  # only a `Mailbox` returns data, that of its early receives
-        early = {key: data for key, data in zip(self._remote, early_data, strict=False) if data is not None}
+        early = {key: data for key, data in zip(self._backend_receives, early_data, strict=False) if data is not None}
         shared = {}
         if self._shared is not None:
-            senders = {peer for route in self._routes for peer in route.receives} & self._near
+            senders = {peer for route in self._routes for peer in route.receives} & self._shared_peers
             shared = {peer: self._shared.get(peer, self.start) for peer in senders}
-        return [self._received(number, shared, early) for number in range(len(self._routes))]
+        return [self._assemble_received_rows(number, shared, early) for number in range(len(self._routes))]
 
-    def _received(self, number: int, shared: dict[int, list[Tensor]], early: dict[Any, Tensor]) -> Tensor | None:
+    def _assemble_received_rows(
+        self, number: int, shared: dict[int, list[Tensor]], early: dict[Any, Tensor]
+    ) -> Tensor | None:
         """Join one tensor's rows from shared memory, from early receives and from its inbox, sorted by sender."""
         receives = self._routes[number].receives
         if not receives:
             return None
-        near = {peer: selected_rows(shared[peer][number], receives[peer]) for peer in shared.keys() & receives.keys()}
-        if len(near) == len(receives) == 1:
-            return next(iter(near.values()))
-        for peer, rows in near.items():
-            self._place(number, peer).copy_(rows)
-        inbox = self._inbox(number)
+        shared_rows = {
+            peer: select_rows(shared[peer][number], receives[peer]) for peer in shared.keys() & receives.keys()
+        }
+        if len(shared_rows) == len(receives) == 1:
+            return next(iter(shared_rows.values()))
+        for peer, rows in shared_rows.items():
+            self._inbox_rows_from(number, peer).copy_(rows)
+        inbox = self._inbox_of_tensor(number)
         parts = {peer: early[number, peer] for peer in sorted(receives) if (number, peer) in early}
-        if len(parts) == len(receives) and _fill_one_block(list(parts.values())):  # no copy is needed
+        if len(parts) == len(receives) and _are_one_contiguous_buffer(list(parts.values())):  # no copy is needed
             inbox = parts[min(parts)].as_strided((inbox.nbytes,), (1,)).view(inbox.dtype).view(inbox.shape)
         else:
             for peer, data in parts.items():
-                as_bytes(self._place(number, peer)).copy_(data)
+                as_bytes(self._inbox_rows_from(number, peer)).copy_(data)
         return inbox.to(self.start[number].device, non_blocking=True)
 
     def done(self) -> None:
@@ -214,7 +220,7 @@ class PendingMessages:
             self._shared.done()
 
 
-def _fill_one_block(parts: Sequence[Tensor]) -> bool:
+def _are_one_contiguous_buffer(parts: Sequence[Tensor]) -> bool:
     """Return whether these bytes fill their storage in this order. Another mixer may have another order of peers."""
     block = parts[0].untyped_storage()
     starts = accumulate((x.nbytes for x in parts), initial=block.data_ptr())
@@ -228,7 +234,7 @@ def with_received(rows: Tensor, received: Tensor | None) -> Tensor:
     return torch.cat((rows, received)) if len(rows) else received
 
 
-def selected_rows(tensor: Tensor, rows: IntArray) -> Tensor:
+def select_rows(tensor: Tensor, rows: IntArray) -> Tensor:
     """Return ``tensor[rows]`` as a contiguous tensor; a single row is not copied."""
     if len(rows) == 1:
         return tensor[int(rows[0]) :][:1].contiguous()

@@ -30,12 +30,12 @@ from topokit.errors import TopokitError
 from topokit.network.steps import EARLY_BYTES, EARLY_ROUNDS, EARLY_TRIPS, LONG_LINK
 from topokit_trainer.common.ranks.watched import message_group, unprofiled
 from topokit_trainer.common.ranks.world import PeerLostError, World, collective
-from topokit_trainer.common.transport.distributed import Messages, empty_inbox, for_backend
+from topokit_trainer.common.transport.distributed import Messages, allocate_receive_buffer, stage_for_backend
 from topokit_trainer.common.transport.interface import Receive
 
-TAGS = 1 << 30  # the first tag, far from those that a script would choose, and the number of tags
-ROUND = "a round of gossip"
-INTERRUPTED = "a round of gossip was interrupted; on all ranks, create a new mixer or call load_state_dict"
+FIRST_TAG = 1 << 30  # the first tag, far from those that a script would choose, and the number of tags
+OPERATION_NAME = "a round of gossip"
+INTERRUPTED_MESSAGE = "a round of gossip was interrupted; on all ranks, create a new mixer or call load_state_dict"
 
 
 class Mailbox:
@@ -44,14 +44,14 @@ class Mailbox:
     def __init__(self) -> None:
         self.sent: defaultdict[Receive, int] = defaultdict(int)  # the number of messages, by peer and size
         self._posted: defaultdict[Receive, int] = defaultdict(int)  # the same for receives
-        self._open: dict[dist.Work, int] = {}  # the operations that nobody has waited for, each with its peer
+        self._pending_works: dict[dist.Work, int] = {}  # the operations that nobody has waited for, each with its peer
         self._early: defaultdict[Receive, deque[tuple[dist.Work, Tensor]]] = defaultdict(deque)
         self._early_bytes = 0
         self._round_trip = 0.0  # seconds, or 0 on short links, where more buffers cost more than the wait
         self._senders: set[int] = set()  # of the last round
-        self._were_short = deque([False], maxlen=EARLY_ROUNDS)  # for each of the latest rounds
+        self._recent_rounds_were_short = deque([False], maxlen=EARLY_ROUNDS)  # for each of the latest rounds
         self._is_interrupted = False  # whether Ctrl-C may have left `_early` out of order
-        self._mismatches = 0  # how often `settle` has ended a round that only some ranks had begun
+        self._mismatches = 0  # how often `complete_unmatched_messages` has ended a round that only some ranks had begun
 
     def start(
         self, world: World, sends: Messages, inboxes: Messages, upcoming: Iterable[Sequence[Receive]]
@@ -61,18 +61,20 @@ class Mailbox:
         Return a function that waits, and returns each inbox's bytes from an early receive, or None if it has them.
         """
         if self._is_interrupted:
-            raise TopokitError(INTERRUPTED)
+            raise TopokitError(INTERRUPTED_MESSAGE)
         if sends or inboxes:
-            sends = for_backend(world, sends)
-        sends = _by_process(world, sends)
-        inboxes = _by_process(world, inboxes)
-        upcoming = (_by_process(world, receives) for receives in upcoming)
+            sends = stage_for_backend(world, sends)
+        sends = _with_process_ranks(world, sends)
+        inboxes = _with_process_ranks(world, inboxes)
+        upcoming = (_with_process_ranks(world, receives) for receives in upcoming)
         try:
-            taken = [self._take(world, peer, inbox) for peer, inbox in inboxes]
-            if all(self._were_short):
+            receives_in_progress = [self._take_or_post_receive(world, peer, inbox) for peer, inbox in inboxes]
+            if all(self._recent_rounds_were_short):
                 with suppress(PeerLostError):  # a peer may have finished its loop
                     self._post_early(world, upcoming)  # first, so that a peer has read the requests when it ends
-            works = [work for work, _ in taken] + [self._post(world, "send", peer, x) for peer, x in sends]
+            works = [work for work, _ in receives_in_progress] + [
+                self._post_operation(world, "send", peer, x) for peer, x in sends
+            ]
         except BaseException as error:
             self._is_interrupted = not isinstance(error, PeerLostError)
             raise
@@ -85,21 +87,21 @@ class Mailbox:
 
         def wait() -> list[Tensor | None]:
             if self._mismatches != mismatches:
-                raise TopokitError(INTERRUPTED)
+                raise TopokitError(INTERRUPTED_MESSAGE)
             try:
                 self._wait(works)
             except KeyboardInterrupt:  # a loop that goes on would repeat the round, and send its messages twice
                 self._is_interrupted = True
                 raise
-            self._were_short.append(monotonic() < short_until)
-            return [data for _, data in taken]
+            self._recent_rounds_were_short.append(monotonic() < short_until)
+            return [data for _, data in receives_in_progress]
 
         return wait
 
-    def _take(self, world: World, peer: int, inbox: Tensor) -> tuple[dist.Work, Tensor | None]:
+    def _take_or_post_receive(self, world: World, peer: int, inbox: Tensor) -> tuple[dist.Work, Tensor | None]:
         """Return the oldest early receive of this size with its buffer, or else post a receive into `inbox`."""
         if not self._early[peer, inbox.nbytes]:
-            return self._post(world, "recv", peer, inbox), None
+            return self._post_operation(world, "recv", peer, inbox), None
         self._early_bytes -= inbox.nbytes
         return self._early[peer, inbox.nbytes].popleft()
 
@@ -114,31 +116,33 @@ class Mailbox:
                 sizes = [size for _, size in missing]
                 if self._early_bytes + sum(sizes) > EARLY_BYTES:
                     return
-                block = empty_inbox(world, (sum(sizes),), torch.uint8)
+                block = allocate_receive_buffer(world, (sum(sizes),), torch.uint8)
                 for (peer, size), data in zip(missing, block.split_with_sizes(sizes), strict=True):
-                    self._early[peer, size].append((self._post(world, "recv", peer, data), data))
+                    self._early[peer, size].append((self._post_operation(world, "recv", peer, data), data))
                     self._early_bytes += size
 
-    def _post(self, world: World, act: str, peer: int, data: Tensor, size: int = 0) -> dist.Work:
+    def _post_operation(self, world: World, operation: str, peer: int, data: Tensor, size: int = 0) -> dist.Work:
         """Post a "send" or a "recv" that counts as a message of `size` bytes, by default those of `data`."""
         size = size or data.nbytes
-        tag = TAGS + min(size, EARLY_BYTES + 1 + size % (TAGS // 2 - 1))  # only sizes that are never early share tags
+        tag = FIRST_TAG + min(
+            size, EARLY_BYTES + 1 + size % (FIRST_TAG // 2 - 1)
+        )  # only sizes that are never early share tags
         world.connect(world.rank_of(peer))
         # The call is lazy, so that no KeyboardInterrupt can come between counting it, making it and keeping its result.
-        posting = zip(map(getattr(message_group(world.group), act), [[data]], [peer], [tag]), [peer], strict=True)
-        counts = self.sent if act == "send" else self._posted
-        with collective(ROUND, peer), unprofiled(world.backend):
+        posting = zip(map(getattr(message_group(world.group), operation), [[data]], [peer], [tag]), [peer], strict=True)
+        counts = self.sent if operation == "send" else self._posted
+        with collective(OPERATION_NAME, peer), unprofiled(world.backend):
             counts[peer, size] += 1
-            self._open.update(posting)
-        return next(reversed(self._open))
+            self._pending_works.update(posting)
+        return next(reversed(self._pending_works))
 
     def _wait(self, works: Iterable[dist.Work]) -> None:
-        for work in filter(self._open.__contains__, works):
-            with collective(ROUND, self._open[work]):
+        for work in filter(self._pending_works.__contains__, works):
+            with collective(OPERATION_NAME, self._pending_works[work]):
                 work.wait()
-            del self._open[work]
+            del self._pending_works[work]
 
-    def settle(self, world: World, value: Any) -> list[Any]:
+    def complete_unmatched_messages(self, world: World, value: Any) -> list[Any]:
         """Do the work of `begin_anew`. A round that all ranks have begun, as another mixer may, keeps its messages."""
         everyone = world.gather((value, self.sent, self._posted, world.traffic.round_trip))
         long_trips = [seconds for *_, seconds in everyone if seconds >= 2 * LONG_LINK]
@@ -150,19 +154,19 @@ class Mailbox:
                 if sent[world.rank, size] != awaited:
                     self._mismatches += 1
                 for _ in range(sent[world.rank, size] - self._posted[peer, size]):
-                    self._post(world, "recv", peer, empty_inbox(world, (size,), torch.uint8))
+                    self._post_operation(world, "recv", peer, allocate_receive_buffer(world, (size,), torch.uint8))
                 for _ in range(posted[world.rank, size] - self.sent[peer, size]):
-                    self._post(world, "send", peer, torch.zeros(1, dtype=torch.uint8, device="cpu"), size)
+                    self._post_operation(world, "send", peer, torch.zeros(1, dtype=torch.uint8, device="cpu"), size)
         # Ctrl-C ends a wait only after its operation is complete, and gloo would never return from a second wait.
-        self._wait([work for work in self._open if not work.is_completed()])
-        self._open.clear()
+        self._wait([work for work in self._pending_works if not work.is_completed()])
+        self._pending_works.clear()
         self._early.clear()
         self._early_bytes = 0
         self._is_interrupted = False
         return [value for value, *_ in everyone]
 
 
-def _by_process(world: World, messages: Sequence[tuple[int, Any]]) -> list[tuple[int, Any]]:
+def _with_process_ranks(world: World, messages: Sequence[tuple[int, Any]]) -> list[tuple[int, Any]]:
     """Use the process group's numbers for the peers, because its mixers may order their nodes differently."""
     return [(world.process_of(peer), message) for peer, message in messages]
 
@@ -184,4 +188,4 @@ def begin_anew(world: World, value: Any = None) -> list[Any]:
     world = world.by_process()
     if mailbox is None:
         return world.gather(value)
-    return mailbox.settle(world, value)
+    return mailbox.complete_unmatched_messages(world, value)

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
 
-LONGEST = 4096  # the maximum length of a JSON message, in bytes
+MAX_JSON_BYTES = 4096  # the maximum length of a JSON message, in bytes
 
 
 class PeerLink:
@@ -34,18 +34,18 @@ class PeerLink:
 
     def send_json(self, message: dict[str, Any]) -> None:
         """Send a short message."""
-        self._write(json.dumps(message).encode() + b"\n")
+        self._send_all_bytes(json.dumps(message).encode() + b"\n")
 
     def receive_json(self) -> dict[str, Any]:
         """Receive a short message."""
         with suppress(ValueError, TypeError):
-            return dict(json.loads(self._reader.readline(LONGEST)))
+            return dict(json.loads(self._reader.readline(MAX_JSON_BYTES)))
         raise ConnectionError("the other end has closed the connection, or is not a rank of this run")
 
     def send(self, tensors: Sequence[Tensor]) -> None:
         """Send tensors."""
         for values in tensors:
-            self._write(as_bytes(values.detach().cpu().contiguous()).numpy())
+            self._send_all_bytes(as_bytes(values.detach().cpu().contiguous()).numpy())
 
     def receive(self, like: Sequence[Tensor]) -> list[Tensor]:
         """Receive tensors with the shapes, dtypes and devices of ``like``."""
@@ -71,7 +71,7 @@ class PeerLink:
         self.receive_json()
         return received
 
-    def _write(self, data: Any) -> None:
+    def _send_all_bytes(self, data: Any) -> None:
         unsent = memoryview(data)
         while unsent:  # with `sendall`, the timeout would limit the whole transfer instead of each pause
             sent_bytes = self.connection.send(unsent)

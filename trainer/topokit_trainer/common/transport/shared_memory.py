@@ -39,16 +39,16 @@ except ImportError:  # Windows
     fcntl = None  # type: ignore[assignment]
 
 FOLDER = Path("/proc")  # where Linux lists the open files of processes; without it, only messages are used
-BOOT = Path("/proc/sys/kernel/random/boot_id")
-SLOTS = 3  # with two slots, an occasionally late rank would delay the other ranks for longer
-LINE = 64  # bytes in a cache line; each tensor starts at a multiple of this
-SHARE = 0.5  # the largest fraction of the free memory that may be used
+BOOT_ID_FILE = Path("/proc/sys/kernel/random/boot_id")
+SLOTS_PER_RANK = 3  # with two slots, an occasionally late rank would delay the other ranks for longer
+CACHE_LINE_BYTES = 64  # bytes in a cache line; each tensor starts at a multiple of this
+MAX_FREE_MEMORY_FRACTION = 0.5  # the largest fraction of the free memory that may be used
 CLOSE_ON_EXEC = 1
 MIN_POLL_SECONDS = 5e-5  # the pause between polls doubles from this
 MAX_POLL_SECONDS = 1e-3
 # The indices of the two counters, each in its own cache line:
-PUT = 0
-READ = LINE // 8
+PUBLISHED_COUNTER = 0
+READ_COUNTER = CACHE_LINE_BYTES // 8
 
 
 class _MemoryOffer(NamedTuple):
@@ -65,9 +65,9 @@ class SharedBlock:
 
     def __init__(self, file: int, size: int) -> None:
         self.file = file
-        memory = torch.frombuffer(mmap(file, _length(size)), dtype=torch.uint8)
-        self.counts: NDArray[np.int64] = memory[: 2 * LINE].view(torch.int64).numpy()
-        self.slots = list(memory[2 * LINE :].split(_whole_lines(size)))
+        memory = torch.frombuffer(mmap(file, _shared_file_bytes(size)), dtype=torch.uint8)
+        self.counts: NDArray[np.int64] = memory[: 2 * CACHE_LINE_BYTES].view(torch.int64).numpy()
+        self.slots = list(memory[2 * CACHE_LINE_BYTES :].split(_round_up_to_cache_line(size)))
         # Closing this rank's own file releases the lock. At exit, the operating system closes it.
         weakref.finalize(self, os.close, file).atexit = False
 
@@ -91,7 +91,7 @@ class SharedMemory:
         self._blocks = blocks
         self._own = blocks[rank]
         self._turn = 0
-        self._readers: list[tuple[int, ...]] = [()] * SLOTS  # the ranks that read each slot
+        self._readers: list[tuple[int, ...]] = [()] * SLOTS_PER_RANK  # the ranks that read each slot
 
     @classmethod
     def open(cls, world: World, size: int, timeout: float) -> SharedMemory | None:
@@ -102,7 +102,7 @@ class SharedMemory:
         if world.backend != "gloo" or world.device.type != "cpu":
             return None
         name = f"topokit-{uuid4().hex}"
-        own = _new_file(name)
+        own = _create_memory_file(name)
         files = {} if own is None else {world.rank: own}
         everyone = world.gather((_host(), free_memory(), f"{os.getpid()}/fd/{own}", name))
         offers = [_MemoryOffer(*offer) for offer in everyone]
@@ -110,8 +110,8 @@ class SharedMemory:
             if own is not None:
                 os.close(own)
             return None
-        files |= _files_of_peers(world.rank, offers)
-        shared = _agree_on_ranks(world, files, _length(size), [offer.free_bytes for offer in offers])
+        files |= _open_files_of_peers(world.rank, offers)
+        shared = _agree_on_sharing_ranks(world, files, _shared_file_bytes(size), [offer.free_bytes for offer in offers])
         blocks = {peer: SharedBlock(files.pop(peer), size) for peer in shared}
         for file in files.values():
             os.close(file)
@@ -120,82 +120,84 @@ class SharedMemory:
         return cls(world, blocks, timeout)
 
     @staticmethod
-    def room_for(tensors: Iterable[Tensor]) -> int:
+    def bytes_needed(tensors: Iterable[Tensor]) -> int:
         """Return the number of bytes that the tensors occupy in a slot, including padding."""
-        return sum(_whole_lines(tensor.nbytes) for tensor in tensors)
+        return sum(_round_up_to_cache_line(tensor.nbytes) for tensor in tensors)
 
-    def places(self, tensors: Sequence[Tensor], readers: Iterable[int]) -> list[Tensor]:
-        """Return buffers in the next slot, shaped like `tensors`, which the ranks in `readers` will read after `put`.
+    def next_slot_buffers(self, tensors: Sequence[Tensor], readers: Iterable[int]) -> list[Tensor]:
+        """Return buffers in the next slot, shaped like `tensors`, which the ranks in `readers` read after `publish`.
 
         This waits until the slot's previous readers are done. The buffers stay valid until the slot is reused. If there
         are no readers, the result is empty.
         """
-        assert self._own.counts[READ] == self._turn, "the last exchange is not done"
-        slot = self._turn % SLOTS
+        assert self._own.counts[READ_COUNTER] == self._turn, "the last exchange is not done"
+        slot = self._turn % SLOTS_PER_RANK
         for reader in self._readers[slot]:
-            self._wait(reader, READ, self._turn - SLOTS + 1)
+            self._wait_for_counter(reader, READ_COUNTER, self._turn - SLOTS_PER_RANK + 1)
         self._readers[slot] = tuple(readers)
         if not self._readers[slot]:
             return []
-        return self._places(self.rank, tensors, self._turn)
+        return self._slot_views(self.rank, tensors, self._turn)
 
-    def put(self) -> None:
+    def publish(self) -> None:
         """Publish the next slot, which starts an exchange. All ranks must call this, with equally shaped tensors."""
-        _fence()
+        _memory_fence()
         self._turn += 1
-        self._own.counts[PUT] = self._turn
+        self._own.counts[PUBLISHED_COUNTER] = self._turn
 
     def get(self, peer: int, like: Sequence[Tensor]) -> list[Tensor]:
         """Wait until `peer` has published the current exchange, and return views of its tensors, shaped as `like`."""
-        self._wait(peer, PUT, self._turn)
-        return self._places(peer, like, self._turn - 1)
+        self._wait_for_counter(peer, PUBLISHED_COUNTER, self._turn)
+        return self._slot_views(peer, like, self._turn - 1)
 
     def done(self) -> None:
         """Signal that this rank has finished reading the current exchange, so that peers may reuse their slots."""
-        _fence()
-        self._own.counts[READ] = self._turn
+        _memory_fence()
+        self._own.counts[READ_COUNTER] = self._turn
 
-    def _places(self, peer: int, like: Sequence[Tensor], turn: int) -> list[Tensor]:
-        slot = self._blocks[peer].slots[turn % SLOTS]
+    def _slot_views(self, peer: int, like: Sequence[Tensor], turn: int) -> list[Tensor]:
+        slot = self._blocks[peer].slots[turn % SLOTS_PER_RANK]
         places = []
         end = 0
         for tensor in like:
             places.append(slot[end : end + tensor.nbytes].view(tensor.dtype).view(tensor.shape))
-            end += _whole_lines(tensor.nbytes)
+            end += _round_up_to_cache_line(tensor.nbytes)
         return places
 
-    def _wait(self, peer: int, which: int, count: int) -> None:
+    def _wait_for_counter(self, peer: int, counter: int, count: int) -> None:
         """Sleep until the counter `which` of `peer` has reached `count`."""
         block = self._blocks[peer]
-        if block.counts[which] >= count:
+        if block.counts[counter] >= count:
             return
         pause = MIN_POLL_SECONDS
-        who = self._process_of(peer)
+        process = self._process_of(peer)
         probed = started = time.monotonic()
-        while block.counts[which] < count:
+        while block.counts[counter] < count:
             time.sleep(pause)
             pause = min(2 * pause, MAX_POLL_SECONDS)
             now = time.monotonic()
             if now - probed > 0.1:  # seconds between two liveness probes
                 probed = now
-                if _has_ended(block) and block.counts[which] < count:
-                    raise PeerLostError("a round of gossip", RuntimeError("its process has ended"), who)
+                if _owner_has_exited(block) and block.counts[counter] < count:
+                    raise PeerLostError("a round of gossip", RuntimeError("its process has ended"), process)
                 if now - started > self.timeout:
-                    raise PeerLostError("a round of gossip", RuntimeError(f"timed out after {self.timeout:g} s"), who)
+                    raise PeerLostError(
+                        "a round of gossip", RuntimeError(f"timed out after {self.timeout:g} s"), process
+                    )
 
 
-_order = Lock()
+_fence_lock = Lock()
 
 
-def _fence() -> None:
+def _memory_fence() -> None:
     """Make earlier writes visible before later ones. Acquiring a lock twice acts as such a memory fence."""
-    with _order:
+    with _fence_lock:
         pass
-    with _order:
+    with _fence_lock:
         pass
 
 
-def _has_ended(block: SharedBlock) -> bool:
+def _owner_has_exited(block: SharedBlock) -> bool:
     try:
         fcntl.lockf(block.file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError:
@@ -204,45 +206,45 @@ def _has_ended(block: SharedBlock) -> bool:
     return True
 
 
-def _length(size: int) -> int:
-    return 2 * LINE + SLOTS * _whole_lines(size)
+def _shared_file_bytes(size: int) -> int:
+    return 2 * CACHE_LINE_BYTES + SLOTS_PER_RANK * _round_up_to_cache_line(size)
 
 
-def _whole_lines(size: int) -> int:
-    return -(-size // LINE) * LINE
+def _round_up_to_cache_line(size: int) -> int:
+    return -(-size // CACHE_LINE_BYTES) * CACHE_LINE_BYTES
 
 
 def _host() -> str:
     try:
-        return BOOT.read_text()
+        return BOOT_ID_FILE.read_text()
     except OSError:
         return ""
 
 
-def _files_of_peers(rank: int, offers: Sequence[_MemoryOffer]) -> dict[int, int]:
+def _open_files_of_peers(rank: int, offers: Sequence[_MemoryOffer]) -> dict[int, int]:
     """Open the files of the other ranks on this host, and return their descriptors by rank."""
     files = {}
     for peer, offer in enumerate(offers):
         if peer != rank and offer.host == _host():
             with suppress(OSError):
-                files[peer] = _open_file(offer.place, offer.name)
+                files[peer] = _open_peer_file(offer.place, offer.name)
     return files
 
 
-def _agree_on_ranks(world: World, files: dict[int, int], length: int, free: Sequence[int]) -> list[int]:
+def _agree_on_sharing_ranks(world: World, files: dict[int, int], length: int, free: Sequence[int]) -> list[int]:
     """Reserve `length` bytes, and return the ranks that can share memory with this one. All ranks must call this."""
     visible_ranks = world.gather(set(files))
     peers = [peer for peer in files if world.rank in visible_ranks[peer]]
     is_reserved = False
-    if len(peers) > 1 and len(peers) * length < SHARE * min(free[peer] for peer in peers):
-        is_reserved = _is_reserved(files[world.rank], length)
+    if len(peers) > 1 and len(peers) * length < MAX_FREE_MEMORY_FRACTION * min(free[peer] for peer in peers):
+        is_reserved = _try_reserve_memory(files[world.rank], length)
     is_ready = world.gather(is_reserved)
     if not is_ready[world.rank]:
         return []
     return [peer for peer in peers if is_ready[peer]]
 
 
-def _new_file(name: str) -> int | None:
+def _create_memory_file(name: str) -> int | None:
     """Create and lock an anonymous in-memory file. Return None if the system does not support that."""
     try:
         # Pythons built for old systems, such as conda's, have no os.memfd_create.
@@ -255,7 +257,7 @@ def _new_file(name: str) -> int | None:
     return file
 
 
-def _is_reserved(file: int, length: int) -> bool:
+def _try_reserve_memory(file: int, length: int) -> bool:
     """Reserve a file's memory, and return whether that succeeded. Writing to unreserved memory can kill a process."""
     try:
         os.posix_fallocate(file, 0, length)
@@ -264,7 +266,7 @@ def _is_reserved(file: int, length: int) -> bool:
     return True
 
 
-def _open_file(place: str, name: str) -> int:
+def _open_peer_file(place: str, name: str) -> int:
     """Open another rank's memory. Raise OSError if `place` is missing, or is a different file."""
     path = FOLDER / place
     if os.readlink(path) != f"/memfd:{name} (deleted)":
