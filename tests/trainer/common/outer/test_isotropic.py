@@ -141,7 +141,7 @@ def test_the_legacy_step_has_the_bits_of_single_matrices_in_float32():
     assert not torch.equal(legacy, refined)
 
 
-def test_a_matrix_without_a_direction_does_not_disturb_the_others():
+def test_zero_and_nan_matrices_do_not_affect_the_rest_of_the_batch():
     G = normal(3, 9, 4)
     G[0], G[1, 0, 0] = 0, torch.nan
     zero, broken, sound = isotropic(G)
@@ -251,7 +251,7 @@ def test_an_all_reduce_with_rand_k_gives_the_mean_at_the_places_drawn():
         ({"scale_beta2": True}, "only apply to adam, adamw and muon"),
     ],
 )
-def test_what_would_go_wrong_is_refused(changes, message):
+def test_gossip_isoloco_refuses_unsupported_settings(changes, message):
     with pytest.raises(InputError, match=message):
         case_of("gossip-isoloco", **changes)
 
@@ -295,7 +295,7 @@ def test_mixers_with_shards_tied_embeddings_and_convolutions(on_shards):
 
 
 @pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs PyTorch 2.9")
-def test_muon_is_pytorch_s_for_matrices_and_adamw_for_the_rest():
+def test_muon_matches_pytorch_for_matrices_and_adamw_for_the_rest():
     make = configured_optimizer(TrainConfig(optimizer="muon", lr=0.1, beta2=0.81, scale_beta2=True), nodes=2)
     model, other = (model_of(sharded=True, dtype=torch.float32) for _ in range(2))
     matrices = [other.tall.weight, other.wide.weight, other.one.weight]

@@ -30,7 +30,7 @@ METHODS = ("gossip-diloco", "diloco", "noloco", "gasloc")
 SCHEDULE = design("one-peer-exponential", NODES)
 
 
-def test_diloco_is_torch_s_sgd_on_the_mean_of_what_local_steps_did():
+def test_diloco_matches_torch_sgd_on_the_mean_outer_gradient():
     """Over 10 outer steps, by the all-reduce and by gossip whose round is the exact mean."""
     for method, schedule in (("diloco", SCHEDULE), ("gossip-diloco, overlap", design("complete", NODES))):
         plain = {"lr_schedule": "constant", "momentum": 0.0, "weight_decay": 0.0, "outer_overlap": 0, "perturb": 0.0}
@@ -49,7 +49,7 @@ def test_diloco_is_torch_s_sgd_on_the_mean_of_what_local_steps_did():
 
 
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
-def test_slowmo_leaves_all_nodes_alike_to_the_bit(dtype):
+def test_slowmo_leaves_all_nodes_bit_identical(dtype):
     trainer = case_of("dsgd, outer steps", steps=24, dtype=dtype)
     trainer.run()
     found = final_parameters(trainer)
@@ -59,7 +59,7 @@ def test_slowmo_leaves_all_nodes_alike_to_the_bit(dtype):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("compressor", "name"), [("bf16", "one-peer-exponential"), ("fp16", "ring")])
-def test_packed_messages_are_smaller_and_keep_the_mean(compressor, name):
+def test_compressed_messages_are_smaller_and_preserve_the_mean(compressor, name):
     changes = {"outer_compressor": compressor, "outer_overlap": 0, "steps": 60, "lr": 0.0}
     trainer = case_of("gossip-diloco, overlap", schedule=design(name, NODES), **changes)
     start = final_parameters(trainer).copy()
@@ -80,7 +80,7 @@ def test_packed_messages_are_smaller_and_keep_the_mean(compressor, name):
         ({"outer_compressor": "sgn"}, "--outer-compressor"),
     ],
 )
-def test_what_does_not_go_together_is_said_in_a_sentence(changes, message):
+def test_the_runner_refuses_incompatible_settings(changes, message):
     with pytest.raises(InputError, match=message):
         case_of("gasloc", **changes)
 
@@ -101,7 +101,7 @@ def by_hand(steps, every, method):
 
 
 @pytest.mark.dist
-def test_the_mixer_takes_outer_steps_in_one_s_own_loop_and_goes_on(monkeypatch):
+def test_the_mixer_takes_outer_steps_in_a_custom_loop_and_resumes(monkeypatch):
     monkeypatch.setenv("RANK", "0")
     calls = [(mix_outer, SCHEDULE, 11, 3, method) for method in METHODS]
     calls += [(mix_and_go_on, SCHEDULE, 15, 8, 6), (average_before_a_round, SCHEDULE)]
@@ -120,7 +120,7 @@ def test_the_mixer_takes_outer_steps_in_one_s_own_loop_and_goes_on(monkeypatch):
         ({"outer": OuterStep(fragments=2), "compressor": "sign"}, "mixed momentum with this compressor"),
     ],
 )
-def test_a_mixer_says_what_does_not_go_together(options, message):
+def test_a_mixer_refuses_incompatible_settings(options, message):
     with pytest.raises(InputError, match=message):
         GossipMixer(torch.nn.Linear(2, 2), "ring", **options)
 
@@ -151,7 +151,7 @@ def test_average_has_a_momentum_buffer_only_with_momentum_and_loads_either_state
     assert outer.kept[0][0].tolist() == ([1.0 if saved else 0.0] * 6 if resumed else [])
 
 
-def test_settings_name_the_step():
+def test_outer_step_fills_in_defaults_and_needs_an_outer_algorithm():
     assert OuterStep("gossip-diloco") == OuterStep("gossip-diloco", 1.0, 0.7)
     with pytest.raises(InputError, match="--outer-step only applies to"):
         TrainConfig(algorithm="dsgd", outer_step="0.7,0.9")

@@ -27,21 +27,28 @@ from topokit_trainer.common.compression import Codec, make_compressor
 from topokit_trainer.common.compression.codec import whole_rows
 from topokit_trainer.common.compression.four_bits.compressor import four_bit_codec
 from topokit_trainer.common.mixing.consensus import sum_type
-from topokit_trainer.common.outer.slow_weights import OuterSteps, Selection
+from topokit_trainer.common.outer.slow_weights import BlockSelector, OuterSteps
 from topokit_trainer.common.outer.step import OuterStep
 from topokit_trainer.common.specs import is_four_bits
 from topokit_trainer.common.transport.interface import Transport
 
 ROUNDS = 1.9  # the rest of two rounds is left for fingerprints and headers
-CANDIDATES = (None, "int:8", "int:7", "int:6", "int:5")  # all keep zeros, so unchanged weights stay as they are
-COARSEST = "int:4"
-NO_DRAWS = [(0,)]  # the key of one row, for compressors that are not random
+CANDIDATE_COMPRESSORS = (
+    None,
+    "int:8",
+    "int:7",
+    "int:6",
+    "int:5",
+)  # all keep zeros, so unchanged weights stay as they are
+COARSEST_COMPRESSOR = "int:4"
+DETERMINISTIC_KEYS = [(0,)]  # the key of one row, for compressors that are not random
 
 
 def compressor_for_mean(step: OuterStep, compressor: str | None, rounds: float = ROUNDS) -> str | None:
     """Return the most accurate compressor whose messages are at most `rounds` times as large as those of a run.
 
-    The result is never coarser than `COARSEST`. Coarser messages drop much of the last steps, and raise the loss.
+    The result is never coarser than `COARSEST_COMPRESSOR`. Coarser messages drop much of the last steps, and raise
+    the loss.
 
     Examples
     --------
@@ -49,18 +56,18 @@ def compressor_for_mean(step: OuterStep, compressor: str | None, rounds: float =
     [None, 'int:8', 'int:8', 'int:4']
     """
     if step.is_sparse:
-        return COARSEST
+        return COARSEST_COMPRESSOR
     make = make_compressor(compressor or "identity", "compressor")
     if make((1,), torch.float32).needs_matrices:
-        return COARSEST
+        return COARSEST_COMPRESSOR
     max_bytes = rounds * bytes_per_number(compressor)
-    for candidate in CANDIDATES:
+    for candidate in CANDIDATE_COMPRESSORS:
         if bytes_per_number(candidate) <= max_bytes:
             return candidate
-    return COARSEST
+    return COARSEST_COMPRESSOR
 
 
-def _rounded(slow: Tensor, like: Tensor) -> Tensor:
+def _round_to_dtype_of(slow: Tensor, like: Tensor) -> Tensor:
     """Return slow weights as the parameters `like` hold them, so that unchanged parameters have no difference."""
     return slow.to(like.device).to(like.dtype).to(sum_type(like.dtype))
 
@@ -75,21 +82,21 @@ def average_differences_(
     """
     slow = outer.slow
 
-    def subtract(block: ExchangeBlock) -> None:
+    def subtract_slow_weights(block: ExchangeBlock) -> None:
         pairs = zip(block.shape.of(stacks), block.shape.of(slow), strict=True)
-        differences = [x - _rounded(phi, x) for x, phi in pairs]
+        differences = [x - _round_to_dtype_of(phi, x) for x, phi in pairs]
         if factor:
             block.values = [x.mul_(factor) for x in differences]
         else:  # 0 times NaN would be NaN
             block.values = [x.zero_() for x in differences]
 
-    def add(block: ExchangeBlock) -> None:
+    def add_slow_weights(block: ExchangeBlock) -> None:
         for x, phi, mean in zip(block.shape.of(stacks), block.shape.of(slow), block.values, strict=True):
-            x.copy_(mean.add_(_rounded(phi, x)))
+            x.copy_(mean.add_(_round_to_dtype_of(phi, x)))
         block.values = []
 
     blocks = whole_blocks(averaging, slow, outer.layout)
-    Pipeline(averaging, transport, blocks, before=subtract, after=add).advance(1.0)
+    Pipeline(averaging, transport, blocks, before=subtract_slow_weights, after=add_slow_weights).advance(1.0)
 
 
 class DifferenceCodec:
@@ -97,7 +104,9 @@ class DifferenceCodec:
 
     def __init__(self, outer: OuterSteps, compressor: str | None) -> None:
         make = make_compressor(compressor or "identity", "compressor")
-        self._blocks = [Selection(part, shape) for part in outer.fragments for shape in part.blocks(by_tensor=False)]
+        self._blocks = [
+            BlockSelector(part, shape) for part in outer.fragments for shape in part.blocks(by_tensor=False)
+        ]
         if is_four_bits(compressor) and outer.arithmetic > UNSCALED:
             dtypes = [x.dtype for x in outer.slow]
             self._codecs = [four_bit_codec(block.shape.matrices, dtypes) for block in self._blocks]
@@ -112,9 +121,9 @@ class DifferenceCodec:
     def encode(self, stacks: Sequence[Tensor], slow: Sequence[Tensor]) -> Iterator[Tensor | None]:
         """Yield the message of each block on the CPU, or None if the block equals the slow weights."""
         for block, codec in zip(self._blocks, self._codecs, strict=True):
-            differences = [x - _rounded(phi, x) for x, phi in zip(block(stacks), block(slow), strict=True)]
+            differences = [x - _round_to_dtype_of(phi, x) for x, phi in zip(block(stacks), block(slow), strict=True)]
             if any(x.any() for x in differences):
-                yield codec.encode(differences, NO_DRAWS).cpu()
+                yield codec.encode(differences, DETERMINISTIC_KEYS).cpu()
             else:
                 yield None
 
@@ -125,7 +134,7 @@ class DifferenceCodec:
         for block, codec, message in zip(self._blocks, self._codecs, messages, strict=False):
             if message is not None:
                 values = [x.to(sum_type(x.dtype)) for x in block(stacks)]
-                codec.add_(values, None, message, NO_DRAWS)
+                codec.add_(values, None, message, DETERMINISTIC_KEYS)
                 for x, value in zip(block(stacks), values, strict=True):
                     x.copy_(value)
         return stacks

@@ -29,16 +29,16 @@ from topokit_trainer.common.parameters.matrices import MatrixBatch, form_of, mat
 from topokit_trainer.common.precision import full_precision
 
 FLOOR = 1e-3  # errors are raised by up to its inverse, so products need `full_precision`
-LEAST_NORM = 1e-18  # of a row or column; the squares of smaller values underflow in float32
-SMALL = 1 / 3  # of the mean norm; rows and columns below this keep their scale
-THIN = 16  # rows; a CPU transposes such matrices faster than it loops over their short columns
-ROUNDING = 0.005  # the relative error that is accepted from eigenvalues in float32
+MIN_NORM = 1e-18  # of a row or column; the squares of smaller values underflow in float32
+SMALL_NORM_FRACTION = 1 / 3  # of the mean norm; rows and columns below this keep their scale
+MAX_THIN_MATRIX_ROWS = 16  # rows; a CPU transposes such matrices faster than it loops over their short columns
+MAX_FLOAT32_ERROR = 0.005  # the relative error that is accepted from eigenvalues in float32
 
 # The Newton-Schulz iterations:
-LINEAR = 0.1  # they raise `FLOOR` to about this value, with all smaller values in proportion
-CORNER = 0.04  # they round off the corner of f within this fraction of `FLOOR`
-TOLERANCE = 1e-3  # of the values that they raise to 1
-LARGEST = 1.01  # they accept singular values up to this, because rounding can lift a value above 1
+LINEAR_PHASE_TARGET = 0.1  # they raise `FLOOR` to about this value, with all smaller values in proportion
+CORNER_RELATIVE_WIDTH = 0.04  # they round off the corner of f within this fraction of `FLOOR`
+NEWTON_SCHULZ_TOLERANCE = 1e-3  # of the values that they raise to 1
+MAX_SINGULAR_VALUE = 1.01  # they accept singular values up to this, because rounding can lift a value above 1
 
 
 def make_isotropic_(
@@ -62,34 +62,36 @@ def make_isotropic_(
         time, because threads round a batch differently, and never turns to float64.
     """
 
-    def kind(entry: ParameterEntry) -> Hashable:
+    def batching_key(entry: ParameterEntry) -> Hashable:
         if legacy:
             return entry
         if gradients[entry.stack].device.type == "cpu":  # transposing would take longer than a second call
             return form_of(entry)
         return entry.stack, entry.matrices, *sorted(matrix_shape(entry))
 
-    for group in grouped((entry for entry in layout.entries if entry.matrices), kind):
+    for group in grouped((entry for entry in layout.entries if entry.matrices), batching_key):
         stack = gradients[group[0].stack]
         for entries in batches_of(group, group[0].parameter.numel(), stack):
             forms = list(grouped(entries, form_of))
             step = partial(isotropic, halfway=halfway, refine=not legacy)
             if momenta:
-                V = joined([_wide(MatrixBatch(momenta[group[0].stack], alike).matrices) for alike in forms])
+                V = joined(
+                    [_transpose_if_tall(MatrixBatch(momenta[group[0].stack], alike).matrices) for alike in forms]
+                )
                 step = partial(scaled_halfway_, V=V)
-            _transform_together_([MatrixBatch(stack, alike) for alike in forms], step)
+            _apply_to_batches_([MatrixBatch(stack, alike) for alike in forms], step)
 
 
-def _transform_together_(batches: Sequence[MatrixBatch], function: Callable[[Tensor], Tensor]) -> None:
+def _apply_to_batches_(batches: Sequence[MatrixBatch], function: Callable[[Tensor], Tensor]) -> None:
     """Apply `function` to all batches in one call. Their matrices have the same shape, or its transpose."""
-    wide = [_wide(batch.matrices) for batch in batches]
+    wide = [_transpose_if_tall(batch.matrices) for batch in batches]
     results = function(joined(wide)).split_with_sizes([len(G) for G in wide])
     for batch, G, result in zip(batches, wide, results, strict=True):
         G.copy_(result)
         batch.write_back()
 
 
-def _wide(G: Tensor) -> Tensor:
+def _transpose_if_tall(G: Tensor) -> Tensor:
     """Return a view of the matrices that has no more rows than columns."""
     if G.shape[1] > G.shape[2]:
         return G.mT
@@ -100,8 +102,9 @@ def scaled_halfway_(G: Tensor, V: Tensor) -> Tensor:
     """Return the directions of ``auto`` for wide outer gradients G, which may be overwritten, and their momentum V.
 
     Isotropy alone would move the weights of a large input as far as those of a small one. So the halfway form is taken
-    after enlarging the `SMALL` columns and then the small rows, and these are shrunk again afterwards. Scaling all rows
-    and columns would keep the largest ones large, which makes the outer momentum unstable with SGD.
+    after enlarging the small columns and then the small rows (see `SMALL_NORM_FRACTION`), and these are shrunk again
+    afterwards. Scaling all rows and columns would keep the largest ones large, which makes the outer momentum unstable
+    with SGD.
 
     A row or column that points against its momentum corrects an overshoot, and turning it can make the momentum
     unstable. One that points along it is steady progress, which turning would slow down. The change of each entry is
@@ -114,42 +117,44 @@ def scaled_halfway_(G: Tensor, V: Tensor) -> Tensor:
     >>> scaled_halfway_(G.clone(), 0 * G)[0, 0], scaled_halfway_(G.clone(), -G)[0, 0]
     (tensor([ 2.0474, -0.0128]), tensor([2.0000, 0.0100]))
     """
-    if G.is_cpu and G.shape[1] <= THIN:
+    if G.is_cpu and G.shape[1] <= MAX_THIN_MATRIX_ROWS:
         G = G.contiguous()
         V = V.contiguous()
     with torch.autocast("cuda" if G.is_cuda else "cpu", enabled=False), full_precision():
-        norms = _line_products(G, G).sqrt_()
-        cosines = _line_products(G, V).div_(norms).div_(_line_products(V, V).sqrt_()).nan_to_num_(0.0, 0.0, 0.0)
+        norms = _row_and_column_dots(G, G).sqrt_()
+        cosines = (
+            _row_and_column_dots(G, V).div_(norms).div_(_row_and_column_dots(V, V).sqrt_()).nan_to_num_(0.0, 0.0, 0.0)
+        )
         weights = (1 - torch.where(cosines < 0, cosines, cosines.square()).square_()).clamp_(min=0)
         row_weights, column_weights = weights.split_with_sizes(G.shape[1:], dim=2)
         columns = norms[..., G.shape[1] :]
-        P = _scaled_polar(G, _scales(columns))
-        change = _scale_(P.add_(G), torch.linalg.matrix_norm(columns, keepdim=True)).sub_(G)
+        P = _scaled_polar_factor(G, _divisors_from_norms(columns))
+        change = _scale_to_norm_(P.add_(G), torch.linalg.matrix_norm(columns, keepdim=True)).sub_(G)
         return G.addcmul_(change.mul_(row_weights.mT), column_weights)
 
 
-def _line_products(A: Tensor, B: Tensor) -> Tensor:
+def _row_and_column_dots(A: Tensor, B: Tensor) -> Tensor:
     """Return the inner products of the rows, followed by those of the columns; shape (matrices, 1, rows + columns)."""
     products = A * B
     return torch.cat([products.sum(2), products.sum(1)], dim=1).unsqueeze(1)
 
 
-def _scales(norms: Tensor) -> Tensor:
+def _divisors_from_norms(norms: Tensor) -> Tensor:
     """Return the divisors of rows or columns: its own norm for a small one, and the same number for all others."""
-    return torch.minimum(norms, norms.mean((1, 2), keepdim=True).mul_(SMALL)).clamp_(min=LEAST_NORM)
+    return torch.minimum(norms, norms.mean((1, 2), keepdim=True).mul_(SMALL_NORM_FRACTION)).clamp_(min=MIN_NORM)
 
 
-def _scaled_polar(G: Tensor, columns: Tensor) -> Tensor:
+def _scaled_polar_factor(G: Tensor, columns: Tensor) -> Tensor:
     """Write G as diag(rows) X diag(columns), where X has no small rows. Replace X by its polar factor of equal norm."""
     norms = (G / columns).square_().sum(2, keepdim=True).sqrt_()
-    rows = _scales(norms)
+    rows = _divisors_from_norms(norms)
     rows.mul_(torch.linalg.matrix_norm(norms.div_(rows), keepdim=True))  # the norm of X must be 1
     polar: Callable[[Tensor], Tensor] = polar_by_newton_schulz
     if G.is_cpu:
         polar = partial(polar_by_eigenvalues, transposed=G.stride(1) == 1)
     P = polar((G / columns).div_(rows).nan_to_num_(0.0, 0.0, 0.0))
     P.mul_(torch.ne(G, 0, out=torch.empty_like(G)))  # on a CPU, this is much faster than a Boolean mask
-    return P.mul_(rows / torch.linalg.matrix_norm(P, keepdim=True).clamp_(min=LEAST_NORM)).mul_(columns)
+    return P.mul_(rows / torch.linalg.matrix_norm(P, keepdim=True).clamp_(min=MIN_NORM)).mul_(columns)
 
 
 def isotropic(G: Tensor, *, halfway: bool = False, refine: bool = True) -> Tensor:
@@ -168,29 +173,29 @@ def isotropic(G: Tensor, *, halfway: bool = False, refine: bool = True) -> Tenso
         return isotropic(G.mT, halfway=halfway, refine=refine).mT
     with torch.autocast("cuda" if G.is_cuda else "cpu", enabled=False), full_precision():
         norm = torch.linalg.matrix_norm(G, keepdim=True)
-        P = _polar(G, norm, refine)
+        P = _polar_factor(G, norm, refine)
     if halfway:
         P.masked_fill_(G == 0, 0.0)
-        return _scale_(_scale_(P, norm).add_(G), norm)
+        return _scale_to_norm_(_scale_to_norm_(P, norm).add_(G), norm)
     return P.mul_((P * G).sum((1, 2), keepdim=True) / G.shape[1])  # <U Vᵀ, G> is the sum of S
 
 
-def _scale_(X: Tensor, norm: Tensor) -> Tensor:
+def _scale_to_norm_(X: Tensor, norm: Tensor) -> Tensor:
     """Scale each matrix to its Frobenius norm in `norm`, in place. A matrix of zeros is left unchanged."""
-    present = torch.linalg.matrix_norm(X, keepdim=True)
-    return X.mul_(torch.where(present > 0, norm / present, 1.0))
+    current_norm = torch.linalg.matrix_norm(X, keepdim=True)
+    return X.mul_(torch.where(current_norm > 0, norm / current_norm, 1.0))
 
 
-def _polar(G: Tensor, norm: Tensor, refine: bool) -> Tensor:
+def _polar_factor(G: Tensor, norm: Tensor, refine: bool) -> Tensor:
     if G.device.type != "cpu":
-        return polar_by_newton_schulz(_normalized(G, norm))
-    X = _normalized(G, norm)
+        return polar_by_newton_schulz(_divide_by_norm(G, norm))
+    X = _divide_by_norm(G, norm)
     if refine:
         return polar_by_eigenvalues(X)
-    return _inverse_root(*_eigenvalues(X)) @ X
+    return _inverse_square_root(*_gram_eigh(X)) @ X
 
 
-def _normalized(G: Tensor, norm: Tensor) -> Tensor:
+def _divide_by_norm(G: Tensor, norm: Tensor) -> Tensor:
     return (G / norm).nan_to_num_(0.0, 0.0, 0.0)
 
 
@@ -200,22 +205,22 @@ def polar_by_eigenvalues(X: Tensor, *, transposed: bool = False) -> Tensor:
     In float32, their errors can be as large as `FLOOR`². Where that matters, they are computed again in float64.
     With `transposed`, the result is stored by columns. If X is too, operations on both are several times faster.
     """
-    squares, U = _eigenvalues(X)
-    for index in torch.nonzero(_rounding_errors(squares) > ROUNDING).flatten().tolist():
-        squares[index], U[index] = _eigenvalues(X[index].double())
-    root = _inverse_root(squares, U)
+    squares, U = _gram_eigh(X)
+    for index in torch.nonzero(_estimate_polar_errors(squares) > MAX_FLOAT32_ERROR).flatten().tolist():
+        squares[index], U[index] = _gram_eigh(X[index].double())
+    root = _inverse_square_root(squares, U)
     if transposed:
         return (X.mT @ root.mT).mT
     return root @ X
 
 
-def _eigenvalues(X: Tensor) -> tuple[Tensor, Tensor]:
+def _gram_eigh(X: Tensor) -> tuple[Tensor, Tensor]:
     """Return the ascending eigenvalues of X Xᵀ, and its eigenvectors."""
     squares, U = torch.linalg.eigh(X @ X.mT)
     return squares, U
 
 
-def _rounding_errors(squares: Tensor) -> Tensor:
+def _estimate_polar_errors(squares: Tensor) -> Tensor:
     """Estimate the relative error of each polar factor, if each eigenvalue is off by a rounding of the largest one."""
     divisors = squares.clamp(min=FLOOR**2)
     weights = squares.clamp(min=0) / divisors  # f(s)²
@@ -223,7 +228,7 @@ def _rounding_errors(squares: Tensor) -> Tensor:
     return ((weights * errors.square()).sum(1) / weights.sum(1)).sqrt()
 
 
-def _inverse_root(squares: Tensor, U: Tensor) -> Tensor:
+def _inverse_square_root(squares: Tensor, U: Tensor) -> Tensor:
     """Return max(X Xᵀ, `FLOOR`²)^(-1/2), given the eigenvalues and eigenvectors of X Xᵀ."""
     return (U * squares.clamp(min=FLOOR**2).rsqrt().unsqueeze(1)) @ U.mT
 
@@ -235,15 +240,17 @@ def polar_by_newton_schulz(X: Tensor) -> Tensor:
     least `floor` elsewhere. The result is Y / `floor` in the first kind of directions, and the polar factor of Y in the
     second. The sign of Y Yᵀ - `floor`² I tells the two apart. It may be inexact near `floor`, where both agree.
     """
-    Y, floor = _newton_schulz(X, FLOOR, LINEAR)
+    Y, floor = _newton_schulz(X, FLOOR, LINEAR_PHASE_TARGET)
     del X  # as large as the largest matrix of a model
-    polar, _ = _newton_schulz(Y, floor, 1 - TOLERANCE)
-    sign, _ = _newton_schulz(_shifted_(Y @ Y.mT, -(floor**2)), 2 * CORNER * floor**2, 1 - TOLERANCE)
-    _shifted_(sign, 1)  # twice the projection onto the second kind
+    polar, _ = _newton_schulz(Y, floor, 1 - NEWTON_SCHULZ_TOLERANCE)
+    sign, _ = _newton_schulz(
+        _add_to_diagonal_(Y @ Y.mT, -(floor**2)), 2 * CORNER_RELATIVE_WIDTH * floor**2, 1 - NEWTON_SCHULZ_TOLERANCE
+    )
+    _add_to_diagonal_(sign, 1)  # twice the projection onto the second kind
     return Y.baddbmm_(sign, polar.sub_(Y, alpha=1 / floor), beta=1 / floor, alpha=0.5)
 
 
-def _shifted_(A: Tensor, number: float) -> Tensor:
+def _add_to_diagonal_(A: Tensor, number: float) -> Tensor:
     """Add a multiple of the identity to each matrix, in place."""
     A.diagonal(dim1=1, dim2=2).add_(number)
     return A
@@ -253,10 +260,10 @@ def _newton_schulz(X: Tensor, least: float, goal: float) -> tuple[Tensor, float]
     """Raise the singular values from `least` to 1 to at least `goal`. Also return the value that `least` has become.
 
     An iteration maps each singular value s to p(a s), where p(x) = (3 x - x³) / 2. The factor a is chosen so that both
-    ends of the interval [`least`, `LARGEST`] map to the same value, which narrows the interval fastest.
+    ends of the interval [`least`, `MAX_SINGULAR_VALUE`] map to the same value, which narrows the interval fastest.
     """
     while least < goal:
-        a = sqrt(3 / (LARGEST**2 + LARGEST * least + least**2))
+        a = sqrt(3 / (MAX_SINGULAR_VALUE**2 + MAX_SINGULAR_VALUE * least + least**2))
         X = torch.baddbmm(X, X @ X.mT, X, beta=1.5 * a, alpha=-0.5 * a**3)
         least = 1.5 * a * least - 0.5 * (a * least) ** 3
     return X, least

@@ -45,7 +45,7 @@ from typing import ClassVar, Literal
 
 from torch import Tensor
 
-SHORT_ROUND = 15  # local steps; an inner momentum of 0.9 lasts about 10 steps
+SHORT_ROUND_STEPS = 15  # local steps; an inner momentum of 0.9 lasts about 10 steps
 MOMENTUM_FLOOR = 0.43  # of the rounds that a split batch chooses: what 3 nodes need; 0.59 raised the loss on 6
 
 
@@ -198,9 +198,9 @@ def momentum_for(nodes: float, earlier_rounds: int, local_steps: int, floor: flo
 
     - It starts at zero, as in Nesterov's method. In the first rounds, all nodes move far and in the same direction, and
       momentum would overshoot.
-    - It is smaller in rounds of fewer than `SHORT_ROUND` steps. The inner optimizer's momentum already carries over
-      from one such round to the next, and the two together can be unstable. This reduction stops at `floor`, which
-      a split batch sets if it chooses short rounds itself.
+    - It is smaller in rounds of fewer than `SHORT_ROUND_STEPS` steps. The inner optimizer's momentum already carries
+      over from one such round to the next, and the two together can be unstable. This reduction stops at `floor`,
+      which a split batch sets if it chooses short rounds itself.
 
     Examples
     --------
@@ -211,7 +211,7 @@ def momentum_for(nodes: float, earlier_rounds: int, local_steps: int, floor: flo
     """
     warm_up = earlier_rounds / (earlier_rounds + 2)
     full = 1 - 1 / sqrt(nodes)
-    short_round_factor = min(1.0, local_steps / SHORT_ROUND)
+    short_round_factor = min(1.0, local_steps / SHORT_ROUND_STEPS)
     return max(full * warm_up * short_round_factor, min(full, floor) * warm_up)
 
 

@@ -28,7 +28,7 @@ from topokit_trainer.common.parameters.layout import BLOCK, Fragment, Layout
 
 
 @dataclass
-class Message:
+class BlockTensors:
     """The tensors of one block during an exchange. Each list has one tensor per stack, or is empty if unused.
 
     Attributes
@@ -50,12 +50,12 @@ class Message:
 
 
 @dataclass
-class UnderWay:
+class PendingExchange:
     """An exchange in progress. `steps` is the number of local steps that had been taken when it began."""
 
     steps: int
     fragment: int
-    messages: list[Message]
+    messages: list[BlockTensors]
     pipeline: Pipeline | None  # None if it was loaded, as all of its messages have arrived then
 
 
@@ -98,16 +98,18 @@ class OuterSteps:
         self.momentum_floor = 0.0  # see `momentum_for`
         self._choose_optimizer(averaging.members.living, averaging.effective_nodes, turn=0)
         self._devices = [stack.device for stack in stacks]
-        self._under_way: UnderWay | None = None
-        self._still: list[list[int]] = []  # the stack, the first column and the end of each parameter that is held
+        self._under_way: PendingExchange | None = None
+        self._frozen_ranges: list[
+            list[int]
+        ] = []  # the stack, the first column and the end of each parameter that is held
         by_tensor = step.is_isotropic or averaging.unit == "tensors"
         self.fragments = layout.fragments([stack.shape[1] for stack in stacks], step.fragments, by_tensor)
         self._blocks = [fragment.blocks(by_tensor, averaging.shares) for fragment in self.fragments]
-        self.slow = [self._state_like(stack) for stack in stacks]
+        self.slow = [self._allocate_state_like(stack) for stack in stacks]
         if self._optimizer.has_state:
-            self.kept = [self._state_like(stack) for stack in stacks]
+            self.kept = [self._allocate_state_like(stack) for stack in stacks]
         else:
-            self.kept = [self._state_like(stack[:, :0]) for stack in stacks]
+            self.kept = [self._allocate_state_like(stack[:, :0]) for stack in stacks]
         self.errors = [torch.empty_like(stack, dtype=sum_type(stack.dtype)) for stack in stacks if averaging.feedback]
         self.follow(stacks)
 
@@ -123,7 +125,7 @@ class OuterSteps:
         """Return how often the fragment that is due after these local steps has been exchanged, and its index."""
         return divmod(steps // self.pace - 1, self.step.fragments)
 
-    def _state_like(self, stack: Tensor) -> Tensor:
+    def _allocate_state_like(self, stack: Tensor) -> Tensor:
         """Allocate state in at least float32, because updates are tiny relative to the weights. Pin it if offloaded."""
         offloaded = self.step.offload and stack.is_cuda
         device = "cpu" if offloaded else stack.device
@@ -145,12 +147,12 @@ class OuterSteps:
         other.wait_for_device()
         self.rounds = other.rounds
         self.arithmetic = other.arithmetic
-        earlier = {entry.parameter: entry for entry in other.layout.entries}
+        old_entries = {entry.parameter: entry for entry in other.layout.entries}
         for own, theirs in ((self.slow, other.slow), (self.kept, other.kept), (self.errors, other.errors)):
             if not own:
                 continue
             for entry in self.layout.entries:
-                old = earlier.get(entry.parameter)
+                old = old_entries.get(entry.parameter)
                 if old is not None:
                     own[entry.stack][:, entry.columns] = theirs[old.stack][:, old.columns]
 
@@ -169,17 +171,17 @@ class OuterSteps:
         Gossip still averages these parameters. With an exact mean, all nodes must pass the same ones.
         """
         entries = [entry for entry in self.layout.entries if entry.parameter in parameters]
-        self._still = [[entry.stack, entry.columns.start, entry.columns.stop] for entry in entries]
+        self._frozen_ranges = [[entry.stack, entry.columns.start, entry.columns.stop] for entry in entries]
         if entries:
             self.wait_for_device()
-        for stack, start, stop in self._still:
+        for stack, start, stop in self._frozen_ranges:
             self._optimizer.reset_(self.slow[stack][:, start:stop], self.kept[stack][:, start:stop])
             if self.errors:
                 self.errors[stack][:, start:stop] = 0
 
-    def _clear_still(self, block: Selection, gradients: Sequence[Tensor]) -> None:
+    def _zero_frozen_gradients(self, block: BlockSelector, gradients: Sequence[Tensor]) -> None:
         """Zero the mean outer gradient of the parameters that are held, as compressors such as sign keep no zeros."""
-        for stack, start, stop in self._still:
+        for stack, start, stop in self._frozen_ranges:
             first = block.fragment.columns[stack].start + block.shape.columns[stack].start
             gradients[stack][:, max(start - first, 0) : max(stop - first, 0)] = 0
 
@@ -201,12 +203,12 @@ class OuterSteps:
     @torch.no_grad()
     def mend(self, stacks: Sequence[Tensor]) -> Tensor:
         """Reset rows that are not finite to their slow weights; return which rows were finite, shape (rows, 1)."""
-        fine = finite_rows(stacks)
-        if bool(fine.all()):  # on a GPU this waits, once in many steps
-            return fine
-        for row in torch.nonzero(~fine[:, 0]).flatten().tolist():
+        is_finite = finite_rows(stacks)
+        if bool(is_finite.all()):  # on a GPU this waits, once in many steps
+            return is_finite
+        for row in torch.nonzero(~is_finite[:, 0]).flatten().tolist():
             self.undo_update(stacks, row)
-        return fine
+        return is_finite
 
     @torch.no_grad()
     def undo_update(self, stacks: Sequence[Tensor], row: int) -> None:
@@ -237,11 +239,11 @@ class OuterSteps:
             self.advance(steps - self._under_way.steps, stacks)
         if steps % self.pace == 0:
             self.finish(stacks)  # a run that has resumed with another `every` may still have an exchange in progress
-            self._begin(steps, stacks, self.step.overlap)
+            self._begin_exchange(steps, stacks, self.step.overlap)
 
     def begin(self, stacks: Sequence[Tensor]) -> None:
         """Begin the next exchange now, regardless of the step count. Use this instead of `after`, and call `finish`."""
-        self._begin((self.rounds + 1) * self.pace, stacks, overlap=1)
+        self._begin_exchange((self.rounds + 1) * self.pace, stacks, overlap=1)
 
     @torch.no_grad()
     def advance(self, steps: int, stacks: Sequence[Tensor]) -> None:
@@ -272,7 +274,7 @@ class OuterSteps:
             return
         self.wait_for_messages()
         for block, message in self._blocks_under_way():
-            self._apply(block, message, stacks)
+            self._apply_averaged_values(block, message, stacks)
         self._under_way = None
         self.rounds += 1
 
@@ -280,14 +282,14 @@ class OuterSteps:
         self.wait_for_messages()  # peers still need this rank's messages
         self._under_way = None
 
-    def _blocks_under_way(self) -> Iterator[tuple[Selection, Message]]:
+    def _blocks_under_way(self) -> Iterator[tuple[BlockSelector, BlockTensors]]:
         if self._under_way is not None:
             fragment = self._under_way.fragment
             for shape, message in zip(self._blocks[fragment], self._under_way.messages, strict=True):
-                yield Selection(self.fragments[fragment], shape), message
+                yield BlockSelector(self.fragments[fragment], shape), message
 
     @torch.no_grad()
-    def _begin(self, steps: int, stacks: Sequence[Tensor], overlap: int) -> None:
+    def _begin_exchange(self, steps: int, stacks: Sequence[Tensor], overlap: int) -> None:
         turn, index = self._turn_and_fragment(steps)
         fragment = self.fragments[index]
         self._choose_optimizer(self.averaging.members.living, self.averaging.effective_nodes, turn)
@@ -300,26 +302,26 @@ class OuterSteps:
             ExchangeBlock(turn, k, shape, dtypes, self.averaging.pieces(shape, fragment), arithmetic=self.arithmetic)
             for k, shape in enumerate(shapes)
         ]
-        messages = [Message() for _ in shapes]
+        messages = [BlockTensors() for _ in shapes]
 
         def prepare(block: ExchangeBlock) -> None:
-            selection = Selection(fragment, block.shape)
+            selection = BlockSelector(fragment, block.shape)
             message = messages[block.number]
             if overlap:
                 message.before = [x.to(sum_type(x.dtype), copy=True) for x in selection(stacks)]
-            self._prepare(selection, message, stacks)
+            self._compute_values_to_average(selection, message, stacks)
             block.values = [*message.values, *message.momentum]
             block.errors = selection(self.errors)
 
         def apply(block: ExchangeBlock) -> None:
             block.values = []
-            self._apply(Selection(fragment, block.shape), messages[block.number], stacks)
+            self._apply_averaged_values(BlockSelector(fragment, block.shape), messages[block.number], stacks)
 
         if overlap:
             for block in blocks:
                 prepare(block)
             pipeline = Pipeline(self.averaging, transport, blocks, overlap)
-            self._under_way = UnderWay(steps, index, messages, pipeline)
+            self._under_way = PendingExchange(steps, index, messages, pipeline)
             pipeline.advance(0.0)
         else:
             Pipeline(self.averaging, transport, blocks, before=prepare, after=apply).advance(1.0)
@@ -327,16 +329,16 @@ class OuterSteps:
 
     # The arithmetic of one block
 
-    def _state_of(self, block: Selection) -> tuple[list[Tensor], list[Tensor]]:
+    def _slow_weights_and_state(self, block: BlockSelector) -> tuple[list[Tensor], list[Tensor]]:
         """Return the slow weights and the optimizer's state, on the device of the parameters."""
         slow = [x.to(device, non_blocking=True) for x, device in zip(block(self.slow), self._devices, strict=False)]
         kept = [x.to(device, non_blocking=True) for x, device in zip(block(self.kept), self._devices, strict=False)]
         return slow, kept
 
-    def _prepare(self, block: Selection, message: Message, stacks: Sequence[Tensor]) -> None:
+    def _compute_values_to_average(self, block: BlockSelector, message: BlockTensors, stacks: Sequence[Tensor]) -> None:
         """Compute what is averaged: the outer gradient for an exact mean, and otherwise weights."""
-        slow, kept = self._state_of(block)
-        fast = [_widened(x, phi) for x, phi in zip(block(stacks), slow, strict=True)]
+        slow, kept = self._slow_weights_and_state(block)
+        fast = [_upcast_to_slow_dtype(x, phi) for x, phi in zip(block(stacks), slow, strict=True)]
         isotropic = self.step.kind.isotropy == "own"
         if self.averaging.exact or isotropic:
             message.values = [phi - theta for phi, theta in zip(slow, fast, strict=True)]
@@ -356,7 +358,7 @@ class OuterSteps:
         if self._optimizer.needs_sent:
             message.sent = [x.clone() for x in message.values]
 
-    def _make_isotropic(self, block: Selection, message: Message, kept: Sequence[Tensor]) -> None:
+    def _make_isotropic(self, block: BlockSelector, message: BlockTensors, kept: Sequence[Tensor]) -> None:
         legacy = self.averaging.legacy_isotropy
         halfway = self.step.kind.halfway
         momenta: Sequence[Tensor] = []
@@ -364,11 +366,11 @@ class OuterSteps:
             momenta = kept
         make_isotropic_(message.values, block.shape.layout, momenta, halfway=halfway, legacy=legacy)
 
-    def _apply(self, block: Selection, message: Message, stacks: Sequence[Tensor]) -> None:
+    def _apply_averaged_values(self, block: BlockSelector, message: BlockTensors, stacks: Sequence[Tensor]) -> None:
         """Update slow weights, state and parameters with the averaged values, and free those."""
-        slow, kept = self._state_of(block)
+        slow, kept = self._slow_weights_and_state(block)
         if self.averaging.exact:
-            self._clear_still(block, message.values)
+            self._zero_frozen_gradients(block, message.values)
             if self.step.makes_mean_isotropic(self._nodes):
                 self._make_isotropic(block, message, kept)
             steps = map(self._optimizer.descend, slow, message.values, kept)
@@ -399,15 +401,15 @@ class OuterSteps:
                 state[name] = [stack.to("cpu", copy=True) for stack in stacks]
             else:
                 state[name] = list(stacks)
-        return state | {"rounds": self.rounds, "arithmetic": self.arithmetic, "under way": self._saved_exchange()}
+        return state | {"rounds": self.rounds, "arithmetic": self.arithmetic, "under way": self._exchange_state_dict()}
 
-    def _saved_exchange(self) -> dict[str, Any] | None:
+    def _exchange_state_dict(self) -> dict[str, Any] | None:
         """Join the blocks to a whole fragment, so that a state does not depend on the size of blocks."""
         if self._under_way is None:
             return None
         fragment = self.fragments[self._under_way.fragment]
         saved: dict[str, Any] = {"steps": self._under_way.steps, "fragment": self._under_way.fragment}
-        saved["still"] = self._still
+        saved["still"] = self._frozen_ranges
         saved["nodes"] = self._nodes
         saved["effective nodes"] = self._effective_nodes
         for name, used in vars(self._under_way.messages[0]).items():
@@ -439,21 +441,21 @@ class OuterSteps:
 
     def _load_exchange(self, saved: dict[str, Any]) -> None:
         turn, _ = self._turn_and_fragment(saved["steps"])
-        self._still = saved.get("still", [])
+        self._frozen_ranges = saved.get("still", [])
         nodes = saved.get("nodes", self._nodes)
         self._choose_optimizer(nodes, saved.get("effective nodes", nodes), max(turn, 0))  # `every` may have grown since
         messages = []
         for shape in self._blocks[saved["fragment"]]:
-            message = Message()
+            message = BlockTensors()
             for name, tensors in vars(message).items():
                 pairs = zip(shape.of(saved[name]), self._devices, strict=False)
                 tensors += [x.to(device, copy=True) for x, device in pairs]
             messages.append(message)
-        self._under_way = UnderWay(saved["steps"], saved["fragment"], messages, None)
+        self._under_way = PendingExchange(saved["steps"], saved["fragment"], messages, None)
 
 
 @dataclass(frozen=True)
-class Selection:
+class BlockSelector:
     """Selects a block of a fragment from whole stacks."""
 
     fragment: Fragment
@@ -470,7 +472,7 @@ def _sum_of_squares(tensors: Iterable[Tensor]) -> float:
     return float(sum(norms.cpu().double().square()))
 
 
-def _widened(fast: Tensor, slow: Tensor) -> Tensor:
+def _upcast_to_slow_dtype(fast: Tensor, slow: Tensor) -> Tensor:
     """Return parameters in the dtype of the slow weights, restoring the digits that their own dtype rounded off.
 
     Otherwise the rounding error would act as an outer gradient, and half-precision weights would keep drifting.

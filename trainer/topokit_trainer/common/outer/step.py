@@ -14,7 +14,7 @@ from topokit.system.integers import make_plain
 from topokit_trainer.common.averaging.all_reduce import AllReduce
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.averaging.gather import SparseGather
-from topokit_trainer.common.averaging.gossip import CompressedGossipRound, CompressedRound, GossipRound, gossip_dtype
+from topokit_trainer.common.averaging.gossip import CompressedGossipRound, GetReplicasAndStep, GossipRound, gossip_dtype
 from topokit_trainer.common.averaging.interface import Averaging
 from topokit_trainer.common.averaging.period import PeriodMean
 from topokit_trainer.common.averaging.trees import TreeMean
@@ -198,11 +198,11 @@ class OuterStep:
 
     def notes_on_direction(self, schedule: Schedule, alternative: str) -> list[str]:
         """Return a note if the momentum can be unstable on a schedule. `alternative` is the option to advise."""
-        if not self.kind.optimizer.accumulates_mixing or self._is_stable_on(schedule):
+        if not self.kind.optimizer.accumulates_mixing or self._momentum_is_stable_on(schedule):
             return []
         return [f"{self.method} can diverge on {schedule.name}; use {alternative}, or a lower outer momentum"]
 
-    def _is_stable_on(self, schedule: Schedule) -> bool:
+    def _momentum_is_stable_on(self, schedule: Schedule) -> bool:
         """Simulate the outer steps on a loss without curvature, which is the worst case, and that of a low rate."""
 
         def step(mix: Mix, noise: Any, slow: Any, kept: Any) -> tuple[Any, Any]:
@@ -232,7 +232,7 @@ class OuterStep:
         return self.way_of_averaging(compressor, along_trees=along_trees) == "compressed round"
 
     def averaging(
-        self, schedule: Schedule, engine: RoundEngine, compressor: str | None, packed: CompressedRound | None
+        self, schedule: Schedule, engine: RoundEngine, compressor: str | None, packed: GetReplicasAndStep | None
     ) -> Averaging:
         """Return the averaging for the fixed ranks of an engine; pass `packed` if `packs_weights` is true."""
         averaging = self.means(schedule, engine, compressor) or self.rounds_on(engine, compressor, packed)
@@ -258,7 +258,7 @@ class OuterStep:
             return AllReduce(engine, exact=True)
         return None
 
-    def rounds_on(self, engine: RoundEngine, compressor: str | None, packed: CompressedRound | None) -> Averaging:
+    def rounds_on(self, engine: RoundEngine, compressor: str | None, packed: GetReplicasAndStep | None) -> Averaging:
         """Return the averaging of weights: an all-reduce, a round of the schedule, or compressed gossip."""
         if self.all_reduces:
             return AllReduce(engine, exact=False)
