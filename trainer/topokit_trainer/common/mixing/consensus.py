@@ -51,7 +51,9 @@ def row_norms(stacks: Sequence[Tensor]) -> Tensor:
 def _norms_of_rows(stack: Tensor) -> Tensor:
     dtype = sum_type(stack.dtype)
     norms = [torch.linalg.vector_norm(rows, dim=1, dtype=dtype) for (rows,) in row_blocks(stack)]
-    return norms[0] if len(norms) == 1 else torch.cat(norms)
+    if len(norms) == 1:
+        return norms[0]
+    return torch.cat(norms)
 
 
 @torch.no_grad()
@@ -70,7 +72,8 @@ def node_mean(stacks: Sequence[Tensor], weights: Tensor, world: World) -> list[T
 
 
 def _weighted_sum(stack: Tensor, weights: Tensor) -> Tensor:
-    if len(stack) and weights[0] and bool((weights == weights[0]).all()):
+    has_equal_weights = len(stack) and weights[0] and bool((weights == weights[0]).all())
+    if has_equal_weights:
         return sum_of_rows(stack).mul_(float(weights[0]))
     total = torch.zeros(stack.shape[1:], dtype=torch.float64, device=stack.device)
     # Going row by row avoids a float64 copy of the whole stack.
@@ -90,7 +93,10 @@ def consensus_distance(
     for number, stack in enumerate(stacks):
         for columns in blocks(stack.shape[1]):
             part = stack[:, columns]
-            mean = node_mean([part], weights, world)[0] if means is None else means[number][columns]
+            if means is None:
+                mean = node_mean([part], weights, world)[0]
+            else:
+                mean = means[number][columns]
             for row, weight in zip(part, weights.tolist(), strict=True):
                 if weight:
                     total += weight * (row.double() - mean).square().sum()
@@ -116,5 +122,6 @@ def sampled_columns(stacks: Sequence[Tensor], size: int, seed: int) -> list[Tens
             lengths = edges.diff()
             draws = torch.rand(count, generator=generator, dtype=torch.float64, device="cpu")
             columns = edges[:-1] + (draws * lengths).long()
+            # A column stands for its whole range, so its square counts once for each column of the range.
             found.append(stack[:, columns.to(stack.device)].double() * lengths.double().sqrt().to(stack.device))
     return found

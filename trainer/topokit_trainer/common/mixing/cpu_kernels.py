@@ -207,7 +207,9 @@ def compile_kernel(function: Callable[..., Any], signature: str, name: str) -> C
 
 def block_columns(sources: int, itemsize: int) -> int:
     """Return the columns per block for which all rows fit the scratch buffer: a multiple of 64 in [128, 1024]."""
-    return min(1024, max(128, SCRATCH_BYTES // (max(sources, 1) * itemsize) // 64 * 64))
+    column_bytes = max(sources, 1) * itemsize
+    columns = SCRATCH_BYTES // column_bytes // 64 * 64
+    return min(1024, max(128, columns))
 
 
 def _aligned(size: int, dtype: np.dtype[Any]) -> Values:
@@ -252,13 +254,19 @@ def mix_rows(
     kernel = _compiled(f"float{8 * dtype.itemsize}")  # `dtype.name` is slow
     block = min(block_columns(sources, dtype.itemsize), -(-columns // 64) * 64)
     threads = max(1, min(threads, sources * columns // VALUES_PER_THREAD))
-    size = -(-columns // (block * threads * PIECES_PER_THREAD)) * block if threads > 1 else columns
+    if threads > 1:
+        blocks_per_piece = -(-columns // (block * threads * PIECES_PER_THREAD))
+        size = blocks_per_piece * block
+    else:
+        size = columns
     pieces = deque(range(0, columns, max(size, 1)))
-    strides, counts = (x[1], received[1], out[1]), (rows, sources, block)
+    strides = (x[1], received[1], out[1])
+    counts = (rows, sources, block)
 
     def work() -> None:
         memory = _aligned(sources * (block + PADDING) + block, dtype)
-        scratch, total = memory[:-block], memory[-block:]
+        scratch = memory[:-block]
+        total = memory[-block:]
         while True:
             try:
                 first = pieces.popleft()

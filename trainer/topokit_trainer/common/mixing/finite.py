@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 from functools import reduce
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -81,7 +82,20 @@ def rows_or(x: Tensor, fine: Tensor, other: Tensor) -> Tensor:
     """Select `x` where `fine`, of shape (rows, 1), is true, and `other` elsewhere. On a GPU, `x` is overwritten."""
     if x.device.type != "cpu":
         return torch.where(fine, x, other, out=x)  # reading `fine` would synchronize with the GPU
-    return x if bool(fine.all()) else torch.where(fine, x, other)
+    if bool(fine.all()):
+        return x
+    return torch.where(fine, x, other)
+
+
+class _PendingCheck(NamedTuple):
+    """Whether the parameters were finite before a round. On a GPU, `is_finite` is valid once `event` has completed."""
+
+    round_number: int
+    is_finite: Tensor
+    event: torch.cuda.Event | None
+
+    def is_ready(self) -> bool:
+        return self.event is None or self.event.query()
 
 
 class FiniteOnly:
@@ -94,8 +108,9 @@ class FiniteOnly:
     """
 
     def __init__(self, rank: int) -> None:
-        self.rank, self.replaced = rank, False
-        self._pending: deque[tuple[int, Tensor, torch.cuda.Event | None]] = deque()
+        self.rank = rank
+        self.replaced = False
+        self._pending: deque[_PendingCheck] = deque()
         self._needs_peers = False
         self._in_a_row = 0  # the number of consecutive rounds in which this rank's parameters were not finite
 
@@ -108,33 +123,42 @@ class FiniteOnly:
         """Start a round, counted from 1. `fine` is `Messages.fine`: whether this rank's parameters are finite."""
         assert fine is not None, "the rows were not marked"
         self.note(fine, round_number)
-        self._needs_peers, self.replaced = self.replaced, False
+        # Non-finite parameters are only replaced in `mix_`, and only if a peer sends finite ones.
+        self._needs_peers = self.replaced
+        self.replaced = False
 
     def note(self, fine: Tensor, round_number: int) -> None:
         """Record whether this rank's parameters were finite before a round, and warn if they were not."""
         event = None
         if fine.is_cuda:
             stream = torch.cuda.current_stream(fine.device)  # which need not be the current device
-            fine, event = fine.to("cpu", non_blocking=True), torch.cuda.Event()
+            fine = fine.to("cpu", non_blocking=True)
+            event = torch.cuda.Event()
             event.record(stream)
-        self._pending.append((round_number, fine, event))
+        self._pending.append(_PendingCheck(round_number, fine, event))
         self.replaced = False
-        while self._pending and ((event := self._pending[0][2]) is None or event.query()):
-            number, fine, _ = self._pending.popleft()
-            self.replaced = not bool(fine)
-            self._in_a_row = self._in_a_row + 1 if self.replaced else 0
+        while self._pending and self._pending[0].is_ready():
+            check = self._pending.popleft()
+            self.replaced = not bool(check.is_finite)
+            if self.replaced:
+                self._in_a_row += 1
+            else:
+                self._in_a_row = 0
             if self._in_a_row in (1, REPEATED):
-                again = f", for the {REPEATED}th time in a row" if self._in_a_row == REPEATED else ""
-                state = (
-                    "this rank's steps are being lost, because its optimizer's state is"
-                    if again
-                    else "the state of this rank's optimizer may be"
-                )
-                warn(
-                    f"the parameters of rank {self.rank} are not finite in round {number} of gossip{again}; peers "
-                    f"ignore them, and the mixer replaces them with finite values; {state} corrupted too: "
-                    f"{CLEAR_OPTIMIZER}"
-                )
+                self._warn_not_finite(check.round_number)
+
+    def _warn_not_finite(self, round_number: int) -> None:
+        if self._in_a_row == REPEATED:
+            again = f", for the {REPEATED}th time in a row"
+            state = "this rank's steps are being lost, because its optimizer's state is"
+        else:
+            again = ""
+            state = "the state of this rank's optimizer may be"
+        warn(
+            f"the parameters of rank {self.rank} are not finite in round {round_number} of gossip{again}; peers "
+            f"ignore them, and the mixer replaces them with finite values; {state} corrupted too: "
+            f"{CLEAR_OPTIMIZER}"
+        )
 
     def mix_(
         self, plan: RoundPlan, target: Tensor, received: Tensor | None, start: Tensor, rounding: Rounding = EXACT
@@ -151,6 +175,7 @@ class FiniteOnly:
         if not self._needs_peers:
             rounding.mix_(plan, target, rows_or(received, fine, start), start)
             return
+        # With zeros as the local row, the operator returns the weighted sum of the received rows.
         weight = operator.correction(start.new_zeros(1, 1), fine.to(start.dtype))
         if bool(weight > 0):
             values = torch.where(fine, rounding.decode(received), 0)

@@ -46,6 +46,7 @@ def mix_columns(x: Tensor, received: Tensor, out: Tensor, edges: tuple[Tensor, T
         `MixingOperator`.
     """
     rows, columns = x.shape
-    received = received if len(received) else x
+    if not len(received):
+        received = x  # a placeholder, which the kernel does not read
     tensors = x, x.stride(0), received, received.stride(0), out, out.stride(0)
     return launch(_change_of_rows, rows * triton.cdiv(columns, BLOCK.value), *tensors, *edges, rows, columns)

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from functools import cached_property, lru_cache
 from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -28,9 +28,18 @@ from topokit_trainer.common.messages import warn
 from topokit_trainer.common.mixing.consensus import sum_type
 
 # The number of values in a scratch tensor: small enough for a CPU's cache, and large enough to keep a GPU busy.
-SCRATCH, DEVICE_SCRATCH = 1 << 18, 1 << 24
+SCRATCH = 1 << 18
+DEVICE_SCRATCH = 1 << 24
 GPU_SCRATCH = 1 << 22  # the Triton kernel's scratch size: 16 MB of changes are still cached when they are added
 LEAST_SELF_WEIGHT = 0.25  # of `MixingOperator.convex`
+
+
+class _KthNeighbours(NamedTuple):
+    """The index and the weight of the k-th neighbour of each row that has one. `rows` is None if all rows do."""
+
+    rows: Tensor | None
+    indices: Tensor
+    weights: Tensor
 
 
 class MixingOperator:
@@ -42,15 +51,20 @@ class MixingOperator:
 
     def __init__(self, rows: int, indptr: ArrayLike, index: ArrayLike, weight: ArrayLike) -> None:
         self.rows = rows
-        self._indptr, self._index = np.ascontiguousarray(indptr, np.int64), np.ascontiguousarray(index, np.int64)
-        self._weight, self._degrees = np.asarray(weight, dtype=np.float64), np.diff(self._indptr)
+        self._indptr = np.ascontiguousarray(indptr, np.int64)
+        self._index = np.ascontiguousarray(index, np.int64)
+        self._weight = np.asarray(weight, dtype=np.float64)
+        self._degrees = np.diff(self._indptr)
         self.received_rows = max(int(self._index.max(initial=-1)) + 1 - rows, 0)
         self._kept: dict[Any, Any] = {}
 
     def mix_(self, x: Tensor, received: Tensor | None = None, start: Tensor | None = None) -> Tensor:
         """Mix `x` in place and return it. With `start`, add ``sum_j w_ij (start_j - start_i)`` to `x` instead."""
         out = x.detach()
-        self._apply(out if start is None or start is x else start.detach(), received, out, add=True)
+        if start is None or start is x:
+            self._apply(out, received, out, add=True)
+        else:
+            self._apply(start.detach(), received, out, add=True)
         return x
 
     @torch.no_grad()
@@ -74,6 +88,7 @@ class MixingOperator:
         return self._indptr, self._index, self._weight.astype(np.float32)
 
     def _apply(self, x: Tensor, received: Tensor | None, out: Tensor, *, add: bool) -> None:
+        """Compute the change of `x` with the fastest implementation. Write it to `out`, or add it if `add` is true."""
         # The kernels do not check bounds, so wrong shapes would make them read past the end of a tensor.
         rows, columns = x.shape
         others = 0 if received is None else received.shape[0]
@@ -83,12 +98,8 @@ class MixingOperator:
         if not rows or not columns:
             return
         # Each tensor is inspected only once, because PyTorch's calls take longer than mixing small models.
-        if (
-            _flat(x)
-            and (received is None or _flat(received))
-            and (out is x or _flat(out))
-            and (kernels := cpu_kernels())
-        ):
+        is_supported = _flat(x) and (received is None or _flat(received)) and (out is x or _flat(out))
+        if is_supported and (kernels := cpu_kernels()):
             own = _as_rows(x)
             kernels.mix_rows(
                 own,
@@ -103,7 +114,8 @@ class MixingOperator:
                 torch.autograd.graph.increment_version(out)  # the kernel wrote to `out` without autograd noticing
             return
         received = x[:0] if received is None else received.detach()
-        if x.stride(1) == received.stride(1) == 1 and (kernels := gpu_kernel(x.device, x.dtype)):
+        has_contiguous_rows = x.stride(1) == received.stride(1) == 1
+        if has_contiguous_rows and (kernels := gpu_kernel(x.device, x.dtype)):
             self._on_gpu(kernels, x, received, out, add=add)
         else:
             self._in_blocks(x, received, out, add=add)
@@ -120,7 +132,8 @@ class MixingOperator:
         """Mix with the Triton kernel, one block of columns at a time."""
         kind = sum_type(x.dtype)
         edges = self.edges_on(x.device, kind)
-        if not add and out.stride(1) == 1 and kernels.mix_columns(x, received, out, edges):
+        can_write_directly = not add and out.stride(1) == 1
+        if can_write_directly and kernels.mix_columns(x, received, out, edges):
             return
         block = max(GPU_SCRATCH // self.rows, 1 << 12)
         scratch = torch.empty((self.rows, min(block, x.shape[1])), dtype=kind, device=x.device)
@@ -128,47 +141,53 @@ class MixingOperator:
         for first in range(0, x.shape[1], block):
             columns = slice(first, min(first + block, x.shape[1]))
             change = scratch[:, : columns.stop - first]
-            if not kernels.mix_columns(x[:, columns], received[:, columns], change, edges):
+            was_launched = kernels.mix_columns(x[:, columns], received[:, columns], change, edges)
+            if not was_launched:
                 self._in_blocks(x[:, columns], received[:, columns], change, add=False)
             store(out[:, columns], change)
 
     def _in_blocks(self, x: Tensor, received: Tensor, out: Tensor, *, add: bool) -> None:
         """Mix with PyTorch operations, a block of columns at a time."""
-        sources, kind = self.rows + len(received), sum_type(x.dtype)
-        block = max((SCRATCH if x.device.type == "cpu" else DEVICE_SCRATCH) // sources, 256)
+        sources = self.rows + len(received)
+        kind = sum_type(x.dtype)
+        scratch_values = SCRATCH if x.device.type == "cpu" else DEVICE_SCRATCH
+        block = max(scratch_values // sources, 256)
         scratch = torch.empty(sources * min(block, x.shape[1]), dtype=kind, device=x.device)
         store = Tensor.add_ if add else Tensor.copy_
         for first in range(0, x.shape[1], block):
             columns = slice(first, min(first + block, x.shape[1]))
-            rows, others = x[:, columns], received[:, columns]
+            rows = x[:, columns]
             values = scratch[: sources * rows.shape[1]].view(sources, -1)
             values[: self.rows].copy_(rows)
-            values[self.rows :].copy_(others)
+            values[self.rows :].copy_(received[:, columns])
             store(out[:, columns], self._change(values))
 
     def _change(self, values: Tensor) -> Tensor:
         """Return each row's change, adding its neighbours' terms one at a time in the same order as the CPU kernel."""
         own = values[: self.rows]
-        total, buffer = torch.zeros_like(own), torch.empty_like(own)
+        total = torch.zeros_like(own)
+        buffer = torch.empty_like(own)
         for rows, index, weight in self._steps(values.dtype, values.device):
             term = buffer[: len(index)]
             torch.index_select(values, 0, index, out=term)
             # Separate operations: a fused multiply-add would round differently from the kernel.
-            term.sub_(own if rows is None else own.index_select(0, rows)).mul_(weight)
             if rows is None:
+                term.sub_(own).mul_(weight)
                 total.add_(term)
             else:
+                term.sub_(own.index_select(0, rows)).mul_(weight)
                 total.index_add_(0, rows, term)
         return total
 
     def _edges(self, dtype: torch.dtype) -> Any:
+        """Return the row pointers, the neighbours' indices and the weights, for the CPU kernel."""
         if dtype not in self._kept:
             weight = self._weight.astype(np.float32 if dtype == torch.float32 else np.float64)
             self._kept[dtype] = (self._indptr.astype(np.uint64), self._index.astype(np.uint64), weight)
         return self._kept[dtype]
 
-    def _steps(self, dtype: torch.dtype, device: torch.device) -> list[tuple[Tensor | None, Tensor, Tensor]]:
-        """Return, for each k, the rows that have a k-th neighbour (None if all do), and its index and weight."""
+    def _steps(self, dtype: torch.dtype, device: torch.device) -> list[_KthNeighbours]:
+        """Return the first neighbours of all rows, then their second neighbours, and so on."""
         key = ("steps", dtype, device)
         if key not in self._kept:
             self._kept[key] = []
@@ -176,10 +195,14 @@ class MixingOperator:
                 rows = np.flatnonzero(self._degrees > k)
                 entries = self._indptr[rows] + k
                 weight = torch.from_numpy(self._weight[entries]).to(dtype).unsqueeze(1)
-                parts = (torch.from_numpy(rows), torch.from_numpy(self._index[entries]), weight)
-                of, index, weight = (part.to(device) for part in parts)
-                self._kept[key].append((None if rows.size == self.rows else of, index, weight))
-        steps: list[tuple[Tensor | None, Tensor, Tensor]] = self._kept[key]
+                row_indices = torch.from_numpy(rows).to(device)
+                neighbours = _KthNeighbours(
+                    rows=None if rows.size == self.rows else row_indices,
+                    indices=torch.from_numpy(self._index[entries]).to(device),
+                    weights=weight.to(device),
+                )
+                self._kept[key].append(neighbours)
+        steps: list[_KthNeighbours] = self._kept[key]
         return steps
 
 
@@ -202,6 +225,7 @@ def _flat(tensor: Tensor) -> bool:
 
 
 def _as_rows(tensor: Tensor) -> tuple[Any, int]:
+    """Return a one-dimensional NumPy view of a matrix's memory, and the stride between its rows."""
     stride = tensor.stride(0)
     rows, columns = tensor.shape  # calling len() on the tensor would take longer than the rest of this function
     if stride == columns:
@@ -230,6 +254,7 @@ def gpu_kernel(device: torch.device, dtype: torch.dtype) -> ModuleType | None:
 
 
 def _trial(kernels: ModuleType | None, device: torch.device, dtype: torch.dtype) -> list[Tensor]:
+    """Mix a small fixed input with the Triton kernel, or with PyTorch's operations if `kernels` is None."""
     values = torch.from_numpy(np.random.default_rng(0).standard_normal((5, 1500), np.float32)).to(device, dtype)
     operator = MixingOperator(3, [0, 2, 2, 4], [1, 3, 0, 4], [0.3, 0.5, 0.1, 0.7])
     if kernels is None:

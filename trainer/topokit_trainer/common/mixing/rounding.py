@@ -57,7 +57,9 @@ class Bfloat16(Rounding):
 
     def encode(self, x: Tensor) -> Tensor:
         """Return a rounded copy."""
-        return x.clone() if x.element_size() <= 2 else x.bfloat16()
+        if x.element_size() <= 2:
+            return x.clone()
+        return x.bfloat16()
 
     def mix_(self, plan: RoundPlan, target: Tensor, received: Tensor | None, own: Tensor) -> None:
         """Add (W - I) Q(x) to `target`. Blocks are widened first, for the kernels and for a float64 target."""
@@ -91,7 +93,8 @@ class Exponents(Rounding):
 
     def encode(self, x: Tensor) -> Tensor:
         """Return the sum and the exponents of each row."""
-        messages = x.new_zeros((len(x), 1 + -(-self._columns // 4)), dtype=torch.float32)
+        code_floats = -(-self._columns // 4)  # a float32 holds four codes
+        messages = x.new_zeros((len(x), 1 + code_floats), dtype=torch.float32)
         for rows, sums in row_blocks(x, messages[:, 0]):
             sums.copy_(rows.sum(1, dtype=torch.float32))
         for columns in _column_blocks(x):
@@ -121,7 +124,8 @@ def _column_blocks(stack: Tensor) -> list[slice]:
 
 def _scratch_columns(stack: Tensor) -> int:
     """Return the number of columns to decode at a time."""
-    return max((SCRATCH if stack.device.type == "cpu" else GPU_SCRATCH) // len(stack), GROUP)
+    scratch_values = SCRATCH if stack.device.type == "cpu" else GPU_SCRATCH
+    return max(scratch_values // len(stack), GROUP)
 
 
 class Block(NamedTuple):
@@ -154,12 +158,17 @@ class Int8(Rounding):
     def __init__(self, stack: Tensor, parameters: Iterable[slice]) -> None:
         self._columns = stack.shape[1]
         self._dtype = stack.dtype
-        cuts = sorted({0, self._columns, *(end for each in parameters for end in (each.start, each.stop))})
-        bounds = np.concatenate([*(np.arange(start, stop, GROUP) for start, stop in pairwise(cuts)), cuts[-1:]])
+        parameter_ends = {0, self._columns}
+        for columns in parameters:
+            parameter_ends.update((columns.start, columns.stop))
+        cuts = sorted(parameter_ends)
+        group_starts = [np.arange(start, stop, GROUP) for start, stop in pairwise(cuts)]
+        bounds = np.concatenate([*group_starts, cuts[-1:]])
         self._bounds = to_device(torch.from_numpy(bounds), stack.device)
         self._head = 2 * (len(bounds) - 1)
-        has_kernels = stack.is_cpu and stack.dtype != torch.float64 and cpu_kernels()
-        self._kernels = import_module("topokit_trainer.common.mixing.int8_kernels") if has_kernels else None
+        self._kernels: ModuleType | None = None
+        if stack.is_cpu and stack.dtype != torch.float64 and cpu_kernels():
+            self._kernels = import_module("topokit_trainer.common.mixing.int8_kernels")
         self._blocks = _blocks_of(bounds, self._block_columns(stack) // GROUP)
 
     @cached_property
@@ -185,7 +194,8 @@ class Int8(Rounding):
 
     def encode(self, x: Tensor) -> Tensor:
         """Return the grids and the codes of each row."""
-        messages = x.new_empty((len(x), self._head + -(-self._columns // 4)), dtype=torch.float32)
+        code_floats = -(-self._columns // 4)  # a float32 holds four codes
+        messages = x.new_empty((len(x), self._head + code_floats), dtype=torch.float32)
         if self._columns % 4:
             messages[:, -1:].zero_()  # some bytes are unused, but equal rows must give equal messages
         if self._gpu_kernels is not None and self._gpu_kernels.encode(x, messages, self._bounds):
@@ -203,6 +213,7 @@ class Int8(Rounding):
         return 2 * block.groups.start, 4 * self._head + block.columns.start
 
     def _encode_block(self, x: Tensor, block: Block, grids: Tensor, codes: Tensor) -> None:
+        """Encode with PyTorch's operations: pad all groups to full length, encode them, and drop the padding."""
         bounds = self._bounds_of(block)
         columns = bounds[:-1, None] + torch.arange(GROUP, device=x.device, dtype=torch.int32)
         last = bounds[1:, None] - 1
@@ -281,6 +292,7 @@ def _blocks_of(bounds: NDArray[np.int64], groups: int) -> list[Block]:
 
 
 def _trial(kernels: ModuleType | None, device: torch.device, dtype: torch.dtype) -> list[Tensor]:
+    """Encode and mix a small fixed input with outliers, zeros and a NaN."""
     values = np.random.default_rng(0).standard_normal((3, 999), np.float32)
     values[:, 0] = -10000
     values[0, 300:] = 0
@@ -305,4 +317,8 @@ def roundings_of(
         return None
     if message_dtype == "bfloat16":
         return [Bfloat16()] * len(stacks)
-    return [Int8(stack, [columns for index, columns in places if index == k]) for k, stack in enumerate(stacks)]
+    roundings: list[Rounding] = []
+    for stack_index, stack in enumerate(stacks):
+        parameters = [columns for index, columns in places if index == stack_index]
+        roundings.append(Int8(stack, parameters))
+    return roundings

@@ -38,15 +38,20 @@ class Route:
         arrives : ndarray
             For each row that could be received, ordered by rank, whether it is sent.
         """
-        sends = {peer: place[rows][place[rows] >= 0] for peer, rows in self.sends.items()}
-        receives, start = {}, 0
+        sends = {}
+        for peer, rows in self.sends.items():
+            indices = place[rows]
+            sent_rows = indices[indices >= 0]
+            if len(sent_rows):
+                sends[peer] = sent_rows
+        receives = {}
+        start = 0
         for peer, rows in sorted(self.receives.items()):
-            receives[peer] = rows[arrives[start : start + len(rows)]]
+            received_rows = rows[arrives[start : start + len(rows)]]
+            if len(received_rows):
+                receives[peer] = received_rows
             start += len(rows)
-        return Route(
-            {peer: rows for peer, rows in sends.items() if len(rows)},
-            {peer: rows for peer, rows in receives.items() if len(rows)},
-        )
+        return Route(sends, receives)
 
 
 @dataclass(frozen=True)
@@ -78,7 +83,8 @@ class RoundPlan:
 
     def mix_(self, x: Tensor, received: Tensor | None = None, start: Tensor | None = None) -> None:
         """Add W s - s to the local rows, where s is `start` (the values at the round's start) or `x` itself."""
-        start = x if start is None else start
+        if start is None:
+            start = x
         if self.gain is None:
             self.operator.mix_(x, received, start)
             return
@@ -100,17 +106,23 @@ def plan_round(matrix: MixingMatrix, world: World, copies: int = 1) -> RoundPlan
     rank = world.rank
     split = world.split(matrix.nodes // copies)
     copy, node = np.divmod(np.arange(matrix.nodes), split.nodes)
+    # For each row of the matrix: the rank that holds it, and its index among the rows of that rank.
     rank_of = split.rank_of[node]
     row_of = copy * split.sizes[rank_of] + split.row_of[node]
     rows = copies * len(split.nodes_of(rank))
+
     target, source, weight = off_diagonal(matrix)
     route, index = route_rows(rank, rank_of[source], row_of[source], rank_of[target], rows)
     mine = rank_of[target] == rank
     indptr = np.searchsorted(row_of[target[mine]], np.arange(rows + 1))
     operator = MixingOperator(rows, indptr, index, weight[mine])
+
     gain = np.bincount(matrix.target, weights=matrix.weight, minlength=matrix.nodes) - 1
-    stochastic = np.abs(gain).max() < 1e-9  # allow for rounding errors, and for the tolerance of a schedule's weights
-    local_gain = None if stochastic else torch.from_numpy(gain[rank_of == rank]).unsqueeze(1)
+    # Allow for rounding errors, and for the tolerance of a schedule's weights.
+    is_row_stochastic = np.abs(gain).max() < 1e-9
+    local_gain = None
+    if not is_row_stochastic:
+        local_gain = torch.from_numpy(gain[rank_of == rank]).unsqueeze(1)
     return RoundPlan(operator, route, traffic(matrix, copies).messages, local_gain)
 
 
@@ -127,25 +139,31 @@ def route_rows(rank: int, leaves: IntArray, row: IntArray, arrives: IntArray, ro
 
     Parameters
     ----------
-    leaves : ndarray
+    source_rank : ndarray
         The rank that holds the row.
     row : ndarray
         The row's index on that rank.
-    arrives : ndarray
+    target_rank : ndarray
         The rank that needs the row.
     rows : int
         The number of local rows. Received rows are indexed after them.
     """
-    away, width = leaves != arrives, int(row.max(initial=0)) + 1
-    going, coming = away & (leaves == rank), away & (arrives == rank)
-    number = leaves * width + row
-    arriving = np.unique(number[coming])
-    route = Route(
-        {peer: np.unique(row[going & (arrives == peer)]) for peer in np.unique(arrives[going]).tolist()},
-        {peer: arriving[arriving // width == peer] % width for peer in np.unique(leaves[coming]).tolist()},
-    )
-    place = np.where(coming, rows + np.searchsorted(arriving, number), row)
-    return route, place[arrives == rank]
+    crosses_ranks = leaves != arrives
+    is_outgoing = crosses_ranks & (leaves == rank)
+    is_incoming = crosses_ranks & (arrives == rank)
+    # One integer identifies a row among all ranks. Sorting these orders the rows by rank, as they are received.
+    ids_per_rank = int(row.max(initial=0)) + 1
+    row_ids = leaves * ids_per_rank + row
+    incoming_ids = np.unique(row_ids[is_incoming])
+
+    sends = {}
+    for peer in np.unique(arrives[is_outgoing]).tolist():
+        sends[peer] = np.unique(row[is_outgoing & (arrives == peer)])
+    receives = {}
+    for peer in np.unique(leaves[is_incoming]).tolist():
+        receives[peer] = incoming_ids[incoming_ids // ids_per_rank == peer] % ids_per_rank
+    local_index = np.where(is_incoming, rows + np.searchsorted(incoming_ids, row_ids), row)
+    return Route(sends, receives), local_index[arrives == rank]
 
 
 class RoundPlans:
@@ -154,15 +172,27 @@ class RoundPlans:
     def __init__(
         self, matrix: Callable[[int], MixingMatrix], period: int | None, world: World, copies: int = 1
     ) -> None:
-        self._matrix, self._period, self._world, self._copies = matrix, period, world, copies
+        self._matrix = matrix
+        self._period = period
+        self._world = world
+        self._copies = copies
         # Random rounds do not repeat, so cache only the latest and the upcoming ones.
-        self._kept = lru_cache(1 + EARLY_ROUNDS if period is None else None)(self._make)
+        cache_size = 1 + EARLY_ROUNDS if period is None else None
+        self._kept = lru_cache(cache_size)(self._make)
 
     def __call__(self, round_number: int) -> RoundPlan:
         """Return the plan of a round."""
-        return self._kept(round_number if self._period is None else round_number % self._period)
+        if self._period is None:
+            return self._kept(round_number)
+        return self._kept(round_number % self._period)
 
     def _make(self, place: int) -> RoundPlan:
         plan = plan_round(self._matrix(place), self._world, self._copies)
-        plan = replace(plan, upcoming=lambda: (self(place + 1 + k).route for k in range(EARLY_ROUNDS)))
-        return plan if plan.gain is None else replace(plan, gain=plan.gain.to(self._world.device))
+
+        def upcoming_routes() -> Iterable[Route]:
+            return (self(place + 1 + k).route for k in range(EARLY_ROUNDS))
+
+        plan = replace(plan, upcoming=upcoming_routes)
+        if plan.gain is not None:
+            plan = replace(plan, gain=plan.gain.to(self._world.device))
+        return plan
