@@ -24,7 +24,9 @@ def make_compressor(text: str, option: str = "--compressor") -> CompressorFactor
 
 
 def _made(stages: Sequence[Stage], shape: Sequence[int], dtype: torch.dtype) -> Compressor:
-    first, values = stages[0], partial(_made, stages[1:] or [Stage("identity")])
+    first = stages[0]
+    value_stages = stages[1:] or [Stage("identity")]
+    values = partial(_made, value_stages)
     if first.name == "top-k":
         return TopK(shape, dtype, first.numbers[0], values)
     if first.name == "rand-k":
@@ -39,4 +41,6 @@ def _made(stages: Sequence[Stage], shape: Sequence[int], dtype: torch.dtype) -> 
         return Sign(shape, dtype)
     if first.name == "fp16":
         return ScaledHalf(shape, dtype)
-    return Cast(shape, dtype, torch.bfloat16 if first.name == "bf16" else dtype)
+    if first.name == "bf16":
+        return Cast(shape, dtype, torch.bfloat16)
+    return Cast(shape, dtype, dtype)

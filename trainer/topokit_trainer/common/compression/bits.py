@@ -30,13 +30,17 @@ def numbers_of(packed: Tensor, dtype: torch.dtype) -> Tensor:
 def pack_signs(x: Tensor) -> Tensor:
     """Pack one bit per value, set if the value is negative. For m values per row, the shape is (rows, ceil(m / 8))."""
     # NumPy's comparison is several times faster than PyTorch's.
-    return pack_bits(torch.from_numpy(x.numpy() < 0) if on_cpu(x) and x.dtype != torch.bfloat16 else x < 0)
+    if on_cpu(x) and x.dtype != torch.bfloat16:
+        return pack_bits(torch.from_numpy(x.numpy() < 0))
+    return pack_bits(x < 0)
 
 
 def signs_of(bits: Tensor) -> Tensor:
     """Return an int8 tensor that is -1 where a bit is set, and 1 elsewhere."""
     numbers = bits.view(torch.int8)
-    return torch.from_numpy(1 - 2 * numbers.numpy()) if on_cpu(bits) else torch.rsub(numbers, 1, alpha=2)
+    if on_cpu(bits):
+        return torch.from_numpy(1 - 2 * numbers.numpy())
+    return torch.rsub(numbers, 1, alpha=2)
 
 
 def pack_bits(bits: Tensor) -> Tensor:
@@ -58,7 +62,8 @@ def unpack_bits(packed: Tensor, count: int) -> Tensor:
 
 def in_groups(x: Tensor, size: int) -> Tensor:
     """Split the last dimension into groups of `size` values. The last group is padded with zeros."""
-    if missing := -x.shape[-1] % size:
+    missing = -x.shape[-1] % size
+    if missing:
         x = torch.nn.functional.pad(x, (0, missing))
     groups: Tensor = x.unflatten(-1, (x.shape[-1] // size, size))
     return groups
@@ -124,7 +129,8 @@ def pack_places(places: Tensor, d: int) -> Tensor:
 
     P. Elias, Efficient storage and retrieval by content and address of static files, Journal of the ACM 21, 1974.
     """
-    (rows, k), device = places.shape, places.device
+    rows, k = places.shape
+    device = places.device
     size, low = position_coding(k, d)
     bits = torch.zeros((rows, size), dtype=torch.bool, device=device)
     if low is None:
@@ -142,7 +148,10 @@ def unpack_places(packed: Tensor, k: int, d: int) -> Tensor:
     if low is None:
         return places_of_ones(bits, k)
     high = places_of_ones(bits[:, k * low :], k) - torch.arange(k, device=packed.device)
-    return (high << low) | integers_of_(bits[:, : k * low].unflatten(1, (low, k))) if low else high
+    if not low:
+        return high
+    low_planes = bits[:, : k * low].unflatten(1, (low, k))
+    return (high << low) | integers_of_(low_planes)
 
 
 def places_of_ones(bits: Tensor, k: int) -> Tensor:

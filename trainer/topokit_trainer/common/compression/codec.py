@@ -74,8 +74,10 @@ class Codec:
         parts: dict[int, Tensor] = {}
         for segments, draws in self._batches(values, keys):
             first = segments[0]
-            packed = first.compressor.encode(stacked(values[first.stack], [s.columns for s in segments]), draws)
-            parts.update(zip((s.packed.start for s in segments), packed.tensor_split(len(segments)), strict=True))
+            ranges = [segment.columns for segment in segments]
+            packed = first.compressor.encode(stacked(values[first.stack], ranges), draws)
+            starts = [segment.packed.start for segment in segments]
+            parts.update(zip(starts, packed.tensor_split(len(segments)), strict=True))
         return joined([parts[segment.packed.start] for segment in self.segments], dim=1).contiguous()
 
     def decode(self, packed: Tensor, keys: Sequence[Key], like: Sequence[Tensor]) -> list[Tensor]:
@@ -104,7 +106,9 @@ class Codec:
         for group in self._alike:
             first = self.segments[group[0]]
             for numbers in batches_of(group, first.compressor.columns, stacks[first.stack]):
-                yield [self.segments[k] for k in numbers], [draw for k in numbers for draw in draws[k]]
+                segments = [self.segments[k] for k in numbers]
+                seeds = [draw for k in numbers for draw in draws[k]]
+                yield segments, seeds
 
     def draws(self, keys: Sequence[Key]) -> list[list[int]]:
         """Return a seed for each segment of each row."""
@@ -118,7 +122,8 @@ def _rows_in_batch(rows: Tensor | None, height: int, count: int) -> Tensor | Non
     """Return where `rows` of a stack with `height` rows are in a batch of `count` segments."""
     if rows is None or count == 1:
         return rows
-    return (torch.arange(0, count * height, height, device=rows.device).unsqueeze(1) + rows).flatten()
+    first_rows = torch.arange(0, count * height, height, device=rows.device)
+    return (first_rows.unsqueeze(1) + rows).flatten()
 
 
 def whole_rows(stacks: Sequence[Tensor]) -> list[Piece]:

@@ -38,8 +38,10 @@ class Compressor(ABC):
     needs_matrices: bool = False
 
     def __init__(self, shape: Sequence[int], dtype: torch.dtype) -> None:
-        self.shape, self.dtype = torch.Size(shape), dtype
-        self.columns, self._wide = self.shape.numel(), torch.promote_types(dtype, torch.float32)
+        self.shape = torch.Size(shape)
+        self.dtype = dtype
+        self.columns = self.shape.numel()
+        self._wide = torch.promote_types(dtype, torch.float32)
 
     @abstractmethod
     def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:

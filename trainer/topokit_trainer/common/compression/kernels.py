@@ -181,8 +181,10 @@ def pack_levels(
     `uniform` holds the random offsets for stochastic rounding. With None, values are rounded to the nearest level.
     `error` gets the difference between `x` and what `add_levels` decodes with `step`.
     """
-    uniform = HALVES if uniform is None else uniform
-    error = x[:0] if error is None else error
+    if uniform is None:
+        uniform = HALVES
+    if error is None:
+        error = x[:0]  # the kernel skips an empty array
     _pack(x, uniform, norms, levels, planes, np.uint64(group_size), error, np.float32(step))
 
 

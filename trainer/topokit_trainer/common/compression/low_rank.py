@@ -55,17 +55,23 @@ class LowRank(Compressor):
 
     def __init__(self, shape: Sequence[int], dtype: torch.dtype, rank: int, values: CompressorFactory) -> None:
         super().__init__(shape, dtype)
-        self.rank, self.matrix = rank, as_matrix(self.shape)
+        self.rank = rank
+        self.matrix = as_matrix(self.shape)
         whole = values(shape, dtype)
         self._factors: tuple[Compressor, Compressor] | None = None
-        self._whole, self.size, self.contraction, self.random = whole, whole.size, whole.contraction, whole.random
+        # The tensor is sent whole, unless its factors turn out to be smaller.
+        self._whole = whole
+        self.size = whole.size
+        self.contraction = whole.contraction
+        self.random = whole.random
         if min(self.matrix) <= rank:
             return
         left, right = (values((rank, side), dtype) for side in self.matrix)
         if left.size + right.size >= whole.size:
             return
         self._factors = left, right
-        self.size, self.random = left.size + right.size, True
+        self.size = left.size + right.size
+        self.random = True
         self.contraction = _contraction(rank / min(self.matrix), rank, left, right)
 
     def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:
@@ -128,7 +134,8 @@ def _contraction(share: float, rank: int, left: Compressor, right: Compressor) -
     the range of P' is then at most sqrt(1 - c) + e sqrt(c), where c is the fraction of ||X||^2 in the range of P. The
     rounding error of Q lies in the range of P', so it is orthogonal to the part of X outside that range.
     """
-    e, f = sqrt(max(1 - left.contraction, 0) * rank), sqrt(max(1 - right.contraction, 0))
+    e = sqrt(max(1 - left.contraction, 0) * rank)
+    f = sqrt(max(1 - right.contraction, 0))  # the relative rounding error of Q
     if e >= 1:
         return 0.0
     lost = 2 * e * sqrt(share * (1 - share)) + e * e * share + (f * (1 + e) / (1 - e)) ** 2

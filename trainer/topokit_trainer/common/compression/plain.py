@@ -19,7 +19,8 @@ class Cast(Compressor):
 
     def __init__(self, shape: Sequence[int], dtype: torch.dtype, kind: torch.dtype) -> None:
         super().__init__(shape, dtype)
-        self.kind, self.size = kind, self.columns * kind.itemsize
+        self.kind = kind
+        self.size = self.columns * kind.itemsize
         self.contraction = 1.0 if kind == dtype else 1 - 2.0**-16
 
     def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:
@@ -44,7 +45,8 @@ class Cast(Compressor):
 
     def _read(self, packed: Tensor) -> Tensor:
         """Return the values, without a copy if their bytes are aligned."""
-        is_aligned = not any(n % self.kind.itemsize for n in (packed.data_ptr(), packed.storage_offset()))
+        itemsize = self.kind.itemsize
+        is_aligned = packed.data_ptr() % itemsize == 0 and packed.storage_offset() % itemsize == 0
         if is_aligned and packed.stride() == (self.size, 1):
             return packed.view(self.kind).to(self.dtype)
         return self.decode(packed, ())
@@ -60,14 +62,16 @@ class ScaledHalf(Compressor):
 
     def __init__(self, shape: Sequence[int], dtype: torch.dtype) -> None:
         super().__init__(shape, dtype)
-        self.size, self.contraction = 4 + 2 * self.columns, 1.0 if dtype == torch.float16 else 1 - 2.0**-22
+        self.size = 4 + 2 * self.columns
+        self.contraction = 1.0 if dtype == torch.float16 else 1 - 2.0**-22
 
     def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:
         """Return the bytes of each row's scaling exponent, followed by its scaled float16 values."""
         largest = x.abs().amax(dim=1, keepdim=True).to(self._wide)
         exponents = torch.frexp(torch.where(largest.isfinite(), largest, 1.0))[1] - 15
         # 2^e must be a normal number. This limits the scaling only for rows of (nearly) subnormal values.
-        exponents = exponents.clamp(min=-1022 if self._wide == torch.float64 else -126)
+        min_exponent = -1022 if self._wide == torch.float64 else -126
+        exponents = exponents.clamp(min=min_exponent)
         packed = torch.empty((len(x), self.size), dtype=torch.uint8, device=x.device)
         packed[:, :4] = bytes_of(exponents.to(torch.int32))
         packed[:, 4:].view(torch.float16).copy_(x.to(self._wide) * _power(-exponents, self._wide))

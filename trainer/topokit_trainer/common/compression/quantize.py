@@ -83,7 +83,8 @@ class Quantize(Compressor):
 
     def __init__(self, shape: Sequence[int], dtype: torch.dtype, levels: int, group_size: int = 1024) -> None:
         super().__init__(shape, dtype)
-        self.levels, self.group_size = levels, min(group_size, self.columns)
+        self.levels = levels
+        self.group_size = min(group_size, self.columns)
         self.tau = 1 + min(self.group_size / levels**2, sqrt(self.group_size) / levels)
         self.contraction = 1 / self.tau
         self._bits = levels.bit_length()  # = ceil(log2(s + 1))
@@ -182,7 +183,8 @@ class Quantize(Compressor):
     ) -> None:
         targets = target.numpy()
         messages = packed.numpy()
-        for row, data in zip(range(len(messages)) if rows is None else rows.tolist(), messages, strict=True):
+        target_rows = range(len(messages)) if rows is None else rows.tolist()
+        for row, data in zip(target_rows, messages, strict=True):
             norms = data[: self._head].copy().view(np.float32)  # copying aligns the bytes
             kernels.add_levels(
                 targets[row], self._planes(data), norms, self._step, self.group_size, overwrite=overwrite
@@ -193,8 +195,10 @@ class Quantize(Compressor):
 
         The kernels store a level and its sign in one byte, so levels can have at most 7 bits.
         """
-        is_long = on_cpu(x) and self.columns > LONG
-        if not (is_long and self.dtype == torch.float32 and x.stride(1) == 1 and self._bits <= 7 and cpu_kernels()):
+        if not on_cpu(x) or self.columns <= LONG:
+            return None
+        is_supported = self.dtype == torch.float32 and x.stride(1) == 1 and self._bits <= 7
+        if not is_supported or not cpu_kernels():
             return None
         import topokit_trainer.common.compression.kernels as kernels
 
@@ -212,7 +216,8 @@ class Integers(Quantize):
 
     def __init__(self, shape: Sequence[int], dtype: torch.dtype, bits: int, group_size: int = 64) -> None:
         super().__init__(shape, dtype, 2 ** (bits - 1) - 1, group_size)
-        self.tau, self.contraction = 1.0, 1 / (1 + (self.group_size - 1) / (4 * self.levels**2))
+        self.tau = 1.0
+        self.contraction = 1 / (1 + (self.group_size - 1) / (4 * self.levels**2))
 
     def _offsets(self, draws: Sequence[int], device: torch.device) -> Tensor | float:
         return 0.5
@@ -236,12 +241,15 @@ class Sign(Compressor):
     def __init__(self, shape: Sequence[int], dtype: torch.dtype) -> None:
         super().__init__(shape, dtype)
         self._head = self._wide.itemsize
-        self.size, self.contraction = self._head + -(-self.columns // 8), 1 / self.columns
+        sign_bytes = -(-self.columns // 8)
+        self.size = self._head + sign_bytes
+        self.contraction = 1 / self.columns
 
     def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:
         """Return the mean absolute value, and a bit for each sign."""
         # Sum fixed chunks, each in one thread, so that the result does not depend on the number of rows or threads.
-        parts = x.abs().split((1 << 14) if on_cpu(x) else self.columns, dim=1)
+        chunk_columns = (1 << 14) if on_cpu(x) else self.columns
+        parts = x.abs().split(chunk_columns, dim=1)
         total = torch.stack([part.sum(dim=1, dtype=self._wide) for part in parts], dim=1).sum(dim=1, keepdim=True)
         return torch.cat([bytes_of(total / self.columns), pack_signs(x)], dim=1)
 

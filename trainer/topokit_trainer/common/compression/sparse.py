@@ -46,7 +46,8 @@ class Sparse(Compressor):
         """Add the values at their positions, without touching the other entries."""
         places, values = self._decode(packed, draws)
         if on_cpu(target) and self.kept > (1 << 10):  # long rows are added one by one
-            for number, row in enumerate(range(len(packed)) if rows is None else rows.tolist()):
+            target_rows = range(len(packed)) if rows is None else rows.tolist()
+            for number, row in enumerate(target_rows):
                 target[row].index_add_(0, places[number], values[number])
             return
         if rows is None:
@@ -81,7 +82,9 @@ class TopK(Sparse):
     def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:
         """Return the positions, followed by the values."""
         places = largest_places(x, self.kept)
-        return torch.cat([pack_places(places, self.columns), self.values.encode(x.gather(1, places), draws)], dim=1)
+        position_bytes = pack_places(places, self.columns)
+        value_bytes = self.values.encode(x.gather(1, places), draws)
+        return torch.cat([position_bytes, value_bytes], dim=1)
 
     def _decode(self, packed: Tensor, draws: Sequence[int]) -> tuple[Tensor, Tensor]:
         places = unpack_places(packed[:, : self._head], self.kept, self.columns)
@@ -102,16 +105,25 @@ class RandK(Sparse):
     def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:
         """Return the values at the drawn positions."""
         self._known = {draw: drawn_places(draw, self.kept, self.columns) for draw in set(draws)}
-        return self.values.encode(x.gather(1, self._places([self._known[draw] for draw in draws], x.device)), draws)
+        drawn = [self._known[draw] for draw in draws]
+        selected = x.gather(1, self._places(drawn, x.device))
+        return self.values.encode(selected, draws)
 
     def _decode(self, packed: Tensor, draws: Sequence[int]) -> tuple[Tensor, Tensor]:
         # Reuse the positions from `encode`: the sender decodes its own message next, with the same seeds.
-        known, self._known = self._known, {}
-        drawn = [known[draw] if draw in known else drawn_places(draw, self.kept, self.columns) for draw in draws]
+        known = self._known
+        self._known = {}
+        drawn = []
+        for draw in draws:
+            if draw in known:
+                drawn.append(known[draw])
+            else:
+                drawn.append(drawn_places(draw, self.kept, self.columns))
         return self._places(drawn, packed.device), self.values.decode(packed, draws)
 
     def _places(self, drawn: list[NDArray[np.int64]], device: torch.device) -> Tensor:
-        return to_device(torch.from_numpy(np.array(drawn, dtype=np.int64).reshape(len(drawn), self.kept)), device)
+        positions = np.array(drawn, dtype=np.int64).reshape(len(drawn), self.kept)
+        return to_device(torch.from_numpy(positions), device)
 
 
 def drawn_places(draw: int, k: int, d: int) -> NDArray[np.int64]:
@@ -126,7 +138,9 @@ def drawn_places(draw: int, k: int, d: int) -> NDArray[np.int64]:
     while missing:
         found[generator.integers(d, size=missing)] = True
         missing = fewer - int(np.count_nonzero(found))
-    return np.flatnonzero(found if fewer == k else ~found)
+    if fewer == k:
+        return np.flatnonzero(found)
+    return np.flatnonzero(~found)
 
 
 def largest_places(x: Tensor, k: int) -> Tensor:
@@ -147,7 +161,8 @@ def largest_places(x: Tensor, k: int) -> Tensor:
 def _largest_anywhere(bits: Tensor, k: int) -> Tensor:
     sizes = bits & torch.iinfo(bits.dtype).max
     least = sizes.topk(k, dim=1, sorted=False).values.amin(dim=1, keepdim=True)
-    above, equal = sizes > least, sizes == least
+    above = sizes > least
+    equal = sizes == least
     missing = k - above.sum(dim=1, keepdim=True)
     chosen = above | (equal & (equal.cumsum(dim=1) <= missing))
     return places_of_ones(chosen, k)
@@ -171,14 +186,17 @@ def _candidates(bits: NDArray[np.signedinteger], k: int) -> NDArray[np.int64] | 
 
     Return the positions of at least k candidates, or None if sampling does not help.
     """
-    d, top = bits.size, np.iinfo(bits.dtype).max
+    d = bits.size
+    top = np.iinfo(bits.dtype).max
     if d <= (1 << 18) or 4 * k > d:  # sampling would not save time
         return None
     expected = SAMPLE * k / d
     rank = ceil(expected + 4 * sqrt(expected) + 4)
     least = np.partition(bits[_sample(d)] & top, -rank)[-rank]
     chosen = (bits & top) >= least
-    return np.flatnonzero(chosen) if k <= np.count_nonzero(chosen) < d // 2 else None
+    if k <= np.count_nonzero(chosen) < d // 2:
+        return np.flatnonzero(chosen)
+    return None
 
 
 def _sample(d: int) -> NDArray[np.int64]:

@@ -57,7 +57,9 @@ class SparseCodec:
 
     def __init__(self, pieces: Sequence[Piece], density: float, bits: int, merges_pairs: bool = False) -> None:
         by_stack = grouped((piece for piece in pieces if piece.shape.numel()), lambda piece: piece.stack)
-        self._codes = {tensors[0].stack: _StackCode(tensors, density, bits, merges_pairs) for tensors in by_stack}
+        self._codes: dict[int, _StackCode] = {}
+        for tensors in by_stack:
+            self._codes[tensors[0].stack] = _StackCode(tensors, density, bits, merges_pairs)
         self.size = sum(code.size for code in self._codes.values())
 
     @torch.no_grad()
@@ -165,7 +167,8 @@ def quantize(
     """
     count = 1 << bits
     sizes = np.bincount(tensor_of, minlength=tensors)
-    divisors = np.maximum(sizes - 1, 1 if merges_pairs else 2)
+    min_divisor = 1 if merges_pairs else 2  # with 2, the deviation of two values is half their distance
+    divisors = np.maximum(sizes - 1, min_divisor)
     with np.errstate(over="ignore", invalid="ignore"):  # diverging float64 weights can overflow here
         centered = values - _means(values, tensor_of, tensors)[tensor_of]
         deviations = np.sqrt(np.bincount(tensor_of, centered**2, tensors) / divisors)

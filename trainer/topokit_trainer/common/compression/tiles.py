@@ -86,14 +86,20 @@ def tiling_of(shape: tuple[int, ...], density: float) -> Tiling:
     """
     sides = [side for side in shape if side > 1]
     is_matrix = len(sides) > 1
-    rows = sides[0] if is_matrix else 1
+    if is_matrix:
+        rows = sides[0]
+        tile_width = SIDE
+    else:
+        rows = 1
+        tile_width = SIDE**2
     columns = prod(sides) // rows
     exact_density = Fraction(str(density))  # in floating point, 0.07 * 100 is slightly more than 7
     regions = []
     for row_span, height in _spans(rows, SIDE, most_tiles=max(1, BAND // (SIDE * columns))):
-        for column_span, width in _spans(columns, SIDE if is_matrix else SIDE**2, most_tiles=BAND // SIDE**2):
+        for column_span, width in _spans(columns, tile_width, most_tiles=BAND // SIDE**2):
             regions.append(Region(row_span, column_span, height, width, ceil(exact_density * height * width)))
-    return Tiling((rows, columns), tuple(regions), sum(region.tiles * region.kept for region in regions))
+    capacity = sum(region.tiles * region.kept for region in regions)
+    return Tiling((rows, columns), tuple(regions), capacity)
 
 
 def _spans(length: int, side: int, most_tiles: int) -> Iterator[tuple[slice, int]]:

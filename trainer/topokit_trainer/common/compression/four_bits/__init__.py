@@ -32,7 +32,8 @@ def kernels_for(device: torch.device, dtype: torch.dtype) -> ModuleType:
     """Return the fastest implementation that works for gradients of a dtype on a device."""
     if device.type == "cpu" and operators.cpu_kernels():
         return import_module(f"{__name__}.cpu_kernels")
-    return checked_kernels(f"{__name__}.gpu_kernels", _trial, device, dtype, "4-bit compression") or operations
+    gpu_kernels = checked_kernels(f"{__name__}.gpu_kernels", _trial, device, dtype, "4-bit compression")
+    return gpu_kernels or operations
 
 
 def _trial(kernels: ModuleType | None, device: torch.device, dtype: torch.dtype) -> list[Tensor]:

@@ -27,17 +27,23 @@ class FourBits(Compressor):
         """Return the messages of each row's tiles."""
         values = x.float().contiguous().view(-1)
         packed = x.new_empty((len(x), self.size), dtype=torch.uint8)
-        kernels_for(x.device, values.dtype).encode(values, torch.zeros_like(values), packed.view(-1), self._batch(x))
+        kernels = kernels_for(x.device, values.dtype)
+        kernels.encode(values, torch.zeros_like(values), packed.view(-1), self._batch(x))
         return packed
 
     def decode(self, packed: Tensor, draws: Sequence[int]) -> Tensor:
         """Return the values of each row's tiles."""
         x = packed.new_empty((len(packed), self.columns), dtype=torch.float32)
-        kernels_for(x.device, x.dtype).decode(x.view(-1), packed.contiguous().view(-1), self._batch(x), 1.0)
+        kernels = kernels_for(x.device, x.dtype)
+        kernels.decode(x.view(-1), packed.contiguous().view(-1), self._batch(x), 1.0)
         return x.to(self.dtype)
 
     def _batch(self, x: Tensor) -> Batch:
-        return Batch([Run(moved(self._tiles, row * self.columns), row * self.size) for row in range(len(x))], x.device)
+        runs = []
+        for row in range(len(x)):
+            tiles = moved(self._tiles, row * self.columns)
+            runs.append(Run(tiles, position=row * self.size))
+        return Batch(runs, x.device)
 
 
 def four_bit_codec(matrices: Sequence[Sequence[Matrix]], dtypes: Sequence[torch.dtype]) -> Codec:

@@ -28,13 +28,18 @@ SIDE = 64
 LEVELS = 7
 ZERO_CODE = 8
 UNIT_BYTES = 4
-POSITION, SOURCES = 4, 5  # the further columns of `Batch.table`
+# The further columns of a batch's table.
+POSITION = 4
+SOURCES = 5
 TINY = 2.0**-120  # replaces a smaller c_j, whose inverse could overflow
-THIN, LARGE = 8, 1 << 16  # a side and a number of values; see `_in_rows`
+# A matrix with a shorter side and with more values than these is reshaped; see `_in_rows`.
+THIN = 8
+LARGE = 1 << 16
 MOST_PADDED = 12_000  # tiles at a time in `operations`, where even a thin one takes 130 kB of temporary memory
 
 # Zero, and the 255 largest numbers up to 1 that have three bits of mantissa. They span a factor of 4e9.
-TOP_SCALE, SCALE_SHIFT = 255, 20
+TOP_SCALE = 255
+SCALE_SHIFT = 20
 SCALE_BASE = 0x3F800000 - (TOP_SCALE << SCALE_SHIFT)
 SCALES = np.array([0, *(SCALE_BASE + (k << SCALE_SHIFT) for k in range(1, TOP_SCALE + 1))], np.int32).view(np.float32)
 
@@ -48,7 +53,8 @@ def matrices_of(parameter: Tensor) -> list[Matrix]:
     [[(1, 10)], [(32, 144)], [(800, 200)], [(1428, 63), (1, 39)]]
     """
     size = parameter.numel()
-    sides = [side for _, side in sorted(zip(parameter.stride(), parameter.shape, strict=True)) if side > 1]
+    by_stride = sorted(zip(parameter.stride(), parameter.shape, strict=True))
+    sides = [side for _, side in by_stride if side > 1]
     columns = sides[0] if sides else 1
     for side in sides[1:-1]:
         if columns < SIDE:
@@ -60,8 +66,13 @@ def _in_rows(size: int, columns: int) -> list[Matrix]:
     """Return `size` values as whole rows of `columns` values, and the rest."""
     # A vector has a scale for each value, which triples its bytes. Large, thin tensors therefore get other rows.
     if size > LARGE and min(columns, size // columns) < THIN:
-        columns = SIDE // columns * columns if columns < THIN else SIDE
-    return [matrix for matrix in [(size // columns, columns), (1, size % columns)] if all(matrix)]
+        if columns < THIN:
+            columns = SIDE // columns * columns
+        else:
+            columns = SIDE
+    whole_rows = (size // columns, columns)
+    rest = (1, size % columns)
+    return [matrix for matrix in (whole_rows, rest) if all(matrix)]
 
 
 def matrices_within(tensors: Iterable[tuple[int, Tensor]], width: int) -> Iterator[Matrix]:
@@ -94,7 +105,9 @@ def blocks_of(matrices: Sequence[Matrix], size: int) -> Iterator[list[Matrix]]:
     start = 0
     for rows, columns in matrices:
         for row in range(0, rows, SIDE):
-            blocks[(start + row * columns) * count // total].append((min(SIDE, rows - row), columns))
+            block_index = (start + row * columns) * count // total
+            height = min(SIDE, rows - row)
+            blocks[block_index].append((height, columns))
         start += rows * columns
     return filter(None, blocks)
 
@@ -104,11 +117,11 @@ def tiles_of(matrices: Iterable[Matrix]) -> IntArray:
     tiles = []
     start = 0
     for rows, columns in matrices:
-        tiles += [
-            (start + row * columns + column, columns, min(SIDE, rows - row), min(SIDE, columns - column))
-            for row in range(0, rows, SIDE)
-            for column in range(0, columns, SIDE)
-        ]
+        for row in range(0, rows, SIDE):
+            height = min(SIDE, rows - row)
+            for column in range(0, columns, SIDE):
+                width = min(SIDE, columns - column)
+                tiles.append((start + row * columns + column, columns, height, width))
         start += rows * columns
     return np.array(tiles, dtype=np.int64)
 
@@ -178,7 +191,8 @@ class Batch:
         for tiles, position, sources in runs:
             sizes = message_bytes(tiles)
             positions = np.add.outer(sizes.cumsum() - sizes, [position, *sources])
-            tables.append(np.hstack([tiles, positions, np.full((len(tiles), most - len(sources)), -1)]))
+            missing_sources = np.full((len(tiles), most - len(sources)), -1)
+            tables.append(np.hstack([tiles, positions, missing_sources]))
         self.table = to_device(torch.from_numpy(np.vstack(tables)).contiguous(), device)
 
     @cached_property
