@@ -30,7 +30,8 @@ def are_close(before: Tensor | Sequence[float], now: Tensor | Sequence[float]) -
     >>> are_close(x, x + 0.05 - 0.05), are_close(x, x.bfloat16()), are_close(x, x + 1e-4)
     (True, True, False)
     """
-    old, new = (torch.as_tensor(each, dtype=torch.float32, device="cpu").nan_to_num() for each in (before, now))
+    old = torch.as_tensor(before, dtype=torch.float32, device="cpu").nan_to_num()
+    new = torch.as_tensor(now, dtype=torch.float32, device="cpu").nan_to_num()
     precision = torch.full_like(new, FINEST)
     for dtype in (torch.float16, torch.bfloat16):
         precision[new.to(dtype) == new] = torch.finfo(dtype).eps
@@ -56,7 +57,8 @@ class BlockSums(NamedTuple):
         """Summarize a tensor, or this rank's shard of it, on the CPU."""
         values = real_values(tensor).reshape(-1)
         factors = torch.arange(BLOCK, dtype=torch.float32, device="cpu").cos()  # so that the order counts
-        sums, norms = [], []
+        sums = []
+        norms = []
         for piece in values.split(PIECE):
             finite = piece.cpu().float().nan_to_num(0, 0, 0)
             blocks = functional.pad(finite, (0, -len(piece) % BLOCK)).view(-1, BLOCK)

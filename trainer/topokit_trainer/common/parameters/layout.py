@@ -75,16 +75,22 @@ class Roles:
 
     def __init__(self, model: nn.Module | None) -> None:
         self._known = model is not None
-        self._embeddings = set() if model is None else embeddings_of(model)
-        modules = [] if model is None else model.modules()
-        self._convolutions = {p for module in modules if isinstance(module, CONVOLUTIONS) for p in module.parameters()}
+        self._embeddings: set[Tensor] = set()
+        self._convolutions: set[Tensor] = set()
+        if model is not None:
+            self._embeddings = embeddings_of(model)
+            for module in model.modules():
+                if isinstance(module, CONVOLUTIONS):
+                    self._convolutions.update(module.parameters())
 
     def entry(self, parameter: Any, stack: int, columns: slice, local: Tensor) -> ParameterEntry:
         """Return the `ParameterEntry` that describes a parameter's location in the stacks."""
-        ranks = parameter.device_mesh.size() if hasattr(parameter, "placements") else 1
-        return ParameterEntry(
-            parameter, stack, columns, local, self._matrices(parameter), ceil(parameter.numel() / ranks)
-        )
+        ranks = 1
+        if hasattr(parameter, "placements"):
+            ranks = parameter.device_mesh.size()
+        matrices = self._matrices(parameter)
+        size = ceil(parameter.numel() / ranks)
+        return ParameterEntry(parameter, stack, columns, local, matrices, size)
 
     def _matrices(self, parameter: Any) -> int:
         shape = parameter.shape
@@ -92,8 +98,13 @@ class Roles:
             return 0
         if len(shape) != 3 or min(shape) == 1:
             return 1
-        is_convolution = parameter in self._convolutions if self._known else shape[2] <= WIDEST_KERNEL
-        return 1 if is_convolution else int(shape[0])
+        if self._known:
+            is_convolution = parameter in self._convolutions
+        else:
+            is_convolution = shape[2] <= WIDEST_KERNEL
+        if is_convolution:
+            return 1
+        return int(shape[0])  # stacked experts
 
 
 @dataclass(frozen=True)
@@ -122,13 +133,14 @@ class Layout:
         if count == 1:
             return [Fragment([slice(0, width) for width in widths], self, self.size)]
         if by_tensor:
-            return [_fragment_of(self.entries[first:last], len(widths)) for first, last in pairwise(self._cuts(count))]
+            cuts = self._cuts(count)
+            return [_fragment_of(self.entries[first:last], len(widths)) for first, last in pairwise(cuts)]
         starts = list(accumulate(widths, initial=0))
         found = []
         for first, last in pairwise(starts[-1] * k // count for k in range(count + 1)):
-            columns = [
-                _within(first - start, last - start, width) for start, width in zip(starts, widths, strict=False)
-            ]
+            columns = []
+            for start, width in zip(starts, widths, strict=False):
+                columns.append(_within(first - start, last - start, width))
             found.append(Fragment(columns, self.within(columns), ceil(self.size / count)))
         return found
 
@@ -153,7 +165,10 @@ class Layout:
         cuts = [0]
         for k in range(1, count):
             nearest = int(np.abs(before - before[-1] * k / count).argmin())
-            cuts.append(min(max(nearest, cuts[-1] + 1), tensors - count + k))
+            # Leave at least one tensor for this fragment, and one for each later fragment.
+            earliest = cuts[-1] + 1
+            latest = tensors - count + k
+            cuts.append(min(max(nearest, earliest), latest))
         return [*cuts, tensors]
 
 
@@ -204,7 +219,8 @@ class Fragment:
         if count <= 1:
             return [replace(self, columns=[slice(0, width) for width in widths])]
         if by_tensor:
-            return [_fragment_of(group, len(widths)) for group in _groups(self.layout.entries, BLOCK * usual // count)]
+            groups = _groups(self.layout.entries, BLOCK * usual // count)
+            return [_fragment_of(group, len(widths)) for group in groups]
         lengths = [ceil(width / count / ALIGNMENT) * ALIGNMENT for width in widths]
         found = []
         for k in range(count):
@@ -221,13 +237,14 @@ def _groups(entries: Sequence[ParameterEntry], block: int) -> Iterator[list[Para
     """Group consecutive tensors into lists of about `block` elements. A matrix larger than that is not split."""
     group: list[ParameterEntry] = []
     size = 0
-    for part in (part for entry in entries for part in entry.slices()):
-        if size >= block // 2 and size + part.size > block:
-            yield group
-            group = []
-            size = 0
-        group.append(part)
-        size += part.size
+    for entry in entries:
+        for part in entry.slices():
+            if size >= block // 2 and size + part.size > block:
+                yield group
+                group = []
+                size = 0
+            group.append(part)
+            size += part.size
     yield group
 
 
@@ -236,8 +253,11 @@ def _fragment_of(entries: Sequence[ParameterEntry], stacks: int) -> Fragment:
     shifted = []
     for stack in range(stacks):
         own = [entry for entry in entries if entry.stack == stack]
-        start = own[0].columns.start if own else 0
-        columns.append(slice(start, own[-1].columns.stop if own else 0))
+        if not own:
+            columns.append(slice(0, 0))
+            continue
+        start = own[0].columns.start
+        columns.append(slice(start, own[-1].columns.stop))
         shifted += [entry.relative_to(start) for entry in own]
     layout = Layout(shifted)
     return Fragment(columns, layout, layout.size)

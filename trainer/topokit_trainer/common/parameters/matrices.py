@@ -15,15 +15,22 @@ from topokit_trainer.common.parameters.layout import ParameterEntry
 def form_of(entry: ParameterEntry) -> Hashable:
     """Return what the parameters of a `MatrixBatch` must have in common. All ranks of a mesh get the same groups."""
     parameter = entry.parameter
-    sharding = (parameter.device_mesh, parameter.placements) if hasattr(parameter, "placements") else None
+    sharding = None
+    if hasattr(parameter, "placements"):
+        sharding = (parameter.device_mesh, parameter.placements)
     return entry.stack, entry.matrices, parameter.shape, parameter.stride(), parameter.is_complex(), sharding
 
 
 def matrix_shape(entry: ParameterEntry) -> tuple[int, int]:
     """Return the rows and columns of each of a parameter's matrices. A complex number takes two columns."""
     parameter = entry.parameter
-    rows = parameter.shape[1 if entry.matrices > 1 else 0]
-    numbers = parameter.numel() * (2 if parameter.is_complex() else 1)
+    if entry.matrices > 1:  # the first dimension counts the matrices
+        rows = parameter.shape[1]
+    else:
+        rows = parameter.shape[0]
+    numbers = parameter.numel()
+    if parameter.is_complex():
+        numbers *= 2
     return rows, numbers // (entry.matrices * rows)
 
 
@@ -46,7 +53,10 @@ class MatrixBatch:
         self._flat = stacked(stack, self._ranges)
         strides = (self._flat.stride(0), *first.local.stride())
         self._local = self._flat.as_strided((len(self._flat), *first.local.shape), strides)
-        self._whole = _gathered(self._local, self._like) if self._is_sharded else self._local
+        if self._is_sharded:
+            self._whole = _gathered(self._local, self._like)
+        else:
+            self._whole = self._local
         self.matrices = self._whole.reshape(-1, *matrix_shape(first))
 
     def write_back(self) -> None:

@@ -80,8 +80,9 @@ class ParameterRows:
         device = device or mixing_device(local_part(trained[0]).device)
         groups: dict[torch.dtype, list[nn.Parameter]] = {}
         for parameter in trained:
-            values = real_values(parameter)
-            dtype = values.dtype if masters is None else torch.promote_types(values.dtype, torch.float32)
+            dtype = real_values(parameter).dtype
+            if masters is not None:
+                dtype = torch.promote_types(dtype, torch.float32)
             groups.setdefault(dtype, []).append(parameter)
         storages = Counter(_storage_of(parameter) for parameter in trained if _is_plain(parameter))
         shares_memory = masters is None and device.type == "cpu"
@@ -109,8 +110,11 @@ class ParameterRows:
 
     def _source(self, parameter: nn.Parameter) -> Tensor:
         """Return the values of a parameter's master copy, or of the parameter itself if it has none."""
-        master = None if self._masters is None else self._masters(parameter)
-        return real_values(parameter if master is None else master)
+        if self._masters is not None:
+            master = self._masters(parameter)
+            if master is not None:
+                return real_values(master)
+        return real_values(parameter)
 
     def _apart(self) -> list[Slot]:
         """Return the slots of the parameters whose storage is outside the row."""
@@ -149,7 +153,9 @@ class ParameterRows:
         for slot in self.slots:
             stack = self.stacks[slot.stack]
             end = slot.columns.stop
-            gap = slice(end, end + -end % (ALIGNMENT // stack.element_size()))
+            aligned_columns = ALIGNMENT // stack.element_size()
+            padding = -end % aligned_columns
+            gap = slice(end, end + padding)
             gaps.append(stack[:, gap])
             values.append(sources[slot.stack][:, gap])
         copy_each_(gaps, values)
@@ -172,10 +178,13 @@ class StateRows:
 
     def _allocate(self, layout: ParameterRows) -> None:
         self.layout = layout
-        self.stacks = [
-            torch.zeros_like(x, dtype=torch.promote_types(x.dtype, torch.float32) if self._wide else None)
-            for x in layout.stacks
-        ]
+        stacks = []
+        for stack in layout.stacks:
+            dtype = stack.dtype
+            if self._wide:
+                dtype = torch.promote_types(dtype, torch.float32)
+            stacks.append(torch.zeros_like(stack, dtype=dtype))
+        self.stacks = stacks
         self.places: dict[Tensor, Tensor] = {}
         for slot in layout.slots:
             values = _own_storage(self.stacks[slot.stack][0, slot.columns])
@@ -206,13 +215,17 @@ def mixing_device(device: torch.device) -> torch.device:
 
     gloo cannot send from mps or xpu devices, and mps has no float64.
     """
-    return device if device.type in ("cpu", "cuda") else torch.device("cpu")
+    if device.type in ("cpu", "cuda"):
+        return device
+    return torch.device("cpu")
 
 
 def real_values(tensor: Tensor) -> Tensor:
     """Return the `local_part` of a tensor. Complex numbers become real pairs in an extra last dimension."""
     local = local_part(tensor)
-    return torch.view_as_real(local) if local.is_complex() else local
+    if local.is_complex():
+        return torch.view_as_real(local)
+    return local
 
 
 def sample_of(parameters: Sequence[Tensor]) -> Tensor:
@@ -221,7 +234,8 @@ def sample_of(parameters: Sequence[Tensor]) -> Tensor:
     The same positions are sampled in every call.
     """
     parts = []
-    for parameter in parameters[:: -(-len(parameters) // SAMPLED_TENSORS)]:
+    tensor_stride = -(-len(parameters) // SAMPLED_TENSORS)
+    for parameter in parameters[::tensor_stride]:
         values = real_values(parameter).reshape(-1)
         stride = len(values) // SAMPLED_VALUES | 1  # an odd stride visits different columns of a matrix
         parts.append(values[::stride])
@@ -230,8 +244,10 @@ def sample_of(parameters: Sequence[Tensor]) -> Tensor:
 
 def local_part(tensor: Tensor) -> Tensor:
     """Return this rank's shard of a distributed tensor, or the whole of an ordinary tensor."""
-    local = getattr(tensor, "to_local", None)
-    return (tensor if local is None else local()).detach()
+    to_local = getattr(tensor, "to_local", None)
+    if to_local is not None:
+        tensor = to_local()
+    return tensor.detach()
 
 
 def writable(tensor: Tensor) -> Tensor:

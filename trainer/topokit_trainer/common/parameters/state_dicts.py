@@ -31,14 +31,16 @@ def full_state_dict(model: nn.Module, without: Collection[str] = ()) -> dict[str
 
 def modules_with_extra_state(model: nn.Module) -> dict[str, nn.Module]:
     """Return the modules that define ``get_extra_state``, by name."""
-    modules = model.named_modules()
-    return {name: one for name, one in modules if type(one).get_extra_state is not nn.Module.get_extra_state}
+    default = nn.Module.get_extra_state
+    return {name: module for name, module in model.named_modules() if type(module).get_extra_state is not default}
 
 
 def _on_cpu(value: Any) -> Any:
     if not isinstance(value, Tensor):  # a module's get_extra_state() can return any object
         return deepcopy(value)
-    whole: Tensor = value.full_tensor() if hasattr(value, "full_tensor") else value
+    whole: Tensor = value
+    if hasattr(value, "full_tensor"):
+        whole = value.full_tensor()
     return whole.detach().to("cpu", copy=True).contiguous()
 
 
@@ -48,11 +50,12 @@ def write_state_dict(path: str | Path, state: dict[str, Any]) -> None:
     If safetensors cannot store the state dict, warn and use ``torch.save``, with ``.pt`` appended to the path.
     """
     safe = Path(path).suffix == ".safetensors"
-    obstacle = _obstacle_to_safetensors(state) if safe else None
-    if obstacle is not None:
-        warn(f"{path} {obstacle}; the model is saved to {path}.pt instead, which torch.load can read")
-        path = f"{path}.pt"
-        safe = False
+    if safe:
+        obstacle = _obstacle_to_safetensors(state)
+        if obstacle is not None:
+            warn(f"{path} {obstacle}; the model is saved to {path}.pt instead, which torch.load can read")
+            path = f"{path}.pt"
+            safe = False
     with replacing(path) as file:
         if safe:
             from safetensors.torch import save

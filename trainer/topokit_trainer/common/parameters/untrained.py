@@ -77,7 +77,9 @@ def _tensors_of(model: nn.Module) -> Iterator[tuple[str, nn.Module, str, Tensor]
 def _place(path: str, module: nn.Module, name: str, tensor: Tensor) -> object:
     """Return what a parameter has in common with its counterpart in a copy of the network."""
     # A codebook is often a frozen embedding, next to a trained embedding of its codes that has the same shape.
-    layer = path.rpartition(".")[2] if isinstance(module, nn.Embedding) else ""
+    layer = ""
+    if isinstance(module, nn.Embedding):
+        layer = path.rpartition(".")[2]
     # FSDP and parametrizations create a subclass for each layer, with the same name for equal layers.
     return type(module).__name__.removeprefix("FSDP"), layer, name, tensor.shape
 
