@@ -41,8 +41,15 @@ class Claim(NamedTuple):
     @classmethod
     def of(cls, schedule: Schedule, node: Name | None) -> Claim:
         """Return the claim of this rank."""
-        digest = sha256(repr((schedule.names.spellings, _placed_hosts(schedule))).encode()).hexdigest()[:16]
-        return cls(_named(node), socket.gethostname(), schedule.content_hash, digest, schedule.names.is_given)
+        all_names = repr((schedule.names.spellings, _placed_hosts(schedule)))
+        names_hash = sha256(all_names.encode()).hexdigest()[:16]
+        return cls(
+            node=_named(node),
+            host=socket.gethostname(),
+            rounds=schedule.content_hash,
+            names=names_hash,
+            has_given_links=schedule.names.is_given,
+        )
 
 
 def assign(world: World, schedule: Schedule, claims: Sequence[Claim]) -> tuple[World, str]:
@@ -67,12 +74,15 @@ def assign(world: World, schedule: Schedule, claims: Sequence[Claim]) -> tuple[W
 
 def _along_links(world: World, schedule: Schedule) -> World:
     """Return the `World` whose large messages pass only between ranks that the schedule links."""
-    if not (pairs := pairs_of(schedule, world.size)):
+    pairs = pairs_of(schedule, world.size)
+    if not pairs:
         return world
     linked = np.eye(world.size, dtype=bool)
     linked[tuple(np.transpose(pairs))] = True
-    working = True if world.routes is None else world.routes.linked
-    return replace(world, routes=Routes.if_needed((linked | linked.T) & working) or world.routes)
+    usable = linked | linked.T
+    if world.routes is not None:
+        usable = usable & world.routes.linked
+    return replace(world, routes=Routes.if_needed(usable) or world.routes)
 
 
 def _note_on_order(schedule: Schedule, claims: Sequence[Claim], nodes: list[list[int]] | None, split: NodeSplit) -> str:
@@ -80,7 +90,11 @@ def _note_on_order(schedule: Schedule, claims: Sequence[Claim], nodes: list[list
     is_chosen = nodes is not None or any(claim.node for claim in claims)
     has_names = schedule.names.has_names or _placed_hosts(schedule)
     is_spread = len({claim.host for claim in claims}) > 1
-    if not ((has_names or schedule.names.is_given) if is_spread else (has_names and not is_chosen)):
+    if is_spread:
+        needs_note = has_names or schedule.names.is_given
+    else:
+        needs_note = has_names and not is_chosen
+    if not needs_note:
         return ""
     roles = []
     for rank, claim in enumerate(claims):
@@ -88,13 +102,17 @@ def _note_on_order(schedule: Schedule, claims: Sequence[Claim], nodes: list[list
         names = [schedule.names.spellings[0][node] for node in own]
         roles.append(f"rank {rank} on {claim.host} plays {listed(names, 3)}")
     shown = listed(roles, SHOWN_HOSTS if is_spread else SHOWN)
-    why = "no host is named like a node" if is_spread else "all ranks share one host"
-    return shown if is_chosen else f"{why}, so {shown}; to choose, set {VARIABLE} on each rank"
+    if is_chosen:
+        return shown
+    reason = "no host is named like a node" if is_spread else "all ranks share one host"
+    return f"{reason}, so {shown}; to choose, set {VARIABLE} on each rank"
 
 
 def node_name(schedule: Schedule, number: int) -> Name:
     """Return what the user's graph calls a node."""
-    return number if schedule.labels is None else schedule.labels[number]
+    if schedule.labels is None:
+        return number
+    return schedule.labels[number]
 
 
 def node_alone(schedule: Schedule | None, node: Name | None) -> Name:
@@ -102,7 +120,9 @@ def node_alone(schedule: Schedule | None, node: Name | None) -> Name:
     if schedule is None or schedule.labels is None:
         return integer_of(_named(node)) or 0
     nodes = _nodes(schedule, [Claim.of(schedule, node)], NodeSplit(schedule.nodes, ranks=schedule.nodes))
-    return node_name(schedule, 0 if nodes is None else nodes[0][0])
+    if nodes is None:
+        return node_name(schedule, 0)
+    return node_name(schedule, nodes[0][0])
 
 
 def _nodes(schedule: Schedule, claims: Sequence[Claim], split: NodeSplit) -> list[list[int]] | None:
@@ -113,17 +133,22 @@ def _nodes(schedule: Schedule, claims: Sequence[Claim], split: NodeSplit) -> lis
     sizes = _sizes_by_host(host_of, by_host, split)
     unnamed = [rank for rank, claim in enumerate(claims) if not claim.node]
     machines = [host_of[rank] for rank in unnamed]
-    hosts = names_on_hosts([host_of[rank] for rank in unnamed for _ in range(sizes[rank])])
+    host_of_each_node = [host_of[rank] for rank in unnamed for _ in range(sizes[rank])]
+    hosts = names_on_hosts(host_of_each_node)
     is_trial = len(set(machines)) == 1 and not known.issuperset(hosts)  # one machine stands in for all
-    if set(named) == {BY_RANK} or (not named and (is_trial or known.isdisjoint([*machines, *hosts]))):
+    if set(named) == {BY_RANK}:
+        return None
+    if not named and (is_trial or known.isdisjoint([*machines, *hosts])):
         return None
     if named and max(sizes) > 1:
         raise InputError(f"a rank can name its node only if it has one; start {schedule.nodes} ranks, or omit it")
     names = by_host if known.issuperset(named) else schedule.names
-    of_named, of_hosts = _find(names, named, "the ranks' nodes"), _find(by_host, hosts, "the hosts")
+    of_named = _find(names, named, "the ranks' nodes")
+    of_hosts = _find(by_host, hosts, "the hosts")
     nodes = []
     for claim, size in zip(claims, sizes, strict=True):
-        nodes.append(list(islice(of_named if claim.node else of_hosts, size)))
+        remaining_nodes = of_named if claim.node else of_hosts
+        nodes.append(list(islice(remaining_nodes, size)))
     _check_nodes(schedule, nodes, split)
     return nodes
 
@@ -142,7 +167,11 @@ def _sizes_by_host(host_of: list[str], names: NodeNames, split: NodeSplit) -> li
 
 def _host_names(schedule: Schedule) -> tuple[NodeNames, set[str]]:
     """Return the names by which hosts find their nodes, and all their spellings."""
-    names = NodeNames(schedule.nodes, placed) if (placed := _placed_hosts(schedule)) else schedule.names
+    placed_hosts = _placed_hosts(schedule)
+    if placed_hosts:
+        names = NodeNames(schedule.nodes, placed_hosts)
+    else:
+        names = schedule.names
     return names, {name for spelling in names.spellings for name in spelling if names.has_names}
 
 
@@ -151,7 +180,10 @@ def _find(names: NodeNames, wanted: list[str], what: str) -> Iterator[int]:
     try:
         return iter(names.find(wanted, what))
     except InputError as error:
-        raise InputError(f"{error}{'.' * (not str(error).endswith('?'))} Otherwise, {WAYS}") from None
+        message = str(error)
+        if not message.endswith("?"):
+            message += "."
+        raise InputError(f"{message} Otherwise, {WAYS}") from None
 
 
 def _check_nodes(schedule: Schedule, nodes: list[list[int]], split: NodeSplit) -> None:
@@ -159,7 +191,7 @@ def _check_nodes(schedule: Schedule, nodes: list[list[int]], split: NodeSplit) -
     for rank, own in enumerate(nodes):
         if -1 in own:
             raise InputError(f"rank {rank} is a node that was removed from {schedule.name}; {WAYS}")
-    node = mode(chain.from_iterable(nodes))
+    node = mode(chain.from_iterable(nodes))  # if any node occurs twice, the most frequent one does
     holders = [rank for rank, own in enumerate(nodes) for other in own if other == node]
     if len(holders) > 1:
         raise InputError(f"{name_ranks(holders)} are the same node, {node_name(schedule, node)}; {WAYS}")
@@ -168,19 +200,31 @@ def _check_nodes(schedule: Schedule, nodes: list[list[int]], split: NodeSplit) -
 
 
 def _named(node: Name | None) -> str:
-    return os.environ.get(VARIABLE, "") if node is None else str(node)
+    """Return the node that the argument or else the environment asks for, or an empty string."""
+    if node is None:
+        return os.environ.get(VARIABLE, "")
+    return str(node)
 
 
 def _placed_hosts(schedule: Schedule) -> list[str]:
     """Return the name of each node by its host, if the schedule places all of them on hosts with real names."""
-    hosts = [place.host for place in sorted(schedule.placement or (), key=lambda place: place.node) if place.host]
+    placement = sorted(schedule.placement or (), key=lambda place: place.node)
+    hosts = [place.host for place in placement if place.host]
     are_unnamed = all(host == f"host{k}" for k, host in enumerate(dict.fromkeys(hosts)))
-    return [] if are_unnamed or len(hosts) < schedule.nodes else names_on_hosts(hosts)
+    if are_unnamed or len(hosts) < schedule.nodes:
+        return []
+    return names_on_hosts(hosts)
 
 
 def _as_known(host: str, names: set[str]) -> str:
     """Spell a host's name as the nodes do. Case does not count, nor does a domain that only one side has."""
     own = f"{host.lower()}."
     theirs = {name.partition(":")[0] for name in names if not name.isdigit()}  # the host 10.0.0.1 is not node 10
-    same = [name for name in theirs if own.startswith(f"{name.lower()}.") or f"{name.lower()}.".startswith(own)]
-    return same[0] if len(same) == 1 else host
+    matches = []
+    for name in theirs:
+        other = f"{name.lower()}."
+        if own.startswith(other) or other.startswith(own):
+            matches.append(name)
+    if len(matches) == 1:
+        return matches[0]
+    return host

@@ -40,10 +40,12 @@ def batches_of(group: Sequence[Item], size: int, stack: Tensor) -> Iterator[Sequ
     ['abcdefgh', 'ij']
     """
     values = max(size * len(stack), 1)
-    if stack.device.type == "cpu":
-        count = CPU_BATCH // values if values <= CPU_LARGEST else 1
-    else:
+    if stack.device.type != "cpu":
         count = max(BATCH // values, 1)
+    elif values <= CPU_LARGEST:
+        count = CPU_BATCH // values
+    else:
+        count = 1
     for first in range(0, len(group), count):
         yield group[first : first + count]
 
@@ -73,8 +75,10 @@ def unstack_(stack: Tensor, ranges: Sequence[slice], batch: Tensor) -> None:
 
 
 def joined(tensors: Sequence[Tensor], dim: int = 0) -> Tensor:
-    """Concatenate tensors, without copying a single one."""
-    return torch.cat(list(tensors), dim) if len(tensors) > 1 else tensors[0]
+    """Concatenate tensors. If there is only one, return it without a copy."""
+    if len(tensors) > 1:
+        return torch.cat(list(tensors), dim)
+    return tensors[0]
 
 
 def to_device(tensor: Tensor, device: torch.device) -> Tensor:
@@ -97,6 +101,7 @@ def copies_on_cpu(tensors: Sequence[Tensor]) -> list[Tensor]:
     copies: dict[int, Tensor] = {}
     for group in grouped(range(len(tensors)), kind):
         flat = joined([tensors[k].reshape(-1) for k in group]).to("cpu", copy=True)
-        for k, part in zip(group, flat.split_with_sizes([tensors[k].numel() for k in group]), strict=True):
+        sizes = [tensors[k].numel() for k in group]
+        for k, part in zip(group, flat.split_with_sizes(sizes), strict=True):
             copies[k] = part.view(tensors[k].shape)
     return [copies[k] for k in range(len(tensors))]

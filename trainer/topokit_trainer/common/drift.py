@@ -42,7 +42,9 @@ def shrinkage(rate: float, previous: float) -> float:
     >>> shrinkage(0.1, 0.4), shrinkage(0.4, 0.1), shrinkage(0.0, 0.0)
     (0.25, 1.0, 0.0)
     """
-    return rate / max(rate, previous) if rate > 0 else 0.0
+    if rate > 0:
+        return rate / max(rate, previous)
+    return 0.0
 
 
 def correct_(x: Tensor, correction: Tensor, gain: float, leak: float, factor: float) -> None:
@@ -56,4 +58,6 @@ def with_second_moments(roundings: list[Rounding] | None, moments: Sequence[Tens
     """Return the roundings of the parameters' stacks, followed by those of their second `moments`, if there are any."""
     if not moments:
         return roundings
-    return [*(roundings or [EXACT] * len(moments)), *(Exponents(stack.shape[1]) for stack in moments)]
+    parameter_roundings = roundings or [EXACT] * len(moments)
+    moment_roundings = [Exponents(stack.shape[1]) for stack in moments]
+    return [*parameter_roundings, *moment_roundings]

@@ -45,7 +45,9 @@ def checked_kernels(
         return None
     _tasks[module] = task
     kernels = _load(module, trial, device, dtype)
-    return None if (module, device, dtype) in _unusable else kernels
+    if (module, device, dtype) in _unusable:  # a launch may have failed since the trial
+        return None
+    return kernels
 
 
 @cache

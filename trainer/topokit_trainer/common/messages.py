@@ -1,4 +1,4 @@
-"""How the trainer talks to the user: events go to the logger ``topokit``, and warnings name the user's own line."""
+"""The trainer's logging and warnings: events go to the logger ``topokit``, and warnings name the user's own line."""
 
 from __future__ import annotations
 
@@ -49,7 +49,10 @@ def warn(message: str) -> None:
     """Give a `RuntimeWarning` at the line that called into topokit."""
     level = 1
     frame = inspect.currentframe()
-    while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] in NOT_THE_CALLER:
+    while frame is not None:
+        package = frame.f_globals.get("__name__", "").partition(".")[0]
+        if package not in NOT_THE_CALLER:
+            break
         frame = frame.f_back
         level += 1
     warnings.warn(message, RuntimeWarning, stacklevel=level)

@@ -1,4 +1,4 @@
-"""Change the precision of float32 operations for a while.
+"""Change the precision of float32 operations temporarily.
 
 PyTorch 2.9 added the setting `fp32_precision` to each backend. It refuses to read the older settings if the two
 contradict each other, as they do once a script has used the newer one.
@@ -36,7 +36,8 @@ def full_precision() -> Iterator[None]:
 def tf32(backend: Any, is_allowed: bool) -> Iterator[None]:
     """Allow or forbid TF32 in ``torch.backends.cuda.matmul`` or ``torch.backends.cudnn``."""
     with ExitStack() as restore:
-        parts = _remember(restore, *(getattr(backend, name, backend) for name in ("conv", "rnn")))
+        # cuDNN has separate settings for convolutions and RNNs, whereas matmul has its own.
+        parts = _remember(restore, getattr(backend, "conv", backend), getattr(backend, "rnn", backend))
         with suppress(RuntimeError):
             if backend.allow_tf32 != is_allowed:
                 backend.allow_tf32 = is_allowed

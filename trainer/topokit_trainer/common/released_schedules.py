@@ -26,7 +26,8 @@ def as_released(schedule: Schedule) -> Schedule:
 
 def _with_one_search(schedule: Schedule) -> Schedule:
     """Up to topokit 0.11, the name of a learned graph ran one search on any number of nodes."""
-    parameters, weights = schedule.origin.parameters, schedule.origin.weights
+    parameters = schedule.origin.parameters
+    weights = schedule.origin.weights
     if parameters is None or "searches" in parameters or weights not in WEIGHTS:
         return schedule
     # The parameters may come from a file, which must not pass other keywords to `design`.
@@ -44,16 +45,24 @@ def _with_edge_colouring(schedule: Schedule) -> Schedule:
     if schedule.origin.topology != "matcha" or not isinstance(rule, Matchings):
         return schedule
     matchings = decompose(graph_of_edges(schedule.nodes, rule.edges))
-    rounds = matcha_rounds(matchings, schedule.nodes, (schedule.origin.parameters or {})["budget"], rule.seed)
+    parameters = schedule.origin.parameters or {}
+    rounds = matcha_rounds(matchings, schedule.nodes, parameters["budget"], rule.seed)
     return Schedule.of(rounds, provenance={**schedule.provenance, **rounds.remarks})
 
 
 def is_unsorted_form(stored: Schedule, schedule: Schedule) -> bool:
     """Return whether `stored` is `schedule` with nodes such as "2", "0", "1" in the graph's order, as up to 0.7."""
-    numbers = [number for label in stored.labels or () if (number := integer_of(label)) is not None]
-    if numbers == sorted(numbers) or sorted(numbers) != list(schedule.labels or range(schedule.nodes)):
+    numbers = []
+    for label in stored.labels or ():
+        number = integer_of(label)
+        if number is not None:
+            numbers.append(number)
+    if numbers == sorted(numbers):
         return False
-    old, new = stored.rule, schedule.rule
+    if sorted(numbers) != list(schedule.labels or range(schedule.nodes)):
+        return False
+    old = stored.rule
+    new = schedule.rule
     if not (isinstance(old, Cyclic) and isinstance(new, Cyclic)) or old.copies * new.copies > 1:
         return False
     order = np.argsort(numbers)

@@ -39,11 +39,18 @@ def seeded(seed: int, device: torch.device = CPU) -> Iterator[None]:
     cuda = device.type == "cuda"
     python_state = random.getstate()
     numpy_generator = get_bit_generator()
-    spare = _SPARE_GENERATORS.pop() if _SPARE_GENERATORS else np.random.MT19937()
+    if _SPARE_GENERATORS:
+        spare = _SPARE_GENERATORS.pop()
+    else:
+        spare = np.random.MT19937()
     try:
-        with torch.random.fork_rng(devices=range(torch.cuda.device_count()) if cuda else []):
+        gpus = range(torch.cuda.device_count()) if cuda else []
+        with torch.random.fork_rng(devices=gpus):
             # `torch.manual_seed` is slow: it formats a traceback for each kind of accelerator that is not initialized.
-            (torch.manual_seed if cuda else torch.default_generator.manual_seed)(seed)
+            if cuda:
+                torch.manual_seed(seed)
+            else:
+                torch.default_generator.manual_seed(seed)
             # All three are Mersenne Twisters, which equal seeds could correlate.
             random.seed(seed + 1)
             set_bit_generator(spare)
@@ -57,7 +64,9 @@ def seeded(seed: int, device: torch.device = CPU) -> Iterator[None]:
 
 def generator_states(device: torch.device = CPU) -> list[object]:
     """Return the states of the global generators and that of `device`. They are equal unless a number was drawn."""
-    states = [torch.get_rng_state(), *([torch.cuda.get_rng_state(device)] if device.type == "cuda" else [])]
+    states = [torch.get_rng_state()]
+    if device.type == "cuda":
+        states.append(torch.cuda.get_rng_state(device))
     numpy_state = pickle.dumps(np.random.get_state(legacy=False))  # noqa: NPY002
     return [random.getstate(), numpy_state, *(state.numpy().tobytes() for state in states)]
 

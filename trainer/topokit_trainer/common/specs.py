@@ -98,7 +98,7 @@ class Stage:
 
 @dataclass(frozen=True)
 class Number:
-    """The valid values of a compressor's or trigger's argument. `words` describes them, and `fits` tests a value."""
+    """The valid values of a compressor's or trigger's argument. `is_valid` tests a value."""
 
     words: str
     fits: Callable[[float], bool] = lambda value: value >= 0
@@ -130,7 +130,8 @@ WRITING = {"low-rank": ("bf16", "fp16")}  # compressors that only support some e
 
 def parse_compressor(text: str, option: str = "--compressor") -> tuple[Stage, ...]:
     """Parse a compressor."""
-    if meant := FOR_DTYPES.get(str(text).removeprefix("torch.")):
+    meant = FOR_DTYPES.get(str(text).removeprefix("torch."))
+    if meant:
         raise InputError(f"{option} {text!r} is the name of a dtype; the compressor is written {meant!r}")
     stages = tuple(parse_stage(part, option, COMPRESSORS, NUMBERS) for part in text.split("+"))
     if len(stages) > 2:
@@ -219,8 +220,14 @@ def parse_stage(text: str, option: str, known: Collection[str], numbers: Mapping
     if not len(needed) <= len(given) <= len(taken):
         wanted = f"takes {', '.join(needed) or 'no number'}"
         wanted += "".join(f" (and optionally {number.words})" for number in taken[len(needed) :])
-        raise InputError(f"{option}: {name} {wanted}; got {rest!r}" if given else f"{option}: {name} {wanted}")
-    return Stage(name, tuple(_value(f"{option}: {name}", *pair) for pair in zip(taken, given, strict=False)))
+        message = f"{option}: {name} {wanted}"
+        if given:
+            message += f"; got {rest!r}"
+        raise InputError(message)
+    values = []
+    for number, argument in zip(taken, given, strict=False):
+        values.append(_value(f"{option}: {name}", number, argument))
+    return Stage(name, tuple(values))
 
 
 def _value(stage: str, number: Number, text: str) -> float:

@@ -36,12 +36,15 @@ class Span:
     """Measure how long a device takes for the work between this object's creation and `end`, without blocking."""
 
     def __init__(self, device: torch.device) -> None:
-        make: Any = partial(torch.cuda.Event, enable_timing=True) if device.type == "cuda" else HostEvent
-        self._first, self._last = make(), make()
+        make_event: Any = HostEvent
+        if device.type == "cuda":
+            make_event = partial(torch.cuda.Event, enable_timing=True)
+        self._first = make_event()
+        self._last = make_event()
         self._first.record()
         self.left = False  # whether `end` has been called; the device may still be working
         self._seen: float | None = None
-        self.lasted()
+        self.lasted()  # notes the time, if the device has already started
 
     def end(self) -> None:
         """End the span after the work that is queued so far."""
@@ -62,4 +65,6 @@ class Span:
         """Return a lower bound on the seconds since the device started the span."""
         if self._seen is None and self._first.query():
             self._seen = time.monotonic()
-        return 0.0 if self._seen is None else time.monotonic() - self._seen
+        if self._seen is None:
+            return 0.0
+        return time.monotonic() - self._seen

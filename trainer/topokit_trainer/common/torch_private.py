@@ -37,7 +37,10 @@ def abort_process_group(group: Any) -> None:
 def timeout_of(group: Any, device: torch.device) -> float | None:
     """Return the time-out of a process group in seconds, or None if its backend has no options."""
     options = getattr(group._get_backend(device), "options", None)
-    return None if options is None else options._timeout.total_seconds()
+    if options is None:
+        return None
+    seconds: float = options._timeout.total_seconds()
+    return seconds
 
 
 def checks_collectives(group: Any, device: torch.device) -> bool:
@@ -123,7 +126,8 @@ def copy_each_(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
     # One call per combination: before PyTorch 2.11, CUDA writes all targets of a call in the dtype of the first.
     groups: dict[tuple[object, ...], list[tuple[Tensor, Tensor]]] = {}
     for target, source in zip(targets, sources, strict=True):
-        groups.setdefault((target.dtype, target.device, source.dtype, source.device), []).append((target, source))
+        combination = (target.dtype, target.device, source.dtype, source.device)
+        groups.setdefault(combination, []).append((target, source))
     for pairs in groups.values():
         torch._foreach_copy_([target for target, _ in pairs], [source for _, source in pairs])
 
@@ -209,8 +213,11 @@ def private_scheduler_settings(scheduler: Any) -> dict[str, Any]:
         OneCycleLR: {"list of phases": "_schedule_phases", "anneal_strategy": "_anneal_func_type"},
     }
     # PyTorch's own classes must have their names. Other classes may have copied or inherited some.
-    found = {key: name for each in names.values() for key, name in each.items() if hasattr(scheduler, name)}
-    return {key: getattr(scheduler, name) for key, name in names.get(type(scheduler), found).items()}
+    present_names = {}
+    for class_names in names.values():
+        present_names.update({setting: name for setting, name in class_names.items() if hasattr(scheduler, name)})
+    own_names = names.get(type(scheduler), present_names)
+    return {setting: getattr(scheduler, name) for setting, name in own_names.items()}
 
 
 def has_module_hooks(module: nn.Module) -> bool:
@@ -238,7 +245,11 @@ def parameter_setter(model: nn.Module, names: Sequence[str]) -> Callable[[Sequen
     parameters = dict(model.named_parameters())
     numbers = {id(parameters[name]): number for number, name in enumerate(names)}
     tables: list[Any] = [module._parameters for module in model.modules()]
-    places = [(table, key, numbers[id(x)]) for table in tables for key, x in table.items() if id(x) in numbers]
+    places = []
+    for table in tables:
+        for key, parameter in table.items():
+            if id(parameter) in numbers:
+                places.append((table, key, numbers[id(parameter)]))
 
     def set_parameters(tensors: Sequence[Tensor]) -> None:
         for table, key, number in places:

@@ -20,9 +20,12 @@ class Trigger(Stage):
             return self.numbers[0]
         if self.name == "step":
             start, increment, every, *until = self.numbers
-            return start + increment * (min([step, *until]) // every)
+            counted_steps = min([step, *until])
+            return start + increment * (counted_steps // every)
         if self.name == "power":
-            return self.numbers[0] * float(step ** self.numbers[1])
+            start = self.numbers[0]
+            exponent = self.numbers[1]
+            return start * float(step**exponent)
         return 0.0
 
     def limit(self, step: int, lr: float) -> float:
@@ -31,7 +34,9 @@ class Trigger(Stage):
 
     def __str__(self) -> str:
         numbers = ",".join(f"{number:.12g}" for number in self.numbers)
-        return f"{self.name}:{numbers}" if numbers else self.name
+        if not numbers:
+            return self.name
+        return f"{self.name}:{numbers}"
 
 
 TRIGGERS: Mapping[str, tuple[Number, ...]] = {
