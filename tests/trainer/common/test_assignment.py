@@ -79,7 +79,7 @@ def test_spellings_of_hosts(labels, hosts, expected):
         ([10, 11], ["11.0.0.1", "10.0.0.1"]),
     ],
 )
-def test_other_hosts_keep_their_order_and_say_so(labels, hosts):
+def test_hosts_without_node_names_keep_their_order_with_a_note(labels, hosts):
     worlds, note = assigned(path(labels), hosts)
     assert [world.rank for world in worlds] == [0, 1]
     assert f"rank 0 on {hosts[0]} plays {labels[0]}" in note
@@ -91,7 +91,7 @@ def test_a_host_with_the_name_of_one_node_cannot_play_several(hosts):
         assigned(path(CITIES), hosts)
 
 
-def test_an_uneven_split_keeps_to_the_hosts_and_to_the_links():
+def test_an_uneven_split_respects_hosts_and_links():
     worlds, note = assigned(path(["a:0", "a:1", "b:0", "b:1", "c"]), ["c", "a", "b"])
     assert "rank 0 on c plays c, rank 1 on a plays a:0 and a:1" in note
     assert links(worlds[0]) == [(0, 1), (1, 2)]
@@ -120,7 +120,7 @@ def test_a_schedule_without_names_has_no_note():
     assert assigned(design("ring", 3), ["node2", "node0", "node1"]) == ([World(k, 3) for k in range(3)], "")
 
 
-def test_a_named_node_comes_before_the_host(monkeypatch):
+def test_an_explicit_node_overrides_the_host_name(monkeypatch):
     schedule = path(CITIES)
     assert played(schedule, CITIES, CITIES[::-1]) == [3, 2, 1, 0]
     assert played(schedule, ["lima", "laptop", "oslo", "bonn"], [None, "rome", None, None]) == [3, 2, 0, 1]
@@ -143,7 +143,7 @@ def test_a_named_node_comes_before_the_host(monkeypatch):
         ("ab", ["oslo", "bonn"], "start 4 ranks"),
     ],
 )
-def test_what_is_refused(hosts, nodes, message):
+def test_invalid_hosts_and_nodes_are_refused(hosts, nodes, message):
     with pytest.raises(InputError, match=message):
         assigned(path(CITIES), hosts, nodes)
 
@@ -176,7 +176,7 @@ def test_a_placement_names_the_hosts():
     assert played(placed(["host0", "host0", "host1", "host1"]), ["host1", "host1", "host2", "host2"]) == [0, 1, 2, 3]
 
 
-def test_only_given_links_restrict_the_models():
+def test_only_given_links_restrict_the_routes_of_models():
     assert assigned(design("path", 4), "abcd")[0][0].routes is None
     assert assigned(as_schedule(nx.complete_graph(4)), "abcd")[0][0].routes is None
     lossy = with_failures(path(CITIES), link_failures=0.5)
@@ -200,7 +200,7 @@ def test_survivors_keep_their_order_and_their_links():
     assert links(world) == [(0, 2), (1, 2)]
 
 
-def test_the_pairs_of_a_trace():
+def test_the_linked_pairs_of_a_trace_are_its_contacts():
     contacts = [(k, (k + 7) % 200) for k in range(200)]
     schedule = as_schedule([nx.compose(nx.empty_graph(200), nx.Graph([pair])) for pair in contacts])
     assert isinstance(schedule, Schedule)

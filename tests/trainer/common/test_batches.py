@@ -3,14 +3,14 @@
 import pytest
 import torch
 
-from topokit_trainer.common.batches import BATCH, CPU_BATCH, batches_of, copies_on_cpu
+from topokit_trainer.common.batches import MAX_BATCH_VALUES, MAX_CPU_BATCH_VALUES, batches_of, copies_on_cpu
 
 from support.devices.emulated_cuda import counted
 from support.devices.gpus import needs_emulator
 
 
-@pytest.mark.parametrize(("device", "most"), [("cpu", CPU_BATCH), ("meta", BATCH)])
-@pytest.mark.parametrize(("size", "rows"), [(1, 1), (8192, 1), (1000, 7), (8192, 300), (BATCH + 1, 1)])
+@pytest.mark.parametrize(("device", "most"), [("cpu", MAX_CPU_BATCH_VALUES), ("meta", MAX_BATCH_VALUES)])
+@pytest.mark.parametrize(("size", "rows"), [(1, 1), (8192, 1), (1000, 7), (8192, 300), (MAX_BATCH_VALUES + 1, 1)])
 def test_a_batch_of_several_tensors_is_bounded(device, most, size, rows):
     batches = list(batches_of(range(400), size, torch.empty((rows, 0), device=device)))
     assert [number for batch in batches for number in batch] == list(range(400))

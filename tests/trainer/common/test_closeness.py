@@ -14,7 +14,7 @@ def normal(seed, scale, dtype):
 
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("scale", [1e-6, 0.02, 30])
-def test_a_step_there_and_back_is_no_change(dtype, scale):
+def test_adding_and_subtracting_a_step_counts_as_rounding(dtype, scale):
     weights = normal(0, scale, dtype)
     step = normal(1, 0.002, dtype)
     back = weights + step - step

@@ -9,7 +9,7 @@ import torch
 
 from topokit_trainer.common import fused
 from topokit_trainer.common.compression import four_bits
-from topokit_trainer.common.fused import checked_kernels
+from topokit_trainer.common.fused import load_verified_kernels
 from topokit_trainer.common.mixing import operators
 from topokit_trainer.common.mixing.rounding import Int8
 
@@ -21,7 +21,7 @@ GPU = torch.device("cuda", 0)  # these trials never touch it
 
 @pytest.fixture(autouse=True)
 def forgotten_failures(monkeypatch):
-    monkeypatch.setattr(fused, "_unusable", set())
+    monkeypatch.setattr(fused, "_unusable_kernels", set())
 
 
 def right(kernels, device, dtype):
@@ -37,8 +37,8 @@ def failing(kernels, device, dtype):
 
 
 def test_kernels_that_agree_with_pytorch_are_used_on_gpus_only():
-    assert checked_kernels("math", right, GPU, torch.float32, "mixing") is math
-    assert checked_kernels("math", failing, torch.device("cpu"), torch.float32, "mixing") is None
+    assert load_verified_kernels("math", right, GPU, torch.float32, "mixing") is math
+    assert load_verified_kernels("math", failing, torch.device("cpu"), torch.float32, "mixing") is None
 
 
 @pytest.mark.parametrize(
@@ -47,7 +47,7 @@ def test_kernels_that_agree_with_pytorch_are_used_on_gpus_only():
 )
 def test_other_kernels_are_refused_with_one_warning(module, trial, reason):
     with pytest.warns(RuntimeWarning, match=f"mixing on cuda:0 .*{reason}") as caught:
-        assert [checked_kernels(module, trial, GPU, torch.float32, "mixing") for _ in range(2)] == [None, None]
+        assert [load_verified_kernels(module, trial, GPU, torch.float32, "mixing") for _ in range(2)] == [None, None]
     assert len(caught) == 1
 
 
@@ -56,12 +56,12 @@ def test_each_dtype_has_its_own_trial():
         return (failing if dtype == torch.bfloat16 else right)(kernels, device, dtype)
 
     with pytest.warns(RuntimeWarning, match="bfloat16"):
-        assert checked_kernels("math", on_an_old_gpu, GPU, torch.bfloat16, "mixing") is None
-    assert checked_kernels("math", on_an_old_gpu, GPU, torch.float32, "mixing") is math
+        assert load_verified_kernels("math", on_an_old_gpu, GPU, torch.bfloat16, "mixing") is None
+    assert load_verified_kernels("math", on_an_old_gpu, GPU, torch.float32, "mixing") is math
 
 
 def mix_in_two_blocks(x):
-    with mock.patch.object(operators, "GPU_SCRATCH", 1):
+    with mock.patch.object(operators, "TRITON_SCRATCH_VALUES", 1):
         return [random_plan(2, 1).operator.mix_(x[:2], x[2:])]
 
 
@@ -99,7 +99,7 @@ def test_a_compilation_that_fails_after_the_trial_changes_no_bit(work, successes
 
     with (
         mock.patch.object(JITFunction, "run", run_or_fail),
-        mock.patch.object(fused, "_unusable", set()),
+        mock.patch.object(fused, "_unusable_kernels", set()),
         pytest.warns(RuntimeWarning, match=r"bfloat16 \(ptxas failed\)") as caught,
     ):
         results = [work(x.cuda()) for _ in range(2)]

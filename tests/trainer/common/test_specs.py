@@ -19,7 +19,7 @@ GOOD = {
 }
 
 
-def test_compressors_are_read():
+def test_compressors_are_parsed():
     for text, stages in GOOD.items():
         assert parse_compressor(text) == tuple(Stage(*stage) for stage in stages)
     assert {name for stages in GOOD.values() for name, _ in stages} == set(COMPRESSORS)
@@ -42,7 +42,7 @@ def test_compressors_are_read():
         ("top-k:0.1+sign+bf16", "has 3 parts"),
     ],
 )
-def test_what_is_no_compressor_is_said_in_one_sentence(text, message):
+def test_invalid_compressors_give_a_one_sentence_error(text, message):
     with pytest.raises(InputError, match=message) as caught:
         parse_compressor(text)
     assert str(caught.value).startswith("--compressor")
@@ -72,12 +72,12 @@ def test_thresholds_of_triggers(text, steps, thresholds):
         ("power:1,1", "takes an exponent from 0 to below 1; got 1"),
     ],
 )
-def test_what_is_no_trigger_is_said_in_one_sentence(text, message):
+def test_invalid_triggers_give_a_one_sentence_error(text, message):
     with pytest.raises(InputError, match=message):
         parse_trigger(text)
 
 
 @pytest.mark.parametrize("text", ["big", "0", "1.01", "nan"])
-def test_what_is_no_consensus_step_is_said_in_one_sentence(text):
+def test_invalid_consensus_steps_give_a_one_sentence_error(text):
     with pytest.raises(InputError, match=r"^--consensus-step must be"):
         parse_consensus_step(text)

@@ -28,10 +28,10 @@ def test_a_changed_timeout_ends_a_collective():
     assert "50ms" in error
 
 
-def test_renamed_marks_of_ddp_give_a_warning(monkeypatch):
-    torch_private._check_marks_of_ddp.cache_clear()
+def test_renamed_ddp_ignore_attributes_give_a_warning(monkeypatch):
+    torch_private._warn_if_ddp_ignore_api_changed.cache_clear()
     assert torch_private.names_ignored_by_ddp(nn.Module()) == []
-    torch_private._check_marks_of_ddp.cache_clear()
+    torch_private._warn_if_ddp_ignore_api_changed.cache_clear()
     monkeypatch.setattr(DistributedDataParallel, "_set_params_and_buffers_to_ignore_for_model", lambda *_: None)
     with pytest.warns(RuntimeWarning, match="tensors that DDP ignores"):
         torch_private.names_ignored_by_ddp(nn.Module())
@@ -49,7 +49,7 @@ def test_a_scheduler_of_pytorch_must_have_its_settings(optimizer):
         settings(sequence)
 
 
-def test_a_scheduler_steps_without_a_warning_after_the_mark(optimizer, recwarn):
+def test_mark_as_stepped_suppresses_the_scheduler_warning(optimizer, recwarn):
     scheduler = lr_scheduler.ConstantLR(optimizer)
     torch_private.mark_as_stepped(optimizer)
     scheduler.step()
@@ -61,6 +61,6 @@ def test_only_an_initialized_optimizer_calls_step_hooks(optimizer):
     assert not calls_step_hooks(object.__new__(torch.optim.SGD))
 
 
-def test_the_wrappers_of_pytorch_leave_no_trace_in_names():
+def test_wrapper_prefixes_are_removed_from_parameter_names():
     model = torch.compile(checkpoint_wrapper(nn.Linear(1, 1)), backend="eager")
     assert [unwrapped(name) for name, _ in model.named_parameters()] == ["weight", "bias"]

@@ -25,8 +25,10 @@ from topokit_trainer.common.transport.broadcast import pairs_of
 
 VARIABLE = "TOPOKIT_NODE"
 BY_RANK = "by-rank"
-SHOWN_HOSTS = 32
-WAYS = f"set {VARIABLE} (or node=) to each rank's own node, or to {BY_RANK} to give the nodes to the ranks in order"
+MAX_LISTED_HOSTS = 32
+HOW_TO_CHOOSE_NODES = (
+    f"set {VARIABLE} (or node=) to each rank's own node, or to {BY_RANK} to give the nodes to the ranks in order"
+)
 
 
 class Claim(NamedTuple):
@@ -41,10 +43,10 @@ class Claim(NamedTuple):
     @classmethod
     def of(cls, schedule: Schedule, node: Name | None) -> Claim:
         """Return the claim of this rank."""
-        all_names = repr((schedule.names.spellings, _placed_hosts(schedule)))
+        all_names = repr((schedule.names.spellings, _host_names_from_placement(schedule)))
         names_hash = sha256(all_names.encode()).hexdigest()[:16]
         return cls(
-            node=_named(node),
+            node=_requested_node(node),
             host=socket.gethostname(),
             rounds=schedule.content_hash,
             names=names_hash,
@@ -64,15 +66,15 @@ def assign(world: World, schedule: Schedule, claims: Sequence[Claim]) -> tuple[W
     if len({claim.names for claim in claims}) > 1:
         raise InputError(f"the ranks have other names for the nodes of {schedule.name}; use one schedule file on all")
     split = world.split(schedule.nodes)
-    nodes = _nodes(schedule, claims, split)
+    nodes = _resolve_nodes_of_ranks(schedule, claims, split)
     if nodes is not None and nodes != sorted(nodes):
         world = world.among(sorted(range(world.size), key=nodes.__getitem__))
     if any(claim.has_given_links for claim in claims):
-        world = _along_links(world, schedule)
-    return world, _note_on_order(schedule, claims, nodes, split)
+        world = _restrict_routes_to_links(world, schedule)
+    return world, _describe_assignment(schedule, claims, nodes, split)
 
 
-def _along_links(world: World, schedule: Schedule) -> World:
+def _restrict_routes_to_links(world: World, schedule: Schedule) -> World:
     """Return the `World` whose large messages pass only between ranks that the schedule links."""
     pairs = pairs_of(schedule, world.size)
     if not pairs:
@@ -85,12 +87,14 @@ def _along_links(world: World, schedule: Schedule) -> World:
     return replace(world, routes=Routes.if_needed(usable) or world.routes)
 
 
-def _note_on_order(schedule: Schedule, claims: Sequence[Claim], nodes: list[list[int]] | None, split: NodeSplit) -> str:
+def _describe_assignment(
+    schedule: Schedule, claims: Sequence[Claim], nodes: list[list[int]] | None, split: NodeSplit
+) -> str:
     """Say which host plays which node, if the nodes stand for particular machines."""
     is_chosen = nodes is not None or any(claim.node for claim in claims)
-    has_names = schedule.names.has_names or _placed_hosts(schedule)
-    is_spread = len({claim.host for claim in claims}) > 1
-    if is_spread:
+    has_names = schedule.names.has_names or _host_names_from_placement(schedule)
+    has_several_hosts = len({claim.host for claim in claims}) > 1
+    if has_several_hosts:
         needs_note = has_names or schedule.names.is_given
     else:
         needs_note = has_names and not is_chosen
@@ -101,11 +105,11 @@ def _note_on_order(schedule: Schedule, claims: Sequence[Claim], nodes: list[list
         own = split.nodes_of(rank) if nodes is None else nodes[rank]
         names = [schedule.names.spellings[0][node] for node in own]
         roles.append(f"rank {rank} on {claim.host} plays {listed(names, 3)}")
-    shown = listed(roles, SHOWN_HOSTS if is_spread else SHOWN)
+    role_list = listed(roles, MAX_LISTED_HOSTS if has_several_hosts else SHOWN)
     if is_chosen:
-        return shown
-    reason = "no host is named like a node" if is_spread else "all ranks share one host"
-    return f"{reason}, so {shown}; to choose, set {VARIABLE} on each rank"
+        return role_list
+    reason = "no host is named like a node" if has_several_hosts else "all ranks share one host"
+    return f"{reason}, so {role_list}; to choose, set {VARIABLE} on each rank"
 
 
 def node_name(schedule: Schedule, number: int) -> Name:
@@ -118,42 +122,44 @@ def node_name(schedule: Schedule, number: int) -> Name:
 def node_alone(schedule: Schedule | None, node: Name | None) -> Name:
     """Return the node of a single rank that tries a script: the one that it is named like, or else the first."""
     if schedule is None or schedule.labels is None:
-        return integer_of(_named(node)) or 0
-    nodes = _nodes(schedule, [Claim.of(schedule, node)], NodeSplit(schedule.nodes, ranks=schedule.nodes))
+        return integer_of(_requested_node(node)) or 0
+    nodes = _resolve_nodes_of_ranks(
+        schedule, [Claim.of(schedule, node)], NodeSplit(schedule.nodes, ranks=schedule.nodes)
+    )
     if nodes is None:
         return node_name(schedule, 0)
     return node_name(schedule, nodes[0][0])
 
 
-def _nodes(schedule: Schedule, claims: Sequence[Claim], split: NodeSplit) -> list[list[int]] | None:
+def _resolve_nodes_of_ranks(schedule: Schedule, claims: Sequence[Claim], split: NodeSplit) -> list[list[int]] | None:
     """Return the nodes of each rank, or None if the ranks keep their order."""
-    named = [claim.node for claim in claims if claim.node]
-    by_host, known = _host_names(schedule)
-    host_of = [_as_known(claim.host, known) for claim in claims]
-    sizes = _sizes_by_host(host_of, by_host, split)
-    unnamed = [rank for rank, claim in enumerate(claims) if not claim.node]
-    machines = [host_of[rank] for rank in unnamed]
-    host_of_each_node = [host_of[rank] for rank in unnamed for _ in range(sizes[rank])]
+    requested = [claim.node for claim in claims if claim.node]
+    names_by_host, known_names = _node_names_for_hosts(schedule)
+    host_of = [_match_host_spelling(claim.host, known_names) for claim in claims]
+    sizes = _node_counts_of_ranks(host_of, names_by_host, split)
+    unnamed_ranks = [rank for rank, claim in enumerate(claims) if not claim.node]
+    machines = [host_of[rank] for rank in unnamed_ranks]
+    host_of_each_node = [host_of[rank] for rank in unnamed_ranks for _ in range(sizes[rank])]
     hosts = names_on_hosts(host_of_each_node)
-    is_trial = len(set(machines)) == 1 and not known.issuperset(hosts)  # one machine stands in for all
-    if set(named) == {BY_RANK}:
+    is_trial = len(set(machines)) == 1 and not known_names.issuperset(hosts)  # one machine stands in for all
+    if set(requested) == {BY_RANK}:
         return None
-    if not named and (is_trial or known.isdisjoint([*machines, *hosts])):
+    if not requested and (is_trial or known_names.isdisjoint([*machines, *hosts])):
         return None
-    if named and max(sizes) > 1:
+    if requested and max(sizes) > 1:
         raise InputError(f"a rank can name its node only if it has one; start {schedule.nodes} ranks, or omit it")
-    names = by_host if known.issuperset(named) else schedule.names
-    of_named = _find(names, named, "the ranks' nodes")
-    of_hosts = _find(by_host, hosts, "the hosts")
+    names = names_by_host if known_names.issuperset(requested) else schedule.names
+    requested_nodes = _look_up_nodes(names, requested, "the ranks' nodes")
+    host_nodes = _look_up_nodes(names_by_host, hosts, "the hosts")
     nodes = []
     for claim, size in zip(claims, sizes, strict=True):
-        remaining_nodes = of_named if claim.node else of_hosts
+        remaining_nodes = requested_nodes if claim.node else host_nodes
         nodes.append(list(islice(remaining_nodes, size)))
-    _check_nodes(schedule, nodes, split)
+    _check_assignment(schedule, nodes, split)
     return nodes
 
 
-def _sizes_by_host(host_of: list[str], names: NodeNames, split: NodeSplit) -> list[int]:
+def _node_counts_of_ranks(host_of: list[str], names: NodeNames, split: NodeSplit) -> list[int]:
     """Return how many nodes each rank will hold, once the ranks are in the order of their hosts' nodes."""
     first_node: dict[str, int] = {}
     for spelling in names.spellings:
@@ -165,9 +171,9 @@ def _sizes_by_host(host_of: list[str], names: NodeNames, split: NodeSplit) -> li
     return sizes
 
 
-def _host_names(schedule: Schedule) -> tuple[NodeNames, set[str]]:
+def _node_names_for_hosts(schedule: Schedule) -> tuple[NodeNames, set[str]]:
     """Return the names by which hosts find their nodes, and all their spellings."""
-    placed_hosts = _placed_hosts(schedule)
+    placed_hosts = _host_names_from_placement(schedule)
     if placed_hosts:
         names = NodeNames(schedule.nodes, placed_hosts)
     else:
@@ -175,7 +181,7 @@ def _host_names(schedule: Schedule) -> tuple[NodeNames, set[str]]:
     return names, {name for spelling in names.spellings for name in spelling if names.has_names}
 
 
-def _find(names: NodeNames, wanted: list[str], what: str) -> Iterator[int]:
+def _look_up_nodes(names: NodeNames, wanted: list[str], what: str) -> Iterator[int]:
     """Return the numbers of the `wanted` nodes. An error also says how else ranks can choose their nodes."""
     try:
         return iter(names.find(wanted, what))
@@ -183,30 +189,30 @@ def _find(names: NodeNames, wanted: list[str], what: str) -> Iterator[int]:
         message = str(error)
         if not message.endswith("?"):
             message += "."
-        raise InputError(f"{message} Otherwise, {WAYS}") from None
+        raise InputError(f"{message} Otherwise, {HOW_TO_CHOOSE_NODES}") from None
 
 
-def _check_nodes(schedule: Schedule, nodes: list[list[int]], split: NodeSplit) -> None:
+def _check_assignment(schedule: Schedule, nodes: list[list[int]], split: NodeSplit) -> None:
     """Raise `InputError` unless each rank has one of the split's ranges of nodes to itself."""
     for rank, own in enumerate(nodes):
         if -1 in own:
-            raise InputError(f"rank {rank} is a node that was removed from {schedule.name}; {WAYS}")
+            raise InputError(f"rank {rank} is a node that was removed from {schedule.name}; {HOW_TO_CHOOSE_NODES}")
     node = mode(chain.from_iterable(nodes))  # if any node occurs twice, the most frequent one does
     holders = [rank for rank, own in enumerate(nodes) for other in own if other == node]
     if len(holders) > 1:
-        raise InputError(f"{name_ranks(holders)} are the same node, {node_name(schedule, node)}; {WAYS}")
+        raise InputError(f"{name_ranks(holders)} are the same node, {node_name(schedule, node)}; {HOW_TO_CHOOSE_NODES}")
     if any(len(set(split.rank_of[own])) > 1 for own in nodes):
         raise InputError(f"a rank holds consecutive nodes, and those of a host are not; start {split.nodes} ranks")
 
 
-def _named(node: Name | None) -> str:
+def _requested_node(node: Name | None) -> str:
     """Return the node that the argument or else the environment asks for, or an empty string."""
     if node is None:
         return os.environ.get(VARIABLE, "")
     return str(node)
 
 
-def _placed_hosts(schedule: Schedule) -> list[str]:
+def _host_names_from_placement(schedule: Schedule) -> list[str]:
     """Return the name of each node by its host, if the schedule places all of them on hosts with real names."""
     placement = sorted(schedule.placement or (), key=lambda place: place.node)
     hosts = [place.host for place in placement if place.host]
@@ -216,12 +222,12 @@ def _placed_hosts(schedule: Schedule) -> list[str]:
     return names_on_hosts(hosts)
 
 
-def _as_known(host: str, names: set[str]) -> str:
+def _match_host_spelling(host: str, names: set[str]) -> str:
     """Spell a host's name as the nodes do. Case does not count, nor does a domain that only one side has."""
     own = f"{host.lower()}."
-    theirs = {name.partition(":")[0] for name in names if not name.isdigit()}  # the host 10.0.0.1 is not node 10
+    known_hosts = {name.partition(":")[0] for name in names if not name.isdigit()}  # the host 10.0.0.1 is not node 10
     matches = []
-    for name in theirs:
+    for name in known_hosts:
         other = f"{name.lower()}."
         if own.startswith(other) or other.startswith(own):
             matches.append(name)

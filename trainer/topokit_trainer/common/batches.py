@@ -18,9 +18,10 @@ from topokit_trainer.common.torch_private import copy_each_
 
 Item = TypeVar("Item")
 
-BATCH = 1 << 20  # the most values in a batch of several tensors
-CPU_BATCH = 1 << 17  # on a CPU, a batch should stay in the cache
-CPU_LARGEST = 1 << 14  # on a CPU, copying a tensor with more values takes longer than the calls that it saves
+MAX_BATCH_VALUES = 1 << 20  # the most values in a batch of several tensors
+MAX_CPU_BATCH_VALUES = 1 << 17  # on a CPU, a batch should stay in the cache
+# On a CPU, copying a tensor with more values takes longer than the calls that it saves.
+MAX_CPU_BATCHED_TENSOR_VALUES = 1 << 14
 
 
 def grouped(items: Iterable[Item], kind: Callable[[Item], Hashable]) -> list[list[Item]]:
@@ -36,33 +37,33 @@ def batches_of(group: Sequence[Item], size: int, stack: Tensor) -> Iterator[Sequ
 
     Examples
     --------
-    >>> list(batches_of("abcdefghij", CPU_BATCH // 8, torch.empty(1, 0)))
+    >>> list(batches_of("abcdefghij", MAX_CPU_BATCH_VALUES // 8, torch.empty(1, 0)))
     ['abcdefgh', 'ij']
     """
     values = max(size * len(stack), 1)
     if stack.device.type != "cpu":
-        count = max(BATCH // values, 1)
-    elif values <= CPU_LARGEST:
-        count = CPU_BATCH // values
+        count = max(MAX_BATCH_VALUES // values, 1)
+    elif values <= MAX_CPU_BATCHED_TENSOR_VALUES:
+        count = MAX_CPU_BATCH_VALUES // values
     else:
         count = 1
     for first in range(0, len(group), count):
         yield group[first : first + count]
 
 
-def stacked(stack: Tensor, ranges: Sequence[slice]) -> Tensor:
+def stack_column_ranges(stack: Tensor, ranges: Sequence[slice]) -> Tensor:
     """Return equally wide ranges of columns, one below the other. This is a view for one range, and else a copy.
 
     Examples
     --------
-    >>> stacked(torch.arange(5)[None], [slice(0, 2), slice(3, 5)]).tolist()
+    >>> stack_column_ranges(torch.arange(5)[None], [slice(0, 2), slice(3, 5)]).tolist()
     [[0, 1], [3, 4]]
     """
     return joined([stack[:, columns] for columns in ranges])
 
 
-def unstack_(stack: Tensor, ranges: Sequence[slice], batch: Tensor) -> None:
-    """Write the changes to a batch from `stacked` back into `stack`."""
+def unstack_column_ranges_(stack: Tensor, ranges: Sequence[slice], batch: Tensor) -> None:
+    """Write the changes to a batch from `stack_column_ranges` back into `stack`."""
     if len(ranges) == 1:  # the batch is a view
         return
     if len(stack) == 1 or stack.device.type == "cpu":
@@ -92,14 +93,14 @@ def copies_on_cpu(tensors: Sequence[Tensor]) -> list[Tensor]:
     """Return contiguous copies of tensors on the CPU. Small tensors of one dtype share a wait for their GPU."""
     ends = list(accumulate(tensor.numel() for tensor in tensors))
 
-    def kind(index: int) -> Hashable:
+    def transfer_key(index: int) -> Hashable:
         tensor = tensors[index]
-        if tensor.device.type == "cpu" or tensor.numel() > BATCH:
+        if tensor.device.type == "cpu" or tensor.numel() > MAX_BATCH_VALUES:
             return index
-        return tensor.device, tensor.dtype, ends[index] // BATCH
+        return tensor.device, tensor.dtype, ends[index] // MAX_BATCH_VALUES
 
     copies: dict[int, Tensor] = {}
-    for group in grouped(range(len(tensors)), kind):
+    for group in grouped(range(len(tensors)), transfer_key):
         flat = joined([tensors[k].reshape(-1) for k in group]).to("cpu", copy=True)
         sizes = [tensors[k].numel() for k in group]
         for k, part in zip(group, flat.split_with_sizes(sizes), strict=True):

@@ -18,16 +18,17 @@ from torch import Tensor
 
 from topokit_trainer.common.messages import warn
 
-Trial = Callable[[ModuleType | None, torch.device, torch.dtype], Sequence[Tensor]]
-OPTIONS = {"enable_fp_fusion": False}  # a fused multiply-add would round differently from separate operations
-ROUNDER = 1.5 * 2**23  # float32 has only integers near it, so adding and subtracting it rounds, with ties to even
+KernelTrial = Callable[[ModuleType | None, torch.device, torch.dtype], Sequence[Tensor]]
+LAUNCH_OPTIONS = {"enable_fp_fusion": False}  # a fused multiply-add would round differently from separate operations
+# float32 has only integers near it, so adding and subtracting it rounds, with ties to even.
+ROUNDING_OFFSET = 1.5 * 2**23
 
-_tasks: dict[str, str] = {}  # what each module of kernels does
-_unusable: set[tuple[str, torch.device, torch.dtype]] = set()
+_task_of_module: dict[str, str] = {}  # what each module of kernels does
+_unusable_kernels: set[tuple[str, torch.device, torch.dtype]] = set()
 
 
-def checked_kernels(
-    module: str, trial: Trial, device: torch.device, dtype: torch.dtype, task: str
+def load_verified_kernels(
+    module: str, trial: KernelTrial, device: torch.device, dtype: torch.dtype, task: str
 ) -> ModuleType | None:
     """Return a module of Triton kernels if they work for a dtype. Otherwise return None, on a GPU with one warning.
 
@@ -43,19 +44,19 @@ def checked_kernels(
     """
     if device.type != "cuda":
         return None
-    _tasks[module] = task
+    _task_of_module[module] = task
     kernels = _load(module, trial, device, dtype)
-    if (module, device, dtype) in _unusable:  # a launch may have failed since the trial
+    if (module, device, dtype) in _unusable_kernels:  # a launch may have failed since the trial
         return None
     return kernels
 
 
 @cache
-def _load(module: str, trial: Trial, device: torch.device, dtype: torch.dtype) -> ModuleType | None:
+def _load(module: str, trial: KernelTrial, device: torch.device, dtype: torch.dtype) -> ModuleType | None:
     try:
         kernels = import_module(module)
         results = zip(trial(kernels, device, dtype), trial(None, device, dtype), strict=True)
-        if not all(_are_equal(found, expected) for found, expected in results):
+        if not all(_equal_with_nan(actual, expected) for actual, expected in results):
             raise ArithmeticError("its results differ from PyTorch's")
     except Exception as error:
         _give_up(module, device, dtype, error)
@@ -63,14 +64,14 @@ def _load(module: str, trial: Trial, device: torch.device, dtype: torch.dtype) -
     return kernels
 
 
-def _are_equal(found: Tensor, expected: Tensor) -> bool:
-    return bool(((found == expected) | (found.isnan() & expected.isnan())).all())
+def _equal_with_nan(actual: Tensor, expected: Tensor) -> bool:
+    return bool(((actual == expected) | (actual.isnan() & expected.isnan())).all())
 
 
 def _give_up(module: str, device: torch.device, dtype: torch.dtype, error: Exception) -> None:
-    _unusable.add((module, device, dtype))
+    _unusable_kernels.add((module, device, dtype))
     reason = (str(error).strip() or type(error).__name__).splitlines()[0]
-    task = _tasks.get(module, module)
+    task = _task_of_module.get(module, module)
     warn(f"{task} on {device} will take several times longer, because Triton cannot be used for {dtype} ({reason})")
 
 
@@ -81,11 +82,11 @@ def launch(kernel: Any, programs: int, values: Tensor, /, *arguments: Any, **con
     PyTorch's operations.
     """
     key = (kernel.fn.__module__, values.device, values.dtype)
-    if key in _unusable:
+    if key in _unusable_kernels:
         return False
     try:
         with torch.cuda.device_of(values):  # Triton launches on the current device, wherever the tensors are
-            kernel[(programs,)](values, *arguments, **constants, **OPTIONS)  # CUDA limits other axes to 65,535
+            kernel[(programs,)](values, *arguments, **constants, **LAUNCH_OPTIONS)  # CUDA limits other axes to 65,535
     except Exception as error:  # compilation can raise any exception
         _give_up(*key, error)
         return False

@@ -13,7 +13,7 @@ from tqdm import tqdm
 NOT_THE_CALLER = frozenset({"topokit_trainer", "topokit", "torch", "contextlib"})
 
 
-class _AboveProgressBars(logging.Handler):
+class _ProgressBarSafeHandler(logging.Handler):
     """Prints to stderr. Progress bars, such as the Trainer's, are cleared first and redrawn below the line."""
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -42,7 +42,7 @@ logger = logging.getLogger("topokit")
 if logger.level == logging.NOTSET:  # a script may have configured the logger before this import
     logger.setLevel(logging.INFO)
 if not logger.handlers:
-    logger.addHandler(_AboveProgressBars())
+    logger.addHandler(_ProgressBarSafeHandler())
 
 
 def warn(message: str) -> None:

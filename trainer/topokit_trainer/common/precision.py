@@ -13,18 +13,18 @@ from typing import Any
 
 import torch
 
-_LOCK = Lock()  # the precision is global: one thread must not restore it during the step of another
+_PRECISION_LOCK = Lock()  # the precision is global: one thread must not restore it during the step of another
 
 
 @contextmanager
 def full_precision() -> Iterator[None]:
     """Turn off TF32 and bfloat16 in products of float32 matrices."""
-    with _LOCK, ExitStack() as restore:
+    with _PRECISION_LOCK, ExitStack() as restore:
         general = None
         with suppress(RuntimeError):
             general = torch.get_float32_matmul_precision()
         if general != "highest":
-            _remember(restore, torch.backends.cuda.matmul, getattr(torch.backends.mkldnn, "matmul", None))
+            _save_fp32_precision(restore, torch.backends.cuda.matmul, getattr(torch.backends.mkldnn, "matmul", None))
             restore.callback(torch.set_float32_matmul_precision, general or "highest")
             torch.set_float32_matmul_precision("highest")
             yield
@@ -37,7 +37,7 @@ def tf32(backend: Any, is_allowed: bool) -> Iterator[None]:
     """Allow or forbid TF32 in ``torch.backends.cuda.matmul`` or ``torch.backends.cudnn``."""
     with ExitStack() as restore:
         # cuDNN has separate settings for convolutions and RNNs, whereas matmul has its own.
-        parts = _remember(restore, getattr(backend, "conv", backend), getattr(backend, "rnn", backend))
+        parts = _save_fp32_precision(restore, getattr(backend, "conv", backend), getattr(backend, "rnn", backend))
         with suppress(RuntimeError):
             if backend.allow_tf32 != is_allowed:
                 backend.allow_tf32 = is_allowed
@@ -47,15 +47,15 @@ def tf32(backend: Any, is_allowed: bool) -> Iterator[None]:
         yield
 
 
-def _remember(restore: ExitStack, *backends: Any) -> list[Any]:
+def _save_fp32_precision(restore: ExitStack, *backends: Any) -> list[Any]:
     """Return the backends that have `fp32_precision`, and let `restore` reset it."""
     newer = [backend for backend in backends if hasattr(backend, "fp32_precision")]
     for backend in newer:
-        restore.callback(_reset, backend, backend.fp32_precision)
+        restore.callback(_restore_fp32_precision, backend, backend.fp32_precision)
     return newer
 
 
-def _reset(backend: Any, setting: str) -> None:
+def _restore_fp32_precision(backend: Any, setting: str) -> None:
     backend.fp32_precision = "none"  # a setting that was inherited must remain so
     if backend.fp32_precision != setting:
         backend.fp32_precision = setting

@@ -20,11 +20,11 @@ from topokit.topologies.matcha import matcha_rounds
 def as_released(schedule: Schedule) -> Schedule:
     """Return what a released version designed instead of `schedule`, or `schedule` if that is the same."""
     if schedule.origin.topology == LEARNED:
-        return _with_one_search(schedule)
-    return _with_edge_colouring(schedule)
+        return _redesign_with_one_search(schedule)
+    return _redesign_with_edge_colouring(schedule)
 
 
-def _with_one_search(schedule: Schedule) -> Schedule:
+def _redesign_with_one_search(schedule: Schedule) -> Schedule:
     """Up to topokit 0.11, the name of a learned graph ran one search on any number of nodes."""
     parameters = schedule.origin.parameters
     weights = schedule.origin.weights
@@ -39,7 +39,7 @@ def _with_one_search(schedule: Schedule) -> Schedule:
     return released
 
 
-def _with_edge_colouring(schedule: Schedule) -> Schedule:
+def _redesign_with_edge_colouring(schedule: Schedule) -> Schedule:
     """Up to topokit 0.4, MATCHA always used the matchings of an edge colouring."""
     rule = schedule.rule
     if schedule.origin.topology != "matcha" or not isinstance(rule, Matchings):

@@ -36,7 +36,7 @@ def seeded(seed: int, device: torch.device = CPU) -> Iterator[None]:
 
     If `device` is a GPU, this includes the generators of all GPUs.
     """
-    cuda = device.type == "cuda"
+    is_cuda = device.type == "cuda"
     python_state = random.getstate()
     numpy_generator = get_bit_generator()
     if _SPARE_GENERATORS:
@@ -44,10 +44,10 @@ def seeded(seed: int, device: torch.device = CPU) -> Iterator[None]:
     else:
         spare = np.random.MT19937()
     try:
-        gpus = range(torch.cuda.device_count()) if cuda else []
+        gpus = range(torch.cuda.device_count()) if is_cuda else []
         with torch.random.fork_rng(devices=gpus):
             # `torch.manual_seed` is slow: it formats a traceback for each kind of accelerator that is not initialized.
-            if cuda:
+            if is_cuda:
                 torch.manual_seed(seed)
             else:
                 torch.default_generator.manual_seed(seed)

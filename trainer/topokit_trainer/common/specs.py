@@ -97,43 +97,48 @@ class Stage:
 
 
 @dataclass(frozen=True)
-class Number:
+class NumberSpec:
     """The valid values of a compressor's or trigger's argument. `is_valid` tests a value."""
 
-    words: str
-    fits: Callable[[float], bool] = lambda value: value >= 0
+    description: str
+    is_valid: Callable[[float], bool] = lambda value: value >= 0
     optional: bool = False
 
 
-def _whole(value: float) -> bool:
+def _is_positive_integer(value: float) -> bool:
     return 1 <= value <= 2**24 and value == int(value)
 
 
-FRACTION = Number("a fraction above 0, at most 1", lambda value: 0 < value <= 1)
-GROUP = Number("a whole number of values in a group from 1 to 2^24", _whole, optional=True)
-NUMBERS: Mapping[str, tuple[Number, ...]] = {
-    "top-k": (FRACTION,),
-    "rand-k": (FRACTION,),
-    "qsgd": (Number("a whole number of levels from 1 to 2^24", _whole), GROUP),
-    "int": (Number("a whole number of bits from 2 to 16", lambda value: value in range(2, 17)), GROUP),
-    "low-rank": (Number("a whole rank of at least 1", _whole),),
+FRACTION_ARGUMENT = NumberSpec("a fraction above 0, at most 1", lambda value: 0 < value <= 1)
+GROUP_SIZE_ARGUMENT = NumberSpec(
+    "a whole number of values in a group from 1 to 2^24", _is_positive_integer, optional=True
+)
+COMPRESSOR_ARGUMENTS: Mapping[str, tuple[NumberSpec, ...]] = {
+    "top-k": (FRACTION_ARGUMENT,),
+    "rand-k": (FRACTION_ARGUMENT,),
+    "qsgd": (NumberSpec("a whole number of levels from 1 to 2^24", _is_positive_integer), GROUP_SIZE_ARGUMENT),
+    "int": (
+        NumberSpec("a whole number of bits from 2 to 16", lambda value: value in range(2, 17)),
+        GROUP_SIZE_ARGUMENT,
+    ),
+    "low-rank": (NumberSpec("a whole rank of at least 1", _is_positive_integer),),
     "sparse": (
-        Number("a density above 0, at most 1", FRACTION.fits),
-        Number("a whole number of bits from 2 to 8", lambda value: value in range(2, 9), optional=True),
-        Number("a decay from 0 to 1", lambda value: 0 <= value <= 1, optional=True),
+        NumberSpec("a density above 0, at most 1", FRACTION_ARGUMENT.is_valid),
+        NumberSpec("a whole number of bits from 2 to 8", lambda value: value in range(2, 9), optional=True),
+        NumberSpec("a decay from 0 to 1", lambda value: 0 <= value <= 1, optional=True),
     ),
 }
-FOR_DTYPES = {"bfloat16": "bf16", "float16": "fp16", "int8": "int:8", "int4": "int:4"}
-CHOOSING = ("top-k", "rand-k", "low-rank")  # compressors that can be followed by an encoding of the values
-WRITING = {"low-rank": ("bf16", "fp16")}  # compressors that only support some encodings
+COMPRESSOR_OF_DTYPE = {"bfloat16": "bf16", "float16": "fp16", "int8": "int:8", "int4": "int:4"}
+SELECTING_COMPRESSORS = ("top-k", "rand-k", "low-rank")  # compressors that can be followed by an encoding of the values
+RESTRICTED_ENCODINGS = {"low-rank": ("bf16", "fp16")}  # compressors that only support some encodings
 
 
 def parse_compressor(text: str, option: str = "--compressor") -> tuple[Stage, ...]:
     """Parse a compressor."""
-    meant = FOR_DTYPES.get(str(text).removeprefix("torch."))
-    if meant:
-        raise InputError(f"{option} {text!r} is the name of a dtype; the compressor is written {meant!r}")
-    stages = tuple(parse_stage(part, option, COMPRESSORS, NUMBERS) for part in text.split("+"))
+    equivalent = COMPRESSOR_OF_DTYPE.get(str(text).removeprefix("torch."))
+    if equivalent:
+        raise InputError(f"{option} {text!r} is the name of a dtype; the compressor is written {equivalent!r}")
+    stages = tuple(parse_stage(part, option, COMPRESSORS, COMPRESSOR_ARGUMENTS) for part in text.split("+"))
     if len(stages) > 2:
         raise InputError(
             f"{option} {text!r} has {len(stages)} parts; expected at most two: one that selects entries and one that "
@@ -141,12 +146,16 @@ def parse_compressor(text: str, option: str = "--compressor") -> tuple[Stage, ..
         )
     if len(stages) == 2:
         first, second = stages
-        if first.name not in CHOOSING:
-            raise InputError(f"{option} {text!r}: the part before the plus must be one of {', '.join(CHOOSING)}")
-        others = tuple(name for name in COMPRESSORS if name not in (*CHOOSING, "identity", "sparse"))
-        writers = WRITING.get(first.name, others)
-        if second.name not in writers:
-            raise InputError(f"{option} {text!r}: the part after {first.name} must be one of {', '.join(writers)}")
+        if first.name not in SELECTING_COMPRESSORS:
+            raise InputError(
+                f"{option} {text!r}: the part before the plus must be one of {', '.join(SELECTING_COMPRESSORS)}"
+            )
+        all_encodings = tuple(
+            name for name in COMPRESSORS if name not in (*SELECTING_COMPRESSORS, "identity", "sparse")
+        )
+        encodings = RESTRICTED_ENCODINGS.get(first.name, all_encodings)
+        if second.name not in encodings:
+            raise InputError(f"{option} {text!r}: the part after {first.name} must be one of {', '.join(encodings)}")
     return stages
 
 
@@ -209,30 +218,30 @@ def parse_sparsity(text: str | None) -> Sparsity:
     return Sparsity(density, int(bits), decay)
 
 
-def parse_stage(text: str, option: str, known: Collection[str], numbers: Mapping[str, tuple[Number, ...]]) -> Stage:
+def parse_stage(text: str, option: str, known: Collection[str], numbers: Mapping[str, tuple[NumberSpec, ...]]) -> Stage:
     """Parse ``name:number,number``. `numbers` describes the arguments of the `known` names that take any."""
     name, colon, rest = text.strip().partition(":")
     if name not in known:
         raise InputError(f"{option} must be one of {', '.join(known)}; got {name!r}")
-    taken = numbers.get(name, ())
+    accepted = numbers.get(name, ())
     given = rest.split(",") if colon else []
-    needed = [number.words for number in taken if not number.optional]
-    if not len(needed) <= len(given) <= len(taken):
-        wanted = f"takes {', '.join(needed) or 'no number'}"
-        wanted += "".join(f" (and optionally {number.words})" for number in taken[len(needed) :])
-        message = f"{option}: {name} {wanted}"
+    required = [number.description for number in accepted if not number.optional]
+    if not len(required) <= len(given) <= len(accepted):
+        usage = f"takes {', '.join(required) or 'no number'}"
+        usage += "".join(f" (and optionally {number.description})" for number in accepted[len(required) :])
+        message = f"{option}: {name} {usage}"
         if given:
             message += f"; got {rest!r}"
         raise InputError(message)
     values = []
-    for number, argument in zip(taken, given, strict=False):
-        values.append(_value(f"{option}: {name}", number, argument))
+    for number, argument in zip(accepted, given, strict=False):
+        values.append(_parse_number(f"{option}: {name}", number, argument))
     return Stage(name, tuple(values))
 
 
-def _value(stage: str, number: Number, text: str) -> float:
+def _parse_number(stage: str, number: NumberSpec, text: str) -> float:
     with suppress(ValueError):
         value = float(text)
-        if isfinite(value) and number.fits(value):
+        if isfinite(value) and number.is_valid(value):
             return value
-    raise InputError(f"{stage} takes {number.words}; got {text.strip()}")
+    raise InputError(f"{stage} takes {number.description}; got {text.strip()}")

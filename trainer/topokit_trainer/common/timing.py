@@ -39,32 +39,32 @@ class Span:
         make_event: Any = HostEvent
         if device.type == "cuda":
             make_event = partial(torch.cuda.Event, enable_timing=True)
-        self._first = make_event()
-        self._last = make_event()
-        self._first.record()
+        self._start_event = make_event()
+        self._end_event = make_event()
+        self._start_event.record()
         self.left = False  # whether `end` has been called; the device may still be working
-        self._seen: float | None = None
+        self._started_at: float | None = None
         self.lasted()  # notes the time, if the device has already started
 
     def end(self) -> None:
         """End the span after the work that is queued so far."""
-        self._last.record()
+        self._end_event.record()
         self.left = True
 
     @property
     def over(self) -> bool:
         """Whether the device has finished the span's work."""
-        return self.left and bool(self._last.query())
+        return self.left and bool(self._end_event.query())
 
     @property
     def seconds(self) -> float:
         """The duration on the device; only valid once the span is over."""
-        return float(self._first.elapsed_time(self._last)) / 1e3
+        return float(self._start_event.elapsed_time(self._end_event)) / 1e3
 
     def lasted(self) -> float:
         """Return a lower bound on the seconds since the device started the span."""
-        if self._seen is None and self._first.query():
-            self._seen = time.monotonic()
-        if self._seen is None:
+        if self._started_at is None and self._start_event.query():
+            self._started_at = time.monotonic()
+        if self._started_at is None:
             return 0.0
-        return time.monotonic() - self._seen
+        return time.monotonic() - self._started_at

@@ -88,14 +88,14 @@ def set_ddp_group(wrapper: Any, group: Any) -> None:
     wrapper._update_process_group(group)
 
 
-class _EmptyInCopies(list[Any]):
+class _ListEmptiedOnCopy(list[Any]):
     def __reduce_ex__(self, protocol: object) -> Any:
         return list, ()
 
 
 def never_copy_comm_hook(wrapper: Any) -> None:
     """Leave the communication hook out of copies and pickles of a DistributedDataParallel, which would not call it."""
-    wrapper._comm_hooks = _EmptyInCopies(getattr(wrapper, "_comm_hooks", ()))
+    wrapper._comm_hooks = _ListEmptiedOnCopy(getattr(wrapper, "_comm_hooks", ()))
 
 
 def compile_error() -> type[Exception]:
@@ -163,25 +163,25 @@ def names_of_unset_buffers(module: nn.Module) -> list[str]:
 
 def names_ignored_by_ddp(module: nn.Module) -> list[str]:
     """Return the names of the module's parameters and buffers that DistributedDataParallel is told to ignore."""
-    _check_marks_of_ddp()
+    _warn_if_ddp_ignore_api_changed()
     # Avoid getattr: a wrapper would forward it to the inner module, and return names relative to that module.
     return list(vars(module).get(IGNORED_NAMES) or getattr(type(module), IGNORED_NAMES, None) or ())
 
 
 def tensors_ignored_by_ddp(model: nn.Module) -> set[Tensor]:
     """Return the tensors that the model, or any of its submodules, tells DistributedDataParallel to ignore."""
-    found: set[Tensor] = set()
+    ignored: set[Tensor] = set()
     for module in model.modules():
         names = {name.removeprefix(".") for name in names_ignored_by_ddp(module)}
         if names:
             named = chain(module.named_parameters(remove_duplicate=False), module.named_buffers(remove_duplicate=False))
-            found.update(tensor for name, tensor in named if name in names)
-    return found
+            ignored.update(tensor for name, tensor in named if name in names)
+    return ignored
 
 
 def set_names_ignored_by_ddp(module: Any, names: list[str]) -> None:
     """Tell DistributedDataParallel to ignore the named parameters and buffers of a module."""
-    _check_marks_of_ddp()
+    _warn_if_ddp_ignore_api_changed()
     setattr(module, IGNORED_NAMES, names)
 
 
@@ -191,7 +191,7 @@ def is_ignored_by_ddp(tensor: Tensor) -> bool:
 
 
 @cache
-def _check_marks_of_ddp() -> None:
+def _warn_if_ddp_ignore_api_changed() -> None:
     """Warn if PyTorch has renamed its marks. Most models have none, so a missing one would go unnoticed."""
     probe = nn.ParameterList([torch.empty(0, device="cpu")])
     with suppress(AttributeError):
@@ -227,9 +227,9 @@ def has_module_hooks(module: nn.Module) -> bool:
 
 def has_global_module_hooks() -> bool:
     """Return whether there are forward or backward hooks for all modules."""
-    home = nn.modules.module
-    forward = home._global_forward_hooks or home._global_forward_pre_hooks
-    return bool(forward or home._global_backward_hooks or home._global_backward_pre_hooks)
+    torch_module = nn.modules.module
+    forward = torch_module._global_forward_hooks or torch_module._global_forward_pre_hooks
+    return bool(forward or torch_module._global_backward_hooks or torch_module._global_backward_pre_hooks)
 
 
 def has_step_hooks(optimizer: Optimizer) -> bool:

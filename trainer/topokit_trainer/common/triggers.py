@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from topokit_trainer.common.specs import Number, Stage, parse_stage
+from topokit_trainer.common.specs import NumberSpec, Stage, parse_stage
 
 
 class Trigger(Stage):
@@ -39,18 +39,18 @@ class Trigger(Stage):
         return f"{self.name}:{numbers}"
 
 
-TRIGGERS: Mapping[str, tuple[Number, ...]] = {
+TRIGGERS: Mapping[str, tuple[NumberSpec, ...]] = {
     "none": (),
-    "constant": (Number("a finite threshold of at least 0"),),
+    "constant": (NumberSpec("a finite threshold of at least 0"),),
     "step": (
-        Number("a first threshold of at least 0"),
-        Number("an increment of at least 0"),
-        Number("a number of steps (at least 1) between increments", lambda value: value >= 1),
-        Number("a step after which the threshold stays constant", optional=True),
+        NumberSpec("a first threshold of at least 0"),
+        NumberSpec("an increment of at least 0"),
+        NumberSpec("a number of steps (at least 1) between increments", lambda value: value >= 1),
+        NumberSpec("a step after which the threshold stays constant", optional=True),
     ),
     "power": (
-        Number("a first threshold of at least 0"),
-        Number("an exponent from 0 to below 1", lambda value: 0 <= value < 1),
+        NumberSpec("a first threshold of at least 0"),
+        NumberSpec("an exponent from 0 to below 1", lambda value: 0 <= value < 1),
     ),
 }
 

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from topokit_trainer.common.compression import bits as module
-from topokit_trainer.common.compression.bits import bytes_of, numbers_of, pack_places, places_bits, unpack_places
+from topokit_trainer.common.compression.bits import bytes_of, pack_places, places_bits, unpack_places, view_bytes_as
 
 
 @pytest.fixture(params=["numpy", "torch"])
@@ -26,7 +26,7 @@ def bytes_by_hand(bits):
     return list(number.to_bytes(ceil(len(bits) / 8), "little"))
 
 
-def test_bits_are_put_into_bytes_from_the_lowest(way):
+def test_bits_are_packed_least_significant_first(way):
     rng = np.random.default_rng(0)
     for rows, count in ((0, 9), (1, 1), (3, 7), (2, 8), (4, 41)):
         bits = rng.random((rows, count)) < 0.5
@@ -36,7 +36,7 @@ def test_bits_are_put_into_bytes_from_the_lowest(way):
         assert (module.unpack_bits(packed, count).numpy() == bits).all()
         signs = torch.from_numpy(np.where(bits, -1.0, 0.0))
         assert torch.equal(module.pack_signs(signs), packed)
-        assert (module.signs_of(module.unpack_bits(packed, count)).numpy() == np.where(bits, -1, 1)).all()
+        assert (module.signs_from_bits(module.unpack_bits(packed, count)).numpy() == np.where(bits, -1, 1)).all()
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ def bits_by_hand(k, d):
 
 @settings(max_examples=40, deadline=None)
 @given(data=st.data(), d=st.integers(1, 300))
-def test_places_are_packed_by_elias_fano_coding_where_that_is_shortest(data, d):
+def test_positions_use_elias_fano_coding_where_that_is_shortest(data, d):
     k = data.draw(st.integers(1, d))
     places = sorted(data.draw(st.permutations(range(d)))[:k])
     packed = pack_places(torch.tensor([places]), d)
@@ -83,7 +83,7 @@ def test_places_are_packed_by_elias_fano_coding_where_that_is_shortest(data, d):
 
 
 @pytest.mark.parametrize(("k", "d"), [(1, 1), (5, 5), (1, 1000), (30, 1000), (400, 1000), (999, 1000)])
-def test_places_of_several_rows(way, k, d):
+def test_positions_of_several_rows_round_trip(way, k, d):
     rng = np.random.default_rng(k)
     places = np.sort(np.stack([rng.permutation(d)[:k] for _ in range(4)]), axis=1)
     places[0], places[1] = np.arange(k), np.arange(d - k, d)  # as far to one side as they can be
@@ -95,16 +95,16 @@ def test_places_of_several_rows(way, k, d):
     assert unpack_places(packed[:0], k, d).shape == (0, k)
 
 
-def test_places_take_little_more_than_the_number_of_sets_says():
+def test_packed_positions_are_near_the_entropy_bound():
     for k in range(1, 1000, 25):
         assert log2(comb(1000, k)) <= places_bits(k, 1000) <= min(k * (2 + log2(1000 / k)) + 1, 1000)
 
 
-def test_numbers_are_read_wherever_their_bytes_lie():
+def test_numbers_are_read_from_unaligned_bytes():
     x = torch.randn(3, 5, dtype=torch.float64)
     for rows in (slice(0, 3), slice(1, 2), slice(0, 0)):
         for offset in (0, 1, 3):
             packed = torch.zeros(3, 50, dtype=torch.uint8)
             packed[:, offset : offset + 40] = bytes_of(x)
-            assert torch.equal(numbers_of(packed[rows, offset : offset + 40], torch.float64), x[rows])
+            assert torch.equal(view_bytes_as(packed[rows, offset : offset + 40], torch.float64), x[rows])
     assert bytes_of(x[:, 1:2]).tolist() == [list(np.float64(row[1]).tobytes()) for row in x]

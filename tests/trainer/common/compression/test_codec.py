@@ -53,7 +53,7 @@ def test_models_are_packed_tensor_by_tensor_or_whole(text, by):
 @pytest.mark.parametrize(("text", "dtype"), [*EACH, ("int:4", "float32")])
 @pytest.mark.parametrize("rows", [[0, 1], [2, 0]])
 def test_tensors_in_batches_get_the_bytes_and_values_that_they_get_alone(text, dtype, rows, monkeypatch):
-    monkeypatch.setattr(batches, "CPU_BATCH", 14_000)  # the wide matrices need several batches
+    monkeypatch.setattr(batches, "MAX_CPU_BATCH_VALUES", 14_000)  # the wide matrices need several batches
     dtype, make, keys = DTYPES[dtype], make_compressor(text), [(0, 7), (1, 7)]
     pieces = []
     for number, shape in enumerate(map(torch.Size, [(8, 275), (275, 8), (13,), (8, 275)] * 2)):

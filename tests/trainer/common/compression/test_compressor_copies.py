@@ -23,7 +23,7 @@ def threads():
     torch.set_num_threads(before)
 
 
-def test_a_long_row_is_added_up_as_if_it_were_alone(threads):
+def test_the_sum_of_a_long_row_does_not_depend_on_other_rows_or_threads(threads):
     compressor = make_compressor("sign")((70_001,), torch.float32)
     x = normal(7, 70_001, dtype=torch.float32).exp()
     packed = compressor.encode(x, [0] * 7)
@@ -35,7 +35,7 @@ def test_a_long_row_is_added_up_as_if_it_were_alone(threads):
 
 
 @pytest.mark.parametrize(("text", "dtype"), EACH)
-def test_rows_stay_as_they_are_and_operations_of_other_devices_give_the_same(text, dtype, monkeypatch):
+def test_inputs_are_unchanged_and_the_gpu_code_path_gives_the_same_result(text, dtype, monkeypatch):
     dtype, draws = DTYPES[dtype], [1, 2, 3]
     compressor = make_compressor(text)(SHAPE, dtype)
     x = normal(3, 408, dtype=dtype)
@@ -55,7 +55,7 @@ def test_rows_stay_as_they_are_and_operations_of_other_devices_give_the_same(tex
 
 
 @pytest.mark.parametrize(("text", "dtype"), sorted({*EACH, *((text, "float32") for text in LONG)}))
-def test_all_holders_get_the_same_bits(text, dtype, threads):
+def test_sender_and_receivers_decode_the_same_bits(text, dtype, threads):
     dtype, draws = DTYPES[dtype], list(range(7))
     # Some are long enough for PyTorch to use several threads, and for blocks.
     shape = {"sign": (260, 257)}.get(text, (96, 57)) if dtype == torch.float32 and text in LONG else (30, 35)
@@ -95,7 +95,7 @@ def test_all_holders_get_the_same_bits(text, dtype, threads):
 
 
 @pytest.mark.parametrize(("text", "dtype"), EACH)
-def test_what_is_no_number_neither_stops_nor_spreads(text, dtype):
+def test_nan_and_inf_raise_no_error_and_do_not_affect_other_rows(text, dtype):
     dtype = DTYPES[dtype]
     compressor = make_compressor(text)(SHAPE, dtype)
     x = normal(5, 408, dtype=dtype)
@@ -116,7 +116,7 @@ def test_the_random_numbers_of_gpus_are_those_of_splitmix64():
             yield ((z ^ z >> 31) >> 40) / 2**24
 
     draws = [0, 1234567, 2**63 - 2]
-    found = quantize.hashed_numbers(draws, 50, torch.device("cpu"))
+    found = quantize.splitmix_uniform_numbers(draws, 50, torch.device("cpu"))
     assert found.tolist() == [list(islice(by_hand(draw), 50)) for draw in draws]
 
 
@@ -158,7 +158,7 @@ def test_compiled_kernels_of_quantizers_give_the_same_bits(columns, text, monkey
 
 @pytest.mark.parametrize("kind", ["normal", "few values", "nearly zeros", "sorted", "misleading"])
 @pytest.mark.parametrize("k", [1, 3000, 200_000])
-def test_the_largest_of_many_are_exact(kind, k):
+def test_top_k_of_long_rows_is_exact(kind, k):
     rng, d = np.random.default_rng(k), 300_001
     x = {
         "normal": lambda: rng.standard_normal(d),
@@ -166,21 +166,21 @@ def test_the_largest_of_many_are_exact(kind, k):
         "nearly zeros": lambda: np.where(rng.random(d) < 1e-4, rng.standard_normal(d), 0),
         "sorted": lambda: np.arange(d) / d,
         # What the sample consists of is larger than all else.
-        "misleading": lambda: rng.random(d) + np.isin(np.arange(d), sparse._sample(d)),
+        "misleading": lambda: rng.random(d) + np.isin(np.arange(d), sparse._sample_positions(d)),
     }[kind]()
     x32 = x.astype(np.float32)
     assert (sparse.largest_places(torch.from_numpy(x32).unsqueeze(0), k).numpy() == stable(x32, k)).all()
 
 
-def test_both_ways_to_find_the_largest_agree():
+def test_both_top_k_implementations_agree():
     x = normal(6, 500).float()
     x[0], x[1], x[2] = 0, x[1].round(), -1
     x[3, 5], x[3, 9], x[4, 7] = float("nan"), float("inf"), -float("inf")
     for dtype in (torch.float64, torch.float32, torch.bfloat16, torch.float16):
         rows = x.to(dtype)
-        bits = rows.view(sparse.INTEGERS[dtype.itemsize])
+        bits = rows.view(sparse.INT_DTYPE_OF_ITEMSIZE[dtype.itemsize])
         for k in (1, 3, 250, 499, 500):
-            assert torch.equal(sparse._largest_anywhere(bits, k), sparse.largest_places(rows, k))
+            assert torch.equal(sparse._top_k_with_torch(bits, k), sparse.largest_places(rows, k))
         part = rows[:, 10:490]
         assert torch.equal(sparse.largest_places(part, 250), sparse.largest_places(part.clone(), 250))
 
@@ -189,5 +189,5 @@ def test_both_ways_to_find_the_largest_agree():
     ("fraction", "d", "k"),
     [(0.1, 1000, 100), (0.07, 100, 7), (0.3, 10, 3), (0.001, 10, 1), (1, 5, 5), (1e-05, 200_001, 3)],
 )
-def test_the_fraction_is_meant_as_it_is_written(fraction, d, k):
-    assert make_compressor(f"top-k:{fraction}")((d,), torch.float32).kept == k
+def test_the_fraction_is_read_as_an_exact_decimal(fraction, d, k):
+    assert make_compressor(f"top-k:{fraction}")((d,), torch.float32).k == k

@@ -26,7 +26,7 @@ from support.oracles.compressors import (
 
 
 @pytest.mark.parametrize("text", EXACT + RANDOM)
-def test_it_is_its_definition(text):
+def test_each_compressor_matches_its_definition(text):
     compressor = make_compressor(text)(SHAPE, torch.float64)
     x = normal(6, compressor.columns)
     x[1], x[2, 100:] = 0, 0
@@ -44,7 +44,7 @@ def test_it_is_its_definition(text):
 
 
 @pytest.mark.parametrize(("text", "dtype"), EACH)
-def test_bytes_are_counted(text, dtype):
+def test_messages_have_the_declared_size(text, dtype):
     dtype = DTYPES[dtype]
     for shape in (SHAPE, (1,), (7,), (100,), (2, 3, 5), (1000, 1)):
         compressor = make_compressor(text)(shape, dtype)
@@ -63,7 +63,7 @@ def test_bytes_are_counted(text, dtype):
         assert (target == 1).all()
 
 
-def test_half_precision_reaches_far_below_the_largest():
+def test_fp16_keeps_its_precision_far_below_the_largest_value():
     x = torch.tensor([[1.99, 1.236328125 * 2.0**-27, 0.0], [-1e-30, 3.3e-38, 1e-32]])
     found = round_trip(make_compressor("fp16")((3,), torch.float32), x, [0, 0])
     assert ((found - x).abs() <= 2.0**-11 * x.abs()).all()
@@ -100,7 +100,7 @@ def assert_contracts(text, x):
 
 @pytest.mark.parametrize("text", EXACT)
 @pytest.mark.parametrize("name", ADVERSARIAL)
-def test_the_contraction_holds_where_it_is_hard(text, name):
+def test_the_contraction_holds_for_worst_case_inputs(text, name):
     assert_contracts(text, ADVERSARIAL[name])
 
 
@@ -137,7 +137,7 @@ def test_no_larger_contraction_holds_for_every_row(text, row):
 
 
 @pytest.mark.parametrize("values", ["bf16", "fp16"])
-def test_rounded_factors_of_low_rank_keep_the_share_they_promise(values):
+def test_low_rank_with_rounded_factors_meets_its_contraction(values):
     """Q fits what P became by rounding: no more is lost than by rounding Q, whose error is orthogonal to the rest."""
     exact, rounded = (make_compressor(text)((6, 40), torch.float32) for text in ("low-rank:2", f"low-rank:2+{values}"))
     x = torch.from_numpy(np.eye(6, 40)).float().reshape(1, -1).expand(200, -1)  # all singular values are equal
@@ -152,7 +152,7 @@ def test_rounded_factors_of_low_rank_keep_the_share_they_promise(values):
 
 
 @pytest.mark.parametrize("text", ["top-k:0.07+sign", "qsgd:4,32", "rand-k:0.1", "low-rank:3"])
-def test_with_error_feedback_all_arrives(text):
+def test_error_feedback_eventually_sends_the_whole_signal(text):
     compressor, rng = make_compressor(text)(SHAPE, torch.float64), np.random.default_rng(1)
     steady, rounds = torch.from_numpy(rng.standard_normal((1, 408))), 200
     error, sent, sizes = torch.zeros(1, 408).double(), torch.zeros(1, 408).double(), []
@@ -187,7 +187,7 @@ def test_quantisation_without_its_factor_is_unbiased(text):
     assert found.square().sum(dim=1).mean() <= compressor.tau * x[0].square().sum()
 
 
-def test_squares_that_are_no_float32_do_not_matter():
+def test_qsgd_handles_squares_outside_the_float32_range():
     alone, compressor = torch.zeros(1, 100, dtype=torch.float32), make_compressor("qsgd:4,32")((100,), torch.float32)
     for value in (1e-30, 1e-22, 1e30):
         alone[0, 77] = value
@@ -195,7 +195,7 @@ def test_squares_that_are_no_float32_do_not_matter():
 
 
 @pytest.mark.parametrize("k", [1, 2, 4, 5])
-def test_all_sets_of_places_are_equally_likely(k):
+def test_all_sets_of_positions_are_equally_likely(k):
     sets = list(combinations(range(6), k))
     draws = 300 * len(sets)
     counts = dict.fromkeys(sets, 0)
@@ -207,7 +207,7 @@ def test_all_sets_of_places_are_equally_likely(k):
 
 
 @pytest.mark.parametrize("text", EXACT + RANDOM)
-def test_draws_matter_where_it_says_so(text):
+def test_only_random_compressors_depend_on_the_seed(text):
     compressor = make_compressor(text)(SHAPE, torch.float64)
     assert compressor.random == (text in RANDOM)
     x = normal(1, 408)
@@ -217,7 +217,7 @@ def test_draws_matter_where_it_says_so(text):
 
 
 @pytest.mark.parametrize("text", ["qsgd:4", "rand-k:0.1", "rand-k:0.1+qsgd:4"])
-def test_rows_with_different_draws_err_independently(text):
+def test_rows_with_different_seeds_have_independent_errors(text):
     compressor = make_compressor(text)((400,), torch.float64)
     x = normal(400).expand(200, -1)
     errors = x - round_trip(compressor, x, [keyed_seed(0, "test", row) for row in range(200)])

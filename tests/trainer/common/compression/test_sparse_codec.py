@@ -87,7 +87,7 @@ def test_random_shapes_and_settings_round_trip(seed):
 def test_the_selection_for_gpus_and_in_small_bands_is_the_same(monkeypatch, kind, density):
     for module in (tiles, sparse_codec):
         monkeypatch.setattr(module, "on_cpu", lambda _: False)
-    monkeypatch.setattr(tiles, "BAND", 4096)
+    monkeypatch.setattr(tiles, "MAX_SEARCHED_ENTRIES", 4096)
     monkeypatch.setattr(sparse_codec, "tiling_of", tiles.tiling_of.__wrapped__)
     shapes = [(200, 140), (9, 70), (9000,), (9, 70)]
     x = numbers(kind, np.random.default_rng(1), (2, pieces_of(shapes)[1]))

@@ -12,11 +12,11 @@ from topokit_trainer.common.ranks.world import World
 
 @pytest.fixture(autouse=True)
 def small_blocks(monkeypatch):
-    monkeypatch.setattr(consensus, "BLOCK", 1500)
+    monkeypatch.setattr(consensus, "BLOCK_VALUES", 1500)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_means_and_norms_are_numpys(dtype):
+def test_means_and_norms_match_numpy(dtype):
     stack = torch.randn(5, 700).to(dtype)
     values = stack.double().numpy()
     (mean,) = consensus.node_mean([stack], torch.full((5,), 0.2, dtype=torch.float64), World())

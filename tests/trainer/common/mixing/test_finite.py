@@ -38,7 +38,7 @@ def trained():
 
 @pytest.mark.dist
 @pytest.mark.parametrize("name", CASES)
-def test_one_bad_step_is_left_out_and_told_once(trained, name):
+def test_one_nonfinite_step_is_skipped_with_one_warning(trained, name):
     for rank, found in enumerate(trained[name]):
         assert found["finite"]
         assert found["replaced"] == len(found["told"]) == (rank == 1)
@@ -61,7 +61,7 @@ def test_peers_keep_their_own_values_and_the_rank_takes_theirs(trained):
         np.testing.assert_allclose(found, np.tile(x[:, None], COLUMNS), rtol=1e-12)
 
 
-def test_the_mean_of_what_is_finite_takes_the_place_of_values():
+def test_nonfinite_parameters_are_replaced_by_the_mean_of_finite_messages():
     plan = RoundPlan(MixingOperator(1, [0, 3], [1, 2, 3], [0.25, 0.25, 0.125]), Route({}, {}), 0)
     received = torch.tensor([[8.0, 2.0], [nan, 5.0], [2.0, 8.0]])
     for own, expected in [([4.0, 4.0], [4.75, 4.0]), ([1.0, inf], [6.0, 4.0])]:
@@ -74,7 +74,7 @@ def test_the_mean_of_what_is_finite_takes_the_place_of_values():
 
 
 @pytest.mark.dist
-def test_in_the_context_a_bad_batch_is_overcome():
+def test_the_mixer_context_recovers_from_a_nonfinite_batch():
     """With a GradScaler the step is left out on one rank; without, the optimizer begins anew there."""
     for (_, scaled), ranks in run_all(
         3, {(overlap, scaled): (bad_batch, overlap, scaled) for overlap in (False, True) for scaled in (False, True)}
@@ -84,7 +84,7 @@ def test_in_the_context_a_bad_batch_is_overcome():
             assert (rounds, finite) == (7, True)
 
 
-def test_a_rank_that_is_not_finite_for_long_is_named_again(recwarn):
+def test_a_rank_that_stays_nonfinite_gets_a_second_warning(recwarn):
     finite = FiniteOnly(3)
     for number in range(1, 15):
         finite.note(torch.tensor([[False]]), number)

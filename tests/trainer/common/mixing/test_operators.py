@@ -66,7 +66,7 @@ def path(request, monkeypatch):
 
 @pytest.mark.parametrize("dtype", ROUNDING)
 @pytest.mark.parametrize("name", MATRICES)
-def test_mixing_is_a_product_with_the_same_bits_in_all_ways(name, dtype, monkeypatch):
+def test_all_implementations_give_the_matrix_product_with_the_same_bits(name, dtype, monkeypatch):
     W = MATRICES[name]
     x = normal(len(W), 777, dtype=dtype)
     mixed = operator(W).mix_(x.clone())
@@ -102,7 +102,7 @@ def test_blocks_and_pieces_of_several_threads_fit_together(path):
         assert torch.equal(results[-3], results[-1])
 
 
-def test_parts_of_other_memory(path):
+def test_views_and_strided_tensors_are_mixed_in_place(path):
     stack, strided = normal(16, 500), normal(200, 16).T
     before, part = stack.clone(), stack[:, 100:307]
     expected = operator(RING).mix_(part.clone())
@@ -123,7 +123,7 @@ def test_local_and_received_rows_with_different_strides(path, rows):
     assert np.allclose(mixed.numpy(), W[:rows] @ x.numpy(), rtol=0, atol=1e-14)
 
 
-def test_parameters_are_mixed_outside_the_graph(path):
+def test_parameters_are_mixed_outside_autograd(path):
     x, op = torch.nn.Parameter(normal(16, 10)), operator(RING)
     assert not op.correction(x).requires_grad
     loss = (x * x).sum()
@@ -149,7 +149,7 @@ def test_rounding_moves_the_mean_less_than_the_plain_product_does(dtype, most, b
     assert plain_drift > better * drift
 
 
-def test_without_numba(monkeypatch):
+def test_mixing_works_without_numba(monkeypatch):
     monkeypatch.delattr("topokit_trainer.common.mixing.cpu_kernels")
     monkeypatch.setitem(sys.modules, "topokit_trainer.common.mixing.cpu_kernels", None)
     mixing.cpu_kernels.cache_clear()
@@ -165,7 +165,7 @@ def test_without_numba(monkeypatch):
     assert np.allclose(mixed.numpy(), RING @ x.numpy(), rtol=0, atol=1e-14)
 
 
-def test_without_a_place_for_the_cache(monkeypatch):
+def test_kernels_compile_without_a_writable_cache(monkeypatch):
     compile_ = mixing_kernel.numba.njit
 
     def njit(*args, cache=False, **options):
@@ -174,19 +174,19 @@ def test_without_a_place_for_the_cache(monkeypatch):
         return compile_(*args, cache=True, **options)  # as without, but read from where it is cached after all
 
     monkeypatch.setattr(mixing_kernel.numba, "njit", njit)
-    mixing_kernel._compiled.cache_clear()
+    mixing_kernel._compile_mix_kernel.cache_clear()
     x = normal(16, 10)
     try:
         mixed = operator(RING).mix_(x.clone())
     finally:
-        mixing_kernel._compiled.cache_clear()
+        mixing_kernel._compile_mix_kernel.cache_clear()
     assert np.allclose(mixed.numpy(), RING @ x.numpy(), rtol=0, atol=1e-14)
 
 
 @pytest.mark.skipif("fork" not in multiprocessing.get_all_start_methods(), reason="needs fork")
-def test_after_a_fork():
+def test_a_forked_child_gets_its_own_thread_pool():
     """The threads of the pool stay in the parent; a child must not wait for them."""
-    assert mixing_kernel._pool(1).submit(int).result() == 0
+    assert mixing_kernel._thread_pool(1).submit(int).result() == 0
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # forking a process with threads
         child = multiprocessing.get_context("fork").Process(target=_use_pool)
@@ -196,7 +196,7 @@ def test_after_a_fork():
 
 
 def _use_pool() -> None:
-    assert mixing_kernel._pool(1).submit(int).result(10) == 0
+    assert mixing_kernel._thread_pool(1).submit(int).result(10) == 0
 
 
 @pytest.mark.gpu

@@ -8,7 +8,7 @@ import torch
 
 from topokit import design
 from topokit_trainer.common.mixing import rounding
-from topokit_trainer.common.mixing.rounding import Bfloat16, Int8
+from topokit_trainer.common.mixing.rounding import Bfloat16Rounding, Int8
 from topokit_trainer.common.mixing.rounds import plan_round
 from topokit_trainer.common.ranks.world import World
 
@@ -29,7 +29,7 @@ def models(dtype=torch.float32):
 
 @pytest.fixture(params=["compiled", "torch"])
 def int8(request, monkeypatch):
-    for name in ("SCRATCH", "LONGEST_BLOCK"):  # several blocks
+    for name in ("CPU_SCRATCH_VALUES", "MAX_BLOCK_VALUES"):  # several blocks
         monkeypatch.setattr(rounding, name, 1024)
     if request.param == "torch":
         monkeypatch.setattr(rounding, "cpu_kernels", lambda: None)
@@ -48,10 +48,10 @@ def matrix(request):
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
-def test_a_round_is_its_equation_and_preserves_the_mean(int8, matrix, dtype):
+def test_a_round_matches_its_equation_and_preserves_the_mean(int8, matrix, dtype):
     x = models(dtype)
     X = x.double().numpy()
-    for name, form in {"int8": int8(x, PLACES), "bfloat16": Bfloat16()}.items():
+    for name, form in {"int8": int8(x, PLACES), "bfloat16": Bfloat16Rounding()}.items():
         found = mixed(x, form, matrix).double().numpy()
         tolerance = 4 * torch.finfo(dtype).eps * np.abs(X).max(axis=0)
         assert (np.abs(found - X - change(matrix.to_dense(), X, SIZES, name)) <= tolerance).all()

@@ -22,7 +22,7 @@ def bytes_of(x: Tensor) -> Tensor:
     return x.clone(memory_format=torch.contiguous_format).view(torch.uint8)
 
 
-def numbers_of(packed: Tensor, dtype: torch.dtype) -> Tensor:
+def view_bytes_as(packed: Tensor, dtype: torch.dtype) -> Tensor:
     """Invert `bytes_of`. The result is a copy, because the bytes may not be aligned for the dtype."""
     return packed.clone(memory_format=torch.contiguous_format).view(dtype)
 
@@ -35,7 +35,7 @@ def pack_signs(x: Tensor) -> Tensor:
     return pack_bits(x < 0)
 
 
-def signs_of(bits: Tensor) -> Tensor:
+def signs_from_bits(bits: Tensor) -> Tensor:
     """Return an int8 tensor that is -1 where a bit is set, and 1 elsewhere."""
     numbers = bits.view(torch.int8)
     if on_cpu(bits):
@@ -47,8 +47,8 @@ def pack_bits(bits: Tensor) -> Tensor:
     """Pack the last dimension into bytes. The first bit of each group of eight becomes the least significant bit."""
     if on_cpu(bits):
         return torch.from_numpy(np.packbits(bits.numpy(), axis=-1, bitorder="little"))
-    octets = in_groups(bits.view(torch.uint8), 8)
-    return (octets << _shifts(bits.device)).sum(-1, dtype=torch.uint8)
+    octets = pad_into_groups(bits.view(torch.uint8), 8)
+    return (octets << _bit_shifts(bits.device)).sum(-1, dtype=torch.uint8)
 
 
 def unpack_bits(packed: Tensor, count: int) -> Tensor:
@@ -56,11 +56,11 @@ def unpack_bits(packed: Tensor, count: int) -> Tensor:
     if on_cpu(packed):
         bits = np.unpackbits(packed.numpy(), axis=-1, count=count, bitorder="little")
         return torch.from_numpy(bits.view(np.bool_))
-    octets = (packed.unsqueeze(-1) >> _shifts(packed.device)).bitwise_and_(1)
+    octets = (packed.unsqueeze(-1) >> _bit_shifts(packed.device)).bitwise_and_(1)
     return octets.flatten(-2)[..., :count].view(torch.bool)
 
 
-def in_groups(x: Tensor, size: int) -> Tensor:
+def pad_into_groups(x: Tensor, size: int) -> Tensor:
     """Split the last dimension into groups of `size` values. The last group is padded with zeros."""
     missing = -x.shape[-1] % size
     if missing:
@@ -70,48 +70,48 @@ def in_groups(x: Tensor, size: int) -> Tensor:
 
 
 @lru_cache
-def _shifts(device: torch.device) -> Tensor:
+def _bit_shifts(device: torch.device) -> Tensor:
     return torch.arange(8, dtype=torch.uint8, device=device)
 
 
 def pack_integers(values: Tensor, width: int) -> Tensor:
     """Pack integers of `width` bits as bit planes, lowest bit first, shape (rows, width, ceil(m / 8))."""
-    return pack_bits(_planes(values, width))
+    return pack_bits(_to_bit_planes(values, width))
 
 
 def unpack_integers(packed: Tensor, count: int) -> Tensor:
     """Invert `pack_integers`."""
-    return integers_of_(unpack_bits(packed, count))
+    return integers_from_planes_(unpack_bits(packed, count))
 
 
-def _planes(values: Tensor, width: int) -> Tensor:
+def _to_bit_planes(values: Tensor, width: int) -> Tensor:
     """Return the bit planes, lowest bit first, shape (rows, width, m)."""
     planes = values.new_empty((len(values), width, values.shape[1]), dtype=torch.uint8)
     for low in range(0, width, 8):  # byte by byte, so that no plane is held in a wider dtype
         octets = (values >> low if low else values).to(torch.uint8)
         part = planes[:, low : low + 8]
-        torch.bitwise_right_shift(octets.unsqueeze(1), _shifts(values.device)[: part.shape[1], None], out=part)
+        torch.bitwise_right_shift(octets.unsqueeze(1), _bit_shifts(values.device)[: part.shape[1], None], out=part)
     return planes.bitwise_and_(1).view(torch.bool)
 
 
-def integers_of_(planes: Tensor) -> Tensor:
+def integers_from_planes_(planes: Tensor) -> Tensor:
     """Return the integers whose bit planes are given, lowest bit first, in the shape (rows, width, m).
 
     This overwrites `planes`, which take a byte for each bit and are therefore too large to copy.
     """
     width = planes.shape[1]
-    values = _octets_of_(planes[:, :8]).to(integer_type(width))
+    values = _bytes_from_planes_(planes[:, :8]).to(integer_dtype_for_bits(width))
     for low in range(8, width, 8):
-        values |= _octets_of_(planes[:, low : low + 8]).to(values.dtype) << low
+        values |= _bytes_from_planes_(planes[:, low : low + 8]).to(values.dtype) << low
     return values
 
 
-def _octets_of_(planes: Tensor) -> Tensor:
-    shifted = planes.view(torch.uint8).bitwise_left_shift_(_shifts(planes.device)[: planes.shape[1], None])
+def _bytes_from_planes_(planes: Tensor) -> Tensor:
+    shifted = planes.view(torch.uint8).bitwise_left_shift_(_bit_shifts(planes.device)[: planes.shape[1], None])
     return shifted.sum(1, dtype=torch.uint8)
 
 
-def integer_type(width: int) -> torch.dtype:
+def integer_dtype_for_bits(width: int) -> torch.dtype:
     """Return the dtype for unsigned integers of `width` bits."""
     return torch.uint8 if width <= 8 else torch.int64
 
@@ -136,7 +136,7 @@ def pack_places(places: Tensor, d: int) -> Tensor:
     if low is None:
         bits.scatter_(1, places, True)
     else:
-        bits[:, : k * low] = _planes(places, low).flatten(1)
+        bits[:, : k * low] = _to_bit_planes(places, low).flatten(1)
         bits[:, k * low :].scatter_(1, (places >> low) + torch.arange(k, device=device), True)
     return pack_bits(bits)
 
@@ -146,15 +146,15 @@ def unpack_places(packed: Tensor, k: int, d: int) -> Tensor:
     size, low = position_coding(k, d)
     bits = unpack_bits(packed, size)
     if low is None:
-        return places_of_ones(bits, k)
-    high = places_of_ones(bits[:, k * low :], k) - torch.arange(k, device=packed.device)
+        return positions_of_ones(bits, k)
+    high = positions_of_ones(bits[:, k * low :], k) - torch.arange(k, device=packed.device)
     if not low:
         return high
     low_planes = bits[:, : k * low].unflatten(1, (low, k))
-    return (high << low) | integers_of_(low_planes)
+    return (high << low) | integers_from_planes_(low_planes)
 
 
-def places_of_ones(bits: Tensor, k: int) -> Tensor:
+def positions_of_ones(bits: Tensor, k: int) -> Tensor:
     """Return the column indices of the k set bits in each row."""
     rows, columns = bits.shape
     if not on_cpu(bits):  # nonzero() would wait for the GPU

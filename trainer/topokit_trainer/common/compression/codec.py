@@ -8,7 +8,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from topokit_trainer.common.batches import batches_of, grouped, joined, stacked, unstack_
+from topokit_trainer.common.batches import batches_of, grouped, joined, stack_column_ranges, unstack_column_ranges_
 from topokit_trainer.common.compression.compressor import Compressor, CompressorFactory
 from topokit_trainer.common.seeding import keyed_generator
 
@@ -60,9 +60,9 @@ class Codec:
             self.segments.append(Segment(stack, columns, packed, compressor))
             self.size += compressor.size
         self.contraction = min((segment.compressor.contraction for segment in self.segments), default=1.0)
-        self._alike = grouped(range(len(self.segments)), self._kind_of)
+        self._batchable_groups = grouped(range(len(self.segments)), self._batch_key)
 
-    def _kind_of(self, number: int) -> tuple[int, torch.Size]:
+    def _batch_key(self, number: int) -> tuple[int, torch.Size]:
         segment = self.segments[number]
         return segment.stack, segment.compressor.shape
 
@@ -72,10 +72,10 @@ class Codec:
         if not keys or not self.segments:
             return values[0].new_empty((len(keys), self.size), dtype=torch.uint8)
         parts: dict[int, Tensor] = {}
-        for segments, draws in self._batches(values, keys):
+        for segments, draws in self._segment_batches(values, keys):
             first = segments[0]
             ranges = [segment.columns for segment in segments]
-            packed = first.compressor.encode(stacked(values[first.stack], ranges), draws)
+            packed = first.compressor.encode(stack_column_ranges(values[first.stack], ranges), draws)
             starts = [segment.packed.start for segment in segments]
             parts.update(zip(starts, packed.tensor_split(len(segments)), strict=True))
         return joined([parts[segment.packed.start] for segment in self.segments], dim=1).contiguous()
@@ -91,19 +91,21 @@ class Codec:
         """Decompress rows, and add them to the given `rows` of all stacks; None selects all rows in order."""
         if not keys:
             return
-        for segments, draws in self._batches(targets, keys):
+        for segments, draws in self._segment_batches(targets, keys):
             first = segments[0]
             stack = targets[first.stack]
             ranges = [segment.columns for segment in segments]
-            target = stacked(stack, ranges)
-            messages = stacked(packed, [segment.packed for segment in segments])
+            target = stack_column_ranges(stack, ranges)
+            messages = stack_column_ranges(packed, [segment.packed for segment in segments])
             first.compressor.add_(target, _rows_in_batch(rows, len(stack), len(segments)), messages, draws)
-            unstack_(stack, ranges, target)
+            unstack_column_ranges_(stack, ranges, target)
 
-    def _batches(self, stacks: Sequence[Tensor], keys: Sequence[Key]) -> Iterator[tuple[list[Segment], list[int]]]:
+    def _segment_batches(
+        self, stacks: Sequence[Tensor], keys: Sequence[Key]
+    ) -> Iterator[tuple[list[Segment], list[int]]]:
         """Yield segments of one stack and shape that are compressed together, and the seeds of all their rows."""
         draws = self.draws(keys)
-        for group in self._alike:
+        for group in self._batchable_groups:
             first = self.segments[group[0]]
             for numbers in batches_of(group, first.compressor.columns, stacks[first.stack]):
                 segments = [self.segments[k] for k in numbers]

@@ -41,7 +41,7 @@ class Compressor(ABC):
         self.shape = torch.Size(shape)
         self.dtype = dtype
         self.columns = self.shape.numel()
-        self._wide = torch.promote_types(dtype, torch.float32)
+        self._compute_dtype = torch.promote_types(dtype, torch.float32)
 
     @abstractmethod
     def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:

@@ -31,7 +31,7 @@ def as_matrix(shape: Sequence[int]) -> tuple[int, int]:
     return shape[0], torch.Size(shape[1:]).numel()
 
 
-def orthonormal(block: Tensor) -> Tensor:
+def orthonormal_basis(block: Tensor) -> Tensor:
     """Return an orthonormal basis of the columns of each matrix. A matrix of one zero column stays zero."""
     block = block.double()
     if block.shape[-1] > 1:
@@ -56,67 +56,75 @@ class LowRank(Compressor):
     def __init__(self, shape: Sequence[int], dtype: torch.dtype, rank: int, values: CompressorFactory) -> None:
         super().__init__(shape, dtype)
         self.rank = rank
-        self.matrix = as_matrix(self.shape)
+        self.matrix_shape = as_matrix(self.shape)
         whole = values(shape, dtype)
-        self._factors: tuple[Compressor, Compressor] | None = None
+        self._factor_compressors: tuple[Compressor, Compressor] | None = None
         # The tensor is sent whole, unless its factors turn out to be smaller.
-        self._whole = whole
+        self._unfactorized = whole
         self.size = whole.size
         self.contraction = whole.contraction
         self.random = whole.random
-        if min(self.matrix) <= rank:
+        if min(self.matrix_shape) <= rank:
             return
-        left, right = (values((rank, side), dtype) for side in self.matrix)
+        left, right = (values((rank, side), dtype) for side in self.matrix_shape)
         if left.size + right.size >= whole.size:
             return
-        self._factors = left, right
+        self._factor_compressors = left, right
         self.size = left.size + right.size
         self.random = True
-        self.contraction = _contraction(rank / min(self.matrix), rank, left, right)
+        self.contraction = _contraction_after_rounding(rank / min(self.matrix_shape), rank, left, right)
 
     def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:
         """Return, for each row, the factor P followed by the factor Q. Both are encoded by the compressor `values`."""
-        if self._factors is None:
-            return self._whole.encode(x, draws)
-        matrices = x.unflatten(1, self.matrix)
-        starts = torch.empty((len(x), self.matrix[1], self.rank), dtype=torch.float64, device="cpu")
+        if self._factor_compressors is None:
+            return self._unfactorized.encode(x, draws)
+        matrices = x.unflatten(1, self.matrix_shape)
+        starts = torch.empty((len(x), self.matrix_shape[1], self.rank), dtype=torch.float64, device="cpu")
         for start, draw in zip(starts, draws, strict=True):
             start.normal_(generator=torch.Generator().manual_seed(draw))
-        starts = to_device(starts.to(self._wide), x.device)
+        starts = to_device(starts.to(self._compute_dtype), x.device)
         if len(x) and not on_cpu(x):
-            return self._factorized(matrices, starts, draws)
+            return self._encode_factors(matrices, starts, draws)
         # A CPU encodes the rows one by one, because the rounding of a batched product depends on the batch size.
         packed = x.new_empty((len(x), self.size), dtype=torch.uint8)
         for row, draw in enumerate(draws):
-            packed[row] = self._factorized(matrices[row], starts[row].clone(), [draw])[0]
+            packed[row] = self._encode_factors(matrices[row], starts[row].clone(), [draw])[0]
         return packed
 
-    def _factorized(self, matrices: Tensor, starts: Tensor, draws: Sequence[int]) -> Tensor:
+    def _encode_factors(self, matrices: Tensor, starts: Tensor, draws: Sequence[int]) -> Tensor:
         """Return the encoded factors of a matrix, or of a batch of matrices, with one row of bytes for each."""
-        assert self._factors is not None
-        left, right = self._factors
-        values = matrices.to(self._wide)
-        basis = orthonormal(values @ starts).mT
+        assert self._factor_compressors is not None
+        left, right = self._factor_compressors
+        values = matrices.to(self._compute_dtype)
+        basis = orthonormal_basis(values @ starts).mT
         sent = left.encode(basis.reshape(len(draws), -1).to(self.dtype), draws)
         # Fit Q to the basis as the receivers will decode it, so that rounding the basis costs little.
         basis = left.decode(sent, draws).reshape(basis.shape).double()
-        best = _solve(basis @ basis.mT, (basis.to(self._wide) @ values).double())
-        return torch.cat([sent, right.encode(best.reshape(len(draws), -1).to(self.dtype), draws)], dim=1)
+        coefficients = _solve_linear_system(basis @ basis.mT, (basis.to(self._compute_dtype) @ values).double())
+        return torch.cat([sent, right.encode(coefficients.reshape(len(draws), -1).to(self.dtype), draws)], dim=1)
 
     def decode(self, packed: Tensor, draws: Sequence[int]) -> Tensor:
         """Return P Q^T, computed as a sum of outer products in a fixed order."""
-        if self._factors is None:
-            return self._whole.decode(packed, draws)
-        left, right = self._factors
-        p = left.decode(packed[:, : left.size], draws).to(self._wide).view(len(packed), self.rank, self.matrix[0], 1)
-        q = right.decode(packed[:, left.size :], draws).to(self._wide).view(len(packed), self.rank, 1, self.matrix[1])
+        if self._factor_compressors is None:
+            return self._unfactorized.decode(packed, draws)
+        left, right = self._factor_compressors
+        p = (
+            left.decode(packed[:, : left.size], draws)
+            .to(self._compute_dtype)
+            .view(len(packed), self.rank, self.matrix_shape[0], 1)
+        )
+        q = (
+            right.decode(packed[:, left.size :], draws)
+            .to(self._compute_dtype)
+            .view(len(packed), self.rank, 1, self.matrix_shape[1])
+        )
         total = p[:, 0] * q[:, 0]
         for k in range(1, self.rank):
             total += p[:, k] * q[:, k]  # two operations, each rounded
         return total.view(len(packed), self.columns).to(self.dtype)
 
 
-def _solve(square: Tensor, right: Tensor) -> Tensor:
+def _solve_linear_system(square: Tensor, right: Tensor) -> Tensor:
     """Solve ``square @ x = right``, where `square` is close to the identity or is zero. NaN raises no error.
 
     The matrix can contain NaN after training has diverged.
@@ -127,7 +135,7 @@ def _solve(square: Tensor, right: Tensor) -> Tensor:
     return solved
 
 
-def _contraction(share: float, rank: int, left: Compressor, right: Compressor) -> float:
+def _contraction_after_rounding(share: float, rank: int, left: Compressor, right: Compressor) -> float:
     """Return the contraction, reduced by the largest error that rounding the factors can add.
 
     The rounded basis P' differs from P by at most e, which is sqrt(r) times the relative error. The part of X outside

@@ -13,16 +13,16 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from topokit_trainer.common.batches import to_device
-from topokit_trainer.common.compression.bits import pack_places, places_bits, places_of_ones, unpack_places
+from topokit_trainer.common.compression.bits import pack_places, places_bits, positions_of_ones, unpack_places
 from topokit_trainer.common.compression.compressor import Compressor, CompressorFactory, on_cpu
-from topokit_trainer.common.compression.quantize import Sign
+from topokit_trainer.common.compression.quantize import SignCompressor
 from topokit_trainer.common.seeding import keyed_generator
 
-INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
-SAMPLE = 1 << 16  # the number of entries that are sampled to estimate the top-k threshold
+INT_DTYPE_OF_ITEMSIZE = {2: torch.int16, 4: torch.int32, 8: torch.int64}
+THRESHOLD_SAMPLE_SIZE = 1 << 16  # the number of entries that are sampled to estimate the top-k threshold
 
 
-class Sparse(Compressor):
+class Sparsifier(Compressor):
     """Sends k of d entries, where k is `fraction` times d, rounded up.
 
     A second compressor encodes the selected values T, using the same seeds. If its contraction is omega, then
@@ -33,19 +33,19 @@ class Sparse(Compressor):
     def __init__(self, shape: Sequence[int], dtype: torch.dtype, fraction: float, values: CompressorFactory) -> None:
         super().__init__(shape, dtype)
         # Use the decimal fraction: in floating point, 0.07 * 100 is slightly more than 7.
-        self.kept = max(1, ceil(Fraction(str(fraction)) * self.columns))
-        self.values = values((self.kept,), dtype)
-        self.contraction = self.kept / self.columns * self.values.contraction
+        self.k = max(1, ceil(Fraction(str(fraction)) * self.columns))
+        self.values = values((self.k,), dtype)
+        self.contraction = self.k / self.columns * self.values.contraction
 
     def decode(self, packed: Tensor, draws: Sequence[int]) -> Tensor:
         """Scatter the values into rows of zeros."""
-        places, values = self._decode(packed, draws)
+        places, values = self._decode_entries(packed, draws)
         return values.new_zeros((len(packed), self.columns)).scatter_(1, places, values)
 
     def add_(self, target: Tensor, rows: Tensor | None, packed: Tensor, draws: Sequence[int]) -> None:
         """Add the values at their positions, without touching the other entries."""
-        places, values = self._decode(packed, draws)
-        if on_cpu(target) and self.kept > (1 << 10):  # long rows are added one by one
+        places, values = self._decode_entries(packed, draws)
+        if on_cpu(target) and self.k > (1 << 10):  # long rows are added one by one
             target_rows = range(len(packed)) if rows is None else rows.tolist()
             for number, row in enumerate(target_rows):
                 target[row].index_add_(0, places[number], values[number])
@@ -55,11 +55,11 @@ class Sparse(Compressor):
         target[rows.unsqueeze(1), places] += values
 
     @abstractmethod
-    def _decode(self, packed: Tensor, draws: Sequence[int]) -> tuple[Tensor, Tensor]:
+    def _decode_entries(self, packed: Tensor, draws: Sequence[int]) -> tuple[Tensor, Tensor]:
         """Return the positions and the values of the entries that were sent, both of shape (rows, k)."""
 
 
-class TopK(Sparse):
+class TopK(Sparsifier):
     """Sends the k entries of largest absolute value. Ties go to the lowest indices.
 
     If only the signs of the selected values T are sent (SignTopK), omega is min(1 / k, k / d), which exceeds the
@@ -74,24 +74,24 @@ class TopK(Sparse):
     def __init__(self, shape: Sequence[int], dtype: torch.dtype, fraction: float, values: CompressorFactory) -> None:
         super().__init__(shape, dtype, fraction, values)
         self.random = self.values.random
-        if isinstance(self.values, Sign):
-            self.contraction = min(1 / self.kept, self.kept / self.columns)
-        self._head = -(-places_bits(self.kept, self.columns) // 8)
-        self.size = self._head + self.values.size
+        if isinstance(self.values, SignCompressor):
+            self.contraction = min(1 / self.k, self.k / self.columns)
+        self._position_bytes = -(-places_bits(self.k, self.columns) // 8)
+        self.size = self._position_bytes + self.values.size
 
     def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:
         """Return the positions, followed by the values."""
-        places = largest_places(x, self.kept)
+        places = largest_places(x, self.k)
         position_bytes = pack_places(places, self.columns)
         value_bytes = self.values.encode(x.gather(1, places), draws)
         return torch.cat([position_bytes, value_bytes], dim=1)
 
-    def _decode(self, packed: Tensor, draws: Sequence[int]) -> tuple[Tensor, Tensor]:
-        places = unpack_places(packed[:, : self._head], self.kept, self.columns)
-        return places, self.values.decode(packed[:, self._head :], draws)
+    def _decode_entries(self, packed: Tensor, draws: Sequence[int]) -> tuple[Tensor, Tensor]:
+        places = unpack_places(packed[:, : self._position_bytes], self.k, self.columns)
+        return places, self.values.decode(packed[:, self._position_bytes :], draws)
 
 
-class RandK(Sparse):
+class RandK(Sparsifier):
     """Sends k entries, drawn uniformly at random. Receivers draw the same positions, so only the values are sent."""
 
     random = True
@@ -100,29 +100,29 @@ class RandK(Sparse):
     def __init__(self, shape: Sequence[int], dtype: torch.dtype, fraction: float, values: CompressorFactory) -> None:
         super().__init__(shape, dtype, fraction, values)
         self.size = self.values.size
-        self._known: dict[int, NDArray[np.int64]] = {}
+        self._positions_of_seed: dict[int, NDArray[np.int64]] = {}
 
     def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:
         """Return the values at the drawn positions."""
-        self._known = {draw: drawn_places(draw, self.kept, self.columns) for draw in set(draws)}
-        drawn = [self._known[draw] for draw in draws]
-        selected = x.gather(1, self._places(drawn, x.device))
+        self._positions_of_seed = {draw: drawn_places(draw, self.k, self.columns) for draw in set(draws)}
+        drawn = [self._positions_of_seed[draw] for draw in draws]
+        selected = x.gather(1, self._positions_tensor(drawn, x.device))
         return self.values.encode(selected, draws)
 
-    def _decode(self, packed: Tensor, draws: Sequence[int]) -> tuple[Tensor, Tensor]:
+    def _decode_entries(self, packed: Tensor, draws: Sequence[int]) -> tuple[Tensor, Tensor]:
         # Reuse the positions from `encode`: the sender decodes its own message next, with the same seeds.
-        known = self._known
-        self._known = {}
+        known = self._positions_of_seed
+        self._positions_of_seed = {}
         drawn = []
         for draw in draws:
             if draw in known:
                 drawn.append(known[draw])
             else:
-                drawn.append(drawn_places(draw, self.kept, self.columns))
-        return self._places(drawn, packed.device), self.values.decode(packed, draws)
+                drawn.append(drawn_places(draw, self.k, self.columns))
+        return self._positions_tensor(drawn, packed.device), self.values.decode(packed, draws)
 
-    def _places(self, drawn: list[NDArray[np.int64]], device: torch.device) -> Tensor:
-        positions = np.array(drawn, dtype=np.int64).reshape(len(drawn), self.kept)
+    def _positions_tensor(self, drawn: list[NDArray[np.int64]], device: torch.device) -> Tensor:
+        positions = np.array(drawn, dtype=np.int64).reshape(len(drawn), self.k)
         return to_device(torch.from_numpy(positions), device)
 
 
@@ -133,14 +133,14 @@ def drawn_places(draw: int, k: int, d: int) -> NDArray[np.int64]:
     more than d / 2, the positions to omit are drawn instead.
     """
     generator = keyed_generator(draw, "places")
-    found = np.zeros(d, dtype=np.bool_)
-    missing = fewer = min(k, d - k)
+    is_drawn = np.zeros(d, dtype=np.bool_)
+    missing = count = min(k, d - k)
     while missing:
-        found[generator.integers(d, size=missing)] = True
-        missing = fewer - int(np.count_nonzero(found))
-    if fewer == k:
-        return np.flatnonzero(found)
-    return np.flatnonzero(~found)
+        is_drawn[generator.integers(d, size=missing)] = True
+        missing = count - int(np.count_nonzero(is_drawn))
+    if count == k:
+        return np.flatnonzero(is_drawn)
+    return np.flatnonzero(~is_drawn)
 
 
 def largest_places(x: Tensor, k: int) -> Tensor:
@@ -149,55 +149,55 @@ def largest_places(x: Tensor, k: int) -> Tensor:
     Values are compared as integers with the sign bit cleared. This preserves the order of magnitudes, and ranks NaN
     above all numbers.
     """
-    bits = x.view(INTEGERS[x.dtype.itemsize])
+    bits = x.view(INT_DTYPE_OF_ITEMSIZE[x.dtype.itemsize])
     if on_cpu(x):
         places = np.empty((len(x), k), dtype=np.int64)
-        for row, found in zip(bits.numpy(), places, strict=True):
-            found[:] = _largest_of_row(row, k)
+        for row, row_positions in zip(bits.numpy(), places, strict=True):
+            row_positions[:] = _top_k_of_row(row, k)
         return torch.from_numpy(places)
-    return _largest_anywhere(bits, k)
+    return _top_k_with_torch(bits, k)
 
 
-def _largest_anywhere(bits: Tensor, k: int) -> Tensor:
-    sizes = bits & torch.iinfo(bits.dtype).max
-    least = sizes.topk(k, dim=1, sorted=False).values.amin(dim=1, keepdim=True)
-    above = sizes > least
-    equal = sizes == least
+def _top_k_with_torch(bits: Tensor, k: int) -> Tensor:
+    magnitudes = bits & torch.iinfo(bits.dtype).max
+    threshold = magnitudes.topk(k, dim=1, sorted=False).values.amin(dim=1, keepdim=True)
+    above = magnitudes > threshold
+    equal = magnitudes == threshold
     missing = k - above.sum(dim=1, keepdim=True)
     chosen = above | (equal & (equal.cumsum(dim=1) <= missing))
-    return places_of_ones(chosen, k)
+    return positions_of_ones(chosen, k)
 
 
-def _largest_of_row(bits: NDArray[np.signedinteger], k: int) -> NDArray[np.int64]:
-    candidates = _candidates(bits, k)
+def _top_k_of_row(bits: NDArray[np.signedinteger], k: int) -> NDArray[np.int64]:
+    candidates = _top_k_candidates(bits, k)
     if candidates is not None:
-        return candidates[_largest_of_row(bits[candidates], k)]
-    sizes = bits & np.iinfo(bits.dtype).max
-    least = np.partition(sizes, -k)[-k]
-    chosen = sizes >= least
+        return candidates[_top_k_of_row(bits[candidates], k)]
+    magnitudes = bits & np.iinfo(bits.dtype).max
+    threshold = np.partition(magnitudes, -k)[-k]
+    chosen = magnitudes >= threshold
     surplus = int(np.count_nonzero(chosen)) - k
     if surplus:
-        chosen[np.flatnonzero(sizes == least)[-surplus:]] = False
+        chosen[np.flatnonzero(magnitudes == threshold)[-surplus:]] = False
     return np.flatnonzero(chosen)
 
 
-def _candidates(bits: NDArray[np.signedinteger], k: int) -> NDArray[np.int64] | None:
+def _top_k_candidates(bits: NDArray[np.signedinteger], k: int) -> NDArray[np.int64] | None:
     """Narrow down the search for the k largest entries, with a threshold that is estimated from a sample.
 
     Return the positions of at least k candidates, or None if sampling does not help.
     """
     d = bits.size
-    top = np.iinfo(bits.dtype).max
+    magnitude_mask = np.iinfo(bits.dtype).max
     if d <= (1 << 18) or 4 * k > d:  # sampling would not save time
         return None
-    expected = SAMPLE * k / d
+    expected = THRESHOLD_SAMPLE_SIZE * k / d
     rank = ceil(expected + 4 * sqrt(expected) + 4)
-    least = np.partition(bits[_sample(d)] & top, -rank)[-rank]
-    chosen = (bits & top) >= least
+    threshold = np.partition(bits[_sample_positions(d)] & magnitude_mask, -rank)[-rank]
+    chosen = (bits & magnitude_mask) >= threshold
     if k <= np.count_nonzero(chosen) < d // 2:
         return np.flatnonzero(chosen)
     return None
 
 
-def _sample(d: int) -> NDArray[np.int64]:
-    return np.random.default_rng(d).integers(d, size=SAMPLE)
+def _sample_positions(d: int) -> NDArray[np.int64]:
+    return np.random.default_rng(d).integers(d, size=THRESHOLD_SAMPLE_SIZE)

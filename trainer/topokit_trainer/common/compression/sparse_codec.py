@@ -27,24 +27,24 @@ from torch import Tensor
 
 from topokit.errors import TopokitError
 from topokit.matrix import FloatArray, IntArray
-from topokit_trainer.common.batches import batches_of, grouped, stacked, unstack_
+from topokit_trainer.common.batches import batches_of, grouped, stack_column_ranges, unstack_column_ranges_
 from topokit_trainer.common.compression.bits import (
     bytes_of,
-    numbers_of,
     pack_integers,
     pack_places,
     places_bits,
     unpack_integers,
     unpack_places,
+    view_bytes_as,
 )
 from topokit_trainer.common.compression.codec import Piece
 from topokit_trainer.common.compression.compressor import on_cpu
 from topokit_trainer.common.compression.tiles import tiling_of
 
-SPREAD = 6  # the total width of all bins, in standard deviations
+BIN_RANGE_IN_DEVIATIONS = 6  # the total width of all bins, in standard deviations
 
 
-class Entries(NamedTuple):
+class SparseEntries(NamedTuple):
     """The decoded nonzero entries of one stack of parameters, from one message. The tensors are on the CPU."""
 
     stack: int
@@ -57,27 +57,27 @@ class SparseCodec:
 
     def __init__(self, pieces: Sequence[Piece], density: float, bits: int, merges_pairs: bool = False) -> None:
         by_stack = grouped((piece for piece in pieces if piece.shape.numel()), lambda piece: piece.stack)
-        self._codes: dict[int, _StackCode] = {}
+        self._stack_codecs: dict[int, _StackCodec] = {}
         for tensors in by_stack:
-            self._codes[tensors[0].stack] = _StackCode(tensors, density, bits, merges_pairs)
-        self.size = sum(code.size for code in self._codes.values())
+            self._stack_codecs[tensors[0].stack] = _StackCodec(tensors, density, bits, merges_pairs)
+        self.size = sum(code.size for code in self._stack_codecs.values())
 
     @torch.no_grad()
     def encode(self, stacks: Sequence[Tensor]) -> Tensor:
         """Return one message per row, as bytes of shape (rows, size) on the CPU. All values must be finite."""
-        if not self._codes:
+        if not self._stack_codecs:
             return torch.empty((len(stacks[0]), 0), dtype=torch.uint8)
-        return torch.cat([code.encode(stacks[stack]) for stack, code in self._codes.items()], dim=1)
+        return torch.cat([code.encode(stacks[stack]) for stack, code in self._stack_codecs.items()], dim=1)
 
-    def decode(self, message: Tensor) -> Iterator[Entries]:
+    def decode(self, message: Tensor) -> Iterator[SparseEntries]:
         """Yield the entries of one message, stack by stack."""
         start = 0
-        for stack, code in self._codes.items():
-            yield Entries(stack, *code.decode(message[start : start + code.size]))
+        for stack, code in self._stack_codecs.items():
+            yield SparseEntries(stack, *code.decode(message[start : start + code.size]))
             start += code.size
 
 
-class _StackCode:
+class _StackCodec:
     """Encodes and decodes the part of a message that belongs to one stack. `tensors` must be sorted by column."""
 
     def __init__(self, tensors: Sequence[Piece], density: float, bits: int, merges_pairs: bool) -> None:
@@ -93,8 +93,8 @@ class _StackCode:
         level_bytes = (len(tensors) << bits) * self._dtype.itemsize
         position_bytes = -(-places_bits(self._slots, self._positions) // 8)
         bin_bytes = bits * -(-self._slots // 8)
-        self._sizes = [level_bytes, position_bytes, bin_bytes]
-        self.size = sum(self._sizes)
+        self._section_bytes = [level_bytes, position_bytes, bin_bytes]
+        self.size = sum(self._section_bytes)
 
     def encode(self, stack: Tensor) -> Tensor:
         selected = torch.zeros(stack.shape, dtype=torch.bool, device=stack.device)
@@ -102,13 +102,15 @@ class _StackCode:
             tiling = tiling_of(tuple(group[0].shape), self._density)
             for tensors in batches_of(group, group[0].shape.numel(), stack):
                 ranges = [tensor.columns for tensor in tensors]
-                masks = stacked(selected, ranges)
-                tiling.select_(stacked(stack, ranges), masks)
-                unstack_(selected, ranges, masks)
-        return torch.stack([self._packed(*entries) for entries in _selected_entries(stack, selected)])
+                masks = stack_column_ranges(selected, ranges)
+                tiling.select_(stack_column_ranges(stack, ranges), masks)
+                unstack_column_ranges_(selected, ranges, masks)
+        return torch.stack([self._pack_entries(*entries) for entries in _selected_entries(stack, selected)])
 
-    def _packed(self, columns: IntArray, values: FloatArray) -> Tensor:
-        bins, levels = quantize(values, self._tensor_of(columns), len(self._tensors), self._bits, self._merges_pairs)
+    def _pack_entries(self, columns: IntArray, values: FloatArray) -> Tensor:
+        bins, levels = quantize(
+            values, self._tensor_indices_of(columns), len(self._tensors), self._bits, self._merges_pairs
+        )
         unused = self._slots - len(columns)
         positions = np.concatenate([columns, self._width + np.arange(unused)])
         parts = [
@@ -119,21 +121,21 @@ class _StackCode:
         return torch.cat([part.flatten() for part in parts])
 
     def decode(self, message: Tensor) -> tuple[Tensor, Tensor]:
-        level_bytes, position_bytes, bin_bytes = message.split_with_sizes(self._sizes)
-        levels = numbers_of(level_bytes, self._dtype).nan_to_num_(0.0, 0.0, 0.0).numpy()
+        level_bytes, position_bytes, bin_bytes = message.split_with_sizes(self._section_bytes)
+        levels = view_bytes_as(level_bytes, self._dtype).nan_to_num_(0.0, 0.0, 0.0).numpy()
         positions = unpack_places(position_bytes[None], self._slots, self._positions)[0].numpy()
         bins = unpack_integers(bin_bytes.view(1, self._bits, -1), self._slots)[0].numpy()
         used = int(np.searchsorted(positions, self._width))
         columns = positions[:used]
         if (columns[1:] <= columns[:-1]).any() or (columns[-1:] >= self._width).any():
             raise TopokitError("a sparse message is damaged: its positions are not in ascending order")
-        values = levels[(self._tensor_of(columns) << self._bits) + bins[:used]]
+        values = levels[(self._tensor_indices_of(columns) << self._bits) + bins[:used]]
         if not values.all():  # a level is zero if the values in its bin cancel out
             columns = columns[values != 0]
             values = values[values != 0]
         return torch.from_numpy(columns), torch.from_numpy(values)
 
-    def _tensor_of(self, columns: IntArray) -> IntArray:
+    def _tensor_indices_of(self, columns: IntArray) -> IntArray:
         """Return, for each column in `columns` (ascending), the index of the tensor that contains the column."""
         counts = np.diff(np.searchsorted(columns, self._ends), prepend=0)
         return np.repeat(np.arange(len(counts)), counts)
@@ -170,14 +172,14 @@ def quantize(
     min_divisor = 1 if merges_pairs else 2  # with 2, the deviation of two values is half their distance
     divisors = np.maximum(sizes - 1, min_divisor)
     with np.errstate(over="ignore", invalid="ignore"):  # diverging float64 weights can overflow here
-        centered = values - _means(values, tensor_of, tensors)[tensor_of]
+        centered = values - _group_means(values, tensor_of, tensors)[tensor_of]
         deviations = np.sqrt(np.bincount(tensor_of, centered**2, tensors) / divisors)
-        widths = np.where(deviations > 0, SPREAD * deviations / count, 1.0)
+        widths = np.where(deviations > 0, BIN_RANGE_IN_DEVIATIONS * deviations / count, 1.0)
         bins = np.rint(centered / widths[tensor_of] + count // 2).astype(np.int64).clip(0, count - 1)
-        return bins, _means(values, tensor_of * count + bins, tensors * count)
+        return bins, _group_means(values, tensor_of * count + bins, tensors * count)
 
 
-def _means(values: FloatArray, group_of: IntArray, groups: int) -> FloatArray:
+def _group_means(values: FloatArray, group_of: IntArray, groups: int) -> FloatArray:
     """Return the mean of the values in each group, or 0 for an empty group."""
     sums = np.bincount(group_of, values, groups)
     means: FloatArray = sums / np.maximum(np.bincount(group_of, minlength=groups), 1)

@@ -19,18 +19,19 @@ from torch import Tensor
 
 from topokit_trainer.common.compression.compressor import on_cpu
 
-SIDE = 64
-BAND = 1 << 20  # the number of entries searched at once; this bounds the temporary memory for a large matrix
+TILE_SIDE = 64
+# The number of entries searched at once; this bounds the temporary memory for a large matrix.
+MAX_SEARCHED_ENTRIES = 1 << 20
 
 
-class Region(NamedTuple):
-    """A rectangle of a matrix that consists of equal tiles; `kept` entries are selected in each tile."""
+class TileRegion(NamedTuple):
+    """A rectangle of a matrix that consists of equal tiles; each tile selects the same number of entries."""
 
     rows: slice
     columns: slice
     height: int
     width: int
-    kept: int
+    selected_per_tile: int
 
     def tiles_of(self, matrices: Tensor) -> Tensor:
         """Return a view of a batch of matrices with shape (batch, tile row, tile column, height, width)."""
@@ -39,7 +40,7 @@ class Region(NamedTuple):
         return grid.transpose(2, 3)
 
     @property
-    def tiles(self) -> int:
+    def tile_count(self) -> int:
         """The number of tiles."""
         entries: int = (self.rows.stop - self.rows.start) * (self.columns.stop - self.columns.start)
         return entries // (self.height * self.width)
@@ -59,7 +60,7 @@ class Tiling(NamedTuple):
     """
 
     shape: tuple[int, int]
-    regions: tuple[Region, ...]
+    regions: tuple[TileRegion, ...]
     capacity: int
 
     def select_(self, x: Tensor, selected: Tensor) -> None:
@@ -72,7 +73,7 @@ class Tiling(NamedTuple):
         for region in self.regions:
             tiles = region.tiles_of(matrices)
             magnitudes = tiles.reshape(-1, region.height * region.width).abs()
-            region.tiles_of(masks).copy_(_largest(magnitudes, region.kept).view(tiles.shape))
+            region.tiles_of(masks).copy_(_top_k_mask(magnitudes, region.selected_per_tile).view(tiles.shape))
 
 
 @lru_cache(maxsize=4096)
@@ -88,48 +89,50 @@ def tiling_of(shape: tuple[int, ...], density: float) -> Tiling:
     is_matrix = len(sides) > 1
     if is_matrix:
         rows = sides[0]
-        tile_width = SIDE
+        tile_width = TILE_SIDE
     else:
         rows = 1
-        tile_width = SIDE**2
+        tile_width = TILE_SIDE**2
     columns = prod(sides) // rows
     exact_density = Fraction(str(density))  # in floating point, 0.07 * 100 is slightly more than 7
     regions = []
-    for row_span, height in _spans(rows, SIDE, most_tiles=max(1, BAND // (SIDE * columns))):
-        for column_span, width in _spans(columns, tile_width, most_tiles=BAND // SIDE**2):
-            regions.append(Region(row_span, column_span, height, width, ceil(exact_density * height * width)))
-    capacity = sum(region.tiles * region.kept for region in regions)
+    for row_span, height in _split_axis(
+        rows, TILE_SIDE, max_tiles=max(1, MAX_SEARCHED_ENTRIES // (TILE_SIDE * columns))
+    ):
+        for column_span, width in _split_axis(columns, tile_width, max_tiles=MAX_SEARCHED_ENTRIES // TILE_SIDE**2):
+            regions.append(TileRegion(row_span, column_span, height, width, ceil(exact_density * height * width)))
+    capacity = sum(region.tile_count * region.selected_per_tile for region in regions)
     return Tiling((rows, columns), tuple(regions), capacity)
 
 
-def _spans(length: int, side: int, most_tiles: int) -> Iterator[tuple[slice, int]]:
+def _split_axis(length: int, side: int, max_tiles: int) -> Iterator[tuple[slice, int]]:
     """Split one axis into ranges, and yield each with its tile length: first the full tiles, then the remainder."""
     full = length - length % side
-    for start in range(0, full, side * most_tiles):
-        yield slice(start, min(start + side * most_tiles, full)), side
+    for start in range(0, full, side * max_tiles):
+        yield slice(start, min(start + side * max_tiles, full)), side
     if full < length:
         yield slice(full, length), length - full
 
 
-def _largest(magnitudes: Tensor, k: int) -> Tensor:
+def _top_k_mask(magnitudes: Tensor, k: int) -> Tensor:
     """Return a mask of the k largest entries of each row, without zeros."""
     tiny = torch.finfo(magnitudes.dtype).tiny
     if not on_cpu(magnitudes):  # finding the rows with ties would wait for a GPU
-        last_kept = magnitudes.topk(k, dim=1, sorted=False).values.amin(1, keepdim=True)
-        return _first_at_threshold(magnitudes, last_kept.clamp_(min=tiny), k)
+        kth_largest = magnitudes.topk(k, dim=1, sorted=False).values.amin(1, keepdim=True)
+        return _top_k_mask_with_ties(magnitudes, kth_largest.clamp_(min=tiny), k)
     # NumPy's selection and comparison are vectorised, and several times faster than PyTorch's.
     values = magnitudes.numpy()
     dropped = values.shape[1] - k
-    parted = np.partition(values, dropped, axis=1)
-    thresholds = np.maximum(parted[:, dropped : dropped + 1], tiny)
+    partitioned = np.partition(values, dropped, axis=1)
+    thresholds = np.maximum(partitioned[:, dropped : dropped + 1], tiny)
     mask = torch.from_numpy(values >= thresholds)
-    tied = np.flatnonzero(parted[:, :dropped].max(1, initial=0) >= thresholds[:, 0])
-    if len(tied):  # ties are common with bfloat16 weights, whose differences have few distinct values
-        mask[tied] = _first_at_threshold(magnitudes[tied], torch.from_numpy(thresholds[tied]), k)
+    tied_rows = np.flatnonzero(partitioned[:, :dropped].max(1, initial=0) >= thresholds[:, 0])
+    if len(tied_rows):  # ties are common with bfloat16 weights, whose differences have few distinct values
+        mask[tied_rows] = _top_k_mask_with_ties(magnitudes[tied_rows], torch.from_numpy(thresholds[tied_rows]), k)
     return mask
 
 
-def _first_at_threshold(magnitudes: Tensor, thresholds: Tensor, k: int) -> Tensor:
+def _top_k_mask_with_ties(magnitudes: Tensor, thresholds: Tensor, k: int) -> Tensor:
     """Return a mask of each row's entries above its threshold, filled up to k with the first entries that equal it."""
     above = magnitudes > thresholds
     equal = magnitudes == thresholds

@@ -9,20 +9,21 @@ from torch import Tensor
 
 from topokit_trainer.common.ranks.world import World
 
-BLOCK = 1 << 21  # the number of columns processed at a time; a GPU has no room for several float64 copies of a model
-ALIGNMENT = 256  # columns; in blocks of a multiple of this, CPU kernels round as they do in a whole stack
+# The number of columns processed at a time; a GPU has no room for several float64 copies of a model.
+BLOCK_VALUES = 1 << 21
+COLUMN_ALIGNMENT = 256  # columns; in blocks of a multiple of this, CPU kernels round as they do in a whole stack
 
 
 def blocks(columns: int) -> Iterator[slice]:
-    """Split `columns` columns into slices of at most `BLOCK`. The slices are the same on all ranks."""
-    for first in range(0, columns, BLOCK):
-        yield slice(first, min(first + BLOCK, columns))
+    """Split `columns` columns into slices of at most `BLOCK_VALUES`. The slices are the same on all ranks."""
+    for first in range(0, columns, BLOCK_VALUES):
+        yield slice(first, min(first + BLOCK_VALUES, columns))
 
 
 def column_blocks(stack: Tensor) -> list[slice]:
-    """Split the columns of a stack so that a block of all its rows has about `BLOCK` values."""
+    """Split the columns of a stack so that a block of all its rows has about `BLOCK_VALUES` values."""
     rows, columns = stack.shape
-    width = ALIGNMENT * max(BLOCK // ALIGNMENT // max(rows, 1), 1)
+    width = COLUMN_ALIGNMENT * max(BLOCK_VALUES // COLUMN_ALIGNMENT // max(rows, 1), 1)
     return [slice(first, first + width) for first in range(0, columns, width)]
 
 
@@ -34,7 +35,7 @@ def row_blocks(stack: Tensor, *others: Tensor) -> list[tuple[Tensor, ...]]:
     tensors = (stack, *others)
     if stack.element_size() >= 4 or not stack.is_cpu:
         return [tensors]
-    rows = max(BLOCK // max(stack.shape[1], 1), 1)
+    rows = max(BLOCK_VALUES // max(stack.shape[1], 1), 1)
     return list(zip(*(tensor.split(rows) for tensor in tensors), strict=True))
 
 
@@ -50,7 +51,7 @@ def row_norms(stacks: Sequence[Tensor]) -> Tensor:
 
 def _norms_of_rows(stack: Tensor) -> Tensor:
     dtype = sum_type(stack.dtype)
-    norms = [torch.linalg.vector_norm(rows, dim=1, dtype=dtype) for (rows,) in row_blocks(stack)]
+    norms: list[Tensor] = [torch.linalg.vector_norm(rows, dim=1, dtype=dtype) for (rows,) in row_blocks(stack)]
     if len(norms) == 1:
         return norms[0]
     return torch.cat(norms)
@@ -90,13 +91,13 @@ def consensus_distance(
     """Weighted root mean square distance of the nodes from their mean, sqrt(sum_i w_i ||x_i - mean||^2)."""
     weights = weights.cpu()
     total = torch.zeros((), dtype=torch.float64, device=world.device)
-    for number, stack in enumerate(stacks):
+    for stack_index, stack in enumerate(stacks):
         for columns in blocks(stack.shape[1]):
             part = stack[:, columns]
             if means is None:
                 mean = node_mean([part], weights, world)[0]
             else:
-                mean = means[number][columns]
+                mean = means[stack_index][columns]
             for row, weight in zip(part, weights.tolist(), strict=True):
                 if weight:
                     total += weight * (row.double() - mean).square().sum()
@@ -113,7 +114,7 @@ def sampled_columns(stacks: Sequence[Tensor], size: int, seed: int) -> list[Tens
     if size >= total:
         return list(stacks)
     generator = torch.Generator().manual_seed(seed)
-    found = []
+    samples = []
     for stack in stacks:
         width = stack.shape[1]
         if width:
@@ -123,5 +124,5 @@ def sampled_columns(stacks: Sequence[Tensor], size: int, seed: int) -> list[Tens
             draws = torch.rand(count, generator=generator, dtype=torch.float64, device="cpu")
             columns = edges[:-1] + (draws * lengths).long()
             # A column stands for its whole range, so its square counts once for each column of the range.
-            found.append(stack[:, columns.to(stack.device)].double() * lengths.double().sqrt().to(stack.device))
-    return found
+            samples.append(stack[:, columns.to(stack.device)].double() * lengths.double().sqrt().to(stack.device))
+    return samples

@@ -24,18 +24,18 @@ import numpy as np
 from llvmlite import binding as llvm
 from numpy.typing import NDArray
 
-Values = NDArray[Any]
-Unsigned = NDArray[np.uint64]
-Rows = tuple[Values, int]  # a one-dimensional array, and the stride between two rows in that array
+ValueArray = NDArray[Any]
+IndexArray = NDArray[np.uint64]
+StridedRows = tuple[ValueArray, int]  # a one-dimensional array, and the stride between two rows in that array
 
 # The scratch buffer and the output rows, together twice this size, must fit into the L2 cache.
 SCRATCH_BYTES = 1 << 18
 # Rows of the scratch buffer must not all start at the same offset within a page: they would share cache sets, and
 # stores would delay unrelated loads.
-PADDING = 16
-LINE = 64  # bytes in a cache line
+ROW_PADDING = 16
+CACHE_LINE_BYTES = 64
 # Another thread is worth waking if it has at least this many values to read.
-VALUES_PER_THREAD = 1 << 17
+MIN_VALUES_PER_THREAD = 1 << 17
 # Each thread takes one range of columns at a time, so a delayed thread simply does less of the work. Delays occur
 # because PyTorch's idle threads spin for a while.
 PIECES_PER_THREAD = 8
@@ -48,7 +48,7 @@ inlined = numba.njit(forceinline=True, error_model="numpy")
 
 
 @inlined
-def magnitude(value: Any) -> Any:
+def magnitude_bits(value: Any) -> Any:
     """Return the bits of a float32's absolute value. They keep the order, with NaN on top; their maxima vectorize."""
     return np.float32(abs(value)).view(np.int32)
 
@@ -60,42 +60,54 @@ def magnitude(value: Any) -> Any:
 
 
 @numba.njit(nogil=True)
-def _four(
-    total: Any, s: Any, k: Any, i: Any, a: Any, wa: Any, b: Any, wb: Any, c: Any, wc: Any, d: Any, wd: Any, first: Any
+def _add_four_neighbours(
+    total: Any,
+    scratch: Any,
+    k: Any,
+    i: Any,
+    a: Any,
+    wa: Any,
+    b: Any,
+    wb: Any,
+    c: Any,
+    wc: Any,
+    d: Any,
+    wd: Any,
+    first: Any,
 ) -> None:
     for q in range(k):
-        own, before = s[i + q], total.dtype.type(-0.0) if first else total[q]
-        two = (before + wa * (s[a + q] - own)) + wb * (s[b + q] - own)
-        total[q] = (two + wc * (s[c + q] - own)) + wd * (s[d + q] - own)
+        own, before = scratch[i + q], total.dtype.type(-0.0) if first else total[q]
+        two = (before + wa * (scratch[a + q] - own)) + wb * (scratch[b + q] - own)
+        total[q] = (two + wc * (scratch[c + q] - own)) + wd * (scratch[d + q] - own)
 
 
 @numba.njit(nogil=True)
-def _two(total: Any, s: Any, k: Any, i: Any, a: Any, wa: Any, b: Any, wb: Any, first: Any) -> None:
+def _add_two_neighbours(total: Any, scratch: Any, k: Any, i: Any, a: Any, wa: Any, b: Any, wb: Any, first: Any) -> None:
     for q in range(k):
-        own, before = s[i + q], total.dtype.type(-0.0) if first else total[q]
-        total[q] = (before + wa * (s[a + q] - own)) + wb * (s[b + q] - own)
+        own, before = scratch[i + q], total.dtype.type(-0.0) if first else total[q]
+        total[q] = (before + wa * (scratch[a + q] - own)) + wb * (scratch[b + q] - own)
 
 
 @numba.njit(nogil=True)
-def _one(total: Any, x: Any, k: Any, i: Any, others: Any, a: Any, wa: Any, first: Any) -> None:
+def _add_one_neighbour(total: Any, x: Any, k: Any, i: Any, others: Any, a: Any, wa: Any, first: Any) -> None:
     for q in range(k):
         before = total.dtype.type(-0.0) if first else total[q]
         total[q] = before + wa * (others[a + q] - x[i + q])
 
 
 @numba.njit(nogil=True)
-def _copy(to: Any, i: Any, values: Any, j: Any, k: Any) -> None:
+def _copy_range(to: Any, i: Any, values: Any, j: Any, k: Any) -> None:
     for q in range(k):
         to[i + q] = values[j + q]
 
 
 @numba.njit(nogil=True)
-def _add(to: Any, i: Any, total: Any, k: Any) -> None:
+def _add_range(to: Any, i: Any, total: Any, k: Any) -> None:
     for q in range(k):
         to[i + q] = to[i + q] + total[q]
 
 
-def _mix(  # compiled by _compiled
+def _mix_column_range(  # compiled by _compile_mix_kernel
     x: Any,
     received: Any,
     out: Any,
@@ -106,28 +118,28 @@ def _mix(  # compiled by _compiled
     weight: Any,
     add: Any,
     piece: Any,
-    s: Any,
+    scratch: Any,
     total: Any,
 ) -> None:
     rows, sources, block = counts
     first, last = piece
-    pitch = block + np.uint64(PADDING)
+    pitch = block + np.uint64(ROW_PADDING)
     for start in range(first, last, block):
         k = min(block, last - start)
         # With a single local row, each input is read only once, so the scratch buffer would not help.
         if rows == ONE and indptr[1] > indptr[0]:
             for e in range(indptr[0], indptr[1]):
                 source = (index[e] - ONE) * strides[1] + start
-                _one(total, x, k, start, received, source, weight[e], e == indptr[0])
+                _add_one_neighbour(total, x, k, start, received, source, weight[e], e == indptr[0])
             if add:
-                _add(out, start, total, k)
+                _add_range(out, start, total, k)
             else:
-                _copy(out, start, total, ZERO, k)
+                _copy_range(out, start, total, ZERO, k)
             continue
         for i in range(rows):
-            _copy(s, i * pitch, x, i * strides[0] + start, k)
+            _copy_range(scratch, i * pitch, x, i * strides[0] + start, k)
         for i in range(rows, sources):
-            _copy(s, i * pitch, received, (i - rows) * strides[1] + start, k)
+            _copy_range(scratch, i * pitch, received, (i - rows) * strides[1] + start, k)
         for i in range(rows):
             own, e, end = i * pitch, indptr[i], indptr[i + ONE]
             if e == end:
@@ -136,32 +148,32 @@ def _mix(  # compiled by _compiled
             while end - e >= FOUR:
                 a, b, c, d = index[e] * pitch, index[e + ONE] * pitch, index[e + TWO] * pitch, index[e + THREE] * pitch
                 wa, wb, wc, wd = weight[e], weight[e + ONE], weight[e + TWO], weight[e + THREE]
-                _four(total, s, k, own, a, wa, b, wb, c, wc, d, wd, e == indptr[i])
+                _add_four_neighbours(total, scratch, k, own, a, wa, b, wb, c, wc, d, wd, e == indptr[i])
                 e += FOUR
             if end - e >= TWO:
                 a, b = index[e] * pitch, index[e + ONE] * pitch
-                _two(total, s, k, own, a, weight[e], b, weight[e + ONE], e == indptr[i])
+                _add_two_neighbours(total, scratch, k, own, a, weight[e], b, weight[e + ONE], e == indptr[i])
                 e += TWO
             if end > e:
-                _one(total, s, k, own, s, index[e] * pitch, weight[e], e == indptr[i])
+                _add_one_neighbour(total, scratch, k, own, scratch, index[e] * pitch, weight[e], e == indptr[i])
             if add:
-                _add(out, i * strides[2] + start, total, k)
+                _add_range(out, i * strides[2] + start, total, k)
             else:
-                _copy(out, i * strides[2] + start, total, ZERO, k)
+                _copy_range(out, i * strides[2] + start, total, ZERO, k)
 
 
 @lru_cache
-def _compiled(dtype: str) -> Callable[..., None]:
+def _compile_mix_kernel(dtype: str) -> Callable[..., None]:
     """Compile the kernel for ``"float32"`` or ``"float64"``, or load it from numba's cache on disk."""
     real, ints = f"{dtype}[::1]", "uint64[::1]"
     signature = (
         f"void({real}, {real}, {real}, UniTuple(uint64, 3), UniTuple(uint64, 3), {ints}, {ints}, {real}, boolean, "
         f"UniTuple(uint64, 2), {real}, {real})"
     )
-    return compile_kernel(_mix, signature, f"mix_{dtype}")
+    return compile_kernel(_mix_column_range, signature, f"mix_{dtype}")
 
 
-def _copy_finite(to: Any, values: Any, infinity: Any) -> Any:  # compiled by _compiled_copy
+def _copy_finite(to: Any, values: Any, infinity: Any) -> Any:  # compiled by _compile_copy_kernel
     kind = values.dtype.type  # without casts to this type, numba would compute in 64 bits, which takes twice as long
     largest, without_sign = kind(0), kind(infinity | (infinity - 1))
     for q in range(np.uint64(values.size)):
@@ -171,12 +183,12 @@ def _copy_finite(to: Any, values: Any, infinity: Any) -> Any:  # compiled by _co
 
 
 @lru_cache
-def _compiled_copy(kind: str) -> Callable[..., Any]:
+def _compile_copy_kernel(kind: str) -> Callable[..., Any]:
     """Compile `_copy_finite` for floats viewed as ``"uint32"`` or ``"uint64"``, or load it from numba's cache."""
     return compile_kernel(_copy_finite, f"boolean({kind}[::1], {kind}[::1], {kind})", f"copy_{kind}")
 
 
-def copy_finite(to: Values, values: Values) -> bool:
+def copy_finite(to: ValueArray, values: ValueArray) -> bool:
     """Copy floating-point values and return whether all are finite, in a single pass over memory.
 
     Examples
@@ -187,7 +199,7 @@ def copy_finite(to: Values, values: Values) -> bool:
     """
     kind = f"uint{8 * values.itemsize}"  # viewed as integers, magnitudes keep their order, and NaN is above infinity
     infinity = np.array(np.inf, values.dtype).view(kind)[()]
-    return bool(_compiled_copy(kind)(to.view(kind), values.view(kind), infinity))
+    return bool(_compile_copy_kernel(kind)(to.view(kind), values.view(kind), infinity))
 
 
 def compile_kernel(function: Callable[..., Any], signature: str, name: str) -> Callable[..., Any]:
@@ -212,29 +224,29 @@ def block_columns(sources: int, itemsize: int) -> int:
     return min(1024, max(128, columns))
 
 
-def _aligned(size: int, dtype: np.dtype[Any]) -> Values:
+def _empty_aligned(size: int, dtype: np.dtype[Any]) -> ValueArray:
     """Allocate an array aligned to a cache line. Vector accesses that span two lines reduce the speed by a fifth."""
-    memory = np.empty(size * dtype.itemsize + LINE, np.uint8)
-    start = -memory.ctypes.data % LINE
-    values: Values = memory[start : start + size * dtype.itemsize].view(dtype)
+    memory = np.empty(size * dtype.itemsize + CACHE_LINE_BYTES, np.uint8)
+    start = -memory.ctypes.data % CACHE_LINE_BYTES
+    values: ValueArray = memory[start : start + size * dtype.itemsize].view(dtype)
     return values
 
 
 @lru_cache(maxsize=1)
-def _pool(workers: int) -> ThreadPoolExecutor:
+def _thread_pool(workers: int) -> ThreadPoolExecutor:
     return ThreadPoolExecutor(workers, thread_name_prefix="topokit-mixing")
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_pool.cache_clear)  # a forked child does not inherit the pool's threads
+    os.register_at_fork(after_in_child=_thread_pool.cache_clear)  # a forked child does not inherit the pool's threads
 
 
 def mix_rows(
-    x: Rows,
-    received: Rows,
-    out: Rows,
+    x: StridedRows,
+    received: StridedRows,
+    out: StridedRows,
     shape: tuple[int, int, int],
-    edges: tuple[Unsigned, Unsigned, Values],
+    edges: tuple[IndexArray, IndexArray, ValueArray],
     *,
     add: bool,
     threads: int,
@@ -248,23 +260,23 @@ def mix_rows(
     edges : tuple of ndarray
         The row pointers, neighbour indices and weights, in the format of `MixingOperator`.
     """
-    rows, others, columns = shape
-    sources = rows + others
+    rows, received_rows, columns = shape
+    sources = rows + received_rows
     dtype = x[0].dtype
-    kernel = _compiled(f"float{8 * dtype.itemsize}")  # `dtype.name` is slow
+    kernel = _compile_mix_kernel(f"float{8 * dtype.itemsize}")  # `dtype.name` is slow
     block = min(block_columns(sources, dtype.itemsize), -(-columns // 64) * 64)
-    threads = max(1, min(threads, sources * columns // VALUES_PER_THREAD))
+    threads = max(1, min(threads, sources * columns // MIN_VALUES_PER_THREAD))
     if threads > 1:
         blocks_per_piece = -(-columns // (block * threads * PIECES_PER_THREAD))
-        size = blocks_per_piece * block
+        piece_columns = blocks_per_piece * block
     else:
-        size = columns
-    pieces = deque(range(0, columns, max(size, 1)))
+        piece_columns = columns
+    pieces = deque(range(0, columns, max(piece_columns, 1)))
     strides = (x[1], received[1], out[1])
     counts = (rows, sources, block)
 
-    def work() -> None:
-        memory = _aligned(sources * (block + PADDING) + block, dtype)
+    def mix_pieces() -> None:
+        memory = _empty_aligned(sources * (block + ROW_PADDING) + block, dtype)
         scratch = memory[:-block]
         total = memory[-block:]
         while True:
@@ -272,16 +284,16 @@ def mix_rows(
                 first = pieces.popleft()
             except IndexError:
                 return
-            piece = (first, min(first + size, columns))
+            piece = (first, min(first + piece_columns, columns))
             kernel(x[0], received[0], out[0], strides, counts, *edges, add, piece, scratch, total)
 
     if threads == 1:
-        work()
+        mix_pieces()
         return
-    others_at_work = [_pool(threads - 1).submit(work) for _ in range(threads - 1)]
+    futures = [_thread_pool(threads - 1).submit(mix_pieces) for _ in range(threads - 1)]
     try:
-        work()
+        mix_pieces()
     finally:
-        wait(others_at_work)
-    for done in others_at_work:
-        done.result()
+        wait(futures)
+    for future in futures:
+        future.result()

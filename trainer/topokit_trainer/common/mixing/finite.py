@@ -28,13 +28,13 @@ CLEAR_OPTIMIZER = "call optimizer.state.clear() whenever mix() or finish() retur
 def finite_rows(stacks: Sequence[Tensor]) -> Tensor:
     """Return for each row whether all its values are finite in all stacks, with shape (rows, 1)."""
     device = stacks[0].device
-    found = [_finite_rows_of(stack).to(device) for stack in stacks if not _is_plainly_finite(stack)]
-    if not found:
+    masks = [_finite_rows_of(stack).to(device) for stack in stacks if not _is_known_finite(stack)]
+    if not masks:
         return torch.ones((len(stacks[0]), 1), dtype=torch.bool, device=device)
-    return reduce(torch.logical_and, found)
+    return reduce(torch.logical_and, masks)
 
 
-def _is_plainly_finite(stack: Tensor) -> bool:
+def _is_known_finite(stack: Tensor) -> bool:
     if not stack.numel():  # a shard may be empty
         return True
     # A finite sum proves that all values are finite; an infinite sum may be a mere overflow.
@@ -72,19 +72,19 @@ def mark_(stacks: Sequence[Tensor], copies: Sequence[Tensor], *, known: bool) ->
     """
     if known:
         return torch.ones((len(stacks[0]), 1), dtype=torch.bool)
-    fine = finite_rows(stacks)
+    is_finite = finite_rows(stacks)
     for x in (*stacks, *copies):
-        x[:, :1].masked_fill_(~fine, torch.nan)
-    return fine
+        x[:, :1].masked_fill_(~is_finite, torch.nan)
+    return is_finite
 
 
-def rows_or(x: Tensor, fine: Tensor, other: Tensor) -> Tensor:
-    """Select `x` where `fine`, of shape (rows, 1), is true, and `other` elsewhere. On a GPU, `x` is overwritten."""
+def rows_or(x: Tensor, is_finite: Tensor, other: Tensor) -> Tensor:
+    """Select `x` where `is_finite`, of shape (rows, 1), is true, and `other` elsewhere. A GPU overwrites `x`."""
     if x.device.type != "cpu":
-        return torch.where(fine, x, other, out=x)  # reading `fine` would synchronize with the GPU
-    if bool(fine.all()):
+        return torch.where(is_finite, x, other, out=x)  # reading `is_finite` would synchronize with the GPU
+    if bool(is_finite.all()):
         return x
-    return torch.where(fine, x, other)
+    return torch.where(is_finite, x, other)
 
 
 class _PendingCheck(NamedTuple):
@@ -110,45 +110,45 @@ class FiniteOnly:
     def __init__(self, rank: int) -> None:
         self.rank = rank
         self.replaced = False
-        self._pending: deque[_PendingCheck] = deque()
+        self._pending_checks: deque[_PendingCheck] = deque()
         self._needs_peers = False
-        self._in_a_row = 0  # the number of consecutive rounds in which this rank's parameters were not finite
+        self._nonfinite_streak = 0  # the number of consecutive rounds in which this rank's parameters were not finite
 
     @property
     def is_failing(self) -> bool:
         """Whether this rank's parameters were not finite in the last round whose check has ended."""
-        return self._in_a_row > 0
+        return self._nonfinite_streak > 0
 
-    def begin(self, fine: Tensor | None, round_number: int) -> None:
-        """Start a round, counted from 1. `fine` is `Messages.fine`: whether this rank's parameters are finite."""
-        assert fine is not None, "the rows were not marked"
-        self.note(fine, round_number)
+    def begin(self, is_finite: Tensor | None, round_number: int) -> None:
+        """Start a round, counted from 1. `is_finite` tells whether this rank's parameters are finite."""
+        assert is_finite is not None, "the rows were not marked"
+        self.note(is_finite, round_number)
         # Non-finite parameters are only replaced in `mix_`, and only if a peer sends finite ones.
         self._needs_peers = self.replaced
         self.replaced = False
 
-    def note(self, fine: Tensor, round_number: int) -> None:
+    def note(self, is_finite: Tensor, round_number: int) -> None:
         """Record whether this rank's parameters were finite before a round, and warn if they were not."""
         event = None
-        if fine.is_cuda:
-            stream = torch.cuda.current_stream(fine.device)  # which need not be the current device
-            fine = fine.to("cpu", non_blocking=True)
+        if is_finite.is_cuda:
+            stream = torch.cuda.current_stream(is_finite.device)  # which need not be the current device
+            is_finite = is_finite.to("cpu", non_blocking=True)
             event = torch.cuda.Event()
             event.record(stream)
-        self._pending.append(_PendingCheck(round_number, fine, event))
+        self._pending_checks.append(_PendingCheck(round_number, is_finite, event))
         self.replaced = False
-        while self._pending and self._pending[0].is_ready():
-            check = self._pending.popleft()
+        while self._pending_checks and self._pending_checks[0].is_ready():
+            check = self._pending_checks.popleft()
             self.replaced = not bool(check.is_finite)
             if self.replaced:
-                self._in_a_row += 1
+                self._nonfinite_streak += 1
             else:
-                self._in_a_row = 0
-            if self._in_a_row in (1, REPEATED):
+                self._nonfinite_streak = 0
+            if self._nonfinite_streak in (1, REPEATED):
                 self._warn_not_finite(check.round_number)
 
     def _warn_not_finite(self, round_number: int) -> None:
-        if self._in_a_row == REPEATED:
+        if self._nonfinite_streak == REPEATED:
             again = f", for the {REPEATED}th time in a row"
             state = "this rank's steps are being lost, because its optimizer's state is"
         else:
@@ -171,15 +171,15 @@ class FiniteOnly:
         if received is None or not target.numel():
             rounding.mix_(plan, target, received, start)
             return
-        fine = received[:, :1].abs() < torch.inf  # `isfinite` takes four launches on a GPU
+        is_finite = received[:, :1].abs() < torch.inf  # `isfinite` takes four launches on a GPU
         if not self._needs_peers:
-            rounding.mix_(plan, target, rows_or(received, fine, start), start)
+            rounding.mix_(plan, target, rows_or(received, is_finite, start), start)
             return
         # With zeros as the local row, the operator returns the weighted sum of the received rows.
-        weight = operator.correction(start.new_zeros(1, 1), fine.to(start.dtype))
+        weight = operator.correction(start.new_zeros(1, 1), is_finite.to(start.dtype))
         if bool(weight > 0):
-            values = torch.where(fine, rounding.decode(received), 0)
+            values = torch.where(is_finite, rounding.decode(received), 0)
             total = operator.correction(values.new_zeros(target.shape), values)
             target.copy_(total / weight)
             self.replaced = True
-            self._pending.clear()  # the pending checks refer to the values that were just replaced
+            self._pending_checks.clear()  # the pending checks refer to the values that were just replaced

@@ -13,17 +13,17 @@ from torch import Tensor
 
 from topokit_trainer.common.fused import launch
 
-BLOCK = tl.constexpr(1024)  # the number of columns of one row that each Triton program handles
+BLOCK_COLUMNS = tl.constexpr(1024)  # the number of columns of one row that each Triton program handles
 
 
 @triton.jit
 def _change_of_rows(x, x_stride, received, received_stride, out, out_stride, indptr, index, weight, rows, columns):
-    program, blocks = tl.program_id(0).to(tl.int64), tl.cdiv(columns, BLOCK)
+    program, blocks = tl.program_id(0).to(tl.int64), tl.cdiv(columns, BLOCK_COLUMNS)
     row = program // blocks
-    column = program % blocks * BLOCK + tl.arange(0, BLOCK)
+    column = program % blocks * BLOCK_COLUMNS + tl.arange(0, BLOCK_COLUMNS)
     inside = column < columns
     own = tl.load(x + row * x_stride + column, mask=inside, other=0.0).to(weight.dtype.element_ty)
-    total = tl.zeros((BLOCK,), dtype=own.dtype)
+    total = tl.zeros((BLOCK_COLUMNS,), dtype=own.dtype)
     for entry in range(tl.load(indptr + row), tl.load(indptr + row + 1)):
         neighbour = tl.load(index + entry)
         if neighbour < rows:
@@ -49,4 +49,4 @@ def mix_columns(x: Tensor, received: Tensor, out: Tensor, edges: tuple[Tensor, T
     if not len(received):
         received = x  # a placeholder, which the kernel does not read
     tensors = x, x.stride(0), received, received.stride(0), out, out.stride(0)
-    return launch(_change_of_rows, rows * triton.cdiv(columns, BLOCK.value), *tensors, *edges, rows, columns)
+    return launch(_change_of_rows, rows * triton.cdiv(columns, BLOCK_COLUMNS.value), *tensors, *edges, rows, columns)

@@ -11,68 +11,70 @@ import numba
 import numpy as np
 from numpy import float32, int32
 
-from topokit_trainer.common.mixing.cpu_kernels import compile_kernel, magnitude
+from topokit_trainer.common.mixing.cpu_kernels import compile_kernel, magnitude_bits
 from topokit_trainer.common.mixing.int8_grids import (
-    FINE_ZERO,
-    GROUP,
-    MOST,
-    OF_LARGEST,
-    OF_LARGEST_SMALL,
-    OF_MAGNITUDE,
-    OF_RANGE,
-    OUTLIER_ZERO,
-    SMALL,
-    SMALLEST,
+    FINE_STEP_RATIO,
+    FINE_ZERO_CODE,
+    GROUP_SIZE,
+    MAX_SMALL_FRACTION,
+    MIN_STEP,
+    MIN_STEP_PER_MAGNITUDE,
+    OUTLIER_STEP_RATIO,
+    OUTLIER_ZERO_CODE,
+    SMALL_VALUE_RATIO,
+    STEP_PER_RANGE,
 )
 
-MAGNITUDE = int32(0x7FFFFFFF)
+MAGNITUDE_MASK = int32(0x7FFFFFFF)
 
 
 @numba.njit(nogil=True)
-def _ordered(bits: Any) -> Any:
+def _to_sortable_bits(bits: Any) -> Any:
     """Map a float's bits to an integer in the order of the floats, or back. Only comparisons of integers vectorize."""
-    return int32(bits ^ ((bits >> 31) & MAGNITUDE))
+    return int32(bits ^ ((bits >> 31) & MAGNITUDE_MASK))
 
 
 @numba.njit(nogil=True)
-def _ends(bits: Any, start: Any, stop: Any) -> Any:
+def _min_and_max(bits: Any, start: Any, stop: Any) -> Any:
     """Return the smallest and the largest float of a range. If the range has a NaN, one of them is NaN."""
-    low = high = _ordered(bits[start])
+    low = high = _to_sortable_bits(bits[start])
     for q in range(start, stop):
-        key = _ordered(bits[q])
+        key = _to_sortable_bits(bits[q])
         low = min(low, key)
         high = max(high, key)
-    return int32(_ordered(low)).view(float32), int32(_ordered(high)).view(float32)
+    return int32(_to_sortable_bits(low)).view(float32), int32(_to_sortable_bits(high)).view(float32)
 
 
 @numba.njit(nogil=True)
-def _fine_step(x: Any, start: Any, stop: Any, largest: Any) -> Any:
+def _fine_step_or_zero(x: Any, start: Any, stop: Any, largest: Any) -> Any:
     """Return the fine step of a group, or zero if the group is not split."""
-    limit = float32(largest * float32(SMALL)).view(int32)
+    limit = float32(largest * float32(SMALL_VALUE_RATIO)).view(int32)
     zeros = below = largest_below = int32(0)
     for q in range(start, stop):
-        size = magnitude(x[q])
+        size = magnitude_bits(x[q])
         zeros = int32(zeros + (size == 0))
         below = int32(below + (size < limit))
         largest_below = max(largest_below, size if size < limit else int32(0))
     small = below - zeros
     largest_small = int32(largest_below).view(float32)
-    if small > 0 and (small > MOST * (stop - start - zeros) or largest_small < largest * float32(OF_LARGEST)):
-        return max(largest_small * float32(OF_LARGEST_SMALL), float32(SMALLEST))
+    if small > 0 and (
+        small > MAX_SMALL_FRACTION * (stop - start - zeros) or largest_small < largest * float32(OUTLIER_STEP_RATIO)
+    ):
+        return max(largest_small * float32(FINE_STEP_RATIO), float32(MIN_STEP))
     return float32(0)
 
 
 @numba.njit(nogil=True)
-def _encode(x: Any, bounds: Any, grids: Any, codes: Any) -> None:
+def _encode_row(x: Any, bounds: Any, grids: Any, codes: Any) -> None:
     """Write the grids and the codes of the groups of `x`, which lie between `bounds`."""
     bits = x.view(int32)
     for group in range(len(bounds) - 1):
         start, stop = bounds[group], bounds[group + 1]
-        low, high = _ends(bits, start, stop)
+        low, high = _min_and_max(bits, start, stop)
         largest = np.maximum(high, -low)
-        fine_step = _fine_step(x, start, stop, largest)
-        step = np.maximum((high - low) * float32(OF_RANGE), largest * float32(OF_MAGNITUDE))
-        step = np.maximum(largest * float32(OF_LARGEST) if fine_step else step, float32(SMALLEST))
+        fine_step = _fine_step_or_zero(x, start, stop, largest)
+        step = np.maximum((high - low) * float32(STEP_PER_RANGE), largest * float32(MIN_STEP_PER_MAGNITUDE))
+        step = np.maximum(largest * float32(OUTLIER_STEP_RATIO) if fine_step else step, float32(MIN_STEP))
         step += float32(0) * step  # Inf becomes NaN
         inverse = float32(1) / step
         if fine_step:
@@ -81,9 +83,9 @@ def _encode(x: Any, bounds: Any, grids: Any, codes: Any) -> None:
             fine_inverse = float32(1) / fine_step
             for q in range(start, stop):
                 root = np.rint(np.sqrt(np.rint(abs(x[q]) * fine_inverse)))
-                fine = np.copysign(root, x[q]) + float32(FINE_ZERO)
-                outlier = np.rint(x[q] * inverse) + float32(OUTLIER_ZERO)
-                codes[q] = np.uint8(int32(fine if abs(x[q]) < largest * float32(SMALL) else outlier))
+                fine = np.copysign(root, x[q]) + float32(FINE_ZERO_CODE)
+                outlier = np.rint(x[q] * inverse) + float32(OUTLIER_ZERO_CODE)
+                codes[q] = np.uint8(int32(fine if abs(x[q]) < largest * float32(SMALL_VALUE_RATIO) else outlier))
         else:
             lowest = np.rint(low * inverse) + float32(0)  # turns -0 into 0
             grids[group, 0] = step
@@ -93,16 +95,22 @@ def _encode(x: Any, bounds: Any, grids: Any, codes: Any) -> None:
 
 
 @numba.njit(nogil=True)
-def _decoded(code: Any, step: Any, second: Any) -> Any:
+def _decode_value(code: Any, step: Any, second: Any) -> Any:
     """Return the value of a code, given its group's header."""
     if step < 0:
-        root = float32(code) - float32(FINE_ZERO)
-        return root * abs(root) * second if code > 2 * OUTLIER_ZERO else (float32(code) - float32(OUTLIER_ZERO)) * -step
+        root = float32(code) - float32(FINE_ZERO_CODE)
+        return (
+            root * abs(root) * second
+            if code > 2 * OUTLIER_ZERO_CODE
+            else (float32(code) - float32(OUTLIER_ZERO_CODE)) * -step
+        )
     return (float32(code) + second) * step
 
 
 @numba.njit(nogil=True)
-def _mix(x: Any, row: Any, own: Any, received: Any, index: Any, weight: Any, bounds: Any, at: Any, total: Any) -> None:
+def _mix_row(
+    x: Any, row: Any, own: Any, received: Any, index: Any, weight: Any, bounds: Any, at: Any, total: Any
+) -> None:
     """Add the change of one local `row` to `x`, which is a block of that row.
 
     `own` and `received` are whole messages, and `at` has the positions of the block's first grid and code in them.
@@ -128,8 +136,8 @@ def _mix(x: Any, row: Any, own: Any, received: Any, index: Any, weight: Any, bou
             is_last = edge == len(index) - 1
             if own_step < 0 or step < 0:
                 for q in range(count):
-                    mine = _decoded(own_codes[row, code + q], own_step, own_second)
-                    theirs = _decoded(codes[source, code + q], step, second)
+                    mine = _decode_value(own_codes[row, code + q], own_step, own_second)
+                    theirs = _decode_value(codes[source, code + q], step, second)
                     change = (total[q] if edge else float32(0)) + factor * (theirs - mine)
                     if is_last:
                         x[start + q] += change
@@ -147,23 +155,27 @@ def _mix(x: Any, row: Any, own: Any, received: Any, index: Any, weight: Any, bou
 
 
 def _encode_rows(x: Any, messages: Any, bounds: Any, at: Any) -> None:
-    """Apply `_encode` to a block of several rows. With small models, a call for each would take most of the time."""
+    """Apply `_encode_row` to a block of several rows. With small models, a call for each would dominate."""
     for row in range(len(x)):
         grids = messages[row, at[0] : at[0] + 2 * (len(bounds) - 1)].reshape(-1, 2)
-        _encode(x[row], bounds, grids, messages[row].view(np.uint8)[at[1] :])
+        _encode_row(x[row], bounds, grids, messages[row].view(np.uint8)[at[1] :])
 
 
 def _mix_rows(x: Any, first: Any, own: Any, received: Any, neighbours: Any, bounds: Any, at: Any) -> None:
-    """Apply `_mix` to a block of several rows, which begin with the local row `first`."""
+    """Apply `_mix_row` to a block of several rows, which begin with the local row `first`."""
     pointers, index, weight = neighbours
-    total = np.empty(GROUP, float32)
+    total = np.empty(GROUP_SIZE, float32)
     for row in range(first, first + len(x)):
         start, stop = pointers[row], pointers[row + 1]
-        _mix(x[row - first], row, own, received, index[start:stop], weight[start:stop], bounds, at, total)
+        _mix_row(x[row - first], row, own, received, index[start:stop], weight[start:stop], bounds, at, total)
 
 
-ROWS = "float32[:, ::1]"
-BLOCK = "uint64[::1], Tuple((int64, uint64))"
-NEIGHBOURS = "Tuple((int64[::1], int64[::1], float32[::1]))"
-encode = compile_kernel(_encode_rows, f"void({ROWS}, {ROWS}, {BLOCK})", "encode_int8")
-mix = compile_kernel(_mix_rows, f"void({ROWS}, int64, {ROWS}, {ROWS}, {NEIGHBOURS}, {BLOCK})", "mix_int8")
+ROWS_SIGNATURE = "float32[:, ::1]"
+BLOCK_SIGNATURE = "uint64[::1], Tuple((int64, uint64))"
+NEIGHBOURS_SIGNATURE = "Tuple((int64[::1], int64[::1], float32[::1]))"
+encode = compile_kernel(_encode_rows, f"void({ROWS_SIGNATURE}, {ROWS_SIGNATURE}, {BLOCK_SIGNATURE})", "encode_int8")
+mix = compile_kernel(
+    _mix_rows,
+    f"void({ROWS_SIGNATURE}, int64, {ROWS_SIGNATURE}, {ROWS_SIGNATURE}, {NEIGHBOURS_SIGNATURE}, {BLOCK_SIGNATURE})",
+    "mix_int8",
+)

@@ -23,15 +23,16 @@ from torch import Tensor
 
 from topokit.errors import how_to_install
 from topokit_trainer.common.batches import to_device
-from topokit_trainer.common.fused import checked_kernels
+from topokit_trainer.common.fused import load_verified_kernels
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.mixing.consensus import sum_type
 
 # The number of values in a scratch tensor: small enough for a CPU's cache, and large enough to keep a GPU busy.
-SCRATCH = 1 << 18
-DEVICE_SCRATCH = 1 << 24
-GPU_SCRATCH = 1 << 22  # the Triton kernel's scratch size: 16 MB of changes are still cached when they are added
-LEAST_SELF_WEIGHT = 0.25  # of `MixingOperator.convex`
+CPU_SCRATCH_VALUES = 1 << 18
+DEVICE_SCRATCH_VALUES = 1 << 24
+# The Triton kernel's scratch size: 16 MB of changes are still cached when they are added.
+TRITON_SCRATCH_VALUES = 1 << 22
+MIN_SELF_WEIGHT = 0.25  # of `MixingOperator.convex`
 
 
 class _KthNeighbours(NamedTuple):
@@ -56,22 +57,22 @@ class MixingOperator:
         self._weight = np.asarray(weight, dtype=np.float64)
         self._degrees = np.diff(self._indptr)
         self.received_rows = max(int(self._index.max(initial=-1)) + 1 - rows, 0)
-        self._kept: dict[Any, Any] = {}
+        self._cache: dict[Any, Any] = {}
 
     def mix_(self, x: Tensor, received: Tensor | None = None, start: Tensor | None = None) -> Tensor:
         """Mix `x` in place and return it. With `start`, add ``sum_j w_ij (start_j - start_i)`` to `x` instead."""
         out = x.detach()
         if start is None or start is x:
-            self._apply(out, received, out, add=True)
+            self._compute_change(out, received, out, add=True)
         else:
-            self._apply(start.detach(), received, out, add=True)
+            self._compute_change(start.detach(), received, out, add=True)
         return x
 
     @torch.no_grad()
     def correction(self, x: Tensor, received: Tensor | None = None) -> Tensor:
         """Return ``sum_j w_ij (x_j - x_i)``, at least in float32. Adding the result to `x` exactly matches `mix_`."""
         out = torch.empty(x.shape, dtype=sum_type(x.dtype), device=x.device)
-        self._apply(x.detach(), received, out, add=False)
+        self._compute_change(x.detach(), received, out, add=False)
         return out
 
     @cached_property
@@ -79,7 +80,7 @@ class MixingOperator:
         """The operator on the same links with positive weights, in which each row keeps a part of its own value."""
         row = np.repeat(np.arange(self.rows), self._degrees)
         weight = np.abs(self._weight)
-        excess = np.bincount(row, weight, self.rows) / (1 - LEAST_SELF_WEIGHT)
+        excess = np.bincount(row, weight, self.rows) / (1 - MIN_SELF_WEIGHT)
         return MixingOperator(self.rows, self._indptr, self._index, weight / np.maximum(excess, 1)[row])
 
     @cached_property
@@ -87,26 +88,30 @@ class MixingOperator:
         """The row pointers, the neighbours' indices and their weights, for the CPU kernels of 8-bit messages."""
         return self._indptr, self._index, self._weight.astype(np.float32)
 
-    def _apply(self, x: Tensor, received: Tensor | None, out: Tensor, *, add: bool) -> None:
+    def _compute_change(self, x: Tensor, received: Tensor | None, out: Tensor, *, add: bool) -> None:
         """Compute the change of `x` with the fastest implementation. Write it to `out`, or add it if `add` is true."""
         # The kernels do not check bounds, so wrong shapes would make them read past the end of a tensor.
         rows, columns = x.shape
-        others = 0 if received is None else received.shape[0]
+        received_rows = 0 if received is None else received.shape[0]
         assert rows == self.rows
-        assert others >= self.received_rows
+        assert received_rows >= self.received_rows
         assert received is None or (received.shape[1], received.dtype) == (columns, x.dtype)
         if not rows or not columns:
             return
         # Each tensor is inspected only once, because PyTorch's calls take longer than mixing small models.
-        is_supported = _flat(x) and (received is None or _flat(received)) and (out is x or _flat(out))
+        is_supported = (
+            _fits_cpu_kernel(x)
+            and (received is None or _fits_cpu_kernel(received))
+            and (out is x or _fits_cpu_kernel(out))
+        )
         if is_supported and (kernels := cpu_kernels()):
-            own = _as_rows(x)
+            own = _flat_view_and_stride(x)
             kernels.mix_rows(
                 own,
-                own if received is None else _as_rows(received.detach()),
-                own if out is x else _as_rows(out),
-                (rows, others, columns),
-                self._edges(x.dtype),
+                own if received is None else _flat_view_and_stride(received.detach()),
+                own if out is x else _flat_view_and_stride(out),
+                (rows, received_rows, columns),
+                self._edges_for_cpu_kernel(x.dtype),
                 add=add,
                 threads=torch.get_num_threads(),
             )
@@ -118,41 +123,41 @@ class MixingOperator:
         if has_contiguous_rows and (kernels := gpu_kernel(x.device, x.dtype)):
             self._on_gpu(kernels, x, received, out, add=add)
         else:
-            self._in_blocks(x, received, out, add=add)
+            self._mix_with_torch(x, received, out, add=add)
 
     def edges_on(self, device: torch.device, dtype: torch.dtype) -> tuple[Tensor, ...]:
         """Return the row pointers, the neighbours' indices and the weights, for a Triton kernel."""
         key = ("gpu", dtype, device)
-        if key not in self._kept:
+        if key not in self._cache:
             parts = torch.tensor(self._indptr), torch.tensor(self._index), torch.tensor(self._weight, dtype=dtype)
-            self._kept[key] = [to_device(part, device) for part in parts]
-        return tuple(self._kept[key])
+            self._cache[key] = [to_device(part, device) for part in parts]
+        return tuple(self._cache[key])
 
     def _on_gpu(self, kernels: ModuleType, x: Tensor, received: Tensor, out: Tensor, *, add: bool) -> None:
         """Mix with the Triton kernel, one block of columns at a time."""
-        kind = sum_type(x.dtype)
-        edges = self.edges_on(x.device, kind)
+        sum_dtype = sum_type(x.dtype)
+        edges = self.edges_on(x.device, sum_dtype)
         can_write_directly = not add and out.stride(1) == 1
         if can_write_directly and kernels.mix_columns(x, received, out, edges):
             return
-        block = max(GPU_SCRATCH // self.rows, 1 << 12)
-        scratch = torch.empty((self.rows, min(block, x.shape[1])), dtype=kind, device=x.device)
+        block = max(TRITON_SCRATCH_VALUES // self.rows, 1 << 12)
+        scratch = torch.empty((self.rows, min(block, x.shape[1])), dtype=sum_dtype, device=x.device)
         store = Tensor.add_ if add else Tensor.copy_
         for first in range(0, x.shape[1], block):
             columns = slice(first, min(first + block, x.shape[1]))
             change = scratch[:, : columns.stop - first]
             was_launched = kernels.mix_columns(x[:, columns], received[:, columns], change, edges)
             if not was_launched:
-                self._in_blocks(x[:, columns], received[:, columns], change, add=False)
+                self._mix_with_torch(x[:, columns], received[:, columns], change, add=False)
             store(out[:, columns], change)
 
-    def _in_blocks(self, x: Tensor, received: Tensor, out: Tensor, *, add: bool) -> None:
+    def _mix_with_torch(self, x: Tensor, received: Tensor, out: Tensor, *, add: bool) -> None:
         """Mix with PyTorch operations, a block of columns at a time."""
         sources = self.rows + len(received)
-        kind = sum_type(x.dtype)
-        scratch_values = SCRATCH if x.device.type == "cpu" else DEVICE_SCRATCH
+        sum_dtype = sum_type(x.dtype)
+        scratch_values = CPU_SCRATCH_VALUES if x.device.type == "cpu" else DEVICE_SCRATCH_VALUES
         block = max(scratch_values // sources, 256)
-        scratch = torch.empty(sources * min(block, x.shape[1]), dtype=kind, device=x.device)
+        scratch = torch.empty(sources * min(block, x.shape[1]), dtype=sum_dtype, device=x.device)
         store = Tensor.add_ if add else Tensor.copy_
         for first in range(0, x.shape[1], block):
             columns = slice(first, min(first + block, x.shape[1]))
@@ -160,14 +165,14 @@ class MixingOperator:
             values = scratch[: sources * rows.shape[1]].view(sources, -1)
             values[: self.rows].copy_(rows)
             values[self.rows :].copy_(received[:, columns])
-            store(out[:, columns], self._change(values))
+            store(out[:, columns], self._sum_neighbour_differences(values))
 
-    def _change(self, values: Tensor) -> Tensor:
+    def _sum_neighbour_differences(self, values: Tensor) -> Tensor:
         """Return each row's change, adding its neighbours' terms one at a time in the same order as the CPU kernel."""
         own = values[: self.rows]
         total = torch.zeros_like(own)
         buffer = torch.empty_like(own)
-        for rows, index, weight in self._steps(values.dtype, values.device):
+        for rows, index, weight in self._neighbours_by_position(values.dtype, values.device):
             term = buffer[: len(index)]
             torch.index_select(values, 0, index, out=term)
             # Separate operations: a fused multiply-add would round differently from the kernel.
@@ -179,18 +184,18 @@ class MixingOperator:
                 total.index_add_(0, rows, term)
         return total
 
-    def _edges(self, dtype: torch.dtype) -> Any:
+    def _edges_for_cpu_kernel(self, dtype: torch.dtype) -> Any:
         """Return the row pointers, the neighbours' indices and the weights, for the CPU kernel."""
-        if dtype not in self._kept:
+        if dtype not in self._cache:
             weight = self._weight.astype(np.float32 if dtype == torch.float32 else np.float64)
-            self._kept[dtype] = (self._indptr.astype(np.uint64), self._index.astype(np.uint64), weight)
-        return self._kept[dtype]
+            self._cache[dtype] = (self._indptr.astype(np.uint64), self._index.astype(np.uint64), weight)
+        return self._cache[dtype]
 
-    def _steps(self, dtype: torch.dtype, device: torch.device) -> list[_KthNeighbours]:
+    def _neighbours_by_position(self, dtype: torch.dtype, device: torch.device) -> list[_KthNeighbours]:
         """Return the first neighbours of all rows, then their second neighbours, and so on."""
         key = ("steps", dtype, device)
-        if key not in self._kept:
-            self._kept[key] = []
+        if key not in self._cache:
+            self._cache[key] = []
             for k in range(int(self._degrees.max(initial=0))):
                 rows = np.flatnonzero(self._degrees > k)
                 entries = self._indptr[rows] + k
@@ -201,20 +206,20 @@ class MixingOperator:
                     indices=torch.from_numpy(self._index[entries]).to(device),
                     weights=weight.to(device),
                 )
-                self._kept[key].append(neighbours)
-        steps: list[_KthNeighbours] = self._kept[key]
-        return steps
+                self._cache[key].append(neighbours)
+        by_position: list[_KthNeighbours] = self._cache[key]
+        return by_position
 
 
 def load_kernel(dtype: torch.dtype, device: torch.device | str = "cpu") -> None:
     """Load the kernels for a dtype in advance. Otherwise the first round spends about a second loading them."""
     x = torch.zeros((2, 1), dtype=dtype, device=device)
     MixingOperator(2, [0, 1, 2], [1, 0], [0.5, 0.5]).mix_(x)
-    if _flat(x) and (kernels := cpu_kernels()):
+    if _fits_cpu_kernel(x) and (kernels := cpu_kernels()):
         kernels.copy_finite(x[:, 0].numpy(), x[:, 0].numpy())
 
 
-def _flat(tensor: Tensor) -> bool:
+def _fits_cpu_kernel(tensor: Tensor) -> bool:
     """Return whether the CPU kernel supports the tensor: float32 or float64, with contiguous, non-overlapping rows."""
     return (
         tensor.device.type == "cpu"
@@ -224,7 +229,7 @@ def _flat(tensor: Tensor) -> bool:
     )
 
 
-def _as_rows(tensor: Tensor) -> tuple[Any, int]:
+def _flat_view_and_stride(tensor: Tensor) -> tuple[Any, int]:
     """Return a one-dimensional NumPy view of a matrix's memory, and the stride between its rows."""
     stride = tensor.stride(0)
     rows, columns = tensor.shape  # calling len() on the tensor would take longer than the rest of this function
@@ -250,15 +255,15 @@ def cpu_kernels() -> ModuleType | None:
 
 def gpu_kernel(device: torch.device, dtype: torch.dtype) -> ModuleType | None:
     """Return the module of the Triton kernel, or None if the device cannot use it for this dtype."""
-    return checked_kernels("topokit_trainer.common.mixing.gpu_kernel", _trial, device, dtype, "mixing")
+    return load_verified_kernels("topokit_trainer.common.mixing.gpu_kernel", _run_kernel_trial, device, dtype, "mixing")
 
 
-def _trial(kernels: ModuleType | None, device: torch.device, dtype: torch.dtype) -> list[Tensor]:
+def _run_kernel_trial(kernels: ModuleType | None, device: torch.device, dtype: torch.dtype) -> list[Tensor]:
     """Mix a small fixed input with the Triton kernel, or with PyTorch's operations if `kernels` is None."""
     values = torch.from_numpy(np.random.default_rng(0).standard_normal((5, 1500), np.float32)).to(device, dtype)
     operator = MixingOperator(3, [0, 2, 2, 4], [1, 3, 0, 4], [0.3, 0.5, 0.1, 0.7])
     if kernels is None:
-        operator._in_blocks(values[:3], values[3:], values[:3], add=True)
+        operator._mix_with_torch(values[:3], values[3:], values[:3], add=True)
     else:
         operator._on_gpu(kernels, values[:3], values[3:], values[:3], add=True)
     return [values]

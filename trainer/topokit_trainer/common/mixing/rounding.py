@@ -19,13 +19,18 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from topokit_trainer.common.batches import to_device
-from topokit_trainer.common.fused import checked_kernels
+from topokit_trainer.common.fused import load_verified_kernels
 from topokit_trainer.common.mixing.consensus import row_blocks, sum_type
-from topokit_trainer.common.mixing.int8_grids import GROUP, encode_groups, values_of_codes
-from topokit_trainer.common.mixing.operators import GPU_SCRATCH, SCRATCH, MixingOperator, cpu_kernels
+from topokit_trainer.common.mixing.int8_grids import GROUP_SIZE, encode_groups, values_of_codes
+from topokit_trainer.common.mixing.operators import (
+    CPU_SCRATCH_VALUES,
+    TRITON_SCRATCH_VALUES,
+    MixingOperator,
+    cpu_kernels,
+)
 from topokit_trainer.common.mixing.rounds import RoundPlan, Route
 
-LONGEST_BLOCK = 1 << 23  # values in one call of a compiled kernel
+MAX_BLOCK_VALUES = 1 << 23  # values in one call of a compiled kernel
 MANTISSA_BITS = 23  # of float32
 
 
@@ -52,7 +57,7 @@ class Rounding:
 EXACT = Rounding()
 
 
-class Bfloat16(Rounding):
+class Bfloat16Rounding(Rounding):
     """Rounds to bfloat16. Parameters of 16 bits keep their dtype."""
 
     def encode(self, x: Tensor) -> Tensor:
@@ -67,7 +72,7 @@ class Bfloat16(Rounding):
             plan.mix_(target, received, own)
             return
         dtype = sum_type(target.dtype)
-        for columns in _column_blocks(target):
+        for columns in _scratch_column_slices(target):
             others = None if received is None else received[:, columns].to(dtype)
             plan.mix_(target[:, columns], others, own[:, columns].to(dtype))
 
@@ -88,7 +93,7 @@ class Exponents(Rounding):
     def __init__(self, columns: int) -> None:
         self._columns = columns
 
-    def _codes(self, messages: Tensor) -> Tensor:
+    def _exponent_bytes(self, messages: Tensor) -> Tensor:
         return messages.view(torch.uint8)[:, 4 : 4 + self._columns]
 
     def encode(self, x: Tensor) -> Tensor:
@@ -97,13 +102,13 @@ class Exponents(Rounding):
         messages = x.new_zeros((len(x), 1 + code_floats), dtype=torch.float32)
         for rows, sums in row_blocks(x, messages[:, 0]):
             sums.copy_(rows.sum(1, dtype=torch.float32))
-        for columns in _column_blocks(x):
-            self._codes(messages)[:, columns] = x[:, columns].float().view(torch.int32) >> MANTISSA_BITS
+        for columns in _scratch_column_slices(x):
+            self._exponent_bytes(messages)[:, columns] = x[:, columns].float().view(torch.int32) >> MANTISSA_BITS
         return messages
 
     def decode(self, messages: Tensor, columns: slice = slice(None)) -> Tensor:
         """Return Q(x), or some of its columns, in float32."""
-        return self._codes(messages)[:, columns].int().bitwise_left_shift_(MANTISSA_BITS).view(torch.float32)
+        return self._exponent_bytes(messages)[:, columns].int().bitwise_left_shift_(MANTISSA_BITS).view(torch.float32)
 
     def checked(self, messages: Tensor) -> Tensor:
         """Return the sums."""
@@ -112,23 +117,23 @@ class Exponents(Rounding):
     def mix_(self, plan: RoundPlan, target: Tensor, received: Tensor | None, own: Tensor) -> None:
         """Add (V - I) Q(x) to `target`, where V is the convex form of the round's matrix."""
         dtype = sum_type(target.dtype)
-        for columns in _column_blocks(target):
+        for columns in _scratch_column_slices(target):
             others = None if received is None else self.decode(received, columns).to(dtype)
             plan.operator.convex.mix_(target[:, columns], others, self.decode(own, columns).to(dtype))
 
 
-def _column_blocks(stack: Tensor) -> list[slice]:
-    width = _scratch_columns(stack)
+def _scratch_column_slices(stack: Tensor) -> list[slice]:
+    width = _scratch_width(stack)
     return [slice(start, start + width) for start in range(0, stack.shape[1], width)]
 
 
-def _scratch_columns(stack: Tensor) -> int:
+def _scratch_width(stack: Tensor) -> int:
     """Return the number of columns to decode at a time."""
-    scratch_values = SCRATCH if stack.device.type == "cpu" else GPU_SCRATCH
-    return max(scratch_values // len(stack), GROUP)
+    scratch_values = CPU_SCRATCH_VALUES if stack.device.type == "cpu" else TRITON_SCRATCH_VALUES
+    return max(scratch_values // len(stack), GROUP_SIZE)
 
 
-class Block(NamedTuple):
+class GroupBlock(NamedTuple):
     """Consecutive groups that are processed together. `bounds` counts from the first of their columns."""
 
     groups: slice
@@ -162,75 +167,77 @@ class Int8(Rounding):
         for columns in parameters:
             parameter_ends.update((columns.start, columns.stop))
         cuts = sorted(parameter_ends)
-        group_starts = [np.arange(start, stop, GROUP) for start, stop in pairwise(cuts)]
+        group_starts = [np.arange(start, stop, GROUP_SIZE) for start, stop in pairwise(cuts)]
         bounds = np.concatenate([*group_starts, cuts[-1:]])
         self._bounds = to_device(torch.from_numpy(bounds), stack.device)
-        self._head = 2 * (len(bounds) - 1)
-        self._kernels: ModuleType | None = None
+        self._header_floats = 2 * (len(bounds) - 1)
+        self._cpu_kernels: ModuleType | None = None
         if stack.is_cpu and stack.dtype != torch.float64 and cpu_kernels():
-            self._kernels = import_module("topokit_trainer.common.mixing.int8_kernels")
-        self._blocks = _blocks_of(bounds, self._block_columns(stack) // GROUP)
+            self._cpu_kernels = import_module("topokit_trainer.common.mixing.int8_kernels")
+        self._blocks = _split_into_group_blocks(bounds, self._max_block_width(stack) // GROUP_SIZE)
 
     @cached_property
     def _gpu_kernels(self) -> ModuleType | None:
         if not self._columns:
             return None
         module = "topokit_trainer.common.mixing.int8_gpu_kernels"
-        return checked_kernels(module, _trial, self._bounds.device, self._dtype, "8-bit gossip")
+        return load_verified_kernels(module, _run_kernel_trial, self._bounds.device, self._dtype, "8-bit gossip")
 
-    def _block_columns(self, stack: Tensor) -> int:
-        if self._kernels is not None:  # they need a copy only of other dtypes, one row at a time
-            return LONGEST_BLOCK if stack.dtype == torch.float32 else SCRATCH
-        return _scratch_columns(stack)
+    def _max_block_width(self, stack: Tensor) -> int:
+        if self._cpu_kernels is not None:  # they need a copy only of other dtypes, one row at a time
+            return MAX_BLOCK_VALUES if stack.dtype == torch.float32 else CPU_SCRATCH_VALUES
+        return _scratch_width(stack)
 
     def checked(self, messages: Tensor) -> Tensor:
         """Return the grids."""
-        return messages[:, : self._head]
+        return messages[:, : self._header_floats]
 
-    def _parts(self, messages: Tensor, block: Block) -> tuple[Tensor, Tensor]:
+    def _grids_and_codes(self, messages: Tensor, block: GroupBlock) -> tuple[Tensor, Tensor]:
         """Return views of a block's grids, of shape (rows, groups, 2), and of its codes."""
         grids = messages[:, 2 * block.groups.start : 2 * block.groups.stop].unflatten(1, (-1, 2))
-        return grids, messages[:, self._head :].view(torch.uint8)[:, block.columns]
+        return grids, messages[:, self._header_floats :].view(torch.uint8)[:, block.columns]
 
     def encode(self, x: Tensor) -> Tensor:
         """Return the grids and the codes of each row."""
         code_floats = -(-self._columns // 4)  # a float32 holds four codes
-        messages = x.new_empty((len(x), self._head + code_floats), dtype=torch.float32)
+        messages = x.new_empty((len(x), self._header_floats + code_floats), dtype=torch.float32)
         if self._columns % 4:
             messages[:, -1:].zero_()  # some bytes are unused, but equal rows must give equal messages
         if self._gpu_kernels is not None and self._gpu_kernels.encode(x, messages, self._bounds):
             return messages
         for block in self._blocks:
-            if self._kernels is None:
-                self._encode_block(x[:, block.columns].float(), block, *self._parts(messages, block))
+            if self._cpu_kernels is None:
+                self._encode_block(x[:, block.columns].float(), block, *self._grids_and_codes(messages, block))
                 continue
-            for row, part in _contiguous_parts(x, block):
-                self._kernels.encode(part.float().numpy(), messages.numpy()[row:], block.bounds, self._start_of(block))
+            for row, part in _contiguous_row_views(x, block):
+                self._cpu_kernels.encode(
+                    part.float().numpy(), messages.numpy()[row:], block.bounds, self._message_offsets(block)
+                )
         return messages
 
-    def _start_of(self, block: Block) -> tuple[int, int]:
+    def _message_offsets(self, block: GroupBlock) -> tuple[int, int]:
         """Return the positions in a message of a block's first grid, in floats, and of its first code, in bytes."""
-        return 2 * block.groups.start, 4 * self._head + block.columns.start
+        return 2 * block.groups.start, 4 * self._header_floats + block.columns.start
 
-    def _encode_block(self, x: Tensor, block: Block, grids: Tensor, codes: Tensor) -> None:
+    def _encode_block(self, x: Tensor, block: GroupBlock, grids: Tensor, codes: Tensor) -> None:
         """Encode with PyTorch's operations: pad all groups to full length, encode them, and drop the padding."""
-        bounds = self._bounds_of(block)
-        columns = bounds[:-1, None] + torch.arange(GROUP, device=x.device, dtype=torch.int32)
+        bounds = self._group_bounds_in(block)
+        columns = bounds[:-1, None] + torch.arange(GROUP_SIZE, device=x.device, dtype=torch.int32)
         last = bounds[1:, None] - 1
         padded = x.index_select(1, torch.minimum(columns, last).flatten()).unflatten(1, columns.shape)
         headers, padded_codes = encode_groups(padded, columns > last)
         grids.copy_(headers)
-        padding_before = GROUP * torch.arange(len(columns), device=x.device, dtype=torch.int32) - bounds[:-1]
+        padding_before = GROUP_SIZE * torch.arange(len(columns), device=x.device, dtype=torch.int32) - bounds[:-1]
         places = torch.arange(x.shape[1], device=x.device, dtype=torch.int32)
         places += padding_before.index_select(0, self._group_of_columns(block))
         codes.copy_(padded_codes.flatten(1).index_select(1, places))
 
-    def _bounds_of(self, block: Block) -> Tensor:
+    def _group_bounds_in(self, block: GroupBlock) -> Tensor:
         return self._bounds[block.groups.start : block.groups.stop + 1].sub(block.columns.start).int()
 
-    def _group_of_columns(self, block: Block) -> Tensor:
+    def _group_of_columns(self, block: GroupBlock) -> Tensor:
         # Without `output_size`, the host would wait for the device.
-        return torch.repeat_interleave(self._bounds_of(block).diff(), output_size=int(block.bounds[-1]))
+        return torch.repeat_interleave(self._group_bounds_in(block).diff(), output_size=int(block.bounds[-1]))
 
     def decode(self, messages: Tensor) -> Tensor:
         """Return Q(x) in float32."""
@@ -239,8 +246,8 @@ class Int8(Rounding):
             values[:, block.columns] = self._decode_block(messages, block)
         return values
 
-    def _decode_block(self, messages: Tensor, block: Block) -> Tensor:
-        grids, codes = self._parts(messages, block)
+    def _decode_block(self, messages: Tensor, block: GroupBlock) -> Tensor:
+        grids, codes = self._grids_and_codes(messages, block)
         values = values_of_codes(grids)
         places = codes.long().add_(self._group_of_columns(block), alpha=values.shape[2])
         return values.flatten(1).gather(1, places)
@@ -253,28 +260,30 @@ class Int8(Rounding):
             if self._gpu_kernels.mix(target, own, others, self._bounds, edges):
                 torch.autograd.graph.increment_version(target)  # the kernel wrote to it without autograd noticing
                 return
-        if self._kernels is not None and plan.gain is None:
-            self._mix_compiled(self._kernels, plan, target, others, own)
+        if self._cpu_kernels is not None and plan.gain is None:
+            self._mix_with_cpu_kernel(self._cpu_kernels, plan, target, others, own)
         else:
-            self._mix_decoded(plan, target, received, own)
+            self._decode_and_mix(plan, target, received, own)
 
-    def _mix_decoded(self, plan: RoundPlan, target: Tensor, received: Tensor | None, own: Tensor) -> None:
+    def _decode_and_mix(self, plan: RoundPlan, target: Tensor, received: Tensor | None, own: Tensor) -> None:
         dtype = sum_type(target.dtype)
         for block in self._blocks:
             others = None if received is None else self._decode_block(received, block).to(dtype)
             plan.mix_(target[:, block.columns], others, self._decode_block(own, block).to(dtype))
 
-    def _mix_compiled(self, kernels: ModuleType, plan: RoundPlan, target: Tensor, others: Tensor, own: Tensor) -> None:
+    def _mix_with_cpu_kernel(
+        self, kernels: ModuleType, plan: RoundPlan, target: Tensor, others: Tensor, own: Tensor
+    ) -> None:
         messages = own.numpy(), others.numpy()
         neighbours = plan.operator.neighbours
         for block in self._blocks:
-            for row, part in _contiguous_parts(target, block):
+            for row, part in _contiguous_row_views(target, block):
                 wide = part.float()
-                kernels.mix(wide.numpy(), row, *messages, neighbours, block.bounds, self._start_of(block))
+                kernels.mix(wide.numpy(), row, *messages, neighbours, block.bounds, self._message_offsets(block))
                 part.copy_(wide)  # in float32, this only tells autograd of the change
 
 
-def _contiguous_parts(stack: Tensor, block: Block) -> Iterable[tuple[int, Tensor]]:
+def _contiguous_row_views(stack: Tensor, block: GroupBlock) -> Iterable[tuple[int, Tensor]]:
     """Return views of a block with the numbers of their first rows: all rows at once, if that needs no copy."""
     part = stack[:, block.columns]
     if part.is_contiguous() and part.dtype == torch.float32:
@@ -282,16 +291,20 @@ def _contiguous_parts(stack: Tensor, block: Block) -> Iterable[tuple[int, Tensor
     return ((row, part[row : row + 1]) for row in range(len(part)))
 
 
-def _blocks_of(bounds: NDArray[np.int64], groups: int) -> list[Block]:
+def _split_into_group_blocks(bounds: NDArray[np.int64], groups: int) -> list[GroupBlock]:
     blocks = []
     for first in range(0, len(bounds) - 1, groups):
-        own = bounds[first : first + groups + 1]
-        columns = slice(int(own[0]), int(own[-1]))
-        blocks.append(Block(slice(first, first + len(own) - 1), columns, (own - own[0]).astype(np.uint64)))
+        block_bounds = bounds[first : first + groups + 1]
+        columns = slice(int(block_bounds[0]), int(block_bounds[-1]))
+        blocks.append(
+            GroupBlock(
+                slice(first, first + len(block_bounds) - 1), columns, (block_bounds - block_bounds[0]).astype(np.uint64)
+            )
+        )
     return blocks
 
 
-def _trial(kernels: ModuleType | None, device: torch.device, dtype: torch.dtype) -> list[Tensor]:
+def _run_kernel_trial(kernels: ModuleType | None, device: torch.device, dtype: torch.dtype) -> list[Tensor]:
     """Encode and mix a small fixed input with outliers, zeros and a NaN."""
     values = np.random.default_rng(0).standard_normal((3, 999), np.float32)
     values[:, 0] = -10000
@@ -316,7 +329,7 @@ def roundings_of(
     if message_dtype is None:
         return None
     if message_dtype == "bfloat16":
-        return [Bfloat16()] * len(stacks)
+        return [Bfloat16Rounding()] * len(stacks)
     roundings: list[Rounding] = []
     for stack_index, stack in enumerate(stacks):
         parameters = [columns for index, columns in places if index == stack_index]

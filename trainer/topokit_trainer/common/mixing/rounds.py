@@ -112,10 +112,10 @@ def plan_round(matrix: MixingMatrix, world: World, copies: int = 1) -> RoundPlan
     rows = copies * len(split.nodes_of(rank))
 
     target, source, weight = off_diagonal(matrix)
-    route, index = route_rows(rank, rank_of[source], row_of[source], rank_of[target], rows)
-    mine = rank_of[target] == rank
-    indptr = np.searchsorted(row_of[target[mine]], np.arange(rows + 1))
-    operator = MixingOperator(rows, indptr, index, weight[mine])
+    route, neighbour_index = route_rows(rank, rank_of[source], row_of[source], rank_of[target], rows)
+    is_local_target = rank_of[target] == rank
+    indptr = np.searchsorted(row_of[target[is_local_target]], np.arange(rows + 1))
+    operator = MixingOperator(rows, indptr, neighbour_index, weight[is_local_target])
 
     gain = np.bincount(matrix.target, weights=matrix.weight, minlength=matrix.nodes) - 1
     # Allow for rounding errors, and for the tolerance of a schedule's weights.
@@ -128,11 +128,13 @@ def plan_round(matrix: MixingMatrix, world: World, copies: int = 1) -> RoundPlan
 
 def off_diagonal(matrix: MixingMatrix) -> tuple[IntArray, IntArray, FloatArray]:
     """Return targets, sources and weights of the nonzero entries between different nodes."""
-    apart = (matrix.target != matrix.source) & (matrix.weight != 0)
-    return matrix.target[apart], matrix.source[apart], matrix.weight[apart]
+    is_link = (matrix.target != matrix.source) & (matrix.weight != 0)
+    return matrix.target[is_link], matrix.source[is_link], matrix.weight[is_link]
 
 
-def route_rows(rank: int, leaves: IntArray, row: IntArray, arrives: IntArray, rows: int) -> tuple[Route, IntArray]:
+def route_rows(
+    rank: int, source_rank: IntArray, row: IntArray, target_rank: IntArray, rows: int
+) -> tuple[Route, IntArray]:
     """Return the route of the rows that cross ranks, and the local index of each row that this rank needs.
 
     The three arrays have one entry per use of a row. A row that another rank uses several times is sent only once.
@@ -148,22 +150,22 @@ def route_rows(rank: int, leaves: IntArray, row: IntArray, arrives: IntArray, ro
     rows : int
         The number of local rows. Received rows are indexed after them.
     """
-    crosses_ranks = leaves != arrives
-    is_outgoing = crosses_ranks & (leaves == rank)
-    is_incoming = crosses_ranks & (arrives == rank)
+    crosses_ranks = source_rank != target_rank
+    is_outgoing = crosses_ranks & (source_rank == rank)
+    is_incoming = crosses_ranks & (target_rank == rank)
     # One integer identifies a row among all ranks. Sorting these orders the rows by rank, as they are received.
     ids_per_rank = int(row.max(initial=0)) + 1
-    row_ids = leaves * ids_per_rank + row
+    row_ids = source_rank * ids_per_rank + row
     incoming_ids = np.unique(row_ids[is_incoming])
 
     sends = {}
-    for peer in np.unique(arrives[is_outgoing]).tolist():
-        sends[peer] = np.unique(row[is_outgoing & (arrives == peer)])
+    for peer in np.unique(target_rank[is_outgoing]).tolist():
+        sends[peer] = np.unique(row[is_outgoing & (target_rank == peer)])
     receives = {}
-    for peer in np.unique(leaves[is_incoming]).tolist():
+    for peer in np.unique(source_rank[is_incoming]).tolist():
         receives[peer] = incoming_ids[incoming_ids // ids_per_rank == peer] % ids_per_rank
     local_index = np.where(is_incoming, rows + np.searchsorted(incoming_ids, row_ids), row)
-    return Route(sends, receives), local_index[arrives == rank]
+    return Route(sends, receives), local_index[target_rank == rank]
 
 
 class RoundPlans:
@@ -172,25 +174,25 @@ class RoundPlans:
     def __init__(
         self, matrix: Callable[[int], MixingMatrix], period: int | None, world: World, copies: int = 1
     ) -> None:
-        self._matrix = matrix
+        self._matrix_of_round = matrix
         self._period = period
         self._world = world
         self._copies = copies
         # Random rounds do not repeat, so cache only the latest and the upcoming ones.
         cache_size = 1 + EARLY_ROUNDS if period is None else None
-        self._kept = lru_cache(cache_size)(self._make)
+        self._cached_plan = lru_cache(cache_size)(self._build_plan)
 
     def __call__(self, round_number: int) -> RoundPlan:
         """Return the plan of a round."""
         if self._period is None:
-            return self._kept(round_number)
-        return self._kept(round_number % self._period)
+            return self._cached_plan(round_number)
+        return self._cached_plan(round_number % self._period)
 
-    def _make(self, place: int) -> RoundPlan:
-        plan = plan_round(self._matrix(place), self._world, self._copies)
+    def _build_plan(self, round_number: int) -> RoundPlan:
+        plan = plan_round(self._matrix_of_round(round_number), self._world, self._copies)
 
         def upcoming_routes() -> Iterable[Route]:
-            return (self(place + 1 + k).route for k in range(EARLY_ROUNDS))
+            return (self(round_number + 1 + k).route for k in range(EARLY_ROUNDS))
 
         plan = replace(plan, upcoming=upcoming_routes)
         if plan.gain is not None:

@@ -15,10 +15,11 @@ from torch.nn import functional
 
 from topokit_trainer.common.parameters.rows import real_values
 
-FINEST = 4e-6  # the relative precision that is assumed of float32 and float64, which allows for a few operations
-DETOUR = 0.1  # a small weight gets the rounding error of a temporary step of this length
-BLOCK = 1024  # values per sum; in a longer block, a change of one row of an embedding would look like rounding
-PIECE = 1024 * BLOCK  # values that are copied to the CPU at a time
+# The relative precision that is assumed of float32 and float64, which allows for a few operations.
+MIN_RELATIVE_PRECISION = 4e-6
+TEMPORARY_STEP_LENGTH = 0.1  # a small weight gets the rounding error of a temporary step of this length
+VALUES_PER_SUM = 1024  # values per sum; in a longer block, a change of one row of an embedding would look like rounding
+VALUES_PER_CPU_COPY = 1024 * VALUES_PER_SUM  # values that are copied to the CPU at a time
 
 
 def are_close(before: Tensor | Sequence[float], now: Tensor | Sequence[float]) -> bool:
@@ -32,10 +33,10 @@ def are_close(before: Tensor | Sequence[float], now: Tensor | Sequence[float]) -
     """
     old = torch.as_tensor(before, dtype=torch.float32, device="cpu").nan_to_num()
     new = torch.as_tensor(now, dtype=torch.float32, device="cpu").nan_to_num()
-    precision = torch.full_like(new, FINEST)
+    precision = torch.full_like(new, MIN_RELATIVE_PRECISION)
     for dtype in (torch.float16, torch.bfloat16):
         precision[new.to(dtype) == new] = torch.finfo(dtype).eps
-    return old.shape == new.shape and _is_rounding(new - old, old.abs(), precision)
+    return old.shape == new.shape and _within_rounding_error(new - old, old.abs(), precision)
 
 
 class BlockSums(NamedTuple):
@@ -56,12 +57,12 @@ class BlockSums(NamedTuple):
     def of(cls, tensor: Tensor) -> BlockSums:
         """Summarize a tensor, or this rank's shard of it, on the CPU."""
         values = real_values(tensor).reshape(-1)
-        factors = torch.arange(BLOCK, dtype=torch.float32, device="cpu").cos()  # so that the order counts
+        factors = torch.arange(VALUES_PER_SUM, dtype=torch.float32, device="cpu").cos()  # so that the order counts
         sums = []
         norms = []
-        for piece in values.split(PIECE):
+        for piece in values.split(VALUES_PER_CPU_COPY):
             finite = piece.cpu().float().nan_to_num(0, 0, 0)
-            blocks = functional.pad(finite, (0, -len(piece) % BLOCK)).view(-1, BLOCK)
+            blocks = functional.pad(finite, (0, -len(piece) % VALUES_PER_SUM)).view(-1, VALUES_PER_SUM)
             sums.append((blocks * factors).sum(1))
             norms.append(torch.linalg.vector_norm(blocks, dim=1))
         return cls(torch.cat(sums), torch.cat(norms))
@@ -69,9 +70,9 @@ class BlockSums(NamedTuple):
     def match(self, tensor: Tensor) -> bool:
         """Return whether `tensor` differs from the summarized one only by the rounding of its dtype."""
         sums = self.of(tensor).sums
-        precision = max(torch.finfo(tensor.dtype).eps, FINEST)
-        return sums.shape == self.sums.shape and _is_rounding(sums - self.sums, self.norms, precision)
+        precision = max(torch.finfo(tensor.dtype).eps, MIN_RELATIVE_PRECISION)
+        return sums.shape == self.sums.shape and _within_rounding_error(sums - self.sums, self.norms, precision)
 
 
-def _is_rounding(changes: Tensor, sizes: Tensor, precision: Tensor | float) -> bool:
-    return bool((changes.abs() <= precision * (2 * sizes + DETOUR)).all())
+def _within_rounding_error(changes: Tensor, sizes: Tensor, precision: Tensor | float) -> bool:
+    return bool((changes.abs() <= precision * (2 * sizes + TEMPORARY_STEP_LENGTH)).all())

@@ -20,14 +20,15 @@ from torch import Tensor, nn
 from topokit.errors import InputError
 from topokit.network.tree_cost import fewer_for_trees
 from topokit_trainer.common.compression.codec import Piece
-from topokit_trainer.common.compression.four_bits.layout import Matrix, matrices_within
+from topokit_trainer.common.compression.four_bits.layout import MatrixShape, matrices_within
 from topokit_trainer.common.embeddings import embeddings_of
 from topokit_trainer.common.parameters.rows import ParameterRows
 
 BLOCK = 1 << 20  # the number of values in a block, which is the unit of streaming: 4 MB in float32
 ALIGNMENT = 1024  # blocks begin at multiples of this, so that they line up with the compressors' default groups
-WIDEST_KERNEL = 15  # without the model, a 3-D parameter counts as a convolution if its last dimension is at most this
-CONVOLUTIONS = (nn.Conv1d, nn.ConvTranspose1d)
+# Without the model, a 3-D parameter counts as a convolution if its last dimension is at most this.
+MAX_CONV_KERNEL_SIZE = 15
+CONV1D_TYPES = (nn.Conv1d, nn.ConvTranspose1d)
 
 
 @dataclass(frozen=True, eq=False)
@@ -74,13 +75,13 @@ class Roles:
     """Classifies a model's parameters as matrices or not. Without the model, embeddings count as matrices."""
 
     def __init__(self, model: nn.Module | None) -> None:
-        self._known = model is not None
+        self._has_model = model is not None
         self._embeddings: set[Tensor] = set()
         self._convolutions: set[Tensor] = set()
         if model is not None:
             self._embeddings = embeddings_of(model)
             for module in model.modules():
-                if isinstance(module, CONVOLUTIONS):
+                if isinstance(module, CONV1D_TYPES):
                     self._convolutions.update(module.parameters())
 
     def entry(self, parameter: Any, stack: int, columns: slice, local: Tensor) -> ParameterEntry:
@@ -88,20 +89,20 @@ class Roles:
         ranks = 1
         if hasattr(parameter, "placements"):
             ranks = parameter.device_mesh.size()
-        matrices = self._matrices(parameter)
+        matrices = self._count_matrices(parameter)
         size = ceil(parameter.numel() / ranks)
         return ParameterEntry(parameter, stack, columns, local, matrices, size)
 
-    def _matrices(self, parameter: Any) -> int:
+    def _count_matrices(self, parameter: Any) -> int:
         shape = parameter.shape
         if parameter in self._embeddings or len(shape) < 2 or min(shape[0], shape[1:].numel()) <= 1:
             return 0
         if len(shape) != 3 or min(shape) == 1:
             return 1
-        if self._known:
+        if self._has_model:
             is_convolution = parameter in self._convolutions
         else:
-            is_convolution = shape[2] <= WIDEST_KERNEL
+            is_convolution = shape[2] <= MAX_CONV_KERNEL_SIZE
         if is_convolution:
             return 1
         return int(shape[0])  # stacked experts
@@ -116,8 +117,8 @@ class Layout:
     @classmethod
     def of_rows(cls, rows: ParameterRows, model: nn.Module | None) -> Layout:
         """Return the layout of the flattened parameters of a user's model."""
-        roles = Roles(model)
-        return cls([roles.entry(slot.parameter, slot.stack, slot.columns, slot.place) for slot in rows.slots])
+        classifier = Roles(model)
+        return cls([classifier.entry(slot.parameter, slot.stack, slot.columns, slot.place) for slot in rows.slots])
 
     @property
     def size(self) -> int:
@@ -133,16 +134,16 @@ class Layout:
         if count == 1:
             return [Fragment([slice(0, width) for width in widths], self, self.size)]
         if by_tensor:
-            cuts = self._cuts(count)
-            return [_fragment_of(self.entries[first:last], len(widths)) for first, last in pairwise(cuts)]
+            cuts = self._fragment_boundaries(count)
+            return [_fragment_from_entries(self.entries[first:last], len(widths)) for first, last in pairwise(cuts)]
         starts = list(accumulate(widths, initial=0))
-        found = []
+        fragments = []
         for first, last in pairwise(starts[-1] * k // count for k in range(count + 1)):
             columns = []
             for start, width in zip(starts, widths, strict=False):
-                columns.append(_within(first - start, last - start, width))
-            found.append(Fragment(columns, self.within(columns), ceil(self.size / count)))
-        return found
+                columns.append(_clamped_slice(first - start, last - start, width))
+            fragments.append(Fragment(columns, self.within(columns), ceil(self.size / count)))
+        return fragments
 
     def within(self, columns: Sequence[slice]) -> Layout:
         """Return the parameters that overlap a range of each stack, with columns relative to its start."""
@@ -153,7 +154,7 @@ class Layout:
                 entries.append(entry.relative_to(part.start))
         return Layout(entries)
 
-    def _cuts(self, count: int) -> list[int]:
+    def _fragment_boundaries(self, count: int) -> list[int]:
         """Return the index of the first tensor of each fragment, followed by the total number of tensors."""
         tensors = len(self.entries)
         if count > tensors:
@@ -161,10 +162,10 @@ class Layout:
                 "fragments of isotropic or low-rank outer steps consist of whole tensors, and the model has only "
                 f"{tensors}; use at most {tensors} fragments, not {count}"
             )
-        before = np.cumsum([0, *(entry.parameter.numel() for entry in self.entries)])
+        elements_before = np.cumsum([0, *(entry.parameter.numel() for entry in self.entries)])
         cuts = [0]
         for k in range(1, count):
-            nearest = int(np.abs(before - before[-1] * k / count).argmin())
+            nearest = int(np.abs(elements_before - elements_before[-1] * k / count).argmin())
             # Leave at least one tensor for this fragment, and one for each later fragment.
             earliest = cuts[-1] + 1
             latest = tensors - count + k
@@ -191,13 +192,13 @@ class Fragment:
     size: int
 
     @cached_property
-    def matrices(self) -> tuple[tuple[Matrix, ...], ...]:
+    def matrices(self) -> tuple[tuple[MatrixShape, ...], ...]:
         """The matrices that fill the columns of each stack, for the 4-bit codec."""
-        found = []
+        by_stack = []
         for stack, columns in enumerate(self.columns):
             tensors = [(entry.columns.start, entry.local) for entry in self.layout.entries if entry.stack == stack]
-            found.append(tuple(matrices_within(tensors, columns.stop - columns.start)))
-        return tuple(found)
+            by_stack.append(tuple(matrices_within(tensors, columns.stop - columns.start)))
+        return tuple(by_stack)
 
     def of(self, stacks: Sequence[Tensor]) -> list[Tensor]:
         """Return this fragment's view of each stack. The list of stacks may be empty."""
@@ -214,26 +215,26 @@ class Fragment:
             The number of trees among which each block is divided. With more trees, a large model gets larger blocks.
         """
         widths = [columns.stop - columns.start for columns in self.columns]
-        usual = ceil(self.size / BLOCK)
-        count = fewer_for_trees(usual, trees)
+        default_count = ceil(self.size / BLOCK)
+        count = fewer_for_trees(default_count, trees)
         if count <= 1:
             return [replace(self, columns=[slice(0, width) for width in widths])]
         if by_tensor:
-            groups = _groups(self.layout.entries, BLOCK * usual // count)
-            return [_fragment_of(group, len(widths)) for group in groups]
+            groups = _group_into_blocks(self.layout.entries, BLOCK * default_count // count)
+            return [_fragment_from_entries(group, len(widths)) for group in groups]
         lengths = [ceil(width / count / ALIGNMENT) * ALIGNMENT for width in widths]
-        found = []
+        blocks = []
         for k in range(count):
-            columns = [_within(k * n, (k + 1) * n, width) for n, width in zip(lengths, widths, strict=True)]
-            found.append(Fragment(columns, self.layout.within(columns), ceil(self.size / count)))
-        return found
+            columns = [_clamped_slice(k * n, (k + 1) * n, width) for n, width in zip(lengths, widths, strict=True)]
+            blocks.append(Fragment(columns, self.layout.within(columns), ceil(self.size / count)))
+        return blocks
 
 
-def _within(first: int, last: int, width: int) -> slice:
+def _clamped_slice(first: int, last: int, width: int) -> slice:
     return slice(min(max(first, 0), width), min(max(last, 0), width))
 
 
-def _groups(entries: Sequence[ParameterEntry], block: int) -> Iterator[list[ParameterEntry]]:
+def _group_into_blocks(entries: Sequence[ParameterEntry], block: int) -> Iterator[list[ParameterEntry]]:
     """Group consecutive tensors into lists of about `block` elements. A matrix larger than that is not split."""
     group: list[ParameterEntry] = []
     size = 0
@@ -248,7 +249,7 @@ def _groups(entries: Sequence[ParameterEntry], block: int) -> Iterator[list[Para
     yield group
 
 
-def _fragment_of(entries: Sequence[ParameterEntry], stacks: int) -> Fragment:
+def _fragment_from_entries(entries: Sequence[ParameterEntry], stacks: int) -> Fragment:
     columns = []
     shifted = []
     for stack in range(stacks):

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from topokit_trainer.common.batches import stacked, unstack_
+from topokit_trainer.common.batches import stack_column_ranges, unstack_column_ranges_
 from topokit_trainer.common.parameters.layout import ParameterEntry
 
 
@@ -48,13 +48,13 @@ class MatrixBatch:
         first = entries[0]
         self._stack = stack
         self._ranges = [entry.columns for entry in entries]
-        self._like = first.parameter
-        self._is_sharded = hasattr(self._like, "placements")
-        self._flat = stacked(stack, self._ranges)
+        self._template = first.parameter
+        self._is_sharded = hasattr(self._template, "placements")
+        self._flat = stack_column_ranges(stack, self._ranges)
         strides = (self._flat.stride(0), *first.local.stride())
         self._local = self._flat.as_strided((len(self._flat), *first.local.shape), strides)
         if self._is_sharded:
-            self._whole = _gathered(self._local, self._like)
+            self._whole = _gather_shards(self._local, self._template)
         else:
             self._whole = self._local
         self.matrices = self._whole.reshape(-1, *matrix_shape(first))
@@ -63,16 +63,16 @@ class MatrixBatch:
         """Write `matrices` to the stack."""
         whole = self.matrices.view(self._whole.shape)
         if self._is_sharded:
-            self._local.copy_(_own_shards(whole, self._like))
+            self._local.copy_(_take_local_shards(whole, self._template))
         elif whole.data_ptr() != self._local.data_ptr():  # reshaping has copied it, as for channels_last
             self._local.copy_(whole)
-        unstack_(self._stack, self._ranges, self._flat)
+        unstack_column_ranges_(self._stack, self._ranges, self._flat)
 
 
 # In these two functions, the batch becomes the last dimension, so that the parameter's placements apply unchanged.
 
 
-def _gathered(shards: Tensor, like: Any) -> Tensor:
+def _gather_shards(shards: Tensor, like: Any) -> Tensor:
     """Return a batch of whole tensors from this rank's shards, which are placed like the distributed tensor `like`."""
     from torch.distributed.tensor import DTensor  # imported here because the import takes a second
 
@@ -82,8 +82,8 @@ def _gathered(shards: Tensor, like: Any) -> Tensor:
     return batch.full_tensor().movedim(-1, 0).contiguous()
 
 
-def _own_shards(whole: Tensor, like: Any) -> Tensor:
-    """Invert `_gathered`, without communicating."""
+def _take_local_shards(whole: Tensor, like: Any) -> Tensor:
+    """Invert `_gather_shards`, without communicating."""
     from torch.distributed.tensor import DTensor
 
     batch = DTensor.from_local(whole.movedim(0, -1).contiguous(), like.device_mesh)

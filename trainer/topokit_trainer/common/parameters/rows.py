@@ -23,7 +23,7 @@ from topokit_trainer.common.batches import copies_on_cpu
 from topokit_trainer.common.torch_private import copy_each_
 
 ALIGNMENT = 64  # bytes; parameters are aligned for vector instructions
-SAMPLED_TENSORS = 16
+MAX_SAMPLED_TENSORS = 16
 SAMPLED_VALUES = 128  # the approximate number of values that `sample_of` takes from each sampled tensor
 NEW_MIXER = (
     "create the mixer after any such change. During a run, load mixer.average_state_dict() into the model, change the "
@@ -73,7 +73,7 @@ class ParameterRows:
         device: torch.device | None = None,
     ) -> None:
         trained = [p for p in dict.fromkeys(parameters) if p.requires_grad or p in kept]
-        _require_values(trained)
+        _check_parameters_materialized(trained)
         self._masters = masters
         self.stacks: list[Tensor] = []
         self.slots: list[Slot] = []
@@ -84,12 +84,12 @@ class ParameterRows:
             if masters is not None:
                 dtype = torch.promote_types(dtype, torch.float32)
             groups.setdefault(dtype, []).append(parameter)
-        storages = Counter(_storage_of(parameter) for parameter in trained if _is_plain(parameter))
+        storages = Counter(_storage_address(parameter) for parameter in trained if _is_plain_cpu_tensor(parameter))
         shares_memory = masters is None and device.type == "cpu"
         for dtype, members in groups.items():
             for slot in self._add_stack(members, dtype, device):
-                slot.place.copy_(self._source(slot.parameter))
-                if shares_memory and _can_move(slot.parameter) and storages[_storage_of(slot.parameter)] == 1:
+                slot.place.copy_(self._master_or_own_values(slot.parameter))
+                if shares_memory and _can_move(slot.parameter) and storages[_storage_address(slot.parameter)] == 1:
                     slot.parameter.data = slot.place
 
     def _add_stack(self, members: list[nn.Parameter], dtype: torch.dtype, device: torch.device) -> list[Slot]:
@@ -102,13 +102,13 @@ class ParameterRows:
             columns = slice(start, start + values.numel())
             # Keeps the parameter's strides if its memory is dense.
             strides = torch.empty_like(values, device="meta").stride()
-            place = _own_storage(stack[0, columns]).as_strided(values.shape, strides)
+            place = _alias_with_own_storage(stack[0, columns]).as_strided(values.shape, strides)
             slots.append(Slot(parameter, len(self.stacks), columns, place, place.data_ptr()))
         self.stacks.append(stack)
         self.slots += slots
         return slots
 
-    def _source(self, parameter: nn.Parameter) -> Tensor:
+    def _master_or_own_values(self, parameter: nn.Parameter) -> Tensor:
         """Return the values of a parameter's master copy, or of the parameter itself if it has none."""
         if self._masters is not None:
             master = self._masters(parameter)
@@ -116,32 +116,32 @@ class ParameterRows:
                 return real_values(master)
         return real_values(parameter)
 
-    def _apart(self) -> list[Slot]:
+    def _slots_stored_outside(self) -> list[Slot]:
         """Return the slots of the parameters whose storage is outside the row."""
         return [slot for slot in self.slots if slot.parameter.data_ptr() != slot.address]
 
     @torch.no_grad()
     def gather(self) -> list[Tensor]:
         """Copy in any parameters that are stored outside the rows, and return the stacks."""
-        apart = self._apart()
-        sources = [self._source(slot.parameter) for slot in apart]
-        for slot, source in zip(apart, sources, strict=True):
+        outside = self._slots_stored_outside()
+        sources = [self._master_or_own_values(slot.parameter) for slot in outside]
+        for slot, source in zip(outside, sources, strict=True):
             if source.shape != slot.place.shape:
                 raise InputError(
                     f"a parameter was resized from {tuple(slot.place.shape)} to {tuple(source.shape)} after the mixer "
                     f"was created; {NEW_MIXER}"
                 )
-        copy_each_([slot.place for slot in apart], sources)
+        copy_each_([slot.place for slot in outside], sources)
         return self.stacks
 
     @torch.no_grad()
     def scatter(self) -> None:
         """Copy the values of the flat rows back to the parameters, and to their master copies."""
-        apart = self._apart()
-        places = [slot.place for slot in apart]
-        copy_each_([real_values(slot.parameter) for slot in apart], places)
+        outside = self._slots_stored_outside()
+        places = [slot.place for slot in outside]
+        copy_each_([real_values(slot.parameter) for slot in outside], places)
         if self._masters is not None:
-            copy_each_([self._source(slot.parameter) for slot in apart], places)
+            copy_each_([self._master_or_own_values(slot.parameter) for slot in outside], places)
         # Autograd has not seen these writes. With new versions, it rejects a backward pass that needs the old values.
         torch.autograd.graph.increment_version([slot.parameter for slot in self.slots])
 
@@ -187,7 +187,7 @@ class StateRows:
         self.stacks = stacks
         self.places: dict[Tensor, Tensor] = {}
         for slot in layout.slots:
-            values = _own_storage(self.stacks[slot.stack][0, slot.columns])
+            values = _alias_with_own_storage(self.stacks[slot.stack][0, slot.columns])
             self.places[slot.parameter] = values.as_strided(slot.place.shape, slot.place.stride())
 
     def follow(self, layout: ParameterRows) -> None:
@@ -195,11 +195,11 @@ class StateRows:
         if layout is not self.layout:
             old = self.places
             self._allocate(layout)
-            kept = [parameter for parameter in self.places if parameter in old]
-            copy_each_([self.places[p] for p in kept], [old[p] for p in kept])
+            shared = [parameter for parameter in self.places if parameter in old]
+            copy_each_([self.places[p] for p in shared], [old[p] for p in shared])
 
 
-def _require_values(trained: list[nn.Parameter]) -> None:
+def _check_parameters_materialized(trained: list[nn.Parameter]) -> None:
     if not trained:
         raise InputError("there are no parameters to average: none has requires_grad set")
     for number, parameter in enumerate(trained):
@@ -234,7 +234,7 @@ def sample_of(parameters: Sequence[Tensor]) -> Tensor:
     The same positions are sampled in every call.
     """
     parts = []
-    tensor_stride = -(-len(parameters) // SAMPLED_TENSORS)
+    tensor_stride = -(-len(parameters) // MAX_SAMPLED_TENSORS)
     for parameter in parameters[::tensor_stride]:
         values = real_values(parameter).reshape(-1)
         stride = len(values) // SAMPLED_VALUES | 1  # an odd stride visits different columns of a matrix
@@ -263,21 +263,21 @@ def writable(tensor: Tensor) -> Tensor:
     return tensor
 
 
-def _is_plain(parameter: nn.Parameter) -> bool:
+def _is_plain_cpu_tensor(parameter: nn.Parameter) -> bool:
     return type(parameter.data) is Tensor and parameter.device.type == "cpu"
 
 
-def _storage_of(parameter: nn.Parameter) -> int:
+def _storage_address(parameter: nn.Parameter) -> int:
     return parameter.untyped_storage().data_ptr()
 
 
 def _can_move(parameter: nn.Parameter) -> bool:
-    if type(parameter) is not nn.Parameter or not _is_plain(parameter) or parameter.is_complex():
+    if type(parameter) is not nn.Parameter or not _is_plain_cpu_tensor(parameter) or parameter.is_complex():
         return False
     return parameter.untyped_storage().nbytes() == parameter.nbytes
 
 
-def _own_storage(row: Tensor) -> Tensor:
+def _alias_with_own_storage(row: Tensor) -> Tensor:
     """Return a tensor that shares the row's memory but has its own storage object. This works on a CPU only."""
     if row.device.type != "cpu" or not row.numel():
         return row

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from topokit.text.files import replacing
 from topokit_trainer.common.messages import warn
 
-WRAPPERS = re.compile(r"^module\.|_orig_mod\.")  # what DDP and torch.compile add to the keys of a state dict
+WRAPPER_PREFIXES = re.compile(r"^module\.|_orig_mod\.")  # what DDP and torch.compile add to the keys of a state dict
 
 
 def full_state_dict(model: nn.Module, without: Collection[str] = ()) -> dict[str, Any]:
@@ -25,8 +25,8 @@ def full_state_dict(model: nn.Module, without: Collection[str] = ()) -> dict[str
         from torch.distributed.checkpoint.state_dict import get_model_state_dict
 
         state = get_model_state_dict(model)  # these keys lack the prefixes that DDP and torch.compile add
-        without = {*without, *(WRAPPERS.sub("", name) for name in without)}
-    return {name: _on_cpu(value) for name, value in state.items() if name not in without}
+        without = {*without, *(WRAPPER_PREFIXES.sub("", name) for name in without)}
+    return {name: _copy_to_cpu(value) for name, value in state.items() if name not in without}
 
 
 def modules_with_extra_state(model: nn.Module) -> dict[str, nn.Module]:
@@ -35,7 +35,7 @@ def modules_with_extra_state(model: nn.Module) -> dict[str, nn.Module]:
     return {name: module for name, module in model.named_modules() if type(module).get_extra_state is not default}
 
 
-def _on_cpu(value: Any) -> Any:
+def _copy_to_cpu(value: Any) -> Any:
     if not isinstance(value, Tensor):  # a module's get_extra_state() can return any object
         return deepcopy(value)
     whole: Tensor = value
@@ -49,15 +49,15 @@ def write_state_dict(path: str | Path, state: dict[str, Any]) -> None:
 
     If safetensors cannot store the state dict, warn and use ``torch.save``, with ``.pt`` appended to the path.
     """
-    safe = Path(path).suffix == ".safetensors"
-    if safe:
-        obstacle = _obstacle_to_safetensors(state)
+    use_safetensors = Path(path).suffix == ".safetensors"
+    if use_safetensors:
+        obstacle = _why_not_safetensors(state)
         if obstacle is not None:
             warn(f"{path} {obstacle}; the model is saved to {path}.pt instead, which torch.load can read")
             path = f"{path}.pt"
-            safe = False
+            use_safetensors = False
     with replacing(path) as file:
-        if safe:
+        if use_safetensors:
             from safetensors.torch import save
 
             file.write(save(state))
@@ -65,7 +65,7 @@ def write_state_dict(path: str | Path, state: dict[str, Any]) -> None:
             torch.save(state, file)
 
 
-def _obstacle_to_safetensors(state: dict[str, Any]) -> str | None:
+def _why_not_safetensors(state: dict[str, Any]) -> str | None:
     """Return the reason why a state dict cannot be saved as safetensors, or None if it can."""
     if find_spec("safetensors") is None:
         return "needs safetensors: pip install safetensors"

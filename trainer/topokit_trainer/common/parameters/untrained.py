@@ -50,31 +50,31 @@ def kinds_of(model: nn.Module, trained: Collection[Tensor]) -> dict[Tensor, Kind
     ('MOVING_AVERAGE', 'FOLLOWED')
     """
     originals: set[object] = set()
-    for path, module, name, tensor in _tensors_of(model):
+    for path, module, name, tensor in _walk_tensors(model):
         if tensor in trained:
-            originals.add(_place(path, module, name, tensor))
-            originals.update((flat, tensor.shape) for flat in _flat_names(path, name))
+            originals.add(_counterpart_key(path, module, name, tensor))
+            originals.update((flat, tensor.shape) for flat in _possible_buffer_names(path, name))
     kinds = {}
-    for path, module, name, tensor in _tensors_of(model):
+    for path, module, name, tensor in _walk_tensors(model):
         if tensor in trained:
             continue
         if name in STATISTICS and hasattr(module, "track_running_stats"):
             kinds[tensor] = Kind.STATISTIC
-        elif originals & {_place(path, module, name, tensor), (_flat(name), tensor.shape)}:
+        elif originals & {_counterpart_key(path, module, name, tensor), (_strip_separators(name), tensor.shape)}:
             kinds[tensor] = Kind.MOVING_AVERAGE
         else:
             kinds[tensor] = Kind.FOLLOWED
     return kinds
 
 
-def _tensors_of(model: nn.Module) -> Iterator[tuple[str, nn.Module, str, Tensor]]:
+def _walk_tensors(model: nn.Module) -> Iterator[tuple[str, nn.Module, str, Tensor]]:
     for path, module in model.named_modules():
         for name, tensor in (*module.named_parameters(recurse=False), *module.named_buffers(recurse=False)):
             if not is_lazy(tensor):
                 yield path, module, name, tensor
 
 
-def _place(path: str, module: nn.Module, name: str, tensor: Tensor) -> object:
+def _counterpart_key(path: str, module: nn.Module, name: str, tensor: Tensor) -> object:
     """Return what a parameter has in common with its counterpart in a copy of the network."""
     # A codebook is often a frozen embedding, next to a trained embedding of its codes that has the same shape.
     layer = ""
@@ -84,13 +84,13 @@ def _place(path: str, module: nn.Module, name: str, tensor: Tensor) -> object:
     return type(module).__name__.removeprefix("FSDP"), layer, name, tensor.shape
 
 
-def _flat_names(path: str, name: str) -> list[str]:
+def _possible_buffer_names(path: str, name: str) -> list[str]:
     """Return the names that a buffer may have after a parameter's path. A buffer's name cannot have dots."""
     parts = path.split(".") if path else []
-    return [_flat("".join([*parts[first:], name])) for first in range(len(parts))]
+    return [_strip_separators("".join([*parts[first:], name])) for first in range(len(parts))]
 
 
-def _flat(name: str) -> str:
+def _strip_separators(name: str) -> str:
     return re.sub(r"[\W_]", "", name)
 
 

@@ -24,7 +24,7 @@ from torch import Tensor
 
 from topokit_trainer.common.compression.four_bits import operations
 from topokit_trainer.common.compression.four_bits.layout import Batch, Run, message_bytes, tiles_of
-from topokit_trainer.common.fused import checked_kernels
+from topokit_trainer.common.fused import load_verified_kernels
 from topokit_trainer.common.mixing import operators
 
 
@@ -32,7 +32,7 @@ def kernels_for(device: torch.device, dtype: torch.dtype) -> ModuleType:
     """Return the fastest implementation that works for gradients of a dtype on a device."""
     if device.type == "cpu" and operators.cpu_kernels():
         return import_module(f"{__name__}.cpu_kernels")
-    gpu_kernels = checked_kernels(f"{__name__}.gpu_kernels", _trial, device, dtype, "4-bit compression")
+    gpu_kernels = load_verified_kernels(f"{__name__}.gpu_kernels", _trial, device, dtype, "4-bit compression")
     return gpu_kernels or operations
 
 

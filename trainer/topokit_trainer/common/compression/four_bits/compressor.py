@@ -10,10 +10,10 @@ from torch import Tensor
 from topokit_trainer.common.compression.codec import Codec, Piece
 from topokit_trainer.common.compression.compressor import Compressor
 from topokit_trainer.common.compression.four_bits import kernels_for
-from topokit_trainer.common.compression.four_bits.layout import Batch, Matrix, Run, message_bytes, moved, tiles_of
+from topokit_trainer.common.compression.four_bits.layout import Batch, MatrixShape, Run, message_bytes, moved, tiles_of
 
 
-class FourBits(Compressor):
+class FourBitCompressor(Compressor):
     """Compresses matrices in tiles, without error feedback."""
 
     contraction = 0.0  # rounding to the nearest level never errs by more than the value; no better bound is needed
@@ -28,17 +28,17 @@ class FourBits(Compressor):
         values = x.float().contiguous().view(-1)
         packed = x.new_empty((len(x), self.size), dtype=torch.uint8)
         kernels = kernels_for(x.device, values.dtype)
-        kernels.encode(values, torch.zeros_like(values), packed.view(-1), self._batch(x))
+        kernels.encode(values, torch.zeros_like(values), packed.view(-1), self._tile_batch_for(x))
         return packed
 
     def decode(self, packed: Tensor, draws: Sequence[int]) -> Tensor:
         """Return the values of each row's tiles."""
         x = packed.new_empty((len(packed), self.columns), dtype=torch.float32)
         kernels = kernels_for(x.device, x.dtype)
-        kernels.decode(x.view(-1), packed.contiguous().view(-1), self._batch(x), 1.0)
+        kernels.decode(x.view(-1), packed.contiguous().view(-1), self._tile_batch_for(x), 1.0)
         return x.to(self.dtype)
 
-    def _batch(self, x: Tensor) -> Batch:
+    def _tile_batch_for(self, x: Tensor) -> Batch:
         runs = []
         for row in range(len(x)):
             tiles = moved(self._tiles, row * self.columns)
@@ -46,7 +46,7 @@ class FourBits(Compressor):
         return Batch(runs, x.device)
 
 
-def four_bit_codec(matrices: Sequence[Sequence[Matrix]], dtypes: Sequence[torch.dtype]) -> Codec:
+def four_bit_codec(matrices: Sequence[Sequence[MatrixShape]], dtypes: Sequence[torch.dtype]) -> Codec:
     """Return the codec for stacks that consist of these matrices, and have these dtypes."""
     pieces = []
     for stack, dtype in enumerate(dtypes):
@@ -54,4 +54,4 @@ def four_bit_codec(matrices: Sequence[Sequence[Matrix]], dtypes: Sequence[torch.
         for shape in map(torch.Size, matrices[stack]):
             pieces.append(Piece(stack, slice(start, start + shape.numel()), shape, dtype))
             start += shape.numel()
-    return Codec(pieces, FourBits, seed=0)
+    return Codec(pieces, FourBitCompressor, seed=0)

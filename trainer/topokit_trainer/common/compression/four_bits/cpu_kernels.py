@@ -9,12 +9,12 @@ from numpy import float32, int32, uint64
 from torch import Tensor
 
 from topokit_trainer.common.compression.four_bits import layout
-from topokit_trainer.common.compression.four_bits.layout import POSITION, SCALES, SOURCES, ZERO_CODE
-from topokit_trainer.common.mixing.cpu_kernels import ONE, TWO, ZERO, compile_kernel, inlined, magnitude
+from topokit_trainer.common.compression.four_bits.layout import FIRST_SOURCE_COLUMN, POSITION_COLUMN, SCALES, ZERO_CODE
+from topokit_trainer.common.mixing.cpu_kernels import ONE, TWO, ZERO, compile_kernel, inlined, magnitude_bits
 
-SIDE = uint64(layout.SIDE)
+TILE_SIDE = uint64(layout.TILE_SIDE)
 UNIT_BYTES = uint64(layout.UNIT_BYTES)
-LEVELS = float32(layout.LEVELS)
+MAX_LEVEL = float32(layout.MAX_LEVEL)
 
 
 @inlined
@@ -32,7 +32,9 @@ def _read_header(messages: Any, at: Any, height: Any, width: Any, factor: Any, s
 
 
 @inlined
-def _read(messages: Any, at: Any, factor: Any, target: Any, tile: Any, adds: bool, scales: Any, codes: Any) -> None:
+def _decode_tile(
+    messages: Any, at: Any, factor: Any, target: Any, tile: Any, adds: bool, scales: Any, codes: Any
+) -> None:
     start, stride, height, width = tile
     at = _read_header(messages, at, height, width, factor, scales)
     row_bytes = (width + ONE) // TWO
@@ -51,37 +53,37 @@ def _read(messages: Any, at: Any, factor: Any, target: Any, tile: Any, adds: boo
 
 
 @inlined
-def _measure(x: Any, height: Any, width: Any, sizes: Any, inverses: Any) -> Any:
+def _compute_scales(x: Any, height: Any, width: Any, sizes: Any, inverses: Any) -> Any:
     """Return the largest magnitude, and fill `sizes` with the bits of c_j, of r_i, and of f_i times that magnitude."""
     for j in range(width):
         sizes[j] = 0
     for i in range(height):
         for j in range(width):
-            sizes[j] = max(sizes[j], magnitude(x[i * SIDE + j]))
+            sizes[j] = max(sizes[j], magnitude_bits(x[i * TILE_SIDE + j]))
     top = int32(0)
     for j in range(width):
         top = max(top, sizes[j])
-        inverses[j] = float32(1) / max(int32(sizes[j]).view(float32), float32(layout.TINY))
-    largest = int32(top).view(float32) if top < magnitude(np.inf) else float32(np.nan)
+        inverses[j] = float32(1) / max(int32(sizes[j]).view(float32), float32(layout.MIN_COLUMN_SCALE))
+    largest = int32(top).view(float32) if top < magnitude_bits(np.inf) else float32(np.nan)
     for i in range(height):
         row = row_factor = int32(0)
         for j in range(width):
-            row = max(row, magnitude(x[i * SIDE + j]))
-            row_factor = max(row_factor, magnitude(x[i * SIDE + j] * inverses[j]))
+            row = max(row, magnitude_bits(x[i * TILE_SIDE + j]))
+            row_factor = max(row_factor, magnitude_bits(x[i * TILE_SIDE + j] * inverses[j]))
         sizes[width + i] = row
-        sizes[width + height + i] = magnitude(int32(row_factor).view(float32) * largest)
+        sizes[width + height + i] = magnitude_bits(int32(row_factor).view(float32) * largest)
     return largest
 
 
 @inlined
 def _write_header(messages: Any, at: Any, sizes: Any, count: Any, largest: Any) -> None:
-    unit = magnitude(largest * float32(1 / layout.LEVELS))
+    unit = magnitude_bits(largest * float32(1 / layout.MAX_LEVEL))
     for byte in range(UNIT_BYTES):
         messages[at + byte] = unit >> 8 * int32(byte)
     for k in range(count):
         ratio = int32(sizes[k]).view(float32) / largest
-        index = ((magnitude(ratio) - layout.SCALE_BASE - 1) >> layout.SCALE_SHIFT) + 1
-        messages[at + UNIT_BYTES + k] = min(max(index, 1), layout.TOP_SCALE) if ratio > 0 else 0
+        index = ((magnitude_bits(ratio) - layout.SCALE_BASE - 1) >> layout.SCALE_SHIFT) + 1
+        messages[at + UNIT_BYTES + k] = min(max(index, 1), layout.MAX_SCALE_INDEX) if ratio > 0 else 0
 
 
 @inlined
@@ -95,10 +97,10 @@ def _write_codes(messages: Any, at: Any, x: Any, errors: Any, tile: Any, scales:
         codes[TWO * (i + ONE) * row_bytes - ONE] = 0  # stays if the width is odd
         for j in range(width):
             step = min(row, row_factor * scales[j])
-            earlier = errors[start + i * stride + j]
-            value = x[i * SIDE + j] + (float32(0) if abs(earlier) > step else earlier)
+            last_error = errors[start + i * stride + j]
+            value = x[i * TILE_SIDE + j] + (float32(0) if abs(last_error) > step else last_error)
             ratio = value / step
-            level = np.rint(min(max(ratio if ratio == ratio else float32(0), -LEVELS), LEVELS))
+            level = np.rint(min(max(ratio if ratio == ratio else float32(0), -MAX_LEVEL), MAX_LEVEL))
             error = value - step * level
             errors[start + i * stride + j] = error if abs(error) < float32(np.inf) else float32(0)
             codes[TWO * i * row_bytes + j] = int32(level) + ZERO_CODE
@@ -107,44 +109,50 @@ def _write_codes(messages: Any, at: Any, x: Any, errors: Any, tile: Any, scales:
 
 
 @inlined
-def _tile_in(entry: Any) -> Any:
+def _tile_from_entry(entry: Any) -> Any:
     return uint64(entry[0]), uint64(entry[1]), uint64(entry[2]), uint64(entry[3])
 
 
 def _encode_tiles(values: Any, errors: Any, messages: Any, table: Any) -> None:
-    x = np.empty(layout.SIDE**2, float32)
-    codes = np.empty(layout.SIDE**2, np.uint8)
-    sizes = np.empty(3 * layout.SIDE, int32)
-    scales = np.empty(3 * layout.SIDE, float32)
+    x = np.empty(layout.TILE_SIDE**2, float32)
+    codes = np.empty(layout.TILE_SIDE**2, np.uint8)
+    sizes = np.empty(3 * layout.TILE_SIDE, int32)
+    scales = np.empty(3 * layout.TILE_SIDE, float32)
     for entry in table:
-        start, stride, height, width = tile = _tile_in(entry)
+        start, stride, height, width = tile = _tile_from_entry(entry)
         for i in range(height):
             for j in range(width):
-                x[i * SIDE + j] = values[start + i * stride + j]
-        for source in entry[SOURCES:]:
+                x[i * TILE_SIDE + j] = values[start + i * stride + j]
+        for source in entry[FIRST_SOURCE_COLUMN:]:
             if source >= 0:
-                _read(messages, uint64(source), float32(1), x, (ZERO, SIDE, height, width), True, scales, codes)
-        largest = _measure(x, height, width, sizes, scales)
-        _write_header(messages, uint64(entry[POSITION]), sizes, width + TWO * height, largest)
-        _write_codes(messages, uint64(entry[POSITION]), x, errors, tile, scales, codes)
+                _decode_tile(
+                    messages, uint64(source), float32(1), x, (ZERO, TILE_SIDE, height, width), True, scales, codes
+                )
+        largest = _compute_scales(x, height, width, sizes, scales)
+        _write_header(messages, uint64(entry[POSITION_COLUMN]), sizes, width + TWO * height, largest)
+        _write_codes(messages, uint64(entry[POSITION_COLUMN]), x, errors, tile, scales, codes)
 
 
 def _decode_tiles(values: Any, messages: Any, table: Any, factor: Any) -> None:
-    codes = np.empty(layout.SIDE**2, np.uint8)
-    scales = np.empty(3 * layout.SIDE, float32)
+    codes = np.empty(layout.TILE_SIDE**2, np.uint8)
+    scales = np.empty(3 * layout.TILE_SIDE, float32)
     for entry in table:
-        _read(messages, uint64(entry[POSITION]), factor, values, _tile_in(entry), False, scales, codes)
+        _decode_tile(
+            messages, uint64(entry[POSITION_COLUMN]), factor, values, _tile_from_entry(entry), False, scales, codes
+        )
 
 
-_encode = compile_kernel(_encode_tiles, "void(float32[::1], float32[::1], uint8[::1], int64[:, ::1])", "encode_tiles")
-_decode = compile_kernel(_decode_tiles, "void(float32[::1], uint8[::1], int64[:, ::1], float32)", "decode_tiles")
+_encode_kernel = compile_kernel(
+    _encode_tiles, "void(float32[::1], float32[::1], uint8[::1], int64[:, ::1])", "encode_tiles"
+)
+_decode_kernel = compile_kernel(_decode_tiles, "void(float32[::1], uint8[::1], int64[:, ::1], float32)", "decode_tiles")
 
 
 def encode(values: Tensor, errors: Tensor, messages: Tensor, batch: layout.Batch) -> None:
     """Do what `operations.encode` does."""
-    _encode(values.numpy(), errors.numpy(), messages.numpy(), batch.table.numpy())
+    _encode_kernel(values.numpy(), errors.numpy(), messages.numpy(), batch.table.numpy())
 
 
 def decode(values: Tensor, messages: Tensor, batch: layout.Batch, factor: float) -> None:
     """Do what `operations.decode` does."""
-    _decode(values.numpy(), messages.numpy(), batch.table.numpy(), factor)
+    _decode_kernel(values.numpy(), messages.numpy(), batch.table.numpy(), factor)

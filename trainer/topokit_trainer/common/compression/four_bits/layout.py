@@ -22,29 +22,31 @@ from torch import Tensor
 from topokit.matrix import IntArray
 from topokit_trainer.common.batches import to_device
 
-Matrix: TypeAlias = tuple[int, int]  # rows and columns
+MatrixShape: TypeAlias = tuple[int, int]  # rows and columns
 
-SIDE = 64
-LEVELS = 7
+TILE_SIDE = 64
+MAX_LEVEL = 7
 ZERO_CODE = 8
 UNIT_BYTES = 4
 # The further columns of a batch's table.
-POSITION = 4
-SOURCES = 5
-TINY = 2.0**-120  # replaces a smaller c_j, whose inverse could overflow
-# A matrix with a shorter side and with more values than these is reshaped; see `_in_rows`.
-THIN = 8
-LARGE = 1 << 16
+POSITION_COLUMN = 4
+FIRST_SOURCE_COLUMN = 5
+MIN_COLUMN_SCALE = 2.0**-120  # replaces a smaller c_j, whose inverse could overflow
+# A matrix is reshaped if it is thinner than the first limit, and larger than the second; see `_split_into_matrices`.
+MIN_MATRIX_SIDE = 8
+MAX_THIN_MATRIX_VALUES = 1 << 16
 MOST_PADDED = 12_000  # tiles at a time in `operations`, where even a thin one takes 130 kB of temporary memory
 
 # Zero, and the 255 largest numbers up to 1 that have three bits of mantissa. They span a factor of 4e9.
-TOP_SCALE = 255
+MAX_SCALE_INDEX = 255
 SCALE_SHIFT = 20
-SCALE_BASE = 0x3F800000 - (TOP_SCALE << SCALE_SHIFT)
-SCALES = np.array([0, *(SCALE_BASE + (k << SCALE_SHIFT) for k in range(1, TOP_SCALE + 1))], np.int32).view(np.float32)
+SCALE_BASE = 0x3F800000 - (MAX_SCALE_INDEX << SCALE_SHIFT)
+SCALES = np.array([0, *(SCALE_BASE + (k << SCALE_SHIFT) for k in range(1, MAX_SCALE_INDEX + 1))], np.int32).view(
+    np.float32
+)
 
 
-def matrices_of(parameter: Tensor) -> list[Matrix]:
+def matrices_of(parameter: Tensor) -> list[MatrixShape]:
     """Return the matrices that a real parameter's gradient consists of, in the order of its memory.
 
     Examples
@@ -57,25 +59,25 @@ def matrices_of(parameter: Tensor) -> list[Matrix]:
     sides = [side for _, side in by_stride if side > 1]
     columns = sides[0] if sides else 1
     for side in sides[1:-1]:
-        if columns < SIDE:
+        if columns < TILE_SIDE:
             columns *= side
-    return _in_rows(size, columns)
+    return _split_into_matrices(size, columns)
 
 
-def _in_rows(size: int, columns: int) -> list[Matrix]:
+def _split_into_matrices(size: int, columns: int) -> list[MatrixShape]:
     """Return `size` values as whole rows of `columns` values, and the rest."""
     # A vector has a scale for each value, which triples its bytes. Large, thin tensors therefore get other rows.
-    if size > LARGE and min(columns, size // columns) < THIN:
-        if columns < THIN:
-            columns = SIDE // columns * columns
+    if size > MAX_THIN_MATRIX_VALUES and min(columns, size // columns) < MIN_MATRIX_SIDE:
+        if columns < MIN_MATRIX_SIDE:
+            columns = TILE_SIDE // columns * columns
         else:
-            columns = SIDE
+            columns = TILE_SIDE
     whole_rows = (size // columns, columns)
     rest = (1, size % columns)
     return [matrix for matrix in (whole_rows, rest) if all(matrix)]
 
 
-def matrices_within(tensors: Iterable[tuple[int, Tensor]], width: int) -> Iterator[Matrix]:
+def matrices_within(tensors: Iterable[tuple[int, Tensor]], width: int) -> Iterator[MatrixShape]:
     """Yield matrices that fill a vector, given the start of each tensor in it. Tensors may reach beyond both ends.
 
     Examples
@@ -83,44 +85,44 @@ def matrices_within(tensors: Iterable[tuple[int, Tensor]], width: int) -> Iterat
     >>> list(matrices_within([(-7, torch.empty(4, 10)), (35, torch.empty(9, 2))], 41))
     [(1, 3), (3, 10), (1, 2), (3, 2)]
     """
-    done = 0
+    covered = 0
     for start, tensor in tensors:
-        yield from _in_rows(max(start - done, 0), SIDE)  # padding
-        done = max(start, done)
+        yield from _split_into_matrices(max(start - covered, 0), TILE_SIDE)  # padding
+        covered = max(start, covered)
         end = start
         for rows, columns in matrices_of(tensor):
             end += rows * columns
-            size = max(min(end, width) - done, 0)
-            rest_of_row = min((end - done) % columns, size)
-            yield from _in_rows(rest_of_row, columns) + _in_rows(size - rest_of_row, columns)
-            done += size
-    yield from _in_rows(width - done, SIDE)
+            size = max(min(end, width) - covered, 0)
+            rest_of_row = min((end - covered) % columns, size)
+            yield from _split_into_matrices(rest_of_row, columns) + _split_into_matrices(size - rest_of_row, columns)
+            covered += size
+    yield from _split_into_matrices(width - covered, TILE_SIDE)
 
 
-def blocks_of(matrices: Sequence[Matrix], size: int) -> Iterator[list[Matrix]]:
+def blocks_of(matrices: Sequence[MatrixShape], size: int) -> Iterator[list[MatrixShape]]:
     """Group matrices into equal blocks of up to about `size` values. A block may end after any row of tiles."""
     total = sum(rows * columns for rows, columns in matrices)
     count = -(-total // size)
-    blocks: list[list[Matrix]] = [[] for _ in range(count)]
+    blocks: list[list[MatrixShape]] = [[] for _ in range(count)]
     start = 0
     for rows, columns in matrices:
-        for row in range(0, rows, SIDE):
+        for row in range(0, rows, TILE_SIDE):
             block_index = (start + row * columns) * count // total
-            height = min(SIDE, rows - row)
+            height = min(TILE_SIDE, rows - row)
             blocks[block_index].append((height, columns))
         start += rows * columns
     return filter(None, blocks)
 
 
-def tiles_of(matrices: Iterable[Matrix]) -> IntArray:
+def tiles_of(matrices: Iterable[MatrixShape]) -> IntArray:
     """Return the table of the tiles of matrices that follow each other in memory."""
     tiles = []
     start = 0
     for rows, columns in matrices:
-        for row in range(0, rows, SIDE):
-            height = min(SIDE, rows - row)
-            for column in range(0, columns, SIDE):
-                width = min(SIDE, columns - column)
+        for row in range(0, rows, TILE_SIDE):
+            height = min(TILE_SIDE, rows - row)
+            for column in range(0, columns, TILE_SIDE):
+                width = min(TILE_SIDE, columns - column)
                 tiles.append((start + row * columns + column, columns, height, width))
         start += rows * columns
     return np.array(tiles, dtype=np.int64)
@@ -144,8 +146,11 @@ def split_tiles(tiles: IntArray, bounds: Sequence[int]) -> list[IntArray]:
     sizes = message_bytes(tiles)
     first_bytes = sizes.cumsum() - sizes
     first_rows = heights.cumsum() - heights
-    hit = first_bytes.searchsorted(bounds, side="right") - 1
-    cuts = first_rows[hit] + (np.array(bounds, dtype=np.int64) - first_bytes[hit]) * heights[hit] // sizes[hit]
+    cut_tiles = first_bytes.searchsorted(bounds, side="right") - 1
+    cuts = (
+        first_rows[cut_tiles]
+        + (np.array(bounds, dtype=np.int64) - first_bytes[cut_tiles]) * heights[cut_tiles] // sizes[cut_tiles]
+    )
     rows = np.union1d(first_rows, cuts)
     origins = first_rows.searchsorted(rows, side="right") - 1
     starts, strides, _, widths = tiles[origins].T
@@ -162,7 +167,7 @@ class Run(NamedTuple):
     sources: Sequence[int] = ()
 
 
-class Padding(NamedTuple):
+class PaddedIndices(NamedTuple):
     """Indices with which PyTorch's operations treat all tiles as whole ones, by repeating their last row and column."""
 
     table: Tensor  # a part of `Batch.table`
@@ -186,32 +191,32 @@ class Batch:
     """
 
     def __init__(self, runs: Sequence[Run], device: torch.device) -> None:
-        most = max(len(run.sources) for run in runs)
+        max_sources = max(len(run.sources) for run in runs)
         tables = []
         for tiles, position, sources in runs:
             sizes = message_bytes(tiles)
             positions = np.add.outer(sizes.cumsum() - sizes, [position, *sources])
-            missing_sources = np.full((len(tiles), most - len(sources)), -1)
+            missing_sources = np.full((len(tiles), max_sources - len(sources)), -1)
             tables.append(np.hstack([tiles, positions, missing_sources]))
         self.table = to_device(torch.from_numpy(np.vstack(tables)).contiguous(), device)
 
     @cached_property
-    def paddings(self) -> list[Padding]:
+    def paddings(self) -> list[PaddedIndices]:
         """The indices for `operations`, in parts. As bytes, they take 3 % of the memory of whole tiles."""
-        sources = max(self.table.shape[1] - SOURCES, 1)
-        return [_padding_of(part) for part in torch.split(self.table, max(MOST_PADDED // sources, 1))]
+        sources = max(self.table.shape[1] - FIRST_SOURCE_COLUMN, 1)
+        return [_build_padded_indices(part) for part in torch.split(self.table, max(MOST_PADDED // sources, 1))]
 
 
-def _padding_of(table: Tensor) -> Padding:
-    heights, widths = table[:, 2:POSITION].byte().split(1, dim=1)
-    steps = torch.arange(SIDE, dtype=torch.uint8, device=table.device)
+def _build_padded_indices(table: Tensor) -> PaddedIndices:
+    heights, widths = table[:, 2:POSITION_COLUMN].byte().split(1, dim=1)
+    steps = torch.arange(TILE_SIDE, dtype=torch.uint8, device=table.device)
     rows = steps.minimum(heights - 1)
     row_bytes = (widths + 1) // 2
-    pairs = steps[: SIDE // 2].minimum(row_bytes - 1)
+    pairs = steps[: TILE_SIDE // 2].minimum(row_bytes - 1)
     has_second = (2 * pairs + 1 < widths).byte()
     columns = torch.stack([2 * pairs, 2 * pairs + has_second], dim=2).flatten(1)
     scales = torch.cat([columns, widths + rows, widths + heights + rows], dim=1)
-    return Padding(
+    return PaddedIndices(
         table=table,
         rows=rows[:, :, None],
         columns=columns[:, None],
@@ -220,5 +225,5 @@ def _padding_of(table: Tensor) -> Padding:
         row_bytes=row_bytes[:, None],
         pairs=pairs[:, None],
         high=16 * has_second[:, None],
-        shifts=(columns % 2 * 4).view(-1, 1, SIDE // 2, 2),
+        shifts=(columns % 2 * 4).view(-1, 1, TILE_SIDE // 2, 2),
     )
