@@ -108,19 +108,21 @@ def _run_parts(parts: Parts) -> int:
         out.answer(f"[{number}/{len(parts)}] {explanation}")
         for command in commands:
             _show_command(command)
-            if status := main(shlex.split(command)):
+            status = main(shlex.split(command))
+            if status:
                 return status
     return 0
 
 
 def _findings(folder: Path, nodes: int) -> list[str]:
     """Return what the demo has shown, from the files that it wrote."""
-    last = (folder / "sensors" / "metrics.jsonl").read_text(encoding="utf-8").splitlines()[-1]
-    ring = topokit.spectral_gap("ring", nodes)
-    learned = topokit.spectral_gap(folder / "learned.json")
+    last_line = (folder / "sensors" / "metrics.jsonl").read_text(encoding="utf-8").splitlines()[-1]
+    ring_gap = topokit.spectral_gap("ring", nodes)
+    learned_gap = topokit.spectral_gap(folder / "learned.json")
+    worst_accuracy = json.loads(last_line)["node_accuracy_worst"]
     return [
-        f"The learned graph has a spectral gap of {learned:.2g}, and the ring one of {ring:.2g}.",
-        f"With one peer per round, the worst sensor reaches {json.loads(last)['node_accuracy_worst']:.0%} accuracy.",
+        f"The learned graph has a spectral gap of {learned_gap:.2g}, and the ring one of {ring_gap:.2g}.",
+        f"With one peer per round, the worst sensor reaches {worst_accuracy:.0%} accuracy.",
     ]
 
 
@@ -138,7 +140,8 @@ def run_demo(folder: Path, steps: int = STEPS, processes: int = 2, nodes: int = 
     parts = _first_example(training, nodes, processes) | _methods(training, nodes, steps) | _own_links(training)
     out.text(f"These commands run in {folder}/, where you can repeat them.")
     with chdir(folder):
-        if status := _run_parts(parts):
+        status = _run_parts(parts)
+        if status:
             return status
     out.text(
         f"\nDone in {time.perf_counter() - started:.0f} s. In {folder}/, look at spectra.png (eigenvalues and gaps), "

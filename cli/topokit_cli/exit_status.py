@@ -43,10 +43,13 @@ def explain(error: BaseException) -> tuple[int, str] | None:
     if isinstance(error, TopokitError):
         return BAD_INPUT, str(error)
     if isinstance(error, OSError):
-        place = "" if error.filename is None else f"{error.filename}: "
-        return BAD_INPUT, f"{place}{error.strerror or error}"
+        reason = error.strerror or error
+        if error.filename is None:
+            return BAD_INPUT, str(reason)
+        return BAD_INPUT, f"{error.filename}: {reason}"
     if isinstance(error, MemoryError):
-        return BAD_INPUT, f"not enough memory{f': {error}' if str(error) else ''}; try fewer nodes"
+        detail = f": {error}" if str(error) else ""
+        return BAD_INPUT, f"not enough memory{detail}; try fewer nodes"
     if isinstance(error, ModuleNotFoundError) and error.name:
         package = error.name.partition(".")[0]
         if package in EXTRAS:
@@ -63,8 +66,8 @@ def _explain_usage(error: BaseException) -> tuple[int, str] | None:
     context = getattr(error, "ctx", None)
     command = "topokit" if context is None else context.command_path
     message = " ".join(str(format_message()).split())
-    for theirs, ours in REWORDED.items():
-        message = re.sub(theirs, ours, message)
+    for pattern, replacement in REWORDED.items():
+        message = re.sub(pattern, replacement, message)
     message = _with_suggestion(message, context)
     return getattr(error, "exit_code", USAGE), f"{message}\nsee: {command} --help"
 
@@ -72,20 +75,31 @@ def _explain_usage(error: BaseException) -> tuple[int, str] | None:
 def _with_suggestion(message: str, context: Any) -> str:
     """Add the closest choice, option or command to a message about an unknown one."""
     hint = ""
-    if found := re.search(r"'([^']*)' is not one of (.*)", message):
-        hint = did_you_mean(found[1], re.findall(r"'([^']*)'", found[2]))
-    elif context is not None and (found := re.match(r"No such option: (--quiet|-q)\b", message)):
-        message, hint = found[0], f"it belongs before the command: topokit {found[1]} {context.command.name} ..."
-    elif context is not None and (found := re.match(r"No such option: --(\S+)", message)):
-        # Without their dashes, which would make all short names look alike.
-        names = [flag[2:] for each in context.command.params for flag in each.opts if flag.startswith("--")]
-        message, hint = found[0], did_you_mean(found[1], names).replace("'", "'--", 1)
-        if found[1] in ("exact", "exact-averaging"):
-            hint = EXACT.get(context.command.name, hint)
-        elif found[1] == "seeds" and context.command.name == "train":
-            hint = "to train with several seeds, list them, as in --seed 0,1,2"
-        elif found[1] == "matrix" and context.command.name in ("design", "analyze"):
-            hint = "on a terminal, --all shows the matrix of a small static schedule"
-    elif (found := re.match(r"No such command '(.*?)'", message)) and found[1] in TASKS:
-        message, hint = found[0], f"did you mean {TASKS[found[1]]!r}?"
-    return f"{message.removesuffix('.')}; {hint}" if hint else message
+    if match := re.search(r"'([^']*)' is not one of (.*)", message):
+        choices = re.findall(r"'([^']*)'", match[2])
+        hint = did_you_mean(match[1], choices)
+    elif context is not None and (match := re.match(r"No such option: (--quiet|-q)\b", message)):
+        message = match[0]
+        hint = f"it belongs before the command: topokit {match[1]} {context.command.name} ..."
+    elif context is not None and (match := re.match(r"No such option: --(\S+)", message)):
+        message = match[0]
+        hint = _hint_for_unknown_option(match[1], context.command)
+    elif (match := re.match(r"No such command '(.*?)'", message)) and match[1] in TASKS:
+        message = match[0]
+        hint = f"did you mean {TASKS[match[1]]!r}?"
+    if not hint:
+        return message
+    return f"{message.removesuffix('.')}; {hint}"
+
+
+def _hint_for_unknown_option(name: str, command: Any) -> str:
+    """Return what to pass instead of ``--name``, or an empty string."""
+    if name in ("exact", "exact-averaging") and command.name in EXACT:
+        return EXACT[command.name]
+    if name == "seeds" and command.name == "train":
+        return "to train with several seeds, list them, as in --seed 0,1,2"
+    if name == "matrix" and command.name in ("design", "analyze"):
+        return "on a terminal, --all shows the matrix of a small static schedule"
+    # Compare the names without their dashes, which would make all short names look alike.
+    known_names = [flag[2:] for parameter in command.params for flag in parameter.opts if flag.startswith("--")]
+    return did_you_mean(name, known_names).replace("'", "'--", 1)

@@ -91,7 +91,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run the application and return its exit status."""
     with ignoring_closed_pipes() as stdout:
         status = _run(arguments)
-    return status or (BAD_INPUT if stdout.reader_left else 0)
+    if not status and stdout.reader_left:
+        return BAD_INPUT
+    return status
 
 
 def _run(arguments: Sequence[str] | None) -> int:

@@ -6,7 +6,7 @@ import shlex
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import cache
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 import topokit
 from topokit.errors import CheckError, InputError
@@ -52,6 +52,13 @@ class Property(StrEnum):
     doubly_stochastic = "doubly-stochastic"
     nonnegative = "nonnegative"
     connected = "connected"
+
+
+class ScheduleOnNetwork(NamedTuple):
+    """A schedule, and the network on which its seconds are predicted, if there is one."""
+
+    schedule: topokit.Schedule
+    network: Network | None
 
 
 def analyze(
@@ -103,24 +110,29 @@ def analyze(
     from topokit.analysis.without import losing_later, survivors_of, with_loss
 
     _check_options(plot, html)
-    goal = goal or ("training" if rounds_per_step > 1 else None)
+    if goal is None and rounds_per_step > 1:
+        goal = "training"
     inputs = given.links.read(label_counts)
     nodes, linked = _nodes_from_files(given.nodes, given.sources, inputs.label_counts, network, given.links.without)
     designed = replace(given, nodes=nodes).design(losing_later(given.read(inputs)))
-    made = [each._replace(schedule=one) for each in designed for one in each.facts.failing(each.schedule, given.seed)]
+    made = []
+    for each in designed:
+        for with_failures in each.facts.failing(each.schedule, given.seed):
+            made.append(each._replace(schedule=with_failures))
     must_connect = Property.connected in require
     outcomes = [survivors_of(m.schedule, m.source, inputs.without, must_connect, m.weights) for m in made]
     schedules = [schedule for schedule, _ in outcomes]
-    if (most := max(schedule.nodes for schedule in schedules)) > LARGE:
-        out.note(f"analysing {most} nodes, which may take minutes")
+    max_nodes = max(schedule.nodes for schedule in schedules)
+    if max_nodes > LARGE:
+        out.note(f"analysing {max_nodes} nodes, which may take minutes")
     named = labelled(schedules, [each.origin for each in made])
     networks = _networks(outcomes, network, linked)
     reports = []
     for label, each, (schedule, loss), (placed, hosts) in zip(named, made, outcomes, networks, strict=True):
-        counts, is_short = each.facts.label_counts, form.is_brief and not html
-        report = _report(schedule, label, given.seed, counts, memory, rounds_per_step, is_short=is_short).having(
-            goal=goal
-        )
+        counts = each.facts.label_counts
+        is_short = form.is_brief and not html
+        report = _report(schedule, label, given.seed, counts, memory, rounds_per_step, is_short=is_short)
+        report = report.having(goal=goal)
         if form.json or html:
             out.status(f"hashing {label}")
             report = report.having(hash=schedule.content_hash)
@@ -200,19 +212,25 @@ def _nodes_from_files(
         return nodes, None
     if counts is not None:
         return counts.nodes, None
-    linked = network.read(None) if network.links else None
-    return None if linked is None else linked.nodes, linked
+    if network.links:
+        linked = network.read(None)
+        if linked is not None:
+            return linked.nodes, linked
+    return None, None
 
 
 def _networks(
     outcomes: list[tuple[topokit.Schedule, NodeLoss | None]], network: NetworkOptions, linked: Network | None
-) -> list[tuple[topokit.Schedule, Network | None]]:
+) -> list[ScheduleOnNetwork]:
     """Return each schedule with its network. `linked` is the network if it was already read."""
     read = cache(network.read)
-    networks = [
-        _on_remaining_hosts(left, loss, network) or (left, linked or read(left.nodes, tuple(left.names.removed)))
-        for left, loss in outcomes
-    ]
+    networks = []
+    for schedule, loss in outcomes:
+        placed = _on_remaining_hosts(schedule, loss, network)
+        if placed is None:
+            hosts = linked or read(schedule.nodes, tuple(schedule.names.removed))
+            placed = ScheduleOnNetwork(schedule, hosts)
+        networks.append(placed)
     if network.model_size is not None and network.given is None:
         refuse("--model-size", "it requires a network: pass --bandwidth or --links")
     return networks
@@ -220,7 +238,7 @@ def _networks(
 
 def _on_remaining_hosts(
     schedule: topokit.Schedule, loss: NodeLoss | None, options: NetworkOptions
-) -> tuple[topokit.Schedule, Network] | None:
+) -> ScheduleOnNetwork | None:
     """Return the survivors and their part of the network, if the links file also describes the lost nodes."""
     if loss is None or options.links is None or options.avoid:
         return None
@@ -240,10 +258,11 @@ def _on_remaining_hosts(
         names.sort()
     elif set(names) != set(node_names(whole)):
         refuse("--without", f"{options.links} has other names than the graph: pass the lost hosts to --avoid")
-    hosts = of_nodes(network_by_name(whole, NodeNames(len(names), names)), [names.index(name) for name in left])
+    ordered_network = network_by_name(whole, NodeNames(len(names), names))
+    hosts = of_nodes(ordered_network, [names.index(name) for name in left])
     # Node k now runs on node k of the network, so the names must not be matched again.
     provenance = {key: value for key, value in schedule.provenance.items() if key != "labels"}
-    return replace(schedule, provenance=provenance), hosts
+    return ScheduleOnNetwork(replace(schedule, provenance=provenance), hosts)
 
 
 def _advise_plot(reports: list[topokit.Report]) -> None:
@@ -306,7 +325,11 @@ class ReportsResult(Result):
             if report is not self.reports[0]:
                 out.text()
             out.answer(f"{answer(report)}\n")
-            lines, theory = grouped_lines(report) if everything else (main_lines(report), [])
+            if everything:
+                lines, theory = grouped_lines(report)
+            else:
+                lines = main_lines(report)
+                theory = []
             out.facts(lines)
             if theory:
                 out.text("\nTheory:")
@@ -314,15 +337,20 @@ class ReportsResult(Result):
             if everything:
                 show_matrix(schedule)
         if not everything:
-            matrix = " and the mixing matrix" if any(map(has_small_matrix, self.schedules)) else ""
-            out.text(f"\nSee all metrics{matrix} with --all.")
+            if any(map(has_small_matrix, self.schedules)):
+                out.text("\nSee all metrics and the mixing matrix with --all.")
+            else:
+                out.text("\nSee all metrics with --all.")
 
 
 def _check(
     reports: list[topokit.Report], required: list[Property], min_gap: float | None, max_contraction: float | None
 ) -> None:
     """Raise `CheckError` with every requirement that a report does not meet."""
-    unmet = [f"{each.name}: {why}" for each in reports for why in _unmet(each, required, min_gap, max_contraction)]
+    unmet = []
+    for report in reports:
+        for reason in _unmet(report, required, min_gap, max_contraction):
+            unmet.append(f"{report.name}: {reason}")
     if unmet:
         raise CheckError("\n".join(unmet))
 
@@ -331,7 +359,11 @@ def _unmet(
     report: topokit.Report, required: list[Property], min_gap: float | None, max_contraction: float | None
 ) -> list[str]:
     """Describe each requirement that is not met, with the value found."""
-    found = [why for what in dict.fromkeys(required) if (why := _missing(report, what)) is not None]
+    found = []
+    for wanted in dict.fromkeys(required):
+        reason = _missing(report, wanted)
+        if reason is not None:
+            found.append(reason)
     gap = report.gap_per_round
     if min_gap is not None and (gap is None or gap < min_gap):
         told = "not known" if gap is None else f"{gap:.4g}"
@@ -343,19 +375,34 @@ def _unmet(
     return found
 
 
-def _missing(report: topokit.Report, what: Property) -> str | None:
-    if what is not Property.exact:
-        words = what.replace("-", " ")
-        if (holds := getattr(report, what.name)) is None:
-            return f"whether the schedule is {words} depends on the random draw"
-        fault = report.faults.get(what.name, "its random rounds do not guarantee this property")
-        verdict = "a weight is negative" if what is Property.nonnegative else f"not {words}"
-        return None if holds else f"{verdict}: {fault}"
+def _missing(report: topokit.Report, wanted: Property) -> str | None:
+    """Return why a schedule lacks a property, or None if it has it."""
+    if wanted is Property.exact:
+        return _why_not_exact(report)
+    adjective = wanted.replace("-", " ")
+    holds = getattr(report, wanted.name)
+    if holds is None:
+        return f"whether the schedule is {adjective} depends on the random draw"
+    fault = report.faults.get(wanted.name, "its random rounds do not guarantee this property")
+    if holds:
+        return None
+    if wanted is Property.nonnegative:
+        return f"a weight is negative: {fault}"
+    return f"not {adjective}: {fault}"
+
+
+def _why_not_exact(report: topokit.Report) -> str | None:
+    """Return why a schedule fails ``--require exact``, or None if it passes."""
     if report.exact_after is not None:
         return None
     if report.push_pull is not None:
-        return None if report.push_pull.status == "proved" else report.push_pull.sentence()
+        if report.push_pull.status == "proved":
+            return None
+        return report.push_pull.sentence()
     if report.exact_averaging is None:
-        why = "random rounds have no period" if report.period is None else "; ".join(report.notes)
-        return f"exact averaging is not known: {why}"
-    return report.exact_averaging.sentence() if report.exact_averaging.status == "false" else None
+        if report.period is None:
+            return "exact averaging is not known: random rounds have no period"
+        return f"exact averaging is not known: {'; '.join(report.notes)}"
+    if report.exact_averaging.status == "false":
+        return report.exact_averaging.sentence()
+    return None

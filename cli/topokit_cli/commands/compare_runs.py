@@ -61,9 +61,10 @@ def compare_runs(
     For the seconds that a network would need, pass --step-time, and --bandwidth or --links. To plot against them, add
     --against predicted.
     """
-    from topokit_trainer.runner.record.runs import compare_runs as read
+    from topokit_trainer.runner.record.runs import compare_runs as read_runs
 
-    for name, passed in {"--metric": metrics, "--against": against != "step", "--xlim": xlim, "--ylim": ylim}.items():
+    plot_options = {"--metric": metrics, "--against": against != "step", "--xlim": xlim, "--ylim": ylim}
+    for name, passed in plot_options.items():
         if passed and not plot:
             refuse(name, "it only applies with --plot")
     across = _limits("--xlim", xlim or ":")
@@ -72,11 +73,14 @@ def compare_runs(
         refuse("--columns", "it does not apply to --json, which prints all metrics of every run")
     timing.check(against)
     check_figure(plot)
-    found = read(runs, labels)
+    found = read_runs(runs, labels)
     nodes = next((run.schedule.nodes for run in found.records if run.schedule), 2)
     found = timing.added_to(found, timing.network(nodes))
     evaluations = [{"run": run.name, "finished": run.finished, **run.last()} for run in found.records]
-    form.show(RunsResult(found, evaluations, [key.strip() for key in columns.split(",")] if columns else None))
+    column_keys = None
+    if columns:
+        column_keys = [key.strip() for key in columns.split(",")]
+    form.show(RunsResult(found, evaluations, column_keys))
     out.notes("note", found.notes)
     if not plot:
         if form.on_terminal:
@@ -97,7 +101,8 @@ def _set_limits(figure: Figure, across: AxisLimits, upward: list[AxisLimits]) ->
     if len(upward) > len(figure.axes):
         refuse("--ylim", f"pass it at most once per panel; the plot has {len(figure.axes)}")
     for k, axes in enumerate(figure.axes):
-        axes.set(xlim=across, ylim=upward[k] if k < len(upward) else (None, None))
+        panel_limits = upward[k] if k < len(upward) else (None, None)
+        axes.set(xlim=across, ylim=panel_limits)
 
 
 def _limits(name: str, text: str) -> AxisLimits:

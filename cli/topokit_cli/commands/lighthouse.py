@@ -92,7 +92,9 @@ def _start_plain(stack: ExitStack, bind: str, heartbeat: float, join: float) -> 
     name, port = _start_torchft(stack, bind, heartbeat, join)
     if not is_local(host):
         out.note("warning: anybody who reaches this port can download the model or replace it; use --invite HOST")
-    return f"TORCHFT_LIGHTHOUSE={name if host in ('0.0.0.0', '::') else bind.rpartition(':')[0]}:{port}"
+    if host not in ("0.0.0.0", "::"):
+        name = bind.rpartition(":")[0]  # as the user wrote it, with the brackets of an IPv6 address
+    return f"TORCHFT_LIGHTHOUSE={name}:{port}"
 
 
 def _start_invited(
@@ -107,7 +109,10 @@ def _start_invited(
     host, public_port = split_address(invite, "--invite", 0)
     if host in ("0.0.0.0", "::"):
         refuse("--invite", "pass the name or the address by which sites reach this machine")
-    address = split_address(bind, "--bind") if bind else (interfaces_for(host), public_port or PORT)
+    if bind:
+        address = split_address(bind, "--bind")
+    else:
+        address = (interfaces_for(host), public_port or PORT)
     prints_secret = file is None
     file = file or default_file(address[1])
     invitation = kept_invitation(file, (host, public_port), renew=renew)
@@ -116,7 +121,9 @@ def _start_invited(
     try:
         gateway = Gateway(address, tls_of(invitation), ("127.0.0.1", inner_port))
     except OSError as error:
-        reason = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror
+        reason = error.strerror
+        if error.errno and error.errno > 0:
+            reason = os.strerror(error.errno)
         raise InputError(f"cannot start the lighthouse at {joined_address(address)}: {reason}") from None
     stack.callback(gateway.close)
     invitation = replace(invitation, address=(host, public_port or gateway.port))

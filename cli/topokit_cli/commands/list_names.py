@@ -66,7 +66,12 @@ def list_names(
     """
     if name is not None and what != "topologies":
         refuse("NAME", "only topologies can be described individually")
-    entries = [_topology(topologies().resolve(topologies().read(name)[0])[0])] if name is not None else _entries(what)
+    if name is None:
+        entries = _entries(what)
+    else:
+        topology_name = topologies().read(name)[0]  # without its parameters
+        topology = topologies().resolve(topology_name)[0]
+        entries = [_topology(topology)]
     form.show(NamesResult(what, entries, is_single=name is not None))
     if what == "topologies" and name is None and not form.json:
         out.advise("Describe one, with its parameters", "topokit list topologies random-regular")
@@ -115,14 +120,22 @@ class NamesResult(Result):
 
 def _description(entry: dict[str, Any], labels: dict[str, str]) -> str:
     """Format one entry of a list, wrapped to the width of the terminal."""
-    width, column = min(max(shutil.get_terminal_size().columns, 60), 120), max(map(len, labels.values())) + 2
+    width = min(max(shutil.get_terminal_size().columns, 60), 120)
+    label_width = max(map(len, labels.values())) + 2
     paragraphs = {"  ": entry["summary"]}
     for key, label in labels.items():
-        if entry[key] not in (None, "", []):
-            paragraphs[f"  {label:<{column}}"] = ", ".join(entry[key]) if key == "options" else show(entry[key])
+        if entry[key] in (None, "", []):
+            continue
+        text = ", ".join(entry[key]) if key == "options" else show(entry[key])
+        paragraphs[f"  {label:<{label_width}}"] = text
     for name, text in entry.get("described", {}).items():
-        value = "REQUIRED" if name in entry["required"] else entry["parameters"][name]
-        paragraphs[f"  -p {name}={'...' if value is None else value}  "] = text
+        if name in entry["required"]:
+            default = "REQUIRED"
+        elif entry["parameters"][name] is None:
+            default = "..."
+        else:
+            default = entry["parameters"][name]
+        paragraphs[f"  -p {name}={default}  "] = text
     fill = partial(textwrap.fill, width=width, break_on_hyphens=False, break_long_words=False)
     lines = [fill(text, initial_indent=head, subsequent_indent=" " * len(head)) for head, text in paragraphs.items()]
     return "\n".join([entry["name"], *lines])
@@ -146,7 +159,9 @@ def _entries(what: What) -> list[dict[str, Any]]:
         ]
     if what == "compressors":
         return [{"name": name, **asdict(facts)} for name, facts in specs.COMPRESSORS.items()]
-    return _summaries(catalog.DATASETS if what == "datasets" else catalog.MODELS)
+    if what == "datasets":
+        return _summaries(catalog.DATASETS)
+    return _summaries(catalog.MODELS)
 
 
 def _summaries(names: Mapping[str, str]) -> list[dict[str, Any]]:
@@ -156,13 +171,15 @@ def _summaries(names: Mapping[str, str]) -> list[dict[str, Any]]:
 def _topology(entry: Topology) -> dict[str, Any]:
     parameters = {name: value for name, value in entry.parameters.items() if name != "seed"}
     required = [name for name, value in parameters.items() if value is inspect.Parameter.empty]
-    numbered = entry.numbered
+    other_name = None
+    if entry.numbered is not None:
+        other_name = f"{entry.name}-<{entry.numbered.parameter} + {entry.numbered.offset}>"
     return {
         **{key: getattr(entry, key) for key in ATTRIBUTES},
         "parameters": {name: None if name in required else value for name, value in parameters.items()},
         "required": required,
         "described": {name: text for name, text in _explained(entry.build).items() if name in parameters},
-        "also": None if numbered is None else f"{entry.name}-<{numbered.parameter} + {numbered.offset}>",
+        "also": other_name,
         "random": "seed" in entry.parameters,
         "weights": entry.weights if entry.leaves_weights else None,
     }
@@ -171,5 +188,10 @@ def _topology(entry: Topology) -> dict[str, Any]:
 def _explained(build: Callable[..., Any]) -> dict[str, str]:
     """Return the description of each parameter from a builder's numpydoc docstring."""
     section = re.search(r"Parameters\n-+\n(.*?)(?:\n\n[A-Z]\w+\n-+\n|\Z)", inspect.getdoc(build) or "", re.DOTALL)
-    found = re.findall(r"^(\w.*?) : .*\n((?: +.*\n?|\n)*)", section[1] if section else "", re.MULTILINE)
-    return {name.strip(): " ".join(text.split()) for names, text in found for name in names.split(",")}
+    if section is None:
+        return {}
+    descriptions = {}
+    for names, text in re.findall(r"^(\w.*?) : .*\n((?: +.*\n?|\n)*)", section[1], re.MULTILINE):
+        for name in names.split(","):
+            descriptions[name.strip()] = " ".join(text.split())
+    return descriptions

@@ -110,7 +110,8 @@ def measure(
                 "to measure the network, start several ranks: torchrun --nproc-per-node 8 -m topokit_cli measure ..."
             )
             return
-        found = run_measurement(settings, path, out.note if first else lambda line: None, step)
+        report = out.note if first else lambda line: None
+        found = run_measurement(settings, path, report, step)
     except TopokitError:
         if first:
             raise
@@ -120,8 +121,11 @@ def measure(
         _show(found, json)
         out.note(f"wrote {path} after {found.seconds:.0f} s")
         if found.step is not None and not json:
-            task = _show_step(found.step) | {"optimizer": "adamw" if adaptive else None}
-            out.text(command_line("plan", links=path, **task, train_options=_train_options({"model": model, **given})))
+            task = _show_step(found.step)
+            if adaptive:
+                task["optimizer"] = "adamw"
+            train_options = _train_options({"model": model, **given})
+            out.text(command_line("plan", links=path, **task, train_options=train_options))
 
 
 def _train_options(settings: dict[str, Any]) -> str:
@@ -146,7 +150,8 @@ def _show_step(cost: StepCost) -> dict[str, str | None]:
         options["noise_scale"] = f"{cost.noise_scale:.3g}"
     else:
         out.note("the gradient noise scale is unknown: try a lower --lr, or a larger --batch-size")
-    if faster := [f"{rank}:{speed:.3g}" for rank, speed in enumerate(cost.speeds) if speed > 1.1]:
+    faster = [f"{rank}:{speed:.3g}" for rank, speed in enumerate(cost.speeds) if speed > 1.1]
+    if faster:
         options["speeds"] = ",".join(["1", *faster])
     if cost.jitter >= NOTABLE_JITTER:
         options["jitter"] = f"{cost.jitter:.2g}"
@@ -165,7 +170,9 @@ def _seconds(text: str, option: str) -> float:
     """Parse a time. A number without a unit means seconds, as in the options of other commands."""
     from topokit.network import parse_seconds
 
-    return parse_seconds(f"{text}s" if text[-1:].isdecimal() else text, option)
+    if text[-1:].isdecimal():
+        text += "s"
+    return parse_seconds(text, option)
 
 
 def _in_words(header: Sequence[str], row: Sequence[str]) -> list[str]:
@@ -188,7 +195,8 @@ def _show(found: Measurement, json: bool) -> None:
     for header, *rows in tables:
         out.table(header, [_in_words(header, row) for row in rows])
         out.text()
-    if len(network.hosts) > 1 and (half := [host.name for host in network.hosts if host.duplex == "half"]):
-        out.text(f"half duplex: {', '.join(half)}")
+    half_duplex_hosts = [host.name for host in network.hosts if host.duplex == "half"]
+    if len(network.hosts) > 1 and half_duplex_hosts:
+        out.text(f"half duplex: {', '.join(half_duplex_hosts)}")
     for note in found.notes:
         out.note(note)

@@ -56,12 +56,14 @@ def plot(
     from topokit.pictures.figures import show_weights
 
     check_figure(output)
-    what = "spectrum" if spectra or what == "spectra" else what
+    if spectra or what == "spectra":
+        what = "spectrum"
     chosen = _chosen_rounds(what, rounds)
     if what != "graph" and layout != "auto":
         refuse("--layout", f"it only applies to --what graph, not to --what {what}")
     made = list(given.design(given.read(given.links.read())))
-    groups = side_by_side([each[:2] for each in made], given.seed, uses_rates=what in ("spectrum", "consensus"))
+    schedules_with_facts = [(each.schedule, each.facts) for each in made]
+    groups = side_by_side(schedules_with_facts, given.seed, uses_rates=what in ("spectrum", "consensus"))
     found = [schedule for group in groups for schedule in group]
     origins = [each.origin for each, group in zip(made, groups, strict=True) for _ in group]
     notes = [f"{origin}: {note}" for schedule, origin in zip(found, origins, strict=True) for note in schedule.notes]

@@ -26,10 +26,10 @@ def replay(
     The script runs once for each site. The exit status is 3 if any parameters differ from the log.
     """
     from topokit_trainer.elastic.quorum.entries import read_log
-    from topokit_trainer.elastic.quorum.replay import replay as run
+    from topokit_trainer.elastic.quorum.replay import replay as replay_entries
 
     entries = read_log(log)
     if script[0] != "-m" and not Path(script[0]).is_file():
         raise InputError(f"there is no script {script[0]}; pass the Python file itself, without python or torchrun")
-    run(entries, script)
+    replay_entries(entries, script)
     out.text(f"replayed {count(entries[-1].round, 'round')}: the parameters of all sites match the log")

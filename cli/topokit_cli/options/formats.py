@@ -25,7 +25,9 @@ class Format:
     def _exports(self) -> list[str]:
         """The passed options that print data instead of text, including those of subclasses."""
         flags = [f"--{name}" for name in ("json", "csv", "latex") if vars(self).get(name)]
-        return [*flags, "-o -"] if vars(self).get("out") == "-" else flags
+        if vars(self).get("out") == "-":
+            flags.append("-o -")
+        return flags
 
     @property
     def on_terminal(self) -> bool:

@@ -77,16 +77,24 @@ class Command(TyperCommand):
 
     def invoke(self, ctx: Any) -> Any:
         """Run the command, with a progress line on a terminal. Under torchrun, only rank 0 shows the line."""
-        is_watched = sys.stderr.isatty() and is_terminal(sys.stderr)
-        if out.quiet or self.name in WAITING or os.environ.get("RANK", "0") != "0" or not is_watched:
+        has_terminal = sys.stderr.isatty() and is_terminal(sys.stderr)
+        is_rank_zero = os.environ.get("RANK", "0") == "0"
+        if out.quiet or self.name in WAITING or not is_rank_zero or not has_terminal:
             return super().invoke(ctx)
         with spinner.shown(out.command):
             return super().invoke(ctx)
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
         """Return the words after the command's name in the usage line."""
-        words = [(p.metavar or p.name, p.required) for p in self.params if p.param_type_name == "argument"]
-        return ["[OPTIONS]", *(word if required else f"[{word.strip('[]')}]" for word, required in words)]
+        pieces = ["[OPTIONS]"]
+        for parameter in self.params:
+            if parameter.param_type_name != "argument":
+                continue
+            placeholder: Any = parameter.metavar or parameter.name
+            if not parameter.required:
+                placeholder = f"[{placeholder.strip('[]')}]"
+            pieces.append(placeholder)
+        return pieces
 
     def format_help_text(self, ctx: Any, formatter: Any) -> None:
         """Write the summary and the examples."""
@@ -133,8 +141,10 @@ class Command(TyperCommand):
             if parameter.param_type_name == "argument":
                 # The usage line already shows whether an argument is required.
                 groups["Arguments"].append((parameter.metavar or name, text.removesuffix("  [required]")))
+            elif parameter.name in common:
+                groups["Common options"].append((name, text))
             else:
-                groups["Common options" if parameter.name in common else heading].append((name, text))
+                groups[heading].append((name, text))
         return groups
 
 

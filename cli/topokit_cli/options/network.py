@@ -68,7 +68,11 @@ class NetworkOptions:
     @property
     def given(self) -> str | None:
         """The flag by which the user gave a network, ``"--links"`` or ``"--bandwidth"``, or None if there is none."""
-        return "--links" if self.links else "--bandwidth" if self.bandwidth else None
+        if self.links:
+            return "--links"
+        if self.bandwidth:
+            return "--bandwidth"
+        return None
 
     def read(self, nodes: int | None, removed: Sequence[int | str] = ()) -> Network | None:
         """Return the network, or None. Without the hosts of `removed` nodes, it must have `nodes` nodes if given."""
@@ -131,12 +135,18 @@ class NetworkOptions:
         if len(network.hosts) % self.sites:
             refuse("--sites", f"{len(network.hosts)} hosts cannot be divided equally: pass a divisor, or --links FILE")
         up, _, down = self.uplink.partition(",")
-        send, receive = (parse_rate(rate, "--uplink") for rate in (up, down or up))
-        both = max(send, receive) if self.duplex == "half" else inf
-        latency, each = parse_seconds(self.uplink_latency or 0.0, "--uplink-latency"), network.nodes // self.sites
-        nodes = [tuple(range(k * each, (k + 1) * each)) for k in range(self.sites)]
-        sites = tuple(Site(f"site{k}", own, send, receive, both, latency) for k, own in enumerate(nodes))
-        return replace(network, sites=sites)
+        send_rate = parse_rate(up, "--uplink")
+        receive_rate = parse_rate(down or up, "--uplink")
+        combined_rate = inf
+        if self.duplex == "half":
+            combined_rate = max(send_rate, receive_rate)
+        latency = parse_seconds(self.uplink_latency or 0.0, "--uplink-latency")
+        nodes_per_site = network.nodes // self.sites
+        sites = []
+        for k in range(self.sites):
+            nodes = tuple(range(k * nodes_per_site, (k + 1) * nodes_per_site))
+            sites.append(Site(f"site{k}", nodes, send_rate, receive_rate, combined_rate, latency))
+        return replace(network, sites=tuple(sites))
 
     def load_links(self, nodes: int | None = None) -> Network:
         """Load the network from --links, ignoring --avoid. --bandwidth or --latency fills in missing values."""
@@ -154,7 +164,8 @@ class NetworkOptions:
         if removed and not self.avoid:
             with suppress(InputError):  # the file is then read again, for the right number of nodes
                 whole = self.load_links()
-                if (left := without_removed(whole, removed)).nodes == nodes:
+                left = without_removed(whole, removed)
+                if left.nodes == nodes:
                     out.notes(path, whole.notes)
                     return left
         network = self.load_links(None if self.avoid else nodes)
@@ -163,7 +174,12 @@ class NetworkOptions:
             return network
         # If a links file has only node numbers, its hosts are called host0, host1, ..., so "--avoid 3" means host3.
         names = {host.name for host in network.hosts}
-        hosts = [f"host{host}" if host.isdecimal() and f"host{host}" in names else host for host in self.avoid]
+        hosts = []
+        for host in self.avoid:
+            if host.isdecimal() and f"host{host}" in names:
+                hosts.append(f"host{host}")
+            else:
+                hosts.append(host)
         left = without_hosts(network, hosts)
         if nodes not in (None, left.nodes):
             raise InputError(
@@ -196,9 +212,10 @@ class TimingOptions:
         """Reject incomplete options, and values that cannot be read."""
         from topokit.network import parse_seconds, parse_size
 
+        network = self.bandwidth or self.links
         details = self.latency or self.model_size or self.tcp_window or self.waiting != "mixer"
-        needed = self.step_time, self.bandwidth or self.links
-        if (any(needed) or details or against == "predicted") and not all(needed):
+        wants_prediction = self.step_time or network or details or against == "predicted"
+        if wants_prediction and not (self.step_time and network):
             refuse("--step-time", "for predicted seconds, pass --step-time, and --bandwidth or --links together")
         parse_seconds(self.step_time or 0.0, "the time of a step")
         if self.model_size is not None and parse_size(self.model_size, "the size of the model", of_model=True) <= 0:

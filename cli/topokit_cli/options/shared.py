@@ -169,7 +169,10 @@ def header_for(table: str, headers: Sequence[str] | None) -> str | None:
         return None
     from topokit.text.columns import kind_of_table
 
-    return next((header for header in reversed(headers) if kind_of_table(header) == table), None)
+    for header in reversed(headers):
+        if kind_of_table(header) == table:
+            return header
+    return None
 
 
 def header_of_rates(headers: Sequence[str]) -> str | None:
@@ -182,7 +185,10 @@ def header_of_rates(headers: Sequence[str]) -> str | None:
 def _check_header(values: Mapping[str, Any]) -> None:
     """Refuse a header for a kind of table that was not passed. The readers of edge lists check their own."""
     headers = values.get("header")
-    for table in ("links",) if "partition" in values else ("links", "label_counts"):  # train checks its partition
+    tables = ["links"]
+    if "partition" not in values:  # train checks its own partition
+        tables.append("label_counts")
+    for table in tables:
         if header_for(table, headers) and not values.get(table):
             flag = f"--{table.replace('_', '-')}"
             refuse("--header", f"these roles are for the file of {flag}; in an edge list, write - for such columns")
@@ -208,13 +214,16 @@ def parse_probabilities(name: str, text: str) -> list[float | str]:
     """Parse the comma-separated values of ``node_failures``, or of ``link_failures``, which may also be files."""
     takes_files = name == "link_failures"
     values: list[float | str] = []
-    for word in [text] if os.path.isfile(text) else text.split(","):
+    words = [text] if os.path.isfile(text) else text.split(",")
+    for word in words:
         with suppress(ValueError):
             if 0 <= float(word) < 1:
                 values.append(float(word))
                 continue
         if not (takes_files and os.path.exists(word)):
-            expected = "probabilities from 0 to below 1, as in 0,0.1,0.3" + (", or a file that exists" * takes_files)
+            expected = "probabilities from 0 to below 1, as in 0,0.1,0.3"
+            if takes_files:
+                expected += ", or a file that exists"
             refuse(f"--{name.replace('_', '-')}", f"expected {expected}; got {text!r}")
         values.append(word)
     return list(dict.fromkeys(values))
@@ -232,7 +241,8 @@ def parse_rounds(text: str | None) -> range | None:
     first, colon, last = text.partition(":")
     try:
         start = int(first or 0)
-        rounds = range(start, int(last) if colon else start + 1)
+        stop = int(last) if colon else start + 1
+        rounds = range(start, stop)
     except ValueError:
         rounds = range(0)
     if not rounds or rounds.start < 0:
@@ -242,9 +252,13 @@ def parse_rounds(text: str | None) -> range | None:
 
 def parse_sizes(texts: list[str]) -> list[int]:
     """Parse lists and ranges of node counts, and drop duplicates."""
+    if not texts:
+        return []
     sizes: list[int] = []
-    for text in ",".join(texts).split(",") if texts else ():
-        match [int(part) if part.strip().isdecimal() else 0 for part in text.split(":")]:
+    for text in ",".join(texts).split(","):
+        # A part that is not a number becomes 0, which is refused below.
+        numbers = [int(part) if part.strip().isdecimal() else 0 for part in text.split(":")]
+        match numbers:
             case [number]:
                 found = [number]
             case [first, last]:
@@ -265,12 +279,16 @@ def parse_sizes(texts: list[str]) -> list[int]:
 
 def with_fields(command: Callable[..., None]) -> Callable[..., None]:
     """Wrap a command so that each field of its dataclass parameters becomes an option."""
-    own = inspect.signature(command, eval_str=True).parameters.values()
-    options = list({option.name: option for p in own for option in _options(p)}.values())  # groups share --header
+    parameters = inspect.signature(command, eval_str=True).parameters.values()
+    options_by_name = {}  # several groups have --header, which must be declared only once
+    for parameter in parameters:
+        for declared in _options(parameter):
+            options_by_name[declared.name] = declared
+    options = list(options_by_name.values())
 
     def run(**values: Any) -> None:
         _check_header(values)
-        command(**{p.name: _value(p.annotation, values, p.name) for p in own})
+        command(**{p.name: _value(p.annotation, values, p.name) for p in parameters})
 
     run.__doc__ = command.__doc__
     run.__signature__ = inspect.Signature(options)  # type: ignore[attr-defined]
@@ -279,6 +297,7 @@ def with_fields(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def _options(parameter: inspect.Parameter) -> Iterator[inspect.Parameter]:
+    """Yield the parameter itself, or else the fields of its dataclass, recursively."""
     kind = parameter.annotation
     if not is_dataclass(kind):
         yield parameter.replace(kind=parameter.KEYWORD_ONLY)
@@ -291,6 +310,7 @@ def _options(parameter: inspect.Parameter) -> Iterator[inspect.Parameter]:
 
 
 def _value(kind: Any, values: Mapping[str, Any], name: str) -> Any:
+    """Return the parsed value of a parameter, or build its dataclass from the values of the fields."""
     if not is_dataclass(kind):
         return values[name]
     hints = get_type_hints(kind)

@@ -62,10 +62,12 @@ def weight_options(weights: str | None, **options: Any) -> dict[str, Any]:
     given = {name: value for name, value in options.items() if value is not None}
     if weights is not None and optimises(weights):
         return {"progress": Ticker(), **given}
-    for name in given:
-        searches = ", or to `topokit design` with --learn or --place" if name == "time_limit" else ""
-        flag = f"--{name.replace('_', '-')}"
-        refuse(flag, f"it only applies to optimal weights (--weights sdp, fdla, fmmc or auto){searches}")
+    if given:
+        name = next(iter(given))
+        reason = "it only applies to optimal weights (--weights sdp, fdla, fmmc or auto)"
+        if name == "time_limit":
+            reason += ", or to `topokit design` with --learn or --place"
+        refuse(f"--{name.replace('_', '-')}", reason)
     return {}
 
 
@@ -100,7 +102,8 @@ def read_source(text: str, inputs: Inputs, weights: str | None = None) -> Source
     if is_name(text):
         return Source.read(text, inputs)
     out.status(f"reading {text}")
-    return Source(text, inputs.read(read_schedule(text) if text == "-" else Path(text), weights), inputs)
+    schedule_or_path = read_schedule(text) if text == "-" else Path(text)
+    return Source(text, inputs.read(schedule_or_path, weights), inputs)
 
 
 def design_source(source: Source, nodes: int | None, weights: str | None, seed: int) -> tuple[topokit.Schedule, Facts]:
@@ -136,7 +139,7 @@ def check_names(sources: Sequence[str], directed: bool | None, without: object) 
 
 
 def checked(sources: Sequence[Source]) -> list[Source]:
-    """Call `together`, with usage errors."""
+    """Check that the options apply to the sources, and return them as `topokit.names.together` combines them."""
     from topokit.names import together
 
     check_names([source.text for source in sources], sources[0].inputs.directed, sources[0].inputs.without)
@@ -179,13 +182,19 @@ class SourceOptions:
         size = next(filter(None, (source.nodes for source in sources)), None)  # the default for topology names
         has_graph = any(source.takes_weights for source in sources)
         for given, source in zip(read, sources, strict=True):
-            for rule in rules if source.takes_weights or not has_graph else [None]:
+            # Without any graph, the weights go to all sources, which refuse them.
+            gets_weights = source.takes_weights or not has_graph
+            source_rules = rules if gets_weights else [None]
+            for rule in source_rules:
                 schedule, facts = design_source(source, self.nodes or source.nodes or size, rule, self.seed)
-                yield Designed(schedule, facts, given, rule if rule and rules[1:] else source.text, rule)
+                origin = source.text
+                if rule and len(rules) > 1:
+                    origin = rule
+                yield Designed(schedule, facts, given, origin, rule)
 
 
 class Designed(NamedTuple):
-    """A schedule without added failures, what it came from, and the word that tells it from its namesakes."""
+    """A schedule without added failures, and its source. `origin` distinguishes schedules of the same name."""
 
     schedule: topokit.Schedule
     facts: Facts
@@ -216,7 +225,9 @@ def name_or_file(name: str) -> str | Path | topokit.Schedule:
         return name
     if colon:
         raise InputError(f"{topology} is a file, and files have no parameters; remove {name[len(topology) :]}")
-    return read_schedule(name) if name == "-" else Path(name)
+    if name == "-":
+        return read_schedule(name)
+    return Path(name)
 
 
 def read_links(path: str, inputs: Inputs, nodes: int | None = None) -> Links:
@@ -267,10 +278,14 @@ def write_figure(figure: Figure, target: str) -> None:
     from topokit.pictures.style import MOST_PIXELS, PRINT_DPI
 
     out.status(f"drawing {target}")
-    dpi = int((MOST_PIXELS / figure.get_size_inches().prod()) ** 0.5) if target.lower().endswith(".png") else PRINT_DPI
-    save_figure(figure, target, min(dpi, PRINT_DPI))
-    if words := caption(figure):
-        out.note(f"caption for {target}: {words}")
+    dpi = PRINT_DPI
+    if target.lower().endswith(".png"):
+        square_inches = figure.get_size_inches().prod()
+        dpi = min(int((MOST_PIXELS / square_inches) ** 0.5), PRINT_DPI)
+    save_figure(figure, target, dpi)
+    caption_text = caption(figure)
+    if caption_text:
+        out.note(f"caption for {target}: {caption_text}")
     out.note(f"wrote {target}")
 
 

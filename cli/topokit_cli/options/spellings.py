@@ -36,12 +36,16 @@ def respelled(words: Sequence[str], takes_value: Mapping[str, bool], *, has_sour
     >>> respelled(["-t", "ring-lattice", "-n", "8", "-p", "degree=4"], {"-n": True}, has_sources=True)
     ['ring-lattice:degree=4', '-n', '8']
     """
-    borrowed = dict.fromkeys((*SOURCE_FLAGS, *PARAMETER_FLAGS), True) if has_sources else {}
-    # Without --learn, --degree could also mean the parameter of a topology.
-    synonyms = SYNONYMS | ({"--degree": "--max-degree"} if "--learn" in words else {})
+    all_flags = dict(takes_value)
+    if has_sources:
+        for flag in (*SOURCE_FLAGS, *PARAMETER_FLAGS):
+            all_flags.setdefault(flag, True)
+    synonyms = dict(SYNONYMS)
+    if "--learn" in words:  # otherwise, --degree could also mean the parameter of a topology
+        synonyms["--degree"] = "--max-degree"
     result: list[str] = []
     source = None  # the position of the last name or file
-    for word, *values in _with_values(words, {**borrowed, **takes_value}, synonyms):
+    for word, *values in _with_values(words, all_flags, synonyms):
         if values and word in SOURCE_FLAGS and word not in takes_value:
             word = values.pop()
         if source is not None and word in PARAMETER_FLAGS and "=" in "".join(values):  # train's -p takes a number
@@ -81,14 +85,19 @@ def _with_values(
     rest = list(words)
     while rest and rest[0] != "--":
         word = rest.pop(0)
-        flag, equals, value = word.partition("=") if word.startswith("--") else (word, "", "")
+        if word.startswith("--"):
+            flag, equals, value = word.partition("=")
+        else:
+            flag, equals, value = word, "", ""
         if takes_value.get(word[:2]) and len(word) > 2:  # as in -n8
             yield [word[:2], word[2:]]
             continue
         if flag not in takes_value and synonyms.get(flag) in takes_value:
             flag = synonyms[flag]
-        if takes_value.get(flag) and (equals or rest):
-            yield [flag, value if equals else rest.pop(0)]
+        if takes_value.get(flag) and equals:
+            yield [flag, value]
+        elif takes_value.get(flag) and rest:
+            yield [flag, rest.pop(0)]
         else:
             yield [flag + equals + value]
     if rest:

@@ -65,7 +65,9 @@ class Output:
 
     def answer(self, sentence: str) -> None:
         """Print the sentence that answers the command."""
-        self.data(f"{bold(sentence, self._stream) if self.terminal else sentence}\n")
+        if self.terminal:
+            sentence = bold(sentence, self._stream)
+        self.data(f"{sentence}\n")
 
     def text(self, text: str = "") -> None:
         """Print a human-readable result."""
@@ -73,7 +75,9 @@ class Output:
 
     def code(self, line: str) -> None:
         """Print an indented command or line of Python. On a terminal, it is broken so that it still runs."""
-        self.text(wrapped_code(line, width()) if self.terminal and not COMMAND.match(line) else line)
+        if self.terminal and not COMMAND.match(line):  # `text` wraps shell commands
+            line = wrapped_code(line, width())
+        self.text(line)
 
     def data(self, text: str) -> None:
         """Write a result unchanged."""
@@ -91,9 +95,10 @@ class Output:
 
     def table(self, columns: Sequence[str], rows: Iterable[Sequence[object]], *, keys: int = 1) -> None:
         """Print aligned columns. If a terminal is too narrow for them, each part repeats the first `keys` columns."""
-        lines = (
-            [fitted_table(columns, list(rows), self._stream, keys)] if self.terminal else format_table(columns, rows)
-        )
+        if self.terminal:
+            lines = [fitted_table(columns, list(rows), self._stream, keys)]
+        else:
+            lines = format_table(columns, rows)
         self.data("\n".join(lines) + "\n")
 
     def facts(self, facts: Iterable[tuple[str, object]]) -> None:
@@ -113,7 +118,9 @@ class Output:
     def advise(self, purpose: str, command: str) -> None:
         """Print the command to run next, as a note. It must run as printed."""
         line = f"{purpose}: {command}"
-        self.note(f"{purpose}:\n  {command}" if is_terminal(sys.stderr) and len(line) > width() else line)
+        if is_terminal(sys.stderr) and len(line) > width():
+            line = f"{purpose}:\n  {command}"
+        self.note(line)
 
     def status(self, text: str) -> None:
         """Say in the terminal's progress line what the command is doing. An empty text hides the line."""
@@ -128,7 +135,9 @@ out = Output()
 
 
 def _fitted(text: str, stream: TextIO, margin: int = 0) -> str:
-    return wrapped(text, width() - margin) if is_terminal(stream) else text
+    if not is_terminal(stream):
+        return text
+    return wrapped(text, width() - margin)
 
 
 def _write(stream: TextIO, text: str) -> None:
@@ -136,7 +145,8 @@ def _write(stream: TextIO, text: str) -> None:
         try:
             stream.write(text)
         except UnicodeEncodeError:  # for example, a non-ASCII file name on an ASCII terminal
-            stream.write(text.encode(stream.encoding or "ascii", "backslashreplace").decode(stream.encoding or "ascii"))
+            encoding = stream.encoding or "ascii"
+            stream.write(text.encode(encoding, "backslashreplace").decode(encoding))
         if is_terminal(stream):
             stream.flush()  # with TTY_COMPATIBLE, results and notes keep their order in a pipe
 
@@ -150,9 +160,10 @@ class Ticker:
     def __call__(self, progress: Progress) -> None:
         """Show the progress."""
         if is_terminal(sys.stderr):
-            out.status(
-                progress.text if isinstance(progress, News) else progress.sentence()
-            )  # the line has its own clock
+            if isinstance(progress, News):
+                out.status(progress.text)  # without the time, because the line has its own clock
+            else:
+                out.status(progress.sentence())
             return
         if progress.seconds < self.last:
             self.last = 0.0  # another search has begun

@@ -43,7 +43,8 @@ def is_within_noise(first: Sequence[float], second: Sequence[float]) -> bool:
     """
     spreads = [stdev(values) if len(values) > 1 else 0.0 for values in (first, second)]
     ranges_overlap = min(first) <= max(second) and min(second) <= max(first)
-    return abs(fmean(first) - fmean(second)) <= (sum(spreads) if ranges_overlap else 2 * min(spreads))
+    noise = sum(spreads) if ranges_overlap else 2 * min(spreads)
+    return abs(fmean(first) - fmean(second)) <= noise
 
 
 @dataclass(frozen=True)
@@ -78,15 +79,19 @@ class RaceResult(RunsResult):
         rows = {self.runs.labels[name]: seeds for name, seeds in self.runs.methods.items()}
         finals = {name: self._finals(seeds) for name, seeds in rows.items()}
         if all(values.count(None) == len(values) for values in finals.values()):
-            return NO_TARGET if self.metric in TIMES else f"No run ended with a finite {_words(self.metric)}."
+            if self.metric in TIMES:
+                return NO_TARGET
+            return f"No run ended with a finite {_words(self.metric)}."
         means = finite_means(finals)
         references = [name for name in means if rows[name][0].config.algorithm == "allreduce"]
         # The exact mean has more rounds per step than the design allows, so it gets a sentence of its own.
         exact_means = [name for name in means if rows[name][0].method == EXACT_MEAN and name not in references]
         rivals = {name: finals[name] for name in means if name not in (*references, *exact_means)}
         misses = self._misses(finals)
-        first = "No schedule has a result on every seed." if misses and not rivals else self._leaders(rivals, means)
-        sentences = [first]
+        if misses and not rivals:
+            sentences = ["No schedule has a result on every seed."]
+        else:
+            sentences = [self._leaders(rivals, means)]
         for name in exact_means:
             config = rows[name][0].config
             rounding = ", rounded to 8 bits," if config.message_dtype == "int8" else ""
@@ -111,20 +116,35 @@ class RaceResult(RunsResult):
 
     def _leaders(self, values: Mapping[str, Sequence[float]], means: Mapping[str, float]) -> str:
         if not values:
-            return f"No schedule {'reached the target' if self.metric in TIMES else 'has a finite result'}."
+            if self.metric in TIMES:
+                return "No schedule reached the target."
+            return "No schedule has a finite result."
         maximize = "accuracy" in self.metric
         best, *others = sorted(values, key=means.__getitem__, reverse=maximize)
-        superlative = "highest" if maximize else "fewest" if self.metric in TIMES else "lowest"
-        title, seeds = f"the {superlative} {_words(self.metric)}", len(values[best])
-        if tied := [name for name in others if is_within_noise(values[best], values[name])]:
-            noise = f", within the noise of {seeds} seeds" if seeds > 1 else ""
-            return f"{listed([best, *tied])} tie for {title}: {means[best]:.3g} to {means[tied[-1]]:.3g}{noise}."
-        doubt = " With one seed, this lead may be noise." if others and seeds == 1 else ""
-        return f"{best} has {title}: {means[best]:.3g}.{doubt}"
+        if maximize:
+            superlative = "highest"
+        elif self.metric in TIMES:
+            superlative = "fewest"
+        else:
+            superlative = "lowest"
+        title = f"the {superlative} {_words(self.metric)}"
+        seeds = len(values[best])
+        tied = [name for name in others if is_within_noise(values[best], values[name])]
+        if tied:
+            sentence = f"{listed([best, *tied])} tie for {title}: {means[best]:.3g} to {means[tied[-1]]:.3g}"
+            if seeds > 1:
+                sentence += f", within the noise of {seeds} seeds"
+            return f"{sentence}."
+        sentence = f"{best} has {title}: {means[best]:.3g}."
+        if others and seeds == 1:
+            sentence += " With one seed, this lead may be noise."
+        return sentence
 
 
 def _words(metric: str) -> str:
     match metric.split("_"):
         case ["node", quality, which]:
             return f"{which} test {quality} of the nodes"
-    return f"predicted {in_words(metric)}" if metric == SECONDS_TO_TARGET else in_words(metric)
+    if metric == SECONDS_TO_TARGET:
+        return f"predicted {in_words(metric)}"
+    return in_words(metric)

@@ -66,21 +66,25 @@ class RunsResult(TableResult):
             for name, label in self.runs.labels.items():
                 subject = f'"{label}"' if ", " in label else label
                 finals[subject] = [run.rows[-1].get(metric) for run in self.runs.methods[name]]
-            if scores := finite_means(finals):
+            scores = finite_means(finals)
+            if scores:
                 best = _winner(scores, metric, maximize)
                 leaders = sorted(scores, key=scores.__getitem__, reverse=maximize)[:2]
                 out.answer(f"{best}.{doubt_about_lead([finals[name] for name in leaders])}\n")
                 return
 
     def _criteria(self) -> list[Criterion]:
-        """Return what may name the best row. The first that has values does."""
+        """Return the criteria for the best row, in order of preference. The first that has values decides."""
         if self.runs.has(SECONDS_TO_TARGET):
             return [Criterion(SECONDS_TO_TARGET), *self.runs.records[0].criteria]
-        if quality := self.runs.quality:
+        quality = self.runs.quality
+        if quality:
             first = self.runs.records[0]
             if first.criterion is None and first.config.target_loss is None:
                 return [Criterion(quality, maximize=quality == "accuracy")]
-        return self.runs.records[0].criteria if self.runs.records else []
+        if not self.runs.records:
+            return []
+        return self.runs.records[0].criteria
 
 
 def _winner(scores: dict[str, float], metric: str, maximize: bool) -> str:
@@ -90,7 +94,10 @@ def _winner(scores: dict[str, float], metric: str, maximize: bool) -> str:
     fewest = min(scores.values())
     names = [name for name, steps in scores.items() if steps == fewest]
     first = " first," if len(scores) > 1 else ""
-    after = count(round(fewest), "step") if metric == TO_TARGET else f"a predicted {fewest:.3g} s"
+    if metric == TO_TARGET:
+        after = count(round(fewest), "step")
+    else:
+        after = f"a predicted {fewest:.3g} s"
     return f"{listed(names, most=3)} reached the target{first} after {after}"
 
 
@@ -107,5 +114,7 @@ def doubt_about_lead(leaders: list[list[Any]]) -> str:
     seeds = [[value for value in values if is_number(value) and isfinite(value)] for values in leaders]
     if len(seeds) < 2 or min(map(len, seeds)) < 2:
         return ""
-    is_close = abs(fmean(seeds[0]) - fmean(seeds[1])) < max(map(stdev, seeds))
-    return " The two best do not differ beyond their spread over the seeds." if is_close else ""
+    difference = abs(fmean(seeds[0]) - fmean(seeds[1]))
+    if difference < max(map(stdev, seeds)):
+        return " The two best do not differ beyond their spread over the seeds."
+    return ""

@@ -26,7 +26,8 @@ def gap_of(schedule: Schedule | None) -> float | None:
 
     metrics = Metrics(schedule.rule)
     gap = metrics.gap_per_round
-    out.notes(schedule.name, () if gap is None else metrics.notes)  # for example, that only a bound was computed
+    if gap is not None:
+        out.notes(schedule.name, metrics.notes)  # for example, that only a bound was computed
     return gap
 
 
@@ -66,4 +67,6 @@ def show_matrix(schedule: Schedule) -> None:
 def numbered(names: Sequence[object], most: int = 8) -> str:
     """Format the first `most` names with their indices, as in ``0 = oslo, 1 = lima``."""
     shown = [f"{node} = {name}" for node, name in enumerate(names[:most])]
-    return ", ".join([*shown, "..."] if len(names) > most else shown)
+    if len(names) > most:
+        shown.append("...")
+    return ", ".join(shown)

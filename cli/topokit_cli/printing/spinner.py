@@ -56,7 +56,10 @@ class Spinner:
             with self._lock:
                 now = time.monotonic()
                 if not done.is_set() and now - self._last_output >= SILENCE:
-                    self._draw(self.text and f"{next(frames)} [{now - start:.0f} s] {self.text}"[: width() - 1])
+                    line = ""
+                    if self.text:
+                        line = f"{next(frames)} [{now - start:.0f} s] {self.text}"[: width() - 1]
+                    self._draw(line)
 
     def _draw(self, line: str) -> None:
         if line or self._drawn:

@@ -43,9 +43,12 @@ def wrapped(text: str, columns: int) -> str:
         if len(line) <= columns:
             lines.append(line)
         elif COMMAND.match(line):
-            lines.append(" \\\n".join(_filled(SHELL_WORD.findall(line), columns - 2, indent="    ")))
+            command_lines = _filled(SHELL_WORD.findall(line), columns - 2, indent="    ")
+            lines.append(" \\\n".join(command_lines))
+        elif line.startswith(" "):
+            lines.append(line)
         else:
-            lines += [line] if line.startswith(" ") else _filled(WORD.findall(line), columns)
+            lines += _filled(WORD.findall(line), columns)
     return "\n".join(lines)
 
 
@@ -100,7 +103,8 @@ def _least_widths(headings: Sequence[str], cells: Sequence[Sequence[str]], keys:
     """Return the least width of each column. Short cells wrap, and then long words break, only if they must."""
     for longest, short in product((width(), width() // 2 - 1), (SHORT, 0)):
         least = [min(_least_width(*column, short), longest) for column in zip(headings, cells, strict=True)]
-        if _keys_leave_room(least, keys if short else 1):
+        required_keys = keys if short else 1  # once short cells wrap, one key column is enough
+        if _keys_leave_room(least, required_keys):
             break
     return least
 
@@ -161,7 +165,9 @@ def wrapped_code(line: str, columns: int) -> str:
         return line
     indent = " " * (len(line) - len(line.lstrip()))
     pieces = CODE_PIECE.findall(line.lstrip())
-    comment = pieces.pop()[2:] if pieces[-1].startswith("#") else ""
+    comment = ""
+    if pieces[-1].startswith("#"):
+        comment = pieces.pop()[2:]
     lines = textwrap.wrap(comment, columns, initial_indent=f"{indent}# ", subsequent_indent=f"{indent}# ")
     code = [indent + piece for piece in pieces[:1]]
     for piece in pieces[1:]:

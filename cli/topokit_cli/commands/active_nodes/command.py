@@ -69,7 +69,10 @@ class Request:
     @property
     def run(self) -> dict[str, Any]:
         """The steps and the seed, as options of `topokit train`."""
-        return {"steps": self.iterations} | ({"seed": self.seeds[0]} if self.seeds[0] else {})
+        options = {"steps": self.iterations}
+        if self.seeds[0]:
+            options["seed"] = self.seeds[0]
+        return options
 
 
 @dataclass(frozen=True)
@@ -118,7 +121,8 @@ def active_nodes(
     With --problem, the bound gets the problem's constants, and the search picks the fewest steps to --target-distance,
     or else the lowest distance to the optimum.
     """
-    known, options = _given(vars(constants)), _given({**vars(task), "lr": lr})
+    known = _given(vars(constants))
+    options = _given({**vars(task), "lr": lr})
     if request.search and known:
         refuse(flag(next(iter(known))), "it is a constant of the bound, which --search does not use")
     of_search = [name for name in options if "problem" not in options or name not in PROBLEM]
@@ -134,12 +138,20 @@ def active_nodes(
     if request.search:
         _by_search(request, options)
     else:
-        _by_bound(request, _with_those_of_problem(request, known, options) if options else known, options)
+        if options:  # without --search, these can only describe a problem
+            known = _with_those_of_problem(request, known, options)
+        _by_bound(request, known, options)
 
 
 def _given(options: Mapping[str, Any]) -> dict[str, Any]:
-    passed = {name: value for name, value in options.items() if value is not None}
-    return {name: str(value) if isinstance(value, Path) else value for name, value in passed.items()}
+    """Return the options that the user passed, with paths as strings."""
+    passed = {}
+    for name, value in options.items():
+        if isinstance(value, Path):
+            passed[name] = str(value)
+        elif value is not None:
+            passed[name] = value
+    return passed
 
 
 def _by_search(request: Request, options: Mapping[str, Any]) -> None:
@@ -172,7 +184,8 @@ def _with_those_of_problem(request: Request, known: Mapping[str, float], task: M
 def _by_bound(request: Request, known: Mapping[str, float], task: Mapping[str, Any]) -> None:
     from topokit.topologies.active_nodes import best_of, optimal_active_nodes
 
-    nodes, seed = request.nodes, request.seeds[0]
+    nodes = request.nodes
+    seed = request.seeds[0]
     found = []
     for name in request.named or INNER:
         out.status(f"computing the bound on {name}")
@@ -195,7 +208,9 @@ def _by_bound(request: Request, known: Mapping[str, float], task: Mapping[str, A
 
 
 def _schedule(request: Request, inner: str, active: int | None) -> topokit.Schedule:
-    nodes, weights, seed = request.nodes, request.weights, request.seeds[0]
+    nodes = request.nodes
+    weights = request.weights
+    seed = request.seeds[0]
     if active is None:
         return topokit.as_schedule(inner, nodes, weights=weights, seed=seed)
     return topokit.design("teleportation", nodes, active=[active], inner=inner, weights=weights, seed=seed)
@@ -232,12 +247,16 @@ def _advise_training(file: str, options: Mapping[str, Any]) -> None:
 
 def _as_json(best: ActiveNodes) -> dict[str, Any]:
     values = asdict(best)
-    return values | {"search": values.pop("plan") | {"candidate": values.pop("candidate")}}
+    plan = values.pop("plan")
+    candidate = values.pop("candidate")
+    return values | {"search": plan | {"candidate": candidate}}
 
 
 def _searched(best: ActiveNodes) -> str:
-    then = "" if best.plan.alone is None else f" then {best.plan.alone}"
-    return ",".join(map(str, best.plan.together)) + then
+    text = ",".join(map(str, best.plan.together))
+    if best.plan.alone is not None:
+        text += f" then {best.plan.alone}"
+    return text
 
 
 def _note_limits(found: Sequence[ActiveNodes], missing: Sequence[str]) -> None:
@@ -279,7 +298,10 @@ class BoundsResult(Result):
             f"best: the number of active nodes with the lowest bound; all {found[0].nodes} nodes are preferred if "
             f"their bound is at most {EQUAL} times the lowest"
         )
-        out.text(conclusion(found) + (" (a starting point, for unit constants)" if self.is_guess else ""))
+        sentence = conclusion(found)
+        if self.is_guess:
+            sentence += " (a starting point, for unit constants)"
+        out.text(sentence)
         # A terminal wraps an indented command so that it still runs.
         out.text(f"  {self.command}" if out.terminal else self.command)
 

@@ -64,7 +64,10 @@ class Trial:
         """The metric that decides. For a problem, it is the first that some number has with all seeds."""
         if "problem" not in self.options:
             return "validation_loss"
-        return next((metric for metric in OF_PROBLEMS if any(self.means(metric).values())), "gradient_norm")
+        for metric in OF_PROBLEMS:
+            if any(self.means(metric).values()):
+                return metric
+        return "gradient_norm"
 
     @property
     def losses(self) -> dict[int, Mean]:
@@ -88,15 +91,22 @@ class Trial:
 
     def means(self, metric: str) -> dict[int, Mean | None]:
         """Return a metric's mean over the seeds for each number of active nodes, or None if a seed has no value."""
-        by_number = zip(*(result.candidates for result in self.results.values()), strict=True)
-        return {same[0].active: _mean([getattr(one, metric) for one in same]) for same in by_number}
+        means = {}
+        for per_seed in zip(*(result.candidates for result in self.results.values()), strict=True):
+            values = [getattr(candidate, metric) for candidate in per_seed]
+            means[per_seed[0].active] = _mean(values)
+        return means
 
     def to_dict(self) -> dict[str, Any]:
         """Return the object that --json prints."""
         candidates: dict[int, dict[str, Any]] = {}
         for metric in (*self.shown, "consensus_distance"):
             for active, mean in self.means(metric).items():
-                candidates.setdefault(active, {"active": active})[metric] = None if mean is None else mean.value
+                candidate = candidates.setdefault(active, {"active": active})
+                candidate[metric] = None if mean is None else mean.value
+        batch_size = None
+        if "problem" not in self.options:
+            batch_size = self.options.get("batch_size", TrainConfig.batch_size)
         return {
             "inner": self.inner,
             "nodes": self.nodes,
@@ -105,7 +115,7 @@ class Trial:
             "within_spread": self.tied,
             "basis": "search",
             "lr": self.lr,
-            "batch_size": None if "problem" in self.options else self.options.get("batch_size", TrainConfig.batch_size),
+            "batch_size": batch_size,
             "candidates": list(candidates.values()),
             "seeds": {seed: [asdict(one) for one in result.candidates] for seed, result in self.results.items()},
         }
@@ -114,7 +124,9 @@ class Trial:
 def _mean(values: Sequence[Any]) -> Mean | None:
     if None in values:
         return None
-    return Mean(fmean(values), (stdev(values),) if len(values) > 1 else ())
+    if len(values) > 1:
+        return Mean(fmean(values), (stdev(values),))
+    return Mean(fmean(values), ())
 
 
 def run_trials(nodes: int, inner: Sequence[Inner], options: Mapping[str, Any], seeds: Sequence[int]) -> list[Trial]:
@@ -126,14 +138,22 @@ def run_trials(nodes: int, inner: Sequence[Inner], options: Mapping[str, Any], s
     tasks = list(method.combinations())
     configs = [config_from_arguments(task) for task in tasks]
     out.status("loading the data")
-    batch = {} if options.keys() & {"batch_size", "problem"} else _smaller_batch(nodes, configs[0])
+    batch: dict[str, int] = {}
+    if "batch_size" not in options and "problem" not in options:
+        batch = _smaller_batch(nodes, configs[0])
     if configs[0].problem and "lr" not in options:
         tasks = [tasks[0] | {"lr": _default_rate(nodes, configs[0])}]
     tried = [_trial(nodes, name, task | batch, seeds) for name, task in product(inner, tasks)]
     trials = [trial for trial in tried if trial is not None]
     if not trials:
         raise InputError("no number of active nodes ended with a finite loss: a lower --lr or --clip may help")
-    return sorted(trials, key=lambda trial: (list(trial.shown).index(trial.criterion), trial.losses[trial.best].value))
+    return sorted(trials, key=_trial_sort_key)
+
+
+def _trial_sort_key(trial: Trial) -> tuple[int, float]:
+    """Order trials by their criterion, so that those that reached the target come first, and then by its value."""
+    criterion_index = list(trial.shown).index(trial.criterion)
+    return criterion_index, trial.losses[trial.best].value
 
 
 def _default_rate(nodes: int, config: TrainConfig) -> float:
@@ -157,7 +177,9 @@ def _smaller_batch(nodes: int, config: TrainConfig) -> dict[str, int]:
         raise InputError(f"{config.data} has {samples} training samples, too few for {nodes} nodes; pass other --data")
     if config.partition not in PARTITIONS:
         share = with_default_batch(config, topokit.design("no-communication", nodes))[0].batch_size
-    return {"batch_size": share} if share < config.batch_size else {}
+    if share < config.batch_size:
+        return {"batch_size": share}
+    return {}
 
 
 def _trial(nodes: int, inner: Inner, options: Mapping[str, Any], seeds: Sequence[int]) -> Trial | None:
@@ -202,7 +224,8 @@ def _search(nodes: int, inner: Inner, options: Mapping[str, Any], report: Callab
 
 def _fewest_close(trial: Trial) -> int:
     lowest = trial.losses[trial.best].value
-    return min(active for active, loss in trial.losses.items() if loss.value - lowest <= abs(lowest) * CLOSE / 100)
+    tolerance = abs(lowest) * CLOSE / 100
+    return min(active for active, loss in trial.losses.items() if loss.value - lowest <= tolerance)
 
 
 def _sentence(trial: Trial) -> str:
@@ -217,7 +240,9 @@ def _sentence(trial: Trial) -> str:
 
 
 def _rows(trial: Trial, *, is_best: bool) -> Iterator[list[object]]:
-    marks = {trial.best: "best"} | dict.fromkeys(trial.tied, "tied") if is_best else {}
+    marks = {}
+    if is_best:
+        marks = {trial.best: "best"} | dict.fromkeys(trial.tied, "tied")
     validation, *tests = map(trial.means, trial.shown)
     for active, loss in validation.items():
         means = [None if mean is None else mean.value for mean in (test[active] for test in tests)]
@@ -245,11 +270,16 @@ class TrialsResult(Result):
         out.text()
         if config.target_distance and first.criterion != "steps_to_target":
             out.text("No number reached --target-distance; try more steps or other rates.")
-        if not config.problem and not first.tied and (fewest := _fewest_close(first)) < first.best:
-            out.text(f"With only {count(fewest, 'active node')}, the loss is within {CLOSE} % of the lowest.")
+        if not config.problem and not first.tied:
+            fewest = _fewest_close(first)
+            if fewest < first.best:
+                out.text(f"With only {count(fewest, 'active node')}, the loss is within {CLOSE} % of the lowest.")
         steps = count(config.steps, "step")
-        on_data = f"{config.model} on {config.data} ({config.partition}), {steps}, batch size {config.batch_size}"
-        out.text(f"Task: {config.problem}, {steps}." if config.problem else f"Task: {on_data}.")
+        if config.problem:
+            task = f"{config.problem}, {steps}"
+        else:
+            task = f"{config.model} on {config.data} ({config.partition}), {steps}, batch size {config.batch_size}"
+        out.text(f"Task: {task}.")
         if len(first.results) > 1:
             out.text(f"The table shows means ± the standard deviation over {len(first.results)} seeds.")
         else:

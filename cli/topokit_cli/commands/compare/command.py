@@ -153,15 +153,20 @@ def compare(
     inputs = links.read(label_counts)
     counts = inputs.label_counts
     items = _items(names, graph, sizes, inputs)
-    names = names if graph is None else [*names, graph]
+    if graph is not None:
+        names = [*names, graph]
     check_names(names, links.directed, links.without)
     check_labels(labels, len(items))
     rules = weight_rules(weights) or None
     hosts = _network(items, sizes, network, rules, inputs)
     sigma, zeta = _gradient_spread(sigma, zeta, run)
     swept = len(sizes) > 1 or seeds > 1
+    schedules: list[Any] | dict[str, Any] = items
+    if labels:
+        schedules = dict(zip(distinct(labels, names), items, strict=True))
+    shows_progress = swept or is_terminal(sys.stderr)
     table = topokit.compare(
-        dict(zip(distinct(labels, names), items, strict=True)) if labels else items,
+        schedules,
         sizes,
         weights=rules,
         weight_options=weight_options(_optimal(rules), time_limit=time_limit, width=width),
@@ -182,7 +187,7 @@ def compare(
         message_bytes=network.model_size,
         sigma=sigma,
         zeta=zeta,
-        progress=Ticker() if swept or is_terminal(sys.stderr) else None,
+        progress=Ticker() if shows_progress else None,
     )
     _show(table, form, swept=swept, has_failures=bool(links.failures), eigenvalues=eigenvalues)
     if form.is_brief and not table.selected and plot is None and "-" not in names:
@@ -204,8 +209,10 @@ def _show(table: Comparison, form: TableFormat, *, swept: bool, has_failures: bo
         if not table.selected:  # scripts may read by position, so the newer column comes last
             columns.sort(key=lambda column: column.key == "steady_distance")
         shown = replace(table, columns=tuple(columns))
-    shows_rounds = has_failures and table.goal != "training"
-    form.show(FailuresResult(shown, swept=True) if shows_rounds else ComparisonResult(shown, swept or has_failures))
+    if has_failures and table.goal != "training":
+        form.show(FailuresResult(shown, swept=True))
+    else:
+        form.show(ComparisonResult(shown, swept or has_failures))
     brief = form.is_brief and not table.selected
     for note in table.left_out:
         if not (brief and note == transient_note(table.compared, asked=False)):  # the short table has no such column
@@ -235,9 +242,17 @@ def _network(
     """Read the network for the first value of --nodes, or else for the nodes of the first schedule."""
     from topokit.names import Source, removed_from
 
-    sources = [Source.read(item, inputs, rules[0] if rules else None) for item in items if network.given]
-    known = (each.nodes for each in (*sources, inputs.label_counts) if each and each.nodes)
-    return network.read(sizes[0] if sizes else next(known, None), removed_from(sources))
+    sources = []
+    if network.given:
+        first_rule = rules[0] if rules else None
+        sources = [Source.read(item, inputs, first_rule) for item in items]
+    nodes: int | None
+    if sizes:
+        nodes = sizes[0]
+    else:
+        known_sizes = (each.nodes for each in (*sources, inputs.label_counts) if each and each.nodes)
+        nodes = next(known_sizes, None)
+    return network.read(nodes, removed_from(sources))
 
 
 def _gradient_spread(sigma: float | None, zeta: float | None, run: Path | None) -> tuple[float, float]:
@@ -248,7 +263,11 @@ def _gradient_spread(sigma: float | None, zeta: float | None, run: Path | None) 
 
         defaults = gradient_spread(run)
         out.note("measured at the last model of {}: --sigma {sigma:.4g} --zeta {zeta:.4g}".format(run, **defaults))
-    return defaults["sigma"] if sigma is None else sigma, defaults["zeta"] if zeta is None else zeta
+    if sigma is None:
+        sigma = defaults["sigma"]
+    if zeta is None:
+        zeta = defaults["zeta"]
+    return sigma, zeta
 
 
 def _figure(table: Comparison, swept: bool, width: float | None, seed: int, band: Band, *, shorten: bool) -> Any:
@@ -259,7 +278,8 @@ def _figure(table: Comparison, swept: bool, width: float | None, seed: int, band
     width = width or 7.2
     if swept:
         return plot_sweep(table, width=width, band=band)
-    if table.goal == "training" or (table.selected and any(each.key == "steady_distance" for each in table.columns)):
+    selects_distance = table.selected and any(column.key == "steady_distance" for column in table.columns)
+    if table.goal == "training" or selects_distance:
         return plot_steady_distance(table, width=width)
     schedules = {row.name: row.schedule for row in table.compared if row.schedule is not None}
     title = ""

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from operator import attrgetter
 from pathlib import Path
 from statistics import fmean
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from topokit.errors import listed
 from topokit.kinds.failing import failure_words
@@ -19,7 +19,14 @@ if TYPE_CHECKING:
 
 ROUNDS = "Rounds to reduce the expected consensus error 1000-fold, from random values:"
 
-Probabilities: TypeAlias = tuple[Any, Any]  # of links, which may be the name of a file, and of nodes
+
+class Probabilities(NamedTuple):
+    """The probabilities of failures in one column."""
+
+    links: Any  # a number, or the name of a file with each link's rate
+    nodes: float
+
+
 Grid: TypeAlias = dict[str, dict[Probabilities, list["Report"]]]  # each cell has one report per seed
 Read: TypeAlias = Callable[[Any], Any]  # returns a metric of a report
 
@@ -38,7 +45,10 @@ class FailuresResult(ComparisonResult):
         grid = _grid(self.table)
         reports = [row.report for row in self.table.compared if row.report is not None]
         on_network = reports[0].prediction is not None
-        out.answer(_answer(grid, _seconds, "seconds") if on_network else _answer(grid, _rounds, "rounds"))
+        if on_network:
+            out.answer(_answer(grid, _seconds, "seconds"))
+        else:
+            out.answer(_answer(grid, _rounds, "rounds"))
         _show(ROUNDS, grid, _rounds_shown, peers=True)
         if any(report.failures and report.failures.margin for report in reports):
             out.text("Values with ± are extrapolated, or simulated with about 95% confidence.")
@@ -60,16 +70,25 @@ def _grid(table: Comparison) -> Grid:
     for name, row in zip(names, table.compared, strict=True):
         if row.report is None or row.report.failures is None:
             continue
-        if own := row.cells.get("conditions"):
-            name += f" (further failures: {own})"
-        probabilities = row.cells.get("link_failures", 0), row.cells.get("node_failures", 0)
+        conditions = row.cells.get("conditions")
+        if conditions:
+            name += f" (further failures: {conditions})"
+        probabilities = Probabilities(row.cells.get("link_failures", 0), row.cells.get("node_failures", 0))
         grid.setdefault(name, {}).setdefault(probabilities, []).append(row.report)
     return grid
 
 
+def _failure_severity(probabilities: Probabilities) -> tuple[float, float]:
+    """Order columns by the failures of links, and then of nodes. A file of rates comes after all numbers."""
+    if isinstance(probabilities.links, str):
+        return 1, probabilities.nodes
+    return probabilities
+
+
 def _answer(grid: Grid, read: Read, unit: str) -> str:
     """Name the fastest schedule at the links' own rates or else the highest probabilities, and the largest size."""
-    worst = max(next(iter(grid.values())), key=lambda each: (1, each[1]) if isinstance(each[0], str) else each)
+    columns = list(next(iter(grid.values())))
+    worst = max(columns, key=_failure_severity)
     nodes = max(row[worst][0].nodes for row in grid.values())
     costs = {name: _cell(row[worst], read) for name, row in grid.items() if row[worst][0].nodes == nodes}
     when = f"If {_words(*worst)} fail"
@@ -81,24 +100,38 @@ def _answer(grid: Grid, read: Read, unit: str) -> str:
     names = [name for name, cost in costs.items() if cost == least]
     if len(costs) == 1:
         return f"{when}, {names[0]} needs {show(least)} {unit}."
-    return f"{when}, {listed(names, most=3)} {'need' if names[1:] else 'needs'} the fewest {unit}: {show(least)}."
+    verb = "need" if len(names) > 1 else "needs"
+    return f"{when}, {listed(names, most=3)} {verb} the fewest {unit}: {show(least)}."
 
 
 def _words(links: float | str, nodes: float) -> str:
     if not isinstance(links, str):
         return failure_words(links, nodes)
-    return f"links as in {Path(links).name}" + (f" and {failure_words(0, nodes)}" if nodes else "")
+    text = f"links as in {Path(links).name}"
+    if nodes:
+        text += f" and {failure_words(0, nodes)}"
+    return text
 
 
 def _show(title: str, grid: Grid, read: Read, *, peers: bool = False) -> None:
     columns = list(next(iter(grid.values())))
-    headings = [_words(*each).replace(" of the", "") if any(each) else "no failures" for each in columns]
+    headings = ["schedule"]
+    if peers:
+        headings.append("peers")
+    for probabilities in columns:
+        if any(probabilities):
+            headings.append(_words(*probabilities).replace(" of the", ""))
+        else:
+            headings.append("no failures")
     rows = []
     for name, row in grid.items():
-        degree = [max(report.out_degree.max for report in row[columns[0]])] if peers else []
-        rows.append([name, *degree, *(_cell(row[each], read) for each in columns)])
+        cells: list[Any] = [name]
+        if peers:
+            cells.append(max(report.out_degree.max for report in row[columns[0]]))
+        cells += [_cell(row[probabilities], read) for probabilities in columns]
+        rows.append(cells)
     out.text(f"\n{title}")
-    out.table(["schedule", *(["peers"] if peers else []), *headings], rows)
+    out.table(headings, rows)
 
 
 def _cell(reports: list[Report], read: Read) -> Any:
@@ -106,13 +139,20 @@ def _cell(reports: list[Report], read: Read) -> Any:
     values = list(map(read, reports))
     if len(set(values)) == 1:
         return values[0]
-    return fmean(values) if all(map(is_number, values)) else ", ".join(dict.fromkeys(map(show, values)))
+    if all(map(is_number, values)):
+        return fmean(values)
+    return ", ".join(dict.fromkeys(map(show, values)))
 
 
 def _rounds_shown(report: Any) -> Any:
     failures = report.failures
-    return failures.rounds_text if failures.margin or failures.rounds is None else failures.rounds
+    if failures.margin or failures.rounds is None:
+        return failures.rounds_text
+    return failures.rounds
 
 
 def _drift(report: Any) -> Any:
-    return report.failures.drift and float(f"{report.failures.drift:.2g}")
+    drift = report.failures.drift
+    if not drift:
+        return drift
+    return float(f"{drift:.2g}")

@@ -24,7 +24,10 @@ class ComparisonResult(TableResult):
 
     def print_json(self) -> None:
         """Print the selected columns, or else the whole report of each row."""
-        out.json(self.table.rows if self.table.selected else [row.to_dict() for row in self.table.compared], indent=2)
+        if self.table.selected:
+            out.json(self.table.rows, indent=2)
+        else:
+            out.json([row.to_dict() for row in self.table.compared], indent=2)
 
     def print_csv(self) -> None:
         """Print one row per schedule and seed."""
@@ -62,8 +65,12 @@ class ComparisonResult(TableResult):
     def _note_rows(self) -> None:
         from topokit.analysis.fields import notes_so_far
 
+        if self.swept:
+            return
         for row in self.table.compared:
-            for note in () if self.swept or row.report is None else notes_so_far(row.report):
+            if row.report is None:
+                continue
+            for note in notes_so_far(row.report):
                 if f"{row.name}: {note}" not in self.table.left_out:
                     out.note(f"{row.name}: {note}")
 
@@ -72,7 +79,8 @@ def _show_all_columns(table: Comparison) -> None:
     from topokit.analysis.report import THEORY_COLUMNS
 
     theory = tuple(column for column in table.columns if column.key in THEORY_COLUMNS)
-    out.table(*replace(table, columns=tuple(column for column in table.columns if column not in theory)).table())
+    others = tuple(column for column in table.columns if column not in theory)
+    out.table(*replace(table, columns=others).table())
     if theory:
         out.text("\nTheory:")
         out.table(*replace(table, columns=(table.columns[0], *theory)).table())
@@ -82,7 +90,9 @@ def _show_main_columns(table: Comparison) -> None:
     from topokit.analysis.table import SHORT_HEADINGS
     from topokit.skew.memories import with_memory
 
-    hidden = {"worst_case_rounds"} if table.goal == "agreement" else set()
+    hidden = set()
+    if table.goal == "agreement":
+        hidden.add("worst_case_rounds")
     if any(column.key == "seconds_to_shrink" for column in table.columns):  # 80 characters have no room for all
         hidden.add("gap_per_round" if table.goal == "training" else "steady_distance")
     names = SHORT_HEADINGS | {"steady_distance": with_memory("distance", table.memory, table.rounds_per_step)}
@@ -90,10 +100,14 @@ def _show_main_columns(table: Comparison) -> None:
     if is_per_step:
         hidden = set(names) - {"name", "steady_distance", "max_degree", "conditions"}
         names |= {"messages_per_step": "messages/step", "seconds_per_step": "s/step"}
-    headings = {key: heading for key, heading in names.items() if key not in hidden}
-    main = [replace(c, heading=heading) for key, heading in headings.items() for c in table.columns if c.key == key]
+    main = []
+    for key, heading in names.items():
+        if key not in hidden:
+            main += [replace(column, heading=heading) for column in table.columns if column.key == key]
     out.table(*replace(table, columns=tuple(main)).table())
-    out.text("" if is_per_step else f"\n{COSTS}")
+    out.text()
+    if not is_per_step:
+        out.text(COSTS)
     if any(column.key == "steady_distance" for column in main):
         out.text(DISTANCE)
     out.text(f"See {len(table.columns) - len(main)} more columns with --all.")

@@ -179,7 +179,10 @@ def _write_or_advise(found: Answer, options: DesignOptions) -> None:
     """Write the schedule, or say how to save it. On a terminal, it was already written before the answer."""
     schedule, ranking, form = found.schedule, found.ranking, options.form
     if form.on_terminal:
-        out.note("\nSee the mixing matrix with --all." if form.is_brief and has_small_matrix(schedule) else "")
+        if form.is_brief and has_small_matrix(schedule):
+            out.note("\nSee the mixing matrix with --all.")
+        else:
+            out.note("")
         if form.out is None:
             out.advise("Save it", f"{out.command} -o schedule.json")
         else:
@@ -193,8 +196,12 @@ def _write_or_advise(found: Answer, options: DesignOptions) -> None:
 
 
 def _save_race(ranking: TrainingRecommendation, request: Request, file: str) -> None:
-    folder, names = race_folder(file), save_race(ranking, request, file)
-    out.note(f"wrote {folder}/" if out.terminal else f"wrote {folder}/: {', '.join(names)}")
+    folder = race_folder(file)
+    names = save_race(ranking, request, file)
+    if out.terminal:
+        out.note(f"wrote {folder}/")
+    else:
+        out.note(f"wrote {folder}/: {', '.join(names)}")
     out.advise("Race it; add your own --model and --data", command_line("train", folder / RACE))
 
 
@@ -223,8 +230,11 @@ def _note_best_gossip(ranking: Recommendation, options: DesignOptions) -> None:
     if gossip is not None and ranking.on_links:
         out.note("for a gossip schedule on these links, pass --fewest rounds or --fewest messages")
     elif gossip is not None:
-        # With --place, the ranking omits trees, and no longer depends on the order of the hosts.
-        command = f"{_without_output()} --place -o gossip.json" if options.network.links else _command(gossip, options)
+        if options.network.links:
+            # With --place, the ranking omits trees, and no longer depends on the order of the hosts.
+            command = f"{_without_output()} --place -o gossip.json"
+        else:
+            command = _command(gossip, options)
         out.advise("for the best gossip schedule, run", command)
 
 
@@ -237,8 +247,12 @@ def _advise_placing(schedule: Schedule, options: DesignOptions) -> None:
 def _without_output() -> str:
     """Return the running command without its output file."""
     words = shlex.split(out.command)
-    kept = [word for before, word in pairwise(["", *words]) if not {before, word} & {"-o", "--out"}]
-    return shlex.join(kept)
+    output_flags = ("-o", "--out")
+    remaining = []
+    for previous, word in pairwise(["", *words]):
+        if previous not in output_flags and word not in output_flags:
+            remaining.append(word)
+    return shlex.join(remaining)
 
 
 def _command(best: Candidate, options: DesignOptions) -> str:
@@ -246,15 +260,11 @@ def _command(best: Candidate, options: DesignOptions) -> str:
     from topokit.page.command import design_command
 
     assert best.schedule is not None
-    if (
-        best.schedule.trees is not None
-        or options.place
-        or options.keep
-        or options.network.avoid
-        or options.label_counts
-    ):
-        return f"{out.command} -o {best.schedule.name}.json"
-    if (command := design_command(best.schedule)) is not None:
-        return command
     file = f"{best.schedule.name}.json"
+    needs_same_options = options.place or options.keep or options.network.avoid or options.label_counts
+    if best.schedule.trees is not None or needs_same_options:
+        return f"{out.command} -o {file}"
+    command = design_command(best.schedule)
+    if command is not None:
+        return command
     return command_line("design", learn=True, nodes=best.schedule.nodes, **best.parameters, o=file)

@@ -29,7 +29,7 @@ def conditions_of(schedule: Schedule, request: Request, options: DesignOptions) 
 
 
 def lacks_failures(schedule: Schedule, request: Request) -> bool:
-    """Return whether the request has failures that the schedule does not hold, as the winner of a ranking does not."""
+    """Return whether the request has failures, but the schedule has none. The winner of a ranking never has any."""
     return any(request.failures) and schedule.kind != "failures"
 
 
@@ -37,4 +37,6 @@ def digits_lack(request: Request) -> str:
     """Return what the default dataset has too few of for this request, or an empty string."""
     if request.label_counts is not None and request.label_counts.counts.shape[1] > DIGIT_CLASSES:
         return "classes"
-    return "samples" if request.nodes > DIGIT_SAMPLES else ""
+    if request.nodes > DIGIT_SAMPLES:
+        return "samples"
+    return ""

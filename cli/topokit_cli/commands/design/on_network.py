@@ -28,13 +28,19 @@ class NetworkResult(TrainingResult):
     def _summary(self) -> dict[str, Any]:
         ranking = self.ranking
         file = self._plan_file
-        plan = ranking.plan and ranking.plan.to_dict(file) | {"command": ranking.plan.command(file, **self.conditions)}
+        plan = None
+        if ranking.plan is not None:
+            plan = ranking.plan.to_dict(file) | {
+                "command": ranking.plan.command(file, **self.conditions),
+                "speedup": ranking.plan_speedup,
+                "advised": ranking.advises_plan,
+            }
         return {
             "front": [candidate.label for candidate in ranking.front],
             "memory": ranking.memory,
             "distance_cost": ranking.distance_cost,
             "corrected_cost": ranking.corrected_cost,
-            "plan": plan and plan | {"speedup": ranking.plan_speedup, "advised": ranking.advises_plan},
+            "plan": plan,
         }
 
     @property
@@ -43,17 +49,22 @@ class NetworkResult(TrainingResult):
 
     def _verdict(self) -> str:
         sentence = self.ranking.sentence() + self._per_step
-        return sentence[0].upper() + sentence[1:] if self.ranking.advises_plan else sentence
+        if self.ranking.advises_plan:  # otherwise, it starts with the name of a topology
+            return sentence[0].upper() + sentence[1:]
+        return sentence
 
     @property
     def _instead(self) -> str:
-        return " instead, which is the schedule that -o saves" if self.ranking.advises_plan else ""
+        if self.ranking.advises_plan:
+            return " instead, which is the schedule that -o saves"
+        return ""
 
     def _print_faster_way(self) -> None:
         plan = self.ranking.plan
         if plan is not None and self.ranking.advises_plan:
             out.code(f"  {plan.command(self._plan_file, **self.conditions)}")
-            if mixer := plan.in_a_loop(self._plan_file):
+            mixer = plan.in_a_loop(self._plan_file)
+            if mixer:
                 out.code(f"  mixer = {mixer}")
             if self.file in (None, "-"):
                 out.text(f"Pass -o {self._file} to write that file.")

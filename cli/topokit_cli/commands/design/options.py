@@ -201,15 +201,22 @@ class DesignOptions:
         if not name.parameters and (self.max_degree or self.edges or self.period or self.graph):
             return replace(search, topology=None)
         if self.max_degree or self.edges:
-            refuse("--max-degree" if self.max_degree else "--edges", f"{text} already has a limit: pass only one")
+            limit_flag = "--max-degree" if self.max_degree else "--edges"
+            refuse(limit_flag, f"{text} already has a limit: pass only one")
         edges = name.parameters.get("edges")
         return replace(search, max_degree=degree_limit(name.parameters.get("degree"), edges), edges=edges)
 
     @property
     def links(self) -> LinkOptions:
         """The options for the input. Here, --undirected is also a limit, which needs no graph."""
-        directed = True if self.directed else False if self.undirected and self.graph else None
-        return replace(LinkOptions(*(getattr(self, field.name) for field in fields(LinkOptions))), directed=directed)
+        directed = None
+        if self.directed:
+            directed = True
+        elif self.undirected and self.graph:
+            directed = False
+        values = {field.name: getattr(self, field.name) for field in fields(LinkOptions)}
+        values["directed"] = directed
+        return LinkOptions(**values)
 
     @property
     def plans(self) -> bool:

@@ -6,10 +6,11 @@ import csv
 import errno
 import io
 import json
+import math
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from topokit.errors import InputError
 from topokit.text.files import write_text
@@ -22,7 +23,8 @@ if TYPE_CHECKING:
     from topokit.request.training import TrainingRecommendation
     from topokit.schedule import Schedule
 
-RACE, PLAN = "race.toml", "plan.json"
+RACE = "race.toml"
+PLAN = "plan.json"
 EXACT_ROUNDS = "exact-mean.json"
 FILES = "# `topokit design` replaces this file and these: "
 ADVICE = """\
@@ -33,15 +35,30 @@ ADVICE = """\
 # To try quasi-global momentum, replace correct-drift = true with momentum-mixing = "quasi-global".
 """
 # These suit the default model and dataset. Without exact_eval, a plotted estimate could cross the target too early.
-TO_THE_END = {"lr": [0.1, 0.2, 0.4, 0.8], "lr_schedule": "cosine", "steps": 60, "eval_every": 10}
-TO_THE_END |= {"warmup": 6}  # without it, the loss of some methods spikes at their best rate, so a worse one is chosen
-TO_THE_END |= {"metric": "node_loss_mean", "against": "bytes"}
+TO_THE_END = {
+    "lr": [0.1, 0.2, 0.4, 0.8],
+    "lr_schedule": "cosine",
+    "steps": 60,
+    "eval_every": 10,
+    "warmup": 6,  # without it, the loss of some methods spikes at their best rate, so a worse one is chosen
+    "metric": "node_loss_mean",
+    "against": "bytes",
+}
 TO_A_TARGET = {"lr": [0.01, 0.03, 0.1, 0.3], "steps": 600, "target_loss": 0.4, "exact_eval": True}
 DIFFERENT_LABELS = {"partition": "dirichlet"}  # a design for training without label counts assumes that they differ
 ROWS = 6  # without the exact mean, which takes no rival's place
 EVERY = 10  # steps between two evaluations of a race to a target
 
 Settings = dict[str, Any]
+
+
+class RaceEntry(NamedTuple):
+    """A row of the race that has a schedule file of its own."""
+
+    label: str
+    file_name: str
+    schedule: Schedule
+    settings: Settings
 
 
 def race_folder(file: str) -> Path:
@@ -51,7 +68,9 @@ def race_folder(file: str) -> Path:
 
 def plan_label(plan: Plan) -> str:
     """Return a plan's name in the ranking and in the race."""
-    return "all-reduce" if plan.algorithm == "allreduce" else f"{plan.algorithm} every={plan.method.local_steps}"
+    if plan.algorithm == "allreduce":
+        return "all-reduce"
+    return f"{plan.algorithm} every={plan.method.local_steps}"
 
 
 def save_race(ranking: TrainingRecommendation, request: Request, file: str) -> list[str]:
@@ -62,23 +81,24 @@ def save_race(ranking: TrainingRecommendation, request: Request, file: str) -> l
         _remove_last_race(folder)
     except OSError as error:
         raise InputError(f"{file} was saved, but not its race in {folder}: {error.strerror}") from None
-    winner, limit = ranking.candidates[0], _limit(request, Path(file).name)
-    methods, written = {winner.label: {"schedule": Path(file).name, **winner.settings}}, []
-    others = [*_rivals(ranking, ROWS - 1 - len(limit)), *_exact_mean(ranking)]
-    for label, name, schedule, settings in others:
-        written.append(name)
-        schedule.save(folder / name)
-        methods[label] = {"schedule": f"{folder.name}/{name}", **settings}
-    methods |= limit
+    winner = ranking.candidates[0]
+    all_reduce = _limit(request, Path(file).name)
+    methods = {winner.label: {"schedule": Path(file).name, **winner.settings}}
+    written = []
+    max_rivals = ROWS - 1 - len(all_reduce)
+    for entry in [*_rivals(ranking, max_rivals), *_exact_mean(ranking)]:
+        written.append(entry.file_name)
+        entry.schedule.save(folder / entry.file_name)
+        methods[entry.label] = {"schedule": f"{folder.name}/{entry.file_name}", **entry.settings}
+    methods |= all_reduce
     inputs = {key: path.name for key, path in _save_inputs(request, folder)}
     written += inputs.values()
-    shared = {
-        "race": folder.name,
-        "momentum": 0.9,
-        **_course(request),
-        **({} if "label_counts" in inputs else DIFFERENT_LABELS),
-    }
-    shared |= {key: f"{folder.name}/{name}" for key, name in (*inputs.items(), ("plot", "race.pdf"))}
+    shared = {"race": folder.name, "momentum": 0.9, **_course(request)}
+    if "label_counts" not in inputs:
+        shared |= DIFFERENT_LABELS
+    for key, name in inputs.items():
+        shared[key] = f"{folder.name}/{name}"
+    shared["plot"] = f"{folder.name}/race.pdf"
     write_text(folder / RACE, f"{FILES}{json.dumps(written)}\n{ADVICE}{settings_text(shared, methods)}")
     return [RACE, *written]
 
@@ -97,26 +117,33 @@ def _remove_last_race(folder: Path) -> None:
             path.unlink()
 
 
-def _rivals(ranking: TrainingRecommendation, rows: int) -> Iterator[tuple[str, str, Schedule, Settings]]:
-    """Yield the label, the file's name, the schedule and the settings of at most `rows` finalists and plans."""
+def _rivals(ranking: TrainingRecommendation, rows: int) -> Iterator[RaceEntry]:
+    """Yield at most `rows` entries: the finalists other than the winner, and the ranking's plan if it has one."""
     _, *others = ranking.finalists
     plan = getattr(ranking, "plan", None)
     # The two sparsest baselines always race. The other finalists fill the remaining rows in their order.
-    usual = [c.label for c in sorted(ranking.baselines, key=lambda c: c.messages_per_round or 0)[:2]]
-    chosen = sorted((c.label for c in others), key=lambda label: label not in usual)[: rows - (plan is not None)]
-    for rival in (c for c in others if c.label in chosen):
+    baselines = sorted(ranking.baselines, key=lambda candidate: candidate.messages_per_round or 0)
+    sparsest = [candidate.label for candidate in baselines[:2]]
+    labels = sorted((candidate.label for candidate in others), key=lambda label: label not in sparsest)
+    if plan is not None:
+        rows -= 1
+    for rival in others:
+        if rival.label not in labels[:rows]:
+            continue
         assert rival.schedule is not None
         name = re.sub(r"[^\w.-]+", "-", re.sub(r" [a-z]+=", "-", rival.label))
-        yield rival.label, f"{name}.json", rival.schedule, dict(rival.settings)
+        yield RaceEntry(rival.label, f"{name}.json", rival.schedule, dict(rival.settings))
     if plan is not None:
         schedule = plan.schedule.recording(rival=len(others) + 1)
         # Between two averagings, the nodes' own models are worse than after one.
-        every = {"eval_every": plan.method.local_steps * -(-EVERY // plan.method.local_steps)}
-        yield plan_label(plan), PLAN, schedule, {"algorithm": plan.algorithm, **plan.options, **every}
+        local_steps = plan.method.local_steps
+        eval_every = local_steps * math.ceil(EVERY / local_steps)
+        settings = {"algorithm": plan.algorithm, **plan.options, "eval_every": eval_every}
+        yield RaceEntry(plan_label(plan), PLAN, schedule, settings)
 
 
-def _exact_mean(ranking: TrainingRecommendation) -> Iterator[tuple[str, str, Schedule, Settings]]:
-    """Yield the row of the exact mean as `_rivals` does, if the links have one that fits into a step."""
+def _exact_mean(ranking: TrainingRecommendation) -> Iterator[RaceEntry]:
+    """Yield the entry of the exact mean, if the links have one that fits into a step."""
     from topokit.kinds.steps import MOST_ROUNDS_PER_STEP
 
     exact = ranking.exact_mean
@@ -128,24 +155,27 @@ def _exact_mean(ranking: TrainingRecommendation) -> Iterator[tuple[str, str, Sch
     if ranking.candidates[0].settings.get("correct_drift") and "message_dtype" not in settings:
         settings["correct_drift"] = True
     schedule = exact.schedule.recording(rival=len(ranking.finalists) + 1)  # the number after the plan's
-    yield EXACT_MEAN, EXACT_ROUNDS, schedule, settings
+    yield RaceEntry(EXACT_MEAN, EXACT_ROUNDS, schedule, settings)
 
 
 def _limit(request: Request, file: str) -> dict[str, Settings]:
     """Return the all-reduce, which has no failures. Its seconds need a network that links all nodes."""
     if request.network is not None and request.network.linked.sum() < request.nodes * (request.nodes - 1):
         return {}
-    reliable = {"link_failures": 0, "node_failures": 0} if any(request.failures) else {}
-    return {
-        "all-reduce" + " without failures" * bool(reliable): {"schedule": file, "algorithm": "allreduce", **reliable}
-    }
+    settings: Settings = {"schedule": file, "algorithm": "allreduce"}
+    if any(request.failures):
+        return {"all-reduce without failures": settings | {"link_failures": 0, "node_failures": 0}}
+    return {"all-reduce": settings}
 
 
 def _course(request: Request) -> Settings:
     """Return the length of the race, and the conditions that need no file."""
-    links, nodes = request.failures
-    rates = {"link_failures": links if isinstance(links, float | int) else 0, "node_failures": nodes}
-    failures = {name: rate for name, rate in rates.items() if rate}
+    link_failures, node_failures = request.failures
+    failures = {}
+    if isinstance(link_failures, float | int) and link_failures:  # a table of rates is saved as a file instead
+        failures["link_failures"] = link_failures
+    if node_failures:
+        failures["node_failures"] = node_failures
     if request.network is None:
         return TO_THE_END | failures
     timing = {"model_size": str(request.message_bytes), "step_time": str(request.step_seconds)}
@@ -155,14 +185,13 @@ def _course(request: Request) -> Settings:
 def _save_inputs(request: Request, folder: Path) -> Iterator[tuple[str, Path]]:
     """Save the labels, the loss rates and the network as the request has read them, and yield each with its key."""
     names = request.names or range(request.nodes)
-    if (counts := request.label_counts) is not None:
+    counts = request.label_counts
+    if counts is not None:
         # `topokit train` scales proportions to a dataset of any size.
         shares = (counts.counts / counts.counts.sum(axis=1, keepdims=True) / counts.nodes).tolist()
         rows = ([name, *row] for name, row in zip(names, shares, strict=True))
-        yield (
-            "label_counts",
-            _saved(folder / "shares.csv", ["node", *(counts.classes or range(len(shares[0])))], rows),
-        )
+        classes = counts.classes or range(len(shares[0]))
+        yield "label_counts", _saved(folder / "shares.csv", ["node", *classes], rows)
     if not isinstance(request.link_failures, float | int):
         links = zip(*request.link_failures.content().values(), strict=True)
         rows = ([names[source], names[target], loss] for source, target, loss in links)

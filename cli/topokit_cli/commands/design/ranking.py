@@ -73,7 +73,8 @@ class RankingResult(Result):
 
     def _note_scope(self) -> None:
         if self.options.form.out is None:
-            out.note(f"{AVERAGING_ONLY if self.options.network.given else EQUAL_LINKS}, run `topokit plan`")
+            scope = AVERAGING_ONLY if self.options.network.given else EQUAL_LINKS
+            out.note(f"{scope}, run `topokit plan`")
 
 
 def heading(ranking: Recommendation, purpose: str) -> str:
@@ -81,7 +82,10 @@ def heading(ranking: Recommendation, purpose: str) -> str:
     scope = f"{purpose} {ranking.nodes} nodes"
     if len(ranking.candidates) == 1:
         return f"Your choice {scope}{ranking.condition}"
-    return f"Best {scope}{ranking.condition or (' with these links' if ranking.on_links else '')}"
+    condition = ranking.condition
+    if not condition and ranking.on_links:
+        condition = " with these links"
+    return f"Best {scope}{condition}"
 
 
 def reference_of(ranking: Recommendation) -> dict[str, Any] | None:
@@ -131,7 +135,6 @@ def _explain_table(ranking: Recommendation, shown: list[Candidate], hidden: int)
 
 
 def _pace(best: Candidate) -> str:
-
     if best.is_bound:
         return f"needs at most {best.rounds} rounds to reduce the consensus error 1000-fold"
     time = "" if best.seconds is None else f" ({best.seconds:.4g} s)"
@@ -144,11 +147,14 @@ def _row(candidate: Candidate) -> dict[str, object]:
     costs = {"peers": candidate.max_degree, "rounds": candidate.rounds, "messages": candidate.score}
     if candidate.seconds is not None:
         costs["seconds"] = candidate.seconds
-    if (failures := candidate.failures) is not None:
+    failures = candidate.failures
+    if failures is not None:
         rounds = failures.rounds_text if failures.margin else failures.rounds
         return {"topology": candidate.label, **costs, "rounds": rounds, "drift": failures.drift}
     # A schedule that was checked has a contraction. It claims nothing if it is exact only up to rounding.
-    exact = "numerical" if candidate.exact is None and candidate.contraction is not None else bool(candidate.exact)
+    exact: bool | str = bool(candidate.exact)
+    if candidate.exact is None and candidate.contraction is not None:
+        exact = "numerical"
     return {"topology": candidate.label, "spectral gap": _gap(candidate), **costs, "exact": exact}
 
 
@@ -156,4 +162,6 @@ def _gap(candidate: Candidate) -> float | None:
     if not candidate.ranked:
         return None
     out.status(f"computing the spectral gap of {candidate.label}")
-    return 1.0 if candidate.exact else gap_of(candidate.schedule)
+    if candidate.exact:
+        return 1.0
+    return gap_of(candidate.schedule)

@@ -60,8 +60,10 @@ def check_plan_or_design(options: DesignOptions) -> None:
     """Refuse the options of `topokit plan` without --step-time, and the others with it."""
     shared = {field.name for field in fields(PlanOptions)}
     # A plan reads only a links file, and its goal has always been accepted as "agreement".
-    shared |= {"header"} if header_for("links", options.header) else set()
-    shared |= {"goal"} if options.goal == "agreement" else set()
+    if header_for("links", options.header):
+        shared.add("header")
+    if options.goal == "agreement":
+        shared.add("goal")
     own = [name for name in _passed(options) if name not in shared]
     task = [name for name in _passed(options.task) if name != "step_time"]
     caller = CommandLine(options)
@@ -74,10 +76,12 @@ def check_plan_or_design(options: DesignOptions) -> None:
 
 def _passed(options: DesignOptions | TaskOptions) -> list[str]:
     """Return the options whose values differ from their defaults. Groups of options have no default."""
-    declared: dict[str, Any] = {field.name: field.default for field in fields(options)}
-    return [
-        name for name, each in declared.items() if hasattr(each, "default") and getattr(options, name) != each.default
-    ]
+    names = []
+    for field in fields(options):
+        declaration: Any = field.default  # Typer's description of the option
+        if hasattr(declaration, "default") and getattr(options, field.name) != declaration.default:
+            names.append(field.name)
+    return names
 
 
 def read_request(options: DesignOptions) -> Request:
@@ -92,13 +96,19 @@ def read_request(options: DesignOptions) -> Request:
     if options.nodes is not None and options.graph is None:
         Request(options.nodes, **given)  # refuses too many nodes, before a network of that size is built
     facts, inputs = _read_files(options)
-    nodes = facts.names.nodes if facts else options.nodes
+    nodes = options.nodes
+    removed: Sequence[int | str] = ()
+    if facts:
+        nodes = facts.names.nodes
+        removed = facts.names.removed
     if nodes is None and inputs.label_counts is not None and not options.network.avoid:
         nodes = inputs.label_counts.nodes
-    given |= _network(options, nodes, facts.names.removed if facts else ())
+    given |= _network(options, nodes, removed)
     if nodes is None and given["network"] is None:
         refuse("--nodes' / '-n", "pass the number of nodes, or --graph FILE")
-    keep = None if options.keep is None else read_schedule(options.keep)
+    keep = None
+    if options.keep is not None:
+        keep = read_schedule(options.keep)
     return Request.from_facts(facts, nodes, inputs, keep=keep, caller=CommandLine(options), **given)
 
 
@@ -114,14 +124,18 @@ def _read_files(options: DesignOptions) -> tuple[Facts | None, Inputs]:
     try:
         inputs = options.links.read(options.label_counts)
     except InputError as error:
-        raise InputError("\n".join(dict.fromkeys([*_faults_of_graph(options), str(error)]))) from None
-    graphs = [] if options.graph is None else [read_links(options.graph, inputs, options.nodes)]
-    inputs.require_use(graphs)
-    return read_facts(graphs[0], inputs) if graphs else None, inputs
+        messages = dict.fromkeys([*_faults_of_graph(options), str(error)])
+        raise InputError("\n".join(messages)) from None
+    if options.graph is None:
+        inputs.require_use([])
+        return None, inputs
+    graph = read_links(options.graph, inputs, options.nodes)
+    inputs.require_use([graph])
+    return read_facts(graph, inputs), inputs
 
 
 def _faults_of_graph(options: DesignOptions) -> list[str]:
-    """Return why the graph is refused too, which saves the user a try."""
+    """Return the error in the graph's file, if it has one too, so that the user can fix both files at once."""
     headers = [header for header in options.header if header_for("edges", [header])]
     try:
         if options.graph is not None:
@@ -132,10 +146,17 @@ def _faults_of_graph(options: DesignOptions) -> list[str]:
 
 
 def _network(options: DesignOptions, nodes: int | None, removed: Sequence[int | str]) -> dict[str, Any]:
-    described, per_host = options.network, None
+    described = options.network
+    per_host = None
     if options.learn and described.given is None:
         # Without a network, a search uses --nodes-per-host to limit the edges between hosts.
-        described, per_host = replace(described, nodes_per_host=None), described.nodes_per_host
+        per_host = described.nodes_per_host
+        described = replace(described, nodes_per_host=None)
     network = described.read(nodes, removed)
-    hosts = None if described.links is None else described.load_links() if described.avoid else network
+    if described.links is None:
+        hosts = None
+    elif described.avoid:
+        hosts = described.load_links()
+    else:
+        hosts = network
     return {"network": network, "message_bytes": described.model_size, "all_hosts": hosts, "nodes_per_host": per_host}

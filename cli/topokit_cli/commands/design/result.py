@@ -38,36 +38,52 @@ class ScheduleResult(Result):
 
     def print_answer(self, everything: bool) -> None:
         """Print how well the schedule mixes, what it consists of, and how it was found."""
-        from topokit.request.ranking import DRAWN, most_peers
-
         schedule = self.schedule
         out.status("computing the spectral gap")
         self._print_warning()
         out.answer(f"{self._condition}{self._sentence()}.\n")
-        when = f"in each of the first {DRAWN} rounds" if schedule.period is None else "and round"
-        labels = schedule.labels or ()
-        facts = {
-            "peers": None if schedule.kind == "teleport" else f"at most {most_peers(schedule)} per node {when}",
-            "period": "none, the rounds are random" if schedule.period is None else count(schedule.period, "round"),
-            "weights": schedule.origin.weights,
-            "mixing": None if schedule.mixing == "doubly-stochastic" else schedule.mixing,
-            "copies": f"{schedule.copies} per node" if schedule.copies > 1 else None,
-            **(dict(topokit.analyze(schedule).lines()) if everything else {}),
-            **_details(schedule),
-            "node numbers": numbered(labels) if any(str(k) != str(name) for k, name in enumerate(labels)) else None,
-        }
-        out.facts((label, text) for label, text in facts.items() if text)
+        out.facts((label, text) for label, text in self._facts_by_label(everything).items() if text)
         note_negative_weights([(schedule.name, schedule)])
         if everything:
             show_matrix(schedule)
 
+    def _facts_by_label(self, everything: bool) -> dict[str, str | None]:
+        """Return the lines below the answer. Those without a text keep their place, in case the analysis has one."""
+        from topokit.request.ranking import DRAWN, most_peers
+
+        schedule = self.schedule
+        facts: dict[str, str | None] = dict.fromkeys(("peers", "period", "weights", "mixing", "copies"))
+        if schedule.period is None:
+            facts["period"] = "none, the rounds are random"
+            when = f"in each of the first {DRAWN} rounds"
+        else:
+            facts["period"] = count(schedule.period, "round")
+            when = "and round"
+        if schedule.kind != "teleport":
+            facts["peers"] = f"at most {most_peers(schedule)} per node {when}"
+        facts["weights"] = schedule.origin.weights
+        if schedule.mixing != "doubly-stochastic":
+            facts["mixing"] = schedule.mixing
+        if schedule.copies > 1:
+            facts["copies"] = f"{schedule.copies} per node"
+        if everything:
+            facts.update(topokit.analyze(schedule).lines())
+        facts.update(_details(schedule))
+        labels = schedule.labels or ()
+        if any(str(node) != str(name) for node, name in enumerate(labels)):
+            facts["node numbers"] = numbered(labels)
+        return facts
+
     def _print_warning(self) -> None:
-        if warning := self.schedule.origin.warning:
+        warning = self.schedule.origin.warning
+        if warning:
             out.answer(f"Warning: {warning}.")
 
     @property
     def _condition(self) -> str:
-        return "On reliable links, " if self.schedule.origin.loss_rates and self.schedule.kind != "failures" else ""
+        if self.schedule.origin.loss_rates and self.schedule.kind != "failures":
+            return "On reliable links, "
+        return ""
 
     def _sentence(self) -> str:
         schedule = self.schedule
@@ -107,7 +123,8 @@ def _details(schedule: Schedule) -> dict[str, str]:
 
     details = {}
     if schedule.trees is not None and schedule.origin.is_packed:
-        seconds, bound = schedule.origin.tree_seconds, schedule.origin.tree_bound
+        seconds = schedule.origin.tree_seconds
+        bound = schedule.origin.tree_bound
         details["predicted"] = f"{seconds:.4g} s; the lower bound for any trees on this network is {bound:.4g} s"
     proof = check_optimality(schedule)
     told = schedule.origin.optimality.summary if proof is None else proof.sentence()

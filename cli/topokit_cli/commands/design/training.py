@@ -35,8 +35,10 @@ def mixer_line(file: str, settings: Mapping[str, Any]) -> str:
     def code(value: object) -> str:
         return json.dumps(value, ensure_ascii=False) if isinstance(value, str) else repr(value)
 
-    optimizer = ["optimizer=optimizer"] if settings.get("correct_drift") else []
-    arguments = ["model", code(file), *optimizer, *(f"{name}={code(value)}" for name, value in settings.items())]
+    arguments = ["model", code(file)]
+    if settings.get("correct_drift"):
+        arguments.append("optimizer=optimizer")
+    arguments += [f"{name}={code(value)}" for name, value in settings.items()]
     return f"mixer = GossipMixer({', '.join(arguments)})"
 
 
@@ -80,23 +82,32 @@ class TrainingResult(Result):
         out.answer(f"{self._verdict()}.")
         self._print_faster_way()
         out.text()
-        headings, rows = self.ranking.printed_table() if everything else self._short_table()
-        out.table(headings, rows, keys=2 if everything else 1)
+        if everything:
+            headings, rows = self.ranking.printed_table()
+            out.table(headings, rows, keys=2)
+        else:
+            headings, rows = self._short_table()
+            out.table(headings, rows)
         out.text(f"\n{self.legend}")
-        self._print_over_the_limit({row[0] for row in rows})
+        shown_labels = {row[0] for row in rows}
+        self._print_over_the_limit(shown_labels)
         self._print_advice()
         print_reference(self.ranking)
         if everything:
             show_matrix(self.schedule)
-        elif hidden := len({c.label for c in self.ranking.candidates} - {row[0] for row in rows}):
-            out.text(f"See {hidden} more with --all.")
+        else:
+            hidden_labels = {candidate.label for candidate in self.ranking.candidates} - shown_labels
+            if hidden_labels:
+                out.text(f"See {len(hidden_labels)} more with --all.")
         out.text()
         self._print_settings()
 
     @property
     def _file(self) -> str:
         """The schedule's file in the printed commands. Without one, the command suggests this name."""
-        return "schedule.json" if self.file is None or self.file == "-" else self.file
+        if self.file is None or self.file == "-":
+            return "schedule.json"
+        return self.file
 
     @property
     def _all_reduce(self) -> float:
@@ -117,22 +128,33 @@ class TrainingResult(Result):
 
         best = self.ranking.candidates[0]
         is_corrected = best.settings.get("correct_drift", False)
-        first = [] if self.file == self._file else [f"save it with -o {self._file}"]
-        todo = " and ".join([*first, "correct the drift"] if is_corrected else first)
-        out.text(f"To train with {best.label}{self._instead}{todo and ', '}{todo}:")
+        preparations = []
+        if self.file != self._file:
+            preparations.append(f"save it with -o {self._file}")
+        if is_corrected:
+            preparations.append("correct the drift")
+        introduction = f"To train with {best.label}{self._instead}"
+        if preparations:
+            introduction += f", {' and '.join(preparations)}"
+        out.text(f"{introduction}:")
         out.code(f"  {command_line('train', self._file, **best.settings, **self.conditions)}")
         out.code(f"  {mixer_line(self._file, best.settings)}")
-        if lacking := digits_lack(self.request):
+        lacking = digits_lack(self.request)
+        if lacking:
             out.text(f"Add your own --data; the built-in digits have too few {lacking}.")
         rounds = self.ranking.rounds_per_step
         if best.steady_distance and not quasi_global_instability(self.schedule.rule, "", rounds_per_step=rounds):
-            out.text(f"{QUASI_GLOBAL}{' instead' * is_corrected}.")
+            instead = " instead" if is_corrected else ""
+            out.text(f"{QUASI_GLOBAL}{instead}.")
         elif best.steady_distance == 0:
             out.text(EXACT_WITH_ADAM)
 
     def _summary(self) -> dict[str, Any]:
         ranking = self.ranking
-        by_peers = [c.to_dict() | {"equal": [other.label for other in ranking.equals(c)]} for c in ranking.by_peers]
+        by_peers = []
+        for candidate in ranking.by_peers:
+            equal_labels = [other.label for other in ranking.equals(candidate)]
+            by_peers.append(candidate.to_dict() | {"equal": equal_labels})
         return {
             "enough_peers": ranking.enough.max_degree,
             "by_peers": by_peers,
@@ -158,12 +180,14 @@ class TrainingResult(Result):
         for candidate in self.ranking.baselines:
             shown.setdefault(candidate.label, (candidate, "baseline"))
         # With one round, the messages are whole models. Reading the settings of each row would take a simulation.
-        sent = "models per step" if self._per_step else "messages"
-        rows = [
-            [c.label, role, c.models_sent if self._per_step else c.messages_per_round, c.distance_cell]
-            for c, role in shown.values()
-        ]
-        if (exact := self.ranking.exact_mean) is not None:
+        has_several_rounds = self.ranking.rounds_per_step > 1
+        sent = "models per step" if has_several_rounds else "messages"
+        rows: list[list[Any]] = []
+        for candidate, role in shown.values():
+            traffic = candidate.models_sent if has_several_rounds else candidate.messages_per_round
+            rows.append([candidate.label, role, traffic, candidate.distance_cell])
+        exact = self.ranking.exact_mean
+        if exact is not None:
             rows.append(["exact mean", "reference", exact.models_sent, 0])
         rows.append(["all-reduce", "reference", self._all_reduce, 0])
         return ["topology", "role", sent, with_memory("distance", self.ranking.memory)], rows
@@ -177,7 +201,8 @@ class TrainingResult(Result):
         limit = self.request.max_degree
         if limit is None:
             return
-        if names := [c.name for c in self.ranking.baselines if c.label in shown and (c.max_degree or 0) > limit]:
+        names = [c.name for c in self.ranking.baselines if c.label in shown and (c.max_degree or 0) > limit]
+        if names:
             out.text(f"Over the limit of {count(limit, 'peer')} per round, only for comparison: {listed(names)}.")
 
     def _print_if_cut_short(self) -> None:
@@ -188,7 +213,7 @@ class TrainingResult(Result):
         ranking = self.ranking
         best = ranking.candidates[0]
         cost = round(best.models_sent / self._all_reduce, 2)
-        if self._per_step:
+        if ranking.rounds_per_step > 1:
             out.text("An 8-bit message counts as about a quarter of a model in float32.")
         if best.score is not None:
             out.text(AS_TRAINED)
@@ -198,7 +223,8 @@ class TrainingResult(Result):
             out.text(SEVERAL_ROUNDS)
         if len(ranking.candidates) == 1:
             return
-        if equals := ranking.equals(best):
+        equals = ranking.equals(best)
+        if equals:
             out.text(f"About as good: {listed((other.label for other in equals), most=3)}.")
         if best.period == 1 and not best.symmetric and not ranking.on_links:
             out.text("The best graph is directed; for links that work both ways, pass --undirected.")

@@ -117,7 +117,8 @@ class Launch:
         with TemporaryDirectory() as scratch:
             # Ranks return their results through a folder. Without --out, it is temporary and holds no checkpoints.
             folder = config.out or Path(scratch, "run")
-            config = config if config.out else replace(config, out=folder, checkpoint_every=0)
+            if not config.out:
+                config = replace(config, out=folder, checkpoint_every=0)
             if here:
                 run_schedule(run.schedule, config, say, brief=brief)
             else:
@@ -184,7 +185,9 @@ class Curves:
         from topokit_trainer.runner.record.plots import plot_runs
 
         if self.plot is not None and table.records:
-            against = self.against or ("predicted" if table.has(PREDICTED) else "step")
+            against = self.against
+            if against is None:
+                against = "predicted" if table.has(PREDICTED) else "step"
             write_figure(plot_runs(table, self.metric, against, width=self.figure_width or 7.2), self.plot)
 
 
@@ -297,8 +300,12 @@ def train(
     given = _given_settings(context, schedules, options, vary)
     if len(schedules) == 1 and FILE not in context.meta:
         refuse_guess(schedules[0], _typed_options(context))
-    file, race = context.meta.get(FILE, {}), (context.default_map or {}).get("race")
-    runs = plan_race(file, given, race) if race else plan(methods_of(file, given), plotted=curves.plot is not None)
+    file = context.meta.get(FILE, {})
+    race = (context.default_map or {}).get("race")
+    if race:
+        runs = plan_race(file, given, race)
+    else:
+        runs = plan(methods_of(file, given), plotted=curves.plot is not None)
     if runs[0].config.search_active and (curves.plot or form.latex or timing.step_time):
         refuse("--search-active", "it only supports --plot, --latex and a network in a sweep, such as one over seeds")
     timed = partial(timing.added_to, network=_network_of(runs, timing, edges.header))
@@ -324,7 +331,8 @@ def _given_settings(
 ) -> dict[str, Any]:
     """Return the settings on the command line, which override those of a settings file."""
     given = {name: value for name, value in options.items() if _was_typed(context, name)}
-    if headers := tuple(header for header in given.pop("header", ()) if not header_for("links", [header])):
+    headers = tuple(header for header in given.pop("header", ()) if not header_for("links", [header]))
+    if headers:
         given["header"] = headers
     if "without" in given:  # a list would be a sweep
         given["without"] = tuple(given["without"])
@@ -356,8 +364,12 @@ def _typed_options(context: typer.Context) -> dict[str, Any]:
     for each in context.command.params:
         if each.name and each.param_type_name == "option" and _was_typed(context, each.name):
             value = context.params[each.name]
-            flags = each.secondary_opts if value is False else each.opts  # such as --undirected
-            typed[flags[0].lstrip("-").replace("-", "_")] = value is False or value
+            if value is False:  # the negative form of a switch, such as --undirected
+                flag_name = each.secondary_opts[0]
+                value = True
+            else:
+                flag_name = each.opts[0]
+            typed[flag_name.lstrip("-").replace("-", "_")] = value
     return typed
 
 
@@ -409,14 +421,22 @@ def _train_several(
 def _race(runs: Sequence[Run], launch: Launch, curves: Curves, form: Format, timed: Callable[[Runs], Runs]) -> None:
     from topokit_trainer.runner.record.runs import Runs
 
-    runs, quiet = check_all(runs, launch.check, out.note), QuietRuns()
+    runs = check_all(runs, launch.check, out.note)
+    quiet = QuietRuns()
     out.note(opening(runs))
-    train = quiet.train if launch.processes == 1 else partial(launch.train, brief=True, noted=set(), advice=RESUME)
+    train: Callable[[Run], Evaluations] = quiet.train
+    if launch.processes != 1:
+        train = partial(launch.train, brief=True, noted=set(), advice=RESUME)
     done, is_whole = tune_and_repeat(runs, lambda some: train_missing(some, train, quiet.announce, _report_failure))
     table = timed(Runs([record_of(run, rows) for run, rows in done.items()]))
     if done or form.json:
         form.show(RaceResult(table, _evaluations(table, done), metric=race_metric(table, curves.metric)))
-    for note in (*quiet.notes_on(table, form.everything), *(table.notes if form.everything else notes_on_rates(table))):
+    notes = quiet.notes_on(table, form.everything)
+    if form.everything:
+        notes += table.notes
+    else:
+        notes += notes_on_rates(table)
+    for note in notes:
         out.note(note)
     curves.draw(table)
     if not is_whole:
@@ -427,7 +447,11 @@ def _evaluations(table: Runs, runs: Iterable[Run]) -> list[dict[str, Any]]:
     """Return what --json prints for a sweep."""
     chosen = {(one.name, one.active) for seeds in table.methods.values() for one in seeds}
     described = {run.name: _described(run) for run in runs}
-    return [described[r.name] | {"chosen": (r.name, r.active) in chosen} | r.last() for r in table.records]
+    evaluations = []
+    for record in table.records:
+        is_chosen = (record.name, record.active) in chosen
+        evaluations.append(described[record.name] | {"chosen": is_chosen} | record.last())
+    return evaluations
 
 
 def _report_failure(run: Run, error: Exception) -> None:
@@ -464,9 +488,12 @@ class SearchedRun(Result):
         """Print the candidates, and where the best one is."""
         best = self.found["best"]
         rows = []
-        for one in self.found["candidates"]:
-            active = f"{one['active']}{' *' if one['active'] == best else ''}"
-            rows.append([active, *(one[key] for key in ("validation_loss", "accuracy", "loss", "consensus_distance"))])
+        for candidate in self.found["candidates"]:
+            active = str(candidate["active"])
+            if candidate["active"] == best:
+                active += " *"
+            metrics = [candidate[key] for key in ("validation_loss", "accuracy", "loss", "consensus_distance")]
+            rows.append([active, *metrics])
         out.table(("active nodes", "validation loss", "accuracy", "loss", "consensus"), rows)
         out.note(f"* best: {best} of {self.found['nodes']} nodes active, mixing by {self.found['inner']}")
         if self.folder:

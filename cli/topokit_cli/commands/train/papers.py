@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from topokit.errors import InputError
 from topokit.text.commands import command_line
@@ -15,37 +15,58 @@ SQUARM_NAMES = ("squarm-sgd", "squarm")
 SQUARM = {"momentum": 0.9, "local_steps": 5, "trigger": "constant:1000"}
 NODES = 8  # for a guess that has no number of nodes
 
-Correction = tuple[str, str, dict[str, Any]]
+
+class Correction(NamedTuple):
+    """Why a command cannot run, and the schedule and the changed options with which it can."""
+
+    reason: str
+    source: str
+    changes: dict[str, Any]
 
 
 def refuse_guess(source: str, typed: Mapping[str, Any]) -> None:
     """Raise `InputError` with the right command, if a method of the papers is named in a way that cannot run."""
-    if (found := _correction(source, typed)) is not None:
-        reason, source, changes = found
-        nodes = {"nodes": NODES} if topologies().knows(_name(source)) else {}
-        raise InputError(f"{reason}; run:\n  {command_line('train', source, **{**nodes, **typed, **changes})}")
+    correction = _correction(source, typed)
+    if correction is None:
+        return
+    options: dict[str, Any] = {}
+    if topologies().knows(_name(correction.source)):
+        options["nodes"] = NODES
+    options |= typed
+    options |= correction.changes
+    raise InputError(f"{correction.reason}; run:\n  {command_line('train', correction.source, **options)}")
 
 
 def _name(source: str) -> str:
-    return "" if os.path.isfile(source) else source.partition(":")[0]
+    """Return the topology's name without its parameters, or an empty string for a file."""
+    if os.path.isfile(source):
+        return ""
+    return source.partition(":")[0]
 
 
 def _correction(source: str, typed: Mapping[str, Any]) -> Correction | None:
-    """Return what is wrong, the right schedule, and the options to change."""
+    """Return the correction of a command, or None if it needs none."""
     algorithm = typed.get("algorithm", "auto").lower()
     name = _name(source)
     if not topologies().knows(name) and name == source and name.lower() in (*ACID, *SQUARM_NAMES):
-        _, source, changes = _correction("ring", {**typed, "algorithm": name}) or ("", "ring", {"algorithm": name})
-        return f"{name} is an algorithm, and needs a topology", source, changes
-    guess = source, algorithm, typed
-    return _for_acid(*guess) or _for_squarm(*guess) or _for_teleportation(*guess)
+        reason = f"{name} is an algorithm, and needs a topology"
+        on_ring = _correction("ring", {**typed, "algorithm": name})
+        if on_ring is None:
+            return Correction(reason, "ring", {"algorithm": name})
+        return on_ring._replace(reason=reason)
+    return (
+        _for_acid(source, algorithm, typed)
+        or _for_squarm(source, algorithm, typed)
+        or _for_teleportation(source, algorithm, typed)
+    )
 
 
 def _for_acid(source: str, algorithm: str, typed: Mapping[str, Any]) -> Correction | None:
     name = _name(source)
     is_static = topologies().knows(name) and topologies().resolve(name)[0].kind == "static"
     if algorithm in ACID or (typed.get("acid") and algorithm == "auto" and is_static):
-        return "A2CiD2 is asynchronous gossip with --acid", source, {"algorithm": "async-gossip", "acid": True}
+        reason = "A2CiD2 is asynchronous gossip with --acid"
+        return Correction(reason, source, {"algorithm": "async-gossip", "acid": True})
     return None
 
 
@@ -54,7 +75,7 @@ def _for_squarm(source: str, algorithm: str, typed: Mapping[str, Any]) -> Correc
     if algorithm in SQUARM_NAMES and not is_ready:
         missing = {key: value for key, value in SQUARM.items() if key not in typed}
         reason = "squarm-sgd needs Nesterov momentum, and its paper adds local steps and a trigger"
-        return reason, source, {"algorithm": "squarm-sgd", **missing}
+        return Correction(reason, source, {"algorithm": "squarm-sgd", **missing})
     return None
 
 
@@ -63,5 +84,6 @@ def _for_teleportation(source: str, algorithm: str, typed: Mapping[str, Any]) ->
     lacks_teleport = algorithm == "teleportation" and topologies().knows(name) and name != "teleportation"
     if source == name == "teleportation" or (lacks_teleport and not typed.get("search_active")):
         reason = "TELEPORTATION needs a number of active nodes, as in teleportation:active=4, or a search for it"
-        return reason, source if lacks_teleport else "base-2", {"algorithm": None, "search_active": True}
+        inner = source if lacks_teleport else "base-2"
+        return Correction(reason, inner, {"algorithm": None, "search_active": True})
     return None

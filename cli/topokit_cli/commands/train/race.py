@@ -57,7 +57,9 @@ def _below(root: Path, settings: Mapping[str, Any]) -> dict[str, Any]:
         if name not in PATHS or not isinstance(value, str):
             return value
         may_be_a_name = name in ("schedule", "partition", "link_failures")  # such as "ring", "iid" or "0,0.1"
-        return value if may_be_a_name and not os.path.isfile(root / value) else str(root / value)
+        if may_be_a_name and not os.path.isfile(root / value):
+            return value
+        return str(root / value)
 
     return {name: moved(name, value) for name, value in settings.items()}
 
@@ -67,7 +69,9 @@ def plan_race(file: Mapping[str, Any], given: Mapping[str, Any], folder: Path) -
     from topokit_trainer.runner.record.telemetry import folder_to_resume
 
     has_out = "out" in {*file, *given}
-    defaults: dict[str, Any] = {} if has_out else {"checkpoint_every": 0}  # a checkpoint holds the models of all nodes
+    defaults: dict[str, Any] = {}
+    if not has_out:
+        defaults["checkpoint_every"] = 0  # a checkpoint holds the models of all nodes
     if OWN_TASK.isdisjoint(chain(file, given, *file.get("methods", {}).values())):
         defaults["gradients"] = "vmap"  # to time the engines would take half as long as such a run
     methods = methods_of({"seed": SEEDS, **defaults, **file}, given)
@@ -76,11 +80,18 @@ def plan_race(file: Mapping[str, Any], given: Mapping[str, Any], folder: Path) -
     runs = expand(methods, CommandSchedules(out.note), out.note, plotted=True)
     if has_out:
         return as_sweep(runs, out.note)
-    in_names = {"seed", "lr"} if all(method.varies("lr") for method in methods) else {"seed"}
+    in_names = {"seed"}
+    if all(method.varies("lr") for method in methods):
+        in_names.add("lr")
     kept = folder / "runs" / _digest(runs, in_names)
     runs = as_sweep([replace(run, config=replace(run.config, out=kept)) for run in runs], out.note)
-    # A run that was killed before its first checkpoint starts again.
-    return [r if folder_to_resume(r.config) else replace(r, config=replace(r.config, overwrite=True)) for r in runs]
+    planned = []
+    for run in runs:
+        if folder_to_resume(run.config):
+            planned.append(run)
+        else:  # a run that was killed before its first checkpoint starts again
+            planned.append(replace(run, config=replace(run.config, overwrite=True)))
+    return planned
 
 
 def _with_fitting_warmup(method: MethodSweep) -> MethodSweep:
@@ -137,7 +148,8 @@ def notes_on_rates(table: Runs) -> list[str]:
     for name, (chosen, *_) in table.methods.items():
         rates = {run.config.lr for run in table.records if run.method == chosen.method}
         if len(rates) > 1 and chosen.config.lr in (min(rates), max(rates)):
-            edges["lower" if chosen.config.lr == min(rates) else "higher"].append(name)
+            side = "lower" if chosen.config.lr == min(rates) else "higher"
+            edges[side].append(name)
     return [f"note: {listed(names)} may do better with a {side} --lr" for side, names in edges.items() if names]
 
 
@@ -155,7 +167,9 @@ class QuietRuns:
 
     def notes_on(self, table: Runs, everything: bool) -> list[str]:
         """Return the notes of the first row, which is the design and has those on the task, or else of all rows."""
-        shown = [run for run, *_ in table.methods.values()][: None if everything else 1]
+        shown = [run for run, *_ in table.methods.values()]
+        if not everything:
+            shown = shown[:1]
         return list(dict.fromkeys(note for run in shown for note in self.notes.get(run.name, ())))
 
     def train(self, run: Run) -> Evaluations:

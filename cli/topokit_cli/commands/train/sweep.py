@@ -27,7 +27,9 @@ def methods_of(file: Mapping[str, Any], given: Mapping[str, Any]) -> list[Method
 def plan(methods: Sequence[MethodSweep], *, plotted: bool = False) -> list[Run]:
     """Return the runs of a command. A single run writes directly into ``--out``."""
     runs = expand(methods, CommandSchedules(out.note), out.note, plotted=plotted)
-    return [runs[0].drawn()] if len(runs) == 1 else as_sweep(runs, out.note)
+    if len(runs) == 1:
+        return [runs[0].drawn()]
+    return as_sweep(runs, out.note)
 
 
 class CommandSchedules(Schedules):

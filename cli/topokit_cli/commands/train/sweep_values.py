@@ -21,9 +21,8 @@ SEPARATORS = {  # sweep separators for options whose values may contain commas; 
     "outer_step": ";",  # "0.7,0.9" is one value
     "speeds": ";",
 }
-OWN_LIST = re.compile(
-    r"([\w.]+:\w+(?:,\w+=[^,]*)*?,\w+=)([^,]*), *([-+.0-9][^,]*|true|false)"
-)  # own:Class,beta=0.1,0.3
+# Several values for a setting of the user's class, as in "own:Class,beta=0.1,0.3".
+OWN_LIST = re.compile(r"([\w.]+:\w+(?:,\w+=[^,]*)*?,\w+=)([^,]*), *([-+.0-9][^,]*|true|false)")
 WHOLE = ("schedule", "data_path", "header", "without", *SINGLE)  # never split, because they may have commas
 NUMBERS = {int: "a whole number, or several such as 0,1,2", float: "a number, or several such as 0.03,0.1,0.3"}
 
@@ -39,20 +38,17 @@ def values_of(name: str, given: Any) -> list[Any]:
 
     `given` is the option's text on the command line, or its entry in a settings file.
     """
+    words = given if isinstance(given, list) else [given]
     if name == "nodes":
         if str(given) == "1":
             refuse("--nodes' / '-n", "pass at least 2; with --algorithm allreduce, they train as one machine would")
-        return parse_sizes([str(each) for each in (given if isinstance(given, list) else [given])])
+        return parse_sizes([str(word) for word in words])
     if name in FAILURES:
-        return parse_probabilities(name, ",".join(map(str, given if isinstance(given, list) else [given])))
-    if isinstance(given, list):
-        words = given
-    elif isinstance(given, str) and name not in WHOLE and not isinstance(given, GivenPartition):
+        return parse_probabilities(name, ",".join(map(str, words)))
+    if isinstance(given, str) and name not in WHOLE and not isinstance(given, GivenPartition):
         words = [word.strip() for word in re.split(SEPARATORS.get(name, ","), given)]
-    else:
-        words = [given]
-    if name == "algorithm" and (found := OWN_LIST.search(str(given))):
-        start, first, second = found.groups()
+    if name == "algorithm" and (match := OWN_LIST.search(str(given))):
+        start, first, second = match.groups()
         refuse("--algorithm", f"to sweep a class's own setting, repeat the class: {start}{first},{start}{second}")
     values = [_value(name, word, given) for word in words]
     if len(set(values)) < len(values):
