@@ -19,23 +19,23 @@ import typer
 import topokit
 from topokit_cli.main import main
 from topokit_cli.printing.output import out
-from topokit_cli.printing.terminal import width, wrapped
+from topokit_cli.printing.terminal import terminal_width, wrap_text
 
-EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"  # `make demo` runs in a clone
-LINKS, LABELS = "sensors.gml", "sensor-labels.csv"
+EXAMPLES_FOLDER = Path(__file__).parents[2] / "docs" / "examples"  # `make demo` runs in a clone
+LINKS_FILE, LABELS_FILE = "sensors.gml", "sensor-labels.csv"
 NODES = 32
 STEPS = 100
-TASK = "--batch-size 16 --momentum 0.9 --lr-schedule cosine"
-RACE = "rounds-race"  # the folder that `design` writes beside rounds.json
+TASK_OPTIONS = "--batch-size 16 --momentum 0.9 --lr-schedule cosine"
+RACE_FOLDER = "rounds-race"  # the folder that `design` writes beside rounds.json
 LR = 0.2  # one rate for all runs keeps the demo short
-PROBLEM = "--problem quadratic:sigma=3,zeta=3 --target-distance 0.1 --lr 0.003,0.01,0.03"
+PROBLEM_OPTIONS = "--problem quadratic:sigma=3,zeta=3 --target-distance 0.1 --lr 0.003,0.01,0.03"
 # Without --consensus-step, a trial of several seconds finds about this value.
-SQUARM = "--local-steps 5 --trigger constant:1000 --consensus-step 0.3"
+SQUARM_OPTIONS = "--local-steps 5 --trigger constant:1000 --consensus-step 0.3"
 
-Parts = dict[str, list[str]]  # each explanation, with its commands
+DemoParts = dict[str, list[str]]  # each explanation, with its commands
 
 
-def _first_example(training: str, nodes: int, processes: int) -> Parts:
+def _first_example_parts(training: str, nodes: int, processes: int) -> DemoParts:
     """Return the parts of the demo that design, analyse, plot and train, as README's first example does."""
     return {
         f"Design. Search for a graph of {nodes} nodes with three peers each, and a large spectral gap. The gap is the "
@@ -52,7 +52,7 @@ def _first_example(training: str, nodes: int, processes: int) -> Parts:
     }
 
 
-def _methods(training: str, nodes: int, steps: int) -> Parts:
+def _method_parts(training: str, nodes: int, steps: int) -> DemoParts:
     """Return the parts of the demo that follow README's table of methods."""
     return {
         "Weights. Compare Metropolis-Hastings, Laplacian and SDP-optimal weights on one graph.": [
@@ -70,38 +70,38 @@ def _methods(training: str, nodes: int, steps: int) -> Parts:
         ],
         "Active nodes. TELEPORTATION trains on a smaller ring, whose nodes it draws at random in each step. Measure "
         "how many nodes reach the optimum of a quadratic soonest, and save that schedule.": [
-            f"active-nodes ring -n {nodes} -T {steps} --search {PROBLEM} -o active.json",
+            f"active-nodes ring -n {nodes} -T {steps} --search {PROBLEM_OPTIONS} -o active.json",
         ],
         "SQuARM-SGD sends compressed changes every five steps, and skips the small ones. With A2CiD2, random pairs "
         "of neighbours average without waiting for the others.": [
-            f"--quiet train ring -n 8 --algorithm squarm-sgd {SQUARM} {training}",
+            f"--quiet train ring -n 8 --algorithm squarm-sgd {SQUARM_OPTIONS} {training}",
             f"--quiet train ring -n 8 --algorithm async-gossip --acid {training}",
         ],
     }
 
 
-def _own_links(training: str) -> Parts:
+def _own_links_parts(training: str) -> DemoParts:
     """Return the part of the demo that designs for a given graph."""
     return {
-        f"Your own links. {LINKS} says which of 30 sensors can reach each other, and each sensor sees mostly a few "
-        "classes. Search for rounds with one peer each that keep the models close, and train with four rounds per "
+        f"Your own links. {LINKS_FILE} says which of 30 sensors can reach each other, and each sensor sees mostly a "
+        "few classes. Search for rounds with one peer each that keep the models close, and train with four rounds per "
         "step. Among the baselines, MATCHA draws random links, and the all-reduce assumes that all are linked.": [
-            f"--quiet design {LINKS} --for training --max-degree 1 --rounds-per-step 4 --label-counts {LABELS} "
-            "-o rounds.json",
+            f"--quiet design {LINKS_FILE} --for training --max-degree 1 --rounds-per-step 4 "
+            f"--label-counts {LABELS_FILE} -o rounds.json",
             "plot rounds.json -o rounds.png",
             f"--quiet train rounds.json --correct-drift --rounds-per-step 4 --message-dtype int8 "
-            f"--label-counts {LABELS} {training} --out sensors --overwrite",
+            f"--label-counts {LABELS_FILE} {training} --out sensors --overwrite",
         ],
     }
 
 
 def _show_command(command: str) -> None:
     """Print a command so that it fits the terminal, and can be copied."""
-    indented = wrapped(f"  topokit {command}", width())
+    indented = wrap_text(f"  topokit {command}", terminal_width())
     typer.secho(f"\n$ {indented.lstrip()}", fg="cyan")
 
 
-def _run_parts(parts: Parts) -> int:
+def _run_parts(parts: DemoParts) -> int:
     """Explain and run each part, until a command fails."""
     for number, (explanation, commands) in enumerate(parts.items(), start=1):
         out.text("\n")
@@ -114,7 +114,7 @@ def _run_parts(parts: Parts) -> int:
     return 0
 
 
-def _findings(folder: Path, nodes: int) -> list[str]:
+def _summary_lines(folder: Path, nodes: int) -> list[str]:
     """Return what the demo has shown, from the files that it wrote."""
     last_line = (folder / "sensors" / "metrics.jsonl").read_text(encoding="utf-8").splitlines()[-1]
     ring_gap = topokit.spectral_gap("ring", nodes)
@@ -133,11 +133,15 @@ def run_demo(folder: Path, steps: int = STEPS, processes: int = 2, nodes: int = 
         os.environ.update(TTY_COMPATIBLE="1", TERM="dumb")
     started = time.perf_counter()
     folder.mkdir(parents=True, exist_ok=True)
-    for name in (LINKS, LABELS):
-        shutil.copy(EXAMPLES / name, folder)
+    for name in (LINKS_FILE, LABELS_FILE):
+        shutil.copy(EXAMPLES_FOLDER / name, folder)
     # One thread: the model is so small that more threads would mostly wait for each other.
-    training = f"--steps {steps} {TASK} --lr {LR} --checkpoint-every 0 --threads 1"
-    parts = _first_example(training, nodes, processes) | _methods(training, nodes, steps) | _own_links(training)
+    training = f"--steps {steps} {TASK_OPTIONS} --lr {LR} --checkpoint-every 0 --threads 1"
+    parts = (
+        _first_example_parts(training, nodes, processes)
+        | _method_parts(training, nodes, steps)
+        | _own_links_parts(training)
+    )
     out.text(f"These commands run in {folder}/, where you can repeat them.")
     with chdir(folder):
         status = _run_parts(parts)
@@ -146,9 +150,9 @@ def run_demo(folder: Path, steps: int = STEPS, processes: int = 2, nodes: int = 
     out.text(
         f"\nDone in {time.perf_counter() - started:.0f} s. In {folder}/, look at spectra.png (eigenvalues and gaps), "
         "training.png (learning curves) and rounds.png (who sends to whom). To train the sensors' baselines too, "
-        f"run there:\n  topokit train {RACE}/race.toml\n"
+        f"run there:\n  topokit train {RACE_FOLDER}/race.toml\n"
     )
-    for line in _findings(folder, nodes):
+    for line in _summary_lines(folder, nodes):
         out.answer(line)
     return 0
 

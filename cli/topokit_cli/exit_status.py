@@ -8,12 +8,12 @@ from typing import Any
 from topokit.errors import CheckError, TopokitError, did_you_mean, how_to_install
 
 BAD_INPUT = 1
-USAGE = 2
+BAD_USAGE = 2
 CHECK_FAILED = 3
 INTERRUPTED = 130
 
-EXTRAS = {"cvxpy": "sdp", "matplotlib": "plot", "numba": "train", "sklearn": "train", "torch": "train"}
-TASKS = {  # tasks that sound like commands
+EXTRA_BY_PACKAGE = {"cvxpy": "sdp", "matplotlib": "plot", "numba": "train", "sklearn": "train", "torch": "train"}
+COMMAND_SUGGESTIONS = {  # tasks that sound like commands
     **dict.fromkeys(("gap", "spectral-gap", "check", "prove", "verify"), "analyze"),
     **dict.fromkeys(("spectra", "spectrum"), "plot --spectra"),
     **dict.fromkeys(("rank", "recommend"), "design"),
@@ -22,12 +22,12 @@ TASKS = {  # tasks that sound like commands
     "teleportation": "active-nodes",
     "help": "--help",
 }
-EXACT = {  # what each command offers instead of --exact
+EXACT_FLAG_HINTS = {  # what each command offers instead of --exact
     "design": "omit it: the ranking has a column 'exact', and --learn --period auto searches for an exact schedule",
     "analyze": "did you mean '--require exact'?",
 }
 # Replacements that make pydantic's messages about option values read like ours.
-REWORDED = {
+MESSAGE_REPLACEMENTS = {
     "Value error, ": "",
     "Input should be a valid integer.*": "expected a whole number, such as 16",
     "Input should be a valid number.*": "expected a number without a unit",
@@ -36,7 +36,7 @@ REWORDED = {
 }
 
 
-def explain(error: BaseException) -> tuple[int, str] | None:
+def explain_error(error: BaseException) -> tuple[int, str] | None:
     """Return the exit status and message for an error that the user can fix, or None for a bug."""
     if isinstance(error, CheckError):
         return CHECK_FAILED, str(error)
@@ -52,12 +52,15 @@ def explain(error: BaseException) -> tuple[int, str] | None:
         return BAD_INPUT, f"not enough memory{detail}; try fewer nodes"
     if isinstance(error, ModuleNotFoundError) and error.name:
         package = error.name.partition(".")[0]
-        if package in EXTRAS:
-            return BAD_INPUT, f"this needs {package}, which is not installed; {how_to_install(EXTRAS[package])}"
-    return _explain_usage(error)
+        if package in EXTRA_BY_PACKAGE:
+            return (
+                BAD_INPUT,
+                f"this needs {package}, which is not installed; {how_to_install(EXTRA_BY_PACKAGE[package])}",
+            )
+    return _explain_usage_error(error)
 
 
-def _explain_usage(error: BaseException) -> tuple[int, str] | None:
+def _explain_usage_error(error: BaseException) -> tuple[int, str] | None:
     # Recognize usage errors by their `format_message` method, because the supported versions of Typer export no common
     # base class for these errors.
     format_message = getattr(error, "format_message", None)
@@ -66,10 +69,10 @@ def _explain_usage(error: BaseException) -> tuple[int, str] | None:
     context = getattr(error, "ctx", None)
     command = "topokit" if context is None else context.command_path
     message = " ".join(str(format_message()).split())
-    for pattern, replacement in REWORDED.items():
+    for pattern, replacement in MESSAGE_REPLACEMENTS.items():
         message = re.sub(pattern, replacement, message)
     message = _with_suggestion(message, context)
-    return getattr(error, "exit_code", USAGE), f"{message}\nsee: {command} --help"
+    return getattr(error, "exit_code", BAD_USAGE), f"{message}\nsee: {command} --help"
 
 
 def _with_suggestion(message: str, context: Any) -> str:
@@ -84,9 +87,9 @@ def _with_suggestion(message: str, context: Any) -> str:
     elif context is not None and (match := re.match(r"No such option: --(\S+)", message)):
         message = match[0]
         hint = _hint_for_unknown_option(match[1], context.command)
-    elif (match := re.match(r"No such command '(.*?)'", message)) and match[1] in TASKS:
+    elif (match := re.match(r"No such command '(.*?)'", message)) and match[1] in COMMAND_SUGGESTIONS:
         message = match[0]
-        hint = f"did you mean {TASKS[match[1]]!r}?"
+        hint = f"did you mean {COMMAND_SUGGESTIONS[match[1]]!r}?"
     if not hint:
         return message
     return f"{message.removesuffix('.')}; {hint}"
@@ -94,8 +97,8 @@ def _with_suggestion(message: str, context: Any) -> str:
 
 def _hint_for_unknown_option(name: str, command: Any) -> str:
     """Return what to pass instead of ``--name``, or an empty string."""
-    if name in ("exact", "exact-averaging") and command.name in EXACT:
-        return EXACT[command.name]
+    if name in ("exact", "exact-averaging") and command.name in EXACT_FLAG_HINTS:
+        return EXACT_FLAG_HINTS[command.name]
     if name == "seeds" and command.name == "train":
         return "to train with several seeds, list them, as in --seed 0,1,2"
     if name == "matrix" and command.name in ("design", "analyze"):

@@ -13,7 +13,7 @@ from topokit.system.garbage import postpone_first_full_collection
 from topokit.system.own_code import has_imported_own_code
 from topokit.system.pipes import discard_output, ignoring_closed_pipes
 from topokit_cli.commands.index import LazyGroup
-from topokit_cli.exit_status import BAD_INPUT, INTERRUPTED, USAGE, explain
+from topokit_cli.exit_status import BAD_INPUT, BAD_USAGE, INTERRUPTED, explain_error
 from topokit_cli.options.shared import option
 from topokit_cli.printing.output import out
 
@@ -38,8 +38,8 @@ app = typer.Typer(
 )
 
 
-def _print_version(wanted: bool) -> None:
-    if wanted:
+def _print_version(requested: bool) -> None:
+    if requested:
         out.text(f"topokit {__version__}")
         raise typer.Exit
 
@@ -67,7 +67,7 @@ def root(
     out.quiet = quiet
     if context.invoked_subcommand is None:
         sys.stderr.write(context.get_help() + "\n")
-        raise typer.Exit(USAGE)
+        raise typer.Exit(BAD_USAGE)
 
 
 def run_program() -> int:
@@ -90,13 +90,13 @@ def _skip_collections_at_exit() -> None:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the application and return its exit status."""
     with ignoring_closed_pipes() as stdout:
-        status = _run(arguments)
+        status = _run_app(arguments)
     if not status and stdout.reader_left:
         return BAD_INPUT
     return status
 
 
-def _run(arguments: Sequence[str] | None) -> int:
+def _run_app(arguments: Sequence[str] | None) -> int:
     try:
         with out.warnings_as_notes():
             status = app(arguments, prog_name="topokit", standalone_mode=False)
@@ -107,7 +107,7 @@ def _run(arguments: Sequence[str] | None) -> int:
         status = BAD_INPUT  # the reader of a binary result has left; that needs no message
         discard_output(sys.stdout)
     except Exception as error:
-        explanation = explain(error)
+        explanation = explain_error(error)
         if explanation is None:
             raise
         status, message = explanation

@@ -24,7 +24,7 @@ def advised(outcome):
 @pytest.mark.parametrize(
     ("options", "label"), [("", "Starting point"), (CONSTANTS, "By the convergence bound"), ("--search", "Measured")]
 )
-def test_the_answer_comes_first_and_is_the_schedule_that_is_saved(screen, options, label):
+def test_search_prints_the_best_number_first_and_saves_its_schedule(screen, options, label):
     words = f"active-nodes ring -n 12 -T 2 {options}".split()
     outcome = screen(*words, "-o", "t.json")
     written = Schedule.load("t.json")
@@ -74,7 +74,7 @@ def test_several_seeds_average_the_searches_of_single_seeds(run):
         ((0.1, None, 0.1), "4 of 4 nodes active on ring gave the lowest"),
     ],
 )
-def test_numbers_within_their_spread_are_called_so_and_a_diverged_seed_disqualifies(capsys, losses_of_two, sentence):
+def test_search_marks_ties_and_excludes_numbers_with_a_diverged_seed(capsys, losses_of_two, sentence):
     from topokit_trainer.runner.search import Candidate, SearchResult
 
     results = {}

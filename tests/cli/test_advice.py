@@ -7,7 +7,7 @@ import pytest
 from typer.main import get_command
 
 from topokit_cli.main import app
-from topokit_cli.options.sources import topologies
+from topokit_cli.options.sources import topology_registry
 
 from .conftest import ROOT
 from support.commands.quick_commands import leave_unpainted, once
@@ -84,7 +84,7 @@ def test_the_advice_in_a_log_runs(run, line):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [name for name, entry in topologies().items() if entry.kind != "static"])
+@pytest.mark.parametrize("name", [name for name, entry in topology_registry().items() if entry.kind != "static"])
 def test_the_advice_for_each_kind_of_rounds_runs(screen, monkeypatch, name):
     leave_unpainted(monkeypatch)
     source = {"teleportation": "teleportation:active=4"}.get(name, name)

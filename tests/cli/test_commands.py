@@ -43,7 +43,7 @@ def rows_of(outcome):
         ("list compressors", ("name", "written", "bits")),
     ],
 )
-def test_json_is_the_data_of_the_table(run, command, shown):
+def test_json_has_the_same_values_as_the_table(run, command, shown):
     found = json.loads(run(*command.split(), "--json").stdout)
     if isinstance(shown, dict):
         ((key, shown),) = shown.items()
@@ -54,7 +54,7 @@ def test_json_is_the_data_of_the_table(run, command, shown):
         assert all(" ".join(show(entry[key]).split()) in text for key in shown), entry
 
 
-def test_what_is_exact_passes_and_what_is_not_has_a_witness(run):
+def test_require_exact_passes_exact_schedules_and_gives_a_counterexample_for_others(run):
     for nodes, status in ((16, 0), (12, 3)):
         run("design", "--topology", "one-peer-exponential", "--nodes", nodes, "-o", "s.json")
         outcome = run("analyze", "s.json", "--require", "exact")
@@ -73,7 +73,7 @@ def test_what_is_exact_passes_and_what_is_not_has_a_witness(run):
         (["--require", "symmetric"], "not symmetric: in round 0 W[0, 1] is 1/2 and W[1, 0] is 0"),
     ],
 )
-def test_checks_name_the_number_found(run, check, message):
+def test_failed_checks_report_the_actual_value(run, check, message):
     outcome = run("analyze", "-", *check, stdin=design("one-peer-exponential", 12).dumps())
     assert outcome.status == (0 if message is None else 3)
     assert outcome.stderr == ("" if message is None else f"error: one-peer-exponential-12: {message}\n")
@@ -102,7 +102,7 @@ def test_analyze_writes_a_page(run, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("nodes", [5, 12])
-def test_design_ranks_takes_the_best_and_says_its_command(run, nodes):
+def test_design_picks_the_best_topology_and_prints_its_command(run, nodes):
     outcome = run("design", "--nodes", nodes)
     command = outcome.stderr.splitlines()[-1].partition(": topokit ")[2].split()
     assert len(outcome.stdout.splitlines()) == 4 + sum(entry.ranked for entry in TOPOLOGIES.values())
@@ -112,7 +112,7 @@ def test_design_ranks_takes_the_best_and_says_its_command(run, nodes):
     assert Schedule.load(command[-1]).content_hash == Schedule.load("best.json").content_hash
 
 
-def test_design_ranks_by_what_is_asked_for(run):
+def test_design_ranks_by_the_requested_cost(run):
     rounds = run("design", "--nodes", 12, "--fewest", "rounds", "--max-degree", 1).stdout
     assert "euclid reduces the consensus error 1000-fold in the fewest rounds: 4\n" in rounds
     on_network = run("design", "--nodes", 4, "--max-degree", 1, *NETWORK).stdout
@@ -121,7 +121,7 @@ def test_design_ranks_by_what_is_asked_for(run):
 
 
 @pytest.mark.parametrize("target", ["s.json", "s.json.gz", "s.npz", "-", None])
-def test_design_writes_where_it_is_told(run, tmp_path, target):
+def test_design_writes_to_the_requested_output(run, tmp_path, target):
     arguments = ["--topology", "random-regular", "--nodes", 12, "-p", "degree=3", "--seed", 7, "--weights", "laplacian"]
     outcome = run("design", *arguments, *(["-o", target] if target else []))
     expected = design("random-regular", 12, weights="laplacian", degree=3, seed=7)
@@ -162,7 +162,7 @@ def test_the_number_of_active_nodes_is_found(run, tmp_path):
         assert [team.active for team in Schedule.load(tmp_path / "t.json").rule.teams] == active
 
 
-def test_compare_says_what_analyze_says(run, monkeypatch):
+def test_compare_and_analyze_report_the_same_values(run, monkeypatch):
     leave_unpainted(monkeypatch)
     design("ring", 16).save("mine.json")
     names = ["ring", "one-peer-exponential", "mine.json"]
@@ -217,7 +217,7 @@ def test_compare_sweeps_over_sizes_and_seeds(run, tmp_path, monkeypatch):
     assert {line.count("&") for line in lines if "&" in line} == {3}
 
 
-def test_compare_weighs_a_graph_in_several_ways(run, tmp_path):
+def test_compare_applies_several_weightings_to_a_graph(run, tmp_path):
     (tmp_path / "hosts.csv").write_text("source,target\na,b\nb,c\nc,d\nd,a\na,c\n")
     weights = ["metropolis-hastings", "laplacian"]
     chosen = ("--weights", ",".join(weights), "--columns", "gap")
@@ -226,7 +226,7 @@ def test_compare_weighs_a_graph_in_several_ways(run, tmp_path):
 
 
 @pytest.mark.parametrize("options", [["--rounds", "1:3", "--layout", "spectral"], ["--spectra"], ["-w", "consensus"]])
-def test_plot_draws_what_is_asked_for(run, monkeypatch, options):
+def test_plot_draws_the_requested_figure(run, monkeypatch, options):
     drawn = []
     monkeypatch.setattr("topokit.pictures.save_figure", lambda figure, *_: drawn.append(figure))
     design("base-2", 12).save("s.json")
@@ -245,7 +245,7 @@ def test_plot_draws_what_is_asked_for(run, monkeypatch, options):
         assert [text.get_text() for text in texts] == ["ours", "$x_1$"]
 
 
-def test_export_writes_one_file_or_one_a_round(run, tmp_path):
+def test_export_writes_one_file_or_one_per_round(run, tmp_path):
     schedule = design("one-peer-exponential", 8)
     schedule.save("s.json")
     outcome = run("export", "s.json", "--to", "npz", "-o", "w.npz", "--rounds", "1:3")
@@ -255,7 +255,7 @@ def test_export_writes_one_file_or_one_a_round(run, tmp_path):
     assert lists["rounds"][2]["nodes"][0]["sends"] == [4]
 
 
-def test_list_names_everything_there_is(run, monkeypatch):
+def test_list_shows_all_registered_names(run, monkeypatch):
     for what, registry in (("topologies", TOPOLOGIES), ("weights", WEIGHTS), ("algorithms", ALGORITHMS)):
         entries = json.loads(run("list", what, "--json").stdout)
         assert sorted(entry["name"] for entry in entries) == sorted(registry)

@@ -260,7 +260,7 @@ def test_with_failures_the_rounds_are_the_expected_ones():
     assert row["rounds_to_agree"] == row["expected_rounds"] > 0
 
 
-def test_the_column_of_failures_does_not_make_them_differ():
+def test_failure_column_is_not_reported_as_different_conditions():
     assert topokit.compare("ring", 4, columns=["gap", "failures"]).answer.startswith("ring-4 has")
 
 

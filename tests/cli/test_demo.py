@@ -8,7 +8,17 @@ from pathlib import Path
 import pytest
 
 from topokit import Schedule
-from topokit_cli.demo import EXAMPLES, LABELS, LINKS, LR, NODES, RACE, STEPS, TASK, run_demo
+from topokit_cli.demo import (
+    EXAMPLES_FOLDER,
+    LABELS_FILE,
+    LINKS_FILE,
+    LR,
+    NODES,
+    RACE_FOLDER,
+    STEPS,
+    TASK_OPTIONS,
+    run_demo,
+)
 from topokit_cli.main import main
 
 from support.commands.quick_commands import build_once, leave_unpainted
@@ -50,7 +60,7 @@ def test_the_demonstration_designs_proves_plots_and_trains(tmp_path, monkeypatch
     assert accuracy.endswith(f"{ours['node_accuracy_worst']:.0%} accuracy.")
     assert final_metrics(folder / "learned")["step"] == 3
     assert 'SQuARM-SGD" has a test accuracy' in printed
-    assert (folder / RACE / "race.toml").exists()
+    assert (folder / RACE_FOLDER / "race.toml").exists()
     # The demo trains with the options that its design prints.
     words = " ".join(printed.replace("\\\n", "").split())
     advised = words.partition("topokit train rounds.json ")[2].partition(" mixer =")[0]
@@ -66,15 +76,17 @@ def run(command):
 def test_the_design_on_links_beats_matcha_even_if_only_that_is_tuned(seed, tmp_path, monkeypatch):
     def loss(schedule, lr):
         out = f"{Path(schedule).stem}-{lr}"
-        options = f"--partition {RACE}/shares.csv {TASK} --steps {STEPS} --seed {seed} --checkpoint-every 0"
+        options = (
+            f"--partition {RACE_FOLDER}/shares.csv {TASK_OPTIONS} --steps {STEPS} --seed {seed} --checkpoint-every 0"
+        )
         run(f"train {schedule} --correct-drift --lr {lr} {options} --out {out}")
         return final_metrics(tmp_path / out)["node_loss_mean"]
 
     monkeypatch.chdir(tmp_path)
-    for name in (LINKS, LABELS):
-        shutil.copy(EXAMPLES / name, tmp_path)
-    run(f"design {LINKS} --for training --max-degree 1 --label-counts {LABELS} -o rounds.json")
-    assert loss("rounds.json", LR) < min(loss(f"{RACE}/matcha-0.14.json", lr) for lr in RATES)
+    for name in (LINKS_FILE, LABELS_FILE):
+        shutil.copy(EXAMPLES_FOLDER / name, tmp_path)
+    run(f"design {LINKS_FILE} --for training --max-degree 1 --label-counts {LABELS_FILE} -o rounds.json")
+    assert loss("rounds.json", LR) < min(loss(f"{RACE_FOLDER}/matcha-0.14.json", lr) for lr in RATES)
 
 
 @pytest.mark.slow
@@ -82,7 +94,7 @@ def test_the_design_on_links_beats_matcha_even_if_only_that_is_tuned(seed, tmp_p
 def test_design_and_momentum_matter_even_if_only_the_losers_are_tuned(seed, tmp_path, monkeypatch):
     def loss(schedule, momentum, lr):
         out = f"{schedule}-{momentum}-{lr}"
-        options = f"--partition sorted {TASK} --steps {STEPS} --seed {seed} --average-only --checkpoint-every 0"
+        options = f"--partition sorted {TASK_OPTIONS} --steps {STEPS} --seed {seed} --average-only --checkpoint-every 0"
         run(f"train {schedule} -n {NODES} --momentum-mixing {momentum} --lr {lr} {options} --out {out}")
         return final_metrics(tmp_path / out)["loss"]
 
@@ -100,7 +112,10 @@ def test_design_and_momentum_matter_even_if_only_the_losers_are_tuned(seed, tmp_
 @pytest.mark.parametrize("seed", OTHER_SEEDS)
 def test_the_search_prefers_some_of_the_nodes(seed, capsys):
     rates = ",".join(map(str, RATES))
-    run(f"active-nodes ring -n {NODES} -T {STEPS} --search --partition sorted {TASK} --lr {rates} --seed {seed} --json")
+    run(
+        f"active-nodes ring -n {NODES} -T {STEPS} --search --partition sorted {TASK_OPTIONS} "
+        f"--lr {rates} --seed {seed} --json"
+    )
     best = json.loads(capsys.readouterr().out)[0]
     assert 1 < best["active"] < NODES
     assert best["lr"] == LR

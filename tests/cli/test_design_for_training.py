@@ -50,12 +50,12 @@ def test_too_many_nodes_are_refused_with_the_limit_for_training(run):
 
 
 @pytest.mark.integration
-def test_the_default_ranking_only_points_to_it(run, screen):
+def test_default_ranking_only_suggests_the_training_goal(run, screen):
     assert "--for training" in screen("design", "-n", 12).stdout
     assert "steady_distance" not in run("design", "-n", 12, "--json").stdout
 
 
-def test_analyze_and_compare_show_it(screen):
+def test_analyze_and_compare_show_the_steady_distance(screen):
     distance = steady_distance(design("ring", 12))
     assert f"{distance:.3g}" in screen("analyze", "ring", "-n", 12).stdout.split()
     assert f"{distance:.4g}" in screen("compare", "ring", "torus", "-n", 12).stdout.split()
@@ -63,7 +63,7 @@ def test_analyze_and_compare_show_it(screen):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("command", [DESIGN, ("compare", "ring", "complete", "-n", 6, "--columns", "steady")])
-def test_both_commands_plot_it(run, command):
+def test_design_and_compare_plot_the_steady_distance(run, command):
     assert run(*command, "--plot", "plot.svg").status == 0
     assert "messages per node and round" in Path("plot.svg").read_text()
 

@@ -19,8 +19,8 @@ from topokit.request.ranking import Candidate
 from topokit.request.settings import settings_for
 from topokit.request.training import TrainingRecommendation
 from topokit.skew import as_label_counts
-from topokit_cli.commands.design.race import FILES, save_race
-from topokit_cli.commands.train.race import plan_race, tune_and_repeat
+from topokit_cli.commands.design.race import FILE_LIST_PREFIX, save_race
+from topokit_cli.commands.train.race import plan_race, tune_lr_and_repeat_seeds
 from topokit_cli.exit_status import INTERRUPTED
 from topokit_cli.printing.race import RaceResult
 from topokit_trainer import TrainConfig, compare_runs, plot_runs, sweep
@@ -135,7 +135,7 @@ def test_only_the_best_rate_is_repeated_with_further_seeds():
         return {run: [{"loss": 1.0, "validation_loss": abs(run.config.lr - 0.2)}] for run in some}
 
     runs = plan_race({"schedule": "ring", "nodes": 4, "lr": [0.1, 0.2, 0.4]}, {}, Path("race"))
-    done, is_whole = tune_and_repeat(runs, train)
+    done, is_whole = tune_lr_and_repeat_seeds(runs, train)
     assert is_whole
     assert [(run.config.seed, run.config.lr) for run in done] == [(0, 0.1), (0, 0.2), (0, 0.4), (1, 0.2), (2, 0.2)]
 
@@ -239,7 +239,9 @@ def test_the_paths_of_a_released_race_start_in_the_current_folder(run):
     Path("a/b-race").mkdir(parents=True)
     design("ring", 6).recording(labels=NAMES).save("a/b.json")
     methods = {"ring": {"schedule": "a/b.json"}, "all-reduce": {"schedule": "a/b.json", "algorithm": "allreduce"}}
-    Path("a/b-race/race.toml").write_text(f"{FILES}[]\n{settings_text({'partition': 'counts.csv'}, methods)}")
+    Path("a/b-race/race.toml").write_text(
+        f"{FILE_LIST_PREFIX}[]\n{settings_text({'partition': 'counts.csv'}, methods)}"
+    )
     rows = json.loads(succeed(run, f"train a/b-race/race.toml {SHORT} --json").stdout)
     assert [row["method"] for row in rows] == list(methods)
 

@@ -89,7 +89,7 @@ def require_fit(schedule, graph, max_degree=11, undirected=False):
     ("where", "goal", "limits", "known"),
     [pytest.param(*case, marks=[] if case in QUICK else [pytest.mark.integration]) for case in CROSSED],
 )
-def test_the_parts_combine(run, where, goal, limits, known):
+def test_design_options_can_be_combined(run, where, goal, limits, known):
     schedule = saved(run, f"{WHERE[where][0]} --for {goal} {LIMITS[limits][0]} {KNOWN[known][0]}")
     graph = {"nodes": nx.complete_graph(12), "file": SENSORS, "named": GRID}[where]
     require_fit(schedule, graph, **LIMITS[limits][1])
@@ -189,7 +189,7 @@ def test_training_leaves_out_rounds_that_amplify_errors(run):
     assert "single rounds amplify" in run("design", "steep:exact", "-n", 4, "--for", "training").stderr
 
 
-def test_one_way_links_get_a_reason():
+def test_refusal_of_one_way_links_states_the_reason():
     chords = nx.DiGraph([(0, 1), (1, 2), (2, 3), (3, 0), (0, 2)])
     assert recommend(chords).best.schedule.provenance["weights"] == "balanced"
     assert "links that go both ways" in recommend(chords, max_degree=1).sentence()
@@ -237,7 +237,7 @@ def test_the_released_members_of_a_request_keep_their_values():
         ),
     ],
 )
-def test_python_makes_the_other_requests_too(run, words, arguments):
+def test_python_api_supports_the_other_design_requests(run, words, arguments):
     design("ring", 10).save("ring.json")
     assert answer(Request.of(**arguments)).schedule.content_hash == saved(run, words).content_hash
 

@@ -74,7 +74,7 @@ def test_four_processes_equal_the_simulated_nodes(run, tmp_path, name):
     assert curves("reliable") != simulated
 
 
-def test_the_answer_names_the_size_that_it_judges(screen):
+def test_answer_names_the_node_count_that_it_compares(screen):
     said = screen("compare", "ring", "complete", "-n", "4,6", "--link-failures", 0.1).stdout
     assert said.startswith("With 6 nodes, if 10% of the links fail, complete-6 needs the fewest rounds")
 

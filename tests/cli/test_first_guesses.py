@@ -50,7 +50,7 @@ def test_all_commands_mean_the_same_schedule(run, rough_bounds, forms):
         "train -t ring-lattice -p degree=4 -n 6 -p 1 --steps 2",
     ],
 )
-def test_a_first_guess_runs(run, monkeypatch, line):
+def test_alternative_spellings_of_commands_run(run, monkeypatch, line):
     leave_unpainted(monkeypatch)
     outcome = run(*line.split())
     assert outcome.status == 0, outcome.stderr
@@ -91,7 +91,7 @@ def test_ignored_edge_weights_are_noted_once(run, tmp_path, command):
         ("learn -n 8", "'design --learn'"),
     ],
 )
-def test_a_near_miss_gets_a_suggestion(run, line, meant):
+def test_mistyped_command_or_option_gets_a_suggestion(run, line, meant):
     outcome = run(*line.split())
     assert outcome.status in (1, 2)
     assert f"did you mean {meant}?" in outcome.stderr

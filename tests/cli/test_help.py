@@ -13,7 +13,7 @@ from typer.main import get_command
 
 from topokit.designer import design
 from topokit_cli.main import app, root
-from topokit_cli.options.help import COMMON
+from topokit_cli.options.help import COMMON_PARAMETERS
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.settings import flag
 
@@ -50,11 +50,11 @@ def test_every_option_and_argument_is_explained(name):
         assert parameter.help, f"{name} {parameter.name}"
 
 
-@pytest.mark.parametrize("name", COMMON)
+@pytest.mark.parametrize("name", COMMON_PARAMETERS)
 def test_the_first_screen_lists_the_common_options(run, monkeypatch, name):
     monkeypatch.setenv("COLUMNS", "80")
     screen = re.match(r".*?Common options:\n.*?\n\n", run(name, "--help").stdout, re.DOTALL)[0].rstrip().splitlines()
-    assert sum(line.startswith("  -") for line in screen) == len(COMMON[name])
+    assert sum(line.startswith("  -") for line in screen) == len(COMMON_PARAMETERS[name])
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ def test_a_long_help_explains_the_common_options_and_names_the_rest(screen, name
     explained, every = (
         re.findall(r"^  (?:-\w, )?(--[\w-]+)(?=.*  |$| \S+$)", text, re.MULTILINE) for text in (short, long)
     )
-    assert explained == every[: len(COMMON[name])] != every
+    assert explained == every[: len(COMMON_PARAMETERS[name])] != every
     assert set(every) <= set(short.split())
 
 
@@ -153,7 +153,7 @@ def test_examples_run(run, tmp_path, monkeypatch, line):
         flow = outcome.stdout
 
 
-def test_the_page_in_docs_is_what_the_commands_say(monkeypatch):
+def test_cli_reference_matches_the_help_texts(monkeypatch):
     monkeypatch.setenv("COLUMNS", "100")
     monkeypatch.setenv("TERM", "dumb")
     page = runpy.run_path(str(ROOT / "docs" / "generate_cli.py"))["page"]()

@@ -123,7 +123,7 @@ def through_command(run, monkeypatch, command, directed, reading):
 
 
 @pytest.mark.parametrize(("name", "way"), CASES)
-def test_a_form_means_the_same_everywhere(run, monkeypatch, name, way):
+def test_each_input_format_gives_the_same_schedule_at_every_entry_point(run, monkeypatch, name, way):
     content, read_as, (rule, twelfths), directed, reading = FORMS[name]
     if isinstance(content, str):
         Path("own.csv").write_text(content)

@@ -65,7 +65,7 @@ def test_weights_choose_the_objective_that_suits_them(run, weights, objective):
     assert run("analyze", "learned.json", "--require", "symmetric", "--require", "doubly-stochastic").status == 0
 
 
-def test_a_graph_says_which_edges_are_allowed_and_what_its_nodes_are_called(run, tmp_path):
+def test_input_graph_sets_the_allowed_edges_and_the_node_names(run, tmp_path):
     cluster = nx.barbell_graph(4, 1)
     lines = "".join(f"n{u},n{v}\n" for u, v in cluster.edges)
     (tmp_path / "cluster.csv").write_text(f"source,target\n{lines}")
@@ -78,7 +78,7 @@ def test_a_graph_says_which_edges_are_allowed_and_what_its_nodes_are_called(run,
     assert all(cluster.has_edge(int(labels[u][1:]), int(labels[v][1:])) for u, v in edges)
 
 
-def test_few_edges_leave_a_host(run):
+def test_host_edges_limits_the_edges_between_hosts(run):
     schedule, _ = learn(run, "-n", 8, "--max-degree", 3, "--nodes-per-host", 4, "--host-edges", 2, *QUICK)
     assert sum((u < 4) != (v < 4) for u, v in edges_of(schedule)) in (1, 2)
 
@@ -116,7 +116,7 @@ def test_on_a_network_the_fewest_seconds_decide(run):
     assert all(((pairs.round(t).to_dense() > 0).sum(axis=1) <= 2).all() for t in range(pairs.period))
 
 
-def test_a_links_file_says_who_may_talk_to_whom(run, tmp_path):
+def test_links_file_restricts_the_allowed_pairs(run, tmp_path):
     hosts = "".join(f"host{k},{k},400Mbit/s,400Mbit/s,inf,inf\n" for k in range(6))
     pairs = [(a, b) for a in range(6) for b in range(6) if a != b and {a, b} != {0, 5}]
     links = "".join(f"host{a},host{b},400Mbit/s,0s\n" for a, b in pairs)
@@ -131,7 +131,7 @@ def test_a_links_file_says_who_may_talk_to_whom(run, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_ring_across_hosts_gets_its_seconds_back(run, tmp_path):
+def test_placement_speeds_up_a_ring_across_hosts(run, tmp_path):
     order = [0, 4, 1, 5, 2, 6, 3, 7]
     ring = nx.Graph()
     ring.add_nodes_from(f"n{node}" for node in range(8))
@@ -157,7 +157,7 @@ def _named_edges(schedule):
 
 
 def test_json_progress_and_pipes(run, monkeypatch):
-    monkeypatch.setattr(topokit_cli.printing.output, "EVERY", 0.0)
+    monkeypatch.setattr(topokit_cli.printing.output, "PROGRESS_INTERVAL_SECONDS", 0.0)
     outcome = run("design", "--learn", "-n", 5, "--max-degree", 2, "--json")
     search = json.loads(outcome.stdout)["provenance"]["search"]
     assert (search["objective"], search["stopped"]) == ("laplacian", "bound")
@@ -175,7 +175,7 @@ import sys
 
 import topokit_cli.printing.output
 from topokit_cli.main import main
-topokit_cli.printing.output.EVERY = 0.0
+topokit_cli.printing.output.PROGRESS_INTERVAL_SECONDS = 0.0
 sys.exit(main())
 """
 

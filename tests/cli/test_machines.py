@@ -48,7 +48,7 @@ def test_the_schedule_of_a_cluster_that_lost_a_machine(run):
     assert f"keeps {len(named_links('8.json') & new)} of the {len(new)} links of new.json" in outcome.stderr
 
 
-def test_seconds_that_old_links_cost_are_said(run):
+def test_time_cost_of_keeping_old_links_is_reported(run):
     """The centre of a star sends most, and the old one was the slow machine."""
     renumbered(design("star", 8), [6, 1, 2, 3, 4, 5, 0, 7]).save("old.json")
     common = ["design", "-t", "star", "-n", 8, *NETWORK, "--keep", "old.json", "-o", "new.json"]

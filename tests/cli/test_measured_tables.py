@@ -110,7 +110,7 @@ def test_a_sparse_network_needs_rates_only_for_its_links(run, short_searches):
 
 
 @pytest.mark.parametrize("command", ["design", "analyze", "compare", "train"])
-def test_each_command_says_once_that_positions_decided(run, short_searches, command):
+def test_each_command_notes_once_that_nodes_were_matched_by_position(run, short_searches, command):
     Path("graph.csv").write_text("source,target\n0,1\n1,2\n")
     Path("counts.csv").write_text("node,0,1\noslo,9,1\nlima,1,9\npune,5,5\n")
     counts = ["--partition", "counts.csv", "--steps", 1, "--batch-size", 2] if command == "train" else []

@@ -46,8 +46,8 @@ def test_auto_takes_nonnegative_weights_only_where_they_cost_nothing(run, karate
     assert json.loads(run("analyze", "grid.json", "--json").stdout)["nonnegative"]
 
 
-def test_progress_tells_the_value_and_the_bound_on_standard_error(run, karate, monkeypatch):
-    monkeypatch.setattr(topokit_cli.printing.output, "EVERY", 0.0)
+def test_progress_shows_the_value_and_the_bound_on_standard_error(run, karate, monkeypatch):
+    monkeypatch.setattr(topokit_cli.printing.output, "PROGRESS_INTERVAL_SECONDS", 0.0)
     outcome = run("design", *KARATE, "--weights", "fdla", "--json")
     lines = [line for line in outcome.stderr.splitlines() if line.startswith("interior-point ")]
     assert len(lines) > 5
@@ -73,7 +73,7 @@ def test_ctrl_c_keeps_the_best_so_far_and_says_so(run, karate, monkeypatch):
         if len(ticks) == 4:
             os.kill(os.getpid(), signal.SIGINT)
 
-    monkeypatch.setattr(topokit_cli.printing.output.Ticker, "__call__", interrupt)
+    monkeypatch.setattr(topokit_cli.printing.output.ProgressPrinter, "__call__", interrupt)
     outcome = run("design", *KARATE, "--weights", "fmmc", "-o", "s.json")
     assert outcome.status == 130
     stored = Schedule.load("s.json").provenance["optimality"]
@@ -83,7 +83,7 @@ def test_ctrl_c_keeps_the_best_so_far_and_says_so(run, karate, monkeypatch):
 
 
 @pytest.mark.parametrize("method", METHODS[1:])
-def test_every_method_can_be_asked_for(run, method):
+def test_every_solver_method_can_be_selected(run, method):
     if method == "sdp":
         pytest.importorskip("cvxpy")
     run("design", "--topology", "ring", "--nodes", "9", "--weights", "fdla", "--method", method, "-o", "s.json")
@@ -119,7 +119,7 @@ def test_a_claim_of_optimality_without_a_certificate_is_refused(run, tmp_path, c
 
 
 def test_compare_takes_the_options_of_optimal_weights(run, monkeypatch):
-    monkeypatch.setattr(topokit_cli.printing.output, "EVERY", 0.0)
+    monkeypatch.setattr(topokit_cli.printing.output, "PROGRESS_INTERVAL_SECONDS", 0.0)
     outcome = run("compare", "grid", "ring", "--nodes", 16, "--weights", "fmmc", "--width", "0.01")
     assert outcome.status == 0
     assert "lower bound" in outcome.stderr
@@ -127,5 +127,5 @@ def test_compare_takes_the_options_of_optimal_weights(run, monkeypatch):
     def interrupt(self, progress):
         os.kill(os.getpid(), signal.SIGINT)
 
-    monkeypatch.setattr(topokit_cli.printing.output.Ticker, "__call__", interrupt)
+    monkeypatch.setattr(topokit_cli.printing.output.ProgressPrinter, "__call__", interrupt)
     assert run("compare", "grid", "--nodes", 16, "--weights", "fmmc").status == 130

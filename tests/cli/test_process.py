@@ -26,7 +26,7 @@ def test_a_schedule_comes_through_a_pipe_and_the_exit_status_is_that_of_the_chec
     assert stderr.startswith("error: r\\xedng-4: not exact after 1 round")
 
 
-def test_a_reader_that_leaves_is_not_an_error_message(start):
+def test_closed_pipe_prints_no_error_message(start):
     reader, writer = os.pipe()
     os.close(reader)
     process = start("list", "models", stdout=writer)
@@ -58,7 +58,7 @@ def test_closed_pipes_lose_no_file(screen, monkeypatch, command, file):
 
 @pytest.mark.slow
 @pytest.mark.dist
-def test_ranks_finish_training_after_the_reader_has_left(start, tmp_path):
+def test_ranks_finish_training_after_the_output_pipe_closes(start, tmp_path):
     command = "train ring -n 4 --steps 4 --processes 2 --out run --plot curves.png"
     with closed_pipe() as pipe:
         start(*command.split(), stdout=pipe, stderr=pipe).wait(timeout=300)

@@ -10,7 +10,7 @@ import pytest
 import topokit_cli.commands.design.command
 from topokit.designer import design
 from topokit.network import Host, Link, Network
-from topokit_cli.exit_status import explain
+from topokit_cli.exit_status import explain_error
 from topokit_cli.main import main
 
 # The exit status, the command, and what it is to say; $NET and $HOSTS stand for networks.
@@ -180,7 +180,7 @@ def texts():
 
 
 @pytest.mark.parametrize("case", REFUSED.strip().splitlines())
-def test_the_message_is_short_and_says_what_would_be_right(run, tmp_path, case):
+def test_error_message_is_short_and_suggests_a_fix(run, tmp_path, case):
     (tmp_path / "one").mkdir()
     for name, text in texts().items():
         (tmp_path / name).write_text(text)
@@ -204,13 +204,13 @@ def test_no_command_shows_the_help_and_fails(run):
     assert "Design, analyse and train:" in outcome.stderr
 
 
-def test_what_a_user_can_mend_is_explained():
+def test_user_errors_get_an_exit_status_and_a_message():
     for module, extra in (("matplotlib.figure", "plot"), ("torch", "train"), ("sklearn.datasets", "train")):
-        status, message = explain(ModuleNotFoundError(f"No module named {module!r}", name=module))
+        status, message = explain_error(ModuleNotFoundError(f"No module named {module!r}", name=module))
         assert (status, f'pip install -e ".[{extra}]"' in message) == (1, True)
-    assert explain(ModuleNotFoundError("No module named 'topokit.nothing'", name="topokit.nothing")) is None
-    assert explain(PermissionError(13, "Permission denied", "/s.json")) == (1, "/s.json: Permission denied")
-    assert "not enough memory" in explain(MemoryError())[1]
+    assert explain_error(ModuleNotFoundError("No module named 'topokit.nothing'", name="topokit.nothing")) is None
+    assert explain_error(PermissionError(13, "Permission denied", "/s.json")) == (1, "/s.json: Permission denied")
+    assert "not enough memory" in explain_error(MemoryError())[1]
 
 
 def test_a_bug_is_not_hidden(monkeypatch):

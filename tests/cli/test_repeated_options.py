@@ -7,7 +7,7 @@ import pytest
 import typer.main
 
 import topokit
-from topokit_cli.commands.train.sweep_values import values_of
+from topokit_cli.commands.train.sweep_values import parse_sweep_values
 from topokit_cli.main import app
 from topokit_trainer.runner.config import CHOICES, TYPES
 
@@ -74,7 +74,7 @@ def test_the_repeated_settings_of_train_are_the_values_of_a_sweep():
         words += [word for value in expected[option.name] for word in (option.opts[0], str(value))]
     texts = parsed("train", words)
     assert {"lr", "seed", "weights", *TWO_VALUES} <= expected.keys()
-    assert {name: values_of(name, texts[name]) for name in expected} == expected
+    assert {name: parse_sweep_values(name, texts[name]) for name in expected} == expected
 
 
 @pytest.mark.parametrize(

@@ -83,7 +83,7 @@ def test_much_slower_weights_get_a_warning():
         topokit.spectral_gap(graph, weights="given")
 
 
-def test_a_distance_shows_any_other_memory_than_the_default(screen):
+def test_distance_heading_shows_a_non_default_memory_option(screen):
     ranked = topokit.design("ring", 5).recording(memory=0.98)
     ranked.save("ranked.json")
     for command, *more in (["analyze"], ["compare"], ["compare", "--for", "training", "--latex"]):
@@ -156,7 +156,7 @@ def test_a_matrix_of_rates_may_have_the_rows_of_removed_nodes():
     assert found.rule.link_failures.content() == {"source": [0, 1], "target": [2, 2], "loss": [0.3, 0.5]}
 
 
-def test_analyze_loses_nodes_once_and_says_how(field, run):
+def test_analyze_removes_nodes_once_and_names_the_rule(field, run):
     lines = run("analyze", "ring", "field.csv", "--without", "d", "--json").stdout.splitlines()
     assert [json.loads(line)["nodes"] for line in lines] == [3, 3]
     with pytest.warns(InputWarning, match="training continues"):

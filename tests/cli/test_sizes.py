@@ -70,7 +70,7 @@ def capped(start, megabytes, seconds, lines):
 
 @pytest.mark.slow
 @linux
-def test_requests_beyond_a_limit_are_refused_without_memory(start, tmp_path):
+def test_oversized_requests_are_refused_before_allocating_memory(start, tmp_path):
     (tmp_path / "vertices.net").write_text("*Vertices 1000000000\n*Edges\n1 2\n")
     banner = "%%MatrixMarket matrix coordinate pattern symmetric"
     (tmp_path / "shape.mtx").write_text(f"{banner}\n1000000000 1000000000 1\n2 1\n")

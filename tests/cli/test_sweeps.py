@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 
 from topokit import design
-from topokit_cli.commands.train.command import Launch
+from topokit_cli.commands.train.command import LaunchOptions
 from topokit_cli.commands.train.sweep import methods_of, plan
-from topokit_cli.commands.train.sweep_values import values_of
+from topokit_cli.commands.train.sweep_values import parse_sweep_values
 from topokit_cli.main import main
 from topokit_trainer import TrainConfig, train
 from topokit_trainer.runner.config_file import COMMAND, read_settings
@@ -36,7 +36,7 @@ def planned(run, monkeypatch):
         started[one.name] = one
         return [row]
 
-    monkeypatch.setattr(Launch, "train", record)
+    monkeypatch.setattr(LaunchOptions, "train", record)
 
     def runs_of(line):
         started.clear()
@@ -170,11 +170,11 @@ def test_all_runs_are_checked_before_the_first_starts(run, tmp_path, line, reaso
     ],
 )
 def test_values_that_hold_commas(name, text, values):
-    assert values_of(name, text) == values
+    assert parse_sweep_values(name, text) == values
 
 
 @pytest.mark.parametrize("rates", ["[0.03, 0.1]", '"0.03,0.1"'])
-def test_a_file_has_the_same_keys(planned, tmp_path, rates):
+def test_settings_file_accepts_the_same_keys_as_the_command_line(planned, tmp_path, rates):
     (tmp_path / "nodes.toml").write_text(f'schedule = "ring"\nnodes = 4\nsteps = 2\nlr = {rates}\n')
     runs = planned("nodes.toml").values()
     assert [(one.schedule.name, one.config) for one in runs] == [
@@ -259,7 +259,7 @@ def test_rows_are_labelled_in_words(options, labels):
 
 
 @pytest.mark.integration
-def test_readers_get_labels_and_scripts_get_names(run, screen, monkeypatch):
+def test_terminal_output_has_labels_and_piped_output_has_names(run, screen, monkeypatch):
     from topokit_trainer import compare_runs, plot_runs
 
     leave_unpainted(monkeypatch)

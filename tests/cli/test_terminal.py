@@ -10,7 +10,7 @@ from math import cos, pi
 import pytest
 
 import topokit
-from topokit_cli.printing.terminal import fitted_table, wrapped
+from topokit_cli.printing.terminal import format_terminal_table, wrap_text
 
 RING_GAP = f"{2 / 3 * (1 - cos(2 * pi / 12)):.4g}"
 NETWORK = "--model-size 1MB --bandwidth 1Gbit/s"
@@ -57,7 +57,7 @@ def test_every_command_shows_the_same_gap(screen, line):
 
 
 @pytest.mark.parametrize("line", ["analyze ring -n 12", "compare ring base-3 -n 12", "list topologies"])
-def test_all_shows_every_word_that_a_pipe_gets(run, screen, line):
+def test_all_flag_shows_everything_in_the_piped_output(run, screen, line):
     piped = run(*line.split()).stdout
     assert set(piped.split()) <= set(screen(*line.split(), "--all").stdout.split())
     assert run(*line.split(), "--all").stdout == piped
@@ -78,7 +78,7 @@ def test_a_table_loses_nothing_at_any_width(monkeypatch, columns):
     monkeypatch.setenv("COLUMNS", str(columns))
     monkeypatch.setenv("TERM", "dumb")
     numbers = range(10**6, 10**6 + 20)
-    table = fitted_table(["name", *["a long heading"] * 21], [["row", *numbers, "x" * 150]], io.StringIO())
+    table = format_terminal_table(["name", *["a long heading"] * 21], [["row", *numbers, "x" * 150]], io.StringIO())
     assert columns / 2 < max(map(len, table.splitlines())) <= columns
     assert set(map(str, numbers)) <= set(table.split())
     assert table.count("x") == 150
@@ -87,7 +87,7 @@ def test_a_table_loses_nothing_at_any_width(monkeypatch, columns):
 
 def test_a_wrapped_command_has_the_same_words():
     words = ["topokit", "design", "--graph", "it's my graph.csv", "--script", 'a.py --x "1 2"', "-o", "b c.json"]
-    text = wrapped(f"  {shlex.join(words)}", 30)
+    text = wrap_text(f"  {shlex.join(words)}", 30)
     assert "\n" in text
     assert shlex.split(text.replace("\\\n", "")) == words
 
@@ -104,8 +104,8 @@ import sys
 from topokit_cli import main
 from topokit_cli.commands import list_names
 from topokit_cli.printing import spinner
-spinner.SILENCE = 0
-list_names._entries = lambda what: [{"name": input(), "summary": "done"}]
+spinner.SHOW_AFTER_SECONDS = 0
+list_names._list_entries = lambda what: [{"name": input(), "summary": "done"}]
 main.main(["list", "models"])
 """
 
@@ -216,7 +216,7 @@ def test_wide_keys_break_no_words(monkeypatch, columns):
     headings = ["schedule", "nodes", "weights", "gap/round"]
     row = ["random-regular:degree=12", "16", "metropolis-hastings", "0.02693 (0.01984 to 0.03344)"]
     monkeypatch.setenv("TERM", "dumb")
-    table = fitted_table(headings, [row], io.StringIO(), keys=3)
+    table = format_terminal_table(headings, [row], io.StringIO(), keys=3)
     assert set(table.split()) == set(" ".join(headings + row).split())
 
 
@@ -227,4 +227,6 @@ def test_the_plans_have_a_legend(screen):
 def test_a_word_that_fits_beside_one_column_is_not_broken(monkeypatch):
     monkeypatch.setenv("COLUMNS", "80")
     name = "one-peer-exponential-gradient-tracking-momentum-mixing=mixed"
-    assert name in fitted_table(["run", "accuracy", "worst node"], [[name, "0.9444 ± 0.0028", 0.9]], sys.stdout)
+    assert name in format_terminal_table(
+        ["run", "accuracy", "worst node"], [[name, "0.9444 ± 0.0028", 0.9]], sys.stdout
+    )

@@ -25,7 +25,7 @@ def schedules(run, tmp_path, monkeypatch):
 
 
 @pytest.mark.integration
-def test_several_runs_are_those_that_each_is_alone(run, tmp_path):
+def test_runs_in_a_sweep_equal_the_same_runs_alone(run, tmp_path):
     words = ("train", "ring.json", "star.json", "--seed", "0,3", *OPTIONS, "--out", "runs")
     outcome = run(*words)
     assert outcome.status == 0, outcome.stderr
@@ -49,7 +49,7 @@ def test_several_runs_are_those_that_each_is_alone(run, tmp_path):
     assert run(*words, "--lr", "0.2").status == 1, "what has ended is not taken for what is asked for now"
 
 
-def test_a_run_that_fails_is_told_and_the_others_go_on(run, tmp_path):
+def test_failed_run_is_reported_and_the_sweep_continues(run, tmp_path):
     (tmp_path / "runs").mkdir()
     (tmp_path / "runs" / "star-seed0").touch()  # where its folder would be
     outcome = run("train", "star.json", "ring.json", *OPTIONS, "--out", "runs")
@@ -59,7 +59,7 @@ def test_a_run_that_fails_is_told_and_the_others_go_on(run, tmp_path):
     assert [line.split()[0] for line in outcome.stdout.splitlines()] == ["run", "ring"]
 
 
-def test_a_terminal_shows_how_far_a_run_is_on_a_line_that_is_gone_in_the_end(run, monkeypatch):
+def test_terminal_shows_a_progress_line_and_erases_it_at_the_end(run, monkeypatch):
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True, raising=False)
     said = run("train", "ring.json", *OPTIONS).stderr
     assert "\rstep 2 of 6  " in said
@@ -115,7 +115,7 @@ def test_a_sweep_chooses_the_active_nodes_and_the_rate_by_the_mean_validation_lo
 
 
 @pytest.mark.slow
-def test_names_are_trained_at_the_rate_that_validation_chooses(run, tmp_path):
+def test_named_topologies_use_the_learning_rate_with_the_best_validation_loss(run, tmp_path):
     outcome = run("train", "ring", "-n", 4, "--lr", "0,0.1,1e30", *OPTIONS, "--out", "runs", "--json")
     rows = json.loads(outcome.stdout)
     assert [(row["schedule"], row["chosen"]) for row in rows] == [("ring", False), ("ring", True), ("ring", False)]

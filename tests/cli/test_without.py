@@ -44,13 +44,13 @@ def test_the_page_lists_the_added_links(run, tmp_path):
 
 
 @pytest.mark.parametrize(("names", "word"), [("abc", "b"), ("abc", "1"), ("123", "2")])
-def test_names_come_before_numbers(run, tmp_path, names, word):
+def test_without_matches_node_names_before_node_numbers(run, tmp_path, names, word):
     (tmp_path / "net.csv").write_text("source,target\n{0},{1}\n{1},{2}\n".format(*names))
     assert f"{names[0]}<->{names[2]}" in run("analyze", "net.csv", "--without", word).stdout
     assert "or names ({}, {} and {}), got 'x'".format(*names) in run("analyze", "net.csv", "--without", "x").stderr
 
 
-def test_one_way_links_must_lead_back(run, tmp_path):
+def test_directed_survivors_must_be_strongly_connected(run, tmp_path):
     np.save(tmp_path / "ring.npy", (np.eye(4) + np.roll(np.eye(4), 1, axis=0)) / 2)
     outcome = run("analyze", "ring.npy", "--without", 1, "--require", "connected")
     assert outcome.status == 3

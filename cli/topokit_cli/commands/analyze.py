@@ -15,25 +15,25 @@ from topokit_cli.options.network import NetworkOptions
 from topokit_cli.options.shared import (
     GOAL,
     LABEL_COUNTS,
-    MEMORY,
+    MEMORY_OPTION,
     PLOT,
     ROUNDS_PER_STEP,
-    header_for,
+    header_for_table,
     option,
     refuse,
 )
 from topokit_cli.options.sources import (
-    Designed,
+    DesignedSchedule,
     SourceOptions,
-    check_figure,
-    check_folder,
-    is_name,
-    labelled,
+    check_figure_path,
+    check_output_folder,
+    is_topology_name,
+    schedules_by_label,
     write_figure,
 )
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result
-from topokit_cli.printing.schedules import LARGE, has_small_matrix, show_matrix
+from topokit_cli.printing.schedules import MAX_FAST_ANALYSIS_NODES, has_small_matrix, show_matrix
 
 if TYPE_CHECKING:
     import topokit.network
@@ -41,10 +41,10 @@ if TYPE_CHECKING:
     from topokit.network import Network
     from topokit.skew import LabelCounts
 
-LONG = 2_000_000  # rounds times nodes above which an analysis takes several seconds
+MAX_FAST_NODE_ROUNDS = 2_000_000  # rounds times nodes above which an analysis takes several seconds
 
 
-class Property(StrEnum):
+class RequiredProperty(StrEnum):
     """The properties that ``--require`` can check, named as in reports."""
 
     exact = "exact"
@@ -62,8 +62,8 @@ class ScheduleOnNetwork(NamedTuple):
 
 
 def analyze(
-    given: SourceOptions,
-    require: list[Property] = option(
+    source_options: SourceOptions,
+    require: list[RequiredProperty] = option(
         [], "--require", "Exit with status 3 unless this property holds; may be repeated."
     ),
     min_gap: float | None = option(
@@ -74,7 +74,7 @@ def analyze(
     ),
     goal: Literal["agreement", "training"] | None = GOAL,
     label_counts: str | None = LABEL_COUNTS,
-    memory: float | None = MEMORY,
+    memory: float | None = MEMORY_OPTION,
     rounds_per_step: int = ROUNDS_PER_STEP,
     plot: str | None = PLOT,
     html: str | None = option(None, "--html", "Also save a self-contained HTML report.", "FILE"),
@@ -109,29 +109,36 @@ def analyze(
     """
     from topokit.analysis.without import losing_later, survivors_of, with_loss
 
-    _check_options(plot, html)
+    _check_output_files(plot, html)
     if goal is None and rounds_per_step > 1:
         goal = "training"
-    inputs = given.links.read(label_counts)
-    nodes, linked = _nodes_from_files(given.nodes, given.sources, inputs.label_counts, network, given.links.without)
-    designed = replace(given, nodes=nodes).design(losing_later(given.read(inputs)))
-    made = []
-    for each in designed:
-        for with_failures in each.facts.failing(each.schedule, given.seed):
-            made.append(each._replace(schedule=with_failures))
-    must_connect = Property.connected in require
-    outcomes = [survivors_of(m.schedule, m.source, inputs.without, must_connect, m.weights) for m in made]
-    schedules = [schedule for schedule, _ in outcomes]
+    inputs = source_options.links.read(label_counts)
+    nodes, loaded_network = _infer_node_count(
+        source_options.nodes, source_options.sources, inputs.label_counts, network, source_options.links.without
+    )
+    designed = replace(source_options, nodes=nodes).design(losing_later(source_options.read(inputs)))
+    variants = []
+    for variant in designed:
+        for with_failures in variant.facts.failing(variant.schedule, source_options.seed):
+            variants.append(variant._replace(schedule=with_failures))
+    must_connect = RequiredProperty.connected in require
+    survivors = [
+        survivors_of(variant.schedule, variant.source, inputs.without, must_connect, variant.weights)
+        for variant in variants
+    ]
+    schedules = [schedule for schedule, _ in survivors]
     max_nodes = max(schedule.nodes for schedule in schedules)
-    if max_nodes > LARGE:
+    if max_nodes > MAX_FAST_ANALYSIS_NODES:
         out.note(f"analysing {max_nodes} nodes, which may take minutes")
-    named = labelled(schedules, [each.origin for each in made])
-    networks = _networks(outcomes, network, linked)
+    by_label = schedules_by_label(schedules, [variant.origin for variant in variants])
+    networks = _pair_with_networks(survivors, network, loaded_network)
     reports = []
-    for label, each, (schedule, loss), (placed, hosts) in zip(named, made, outcomes, networks, strict=True):
-        counts = each.facts.label_counts
+    for label, variant, (schedule, loss), (placed, hosts) in zip(by_label, variants, survivors, networks, strict=True):
+        counts = variant.facts.label_counts
         is_short = form.is_brief and not html
-        report = _report(schedule, label, given.seed, counts, memory, rounds_per_step, is_short=is_short)
+        report = _compute_report(
+            schedule, label, source_options.seed, counts, memory, rounds_per_step, is_short=is_short
+        )
         report = report.having(goal=goal)
         if form.json or html:
             out.status(f"hashing {label}")
@@ -141,15 +148,15 @@ def analyze(
             report = report.having(prediction=prediction)
         reports.append(with_loss(report, loss))
     form.show(ReportsResult(reports, schedules))
-    _save(named, reports, plot, html)
-    _check(reports, require, min_gap, max_contraction)
-    if form.on_terminal and not (plot or html or "-" in given.sources):
+    _save_plot_and_html(by_label, reports, plot, html)
+    _check_requirements(reports, require, min_gap, max_contraction)
+    if form.on_terminal and not (plot or html or "-" in source_options.sources):
         _advise_plot(reports)
-    if form.on_terminal and len(reports) == 1 and _can_design_exact_mean(reports[0], made[0], given):
-        _advise_exact_mean(made[0], given)
+    if form.on_terminal and len(reports) == 1 and _can_design_exact_mean(reports[0], variants[0], source_options):
+        _advise_exact_mean(variants[0], source_options)
 
 
-def _report(
+def _compute_report(
     schedule: topokit.Schedule,
     label: str,
     seed: int,
@@ -164,7 +171,7 @@ def _report(
     from topokit.analysis.figures import FIGURES
     from topokit.analysis.report import MAIN_FIGURES
 
-    if (schedule.period or 0) * schedule.nodes > LONG and schedule.nodes <= LARGE:
+    if (schedule.period or 0) * schedule.nodes > MAX_FAST_NODE_ROUNDS and schedule.nodes <= MAX_FAST_ANALYSIS_NODES:
         out.note(f"analysing {schedule.period} rounds of {schedule.nodes} nodes")
     figures = MAIN_FIGURES if is_short else FIGURES
     with threads_for(schedule):
@@ -176,31 +183,31 @@ def _report(
     return report
 
 
-def _save(
-    named: dict[str, topokit.Schedule], reports: list[topokit.Report], plot: str | None, html: str | None
+def _save_plot_and_html(
+    by_label: dict[str, topokit.Schedule], reports: list[topokit.Report], plot: str | None, html: str | None
 ) -> None:
     """Write the figure and the page, if they were requested."""
     if plot is not None:
         from topokit.pictures.figures import show_weights
 
-        write_figure(topokit.plot_spectra(show_weights(named)), plot)
+        write_figure(topokit.plot_spectra(show_weights(by_label)), plot)
     if html is not None:
         from topokit.page import PageEntry, save_page
 
-        save_page(html, list(map(PageEntry, named.values(), reports)))
+        save_page(html, list(map(PageEntry, by_label.values(), reports)))
         out.note(f"wrote {html}")
 
 
-def _check_options(plot: str | None, html: str | None) -> None:
-    check_figure(plot)
-    check_folder(html)
+def _check_output_files(plot: str | None, html: str | None) -> None:
+    check_figure_path(plot)
+    check_output_folder(html)
     if html is not None:
         from topokit.pictures.style import require_matplotlib
 
         require_matplotlib()
 
 
-def _nodes_from_files(
+def _infer_node_count(
     nodes: int | None, sources: list[str], counts: LabelCounts | None, network: NetworkOptions, without: list[str]
 ) -> tuple[int | None, Network | None]:
     """Return the number of nodes for topology names, and the network if its file had to be read for that."""
@@ -208,27 +215,27 @@ def _nodes_from_files(
         return nodes, None
     if counts is not None and nodes is not None and nodes != counts.nodes:
         counts.of_nodes(nodes)  # fail before a large schedule is designed
-    if nodes is not None or not any(map(is_name, sources)):
+    if nodes is not None or not any(map(is_topology_name, sources)):
         return nodes, None
     if counts is not None:
         return counts.nodes, None
     if network.links:
-        linked = network.read(None)
-        if linked is not None:
-            return linked.nodes, linked
+        loaded_network = network.read(None)
+        if loaded_network is not None:
+            return loaded_network.nodes, loaded_network
     return None, None
 
 
-def _networks(
-    outcomes: list[tuple[topokit.Schedule, NodeLoss | None]], network: NetworkOptions, linked: Network | None
+def _pair_with_networks(
+    survivors: list[tuple[topokit.Schedule, NodeLoss | None]], network: NetworkOptions, loaded_network: Network | None
 ) -> list[ScheduleOnNetwork]:
     """Return each schedule with its network. `linked` is the network if it was already read."""
-    read = cache(network.read)
+    read_network = cache(network.read)
     networks = []
-    for schedule, loss in outcomes:
-        placed = _on_remaining_hosts(schedule, loss, network)
+    for schedule, loss in survivors:
+        placed = _place_on_remaining_hosts(schedule, loss, network)
         if placed is None:
-            hosts = linked or read(schedule.nodes, tuple(schedule.names.removed))
+            hosts = loaded_network or read_network(schedule.nodes, tuple(schedule.names.removed))
             placed = ScheduleOnNetwork(schedule, hosts)
         networks.append(placed)
     if network.model_size is not None and network.given is None:
@@ -236,7 +243,7 @@ def _networks(
     return networks
 
 
-def _on_remaining_hosts(
+def _place_on_remaining_hosts(
     schedule: topokit.Schedule, loss: NodeLoss | None, options: NetworkOptions
 ) -> ScheduleOnNetwork | None:
     """Return the survivors and their part of the network, if the links file also describes the lost nodes."""
@@ -245,21 +252,21 @@ def _on_remaining_hosts(
     from topokit.network.names import network_by_name, node_names, of_nodes
     from topokit.node_names import NodeNames
 
-    left = list(schedule.labels or ())
-    names = [*left, *loss.lost]
+    remaining_names = list(schedule.labels or ())
+    names = [*remaining_names, *loss.lost]
     try:
         options.load_links(schedule.nodes)
     except InputError:
-        whole = options.read(len(names))
+        full_network = options.read(len(names))
     else:
         return None
-    assert whole is not None
+    assert full_network is not None
     if all(isinstance(name, int) for name in names):
         names.sort()
-    elif set(names) != set(node_names(whole)):
+    elif set(names) != set(node_names(full_network)):
         refuse("--without", f"{options.links} has other names than the graph: pass the lost hosts to --avoid")
-    ordered_network = network_by_name(whole, NodeNames(len(names), names))
-    hosts = of_nodes(ordered_network, [names.index(name) for name in left])
+    ordered_network = network_by_name(full_network, NodeNames(len(names), names))
+    hosts = of_nodes(ordered_network, [names.index(name) for name in remaining_names])
     # Node k now runs on node k of the network, so the names must not be matched again.
     provenance = {key: value for key, value in schedule.provenance.items() if key != "labels"}
     return ScheduleOnNetwork(replace(schedule, provenance=provenance), hosts)
@@ -270,33 +277,35 @@ def _advise_plot(reports: list[topokit.Report]) -> None:
         out.advise("Plot the spectrum", f"{out.command} --plot spectrum.png")
 
 
-def _can_design_exact_mean(report: topokit.Report, made: Designed, given: SourceOptions) -> bool:
+def _can_design_exact_mean(report: topokit.Report, designed: DesignedSchedule, source_options: SourceOptions) -> bool:
     """Return whether a report refutes exact averaging on a graph with reliable two-way links."""
     from topokit.system.sizes import EXACT_MEAN
 
     proof = report.exact_averaging
     if proof is None or proof.status != "false" or report.exact_after is not None:
         return False
-    if given.links.failures or given.links.without:  # the command would design for other links than these
+    if (
+        source_options.links.failures or source_options.links.without
+    ):  # the command would design for other links than these
         return False
-    if given.links.directed is False:  # in `design`, --undirected also rules out the rounds of a tree
+    if source_options.links.directed is False:  # in `design`, --undirected also rules out the rounds of a tree
         return False
-    is_two_way_graph = made.source.is_graph and report.period == 1 and report.symmetric is True
-    most_rounds = 2 * report.nodes  # along a path to the root and back
-    return is_two_way_graph and report.connected and most_rounds * report.nodes <= EXACT_MEAN.most
+    is_two_way_graph = designed.source.is_graph and report.period == 1 and report.symmetric is True
+    max_rounds = 2 * report.nodes  # along a path to the root and back
+    return is_two_way_graph and report.connected and max_rounds * report.nodes <= EXACT_MEAN.most
 
 
-def _advise_exact_mean(made: Designed, given: SourceOptions) -> None:
+def _advise_exact_mean(designed: DesignedSchedule, source_options: SourceOptions) -> None:
     """Print the command that designs the exact mean on the same graph."""
     from topokit.names import Name
 
-    words = ["topokit", "design", made.source.text]
-    if isinstance(made.source.content, Name):
-        words += ["-n", str(made.schedule.nodes)]
-    if given.seed:
-        words += ["--seed", str(given.seed)]
-    for header in given.links.header:
-        if header_for("edges", [header]):
+    words = ["topokit", "design", designed.source.text]
+    if isinstance(designed.source.content, Name):
+        words += ["-n", str(designed.schedule.nodes)]
+    if source_options.seed:
+        words += ["--seed", str(source_options.seed)]
+    for header in source_options.links.header:
+        if header_for_table("edges", [header]):
             words += ["--header", header]
     out.advise("Design the exact mean", shlex.join([*words, "--for", "exact-mean", "-o", "exact-mean.json"]))
 
@@ -343,41 +352,44 @@ class ReportsResult(Result):
                 out.text("\nSee all metrics with --all.")
 
 
-def _check(
-    reports: list[topokit.Report], required: list[Property], min_gap: float | None, max_contraction: float | None
+def _check_requirements(
+    reports: list[topokit.Report],
+    required: list[RequiredProperty],
+    min_gap: float | None,
+    max_contraction: float | None,
 ) -> None:
     """Raise `CheckError` with every requirement that a report does not meet."""
     unmet = []
     for report in reports:
-        for reason in _unmet(report, required, min_gap, max_contraction):
+        for reason in _unmet_requirements(report, required, min_gap, max_contraction):
             unmet.append(f"{report.name}: {reason}")
     if unmet:
         raise CheckError("\n".join(unmet))
 
 
-def _unmet(
-    report: topokit.Report, required: list[Property], min_gap: float | None, max_contraction: float | None
+def _unmet_requirements(
+    report: topokit.Report, required: list[RequiredProperty], min_gap: float | None, max_contraction: float | None
 ) -> list[str]:
     """Describe each requirement that is not met, with the value found."""
-    found = []
+    reasons = []
     for wanted in dict.fromkeys(required):
-        reason = _missing(report, wanted)
+        reason = _why_property_fails(report, wanted)
         if reason is not None:
-            found.append(reason)
+            reasons.append(reason)
     gap = report.gap_per_round
     if min_gap is not None and (gap is None or gap < min_gap):
-        told = "not known" if gap is None else f"{gap:.4g}"
-        found.append(f"the gap per round is {told}, but at least {min_gap:g} is required")
+        value_text = "not known" if gap is None else f"{gap:.4g}"
+        reasons.append(f"the gap per round is {value_text}, but at least {min_gap:g} is required")
     contraction = report.contraction if report.period else None
     if max_contraction is not None and (contraction is None or contraction > max_contraction):
-        told = "not known" if contraction is None else f"{contraction:.4g}"
-        found.append(f"the contraction per period is {told}, but at most {max_contraction:g} is required")
-    return found
+        value_text = "not known" if contraction is None else f"{contraction:.4g}"
+        reasons.append(f"the contraction per period is {value_text}, but at most {max_contraction:g} is required")
+    return reasons
 
 
-def _missing(report: topokit.Report, wanted: Property) -> str | None:
+def _why_property_fails(report: topokit.Report, wanted: RequiredProperty) -> str | None:
     """Return why a schedule lacks a property, or None if it has it."""
-    if wanted is Property.exact:
+    if wanted is RequiredProperty.exact:
         return _why_not_exact(report)
     adjective = wanted.replace("-", " ")
     holds = getattr(report, wanted.name)
@@ -386,7 +398,7 @@ def _missing(report: topokit.Report, wanted: Property) -> str | None:
     fault = report.faults.get(wanted.name, "its random rounds do not guarantee this property")
     if holds:
         return None
-    if wanted is Property.nonnegative:
+    if wanted is RequiredProperty.nonnegative:
         return f"a weight is negative: {fault}"
     return f"not {adjective}: {fault}"
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Literal
 from topokit_cli.options.formats import TableFormat
 from topokit_cli.options.network import TimingOptions
 from topokit_cli.options.shared import FIGURE_WIDTH, PLOT, argument, option, refuse
-from topokit_cli.options.sources import check_figure, write_figure
+from topokit_cli.options.sources import check_figure_path, write_figure
 from topokit_cli.printing.output import out
 from topokit_cli.printing.runs import RunsResult
 
@@ -67,49 +67,49 @@ def compare_runs(
     for name, passed in plot_options.items():
         if passed and not plot:
             refuse(name, "it only applies with --plot")
-    across = _limits("--xlim", xlim or ":")
-    upward = [_limits("--ylim", text) for text in ylim]
+    x_limits = _parse_axis_limits("--xlim", xlim or ":")
+    y_limits = [_parse_axis_limits("--ylim", text) for text in ylim]
     if form.json and columns:
         refuse("--columns", "it does not apply to --json, which prints all metrics of every run")
     timing.check(against)
-    check_figure(plot)
-    found = read_runs(runs, labels)
-    nodes = next((run.schedule.nodes for run in found.records if run.schedule), 2)
-    found = timing.added_to(found, timing.network(nodes))
-    evaluations = [{"run": run.name, "finished": run.finished, **run.last()} for run in found.records]
+    check_figure_path(plot)
+    table = read_runs(runs, labels)
+    nodes = next((run.schedule.nodes for run in table.records if run.schedule), 2)
+    table = timing.add_predicted_seconds(table, timing.network(nodes))
+    evaluations = [{"run": run.name, "finished": run.finished, **run.last()} for run in table.records]
     column_keys = None
     if columns:
         column_keys = [key.strip() for key in columns.split(",")]
-    form.show(RunsResult(found, evaluations, column_keys))
-    out.notes("note", found.notes)
+    form.show(RunsResult(table, evaluations, column_keys))
+    out.notes("note", table.notes)
     if not plot:
         if form.on_terminal:
             out.advise("Plot the curves", f"{out.command} --plot curves.png")
         return
     from topokit_trainer.runner.record.plots import plot_details, plot_runs
 
-    if len(found.records) == 1 and against == "step" and not (metrics or figure_width):
-        figure = plot_details(next(iter(found.labels.values())), found.records[0].rows)
+    if len(table.records) == 1 and against == "step" and not (metrics or figure_width):
+        figure = plot_details(next(iter(table.labels.values())), table.records[0].rows)
     else:
-        figure = plot_runs(found, metrics, against, band=band, width=figure_width or 7.2)
-    _set_limits(figure, across, upward)
+        figure = plot_runs(table, metrics, against, band=band, width=figure_width or 7.2)
+    _set_axis_limits(figure, x_limits, y_limits)
     write_figure(figure, plot)
 
 
-def _set_limits(figure: Figure, across: AxisLimits, upward: list[AxisLimits]) -> None:
+def _set_axis_limits(figure: Figure, x_limits: AxisLimits, y_limits: list[AxisLimits]) -> None:
     """Set the limits of the x-axis in all panels, and those of the y-axis in the first panels."""
-    if len(upward) > len(figure.axes):
+    if len(y_limits) > len(figure.axes):
         refuse("--ylim", f"pass it at most once per panel; the plot has {len(figure.axes)}")
     for k, axes in enumerate(figure.axes):
-        panel_limits = upward[k] if k < len(upward) else (None, None)
-        axes.set(xlim=across, ylim=panel_limits)
+        panel_limits = y_limits[k] if k < len(y_limits) else (None, None)
+        axes.set(xlim=x_limits, ylim=panel_limits)
 
 
-def _limits(name: str, text: str) -> AxisLimits:
+def _parse_axis_limits(name: str, text: str) -> AxisLimits:
     """Parse the limits ``A:B`` of an axis. An empty side stays automatic."""
     with suppress(ValueError):
         low, high = (float(side) if side else None for side in text.split(":"))
-        given = [side for side in (low, high) if side is not None]
-        if all(map(isfinite, given)) and given == sorted(set(given)):
+        limits = [side for side in (low, high) if side is not None]
+        if all(map(isfinite, limits)) and limits == sorted(set(limits)):
             return low, high
     refuse(name, f"expected A:B with A below B, such as 0.8:1, or 0.8: for one limit; got {text!r}")

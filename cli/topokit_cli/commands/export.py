@@ -7,11 +7,11 @@ from typing import Literal
 
 from topokit.errors import InputError, listed
 from topokit_cli.options.shared import NODES, SEED, WEIGHTS, TableOptions, argument, option, parse_rounds, refuse
-from topokit_cli.options.sources import checked, design_source, noted, read_source
+from topokit_cli.options.sources import combine_sources, design_source, print_input_notes, read_source
 from topokit_cli.printing.output import out
 
 MAX_ROUNDS = 100_000
-ARRAYS = ("npy", "npz")
+ARRAY_FORMATS = ("npy", "npz")
 
 
 def export(
@@ -63,33 +63,35 @@ def export(
     from topokit.schedule.export import FORMATS, render
     from topokit.schedule.export import export as export_schedule
 
-    form = to or Path(output).suffix.lower().removeprefix(".")
-    if to is None and form not in ("csv", "graphml", *ARRAYS):
+    file_format = to or Path(output).suffix.lower().removeprefix(".")
+    if to is None and file_format not in ("csv", "graphml", *ARRAY_FORMATS):
         refuse("--to", f"pass one of {', '.join(FORMATS)}")
-    if form in ARRAYS and output == "-" and out.terminal:
-        refuse("--out", f"{form} is a binary format: pass a file")
-    chosen = parse_rounds(rounds)
-    if chosen is not None and len(chosen) > MAX_ROUNDS:
-        raise InputError(f"--rounds {rounds} selects {len(chosen)} rounds; at most {MAX_ROUNDS} can be written at once")
-    (read,) = checked([read_source(source, table.read(), weights)])
-    schedule, facts = design_source(read, nodes, weights, seed)
-    (schedule,) = facts.unmeasured().failing(noted(schedule, source))
+    if file_format in ARRAY_FORMATS and output == "-" and out.terminal:
+        refuse("--out", f"{file_format} is a binary format: pass a file")
+    round_range = parse_rounds(rounds)
+    if round_range is not None and len(round_range) > MAX_ROUNDS:
+        raise InputError(
+            f"--rounds {rounds} selects {len(round_range)} rounds; at most {MAX_ROUNDS} can be written at once"
+        )
+    (loaded_source,) = combine_sources([read_source(source, table.read(), weights)])
+    schedule, facts = design_source(loaded_source, nodes, weights, seed)
+    (schedule,) = facts.unmeasured().failing(print_input_notes(schedule, source))
     if schedule.trees is not None:
         out.note(
             f"note: this exports the mixing matrix of {source}, in which all pairs of nodes exchange whole vectors, "
             "not its trees; for gossip on your links, run `topokit design` with --topology or --learn"
         )
-    if form in ARRAYS and schedule.labels is not None:
+    if file_format in ARRAY_FORMATS and schedule.labels is not None:
         names = listed(list(map(str, schedule.labels)), most=8)
-        out.note(f"note: {form} holds no node names, unlike csv; its rows are {names}")
+        out.note(f"note: {file_format} holds no node names, unlike csv; its rows are {names}")
     if output != "-":
-        for path in export_schedule(schedule, form, output, chosen):
+        for path in export_schedule(schedule, file_format, output, round_range):
             out.note(f"wrote {path}")
         return
-    files = render(schedule, form, chosen)
+    files = render(schedule, file_format, round_range)
     if len(files) > 1:
         raise InputError(
-            f"{len(files)} rounds need {len(files)} {form} files, but standard output holds only one: select one "
-            "round, such as --rounds 0:1"
+            f"{len(files)} rounds need {len(files)} {file_format} files, but standard output holds only one: "
+            "select one round, such as --rounds 0:1"
         )
     out.binary(next(iter(files.values())))

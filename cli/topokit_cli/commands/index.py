@@ -9,14 +9,14 @@ from typing import Any, NamedTuple
 import typer
 from typer.main import get_command
 
-from topokit_cli.options.help import Command, Commands
-from topokit_cli.options.shared import with_fields
+from topokit_cli.options.help import Command, CommandGroup
+from topokit_cli.options.shared import expand_dataclass_options
 
-WORKFLOW = "Design, analyse and train"
-CLUSTERS = "Clusters and sites"
+WORKFLOW_HEADING = "Design, analyse and train"
+CLUSTERS_HEADING = "Clusters and sites"
 
 
-class Entry(NamedTuple):
+class CommandEntry(NamedTuple):
     """Where a command is defined, and how the help lists it.
 
     Attributes
@@ -40,20 +40,26 @@ class Entry(NamedTuple):
 
 # The help lists the commands in this order, which follows a typical workflow.
 COMMANDS = {
-    "design": Entry("design.command", "design", WORKFLOW, "Create a mixing schedule.", "DesignCommand"),
-    "analyze": Entry("analyze", "analyze", WORKFLOW, "Report the spectral gap, and check exact averaging."),
-    "compare": Entry("compare.command", "compare", WORKFLOW),
-    "plot": Entry("plot", "plot", WORKFLOW),
-    "active-nodes": Entry("active_nodes.command", "active_nodes", WORKFLOW),
-    "export": Entry("export", "export", WORKFLOW),
-    "train": Entry("train.command", "train", WORKFLOW, "Train a model with a decentralized algorithm.", "TrainCommand"),
-    "compare-runs": Entry("compare_runs", "compare_runs", WORKFLOW, "Compare finished or running training runs."),
-    "list": Entry("list_names", "list_names", WORKFLOW),
-    "measure": Entry("measure", "measure", CLUSTERS, "Measure the network between the ranks."),
-    "plan": Entry("plan.command", "plan", CLUSTERS),
-    "lighthouse": Entry("lighthouse", "lighthouse", CLUSTERS),
-    "sites": Entry("sites", "sites", CLUSTERS, "Show the sites of an elastic run, and their speed."),
-    "replay": Entry("replay", "replay", CLUSTERS),
+    "design": CommandEntry("design.command", "design", WORKFLOW_HEADING, "Create a mixing schedule.", "DesignCommand"),
+    "analyze": CommandEntry(
+        "analyze", "analyze", WORKFLOW_HEADING, "Report the spectral gap, and check exact averaging."
+    ),
+    "compare": CommandEntry("compare.command", "compare", WORKFLOW_HEADING),
+    "plot": CommandEntry("plot", "plot", WORKFLOW_HEADING),
+    "active-nodes": CommandEntry("active_nodes.command", "active_nodes", WORKFLOW_HEADING),
+    "export": CommandEntry("export", "export", WORKFLOW_HEADING),
+    "train": CommandEntry(
+        "train.command", "train", WORKFLOW_HEADING, "Train a model with a decentralized algorithm.", "TrainCommand"
+    ),
+    "compare-runs": CommandEntry(
+        "compare_runs", "compare_runs", WORKFLOW_HEADING, "Compare finished or running training runs."
+    ),
+    "list": CommandEntry("list_names", "list_names", WORKFLOW_HEADING),
+    "measure": CommandEntry("measure", "measure", CLUSTERS_HEADING, "Measure the network between the ranks."),
+    "plan": CommandEntry("plan.command", "plan", CLUSTERS_HEADING),
+    "lighthouse": CommandEntry("lighthouse", "lighthouse", CLUSTERS_HEADING),
+    "sites": CommandEntry("sites", "sites", CLUSTERS_HEADING, "Show the sites of an elastic run, and their speed."),
+    "replay": CommandEntry("replay", "replay", CLUSTERS_HEADING),
 }
 
 
@@ -67,7 +73,7 @@ def load_command(name: str) -> Any:
     # Typer builds all commands of an application at once, so each command has an application of its own.
     app = typer.Typer(add_completion=False, rich_markup_mode=None)
     register = app.command(name, cls=command_class, short_help=entry.short_help, rich_help_panel=entry.heading)
-    register(with_fields(getattr(module, entry.function)))
+    register(expand_dataclass_options(getattr(module, entry.function)))
     return get_command(app)
 
 
@@ -89,7 +95,7 @@ class LazyCommands(Mapping[str, Any]):
         return len(COMMANDS)
 
 
-class LazyGroup(Commands):
+class LazyGroup(CommandGroup):
     """The application, with the commands of `COMMANDS`."""
 
     def __init__(self, **settings: Any) -> None:

@@ -15,8 +15,8 @@ from topokit.errors import InputError
 from topokit_cli.options.shared import option, refuse
 from topokit_cli.printing.output import out
 
-PORT = 29510
-ONLY_THE_LIGHTHOUSE = ". This machine can still be a site, if another one runs topokit lighthouse --invite HOST"
+DEFAULT_PORT = 29510
+NO_TORCHFT_HINT = ". This machine can still be a site, if another one runs topokit lighthouse --invite HOST"
 
 
 def lighthouse(
@@ -26,7 +26,7 @@ def lighthouse(
     bind: str | None = option(
         None,
         "--bind",
-        f"Listen address; default: 127.0.0.1:{PORT}, or all interfaces if --invite is not a loopback address.",
+        f"Listen address; default: 127.0.0.1:{DEFAULT_PORT}, or all interfaces if --invite is not a loopback address.",
         "IP:PORT",
     ),
     file: Path | None = option(
@@ -61,21 +61,21 @@ def lighthouse(
         refuse("--new-invitation" if renew else "--invitation-file", "it needs --invite HOST")
     with ExitStack() as stack:
         if invite is None:
-            setting = _start_plain(stack, bind or f"127.0.0.1:{PORT}", heartbeat, join)
+            setting = _start_unencrypted(stack, bind or f"127.0.0.1:{DEFAULT_PORT}", heartbeat, join)
         else:
-            setting = _start_invited(stack, invite, bind, file, renew, heartbeat, join)
+            setting = _start_with_invitation(stack, invite, bind, file, renew, heartbeat, join)
         out.data(f"{setting}\n")
         sys.stdout.flush()
         while True:
             time.sleep(1)
 
 
-def _start_torchft(stack: ExitStack, bind: str, heartbeat: float, join: float) -> tuple[str, int]:
+def _start_torchft_server(stack: ExitStack, bind: str, heartbeat: float, join: float) -> tuple[str, int]:
     """Start torchft's lighthouse, and return the name of its host and its port."""
     from topokit_trainer.elastic.connections.torchft_client import coordination
     from topokit_trainer.elastic.quorum.lighthouse import host_and_port
 
-    start: Any = coordination("topokit lighthouse", ONLY_THE_LIGHTHOUSE).LighthouseServer
+    start: Any = coordination("topokit lighthouse", NO_TORCHFT_HINT).LighthouseServer
     try:
         server = start(bind, 1, join_timeout_ms=int(1000 * join), heartbeat_timeout_ms=int(1000 * heartbeat))
     except (RuntimeError, OverflowError, ValueError) as error:
@@ -84,12 +84,12 @@ def _start_torchft(stack: ExitStack, bind: str, heartbeat: float, join: float) -
     return host_and_port(server.address())
 
 
-def _start_plain(stack: ExitStack, bind: str, heartbeat: float, join: float) -> str:
+def _start_unencrypted(stack: ExitStack, bind: str, heartbeat: float, join: float) -> str:
     from topokit_trainer.elastic.connections.addresses import is_local
     from topokit_trainer.elastic.quorum.lighthouse import host_and_port
 
     host = host_and_port(bind)[0]
-    name, port = _start_torchft(stack, bind, heartbeat, join)
+    name, port = _start_torchft_server(stack, bind, heartbeat, join)
     if not is_local(host):
         out.note("warning: anybody who reaches this port can download the model or replace it; use --invite HOST")
     if host not in ("0.0.0.0", "::"):
@@ -97,7 +97,7 @@ def _start_plain(stack: ExitStack, bind: str, heartbeat: float, join: float) -> 
     return f"TORCHFT_LIGHTHOUSE={name}:{port}"
 
 
-def _start_invited(
+def _start_with_invitation(
     stack: ExitStack, invite: str, bind: str | None, file: Path | None, renew: bool, heartbeat: float, join: float
 ) -> str:
     from topokit_trainer.elastic.connections.addresses import interfaces_for, joined_address, split_address
@@ -112,11 +112,11 @@ def _start_invited(
     if bind:
         address = split_address(bind, "--bind")
     else:
-        address = (interfaces_for(host), public_port or PORT)
+        address = (interfaces_for(host), public_port or DEFAULT_PORT)
     prints_secret = file is None
     file = file or default_file(address[1])
     invitation = kept_invitation(file, (host, public_port), renew=renew)
-    _, inner_port = _start_torchft(stack, "127.0.0.1:0", heartbeat, join)
+    _, inner_port = _start_torchft_server(stack, "127.0.0.1:0", heartbeat, join)
     allow_open_files()
     try:
         gateway = Gateway(address, tls_of(invitation), ("127.0.0.1", inner_port))
@@ -129,9 +129,9 @@ def _start_invited(
     invitation = replace(invitation, address=(host, public_port or gateway.port))
     # Save only after the port is bound, so that a second lighthouse on the same port cannot overwrite the file.
     invitation.save(file)
-    dialled = joined_address(invitation.address)
+    public_address = joined_address(invitation.address)
     if prints_secret:
-        out.note(f"sites connect to {dialled}; keep the invitation secret (it is also in {file})")
+        out.note(f"sites connect to {public_address}; keep the invitation secret (it is also in {file})")
         return f"{VARIABLE}={invitation.text()}"
-    out.note(f"sites connect to {dialled}; copy {file} to each site, and keep it secret")
+    out.note(f"sites connect to {public_address}; copy {file} to each site, and keep it secret")
     return f"{VARIABLE}={shlex.quote(str(file))}"

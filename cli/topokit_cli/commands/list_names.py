@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from topokit.text.tables import show
 from topokit_cli.options.formats import Format
 from topokit_cli.options.shared import argument, refuse
-from topokit_cli.options.sources import topologies, weightings
+from topokit_cli.options.sources import topology_registry, weighting_registry
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result
 from topokit_trainer.common import specs
@@ -30,19 +30,25 @@ OTHER_OBJECTIVES = {
     "seconds": "the predicted seconds to reduce the consensus error 1000-fold on a network; rounds may differ",
     "disagreement": "the predicted disagreement of the nodes' models in training, given --label-counts",
 }
-What = Literal["topologies", "weights", "objectives", "algorithms", "compressors", "datasets", "models"]
-ATTRIBUTES = ("name", "summary", "kind", "sizes", "degree", "period", "exact", "directed", "source")
-COLUMNS = {"sizes": "exists for", "degree": "degree", "period": "period", "exact": "exact", "directed": "directed"}
+ListKind = Literal["topologies", "weights", "objectives", "algorithms", "compressors", "datasets", "models"]
+TOPOLOGY_ATTRIBUTES = ("name", "summary", "kind", "sizes", "degree", "period", "exact", "directed", "source")
+TOPOLOGY_HEADINGS = {
+    "sizes": "exists for",
+    "degree": "degree",
+    "period": "period",
+    "exact": "exact",
+    "directed": "directed",
+}
 # For the lists that print one paragraph per entry: the keys to show, and their labels.
-LABELS = {
-    "topologies": COLUMNS | {"weights": "weights", "source": "source", "also": "also named"},
+DETAIL_LABELS = {
+    "topologies": TOPOLOGY_HEADINGS | {"weights": "weights", "source": "source", "also": "also named"},
     "algorithms": {"needs": "needs", "memory": "memory", "traffic": "bytes", "options": "options", "source": "source"},
     "compressors": {"written": "written", "contraction": "omega", "bits": "bits", "source": "source"},
 }
 
 
 def list_names(
-    what: What = argument(
+    what: ListKind = argument(
         "'topologies' (the default), 'weights', 'objectives', 'algorithms', 'compressors', 'datasets' or 'models'.",
         "WHAT",
         "topologies",
@@ -67,11 +73,11 @@ def list_names(
     if name is not None and what != "topologies":
         refuse("NAME", "only topologies can be described individually")
     if name is None:
-        entries = _entries(what)
+        entries = _list_entries(what)
     else:
-        topology_name = topologies().read(name)[0]  # without its parameters
-        topology = topologies().resolve(topology_name)[0]
-        entries = [_topology(topology)]
+        topology_name = topology_registry().read(name)[0]  # without its parameters
+        topology = topology_registry().resolve(topology_name)[0]
+        entries = [_topology_entry(topology)]
     form.show(NamesResult(what, entries, is_single=name is not None))
     if what == "topologies" and name is None and not form.json:
         out.advise("Describe one, with its parameters", "topokit list topologies random-regular")
@@ -81,7 +87,7 @@ def list_names(
 class NamesResult(Result):
     """The entries of a list, or a single one that was asked for by name."""
 
-    what: What
+    what: ListKind
     entries: list[dict[str, Any]]
     is_single: bool
 
@@ -92,9 +98,9 @@ class NamesResult(Result):
     def print_report(self) -> None:
         """Print the entries with their details."""
         if self.what == "topologies" and not self.is_single:
-            self._print_table("name", *COLUMNS, "source")
-        elif self.what in LABELS:
-            out.text("\n\n".join(_description(entry, LABELS[self.what]) for entry in self.entries))
+            self._print_table("name", *TOPOLOGY_HEADINGS, "source")
+        elif self.what in DETAIL_LABELS:
+            out.text("\n\n".join(_format_entry(entry, DETAIL_LABELS[self.what]) for entry in self.entries))
             if self.what == "algorithms":
                 out.note("memory is what each node stores in addition to its parameters, gradient and optimizer state")
         else:
@@ -104,21 +110,23 @@ class NamesResult(Result):
 
     def print_answer(self, everything: bool) -> None:
         """Print one row per entry."""
-        if self.is_single or (everything and self.what in LABELS):
+        if self.is_single or (everything and self.what in DETAIL_LABELS):
             self.print_report()
             return
         if self.what == "topologies":
             self._print_table("name", "degree", "exact")
         else:
             out.facts((entry["name"], entry["summary"]) for entry in self.entries)
-        if self.what in LABELS:
+        if self.what in DETAIL_LABELS:
             out.text("\nSee the details and sources with --all.")
 
     def _print_table(self, *keys: str) -> None:
-        out.table([COLUMNS.get(key, key) for key in keys], [[entry[key] for key in keys] for entry in self.entries])
+        out.table(
+            [TOPOLOGY_HEADINGS.get(key, key) for key in keys], [[entry[key] for key in keys] for entry in self.entries]
+        )
 
 
-def _description(entry: dict[str, Any], labels: dict[str, str]) -> str:
+def _format_entry(entry: dict[str, Any], labels: dict[str, str]) -> str:
     """Format one entry of a list, wrapped to the width of the terminal."""
     width = min(max(shutil.get_terminal_size().columns, 60), 120)
     label_width = max(map(len, labels.values())) + 2
@@ -141,17 +149,22 @@ def _description(entry: dict[str, Any], labels: dict[str, str]) -> str:
     return "\n".join([entry["name"], *lines])
 
 
-def _entries(what: What) -> list[dict[str, Any]]:
+def _list_entries(what: ListKind) -> list[dict[str, Any]]:
     if what == "topologies":
         kinds = ("static", "sequence", "random")
-        return [_topology(entry) for entry in sorted(topologies().values(), key=lambda entry: kinds.index(entry.kind))]
+        return [
+            _topology_entry(entry)
+            for entry in sorted(topology_registry().values(), key=lambda entry: kinds.index(entry.kind))
+        ]
     if what == "weights":
         keys = ("name", "summary", "exact", "source")
-        return [{key: getattr(entry, key) for key in keys} for entry in weightings().values()]
+        return [{key: getattr(entry, key) for key in keys} for entry in weighting_registry().values()]
     if what == "objectives":
         from topokit.learned.objectives import SPECTRAL
 
-        return _summaries({name: objective.summary for name, objective in SPECTRAL.items()} | OTHER_OBJECTIVES)
+        return _entries_from_summaries(
+            {name: objective.summary for name, objective in SPECTRAL.items()} | OTHER_OBJECTIVES
+        )
     if what == "algorithms":
         return [
             {"name": name, **asdict(facts), "options": list(map(flag, facts.options))}
@@ -160,32 +173,32 @@ def _entries(what: What) -> list[dict[str, Any]]:
     if what == "compressors":
         return [{"name": name, **asdict(facts)} for name, facts in specs.COMPRESSORS.items()]
     if what == "datasets":
-        return _summaries(catalog.DATASETS)
-    return _summaries(catalog.MODELS)
+        return _entries_from_summaries(catalog.DATASETS)
+    return _entries_from_summaries(catalog.MODELS)
 
 
-def _summaries(names: Mapping[str, str]) -> list[dict[str, Any]]:
+def _entries_from_summaries(names: Mapping[str, str]) -> list[dict[str, Any]]:
     return [{"name": name, "summary": summary} for name, summary in names.items()]
 
 
-def _topology(entry: Topology) -> dict[str, Any]:
+def _topology_entry(entry: Topology) -> dict[str, Any]:
     parameters = {name: value for name, value in entry.parameters.items() if name != "seed"}
     required = [name for name, value in parameters.items() if value is inspect.Parameter.empty]
     other_name = None
     if entry.numbered is not None:
         other_name = f"{entry.name}-<{entry.numbered.parameter} + {entry.numbered.offset}>"
     return {
-        **{key: getattr(entry, key) for key in ATTRIBUTES},
+        **{key: getattr(entry, key) for key in TOPOLOGY_ATTRIBUTES},
         "parameters": {name: None if name in required else value for name, value in parameters.items()},
         "required": required,
-        "described": {name: text for name, text in _explained(entry.build).items() if name in parameters},
+        "described": {name: text for name, text in _parameter_descriptions(entry.build).items() if name in parameters},
         "also": other_name,
         "random": "seed" in entry.parameters,
         "weights": entry.weights if entry.leaves_weights else None,
     }
 
 
-def _explained(build: Callable[..., Any]) -> dict[str, str]:
+def _parameter_descriptions(build: Callable[..., Any]) -> dict[str, str]:
     """Return the description of each parameter from a builder's numpydoc docstring."""
     section = re.search(r"Parameters\n-+\n(.*?)(?:\n\n[A-Z]\w+\n-+\n|\Z)", inspect.getdoc(build) or "", re.DOTALL)
     if section is None:

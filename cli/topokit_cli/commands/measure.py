@@ -14,7 +14,7 @@ from topokit.errors import TopokitError
 from topokit.text.commands import command_line, option_words
 from topokit_cli.exit_status import BAD_INPUT
 from topokit_cli.options.shared import JSON, option, refuse
-from topokit_cli.options.training import settings_options
+from topokit_cli.options.training import make_settings_dataclass
 from topokit_cli.printing.output import out
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.settings import flag
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from topokit_trainer.runner.ranks.measure import Measurement, StepCost
 
 NOTABLE_JITTER = 0.05  # smaller jitter does not change the plan, so --jitter is not suggested
-StepOptions: Any = settings_options(("data", "data_path", "batch_size", "optimizer", "lr", "momentum", "steps"))
+StepOptions: Any = make_settings_dataclass(("data", "data_path", "batch_size", "optimizer", "lr", "momentum", "steps"))
 
 
 def measure(
@@ -74,11 +74,11 @@ def measure(
     """
     from topokit.network import parse_size
 
-    given = {name: value for name, value in vars(training).items() if value is not None}
-    adaptive = training.optimizer not in (None, "sgd")
-    if given and model is None:
-        refuse(flag(next(iter(given))), "it describes a training step: pass --model too")
-    first = os.environ.get("RANK", "0") == "0"
+    step_settings = {name: value for name, value in vars(training).items() if value is not None}
+    is_adaptive = training.optimizer not in (None, "sgd")
+    if step_settings and model is None:
+        refuse(flag(next(iter(step_settings))), "it describes a training step: pass --model too")
+    is_rank_zero = os.environ.get("RANK", "0") == "0"
     try:
         from topokit_trainer.runner.launch.step_cost import measure_step
         from topokit_trainer.runner.ranks.measure import MeasureSettings, run_measurement
@@ -87,21 +87,21 @@ def measure(
         settings = MeasureSettings(
             size=None if size is None else parse_size(size, "--size"),
             repeats=repeats,
-            time_limit=_seconds(time_limit, "--time-limit"),
+            time_limit=_parse_duration(time_limit, "--time-limit"),
             every_pair=every_pair,
             device=device,
             backend=backend,
-            timeout=_seconds(timeout, "--timeout"),
+            timeout=_parse_duration(timeout, "--timeout"),
         )
-        step = None
+        measure_step_cost = None
         if model is not None:
-            if adaptive:
-                given.setdefault("lr", 0.003)
-            config = TrainConfig(model=model, device=device, algorithm="dsgd", **given)
-            step = partial(measure_step, config, noise_seconds=settings.timeout / 2)
-        if step is not None and int(os.environ.get("WORLD_SIZE", "1")) < 2:
+            if is_adaptive:
+                step_settings.setdefault("lr", 0.003)
+            config = TrainConfig(model=model, device=device, algorithm="dsgd", **step_settings)
+            measure_step_cost = partial(measure_step, config, noise_seconds=settings.timeout / 2)
+        if measure_step_cost is not None and int(os.environ.get("WORLD_SIZE", "1")) < 2:
             with open_world(TrainConfig(device=device)) as world:
-                cost = step(world)
+                cost = measure_step_cost(world)
             if json:
                 out.json(cost._asdict())
             else:
@@ -110,21 +110,21 @@ def measure(
                 "to measure the network, start several ranks: torchrun --nproc-per-node 8 -m topokit_cli measure ..."
             )
             return
-        report = out.note if first else lambda line: None
-        found = run_measurement(settings, path, report, step)
+        report = out.note if is_rank_zero else lambda line: None
+        measurement = run_measurement(settings, path, report, measure_step_cost)
     except TopokitError:
-        if first:
+        if is_rank_zero:
             raise
         time.sleep(2)  # torchrun kills all ranks when one fails, so give rank 0 time to print the error
         raise typer.Exit(BAD_INPUT) from None
-    if first:
-        _show(found, json)
-        out.note(f"wrote {path} after {found.seconds:.0f} s")
-        if found.step is not None and not json:
-            task = _show_step(found.step)
-            if adaptive:
+    if is_rank_zero:
+        _print_measurement(measurement, json)
+        out.note(f"wrote {path} after {measurement.seconds:.0f} s")
+        if measurement.step is not None and not json:
+            task = _show_step(measurement.step)
+            if is_adaptive:
                 task["optimizer"] = "adamw"
-            train_options = _train_options({"model": model, **given})
+            train_options = _train_options({"model": model, **step_settings})
             out.text(command_line("plan", links=path, **task, train_options=train_options))
 
 
@@ -137,12 +137,12 @@ def _show_step(cost: StepCost) -> dict[str, str | None]:
     """Print the measurements of a training step, and return them as options of `topokit plan`."""
     from topokit.network import format_seconds, format_size
 
-    seconds = format_seconds(_rounded(cost.step_seconds))
-    size = format_size(_rounded(cost.model_bytes))
+    seconds = format_seconds(_round_to_3_digits(cost.step_seconds))
+    size = format_size(_round_to_3_digits(cost.model_bytes))
     out.text(f"a training step takes {seconds} without communication, and the trained parameters occupy {size}")
     options: dict[str, str | None] = {"step_time": seconds, "model_size": size}
     if cost.frozen_bytes:
-        frozen = format_size(_rounded(cost.frozen_bytes))
+        frozen = format_size(_round_to_3_digits(cost.frozen_bytes))
         out.text(f"the frozen parameters occupy {frozen}; they need memory, but are not sent")
         options["frozen_size"] = frozen
     if cost.noise_scale:
@@ -156,17 +156,17 @@ def _show_step(cost: StepCost) -> dict[str, str | None]:
     if cost.jitter >= NOTABLE_JITTER:
         options["jitter"] = f"{cost.jitter:.2g}"
     if cost.pass_seconds:
-        options["pass_time"] = format_seconds(_rounded(cost.pass_seconds))
+        options["pass_time"] = format_seconds(_round_to_3_digits(cost.pass_seconds))
     if cost.device == "cuda":
         options["device"] = cost.device
     return options
 
 
-def _rounded(value: float) -> float:
+def _round_to_3_digits(value: float) -> float:
     return float(f"{value:.3g}")
 
 
-def _seconds(text: str, option: str) -> float:
+def _parse_duration(text: str, option: str) -> float:
     """Parse a time. A number without a unit means seconds, as in the options of other commands."""
     from topokit.network import parse_seconds
 
@@ -182,13 +182,13 @@ def _in_words(header: Sequence[str], row: Sequence[str]) -> list[str]:
     ]
 
 
-def _show(found: Measurement, json: bool) -> None:
+def _print_measurement(measurement: Measurement, json: bool) -> None:
     from topokit.network.files import format_tables
 
     if json:
-        out.json(found.to_dict())
+        out.json(measurement.to_dict())
         return
-    network = found.network
+    network = measurement.network
     tables = format_tables(
         network.hosts, network.sites, network.fabric, network.overhead, network.links, network.window
     )
@@ -198,5 +198,5 @@ def _show(found: Measurement, json: bool) -> None:
     half_duplex_hosts = [host.name for host in network.hosts if host.duplex == "half"]
     if len(network.hosts) > 1 and half_duplex_hosts:
         out.text(f"half duplex: {', '.join(half_duplex_hosts)}")
-    for note in found.notes:
+    for note in measurement.notes:
         out.note(note)

@@ -13,12 +13,12 @@ from topokit_cli.options.shared import (
     parse_rounds,
     refuse,
 )
-from topokit_cli.options.sources import SourceOptions, check_figure, labelled, write_figure
+from topokit_cli.options.sources import SourceOptions, check_figure_path, schedules_by_label, write_figure
 from topokit_cli.printing.output import out
 
 
 def plot(
-    given: SourceOptions,
+    source_options: SourceOptions,
     what: Literal["graph", "weights", "spectrum", "spectra", "consensus"] = option(
         "graph", "--what -w", "What to draw: 'graph', 'weights', 'spectrum' or 'consensus'.", "WHAT"
     ),
@@ -55,48 +55,54 @@ def plot(
     from topokit.pictures import plot_weights
     from topokit.pictures.figures import show_weights
 
-    check_figure(output)
+    check_figure_path(output)
     if spectra or what == "spectra":
         what = "spectrum"
-    chosen = _chosen_rounds(what, rounds)
+    round_range = _parse_plot_rounds(what, rounds)
     if what != "graph" and layout != "auto":
         refuse("--layout", f"it only applies to --what graph, not to --what {what}")
-    made = list(given.design(given.read(given.links.read())))
-    schedules_with_facts = [(each.schedule, each.facts) for each in made]
-    groups = side_by_side(schedules_with_facts, given.seed, uses_rates=what in ("spectrum", "consensus"))
-    found = [schedule for group in groups for schedule in group]
-    origins = [each.origin for each, group in zip(made, groups, strict=True) for _ in group]
-    notes = [f"{origin}: {note}" for schedule, origin in zip(found, origins, strict=True) for note in schedule.notes]
+    designs = list(source_options.design(source_options.read(source_options.links.read())))
+    schedules_with_facts = [(each.schedule, each.facts) for each in designs]
+    groups = side_by_side(schedules_with_facts, source_options.seed, uses_rates=what in ("spectrum", "consensus"))
+    all_schedules = [schedule for group in groups for schedule in group]
+    origins = [each.origin for each, group in zip(designs, groups, strict=True) for _ in group]
+    notes = [
+        f"{origin}: {note}" for schedule, origin in zip(all_schedules, origins, strict=True) for note in schedule.notes
+    ]
     for note in dict.fromkeys(notes):
         out.note(note)
     if labels:
-        schedules = labelled(found, origins, labels)
+        schedules = schedules_by_label(all_schedules, origins, labels)
     elif what == "graph":
-        schedules = show_weights(labelled(found, origins))
+        schedules = show_weights(schedules_by_label(all_schedules, origins))
     else:
-        schedules = show_weights(labelled(found, origins, list(map(_label, found, origins))))
+        schedules = show_weights(
+            schedules_by_label(all_schedules, origins, list(map(_legend_label, all_schedules, origins)))
+        )
     out.status(f"drawing {output}")
     if what == "graph":
-        figure = topokit.plot_graph(schedules, rounds=chosen, layout=layout, width=figure_width)
+        figure = topokit.plot_graph(schedules, rounds=round_range, layout=layout, width=figure_width)
     elif what == "weights":
-        figure = plot_weights(schedules, rounds=chosen, width=figure_width)
+        figure = plot_weights(schedules, rounds=round_range, width=figure_width)
     elif what == "spectrum":
         figure = topokit.plot_spectra(schedules, width=figure_width or 7.2)
     else:
-        figure = topokit.plot_consensus(schedules, rounds=chosen, seed=given.seed, width=figure_width or 7.2)
+        figure = topokit.plot_consensus(
+            schedules, rounds=round_range, seed=source_options.seed, width=figure_width or 7.2
+        )
     write_figure(figure, output)
 
 
-def _chosen_rounds(what: str, rounds: str | None) -> range | None:
-    chosen = parse_rounds(rounds)
+def _parse_plot_rounds(what: str, rounds: str | None) -> range | None:
+    round_range = parse_rounds(rounds)
     if what == "consensus" and rounds is not None and ":" not in rounds:
-        chosen = range(int(rounds or 0))  # a single round is no curve
-    if what == "spectrum" and chosen is not None:
+        round_range = range(int(rounds or 0))  # a single round is no curve
+    if what == "spectrum" and round_range is not None:
         refuse("--rounds", "a spectrum is that of the whole period")
-    return chosen
+    return round_range
 
 
-def _label(schedule: topokit.Schedule, origin: str) -> str:
+def _legend_label(schedule: topokit.Schedule, origin: str) -> str:
     """Return the name of a schedule, or the name of its file together with its weighting."""
     if not Path(origin).is_file() or schedule.kind == "failures":  # the name states the probabilities
         return schedule.name

@@ -17,12 +17,12 @@ class Format:
     json: bool = JSON
 
     def __post_init__(self) -> None:
-        if len(self._exports) > 1:
-            first, second = self._exports[:2]
+        if len(self._export_flags) > 1:
+            first, second = self._export_flags[:2]
             refuse(first, f"{first} and {second} both write to standard output: pass only one of them")
 
     @property
-    def _exports(self) -> list[str]:
+    def _export_flags(self) -> list[str]:
         """The passed options that print data instead of text, including those of subclasses."""
         flags = [f"--{name}" for name in ("json", "csv", "latex") if vars(self).get(name)]
         if vars(self).get("out") == "-":
@@ -32,7 +32,7 @@ class Format:
     @property
     def on_terminal(self) -> bool:
         """Whether the answer for a terminal is printed."""
-        return out.terminal and not self._exports
+        return out.terminal and not self._export_flags
 
     @property
     def is_brief(self) -> bool:
@@ -41,7 +41,7 @@ class Format:
 
     def show(self, result: Result) -> None:
         """Print a result in the chosen form."""
-        match self._exports:
+        match self._export_flags:
             case ["--json"]:
                 result.print_json()
             case ["--csv"] if isinstance(result, TableResult):

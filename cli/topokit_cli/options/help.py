@@ -1,4 +1,4 @@
-"""What all commands share: the layout of their help, other spellings of their options, and the progress line."""
+"""The base classes of all commands: the layout of the help, alternative option names, and the progress line."""
 
 from __future__ import annotations
 
@@ -16,16 +16,20 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from topokit.text.tables import is_terminal
-from topokit_cli.options.spellings import ListOption, joined, respelled
+from topokit_cli.options.spellings import ListOption, merge_repeated_options, normalize_flags
 from topokit_cli.printing.output import out, spinner
 
-ALL = "topokit.help.all"  # key in the context of a command: whether rare options are shown
-BRIEF = "topokit.help.brief"  # likewise: whether only the common options are explained
-WAITING = ("lighthouse", "sites")  # commands that wait for others, and therefore show no progress
-LONG = ("design", "compare", "plan")  # commands with so many options that only --help-all explains them all
-WIDEST = 30  # after a name that is longer than this, the explanation starts on the next line
-FIRST_GROUPS = ("Arguments", "Common options")
-COMMON = {  # the parameters that the help shows first, for commands with many options
+SHOW_ALL_KEY = "topokit.help.all"  # key in the context of a command: whether rare options are shown
+BRIEF_HELP_KEY = "topokit.help.brief"  # likewise: whether only the common options are explained
+COMMANDS_WITHOUT_SPINNER = ("lighthouse", "sites")  # commands that wait for others, and therefore show no progress
+COMMANDS_WITH_BRIEF_HELP = (
+    "design",
+    "compare",
+    "plan",
+)  # commands with so many options that only --help-all explains them all
+MAX_NAME_WIDTH = 30  # after a name that is longer than this, the explanation starts on the next line
+FIRST_HEADINGS = ("Arguments", "Common options")
+COMMON_PARAMETERS = {  # the parameters that the help shows first, for commands with many options
     "design": (
         *("nodes", "topology", "graph", "weights", "max_degree", "goal", "learn"),
         *("model_size", "bandwidth", "links", "out", "everything"),
@@ -39,12 +43,12 @@ COMMON = {  # the parameters that the help shows first, for commands with many o
     "train": ("nodes", "steps", "out", "model", "lr", "algorithm", "correct_drift", "processes"),
 }
 # The parameters whose text lists several values, with the character between them. Repeating one adds to its list.
-SHARED_LISTS = {"link_failures": ",", "node_failures": ",", "speeds": ",", "train_options": " "}
-OWN_LISTS = {"active-nodes": {"seed": ",", "lr": ","}, "compare-runs": {"columns": ","}}
-EXAMPLES = re.compile(r"Examples:\n(?:  .*\n?)+")
+SHARED_LIST_SEPARATORS = {"link_failures": ",", "node_failures": ",", "speeds": ",", "train_options": " "}
+LIST_SEPARATORS_BY_COMMAND = {"active-nodes": {"seed": ",", "lr": ","}, "compare-runs": {"columns": ","}}
+EXAMPLES_PATTERN = re.compile(r"Examples:\n(?:  .*\n?)+")
 # Typer appends bounds such as x>=2 to the help of a number. They are removed, because the error for an out-of-range
 # value states the bounds.
-BOUNDS = r"(?:[\d.]+<=)?x[<>]=[\d.]+"
+BOUNDS_PATTERN = r"(?:[\d.]+<=)?x[<>]=[\d.]+"
 
 
 class Command(TyperCommand):
@@ -55,33 +59,33 @@ class Command(TyperCommand):
     """
 
     rare: Collection[str] = ()
-    """Parameters that only `show_all` shows."""
+    """Parameters that only `show_full_help` shows."""
     unlisted: Collection[str] = ()
     """Parameters that the help never shows."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the words after the command's name, which may use the options of other commands."""
         out.command = shlex.join(["topokit", str(self.name), *args])
-        ctx.meta[BRIEF] = self.name in LONG and ("-h" in args or "--help" in args)
+        ctx.meta[BRIEF_HELP_KEY] = self.name in COMMANDS_WITH_BRIEF_HELP and ("-h" in args or "--help" in args)
         options: list[Any] = [p for p in self.get_params(ctx) if p.param_type_name == "option"]
         flags = {flag: not option.is_flag for option in options for flag in option.opts}
         has_sources = "--param" not in flags and any("NAME|FILE" in (p.metavar or "") for p in self.params)
-        words = respelled(args, flags, has_sources=has_sources)
+        words = normalize_flags(args, flags, has_sources=has_sources)
         separators = self.list_separators()
         lists = [ListOption(option.opts, separators[option.name]) for option in options if option.name in separators]
-        return super().parse_args(ctx, joined(words, flags, lists))
+        return super().parse_args(ctx, merge_repeated_options(words, flags, lists))
 
     def list_separators(self) -> dict[str, str]:
         """Return the parameters whose text lists several values, each with the character between them."""
-        return SHARED_LISTS | OWN_LISTS.get(self.name or "", {})
+        return SHARED_LIST_SEPARATORS | LIST_SEPARATORS_BY_COMMAND.get(self.name or "", {})
 
     def invoke(self, ctx: Any) -> Any:
         """Run the command, with a progress line on a terminal. Under torchrun, only rank 0 shows the line."""
         has_terminal = sys.stderr.isatty() and is_terminal(sys.stderr)
         is_rank_zero = os.environ.get("RANK", "0") == "0"
-        if out.quiet or self.name in WAITING or not is_rank_zero or not has_terminal:
+        if out.quiet or self.name in COMMANDS_WITHOUT_SPINNER or not is_rank_zero or not has_terminal:
             return super().invoke(ctx)
-        with spinner.shown(out.command):
+        with spinner.showing(out.command):
             return super().invoke(ctx)
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
@@ -106,13 +110,13 @@ class Command(TyperCommand):
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
         """Write the arguments, the common options, and then the other options by group."""
-        groups = self._groups(ctx)
-        first = {heading: groups.pop(heading) for heading in FIRST_GROUPS if heading in groups}
+        groups = self._help_rows_by_heading(ctx)
+        first_groups = {heading: groups.pop(heading) for heading in FIRST_HEADINGS if heading in groups}
         # Each of the first groups has its own column width, so that long names elsewhere do not make its lines wrap.
-        for heading, rows in first.items():
-            _write_groups(formatter, {heading: rows})
-        if not ctx.meta.get(BRIEF):
-            _write_groups(formatter, groups)
+        for heading, rows in first_groups.items():
+            _write_option_groups(formatter, {heading: rows})
+        if not ctx.meta.get(BRIEF_HELP_KEY):
+            _write_option_groups(formatter, groups)
             return
         with formatter.section(f"More options, which `topokit {self.name} --help-all` explains"):
             for heading, rows in groups.items():
@@ -122,14 +126,14 @@ class Command(TyperCommand):
 
     def _split_help(self) -> tuple[str, str]:
         text = inspect.cleandoc(self.help or "")
-        examples = EXAMPLES.search(text)
+        examples = EXAMPLES_PATTERN.search(text)
         end = examples.end() if examples else len(text)
         return text[:end].strip("\n"), text[end:].strip("\n")
 
-    def _groups(self, ctx: Any) -> dict[str, list[tuple[str, str]]]:
+    def _help_rows_by_heading(self, ctx: Any) -> dict[str, list[tuple[str, str]]]:
         """Return the name and the explanation of each visible parameter, by heading."""
-        common = COMMON.get(self.name or "", ())
-        hidden = () if ALL in ctx.meta else self.rare
+        common = COMMON_PARAMETERS.get(self.name or "", ())
+        hidden = () if SHOW_ALL_KEY in ctx.meta else self.rare
         groups = defaultdict(list)
         heading = "Other options" if common else "Options"
         for parameter in self.get_params(ctx):
@@ -148,24 +152,26 @@ class Command(TyperCommand):
         return groups
 
 
-class Commands(TyperGroup):
+class CommandGroup(TyperGroup):
     """The application, whose help lists each command under its ``rich_help_panel``."""
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         """Write the commands by group."""
-        room = formatter.width - max(map(len, self.commands)) - 4  # two spaces on each side of the name
+        summary_width = formatter.width - max(map(len, self.commands)) - 4  # two spaces on each side of the name
         groups = defaultdict(list)
         for name, command in self.commands.items():
-            groups[getattr(command, "rich_help_panel", "Commands")].append((name, command.get_short_help_str(room)))
-        _write_groups(formatter, groups)
+            groups[getattr(command, "rich_help_panel", "Commands")].append(
+                (name, command.get_short_help_str(summary_width))
+            )
+        _write_option_groups(formatter, groups)
 
 
 def plain_record(record: tuple[str, str]) -> tuple[str, str]:
     """Simplify an option's (name, help text) pair from Typer, by removing list types and numeric bounds."""
     name, text = record
     name = name.replace("<list[", "<").replace("]>", ">")
-    text = re.sub(rf"  \[{BOUNDS}\]$", "", text)
-    return name, re.sub(rf"{BOUNDS}; |; {BOUNDS}", "", text)
+    text = re.sub(rf"  \[{BOUNDS_PATTERN}\]$", "", text)
+    return name, re.sub(rf"{BOUNDS_PATTERN}; |; {BOUNDS_PATTERN}", "", text)
 
 
 def _write_paragraphs(formatter: Any, text: str) -> None:
@@ -175,17 +181,17 @@ def _write_paragraphs(formatter: Any, text: str) -> None:
             formatter.write_text(text)
 
 
-def _write_groups(formatter: Any, groups: dict[str, list[tuple[str, str]]]) -> None:
+def _write_option_groups(formatter: Any, groups: dict[str, list[tuple[str, str]]]) -> None:
     """Write groups of options, with all explanations in one column."""
-    width = min(WIDEST, max((len(name) for rows in groups.values() for name, _ in rows), default=0))
+    width = min(MAX_NAME_WIDTH, max((len(name) for rows in groups.values() for name, _ in rows), default=0))
     for heading, rows in groups.items():
         with formatter.section(heading):
             formatter.write_dl([(name.ljust(width), text) for name, text in rows])
 
 
-def show_all(context: typer.Context, wanted: bool) -> None:
+def show_full_help(context: typer.Context, requested: bool) -> None:
     """Print the help including rare options, and exit. This is the callback of ``--help-all``."""
-    if wanted:
-        context.meta[ALL] = True
+    if requested:
+        context.meta[SHOW_ALL_KEY] = True
         out.data(context.get_help() + "\n")
         raise typer.Exit

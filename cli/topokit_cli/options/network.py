@@ -9,7 +9,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Literal
 
 from topokit.errors import InputError
-from topokit_cli.options.shared import HEADER, header_for, option, refuse
+from topokit_cli.options.shared import HEADER, header_for_table, option, refuse
 from topokit_cli.printing.output import out
 
 if TYPE_CHECKING:
@@ -76,7 +76,7 @@ class NetworkOptions:
 
     def read(self, nodes: int | None, removed: Sequence[int | str] = ()) -> Network | None:
         """Return the network, or None. Without the hosts of `removed` nodes, it must have `nodes` nodes if given."""
-        self._check()
+        self._check_conflicts()
         if self.given is None:
             return None
         from topokit.network import Network, parse_size
@@ -86,7 +86,7 @@ class NetworkOptions:
         if parse_size(self.model_size, "the size of the model", of_model=True) <= 0:
             raise InputError("the size of the model must be positive, for instance 100MB")
         if self.links is not None:
-            return self._from_file(self.links, nodes, removed)
+            return self._read_links_file(self.links, nodes, removed)
         if nodes is None:
             refuse("--nodes' / '-n", "pass the number of nodes")
         network = Network.uniform(
@@ -97,17 +97,17 @@ class NetworkOptions:
             nodes_per_host=self.nodes_per_host or 1,
         )
         if self.sites or self.uplink or self.uplink_latency:
-            network = self._in_sites(network)
-        return self._with_window(network)
+            network = self._split_into_sites(network)
+        return self._with_tcp_window(network)
 
-    def _with_window(self, network: Network) -> Network:
+    def _with_tcp_window(self, network: Network) -> Network:
         from topokit.network.quantities import parse_window
 
         if self.tcp_window is None:
             return network
         return replace(network, window=parse_window(self.tcp_window, "--tcp-window"))
 
-    def _check(self) -> None:
+    def _check_conflicts(self) -> None:
         """Reject options that conflict."""
         values = {
             "--latency": self.latency,
@@ -118,16 +118,16 @@ class NetworkOptions:
             "--uplink-latency": self.uplink_latency,
             "--tcp-window": self.tcp_window,
         }
-        details = [flag for flag, value in values.items() if value is not None]
+        detail_flags = [flag for flag, value in values.items() if value is not None]
         if self.links is None and self.avoid:
             refuse("--avoid", "it names a host of a links file: pass --links FILE")
-        for flag in details:
+        for flag in detail_flags:
             if self.links is not None and flag not in ("--latency", "--tcp-window"):
                 refuse(flag, "the links file already describes the network: remove this option")
-        if self.given is None and details:
-            refuse(details[0], "pass --bandwidth too, or a links file (--links)")
+        if self.given is None and detail_flags:
+            refuse(detail_flags[0], "pass --bandwidth too, or a links file (--links)")
 
-    def _in_sites(self, network: Network) -> Network:
+    def _split_into_sites(self, network: Network) -> Network:
         from topokit.network import Site, parse_rate, parse_seconds
 
         if not self.sites or not self.uplink:
@@ -153,39 +153,40 @@ class NetworkOptions:
         from topokit.network import Network
 
         assert self.links is not None
-        header = header_for("links", self.header)
+        header = header_for_table("links", self.header)
         network = Network.load(self.links, nodes=nodes, bandwidth=self.bandwidth, latency=self.latency, header=header)
-        return self._with_window(network)
+        return self._with_tcp_window(network)
 
-    def _from_file(self, path: str, nodes: int | None, removed: Sequence[int | str]) -> Network:
+    def _read_links_file(self, path: str, nodes: int | None, removed: Sequence[int | str]) -> Network:
         from topokit.network import without_hosts
         from topokit.network.names import without_removed
 
         if removed and not self.avoid:
             with suppress(InputError):  # the file is then read again, for the right number of nodes
-                whole = self.load_links()
-                left = without_removed(whole, removed)
-                if left.nodes == nodes:
-                    out.notes(path, whole.notes)
-                    return left
+                full_network = self.load_links()
+                remaining = without_removed(full_network, removed)
+                if remaining.nodes == nodes:
+                    out.notes(path, full_network.notes)
+                    return remaining
         network = self.load_links(None if self.avoid else nodes)
         out.notes(path, network.notes)
         if not self.avoid:
             return network
         # If a links file has only node numbers, its hosts are called host0, host1, ..., so "--avoid 3" means host3.
-        names = {host.name for host in network.hosts}
-        hosts = []
+        host_names = {host.name for host in network.hosts}
+        avoided_hosts = []
         for host in self.avoid:
-            if host.isdecimal() and f"host{host}" in names:
-                hosts.append(f"host{host}")
+            if host.isdecimal() and f"host{host}" in host_names:
+                avoided_hosts.append(f"host{host}")
             else:
-                hosts.append(host)
-        left = without_hosts(network, hosts)
-        if nodes not in (None, left.nodes):
+                avoided_hosts.append(host)
+        remaining = without_hosts(network, avoided_hosts)
+        if nodes not in (None, remaining.nodes):
             raise InputError(
-                f"{path} has {left.nodes} nodes without {', '.join(hosts)}, but --nodes is {nodes}; pass {left.nodes}"
+                f"{path} has {remaining.nodes} nodes without {', '.join(avoided_hosts)}, but --nodes is {nodes}; "
+                f"pass {remaining.nodes}"
             )
-        return left
+        return remaining
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -225,12 +226,12 @@ class TimingOptions:
 
     def network(self, nodes: int, headers: Sequence[str] = (), removed: Sequence[int | str] = ()) -> Network | None:
         """Return the network, or None if the options describe none. `headers` are the values of ``--header``."""
-        given: dict[str, Any] = {f.name: getattr(self, f.name, None) for f in fields(NetworkOptions)}
-        given["header"] = headers
-        given["model_size"] = "1MB"  # the runs know the size of their model, so any size will do here
-        return NetworkOptions(**given).read(nodes, removed)
+        values: dict[str, Any] = {f.name: getattr(self, f.name, None) for f in fields(NetworkOptions)}
+        values["header"] = headers
+        values["model_size"] = "1MB"  # the runs know the size of their model, so any size will do here
+        return NetworkOptions(**values).read(nodes, removed)
 
-    def added_to(self, runs: Runs, network: Network | None) -> Runs:
+    def add_predicted_seconds(self, runs: Runs, network: Network | None) -> Runs:
         """Return the runs with their predicted seconds, if there is a network."""
         if network is None:
             return runs

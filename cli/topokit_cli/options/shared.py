@@ -36,9 +36,15 @@ def option(
     **limits
         Further arguments of `typer.Option`, such as the ``min`` and ``max`` of a number.
     """
-    shown = limits.pop("show_default", default != [])
+    show_default = limits.pop("show_default", default != [])
     return typer.Option(
-        default, *names.split(), help=text, metavar=metavar, rich_help_panel=heading, show_default=shown, **limits
+        default,
+        *names.split(),
+        help=text,
+        metavar=metavar,
+        rich_help_panel=heading,
+        show_default=show_default,
+        **limits,
     )
 
 
@@ -50,12 +56,12 @@ SOURCES = argument(
     [],
 )
 NODES = option(None, "--nodes -n", "Number of nodes; required with a topology name.", "N", min=2)
-RULES = (
+WEIGHTS_HELP = (
     "'metropolis', 'laplacian', 'sdp' (optimal), another from `topokit list weights`, or module:function from a "
     "networkx graph to a matrix"
 )
-WEIGHTS = option(None, "--weights", f"Edge weights of a graph: {RULES}.", "NAME")
-SEVERAL_WEIGHTS = option([], "--weights", f"One or more edge weightings: {RULES}.", "NAME,...")
+WEIGHTS = option(None, "--weights", f"Edge weights of a graph: {WEIGHTS_HELP}.", "NAME")
+SEVERAL_WEIGHTS = option([], "--weights", f"One or more edge weightings: {WEIGHTS_HELP}.", "NAME,...")
 JSON = option(False, "--json", "Print JSON.")
 FIGURE_WIDTH = option(
     None, "--figure-width", "Figure width in inches; 3.3 fits one column of a paper.", "INCHES", min=2, max=50
@@ -69,14 +75,14 @@ GRAPH = option(
     "Your own graph: an edge list (such as .csv), .graphml, .gml, Pajek .net, .json, .npz or .mtx.",
     "FILE",
 )
-WIDTH = option(
+SOLVER_TOLERANCE = option(
     None,
     "--width",
     "Tolerance of optimal weights: the solver stops when (SLEM - lower bound)/(1 - SLEM) is below X; default: 1e-6.",
     "X",
 )
 GOAL = option(None, "--for", "Judge by the rounds to 'agreement', or by the steady distance in 'training'.", "GOAL")
-MEMORY = option(
+MEMORY_OPTION = option(
     None,
     "--memory",
     "Share of a deviation that survives a step, in the steady distance. Default: 0.98 if `topokit design` ranked "
@@ -155,7 +161,7 @@ class TableOptions:
         """Read the files of loss rates and label counts, and print how they were read."""
         from topokit.inputs import Inputs
 
-        headers = [header for header in self.header if not header_for("links", [header])]
+        headers = [header for header in self.header if not header_for_table("links", [header])]
         keywords = {field.name: getattr(self, field.name) for field in fields(TableOptions)} | {"header": headers}
         inputs = Inputs.of(keywords | self.failures, label_counts, several=True)
         for note in inputs.notes:
@@ -163,7 +169,7 @@ class TableOptions:
         return inputs
 
 
-def header_for(table: str, headers: Sequence[str] | None) -> str | None:
+def header_for_table(table: str, headers: Sequence[str] | None) -> str | None:
     """Return the last value of ``--header`` whose roles are those of the `table`, as `kind_of_table` names it."""
     if not headers:
         return None
@@ -189,10 +195,10 @@ def _check_header(values: Mapping[str, Any]) -> None:
     if "partition" not in values:  # train checks its own partition
         tables.append("label_counts")
     for table in tables:
-        if header_for(table, headers) and not values.get(table):
+        if header_for_table(table, headers) and not values.get(table):
             flag = f"--{table.replace('_', '-')}"
             refuse("--header", f"these roles are for the file of {flag}; in an edge list, write - for such columns")
-    if header_for("edges", headers) and "round_length" not in values:
+    if header_for_table("edges", headers) and "round_length" not in values:
         refuse("--header", "expected the roles of a links file, such as source,target,bandwidth,latency")
 
 
@@ -250,7 +256,7 @@ def parse_rounds(text: str | None) -> range | None:
     return rounds
 
 
-def parse_sizes(texts: list[str]) -> list[int]:
+def parse_node_counts(texts: list[str]) -> list[int]:
     """Parse lists and ranges of node counts, and drop duplicates."""
     if not texts:
         return []
@@ -260,35 +266,35 @@ def parse_sizes(texts: list[str]) -> list[int]:
         numbers = [int(part) if part.strip().isdecimal() else 0 for part in text.split(":")]
         match numbers:
             case [number]:
-                found = [number]
+                counts = [number]
             case [first, last]:
-                found = [2**k for k in range(last.bit_length()) if first <= 2**k <= last]
+                counts = [2**k for k in range(last.bit_length()) if first <= 2**k <= last]
             case [first, last, step] if step > 0:
                 SCHEDULE.check(last)
                 SWEEP.check(len(range(first, last + 1, step)))
-                found = list(range(first, last + 1, step))
+                counts = list(range(first, last + 1, step))
             case _:
-                found = []
-        if min(found, default=0) < 2:
+                counts = []
+        if min(counts, default=0) < 2:
             expected = "expected a whole number of at least 2, or a range such as 8:1024 (powers of two) or 8:64:8"
             refuse("--nodes' / '-n", f"{expected}; got {text!r}")
-        SCHEDULE.check(max(found))
-        sizes += found
+        SCHEDULE.check(max(counts))
+        sizes += counts
     return list(dict.fromkeys(sizes))
 
 
-def with_fields(command: Callable[..., None]) -> Callable[..., None]:
+def expand_dataclass_options(command: Callable[..., None]) -> Callable[..., None]:
     """Wrap a command so that each field of its dataclass parameters becomes an option."""
     parameters = inspect.signature(command, eval_str=True).parameters.values()
     options_by_name = {}  # several groups have --header, which must be declared only once
     for parameter in parameters:
-        for declared in _options(parameter):
+        for declared in _flatten_parameter(parameter):
             options_by_name[declared.name] = declared
     options = list(options_by_name.values())
 
     def run(**values: Any) -> None:
         _check_header(values)
-        command(**{p.name: _value(p.annotation, values, p.name) for p in parameters})
+        command(**{p.name: _build_argument(p.annotation, values, p.name) for p in parameters})
 
     run.__doc__ = command.__doc__
     run.__signature__ = inspect.Signature(options)  # type: ignore[attr-defined]
@@ -296,22 +302,22 @@ def with_fields(command: Callable[..., None]) -> Callable[..., None]:
     return run
 
 
-def _options(parameter: inspect.Parameter) -> Iterator[inspect.Parameter]:
+def _flatten_parameter(parameter: inspect.Parameter) -> Iterator[inspect.Parameter]:
     """Yield the parameter itself, or else the fields of its dataclass, recursively."""
-    kind = parameter.annotation
-    if not is_dataclass(kind):
+    annotation = parameter.annotation
+    if not is_dataclass(annotation):
         yield parameter.replace(kind=parameter.KEYWORD_ONLY)
         return
-    hints = get_type_hints(kind)
-    for f in fields(kind):
-        yield from _options(
+    hints = get_type_hints(annotation)
+    for f in fields(annotation):
+        yield from _flatten_parameter(
             inspect.Parameter(f.name, parameter.KEYWORD_ONLY, default=f.default, annotation=hints[f.name])
         )
 
 
-def _value(kind: Any, values: Mapping[str, Any], name: str) -> Any:
+def _build_argument(annotation: Any, values: Mapping[str, Any], name: str) -> Any:
     """Return the parsed value of a parameter, or build its dataclass from the values of the fields."""
-    if not is_dataclass(kind):
+    if not is_dataclass(annotation):
         return values[name]
-    hints = get_type_hints(kind)
-    return kind(**{f.name: _value(hints[f.name], values, f.name) for f in fields(kind)})  # type: ignore[operator]
+    hints = get_type_hints(annotation)
+    return annotation(**{f.name: _build_argument(hints[f.name], values, f.name) for f in fields(annotation)})  # type: ignore[operator]

@@ -22,7 +22,7 @@ from topokit_cli.options.shared import (
     LinkOptions,
     refuse,
 )
-from topokit_cli.printing.output import Ticker, out, spinner
+from topokit_cli.printing.output import ProgressPrinter, out, spinner
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from topokit.registry import TopologyRegistry, Weighting
 
 
-def topologies() -> TopologyRegistry:
+def topology_registry() -> TopologyRegistry:
     """Return the registry of topologies. It is imported lazily, to keep ``--help`` fast."""
     import topokit.designer  # noqa: F401
     from topokit.registry import TOPOLOGIES
@@ -42,7 +42,7 @@ def topologies() -> TopologyRegistry:
     return TOPOLOGIES
 
 
-def weightings() -> Mapping[str, Weighting]:
+def weighting_registry() -> Mapping[str, Weighting]:
     """Return the registry of weightings."""
     import topokit.designer  # noqa: F401
     from topokit.registry import WEIGHTS
@@ -50,18 +50,18 @@ def weightings() -> Mapping[str, Weighting]:
     return WEIGHTS
 
 
-def optimises(weights: str) -> bool:
+def uses_solver(weights: str) -> bool:
     """Return whether a value of ``--weights`` runs a solver. An unknown value raises an error."""
     from topokit.building.find_weighting import find_weighting
 
     return find_weighting(weights).optimise is not None
 
 
-def weight_options(weights: str | None, **options: Any) -> dict[str, Any]:
+def solver_options(weights: str | None, **options: Any) -> dict[str, Any]:
     """Return the solver options that are set. Raise a usage error if the weighting has no solver."""
     given = {name: value for name, value in options.items() if value is not None}
-    if weights is not None and optimises(weights):
-        return {"progress": Ticker(), **given}
+    if weights is not None and uses_solver(weights):
+        return {"progress": ProgressPrinter(), **given}
     if given:
         name = next(iter(given))
         reason = "it only applies to optimal weights (--weights sdp, fdla, fmmc or auto)"
@@ -74,23 +74,23 @@ def weight_options(weights: str | None, **options: Any) -> dict[str, Any]:
 def read_schedule(source: str) -> topokit.Schedule:
     """Read a schedule file or a file of matrices, or read a schedule from standard input if `source` is ``-``."""
     if source == "-":
-        with spinner.cleared():  # the command that writes to the pipe shows its own progress
+        with spinner.paused():  # the command that writes to the pipe shows its own progress
             data = sys.stdin.buffer.read()
         return topokit.Schedule.loads(data, origin="standard input")
-    return noted(topokit.as_schedule(Path(source)), source)
+    return print_input_notes(topokit.as_schedule(Path(source)), source)
 
 
-def noted(schedule: topokit.Schedule, source: str) -> topokit.Schedule:
+def print_input_notes(schedule: topokit.Schedule, source: str) -> topokit.Schedule:
     """Print how the user's input was read and repaired, and return the schedule."""
     out.notes(source, schedule.notes)
     return schedule
 
 
-def is_name(source: str) -> bool:
+def is_topology_name(source: str) -> bool:
     """Return whether a source is a topology name. If a file of that name exists, the source is the file."""
     if source == "-" or Path(source).is_file():
         return False
-    if source and Path(source).is_dir() and not topologies().knows(source):
+    if source and Path(source).is_dir() and not topology_registry().knows(source):
         return False  # treat a folder as a file, so that reading it raises an error that says it is a folder
     return isinstance(name_or_file(source), str)
 
@@ -99,7 +99,7 @@ def read_source(text: str, inputs: Inputs, weights: str | None = None) -> Source
     """Read a topology name, a file or ``-``."""
     from topokit.names import Source
 
-    if is_name(text):
+    if is_topology_name(text):
         return Source.read(text, inputs)
     out.status(f"reading {text}")
     schedule_or_path = read_schedule(text) if text == "-" else Path(text)
@@ -111,7 +111,7 @@ def design_source(source: Source, nodes: int | None, weights: str | None, seed: 
     from topokit.designer import finished
 
     if source.nodes is not None:
-        _check_nodes(source.text, source.nodes, nodes)
+        _check_node_count(source.text, source.nodes, nodes)
     elif nodes is None:
         refuse("--nodes' / '-n", f"pass the number of nodes for {source.text}")
     if isinstance(source.content, topokit.Schedule):
@@ -120,33 +120,37 @@ def design_source(source: Source, nodes: int | None, weights: str | None, seed: 
         return source.design()
     if source.nodes is not None:
         out.status(f"computing and checking the weights of {source.text}")
-    schedule, facts = source.design(nodes, seed, weights, weight_options(weights) or None)
+    schedule, facts = source.design(nodes, seed, weights, solver_options(weights) or None)
     return finished(schedule), facts
 
 
-def _check_nodes(path: str, found: int, nodes: int | None) -> None:
-    if nodes not in (None, found):
-        raise GraphError(f"{path} has {found} nodes, but --nodes asks for {nodes}: omit --nodes, or pass {found}")
+def _check_node_count(path: str, file_nodes: int, nodes: int | None) -> None:
+    if nodes not in (None, file_nodes):
+        raise GraphError(
+            f"{path} has {file_nodes} nodes, but --nodes asks for {nodes}: omit --nodes, or pass {file_nodes}"
+        )
 
 
-def check_names(sources: Sequence[str], directed: bool | None, without: object) -> None:
+def refuse_graph_options_for_names(sources: Sequence[str], directed: bool | None, without: object) -> None:
     """Refuse the options for graphs if all sources are topology names."""
-    if directed is not None and all(map(is_name, sources)):
+    if directed is not None and all(map(is_topology_name, sources)):
         why = "it only applies to an edge list; topologies such as ring and directed-ring have their own direction"
         refuse("--directed" if directed else "--undirected", why)
-    if without and all(map(is_name, sources)):
+    if without and all(map(is_topology_name, sources)):
         refuse("--without", "it removes nodes from a graph: pass its file, or fewer --nodes; for --links, pass --avoid")
 
 
-def checked(sources: Sequence[Source]) -> list[Source]:
+def combine_sources(sources: Sequence[Source]) -> list[Source]:
     """Check that the options apply to the sources, and return them as `topokit.names.together` combines them."""
     from topokit.names import together
 
-    check_names([source.text for source in sources], sources[0].inputs.directed, sources[0].inputs.without)
+    refuse_graph_options_for_names(
+        [source.text for source in sources], sources[0].inputs.directed, sources[0].inputs.without
+    )
     return together(sources)
 
 
-def weight_rules(weights: Sequence[str]) -> list[str]:
+def split_weight_names(weights: Sequence[str]) -> list[str]:
     """Return the names in the values of ``--weights``, which may be repeated and may hold commas."""
     return [rule.strip() for value in weights for rule in value.split(",")]
 
@@ -170,30 +174,30 @@ class SourceOptions:
             refuse("NAME|FILE...", "pass topology names, schedule files or --graph")
         if self.sources.count("-") > 1:
             raise InputError("standard input ('-') can be read only once, but was passed more than once")
-        read = [read_source(text, inputs, *weight_rules(self.weights)[:1]) for text in self.sources]
+        sources = [read_source(text, inputs, *split_weight_names(self.weights)[:1]) for text in self.sources]
         if self.graph is not None:
-            read.append(Source(self.graph, read_links(self.graph, inputs, self.nodes), inputs))
-        return read
+            sources.append(Source(self.graph, read_links(self.graph, inputs, self.nodes), inputs))
+        return sources
 
-    def design(self, read: Sequence[Source]) -> Iterator[Designed]:
+    def design(self, given_sources: Sequence[Source]) -> Iterator[DesignedSchedule]:
         """Yield a schedule for each source, or for each of the `weights`. Weights without a graph are a usage error."""
-        rules: Sequence[str | None] = [*weight_rules(self.weights)] or [None]
-        sources = checked(read)
-        size = next(filter(None, (source.nodes for source in sources)), None)  # the default for topology names
+        rules: Sequence[str | None] = [*split_weight_names(self.weights)] or [None]
+        sources = combine_sources(given_sources)
+        default_nodes = next(filter(None, (source.nodes for source in sources)), None)  # the default for topology names
         has_graph = any(source.takes_weights for source in sources)
-        for given, source in zip(read, sources, strict=True):
+        for given_source, source in zip(given_sources, sources, strict=True):
             # Without any graph, the weights go to all sources, which refuse them.
             gets_weights = source.takes_weights or not has_graph
             source_rules = rules if gets_weights else [None]
             for rule in source_rules:
-                schedule, facts = design_source(source, self.nodes or source.nodes or size, rule, self.seed)
+                schedule, facts = design_source(source, self.nodes or source.nodes or default_nodes, rule, self.seed)
                 origin = source.text
                 if rule and len(rules) > 1:
                     origin = rule
-                yield Designed(schedule, facts, given, origin, rule)
+                yield DesignedSchedule(schedule, facts, given_source, origin, rule)
 
 
-class Designed(NamedTuple):
+class DesignedSchedule(NamedTuple):
     """A schedule without added failures, and its source. `origin` distinguishes schedules of the same name."""
 
     schedule: topokit.Schedule
@@ -235,7 +239,7 @@ def read_links(path: str, inputs: Inputs, nodes: int | None = None) -> Links:
     from topokit.request.links import as_links
 
     links = as_links(Path(path), None, inputs)
-    _check_nodes(path, links.nodes, nodes)
+    _check_node_count(path, links.nodes, nodes)
     return links
 
 
@@ -244,7 +248,7 @@ def check_schedule(target: str | None) -> None:
     from topokit.schedule.files import check_suffix
 
     if target is not None and target != "-":
-        check_folder(target)
+        check_output_folder(target)
         check_suffix(Path(target))
 
 
@@ -257,18 +261,18 @@ def write_schedule(schedule: topokit.Schedule, target: str | None) -> None:
         out.note(f"wrote {target}")
 
 
-def check_folder(target: str | None) -> None:
+def check_output_folder(target: str | None) -> None:
     """Check that the output file's folder exists, before any time is spent on computing its content."""
     if target is not None and not Path(target).parent.is_dir():
         raise InputError(f"cannot write {target}: the folder {Path(target).parent} does not exist")
 
 
-def check_figure(target: str | None) -> None:
+def check_figure_path(target: str | None) -> None:
     """Check that the figure can be drawn and saved, before any time is spent on computing it."""
     if target is not None:
         from topokit.pictures.style import check_suffix
 
-        check_folder(target)
+        check_output_folder(target)
         check_suffix(target)
 
 
@@ -289,20 +293,20 @@ def write_figure(figure: Figure, target: str) -> None:
     out.note(f"wrote {target}")
 
 
-def check_labels(labels: Sequence[str], schedules: int) -> None:
+def check_label_count(labels: Sequence[str], schedules: int) -> None:
     """Raise an error unless there is one label per schedule, or none at all."""
     if labels and len(labels) != schedules:
-        given = f"--label is given {count(len(labels), 'time')} for {count(schedules, 'schedule')}"
-        raise InputError(f"{given}; pass it once per schedule, or not at all")
+        problem = f"--label is given {count(len(labels), 'time')} for {count(schedules, 'schedule')}"
+        raise InputError(f"{problem}; pass it once per schedule, or not at all")
 
 
-def labelled(
+def schedules_by_label(
     schedules: Sequence[topokit.Schedule], sources: Sequence[str], labels: Sequence[str] = ()
 ) -> dict[str, topokit.Schedule]:
     """Return the schedules as a dict by label, or by name if there are no labels.
 
     Duplicate keys get their source appended.
     """
-    check_labels(labels, len(schedules))
+    check_label_count(labels, len(schedules))
     names = list(labels) or [schedule.name for schedule in schedules]
     return dict(zip(distinct(names, [Path(source).name for source in sources]), schedules, strict=True))

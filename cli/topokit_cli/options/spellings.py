@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-SYNONYMS = {"--output": "--out", "--steps": "--iterations", "--iterations": "--steps", "-T": "--steps"}
-SYNONYMS |= {"--help-all": "--help"}
+FLAG_SYNONYMS = {"--output": "--out", "--steps": "--iterations", "--iterations": "--steps", "-T": "--steps"}
+FLAG_SYNONYMS |= {"--help-all": "--help"}
 SOURCE_FLAGS = ("--topology", "-t", "--graph")
 PARAMETER_FLAGS = ("--param", "-p")
 
@@ -21,7 +21,7 @@ class ListOption(NamedTuple):
     separator: str
 
 
-def respelled(words: Sequence[str], takes_value: Mapping[str, bool], *, has_sources: bool) -> list[str]:
+def normalize_flags(words: Sequence[str], takes_value: Mapping[str, bool], *, has_sources: bool) -> list[str]:
     """Rewrite the options that a command does not have in the form that it accepts.
 
     Parameters
@@ -33,52 +33,54 @@ def respelled(words: Sequence[str], takes_value: Mapping[str, bool], *, has_sour
 
     Examples
     --------
-    >>> respelled(["-t", "ring-lattice", "-n", "8", "-p", "degree=4"], {"-n": True}, has_sources=True)
+    >>> normalize_flags(["-t", "ring-lattice", "-n", "8", "-p", "degree=4"], {"-n": True}, has_sources=True)
     ['ring-lattice:degree=4', '-n', '8']
     """
     all_flags = dict(takes_value)
     if has_sources:
         for flag in (*SOURCE_FLAGS, *PARAMETER_FLAGS):
             all_flags.setdefault(flag, True)
-    synonyms = dict(SYNONYMS)
+    synonyms = dict(FLAG_SYNONYMS)
     if "--learn" in words:  # otherwise, --degree could also mean the parameter of a topology
         synonyms["--degree"] = "--max-degree"
     result: list[str] = []
-    source = None  # the position of the last name or file
-    for word, *values in _with_values(words, all_flags, synonyms):
+    source_index = None  # the position of the last name or file
+    for word, *values in _group_flags_with_values(words, all_flags, synonyms):
         if values and word in SOURCE_FLAGS and word not in takes_value:
             word = values.pop()
-        if source is not None and word in PARAMETER_FLAGS and "=" in "".join(values):  # train's -p takes a number
-            result[source] += f":{values[0]}"
+        if source_index is not None and word in PARAMETER_FLAGS and "=" in "".join(values):  # train's -p takes a number
+            result[source_index] += f":{values[0]}"
             continue
         if has_sources and not word.startswith("-"):
-            source = len(result)
+            source_index = len(result)
         result += [word, *values]
     return result
 
 
-def joined(words: Sequence[str], takes_value: Mapping[str, bool], lists: Sequence[ListOption]) -> list[str]:
+def merge_repeated_options(
+    words: Sequence[str], takes_value: Mapping[str, bool], lists: Sequence[ListOption]
+) -> list[str]:
     """Rewrite each repeated option that takes a list as one option with all values. The parser would keep the last.
 
     Examples
     --------
     >>> nodes = ListOption(["--nodes", "-n"], ",")
-    >>> joined(["-n", "8", "ring", "--nodes=16,32"], {"-n": True, "--nodes": True}, [nodes])
+    >>> merge_repeated_options(["-n", "8", "ring", "--nodes=16,32"], {"-n": True, "--nodes": True}, [nodes])
     ['-n', '8,16,32', 'ring']
     """
-    groups = list(_with_values(words, takes_value, {}))
+    groups = list(_group_flags_with_values(words, takes_value, {}))
     for flags, separator in lists:
-        uses = [group for group in groups if len(group) == 2 and group[0] in flags]
-        if len(uses) < 2:
+        occurrences = [group for group in groups if len(group) == 2 and group[0] in flags]
+        if len(occurrences) < 2:
             continue
-        values = dict.fromkeys(value for _, value in uses)
-        uses[0][1] = separator.join(values)
-        for later in uses[1:]:
+        values = dict.fromkeys(value for _, value in occurrences)
+        occurrences[0][1] = separator.join(values)
+        for later in occurrences[1:]:
             later.clear()
     return [word for group in groups for word in group]
 
 
-def _with_values(
+def _group_flags_with_values(
     words: Sequence[str], takes_value: Mapping[str, bool], synonyms: Mapping[str, str]
 ) -> Iterator[list[str]]:
     """Yield each option together with its value, and each other word alone. Synonyms are replaced."""

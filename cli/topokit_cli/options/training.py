@@ -11,26 +11,26 @@ from topokit_trainer.runner.config import CHOICES, TYPES, TrainConfig, help_of
 from topokit_trainer.runner.settings import flag
 
 
-def settings_options(only: Collection[str] = ()) -> type:
+def make_settings_dataclass(only: Collection[str] = ()) -> type:
     """Build a dataclass with one command-line option per field of `TrainConfig`.
 
     If `only` is given, the class has just those fields, and each defaults to None.
     """
     hints = get_type_hints(TrainConfig)
-    made = []
-    for f in fields(TrainConfig):
-        if only and f.name not in only:
+    option_fields = []
+    for field in fields(TrainConfig):
+        if only and field.name not in only:
             continue
-        text = help_of(f)
+        text = help_of(field)
         text = f"{text[0].upper()}{text[1:]}."
-        heading = f.metadata["group"] or None
+        heading = field.metadata["group"] or None
         if only:
-            made.append((f.name, hints[f.name] | None, option(None, flag(f.name), text)))
-        elif TYPES[f.name] is bool:
-            made.append((f.name, bool, option(False, flag(f.name), text, heading=heading)))
+            option_fields.append((field.name, hints[field.name] | None, option(None, flag(field.name), text)))
+        elif TYPES[field.name] is bool:
+            option_fields.append((field.name, bool, option(False, flag(field.name), text, heading=heading)))
         else:  # declared as a string, because a sweep passes several values
-            default = None if f.default is None else str(f.default)
-            metavar = "|".join(CHOICES.get(f.name, [TYPES[f.name].__name__.lower()]))
-            flags = "--out -o" if f.name == "out" else flag(f.name)
-            made.append((f.name, str | None, option(default, flags, text, f"<{metavar}>", heading)))
-    return make_dataclass("Settings", made)
+            default = None if field.default is None else str(field.default)
+            metavar = "|".join(CHOICES.get(field.name, [TYPES[field.name].__name__.lower()]))
+            flags = "--out -o" if field.name == "out" else flag(field.name)
+            option_fields.append((field.name, str | None, option(default, flags, text, f"<{metavar}>", heading)))
+    return make_dataclass("Settings", option_fields)

@@ -13,9 +13,16 @@ from topokit.errors import EdgeWeightsWarning, InputWarning
 from topokit.system.search import News, Progress
 from topokit.text.tables import format_table, is_terminal, show
 from topokit_cli.printing.spinner import Spinner
-from topokit_cli.printing.terminal import COMMAND, bold, fitted_table, width, wrapped, wrapped_code
+from topokit_cli.printing.terminal import (
+    COMMAND_PATTERN,
+    bold,
+    format_terminal_table,
+    terminal_width,
+    wrap_python_line,
+    wrap_text,
+)
 
-EVERY = 1.0  # seconds between two lines of progress in a log
+PROGRESS_INTERVAL_SECONDS = 1.0  # seconds between two lines of progress in a log
 
 spinner = Spinner()
 
@@ -25,8 +32,8 @@ class Output:
 
     quiet = False  # whether notes are dropped; results and errors are always printed
     command = "topokit"  # the command line that is running, for advice that adds an option to it
-    _as_notes = False
-    _warned: tuple[str, ...] = ()
+    _results_are_notes = False
+    _printed_warnings: tuple[str, ...] = ()
 
     @contextmanager
     def warnings_as_notes(self) -> Iterator[None]:
@@ -37,9 +44,9 @@ class Output:
             if category is not InputWarning:
                 return show_others(message, category, *where, **more)
             self.note(str(message))
-            self._warned += (str(message),)
+            self._printed_warnings += (str(message),)
 
-        self._warned = ()
+        self._printed_warnings = ()
         with warnings.catch_warnings(action="always", category=InputWarning):
             warnings.simplefilter("ignore", EdgeWeightsWarning)  # its note names the file
             warnings.showwarning = show
@@ -48,15 +55,15 @@ class Output:
     @contextmanager
     def results_as_notes(self) -> Iterator[None]:
         """Print the block's text and tables as notes, which keeps standard output free for a file."""
-        self._as_notes = True
+        self._results_are_notes = True
         try:
             yield
         finally:
-            self._as_notes = False
+            self._results_are_notes = False
 
     @property
     def _stream(self) -> TextIO:
-        return sys.stderr if self._as_notes else sys.stdout
+        return sys.stderr if self._results_are_notes else sys.stdout
 
     @property
     def terminal(self) -> bool:
@@ -71,17 +78,17 @@ class Output:
 
     def text(self, text: str = "") -> None:
         """Print a human-readable result."""
-        self.data(f"{_fitted(text, self._stream)}\n")
+        self.data(f"{_wrap_if_terminal(text, self._stream)}\n")
 
     def code(self, line: str) -> None:
         """Print an indented command or line of Python. On a terminal, it is broken so that it still runs."""
-        if self.terminal and not COMMAND.match(line):  # `text` wraps shell commands
-            line = wrapped_code(line, width())
+        if self.terminal and not COMMAND_PATTERN.match(line):  # `text` wraps shell commands
+            line = wrap_python_line(line, terminal_width())
         self.text(line)
 
     def data(self, text: str) -> None:
         """Write a result unchanged."""
-        if not (self._as_notes and self.quiet):
+        if not (self._results_are_notes and self.quiet):
             _write(self._stream, text)
 
     def binary(self, data: bytes) -> None:
@@ -96,7 +103,7 @@ class Output:
     def table(self, columns: Sequence[str], rows: Iterable[Sequence[object]], *, keys: int = 1) -> None:
         """Print aligned columns. If a terminal is too narrow for them, each part repeats the first `keys` columns."""
         if self.terminal:
-            lines = [fitted_table(columns, list(rows), self._stream, keys)]
+            lines = [format_terminal_table(columns, list(rows), self._stream, keys)]
         else:
             lines = format_table(columns, rows)
         self.data("\n".join(lines) + "\n")
@@ -107,8 +114,8 @@ class Output:
 
     def note(self, text: str) -> None:
         """Print a note to standard error, unless `quiet` is set."""
-        if not (self.quiet or text.endswith(self._warned)):
-            _write(sys.stderr, f"{_fitted(text, sys.stderr)}\n")
+        if not (self.quiet or text.endswith(self._printed_warnings)):
+            _write(sys.stderr, f"{_wrap_if_terminal(text, sys.stderr)}\n")
 
     def notes(self, label: str, notes: Iterable[str]) -> None:
         """Print each note after a label, such as the name of the file that it is about."""
@@ -118,30 +125,30 @@ class Output:
     def advise(self, purpose: str, command: str) -> None:
         """Print the command to run next, as a note. It must run as printed."""
         line = f"{purpose}: {command}"
-        if is_terminal(sys.stderr) and len(line) > width():
+        if is_terminal(sys.stderr) and len(line) > terminal_width():
             line = f"{purpose}:\n  {command}"
         self.note(line)
 
     def status(self, text: str) -> None:
-        """Say in the terminal's progress line what the command is doing. An empty text hides the line."""
+        """Set the text of the terminal's progress line. An empty text hides the line."""
         spinner.text = text
 
     def error(self, text: str) -> None:
         """Print an error to standard error, even if `quiet` is set. Lines after the first are indented."""
-        _write(sys.stderr, _fitted(f"error: {text}", sys.stderr, margin=2).replace("\n", "\n  ") + "\n")
+        _write(sys.stderr, _wrap_if_terminal(f"error: {text}", sys.stderr, margin=2).replace("\n", "\n  ") + "\n")
 
 
 out = Output()
 
 
-def _fitted(text: str, stream: TextIO, margin: int = 0) -> str:
+def _wrap_if_terminal(text: str, stream: TextIO, margin: int = 0) -> str:
     if not is_terminal(stream):
         return text
-    return wrapped(text, width() - margin)
+    return wrap_text(text, terminal_width() - margin)
 
 
 def _write(stream: TextIO, text: str) -> None:
-    with spinner.cleared():
+    with spinner.paused():
         try:
             stream.write(text)
         except UnicodeEncodeError:  # for example, a non-ASCII file name on an ASCII terminal
@@ -151,11 +158,11 @@ def _write(stream: TextIO, text: str) -> None:
             stream.flush()  # with TTY_COMPATIBLE, results and notes keep their order in a pipe
 
 
-class Ticker:
+class ProgressPrinter:
     """Show the progress of a search: in the progress line of a terminal, and otherwise as one note per second."""
 
     def __init__(self) -> None:
-        self.last = 0.0
+        self.last_note_seconds = 0.0
 
     def __call__(self, progress: Progress) -> None:
         """Show the progress."""
@@ -165,8 +172,8 @@ class Ticker:
             else:
                 out.status(progress.sentence())
             return
-        if progress.seconds < self.last:
-            self.last = 0.0  # another search has begun
-        if progress.seconds - self.last >= EVERY:
-            self.last = progress.seconds
+        if progress.seconds < self.last_note_seconds:
+            self.last_note_seconds = 0.0  # another search has begun
+        if progress.seconds - self.last_note_seconds >= PROGRESS_INTERVAL_SECONDS:
+            self.last_note_seconds = progress.seconds
             out.note(progress.sentence())

@@ -1,4 +1,4 @@
-"""The result of a race: one metric, the schedules that lead in it, the exact mean and the all-reduce."""
+"""The result of a race, which trains the best schedules of a design and its baselines, and ranks them by one metric."""
 
 from __future__ import annotations
 
@@ -10,23 +10,27 @@ from typing import TYPE_CHECKING, Any
 from topokit.errors import count, listed
 from topokit.text.answers import finite_means
 from topokit_cli.printing.output import out
-from topokit_cli.printing.runs import NO_TARGET, RunsResult
+from topokit_cli.printing.runs import TARGET_MISSED_MESSAGE, RunsResult
 from topokit_trainer.runner.record.criteria import OF_MODELS, OF_PROBLEMS, SECONDS_TO_TARGET, TO_TARGET, in_words
 
 if TYPE_CHECKING:
     from topokit_trainer.runner.record.runs import Record, Runs
 
-EXACT_MEAN = "exact mean"  # the name of its row
-TIMES = (SECONDS_TO_TARGET, TO_TARGET)
-RANKED = (*OF_MODELS, *OF_PROBLEMS, "consensus_distance")  # of other metrics, it is unknown whether lower is better
+EXACT_MEAN_LABEL = "exact mean"  # the name of its row
+TIME_TO_TARGET_METRICS = (SECONDS_TO_TARGET, TO_TARGET)
+RANKABLE_METRICS = (
+    *OF_MODELS,
+    *OF_PROBLEMS,
+    "consensus_distance",
+)  # of other metrics, it is unknown whether lower is better
 
 
-def race_metric(runs: Runs, plotted: Sequence[str]) -> str:
+def choose_race_metric(runs: Runs, plotted: Sequence[str]) -> str:
     """Return the metric that decides: the time to the target if there is one, and otherwise that of the figure."""
-    wanted = [*TIMES, *(key for key in plotted if key in RANKED), "node_loss_mean"]
+    preferred = [*TIME_TO_TARGET_METRICS, *(key for key in plotted if key in RANKABLE_METRICS), "node_loss_mean"]
     if any(run.config.average_only for run in runs.records):
-        wanted = [key for key in wanted if not key.startswith("node_")]
-    return next(filter(runs.has, wanted), "loss")
+        preferred = [key for key in preferred if not key.startswith("node_")]
+    return next(filter(runs.has, preferred), "loss")
 
 
 def is_within_noise(first: Sequence[float], second: Sequence[float]) -> bool:
@@ -69,31 +73,33 @@ class RaceResult(RunsResult):
         """Print the verdict and the table."""
         headings, rows = self.runs.table(self._columns, labelled=True)
         out.answer(f"{self.verdict()}\n")
-        out.table([_words(heading) for heading in headings], rows)
+        out.table([_metric_in_words(heading) for heading in headings], rows)
         if everything:
             out.text()
             out.table(*self.runs.table(labelled=True))
 
     def verdict(self) -> str:
         """Return the sentences on the leaders, on the exact mean and on the reference."""
-        rows = {self.runs.labels[name]: seeds for name, seeds in self.runs.methods.items()}
-        finals = {name: self._finals(seeds) for name, seeds in rows.items()}
-        if all(values.count(None) == len(values) for values in finals.values()):
-            if self.metric in TIMES:
-                return NO_TARGET
-            return f"No run ended with a finite {_words(self.metric)}."
-        means = finite_means(finals)
-        references = [name for name in means if rows[name][0].config.algorithm == "allreduce"]
+        runs_by_label = {self.runs.labels[name]: seeds for name, seeds in self.runs.methods.items()}
+        final_values = {name: self._final_values(seeds) for name, seeds in runs_by_label.items()}
+        if all(values.count(None) == len(values) for values in final_values.values()):
+            if self.metric in TIME_TO_TARGET_METRICS:
+                return TARGET_MISSED_MESSAGE
+            return f"No run ended with a finite {_metric_in_words(self.metric)}."
+        means = finite_means(final_values)
+        references = [name for name in means if runs_by_label[name][0].config.algorithm == "allreduce"]
         # The exact mean has more rounds per step than the design allows, so it gets a sentence of its own.
-        exact_means = [name for name in means if rows[name][0].method == EXACT_MEAN and name not in references]
-        rivals = {name: finals[name] for name in means if name not in (*references, *exact_means)}
-        misses = self._misses(finals)
+        exact_means = [
+            name for name in means if runs_by_label[name][0].method == EXACT_MEAN_LABEL and name not in references
+        ]
+        rivals = {name: final_values[name] for name in means if name not in (*references, *exact_means)}
+        misses = self._failed_seed_sentences(final_values)
         if misses and not rivals:
             sentences = ["No schedule has a result on every seed."]
         else:
-            sentences = [self._leaders(rivals, means)]
+            sentences = [self._leader_sentence(rivals, means)]
         for name in exact_means:
-            config = rows[name][0].config
+            config = runs_by_label[name][0].config
             rounding = ", rounded to 8 bits," if config.message_dtype == "int8" else ""
             sentences.append(
                 f"With {count(config.rounds_per_step, 'round')} per step, the {name}{rounding} has {means[name]:.3g}."
@@ -101,33 +107,33 @@ class RaceResult(RunsResult):
         sentences += [f"The reference, {name}, has {means[name]:.3g}." for name in references]
         return " ".join([*sentences, *misses])
 
-    def _finals(self, seeds: Sequence[Record]) -> list[Any]:
+    def _final_values(self, seeds: Sequence[Record]) -> list[Any]:
         """Return each seed's last value of the metric, which is None if it diverged or missed the target."""
         return [run.rows[-1].get(self.metric) for run in seeds]
 
-    def _misses(self, finals: Mapping[str, Sequence[float | None]]) -> list[str]:
+    def _failed_seed_sentences(self, final_values: Mapping[str, Sequence[float | None]]) -> list[str]:
         """Return a sentence for each method that has a result on only some of its seeds."""
-        fault = "missed the target" if self.metric in TIMES else "diverged"
+        fault = "missed the target" if self.metric in TIME_TO_TARGET_METRICS else "diverged"
         return [
             f"{name} {fault} on {values.count(None)} of {len(values)} seeds."
-            for name, values in finals.items()
+            for name, values in final_values.items()
             if 0 < values.count(None) < len(values)
         ]
 
-    def _leaders(self, values: Mapping[str, Sequence[float]], means: Mapping[str, float]) -> str:
+    def _leader_sentence(self, values: Mapping[str, Sequence[float]], means: Mapping[str, float]) -> str:
         if not values:
-            if self.metric in TIMES:
+            if self.metric in TIME_TO_TARGET_METRICS:
                 return "No schedule reached the target."
             return "No schedule has a finite result."
         maximize = "accuracy" in self.metric
         best, *others = sorted(values, key=means.__getitem__, reverse=maximize)
         if maximize:
             superlative = "highest"
-        elif self.metric in TIMES:
+        elif self.metric in TIME_TO_TARGET_METRICS:
             superlative = "fewest"
         else:
             superlative = "lowest"
-        title = f"the {superlative} {_words(self.metric)}"
+        title = f"the {superlative} {_metric_in_words(self.metric)}"
         seeds = len(values[best])
         tied = [name for name in others if is_within_noise(values[best], values[name])]
         if tied:
@@ -141,7 +147,7 @@ class RaceResult(RunsResult):
         return sentence
 
 
-def _words(metric: str) -> str:
+def _metric_in_words(metric: str) -> str:
     match metric.split("_"):
         case ["node", quality, which]:
             return f"{which} test {quality} of the nodes"

@@ -1,4 +1,4 @@
-"""What a command has found. `options.formats` chooses which of its forms is printed."""
+"""The base classes of commands' results. `options.formats` chooses in which format a result is printed."""
 
 from __future__ import annotations
 

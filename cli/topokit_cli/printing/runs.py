@@ -17,7 +17,7 @@ from topokit_trainer.runner.record.criteria import QUALITIES, SECONDS_TO_TARGET,
 if TYPE_CHECKING:
     from topokit_trainer.runner.record.runs import Runs
 
-NO_TARGET = "No run reached its target; raise --steps, or pass a target that is easier to reach."
+TARGET_MISSED_MESSAGE = "No run reached its target; raise --steps, or pass a target that is easier to reach."
 
 
 @dataclass(frozen=True)
@@ -47,33 +47,33 @@ class RunsResult(TableResult):
     def print_answer(self, everything: bool) -> None:
         """Print the best run, and then the main columns."""
         headings, rows = self.runs.table(self.columns, labelled=True)
-        self._print_best()
+        self._print_best_run()
         if everything or self.columns:
             out.table(headings, rows)
             return
         hidden = {"nodes' mean", *self.runs.minor_columns}
-        main = [heading for heading in headings[1:] if heading not in hidden]
-        out.table(*self.runs.table(main, labelled=True))
-        out.text(f"\nSee {len(headings) - 1 - len(main)} more columns with --all.")
+        main_headings = [heading for heading in headings[1:] if heading not in hidden]
+        out.table(*self.runs.table(main_headings, labelled=True))
+        out.text(f"\nSee {len(headings) - 1 - len(main_headings)} more columns with --all.")
 
-    def _print_best(self) -> None:
-        last = [run.rows[-1] for run in self.runs.records]
-        if self.runs.has(SECONDS_TO_TARGET) and all(row.get(TO_TARGET) is None for row in last):
-            out.answer(f"{NO_TARGET}\n")
+    def _print_best_run(self) -> None:
+        last_rows = [run.rows[-1] for run in self.runs.records]
+        if self.runs.has(SECONDS_TO_TARGET) and all(row.get(TO_TARGET) is None for row in last_rows):
+            out.answer(f"{TARGET_MISSED_MESSAGE}\n")
             return  # the losses after equally many steps say nothing about the seconds
-        for metric, maximize in self._criteria():
-            finals = {}
+        for metric, maximize in self._ranking_criteria():
+            final_values = {}
             for name, label in self.runs.labels.items():
                 subject = f'"{label}"' if ", " in label else label
-                finals[subject] = [run.rows[-1].get(metric) for run in self.runs.methods[name]]
-            scores = finite_means(finals)
+                final_values[subject] = [run.rows[-1].get(metric) for run in self.runs.methods[name]]
+            scores = finite_means(final_values)
             if scores:
-                best = _winner(scores, metric, maximize)
+                sentence = _winner_sentence(scores, metric, maximize)
                 leaders = sorted(scores, key=scores.__getitem__, reverse=maximize)[:2]
-                out.answer(f"{best}.{doubt_about_lead([finals[name] for name in leaders])}\n")
+                out.answer(f"{sentence}.{close_lead_caveat([final_values[name] for name in leaders])}\n")
                 return
 
-    def _criteria(self) -> list[Criterion]:
+    def _ranking_criteria(self) -> list[Criterion]:
         """Return the criteria for the best row, in order of preference. The first that has values decides."""
         if self.runs.has(SECONDS_TO_TARGET):
             return [Criterion(SECONDS_TO_TARGET), *self.runs.records[0].criteria]
@@ -87,7 +87,7 @@ class RunsResult(TableResult):
         return self.runs.records[0].criteria
 
 
-def _winner(scores: dict[str, float], metric: str, maximize: bool) -> str:
+def _winner_sentence(scores: dict[str, float], metric: str, maximize: bool) -> str:
     if metric not in (TO_TARGET, SECONDS_TO_TARGET):
         words = f"test {metric}" if metric in QUALITIES else in_words(metric)
         return winner(scores, words, "highest" if maximize else "lowest")
@@ -101,14 +101,14 @@ def _winner(scores: dict[str, float], metric: str, maximize: bool) -> str:
     return f"{listed(names, most=3)} reached the target{first} after {after}"
 
 
-def doubt_about_lead(leaders: list[list[Any]]) -> str:
+def close_lead_caveat(leaders: list[list[Any]]) -> str:
     """Return a sentence if the means of the two best methods differ by less than a standard deviation over seeds.
 
     Examples
     --------
-    >>> doubt_about_lead([[0.3, 0.4], [0.3, 0.38]])
+    >>> close_lead_caveat([[0.3, 0.4], [0.3, 0.38]])
     ' The two best do not differ beyond their spread over the seeds.'
-    >>> doubt_about_lead([[0.8, 0.9], [0.3, 0.4]]), doubt_about_lead([[0.4], [0.39]])
+    >>> close_lead_caveat([[0.8, 0.9], [0.3, 0.4]]), close_lead_caveat([[0.4], [0.39]])
     ('', '')
     """
     seeds = [[value for value in values if is_number(value) and isfinite(value)] for values in leaders]

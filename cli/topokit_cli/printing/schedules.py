@@ -11,16 +11,16 @@ from topokit_cli.printing.output import out
 if TYPE_CHECKING:
     from topokit import Schedule
 
-LARGE = 20_000  # above this many nodes, an analysis can take minutes
-SMALL = 32  # up to this many nodes, --all shows the mixing matrix
-ROUNDING = 1e-6  # a solver can return a weight of 0 with this error
-COSTS = "Rounds and messages: what the busiest node needs for a 1000-fold smaller error."
-DISTANCE = "Distance: how far apart the models stay in training (0 is best, 1 never mixes)."
+MAX_FAST_ANALYSIS_NODES = 20_000  # above this many nodes, an analysis can take minutes
+MAX_PRINTED_MATRIX_NODES = 32  # up to this many nodes, --all shows the mixing matrix
+WEIGHT_TOLERANCE = 1e-6  # a solver can return a weight of 0 with this error
+COSTS_LEGEND = "Rounds and messages: what the busiest node needs for a 1000-fold smaller error."
+DISTANCE_LEGEND = "Distance: how far apart the models stay in training (0 is best, 1 never mixes)."
 
 
-def gap_of(schedule: Schedule | None) -> float | None:
+def spectral_gap_or_none(schedule: Schedule | None) -> float | None:
     """Return the spectral gap per round, or None if there is none or the schedule is too large."""
-    if schedule is None or schedule.nodes > LARGE:
+    if schedule is None or schedule.nodes > MAX_FAST_ANALYSIS_NODES:
         return None
     from topokit.analysis.metrics import Metrics
 
@@ -31,9 +31,9 @@ def gap_of(schedule: Schedule | None) -> float | None:
     return gap
 
 
-def note_negative_weights(named: Iterable[tuple[str, Schedule | None]]) -> None:
+def note_negative_weights(named_schedules: Iterable[tuple[str, Schedule | None]]) -> None:
     """Name the schedules to which a weighting gave negative weights."""
-    names = [name for name, schedule in named if schedule is not None and _got_negative_weights(schedule)]
+    names = [name for name, schedule in named_schedules if schedule is not None and _has_negative_weights(schedule)]
     if names:
         out.note(
             f"\nSome weights of {listed(list(dict.fromkeys(names)), most=3)} are negative. "
@@ -41,17 +41,21 @@ def note_negative_weights(named: Iterable[tuple[str, Schedule | None]]) -> None:
         )
 
 
-def _got_negative_weights(schedule: Schedule) -> bool:
+def _has_negative_weights(schedule: Schedule) -> bool:
     from topokit.matrix.trace import blocks_of
 
     if schedule.kind != "cyclic" or schedule.origin.weights is None:
         return False
-    return any(W.weight.min() < -ROUNDING for W in blocks_of(schedule.rule.connections() or ()))
+    return any(W.weight.min() < -WEIGHT_TOLERANCE for W in blocks_of(schedule.rule.connections() or ()))
 
 
 def has_small_matrix(schedule: Schedule) -> bool:
     """Return whether a schedule repeats one mixing matrix that is small enough to print."""
-    return schedule.kind == "cyclic" and schedule.period == schedule.copies == 1 and schedule.nodes <= SMALL
+    return (
+        schedule.kind == "cyclic"
+        and schedule.period == schedule.copies == 1
+        and schedule.nodes <= MAX_PRINTED_MATRIX_NODES
+    )
 
 
 def show_matrix(schedule: Schedule) -> None:
@@ -64,9 +68,9 @@ def show_matrix(schedule: Schedule) -> None:
     out.table(["node", *names], [[name, *row] for name, row in zip(names, rows, strict=True)])
 
 
-def numbered(names: Sequence[object], most: int = 8) -> str:
+def numbered(names: Sequence[object], max_names: int = 8) -> str:
     """Format the first `most` names with their indices, as in ``0 = oslo, 1 = lima``."""
-    shown = [f"{node} = {name}" for node, name in enumerate(names[:most])]
-    if len(names) > most:
+    shown = [f"{node} = {name}" for node, name in enumerate(names[:max_names])]
+    if len(names) > max_names:
         shown.append("...")
     return ", ".join(shown)

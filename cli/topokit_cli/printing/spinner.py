@@ -9,10 +9,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from itertools import cycle
 
-from topokit_cli.printing.terminal import width
+from topokit_cli.printing.terminal import terminal_width
 
-SILENCE = 1.0  # seconds without output after which the line appears
-REDRAW = 0.2  # seconds between two frames
+SHOW_AFTER_SECONDS = 1.0  # seconds without output after which the line appears
+REDRAW_SECONDS = 0.2  # seconds between two frames
 
 
 class Spinner:
@@ -25,45 +25,45 @@ class Spinner:
     def __init__(self) -> None:
         self.text = ""  # nothing is drawn while this is empty
         self._lock = threading.RLock()
-        self._drawn = 0
-        self._last_output = 0.0
+        self._drawn_length = 0
+        self._last_output_time = 0.0
 
     @contextmanager
-    def shown(self, text: str) -> Iterator[None]:
+    def showing(self, text: str) -> Iterator[None]:
         """Show the line whenever the block has been silent for a while."""
         self.text = text
-        self._last_output = time.monotonic()
+        self._last_output_time = time.monotonic()
         done = threading.Event()
-        threading.Thread(target=self._spin, args=(done,), daemon=True).start()
+        threading.Thread(target=self._redraw_until, args=(done,), daemon=True).start()
         try:
             yield
         finally:
-            with self.cleared():
+            with self.paused():
                 done.set()
 
     @contextmanager
-    def cleared(self) -> Iterator[None]:
+    def paused(self) -> Iterator[None]:
         """Keep the line off the screen during the block."""
         with self._lock:
             self._draw("")
             yield
-            self._last_output = time.monotonic()
+            self._last_output_time = time.monotonic()
 
-    def _spin(self, done: threading.Event) -> None:
+    def _redraw_until(self, done: threading.Event) -> None:
         start = time.monotonic()
         frames = cycle("|/-\\")
-        while not done.wait(REDRAW):
+        while not done.wait(REDRAW_SECONDS):
             with self._lock:
                 now = time.monotonic()
-                if not done.is_set() and now - self._last_output >= SILENCE:
+                if not done.is_set() and now - self._last_output_time >= SHOW_AFTER_SECONDS:
                     line = ""
                     if self.text:
-                        line = f"{next(frames)} [{now - start:.0f} s] {self.text}"[: width() - 1]
+                        line = f"{next(frames)} [{now - start:.0f} s] {self.text}"[: terminal_width() - 1]
                     self._draw(line)
 
     def _draw(self, line: str) -> None:
-        if line or self._drawn:
+        if line or self._drawn_length:
             with suppress(OSError):  # a closed terminal must not end the computation
-                sys.stderr.write(f"\r{line.ljust(self._drawn)}\r")
+                sys.stderr.write(f"\r{line.ljust(self._drawn_length)}\r")
                 sys.stderr.flush()
-            self._drawn = len(line)
+            self._drawn_length = len(line)

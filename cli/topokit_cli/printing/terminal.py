@@ -12,27 +12,29 @@ from typing import Any, TextIO
 
 from topokit.text.tables import is_number, show
 
-GAP = 2  # spaces between two columns
-SHORT = 26  # cells up to this length stay on one line
-WORD = re.compile(r"\s*(?:`[^`]*`|(?<=: )topokit .*|\S)+")  # a quoted or advised command counts as one word
-COMMAND = re.compile(r" +(?:\w+=\S+ )*(?:topokit|torchrun|python) |topokit [a-z-]+ -")
-CODE_PIECE = re.compile(r'#.*|(?:"(?:\\.|[^"\\])*"|[^,#"])+(?:, )?')  # a comment, or code up to a comma outside strings
-SHELL_WORD = re.compile(r"""\s*(?:-[\w-]+ (?!-))?(?:'[^']*'|"[^"]*"|\S)+""")  # an option stays with its value
+COLUMN_GAP = 2  # spaces between two columns
+MAX_UNWRAPPED_CELL_WIDTH = 26  # cells up to this length stay on one line
+WORD_PATTERN = re.compile(r"\s*(?:`[^`]*`|(?<=: )topokit .*|\S)+")  # a quoted or advised command counts as one word
+COMMAND_PATTERN = re.compile(r" +(?:\w+=\S+ )*(?:topokit|torchrun|python) |topokit [a-z-]+ -")
+CODE_PIECE_PATTERN = re.compile(
+    r'#.*|(?:"(?:\\.|[^"\\])*"|[^,#"])+(?:, )?'
+)  # a comment, or code up to a comma outside strings
+SHELL_WORD_PATTERN = re.compile(r"""\s*(?:-[\w-]+ (?!-))?(?:'[^']*'|"[^"]*"|\S)+""")  # an option stays with its value
 
 
-def width() -> int:
+def terminal_width() -> int:
     """Return the number of columns of the terminal, or the value of ``COLUMNS``."""
     return shutil.get_terminal_size().columns
 
 
-def wrapped(text: str, columns: int) -> str:
+def wrap_text(text: str, columns: int) -> str:
     r"""Wrap text so that its commands and code can still be copied.
 
     A command continues after a backslash. Other indented lines are code, and stay as they are.
 
     Examples
     --------
-    >>> print(wrapped("first run `topokit list weights`\n  topokit design ring --nodes 8", 26))
+    >>> print(wrap_text("first run `topokit list weights`\n  topokit design ring --nodes 8", 26))
     first run
     `topokit list weights`
       topokit design ring \
@@ -42,17 +44,17 @@ def wrapped(text: str, columns: int) -> str:
     for line in text.split("\n"):
         if len(line) <= columns:
             lines.append(line)
-        elif COMMAND.match(line):
-            command_lines = _filled(SHELL_WORD.findall(line), columns - 2, indent="    ")
+        elif COMMAND_PATTERN.match(line):
+            command_lines = _fill_lines(SHELL_WORD_PATTERN.findall(line), columns - 2, indent="    ")
             lines.append(" \\\n".join(command_lines))
         elif line.startswith(" "):
             lines.append(line)
         else:
-            lines += _filled(WORD.findall(line), columns)
+            lines += _fill_lines(WORD_PATTERN.findall(line), columns)
     return "\n".join(lines)
 
 
-def _filled(words: Sequence[str], columns: int, indent: str = "") -> list[str]:
+def _fill_lines(words: Sequence[str], columns: int, indent: str = "") -> list[str]:
     lines = list(words[:1])
     for word in words[1:]:
         if len(lines[-1] + word) <= columns:
@@ -66,10 +68,12 @@ def bold(text: str, stream: TextIO) -> str:
     """Return wrapped text, in bold if the stream can show that."""
     from rich.text import Text
 
-    return _rendered(Text(wrapped(text, width()), style="bold"), stream)
+    return _render_with_rich(Text(wrap_text(text, terminal_width()), style="bold"), stream)
 
 
-def fitted_table(headings: Sequence[str], rows: Sequence[Sequence[object]], stream: TextIO, keys: int = 1) -> str:
+def format_terminal_table(
+    headings: Sequence[str], rows: Sequence[Sequence[object]], stream: TextIO, keys: int = 1
+) -> str:
     """Format a table for the terminal, without cutting anything off.
 
     Headings and long cells wrap. Columns that still do not fit continue in another table, which repeats the first
@@ -80,36 +84,40 @@ def fitted_table(headings: Sequence[str], rows: Sequence[Sequence[object]], stre
     from rich.text import Text
 
     cells = [[show(row[i]) for row in rows] for i in range(len(headings))]
-    most = [max(map(cell_len, [heading, *texts])) for heading, texts in zip(headings, cells, strict=True)]
-    least = _least_widths(headings, cells, keys)
-    while keys > 1 and not _keys_leave_room(least, keys):
+    max_widths = [max(map(cell_len, [heading, *texts])) for heading, texts in zip(headings, cells, strict=True)]
+    min_widths = _min_column_widths(headings, cells, keys)
+    while keys > 1 and not _columns_fit_beside_keys(min_widths, keys):
         keys -= 1
     tables = []
-    for block in _blocks(least, keys):
+    for block in _split_columns_to_fit(min_widths, keys):
         table = Table(box=None, padding=0, show_header=any(headings))
-        for i, size in _widths(block, least, most).items():
+        for i, size in _distribute_width(block, min_widths, max_widths).items():
             if table.columns:
-                table.add_column(width=GAP)  # versions of rich differ in how they count padding at the edges
+                table.add_column(width=COLUMN_GAP)  # versions of rich differ in how they count padding at the edges
             numeric = all(row[i] is None or is_number(row[i]) for row in rows)
             table.add_column(Text(headings[i]), width=size, justify="right" if numeric else "left", overflow="fold")
         for texts in zip(*(cells[i] for i in block), strict=True):
             spaced = [cell for text in texts for cell in ("", text)][1:]
             table.add_row(*map(Text, spaced))  # rich would read brackets in a plain string as markup
-        tables.append(_rendered(table, stream))
+        tables.append(_render_with_rich(table, stream))
     return "\n\n".join(tables)
 
 
-def _least_widths(headings: Sequence[str], cells: Sequence[Sequence[str]], keys: int) -> list[int]:
+def _min_column_widths(headings: Sequence[str], cells: Sequence[Sequence[str]], keys: int) -> list[int]:
     """Return the least width of each column. Short cells wrap, and then long words break, only if they must."""
-    for longest, short in product((width(), width() // 2 - 1), (SHORT, 0)):
-        least = [min(_least_width(*column, short), longest) for column in zip(headings, cells, strict=True)]
-        required_keys = keys if short else 1  # once short cells wrap, one key column is enough
-        if _keys_leave_room(least, required_keys):
+    for max_width, unwrapped_width in product(
+        (terminal_width(), terminal_width() // 2 - 1), (MAX_UNWRAPPED_CELL_WIDTH, 0)
+    ):
+        min_widths = [
+            min(_min_column_width(*column, unwrapped_width), max_width) for column in zip(headings, cells, strict=True)
+        ]
+        required_keys = keys if unwrapped_width else 1  # once short cells wrap, one key column is enough
+        if _columns_fit_beside_keys(min_widths, required_keys):
             break
-    return least
+    return min_widths
 
 
-def _least_width(heading: str, cells: Sequence[str], short: int) -> int:
+def _min_column_width(heading: str, cells: Sequence[str], short: int) -> int:
     """Return the width at which a column breaks no word and no `short` cell."""
     from rich.cells import cell_len
 
@@ -117,54 +125,54 @@ def _least_width(heading: str, cells: Sequence[str], short: int) -> int:
     return max([1, *words, *(min(cell_len(cell), short) for cell in cells)])
 
 
-def _keys_leave_room(least: Sequence[int], keys: int) -> bool:
+def _columns_fit_beside_keys(min_widths: Sequence[int], keys: int) -> bool:
     """Return whether each column fits beside the first `keys` columns."""
-    return all(_spare([*range(min(keys, i)), i], least) >= 0 for i in range(len(least)))
+    return all(_spare_width([*range(min(keys, i)), i], min_widths) >= 0 for i in range(len(min_widths)))
 
 
-def _spare(block: Sequence[int], least: Sequence[int]) -> int:
-    return width() + GAP - sum(least[i] + GAP for i in block)
+def _spare_width(block: Sequence[int], min_widths: Sequence[int]) -> int:
+    return terminal_width() + COLUMN_GAP - sum(min_widths[i] + COLUMN_GAP for i in block)
 
 
-def _blocks(least: Sequence[int], keys: int) -> Iterator[list[int]]:
+def _split_columns_to_fit(min_widths: Sequence[int], keys: int) -> Iterator[list[int]]:
     """Split the indices of the columns into groups that fit side by side."""
     block = list(range(keys))
-    for i in range(keys, len(least)):
-        if len(block) > keys and _spare([*block, i], least) < 0:
+    for i in range(keys, len(min_widths)):
+        if len(block) > keys and _spare_width([*block, i], min_widths) < 0:
             yield block
             block = block[:keys]
         block.append(i)
     yield block
 
 
-def _widths(block: Sequence[int], least: Sequence[int], most: Sequence[int]) -> dict[int, int]:
+def _distribute_width(block: Sequence[int], min_widths: Sequence[int], max_widths: Sequence[int]) -> dict[int, int]:
     """Share the spare width evenly among the columns that would wrap."""
-    widths = {i: least[i] for i in block}
-    spare = max(0, _spare(block, least))
-    for done, i in enumerate(sorted(block, key=lambda i: most[i] - least[i])):
-        extra = min(most[i] - least[i], spare // (len(block) - done))
+    widths = {i: min_widths[i] for i in block}
+    spare = max(0, _spare_width(block, min_widths))
+    for position, i in enumerate(sorted(block, key=lambda i: max_widths[i] - min_widths[i])):
+        extra = min(max_widths[i] - min_widths[i], spare // (len(block) - position))
         widths[i] += extra
         spare -= extra
     return widths
 
 
-def _rendered(renderable: Any, stream: TextIO) -> str:
+def _render_with_rich(renderable: Any, stream: TextIO) -> str:
     from rich.console import Console
 
     # rich ignores the width of a dumb terminal, so that one is treated as a file.
     is_dumb = os.environ.get("TERM", "").lower() in ("dumb", "unknown")
-    console = Console(file=stream, width=width(), force_terminal=not is_dumb)
+    console = Console(file=stream, width=terminal_width(), force_terminal=not is_dumb)
     with console.capture() as captured:
         console.print(renderable)
     return "\n".join(line.rstrip() for line in captured.get().splitlines())
 
 
-def wrapped_code(line: str, columns: int) -> str:
+def wrap_python_line(line: str, columns: int) -> str:
     """Break a long line of Python between its arguments, and move its comment above it."""
     if len(line) <= columns:
         return line
     indent = " " * (len(line) - len(line.lstrip()))
-    pieces = CODE_PIECE.findall(line.lstrip())
+    pieces = CODE_PIECE_PATTERN.findall(line.lstrip())
     comment = ""
     if pieces[-1].startswith("#"):
         comment = pieces.pop()[2:]

@@ -12,11 +12,11 @@ from topokit.errors import listed
 from topokit.system.sizes import ACTIVE_NODES
 from topokit.text.commands import command_line
 from topokit_cli.commands.active_nodes.search import TrialsResult, run_trials
-from topokit_cli.commands.train.sweep_values import values_of
+from topokit_cli.commands.train.sweep_values import parse_sweep_values
 from topokit_cli.options.formats import ScheduleFormat
 from topokit_cli.options.shared import WEIGHTS, argument, option, refuse
-from topokit_cli.options.sources import check_schedule, is_name, name_or_file, write_schedule
-from topokit_cli.options.training import settings_options
+from topokit_cli.options.sources import check_schedule, is_topology_name, name_or_file, write_schedule
+from topokit_cli.options.training import make_settings_dataclass
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result
 from topokit_trainer.runner.catalog import DIGIT_SAMPLES
@@ -27,15 +27,19 @@ from topokit_trainer.runner.settings import flag
 if TYPE_CHECKING:
     from topokit.topologies.active_nodes import ActiveNodes
 
-INNER = ["ring", "torus", "exponential", "one-peer-exponential", "base-2", "complete"]
-SEARCHED = ["base-2"]  # TELEPORTATION's default, which exists for any number of active nodes
-TASK = {f.name for group in (DataSettings, OptimizerSettings) for f in fields(group)} - {"for_data", "validate", "lr"}
-PROBLEM = {"problem", "data_path", "partition", "alpha"}  # the options that the bound accepts too
-Task: Any = settings_options({*TASK, "local_steps", "handover", "device"})
+DEFAULT_BOUND_TOPOLOGIES = ["ring", "torus", "exponential", "one-peer-exponential", "base-2", "complete"]
+DEFAULT_SEARCH_TOPOLOGIES = ["base-2"]  # TELEPORTATION's default, which exists for any number of active nodes
+TASK_OPTION_NAMES = {f.name for group in (DataSettings, OptimizerSettings) for f in fields(group)} - {
+    "for_data",
+    "validate",
+    "lr",
+}
+PROBLEM_OPTION_NAMES = {"problem", "data_path", "partition", "alpha"}  # the options that the bound accepts too
+SearchTaskOptions: Any = make_settings_dataclass({*TASK_OPTION_NAMES, "local_steps", "handover", "device"})
 
 
 @dataclass(frozen=True, kw_only=True)
-class Request:
+class ActiveNodesOptions:
     """The options that apply to both the bound and the search."""
 
     names: list[str] | None = argument("Same as --inner.", "NAME...", None)
@@ -54,20 +58,20 @@ class Request:
     form: ScheduleFormat
 
     @property
-    def named(self) -> list[str]:
+    def inner_names(self) -> list[str]:
         """The inner topologies that the user named."""
         return [*(self.names or ()), *self.inner]
 
     @property
     def seeds(self) -> list[int]:
         """The seeds. The first is that of the saved schedule."""
-        seeds = values_of("seed", self.seed)
+        seeds = parse_sweep_values("seed", self.seed)
         if min(seeds) < 0:
             refuse("--seed", f"expected at least 0, got {min(seeds)}")
         return seeds
 
     @property
-    def run(self) -> dict[str, Any]:
+    def train_options(self) -> dict[str, Any]:
         """The steps and the seed, as options of `topokit train`."""
         options = {"steps": self.iterations}
         if self.seeds[0]:
@@ -76,7 +80,7 @@ class Request:
 
 
 @dataclass(frozen=True)
-class Constants:
+class BoundConstants:
     """The task's constants in the convergence bound."""
 
     smoothness: float | None = option(
@@ -92,8 +96,8 @@ class Constants:
 
 
 def active_nodes(
-    request: Request,
-    constants: Constants,
+    request: ActiveNodesOptions,
+    constants: BoundConstants,
     lr: str | None = option(
         None,
         "--lr",
@@ -101,7 +105,7 @@ def active_nodes(
         "RATE",
         "Task of --search (with the defaults of `topokit train`)",
     ),
-    task: Task = ...,
+    task: SearchTaskOptions = ...,
 ) -> None:
     """Find the best number of active nodes for TELEPORTATION.
 
@@ -121,29 +125,31 @@ def active_nodes(
     With --problem, the bound gets the problem's constants, and the search picks the fewest steps to --target-distance,
     or else the lowest distance to the optimum.
     """
-    known = _given(vars(constants))
-    options = _given({**vars(task), "lr": lr})
-    if request.search and known:
-        refuse(flag(next(iter(known))), "it is a constant of the bound, which --search does not use")
-    of_search = [name for name in options if "problem" not in options or name not in PROBLEM]
-    if of_search and not request.search:
-        refuse(flag(of_search[0]), "it only applies with --search")
+    known_constants = _passed_options(vars(constants))
+    task_options = _passed_options({**vars(task), "lr": lr})
+    if request.search and known_constants:
+        refuse(flag(next(iter(known_constants))), "it is a constant of the bound, which --search does not use")
+    search_only_options = [
+        name for name in task_options if "problem" not in task_options or name not in PROBLEM_OPTION_NAMES
+    ]
+    if search_only_options and not request.search:
+        refuse(flag(search_only_options[0]), "it only applies with --search")
     if len(request.seeds) > 1 and not request.search:
         refuse("--seed", "several seeds only apply with --search")
-    if request.weights is not None and not request.named:
+    if request.weights is not None and not request.inner_names:
         refuse("--weights", "it applies to a graph: name one, as in `topokit active-nodes grid`")
-    for name in request.named:
+    for name in request.inner_names:
         name_or_file(name)  # reject a misspelt name before any work
     check_schedule(request.form.out)
     if request.search:
-        _by_search(request, options)
+        _choose_by_search(request, task_options)
     else:
-        if options:  # without --search, these can only describe a problem
-            known = _with_those_of_problem(request, known, options)
-        _by_bound(request, known, options)
+        if task_options:  # without --search, these can only describe a problem
+            known_constants = _add_problem_constants(request, known_constants, task_options)
+        _choose_by_bound(request, known_constants, task_options)
 
 
-def _given(options: Mapping[str, Any]) -> dict[str, Any]:
+def _passed_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options that the user passed, with paths as strings."""
     passed = {}
     for name, value in options.items():
@@ -154,51 +160,55 @@ def _given(options: Mapping[str, Any]) -> dict[str, Any]:
     return passed
 
 
-def _by_search(request: Request, options: Mapping[str, Any]) -> None:
+def _choose_by_search(request: ActiveNodesOptions, options: Mapping[str, Any]) -> None:
     from topokit.building.find_topology import Inner
 
-    topologies = [Inner(name, request.weights) for name in request.named or SEARCHED]
-    trials = run_trials(request.nodes, topologies, {**request.run, **options}, request.seeds)
+    topologies = [Inner(name, request.weights) for name in request.inner_names or DEFAULT_SEARCH_TOPOLOGIES]
+    trials = run_trials(request.nodes, topologies, {**request.train_options, **options}, request.seeds)
     best = trials[0]
     request.form.show(TrialsResult(trials))
     if request.form.out is None:
-        out.advise("Save it", _design_command(request, best.inner, best.best))
+        out.advise("Save it", _design_command(request, best.inner, best.best_active))
         return
-    write_schedule(_schedule(request, best.inner, best.best), request.form.out)
+    write_schedule(_build_schedule(request, best.inner, best.best_active), request.form.out)
     _advise_training(request.form.out, best.options)
 
 
-def _with_those_of_problem(request: Request, known: Mapping[str, float], task: Mapping[str, Any]) -> dict[str, float]:
+def _add_problem_constants(
+    request: ActiveNodesOptions, known_constants: Mapping[str, float], task: Mapping[str, Any]
+) -> dict[str, float]:
     """Add the problem's constants to those that the user passed."""
     config = TrainConfig(seed=request.seeds[0], **task)
     ACTIVE_NODES.check(request.nodes)
     from topokit_trainer.runner.problems.loading import load_problem
 
     problem, _ = load_problem(config, topokit.design("teleportation", request.nodes, active=[1], seed=config.seed))
-    constants = {**problem.constants(request.nodes), **known}
+    constants = {**problem.constants(request.nodes), **known_constants}
     words = [f"{flag(name)} {value:.4g}" for name, value in constants.items()]
     out.note(f"The bound uses {' '.join(words)}. A problem's noise and heterogeneity are those at its optimum.")
     return constants
 
 
-def _by_bound(request: Request, known: Mapping[str, float], task: Mapping[str, Any]) -> None:
+def _choose_by_bound(
+    request: ActiveNodesOptions, known_constants: Mapping[str, float], task: Mapping[str, Any]
+) -> None:
     from topokit.topologies.active_nodes import best_of, optimal_active_nodes
 
     nodes = request.nodes
     seed = request.seeds[0]
-    found = []
-    for name in request.named or INNER:
+    optima = []
+    for name in request.inner_names or DEFAULT_BOUND_TOPOLOGIES:
         out.status(f"computing the bound on {name}")
-        options: dict[str, Any] = {"weights": request.weights, "seed": seed, **known}
-        found.append(optimal_active_nodes(nodes, name, iterations=request.iterations, **options))
-    missing = [flag(f.name) for f in fields(Constants) if f.name not in known]
-    best = best_of(found)
+        options: dict[str, Any] = {"weights": request.weights, "seed": seed, **known_constants}
+        optima.append(optimal_active_nodes(nodes, name, iterations=request.iterations, **options))
+    missing_flags = [flag(f.name) for f in fields(BoundConstants) if f.name not in known_constants]
+    best = best_of(optima)
     active = None if best.active == nodes else best.active  # if all nodes train, the models need not move
     command = _design_command(request, best.inner, active)
-    request.form.show(BoundsResult(found, command, is_guess=bool(missing)))
-    _note_limits(found, missing)
+    request.form.show(BoundsResult(optima, command, is_guess=bool(missing_flags)))
+    _note_bound_caveats(optima, missing_flags)
     if request.form.out is not None:
-        write_schedule(_schedule(request, best.inner, active), request.form.out)
+        write_schedule(_build_schedule(request, best.inner, active), request.form.out)
     elif request.form.is_brief:
         out.advise("Save it", command)
     if task:
@@ -207,7 +217,7 @@ def _by_bound(request: Request, known: Mapping[str, float], task: Mapping[str, A
         _advise_after_bound(request, best.inner)
 
 
-def _schedule(request: Request, inner: str, active: int | None) -> topokit.Schedule:
+def _build_schedule(request: ActiveNodesOptions, inner: str, active: int | None) -> topokit.Schedule:
     nodes = request.nodes
     weights = request.weights
     seed = request.seeds[0]
@@ -216,10 +226,10 @@ def _schedule(request: Request, inner: str, active: int | None) -> topokit.Sched
     return topokit.design("teleportation", nodes, active=[active], inner=inner, weights=weights, seed=seed)
 
 
-def _design_command(request: Request, inner: str, active: int | None) -> str:
+def _design_command(request: ActiveNodesOptions, inner: str, active: int | None) -> str:
     if active is not None:
         topology = {"topology": "teleportation", "active": active, "p": f"inner={inner}"}
-    elif is_name(inner):
+    elif is_topology_name(inner):
         topology = {"topology": inner}
     else:
         topology = {"graph": inner}
@@ -229,13 +239,13 @@ def _design_command(request: Request, inner: str, active: int | None) -> str:
     )
 
 
-def _advise_after_bound(request: Request, inner: str) -> None:
+def _advise_after_bound(request: ActiveNodesOptions, inner: str) -> None:
     """Print the commands that train and search on the default dataset, if it has a sample for each node."""
     if request.nodes > DIGIT_SAMPLES:
         out.note("To measure the number, pass --search and a dataset (--data) that has samples for every node.")
         return
     if request.form.out is not None:
-        _advise_training(request.form.out, request.run)
+        _advise_training(request.form.out, request.train_options)
     options = {"n": request.nodes, "T": request.iterations, "weights": request.weights, "search": True}
     out.advise("Measure it", command_line("active-nodes", inner, **options))
 
@@ -245,27 +255,27 @@ def _advise_training(file: str, options: Mapping[str, Any]) -> None:
         out.advise("Train with it", command_line("train", file, **options))
 
 
-def _as_json(best: ActiveNodes) -> dict[str, Any]:
+def _bound_as_json(best: ActiveNodes) -> dict[str, Any]:
     values = asdict(best)
     plan = values.pop("plan")
     candidate = values.pop("candidate")
     return values | {"search": plan | {"candidate": candidate}}
 
 
-def _searched(best: ActiveNodes) -> str:
+def _format_search_plan(best: ActiveNodes) -> str:
     text = ",".join(map(str, best.plan.together))
     if best.plan.alone is not None:
         text += f" then {best.plan.alone}"
     return text
 
 
-def _note_limits(found: Sequence[ActiveNodes], missing: Sequence[str]) -> None:
+def _note_bound_caveats(optima: Sequence[ActiveNodes], missing_flags: Sequence[str]) -> None:
     """Say which numbers were skipped, and how far the bound can be trusted."""
-    for best in found:
+    for best in optima:
         for note in best.notes:
             out.note(f"{best.inner}: {note}")
-    if missing:
-        out.note(f"This starting point minimizes a bound with {listed(missing)} set to 1.")
+    if missing_flags:
+        out.note(f"This starting point minimizes a bound with {listed(missing_flags)} set to 1.")
     out.note("The bound can favour far fewer active nodes than training does.")
 
 
@@ -273,32 +283,41 @@ def _note_limits(found: Sequence[ActiveNodes], missing: Sequence[str]) -> None:
 class BoundsResult(Result):
     """The number of active nodes that minimizes the bound, for each inner topology."""
 
-    found: Sequence[ActiveNodes]
+    optima: Sequence[ActiveNodes]
     command: str  # creates the best schedule
     is_guess: bool  # whether some constants of the bound are unknown
 
     def print_json(self) -> None:
         """Print the bounds of all compared numbers."""
         basis = "starting point" if self.is_guess else "bound"
-        out.json([_as_json(one) | {"basis": basis} for one in self.found], indent=2)
+        out.json([_bound_as_json(optimum) | {"basis": basis} for optimum in self.optima], indent=2)
 
     def print_report(self) -> None:
         """Print all columns, the conclusion, and the command."""
         from topokit.topologies.active_nodes import EQUAL, conclusion
 
-        found = self.found
+        optima = self.optima
         columns = ["inner", "best", "bound", "best grows", "bound falls", "search", "best of these"]
         if out.terminal:
             columns[3:] = ["best grows with T like", "bound falls like", "search tries", "best of those tried"]
         rows = [
-            [one.inner, one.active, one.bound, one.growth, one.rate, _searched(one), one.candidate] for one in found
+            [
+                optimum.inner,
+                optimum.active,
+                optimum.bound,
+                optimum.growth,
+                optimum.rate,
+                _format_search_plan(optimum),
+                optimum.candidate,
+            ]
+            for optimum in optima
         ]
         out.table(columns, rows)
         out.note(
-            f"best: the number of active nodes with the lowest bound; all {found[0].nodes} nodes are preferred if "
+            f"best: the number of active nodes with the lowest bound; all {optima[0].nodes} nodes are preferred if "
             f"their bound is at most {EQUAL} times the lowest"
         )
-        sentence = conclusion(found)
+        sentence = conclusion(optima)
         if self.is_guess:
             sentence += " (a starting point, for unit constants)"
         out.text(sentence)
@@ -312,19 +331,22 @@ class BoundsResult(Result):
         if everything:
             self.print_report()
             return
-        found = self.found
-        best = best_of(found)
+        optima = self.optima
+        best = best_of(optima)
         basis = "Starting point" if self.is_guess else "By the convergence bound"
         out.answer(f"{basis}: {best.active} of {best.nodes} nodes active on {best.inner}.")
         out.text()
         out.table(
-            ["inner", "active", "bound on the squared gradient"], [[one.inner, one.active, one.bound] for one in found]
+            ["inner", "active", "bound on the squared gradient"],
+            [[optimum.inner, optimum.active, optimum.bound] for optimum in optima],
         )
         out.text()
-        if best.active == best.nodes and any(one.bounds.min() < best.bound for one in found if one.inner != "complete"):
+        if best.active == best.nodes and any(
+            optimum.bounds.min() < best.bound for optimum in optima if optimum.inner != "complete"
+        ):
             out.note(
                 f"All {best.nodes} nodes are preferred: their bound is at most {EQUAL} times that of fewer nodes, "
                 "which counts as equal because the bound omits constant factors."
             )
-        if any(one.inner == "complete" and one.bound < best.bound for one in found):
+        if any(optimum.inner == "complete" and optimum.bound < best.bound for optimum in optima):
             out.note("The complete graph is not chosen, because an all-reduce is cheaper.")

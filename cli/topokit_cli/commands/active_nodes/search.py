@@ -24,13 +24,17 @@ if TYPE_CHECKING:
     from topokit.building.find_topology import Inner
     from topokit_trainer.runner.search import SearchResult
 
-SHOWN = {"validation_loss": "validation loss", "loss": "test loss", "accuracy": "accuracy"}  # metrics and headings
-OF_PROBLEMS = {
+MODEL_METRIC_HEADINGS = {
+    "validation_loss": "validation loss",
+    "loss": "test loss",
+    "accuracy": "accuracy",
+}  # metrics and headings
+PROBLEM_METRIC_HEADINGS = {
     "steps_to_target": "steps to target",
     "distance_to_optimum": "distance",
     "gradient_norm": "gradient norm",
 }
-CLOSE = 2  # a loss within this percentage of the lowest is pointed out, if it needs fewer active nodes
+CLOSE_LOSS_PERCENT = 2  # a loss within this percentage of the lowest is pointed out, if it needs fewer active nodes
 
 
 @dataclass(frozen=True)
@@ -52,56 +56,58 @@ class Trial:
         return next(iter(self.results.values())).schedule.nodes
 
     @property
-    def shown(self) -> dict[str, str]:
+    def metric_headings(self) -> dict[str, str]:
         """The metrics of the table, and their headings."""
         if "problem" not in self.options:
-            return SHOWN
+            return MODEL_METRIC_HEADINGS
         has_target = "target_distance" in self.options
-        return {key: heading for key, heading in OF_PROBLEMS.items() if has_target or key != "steps_to_target"}
+        return {
+            key: heading for key, heading in PROBLEM_METRIC_HEADINGS.items() if has_target or key != "steps_to_target"
+        }
 
     @property
     def criterion(self) -> str:
         """The metric that decides. For a problem, it is the first that some number has with all seeds."""
         if "problem" not in self.options:
             return "validation_loss"
-        for metric in OF_PROBLEMS:
-            if any(self.means(metric).values()):
+        for metric in PROBLEM_METRIC_HEADINGS:
+            if any(self.seed_means(metric).values()):
                 return metric
         return "gradient_norm"
 
     @property
     def losses(self) -> dict[int, Mean]:
         """The `criterion` of each number of active nodes that has it with all seeds."""
-        return {active: loss for active, loss in self.means(self.criterion).items() if loss is not None}
+        return {active: loss for active, loss in self.seed_means(self.criterion).items() if loss is not None}
 
     @property
-    def best(self) -> int:
+    def best_active(self) -> int:
         """The number of active nodes with the lowest mean `criterion`."""
         losses = self.losses
         return min(losses, key=lambda active: losses[active].value)
 
     @property
-    def tied(self) -> list[int]:
+    def tied_with_best(self) -> list[int]:
         """The other numbers whose mean ± standard deviation overlaps that of the best. Empty for a single seed."""
         others = self.losses
-        lowest = others.pop(self.best)
+        lowest = others.pop(self.best_active)
         if not lowest.spread:
             return []
         return [k for k, loss in others.items() if loss.value - lowest.value <= loss.spread[0] + lowest.spread[0]]
 
-    def means(self, metric: str) -> dict[int, Mean | None]:
+    def seed_means(self, metric: str) -> dict[int, Mean | None]:
         """Return a metric's mean over the seeds for each number of active nodes, or None if a seed has no value."""
         means = {}
         for per_seed in zip(*(result.candidates for result in self.results.values()), strict=True):
             values = [getattr(candidate, metric) for candidate in per_seed]
-            means[per_seed[0].active] = _mean(values)
+            means[per_seed[0].active] = _mean_with_spread(values)
         return means
 
     def to_dict(self) -> dict[str, Any]:
         """Return the object that --json prints."""
         candidates: dict[int, dict[str, Any]] = {}
-        for metric in (*self.shown, "consensus_distance"):
-            for active, mean in self.means(metric).items():
+        for metric in (*self.metric_headings, "consensus_distance"):
+            for active, mean in self.seed_means(metric).items():
                 candidate = candidates.setdefault(active, {"active": active})
                 candidate[metric] = None if mean is None else mean.value
         batch_size = None
@@ -111,8 +117,8 @@ class Trial:
             "inner": self.inner,
             "nodes": self.nodes,
             "iterations": self.options["steps"],
-            "active": self.best,
-            "within_spread": self.tied,
+            "active": self.best_active,
+            "within_spread": self.tied_with_best,
             "basis": "search",
             "lr": self.lr,
             "batch_size": batch_size,
@@ -121,7 +127,7 @@ class Trial:
         }
 
 
-def _mean(values: Sequence[Any]) -> Mean | None:
+def _mean_with_spread(values: Sequence[Any]) -> Mean | None:
     if None in values:
         return None
     if len(values) > 1:
@@ -140,11 +146,11 @@ def run_trials(nodes: int, inner: Sequence[Inner], options: Mapping[str, Any], s
     out.status("loading the data")
     batch: dict[str, int] = {}
     if "batch_size" not in options and "problem" not in options:
-        batch = _smaller_batch(nodes, configs[0])
+        batch = _reduced_batch_option(nodes, configs[0])
     if configs[0].problem and "lr" not in options:
-        tasks = [tasks[0] | {"lr": _default_rate(nodes, configs[0])}]
-    tried = [_trial(nodes, name, task | batch, seeds) for name, task in product(inner, tasks)]
-    trials = [trial for trial in tried if trial is not None]
+        tasks = [tasks[0] | {"lr": _default_learning_rate(nodes, configs[0])}]
+    outcomes = [_run_trial(nodes, name, task | batch, seeds) for name, task in product(inner, tasks)]
+    trials = [trial for trial in outcomes if trial is not None]
     if not trials:
         raise InputError("no number of active nodes ended with a finite loss: a lower --lr or --clip may help")
     return sorted(trials, key=_trial_sort_key)
@@ -152,11 +158,11 @@ def run_trials(nodes: int, inner: Sequence[Inner], options: Mapping[str, Any], s
 
 def _trial_sort_key(trial: Trial) -> tuple[int, float]:
     """Order trials by their criterion, so that those that reached the target come first, and then by its value."""
-    criterion_index = list(trial.shown).index(trial.criterion)
-    return criterion_index, trial.losses[trial.best].value
+    criterion_index = list(trial.metric_headings).index(trial.criterion)
+    return criterion_index, trial.losses[trial.best_active].value
 
 
-def _default_rate(nodes: int, config: TrainConfig) -> float:
+def _default_learning_rate(nodes: int, config: TrainConfig) -> float:
     """Return the rate that a problem gets by default, so that the table can show it."""
     from topokit_trainer.runner.problems.default_rate import with_default_rate
 
@@ -166,23 +172,23 @@ def _default_rate(nodes: int, config: TrainConfig) -> float:
     return config.lr
 
 
-def _smaller_batch(nodes: int, config: TrainConfig) -> dict[str, int]:
+def _reduced_batch_option(nodes: int, config: TrainConfig) -> dict[str, int]:
     """Return the option that reduces the default batch to a node's samples, if the nodes have fewer."""
     from topokit_trainer.runner.local.data import load_data, split_validation
     from topokit_trainer.runner.local.default_batch import with_default_batch
 
     samples = len(cast(Sized, split_validation(load_data(config)).train))
-    share = samples // nodes
-    if not share:
+    samples_per_node = samples // nodes
+    if not samples_per_node:
         raise InputError(f"{config.data} has {samples} training samples, too few for {nodes} nodes; pass other --data")
     if config.partition not in PARTITIONS:
-        share = with_default_batch(config, topokit.design("no-communication", nodes))[0].batch_size
-    if share < config.batch_size:
-        return {"batch_size": share}
+        samples_per_node = with_default_batch(config, topokit.design("no-communication", nodes))[0].batch_size
+    if samples_per_node < config.batch_size:
+        return {"batch_size": samples_per_node}
     return {}
 
 
-def _trial(nodes: int, inner: Inner, options: Mapping[str, Any], seeds: Sequence[int]) -> Trial | None:
+def _run_trial(nodes: int, inner: Inner, options: Mapping[str, Any], seeds: Sequence[int]) -> Trial | None:
     """Search with each seed. Return None if every candidate diverges with some seed."""
     from topokit_trainer.runner.search import DivergenceError
 
@@ -192,7 +198,7 @@ def _trial(nodes: int, inner: Inner, options: Mapping[str, Any], seeds: Sequence
             out.note(line)
 
     try:
-        results = {seed: _search(nodes, inner, {**options, "seed": seed}, report) for seed in seeds}
+        results = {seed: _search_with_seed(nodes, inner, {**options, "seed": seed}, report) for seed in seeds}
     except DivergenceError:
         results = {}
     trial = Trial(inner.name, options, results)
@@ -202,7 +208,9 @@ def _trial(nodes: int, inner: Inner, options: Mapping[str, Any], seeds: Sequence
     return trial
 
 
-def _search(nodes: int, inner: Inner, options: Mapping[str, Any], report: Callable[[str], None]) -> SearchResult:
+def _search_with_seed(
+    nodes: int, inner: Inner, options: Mapping[str, Any], report: Callable[[str], None]
+) -> SearchResult:
     from topokit_trainer.runner.ranks.process_group import open_world
     from topokit_trainer.runner.search import plan_search, search_active
 
@@ -222,28 +230,28 @@ def _search(nodes: int, inner: Inner, options: Mapping[str, Any], report: Callab
         return search_active(schedule, config, world, report, all_powers=True, inner=inner, on_step=on_step)
 
 
-def _fewest_close(trial: Trial) -> int:
-    lowest = trial.losses[trial.best].value
-    tolerance = abs(lowest) * CLOSE / 100
+def _fewest_active_near_best(trial: Trial) -> int:
+    lowest = trial.losses[trial.best_active].value
+    tolerance = abs(lowest) * CLOSE_LOSS_PERCENT / 100
     return min(active for active, loss in trial.losses.items() if loss.value - lowest <= tolerance)
 
 
-def _sentence(trial: Trial) -> str:
-    measure = trial.shown[trial.criterion].replace("steps to", "number of steps to the")
-    if trial.tied:
-        numbers = listed([str(active) for active in sorted([trial.best, *trial.tied])])
+def _result_sentence(trial: Trial) -> str:
+    measure = trial.metric_headings[trial.criterion].replace("steps to", "number of steps to the")
+    if trial.tied_with_best:
+        numbers = listed([str(active) for active in sorted([trial.best_active, *trial.tied_with_best])])
         return (
             f"Measured: {numbers} of {trial.nodes} nodes active on {trial.inner} do not differ beyond their spread "
-            f"over {len(trial.results)} seeds; {trial.best} had the lowest mean {measure}."
+            f"over {len(trial.results)} seeds; {trial.best_active} had the lowest mean {measure}."
         )
-    return f"Measured: {trial.best} of {trial.nodes} nodes active on {trial.inner} gave the lowest {measure}."
+    return f"Measured: {trial.best_active} of {trial.nodes} nodes active on {trial.inner} gave the lowest {measure}."
 
 
-def _rows(trial: Trial, *, is_best: bool) -> Iterator[list[object]]:
+def _table_rows(trial: Trial, *, is_best: bool) -> Iterator[list[object]]:
     marks = {}
     if is_best:
-        marks = {trial.best: "best"} | dict.fromkeys(trial.tied, "tied")
-    validation, *tests = map(trial.means, trial.shown)
+        marks = {trial.best_active: "best"} | dict.fromkeys(trial.tied_with_best, "tied")
+    validation, *tests = map(trial.seed_means, trial.metric_headings)
     for active, loss in validation.items():
         means = [None if mean is None else mean.value for mean in (test[active] for test in tests)]
         yield [trial.inner, trial.lr, active, loss, *means, marks.get(active, "")]
@@ -261,26 +269,29 @@ class TrialsResult(Result):
 
     def print_report(self) -> None:
         """Print the best number of active nodes, and the losses of all candidates."""
-        first = self.trials[0]
-        config = config_from_arguments(first.options)
-        out.answer(_sentence(first))
-        rows = [row for trial in self.trials for row in _rows(trial, is_best=trial is first)]
+        best_trial = self.trials[0]
+        config = config_from_arguments(best_trial.options)
+        out.answer(_result_sentence(best_trial))
+        rows = [row for trial in self.trials for row in _table_rows(trial, is_best=trial is best_trial)]
         out.text()
-        out.table(["inner", "lr", "active", *first.shown.values(), ""], rows)
+        out.table(["inner", "lr", "active", *best_trial.metric_headings.values(), ""], rows)
         out.text()
-        if config.target_distance and first.criterion != "steps_to_target":
+        if config.target_distance and best_trial.criterion != "steps_to_target":
             out.text("No number reached --target-distance; try more steps or other rates.")
-        if not config.problem and not first.tied:
-            fewest = _fewest_close(first)
-            if fewest < first.best:
-                out.text(f"With only {count(fewest, 'active node')}, the loss is within {CLOSE} % of the lowest.")
+        if not config.problem and not best_trial.tied_with_best:
+            fewest = _fewest_active_near_best(best_trial)
+            if fewest < best_trial.best_active:
+                out.text(
+                    f"With only {count(fewest, 'active node')}, "
+                    f"the loss is within {CLOSE_LOSS_PERCENT} % of the lowest."
+                )
         steps = count(config.steps, "step")
         if config.problem:
             task = f"{config.problem}, {steps}"
         else:
             task = f"{config.model} on {config.data} ({config.partition}), {steps}, batch size {config.batch_size}"
         out.text(f"Task: {task}.")
-        if len(first.results) > 1:
-            out.text(f"The table shows means ± the standard deviation over {len(first.results)} seeds.")
+        if len(best_trial.results) > 1:
+            out.text(f"The table shows means ± the standard deviation over {len(best_trial.results)} seeds.")
         else:
             out.text("Another seed may favour another number. To see the spread, pass --seed 0,1,2.")

@@ -19,31 +19,31 @@ from topokit_cli.options.shared import (
     GRAPH,
     LABEL_COUNTS,
     LABELS,
-    MEMORY,
+    MEMORY_OPTION,
     PLOT,
     ROUNDS_PER_STEP,
     SEED,
     SEVERAL_WEIGHTS,
+    SOLVER_TOLERANCE,
     SOURCES,
     TIME_LIMIT,
-    WIDTH,
     LinkOptions,
     option,
-    parse_sizes,
+    parse_node_counts,
     refuse,
 )
 from topokit_cli.options.sources import (
-    check_figure,
-    check_labels,
-    check_names,
+    check_figure_path,
+    check_label_count,
     name_or_file,
-    optimises,
     read_links,
-    weight_options,
-    weight_rules,
+    refuse_graph_options_for_names,
+    solver_options,
+    split_weight_names,
+    uses_solver,
     write_figure,
 )
-from topokit_cli.printing.output import Ticker, out
+from topokit_cli.printing.output import ProgressPrinter, out
 
 if TYPE_CHECKING:
     from topokit.analysis.table import Comparison
@@ -65,9 +65,9 @@ def compare(
     links: LinkOptions = ...,  # type: ignore[assignment]
     goal: Literal["agreement", "training"] | None = GOAL,
     label_counts: str | None = LABEL_COUNTS,
-    memory: float | None = MEMORY,
+    memory: float | None = MEMORY_OPTION,
     rounds_per_step: int = ROUNDS_PER_STEP,
-    width: float | None = WIDTH,
+    width: float | None = SOLVER_TOLERANCE,
     time_limit: float | None = TIME_LIMIT,
     seed: int = SEED,
     seeds: int = option(1, "--seeds", "Number of seeds per random topology.", "K", min=1),
@@ -147,29 +147,29 @@ def compare(
         refuse("--eigenvalues", "it only applies with --csv; --json always includes the eigenvalues")
     if columns:
         form = replace(form, everything=True)
-    check_figure(plot)
-    sizes = parse_sizes(nodes)
+    check_figure_path(plot)
+    sizes = parse_node_counts(nodes)
     SWEEP.check(max(len(sizes), 1) * seeds)
     inputs = links.read(label_counts)
     counts = inputs.label_counts
-    items = _items(names, graph, sizes, inputs)
+    items = _read_items(names, graph, sizes, inputs)
     if graph is not None:
         names = [*names, graph]
-    check_names(names, links.directed, links.without)
-    check_labels(labels, len(items))
-    rules = weight_rules(weights) or None
-    hosts = _network(items, sizes, network, rules, inputs)
-    sigma, zeta = _gradient_spread(sigma, zeta, run)
-    swept = len(sizes) > 1 or seeds > 1
+    refuse_graph_options_for_names(names, links.directed, links.without)
+    check_label_count(labels, len(items))
+    rules = split_weight_names(weights) or None
+    hosts = _read_network(items, sizes, network, rules, inputs)
+    sigma, zeta = _resolve_sigma_and_zeta(sigma, zeta, run)
+    is_sweep = len(sizes) > 1 or seeds > 1
     schedules: list[Any] | dict[str, Any] = items
     if labels:
         schedules = dict(zip(distinct(labels, names), items, strict=True))
-    shows_progress = swept or is_terminal(sys.stderr)
+    shows_progress = is_sweep or is_terminal(sys.stderr)
     table = topokit.compare(
         schedules,
         sizes,
         weights=rules,
-        weight_options=weight_options(_optimal(rules), time_limit=time_limit, width=width),
+        weight_options=solver_options(_first_solver_weighting(rules), time_limit=time_limit, width=width),
         directed=inputs.directed,
         header=inputs.headers,
         round_length=inputs.round_length,
@@ -187,17 +187,19 @@ def compare(
         message_bytes=network.model_size,
         sigma=sigma,
         zeta=zeta,
-        progress=Ticker() if shows_progress else None,
+        progress=ProgressPrinter() if shows_progress else None,
     )
-    _show(table, form, swept=swept, has_failures=bool(links.failures), eigenvalues=eigenvalues)
+    _print_comparison(table, form, is_sweep=is_sweep, has_failures=bool(links.failures), eigenvalues=eigenvalues)
     if form.is_brief and not table.selected and plot is None and "-" not in names:
         out.advise("Plot it", f"{out.command} --plot comparison.png")
     if plot is not None:
-        has_axis = swept or any(all(map(is_number, values)) for values in links.failures.values())
-        write_figure(_figure(table, has_axis, figure_width, seed, band, shorten=not labels), plot)
+        has_axis = is_sweep or any(all(map(is_number, values)) for values in links.failures.values())
+        write_figure(_draw_comparison(table, has_axis, figure_width, seed, band, shorten=not labels), plot)
 
 
-def _show(table: Comparison, form: TableFormat, *, swept: bool, has_failures: bool, eigenvalues: bool) -> None:
+def _print_comparison(
+    table: Comparison, form: TableFormat, *, is_sweep: bool, has_failures: bool, eigenvalues: bool
+) -> None:
     """Print the table and its notes."""
     from topokit.analysis.comparison import transient_note
     from topokit.analysis.table import EIGENVALUES
@@ -210,16 +212,16 @@ def _show(table: Comparison, form: TableFormat, *, swept: bool, has_failures: bo
             columns.sort(key=lambda column: column.key == "steady_distance")
         shown = replace(table, columns=tuple(columns))
     if has_failures and table.goal != "training":
-        form.show(FailuresResult(shown, swept=True))
+        form.show(FailuresResult(shown, is_sweep=True))
     else:
-        form.show(ComparisonResult(shown, swept or has_failures))
+        form.show(ComparisonResult(shown, is_sweep or has_failures))
     brief = form.is_brief and not table.selected
     for note in table.left_out:
         if not (brief and note == transient_note(table.compared, asked=False)):  # the short table has no such column
             out.note(note)
 
 
-def _items(names: list[str], graph: str | None, sizes: list[int], inputs: Inputs) -> list[Any]:
+def _read_items(names: list[str], graph: str | None, sizes: list[int], inputs: Inputs) -> list[Any]:
     """Return the items to compare."""
     items: list[Any] = list(map(name_or_file, names))
     if graph is not None:
@@ -231,12 +233,12 @@ def _items(names: list[str], graph: str | None, sizes: list[int], inputs: Inputs
     return items
 
 
-def _optimal(rules: list[str] | None) -> str | None:
+def _first_solver_weighting(rules: list[str] | None) -> str | None:
     """Return the name of the first weighting that runs a solver, or None."""
-    return next((rule for rule in rules or () if optimises(rule)), None)
+    return next((rule for rule in rules or () if uses_solver(rule)), None)
 
 
-def _network(
+def _read_network(
     items: list[Any], sizes: list[int], network: NetworkOptions, rules: list[str] | None, inputs: Inputs
 ) -> Network | None:
     """Read the network for the first value of --nodes, or else for the nodes of the first schedule."""
@@ -255,7 +257,7 @@ def _network(
     return network.read(nodes, removed_from(sources))
 
 
-def _gradient_spread(sigma: float | None, zeta: float | None, run: Path | None) -> tuple[float, float]:
+def _resolve_sigma_and_zeta(sigma: float | None, zeta: float | None, run: Path | None) -> tuple[float, float]:
     """Return sigma and zeta. Each defaults to the value measured on the run's last model, or to 1 without a run."""
     defaults = {"sigma": 1.0, "zeta": 1.0}
     if run is not None:
@@ -270,13 +272,15 @@ def _gradient_spread(sigma: float | None, zeta: float | None, run: Path | None) 
     return sigma, zeta
 
 
-def _figure(table: Comparison, swept: bool, width: float | None, seed: int, band: Band, *, shorten: bool) -> Any:
+def _draw_comparison(
+    table: Comparison, is_sweep: bool, width: float | None, seed: int, band: Band, *, shorten: bool
+) -> Any:
     from topokit.pictures.comparison import plot_comparison, plot_sweep, short_labels
     from topokit.pictures.distances import plot_steady_distance
     from topokit.pictures.figures import show_weights
 
     width = width or 7.2
-    if swept:
+    if is_sweep:
         return plot_sweep(table, width=width, band=band)
     selects_distance = table.selected and any(column.key == "steady_distance" for column in table.columns)
     if table.goal == "training" or selects_distance:

@@ -17,21 +17,21 @@ from topokit_cli.printing.output import out
 if TYPE_CHECKING:
     from topokit import Comparison, Report
 
-ROUNDS = "Rounds to reduce the expected consensus error 1000-fold, from random values:"
+ROUNDS_TITLE = "Rounds to reduce the expected consensus error 1000-fold, from random values:"
 
 
-class Probabilities(NamedTuple):
+class FailureProbabilities(NamedTuple):
     """The probabilities of failures in one column."""
 
     links: Any  # a number, or the name of a file with each link's rate
-    nodes: float
+    nodes: Any  # a number
 
 
-Grid: TypeAlias = dict[str, dict[Probabilities, list["Report"]]]  # each cell has one report per seed
-Read: TypeAlias = Callable[[Any], Any]  # returns a metric of a report
+ReportGrid: TypeAlias = dict[str, dict[FailureProbabilities, list["Report"]]]  # each cell has one report per seed
+MetricGetter: TypeAlias = Callable[[Any], Any]  # returns a metric of a report
 
-_rounds = attrgetter("failures.rounds")
-_seconds = attrgetter("prediction.consensus.seconds")
+_get_rounds = attrgetter("failures.rounds")
+_get_seconds = attrgetter("prediction.consensus.seconds")
 
 
 class FailuresResult(ComparisonResult):
@@ -42,69 +42,73 @@ class FailuresResult(ComparisonResult):
         if everything:
             self.print_report()
             return
-        grid = _grid(self.table)
+        grid = _group_reports(self.table)
         reports = [row.report for row in self.table.compared if row.report is not None]
         on_network = reports[0].prediction is not None
         if on_network:
-            out.answer(_answer(grid, _seconds, "seconds"))
+            out.answer(_fastest_schedule_sentence(grid, _get_seconds, "seconds"))
         else:
-            out.answer(_answer(grid, _rounds, "rounds"))
-        _show(ROUNDS, grid, _rounds_shown, peers=True)
+            out.answer(_fastest_schedule_sentence(grid, _get_rounds, "rounds"))
+        _print_metric_table(ROUNDS_TITLE, grid, _rounds_cell, peers=True)
         if any(report.failures and report.failures.margin for report in reports):
             out.text("Values with ± are extrapolated, or simulated with about 95% confidence.")
         if on_network:
-            _show("Seconds of these rounds:", grid, _seconds)
-        drifting = {name: row for name, row in grid.items() if any(_drift(cell[0]) for cell in row.values())}
+            _print_metric_table("Seconds of these rounds:", grid, _get_seconds)
+        drifting = {name: row for name, row in grid.items() if any(_rounded_drift(cell[0]) for cell in row.values())}
         if drifting:
-            _show("Directed rounds also move the mean, by this fraction of the initial error:", drifting, _drift)
+            _print_metric_table(
+                "Directed rounds also move the mean, by this fraction of the initial error:", drifting, _rounded_drift
+            )
         out.text("\nSee the messages with --all.")
 
 
-def _grid(table: Comparison) -> Grid:
+def _group_reports(table: Comparison) -> ReportGrid:
     several_sizes = len({row.get("nodes") for row in table.rows}) > 1
     names = [row.name for row in table.compared]
     if several_sizes:
         names = [f"{row['name']}-{row['nodes']}" for row in table.rows]
     names = with_weights(names, [row.weights for row in table.compared])
-    grid: Grid = {}
+    grid: ReportGrid = {}
     for name, row in zip(names, table.compared, strict=True):
         if row.report is None or row.report.failures is None:
             continue
         conditions = row.cells.get("conditions")
         if conditions:
             name += f" (further failures: {conditions})"
-        probabilities = Probabilities(row.cells.get("link_failures", 0), row.cells.get("node_failures", 0))
+        probabilities = FailureProbabilities(row.cells.get("link_failures", 0), row.cells.get("node_failures", 0))
         grid.setdefault(name, {}).setdefault(probabilities, []).append(row.report)
     return grid
 
 
-def _failure_severity(probabilities: Probabilities) -> tuple[float, float]:
+def _failure_severity(probabilities: FailureProbabilities) -> tuple[float, float]:
     """Order columns by the failures of links, and then of nodes. A file of rates comes after all numbers."""
     if isinstance(probabilities.links, str):
         return 1, probabilities.nodes
     return probabilities
 
 
-def _answer(grid: Grid, read: Read, unit: str) -> str:
+def _fastest_schedule_sentence(grid: ReportGrid, get_metric: MetricGetter, unit: str) -> str:
     """Name the fastest schedule at the links' own rates or else the highest probabilities, and the largest size."""
     columns = list(next(iter(grid.values())))
     worst = max(columns, key=_failure_severity)
     nodes = max(row[worst][0].nodes for row in grid.values())
-    costs = {name: _cell(row[worst], read) for name, row in grid.items() if row[worst][0].nodes == nodes}
-    when = f"If {_words(*worst)} fail"
+    costs = {
+        name: _summarize_seeds(row[worst], get_metric) for name, row in grid.items() if row[worst][0].nodes == nodes
+    }
+    when = f"If {_describe_failures(*worst)} fail"
     if len(costs) < len(grid):
-        when = f"With {nodes} nodes, if {_words(*worst)} fail"
-    least = min(filter(is_number, costs.values()), default=None)
-    if least is None:
+        when = f"With {nodes} nodes, if {_describe_failures(*worst)} fail"
+    lowest_cost = min(filter(is_number, costs.values()), default=None)
+    if lowest_cost is None:
         return f"{when}, no schedule agrees within the rounds that were followed."
-    names = [name for name, cost in costs.items() if cost == least]
+    names = [name for name, cost in costs.items() if cost == lowest_cost]
     if len(costs) == 1:
-        return f"{when}, {names[0]} needs {show(least)} {unit}."
+        return f"{when}, {names[0]} needs {show(lowest_cost)} {unit}."
     verb = "need" if len(names) > 1 else "needs"
-    return f"{when}, {listed(names, most=3)} {verb} the fewest {unit}: {show(least)}."
+    return f"{when}, {listed(names, most=3)} {verb} the fewest {unit}: {show(lowest_cost)}."
 
 
-def _words(links: float | str, nodes: float) -> str:
+def _describe_failures(links: float | str, nodes: float) -> str:
     if not isinstance(links, str):
         return failure_words(links, nodes)
     text = f"links as in {Path(links).name}"
@@ -113,14 +117,14 @@ def _words(links: float | str, nodes: float) -> str:
     return text
 
 
-def _show(title: str, grid: Grid, read: Read, *, peers: bool = False) -> None:
+def _print_metric_table(title: str, grid: ReportGrid, get_metric: MetricGetter, *, peers: bool = False) -> None:
     columns = list(next(iter(grid.values())))
     headings = ["schedule"]
     if peers:
         headings.append("peers")
     for probabilities in columns:
         if any(probabilities):
-            headings.append(_words(*probabilities).replace(" of the", ""))
+            headings.append(_describe_failures(*probabilities).replace(" of the", ""))
         else:
             headings.append("no failures")
     rows = []
@@ -128,15 +132,15 @@ def _show(title: str, grid: Grid, read: Read, *, peers: bool = False) -> None:
         cells: list[Any] = [name]
         if peers:
             cells.append(max(report.out_degree.max for report in row[columns[0]]))
-        cells += [_cell(row[probabilities], read) for probabilities in columns]
+        cells += [_summarize_seeds(row[probabilities], get_metric) for probabilities in columns]
         rows.append(cells)
     out.text(f"\n{title}")
     out.table(headings, rows)
 
 
-def _cell(reports: list[Report], read: Read) -> Any:
+def _summarize_seeds(reports: list[Report], get_metric: MetricGetter) -> Any:
     """Return the mean over the seeds, or their different values if some are not numbers."""
-    values = list(map(read, reports))
+    values = list(map(get_metric, reports))
     if len(set(values)) == 1:
         return values[0]
     if all(map(is_number, values)):
@@ -144,14 +148,14 @@ def _cell(reports: list[Report], read: Read) -> Any:
     return ", ".join(dict.fromkeys(map(show, values)))
 
 
-def _rounds_shown(report: Any) -> Any:
+def _rounds_cell(report: Any) -> Any:
     failures = report.failures
     if failures.margin or failures.rounds is None:
         return failures.rounds_text
     return failures.rounds
 
 
-def _drift(report: Any) -> Any:
+def _rounded_drift(report: Any) -> Any:
     drift = report.failures.drift
     if not drift:
         return drift

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import TableResult
-from topokit_cli.printing.schedules import COSTS, DISTANCE, note_negative_weights
+from topokit_cli.printing.schedules import COSTS_LEGEND, DISTANCE_LEGEND, note_negative_weights
 
 if TYPE_CHECKING:
     from topokit.analysis.table import Comparison
 
-PAGE = 8  # the most columns of a LaTeX table that fit on a page
+MAX_LATEX_COLUMNS = 8  # the most columns of a LaTeX table that fit on a page
 
 
 @dataclass(frozen=True)
@@ -20,7 +20,7 @@ class ComparisonResult(TableResult):
     """Schedules side by side."""
 
     table: Comparison
-    swept: bool  # whether there are several numbers of nodes, seeds or probabilities of failures
+    is_sweep: bool  # whether there are several numbers of nodes, seeds or probabilities of failures
 
     def print_json(self) -> None:
         """Print the selected columns, or else the whole report of each row."""
@@ -39,7 +39,7 @@ class ComparisonResult(TableResult):
         out.data(table.to_latex())
         if not table.selected:
             out.note("only the main columns are shown, so that the table fits a page; select others with --columns")
-        elif len(table.columns) > PAGE:
+        elif len(table.columns) > MAX_LATEX_COLUMNS:
             out.note(f"{len(table.columns)} columns do not fit on a page: select fewer, such as --columns gap,exact")
 
     def print_report(self) -> None:
@@ -47,25 +47,25 @@ class ComparisonResult(TableResult):
         if self.table.goal:
             out.text(self.table.answer)
         out.table(*self.table.table())
-        self._note_rows()
+        self._print_row_notes()
 
     def print_answer(self, everything: bool) -> None:
         """Print which schedule is best, and the main columns. Columns that the user selected are all shown."""
         if self.table.answer:
             out.answer(f"{self.table.answer}\n")
         if self.table.selected:
-            out.table(*self.table.table(), keys=3 if self.swept else 1)
+            out.table(*self.table.table(), keys=3 if self.is_sweep else 1)
         elif everything:
             _show_all_columns(self.table)
         else:
             _show_main_columns(self.table)
         note_negative_weights((row.name, row.schedule) for row in self.table.compared)
-        self._note_rows()
+        self._print_row_notes()
 
-    def _note_rows(self) -> None:
+    def _print_row_notes(self) -> None:
         from topokit.analysis.fields import notes_so_far
 
-        if self.swept:
+        if self.is_sweep:
             return
         for row in self.table.compared:
             if row.report is None:
@@ -95,19 +95,19 @@ def _show_main_columns(table: Comparison) -> None:
         hidden.add("worst_case_rounds")
     if any(column.key == "seconds_to_shrink" for column in table.columns):  # 80 characters have no room for all
         hidden.add("gap_per_round" if table.goal == "training" else "steady_distance")
-    names = SHORT_HEADINGS | {"steady_distance": with_memory("distance", table.memory, table.rounds_per_step)}
+    headings = SHORT_HEADINGS | {"steady_distance": with_memory("distance", table.memory, table.rounds_per_step)}
     is_per_step = table.rounds_per_step > 1 and table.goal == "training"
     if is_per_step:
-        hidden = set(names) - {"name", "steady_distance", "max_degree", "conditions"}
-        names |= {"messages_per_step": "messages/step", "seconds_per_step": "s/step"}
-    main = []
-    for key, heading in names.items():
+        hidden = set(headings) - {"name", "steady_distance", "max_degree", "conditions"}
+        headings |= {"messages_per_step": "messages/step", "seconds_per_step": "s/step"}
+    main_columns = []
+    for key, heading in headings.items():
         if key not in hidden:
-            main += [replace(column, heading=heading) for column in table.columns if column.key == key]
-    out.table(*replace(table, columns=tuple(main)).table())
+            main_columns += [replace(column, heading=heading) for column in table.columns if column.key == key]
+    out.table(*replace(table, columns=tuple(main_columns)).table())
     out.text()
     if not is_per_step:
-        out.text(COSTS)
-    if any(column.key == "steady_distance" for column in main):
-        out.text(DISTANCE)
-    out.text(f"See {len(table.columns) - len(main)} more columns with --all.")
+        out.text(COSTS_LEGEND)
+    if any(column.key == "steady_distance" for column in main_columns):
+        out.text(DISTANCE_LEGEND)
+    out.text(f"See {len(table.columns) - len(main_columns)} more columns with --all.")

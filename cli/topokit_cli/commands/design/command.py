@@ -9,13 +9,17 @@ from typing import TYPE_CHECKING, Any, cast
 
 from topokit.request.caller import RefusedError
 from topokit.text.commands import command_line
-from topokit_cli.commands.design.conditions import conditions_of, digits_lack, lacks_failures
+from topokit_cli.commands.design.conditions import (
+    default_dataset_shortage,
+    omits_requested_failures,
+    train_condition_options,
+)
 from topokit_cli.commands.design.exact_mean import ExactMeanResult
-from topokit_cli.commands.design.on_network import NetworkResult
+from topokit_cli.commands.design.on_network import NetworkTrainingResult
 from topokit_cli.commands.design.options import DesignOptions
-from topokit_cli.commands.design.race import RACE, race_folder, save_race
+from topokit_cli.commands.design.race import RACE_FILE, race_folder, save_race
 from topokit_cli.commands.design.ranking import RankingResult
-from topokit_cli.commands.design.request import check_plan_or_design, read_request
+from topokit_cli.commands.design.request import read_request, refuse_mixed_plan_options
 from topokit_cli.commands.design.result import ScheduleResult
 from topokit_cli.commands.design.training import TrainingResult
 from topokit_cli.commands.plan.command import plan
@@ -23,7 +27,7 @@ from topokit_cli.commands.plan.options import TaskOptions
 from topokit_cli.options.help import Command
 from topokit_cli.options.shared import refuse
 from topokit_cli.options.sources import (
-    check_figure,
+    check_figure_path,
     check_schedule,
     write_figure,
     write_schedule,
@@ -85,41 +89,43 @@ def design(options: DesignOptions) -> None:
       topokit design grid -n 36 --max-degree 1 --for training -o schedule.json
       topokit design -n 8 --model-size 100MB --bandwidth 1Gbit/s
     """
-    options = options.spelled_out()
+    options = options.normalized()
     try:
-        check_plan_or_design(options)
-        if options.plans:
-            plan(options.as_plan())
+        refuse_mixed_plan_options(options)
+        if options.runs_planner:
+            plan(options.as_plan_options())
         else:
-            _design(options)
+            _run_design(options)
     except RefusedError as error:
         refuse(error.option, error.why)
 
 
-def _design(options: DesignOptions) -> None:
+def _run_design(options: DesignOptions) -> None:
     check_schedule(options.form.out)
-    check_figure(options.plot)
+    check_figure_path(options.plot)
     request = read_request(options)
     from topokit.request.recommender import NothingFitsError, answer  # late, so that --help does not wait for NumPy
 
     try:
-        found = answer(request, set() if options.plot is None else {"plot"})
+        result = answer(request, set() if options.plot is None else {"plot"})
     except NothingFitsError as error:
         if not options.form.json:
             with out.results_as_notes():
                 out.table(*error.ranking.printed_table(), keys=2)
         raise
-    if found.schedule.labels and found.schedule.names.has_names and not options.form.on_terminal:
-        out.note(f"nodes were numbered: {numbered(found.schedule.labels)} (all in provenance.labels)")
-    conditions = conditions_of(found.schedule, request, options)
-    if options.form.out is not None and lacks_failures(found.schedule, request):
-        _note_missing_failures(found, request, options, conditions)
-    _save_and_show(found, request, options, conditions)
-    if found.interrupted:
+    if result.schedule.labels and result.schedule.names.has_names and not options.form.on_terminal:
+        out.note(f"nodes were numbered: {numbered(result.schedule.labels)} (all in provenance.labels)")
+    conditions = train_condition_options(result.schedule, request, options)
+    if options.form.out is not None and omits_requested_failures(result.schedule, request):
+        _note_missing_failures(result, request, options, conditions)
+    _save_and_show(result, request, options, conditions)
+    if result.interrupted:
         raise KeyboardInterrupt  # the best result so far is saved; the exit status reports the interruption
 
 
-def _note_missing_failures(found: Answer, request: Request, options: DesignOptions, conditions: dict[str, Any]) -> None:
+def _note_missing_failures(
+    answer: Answer, request: Request, options: DesignOptions, conditions: dict[str, Any]
+) -> None:
     """Say how to simulate the failures, with the command unless the answer already has it."""
     form = options.form
     assert form.out is not None
@@ -129,43 +135,45 @@ def _note_missing_failures(found: Answer, request: Request, options: DesignOptio
             "only if you pass that name, or a table of the rates as --link-failures"
         )
         return
-    if found.ranking is not None and request.form.for_training:
+    if answer.ranking is not None and request.form.for_training:
         is_in_answer = not form.json
     else:
-        is_in_answer = form.on_terminal and _trains_as_printed(found.schedule, request)
+        is_in_answer = form.on_terminal and _trains_with_defaults(answer.schedule, request)
     if is_in_answer:
         out.note("the saved schedule has no failures; the command below simulates them")
     else:
-        settings = {} if found.ranking is None else found.ranking.candidates[0].settings
+        settings = {} if answer.ranking is None else answer.ranking.candidates[0].settings
         command = command_line("train", form.out, **settings, **conditions)
         out.advise("the saved schedule has no failures; to simulate them, run", command)
 
 
-def _save_and_show(found: Answer, request: Request, options: DesignOptions, conditions: dict[str, Any]) -> None:
-    schedule, ranking, form = found.schedule, found.ranking, options.form
+def _save_and_show(answer: Answer, request: Request, options: DesignOptions, conditions: dict[str, Any]) -> None:
+    schedule, ranking, form = answer.schedule, answer.ranking, options.form
     if form.on_terminal and form.out is not None:
         schedule.save(form.out)  # first, so that Ctrl-C during the analysis for the answer does not lose it
-    _show(found, request, options, conditions)
-    _write_or_advise(found, options)
+    _print_result(answer, request, options, conditions)
+    _write_or_advise_saving(answer, options)
     if form.out is not None and form.out != "-":
         if ranking is not None and request.form.for_training:
-            _save_race(cast("TrainingRecommendation", ranking), request, form.out)
+            _save_and_announce_race(cast("TrainingRecommendation", ranking), request, form.out)
         elif form.on_terminal and request.goal != "exact-mean":  # that answer says how to train
-            _advise_next(schedule, form.out, request, conditions)
+            _advise_next_command(schedule, form.out, request, conditions)
     if ranking is not None and options.plot is not None:
         from topokit.pictures import plot_steady_distance
 
         write_figure(plot_steady_distance(ranking), options.plot)
 
 
-def _show(found: Answer, request: Request, options: DesignOptions, conditions: dict[str, Any]) -> None:
-    schedule, ranking, form = found.schedule, found.ranking, options.form
+def _print_result(answer: Answer, request: Request, options: DesignOptions, conditions: dict[str, Any]) -> None:
+    schedule, ranking, form = answer.schedule, answer.ranking, options.form
     if ranking is None:
-        form.show(ScheduleResult(schedule, form.out, found.search))
+        form.show(ScheduleResult(schedule, form.out, answer.search))
     elif request.goal == "exact-mean":
         form.show(ExactMeanResult(schedule, cast("ExactMeanRecommendation", ranking), form.out))
     elif request.step_seconds is not None:
-        form.show(NetworkResult(schedule, cast("NetworkRecommendation", ranking), form.out, request, conditions))
+        form.show(
+            NetworkTrainingResult(schedule, cast("NetworkRecommendation", ranking), form.out, request, conditions)
+        )
     elif request.form.for_training:
         form.show(TrainingResult(schedule, cast("TrainingRecommendation", ranking), form.out, request, conditions))
     else:
@@ -175,9 +183,9 @@ def _show(found: Answer, request: Request, options: DesignOptions, conditions: d
             _advise_placing(schedule, options)
 
 
-def _write_or_advise(found: Answer, options: DesignOptions) -> None:
+def _write_or_advise_saving(answer: Answer, options: DesignOptions) -> None:
     """Write the schedule, or say how to save it. On a terminal, it was already written before the answer."""
-    schedule, ranking, form = found.schedule, found.ranking, options.form
+    schedule, ranking, form = answer.schedule, answer.ranking, options.form
     if form.on_terminal:
         if form.is_brief and has_small_matrix(schedule):
             out.note("\nSee the mixing matrix with --all.")
@@ -192,32 +200,38 @@ def _write_or_advise(found: Answer, options: DesignOptions) -> None:
     else:
         out.note("no file was written: add -o FILE to save the schedule")
         if ranking is not None and not ranking.on_links:
-            out.advise("to create the best schedule directly, run", _command(ranking.candidates[0], options))
+            out.advise(
+                "to create the best schedule directly, run", _command_for_candidate(ranking.candidates[0], options)
+            )
 
 
-def _save_race(ranking: TrainingRecommendation, request: Request, file: str) -> None:
+def _save_and_announce_race(ranking: TrainingRecommendation, request: Request, file: str) -> None:
     folder = race_folder(file)
     names = save_race(ranking, request, file)
     if out.terminal:
         out.note(f"wrote {folder}/")
     else:
         out.note(f"wrote {folder}/: {', '.join(names)}")
-    out.advise("Race it; add your own --model and --data", command_line("train", folder / RACE))
+    out.advise("Race it; add your own --model and --data", command_line("train", folder / RACE_FILE))
 
 
-def _advise_next(schedule: Schedule, file: str, request: Request, conditions: dict[str, Any]) -> None:
+def _advise_next_command(schedule: Schedule, file: str, request: Request, conditions: dict[str, Any]) -> None:
     """Suggest training if that runs as printed, and otherwise an analysis."""
-    if _trains_as_printed(schedule, request):
+    if _trains_with_defaults(schedule, request):
         out.advise("Train with it", command_line("train", file, **conditions, steps=200))
     else:
         out.advise("Analyse it", command_line("analyze", file))
 
 
-def _trains_as_printed(schedule: Schedule, request: Request) -> bool:
+def _trains_with_defaults(schedule: Schedule, request: Request) -> bool:
     """Return whether the default algorithm and data work with this schedule."""
     from topokit.convergence.stability import amplifies
 
-    return not digits_lack(request) and schedule.mixing == "doubly-stochastic" and not amplifies(schedule.rule)
+    return (
+        not default_dataset_shortage(request)
+        and schedule.mixing == "doubly-stochastic"
+        and not amplifies(schedule.rule)
+    )
 
 
 def _note_best_gossip(ranking: Recommendation, options: DesignOptions) -> None:
@@ -232,9 +246,9 @@ def _note_best_gossip(ranking: Recommendation, options: DesignOptions) -> None:
     elif gossip is not None:
         if options.network.links:
             # With --place, the ranking omits trees, and no longer depends on the order of the hosts.
-            command = f"{_without_output()} --place -o gossip.json"
+            command = f"{_command_without_output()} --place -o gossip.json"
         else:
-            command = _command(gossip, options)
+            command = _command_for_candidate(gossip, options)
         out.advise("for the best gossip schedule, run", command)
 
 
@@ -244,7 +258,7 @@ def _advise_placing(schedule: Schedule, options: DesignOptions) -> None:
         out.note("These seconds depend on the order of the hosts; --place finds the best order.")
 
 
-def _without_output() -> str:
+def _command_without_output() -> str:
     """Return the running command without its output file."""
     words = shlex.split(out.command)
     output_flags = ("-o", "--out")
@@ -255,7 +269,7 @@ def _without_output() -> str:
     return shlex.join(remaining)
 
 
-def _command(best: Candidate, options: DesignOptions) -> str:
+def _command_for_candidate(best: Candidate, options: DesignOptions) -> str:
     """Return the command that designs the best topology by its name, or by the search that found it."""
     from topokit.page.command import design_command
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from topokit_cli.commands.design.race import DIFFERENT_LABELS
-from topokit_cli.options.shared import header_for, header_of_rates
+from topokit_cli.commands.design.race import NON_IID_SETTINGS
+from topokit_cli.options.shared import header_for_table, header_of_rates
 from topokit_trainer.runner.catalog import DIGIT_CLASSES, DIGIT_SAMPLES
 
 if TYPE_CHECKING:
@@ -14,26 +14,26 @@ if TYPE_CHECKING:
     from topokit_cli.commands.design.options import DesignOptions
 
 
-def conditions_of(schedule: Schedule, request: Request, options: DesignOptions) -> dict[str, Any]:
+def train_condition_options(schedule: Schedule, request: Request, options: DesignOptions) -> dict[str, Any]:
     """Return the options for the request's labels, and for its failures unless the schedule has them."""
-    found: dict[str, Any] = {"label_counts": options.label_counts}
-    headers = [header_for("label_counts", options.header)]
+    conditions: dict[str, Any] = {"label_counts": options.label_counts}
+    headers = [header_for_table("label_counts", options.header)]
     if options.label_counts is None and request.form.for_training:
-        found |= DIFFERENT_LABELS
-    if lacks_failures(schedule, request):
-        found["link_failures"] = options.graph if request.is_measured else options.link_failures
-        found["node_failures"] = options.node_failures
+        conditions |= NON_IID_SETTINGS
+    if omits_requested_failures(schedule, request):
+        conditions["link_failures"] = options.graph if request.is_measured else options.link_failures
+        conditions["node_failures"] = options.node_failures
         if not isinstance(request.link_failures, float | int):
             headers.append(header_of_rates(options.header))
-    return found | {"header": headers}
+    return conditions | {"header": headers}
 
 
-def lacks_failures(schedule: Schedule, request: Request) -> bool:
+def omits_requested_failures(schedule: Schedule, request: Request) -> bool:
     """Return whether the request has failures, but the schedule has none. The winner of a ranking never has any."""
     return any(request.failures) and schedule.kind != "failures"
 
 
-def digits_lack(request: Request) -> str:
+def default_dataset_shortage(request: Request) -> str:
     """Return what the default dataset has too few of for this request, or an empty string."""
     if request.label_counts is not None and request.label_counts.counts.shape[1] > DIGIT_CLASSES:
         return "classes"

@@ -6,9 +6,9 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING
 
 from topokit.text.commands import command_line
-from topokit_cli.commands.design.ranking import LEADERS
-from topokit_cli.commands.design.result import described
-from topokit_cli.commands.design.training import mixer_line
+from topokit_cli.commands.design.ranking import MAX_TOP_ROWS
+from topokit_cli.commands.design.result import schedule_as_json
+from topokit_cli.commands.design.training import format_mixer_code
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result
 from topokit_cli.printing.schedules import show_matrix
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from topokit import Schedule
     from topokit.request.exact_mean import ExactMeanRecommendation
 
-MESSAGES = "Messages: what the busiest node sends in all rounds together."
+MESSAGES_LEGEND = "Messages: what the busiest node sends in all rounds together."
 
 
 @dataclass(frozen=True)
@@ -32,20 +32,20 @@ class ExactMeanResult(Result):
         """Print the descriptions of the schedule, of the lower bound and of all candidates."""
         ranking = self.ranking
         best = ranking.candidates[0]
-        found = {
+        summary = {
             "best": best.name,
             "why": ranking.sentence(),
             "settings": best.settings,
             "lower_bound": asdict(ranking.lower_bound) | {"reached": ranking.reaches_bound},
             "ranking": [candidate.to_dict() for candidate in ranking.candidates],
         }
-        out.json(described(self.schedule, self.file) | found, indent=2)
+        out.json(schedule_as_json(self.schedule, self.file) | summary, indent=2)
 
     def print_report(self) -> None:
         """Print the whole ranking."""
         out.table(*self.ranking.table(), keys=2)
         out.text(self.ranking.sentence())
-        self._print_settings()
+        self._print_how_to_train()
 
     def print_answer(self, everything: bool) -> None:
         """Print the best sequence, the lower bound and the closest rivals, or else all candidates."""
@@ -58,16 +58,16 @@ class ExactMeanResult(Result):
             out.table(*ranking.table(), keys=2)
             show_matrix(self.schedule)
         else:
-            rows = [[c.label, c.max_degree, c.rounds, c.score] for c in ranking.candidates[:LEADERS] if c.ranked]
+            rows = [[c.label, c.max_degree, c.rounds, c.score] for c in ranking.candidates[:MAX_TOP_ROWS] if c.ranked]
             out.table(["topology", "peers", "rounds", "messages"], rows)
             hidden = len(ranking.candidates) - len(rows)
-            out.text(f"\n{MESSAGES}")
+            out.text(f"\n{MESSAGES_LEGEND}")
             if hidden:
                 out.text(f"See {hidden} more with --all.")
         out.text()
-        self._print_settings()
+        self._print_how_to_train()
 
-    def _print_settings(self) -> None:
+    def _print_how_to_train(self) -> None:
         """Print how to compute the mean in every training step."""
         from topokit.kinds.steps import MOST_ROUNDS_PER_STEP
 
@@ -82,4 +82,4 @@ class ExactMeanResult(Result):
             file = self.file
             out.text("To average exactly in every training step:")
         out.code(f"  {command_line('train', file, **settings)}")
-        out.code(f"  {mixer_line(file, settings)}")
+        out.code(f"  {format_mixer_code(file, settings)}")

@@ -5,27 +5,29 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from topokit_cli.commands.design.race import PLAN, plan_label, race_folder
+from topokit_cli.commands.design.race import PLAN_FILE, plan_label, race_folder
 from topokit_cli.commands.design.training import TrainingResult
 from topokit_cli.printing.output import out
-from topokit_cli.printing.schedules import DISTANCE
+from topokit_cli.printing.schedules import DISTANCE_LEGEND
 
 if TYPE_CHECKING:
     from topokit.request.on_network import NetworkRecommendation
 
-TIME = "Time: the time to a target loss, relative to the first row. This is a rough prediction; train to confirm it."
-TIGHTER = "A tighter target favours denser schedules, which have a smaller distance."
+TIME_LEGEND = (
+    "Time: the time to a target loss, relative to the first row. This is a rough prediction; train to confirm it."
+)
+TIGHTER_TARGET_NOTE = "A tighter target favours denser schedules, which have a smaller distance."
 
 
 @dataclass(frozen=True)
-class NetworkResult(TrainingResult):
+class NetworkTrainingResult(TrainingResult):
     """A ranking for training on a network, and the recommended schedule."""
 
     ranking: NetworkRecommendation
 
-    legend = f"{DISTANCE}\n{TIME}"
+    legend = f"{DISTANCE_LEGEND}\n{TIME_LEGEND}"
 
-    def _summary(self) -> dict[str, Any]:
+    def _json_summary(self) -> dict[str, Any]:
         ranking = self.ranking
         file = self._plan_file
         plan = None
@@ -45,21 +47,21 @@ class NetworkResult(TrainingResult):
 
     @property
     def _plan_file(self) -> str:
-        return str(race_folder(self._file) / PLAN)
+        return str(race_folder(self._file_in_commands) / PLAN_FILE)
 
-    def _verdict(self) -> str:
-        sentence = self.ranking.sentence() + self._per_step
+    def _winner_sentence(self) -> str:
+        sentence = self.ranking.sentence() + self._rounds_per_step_clause
         if self.ranking.advises_plan:  # otherwise, it starts with the name of a topology
             return sentence[0].upper() + sentence[1:]
         return sentence
 
     @property
-    def _instead(self) -> str:
+    def _instead_clause(self) -> str:
         if self.ranking.advises_plan:
             return " instead, which is the schedule that -o saves"
         return ""
 
-    def _print_faster_way(self) -> None:
+    def _print_faster_plan(self) -> None:
         plan = self.ranking.plan
         if plan is not None and self.ranking.advises_plan:
             out.code(f"  {plan.command(self._plan_file, **self.conditions)}")
@@ -67,7 +69,7 @@ class NetworkResult(TrainingResult):
             if mixer:
                 out.code(f"  mixer = {mixer}")
             if self.file in (None, "-"):
-                out.text(f"Pass -o {self._file} to write that file.")
+                out.text(f"Pass -o {self._file_in_commands} to write that file.")
 
     def _short_table(self) -> tuple[list[str], list[list[Any]]]:
         """Return the candidates that no other beats in both seconds per step and steps, and the baselines."""
@@ -84,5 +86,5 @@ class NetworkResult(TrainingResult):
         if self.request.label_counts is None:
             out.text("This assumes that the nodes' data differ somewhat; pass --label-counts.")
         if best is not min(self.ranking.front, key=lambda candidate: candidate.steady_distance or 0):
-            out.text(TIGHTER)
-        self._print_if_cut_short()
+            out.text(TIGHTER_TARGET_NOTE)
+        self._print_time_limit_hint()

@@ -16,17 +16,17 @@ from topokit_cli.options.shared import (
     NODE_FAILURES,
     ROUND_LENGTH,
     ROUNDS_PER_STEP,
-    RULES,
     SEED,
+    SOLVER_TOLERANCE,
     TIME_LIMIT,
-    WIDTH,
+    WEIGHTS_HELP,
     WITHOUT,
     LinkOptions,
     argument,
     option,
     refuse,
 )
-from topokit_cli.options.sources import is_name
+from topokit_cli.options.sources import is_topology_name
 from topokit_trainer.runner.settings import flag
 
 LEARNED = "learned"  # as in topokit.names, which is too slow to import for a usage error
@@ -84,7 +84,7 @@ class DesignOptions:
     link_failures: str | None = LINK_FAILURES
     node_failures: str | None = NODE_FAILURES
 
-    weights: str | None = option(None, "--weights", f"Edge weights: {RULES}.", "NAME", "Weights")
+    weights: str | None = option(None, "--weights", f"Edge weights: {WEIGHTS_HELP}.", "NAME", "Weights")
     method: str | None = option(
         None,
         "--method",
@@ -92,7 +92,7 @@ class DesignOptions:
         "(needs cvxpy).",
         "NAME",
     )
-    width: float | None = WIDTH
+    width: float | None = SOLVER_TOLERANCE
     max_weight: float | None = option(
         None, "--max-weight", "Upper limit on each edge's weight, for optimal weights.", "W", min=0
     )
@@ -156,42 +156,42 @@ class DesignOptions:
         "HOST",
     )
 
-    task: TaskOptions  # hidden, except --step-time; see `plans`
+    task: TaskOptions  # hidden, except --step-time; see `runs_planner`
 
     form: ScheduleFormat
     plot: str | None = option(
         None, "--plot", "With --for training, also plot the ranking (.png, .svg or .pdf).", "FILE"
     )
 
-    def spelled_out(self) -> DesignOptions:
+    def normalized(self) -> DesignOptions:
         """Return the options with the argument, and any parameters in the topology's name, moved to their flags."""
         if self.source is not None:
             if self.source.isdecimal():
                 refuse("NAME|FILE", f"{self.source} is not a topology; did you mean --nodes {self.source}?")
-            field = "topology" if is_name(self.source) else "graph"
+            field = "topology" if is_topology_name(self.source) else "graph"
             if getattr(self, field) is not None:
                 refuse(flag(field), f"{self.source} is already the {field}: pass only one")
             moved: dict[str, Any] = {"source": None, field: self.source}
-            return replace(self, **moved).spelled_out()
+            return replace(self, **moved).normalized()
         if self.topology is None:
             return self
         text = ":".join([self.topology, *self.param])
-        if self.topology.partition(":")[0] == LEARNED and self._takes_search_options(text):
-            return self._as_search(text)
+        if self.topology.partition(":")[0] == LEARNED and self._accepts_learn_options(text):
+            return self._as_learn_options(text)
         from topokit.names import Name
         from topokit.registry import PARAMETERS
 
         name = Name.read(self.topology).topology
         return replace(self, topology=name, param=[*PARAMETERS.split(self.topology[len(name) :])[1:], *self.param])
 
-    def _takes_search_options(self, text: str) -> bool:
+    def _accepts_learn_options(self, text: str) -> bool:
         """Return whether the options of --learn apply to a learned name. A ranking uses its graph like any other."""
         from topokit.names import Name
 
         ranks = self.goal in ("training", "exact-mean") or self.fewest is not None
         return not ranks and "searches" not in Name.read(text).parameters
 
-    def _as_search(self, text: str) -> DesignOptions:
+    def _as_learn_options(self, text: str) -> DesignOptions:
         """Convert a name such as ``learned:degree=3`` to --learn with that limit."""
         from topokit.names import Name
         from topokit.topologies.learned import degree_limit
@@ -219,11 +219,11 @@ class DesignOptions:
         return LinkOptions(**values)
 
     @property
-    def plans(self) -> bool:
+    def runs_planner(self) -> bool:
         """Whether the command is `topokit plan`, because it has a step time, but not the goal of training."""
         has_data = self.label_counts is not None and self.goal is None
         return self.task.step_time is not None and not (self.goal == "training" or has_data)
 
-    def as_plan(self) -> PlanOptions:
+    def as_plan_options(self) -> PlanOptions:
         """Return the options that `topokit plan` has too."""
         return PlanOptions(**{field.name: getattr(self, field.name) for field in fields(PlanOptions)})

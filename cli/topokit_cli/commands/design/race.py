@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from topokit.errors import InputError
 from topokit.text.files import write_text
-from topokit_cli.printing.race import EXACT_MEAN
+from topokit_cli.printing.race import EXACT_MEAN_LABEL
 from topokit_trainer.runner.config_file import settings_text
 
 if TYPE_CHECKING:
@@ -23,11 +23,11 @@ if TYPE_CHECKING:
     from topokit.request.training import TrainingRecommendation
     from topokit.schedule import Schedule
 
-RACE = "race.toml"
-PLAN = "plan.json"
-EXACT_ROUNDS = "exact-mean.json"
-FILES = "# `topokit design` replaces this file and these: "
-ADVICE = """\
+RACE_FILE = "race.toml"
+PLAN_FILE = "plan.json"
+EXACT_MEAN_FILE = "exact-mean.json"
+FILE_LIST_PREFIX = "# `topokit design` replaces this file and these: "
+USAGE_COMMENT = """\
 # Run `topokit train` on this file. Its paths start beside the folder that `race` names. Options override it:
 #   --model package.module:function --data package.module:function    your own task
 #   --optimizer adamw --momentum 0 --lr 0.001,0.003,0.01               another optimizer
@@ -35,7 +35,7 @@ ADVICE = """\
 # To try quasi-global momentum, replace correct-drift = true with momentum-mixing = "quasi-global".
 """
 # These suit the default model and dataset. Without exact_eval, a plotted estimate could cross the target too early.
-TO_THE_END = {
+FIXED_STEPS_SETTINGS = {
     "lr": [0.1, 0.2, 0.4, 0.8],
     "lr_schedule": "cosine",
     "steps": 60,
@@ -44,10 +44,10 @@ TO_THE_END = {
     "metric": "node_loss_mean",
     "against": "bytes",
 }
-TO_A_TARGET = {"lr": [0.01, 0.03, 0.1, 0.3], "steps": 600, "target_loss": 0.4, "exact_eval": True}
-DIFFERENT_LABELS = {"partition": "dirichlet"}  # a design for training without label counts assumes that they differ
-ROWS = 6  # without the exact mean, which takes no rival's place
-EVERY = 10  # steps between two evaluations of a race to a target
+TARGET_LOSS_SETTINGS = {"lr": [0.01, 0.03, 0.1, 0.3], "steps": 600, "target_loss": 0.4, "exact_eval": True}
+NON_IID_SETTINGS = {"partition": "dirichlet"}  # a design for training without label counts assumes that they differ
+MAX_RACE_ROWS = 6  # without the exact mean, which takes no rival's place
+EVALUATION_INTERVAL = 10  # steps between two evaluations of a race to a target
 
 Settings = dict[str, Any]
 
@@ -78,46 +78,49 @@ def save_race(ranking: TrainingRecommendation, request: Request, file: str) -> l
     folder = race_folder(file)
     try:
         folder.mkdir(exist_ok=True)
-        _remove_last_race(folder)
+        _remove_previous_race(folder)
     except OSError as error:
         raise InputError(f"{file} was saved, but not its race in {folder}: {error.strerror}") from None
     winner = ranking.candidates[0]
-    all_reduce = _limit(request, Path(file).name)
+    all_reduce = _all_reduce_baseline(request, Path(file).name)
     methods = {winner.label: {"schedule": Path(file).name, **winner.settings}}
-    written = []
-    max_rivals = ROWS - 1 - len(all_reduce)
-    for entry in [*_rivals(ranking, max_rivals), *_exact_mean(ranking)]:
-        written.append(entry.file_name)
+    file_names = []
+    max_rivals = MAX_RACE_ROWS - 1 - len(all_reduce)
+    for entry in [*_rival_entries(ranking, max_rivals), *_exact_mean_entries(ranking)]:
+        file_names.append(entry.file_name)
         entry.schedule.save(folder / entry.file_name)
         methods[entry.label] = {"schedule": f"{folder.name}/{entry.file_name}", **entry.settings}
     methods |= all_reduce
     inputs = {key: path.name for key, path in _save_inputs(request, folder)}
-    written += inputs.values()
-    shared = {"race": folder.name, "momentum": 0.9, **_course(request)}
+    file_names += inputs.values()
+    shared = {"race": folder.name, "momentum": 0.9, **_shared_run_settings(request)}
     if "label_counts" not in inputs:
-        shared |= DIFFERENT_LABELS
+        shared |= NON_IID_SETTINGS
     for key, name in inputs.items():
         shared[key] = f"{folder.name}/{name}"
     shared["plot"] = f"{folder.name}/race.pdf"
-    write_text(folder / RACE, f"{FILES}{json.dumps(written)}\n{ADVICE}{settings_text(shared, methods)}")
-    return [RACE, *written]
+    write_text(
+        folder / RACE_FILE,
+        f"{FILE_LIST_PREFIX}{json.dumps(file_names)}\n{USAGE_COMMENT}{settings_text(shared, methods)}",
+    )
+    return [RACE_FILE, *file_names]
 
 
-def _remove_last_race(folder: Path) -> None:
+def _remove_previous_race(folder: Path) -> None:
     """Remove the files that the first line of the last race lists. All others stay, including the runs."""
-    if not (folder / RACE).exists():
+    if not (folder / RACE_FILE).exists():
         return
-    first = (folder / RACE).read_bytes().decode("utf-8-sig", "replace").partition("\n")[0]
-    if not first.startswith(FILES):
+    first_line = (folder / RACE_FILE).read_bytes().decode("utf-8-sig", "replace").partition("\n")[0]
+    if not first_line.startswith(FILE_LIST_PREFIX):
         raise FileExistsError(
-            errno.EEXIST, f"`topokit design` did not write its {RACE}; rename that, or pass another -o"
+            errno.EEXIST, f"`topokit design` did not write its {RACE_FILE}; rename that, or pass another -o"
         )
     for path in folder.iterdir():
-        if json.dumps(path.name) in first:
+        if json.dumps(path.name) in first_line:
             path.unlink()
 
 
-def _rivals(ranking: TrainingRecommendation, rows: int) -> Iterator[RaceEntry]:
+def _rival_entries(ranking: TrainingRecommendation, rows: int) -> Iterator[RaceEntry]:
     """Yield at most `rows` entries: the finalists other than the winner, and the ranking's plan if it has one."""
     _, *others = ranking.finalists
     plan = getattr(ranking, "plan", None)
@@ -137,12 +140,12 @@ def _rivals(ranking: TrainingRecommendation, rows: int) -> Iterator[RaceEntry]:
         schedule = plan.schedule.recording(rival=len(others) + 1)
         # Between two averagings, the nodes' own models are worse than after one.
         local_steps = plan.method.local_steps
-        eval_every = local_steps * math.ceil(EVERY / local_steps)
+        eval_every = local_steps * math.ceil(EVALUATION_INTERVAL / local_steps)
         settings = {"algorithm": plan.algorithm, **plan.options, "eval_every": eval_every}
-        yield RaceEntry(plan_label(plan), PLAN, schedule, settings)
+        yield RaceEntry(plan_label(plan), PLAN_FILE, schedule, settings)
 
 
-def _exact_mean(ranking: TrainingRecommendation) -> Iterator[RaceEntry]:
+def _exact_mean_entries(ranking: TrainingRecommendation) -> Iterator[RaceEntry]:
     """Yield the entry of the exact mean, if the links have one that fits into a step."""
     from topokit.kinds.steps import MOST_ROUNDS_PER_STEP
 
@@ -155,10 +158,10 @@ def _exact_mean(ranking: TrainingRecommendation) -> Iterator[RaceEntry]:
     if ranking.candidates[0].settings.get("correct_drift") and "message_dtype" not in settings:
         settings["correct_drift"] = True
     schedule = exact.schedule.recording(rival=len(ranking.finalists) + 1)  # the number after the plan's
-    yield RaceEntry(EXACT_MEAN, EXACT_ROUNDS, schedule, settings)
+    yield RaceEntry(EXACT_MEAN_LABEL, EXACT_MEAN_FILE, schedule, settings)
 
 
-def _limit(request: Request, file: str) -> dict[str, Settings]:
+def _all_reduce_baseline(request: Request, file: str) -> dict[str, Settings]:
     """Return the all-reduce, which has no failures. Its seconds need a network that links all nodes."""
     if request.network is not None and request.network.linked.sum() < request.nodes * (request.nodes - 1):
         return {}
@@ -168,7 +171,7 @@ def _limit(request: Request, file: str) -> dict[str, Settings]:
     return {"all-reduce": settings}
 
 
-def _course(request: Request) -> Settings:
+def _shared_run_settings(request: Request) -> Settings:
     """Return the length of the race, and the conditions that need no file."""
     link_failures, node_failures = request.failures
     failures = {}
@@ -177,9 +180,9 @@ def _course(request: Request) -> Settings:
     if node_failures:
         failures["node_failures"] = node_failures
     if request.network is None:
-        return TO_THE_END | failures
+        return FIXED_STEPS_SETTINGS | failures
     timing = {"model_size": str(request.message_bytes), "step_time": str(request.step_seconds)}
-    return TO_A_TARGET | {"eval_every": EVERY} | failures | timing | {"waiting": request.waiting}
+    return TARGET_LOSS_SETTINGS | {"eval_every": EVALUATION_INTERVAL} | failures | timing | {"waiting": request.waiting}
 
 
 def _save_inputs(request: Request, folder: Path) -> Iterator[tuple[str, Path]]:
@@ -191,17 +194,17 @@ def _save_inputs(request: Request, folder: Path) -> Iterator[tuple[str, Path]]:
         shares = (counts.counts / counts.counts.sum(axis=1, keepdims=True) / counts.nodes).tolist()
         rows = ([name, *row] for name, row in zip(names, shares, strict=True))
         classes = counts.classes or range(len(shares[0]))
-        yield "label_counts", _saved(folder / "shares.csv", ["node", *classes], rows)
+        yield "label_counts", _write_csv(folder / "shares.csv", ["node", *classes], rows)
     if not isinstance(request.link_failures, float | int):
         links = zip(*request.link_failures.content().values(), strict=True)
         rows = ([names[source], names[target], loss] for source, target, loss in links)
-        yield "link_failures", _saved(folder / "losses.csv", ["source", "target", "loss"], rows)
+        yield "link_failures", _write_csv(folder / "losses.csv", ["source", "target", "loss"], rows)
     if request.network is not None:
         request.network.save(folder / "links.csv")  # `train` lacks options such as --avoid and --sites
         yield "links", folder / "links.csv"
 
 
-def _saved(path: Path, headings: Sequence[object], rows: Iterable[Sequence[object]]) -> Path:
+def _write_csv(path: Path, headings: Sequence[object], rows: Iterable[Sequence[object]]) -> Path:
     text = io.StringIO()
     csv.writer(text, quoting=csv.QUOTE_NONNUMERIC, lineterminator="\n").writerows([headings, *rows])  # '#1' is a name
     write_text(path, text.getvalue())

@@ -6,22 +6,22 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from topokit.text.answers import pace
-from topokit_cli.commands.design.result import described
+from topokit_cli.commands.design.result import schedule_as_json
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result
-from topokit_cli.printing.schedules import COSTS, gap_of, note_negative_weights, show_matrix
+from topokit_cli.printing.schedules import COSTS_LEGEND, note_negative_weights, show_matrix, spectral_gap_or_none
 
 if TYPE_CHECKING:
     from topokit import Schedule
     from topokit.request.ranking import Candidate, Recommendation
     from topokit_cli.commands.design.options import DesignOptions
 
-LEADERS = 4  # rows of a ranking, not counting the baselines
-BASELINES = ("one-peer-exponential", "ring")
-FOR_TRAINING = "To rank by what predicts the training loss, add --for training."
-EQUAL_LINKS = "this ranking assumes that all links are equally fast; to plan training on your network"
-AVERAGING_ONLY = "this ranking covers averaging only; to rank complete training plans by time"
-DRIFT = "Drift: how far lost messages move the mean, relative to the initial error."
+MAX_TOP_ROWS = 4  # rows of a ranking, not counting the baselines
+BASELINE_NAMES = ("one-peer-exponential", "ring")
+FOR_TRAINING_ADVICE = "To rank by what predicts the training loss, add --for training."
+EQUAL_LINKS_NOTE = "this ranking assumes that all links are equally fast; to plan training on your network"
+AVERAGING_ONLY_NOTE = "this ranking covers averaging only; to rank complete training plans by time"
+DRIFT_LEGEND = "Drift: how far lost messages move the mean, relative to the initial error."
 
 
 @dataclass(frozen=True)
@@ -34,50 +34,56 @@ class RankingResult(Result):
 
     def print_json(self) -> None:
         """Print the descriptions of the schedule and of all candidates."""
-        self._note_scope()
+        self._note_ranking_assumptions()
         ranking = {
             "best": self.ranking.candidates[0].name,
             "why": self.ranking.sentence(),
             "all_reduce_seconds": self.ranking.all_reduce,
-            "exact_mean": reference_of(self.ranking),
+            "exact_mean": exact_mean_as_json(self.ranking),
             "ranking": [candidate.to_dict() for candidate in self.ranking.candidates],
         }
-        out.json(described(self.schedule, self.options.form.out) | ranking, indent=2)
+        out.json(schedule_as_json(self.schedule, self.options.form.out) | ranking, indent=2)
 
     def print_report(self) -> None:
         """Print the whole ranking."""
-        self._note_scope()
+        self._note_ranking_assumptions()
         out.table(*self.ranking.table(), keys=2)
         out.text(self.ranking.sentence())
-        print_reference(self.ranking)
+        print_exact_mean_reference(self.ranking)
 
     def print_answer(self, everything: bool) -> None:
         """Print the best topology, its closest rivals and the usual baselines."""
         ranking = self.ranking
-        fitting = [candidate for candidate in ranking.candidates if candidate.ranked]
-        best = fitting[0]
-        out.answer(f"{heading(ranking, 'for')}: {best.label}. It {_pace(best)}{ranking.doubt}.\n")
+        ranked_candidates = [candidate for candidate in ranking.candidates if candidate.ranked]
+        best = ranked_candidates[0]
+        out.answer(
+            f"{winner_heading(ranking, 'for')}: {best.label}. It {_describe_convergence(best)}{ranking.doubt}.\n"
+        )
         if everything:
-            _show_all(ranking)
-            _explain_table(ranking, fitting, hidden=0)
+            _print_full_ranking(ranking)
+            _print_table_legend(ranking, ranked_candidates, hidden=0)
         else:
-            shown = [each for place, each in enumerate(fitting) if place < LEADERS or each.name in BASELINES]
-            rows = [_row(candidate) for candidate in shown]
+            shown = [
+                each
+                for place, each in enumerate(ranked_candidates)
+                if place < MAX_TOP_ROWS or each.name in BASELINE_NAMES
+            ]
+            rows = [_table_row(candidate) for candidate in shown]
             out.table(list(rows[0]), [list(row.values()) for row in rows])
-            _explain_table(ranking, shown, hidden=len(ranking.candidates) - len(shown))
-        print_reference(ranking)
+            _print_table_legend(ranking, shown, hidden=len(ranking.candidates) - len(shown))
+        print_exact_mean_reference(ranking)
         if ranking.on_links:
             note_negative_weights([(best.label, self.schedule)])
         if everything:
             show_matrix(self.schedule)
 
-    def _note_scope(self) -> None:
+    def _note_ranking_assumptions(self) -> None:
         if self.options.form.out is None:
-            scope = AVERAGING_ONLY if self.options.network.given else EQUAL_LINKS
+            scope = AVERAGING_ONLY_NOTE if self.options.network.given else EQUAL_LINKS_NOTE
             out.note(f"{scope}, run `topokit plan`")
 
 
-def heading(ranking: Recommendation, purpose: str) -> str:
+def winner_heading(ranking: Recommendation, purpose: str) -> str:
     """Return the words before the winner, such as "Best for training on 8 nodes"."""
     scope = f"{purpose} {ranking.nodes} nodes"
     if len(ranking.candidates) == 1:
@@ -88,7 +94,7 @@ def heading(ranking: Recommendation, purpose: str) -> str:
     return f"Best {scope}{condition}"
 
 
-def reference_of(ranking: Recommendation) -> dict[str, Any] | None:
+def exact_mean_as_json(ranking: Recommendation) -> dict[str, Any] | None:
     """Return the description of the exact mean that --json prints beside a ranking."""
     exact = ranking.exact_mean
     if exact is None:
@@ -103,38 +109,38 @@ def reference_of(ranking: Recommendation) -> dict[str, Any] | None:
     }
 
 
-def print_reference(ranking: Recommendation) -> None:
+def print_exact_mean_reference(ranking: Recommendation) -> None:
     """Print what the exact mean costs on the links of a ranking, if they allow it."""
     if ranking.exact_mean is not None:
         out.text(f"Reference: {ranking.reference_sentence()} (--for exact-mean).")
 
 
-def _show_all(ranking: Recommendation) -> None:
+def _print_full_ranking(ranking: Recommendation) -> None:
     headings, cells = ranking.table()
     if ranking.candidates[0].failures is None:
-        gaps: list[Any] = ["spectral gap", *map(_gap, ranking.candidates)]
+        gaps: list[Any] = ["spectral gap", *map(_candidate_spectral_gap, ranking.candidates)]
         for line, gap in zip([headings, *cells], gaps, strict=True):
             line.insert(2, gap)
     out.table(headings, cells, keys=2)
 
 
-def _explain_table(ranking: Recommendation, shown: list[Candidate], hidden: int) -> None:
+def _print_table_legend(ranking: Recommendation, shown: list[Candidate], hidden: int) -> None:
     best = shown[0]
-    out.text(f"\n{COSTS}")
+    out.text(f"\n{COSTS_LEGEND}")
     if best.failures is not None:
-        out.text(DRIFT)
+        out.text(DRIFT_LEGEND)
     links = ", for equally fast links" if best.seconds is None else ""
     more = f" See {hidden} more with --all." if hidden else ""
     out.text(f"Ranked by {ranking.fewest} to agree{links}.{more}")
     if best.seconds is None:
-        out.text(FOR_TRAINING)
+        out.text(FOR_TRAINING_ADVICE)
     if any(candidate.name == "complete" for candidate in shown) and ranking.nodes > 3:
         out.text("The complete graph comes last, because an all-reduce is cheaper.")
     if ranking.all_reduce is not None:
         out.text(f"A ring all-reduce takes {ranking.all_reduce:.4g} s. To rank training plans, run `topokit plan`.")
 
 
-def _pace(best: Candidate) -> str:
+def _describe_convergence(best: Candidate) -> str:
     if best.is_bound:
         return f"needs at most {best.rounds} rounds to reduce the consensus error 1000-fold"
     time = "" if best.seconds is None else f" ({best.seconds:.4g} s)"
@@ -143,7 +149,7 @@ def _pace(best: Candidate) -> str:
     return pace(best.rounds or 0, exact=bool(best.exact), random=best.period is None) + time
 
 
-def _row(candidate: Candidate) -> dict[str, object]:
+def _table_row(candidate: Candidate) -> dict[str, object]:
     costs = {"peers": candidate.max_degree, "rounds": candidate.rounds, "messages": candidate.score}
     if candidate.seconds is not None:
         costs["seconds"] = candidate.seconds
@@ -155,13 +161,13 @@ def _row(candidate: Candidate) -> dict[str, object]:
     exact: bool | str = bool(candidate.exact)
     if candidate.exact is None and candidate.contraction is not None:
         exact = "numerical"
-    return {"topology": candidate.label, "spectral gap": _gap(candidate), **costs, "exact": exact}
+    return {"topology": candidate.label, "spectral gap": _candidate_spectral_gap(candidate), **costs, "exact": exact}
 
 
-def _gap(candidate: Candidate) -> float | None:
+def _candidate_spectral_gap(candidate: Candidate) -> float | None:
     if not candidate.ranked:
         return None
     out.status(f"computing the spectral gap of {candidate.label}")
     if candidate.exact:
         return 1.0
-    return gap_of(candidate.schedule)
+    return spectral_gap_or_none(candidate.schedule)

@@ -10,7 +10,7 @@ from topokit.errors import count
 from topokit.text.answers import gap_sentence, pace
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result
-from topokit_cli.printing.schedules import gap_of, note_negative_weights, numbered, show_matrix
+from topokit_cli.printing.schedules import note_negative_weights, numbered, show_matrix, spectral_gap_or_none
 
 if TYPE_CHECKING:
     from topokit import Schedule
@@ -27,13 +27,13 @@ class ScheduleResult(Result):
 
     def print_json(self) -> None:
         """Print the schedule's description."""
-        out.json(described(self.schedule, self.file), indent=2)
+        out.json(schedule_as_json(self.schedule, self.file), indent=2)
 
     def print_report(self) -> None:
         """Print what the schedule achieves, and how it was found."""
         self._print_warning()
-        out.text(self._condition + self.schedule.sentence())
-        for label, text in _details(self.schedule).items():
+        out.text(self._reliable_links_prefix + self.schedule.sentence())
+        for label, text in _optimization_details(self.schedule).items():
             out.text(f"{label}: {text}")
 
     def print_answer(self, everything: bool) -> None:
@@ -41,7 +41,7 @@ class ScheduleResult(Result):
         schedule = self.schedule
         out.status("computing the spectral gap")
         self._print_warning()
-        out.answer(f"{self._condition}{self._sentence()}.\n")
+        out.answer(f"{self._reliable_links_prefix}{self._mixing_sentence()}.\n")
         out.facts((label, text) for label, text in self._facts_by_label(everything).items() if text)
         note_negative_weights([(schedule.name, schedule)])
         if everything:
@@ -68,7 +68,7 @@ class ScheduleResult(Result):
             facts["copies"] = f"{schedule.copies} per node"
         if everything:
             facts.update(topokit.analyze(schedule).lines())
-        facts.update(_details(schedule))
+        facts.update(_optimization_details(schedule))
         labels = schedule.labels or ()
         if any(str(node) != str(name) for node, name in enumerate(labels)):
             facts["node numbers"] = numbered(labels)
@@ -80,18 +80,18 @@ class ScheduleResult(Result):
             out.answer(f"Warning: {warning}.")
 
     @property
-    def _condition(self) -> str:
+    def _reliable_links_prefix(self) -> str:
         if self.schedule.origin.loss_rates and self.schedule.kind != "failures":
             return "On reliable links, "
         return ""
 
-    def _sentence(self) -> str:
+    def _mixing_sentence(self) -> str:
         schedule = self.schedule
         if schedule.trees is not None:
             return schedule.sentence()
         if schedule.claims.exact_averaging and schedule.period:
             return f"{schedule.name} {pace(schedule.period, exact=True)} (spectral gap 1)"
-        gap = gap_of(schedule)
+        gap = spectral_gap_or_none(schedule)
         if gap is None:
             return schedule.sentence()
         sentence = gap_sentence(schedule.name, gap, schedule.period)
@@ -101,7 +101,7 @@ class ScheduleResult(Result):
         return sentence
 
 
-def described(schedule: Schedule, file: str | None) -> dict[str, Any]:
+def schedule_as_json(schedule: Schedule, file: str | None) -> dict[str, Any]:
     """Return the description of a schedule that --json prints."""
     from topokit.weights.optimal.recheck import summary
 
@@ -117,7 +117,7 @@ def described(schedule: Schedule, file: str | None) -> dict[str, Any]:
     }
 
 
-def _details(schedule: Schedule) -> dict[str, str]:
+def _optimization_details(schedule: Schedule) -> dict[str, str]:
     """Return what is known about the optimization or the search that found the schedule, by label."""
     from topokit.weights.optimal.recheck import check_optimality
 
@@ -127,9 +127,9 @@ def _details(schedule: Schedule) -> dict[str, str]:
         bound = schedule.origin.tree_bound
         details["predicted"] = f"{seconds:.4g} s; the lower bound for any trees on this network is {bound:.4g} s"
     proof = check_optimality(schedule)
-    told = schedule.origin.optimality.summary if proof is None else proof.sentence()
-    if told:
-        details["optimal weights"] = told
+    optimality = schedule.origin.optimality.summary if proof is None else proof.sentence()
+    if optimality:
+        details["optimal weights"] = optimality
     if schedule.origin.search.summary:
         details["learned"] = schedule.origin.search.summary
     return details

@@ -9,36 +9,38 @@ from typing import TYPE_CHECKING, Any
 
 from topokit.errors import count, listed
 from topokit.text.commands import command_line
-from topokit_cli.commands.design.conditions import digits_lack
-from topokit_cli.commands.design.ranking import heading, print_reference, reference_of
-from topokit_cli.commands.design.result import described
+from topokit_cli.commands.design.conditions import default_dataset_shortage
+from topokit_cli.commands.design.ranking import exact_mean_as_json, print_exact_mean_reference, winner_heading
+from topokit_cli.commands.design.result import schedule_as_json
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result
-from topokit_cli.printing.schedules import DISTANCE, show_matrix
+from topokit_cli.printing.schedules import DISTANCE_LEGEND, show_matrix
 
 if TYPE_CHECKING:
     from topokit import Schedule
     from topokit.request import Request
     from topokit.request.training import TrainingRecommendation
 
-QUASI_GLOBAL = "With SGD's momentum, also try --momentum-mixing quasi-global"
-EXACT_WITH_ADAM = "With Adam and different labels, average the gradients instead: use DDP, or topokit_trainer.ddp."
-AS_TRAINED = "The distance is for plain steps; the ranking also counts the drift correction."
-SEVERAL_ROUNDS = (
+QUASI_GLOBAL_ADVICE = "With SGD's momentum, also try --momentum-mixing quasi-global"
+EXACT_WITH_ADAM_ADVICE = (
+    "With Adam and different labels, average the gradients instead: use DDP, or topokit_trainer.ddp."
+)
+DRIFT_CORRECTION_NOTE = "The distance is for plain steps; the ranking also counts the drift correction."
+SEVERAL_ROUNDS_ADVICE = (
     "`--rounds-per-step 4` trains closer to an all-reduce, with the same bytes in 8 bits, at 4 times the latency."
 )
 
 
-def mixer_line(file: str, settings: Mapping[str, Any]) -> str:
+def format_mixer_code(file: str, settings: Mapping[str, Any]) -> str:
     """Return the line of Python that creates a mixer with a schedule's file and its settings."""
 
-    def code(value: object) -> str:
+    def literal(value: object) -> str:
         return json.dumps(value, ensure_ascii=False) if isinstance(value, str) else repr(value)
 
-    arguments = ["model", code(file)]
+    arguments = ["model", literal(file)]
     if settings.get("correct_drift"):
         arguments.append("optimizer=optimizer")
-    arguments += [f"{name}={code(value)}" for name, value in settings.items()]
+    arguments += [f"{name}={literal(value)}" for name, value in settings.items()]
     return f"mixer = GossipMixer({', '.join(arguments)})"
 
 
@@ -52,35 +54,35 @@ class TrainingResult(Result):
     request: Request
     conditions: dict[str, Any]  # the options of `topokit train` for the request's labels and failures
 
-    legend = DISTANCE
+    legend = DISTANCE_LEGEND
 
     def print_json(self) -> None:
         """Print the descriptions of the schedule and of all candidates."""
         ranking = self.ranking
         keys = dict.fromkeys(ranking.candidates[0].to_dict())  # so that unranked candidates have a null distance
-        found = {
+        summary = {
             "best": ranking.candidates[0].name,
             "why": ranking.sentence(),
             "settings": ranking.candidates[0].settings,
-            **self._summary(),
-            "exact_mean": reference_of(ranking),
+            **self._json_summary(),
+            "exact_mean": exact_mean_as_json(ranking),
             "ranking": [keys | candidate.to_dict() for candidate in ranking.candidates],
         }
-        out.json(described(self.schedule, self.file) | found, indent=2)
+        out.json(schedule_as_json(self.schedule, self.file) | summary, indent=2)
 
     def print_report(self) -> None:
         """Print the whole ranking."""
         out.table(*self.ranking.printed_table(), keys=2)
         out.text(self.ranking.sentence())
-        self._print_faster_way()
+        self._print_faster_plan()
         self._print_advice()
-        print_reference(self.ranking)
-        self._print_settings()
+        print_exact_mean_reference(self.ranking)
+        self._print_how_to_train()
 
     def print_answer(self, everything: bool) -> None:
         """Print the winner, its closest rivals and the baselines, or else all candidates."""
-        out.answer(f"{self._verdict()}.")
-        self._print_faster_way()
+        out.answer(f"{self._winner_sentence()}.")
+        self._print_faster_plan()
         out.text()
         if everything:
             headings, rows = self.ranking.printed_table()
@@ -90,9 +92,9 @@ class TrainingResult(Result):
             out.table(headings, rows)
         out.text(f"\n{self.legend}")
         shown_labels = {row[0] for row in rows}
-        self._print_over_the_limit(shown_labels)
+        self._print_baselines_over_degree_limit(shown_labels)
         self._print_advice()
-        print_reference(self.ranking)
+        print_exact_mean_reference(self.ranking)
         if everything:
             show_matrix(self.schedule)
         else:
@@ -100,56 +102,56 @@ class TrainingResult(Result):
             if hidden_labels:
                 out.text(f"See {len(hidden_labels)} more with --all.")
         out.text()
-        self._print_settings()
+        self._print_how_to_train()
 
     @property
-    def _file(self) -> str:
+    def _file_in_commands(self) -> str:
         """The schedule's file in the printed commands. Without one, the command suggests this name."""
         if self.file is None or self.file == "-":
             return "schedule.json"
         return self.file
 
     @property
-    def _all_reduce(self) -> float:
+    def _all_reduce_models_sent(self) -> float:
         """The models that a node sends in an all-reduce on average, along a ring or along any tree."""
         return 2 * (self.ranking.nodes - 1) / self.ranking.nodes
 
     @property
-    def _instead(self) -> str:
+    def _instead_clause(self) -> str:
         """Words that set the recommended schedule apart from a faster way to train."""
         return ""
 
-    def _print_faster_way(self) -> None:
+    def _print_faster_plan(self) -> None:
         """Print the commands of a way to train that is faster than any schedule, if the ranking knows one."""
 
-    def _print_settings(self) -> None:
+    def _print_how_to_train(self) -> None:
         """Print how to train with the recommended schedule, in the command and in the user's own loop."""
         from topokit.convergence.stability import quasi_global_instability
 
         best = self.ranking.candidates[0]
         is_corrected = best.settings.get("correct_drift", False)
         preparations = []
-        if self.file != self._file:
-            preparations.append(f"save it with -o {self._file}")
+        if self.file != self._file_in_commands:
+            preparations.append(f"save it with -o {self._file_in_commands}")
         if is_corrected:
             preparations.append("correct the drift")
-        introduction = f"To train with {best.label}{self._instead}"
+        introduction = f"To train with {best.label}{self._instead_clause}"
         if preparations:
             introduction += f", {' and '.join(preparations)}"
         out.text(f"{introduction}:")
-        out.code(f"  {command_line('train', self._file, **best.settings, **self.conditions)}")
-        out.code(f"  {mixer_line(self._file, best.settings)}")
-        lacking = digits_lack(self.request)
+        out.code(f"  {command_line('train', self._file_in_commands, **best.settings, **self.conditions)}")
+        out.code(f"  {format_mixer_code(self._file_in_commands, best.settings)}")
+        lacking = default_dataset_shortage(self.request)
         if lacking:
             out.text(f"Add your own --data; the built-in digits have too few {lacking}.")
         rounds = self.ranking.rounds_per_step
         if best.steady_distance and not quasi_global_instability(self.schedule.rule, "", rounds_per_step=rounds):
             instead = " instead" if is_corrected else ""
-            out.text(f"{QUASI_GLOBAL}{instead}.")
+            out.text(f"{QUASI_GLOBAL_ADVICE}{instead}.")
         elif best.steady_distance == 0:
-            out.text(EXACT_WITH_ADAM)
+            out.text(EXACT_WITH_ADAM_ADVICE)
 
-    def _summary(self) -> dict[str, Any]:
+    def _json_summary(self) -> dict[str, Any]:
         ranking = self.ranking
         by_peers = []
         for candidate in ranking.by_peers:
@@ -160,16 +162,16 @@ class TrainingResult(Result):
             "by_peers": by_peers,
             "memory": ranking.memory,
             "models_sent": ranking.candidates[0].models_sent,
-            "all_reduce_models_sent": self._all_reduce,
+            "all_reduce_models_sent": self._all_reduce_models_sent,
         }
 
     @property
-    def _per_step(self) -> str:
+    def _rounds_per_step_clause(self) -> str:
         rounds = self.ranking.rounds_per_step
         return f", at {rounds} rounds per step" if rounds > 1 else ""
 
-    def _verdict(self) -> str:
-        scope = heading(self.ranking, "for training on") + self._per_step
+    def _winner_sentence(self) -> str:
+        scope = winner_heading(self.ranking, "for training on") + self._rounds_per_step_clause
         return f"{scope}: {self.ranking.candidates[0].label}{self.ranking.doubt}"
 
     def _short_table(self) -> tuple[list[str], list[list[Any]]]:
@@ -189,14 +191,14 @@ class TrainingResult(Result):
         exact = self.ranking.exact_mean
         if exact is not None:
             rows.append(["exact mean", "reference", exact.models_sent, 0])
-        rows.append(["all-reduce", "reference", self._all_reduce, 0])
+        rows.append(["all-reduce", "reference", self._all_reduce_models_sent, 0])
         return ["topology", "role", sent, with_memory("distance", self.ranking.memory)], rows
 
     @property
     def _was_cut_short(self) -> bool:
         return any(candidate.is_cut_short for candidate in self.ranking.candidates)
 
-    def _print_over_the_limit(self, shown: set[str]) -> None:
+    def _print_baselines_over_degree_limit(self, shown: set[str]) -> None:
         """Name the baselines in the table that could not win, because they have too many peers."""
         limit = self.request.max_degree
         if limit is None:
@@ -205,22 +207,25 @@ class TrainingResult(Result):
         if names:
             out.text(f"Over the limit of {count(limit, 'peer')} per round, only for comparison: {listed(names)}.")
 
-    def _print_if_cut_short(self) -> None:
+    def _print_time_limit_hint(self) -> None:
         if self._was_cut_short:
             out.text("Some searches were cut short; raise --time-limit for better schedules.")
 
     def _print_advice(self) -> None:
         ranking = self.ranking
         best = ranking.candidates[0]
-        cost = round(best.models_sent / self._all_reduce, 2)
+        relative_bytes = round(best.models_sent / self._all_reduce_models_sent, 2)
         if ranking.rounds_per_step > 1:
             out.text("An 8-bit message counts as about a quarter of a model in float32.")
         if best.score is not None:
-            out.text(AS_TRAINED)
-        if cost > 1:
-            out.text(f"{best.label} sends {cost:g} times the bytes of an all-reduce, which computes the exact mean.")
+            out.text(DRIFT_CORRECTION_NOTE)
+        if relative_bytes > 1:
+            out.text(
+                f"{best.label} sends {relative_bytes:g} times the bytes of an all-reduce, "
+                "which computes the exact mean."
+            )
         if self.request.graph is not None and ranking.rounds_per_step == 1 and best.steady_distance:
-            out.text(SEVERAL_ROUNDS)
+            out.text(SEVERAL_ROUNDS_ADVICE)
         if len(ranking.candidates) == 1:
             return
         equals = ranking.equals(best)
@@ -228,11 +233,11 @@ class TrainingResult(Result):
             out.text(f"About as good: {listed((other.label for other in equals), most=3)}.")
         if best.period == 1 and not best.symmetric and not ranking.on_links:
             out.text("The best graph is directed; for links that work both ways, pass --undirected.")
-        enough = ranking.enough.max_degree or 0
-        most = ranking.peers_tried[-1]
-        if enough < most:
+        enough_peers = ranking.enough.max_degree or 0
+        max_peers_tried = ranking.peers_tried[-1]
+        if enough_peers < max_peers_tried:
             helps = "did not help in the time limit" if self._was_cut_short else "would hardly help"
-            out.text(f"More than {count(enough, 'peer')} per round {helps} (tried up to {most}).")
-        elif enough < self.request.possible_peers and cost <= 1:
-            out.text(f"More than {count(enough, 'peer')} per round may still help; raise --max-degree to see.")
-        self._print_if_cut_short()
+            out.text(f"More than {count(enough_peers, 'peer')} per round {helps} (tried up to {max_peers_tried}).")
+        elif enough_peers < self.request.possible_peers and relative_bytes <= 1:
+            out.text(f"More than {count(enough_peers, 'peer')} per round may still help; raise --max-degree to see.")
+        self._print_time_limit_hint()

@@ -16,21 +16,21 @@ import typer
 
 from topokit.errors import InputError, count
 from topokit.text.commands import command_line
-from topokit_cli.commands.train.papers import refuse_guess
+from topokit_cli.commands.train.papers import refuse_misnamed_method
 from topokit_cli.commands.train.race import (
-    RESUME,
-    QuietRuns,
-    located_race,
-    notes_on_rates,
-    opening,
+    RESUME_ADVICE,
+    QuietTrainer,
+    learning_rate_notes,
     plan_race,
-    tune_and_repeat,
+    race_intro_line,
+    resolve_race_paths,
+    tune_lr_and_repeat_seeds,
 )
 from topokit_cli.commands.train.sweep import methods_of, plan
 from topokit_cli.commands.train.sweep_values import sweep_separators
-from topokit_cli.exit_status import BAD_INPUT, INTERRUPTED, explain
+from topokit_cli.exit_status import BAD_INPUT, INTERRUPTED, explain_error
 from topokit_cli.options.formats import Format, LatexFormat
-from topokit_cli.options.help import Command, show_all
+from topokit_cli.options.help import Command, show_full_help
 from topokit_cli.options.network import TimingOptions
 from topokit_cli.options.shared import (
     FIGURE_WIDTH,
@@ -38,14 +38,14 @@ from topokit_cli.options.shared import (
     WEIGHTS,
     LinkOptions,
     argument,
-    header_for,
+    header_for_table,
     option,
     refuse,
 )
-from topokit_cli.options.sources import check_figure, write_figure
-from topokit_cli.options.training import settings_options
+from topokit_cli.options.sources import check_figure_path, write_figure
+from topokit_cli.options.training import make_settings_dataclass
 from topokit_cli.printing.output import out
-from topokit_cli.printing.race import RaceResult, race_metric
+from topokit_cli.printing.race import RaceResult, choose_race_metric
 from topokit_cli.printing.result import Result
 from topokit_cli.printing.runs import RunsResult
 from topokit_trainer.runner.config import TYPES, TrainConfig
@@ -60,16 +60,18 @@ if TYPE_CHECKING:
     from topokit.network import Network
     from topokit_trainer.runner.record.runs import Runs
 
-SWITCHES = [name for name, kind in TYPES.items() if kind is bool and name not in SINGLE]
+BOOLEAN_SETTINGS = [name for name, kind in TYPES.items() if kind is bool and name not in SINGLE]
 METRICS = (*OF_MODELS, *OF_PROBLEMS, *OF_MIXING)
-FILE = "topokit.train.settings"  # the key under which the command's context stores the settings file's contents
+SETTINGS_FILE_KEY = (
+    "topokit.train.settings"  # the key under which the command's context stores the settings file's contents
+)
 
 
-Settings: Any = settings_options()
+TrainSettings: Any = make_settings_dataclass()
 
 
 @dataclass(frozen=True)
-class Launch:
+class LaunchOptions:
     """The options that control how a run's processes are started."""
 
     survive: bool = option(
@@ -109,18 +111,18 @@ class Launch:
         from topokit_trainer.runner.stored_run import read_metrics
 
         config = run.config
-        say = None if out.quiet else partial(_say, noted)
+        report = None if out.quiet else partial(_print_trainer_line, noted)
         out.status(f"training on {run.schedule.name}")
-        here = self.processes == 1 and not self.survive
-        if here and not config.search_active:
-            return run_schedule(run.schedule, config, say, brief=brief)
+        in_this_process = self.processes == 1 and not self.survive
+        if in_this_process and not config.search_active:
+            return run_schedule(run.schedule, config, report, brief=brief)
         with TemporaryDirectory() as scratch:
             # Ranks return their results through a folder. Without --out, it is temporary and holds no checkpoints.
             folder = config.out or Path(scratch, "run")
             if not config.out:
                 config = replace(config, out=folder, checkpoint_every=0)
-            if here:
-                run_schedule(run.schedule, config, say, brief=brief)
+            if in_this_process:
+                run_schedule(run.schedule, config, report, brief=brief)
             else:
                 start_server()  # the fork server imports PyTorch in parallel with this process
                 from topokit_trainer.runner.launch.launcher import start_ranks
@@ -137,7 +139,7 @@ class Launch:
                     file,
                     config,
                     self.processes,
-                    say,
+                    report,
                     survive=self.survive,
                     restarts=self.restarts,
                     brief=brief,
@@ -148,7 +150,7 @@ class Launch:
             return [loads((folder / "search.json").read_text())] if config.search_active else read_metrics(folder)
 
 
-def _say(noted: set[str] | None, line: str) -> None:
+def _print_trainer_line(noted: set[str] | None, line: str) -> None:
     if noted is not None and line.startswith("note: "):
         if line in noted:
             return
@@ -158,7 +160,7 @@ def _say(noted: set[str] | None, line: str) -> None:
 
 
 @dataclass(frozen=True)
-class Curves:
+class CurveOptions:
     """The options for plotting learning curves. `topokit compare-runs` offers more."""
 
     plot: str | None = option(None, "--plot", "Also plot the learning curves (.png, .svg or .pdf).", "FILE", "Output")
@@ -173,12 +175,12 @@ class Curves:
 
     def check(self) -> None:
         """Reject an unwritable file or a misspelt metric before training starts."""
-        check_figure(self.plot)
+        check_figure_path(self.plot)
         for key in self.metric:
             # Algorithms may add their own metrics, so other names are only checked when the figure is drawn.
-            near = get_close_matches(key, METRICS, n=1, cutoff=0.8)
-            if near and key not in METRICS:
-                raise InputError(f"there is no metric {key!r}; did you mean {near[0]!r}?")
+            close_matches = get_close_matches(key, METRICS, n=1, cutoff=0.8)
+            if close_matches and key not in METRICS:
+                raise InputError(f"there is no metric {key!r}; did you mean {close_matches[0]!r}?")
 
     def draw(self, table: Runs) -> None:
         """Save the figure, if --plot was passed."""
@@ -197,7 +199,7 @@ class TrainCommand(Command):
     rare = (
         *("config_file", "weights", "label_counts", "vary", "survive", "restarts", "latex", "everything"),
         *(f.name for f in fields(LinkOptions)),
-        *(f.name for f in fields(Curves)),
+        *(f.name for f in fields(CurveOptions)),
         *(f.name for f in fields(TimingOptions)),
         *(f.name for f in fields(TrainConfig) if not f.metadata["everyday"]),
     )
@@ -207,31 +209,31 @@ class TrainCommand(Command):
         return sweep_separators()
 
 
-def _read_run(context: typer.Context, sources: list[str]) -> list[str]:
+def _load_settings_argument(context: typer.Context, sources: list[str]) -> list[str]:
     """Read the settings file, if one was passed instead of schedules. Return the arguments unchanged."""
     file = next((source for source in sources if is_settings_file(source)), None)
     if file is None or context.resilient_parsing:
         return sources
-    if FILE in context.meta:
+    if SETTINGS_FILE_KEY in context.meta:
         refuse("--config", f"{file} is a second settings file: with --config, pass a schedule instead")
     if len(sources) > 1:
         refuse("NAME|FILE...", f"to combine {file} with other schedules, pass it as --config")
-    _read_settings(context, file)
-    require_schedule(file, context.meta[FILE])
+    _load_settings_file(context, file)
+    require_schedule(file, context.meta[SETTINGS_FILE_KEY])
     return sources
 
 
-def _read_settings(context: typer.Context, file: str | None) -> None:
+def _load_settings_file(context: typer.Context, file: str | None) -> None:
     """Store a settings file's run settings in the context, and use its other entries as defaults of the options."""
     if file is None or context.resilient_parsing:
         return
     settings = read_settings(file)
     if "race" in settings:
-        settings = located_race(settings, file)
+        settings = resolve_race_paths(settings, file)
     context.default_map = {name: settings.pop(name) for name in COMMAND if name in settings}
     if isinstance(context.default_map.get("metric"), str):
         context.default_map["metric"] = [context.default_map["metric"]]
-    context.meta[FILE] = settings
+    context.meta[SETTINGS_FILE_KEY] = settings
 
 
 def train(
@@ -239,7 +241,7 @@ def train(
     schedules: list[str] = argument(
         "Topology names, module:function, schedule or graph files, or a settings file (.toml).",
         "NAME|FILE...",
-        callback=_read_run,
+        callback=_load_settings_argument,
         is_eager=True,
     ),
     nodes: str | None = option(None, "--nodes -n", "Number of nodes; required with a topology name.", "N", "Run"),
@@ -259,15 +261,15 @@ def train(
         "but cannot turn off a switch. Except in a race, paths start in the current folder.",
         "FILE",
         "Run",
-        callback=_read_settings,
+        callback=_load_settings_file,
         is_eager=True,
     ),
-    settings: Settings = ...,
-    launch: Launch = ...,  # type: ignore[assignment]
+    settings: TrainSettings = ...,
+    launch: LaunchOptions = ...,  # type: ignore[assignment]
     timing: TimingOptions = ...,  # type: ignore[assignment]
-    curves: Curves = ...,  # type: ignore[assignment]
+    curves: CurveOptions = ...,  # type: ignore[assignment]
     help_all: bool = option(
-        False, "--help-all", "Show all options and exit.", heading="Output", callback=show_all, is_eager=True
+        False, "--help-all", "Show all options and exit.", heading="Output", callback=show_full_help, is_eager=True
     ),
     form: LatexFormat = ...,  # type: ignore[assignment]
 ) -> None:
@@ -293,14 +295,14 @@ def train(
       topokit train run.toml --lr 0.05 --link-failures 0,0.3
       torchrun --nproc-per-node 4 -m topokit_trainer schedule.json --out run
     """
-    _refuse_without_effect(context, launch, curves)
+    _refuse_ineffective_options(context, launch, curves)
     curves.check()
     timing.check(curves.against)
     options = {"nodes": nodes, "weights": weights, "label_counts": label_counts, **vars(edges), **vars(settings)}
-    given = _given_settings(context, schedules, options, vary)
-    if len(schedules) == 1 and FILE not in context.meta:
-        refuse_guess(schedules[0], _typed_options(context))
-    file = context.meta.get(FILE, {})
+    given = _command_line_settings(context, schedules, options, vary)
+    if len(schedules) == 1 and SETTINGS_FILE_KEY not in context.meta:
+        refuse_misnamed_method(schedules[0], _command_line_options(context))
+    file = context.meta.get(SETTINGS_FILE_KEY, {})
     race = (context.default_map or {}).get("race")
     if race:
         runs = plan_race(file, given, race)
@@ -308,41 +310,41 @@ def train(
         runs = plan(methods_of(file, given), plotted=curves.plot is not None)
     if runs[0].config.search_active and (curves.plot or form.latex or timing.step_time):
         refuse("--search-active", "it only supports --plot, --latex and a network in a sweep, such as one over seeds")
-    timed = partial(timing.added_to, network=_network_of(runs, timing, edges.header))
+    add_seconds = partial(timing.add_predicted_seconds, network=_read_network_for_runs(runs, timing, edges.header))
     if race:
-        _race(runs, launch, curves, form, timed)
+        _run_race(runs, launch, curves, form, add_seconds)
     elif len(runs) == 1:
-        _train_one(runs[0], launch, curves, form, timed)
+        _train_one(runs[0], launch, curves, form, add_seconds)
     else:
-        _train_several(runs, launch, curves, form, timed)
+        _train_sweep(runs, launch, curves, form, add_seconds)
 
 
-def _refuse_without_effect(context: typer.Context, launch: Launch, curves: Curves) -> None:
+def _refuse_ineffective_options(context: typer.Context, launch: LaunchOptions, curves: CurveOptions) -> None:
     """Refuse an option that has no effect without another."""
     if launch.restarts is not None and not launch.survive:
         raise InputError("--restarts requires --survive: otherwise the run ends when a rank dies")
     for name in ("metric", "against", "figure_width"):
-        if curves.plot is None and _was_typed(context, name):
+        if curves.plot is None and _is_on_command_line(context, name):
             refuse(flag(name), "it only applies with --plot")
 
 
-def _given_settings(
+def _command_line_settings(
     context: typer.Context, schedules: list[str], options: dict[str, Any], vary: Sequence[str]
 ) -> dict[str, Any]:
     """Return the settings on the command line, which override those of a settings file."""
-    given = {name: value for name, value in options.items() if _was_typed(context, name)}
-    headers = tuple(header for header in given.pop("header", ()) if not header_for("links", [header]))
+    given = {name: value for name, value in options.items() if _is_on_command_line(context, name)}
+    headers = tuple(header for header in given.pop("header", ()) if not header_for_table("links", [header]))
     if headers:
         given["header"] = headers
     if "without" in given:  # a list would be a sweep
         given["without"] = tuple(given["without"])
-    given |= {_switch(word): [False, True] for word in vary}
+    given |= {_parse_switch_name(word): [False, True] for word in vary}
     if not is_settings_file(schedules[0]):
         given["schedule"] = schedules
     return given
 
 
-def _network_of(runs: Sequence[Run], timing: TimingOptions, headers: Sequence[str]) -> Network | None:
+def _read_network_for_runs(runs: Sequence[Run], timing: TimingOptions, headers: Sequence[str]) -> Network | None:
     """Return the network for predicted seconds. A run that does not fit it is refused before any training."""
     network = timing.network(runs[0].schedule.nodes, headers, runs[0].schedule.names.removed)
     if network is not None:
@@ -353,35 +355,37 @@ def _network_of(runs: Sequence[Run], timing: TimingOptions, headers: Sequence[st
     return network
 
 
-def _was_typed(context: typer.Context, name: str) -> bool:
+def _is_on_command_line(context: typer.Context, name: str) -> bool:
     source = context.get_parameter_source(name)
     return source is not None and source.name == "COMMANDLINE"
 
 
-def _typed_options(context: typer.Context) -> dict[str, Any]:
+def _command_line_options(context: typer.Context) -> dict[str, Any]:
     """Return the options on the command line, as `command_line` takes them."""
-    typed = {}
-    for each in context.command.params:
-        if each.name and each.param_type_name == "option" and _was_typed(context, each.name):
-            value = context.params[each.name]
+    options = {}
+    for parameter in context.command.params:
+        if parameter.name and parameter.param_type_name == "option" and _is_on_command_line(context, parameter.name):
+            value = context.params[parameter.name]
             if value is False:  # the negative form of a switch, such as --undirected
-                flag_name = each.secondary_opts[0]
+                flag_name = parameter.secondary_opts[0]
                 value = True
             else:
-                flag_name = each.opts[0]
-            typed[flag_name.lstrip("-").replace("-", "_")] = value
-    return typed
+                flag_name = parameter.opts[0]
+            options[flag_name.lstrip("-").replace("-", "_")] = value
+    return options
 
 
-def _switch(word: str) -> str:
+def _parse_switch_name(word: str) -> str:
     name = word.lstrip("-").replace("-", "_")
-    if name not in SWITCHES:
-        known = ", ".join(flag(name)[2:] for name in SWITCHES)
+    if name not in BOOLEAN_SETTINGS:
+        known = ", ".join(flag(name)[2:] for name in BOOLEAN_SETTINGS)
         refuse("--vary", f"it only accepts the flags {known}; other options accept several values, as in --lr 0.1,0.3")
     return name
 
 
-def _train_one(run: Run, launch: Launch, curves: Curves, form: Format, timed: Callable[[Runs], Runs]) -> None:
+def _train_one(
+    run: Run, launch: LaunchOptions, curves: CurveOptions, form: Format, add_seconds: Callable[[Runs], Runs]
+) -> None:
     from topokit_trainer.runner.checks import check_settings
     from topokit_trainer.runner.record.runs import Runs
 
@@ -389,64 +393,70 @@ def _train_one(run: Run, launch: Launch, curves: Curves, form: Format, timed: Ca
     rows = launch.train(run)
     folder = run.config.out
     if run.config.search_active:
-        form.show(SearchedRun(rows[-1], folder))
+        form.show(ActiveSearchResult(rows[-1], folder))
     else:
         name = folder.name if folder else run.source
         label = folder.name if folder else run.label
-        table = timed(Runs([replace(record_of(run, rows), name=name, method=name, label=label)]))
+        table = add_seconds(Runs([replace(record_of(run, rows), name=name, method=name, label=label)]))
         form.show(RunsResult(table, table.records[0].last()))
     if curves.plot is not None:
-        curves.draw(timed(Runs([record_of(run, rows)])))
+        curves.draw(add_seconds(Runs([record_of(run, rows)])))
     elif form.on_terminal and folder:
         out.advise("Plot the curves", command_line("compare-runs", folder, plot="curves.png"))
 
 
-def _train_several(
-    runs: Sequence[Run], launch: Launch, curves: Curves, form: Format, timed: Callable[[Runs], Runs]
+def _train_sweep(
+    runs: Sequence[Run], launch: LaunchOptions, curves: CurveOptions, form: Format, add_seconds: Callable[[Runs], Runs]
 ) -> None:
     from topokit_trainer.runner.record.runs import Runs
 
     runs = check_all(runs, launch.check, out.note)
-    done = train_missing(runs, partial(launch.train, brief=True, noted=set()), out.note, _report_failure)
-    table = timed(Runs([record_of(run, rows) for run, rows in done.items()]))
-    if done or form.json:
-        form.show(RunsResult(table, _evaluations(table, done)))
+    finished = train_missing(runs, partial(launch.train, brief=True, noted=set()), out.note, _report_failure)
+    table = add_seconds(Runs([record_of(run, rows) for run, rows in finished.items()]))
+    if finished or form.json:
+        form.show(RunsResult(table, _evaluations_as_json(table, finished)))
     for note in table.notes:
         out.note(note)
     curves.draw(table)
-    if len(done) < len(runs):
+    if len(finished) < len(runs):
         raise typer.Exit(BAD_INPUT)
 
 
-def _race(runs: Sequence[Run], launch: Launch, curves: Curves, form: Format, timed: Callable[[Runs], Runs]) -> None:
+def _run_race(
+    runs: Sequence[Run], launch: LaunchOptions, curves: CurveOptions, form: Format, add_seconds: Callable[[Runs], Runs]
+) -> None:
     from topokit_trainer.runner.record.runs import Runs
 
     runs = check_all(runs, launch.check, out.note)
-    quiet = QuietRuns()
-    out.note(opening(runs))
+    quiet = QuietTrainer()
+    out.note(race_intro_line(runs))
     train: Callable[[Run], Evaluations] = quiet.train
     if launch.processes != 1:
-        train = partial(launch.train, brief=True, noted=set(), advice=RESUME)
-    done, is_whole = tune_and_repeat(runs, lambda some: train_missing(some, train, quiet.announce, _report_failure))
-    table = timed(Runs([record_of(run, rows) for run, rows in done.items()]))
-    if done or form.json:
-        form.show(RaceResult(table, _evaluations(table, done), metric=race_metric(table, curves.metric)))
+        train = partial(launch.train, brief=True, noted=set(), advice=RESUME_ADVICE)
+    finished, all_finished = tune_lr_and_repeat_seeds(
+        runs, lambda batch: train_missing(batch, train, quiet.announce, _report_failure)
+    )
+    table = add_seconds(Runs([record_of(run, rows) for run, rows in finished.items()]))
+    if finished or form.json:
+        form.show(
+            RaceResult(table, _evaluations_as_json(table, finished), metric=choose_race_metric(table, curves.metric))
+        )
     notes = quiet.notes_on(table, form.everything)
     if form.everything:
         notes += table.notes
     else:
-        notes += notes_on_rates(table)
+        notes += learning_rate_notes(table)
     for note in notes:
         out.note(note)
     curves.draw(table)
-    if not is_whole:
+    if not all_finished:
         raise typer.Exit(BAD_INPUT)
 
 
-def _evaluations(table: Runs, runs: Iterable[Run]) -> list[dict[str, Any]]:
+def _evaluations_as_json(table: Runs, runs: Iterable[Run]) -> list[dict[str, Any]]:
     """Return what --json prints for a sweep."""
     chosen = {(one.name, one.active) for seeds in table.methods.values() for one in seeds}
-    described = {run.name: _described(run) for run in runs}
+    described = {run.name: _run_as_json(run) for run in runs}
     evaluations = []
     for record in table.records:
         is_chosen = (record.name, record.active) in chosen
@@ -456,13 +466,13 @@ def _evaluations(table: Runs, runs: Iterable[Run]) -> list[dict[str, Any]]:
 
 def _report_failure(run: Run, error: Exception) -> None:
     if not isinstance(error, typer.Exit):  # otherwise, the ranks have already printed the reason
-        _, reason = explain(error) or (1, format_exc())
+        _, reason = explain_error(error) or (1, format_exc())
         out.error(f"{run.name}: {reason}")
     elif error.exit_code == INTERRUPTED:
         raise error
 
 
-def _described(run: Run) -> dict[str, Any]:
+def _run_as_json(run: Run) -> dict[str, Any]:
     return {
         "run": run.name,
         "method": run.method,
@@ -474,28 +484,28 @@ def _described(run: Run) -> dict[str, Any]:
 
 
 @dataclass(frozen=True)
-class SearchedRun(Result):
+class ActiveSearchResult(Result):
     """The candidates of a run with --search-active."""
 
-    found: dict[str, Any]
+    search: dict[str, Any]
     folder: Path | None
 
     def print_json(self) -> None:
         """Print the contents of ``search.json``."""
-        out.json(self.found)
+        out.json(self.search)
 
     def print_report(self) -> None:
         """Print the candidates, and where the best one is."""
-        best = self.found["best"]
+        best = self.search["best"]
         rows = []
-        for candidate in self.found["candidates"]:
+        for candidate in self.search["candidates"]:
             active = str(candidate["active"])
             if candidate["active"] == best:
                 active += " *"
             metrics = [candidate[key] for key in ("validation_loss", "accuracy", "loss", "consensus_distance")]
             rows.append([active, *metrics])
         out.table(("active nodes", "validation loss", "accuracy", "loss", "consensus"), rows)
-        out.note(f"* best: {best} of {self.found['nodes']} nodes active, mixing by {self.found['inner']}")
+        out.note(f"* best: {best} of {self.search['nodes']} nodes active, mixing by {self.search['inner']}")
         if self.folder:
             out.note(
                 f"{self.folder / 'schedule.json'} is the schedule with {best} active nodes; its model is "

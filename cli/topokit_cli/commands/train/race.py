@@ -22,14 +22,18 @@ from topokit_trainer.runner.sweeps.planning import OWN_RATES, MethodSweep, Run, 
 if TYPE_CHECKING:
     from topokit_trainer.runner.record.runs import Runs
 
-PATHS = ("schedule", "label_counts", "link_failures", "links", "plot", "partition", "data_path", "out")
-SEEDS = [0, 1, 2]  # their spread tells a lead from noise
-RESUME = "to resume the race, repeat the command without --overwrite"
-OWN_TASK = {"model", "data", "data_path", "loss", "problem"}
-SPLITS = {"iid": "equal labels", "dirichlet": "different labels per node", "sorted": "labels sorted by node"}
+PATH_SETTINGS = ("schedule", "label_counts", "link_failures", "links", "plot", "partition", "data_path", "out")
+DEFAULT_SEEDS = [0, 1, 2]  # their spread tells a lead from noise
+RESUME_ADVICE = "to resume the race, repeat the command without --overwrite"
+CUSTOM_TASK_SETTINGS = {"model", "data", "data_path", "loss", "problem"}
+PARTITION_DESCRIPTIONS = {
+    "iid": "equal labels",
+    "dirichlet": "different labels per node",
+    "sorted": "labels sorted by node",
+}
 
 
-def located_race(settings: Mapping[str, Any], file: str) -> dict[str, Any]:
+def resolve_race_paths(settings: Mapping[str, Any], file: str) -> dict[str, Any]:
     """Return a race's settings with paths that work from the current folder.
 
     The key ``race`` names the file's folder, and the other paths start beside that folder. A copy of the file in
@@ -39,29 +43,29 @@ def located_race(settings: Mapping[str, Any], file: str) -> dict[str, Any]:
     if Path(os.path.abspath(folder)).name != settings["race"]:
         out.note(f"note: {file} is not in the folder {settings['race']}, so it runs as an ordinary settings file")
         return {name: value for name, value in settings.items() if name != "race"}
-    found = _below(Path(os.path.normpath(folder / "..")), settings) | {"race": folder}
-    if isinstance(found.get("label_counts"), str) and "partition" not in found:
+    resolved = _prefix_paths(Path(os.path.normpath(folder / "..")), settings) | {"race": folder}
+    if isinstance(resolved.get("label_counts"), str) and "partition" not in resolved:
         from topokit.skew.counts import read_label_counts
 
         # A run stores the name of its partition, which must therefore not depend on the current folder.
-        found["partition"] = partition_of_counts(read_label_counts(found.pop("label_counts")))
-    return found
+        resolved["partition"] = partition_of_counts(read_label_counts(resolved.pop("label_counts")))
+    return resolved
 
 
-def _below(root: Path, settings: Mapping[str, Any]) -> dict[str, Any]:
-    def moved(name: str, value: Any) -> Any:
+def _prefix_paths(root: Path, settings: Mapping[str, Any]) -> dict[str, Any]:
+    def prefix_value(name: str, value: Any) -> Any:
         if name == "methods":
-            return {label: _below(root, own) for label, own in value.items()}
+            return {label: _prefix_paths(root, own) for label, own in value.items()}
         if isinstance(value, list):
-            return [moved(name, each) for each in value]
-        if name not in PATHS or not isinstance(value, str):
+            return [prefix_value(name, each) for each in value]
+        if name not in PATH_SETTINGS or not isinstance(value, str):
             return value
         may_be_a_name = name in ("schedule", "partition", "link_failures")  # such as "ring", "iid" or "0,0.1"
         if may_be_a_name and not os.path.isfile(root / value):
             return value
         return str(root / value)
 
-    return {name: moved(name, value) for name, value in settings.items()}
+    return {name: prefix_value(name, value) for name, value in settings.items()}
 
 
 def plan_race(file: Mapping[str, Any], given: Mapping[str, Any], folder: Path) -> list[Run]:
@@ -72,19 +76,19 @@ def plan_race(file: Mapping[str, Any], given: Mapping[str, Any], folder: Path) -
     defaults: dict[str, Any] = {}
     if not has_out:
         defaults["checkpoint_every"] = 0  # a checkpoint holds the models of all nodes
-    if OWN_TASK.isdisjoint(chain(file, given, *file.get("methods", {}).values())):
+    if CUSTOM_TASK_SETTINGS.isdisjoint(chain(file, given, *file.get("methods", {}).values())):
         defaults["gradients"] = "vmap"  # to time the engines would take half as long as such a run
-    methods = methods_of({"seed": SEEDS, **defaults, **file}, given)
+    methods = methods_of({"seed": DEFAULT_SEEDS, **defaults, **file}, given)
     if "warmup" not in given:
-        methods = [_with_fitting_warmup(method) for method in methods]
+        methods = [_clamp_warmup_to_steps(method) for method in methods]
     runs = expand(methods, CommandSchedules(out.note), out.note, plotted=True)
     if has_out:
         return as_sweep(runs, out.note)
-    in_names = {"seed"}
+    settings_in_names = {"seed"}
     if all(method.varies("lr") for method in methods):
-        in_names.add("lr")
-    kept = folder / "runs" / _digest(runs, in_names)
-    runs = as_sweep([replace(run, config=replace(run.config, out=kept)) for run in runs], out.note)
+        settings_in_names.add("lr")
+    runs_folder = folder / "runs" / _hash_runs(runs, settings_in_names)
+    runs = as_sweep([replace(run, config=replace(run.config, out=runs_folder)) for run in runs], out.note)
     planned = []
     for run in runs:
         if folder_to_resume(run.config):
@@ -94,7 +98,7 @@ def plan_race(file: Mapping[str, Any], given: Mapping[str, Any], folder: Path) -
     return planned
 
 
-def _with_fitting_warmup(method: MethodSweep) -> MethodSweep:
+def _clamp_warmup_to_steps(method: MethodSweep) -> MethodSweep:
     """Shorten the file's warm-up to the steps of the run, so that a trial with ``--steps 2`` can start."""
     if "warmup" not in method.values or "steps" not in method.values:
         return method
@@ -103,11 +107,11 @@ def _with_fitting_warmup(method: MethodSweep) -> MethodSweep:
     return replace(method, values=method.values | {"warmup": warmups})
 
 
-def _digest(runs: Sequence[Run], in_names: set[str]) -> str:
+def _hash_runs(runs: Sequence[Run], settings_in_names: set[str]) -> str:
     """Return a hash of the schedules and of the settings that change results, except those in the runs' names."""
     rows = set()
     for run in runs:
-        names = changed_settings(run.config).keys() - in_names
+        names = changed_settings(run.config).keys() - settings_in_names
         settings = {name: value for name, value in run.config.trajectory().items() if name in names}
         settings |= dict.fromkeys(names & {"average_only", "split_eval"}, True)  # these change the last evaluation
         row = run.method
@@ -117,15 +121,15 @@ def _digest(runs: Sequence[Run], in_names: set[str]) -> str:
     return hashlib.sha256("".join(sorted(rows)).encode()).hexdigest()[:8]
 
 
-def opening(runs: Sequence[Run]) -> str:
+def race_intro_line(runs: Sequence[Run]) -> str:
     """Return the line that says what the race trains on, and where its runs are."""
     config = runs[0].config
     assert config.out is not None
-    task = config.problem or f"{config.data} with {SPLITS.get(config.partition, 'your labels')}"
+    task = config.problem or f"{config.data} with {PARTITION_DESCRIPTIONS.get(config.partition, 'your labels')}"
     return f"racing on {task}; the runs are kept in {config.out.parent}"
 
 
-def tune_and_repeat(
+def tune_lr_and_repeat_seeds(
     runs: Sequence[Run], train: Callable[[list[Run]], dict[Run, Evaluations]]
 ) -> tuple[dict[Run, Evaluations], bool]:
     """Try all rates on each method's first seed, and the best on its other seeds. Also return whether all finished."""
@@ -133,27 +137,27 @@ def tune_and_repeat(
 
     first_seed = {run.method: run.config.seed for run in reversed(runs)}
     tuning = [run for run in runs if run.config.seed == first_seed[run.method]]
-    done = train(tuning)
-    table = Runs([record_of(run, rows) for run, rows in done.items()])
+    finished = train(tuning)
+    table = Runs([record_of(run, rows) for run, rows in finished.items()])
     chosen = {best.name for best, *_ in table.methods.values()}
-    rates = {(run.method, run.config.lr) for run in tuning if run.name in chosen}
-    repeats = [run for run in runs if run not in tuning and (run.method, run.config.lr) in rates]
-    done |= train(repeats)
-    return done, len(done) == len(tuning) + len(repeats)
+    best_rates = {(run.method, run.config.lr) for run in tuning if run.name in chosen}
+    repeats = [run for run in runs if run not in tuning and (run.method, run.config.lr) in best_rates]
+    finished |= train(repeats)
+    return finished, len(finished) == len(tuning) + len(repeats)
 
 
-def notes_on_rates(table: Runs) -> list[str]:
+def learning_rate_notes(table: Runs) -> list[str]:
     """Say which methods were best at the lowest or the highest of their learning rates."""
-    edges: dict[str, list[str]] = {"lower": [], "higher": []}
+    names_by_side: dict[str, list[str]] = {"lower": [], "higher": []}
     for name, (chosen, *_) in table.methods.items():
         rates = {run.config.lr for run in table.records if run.method == chosen.method}
         if len(rates) > 1 and chosen.config.lr in (min(rates), max(rates)):
             side = "lower" if chosen.config.lr == min(rates) else "higher"
-            edges[side].append(name)
-    return [f"note: {listed(names)} may do better with a {side} --lr" for side, names in edges.items() if names]
+            names_by_side[side].append(name)
+    return [f"note: {listed(names)} may do better with a {side} --lr" for side, names in names_by_side.items() if names]
 
 
-class QuietRuns:
+class QuietTrainer:
     """Trains runs in this process, with their progress in the status line. It collects their notes by name."""
 
     def __init__(self) -> None:
@@ -183,7 +187,7 @@ class QuietRuns:
         try:
             return train(run.schedule, run.config, report=lines.append, on_step=show).metrics
         except KeyboardInterrupt:
-            out.note(RESUME)
+            out.note(RESUME_ADVICE)
             raise
         finally:
             self.notes[run.name] = [line for line in lines if line.startswith("note: ")]

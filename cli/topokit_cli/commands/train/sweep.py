@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from topokit_cli.commands.train.sweep_values import values_of
+from topokit_cli.commands.train.sweep_values import parse_sweep_values
 from topokit_cli.options.shared import refuse
-from topokit_cli.options.sources import checked, design_source, read_source
+from topokit_cli.options.sources import combine_sources, design_source, read_source
 from topokit_cli.printing.output import out
 from topokit_trainer.runner.schedules import Schedules
 from topokit_trainer.runner.sweeps.planning import MethodSweep, Run, as_sweep, expand, merge_methods
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 def methods_of(file: Mapping[str, Any], given: Mapping[str, Any]) -> list[MethodSweep]:
     """Merge a settings file with the command-line options."""
-    return merge_methods(file, given, values_of)
+    return merge_methods(file, given, parse_sweep_values)
 
 
 def plan(methods: Sequence[MethodSweep], *, plotted: bool = False) -> list[Run]:
@@ -39,7 +39,7 @@ class CommandSchedules(Schedules):
         return read_source(options["schedule"], inputs, options.get("weights"))
 
     def _design(self, source: Source, nodes: int | None, weights: Any, seed: int) -> tuple[Schedule, Facts]:
-        return design_source(checked([source])[0], nodes, weights, seed)
+        return design_source(combine_sources([source])[0], nodes, weights, seed)
 
     def _refuse_weights(self, why: str) -> NoReturn:
         refuse("--weights", why)

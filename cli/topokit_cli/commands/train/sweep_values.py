@@ -6,13 +6,14 @@ import re
 from typing import Any
 
 from topokit.errors import InputError
-from topokit_cli.options.shared import parse_probabilities, parse_sizes, refuse
+from topokit_cli.options.shared import parse_node_counts, parse_probabilities, refuse
 from topokit_trainer.runner.config import CHOICES, TYPES
 from topokit_trainer.runner.config_file import FAILURES, KEYS, SINGLE
 from topokit_trainer.runner.given_partition import GivenPartition
 from topokit_trainer.runner.settings import flag
 
-SEPARATORS = {  # sweep separators for options whose values may contain commas; other options split at each comma
+# Where to split the options whose values may contain commas. Other options are split at each comma.
+SEPARATOR_PATTERNS = {
     "algorithm": r",(?![^,]*=)",  # "own:Class,beta=0.9" is one value
     "problem": r",(?![\w\s-]*=|\s*[-+.\d])",  # so is "quadratic:sigma=3,zeta=3"; its parser explains "sigma=0,1"
     "compressor": r",(?=\s*[a-z])",  # "qsgd:7,64" is one value
@@ -22,18 +23,21 @@ SEPARATORS = {  # sweep separators for options whose values may contain commas; 
     "speeds": ";",
 }
 # Several values for a setting of the user's class, as in "own:Class,beta=0.1,0.3".
-OWN_LIST = re.compile(r"([\w.]+:\w+(?:,\w+=[^,]*)*?,\w+=)([^,]*), *([-+.0-9][^,]*|true|false)")
-WHOLE = ("schedule", "data_path", "header", "without", *SINGLE)  # never split, because they may have commas
-NUMBERS = {int: "a whole number, or several such as 0,1,2", float: "a number, or several such as 0.03,0.1,0.3"}
+CLASS_SETTING_LIST_PATTERN = re.compile(r"([\w.]+:\w+(?:,\w+=[^,]*)*?,\w+=)([^,]*), *([-+.0-9][^,]*|true|false)")
+UNSPLIT_OPTIONS = ("schedule", "data_path", "header", "without", *SINGLE)  # never split, because they may have commas
+EXPECTED_NUMBER_TEXTS = {
+    int: "a whole number, or several such as 0,1,2",
+    float: "a number, or several such as 0.03,0.1,0.3",
+}
 
 
 def sweep_separators() -> dict[str, str]:
     """Return the options that take several values in a sweep, each with the character between them."""
-    names = [name for name, kind in KEYS.items() if kind is not bool and name not in (*WHOLE, "label_counts")]
-    return {name: ";" if SEPARATORS.get(name) == ";" else "," for name in names}
+    names = [name for name, kind in KEYS.items() if kind is not bool and name not in (*UNSPLIT_OPTIONS, "label_counts")]
+    return {name: ";" if SEPARATOR_PATTERNS.get(name) == ";" else "," for name in names}
 
 
-def values_of(name: str, given: Any) -> list[Any]:
+def parse_sweep_values(name: str, given: Any) -> list[Any]:
     """Return the list of values that an option takes in a sweep.
 
     `given` is the option's text on the command line, or its entry in a settings file.
@@ -42,27 +46,27 @@ def values_of(name: str, given: Any) -> list[Any]:
     if name == "nodes":
         if str(given) == "1":
             refuse("--nodes' / '-n", "pass at least 2; with --algorithm allreduce, they train as one machine would")
-        return parse_sizes([str(word) for word in words])
+        return parse_node_counts([str(word) for word in words])
     if name in FAILURES:
         return parse_probabilities(name, ",".join(map(str, words)))
-    if isinstance(given, str) and name not in WHOLE and not isinstance(given, GivenPartition):
-        words = [word.strip() for word in re.split(SEPARATORS.get(name, ","), given)]
-    if name == "algorithm" and (match := OWN_LIST.search(str(given))):
+    if isinstance(given, str) and name not in UNSPLIT_OPTIONS and not isinstance(given, GivenPartition):
+        words = [word.strip() for word in re.split(SEPARATOR_PATTERNS.get(name, ","), given)]
+    if name == "algorithm" and (match := CLASS_SETTING_LIST_PATTERN.search(str(given))):
         start, first, second = match.groups()
         refuse("--algorithm", f"to sweep a class's own setting, repeat the class: {start}{first},{start}{second}")
-    values = [_value(name, word, given) for word in words]
+    values = [_parse_value(name, word, given) for word in words]
     if len(set(values)) < len(values):
         raise InputError(f"two of the runs would have the same name: {name.replace('_', '-')} lists a value twice")
     return values
 
 
-def _value(name: str, word: Any, given: Any) -> Any:
+def _parse_value(name: str, word: Any, given: Any) -> Any:
     kind = TYPES.get(name, str)
     if name in CHOICES and word not in CHOICES[name]:
         refuse(flag(name), f"{word!r} is not one of {', '.join(map(repr, CHOICES[name]))}")
-    if kind not in NUMBERS:
+    if kind not in EXPECTED_NUMBER_TEXTS:
         return word
     try:
         return kind(word)
     except ValueError:
-        refuse(flag(name), f"expected {NUMBERS[kind]}; got {given!r}")
+        refuse(flag(name), f"expected {EXPECTED_NUMBER_TEXTS[kind]}; got {given!r}")
