@@ -92,6 +92,9 @@ def _checked_class(config: TrainConfig) -> type[Algorithm]:
     unknown = [name for name in given if name not in own]
     missing = [name for name, needed in own.items() if needed and name not in given]
     if unknown or missing:
-        fault = f"has no setting {unknown[0]!r}" if unknown else f"needs a value for {missing[0]!r}"
+        if unknown:
+            fault = f"has no setting {unknown[0]!r}"
+        else:
+            fault = f"needs a value for {missing[0]!r}"
         raise InputError(f"--algorithm {path} {fault}; its settings are: {', '.join(own) or 'none'}")
     return made

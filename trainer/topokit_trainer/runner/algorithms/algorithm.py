@@ -68,8 +68,10 @@ class Algorithm(ABC):
 
         By default, any weights are accepted, if all nodes take part in the rounds and keep enough `copies`.
         """
-        require = require_one_state if self.copies(schedule) == 1 else require_rounds
-        require(schedule, getattr(self, "name", type(self).__name__))
+        if self.copies(schedule) == 1:
+            require_one_state(schedule, getattr(self, "name", type(self).__name__))
+        else:
+            require_rounds(schedule, getattr(self, "name", type(self).__name__))
 
     @abstractmethod
     def step(self, nodes: Nodes, step: int) -> None:
@@ -133,7 +135,8 @@ class Configured(Algorithm):
     """A built-in algorithm that reads the run's configuration; `catalog.ALGORITHMS` lists the options it uses."""
 
     def __init__(self, config: TrainConfig) -> None:
-        self.config, self.local_steps = config, config.local_steps
+        self.config = config
+        self.local_steps = config.local_steps
 
     @classmethod
     def of(cls, config: TrainConfig) -> Algorithm:

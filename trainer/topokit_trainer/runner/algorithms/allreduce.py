@@ -50,15 +50,19 @@ class ReducedGradients(LoopGradients):
         set_names_ignored_by_ddp(module, left_alone)
         # Each node keeps its own initial weights. PyTorch 2.6 lacks init_sync, and always broadcasts those of rank 0.
         can_skip = "init_sync" in signature(DistributedDataParallel).parameters
-        own = {} if can_skip else {x: x.detach().clone() for x in parameters.values()}
-        options: dict[str, Any] = {"init_sync": False} if can_skip else {}
+        initial_values: dict[nn.Parameter, Tensor] = {}
+        options: dict[str, Any] = {}
+        if can_skip:
+            options["init_sync"] = False
+        else:
+            initial_values = {x: x.detach().clone() for x in parameters.values()}
         self.wrapper = DistributedDataParallel(
             module,
             find_unused_parameters=not everywhere,
             gradient_as_bucket_view=False,  # the gradients must remain views of the gradient stacks
             **options,
         )
-        for parameter, values in own.items():
+        for parameter, values in initial_values.items():
             parameter.detach().copy_(values)
         # Dropping the last reference to a process group joins its threads. DDP's reducer would do that while holding
         # the GIL, and deadlock with a thread that needs the GIL. The group's Python object releases the GIL first, so
@@ -121,8 +125,10 @@ class GradientAllReduce(Configured):
     def step(self, nodes: Nodes, step: int) -> None:
         """Compute the gradients, average them over all nodes, and step the optimizer."""
         # A simulated straggler cannot use DDP: its slowdown would also stretch the wait inside the backward pass.
-        if self.reduced is None and reducible(nodes) and speeds_of(self.config.speeds, nodes.schedule.nodes).min() == 1:
-            self.reduced = ReducedGradients(nodes, step)
+        if self.reduced is None and reducible(nodes):
+            slowest_speed = speeds_of(self.config.speeds, nodes.schedule.nodes).min()
+            if slowest_speed == 1:
+                self.reduced = ReducedGradients(nodes, step)
         if self.reduced is not None:
             nodes.losses += self.reduced(*nodes.batches(step), step)
         else:

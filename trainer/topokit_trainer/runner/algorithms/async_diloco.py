@@ -30,8 +30,10 @@ class AsyncDiloco(AsyncGossip):
 
     def notes(self) -> list[str]:
         """Return the notes for the user, with a hint if `local_steps` is 1."""
-        usual = [] if self.local_steps > 1 else ["every step is an outer step: --local-steps 30 or more is usual"]
-        return usual + super().notes()
+        notes = []
+        if self.local_steps <= 1:
+            notes.append("every step is an outer step: --local-steps 30 or more is usual")
+        return notes + super().notes()
 
     def _descend(self, nodes: Nodes, rows: list[int]) -> None:
         """Take the local steps of the nodes in `rows`, followed by their outer step."""

@@ -78,16 +78,20 @@ class AsyncGossip(Configured):
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Create an optimizer that steps nodes individually, A²CiD²'s second parameter copies, and event counters."""
         if self.config.clock == "real":
+            if nodes.world.size == 1:
+                raise InputError(
+                    f"--clock real needs one process per node (--processes {nodes.schedule.nodes}); in a single "
+                    "process, use --clock simulated"
+                )
             raise InputError(
-                f"--clock real needs one process per node (--processes {nodes.schedule.nodes}); in a single process, "
-                "use --clock simulated"
-                if nodes.world.size == 1
-                else "Trainer only simulates the clock; for --clock real, use topokit_trainer.train or topokit train"
+                "Trainer only simulates the clock; for --clock real, use topokit_trainer.train or topokit train"
             )
-        self.nodes, stacks = nodes, nodes.parameters
+        self.nodes = nodes
+        stacks = nodes.parameters
         self.optimizer = nodes.optimizer = row_optimizer(nodes.stacks, nodes.optimizer)
         rows = range(nodes.stacks.rows)
-        leads, scales = [], torch.ones((len(rows), 1), dtype=torch.float64)
+        leads = []
+        scales = torch.ones((len(rows), 1), dtype=torch.float64)
         if self.dynamics.accelerated:
             leads = nodes.keep_zeros("lead")
             nodes.keep("scale", [scales])
@@ -103,14 +107,18 @@ class AsyncGossip(Configured):
     def notes(self) -> list[str]:
         """Return notes on the clock and the constants of A²CiD²."""
         lines = ["the clock is simulated: a step is one unit of time, in which a node of speed 1 computes one gradient"]
-        eta, alpha_tilde = self.dynamics.eta, self.dynamics.alpha_tilde
+        eta = self.dynamics.eta
+        alpha_tilde = self.dynamics.alpha_tilde
         if self.dynamics.accelerated:
-            chi1, chi2 = alpha_tilde / eta, 1 / (4 * alpha_tilde * eta)  # inverts the formulas for eta and alpha~
+            # Invert the formulas for eta and alpha~.
+            chi1 = alpha_tilde / eta
+            chi2 = 1 / (4 * alpha_tilde * eta)
             lines.append(f"A2CiD2: eta {eta:.6g}, alpha~ {alpha_tilde:.6g}, from chi_1 {chi1:.6g} and chi_2 {chi2:.6g}")
             if alpha_tilde < 0.5 * (1 + 1e-6):
                 lines.append("chi_1 and chi_2 are equal here: A2CiD2 has nothing to gain on this graph")
         elif not self.partners:
-            chi1, chi2 = self.nodes.schedule.claims.chi1 or nan, self.nodes.schedule.claims.chi2 or nan
+            chi1 = self.nodes.schedule.claims.chi1 or nan
+            chi2 = self.nodes.schedule.claims.chi2 or nan
             lines.append(f"no acceleration: eta 0, alpha~ 0.5; chi_1 is {chi1:.6g} and chi_2 {chi2:.6g}")
         return lines
 
@@ -179,7 +187,8 @@ class AsyncGossip(Configured):
     @torch.no_grad()
     def _average(self, nodes: Nodes, wave: Events) -> None:
         """Average each pair of nodes in a wave. Each node first mixes its two copies up to the time of its event."""
-        local, split = nodes.batches.local, nodes.world.split(nodes.schedule.nodes)
+        local = nodes.batches.local
+        split = nodes.world.split(nodes.schedule.nodes)
         inside: list[tuple[int, int]] = []
         across: dict[int, list[tuple[int, int]]] = {}  # for each other rank: pairs of (local row, row on that rank)
         for time, i, j in zip(wave.times.tolist(), wave.node.tolist(), wave.partner.tolist(), strict=True):
@@ -192,15 +201,17 @@ class AsyncGossip(Configured):
                 other = j if i in local else i
                 across.setdefault(int(split.rank_of[other]), []).append((here[0], int(split.row_of[other])))
         # Both ranks go through the pairs in the order of the wave.
-        sends, receives = (
-            {peer: np.array([pair[side] for pair in pairs]) for peer, pairs in across.items()} for side in (0, 1)
-        )
-        messages = nodes.exchange.start([(Route(sends, receives), nodes.parameters)]) if across else None
+        sends = {peer: np.array([own_row for own_row, _ in pairs]) for peer, pairs in across.items()}
+        receives = {peer: np.array([peer_row for _, peer_row in pairs]) for peer, pairs in across.items()}
+        messages = None
+        if across:
+            messages = nodes.exchange.start([(Route(sends, receives), nodes.parameters)])
         for a, b in inside:
             differences = [x - y for x, y in zip(self.pairs[a].x, self.pairs[b].x, strict=True)]
             self.pairs[a].average(differences)
             self.pairs[b].average(differences, sign=-1)
         if messages is not None:
             received = cast(list[Tensor], messages.wait())
-            for k, row in enumerate(row for _, pairs in sorted(across.items()) for row, _ in pairs):
+            receiving_rows = [row for _, pairs in sorted(across.items()) for row, _ in pairs]
+            for k, row in enumerate(receiving_rows):
                 self.pairs[row].average([x - rows[k] for x, rows in zip(self.pairs[row].x, received, strict=True)])

@@ -42,7 +42,10 @@ class Ceca(Algorithm):
         """Require cyclic, row-stochastic rounds on two copies, which preserve each copy's mean over the nodes."""
         found = (schedule.kind, schedule.copies, schedule.mixing)
         if found != ("cyclic", 2, "row-stochastic"):
-            copies = "one copy" if schedule.copies == 1 else f"{schedule.copies} copies"
+            if schedule.copies == 1:
+                copies = "one copy"
+            else:
+                copies = f"{schedule.copies} copies"
             raise InputError(
                 f"{self.name} needs a cyclic, row-stochastic schedule with two copies per node, such as the topology "
                 f"'ceca-2p'; {schedule.name} is {schedule.kind} and {schedule.mixing}, with {copies} per node"
@@ -63,7 +66,8 @@ class Ceca(Algorithm):
 
     def step(self, nodes: Nodes, step: int) -> None:
         """Step the optimizer on the copy that is sent, apply the same change to the other copy, and mix."""
-        sent, pairs = self._sent[step % len(self._sent)], list(zip(nodes.parameters, self._below, strict=True))
+        sent = self._sent[step % len(self._sent)]
+        pairs = list(zip(nodes.parameters, self._below, strict=True))
         kept = [x.clone() for x, _ in pairs]
         if sent == 1:
             for x, below in pairs:
@@ -82,7 +86,8 @@ def sent_copy(matrix: MixingMatrix) -> int:
     """Return which copy (0 or 1) the nodes send in a round. Return 0 if they send both copies or neither."""
     n = matrix.nodes // 2
     travels = (matrix.target % n != matrix.source % n) & (matrix.weight != 0)
-    return int(set((matrix.source[travels] // n).tolist()) == {1})
+    sent_copies = set((matrix.source[travels] // n).tolist())
+    return 1 if sent_copies == {1} else 0
 
 
 def _require_even(matrix: MixingMatrix, where: str) -> None:
@@ -94,7 +99,8 @@ def _require_even(matrix: MixingMatrix, where: str) -> None:
     off = np.argwhere(np.abs(counts - counts[:, :, :1]) > 1e-9 / n)
     if off.size:
         into, copy, node = off[0].tolist()
-        here, first = counts[into, copy, node], counts[into, copy, 0]
+        here = counts[into, copy, node]
+        first = counts[into, copy, 0]
         raise InputError(
             f"{Ceca.name} needs rounds that weight all nodes equally; in {where}, copy {copy} of node {node} has a "
             f"share of {here:.3g} in the new mean of copy {into}, but the same copy of node 0 has {first:.3g}"

@@ -59,7 +59,8 @@ class CompressedGossip(Configured):
 
     def __init__(self, config: TrainConfig, compressor: str | None = None) -> None:
         super().__init__(config)
-        self.name, self.compressor = NAMES.get(config.algorithm, config.algorithm), compressor or config.compressor
+        self.name = NAMES.get(config.algorithm, config.algorithm)
+        self.compressor = compressor or config.compressor
         self.trigger = parse_trigger(config.trigger)
         self.resumed = self.settled = False
         self.gamma = 0.0
@@ -84,7 +85,9 @@ class CompressedGossip(Configured):
 
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Create the public estimates, and determine the consensus step size."""
-        self.nodes, schedule, config = nodes, nodes.schedule, self.config
+        self.nodes = nodes
+        schedule = nodes.schedule
+        config = self.config
         make = make_compressor(self.compressor)
         plans = ChannelPlans(schedule, nodes.world)
         codec = Codec(pieces_of(nodes.stacks, config.compress_by), make, config.seed)
@@ -106,9 +109,12 @@ class CompressedGossip(Configured):
         how = self.config.consensus_step
         if how not in ("tuned", "theory") or not self.gamma:
             return []
-        small = "; with such a small step, the nodes hardly mix" if self.gamma < 1e-3 else ""
-        small += ", --consensus-step tuned may find a larger one" if small and how == "theory" else ""
-        return [f"the consensus step size is {self.gamma:.3g} ({how}){small}"]
+        note = f"the consensus step size is {self.gamma:.3g} ({how})"
+        if self.gamma < 1e-3:
+            note += "; with such a small step, the nodes hardly mix"
+            if how == "theory":
+                note += ", --consensus-step tuned may find a larger one"
+        return [note]
 
     def step(self, nodes: Nodes, step: int) -> None:
         """Take a local step. After a round's last local step, update the public estimates and mix."""
@@ -119,7 +125,8 @@ class CompressedGossip(Configured):
 
     def _mix(self, nodes: Nodes, round_number: int, limit: float) -> None:
         with nodes.measured():
-            changes = self.ready()[0].exchange(nodes.parameters, round_number, limit)
+            replicas, _ = self.ready()
+            changes = replicas.exchange(nodes.parameters, round_number, limit)
             for x, change in zip(nodes.parameters, changes, strict=True):
                 x.add_(change, alpha=self.gamma)
 

@@ -95,7 +95,9 @@ class Corrected(Configured):
                 correct_(rows, their_correction, self.gain, self.leak, factor)
 
     def _moments(self, nodes: Nodes) -> list[Tensor]:
-        return nodes.optimizer_buffers(SECOND_MOMENT) if self.is_adaptive else []
+        if self.is_adaptive:
+            return nodes.optimizer_buffers(SECOND_MOMENT)
+        return []
 
     def _start_round(self, nodes: Nodes, round_number: int) -> RoundUnderWay:
         moments = self._moments(nodes)

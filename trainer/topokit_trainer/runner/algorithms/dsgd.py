@@ -47,7 +47,8 @@ class Dsgd(Configured):
 
     def __init__(self, config: TrainConfig) -> None:
         super().__init__(config)
-        self.order, self.mixed = config.order, config.momentum_mixing == "mixed"
+        self.order = config.order
+        self.mixed = config.momentum_mixing == "mixed"
         if self.mixed and self.order == "awc" and self.local_steps > 1:
             raise InputError(
                 "with --local-steps, --momentum-mixing mixed needs --order 'atc' or 'cta': 'awc' sends before the "
@@ -61,7 +62,9 @@ class Dsgd(Configured):
         if config.correct_drift:
             return CorrectedDsgd(config)
         made = super().of(config)
-        return cast(Algorithm, QuasiGlobalMomentum(made)) if config.momentum_mixing == "quasi-global" else made
+        if config.momentum_mixing == "quasi-global":
+            return cast(Algorithm, QuasiGlobalMomentum(made))
+        return made
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Reject schedules whose rows do not sum to 1, and mixed momentum for an optimizer without momentum."""
@@ -110,7 +113,10 @@ class Dsgd(Configured):
         """Return the number of completed rounds. With CTA and AWC, a partial group of local steps also has a round."""
         if self.order == "atc":
             return super().rounds(steps)
-        return -(-steps // self.local_steps) - (self.under_way is not None)
+        started_rounds = -(-steps // self.local_steps)
+        if self.under_way is not None:
+            return started_rounds - 1
+        return started_rounds
 
     def finish(self) -> None:
         """Finish the round in flight, if there is one."""

@@ -45,8 +45,10 @@ class GradientTracking(Algorithm):
 
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Initialize c = 0, so that y_0 = g_0, and check the stability on the schedule."""
-        schedule, group = nodes.schedule, nodes.optimizer.optimizer.param_groups[0]
-        momentum = float(group.get("momentum") or (group.get("betas") or [0])[0] or 0)
+        schedule = nodes.schedule
+        group = nodes.optimizer.optimizer.param_groups[0]
+        betas = group.get("betas") or [0]  # Adam's first beta acts as its momentum
+        momentum = float(group.get("momentum") or betas[0] or 0)
 
         def linear(mix: Mix, noise: FloatArray, x: FloatArray, c: FloatArray, m: FloatArray) -> tuple[FloatArray, ...]:
             y = x + noise + c

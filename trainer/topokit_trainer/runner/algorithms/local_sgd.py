@@ -21,6 +21,7 @@ class LocalSgd(LocalUpdates):
 
     name = "local SGD"
     uses_trees = True
+    _mean: AllReduce | TreeMean
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Accept every schedule and every optimizer."""
@@ -28,7 +29,10 @@ class LocalSgd(LocalUpdates):
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Choose between an all-reduce and the schedule's trees."""
         trees = nodes.schedule.trees
-        self._mean = AllReduce(nodes, exact=True) if trees is None else TreeMean(nodes, trees, None)
+        if trees is None:
+            self._mean = AllReduce(nodes, exact=True)
+        else:
+            self._mean = TreeMean(nodes, trees, None)
 
     def _communicate(self, nodes: Nodes, round_number: int) -> None:
         average_(self._mean, nodes.parameters)

@@ -41,7 +41,8 @@ class QuasiGlobalMomentum(Wrapper):
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Initialize the momentum to zero, and check the stability on the schedule."""
         self.base.prepare(nodes, step)
-        schedule, beta = nodes.schedule, max(nodes.hyperparameter("momentum"))
+        schedule = nodes.schedule
+        beta = max(nodes.hyperparameter("momentum"))
         self.instability = quasi_global_instability(
             schedule.rule, schedule.name, beta, nodes.scale, self.config.rounds_per_step
         )
@@ -50,7 +51,8 @@ class QuasiGlobalMomentum(Wrapper):
     def step(self, nodes: Nodes, step: int) -> None:
         """Step with the quasi-global momentum, and update the momentum at the end of a round."""
         if self.start is None:
-            self.start, self.rates = [x.clone() for x in nodes.parameters], [0.0] * len(self.momentum)
+            self.start = [x.clone() for x in nodes.parameters]
+            self.rates = [0.0] * len(self.momentum)
         # Before the first step there are no buffers yet; the optimizer then creates them as if they had been zero.
         for buffer, m in zip(nodes.optimizer_buffers(BUFFER), self.momentum, strict=False):
             buffer.copy_(m)
@@ -58,7 +60,8 @@ class QuasiGlobalMomentum(Wrapper):
         self.base.step(nodes, step)
         self.rates = [total + rate for total, rate in zip(self.rates, rates, strict=True)]
         if (step + 1) % self.local_steps == 0:
-            start, betas = self.start, nodes.hyperparameter("momentum")
+            start = self.start
+            betas = nodes.hyperparameter("momentum")
             for m, x, now, eta, beta in zip(self.momentum, start, nodes.parameters, self.rates, betas, strict=True):
                 update_quasi_global_([m], [x.sub_(now)], beta, eta)
             self.start = None
@@ -90,7 +93,9 @@ class OuterMomentum(Wrapper):
 
     def __init__(self, base: Algorithm, every: int, beta: float, alpha: float) -> None:
         super().__init__(base)
-        self.every, self.beta, self.alpha = every, beta, alpha
+        self.every = every
+        self.beta = beta
+        self.alpha = alpha
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Reject outer steps in the middle of a gossip round, because the round's messages may still be in flight."""
@@ -131,9 +136,11 @@ class OuterMomentum(Wrapper):
                 momentum = u[0].mul(self.beta).add_(way, alpha=1 / gamma)
                 model = x0[0].sub(momentum, alpha=self.alpha * gamma)
             else:
-                momentum, model = u[0].clone(), x0[0] - way
-            for rows, one in ((u, momentum), (x0, model), (x, model)):
-                rows.copy_(one)
+                momentum = u[0].clone()
+                model = x0[0] - way
+            u.copy_(momentum)
+            x0.copy_(model)
+            x.copy_(model)
         nodes.count_all_reduce()
 
 

@@ -89,8 +89,12 @@ class OuterGossip(Configured):
 
     def notes(self) -> list[str]:
         """Return the notes for the user, with a hint if `local_steps` is 1."""
-        usual = [] if self.local_steps > 1 else ["every step is an outer step: --local-steps 30 or more is usual"]
-        return usual + (self.packed.notes() if self.packed is not None else [])
+        notes = []
+        if self.local_steps <= 1:
+            notes.append("every step is an outer step: --local-steps 30 or more is usual")
+        if self.packed is not None:
+            notes.extend(self.packed.notes())
+        return notes
 
     def step(self, nodes: Nodes, step: int) -> None:
         """Take a local step, and any outer step that is due."""

@@ -119,18 +119,24 @@ def _basis(vectors: Tensor, old: Tensor, noise: Tensor) -> Tensor:
         if k == 0 or bool(weak.any()):
             best = _orthogonalized(old[..., k, :], found)
             most = _norm(best)
-            for m in range(old.shape[-2] if k else 0):
-                other = _orthogonalized(old[..., m, :], found)
-                adds = _norm(other)
-                best, most = torch.where(adds > 2 * most, other, best), torch.where(adds > 2 * most, adds, most)
-            v, size = torch.where(weak, best, v), torch.where(weak, most, size)
+            if k > 0:  # no basis vector precedes the first, so its replacement keeps its full norm
+                for m in range(old.shape[-2]):
+                    other = _orthogonalized(old[..., m, :], found)
+                    adds = _norm(other)
+                    is_better = adds > 2 * most
+                    best = torch.where(is_better, other, best)
+                    most = torch.where(is_better, adds, most)
+            v = torch.where(weak, best, v)
+            size = torch.where(weak, most, size)
         found.append(v / size)
     return torch.stack(found, dim=-2)
 
 
 def _orthogonalized(v: Tensor, found: Sequence[Tensor]) -> Tensor:
     """Subtract from `v` its components along the orthonormal vectors `found`, twice to remove rounding errors."""
-    for _ in range(2 if found else 0):
+    if not found:
+        return v
+    for _ in range(2):
         shares = [_sum(q * v) for q in found]
         for q, share in zip(found, shares, strict=True):
             v = v - q * share
@@ -139,7 +145,8 @@ def _orthogonalized(v: Tensor, found: Sequence[Tensor]) -> Tensor:
 
 def _sum(values: Tensor) -> Tensor:
     """Sum over the last dimension, whose size is a power of two. Adding halves fixes the order on all machines."""
-    while (half := values.shape[-1] // 2) > 0:
+    while values.shape[-1] > 1:
+        half = values.shape[-1] // 2
         values = values[..., :half] + values[..., half:]
     return values
 
@@ -150,7 +157,9 @@ def _norm(values: Tensor) -> Tensor:
     On a CPU, this uses NumPy, because the last bits of PyTorch's square root (from MKL) depend on the processor.
     """
     squares = _sum(values * values)
-    return torch.from_numpy(np.sqrt(squares.numpy())) if squares.is_cpu else squares.sqrt()
+    if squares.is_cpu:
+        return torch.from_numpy(np.sqrt(squares.numpy()))
+    return squares.sqrt()
 
 
 class HalfStep:
@@ -159,13 +168,15 @@ class HalfStep:
     def __init__(self, side: int, links: LinkEnds, ends: IntArray, weights: FloatArray, device: torch.device) -> None:
         self.side = side
         self.route, partner = links.route(ends)
-        self.ends, self.partner = torch.from_numpy(ends).to(device), torch.from_numpy(partner).to(device)
+        self.ends = torch.from_numpy(ends).to(device)
+        self.partner = torch.from_numpy(partner).to(device)
         owner, start = np.unique(links.owner[ends] - links.local.start, return_index=True)
         bounds = pairwise([*start.tolist(), ends.size])
         # For each local node with active links: its parameter row, and its slice of `ends`.
         self.spans = [(row, slice(*own)) for row, own in zip(owner.tolist(), bounds, strict=True)]
         lower = links.owner < links.neighbour  # whether each link end belongs to the link's lower-numbered node
-        self.weight, self.lower = (torch.from_numpy(x[ends]).unsqueeze(1).to(device) for x in (weights, lower))
+        self.weight = torch.from_numpy(weights[ends]).unsqueeze(1).to(device)
+        self.lower = torch.from_numpy(lower[ends]).unsqueeze(1).to(device)
 
     def look(self, models: Tensor, directions: Tensor, seen: Tensor) -> None:
         """Project each node's matrix onto the directions of each of its link ends, and write the result to `seen`.
@@ -187,7 +198,8 @@ class HalfStep:
         kind = _product_type(left.dtype)
         for nodes, ends in self._batches(models):
             several = models[nodes]
-            u, v = (rows[ends].reshape(len(several), -1, n).to(kind) for rows, n in ((left, a), (right, b)))
+            u = left[ends].reshape(len(several), -1, a).to(kind)
+            v = right[ends].reshape(len(several), -1, b).to(kind)
             if several.dtype == kind:
                 several.baddbmm_(u.mT, v)
             else:
@@ -208,7 +220,9 @@ class HalfStep:
 def _product_type(dtype: torch.dtype) -> torch.dtype:
     """Return float64 if float32 products use TensorFloat-32, which would lose small differences; else `dtype`."""
     try:
-        return dtype if torch.get_float32_matmul_precision() == "highest" else torch.float64
+        if torch.get_float32_matmul_precision() == "highest":
+            return dtype
+        return torch.float64
     except RuntimeError:  # the precision was set through PyTorch's newer API, which this getter cannot report
         return torch.float64
 
@@ -253,7 +267,8 @@ class PowerMatrices:
         block = self.kept[half.side][half.ends]
         result = block.new_empty((len(block), self.sides[1 - half.side].width))
         for X, columns in self._each(stacks):
-            half.look(X if half.side == LEFT else X.mT, block[:, columns[half.side]], result[:, columns[1 - half.side]])
+            oriented = X if half.side == LEFT else X.mT
+            half.look(oriented, block[:, columns[half.side]], result[:, columns[1 - half.side]])
         return result
 
     def move(self, stacks: Sequence[Tensor], half: HalfStep, own: Tensor, other: Tensor) -> None:
@@ -262,11 +277,13 @@ class PowerMatrices:
         With D = other - own and V the current block, each matrix gains w_ij D V^T. The next block is an orthonormal
         basis of D.
         """
-        block, change = self.kept[half.side][half.ends], (other - own) * half.weight.to(own)
+        block = self.kept[half.side][half.ends]
+        change = (other - own) * half.weight.to(own)
         right, left = (block, change) if half.side == RIGHT else (change, block)
         for X, columns in self._each(stacks):
             half.add(X, left[:, columns[LEFT]], right[:, columns[RIGHT]])
-        first, second = torch.where(half.lower, own, other), torch.where(half.lower, other, own)
+        first = torch.where(half.lower, own, other)
+        second = torch.where(half.lower, other, own)
         kept = self.kept[1 - half.side]
         kept[half.ends] = self.sides[1 - half.side].turned(first, second, kept[half.ends])
 
@@ -296,7 +313,9 @@ class PowerGossip(LocalUpdates):
         """
         self._ends = ends = LinkEnds(nodes.schedule, nodes.world)
         self._made: dict[tuple[int, bytes], list[HalfStep]] = {}
-        x, rank, seed = nodes.parameters, self.config.low_rank, self.config.seed
+        x = nodes.parameters
+        rank = self.config.low_rank
+        seed = self.config.seed
         compressed: dict[torch.dtype, list[StackSlot]] = {}
         whole: list[list[Tensor]] = [[] for _ in x]  # the columns of each stack that are sent uncompressed
         for slot in nodes.stacks.slots:
@@ -327,10 +346,14 @@ class PowerGossip(LocalUpdates):
 
         In the `first` half step of a round, also mix the uncompressed parameters.
         """
-        x, parts = nodes.parameters, self._open(nodes, number)
+        x = nodes.parameters
+        parts = self._open(nodes, number)
         sent = [(half, matrices, matrices.seen(x, half)) for half in parts for matrices in self._matrices]
         plan = nodes.plans(number)
-        whole = {stack: x[stack][:, columns] for stack, columns in self._whole.items()} if first else {}
+        if first:
+            whole = {stack: x[stack][:, columns] for stack, columns in self._whole.items()}
+        else:
+            whole = {}
         routes = [(half.route, [values]) for half, _, values in sent]
         received = iter(nodes.exchange.start([*routes, (plan.route, [*whole.values()])]).wait())
         for half, matrices, values in sent:
@@ -344,7 +367,8 @@ class PowerGossip(LocalUpdates):
         size += count * sum(values.shape[1] * values.element_size() for values in whole.values())
         nodes.counts.bytes += size
         nodes.counts.packed += size
-        nodes.counts.messages += count if size else 0
+        if size:
+            nodes.counts.messages += count
         for half in parts:
             self._turns[half.ends.cpu()] += 1
 
@@ -353,12 +377,15 @@ class PowerGossip(LocalUpdates):
 
         A link changes sides after each of its half steps.
         """
-        period, sides, links = nodes.schedule.period, self._turns.numpy()[:, 0] % 2, self._ends
-        key = (number if period is None else number % period, sides.tobytes())
+        period = nodes.schedule.period
+        sides = self._turns.numpy()[:, 0] % 2
+        links = self._ends
+        round_in_period = number if period is None else number % period
+        key = (round_in_period, sides.tobytes())
         if key not in self._made:
             if period is None or len(self._made) >= 1024:  # without a period, cached plans are never reused
                 self._made.clear()
-            W = nodes.schedule.round(key[0]).to_csr()
+            W = nodes.schedule.round(round_in_period).to_csr()
             weights = W[links.owner, links.neighbour] if sides.size else np.zeros(0)
             chosen = [(side, np.flatnonzero((weights != 0) & (sides == side))) for side in (RIGHT, LEFT)]
             self._made[key] = [

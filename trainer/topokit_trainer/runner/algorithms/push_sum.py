@@ -60,9 +60,10 @@ class PushSum(LocalUpdates):
             )
         w = lowest = np.ones(schedule.nodes)
         ahead = max(AHEAD, min(schedule.period or 0, self.rounds(self.config.steps)))
-        for t in range(ahead if schedule.mixing == "column-stochastic" else 0):
-            w = _pushed(schedule.round(t), w, t)
-            lowest = np.minimum(lowest, w)
+        if schedule.mixing == "column-stochastic":  # otherwise all weights stay 1
+            for t in range(ahead):
+                w = _pushed(schedule.round(t), w, t)
+                lowest = np.minimum(lowest, w)
         node = int(lowest.argmin())
         if lowest[node] < 0.1:
             self._notes = [
@@ -99,7 +100,8 @@ class PushSum(LocalUpdates):
         if self.weights is None:  # a resumed run has only loaded the weights of its own nodes
             self.weights = np.concatenate(nodes.world.gather(self.own.flatten().tolist()))
         period = nodes.schedule.period
-        plan, self.weights = self.plan(round_number % period if period else round_number, self.weights.tobytes())
+        round_in_period = round_number % period if period else round_number
+        plan, self.weights = self.plan(round_in_period, self.weights.tobytes())
         nodes.combine((plan, nodes.parameters))
         local = nodes.batches.local
         self.own.copy_(torch.from_numpy(self.weights[local.start : local.stop]).unsqueeze(1))
@@ -113,7 +115,8 @@ class PushSum(LocalUpdates):
 
 def _plan(schedule: Schedule, world: World, round_number: int, weights: bytes) -> tuple[RoundPlan, FloatArray]:
     """Return a round's plan for mixing z with the matrix P, and the push-sum weights after the round."""
-    A, before = schedule.round(round_number), np.frombuffer(weights)
+    A = schedule.round(round_number)
+    before = np.frombuffer(weights)
     after = _pushed(A, before, round_number)
     P = MixingMatrix.from_entries(A.nodes, A.target, A.source, A.weight * before[A.source] / after[A.target])
     return plan_round(P, world), after

@@ -49,7 +49,8 @@ USE_A_TREE = "use the topology tree, path or star"
 
 def rooted_tree(matrix: MixingMatrix, name: str) -> tuple[IntArray, IntArray]:
     """Return each node's parent and subtree size, for the matrix's graph as a tree rooted at node 0."""
-    n, adjacency = matrix.nodes, abs(matrix.to_csr()).sign()
+    n = matrix.nodes
+    adjacency = abs(matrix.to_csr()).sign()
     if not is_symmetric(adjacency) or not is_symmetric(matrix, tolerance=1e-9):
         raise InputError(
             f"RelaySGD needs symmetric weights, because messages go both ways; {name} is not symmetric; {USE_A_TREE}"
@@ -84,12 +85,16 @@ class Relay(LocalUpdates):
 
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Create a buffer per edge for the last received message, initialized with the receiving node's model."""
-        schedule, device, ends = nodes.schedule, nodes.world.device, LinkEnds(nodes.schedule, nodes.world)
+        schedule = nodes.schedule
+        device = nodes.world.device
+        ends = LinkEnds(nodes.schedule, nodes.world)
         parent, size = rooted_tree(schedule.round(0), schedule.name)
         # The number of nodes on the neighbour's side of each edge.
         behind = np.where(parent[ends.neighbour] == ends.owner, size[ends.neighbour], schedule.nodes - size[ends.owner])
-        owner, rows = ends.owner - ends.local.start, len(ends.local)
-        share, scale = behind / schedule.nodes, schedule.nodes / (schedule.nodes - behind)
+        owner = ends.owner - ends.local.start
+        rows = len(ends.local)
+        share = behind / schedule.nodes
+        scale = schedule.nodes / (schedule.nodes - behind)
         indptr = np.searchsorted(owner, np.arange(rows + 1))
         self._operator = MixingOperator(rows, indptr, rows + np.arange(owner.size), share)
         self._owner = torch.from_numpy(owner).to(device)

@@ -136,7 +136,8 @@ class Teleportation(LocalUpdates):
     def _communicate(self, nodes: Nodes, t: int) -> None:
         """Mix the tokens, and move them to their next holders."""
         matrix = self._matrix(t % self._period)
-        before, after = self.holders, self._drawn(t + 1)
+        before = self.holders
+        after = self._drawn(t + 1)
         self.visits[before] += self.local_steps
         self.holders = after
         optimizer = cast(StackedOptimizer, nodes.optimizer)
@@ -150,12 +151,14 @@ class Teleportation(LocalUpdates):
             for stack in nodes.parameters:
                 self._plans(t).mix_(stack)
             return
-        ranks = self._ranks(nodes, before), self._ranks(nodes, after)
-        self._relocate(nodes, Relocation(matrix, *ranks, nodes.world.rank), ranks[0], carried, t)
+        old_ranks = self._ranks(nodes, before)
+        new_ranks = self._ranks(nodes, after)
+        self._relocate(nodes, Relocation(matrix, old_ranks, new_ranks, nodes.world.rank), old_ranks, carried, t)
 
     @torch.no_grad()
     def _relocate(self, nodes: Nodes, plan: Relocation, holding: IntArray, carried: list[Tensor], t: int) -> None:
-        world, optimizer = nodes.world, cast(StackedOptimizer, nodes.optimizer)
+        world = nodes.world
+        optimizer = cast(StackedOptimizer, nodes.optimizer)
         # A rank without tokens waits without a timeout, until the ranks that send to it notify it.
         for peer in plan.mixed.sends:
             if peer not in holding:
@@ -163,7 +166,8 @@ class Teleportation(LocalUpdates):
         if world.rank not in holding:
             for peer in plan.mixed.receives:
                 world.wait_for(f"round {t}, {peer} to {world.rank}")
-        parameters, mixed = nodes.parameters, []
+        parameters = nodes.parameters
+        mixed = []
         received = nodes.exchange.start([(plan.mixed, parameters), (plan.moved, carried)]).wait()
         for x, arrived in zip(parameters, received, strict=False):
             mixed.append(plan.operator.mix_(*plan.operands(x, arrived)))

@@ -46,7 +46,10 @@ class Clocks:
     def __init__(
         self, kind: Pairwise, speeds: FloatArray, seed: int, partners: bool = False, local_steps: int = 1
     ) -> None:
-        self.kind, self.speeds, self.seed, self.local_steps = kind, speeds, seed, local_steps
+        self.kind = kind
+        self.speeds = speeds
+        self.seed = seed
+        self.local_steps = local_steps
         self.rates = np.array([float(rate) for rate in kind.rates])
         self.chances: list[tuple[IntArray, FloatArray]] = []
         if partners:  # AD-PSGD: edges have no clocks, a node draws a neighbour by their rates with each gradient
@@ -60,7 +63,8 @@ class Clocks:
         """Draw the events in [t, t + 1)."""
         nodes, times = _ticks(keyed_generator(self.seed, "gradient clocks", t), self.speeds / self.local_steps)
         if self.chances:  # an averaging at the moment of each gradient; the stable sort leaves it in front
-            pairs, moments = np.column_stack((nodes, self._partners(t, nodes))), times
+            pairs = np.column_stack((nodes, self._partners(t, nodes)))
+            moments = times
         else:
             edges, moments = _ticks(keyed_generator(self.kind.seed, "edge clocks", t), self.rates / self.local_steps)
             pairs = self.kind.edges[edges]
@@ -92,7 +96,8 @@ def waves(events: Events, nodes: int) -> list[Events]:
     its own nodes. Gradients are cheaper in large groups, so each stage first runs all averagings that are ready, in as
     many waves as needed, and then all gradients that are ready, in one wave.
     """
-    stage, turn = [0] * nodes, [0] * nodes  # of each node: gradient waves behind it, and averagings since the last
+    stage = [0] * nodes  # the number of gradient waves behind each node
+    turn = [0] * nodes  # the number of its averagings since the last of those
     found: dict[tuple[int, float], list[int]] = {}  # by stage and turn; gradients come last
     for k, (i, j) in enumerate(zip(events.node.tolist(), events.partner.tolist(), strict=True)):
         if j < 0:

@@ -25,7 +25,9 @@ class ElementwiseRows(NodeOptimizer):
     """
 
     def __init__(self, stacks: NodeStacks, stacked: StackedOptimizer) -> None:
-        self.optimizers, self.schedulers, self.made_with = stacked.optimizers, stacked.schedulers, stacked.made_with
+        self.optimizers = stacked.optimizers
+        self.schedulers = stacked.schedulers
+        self.made_with = stacked.made_with
         self.kind = f"{type(self.optimizer).__name__}, row by row"
         # By stack and row; the same memory as the stacks.
         self.parameters = [[nn.Parameter(row) for row in stack.detach()] for stack in stacks.all_stacks]
