@@ -36,7 +36,8 @@ def call(model: Callable[..., Any], inputs: Any) -> Any:
     if not isinstance(inputs, Arguments):
         return model(inputs)
     positional = [value for key, value in inputs.values.items() if isinstance(key, int)]
-    return model(*positional, **{key: value for key, value in inputs.values.items() if isinstance(key, str)})
+    keywords = {key: value for key, value in inputs.values.items() if isinstance(key, str)}
+    return model(*positional, **keywords)
 
 
 def outputs_of(model: Callable[..., Any], inputs: Any, device: torch.device, autocast: bool) -> Any:
@@ -51,7 +52,9 @@ def outputs_of(model: Callable[..., Any], inputs: Any, device: torch.device, aut
 
 def autocasting(device: torch.device, enabled: bool = True) -> AbstractContextManager[Any]:
     """Return the context of ``--autocast``."""
-    return torch.autocast(device.type, torch.bfloat16) if enabled else nullcontext()
+    if enabled:
+        return torch.autocast(device.type, torch.bfloat16)
+    return nullcontext()
 
 
 def map_leaves(function: Callable[[Any], Any], value: Any) -> Any:
@@ -64,7 +67,8 @@ def map_leaves(function: Callable[[Any], Any], value: Any) -> Any:
             mapped[key] = map_leaves(function, entry)
         return mapped
     if isinstance(value, list | tuple) and not hasattr(value, "to"):  # a PackedSequence moves itself
-        return getattr(value, "_make", type(value))([map_leaves(function, entry) for entry in value])
+        make_sequence = getattr(value, "_make", type(value))  # a named tuple is built by `_make`
+        return make_sequence([map_leaves(function, entry) for entry in value])
     return function(value)
 
 
@@ -103,8 +107,11 @@ def placed(batch: Batch, device: torch.device, dtype: torch.dtype, *, pin: bool 
     def move(leaf: Any, dtype: torch.dtype) -> Any:
         if not isinstance(leaf, Tensor):
             return leaf.to(device) if hasattr(leaf, "to") else leaf
-        leaf = leaf.to(dtype) if leaf.is_floating_point() else leaf
-        return to_device(leaf, device) if pin and not leaf.is_sparse else leaf.to(device)
+        if leaf.is_floating_point():
+            leaf = leaf.to(dtype)
+        if pin and not leaf.is_sparse:
+            return to_device(leaf, device)
+        return leaf.to(device)
 
     wide = torch.promote_types(dtype, torch.float32)
     return map_leaves(lambda x: move(x, dtype), batch[0]), map_leaves(lambda y: move(y, wide), batch[1])
@@ -124,6 +131,7 @@ def logits_and_loss(outputs: Any) -> tuple[Any, Tensor | None]:
     else:
         loss = getattr(outputs, "loss", None)
         logits = getattr(outputs, "logits", loss)
-    if isinstance(logits, Tensor) and (loss is None or (isinstance(loss, Tensor) and not loss.ndim)):
+    is_valid_loss = loss is None or (isinstance(loss, Tensor) and loss.ndim == 0)
+    if isinstance(logits, Tensor) and is_valid_loss:
         return logits, loss
     return outputs, None

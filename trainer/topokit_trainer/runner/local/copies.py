@@ -29,7 +29,9 @@ class ModelCopier:
         self.template = template
         self.has_gradient_hooks = any(map(has_gradient_hooks, template.parameters()))
         needs_function = create is not None and (self.has_gradient_hooks or not _is_self_contained(template))
-        self._create = create if needs_function and create and _is_new(create(), template) else None
+        self._create: Callable[[], nn.Module] | None = None  # None means that deep copies are used
+        if needs_function and create and _is_new(create(), template):
+            self._create = create
         self.may_refer_to_template = needs_function and self._create is None
         if self.has_gradient_hooks and self._create is None:
             raise InputError(f"the hooks on the model's parameters cannot be copied for the nodes; {CREATE_ANEW}")
@@ -50,7 +52,8 @@ class ModelCopier:
         """Return a copy whose parameters and buffers use `memory`, by name, or else the memory of the template."""
         originals = _tensors(self.template)
         if self._create is None:
-            model = self._deep_copy({id(x): _alias(x) if name in memory else x for name, x in originals.items()})
+            replacements = {id(x): _alias(x) if name in memory else x for name, x in originals.items()}
+            model = self._deep_copy(replacements)
         else:
             model = self._create()
         for name, tensor in _tensors(model).items():
@@ -73,7 +76,9 @@ def _tensors(model: nn.Module) -> dict[str, Tensor]:
 
 
 def _alias(tensor: Tensor) -> Tensor:
-    return nn.Parameter(tensor.data, tensor.requires_grad) if isinstance(tensor, nn.Parameter) else tensor.data
+    if isinstance(tensor, nn.Parameter):
+        return nn.Parameter(tensor.data, tensor.requires_grad)
+    return tensor.data
 
 
 def _is_new(model: nn.Module, template: nn.Module) -> bool:

@@ -89,7 +89,8 @@ def load_data(config: TrainConfig) -> Data:
         return fashion_mnist(config.data_path)
     if config.data == "cifar10":
         return Data(*read_cifar10(config.data_path or downloads.CIFAR10.fetch()))
-    if (length := text_length(config.data)) is not None:
+    length = text_length(config.data)
+    if length is not None:
         return Data(*read_texts(cast(Path, config.data_path), length))
     return given_data(import_seeded(config.data, "--data"), config.seed, f"--data {config.data} must return")
 
@@ -109,7 +110,9 @@ def digits() -> Data:
     """Scikit-learn's digits, scaled to [0, 1]; every fifth image is for testing."""
     # Read the file directly: importing scikit-learn takes each rank half as long as importing PyTorch.
     package = find_spec("sklearn")
-    path = Path(package.origin).parent / "datasets/data/digits.csv.gz" if package and package.origin else None
+    path = None
+    if package and package.origin:
+        path = Path(package.origin).parent / "datasets/data/digits.csv.gz"
     if path and path.is_file():
         rows = np.loadtxt(path, delimiter=",", dtype=np.uint8)
     else:
@@ -135,7 +138,10 @@ def fashion_mnist(folder: Path | None = None) -> Data:
     """Read Fashion-MNIST from `folder`. Without a folder, use Debian's package, or else download the files once."""
     if folder is None:
         installed = all((DEBIAN_FASHION_MNIST / file).is_file() for file in downloads.FASHION_MNIST.checksums)
-        folder = DEBIAN_FASHION_MNIST if installed else downloads.FASHION_MNIST.fetch()
+        if installed:
+            folder = DEBIAN_FASHION_MNIST
+        else:
+            folder = downloads.FASHION_MNIST.fetch()
     folder = _raw_folder(folder, "FashionMNIST")
     return Data(TensorDataset(*read_mnist(folder, "train")), TensorDataset(*read_mnist(folder, "t10k")))
 
@@ -144,7 +150,10 @@ def _raw_folder(folder: Path, name: str) -> Path:
     """Return the subfolder in which torchvision stores the dataset `name`, or `folder` if there is none."""
     if not folder.is_dir():
         raise InputError(f"--data-path {folder} is not a folder")
-    return next((raw for raw in (folder / name / "raw", folder / "raw") if raw.is_dir()), folder)
+    for raw in (folder / name / "raw", folder / "raw"):
+        if raw.is_dir():
+            return raw
+    return folder
 
 
 def read_mnist(folder: Path, prefix: str) -> tuple[Tensor, Tensor]:
@@ -156,14 +165,17 @@ def read_mnist(folder: Path, prefix: str) -> tuple[Tensor, Tensor]:
         if path is None:
             raise InputError(f"{folder / stem} is missing (plain or .gz)")
         try:
-            raw = gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
+            raw = path.read_bytes()
+            if path.suffix == ".gz":
+                raw = gzip.decompress(raw)
         except (OSError, EOFError, zlib.error) as error:
             raise InputError(f"{path} cannot be read: {error}") from error
         dims = magic % 256
-        if len(raw) < 4 + 4 * dims:
+        header_bytes = 4 + 4 * dims
+        if len(raw) < header_bytes:
             raise InputError(f"{path} is not in IDX format: it ends within its header")
-        found, *shape = struct.unpack(f">{1 + dims}I", raw[: 4 + 4 * dims])
-        body = np.frombuffer(raw, dtype=np.uint8, offset=4 + 4 * dims)
+        found, *shape = struct.unpack(f">{1 + dims}I", raw[:header_bytes])
+        body = np.frombuffer(raw, dtype=np.uint8, offset=header_bytes)
         if found != magic:
             raise InputError(f"{path} is not in IDX format: it should start with the number {magic}, not {found}")
         if body.size != prod(shape):
@@ -194,14 +206,16 @@ def split_validation(data: Data) -> Data:
 def validation_samples(data: Data) -> IntArray:
     """Return the indices of the training samples that `split_validation` holds out."""
     order = keyed_generator(0, "validation").permutation(len(cast(Sized, data.train)))
-    return order[: min(-(-len(order) // 10), len(cast(Sized, data.test)))]
+    tenth = -(-len(order) // 10)  # rounded up
+    return order[: min(tenth, len(cast(Sized, data.test)))]
 
 
 def subset(dataset: Dataset[Any], chosen: IntArray) -> Dataset[Any]:
     """Return the chosen samples of a dataset."""
     if isinstance(dataset, Samples):
-        whole = dataset.dataset  # workers keep it, and need the indices
-        return replace(dataset, dataset=Subset(whole, chosen.tolist()) if dataset.workers else subset(whole, chosen))
+        if dataset.workers:  # they keep the whole dataset, and need the indices into it
+            return replace(dataset, dataset=Subset(dataset.dataset, chosen.tolist()))
+        return replace(dataset, dataset=subset(dataset.dataset, chosen))
     if not is_plain(dataset, TensorDataset):
         return Subset(dataset, chosen.tolist())
     made: Any = copy.copy(dataset)  # batches of a Subset are slower
@@ -233,7 +247,9 @@ def _first_target(batch: Batch) -> np.ndarray:
 
 
 def _as_array(values: Any) -> np.ndarray:
-    return np.atleast_1d(values) if not isinstance(values, Tensor) else values.numpy(force=True)
+    if not isinstance(values, Tensor):
+        return np.atleast_1d(values)
+    return values.numpy(force=True)
 
 
 def _per_sample(dataset: Any, attribute: str) -> np.ndarray:
@@ -241,8 +257,10 @@ def _per_sample(dataset: Any, attribute: str) -> np.ndarray:
     if isinstance(dataset, Subset) and not hasattr(dataset, attribute):
         whole = _per_sample(dataset.dataset, attribute)
         return whole[np.asarray(dataset.indices)] if len(whole) else whole
-    in_tensors = isinstance(dataset, TensorDataset) and attribute == "targets"
-    found = _as_array(dataset.tensors[-1] if in_tensors else getattr(dataset, attribute, ()))
+    if isinstance(dataset, TensorDataset) and attribute == "targets":
+        found = _as_array(dataset.tensors[-1])
+    else:
+        found = _as_array(getattr(dataset, attribute, ()))
     return found if len(found) == len(dataset) else np.empty(0)
 
 
@@ -264,7 +282,10 @@ def _stated_labels(dataset: Any, target: Any) -> IntArray:
         return np.asarray(_stated_labels(dataset.dataset, target)[np.asarray(dataset.indices)], dtype=np.int64)
     size = len(dataset)
     labels = _per_sample(dataset, "labels")
-    found = f"shape {tuple(target.shape[1:])}" if isinstance(target, Tensor) else f"type {type(target).__name__}"
+    if isinstance(target, Tensor):
+        found = f"shape {tuple(target.shape[1:])}"
+    else:
+        found = f"type {type(target).__name__}"
     if labels.shape != (size,):
         raise InputError(
             f"label counts and --partition 'sorted' and 'dirichlet' need one label per sample, but targets have "
@@ -340,10 +361,15 @@ class NodeBatches:
             _require_batches(len(cast(Sized, dataset)), nodes, config.batch_size)
             shares = list(partition(dataset, nodes, config))
         self.shares = dict(zip(local, shares[local.start : local.stop], strict=True))
-        self.local, self.config, self.device, self.dtype = local, config, device, dtype
+        self.local = local
+        self.config = config
+        self.device = device
+        self.dtype = dtype
         samples = Samples.of(dataset)
         self.dataset = samples.dataset
-        self.tensors = None if samples.tensors is None else placed(samples.tensors, device, dtype, pin=False)
+        self.tensors: Batch | None = None
+        if samples.tensors is not None:
+            self.tensors = placed(samples.tensors, device, dtype, pin=False)
         self._prefetcher = Prefetcher(samples, self._request)
         self.batches_per_epoch = max(1, sum(map(len, shares)) // nodes // config.batch_size)  # of an average node
         self._epochs = Epochs(list(self.shares.values()), local.start, config.batch_size, config.seed)

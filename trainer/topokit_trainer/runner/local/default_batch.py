@@ -30,8 +30,10 @@ def with_default_batch(config: TrainConfig, schedule: Schedule, data: object = N
     if not (is_digits and config.has_default_batch):
         return config, []
     if config.partition in PARTITIONS:
-        samples = (split_validation(_digits()) if config.validate else _digits()).train
-        share = len(Samples.of(samples)) // schedule.nodes
+        dataset = _digits()
+        if config.validate:
+            dataset = split_validation(dataset)
+        share = len(Samples.of(dataset.train)) // schedule.nodes
     else:
         share = largest_share(_digits(), schedule, config)
     if not 0 < share < config.batch_size:

@@ -18,6 +18,11 @@ def is_dense(model: nn.Module) -> bool:
     return all(type(x) in KNOWN and "forward" not in vars(x) and not has_module_hooks(x) for x in model.modules())
 
 
+def _shift_past_node_axis(dim: int) -> int:
+    """Return where an axis of one node's tensor is, once the axis of the nodes is put in front."""
+    return dim + 1 if dim >= 0 else dim
+
+
 def dense_forward(model: nn.Module, x: Tensor) -> Tensor:
     """Apply a model. The first axis of `x` and of all parameters is that of the nodes."""
     if isinstance(model, nn.Sequential):
@@ -25,10 +30,12 @@ def dense_forward(model: nn.Module, x: Tensor) -> Tensor:
             x = dense_forward(layer, x)
         return x
     if isinstance(model, nn.Flatten):
-        return x.flatten(model.start_dim + (model.start_dim >= 0), model.end_dim + (model.end_dim >= 0))
+        return x.flatten(_shift_past_node_axis(model.start_dim), _shift_past_node_axis(model.end_dim))
     if not isinstance(model, nn.Linear):
         return cast(Tensor, model.forward(x))
     if x.ndim != 3:
         return dense_forward(model, x.reshape(len(x), -1, x.shape[-1])).reshape(*x.shape[:-1], -1)
     outputs = torch.bmm(model.weight, x.mT).mT  # see `FriendlyToVmap`
-    return outputs if model.bias is None else outputs + model.bias.unsqueeze(1)
+    if model.bias is None:
+        return outputs
+    return outputs + model.bias.unsqueeze(1)

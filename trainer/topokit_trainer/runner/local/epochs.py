@@ -30,12 +30,15 @@ class Epochs:
         is_short = seed < 2**32  # the kernel takes one word for the seed
         keys = [(seed, PURPOSE, first + row, -1) for row in range(len(shares))]  # the last entry is the epoch
         self._keys = np.array(keys, dtype=np.int64 if is_short else object)
-        self._shuffle = _fastest_shuffle() if is_short and len(shares) >= MANY else _shuffle_one_by_one
+        self._shuffle: Callable[..., None] = _shuffle_one_by_one
+        if is_short and len(shares) >= MANY:
+            self._shuffle = _fastest_shuffle()
 
     def batches(self, rows: IntArray, numbers: IntArray | int) -> IntArray:
         """Return the sample indices of batch ``numbers[k]`` of each share ``rows[k]``. No row may occur twice."""
         epochs, batches = np.divmod(numbers, self._batches[rows])
-        if len(stale := rows[self._keys[rows, -1] != epochs]):
+        stale = rows[self._keys[rows, -1] != epochs]  # the shares whose node has begun another epoch
+        if len(stale):
             self._keys[rows, -1] = epochs
             self._shuffle(self._shares, self._order, self._starts[stale], self._sizes[stale], self._keys[stale])
         batch_size = self._windows.shape[1]
@@ -60,4 +63,6 @@ def _fastest_shuffle() -> Callable[..., None]:
     key = [1, 2, 3, 4]
     found = np.arange(99)
     shuffle(found, found, np.array([0]), np.array([99]), np.array([key]))
-    return shuffle if np.array_equal(found, np.random.default_rng(key).permutation(99)) else _shuffle_one_by_one
+    if np.array_equal(found, np.random.default_rng(key).permutation(99)):
+        return shuffle
+    return _shuffle_one_by_one

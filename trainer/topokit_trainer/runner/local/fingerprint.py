@@ -84,7 +84,8 @@ def require_same_as_saved(own: Fingerprint, saved: Fingerprint, out: Path) -> No
 
 def _is_same_problem(own: dict[str, Any], theirs: dict[str, Any]) -> bool:
     """Compare three settings, and then sums whose terms may cancel, so that the largest one sets the tolerance."""
-    mine, values = own["values"], theirs["values"]
+    mine = own["values"]
+    values = theirs["values"]
     if len(mine) != len(values) or not np.allclose(mine[:3], values[:3], rtol=1e-9, atol=1e-12):
         return False
     return np.allclose(mine[3:], values[3:], rtol=0, atol=1e-12 + own["precision"] * np.abs(values[3:]).max())

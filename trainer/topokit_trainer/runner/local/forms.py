@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from itertools import takewhile
 from math import nan
 from typing import Any
 
@@ -39,9 +38,12 @@ class Signature:
         except ValueError:  # a traced module has no signature
             return cls((), 0, 0, takes_any_name=True)
         named = [p for p in parameters if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
-        inputs = list(
-            takewhile(lambda p: p.kind != p.KEYWORD_ONLY and (p.default is p.empty or p.default is None), named)
-        )
+        inputs = []
+        for parameter in named:
+            may_be_input = parameter.default is parameter.empty or parameter.default is None
+            if parameter.kind == parameter.KEYWORD_ONLY or not may_be_input:
+                break
+            inputs.append(parameter)
         return cls(
             names=tuple(p.name for p in named),
             required=sum(p.default is p.empty for p in inputs),
@@ -54,12 +56,17 @@ class Signature:
         missing = torch.full((size,), nan)
         if isinstance(batch, Mapping):
             target = next((key for key in TARGETS if key in batch), None)
-            return self._from_dictionary(batch, target), batch[target] if target else missing
+            inputs = self._from_dictionary(batch, target)
+            targets = batch[target] if target else missing
+            return inputs, targets
         entries = batch if isinstance(batch, list | tuple) else [batch]
         if len(entries) == 1:
             return self._from_entry(entries[0]), missing
         count = self._count_inputs(entries)
-        inputs = self._from_entry(entries[0]) if count == 1 else Arguments(dict(enumerate(entries[:count])))
+        if count == 1:
+            inputs = self._from_entry(entries[0])
+        else:
+            inputs = Arguments(dict(enumerate(entries[:count])))
         return inputs, entries[min(count, len(entries) - 1)]
 
     def notes(self, batch: Any) -> list[str]:
@@ -73,7 +80,9 @@ class Signature:
             return []
         used = set(tensors_in(self.split(batch, 1)))
         unused = [repr(key) for key, value in entries.items() if not used.issuperset(tensors_in(value))]
-        return [f"the model has no argument for the samples' {listed(unused)}"] if unused else []
+        if unused:
+            return [f"the model has no argument for the samples' {listed(unused)}"]
+        return []
 
     def _count_inputs(self, entries: Sequence[Any]) -> int:
         if len(entries) == 2 and not isinstance(entries[0], Tensor):
@@ -84,7 +93,9 @@ class Signature:
 
     def _from_entry(self, entry: Any) -> Any:
         if isinstance(entry, Mapping):
-            return self._from_dictionary(entry, None) if self._takes_by_name(entry) else Arguments({0: entry})
+            if self._takes_by_name(entry):
+                return self._from_dictionary(entry, None)
+            return Arguments({0: entry})
         if type(entry) in (list, tuple) and self.accepted > 1 and len(entry) <= self.accepted:
             return Arguments(dict(enumerate(entry)))
         return entry if isinstance(entry, Tensor) else Arguments({0: entry})
@@ -95,7 +106,9 @@ class Signature:
     def _from_dictionary(self, batch: Mapping[str, Any], target: str | None) -> Any:
         if not self._takes_by_name(batch):
             tensors = [value for key, value in batch.items() if key != target and isinstance(value, Tensor)]
-            return tensors[0] if len(tensors) == 1 and "batch" not in self.names else Arguments({0: batch})
+            if len(tensors) == 1 and "batch" not in self.names:
+                return tensors[0]
+            return Arguments({0: batch})
         entries = dict(batch)
         if target == "label" and "labels" in self.names:  # as Hugging Face's collators rename it
             entries["labels"] = entries.pop("label")

@@ -14,7 +14,8 @@ class Block(nn.Module):
     def __init__(self, width: int, heads: int) -> None:
         super().__init__()
         self.heads = heads
-        self.before_attention, self.before_mlp = nn.LayerNorm(width), nn.LayerNorm(width)
+        self.before_attention = nn.LayerNorm(width)
+        self.before_mlp = nn.LayerNorm(width)
         self.queries_keys_values = nn.Linear(width, 3 * width)
         self.attended = nn.Linear(width, width)
         self.mlp = nn.Sequential(nn.Linear(width, 4 * width), nn.GELU(), nn.Linear(4 * width, width))
@@ -34,7 +35,8 @@ class GPT(nn.Module):
 
     def __init__(self, vocabulary: int, context: int, layers: int = 3, heads: int = 4, width: int = 64) -> None:
         super().__init__()
-        self.tokens, self.positions = nn.Embedding(vocabulary, width), nn.Embedding(context, width)
+        self.tokens = nn.Embedding(vocabulary, width)
+        self.positions = nn.Embedding(context, width)
         self.blocks = nn.Sequential(*(Block(width, heads) for _ in range(layers)))
         self.norm = nn.LayerNorm(width)
         self.head = nn.Linear(width, vocabulary, bias=False)
@@ -43,13 +45,15 @@ class GPT(nn.Module):
             if parameter.ndim == 2:
                 # Each block adds two terms to the residual stream; scaling them keeps its variance constant.
                 added = name.endswith(("attended.weight", "mlp.2.weight"))
-                nn.init.normal_(parameter, std=0.02 / sqrt(2 * layers) if added else 0.02)
+                std = 0.02 / sqrt(2 * layers) if added else 0.02
+                nn.init.normal_(parameter, std=std)
             elif name.endswith("bias"):
                 nn.init.zeros_(parameter)
 
     def forward(self, tokens: Tensor) -> Tensor:
         """Return logits of shape (batch, length, vocabulary) for tokens of shape (batch, length)."""
-        logits: Tensor = self.head(
-            self.norm(self.blocks(self.tokens(tokens) + self.positions.weight[: tokens.shape[1]]))
-        )
+        x = self.tokens(tokens) + self.positions.weight[: tokens.shape[1]]
+        x = self.blocks(x)
+        x = self.norm(x)
+        logits: Tensor = self.head(x)
         return logits

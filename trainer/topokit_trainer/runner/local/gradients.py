@@ -11,7 +11,7 @@ import textwrap
 import time
 import warnings
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from math import ceil
 from typing import Any, Protocol
@@ -71,7 +71,9 @@ class LoopGradients:
         for gradient in self.stacks.all_gradients:
             gradient[row].zero_()  # the module's gradients are views of these, and backward accumulates
         device = self.stacks.stacks[0].device
-        seeding = nullcontext() if self.random_key is None else seeded(self.random_key(row, step), device)
+        seeding: AbstractContextManager[Any] = nullcontext()
+        if self.random_key is not None:
+            seeding = seeded(self.random_key(row, step), device)
         with torch.enable_grad(), seeding:
             loss = self.loss(outputs_of(module, x, device, self.autocast), y)
             loss.backward()
@@ -97,7 +99,9 @@ class FriendlyToVmap(TorchFunctionMode):
         if func is linear and not kwargs and args[0].ndim == 2:
             inputs, weight, *bias = args
             outputs = (weight @ inputs.mT).mT
-            return outputs if not bias or bias[0] is None else outputs + bias[0]
+            if bias and bias[0] is not None:
+                return outputs + bias[0]
+            return outputs
         if func is scaled_dot_product_attention and args[0].device.type == "cpu":
             with sdpa_kernel(SDPBackend.MATH):
                 return func(*args, **(kwargs or {}))
@@ -127,7 +131,8 @@ class VmapGradients:
         def node_loss(x: Any, y: Tensor, *parameters: Tensor) -> Tensor:
             set_parameters(parameters)
             with FriendlyToVmap(self._image_rules):
-                outputs = outputs_of(model, Arguments(x) if isinstance(x, dict) else x, device, autocast)
+                inputs = Arguments(x) if isinstance(x, dict) else x
+                outputs = outputs_of(model, inputs, device, autocast)
             return loss(outputs, y)
 
         def dense_losses(x: Any, y: Tensor, *parameters: Tensor) -> Any:
@@ -138,7 +143,10 @@ class VmapGradients:
         of_nodes = getattr(loss, "of_nodes", None) or vmap(loss)
         trains_all = len(stacks.all_slots) == len(list(model.parameters()))
         self._vmapped_losses = vmap(node_loss)
-        self._losses = dense_losses if trains_all and is_dense(model) else self._vmapped_losses
+        if trains_all and is_dense(model):
+            self._losses = dense_losses
+        else:
+            self._losses = self._vmapped_losses
 
     def __call__(self, inputs: Any, targets: Tensor, step: int) -> Tensor:
         """Return the losses, and store the gradients in the stacks."""
@@ -160,7 +168,8 @@ class VmapGradients:
         losses = []
         for first in range(0, count, size):
             part = slice(first, first + size)
-            losses.append(self._run_pass(part if rows is None else rows[part], inputs[part], targets[part]))
+            part_rows = part if rows is None else rows[part]
+            losses.append(self._run_pass(part_rows, inputs[part], targets[part]))
         return torch.cat(losses)
 
     def _nodes_per_pass(self, count: int) -> int:
@@ -179,12 +188,15 @@ class VmapGradients:
         leaves, places = self._views()
         if rows is not None:
             leaves = [x.detach()[rows].requires_grad_() for x in leaves]
+        if isinstance(inputs, Arguments):
+            inputs = inputs.values  # vmap maps over dictionaries, but not over `Arguments`
         with torch.enable_grad():
-            losses = self._forward(leaves, inputs.values if isinstance(inputs, Arguments) else inputs, targets)
+            losses = self._forward(leaves, inputs, targets)
         # Nodes share no parameters, so the gradient of the sum gives each node its own gradient.
         gradients = torch.autograd.grad(losses.sum(), leaves, allow_unused=True)
+        index = ... if rows is None else rows
         for place, gradient in zip(places, gradients, strict=True):
-            place[... if rows is None else rows] = 0 if gradient is None else gradient
+            place[index] = 0 if gradient is None else gradient
         return losses.detach()
 
     def _views(self) -> tuple[list[Tensor], list[Tensor]]:
@@ -199,7 +211,11 @@ class VmapGradients:
 
     def _forward(self, leaves: list[Tensor], inputs: Any, targets: Tensor) -> Tensor:
         # `dense_forward` calls no hooks, and a script may register a global one at any step.
-        losses: Tensor = (self._vmapped_losses if has_global_module_hooks() else self._losses)(inputs, targets, *leaves)
+        if has_global_module_hooks():
+            compute_losses = self._vmapped_losses
+        else:
+            compute_losses = self._losses
+        losses: Tensor = compute_losses(inputs, targets, *leaves)
         return losses
 
 
@@ -216,13 +232,17 @@ class CompiledGradients(VmapGradients):
         from torch.fx.experimental.proxy_tensor import make_fx  # imported late, because it takes a second
 
         eager = super()._forward
-        shapes = [x.shape for x in (targets, *(inputs.values() if isinstance(inputs, dict) else [inputs]))]
+        input_tensors = inputs.values() if isinstance(inputs, dict) else [inputs]
+        shapes = [x.shape for x in (targets, *input_tensors)]
         if self._shapes is None:
             # Clone the targets, because the same tensor may also be one of the model's inputs.
             traced = make_fx(lambda p, x, y: eager(p, x, y))(leaves, inputs, targets.clone())
-            self._shapes, self._compiled = shapes, torch.compile(traced, dynamic=False)
+            self._compiled = torch.compile(traced, dynamic=False)
+            self._shapes = shapes
         try:
-            return (self._compiled if shapes == self._shapes else eager)(leaves, inputs, targets)
+            if shapes == self._shapes:
+                return self._compiled(leaves, inputs, targets)
+            return eager(leaves, inputs, targets)
         except compile_error() as error:
             raise InputError(f"--gradients compiled failed ({str(error).splitlines()[0]}); use 'auto'") from error
 
@@ -258,16 +278,21 @@ def choose_engine(
         return loop, "asked for"
     if wanted == "auto" and stacks.rows == 1:
         return loop, "one node on this rank"
-    obstacle = "the optimizer evaluates the loss itself, node by node" if closures else None
+    obstacle = None
+    if closures:
+        obstacle = "the optimizer evaluates the loss itself, node by node"
     # The engines use different kernels, whose results differ by several percent with TF32.
-    convolutions = tf32(torch.backends.cudnn, is_allowed=False) if stacks.stacks[0].is_cuda else nullcontext()
+    convolutions: AbstractContextManager[Any] = nullcontext()
+    if stacks.stacks[0].is_cuda:
+        convolutions = tf32(torch.backends.cudnn, is_allowed=False)
     with full_precision(), convolutions:
         obstacle = obstacle or _vmap_obstacle(stacks, loss, traits, batch, autocast)
     if obstacle is not None:
         if wanted != "auto":
             raise InputError(f"--gradients {wanted} does not work with this model: {obstacle}; use 'loop' or 'auto'")
         return loop, obstacle
-    vmapped = (CompiledGradients if wanted == "compiled" else VmapGradients)(stacks, loss, autocast)
+    engine_class = CompiledGradients if wanted == "compiled" else VmapGradients
+    vmapped = engine_class(stacks, loss, autocast)
     if wanted != "auto":
         return vmapped, "asked for"
     seconds = _measure((vmapped, loop), batch)
@@ -307,7 +332,8 @@ def _vmap_obstacle(
     vmapped = [gradient.clone() for gradient in trial.gradients]
     LoopGradients(trial, loss, autocast=autocast)(x, y, 0)
     for a, b in zip(vmapped, trial.gradients, strict=True):
-        tolerance = 0.05 if autocast or a.dtype in (torch.bfloat16, torch.float16) else 1e-3
+        is_half_precision = autocast or a.dtype in (torch.bfloat16, torch.float16)
+        tolerance = 0.05 if is_half_precision else 1e-3
         if not (a - b).abs().max() <= tolerance * b.abs().max() + 1e-12:
             return "vmap computes different gradients than the plain model"
     return None

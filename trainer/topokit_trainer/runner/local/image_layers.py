@@ -33,7 +33,8 @@ class MergedNodes(torch.autograd.Function):
     @staticmethod
     def vmap(info: Any, in_dims: Any, layer: Layer, *tensors: Tensor) -> tuple[Tensor, int]:
         """Return the layer's output, and the dimension of the nodes in it."""
-        nodes, dims = info.batch_size, tuple(in_dims[1:])
+        nodes = info.batch_size
+        dims = tuple(in_dims[1:])
         if None in dims:  # for a frozen layer, PyTorch's rule is better: it puts the nodes into the batch
             return torch.vmap(partial(layer, 1), dims)(*tensors), 0
         x, *parameters = (tensor.movedim(dim, 0) for tensor, dim in zip(tensors, dims, strict=True))

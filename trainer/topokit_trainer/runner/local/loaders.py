@@ -25,20 +25,24 @@ def with_workers(data: Data, config: TrainConfig, world: World) -> Data:
     """Return the datasets as `Samples`, with ``--loader-workers`` or else with the workers of their DataLoaders."""
     parts = [replace(Samples.of(part), device=world.device) for part in (data.train, data.test)]
     counts = [config.loader_workers or getattr(part.loader, "num_workers", 0) for part in parts]
-    least = int(any(counts))  # both may be parts of one dataset, which this process must then leave untouched
+    # Both may be parts of one dataset, which this process must leave untouched if any worker reads it.
+    least = 1 if any(counts) else 0
     seed = keyed_seed(config.seed, "workers", world.rank)
     return Data(*(part.with_workers(max(count, least), seed) for part, count in zip(parts, counts, strict=True)))
 
 
 def notes_on_reading(data: Data, config: TrainConfig) -> list[str]:
     """Say where the samples are not read as in a plain loop."""
-    train, test = Samples.of(data.train), Samples.of(data.test)
+    train = Samples.of(data.train)
+    test = Samples.of(data.test)
     notes = train.notes()
     if train.batch_size not in (None, config.batch_size):
         notes.append(f"each node uses --batch-size {config.batch_size}, not the DataLoader's {train.batch_size}")
     for name, samples in (("training", train), ("test", test)):
-        if samples.loader is not None and (unused := _unused(samples, samples.loader, samples is train)):
-            notes.append(f"not used from the {name} DataLoader: {listed(unused)}")
+        if samples.loader is not None:
+            unused = _unused(samples, samples.loader, is_training=samples is train)
+            if unused:
+                notes.append(f"not used from the {name} DataLoader: {listed(unused)}")
         if _was_read_without_workers(samples):
             warn(
                 f"an earlier run has read the {name} data without workers; if it keeps a file open, create it anew, "

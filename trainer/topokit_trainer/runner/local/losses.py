@@ -39,7 +39,9 @@ class Loss:
     def __call__(self, outputs: Any, targets: Any) -> Tensor:
         """Return the loss of a batch."""
         if self.of_logits is None:
-            return outputs if isinstance(outputs, Tensor) and not outputs.ndim else cross_entropy(outputs, targets)
+            if isinstance(outputs, Tensor) and not outputs.ndim:
+                return outputs
+            return cross_entropy(outputs, targets)
         return self.of_logits(logits_of(outputs), self.prepared(targets))
 
     def in_float32(self) -> Loss:
@@ -48,12 +50,15 @@ class Loss:
 
 
 def _single(value: Any) -> Any:
-    return value.float() if isinstance(value, Tensor) and value.is_floating_point() else value
+    if isinstance(value, Tensor) and value.is_floating_point():
+        return value.float()
+    return value
 
 
 def own_loss(function: Any) -> Loss:
     """Wrap the user's function, module or class. It receives the logits, or else all outputs of the model."""
-    function = function() if isinstance(function, type) else function
+    if isinstance(function, type):
+        function = function()
     name = getattr(function, "__name__", type(function).__name__)
     if isinstance(function, nn.Module) and any(p.requires_grad for p in function.parameters()):
         warn(f"the parameters of the loss {name} are not trained; to train them, let the model return its loss")
@@ -74,7 +79,8 @@ def choose_loss(wanted: str | LossFunction, samples: Samples, test: Samples, out
     inputs, targets = batch
     logits, own = logits_and_loss(outputs)
     may_be_loss = isinstance(inputs, Arguments) or lacks_targets(targets)  # otherwise it predicts a single sample
-    if wanted == "auto" and (own is not None or (isinstance(logits, Tensor) and not logits.ndim and may_be_loss)):
+    returns_only_loss = isinstance(logits, Tensor) and logits.ndim == 0 and may_be_loss
+    if wanted == "auto" and (own is not None or returns_only_loss):
         return Loss("the model's own")
     _require_tensors(logits, targets)
     if targets.is_floating_point():  # only for the built-in losses, since the user's may mask missing targets
@@ -84,13 +90,18 @@ def choose_loss(wanted: str | LossFunction, samples: Samples, test: Samples, out
     is_paired = logits.squeeze().shape == targets.squeeze().shape
     name = wanted
     if wanted == "auto":
-        name = _name_for_paired(_inspected_targets(samples)) if is_paired else "cross-entropy"
+        if is_paired:
+            name = _name_for_paired(_inspected_targets(samples))
+        else:
+            name = "cross-entropy"
     if name == "cross-entropy":
         return _with_classes(logits, targets, samples, is_paired)
     if not is_paired:
         raise InputError(f"--loss {name} needs one target for each output, but {_shapes(logits, targets)}")
+    if name == "mse":
+        return _elementwise(name, functional.mse_loss)
     if name != "bce":
-        return _elementwise(name, functional.mse_loss if name == "mse" else functional.l1_loss)
+        return _elementwise(name, functional.l1_loss)
     if any(((row < 0) | (row > 1)).any() for row in _inspected_targets(samples)):
         raise InputError("--loss bce needs targets from 0 to 1; convert them, or use --loss mse")
     if _ends_in_sigmoid(logits):
@@ -115,7 +126,10 @@ def _require_tensors(logits: Any, targets: Any) -> None:
 def _require_finite_targets(samples: Samples, part: str) -> None:
     """Check all targets of a `TensorDataset` or of its `Subset`, and some targets of any other dataset."""
     dataset = samples.dataset
-    if is_plain(dataset, Subset) and (whole := replace(samples, dataset=dataset.dataset).tensors):
+    whole = None
+    if is_plain(dataset, Subset):
+        whole = replace(samples, dataset=dataset.dataset).tensors
+    if whole:
         batches = [whole[1][torch.as_tensor(dataset.indices)]]
     else:
         batches = _inspected_targets(samples)
@@ -136,7 +150,9 @@ def _inspected_targets(samples: Samples) -> list[Tensor]:
 def _name_for_paired(batches: list[Tensor]) -> str:
     if all(_are_probabilities_of_classes(targets) for targets in batches):
         return "cross-entropy"
-    return "bce" if all(((targets == 0) | (targets == 1)).all() for targets in batches) else "mse"
+    if all(((targets == 0) | (targets == 1)).all() for targets in batches):
+        return "bce"
+    return "mse"
 
 
 def _are_probabilities_of_classes(targets: Tensor) -> bool:
@@ -190,7 +206,9 @@ def cross_entropy(outputs: Any, targets: Tensor) -> Tensor:
     axis is used for sequences, whose targets have shape (batch, length), and the second axis for images.
     """
     logits, own = logits_and_loss(outputs)
-    return _on_any_axis(logits, targets, prefer_last=targets.ndim == 2) if own is None else own
+    if own is not None:
+        return own
+    return _on_any_axis(logits, targets, prefer_last=targets.ndim == 2)
 
 
 def _on_any_axis(
@@ -200,7 +218,8 @@ def _on_any_axis(
     if targets.ndim > 1:
         last, second = axes_of_classes(logits, targets)
         if last and (prefer_last or not second):
-            logits, targets = logits.flatten(0, -2), targets.flatten()
+            logits = logits.flatten(0, -2)
+            targets = targets.flatten()
     return loss(logits, targets)
 
 

@@ -134,7 +134,9 @@ class ResidualBlock(nn.Module):
 
     def forward(self, x: Tensor) -> Tensor:
         """Add the layers' output to the input, which is subsampled and padded with zeros if the shapes differ."""
-        shortcut = pad(x[:, :, ::2, ::2], (0, 0, 0, 0, 0, self.added_channels)) if self.added_channels else x
+        shortcut = x
+        if self.added_channels:
+            shortcut = pad(x[:, :, ::2, ::2], (0, 0, 0, 0, 0, self.added_channels))
         return relu(self.layers(x) + shortcut)
 
 

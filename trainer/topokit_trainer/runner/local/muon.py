@@ -18,12 +18,14 @@ class MuonWithAdamW(Optimizer):
     def __init__(self, model: nn.Module, lr: float, weight_decay: float, betas: tuple[float, float]) -> None:
         if not hasattr(torch.optim, "Muon"):
             raise InputError(f"--optimizer muon needs PyTorch 2.9 or newer, and this is {torch.__version__}")
-        embeddings, trained = embeddings_of(model), [p for p in model.parameters() if p.requires_grad]
+        embeddings = embeddings_of(model)
+        trained = [p for p in model.parameters() if p.requires_grad]
         matrices = [p for p in trained if p.ndim == 2 and p not in embeddings]
         self._parts: list[Optimizer] = []
         if matrices:
             self._parts.append(torch.optim.Muon(matrices, lr, weight_decay, adjust_lr_fn="match_rms_adamw"))
-        if others := [p for p in trained if p.ndim != 2 or p in embeddings]:
+        others = [p for p in trained if p.ndim != 2 or p in embeddings]
+        if others:
             self._parts.append(torch.optim.AdamW(others, lr, betas, weight_decay=weight_decay))
         super().__init__([part.param_groups[0] for part in self._parts], {})
 
@@ -32,6 +34,7 @@ class MuonWithAdamW(Optimizer):
         loss = None if closure is None else closure()
         for part, group in zip(self._parts, self.param_groups, strict=True):
             # `load_state_dict` replaces the groups and the state, so share them again at every step.
-            part.param_groups, part.state = [group], self.state
+            part.param_groups = [group]
+            part.state = self.state
             part.step()
         return loss

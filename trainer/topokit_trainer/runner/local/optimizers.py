@@ -45,7 +45,9 @@ class NodeOptimizer:
         self.made_with = [  # each group's hyperparameters, before a scheduler changes them
             {k: v for k, v in group.items() if type(v) in (int, float, tuple)} for group in self.optimizer.param_groups
         ]
-        self.schedulers = [_made(scheduler, optimizer) for optimizer in optimizers] if scheduler else []
+        self.schedulers: list[LRScheduler] = []
+        if scheduler:
+            self.schedulers = [_made(scheduler, optimizer) for optimizer in optimizers]
 
     @property
     def optimizer(self) -> Optimizer:
@@ -83,7 +85,8 @@ class NodeOptimizer:
         """Return the optimizer state of one node, including the state that all nodes share."""
         own = self.schedulers[row:] or self.schedulers
         groups = [{k: v for k, v in group.items() if k != "params"} for group in self.optimizer.param_groups]
-        return {"scheduler": dict(own[0].state_dict()) if own else {}, "made_with": self.made_with, "groups": groups}
+        scheduler_state = dict(own[0].state_dict()) if own else {}
+        return {"scheduler": scheduler_state, "made_with": self.made_with, "groups": groups}
 
     def load_states(self, states: Sequence[dict[str, Any]], example: dict[str, Any]) -> None:
         """Load copies of the states of all nodes on this rank. State that all nodes share is read from `example`."""
@@ -108,7 +111,10 @@ def configured_optimizer(config: TrainConfig, nodes: int = 1) -> OptimizerFactor
         settings["momentum"] = config.momentum
         settings["nesterov"] = config.nesterov or (config.algorithm in WITH_NESTEROV and config.momentum > 0)
     else:
-        settings["betas"] = (0.9, config.beta2 ** (1 / nodes) if config.scale_beta2 else config.beta2)
+        beta2 = config.beta2
+        if config.scale_beta2:
+            beta2 = beta2 ** (1 / nodes)
+        settings["betas"] = (0.9, beta2)
     if config.optimizer == "muon":
         return lambda model: MuonWithAdamW(model, **settings)
     return lambda model: kinds[config.optimizer](model.parameters(), **settings)
@@ -205,7 +211,8 @@ def is_elementwise(stacks: NodeStacks, factory: OptimizerFactory) -> bool:
                 return False
     _require_in_place(apart, type(template).__name__)
     for a, b, x in zip(apart.stacks, together.stacks, start, strict=True):
-        moved, difference = (b - x).abs().max(), (a - b).detach().abs().max()
+        moved = (b - x).abs().max()
+        difference = (a - b).detach().abs().max()
         if not difference <= 1e-3 * moved + 1e-12:
             return False
     return True
@@ -298,7 +305,10 @@ class StackedOptimizer(NodeOptimizer):
             entries: dict[str, Any] = {}
             for key, row in example["state"][index]["rows"].items():
                 rows = [state["state"][index]["rows"][key] for state in states]
-                entries[key] = (torch.stack(rows) if rows else row.new_empty((0, *row.shape))).to(stack.device)
+                if rows:
+                    entries[key] = torch.stack(rows).to(stack.device)
+                else:  # this rank holds no model at present
+                    entries[key] = row.new_empty((0, *row.shape)).to(stack.device)
             entries.update(deepcopy(example["state"][index]["common"]))
             if entries:
                 self.optimizer.state[stack] = entries

@@ -51,7 +51,10 @@ def own_split(data: Data, schedule: Schedule, config: TrainConfig, is_built_in: 
     if config.validate:
         is_held[validation_samples(data)] = True
     found = _read(config, lambda: _count_classes(data.train))
-    name = "partition" if isinstance(config.partition, GivenPartition) else config.partition
+    if isinstance(config.partition, GivenPartition):
+        name = "partition"
+    else:
+        name = config.partition
     rules = rules_of_run(config.out, config.overwrite)
     names = schedule.names
     if not rules.checks_node_names:
@@ -61,8 +64,12 @@ def own_split(data: Data, schedule: Schedule, config: TrainConfig, is_built_in: 
             counts = found.of_nodes(schedule.nodes, names)
             shares, notes = _drawn(counts, data.train, is_held, config, is_built_in)
         else:
-            shares, note = (found.unsorted(names) if rules.keeps_order_of_ids else found).of_nodes(names, size)
-            notes = ["read sample indices", *filter(None, [note])]
+            if rules.keeps_order_of_ids:
+                found = found.unsorted(names)
+            shares, note = found.of_nodes(names, size)
+            notes = ["read sample indices"]
+            if note:
+                notes.append(note)
         largest = max(map(len, shares))  # with its validation samples, whose number depends on the seed
         position = np.cumsum(~is_held) - 1  # of each sample, once the validation samples are removed
         shares = [position[share[~is_held[share]]] for share in shares]
@@ -98,7 +105,8 @@ def of_trained_classes(
 ) -> tuple[list[Dataset[Any]], list[str]]:
     """Return the datasets without the classes that no node has, and a note if there are such classes."""
     labels = labels_of(train)
-    trained, classes = np.unique(labels[np.concatenate(shares)]), len(np.unique(labels))
+    trained = np.unique(labels[np.concatenate(shares)])
+    classes = len(np.unique(labels))
     if len(trained) == classes:
         return held_out, []
     kept = [subset(part, np.flatnonzero(np.isin(labels_of(part), trained))) for part in held_out]
@@ -109,8 +117,14 @@ def _read(config: TrainConfig, classes: Callable[[], int]) -> LabelCounts | Samp
     name = config.partition
     if not is_given(name):
         return read_partition(name, classes)
-    path = config.out / name if config.out and not Path(name).exists() else name
-    content = name.content if isinstance(name, GivenPartition) else read_bytes(path)
+    if config.out and not Path(name).exists():
+        path = config.out / name
+    else:
+        path = name
+    if isinstance(name, GivenPartition):
+        content = name.content
+    else:
+        content = read_bytes(path)
     with located("partition"):
         if name.endswith(".csv"):
             return counts_of_csv(content)
@@ -180,10 +194,11 @@ def _match_classes(
 ) -> tuple[list[int], list[IntArray], list[str]]:
     """Return the label of each column, the indices of the samples with that label, and notes."""
     labels = labels_of(dataset)
-    columns, notes = _labels_of_columns(
-        found, np.unique(labels).tolist(), list(getattr(Samples.of(dataset).dataset, "classes", ()))
-    )
-    if len(columns) < (total := len(np.unique(labels))) and not (is_built_in and tests_own_classes(config)):
+    distinct_labels = np.unique(labels).tolist()
+    class_names = list(getattr(Samples.of(dataset).dataset, "classes", ()))
+    columns, notes = _labels_of_columns(found, distinct_labels, class_names)
+    total = len(distinct_labels)
+    if len(columns) < total and not (is_built_in and tests_own_classes(config)):
         notes.insert(0, f"only {len(columns)} of the {total} classes are trained on, but all are evaluated")
     return columns, [np.flatnonzero(labels == label) for label in columns], notes
 
@@ -230,7 +245,8 @@ def _whole_counts(counts: FloatArray, labels: list[int], available: IntArray, is
 
 def _notes_on_sizes(sizes: list[int], largest: int, config: TrainConfig) -> list[str]:
     """Describe the sizes of the shares. Raise `InputError` if a node has no sample, or no node has a whole batch."""
-    least, most = min(sizes), max(sizes)
+    least = min(sizes)
+    most = max(sizes)
     left = " besides the validation data" if config.validate else ""
     if not least:
         raise InputError(f"node {sizes.index(0)} has no samples{left}; every node needs training data")
@@ -242,6 +258,7 @@ def _notes_on_sizes(sizes: list[int], largest: int, config: TrainConfig) -> list
     if least == most:
         return [f"each node has {count(most, 'sample')}{left}"]
     notes = [f"the nodes have {least} to {most} samples{left}; each node has the same weight in the objective"]
-    if small := sum(size < config.batch_size for size in sizes):
+    small = sum(size < config.batch_size for size in sizes)
+    if small:
         notes.append(f"samples repeat within the batches of {count(small, 'node')} with fewer than --batch-size")
     return notes

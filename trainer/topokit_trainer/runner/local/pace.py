@@ -35,8 +35,10 @@ class Pace:
     """A context manager that makes its block take 1 / speed times as long, by sleeping or computing."""
 
     def __init__(self, speed: float = 1.0, by: Literal["sleep", "burn"] = "sleep") -> None:
-        self.speed, self.by = speed, by
-        self._started, self._took = 0.0, inf
+        self.speed = speed
+        self.by = by
+        self._started = 0.0
+        self._took = inf
 
     def __enter__(self) -> None:
         if self.speed < 1:

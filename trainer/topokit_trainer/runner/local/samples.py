@@ -78,24 +78,36 @@ class Samples(Dataset[Any]):
     def of(cls, source: Any) -> Samples:
         """Convert a dataset or a DataLoader."""
         if not isinstance(source, DataLoader):
-            return source if isinstance(source, Samples) else cls(source)
+            if isinstance(source, Samples):
+                return source
+            return cls(source)
         dataset = source.dataset
         sampler = source.sampler if source.batch_size else source.batch_sampler
         if isinstance(sampler, torch_data.SubsetRandomSampler):
             dataset = Subset(dataset, [int(index) for index in sampler.indices])
         elif type(sampler) not in UNIFORM_SAMPLERS:
-            found = "batch_size=None" if sampler is None else f"a {type(sampler).__name__}"
+            if sampler is None:
+                found = "batch_size=None"
+            else:
+                found = f"a {type(sampler).__name__}"
             raise InputError(
                 f"a DataLoader with {found} cannot be used, because each node draws batches from its own share of the "
                 "samples; pass the dataset, or a Subset that selects or repeats samples"
             )
-        return cls(dataset, collate if source.collate_fn is default_collate else source.collate_fn, source)
+        if source.collate_fn is default_collate:
+            collate_fn = collate
+        else:
+            collate_fn = source.collate_fn
+        return cls(dataset, collate_fn, source)
 
     def with_workers(self, count: int, seed: int = 0) -> Samples:
         """Return samples that only `count` other processes read, unless they are tensors that are indexed directly."""
         if not count or self.tensors is not None:
             return self
-        loader = DataLoader(self.dataset) if self.loader is None else self.loader
+        if self.loader is None:
+            loader = DataLoader(self.dataset)
+        else:
+            loader = self.loader
         source = Samples(self.dataset, self.collate_fn)
         return replace(self, workers=Workers(source, loader, count, seed, pin=self.device.type == "cuda"))
 
@@ -119,7 +131,9 @@ class Samples(Dataset[Any]):
     def tensors(self) -> tuple[Tensor, Tensor] | None:
         """All inputs and targets, if indexing them gives the same batches as reading the samples one by one."""
         is_pair = is_plain(self.dataset, TensorDataset) and len(self.dataset.tensors) == 2
-        return self.dataset.tensors if is_pair and self.collate_fn is collate and self.signature.required < 2 else None
+        if is_pair and self.collate_fn is collate and self.signature.required < 2:
+            return self.dataset.tensors
+        return None
 
     def read(self, request: Request) -> Batch:
         """Return the inputs and the targets of one batch."""
@@ -249,7 +263,10 @@ class Prefetcher:
             batches = self._wait_for(keys, workers)
         else:
             loaded = self.samples.load([self.request(*key) for key in keys])
-            batches = list(map(cloned, loaded) if workers else loaded)
+            if workers:
+                batches = [cloned(batch) for batch in loaded]  # which releases the shared memory
+            else:
+                batches = list(loaded)
         self._expected.update((node, number + 1) for node, number in keys)
         return batches
 

@@ -88,22 +88,31 @@ class Scorer:
         elif not any(map(counted.equal, found)):
             # The loss picks targets by their logits, such as the hardest ones, so each model has other targets.
             return None, int(is_labelled.sum())
-        return (counted, int(counted.sum())) if is_class[counted].all() else (None, int(is_labelled.sum()))
+        if not is_class[counted].all():
+            return None, int(is_labelled.sum())
+        return counted, int(counted.sum())
 
     def scores(self, logits: Tensor, targets: Tensor, counted: Tensor) -> tuple[float, float]:
         """Return the accuracy, and for tokens the cross entropy, of the `counted` predictions."""
         assert self.reading is not None
         logits, targets = self.reading(logits, self.loss.prepared(targets))
         if not counted.all():
-            logits, targets = logits[counted], targets[counted]
-        predicted = logits.argmax(1) if self.loss.threshold is None else logits.flatten() > self.loss.threshold
+            logits = logits[counted]
+            targets = targets[counted]
+        if self.loss.threshold is None:
+            predicted = logits.argmax(1)
+        else:
+            predicted = logits.flatten() > self.loss.threshold
         wide = torch.promote_types(logits.dtype, torch.float32)
-        entropy = float(functional.cross_entropy(logits.to(wide), targets.long())) if self.has_tokens else nan
+        entropy = nan
+        if self.has_tokens:
+            entropy = float(functional.cross_entropy(logits.to(wide), targets.long()))
         return float((predicted == targets).double().mean()), entropy
 
     def _slopes(self, batch: Batch, real: Tensor) -> Iterator[Tensor]:
         """Yield the loss's gradient at several logits, except for those where it is undefined."""
-        for point in SCALES if self.loss.of_logits is None else self._points(real):
+        points = SCALES if self.loss.of_logits is None else self._points(real)
+        for point in points:
             slopes = None
             with suppress(Exception):  # the user's loss may refuse outputs that its model never gives, with any error
                 slopes = self._slopes_at(batch, point)
@@ -118,7 +127,8 @@ class Scorer:
         noise = torch.rand(real.shape, generator=torch.Generator().manual_seed(0), device="cpu")
         yield (0.49 + 0.02 * noise).to(real)
         yield real
-        yield real.roll(1, 1 if self.reading is _second else -1)  # a right prediction may have no gradient
+        class_axis = 1 if self.reading is _second else -1
+        yield real.roll(1, class_axis)  # a right prediction may have no gradient
 
     def _slopes_at(self, batch: Batch, point: Tensor | float) -> Tensor | None:
         """Return the loss's gradient at some logits, or at one of `SCALES`. It is None if the logits are not used."""

@@ -68,14 +68,18 @@ def _saved_untrained_tensors(model: nn.Module) -> dict[str, Tensor]:
 def _are_equal(one: Tensor, other: Tensor) -> bool:
     if one.layout != torch.strided:  # a sparse tensor cannot be compared, and counts as constant
         return True
-    return torch.equal(one, other) or (one.shape == other.shape and torch.equal(one.nan_to_num(), other.nan_to_num()))
+    if torch.equal(one, other):
+        return True
+    # NaN differs from itself, so compare again without it.
+    return one.shape == other.shape and torch.equal(one.nan_to_num(), other.nan_to_num())
 
 
 def _rebind(model: nn.Module, name: str, values: Tensor) -> None:
     """Make a buffer or frozen parameter of `model` use the memory of `values`."""
     path, _, attribute = name.rpartition(".")
     module = model.get_submodule(path)
-    if isinstance(parameter := getattr(module, attribute, None), nn.Parameter):
+    parameter = getattr(module, attribute, None)
+    if isinstance(parameter, nn.Parameter):
         parameter.data = values
     else:
         setattr(module, attribute, values)
@@ -117,7 +121,9 @@ class NodeStacks:
         copier: ModelCopier | None = None,  # of `model`; the default makes deep copies
         local: Collection[str] = (),  # the names of the parameters and buffers that each node keeps to itself
     ) -> None:
-        self.template, self.rows, self.groups = model, rows, groups
+        self.template = model
+        self.rows = rows
+        self.groups = groups
         self.copier = copier or ModelCopier(model)
         parameters = dict(model.named_parameters())
         self.all_slots: list[StackSlot] = []
@@ -135,7 +141,8 @@ class NodeStacks:
             raise InputError("the model has no parameters to train")
         self.slots = [slot for slot in self.all_slots if slot.name not in local]
         shared = slice(len({slot.stack for slot in self.slots}))
-        self.stacks, self.group_of = self.all_stacks[shared], self.all_group_of[shared]
+        self.stacks = self.all_stacks[shared]
+        self.group_of = self.all_group_of[shared]
         # Each of shape (copies * rows, columns): a stack's rows, followed by the rows of the nodes' other model copies.
         self.wide = self._all_wide[shared]
         self._add_buffers(changing_buffers, local)
@@ -208,7 +215,10 @@ class NodeStacks:
 
     def views(self, tensors: Sequence[Tensor]) -> dict[str, Tensor]:
         """Split stack-shaped tensors into one view per parameter name, of shape (rows, *parameter shape)."""
-        slots = self.all_slots if len(tensors) > len(self.stacks) else self.slots
+        if len(tensors) > len(self.stacks):
+            slots = self.all_slots
+        else:
+            slots = self.slots
         return {s.name: tensors[s.stack].detach()[:, s.columns].view(-1, *s.shape) for s in slots}
 
     @property
@@ -255,7 +265,8 @@ class NodeStacks:
     @torch.no_grad()
     def load_average(self, module: nn.Module, means: Sequence[Tensor], buffers: dict[str, Tensor]) -> None:
         """Write averaged parameters (one flat tensor per stack) and buffers into a copy of the template model."""
-        parameters, own = dict(module.named_parameters()), _untrained_tensors(module)
+        parameters = dict(module.named_parameters())
+        own = _untrained_tensors(module)
         for slot in self.all_slots:
             real_values(parameters[slot.name]).copy_(means[slot.stack][slot.columns].view(slot.shape))
         for name, value in buffers.items():
@@ -269,7 +280,8 @@ class NodeStacks:
 
     def _load_late_changes(self, module: nn.Module, own: dict[str, Tensor]) -> None:
         """Give `module` the first node's values of the tensors that have changed, although they have no rows."""
-        first = _saved_untrained_tensors(self._modules[0] if self._modules else self.template)
+        first_module = self._modules[0] if self._modules else self.template
+        first = _saved_untrained_tensors(first_module)
         late = [name for name in first if name in own and name not in self.buffers]
         late = [name for name in late if not _are_equal(first[name], own[name])]
         for name in late:

@@ -27,7 +27,8 @@ class Texts(TensorDataset):
 
     def __init__(self, windows: Tensor, labels: IntArray, vocabulary: str) -> None:
         super().__init__(windows[:, :-1], windows[:, 1:])
-        self.labels, self.vocabulary = labels, vocabulary
+        self.labels = labels
+        self.vocabulary = vocabulary
 
 
 def read_texts(folder: Path, length: int) -> tuple[Texts, Texts]:

@@ -28,7 +28,9 @@ def try_model(
     """Compute a gradient with a copy of the model. Return the model's traits, and ``choose_loss(outputs, batch)``."""
     inputs, targets = cloned(batch)
     model = copier.independent()
-    advice = f". If its hooks or lambdas refer to the model, {CREATE_ANEW}" if copier.may_refer_to_template else ""
+    advice = ""
+    if copier.may_refer_to_template:
+        advice = f". If its hooks or lambdas refer to the model, {CREATE_ANEW}"
     copier.template.zero_grad()
     with seeded(0, device), torch.enable_grad():
         states = generator_states(device)
@@ -77,7 +79,10 @@ def _explained(what: str, advice: str = "") -> Iterator[None]:
     except TopokitError:
         raise
     except (RuntimeError, TypeError, ValueError, LookupError, AttributeError) as error:
-        reason = repr(error) if isinstance(error, KeyError) else str(error).strip().partition("\n")[0]
+        if isinstance(error, KeyError):
+            reason = repr(error)
+        else:
+            reason = str(error).strip().partition("\n")[0]
         raise InputError(f"{what}: {reason}{advice}") from error
 
 
@@ -85,4 +90,6 @@ def _described(value: Any) -> str:
     if isinstance(value, Arguments):
         parts = [key if isinstance(key, str) else f"an input {_described(x)}" for key, x in value.values.items()]
         return f"with {', '.join(parts)}"
-    return f"of shape {tuple(value.shape)}" if isinstance(value, Tensor) else f"of type {type(value).__name__}"
+    if isinstance(value, Tensor):
+        return f"of shape {tuple(value.shape)}"
+    return f"of type {type(value).__name__}"

@@ -78,7 +78,9 @@ def _start_method() -> str | None:
     chosen: str | None = multiprocessing.get_start_method(allow_none=True)
     if chosen == "forkserver" and multiprocessing.current_process().name != "MainProcess":
         chosen = None  # a rank inherits it from a launcher that has a fork server
-    return chosen or ("fork" if sys.platform == "linux" else None)
+    if chosen:
+        return chosen
+    return "fork" if sys.platform == "linux" else None
 
 
 class _Stream:
