@@ -29,15 +29,21 @@ class Learner:
 
     def __init__(self, assembly: Assembly, algorithm: AsyncGossip, interval: float) -> None:
         assert isinstance(assembly.evaluator, Evaluator)  # problems have no real clock
-        self.nodes, self.evaluator = assembly.nodes, assembly.evaluator
-        self.outer_step, self.local_steps = algorithm.outer_step, algorithm.local_steps
+        self.nodes = assembly.nodes
+        self.evaluator = assembly.evaluator
+        self.outer_step = algorithm.outer_step
+        self.local_steps = algorithm.local_steps
         self.state = NodeState(self._fast, algorithm.dynamics, interval)
-        self.momentum = [torch.zeros_like(values) for values in self._fast] if self.outer_step else []
+        if self.outer_step:
+            self.momentum = [torch.zeros_like(values) for values in self._fast]
+        else:
+            self.momentum = []
         self.count = 0  # the number of gradients that this node has computed, including before restarts
         self._began: list[Tensor] = []  # the shared parameters before the first of the current local steps
         self._taken = 0  # the number of local steps since `_began`
         # Learning-rate schedules follow the whole run, not the steps of one node.
-        self._schedulers, self.nodes.optimizer.schedulers = self.nodes.optimizer.schedulers, []
+        self._schedulers = self.nodes.optimizer.schedulers
+        self.nodes.optimizer.schedulers = []
         self._scheduled = 0
 
     @property
@@ -57,7 +63,8 @@ class Learner:
         self._taken += 1
         if self._taken == self.local_steps:
             self.state.step(self._move)
-            self._began, self._taken = [], 0
+            self._began = []
+            self._taken = 0
 
     @torch.no_grad()
     def _show(self, x: list[Tensor]) -> None:
@@ -87,17 +94,20 @@ class Learner:
         The learning rate is kept.
         """
         self.nodes.optimizer.forget()
-        self._began, self._taken = [], 0
+        self._began = []
+        self._taken = 0
         for momentum in self.momentum:
             momentum.zero_()
 
     def snapshot(self, samples: int | None = None) -> Snapshot:
         """Return the node's state to save, with its metrics on `samples` test samples. Reset the training loss."""
-        nodes, fast = self.nodes, [values.clone() for values in self._fast]
+        nodes = self.nodes
+        fast = [values.clone() for values in self._fast]
         x, tilde = self.state.pair()
         self._show(x)
         quality = self.evaluator.measure(self.evaluator.nodes, size=samples).flatten()
-        losses, nodes.losses = nodes.losses, Losses()
+        losses = nodes.losses
+        nodes.losses = Losses()
         saved = state_of_node(nodes, 0) | {
             "count": self.count,
             "x": [values.to("cpu", own.dtype) for values, own in zip(x, fast, strict=True)],
@@ -127,7 +137,8 @@ class Learner:
             )
         for scheduler, state in zip(self._schedulers, snapshot["schedulers"], strict=True):
             scheduler.load_state_dict(state)
-        self._scheduled, self.count = snapshot["scheduled"], snapshot["count"]
+        self._scheduled = snapshot["scheduled"]
+        self.count = snapshot["count"]
         self.state.adopt(snapshot["x"], snapshot["tilde"])
         if self.outer_step is not None:
             saved = snapshot["outer"]

@@ -44,8 +44,13 @@ class Recorder:
     """Evaluates the snapshots in a folder. ``epoch`` is the number of batches per epoch of a node."""
 
     def __init__(self, schedule: Schedule, config: TrainConfig, out: Path, evaluator: Evaluator, epoch: float) -> None:
-        self.schedule, self.config, self.out, self.evaluator, self.epoch = schedule, config, out, evaluator, epoch
-        self.snapshots, self.folder = Snapshots(out), RunFolder(out)
+        self.schedule = schedule
+        self.config = config
+        self.out = out
+        self.evaluator = evaluator
+        self.epoch = epoch
+        self.snapshots = Snapshots(out)
+        self.folder = RunFolder(out)
         self.code: RunCode | None = None
         self._averaged = -1  # the step of the snapshots that `evaluator.average` was last computed from
 
@@ -68,7 +73,8 @@ class Recorder:
         return bool(found["resumed"])
 
     def _prepare(self, engine: str, given: Mapping[str, str], data: Fingerprint) -> dict[str, Any]:
-        config, schedule = self.config, self.schedule
+        config = self.config
+        schedule = self.schedule
         try:
             if self.code is not None:
                 self.code.require_same()
@@ -92,7 +98,9 @@ class Recorder:
 
     def rows(self) -> list[Metrics]:
         """Return the evaluations so far, including those by other ranks."""
-        return read_metrics(self.out) if StoredRun(self.out).has_metrics else []
+        if StoredRun(self.out).has_metrics:
+            return read_metrics(self.out)
+        return []
 
     def last(self) -> int:
         """Return the last evaluated step, or -1 if there has been no evaluation."""
@@ -119,11 +127,18 @@ class Recorder:
         sizes = self.evaluator.sizes_at(step, self.config, self.schedule.nodes)
         here = [s for s in snapshots if s["mark"] == step] or snapshots
         # Use the largest time, because a restarted rank has not counted the time while it was down.
-        seconds, gradients = max(s["seconds"] for s in here), sum(s["count"] for s in snapshots)
+        seconds = max(s["seconds"] for s in here)
+        gradients = sum(s["count"] for s in snapshots)
         samples = sum(s["train_count"] for s in here)
-        before = (self.rows() or [{"seconds": seconds, "step": step}])[-1]
-        since, steps = seconds - before["seconds"], step - before["step"]
+        rows = self.rows()
+        before = rows[-1] if rows else {"seconds": seconds, "step": step}
+        since = seconds - before["seconds"]
+        steps = step - before["step"]
         averagings = sum(s["averagings"] for s in snapshots)
+        bytes_sent = sum(s["bytes"] for s in snapshots)
+        gradients_per_second = None
+        if since > 0 and steps:
+            gradients_per_second = steps * self.schedule.nodes / since
         row = {
             "step": step,
             "round": None,
@@ -135,10 +150,10 @@ class Recorder:
             "contraction": None,
             "contraction_bound": None,
             "contraction_expected": None,
-            "bytes_sent_per_node": round(sum(s["bytes"] for s in snapshots) / len(snapshots)),
-            "bytes_on_the_wire": sum(s["bytes"] for s in snapshots),
+            "bytes_sent_per_node": round(bytes_sent / len(snapshots)),
+            "bytes_on_the_wire": bytes_sent,
             "seconds": seconds,
-            "gradients_per_second": steps * self.schedule.nodes / since if since > 0 and steps else None,
+            "gradients_per_second": gradients_per_second,
             "averagings_per_gradient": averagings / gradients if gradients else None,
             "living": len(ranks),
             "estimated": sizes.estimated,
@@ -166,7 +181,8 @@ class Recorder:
         for snapshot in filter(None, (self.snapshots.at(rank, step) for rank in ranks)):
             found.append({k: v for k, v in snapshot.items() if k == "buffers" or not isinstance(v, list | dict)})
             values = [x.to(self.evaluator.world.device, torch.float64) for x in snapshot["x"]]
-            means = means or [torch.zeros_like(x) for x in values]
+            if not means:
+                means = [torch.zeros_like(x) for x in values]
             for mean, x in zip(means, values, strict=True):
                 difference = x - mean
                 mean.add_(difference / len(found))
@@ -182,7 +198,8 @@ class Recorder:
 
     def finish(self, ranks: Sequence[int], engine: str, gradients: Sequence[int]) -> None:
         """Write the averaged model of the given ranks, and then the summary of all ranks."""
-        step, size = self.config.steps, self.schedule.nodes
+        step = self.config.steps
+        size = self.schedule.nodes
         if self._averaged != step:
             self._average(step, ranks)
         self.evaluator.stacks.warn_of_misfit()

@@ -36,20 +36,24 @@ class Snapshots:
     """
 
     def __init__(self, out: Path) -> None:
-        self.out, self.folder, self.planned = out, out / "marks", 0
+        self.out = out
+        self.folder = out / "marks"
+        self.planned = 0
 
     def begin(self, trajectory: dict[str, Any], overwrite: bool, data: Fingerprint | None = None) -> bool:
         """Prepare the folder for these settings, and return whether the run resumes. Call this on one rank only."""
         make_folder(self.out)
         stored = StoredRun(self.out)
         stored.refuse_search()
-        header, resumed = self.folder / "run.json", False
+        header = self.folder / "run.json"
+        resumed = False
         if overwrite:
             for folder in (self.folder, self.out / "checkpoints", self.out / "ranks"):
                 shutil.rmtree(folder, ignore_errors=True)
             for name in ("summary.json", "averaged-model.pt", "plot.png"):
                 (self.out / name).unlink(missing_ok=True)
-        elif resumed := header.exists():
+        elif header.exists():
+            resumed = True
             saved = read_header(header, VERSION, ("trajectory",), "use another --out or --overwrite")
             self.planned = require_same_settings(self.out, saved["trajectory"], trajectory)
             require_same_as_saved(data or {}, saved.get("data", {}), self.out)
@@ -85,8 +89,12 @@ class Snapshots:
 
     def newest(self, rank: int) -> Snapshot | None:
         """Return a rank's newest snapshot, or None if there is none."""
-        path = self._file(rank, None) if self._file(rank, None).exists() else self._newest_file(rank)
-        return None if path is None else read_state(path, "remove that file to resume from an older one")
+        path: Path | None = self._file(rank, None)
+        if not self._file(rank, None).exists():  # the rank was not asked to stop
+            path = self._newest_file(rank)
+        if path is None:
+            return None
+        return read_state(path, "remove that file to resume from an older one")
 
     def at(self, rank: int, step: int) -> Snapshot | None:
         """Return a rank's snapshot at a step, falling back to its newest. Return None if neither can be read."""
@@ -111,8 +119,12 @@ class Snapshots:
                 folder.rmdir()
 
     def _newest_file(self, rank: int) -> Path | None:
-        paths = (self._file(rank, step) for step in reversed(self.steps()))
-        return next((path for path in paths if path.exists()), None)
+        for step in reversed(self.steps()):
+            path = self._file(rank, step)
+            if path.exists():
+                return path
+        return None
 
     def _file(self, rank: int, step: int | None) -> Path:
-        return self.folder / ("stopped" if step is None else f"{step:08d}") / f"rank-{rank:05d}.pt"
+        subfolder = "stopped" if step is None else f"{step:08d}"
+        return self.folder / subfolder / f"rank-{rank:05d}.pt"

@@ -49,10 +49,15 @@ RENUMBERED = "each rank plays its own node; the log and the files of this run ca
 
 def on_real_clock(schedule: Schedule, config: TrainConfig, ranks: int) -> bool:
     """Return whether a run is asynchronous on a real clock, with one node per rank."""
-    name = algorithm_for(schedule) if config.algorithm == "auto" else config.algorithm
-    return name in ASYNCHRONOUS and (
-        config.clock == "real" or (config.clock == "auto" and ranks > 1 and not config.problem)
-    )
+    if config.algorithm == "auto":
+        name = algorithm_for(schedule)
+    else:
+        name = config.algorithm
+    if name not in ASYNCHRONOUS:
+        return False
+    if config.clock == "auto":
+        return ranks > 1 and not config.problem
+    return config.clock == "real"
 
 
 def check_real_clock(schedule: Schedule, config: TrainConfig, ranks: int) -> Path:
@@ -89,35 +94,47 @@ class Worker:
         assert world.store is not None
         claims = gather(world.store, "claim", world.rank, world.size, Claim.of(schedule, config.node))
         world, note = assign(world, schedule, [Claim(*claim) for claim in claims])
-        self.schedule, self.config, self.world = schedule, config, world
+        self.schedule = schedule
+        self.config = config
+        self.world = world
         self.report = report or NoteLogger()
-        self.rank, self.goal = world.rank, config.steps * schedule.nodes
+        self.rank = world.rank
+        self.goal = config.steps * schedule.nodes
         self.code = RunCode(config, vars(given), self.out if world.rank == 0 else None)
         algorithm = cast(AsyncGossip, make_algorithm(config))
         assembly = self._assembly = assemble(schedule, config, world, given, algorithm)
-        assembly.notes.extend(filter(None, [*notes, note, RENUMBERED if world.order else ""]))
+        assembly.notes.extend(filter(None, [*notes, note]))
+        if world.order:
+            assembly.notes.append(RENUMBERED)
         assembly.nodes.pace = pace_of(config, schedule.nodes, world)
         perturb(assembly.nodes, config)
-        rule, self.late = algorithm.clocks.kind, algorithm.partners
+        rule = algorithm.clocks.kind
+        self.late = algorithm.partners
         self.near = neighbour_rates(rule, self.rank)
         self.learner = Learner(assembly, algorithm, algorithm.local_steps / sum(self.near.values()))
         self.engine = f"{assembly.nodes.engine.name} ({assembly.reason})"
         self.on_step = given.on_step if world.rank == 0 else None
         # The target number of averagings per gradient, for an average node.
-        self.rate = 2.0 if self.late else 2 * float(sum(rule.rates)) / schedule.nodes / algorithm.local_steps
+        if self.late:
+            self.rate = 2.0
+        else:
+            self.rate = 2 * float(sum(rule.rates)) / schedule.nodes / algorithm.local_steps
         epoch = assembly.nodes.batches.batches_per_epoch
         self.recorder = Recorder(schedule, config, self.out, self.learner.evaluator, epoch)
         self.recorder.code = self.code
         self.snapshots = self.recorder.snapshots
         self.counts = [0] * world.size  # the number of gradients of each rank, including lost ranks
         self.step = -1  # the step of this rank's last snapshot
-        self.seconds, self.averagings = 0.0, 0  # a restarted rank restores these totals from its snapshot
+        # A restarted rank restores these two totals from its snapshot.
+        self.seconds = 0.0
+        self.averagings = 0
         self._known = 0  # the total number of gradients of all ranks, as far as this rank knows
         self._looked = 0.0  # the time at which this rank last checked for summary.json
 
     def run(self, finish: Callable[[Path], None] | None = None) -> RunResult:
         """Join the other ranks and train. The rank that writes the summary then calls ``finish`` with the folder."""
-        config, store = self.config, self.world.store
+        config = self.config
+        store = self.world.store
         assert store is not None
         assembly = self._assembly
         resumed = self.recorder.open(store, self.rank, assembly.nodes.engine.name, assembly.given, assembly.fingerprint)
@@ -128,7 +145,9 @@ class Worker:
         saved = self.snapshots.newest(self.rank)
         if saved is not None:
             self.learner.restore(saved)
-            self.step, self.seconds, self.averagings = saved["mark"], saved["seconds"], saved["averagings"]
+            self.step = saved["mark"]
+            self.seconds = saved["seconds"]
+            self.averagings = saved["averagings"]
         timeout = config.timeout_on(self.world.device.type)
         self.peers = Peers(self.rank, self.world.size, store, lost_after=config.lost_after, timeout=timeout)
         with (
@@ -149,21 +168,29 @@ class Worker:
 
     def _join(self, resumed: bool) -> None:
         """Announce this rank to the others, and start averaging."""
-        config, count = self.config, self.learner.count
-        self.evaluated, self._since = self.recorder.last(), time.monotonic()
+        config = self.config
+        count = self.learner.count
+        self.evaluated = self.recorder.last()
+        self._since = time.monotonic()
         self.peers.publish(count=count, step=self.step, phase="training")
         key = self.rank, count, self.peers.incarnation
-        partners, credits = (keyed_generator(config.seed, what, *key) for what in ("partners", "averagings"))
+        partners = keyed_generator(config.seed, "partners", *key)
+        credits = keyed_generator(config.seed, "averagings", *key)
         self.gossip = Gossip(self.peers, self.learner.state, self.near, partners, self.late)
         # Each gradient earns a Poisson number of credits, whose mean is the sum of the edge rates. In AD-PSGD it earns
         # exactly one, because each gradient comes with one averaging.
         rate = sum(self.near.values()) / self.learner.local_steps
-        self.credit = (lambda: 1.0) if self.late else (lambda: float(credits.poisson(rate)))
+        if self.late:
+            self.credit = lambda: 1.0
+        else:
+            self.credit = lambda: float(credits.poisson(rate))
         if self.peers.incarnation:
             self._catch_up()  # a restarted rank's parameters may be stale, so replace them before averaging
         elif self.rank == 0:
-            more = notes_on_more_steps(self.snapshots.planned, config, self._assembly.given) if resumed else []
-            for note in (*self._assembly.notes, *more):
+            notes = list(self._assembly.notes)
+            if resumed:
+                notes.extend(notes_on_more_steps(self.snapshots.planned, config, self._assembly.given))
+            for note in notes:
                 self.report(f"note: {note}")
             for line in lines_on_device(config, self.world, self.schedule.nodes):
                 self.report(line)
@@ -268,7 +295,10 @@ class Worker:
     def _save_if_due(self) -> None:
         """Write a snapshot if one is due. A snapshot includes this node's metrics on the test set."""
         done = self._known // self.schedule.nodes
-        due = self.config.steps if self._known >= self.goal else done - done % self.config.eval_every
+        if self._known >= self.goal:
+            due = self.config.steps
+        else:
+            due = done - done % self.config.eval_every
         if due > self.step:
             self.step = due
             self.snapshots.write(self.rank, due, self._snapshot())
@@ -276,7 +306,8 @@ class Worker:
 
     def _snapshot(self) -> Snapshot:
         averagings = self.averagings + self.gossip.averagings
-        self.seconds, self._started = self.seconds + time.perf_counter() - self._started, time.perf_counter()
+        self.seconds = self.seconds + time.perf_counter() - self._started
+        self._started = time.perf_counter()
         sizes = self.learner.evaluator.sizes_at(self.step, self.config, self.schedule.nodes)
         return self.learner.snapshot(sizes.node) | {
             "rank": self.rank,
@@ -288,16 +319,22 @@ class Worker:
 
     def _evaluate(self) -> None:
         """Run the next evaluation, if its snapshots exist and this rank is the lowest living rank."""
-        every, steps = self.config.eval_every, self.config.steps
+        every = self.config.eval_every
+        steps = self.config.steps
         heard = max(self.peers.status_of(rank).get("evaluated", -1) for rank in range(self.world.size))
         if heard > self.evaluated:
-            self.evaluated, self._since = heard, time.monotonic()
-        step = min(self.evaluated - self.evaluated % every + every, steps) if self.evaluated >= 0 else 0
+            self.evaluated = heard
+            self._since = time.monotonic()
+        step = 0
+        if self.evaluated >= 0:
+            next_multiple = self.evaluated - self.evaluated % every + every
+            step = min(next_multiple, steps)
         if step > self.step:
             self._since = time.monotonic()
         elif self.evaluated < steps and self._leads() and self._is_ready(step):
             row = self.recorder.evaluate(step, self._living())
-            self.evaluated, self._since = step, time.monotonic()
+            self.evaluated = step
+            self._since = time.monotonic()
             self.peers.publish(evaluated=step)
             if row is not None:
                 self.report(describe(row))
@@ -306,11 +343,15 @@ class Worker:
 
     def _is_ready(self, step: int) -> bool:
         """Return whether all living ranks have written their snapshots of a step, or the wait has timed out."""
-        living, size, waited = self._living(), self.world.size, time.monotonic() - self._since
+        living = self._living()
+        size = self.world.size
+        waited = time.monotonic() - self._since
         # If this rank reaches fewer than half of the ranks, it may be cut off from a majority that is still evaluating.
         if 2 * len(living) < size or (2 * len(living) == size and living[0] > 0):
             return waited > 2 * self.config.lost_after
-        return waited > SNAPSHOT_TIMEOUT or all(self.peers.status_of(rank).get("step", -1) >= step for rank in living)
+        if waited > SNAPSHOT_TIMEOUT:
+            return True
+        return all(self.peers.status_of(rank).get("step", -1) >= step for rank in living)
 
     def _catch_up(self) -> None:
         """After this rank was restarted or considered lost, copy a neighbour's parameters and reset the optimizer."""
