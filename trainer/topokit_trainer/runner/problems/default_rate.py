@@ -66,7 +66,8 @@ def _rounded_down(rate: float) -> float:
     """Round to 1, 2 or 5 times a power of ten, so that a run resumes on a processor that rounds differently."""
     rate *= 1 + 1e-9
     exponent = floor(log10(rate))
-    return max(rounded for digit in (1, 2, 5) if (rounded := float(f"{digit}e{exponent}")) <= rate)
+    candidates = [float(f"{digit}e{exponent}") for digit in (1, 2, 5)]
+    return max(candidate for candidate in candidates if candidate <= rate)
 
 
 def stored_rate(config: TrainConfig) -> float | None:

@@ -42,7 +42,10 @@ class ProblemEvaluator:
         self.outcomes: dict[str, int | None] = {}
         self._nodes = nodes
         self._target = target
-        self._minimum = nan if problem.optimum is None else problem.loss_and_gradient(problem.optimum, nodes)[0]
+        if problem.optimum is None:
+            self._minimum = nan
+        else:
+            self._minimum = problem.loss_and_gradient(problem.optimum, nodes)[0]
 
     def sizes_at(self, step: int, config: TrainConfig, nodes: int, averages: int = 1) -> SampleSizes:
         """Return that every evaluation is exact."""
@@ -57,9 +60,12 @@ class ProblemEvaluator:
             mean = self.load_average(weights)
             loss, gradient = self.problem.loss_and_gradient(mean, self._nodes)
             optimum = self.problem.optimum
+            distance = nan
+            if optimum is not None:
+                distance = self._distance(optimum, averages, name)
             found[name] = {
                 "loss": loss,
-                "distance_to_optimum": nan if optimum is None else self._distance(optimum, averages, name),
+                "distance_to_optimum": distance,
                 "excess_loss": max(loss - self._minimum, 0.0),  # rounding can make the difference negative
                 "gradient_norm": float(np.linalg.norm(gradient)),
                 "consensus_distance": self._distance(mean, averages, name),
@@ -77,7 +83,8 @@ class ProblemEvaluator:
         optimum = self.problem.optimum
         for name in averages:
             if name not in self.outcomes:
-                distance = self._distance(0.0 if optimum is None else optimum, averages, name)
+                reference = 0.0 if optimum is None else optimum  # any point reveals divergence
+                distance = self._distance(reference, averages, name)
                 if not isfinite(distance):
                     found[name] = None
                 elif self._target is not None and distance <= self._target:

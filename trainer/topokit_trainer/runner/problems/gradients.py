@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from functools import cache
 from math import sqrt
 from typing import Any
@@ -37,7 +37,9 @@ class Point(nn.Module):
 
 def as_array(tensor: Tensor) -> FloatArray:
     """Return a tensor's values in float64, without a copy if possible."""
-    return (tensor if tensor.dtype == torch.float64 else tensor.cpu().double()).numpy(force=True)
+    if tensor.dtype != torch.float64:
+        tensor = tensor.cpu().double()
+    return tensor.numpy(force=True)
 
 
 class Streams:
@@ -110,7 +112,8 @@ class ProblemGradients:
         if not isinstance(problem, Linear | Quadratic):  # a trial would pass over all samples in each run of a sweep
             draws = draws_of(problem, nodes)
             self.is_random = draws != "none"
-            self.notes = [NOTES_ON_DRAWS[draws]] if self.is_random else []
+            if self.is_random:
+                self.notes.append(NOTES_ON_DRAWS[draws])
             self.notes += notes_on_optimum(problem, nodes, self.is_random)
 
     def fingerprint(self) -> Fingerprint:
@@ -122,7 +125,8 @@ class ProblemGradients:
         if not self.is_random:
             values += np.nan_to_num(problem.gradients_at(point, len(self._nodes)) @ point).tolist()
         # The user's function may compute in float32, which processors round differently.
-        return {"problem": {"values": values, "precision": 1e-9 if isinstance(problem, Linear) else 1e-5}}
+        precision = 1e-9 if isinstance(problem, Linear) else 1e-5
+        return {"problem": {"values": values, "precision": precision}}
 
     def __call__(self, inputs: Any, targets: Any, step: int) -> Tensor:
         """Store the gradients in the stacks."""
@@ -138,8 +142,11 @@ class ProblemGradients:
     @np.errstate(over="ignore", invalid="ignore")  # the run reports its divergence itself
     def _compute(self, x: Tensor, nodes: slice | IntArray, numbers: IntArray, out: Tensor) -> Tensor:
         problem = self.problem
-        key = (self._nodes[nodes][0, 0], numbers[0]) if self.is_random else ()
-        with seeded(keyed_seed(self._seed, "problem", *key)) if key else nullcontext():
+        seeding: AbstractContextManager[Any] = nullcontext()
+        if self.is_random:
+            first_node = self._nodes[nodes][0, 0]
+            seeding = seeded(keyed_seed(self._seed, "problem", first_node, numbers[0]))
+        with seeding:
             gradients = problem.checked_gradients(as_array(x), self._index(nodes, numbers))
         if problem.sigma:
             quantiles = self._noise.words(nodes, numbers).view(np.uint16)[:, : problem.dimension]

@@ -78,10 +78,14 @@ class Linear(Problem):
             self._shifts = wanted - self.gradients_at(self.optimum, len(sizes))
 
     def _gradients(self, x: FloatArray, index: Index) -> FloatArray:
-        gradients = self._of_sparse(x, index) if sparse.issparse(self._features) else self._of_dense(x, index)
+        if sparse.issparse(self._features):
+            gradients = self._of_sparse(x, index)
+        else:
+            gradients = self._of_dense(x, index)
         gradients += self._l2 * x
         if self._shifts is not None:
-            gradients += self._shifts[index[0][:, 0] if isinstance(index, tuple) else index]
+            nodes = index[0][:, 0] if isinstance(index, tuple) else index
+            gradients += self._shifts[nodes]
         return gradients
 
     def _of_dense(self, x: FloatArray, index: Index) -> FloatArray:
@@ -167,9 +171,10 @@ class Linear(Problem):
             features = self._features[start : start + size]
             gradients = features * slopes[start : start + size, None]
             variance += max(0, (gradients**2).sum() / size - np.square(gradients.mean(axis=0)).sum()) / nodes
+        batch_variance = variance / self.batch if self.batch else 0
         return super().constants(nodes) | {
             "smoothness": self._smoothness(),
-            "noise": sqrt(self.sigma**2 + (variance / self.batch if self.batch else 0)),
+            "noise": sqrt(self.sigma**2 + batch_variance),
         }
 
 
@@ -177,7 +182,9 @@ def _squared_norm(matrix: Any) -> float:
     """Return the square of the largest singular value."""
     if min(matrix.shape) <= FEW:
         gram: Any = matrix @ matrix.T if matrix.shape[0] < matrix.shape[1] else matrix.T @ matrix
-        return float(np.linalg.eigvalsh(gram if isinstance(gram, np.ndarray) else gram.toarray())[-1])
+        if not isinstance(gram, np.ndarray):
+            gram = gram.toarray()
+        return float(np.linalg.eigvalsh(gram)[-1])
     if not (matrix**2).sum():  # ARPACK would fail
         return 0.0
     return float(svds(matrix, k=1, return_singular_vectors=False, random_state=0)[0] ** 2)

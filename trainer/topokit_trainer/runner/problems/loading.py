@@ -44,7 +44,8 @@ def load_problem(
     """Return the run's problem, and notes for the user."""
     name, settings = parse_problem(config.problem or OWN)
     if name not in PROBLEMS:
-        return _own(given if name == OWN else import_seeded(name, "--problem"), schedule.nodes, config.seed), []
+        source = given if name == OWN else import_seeded(name, "--problem")
+        return _own(source, schedule.nodes, config.seed), []
     if name == "quadratic":
         return Quadratic(schedule.nodes, config.seed, **settings), []
     key = problem_key(config, schedule)
@@ -93,10 +94,12 @@ def _linear(name: str, settings: dict[str, Any], config: TrainConfig, schedule: 
         raise InputError(f"--data-path determines the problem's {' and '.join(shape)}; omit one of them")
     else:
         features, targets = _read_libsvm(config.data_path)
-    SIZE.check(schedule.nodes * features.shape[1] * (1 if sparse.issparse(features) else settings.get("batch", 1)))
+    dense_rows_per_node = 1 if sparse.issparse(features) else settings.get("batch", 1)
+    SIZE.check(schedule.nodes * features.shape[1] * dense_rows_per_node)
     shares, notes = _split(targets, config, schedule)
     if name == "logistic" and config.data_path is not None:
-        if (classes := len(np.unique(targets))) != 2:
+        classes = len(np.unique(targets))
+        if classes != 2:
             raise InputError(f"--problem logistic needs two classes, but {config.data_path} has {classes}")
         targets = np.where(targets == targets.max(), 1.0, -1.0)
     return Linear(LOSSES[name], features, targets, shares, config.seed, **settings), notes
@@ -133,7 +136,9 @@ def _read_libsvm(path: Path) -> tuple[Any, FloatArray]:
     if not features.nnz or not (np.isfinite(features.data).all() and np.isfinite(targets).all()):
         raise InputError(f"{path} must have features, and only finite numbers")
     is_dense = features.nnz >= DENSE_FROM * features.shape[0] * features.shape[1]
-    return features.toarray() if is_dense else sparse.csr_array(features), targets
+    if is_dense:
+        return features.toarray(), targets
+    return sparse.csr_array(features), targets
 
 
 def _split(targets: FloatArray, config: TrainConfig, schedule: Schedule) -> tuple[list[IntArray], list[str]]:
@@ -145,5 +150,7 @@ def _split(targets: FloatArray, config: TrainConfig, schedule: Schedule) -> tupl
     if len(targets) < schedule.nodes:
         raise InputError(f"{len(targets)} samples are too few for {schedule.nodes} nodes")
     left = len(targets) % schedule.nodes
-    notes = [f"equal shares leave out {left} of the {len(targets)} samples, also from the optimum"] if left else []
+    notes = []
+    if left:
+        notes.append(f"equal shares leave out {left} of the {len(targets)} samples, also from the optimum")
     return list(partition(labels, schedule.nodes, config)), notes

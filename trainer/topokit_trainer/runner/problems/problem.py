@@ -68,7 +68,10 @@ class Problem:
             raise InputError("for batches, pass both batch and samples (per node), as whole numbers above 0")
         self.gradients = gradients
         self.dimension = int(dimension)
-        self.optimum = None if optimum is None else np.array(optimum, dtype=np.float64).ravel()
+        if optimum is None:
+            self.optimum = None
+        else:
+            self.optimum = np.array(optimum, dtype=np.float64).ravel()
         self.loss = loss
         self.sigma = sigma
         self.samples = samples

@@ -19,7 +19,9 @@ def spread_gradients(nodes: int, dimension: int, zeta: float, seed: int) -> Floa
     """Draw one vector per node. Their mean is 0, and their mean squared norm is exactly zeta^2."""
     vectors = keyed_generator(seed, "heterogeneity").standard_normal((nodes, dimension))
     vectors -= vectors.mean(axis=0)
-    return vectors * (zeta / sqrt(vectors.var(axis=0).sum())) if nodes > 1 else vectors
+    if nodes > 1:
+        return vectors * (zeta / sqrt(vectors.var(axis=0).sum()))
+    return vectors
 
 
 class Quadratic(Problem):

@@ -36,7 +36,9 @@ def draws_of(problem: Problem, nodes: int) -> Draws:
     if _are_equal(first, second):
         return "none"
     with seeded(0):
-        return "global" if _are_equal(first, problem.gradients_at(start, nodes)) else "own"
+        if _are_equal(first, problem.gradients_at(start, nodes)):
+            return "global"
+        return "own"
 
 
 def _are_equal(first: FloatArray, second: FloatArray) -> bool:
@@ -51,8 +53,10 @@ def notes_on_optimum(problem: Problem, nodes: int, is_random: bool) -> list[str]
         return []
     with seeded(0):
         at_start = problem.gradients_at(np.zeros(problem.dimension), nodes)
-        initial, of_nodes = np.linalg.norm(at_start.mean(axis=0)), np.linalg.norm(at_start) / sqrt(nodes)
-        means = np.array([problem.gradients_at(optimum, nodes).mean(axis=0) for _ in range(DRAWS if is_random else 1)])
+        initial = np.linalg.norm(at_start.mean(axis=0))
+        of_nodes = np.linalg.norm(at_start) / sqrt(nodes)
+        calls = DRAWS if is_random else 1
+        means = np.array([problem.gradients_at(optimum, nodes).mean(axis=0) for _ in range(calls)])
     norm = np.linalg.norm(means.mean(axis=0))
     noise = sqrt(means.var(axis=0).sum() / len(means))
     if not norm > TOLERANCE * of_nodes + STANDARD_ERRORS * noise:
