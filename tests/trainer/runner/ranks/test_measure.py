@@ -20,7 +20,7 @@ from topokit_cli.main import main
 from topokit_trainer import TrainConfig, Trainer
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.launch.step_cost import measure_step, noise_ratio
-from topokit_trainer.runner.ranks.measure import MeasureSettings, _hosts, pair_steps
+from topokit_trainer.runner.ranks.measure import MeasureSettings, RankLocation, _hosts, pair_steps
 from topokit_trainer.runner.ranks.probes import rate
 
 from support.processes.launched import TORCHRUN, python
@@ -54,7 +54,7 @@ def test_every_pair_comes_once_and_no_host_is_disturbed(sizes, every_pair):
 
 def test_ranks_that_share_a_machine_and_a_network_share_a_host():
     places = [("box", "a 1"), ("box", "a 2"), ("box", "a 1"), ("77", "b 1")]
-    assert _hosts(places) == {"box": [0, 2], "box-2": [1], "host-77": [3]}
+    assert _hosts([RankLocation(*place) for place in places]) == {"box": [0, 2], "box-2": [1], "host-77": [3]}
 
 
 def test_a_rate_is_what_more_bytes_take():

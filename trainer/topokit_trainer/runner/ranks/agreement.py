@@ -58,7 +58,8 @@ class Agreement:
         self._wait(lambda: [rank for rank in others if self._generation_of(rank) < generation])
         self._require_not_left_behind(others, generation)
         statuses = [self.peers.status_of(rank) for rank in others]
-        if ended := [status["done"] for status in statuses if status.get("finished")]:
+        ended = [status["done"] for status in statuses if status.get("finished")]
+        if ended:
             return Outcome(generation, tuple(members), max(done, *ended), finished=True)
         if any(self._generation_of(rank) > generation for rank in others):
             return None
@@ -83,7 +84,8 @@ class Agreement:
     def _require_not_left_behind(self, others: Sequence[int], generation: int) -> None:
         """Raise an error if the other ranks have agreed on a group without this rank."""
         for rank in others:
-            group, theirs = self._group_of(rank), self._generation_of(rank)
+            group = self._group_of(rank)
+            theirs = self._generation_of(rank)
             if not group or self.peers.rank in group or theirs < generation:
                 continue
             if all(self._group_of(other) == group and self._generation_of(other) == theirs for other in group):
@@ -98,7 +100,9 @@ class Agreement:
         not count.
         """
         counted = [rank for rank in members if rank in left or rank not in self.peers.ended()]
-        if 2 * len(left) > len(counted) or (2 * len(left) == len(counted) and counted[0] in left):
+        is_majority = 2 * len(left) > len(counted)
+        wins_tie = 2 * len(left) == len(counted) and counted[0] in left
+        if is_majority or wins_tie:
             return
         raise TopokitError(
             f"of {len(members)} ranks, only {name_ranks(left)} can be reached from here, too few to continue; the "

@@ -77,9 +77,13 @@ def _roll_call(world: World, store: Store, timed_out: bool) -> str:
         silent = [rank for rank in silent if not store.check([f"here {rank}"])]
         time.sleep(POLL)
     if silent:
-        return f"{name_ranks(silent)} {'do' if len(silent) > 1 else 'does'} not answer"
-    return "a rank took longer than --timeout" if timed_out else "a connection between ranks broke"
+        verb = "do" if len(silent) > 1 else "does"
+        return f"{name_ranks(silent)} {verb} not answer"
+    if timed_out:
+        return "a rank took longer than --timeout"
+    return "a connection between ranks broke"
 
 
 def _are_lost(ranks: list[int]) -> str:
-    return f"{name_ranks(ranks)} {'are' if len(ranks) > 1 else 'is'} lost"
+    verb = "are" if len(ranks) > 1 else "is"
+    return f"{name_ranks(ranks)} {verb} lost"

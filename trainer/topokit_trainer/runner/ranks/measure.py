@@ -40,6 +40,13 @@ DIGITS = 4
 Pair = tuple[int, int]
 
 
+class RankLocation(NamedTuple):
+    """Where a rank runs."""
+
+    host_name: str
+    card_id: str  # equal for ranks that share a network card
+
+
 @dataclass(frozen=True)
 class MeasureSettings:
     """The settings of a measurement. Device, backend and timeout are as in `TrainConfig`."""
@@ -127,7 +134,10 @@ def run_measurement(
             world.barrier()
     except (RuntimeError, BrokenOffError) as error:
         cause = error.__cause__ or error
-        reason = cause.reason if isinstance(cause, PeerLostError) else reason_of(cause)
+        if isinstance(cause, PeerLostError):
+            reason = cause.reason
+        else:
+            reason = reason_of(cause)
         raise TopokitError(
             f"measuring failed: a rank is lost, or took longer than --timeout ({reason}); start all ranks again"
         ) from error
@@ -189,7 +199,9 @@ def _notes(world: World, fabric: float) -> tuple[str, ...]:
     notes = []
     blocked = [f"{a}-{b}" for a, b in combinations(range(world.size), 2) if not world.linked(a, b)]
     if blocked:
-        shown = ", ".join(blocked if len(blocked) <= 10 else [*blocked[:10], "..."])
+        shown = ", ".join(blocked[:10])
+        if len(blocked) > 10:
+            shown += ", ..."
         notes.append(f"{count(len(blocked), 'pair')} of ranks cannot connect, and got no link: {shown}")
     if fabric < math.inf:
         notes.append(
@@ -226,7 +238,7 @@ def pair_steps(hosts: Sequence[Sequence[int]], every_pair: bool) -> list[list[Pa
     return steps
 
 
-def _place() -> tuple[str, str]:
+def _place() -> RankLocation:
     """Return this host's name, and an identifier that is equal for ranks that share a network card."""
     name = socket.gethostname().split(".")[0]
     machine, namespace = name, ""
@@ -234,15 +246,19 @@ def _place() -> tuple[str, str]:
         machine = Path("/proc/sys/kernel/random/boot_id").read_text()
     with suppress(OSError):
         namespace = os.readlink("/proc/self/ns/net")
-    return name, f"{machine} {namespace}"
+    return RankLocation(name, f"{machine} {namespace}")
 
 
-def _hosts(places: Sequence[tuple[str, str]]) -> dict[str, list[int]]:
+def _hosts(places: Sequence[RankLocation]) -> dict[str, list[int]]:
     """Group the ranks by host, and return the groups under unique host names."""
     named: dict[str, list[int]] = {}
-    for ranks in grouped(range(len(places)), lambda rank: places[rank][1]):
-        plain = "".join(c if c.isalnum() or c in "-_" else "-" for c in places[ranks[0]][0]) or "host"
-        base = f"host-{plain}" if plain.isdecimal() or plain in RESERVED else plain
+    for ranks in grouped(range(len(places)), lambda rank: places[rank].card_id):
+        host_name = places[ranks[0]].host_name
+        plain = "".join(c if c.isalnum() or c in "-_" else "-" for c in host_name) or "host"
+        if plain.isdecimal() or plain in RESERVED:
+            base = f"host-{plain}"
+        else:
+            base = plain
         name, k = base, 2
         while name in named:
             name, k = f"{base}-{k}", k + 1
@@ -275,7 +291,8 @@ def _measure_alone(
     probes: Probes, steps: Sequence[Sequence[Pair]], seconds: float, limit: float, say: Callable[[str], None]
 ) -> dict[Pair, PairTime]:
     mine: dict[Pair, PairTime] = {}
-    world, start = probes.world, time.monotonic()
+    world = probes.world
+    start = time.monotonic()
     for k, step in enumerate(steps):
         if k % max(1, len(steps) // 10) == 0:
             say(f"alone: step {k} of {len(steps)}")
@@ -315,7 +332,8 @@ def _measure_hosts(network: Network, probes: Probes, seconds: float, size: float
         if len(host.nodes) > 1:
             inner = _inside(network, k, seconds, size)
             inside = probes.load(inner)
-            inside = inside if inside < _alone_rates(network, inner).sum() else math.inf
+            if not inside < _alone_rates(network, inner).sum():  # the links share no capacity
+                inside = math.inf
         hosts.append(Host(host.name, host.nodes, *map(_rate, (send, receive, both, inside))))
     return replace(network, hosts=tuple(hosts))
 
@@ -325,15 +343,12 @@ def _measure_uplinks(network: Network, probes: Probes, seconds: float, size: flo
     sites = []
     for site in network.sites:
         if len(set(network.host_of[list(site.nodes)])) > 1:
-            far = [
-                [b for b in range(network.nodes) if b not in site.nodes and probes.world.linked(a, b)]
-                for a in site.nodes
-            ]
-            pairs = [
-                (a, ends[k * len(ends) // len(far)])
-                for k, (a, ends) in enumerate(zip(site.nodes, far, strict=True))
-                if ends
-            ]
+            outside = [b for b in range(network.nodes) if b not in site.nodes]
+            pairs = []
+            for k, a in enumerate(site.nodes):
+                ends = [b for b in outside if probes.world.linked(a, b)]
+                if ends:  # spread the partners evenly over the other sites
+                    pairs.append((a, ends[k * len(ends) // len(site.nodes)]))
             sites.append(Site(site.name, site.nodes, *map(_rate, _under_load(network, probes, pairs, seconds, size))))
     return replace(network, sites=tuple(sites))
 
@@ -343,10 +358,14 @@ def _under_load(network: Network, probes: Probes, pairs: list[Pair], seconds: fl
 
     Each rate is at least the rate of the fastest single link.
     """
-    out, into = (_flows(network, some, seconds, size) for some in (pairs, [(b, a) for a, b in pairs]))
-    send, receive = (max(probes.load(flows), _alone_rates(network, flows).max()) for flows in (out, into))
+    out = _flows(network, pairs, seconds, size)
+    into = _flows(network, [(b, a) for a, b in pairs], seconds, size)
+    send = max(probes.load(out), _alone_rates(network, out).max())
+    receive = max(probes.load(into), _alone_rates(network, into).max())
     both = max(probes.load([*out, *into]), send, receive)
-    return send, receive, both if both < send + receive else math.inf
+    if both < send + receive:
+        return send, receive, both
+    return send, receive, math.inf  # full duplex
 
 
 def _others(network: Network, k: int) -> list[int]:
@@ -361,7 +380,8 @@ def _others(network: Network, k: int) -> list[int]:
 
 def _pairs(network: Network, k: int, peers: list[int]) -> list[Pair]:
     """Pair the ranks of host `k` with ranks of the hosts `peers`, using all ranks of `k` and all hosts in `peers`."""
-    own, pairs = network.hosts[k].nodes, []
+    own = network.hosts[k].nodes
+    pairs = []
     for j in range(max(len(peers), len(own))):
         theirs = network.hosts[peers[j % len(peers)]].nodes
         pairs.append((own[j % len(own)], theirs[(j // len(peers)) % len(theirs)]))
@@ -403,7 +423,9 @@ def _measure_fabric(network: Network, probes: Probes, seconds: float, size: floa
     rate = probes.load(flows)
     sizes = [flow.size for flow in flows]
     predicted = message_seconds(network, [f.source for f in flows], [f.target for f in flows], sizes).transfer
-    return rate if sum(sizes) / rate > NOTICEABLE * predicted else math.inf
+    if sum(sizes) / rate > NOTICEABLE * predicted:
+        return rate
+    return math.inf
 
 
 def _measure_overhead(ranks: int, probes: Probes) -> float:

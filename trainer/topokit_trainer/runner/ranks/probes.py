@@ -47,18 +47,23 @@ def rate(sizes: Sequence[float], seconds: Sequence[float], constant: float) -> f
     small messages can inflate the estimate, so it is capped at 1.1 times the rate of the largest message. That rate is
     computed after subtracting `constant`, the time of an empty message. The extra 10 % allows for TCP's slow start.
     """
-    x, y = np.asarray(sizes, dtype=float), np.asarray(seconds, dtype=float)
+    x = np.asarray(sizes, dtype=float)
+    y = np.asarray(seconds, dtype=float)
     x = x - x.mean()
     gradient = float(x @ (y - y.mean()) / (x @ x))
     most = round(STARTING * sizes[-1] / max(seconds[-1] - constant, seconds[-1] / 20, 1e-9), 9)
-    return min(float(most), round(1 / gradient, 9)) if gradient > 0 else float(most)
+    if gradient > 0:
+        return min(float(most), round(1 / gradient, 9))
+    return float(most)
 
 
 class Probes:
     """Times test messages between ranks. Each size is sent `repeats` times, and no message exceeds `largest` bytes."""
 
     def __init__(self, world: World, repeats: int, largest: float) -> None:
-        self.world, self.repeats, self.largest = world, repeats, int(largest)
+        self.world = world
+        self.repeats = repeats
+        self.largest = int(largest)
         self._place = torch.device("cpu") if world.staged else world.device
         self._outgoing = self._bytes(FIRST)
         self._incoming = self._bytes(FIRST)
@@ -71,8 +76,9 @@ class Probes:
 
     def _run(self, operations: list[dist.P2POp]) -> None:
         operations = [dist.P2POp(each.op, each.tensor, each.peer, message_group()) for each in operations]
-        for work in dist.batch_isend_irecv(operations) if operations else []:
-            work.wait()
+        if operations:
+            for work in dist.batch_isend_irecv(operations):
+                work.wait()
         if self._place.type == "cuda":
             torch.cuda.synchronize()  # with NCCL, wait() blocks only the CUDA stream, not the CPU
 
@@ -106,7 +112,8 @@ class Probes:
 
         The largest test message is sized to take about `seconds`.
         """
-        small, trips = self._bytes(8), list[float]()
+        small = self._bytes(8)
+        trips = list[float]()
         while len(trips) < PINGS and sum(trips) < seconds:
             self._send(self._numbers([-BURST]), peer)
             for _ in range(BURST):
@@ -142,7 +149,8 @@ class Probes:
 
     def answer(self, peer: int) -> None:
         """Act as the receiver while a peer runs `pair`."""
-        answer, small = self._bytes(1), self._bytes(8)
+        answer = self._bytes(1)
+        small = self._bytes(8)
         while size := int(self._receive(self._numbers([0]), peer).item()):
             for _ in range(max(0, -size)):
                 self._receive(small, peer)
@@ -157,7 +165,8 @@ class Probes:
 
     def send_all(self, flows: Sequence[Flow]) -> float:
         """Send all flows at once, and return the seconds from the first rank's start until the last has finished."""
-        rank, flows = self.world.rank, [flow for flow in flows if self.world.linked(flow.source, flow.target)]
+        rank = self.world.rank
+        flows = [flow for flow in flows if self.world.linked(flow.source, flow.target)]
         arriving = sorted((flow for flow in flows if flow.target == rank), key=lambda flow: flow.source)
         leaving = sorted((flow for flow in flows if flow.source == rank), key=lambda flow: flow.target)
         self._reserve(max((flow.size for flow in leaving), default=0), sum(flow.size for flow in arriving))

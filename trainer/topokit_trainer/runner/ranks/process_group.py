@@ -33,7 +33,9 @@ def kind_of_device(config: TrainConfig) -> torch.device:
     """Return the configured device. The device has an index only if the configuration specifies one, as in cuda:1."""
     available = torch.cuda.is_available()
     # NumPy computes the gradients of a problem, so a GPU would only add copies.
-    name = ("cuda" if available and not config.problem else "cpu") if config.device == "auto" else config.device
+    name = config.device
+    if name == "auto":
+        name = "cuda" if available and not config.problem else "cpu"
     try:
         device = torch.device(name)
     except RuntimeError as error:
@@ -51,7 +53,10 @@ def _device_of_rank(config: TrainConfig) -> torch.device:
     device = kind_of_device(config)
     if device.type == "cuda" and device.index is None:
         local = os.environ.get("LOCAL_RANK")
-        index = torch.cuda.current_device() if local is None else int(local) % torch.cuda.device_count()
+        if local is None:
+            index = torch.cuda.current_device()
+        else:
+            index = int(local) % torch.cuda.device_count()
         device = torch.device("cuda", index)
     return device
 
@@ -60,7 +65,10 @@ def lines_on_device(config: TrainConfig, world: World, nodes: int) -> list[str]:
     """Say which device this rank uses, and how to use the machine's idle GPUs, unless the user has picked one."""
     if world.device.type != "cuda":
         return [f"device: {world.device}"]
-    whose = f" on rank {world.rank} of {world.size}" if world.size > 1 else ""
+    if world.size > 1:
+        whose = f" on rank {world.rank} of {world.size}"
+    else:
+        whose = ""
     lines = [f"device: {world.device} ({torch.cuda.get_device_name(world.device)}){whose}"]
     gpus = torch.cuda.device_count()
     usable = min(gpus, nodes)
@@ -83,7 +91,9 @@ def open_world(config: TrainConfig, grouped: bool = True) -> Iterator[World]:
     With ``grouped=False``, the ranks share only the store, so that each can leave and rejoin independently.
     """
     record_errors()
-    device, guest, size = _device_of_rank(config), dist.is_initialized(), count_ranks()
+    device = _device_of_rank(config)
+    guest = dist.is_initialized()
+    size = count_ranks()
     announced = guest or ("RANK" in os.environ and "MASTER_ADDR" in os.environ)
     with ExitStack() as restore:
         if device.type == "cuda":
@@ -99,13 +109,16 @@ def open_world(config: TrainConfig, grouped: bool = True) -> Iterator[World]:
             yield World(device=device)
         elif not grouped:
             check_interface()
-            store = (_store_of_program if guest else open_store)(config.timeout_on(device.type))
+            open_run_store = _store_of_program if guest else open_store
+            store = open_run_store(config.timeout_on(device.type))
             rank = dist.get_rank() if guest else int(os.environ["RANK"])
             yield World(rank, size, device, store=store)
         else:
             group = _group_of_program if guest else _group_of_launcher
             with group(config, device) as world:
-                timeout = torch_private.timeout_of(dist.group.WORLD, device) if guest else None
+                timeout = None
+                if guest:
+                    timeout = torch_private.timeout_of(dist.group.WORLD, device)
                 with watch_ranks(world, timeout or config.timeout_on(device.type)) as watched:
                     yield watched
 
@@ -113,7 +126,10 @@ def open_world(config: TrainConfig, grouped: bool = True) -> Iterator[World]:
 @contextmanager
 def _group_of_launcher(config: TrainConfig, device: torch.device) -> Iterator[World]:
     before = tcp_connections()
-    needs_all = "--on-failure reweight" if config.on_failure == "reweight" else ""
+    if config.on_failure == "reweight":
+        needs_all = "--on-failure reweight"
+    else:
+        needs_all = ""
     world = make_group(device, config.backend, config.timeout_on(device.type), needs_all)
     failed = True
     try:

@@ -71,7 +71,10 @@ class Recovery:
         self, schedule: Schedule, config: TrainConfig, world: World, adopt: Callable[[World, Survivors, float], None]
     ) -> None:
         assert world.store is not None
-        self.schedule, self.config, self.world, self.adopt = schedule, config, world, adopt
+        self.schedule = schedule
+        self.config = config
+        self.world = world
+        self.adopt = adopt
         self._first_world = world
         self._timeout = config.timeout_on(world.device.type)
         self.peers = Peers(world.rank, world.size, world.store, lost_after=config.lost_after, timeout=self._timeout)
@@ -79,13 +82,16 @@ class Recovery:
         # The store for the next group, in case this rank is the lowest survivor.
         self._store = TCPStore(self.peers.host, 0, is_master=True, wait_for_workers=False)
         self.peers.publish(store=[self.peers.host, self._store.port])
-        self._members, self._generation = tuple(range(world.size)), 0
+        self._members = tuple(range(world.size))
+        self._generation = 0
         self._begun = self._done = 0
         self._values: Sequence[Tensor] = ()  # the tensors that the current operation changes
         self._copies: list[Tensor] = []
         self._act: Callable[[], None] = lambda: None
         self._commit: dist.Work | None = None
-        self._lock, self._connections, self._closing = Lock(), world.connections, False
+        self._lock = Lock()
+        self._connections = world.connections
+        self._closing = False
 
     def round(self, act: Callable[[], None], values: Sequence[Tensor]) -> None:
         """Run a collective operation `act` that changes `values` in place.
@@ -93,7 +99,8 @@ class Recovery:
         If a rank is lost before `settle` returns, the values may be restored and the operation repeated.
         """
         self.settle()
-        self._act, self._values = act, values
+        self._act = act
+        self._values = values
         if values and [(x.shape, x.dtype) for x in values] != [(x.shape, x.dtype) for x in self._copies]:
             self._copies = [torch.empty_like(value) for value in values]
         for copy, value in zip(self._copies, values, strict=False):
@@ -115,7 +122,8 @@ class Recovery:
         """
         again = False
         while self._commit is not None:
-            commit, self._commit = self._commit, None
+            commit = self._commit
+            self._commit = None
             try:
                 commit.wait()
                 self._done = self._begun
@@ -158,7 +166,8 @@ class Recovery:
             if outcome.finished:
                 self._done = self._begun
                 return True
-            self._members, self._generation = outcome.members, outcome.generation
+            self._members = outcome.members
+            self._generation = outcome.generation
             world = self._regroup(outcome)
         done = outcome.done >= self._begun
         if done:
@@ -181,7 +190,8 @@ class Recovery:
 
     def _regroup(self, outcome: Outcome) -> World | None:
         """Create the process group that the survivors agreed on. Return None if another rank was lost meanwhile."""
-        members, before = outcome.members, tcp_connections()
+        members = outcome.members
+        before = tcp_connections()
         world = self._first_world.among(members)
         timeout = timedelta(seconds=min(self._timeout, self.config.lost_after + RENDEZVOUS))
         for_training = timedelta(seconds=self._timeout)

@@ -21,7 +21,9 @@ def stop_request(*numbers: int) -> Iterator[Event]:
             raise KeyboardInterrupt
         stop.set()
 
-    before = {number: signal.signal(number, handle) for number in numbers if current_thread() is main_thread()}
+    before = {}
+    if current_thread() is main_thread():
+        before = {number: signal.signal(number, handle) for number in numbers}
     try:
         yield stop
     finally:
