@@ -59,13 +59,13 @@ def thinned(names, *also):
     return [pytest.param(name, marks=marks(name)) for name in names]
 
 
-def test_no_algorithm_is_left_out():
+def test_the_cases_cover_every_algorithm():
     assert set(EQUATIONS) | set(ASYNCHRONOUS) == set(ALGORITHMS)
     assert {name for name in CASES if "," not in name} == set(EQUATIONS)
 
 
 @pytest.mark.parametrize("name", [marked(name) for name in CASES])
-def test_it_is_its_equations(name):
+def test_each_algorithm_matches_its_equations(name):
     trainer, metrics = finished(name)
     run, found = ByHand(case_of(name)), final_parameters(trainer)
     expected = EQUATIONS[trainer.config.algorithm](run)
@@ -124,7 +124,7 @@ def on_ranks(tmp_path_factory):
 @pytest.mark.parametrize(
     "names", [CORE, pytest.param(FURTHER, marks=pytest.mark.integration), pytest.param(OTHERS, marks=pytest.mark.slow)]
 )
-def test_ranks_are_the_same_run(on_ranks, ranks, names):
+def test_several_ranks_match_one_process(on_ranks, ranks, names):
     results = on_ranks(ranks, names)
     for name in names:
         trainer, metrics = finished(name)
@@ -154,7 +154,7 @@ def test_all_holders_of_a_replica_have_the_same_bits(on_ranks, name, ranks):
 
 
 @pytest.mark.parametrize("name", thinned(CASES, "dsgd, cta with mixed momentum", "teleportation, reset"))
-def test_a_run_that_breaks_off_goes_on_to_the_same_bits(name, tmp_path):
+def test_an_interrupted_run_resumes_bit_for_bit(name, tmp_path):
     whole, metrics = finished(name)
     break_off(case_of(name, out=tmp_path, checkpoint_every=8), 11)
     again = case_of(name, out=tmp_path, checkpoint_every=8)

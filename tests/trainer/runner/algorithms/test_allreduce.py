@@ -26,7 +26,7 @@ LOOKS = {"unused": True, "branching": True, "chance": True, "sparse": None}
 
 
 @pytest.mark.dist
-def test_every_mode_is_the_same_run():
+def test_all_modes_give_the_same_result():
     ranks = run_ranks(reduce_all, 2, RUNS)
     for number, (name, schedule, config, _) in enumerate(RUNS):
         alone, nodes = make(name, schedule, config), schedule.nodes

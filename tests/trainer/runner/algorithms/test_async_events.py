@@ -9,8 +9,8 @@ from scipy import stats
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit.kinds import Pairwise
-from topokit_trainer.runner.algorithms.pairwise.events import Clocks, waves
-from topokit_trainer.runner.local.pace import speeds_of
+from topokit_trainer.runner.algorithms.pairwise.events import PoissonClocks, group_into_waves
+from topokit_trainer.runner.local.pace import parse_node_speeds
 
 EDGES = [(0, 1), (1, 2), (2, 3), (0, 3), (0, 2)]
 RATES = [0.5, 0.25, 1.0, 0.125, 2.0]
@@ -19,7 +19,7 @@ UNITS = 2500
 
 
 def clocks(seed=1, schedule_seed=2, partners=False):
-    return Clocks(Pairwise(4, EDGES, RATES, seed=schedule_seed), SPEEDS, seed, partners)
+    return PoissonClocks(Pairwise(4, EDGES, RATES, seed=schedule_seed), SPEEDS, seed, partners)
 
 
 @cache
@@ -55,7 +55,7 @@ def test_clocks_tick_as_poisson_processes_of_their_rates():
     assert all((np.diff(events.times) >= 0).all() for events in drawn)
 
 
-def test_clocks_do_not_know_of_one_another():
+def test_clocks_are_independent():
     drawn = many()
     counts = np.array([[np.sum((e.node == i) & (e.partner < 0)) for i in range(4)] + [e.averagings] for e in drawn])
     apart = np.corrcoef(counts.T) - np.eye(5)
@@ -64,7 +64,7 @@ def test_clocks_do_not_know_of_one_another():
     assert abs(after) < 5 / np.sqrt(UNITS)
 
 
-def test_draws_are_by_key():
+def test_events_depend_only_on_seeds_and_time():
     def same(a, b):
         return all(np.array_equal(getattr(a, name), getattr(b, name)) for name in ("times", "node", "partner"))
 
@@ -77,7 +77,7 @@ def test_draws_are_by_key():
     rerun = clocks(seed=9).events(5)
     assert np.array_equal(mine.times[~gradients], rerun.times[rerun.partner >= 0])
     assert not np.array_equal(mine.times[gradients], rerun.times[rerun.partner < 0])
-    wide = Clocks(Pairwise(4, EDGES, RATES, seed=2**64 - 1), SPEEDS, 2**40)
+    wide = PoissonClocks(Pairwise(4, EDGES, RATES, seed=2**64 - 1), SPEEDS, 2**40)
     assert same(wide.events(10**9), wide.events(10**9))
 
 
@@ -104,13 +104,13 @@ def test_partners_come_with_gradients_in_proportion_to_the_rates():
 
 @pytest.mark.parametrize("partners", [False, True])
 @pytest.mark.parametrize("graph", ["ring", "star", "complete"])
-def test_waves_are_the_events_in_another_order_that_no_node_notices(graph, partners):
+def test_waves_preserve_the_order_of_each_nodes_events(graph, partners):
     schedule = design("pairwise", 12, graph=graph, rate=3, seed=1)
-    source = Clocks(schedule.rule, np.ones(12), seed=4, partners=partners)
+    source = PoissonClocks(schedule.rule, np.ones(12), seed=4, partners=partners)
     for t in range(8):
         events = source.events(t)
         order = []
-        for wave in waves(events, 12):
+        for wave in group_into_waves(events, 12):
             members = np.concatenate((wave.node, wave.partner[wave.partner >= 0]))
             assert len(set(members.tolist())) == len(members)
             assert wave.averagings in (0, len(wave.node)), "of one sort"
@@ -132,16 +132,16 @@ def fewest_stages(events, nodes):
     return longest.max(initial=0)
 
 
-def test_gradients_come_in_as_few_waves_as_can_be():
+def test_gradients_are_grouped_into_the_fewest_waves():
     schedule = design("pairwise", 32, seed=3)
-    source = Clocks(schedule.rule, np.ones(32), seed=0)
+    source = PoissonClocks(schedule.rule, np.ones(32), seed=0)
     for t in range(30):
         events = source.events(t)
-        found = [wave for wave in waves(events, 32) if not wave.averagings]
+        found = [wave for wave in group_into_waves(events, 32) if not wave.averagings]
         assert len(found) == fewest_stages(events, 32)
 
 
-def test_a_speed_needs_a_node():
-    assert speeds_of("0.5,3:2", 4).tolist() == [0.5, 0.5, 0.5, 2.0]
+def test_a_speed_for_an_unknown_node_is_refused():
+    assert parse_node_speeds("0.5,3:2", 4).tolist() == [0.5, 0.5, 0.5, 2.0]
     with pytest.raises(InputError, match="--speeds names node 4, but the schedule has nodes 0 to 3"):
-        speeds_of("1,4:2", 4)
+        parse_node_speeds("1,4:2", 4)

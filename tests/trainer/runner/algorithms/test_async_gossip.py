@@ -54,7 +54,7 @@ OPTIONS = {
 
 @pytest.mark.parametrize(("graph", "options"), [("ring", "nesterov"), ("star", "momentum")])
 @pytest.mark.parametrize("variant", VARIANTS)
-def test_events_one_after_the_other_come_to_the_same(graph, variant, options):
+def test_waves_match_processing_events_one_by_one(graph, variant, options):
     trainer = made(graph, **VARIANTS[variant], **OPTIONS[options])
     start = final_parameters(trainer).copy()
     final = trainer.run().final
@@ -84,7 +84,7 @@ def test_events_one_after_the_other_come_to_the_same(graph, variant, options):
 
 def drifts(trainer, units):
     """How far the sum of x + x~ and that of x alone move from where they start, at most."""
-    trainer.algorithm._descend = lambda nodes, rows: None
+    trainer.algorithm._take_gradient_steps = lambda nodes, rows: None
     noise = torch.Generator().manual_seed(3)
     for stack in trainer.nodes.states["lead"].tensors:
         stack.add_(torch.randn(stack.shape, generator=noise, dtype=stack.dtype))

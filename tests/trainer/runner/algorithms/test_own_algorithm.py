@@ -48,7 +48,7 @@ def expected(**changes):
 
 
 @pytest.mark.dist
-def test_it_runs_like_the_built_in_ones():
+def test_a_custom_algorithm_runs_like_a_built_in_one():
     runs = [(RING, settings(algorithm=OWN, steps=8, momentum=0.9, local_steps=steps)) for steps in (1, 2)]
     results = run_ranks(train_all, 3, runs, PARTS)
     for number, (_, config) in enumerate(runs):
@@ -58,7 +58,7 @@ def test_it_runs_like_the_built_in_ones():
         assert np.ptp(wanted, axis=0).max() > 1e-3, "nodes differ, so that mixing matters"
 
 
-def test_it_goes_on_from_a_checkpoint(tmp_path):
+def test_a_custom_algorithm_resumes_from_a_checkpoint(tmp_path):
     config = settings(algorithm=OWN, out=tmp_path / "run", checkpoint_every=5)
     train_all([(RING, config)], PARTS, stop_after=13)
     assert json.loads((tmp_path / "run" / "config.json").read_text())["algorithm"] == OWN
@@ -90,7 +90,7 @@ def test_it_goes_on_from_a_checkpoint(tmp_path):
         ),
     ],
 )
-def test_what_it_does_not_take_is_said_in_a_sentence(changes, message):
+def test_unsupported_settings_are_refused_with_a_reason(changes, message):
     with pytest.raises(InputError, match=message):
         make_algorithm(settings(**changes))
 

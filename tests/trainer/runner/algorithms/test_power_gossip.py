@@ -7,7 +7,7 @@ from torch import nn
 
 from topokit.designer import design
 from topokit_trainer import Trainer
-from topokit_trainer.runner.algorithms.power_gossip import Blocks, HalfStep
+from topokit_trainer.runner.algorithms.power_gossip import Blocks, HalfStepPlan
 
 from support.cases.algorithms import case_of
 from support.cases.problems import CLASSES, blobs, image_blobs, linear, settings
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.integration
 
 
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32])
-def test_blocks_are_orthonormal_and_span_what_they_were_made_of(dtype):
+def test_blocks_are_an_orthonormal_basis_of_the_differences(dtype):
     lengths, rank, rows = [5, 40, 7, 33], 3, 5
     generator, blocks = torch.Generator().manual_seed(0), Blocks(rank, lengths)
     first, second, old = (torch.randn(rows, blocks.width, generator=generator, dtype=torch.float64) for _ in range(3))
@@ -81,7 +81,7 @@ def test_parameters_of_several_optimizer_groups_are_treated_alike():
     assert np.abs(found[0] - found[1]).max() < 1e-10
 
 
-def test_products_for_all_nodes_at_once_are_those_of_each(monkeypatch):
+def test_batched_products_match_those_of_single_nodes(monkeypatch):
     """As on a GPU."""
     found = []
     for _ in range(2):
@@ -89,7 +89,7 @@ def test_products_for_all_nodes_at_once_are_those_of_each(monkeypatch):
         trainer.run()
         found.append(final_parameters(trainer))
         monkeypatch.setattr(
-            HalfStep, "_batches", lambda half, models: [(slice(0, len(models)), slice(0, len(half.ends)))]
+            HalfStepPlan, "_node_batches", lambda half, models: [(slice(0, len(models)), slice(0, len(half.ends)))]
         )
     assert np.abs(found[0] - found[1]).max() < 1e-12
 
@@ -107,5 +107,5 @@ def test_faster_products_of_less_precision_are_not_used():
     assert np.abs(found[0] - found[1]).max() < 1e-6
 
 
-def test_a_run_that_diverges_goes_on():
+def test_a_diverging_run_does_not_crash():
     assert case_of("power-gossip", low_rank=2, lr=1e200).run().final["loss"] is None

@@ -6,7 +6,11 @@ import pytest
 import torch
 from torch.optim import lr_scheduler
 
-from topokit_trainer.runner.algorithms.pairwise.row_optimizer import ElementwiseRows, advance, row_optimizer
+from topokit_trainer.runner.algorithms.pairwise.row_optimizer import (
+    RowwiseOptimizer,
+    step_schedulers,
+    to_rowwise_optimizer,
+)
 from topokit_trainer.runner.local.optimizers import PerNodeOptimizer, StackedOptimizer, group_names, is_elementwise
 from topokit_trainer.runner.local.stacks import NodeStacks
 
@@ -40,7 +44,7 @@ def made(factory, scheduler=half):
     template = factory(net)
     stacks = NodeStacks(net, 3, group_names(net, template))
     kind, source = (StackedOptimizer, template) if is_elementwise(stacks, factory) else (PerNodeOptimizer, factory)
-    return stacks, row_optimizer(stacks, kind(stacks, source, scheduler))
+    return stacks, to_rowwise_optimizer(stacks, kind(stacks, source, scheduler))
 
 
 def gradients(unit, row, net):
@@ -57,14 +61,14 @@ def take(stacks, optimizer, units):
             for place, values in zip(views.values(), gradients(unit, row, stacks.template), strict=True):
                 place[row].copy_(values)
         optimizer.step_rows(TURNS[unit])
-        advance(optimizer)
+        step_schedulers(optimizer)
 
 
 @pytest.mark.parametrize("name", FACTORIES)
-def test_a_node_is_where_its_own_optimizer_takes_it(name):
+def test_each_row_steps_like_a_separate_optimizer(name):
     factory, elementwise = FACTORIES[name]
     stacks, optimizer = made(factory)
-    assert isinstance(optimizer, ElementwiseRows if elementwise else PerNodeOptimizer)
+    assert isinstance(optimizer, RowwiseOptimizer if elementwise else PerNodeOptimizer)
     alone = [model() for _ in range(3)]
     apart = [factory(net) for net in alone]
     schedules = [half(one) for one in apart]
@@ -84,7 +88,7 @@ def test_a_node_is_where_its_own_optimizer_takes_it(name):
 
 
 @pytest.mark.parametrize("name", FACTORIES)
-def test_a_state_that_was_saved_goes_on_to_the_same_bits(name):
+def test_a_saved_state_resumes_bit_for_bit(name):
     stacks, optimizer = made(FACTORIES[name][0])
     take(stacks, optimizer, range(4))
     saved = copy.deepcopy([optimizer.state_of(row) for row in range(3)])

@@ -11,9 +11,9 @@ from topokit.designer import design, design_graph, design_matrix
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
 from topokit_trainer import Trainer
-from topokit_trainer.runner.algorithms.ceca import sent_copy
+from topokit_trainer.runner.algorithms.ceca import find_sent_copy
 from topokit_trainer.runner.algorithms.push_pull import PushPull
-from topokit_trainer.runner.algorithms.relay import rooted_tree
+from topokit_trainer.runner.algorithms.relay import parents_and_subtree_sizes
 
 from support.cases.algorithms import case_of
 from support.cases.problems import blobs, linear, settings
@@ -30,7 +30,7 @@ def trainer_for(schedule, report=None, **changes):
 @pytest.mark.parametrize("seed", [0, 1, 7, 19])
 def test_nodes_of_a_tree_know_their_parents_and_subtrees(seed):
     tree = nx.random_labeled_tree(2 + 3 * seed, seed=seed)
-    parent, size = rooted_tree(design_graph(tree).round(0), "")
+    parent, size = parents_and_subtree_sizes(design_graph(tree).round(0), "")
     rooted = nx.bfs_tree(tree, 0)
     assert all(parent[j] == i for i, j in rooted.edges)
     assert all(size[i] == 1 + len(nx.descendants(rooted, i)) for i in tree)
@@ -42,20 +42,20 @@ def test_nodes_of_a_tree_know_their_parents_and_subtrees(seed):
 def test_the_matrix_tells_which_copy_is_sent():
     for name in ("ceca-1p", "ceca-2p"):
         for n in (*range(2, 22, 2), 40):
-            found = [sent_copy(matrix) for matrix in design(name, n).rounds]
+            found = [find_sent_copy(matrix) for matrix in design(name, n).rounds]
             assert found == [1 - int(digit) for digit in f"{n - 1:b}"]
     # A round that sends both copies, or none, takes copy 0.
     swap, stay = np.array([[0, 1], [1, 0]]), np.eye(2)
     for first, second, sent in ((1 / 3, 1 / 3, 0), (0.0, 0.5, 1), (0.5, 0.0, 0), (0.0, 0.0, 0)):
         rows = np.hstack([(1 - first - second) * stay + first * swap, second * swap])
-        assert sent_copy(MixingMatrix.from_matrix(np.vstack([rows, rows]))) == sent
+        assert find_sent_copy(MixingMatrix.from_matrix(np.vstack([rows, rows]))) == sent
 
 
 # Exact diffusion
 
 
 @pytest.mark.parametrize("nodes", [4, 24])
-def test_even_rings_stand_at_the_limit_and_are_damped(nodes):
+def test_even_rings_are_at_the_stability_limit_and_are_damped(nodes):
     (note,) = trainer_for(design("ring", nodes), algorithm="exact-diffusion").algorithm.notes()
     assert note.startswith(f"ring-{nodes} has the smallest eigenvalue -0.3333, which can make exact diffusion (D2)")
     assert "mixes with 0.5 I + 0.5 W" in note
@@ -100,7 +100,7 @@ def test_too_many_nodes_for_push_pull_are_refused():
 # Push-sum
 
 
-def test_small_weights_are_told():
+def test_small_push_sum_weights_get_a_note():
     # Each node sends one half on, and the rest to the first node: weights fall by half from node to node.
     chain = nx.DiGraph([(i, i + 1) for i in range(7)] + [(i, 0) for i in range(1, 8)])
     schedule = design_graph(chain, "push-sum")

@@ -13,7 +13,7 @@ from topokit.designer import design
 from topokit.errors import InputError
 from topokit_trainer import Trainer, train
 from topokit_trainer.runner.local.data import labels_of
-from topokit_trainer.runner.local.losses import own_loss
+from topokit_trainer.runner.local.losses import wrap_user_loss
 from topokit_trainer.runner.record.telemetry import describe
 
 from support.cases.problems import blobs, linear, settings
@@ -41,7 +41,7 @@ def flat(logits, targets):
 @pytest.mark.parametrize("gradients", ["loop", "vmap"])
 @pytest.mark.parametrize("length", [LENGTH, TOKENS], ids=["oblong", "square"])
 @pytest.mark.parametrize(("second", "loss"), [(False, None), (False, flat), (True, cross_entropy)])
-def test_figures_are_those_by_hand(length, second, loss, gradients):
+def test_metrics_match_a_direct_computation(length, second, loss, gradients):
     if length == LENGTH and second:
         loss = None  # which finds out by the shape
     data = tokens(length=length)
@@ -61,7 +61,7 @@ def test_figures_are_those_by_hand(length, second, loss, gradients):
 
 def test_the_cross_entropy_of_pytorch_takes_classes_on_the_last_axis_too():
     logits, targets = torch.randn(2, 7, 30), torch.randint(30, (2, 7))
-    loss = own_loss(cross_entropy)
+    loss = wrap_user_loss(cross_entropy)
     assert loss(logits, targets) == flat(logits, targets)
     assert loss(logits.movedim(-1, 1), targets) == cross_entropy(logits.movedim(-1, 1), targets)
     assert loss(logits[:, :, :7], targets % 7) == cross_entropy(logits[:, :, :7], targets % 7)
@@ -88,7 +88,7 @@ def test_accuracy_and_perplexity_follow_the_loss_of_the_user(loss, shift):
     assert final["perplexity"] == pytest.approx(expected["perplexity"], rel=1e-9)
 
 
-def test_padding_counts_nowhere():
+def test_padding_is_excluded_from_all_metrics():
     train_set, test = tokens()
     x, y = test.tensors
     y = torch.where(torch.arange(LENGTH) < 1 + torch.arange(len(y))[:, None] % 4, y, -100)
@@ -113,7 +113,7 @@ def test_images_with_a_class_for_each_pixel_have_accuracies_and_no_perplexity():
     assert "perplexity" not in final.final
 
 
-def test_accuracy_is_left_open_where_it_cannot_be_known():
+def test_accuracy_is_omitted_where_it_is_undefined():
     x = torch.randn(60, 5, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
     data = TensorDataset(x, (x[:, :3] > 0).long())  # three answers of yes or no, which are no classes
     final = train(
@@ -155,7 +155,7 @@ def test_the_gpt_trains_as_plain_pytorch_does(gradients):
             assert (mine - plain).abs().max() < 1e-9
 
 
-def test_the_gpt_does_not_look_ahead():
+def test_the_gpt_is_causal():
     model, x = small_gpt(), torch.arange(LENGTH)[None]
     changed = x.clone()
     changed[0, 3] = 6
@@ -200,7 +200,7 @@ def test_labels_of_sequences_are_the_data_sets_own():
     assert [sorted(share) for share in shares.values()] == [list(range(k, 90, 3)) for k in (1, 0, 2)]
 
 
-def test_figures_of_the_user_are_written_with_each_evaluation(tmp_path):
+def test_custom_metrics_are_written_with_each_evaluation(tmp_path):
     seen = []
 
     def size(model):
@@ -218,7 +218,7 @@ def test_figures_of_the_user_are_written_with_each_evaluation(tmp_path):
     assert rows[-1]["norm"] == pytest.approx(float(norm))
 
 
-def test_figures_of_the_user_are_those_of_the_best_team():
+def test_custom_metrics_come_from_the_best_team():
     def first_weight(model):
         return {"own_loss": cross_entropy(model(x), y)}
 
@@ -237,7 +237,7 @@ def test_figures_of_the_user_are_those_of_the_best_team():
         (lambda model: {"loss": 0.5}, "evaluate returns 'loss', which is already a built-in metric; choose another"),
     ],
 )
-def test_what_evaluate_must_not_return(evaluate, message):
+def test_invalid_results_of_evaluate_are_refused(evaluate, message):
     with pytest.raises(InputError, match=message):
         train(design("ring", 4), settings(), data=blobs(), model=linear, evaluate=evaluate)
 
@@ -250,6 +250,6 @@ def test_what_evaluate_must_not_return(evaluate, message):
         (blobs(), lambda: nn.GRU(5, 3), "the model returns tuple; it should return logits, a pair"),
     ],
 )
-def test_models_that_do_not_fit(data, model, message):
+def test_models_that_do_not_fit_the_data_are_refused(data, model, message):
     with pytest.raises(InputError, match=message):
         train(design("ring", 4), settings(), data=data, model=model)

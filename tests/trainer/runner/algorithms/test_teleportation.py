@@ -27,7 +27,7 @@ def test_every_team_is_evaluated():
     assert np.abs(flat - parts[best].mean(axis=0)).max() < 1e-14
 
 
-def test_momentum_that_cannot_act_is_noted():
+def test_momentum_without_effect_gets_a_note():
     notes = [case_of("teleportation", handover="reset", local_steps=steps).algorithm.notes() for steps in (1, 2)]
     assert "momentum has no effect" in notes[0][0]
     assert notes[1] == []
@@ -68,7 +68,7 @@ def test_idle_ranks_sleep_beyond_the_time_out_and_cost_nothing():
 
 @pytest.mark.integration
 @pytest.mark.dist
-def test_a_rank_that_fails_is_the_end_of_those_that_sleep():
+def test_a_failing_rank_ends_the_idle_ranks():
     schedule = design("teleportation", 4, active=[1], seed=4)
     messages = run_ranks(fail_in_round, 4, schedule, settings(steps=40, lr=0.1), 6)
     failing = int(schedule.rule.holders(6)[0][0])

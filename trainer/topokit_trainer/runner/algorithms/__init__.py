@@ -49,12 +49,12 @@ def make_algorithm(config: TrainConfig) -> Algorithm:
     """
     config = config.canonical()
     if config.algorithm in ALGORITHMS:
-        made = import_object(f"{__name__}.{ALGORITHMS[config.algorithm].home}", "--algorithm")
+        algorithm_class = import_object(f"{__name__}.{ALGORITHMS[config.algorithm].home}", "--algorithm")
     else:
-        made = _checked_class(config)
+        algorithm_class = _import_and_check_class(config)
     with seeded(keyed_seed(config.seed, "algorithm")):
-        algorithm: Algorithm = made.of(config)
-    _refuse_hidden_methods(algorithm)
+        algorithm: Algorithm = algorithm_class.of(config)
+    _refuse_shadowed_methods(algorithm)
     if config.outer_every == 0:
         return algorithm
     lr, momentum = config.outer_constants()
@@ -63,7 +63,7 @@ def make_algorithm(config: TrainConfig) -> Algorithm:
     return cast(Algorithm, OuterMomentum(algorithm, config.outer_every, momentum, lr))
 
 
-def _refuse_hidden_methods(algorithm: Algorithm) -> None:
+def _refuse_shadowed_methods(algorithm: Algorithm) -> None:
     for name, value in vars(algorithm).items():
         if isfunction(getattr(Algorithm, name, None)) and not callable(value):
             raise InputError(
@@ -74,27 +74,29 @@ def _refuse_hidden_methods(algorithm: Algorithm) -> None:
 def own_class(algorithm: str) -> type[Algorithm]:
     """Import the class that ``--algorithm package.module:Class`` names."""
     path, _ = parse_algorithm(algorithm)
-    made = import_seeded(path, "--algorithm")
-    if not isinstance(made, type) or not issubclass(made, Algorithm):
-        raise InputError(f"--algorithm {path} must be a class derived from {__name__}.Algorithm, not {made!r}")
-    if unwritten := sorted(getattr(made, "__abstractmethods__", ())):
-        raise InputError(f"--algorithm {path} is abstract: it must implement {' and '.join(unwritten)}")
-    return made
+    imported = import_seeded(path, "--algorithm")
+    if not isinstance(imported, type) or not issubclass(imported, Algorithm):
+        raise InputError(f"--algorithm {path} must be a class derived from {__name__}.Algorithm, not {imported!r}")
+    if abstract_methods := sorted(getattr(imported, "__abstractmethods__", ())):
+        raise InputError(f"--algorithm {path} is abstract: it must implement {' and '.join(abstract_methods)}")
+    return imported
 
 
-def _checked_class(config: TrainConfig) -> type[Algorithm]:
+def _import_and_check_class(config: TrainConfig) -> type[Algorithm]:
     """Import the user's class, and check that it accepts the settings of this run."""
     path, given = parse_algorithm(config.algorithm)
-    made = own_class(config.algorithm)
-    config.refuse_ignored(made.options)
-    parameters = [p for p in signature(made).parameters.values() if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
-    own = {p.name: p.default is p.empty for p in parameters if p.name not in made.options}
-    unknown = [name for name in given if name not in own]
-    missing = [name for name, needed in own.items() if needed and name not in given]
+    algorithm_class = own_class(config.algorithm)
+    config.refuse_ignored(algorithm_class.options)
+    parameters = [
+        p for p in signature(algorithm_class).parameters.values() if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)
+    ]
+    is_required = {p.name: p.default is p.empty for p in parameters if p.name not in algorithm_class.options}
+    unknown = [name for name in given if name not in is_required]
+    missing = [name for name, needed in is_required.items() if needed and name not in given]
     if unknown or missing:
         if unknown:
             fault = f"has no setting {unknown[0]!r}"
         else:
             fault = f"needs a value for {missing[0]!r}"
-        raise InputError(f"--algorithm {path} {fault}; its settings are: {', '.join(own) or 'none'}")
-    return made
+        raise InputError(f"--algorithm {path} {fault}; its settings are: {', '.join(is_required) or 'none'}")
+    return algorithm_class

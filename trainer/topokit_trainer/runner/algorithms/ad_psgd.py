@@ -37,10 +37,10 @@ class AdPsgd(AsyncGossip):
     def step(self, nodes: Nodes, step: int) -> None:
         """Simulate one unit of time. At step 0, first compute each node's initial gradient."""
         if step == 0:
-            self._compute(nodes, list(range(nodes.stacks.rows)))
+            self._compute_gradients(nodes, list(range(nodes.stacks.rows)))
         super().step(nodes, step)
 
-    def _descend(self, nodes: Nodes, rows: list[int]) -> None:
+    def _take_gradient_steps(self, nodes: Nodes, rows: list[int]) -> None:
         """Apply the pending gradients, and compute the next ones."""
-        self._apply(nodes, rows)
-        self._compute(nodes, rows)
+        self._apply_gradients(nodes, rows)
+        self._compute_gradients(nodes, rows)

@@ -18,7 +18,7 @@ from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.option_values import parse_algorithm
 from topokit_trainer.runner.record.evaluation import Averages
 
-ROUNDS_OPTION = "--rounds-per-step {}"
+ROUNDS_OPTION_TEMPLATE = "--rounds-per-step {}"
 
 
 class Algorithm(ABC):
@@ -60,8 +60,8 @@ class Algorithm(ABC):
     @classmethod
     def of(cls, config: TrainConfig) -> Algorithm:
         """Build the algorithm from the settings in `options` and those that follow its name in ``--algorithm``."""
-        _, own = parse_algorithm(config.algorithm)
-        return cls(**{name: getattr(config, name) for name in cls.options}, **own)
+        _, own_settings = parse_algorithm(config.algorithm)
+        return cls(**{name: getattr(config, name) for name in cls.options}, **own_settings)
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Raise `InputError` if the algorithm does not support this schedule or optimizer.
@@ -164,11 +164,11 @@ class LocalUpdates(Configured):
 
     def step(self, nodes: Nodes, step: int) -> None:
         """Take a local step, and communicate if it was the last one of the round."""
-        self._descend(nodes, step)
+        self._take_local_step(nodes, step)
         if (step + 1) % self.local_steps == 0:
             self._communicate(nodes, step // self.local_steps)
 
-    def _descend(self, nodes: Nodes, step: int) -> None:
+    def _take_local_step(self, nodes: Nodes, step: int) -> None:
         nodes.descend(step)
 
     @abstractmethod
@@ -178,7 +178,9 @@ class LocalUpdates(Configured):
 def why_step_changes_mean(schedule: Schedule, config: TrainConfig) -> str:
     """Return `topokit.convergence.steps.why_mean_changes` for the steps of a run."""
     is_rounded = config.message_dtype != "auto"
-    return why_mean_changes(schedule.rule, config.rounds_per_step, ROUNDS_OPTION, has_rounded_messages=is_rounded)
+    return why_mean_changes(
+        schedule.rule, config.rounds_per_step, ROUNDS_OPTION_TEMPLATE, has_rounded_messages=is_rounded
+    )
 
 
 def require_rounds(schedule: Schedule, algorithm: str) -> None:
@@ -199,7 +201,7 @@ def require_one_state(schedule: Schedule, algorithm: str) -> None:
 def require_mean_preserving(schedule: Schedule, algorithm: str) -> None:
     """Raise `InputError` unless the schedule has doubly stochastic rounds of all nodes, with one copy per node."""
     require_one_state(schedule, algorithm)
-    if why := why_mean_changes(schedule.rule, 1, f"--algorithm dsgd {ROUNDS_OPTION}"):
+    if why := why_mean_changes(schedule.rule, 1, f"--algorithm dsgd {ROUNDS_OPTION_TEMPLATE}"):
         raise InputError(f"{algorithm} needs single rounds that preserve the mean. {schedule.name} {why}")
     if schedule.mixing != "doubly-stochastic":
         raise InputError(
@@ -214,11 +216,11 @@ def require_one_matrix(schedule: Schedule, algorithm: str, optimizer: NodeOptimi
     if schedule.period != 1:
         raise InputError(
             f"{algorithm} needs the same matrix in every round, but {schedule.name} has several; use "
-            f"{alternative(schedule, optimizer)}"
+            f"{suggest_stable_algorithm(schedule, optimizer)}"
         )
 
 
-def alternative(schedule: Schedule, optimizer: NodeOptimizer | None) -> str:
+def suggest_stable_algorithm(schedule: Schedule, optimizer: NodeOptimizer | None) -> str:
     """Return the options of a method for non-i.i.d. data that is stable on these doubly stochastic rounds."""
     try:
         if optimizer is not None:

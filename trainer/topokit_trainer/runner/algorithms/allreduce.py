@@ -19,14 +19,14 @@ from topokit.schedule import Schedule
 from topokit_trainer.common.seeding import generator_states, seeded
 from topokit_trainer.common.torch_private import set_names_ignored_by_ddp
 from topokit_trainer.runner.algorithms.algorithm import Configured, refuse_closures
-from topokit_trainer.runner.local.calls import call
+from topokit_trainer.runner.local.calls import call_model
 from topokit_trainer.runner.local.gradients import LoopGradients
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
-from topokit_trainer.runner.local.pace import speeds_of
+from topokit_trainer.runner.local.pace import parse_node_speeds
 from topokit_trainer.runner.nodes import Nodes
 
 
-class ReducedGradients(LoopGradients):
+class DdpGradients(LoopGradients):
     """A gradient engine for one node per rank, which returns the mean gradient over all ranks.
 
     Creating it (which runs a trial batch) and calling it are collective operations: all ranks must do so together.
@@ -36,18 +36,18 @@ class ReducedGradients(LoopGradients):
         assert isinstance(nodes.engine, LoopGradients)
         super().__init__(nodes.stacks, nodes.engine.loss, nodes.engine.random_key, nodes.engine.autocast)
         inputs, targets = nodes.batches(step)
-        here = self._reaches_all(inputs[0], targets[0])
+        all_used_here = self._uses_all_parameters(inputs[0], targets[0])
         # A parameter may be unused on some ranks only, and all ranks must still wait for the same messages.
-        everywhere = all(nodes.world.gather(here))
+        all_used_everywhere = all(nodes.world.gather(all_used_here))
         module = self.stacks.modules[0]
         # Each node keeps its own BatchNorm statistics, as in the other algorithms.
-        left_alone = [name for name, _ in module.named_buffers(remove_duplicate=False)]
+        ignored_names = [name for name, _ in module.named_buffers(remove_duplicate=False)]
         parameters = dict(module.named_parameters())
         trained = {id(parameters[slot.name]) for slot in self.stacks.slots}
         for name, parameter in module.named_parameters(remove_duplicate=False):
             if id(parameter) not in trained:
-                left_alone += [name, f".{name}"]  # DDP looks up top-level parameters as both "name" and ".name"
-        set_names_ignored_by_ddp(module, left_alone)
+                ignored_names += [name, f".{name}"]  # DDP looks up top-level parameters as both "name" and ".name"
+        set_names_ignored_by_ddp(module, ignored_names)
         # Each node keeps its own initial weights. PyTorch 2.6 lacks init_sync, and always broadcasts those of rank 0.
         can_skip = "init_sync" in signature(DistributedDataParallel).parameters
         initial_values: dict[nn.Parameter, Tensor] = {}
@@ -58,7 +58,7 @@ class ReducedGradients(LoopGradients):
             initial_values = {x: x.detach().clone() for x in parameters.values()}
         self.wrapper = DistributedDataParallel(
             module,
-            find_unused_parameters=not everywhere,
+            find_unused_parameters=not all_used_everywhere,
             gradient_as_bucket_view=False,  # the gradients must remain views of the gradient stacks
             **options,
         )
@@ -68,7 +68,7 @@ class ReducedGradients(LoopGradients):
         # the GIL, and deadlock with a thread that needs the GIL. The group's Python object releases the GIL first, so
         # keep that object alive for longer than the reducer.
         weakref.finalize(self.wrapper.reducer, lambda group: None, self.wrapper.process_group)
-        if everywhere:
+        if all_used_everywhere:
             # DDP rebuilds its buckets after the first backward pass, which changes the order of summation. Run that
             # pass now, so that a resumed run gives the same bits as an uninterrupted one.
             buffers = {name: buffer.clone() for name, buffer in self.stacks.buffers.items()}
@@ -76,7 +76,7 @@ class ReducedGradients(LoopGradients):
             for name, buffer in buffers.items():
                 self.stacks.buffers[name].copy_(buffer)
 
-    def _reaches_all(self, x: Tensor, y: Tensor) -> bool:
+    def _uses_all_parameters(self, x: Tensor, y: Tensor) -> bool:
         """Return whether every batch is known to produce a gradient for every parameter."""
         model = self.stacks.copier.independent()
         parameters = dict(model.named_parameters())
@@ -85,7 +85,7 @@ class ReducedGradients(LoopGradients):
             if not _has_static_graph(self.stacks.copier.independent()):  # tracing may leave proxies in a model
                 return False
             with torch.enable_grad():
-                gradients = torch.autograd.grad(self.loss(call(model, x), y), trained, allow_unused=True)
+                gradients = torch.autograd.grad(self.loss(call_model(model, x), y), trained, allow_unused=True)
         return all(gradient is not None for gradient in gradients)
 
 
@@ -101,18 +101,23 @@ def _has_static_graph(model: nn.Module) -> bool:
         return False
 
 
-def reducible(nodes: Nodes) -> bool:
+def can_use_ddp(nodes: Nodes) -> bool:
     """Return whether DDP can be used: one node per rank, dense gradients, and links between all ranks."""
-    sparse = any(getattr(m, "sparse", False) for m in nodes.stacks.template.modules())
-    alone = nodes.stacks.rows == 1 and nodes.world.size == nodes.schedule.nodes > 1
-    return alone and isinstance(nodes.engine, LoopGradients) and not sparse and nodes.world.routes is None
+    is_sparse = any(getattr(m, "sparse", False) for m in nodes.stacks.template.modules())
+    has_one_node_per_rank = nodes.stacks.rows == 1 and nodes.world.size == nodes.schedule.nodes > 1
+    return (
+        has_one_node_per_rank
+        and isinstance(nodes.engine, LoopGradients)
+        and not is_sparse
+        and nodes.world.routes is None
+    )
 
 
 class GradientAllReduce(Configured):
     """Synchronous data-parallel SGD. With one node per rank, it uses DistributedDataParallel."""
 
     name = "all-reduce"
-    reduced: ReducedGradients | None = None
+    reduced: DdpGradients | None = None
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Accept any schedule, and any optimizer that needs no closure."""
@@ -125,10 +130,10 @@ class GradientAllReduce(Configured):
     def step(self, nodes: Nodes, step: int) -> None:
         """Compute the gradients, average them over all nodes, and step the optimizer."""
         # A simulated straggler cannot use DDP: its slowdown would also stretch the wait inside the backward pass.
-        if self.reduced is None and reducible(nodes):
-            slowest_speed = speeds_of(self.config.speeds, nodes.schedule.nodes).min()
+        if self.reduced is None and can_use_ddp(nodes):
+            slowest_speed = parse_node_speeds(self.config.speeds, nodes.schedule.nodes).min()
             if slowest_speed == 1:
-                self.reduced = ReducedGradients(nodes, step)
+                self.reduced = DdpGradients(nodes, step)
         if self.reduced is not None:
             nodes.losses += self.reduced(*nodes.batches(step), step)
         else:

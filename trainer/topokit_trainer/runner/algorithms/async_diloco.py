@@ -35,10 +35,10 @@ class AsyncDiloco(AsyncGossip):
             notes.append("every step is an outer step: --local-steps 30 or more is usual")
         return notes + super().notes()
 
-    def _descend(self, nodes: Nodes, rows: list[int]) -> None:
+    def _take_gradient_steps(self, nodes: Nodes, rows: list[int]) -> None:
         """Take the local steps of the nodes in `rows`, followed by their outer step."""
         before = [stack[rows] for stack in nodes.parameters]
         for _ in range(self.local_steps):
-            super()._descend(nodes, rows)
+            super()._take_gradient_steps(nodes, rows)
         for stack, slow, momentum in zip(nodes.parameters, before, self.momentum, strict=True):
             stack[rows], momentum[rows] = self.outer_step.message(slow, stack[rows], momentum[rows])

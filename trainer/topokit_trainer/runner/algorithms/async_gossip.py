@@ -42,13 +42,13 @@ from topokit_trainer.common.averaging.acid import Pair, dynamics_of
 from topokit_trainer.common.mixing.rounds import Route
 from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.runner.algorithms.algorithm import Configured, refuse_closures
-from topokit_trainer.runner.algorithms.pairwise.events import Clocks, Events, waves
-from topokit_trainer.runner.algorithms.pairwise.row_optimizer import advance, row_optimizer
+from topokit_trainer.runner.algorithms.pairwise.events import Events, PoissonClocks, group_into_waves
+from topokit_trainer.runner.algorithms.pairwise.row_optimizer import step_schedulers, to_rowwise_optimizer
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
-from topokit_trainer.runner.local.pace import speeds_of
+from topokit_trainer.runner.local.pace import parse_node_speeds
 from topokit_trainer.runner.nodes import Nodes
 
-GRADIENTS, AVERAGINGS = 0, 1  # the columns of `tally`, which counts these events for each local node
+GRADIENTS_COLUMN, AVERAGINGS_COLUMN = 0, 1  # the columns of `tally`, which counts these events for each local node
 
 
 class AsyncGossip(Configured):
@@ -67,8 +67,8 @@ class AsyncGossip(Configured):
                 "--topology pairwise)"
             )
         refuse_closures(optimizer, self.name)
-        speeds = speeds_of(self.config.speeds, schedule.nodes)
-        self.clocks = Clocks(schedule.rule, speeds, self.config.seed, self.partners, self.local_steps)
+        speeds = parse_node_speeds(self.config.speeds, schedule.nodes)
+        self.clocks = PoissonClocks(schedule.rule, speeds, self.config.seed, self.partners, self.local_steps)
         self.dynamics = dynamics_of(schedule, self.config.acid, self.local_steps)
 
     def activity(self, schedule: Schedule) -> float:
@@ -88,7 +88,7 @@ class AsyncGossip(Configured):
             )
         self.nodes = nodes
         stacks = nodes.parameters
-        self.optimizer = nodes.optimizer = row_optimizer(nodes.stacks, nodes.optimizer)
+        self.optimizer = nodes.optimizer = to_rowwise_optimizer(nodes.stacks, nodes.optimizer)
         rows = range(nodes.stacks.rows)
         leads = []
         scales = torch.ones((len(rows), 1), dtype=torch.float64)
@@ -102,7 +102,7 @@ class AsyncGossip(Configured):
         (tally,) = nodes.keep("tally", [torch.zeros((len(rows), 2), dtype=torch.int64)])
         self.tally = tally.numpy()  # a NumPy view of the tensor that checkpoints save
         # For each node, the time within the current step up to which its two parameter copies have been mixed.
-        self.mixed = np.zeros(len(rows))
+        self.mixed_until = np.zeros(len(rows))
 
     def notes(self) -> list[str]:
         """Return notes on the clock and the constants of A²CiD²."""
@@ -125,93 +125,95 @@ class AsyncGossip(Configured):
     def step(self, nodes: Nodes, step: int) -> None:
         """Process all events between the times ``step`` and ``step + 1``."""
         events = self.clocks.events(step)
-        self.mixed[:] = 0
-        for wave in waves(events, nodes.schedule.nodes):
+        self.mixed_until[:] = 0
+        for wave in group_into_waves(events, nodes.schedule.nodes):
             if wave.averagings:
-                self._average(nodes, wave)
+                self._run_averaging_wave(nodes, wave)
             else:
-                self._gradients(nodes, wave)
-        self._mix(range(len(self.pairs)), [1.0] * len(self.pairs))
+                self._run_gradient_wave(nodes, wave)
+        self._mix_copies_until(range(len(self.pairs)), [1.0] * len(self.pairs))
         nodes.count_messages(2 * events.averagings, nodes.parameters)
-        advance(nodes.optimizer)
+        step_schedulers(nodes.optimizer)
 
     def rounds(self, steps: int) -> int:
         """Return the total number of pairwise averagings so far; each counts as one round."""
-        return int(self._totals()[AVERAGINGS]) // 2
+        return int(self._sum_event_counts()[AVERAGINGS_COLUMN]) // 2
 
     def figures(self) -> dict[str, float]:
         """Return the gradients per node, and the averagings per gradient."""
-        gradients, averagings = self._totals().tolist()
+        gradients, averagings = self._sum_event_counts().tolist()
         return {
             "gradients": gradients / self.nodes.schedule.nodes,
             "averagings_per_gradient": averagings / gradients if gradients else nan,
         }
 
-    def _totals(self) -> IntArray:
+    def _sum_event_counts(self) -> IntArray:
         totals: IntArray = np.sum(self.nodes.world.gather(self.tally.sum(axis=0)), axis=0)
         return totals
 
-    def _mix(self, rows: Sequence[int], times: Sequence[float]) -> None:
+    def _mix_copies_until(self, rows: Sequence[int], times: Sequence[float]) -> None:
         """Mix the two A²CiD² copies of each node in `rows`, up to that node's time within the current step."""
         for row, time in zip(rows, times, strict=True):
-            self.pairs[row].mix(time - float(self.mixed[row]))
-            self.mixed[row] = time
+            self.pairs[row].mix(time - float(self.mixed_until[row]))
+            self.mixed_until[row] = time
 
-    def _gradients(self, nodes: Nodes, wave: Events) -> None:
+    def _run_gradient_wave(self, nodes: Nodes, wave: Events) -> None:
         """Take this rank's gradient steps in a wave, which is a group of events on disjoint nodes."""
         rows = wave.node - nodes.batches.local.start
-        here = (rows >= 0) & (rows < len(self.pairs))
-        if here.any():
-            chosen = rows[here].tolist()
-            self._mix(chosen, wave.times[here].tolist())
-            self._descend(nodes, chosen)
+        is_local = (rows >= 0) & (rows < len(self.pairs))
+        if is_local.any():
+            local_rows = rows[is_local].tolist()
+            self._mix_copies_until(local_rows, wave.times[is_local].tolist())
+            self._take_gradient_steps(nodes, local_rows)
 
-    def _descend(self, nodes: Nodes, rows: list[int]) -> None:
+    def _take_gradient_steps(self, nodes: Nodes, rows: list[int]) -> None:
         """Compute and apply gradients at the present parameters."""
-        self._compute(nodes, rows)
-        self._apply(nodes, rows)
+        self._compute_gradients(nodes, rows)
+        self._apply_gradients(nodes, rows)
 
-    def _compute(self, nodes: Nodes, rows: list[int]) -> None:
+    def _compute_gradients(self, nodes: Nodes, rows: list[int]) -> None:
         """Compute and store the gradients of the nodes in `rows`, each on its own next batch."""
-        numbers = self.tally[rows, GRADIENTS].tolist()
+        numbers = self.tally[rows, GRADIENTS_COLUMN].tolist()
         inputs, targets = nodes.batches.of([nodes.batches.local[row] for row in rows], numbers)
         nodes.losses += nodes.engine.some(rows, inputs, targets, numbers)
         for row in rows:
             nodes.clip_gradients(slice(row, row + 1))
 
-    def _apply(self, nodes: Nodes, rows: list[int]) -> None:
+    def _apply_gradients(self, nodes: Nodes, rows: list[int]) -> None:
         """Step the optimizer with the stored gradients. A²CiD²'s second copy moves by the same amount."""
         self.optimizer.step_rows(rows)
-        self.tally[rows, GRADIENTS] += 1
+        self.tally[rows, GRADIENTS_COLUMN] += 1
 
     @torch.no_grad()
-    def _average(self, nodes: Nodes, wave: Events) -> None:
+    def _run_averaging_wave(self, nodes: Nodes, wave: Events) -> None:
         """Average each pair of nodes in a wave. Each node first mixes its two copies up to the time of its event."""
         local = nodes.batches.local
         split = nodes.world.split(nodes.schedule.nodes)
-        inside: list[tuple[int, int]] = []
-        across: dict[int, list[tuple[int, int]]] = {}  # for each other rank: pairs of (local row, row on that rank)
+        local_pairs: list[tuple[int, int]] = []
+        remote_pairs: dict[
+            int, list[tuple[int, int]]
+        ] = {}  # for each other rank: pairs of (local row, row on that rank)
         for time, i, j in zip(wave.times.tolist(), wave.node.tolist(), wave.partner.tolist(), strict=True):
-            here = [node - local.start for node in (i, j) if node in local]
-            self._mix(here, [time] * len(here))
-            self.tally[here, AVERAGINGS] += 1
-            if len(here) == 2:
-                inside.append((here[0], here[1]))
-            elif here:
+            local_rows = [node - local.start for node in (i, j) if node in local]
+            self._mix_copies_until(local_rows, [time] * len(local_rows))
+            self.tally[local_rows, AVERAGINGS_COLUMN] += 1
+            if len(local_rows) == 2:
+                local_pairs.append((local_rows[0], local_rows[1]))
+            elif local_rows:
                 other = j if i in local else i
-                across.setdefault(int(split.rank_of[other]), []).append((here[0], int(split.row_of[other])))
+                remote_pairs.setdefault(int(split.rank_of[other]), []).append((local_rows[0], int(split.row_of[other])))
         # Both ranks go through the pairs in the order of the wave.
-        sends = {peer: np.array([own_row for own_row, _ in pairs]) for peer, pairs in across.items()}
-        receives = {peer: np.array([peer_row for _, peer_row in pairs]) for peer, pairs in across.items()}
+        sends = {peer: np.array([own_row for own_row, _ in pairs]) for peer, pairs in remote_pairs.items()}
+        receives = {peer: np.array([peer_row for _, peer_row in pairs]) for peer, pairs in remote_pairs.items()}
         messages = None
-        if across:
+        if remote_pairs:
             messages = nodes.exchange.start([(Route(sends, receives), nodes.parameters)])
-        for a, b in inside:
+        for a, b in local_pairs:
             differences = [x - y for x, y in zip(self.pairs[a].x, self.pairs[b].x, strict=True)]
             self.pairs[a].average(differences)
             self.pairs[b].average(differences, sign=-1)
         if messages is not None:
             received = cast(list[Tensor], messages.wait())
-            receiving_rows = [row for _, pairs in sorted(across.items()) for row, _ in pairs]
+            receiving_rows = [row for _, pairs in sorted(remote_pairs.items()) for row, _ in pairs]
             for k, row in enumerate(receiving_rows):
                 self.pairs[row].average([x - rows[k] for x, rows in zip(self.pairs[row].x, received, strict=True)])

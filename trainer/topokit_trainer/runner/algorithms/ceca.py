@@ -40,8 +40,8 @@ class Ceca(Algorithm):
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Require cyclic, row-stochastic rounds on two copies, which preserve each copy's mean over the nodes."""
-        found = (schedule.kind, schedule.copies, schedule.mixing)
-        if found != ("cyclic", 2, "row-stochastic"):
+        properties = (schedule.kind, schedule.copies, schedule.mixing)
+        if properties != ("cyclic", 2, "row-stochastic"):
             if schedule.copies == 1:
                 copies = "one copy"
             else:
@@ -51,7 +51,7 @@ class Ceca(Algorithm):
                 f"'ceca-2p'; {schedule.name} is {schedule.kind} and {schedule.mixing}, with {copies} per node"
             )
         for t, matrix in enumerate(schedule.rounds):
-            _require_even(matrix, f"round {t} of {schedule.name}")
+            _require_equal_node_weights(matrix, f"round {t} of {schedule.name}")
 
     def copies(self, schedule: Schedule) -> int:
         """Return 2, the number of model copies per node."""
@@ -59,49 +59,49 @@ class Ceca(Algorithm):
 
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Initialize copy 1 from copy 0, and determine which copy each round sends."""
-        self._below = nodes.keep("copy 1", [wide[nodes.stacks.rows :] for wide in nodes.stacks.wide])
-        for x, below in zip(nodes.parameters, self._below, strict=True):
-            below.copy_(x)
-        self._sent = [sent_copy(matrix) for matrix in nodes.schedule.rounds]
+        self._second_copy = nodes.keep("copy 1", [wide[nodes.stacks.rows :] for wide in nodes.stacks.wide])
+        for x, x_hat in zip(nodes.parameters, self._second_copy, strict=True):
+            x_hat.copy_(x)
+        self._sent_copy_by_round = [find_sent_copy(matrix) for matrix in nodes.schedule.rounds]
 
     def step(self, nodes: Nodes, step: int) -> None:
         """Step the optimizer on the copy that is sent, apply the same change to the other copy, and mix."""
-        sent = self._sent[step % len(self._sent)]
-        pairs = list(zip(nodes.parameters, self._below, strict=True))
-        kept = [x.clone() for x, _ in pairs]
+        sent = self._sent_copy_by_round[step % len(self._sent_copy_by_round)]
+        pairs = list(zip(nodes.parameters, self._second_copy, strict=True))
+        x_before = [x.clone() for x, _ in pairs]
         if sent == 1:
-            for x, below in pairs:
-                x.copy_(below)
+            for x, x_hat in pairs:
+                x.copy_(x_hat)
         nodes.descend(step)
-        for (x, below), before in zip(pairs, kept, strict=True):
+        for (x, x_hat), before in zip(pairs, x_before, strict=True):
             if sent == 0:
-                below.add_(torch.sub(x, before, out=before))
+                x_hat.add_(torch.sub(x, before, out=before))
             else:
-                below.add_(x.sub_(below))  # x now holds the optimizer's change
+                x_hat.add_(x.sub_(x_hat))  # x now holds the optimizer's change
                 x.add_(before)
         nodes.combine((nodes.plans(step), nodes.stacks.wide))
 
 
-def sent_copy(matrix: MixingMatrix) -> int:
+def find_sent_copy(matrix: MixingMatrix) -> int:
     """Return which copy (0 or 1) the nodes send in a round. Return 0 if they send both copies or neither."""
     n = matrix.nodes // 2
-    travels = (matrix.target % n != matrix.source % n) & (matrix.weight != 0)
-    sent_copies = set((matrix.source[travels] // n).tolist())
+    is_sent = (matrix.target % n != matrix.source % n) & (matrix.weight != 0)
+    sent_copies = set((matrix.source[is_sent] // n).tolist())
     return 1 if sent_copies == {1} else 0
 
 
-def _require_even(matrix: MixingMatrix, where: str) -> None:
+def _require_equal_node_weights(matrix: MixingMatrix, where: str) -> None:
     """Raise `InputError` unless all nodes have the same weight in each copy's mean after the round."""
     n = matrix.nodes // 2
     place = matrix.target // n * matrix.nodes + matrix.source
-    counts = np.bincount(place, weights=matrix.weight, minlength=4 * n).reshape(2, 2, n) / n
+    shares = np.bincount(place, weights=matrix.weight, minlength=4 * n).reshape(2, 2, n) / n
     # The tolerance that schedules use for sums of weights.
-    off = np.argwhere(np.abs(counts - counts[:, :, :1]) > 1e-9 / n)
-    if off.size:
-        into, copy, node = off[0].tolist()
-        here = counts[into, copy, node]
-        first = counts[into, copy, 0]
+    unequal = np.argwhere(np.abs(shares - shares[:, :, :1]) > 1e-9 / n)
+    if unequal.size:
+        into, copy, node = unequal[0].tolist()
+        share = shares[into, copy, node]
+        first_share = shares[into, copy, 0]
         raise InputError(
             f"{Ceca.name} needs rounds that weight all nodes equally; in {where}, copy {copy} of node {node} has a "
-            f"share of {here:.3g} in the new mean of copy {into}, but the same copy of node 0 has {first:.3g}"
+            f"share of {share:.3g} in the new mean of copy {into}, but the same copy of node 0 has {first_share:.3g}"
         )

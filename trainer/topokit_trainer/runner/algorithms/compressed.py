@@ -42,7 +42,7 @@ from topokit_trainer.runner.local.stacks import NodeStacks
 from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.option_values import parse_consensus_step
 
-NAMES = {"choco-sgd": "CHOCO-SGD", "sparq-sgd": "SPARQ-SGD", "squarm-sgd": "SQuARM-SGD"}
+DISPLAY_NAMES = {"choco-sgd": "CHOCO-SGD", "sparq-sgd": "SPARQ-SGD", "squarm-sgd": "SQuARM-SGD"}
 
 
 def pieces_of(stacks: NodeStacks, by: str) -> list[Piece]:
@@ -59,10 +59,10 @@ class CompressedGossip(Configured):
 
     def __init__(self, config: TrainConfig, compressor: str | None = None) -> None:
         super().__init__(config)
-        self.name = NAMES.get(config.algorithm, config.algorithm)
+        self.name = DISPLAY_NAMES.get(config.algorithm, config.algorithm)
         self.compressor = compressor or config.compressor
         self.trigger = parse_trigger(config.trigger)
-        self.resumed = self.settled = False
+        self.resumed = self.is_synchronized = False
         self.gamma = 0.0
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
@@ -88,21 +88,23 @@ class CompressedGossip(Configured):
         self.nodes = nodes
         schedule = nodes.schedule
         config = self.config
-        make = make_compressor(self.compressor)
+        compressor_factory = make_compressor(self.compressor)
         plans = ChannelPlans(schedule, nodes.world)
-        codec = Codec(pieces_of(nodes.stacks, config.compress_by), make, config.seed)
+        codec = Codec(pieces_of(nodes.stacks, config.compress_by), compressor_factory, config.seed)
         self.replicas = Replicas(plans, codec, nodes, nodes.stacks.start(), self.trigger.name != "none")
-        share = len(plans.local)
-        nodes.keep("hat", self.replicas.own, [slice(row, None, share) for row in range(share)])
+        local_nodes = len(plans.local)
+        nodes.keep("hat", self.replicas.own, [slice(row, None, local_nodes) for row in range(local_nodes)])
         self.resumed = step > 0
         given = parse_consensus_step(config.consensus_step)
         if given is not None:
             self.gamma = given
         elif config.consensus_step == "theory":
             self.gamma = theoretical_step(schedule.round(0), codec.contraction)
-        elif not self.resumed and nodes.world.rank == 0:  # `_settle` broadcasts the result
-            self.gamma = tuned_step(schedule, codec, make, config.seed)
-        (self.kept_gamma,) = nodes.keep("consensus step", [torch.full((share, 1), self.gamma, dtype=torch.float64)])
+        elif not self.resumed and nodes.world.rank == 0:  # `_synchronize_state` broadcasts the result
+            self.gamma = tuned_step(schedule, codec, compressor_factory, config.seed)
+        (self.saved_gamma,) = nodes.keep(
+            "consensus step", [torch.full((local_nodes, 1), self.gamma, dtype=torch.float64)]
+        )
 
     def notes(self) -> list[str]:
         """Return a note with the consensus step size, if it was not given as a number."""
@@ -121,33 +123,33 @@ class CompressedGossip(Configured):
         eta = nodes.optimizer.lr  # read before the step, because the scheduler changes it afterwards
         nodes.descend(step)
         if (step + 1) % self.local_steps == 0:
-            self._mix(nodes, step // self.local_steps, self.trigger.limit(step, eta))
+            self._mix_compressed(nodes, step // self.local_steps, self.trigger.limit(step, eta))
 
-    def _mix(self, nodes: Nodes, round_number: int, limit: float) -> None:
+    def _mix_compressed(self, nodes: Nodes, round_number: int, limit: float) -> None:
         with nodes.measured():
-            replicas, _ = self.ready()
+            replicas, _ = self.replicas_and_step_size()
             changes = replicas.exchange(nodes.parameters, round_number, limit)
             for x, change in zip(nodes.parameters, changes, strict=True):
                 x.add_(change, alpha=self.gamma)
 
-    def ready(self) -> tuple[Replicas, float]:
+    def replicas_and_step_size(self) -> tuple[Replicas, float]:
         """Return the public estimates and the step size. The first call synchronizes them between ranks."""
-        if not self.settled:
-            self._settle(self.nodes)
+        if not self.is_synchronized:
+            self._synchronize_state(self.nodes)
         return self.replicas, self.gamma
 
-    def _settle(self, nodes: Nodes) -> None:
+    def _synchronize_state(self, nodes: Nodes) -> None:
         """Broadcast rank 0's step size and, in a resumed run, exchange the public estimates."""
         # Only rank 0 tunes the step size. In a resumed run, it comes from the checkpoint, which is read after
         # `prepare`.
-        self.gamma = nodes.world.first(float(self.kept_gamma[0, 0]))
-        self.kept_gamma.fill_(self.gamma)
+        self.gamma = nodes.world.first(float(self.saved_gamma[0, 0]))
+        self.saved_gamma.fill_(self.gamma)
         if self.resumed:
             sent = nodes.exchange.bytes_sent
             self.replicas.fetch()
             nodes.exchange.bytes_sent = sent  # a resumed run must report the same traffic as an uninterrupted run
-        self.settled = True
+        self.is_synchronized = True
 
     def figures(self) -> dict[str, float]:
         """Return the consensus step size as a metric."""
-        return {"consensus_step": float(self.kept_gamma[0, 0])}
+        return {"consensus_step": float(self.saved_gamma[0, 0])}

@@ -46,17 +46,17 @@ from topokit_trainer.common.drift import (
 from topokit_trainer.common.mixing.consensus import row_blocks
 from topokit_trainer.runner.algorithms.algorithm import (
     Configured,
-    alternative,
     require_one_matrix,
     require_one_state,
+    suggest_stable_algorithm,
     why_step_changes_mean,
 )
 from topokit_trainer.runner.local.optimizers import NodeOptimizer, StackedOptimizer
 from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.stored_run import rules_of_run
 
-LIMIT = -1 / 3 + 1e-11  # even rings have exactly -1/3, which is not stable
-OPTION = "--correct-drift"
+MIN_STABLE_EIGENVALUE = -1 / 3 + 1e-11  # even rings have exactly -1/3, which is not stable
+DRIFT_OPTION = "--correct-drift"
 
 
 class Corrected(Configured):
@@ -72,35 +72,35 @@ class Corrected(Configured):
 
     def step(self, nodes: Nodes, step: int) -> None:
         """Take a local step, add the correction, and mix. With AWC, mix while the gradient is computed."""
-        factors = self._follow_rates(nodes)  # first, because the scheduler changes the rates during the step
+        factors = self._track_lr_changes(nodes)  # first, because the scheduler changes the rates during the step
         if self.config.order == "atc":
             nodes.descend(step)
-            self._correct(nodes, factors)
+            self._apply_correction(nodes, factors)
             for round_number in rounds_of_step(step, self.config.rounds_per_step):
                 self._finish_round(nodes, self._start_round(nodes, round_number))
             return
         under_way = self._start_round(nodes, step)
         nodes.compute_gradients(step)
         self._finish_round(nodes, under_way)
-        self._correct(nodes, factors)
+        self._apply_correction(nodes, factors)
         nodes.apply_gradients()
 
-    def _follow_rates(self, nodes: Nodes) -> list[float]:
+    def _track_lr_changes(self, nodes: Nodes) -> list[float]:
         """Return the factor on each stack's correction in this step."""
         return [1.0] * len(self.correction)
 
-    def _correct(self, nodes: Nodes, factors: Sequence[float]) -> None:
+    def _apply_correction(self, nodes: Nodes, factors: Sequence[float]) -> None:
         for x, correction, factor in zip(nodes.parameters, self.correction, factors, strict=True):
             for rows, their_correction in row_blocks(x, correction):
                 correct_(rows, their_correction, self.gain, self.leak, factor)
 
-    def _moments(self, nodes: Nodes) -> list[Tensor]:
+    def _second_moments(self, nodes: Nodes) -> list[Tensor]:
         if self.is_adaptive:
             return nodes.optimizer_buffers(SECOND_MOMENT)
         return []
 
     def _start_round(self, nodes: Nodes, round_number: int) -> RoundUnderWay:
-        moments = self._moments(nodes)
+        moments = self._second_moments(nodes)
         roundings = with_second_moments(nodes.roundings, moments)
         overlaps = self.config.order == "awc"
         return nodes.start_rounded(nodes.plans(round_number), nodes.parameters + moments, roundings, keep=overlaps)
@@ -108,7 +108,7 @@ class Corrected(Configured):
     def _finish_round(self, nodes: Nodes, under_way: RoundUnderWay) -> None:
         with under_way, nodes.measured():
             under_way.add_to(self.correction)  # first, because the parameters may be the round's own messages
-            under_way.add_to(nodes.parameters + self._moments(nodes))
+            under_way.add_to(nodes.parameters + self._second_moments(nodes))
 
 
 class CorrectedDsgd(Corrected):
@@ -120,30 +120,35 @@ class CorrectedDsgd(Corrected):
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Require steps that preserve the mean, a stable gain, and SGD or Adam."""
         if why := why_step_changes_mean(schedule, self.config):
-            raise UncorrectableError(f"{OPTION} needs steps that preserve the mean. {schedule.name} {why}")
+            raise UncorrectableError(f"{DRIFT_OPTION} needs steps that preserve the mean. {schedule.name} {why}")
         if schedule.mixing != "doubly-stochastic" and not preserves_mean(schedule.rule, self.config.rounds_per_step):
             raise UncorrectableError(
-                f"{OPTION} needs rounds that preserve the mean, but {schedule.name} is {schedule.mixing}; use a doubly "
-                "stochastic schedule, or omit the option"
+                f"{DRIFT_OPTION} needs rounds that preserve the mean, but {schedule.name} is {schedule.mixing}; use a "
+                "doubly stochastic schedule, or omit the option"
             )
         require_one_state(schedule, self.name)
-        self.is_adaptive = has_second_moment(optimizer.optimizer, OPTION)
+        self.is_adaptive = has_second_moment(optimizer.optimizer, DRIFT_OPTION)
         if not isinstance(optimizer, StackedOptimizer):
-            raise InputError(f"{OPTION} needs an elementwise optimizer, such as SGD; this run has {optimizer.kind}")
-        self._scales = self.config.scale_weights != "no"
+            raise InputError(
+                f"{DRIFT_OPTION} needs an elementwise optimizer, such as SGD; this run has {optimizer.kind}"
+            )
+        self._scales_weights = self.config.scale_weights != "no"
         self._rule = drift_rule(
-            schedule.rule, schedule.name, scale_weights=self._scales, rounds_per_step=self.config.rounds_per_step
+            schedule.rule,
+            schedule.name,
+            scale_weights=self._scales_weights,
+            rounds_per_step=self.config.rounds_per_step,
         )
 
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Initialize the correction, scale the weights, and set how the messages are rounded."""
         super().prepare(nodes, step)
         rates = torch.zeros(nodes.stacks.rows, len(self.correction), dtype=torch.float64, device="cpu")
-        (self._rates,) = nodes.keep("last rates", [rates])
+        (self._last_rates,) = nodes.keep("last rates", [rates])
         if "drift" in nodes.constants:
             self._rule = DriftRule.from_dict(nodes.constants["drift"])
-        elif step or self._joins_older_seeds():
-            self._rule = unsaved_drift_rule(nodes.schedule.rule, scale_weights=self._scales)
+        elif step or self._belongs_to_older_sweep():
+            self._rule = unsaved_drift_rule(nodes.schedule.rule, scale_weights=self._scales_weights)
         nodes.constants["drift"] = self._rule.to_dict()
         self.gain = self._rule.gain(overlaps=self.config.order == "awc", adaptive=self.is_adaptive)
         self._scale_weights(nodes, self._rule.scaling, "the drift correction")
@@ -151,16 +156,16 @@ class CorrectedDsgd(Corrected):
             self._notes = [*self._notes, COST_WITH_ADAM]
         nodes.round_messages(self.config.message_dtype)
 
-    def _joins_older_seeds(self) -> bool:
+    def _belongs_to_older_sweep(self) -> bool:
         """Return whether this run belongs to a sweep's row that began before the rule was saved."""
         config = self.config
         # The older rule is only for one round per step.
         return config.rounds_per_step == 1 and rules_of_run(config.out, config.overwrite).uses_unsaved_drift_rule
 
-    def _follow_rates(self, nodes: Nodes) -> list[float]:
+    def _track_lr_changes(self, nodes: Nodes) -> list[float]:
         rates = nodes.hyperparameter("lr")
-        factors = list(map(shrinkage, rates, self._rates[0].tolist()))
-        self._rates.copy_(self._rates.new_tensor(rates))
+        factors = list(map(shrinkage, rates, self._last_rates[0].tolist()))
+        self._last_rates.copy_(self._last_rates.new_tensor(rates))
         return factors
 
 
@@ -178,12 +183,12 @@ class ExactDiffusion(Corrected):
         """Require the same symmetric, doubly stochastic matrix in every round."""
         require_one_matrix(schedule, self.name, optimizer)
         if not is_symmetric(schedule.round(0)):
-            other = alternative(schedule, optimizer)
+            other = suggest_stable_algorithm(schedule, optimizer)
             raise InputError(f"{self.name} needs a symmetric matrix, but {schedule.name} has none; use {other}")
 
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Initialize the correction term to zero, and decide whether the mixing matrix must be damped."""
         super().prepare(nodes, step)
-        scaling = scaling_for(nodes.schedule.rule, threshold=LIMIT, target=0)
+        scaling = scaling_for(nodes.schedule.rule, threshold=MIN_STABLE_EIGENVALUE, target=0)
         # As in the paper, halve the weights whatever the eigenvalue is. That raises it to at least 0.
         self._scale_weights(nodes, replace(scaling, scale=0.5), self.name)

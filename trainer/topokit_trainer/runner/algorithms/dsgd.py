@@ -48,8 +48,8 @@ class Dsgd(Configured):
     def __init__(self, config: TrainConfig) -> None:
         super().__init__(config)
         self.order = config.order
-        self.mixed = config.momentum_mixing == "mixed"
-        if self.mixed and self.order == "awc" and self.local_steps > 1:
+        self.mixes_momentum = config.momentum_mixing == "mixed"
+        if self.mixes_momentum and self.order == "awc" and self.local_steps > 1:
             raise InputError(
                 "with --local-steps, --momentum-mixing mixed needs --order 'atc' or 'cta': 'awc' sends before the "
                 "steps, during which that momentum decays"
@@ -61,23 +61,23 @@ class Dsgd(Configured):
         """Build D-SGD, with drift correction or quasi-global momentum if that is configured."""
         if config.correct_drift:
             return CorrectedDsgd(config)
-        made = super().of(config)
+        algorithm = super().of(config)
         if config.momentum_mixing == "quasi-global":
-            return cast(Algorithm, QuasiGlobalMomentum(made))
-        return made
+            return cast(Algorithm, QuasiGlobalMomentum(algorithm))
+        return algorithm
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Reject schedules whose rows do not sum to 1, and mixed momentum for an optimizer without momentum."""
         require_one_state(schedule, self.name)
         if schedule.mixing != "row-stochastic":  # a usual baseline; the run notes that it changes the mean
             require_mean_preserving(schedule, self.name)
-        if self.mixed:
+        if self.mixes_momentum:
             require_momentum(optimizer, "mixed")
 
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Set how the messages are rounded, and scale weights that are unstable in overlapped steps."""
         if self.order == "awc":
-            scaling = overlap_scaling(nodes.schedule.rule, mixed_momentum=self.mixed)
+            scaling = overlap_scaling(nodes.schedule.rule, mixed_momentum=self.mixes_momentum)
             self._scale_weights(nodes, scaling, "overlapped steps")
         nodes.round_messages(self.config.message_dtype)
 
@@ -86,24 +86,24 @@ class Dsgd(Configured):
 
         CTA mixes before the round's first local step, and ATC after its last. AWC communicates during the local steps.
         """
-        if self.mixed and self.order == "awc":
+        if self.mixes_momentum and self.order == "awc":
             nodes.descend_while_mixing(step, nodes.optimizer_buffers(BUFFER))
             return
         round_number = step // self.local_steps
         if step % self.local_steps == 0:
             if self.order == "cta":
-                self._mix(nodes, round_number)
+                self._mix_rounds(nodes, round_number)
             elif self.order == "awc":
                 self.under_way = nodes.start_mixing(round_number)
         nodes.descend(step)
         if (step + 1) % self.local_steps == 0:
             if self.order == "atc":
-                self._mix(nodes, round_number)
+                self._mix_rounds(nodes, round_number)
             self.finish()
 
-    def _mix(self, nodes: Nodes, exchange: int) -> None:
+    def _mix_rounds(self, nodes: Nodes, exchange: int) -> None:
         for round_number in rounds_of_step(exchange, self.config.rounds_per_step):
-            nodes.mix(round_number, nodes.optimizer_buffers(BUFFER) if self.mixed else ())
+            nodes.mix(round_number, nodes.optimizer_buffers(BUFFER) if self.mixes_momentum else ())
 
     def at_rest(self, steps: int) -> bool:
         """Return False between the local steps of an AWC round, while its messages are in flight."""

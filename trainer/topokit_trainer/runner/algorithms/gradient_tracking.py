@@ -19,11 +19,18 @@ import torch
 from topokit.convergence.stability import Mix, stays_bounded
 from topokit.matrix import FloatArray
 from topokit.schedule import Schedule
-from topokit_trainer.runner.algorithms.algorithm import Algorithm, alternative, refuse_closures, require_mean_preserving
+from topokit_trainer.runner.algorithms.algorithm import (
+    Algorithm,
+    refuse_closures,
+    require_mean_preserving,
+    suggest_stable_algorithm,
+)
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
 from topokit_trainer.runner.nodes import Nodes
 
-RATE = 0.75  # times 1 - momentum, on the loss x^2 / 2; a ring allows about 2, but rounds that swap models only 0.05
+STABILITY_TEST_LR = (
+    0.75  # times 1 - momentum, on the loss x^2 / 2; a ring allows about 2, but rounds that swap models only 0.05
+)
 
 
 class GradientTracking(Algorithm):
@@ -50,15 +57,17 @@ class GradientTracking(Algorithm):
         betas = group.get("betas") or [0]  # Adam's first beta acts as its momentum
         momentum = float(group.get("momentum") or betas[0] or 0)
 
-        def linear(mix: Mix, noise: FloatArray, x: FloatArray, c: FloatArray, m: FloatArray) -> tuple[FloatArray, ...]:
+        def linearized_step(
+            mix: Mix, noise: FloatArray, x: FloatArray, c: FloatArray, m: FloatArray
+        ) -> tuple[FloatArray, ...]:
             y = x + noise + c
             m = momentum * m + y
-            return mix(x - RATE * (1 - momentum) * m), c + mix(y) - y, m
+            return mix(x - STABILITY_TEST_LR * (1 - momentum) * m), c + mix(y) - y, m
 
-        if not stays_bounded(schedule.rule, linear, 3):
+        if not stays_bounded(schedule.rule, linearized_step, 3):
             self.instability = (
                 f"gradient tracking can diverge on the schedule {schedule.name}, at learning rates that suit D-SGD; "
-                f"if it does, use {alternative(schedule, nodes.optimizer)}, or lower --lr"
+                f"if it does, use {suggest_stable_algorithm(schedule, nodes.optimizer)}, or lower --lr"
             )
         self.correction = nodes.keep_zeros("correction", wide=True)
         self.tracker = [torch.zeros_like(x) for x in nodes.parameters]
@@ -73,5 +82,5 @@ class GradientTracking(Algorithm):
 
         with nodes.measured():
             changes = nodes.changes(nodes.plans(step), [*nodes.parameters, *self.tracker])
-            for kept, change in zip([*nodes.parameters, *self.correction], changes, strict=True):
-                kept.add_(change)
+            for state, change in zip([*nodes.parameters, *self.correction], changes, strict=True):
+                state.add_(change)

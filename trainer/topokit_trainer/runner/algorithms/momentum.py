@@ -18,7 +18,7 @@ from topokit_trainer.runner.local.optimizers import NodeOptimizer, StackedOptimi
 from topokit_trainer.runner.nodes import Nodes
 
 
-class Wrapper:
+class AlgorithmWrapper:
     """Base class of algorithms that wrap another algorithm. Attributes that are not overridden come from `base`."""
 
     def __init__(self, base: Algorithm) -> None:
@@ -28,7 +28,7 @@ class Wrapper:
         return getattr(self.base, name)
 
 
-class QuasiGlobalMomentum(Wrapper):
+class QuasiGlobalMomentum(AlgorithmWrapper):
     """D-SGD whose momentum tracks a node's whole change, including mixing; see `topokit_trainer.common.momentum`."""
 
     start: list[Tensor] | None = None  # the parameters at the start of the current round
@@ -76,7 +76,7 @@ class QuasiGlobalMomentum(Wrapper):
         self.start = None
 
 
-class OuterMomentum(Wrapper):
+class OuterMomentum(AlgorithmWrapper):
     """SlowMo: adds periodic outer steps with momentum to another algorithm.
 
     An outer step follows every ``every`` steps of the inner algorithm. With xbar the exact mean of all nodes, gamma the
@@ -122,22 +122,22 @@ class OuterMomentum(Wrapper):
         rates = nodes.hyperparameter("lr")  # read first, because the scheduler changes the rates during the step
         self.base.step(nodes, step)
         if (step + 1) % self.every == 0:
-            self._outer_step(nodes, rates)
+            self._take_outer_step(nodes, rates)
 
-    def _outer_step(self, nodes: Nodes, rates: list[float]) -> None:
+    def _take_outer_step(self, nodes: Nodes, rates: list[float]) -> None:
         weights = self.averages(nodes)[""].unsqueeze(1)
         for x0, u, x, gamma in zip(self.anchor, self.slow, nodes.parameters, rates, strict=True):
             # Sum the differences from the common model: they are small, so rounding loses little.
-            apart = (x0 - x).to(sum_type(x.dtype))
-            way = nodes.world.sum(apart.mul_(weights).sum(0).to(x.dtype))
+            differences = (x0 - x).to(sum_type(x.dtype))
+            mean_difference = nodes.world.sum(differences.mul_(weights).sum(0).to(x.dtype))
             # Compute the result for one node and copy it to all, because kernels may round differently in different
             # rows.
             if gamma > 0:
-                momentum = u[0].mul(self.beta).add_(way, alpha=1 / gamma)
+                momentum = u[0].mul(self.beta).add_(mean_difference, alpha=1 / gamma)
                 model = x0[0].sub(momentum, alpha=self.alpha * gamma)
             else:
                 momentum = u[0].clone()
-                model = x0[0] - way
+                model = x0[0] - mean_difference
             u.copy_(momentum)
             x0.copy_(model)
             x.copy_(model)
@@ -151,20 +151,20 @@ def require_momentum(optimizer: NodeOptimizer, mixing: str) -> None:
         raise InputError(
             f"{option} needs an elementwise optimizer with momentum, such as SGD; this run has {optimizer.kind}"
         )
-    if not _keeps_momentum(optimizer):
+    if not _has_momentum_buffers(optimizer):
         raise InputError(
             f"{option} needs --optimizer sgd with --momentum above 0; this run's optimizer ({optimizer.kind}) keeps no "
             "momentum buffer"
         )
 
 
-def _keeps_momentum(optimizer: StackedOptimizer) -> bool:
+def _has_momentum_buffers(optimizer: StackedOptimizer) -> bool:
     """Return whether the optimizer has momentum buffers, by stepping a copy of it on one-element parameters."""
-    small = {id(stack): nn.Parameter(torch.zeros(1, 1).to(stack.detach())) for stack in optimizer.stacks}
+    stand_ins = {id(stack): nn.Parameter(torch.zeros(1, 1).to(stack.detach())) for stack in optimizer.stacks}
     # Copy the optimizer, with its parameters replaced by the one-element tensors.
-    trial = copy.deepcopy(optimizer.optimizer, dict(small))
-    for parameter in small.values():
+    trial = copy.deepcopy(optimizer.optimizer, dict(stand_ins))
+    for parameter in stand_ins.values():
         parameter.grad = torch.zeros_like(parameter)
     trial.step()
     momentum = all(group.get("momentum") for group in trial.param_groups if group["params"])
-    return momentum and all(BUFFER in trial.state[parameter] for parameter in small.values())
+    return momentum and all(BUFFER in trial.state[parameter] for parameter in stand_ins.values())

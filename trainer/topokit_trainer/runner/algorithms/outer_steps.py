@@ -27,7 +27,7 @@ class OuterGossip(Configured):
 
     Attributes
     ----------
-    packed : CompressedGossip or None
+    compressed_gossip : CompressedGossip or None
         The CHOCO-SGD instance that compresses the weights, if the method and the compressor need one.
     """
 
@@ -46,7 +46,7 @@ class OuterGossip(Configured):
         method = self.name.removeprefix("outer-")
         self.outer_step = OuterStep(method, lr, momentum, config.fragments, config.outer_overlap, mix_momentum=mixed)
         self.compressor = None if config.outer_compressor == "none" else config.outer_compressor
-        self.packed: CompressedGossip | None = None
+        self.compressed_gossip: CompressedGossip | None = None
         self._warned = False
         self._good_buffers: dict[str, Tensor] = {}
 
@@ -59,9 +59,9 @@ class OuterGossip(Configured):
             order_of_rounds(schedule)
         self.packs = self.outer_step.packs_weights(self.compressor, schedule)
         if self.packs:
-            self.packed = CompressedGossip(self.config, self.compressor)
+            self.compressed_gossip = CompressedGossip(self.config, self.compressor)
             try:
-                self.packed.check(schedule, optimizer)
+                self.compressed_gossip.check(schedule, optimizer)
             except InputError as error:
                 raise InputError(
                     f"--outer-compressor: {error}; the compressor 'bf16' works with all schedules"
@@ -71,8 +71,8 @@ class OuterGossip(Configured):
         """Initialize the slow weights from the parameters, or from their mean if all nodes must share them."""
         self.nodes = nodes
         self.instability = "".join(self.outer_step.notes_on_direction(nodes.schedule, "--algorithm gossip-diloco"))
-        packed = None if self.packed is None else self.packed.ready
-        averaging = self.outer_step.averaging(nodes.schedule, nodes, self.compressor, packed)
+        get_replicas = None if self.compressed_gossip is None else self.compressed_gossip.replicas_and_step_size
+        averaging = self.outer_step.averaging(nodes.schedule, nodes, self.compressor, get_replicas)
         slow = nodes.parameters
         if averaging.exact and self.config.perturb:
             mean = [nodes.world.sum(sum_of_rows(x)) / nodes.living for x in slow]
@@ -84,16 +84,16 @@ class OuterGossip(Configured):
         nodes.keep("slow weights", self.outer.slow)
         if self.outer_step.optimizer_class.has_state:
             nodes.keep("outer momentum", self.outer.kept)
-        if self.packed is not None:
-            self.packed.prepare(nodes, step)
+        if self.compressed_gossip is not None:
+            self.compressed_gossip.prepare(nodes, step)
 
     def notes(self) -> list[str]:
         """Return the notes for the user, with a hint if `local_steps` is 1."""
         notes = []
         if self.local_steps <= 1:
             notes.append("every step is an outer step: --local-steps 30 or more is usual")
-        if self.packed is not None:
-            notes.extend(self.packed.notes())
+        if self.compressed_gossip is not None:
+            notes.extend(self.compressed_gossip.notes())
         return notes
 
     def step(self, nodes: Nodes, step: int) -> None:

@@ -54,8 +54,8 @@ from topokit_trainer.runner.local.optimizers import NodeOptimizer
 from topokit_trainer.runner.local.stacks import StackSlot
 from topokit_trainer.runner.nodes import Nodes
 
-RIGHT, LEFT = 0, 1  # the side from which a block multiplies X: X V, or X^T U
-NOISE = 64  # differences below this many units in the last place count as rounding noise
+RIGHT_SIDE, LEFT_SIDE = 0, 1  # the side from which a block multiplies X: X V, or X^T U
+ROUNDING_NOISE_ULPS = 64  # differences below this many units in the last place count as rounding noise
 
 
 class Blocks:
@@ -97,53 +97,55 @@ class Blocks:
         zero = first.new_zeros((len(first), 1), dtype=torch.float64)
         sides = [torch.cat((rows.double(), zero), dim=1) for rows in (first, second, old)]
         for index, used in self._groups:
-            a, b, kept = (rows[:, index] for rows in sides)  # (rows, matrices, r, length)
-            size = reduce(torch.add, _norm(a).unbind(-2)) + reduce(torch.add, _norm(b).unbind(-2))
-            noise = size * (NOISE * torch.finfo(first.dtype).eps)
-            result[:, index[used]] = _basis(b - a, kept, noise)[:, used].to(first.dtype)
+            a, b, old_basis = (rows[:, index] for rows in sides)  # (rows, matrices, r, length)
+            size = reduce(torch.add, _reproducible_norm(a).unbind(-2)) + reduce(
+                torch.add, _reproducible_norm(b).unbind(-2)
+            )
+            noise = size * (ROUNDING_NOISE_ULPS * torch.finfo(first.dtype).eps)
+            result[:, index[used]] = _orthonormal_basis(b - a, old_basis, noise)[:, used].to(first.dtype)
         return result
 
 
-def _basis(vectors: Tensor, old: Tensor, noise: Tensor) -> Tensor:
+def _orthonormal_basis(vectors: Tensor, old: Tensor, noise: Tensor) -> Tensor:
     """Orthonormalize vectors of shape (..., r, length). A vector with a residual below `noise` is replaced from `old`.
 
     The replacement is the old vector at the same index, unless another old vector has a residual that is more than
     twice as large. Among r orthonormal vectors, at least one has a distance of sqrt(1 / r) or more from the span of any
     r - 1 vectors.
     """
-    found: list[Tensor] = []
+    basis: list[Tensor] = []
     for k in range(vectors.shape[-2]):
-        v = _orthogonalized(vectors[..., k, :], found)
-        size = _norm(v)
-        weak = size <= noise
-        if k == 0 or bool(weak.any()):
-            best = _orthogonalized(old[..., k, :], found)
-            most = _norm(best)
+        v = _orthogonalize(vectors[..., k, :], basis)
+        size = _reproducible_norm(v)
+        is_noise = size <= noise
+        if k == 0 or bool(is_noise.any()):
+            best = _orthogonalize(old[..., k, :], basis)
+            best_norm = _reproducible_norm(best)
             if k > 0:  # no basis vector precedes the first, so its replacement keeps its full norm
                 for m in range(old.shape[-2]):
-                    other = _orthogonalized(old[..., m, :], found)
-                    adds = _norm(other)
-                    is_better = adds > 2 * most
+                    other = _orthogonalize(old[..., m, :], basis)
+                    other_norm = _reproducible_norm(other)
+                    is_better = other_norm > 2 * best_norm
                     best = torch.where(is_better, other, best)
-                    most = torch.where(is_better, adds, most)
-            v = torch.where(weak, best, v)
-            size = torch.where(weak, most, size)
-        found.append(v / size)
-    return torch.stack(found, dim=-2)
+                    best_norm = torch.where(is_better, other_norm, best_norm)
+            v = torch.where(is_noise, best, v)
+            size = torch.where(is_noise, best_norm, size)
+        basis.append(v / size)
+    return torch.stack(basis, dim=-2)
 
 
-def _orthogonalized(v: Tensor, found: Sequence[Tensor]) -> Tensor:
-    """Subtract from `v` its components along the orthonormal vectors `found`, twice to remove rounding errors."""
-    if not found:
+def _orthogonalize(v: Tensor, basis: Sequence[Tensor]) -> Tensor:
+    """Subtract from `v` its components along the orthonormal vectors `basis`, twice to remove rounding errors."""
+    if not basis:
         return v
     for _ in range(2):
-        shares = [_sum(q * v) for q in found]
-        for q, share in zip(found, shares, strict=True):
+        shares = [_reproducible_sum(q * v) for q in basis]
+        for q, share in zip(basis, shares, strict=True):
             v = v - q * share
     return v
 
 
-def _sum(values: Tensor) -> Tensor:
+def _reproducible_sum(values: Tensor) -> Tensor:
     """Sum over the last dimension, whose size is a power of two. Adding halves fixes the order on all machines."""
     while values.shape[-1] > 1:
         half = values.shape[-1] // 2
@@ -151,18 +153,18 @@ def _sum(values: Tensor) -> Tensor:
     return values
 
 
-def _norm(values: Tensor) -> Tensor:
+def _reproducible_norm(values: Tensor) -> Tensor:
     """Return the norms over the last dimension, with correctly rounded square roots.
 
     On a CPU, this uses NumPy, because the last bits of PyTorch's square root (from MKL) depend on the processor.
     """
-    squares = _sum(values * values)
+    squares = _reproducible_sum(values * values)
     if squares.is_cpu:
         return torch.from_numpy(np.sqrt(squares.numpy()))
     return squares.sqrt()
 
 
-class HalfStep:
+class HalfStepPlan:
     """One rank's plan for a half step of PowerGossip, for the active links that project from the same `side`."""
 
     def __init__(self, side: int, links: LinkEnds, ends: IntArray, weights: FloatArray, device: torch.device) -> None:
@@ -178,34 +180,34 @@ class HalfStep:
         self.weight = torch.from_numpy(weights[ends]).unsqueeze(1).to(device)
         self.lower = torch.from_numpy(lower[ends]).unsqueeze(1).to(device)
 
-    def look(self, models: Tensor, directions: Tensor, seen: Tensor) -> None:
+    def project(self, models: Tensor, directions: Tensor, seen: Tensor) -> None:
         """Project each node's matrix onto the directions of each of its link ends, and write the result to `seen`.
 
         `models` has shape (nodes, n, m), `directions` (ends, r * n), and `seen` (ends, r * m).
         """
         n, m = models.shape[1:]
-        kind = _product_type(directions.dtype)
-        for nodes, ends in self._batches(models):
-            vectors = directions[ends].reshape(models[nodes].shape[0], -1, n).to(kind)
+        dtype = _matmul_dtype(directions.dtype)
+        for nodes, ends in self._node_batches(models):
+            vectors = directions[ends].reshape(models[nodes].shape[0], -1, n).to(dtype)
             product = vectors.new_empty((*vectors.shape[:2], m))
             # Pass out=, because autocast would otherwise compute the product in half precision.
-            torch.bmm(vectors, models[nodes].to(kind), out=product)
+            torch.bmm(vectors, models[nodes].to(dtype), out=product)
             seen[ends] = product.view(ends.stop - ends.start, -1)
 
-    def add(self, models: Tensor, left: Tensor, right: Tensor) -> None:
+    def add_low_rank_(self, models: Tensor, left: Tensor, right: Tensor) -> None:
         """Add the rank-r products of `left` (ends, r * a) and `right` (ends, r * b) to models (nodes, a, b)."""
         a, b = models.shape[1:]
-        kind = _product_type(left.dtype)
-        for nodes, ends in self._batches(models):
-            several = models[nodes]
-            u = left[ends].reshape(len(several), -1, a).to(kind)
-            v = right[ends].reshape(len(several), -1, b).to(kind)
-            if several.dtype == kind:
-                several.baddbmm_(u.mT, v)
+        dtype = _matmul_dtype(left.dtype)
+        for nodes, ends in self._node_batches(models):
+            batch = models[nodes]
+            u = left[ends].reshape(len(batch), -1, a).to(dtype)
+            v = right[ends].reshape(len(batch), -1, b).to(dtype)
+            if batch.dtype == dtype:
+                batch.baddbmm_(u.mT, v)
             else:
-                several.add_(torch.bmm(u.mT, v, out=u.new_empty((len(several), a, b))))
+                batch.add_(torch.bmm(u.mT, v, out=u.new_empty((len(batch), a, b))))
 
-    def _batches(self, models: Tensor) -> Iterator[tuple[slice, slice]]:
+    def _node_batches(self, models: Tensor) -> Iterator[tuple[slice, slice]]:
         """Yield slices of nodes and of their link ends. On a GPU, nodes with equally many ends form one batch.
 
         Otherwise nodes are yielded one by one, because the last bits of a batched product depend on the batch size.
@@ -217,7 +219,7 @@ class HalfStep:
             yield slice(0, len(models)), slice(0, len(self.ends))
 
 
-def _product_type(dtype: torch.dtype) -> torch.dtype:
+def _matmul_dtype(dtype: torch.dtype) -> torch.dtype:
     """Return float64 if float32 products use TensorFloat-32, which would lose small differences; else `dtype`."""
     try:
         if torch.get_float32_matmul_precision() == "highest":
@@ -227,7 +229,7 @@ def _product_type(dtype: torch.dtype) -> torch.dtype:
         return torch.float64
 
 
-class PowerMatrices:
+class ProjectionState:
     """PowerGossip's state for the compressed parameters of one dtype.
 
     Parameters
@@ -237,7 +239,7 @@ class PowerMatrices:
 
     Attributes
     ----------
-    kept : list of Tensor
+    blocks : list of Tensor
         The right and the left projection blocks of all link ends.
     """
 
@@ -246,8 +248,8 @@ class PowerMatrices:
     ) -> None:
         self.slots = slots
         self.sides: list[Blocks] = []
-        self.kept: list[Tensor] = []
-        for side in (RIGHT, LEFT):
+        self.blocks: list[Tensor] = []
+        for side in (RIGHT_SIDE, LEFT_SIDE):
             blocks = Blocks(rank, [as_matrix(slot.shape)[1 - side] for slot in slots], like.device)
             drawn = np.empty((len(normal), blocks.width))
             for row, generators in zip(drawn, normal, strict=True):
@@ -255,37 +257,39 @@ class PowerMatrices:
                     generator.standard_normal(out=row[columns])
             start = torch.from_numpy(drawn).to(like.device)
             self.sides.append(blocks)
-            self.kept.append(blocks.turned(torch.zeros_like(start), start, start).to(sum_type(like.dtype)))
+            self.blocks.append(blocks.turned(torch.zeros_like(start), start, start).to(sum_type(like.dtype)))
 
-    def _each(self, stacks: Sequence[Tensor]) -> Iterator[tuple[Tensor, list[slice]]]:
+    def _matrices_and_columns(self, stacks: Sequence[Tensor]) -> Iterator[tuple[Tensor, list[slice]]]:
         """Yield each matrix of all nodes, shape (nodes, a, b), and its columns in the blocks of both sides."""
-        for slot, *columns in zip(self.slots, self.sides[RIGHT].columns, self.sides[LEFT].columns, strict=True):
+        for slot, *columns in zip(
+            self.slots, self.sides[RIGHT_SIDE].columns, self.sides[LEFT_SIDE].columns, strict=True
+        ):
             yield stacks[slot.stack][:, slot.columns].view(-1, *as_matrix(slot.shape)), columns
 
-    def seen(self, stacks: Sequence[Tensor], half: HalfStep) -> Tensor:
+    def project_models(self, stacks: Sequence[Tensor], half: HalfStepPlan) -> Tensor:
         """Return the message of each link end: its node's matrices projected onto the end's current blocks."""
-        block = self.kept[half.side][half.ends]
+        block = self.blocks[half.side][half.ends]
         result = block.new_empty((len(block), self.sides[1 - half.side].width))
-        for X, columns in self._each(stacks):
-            oriented = X if half.side == LEFT else X.mT
-            half.look(oriented, block[:, columns[half.side]], result[:, columns[1 - half.side]])
+        for X, columns in self._matrices_and_columns(stacks):
+            oriented = X if half.side == LEFT_SIDE else X.mT
+            half.project(oriented, block[:, columns[half.side]], result[:, columns[1 - half.side]])
         return result
 
-    def move(self, stacks: Sequence[Tensor], half: HalfStep, own: Tensor, other: Tensor) -> None:
+    def apply_half_step(self, stacks: Sequence[Tensor], half: HalfStepPlan, own: Tensor, other: Tensor) -> None:
         """Apply a half step to the models, given each link's `own` and `other` message, and update the blocks.
 
         With D = other - own and V the current block, each matrix gains w_ij D V^T. The next block is an orthonormal
         basis of D.
         """
-        block = self.kept[half.side][half.ends]
+        block = self.blocks[half.side][half.ends]
         change = (other - own) * half.weight.to(own)
-        right, left = (block, change) if half.side == RIGHT else (change, block)
-        for X, columns in self._each(stacks):
-            half.add(X, left[:, columns[LEFT]], right[:, columns[RIGHT]])
+        right, left = (block, change) if half.side == RIGHT_SIDE else (change, block)
+        for X, columns in self._matrices_and_columns(stacks):
+            half.add_low_rank_(X, left[:, columns[LEFT_SIDE]], right[:, columns[RIGHT_SIDE]])
         first = torch.where(half.lower, own, other)
         second = torch.where(half.lower, other, own)
-        kept = self.kept[1 - half.side]
-        kept[half.ends] = self.sides[1 - half.side].turned(first, second, kept[half.ends])
+        next_blocks = self.blocks[1 - half.side]
+        next_blocks[half.ends] = self.sides[1 - half.side].turned(first, second, next_blocks[half.ends])
 
 
 class PowerGossip(LocalUpdates):
@@ -299,11 +303,11 @@ class PowerGossip(LocalUpdates):
         require_mean_preserving(schedule, self.name)
         require_channels(schedule, self.name)
         for W in schedule.rule.connections() or ():
-            least = float(W.weight[W.target != W.source].min(initial=0.0))
-            if least < -1e-9:  # the tolerance that schedules use for weights
+            min_weight = float(W.weight[W.target != W.source].min(initial=0.0))
+            if min_weight < -1e-9:  # the tolerance that schedules use for weights
                 raise InputError(
                     f"{self.name} needs nonnegative weights between nodes, because with low-rank updates negative "
-                    f"ones can drive the nodes apart; {schedule.name} has a weight of {least:.3g}"
+                    f"ones can drive the nodes apart; {schedule.name} has a weight of {min_weight:.3g}"
                 )
 
     def prepare(self, nodes: Nodes, step: int) -> None:
@@ -312,83 +316,89 @@ class PowerGossip(LocalUpdates):
         The blocks and each link's count of half steps are registered as state.
         """
         self._ends = ends = LinkEnds(nodes.schedule, nodes.world)
-        self._made: dict[tuple[int, bytes], list[HalfStep]] = {}
+        self._cached_plans: dict[tuple[int, bytes], list[HalfStepPlan]] = {}
         x = nodes.parameters
         rank = self.config.low_rank
         seed = self.config.seed
         compressed: dict[torch.dtype, list[StackSlot]] = {}
-        whole: list[list[Tensor]] = [[] for _ in x]  # the columns of each stack that are sent uncompressed
+        uncompressed: list[list[Tensor]] = [[] for _ in x]  # the columns of each stack that are sent uncompressed
         for slot in nodes.stacks.slots:
             if min(as_matrix(slot.shape)) <= rank:
-                whole[slot.stack].append(torch.arange(slot.columns.start, slot.columns.stop))
+                uncompressed[slot.stack].append(torch.arange(slot.columns.start, slot.columns.stop))
             else:
                 compressed.setdefault(x[slot.stack].dtype, []).append(slot)
-        self._whole = {stack: torch.cat(parts).to(nodes.world.device) for stack, parts in enumerate(whole) if parts}
+        self._uncompressed_columns = {
+            stack: torch.cat(parts).to(nodes.world.device) for stack, parts in enumerate(uncompressed) if parts
+        }
         links = np.sort([ends.owner, ends.neighbour], axis=0).T.tolist()
-        self._matrices: list[PowerMatrices] = []
+        self._matrices: list[ProjectionState] = []
         for slots in compressed.values():
             first = sum(len(matrices.slots) for matrices in self._matrices)
             numbers = range(first, first + len(slots))
             normal = [[keyed_generator(seed, "power gossip", i, j, k) for k in numbers] for i, j in links]
-            self._matrices.append(PowerMatrices(slots, rank, x[slots[0].stack], normal))
-        for side, name in ((RIGHT, "right"), (LEFT, "left")):
-            nodes.keep(name, [matrices.kept[side] for matrices in self._matrices], ends.of_nodes)
-        (self._turns,) = nodes.keep("half steps", [torch.zeros((len(links), 1), dtype=torch.int64)], ends.of_nodes)
+            self._matrices.append(ProjectionState(slots, rank, x[slots[0].stack], normal))
+        for side, name in ((RIGHT_SIDE, "right"), (LEFT_SIDE, "left")):
+            nodes.keep(name, [matrices.blocks[side] for matrices in self._matrices], ends.of_nodes)
+        (self._half_step_counts,) = nodes.keep(
+            "half steps", [torch.zeros((len(links), 1), dtype=torch.int64)], ends.of_nodes
+        )
 
     def _communicate(self, nodes: Nodes, round_number: int) -> None:
         with nodes.measured():
             for half in range(self.config.power_iterations):
-                self._half_step(nodes, round_number, first=half == 0)
+                self._run_half_step(nodes, round_number, first=half == 0)
 
     @torch.no_grad()
-    def _half_step(self, nodes: Nodes, number: int, first: bool) -> None:
+    def _run_half_step(self, nodes: Nodes, number: int, first: bool) -> None:
         """Exchange projections on the active links, and update the models and the projection blocks.
 
         In the `first` half step of a round, also mix the uncompressed parameters.
         """
         x = nodes.parameters
-        parts = self._open(nodes, number)
-        sent = [(half, matrices, matrices.seen(x, half)) for half in parts for matrices in self._matrices]
+        half_plans = self._plan_half_step(nodes, number)
+        sent = [
+            (half, matrices, matrices.project_models(x, half)) for half in half_plans for matrices in self._matrices
+        ]
         plan = nodes.plans(number)
         if first:
-            whole = {stack: x[stack][:, columns] for stack, columns in self._whole.items()}
+            uncompressed = {stack: x[stack][:, columns] for stack, columns in self._uncompressed_columns.items()}
         else:
-            whole = {}
+            uncompressed = {}
         routes = [(half.route, [values]) for half, _, values in sent]
-        received = iter(nodes.exchange.start([*routes, (plan.route, [*whole.values()])]).wait())
+        received = iter(nodes.exchange.start([*routes, (plan.route, [*uncompressed.values()])]).wait())
         for half, matrices, values in sent:
-            matrices.move(x, half, values, with_received(values, next(received))[half.partner])
-        for stack, values in whole.items():
+            matrices.apply_half_step(x, half, values, with_received(values, next(received))[half.partner])
+        for stack, values in uncompressed.items():
             plan.mix_(values, next(received))
-            x[stack][:, self._whole[stack]] = values
+            x[stack][:, self._uncompressed_columns[stack]] = values
         # Each link end sends one message: its projections and any uncompressed parameters.
-        count = sum(len(half.ends) for half in parts)
+        count = sum(len(half.ends) for half in half_plans)
         size = sum(values.nbytes for *_, values in sent)
-        size += count * sum(values.shape[1] * values.element_size() for values in whole.values())
+        size += count * sum(values.shape[1] * values.element_size() for values in uncompressed.values())
         nodes.counts.bytes += size
         nodes.counts.packed += size
         if size:
             nodes.counts.messages += count
-        for half in parts:
-            self._turns[half.ends.cpu()] += 1
+        for half in half_plans:
+            self._half_step_counts[half.ends.cpu()] += 1
 
-    def _open(self, nodes: Nodes, number: int) -> list[HalfStep]:
+    def _plan_half_step(self, nodes: Nodes, number: int) -> list[HalfStepPlan]:
         """Group a round's active links by the side (left or right) from which they project next.
 
         A link changes sides after each of its half steps.
         """
         period = nodes.schedule.period
-        sides = self._turns.numpy()[:, 0] % 2
+        sides = self._half_step_counts.numpy()[:, 0] % 2
         links = self._ends
         round_in_period = number if period is None else number % period
         key = (round_in_period, sides.tobytes())
-        if key not in self._made:
-            if period is None or len(self._made) >= 1024:  # without a period, cached plans are never reused
-                self._made.clear()
+        if key not in self._cached_plans:
+            if period is None or len(self._cached_plans) >= 1024:  # without a period, cached plans are never reused
+                self._cached_plans.clear()
             W = nodes.schedule.round(round_in_period).to_csr()
             weights = W[links.owner, links.neighbour] if sides.size else np.zeros(0)
-            chosen = [(side, np.flatnonzero((weights != 0) & (sides == side))) for side in (RIGHT, LEFT)]
-            self._made[key] = [
-                HalfStep(side, links, ends, weights, nodes.world.device) for side, ends in chosen if ends.size
+            chosen = [(side, np.flatnonzero((weights != 0) & (sides == side))) for side in (RIGHT_SIDE, LEFT_SIDE)]
+            self._cached_plans[key] = [
+                HalfStepPlan(side, links, ends, weights, nodes.world.device) for side, ends in chosen if ends.size
             ]
-        return self._made[key]
+        return self._cached_plans[key]

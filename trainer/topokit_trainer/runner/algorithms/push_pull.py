@@ -36,7 +36,7 @@ from topokit_trainer.runner.local.optimizers import NodeOptimizer
 from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.record.evaluation import Averages
 
-MOST_NODES = 2000  # the period's product is computed as a dense matrix
+MAX_NODES = 2000  # the period's product is computed as a dense matrix
 TOLERANCE = 1e-12
 
 
@@ -56,26 +56,26 @@ class PushPull(Algorithm):
                 f"{self.name} needs a cyclic push-pull schedule, such as the topology 'tree-push-pull'; "
                 f"{schedule.name} is {schedule.kind} and {schedule.mixing}"
             )
-        if schedule.nodes > MOST_NODES:
+        if schedule.nodes > MAX_NODES:
             raise InputError(
-                f"{self.name} computes the Perron vector from a dense matrix, for at most {MOST_NODES:,} nodes; "
+                f"{self.name} computes the Perron vector from a dense matrix, for at most {MAX_NODES:,} nodes; "
                 f"{schedule.name} has {schedule.nodes:,}"
             )
-        pulls, pushes = zip(*(_parts(matrix) for matrix in schedule.rounds), strict=True)
-        pulled = perron_vectors([pull.to_csr() for pull in pulls])
-        if pulled is None:
+        pulls, pushes = zip(*(_split_pull_push(matrix) for matrix in schedule.rounds), strict=True)
+        pull_vectors = perron_vectors([pull.to_csr() for pull in pulls])
+        if pull_vectors is None:
             raise InputError(
                 f"{self.name} needs pull rounds that bring all nodes to one model from any start; the pull rounds of "
                 f"{schedule.name} do not reach consensus"
             )
         # Pushing is the transpose of pulling, reversed in time.
-        pushed = perron_vectors([push.to_csr().T.tocsr() for push in reversed(pushes)])
-        if pushed is None:
+        push_vectors = perron_vectors([push.to_csr().T.tocsr() for push in reversed(pushes)])
+        if push_vectors is None:
             raise InputError(
                 f"{self.name} needs push rounds that spread every node's gradient over the nodes in the same "
                 f"proportions; the push rounds of {schedule.name} do not converge to such proportions"
             )
-        gain = float(np.mean([u @ pushed[-t % len(pushed)] for t, u in enumerate(pulled)]))
+        gain = float(np.mean([u @ push_vectors[-t % len(push_vectors)] for t, u in enumerate(pull_vectors)]))
         if gain < TOLERANCE:
             raise InputError(
                 f"{self.name} needs at least one node that both receives the pushed gradients and supplies the pulled "
@@ -86,36 +86,36 @@ class PushPull(Algorithm):
                 f"on this schedule, push-pull steps like SGD with {gain:.3g} times the learning rate, because only "
                 "that share of the gradients reaches the nodes that models are pulled from"
             ]
-        self._pulled = pulled
+        self._pull_perron_vectors = pull_vectors
 
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Create the trackers, the previous gradients, and the plans of the pull and push rounds."""
         schedule = nodes.schedule
-        self._pull = RoundPlans(lambda t: _parts(schedule.round(t))[0], schedule.period, nodes.world)
-        self._push = RoundPlans(lambda t: _parts(schedule.round(t))[1], schedule.period, nodes.world)
+        self._pull_plans = RoundPlans(lambda t: _split_pull_push(schedule.round(t))[0], schedule.period, nodes.world)
+        self._push_plans = RoundPlans(lambda t: _split_pull_push(schedule.round(t))[1], schedule.period, nodes.world)
         # Use at least float32: in half precision, rounding would make the trackers' sum drift from the gradients' sum.
         self._tracker = nodes.keep_zeros("tracker", wide=True)
-        self._before = nodes.keep_zeros("gradient before", wide=True)
-        self._next = step
+        self._previous_gradients = nodes.keep_zeros("gradient before", wide=True)
+        self._next_step = step
 
     def step(self, nodes: Nodes, step: int) -> None:
         """Update the tracker and step along it; then pull models and push trackers in one exchange."""
         nodes.compute_gradients(step)
-        for gradient, before, y in zip(nodes.stacks.gradients, self._before, self._tracker, strict=True):
+        for gradient, before, y in zip(nodes.stacks.gradients, self._previous_gradients, self._tracker, strict=True):
             y.add_(gradient).sub_(before)
             before.copy_(gradient)
             gradient.copy_(y / nodes.schedule.nodes)
         nodes.apply_gradients()
-        nodes.combine((self._pull(step), nodes.parameters), (self._push(step), self._tracker))
-        self._next = step + 1
+        nodes.combine((self._pull_plans(step), nodes.parameters), (self._push_plans(step), self._tracker))
+        self._next_step = step + 1
 
     def averages(self, nodes: Nodes) -> Averages:
         """Return the weights of the averaged model u^T x, where u is the left Perron vector of the pull rounds."""
-        shares = self._pulled[self._next % len(self._pulled)][list(nodes.keys)]
+        shares = self._pull_perron_vectors[self._next_step % len(self._pull_perron_vectors)][list(nodes.keys)]
         return {"": torch.from_numpy(shares).to(nodes.world.device)}
 
 
-def _parts(matrix: MixingMatrix) -> tuple[MixingMatrix, MixingMatrix]:
+def _split_pull_push(matrix: MixingMatrix) -> tuple[MixingMatrix, MixingMatrix]:
     """Split a round's matrix of 2 n rows into the pull matrix R and the push matrix C, of n rows each."""
     n = matrix.nodes // 2
     pull = matrix.target < n

@@ -37,8 +37,8 @@ from topokit_trainer.runner.record.evaluation import Averages
 
 # The number of rounds whose push-sum weights are checked before training; on graphs that mix, the weights converge
 # sooner. A longer period, as of a trace, is checked as far as the run uses it.
-AHEAD = 300
-OTHER_WEIGHTS = "--weights neighbour-mean, which needs no push-sum, but does not preserve the mean of the models"
+CHECKED_ROUNDS = 300
+OTHER_WEIGHTS_ADVICE = "--weights neighbour-mean, which needs no push-sum, but does not preserve the mean of the models"
 
 
 class PushSum(LocalUpdates):
@@ -48,7 +48,7 @@ class PushSum(LocalUpdates):
     """
 
     name = "push-sum"
-    weights: FloatArray | None = None  # all nodes' w, set in the first round; `self.own` has the local nodes' w
+    weights: FloatArray | None = None  # all nodes' w, set in the first round; `local_weights` has the local nodes' w
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Reject schedules that do not preserve sums, or that leave a node with zero weight."""
@@ -59,76 +59,80 @@ class PushSum(LocalUpdates):
                 f"{schedule.name} is {schedule.mixing}; use --algorithm auto, or --weights push-sum"
             )
         w = lowest = np.ones(schedule.nodes)
-        ahead = max(AHEAD, min(schedule.period or 0, self.rounds(self.config.steps)))
+        checked_rounds = max(CHECKED_ROUNDS, min(schedule.period or 0, self.rounds(self.config.steps)))
         if schedule.mixing == "column-stochastic":  # otherwise all weights stay 1
-            for t in range(ahead):
-                w = _pushed(schedule.round(t), w, t)
+            for t in range(checked_rounds):
+                w = _weights_after_round(schedule.round(t), w, t)
                 lowest = np.minimum(lowest, w)
         node = int(lowest.argmin())
         if lowest[node] < 0.1:
             self._notes = [
                 f"the weight of node {node} falls to {lowest[node]:.2g}, which makes its steps up to "
                 f"{np.rint(1 / lowest[node]):g} times as long; if training diverges, lower --lr, or use "
-                f"{OTHER_WEIGHTS}"
+                f"{OTHER_WEIGHTS_ADVICE}"
             ]
 
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Initialize each node's push-sum weight to 1."""
-        self.uneven = nodes.schedule.mixing == "column-stochastic"
-        if self.uneven:
+        self.has_unequal_weights = nodes.schedule.mixing == "column-stochastic"
+        if self.has_unequal_weights:
             ones = torch.ones((nodes.stacks.rows, 1), dtype=torch.float64, device=nodes.world.device)
-            (self.own,) = nodes.keep("weight", [ones])
+            (self.local_weights,) = nodes.keep("weight", [ones])
             self.start = [torch.empty_like(x) for x in nodes.parameters]
             # The weights converge and then repeat exactly, so the plans can be cached.
-            self.plan = lru_cache(4 * (nodes.schedule.period or 1))(partial(_plan, nodes.schedule, nodes.world))
+            self.plan = lru_cache(4 * (nodes.schedule.period or 1))(
+                partial(_plan_debiased_round, nodes.schedule, nodes.world)
+            )
 
-    def _descend(self, nodes: Nodes, step: int) -> None:
+    def _take_local_step(self, nodes: Nodes, step: int) -> None:
         """Apply the optimizer's step to x = w z, which gives z_half = z + (z' - z) / w."""
-        if not self.uneven:
+        if not self.has_unequal_weights:
             nodes.descend(step)
             return
         for start, z in zip(self.start, nodes.parameters, strict=True):
             start.copy_(z)
         nodes.descend(step)
         for start, z in zip(self.start, nodes.parameters, strict=True):
-            z.sub_(start).div_(self.own.to(sum_type(z.dtype))).add_(start)
+            z.sub_(start).div_(self.local_weights.to(sum_type(z.dtype))).add_(start)
 
     def _communicate(self, nodes: Nodes, round_number: int) -> None:
-        if not self.uneven:
+        if not self.has_unequal_weights:
             nodes.mix(round_number)
             return
         if self.weights is None:  # a resumed run has only loaded the weights of its own nodes
-            self.weights = np.concatenate(nodes.world.gather(self.own.flatten().tolist()))
+            self.weights = np.concatenate(nodes.world.gather(self.local_weights.flatten().tolist()))
         period = nodes.schedule.period
         round_in_period = round_number % period if period else round_number
         plan, self.weights = self.plan(round_in_period, self.weights.tobytes())
         nodes.combine((plan, nodes.parameters))
         local = nodes.batches.local
-        self.own.copy_(torch.from_numpy(self.weights[local.start : local.stop]).unsqueeze(1))
+        self.local_weights.copy_(torch.from_numpy(self.weights[local.start : local.stop]).unsqueeze(1))
 
     def averages(self, nodes: Nodes) -> Averages:
         """Return the averaged model that mixing preserves, sum_i w_i z_i / n."""
-        if not self.uneven:
+        if not self.has_unequal_weights:
             return super().averages(nodes)
-        return {"": self.own.flatten() / nodes.schedule.nodes}
+        return {"": self.local_weights.flatten() / nodes.schedule.nodes}
 
 
-def _plan(schedule: Schedule, world: World, round_number: int, weights: bytes) -> tuple[RoundPlan, FloatArray]:
+def _plan_debiased_round(
+    schedule: Schedule, world: World, round_number: int, weights: bytes
+) -> tuple[RoundPlan, FloatArray]:
     """Return a round's plan for mixing z with the matrix P, and the push-sum weights after the round."""
     A = schedule.round(round_number)
     before = np.frombuffer(weights)
-    after = _pushed(A, before, round_number)
+    after = _weights_after_round(A, before, round_number)
     P = MixingMatrix.from_entries(A.nodes, A.target, A.source, A.weight * before[A.source] / after[A.target])
     return plan_round(P, world), after
 
 
-def _pushed(matrix: MixingMatrix, weights: FloatArray, round_number: int) -> FloatArray:
+def _weights_after_round(matrix: MixingMatrix, weights: FloatArray, round_number: int) -> FloatArray:
     """Return the weights after a round, A w."""
     sent = matrix.weight * weights[matrix.source]
     after = np.bincount(matrix.target, weights=sent, minlength=matrix.nodes).astype(np.float64)
     if bad := np.flatnonzero(~(after > 0)).tolist():
         raise InputError(
             f"push-sum: the weight of node {bad[0]} is {after[bad[0]]:.3g} after round {round_number}, but models are "
-            f"divided by this weight; give every node a positive self weight, or use {OTHER_WEIGHTS}"
+            f"divided by this weight; give every node a positive self weight, or use {OTHER_WEIGHTS_ADVICE}"
         )
     return after

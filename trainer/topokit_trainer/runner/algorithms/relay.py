@@ -44,21 +44,21 @@ from topokit_trainer.runner.algorithms.algorithm import LocalUpdates, require_on
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
 from topokit_trainer.runner.nodes import Nodes
 
-USE_A_TREE = "use the topology tree, path or star"
+TREE_ADVICE = "use the topology tree, path or star"
 
 
-def rooted_tree(matrix: MixingMatrix, name: str) -> tuple[IntArray, IntArray]:
+def parents_and_subtree_sizes(matrix: MixingMatrix, name: str) -> tuple[IntArray, IntArray]:
     """Return each node's parent and subtree size, for the matrix's graph as a tree rooted at node 0."""
     n = matrix.nodes
     adjacency = abs(matrix.to_csr()).sign()
     if not is_symmetric(adjacency) or not is_symmetric(matrix, tolerance=1e-9):
         raise InputError(
-            f"RelaySGD needs symmetric weights, because messages go both ways; {name} is not symmetric; {USE_A_TREE}"
+            f"RelaySGD needs symmetric weights, because messages go both ways; {name} is not symmetric; {TREE_ADVICE}"
         )
     edges = sparse.triu(adjacency, 1).count_nonzero()
     if edges != n - 1:
         raise InputError(
-            f"RelaySGD needs a tree: {name} has {edges} edges, a tree on {n} nodes has {n - 1}; {USE_A_TREE}"
+            f"RelaySGD needs a tree: {name} has {edges} edges, a tree on {n} nodes has {n - 1}; {TREE_ADVICE}"
         )
     adjacency.eliminate_zeros()
     order, parent = csgraph.breadth_first_order(adjacency, 0, directed=False)
@@ -81,20 +81,22 @@ class Relay(LocalUpdates):
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Require one symmetric matrix whose graph is a tree."""
         require_one_matrix(schedule, self.name, optimizer)
-        rooted_tree(schedule.round(0), schedule.name)
+        parents_and_subtree_sizes(schedule.round(0), schedule.name)
 
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Create a buffer per edge for the last received message, initialized with the receiving node's model."""
         schedule = nodes.schedule
         device = nodes.world.device
         ends = LinkEnds(nodes.schedule, nodes.world)
-        parent, size = rooted_tree(schedule.round(0), schedule.name)
+        parent, size = parents_and_subtree_sizes(schedule.round(0), schedule.name)
         # The number of nodes on the neighbour's side of each edge.
-        behind = np.where(parent[ends.neighbour] == ends.owner, size[ends.neighbour], schedule.nodes - size[ends.owner])
+        nodes_behind = np.where(
+            parent[ends.neighbour] == ends.owner, size[ends.neighbour], schedule.nodes - size[ends.owner]
+        )
         owner = ends.owner - ends.local.start
         rows = len(ends.local)
-        share = behind / schedule.nodes
-        scale = schedule.nodes / (schedule.nodes - behind)
+        share = nodes_behind / schedule.nodes
+        scale = schedule.nodes / (schedule.nodes - nodes_behind)
         indptr = np.searchsorted(owner, np.arange(rows + 1))
         self._operator = MixingOperator(rows, indptr, rows + np.arange(owner.size), share)
         self._owner = torch.from_numpy(owner).to(device)
@@ -107,14 +109,14 @@ class Relay(LocalUpdates):
         self._notes = [f"RelaySGD uses the tree of {schedule.name}, not its weights: all nodes count equally"]
 
     def _communicate(self, nodes: Nodes, round_number: int) -> None:
-        sent = [self._outgoing(x, old) for x, old in zip(nodes.parameters, self._received, strict=True)]
+        sent = [self._outgoing_messages(x, old) for x, old in zip(nodes.parameters, self._received, strict=True)]
         arrived = nodes.exchange.start([(self._route, sent)]).wait()
         for x, received, own, others in zip(nodes.parameters, self._received, sent, arrived, strict=True):
             torch.index_select(with_received(own, others), 0, self._partner, out=received)
             self._operator.mix_(x, received)
         nodes.count_messages(2 * (nodes.schedule.nodes - 1), nodes.parameters)
 
-    def _outgoing(self, x: Tensor, received: Tensor) -> Tensor:
+    def _outgoing_messages(self, x: Tensor, received: Tensor) -> Tensor:
         """Return the message for each edge: the mean of the models on the sender's side of that edge.
 
         This is the mean of all models that the sender has heard of, except those that it received along the same edge.

@@ -83,10 +83,10 @@ class Teleportation(LocalUpdates):
         # The number of gradients that each node has computed before this round.
         self.visits = np.zeros(self.kind.nodes, dtype=np.int64)
         for t in range(rounds):
-            self.visits[self._drawn(t)] += self.local_steps
-        self.holders = self._drawn(rounds)  # the node that holds each token, with the teams concatenated
-        nodes.draw = lambda now: nodes.batches.of(*self._work(nodes, now))
-        self._settle(nodes, np.flatnonzero(self._ranks(nodes, self.holders) == nodes.world.rank))
+            self.visits[self._draw_holders(t)] += self.local_steps
+        self.holders = self._draw_holders(rounds)  # the node that holds each token, with the teams concatenated
+        nodes.draw = lambda now: nodes.batches.of(*self._holders_and_batch_numbers(nodes, now))
+        self._hold_tokens(nodes, np.flatnonzero(self._ranks_of_holders(nodes, self.holders) == nodes.world.rank))
 
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Cache the tokens' mixing matrices for one period."""
@@ -98,7 +98,7 @@ class Teleportation(LocalUpdates):
         teams = sparse.block_diag([team.round(t).to_csr() for team in self.kind.teams])
         return MixingMatrix.from_matrix(sparse.csr_array(teams))
 
-    def _descend(self, nodes: Nodes, step: int) -> None:
+    def _take_local_step(self, nodes: Nodes, step: int) -> None:
         if nodes.stacks.rows:
             nodes.descend(step)
         else:
@@ -118,18 +118,18 @@ class Teleportation(LocalUpdates):
             first += team.active
         return result
 
-    def _drawn(self, t: int) -> IntArray:
+    def _draw_holders(self, t: int) -> IntArray:
         return np.concatenate(self.kind.holders(t))
 
-    def _ranks(self, nodes: Nodes, holders: IntArray) -> IntArray:
+    def _ranks_of_holders(self, nodes: Nodes, holders: IntArray) -> IntArray:
         return nodes.world.split(self.kind.nodes).rank_of[holders]
 
-    def _work(self, nodes: Nodes, step: int) -> tuple[list[int], list[int]]:
+    def _holders_and_batch_numbers(self, nodes: Nodes, step: int) -> tuple[list[int], list[int]]:
         """Return the nodes that hold this rank's tokens, and the number of gradients that each has computed so far."""
-        mine = self.holders[list(nodes.keys)]
-        return mine.tolist(), (self.visits[mine] + step % self.local_steps).tolist()
+        holders = self.holders[list(nodes.keys)]
+        return holders.tolist(), (self.visits[holders] + step % self.local_steps).tolist()
 
-    def _settle(self, nodes: Nodes, tokens: IntArray) -> None:
+    def _hold_tokens(self, nodes: Nodes, tokens: IntArray) -> None:
         nodes.keys = tokens.tolist()
         nodes.stacks.occupy(len(tokens))
 
@@ -137,7 +137,7 @@ class Teleportation(LocalUpdates):
         """Mix the tokens, and move them to their next holders."""
         matrix = self._matrix(t % self._period)
         before = self.holders
-        after = self._drawn(t + 1)
+        after = self._draw_holders(t + 1)
         self.visits[before] += self.local_steps
         self.holders = after
         optimizer = cast(StackedOptimizer, nodes.optimizer)
@@ -151,19 +151,23 @@ class Teleportation(LocalUpdates):
             for stack in nodes.parameters:
                 self._plans(t).mix_(stack)
             return
-        old_ranks = self._ranks(nodes, before)
-        new_ranks = self._ranks(nodes, after)
-        self._relocate(nodes, Relocation(matrix, old_ranks, new_ranks, nodes.world.rank), old_ranks, carried, t)
+        old_ranks = self._ranks_of_holders(nodes, before)
+        new_ranks = self._ranks_of_holders(nodes, after)
+        self._mix_and_move_tokens(
+            nodes, Relocation(matrix, old_ranks, new_ranks, nodes.world.rank), old_ranks, carried, t
+        )
 
     @torch.no_grad()
-    def _relocate(self, nodes: Nodes, plan: Relocation, holding: IntArray, carried: list[Tensor], t: int) -> None:
+    def _mix_and_move_tokens(
+        self, nodes: Nodes, plan: Relocation, holding_ranks: IntArray, carried: list[Tensor], t: int
+    ) -> None:
         world = nodes.world
         optimizer = cast(StackedOptimizer, nodes.optimizer)
         # A rank without tokens waits without a timeout, until the ranks that send to it notify it.
         for peer in plan.mixed.sends:
-            if peer not in holding:
+            if peer not in holding_ranks:
                 world.notify(f"round {t}, {world.rank} to {peer}")
-        if world.rank not in holding:
+        if world.rank not in holding_ranks:
             for peer in plan.mixed.receives:
                 world.wait_for(f"round {t}, {peer} to {world.rank}")
         parameters = nodes.parameters
@@ -173,7 +177,7 @@ class Teleportation(LocalUpdates):
             mixed.append(plan.operator.mix_(*plan.operands(x, arrived)))
         arrivals = zip(carried, received[len(parameters) :], strict=True)
         moved = [with_received(x, rows)[plan.carried] for x, rows in arrivals]
-        self._settle(nodes, plan.tokens)
+        self._hold_tokens(nodes, plan.tokens)
         for stack, rows in zip(nodes.parameters, mixed, strict=True):
             stack.copy_(rows)
         optimizer.take_rows(moved)

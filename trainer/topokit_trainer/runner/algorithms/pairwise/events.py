@@ -40,7 +40,7 @@ class Events:
         return int(np.count_nonzero(self.partner >= 0))
 
 
-class Clocks:
+class PoissonClocks:
     """The Poisson clocks that trigger a run's gradients and averagings. All rates are divided by `local_steps`."""
 
     def __init__(
@@ -51,22 +51,30 @@ class Clocks:
         self.seed = seed
         self.local_steps = local_steps
         self.rates = np.array([float(rate) for rate in kind.rates])
-        self.chances: list[tuple[IntArray, FloatArray]] = []
+        self.partner_distributions: list[tuple[IntArray, FloatArray]] = []
         if partners:  # AD-PSGD: edges have no clocks, a node draws a neighbour by their rates with each gradient
             ends = np.concatenate((kind.edges, kind.edges[:, ::-1]))
-            both = np.concatenate((self.rates, self.rates))
+            end_rates = np.concatenate((self.rates, self.rates))
             for node in range(kind.nodes):
-                own = ends[:, 0] == node
-                self.chances.append((ends[own, 1], np.cumsum(both[own]) / both[own].sum()))
+                is_own = ends[:, 0] == node
+                self.partner_distributions.append(
+                    (ends[is_own, 1], np.cumsum(end_rates[is_own]) / end_rates[is_own].sum())
+                )
 
     def events(self, t: int) -> Events:
         """Draw the events in [t, t + 1)."""
-        nodes, times = _ticks(keyed_generator(self.seed, "gradient clocks", t), self.speeds / self.local_steps)
-        if self.chances:  # an averaging at the moment of each gradient; the stable sort leaves it in front
-            pairs = np.column_stack((nodes, self._partners(t, nodes)))
+        nodes, times = _draw_poisson_ticks(
+            keyed_generator(self.seed, "gradient clocks", t), self.speeds / self.local_steps
+        )
+        if (
+            self.partner_distributions
+        ):  # an averaging at the moment of each gradient; the stable sort leaves it in front
+            pairs = np.column_stack((nodes, self._draw_partners(t, nodes)))
             moments = times
         else:
-            edges, moments = _ticks(keyed_generator(self.kind.seed, "edge clocks", t), self.rates / self.local_steps)
+            edges, moments = _draw_poisson_ticks(
+                keyed_generator(self.kind.seed, "edge clocks", t), self.rates / self.local_steps
+            )
             pairs = self.kind.edges[edges]
         times = np.concatenate((moments, times))
         order = np.argsort(times, kind="stable")
@@ -74,22 +82,22 @@ class Clocks:
         partner = np.concatenate((pairs[:, 1], np.full(len(nodes), -1)))
         return Events(times[order], node[order], partner[order])
 
-    def _partners(self, t: int, nodes: IntArray) -> IntArray:
-        words = keyed_generator(self.kind.seed, "partners", t).random(len(nodes))
+    def _draw_partners(self, t: int, nodes: IntArray) -> IntArray:
+        uniforms = keyed_generator(self.kind.seed, "partners", t).random(len(nodes))
         others = np.empty_like(nodes)
-        for k, (node, word) in enumerate(zip(nodes.tolist(), words.tolist(), strict=True)):
-            neighbours, bounds = self.chances[node]
-            others[k] = neighbours[min(int(np.searchsorted(bounds, word, side="right")), len(neighbours) - 1)]
+        for k, (node, uniform) in enumerate(zip(nodes.tolist(), uniforms.tolist(), strict=True)):
+            neighbours, bounds = self.partner_distributions[node]
+            others[k] = neighbours[min(int(np.searchsorted(bounds, uniform, side="right")), len(neighbours) - 1)]
         return others
 
 
-def _ticks(generator: np.random.Generator, rates: FloatArray) -> tuple[IntArray, FloatArray]:
+def _draw_poisson_ticks(generator: np.random.Generator, rates: FloatArray) -> tuple[IntArray, FloatArray]:
     """Draw the ticks of several clocks in a unit of time: whose they are, and when, clock by clock."""
     counts = generator.poisson(rates)
     return np.repeat(np.arange(len(rates)), counts), generator.random(int(counts.sum()))
 
 
-def waves(events: Events, nodes: int) -> list[Events]:
+def group_into_waves(events: Events, nodes: int) -> list[Events]:
     """Group events into waves that have the same effect as processing the events in order.
 
     A wave holds either averagings or gradients, on disjoint nodes. An event only has to follow the earlier events of
@@ -98,17 +106,20 @@ def waves(events: Events, nodes: int) -> list[Events]:
     """
     stage = [0] * nodes  # the number of gradient waves behind each node
     turn = [0] * nodes  # the number of its averagings since the last of those
-    found: dict[tuple[int, float], list[int]] = {}  # by stage and turn; gradients come last
+    events_by_wave: dict[tuple[int, float], list[int]] = {}  # by stage and turn; gradients come last
     for k, (i, j) in enumerate(zip(events.node.tolist(), events.partner.tolist(), strict=True)):
         if j < 0:
-            found.setdefault((stage[i], np.inf), []).append(k)
+            events_by_wave.setdefault((stage[i], np.inf), []).append(k)
             stage[i] += 1
             turn[i] = 0
             continue
         # If the two nodes are in different stages, the earlier one has no events left in its stage.
-        now = max(stage[i], stage[j])
-        place = max(turn[node] for node in (i, j) if stage[node] == now)
-        found.setdefault((now, place), []).append(k)
-        stage[i] = stage[j] = now
-        turn[i] = turn[j] = place + 1
-    return [Events(events.times[own], events.node[own], events.partner[own]) for _, own in sorted(found.items())]
+        pair_stage = max(stage[i], stage[j])
+        pair_turn = max(turn[node] for node in (i, j) if stage[node] == pair_stage)
+        events_by_wave.setdefault((pair_stage, pair_turn), []).append(k)
+        stage[i] = stage[j] = pair_stage
+        turn[i] = turn[j] = pair_turn + 1
+    return [
+        Events(events.times[indices], events.node[indices], events.partner[indices])
+        for _, indices in sorted(events_by_wave.items())
+    ]

@@ -18,7 +18,7 @@ from topokit_trainer.runner.local.optimizers import NodeOptimizer, PerNodeOptimi
 from topokit_trainer.runner.local.stacks import NodeStacks
 
 
-class ElementwiseRows(NodeOptimizer):
+class RowwiseOptimizer(NodeOptimizer):
     """One elementwise optimizer in which each node's row is a separate parameter, so that nodes can step individually.
 
     It is built from a `StackedOptimizer` that has not taken a step yet.
@@ -56,20 +56,20 @@ class ElementwiseRows(NodeOptimizer):
         for row, state in enumerate(states):
             for rows, entries in zip(self.parameters, state["state"], strict=True):
                 for key, value in deepcopy(entries).items():
-                    counter = not isinstance(value, Tensor) or value.shape != rows[row].shape  # stays on the CPU
-                    self.optimizer.state[rows[row]][key] = value if counter else value.to(rows[row].device)
+                    is_counter = not isinstance(value, Tensor) or value.shape != rows[row].shape  # stays on the CPU
+                    self.optimizer.state[rows[row]][key] = value if is_counter else value.to(rows[row].device)
 
 
-def row_optimizer(stacks: NodeStacks, optimizer: NodeOptimizer) -> ElementwiseRows | PerNodeOptimizer:
+def to_rowwise_optimizer(stacks: NodeStacks, optimizer: NodeOptimizer) -> RowwiseOptimizer | PerNodeOptimizer:
     """Convert an optimizer for all nodes, before its first step, into one that can step nodes individually."""
     if isinstance(optimizer, StackedOptimizer):
-        return ElementwiseRows(stacks, optimizer)
+        return RowwiseOptimizer(stacks, optimizer)
     assert isinstance(optimizer, PerNodeOptimizer)
     optimizer.kind += ", at its own pace"
     return optimizer
 
 
-def advance(optimizer: NodeOptimizer) -> None:
+def step_schedulers(optimizer: NodeOptimizer) -> None:
     """Take one step of the learning-rate schedules."""
     with warnings.catch_warnings():
         # The warning does not apply: there may have been no gradient in the first unit of time.
