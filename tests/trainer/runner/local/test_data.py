@@ -26,7 +26,7 @@ from topokit_trainer.runner.local.data import (
     read_mnist,
     sorted_partition,
 )
-from topokit_trainer.runner.local.epochs import Epochs
+from topokit_trainer.runner.local.epochs import EpochShuffler
 
 from support.cases.problems import blobs, linear, settings
 
@@ -109,7 +109,7 @@ def test_batches_of_some_nodes_each_of_its_own_number(wanted, whole):
     assert np.array_equal(batches.samples(*wanted[0]), expected[0])
 
 
-def test_inputs_take_the_number_type_of_the_parameters():
+def test_inputs_get_the_dtype_of_the_parameters():
     x, y = batches_of(numbered(20), 2, batch_size=2, dtype=torch.bfloat16)(0)
     assert (x.dtype, y.dtype) == (torch.bfloat16, torch.int64)
     tokens = TensorDataset(torch.arange(20).unsqueeze(1), torch.arange(20))
@@ -156,7 +156,7 @@ def test_random_augmentation_is_the_same_on_whatever_rank():
         (40, r"each of 4 nodes has 10 of 40 samples, fewer than --batch-size 16; pass --batch-size 10, or use fewer"),
     ],
 )
-def test_too_few_samples(samples, message):
+def test_too_few_samples_are_refused(samples, message):
     with pytest.raises(InputError, match=message):
         batches_of(numbered(samples), 4, batch_size=16)
 
@@ -308,7 +308,7 @@ def test_many_nodes_draw_the_batches_of_their_own_generators(seed):
     """Stored runs resume with these batches. Many nodes are shuffled by a kernel, and few by NumPy."""
     sizes = [*range(1, 19), 31, 32, 33, 70_000]
     shares = np.split(np.arange(sum(sizes))[::-1], np.cumsum(sizes)[:-1])
-    epochs = Epochs(shares, first=7, batch_size=4, seed=seed)
+    epochs = EpochShuffler(shares, first=7, batch_size=4, seed=seed)
     for number in (0, 1, 2, 17_499, 10**9, 1):
         for row, found in enumerate(epochs.batches(np.arange(len(sizes)), number)):
             epoch, batch = divmod(number, max(1, sizes[row] // 4))

@@ -9,7 +9,7 @@ from torch.utils.data import TensorDataset
 
 from topokit.designer import design
 from topokit_trainer import Trainer
-from topokit_trainer.runner.local.dense import is_dense
+from topokit_trainer.runner.local.dense import is_plain_mlp
 
 from support.cases.problems import settings
 from support.runner.workers import final_parameters
@@ -36,8 +36,8 @@ def frozen():
 
 @pytest.mark.parametrize("targets", [X[:, 0], X[:, 0] > 0, X[:, 0].argmax(1)], ids=["mse", "bce", "classes"])
 @pytest.mark.parametrize("model", [nested, hooked, frozen])
-def test_the_run_is_that_of_the_loop(model, targets):
-    assert is_dense(model()) == (model is not hooked)
+def test_the_batched_mlp_trains_like_the_loop(model, targets):
+    assert is_plain_mlp(model()) == (model is not hooked)
     data = TensorDataset(X, targets)
     found = []
     for engine in ("vmap", "loop"):

@@ -17,7 +17,7 @@ from topokit_trainer import Trainer
 from topokit_trainer.runner.local import gradients as engines
 from topokit_trainer.runner.local.gradients import LoopGradients, VmapGradients, _measure, choose_engine
 from topokit_trainer.runner.local.models import cnn, lenet, mlp, resnet20
-from topokit_trainer.runner.local.stacks import NodeStacks, model_traits
+from topokit_trainer.runner.local.stacks import NodeStacks, detect_model_traits
 
 from support.cases.problems import CLASSES, FEATURES, batch_norm, blobs, dropout, image_blobs, linear, settings
 from support.runner.baseline import Branching
@@ -153,7 +153,7 @@ def separate_models(stacks):
 
 
 def choose(wanted, stacks, batch, loss=cross_entropy, **options):
-    traits = model_traits(stacks.template, batch[0][0])
+    traits = detect_model_traits(stacks.template, batch[0][0])
     return choose_engine(wanted, stacks, loss, traits, batch, lambda row, step: 0, **options)
 
 
@@ -204,7 +204,7 @@ def test_whole_runs_agree(name):
 # The choice
 
 
-def test_auto_takes_the_faster_and_says_so(monkeypatch):
+def test_auto_picks_the_faster_engine_and_reports_it(monkeypatch):
     stacks, batch = problem(*MODELS["mlp"])
     before = stacks.stacks[0].detach().clone()
     monkeypatch.setattr("topokit_trainer.runner.local.gradients._measure", _measure)  # which other tests do without
@@ -241,7 +241,7 @@ def loss_of_a_number(outputs, targets):
         (InList, cross_entropy, "vmap computes different gradients than the plain model"),
     ],
 )
-def test_what_vmap_cannot_carry_is_looped_or_refused_with_a_reason(make, loss, reason):
+def test_models_that_vmap_does_not_support_are_looped_or_refused(make, loss, reason):
     stacks, batch = problem(make)
     engine, why = choose("auto", stacks, batch, loss)
     assert engine.name == "loop"

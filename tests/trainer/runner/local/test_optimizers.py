@@ -137,7 +137,7 @@ def by_hand(trainer, factory, start, scheduler=None):
         for name, clip in [*((name, None) for name in ALL), ("momentum", 0.3), ("adagrad", 0.3), ("lbfgs", 0.3)]
     ],
 )
-def test_runs_are_those_of_separate_models(name, clip):
+def test_training_matches_separate_models(name, clip):
     config = settings(steps=STEPS, perturb=0.1, clip=clip)
     make = without_biases if name == "muon" else model
     trainer = Trainer(design("ring", NODES), config, model=make, data=blobs(), optimizer=ALL[name])
@@ -237,7 +237,7 @@ def test_a_warmup_that_would_not_end_or_not_apply_is_refused():
         Trainer(design("ring", NODES), settings(warmup=2), model=model, data=blobs(), scheduler=SCHEDULES["step"])
 
 
-def test_a_schedule_that_wants_a_measured_value_is_refused():
+def test_a_scheduler_that_needs_a_metric_is_refused():
     parts = {"model": model, "data": blobs(), "scheduler": lr_scheduler.ReduceLROnPlateau}
     for optimizer in ("sgd", "lbfgs"):
         with pytest.raises(InputError, match=r"ReduceLROnPlateau needs a value \(metrics\) at every step"):
@@ -246,7 +246,7 @@ def test_a_schedule_that_wants_a_measured_value_is_refused():
 
 @pytest.mark.parametrize("name", ["sgd", "momentum", "nesterov", "adam", "groups"])
 def test_steps_in_blocks_are_those_of_whole_stacks(name, monkeypatch):
-    monkeypatch.setattr(optimizers, "CPU_BLOCK", 16)  # blocks end within rows
+    monkeypatch.setattr(optimizers, "CPU_BLOCK_ELEMENTS", 16)  # blocks end within rows
     net = model().double()
     template = ELEMENTWISE[name](net)
     stacks = NodeStacks(net, NODES, group_names(net, template))
@@ -265,7 +265,7 @@ def test_steps_in_blocks_are_those_of_whole_stacks(name, monkeypatch):
 
 
 def test_a_hook_runs_once_in_each_step_of_large_stacks(monkeypatch):
-    monkeypatch.setattr(optimizers, "CPU_BLOCK", 16)
+    monkeypatch.setattr(optimizers, "CPU_BLOCK_ELEMENTS", 16)
     net, calls = model(), []
     template = ELEMENTWISE["adam"](net)
     template.register_step_post_hook(lambda *_: calls.append("step"))

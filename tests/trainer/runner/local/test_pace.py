@@ -45,13 +45,13 @@ def clock(monkeypatch):
 
 
 @pytest.mark.parametrize("by", ["sleep", "burn"])
-def test_a_gradient_takes_as_much_longer_as_asked_for(clock, by):
+def test_a_gradient_is_slowed_down_by_the_given_factor(clock, by):
     with Pace(0.25, by):
         clock.advance("work", 0.05)
     assert clock.spent == pytest.approx({"work": 0.05, "sleep": 0, "burn": 0} | {by: 0.15}, rel=0.01)
 
 
-def test_work_that_a_gpu_still_does_counts(clock, monkeypatch):
+def test_queued_gpu_work_counts_as_computation(clock, monkeypatch):
     monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
     stream = SimpleNamespace(synchronize=lambda: clock.advance("work", 0.05))
     monkeypatch.setattr(torch.cuda, "current_stream", lambda: stream)
@@ -60,7 +60,7 @@ def test_work_that_a_gpu_still_does_counts(clock, monkeypatch):
     assert clock.spent["sleep"] == pytest.approx(0.15)  # what ran before it does not count
 
 
-def test_a_stop_within_a_gradient_is_not_stretched(monkeypatch):
+def test_a_suspension_does_not_count_as_computation(monkeypatch):
     times, waits = iter([0, 0.01, 1, 4]), []
     monkeypatch.setattr(paces, "seconds_when_done", lambda: next(times))
     monkeypatch.setattr(paces, "time", SimpleNamespace(perf_counter=lambda: 0, sleep=waits.append))
@@ -71,7 +71,7 @@ def test_a_stop_within_a_gradient_is_not_stretched(monkeypatch):
     assert waits == pytest.approx([0.1, 4 + 9 * 0.1])
 
 
-def test_an_error_is_not_paced(clock):
+def test_an_error_is_raised_without_delay(clock):
     def fail():
         clock.advance("work", 0.01)
         raise ValueError("out of order")
@@ -81,7 +81,7 @@ def test_an_error_is_not_paced(clock):
     assert clock.spent["sleep"] == 0
 
 
-def test_nodes_that_share_a_rank_take_what_they_would_one_after_the_other():
+def test_the_times_of_nodes_on_one_rank_add_up():
     config = TrainConfig(speeds="1,0:0.1")
     assert pace_of(config, 4, World(rank=0, size=4)).speed == pytest.approx(0.1)
     assert pace_of(config, 4, World(rank=0, size=2)).speed == pytest.approx(2 / 11)
@@ -92,7 +92,7 @@ def test_nodes_that_share_a_rank_take_what_they_would_one_after_the_other():
     ("speeds", "message"),
     [("1,2:3", "a node of speed 3, but real ranks can only be slowed down"), ("1,4:0.1", "names node 4")],
 )
-def test_speeds_that_cannot_be_had(speeds, message):
+def test_invalid_speeds_are_refused(speeds, message):
     with pytest.raises(InputError, match=message):
         pace_of(TrainConfig(speeds=speeds), 4, World(size=4))
 

@@ -261,6 +261,6 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("message", REFUSED)
-def test_the_rest_is_refused_with_its_cause(message):
+def test_unsupported_models_and_data_are_refused_with_the_cause(message):
     with pytest.raises(InputError, match=message):
         trainer_of(REFUSED[message])

@@ -8,7 +8,7 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector
 
 from topokit.errors import InputError
-from topokit_trainer.runner.local.stacks import NodeStacks, model_traits
+from topokit_trainer.runner.local.stacks import NodeStacks, detect_model_traits
 
 
 def names(model):
@@ -58,7 +58,7 @@ def two_groups(model):
 
 
 @pytest.mark.parametrize("copies", [1, 2, 3])
-def test_copies_lie_below_the_rows_that_are_trained(copies):
+def test_extra_copies_follow_the_trained_rows(copies):
     model = mlp()
     stacks = NodeStacks(model, 4, two_groups(model), copies=copies)
     for stack, wide in zip(stacks.stacks, stacks.wide, strict=True):
@@ -97,7 +97,7 @@ def test_rows_that_are_not_in_use_keep_their_memory():
     )
 
 
-def test_tied_parameters_have_one_place():
+def test_tied_parameters_are_stored_once():
     stacks = stacks_of(tied())
     assert [slot.name for slot in stacks.slots] == ["0.weight", "1.bias"]
     assert stacks.stacks[0].shape == (3, 20)
@@ -120,7 +120,7 @@ def test_frozen_parameters_are_shared_and_not_stacked():
     assert not torch.equal(stacks.stacks[0][0], stacks.stacks[0][1])
 
 
-def test_each_number_type_has_its_stack():
+def test_each_dtype_has_its_own_stack():
     model = mlp()
     model[2].to(torch.bfloat16)
     stacks = stacks_of(model, rows=2)
@@ -135,7 +135,7 @@ def test_each_number_type_has_its_stack():
 def test_changing_buffers_have_rows_and_others_are_shared():
     model = nn.Sequential(nn.Linear(5, 3), nn.BatchNorm1d(3))
     model.register_buffer("table", torch.arange(3.0))
-    traits = model_traits(model, torch.randn(4, 5))
+    traits = detect_model_traits(model, torch.randn(4, 5))
     assert traits.changing_buffers == ("1.running_mean", "1.running_var", "1.num_batches_tracked")
     assert not traits.random
     stacks = stacks_of(model, changing_buffers=traits.changing_buffers)
@@ -154,14 +154,14 @@ def test_changing_buffers_have_rows_and_others_are_shared():
 def test_traits_are_found_without_changing_anything():
     model = nn.Sequential(nn.BatchNorm1d(5), nn.Dropout(0.5), nn.Linear(5, 3))
     before, state = copy.deepcopy(model.state_dict()), torch.get_rng_state()
-    traits = model_traits(model, torch.randn(4, 5, generator=torch.Generator().manual_seed(0)))
+    traits = detect_model_traits(model, torch.randn(4, 5, generator=torch.Generator().manual_seed(0)))
     assert traits.random
     assert traits.changing_buffers == ("0.running_mean", "0.running_var", "0.num_batches_tracked")
     assert torch.equal(torch.get_rng_state(), state)
     assert all(torch.equal(before[name], value) for name, value in model.state_dict().items())
     # What draws or changes in training alone is found also where the model comes in evaluation mode.
-    assert model_traits(model.eval(), torch.randn(4, 5)) == traits
-    plain = model_traits(nn.BatchNorm1d(5, track_running_stats=False), torch.randn(4, 5))
+    assert detect_model_traits(model.eval(), torch.randn(4, 5)) == traits
+    plain = detect_model_traits(nn.BatchNorm1d(5, track_running_stats=False), torch.randn(4, 5))
     assert (plain.random, plain.changing_buffers) == (False, ())
 
 

@@ -7,7 +7,7 @@ from topokit.designer import design
 from topokit.errors import InputError
 from topokit_trainer import TrainConfig, Trainer, train
 from topokit_trainer.runner.local.data import labels_of, load_data
-from topokit_trainer.runner.local.text import TESTED, read_texts
+from topokit_trainer.runner.local.text import MAX_TEST_SAMPLES, read_texts
 from topokit_trainer.runner.record.plots import plot_details
 
 from support.cases.problems import settings
@@ -77,12 +77,12 @@ def test_characters_that_only_the_test_part_has_are_one_unknown_token(tmp_path):
 
 
 def test_a_large_test_part_is_sampled_evenly(tmp_path):
-    text = "".join(chr(97 + k % 23) for k in range(120 * TESTED))
+    text = "".join(chr(97 + k % 23) for k in range(120 * MAX_TEST_SAMPLES))
     (tmp_path / "a.txt").write_text(text, encoding="utf-8")
     train_set, test = read_texts(tmp_path, 4)
-    assert (len(train_set), len(test)) == (27 * TESTED - 1, TESTED)
-    begin = 108 * TESTED
-    starts = [begin + 4 * (k * (3 * TESTED - 1) // TESTED) for k in range(TESTED)]
+    assert (len(train_set), len(test)) == (27 * MAX_TEST_SAMPLES - 1, MAX_TEST_SAMPLES)
+    begin = 108 * MAX_TEST_SAMPLES
+    starts = [begin + 4 * (k * (3 * MAX_TEST_SAMPLES - 1) // MAX_TEST_SAMPLES) for k in range(MAX_TEST_SAMPLES)]
     assert [test.vocabulary[int(x[0])] for x in test.tensors[0]] == [text[start] for start in starts]
 
 

@@ -13,27 +13,27 @@ from torch import Tensor
 
 from topokit_trainer.common.batches import to_device
 
-Batch = tuple[Any, Any]  # inputs (a tensor or `Arguments`) and targets
+Batch = tuple[Any, Any]  # inputs (a tensor or `ModelArguments`) and targets
 
 
-class Arguments:
+class ModelArguments:
     """The inputs of a model that takes more than a tensor. Positional arguments have their numbers as keys."""
 
     def __init__(self, values: dict[Any, Any]) -> None:
         self.values = values
 
-    def __getitem__(self, index: Any) -> Arguments:
+    def __getitem__(self, index: Any) -> ModelArguments:
         """Index every argument."""
-        return Arguments({key: value[index] for key, value in self.values.items()})
+        return ModelArguments({key: value[index] for key, value in self.values.items()})
 
     def pin_memory(self) -> Any:
         """Pin the tensors. A DataLoader calls this."""
         return map_leaves(lambda leaf: leaf.pin_memory() if hasattr(leaf, "pin_memory") else leaf, self)
 
 
-def call(model: Callable[..., Any], inputs: Any) -> Any:
-    """Return the outputs of a model for a tensor or `Arguments`."""
-    if not isinstance(inputs, Arguments):
+def call_model(model: Callable[..., Any], inputs: Any) -> Any:
+    """Return the outputs of a model for a tensor or `ModelArguments`."""
+    if not isinstance(inputs, ModelArguments):
         return model(inputs)
     positional = [value for key, value in inputs.values.items() if isinstance(key, int)]
     keywords = {key: value for key, value in inputs.values.items() if isinstance(key, str)}
@@ -43,14 +43,14 @@ def call(model: Callable[..., Any], inputs: Any) -> Any:
 def outputs_of(model: Callable[..., Any], inputs: Any, device: torch.device, autocast: bool) -> Any:
     """Run the forward pass. With `autocast`, it computes in bfloat16, and returns float32 for the loss."""
     if not autocast:
-        return call(model, inputs)
-    with autocasting(device):
-        logits, loss = logits_and_loss(call(model, inputs))
+        return call_model(model, inputs)
+    with autocast_context(device):
+        logits, loss = logits_and_loss(call_model(model, inputs))
     outputs = logits if loss is None else (logits, loss)
     return map_leaves(lambda x: x.float() if isinstance(x, Tensor) and x.dtype == torch.bfloat16 else x, outputs)
 
 
-def autocasting(device: torch.device, enabled: bool = True) -> AbstractContextManager[Any]:
+def autocast_context(device: torch.device, enabled: bool = True) -> AbstractContextManager[Any]:
     """Return the context of ``--autocast``."""
     if enabled:
         return torch.autocast(device.type, torch.bfloat16)
@@ -58,9 +58,9 @@ def autocasting(device: torch.device, enabled: bool = True) -> AbstractContextMa
 
 
 def map_leaves(function: Callable[[Any], Any], value: Any) -> Any:
-    """Apply a function to everything inside nested lists, tuples, dictionaries and `Arguments`."""
-    if isinstance(value, Arguments):
-        return Arguments(map_leaves(function, value.values))
+    """Apply a function to everything inside nested lists, tuples, dictionaries and `ModelArguments`."""
+    if isinstance(value, ModelArguments):
+        return ModelArguments(map_leaves(function, value.values))
     if isinstance(value, Mapping):
         mapped = copy.copy(value) if isinstance(value, dict | UserDict) else {}  # a subclass may have attributes
         for key, entry in value.items():
@@ -84,20 +84,20 @@ def cloned(value: Any) -> Any:
     return map_leaves(lambda leaf: leaf.clone() if isinstance(leaf, Tensor) else leaf, value)
 
 
-def stacked(batches: Sequence[Batch]) -> Batch:
+def stack_batches(batches: Sequence[Batch]) -> Batch:
     """Stack the inputs and the targets of several nodes. Return two lists unless all are tensors of equal shapes."""
     inputs, targets = map(list, zip(*batches, strict=True))
-    if _are_alike(targets) and _are_alike(inputs):
+    if _can_be_stacked(targets) and _can_be_stacked(inputs):
         return torch.stack(inputs), torch.stack(targets)
-    if _are_alike(targets) and isinstance(inputs[0], Arguments):
+    if _can_be_stacked(targets) and isinstance(inputs[0], ModelArguments):
         keys = dict.fromkeys(key for each in inputs for key in each.values)
         columns = {key: [each.values.get(key) for each in inputs] for key in keys}
-        if all(map(_are_alike, columns.values())):
-            return Arguments({key: torch.stack(column) for key, column in columns.items()}), torch.stack(targets)
+        if all(map(_can_be_stacked, columns.values())):
+            return ModelArguments({key: torch.stack(column) for key, column in columns.items()}), torch.stack(targets)
     return inputs, targets
 
 
-def _are_alike(parts: Sequence[Any]) -> bool:
+def _can_be_stacked(parts: Sequence[Any]) -> bool:
     return all(isinstance(part, Tensor) and part.shape == parts[0].shape for part in parts)
 
 

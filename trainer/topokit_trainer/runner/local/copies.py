@@ -18,29 +18,31 @@ from torch.nn.parameter import is_lazy
 from topokit.errors import InputError
 from topokit_trainer.common.torch_private import has_gradient_hooks
 
-CREATE_ANEW = "create the model and all its layers inside the function that returns it"
+CREATE_MODEL_ADVICE = "create the model and all its layers inside the function that returns it"
 
 
 class ModelCopier:
     """Makes copies of the model `template`, which the function `create` has returned."""
 
     def __init__(self, template: nn.Module, create: Callable[[], nn.Module] | None = None) -> None:
-        _require_own_memory(template)
+        _refuse_lazy_or_aliased_parameters(template)
         self.template = template
         self.has_gradient_hooks = any(map(has_gradient_hooks, template.parameters()))
-        needs_function = create is not None and (self.has_gradient_hooks or not _is_self_contained(template))
+        needs_function = create is not None and (self.has_gradient_hooks or not _is_safe_to_deepcopy(template))
         self._create: Callable[[], nn.Module] | None = None  # None means that deep copies are used
-        if needs_function and create and _is_new(create(), template):
+        if needs_function and create and _is_independent_copy(create(), template):
             self._create = create
         self.may_refer_to_template = needs_function and self._create is None
         if self.has_gradient_hooks and self._create is None:
-            raise InputError(f"the hooks on the model's parameters cannot be copied for the nodes; {CREATE_ANEW}")
+            raise InputError(
+                f"the hooks on the model's parameters cannot be copied for the nodes; {CREATE_MODEL_ADVICE}"
+            )
 
     def independent(self) -> nn.Module:
         """Return a copy with its own memory."""
         if self._create is None:
             return self._deep_copy({})
-        return self.sharing({name: x.detach().clone() for name, x in _tensors(self.template).items()})
+        return self.sharing({name: x.detach().clone() for name, x in _parameters_and_buffers(self.template).items()})
 
     def for_trial(self) -> ModelCopier:
         """Return the copier of an independent copy, which a trial may change."""
@@ -48,18 +50,18 @@ class ModelCopier:
         copier.template = self.independent()
         return copier
 
-    def sharing(self, memory: Mapping[str, Tensor]) -> nn.Module:
-        """Return a copy whose parameters and buffers use `memory`, by name, or else the memory of the template."""
-        originals = _tensors(self.template)
+    def sharing(self, tensors: Mapping[str, Tensor]) -> nn.Module:
+        """Return a copy that uses the storage of `tensors`, by name, and that of the template for the rest."""
+        originals = _parameters_and_buffers(self.template)
         if self._create is None:
-            replacements = {id(x): _alias(x) if name in memory else x for name, x in originals.items()}
+            replacements = {id(x): _alias_tensor(x) if name in tensors else x for name, x in originals.items()}
             model = self._deep_copy(replacements)
         else:
             model = self._create()
-        for name, tensor in _tensors(model).items():
+        for name, tensor in _parameters_and_buffers(model).items():
             if tensor is not originals[name]:
                 # The tensor object stays, because lambdas, hooks and plain lists may refer to it.
-                tensor.data = memory.get(name, originals[name]).detach()
+                tensor.data = tensors.get(name, originals[name]).detach()
                 tensor.requires_grad_(originals[name].requires_grad)  # the optimizer's function may have frozen it
         return model
 
@@ -68,23 +70,23 @@ class ModelCopier:
             return copy.deepcopy(self.template, replacements)
         except (RuntimeError, TypeError) as error:
             reason = str(error).partition(". ")[0]
-            raise InputError(f"the model cannot be copied for the nodes ({reason}); {CREATE_ANEW}") from error
+            raise InputError(f"the model cannot be copied for the nodes ({reason}); {CREATE_MODEL_ADVICE}") from error
 
 
-def _tensors(model: nn.Module) -> dict[str, Tensor]:
+def _parameters_and_buffers(model: nn.Module) -> dict[str, Tensor]:
     return {**dict(model.named_parameters()), **dict(model.named_buffers())}
 
 
-def _alias(tensor: Tensor) -> Tensor:
+def _alias_tensor(tensor: Tensor) -> Tensor:
     if isinstance(tensor, nn.Parameter):
         return nn.Parameter(tensor.data, tensor.requires_grad)
     return tensor.data
 
 
-def _is_new(model: nn.Module, template: nn.Module) -> bool:
+def _is_independent_copy(model: nn.Module, template: nn.Module) -> bool:
     """Return whether a model has the structure of the template, and none of its tensors."""
-    own = _tensors(model)
-    theirs = _tensors(template)
+    own = _parameters_and_buffers(model)
+    theirs = _parameters_and_buffers(template)
     return own.keys() == theirs.keys() and set(own.values()).isdisjoint(theirs.values())
 
 
@@ -97,7 +99,7 @@ class _StructurePickler(pickle.Pickler):
         return 0 if isinstance(value, Tensor | type) else None
 
 
-def _is_self_contained(model: nn.Module) -> bool:
+def _is_safe_to_deepcopy(model: nn.Module) -> bool:
     """Return whether a deep copy is safe. Pickling visits the same objects, but fails on lambdas and closures."""
     try:
         _StructurePickler(io.BytesIO()).dump(model)
@@ -106,7 +108,7 @@ def _is_self_contained(model: nn.Module) -> bool:
     return True
 
 
-def _require_own_memory(model: nn.Module) -> None:
+def _refuse_lazy_or_aliased_parameters(model: nn.Module) -> None:
     """Refuse parameters that cannot be moved into the stacks."""
     if lazy := [name for name, parameter in model.named_parameters() if is_lazy(parameter)]:
         raise InputError(

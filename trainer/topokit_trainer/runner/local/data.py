@@ -24,16 +24,16 @@ from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.seeding import import_seeded, keyed_generator, keyed_seed, seeded
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local import downloads
-from topokit_trainer.runner.local.calls import Batch, placed, stacked
+from topokit_trainer.runner.local.calls import Batch, placed, stack_batches
 from topokit_trainer.runner.local.cifar import AugmentedImages, read_cifar10
-from topokit_trainer.runner.local.epochs import Epochs
+from topokit_trainer.runner.local.epochs import EpochShuffler
 from topokit_trainer.runner.local.forms import lacks_targets
-from topokit_trainer.runner.local.samples import Key, Prefetcher, Request, Samples, is_plain
+from topokit_trainer.runner.local.samples import BatchKey, Prefetcher, Request, Samples, is_unmodified_dataset
 from topokit_trainer.runner.local.text import read_texts
 from topokit_trainer.runner.option_values import PARTITIONS, text_length
 
 DEBIAN_FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")  # from the package dataset-fashion-mnist
-CHECKED_TARGETS = 64  # the attribute `targets` is trusted if so many samples agree with it
+SPOT_CHECKED_TARGETS = 64  # the attribute `targets` is trusted if so many samples agree with it
 
 
 @dataclass(frozen=True)
@@ -95,15 +95,15 @@ def load_data(config: TrainConfig) -> Data:
     return given_data(import_seeded(config.data, "--data"), config.seed, f"--data {config.data} must return")
 
 
-def given_data(data: Any, seed: int = 0, wanted: str = "data must be a pair") -> Data:
+def given_data(data: Any, seed: int = 0, error_prefix: str = "data must be a pair") -> Data:
     """Convert to `Data` from a `Data`, a pair of map-style datasets, or a function that returns either."""
     with seeded(keyed_seed(seed, "data")):  # all ranks and every resumed run must draw the same split
-        made = data() if callable(data) else data
-    if isinstance(made, Data):
-        return made
-    if not isinstance(made, tuple | list) or len(made) != 2:
-        raise InputError(f"{wanted} (training set, test set), not {type(made).__name__}")
-    return Data(*made)
+        datasets = data() if callable(data) else data
+    if isinstance(datasets, Data):
+        return datasets
+    if not isinstance(datasets, tuple | list) or len(datasets) != 2:
+        raise InputError(f"{error_prefix} (training set, test set), not {type(datasets).__name__}")
+    return Data(*datasets)
 
 
 def digits() -> Data:
@@ -125,7 +125,7 @@ def digits() -> Data:
 
 def mnist(folder: Path) -> Data:
     """Read MNIST-format files. If only one of train and t10k exists, every fifth image is held out for testing."""
-    folder = _raw_folder(folder, "MNIST")
+    folder = _torchvision_raw_folder(folder, "MNIST")
     parts = [read_mnist(folder, prefix) for prefix in ("train", "t10k") if any(folder.glob(f"{prefix}-images*"))]
     if not parts:
         raise InputError(f"{folder} holds no train-images-idx3-ubyte or t10k-images-idx3-ubyte file (plain or .gz)")
@@ -142,11 +142,11 @@ def fashion_mnist(folder: Path | None = None) -> Data:
             folder = DEBIAN_FASHION_MNIST
         else:
             folder = downloads.FASHION_MNIST.fetch()
-    folder = _raw_folder(folder, "FashionMNIST")
+    folder = _torchvision_raw_folder(folder, "FashionMNIST")
     return Data(TensorDataset(*read_mnist(folder, "train")), TensorDataset(*read_mnist(folder, "t10k")))
 
 
-def _raw_folder(folder: Path, name: str) -> Path:
+def _torchvision_raw_folder(folder: Path, name: str) -> Path:
     """Return the subfolder in which torchvision stores the dataset `name`, or `folder` if there is none."""
     if not folder.is_dir():
         raise InputError(f"--data-path {folder} is not a folder")
@@ -174,10 +174,12 @@ def read_mnist(folder: Path, prefix: str) -> tuple[Tensor, Tensor]:
         header_bytes = 4 + 4 * dims
         if len(raw) < header_bytes:
             raise InputError(f"{path} is not in IDX format: it ends within its header")
-        found, *shape = struct.unpack(f">{1 + dims}I", raw[:header_bytes])
+        actual_magic, *shape = struct.unpack(f">{1 + dims}I", raw[:header_bytes])
         body = np.frombuffer(raw, dtype=np.uint8, offset=header_bytes)
-        if found != magic:
-            raise InputError(f"{path} is not in IDX format: it should start with the number {magic}, not {found}")
+        if actual_magic != magic:
+            raise InputError(
+                f"{path} is not in IDX format: it should start with the number {magic}, not {actual_magic}"
+            )
         if body.size != prod(shape):
             raise InputError(f"{path} has {body.size} bytes of data, but its header announces {prod(shape)}")
         arrays.append(body.reshape(shape).copy())
@@ -198,12 +200,12 @@ def split_validation(data: Data) -> Data:
 
     The validation set has 10 % of the samples, but no more than the test set. The split is the same for all seeds.
     """
-    held = validation_samples(data)
-    kept = np.setdiff1d(np.arange(len(cast(Sized, data.train))), held)
-    return Data(subset(data.train, kept), subset(data.train, held))
+    validation = validation_indices(data)
+    training = np.setdiff1d(np.arange(len(cast(Sized, data.train))), validation)
+    return Data(subset(data.train, training), subset(data.train, validation))
 
 
-def validation_samples(data: Data) -> IntArray:
+def validation_indices(data: Data) -> IntArray:
     """Return the indices of the training samples that `split_validation` holds out."""
     order = keyed_generator(0, "validation").permutation(len(cast(Sized, data.train)))
     tenth = -(-len(order) // 10)  # rounded up
@@ -216,13 +218,13 @@ def subset(dataset: Dataset[Any], chosen: IntArray) -> Dataset[Any]:
         if dataset.workers:  # they keep the whole dataset, and need the indices into it
             return replace(dataset, dataset=Subset(dataset.dataset, chosen.tolist()))
         return replace(dataset, dataset=subset(dataset.dataset, chosen))
-    if not is_plain(dataset, TensorDataset):
+    if not is_unmodified_dataset(dataset, TensorDataset):
         return Subset(dataset, chosen.tolist())
-    made: Any = copy.copy(dataset)  # batches of a Subset are slower
-    made.tensors = tuple(tensor[chosen] for tensor in made.tensors)
-    if hasattr(made, "labels"):
-        made.labels = np.asarray(made.labels)[chosen]
-    return cast("Dataset[Any]", made)
+    selection: Any = copy.copy(dataset)  # batches of a Subset are slower
+    selection.tensors = tuple(tensor[chosen] for tensor in selection.tensors)
+    if hasattr(selection, "labels"):
+        selection.labels = np.asarray(selection.labels)[chosen]
+    return cast("Dataset[Any]", selection)
 
 
 def targets_of(dataset: Dataset[Any]) -> np.ndarray:
@@ -234,8 +236,8 @@ def targets_of(dataset: Dataset[Any]) -> np.ndarray:
     def read(indices: Iterable[int]) -> np.ndarray:
         return np.array(samples.read_singly(indices, _first_target))
 
-    stored = _per_sample(samples.dataset, "targets")
-    checked = samples.spot_check(CHECKED_TARGETS)
+    stored = _per_sample_attribute(samples.dataset, "targets")
+    checked = samples.spot_check_indices(SPOT_CHECKED_TARGETS)
     # `__getitem__` may transform the stored targets.
     if len(stored) and np.array_equal(stored[checked], read(checked)):
         return stored
@@ -252,16 +254,16 @@ def _as_array(values: Any) -> np.ndarray:
     return values.numpy(force=True)
 
 
-def _per_sample(dataset: Any, attribute: str) -> np.ndarray:
+def _per_sample_attribute(dataset: Any, attribute: str) -> np.ndarray:
     """Return a dataset's attribute if it has an entry for each sample, and otherwise an empty array."""
     if isinstance(dataset, Subset) and not hasattr(dataset, attribute):
-        whole = _per_sample(dataset.dataset, attribute)
+        whole = _per_sample_attribute(dataset.dataset, attribute)
         return whole[np.asarray(dataset.indices)] if len(whole) else whole
     if isinstance(dataset, TensorDataset) and attribute == "targets":
-        found = _as_array(dataset.tensors[-1])
+        values = _as_array(dataset.tensors[-1])
     else:
-        found = _as_array(getattr(dataset, attribute, ()))
-    return found if len(found) == len(dataset) else np.empty(0)
+        values = _as_array(getattr(dataset, attribute, ()))
+    return values if len(values) == len(dataset) else np.empty(0)
 
 
 def labels_of(dataset: Dataset[Any]) -> IntArray:
@@ -273,23 +275,23 @@ def labels_of(dataset: Dataset[Any]) -> IntArray:
         if (targets % 1).any():
             targets = np.searchsorted(np.quantile(targets, np.arange(1, 10) / 10), targets)
         return np.asarray(targets, dtype=np.int64)
-    return _stated_labels(samples.dataset, target)
+    return _labels_from_attribute(samples.dataset, target)
 
 
-def _stated_labels(dataset: Any, target: Any) -> IntArray:
+def _labels_from_attribute(dataset: Any, target: Any) -> IntArray:
     """Return the attribute `labels` as numbers from 0. `target` is an example, for the error."""
-    if is_plain(dataset, Subset) and not hasattr(dataset, "labels"):  # keep the whole set's numbering
-        return np.asarray(_stated_labels(dataset.dataset, target)[np.asarray(dataset.indices)], dtype=np.int64)
+    if is_unmodified_dataset(dataset, Subset) and not hasattr(dataset, "labels"):  # keep the whole set's numbering
+        return np.asarray(_labels_from_attribute(dataset.dataset, target)[np.asarray(dataset.indices)], dtype=np.int64)
     size = len(dataset)
-    labels = _per_sample(dataset, "labels")
+    labels = _per_sample_attribute(dataset, "labels")
     if isinstance(target, Tensor):
-        found = f"shape {tuple(target.shape[1:])}"
+        target_form = f"shape {tuple(target.shape[1:])}"
     else:
-        found = f"type {type(target).__name__}"
+        target_form = f"type {type(target).__name__}"
     if labels.shape != (size,):
         raise InputError(
             f"label counts and --partition 'sorted' and 'dirichlet' need one label per sample, but targets have "
-            f"{found}: add an attribute 'labels' with {size} numbers to the training set, such as each "
+            f"{target_form}: add an attribute 'labels' with {size} numbers to the training set, such as each "
             "sample's document, or use --partition iid"
         )
     return np.unique(labels, return_inverse=True)[1].astype(np.int64)
@@ -307,12 +309,12 @@ def partition(dataset: Dataset[Any], nodes: int, config: TrainConfig) -> IntArra
 
 def iid_partition(samples: int, nodes: int, seed: int) -> IntArray:
     """Shuffle the samples and split them into equal shares."""
-    return _shares(keyed_generator(seed, "partition").permutation(samples), nodes)
+    return _split_into_equal_shares(keyed_generator(seed, "partition").permutation(samples), nodes)
 
 
 def sorted_partition(labels: IntArray, nodes: int) -> IntArray:
     """Sort the samples by label and split them into equal shares, so that most nodes see one class."""
-    return _shares(np.argsort(labels, kind="stable"), nodes)
+    return _split_into_equal_shares(np.argsort(labels, kind="stable"), nodes)
 
 
 def dirichlet_partition(labels: IntArray, nodes: int, alpha: float, seed: int) -> IntArray:
@@ -330,10 +332,10 @@ def dirichlet_partition(labels: IntArray, nodes: int, alpha: float, seed: int) -
         cuts = np.round(np.cumsum(shares)[:-1] * members.size).astype(np.int64)
         for node, part in enumerate(np.split(members, cuts)):
             owned[node].append(part)
-    return _shares(np.concatenate([rng.permutation(np.concatenate(parts)) for parts in owned]), nodes)
+    return _split_into_equal_shares(np.concatenate([rng.permutation(np.concatenate(parts)) for parts in owned]), nodes)
 
 
-def _shares(order: IntArray, nodes: int) -> IntArray:
+def _split_into_equal_shares(order: IntArray, nodes: int) -> IntArray:
     """Split the samples into one row per node, and drop the remainder."""
     share = len(order) // nodes
     return order[: share * nodes].reshape(nodes, share)
@@ -358,7 +360,7 @@ class NodeBatches:
         shares: Sequence[IntArray] | None = None,
     ) -> None:
         if shares is None:
-            _require_batches(len(cast(Sized, dataset)), nodes, config.batch_size)
+            _require_full_batch_per_node(len(cast(Sized, dataset)), nodes, config.batch_size)
             shares = list(partition(dataset, nodes, config))
         self.shares = dict(zip(local, shares[local.start : local.stop], strict=True))
         self.local = local
@@ -370,9 +372,9 @@ class NodeBatches:
         self.tensors: Batch | None = None
         if samples.tensors is not None:
             self.tensors = placed(samples.tensors, device, dtype, pin=False)
-        self._prefetcher = Prefetcher(samples, self._request)
+        self._prefetcher = Prefetcher(samples, self._batch_request)
         self.batches_per_epoch = max(1, sum(map(len, shares)) // nodes // config.batch_size)  # of an average node
-        self._epochs = Epochs(list(self.shares.values()), local.start, config.batch_size, config.seed)
+        self._epochs = EpochShuffler(list(self.shares.values()), local.start, config.batch_size, config.seed)
 
     def indices(self, step: int) -> IntArray:
         """Return the sample indices of one step's batches, with shape (nodes on this rank, batch size)."""
@@ -385,7 +387,7 @@ class NodeBatches:
     def __call__(self, step: int) -> tuple[Any, Tensor]:
         """Return inputs (nodes on this rank, batch, ...) and targets (nodes on this rank, batch, ...) of one step."""
         if self.tensors is not None:
-            return self._indexed(self.indices(step), ((node, step) for node in self.local))
+            return self._gather_batches(self.indices(step), ((node, step) for node in self.local))
         return self.of(self.local, [step] * len(self.local))
 
     def of(self, nodes: Sequence[int], numbers: Sequence[int]) -> tuple[Any, Tensor]:
@@ -396,16 +398,16 @@ class NodeBatches:
         keys = list(zip(nodes, numbers, strict=True))
         if self.tensors is None:
             # Stack on the device: a stack of pinned batches would not be pinned.
-            return stacked([placed(batch, self.device, self.dtype) for batch in self._prefetcher.get(keys)])
+            return stack_batches([placed(batch, self.device, self.dtype) for batch in self._prefetcher.get(keys)])
         if len(set(nodes)) < len(nodes):  # a node's batches may belong to different epochs
-            return self._indexed(np.stack([self.samples(*key) for key in keys]), keys)
-        return self._indexed(self._epochs.batches(np.array(nodes) - self.local.start, np.array(numbers)), keys)
+            return self._gather_batches(np.stack([self.samples(*key) for key in keys]), keys)
+        return self._gather_batches(self._epochs.batches(np.array(nodes) - self.local.start, np.array(numbers)), keys)
 
-    def _indexed(self, chosen: IntArray, keys: Iterable[Key]) -> tuple[Tensor, Tensor]:
+    def _gather_batches(self, indices: IntArray, keys: Iterable[BatchKey]) -> tuple[Tensor, Tensor]:
         assert self.tensors is not None
-        index = to_device(torch.from_numpy(chosen.ravel()), self.device)
+        index = to_device(torch.from_numpy(indices.ravel()), self.device)
         # `index_select` copies whole rows, and takes a third of the time of indexing.
-        inputs, targets = (x.index_select(0, index).view(*chosen.shape, *x.shape[1:]) for x in self.tensors)
+        inputs, targets = (x.index_select(0, index).view(*indices.shape, *x.shape[1:]) for x in self.tensors)
         if isinstance(self.dataset, AugmentedImages):
             generators = [keyed_generator(self.config.seed, "augmentation", *key) for key in keys]
             inputs = self.dataset.augment(inputs, generators)
@@ -415,11 +417,11 @@ class NodeBatches:
         """End the loader's workers."""
         self._prefetcher.samples.close()
 
-    def _request(self, node: int, number: int) -> Request:
+    def _batch_request(self, node: int, number: int) -> Request:
         return Request(self.samples(node, number), keyed_seed(self.config.seed, "augmentation", node, number))
 
 
-def _require_batches(samples: int, nodes: int, batch_size: int) -> None:
+def _require_full_batch_per_node(samples: int, nodes: int, batch_size: int) -> None:
     share = samples // nodes
     if not share:
         raise InputError(f"{samples} samples are too few for {nodes} nodes")

@@ -8,11 +8,11 @@ from functools import cache
 from topokit.schedule import Schedule
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local.data import digits, split_validation
-from topokit_trainer.runner.local.own_split import largest_share
+from topokit_trainer.runner.local.own_split import largest_share_size
 from topokit_trainer.runner.local.samples import Samples
 from topokit_trainer.runner.option_values import PARTITIONS
 
-_digits = cache(digits)  # a sweep asks several times for each run
+_cached_digits = cache(digits)  # a sweep asks several times for each run
 
 
 def with_default_batch(config: TrainConfig, schedule: Schedule, data: object = None) -> tuple[TrainConfig, list[str]]:
@@ -30,12 +30,12 @@ def with_default_batch(config: TrainConfig, schedule: Schedule, data: object = N
     if not (is_digits and config.has_default_batch):
         return config, []
     if config.partition in PARTITIONS:
-        dataset = _digits()
+        dataset = _cached_digits()
         if config.validate:
             dataset = split_validation(dataset)
         share = len(Samples.of(dataset.train)) // schedule.nodes
     else:
-        share = largest_share(_digits(), schedule, config)
+        share = largest_share_size(_cached_digits(), schedule, config)
     if not 0 < share < config.batch_size:
         return config, []
     note = f"the default --batch-size is {share}, because no node has more samples of the built-in digits"

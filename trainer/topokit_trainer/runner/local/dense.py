@@ -9,13 +9,15 @@ from torch import Tensor, nn
 
 from topokit_trainer.common.torch_private import has_module_hooks
 
-ELEMENTWISE = (nn.ReLU, nn.LeakyReLU, nn.GELU, nn.SiLU, nn.Tanh, nn.Sigmoid, nn.Identity)
-KNOWN = (nn.Sequential, nn.Linear, nn.Flatten, *ELEMENTWISE)
+ELEMENTWISE_LAYERS = (nn.ReLU, nn.LeakyReLU, nn.GELU, nn.SiLU, nn.Tanh, nn.Sigmoid, nn.Identity)
+SUPPORTED_LAYERS = (nn.Sequential, nn.Linear, nn.Flatten, *ELEMENTWISE_LAYERS)
 
 
-def is_dense(model: nn.Module) -> bool:
+def is_plain_mlp(model: nn.Module) -> bool:
     """Return whether a model has only known layers, and none of the user's code."""
-    return all(type(x) in KNOWN and "forward" not in vars(x) and not has_module_hooks(x) for x in model.modules())
+    return all(
+        type(x) in SUPPORTED_LAYERS and "forward" not in vars(x) and not has_module_hooks(x) for x in model.modules()
+    )
 
 
 def _shift_past_node_axis(dim: int) -> int:
@@ -23,19 +25,19 @@ def _shift_past_node_axis(dim: int) -> int:
     return dim + 1 if dim >= 0 else dim
 
 
-def dense_forward(model: nn.Module, x: Tensor) -> Tensor:
+def batched_mlp_forward(model: nn.Module, x: Tensor) -> Tensor:
     """Apply a model. The first axis of `x` and of all parameters is that of the nodes."""
     if isinstance(model, nn.Sequential):
         for layer in model:
-            x = dense_forward(layer, x)
+            x = batched_mlp_forward(layer, x)
         return x
     if isinstance(model, nn.Flatten):
         return x.flatten(_shift_past_node_axis(model.start_dim), _shift_past_node_axis(model.end_dim))
     if not isinstance(model, nn.Linear):
         return cast(Tensor, model.forward(x))
     if x.ndim != 3:
-        return dense_forward(model, x.reshape(len(x), -1, x.shape[-1])).reshape(*x.shape[:-1], -1)
-    outputs = torch.bmm(model.weight, x.mT).mT  # see `FriendlyToVmap`
+        return batched_mlp_forward(model, x.reshape(len(x), -1, x.shape[-1])).reshape(*x.shape[:-1], -1)
+    outputs = torch.bmm(model.weight, x.mT).mT  # see `FastVmapLayersMode`
     if model.bias is None:
         return outputs
     return outputs + model.bias.unsqueeze(1)

@@ -16,12 +16,12 @@ from filelock import FileLock
 from topokit.errors import InputError
 from topokit.text.files import write_bytes
 
-TIMEOUT = 60.0  # seconds without an answer from the server
+TIMEOUT_SECONDS = 60.0  # seconds without an answer from the server
 MAX_BYTES = 1 << 28  # more than any published file; the checksum rejects a longer answer
 
 
 @dataclass(frozen=True)
-class Published:
+class PublishedDataset:
     """The files of a dataset at their publisher: the URL of their folder, and the SHA-256 of each file."""
 
     name: str
@@ -50,20 +50,20 @@ class Published:
         url = self.url + file
         advice = f"try again, or copy {', '.join(self.checksums)} to a folder and pass it as --data-path"
         try:
-            with urlopen(url, timeout=TIMEOUT) as answer:
+            with urlopen(url, timeout=TIMEOUT_SECONDS) as answer:
                 content: bytes = answer.read(MAX_BYTES)
         except (OSError, HTTPException) as error:
             raise InputError(f"--data {self.name}: cannot download {url} ({error}); {advice}") from error
-        found = hashlib.sha256(content).hexdigest()
-        if found != self.checksums[file]:
+        checksum = hashlib.sha256(content).hexdigest()
+        if checksum != self.checksums[file]:
             raise InputError(
-                f"--data {self.name}: {url} has the SHA-256 checksum {found}, but the published file has "
+                f"--data {self.name}: {url} has the SHA-256 checksum {checksum}, but the published file has "
                 f"{self.checksums[file]}; {advice}"
             )
         return content
 
 
-FASHION_MNIST = Published(
+FASHION_MNIST = PublishedDataset(
     "fashion-mnist",
     "http://fashion-mnist.s3-website.eu-central-1.amazonaws.com/",
     {
@@ -74,7 +74,7 @@ FASHION_MNIST = Published(
     },
 )
 # The binary version, because the Python version consists of pickles.
-CIFAR10 = Published(
+CIFAR10 = PublishedDataset(
     "cifar10",
     "https://www.cs.toronto.edu/~kriz/",
     {"cifar-10-binary.tar.gz": "c4a38c50a1bc5f3a1c5537f2155ab9d68f9f25eb1ed8d9ddda3db29a59bca1dd"},

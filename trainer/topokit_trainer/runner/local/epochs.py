@@ -12,11 +12,11 @@ from numpy.lib.stride_tricks import sliding_window_view
 from topokit.matrix import IntArray
 from topokit_trainer.common.mixing.operators import cpu_kernels
 
-MANY = 16  # for fewer nodes, the kernel is not worth loading
-PURPOSE = zlib.crc32(b"batches")  # as in `keyed_generator`
+MIN_NODES_FOR_KERNEL = 16  # for fewer nodes, the kernel is not worth loading
+BATCHES_SEED_TAG = zlib.crc32(b"batches")  # as in `keyed_generator`
 
 
-class Epochs:
+class EpochShuffler:
     """The shares of consecutive nodes from `first` on, in one array. Each is shuffled for its node's current epoch."""
 
     def __init__(self, shares: Sequence[IntArray], first: int, batch_size: int, seed: int) -> None:
@@ -27,12 +27,12 @@ class Epochs:
         self._has_small_shares = self._sizes.min() < batch_size
         self._order = np.pad(self._shares, (0, batch_size))
         self._windows = sliding_window_view(self._order, batch_size)
-        is_short = seed < 2**32  # the kernel takes one word for the seed
-        keys = [(seed, PURPOSE, first + row, -1) for row in range(len(shares))]  # the last entry is the epoch
-        self._keys = np.array(keys, dtype=np.int64 if is_short else object)
+        is_32_bit_seed = seed < 2**32  # the kernel takes one word for the seed
+        keys = [(seed, BATCHES_SEED_TAG, first + row, -1) for row in range(len(shares))]  # the last entry is the epoch
+        self._keys = np.array(keys, dtype=np.int64 if is_32_bit_seed else object)
         self._shuffle: Callable[..., None] = _shuffle_one_by_one
-        if is_short and len(shares) >= MANY:
-            self._shuffle = _fastest_shuffle()
+        if is_32_bit_seed and len(shares) >= MIN_NODES_FOR_KERNEL:
+            self._shuffle = _choose_shuffle_function()
 
     def batches(self, rows: IntArray, numbers: IntArray | int) -> IntArray:
         """Return the sample indices of batch ``numbers[k]`` of each share ``rows[k]``. No row may occur twice."""
@@ -42,10 +42,10 @@ class Epochs:
             self._keys[rows, -1] = epochs
             self._shuffle(self._shares, self._order, self._starts[stale], self._sizes[stale], self._keys[stale])
         batch_size = self._windows.shape[1]
-        chosen: IntArray = self._windows[self._starts[rows] + batches * batch_size]
+        indices: IntArray = self._windows[self._starts[rows] + batches * batch_size]
         if self._has_small_shares:  # such a share is repeated to fill its batch
-            return np.take_along_axis(chosen, np.arange(batch_size) % self._sizes[rows, None], axis=1)
-        return chosen
+            return np.take_along_axis(indices, np.arange(batch_size) % self._sizes[rows, None], axis=1)
+        return indices
 
 
 def _shuffle_one_by_one(source: IntArray, out: IntArray, starts: IntArray, sizes: IntArray, keys: IntArray) -> None:
@@ -54,15 +54,15 @@ def _shuffle_one_by_one(source: IntArray, out: IntArray, starts: IntArray, sizes
 
 
 @cache
-def _fastest_shuffle() -> Callable[..., None]:
+def _choose_shuffle_function() -> Callable[..., None]:
     """Return the kernel if numba works, and if it agrees with NumPy, which may change its streams in a release."""
     if not cpu_kernels():
         return _shuffle_one_by_one
     from topokit_trainer.runner.local.shuffles import shuffle
 
     key = [1, 2, 3, 4]
-    found = np.arange(99)
-    shuffle(found, found, np.array([0]), np.array([99]), np.array([key]))
-    if np.array_equal(found, np.random.default_rng(key).permutation(99)):
+    permutation = np.arange(99)
+    shuffle(permutation, permutation, np.array([0]), np.array([99]), np.array([key]))
+    if np.array_equal(permutation, np.random.default_rng(key).permutation(99)):
         return shuffle
     return _shuffle_one_by_one

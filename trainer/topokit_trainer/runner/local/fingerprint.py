@@ -19,8 +19,10 @@ from topokit_trainer.runner.local.samples import Samples
 
 Fingerprint = dict[str, dict[str, Any]]
 
-CHECKED = 32  # samples of each dataset
-TOLERATED = 0.1  # this share of them may differ, because a rare augmentation can go unnoticed in two readings
+CHECKED_SAMPLES = 32  # samples of each dataset
+MAX_DIFFERING_FRACTION = (
+    0.1  # this share of them may differ, because a rare augmentation can go unnoticed in two readings
+)
 UNKNOWN_SPLIT = (
     "the checkpoint has no fingerprint of its data. If your function splits the data at random without a seed of its "
     "own, the test set now has samples that were trained on; in that case, start again with --overwrite"
@@ -29,27 +31,30 @@ UNKNOWN_SPLIT = (
 
 def fingerprint(data: Data) -> Fingerprint:
     """Return the sizes of the datasets, and checksums of a few samples, as JSON values."""
-    return {"training": _of_dataset(Samples.of(data.train)), "test": _of_dataset(Samples.of(data.test))}
+    return {
+        "training": _fingerprint_dataset(Samples.of(data.train)),
+        "test": _fingerprint_dataset(Samples.of(data.test)),
+    }
 
 
-def _of_dataset(samples: Samples) -> dict[str, Any]:
-    indices = samples.spot_check(CHECKED)
-    found: dict[str, Any] = {"size": len(samples)}
+def _fingerprint_dataset(samples: Samples) -> dict[str, Any]:
+    indices = samples.spot_check_indices(CHECKED_SAMPLES)
+    result: dict[str, Any] = {"size": len(samples)}
     if type(samples.dataset) is Subset:
-        found["indices"] = [int(samples.dataset.indices[index]) for index in indices]
+        result["indices"] = [int(samples.dataset.indices[index]) for index in indices]
     if samples.tensors is None:
-        readings = np.array([samples.read_singly(indices, _checksums) for _ in range(2)])
+        readings = np.array([samples.read_singly(indices, _batch_checksums) for _ in range(2)])
     else:  # plain tensors need no collation, and a second reading would equal the first
-        readings = np.array([[_checksums(samples[index]) for index in indices]] * 2)
+        readings = np.array([[_batch_checksums(samples[index]) for index in indices]] * 2)
     *checksums, precisions = readings.transpose(2, 0, 1)
-    found["precision"] = float(precisions.max())
+    result["precision"] = float(precisions.max())
     for name, (first, second) in zip(("inputs", "targets"), checksums, strict=True):
         if np.array_equal(first, second):  # otherwise the dataset augments them with a generator of its own
-            found[name] = first.tolist()
-    return found
+            result[name] = first.tolist()
+    return result
 
 
-def _checksums(batch: Batch) -> list[float]:
+def _batch_checksums(batch: Batch) -> list[float]:
     """Return the checksums of the inputs and the targets, and the precision of their coarsest dtype."""
     precisions = [torch.finfo(x.dtype).eps for part in batch for x in tensors_in(part) if x.is_floating_point()]
     return [*map(_checksum, batch), max(precisions, default=0.0)]
@@ -69,7 +74,7 @@ def require_same_data(own: Fingerprint, other: Fingerprint, whose: str, advice: 
         if part == "problem":
             if not _is_same_problem(own[part], theirs):
                 raise InputError(f"the problem differs from that of {whose}; use the same files and seeds{advice}")
-        elif difference := _difference(own[part], theirs):
+        elif difference := _describe_difference(own[part], theirs):
             raise InputError(
                 f"the {part} data differs from that of {whose} ({difference}), so test samples could be trained on. "
                 "Use the same files, give random splits a fixed seed, and sort sets and lists of files"
@@ -91,13 +96,13 @@ def _is_same_problem(own: dict[str, Any], theirs: dict[str, Any]) -> bool:
     return np.allclose(mine[3:], values[3:], rtol=0, atol=1e-12 + own["precision"] * np.abs(values[3:]).max())
 
 
-def _difference(own: dict[str, Any], theirs: dict[str, Any]) -> str | None:
+def _describe_difference(own: dict[str, Any], theirs: dict[str, Any]) -> str | None:
     if own["size"] != theirs["size"]:
         return f"{own['size']} samples instead of {theirs['size']}"
     for name in ("inputs", "targets", "indices"):
         if name in own and name in theirs:
             rounding = 0.0 if name == "indices" else 2 * own["precision"]  # this matters in half precision
             differs = ~np.isclose(own[name], theirs[name], rtol=1e-6, atol=max(1e-3, rounding) * np.std(own[name]))
-            if differs.mean() > TOLERATED:
+            if differs.mean() > MAX_DIFFERING_FRACTION:
                 return f"{differs.sum()} of {len(differs)} checked samples have other {name}"
     return None

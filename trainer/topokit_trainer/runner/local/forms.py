@@ -12,12 +12,12 @@ import torch
 from torch import Tensor, nn
 
 from topokit.errors import listed
-from topokit_trainer.runner.local.calls import Arguments, Batch, tensors_in
+from topokit_trainer.runner.local.calls import Batch, ModelArguments, tensors_in
 
-TARGETS = ("labels", "targets", "label", "target", "y")  # the keys that may hold the targets in a dictionary
-NO_TARGETS = (
+TARGET_KEYS = ("labels", "targets", "label", "target", "y")  # the keys that may hold the targets in a dictionary
+NO_TARGETS_MESSAGE = (
     "the samples have no targets, and the model returns no loss; make each sample a pair (input, target), such as "
-    f"(x, x) for an autoencoder, or a dictionary with one of the keys {', '.join(TARGETS)}"
+    f"(x, x) for an autoencoder, or a dictionary with one of the keys {', '.join(TARGET_KEYS)}"
 )
 
 
@@ -55,18 +55,18 @@ class Signature:
         """Split a collated batch of `size` samples into inputs and targets. Missing targets are NaN."""
         missing = torch.full((size,), nan)
         if isinstance(batch, Mapping):
-            target = next((key for key in TARGETS if key in batch), None)
-            inputs = self._from_dictionary(batch, target)
+            target = next((key for key in TARGET_KEYS if key in batch), None)
+            inputs = self._inputs_from_dictionary(batch, target)
             targets = batch[target] if target else missing
             return inputs, targets
         entries = batch if isinstance(batch, list | tuple) else [batch]
         if len(entries) == 1:
-            return self._from_entry(entries[0]), missing
+            return self._inputs_from_entry(entries[0]), missing
         count = self._count_inputs(entries)
         if count == 1:
-            inputs = self._from_entry(entries[0])
+            inputs = self._inputs_from_entry(entries[0])
         else:
-            inputs = Arguments(dict(enumerate(entries[:count])))
+            inputs = ModelArguments(dict(enumerate(entries[:count])))
         return inputs, entries[min(count, len(entries) - 1)]
 
     def notes(self, batch: Any) -> list[str]:
@@ -91,29 +91,29 @@ class Signature:
             return len(entries)
         return min(self.accepted or len(entries), len(entries) - 1)
 
-    def _from_entry(self, entry: Any) -> Any:
+    def _inputs_from_entry(self, entry: Any) -> Any:
         if isinstance(entry, Mapping):
-            if self._takes_by_name(entry):
-                return self._from_dictionary(entry, None)
-            return Arguments({0: entry})
+            if self._accepts_as_keywords(entry):
+                return self._inputs_from_dictionary(entry, None)
+            return ModelArguments({0: entry})
         if type(entry) in (list, tuple) and self.accepted > 1 and len(entry) <= self.accepted:
-            return Arguments(dict(enumerate(entry)))
-        return entry if isinstance(entry, Tensor) else Arguments({0: entry})
+            return ModelArguments(dict(enumerate(entry)))
+        return entry if isinstance(entry, Tensor) else ModelArguments({0: entry})
 
-    def _takes_by_name(self, batch: Mapping[str, Any]) -> bool:
+    def _accepts_as_keywords(self, batch: Mapping[str, Any]) -> bool:
         return any(name in batch for name in self.names) or (self.takes_any_name and not self.required)
 
-    def _from_dictionary(self, batch: Mapping[str, Any], target: str | None) -> Any:
-        if not self._takes_by_name(batch):
+    def _inputs_from_dictionary(self, batch: Mapping[str, Any], target: str | None) -> Any:
+        if not self._accepts_as_keywords(batch):
             tensors = [value for key, value in batch.items() if key != target and isinstance(value, Tensor)]
             if len(tensors) == 1 and "batch" not in self.names:
                 return tensors[0]
-            return Arguments({0: batch})
+            return ModelArguments({0: batch})
         entries = dict(batch)
         if target == "label" and "labels" in self.names:  # as Hugging Face's collators rename it
             entries["labels"] = entries.pop("label")
         keys = [key for key in entries if key in self.names or (self.takes_any_name and tensors_in(entries[key]))]
-        return Arguments({key: entries[key] for key in keys})
+        return ModelArguments({key: entries[key] for key in keys})
 
 
 def lacks_targets(targets: Any) -> bool:

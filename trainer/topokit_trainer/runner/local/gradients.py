@@ -28,9 +28,9 @@ from topokit_trainer.common.precision import full_precision, tf32
 from topokit_trainer.common.seeding import seeded
 from topokit_trainer.common.timing import seconds_when_done
 from topokit_trainer.common.torch_private import compile_error, has_global_module_hooks, parameter_setter
-from topokit_trainer.runner.local.calls import Arguments, cloned, outputs_of, stacked
-from topokit_trainer.runner.local.dense import dense_forward, is_dense
-from topokit_trainer.runner.local.image_layers import faster_rule
+from topokit_trainer.runner.local.calls import ModelArguments, cloned, outputs_of, stack_batches
+from topokit_trainer.runner.local.dense import batched_mlp_forward, is_plain_mlp
+from topokit_trainer.runner.local.image_layers import faster_vmap_rule
 from topokit_trainer.runner.local.stacks import LossFunction, ModelTraits, NodeStacks
 
 # Autograd returns a second copy of the gradients. Above this many values, vmap therefore takes the nodes in parts.
@@ -81,7 +81,7 @@ class LoopGradients:
         return loss.detach()
 
 
-class FriendlyToVmap(TorchFunctionMode):
+class FastVmapLayersMode(TorchFunctionMode):
     """Computes a linear layer as (W xᵀ)ᵀ, so that the gradient of W comes out in the layout of W.
 
     Under vmap, PyTorch's own form returns that gradient transposed, and copying it into the gradient stack takes a
@@ -106,7 +106,7 @@ class FriendlyToVmap(TorchFunctionMode):
             with sdpa_kernel(SDPBackend.MATH):
                 return func(*args, **(kwargs or {}))
         if self.image_rules:
-            func = faster_rule(func, args)
+            func = faster_vmap_rule(func, args)
         return func(*args, **(kwargs or {}))
 
 
@@ -126,24 +126,26 @@ class VmapGradients:
         device = stacks.stacks[0].device
         set_parameters = parameter_setter(model, [slot.name for slot in stacks.all_slots])
         self._values_per_node = sum(stack.shape[1] for stack in stacks.all_stacks)
-        self._memory: list[tuple[int, int]] = []  # of the stacks that `_views` has split
+        self._stack_addresses: list[
+            tuple[int, int]
+        ] = []  # of the stacks that `_parameter_and_gradient_views` has split
 
         def node_loss(x: Any, y: Tensor, *parameters: Tensor) -> Tensor:
             set_parameters(parameters)
-            with FriendlyToVmap(self._image_rules):
-                inputs = Arguments(x) if isinstance(x, dict) else x
+            with FastVmapLayersMode(self._image_rules):
+                inputs = ModelArguments(x) if isinstance(x, dict) else x
                 outputs = outputs_of(model, inputs, device, autocast)
             return loss(outputs, y)
 
         def dense_losses(x: Any, y: Tensor, *parameters: Tensor) -> Any:
             set_parameters(parameters)
             inputs = next(iter(x.values())) if isinstance(x, dict) else x  # such a model takes one argument
-            return of_nodes(outputs_of(partial(dense_forward, model), inputs, device, autocast), y)
+            return of_nodes(outputs_of(partial(batched_mlp_forward, model), inputs, device, autocast), y)
 
         of_nodes = getattr(loss, "of_nodes", None) or vmap(loss)
         trains_all = len(stacks.all_slots) == len(list(model.parameters()))
         self._vmapped_losses = vmap(node_loss)
-        if trains_all and is_dense(model):
+        if trains_all and is_plain_mlp(model):
             self._losses = dense_losses
         else:
             self._losses = self._vmapped_losses
@@ -152,15 +154,15 @@ class VmapGradients:
         """Return the losses, and store the gradients in the stacks."""
         if isinstance(inputs, list):
             return self._loop(inputs, targets, step)
-        return self._differentiate(None, inputs, targets)
+        return self._compute_in_passes(None, inputs, targets)
 
     def some(self, rows: Sequence[int], inputs: Any, targets: Tensor, numbers: Sequence[int]) -> Tensor:
         """Return the losses of the selected rows, and store their gradients in the stacks."""
         if isinstance(inputs, list):
             return self._loop.some(rows, inputs, targets, numbers)
-        return self._differentiate(torch.tensor(rows, device=targets.device), inputs, targets)
+        return self._compute_in_passes(torch.tensor(rows, device=targets.device), inputs, targets)
 
-    def _differentiate(self, rows: Tensor | None, inputs: Any, targets: Tensor) -> Tensor:
+    def _compute_in_passes(self, rows: Tensor | None, inputs: Any, targets: Tensor) -> Tensor:
         count = targets.shape[0]
         size = self._nodes_per_pass(count)
         if size >= count:
@@ -185,32 +187,32 @@ class VmapGradients:
         return self._forward_and_backward(rows, inputs, targets)
 
     def _forward_and_backward(self, rows: Tensor | slice | None, inputs: Any, targets: Tensor) -> Tensor:
-        leaves, places = self._views()
+        leaves, gradient_views = self._parameter_and_gradient_views()
         if rows is not None:
             leaves = [x.detach()[rows].requires_grad_() for x in leaves]
-        if isinstance(inputs, Arguments):
-            inputs = inputs.values  # vmap maps over dictionaries, but not over `Arguments`
+        if isinstance(inputs, ModelArguments):
+            inputs = inputs.values  # vmap maps over dictionaries, but not over `ModelArguments`
         with torch.enable_grad():
-            losses = self._forward(leaves, inputs, targets)
+            losses = self._compute_losses(leaves, inputs, targets)
         # Nodes share no parameters, so the gradient of the sum gives each node its own gradient.
         gradients = torch.autograd.grad(losses.sum(), leaves, allow_unused=True)
         index = ... if rows is None else rows
-        for place, gradient in zip(places, gradients, strict=True):
-            place[index] = 0 if gradient is None else gradient
+        for view, gradient in zip(gradient_views, gradients, strict=True):
+            view[index] = 0 if gradient is None else gradient
         return losses.detach()
 
-    def _views(self) -> tuple[list[Tensor], list[Tensor]]:
+    def _parameter_and_gradient_views(self) -> tuple[list[Tensor], list[Tensor]]:
         """Return each parameter and its gradient for all rows. They are reused until the stacks move or change size."""
         stacks = self.stacks
-        memory = [(x.data_ptr(), x.shape[0]) for x in (*stacks.all_stacks, *stacks.all_gradients)]
-        if memory != self._memory:
-            self._memory = memory
+        addresses = [(x.data_ptr(), x.shape[0]) for x in (*stacks.all_stacks, *stacks.all_gradients)]
+        if addresses != self._stack_addresses:
+            self._stack_addresses = addresses
             self._leaves = [x.detach().requires_grad_() for x in stacks.views(stacks.all_stacks).values()]
-            self._places = list(stacks.views(stacks.all_gradients).values())
-        return self._leaves, self._places
+            self._gradient_views = list(stacks.views(stacks.all_gradients).values())
+        return self._leaves, self._gradient_views
 
-    def _forward(self, leaves: list[Tensor], inputs: Any, targets: Tensor) -> Tensor:
-        # `dense_forward` calls no hooks, and a script may register a global one at any step.
+    def _compute_losses(self, leaves: list[Tensor], inputs: Any, targets: Tensor) -> Tensor:
+        # `batched_mlp_forward` calls no hooks, and a script may register a global one at any step.
         if has_global_module_hooks():
             compute_losses = self._vmapped_losses
         else:
@@ -228,10 +230,10 @@ class CompiledGradients(VmapGradients):
     def _nodes_per_pass(self, count: int) -> int:
         return count  # a smaller last part would run uncompiled
 
-    def _forward(self, leaves: list[Tensor], inputs: Any, targets: Tensor) -> Tensor:
+    def _compute_losses(self, leaves: list[Tensor], inputs: Any, targets: Tensor) -> Tensor:
         from torch.fx.experimental.proxy_tensor import make_fx  # imported late, because it takes a second
 
-        eager = super()._forward
+        eager = super()._compute_losses
         input_tensors = inputs.values() if isinstance(inputs, dict) else [inputs]
         shapes = [x.shape for x in (targets, *input_tensors)]
         if self._shapes is None:
@@ -241,7 +243,8 @@ class CompiledGradients(VmapGradients):
             self._shapes = shapes
         try:
             if shapes == self._shapes:
-                return self._compiled(leaves, inputs, targets)
+                losses: Tensor = self._compiled(leaves, inputs, targets)
+                return losses
             return eager(leaves, inputs, targets)
         except compile_error() as error:
             raise InputError(f"--gradients compiled failed ({str(error).splitlines()[0]}); use 'auto'") from error
@@ -260,7 +263,7 @@ class GradientEngine(Protocol):
 
 
 def choose_engine(
-    wanted: str,
+    requested: str,
     stacks: NodeStacks,
     loss: LossFunction,
     traits: ModelTraits,
@@ -274,9 +277,9 @@ def choose_engine(
     Set `closures` for optimizers that evaluate the loss themselves, such as LBFGS.
     """
     loop = LoopGradients(stacks, loss, random_key if traits.random else None, autocast)
-    if wanted == "loop":
+    if requested == "loop":
         return loop, "asked for"
-    if wanted == "auto" and stacks.rows == 1:
+    if requested == "auto" and stacks.rows == 1:
         return loop, "one node on this rank"
     obstacle = None
     if closures:
@@ -286,14 +289,14 @@ def choose_engine(
     if stacks.stacks[0].is_cuda:
         convolutions = tf32(torch.backends.cudnn, is_allowed=False)
     with full_precision(), convolutions:
-        obstacle = obstacle or _vmap_obstacle(stacks, loss, traits, batch, autocast)
+        obstacle = obstacle or _why_vmap_fails(stacks, loss, traits, batch, autocast)
     if obstacle is not None:
-        if wanted != "auto":
-            raise InputError(f"--gradients {wanted} does not work with this model: {obstacle}; use 'loop' or 'auto'")
+        if requested != "auto":
+            raise InputError(f"--gradients {requested} does not work with this model: {obstacle}; use 'loop' or 'auto'")
         return loop, obstacle
-    engine_class = CompiledGradients if wanted == "compiled" else VmapGradients
+    engine_class = CompiledGradients if requested == "compiled" else VmapGradients
     vmapped = engine_class(stacks, loss, autocast)
-    if wanted != "auto":
+    if requested != "auto":
         return vmapped, "asked for"
     seconds = _measure((vmapped, loop), batch)
     for gradient in stacks.all_gradients:
@@ -302,7 +305,7 @@ def choose_engine(
     return fastest, f"measured: vmap {1e3 * seconds['vmap']:.1f} ms, loop {1e3 * seconds['loop']:.1f} ms per step"
 
 
-def _vmap_obstacle(
+def _why_vmap_fails(
     stacks: NodeStacks, loss: LossFunction, traits: ModelTraits, batch: tuple[Any, Tensor], autocast: bool
 ) -> str | None:
     if traits.changing_buffers:
@@ -313,7 +316,7 @@ def _vmap_obstacle(
         return "the model's parameters are complex, or have hooks"
     if isinstance(stacks.template, torch.jit.ScriptModule | nn.DataParallel):
         return "vmap does not support TorchScript or DataParallel"
-    x, y = stacked([(batch[0][0], batch[1][0])] * 2)
+    x, y = stack_batches([(batch[0][0], batch[1][0])] * 2)
     if isinstance(x, list):
         return "the model's arguments and targets are not all tensors"
     # Two nodes are enough to test vmap. They get different parameters, so that a mix-up between nodes is detected.

@@ -18,7 +18,7 @@ from torch.nn import functional
 Layer = Callable[..., Tensor]  # takes the number of nodes, their merged images, and their concatenated parameters
 
 
-class MergedNodes(torch.autograd.Function):
+class NodesAsChannels(torch.autograd.Function):
     """Under vmap, apply a layer to all nodes in one call. Autograd differentiates the operations of the vmap rule."""
 
     @staticmethod
@@ -43,12 +43,12 @@ class MergedNodes(torch.autograd.Function):
         return torch.unflatten(output, 1, (nodes, -1)), 1
 
 
-def _apply(layer: Layer, *tensors: Tensor | None) -> Tensor:
-    output: Tensor = MergedNodes.apply(layer, *(t for t in tensors if t is not None))
+def _apply_to_all_nodes(layer: Layer, *tensors: Tensor | None) -> Tensor:
+    output: Tensor = NodesAsChannels.apply(layer, *(t for t in tensors if t is not None))
     return output
 
 
-def _conv2d(
+def _vmap_conv2d(
     x: Tensor,
     weight: Tensor,
     bias: Tensor | None = None,
@@ -60,14 +60,14 @@ def _conv2d(
     def layer(nodes: int, x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
         return functional.conv2d(x, weight, bias, stride, padding, dilation, nodes * groups)
 
-    return _apply(layer, x, weight, bias)
+    return _apply_to_all_nodes(layer, x, weight, bias)
 
 
-def _pool(pool: Layer, x: Tensor, *args: Any, **kwargs: Any) -> Tensor:
-    return _apply(lambda nodes, x: pool(x, *args, **kwargs), x)
+def _vmap_pool(pool: Layer, x: Tensor, *args: Any, **kwargs: Any) -> Tensor:
+    return _apply_to_all_nodes(lambda nodes, x: pool(x, *args, **kwargs), x)
 
 
-def _group_norm(
+def _vmap_group_norm(
     x: Tensor, num_groups: int, weight: Tensor | None = None, bias: Tensor | None = None, eps: float = 1e-5
 ) -> Tensor:
     if weight is None and bias is not None:
@@ -77,10 +77,10 @@ def _group_norm(
         # PyTorch's channels-last backward pass crashes the process if the input needs no gradient.
         return functional.group_norm(x if x.requires_grad else x.contiguous(), nodes * num_groups, weight, bias, eps)
 
-    return _apply(layer, x, weight, bias)
+    return _apply_to_all_nodes(layer, x, weight, bias)
 
 
-def _view(x: Tensor, *args: Any, **kwargs: Any) -> Tensor:
+def _view_or_copy(x: Tensor, *args: Any, **kwargs: Any) -> Tensor:
     """Return a view, or a copy if the layout that these rules chose has no such view, as in ``x.view(len(x), -1)``."""
     try:
         return x.view(*args, **kwargs)
@@ -88,21 +88,21 @@ def _view(x: Tensor, *args: Any, **kwargs: Any) -> Tensor:
         return x.contiguous().view(*args, **kwargs)
 
 
-_RULES: dict[Any, Callable[..., Tensor]] = {
-    functional.conv2d: _conv2d,
-    functional.group_norm: _group_norm,
-    functional.max_pool2d: partial(_pool, functional.max_pool2d),
-    functional.avg_pool2d: partial(_pool, functional.avg_pool2d),
-    functional.adaptive_avg_pool2d: partial(_pool, functional.adaptive_avg_pool2d),
+_VMAP_RULES: dict[Any, Callable[..., Tensor]] = {
+    functional.conv2d: _vmap_conv2d,
+    functional.group_norm: _vmap_group_norm,
+    functional.max_pool2d: partial(_vmap_pool, functional.max_pool2d),
+    functional.avg_pool2d: partial(_vmap_pool, functional.avg_pool2d),
+    functional.adaptive_avg_pool2d: partial(_vmap_pool, functional.adaptive_avg_pool2d),
 }
 
 
-def faster_rule(func: Any, args: tuple[Any, ...]) -> Any:
+def faster_vmap_rule(func: Any, args: tuple[Any, ...]) -> Any:
     """Return the replacement of a PyTorch function for these arguments, or else the function itself."""
     if func is Tensor.view:
-        return _view
+        return _view_or_copy
     if func is Tensor.view_as:
         return Tensor.reshape_as
-    if func in _RULES and args and args[0].ndim == 4 and args[0].device.type == "cpu":
-        return _RULES[func]
+    if func in _VMAP_RULES and args and args[0].ndim == 4 and args[0].device.type == "cpu":
+        return _VMAP_RULES[func]
     return func

@@ -16,9 +16,11 @@ from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import keyed_seed
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local.data import Data
-from topokit_trainer.runner.local.samples import Samples, is_plain
+from topokit_trainer.runner.local.samples import Samples, is_unmodified_dataset
 
-_READ_HERE: WeakValueDictionary[int, Any] = WeakValueDictionary()  # the datasets of runs without workers, by their ids
+_DATASETS_READ_WITHOUT_WORKERS: WeakValueDictionary[int, Any] = (
+    WeakValueDictionary()
+)  # the datasets of runs without workers, by their ids
 
 
 def with_workers(data: Data, config: TrainConfig, world: World) -> Data:
@@ -26,9 +28,9 @@ def with_workers(data: Data, config: TrainConfig, world: World) -> Data:
     parts = [replace(Samples.of(part), device=world.device) for part in (data.train, data.test)]
     counts = [config.loader_workers or getattr(part.loader, "num_workers", 0) for part in parts]
     # Both may be parts of one dataset, which this process must leave untouched if any worker reads it.
-    least = 1 if any(counts) else 0
+    min_workers = 1 if any(counts) else 0
     seed = keyed_seed(config.seed, "workers", world.rank)
-    return Data(*(part.with_workers(max(count, least), seed) for part, count in zip(parts, counts, strict=True)))
+    return Data(*(part.with_workers(max(count, min_workers), seed) for part, count in zip(parts, counts, strict=True)))
 
 
 def notes_on_reading(data: Data, config: TrainConfig) -> list[str]:
@@ -40,7 +42,7 @@ def notes_on_reading(data: Data, config: TrainConfig) -> list[str]:
         notes.append(f"each node uses --batch-size {config.batch_size}, not the DataLoader's {train.batch_size}")
     for name, samples in (("training", train), ("test", test)):
         if samples.loader is not None:
-            unused = _unused(samples, samples.loader, is_training=samples is train)
+            unused = _unused_loader_settings(samples, samples.loader, is_training=samples is train)
             if unused:
                 notes.append(f"not used from the {name} DataLoader: {listed(unused)}")
         if _was_read_without_workers(samples):
@@ -51,7 +53,7 @@ def notes_on_reading(data: Data, config: TrainConfig) -> list[str]:
     return notes
 
 
-def _unused(samples: Samples, loader: DataLoader[Any], is_training: bool) -> list[str]:
+def _unused_loader_settings(samples: Samples, loader: DataLoader[Any], is_training: bool) -> list[str]:
     workers = samples.workers.count if samples.workers else 0
     sampler = loader.sampler
     is_partial = len(cast(Sized, sampler)) != len(samples)
@@ -74,7 +76,7 @@ def _was_read_without_workers(samples: Samples) -> bool:
     while isinstance(dataset, Subset):
         dataset = dataset.dataset
     if samples.workers:
-        return id(dataset) in _READ_HERE and not is_plain(dataset, TensorDataset)
+        return id(dataset) in _DATASETS_READ_WITHOUT_WORKERS and not is_unmodified_dataset(dataset, TensorDataset)
     with suppress(TypeError):  # a list has no weak references, and opens no file
-        _READ_HERE[id(dataset)] = dataset
+        _DATASETS_READ_WITHOUT_WORKERS[id(dataset)] = dataset
     return False

@@ -58,10 +58,10 @@ def cnn(shape: tuple[int, ...], classes: int, width: int = 16) -> nn.Module:
     )
 
 
-def _check_size(model: str, sides: list[int], least: int) -> None:
-    if min(sides) < least:
+def _require_min_image_size(model: str, sides: list[int], min_side: int) -> None:
+    if min(sides) < min_side:
         raise InputError(
-            f"--model {model} needs images of at least {least} x {least} pixels, but the data has {sides[0]} x "
+            f"--model {model} needs images of at least {min_side} x {min_side} pixels, but the data has {sides[0]} x "
             f"{sides[1]}; use --model cnn, or --data fashion-mnist"
         )
 
@@ -69,7 +69,7 @@ def _check_size(model: str, sides: list[int], least: int) -> None:
 def lenet(shape: tuple[int, ...], classes: int) -> nn.Module:
     """LeNet-5 with ReLU, max pooling and GroupNorm. It has 44,470 parameters on Fashion-MNIST."""
     channels, *sides = shape
-    _check_size("lenet", sides, 16)
+    _require_min_image_size("lenet", sides, 16)
     # Pooling before the ReLU gives the same result as pooling after it, with a quarter of the ReLU's work.
     return nn.Sequential(
         nn.Conv2d(channels, 6, 5),
@@ -100,7 +100,7 @@ class CenterPixels(nn.Module):
 def lenet5(shape: tuple[int, ...], classes: int) -> nn.Module:
     """LeNet-5 and the scaling of pixels as in Aketi et al. (2023). It has 61,706 parameters on Fashion-MNIST."""
     channels, *sides = shape
-    _check_size("lenet-5", sides, 12)
+    _require_min_image_size("lenet-5", sides, 12)
     return nn.Sequential(
         CenterPixels(),
         nn.Conv2d(channels, 6, 5, padding=2),

@@ -30,8 +30,8 @@ SchedulerFactory = Callable[[Optimizer], LRScheduler]
 Closure = Callable[[], Tensor]
 
 # The values that a standard optimizer updates at a time. As powers of two, they do not change how kernels round.
-CPU_BLOCK = 1 << 20
-GPU_BLOCK = 1 << 23
+CPU_BLOCK_ELEMENTS = 1 << 20
+GPU_BLOCK_ELEMENTS = 1 << 23
 
 
 class NodeOptimizer:
@@ -47,7 +47,7 @@ class NodeOptimizer:
         ]
         self.schedulers: list[LRScheduler] = []
         if scheduler:
-            self.schedulers = [_made(scheduler, optimizer) for optimizer in optimizers]
+            self.schedulers = [_build_scheduler(scheduler, optimizer) for optimizer in optimizers]
 
     @property
     def optimizer(self) -> Optimizer:
@@ -90,12 +90,14 @@ class NodeOptimizer:
 
     def load_states(self, states: Sequence[dict[str, Any]], example: dict[str, Any]) -> None:
         """Load copies of the states of all nodes on this rank. State that all nodes share is read from `example`."""
-        for then, here in zip(example.get("made_with", self.made_with), self.made_with, strict=True):
-            for name in here:
-                if then.get(name, here[name]) != here[name]:  # loading would silently overwrite the new value
+        for saved_values, current_values in zip(example.get("made_with", self.made_with), self.made_with, strict=True):
+            for name in current_values:
+                if (
+                    saved_values.get(name, current_values[name]) != current_values[name]
+                ):  # loading would silently overwrite the new value
                     raise InputError(
-                        f"the run was started with an optimizer with {name} {then[name]}, not {here[name]}; pass the "
-                        "original optimizer, a different --out, or --overwrite"
+                        f"the run was started with an optimizer with {name} {saved_values[name]}, not "
+                        f"{current_values[name]}; pass the original optimizer, a different --out, or --overwrite"
                     )
         for scheduler, state in zip(self.schedulers, states or [example], strict=False):
             scheduler.load_state_dict(deepcopy(state["scheduler"]))
@@ -126,7 +128,7 @@ def configured_scheduler(config: TrainConfig) -> SchedulerFactory | None:
     Step t = 1, 2, ... of a warm-up uses t / warmup of the schedule's rate. No step has the rate 0, by which some
     algorithms would divide.
     """
-    decay = _configured_decay(config)
+    decay = _configured_lr_decay(config)
     if config.warmup <= 1:
         return decay
 
@@ -139,7 +141,7 @@ def configured_scheduler(config: TrainConfig) -> SchedulerFactory | None:
     return with_warmup
 
 
-def _configured_decay(config: TrainConfig) -> SchedulerFactory | None:
+def _configured_lr_decay(config: TrainConfig) -> SchedulerFactory | None:
     if config.lr_schedule == "cosine":
         return lambda optimizer: lr_scheduler.CosineAnnealingLR(optimizer, T_max=config.steps)
     if config.lr_schedule == "step":
@@ -158,9 +160,9 @@ def group_names(model: nn.Module, optimizer: Optimizer) -> list[list[str]]:
     return groups
 
 
-def _made(factory: SchedulerFactory, optimizer: Optimizer) -> LRScheduler:
+def _build_scheduler(factory: SchedulerFactory, optimizer: Optimizer) -> LRScheduler:
     scheduler = factory(optimizer)
-    if required := _required(scheduler.step):
+    if required := _required_arguments(scheduler.step):
         raise InputError(
             f"{type(scheduler).__name__} needs a value ({required[0]}) at every step, which would differ between "
             "nodes; use a scheduler that depends only on the step number"
@@ -168,7 +170,7 @@ def _made(factory: SchedulerFactory, optimizer: Optimizer) -> LRScheduler:
     return scheduler
 
 
-def _required(function: Callable[..., Any]) -> list[str]:
+def _required_arguments(function: Callable[..., Any]) -> list[str]:
     parameters = inspect.signature(function).parameters.values()
     return [p.name for p in parameters if p.default is p.empty and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
 
@@ -188,7 +190,7 @@ def is_elementwise(stacks: NodeStacks, factory: OptimizerFactory) -> bool:
     if isinstance(template, torch.optim.SparseAdam):
         raise InputError("SparseAdam needs sparse gradients, but those of the nodes are dense; use Adam")
     # State that the constructor creates has the shapes of a single model, and cannot be stacked afterwards.
-    if "closure" in _required(template.step) or template.state:
+    if "closure" in _required_arguments(template.step) or template.state:
         return False
     groups = group_names(model, template)
     together = NodeStacks(model, 2, groups, copier=copier)
@@ -197,19 +199,19 @@ def is_elementwise(stacks: NodeStacks, factory: OptimizerFactory) -> bool:
         for a, b in zip(apart.stacks, together.stacks, strict=True):
             a.data.copy_(b.data.normal_())
         start = [stack.detach().clone() for stack in together.stacks]
-        one = StackedOptimizer(together, template, None)
-        two = PerNodeOptimizer(apart, factory, None)
+        stacked = StackedOptimizer(together, template, None)
+        separate = PerNodeOptimizer(apart, factory, None)
         for _ in range(3):
             for mine, theirs in zip(apart.gradients, together.gradients, strict=True):
                 # The rows differ in scale, which exposes an optimizer that couples them through a norm.
                 theirs.normal_().mul_(torch.tensor([[1.0], [100.0]], dtype=theirs.dtype, device=theirs.device))
                 mine.copy_(theirs)
             try:
-                one.step()
-                two.step()
+                stacked.step()
+                separate.step()
             except (RuntimeError, ValueError, TypeError):
                 return False
-    _require_in_place(apart, type(template).__name__)
+    _require_in_place_updates(apart, type(template).__name__)
     for a, b, x in zip(apart.stacks, together.stacks, start, strict=True):
         moved = (b - x).abs().max()
         difference = (a - b).detach().abs().max()
@@ -218,7 +220,7 @@ def is_elementwise(stacks: NodeStacks, factory: OptimizerFactory) -> bool:
     return True
 
 
-def _require_in_place(stacks: NodeStacks, name: str) -> None:
+def _require_in_place_updates(stacks: NodeStacks, name: str) -> None:
     """Reject an optimizer whose steps detach the parameters from the stacks."""
     for parameter, rows in stacks.views(stacks.all_stacks).items():
         for row, module in zip(rows, stacks.modules, strict=True):
@@ -240,7 +242,7 @@ class StackedOptimizer(NodeOptimizer):
         for index, group in enumerate(template.param_groups):
             group["params"] = [s for s, g in zip(self.stacks, stacks.all_group_of, strict=True) if g == index]
         self._is_standard = is_standard(template)  # ask first, because a scheduler wraps the method `step`
-        self._block = CPU_BLOCK if self.stacks[0].is_cpu else GPU_BLOCK
+        self._block = CPU_BLOCK_ELEMENTS if self.stacks[0].is_cpu else GPU_BLOCK_ELEMENTS
         super().__init__([template], scheduler)
         self.kind = f"stacked {type(template).__name__}"
 
@@ -268,7 +270,7 @@ class StackedOptimizer(NodeOptimizer):
             block = stack.detach().view(-1)[part]
             block.grad = stack.grad.view(-1)[part]
             for key, value in before.items():
-                if _has_rows(value, stack):
+                if _has_row_per_node(value, stack):
                     state[block][key] = value.view(-1)[part]
                 else:  # the step counter, which every block increments from the same value
                     state[block][key] = value.clone()
@@ -294,7 +296,7 @@ class StackedOptimizer(NodeOptimizer):
         state = []
         for stack in self.stacks:
             entries = self.optimizer.state.get(stack, {})
-            rows = {k: v[row].cpu() for k, v in entries.items() if _has_rows(v, stack)}
+            rows = {k: v[row].cpu() for k, v in entries.items() if _has_row_per_node(v, stack)}
             state.append({"rows": rows, "common": {k: v for k, v in entries.items() if k not in rows}})
         return super().state_of(row) | {"state": state}
 
@@ -318,19 +320,24 @@ class StackedOptimizer(NodeOptimizer):
     @property
     def rows(self) -> list[Tensor]:
         """The state tensors that have one row per node, in the same order on all ranks."""
-        return [self.optimizer.state[stack][key] for stack, key in self._row_wise()]
+        return [self.optimizer.state[stack][key] for stack, key in self._per_node_state_keys()]
 
     def take_rows(self, tensors: Iterable[Tensor]) -> None:
         """Replace the state tensors in `rows` by `tensors`, which may have a different number of rows.
 
         Extra items at the end of `tensors` are ignored.
         """
-        for (stack, key), rows in zip(self._row_wise(), tensors, strict=False):
+        for (stack, key), rows in zip(self._per_node_state_keys(), tensors, strict=False):
             self.optimizer.state[stack][key] = rows
 
-    def _row_wise(self) -> list[tuple[Tensor, str]]:
+    def _per_node_state_keys(self) -> list[tuple[Tensor, str]]:
         states = [(stack, self.optimizer.state.get(stack, {})) for stack in self.stacks]
-        return [(stack, key) for stack, entries in states for key in sorted(entries) if _has_rows(entries[key], stack)]
+        return [
+            (stack, key)
+            for stack, entries in states
+            for key in sorted(entries)
+            if _has_row_per_node(entries[key], stack)
+        ]
 
 
 class StackedSgd(StackedOptimizer):
@@ -352,7 +359,7 @@ class PerNodeOptimizer(NodeOptimizer):
 
     def __init__(self, stacks: NodeStacks, factory: OptimizerFactory, scheduler: SchedulerFactory | None) -> None:
         super().__init__([factory(module) for module in stacks.modules], scheduler)
-        self.needs_closure = "closure" in _required(self.optimizer.step)
+        self.needs_closure = "closure" in _required_arguments(self.optimizer.step)
         self.kind = f"{type(self.optimizer).__name__} for each node"
 
     def step_rows(self, rows: Sequence[int]) -> None:
@@ -371,7 +378,7 @@ class PerNodeOptimizer(NodeOptimizer):
             optimizer.load_state_dict(deepcopy(state["optimizer"]))
 
 
-def _has_rows(value: Any, stack: Tensor) -> bool:
+def _has_row_per_node(value: Any, stack: Tensor) -> bool:
     """Return whether a state tensor has one row per node.
 
     Only the width is compared, because the number of nodes on this rank may have just changed.

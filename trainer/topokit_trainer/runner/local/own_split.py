@@ -24,23 +24,25 @@ from topokit_trainer.common.messages import warn
 from topokit_trainer.common.seeding import keyed_generator
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.given_partition import GivenPartition, is_given
-from topokit_trainer.runner.local.data import Data, labels_of, load_data, subset, validation_samples
+from topokit_trainer.runner.local.data import Data, labels_of, load_data, subset, validation_indices
 from topokit_trainer.runner.local.samples import Samples
 from topokit_trainer.runner.option_values import PARTITIONS
 from topokit_trainer.runner.stored_run import rules_of_run
 
-NUMBERED = re.compile(r"(?:(?:class|label|digit)[\W_]*)?([0-9]+)(?:\.0)?", re.IGNORECASE)  # a heading such as class_3
-IMAGES = ("digits", "mnist", "fashion-mnist", "cifar10")
+NUMBERED_CLASS_PATTERN = re.compile(
+    r"(?:(?:class|label|digit)[\W_]*)?([0-9]+)(?:\.0)?", re.IGNORECASE
+)  # a heading such as class_3
+IMAGE_DATASETS = ("digits", "mnist", "fashion-mnist", "cifar10")
 
 
-class OwnSplit(NamedTuple):
+class SharesAndNotes(NamedTuple):
     """Each node's sample indices in the training set without the validation data, and notes for the user."""
 
     shares: list[IntArray]
     notes: list[str]
 
 
-def own_split(data: Data, schedule: Schedule, config: TrainConfig, is_built_in: bool = False) -> OwnSplit:
+def own_split(data: Data, schedule: Schedule, config: TrainConfig, is_built_in: bool = False) -> SharesAndNotes:
     """Read ``config.partition``. The file refers to the whole training set; validation samples are removed after it.
 
     `is_built_in` says that ``config.data`` names the data. The digits only stand in for the user's data, so label
@@ -49,8 +51,8 @@ def own_split(data: Data, schedule: Schedule, config: TrainConfig, is_built_in: 
     size = len(cast(Sized, data.train))
     is_held = np.zeros(size, dtype=bool)
     if config.validate:
-        is_held[validation_samples(data)] = True
-    found = _read(config, lambda: _count_classes(data.train))
+        is_held[validation_indices(data)] = True
+    found = _read_partition_file(config, lambda: _count_classes(data.train))
     if isinstance(config.partition, GivenPartition):
         name = "partition"
     else:
@@ -62,7 +64,7 @@ def own_split(data: Data, schedule: Schedule, config: TrainConfig, is_built_in: 
     with located(name):
         if isinstance(found, LabelCounts):
             counts = found.of_nodes(schedule.nodes, names)
-            shares, notes = _drawn(counts, data.train, is_held, config, is_built_in)
+            shares, notes = _draw_shares_from_counts(counts, data.train, is_held, config, is_built_in)
         else:
             if rules.keeps_order_of_ids:
                 found = found.unsorted(names)
@@ -73,11 +75,11 @@ def own_split(data: Data, schedule: Schedule, config: TrainConfig, is_built_in: 
         largest = max(map(len, shares))  # with its validation samples, whose number depends on the seed
         position = np.cumsum(~is_held) - 1  # of each sample, once the validation samples are removed
         shares = [position[share[~is_held[share]]] for share in shares]
-        notes += _notes_on_sizes([len(share) for share in shares], largest, config)
-    return OwnSplit(shares, [f"{name}: {note}" for note in notes])
+        notes += _check_and_describe_sizes([len(share) for share in shares], largest, config)
+    return SharesAndNotes(shares, [f"{name}: {note}" for note in notes])
 
 
-def largest_share(digits: Data, schedule: Schedule, config: TrainConfig) -> int:
+def largest_share_size(digits: Data, schedule: Schedule, config: TrainConfig) -> int:
     """Return the largest batch size that `own_split` accepts for the built-in digits."""
     with warnings.catch_warnings(action="ignore"):  # the run itself will warn
         shares, _ = own_split(digits, schedule, replace(config, batch_size=1, validate=False), is_built_in=True)
@@ -86,7 +88,7 @@ def largest_share(digits: Data, schedule: Schedule, config: TrainConfig) -> int:
 
 def tests_own_classes(config: TrainConfig) -> bool:
     """Return whether a split is tested only on its own classes. Runs of topokit 0.10 resume with all classes."""
-    return config.data in IMAGES and rules_of_run(config.out, config.overwrite).tests_own_classes
+    return config.data in IMAGE_DATASETS and rules_of_run(config.out, config.overwrite).tests_own_classes
 
 
 def untested_classes(schedule: Schedule, config: TrainConfig) -> frozenset[int]:
@@ -109,18 +111,17 @@ def of_trained_classes(
     classes = len(np.unique(labels))
     if len(trained) == classes:
         return held_out, []
-    kept = [subset(part, np.flatnonzero(np.isin(labels_of(part), trained))) for part in held_out]
-    return kept, [f"the nodes have {len(trained)} of the {classes} classes, and are tested only on those"]
+    restricted = [subset(part, np.flatnonzero(np.isin(labels_of(part), trained))) for part in held_out]
+    return restricted, [f"the nodes have {len(trained)} of the {classes} classes, and are tested only on those"]
 
 
-def _read(config: TrainConfig, classes: Callable[[], int]) -> LabelCounts | SampleLists:
+def _read_partition_file(config: TrainConfig, classes: Callable[[], int]) -> LabelCounts | SampleLists:
     name = config.partition
     if not is_given(name):
         return read_partition(name, classes)
+    path: str | Path = name
     if config.out and not Path(name).exists():
         path = config.out / name
-    else:
-        path = name
     if isinstance(name, GivenPartition):
         content = name.content
     else:
@@ -128,13 +129,13 @@ def _read(config: TrainConfig, classes: Callable[[], int]) -> LabelCounts | Samp
     with located("partition"):
         if name.endswith(".csv"):
             return counts_of_csv(content)
-        found, is_ambiguous = partition_of_json(content, classes)
+        split, is_ambiguous = partition_of_json(content, classes)
     if is_ambiguous:
         warn(
             "partition is read as label counts, but could be sample indices; pass counts as {node: {label: count}}, or "
             "save indices with np.savez, one array per node, and pass that file"
         )
-    return found
+    return split
 
 
 def _count_classes(dataset: Dataset[Any]) -> int:
@@ -143,28 +144,28 @@ def _count_classes(dataset: Dataset[Any]) -> int:
     return 0
 
 
-def _drawn(
-    found: LabelCounts, dataset: Dataset[Any], is_held: np.ndarray, config: TrainConfig, is_built_in: bool
-) -> OwnSplit:
+def _draw_shares_from_counts(
+    label_counts: LabelCounts, dataset: Dataset[Any], is_held: np.ndarray, config: TrainConfig, is_built_in: bool
+) -> SharesAndNotes:
     """Draw each node's samples of each class at random, without replacement."""
-    columns, members, notes = _match_classes(found, dataset, config, is_built_in)
+    columns, members, notes = _match_classes(label_counts, dataset, config, is_built_in)
     is_example = is_built_in and config.data == "digits"
     available = np.array([len(samples) for samples in members])
-    is_scaled = _are_proportions(found.counts)
-    if is_example and not is_scaled and (found.counts.sum(axis=0) > available).any():
+    is_scaled = _are_proportions(label_counts.counts)
+    if is_example and not is_scaled and (label_counts.counts.sum(axis=0) > available).any():
         is_scaled = True
         notes.append("the counts exceed the built-in digits, so they were scaled to fit; pass --data to use your own")
-    counts = _whole_counts(found.counts, columns, available, is_scaled)
+    counts = _fit_counts_to_dataset(label_counts.counts, columns, available, is_scaled)
     rng = keyed_generator(config.seed, "partition")
     shares = _draw_disjoint(members, counts, is_held, rng)
-    empty = [node for node, share in enumerate(shares) if is_held[share].all() and found.counts[node].any()]
+    empty = [node for node, share in enumerate(shares) if is_held[share].all() and label_counts.counts[node].any()]
     if is_example and empty:
         size = max(1, *map(len, shares))
         free = [samples[~is_held[samples]] for samples in members]
         for node in empty:
-            shares[node] = _draw_with_replacement(free, found.counts[node], size, rng)
+            shares[node] = _draw_with_replacement(free, label_counts.counts[node], size, rng)
         notes.append("the built-in digits are too few for all nodes, so some of them share samples")
-    return OwnSplit(shares, [*found.notes, *notes])
+    return SharesAndNotes(shares, [*label_counts.notes, *notes])
 
 
 def _draw_disjoint(
@@ -190,35 +191,37 @@ def _draw_with_replacement(
 
 
 def _match_classes(
-    found: LabelCounts, dataset: Dataset[Any], config: TrainConfig, is_built_in: bool
+    label_counts: LabelCounts, dataset: Dataset[Any], config: TrainConfig, is_built_in: bool
 ) -> tuple[list[int], list[IntArray], list[str]]:
     """Return the label of each column, the indices of the samples with that label, and notes."""
     labels = labels_of(dataset)
     distinct_labels = np.unique(labels).tolist()
     class_names = list(getattr(Samples.of(dataset).dataset, "classes", ()))
-    columns, notes = _labels_of_columns(found, distinct_labels, class_names)
+    columns, notes = _labels_of_columns(label_counts, distinct_labels, class_names)
     total = len(distinct_labels)
     if len(columns) < total and not (is_built_in and tests_own_classes(config)):
         notes.insert(0, f"only {len(columns)} of the {total} classes are trained on, but all are evaluated")
     return columns, [np.flatnonzero(labels == label) for label in columns], notes
 
 
-def _labels_of_columns(found: LabelCounts, labels: list[int], names: list[Any]) -> tuple[list[int], list[str]]:
+def _labels_of_columns(label_counts: LabelCounts, labels: list[int], names: list[Any]) -> tuple[list[int], list[str]]:
     """Return the dataset's label for each column, and notes. `names` are the dataset's own names of its classes."""
-    width = found.counts.shape[1]
+    width = label_counts.counts.shape[1]
     if width > len(labels):
         raise InputError(f"the label counts have {width} classes, but the training set has {len(labels)}")
     notes: list[str] = []
-    numbers = [int(match[1]) for heading in found.classes if (match := NUMBERED.fullmatch(heading))]
+    numbers = [
+        int(match[1]) for heading in label_counts.classes if (match := NUMBERED_CLASS_PATTERN.fullmatch(heading))
+    ]
     if len(set(numbers)) == width and set(numbers) <= set(labels):
         return numbers, notes
-    if len(set(found.classes)) == width and all(heading in names for heading in found.classes):
-        return [names.index(heading) for heading in found.classes], notes
+    if len(set(label_counts.classes)) == width and all(heading in names for heading in label_counts.classes):
+        return [names.index(heading) for heading in label_counts.classes], notes
     columns = labels[:width]
     if len(set(numbers)) == width:  # such as 1 to 10
         columns = [labels[sorted(numbers).index(number)] for number in numbers]
-    if found.classes:
-        pairs = [f"{heading} is label {label}" for heading, label in zip(found.classes, columns, strict=True)]
+    if label_counts.classes:
+        pairs = [f"{heading} is label {label}" for heading, label in zip(label_counts.classes, columns, strict=True)]
         notes.append(f"the classes are matched in order: {listed(pairs, most=4)}")
     return columns, notes
 
@@ -227,7 +230,7 @@ def _are_proportions(counts: FloatArray) -> bool:
     return not np.array_equal(counts, counts.round()) or bool((counts.sum(axis=1) == 1).all())
 
 
-def _whole_counts(counts: FloatArray, labels: list[int], available: IntArray, is_scaled: bool) -> IntArray:
+def _fit_counts_to_dataset(counts: FloatArray, labels: list[int], available: IntArray, is_scaled: bool) -> IntArray:
     """Scale the counts so that one class is just used up, or else check that the dataset has enough samples."""
     wanted = counts.sum(axis=0)
     demand = wanted / np.maximum(available, 1)
@@ -243,21 +246,21 @@ def _whole_counts(counts: FloatArray, labels: list[int], available: IntArray, is
     return counts.astype(np.int64)
 
 
-def _notes_on_sizes(sizes: list[int], largest: int, config: TrainConfig) -> list[str]:
+def _check_and_describe_sizes(sizes: list[int], largest: int, config: TrainConfig) -> list[str]:
     """Describe the sizes of the shares. Raise `InputError` if a node has no sample, or no node has a whole batch."""
     least = min(sizes)
     most = max(sizes)
-    left = " besides the validation data" if config.validate else ""
+    suffix = " besides the validation data" if config.validate else ""
     if not least:
-        raise InputError(f"node {sizes.index(0)} has no samples{left}; every node needs training data")
+        raise InputError(f"node {sizes.index(0)} has no samples{suffix}; every node needs training data")
     if largest < config.batch_size:
         raise InputError(
-            f"the largest node has {count(most, 'sample')}{left}, fewer than --batch-size {config.batch_size}; use at "
-            f"most {most}"
+            f"the largest node has {count(most, 'sample')}{suffix}, fewer than --batch-size {config.batch_size}; use "
+            f"at most {most}"
         )
     if least == most:
-        return [f"each node has {count(most, 'sample')}{left}"]
-    notes = [f"the nodes have {least} to {most} samples{left}; each node has the same weight in the objective"]
+        return [f"each node has {count(most, 'sample')}{suffix}"]
+    notes = [f"the nodes have {least} to {most} samples{suffix}; each node has the same weight in the objective"]
     small = sum(size < config.batch_size for size in sizes)
     if small:
         notes.append(f"samples repeat within the batches of {count(small, 'node')} with fewer than --batch-size")

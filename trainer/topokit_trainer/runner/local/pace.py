@@ -16,11 +16,11 @@ from topokit_trainer.common.timing import seconds_when_done
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.option_values import parse_speeds
 
-HELD_UP = 10  # a gradient's measured time is capped at this multiple of the previous gradient's time
-SIDE = 96  # size of the matrices that "burn" multiplies; a product takes tens of microseconds
+MAX_TIME_GROWTH = 10  # a gradient's measured time is capped at this multiple of the previous gradient's time
+BURN_MATRIX_SIZE = 96  # size of the matrices that "burn" multiplies; a product takes tens of microseconds
 
 
-def speeds_of(text: str, nodes: int) -> FloatArray:
+def parse_node_speeds(text: str, nodes: int) -> FloatArray:
     """Return the speed of every node from the text of ``--speeds``."""
     common, own = parse_speeds(text)
     speeds = np.full(nodes, common)
@@ -38,7 +38,7 @@ class Pace:
         self.speed = speed
         self.by = by
         self._started = 0.0
-        self._took = inf
+        self._last_seconds = inf
 
     def __enter__(self) -> None:
         if self.speed < 1:
@@ -49,19 +49,19 @@ class Pace:
             return
         done = seconds_when_done()
         # Cap the time, so that a period in which the process was suspended does not count as computation.
-        self._took = min(done - self._started, HELD_UP * self._took)
-        until = done + self._took * (1 / self.speed - 1)
+        self._last_seconds = min(done - self._started, MAX_TIME_GROWTH * self._last_seconds)
+        until = done + self._last_seconds * (1 / self.speed - 1)
         if self.by == "sleep":
             time.sleep(max(0.0, until - time.perf_counter()))
             return
-        matrix = torch.zeros(SIDE, SIDE)
+        matrix = torch.zeros(BURN_MATRIX_SIZE, BURN_MATRIX_SIZE)
         while time.perf_counter() < until:
             torch.mm(matrix, matrix)  # releases the GIL, so that other threads can run
 
 
 def pace_of(config: TrainConfig, nodes: int, world: World) -> Pace:
     """Return the `Pace` that slows this rank down as if its nodes computed in turn, each at its ``--speeds``."""
-    speeds = speeds_of(config.speeds, nodes).tolist()
+    speeds = parse_node_speeds(config.speeds, nodes).tolist()
     if max(speeds) > 1:
         raise InputError(
             f"--speeds has a node of speed {max(speeds):g}, but real ranks can only be slowed down; use speeds of at "

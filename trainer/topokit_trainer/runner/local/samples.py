@@ -22,11 +22,11 @@ from torch.utils.data import DataLoader, Dataset, Subset, TensorDataset, default
 from topokit.errors import InputError
 from topokit.matrix import IntArray
 from topokit_trainer.common.seeding import CPU, keyed_generator, seeded
-from topokit_trainer.runner.local.calls import Batch, cloned, stacked
+from topokit_trainer.runner.local.calls import Batch, cloned, stack_batches
 from topokit_trainer.runner.local.forms import Signature
 from topokit_trainer.runner.local.workers import Task, Workers
 
-Key = tuple[int, int]  # a node, and the number of one of its batches
+BatchKey = tuple[int, int]  # a node, and the number of one of its batches
 
 READING_METHODS = ("__getitem__", "__getitems__", "__len__")
 UNIFORM_SAMPLERS = (torch_data.SequentialSampler, torch_data.RandomSampler, torch_data.DistributedSampler)
@@ -42,7 +42,7 @@ class Request(NamedTuple):
 def collate(samples: list[Any]) -> Any:
     """Stack samples as a DataLoader does, except that a list of numbers counts as a tensor."""
     try:
-        return default_collate([_with_tensors(sample, is_whole=True) for sample in samples])
+        return default_collate([_number_lists_to_tensors(sample, is_whole=True) for sample in samples])
     except (RuntimeError, TypeError, ValueError, KeyError) as error:
         raise InputError(
             "samples cannot be stacked into a batch; they must all have the same shape, and consist of tensors, "
@@ -50,9 +50,9 @@ def collate(samples: list[Any]) -> Any:
         ) from error
 
 
-def _with_tensors(value: Any, is_whole: bool = False) -> Any:
+def _number_lists_to_tensors(value: Any, is_whole: bool = False) -> Any:
     if isinstance(value, Mapping):
-        return {key: _with_tensors(entry) for key, entry in value.items() if entry is not None}
+        return {key: _number_lists_to_tensors(entry) for key, entry in value.items() if entry is not None}
     if type(value) not in (list, tuple):
         return value
     first = value
@@ -60,7 +60,7 @@ def _with_tensors(value: Any, is_whole: bool = False) -> Any:
         first = first[0]
     if isinstance(first, int | float) and not is_whole:
         return torch.as_tensor(value)
-    return [_with_tensors(entry) for entry in value]
+    return [_number_lists_to_tensors(entry) for entry in value]
 
 
 @dataclass(frozen=True, eq=False)
@@ -87,18 +87,16 @@ class Samples(Dataset[Any]):
             dataset = Subset(dataset, [int(index) for index in sampler.indices])
         elif type(sampler) not in UNIFORM_SAMPLERS:
             if sampler is None:
-                found = "batch_size=None"
+                sampler_name = "batch_size=None"
             else:
-                found = f"a {type(sampler).__name__}"
+                sampler_name = f"a {type(sampler).__name__}"
             raise InputError(
-                f"a DataLoader with {found} cannot be used, because each node draws batches from its own share of the "
-                "samples; pass the dataset, or a Subset that selects or repeats samples"
+                f"a DataLoader with {sampler_name} cannot be used, because each node draws batches from its own share "
+                "of the samples; pass the dataset, or a Subset that selects or repeats samples"
             )
         if source.collate_fn is default_collate:
-            collate_fn = collate
-        else:
-            collate_fn = source.collate_fn
-        return cls(dataset, collate_fn, source)
+            return cls(dataset, collate, source)
+        return cls(dataset, source.collate_fn, source)
 
     def with_workers(self, count: int, seed: int = 0) -> Samples:
         """Return samples that only `count` other processes read, unless they are tensors that are indexed directly."""
@@ -130,9 +128,10 @@ class Samples(Dataset[Any]):
     @property
     def tensors(self) -> tuple[Tensor, Tensor] | None:
         """All inputs and targets, if indexing them gives the same batches as reading the samples one by one."""
-        is_pair = is_plain(self.dataset, TensorDataset) and len(self.dataset.tensors) == 2
+        is_pair = is_unmodified_dataset(self.dataset, TensorDataset) and len(self.dataset.tensors) == 2
         if is_pair and self.collate_fn is collate and self.signature.required < 2:
-            return self.dataset.tensors
+            pair: tuple[Tensor, Tensor] = self.dataset.tensors
+            return pair
         return None
 
     def read(self, request: Request) -> Batch:
@@ -141,30 +140,36 @@ class Samples(Dataset[Any]):
 
     def load(self, requests: Iterable[Request]) -> Iterator[Batch]:
         """Return the requested batches in order. Workers read ahead, so nothing else may be read meanwhile."""
-        return self._run(partial(_read, self.signature, self._located(request)) for request in requests)
+        return self._run_tasks(
+            partial(_read_batch, self.signature, self._to_worker_indices(request)) for request in requests
+        )
 
     def read_singly(self, indices: Iterable[int], keep: Callable[[Batch], Any]) -> list[Any]:
         """Read each sample as a batch of its own, since shapes may differ. Return ``keep(batch)`` of each.
 
         `keep` runs in a worker, so it cannot be a lambda.
         """
-        [kept] = self._run([partial(_read_singly, self.signature, self._located(Request(indices)), keep)])
-        return list(kept)
+        [results] = self._run_tasks(
+            [partial(_read_singly, self.signature, self._to_worker_indices(Request(indices)), keep)]
+        )
+        return list(results)
 
     def notes(self) -> list[str]:
         """Say how a sample is split into inputs and target, if that is a guess or leaves tensors unused."""
-        [notes] = self._run([partial(_notes, self.signature, self._located(Request([0])))])
+        [notes] = self._run_tasks(
+            [partial(_notes_on_sample_format, self.signature, self._to_worker_indices(Request([0])))]
+        )
         return list(notes)
 
-    def stacking(self, requests: Iterable[Request]) -> Task:
+    def stacked_read_task(self, requests: Iterable[Request]) -> Task:
         """Return the task that reads several batches, and stacks them if possible."""
-        return partial(_read_stacked, self.signature, [self._located(request) for request in requests])
+        return partial(_read_stacked, self.signature, [self._to_worker_indices(request) for request in requests])
 
-    def spot_check(self, count: int) -> IntArray:
+    def spot_check_indices(self, count: int) -> IntArray:
         """Return the indices of at most `count` random samples. They depend only on the size of the dataset."""
         return keyed_generator(0, "spot check").choice(len(self), min(count, len(self)), replace=False)
 
-    def _located(self, request: Request) -> Request:
+    def _to_worker_indices(self, request: Request) -> Request:
         """Translate the indices of a subset into those of the dataset that the workers have."""
         indices = request.indices
         dataset = self.dataset
@@ -173,7 +178,7 @@ class Samples(Dataset[Any]):
             dataset = dataset.dataset
         return Request([int(index) for index in indices], request.seed)
 
-    def _run(self, tasks: Iterable[Task]) -> Iterator[Any]:
+    def _run_tasks(self, tasks: Iterable[Task]) -> Iterator[Any]:
         if not self.workers:
             yield from (task(self) for task in tasks)
             return
@@ -183,52 +188,56 @@ class Samples(Dataset[Any]):
             assert self.workers.stream.tasks is tasks, "the workers were given other tasks meanwhile"
 
 
-def is_plain(dataset: Any, kind: type[Any]) -> bool:
+def is_unmodified_dataset(dataset: Any, kind: type[Any]) -> bool:
     """Return whether a dataset is of a kind, and does not override how its samples are read or counted."""
-    return isinstance(dataset, kind) and all(_inherits(dataset, kind, method) for method in READING_METHODS)
+    return isinstance(dataset, kind) and all(_inherits_method(dataset, kind, method) for method in READING_METHODS)
 
 
-def _inherits(value: Any, kind: type[Any], method: str) -> bool:
+def _inherits_method(value: Any, kind: type[Any], method: str) -> bool:
     return getattr(type(value), method, None) is getattr(kind, method, None)
 
 
-def _collated(source: Samples, indices: Iterable[int]) -> tuple[Any, int]:
+def _read_and_collate(source: Samples, indices: Iterable[int]) -> tuple[Any, int]:
     """Return a batch as a DataLoader would, and its size."""
     dataset = source.dataset
     chosen = list(indices)
     # The method of `Subset` would bypass the `__getitem__` of a subclass, also inside another subset.
-    while is_plain(dataset, Subset):
+    while is_unmodified_dataset(dataset, Subset):
         chosen = [dataset.indices[index] for index in chosen]
         dataset = dataset.dataset
-    bypasses = _inherits(dataset, Subset, "__getitems__") and not _inherits(dataset, Subset, "__getitem__")
+    bypasses = _inherits_method(dataset, Subset, "__getitems__") and not _inherits_method(
+        dataset, Subset, "__getitem__"
+    )
     if getattr(dataset, "__getitems__", None) and not bypasses:
         return source.collate_fn(dataset.__getitems__(chosen)), len(chosen)
     return source.collate_fn([dataset[index] for index in chosen]), len(chosen)
 
 
-def _read(signature: Signature, request: Request, source: Samples) -> Batch:
+def _read_batch(signature: Signature, request: Request, source: Samples) -> Batch:
     with seeded(request.seed, source.device):
-        return signature.split(*_collated(source, request.indices))
+        return signature.split(*_read_and_collate(source, request.indices))
 
 
 def _read_singly(signature: Signature, request: Request, keep: Callable[[Batch], Any], source: Samples) -> list[Any]:
     with seeded(request.seed, source.device):
-        return _ByValue(cloned(keep(signature.split(*_collated(source, [index])))) for index in request.indices)
+        return _ListPickledByValue(
+            cloned(keep(signature.split(*_read_and_collate(source, [index])))) for index in request.indices
+        )
 
 
 def _read_stacked(signature: Signature, requests: list[Request], source: Samples) -> Sequence[Any]:
     if len(requests) == 1:
-        return [[part] for part in _read(signature, requests[0], source)]
-    batches = stacked([cloned(_read(signature, request, source)) for request in requests])
-    return _ByValue(batches) if isinstance(batches[0], list) else batches
+        return [[part] for part in _read_batch(signature, requests[0], source)]
+    batches = stack_batches([cloned(_read_batch(signature, request, source)) for request in requests])
+    return _ListPickledByValue(batches) if isinstance(batches[0], list) else batches
 
 
-def _notes(signature: Signature, request: Request, source: Samples) -> list[str]:
+def _notes_on_sample_format(signature: Signature, request: Request, source: Samples) -> list[str]:
     with seeded(request.seed, source.device):
-        return signature.notes(_collated(source, request.indices)[0])
+        return signature.notes(_read_and_collate(source, request.indices)[0])
 
 
-class _ByValue(list[Any]):
+class _ListPickledByValue(list[Any]):
     """Many tensors, which a worker sends without shared memory.
 
     Each tensor in shared memory holds a file open, and many would exhaust the limit. A worker also collates into shared
@@ -250,17 +259,17 @@ class Prefetcher:
         self.request = request
         self._expected: dict[int, int] = {}  # the number of each node's next batch
         self._ahead: Counter[int] = Counter()  # how many of each node's batches are ready or being read
-        self._pending: deque[list[Key]] = deque()
-        self._ready: dict[Key, Batch] = {}
+        self._pending: deque[list[BatchKey]] = deque()
+        self._ready: dict[BatchKey, Batch] = {}
         self._tasks: Iterator[Task] | None = None
-        self._per_task = 1
+        self._batches_per_task = 1
 
-    def get(self, keys: Sequence[Key]) -> list[Batch]:
+    def get(self, keys: Sequence[BatchKey]) -> list[Batch]:
         """Return some batches. Workers read ahead once the nodes ask for theirs in order."""
         workers = self.samples.workers
-        if workers and self._are_next(keys):
-            self._per_task = -(-len(keys) // workers.count)  # so all workers together read whole steps ahead
-            batches = self._wait_for(keys, workers)
+        if workers and self._are_next_in_order(keys):
+            self._batches_per_task = -(-len(keys) // workers.count)  # so all workers together read whole steps ahead
+            batches = self._wait_for_batches(keys, workers)
         else:
             loaded = self.samples.load([self.request(*key) for key in keys])
             if workers:
@@ -270,12 +279,12 @@ class Prefetcher:
         self._expected.update((node, number + 1) for node, number in keys)
         return batches
 
-    def _are_next(self, keys: Sequence[Key]) -> bool:
+    def _are_next_in_order(self, keys: Sequence[BatchKey]) -> bool:
         if not self._expected or len(set(keys)) < len(keys):
             return False
         return all(self._expected.setdefault(node, number) == number for node, number in keys)
 
-    def _wait_for(self, keys: Sequence[Key], workers: Workers) -> list[Batch]:
+    def _wait_for_batches(self, keys: Sequence[BatchKey], workers: Workers) -> list[Batch]:
         if workers.stream.tasks is not self._tasks:  # they have read something else meanwhile
             self._ahead.clear()
             self._pending.clear()
@@ -296,10 +305,10 @@ class Prefetcher:
         while True:
             queue = sorted((self._ahead[node], number, node) for node, number in self._expected.items())
             keys = []
-            for _ in range(self._per_task):
+            for _ in range(self._batches_per_task):
                 ahead, number, node = queue[0]
                 heapq.heapreplace(queue, (ahead + 1, number, node))
                 keys.append((node, number + ahead))
                 self._ahead[node] += 1
             self._pending.append(keys)
-            yield self.samples.stacking(self.request(*key) for key in keys)
+            yield self.samples.stacked_read_task(self.request(*key) for key in keys)

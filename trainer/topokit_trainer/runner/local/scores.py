@@ -18,15 +18,19 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from topokit_trainer.common.seeding import seeded
-from topokit_trainer.runner.local.calls import Batch, autocasting, call, cloned
+from topokit_trainer.runner.local.calls import Batch, autocast_context, call_model, cloned
 from topokit_trainer.runner.local.copies import ModelCopier
-from topokit_trainer.runner.local.losses import Loss, axes_of_classes, cross_entropy, logits_of
+from topokit_trainer.runner.local.losses import Loss, cross_entropy, logits_of, possible_class_axes
 
-IGNORED = -100  # by PyTorch's losses
-SCALES = (1e-3, -1e-3, 1.0)  # of the weights of a model that computes its own loss; tiny ones give almost equal logits
+IGNORE_INDEX = -100  # by PyTorch's losses
+PROBE_WEIGHT_SCALES = (
+    1e-3,
+    -1e-3,
+    1.0,
+)  # of the weights of a model that computes its own loss; tiny ones give almost equal logits
 
 # Flattens logits and targets into single predictions, of the shapes (predictions, classes) and (predictions,).
-Reading = Callable[[Tensor, Tensor], tuple[Tensor, Tensor]]
+PredictionLayout = Callable[[Tensor, Tensor], tuple[Tensor, Tensor]]
 
 
 class Scorer:
@@ -37,7 +41,7 @@ class Scorer:
         self.copier = copier
         self.device = device
         self.autocast = autocast
-        self.reading: Reading | None = None  # None if the targets are not classes
+        self.reading: PredictionLayout | None = None  # None if the targets are not classes
         self.has_tokens = False
         self._is_differentiable = False
 
@@ -47,14 +51,14 @@ class Scorer:
         if not isinstance(logits, Tensor) or not isinstance(classes, Tensor):
             return
         if self.loss.threshold is not None:
-            self.reading = _binary
+            self.reading = _flatten_binary
         elif classes.is_floating_point() or logits.ndim != classes.ndim + 1 or logits.numel() == classes.numel():
             return
         elif classes.shape == logits.shape[:1] == batch[1].shape[:1]:
-            self.reading = _last
+            self.reading = _flatten_classes_last
         else:
-            readings = (_find_reading(slopes, classes.long()) for slopes in self._slopes(batch, logits))
-            self.reading = next(filter(None, readings), None)
+            layouts = (_detect_layout(slopes, classes.long()) for slopes in self._logit_gradients(batch, logits))
+            self.reading = next(filter(None, layouts), None)
             self.has_tokens = self.reading is not None and batch[1].ndim == 2
 
     def counted(self, batch: Batch, logits: Tensor, loss: float) -> tuple[Tensor | None, int]:
@@ -65,18 +69,18 @@ class Scorer:
         assert self.reading is not None
         targets = self.loss.prepared(batch[1])
         rows, classes = self.reading(logits, targets)
-        if self.reading is _binary and not ((classes == 0) | (classes == 1)).all():
+        if self.reading is _flatten_binary and not ((classes == 0) | (classes == 1)).all():
             return None, len(classes)
-        is_class = _is_class(classes.long(), max(2, rows.shape[1]))
-        is_labelled = classes.long() != IGNORED
+        is_class = _is_valid_class(classes.long(), max(2, rows.shape[1]))
+        is_labelled = classes.long() != IGNORE_INDEX
         everything = is_class, int(is_class.sum())
         if self.loss.of_logits is cross_entropy:
             return everything
-        found = []
+        masks = []
         counted = torch.zeros_like(is_class)
-        for slopes in self._slopes(batch, logits):
-            found.append(self.reading(slopes, targets)[0].ne(0).any(1) & is_labelled)
-            counted |= found[-1]
+        for slopes in self._logit_gradients(batch, logits):
+            masks.append(self.reading(slopes, targets)[0].ne(0).any(1) & is_labelled)
+            counted |= masks[-1]
             if counted.equal(is_class) and counted.any():
                 return everything
         if not counted.any():
@@ -85,7 +89,7 @@ class Scorer:
             if is_padding and self._is_differentiable:
                 return counted, 0
             counted = is_labelled
-        elif not any(map(counted.equal, found)):
+        elif not any(map(counted.equal, masks)):
             # The loss picks targets by their logits, such as the hardest ones, so each model has other targets.
             return None, int(is_labelled.sum())
         if not is_class[counted].all():
@@ -109,38 +113,38 @@ class Scorer:
             entropy = float(functional.cross_entropy(logits.to(wide), targets.long()))
         return float((predicted == targets).double().mean()), entropy
 
-    def _slopes(self, batch: Batch, real: Tensor) -> Iterator[Tensor]:
+    def _logit_gradients(self, batch: Batch, real: Tensor) -> Iterator[Tensor]:
         """Yield the loss's gradient at several logits, except for those where it is undefined."""
-        points = SCALES if self.loss.of_logits is None else self._points(real)
+        points = PROBE_WEIGHT_SCALES if self.loss.of_logits is None else self._probe_logits(real)
         for point in points:
             slopes = None
             with suppress(Exception):  # the user's loss may refuse outputs that its model never gives, with any error
-                slopes = self._slopes_at(batch, point)
+                slopes = self._logit_gradient_at(batch, point)
             if slopes is not None:
                 self._is_differentiable = True
                 if not slopes.isnan().any():
                     yield slopes
 
-    def _points(self, real: Tensor) -> Iterator[Tensor]:
+    def _probe_logits(self, real: Tensor) -> Iterator[Tensor]:
         """Yield almost equal logits, which are valid as probabilities too, and then outputs of the model's own kind."""
         yield torch.full_like(real, 0.5)
         noise = torch.rand(real.shape, generator=torch.Generator().manual_seed(0), device="cpu")
         yield (0.49 + 0.02 * noise).to(real)
         yield real
-        class_axis = 1 if self.reading is _second else -1
+        class_axis = 1 if self.reading is _flatten_classes_second else -1
         yield real.roll(1, class_axis)  # a right prediction may have no gradient
 
-    def _slopes_at(self, batch: Batch, point: Tensor | float) -> Tensor | None:
-        """Return the loss's gradient at some logits, or at one of `SCALES`. It is None if the logits are not used."""
+    def _logit_gradient_at(self, batch: Batch, point: Tensor | float) -> Tensor | None:
+        """Return the loss's gradient at some logits, or at a scale of the weights. None if the logits are unused."""
         inputs, targets = cloned(batch)
         with torch.enable_grad(), seeded(0, self.device):
             if isinstance(point, Tensor):
                 logits = point.detach().requires_grad_()
                 outputs = logits.clone()  # a loss may change them in place
             else:
-                model = self._scaled(point)
-                with autocasting(self.device, self.autocast):
-                    outputs = call(model, inputs)
+                model = self._model_with_scaled_weights(point)
+                with autocast_context(self.device, self.autocast):
+                    outputs = call_model(model, inputs)
                 logits = logits_of(outputs)
             value = self.loss(outputs, targets)
         if not (logits.requires_grad and value.requires_grad):
@@ -148,53 +152,57 @@ class Scorer:
         slopes: Tensor | None = torch.autograd.grad(value, logits, allow_unused=True)[0]
         return slopes
 
-    def _scaled(self, scale: float) -> nn.Module:
+    def _model_with_scaled_weights(self, scale: float) -> nn.Module:
         """Return a model with multiples of the initial weights. One that computes its loss cannot be given logits."""
-        for name, initial in self._trained.items():
-            torch.mul(initial, scale, out=self._probed.get_parameter(name).detach())
-        return self._probed
+        for name, initial in self._initial_weights.items():
+            torch.mul(initial, scale, out=self._probe_model.get_parameter(name).detach())
+        return self._probe_model
 
     @cached_property
-    def _trained(self) -> dict[str, Tensor]:
+    def _initial_weights(self) -> dict[str, Tensor]:
         return {name: x.detach() for name, x in self.copier.template.named_parameters() if x.requires_grad}
 
     @cached_property
-    def _probed(self) -> nn.Module:
-        return self.copier.sharing({name: x.clone() for name, x in self._trained.items()}).eval()
+    def _probe_model(self) -> nn.Module:
+        return self.copier.sharing({name: x.clone() for name, x in self._initial_weights.items()}).eval()
 
 
-def _is_class(targets: Tensor, classes: int) -> Tensor:
+def _is_valid_class(targets: Tensor, classes: int) -> Tensor:
     return (targets >= 0) & (targets < classes)  # other targets, such as -100, mark positions to ignore
 
 
-def _binary(values: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+def _flatten_binary(values: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
     """Each output answers one question of yes or no."""
     return values.reshape(-1, 1), targets.flatten()
 
 
-def _last(values: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+def _flatten_classes_last(values: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
     """Flatten logits with classes on the last axis."""
     return values.flatten(0, -2), targets.flatten()
 
 
-def _second(values: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+def _flatten_classes_second(values: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
     """Flatten logits with classes on the second axis."""
-    return _last(values.movedim(1, -1), targets)
+    return _flatten_classes_last(values.movedim(1, -1), targets)
 
 
-def _next(values: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+def _flatten_next_token(values: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
     """Flatten logits with classes on the last axis, where each position predicts the next position's target."""
-    return _last(values[:, :-1], targets[:, 1:])
+    return _flatten_classes_last(values[:, :-1], targets[:, 1:])
 
 
-def _find_reading(slopes: Tensor, classes: Tensor) -> Reading | None:
+def _detect_layout(slopes: Tensor, classes: Tensor) -> PredictionLayout | None:
     """Return the reading in which the loss falls with the logits of the right classes, if there is one."""
-    last, second = axes_of_classes(slopes, classes)
-    for reading, fits in ((_last, last), (_second, second), (_next, last and classes.ndim > 1)):
+    last, second = possible_class_axes(slopes, classes)
+    for layout, fits in (
+        (_flatten_classes_last, last),
+        (_flatten_classes_second, second),
+        (_flatten_next_token, last and classes.ndim > 1),
+    ):
         if fits:
-            every, right = reading(slopes, classes)
-            is_class = _is_class(right, every.shape[1])
-            of_right = every[is_class].gather(1, right[is_class].unsqueeze(1))
-            if (of_right <= 0).all() and (of_right < 0).any():
-                return reading
+            all_slopes, labels = layout(slopes, classes)
+            is_class = _is_valid_class(labels, all_slopes.shape[1])
+            label_slopes = all_slopes[is_class].gather(1, labels[is_class].unsqueeze(1))
+            if (label_slopes <= 0).all() and (label_slopes < 0).any():
+                return layout
     return None

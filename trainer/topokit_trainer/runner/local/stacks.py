@@ -25,7 +25,7 @@ from topokit_trainer.common.parameters.rows import real_values
 from topokit_trainer.common.parameters.untrained import NAMED, Kind, kinds_of, warn_of_misfit
 from topokit_trainer.common.seeding import CPU, generator_states, seeded
 from topokit_trainer.common.torch_private import persistent_buffers
-from topokit_trainer.runner.local.calls import call
+from topokit_trainer.runner.local.calls import call_model
 from topokit_trainer.runner.local.copies import ModelCopier
 
 LossFunction = Callable[[Any, Tensor], Tensor]
@@ -38,7 +38,7 @@ class ModelTraits(NamedTuple):
     changing_buffers: tuple[str, ...]
 
 
-def model_traits(model: nn.Module, inputs: Any, copier: ModelCopier | None = None) -> ModelTraits:
+def detect_model_traits(model: nn.Module, inputs: Any, copier: ModelCopier | None = None) -> ModelTraits:
     """Detect a model's side effects by running one forward pass of a copy in training mode."""
     trial = (copier or ModelCopier(model)).independent().train()
     for parameter in trial.parameters():
@@ -47,12 +47,12 @@ def model_traits(model: nn.Module, inputs: Any, copier: ModelCopier | None = Non
     device = next((p.device for p in trial.parameters()), CPU)
     with seeded(0, device), torch.no_grad():
         states = generator_states(device)
-        call(trial, inputs)
-        drew = states != generator_states(device)
+        call_model(trial, inputs)
+        is_random = states != generator_states(device)
     before = _untrained_tensors(model)
     after = _untrained_tensors(trial)
     changed = tuple(name for name, x in before.items() if name in after and not _are_equal(x, after[name]))
-    return ModelTraits(random=drew, changing_buffers=changed)
+    return ModelTraits(random=is_random, changing_buffers=changed)
 
 
 def _untrained_tensors(model: nn.Module) -> dict[str, Tensor]:
@@ -74,7 +74,7 @@ def _are_equal(one: Tensor, other: Tensor) -> bool:
     return one.shape == other.shape and torch.equal(one.nan_to_num(), other.nan_to_num())
 
 
-def _rebind(model: nn.Module, name: str, values: Tensor) -> None:
+def _rebind_tensor(model: nn.Module, name: str, values: Tensor) -> None:
     """Make a buffer or frozen parameter of `model` use the memory of `values`."""
     path, _, attribute = name.rpartition(".")
     module = model.get_submodule(path)
@@ -135,8 +135,8 @@ class NodeStacks:
             raise InputError(f"parameter {empty[0]} has no elements; remove it, or freeze it")
         for is_local, (group, names) in product((False, True), enumerate(groups)):
             chosen = [name for name in names if (name in local) == is_local]
-            for alike in grouped(chosen, lambda name: (parameters[name].dtype, parameters[name].device)):
-                self._add_stack({name: real_values(parameters[name]) for name in alike}, group, copies)
+            for same_dtype in grouped(chosen, lambda name: (parameters[name].dtype, parameters[name].device)):
+                self._add_stack({name: real_values(parameters[name]) for name in same_dtype}, group, copies)
         if not self.all_stacks:
             raise InputError("the model has no parameters to train")
         self.slots = [slot for slot in self.all_slots if slot.name not in local]
@@ -166,11 +166,11 @@ class NodeStacks:
 
     def _add_buffers(self, names: Sequence[str], local: Collection[str]) -> None:
         model = self.template
-        own = _untrained_tensors(model)
+        untrained = _untrained_tensors(model)
         kinds = kinds_of(model, {attrgetter(slot.name)(model) for slot in self.all_slots})
         saved = _saved_untrained_tensors(model).keys() - local
-        self.buffers = {name: torch.stack([own[name].detach()] * self.rows) for name in names}
-        self.kinds = {name: kinds[own[name]] for name in names}
+        self.buffers = {name: torch.stack([untrained[name].detach()] * self.rows) for name in names}
+        self.kinds = {name: kinds[untrained[name]] for name in names}
         self.followed = [name for name in names if self.kinds[name] is Kind.FOLLOWED and name in saved]
 
     @property
@@ -229,15 +229,15 @@ class NodeStacks:
         return self._modules[: self.rows]
 
     def _add_module(self, row: int) -> None:
-        values = self._of_row(self.all_stacks, row)
+        values = self._views_of_row(self.all_stacks, row)
         module = self.copier.sharing(values | {name: rows[row] for name, rows in self.buffers.items()})
         parameters = dict(module.named_parameters())
-        for name, gradient in self._of_row(self.all_gradients, row).items():
+        for name, gradient in self._views_of_row(self.all_gradients, row).items():
             parameters[name].grad = gradient
         self._modules.append(module)
         self._bindings.append([(parameters[name], view) for name, view in values.items()])
 
-    def _of_row(self, tensors: Sequence[Tensor], row: int) -> dict[str, Tensor]:
+    def _views_of_row(self, tensors: Sequence[Tensor], row: int) -> dict[str, Tensor]:
         """Return one node's views of stack-shaped tensors, with the dtypes of the model's parameters."""
         parameters = dict(self.template.named_parameters())
         views = {name: rows[row] for name, rows in self.views(tensors).items()}
@@ -260,7 +260,7 @@ class NodeStacks:
             if self.kinds[name] is not Kind.STATISTIC:  # those are numerous, and change in place
                 now = attrgetter(name)(module)
                 if now.data_ptr() != rows[row].data_ptr() and now.shape == rows[row].shape:
-                    _rebind(module, name, rows[row].copy_(now))
+                    _rebind_tensor(module, name, rows[row].copy_(now))
 
     @torch.no_grad()
     def load_average(self, module: nn.Module, means: Sequence[Tensor], buffers: dict[str, Tensor]) -> None:
@@ -271,21 +271,21 @@ class NodeStacks:
             real_values(parameters[slot.name]).copy_(means[slot.stack][slot.columns].view(slot.shape))
         for name, value in buffers.items():
             own[name].copy_(value)
-        self._load_late_changes(module, own)
+        self._copy_untracked_changes(module, own)
 
     def warn_of_misfit(self) -> None:
         """Warn if the averaged model has state of the first node. Call this if the nodes' parameters differ."""
         if names := [name for name in self.followed if self.buffers[name].is_floating_point()]:
             warn_of_misfit(names, "the first node")
 
-    def _load_late_changes(self, module: nn.Module, own: dict[str, Tensor]) -> None:
+    def _copy_untracked_changes(self, module: nn.Module, own: dict[str, Tensor]) -> None:
         """Give `module` the first node's values of the tensors that have changed, although they have no rows."""
         first_module = self._modules[0] if self._modules else self.template
         first = _saved_untrained_tensors(first_module)
         late = [name for name in first if name in own and name not in self.buffers]
         late = [name for name in late if not _are_equal(first[name], own[name])]
         for name in late:
-            _rebind(module, name, first[name].detach().clone())
+            _rebind_tensor(module, name, first[name].detach().clone())
         if new := [name for name in late if name not in self._changed_late]:
             self._changed_late.update(new)
             warn(

@@ -16,10 +16,10 @@ from topokit.errors import InputError
 from topokit.matrix import IntArray
 from topokit.text.files import read_bytes
 
-SUFFIXES = (".txt", ".md")
-UNKNOWN = "\ufffd"  # token 0, for characters that occur only in the test set
-TESTED = 1024  # the maximum number of test samples; every evaluation runs all of them on every node
-CODES = 0x110000  # the number of Unicode code points
+TEXT_SUFFIXES = (".txt", ".md")
+UNKNOWN_CHARACTER = "\ufffd"  # token 0, for characters that occur only in the test set
+MAX_TEST_SAMPLES = 1024  # the maximum number of test samples; every evaluation runs all of them on every node
+UNICODE_CODE_POINTS = 0x110000  # the number of Unicode code points
 
 
 class Texts(TensorDataset):
@@ -39,15 +39,17 @@ def read_texts(folder: Path, length: int) -> tuple[Texts, Texts]:
     """
     if not folder.is_dir():
         raise InputError(f"--data-path {folder} is not a folder")
-    paths = sorted(path for path in folder.rglob("*") if path.suffix.lower() in SUFFIXES and path.is_file())
+    paths = sorted(path for path in folder.rglob("*") if path.suffix.lower() in TEXT_SUFFIXES and path.is_file())
     if not paths:
-        raise InputError(f"--data-path {folder} holds no text: there is no file that ends in {' or '.join(SUFFIXES)}")
+        raise InputError(
+            f"--data-path {folder} holds no text: there is no file that ends in {' or '.join(TEXT_SUFFIXES)}"
+        )
     top = os.path.commonpath([path.parent for path in paths])
     groups = [path.relative_to(top).parts[0] for path in paths]
     windows: dict[str, list[NDArray[np.uint32]]] = {"train": [], "test": []}
     labels: dict[str, list[IntArray]] = {"train": [], "test": []}
     for path, label in zip(paths, np.unique(groups, return_inverse=True)[1], strict=True):
-        codes = np.frombuffer(decoded(read_bytes(path)).encode("utf-32-le", "replace"), dtype=np.uint32)
+        codes = np.frombuffer(decode_text(read_bytes(path)).encode("utf-32-le", "replace"), dtype=np.uint32)
         end = len(codes) - len(codes) // 10
         for name, part in (("train", codes[:end]), ("test", codes[end:])):
             if len(part) > length:
@@ -60,20 +62,20 @@ def read_texts(folder: Path, length: int) -> tuple[Texts, Texts]:
             "--data text:LENGTH"
         )
     train, test = (np.concatenate(windows[name]) for name in ("train", "test"))
-    known = np.zeros(CODES, dtype=bool)
+    known = np.zeros(UNICODE_CODE_POINTS, dtype=bool)
     known[train] = True
     characters = np.flatnonzero(known)
-    token = np.zeros(CODES, dtype=np.int64)
+    token = np.zeros(UNICODE_CODE_POINTS, dtype=np.int64)
     token[characters] = np.arange(1, len(characters) + 1)
-    vocabulary = UNKNOWN + "".join(map(chr, characters))
-    tested = np.linspace(0, len(test), min(TESTED, len(test)), endpoint=False, dtype=np.int64)
+    vocabulary = UNKNOWN_CHARACTER + "".join(map(chr, characters))
+    test_indices = np.linspace(0, len(test), min(MAX_TEST_SAMPLES, len(test)), endpoint=False, dtype=np.int64)
     return (
         Texts(torch.from_numpy(token[train]), np.concatenate(labels["train"]), vocabulary),
-        Texts(torch.from_numpy(token[test[tested]]), np.concatenate(labels["test"])[tested], vocabulary),
+        Texts(torch.from_numpy(token[test[test_indices]]), np.concatenate(labels["test"])[test_indices], vocabulary),
     )
 
 
-def decoded(data: bytes) -> str:
+def decode_text(data: bytes) -> str:
     """Decode UTF-8 or UTF-16, falling back to Latin-1, and normalize the newlines."""
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         text = data.decode("utf-16", "replace")

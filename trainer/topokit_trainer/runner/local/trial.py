@@ -11,11 +11,11 @@ from torch import Tensor
 
 from topokit.errors import InputError, TopokitError
 from topokit_trainer.common.seeding import generator_states, seeded
-from topokit_trainer.runner.local.calls import Arguments, Batch, autocasting, cloned, outputs_of
-from topokit_trainer.runner.local.copies import CREATE_ANEW, ModelCopier
-from topokit_trainer.runner.local.forms import NO_TARGETS, lacks_targets
+from topokit_trainer.runner.local.calls import Batch, ModelArguments, autocast_context, cloned, outputs_of
+from topokit_trainer.runner.local.copies import CREATE_MODEL_ADVICE, ModelCopier
+from topokit_trainer.runner.local.forms import NO_TARGETS_MESSAGE, lacks_targets
 from topokit_trainer.runner.local.losses import Loss
-from topokit_trainer.runner.local.stacks import ModelTraits, model_traits
+from topokit_trainer.runner.local.stacks import ModelTraits, detect_model_traits
 
 
 def try_model(
@@ -30,50 +30,53 @@ def try_model(
     model = copier.independent()
     advice = ""
     if copier.may_refer_to_template:
-        advice = f". If its hooks or lambdas refer to the model, {CREATE_ANEW}"
+        advice = f". If its hooks or lambdas refer to the model, {CREATE_MODEL_ADVICE}"
     copier.template.zero_grad()
     with seeded(0, device), torch.enable_grad():
         states = generator_states(device)
-        with _explained(f"the model cannot process a batch {_described(inputs)}", advice):
-            with autocasting(device, autocast):
-                traits = model_traits(copier.template, cloned(inputs), copier)
+        with _reraise_as_input_error(f"the model cannot process a batch {_describe_shape_or_type(inputs)}", advice):
+            with autocast_context(device, autocast):
+                traits = detect_model_traits(copier.template, cloned(inputs), copier)
             outputs = outputs_of(model, inputs, device, autocast)
         loss = choose_loss(outputs, batch)
-        with _explained(
-            f"the loss ({loss.name}) fails for outputs {_described(outputs)} and targets {_described(targets)}"
+        with _reraise_as_input_error(
+            f"the loss ({loss.name}) fails for outputs {_describe_shape_or_type(outputs)} and "
+            f"targets {_describe_shape_or_type(targets)}"
         ):
-            loss, value = _try_loss(loss, outputs, targets)
+            loss, value = _find_working_loss(loss, outputs, targets)
         is_random = traits.random or states != generator_states(device)  # the loss may draw numbers too
     if lacks_targets(targets) and value.isnan():
-        raise InputError(NO_TARGETS)
-    if reached := [name for name, parameter in copier.template.named_parameters() if parameter.grad is not None]:
+        raise InputError(NO_TARGETS_MESSAGE)
+    if with_gradient := [name for name, parameter in copier.template.named_parameters() if parameter.grad is not None]:
         raise InputError(
-            f"{reached[0]} would not be trained: a lambda, a hook or the loss uses the original model instead of a "
-            f"node's copy; {CREATE_ANEW}, and compute penalties on the weights in forward"
+            f"{with_gradient[0]} would not be trained: a lambda, a hook or the loss uses the original model instead of "
+            f"a node's copy; {CREATE_MODEL_ADVICE}, and compute penalties on the weights in forward"
         )
     return traits._replace(random=is_random), loss
 
 
-def _try_loss(loss: Loss, outputs: Any, targets: Any) -> tuple[Loss, Tensor]:
+def _find_working_loss(loss: Loss, outputs: Any, targets: Any) -> tuple[Loss, Tensor]:
     """Return a form of the loss that works, and its value."""
     try:
-        return loss, _differentiated(loss, outputs, targets)
+        return loss, _loss_and_backward(loss, outputs, targets)
     except RuntimeError:  # ``--dtype`` does not reach the tensors inside a loss, such as the weights of classes
         with suppress(RuntimeError):
-            return loss.in_float32(), _differentiated(loss.in_float32(), outputs, targets)
+            return loss.in_float32(), _loss_and_backward(loss.in_float32(), outputs, targets)
         raise
 
 
-def _differentiated(loss: Loss, outputs: Any, targets: Any) -> Tensor:
+def _loss_and_backward(loss: Loss, outputs: Any, targets: Any) -> Tensor:
     value = loss(outputs, targets)
     if not isinstance(value, Tensor) or value.numel() != 1:
-        raise InputError(f"the loss returns a value {_described(value)}; return a tensor, the mean over the batch")
+        raise InputError(
+            f"the loss returns a value {_describe_shape_or_type(value)}; return a tensor, the mean over the batch"
+        )
     value.backward()
     return value
 
 
 @contextmanager
-def _explained(what: str, advice: str = "") -> Iterator[None]:
+def _reraise_as_input_error(what: str, advice: str = "") -> Iterator[None]:
     try:
         yield
     except TopokitError:
@@ -86,9 +89,11 @@ def _explained(what: str, advice: str = "") -> Iterator[None]:
         raise InputError(f"{what}: {reason}{advice}") from error
 
 
-def _described(value: Any) -> str:
-    if isinstance(value, Arguments):
-        parts = [key if isinstance(key, str) else f"an input {_described(x)}" for key, x in value.values.items()]
+def _describe_shape_or_type(value: Any) -> str:
+    if isinstance(value, ModelArguments):
+        parts = [
+            key if isinstance(key, str) else f"an input {_describe_shape_or_type(x)}" for key, x in value.values.items()
+        ]
         return f"with {', '.join(parts)}"
     if isinstance(value, Tensor):
         return f"of shape {tuple(value.shape)}"

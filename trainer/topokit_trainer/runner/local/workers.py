@@ -29,12 +29,12 @@ class Workers:
     def __init__(self, source: Any, loader: DataLoader[Any], count: int, seed: int, pin: bool) -> None:
         self.dataset = source.dataset
         self.count = count
-        self.stream = _Stream()
-        self._runner = _Runner(source, loader.dataset, loader.worker_init_fn)
+        self.stream = _TaskSampler()
+        self._runner = _TaskDataset(source, loader.dataset, loader.worker_init_fn)
         self._options: dict[str, Any] = {
             "pin_memory": pin,
             "prefetch_factor": loader.prefetch_factor,
-            "multiprocessing_context": loader.multiprocessing_context or _start_method(),
+            "multiprocessing_context": loader.multiprocessing_context or _multiprocessing_start_method(),
             "generator": torch.Generator().manual_seed(seed),  # otherwise the loader draws from the global one
         }
         self._loader: DataLoader[Any] | None = None
@@ -73,7 +73,7 @@ class Workers:
         self._results = iter(())
 
 
-def _start_method() -> str | None:
+def _multiprocessing_start_method() -> str | None:
     """Return the method that the script has set. Otherwise prefer "fork", which need not pickle a dataset's lambdas."""
     chosen: str | None = multiprocessing.get_start_method(allow_none=True)
     if chosen == "forkserver" and multiprocessing.current_process().name != "MainProcess":
@@ -83,7 +83,7 @@ def _start_method() -> str | None:
     return "fork" if sys.platform == "linux" else None
 
 
-class _Stream:
+class _TaskSampler:
     """A sampler whose tasks can be replaced."""
 
     tasks: Iterable[Task] = ()
@@ -93,7 +93,7 @@ class _Stream:
 
 
 @dataclass
-class _Runner(Dataset[Any]):
+class _TaskDataset(Dataset[Any]):
     """The dataset of the workers, whose indices are tasks."""
 
     source: Any
