@@ -26,7 +26,7 @@ def slow_weights(one):
     return torch.cat(one.state.pair()[0]).numpy()
 
 
-def test_slow_weights_take_outer_steps_and_what_averagings_change():
+def test_slow_weights_include_outer_steps_and_averagings():
     one = learner()
     problem = Softmax(blobs())
     slow, momentum = slow_weights(one), 0.0
@@ -35,7 +35,7 @@ def test_slow_weights_take_outer_steps_and_what_averagings_change():
         fast = slow
         for step in range(3):
             fast = fast - 0.2 * problem.gradient(fast, one.nodes.batches.samples(1, 3 * outer + step))
-            one.gradient()
+            one.take_local_step()
             if (outer, step) == (1, 1):  # a partner that is behind by 0.1 everywhere
                 one.state.average(shown, [values + 0.1 for values in shown])
         way = slow - fast
@@ -44,14 +44,14 @@ def test_slow_weights_take_outer_steps_and_what_averagings_change():
         np.testing.assert_allclose(slow_weights(one), slow, rtol=0, atol=1e-12)
 
 
-def test_a_restored_node_goes_on_within_its_local_steps():
+def test_a_restored_node_resumes_within_its_local_steps():
     one, other = learner(), learner()
     for _ in range(5):
-        one.gradient()
+        one.take_local_step()
     other.restore(one.snapshot())
     for each in (one, other):
         for _ in range(6):
-            each.gradient()
+            each.take_local_step()
     assert one.count == other.count == 11
     assert (slow_weights(one) == slow_weights(other)).all()
     assert all(torch.equal(a, b) for a, b in zip(one.nodes.parameters, other.nodes.parameters, strict=True))

@@ -53,7 +53,7 @@ def on_ranks(tmp_path_factory):
 
 @pytest.mark.integration
 @pytest.mark.dist
-def test_nodes_on_several_ranks_take_the_same_way(on_ranks):
+def test_several_ranks_match_one_process(on_ranks):
     ranks = [found[0] for found in on_ranks[1]]
     for number, (schedule, config) in enumerate(RUNS):
         trainer = Trainer(schedule, config, model=linear, data=blobs())
@@ -74,7 +74,7 @@ def test_nodes_on_several_ranks_take_the_same_way(on_ranks):
 
 @pytest.mark.integration
 @pytest.mark.dist
-def test_parameters_in_several_stacks_travel_together(on_ranks):
+def test_parameters_in_several_stacks_are_exchanged_together(on_ranks):
     rows = np.concatenate([found[1][0][0] for found in on_ranks[1]])
     for optimizer in (two_groups, None):  # in two stacks, or in one
         trainer = made(config_of("acid", perturb=0.0), optimizer=optimizer)
@@ -91,7 +91,7 @@ OPTIMIZERS = {
 
 
 @pytest.mark.parametrize(("variant", "options"), [("gossip", "cosine"), ("acid", "adam"), ("ad-psgd", "sgd")])
-def test_a_run_that_breaks_off_goes_on_to_the_same_bits(tmp_path, variant, options):
+def test_an_interrupted_run_resumes_bit_for_bit(tmp_path, variant, options):
     changes = OPTIMIZERS[options]
     whole = made(config_of(variant, **changes))
     expected = whole.run().metrics
@@ -107,7 +107,7 @@ def test_a_run_that_breaks_off_goes_on_to_the_same_bits(tmp_path, variant, optio
 
 
 @pytest.mark.dist
-def test_a_run_goes_on_with_another_number_of_ranks(on_ranks):
+def test_a_run_resumes_with_another_number_of_ranks(on_ranks):
     again, whole = made(on_ranks[0]), made(config_of("acid"))
     assert again.progress.step == 4
     for mine, theirs in zip(figures(again.run().metrics), figures(whole.run().metrics), strict=True):
@@ -118,7 +118,7 @@ def test_a_run_goes_on_with_another_number_of_ranks(on_ranks):
 # What is refused, and what is told
 
 
-def test_what_cannot_be_is_refused_in_a_sentence():
+def test_invalid_settings_are_refused_with_a_reason():
     with pytest.raises(InputError, match=r"^AD-PSGD runs pairwise schedules; ring-8 is a cyclic schedule \(design one"):
         Trainer(design("ring", NODES), settings(algorithm="ad-psgd"), model=linear, data=blobs())
     with pytest.raises(InputError, match="--speeds names node 8, but the schedule has nodes 0 to 7"):
@@ -129,7 +129,7 @@ def test_what_cannot_be_is_refused_in_a_sentence():
         made(config_of("gossip"), optimizer=lambda model: torch.optim.LBFGS(model.parameters()))
 
 
-def test_constants_are_told():
+def test_the_constants_are_reported():
     said = []
     made(config_of("acid"), report=said.append)
     assert "note: A2CiD2: eta 0.578563, alpha~ 0.987669, from chi_1 1.70711 and chi_2 0.4375" in said

@@ -13,7 +13,7 @@ from topokit_trainer import TrainConfig
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.algorithms import make_algorithm
 from topokit_trainer.runner.assembly import Overrides, assemble
-from topokit_trainer.runner.asynchronous.recorder import Recorder, merged_log
+from topokit_trainer.runner.asynchronous.recorder import Recorder, merge_rank_logs
 from topokit_trainer.runner.asynchronous.snapshots import Snapshots
 
 
@@ -26,7 +26,7 @@ def snapshots(tmp_path):
     return Snapshots(tmp_path / "run")
 
 
-def test_a_rank_that_left_a_mark_out_counts_with_its_newest_snapshot(snapshots):
+def test_a_skipped_snapshot_falls_back_to_the_newest(snapshots):
     for rank, step in [(0, 0), (0, 50), (0, 100), (1, 0), (1, 100), (2, 0)]:
         snapshots.write(rank, step, snapshot(rank, step))
     assert snapshots.steps() == [0, 50, 100]
@@ -34,7 +34,7 @@ def test_a_rank_that_left_a_mark_out_counts_with_its_newest_snapshot(snapshots):
     assert snapshots.at(3, 50) is None
 
 
-def test_what_is_pruned_is_no_rank_s_last_word(snapshots):
+def test_pruning_keeps_each_ranks_newest_snapshot(snapshots):
     for step in (0, 10, 20, 30):
         snapshots.write(0, step, snapshot(0, step))
     snapshots.write(1, 0, snapshot(1, 0))
@@ -47,7 +47,7 @@ def test_what_is_pruned_is_no_rank_s_last_word(snapshots):
     assert snapshots.steps() == [20, 30]
 
 
-def test_a_rank_that_was_asked_to_stop_goes_on_from_there(snapshots):
+def test_a_stopped_rank_resumes_from_its_last_snapshot(snapshots):
     snapshots.write(0, 10, snapshot(0, 10, x=1))
     snapshots.write(0, None, snapshot(0, 10, x=2))
     assert snapshots.newest(0)["x"][0][0] == 2
@@ -65,40 +65,40 @@ def test_a_damaged_snapshot_is_named(snapshots):
     assert snapshots.at(0, 10) is None, "another rank's evaluation has to do without it"
 
 
-def test_only_the_same_run_goes_on(snapshots):
-    assert not snapshots.begin({"steps": 10, "seed": 0}, overwrite=False)
-    assert snapshots.begin({"steps": 10, "seed": 0}, overwrite=False)
+def test_only_a_run_with_the_same_settings_resumes(snapshots):
+    assert not snapshots.prepare_folder({"steps": 10, "seed": 0}, overwrite=False)
+    assert snapshots.prepare_folder({"steps": 10, "seed": 0}, overwrite=False)
     with pytest.raises(InputError, match=r"holds a run with seed 0, not 1; pass its original settings"):
-        snapshots.begin({"steps": 10, "seed": 1}, overwrite=False)
+        snapshots.prepare_folder({"steps": 10, "seed": 1}, overwrite=False)
     snapshots.write(0, 0, snapshot(0, 0))
     (snapshots.out / "summary.json").write_text("{}")
-    assert snapshots.begin({"steps": 10, "seed": 0}, overwrite=False)
+    assert snapshots.prepare_folder({"steps": 10, "seed": 0}, overwrite=False)
     assert (snapshots.out / "summary.json").exists()
-    assert snapshots.begin({"steps": 20, "seed": 0}, overwrite=False)
+    assert snapshots.prepare_folder({"steps": 20, "seed": 0}, overwrite=False)
     assert not (snapshots.out / "summary.json").exists(), "with more steps it is not finished any more"
     with pytest.raises(InputError, match="holds a run with steps 20, not 10"):
-        snapshots.begin({"steps": 10, "seed": 0}, overwrite=False)
+        snapshots.prepare_folder({"steps": 10, "seed": 0}, overwrite=False)
     (snapshots.out / "summary.json").write_text("{}")
-    assert not snapshots.begin({"steps": 10, "seed": 1}, overwrite=True)
+    assert not snapshots.prepare_folder({"steps": 10, "seed": 1}, overwrite=True)
     assert snapshots.steps() == []
     assert not (snapshots.out / "summary.json").exists()
     (snapshots.folder / "run.json").write_text("{")
     with pytest.raises(InputError, match=r"run\.json is damaged"):
-        snapshots.begin({"steps": 10, "seed": 1}, overwrite=False)
+        snapshots.prepare_folder({"steps": 10, "seed": 1}, overwrite=False)
 
 
 @pytest.mark.parametrize(
     ("left", "message"),
     [("metrics.jsonl", "a run that was not asynchronous"), ("search.json", "holds the results of --search-active")],
 )
-def test_another_kind_of_run_is_left_alone(snapshots, left, message):
+def test_the_folder_of_another_kind_of_run_is_refused(snapshots, left, message):
     snapshots.out.mkdir()
     (snapshots.out / left).write_text("")
     with pytest.raises(InputError, match=message):
-        snapshots.begin({}, overwrite=False)
+        snapshots.prepare_folder({}, overwrite=False)
 
 
-def test_what_several_saw_happened_once(tmp_path):
+def test_reports_of_the_same_event_are_merged(tmp_path):
     seen = [(100.0, 0, "lost"), (101.0, 1, "lost"), (103.0, 0, "back"), (120.0, 2, "lost")]
     (tmp_path / "ranks").mkdir()
     for time, by, kind in seen:
@@ -106,7 +106,7 @@ def test_what_several_saw_happened_once(tmp_path):
             file.write(json.dumps({"time": time, "kind": kind, "rank": 3, "by": by}) + "\n")
     with (tmp_path / "ranks" / "rank-00001.jsonl").open("a") as file:
         file.write('{"time": 1')  # its writer was killed over it
-    found = [(h["kind"], h["time"], h["by"]) for h in merged_log(tmp_path, window=6)]
+    found = [(h["kind"], h["time"], h["by"]) for h in merge_rank_logs(tmp_path, window=6)]
     assert found == [("lost", 100.0, [0, 1]), ("back", 103.0, [0]), ("lost", 120.0, [2])]
 
 
@@ -140,7 +140,7 @@ def recorder(tmp_path):
     assembly = assemble(schedule, config, World(), Overrides(), make_algorithm(config))
     recorder = Recorder(schedule, config, tmp_path, assembly.evaluator, epoch=10)
     size = assembly.nodes.stacks.stacks[0].shape[1]
-    snapshots.begin({}, overwrite=False)
+    snapshots.prepare_folder({}, overwrite=False)
     generator = torch.Generator().manual_seed(0)
     for rank in range(4):
         x = torch.randn(size, generator=generator, dtype=torch.float64)
@@ -150,7 +150,7 @@ def recorder(tmp_path):
     return recorder
 
 
-def test_a_mark_is_evaluated_as_the_definitions_have_it(recorder):
+def test_metrics_of_snapshots_match_their_definitions(recorder):
     row = recorder.evaluate(20, [0, 1, 3])
     x = torch.stack([recorder.snapshots.at(rank, 20)["x"][0] for rank in (0, 1, 3)])
     assert row["consensus_distance"] == pytest.approx(float((x - x.mean(0)).square().sum(1).mean().sqrt()), rel=1e-12)
@@ -162,7 +162,7 @@ def test_a_mark_is_evaluated_as_the_definitions_have_it(recorder):
     assert recorder.evaluate(20, [0, 1, 3]) is None, "another rank has done it"
 
 
-def test_a_line_cut_off_is_replaced(recorder):
+def test_a_truncated_line_is_replaced(recorder):
     recorder.evaluate(20, range(4))
     path = recorder.out / "metrics.jsonl"
     path.write_text(path.read_text() + '{"step": 30, "lo')
@@ -172,13 +172,13 @@ def test_a_line_cut_off_is_replaced(recorder):
     assert [line.split(",")[0] for line in table] == ["step", "20", "40"]
 
 
-def test_who_takes_over_can_finish(recorder):
+def test_a_rank_that_takes_over_can_finish_the_run(recorder):
     recorder.evaluate(20, range(4))
     recorder.evaluate(40, range(4))
     other = Recorder(recorder.schedule, recorder.config, recorder.out, recorder.evaluator, epoch=10)
     with torch.no_grad():
         next(other.evaluator.average.parameters()).zero_()
-    assert other.last() == 40
+    assert other.last_evaluated_step() == 40
     other.finish(range(4), "loop", [3, 4, 0, 0])
     summary = json.loads((other.out / "summary.json").read_text())
     assert other.finished
@@ -190,7 +190,7 @@ def test_who_takes_over_can_finish(recorder):
     torch.testing.assert_close(flat, x.mean(0), rtol=0, atol=1e-15)
 
 
-def test_time_does_not_go_back_with_a_rank_that_was_started_again(recorder):
+def test_elapsed_time_does_not_decrease_after_a_restart(recorder):
     late = recorder.snapshots.at(0, 20) | {"seconds": 0.5}
     recorder.snapshots.write(0, 20, late)
     assert recorder.evaluate(20, range(4))["seconds"] == 1.5

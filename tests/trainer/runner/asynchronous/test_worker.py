@@ -61,7 +61,7 @@ ON_THE_CLOCK = [pytest.mark.slow, pytest.mark.timed]  # with more ranks than cor
         ),
     ],
 )
-def test_runs_reach_their_accuracy_and_say_how(tmp_path, size, options, averagings):
+def test_runs_reach_their_accuracy_and_report_their_metrics(tmp_path, size, options, averagings):
     config = settings(tmp_path / "run", lost_after=30.0, **options)  # no load makes a rank look lost
     results = run_ranks(train_in_lockstep, size, design("pairwise", size), config, SOON)
     assert [result["error"] for result in results] == [None] * size
@@ -97,7 +97,7 @@ def test_runs_reach_their_accuracy_and_say_how(tmp_path, size, options, averagin
 @pytest.mark.slow
 @pytest.mark.dist
 @pytest.mark.timed
-def test_an_interrupted_run_goes_on_and_a_finished_one_says_so(tmp_path):
+def test_an_interrupted_run_resumes_and_a_finished_one_says_so(tmp_path):
     config = settings(tmp_path / "run", steps=150, momentum=0.5, lr=0.2, lr_schedule="cosine")
     with mortal_ranks(train_here, 4, RING, config, SOON) as ranks:
         eventually(lambda: last_step(config.out) >= 60)
@@ -128,7 +128,7 @@ def test_an_interrupted_run_goes_on_and_a_finished_one_says_so(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.dist
-def test_a_lost_rank_is_done_without_and_one_that_is_started_again_catches_up(tmp_path):
+def test_training_survives_a_lost_rank_and_a_restarted_one_catches_up(tmp_path):
     """Rank 0, which speaks for all, is killed, and so is rank 3, a neighbour, which comes back."""
     config = settings(tmp_path / "run", steps=120, eval_every=20, acid=True, lost_after=3.0, **QUICK)
     with mortal_ranks(train_here, 4, RING, config, LATER) as ranks:
@@ -191,6 +191,6 @@ def test_nobody_waits_for_a_slow_rank(tmp_path, by):
         (4, {"backend": "nccl"}, "a real clock needs --backend gloo"),
     ],
 )
-def test_what_cannot_be_run_in_real_time_is_refused(tmp_path, size, options, message):
+def test_settings_without_support_on_a_real_clock_are_refused(tmp_path, size, options, message):
     with pytest.raises(InputError, match=message):
         check_real_clock(RING, settings(**({"out": tmp_path} | options)), size)

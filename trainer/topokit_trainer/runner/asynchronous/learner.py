@@ -33,60 +33,60 @@ class Learner:
         self.evaluator = assembly.evaluator
         self.outer_step = algorithm.outer_step
         self.local_steps = algorithm.local_steps
-        self.state = NodeState(self._fast, algorithm.dynamics, interval)
+        self.state = NodeState(self._fast_weights, algorithm.dynamics, interval)
         if self.outer_step:
-            self.momentum = [torch.zeros_like(values) for values in self._fast]
+            self.momentum = [torch.zeros_like(values) for values in self._fast_weights]
         else:
             self.momentum = []
         self.count = 0  # the number of gradients that this node has computed, including before restarts
-        self._began: list[Tensor] = []  # the shared parameters before the first of the current local steps
-        self._taken = 0  # the number of local steps since `_began`
+        self._start_weights: list[Tensor] = []  # the shared parameters before the first of the current local steps
+        self._local_steps_taken = 0  # the number of local steps since `_start_weights`
         # Learning-rate schedules follow the whole run, not the steps of one node.
         self._schedulers = self.nodes.optimizer.schedulers
         self.nodes.optimizer.schedulers = []
-        self._scheduled = 0
+        self._scheduler_steps = 0
 
     @property
-    def _fast(self) -> list[Tensor]:
+    def _fast_weights(self) -> list[Tensor]:
         """The parameters that local steps change."""
         return [stack[0] for stack in self.nodes.parameters]
 
-    def gradient(self) -> None:
+    def take_local_step(self) -> None:
         """Take one local step. After every `local_steps` steps, apply their total change to the shared state."""
-        if not self._began:
-            self._began = self.state.snapshot()
-            self._show(self._began)
+        if not self._start_weights:
+            self._start_weights = self.state.snapshot()
+            self._load_fast_weights(self._start_weights)
         self.nodes.compute_gradients(self.count)
         self.nodes.apply_gradients()
         seconds_when_done()  # otherwise queued GPU work would delay averagings on the updated state
         self.count += 1
-        self._taken += 1
-        if self._taken == self.local_steps:
-            self.state.step(self._move)
-            self._began = []
-            self._taken = 0
+        self._local_steps_taken += 1
+        if self._local_steps_taken == self.local_steps:
+            self.state.step(self._add_local_progress)
+            self._start_weights = []
+            self._local_steps_taken = 0
 
     @torch.no_grad()
-    def _show(self, x: list[Tensor]) -> None:
-        for fast, values in zip(self._fast, x, strict=True):
+    def _load_fast_weights(self, x: list[Tensor]) -> None:
+        for fast, values in zip(self._fast_weights, x, strict=True):
             fast.copy_(values)
 
-    def _move(self, x: list[Tensor]) -> None:
+    def _add_local_progress(self, x: list[Tensor]) -> None:
         """Add the change of the local steps to the shared parameters x, which averagings may have changed meanwhile."""
-        after = self._fast
+        after = self._fast_weights
         if self.outer_step is not None:
-            for place, (began, momentum) in enumerate(zip(self._began, self.momentum, strict=True)):
-                after[place], kept = self.outer_step.message(began, after[place], momentum)
-                momentum.copy_(kept)
-        for values, began, moved in zip(x, self._began, after, strict=True):
+            for index, (began, momentum) in enumerate(zip(self._start_weights, self.momentum, strict=True)):
+                after[index], new_momentum = self.outer_step.message(began, after[index], momentum)
+                momentum.copy_(new_momentum)
+        for values, began, moved in zip(x, self._start_weights, after, strict=True):
             values.add_(moved - began)
 
-    def advance(self, steps: int) -> None:
+    def advance_schedulers(self, steps: int) -> None:
         """Advance the learning-rate schedulers to the point where the average node has taken `steps` steps."""
-        while self._scheduled < steps:
+        while self._scheduler_steps < steps:
             for scheduler in self._schedulers:
                 scheduler.step()
-            self._scheduled += 1
+            self._scheduler_steps += 1
 
     def forget(self) -> None:
         """Reset the optimizer and discard unfinished local steps, after the parameters were replaced.
@@ -94,18 +94,18 @@ class Learner:
         The learning rate is kept.
         """
         self.nodes.optimizer.forget()
-        self._began = []
-        self._taken = 0
+        self._start_weights = []
+        self._local_steps_taken = 0
         for momentum in self.momentum:
             momentum.zero_()
 
     def snapshot(self, samples: int | None = None) -> Snapshot:
         """Return the node's state to save, with its metrics on `samples` test samples. Reset the training loss."""
         nodes = self.nodes
-        fast = [values.clone() for values in self._fast]
+        fast = [values.clone() for values in self._fast_weights]
         x, tilde = self.state.pair()
-        self._show(x)
-        quality = self.evaluator.measure(self.evaluator.nodes, size=samples).flatten()
+        self._load_fast_weights(x)
+        metrics = self.evaluator.measure(self.evaluator.nodes, size=samples).flatten()
         losses = nodes.losses
         nodes.losses = Losses()
         saved = state_of_node(nodes, 0) | {
@@ -113,18 +113,18 @@ class Learner:
             "x": [values.to("cpu", own.dtype) for values, own in zip(x, fast, strict=True)],
             "tilde": [values.to("cpu", own.dtype) for values, own in zip(tilde, fast, strict=False)],
             "schedulers": [scheduler.state_dict() for scheduler in self._schedulers],
-            "scheduled": self._scheduled,
+            "scheduled": self._scheduler_steps,
             "lr": nodes.optimizer.lr,
-            **dict(zip(MEASURED, quality.tolist(), strict=False)),
+            **dict(zip(MEASURED, metrics.tolist(), strict=False)),
             "train_total": float(losses.total),
             "train_count": losses.count,
         }
         del saved["parameters"]  # the entry "x" already holds the parameters
         if self.outer_step is not None:
-            tensors = {"momentum": self.momentum, "began": self._began, "fast": fast}
+            tensors = {"momentum": self.momentum, "began": self._start_weights, "fast": fast}
             outer = {name: [values.cpu() for values in given] for name, given in tensors.items()}
-            saved["outer"] = outer | {"taken": self._taken}
-        self._show(fast)
+            saved["outer"] = outer | {"taken": self._local_steps_taken}
+        self._load_fast_weights(fast)
         return saved
 
     def restore(self, snapshot: Snapshot) -> None:
@@ -137,13 +137,15 @@ class Learner:
             )
         for scheduler, state in zip(self._schedulers, snapshot["schedulers"], strict=True):
             scheduler.load_state_dict(state)
-        self._scheduled = snapshot["scheduled"]
+        self._scheduler_steps = snapshot["scheduled"]
         self.count = snapshot["count"]
         self.state.adopt(snapshot["x"], snapshot["tilde"])
         if self.outer_step is not None:
             saved = snapshot["outer"]
-            self._taken = saved["taken"]
-            self._began = [values.to(fast.device) for values, fast in zip(saved["began"], self._fast, strict=False)]
-            self._show(saved["fast"])
+            self._local_steps_taken = saved["taken"]
+            self._start_weights = [
+                values.to(fast.device) for values, fast in zip(saved["began"], self._fast_weights, strict=False)
+            ]
+            self._load_fast_weights(saved["fast"])
             for own, values in zip(self.momentum, saved["momentum"], strict=True):
                 own.copy_(values)

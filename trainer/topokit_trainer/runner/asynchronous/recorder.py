@@ -30,7 +30,7 @@ from topokit_trainer.runner.record.evaluation import MEASURED, Evaluator, figure
 from topokit_trainer.runner.record.telemetry import Metrics, RunFolder, append_line, write_json
 from topokit_trainer.runner.stored_run import StoredRun, read_lines, read_metrics
 
-SENTENCES = {
+EVENT_MESSAGES = {
     "lost": "was lost after {gradients} gradients",
     "back": "came back",
     "rejoined": "was restarted and has rejoined",
@@ -52,42 +52,42 @@ class Recorder:
         self.snapshots = Snapshots(out)
         self.folder = RunFolder(out)
         self.code: RunCode | None = None
-        self._averaged = -1  # the step of the snapshots that `evaluator.average` was last computed from
+        self._averaged_step = -1  # the step of the snapshots that `evaluator.average` was last computed from
 
     def open(self, store: Store, rank: int, engine: str, given: Mapping[str, str], data: Fingerprint) -> bool:
         """Let rank 0 prepare the folder, only once even if ranks restart. Return whether the run is resumed."""
         try:
             if rank == 0 and not store.check(["folder"]):
-                store.set("folder", json.dumps(self._prepare(engine, given, data)))
-            found = json.loads(store.get("folder"))
+                store.set("folder", json.dumps(self._prepare_folder(engine, given, data)))
+            folder_state = json.loads(store.get("folder"))
         except RuntimeError as error:
             raise TopokitError(f"rank 0 did not join the rendezvous: {reason_of(error)}") from error
-        if "refused" in found:
-            raise InputError(found["refused"])
-        require_same_as_first(rank, self._hashes(), found)
-        require_same_data(data, found["data"], "rank 0")
+        if "refused" in folder_state:
+            raise InputError(folder_state["refused"])
+        require_same_as_first(rank, self._input_file_hashes(), folder_state)
+        require_same_data(data, folder_state["data"], "rank 0")
         if not StoredRun(self.out).has_settings:
             raise InputError(
                 f"rank {rank} does not see what rank 0 wrote in --out {self.out}: all ranks must share this folder"
             )
-        return bool(found["resumed"])
+        return bool(folder_state["resumed"])
 
-    def _prepare(self, engine: str, given: Mapping[str, str], data: Fingerprint) -> dict[str, Any]:
+    def _prepare_folder(self, engine: str, given: Mapping[str, str], data: Fingerprint) -> dict[str, Any]:
         config = self.config
         schedule = self.schedule
         try:
             if self.code is not None:
                 self.code.require_same()
                 self.folder.code = self.code.record
-            resumed = self.snapshots.begin(
+            resumed = self.snapshots.prepare_folder(
                 config.trajectory() | {"schedule": schedule.content_hash}, config.overwrite, data
             )
             self.folder.open(config, schedule, config.steps if resumed else 0, engine, given, schedule.nodes)
         except TopokitError as error:
             return {"refused": str(error)}
-        return {"resumed": resumed, "data": data, **self._hashes()}
+        return {"resumed": resumed, "data": data, **self._input_file_hashes()}
 
-    def _hashes(self) -> dict[str, str]:
+    def _input_file_hashes(self) -> dict[str, str]:
         """Return the hashes of the files that must be the same on all ranks."""
         return {"schedule": self.schedule.content_hash, "partition": partition_hash(self.config)}
 
@@ -102,7 +102,7 @@ class Recorder:
             return read_metrics(self.out)
         return []
 
-    def last(self) -> int:
+    def last_evaluated_step(self) -> int:
         """Return the last evaluated step, or -1 if there has been no evaluation."""
         rows = self.rows()
         return rows[-1]["step"] if rows else -1
@@ -112,41 +112,43 @@ class Recorder:
 
         Return None if another rank has already evaluated this step, or if there is no snapshot.
         """
-        row = self._row(step, ranks)
-        if row is None or self.last() >= step:  # another rank may have taken over while this one was suspended
+        row = self._metrics_row(step, ranks)
+        if (
+            row is None or self.last_evaluated_step() >= step
+        ):  # another rank may have taken over while this one was suspended
             return None
         self.folder.take_over(self.out)
         self.folder.add(row | {"ranks": self.schedule.nodes})
         self.snapshots.prune(self.config.keep_checkpoints, step)
         return self.folder.rows[-1]
 
-    def _row(self, step: int, ranks: Sequence[int]) -> Metrics | None:
-        distance, snapshots = self._average(step, ranks)
+    def _metrics_row(self, step: int, ranks: Sequence[int]) -> Metrics | None:
+        distance, snapshots = self._average_snapshots(step, ranks)
         if not snapshots:
             return None
         sizes = self.evaluator.sizes_at(step, self.config, self.schedule.nodes)
-        here = [s for s in snapshots if s["mark"] == step] or snapshots
+        current = [s for s in snapshots if s["mark"] == step] or snapshots
         # Use the largest time, because a restarted rank has not counted the time while it was down.
-        seconds = max(s["seconds"] for s in here)
+        seconds = max(s["seconds"] for s in current)
         gradients = sum(s["count"] for s in snapshots)
-        samples = sum(s["train_count"] for s in here)
+        samples = sum(s["train_count"] for s in current)
         rows = self.rows()
         before = rows[-1] if rows else {"seconds": seconds, "step": step}
-        since = seconds - before["seconds"]
+        elapsed = seconds - before["seconds"]
         steps = step - before["step"]
         averagings = sum(s["averagings"] for s in snapshots)
         bytes_sent = sum(s["bytes"] for s in snapshots)
         gradients_per_second = None
-        if since > 0 and steps:
-            gradients_per_second = steps * self.schedule.nodes / since
+        if elapsed > 0 and steps:
+            gradients_per_second = steps * self.schedule.nodes / elapsed
         row = {
             "step": step,
             "round": None,
             "epoch": step / self.epoch,
-            "train_loss": sum(s["train_total"] for s in here) / samples if samples else None,
-            **self._quality(snapshots, sizes),
+            "train_loss": sum(s["train_total"] for s in current) / samples if samples else None,
+            **self._test_metrics(snapshots, sizes),
             "consensus_distance": distance,
-            "lr": here[0]["lr"],
+            "lr": current[0]["lr"],
             "contraction": None,
             "contraction_bound": None,
             "contraction_expected": None,
@@ -160,7 +162,7 @@ class Recorder:
         }
         return row | self.evaluator.own_figures(row, sizes)
 
-    def _quality(self, snapshots: Sequence[Snapshot], sizes: SampleSizes) -> dict[str, float]:
+    def _test_metrics(self, snapshots: Sequence[Snapshot], sizes: SampleSizes) -> dict[str, float]:
         """Return the test metrics of the averaged model, and those that the nodes have measured themselves."""
         models = [self.evaluator.average]
         average = self.evaluator.measure(models, size=sizes.average)[0]
@@ -170,38 +172,38 @@ class Recorder:
         return figures(average, nodes)
 
     @torch.no_grad()
-    def _average(self, step: int, ranks: Sequence[int]) -> tuple[float, list[Snapshot]]:
+    def _average_snapshots(self, step: int, ranks: Sequence[int]) -> tuple[float, list[Snapshot]]:
         """Load the nodes' mean into the averaged model. Return the consensus distance and the snapshots' metrics.
 
         Welford's recurrence computes the mean and the squared deviations with only one snapshot in memory at a time.
         """
         means: list[Tensor] = []
         squares = 0.0
-        found: list[Snapshot] = []
+        summaries: list[Snapshot] = []
         for snapshot in filter(None, (self.snapshots.at(rank, step) for rank in ranks)):
-            found.append({k: v for k, v in snapshot.items() if k == "buffers" or not isinstance(v, list | dict)})
+            summaries.append({k: v for k, v in snapshot.items() if k == "buffers" or not isinstance(v, list | dict)})
             values = [x.to(self.evaluator.world.device, torch.float64) for x in snapshot["x"]]
             if not means:
                 means = [torch.zeros_like(x) for x in values]
             for mean, x in zip(means, values, strict=True):
                 difference = x - mean
-                mean.add_(difference / len(found))
+                mean.add_(difference / len(summaries))
                 squares += float((difference * (x - mean)).sum())
-        if not found:
-            return 0.0, found
-        stacked = {name: torch.stack([one["buffers"][name] for one in found]) for name in found[0]["buffers"]}
+        if not summaries:
+            return 0.0, summaries
+        stacked = {name: torch.stack([one["buffers"][name] for one in summaries]) for name in summaries[0]["buffers"]}
         kinds = self.evaluator.stacks.kinds
         buffers = {name: x.double().mean(0) if kinds[name].has_mean(x) else x[0] for name, x in stacked.items()}
         self.evaluator.stacks.load_average(self.evaluator.average, means, buffers)
-        self._averaged = step
-        return math.sqrt(squares / len(found)), found
+        self._averaged_step = step
+        return math.sqrt(squares / len(summaries)), summaries
 
     def finish(self, ranks: Sequence[int], engine: str, gradients: Sequence[int]) -> None:
         """Write the averaged model of the given ranks, and then the summary of all ranks."""
         step = self.config.steps
         size = self.schedule.nodes
-        if self._averaged != step:
-            self._average(step, ranks)
+        if self._averaged_step != step:
+            self._average_snapshots(step, ranks)
         self.evaluator.stacks.warn_of_misfit()
         write_state_dict(self.out / "averaged-model.pt", full_state_dict(self.evaluator.average))
         newest = (self.snapshots.at(rank, step) for rank in range(size))
@@ -210,7 +212,7 @@ class Recorder:
             "engine": engine,
             "gradients": list(gradients),
             "averagings": [snapshot["averagings"] if snapshot else 0 for snapshot in newest],
-            "events": merged_log(self.out, window=2 * self.config.lost_after),
+            "events": merge_rank_logs(self.out, window=2 * self.config.lost_after),
         }
         write_json(self.out / "summary.json", self.rows()[-1] | summary)
 
@@ -224,10 +226,10 @@ class Recorder:
         (self.out / "ranks").mkdir(exist_ok=True)
         entry = {"time": round(time.time(), 3), "kind": kind, "rank": rank, "by": by, **details}
         append_line(self.out / "ranks" / f"rank-{by:05d}.jsonl", entry)
-        return f"rank {rank} {SENTENCES[kind].format_map(details)}"
+        return f"rank {rank} {EVENT_MESSAGES[kind].format_map(details)}"
 
 
-def merged_log(out: Path, window: float) -> list[dict[str, Any]]:
+def merge_rank_logs(out: Path, window: float) -> list[dict[str, Any]]:
     """Merge the logs of all ranks. Reports of the same event within ``window`` seconds become one entry."""
     entries = [entry for path in (out / "ranks").glob("rank-*.jsonl") for entry in read_lines(path)]
     merged: list[dict[str, Any]] = []

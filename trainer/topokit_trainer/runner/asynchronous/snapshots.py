@@ -40,7 +40,7 @@ class Snapshots:
         self.folder = out / "marks"
         self.planned = 0
 
-    def begin(self, trajectory: dict[str, Any], overwrite: bool, data: Fingerprint | None = None) -> bool:
+    def prepare_folder(self, trajectory: dict[str, Any], overwrite: bool, data: Fingerprint | None = None) -> bool:
         """Prepare the folder for these settings, and return whether the run resumes. Call this on one rank only."""
         make_folder(self.out)
         stored = StoredRun(self.out)
@@ -74,31 +74,33 @@ class Snapshots:
 
     def write(self, rank: int, step: int | None, snapshot: Snapshot) -> None:
         """Write a rank's snapshot at a step. The step is None for a rank that stops between two snapshots."""
-        path = self._file(rank, step)
-        for last in (False, True):
+        path = self._snapshot_path(rank, step)
+        for is_last_attempt in (False, True):
             path.parent.mkdir(parents=True, exist_ok=True)
             try:
                 with replacing(path) as file:
                     torch.save(snapshot, file)
                 break
             except InputError:  # another rank may have just removed the empty folder
-                if last or path.parent.exists():
+                if is_last_attempt or path.parent.exists():
                     raise
         if step is not None:
-            self._file(rank, None).unlink(missing_ok=True)  # a "stopped" file must always be the newest snapshot
+            self._snapshot_path(rank, None).unlink(
+                missing_ok=True
+            )  # a "stopped" file must always be the newest snapshot
 
     def newest(self, rank: int) -> Snapshot | None:
         """Return a rank's newest snapshot, or None if there is none."""
-        path: Path | None = self._file(rank, None)
-        if not self._file(rank, None).exists():  # the rank was not asked to stop
-            path = self._newest_file(rank)
+        path: Path | None = self._snapshot_path(rank, None)
+        if not self._snapshot_path(rank, None).exists():  # the rank was not asked to stop
+            path = self._newest_path(rank)
         if path is None:
             return None
         return read_state(path, "remove that file to resume from an older one")
 
     def at(self, rank: int, step: int) -> Snapshot | None:
         """Return a rank's snapshot at a step, falling back to its newest. Return None if neither can be read."""
-        for path in (self._file(rank, step), self._newest_file(rank)):
+        for path in (self._snapshot_path(rank, step), self._newest_path(rank)):
             with suppress(InputError):  # another rank may be deleting the file right now
                 if path is not None:
                     return read_state(path, "")
@@ -113,18 +115,18 @@ class Snapshots:
         for step in old:
             folder = self.folder / f"{step:08d}"
             for path in folder.glob("rank-*.pt"):
-                if self._newest_file(int(path.stem.removeprefix("rank-"))) != path:
+                if self._newest_path(int(path.stem.removeprefix("rank-"))) != path:
                     path.unlink(missing_ok=True)
             with suppress(OSError):  # the folder still holds some rank's newest snapshot
                 folder.rmdir()
 
-    def _newest_file(self, rank: int) -> Path | None:
+    def _newest_path(self, rank: int) -> Path | None:
         for step in reversed(self.steps()):
-            path = self._file(rank, step)
+            path = self._snapshot_path(rank, step)
             if path.exists():
                 return path
         return None
 
-    def _file(self, rank: int, step: int | None) -> Path:
+    def _snapshot_path(self, rank: int, step: int | None) -> Path:
         subfolder = "stopped" if step is None else f"{step:08d}"
         return self.folder / subfolder / f"rank-{rank:05d}.pt"

@@ -42,9 +42,9 @@ from topokit_trainer.runner.record.checkpoint import notes_on_more_steps
 from topokit_trainer.runner.record.code_hashes import RunCode
 from topokit_trainer.runner.record.telemetry import Reporter, RunResult, describe, interruption, observers
 
-POLL = 0.2  # seconds between checks on the other ranks while idle
+POLL_SECONDS = 0.2  # seconds between checks on the other ranks while idle
 SNAPSHOT_TIMEOUT = 10.0  # seconds to wait for a slow rank's snapshot, before its older snapshot is used
-RENUMBERED = "each rank plays its own node; the log and the files of this run call the rank of node k rank k"
+RENUMBERED_RANKS_NOTE = "each rank plays its own node; the log and the files of this run call the rank of node k rank k"
 
 
 def on_real_clock(schedule: Schedule, config: TrainConfig, ranks: int) -> bool:
@@ -99,26 +99,26 @@ class Worker:
         self.world = world
         self.report = report or NoteLogger()
         self.rank = world.rank
-        self.goal = config.steps * schedule.nodes
+        self.total_gradients = config.steps * schedule.nodes
         self.code = RunCode(config, vars(given), self.out if world.rank == 0 else None)
         algorithm = cast(AsyncGossip, make_algorithm(config))
         assembly = self._assembly = assemble(schedule, config, world, given, algorithm)
         assembly.notes.extend(filter(None, [*notes, note]))
         if world.order:
-            assembly.notes.append(RENUMBERED)
+            assembly.notes.append(RENUMBERED_RANKS_NOTE)
         assembly.nodes.pace = pace_of(config, schedule.nodes, world)
         perturb(assembly.nodes, config)
         rule = algorithm.clocks.kind
-        self.late = algorithm.partners
+        self.is_ad_psgd = algorithm.partners
         self.near = neighbour_rates(rule, self.rank)
         self.learner = Learner(assembly, algorithm, algorithm.local_steps / sum(self.near.values()))
         self.engine = f"{assembly.nodes.engine.name} ({assembly.reason})"
         self.on_step = given.on_step if world.rank == 0 else None
         # The target number of averagings per gradient, for an average node.
-        if self.late:
-            self.rate = 2.0
+        if self.is_ad_psgd:
+            self.target_averaging_rate = 2.0
         else:
-            self.rate = 2 * float(sum(rule.rates)) / schedule.nodes / algorithm.local_steps
+            self.target_averaging_rate = 2 * float(sum(rule.rates)) / schedule.nodes / algorithm.local_steps
         epoch = assembly.nodes.batches.batches_per_epoch
         self.recorder = Recorder(schedule, config, self.out, self.learner.evaluator, epoch)
         self.recorder.code = self.code
@@ -128,8 +128,8 @@ class Worker:
         # A restarted rank restores these two totals from its snapshot.
         self.seconds = 0.0
         self.averagings = 0
-        self._known = 0  # the total number of gradients of all ranks, as far as this rank knows
-        self._looked = 0.0  # the time at which this rank last checked for summary.json
+        self._known_gradients = 0  # the total number of gradients of all ranks, as far as this rank knows
+        self._summary_checked_at = 0.0  # the time at which this rank last checked for summary.json
 
     def run(self, finish: Callable[[Path], None] | None = None) -> RunResult:
         """Join the other ranks and train. The rank that writes the summary then calls ``finish`` with the folder."""
@@ -141,7 +141,7 @@ class Worker:
         if self.recorder.finished:
             if self.rank == 0:
                 self.report(f"the run is already finished, with {config.steps} steps")
-            return self._result()
+            return self._load_result()
         saved = self.snapshots.newest(self.rank)
         if saved is not None:
             self.learner.restore(saved)
@@ -156,36 +156,37 @@ class Worker:
             closing(self.peers),
             stop_request(signal.SIGINT, signal.SIGTERM) as self.stop,
         ):
-            self._join(resumed)
+            self._join_peers(resumed)
             try:
                 self._train()
             finally:
                 self.gossip.stop()
-            led = self._end()
-        if led and finish is not None:
+            wrote_summary = self._await_final_evaluation()
+        if wrote_summary and finish is not None:
             finish(self.out)
-        return self._result()
+        return self._load_result()
 
-    def _join(self, resumed: bool) -> None:
+    def _join_peers(self, resumed: bool) -> None:
         """Announce this rank to the others, and start averaging."""
         config = self.config
         count = self.learner.count
-        self.evaluated = self.recorder.last()
-        self._since = time.monotonic()
+        self.evaluated = self.recorder.last_evaluated_step()
+        self._waiting_since = time.monotonic()
         self.peers.publish(count=count, step=self.step, phase="training")
         key = self.rank, count, self.peers.incarnation
         partners = keyed_generator(config.seed, "partners", *key)
         credits = keyed_generator(config.seed, "averagings", *key)
-        self.gossip = Gossip(self.peers, self.learner.state, self.near, partners, self.late)
+        self.gossip = Gossip(self.peers, self.learner.state, self.near, partners, self.is_ad_psgd)
         # Each gradient earns a Poisson number of credits, whose mean is the sum of the edge rates. In AD-PSGD it earns
         # exactly one, because each gradient comes with one averaging.
         rate = sum(self.near.values()) / self.learner.local_steps
-        if self.late:
+        if self.is_ad_psgd:
             self.credit = lambda: 1.0
         else:
             self.credit = lambda: float(credits.poisson(rate))
         if self.peers.incarnation:
-            self._catch_up()  # a restarted rank's parameters may be stale, so replace them before averaging
+            # A restarted rank's parameters may be stale, so replace them before averaging.
+            self._fetch_neighbour_model()
         elif self.rank == 0:
             notes = list(self._assembly.notes)
             if resumed:
@@ -204,107 +205,107 @@ class Worker:
         self.gossip.start()
 
     def _train(self) -> None:
-        while not self._over():
+        while not self._is_training_over():
             if self.stop.is_set():
-                self._leave()
+                self._save_and_interrupt()
             if self.gossip.error is not None:
                 raise self.gossip.error
             self._save_if_due()
-            self._evaluate()
-            self.learner.gradient()
+            self._evaluate_if_due()
+            self.learner.take_local_step()
             self.gossip.credit(self.credit())
             self.peers.publish(count=self.learner.count)
-            done = min(self._known // self.schedule.nodes, self.config.steps)
-            self.learner.advance(done)
+            done = min(self._known_gradients // self.schedule.nodes, self.config.steps)
+            self.learner.advance_schedulers(done)
             if self.on_step is not None:
                 self.on_step(done)
-            self._log_events()
+            self._log_peer_events()
             if self.peers.was_dropped():
-                self._catch_up()
+                self._fetch_neighbour_model()
 
-    def _over(self) -> bool:
+    def _is_training_over(self) -> bool:
         self.counts = [max(n, self.peers.status_of(rank).get("count", 0)) for rank, n in enumerate(self.counts)]
-        self._known = sum(self.counts)
+        self._known_gradients = sum(self.counts)
         # Another rank has reached the goal, counting gradients that this rank has not heard of.
-        if self._reached("trained"):
-            self._known = max(self._known, self.goal)
-        return self._known >= self.goal or self._finished_elsewhere()
+        if self._any_rank_in_phase("trained"):
+            self._known_gradients = max(self._known_gradients, self.total_gradients)
+        return self._known_gradients >= self.total_gradients or self._finished_elsewhere()
 
     def _finished_elsewhere(self) -> bool:
         """Return whether the other ranks have finished the run. If some are unreachable, check for the summary."""
-        if self._reached("done"):
+        if self._any_rank_in_phase("done"):
             return True
         now = time.monotonic()
-        if len(self._living()) == self.world.size or now - self._looked < self.config.lost_after:
+        if len(self._living_ranks()) == self.world.size or now - self._summary_checked_at < self.config.lost_after:
             return False
-        self._looked = now
+        self._summary_checked_at = now
         return self.recorder.finished
 
-    def _end(self) -> bool:
+    def _await_final_evaluation(self) -> bool:
         """Write the last snapshot, and wait for the final evaluation. Return whether this rank wrote the summary."""
         self._save_if_due()
         self.peers.publish(phase="trained")
-        while not (self._reached("done") or self.recorder.finished):
+        while not (self._any_rank_in_phase("done") or self.recorder.finished):
             if self.stop.is_set():
-                self._leave()
-            self._log_events()
-            self._evaluate()
-            if self._leads() and self.evaluated >= self.config.steps:
-                self.recorder.finish(self._living(), self.engine, self.counts)
-                self._tell_of_averagings()
+                self._save_and_interrupt()
+            self._log_peer_events()
+            self._evaluate_if_due()
+            if self._is_leader() and self.evaluated >= self.config.steps:
+                self.recorder.finish(self._living_ranks(), self.engine, self.counts)
+                self._report_if_few_averagings()
                 self.peers.publish(phase="done")
                 return True
-            self.peers.wait(lambda: self.stop.is_set() or self._reached("done"), POLL)
+            self.peers.wait(lambda: self.stop.is_set() or self._any_rank_in_phase("done"), POLL_SECONDS)
         return False
 
-    def _living(self) -> list[int]:
+    def _living_ranks(self) -> list[int]:
         return sorted((*self.peers.living(), self.rank))
 
-    def _leads(self) -> bool:
-        return self._living()[0] == self.rank
+    def _is_leader(self) -> bool:
+        return self._living_ranks()[0] == self.rank
 
-    def _reached(self, phase: str) -> bool:
+    def _any_rank_in_phase(self, phase: str) -> bool:
         """Return whether any rank has reported this phase, such as "trained" or "done"."""
         return any(self.peers.status_of(rank).get("phase") == phase for rank in range(self.world.size))
 
-    def _log(self, kind: str, rank: int, **details: int) -> None:
+    def _log_event(self, kind: str, rank: int, **details: int) -> None:
         sentence = self.recorder.log(self.rank, kind, rank, **details)
-        if self._leads():
+        if self._is_leader():
             self.report(sentence)
 
-    def _log_events(self) -> None:
+    def _log_peer_events(self) -> None:
         while self.peers.events:
             kind, rank = self.peers.events.pop(0)
             if kind != "left" or self.peers.status_of(rank).get("phase") not in ("trained", "done"):
-                self._log(kind, rank, gradients=self.counts[rank])
+                self._log_event(kind, rank, gradients=self.counts[rank])
 
-    def _tell_of_averagings(self) -> None:
+    def _report_if_few_averagings(self) -> None:
         """Report if there were far fewer averagings than requested; gradients never wait for averagings."""
-        found = self.recorder.rows()[-1]["averagings_per_gradient"]
-        if found is not None and found < 0.8 * self.rate:
+        actual_rate = self.recorder.rows()[-1]["averagings_per_gradient"]
+        if actual_rate is not None and actual_rate < 0.8 * self.target_averaging_rate:
             self.report(
-                f"note: {found:.2g} averagings per gradient, against a target of {self.rate:.2g}: averaging could not "
-                "keep up with the gradients, which happens with small models or when processes share few cores"
+                f"note: {actual_rate:.2g} averagings per gradient, against a target of "
+                f"{self.target_averaging_rate:.2g}: averaging could not keep up with the gradients, which happens with small models or when processes share few cores"
             )
 
-    def _result(self) -> RunResult:
+    def _load_result(self) -> RunResult:
         self.recorder.load_average()
         rows = self.recorder.rows()
         return RunResult(rows, self.recorder.evaluator.average, rows[-1]["seconds"], self.engine)
 
     def _save_if_due(self) -> None:
         """Write a snapshot if one is due. A snapshot includes this node's metrics on the test set."""
-        done = self._known // self.schedule.nodes
-        if self._known >= self.goal:
+        done = self._known_gradients // self.schedule.nodes
+        if self._known_gradients >= self.total_gradients:
             due = self.config.steps
         else:
             due = done - done % self.config.eval_every
         if due > self.step:
             self.step = due
-            self.snapshots.write(self.rank, due, self._snapshot())
+            self.snapshots.write(self.rank, due, self._make_snapshot())
             self.peers.publish(step=due)
 
-    def _snapshot(self) -> Snapshot:
+    def _make_snapshot(self) -> Snapshot:
         averagings = self.averagings + self.gossip.averagings
         self.seconds = self.seconds + time.perf_counter() - self._started
         self._started = time.perf_counter()
@@ -317,35 +318,35 @@ class Worker:
             "bytes": averagings * self.learner.nodes.stacks.bytes_per_node,
         }
 
-    def _evaluate(self) -> None:
+    def _evaluate_if_due(self) -> None:
         """Run the next evaluation, if its snapshots exist and this rank is the lowest living rank."""
         every = self.config.eval_every
         steps = self.config.steps
         heard = max(self.peers.status_of(rank).get("evaluated", -1) for rank in range(self.world.size))
         if heard > self.evaluated:
             self.evaluated = heard
-            self._since = time.monotonic()
+            self._waiting_since = time.monotonic()
         step = 0
         if self.evaluated >= 0:
             next_multiple = self.evaluated - self.evaluated % every + every
             step = min(next_multiple, steps)
         if step > self.step:
-            self._since = time.monotonic()
-        elif self.evaluated < steps and self._leads() and self._is_ready(step):
-            row = self.recorder.evaluate(step, self._living())
+            self._waiting_since = time.monotonic()
+        elif self.evaluated < steps and self._is_leader() and self._is_ready_to_evaluate(step):
+            row = self.recorder.evaluate(step, self._living_ranks())
             self.evaluated = step
-            self._since = time.monotonic()
+            self._waiting_since = time.monotonic()
             self.peers.publish(evaluated=step)
             if row is not None:
                 self.report(describe(row))
                 for observe in self.observers:
                     observe(dict(row))
 
-    def _is_ready(self, step: int) -> bool:
+    def _is_ready_to_evaluate(self, step: int) -> bool:
         """Return whether all living ranks have written their snapshots of a step, or the wait has timed out."""
-        living = self._living()
+        living = self._living_ranks()
         size = self.world.size
-        waited = time.monotonic() - self._since
+        waited = time.monotonic() - self._waiting_since
         # If this rank reaches fewer than half of the ranks, it may be cut off from a majority that is still evaluating.
         if 2 * len(living) < size or (2 * len(living) == size and living[0] > 0):
             return waited > 2 * self.config.lost_after
@@ -353,7 +354,7 @@ class Worker:
             return True
         return all(self.peers.status_of(rank).get("step", -1) >= step for rank in living)
 
-    def _catch_up(self) -> None:
+    def _fetch_neighbour_model(self) -> None:
         """After this rank was restarted or considered lost, copy a neighbour's parameters and reset the optimizer."""
         order = [*self.near, *(rank for rank in range(self.world.size) if rank not in self.near)]
         # A restarted rank discovers the live ranks one at a time, so wait until it has found a neighbour.
@@ -365,14 +366,14 @@ class Worker:
                 except OSError:  # that rank has exited, or was restarted too
                     continue
                 self.learner.forget()
-                self._log("fetched", self.rank, of=rank)
+                self._log_event("fetched", self.rank, of=rank)
                 return
-        self._log("kept", self.rank)
+        self._log_event("kept", self.rank)
 
-    def _leave(self) -> None:
+    def _save_and_interrupt(self) -> None:
         """Save a snapshot and raise `KeyboardInterrupt`, after this process has received SIGINT or SIGTERM."""
         self.gossip.stop()
-        self.snapshots.write(self.rank, None, self._snapshot())
+        self.snapshots.write(self.rank, None, self._make_snapshot())
         self.peers.publish(phase="stopped")
         if self.rank == 0:
             self.report(f"interrupted after {self.learner.count} gradients: {interruption(self.config)}")
