@@ -10,7 +10,7 @@ from topokit import design
 from topokit.errors import InputError
 from topokit_trainer import Problem, TrainConfig, Trainer, train
 from topokit_trainer.runner.problems import linear
-from topokit_trainer.runner.problems.gradients import Streams
+from topokit_trainer.runner.problems.gradients import NodeRandomStreams
 from topokit_trainer.runner.problems.loading import load_problem
 
 RING = design("ring", 6)
@@ -80,7 +80,7 @@ def test_noise_is_normal_and_independent_between_nodes_entries_and_steps():
 
 
 def test_the_streams_are_splitmix64():
-    streams = Streams(0, "", 1, 1)
+    streams = NodeRandomStreams(0, "", 1, 1)
     streams._seeds[:] = 0
     assert streams.words(np.array([0, 0]), np.array([0, 1])).tolist() == [[0xE220A8397B1DCDAF], [0x6E789E6AA1B965F4]]
 
@@ -98,7 +98,7 @@ def test_a_libsvm_file_with_unequal_shares_agrees_with_scikit_learn(name, densit
     from sklearn.datasets import dump_svmlight_file
     from sklearn.linear_model import LogisticRegression, Ridge
 
-    monkeypatch.setattr(linear, "MOST_DENSE", most_dense)
+    monkeypatch.setattr(linear, "MAX_DENSE_DIMENSION", most_dense)
     rng = np.random.default_rng(0)
     X = rng.standard_normal((90, 4)) * (rng.random((90, 4)) < density) * [1, 1000, 1, 0.01]
     y = rng.choice([1, 2], 90)
@@ -164,6 +164,6 @@ def test_a_sorted_partition_makes_the_nodes_differ():
         (None, {"target_distance": 1}, "needs a --problem"),
     ],
 )
-def test_refusals(problem, settings, message):
+def test_invalid_problem_settings_are_refused(problem, settings, message):
     with pytest.raises(InputError, match=message):
         train(RING, TrainConfig(problem=problem, **settings))

@@ -141,11 +141,11 @@ def test_a_functions_own_generator_is_named(source):
     assert ("its own random generator" in note) == (source is not np.random)
 
 
-def test_several_values_of_a_setting_get_the_way_out():
+def test_several_values_of_a_setting_are_refused_with_advice():
     with pytest.raises(InputError, match="quadratic:zeta=2,sigma=0,dimension=5,quadratic:zeta=2,sigma=1,dimension=5,"):
         TrainConfig(problem="quadratic:zeta=2,sigma=0,1,3,dimension=5")
 
 
-def test_a_file_without_a_problem_gets_the_way_out(tmp_path):
+def test_a_file_without_a_problem_is_refused_with_advice(tmp_path):
     with pytest.raises(InputError, match="LIBSVM format, add --problem logistic"):
         train(RING, TrainConfig(data_path=libsvm_file(tmp_path, 1)[0]))

@@ -53,7 +53,7 @@ def test_two_ranks_agree_with_one():
 
 
 def lose_a_rank_at_the_target():
-    measure = ProblemEvaluator._distance
+    measure = ProblemEvaluator._rms_distance
 
     def measure_and_end(self, *arguments):
         distance = measure(self, *arguments)
@@ -61,7 +61,7 @@ def lose_a_rank_at_the_target():
             os.kill(os.getpid(), KILL)
         return distance
 
-    ProblemEvaluator._distance = measure_and_end
+    ProblemEvaluator._rms_distance = measure_and_end
     curvature = np.array([[0.5], [0.5], [1.0]])
     problem = Problem(lambda x, index: curvature[index] * (x - 1), 1, optimum=[1])
     config = TrainConfig(lr=1, local_steps=5, target_distance=0.22, on_failure="reweight", device="cpu", timeout=20)

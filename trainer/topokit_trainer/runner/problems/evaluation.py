@@ -55,52 +55,52 @@ class ProblemEvaluator:
     @seeded(0)  # for a user's function that draws random numbers
     def __call__(self, averages: Averages, sizes: SampleSizes = EXACT) -> Mapping[str, Metrics]:
         """Return the metrics of each averaged model."""
-        found: dict[str, Metrics] = {}
+        metrics: dict[str, Metrics] = {}
         for name, weights in averages.items():
             mean = self.load_average(weights)
             loss, gradient = self.problem.loss_and_gradient(mean, self._nodes)
             optimum = self.problem.optimum
             distance = nan
             if optimum is not None:
-                distance = self._distance(optimum, averages, name)
-            found[name] = {
+                distance = self._rms_distance(optimum, averages, name)
+            metrics[name] = {
                 "loss": loss,
                 "distance_to_optimum": distance,
                 "excess_loss": max(loss - self._minimum, 0.0),  # rounding can make the difference negative
                 "gradient_norm": float(np.linalg.norm(gradient)),
-                "consensus_distance": self._distance(mean, averages, name),
+                "consensus_distance": self._rms_distance(mean, averages, name),
             }
             if self.outcomes.get(name, 0) is None:  # the mean of diverged nodes can still look good
-                found[name] = dict.fromkeys(found[name], nan)
+                metrics[name] = dict.fromkeys(metrics[name], nan)
             if self._target is not None:
-                found[name]["steps_to_target"] = self.outcomes.get(name)
-        return found
+                metrics[name]["steps_to_target"] = self.outcomes.get(name)
+        return metrics
 
     @np.errstate(over="ignore", invalid="ignore")
     def new_outcomes(self, averages: Averages, step: int, config: TrainConfig) -> dict[str, int | None]:
         """Return what this step adds to `outcomes`."""
-        found: dict[str, int | None] = {}
+        outcomes: dict[str, int | None] = {}
         optimum = self.problem.optimum
         for name in averages:
             if name not in self.outcomes:
                 reference = 0.0 if optimum is None else optimum  # any point reveals divergence
-                distance = self._distance(reference, averages, name)
+                distance = self._rms_distance(reference, averages, name)
                 if not isfinite(distance):
-                    found[name] = None
+                    outcomes[name] = None
                 elif self._target is not None and distance <= self._target:
-                    found[name] = step
-        return found
+                    outcomes[name] = step
+        return outcomes
 
-    def _distance(self, point: FloatArray | float, averages: Averages, name: str) -> float:
+    def _rms_distance(self, point: FloatArray | float, averages: Averages, name: str) -> float:
         """Return the root mean square distance from a point, of all nodes or of one of several teams."""
         rows = as_array(self.stacks.stacks[0])
         if len(averages) > 1:
             rows = rows[as_array(averages[name]) != 0]
         errors = rows - point
-        squares, count = self._sum(np.array([np.einsum("nd,nd", errors, errors), len(rows)]))
+        squares, count = self._sum_over_ranks(np.array([np.einsum("nd,nd", errors, errors), len(rows)]))
         return sqrt(squares / count)
 
-    def _sum(self, values: FloatArray) -> FloatArray:
+    def _sum_over_ranks(self, values: FloatArray) -> FloatArray:
         if self.world.size == 1:
             return values
         return as_array(self.world.sum(torch.from_numpy(values).to(self.world.device)))
@@ -110,7 +110,7 @@ class ProblemEvaluator:
         """Load the weighted mean of all nodes into the averaged model, and return it."""
         shares = as_array(weights)
         members = slice(None) if shares.all() else shares != 0  # another team may have diverged
-        mean = self._sum(shares[members] @ as_array(self.stacks.stacks[0])[members])
+        mean = self._sum_over_ranks(shares[members] @ as_array(self.stacks.stacks[0])[members])
         self.average.get_parameter("x").detach().copy_(torch.from_numpy(mean))
         return mean
 

@@ -19,12 +19,15 @@ from topokit_trainer.common.seeding import keyed_generator, keyed_seed, seeded
 from topokit_trainer.runner.local.fingerprint import Fingerprint
 from topokit_trainer.runner.local.stacks import NodeStacks
 from topokit_trainer.runner.problems.linear import Linear
-from topokit_trainer.runner.problems.problem import SIZE, Index, Problem
+from topokit_trainer.runner.problems.problem import ARRAY_SIZE_LIMIT, Index, Problem
 from topokit_trainer.runner.problems.quadratic import Quadratic
-from topokit_trainer.runner.problems.trial import NOTES_ON_DRAWS, draws_of, notes_on_optimum
+from topokit_trainer.runner.problems.trial import RANDOM_SOURCE_NOTES, detect_random_source, notes_on_optimum
 
-GOLDEN = np.uint64(0x9E3779B97F4A7C15)  # SplitMix64's increment, and its shifts and factors
-SCRAMBLE = ((np.uint64(30), np.uint64(0xBF58476D1CE4E5B9)), (np.uint64(27), np.uint64(0x94D049BB133111EB)))
+SPLITMIX_INCREMENT = np.uint64(0x9E3779B97F4A7C15)  # SplitMix64's increment, and its shifts and factors
+SPLITMIX_SHIFTS_AND_FACTORS = (
+    (np.uint64(30), np.uint64(0xBF58476D1CE4E5B9)),
+    (np.uint64(27), np.uint64(0x94D049BB133111EB)),
+)
 
 
 class Point(nn.Module):
@@ -42,7 +45,7 @@ def as_array(tensor: Tensor) -> FloatArray:
     return tensor.numpy(force=True)
 
 
-class Streams:
+class NodeRandomStreams:
     """One stream of random numbers per node, from which each gradient takes `width`.
 
     NumPy's generators would need a call for each node. SplitMix64 computes any position of a stream directly, so all
@@ -50,15 +53,15 @@ class Streams:
     """
 
     def __init__(self, seed: int, purpose: str, nodes: int, width: int) -> None:
-        SIZE.check(nodes * width)
+        ARRAY_SIZE_LIMIT.check(nodes * width)
         self._seeds = keyed_generator(seed, purpose).integers(2**64, size=nodes, dtype=np.uint64)
-        self._offsets = np.arange(1, width + 1, dtype=np.uint64) * GOLDEN
+        self._offsets = np.arange(1, width + 1, dtype=np.uint64) * SPLITMIX_INCREMENT
 
     def words(self, nodes: slice | IntArray, numbers: IntArray) -> NDArray[np.uint64]:
         """Return a row of 64-bit words for gradient ``numbers[k]`` of each node ``nodes[k]``."""
         starts = self._seeds[nodes] + numbers.astype(np.uint64) * self._offsets[-1]
         bits: NDArray[np.uint64] = starts[:, None] + self._offsets
-        for shift, factor in SCRAMBLE:
+        for shift, factor in SPLITMIX_SHIFTS_AND_FACTORS:
             bits ^= bits >> shift
             bits *= factor
         bits ^= bits >> np.uint64(31)
@@ -101,19 +104,21 @@ class ProblemGradients:
         self.problem = problem
         self.stacks = stacks
         self._nodes = np.arange(nodes)[:, None]
-        self._noise = Streams(seed, "gradient noise", nodes, -(-problem.dimension // 4))  # four values per word
+        self._noise = NodeRandomStreams(
+            seed, "gradient noise", nodes, -(-problem.dimension // 4)
+        )  # four values per word
         self._noise_values = _normal_quantiles() * problem.sigma / sqrt(problem.dimension)
-        self._batches = Streams(seed, "batches", nodes, problem.batch or 1)
+        self._batches = NodeRandomStreams(seed, "batches", nodes, problem.batch or 1)
         self._no_losses = torch.empty(0)
         self._samples = np.broadcast_to(np.asarray(problem.samples), nodes)[:, None]
         self._seed = seed
         self.is_random = False
         self.notes: list[str] = []
         if not isinstance(problem, Linear | Quadratic):  # a trial would pass over all samples in each run of a sweep
-            draws = draws_of(problem, nodes)
+            draws = detect_random_source(problem, nodes)
             self.is_random = draws != "none"
             if self.is_random:
-                self.notes.append(NOTES_ON_DRAWS[draws])
+                self.notes.append(RANDOM_SOURCE_NOTES[draws])
             self.notes += notes_on_optimum(problem, nodes, self.is_random)
 
     def fingerprint(self) -> Fingerprint:
@@ -130,24 +135,24 @@ class ProblemGradients:
 
     def __call__(self, inputs: Any, targets: Any, step: int) -> Tensor:
         """Store the gradients in the stacks."""
-        self._compute(self.stacks.stacks[0], inputs, targets, self.stacks.gradients[0])
+        self._compute_gradients(self.stacks.stacks[0], inputs, targets, self.stacks.gradients[0])
         return self._no_losses
 
     def some(self, rows: Sequence[int], inputs: Any, targets: Any, numbers: Sequence[int]) -> Tensor:
         """Store the gradients of the selected rows in the stacks."""
         x = self.stacks.stacks[0].detach()[list(rows)]
-        self.stacks.gradients[0][list(rows)] = self._compute(x, inputs, targets, torch.empty_like(x))
+        self.stacks.gradients[0][list(rows)] = self._compute_gradients(x, inputs, targets, torch.empty_like(x))
         return self._no_losses
 
     @np.errstate(over="ignore", invalid="ignore")  # the run reports its divergence itself
-    def _compute(self, x: Tensor, nodes: slice | IntArray, numbers: IntArray, out: Tensor) -> Tensor:
+    def _compute_gradients(self, x: Tensor, nodes: slice | IntArray, numbers: IntArray, out: Tensor) -> Tensor:
         problem = self.problem
         seeding: AbstractContextManager[Any] = nullcontext()
         if self.is_random:
             first_node = self._nodes[nodes][0, 0]
             seeding = seeded(keyed_seed(self._seed, "problem", first_node, numbers[0]))
         with seeding:
-            gradients = problem.checked_gradients(as_array(x), self._index(nodes, numbers))
+            gradients = problem.checked_gradients(as_array(x), self._batch_index(nodes, numbers))
         if problem.sigma:
             quantiles = self._noise.words(nodes, numbers).view(np.uint16)[:, : problem.dimension]
             noise = self._noise_values.take(quantiles, mode="wrap")  # faster than checking the bounds
@@ -158,7 +163,7 @@ class ProblemGradients:
             out.copy_(torch.from_numpy(gradients.copy()))
         return out
 
-    def _index(self, nodes: slice | IntArray, numbers: IntArray) -> Index:
+    def _batch_index(self, nodes: slice | IntArray, numbers: IntArray) -> Index:
         if not self.problem.batch:
             return nodes
         return self._nodes[nodes], self._batches.words(nodes, numbers).view(np.int64) % self._samples[nodes]

@@ -14,12 +14,12 @@ from scipy.special import expit, log_expit
 from topokit.errors import InputError
 from topokit.matrix import FloatArray, IntArray
 from topokit_trainer.runner.problems.problem import Index, Problem
-from topokit_trainer.runner.problems.quadratic import spread_gradients
+from topokit_trainer.runner.problems.quadratic import draw_heterogeneous_gradients
 
-MOST_DENSE = 2000  # the largest dimension for which the Hessian is formed
-NEWTON_STEPS = 100
-FEW = 200  # up to this many rows or columns, a dense eigensolver is faster than ARPACK
-NO_OPTIMUM = "the problem has no unique optimum that float64 can resolve; pass a larger l2, such as l2=0.01"
+MAX_DENSE_DIMENSION = 2000  # the largest dimension for which the Hessian is formed
+MAX_NEWTON_STEPS = 100
+MAX_DENSE_EIGENSOLVER_SIZE = 200  # up to this many rows or columns, a dense eigensolver is faster than ARPACK
+NO_OPTIMUM_MESSAGE = "the problem has no unique optimum that float64 can resolve; pass a larger l2, such as l2=0.01"
 
 
 class SampleLoss(NamedTuple):
@@ -72,43 +72,43 @@ class Linear(Problem):
         self._sample_loss = loss
         self._l2 = loss.l2 if l2 is None else l2
         self._shifts: FloatArray | None = None
-        self.optimum = self._minimize()
+        self.optimum = self._find_optimum()
         if zeta is not None:
-            wanted = spread_gradients(len(sizes), self.dimension, zeta, seed)
+            wanted = draw_heterogeneous_gradients(len(sizes), self.dimension, zeta, seed)
             self._shifts = wanted - self.gradients_at(self.optimum, len(sizes))
 
     def _gradients(self, x: FloatArray, index: Index) -> FloatArray:
         if sparse.issparse(self._features):
-            gradients = self._of_sparse(x, index)
+            gradients = self._sparse_gradients(x, index)
         else:
-            gradients = self._of_dense(x, index)
+            gradients = self._dense_gradients(x, index)
         gradients += self._l2 * x
         if self._shifts is not None:
             nodes = index[0][:, 0] if isinstance(index, tuple) else index
             gradients += self._shifts[nodes]
         return gradients
 
-    def _of_dense(self, x: FloatArray, index: Index) -> FloatArray:
+    def _dense_gradients(self, x: FloatArray, index: Index) -> FloatArray:
         nodes = len(self._sizes)
         features = self._features.reshape(nodes, -1, self.dimension)[index]
         targets = self._targets.reshape(nodes, -1)[index]
         slopes = self._sample_loss.slope(np.einsum("nsd,nd->ns", features, x), targets) / targets.shape[1]
         return np.asarray(np.einsum("nsd,ns->nd", features, slopes))
 
-    def _of_sparse(self, x: FloatArray, index: Index) -> FloatArray:
+    def _sparse_gradients(self, x: FloatArray, index: Index) -> FloatArray:
         if isinstance(index, tuple):
             nodes, batches = index
             sizes = np.full(len(x), batches.shape[1])
-            chosen = (self._starts[nodes] + batches).ravel()
+            sample_indices = (self._starts[nodes] + batches).ravel()
         else:
             sizes = self._sizes[index]
-            chosen = np.arange(sizes.sum()) + np.repeat(self._starts[index] - (np.cumsum(sizes) - sizes), sizes)
+            sample_indices = np.arange(sizes.sum()) + np.repeat(self._starts[index] - (np.cumsum(sizes) - sizes), sizes)
         # A block-diagonal matrix multiplies each node's samples by that node's own row of x.
-        rows = self._features[chosen]
+        rows = self._features[sample_indices]
         entries = np.diff(rows.indptr[np.cumsum(sizes)], prepend=0)
         columns = rows.indices + np.repeat(np.arange(len(x)) * self.dimension, entries)
-        blocks = sparse.csr_array((rows.data, columns, rows.indptr), shape=(len(chosen), x.size))
-        slopes = self._sample_loss.slope(blocks @ x.ravel(), self._targets[chosen]) / np.repeat(sizes, sizes)
+        blocks = sparse.csr_array((rows.data, columns, rows.indptr), shape=(len(sample_indices), x.size))
+        slopes = self._sample_loss.slope(blocks @ x.ravel(), self._targets[sample_indices]) / np.repeat(sizes, sizes)
         return np.asarray(blocks.T @ slopes).reshape(x.shape)
 
     def _loss(self, point: FloatArray) -> float:
@@ -121,11 +121,11 @@ class Linear(Problem):
         slopes = self._weights * self._sample_loss.slope(predictions, self._targets)
         return float(loss), self._features.T @ slopes + self._l2 * point
 
-    def _minimize(self) -> FloatArray:
+    def _find_optimum(self) -> FloatArray:
         """Run Newton's method. SciPy's minimizers stop when the loss stalls, at half of the optimum's digits."""
         point = np.zeros(self.dimension)
         rounding = 1e-14 * self._loss(point)
-        for _ in range(NEWTON_STEPS):
+        for _ in range(MAX_NEWTON_STEPS):
             loss, gradient = self.loss_and_gradient(point, len(self._sizes))
             step = self._newton_step(point, gradient)
             if np.linalg.norm(step) <= 1e-9 * np.linalg.norm(point):  # the last step squares this error
@@ -133,20 +133,22 @@ class Linear(Problem):
             while self._loss(point - step) > loss + rounding:
                 step /= 2
             point = point - step
-        raise InputError(NO_OPTIMUM)
+        raise InputError(NO_OPTIMUM_MESSAGE)
 
     def _newton_step(self, point: FloatArray, gradient: FloatArray) -> FloatArray:
         weights = self._weights * self._sample_loss.curvature(self._features @ point)
         root = self._features * np.sqrt(weights)[:, None]
-        if self.dimension > MOST_DENSE:
+        if self.dimension > MAX_DENSE_DIMENSION:
             if not self._l2:
-                raise InputError(f"a problem with more than {MOST_DENSE:,} features needs l2 above 0, such as l2=0.01")
+                raise InputError(
+                    f"a problem with more than {MAX_DENSE_DIMENSION:,} features needs l2 above 0, such as l2=0.01"
+                )
             product = LinearOperator((self.dimension,) * 2, lambda v: root.T @ (root @ v) + self._l2 * v)
             return np.asarray(cg(product, gradient, maxiter=1000)[0])
         hessian = root.T @ root + self._l2 * np.eye(self.dimension)
         scale = np.sqrt(hessian.diagonal())  # so that the features' units do not matter
         if not scale.all() or np.linalg.eigvalsh(hessian / scale / scale[:, None])[0] < 1e-13:
-            raise InputError(NO_OPTIMUM)
+            raise InputError(NO_OPTIMUM_MESSAGE)
         return np.asarray(np.linalg.solve(hessian, gradient), dtype=np.float64)
 
     def curvature(self) -> float:
@@ -160,7 +162,7 @@ class Linear(Problem):
 
     def _smoothness(self) -> float:
         shares = zip(self._starts, self._sizes, strict=True)
-        largest = max(_squared_norm(self._features[start : start + size]) / size for start, size in shares)
+        largest = max(_squared_spectral_norm(self._features[start : start + size]) / size for start, size in shares)
         return float(self._sample_loss.curvature(0.0) * largest + self._l2)
 
     def constants(self, nodes: int) -> dict[str, float]:
@@ -178,9 +180,9 @@ class Linear(Problem):
         }
 
 
-def _squared_norm(matrix: Any) -> float:
+def _squared_spectral_norm(matrix: Any) -> float:
     """Return the square of the largest singular value."""
-    if min(matrix.shape) <= FEW:
+    if min(matrix.shape) <= MAX_DENSE_EIGENSOLVER_SIZE:
         gram: Any = matrix @ matrix.T if matrix.shape[0] < matrix.shape[1] else matrix.T @ matrix
         if not isinstance(gram, np.ndarray):
             gram = gram.toarray()

@@ -27,15 +27,15 @@ from topokit_trainer.runner.local.own_split import own_split
 from topokit_trainer.runner.option_values import PARTITIONS
 from topokit_trainer.runner.problem_specs import OWN, PROBLEMS, parse_problem
 from topokit_trainer.runner.problems.linear import LOSSES, Linear
-from topokit_trainer.runner.problems.problem import SIZE, Problem
+from topokit_trainer.runner.problems.problem import ARRAY_SIZE_LIMIT, Problem
 from topokit_trainer.runner.problems.quadratic import Quadratic
 from topokit_trainer.runner.record.code_hashes import partition_hash
 
 ProblemLike = str | Problem | Callable[[int], Problem]
-TARGET_NOISE = 0.1  # the standard deviation of the generated targets of least squares around the true model
-DENSE_FROM = 0.25  # the share of nonzero features from which dense products are faster
-KEPT = 3  # the runs of a sweep share their problems, of which there is one for each seed
-_BUILT: dict[object, tuple[Problem, list[str]]] = {}
+TARGET_NOISE_STD = 0.1  # the standard deviation of the generated targets of least squares around the true model
+MIN_DENSITY_FOR_DENSE = 0.25  # the share of nonzero features from which dense products are faster
+MAX_CACHED_PROBLEMS = 3  # the runs of a sweep share their problems, of which there is one for each seed
+_PROBLEM_CACHE: dict[object, tuple[Problem, list[str]]] = {}
 
 
 def load_problem(
@@ -45,38 +45,38 @@ def load_problem(
     name, settings = parse_problem(config.problem or OWN)
     if name not in PROBLEMS:
         source = given if name == OWN else import_seeded(name, "--problem")
-        return _own(source, schedule.nodes, config.seed), []
+        return _build_user_problem(source, schedule.nodes, config.seed), []
     if name == "quadratic":
         return Quadratic(schedule.nodes, config.seed, **settings), []
-    key = problem_key(config, schedule)
-    if key not in _BUILT:
-        if len(_BUILT) == KEPT:
-            del _BUILT[next(iter(_BUILT))]
-        _BUILT[key] = _linear(name, settings, config, schedule)
-    return _BUILT[key]
+    key = problem_cache_key(config, schedule)
+    if key not in _PROBLEM_CACHE:
+        if len(_PROBLEM_CACHE) == MAX_CACHED_PROBLEMS:
+            del _PROBLEM_CACHE[next(iter(_PROBLEM_CACHE))]
+        _PROBLEM_CACHE[key] = _build_linear_problem(name, settings, config, schedule)
+    return _PROBLEM_CACHE[key]
 
 
-def problem_key(config: TrainConfig, schedule: Schedule) -> object:
+def problem_cache_key(config: TrainConfig, schedule: Schedule) -> object:
     """Return a value that is equal for runs with the same built-in problem."""
     split = schedule.nodes, schedule.labels, partition_hash(config), config.alpha
-    return config.problem, config.seed, split, config.data_path and _version(config.data_path)
+    return config.problem, config.seed, split, config.data_path and _file_version(config.data_path)
 
 
-def _own(made: Any, nodes: int, seed: int) -> Problem:
-    if _accepts(made, nodes):
+def _build_user_problem(problem: Any, nodes: int, seed: int) -> Problem:
+    if _accepts_arguments(problem, nodes):
         with seeded(keyed_seed(seed, "data")):  # all ranks and every resumed run must draw the same problem
-            made = made(nodes)
-    if not isinstance(made, Problem):
+            problem = problem(nodes)
+    if not isinstance(problem, Problem):
         raise InputError(
             "your own problem must be a topokit_trainer.Problem(gradients, dimension), or a function of the number of "
-            f"nodes that returns one; got {type(made).__name__}"
+            f"nodes that returns one; got {type(problem).__name__}"
         )
-    if not _accepts(made.gradients, "x", "index"):
+    if not _accepts_arguments(problem.gradients, "x", "index"):
         raise InputError("a problem's function must be gradients(x, index); data[index] belongs to the rows of x")
-    return made
+    return problem
 
 
-def _accepts(function: Any, *arguments: object) -> bool:
+def _accepts_arguments(function: Any, *arguments: object) -> bool:
     try:
         inspect.signature(function).bind(*arguments)
     except TypeError:
@@ -84,19 +84,21 @@ def _accepts(function: Any, *arguments: object) -> bool:
     return True
 
 
-def _linear(name: str, settings: dict[str, Any], config: TrainConfig, schedule: Schedule) -> tuple[Problem, list[str]]:
+def _build_linear_problem(
+    name: str, settings: dict[str, Any], config: TrainConfig, schedule: Schedule
+) -> tuple[Problem, list[str]]:
     if "zeta" in settings and config.partition != "iid":
         raise InputError("the problem's zeta and --partition both set how the nodes differ; omit one of them")
     shape = {key: settings.pop(key) for key in ("dimension", "samples") if key in settings}
     if config.data_path is None:
-        features, targets = _generate(name, schedule.nodes, config.seed, **shape)
+        features, targets = _generate_samples(name, schedule.nodes, config.seed, **shape)
     elif shape:
         raise InputError(f"--data-path determines the problem's {' and '.join(shape)}; omit one of them")
     else:
         features, targets = _read_libsvm(config.data_path)
     dense_rows_per_node = 1 if sparse.issparse(features) else settings.get("batch", 1)
-    SIZE.check(schedule.nodes * features.shape[1] * dense_rows_per_node)
-    shares, notes = _split(targets, config, schedule)
+    ARRAY_SIZE_LIMIT.check(schedule.nodes * features.shape[1] * dense_rows_per_node)
+    shares, notes = _split_among_nodes(targets, config, schedule)
     if name == "logistic" and config.data_path is not None:
         classes = len(np.unique(targets))
         if classes != 2:
@@ -105,18 +107,20 @@ def _linear(name: str, settings: dict[str, Any], config: TrainConfig, schedule: 
     return Linear(LOSSES[name], features, targets, shares, config.seed, **settings), notes
 
 
-def _generate(name: str, nodes: int, seed: int, dimension: int = 50, samples: int = 100) -> tuple[Any, FloatArray]:
+def _generate_samples(
+    name: str, nodes: int, seed: int, dimension: int = 50, samples: int = 100
+) -> tuple[Any, FloatArray]:
     """Draw standard normal features, and noisy targets from a standard normal model."""
-    SIZE.check(nodes * samples * dimension)
+    ARRAY_SIZE_LIMIT.check(nodes * samples * dimension)
     rng = keyed_generator(seed, "data")
     model = rng.standard_normal(dimension)
     features = rng.standard_normal((nodes * samples, dimension))
     if name == "logistic":
         return features, np.where(rng.random(len(features)) < expit(features @ model), 1.0, -1.0)
-    return features, features @ model + TARGET_NOISE * rng.standard_normal(len(features))
+    return features, features @ model + TARGET_NOISE_STD * rng.standard_normal(len(features))
 
 
-def _version(path: Path) -> object:
+def _file_version(path: Path) -> object:
     """Return a value that changes when the file does."""
     if not path.is_file():
         raise InputError(f"with --problem, --data-path must be a file in LIBSVM format; {path} is not a file")
@@ -135,13 +139,15 @@ def _read_libsvm(path: Path) -> tuple[Any, FloatArray]:
         raise InputError(f"{path} is not in LIBSVM format, with lines such as '-1 3:0.5 7:1' ({reason})") from error
     if not features.nnz or not (np.isfinite(features.data).all() and np.isfinite(targets).all()):
         raise InputError(f"{path} must have features, and only finite numbers")
-    is_dense = features.nnz >= DENSE_FROM * features.shape[0] * features.shape[1]
+    is_dense = features.nnz >= MIN_DENSITY_FOR_DENSE * features.shape[0] * features.shape[1]
     if is_dense:
         return features.toarray(), targets
     return sparse.csr_array(features), targets
 
 
-def _split(targets: FloatArray, config: TrainConfig, schedule: Schedule) -> tuple[list[IntArray], list[str]]:
+def _split_among_nodes(
+    targets: FloatArray, config: TrainConfig, schedule: Schedule
+) -> tuple[list[IntArray], list[str]]:
     """Return each node's samples, and notes."""
     labels = TensorDataset(torch.zeros(len(targets), 1), torch.from_numpy(targets))
     if config.partition not in PARTITIONS:
@@ -149,8 +155,8 @@ def _split(targets: FloatArray, config: TrainConfig, schedule: Schedule) -> tupl
         return own_split(Data(labels, labels), schedule, any_size)
     if len(targets) < schedule.nodes:
         raise InputError(f"{len(targets)} samples are too few for {schedule.nodes} nodes")
-    left = len(targets) % schedule.nodes
+    left_out = len(targets) % schedule.nodes
     notes = []
-    if left:
-        notes.append(f"equal shares leave out {left} of the {len(targets)} samples, also from the optimum")
+    if left_out:
+        notes.append(f"equal shares leave out {left_out} of the {len(targets)} samples, also from the optimum")
     return list(partition(labels, schedule.nodes, config)), notes

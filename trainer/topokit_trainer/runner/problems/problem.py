@@ -14,7 +14,7 @@ from topokit.matrix import FloatArray, IntArray
 from topokit.system.sizes import SizeLimit
 
 Index = slice | IntArray | tuple[IntArray, IntArray]  # nodes, or a column of nodes and a row of samples for each
-SIZE = SizeLimit("a problem", 250_000_000, "numbers in one array", "use fewer nodes, samples or dimensions")
+ARRAY_SIZE_LIMIT = SizeLimit("a problem", 250_000_000, "numbers in one array", "use fewer nodes, samples or dimensions")
 
 
 class Problem:
@@ -60,11 +60,11 @@ class Problem:
         samples: int | IntArray | None = None,
         batch: int | None = None,
     ) -> None:
-        if np.ndim(dimension) or not _is_count(dimension):
+        if np.ndim(dimension) or not _is_positive_integer(dimension):
             raise InputError("a problem's dimension must be a whole number above 0")
         if not 0 <= sigma < inf:
             raise InputError(f"a problem's sigma must be a finite number of at least 0, got {sigma}")
-        if batch is not None and not (_is_count(batch) and _is_count(samples)):
+        if batch is not None and not (_is_positive_integer(batch) and _is_positive_integer(samples)):
             raise InputError("for batches, pass both batch and samples (per node), as whole numbers above 0")
         self.gradients = gradients
         self.dimension = int(dimension)
@@ -83,13 +83,13 @@ class Problem:
         """Call `gradients`, and reject a result that would be broadcast silently."""
         x = x.view()
         x.flags.writeable = False  # these may be the nodes' own parameters
-        found = np.asarray(self.gradients(x, index), dtype=np.float64)
-        if found.shape != x.shape:
+        gradients = np.asarray(self.gradients(x, index), dtype=np.float64)
+        if gradients.shape != x.shape:
             raise InputError(
-                f"the problem's gradients have the shape {found.shape}, but x has {x.shape}; return one row for each "
-                "row of x, and select the nodes' data as data[index]"
+                f"the problem's gradients have the shape {gradients.shape}, but x has {x.shape}; return one row for "
+                "each row of x, and select the nodes' data as data[index]"
             )
-        return found
+        return gradients
 
     def gradients_at(self, point: FloatArray, nodes: int) -> FloatArray:
         """Return each node's full gradient at one point."""
@@ -110,5 +110,5 @@ class Problem:
         return known
 
 
-def _is_count(value: Any) -> bool:
+def _is_positive_integer(value: Any) -> bool:
     return bool(np.asarray(value).dtype.kind in "iu" and np.min(value) > 0)

@@ -12,10 +12,10 @@ import numpy as np
 
 from topokit.matrix import FloatArray
 from topokit_trainer.common.seeding import keyed_generator
-from topokit_trainer.runner.problems.problem import SIZE, Index, Problem
+from topokit_trainer.runner.problems.problem import ARRAY_SIZE_LIMIT, Index, Problem
 
 
-def spread_gradients(nodes: int, dimension: int, zeta: float, seed: int) -> FloatArray:
+def draw_heterogeneous_gradients(nodes: int, dimension: int, zeta: float, seed: int) -> FloatArray:
     """Draw one vector per node. Their mean is 0, and their mean squared norm is exactly zeta^2."""
     vectors = keyed_generator(seed, "heterogeneity").standard_normal((nodes, dimension))
     vectors -= vectors.mean(axis=0)
@@ -32,12 +32,12 @@ class Quadratic(Problem):
     def __init__(
         self, nodes: int, seed: int, dimension: int = 50, smoothness: float = 100, sigma: float = 0, zeta: float = 1
     ) -> None:
-        SIZE.check(nodes * dimension)
+        ARRAY_SIZE_LIMIT.check(nodes * dimension)
         direction = keyed_generator(seed, "optimum").standard_normal(dimension)
         optimum = direction * sqrt(dimension) / np.linalg.norm(direction)
         super().__init__(self._gradients, dimension, optimum=optimum, loss=self._loss, sigma=sigma)
         self._curvature = smoothness * (np.arange(1, nodes + 1)[:, None] / nodes) ** 2
-        self._at_zero = spread_gradients(nodes, dimension, zeta, seed) - self._curvature * optimum
+        self._at_zero = draw_heterogeneous_gradients(nodes, dimension, zeta, seed) - self._curvature * optimum
 
     def _gradients(self, x: FloatArray, index: Index) -> FloatArray:
         gradients: FloatArray = self._curvature[index] * x
