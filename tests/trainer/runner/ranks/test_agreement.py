@@ -8,7 +8,7 @@ from threading import Condition, RLock
 import pytest
 
 from topokit.errors import TopokitError
-from topokit_trainer.runner.ranks.agreement import Agreement, Outcome
+from topokit_trainer.runner.ranks.agreement import AgreedGroup, SurvivorAgreement
 
 pytestmark = pytest.mark.integration
 
@@ -22,7 +22,7 @@ class Heartbeats:
         self.lost: set[frozenset[int]] = set()
         self.dead: set[int] = set()  # the others know when they probe them
         self.peers = [Heard(self, rank) for rank in range(size)]
-        self.agreements = [Agreement(peers) for peers in self.peers]
+        self.agreements = [SurvivorAgreement(peers) for peers in self.peers]
 
     def lose(self, a, b):
         with self.changed:
@@ -64,13 +64,13 @@ class Heard:
 def reach(beats, ranks, done=(0,) * 8):
     members = tuple(range(len(beats.peers)))
     with ThreadPoolExecutor(8) as pool:
-        futures = [pool.submit(beats.agreements[rank].reach, members, 0, done[rank]) for rank in ranks]
+        futures = [pool.submit(beats.agreements[rank].agree_on_survivors, members, 0, done[rank]) for rank in ranks]
         return [future.exception(20) or future.result() for future in futures]
 
 
-def test_all_live_and_agree_on_what_any_of_them_knows_to_be_done():
+def test_living_ranks_agree_on_the_latest_commit():
     beats = Heartbeats(4)
-    assert reach(beats, range(4), done=(7, 8, 7, 7)) == [Outcome(1, (0, 1, 2, 3), 8)] * 4
+    assert reach(beats, range(4), done=(7, 8, 7, 7)) == [AgreedGroup(1, (0, 1, 2, 3), 8)] * 4
 
 
 @pytest.mark.parametrize("gone", [(3,), (0,), (0, 1, 2)])
@@ -78,34 +78,34 @@ def test_processes_that_are_gone_are_not_waited_for(gone):
     beats = Heartbeats(4)
     beats.dead.update(gone)
     left = tuple(rank for rank in range(4) if rank not in gone)
-    assert reach(beats, left) == [Outcome(1, left, 0)] * len(left)
+    assert reach(beats, left) == [AgreedGroup(1, left, 0)] * len(left)
 
 
 def test_a_silent_rank_is_left_behind_and_learns_of_it():
     beats = Heartbeats(4)
     for rank in (0, 1, 3):
         beats.lose(2, rank)
-    assert reach(beats, (0, 1, 3)) == [Outcome(1, (0, 1, 3), 0)] * 3
+    assert reach(beats, (0, 1, 3)) == [AgreedGroup(1, (0, 1, 3), 0)] * 3
     beats.lost.clear()
     with pytest.raises(TopokitError, match=r"rank 2 was silent for too long, and the others continue without it"):
-        beats.agreements[2].reach((0, 1, 2, 3), 0, 0)
+        beats.agreements[2].agree_on_survivors((0, 1, 2, 3), 0, 0)
 
 
-def test_of_two_parts_that_cannot_reach_one_another_only_the_larger_goes_on():
+def test_only_the_larger_side_of_a_partition_continues():
     beats = Heartbeats(5)
     for a, b in [(0, 2), (0, 3), (0, 4), (1, 2), (1, 3), (1, 4)]:
         beats.lose(a, b)
     *small, two, three, four = reach(beats, range(5))
-    assert [two, three, four] == [Outcome(two.generation, (2, 3, 4), 0)] * 3
+    assert [two, three, four] == [AgreedGroup(two.generation, (2, 3, 4), 0)] * 3
     assert all(isinstance(error, TopokitError) for error in small)
 
 
-def test_of_two_halves_the_one_with_the_first_rank_goes_on():
+def test_the_half_with_the_lowest_rank_continues():
     beats = Heartbeats(4)
     for a, b in [(0, 2), (0, 3), (1, 2), (1, 3)]:
         beats.lose(a, b)
     zero, one, *others = reach(beats, range(4))
-    assert zero == one == Outcome(zero.generation, (0, 1), 0)
+    assert zero == one == AgreedGroup(zero.generation, (0, 1), 0)
     for error in others:
         assert isinstance(error, TopokitError)
         assert "too few to continue" in str(error) or "continue without it" in str(error)
@@ -115,8 +115,8 @@ def test_views_that_differ_are_settled_in_the_next_generation():
     beats = Heartbeats(4)
     beats.lose(1, 3)  # 1 and 3 do not hear each other, the others hear both
     with ThreadPoolExecutor(4) as pool:
-        futures = [pool.submit(beats.agreements[rank].reach, (0, 1, 2, 3), 0, 0) for rank in (0, 1, 2)]
-        last = pool.submit(beats.agreements[3].reach, (0, 1, 2, 3), 0, 0)
+        futures = [pool.submit(beats.agreements[rank].agree_on_survivors, (0, 1, 2, 3), 0, 0) for rank in (0, 1, 2)]
+        last = pool.submit(beats.agreements[3].agree_on_survivors, (0, 1, 2, 3), 0, 0)
         while beats.status[0].get("generation", 0) < 3:
             with beats.changed:
                 beats.changed.wait(0.05)
@@ -124,11 +124,11 @@ def test_views_that_differ_are_settled_in_the_next_generation():
             beats.lost.clear()
             beats.changed.notify_all()
         outcomes = [future.result(20) for future in [*futures, last]]
-    assert outcomes == [Outcome(outcomes[0].generation, (0, 1, 2, 3), 0)] * 4
+    assert outcomes == [AgreedGroup(outcomes[0].generation, (0, 1, 2, 3), 0)] * 4
     assert outcomes[0].generation >= 3
 
 
-def test_who_has_seen_the_end_of_the_run_need_not_come_back():
+def test_a_finished_rank_is_not_waited_for():
     beats = Heartbeats(3)
     beats.peers[0].publish(finished=True, done=12)
     first, second = reach(beats, (1, 2), done=(12, 11, 11))

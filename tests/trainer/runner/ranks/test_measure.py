@@ -20,8 +20,13 @@ from topokit_cli.main import main
 from topokit_trainer import TrainConfig, Trainer
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.launch.step_cost import measure_step, noise_ratio
-from topokit_trainer.runner.ranks.measure import MeasureSettings, RankLocation, _hosts, pair_steps
-from topokit_trainer.runner.ranks.probes import rate
+from topokit_trainer.runner.ranks.measure import (
+    MeasureSettings,
+    RankLocation,
+    _group_ranks_by_host,
+    schedule_pair_timings,
+)
+from topokit_trainer.runner.ranks.probes import estimate_bandwidth
 
 from support.processes.launched import TORCHRUN, python
 from support.processes.ranks import in_turn, run_ranks
@@ -31,11 +36,11 @@ pytestmark = pytest.mark.integration
 
 
 @given(st.lists(st.integers(1, 3), min_size=1, max_size=7), st.booleans())
-def test_every_pair_comes_once_and_no_host_is_disturbed(sizes, every_pair):
+def test_each_pair_is_timed_once_and_each_host_in_one_pair_at_a_time(sizes, every_pair):
     ranks = iter(range(sum(sizes)))
     hosts = [[next(ranks) for _ in range(size)] for size in sizes]
     home = {rank: k for k, host in enumerate(hosts) for rank in host}
-    steps = pair_steps(hosts, every_pair)
+    steps = schedule_pair_timings(hosts, every_pair)
     for step in steps:
         used = [host for a, b in step for host in {home[a], home[b]}]
         assert len(used) == len(set(used))
@@ -54,17 +59,21 @@ def test_every_pair_comes_once_and_no_host_is_disturbed(sizes, every_pair):
 
 def test_ranks_that_share_a_machine_and_a_network_share_a_host():
     places = [("box", "a 1"), ("box", "a 2"), ("box", "a 1"), ("77", "b 1")]
-    assert _hosts([RankLocation(*place) for place in places]) == {"box": [0, 2], "box-2": [1], "host-77": [3]}
+    assert _group_ranks_by_host([RankLocation(*place) for place in places]) == {
+        "box": [0, 2],
+        "box-2": [1],
+        "host-77": [3],
+    }
 
 
-def test_a_rate_is_what_more_bytes_take():
+def test_bandwidth_is_the_inverse_slope_of_time_against_size():
     sizes = [1e6, 2e6, 4e6]
-    assert rate(sizes, [0.51, 0.52, 0.54], 0.5) == pytest.approx(1e8)
+    assert estimate_bandwidth(sizes, [0.51, 0.52, 0.54], 0.5) == pytest.approx(1e8)
     # Small messages that were held up do not make the link much faster than the largest message was.
-    assert rate(sizes, [0.53, 0.53, 0.54], 0.5) == pytest.approx(1.1e8)
-    assert rate(sizes, [0.9, 0.6, 0.54], 0.5) == pytest.approx(1.1e8)
+    assert estimate_bandwidth(sizes, [0.53, 0.53, 0.54], 0.5) == pytest.approx(1.1e8)
+    assert estimate_bandwidth(sizes, [0.9, 0.6, 0.54], 0.5) == pytest.approx(1.1e8)
     # What messages of all sizes lose at their start does not count.
-    assert rate(sizes, [0.513, 0.523, 0.543], 0.5) == pytest.approx(1e8)
+    assert estimate_bandwidth(sizes, [0.513, 0.523, 0.543], 0.5) == pytest.approx(1e8)
 
 
 @pytest.mark.parametrize(
@@ -75,7 +84,7 @@ def test_a_rate_is_what_more_bytes_take():
         ({"time_limit": 0.0}, "--time-limit is 0.0"),
     ],
 )
-def test_settings_that_make_no_sense(options, message):
+def test_invalid_settings_are_refused(options, message):
     with pytest.raises(InputError, match=message):
         MeasureSettings(**options)
 
@@ -123,7 +132,7 @@ def test_ranks_of_this_machine(measured):
 
 
 @pytest.mark.dist
-def test_mistakes_are_said_on_all_ranks(measured):
+def test_errors_are_reported_on_all_ranks(measured):
     folder, ranks = measured
     model = (
         "--model support.runner.workers:too_large_on_one_rank cannot be trained: "
@@ -167,7 +176,7 @@ def test_a_frozen_base_is_measured_apart_and_the_planner_accepts_the_results(cap
 
 
 @pytest.mark.dist
-def test_a_lost_rank_is_said_in_a_sentence():
+def test_a_lost_rank_is_reported_in_one_sentence():
     message, _ = run_ranks(lose_a_rank, 2, MeasureSettings(time_limit=30, timeout=20, device="cpu"))
     assert message.startswith("measuring failed: a rank is lost, or took longer than --timeout (")
 

@@ -55,7 +55,7 @@ def lose(topology, nodes, ranks, end, **settings):
         pytest.param("random-matching", 4, [(1, 7, "before", KILL)], {}, marks=pytest.mark.slow),
     ],
 )
-def test_the_living_go_on_with_the_complement_and_keep_their_mean(topology, nodes, end, settings):
+def test_survivors_continue_with_the_complement_and_keep_their_mean(topology, nodes, end, settings):
     results = lose(topology, nodes, 4, end, **settings)
     assert check_rounds(design(topology, nodes), results) == 3
     first = next(result for result in results if result["rank"] == 0)
@@ -68,7 +68,7 @@ def test_the_living_go_on_with_the_complement_and_keep_their_mean(topology, node
 
 
 @pytest.mark.parametrize(("rank", "lost"), [(1, (2, 3)), pytest.param(2, (4,), marks=pytest.mark.slow)])
-def test_ranks_with_different_numbers_of_nodes_go_on(rank, lost):
+def test_ranks_with_different_numbers_of_nodes_recover(rank, lost):
     results = lose("ring", 6, 4, [(rank, 7, "before", KILL)])
     assert check_rounds(design("ring", 6), results) == 3
     assert [(loss["ranks"], loss["nodes"]) for result in results for loss in result["lost"]] == [((rank,), lost)] * 3
@@ -86,7 +86,7 @@ def test_a_rank_that_hangs_is_waited_for_and_then_left_behind():
 
 
 @pytest.mark.slow
-def test_the_lowest_rank_left_writes_and_the_run_can_go_on_with_all(tmp_path):
+def test_the_lowest_survivor_writes_and_the_run_resumes_with_all_ranks(tmp_path):
     settings = {"out": str(tmp_path / "run"), "checkpoint_every": 6, "momentum": 0.9, "momentum_mixing": "mixed"}
     results = lose("one-peer-exponential", 8, 4, [(0, 7, "sent", KILL)], **settings)
     assert check_rounds(design("one-peer-exponential", 8), results) == 3
@@ -112,7 +112,7 @@ def test_by_default_the_run_ends_and_names_the_rank_that_was_lost():
 
 
 @pytest.mark.slow
-def test_ranks_that_lose_nobody_do_as_without_recovery():
+def test_recovery_changes_nothing_without_a_failure():
     with_it, without = (
         lose("one-peer-exponential", 4, 2, [], on_failure=mode, steps=4) for mode in ("reweight", "stop")
     )
@@ -128,13 +128,13 @@ def test_ranks_that_lose_nobody_do_as_without_recovery():
         ({}, "nccl", "needs --backend gloo"),
     ],
 )
-def test_what_cannot_go_on_is_refused_before_the_run(settings, backend, message):
+def test_unrecoverable_settings_are_refused_before_the_run(settings, backend, message):
     config = TrainConfig(algorithm="dsgd", on_failure="reweight", **settings)
     with pytest.raises(InputError, match=message):
         require_recoverable(config, World(size=2, backend=backend))
 
 
-def test_ranks_that_all_end_with_the_first_cannot_go_on(tmp_path):
+def test_recovery_is_refused_if_all_ranks_end_with_the_first(tmp_path):
     design("ring", 4).save(tmp_path / "ring.json")
     with pytest.raises(InputError, match="--on-failure reweight needs --survive: otherwise"):
         start_ranks(str(tmp_path / "ring.json"), TrainConfig(on_failure="reweight"), 2)

@@ -17,10 +17,10 @@ from topokit_trainer.common.ranks.peers import Peers
 from topokit_trainer.common.ranks.waits import name_ranks
 from topokit_trainer.common.ranks.world import AGAIN
 
-POLL = 0.05  # seconds between two liveness probes
+PROBE_INTERVAL_SECONDS = 0.05  # seconds between two liveness probes
 
 
-class Outcome(NamedTuple):
+class AgreedGroup(NamedTuple):
     """What the surviving ranks have agreed on after a failure."""
 
     generation: int  # the sequence number of the process group that the survivors create next
@@ -29,7 +29,7 @@ class Outcome(NamedTuple):
     finished: bool = False  # whether another rank has already finished the run
 
 
-class Agreement:
+class SurvivorAgreement:
     """Runs this rank's side of the protocol by which the surviving ranks agree on who is left."""
 
     def __init__(self, peers: Peers) -> None:
@@ -37,47 +37,58 @@ class Agreement:
 
     def is_broken(self, members: Sequence[int], generation: int) -> bool:
         """Return whether the process group is broken: a member is lost, or has requested a later `generation`."""
-        return any(not self._present(rank) or self._generation_of(rank) > generation for rank in self._others(members))
+        return any(
+            not self._is_alive_or_finished(rank) or self._generation_of(rank) > generation
+            for rank in self._other_ranks(members)
+        )
 
-    def reach(self, members: Sequence[int], generation: int, done: int) -> Outcome:
+    def agree_on_survivors(self, members: Sequence[int], generation: int, done: int) -> AgreedGroup:
         """Agree with the other survivors of a broken group on the members of the next group.
 
         `done` is the number of operations that this rank knows to be committed. There is no time-out for living ranks.
         """
         outcome = None
         while outcome is None:
-            latest = max((self._generation_of(rank) for rank in self._others(members)), default=0)
+            latest = max((self._generation_of(rank) for rank in self._other_ranks(members)), default=0)
             generation = max(generation + 1, latest)
-            outcome = self._try(members, generation, done)
+            outcome = self._try_generation(members, generation, done)
         return outcome
 
-    def _try(self, members: Sequence[int], generation: int, done: int) -> Outcome | None:
+    def _try_generation(self, members: Sequence[int], generation: int, done: int) -> AgreedGroup | None:
         """Try to agree on one generation. Return None if a rank is at a later generation or lists other members."""
-        others = self._others(members)
+        others = self._other_ranks(members)
         self.peers.publish(generation=generation, done=done, members=None)
-        self._wait(lambda: [rank for rank in others if self._generation_of(rank) < generation])
+        self._wait_for_ranks(lambda: [rank for rank in others if self._generation_of(rank) < generation])
         self._require_not_left_behind(others, generation)
         statuses = [self.peers.status_of(rank) for rank in others]
         ended = [status["done"] for status in statuses if status.get("finished")]
         if ended:
-            return Outcome(generation, tuple(members), max(done, *ended), finished=True)
+            return AgreedGroup(generation, tuple(members), max(done, *ended), finished=True)
         if any(self._generation_of(rank) > generation for rank in others):
             return None
-        left = [rank for rank in members if rank == self.peers.rank or self._is_at(rank, generation)]
-        self._require_quorum(left, members)
-        self.peers.publish(members=left)
-        self._wait(lambda: [rank for rank in left if self._is_at(rank, generation) and not self._group_of(rank)])
-        if any(self._generation_of(rank) != generation or self._group_of(rank) != left for rank in left):
+        survivors = [
+            rank for rank in members if rank == self.peers.rank or self._is_alive_in_generation(rank, generation)
+        ]
+        self._require_quorum(survivors, members)
+        self.peers.publish(members=survivors)
+        self._wait_for_ranks(
+            lambda: [
+                rank
+                for rank in survivors
+                if self._is_alive_in_generation(rank, generation) and not self._group_of(rank)
+            ]
+        )
+        if any(self._generation_of(rank) != generation or self._group_of(rank) != survivors for rank in survivors):
             return None
-        return Outcome(generation, tuple(left), max(self.peers.status_of(rank)["done"] for rank in left))
+        return AgreedGroup(generation, tuple(survivors), max(self.peers.status_of(rank)["done"] for rank in survivors))
 
-    def _wait(self, missing: Callable[[], list[int]]) -> None:
+    def _wait_for_ranks(self, missing: Callable[[], list[int]]) -> None:
         """Wait until every rank that `missing` returns is lost or has finished."""
 
         def awaited() -> list[int]:
-            return [rank for rank in missing() if self._present(rank) and not self._finished(rank)]
+            return [rank for rank in missing() if self._is_alive_or_finished(rank) and not self._has_finished(rank)]
 
-        while not self.peers.wait(lambda: not awaited(), POLL):
+        while not self.peers.wait(lambda: not awaited(), PROBE_INTERVAL_SECONDS):
             for rank in awaited():
                 self.peers.probe(rank)
 
@@ -93,23 +104,23 @@ class Agreement:
                     f"rank {self.peers.rank} was silent for too long, and the others continue without it; {AGAIN}"
                 )
 
-    def _require_quorum(self, left: Sequence[int], members: Sequence[int]) -> None:
+    def _require_quorum(self, survivors: Sequence[int], members: Sequence[int]) -> None:
         """Raise an error if this rank is on the smaller side of a network partition.
 
         If both sides have the same size, the side with the lowest rank continues. Ranks whose processes have exited do
         not count.
         """
-        counted = [rank for rank in members if rank in left or rank not in self.peers.ended()]
-        is_majority = 2 * len(left) > len(counted)
-        wins_tie = 2 * len(left) == len(counted) and counted[0] in left
+        counted = [rank for rank in members if rank in survivors or rank not in self.peers.ended()]
+        is_majority = 2 * len(survivors) > len(counted)
+        wins_tie = 2 * len(survivors) == len(counted) and counted[0] in survivors
         if is_majority or wins_tie:
             return
         raise TopokitError(
-            f"of {len(members)} ranks, only {name_ranks(left)} can be reached from here, too few to continue; the "
+            f"of {len(members)} ranks, only {name_ranks(survivors)} can be reached from here, too few to continue; the "
             f"unreachable ranks may still be training; if they have stopped too, {AGAIN}"
         )
 
-    def _others(self, members: Sequence[int]) -> list[int]:
+    def _other_ranks(self, members: Sequence[int]) -> list[int]:
         return [rank for rank in members if rank != self.peers.rank]
 
     def _generation_of(self, rank: int) -> int:
@@ -118,12 +129,12 @@ class Agreement:
     def _group_of(self, rank: int) -> list[int] | None:
         return self.peers.status_of(rank).get("members")
 
-    def _finished(self, rank: int) -> bool:
+    def _has_finished(self, rank: int) -> bool:
         return bool(self.peers.status_of(rank).get("finished"))
 
-    def _present(self, rank: int) -> bool:
+    def _is_alive_or_finished(self, rank: int) -> bool:
         """Whether a rank is alive, or has left because the run has ended."""
-        return self._finished(rank) or rank in self.peers.living()
+        return self._has_finished(rank) or rank in self.peers.living()
 
-    def _is_at(self, rank: int, generation: int) -> bool:
+    def _is_alive_in_generation(self, rank: int, generation: int) -> bool:
         return rank in self.peers.living() and self._generation_of(rank) == generation

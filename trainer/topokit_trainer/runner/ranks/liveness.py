@@ -52,11 +52,11 @@ def explain_failures(world: World) -> Iterator[None]:
         yield
     except PeerLostError as error:
         try:
-            cause = store.compare_set(FAILED, "", _roll_call(world, store, error.late)).decode()
+            cause = store.compare_set(FAILED, "", _find_failure_cause(world, store, error.late)).decode()
         except RuntimeError:
             cause = "the launcher, or the rank that hosted the rendezvous store, is lost"
             if world.liveness is not None and (lost := world.liveness.lost_after_error()):
-                cause = _are_lost(lost)
+                cause = _describe_lost_ranks(lost)
         raise BrokenOffError(error.sentence(cause)) from error
     except BaseException as error:
         with suppress(RuntimeError):  # the store may be gone, if rank 0 hosted it and has exited
@@ -64,7 +64,7 @@ def explain_failures(world: World) -> Iterator[None]:
         raise
 
 
-def _roll_call(world: World, store: Store, timed_out: bool) -> str:
+def _find_failure_cause(world: World, store: Store, timed_out: bool) -> str:
     """Describe the cause of a failure: the ranks whose processes have exited, or else the ranks that do not answer."""
     store.set(f"here {world.rank}", "")
     until = time.monotonic() + ROLL_CALL
@@ -73,7 +73,7 @@ def _roll_call(world: World, store: Store, timed_out: bool) -> str:
         if world.liveness is not None:
             ended = world.liveness.lost() or world.liveness.left()  # a rank may have left because another was lost
             if dead := [rank for rank in silent if rank in ended]:
-                return _are_lost(dead)
+                return _describe_lost_ranks(dead)
         silent = [rank for rank in silent if not store.check([f"here {rank}"])]
         time.sleep(POLL)
     if silent:
@@ -84,6 +84,6 @@ def _roll_call(world: World, store: Store, timed_out: bool) -> str:
     return "a connection between ranks broke"
 
 
-def _are_lost(ranks: list[int]) -> str:
+def _describe_lost_ranks(ranks: list[int]) -> str:
     verb = "are" if len(ranks) > 1 else "is"
     return f"{name_ranks(ranks)} {verb} lost"

@@ -27,15 +27,17 @@ from topokit.network.sites import find_sites
 from topokit_trainer.common.batches import grouped
 from topokit_trainer.common.ranks.world import BrokenOffError, PeerLostError, World, reason_of
 from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.ranks.probes import TRIPS, Flow, PairTime, Probes
+from topokit_trainer.runner.ranks.probes import MIN_ROUND_TRIPS_PER_MESSAGE, Flow, LinkTiming, Probes
 from topokit_trainer.runner.ranks.process_group import open_world
 
-SECONDS = 0.2  # the target transfer time of the largest test message, if the time limit allows it
-LEAST_SECONDS = 0.005
-LARGEST = 64e6  # the maximum size of a test message in bytes, unless --size is given
-FAN = 8  # the maximum number of hosts that one host exchanges messages with in a load test
-NOTICEABLE = 1.1  # a shared bottleneck is assumed if all hosts together take this many times the predicted time
-DIGITS = 4
+TARGET_MESSAGE_SECONDS = 0.2  # the target transfer time of the largest test message, if the time limit allows it
+MIN_MESSAGE_SECONDS = 0.005
+MAX_MESSAGE_BYTES = 64e6  # the maximum size of a test message in bytes, unless --size is given
+MAX_LOAD_PEERS = 8  # the maximum number of hosts that one host exchanges messages with in a load test
+BOTTLENECK_SLOWDOWN = (
+    1.1  # a shared bottleneck is assumed if all hosts together take this many times the predicted time
+)
+SIGNIFICANT_DIGITS = 4
 
 Pair = tuple[int, int]
 
@@ -127,10 +129,10 @@ def run_measurement(
                 if world.rank == 0 and path is not None and not Path(path).parent.is_dir():
                     raise InputError(f"cannot write {path}: the folder {Path(path).parent} does not exist")
             cost = None if step is None else step(world)
-            found = replace(measure(world, settings, report), step=cost)
+            measurement = replace(measure(world, settings, report), step=cost)
             with world.agreed():
                 if world.rank == 0 and path is not None:
-                    found.network.save(path)
+                    measurement.network.save(path)
             world.barrier()
     except (RuntimeError, BrokenOffError) as error:
         cause = error.__cause__ or error
@@ -141,19 +143,22 @@ def run_measurement(
         raise TopokitError(
             f"measuring failed: a rank is lost, or took longer than --timeout ({reason}); start all ranks again"
         ) from error
-    return found
+    return measurement
 
 
 def measure(world: World, settings: MeasureSettings, report: Callable[[str], None] = lambda line: None) -> Measurement:
     """Measure the network between at least two ranks; every rank gets the result, and rank 0 reports progress."""
     say = report if world.rank == 0 else (lambda line: None)
-    hosts = _hosts(world.gather(_place()))
+    hosts = _group_ranks_by_host(world.gather(_locate_this_rank()))
     every_pair = settings.every_pair or all(len(ranks) == 1 for ranks in hosts.values())
-    steps = [[pair for pair in step if world.linked(*pair)] for step in pair_steps(list(hosts.values()), every_pair)]
-    seconds = _affordable(len(steps), len(hosts), settings)
-    size = LARGEST if settings.size is None else settings.size
+    steps = [
+        [pair for pair in step if world.linked(*pair)]
+        for step in schedule_pair_timings(list(hosts.values()), every_pair)
+    ]
+    seconds = _affordable_message_seconds(len(steps), len(hosts), settings)
+    size = MAX_MESSAGE_BYTES if settings.size is None else settings.size
     probes = Probes(world, settings.repeats, size)
-    planned = _duration(len(steps), len(hosts), settings.repeats, seconds)
+    planned = _estimate_total_seconds(len(steps), len(hosts), settings.repeats, seconds)
     say(
         f"{world.size} ranks on {count(len(hosts), 'host')}: about {planned:.0f} s, or less if --size limits the "
         "messages"
@@ -161,41 +166,45 @@ def measure(world: World, settings: MeasureSettings, report: Callable[[str], Non
     start = time.monotonic()
     probes.connect()
     limit = max(10.0, 2 * settings.time_limit)
-    alone = _measure_alone(probes, steps, seconds, limit, say)
-    bare = Network(tuple(Host(name, tuple(ranks)) for name, ranks in hosts.items()), _links(hosts, alone, every_pair))
-    if bare.limited_by_window(*zip(*alone, strict=True)).any():
+    idle_times = _measure_idle_links(probes, steps, seconds, limit, say)
+    idle_network = Network(
+        tuple(Host(name, tuple(ranks)) for name, ranks in hosts.items()), _build_links(hosts, idle_times, every_pair)
+    )
+    if idle_network.limited_by_window(*zip(*idle_times, strict=True)).any():
         # One connection has carried more than the default window allows, so these hosts have a larger one.
-        bare = replace(bare, window=math.inf)
-    sites = find_sites(bare, LARGEST)
+        idle_network = replace(idle_network, window=math.inf)
+    sites = find_sites(idle_network, MAX_MESSAGE_BYTES)
     if len(sites) > 1:
-        bare = replace(bare, sites=tuple(Site(f"site{k}", nodes) for k, nodes in enumerate(sites)))
-        alone |= _measure_between_sites(bare, list(alone), probes, seconds, limit)
-        bare = replace(bare, links=_links(hosts, alone, every_pair))
+        idle_network = replace(idle_network, sites=tuple(Site(f"site{k}", nodes) for k, nodes in enumerate(sites)))
+        idle_times |= _measure_between_sites(idle_network, list(idle_times), probes, seconds, limit)
+        idle_network = replace(idle_network, links=_build_links(hosts, idle_times, every_pair))
     say("under load")
-    loaded = _measure_uplinks(_measure_hosts(bare, probes, seconds, size), probes, SECONDS, size)
+    loaded = _measure_uplinks(_measure_hosts(idle_network, probes, seconds, size), probes, TARGET_MESSAGE_SECONDS, size)
     fabric = _measure_fabric(loaded, probes, seconds, size)
     overhead = _measure_overhead(world.size, probes)
-    network = replace(loaded, fabric=_rate(fabric), overhead=_rounded(overhead))
-    found: Measurement = world.first(Measurement(network, time.monotonic() - start, _notes(world, fabric)))
-    return found
+    network = replace(loaded, fabric=_round_rate(fabric), overhead=_round_significant(overhead))
+    measurement: Measurement = world.first(
+        Measurement(network, time.monotonic() - start, _notes_on_network(world, fabric))
+    )
+    return measurement
 
 
 def _measure_between_sites(
     network: Network, pairs: Sequence[Pair], probes: Probes, seconds: float, limit: float
-) -> dict[Pair, PairTime]:
+) -> dict[Pair, LinkTiming]:
     """Time one pair of ranks alone for every two sites, and use the result for all pairs between those sites.
 
     The earlier times are unreliable, because pairs that were timed concurrently shared the uplinks.
     """
     sites_of = {(a, b): (int(network.site_of[a]), int(network.site_of[b])) for a, b in pairs}
     chosen = {ends: pair for pair, ends in sites_of.items() if ends[0] != ends[1]}
-    turns = pair_steps([[k] for k in range(len(network.sites))], True)
+    turns = schedule_pair_timings([[k] for k in range(len(network.sites))], True)
     steps = [[chosen[ends] for ends in turn if ends in chosen] for turn in turns]
-    times = _measure_alone(probes, steps, seconds, limit, lambda line: None)
+    times = _measure_idle_links(probes, steps, seconds, limit, lambda line: None)
     return {pair: times[chosen[ends]] for pair, ends in sites_of.items() if ends in chosen}
 
 
-def _notes(world: World, fabric: float) -> tuple[str, ...]:
+def _notes_on_network(world: World, fabric: float) -> tuple[str, ...]:
     notes = []
     blocked = [f"{a}-{b}" for a, b in combinations(range(world.size), 2) if not world.linked(a, b)]
     if blocked:
@@ -211,7 +220,7 @@ def _notes(world: World, fabric: float) -> tuple[str, ...]:
     return tuple(notes)
 
 
-def pair_steps(hosts: Sequence[Sequence[int]], every_pair: bool) -> list[list[Pair]]:
+def schedule_pair_timings(hosts: Sequence[Sequence[int]], every_pair: bool) -> list[list[Pair]]:
     """Plan the order in which (sender, receiver) pairs of ranks are timed. Each host is in at most one pair per step.
 
     Hosts are paired as in a round-robin tournament: for H hosts, H - 1 rounds (H if H is odd) cover each pair of hosts
@@ -238,7 +247,7 @@ def pair_steps(hosts: Sequence[Sequence[int]], every_pair: bool) -> list[list[Pa
     return steps
 
 
-def _place() -> RankLocation:
+def _locate_this_rank() -> RankLocation:
     """Return this host's name, and an identifier that is equal for ranks that share a network card."""
     name = socket.gethostname().split(".")[0]
     machine, namespace = name, ""
@@ -249,7 +258,7 @@ def _place() -> RankLocation:
     return RankLocation(name, f"{machine} {namespace}")
 
 
-def _hosts(places: Sequence[RankLocation]) -> dict[str, list[int]]:
+def _group_ranks_by_host(places: Sequence[RankLocation]) -> dict[str, list[int]]:
     """Group the ranks by host, and return the groups under unique host names."""
     named: dict[str, list[int]] = {}
     for ranks in grouped(range(len(places)), lambda rank: places[rank].card_id):
@@ -266,20 +275,20 @@ def _hosts(places: Sequence[RankLocation]) -> dict[str, list[int]]:
     return named
 
 
-def _duration(steps: int, hosts: int, repeats: int, seconds: float) -> float:
+def _estimate_total_seconds(steps: int, hosts: int, repeats: int, seconds: float) -> float:
     """Estimate the duration of the measurement. Pairs are timed with three message sizes, and loads with two."""
     alone = steps * (seconds * (1.75 * repeats + 1.7) + 0.02)
     loads = 4 * hosts + 2
     return alone + loads * seconds * (1.25 * repeats + 1) + 1
 
 
-def _affordable(steps: int, hosts: int, settings: MeasureSettings) -> float:
+def _affordable_message_seconds(steps: int, hosts: int, settings: MeasureSettings) -> float:
     """Return how many seconds the largest test message may take, so that the measurement fits the time limit."""
-    fixed = _duration(steps, hosts, settings.repeats, 0.0)
-    each = _duration(steps, hosts, settings.repeats, 1.0) - fixed
-    seconds = min(SECONDS, (settings.time_limit - fixed) / each)
-    if seconds < LEAST_SECONDS:
-        needed = _duration(steps, hosts, settings.repeats, LEAST_SECONDS)
+    fixed = _estimate_total_seconds(steps, hosts, settings.repeats, 0.0)
+    each = _estimate_total_seconds(steps, hosts, settings.repeats, 1.0) - fixed
+    seconds = min(TARGET_MESSAGE_SECONDS, (settings.time_limit - fixed) / each)
+    if seconds < MIN_MESSAGE_SECONDS:
+        needed = _estimate_total_seconds(steps, hosts, settings.repeats, MIN_MESSAGE_SECONDS)
         raise InputError(
             f"--time-limit is {settings.time_limit:g} s, but measuring {steps} steps takes at least {needed:.0f} s; "
             "increase --time-limit or reduce --repeats"
@@ -287,10 +296,10 @@ def _affordable(steps: int, hosts: int, settings: MeasureSettings) -> float:
     return seconds
 
 
-def _measure_alone(
+def _measure_idle_links(
     probes: Probes, steps: Sequence[Sequence[Pair]], seconds: float, limit: float, say: Callable[[str], None]
-) -> dict[Pair, PairTime]:
-    mine: dict[Pair, PairTime] = {}
+) -> dict[Pair, LinkTiming]:
+    own_times: dict[Pair, LinkTiming] = {}
     world = probes.world
     start = time.monotonic()
     for k, step in enumerate(steps):
@@ -298,24 +307,24 @@ def _measure_alone(
             say(f"alone: step {k} of {len(steps)}")
         for sender, receiver in step:
             if world.rank == sender:
-                mine[sender, receiver] = probes.pair(receiver, seconds)
+                own_times[sender, receiver] = probes.measure_pair(receiver, seconds)
             elif world.rank == receiver:
-                probes.answer(sender)
+                probes.answer_pair_measurement(sender)
         if world.first(time.monotonic() - start > limit):
             raise InputError(
                 f"the links are too slow to measure in time: the first {k + 1} of {len(steps)} steps took more than "
                 f"{limit:g} s; increase --time-limit or start fewer ranks"
             )
-    return {pair: times for part in world.gather(mine) for pair, times in part.items()}
+    return {pair: times for part in world.gather(own_times) for pair, times in part.items()}
 
 
-def _links(hosts: dict[str, list[int]], alone: dict[Pair, PairTime], every_pair: bool) -> tuple[Link, ...]:
-    home = {rank: name for name, ranks in hosts.items() for rank in ranks}
+def _build_links(hosts: dict[str, list[int]], idle_times: dict[Pair, LinkTiming], every_pair: bool) -> tuple[Link, ...]:
+    host_of = {rank: name for name, ranks in hosts.items() for rank in ranks}
     links = []
-    for (a, b), (bandwidth, latency) in sorted(alone.items()):
-        shared = every_pair or home[a] == home[b]
-        source, target = (a, b) if shared else (home[a], home[b])
-        links.append(Link(source, target, _rate(bandwidth), _rounded(latency)))
+    for (a, b), (bandwidth, latency) in sorted(idle_times.items()):
+        shared = every_pair or host_of[a] == host_of[b]
+        source, target = (a, b) if shared else (host_of[a], host_of[b])
+        links.append(Link(source, target, _round_rate(bandwidth), _round_significant(latency)))
     # List the links between hosts before the links within hosts, which makes the links file easier to read.
     return tuple(sorted(links, key=lambda link: isinstance(link.source, int)))
 
@@ -326,15 +335,17 @@ def _measure_hosts(network: Network, probes: Probes, seconds: float, size: float
     for k, host in enumerate(network.hosts):
         send = receive = both = inside = math.inf
         if len(network.hosts) > 1:
-            others = _others(network, k)
-            pairs = _pairs(network, k, others[:: max(1, len(others) // FAN)][:FAN])
-            send, receive, both = _under_load(network, probes, pairs, seconds, size)
+            others = _linked_hosts(network, k)
+            pairs = _pair_ranks_with_hosts(
+                network, k, others[:: max(1, len(others) // MAX_LOAD_PEERS)][:MAX_LOAD_PEERS]
+            )
+            send, receive, both = _measure_rates_under_load(network, probes, pairs, seconds, size)
         if len(host.nodes) > 1:
-            inner = _inside(network, k, seconds, size)
-            inside = probes.load(inner)
-            if not inside < _alone_rates(network, inner).sum():  # the links share no capacity
+            inner = _flows_within_host(network, k, seconds, size)
+            inside = probes.measure_total_rate(inner)
+            if not inside < _idle_link_rates(network, inner).sum():  # the links share no capacity
                 inside = math.inf
-        hosts.append(Host(host.name, host.nodes, *map(_rate, (send, receive, both, inside))))
+        hosts.append(Host(host.name, host.nodes, *map(_round_rate, (send, receive, both, inside))))
     return replace(network, hosts=tuple(hosts))
 
 
@@ -349,26 +360,34 @@ def _measure_uplinks(network: Network, probes: Probes, seconds: float, size: flo
                 ends = [b for b in outside if probes.world.linked(a, b)]
                 if ends:  # spread the partners evenly over the other sites
                     pairs.append((a, ends[k * len(ends) // len(site.nodes)]))
-            sites.append(Site(site.name, site.nodes, *map(_rate, _under_load(network, probes, pairs, seconds, size))))
+            sites.append(
+                Site(
+                    site.name,
+                    site.nodes,
+                    *map(_round_rate, _measure_rates_under_load(network, probes, pairs, seconds, size)),
+                )
+            )
     return replace(network, sites=tuple(sites))
 
 
-def _under_load(network: Network, probes: Probes, pairs: list[Pair], seconds: float, size: float) -> tuple[float, ...]:
+def _measure_rates_under_load(
+    network: Network, probes: Probes, pairs: list[Pair], seconds: float, size: float
+) -> tuple[float, ...]:
     """Measure the send, receive and combined rates of a network card or uplink.
 
     Each rate is at least the rate of the fastest single link.
     """
-    out = _flows(network, pairs, seconds, size)
-    into = _flows(network, [(b, a) for a, b in pairs], seconds, size)
-    send = max(probes.load(out), _alone_rates(network, out).max())
-    receive = max(probes.load(into), _alone_rates(network, into).max())
-    both = max(probes.load([*out, *into]), send, receive)
+    out = _make_flows(network, pairs, seconds, size)
+    into = _make_flows(network, [(b, a) for a, b in pairs], seconds, size)
+    send = max(probes.measure_total_rate(out), _idle_link_rates(network, out).max())
+    receive = max(probes.measure_total_rate(into), _idle_link_rates(network, into).max())
+    both = max(probes.measure_total_rate([*out, *into]), send, receive)
     if both < send + receive:
         return send, receive, both
     return send, receive, math.inf  # full duplex
 
 
-def _others(network: Network, k: int) -> list[int]:
+def _linked_hosts(network: Network, k: int) -> list[int]:
     """Return the hosts that host `k` has links to, in cyclic order from k + 1.
 
     If any of these hosts are in the same site as host `k`, return only the hosts in that site.
@@ -378,7 +397,7 @@ def _others(network: Network, k: int) -> list[int]:
     return [j for j in others if network.site_of[first[j]] == network.site_of[first[k]]] or others
 
 
-def _pairs(network: Network, k: int, peers: list[int]) -> list[Pair]:
+def _pair_ranks_with_hosts(network: Network, k: int, peers: list[int]) -> list[Pair]:
     """Pair the ranks of host `k` with ranks of the hosts `peers`, using all ranks of `k` and all hosts in `peers`."""
     own = network.hosts[k].nodes
     pairs = []
@@ -388,23 +407,23 @@ def _pairs(network: Network, k: int, peers: list[int]) -> list[Pair]:
     return pairs
 
 
-def _flows(network: Network, pairs: Sequence[Pair], seconds: float, size: float) -> list[Flow]:
+def _make_flows(network: Network, pairs: Sequence[Pair], seconds: float, size: float) -> list[Flow]:
     """Return flows that take about `seconds` in total, sized by link rate so that a slow link delays no other."""
     rates, latency = network.link([a for a, _ in pairs], [b for _, b in pairs])
-    total = min(max(seconds, 2 * TRIPS * latency.max()) * rates.max(), size)
+    total = min(max(seconds, 2 * MIN_ROUND_TRIPS_PER_MESSAGE * latency.max()) * rates.max(), size)
     return [Flow(a, b, int(total * rate / rates.sum())) for (a, b), rate in zip(pairs, rates.tolist(), strict=True)]
 
 
-def _inside(network: Network, k: int, seconds: float, size: float) -> list[Flow]:
+def _flows_within_host(network: Network, k: int, seconds: float, size: float) -> list[Flow]:
     """Return test messages within host `k`, from each rank to the next and to the previous rank in a ring."""
     nodes = network.hosts[k].nodes
     pairs = sorted({(a, nodes[(j + o) % len(nodes)]) for j, a in enumerate(nodes) for o in (1, -1)})
-    rates = _alone_rates(network, pairs)
+    rates = _idle_link_rates(network, pairs)
     share = seconds / len(nodes)
     return [Flow(a, b, int(min(size, rate * share))) for (a, b), rate in zip(pairs, rates.tolist(), strict=True)]
 
 
-def _alone_rates(network: Network, flows: Sequence[Flow | Pair]) -> FloatArray:
+def _idle_link_rates(network: Network, flows: Sequence[Flow | Pair]) -> FloatArray:
     """Return the bandwidth of each flow's link, as measured without other traffic."""
     return network.link([flow[0] for flow in flows], [flow[1] for flow in flows])[0]
 
@@ -418,28 +437,28 @@ def _measure_fabric(network: Network, probes: Probes, seconds: float, size: floa
         return math.inf
     flows = []
     for k in range(len(network.hosts)):
-        others = _others(network, k)
-        flows += _flows(network, _pairs(network, k, [others[len(others) // 2]]), seconds, size)
-    rate = probes.load(flows)
+        others = _linked_hosts(network, k)
+        flows += _make_flows(network, _pair_ranks_with_hosts(network, k, [others[len(others) // 2]]), seconds, size)
+    rate = probes.measure_total_rate(flows)
     sizes = [flow.size for flow in flows]
     predicted = message_seconds(network, [f.source for f in flows], [f.target for f in flows], sizes).transfer
-    if sum(sizes) / rate > NOTICEABLE * predicted:
+    if sum(sizes) / rate > BOTTLENECK_SLOWDOWN * predicted:
         return rate
     return math.inf
 
 
 def _measure_overhead(ranks: int, probes: Probes) -> float:
     """Measure the seconds that each additional message costs a rank. With k peers, a rank handles 2 k messages."""
-    most = min(FAN, ranks - 1)
-    if most < 2:
+    max_peers = min(MAX_LOAD_PEERS, ranks - 1)
+    if max_peers < 2:
         return 0.0
-    return max(0.0, (probes.small(most) - probes.small(1)) / (2 * (most - 1)))
+    return max(0.0, (probes.time_small_messages(max_peers) - probes.time_small_messages(1)) / (2 * (max_peers - 1)))
 
 
-def _rate(value: float) -> float:
-    """Round a rate in bytes per second, so that it has `DIGITS` significant digits in bits per second."""
-    return _rounded(8 * value) / 8
+def _round_rate(value: float) -> float:
+    """Round a rate in bytes per second, so that it has `SIGNIFICANT_DIGITS` significant digits in bits per second."""
+    return _round_significant(8 * value) / 8
 
 
-def _rounded(value: float) -> float:
-    return float(f"{value:.{DIGITS}g}")
+def _round_significant(value: float) -> float:
+    return float(f"{value:.{SIGNIFICANT_DIGITS}g}")

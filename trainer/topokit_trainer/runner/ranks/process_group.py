@@ -92,9 +92,9 @@ def open_world(config: TrainConfig, grouped: bool = True) -> Iterator[World]:
     """
     record_errors()
     device = _device_of_rank(config)
-    guest = dist.is_initialized()
+    has_group = dist.is_initialized()
     size = count_ranks()
-    announced = guest or ("RANK" in os.environ and "MASTER_ADDR" in os.environ)
+    is_launched = has_group or ("RANK" in os.environ and "MASTER_ADDR" in os.environ)
     with ExitStack() as restore:
         if device.type == "cuda":
             restore.enter_context(torch.cuda.device(device))
@@ -105,26 +105,26 @@ def open_world(config: TrainConfig, grouped: bool = True) -> Iterator[World]:
             torch.set_num_threads(1)
         if config.tf32:  # PyTorch's convolutions use it by default
             restore.enter_context(tf32(torch.backends.cuda.matmul, is_allowed=True))
-        if size == 1 and not (announced and config.backend != "auto"):
+        if size == 1 and not (is_launched and config.backend != "auto"):
             yield World(device=device)
         elif not grouped:
             check_interface()
-            open_run_store = _store_of_program if guest else open_store
+            open_run_store = _open_existing_store if has_group else open_store
             store = open_run_store(config.timeout_on(device.type))
-            rank = dist.get_rank() if guest else int(os.environ["RANK"])
+            rank = dist.get_rank() if has_group else int(os.environ["RANK"])
             yield World(rank, size, device, store=store)
         else:
-            group = _group_of_program if guest else _group_of_launcher
+            group = _use_existing_group if has_group else _create_group_from_env
             with group(config, device) as world:
                 timeout = None
-                if guest:
+                if has_group:
                     timeout = torch_private.timeout_of(dist.group.WORLD, device)
                 with watch_ranks(world, timeout or config.timeout_on(device.type)) as watched:
                     yield watched
 
 
 @contextmanager
-def _group_of_launcher(config: TrainConfig, device: torch.device) -> Iterator[World]:
+def _create_group_from_env(config: TrainConfig, device: torch.device) -> Iterator[World]:
     before = tcp_connections()
     if config.on_failure == "reweight":
         needs_all = "--on-failure reweight"
@@ -143,14 +143,14 @@ def _group_of_launcher(config: TrainConfig, device: torch.device) -> Iterator[Wo
 
 
 @contextmanager
-def _group_of_program(config: TrainConfig, device: torch.device) -> Iterator[World]:
+def _use_existing_group(config: TrainConfig, device: torch.device) -> Iterator[World]:
     """Yield the `World` of the process group that the user's program has created, without changing the group."""
-    carriers = backends_of(None)
-    backend = carriers.get(device.type)
+    backends = backends_of(None)
+    backend = backends.get(device.type)
     if backend is None:
         raise InputError(
             f"the process group of this program does not support tensors on --device {device.type}; use --device "
-            f"{' or '.join(carriers)}, or another backend in init_process_group"
+            f"{' or '.join(backends)}, or another backend in init_process_group"
         )
     if config.backend not in ("auto", backend):
         raise InputError(
@@ -168,11 +168,11 @@ def _group_of_program(config: TrainConfig, device: torch.device) -> Iterator[Wor
             "--on-failure reweight creates new process groups when ranks are lost, but this program has created its "
             "own process group; omit either init_process_group or --on-failure"
         )
-    store = _store_of_program(config.timeout_on(device.type))
+    store = _open_existing_store(config.timeout_on(device.type))
     yield World(dist.get_rank(), dist.get_world_size(), device, backend, store, routes=reachability_of(None))
 
 
-def _store_of_program(timeout: float) -> Store:
+def _open_existing_store(timeout: float) -> Store:
     """Open the store of the program's process group, with a new key prefix for this run. All ranks must call this."""
     run = [uuid.uuid4().hex]
     with collective("a barrier"):
@@ -187,13 +187,13 @@ def _store_of_program(timeout: float) -> Store:
 
 def tcp_connections(besides: Collection[int] = ()) -> frozenset[int]:
     """Return the file descriptors of this process's TCP connections, skipping the ports in `besides`. Linux only."""
-    found = set()
+    descriptors = set()
     for descriptor in (int(path.name) for path in Path("/proc/self/fd").glob("*")):
         with suppress(OSError):
             if not S_ISSOCK(os.fstat(descriptor).st_mode):
                 continue
-            with socket.socket(fileno=os.dup(descriptor)) as one:
-                tcp = one.type == socket.SOCK_STREAM and one.family in (socket.AF_INET, socket.AF_INET6)
-                if tcp and one.getpeername()[1] not in besides and one.getsockname()[1] not in besides:
-                    found.add(descriptor)
-    return frozenset(found)
+            with socket.socket(fileno=os.dup(descriptor)) as connection:
+                tcp = connection.type == socket.SOCK_STREAM and connection.family in (socket.AF_INET, socket.AF_INET6)
+                if tcp and connection.getpeername()[1] not in besides and connection.getsockname()[1] not in besides:
+                    descriptors.add(descriptor)
+    return frozenset(descriptors)

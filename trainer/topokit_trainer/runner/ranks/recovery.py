@@ -34,13 +34,15 @@ from topokit.schedule.survivors import Survivors
 from topokit_trainer.common.ranks.peers import Peers
 from topokit_trainer.common.ranks.world import PeerLostError, World, collective, is_lost_contact
 from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.ranks.agreement import Agreement, Outcome
+from topokit_trainer.runner.ranks.agreement import AgreedGroup, SurvivorAgreement
 from topokit_trainer.runner.ranks.process_group import tcp_connections
 
 Result = TypeVar("Result")
 
-POLL = 1.0  # the maximum seconds between two checks of the watchdog
-RENDEZVOUS = 4.0  # seconds that the survivors have to create their new process group, in addition to `lost_after`
+WATCHDOG_POLL_SECONDS = 1.0  # the maximum seconds between two checks of the watchdog
+RENDEZVOUS_SECONDS = (
+    4.0  # seconds that the survivors have to create their new process group, in addition to `lost_after`
+)
 
 
 def require_recoverable(config: TrainConfig, world: World) -> None:
@@ -78,16 +80,16 @@ class Recovery:
         self._first_world = world
         self._timeout = config.timeout_on(world.device.type)
         self.peers = Peers(world.rank, world.size, world.store, lost_after=config.lost_after, timeout=self._timeout)
-        self.agreement = Agreement(self.peers)
+        self.agreement = SurvivorAgreement(self.peers)
         # The store for the next group, in case this rank is the lowest survivor.
         self._store = TCPStore(self.peers.host, 0, is_master=True, wait_for_workers=False)
         self.peers.publish(store=[self.peers.host, self._store.port])
         self._members = tuple(range(world.size))
         self._generation = 0
-        self._begun = self._done = 0
+        self._started_operations = self._committed_operations = 0
         self._values: Sequence[Tensor] = ()  # the tensors that the current operation changes
-        self._copies: list[Tensor] = []
-        self._act: Callable[[], None] = lambda: None
+        self._backups: list[Tensor] = []
+        self._operation: Callable[[], None] = lambda: None
         self._commit: dist.Work | None = None
         self._lock = Lock()
         self._connections = world.connections
@@ -99,14 +101,14 @@ class Recovery:
         If a rank is lost before `settle` returns, the values may be restored and the operation repeated.
         """
         self.settle()
-        self._act = act
+        self._operation = act
         self._values = values
-        if values and [(x.shape, x.dtype) for x in values] != [(x.shape, x.dtype) for x in self._copies]:
-            self._copies = [torch.empty_like(value) for value in values]
-        for copy, value in zip(self._copies, values, strict=False):
+        if values and [(x.shape, x.dtype) for x in values] != [(x.shape, x.dtype) for x in self._backups]:
+            self._backups = [torch.empty_like(value) for value in values]
+        for copy, value in zip(self._backups, values, strict=False):
             copy.copy_(value)
-        self._begun += 1
-        self._attempt()
+        self._started_operations += 1
+        self._run_until_successful()
 
     def run(self, act: Callable[[], Result]) -> Result:
         """Run an operation that changes no values and can be repeated, and wait until it is committed."""
@@ -120,30 +122,30 @@ class Recovery:
 
         Call this before changing the values again.
         """
-        again = False
+        was_repeated = False
         while self._commit is not None:
             commit = self._commit
             self._commit = None
             try:
                 commit.wait()
-                self._done = self._begun
+                self._committed_operations = self._started_operations
             except RuntimeError as error:
                 if not is_lost_contact(error):
                     raise
                 del commit
                 if not self._recover():
-                    again = True
-                    self._attempt()
-        return again
+                    was_repeated = True
+                    self._run_until_successful()
+        return was_repeated
 
-    def _attempt(self) -> None:
-        while not self._tried():
+    def _run_until_successful(self) -> None:
+        while not self._try_operation():
             if self._recover():
                 raise TopokitError("the other ranks have finished the run without this rank")
 
-    def _tried(self) -> bool:
+    def _try_operation(self) -> bool:
         try:
-            self._act()
+            self._operation()
             with collective("the end of a round"):
                 self._commit = dist.all_reduce(torch.zeros(1), async_op=True)
         except PeerLostError:
@@ -157,23 +159,23 @@ class Recovery:
         """
         started = time.perf_counter()
         with self._lock:
-            self._cut()  # closing the connections makes the other ranks stop waiting for this rank
+            self._shut_down_connections()  # closing the connections makes the other ranks stop waiting for this rank
         if dist.is_initialized():
             dist.destroy_process_group()
         world = None
         while world is None:
-            outcome = self.agreement.reach(self._members, self._generation, self._done)
+            outcome = self.agreement.agree_on_survivors(self._members, self._generation, self._committed_operations)
             if outcome.finished:
-                self._done = self._begun
+                self._committed_operations = self._started_operations
                 return True
             self._members = outcome.members
             self._generation = outcome.generation
-            world = self._regroup(outcome)
-        done = outcome.done >= self._begun
+            world = self._create_survivor_group(outcome)
+        done = outcome.done >= self._started_operations
         if done:
-            self._done = self._begun
+            self._committed_operations = self._started_operations
         else:
-            for value, copy in zip(self._values, self._copies, strict=False):
+            for value, copy in zip(self._values, self._backups, strict=False):
                 value.copy_(copy)
         rank_of = self._first_world.split(self.schedule.nodes).rank_of.tolist()
         lost = [node for node, rank in enumerate(rank_of) if rank not in self._members]
@@ -181,19 +183,19 @@ class Recovery:
         self.adopt(world, Survivors(self.schedule, lost), time.perf_counter() - started)
         return done
 
-    def _cut(self) -> None:
+    def _shut_down_connections(self) -> None:
         """Shut down the process group's sockets. This ends gloo's wait for a hung rank, which PyTorch cannot abort."""
         for descriptor in self._connections:
-            with suppress(OSError), socket.socket(fileno=os.dup(descriptor)) as one:
-                one.shutdown(socket.SHUT_RDWR)
+            with suppress(OSError), socket.socket(fileno=os.dup(descriptor)) as connection:
+                connection.shutdown(socket.SHUT_RDWR)
         self._connections = frozenset()
 
-    def _regroup(self, outcome: Outcome) -> World | None:
+    def _create_survivor_group(self, outcome: AgreedGroup) -> World | None:
         """Create the process group that the survivors agreed on. Return None if another rank was lost meanwhile."""
         members = outcome.members
         before = tcp_connections()
         world = self._first_world.among(members)
-        timeout = timedelta(seconds=min(self._timeout, self.config.lost_after + RENDEZVOUS))
+        timeout = timedelta(seconds=min(self._timeout, self.config.lost_after + RENDEZVOUS_SECONDS))
         for_training = timedelta(seconds=self._timeout)
         can_extend = hasattr(dist.ProcessGroup, "set_timeout")  # in older versions, gloo keeps its first time-out
         try:
@@ -218,30 +220,30 @@ class Recovery:
             self._connections = tcp_connections() - before
         return replace(world, store=None, connections=self._connections)
 
-    def _watchdog(self) -> None:
+    def _run_watchdog(self) -> None:
         """End blocked waits by closing the connections, if a rank stops answering or the others have left the group."""
         while not self._closing:
-            self.peers.wait(lambda: self._closing or self._broken(), POLL)
+            self.peers.wait(lambda: self._closing or self._is_group_broken(), WATCHDOG_POLL_SECONDS)
             with self._lock:
-                if not self._closing and self._broken():
-                    self._cut()
+                if not self._closing and self._is_group_broken():
+                    self._shut_down_connections()
 
-    def _broken(self) -> bool:
+    def _is_group_broken(self) -> bool:
         return bool(self._connections) and self.agreement.is_broken(self._members, self._generation)
 
     def __enter__(self) -> None:
         self.world.barrier()  # after this barrier, all ranks have published their addresses, so silence means failure
-        Thread(target=self._watchdog, name="topokit watchdog", daemon=True).start()
+        Thread(target=self._run_watchdog, name="topokit watchdog", daemon=True).start()
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         """Stop the watchdog. After a successful run, wait until the other ranks have finished too."""
         with self._lock:
             self._closing = True
         if error is None:
-            self.peers.publish(finished=True, done=self._done)
-            self.peers.wait(self._all_know, self.config.lost_after)
+            self.peers.publish(finished=True, done=self._committed_operations)
+            self.peers.wait(self._have_others_finished, self.config.lost_after)
         self.peers.close()
 
-    def _all_know(self) -> bool:
+    def _have_others_finished(self) -> bool:
         others = [rank for rank in self._members if rank != self.peers.rank]
         return all(self.peers.status_of(r).get("finished") or r not in self.peers.living() for r in others)
