@@ -285,7 +285,8 @@ class Worker:
         if actual_rate is not None and actual_rate < 0.8 * self.target_averaging_rate:
             self.report(
                 f"note: {actual_rate:.2g} averagings per gradient, against a target of "
-                f"{self.target_averaging_rate:.2g}: averaging could not keep up with the gradients, which happens with small models or when processes share few cores"
+                f"{self.target_averaging_rate:.2g}: averaging could not keep up with the gradients, which happens "
+                "with small models or when processes share few cores"
             )
 
     def _load_result(self) -> RunResult:
