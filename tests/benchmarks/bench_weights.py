@@ -8,12 +8,14 @@ Every method runs in a process of its own, which is ended after the time limit. 
 matrix. "width" is (SLEM - bound)/(1 - SLEM) with topokit's bound, "broken" the most by which weights leave the rules.
 The peers are installed from PyPI into an environment of their own, .venv-peers, unless --peers names a Python that has
 them. The program for CLARABEL and SCS is as one finds it in papers: -s I <= I - A diag(w) A^T - J <= s I.
+DSDP runs if dsdp5 is on PATH; see dsdp_peer.py. "cpu" is in seconds, and "ratio" is that time divided by topokit's.
 """
 
 import argparse
 import json
 import os
 import resource
+import shutil
 import subprocess
 import sys
 import time
@@ -22,6 +24,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import dsdp_peer
 import networkx as nx
 import numpy as np
 
@@ -30,8 +33,9 @@ import numpy as np
 ROOT = Path(__file__).parents[2]
 PEERS = ("mixingmatrix", "cvxpy", "clarabel", "scs", "networkx")
 OBJECTIVES = ("fdla", "fmmc")
-ONE_THREAD = {"OMP_NUM_THREADS": "1", "RAYON_NUM_THREADS": "1"}
-OWN = ("topokit", "sdp")
+ONE_THREAD = {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1", "RAYON_NUM_THREADS": "1"}
+OWN = ("topokit", "sdp", "DSDP")  # these need no Python package of a peer
+WIDTH = 1e-3
 GRAPHS = ("karate", "random-64", "random-1024", "grid-32")
 SPARSE_GRAPHS = (
     *("ring-100", "tree-100", "grid-10", "geometric-100", "small-world-100", "scale-free-100", "random-100"),
@@ -48,6 +52,7 @@ FAMILIES = {
     "random": lambda nodes: nx.random_regular_graph(4, nodes, seed=1),
     "erdos-renyi": lambda nodes: nx.gnp_random_graph(nodes, 7 / nodes, seed=2),
 }
+COLUMNS = ("seconds", "cpu", "ratio", "GB", "slem", "width", "broken")
 STARTING = 60.0  # seconds to start, import, and hand over the result
 
 
@@ -81,12 +86,13 @@ def _mixingmatrix(graph: nx.Graph, objective: str, limit: float) -> tuple[Any, N
 
 
 METHODS = {
-    "topokit": partial(_topokit, width=1e-3),
+    "topokit": partial(_topokit, width=WIDTH),
     "sdp": partial(_topokit, method="sdp"),
     "cvxpy + CLARABEL": lambda graph, objective, _: _with_cvxpy(graph, objective, "CLARABEL"),
     "cvxpy + SCS": lambda graph, objective, _: _with_cvxpy(graph, objective, "SCS"),
     "mixingmatrix": _mixingmatrix,
 }
+ALL_METHODS = (*METHODS, "DSDP")  # DSDP is a program, and is timed differently
 
 
 def build(name: str) -> nx.Graph:
@@ -108,14 +114,20 @@ def judge(graph: nx.Graph, objective: str, W: np.ndarray) -> tuple[float, float]
 
 def _work(name: str, objective: str, method: str, limit: float) -> dict[str, Any]:
     """Do one job in this process; the clock starts with the second, tiny one, when all is imported."""
-    METHODS[method](build("random-6"), objective, limit)
     graph = build(name)
+    if method == "DSDP":
+        W, times = dsdp_peer.solve(graph, objective, limit, WIDTH)
+        slem, broken = judge(graph, objective, W)
+        return times | {"slem": slem, "broken": broken}
+    METHODS[method](build("random-6"), objective, limit)
     start = time.perf_counter()
+    cpu_start = time.process_time()
     W, lower = METHODS[method](graph, objective, limit)
+    cpu = time.process_time() - cpu_start
     seconds = time.perf_counter() - start
     slem, broken = judge(graph, objective, np.asarray(W))
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
-    return {"seconds": seconds, "GB": peak / 1e9, "slem": slem, "broken": broken, "lower": lower}
+    return {"seconds": seconds, "cpu": cpu, "GB": peak / 1e9, "slem": slem, "broken": broken, "lower": lower}
 
 
 def bench(
@@ -125,6 +137,7 @@ def bench(
     for name in graphs:
         for objective in OBJECTIVES:
             lower = None
+            topokit_cpu = None
             for method in methods:
                 own = method in OWN
                 job = json.dumps([name, objective, method, limit])
@@ -145,6 +158,10 @@ def bench(
                 lower = row.get("lower") or lower
                 if lower is not None and row.get("slem", 1) < 1:
                     row["width"] = (row["slem"] - lower) / (1 - row["slem"])
+                if method == "topokit":
+                    topokit_cpu = row.get("cpu")
+                elif topokit_cpu and "cpu" in row:
+                    row["ratio"] = row["cpu"] / topokit_cpu
                 yield row
 
 
@@ -180,15 +197,19 @@ def main() -> None:
     """Print the table."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("graphs", nargs="*")
-    parser.add_argument("--methods", nargs="+", choices=tuple(METHODS), default=tuple(METHODS))
+    parser.add_argument("--methods", nargs="+", choices=ALL_METHODS, default=ALL_METHODS)
     parser.add_argument("--time-limit", type=float, default=60.0, metavar="SECONDS")
     parser.add_argument("--peers", help="a Python that has the peers", metavar="PYTHON")
     parser.add_argument("--large", action="store_true", help="also 2,000 nodes without self-loops, and a long path")
+    parser.add_argument("--results", type=Path, help="append the rows to this file, as JSON lines", metavar="FILE")
     parser.add_argument("--job", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.job:
         print("\n" + json.dumps(_work(*json.loads(options.job))), end="")
         return
+    if "DSDP" in options.methods and not shutil.which(dsdp_peer.PROGRAM):
+        print(dsdp_peer.MISSING)
+        options.methods = [method for method in options.methods if method != "DSDP"]
     python = options.peers or (_peers_python() if set(options.methods) - set(OWN) else sys.executable)
     tables = [(options.graphs, options.methods)]
     if not options.graphs:
@@ -198,8 +219,11 @@ def main() -> None:
         ]
     for graphs, methods in tables:
         for row in bench(graphs, methods, limit=options.time_limit, python=python):
-            figures = (f"{key} {row[key]:.3g}" for key in ("seconds", "GB", "slem", "width", "broken") if key in row)
+            figures = (f"{key} {row[key]:.3g}" for key in COLUMNS if key in row)
             print(f"{row['graph']:16} {row['weights']} {row['method']:18}", *figures, row.get("remark", ""), flush=True)
+            if options.results:
+                with options.results.open("a") as file:
+                    print(json.dumps(row), file=file)
     if options.large:
         large()
 
