@@ -12,9 +12,26 @@ from topokit.learned import Limits, graph_schedule, learn, learn_sequence, seque
 from topokit.pictures import plot_consensus, plot_graph, plot_spectra, save_figure
 from topokit.pictures.style import SCREEN_DPI
 from topokit.registry import TOPOLOGIES
+from topokit_trainer import sweep
 
 FIGURES = Path(__file__).parent / "figures"
 EXAMPLES = Path(__file__).parent / "examples"
+
+
+def draw_first_tutorial() -> None:
+    """Draw what the commands of tutorials/design.md draw."""
+    learned = design("learned:edges=17", 12)
+    exact = recommend(design("grid", 12), goal="exact-mean", max_degree=1).best.schedule
+    runs = sweep(["grid", "learned:edges=17"], nodes=12, partition="dirichlet", momentum=0.9, eval_every=10)
+    figures = {
+        "grid": plot_graph("grid", 12, width=3),
+        "weights": plot_spectra("grid", 12, weights=["metropolis", "laplacian", "sdp"]),
+        "learned": plot_graph(learned, width=4),
+        "exact": plot_graph(exact),
+        "training": runs.plot(),
+    }
+    for name, figure in figures.items():
+        save_figure(figure, FIGURES / f"tutorial-{name}.png", SCREEN_DPI)
 
 
 def main() -> None:
@@ -24,7 +41,7 @@ def main() -> None:
     save_figure(plot_spectra(["ring", "grid", "learned:degree=3"], 16), FIGURES / "spectra.png", SCREEN_DPI)
     names = ("ring", "torus", "exponential", "one-peer-exponential")
     save_figure(plot_consensus({name: design(name, 64) for name in names}), FIGURES / "consensus.png", SCREEN_DPI)
-    save_figure(plot_graph(design("base-3", 12)), FIGURES / "tutorial-rounds.png", SCREEN_DPI)
+    draw_first_tutorial()
     save_figure(plot_graph(graph_schedule(learn(Limits(8, edges=9)))), FIGURES / "learned-graph.png", SCREEN_DPI)
     save_figure(plot_graph(sequence_schedule(learn_sequence(6))), FIGURES / "learned-sequence.png", SCREEN_DPI)
     sensors = recommend(EXAMPLES / "sensors.gml", max_degree=1, label_counts=EXAMPLES / "sensor-labels.csv")
