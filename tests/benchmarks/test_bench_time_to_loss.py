@@ -90,12 +90,12 @@ def test_a_late_start_costs_the_all_reduce_in_its_own_precision():
     ]
 
 
-@pytest.mark.parametrize(("row", "network"), list(enumerate(NETWORKS)))
-def test_the_manual_compares_with_the_fastest_method_of_pytorch(steps, row, network):
+@pytest.mark.parametrize("network", NETWORKS)
+def test_the_manual_compares_with_the_fastest_method_of_pytorch(steps, network):
     seconds = seconds_on(Setting("gpt", network), steps)
     best = seconds[bench.fastest(seconds)]
     baseline = min(seconds[way] for way in seconds if way in ("ddp", "fp16", *LOW_RANK, *POST_LOCAL))
-    line = [line for line in RESULTS_PAGE.splitlines() if line.startswith("| The transfer")][row]
+    (line,) = (line for line in RESULTS_PAGE.splitlines() if line.startswith(f"| {network} | "))
     shown = [float(cell.split()[0]) for cell in line.split(" | ")[-2:]]
     assert shown == [float(f"{slower / best:.2g}") for slower in (seconds["ddp"], baseline)]
 

@@ -43,6 +43,7 @@ BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 # These pages show what a terminal of 80 columns gets; the others show piped output.
 ON_TERMINAL = [
     "README.md",
+    "algorithms.md",
     "analysis.md",
     "topologies.md",
     "design.md",
@@ -50,6 +51,9 @@ ON_TERMINAL = [
     "links.md",
     "weights.md",
     "network.md",
+    "outer-steps.md",
+    "own-topology.md",
+    "schedule.md",
 ]
 ON_RANKS = {"gossip.md": 4}
 # Other tests run the Python of these pages: test_fixed_ranks, where the libraries are loaded, and test_tutorials.
