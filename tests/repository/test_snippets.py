@@ -53,6 +53,7 @@ ON_TERMINAL = [
     "network.md",
     "outer-steps.md",
     "own-topology.md",
+    "planner.md",
     "schedule.md",
 ]
 ON_RANKS = {"gossip.md": 4}
