@@ -33,7 +33,8 @@ def notes_on_schedule(schedule: Schedule, config: TrainConfig, algorithm: Algori
         is_rounded = config.message_dtype != "auto"
         if note := note_on_amplification(schedule.rule, config.rounds_per_step, has_rounded_messages=is_rounded):
             notes.append(note)
-    notes += [algorithm.instability] if algorithm.instability else []
+    if algorithm.instability:
+        notes.append(algorithm.instability)
     notes += _notes_on_rounds(schedule, config, algorithm)
     notes += _notes_on_paper(config)
     if schedule.trees is not None and not algorithm.uses_trees:
@@ -60,9 +61,14 @@ def _notes_on_mean(schedule: Schedule, config: TrainConfig) -> list[str]:
 
 def _notes_on_paper(config: TrainConfig) -> list[str]:
     """Return a note if SQuARM-SGD or SPARQ-SGD runs without the parts that set it apart from CHOCO-SGD."""
-    lacks = {"a --trigger": config.trigger == "none", "--local-steps": config.local_steps == 1}
-    missing = [part for part, is_missing in lacks.items() if is_missing]
-    if config.algorithm not in ("sparq-sgd", "squarm-sgd") or not missing:
+    if config.algorithm not in ("sparq-sgd", "squarm-sgd"):
+        return []
+    missing = []
+    if config.trigger == "none":
+        missing.append("a --trigger")
+    if config.local_steps == 1:
+        missing.append("--local-steps")
+    if not missing:
         return []
     example = "--local-steps 5 --trigger constant:1000"
     return [f"{config.algorithm} runs without {' and '.join(missing)}, unlike in its paper; try {example}"]
@@ -77,37 +83,46 @@ def _notes_on_rounds(schedule: Schedule, config: TrainConfig, algorithm: Algorit
         return [f"the nodes never average, because --local-steps {algorithm.local_steps} is more than --steps"]
     if schedule.period is None or not 0 < rounds < schedule.period or not _gossips(config):
         return []
+    steps_per_period = ceil(schedule.period * algorithm.local_steps / config.rounds_per_step)
     return [
         f"this run uses only the first {rounds} of the {schedule.period} rounds of {schedule.name}; "
-        f"--steps {ceil(schedule.period * algorithm.local_steps / config.rounds_per_step)} uses all of them"
+        f"--steps {steps_per_period} uses all of them"
     ]
 
 
 def notes_on_divergence(rows: Sequence[Metrics], nodes: Nodes, config: TrainConfig, algorithm: Algorithm) -> list[str]:
     """Return notes if the last of the evaluations `rows` is the first to show that the run diverges."""
     if config.problem:
-        if not (symptom := _symptom_of_problem(rows, config.steps)):
+        symptom = _symptom_of_problem(rows, config.steps)
+        if not symptom:
             return []
-        return [f"{symptom}; {_likely_cause(nodes, config, algorithm) or 'a lower --lr may help'}"]
+        advice = _likely_cause(nodes, config, algorithm) or "a lower --lr may help"
+        return [f"{symptom}; {advice}"]
     *earlier, last = rows
     notes = []
+    was_finite = not earlier or earlier[-1]["loss"] is not None
     if last["loss"] is None and last["step"] == 0:
         notes.append("the loss is not finite before the first step; check the test set and the model for NaN")
-    elif last["loss"] is None and not (earlier and earlier[-1]["loss"] is None):
+    elif last["loss"] is None and was_finite:
         notes.append(
             "the loss is not finite, the run has diverged; a lower --lr or --clip may help, unless the data has NaN"
         )
     initial = rows[0]["loss"]
     if initial is None or not _has_grown(last, initial) or any(_has_grown(row, initial) for row in earlier):
         return notes
-    if cause := _likely_cause(nodes, config, algorithm):
-        notes.append(cause if notes else f"the loss has more than doubled since the start; {cause}")
+    cause = _likely_cause(nodes, config, algorithm)
+    if cause and notes:  # the first note already says that the run diverges
+        notes.append(cause)
+    elif cause:
+        notes.append(f"the loss has more than doubled since the start; {cause}")
     return notes
 
 
 def notes_on_traffic(last: Metrics, schedule: Schedule, config: TrainConfig) -> list[str]:
     """Return a note if a user's algorithm has ended without a message, probably because it reads other nodes' rows."""
-    if config.algorithm in ALGORITHMS or last["bytes_sent_per_node"] or not (last["round"] and schedule.communicates):
+    if config.algorithm in ALGORITHMS or last["bytes_sent_per_node"]:
+        return []
+    if not last["round"] or not schedule.communicates:  # there was nothing to send
         return []
     return [
         "the algorithm has sent nothing that topokit counts. A rank sees only its own rows of nodes.parameters; reach "
@@ -117,7 +132,8 @@ def notes_on_traffic(last: Metrics, schedule: Schedule, config: TrainConfig) -> 
 
 def notes_on_rounding(last: Metrics, nodes: Nodes, config: TrainConfig) -> list[str]:
     """Return a note if the nodes end with worse models than their mean, and rounded messages explain their distance."""
-    loss, node_loss = last.get("loss"), last.get("node_loss_mean")
+    loss = last.get("loss")
+    node_loss = last.get("node_loss_mean")
     if nodes.roundings is None or loss is None or node_loss is None:
         return []
     if node_loss - loss <= NODE_EXCESS * abs(loss):
@@ -150,21 +166,26 @@ def _symptom_of_problem(rows: Sequence[Metrics], steps: int) -> str:
         return "the run has diverged"
     if exploded := _growth(first, last, EXPLOSION):
         return f"the run has diverged: {exploded}"
-    worse = _growth(first, last, GROWTH) if last["step"] == steps else ""
-    return f"the run ends worse than it began: {worse}" if worse else ""
+    if last["step"] == steps and (growth := _growth(first, last, GROWTH)):
+        return f"the run ends worse than it began: {growth}"
+    return ""
 
 
 def _growth(first: Metrics, row: Metrics, factor: float) -> str:
     """Describe a metric of a problem that has grown by more than `factor`, if there is one."""
     for name in OF_PROBLEMS:
-        start, now = first[name] or 0, row[name] or 0
+        start = first[name] or 0
+        now = row[name] or 0
         if start > ROUNDING and now > factor * start:
             return f"its {in_words(name)} has grown from {start:.3g} to {now:.3g}"
     return ""
 
 
 def _has_grown(row: Metrics, initial: float) -> bool:
-    return row["loss"] is None or bool(max(row["loss"], row["train_loss"] or 0) > GROWTH * abs(initial))
+    if row["loss"] is None:  # it is not finite
+        return True
+    highest_loss = max(row["loss"], row["train_loss"] or 0)
+    return bool(highest_loss > GROWTH * abs(initial))
 
 
 def _likely_cause(nodes: Nodes, config: TrainConfig, algorithm: Algorithm) -> str:

@@ -100,8 +100,10 @@ def read_keywords(
         require_option("train", name, [*TYPES, *SCHEDULE, *PARTS, "report"], see="TrainConfig")
     keywords = with_label_counts({**keywords, "schedule": schedule})
     parts = own_parts(keywords, [*PARTS, "report"])
+    # None is a value only for a setting. For anything else, it means that the argument was left out.
+    accepts_none = TYPES.keys() - PARTS
     others = {name: value for name, value in keywords.items() if name not in parts}
-    given = {name: value for name, value in others.items() if value is not None or name in TYPES.keys() - PARTS}
+    given = {name: value for name, value in others.items() if value is not None or name in accepts_none}
     settings = {name: value for name, value in given.items() if name in TYPES}
     if "problem" in parts:
         settings["problem"] = OWN
@@ -135,7 +137,10 @@ class Assembly:
 
 def with_problem(config: TrainConfig, problem: ProblemLike | None) -> TrainConfig:
     """Return the settings of a run to which a script has passed `problem`."""
-    return config if problem is None else replace(config, problem=problem if isinstance(problem, str) else OWN)
+    if problem is None:
+        return config
+    name = problem if isinstance(problem, str) else OWN
+    return replace(config, problem=name)
 
 
 def misplaced(schedule: Schedule, world: World) -> str | None:
@@ -176,7 +181,12 @@ def assemble(
     if config.problem:
         return _assemble_problem(schedule, config, world, given, algorithm)
     require_known_optimum(config)
-    data = load_data(config) if given.data is None else given_data(given.data, config.seed)
+
+    # Load the data, and split it among the nodes.
+    if given.data is None:
+        data = load_data(config)
+    else:
+        data = given_data(given.data, config.seed)
     local = world.local_nodes(schedule.nodes)
     dtype = getattr(torch, config.dtype)
     readable = with_workers(data, config, world)
@@ -185,9 +195,13 @@ def assemble(
     readable = _fitted(readable, model)
     split = split_validation(readable) if config.validate else readable
     is_built_in = given.data is None
-    shares, notes = (None, []) if config.partition in PARTITIONS else own_split(readable, schedule, config, is_built_in)
+    shares = None
+    notes: list[str] = []
+    if config.partition not in PARTITIONS:
+        shares, notes = own_split(readable, schedule, config, is_built_in)
     batches = NodeBatches(split.train, schedule.nodes, local, config, world.device, dtype, shares)
-    test, validation = readable.test, split.test
+    test = readable.test
+    validation = split.test
     if shares is not None and is_built_in and tests_own_classes(config):
         (test, validation), on_classes = of_trained_classes([test, validation], split.train, shares)
         notes += on_classes
@@ -197,13 +211,16 @@ def assemble(
     rows = algorithm.capacity(schedule, local)
     first_batch = batches.of(local[:rows], [0] * rows)
 
+    # Run the model once, to choose the loss and to find the buffers that change. Then copy it for each node.
     copier = ModelCopier(model, create)
     samples = Samples.of(readable.train)
     choose = partial(choose_loss, _wanted_loss(config, given, world.device), samples, Samples.of(readable.test))
-    traits, loss = try_model(copier, (first_batch[0][0], first_batch[1][0]), choose, world.device, config.autocast)
+    inputs, targets = first_batch
+    traits, loss = try_model(copier, (inputs[0], targets[0]), choose, world.device, config.autocast)
     make_optimizer = given.optimizer or configured_optimizer(config, schedule.nodes)
     template = make_optimizer(model)
-    groups, copies = group_names(model, template), algorithm.copies(schedule)
+    groups = group_names(model, template)
+    copies = algorithm.copies(schedule)
     stacks_without = partial(NodeStacks, model, rows, groups, traits.changing_buffers, copies, copier)
     stacks, notes_on_local = _keeping_local(stacks_without, model, config, world.size)
     optimizer = _node_optimizer(stacks, template, make_optimizer, config, given)
@@ -220,16 +237,21 @@ def assemble(
     chosen, reason = engine_for(engine or config.gradients)
     nodes = Nodes(stacks, chosen, optimizer, batches, schedule, world, config.clip, _sharing(config, world))
     evaluator = Evaluator(stacks, loss, test, world, dtype, config.autocast)
-    evaluator.own, evaluator.average_only = given.evaluate, config.average_only
+    evaluator.own = given.evaluate
+    evaluator.average_only = config.average_only
     evaluator.target = config.target_loss
     evaluator.is_random = traits.random
     evaluator.split_eval = config.split_eval
-    evaluator.validation = validation if config.validate else None
-    notes += (
-        notes_on_local + _notes(schedule, config, stacks, bool(notes_on_local)) + notes_on_reading(readable, config)
-    )
+    if config.validate:
+        evaluator.validation = validation
+
+    notes += notes_on_local
+    notes += _notes(schedule, config, stacks, bool(notes_on_local))
+    notes += notes_on_reading(readable, config)
     names = _given_names(given, data=data.train, model=model, optimizer=template)
-    checksums = fingerprint(readable) if config.out or world.size > 1 else {}
+    checksums: Fingerprint = {}
+    if config.out or world.size > 1:
+        checksums = fingerprint(readable)
     return Assembly(data, nodes, evaluator, engine_for, reason, notes, names, schedule, checksums, loss.name)
 
 
@@ -262,7 +284,9 @@ def _assemble_problem(
     names = _given_names(given, optimizer=template)
     if config.problem == OWN:
         names["problem"] = _name(problem.gradients)
-    checksums = engine.fingerprint() if config.out or world.size > 1 else {}
+    checksums: Fingerprint = {}
+    if config.out or world.size > 1:
+        checksums = engine.fingerprint()
     loss = str(config.problem)
     return Assembly(None, nodes, evaluator, lambda _: (engine, reason), reason, notes, names, schedule, checksums, loss)
 
@@ -275,7 +299,9 @@ def _keeping_local(
     named = [*model.named_parameters(), *model.named_buffers()]
     names = [name for name, x in named if x in ignored or is_ignored_by_ddp(x)]
     stacks = stacks_without(names)
-    if modules := sorted(set(names_ignored_by_ddp(model)).intersection(dict(model.named_modules()))):
+    listed_names = set(names_ignored_by_ddp(model))
+    modules = sorted(listed_names.intersection(dict(model.named_modules())))
+    if modules:
         warn(f"{IGNORED_NAMES} takes names such as {modules[0]}.weight, so the module {modules[0]} is still averaged")
     if stacks.slots == stacks.all_slots and stacks.buffers.keys().isdisjoint(names):
         return stacks, []  # whatever is listed never changes
@@ -297,15 +323,17 @@ def _obstacle_to_local(stacks: NodeStacks, config: TrainConfig, ranks: int) -> s
         return ""
     if config.algorithm == "allreduce" and config.clip:
         return "their gradients would make each node clip differently; omit --clip, or use --algorithm local-sgd"
-    if config.algorithm in ASYNCHRONOUS and (config.clock == "real" or (config.clock == "auto" and ranks > 1)):
+    wants_real_clock = config.clock == "real" or (config.clock == "auto" and ranks > 1)
+    if config.algorithm in ASYNCHRONOUS and wants_real_clock:
         return "a run on a real clock saves only the layers that it averages; pass --clock simulated"
     return ""
 
 
 def _sharing(config: TrainConfig, world: World) -> float | None:
     """Return the time-out of messages in shared memory, or None if the run cannot use it."""
-    # Lost ranks are detected by their broken connections.
-    return None if config.on_failure == "reweight" else config.timeout_on(world.device.type)
+    if config.on_failure == "reweight":  # lost ranks are detected by their broken connections
+        return None
+    return config.timeout_on(world.device.type)
 
 
 def _fitted(data: Data, model: nn.Module) -> Data:
@@ -321,7 +349,9 @@ def _wanted_loss(config: TrainConfig, given: Overrides, device: torch.device) ->
         if ":" not in config.loss:
             return config.loss
         loss = import_seeded(config.loss, "--loss")
-    return loss.to(device) if isinstance(loss, nn.Module) else loss  # it may hold the weights of the classes
+    if isinstance(loss, nn.Module):  # it may hold the weights of the classes
+        return loss.to(device)
+    return loss
 
 
 def _node_optimizer(
@@ -341,7 +371,9 @@ def _node_optimizer(
 
 def _notes(schedule: Schedule, config: TrainConfig, stacks: NodeStacks, has_local: bool) -> list[str]:
     """Return what the user should know about the schedule and the model's buffers."""
-    notes = [] if config.for_data == "no" else [str(schedule.origin.search.summary)]
+    notes = []
+    if config.for_data != "no":
+        notes.append(str(schedule.origin.search.summary))
     averaged = [name for name, rows in stacks.buffers.items() if stacks.kinds[name].has_mean(rows)]
     if averaged and not has_local:  # the note on rank-local layers says the same
         notes.append(f"each node keeps its own {averaged[0]}; the averaged model uses their mean")
@@ -386,21 +418,27 @@ def _named_model(config: TrainConfig, data: Data) -> ModelFactory:
     inputs, targets = Samples.of(data.train).read(Request([0]))
     if not isinstance(targets, Tensor) or lacks_targets(targets):
         raise InputError(f"--model {name} needs samples (input, target), whose target is a number or a tensor")
-    if not isinstance(inputs, Tensor) or inputs.is_floating_point() == (name == "gpt"):
-        wanted, other = (
-            ("tokens", "no tokens; try --data text") if name == "gpt" else ("images", "tokens; try --model gpt")
-        )
-        found = other if isinstance(inputs, Tensor) else "several inputs"
-        raise InputError(f"--model {name} expects {wanted}, but the data has {found}")
+    is_gpt = name == "gpt"
+    expected = "tokens" if is_gpt else "images"
+    if not isinstance(inputs, Tensor):
+        raise InputError(f"--model {name} expects {expected}, but the data has several inputs")
+    has_tokens = not inputs.is_floating_point()
+    if is_gpt and not has_tokens:
+        raise InputError("--model gpt expects tokens, but the data has no tokens; try --data text")
+    if has_tokens and not is_gpt:
+        raise InputError(f"--model {name} expects images, but the data has tokens; try --model gpt")
     shape = data.sample_shape
-    classes = data.classes if name == "gpt" or _are_classes(targets, config.loss) else targets.numel()
+    if is_gpt or _are_classes(targets, config.loss):
+        num_outputs = data.classes
+    else:
+        num_outputs = targets.numel()
     if name in IMAGE_MODELS and len(shape) != 3:
         raise InputError(f"--model {name} needs images (channels, height, width); the data has shape {shape}")
-    if name == "gpt" and len(shape) != 1:
+    if is_gpt and len(shape) != 1:
         raise InputError(f"--model gpt needs sequences of tokens, as --data text has; the data has shape {shape}")
-    if name == "gpt":
-        return partial(GPT, classes, shape[0])
-    return partial(IMAGE_MODELS.get(name, mlp), shape, classes)
+    if is_gpt:
+        return partial(GPT, num_outputs, shape[0])
+    return partial(IMAGE_MODELS.get(name, mlp), shape, num_outputs)
 
 
 def _are_classes(target: Tensor, loss: str) -> bool:
@@ -411,6 +449,7 @@ def _are_classes(target: Tensor, loss: str) -> bool:
 
 
 def _fresh(make: ModelFactory, config: TrainConfig, device: torch.device) -> nn.Module:
+    """Create the initial model from the run's seed, in the configured dtype and on `device`."""
     if isinstance(make, nn.Module):
         raise InputError("model must be a function or class that creates the module, not the module itself")
     with seeded(keyed_seed(config.seed, "model"), device), torch.enable_grad():

@@ -27,7 +27,9 @@ def algorithm_for(schedule: Schedule) -> str:
         return "push-pull"
     if schedule.copies == 2:
         return "ceca"
-    return "push-sum" if schedule.mixing == "column-stochastic" else "dsgd"
+    if schedule.mixing == "column-stochastic":
+        return "push-sum"
+    return "dsgd"
 
 
 def with_algorithm(config: TrainConfig, schedule: Schedule) -> TrainConfig:

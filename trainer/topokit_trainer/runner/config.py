@@ -108,25 +108,28 @@ class TrainConfig(  # dataclasses take the fields of the last base first
         if self.algorithm in ALGORITHMS:  # a user-defined algorithm declares its own options
             self.refuse_ignored(ALGORITHMS[self.algorithm].options)
         if self.correct_drift:
-            own = {"--order cta": self.order == "cta", "--momentum-mixing": self.momentum_mixing != "local"}
-            self._refuse_conflicts("--correct-drift", own)
+            conflicts = {"--order cta": self.order == "cta", "--momentum-mixing": self.momentum_mixing != "local"}
+            self._refuse_conflicts("--correct-drift", conflicts)
         if self.rounds_per_step > 1:
             from topokit.kinds.steps import check_rounds_per_step  # not at the top, so that --help needs no NumPy
 
             check_rounds_per_step(self.rounds_per_step, "--rounds-per-step")
-            own = {f"--order {self.order}": self.order != "atc", "--for-data": self.for_data != "no"}
-            self._refuse_conflicts("--rounds-per-step", own)
+            conflicts = {f"--order {self.order}": self.order != "atc", "--for-data": self.for_data != "no"}
+            self._refuse_conflicts("--rounds-per-step", conflicts)
 
     @property
     def has_default_batch(self) -> bool:
         """Whether `batch_size` was left out, so that a run may lower it."""
         return bool(vars(self).get("_default_batch"))
 
-    def _refuse_conflicts(self, option: str, own: dict[str, bool]) -> None:
-        """Refuse the `own` conflicts of an option that needs gossip among all nodes in each step."""
+    def _refuse_conflicts(self, option: str, own_conflicts: dict[str, bool]) -> None:
+        """Refuse what conflicts with an option that needs gossip among all nodes in each step.
+
+        `own_conflicts` maps the options that conflict only with this one to whether they are set.
+        """
         conflicts = {
             "--local-steps": self.local_steps > 1,
-            **own,
+            **own_conflicts,
             "--outer-every": self.outer_every > 0,
             # The corrections would no longer sum to zero, and only the last round can be repeated.
             "--on-failure reweight": self.on_failure == "reweight",
@@ -162,8 +165,10 @@ class TrainConfig(  # dataclasses take the fields of the last base first
     def _derived(self) -> dict[str, Any]:
         """Return the values in which `canonical` differs from what was passed."""
         if self.algorithm not in DILOCO_KIND:
+            if not self.outer_every:
+                return dict.fromkeys(SLOWMO)
             passed = {name: getattr(self, name) for name in SLOWMO if getattr(self, name) is not None}
-            return SLOWMO | passed if self.outer_every else dict.fromkeys(SLOWMO)
+            return SLOWMO | passed
         derived: dict[str, Any] = {"local_steps": self.outer_every or self.local_steps, "outer_every": 0}
         if self.outer_lr is not None and self.outer_momentum is not None:
             derived |= {"outer_step": f"{self.outer_lr},{self.outer_momentum}", **dict.fromkeys(SLOWMO)}
@@ -197,11 +202,15 @@ class TrainConfig(  # dataclasses take the fields of the last base first
         """
         values = vars(self) | self._derived()
         for f in fields(self):
-            if f.name not in read and values[f.name] != f.default and readers(f.name):
-                outer = f.name == "compressor" and "outer_compressor" in read
-                instead = "; use --outer-compressor instead" if outer else ""
-                owners = listed(readers(f.name))
-                raise InputError(f"{flag(f.name)} only applies to {owners}; {self.algorithm} would ignore it{instead}")
+            if f.name in read or values[f.name] == f.default:
+                continue
+            algorithms = readers(f.name)
+            if not algorithms:  # the setting is common to all
+                continue
+            message = f"{flag(f.name)} only applies to {listed(algorithms)}; {self.algorithm} would ignore it"
+            if f.name == "compressor" and "outer_compressor" in read:
+                message += "; use --outer-compressor instead"
+            raise InputError(message)
 
     def __deepcopy__(self, memo: object) -> TrainConfig:
         """Return a copy in which an `Automatic` value stays one."""
@@ -209,7 +218,10 @@ class TrainConfig(  # dataclasses take the fields of the last base first
 
     def __getstate__(self) -> dict[str, Any]:
         """Omit the default rate, which would lose its identity in a pickle."""
-        return {name: value for name, value in vars(self).items() if name != "lr" or value is not DEFAULT_LR}
+        state = dict(vars(self))
+        if self.lr is DEFAULT_LR:
+            del state["lr"]
+        return state
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Undo `__getstate__`."""
@@ -228,10 +240,17 @@ class TrainConfig(  # dataclasses take the fields of the last base first
         return {f.name: values[f.name] for f in fields(self) if not f.metadata["changeable"]}
 
 
+def _value_type(hint: Any) -> Any:
+    """Return the type of a setting's values: `str` for a `Literal`, and X for ``X | None``."""
+    if get_origin(hint) is Literal:
+        return str
+    members = get_args(hint)
+    return members[0] if members else hint
+
+
 HINTS = {name: hint for name, hint in get_type_hints(TrainConfig).items() if not isinstance(hint, InitVar)}
 CHOICES = {name: get_args(hint) for name, hint in HINTS.items() if get_origin(hint) is Literal}
-# For a hint `X | None`, the type is X.
-TYPES = {name: str if name in CHOICES else (get_args(hint) or (hint,))[0] for name, hint in HINTS.items()}
+TYPES = {name: _value_type(hint) for name, hint in HINTS.items()}
 
 
 def changed_settings(config: TrainConfig) -> dict[str, Any]:
@@ -243,9 +262,11 @@ def changed_settings(config: TrainConfig) -> dict[str, Any]:
             is_default = isinstance(value, Automatic)
         elif f.name == "batch_size" and not config.problem:  # a problem ignores it, but its stored settings have it
             is_default = config.has_default_batch
+        elif f.default is DEFAULT_LR:  # a passed 0.1 is another object
+            is_default = value is DEFAULT_LR
         else:
             is_default = value == f.default
-        if not is_default or (f.default is DEFAULT_LR and value is not DEFAULT_LR):
+        if not is_default:
             changed[f.name] = value
     return changed
 
@@ -269,8 +290,11 @@ def readers(setting: str) -> list[str]:
 
 def help_of(setting: Field[Any]) -> str:
     """Return the help text of a setting."""
-    owners = readers(setting.name)
-    return f"for {listed(owners)}: {setting.metadata['help']}" if 0 < len(owners) <= FEW else setting.metadata["help"]
+    text: str = setting.metadata["help"]
+    algorithms = readers(setting.name)
+    if 0 < len(algorithms) <= FEW:
+        return f"for {listed(algorithms)}: {text}"
+    return text
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -281,11 +305,16 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
             add = parser.add_argument_group(f.metadata["group"]).add_argument
         if TYPES[f.name] is bool:
             add(flag(f.name), action="store_true", help=help_of(f))
+            continue
+        flags = [flag(f.name)]
+        if f.name == "out":
+            flags.insert(0, "-o")
+        shown_default = "none" if f.default is None else f.default
+        text = f"{help_of(f)} (default: {shown_default})"
+        if f.name in CHOICES:  # a type would turn an `Automatic` default into a plain text
+            add(*flags, default=f.default, help=text, choices=CHOICES[f.name])
         else:
-            text = f"{help_of(f)} (default: {'none' if f.default is None else f.default})"
-            # A type would turn an `Automatic` default into a plain text.
-            accepted: dict[str, Any] = {"choices": CHOICES[f.name]} if f.name in CHOICES else {"type": TYPES[f.name]}
-            add(*(["-o"] if f.name == "out" else []), flag(f.name), default=f.default, help=text, **accepted)
+            add(*flags, default=f.default, help=text, type=TYPES[f.name])
 
 
 def config_from_arguments(values: Mapping[str, Any] | argparse.Namespace) -> TrainConfig:
@@ -298,5 +327,7 @@ def arguments_from_config(config: TrainConfig) -> Sequence[str]:
     """Return the command-line options that reproduce this configuration, for starting ranks."""
     words: list[str] = []
     for name, value in changed_settings(config).items():
-        words += [flag(name)] if value is True else [flag(name), str(value)]
+        words.append(flag(name))
+        if value is not True:  # a switch takes no value
+            words.append(str(value))
     return words

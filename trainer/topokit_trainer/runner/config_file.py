@@ -59,7 +59,7 @@ def _method(entries: dict[str, Any], where: str) -> dict[str, Any]:
     settings = _table(entries, where)
     for name in SINGLE:
         if name in settings:
-            raise InputError(f"{where}: {flag(name)[2:]!r} applies to all methods; move it above the first table")
+            raise InputError(f"{where}: {_toml_key(name)!r} applies to all methods; move it above the first table")
     return settings
 
 
@@ -68,26 +68,29 @@ def _table(entries: dict[str, Any], where: str) -> dict[str, Any]:
     for key, value in entries.items():
         name = key.replace("-", "_")
         if name not in KEYS:
-            near = get_close_matches(name, [*KEYS, "methods"], n=1)
-            hint = (
-                f"did you mean {flag(near[0])[2:]!r}?"
-                if near
-                else "the keys are the options of `topokit train --help-all`, without the leading --"
-            )
+            matches = get_close_matches(name, [*KEYS, "methods"], n=1)
+            if matches:
+                hint = f"did you mean {_toml_key(matches[0])!r}?"
+            else:
+                hint = "the keys are the options of `topokit train --help-all`, without the leading --"
             raise InputError(f"{where}: unknown key {key!r}; {hint}")
         if name in settings:
             raise InputError(f"{where}: {key!r} is given twice, spelled once with hyphens and once with underscores")
-        several = isinstance(value, list) and (name not in SINGLE or name == "metric")
-        if several and not value:
+        accepts_list = name not in SINGLE or name == "metric"
+        values = value if accepts_list and isinstance(value, list) else [value]
+        if not values:
             raise InputError(f"{where}: {key!r} is an empty list; it needs at least one value")
-        if _is_sweep_in_text(name, value):
-            settings[name] = value
-            continue
-        for each in value if several else [value]:
-            with abridged(each):
-                _check_type(name, each, f"{where}: {key!r}")
+        if not _is_sweep_in_text(name, value):
+            for each in values:
+                with abridged(each):
+                    _check_type(name, each, f"{where}: {key!r}")
         settings[name] = value
     return settings
+
+
+def _toml_key(name: str) -> str:
+    """Return the spelling of a setting in a file: that of its option, without the leading dashes."""
+    return flag(name).removeprefix("--")
 
 
 def _is_sweep_in_text(name: str, value: Any) -> bool:
@@ -99,7 +102,9 @@ def _is_sweep_in_text(name: str, value: Any) -> bool:
 
 def _check_type(name: str, value: Any, where: str) -> None:
     expected = KEYS[name] if KEYS[name] in WORDS else str
-    accepted = {float, int} if expected is float else {expected}
+    accepted = {expected}
+    if expected is float:
+        accepted.add(int)
     if name in ("consensus_step", "round_length", "link_failures"):  # a number, or a word or a file
         accepted |= {float, int, str}
     if type(value) not in accepted:
@@ -114,24 +119,34 @@ def overridden(earlier: Mapping[str, Any], later: Mapping[str, Any]) -> dict[str
     >>> overridden({"outer_step": "0.7,0.9"}, {"outer_lr": 0.5})
     {'outer_lr': 0.5, 'outer_momentum': 0.9}
     """
+    merged = dict(earlier)
+
+    def remove(names: Collection[str]) -> None:
+        for name in names:
+            merged.pop(name, None)
+
     splits = ("partition", "label_counts")
-    kept = {name: value for name, value in earlier.items() if name not in splits or later.keys().isdisjoint(splits)}
-    pair = kept.get("outer_step", "auto")
+    if later.keys() & splits:
+        remove(splits)
+    outer_step = merged.get("outer_step", "auto")
+    is_one_pair = isinstance(outer_step, str) and outer_step != "auto" and ";" not in outer_step  # a sweep has ";"
     if "outer_step" in later:
-        kept = {name: value for name, value in kept.items() if name not in SLOWMO}
-    elif later.keys() & SLOWMO and isinstance(pair, str) and pair != "auto" and ";" not in pair:  # not for a sweep
-        del kept["outer_step"]
-        kept["outer_lr"], kept["outer_momentum"] = parse_outer_step(pair)
+        remove(SLOWMO)
+    elif later.keys() & SLOWMO and is_one_pair:
+        del merged["outer_step"]
+        merged["outer_lr"], merged["outer_momentum"] = parse_outer_step(outer_step)
     intervals = ("local_steps", "outer_every")
-    if later.keys() & intervals and {**earlier, **later}.get("algorithm") in DILOCO_KIND:
-        kept = {name: value for name, value in kept.items() if name not in intervals}
-    return {**kept, **later}
+    algorithm = later.get("algorithm", earlier.get("algorithm"))
+    if later.keys() & intervals and algorithm in DILOCO_KIND:
+        remove(intervals)
+    return {**merged, **later}
 
 
 def require_option(function: str, name: str, known: Collection[str], see: str) -> None:
     """Raise `InputError` if a keyword argument of `function` is unknown. Suggest another, or else where to look."""
     if name not in known:
-        hint = did_you_mean("lr" if name == "learning_rate" else name, known) or f"see {see}"
+        intended = "lr" if name == "learning_rate" else name  # these two are too unlike for a close match
+        hint = did_you_mean(intended, known) or f"see {see}"
         raise InputError(f"{function}() has no option {name!r}; {hint}")
 
 
@@ -152,9 +167,11 @@ def read_run(path: str | Path) -> tuple[str, dict[str, Any]]:
     settings = read_settings(path)
     require_schedule(path, settings)
     for name, value in settings.items():
-        if name not in COMMAND and (isinstance(value, list | dict) or _is_sweep_in_text(name, value)):
+        if name in COMMAND:
+            continue
+        if isinstance(value, list | dict) or _is_sweep_in_text(name, value):
             raise InputError(
-                f"{path} describes several runs, because of {flag(name)[2:]!r}: start it with `topokit train`"
+                f"{path} describes several runs, because of {_toml_key(name)!r}: start it with `topokit train`"
             )
     return settings["schedule"], settings
 
@@ -172,7 +189,7 @@ def write_run(path: Path, config: TrainConfig, schedule: Path, processes: int) -
         if f.metadata["group"]:
             lines += ["", f"# {f.metadata['group']}"]
         if values[f.name] is not None and f.name != "overwrite":
-            lines.append(_line(flag(f.name)[2:], values[f.name]))
+            lines.append(_line(_toml_key(f.name), values[f.name]))
     write_bytes(path, "\n".join([*lines, ""]).encode(errors="replace"))
 
 
@@ -187,11 +204,11 @@ def settings_text(shared: Mapping[str, Any], methods: Mapping[str, Mapping[str, 
     [methods."A"]
     local-steps = 2
     """
-    tables = {"": shared} | {f"\n[methods.{_text(label)}]\n": own for label, own in methods.items()}
-    return "".join(
-        heading + "".join(f"{_line(flag(name)[2:], value)}\n" for name, value in settings.items())
-        for heading, settings in tables.items()
-    )
+    lines = [_line(_toml_key(name), value) for name, value in shared.items()]
+    for label, settings in methods.items():
+        lines += ["", f"[methods.{_text(label)}]"]
+        lines += [_line(_toml_key(name), value) for name, value in settings.items()]
+    return "".join(f"{line}\n" for line in lines)
 
 
 def _line(key: str, value: Any) -> str:

@@ -44,10 +44,10 @@ def for_data(
             raise InputError(f"{config.algorithm} is asynchronous; expected an algorithm that mixes in rounds")
         counts = label_counts(dataset, schedule.nodes, config, shares)
         key = hashlib.sha256(f"{config.for_data} {schedule.content_hash} {counts.tolist()}".encode()).hexdigest()
-        found = _stored(config, key) or _DESIGNED.get(key) or _search(schedule, counts, config.for_data)
-    if was_interrupted(found):
+        designed = _stored(config, key) or _DESIGNED.get(key) or _search(schedule, counts, config.for_data)
+    if was_interrupted(designed):
         raise KeyboardInterrupt
-    _DESIGNED[key] = found.recording(designed_for=key)
+    _DESIGNED[key] = designed.recording(designed_for=key)
     return _DESIGNED[key]
 
 
@@ -73,6 +73,8 @@ def _search(schedule: Schedule, counts: IntArray, how: str) -> Schedule:
     if schedule.period != 1 or schedule.copies > 1 or schedule.trees is not None:
         raise InputError(f"{schedule.name} is not one static graph; use --for-data place")
     degree = schedule.rule.traffic(0).out_degree
-    edges = int(degree.sum()) // 2 if np.ptp(degree) else None
-    limits = Limits(schedule.nodes, int(degree.max()), edges)
+    max_edges = None
+    if degree.min() != degree.max():  # in a regular graph, the degree already limits the edges
+        max_edges = int(degree.sum()) // 2
+    limits = Limits(schedule.nodes, int(degree.max()), max_edges)
     return learn_for_data(limits, counts, undirected=how == "learn-undirected")

@@ -34,8 +34,10 @@ class GivenPartition(str):
 
 def as_partition(value: Any) -> str:
     """Return the setting for a name, a path or a split."""
-    if isinstance(value, str | PurePath):
-        return value if isinstance(value, str) else str(value)
+    if isinstance(value, str):  # it may be a `GivenPartition`, which must keep its content
+        return value
+    if isinstance(value, PurePath):
+        return str(value)
     if is_frame(value):
         from topokit.skew.counts import counts_as_csv  # not at the top, so that --help needs no NumPy
 
@@ -83,4 +85,6 @@ def _plain(value: Any, depth: int = 0) -> Any:
         raise InputError(f"partition must be a name, a file, or {FORMS}; found {type(value).__name__} in it")
     if isinstance(value, Mapping):
         return {str(key): _plain(entry, depth + 1) for key, entry in value.items()}
-    return [_plain(entry, depth + 1) for entry in (sorted(value) if isinstance(value, set) else value)]
+    if isinstance(value, set):
+        value = sorted(value)
+    return [_plain(entry, depth + 1) for entry in value]

@@ -171,9 +171,11 @@ class Trainer:
             )
         config = with_algorithm(with_problem(config, problem), schedule)
         schedule = schedule_to_resume(schedule, config)
-        self.schedule, self.config, world = schedule, config, world or World()
+        self.schedule = schedule
+        self.config = config
+        world = world or World()
         self._claims = world.gather(Claim.of(schedule, config.node))
-        self.world, note = assign(world, schedule, self._claims)
+        self.world, assignment_note = assign(world, schedule, self._claims)
         self._passed = schedule  # it identifies the run, even if --for-data replaces `self.schedule`
         self._say: Reporter = report or NoteLogger()
         self.report: Reporter = self._say if self.world.process == 0 else lambda line: None
@@ -191,7 +193,8 @@ class Trainer:
             self._set_up(Overrides(data, model, optimizer, scheduler, loss, evaluate, problem=problem))
         begin_anew(self.world)  # an earlier run in this process group may have left messages
         with self.world.agreed():  # a separate block, because algorithms may communicate while they prepare
-            self._prepare([*filter(None, [note]), *self._assembly.notes])
+            notes = [assignment_note] if assignment_note else []
+            self._prepare(notes + self._assembly.notes)
         with self.world.agreed():
             self._agree()
 
@@ -199,32 +202,41 @@ class Trainer:
         """Build the nodes and the algorithm."""
         self.config, notes_on_rate = with_default_rate(self.config, self.schedule, given.optimizer)
         self.config, notes_on_batch = with_default_batch(self.config, self.schedule, given.data)
-        config, world, schedule = self.config, self.world, self.schedule
+        config = self.config
         # Nothing here may wait for another rank: if this rank fails, `World.agreed` must be able to tell the others.
         self._code = RunCode(config, vars(given), self.folder.path)
         self.folder.code = self._code.record
         self.algorithm = make_algorithm(config)
         stored = StoredRun.to_resume(config.out, config.overwrite)
         self.checkpoints = self._checkpoints(stored)
-        saved = self.checkpoints.progress() if self.checkpoints and stored else None
+        saved = None
+        if self.checkpoints and stored:
+            saved = self.checkpoints.progress()
         self.progress = saved or self._first_progress()
         self._resumes = saved is not None
         if saved:
             self._code.require_same()
-        assembly = self._assembly = assemble(schedule, config, world, given, self.algorithm, self.progress.engine)
-        self.data, self.nodes, self.evaluator = assembly.data, assembly.nodes, assembly.evaluator
+
+        assembly = assemble(self.schedule, config, self.world, given, self.algorithm, self.progress.engine)
+        self._assembly = assembly
+        self.data = assembly.data
+        self.nodes = assembly.nodes
+        self.evaluator = assembly.evaluator
         assembly.notes.extend(notes_on_rate + notes_on_batch)
         self.given = assembly.given
+        num_nodes = self.schedule.nodes
         self.schedule = assembly.schedule
         self.evaluator.outcomes = self.progress.outcomes
         if saved and config.out:
             require_same_as_saved(assembly.fingerprint, saved.data, config.out)
-            if not saved.data and (callable(given.data) or config.data.partition(":")[0] not in DATASETS):
+            is_own_data = callable(given.data) or config.data.partition(":")[0] not in DATASETS
+            if is_own_data and not saved.data:
                 assembly.notes.append(UNKNOWN_SPLIT)
         self.progress.data = self.folder.data = assembly.fingerprint
         if config.algorithm not in ASYNCHRONOUS:  # asynchronous algorithms apply the speeds to their clock
-            self.nodes.pace = pace_of(config, schedule.nodes, world)
-        self.engine_reason = f"{self.nodes.engine.name} ({'as before' if saved else assembly.reason})"
+            self.nodes.pace = pace_of(config, num_nodes, self.world)
+        reason = "as before" if saved else assembly.reason
+        self.engine_reason = f"{self.nodes.engine.name} ({reason})"
         self.progress.engine = self.nodes.engine.name
         self.algorithm.place(self.nodes, self.progress.step)
         perturb(self.nodes, config)
@@ -237,7 +249,8 @@ class Trainer:
     def _prepare(self, notes: list[str]) -> None:
         """Create the algorithm's state, load the checkpoint, and report all notes."""
         config = self.config
-        self.nodes.arithmetic, self.nodes.constants = self.progress.arithmetic, self.progress.constants
+        self.nodes.arithmetic = self.progress.arithmetic
+        self.nodes.constants = self.progress.constants
         if any(claim.has_given_links for claim in self._claims):
             self.nodes.given_links = GivenLinks(self._passed, self.progress.link_groups or self._passed.nodes)
         self._draws = OwnDraws(self.algorithm, self.nodes, config, self.given)
@@ -254,6 +267,7 @@ class Trainer:
             self.report(f"note: {note}")
 
     def _checkpoints(self, stored: StoredRun | None) -> Checkpoints | None:
+        """Return the run's checkpoints, or None without ``--out``. Refuse a folder that this run cannot continue."""
         out = self.config.out
         if out is None:
             return None
@@ -268,11 +282,15 @@ class Trainer:
     def _agree(self) -> None:
         """Check that all ranks have the same schedule, partition, data and first step, and adopt rank 0's engine."""
         progress = self.progress
-        own = {"schedule": self.schedule.content_hash, "partition": partition_hash(self.config)}
-        everyone = self.world.by_process().gather((own | {"first step": progress.step}, progress.data, progress.engine))
-        first, first_data, engine = everyone[0]
-        for rank, (theirs, data, _) in enumerate(everyone):
-            require_same_as_first(rank, theirs, first)
+        own_state = {
+            "schedule": self.schedule.content_hash,
+            "partition": partition_hash(self.config),
+            "first step": progress.step,
+        }
+        everyone = self.world.by_process().gather((own_state, progress.data, progress.engine))
+        first_state, first_data, engine = everyone[0]
+        for rank, (state, data, _) in enumerate(everyone):
+            require_same_as_first(rank, state, first_state)
             with located(f"rank {rank}"):
                 require_same_data(data, first_data, "rank 0")
         # The faster engine is found by timing, so ranks may have chosen differently.
@@ -291,7 +309,8 @@ class Trainer:
             On SIGINT. A single process first finishes and saves the current step (with AWC, the current round).
         """
         if self.config.on_failure == "reweight" and self.world.size > 1:
-            self.recovery = self.nodes.recovery = Recovery(self.schedule, self.config, self.world, self._go_on_without)
+            self.recovery = Recovery(self.schedule, self.config, self.world, self._go_on_without)
+            self.nodes.recovery = self.recovery
         with self._code.running(), self.recovery or nullcontext(), closing(self._assembly):
             return self._run()
 
@@ -304,18 +323,20 @@ class Trainer:
             checkpoint_due = False  # stays true until no exchange is in flight, so that saving is possible
             while self.progress.step < self._last_step:
                 self._step()
-                checkpoint_due = checkpoint_due or self._is_due(self.progress.step, self.config.checkpoint_every)
+                if self._is_due(self.progress.step, self.config.checkpoint_every):
+                    checkpoint_due = True
                 if (checkpoint_due or stop.is_set()) and self.algorithm.at_rest(self.progress.step):
                     with self._untimed():
                         self._collectively(self._save)
                     checkpoint_due = False
                     if stop.is_set():
-                        saved = telemetry.interruption(self.config) if self.checkpoints else "nothing saved"
-                        self.report(f"interrupted after step {self.progress.step}: {saved}")
+                        advice = telemetry.interruption(self.config) if self.checkpoints else "nothing saved"
+                        self.report(f"interrupted after step {self.progress.step}: {advice}")
                         raise KeyboardInterrupt
         self._collectively(self._finish)
-        last = self.folder.rows[-1]
-        notes = notes_on_traffic(last, self.schedule, self.config) + notes_on_rounding(last, self.nodes, self.config)
+        final_metrics = self.folder.rows[-1]
+        notes = notes_on_traffic(final_metrics, self.schedule, self.config)
+        notes += notes_on_rounding(final_metrics, self.nodes, self.config)
         for note in notes:
             self.report(f"note: {note}")
         return RunResult(self.folder.rows, self.evaluator.average, self.progress.seconds, self.engine_reason)
@@ -365,7 +386,8 @@ class Trainer:
 
     def _check_end(self) -> None:
         """Make this step the last, if the nodes have reached the target or have diverged."""
-        evaluator, step = self.evaluator, self.progress.step
+        evaluator = self.evaluator
+        step = self.progress.step
         self._meet("check")
         averages = self.algorithm.averages(self.nodes)
         # Store only the final answer. If a rank is lost, some of the others may have got an earlier one.
@@ -379,7 +401,8 @@ class Trainer:
         step = self.progress.step
         if not self.nodes.stacks.followed or algorithm.idles or self.config.algorithm in ASYNCHRONOUS:
             return  # those algorithms have no rounds in which all nodes take part
-        self._is_copy_due |= step % algorithm.local_steps == 0
+        if step % algorithm.local_steps == 0:
+            self._is_copy_due = True
         if self._is_copy_due and algorithm.at_rest(step):
             self._is_copy_due = False
             self.nodes.copy_followed_state()
@@ -398,16 +421,20 @@ class Trainer:
         """Return whether an evaluation follows this step's round, so that the round must measure its contraction."""
         if self.config.problem:
             return False  # the bound on the contraction would take longer than the whole run
-        local = self.algorithm.local_steps
-        return self._is_due(min((step // local + 1) * local, self.config.steps), self.config.eval_every)
+        local_steps = self.algorithm.local_steps
+        end_of_round = (step // local_steps + 1) * local_steps
+        return self._is_due(min(end_of_round, self.config.steps), self.config.eval_every)
 
-    def _collectively(self, act: Callable[[], Result]) -> Result:
+    def _collectively(self, operation: Callable[[], Result]) -> Result:
         """Run a collective operation. With recovery enabled, repeat it without any ranks that are lost meanwhile."""
-        return act() if self.recovery is None else self.recovery.run(act)
+        if self.recovery is None:
+            return operation()
+        return self.recovery.run(operation)
 
     def _evaluate(self) -> None:
         row = self._collectively(self._add_evaluation)
-        self.nodes.losses, self.nodes.contraction = Losses(), None
+        self.nodes.losses = Losses()
+        self.nodes.contraction = None
         if self.world.process == 0:
             self.report(telemetry.describe(row))
             for note in notes_on_divergence(self.folder.rows, self.nodes, self.config, self.algorithm):
@@ -416,16 +443,21 @@ class Trainer:
                 observe(dict(self.folder.rows[-1]))
 
     def _add_evaluation(self) -> Metrics:
-        nodes, step = self.nodes, self.progress.step
+        """Evaluate the nodes and their averages, and record the metrics. All ranks must call this."""
+        nodes = self.nodes
+        step = self.progress.step
         self._meet("evaluate")
         averages = self.algorithm.averages(nodes)
-        models = sum(self.world.gather(nodes.stacks.rows))
-        sizes = EXACT if step == self._last_step else self.evaluator.sizes_at(step, self.config, models, len(averages))
+        num_models = sum(self.world.gather(nodes.stacks.rows))
+        if step == self._last_step:
+            sizes = EXACT
+        else:
+            sizes = self.evaluator.sizes_at(step, self.config, num_models, len(averages))
         teams = self.evaluator(averages, sizes)
         best = min(teams, key=lambda name: telemetry.score(teams[name]))
-        mine = {"loss": float(nodes.losses.total), "losses": nodes.losses.count, "wire": nodes.exchange.bytes_sent}
-        everyone = self.world.gather(mine | asdict(nodes.counts))
-        total = {what: sum(of_rank[what] for of_rank in everyone) for what in everyone[0]}
+        own_sums = {"loss": float(nodes.losses.total), "losses": nodes.losses.count, "wire": nodes.exchange.bytes_sent}
+        sums_by_rank = self.world.gather(own_sums | asdict(nodes.counts))
+        total = {name: sum(sums[name] for sums in sums_by_rank) for name in sums_by_rank[0]}
         rounds = self.algorithm.rounds(step)
         row: Metrics = {
             "step": step,
@@ -435,7 +467,7 @@ class Trainer:
             **teams[best],
             "lr": nodes.optimizer.lr,
             "contraction": nodes.contraction,
-            **self._predicted(rounds - 1 if nodes.contraction is not None else None),
+            **self._predicted(rounds - 1),
             "bytes_sent_per_node": round(nodes.bytes_per_node + total["bytes"] / nodes.living),
             "bytes_on_the_wire": total["wire"],
             "model_bytes": nodes.stacks.bytes_per_node,
@@ -467,11 +499,13 @@ class Trainer:
         if self.algorithm.idles:
             self.world.meet(f"{purpose} {self.progress.step}")
 
-    def _predicted(self, round_number: int | None) -> Metrics:
+    def _predicted(self, round_number: int) -> Metrics:
         """Return the predicted contraction of a round, if it was measured and is linear."""
-        if round_number is None or self.world.process or self.algorithm.packs or self.nodes.roundings:
+        nodes = self.nodes
+        if nodes.contraction is None or self.world.process != 0 or self.algorithm.packs or nodes.roundings:
             return {"contraction_bound": None, "contraction_expected": None}
-        return predicted_contraction(towards_identity(self.nodes.rounds.round(round_number), self.nodes.scale))
+        matrix = towards_identity(nodes.rounds.round(round_number), nodes.scale)
+        return predicted_contraction(matrix)
 
     def _save(self) -> None:
         if self.checkpoints:
@@ -481,17 +515,23 @@ class Trainer:
     def _average(self) -> nn.Module:
         """Return the averaged model. If there are several, pick the one that was best when last evaluated."""
         averages = self.algorithm.averages(self.nodes)
-        last = self.folder.rows[-1].get("best", "") if self.folder.rows else ""  # only rank 0 has the evaluations
-        best = self.world.by_process().first(last) if len(averages) > 1 else last
-        self.evaluator.load_average(averages.get(best, next(iter(averages.values()))))
+        best = ""
+        if self.folder.rows:  # only rank 0 has the evaluations
+            best = self.folder.rows[-1].get("best", "")
+        if len(averages) > 1:
+            best = self.world.by_process().first(best)
+        first_weights = next(iter(averages.values()))
+        self.evaluator.load_average(averages.get(best, first_weights))
         return self.evaluator.average
 
     def _finish(self) -> None:
+        """Save the averaged model and the summary. All ranks must call this."""
         self._meet("finish")
         model = self._average()
         if self.nodes.stacks.followed and not self.nodes.agree() and self.world.process == 0:
             self.nodes.stacks.warn_of_misfit()
-        if (out := self.config.out) is not None and self.world.process == 0:
+        out = self.config.out
+        if out is not None and self.world.process == 0:
             write_state_dict(out / "averaged-model.pt", full_state_dict(model))
             summary = {"finished": True, "engine": self.engine_reason, "ranks": self.world.size, **self.folder.rows[-1]}
             summary["loss_function"] = self._assembly.loss_name
@@ -509,18 +549,20 @@ class Trainer:
         if world.process == 0 and self.world.process > 0:
             self.report = self._say
             self.folder.take_over(self.config.out)
-        nodes = tuple(node for node in left.lost if node not in self.nodes.lost)
+        newly_lost = tuple(node for node in left.lost if node not in self.nodes.lost)
         self.world = self.evaluator.world = world
         if self.checkpoints:
             self.checkpoints.world = world
         self.nodes.go_on_without(world, left)
-        if nodes:
-            step, sentence = self.progress.step, left.sentence()
-            rank_of = self._first_world.split(self.schedule.nodes).rank_of.tolist()
-            ranks = tuple(sorted({self._first_world.process_of(rank_of[node]) for node in nodes}))
-            self.lost.append({"step": step, "ranks": ranks, "nodes": nodes, "seconds": seconds, "sentence": sentence})
-            who = " and ".join(f"rank {rank}" for rank in ranks)
-            self.report(
-                f"note: {who} {'was' if len(ranks) == 1 else 'were'} lost in step {step}; the others continued after "
-                f"{seconds:.2f} s; {sentence}"
-            )
+        if newly_lost:
+            self._report_lost_nodes(newly_lost, left.sentence(), seconds)
+
+    def _report_lost_nodes(self, nodes: tuple[int, ...], sentence: str, seconds: float) -> None:
+        """Log the loss of the nodes' ranks, and keep it for the summary. `sentence` describes the remaining graph."""
+        step = self.progress.step
+        rank_of = self._first_world.split(self.schedule.nodes).rank_of.tolist()
+        ranks = tuple(sorted({self._first_world.process_of(rank_of[node]) for node in nodes}))
+        self.lost.append({"step": step, "ranks": ranks, "nodes": nodes, "seconds": seconds, "sentence": sentence})
+        who = " and ".join(f"rank {rank}" for rank in ranks)
+        verb = "was" if len(ranks) == 1 else "were"
+        self.report(f"note: {who} {verb} lost in step {step}; the others continued after {seconds:.2f} s; {sentence}")

@@ -94,8 +94,12 @@ class Nodes(RoundEngine):
         timeout: float | None = None,
     ) -> None:
         super().__init__(schedule, Exchange(world, timeout))
-        self.stacks, self.engine, self.optimizer, self.batches = stacks, engine, optimizer, batches
-        self.schedule, self.clip = schedule, clip  # `schedule` covers all nodes; `self.rounds` omits lost nodes
+        self.stacks = stacks
+        self.engine = engine
+        self.optimizer = optimizer
+        self.batches = batches
+        self.schedule = schedule  # it covers all nodes, whereas `self.rounds` omits lost nodes
+        self.clip = clip
         self.losses = Losses()
         self.measure = False  # whether the next round measures its contraction
         # The consensus distance after the last measured round, divided by the distance before it.
@@ -130,8 +134,9 @@ class Nodes(RoundEngine):
 
         Each local node owns one row of each tensor, unless `rows` assigns other slices.
         """
-        each = [slice(row, row + 1) for row in range(self.stacks.rows)]
-        self.states[name] = AlgorithmState(list(tensors), list(rows or each))
+        if not rows:
+            rows = [slice(row, row + 1) for row in range(self.stacks.rows)]
+        self.states[name] = AlgorithmState(list(tensors), list(rows))
         return self.states[name].tensors
 
     def keep_zeros(self, name: str, wide: bool = False) -> list[Tensor]:
@@ -139,9 +144,11 @@ class Nodes(RoundEngine):
 
         With `wide`, their dtype is at least float32.
         """
-        return self.keep(
-            name, [torch.zeros_like(x, dtype=sum_type(x.dtype) if wide else None) for x in self.parameters]
-        )
+        zeros = []
+        for stack in self.parameters:
+            dtype = sum_type(stack.dtype) if wide else stack.dtype
+            zeros.append(torch.zeros_like(stack, dtype=dtype))
+        return self.keep(name, zeros)
 
     @property
     def uniform(self) -> Tensor:
@@ -195,7 +202,8 @@ class Nodes(RoundEngine):
 
     def descend_while_mixing(self, step: int, others: Sequence[Tensor]) -> None:
         """Mix the parameters and the stacks `others` while the gradient is computed, and step from the mixed values."""
-        overlap = self._overlap = Overlap(self, step, others)
+        overlap = Overlap(self, step, others)
+        self._overlap = overlap
         self._compute_final_gradients(step)
         overlap.finish()
         self._rolled_back()
@@ -237,7 +245,8 @@ class Nodes(RoundEngine):
         if self.clip is None:
             return
         gradients = [gradient[rows] for gradient in self.stacks.all_gradients]
-        scale = (self.clip / (row_norms(gradients).square().sum(0).sqrt() + 1e-6)).clamp(max=1.0)
+        norms = row_norms(gradients).square().sum(0).sqrt()
+        scale = (self.clip / (norms + 1e-6)).clamp(max=1.0)
         for gradient in gradients:
             gradient.mul_(scale.to(gradient.dtype).unsqueeze(1))
 
@@ -259,11 +268,11 @@ class Nodes(RoundEngine):
                 plan.mix_(tensor)
             return
 
-        def act() -> None:
+        def exchange_and_mix() -> None:
             with self.measured(), self.start_rounded(self.plans(round_number), tensors, self.roundings) as under_way:
                 under_way.add_to(tensors)
 
-        self.run_round(act, tensors)
+        self.run_round(exchange_and_mix, tensors)
 
     def mix_with(
         self, round_number: int, weights: Tensor | FloatArray, tensors: Sequence[Tensor] | None = None
@@ -281,8 +290,10 @@ class Nodes(RoundEngine):
         tensors : sequence of Tensor, optional
             What to mix, with one row per node of this rank. By default, the parameters.
         """
-        tensors = self.parameters if tensors is None else tensors
-        tensors = [tensors] if isinstance(tensors, Tensor) else tensors
+        if tensors is None:
+            tensors = self.parameters
+        elif isinstance(tensors, Tensor):
+            tensors = [tensors]
         self._require_rows("mix_with", tensors)
         matrix = chosen_matrix(weights, self.living, self.world)
         if self.schedule.kind == "failures":
@@ -301,7 +312,10 @@ class Nodes(RoundEngine):
         sent = tensor.detach().reshape(len(tensor), -1).contiguous()
         with self.start((self.plans(round_number), [sent])) as under_way:
             (received,) = under_way.wait()
-            rows = sent.clone() if received is None else torch.cat((sent, received))
+            if received is None:
+                rows = sent.clone()
+            else:
+                rows = torch.cat((sent, received))
         local = self.world.local_nodes(self.living)
         return inboxes(self.rounds.round(round_number), local, rows.view(len(rows), *tensor.shape[1:]))
 
@@ -338,8 +352,10 @@ class Nodes(RoundEngine):
         stacks = [self.stacks.buffers[name] for name in self.stacks.followed if self.stacks.buffers[name].numel()]
         first = [stack[0] for stack in stacks]
 
-        def act() -> None:
-            parent, children = self._branch = self._branch or BroadcastTrees(self.world, self._linked_ranks()).branch(0)
+        def broadcast() -> None:
+            if self._branch is None:
+                self._branch = BroadcastTrees(self.world, self._linked_ranks()).branch(0)
+            parent, children = self._branch
             transport = self.exchange.transport(first)
             if parent is not None:
                 receive_tensors_(transport, parent, first)
@@ -347,13 +363,15 @@ class Nodes(RoundEngine):
             for stack in stacks:
                 stack[1:] = stack[0]
 
-        self.run_round(act, [])
+        self.run_round(broadcast, [])
         self._rolled_back()
         self.count_messages(self.living - 1, stacks)
 
     def _linked_ranks(self) -> list[tuple[int, int]] | None:
         """Return the pairs of ranks that the schedule connects, or None if messages may need other links."""
-        return None if self.lost or self.world.routes is not None else pairs_of(self.schedule, self.world.size)
+        if self.lost or self.world.routes is not None:
+            return None
+        return pairs_of(self.schedule, self.world.size)
 
     @contextmanager
     def measured(self) -> Iterator[None]:
@@ -380,12 +398,17 @@ class Nodes(RoundEngine):
         return not self.stacks.rows or distance <= self._rounding()
 
     def _note_contraction(self, before: float, after: float) -> None:
-        if self.stacks.rows:
-            self.contraction = after / before if before > self._rounding() else None
+        if not self.stacks.rows:
+            return
+        if before > self._rounding():
+            self.contraction = after / before
+        else:  # the nodes already agreed, so the ratio would only compare rounding errors
+            self.contraction = None
 
     def _rounding(self) -> float:
         """Return the rounding error of the mean. A smaller distance counts as consensus."""
-        return float(torch.stack([x[0].norm().double() * torch.finfo(x.dtype).eps for x in self.parameters]).sum())
+        errors = [stack[0].norm().double() * torch.finfo(stack.dtype).eps for stack in self.parameters]
+        return float(torch.stack(errors).sum())
 
     def _distance(self, stacks: Sequence[Tensor]) -> float:
         return consensus_distance(stacks, self.uniform, self.world)
@@ -400,7 +423,9 @@ class Overlap:
     """
 
     def __init__(self, nodes: Nodes, round_number: int, others: Sequence[Tensor] = ()) -> None:
-        self.nodes, self.measure, self.round_number = nodes, nodes.measure, round_number
+        self.nodes = nodes
+        self.measure = nodes.measure
+        self.round_number = round_number
         self._tensors = [*nodes.parameters, *others]
         self.begin()
 

@@ -8,6 +8,7 @@ from math import inf
 from topokit.errors import InputError
 
 PARTITIONS = ("iid", "dirichlet", "sorted")
+DEFAULT_TEXT_LENGTH = 64  # characters per sample
 
 
 def parse_consensus_step(text: str) -> float | None:
@@ -38,11 +39,15 @@ def parse_speeds(text: str) -> tuple[float, dict[int, float]]:
     """Parse compute speeds. Return the default speed, and the speeds of individual nodes."""
     words = text.split(",")
     with suppress(ValueError):
-        common = 1.0 if ":" in words[0] else float(words.pop(0))
-        own = {int(node): float(speed) for node, speed in (word.split(":") for word in words)}
-        positive = all(0 < speed < inf for speed in (common, *own.values()))
-        if positive and len(own) == len(words) and min(own, default=0) >= 0:
-            return common, own
+        default_speed = 1.0
+        if ":" not in words[0]:
+            default_speed = float(words.pop(0))
+        pairs = [word.split(":") for word in words]
+        node_speeds = {int(node): float(speed) for node, speed in pairs}
+        has_valid_speeds = all(0 < speed < inf for speed in (default_speed, *node_speeds.values()))
+        has_valid_nodes = len(node_speeds) == len(pairs) and all(node >= 0 for node in node_speeds)
+        if has_valid_speeds and has_valid_nodes:
+            return default_speed, node_speeds
     raise InputError(
         "--speeds must be like '1' or '1,3:0.1,5:2': a default speed, then NODE:SPEED pairs (speeds above 0, nodes "
         f"numbered from 0, each node at most once); got {text!r}"
@@ -74,15 +79,18 @@ def _plain_value(text: str) -> bool | int | float | str:
 
 def text_length(data: str) -> int | None:
     """Return the characters per sample for ``--data text`` or ``--data text:LENGTH``, and None for other data."""
+    if data == "text":
+        return DEFAULT_TEXT_LENGTH
     name, _, length = data.partition(":")
-    if name != "text" or not (length.isdecimal() or data == name):
+    if name != "text" or not length.isdecimal():
         return None
-    if length and int(length) < 1:
+    if int(length) < 1:
         raise InputError(f"--data text takes a length of at least 1, got {length}")
-    return int(length or 64)
+    return int(length)
 
 
 def check_partition(text: str) -> None:
     """Accept a built-in split, or a path. The file need not exist, because the settings of old runs are read too."""
-    if text not in PARTITIONS and not set(text) & set("./\\"):
+    is_path = any(character in text for character in "./\\")
+    if text not in PARTITIONS and not is_path:
         raise InputError(f"--partition must be one of {', '.join(PARTITIONS)}, or a file such as ./split; got {text!r}")

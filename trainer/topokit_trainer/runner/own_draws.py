@@ -32,7 +32,8 @@ class OwnDraws:
         # With one seed for all ranks, their nodes would get the same noise.
         self._first_seed = keyed_seed(config.seed, "own step", nodes.world.rank)
         self._is_own = config.algorithm not in ALGORITHMS
-        self._seeds = self._is_own or not given.get("optimizer", "torch.").startswith("torch.")
+        has_own_optimizer = "optimizer" in given and not given["optimizer"].startswith("torch.")
+        self._needs_seeding = self._is_own or has_own_optimizer
         self._may_warn = self._is_own
 
     def prepare(self, step: int) -> None:
@@ -48,12 +49,14 @@ class OwnDraws:
 
     def _call(self, method: Callable[[Nodes, int], None], step: int, stream: int) -> None:
         nodes = self._nodes
-        if not self._seeds:
+        if not self._needs_seeding:
             method(nodes, step)
             return
         world = nodes.world
         with seeded(self._first_seed + 3 * stream, world.device):  # it uses three consecutive seeds
-            before = generator_states(world.device) if self._may_warn and world.size > 1 else None
+            before = None
+            if self._may_warn and world.size > 1:
+                before = generator_states(world.device)
             method(nodes, step)
             if before is not None and before != generator_states(world.device):
                 self._may_warn = False

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 import numpy as np
@@ -9,7 +10,7 @@ import torch
 from torch import Tensor
 
 from topokit.errors import InputError
-from topokit.matrix import FloatArray, MixingMatrix
+from topokit.matrix import FloatArray, IntArray, MixingMatrix
 from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.mixing.rounds import RoundPlan, off_diagonal, plan_round
 from topokit_trainer.common.ranks.world import World
@@ -45,22 +46,32 @@ def inboxes(matrix: MixingMatrix, local: range, rows: Tensor) -> list[Inbox]:
     """Return the inbox of each local node. `rows` has the local messages, and then the received ones by sender."""
     target, source, weight = off_diagonal(matrix)
     bounds = np.searchsorted(target, np.arange(local.start, local.stop + 1))
-    mine = slice(bounds[0], bounds[-1])
-    senders = source[mine]
+    local_links = slice(bounds[0], bounds[-1])
+    senders = source[local_links]
     places = senders - local.start
     is_remote = (places < 0) | (places >= len(local))
-    places[is_remote] = len(local) + np.unique(senders[is_remote], return_inverse=True)[1]
-    weights = torch.tensor(weight[mine], dtype=rows.dtype if rows.is_floating_point() else torch.float32)
+    _, order_of_remote = np.unique(senders[is_remote], return_inverse=True)
+    places[is_remote] = len(local) + order_of_remote
+    dtype = rows.dtype if rows.is_floating_point() else torch.float32
+    weights = torch.tensor(weight[local_links], dtype=dtype)
     degrees = np.diff(bounds).tolist()
-    columns = torch.tensor(senders), weights, torch.tensor(places)
-    by_node = zip(local, *(to_device(column, rows.device).split(degrees) for column in columns), strict=True)
-    return [Inbox(node, sender, weight, place, rows) for node, sender, weight, place in by_node]
+
+    def split_by_node(column: Tensor) -> Sequence[Tensor]:
+        return torch.split(to_device(column, rows.device), degrees)
+
+    senders_of = split_by_node(torch.tensor(senders))
+    weights_of = split_by_node(weights)
+    places_of = split_by_node(torch.tensor(places))
+    return [Inbox(node, senders_of[k], weights_of[k], places_of[k], rows) for k, node in enumerate(local)]
 
 
 def chosen_matrix(weights: Tensor | FloatArray, nodes: int, world: World) -> MixingMatrix:
     """Join the rows of weights that the ranks have chosen, so that each sender knows its receivers."""
     local = world.local_nodes(nodes)
-    given = weights.detach().cpu().to_dense() if isinstance(weights, Tensor) else torch.from_numpy(np.array(weights))
+    if isinstance(weights, Tensor):
+        given = weights.detach().cpu().to_dense()
+    else:
+        given = torch.from_numpy(np.array(weights))
     if given.shape != (len(local), nodes):
         raise InputError(
             f"mix_with needs weights of shape {(len(local), nodes)}, not {tuple(given.shape)}: a row for each node of "
@@ -80,8 +91,12 @@ def chosen_matrix(weights: Tensor | FloatArray, nodes: int, world: World) -> Mix
 
 def require_links(chosen: MixingMatrix, working: MixingMatrix) -> None:
     """Raise `InputError` if the chosen weights use a link that a round with failures does not have."""
-    wanted, present = (target * chosen.nodes + source for target, source, _ in map(off_diagonal, (chosen, working)))
-    missing = np.setdiff1d(wanted, present)
+
+    def link_numbers(matrix: MixingMatrix) -> IntArray:
+        target, source, _ = off_diagonal(matrix)
+        return target * chosen.nodes + source
+
+    missing = np.setdiff1d(link_numbers(chosen), link_numbers(working))
     if missing.size:
         target, source = divmod(int(missing[0]), chosen.nodes)
         raise InputError(
@@ -93,4 +108,6 @@ def require_links(chosen: MixingMatrix, working: MixingMatrix) -> None:
 def plan_chosen(matrix: MixingMatrix, world: World) -> RoundPlan:
     """Plan this rank's part in a round with chosen weights."""
     plan = plan_round(matrix, world)
-    return plan if plan.gain is None else replace(plan, gain=plan.gain.to(world.device))
+    if plan.gain is None:
+        return plan
+    return replace(plan, gain=plan.gain.to(world.device))

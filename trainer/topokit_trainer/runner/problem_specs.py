@@ -44,19 +44,24 @@ def parse_problem(text: str) -> tuple[str, dict[str, Any]]:
     ('quadratic', {'dimension': 5, 'sigma': 3.0})
     """
     name, _, rest = text.partition(":")
-    if text == OWN or (name and name not in PROBLEMS and rest and "=" not in rest):
+    is_import_path = name and name not in PROBLEMS and rest and "=" not in rest
+    if text == OWN or is_import_path:
         return text, {}
     if name not in PROBLEMS:
         raise InputError(f"--problem must be one of {', '.join(PROBLEMS)}, or package.module:name; got {brief(name)}")
     settings: dict[str, Any] = {}
     if listing := SEVERAL.search(rest):
-        start = f"{name}:{rest[: listing.start('first')]}"
-        first, second = (start + listing[value] + rest[listing.end() :] for value in ("first", "second"))
+        before = f"{name}:{rest[: listing.start('first')]}"
+        after = rest[listing.end() :]
+        first = before + listing["first"] + after
+        second = before + listing["second"] + after
         raise InputError(
             f"--problem: {listing['key']} takes one value; to compare several, repeat the whole problem, as in "
             f"--problem {first},{second}, or pass a list to sweep()"
         )
-    for word in rest.split(",") if rest else ():
+    if not rest:
+        return name, settings
+    for word in rest.split(","):
         key, _, value = map(str.strip, word.partition("="))
         if key not in PROBLEMS[name] or key in settings:
             raise InputError(
@@ -70,7 +75,8 @@ def parse_problem(text: str) -> tuple[str, dict[str, Any]]:
 def check_problem(passed: Mapping[str, Any]) -> None:
     """Raise `InputError` if one of the settings that differ from their defaults does not work with the problem."""
     unused = UNUSED
-    if PROBLEMS.get(parse_problem(passed["problem"])[0]) is not _LINEAR:
+    problem, _ = parse_problem(passed["problem"])
+    if PROBLEMS.get(problem) is not _LINEAR:
         unused = unused | dict.fromkeys(("data_path", "partition"), "only least-squares and logistic use it")
     for name, value in passed.items():
         if name in unused:

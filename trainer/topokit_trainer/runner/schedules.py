@@ -37,7 +37,10 @@ class Labelled:
 
 
 class Schedules:
-    """A cache of schedules, so that the runs of a sweep read or design each only once."""
+    """A cache of schedules, so that the runs of a sweep read or design each only once.
+
+    The command line overrides how a source is read and designed, and how weights are refused.
+    """
 
     def __init__(self, note: Callable[[str], None]) -> None:
         self._note = cache(note)  # the draws of a schedule often have the same notes
@@ -50,17 +53,19 @@ class Schedules:
         """Return what the name, the file or the object of a run was read as, with the run's other inputs."""
         from topokit.inputs import Inputs
 
-        if (key := _key(options, ["schedule", *READING, *FAILURES, "label_counts"])) not in self._sources:
-            keywords = {name: _unlabelled(options.get(name)) for name in (*READING, *FAILURES)}
-            inputs = Inputs.of(keywords)
-            for note in inputs.notes:
-                self._note(note)
-            how = (options["schedule"], inputs.directed, inputs.header_of(options["schedule"]), inputs.round_length)
-            if how not in self._contents:  # standard input can be read only once
-                self._contents[how] = self._read(options, inputs)
-            # The run matches its label counts when it splits the data, but ``without`` may name one of their rows.
-            counts = options.get("label_counts") if inputs.without else None
-            self._sources[key] = replace(self._contents[how], inputs=replace(inputs, label_counts=counts))
+        key = _key(options, ["schedule", *READING, *FAILURES, "label_counts"])
+        if key in self._sources:
+            return self._sources[key]
+        keywords = {name: _unlabelled(options.get(name)) for name in (*READING, *FAILURES)}
+        inputs = Inputs.of(keywords)
+        for note in inputs.notes:
+            self._note(note)
+        content_key = (options["schedule"], inputs.directed, inputs.header_of(options["schedule"]), inputs.round_length)
+        if content_key not in self._contents:  # standard input can be read only once
+            self._contents[content_key] = self._read(options, inputs)
+        # The run matches its label counts when it splits the data, but ``without`` may name one of their rows.
+        counts = options.get("label_counts") if inputs.without else None
+        self._sources[key] = replace(self._contents[content_key], inputs=replace(inputs, label_counts=counts))
         return self._sources[key]
 
     def name(self, options: Mapping[str, Any]) -> Name | None:
@@ -77,17 +82,18 @@ class Schedules:
         """
         pairs = options.get("algorithm") in ASYNCHRONOUS and self.source(options).is_graph
         name = self.name(options)
-        if not (
-            pairs or self.source(options).inputs.has_failures or self.measured(options) or (name and name.is_drawn)
-        ):
-            seed = 0
-        if (key := (pairs, seed, _key(options, SCHEDULE))) not in self._made:
+        has_random_rounds = pairs or self.source(options).inputs.has_failures or self.measured(options)
+        if not has_random_rounds and not (name and name.is_drawn):
+            seed = 0  # all seeds share one schedule
+        key = (pairs, seed, _key(options, SCHEDULE))
+        if key not in self._made:
             self._made[key] = self._make(options, pairs, seed)
         return self._made[key]
 
     def released_draw(self, options: Mapping[str, Any]) -> Draw | None:
         """Return the schedules that the options stood for up to topokit 0.11, if they may differ from today's."""
-        name, text = self.name(options), _unlabelled(options["schedule"])
+        name = self.name(options)
+        text = _unlabelled(options["schedule"])
         if name is None or not isinstance(text, str):
             return None
         if name.entry.searches and "searches" not in name.parameters:  # a learned graph had one search
@@ -107,31 +113,43 @@ class Schedules:
     def measured(self, options: Mapping[str, Any]) -> Hashable:
         """Return the rates that came with a run's graph, if its links fail at them, and otherwise None."""
         name = self.name(options)
-        is_own_function = name is not None and ":" in name.topology
-        facts = self._designed(options, 0)[1] if is_own_function else self.source(options).facts
-        return facts.measured.rows if facts and facts.measured else None
+        if name is not None and ":" in name.topology:  # a user's function shows its rates only when it is called
+            facts: Facts | None = self._designed(options, 0)[1]
+        else:
+            facts = self.source(options).facts
+        if facts and facts.measured:
+            return facts.measured.rows
+        return None
 
     def _make(self, options: Mapping[str, Any], pairs: bool, seed: int) -> Schedule:
         from topokit.network.losses import MEASURED
 
         if pairs and options.get("weights") is not None:
             self._refuse_weights(f"{options['algorithm']} averages in pairs, and has no mixing weights")
-        name, label = self.name(options), str(options["schedule"])
-        schedule, facts = self._designed(options, seed if name and name.is_drawn else 0)
-        for note in (*schedule.notes, *([MEASURED] if facts.measured else [])):
+        name = self.name(options)
+        label = str(options["schedule"])
+        graph_seed = seed if name and name.is_drawn else 0
+        schedule, facts = self._designed(options, graph_seed)
+        for note in schedule.notes:
             self._note(f"{label}: {note}")
+        if facts.measured:
+            self._note(f"{label}: {MEASURED}")
         if pairs:
             schedule = _in_pairs(label, name, schedule, seed)
-        return facts.failing(schedule.recording(loss_rates="applied") if facts.measured else schedule, seed)[0]
+        if facts.measured:
+            schedule = schedule.recording(loss_rates="applied")
+        return facts.failing(schedule, seed)[0]
 
     def _designed(self, options: Mapping[str, Any], seed: int) -> tuple[Schedule, Facts]:
         """Return a run's schedule without failures, which runs with other failures share, and the run's facts."""
         from topokit.building.named import Built
 
         source = self.source(options)
-        if (key := (id(source.content), seed, _key(options, ["nodes", "weights", "without"]))) not in self._reliable:
-            # Without other rates, the facts show those of a function's graph.
-            reliable = source if source.facts else replace(source, inputs=replace(source.inputs, link_failures=()))
+        key = (id(source.content), seed, _key(options, ["nodes", "weights", "without"]))
+        if key not in self._reliable:
+            reliable = source
+            if not source.facts:  # without other rates, the facts show those of a function's graph
+                reliable = replace(source, inputs=replace(source.inputs, link_failures=()))
             schedule, facts = self._design(reliable, options.get("nodes"), options.get("weights"), seed)
             self._reliable[key] = Built(schedule, facts.measured)
         built = self._reliable[key]
@@ -185,15 +203,18 @@ def with_label_counts(options: Mapping[str, Any]) -> dict[str, Any]:
     from topokit.inputs import Inputs, headers_in
     from topokit.text.columns import kind_of_table
 
-    given, header = options.get("label_counts"), options.get("header")
+    given = options.get("label_counts")
+    header = options.get("header")
     has_roles = any(kind_of_table(each) == "label_counts" for each in headers_in(header))
     if given is None and not has_roles:
         return dict(options)
     if given is not None and options.get("partition") is not None:
         raise InputError("--label-counts and --partition both split the data; pass only one of them")
     split = options.get("partition")
-    is_rule = isinstance(split, str) and split in PARTITIONS
-    inputs = Inputs.of({"header": header}, split if given is None and not is_rule else given)
+    is_built_in = isinstance(split, str) and split in PARTITIONS
+    if given is None and not is_built_in:
+        given = split
+    inputs = Inputs.of({"header": header}, given)
     if inputs.label_counts is None:
         raise InputError(
             "the roles of --header are for label counts; pass their file with --partition or --label-counts"
@@ -206,12 +227,11 @@ def with_label_counts(options: Mapping[str, Any]) -> dict[str, Any]:
         partition = as_partition(counts.counts)  # numbers for the rows would contradict those in the nodes' names
     else:
         partition = partition_of_counts(counts)
-    others = {name: value for name, value in options.items() if name != "header"}
-    return (
-        others
-        | {"label_counts": counts, "partition": partition}
-        | ({"header": inputs.headers} if inputs.headers else {})
-    )
+    updated = {name: value for name, value in options.items() if name != "header"}
+    updated |= {"label_counts": counts, "partition": partition}
+    if inputs.headers:
+        updated["header"] = inputs.headers
+    return updated
 
 
 def _has_own_order(schedules: Any) -> bool:
@@ -224,22 +244,22 @@ def _has_own_order(schedules: Any) -> bool:
         return are_numbered_out_of_order(list(schedules))
     if isinstance(schedules, Mapping):
         schedules = list(schedules.values())
-    return isinstance(schedules, list | tuple) and any(
-        _has_own_order(each) for each in schedules if isinstance(each, nx.Graph)
-    )
+    if not isinstance(schedules, list | tuple):
+        return False
+    return any(_has_own_order(each) for each in schedules if isinstance(each, nx.Graph))
 
 
 def _in_pairs(source: str, name: Name | None, schedule: Schedule, seed: int) -> Schedule:
+    """Return a schedule that averages random pairs of nodes along the edges of `schedule`."""
     import networkx as nx
 
     from topokit.designer import design
     from topokit.request.links import graph_of, other_nodes
 
-    if name is not None and (
-        name.entry.directed or not (name.parameters or name.entry.searches or ":" in name.topology)
-    ):
-        # `design` raises an error for a directed graph.
-        return design("pairwise", schedule.nodes, graph=name.topology, seed=seed)
+    if name is not None:
+        is_plain_name = not (name.parameters or name.entry.searches or ":" in name.topology)
+        if is_plain_name or name.entry.directed:  # `design` raises an error for a directed graph
+            return design("pairwise", schedule.nodes, graph=name.topology, seed=seed)
     if schedule.period != 1:
         raise InputError(f"the links of {source} change by round, but pairwise averaging needs one fixed graph")
     matrix = schedule.round(0)

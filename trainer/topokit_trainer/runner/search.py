@@ -119,7 +119,9 @@ class SearchResult:
 
 
 def _seed_of(schedule: Schedule, default: int) -> int:
-    return (schedule.origin.seed or 0) if schedule.origin.is_drawn else default
+    if schedule.origin.is_drawn:
+        return schedule.origin.seed or 0
+    return default
 
 
 def plan_search(
@@ -145,7 +147,10 @@ def plan_search(
     seed = _seed_of(schedule, seed)
     powers = search_plan(n)
     left_out = 2 * powers[-1]
-    wanted = [*powers, left_out, n] if all_powers and left_out < n else [*powers, n]
+    wanted = list(powers)
+    if all_powers and left_out < n:
+        wanted.append(left_out)
+    wanted.append(n)
     possible, errors = _possible_sizes(wanted, topology, seed)
     if errors and possible == [1]:
         raise errors[max(errors)]
@@ -201,7 +206,9 @@ def _named_by(schedule: Schedule) -> Inner:
             "a schedule does not hold; pass their names or functions to `topokit active-nodes --search`"
         )
     has_default_weights = origin.weights == find_topology(name)[0].weights
-    return Inner(name, None if has_default_weights else origin.weights)
+    if has_default_weights:
+        return Inner(name, None)
+    return Inner(name, origin.weights)
 
 
 def _with_parameters(name: str, parameters: Mapping[str, Any]) -> str:
@@ -255,11 +262,16 @@ def search_active(
         plan = _plan_of_seed(schedule, config, all_powers, inner)
         settings = _fitting_the_folder(settings, config)
     metrics: dict[str, list[Metrics]] = {}
-    for name, part in plan.runs.items():
-        say(f"{' + '.join(map(str, team_sizes(part)))} of {plan.nodes} nodes active, mixing by {plan.inner}")
+    for name, run_schedule in plan.runs.items():
+        sizes = " + ".join(map(str, team_sizes(run_schedule)))
+        say(f"{sizes} of {plan.nodes} nodes active, mixing by {plan.inner}")
         folder = config.out / name if config.out else None
-        metrics[name] = Trainer(part, replace(settings, out=folder), world, report=report, **parts).run().metrics
-    finals = {k: rows[-1] for name, part in plan.runs.items() for k, rows in rows_of_teams(part, metrics[name]).items()}
+        run_config = replace(settings, out=folder)
+        metrics[name] = Trainer(run_schedule, run_config, world, report=report, **parts).run().metrics
+    finals: dict[int, Metrics] = {}  # the last evaluation of each number of active nodes
+    for name, run_schedule in plan.runs.items():
+        for active, rows in rows_of_teams(run_schedule, metrics[name]).items():
+            finals[active] = rows[-1]
     candidates = [_candidate(active, row) for active, row in finals.items()]
     for note in plan.notes:
         say(f"note: {note}")
@@ -285,8 +297,10 @@ def _plan_of_seed(schedule: Schedule, config: TrainConfig, all_powers: bool, inn
     stored = StoredRun.to_resume(config.out, config.overwrite)
     if stored is None or plan.seed != config.seed:
         return plan
-    first = plan_search(schedule.recording(seed=0), all_powers=all_powers, inner=inner)
-    return plan if stored_form(first.together, stored.first_run_of_search()) is None else first
+    plan_of_seed_0 = plan_search(schedule.recording(seed=0), all_powers=all_powers, inner=inner)
+    if stored_form(plan_of_seed_0.together, stored.first_run_of_search()) is not None:
+        return plan_of_seed_0
+    return plan
 
 
 def _fitting_the_folder(settings: TrainConfig, config: TrainConfig) -> TrainConfig:
@@ -305,4 +319,5 @@ def _fitting_the_folder(settings: TrainConfig, config: TrainConfig) -> TrainConf
 
 
 def _candidate(active: int, row: Metrics) -> Candidate:
-    return Candidate(active, *(row.get(metric.name) for metric in fields(Candidate)[1:]))
+    metric_names = [field.name for field in fields(Candidate) if field.name != "active"]
+    return Candidate(active, *(row.get(name) for name in metric_names))

@@ -94,11 +94,13 @@ def abridged(value: Any) -> Iterator[None]:
     try:
         yield
     except InputError as error:
-        whole = repr(value)
-        if len(whole) > SHOWN:
-            message = str(error).replace(whole, f"{whole[:SHOWN]}...")
-            half = LONGEST_MESSAGE // 2  # a parser may also quote a long part of the value
-            error.args = (message if len(message) <= LONGEST_MESSAGE else f"{message[:half]} ... {message[-half:]}",)
+        full_text = repr(value)
+        if len(full_text) > SHOWN:
+            message = str(error).replace(full_text, f"{full_text[:SHOWN]}...")
+            if len(message) > LONGEST_MESSAGE:  # a parser may also quote a long part of the value
+                half = LONGEST_MESSAGE // 2
+                message = f"{message[:half]} ... {message[-half:]}"
+            error.args = (message,)
         raise
 
 
@@ -109,7 +111,9 @@ def checked(setting: Field[Any], value: Any, kind: type, choices: Sequence[str])
     if value is None and setting.default is None:
         return None
     if kind in (int, float):
-        return _within_bounds(name, _number(name, kind is int, value), rules)
+        number = _number(name, value, is_integer=kind is int)
+        _within_bounds(name, number, rules)
+        return number
     if kind is bool and value not in (True, False):  # a text such as "no" would count as true
         raise InputError(f"{name} must be True or False, got {value!r}")
     if kind is Path and isinstance(value, str):
@@ -121,11 +125,10 @@ def checked(setting: Field[Any], value: Any, kind: type, choices: Sequence[str])
     return value
 
 
-def _within_bounds(name: str, number: float, rules: Mapping[str, Any]) -> float:
+def _within_bounds(name: str, number: float, rules: Mapping[str, Any]) -> None:
     for rule, holds in (("at_least", operator.ge), ("above", operator.gt), ("below", operator.lt)):
         if rules[rule] is not None and not holds(number, rules[rule]):
             raise InputError(f"{name} must be {rule.replace('_', ' ')} {rules[rule]}, got {number}")
-    return number
 
 
 def _text(name: str, value: Any, rules: Mapping[str, Any]) -> str:
@@ -134,23 +137,35 @@ def _text(name: str, value: Any, rules: Mapping[str, Any]) -> str:
         value = path_of(value)
     if not isinstance(value, str):
         raise InputError(f"{name} must be text, got {value!r}")
-    is_own = rules["own"] and all(value.partition(":"))
-    if rules["known"] and value not in rules["known"] and not is_own:
-        if near := get_close_matches(value, rules["known"], n=1, cutoff=0.75):
-            raise InputError(f"unknown {name} {value!r}; did you mean {near[0]!r}?")
-        own = f", or {rules['own']}" if rules["own"] else ""
-        advice = f". {rules['advice']}" if rules["advice"] else ""
-        raise InputError(f"{name} must be one of {', '.join(rules['known'])}{own}; got {value!r}{advice}")
-    meaning = rules["read"](value) if rules["read"] else None
-    return repr(meaning) if isinstance(meaning, float) else value  # 1, "1" and "1.0" are stored alike
+    is_import_path = rules["own"] and all(value.partition(":"))
+    if rules["known"] and value not in rules["known"] and not is_import_path:
+        raise InputError(_unknown_name_message(name, value, rules))
+    if rules["read"]:
+        parsed = rules["read"](value)
+        if isinstance(parsed, float):  # 1, "1" and "1.0" are stored alike
+            return repr(parsed)
+    return value
 
 
-def _number(name: str, whole: bool, value: Any) -> float:
+def _unknown_name_message(name: str, value: str, rules: Mapping[str, Any]) -> str:
+    if matches := get_close_matches(value, rules["known"], n=1, cutoff=0.75):
+        return f"unknown {name} {value!r}; did you mean {matches[0]!r}?"
+    message = f"{name} must be one of {', '.join(rules['known'])}"
+    if rules["own"]:
+        message += f", or {rules['own']}"
+    message += f"; got {value!r}"
+    if rules["advice"]:
+        message += f". {rules['advice']}"
+    return message
+
+
+def _number(name: str, value: Any, *, is_integer: bool) -> float:
     """Convert a number, possibly from NumPy, to a Python number that can be written as JSON."""
     try:
-        number = operator.index(value) if whole else float(value)
+        number = operator.index(value) if is_integer else float(value)
     except (TypeError, ValueError):
-        raise InputError(f"{name} must be a {'whole ' if whole else ''}number, got {value!r}") from None
+        expected = "whole number" if is_integer else "number"
+        raise InputError(f"{name} must be a {expected}, got {value!r}") from None
     if not isfinite(number):
         raise InputError(f"{name} must be a finite number, got {number}")
     return number
