@@ -17,7 +17,7 @@ from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 from pickle import UnpicklingError
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -55,6 +55,14 @@ class RunProgress:
     outcomes: dict[str, int | None] = field(default_factory=dict)  # see `Evaluator`
 
 
+class _FoundCheckpoint(NamedTuple):
+    """The checkpoint from which a run resumes."""
+
+    path: Path
+    header: dict[str, Any]
+    advice: str  # what to do if one of its files is damaged
+
+
 class Checkpoints:
     """Saves and loads the checkpoints of a run.
 
@@ -77,22 +85,25 @@ class Checkpoints:
     def open(self) -> None:
         """Create the folder and check that all ranks share it. Its existence marks the run as resumable."""
         # The marker gets a new name each time, because network file systems cache failed lookups.
-        sign = self.folder / f".shared-{self.world.first(uuid.uuid4().hex)}"
+        marker = self.folder / f".shared-{self.world.first(uuid.uuid4().hex)}"
         if self.world.rank == 0:
             make_folder(self.folder.parent)
             self.folder.mkdir(exist_ok=True)
-            for left in self.folder.glob(".*"):  # left behind by a killed run
-                shutil.rmtree(left) if left.is_dir() else left.unlink()
-            sign.touch()
+            for leftover in self.folder.glob(".*"):  # from a killed run
+                if leftover.is_dir():
+                    shutil.rmtree(leftover)
+                else:
+                    leftover.unlink()
+            marker.touch()
         self.world.barrier()
         with self.world.agreed():
-            if not sign.exists():
+            if not marker.exists():
                 raise InputError(
                     f"--out {self.folder.parent} is not the folder in which rank 0 writes, but all ranks must save "
                     "checkpoints to one folder: share it between the machines, or pass --checkpoint-every 0"
                 )
         if self.world.rank == 0:
-            sign.unlink(missing_ok=True)
+            marker.unlink(missing_ok=True)
 
     def save(self, nodes: Nodes, progress: RunProgress, average: nn.Module) -> None:
         """Write a checkpoint; all ranks call this together."""
@@ -130,17 +141,19 @@ class Checkpoints:
                 shutil.rmtree(target)
             temporary.rename(target)
             for old in self._stored.checkpoints()[: -self.keep]:
-                shutil.rmtree(old.rename(old.with_name(f".{old.name}.tmp")))
+                hidden = old.rename(old.with_name(f".{old.name}.tmp"))  # so that no half-removed checkpoint is found
+                shutil.rmtree(hidden)
         self.world.barrier()
 
     def progress(self) -> RunProgress | None:
         """Return the progress of the latest checkpoint, or None if there is none."""
-        if not (complete := self._stored.checkpoints()):
+        checkpoints = self._stored.checkpoints()
+        if not checkpoints:
             return None
-        path = complete[-1]
+        path = checkpoints[-1]
         advice = f"remove {path} to resume from an older one"
         header = read_header(path / "run.json", VERSION, ("trajectory", "progress", "places"), advice)
-        self._newest = path, header, advice
+        self._newest = _FoundCheckpoint(path, header, advice)
         self.planned = require_same_settings(self.folder.parent, header["trajectory"], self.trajectory)
         progress = header["progress"] | {"arithmetic": arithmetic_of(header["progress"])}
         progress.pop("unscaled", None)
@@ -166,17 +179,21 @@ class Checkpoints:
         revived: list[int] = header.get("lost", [])
         # Reading the files would need memory for a second copy of all their nodes. Nothing may keep a mapped tensor.
         read = cache(lambda name: read_state(path / name, advice, mmap=True))
-        files, mine = sorted(places), set(nodes.keys)
-        needed = [name for name in files if not mine.isdisjoint([*places[name], *revived])]
-        # A TELEPORTATION rank without tokens still needs the shared optimizer state from some file.
-        needed = needed or [max(files, key=lambda name: len(places[name]))]
-        found = {key: state for name in needed for key, state in read(name)["nodes"].items()}
-        if mine.intersection(revived):
-            found |= dict.fromkeys(revived, _mean(list(found.values())))
-        if missing := [key for key in nodes.keys if key not in found]:
+        files = sorted(places)
+        own_keys = set(nodes.keys)
+        # The mean for a revived node needs all files.
+        needed_files = [name for name in files if not own_keys.isdisjoint([*places[name], *revived])]
+        if not needed_files:  # a TELEPORTATION rank without tokens still needs the shared optimizer state
+            needed_files = [max(files, key=lambda name: len(places[name]))]
+        states = {key: state for name in needed_files for key, state in read(name)["nodes"].items()}
+        if own_keys.intersection(revived):
+            states |= dict.fromkeys(revived, _mean(list(states.values())))
+        if missing := [key for key in nodes.keys if key not in states]:
             raise InputError(f"{path} holds no state of node {missing[0]}; remove it to resume from an older one")
-        load_node_states(nodes, [found[key] for key in nodes.keys], next(iter(found.values())))
-        nodes.bytes_per_node, nodes.contraction = read(needed[0])["bytes_per_node"], read(needed[0])["contraction"]
+        load_node_states(nodes, [states[key] for key in nodes.keys], next(iter(states.values())))
+        first_file = read(needed_files[0])
+        nodes.bytes_per_node = first_file["bytes_per_node"]
+        nodes.contraction = first_file["contraction"]
         if len(files) == self.world.size:
             _load_counts(nodes, [read(files[self.world.rank])])
         elif self.world.rank == 0:  # the counts are summed over ranks, so rank 0 can hold them all
@@ -224,7 +241,8 @@ def require_same_settings(out: Path, then: dict[str, Any], now: dict[str, Any]) 
         if schedule is not None and schedule.has_hash(then["schedule"]):
             then["schedule"] = schedule.content_hash
     for name, value in now.items():
-        if _unnumbered(then.get(name)) != _unnumbered(value) and not (name == "steps" and then["steps"] < value):
+        is_extension = name == "steps" and then["steps"] < value
+        if _unnumbered(then.get(name)) != _unnumbered(value) and not is_extension:
             raise InputError(
                 f"{out} holds a run with {name.replace('_', '-')} {then.get(name)!r}, not {value!r}; pass its "
                 "original settings, a different --out, or --overwrite"
@@ -234,20 +252,26 @@ def require_same_settings(out: Path, then: dict[str, Any], now: dict[str, Any]) 
 
 def _unnumbered(setting: Any) -> Any:
     """Drop the number from ``module:<lambda>#2``, which grows when a cell runs again. `RunCode` compares the code."""
-    return re.sub(r"^([\w.]+:[\w<>]+)#\d+", r"\1", setting) if isinstance(setting, str) else setting
+    if not isinstance(setting, str):
+        return setting
+    return re.sub(r"^([\w.]+:[\w<>]+)#\d+", r"\1", setting)
 
 
 def notes_on_more_steps(planned: int, config: TrainConfig, given: Collection[str]) -> list[str]:
     """Return a note if a run is extended beyond the steps that its learning-rate schedule was made for."""
-    if planned == config.steps or (config.lr_schedule == "constant" and "scheduler" not in given):
+    has_constant_rate = config.lr_schedule == "constant" and "scheduler" not in given
+    if planned == config.steps or has_constant_rate:
         return []
     return [f"the run was started with {planned} steps, and keeps the learning-rate schedule made for that length"]
 
 
 def _load_counts(nodes: Nodes, contents: list[dict[str, Any]]) -> None:
     nodes.exchange.bytes_sent = sum(content["bytes_sent"] for content in contents)
-    nodes.counts = Counts(**{what: sum(c["counts"][what] for c in contents) for what in contents[0]["counts"]})
-    nodes.losses = Losses(sum(float(c["loss_total"] or 0) for c in contents), sum(c["loss_count"] for c in contents))
+    counts = {name: sum(content["counts"][name] for content in contents) for name in contents[0]["counts"]}
+    nodes.counts = Counts(**counts)
+    loss_total = sum(float(content["loss_total"] or 0) for content in contents)
+    loss_count = sum(content["loss_count"] for content in contents)
+    nodes.losses = Losses(loss_total, loss_count)
 
 
 def _mean(values: list[Any]) -> Any:
@@ -280,20 +304,23 @@ def state_of_node(nodes: Nodes, row: int) -> dict[str, Any]:
 def load_node_states(nodes: Nodes, states: list[dict[str, Any]], example: dict[str, Any] | None = None) -> None:
     """Load the states of all local nodes. State that all nodes share is read from `example`."""
     # A model or optimizer that is passed from Python is not in the stored settings, so compare the saved state itself.
-    here = [stack.shape[1] for stack in nodes.stacks.all_stacks], nodes.optimizer.kind
+    stack_sizes = [stack.shape[1] for stack in nodes.stacks.all_stacks]
+    kind = nodes.optimizer.kind
     for row, state in enumerate(states):
         # Released versions found fewer of the buffers that change, and no frozen parameters.
         has_buffers = state["buffers"].keys() <= nodes.stacks.buffers.keys()
-        if here != ([len(values) for values in state["parameters"]], state["kind"]) or not has_buffers:
+        saved_sizes = [len(values) for values in state["parameters"]]
+        if saved_sizes != stack_sizes or state["kind"] != kind or not has_buffers:
             raise InputError(
-                f"the checkpoint is for a different model or optimizer ({state['kind']}, not {here[1]}); pass the "
+                f"the checkpoint is for a different model or optimizer ({state['kind']}, not {kind}); pass the "
                 "original ones, a different --out, or --overwrite"
             )
         for stack, values in zip(nodes.stacks.all_stacks, state["parameters"], strict=True):
             stack[row].copy_(values)
         for name, value in state["buffers"].items():
             nodes.stacks.buffers[name][row].copy_(value)
-        for name, kept in nodes.states.items():
-            for part, value in zip(kept.of(row), state["states"][name], strict=True):
+        for name, algorithm_state in nodes.states.items():
+            for part, value in zip(algorithm_state.of(row), state["states"][name], strict=True):
                 part.copy_(value)
-    nodes.optimizer.load_states([state["optimizer"] for state in states], (example or states[0])["optimizer"])
+    example = example or states[0]
+    nodes.optimizer.load_states([state["optimizer"] for state in states], example["optimizer"])

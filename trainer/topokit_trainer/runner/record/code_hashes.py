@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 from topokit.errors import InputError, listed
 from topokit.text.files import read_bytes
@@ -31,10 +31,17 @@ PYTHON = "--python"  # the version whose bytecode was hashed; topokit 0.7 and be
 FLOATS = "--floats"  # the `float_sums` of the variables that hold floats, by the names of their hashes
 SETTINGS = ("algorithm", "problem", "data", "model", "loss")  # in the order in which a new run imports them
 OBSERVERS = ("on_evaluation", "on_step", "report")  # they do not affect the results
-# By module: its spec, which a reload replaces, and its hash. A file may be edited while a sweep runs the old code.
-_LOADED: dict[str, tuple[object, str]] = {}
+# By module. A file may be edited while a sweep runs the old code.
+_LOADED: dict[str, _LoadedModule] = {}
 # By a variable's name, identity and hash after a run: its hash before the first run that changed it.
 _BEFORE_RUNS: dict[tuple[str, int, str], str] = {}
+
+
+class _LoadedModule(NamedTuple):
+    """The hash of a module's file when the module was first seen."""
+
+    spec: object  # a reload replaces it
+    digest: str
 
 
 class RunCode:
@@ -55,14 +62,19 @@ class RunCode:
         for hashes in self._objects.values():
             self.record = _files_of(hashes.imported) | self.record
         self.record |= _digests(self._objects)
-        floats = {f"{part}: {name}": x for part, each in self._objects.items() for name, x in each.floats.items()}
-        if floats:
-            self.record[FLOATS] = {name: float_sums(*each) for name, each in floats.items()}
+        sums = {}
+        for part, hashes in self._objects.items():
+            for name, (outline, arrays) in hashes.floats.items():
+                sums[f"{part}: {name}"] = float_sums(outline, arrays)
+        if sums:
+            self.record[FLOATS] = sums
         if out and config.partition not in PARTITIONS:
             self.record[PARTITION] = partition_hash(config)
 
     def _hash_objects(self, *, as_released: bool = False) -> dict[str, ObjectHashes]:
-        parts = self._named | self._passed if self._out else {}
+        if not self._out:
+            return {}
+        parts = self._named | self._passed
         return {part: ObjectHashes(x, is_data=part == "data", as_released=as_released) for part, x in parts.items()}
 
     @contextmanager
@@ -91,7 +103,9 @@ class RunCode:
             return
         out = stored.folder
         then = stored.settings_or_empty(CODE_KEY)
-        if omitted := sorted(stored.settings_or_empty("given").keys() - self._objects.keys() - {"data"}):
+        parts_then = stored.settings_or_empty("given").keys()
+        omitted = sorted(parts_then - self._objects.keys() - {"data"})
+        if omitted:
             raise InputError(f"{out} holds a run with your own {listed(omitted)}; pass another --out or --overwrite")
         changed = self._changed(then)
         if PARTITION in changed:
@@ -99,20 +113,33 @@ class RunCode:
                 f"--partition {self._config.partition} differs from the file that the run in {out} began with; restore "
                 "that file, or pass another --out or --overwrite"
             )
-        steps = stored.settings_or_empty().get("steps")
-        # A scheduler may read the number of steps, which may grow: see `notes_on_more_steps`.
-        grown = [ObjectHashes(each).found[""].digest for each in (steps, self._config.steps)]
-        changed = [x for x in changed if not x.startswith("scheduler: ") or [then.get(x), self.record.get(x)] != grown]
-        tolerated = self._tolerated(goes_on=steps != self._config.steps or not stored.is_finished)
-        old, new = then.get(FLOATS, {}), self.record.get(FLOATS, {})
-        rounded = {name for name in old.keys() & new.keys() if differ_by_rounding(old[name], new[name])}
-        if refused := [name for name in changed if name not in tolerated | rounded]:
-            raise InputError(self._refusal(refused, out / SETTINGS_FILE, then.get(PYTHON, self.record[PYTHON])))
+        stored_steps = stored.settings_or_empty().get("steps")
+        changed = self._without_scheduler_steps(changed, then, stored_steps)
+        has_steps_left = stored_steps != self._config.steps or not stored.is_finished
+        tolerated = self._tolerated(has_steps_left)
+        old_sums = then.get(FLOATS, {})
+        new_sums = self.record.get(FLOATS, {})
+        in_both = old_sums.keys() & new_sums.keys()
+        rounded = {name for name in in_both if differ_by_rounding(old_sums[name], new_sums[name])}
+        refused = [name for name in changed if name not in tolerated | rounded]
+        if refused:
+            stored_python = then.get(PYTHON, self.record[PYTHON])
+            raise InputError(self._refusal(refused, out / SETTINGS_FILE, stored_python))
         if changed:
             how = ", but no more than rounding would" if rounded.issuperset(changed) else ""
             advice = "if that affects the results, pass --overwrite"
             warn(f"{_shown(changed)} changed since the run in {out}{how}; {advice}")
         self._warn_of_unknown(out, then)
+
+    def _without_scheduler_steps(self, changed: list[str], then: Mapping[str, str], stored_steps: Any) -> list[str]:
+        """Drop the scheduler's variables that hold the number of steps, which may grow; see `notes_on_more_steps`."""
+        old_digest = ObjectHashes(stored_steps).found[""].digest
+        new_digest = ObjectHashes(self._config.steps).found[""].digest
+
+        def holds_steps(name: str) -> bool:
+            return then.get(name) == old_digest and self.record.get(name) == new_digest
+
+        return [name for name in changed if not (name.startswith("scheduler: ") and holds_steps(name))]
 
     def _refusal(self, changed: list[str], file: Path, python: str) -> str:
         """Return the message for code that differs from that in `file`, which was hashed with Python `python`."""
@@ -121,38 +148,45 @@ class RunCode:
             f"the code of {_shown(changed)} changed since the run in {file.parent}{cause}; pass another --out or "
             f'--overwrite, or remove "{CODE_KEY}" from {file} if the change does not affect the results'
         )
-        found = ((part, name, x) for part, each in self._objects.items() for name, x in each.found.items())
-        for part, name, hashed in found:
-            if name and hashed.identity and name != WEIGHTS and f"{part}: {name}" in changed:
-                return (
-                    f"{message}. The {part} reads {name[:80]}, which now has another value. If that happens at every "
-                    "start, as with time.time(), set the value inside the function, or in the class's __init__; if "
-                    "it is random, give it a seed"
-                )
+        for part, hashes in self._objects.items():
+            for name, hashed in hashes.found.items():
+                is_variable = name and hashed.identity and name != WEIGHTS
+                if is_variable and f"{part}: {name}" in changed:
+                    return (
+                        f"{message}. The {part} reads {name[:80]}, which now has another value. If that happens at "
+                        "every start, as with time.time(), set the value inside the function, or in the class's "
+                        "__init__; if it is random, give it a seed"
+                    )
         return message
 
-    def _tolerated(self, goes_on: bool) -> set[str]:
+    def _tolerated(self, has_steps_left: bool) -> set[str]:
         """Return the names of the values that often differ between two starts of an unchanged script."""
         names = {f"{part}: {name}" for part, each in self._objects.items() for name in each.unnamed_options()}
-        if goes_on:  # no later step depends on these, which may be random or a time
-            variables = self._objects["evaluate"].found if "evaluate" in self._objects else {}
-            names.update(f"evaluate: {name}" for name, each in variables.items() if name and each.identity)
+        if has_steps_left:  # no later step depends on these, which may be random or a time
+            if "evaluate" in self._objects:
+                variables = self._objects["evaluate"].found
+                names.update(f"evaluate: {name}" for name, hashed in variables.items() if name and hashed.identity)
             names.add(f"model: {WEIGHTS}")
         return names
 
     def _warn_of_unknown(self, out: Path, then: Mapping[str, str]) -> None:
-        unknown = [f"the {kind} in {part}" for part, each in self._objects.items() for kind in sorted(each.unreadable)]
-        if PYTHON not in then:
+        if PYTHON in then:
+            unknown = []
+            for part, hashes in self._objects.items():
+                unknown += [f"the {kind} in {part}" for kind in sorted(hashes.unreadable)]
+        else:  # the stored run has only the hashes of files
             unknown = [part for part in self._objects if part != "data" and not self._is_in_file(part)]
         if unknown:
             warn(f"cannot check whether {listed(unknown, 6)} changed since the run in {out}; if so, pass --overwrite")
 
     def _changed(self, then: Mapping[str, str]) -> list[str]:
+        """Return the names of the hashes that differ from the stored ones, `then`. Changed files hide other changes."""
         now = {name: digest for name, digest in self.record.items() if name != FLOATS}
         version = now.pop(PYTHON)
         if PYTHON in then:
             parts = {name for name in then.keys() ^ now.keys() if name.endswith(": ")}
-            if added_or_removed := parts - {"data: "}:  # the fingerprint decides whether the samples are the same
+            added_or_removed = parts - {"data: "}  # the fingerprint decides whether the samples are the same
+            if added_or_removed:
                 return sorted(added_or_removed)
         else:
             for value in self._named.values():
@@ -164,8 +198,10 @@ class RunCode:
         if changed:  # the folder may be from topokit 0.8
             released = _digests(self._hash_objects(as_released=True))
             changed = [name for name in changed if then[name] != released.get(name)]
+        if not changed or then[PYTHON] == version:
+            return changed
         # Bytecode differs between versions of Python, whereas files do not.
-        return [name for name in changed if then[PYTHON] == version or not self._is_in_file(name.partition(":")[0])]
+        return [name for name in changed if not self._is_in_file(name.partition(":")[0])]
 
     def _is_in_file(self, part: str) -> bool:
         """Return whether the hashes of files cover a part."""
@@ -176,15 +212,17 @@ class RunCode:
 
 def _digests(objects: Mapping[str, ObjectHashes]) -> dict[str, str]:
     """Return the record's hashes of objects."""
-    return {
-        f"{part}: {name}": _BEFORE_RUNS.get((name, identity, digest), digest)
-        for part, hashes in objects.items()
-        for name, (digest, identity) in hashes.found.items()
-    }
+    digests = {}
+    for part, hashes in objects.items():
+        for name, (digest, identity) in hashes.found.items():
+            digests[f"{part}: {name}"] = _BEFORE_RUNS.get((name, identity, digest), digest)
+    return digests
 
 
 def _shown(names: list[str]) -> str:
-    return listed([re.sub(r"^(\w+): (.+)", r"\1 (\2)", name[:80].removesuffix(": ")) for name in names], 4)
+    """List the names of hashes for a message, with ``optimizer: lr`` written as ``optimizer (lr)``."""
+    shortened = [name[:80].removesuffix(": ") for name in names]
+    return listed([re.sub(r"^(\w+): (.+)", r"\1 (\2)", name) for name in shortened], 4)
 
 
 def _is_given(value: object) -> bool:
@@ -206,7 +244,9 @@ def partition_hash(config: TrainConfig) -> str:
     """Return the hash of the partition's file, or the name of a built-in partition."""
     if is_given(config.partition):
         return Path(config.partition).name  # which has a hash in it
-    return config.partition if config.partition in PARTITIONS else _hash(read_bytes(config.partition))
+    if config.partition in PARTITIONS:
+        return config.partition
+    return _hash(read_bytes(config.partition))
 
 
 def require_same_as_first(rank: int, own: Mapping[str, object], first: Mapping[str, object]) -> None:
@@ -221,7 +261,10 @@ def require_same_as_first(rank: int, own: Mapping[str, object], first: Mapping[s
 
 def _add(value: Any, found: dict[str, str]) -> None:
     """Add the hashes of the module that defines a class or function, and of the user's modules that it uses."""
-    module = value if isinstance(value, ModuleType) else sys.modules.get(getattr(value, "__module__", ""))
+    if isinstance(value, ModuleType):
+        module: ModuleType | None = value
+    else:
+        module = sys.modules.get(getattr(value, "__module__", ""))
     if module is None or module.__name__ in found:
         return
     if module.__name__ == "__main__":  # a script has settings, such as the number of steps, that may change
@@ -264,9 +307,10 @@ def _is_own(module: str, file: str | None) -> bool:
 
 def _module_hash(module: ModuleType) -> str:
     name = module.__name__
-    if name not in _LOADED or _LOADED[name][0] is not module.__spec__:
-        _LOADED[name] = module.__spec__, _hash(Path(str(module.__file__)).read_bytes())
-    return _LOADED[name][1]
+    if name not in _LOADED or _LOADED[name].spec is not module.__spec__:
+        source = Path(str(module.__file__)).read_bytes()
+        _LOADED[name] = _LoadedModule(module.__spec__, _hash(source))
+    return _LOADED[name].digest
 
 
 def _hash(source: bytes) -> str:

@@ -39,8 +39,8 @@ def further_metrics(rows: Iterable[Mapping[str, Any]]) -> list[str]:
     >>> further_metrics([{"step": 5, "loss": 0.3, "f1": 0.8, "excess_loss": None}])
     ['f1']
     """
-    found = dict.fromkeys(key for row in rows for key, value in row.items() if value is not None)
-    return [key for key in found if key not in (*OF_MODELS, *OF_MIXING, *BOOKKEEPING)]
+    recorded = dict.fromkeys(key for row in rows for key, value in row.items() if value is not None)
+    return [key for key in recorded if key not in (*OF_MODELS, *OF_MIXING, *BOOKKEEPING)]
 
 
 def in_words(metric: str) -> str:
@@ -62,7 +62,9 @@ class Criterion(NamedTuple):
     def mean(self, finals: Finals) -> float | None:
         """Return the mean over the seeds' last evaluations, or None if a seed diverged or missed its target."""
         values: list[Any] = [row.get(self.metric) for row in finals]
-        return None if None in values or not all(map(isfinite, values)) else float(mean(values))
+        if None in values or not all(map(isfinite, values)):
+            return None
+        return float(mean(values))
 
     def cost(self, finals: Finals) -> float:
         """Return a number that is lowest for the best runs."""
@@ -87,16 +89,31 @@ def choose(finals: Mapping[Choice, Finals], criteria: Sequence[Criterion], diver
     if decisive is None:
         criteria[-1].require_in(finals[best][0])
         return best, f"no lr ended with a finite {in_words(criteria[-1].metric)}; try a lower lr than {best.lr:g}"
-    at_rate = {choice.lr: choice for choice in reversed(ranked)}
-    found = ", ".join(_outcome(each, decisive, finals[each], each in diverged) for each in sorted(at_rate.values()))
-    edges = {min(at_rate): "; also try a lower lr", max(at_rate): "; also try a higher lr"} if len(at_rate) > 1 else {}
-    active = f" with {best.active} active" if best.active else ""
-    return best, f"lr {best.lr:g}{active} chosen by {in_words(decisive.metric)} ({found}){edges.get(best.lr, '')}"
+    best_at_rate = {choice.lr: choice for choice in reversed(ranked)}
+    outcomes = [_outcome(each, decisive, finals[each], each in diverged) for each in sorted(best_at_rate.values())]
+    sentence = f"lr {best.lr:g}"
+    if best.active:
+        sentence += f" with {best.active} active"
+    sentence += f" chosen by {in_words(decisive.metric)} ({', '.join(outcomes)})"
+    if len(best_at_rate) > 1:
+        if best.lr == min(best_at_rate):
+            sentence += "; also try a lower lr"
+        elif best.lr == max(best_at_rate):
+            sentence += "; also try a higher lr"
+    return best, sentence
 
 
 def _outcome(choice: Choice, criterion: Criterion, finals: Finals, has_diverged: bool) -> str:
-    # A run can reach its target before it diverges, and is then ranked by those steps.
-    value = None if has_diverged and criterion.metric != TO_TARGET else criterion.mean(finals)
-    missing = "not reached" if criterion.metric == TO_TARGET and not has_diverged else "diverged"
-    active = f" with {choice.active}" if choice.active else ""
-    return f"{choice.lr:g}: {missing if value is None else show(value)}{active}"
+    counts_steps = criterion.metric == TO_TARGET
+    value = None
+    if counts_steps or not has_diverged:  # a run can reach its target before it diverges, and is ranked by those steps
+        value = criterion.mean(finals)
+    if value is not None:
+        result = show(value)
+    elif counts_steps and not has_diverged:
+        result = "not reached"
+    else:
+        result = "diverged"
+    if choice.active:
+        result += f" with {choice.active}"
+    return f"{choice.lr:g}: {result}"

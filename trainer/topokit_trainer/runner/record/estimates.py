@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sized
 from dataclasses import dataclass
 from math import log
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -41,7 +41,9 @@ class SampleSizes:
         """Which metrics are estimates, as ``metrics.jsonl`` records it."""
         if self.average is not None:
             return "all"
-        return None if self.node is None else "nodes"
+        if self.node is not None:
+            return "nodes"
+        return None
 
 
 EXACT = SampleSizes()
@@ -57,15 +59,17 @@ def sample_sizes(config: TrainConfig, nodes: int, averages: int, held_out: list[
     SampleSizes(average=None, node=214)
     """
     budget = int(TESTED_PER_TRAINED * nodes * config.batch_size * config.eval_every)
-    test = held_out[0]
-    if nodes * test + averages * sum(held_out) <= budget:
+    test_size = held_out[0]
+    if nodes * test_size + averages * sum(held_out) <= budget:
         return EXACT
-    least = max(MIN_SAMPLES, MIN_TARGETS_OF_AVERAGE // targets)
-    average = max(least, int(SHARE_OF_AVERAGES * budget / (averages * len(held_out))))
-    left = budget - averages * sum(min(average, size) for size in held_out)
+    min_average_size = max(MIN_SAMPLES, MIN_TARGETS_OF_AVERAGE // targets)
+    average_size = max(min_average_size, int(SHARE_OF_AVERAGES * budget / (averages * len(held_out))))
+    remaining_budget = budget - averages * sum(min(average_size, size) for size in held_out)
     # The averaged models are also tested on the nodes' sample; see `corrected`.
-    node = max(MIN_SAMPLES, MIN_TARGETS_OF_NODE // targets, left // (nodes + averages))
-    return SampleSizes(average if average < max(held_out) else None, node if max(node, least) < test else None)
+    node_size = max(MIN_SAMPLES, MIN_TARGETS_OF_NODE // targets, remaining_budget // (nodes + averages))
+    estimates_average = average_size < max(held_out)
+    estimates_nodes = max(node_size, min_average_size) < test_size
+    return SampleSizes(average_size if estimates_average else None, node_size if estimates_nodes else None)
 
 
 def is_checked(config: TrainConfig, step: int, local_steps: int) -> bool:
@@ -76,19 +80,28 @@ def is_checked(config: TrainConfig, step: int, local_steps: int) -> bool:
     """
     if config.problem:
         return bool(config.target_distance) or step % config.eval_every == 0 or step == config.steps
-    rounds, rest = divmod(step, local_steps)
-    has_grown = rounds < 2 or int(log(rounds, CHECK_GROWTH)) > int(log(rounds - 1, CHECK_GROWTH))
-    return config.target_loss is not None and (step == config.steps or (has_grown and not rest))
+    if config.target_loss is None:
+        return False
+    if step == config.steps:
+        return True
+    rounds, steps_into_round = divmod(step, local_steps)
+    if steps_into_round:
+        return False
+    return rounds < 2 or int(log(rounds, CHECK_GROWTH)) > int(log(rounds - 1, CHECK_GROWTH))
 
 
-def screenings(targets: int) -> list[tuple[SampleSizes, float]]:
-    """Return cheap estimates of the nodes' loss, each with the fraction above the target that rules the target out.
+class Screening(NamedTuple):
+    """A cheap estimate of the nodes' loss."""
 
-    A sample has `targets` targets.
-    """
+    sizes: SampleSizes
+    margin: float  # an estimate that exceeds the target by this fraction rules the target out
+
+
+def screenings(targets: int) -> list[Screening]:
+    """Return the estimates that precede an exact check of the target loss. A sample has `targets` targets."""
     node = max(MIN_SAMPLES, MIN_TARGETS_OF_NODE // targets)
     average = max(MIN_SAMPLES, MIN_TARGETS_OF_AVERAGE // targets)
-    return [(SampleSizes(average, node), 0.5), (SampleSizes(None, average), 0.03)]
+    return [Screening(SampleSizes(average, node), margin=0.5), Screening(SampleSizes(None, average), margin=0.03)]
 
 
 def sample_of(dataset: Dataset[Any], size: int | None) -> Dataset[Any]:
@@ -96,7 +109,8 @@ def sample_of(dataset: Dataset[Any], size: int | None) -> Dataset[Any]:
     total = len(cast(Sized, dataset))
     if size is None or size >= total:
         return dataset
-    return subset(dataset, np.sort(keyed_generator(0, "test sample").permutation(total)[:size]))
+    indices = keyed_generator(0, "test sample").permutation(total)[:size]
+    return subset(dataset, np.sort(indices))
 
 
 def corrected(nodes: Tensor, average_on_sample: Tensor, average: Tensor) -> Tensor:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence, Sized
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property
 from math import sqrt
 from typing import Any, cast
@@ -50,12 +50,13 @@ def figures(average: Tensor, nodes: Tensor) -> dict[str, float]:
 
     For each metric, it has the averaged model's value, the mean over the nodes, and the worst node's value.
     """
-    found = {}
+    metrics = {}
     for name, value, values in zip(MEASURED, average, nodes.T, strict=False):
-        found[name] = float(value)
-        found[f"node_{name}_mean"] = float(values.mean())
-        found[f"node_{name}_worst"] = float(values.min() if name == "accuracy" else values.max())
-    return found
+        worst = values.min() if name == "accuracy" else values.max()
+        metrics[name] = float(value)
+        metrics[f"node_{name}_mean"] = float(values.mean())
+        metrics[f"node_{name}_worst"] = float(worst)
+    return metrics
 
 
 @torch.no_grad()
@@ -64,9 +65,9 @@ def own_metrics(evaluate: EvaluationFunction | None, model: nn.Module, taken: Co
     if evaluate is None:
         return {}
     model.eval()
-    found = evaluate(model)
+    returned = evaluate(model)
     try:
-        own = {str(name): float(value) for name, value in found.items()}
+        own = {str(name): float(value) for name, value in returned.items()}
     except (AttributeError, TypeError, ValueError) as error:
         raise InputError(f"evaluate must return a dictionary of numbers: {error}") from error
     if clash := sorted(set(own) & set(taken)):
@@ -92,14 +93,19 @@ class Evaluator:
         dtype: torch.dtype,
         autocast: bool = False,
     ) -> None:
-        self.stacks, self.loss = stacks, loss
-        self.dataset, self.world, self.dtype = dataset, world, dtype
-        targets = tensors_in(Samples.of(dataset).read(Request([0]))[1])
-        self._example = targets[0] if targets else torch.zeros(1)  # the targets of a batch with one sample
-        self.chunk = min(SAMPLES_AT_ONCE, max(1, TARGETS_AT_ONCE // max(1, self._example.numel())))
+        self.stacks = stacks
+        self.loss = loss
+        self.dataset = dataset
+        self.world = world
+        self.dtype = dtype
+        _, first_targets = Samples.of(dataset).read(Request([0]))
+        targets = tensors_in(first_targets)
+        self._targets_per_sample = max(1, targets[0].numel()) if targets else 1
+        self.chunk = min(SAMPLES_AT_ONCE, max(1, TARGETS_AT_ONCE // self._targets_per_sample))  # samples per batch
         self.autocast = autocast
         self.average = stacks.copier.independent()
-        self.average_only = self.split_eval = False
+        self.average_only = False
+        self.split_eval = False
         self.is_random = False  # whether the model or the loss draws random numbers
         self.own: EvaluationFunction | None = None  # the user's function that returns more metrics
         self.validation: Dataset[Any] | None = None
@@ -111,66 +117,79 @@ class Evaluator:
         if step == config.steps or config.exact_eval or self.average_only or self.split_eval:
             return EXACT
         held_out = [len(cast(Sized, data)) for data in (self.dataset, self.validation) if data is not None]
-        return sample_sizes(config, nodes, averages, held_out, max(1, self._example.numel()))
+        return sample_sizes(config, nodes, averages, held_out, self._targets_per_sample)
 
     def __call__(self, averages: Averages, sizes: SampleSizes = EXACT) -> dict[str, dict[str, Any]]:
         """Return the test metrics and the consensus distance for each averaged model. All ranks must call this."""
-        found = self._figures(averages, sizes)
+        by_average = self._figures(averages, sizes)
         if self.target is None:
-            return found
-        return {name: metrics | {TO_TARGET: self.outcomes.get(name)} for name, metrics in found.items()}
+            return by_average
+        return {name: metrics | {TO_TARGET: self.outcomes.get(name)} for name, metrics in by_average.items()}
 
     def new_outcomes(self, averages: Averages, step: int, config: TrainConfig) -> dict[str, int | None]:
         """Return what this step adds to `outcomes`. Estimates may rule the target out, except after the last step."""
         assert self.target is not None
         floors = {name: -math.inf for name in averages if name not in self.outcomes}  # below the exact losses
-        estimates = [] if config.split_eval or config.exact_eval else screenings(max(1, self._example.numel()))
-        for sizes, margin in estimates if floors else ():
-            for name, loss in self._node_losses(averages, sizes, floors).items():
-                if math.isfinite(loss):
-                    floors[name] = max(floors[name], loss - margin * abs(self.target))
-            if step < config.steps and min(floors.values()) > self.target:
-                return {}
-        losses = self._node_losses(averages, EXACT, floors) if floors else {}
+        if not floors:
+            return {}
+        if not config.split_eval and not config.exact_eval:
+            for sizes, margin in screenings(self._targets_per_sample):
+                for name, loss in self._node_losses(averages, sizes, floors).items():
+                    if math.isfinite(loss):
+                        floors[name] = max(floors[name], loss - margin * abs(self.target))
+                if step < config.steps and min(floors.values()) > self.target:
+                    return {}
+        losses = self._node_losses(averages, EXACT, floors)
         if self.world.rank == 0 and any(loss <= self.target and loss < floors[name] for name, loss in losses.items()):
             warn(MISLEADING_SAMPLE)
-        ended = {name: loss for name, loss in losses.items() if not self.target < loss < math.inf}
-        return {name: step if math.isfinite(loss) else None for name, loss in ended.items()}
+        outcomes: dict[str, int | None] = {}
+        for name, loss in losses.items():
+            if not math.isfinite(loss):
+                outcomes[name] = None
+            elif loss <= self.target:
+                outcomes[name] = step
+        return outcomes
 
     def _node_losses(self, averages: Averages, sizes: SampleSizes, names: Collection[str]) -> dict[str, float]:
-        found = self._figures(averages, sizes)
-        return {name: found[name]["node_loss_mean"] for name in names}
+        by_average = self._figures(averages, sizes)
+        return {name: by_average[name]["node_loss_mean"] for name in names}
 
     @torch.no_grad()
     def _figures(self, averages: Averages, sizes: SampleSizes) -> dict[str, dict[str, float]]:
         models = [self.average, *(self.stacks.copier.independent() for _ in range(len(averages) - 1))]
         means = [self.load_average(weights, model) for weights, model in zip(averages.values(), models, strict=True)]
         on_shares = self.split_eval and not self.average_only
-        tested = [*([] if on_shares else self.nodes), *models]
-        measured = self.measure(tested, shared=len(models), size=sizes.node)
-        own = measured[: -len(models)]
-        on_sample = measured[-len(models) :]
-        averaged = on_sample if sizes.node is None else self.measure(models, shared=len(models), size=sizes.average)
+        tested = models if on_shares else [*self.nodes, *models]
+        results = self.measure(tested, shared=len(models), size=sizes.node)
+        node_results = results[: -len(models)]
+        results_on_sample = results[-len(models) :]  # of the averaged models, on the nodes' sample
+        average_results = results_on_sample
+        if sizes.node is not None:
+            average_results = self.measure(models, shared=len(models), size=sizes.average)
         if on_shares:
-            own = torch.cat([own, *self._measure_on_shares()])
+            node_results = torch.cat([node_results, *self._measure_on_shares()])
         if self.average_only:
-            own = own.new_full((self.stacks.rows, own.shape[1]), math.nan)
-        found = {}
-        for (name, weights), mean, quality, sampled in zip(averages.items(), means, averaged, on_sample, strict=True):
-            # With a single average, all nodes count, even those with weight 0 (all but the root of a push-pull tree).
-            members = weights != 0 if len(averages) > 1 else torch.ones_like(weights, dtype=torch.bool)
-            every = torch.from_numpy(np.concatenate(self.world.gather(own[members.cpu()].numpy())))
+            node_results = node_results.new_full((self.stacks.rows, node_results.shape[1]), math.nan)
+        metrics = {}
+        for k, (name, weights) in enumerate(averages.items()):
+            if len(averages) > 1:
+                members = weights != 0
+            else:  # all nodes count, even those with weight 0 (all but the root of a push-pull tree)
+                members = torch.ones_like(weights, dtype=torch.bool)
+            by_rank = self.world.gather(node_results[members.cpu()].numpy())
+            member_results = torch.from_numpy(np.concatenate(by_rank))
             if sizes.node is not None:
-                every = corrected(every, sampled, quality)
-            distance = consensus_distance(self.stacks.stacks, members.double() / len(every), self.world, mean)
-            found[name] = figures(quality, every) | {"consensus_distance": distance}
+                member_results = corrected(member_results, results_on_sample[k], average_results[k])
+            uniform = members.double() / len(member_results)
+            distance = consensus_distance(self.stacks.stacks, uniform, self.world, means[k])
+            metrics[name] = figures(average_results[k], member_results) | {"consensus_distance": distance}
             if on_shares:  # the worst result would mostly show which share is the hardest
-                found[name] |= {key: math.nan for key in found[name] if key.endswith("_worst")}
+                metrics[name] |= {key: math.nan for key in metrics[name] if key.endswith("_worst")}
         if self.validation is not None and len(models) > 1:  # to choose among them
-            validated = self.measure(models, dataset=self.validation, size=sizes.average)
-            for name, quality in zip(found, validated, strict=True):
-                found[name]["validation_loss"] = float(quality[0])
-        return found
+            validation_results = self.measure(models, dataset=self.validation, size=sizes.average)
+            for name, result in zip(metrics, validation_results, strict=True):
+                metrics[name]["validation_loss"] = float(result[0])
+        return metrics
 
     def _measure_on_shares(self) -> list[Tensor]:
         """Evaluate each local node on its own share of the test set. All ranks must call this."""
@@ -180,28 +199,31 @@ class Evaluator:
             raise InputError(f"--split-eval needs a test sample for each of {sum(rows)} nodes, but there are {size}")
         # Shuffled, because a test set may be sorted by label.
         shares = np.array_split(keyed_generator(0, "test shares").permutation(size), sum(rows))
-        mine = shares[sum(rows[: self.world.rank]) :]
+        first_local = sum(rows[: self.world.rank])
         return [
             self.measure([model], dataset=subset(self.dataset, share))
-            for model, share in zip(self.nodes, mine, strict=False)
+            for model, share in zip(self.nodes, shares[first_local:], strict=False)
         ]
 
     @property
     def nodes(self) -> Sequence[nn.Module]:
         """The models of the local nodes, or none with ``average_only``."""
-        return [] if self.average_only else self.stacks.modules
+        if self.average_only:
+            return []
+        return self.stacks.modules
 
     def load_average(self, weights: Tensor, model: nn.Module | None = None) -> list[Tensor]:
         """Load the weighted mean of all nodes into `model` (default: the averaged model). Return the shared means."""
         means = node_mean(self.stacks.all_stacks, weights, self.world)
         buffers = {}
-        for name, every in self.stacks.buffers.items():
-            stack = every[: self.stacks.rows]
+        for name, all_rows in self.stacks.buffers.items():
+            stack = all_rows[: self.stacks.rows]
             if self.stacks.kinds[name].has_mean(stack) and not stack.is_complex():
                 flat = stack.reshape(len(stack), stack.shape[1:].numel())
                 buffers[name] = node_mean([flat], weights, self.world)[0].view(stack.shape[1:])
-            else:
-                buffers[name] = torch.cat(self.world.gather(stack[:1].to("cpu", copy=True)))[0].to(stack.device)
+            else:  # use the value of the first node
+                first_rows = self.world.gather(stack[:1].to("cpu", copy=True))
+                buffers[name] = torch.cat(first_rows)[0].to(stack.device)
         self.stacks.load_average(model or self.average, means, buffers)
         return means[: len(self.stacks.stacks)]
 
@@ -211,11 +233,11 @@ class Evaluator:
 
         Raise `InputError` if a user's metric has one of the names in `taken`.
         """
-        held = {}
+        metrics = {}
         if self.validation is not None:
-            validated = self.measure([self.average], dataset=self.validation, size=sizes.average)
-            held["validation_loss"] = float(validated[0, 0])
-        return held | own_metrics(self.own, self.average, {*taken, *held})
+            results = self.measure([self.average], dataset=self.validation, size=sizes.average)
+            metrics["validation_loss"] = float(results[0, 0])
+        return metrics | own_metrics(self.own, self.average, {*taken, *metrics})
 
     @torch.no_grad()
     def measure(
@@ -226,20 +248,25 @@ class Evaluator:
         The last ``shared`` models are the same on all ranks, so each rank evaluates them on only a share of the
         batches.
         """
-        totals, own = torch.zeros((len(models), 4), dtype=torch.float64), len(models) - shared
+        totals = torch.zeros((len(models), 4), dtype=torch.float64)  # see `_sums` for the columns
+        num_own = len(models) - shared
+        if dataset is None:
+            dataset = self.dataset
         for model in models:
             model.eval()
         has_tokens = self._scorer.has_tokens  # it reads a batch, which must not interrupt those below
-        batches = self._batches(sample_of(self.dataset if dataset is None else dataset, size)) if models else ()
-        for number, batch in enumerate(batches):
-            mine = number % self.world.size == self.world.rank
-            for row, sums in enumerate(self._sums(models if mine else models[:own], *batch, number)):
+        batches = self._batches(sample_of(dataset, size)) if models else ()
+        for number, (batch, num_samples) in enumerate(batches):
+            is_own_turn = number % self.world.size == self.world.rank
+            tested = models if is_own_turn else models[:num_own]
+            for row, sums in enumerate(self._sums(tested, batch, num_samples, number)):
                 totals[row] += sums
         for model in set(models).intersection(self.nodes):
             model.train()
         self.stacks.reattach()
         if shared:
-            totals[own:] = torch.as_tensor(sum(self.world.gather(totals[own:].numpy())))  # arrays pickle faster
+            totals_by_rank = self.world.gather(totals[num_own:].numpy())  # arrays pickle faster
+            totals[num_own:] = torch.as_tensor(sum(totals_by_rank))
         means = totals[:, :3] / totals[:, 3:]
         means[:, 2].exp_()
         return means if has_tokens else means[:, :2]
@@ -258,19 +285,27 @@ class Evaluator:
     def _forward(self, model: nn.Module, batch: Batch, number: int) -> tuple[Any, float]:
         """Return the logits and the loss."""
         inputs, targets = cloned(batch)  # a model may change its inputs in place
-        with seeded(keyed_seed(0, "test forward", number), self.world.device) if self.is_random else nullcontext():
+        seeding: AbstractContextManager[Any] = nullcontext()
+        if self.is_random:
+            seeding = seeded(keyed_seed(0, "test forward", number), self.world.device)
+        with seeding:
             outputs = outputs_of(model, inputs, self.world.device, self.autocast)
             return logits_of(outputs), float(self.loss(outputs, targets))
 
     def _sums(self, models: Sequence[nn.Module], batch: Batch, samples: int, number: int) -> Iterator[Tensor]:
         """Yield each model's (loss, accuracy, cross entropy, 1) for a batch, multiplied by its number of targets."""
+        counted = None  # which targets count, if the scorer can tell
+        count = samples
         for row, model in enumerate(models):
             logits, loss = self._forward(model, batch, number)
-            if row == 0:
-                counted, count = self._scorer.counted(batch, logits, loss) if self._scorer.reading else (None, samples)
+            if row == 0 and self._scorer.reading:
+                counted, count = self._scorer.counted(batch, logits, loss)
             if not count:
                 return
-            scores = (math.nan, math.nan) if counted is None else self._scorer.scores(logits, batch[1], counted)
+            if counted is None:
+                scores = (math.nan, math.nan)
+            else:
+                scores = self._scorer.scores(logits, batch[1], counted)
             yield torch.tensor([loss, *scores, 1], dtype=torch.float64).mul(count)
 
     def _batches(self, dataset: Dataset[Any]) -> Iterator[tuple[Batch, int]]:

@@ -17,8 +17,12 @@ from topokit.matrix import FloatArray
 
 PIECE = 1 << 16  # values that are converted to float64 at a time
 # Relative errors that count as rounding. That of a single float is small, so that two times of day differ.
-OF_FLOAT32, OF_FLOAT64, OF_ONE_FLOAT64 = 1e-5, 1e-9, 1e-13
-NAN, INFINITY = 1_303 / 4_096, 2_749 / 4_096  # their stand-ins fit into float32, and are unlikely as settings
+OF_FLOAT32 = 1e-5
+OF_FLOAT64 = 1e-9
+OF_ONE_FLOAT64 = 1e-13
+# These replace values that are not finite. They fit into float32, and are unlikely as settings.
+NAN = 1_303 / 4_096
+INFINITY = 2_749 / 4_096
 
 
 def float_sums(outline: str, arrays: Sequence[Any]) -> list[Any]:
@@ -33,31 +37,46 @@ def float_sums(outline: str, arrays: Sequence[Any]) -> list[Any]:
     [True, False]
     """
     factors = np.resize(_factors(), len(arrays))  # so that the order of the arrays counts
-    return [outline, len(arrays), *(factors @ np.array([_measured(each) for each in arrays])).tolist()]
+    sums = factors @ np.array([_measured(each) for each in arrays])
+    return [outline, len(arrays), *sums.tolist()]
 
 
 def differ_by_rounding(then: Sequence[Any], now: Sequence[Any]) -> bool:
     """Compare two results of `float_sums`."""
-    return then[:2] == now[:2] and math.dist(then[2:], now[2:]) <= math.sqrt(now[1])
+    if then[:2] != now[:2]:  # the outline or the number of arrays
+        return False
+    _, num_arrays, *sums = now
+    return math.dist(then[2:], sums) <= math.sqrt(num_arrays)
 
 
 def _measured(array: Any) -> tuple[float, float]:
     """Return the direction and the size of an array, in units of its precision. A small array counts as a large one."""
     is_tensor = isinstance(array, torch.Tensor)
     flat: Any = array.detach().reshape(-1) if is_tensor else np.ravel(array)
-    total, squares, fits_float32 = 0.0, 0.0, True
+    total = 0.0
+    squares = 0.0
+    fits_float32 = True
     with np.errstate(all="ignore"):
         for number, start in enumerate(range(0, len(flat), PIECE)):
             piece = flat[start : start + PIECE]
-            values = piece.cpu().double().numpy(force=True) if is_tensor else piece.astype(np.float64)
+            if is_tensor:
+                values = piece.cpu().double().numpy(force=True)
+            else:
+                values = piece.astype(np.float64)
             values = np.nan_to_num(values, nan=NAN, posinf=INFINITY, neginf=-INFINITY)
             total += _factors()[number % PIECE] * (values @ _factors()[: len(values)])
             squares += float(values @ values)
             fits_float32 &= np.array_equal(values.astype(np.float32), values)  # it may have been computed in float32
     if not 0 < squares < math.inf:
         return 0.0, 0.0
-    precision = OF_FLOAT32 if fits_float32 else OF_FLOAT64 if len(flat) > 1 else OF_ONE_FLOAT64
-    precision = max(precision, 2 * float((torch.finfo if is_tensor else np.finfo)(flat.dtype).eps))
+    if fits_float32:
+        precision = OF_FLOAT32
+    elif len(flat) > 1:
+        precision = OF_FLOAT64
+    else:
+        precision = OF_ONE_FLOAT64
+    finfo = torch.finfo if is_tensor else np.finfo
+    precision = max(precision, 2 * float(finfo(flat.dtype).eps))
     return total / math.sqrt(squares) / precision, math.log(squares) / 2 / precision
 
 

@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import is_dataclass
 from functools import cached_property, partial
-from itertools import count, pairwise
+from itertools import pairwise
 from pathlib import Path
 from types import CodeType, FunctionType, MappingProxyType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
@@ -73,6 +73,14 @@ class Inexact(NamedTuple):
     bits: object
 
 
+class _Traversal(NamedTuple):
+    """The result of hashing one object."""
+
+    digest: str
+    outline: str  # the hash without the values of the floats
+    floats: list[Any]
+
+
 class ObjectHashes:
     """The hashes of an object, and of the user's functions, classes and variables that it reaches.
 
@@ -113,11 +121,15 @@ class ObjectHashes:
             is_code = _is_own_code(value)
             code_only = is_data and not is_code and not isinstance(value, int | float)
             digest, outline, floats = self._walk(value, name, code_only)
-            self.found[name] = Hashed("" if code_only else digest, 0 if is_code else id(value))
+            if code_only:
+                digest = ""
+            identity = 0 if is_code else id(value)
+            self.found[name] = Hashed(digest, identity)
             if floats and not (is_code or code_only):  # a constant in code is exact
                 self.floats[name] = outline, floats
         if self._weights:
-            self.found[WEIGHTS] = Hashed(self._digest(sorted(digest for digest, _ in self._weights)), id(root))
+            digests = sorted(digest for digest, _ in self._weights)
+            self.found[WEIGHTS] = Hashed(self._digest(digests), id(root))
             self.floats[WEIGHTS] = "", [each for _, floats in self._weights for each in floats]
 
     def unnamed_options(self) -> set[str]:
@@ -129,19 +141,22 @@ class ObjectHashes:
 
     def _add(self, name: str, value: object) -> str:
         """Give a value a hash of its own, and return its name, which is numbered if another value has it."""
-        names = (name if k == 1 else f"{name}#{k}" for k in count(1))
-        name = next(each for each in names if self._named.get(each, value) is value)
-        if name not in self._named:
-            self._named[name] = value
-            self._waiting.append(name)
-        return name
+        unique_name = name
+        number = 1
+        while self._named.get(unique_name, value) is not value:
+            number += 1
+            unique_name = f"{name}#{number}"
+        if unique_name not in self._named:
+            self._named[unique_name] = value
+            self._waiting.append(unique_name)
+        return unique_name
 
     def _digest(self, root: Any) -> str:
         """Hash an object that has no name, such as a member of a set."""
-        return self._walk(root, None, code_only=False)[0]
+        return self._walk(root, None, code_only=False).digest
 
-    def _walk(self, root: Any, name: str | None, code_only: bool) -> tuple[str, str, list[Any]]:
-        """Return an object's hash, its hash without the values of its floats, and the floats."""
+    def _walk(self, root: Any, name: str | None, code_only: bool) -> _Traversal:
+        """Hash an object by a depth-first traversal of its parts."""
         digest = hashlib.sha256()
         outline = hashlib.sha256()
         floats = []
@@ -149,10 +164,12 @@ class ObjectHashes:
         stack = self._definition(root) if _is_own_code(root) else [root]
         while stack:
             value = stack.pop()
-            if type(value) in (float, Inexact):
-                values, bits = (value, value) if type(value) is float else value
-                digest.update(f"{bits!a},".encode())
-                floats.append(values)
+            if type(value) is float:
+                digest.update(f"{value!a},".encode())
+                floats.append(value)
+            elif type(value) is Inexact:
+                digest.update(f"{value.bits!a},".encode())
+                floats.append(value.values)
             elif type(value) in PLAIN:
                 text = f"{value!a},".encode()
                 digest.update(text)
@@ -160,20 +177,24 @@ class ObjectHashes:
             elif _is_own_code(value):
                 stack.append(self._add(value.__qualname__, value))
             elif id(value) in seen:
-                stack += ["seen", seen[id(value)][0]]
+                position, _ = seen[id(value)]
+                stack += ["seen", position]
             else:
                 if not isinstance(value, tuple | frozenset):  # Python may or may not share equal constants
                     seen[id(value)] = len(seen), value
                 parts = _holders_of_code(value) if code_only else self._parts(value, name)
                 stack += [*parts, len(parts), type(value).__name__]
-        return digest.hexdigest()[:16], outline.hexdigest()[:16], floats
+        return _Traversal(digest.hexdigest()[:16], outline.hexdigest()[:16], floats)
 
     def _definition(self, value: type | FunctionType) -> list[Any]:
         """Return what defines a class or function of the user."""
         if isinstance(value, type):
             members = [(name, x) for name, x in _members(value) if self._as_released or name not in ANNOTATIONS]
             return [*value.__bases__, *(self._add(f"{value.__qualname__}.{name}", x) for name, x in members)]
-        instructions = list((_released_instructions if self._as_released else _instructions)(value.__code__))
+        if self._as_released:
+            instructions = list(_released_instructions(value.__code__))
+        else:
+            instructions = list(_instructions(value.__code__))
         if "__create_fn__" not in value.__code__.co_qualname:  # the generated methods of a dataclass name every field
             self._words.update(word for each in instructions for word in each if isinstance(word, str))
         read = self._variables_read(value, instructions)
@@ -186,9 +207,11 @@ class ObjectHashes:
         read = []
         for place, (operation, name) in enumerate(instructions):
             is_global = operation in ("LOAD_GLOBAL", "LOAD_NAME")
+            is_enclosed = operation.startswith("LOAD") and operation.endswith("DEREF")
             scope = function.__globals__ if is_global else cells
-            if (is_global or (operation.startswith("LOAD") and operation.endswith("DEREF"))) and name in scope:
-                read.append(self._add(*_narrowed(name, scope[name], instructions[place + 1 :])))
+            if (is_global or is_enclosed) and name in scope:
+                path, value = _narrowed(name, scope[name], instructions[place + 1 :])
+                read.append(self._add(path, value))
             elif operation == "IMPORT_NAME":
                 self.imported.add(name)
         return read
@@ -208,14 +231,17 @@ class ObjectHashes:
         if name and value is self._named[name] and _is_dict_of_options(value):
             return self._of_options(value, lambda key: f"{name}[{key!r}]")
         if type(value) is torch.nn.Parameter and value.requires_grad:
-            digest, _, floats = self._walk([0 if name is None else len(self._weights), value.detach()], None, False)
+            position = 0 if name is None else len(self._weights)  # the members of a set have no order
+            digest, _, floats = self._walk([position, value.detach()], None, code_only=False)
             self._weights.append((digest, floats))
             return [tuple(value.shape)]
         if type(value) in (list, tuple):
             kinds = set(map(type, value))
             if kinds == {float}:
                 return [Inexact(value, repr(value))]
-            return [repr(value)] if kinds <= PLAIN else list(value)
+            if kinds <= PLAIN:
+                return [repr(value)]
+            return list(value)
         if type(value) in (dict, MappingProxyType):
             return [tuple(value), tuple(value.values())]
         if isinstance(value, set | frozenset):  # their order differs between processes
@@ -246,16 +272,21 @@ def _is_own_code(value: object) -> bool:
         return not is_library(value.__globals__)
     if not isinstance(value, type):
         return False
-    # A class that `type` or `exec` has made can claim to be from a library, so its methods and bases count too.
-    methods = (member for member in vars(value).values() if isinstance(member, FunctionType))
     module = getattr(sys.modules.get(str(value.__module__)), "__dict__", {})
-    return not is_library(module) or (
-        value.__name__ not in module and any(map(_is_own_code, [*methods, *value.__bases__]))
-    )
+    if not is_library(module):
+        return True
+    if value.__name__ in module:
+        return False
+    # A class that `type` or `exec` has made can claim to be from a library, so its methods and bases count too.
+    methods = [member for member in vars(value).values() if isinstance(member, FunctionType)]
+    return any(map(_is_own_code, [*methods, *value.__bases__]))
 
 
 def _is_simple(value: Any) -> bool:
-    return isinstance(value, Path) or set(map(type, value if type(value) in (list, tuple) else [value])) <= PLAIN
+    """Return whether a value is a path, has a primitive type, or is a list or tuple of primitives."""
+    if type(value) in (list, tuple):
+        return set(map(type, value)) <= PLAIN
+    return isinstance(value, Path) or type(value) in PLAIN
 
 
 def _is_namespace(value: object) -> bool:
@@ -307,25 +338,32 @@ def _instructions(code: CodeType) -> Iterator[tuple[str, Any]]:
                 place = place_of(argument)
                 continue
             jumps.clear()
-            number = numbers[place] = len(numbers)
+            number = len(numbers)
+            numbers[place] = number
             place = len(steps) if operation in ENDS else place + 1
             if operation not in CONSUMERS:  # these raise no exceptions
                 branches += [(number, place_of(each.target)) for each in handlers if each.start <= offset < each.end]
             if is_jump:
                 target = place_of(argument)
                 if operation in INVERSES:
-                    operation, place, target = INVERSES[operation], target, place
+                    operation = INVERSES[operation]
+                    place, target = target, place
                 branches.append((number, target))
             if isinstance(argument, CodeType):
                 yield from _instructions(argument)
+            elif is_jump:  # its offset depends on the layout
+                yield operation, None
             else:
-                yield operation, None if is_jump else argument
+                yield operation, argument
         yield "continue at", numbers.get(place)
 
 
 def _steps(code: CodeType) -> list[Step]:
     """Return the operations of code, without the differences that Python's optimizations within a line make."""
-    steps = [step for each in dis.get_instructions(code) if each.opname not in FILLERS for step in _unfused(each, code)]
+    steps: list[Step] = []
+    for instruction in dis.get_instructions(code):
+        if instruction.opname not in FILLERS:
+            steps += _unfused(instruction, code)
     for place in reversed(range(len(steps))):
         _, operation, argument, _ = steps[place]
         if operation == "STORE_NAME" and argument in RECORDS:
@@ -334,7 +372,8 @@ def _steps(code: CodeType) -> list[Step]:
             first, last = place + 1, place + argument
             if all(step.operation in CONSUMERS for step in steps[first : last + 1]):
                 one, other = steps[first], steps[last]
-                steps[first], steps[last] = other._replace(offset=one.offset), one._replace(offset=other.offset)
+                steps[first] = other._replace(offset=one.offset)
+                steps[last] = one._replace(offset=other.offset)
                 del steps[place]
     return steps
 
@@ -360,18 +399,21 @@ def _released_instructions(code: CodeType) -> Iterator[tuple[str, Any]]:
         if isinstance(instruction.argval, CodeType):
             yield from _released_instructions(instruction.argval)
         elif following is None or following.argrepr != "__firstlineno__":
-            yield "BINARY_SUBSCR" if instruction.argrepr == "[]" else instruction.opname, instruction.argval
+            operation = "BINARY_SUBSCR" if instruction.argrepr == "[]" else instruction.opname
+            yield operation, instruction.argval
 
 
 def _narrowed(name: str, value: Any, following: list[tuple[str, Any]]) -> tuple[str, Any]:
     """Follow ``args.lr`` or ``args["lr"]`` to the one value that is read, so that ``args.steps`` may change."""
-    for (operation, key), (then, _) in pairwise(following):
+    for (operation, key), (next_operation, _) in pairwise(following):
         attributes = {} if isinstance(value, type) else getattr(value, "__dict__", {})
         if isinstance(value, ModuleType) and is_library(attributes):
             break
+        is_subscript = operation == "LOAD_CONST" and next_operation == "BINARY_SUBSCR"
         if operation in ("LOAD_ATTR", "LOAD_METHOD") and key in attributes and not _is_cached(value, key):
-            name, value = f"{name}.{key}", attributes[key]
-        elif (operation, then, type(value), type(key)) == ("LOAD_CONST", "BINARY_SUBSCR", dict, str) and key in value:
+            name = f"{name}.{key}"
+            value = attributes[key]
+        elif is_subscript and type(value) is dict and type(key) is str and key in value:
             return f"{name}[{key!r}]", value[key]
         else:
             break
@@ -381,7 +423,9 @@ def _narrowed(name: str, value: Any, following: list[tuple[str, Any]]) -> tuple[
 def _of_code(value: Any) -> list[Any]:
     """Return the name of a library's code, and whatever it wraps. The list is empty for other objects."""
     if isinstance(value, ModuleType):
-        return [value.__name__, *(() if is_library(vars(value)) else _members(value))]
+        if is_library(vars(value)):
+            return [value.__name__]
+        return [value.__name__, *_members(value)]
     if isinstance(value, type):
         return [value.__module__, value.__qualname__]
     if isinstance(value, MethodType):
@@ -390,12 +434,16 @@ def _of_code(value: Any) -> list[Any]:
         return [value.fget, value.fset]
     if isinstance(value, cached_property):
         return [value.func]
-    wrapped = [value.__wrapped__] if inspect.getattr_static(value, "__wrapped__", None) else []
+    wrapped = []
+    if inspect.getattr_static(value, "__wrapped__", None):
+        wrapped.append(value.__wrapped__)
     if isinstance(value, FunctionType):
         # A decorator's settings count, but not its machinery, such as the caches of torch.compile.
         cells = [cell for cell in _cells(value).values() if not wrapped or type(cell) in (*PLAIN, tuple)]
         return [value.__module__, value.__code__.co_qualname, *wrapped, *cells]
-    return [] if _is_own_code(type(value)) else wrapped
+    if _is_own_code(type(value)):
+        return []
+    return wrapped
 
 
 def _of_numbers(value: Any) -> list[Any]:
@@ -417,7 +465,9 @@ def _of_numbers(value: Any) -> list[Any]:
         return [value.content_hash]
     if isinstance(value, TrainConfig):
         return [value.trajectory() | {"steps": None}]
-    return ["any"] if isinstance(value, torch.device) else []
+    if isinstance(value, torch.device):  # a run may resume on another device
+        return ["any"]
+    return []
 
 
 def _as_pickled(value: Any) -> list[Any]:
@@ -446,7 +496,9 @@ def _holders_of_code(value: Any) -> list[Any]:
     """Return the parts of an object that may lead to code, such as a dataset's transforms. No sample is read."""
     if isinstance(value, list | tuple | dict):
         items = value.values() if isinstance(value, dict) else value
-        return [type(value), *(items if len(items) <= LONGEST_SEARCHED else ())]
+        if len(items) > LONGEST_SEARCHED:
+            return [type(value)]
+        return [type(value), *items]
     if isinstance(value, partial):
         return [value.func, value.args, value.keywords]
     return _of_code(value) or [type(value), getattr(value, "__dict__", None)]

@@ -16,6 +16,7 @@ from topokit.network import Network
 from topokit.pictures.bands import Band, band_title, draw_mean, spread_of
 from topokit.pictures.figures import CAPTIONS, WIDE, add_legend, canvas, fitted, scale_to, topology_styles
 from topokit.pictures.style import SCREEN_DPI, line_styles, save_figure
+from topokit.schedule import Schedule
 from topokit_trainer.runner.record.criteria import (
     OF_MIXING,
     OF_MODELS,
@@ -57,7 +58,9 @@ def plot_run(folder: Path, report: Callable[[str], None]) -> None:
 
 def plot_details(name: str, rows: Sequence[Metrics]) -> Any:
     """Plot the metrics of one run against its steps."""
-    quality = "loss" if any(map(is_of_problem, rows)) else quality_of(rows)
+    is_problem = any(map(is_of_problem, rows))
+    quality = "loss" if is_problem else quality_of(rows)
+    # By each panel's title and the label of its y-axis: the label of each metric.
     panels = {
         ("Loss", "loss"): {"loss": "averaged model, test", "train_loss": "nodes, training"},
         (f"Test {quality}", quality): {
@@ -74,15 +77,16 @@ def plot_details(name: str, rows: Sequence[Metrics]) -> Any:
         },
     }
     recorded = {key for row in rows for key, value in row.items() if value is not None}
-    if any(map(is_of_problem, rows)):
+    if is_problem:
         recorded.discard("loss")  # it is no test loss, and the excess loss shows more
     panels = {words: curves for words, curves in panels.items() if recorded & curves.keys()}
-    down = max(1, math.ceil(len(panels) / 3))
-    with canvas(None, 11, 3.5 * down, len(panels), math.ceil(len(panels) / down)) as every:
-        for axes, ((title, height), curves) in zip(every, panels.items(), strict=True):
-            axes.set(title=title, xlabel="step", ylabel=height)
+    num_rows = max(1, math.ceil(len(panels) / 3))
+    num_columns = math.ceil(len(panels) / num_rows)
+    with canvas(None, 11, 3.5 * num_rows, len(panels), num_columns) as all_axes:
+        for axes, ((title, ylabel), curves) in zip(all_axes, panels.items(), strict=True):
+            axes.set(title=title, xlabel="step", ylabel=ylabel)
             _draw_details(axes, rows, curves, recorded)
-        figure = every[0].figure
+        figure = all_axes[0].figure
         figure.suptitle(fitted(name, 10, 12), x=0.01, ha="left")
         if note := _note_on_estimates(rows, recorded):
             figure.supxlabel(note, x=0.01, ha="left", fontsize="small")
@@ -167,19 +171,29 @@ def plot_runs(
     title = band_title(band, [len(seeds) for seeds in runs.methods.values()])
     columns = min(len(keys), 2 if wide else 1)
     height = min(2.8, 0.62 * width) * math.ceil(len(keys) / columns)
-    methods = _over_nodes(runs) if against == "nodes" else _over_time(runs, against)
+    if against == "nodes":
+        methods = _over_nodes(runs)
+    else:
+        methods = _over_time(runs, against)
     with np.errstate(over="ignore", invalid="ignore"), canvas(ax, width, height, len(keys), columns) as panels:
         for axes, key in zip(panels, keys, strict=True):
             lines = _draw_panel(axes, methods, key, against, band)
-            for target in _target_losses(runs) if key == "node_loss_mean" else ():
-                if target <= 0 and axes.get_yscale() == "log":
-                    continue
-                axes.axhline(target, color="0.5", linewidth=0.6, zorder=1)
-                axes.text(0.01, target, "target", transform=axes.get_yaxis_transform(), va="bottom", color="0.4")
-            axes.set(xlabel=ACROSS[against], ylabel=_axis_label(key) if runs.quality else in_words(key))
+            if key == "node_loss_mean":
+                _draw_targets(axes, _target_losses(runs))
+            ylabel = _axis_label(key) if runs.quality else in_words(key)
+            axes.set(xlabel=ACROSS[against], ylabel=ylabel)
         add_legend(panels[0], lines, ax is None, title)
     _add_caption(panels[0], runs, keys, against)
     return panels[0].figure if ax is None else ax
+
+
+def _draw_targets(axes: Any, targets: Iterable[float]) -> None:
+    """Draw a horizontal line at each target loss that the y-axis can show."""
+    for target in targets:
+        if target <= 0 and axes.get_yscale() == "log":
+            continue
+        axes.axhline(target, color="0.5", linewidth=0.6, zorder=1)
+        axes.text(0.01, target, "target", transform=axes.get_yaxis_transform(), va="bottom", color="0.4")
 
 
 def _require_axis(runs: Runs, against: str) -> None:
@@ -206,7 +220,7 @@ class _Method(NamedTuple):
     style: dict[str, Any]
     x: list[float]
     rows: Sequence[Sequence[Metrics]]  # the seeds' evaluations at each x
-    under_way: list[int]
+    under_way: list[int]  # the indices of the evaluations that the axes must show
     dtype: str
     diverges: bool = False
 
@@ -239,7 +253,8 @@ def _over_nodes(runs: Runs) -> list[_Method]:
         if seeds[0].schedule is None:
             raise InputError(f"the number of nodes of {name} is unknown, because its schedule.json is missing")
         nodes = seeds[0].schedule.nodes
-        series.setdefault(runs.labels[name].replace(f", {nodes} nodes", ""), {})[nodes] = seeds
+        label = runs.labels[name].replace(f", {nodes} nodes", "")
+        series.setdefault(label, {})[nodes] = seeds
     firsts = [sizes[min(sizes)][0] for sizes in series.values()]
     methods = []
     for (label, sizes), first, style in zip(series.items(), firsts, _styles(firsts), strict=True):
@@ -258,7 +273,8 @@ def _default_metrics(runs: Runs) -> list[str]:
     if _target_losses(runs):
         return ["node_loss_mean"]
     further = runs.further_metrics[:MAX_FURTHER]
-    if (quality := runs.quality) is None:
+    quality = runs.quality
+    if quality is None:
         return [*further, "consensus_distance"]
     # --split-eval has no worst node, and --average-only has neither.
     nodes = [f"node_{quality}_{which}" for which in ("worst", "mean")]
@@ -270,10 +286,13 @@ def _metric_keys(metrics: str | Sequence[str], runs: Runs, against: str, wide: b
     """Return the metric of each panel."""
     last = [run.rows[-1] for run in runs.records]
     keys = [metrics] if isinstance(metrics, str) else list(metrics)
-    if not keys and against == "nodes" and TO_TARGET in last[0]:
-        keys = [TO_TARGET]
     if not keys:
-        keys = _default_metrics(runs) if wide or _target_losses(runs) else [runs.quality or _default_metrics(runs)[0]]
+        if against == "nodes" and TO_TARGET in last[0]:
+            keys = [TO_TARGET]
+        elif wide or _target_losses(runs):
+            keys = _default_metrics(runs)
+        else:
+            keys = [runs.quality or _default_metrics(runs)[0]]
     known = dict.fromkeys(key for row in last for key, value in row.items() if not isinstance(value, str | dict))
     known.pop("estimated", None)
     for key in keys:
@@ -284,11 +303,14 @@ def _metric_keys(metrics: str | Sequence[str], runs: Runs, against: str, wide: b
 
 def _labels(runs: Runs) -> list[str]:
     """Return each method's label for the legend. A parent folder that all names share is removed."""
-    siblings = len({Path(name).parent for name in runs.methods}) == 1
-    return [
-        (Path(label).name or label) if siblings and runs.methods[name][0].name.startswith(label) else label
-        for name, label in runs.labels.items()
-    ]
+    share_parent = len({Path(name).parent for name in runs.methods}) == 1
+    labels = []
+    for name, label in runs.labels.items():
+        if share_parent and runs.methods[name][0].name.startswith(label):  # the label is the path of a folder
+            labels.append(Path(label).name or label)
+        else:
+            labels.append(label)
+    return labels
 
 
 def _styles(firsts: Sequence[Record]) -> list[dict[str, Any]]:
@@ -296,12 +318,15 @@ def _styles(firsts: Sequence[Record]) -> list[dict[str, Any]]:
 
     The baseline on each topology has that topology's colour, and other methods get unused colours.
     """
-    ranks = [(run.config.algorithm not in BASELINES, run.config.acid, Path(run.name).name) for run in firsts]
-    order = sorted(range(len(firsts)), key=ranks.__getitem__)
-    # All-reduce runs count as their own topology: their schedule only sets the number of nodes.
-    schedules = [
-        None if run.schedule is None or is_reduced(run.config, run.schedule) else run.schedule for run in firsts
-    ]
+    sort_keys = [(run.config.algorithm not in BASELINES, run.config.acid, Path(run.name).name) for run in firsts]
+    order = sorted(range(len(firsts)), key=sort_keys.__getitem__)
+    schedules: list[Schedule | None] = []
+    for run in firsts:
+        if run.schedule is not None and is_reduced(run.config, run.schedule):
+            # All-reduce runs count as their own topology: their schedule only sets the number of nodes.
+            schedules.append(None)
+        else:
+            schedules.append(run.schedule)
     styles = topology_styles([schedules[k] for k in order])
     return [styles[order.index(k)] for k in range(len(order))]
 
@@ -314,16 +339,18 @@ def _under_way(rows: Sequence[Metrics], x: Sequence[float]) -> list[int]:
     """
     steps = column(rows, "step")
     later = [i for i, step in enumerate(steps) if step > 0 and x[i] >= 0.01 * x[-1] * step / steps[-1]]
-    return later if len(later) > 1 else list(range(len(steps)))
+    if len(later) > 1:
+        return later
+    return list(range(len(steps)))
 
 
 def _draw_panel(axes: Any, methods: Sequence[_Method], key: str, against: str, band: Band) -> dict[str, Any]:
     """Draw one metric, choose the scales and limits, and return the lines by label."""
     earlier = [(x, y, y, y) for x, y in axes.dataLim.get_points()]  # what the caller has drawn stays in view
-    lines = {
-        method.label: draw_mean(axes, method.x, [column(seeds, key) for seeds in method.rows], band, **method.style)
-        for method in methods
-    }
+    lines = {}
+    for method in methods:
+        values = [column(seeds, key) for seeds in method.rows]
+        lines[method.label] = draw_mean(axes, method.x, values, band, **method.style)
     ends = [method.x[-1] for method in methods]
     if "accuracy" not in key:
         methods = [method for method in methods if not method.diverges] or methods
@@ -331,14 +358,17 @@ def _draw_panel(axes: Any, methods: Sequence[_Method], key: str, against: str, b
     if not points.size:
         return lines
     x = points[:, 0]
-    if against == "nodes" or (against in UNEQUAL and max(ends) > SQUEEZED * min(ends) > 0):
+    lengths_differ = against in UNEQUAL and max(ends) > SQUEEZED * min(ends) > 0
+    if against == "nodes" or lengths_differ:
         scale_to(axes.xaxis, x.tolist())
     if axes.get_xscale() == "log" and x.max() > 0:  # it has no place for the start, at 0
         axes.dataLim.intervalx = x[x > 0].min(), x.max()
     else:
         points = _with_starts(points, methods, key, band)
     _scale(axes, key, points[:, 1])
-    heights = points[:, 1:][points[:, 1:] > 0] if axes.get_yscale() == "log" else points[:, 1:]
+    heights = points[:, 1:]
+    if axes.get_yscale() == "log":
+        heights = heights[heights > 0]
     axes.dataLim.intervaly = heights.min(), heights.max()
     axes.autoscale_view()
     return lines
@@ -354,7 +384,9 @@ def _with_starts(points: FloatArray, methods: Sequence[_Method], key: str, band:
     starts[np.abs(starts) < ROUNDING] = 0  # equal models have a consensus distance of rounding errors
     both = np.vstack([points, starts])
     is_short = all(len(method.under_way) <= SHORT for method in methods)
-    return both if is_short or np.ptp(both[:, 1:]) <= 2 * np.ptp(points[:, 1:]) else points
+    if is_short or np.ptp(both[:, 1:]) <= 2 * np.ptp(points[:, 1:]):
+        return both
+    return points
 
 
 def _in_view(axes: Any, methods: Sequence[_Method], key: str, band: Band) -> list[FloatArray]:
@@ -368,7 +400,8 @@ def _in_view(axes: Any, methods: Sequence[_Method], key: str, band: Band) -> lis
         rounding = ROUNDING_IN_FLOAT64 if method.dtype == "float64" else ROUNDING
         is_noise = points[:, 1] < min(rounding, 1e-3 * highest)
         # A curve that falls that low and stays there converges. Exact averaging starts there, or jumps back up.
-        converges = not is_noise[0] and not (points[is_noise.argmax() :, 1] > 10 * rounding).any()
+        jumps_back = (points[is_noise.argmax() :, 1] > 10 * rounding).any()
+        converges = not is_noise[0] and not jumps_back
         if is_noise.any() and not converges:
             points[is_noise, 1:] = 0  # only a linear axis shows them
             CAPTIONS[axes] = (
@@ -380,13 +413,20 @@ def _in_view(axes: Any, methods: Sequence[_Method], key: str, band: Band) -> lis
 def _axis_label(key: str) -> str:
     if key in QUALITIES:
         return f"test {key}"
-    return in_words(re.sub(r"node_(.*)_(.*)", r"test \1, \2 node", key) if key in OF_MODELS else key)
+    if key in OF_MODELS:
+        key = re.sub(r"node_(.*)_(.*)", r"test \1, \2 node", key)
+    return in_words(key)
 
 
 def _places(run: Record, rows: Sequence[Metrics], against: str) -> Any:
     """Return the x coordinate of each evaluation."""
-    key = rounds_key(run.config) if against == "rounds" else UNEQUAL.get(against, against)
+    if against == "rounds":
+        key = rounds_key(run.config)
+    else:
+        key = UNEQUAL.get(against, against)
     x = np.array(column(rows, key))
     if against == "rounds" and np.isnan(x).all():
         raise InputError(f"{run.name} ran on a real clock and has no rounds; plot it against bytes or seconds")
-    return x / 1e6 if against == "bytes" else x
+    if against == "bytes":
+        return x / 1e6
+    return x

@@ -53,27 +53,30 @@ def with_predicted_seconds(
     30.0
     """
     compute = parse_seconds(step_time, "the time of a step")
-    size = None if model_size is None else parse_size(model_size, "the size of the model", of_model=True)
+    size = None
+    if model_size is not None:
+        size = parse_size(model_size, "the size of the model", of_model=True)
 
-    def timed(run: Record) -> Record:
-        each = _step_seconds(run, network, compute, size, waiting)
-        return replace(run, rows=[_with_seconds(row, each) for row in run.rows])
+    def add_seconds(run: Record) -> Record:
+        step_seconds = _step_seconds(run, network, compute, size, waiting)
+        return replace(run, rows=[_with_seconds(row, step_seconds) for row in run.rows])
 
-    found = copy(runs)
-    found.records = [timed(run) for run in runs.records]
-    by_name = {(run.name, run.active): run.rows for run in found.records}
-    found.methods = {
-        name: [replace(run, rows=by_name[run.name, run.active]) for run in seeds]
+    result = copy(runs)
+    result.records = [add_seconds(run) for run in runs.records]
+    rows_by_run = {(run.name, run.active): run.rows for run in result.records}
+    result.methods = {
+        name: [replace(run, rows=rows_by_run[run.name, run.active]) for run in seeds]
         for name, seeds in runs.methods.items()
     }
-    return found
+    return result
 
 
-def _with_seconds(row: Metrics, each: float) -> Metrics:
-    timed = row | {PREDICTED: row["step"] * each}
+def _with_seconds(row: Metrics, step_seconds: float) -> Metrics:
+    row = row | {PREDICTED: row["step"] * step_seconds}
     if TO_TARGET in row:
-        timed[SECONDS_TO_TARGET] = None if row[TO_TARGET] is None else row[TO_TARGET] * each
-    return timed
+        steps = row[TO_TARGET]
+        row[SECONDS_TO_TARGET] = None if steps is None else steps * step_seconds
+    return row
 
 
 def averaging_of(config: TrainConfig) -> str:
@@ -97,7 +100,8 @@ def require_links(name: str, config: TrainConfig, schedule: Schedule, network: N
     """Raise `InputError` if the seconds of a run cannot be predicted, for instance because a link is missing."""
     if config.for_data != "no":
         raise InputError(DESIGNED)
-    _exchange_seconds(config, _predictable(name, config, schedule, network), network, 1.0, 0.0, "published")
+    _predictable(name, config, schedule, network)
+    _exchange_seconds(config, schedule, network, sent=1.0, pause=0.0, waiting="published")
 
 
 def _predictable(name: str, config: TrainConfig, schedule: Schedule | None, network: Network) -> Schedule:
@@ -113,11 +117,13 @@ def _predictable(name: str, config: TrainConfig, schedule: Schedule | None, netw
 
 def _step_seconds(run: Record, network: Network, compute: float, size: float | None, waiting: Waiting) -> float:
     """Return the mean seconds of one step of a run."""
-    config, last = run.config, run.rows[-1]
+    config = run.config
+    last = run.rows[-1]
     if config.for_data != "no" and run.designed is None:
         raise InputError(DESIGNED)
     schedule = _predictable(run.name, config, run.designed or run.schedule, network)
-    rounds, sent = last[rounds_key(config)], last["bytes_sent_per_node"]
+    rounds = last[rounds_key(config)]
+    sent = last["bytes_sent_per_node"]
     if not (rounds and sent):
         return compute
     if size is not None:
@@ -127,14 +133,16 @@ def _step_seconds(run: Record, network: Network, compute: float, size: float | N
     if isinstance(schedule.rule, Failing):  # a run counts only the bytes that arrive, but lost ones take as long
         sent /= _share_delivered(schedule.rule, min(rounds, COUNTED_ROUNDS))
     exchanges = rounds * config.fragments * config.power_iterations  # each of them adds latency
-    steps = last["step"] / exchanges
-    seconds = _exchange_seconds(config, schedule, network, sent / exchanges, steps * compute, waiting)
-    return float(compute + max(0.0, seconds - config.outer_overlap * compute) / steps)
+    steps_per_exchange = last["step"] / exchanges
+    seconds = _exchange_seconds(config, schedule, network, sent / exchanges, steps_per_exchange * compute, waiting)
+    waiting_seconds = max(0.0, seconds - config.outer_overlap * compute)
+    return float(compute + waiting_seconds / steps_per_exchange)
 
 
 def _share_delivered(rule: Failing, rounds: int) -> float:
     """Return the fraction of the messages of the first `rounds` rounds that arrive."""
-    arrived, sent = (sum(len(links_of(kind.round(t))[0]) for t in range(rounds)) for kind in (rule, rule.base))
+    arrived = sum(len(links_of(rule.round(t))[0]) for t in range(rounds))
+    sent = sum(len(links_of(rule.base.round(t))[0]) for t in range(rounds))
     return arrived / sent if arrived else 1.0
 
 
@@ -142,23 +150,31 @@ def _exchange_seconds(
     config: TrainConfig, schedule: Schedule, network: Network, sent: float, pause: float, waiting: Waiting
 ) -> float:
     """Return the seconds that an exchange of `sent` bytes per node adds to the computation of `pause` seconds."""
-    averaging, n = averaging_of(config), network.nodes
+    averaging = averaging_of(config)
+    n = network.nodes
     if averaging == "gather":
         return Exchanges(network_of(schedule, network), 0).gather_bytes(schedule, sent / (n - 1))
     if is_reduced(config, schedule):
         size = sent * n / (2 * (n - 1))
-        ring = allreduce_seconds(network, size) if waiting == "published" else Exchanges(network, size).ring()
-        return all_reduce_step(pause, ring, size) - pause if rounds_key(config) == "step" else ring
+        if waiting == "published":
+            ring_seconds = allreduce_seconds(network, size)
+        else:
+            ring_seconds = Exchanges(network, size).ring()
+        if rounds_key(config) == "step":  # the gradients are averaged in each step
+            return all_reduce_step(pause, ring_seconds, size) - pause
+        return ring_seconds
     messages = bytes_per_node(schedule, 1).mean
     if not messages:
         return 0.0
-    rounds = (schedule.period or 1) if averaging == "period" else 1
+    rounds = 1
+    if averaging == "period":
+        rounds = schedule.period or 1
     size = sent / rounds / messages
     overlap = config.order == "awc"
     # Only `Nodes.mix` and its relatives post receives early. A user's own algorithm is taken to call them.
     early = config.algorithm in ("dsgd", "exact-diffusion") or config.algorithm not in ALGORITHMS
     per_step = config.rounds_per_step  # `pause` is the mean before these rounds, but only the first has one
-    each = seconds_per_step(
+    step_seconds = seconds_per_step(
         schedule,
         network,
         size,
@@ -168,4 +184,4 @@ def _exchange_seconds(
         early=early,
         rounds_per_step=per_step,
     )
-    return rounds * each / per_step - pause
+    return rounds * step_seconds / per_step - pause

@@ -22,21 +22,28 @@ class ProgressLine:
 
     def __init__(self, report: Reporter | None, steps: int, *, brief: bool = False) -> None:
         self.brief = brief
-        self.report, self.steps = report, steps
+        self.report = report
+        self.steps = steps
         self._shown = report is not None and sys.stderr.isatty()
-        self._first, self._since, self._next, self._width = steps, 0.0, 0.0, 0
+        self._first_step = steps
+        self._first_step_time = 0.0
+        self._next_update_time = 0.0
+        self._width = 0  # of the text on the screen
         if self._shown:
             self._draw("loading the data and the model")
 
     def show(self, step: int) -> None:
         """Show the current step, the steps per second and the remaining time."""
         now = time.perf_counter()
-        if step <= self._first:  # the first step includes set-up, so it is not timed
-            self._first, self._since, self._next = step, now, now
+        if step <= self._first_step:  # the first step includes set-up, so it is not timed
+            self._first_step = step
+            self._first_step_time = now
+            self._next_update_time = now
             return
-        if not self._shown or now < self._next:
+        if not self._shown or now < self._next_update_time:
             return
-        rate, self._next = (step - self._first) / (now - self._since), now + EVERY
+        self._next_update_time = now + EVERY
+        rate = (step - self._first_step) / (now - self._first_step_time)
         left = timedelta(seconds=round((self.steps - step) / rate))
         self._draw(f"step {step} of {self.steps}  {rate:.3g} steps/s  {left} left")
 
@@ -48,11 +55,14 @@ class ProgressLine:
 
     def say(self, line: str) -> None:
         """Clear the progress line and report a permanent line."""
-        if self.report is not None and not (self.brief and line.startswith(ROUTINE)):
-            self.close()
-            if isinstance(line, EvaluationLine) and is_terminal(sys.stderr):
-                line = line.fitted(shutil.get_terminal_size().columns)
-            self.report(line)
+        if self.report is None:
+            return
+        if self.brief and line.startswith(ROUTINE):
+            return
+        self.close()
+        if isinstance(line, EvaluationLine) and is_terminal(sys.stderr):
+            line = line.fitted(shutil.get_terminal_size().columns)
+        self.report(line)
 
     def close(self) -> None:
         """Clear the progress line."""

@@ -11,11 +11,10 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import chain
 from operator import attrgetter
 from pathlib import Path
 from statistics import fmean, stdev
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 
@@ -105,8 +104,9 @@ class Record:
     @property
     def has_diverged(self) -> bool:
         """Whether the loss or a problem's metric ends far above its start, or is no longer finite."""
-        ends = [column([self.rows[0], self.rows[-1]], key) for key in (OF_PROBLEMS if self.is_problem else ["loss"])]
-        return any(first > 0 and not last < EXPLOSION * first for first, last in ends)
+        metrics = OF_PROBLEMS if self.is_problem else ["loss"]
+        ends = [column([self.rows[0], self.rows[-1]], metric) for metric in metrics]
+        return any(first > 0 and not last < EXPLOSION * first for first, last in ends)  # `last` may be NaN
 
     @property
     def criteria(self) -> list[Criterion]:
@@ -117,7 +117,9 @@ class Record:
             return [Criterion(metric) for metric in (TO_TARGET, *OF_PROBLEMS)]
         if self.config.target_loss is not None:
             return [Criterion(TO_TARGET), Criterion("node_loss_mean")]
-        return [Criterion("validation_loss")] if self.config.validate else []
+        if self.config.validate:
+            return [Criterion("validation_loss")]
+        return []
 
     @property
     def topology(self) -> str:
@@ -138,7 +140,9 @@ class Record:
 
     def last(self) -> Metrics:
         """Return the last evaluation, with the number of active nodes if this is a candidate of a search."""
-        return self.rows[-1] if self.active is None else {"active": self.active, **self.rows[-1]}
+        if self.active is None:
+            return self.rows[-1]
+        return {"active": self.active, **self.rows[-1]}
 
 
 def at_common_steps(seeds: Sequence[Record]) -> list[list[Metrics]]:
@@ -147,11 +151,11 @@ def at_common_steps(seeds: Sequence[Record]) -> list[list[Metrics]]:
     If the seeds were evaluated at different steps, as on a real clock, use the evaluation at the nearest step.
     """
     steps = min((column(run.rows, "step") for run in seeds), key=len)
-    found = []
+    rows_by_seed = []
     for run in seeds:
         nearest = np.abs(np.subtract.outer(steps, column(run.rows, "step"))).argmin(axis=1)
-        found.append([run.rows[i] for i in nearest])
-    return found
+        rows_by_seed.append([run.rows[i] for i in nearest])
+    return rows_by_seed
 
 
 def column(rows: Sequence[Metrics], name: str) -> list[float]:
@@ -169,9 +173,12 @@ def rows_of_teams(schedule: Schedule, rows: Sequence[Metrics]) -> dict[int, list
     sizes = team_sizes(schedule)
     if len(sizes) == 1:
         return {sizes[0]: list(rows)}
-    of_the_best = ("best", "teams", "validation_loss")
-    shared = [{key: value for key, value in row.items() if key not in of_the_best} for row in rows]
-    return {k: [same | row["teams"][f"k={k}"] for same, row in zip(shared, rows, strict=True)] for k in sizes}
+    rows_by_team: dict[int, list[Metrics]] = {active: [] for active in sizes}
+    for row in rows:
+        shared = {key: value for key, value in row.items() if key not in ("best", "teams", "validation_loss")}
+        for active, team_rows in rows_by_team.items():
+            team_rows.append(shared | row["teams"][f"k={active}"])
+    return rows_by_team
 
 
 def read_record(folder: Path, name: str | None = None) -> Record:
@@ -181,16 +188,16 @@ def read_record(folder: Path, name: str | None = None) -> Record:
     settings = stored.settings()
     row = stored.method()
     return Record(
-        name or str(folder),
-        config_from_arguments(stored_settings(settings)),
-        stored.schedule(),
-        rows,
-        stored.is_finished,
-        settings.get("given"),
-        row.get("method", ""),
-        row.get("position", 0),
-        stored.designed_schedule(),
-        row.get("search", ""),
+        name=name or str(folder),
+        config=config_from_arguments(stored_settings(settings)),
+        schedule=stored.schedule(),
+        rows=rows,
+        finished=stored.is_finished,
+        given=settings.get("given"),
+        method=row.get("method", ""),
+        position=row.get("position", 0),
+        designed=stored.designed_schedule(),
+        search=row.get("search", ""),
         label=row.get("label", ""),
         criterion=Criterion(**row["criterion"]) if "criterion" in row else None,
     )
@@ -200,11 +207,20 @@ def write_method(
     folder: Path, method: str, position: int, search: str = "", label: str = "", criterion: Criterion | None = None
 ) -> None:
     """Store what a sweep knows about a run's row in the table, for `compare_runs`."""
-    row = {"method": method, "label": label, "position": position} | ({"search": search} if search else {})
+    row: dict[str, Any] = {"method": method, "label": label, "position": position}
+    if search:
+        row["search"] = search
     if criterion:
         row["criterion"] = criterion._asdict()
     if StoredRun(folder).method() != row:
         write_text(folder / METHOD_FILE, json.dumps(row) + "\n")
+
+
+class _TableRow(NamedTuple):
+    """The runs in one row of the table, which differ only in their seed."""
+
+    folder: str  # the part of the name that their folders share
+    runs: list[Record]
 
 
 class Runs:
@@ -227,29 +243,33 @@ class Runs:
         self.records = [candidate for run in records if run.rows for candidate in run.candidates()]
         self.notes = _notes_on_unfinished(records)
         chosen = [self._best(choices) for choices in _by_method_and_choice(self.records)]
-        folders = [folder for folder, _ in chosen]
-        names = distinct([runs[0].method or folder for folder, runs in chosen], folders)
+        folders = [row.folder for row in chosen]
+        names = distinct([row.runs[0].method or row.folder for row in chosen], folders)
         # A seed that was trained on its own has no label.
-        words = [max(run.label for run in runs) or name for name, (_, runs) in zip(names, chosen, strict=True)]
-        words = distinct(words, folders)
+        row_labels = [max(run.label for run in row.runs) or name for name, row in zip(names, chosen, strict=True)]
+        row_labels = distinct(row_labels, folders)
         if labels:
-            renamed = _labels_of_rows(names, [words, folders], labels)
+            renamed = _labels_of_rows(names, [row_labels, folders], labels)
             self.notes += [f"{name} is labelled {label}" for name, label in renamed.items()]
-            words = distinct([renamed.get(name, own) for name, own in zip(names, words, strict=True)], folders)
+            row_labels = [renamed.get(name, label) for name, label in zip(names, row_labels, strict=True)]
+            row_labels = distinct(row_labels, folders)
             names = distinct([renamed.get(name, name) for name in names], folders)
-        self.labels = dict(zip(names, words, strict=True))
-        self.methods = {name: runs for name, (_, runs) in zip(names, chosen, strict=True)}
+        self.labels = dict(zip(names, row_labels, strict=True))
+        self.methods = {name: row.runs for name, row in zip(names, chosen, strict=True)}
         self.notes += notes_on_shared_draws({name: [r.schedule for r in runs] for name, runs in self.methods.items()})
         self.notes += _notes_on_own_rates(self.methods)
 
-    def _best(self, choices: dict[Choice, list[Record]]) -> tuple[str, list[Record]]:
-        """Return the name that a method's folders share, and its runs with the best choice."""
+    def _best(self, choices: dict[Choice, list[Record]]) -> _TableRow:
+        """Return a method's runs with the best choice, and add a note on why it is the best."""
         best = next(iter(choices))
         if len(choices) == 1:
-            return re.sub(r"-seed\d+$", "", choices[best][0].name), choices[best]
+            folder = re.sub(r"-seed\d+$", "", choices[best][0].name)
+            return _TableRow(folder, choices[best])
         # A race repeats only the best choice with further seeds, which must not count for it or against it.
-        common = set.intersection(*({run.config.seed for run in seeds} for seeds in choices.values()))
-        tried = {key: [run for run in runs if run.config.seed in common] or runs for key, runs in choices.items()}
+        common_seeds = set.intersection(*({run.config.seed for run in seeds} for seeds in choices.values()))
+        tried = {}
+        for choice, runs in choices.items():
+            tried[choice] = [run for run in runs if run.config.seed in common_seeds] or runs
         finals = {choice: [run.rows[-1] for run in tried[choice]] for choice in sorted(tried)}
         diverged = {choice for choice, seeds in tried.items() if any(run.has_diverged for run in seeds)}
         best, reason = choose(finals, choices[best][0].criteria, diverged)
@@ -263,7 +283,7 @@ class Runs:
                 f"{name}: the bytes and seconds include the candidates that trained at the same time; for those of "
                 f"the best one, train with teleportation:active={first.active},inner={inner}"
             )
-        return folder, choices[best]
+        return _TableRow(folder, choices[best])
 
     def table(
         self, columns: Sequence[str] | None = None, *, labelled: bool = False
@@ -288,20 +308,29 @@ class Runs:
         for name, *cells in rows:
             line = {"run": name, "seeds": len(self.methods[name])}
             for heading, cell in zip(headings, cells, strict=True):
-                mean, deviation = (cell.value, *cell.spread) if isinstance(cell, Mean) else (cell, None)
+                mean = cell
+                deviation: float | None = None
+                if isinstance(cell, Mean):
+                    mean = cell.value
+                    (deviation,) = cell.spread
                 if deviation is None and is_number(mean) and line["seeds"] > 1:
                     deviation = 0
                 line |= {heading: mean, f"{heading} std": deviation}
             lines.append(line)
-        measured = [[heading] if heading in ("lr", ACTIVE) else [heading, f"{heading} std"] for heading in headings]
-        return to_csv(["run", "seeds", *chain.from_iterable(measured)], lines)
+        csv_columns = ["run", "seeds"]
+        for heading in headings:
+            csv_columns.append(heading)
+            if heading not in ("lr", ACTIVE):  # all seeds share these
+                csv_columns.append(f"{heading} std")
+        return to_csv(csv_columns, lines)
 
     def curves(self, metric: str) -> dict[str, tuple[FloatArray, FloatArray]]:
         """Return the steps of each row's evaluations, and a metric's mean over the seeds. Missing values are NaN."""
         Criterion(metric).require_in({key: None for run in self.records for key in run.rows[-1]})
         curves = {}
         for name, seeds in self.methods.items():
-            steps, values = np.mean([(column(r, "step"), column(r, metric)) for r in at_common_steps(seeds)], axis=0)
+            by_seed = [(column(rows, "step"), column(rows, metric)) for rows in at_common_steps(seeds)]
+            steps, values = np.mean(by_seed, axis=0)
             curves[name] = steps, values
         return curves
 
@@ -326,7 +355,9 @@ class Runs:
             minor.add("gradient norm")
         if "steps to target" in results and all(run.finished for run in self.records):
             minor |= {"steps", "worst node"}
-        return minor | {SENT} if self.has(PREDICTED) else minor
+        if self.has(PREDICTED):
+            minor.add(SENT)
+        return minor
 
     def has(self, metric: str) -> bool:
         """Return whether the last evaluation of any run has a metric."""
@@ -337,24 +368,30 @@ class Runs:
         times = [key for key in (TO_TARGET, SECONDS_TO_TARGET, PREDICTED) if self.has(key)]
         keys = [*times[:2], *self.further_metrics]  # the seconds to a target replace those of the whole run
         taken = ("run", "seeds", "steps", "worst node", "consensus", ACTIVE)
-        further = {in_words(f"own {key}" if in_words(key) in taken else key): key for key in keys}
-        if (quality := self.quality) is None:
+        further = {}
+        for key in keys:
+            heading = in_words(key)
+            if heading in taken:
+                heading = f"own {heading}"
+            further[heading] = key
+        quality = self.quality
+        if quality is None:
             return further
         nodes = {"nodes' mean": f"node_{quality}_mean", "worst node": f"node_{quality}_worst"}
         return {quality: quality, **nodes, "loss": "loss", **further}
 
     def _columns(self) -> dict[str, Callable[[Record], Any]]:
         """Return the function that reads each of the usual columns from a run."""
-        searched = {ACTIVE: attrgetter("active")} if any(run.search for run in self.records) else {}
-        return {
-            "lr": lambda run: run.config.lr,
-            **searched,
-            "steps": _steps,
-            **{heading: partial(_last, key) for heading, key in self._results().items()},
-            "consensus": partial(_last, "consensus_distance"),
-            SENT: lambda run: run.rows[-1]["bytes_sent_per_node"] / 1e6,
-            "seconds": partial(_last, "seconds"),
-        }
+        readers: dict[str, Callable[[Record], Any]] = {"lr": lambda run: run.config.lr}
+        if any(run.search for run in self.records):
+            readers[ACTIVE] = attrgetter("active")
+        readers["steps"] = _steps
+        for heading, metric in self._results().items():
+            readers[heading] = partial(_last, metric)
+        readers["consensus"] = partial(_last, "consensus_distance")
+        readers[SENT] = lambda run: run.rows[-1]["bytes_sent_per_node"] / 1e6
+        readers["seconds"] = partial(_last, "seconds")
+        return readers
 
     def _main_columns(self) -> list[str]:
         """Return the default columns in LaTeX. Rates and steps are shown if they differ, or if a run is unfinished."""
@@ -369,18 +406,29 @@ class Runs:
         return [key for key in read if shown.get(key, True) and key not in self.minor_columns]
 
     def _cells(self, columns: Sequence[str] | None, *, labelled: bool = False) -> tuple[list[str], list[list[Any]]]:
+        """Return the headings and the rows of the table, with a `Mean` where the seeds differ."""
         usual = self._columns()
-        metrics = [
-            key for run in self.records for key, value in run.rows[-1].items() if value is None or is_number(value)
-        ]
-        read = {key: partial(_last, key) for key in metrics} | usual
-        keys = [OLD_COLUMNS.get(key, key) for key in columns or ()]
-        keys = [key if key in read else find_column(key, dict(zip(usual, usual, strict=True))) for key in keys]
-        keys = keys or [key for key in usual if key != "lr" or len({run.config.lr for run in self.records}) > 1]
-        return ["run", *keys], [
-            [self.labels[name] if labelled else name, *(_over_seeds([read[key](run) for run in runs]) for key in keys)]
-            for name, runs in self.methods.items()
-        ]
+        readers: dict[str, Callable[[Record], Any]] = {}
+        for run in self.records:
+            for metric, value in run.rows[-1].items():
+                if value is None or is_number(value):
+                    readers[metric] = partial(_last, metric)
+        readers |= usual
+        keys = []
+        for name in columns or ():
+            key = OLD_COLUMNS.get(name, name)
+            if key not in readers:
+                key = find_column(key, {heading: heading for heading in usual})
+            keys.append(key)
+        if not keys:
+            rates_differ = len({run.config.lr for run in self.records}) > 1
+            keys = [key for key in usual if key != "lr" or rates_differ]
+        rows = []
+        for name, runs in self.methods.items():
+            title = self.labels[name] if labelled else name
+            cells = [_over_seeds([readers[key](run) for run in runs]) for key in keys]
+            rows.append([title, *cells])
+        return ["run", *keys], rows
 
     def __str__(self) -> str:
         return "\n".join(format_table(*self.table()))
@@ -400,11 +448,10 @@ def _notes_on_own_rates(methods: Mapping[str, Sequence[Record]]) -> list[str]:
 
 def _notes_on_unfinished(records: Sequence[Record]) -> list[str]:
     notes = [f"{run.name} holds no evaluation yet" for run in records if not run.rows]
-    return notes + [
-        f"{run.name} is unfinished, and some of its metrics are estimates"
-        for run in records
-        if run.rows and run.rows[-1].get("estimated") and not run.finished
-    ]
+    for run in records:
+        if run.rows and run.rows[-1].get("estimated") and not run.finished:
+            notes.append(f"{run.name} is unfinished, and some of its metrics are estimates")
+    return notes
 
 
 def _by_method_and_choice(records: Sequence[Record]) -> list[dict[Choice, list[Record]]]:
@@ -420,7 +467,8 @@ def _by_method_and_choice(records: Sequence[Record]) -> list[dict[Choice, list[R
         seen[run.apart_from(), method] += 1
         repeat = seen[run.apart_from(), method]
         joined = replace(run, method=method) if repeat == 1 else run
-        rows.setdefault((key, method, repeat), {}).setdefault(Choice(run.config.lr, run.active or 0), []).append(joined)
+        choices = rows.setdefault((key, method, repeat), {})
+        choices.setdefault(Choice(run.config.lr, run.active or 0), []).append(joined)
     return list(rows.values())
 
 
@@ -430,7 +478,9 @@ def _last(metric: str, run: Record) -> Any:
 
 def _steps(run: Record) -> Any:
     done = run.rows[-1]["step"]
-    return done if run.finished or not run.schedule else f"{done} of {run.config.steps}"
+    if run.finished or not run.schedule:
+        return done
+    return f"{done} of {run.config.steps}"
 
 
 def _labels_of_rows(names: Sequence[str], aliases: Sequence[Sequence[str]], labels: Sequence[str]) -> dict[str, str]:
@@ -463,7 +513,22 @@ def _row_named_in(label: str, names: Sequence[str]) -> str | None:
 def _over_seeds(values: list[Any]) -> Any:
     if len(set(values)) == 1:
         return values[0]
-    return None if None in values else Mean(fmean(values), (stdev(values),))
+    if None in values:
+        return None
+    return Mean(fmean(values), (stdev(values),))
+
+
+def _read_records(folder: Path, *, short_names: bool) -> list[Record]:
+    """Read a run, or the runs of a sweep in their order. With `short_names`, those are named without `folder`."""
+    stored = StoredRun(folder)
+    records = []
+    if not stored.has_metrics and not stored.is_finished_search:
+        for run in stored.runs_in_subfolders():
+            name = run.folder.name if short_names else None
+            records.append(read_record(run.folder, name))
+    if not records:
+        return [read_record(folder)]  # if this is no run either, its error says why
+    return sorted(records, key=lambda run: run.position)
 
 
 def compare_runs(folders: str | Path | Iterable[str | Path], labels: Sequence[str] = ()) -> Runs:
@@ -490,12 +555,10 @@ def compare_runs(folders: str | Path | Iterable[str | Path], labels: Sequence[st
     Traceback (most recent call last):
     topokit.errors.InputError: nowhere holds no run: ...
     """
-    given = list(map(Path, [folders] if isinstance(folders, str | Path) else folders))
+    if isinstance(folders, str | Path):
+        folders = [folders]
+    paths = [Path(folder) for folder in folders]
     records = []
-    for folder in given:
-        stored = StoredRun(folder)
-        whole = stored.has_metrics or stored.is_finished_search
-        inside = [] if whole else [run.folder for run in stored.runs_in_subfolders()]
-        found = [read_record(run, run.name if len(given) == 1 else None) for run in inside] or [read_record(folder)]
-        records += sorted(found, key=lambda run: run.position)
+    for path in paths:
+        records += _read_records(path, short_names=len(paths) == 1)
     return Runs(records, labels)

@@ -41,7 +41,9 @@ def has_released_graph(draw: Draw, released: Draw, config: TrainConfig) -> bool:
         if stored is None:
             return False
         seeds = {0, config.seed}
-        return all(stored != draw(seed) for seed in seeds) and any(stored == released(seed) for seed in seeds)
+        if any(stored == draw(seed) for seed in seeds):
+            return False
+        return any(stored == released(seed) for seed in seeds)
     return False
 
 
@@ -80,7 +82,8 @@ def notes_on_shared_draws(rows: Mapping[str, Sequence[Schedule | None]]) -> list
     for name, schedules in rows.items():
         seeds = [_seeds(schedule) for schedule in schedules if schedule is not None]
         counts = Counter(draw for each in seeds for draw in each.items())
-        if parts := dict.fromkeys(part for (part, _), times in counts.items() if times > 1):
+        parts = dict.fromkeys(part for (part, _), times in counts.items() if times > 1)
+        if parts:
             sharing.setdefault(listed(list(parts)), []).append(name)
     return [
         f"{listed(names)}: seeds share one draw of {parts}, so the spread leaves out how draws differ"
@@ -94,7 +97,8 @@ def _seeds(schedule: Schedule) -> dict[str, int | None]:
     seeds: dict[str, int | None] = {}
     base = rule.base if isinstance(rule, Failing) else rule
     if hasattr(base, "seed"):
-        seeds["the active nodes" if base.name == "teleport" else "the rounds"] = base.seed
+        part = "the active nodes" if base.name == "teleport" else "the rounds"
+        seeds[part] = base.seed
     elif schedule.origin.is_drawn:
         seeds["the graph"] = schedule.origin.seed
     elif schedule.origin.topology == "two-level":  # it takes no seed, but its outer graph may be random

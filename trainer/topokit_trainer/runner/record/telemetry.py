@@ -155,10 +155,12 @@ class RunFolder:
 
     def store_designed(self, schedule: Schedule | None) -> None:
         """Save the schedule that was designed for the data, or remove that of a run that is being replaced."""
-        if self.path is not None and schedule is not None:
-            schedule.save(self.path / DESIGNED_FILE)
-        elif self.path is not None:
+        if self.path is None:
+            return
+        if schedule is None:
             (self.path / DESIGNED_FILE).unlink(missing_ok=True)
+        else:
+            schedule.save(self.path / DESIGNED_FILE)
 
     def truncate(self, step: float) -> None:
         """Drop the evaluations after a step, and rewrite the files."""
@@ -204,7 +206,9 @@ def finite(value: Any) -> Any:
     """Replace NaN and Inf by None, including inside dictionaries."""
     if isinstance(value, dict):
         return {name: finite(v) for name, v in value.items()}
-    return None if isinstance(value, float) and not isfinite(value) else value
+    if isinstance(value, float) and not isfinite(value):
+        return None
+    return value
 
 
 def is_of_problem(row: Metrics) -> bool:
@@ -215,20 +219,29 @@ def is_of_problem(row: Metrics) -> bool:
 def score(row: Metrics) -> tuple[float, float]:
     """Return a key that sorts evaluations from the best: by the steps to the target, then by distance or loss."""
     steps = row.get("steps_to_target")
-    error = finite(row[quality_of([row])] if is_of_problem(row) else row.get("validation_loss", row["loss"]))
-    return inf if steps is None else steps, inf if error is None else error
+    if steps is None:
+        steps = inf
+    if is_of_problem(row):
+        error = finite(row[quality_of([row])])
+    else:
+        error = finite(row.get("validation_loss", row["loss"]))
+    if error is None:
+        error = inf
+    return steps, error
 
 
 def quality_of(rows: Iterable[Metrics]) -> str:
     """Return the name of the main quality metric: a problem's, or else perplexity, accuracy or the loss."""
     rows = list(rows)
     if rows and all(map(is_of_problem, rows)):
-        finished = [row for row in map(finite, rows) if row["gradient_norm"] is not None]
-        lacks_optimum = any(row["distance_to_optimum"] is None for row in finished)
+        finite_rows = [row for row in map(finite, rows) if row["gradient_norm"] is not None]
+        lacks_optimum = any(row["distance_to_optimum"] is None for row in finite_rows)
         return "gradient_norm" if lacks_optimum else "distance_to_optimum"
     if all("perplexity" in row for row in rows):
         return "perplexity"
-    return "accuracy" if any(finite(row.get("accuracy")) is not None for row in rows) else "loss"
+    if any(finite(row.get("accuracy")) is not None for row in rows):
+        return "accuracy"
+    return "loss"
 
 
 class EvaluationLine(str):
@@ -264,23 +277,27 @@ def describe(row: Metrics) -> str:
     """Format the main metrics of an evaluation as one log line. A tilde marks each estimate."""
     node_mark = "~" if row.get("estimated") else ""
     mark = "~" if row.get("estimated") == "all" else ""
-    quality, row = quality_of([row]), {name: nan if value is None else value for name, value in row.items()}
+    quality = quality_of([row])
+    row = {name: nan if value is None else value for name, value in row.items()}
     if is_of_problem(row):
         names = {"distance_to_optimum": "distance", "excess_loss": "excess loss", "gradient_norm": "gradient"}
         known = {name: row[key] for key, name in names.items() if key == quality or not isnan(row[key])}
         return EvaluationLine.of(row, {name: f"  {name} {value:.3e}" for name, value in known.items()})
-    own, mean, worst = row[quality], row[f"node_{quality}_mean"], row[f"node_{quality}_worst"]
-    worst_node = "" if isnan(worst) else f", worst {node_mark}{worst:.4f}"
-    nodes = "" if isnan(mean) else f" (nodes {node_mark}{mean:.4f}{worst_node})"
-    loss = "        " if row["step"] == 0 else f"{row['train_loss']:8.4f}"
-    shown = "" if quality == "loss" else f"  {quality} {mark}{own:.4f}"
+
+    train_loss = " " * 8 if row["step"] == 0 else f"{row['train_loss']:8.4f}"
     test_loss = f"{mark}{row['loss']:.4f}"
-    parts = {
-        "train loss": f"  train loss {loss}",
-        "test": f"  test loss {test_loss:>8}{shown}",
-        "nodes": nodes,
-    }
-    return EvaluationLine.of(row, parts)
+    test_part = f"  test loss {test_loss:>8}"
+    if quality != "loss":
+        test_part += f"  {quality} {mark}{row[quality]:.4f}"
+    node_mean = row[f"node_{quality}_mean"]
+    node_worst = row[f"node_{quality}_worst"]
+    if isnan(node_mean):
+        nodes_part = ""
+    elif isnan(node_worst):
+        nodes_part = f" (nodes {node_mark}{node_mean:.4f})"
+    else:
+        nodes_part = f" (nodes {node_mark}{node_mean:.4f}, worst {node_mark}{node_worst:.4f})"
+    return EvaluationLine.of(row, {"train loss": f"  train loss {train_loss}", "test": test_part, "nodes": nodes_part})
 
 
 def _skipped(row: Metrics) -> str:
@@ -305,8 +322,11 @@ def folder_to_resume(config: TrainConfig) -> Path | None:
 
 def interruption(config: TrainConfig) -> str:
     """Return the advice for resuming a run that was saved on interruption."""
+    advice = f"saved; {_again(config)}"
     # Without --out, the command line uses a temporary folder and turns periodic checkpoints off.
-    return f"saved; {_again(config)}{'' if config.checkpoint_every else ', provided that the command has --out'}"
+    if not config.checkpoint_every:
+        advice += ", provided that the command has --out"
+    return advice
 
 
 def how_to_resume(config: TrainConfig) -> str:
@@ -319,12 +339,19 @@ def how_to_resume(config: TrainConfig) -> str:
 
 
 def _again(config: TrainConfig) -> str:
-    return f"repeat the command{' without --overwrite' if config.overwrite else ''} to resume"
+    if config.overwrite:
+        return "repeat the command without --overwrite to resume"
+    return "repeat the command to resume"
 
 
 def observers(config: TrainConfig, given: Observer | None) -> list[Observer]:
     """Return the callbacks for each evaluation, which run on the rank that writes the metrics."""
-    return [*([given] if given else []), *([_tensorboard(config.out)] if config.tensorboard else [])]
+    callbacks = []
+    if given:
+        callbacks.append(given)
+    if config.tensorboard:
+        callbacks.append(_tensorboard(config.out))
+    return callbacks
 
 
 def _tensorboard(out: Path | None) -> Observer:
