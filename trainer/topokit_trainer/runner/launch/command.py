@@ -10,6 +10,7 @@ import warnings
 from collections.abc import Sequence
 from contextlib import closing, suppress
 from functools import partial
+from typing import Any
 
 from topokit.errors import InputError, InputWarning, TopokitError
 from topokit.names import as_schedule, is_name
@@ -22,7 +23,11 @@ from topokit_trainer.runner.record.telemetry import Metrics, Reporter, how_to_re
 from topokit_trainer.runner.schedules import schedule_of_run, with_label_counts
 from topokit_trainer.runner.stored_run import StoredRun
 
-FAILED, REFUSED, INTERRUPTED = 1, 2, 130  # exit statuses; REFUSED tells the launcher that a restart is useless
+# Exit statuses
+FAILED = 1
+REFUSED = 2  # tells the launcher that a restart is useless
+INTERRUPTED = 130
+
 LAUNCHED = "TOPOKIT_LAUNCHED"  # this environment variable tells a rank that the launcher will report its errors
 SILENCE = 2.0  # seconds that a launcher needs to notice that a rank has exited, and to stop the others
 
@@ -108,12 +113,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
     config = TrainConfig()
     try:
         try:
-            schedule, settings = (
-                read_run(parsed.schedule) if is_settings_file(parsed.schedule) else (parsed.schedule, {})
-            )
+            schedule = parsed.schedule
+            settings: dict[str, Any] = {}
+            if is_settings_file(schedule):
+                schedule, settings = read_run(schedule)
+            # Parse again without defaults, so that only the options that were typed override the file.
             parser.set_defaults(**dict.fromkeys(TYPES))
             typed = {name: value for name, value in vars(parser.parse_args(arguments)).items() if value is not None}
-            parsed = argparse.Namespace(**dict.fromkeys(SCHEDULE) | with_label_counts(overridden(settings, typed)))
+            options = with_label_counts(overridden(settings, typed))
+            parsed = argparse.Namespace(**(dict.fromkeys(SCHEDULE) | options))
             config = config_from_arguments(parsed)
             report = None if parsed.quiet else _report
             source = _named(schedule, parsed, config)
@@ -131,7 +139,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _named(source: str, parsed: argparse.Namespace, config: TrainConfig) -> str | Schedule:
     """Design the schedule that the options describe, identically on every rank."""
-    given = {name: value for name in SCHEDULE if name != "schedule" and (value := getattr(parsed, name)) is not None}
+    options = {name: getattr(parsed, name) for name in SCHEDULE if name != "schedule"}
+    given = {name: value for name, value in options.items() if value is not None}
     if parsed.nodes is not None and not is_name(source):
         raise InputError("--nodes only applies to a topology name, as in: ring --nodes 8")
     try:
@@ -150,9 +159,13 @@ def _number_or_file(text: str) -> float | str:
 
 def _say_how_read(name: str, schedule: Schedule) -> None:
     """Print the schedule's notes on rank 0, unless a launcher has printed them."""
-    if os.environ.get("RANK", "0") == "0" and LAUNCHED not in os.environ:
-        measured = MEASURED if schedule.origin.loss_rates == "applied" else None
-        for note in filter(None, (schedule.origin.warning, *schedule.notes, measured)):
+    if os.environ.get("RANK", "0") != "0" or LAUNCHED in os.environ:
+        return
+    notes = [schedule.origin.warning, *schedule.notes]
+    if schedule.origin.loss_rates == "applied":
+        notes.append(MEASURED)
+    for note in notes:
+        if note:
             _report(f"{name}: {note}")
 
 
@@ -169,7 +182,8 @@ def _explain(error: Exception) -> int:
         if not is_lost_contact(error):
             raise error
         error = TopokitError(f"a rank was lost, or did not respond within --timeout ({reason_of(error)})")
-    rank, refused = int(os.environ.get("RANK", "0")), isinstance(error, InputError)
+    rank = int(os.environ.get("RANK", "0"))
+    refused = isinstance(error, InputError)
     if not refused and "RANK" in os.environ:
         # If another rank has died, this pause lets the launcher report that rank as the cause.
         time.sleep(SILENCE / 2 + 0.25 * min(rank, 20))

@@ -34,11 +34,12 @@ def check_run(
     with code.running(), warnings.catch_warnings(action="ignore"):  # the run itself will warn
         assembly = assemble(schedule, config, World(), Overrides(**parts), make_algorithm(config), engine="loop")
         assembly.close()
-    if out := folder_to_resume(config):
-        if STORED_AVERAGED in assembly.notes:  # a sweep does not start a finished run, which would say so
-            warn(STORED_AVERAGED)
-        saved = StoredRun(out).data_fingerprint()
-        require_same_as_saved(assembly.fingerprint, saved, out)
-        if not saved and config.data_path:
-            since = f"since the runs in {out.parent}"
-            warn(f"cannot check whether {config.data_path} changed {since}; if so, pass --overwrite")
+    out = folder_to_resume(config)
+    if out is None:
+        return
+    if STORED_AVERAGED in assembly.notes:  # a sweep does not start a finished run, which would say so
+        warn(STORED_AVERAGED)
+    saved_data = StoredRun(out).data_fingerprint()
+    require_same_as_saved(assembly.fingerprint, saved_data, out)
+    if not saved_data and config.data_path:
+        warn(f"cannot check whether {config.data_path} changed since the runs in {out.parent}; if so, pass --overwrite")

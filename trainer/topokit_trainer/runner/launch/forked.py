@@ -29,7 +29,8 @@ def start_program(words: Sequence[str], environment: Mapping[str, str]) -> BaseP
     context = multiprocessing.get_context("forkserver") if LINUX else multiprocessing.get_context("spawn")
     process = context.Process(target=_run, args=(words, dict(environment), os.getpid()))
     # Hide the main script: multiprocessing would run it again in the child, which must only run its own program.
-    main, sys.modules["__main__"] = sys.modules["__main__"], ModuleType("__main__")
+    main = sys.modules["__main__"]
+    sys.modules["__main__"] = ModuleType("__main__")
     try:
         process.start()
     finally:
@@ -83,5 +84,10 @@ def _run(words: Sequence[str], environment: dict[str, str], launcher: int) -> No
         threadpool_limits(int(threads))
         if "torch" in sys.modules:
             sys.modules["torch"].set_num_threads(int(threads))
-    run, (name, *sys.argv[1:]) = (runpy.run_module, words[1:]) if words[0] == "-m" else (runpy.run_path, words)
-    run(name, run_name="__main__")  # the process exits when the program ends
+    # The process exits when the program ends.
+    if words[0] == "-m":
+        sys.argv[1:] = words[2:]
+        runpy.run_module(words[1], run_name="__main__")
+    else:
+        sys.argv[1:] = words[1:]
+        runpy.run_path(words[0], run_name="__main__")

@@ -27,24 +27,28 @@ def gradient_spread(folder: Path, batches: int = 16) -> dict[str, float]:
     if not run.finished or run.schedule is None or run.given:
         raise InputError(f"{folder} is not a finished run of `topokit train`; pass --sigma and --zeta instead")
     if run.config.problem:
-        known = load_problem(run.config, run.schedule)[0].constants(run.schedule.nodes)
-        if not known.keys() >= {"noise", "heterogeneity"}:
+        problem, _ = load_problem(run.config, run.schedule)
+        constants = problem.constants(run.schedule.nodes)
+        if "noise" not in constants or "heterogeneity" not in constants:
             raise InputError(f"the constants of the problem in {folder} are unknown; pass --sigma and --zeta instead")
-        return {"sigma": known["noise"], "zeta": known["heterogeneity"]}
+        return {"sigma": constants["noise"], "zeta": constants["heterogeneity"]}
     config = replace(run.config, gradients="loop", for_data="no")
-    made = assemble(run.schedule, config, World(), Overrides(), GradientAllReduce(run.config))
-    nodes, state = made.nodes, torch.load(folder / "averaged-model.pt", map_location="cpu")
+    nodes = assemble(run.schedule, config, World(), Overrides(), GradientAllReduce(run.config)).nodes
+    state = torch.load(folder / "averaged-model.pt", map_location="cpu")
     for model in nodes.stacks.modules:
         model.load_state_dict(state)
-    mean, squares = torch.zeros(()), 0.0
+    mean = torch.zeros(())  # becomes each node's mean gradient
+    squares = 0.0
     assert isinstance(nodes.batches, NodeBatches)
     longest_epoch = max(map(len, nodes.batches.shares.values())) // config.batch_size
     for epoch in range(batches):  # use one batch per epoch, because the batches of an epoch are not independent
         nodes.compute_gradients(epoch * longest_epoch)
         gradients = torch.cat(nodes.stacks.gradients, dim=1).double()
-        mean, squares = mean + gradients / batches, squares + float(gradients.square().sum()) / batches
+        mean = mean + gradients / batches
+        squares += float(gradients.square().sum()) / batches
     n = len(mean)
     within = (squares - float(mean.square().sum())) / n * batches / (batches - 1)
     # Subtract the part of the variance between nodes that is due to sampling noise.
     between = float(mean.var(dim=0, correction=0).sum()) - within / batches * (1 - 1 / n)
-    return dict(zip(("sigma", "zeta"), np.sqrt(np.maximum([within, between], 0)).tolist(), strict=True))
+    sigma, zeta = np.sqrt(np.maximum([within, between], 0)).tolist()
+    return {"sigma": sigma, "zeta": zeta}

@@ -11,6 +11,7 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import closing, suppress
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from topokit.errors import InputError, TopokitError, listed
@@ -62,9 +63,12 @@ def start_ranks(
 
     After Ctrl-C, `advice` replaces the advice on how to resume a single run.
     """
-    schedule, say = Schedule.load(schedule_path), report or (lambda line: None)
+    schedule = Schedule.load(schedule_path)
+    say = report or (lambda line: None)
     survival = check_launch(schedule, config, processes, survive, restarts)
-    words = ["-m", "topokit_trainer", schedule_path, *arguments_from_config(config), *([] if report else ["--quiet"])]
+    words = ["-m", "topokit_trainer", schedule_path, *arguments_from_config(config)]
+    if not report:
+        words.append("--quiet")
     if brief:
         words.append("--brief")
     status = Launcher(words, processes, config, survival, say).run()
@@ -109,11 +113,15 @@ def survival_of(algorithm: str, config: TrainConfig, processes: int, restarts: i
                 "--restarts only applies to asynchronous runs: a synchronous run continues without its lost ranks"
             )
         return Survival(0, config.lost_after + MARGIN)
-    way = f" with --on-failure {config.on_failure}" if can_reweight else ""
-    way = " with a simulated clock" if algorithm in ASYNCHRONOUS else way
+    if algorithm in ASYNCHRONOUS:
+        this_run = f"{algorithm} with a simulated clock"
+    elif can_reweight:
+        this_run = f"{algorithm} with --on-failure {config.on_failure}"
+    else:
+        this_run = algorithm
     raise InputError(
         f"--survive needs a run that can continue without a rank: {listed(ASYNCHRONOUS)} with a real clock, or dsgd "
-        f"with --on-failure reweight; this one is {algorithm}{way}"
+        f"with --on-failure reweight; this one is {this_run}"
     )
 
 
@@ -126,16 +134,19 @@ class Launcher:
     def __init__(
         self, words: Sequence[str], processes: int, config: TrainConfig, survival: Survival | None, report: Reporter
     ) -> None:
-        self.config, self.survival, self.report = config, survival, report
+        self.config = config
+        self.survival = survival
+        self.report = report
         self._timeout = config.timeout_on(kind_of_device(config).type)
         self.events: list[dict[str, Any]] = []
         self._starts: Counter[int] = Counter()
         self._due = dict.fromkeys(range(processes), 0.0)  # the time at which each pending rank will be started
         self._stopped: dict[int, float] = {}  # the time at which each suspended rank was first noticed
         self._finished: float | None = None  # the time at which the first rank exited successfully
-        self._log = config.out / "launcher.jsonl" if survival and config.out else None
-        if self._log:
-            make_folder(self._log.parent)
+        self._log: Path | None = None
+        if survival and config.out:
+            self._log = config.out / "launcher.jsonl"
+            make_folder(config.out)
             if config.overwrite:
                 self._log.unlink(missing_ok=True)
         self.ranks = RankProcesses(words, processes)
@@ -146,13 +157,14 @@ class Launcher:
             with suppress(KeyboardInterrupt), stop_request(signal.SIGTERM, signal.SIGHUP) as stop:
                 while not stop.is_set():
                     self._start_due()
-                    for one in self.ranks.exits():
-                        if one.status == 0:
+                    for ended in self.ranks.exits():
+                        is_refused_at_start = ended.status == REFUSED and max(self._starts.values()) == 1
+                        if ended.status == 0:
                             self._finished = self._finished or time.monotonic()
-                        elif self.survival is None or (one.status == REFUSED and max(self._starts.values()) == 1):
-                            return self._fail(one)
+                        elif self.survival is None or is_refused_at_start:
+                            return self._fail(ended)
                         else:
-                            self._go_on_without(one, self.survival.restarts)
+                            self._go_on_without(ended, self.survival.restarts)
                     now = time.monotonic()
                     self._stopped = {rank: self._stopped.get(rank, now) for rank in self.ranks.stopped()}
                     if self.survival is not None:
@@ -170,10 +182,13 @@ class Launcher:
     def _start_due(self) -> None:
         if self._finished is not None:
             self._due.clear()
-        for rank in [rank for rank, due in self._due.items() if due <= time.monotonic()]:
+        due_ranks = [rank for rank, start_time in self._due.items() if start_time <= time.monotonic()]
+        for rank in due_ranks:
             del self._due[rank]
             self._starts[rank] += 1
-            self._note("started" if self._starts[rank] == 1 else "restarted", rank=rank, pid=self.ranks.start(rank))
+            pid = self.ranks.start(rank)
+            kind = "started" if self._starts[rank] == 1 else "restarted"
+            self._note(kind, rank=rank, pid=pid)
 
     def _fail(self, first: Exit) -> int:
         """Stop all ranks and raise an error that explains the failure.
@@ -191,22 +206,34 @@ class Launcher:
             if first.reason:
                 raise TopokitError(first.reason)
             return first.status
-        hint = " (possibly because memory ran out)" if first.signal_name == "SIGKILL" else ""
-        lost = f"rank {min(stopped)} was stopped by a signal" if stopped and first.status > 0 else f"{first}{hint}"
-        raise TopokitError(f"{lost}, which ended the run; {how_to_resume(self.config)}")
+        if stopped and first.status > 0:
+            cause = f"rank {min(stopped)} was stopped by a signal"
+        elif first.signal_name == "SIGKILL":
+            cause = f"{first} (possibly because memory ran out)"
+        else:
+            cause = str(first)
+        raise TopokitError(f"{cause}, which ended the run; {how_to_resume(self.config)}")
 
-    def _go_on_without(self, one: Exit, restarts: int) -> None:
-        who, starts = f"{one} ({one.reason})" if one.reason and one.status > 0 else str(one), self._starts[one.rank]
-        self._note("lost", rank=one.rank, **({"signal": one.signal_name} if one.status < 0 else {"status": one.status}))
+    def _go_on_without(self, ended: Exit, restarts: int) -> None:
+        """Report a failed rank, and schedule its restart if it has any left."""
+        who = str(ended)
+        if ended.reason and ended.status > 0:
+            who += f" ({ended.reason})"
+        if ended.status < 0:
+            self._note("lost", rank=ended.rank, signal=ended.signal_name)
+        else:
+            self._note("lost", rank=ended.rank, status=ended.status)
+        starts = self._starts[ended.rank]
         if self._finished is not None:
             self.report(f"{who} after the run had finished")
         elif starts <= restarts:
             backoff = FIRST_BACKOFF * 2 ** min(starts - 1, DOUBLINGS)
-            self._due[one.rank] = time.monotonic() + backoff
+            self._due[ended.rank] = time.monotonic() + backoff
             self.report(f"{who}; restarting it in {backoff:.0f} s ({starts} of {restarts})")
+        elif restarts:
+            self.report(f"{who} and has used all its restarts ({restarts}); the others continue without it")
         else:
-            used = f" and has used all its restarts ({restarts})" if restarts else ""
-            self.report(f"{who}{used}; the others continue without it")
+            self.report(f"{who}; the others continue without it")
 
     def _kill_hung(self, now: float, after: float | None) -> None:
         if self._finished is not None:
@@ -230,8 +257,9 @@ class Launcher:
         if self._finished is None or not stored.is_finished:
             raise TopokitError("all ranks have exited, but the run is not finished")
         self._note("finished")
-        if told := [event for event in self.events if event["kind"] in ("lost", "restarted", "hung")]:
-            write_json(stored.folder / SUMMARY_FILE, stored.summary() | {"launcher": told})
+        incidents = [event for event in self.events if event["kind"] in ("lost", "restarted", "hung")]
+        if incidents:
+            write_json(stored.folder / SUMMARY_FILE, stored.summary() | {"launcher": incidents})
         return 0
 
     def _note(self, kind: str, **details: Any) -> None:

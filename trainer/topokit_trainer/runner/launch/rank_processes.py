@@ -45,8 +45,9 @@ class Exit(NamedTuple):
         return f"signal {-self.status}" if self.status < 0 else None
 
     def __str__(self) -> str:
-        how = f"was killed by {self.signal_name}" if self.signal_name else f"ended with exit status {self.status}"
-        return f"rank {self.rank} {how}"
+        if self.signal_name:
+            return f"rank {self.rank} was killed by {self.signal_name}"
+        return f"rank {self.rank} ended with exit status {self.status}"
 
 
 class RankProcesses:
@@ -60,7 +61,8 @@ class RankProcesses:
 
     def __init__(self, words: Sequence[str], size: int) -> None:
         require_ranks()
-        self.words, self.size = words, size
+        self.words = words
+        self.size = size
         self.running: dict[int, BaseProcess] = {}
         self._store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
         self._error_files = TemporaryDirectory()
@@ -89,21 +91,25 @@ class RankProcesses:
 
     def exits(self) -> list[Exit]:
         """Return the ranks that exited since the last call. Killed ranks come first, as the likely cause."""
-        ended = {rank: status for rank, process in self.running.items() if (status := process.exitcode) is not None}
-        for rank in ended:
-            del self.running[rank]
-        found = [Exit(rank, status, read_reason(self._error_file(rank))) for rank, status in ended.items()]
-        return sorted(found, key=lambda one: (one.status >= 0, one.status == -signal.SIGABRT, one.rank))
+        statuses = {rank: process.exitcode for rank, process in self.running.items()}
+        exits = []
+        for rank, status in statuses.items():
+            if status is not None:
+                del self.running[rank]
+                exits.append(Exit(rank, status, read_reason(self._error_file(rank))))
+        return sorted(exits, key=lambda ended: (ended.status >= 0, ended.status == -signal.SIGABRT, ended.rank))
 
     def stopped(self) -> list[int]:
         """Return the ranks that a signal such as SIGSTOP has stopped; slow ranks do not count. Linux only."""
-        found = []
+        ranks = []
         for rank, process in self.running.items():
             with suppress(OSError, IndexError):
+                stat = Path(f"/proc/{process.pid}/stat").read_text()
                 # The name of the program, in parentheses before the state, may itself contain parentheses and spaces.
-                if Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split()[0] == "T":
-                    found.append(rank)
-        return found
+                state = stat.rpartition(")")[2].split()[0]
+                if state == "T":
+                    ranks.append(rank)
+        return ranks
 
     def kill(self, ranks: Iterable[int]) -> None:
         """Kill ranks immediately, including stopped ones."""

@@ -44,9 +44,11 @@ def measure_step(config: TrainConfig, world: World, noise_seconds: float = 0.0) 
         return assemble(alone, config, World(device=world.device), Overrides(), make_algorithm(config)).nodes
 
     times: list[float] = []
+    ratio = None
     with world.agreed():
         try:
-            ratio = noise_ratio(one_node(config), config.steps, noise_seconds) if noise_seconds else None
+            if noise_seconds:
+                ratio = noise_ratio(one_node(config), config.steps, noise_seconds)
             # With lr 0, the parameters stay finite, and a step costs the same.
             nodes = one_node(replace(config, lr=0.0))
             for step in range(WARM_UP):
@@ -57,16 +59,19 @@ def measure_step(config: TrainConfig, world: World, noise_seconds: float = 0.0) 
         begin = seconds_when_done()
         nodes.descend(WARM_UP + len(times))
         times.append(seconds_when_done() - begin)
-    each = world.gather(median(times))
-    speeds = tuple(max(each) / seconds for seconds in each)
-    ratio = world.gather(ratio)[each.index(min(each))]
+    seconds_by_rank = world.gather(median(times))
+    slowest_seconds = max(seconds_by_rank)
+    slowest_rank = seconds_by_rank.index(slowest_seconds)
+    fastest_rank = seconds_by_rank.index(min(seconds_by_rank))
+    speeds = tuple(slowest_seconds / seconds for seconds in seconds_by_rank)
+    ratio = world.gather(ratio)[fastest_rank]
     return StepCost(
-        step_seconds=max(each),
+        step_seconds=slowest_seconds,
         model_bytes=nodes.stacks.bytes_per_node,
         noise_scale=ratio and CALIBRATION * ratio,
         speeds=speeds,
         frozen_bytes=_frozen_bytes(nodes),
-        jitter=world.gather(stdev(times) / mean(times))[each.index(max(each))],
+        jitter=world.gather(stdev(times) / mean(times))[slowest_rank],
         pass_seconds=max(world.gather(_pass_seconds(nodes))),
         device=world.device.type,
     )
@@ -116,7 +121,9 @@ def noise_ratio(nodes: Nodes, steps: int, seconds: float) -> float | None:
     for average, x in zip(averages, nodes.parameters, strict=True):
         x.detach().copy_(average)
 
-    totals, squares, count = [x.zero_() for x in averages], 0.0, 0
+    totals = [x.zero_() for x in averages]  # the sums of the gradients reuse these tensors
+    squares = 0.0
+    count = 0
     epoch = nodes.batches.batches_per_epoch
     while count < min(BATCHES, epoch) and (count < 2 or time.monotonic() - began < seconds):
         nodes.compute_gradients(count)
@@ -124,7 +131,9 @@ def noise_ratio(nodes: Nodes, steps: int, seconds: float) -> float | None:
         for total, gradient in zip(totals, nodes.stacks.gradients, strict=True):
             squares += float(gradient.float().norm()) ** 2
             total.add_(gradient)
-    of_mean = sum(float(total.norm()) ** 2 for total in totals) / count**2
-    variance = (squares - count * of_mean) / max(1, count - 1)
-    signal = of_mean - variance / count * (1 - count / epoch)  # batches of an epoch are drawn without replacement
-    return variance / signal if signal > 0 and variance > 0 else None
+    mean_squared = sum(float(total.norm()) ** 2 for total in totals) / count**2  # the squared norm of the mean
+    variance = (squares - count * mean_squared) / max(1, count - 1)
+    signal = mean_squared - variance / count * (1 - count / epoch)  # batches of an epoch are drawn without replacement
+    if signal > 0 and variance > 0:
+        return variance / signal
+    return None
