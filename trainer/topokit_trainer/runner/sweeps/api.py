@@ -110,7 +110,9 @@ def sweep(
         raise InputError("pass either minimize= or maximize=, not both")
     metric = minimize or maximize
     criterion = Criterion(metric, bool(maximize)) if metric else None
-    shared = _changed_settings(config) | options | ({} if schedule is None else {"schedule": schedule})
+    shared = _changed_settings(config) | options
+    if schedule is not None:
+        shared["schedule"] = schedule
     _check_methods(shared, methods or {"": {}})
     merged = merge_methods({**shared, "methods": methods}, {}, _values_of)
     notes: list[str] = []
@@ -122,18 +124,23 @@ def sweep(
         notes.append(note)
         warn(note.removeprefix("note: ").removeprefix("warning: "))
 
-    runs = check_all(runs, lambda r: check_run(r.schedule, r.config, ranks, False, None, **r.parts), note_and_warn)
+    def check(run: Run) -> None:
+        check_run(run.schedule, run.config, ranks, False, None, **run.parts)
 
-    def failed(run: Run, error: Exception) -> None:
+    runs = check_all(runs, check, note_and_warn)
+
+    def on_failure(run: Run, error: Exception) -> None:
         if run is runs[0] or ranks > 1:  # other ranks may still be inside this run
             raise error
-        notes.append(f"{run.name} failed: {error if isinstance(error, TopokitError) else format_exc()}")
+        reason = error if isinstance(error, TopokitError) else format_exc()
+        notes.append(f"{run.name} failed: {reason}")
         warn(notes[-1])
 
     remarks: dict[str, list[str]] = {}
     log = NoteLogger()
-    done = train_missing(runs, lambda run: _train(run, remarks, log), report or (lambda line: None), failed)
-    result = SweepResult([record_of(run, rows) for run, rows in done.items()])
+    report = report or (lambda line: None)
+    evaluations = train_missing(runs, lambda run: _train(run, remarks, log), report, on_failure)
+    result = SweepResult([record_of(run, rows) for run, rows in evaluations.items()])
     result.notes += dict.fromkeys(note.removeprefix("note: ") for note in notes)
     result.notes += [f"{listed(names, most=3)}: {text}" for text, names in remarks.items()]
     return result
@@ -175,7 +182,12 @@ def _check_methods(shared: Mapping[str, Any], methods: Mapping[str, Mapping[str,
 def _values_of(name: str, given: Any) -> list[Any]:
     """Return the values that an option takes."""
     require_option("sweep", name, [*TYPES, *SCHEDULE, *PARTS], see="TrainConfig and train")
-    values = _schedules(given) if name == "schedule" else given if _is_several(name, given) else [given]
+    if name == "schedule":
+        values = _schedules(given)
+    elif _is_several(name, given):
+        values = given
+    else:
+        values = [given]
     if name in SINGLE and len(values) != 1:
         raise InputError(f"{name} applies to the whole sweep; pass a single value")
     if not 0 < len(values) <= MAX_RUNS:
@@ -196,11 +208,13 @@ def _is_matrix(link_failures: Any) -> bool:
 def _is_several(name: str, given: Any) -> bool:
     if name == "without" or (name == "header" and isinstance(given, tuple)):  # several nodes, or several tables
         return False
-    if not isinstance(given, list | tuple | range | np.ndarray) or (name == "link_failures" and _is_matrix(given)):
+    if not isinstance(given, list | tuple | range | np.ndarray):
         return False
-    # A pair of datasets, or each node's indices, is a single value.
-    are_whole = (isinstance(v, str | PurePath) or callable(v) or is_frame(v) for v in given)
-    return name not in ("data", "partition") or all(are_whole)
+    if name == "link_failures":
+        return not _is_matrix(given)
+    if name in ("data", "partition"):  # a pair of datasets, or each node's indices, is a single value
+        return all(isinstance(item, str | PurePath) or callable(item) or is_frame(item) for item in given)
+    return True
 
 
 def _schedules(given: Any) -> list[Any]:
@@ -213,7 +227,12 @@ def _schedules(given: Any) -> list[Any]:
             "matrices, or {'a': [W1, W2]} for the rounds of one schedule"
         )
     items = given if is_several(given) else [given]
-    names = [name_of(item) if is_name(item) else getattr(item, "name", "") or "schedule" for item in items]
+    names = []
+    for item in items:
+        if is_name(item):
+            names.append(name_of(item))
+        else:
+            names.append(getattr(item, "name", "") or "schedule")
     labels = distinct(names, [str(k) for k in range(1, len(items) + 1)])
     return [
         item if isinstance(item, str | PurePath) else Labelled(label, item)

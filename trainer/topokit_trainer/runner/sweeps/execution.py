@@ -30,7 +30,8 @@ def check_all(runs: Sequence[Run], check: Callable[[Run], None], note: Note) -> 
     left_out: Faults = {}
     if not faults:
         faults, left_out = _faults_at_start(runs, check)
-    if not (kept := [run for run in runs if run.method not in left_out]):
+    runnable = [run for run in runs if run.method not in left_out]
+    if not runnable:
         faults |= left_out
     if faults:
         lines: dict[str, str] = {}
@@ -40,8 +41,8 @@ def check_all(runs: Sequence[Run], check: Callable[[Run], None], note: Note) -> 
         raise InputError(message) from next(iter(faults.values()))
     for method, reason in left_out.items():
         note(f"note: {method} is left out: {reason}")
-    _warn_of_other_tests(kept, note)
-    return kept
+    _warn_of_other_tests(runnable, note)
+    return runnable
 
 
 def _faults_of_settings(runs: Sequence[Run]) -> Faults:
@@ -49,7 +50,8 @@ def _faults_of_settings(runs: Sequence[Run]) -> Faults:
     from topokit_trainer.runner.checks import check_settings
 
     faults: Faults = {}
-    for run in {run.method: run for run in runs}.values():
+    one_run_per_method = {run.method: run for run in runs}
+    for run in one_run_per_method.values():
         try:
             check_settings(run.schedule, run.config, run.parts)
         except InputError as error:
@@ -76,8 +78,8 @@ def _faults_at_start(runs: Sequence[Run], check: Callable[[Run], None]) -> tuple
             folder = folder_to_resume(run.config)
             if folder:
                 _check_folder(run, folder)
-            may_change = run.config.data != "digits" or run.config.problem or run.parts or _has_split_file(run)
-            if (folder and may_change) or run.method not in checked:
+            data_may_change = run.config.data != "digits" or run.config.problem or run.parts or _has_split_file(run)
+            if (folder and data_may_change) or run.method not in checked:
                 checked.add(run.method)
                 check(run)
         except UncorrectableError as error:  # users cannot foresee this, so the other methods run
@@ -101,7 +103,8 @@ def _warn_of_other_tests(runs: Sequence[Run], note: Note) -> None:
     for run in runs:
         config = run.config
         if not config.problem and "data" not in run.parts:
-            splits.setdefault(config.data, {}).setdefault((config.partition, tests_own_classes(config)), run)
+            examples = splits.setdefault(config.data, {})
+            examples.setdefault((config.partition, tests_own_classes(config)), run)
     for data, examples in splits.items():
         if len(examples) == 1:
             continue
@@ -121,8 +124,10 @@ def settled(run: Run) -> TrainConfig:
     from topokit_trainer.runner.local.default_batch import with_default_batch
     from topokit_trainer.runner.problems.default_rate import with_default_rate
 
-    config, _ = with_default_batch(with_algorithm(run.config, run.schedule), run.schedule, run.parts.get("data"))
-    return with_default_rate(config, run.schedule, run.parts.get("optimizer"))[0]
+    config = with_algorithm(run.config, run.schedule)
+    config, _ = with_default_batch(config, run.schedule, run.parts.get("data"))
+    config, _ = with_default_rate(config, run.schedule, run.parts.get("optimizer"))
+    return config
 
 
 def record_of(run: Run, rows: Evaluations) -> Record:
@@ -138,7 +143,9 @@ def _trajectories(run: Run, stored: Record) -> tuple[dict[str, Any], dict[str, A
     from topokit_trainer.runner.record.checkpoint import schedule_to_resume
 
     then = stored.config.trajectory() | {"schedule": stored.topology}
-    return then, settled(run).trajectory() | {"schedule": schedule_to_resume(run.schedule, run.config).content_hash}
+    now = settled(run).trajectory()
+    now["schedule"] = schedule_to_resume(run.schedule, run.config).content_hash
+    return then, now
 
 
 def _check_folder(run: Run, folder: Path) -> None:
@@ -158,7 +165,7 @@ def train_missing(
 
     Runs that finished earlier are not repeated. If a run fails, the others continue unless `failed` raises.
     """
-    found = {}
+    evaluations = {}
     stored = {run: _finished(run) for run in runs}
     time_left = TimeLeft([run for run in runs if not stored[run]])
     for number, run in enumerate(runs, 1):
@@ -167,10 +174,10 @@ def train_missing(
             note(f"skipped: {run.config.out} already holds its results")
         try:
             with _labelled(run, number):
-                found[run] = stored[run] or time_left.timed(train, run)
+                evaluations[run] = stored[run] or time_left.timed(train, run)
         except Exception as error:
             failed(run, error)
-    return found
+    return evaluations
 
 
 class TimeLeft:
@@ -193,7 +200,8 @@ class TimeLeft:
         if not self._rates or not self._samples:
             return ""
         rate = fmean(self._rates[1:] or self._rates)  # the first run also loads libraries, or was resumed
-        return f", about {timedelta(seconds=ceil(rate * sum(self._samples.values())))} left"
+        seconds = ceil(rate * sum(self._samples.values()))
+        return f", about {timedelta(seconds=seconds)} left"
 
 
 @contextmanager

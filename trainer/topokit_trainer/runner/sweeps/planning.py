@@ -59,9 +59,10 @@ class Run:
         """Return the run with the schedule of its seed. Its folder must be settled, since it may hold a schedule."""
         from topokit_trainer.runner.record.seed_draws import schedule_of_seed
 
-        config = self.config
-        draw = self.released_draw if self.released_draw and self.has_released_graph else self.draw
-        return replace(self, schedule=schedule_of_seed(draw, config))
+        draw = self.draw
+        if self.released_draw and self.has_released_graph:
+            draw = self.released_draw
+        return replace(self, schedule=schedule_of_seed(draw, self.config))
 
 
 @dataclass(frozen=True)
@@ -91,7 +92,9 @@ class MethodSweep:
         """Return the options that name a row: the swept ones, and without a label the schedule and the algorithm."""
         names = {name for name in options if self.varies(name) and name not in LAST}
         if not self.label:
-            names |= {"schedule"} if options.get("algorithm", "auto") == "auto" else {"schedule", "algorithm"}
+            names.add("schedule")
+            if options.get("algorithm", "auto") != "auto":
+                names.add("algorithm")
         return {name: value for name, value in options.items() if name in names}
 
 
@@ -109,7 +112,8 @@ def merge_methods(
     """
     shared = {name: value for name, value in file.items() if name != "methods"}
     methods = []
-    for label, own in (file.get("methods") or {"": {}}).items():
+    tables = file.get("methods") or {"": {}}
+    for label, own in tables.items():
         merged = with_label_counts(overridden(overridden(shared, own), given))
         values = {name: values_of(name, value) for name, value in merged.items()}
         if "data" not in values and _holds_mnist(values.get("data_path", ())):
@@ -123,8 +127,12 @@ def merge_methods(
 
 def _holds_mnist(folders: Sequence[str]) -> bool:
     """Return whether `folders` is not empty, and each folder has MNIST image files that ``--data mnist`` would find."""
-    places = ("*-images*", "raw/*-images*", "MNIST/raw/*-images*")
-    return bool(folders) and all(any(any(Path(folder).glob(place)) for place in places) for folder in folders)
+    patterns = ("*-images*", "raw/*-images*", "MNIST/raw/*-images*")
+
+    def has_images(folder: str) -> bool:
+        return any(any(Path(folder).glob(pattern)) for pattern in patterns)
+
+    return bool(folders) and all(map(has_images, folders))
 
 
 def expand(
@@ -146,7 +154,7 @@ def expand(
         combinations = _distributed(combinations, schedules, note)
     validate = _needs_validation(combinations, criterion)
     runs: dict[str, Run] = {}
-    are_equal = len({schedules.measured(options) for _, options in combinations}) == 1
+    share_loss_rates = len({schedules.measured(options) for _, options in combinations}) == 1
     shows_weights = weights_differ([schedules.of(options).origin.weights for _, options in combinations])
     for method, options in combinations:
         own = own_parts(options, parts)
@@ -158,8 +166,9 @@ def expand(
         config = config_from_arguments(settings)
         if plotted and "eval_every" not in options:
             config = replace(config, eval_every=_interval_for_curves(config))
-        run = replace(_named(method, options, config, schedules, shows_weights), parts=own, criterion=criterion)
-        if not are_equal and schedules.measured(options):  # no option shows that the failures differ
+        run = _named(method, options, config, schedules, shows_weights)
+        run = replace(run, parts=own, criterion=criterion)
+        if not share_loss_rates and schedules.measured(options):  # no option shows that the failures differ
             run = replace(run, label=run.label + OWN_RATES)
         if method.varies("seed") and config.seed == method.values["seed"][0]:
             schedules.note_unseeded(options)
@@ -181,12 +190,17 @@ def _named(
     method: MethodSweep, options: Mapping[str, Any], config: TrainConfig, schedules: Schedules, shows_weights: bool
 ) -> Run:
     row = row_name(method.label, method.distinguishing(options))
-    words = [row, f"lr{config.lr:g}"] if method.varies("lr") else [row]
-    name = re.sub(r"[^\w.=+-]+", "-", "-".join([*words, f"seed{config.seed}"]))
+    words = [row]
+    if method.varies("lr"):
+        words.append(f"lr{config.lr:g}")
+    words.append(f"seed{config.seed}")
+    name = re.sub(r"[^\w.=+-]+", "-", "-".join(words))
     draw = partial(schedules.of, options)
     shown = method.distinguishing(options)
-    if shows_weights and not method.label and (weights := draw(0).origin.weights) is not None:
-        shown.setdefault("weights", weights)  # each topology has its own default, which no option shows
+    if shows_weights and not method.label:
+        weights = draw(0).origin.weights
+        if weights is not None:
+            shown.setdefault("weights", weights)  # each topology has its own default, which no option shows
     label = row_label(method.label, shown)
     released = schedules.released_draw(options)
     return Run(name, row, str(options["schedule"]), draw(0), config, draw, label=label, released_draw=released)
@@ -211,6 +225,7 @@ def _with_searches(runs: Sequence[Run], note: Note) -> list[Run]:
     if not any(run.config.search_active for run in runs):
         return list(runs)
     from topokit_trainer.runner.search import SearchPlan, plan_search, settings_of_runs
+    from topokit_trainer.runner.stored_run import RATE_AND_SEED_SUFFIX
 
     plans: dict[tuple[int, int], SearchPlan] = {}  # by identity, because equal rounds may name different topologies
 
@@ -223,22 +238,29 @@ def _with_searches(runs: Sequence[Run], note: Note) -> list[Run]:
     def draw(run: Run, part: str, seed: int) -> Schedule:
         return plan(run, seed).runs[part]
 
-    found = []
+    expanded = []
     notes: dict[str, None] = {}
     for run in runs:
         if not run.config.search_active:
-            found.append(run)
+            expanded.append(run)
             continue
         config = settings_of_runs(run.config)
         search = plan(run, 0)
         notes |= dict.fromkeys(search.notes)
         for part, schedule in search.runs.items():
-            name = re.sub(r"(-lr[\d.e+-]+)?-seed\d+$", rf"-{part}\g<0>", run.name)
-            one = replace(run, name=name, schedule=schedule, config=config, search=search.together.content_hash)
-            found.append(replace(one, draw=partial(draw, run, part), released_draw=None))
+            part_run = replace(
+                run,
+                name=RATE_AND_SEED_SUFFIX.sub(rf"-{part}\g<0>", run.name),
+                schedule=schedule,
+                config=config,
+                search=search.together.content_hash,
+                draw=partial(draw, run, part),
+                released_draw=None,
+            )
+            expanded.append(part_run)
     for text in notes:
         note(f"note: {text}")
-    return found
+    return expanded
 
 
 def _distributed(combinations: Sequence[Combination], schedules: Schedules, note: Note) -> list[Combination]:
@@ -248,7 +270,9 @@ def _distributed(combinations: Sequence[Combination], schedules: Schedules, note
     """
 
     def scope(method: MethodSweep, name: str) -> tuple[str | None, str]:
-        return (method.label if name in method.own else None), name
+        """Identify an option by the method whose table sets it, or by None if the methods share it."""
+        owner = method.label if name in method.own else None
+        return owner, name
 
     ignored = [_ignored(options, schedules) for _, options in combinations]
     used: set[tuple[str | None, str]] = set()
@@ -262,9 +286,13 @@ def _distributed(combinations: Sequence[Combination], schedules: Schedules, note
         if "alpha" in names and "alpha" in kept and method.varies("alpha"):
             raise InputError("--alpha only applies to --partition dirichlet; other partitions would ignore it")
         for name in dropped:
-            in_effect = schedules.of(kept).nodes if name == "nodes" else getattr(TrainConfig, name, None)
+            if name == "nodes":
+                in_effect: Any = schedules.of(kept).nodes
+            else:
+                in_effect = getattr(TrainConfig, name, None)
             if options[name] != in_effect:
-                left_out.setdefault(name, {})[row_name(method.label, method.distinguishing(kept))] = None
+                row = row_name(method.label, method.distinguishing(kept))
+                left_out.setdefault(name, {})[row] = None
         result.append((method, kept))
     for name, rows in left_out.items():
         note(f"note: {flag(name)} does not apply to {listed(list(rows))}")
@@ -280,7 +308,7 @@ def _ignored(options: Mapping[str, Any], schedules: Schedules) -> set[str]:
 
     source = schedules.source(options)
     links = source.content if isinstance(source.content, Links) else None
-    has = {
+    applies = {
         "nodes": schedules.name(options) is not None,
         "weights": source.takes_weights and value("algorithm") not in ASYNCHRONOUS,
         "directed": schedules.name(options) is None,
@@ -294,7 +322,7 @@ def _ignored(options: Mapping[str, Any], schedules: Schedules) -> set[str]:
         "beta2": value("optimizer") != "sgd",
         "scale_beta2": value("optimizer") != "sgd",
     }
-    ignored = {name for name in options if not has.get(name, True)}
+    ignored = {name for name in options if not applies.get(name, True)}
     of_algorithms = {name for name in options if readers(name)}
     if of_algorithms:
         read = _read_by_algorithm({name: options[name] for name in options.keys() - ignored}, schedules)
@@ -309,8 +337,10 @@ def _read_by_algorithm(options: Mapping[str, Any], schedules: Schedules) -> set[
     from topokit_trainer.runner.checks import algorithm_for
 
     algorithm = TrainConfig(algorithm=options.get("algorithm", "auto")).algorithm  # TrainConfig rejects unknown names
-    if algorithm == "auto":
-        algorithm = "teleportation" if options.get("search_active") else algorithm_for(schedules.of(options))
+    if algorithm == "auto" and options.get("search_active"):
+        algorithm = "teleportation"
+    elif algorithm == "auto":
+        algorithm = algorithm_for(schedules.of(options))
     if algorithm in ALGORITHMS:
         return set(ALGORITHMS[algorithm].options)
     from topokit_trainer.runner.algorithms import own_class  # this loads PyTorch
@@ -337,14 +367,14 @@ def as_sweep(runs: Sequence[Run], note: Note) -> list[Run]:
 
 def _with_stored_graphs(runs: list[Run]) -> list[Run]:
     """Give new runs the schedule that the stored runs of the same name keep, so that all can be compared."""
-    kept = {(run.source, run.schedule.nodes) for run in runs if run.has_released_graph}
-    found = []
+    released_graphs = {(run.source, run.schedule.nodes) for run in runs if run.has_released_graph}
+    updated = []
     for run in runs:
-        if run.released_draw is not None and (run.source, run.schedule.nodes) in kept:
-            found.append(replace(run, draw=run.released_draw, released_draw=None))
+        if run.released_draw is not None and (run.source, run.schedule.nodes) in released_graphs:
+            updated.append(replace(run, draw=run.released_draw, released_draw=None))
         else:
-            found.append(run)
-    return found
+            updated.append(run)
+    return updated
 
 
 def _with_stored_rates(runs: list[Run]) -> list[Run]:
@@ -354,6 +384,12 @@ def _with_stored_rates(runs: list[Run]) -> list[Run]:
     from topokit_trainer.runner.problems.default_rate import stored_rate
 
     stored = {run: stored_rate(run.config) for run in runs if run.config.problem and run.config.lr is DEFAULT_LR}
-    kept = {run.method: rate for run, rate in stored.items() if rate == DEFAULT_LR}
-    new = {run for run, rate in stored.items() if rate is None and run.method in kept}
-    return [replace(run, config=replace(run.config, lr=kept[run.method])) if run in new else run for run in runs]
+    rate_by_method = {run.method: rate for run, rate in stored.items() if rate == DEFAULT_LR}
+    new_seeds = {run for run, rate in stored.items() if rate is None and run.method in rate_by_method}
+    updated = []
+    for run in runs:
+        if run in new_seeds:
+            updated.append(replace(run, config=replace(run.config, lr=rate_by_method[run.method])))
+        else:
+            updated.append(run)
+    return updated

@@ -61,7 +61,9 @@ def row_name(method: str, options: Mapping[str, Any]) -> str:
     'ring-momentum-mixing=mixed'
     """
     words = [_word(name, value) for name, value in options.items()]
-    return ", ".join([method, *words]) if method else "-".join(words)
+    if method:
+        return ", ".join([method, *words])
+    return "-".join(words)
 
 
 def row_label(method: str, options: Mapping[str, Any]) -> str:
@@ -73,7 +75,9 @@ def row_label(method: str, options: Mapping[str, Any]) -> str:
     'ring, mixed momentum, drift correction'
     """
     phrases = [_phrase(name, value) for name, value in options.items()]
-    return ", ".join([method, *phrases] if method else phrases)
+    if method:
+        phrases.insert(0, method)
+    return ", ".join(phrases)
 
 
 def _word(name: str, value: Any) -> str:
@@ -104,23 +108,32 @@ def _phrase(name: str, value: Any) -> str:
     if name in COUNTED:
         return count(value, words.removesuffix("s"))
     if isinstance(value, bool):
-        return ("" if value else "no ") + PHRASES.get(name, words)
+        phrase = PHRASES.get(name, words)
+        return phrase if value else f"no {phrase}"
     if value == "none":
         return f"no {words}"
-    text = name_in_words(_text(value)) if name == "problem" else _text(value)
-    return PHRASES[name].format(SPELLINGS.get(text, text)) if name in PHRASES else f"{words} {text}"
+    text = _text(value)
+    if name == "problem":
+        text = name_in_words(text)
+    if name in PHRASES:
+        return PHRASES[name].format(SPELLINGS.get(text, text))
+    return f"{words} {text}"
 
 
 def _weights(weights: Any) -> str:
     from topokit.building.find_weighting import name_of_weighting
 
-    return _text(None if weights is None else name_of_weighting(weights))
+    if weights is not None:
+        weights = name_of_weighting(weights)
+    return _text(weights)
 
 
 def _schedule(source: Any) -> str:
     from topokit.names import is_name
 
-    return str(source) if isinstance(source, Labelled) or is_name(source) else Path(source).stem
+    if isinstance(source, Labelled) or is_name(source):
+        return str(source)
+    return Path(source).stem
 
 
 def _text(value: Any) -> str:
