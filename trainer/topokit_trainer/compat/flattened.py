@@ -48,11 +48,14 @@ def read_state(folder: str | Path, key: str) -> dict[str, Any]:
     mixers = [name.rpartition(".")[0] for name in stored if name.endswith((".schedule", ".history"))]
     if key not in mixers:
         raise InputError(f"{folder} has no mixer's state under {key!r}; its mixers are: {listed(mixers, 8) or 'none'}")
-    flat = {
-        name: torch.empty(x.size, dtype=x.properties.dtype) if isinstance(x, TensorStorageMetadata) else None
-        for name, x in stored.items()
-        if name.startswith(f"{key}.")
-    }
+    flat: dict[str, Any] = {}  # empty places, which the reader fills
+    for name, entry in stored.items():
+        if not name.startswith(f"{key}."):
+            continue
+        if isinstance(entry, TensorStorageMetadata):
+            flat[name] = torch.empty(entry.size, dtype=entry.properties.dtype)
+        else:
+            flat[name] = None
     planner = DefaultLoadPlanner()
     planner.set_up_planner(flat, metadata)
     reader.set_up_storage_reader(metadata, is_coordinator=True)
@@ -122,7 +125,8 @@ def _restored(saved: Any, like: Any) -> Any:
     """Return `saved` with the empty dicts that `like` has, and with the types of its keys."""
     if isinstance(saved, list) and isinstance(like, list):
         # A list has lost the empty dicts at its end.
-        return [*map(_restored, saved, like), *saved[len(like) :], *filter(_is_empty, like[len(saved) :])]
+        lost_at_end = filter(_is_empty, like[len(saved) :])
+        return [*map(_restored, saved, like), *saved[len(like) :], *lost_at_end]
     if not isinstance(saved, dict) or not isinstance(like, dict):
         return saved
     if "param_groups" in saved and "state" in like:  # a new optimizer has no state yet, but it has its indices

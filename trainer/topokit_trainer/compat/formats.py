@@ -70,15 +70,24 @@ def _with_current_plan(state: dict[str, Any]) -> dict[str, Any]:
     if old is None or "phase" in old:
         return state
 
-    def kept(*keys: str) -> dict[str, Any]:
+    def copy_entries(*keys: str) -> dict[str, Any]:
         return {key: old[key] for key in keys}
 
-    applies = {"local": old["way"] == LOCAL, "probe": old["probes"], "wait": not old["steps"], "confirm": old["doubts"]}
-    plan = kept("way", "first", "steps", "counts", "compressor", "every", "is_exact", "last_work")
-    plan["phase"] = next((phase for phase in applies if applies[phase]), "train")
+    plan = copy_entries("way", "first", "steps", "counts", "compressor", "every", "is_exact", "last_work")
+    if old["way"] == LOCAL:
+        plan["phase"] = "local"
+    elif old["probes"]:
+        plan["phase"] = "probe"
+    elif not old["steps"]:
+        plan["phase"] = "wait"
+    elif old["doubts"]:
+        plan["phase"] = "confirm"
+    else:
+        plan["phase"] = "train"
     plan["is_settled"] = bool(old["told"])
-    plan["broadcast"] = {"source": old["donor"], "receivers": old["takers"], **kept("behind", "drifted")}
-    plan["measured"] = {"since": old["measured_since"], **kept("linked", "latency", "transfer", "codec", "failures")}
+    plan["broadcast"] = {"source": old["donor"], "receivers": old["takers"], **copy_entries("behind", "drifted")}
+    plan["measured"] = {"since": old["measured_since"]}
+    plan["measured"] |= copy_entries("linked", "latency", "transfer", "codec", "failures")
     return state | {"plan": plan}
 
 
@@ -88,12 +97,13 @@ def current_outer_state(state: dict[str, Any], outer: OuterSteps) -> dict[str, A
     if not isinstance(state["under way"], tuple | list):
         return state
     steps, fragment, sent, before, changes = state["under way"]
-    kept = outer.fragments[fragment].of(state["kept"])
+    momentum = outer.fragments[fragment].of(state["kept"])
+    momentum_changes = changes[len(sent) :]
     exchange = {
         "steps": steps,
         "fragment": fragment,
         "values": [x + change for x, change in zip(sent, changes, strict=False)],
-        "momentum": [x.to(change.device) + change for x, change in zip(kept, changes[len(sent) :], strict=False)],
+        "momentum": [x.to(change.device) + change for x, change in zip(momentum, momentum_changes, strict=False)],
         "sent": sent,
         "before": before,
     }
@@ -108,7 +118,9 @@ def recorded_averaging(protocol: int, network: Network | None) -> tuple[Network 
     """
     if protocol > 1:
         return network, False
-    return None if network is None or MIRRORED in network.notes else network, True
+    if network is not None and MIRRORED in network.notes:
+        return None, True
+    return network, True
 
 
 def current_elastic_checkpoint(checkpoint: dict[str, Any], replica: Replica, own: Description) -> dict[str, Any]:
@@ -156,10 +168,12 @@ def _without_refused_topology(saved: dict[str, Any], settings: Settings, own: De
 def _settings_of_texts(texts: Mapping[str, str], own: Description) -> dict[str, Any]:
     settings: dict[str, Any] = {name: texts[name] for name in ("model", "topology", LINKS)}
     settings[EVERY] = int(texts["number of local steps"])
-    settings["compressor"] = None if texts.get("compressor", "none") == "none" else texts["compressor"]
+    compressor = texts.get("compressor", "none")
+    settings["compressor"] = None if compressor == "none" else compressor
     settings["state"] = literal_eval(texts["state"])
     # NumPy 2 writes its numbers as np.float64(0.7).
-    settings |= outer_values(literal_eval(re.sub(r"np\.\w+\((.*?)\)", r"\1", texts["outer step"])))
+    outer_step = re.sub(r"np\.\w+\((.*?)\)", r"\1", texts["outer step"])
+    settings |= outer_values(literal_eval(outer_step))
     links = {settings[LINKS], own.settings[LINKS]}
     is_from_0_1 = "compressor" not in texts
     if is_from_0_1 and len(links) > 1 and "none" not in links:
@@ -221,7 +235,7 @@ def _move_unsaved_buffers(checkpoint: dict[str, Any], replica: Replica) -> None:
 
 
 class _OfWeights(Averaging):
-    """Stands for a finished averaging of weights, as opposed to outer gradients."""
+    """A placeholder for a finished averaging of weights, as opposed to one of outer gradients."""
 
     def run(self, *_: Any) -> Iterator[None]:
         yield
