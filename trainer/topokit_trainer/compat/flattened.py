@@ -20,7 +20,7 @@ from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import EVERY
 from topokit_trainer.mixer.state_keys import unfilled
 
-NO_CHANGES: dict[str, Any] = {"seen": {}, "changed in": {}}
+EMPTY_CHANGE_RECORD: dict[str, Any] = {"seen": {}, "changed in": {}}
 
 
 def read_state(folder: str | Path, key: str) -> dict[str, Any]:
@@ -61,11 +61,11 @@ def read_state(folder: str | Path, key: str) -> dict[str, Any]:
     reader.set_up_storage_reader(metadata, is_coordinator=True)
     reader.read_data(planner.create_local_plan(), planner).wait()
     entries = {path: flat[name] for name, path in metadata.planner_data.items() if name in flat}
-    state: dict[str, Any] = _nested(entries, depth=min(map(len, entries)) - 1)
+    state: dict[str, Any] = _unflatten(entries, depth=min(map(len, entries)) - 1)
     return state
 
 
-def _nested(entries: dict[tuple[Any, ...], Any], depth: int) -> Any:
+def _unflatten(entries: dict[tuple[Any, ...], Any], depth: int) -> Any:
     """Return the value that consists of `entries`, whose paths agree in their first `depth` parts."""
     children: dict[Any, dict[tuple[Any, ...], Any]] = {}
     for path, value in entries.items():
@@ -73,8 +73,8 @@ def _nested(entries: dict[tuple[Any, ...], Any], depth: int) -> Any:
             return value
         children.setdefault(path[depth], {})[path] = value
     if any(isinstance(name, int) for name in children):  # a gap in a list was an empty dict
-        return [_nested(children.get(index, {}), depth + 1) for index in range(max(children) + 1)]
-    return {name: _nested(child, depth + 1) for name, child in children.items()}
+        return [_unflatten(children.get(index, {}), depth + 1) for index in range(max(children) + 1)]
+    return {name: _unflatten(child, depth + 1) for name, child in children.items()}
 
 
 def advice(missing: str) -> str:
@@ -100,33 +100,35 @@ def completed_excerpt(excerpt: dict[str, Any], replica: Replica) -> dict[str, An
         return excerpt
     if excerpt["steps"] and replica.untrained.names(Kind.MOVING_AVERAGE, Kind.FOLLOWED):
         warn(advice("its record of the buffers and frozen parameters that have changed, which matters only if any do"))
-    changes = NO_CHANGES | {"first round": excerpt["steps"] // replica.settings.steps_per_round}
+    changes = EMPTY_CHANGE_RECORD | {"first round": excerpt["steps"] // replica.settings.steps_per_round}
     return excerpt | {"followed": excerpt["followed"] | {"changes": changes}}
 
 
 def with_empty_records(state: dict[str, Any]) -> dict[str, Any]:
     """Restore the empty dicts of a `GossipMixer`'s state."""
     plan: dict[str, Any] = {"counts": {}, "last_work": {}}
-    restored: dict[str, Any] = _restored(state, {"followed": {"changes": NO_CHANGES}, "split": {"plan": plan}})
+    restored: dict[str, Any] = _restore_dicts_and_keys(
+        state, {"followed": {"changes": EMPTY_CHANGE_RECORD}, "split": {"plan": plan}}
+    )
     return restored
 
 
 def restored_checkpoint(checkpoint: dict[str, Any], objects: Sequence[Any]) -> dict[str, Any]:
     """Restore the empty dicts and the keys of an elastic checkpoint, whose ``state`` is that of `objects`."""
-    like: dict[str, Any] = {"extra": {}, "fetched": {}, "lost at": {}, "changes": NO_CHANGES}
+    like: dict[str, Any] = {"extra": {}, "fetched": {}, "lost at": {}, "changes": EMPTY_CHANGE_RECORD}
     like["plan"] = {"counts": {}, "last_work": {}}
     like["description"] = {"quantized": {}}
     like["state"] = [one.state_dict() for one in objects]
-    restored: dict[str, Any] = _restored({"state": []} | checkpoint, like)
+    restored: dict[str, Any] = _restore_dicts_and_keys({"state": []} | checkpoint, like)
     return restored
 
 
-def _restored(saved: Any, like: Any) -> Any:
+def _restore_dicts_and_keys(saved: Any, like: Any) -> Any:
     """Return `saved` with the empty dicts that `like` has, and with the types of its keys."""
     if isinstance(saved, list) and isinstance(like, list):
         # A list has lost the empty dicts at its end.
-        lost_at_end = filter(_is_empty, like[len(saved) :])
-        return [*map(_restored, saved, like), *saved[len(like) :], *lost_at_end]
+        lost_at_end = filter(_is_empty_dict, like[len(saved) :])
+        return [*map(_restore_dicts_and_keys, saved, like), *saved[len(like) :], *lost_at_end]
     if not isinstance(saved, dict) or not isinstance(like, dict):
         return saved
     if "param_groups" in saved and "state" in like:  # a new optimizer has no state yet, but it has its indices
@@ -137,10 +139,10 @@ def _restored(saved: Any, like: Any) -> Any:
     restored.clear()
     for name, value in saved.items():
         key = keys.get(name, name)
-        restored[key] = _restored(value, like.get(key))
-    restored.update({key: {} for key in like if key not in restored and _is_empty(like[key])})
+        restored[key] = _restore_dicts_and_keys(value, like.get(key))
+    restored.update({key: {} for key in like if key not in restored and _is_empty_dict(like[key])})
     return restored
 
 
-def _is_empty(value: Any) -> bool:
+def _is_empty_dict(value: Any) -> bool:
     return isinstance(value, dict) and not value

@@ -35,9 +35,9 @@ from topokit_trainer.mixer.fingerprints import digest, plain_tensors
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import EVERY, Settings, check_resumed, outer_values
 
-LINKS = "links file"
-ROUNDED_CODES = 1e-3  # the fraction of a quantized tensor that another kernel may round differently
-SETTINGS_OF_VERSION_1 = {
+LINKS_FILE_KEY = "links file"
+MAX_DIFFERING_CODE_FRACTION = 1e-3  # the fraction of a quantized tensor that another kernel may round differently
+RENAMED_VERSION_1_SETTINGS = {
     "every": EVERY,
     "outer": "outer step",
     "fragments": "outer fragments",
@@ -49,10 +49,10 @@ SETTINGS_OF_VERSION_1 = {
 def current_gossip_state(state: dict[str, Any]) -> dict[str, Any]:
     """Convert the state of a `GossipMixer`, except for the entry ``"outer"``; see `current_outer_state`."""
     if state.get("split"):
-        state = state | {"split": _with_current_plan(state["split"])}
+        state = state | {"split": _upgrade_split_plan(state["split"])}
     if state.get("version", 1) > 1:
         return state
-    settings = {SETTINGS_OF_VERSION_1.get(name, name): value for name, value in state.get("settings", {}).items()}
+    settings = {RENAMED_VERSION_1_SETTINGS.get(name, name): value for name, value in state.get("settings", {}).items()}
     missing: dict[str, Any] = {
         "name": None,
         "outer": None,
@@ -64,7 +64,7 @@ def current_gossip_state(state: dict[str, Any]) -> dict[str, Any]:
     return missing | state | {"parameters": settings.pop("parameters", None), "settings": settings}
 
 
-def _with_current_plan(state: dict[str, Any]) -> dict[str, Any]:
+def _upgrade_split_plan(state: dict[str, Any]) -> dict[str, Any]:
     """Convert the entry ``"plan"``. Phases that 0.4 stored alike, such as "train" and "calibrate", continue alike."""
     old = state.get("plan")
     if old is None or "phase" in old:
@@ -130,13 +130,13 @@ def current_elastic_checkpoint(checkpoint: dict[str, Any], replica: Replica, own
     """
     if "description" in checkpoint:
         description = checkpoint["description"]
-        settings = _without_refused_topology(description["settings"], replica.settings, own)
+        settings = _replace_refused_topology(description["settings"], replica.settings, own)
         checkpoint = checkpoint | {"description": description | {"settings": settings}}
-        return _without_quantized_hashes(_with_current_plan(checkpoint), replica, own)
+        return _drop_old_quantized_hashes(_upgrade_split_plan(checkpoint), replica, own)
     assert replica.tensors.model is not None
     assert replica.outer is not None
-    settings = _without_refused_topology(_settings_of_texts(checkpoint["settings"], own), replica.settings, own)
-    check_resumed(settings, own.settings | {"model": _model_as_text(replica.tensors.model, own)})
+    settings = _replace_refused_topology(_parse_text_settings(checkpoint["settings"], own), replica.settings, own)
+    check_resumed(settings, own.settings | {"model": _describe_model_layout(replica.tensors.model, own)})
     missing: dict[str, Any] = {"rank": None, "unfrozen": [], "extra": {}, "lost at": {}, "updates": {}}
     current: dict[str, Any] = missing | checkpoint | {"description": own.model_dump()}
     current["outer"] = current_outer_state(checkpoint["outer"], replica.outer)
@@ -144,14 +144,14 @@ def current_elastic_checkpoint(checkpoint: dict[str, Any], replica: Replica, own
     _, _, local_steps, _, _, *used_batches = checkpoint["position"]
     if not used_batches:  # each step had one batch
         current["position"] = [*checkpoint["position"], local_steps]
-    _require_same_codes(current["frozen"], replica)
+    _require_same_quantized_weights(current["frozen"], replica)
     _move_unsaved_buffers(current, replica)
     if "rank" not in checkpoint and current["outer"]["under way"] is not None:
         _finish_exchange_of_weights(current, replica.outer)
     return current
 
 
-def _without_refused_topology(saved: dict[str, Any], settings: Settings, own: Description) -> dict[str, Any]:
+def _replace_refused_topology(saved: dict[str, Any], settings: Settings, own: Description) -> dict[str, Any]:
     """Replace a topology that sites no longer accept by this site's, if sites average in the same way on both."""
     before = saved["topology"]
     current = str(own.settings["topology"])
@@ -165,8 +165,8 @@ def _without_refused_topology(saved: dict[str, Any], settings: Settings, own: De
     return saved
 
 
-def _settings_of_texts(texts: Mapping[str, str], own: Description) -> dict[str, Any]:
-    settings: dict[str, Any] = {name: texts[name] for name in ("model", "topology", LINKS)}
+def _parse_text_settings(texts: Mapping[str, str], own: Description) -> dict[str, Any]:
+    settings: dict[str, Any] = {name: texts[name] for name in ("model", "topology", LINKS_FILE_KEY)}
     settings[EVERY] = int(texts["number of local steps"])
     compressor = texts.get("compressor", "none")
     settings["compressor"] = None if compressor == "none" else compressor
@@ -174,7 +174,7 @@ def _settings_of_texts(texts: Mapping[str, str], own: Description) -> dict[str, 
     # NumPy 2 writes its numbers as np.float64(0.7).
     outer_step = re.sub(r"np\.\w+\((.*?)\)", r"\1", texts["outer step"])
     settings |= outer_values(literal_eval(outer_step))
-    links = {settings[LINKS], own.settings[LINKS]}
+    links = {settings[LINKS_FILE_KEY], own.settings[LINKS_FILE_KEY]}
     is_from_0_1 = "compressor" not in texts
     if is_from_0_1 and len(links) > 1 and "none" not in links:
         # The digest covers the parsed network, and 0.1 did not copy missing values from the reverse direction.
@@ -183,11 +183,11 @@ def _settings_of_texts(texts: Mapping[str, str], own: Description) -> dict[str, 
             "lists a pair in one direction only, and its values now apply to both directions. The run resumes "
             "with the current links"
         )
-        del settings[LINKS]
+        del settings[LINKS_FILE_KEY]
     return settings
 
 
-def _model_as_text(model: nn.Module, own: Description) -> str:
+def _describe_model_layout(model: nn.Module, own: Description) -> str:
     size = sum(parameter.numel() for parameter in model.parameters())
     forms = [(x.shape, x.dtype, x.requires_grad) for x in (*model.parameters(), *model.buffers())]
     shards = own.settings["number of shards"]
@@ -195,33 +195,33 @@ def _model_as_text(model: nn.Module, own: Description) -> str:
     return f"{size} parameters in {count(shards, 'shard')} (layout {short_hash(repr(forms))})"
 
 
-def _without_quantized_hashes(checkpoint: dict[str, Any], replica: Replica, own: Description) -> dict[str, Any]:
+def _drop_old_quantized_hashes(checkpoint: dict[str, Any], replica: Replica, own: Description) -> dict[str, Any]:
     """Check the codes instead of the hashes of 0.3, which depend on how the hardware has rounded the scales."""
     description = checkpoint["description"]
     if all(" " in fingerprint for fingerprint in description["quantized"].values()):  # sketches have several numbers
         return checkpoint
     if list(description["tensors"].items()) == list(own.tensors.items()):  # otherwise it is refused for its tensors
-        _require_same_codes(checkpoint["frozen"], replica)
+        _require_same_quantized_weights(checkpoint["frozen"], replica)
     return checkpoint | {"description": description | {"quantized": {}}}
 
 
-def _require_same_codes(frozen: list[Any], replica: Replica) -> None:
+def _require_same_quantized_weights(frozen: list[Any], replica: Replica) -> None:
     """Refuse the quantized weights of another base model. `frozen` has the codes or their hashes, but no scales."""
     quantized = quantized_parameters(replica.tensors)
     tensors = [(parameter, tensor) for parameter in replica.frozen.values() for tensor in plain_tensors([parameter])]
     for (parameter, tensor), saved in zip(tensors, frozen, strict=True):
-        if parameter in quantized and not _are_same_codes(saved, tensor):
+        if parameter in quantized and not _quantized_codes_match(saved, tensor):
             raise InputError(
                 "the checkpoint has other quantized weights than this model, and not their scales; first load the "
                 "pretrained weights that the run began with"
             )
 
 
-def _are_same_codes(saved: Tensor | str, codes: Tensor) -> bool:
+def _quantized_codes_match(saved: Tensor | str, codes: Tensor) -> bool:
     if isinstance(saved, str):
         return saved == digest(codes).hex()
     differs = as_bytes(saved.cpu().contiguous()) != as_bytes(codes.cpu().contiguous())
-    return int(differs.count_nonzero()) <= ROUNDED_CODES * len(differs)
+    return int(differs.count_nonzero()) <= MAX_DIFFERING_CODE_FRACTION * len(differs)
 
 
 def _move_unsaved_buffers(checkpoint: dict[str, Any], replica: Replica) -> None:
@@ -234,7 +234,7 @@ def _move_unsaved_buffers(checkpoint: dict[str, Any], replica: Replica) -> None:
     checkpoint["extra"] = checkpoint["extra"] | unsaved
 
 
-class _OfWeights(Averaging):
+class _FinishedWeightAveraging(Averaging):
     """A placeholder for a finished averaging of weights, as opposed to one of outer gradients."""
 
     def run(self, *_: Any) -> Iterator[None]:
@@ -246,7 +246,7 @@ def _finish_exchange_of_weights(checkpoint: dict[str, Any], like: OuterSteps) ->
     """Apply the checkpoint's exchange in progress, because 0.1 exchanged weights with every method."""
     stacks = [x.clone() for x in checkpoint["model"][: len(like.slow)]]
     every = like.pace * like.step.fragments
-    outer = OuterSteps(like.step, every, stacks, _OfWeights(like.averaging.members), like.layout)
+    outer = OuterSteps(like.step, every, stacks, _FinishedWeightAveraging(like.averaging.members), like.layout)
     outer.load_state_dict(checkpoint["outer"])
     outer.finish(stacks)
     checkpoint["outer"] = outer.state_dict()
