@@ -15,7 +15,7 @@ from topokit_trainer.common.outer.methods import METHODS
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.algorithms import algorithm_for, make_algorithm
 from topokit_trainer.runner.catalog import ALGORITHMS
-from topokit_trainer.runner.config import DILOCO_KIND, readers
+from topokit_trainer.runner.config import DILOCO_ALGORITHMS, algorithms_with_option
 from topokit_trainer.runner.local.stacks import NodeStacks
 from topokit_trainer.runner.nodes import Nodes
 
@@ -257,7 +257,7 @@ def test_schedules_that_belong_to_one_algorithm_are_refused_by_others_that_mix_b
         Trainer(SCHEDULES[other], config, model=linear, data=blobs())
 
 
-@pytest.mark.parametrize("option", [f.name for f in fields(TrainConfig) if readers(f.name)])
+@pytest.mark.parametrize("option", [f.name for f in fields(TrainConfig) if algorithms_with_option(f.name)])
 def test_options_belong_to_algorithms_and_are_refused_by_others(option):
     (field,) = (f for f in fields(TrainConfig) if f.name == option)
     words = {
@@ -282,7 +282,7 @@ def test_options_belong_to_algorithms_and_are_refused_by_others(option):
     outer = {"outer_every": 4} if option in ("outer_momentum", "outer_lr") else {}
     for name in ALGORITHMS:
         needed = {given: chosen for given, chosen in NEEDED.get(name, {}).items() if given != option}
-        if name in DILOCO_KIND and option == "outer_every":
+        if name in DILOCO_ALGORITHMS and option == "outer_every":
             assert settings(algorithm=name, outer_every=value).canonical().local_steps == value
         elif option in ALGORITHMS[name].options:
             assert getattr(settings(algorithm=name, **{**outer, **needed, option: value}), option) == value

@@ -21,14 +21,14 @@ from topokit_trainer import train
 from topokit_trainer.runner.algorithms import make_algorithm
 from topokit_trainer.runner.catalog import DATASETS, MODELS, OPTIMIZERS
 from topokit_trainer.runner.config import (
-    DILOCO_KIND,
+    DILOCO_ALGORITHMS,
     TrainConfig,
     add_arguments,
     arguments_from_config,
     config_from_arguments,
     help_of,
 )
-from topokit_trainer.runner.config_file import read_run, write_run
+from topokit_trainer.runner.config_file import read_run_settings, write_run_settings
 from topokit_trainer.runner.launch.command import main as rank_main
 from topokit_trainer.runner.launch.command import main as run_rank
 from topokit_trainer.runner.record import plots
@@ -114,8 +114,8 @@ def test_command_lines_lead_back_to_the_configuration(values):
     words = list(arguments_from_config(config))
     assert config_from_arguments(parser().parse_args(words)) == config
     with TemporaryDirectory() as folder:
-        write_run(Path(folder, "run.toml"), config, Path("s.json"), processes=2)
-        schedule, settings = read_run(Path(folder, "run.toml"))
+        write_run_settings(Path(folder, "run.toml"), config, Path("s.json"), processes=2)
+        schedule, settings = read_run_settings(Path(folder, "run.toml"))
     assert (schedule, settings["processes"]) == ("s.json", 2)
     assert config_from_arguments(settings) == replace(config, overwrite=False)
     again = json.loads(json.dumps(config.to_dict(), allow_nan=False))
@@ -207,7 +207,7 @@ def test_values_that_cannot_be_used_are_named(values, message):
 def test_files_of_settings_that_cannot_be_used(tmp_path, text, message):
     (tmp_path / "run.toml").write_text(text)
     with pytest.raises(InputError, match=re.escape(message)):
-        read_run(tmp_path / "run.toml")
+        read_run_settings(tmp_path / "run.toml")
 
 
 def test_a_run_from_a_file(tmp_path, monkeypatch, capsys):
@@ -221,7 +221,7 @@ def test_a_run_from_a_file(tmp_path, monkeypatch, capsys):
     assert run_rank(["short.toml", "--lr", "0.5"]) == 0
     assert main(["train", "one/run.toml", "--out", "two", "--json"]) == 0
     assert main(["train", "complete.json", "--config", "short.toml", "--lr", "0.5", "--out", "three"]) == 0
-    one, two, three = (read_run(f"{name}/run.toml")[1] for name in ("one", "two", "three"))
+    one, two, three = (read_run_settings(f"{name}/run.toml")[1] for name in ("one", "two", "three"))
     assert (one["steps"], one["batch_size"], one["lr"]) == (2, 8, 0.5)
     assert two == one | {"out": "two", "schedule": "two/schedule.json"}
     assert three == one | {"out": "three", "schedule": "three/schedule.json"}
@@ -235,7 +235,7 @@ def test_a_run_from_a_file(tmp_path, monkeypatch, capsys):
     assert "one/run.toml is a second settings file: with --config, pass a schedule" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("name", DILOCO_KIND)
+@pytest.mark.parametrize("name", DILOCO_ALGORITHMS)
 def test_the_outer_options_reach_every_algorithm_with_outer_steps(name):
     def constants(**options):
         step = make_algorithm(TrainConfig(algorithm=name, **options)).outer_step
@@ -287,11 +287,11 @@ def test_options_override_a_saved_run_in_either_spelling(front, tmp_path, monkey
 def test_diloco_does_not_mistake_stored_defaults_of_slowmo_for_its_own(tmp_path):
     def constants(text):
         (tmp_path / "run.toml").write_text(text)
-        return config_from_arguments(read_run(tmp_path / "run.toml")[1]).outer_constants()
+        return config_from_arguments(read_run_settings(tmp_path / "run.toml")[1]).outer_constants()
 
     both = "outer-momentum = 0.5\nouter-lr = 1.0\n"
     assert constants(f'schedule = "s.json"\nalgorithm = "diloco"\nouter-every = 0\n{both}') == (None, None)
-    write_run(tmp_path / "run.toml", TrainConfig(algorithm="diloco"), Path("s.json"), processes=1)
+    write_run_settings(tmp_path / "run.toml", TrainConfig(algorithm="diloco"), Path("s.json"), processes=1)
     assert constants((tmp_path / "run.toml").read_text() + both) == (1.0, 0.5)
 
 

@@ -19,7 +19,7 @@ from topokit import Schedule, design, recommend
 from topokit.errors import InputError
 from topokit_trainer import Problem, train
 from topokit_trainer.runner.catalog import ALGORITHMS
-from topokit_trainer.runner.problem_specs import FOR_MATRICES
+from topokit_trainer.runner.problem_specs import MATRIX_ONLY_METHODS
 
 from support.cases.problems import CLASSES, FEATURES, blobs
 
@@ -91,7 +91,7 @@ def run(schedule, rate, options):
     lines = []
     algorithm = options.get("algorithm", "dsgd")
     steps = 400 if is_long(options) else 60
-    if algorithm in FOR_MATRICES["algorithm"]:
+    if algorithm in MATRIX_ONLY_METHODS["algorithm"]:
         task = {"model": partial(nn.Linear, FEATURES, CLASSES), "data": blobs(600), "dtype": "float64"}
         task, steps, metric = task | {"batch_size": 8, "gradients": "vmap"}, 60, "node_loss_mean"
     else:

@@ -9,7 +9,7 @@ from torch.utils.data import TensorDataset
 from topokit import design
 from topokit.errors import InputError
 from topokit_trainer import TrainConfig, sweep, train
-from topokit_trainer.runner.record.estimates import MIN_TARGETS_OF_NODE, sample_of
+from topokit_trainer.runner.record.estimates import MIN_TARGETS_OF_NODE, fixed_random_subset
 
 from support.processes.ranks import run_ranks
 
@@ -45,7 +45,7 @@ def test_a_run_stops_soon_after_its_nodes_reach_the_loss():
 def test_an_outlier_among_the_screening_samples_does_not_hide_the_target():
     # The two nodes learn the slopes 1 and -1. Their errors grow with the input, and their average has none.
     inputs = torch.ones(1000, 1)
-    inputs[sample_of(TensorDataset(torch.arange(1000)), MIN_TARGETS_OF_NODE)[0][0]] = 20
+    inputs[fixed_random_subset(TensorDataset(torch.arange(1000)), MIN_TARGETS_OF_NODE)[0][0]] = 20
     data = TensorDataset(torch.ones(2, 1), torch.tensor([[1.0], [-1.0]])), TensorDataset(inputs, 0 * inputs)
 
     def model():

@@ -15,19 +15,21 @@ from topokit_trainer.runner.algorithms.algorithm import Algorithm, why_step_chan
 from topokit_trainer.runner.catalog import ALGORITHMS, ANY_SCHEDULE
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.nodes import Nodes
-from topokit_trainer.runner.record.criteria import EXPLOSION, OF_PROBLEMS, in_words
+from topokit_trainer.runner.record.criteria import DIVERGENCE_FACTOR, OF_PROBLEMS, in_words
 from topokit_trainer.runner.record.telemetry import Metrics
 
-GROWTH = 2  # a loss of this many times the initial one counts as diverging
-ROUNDING = 1e-12  # a problem's metric that starts below this is at its optimum, so any noise multiplies it
-NODE_EXCESS = 0.25  # nodes whose loss exceeds that of the averaged model by this fraction are clearly worse
-ROUNDING_ERRORS = 1.5  # if only the rounding keeps nodes apart, their consensus distance is 0.7 to 1.1 times its error
+DIVERGING_LOSS_FACTOR = 2  # a loss of this many times the initial one counts as diverging
+OPTIMUM_TOLERANCE = 1e-12  # a problem's metric that starts below this is at its optimum, so any noise multiplies it
+MAX_NODE_LOSS_EXCESS = 0.25  # nodes whose loss exceeds that of the averaged model by this fraction are clearly worse
+MAX_DISTANCE_IN_ROUNDING_ERRORS = (
+    1.5  # if only the rounding keeps nodes apart, their consensus distance is 0.7 to 1.1 times its error
+)
 
 
 def notes_on_schedule(schedule: Schedule, config: TrainConfig, algorithm: Algorithm) -> list[str]:
     """Return notes on what the schedule does to this run, and on the parts of it that the run ignores."""
     facts = ALGORITHMS.get(config.algorithm)
-    steps_between_rounds = _gossips(config) or facts is None  # a user's algorithm may take such steps too
+    steps_between_rounds = _is_gossip_algorithm(config) or facts is None  # a user's algorithm may take such steps too
     notes = []
     if steps_between_rounds:
         is_rounded = config.message_dtype != "auto"
@@ -35,8 +37,8 @@ def notes_on_schedule(schedule: Schedule, config: TrainConfig, algorithm: Algori
             notes.append(note)
     if algorithm.instability:
         notes.append(algorithm.instability)
-    notes += _notes_on_rounds(schedule, config, algorithm)
-    notes += _notes_on_paper(config)
+    notes += _notes_on_unused_rounds(schedule, config, algorithm)
+    notes += _notes_on_missing_paper_settings(config)
     if schedule.trees is not None and not algorithm.uses_trees:
         notes.append(
             f"{config.algorithm} does not use the schedule's trees; local-sgd and algorithms with outer steps do"
@@ -46,11 +48,11 @@ def notes_on_schedule(schedule: Schedule, config: TrainConfig, algorithm: Algori
     if schedule.nodes > 1 and not schedule.communicates and not config.outer_every:
         notes.append("the nodes never communicate: each trains its own model on its own data")
     elif steps_between_rounds and schedule.mixing == "row-stochastic" and schedule.copies == 1:
-        notes += _notes_on_mean(schedule, config)
+        notes += _notes_on_changed_mean(schedule, config)
     return notes
 
 
-def _notes_on_mean(schedule: Schedule, config: TrainConfig) -> list[str]:
+def _notes_on_changed_mean(schedule: Schedule, config: TrainConfig) -> list[str]:
     """Return a note if the steps of a run with row-stochastic rounds change the mean of the models."""
     if why := why_step_changes_mean(schedule, config):
         return [f"in this run, mixing does not preserve the mean of the models. {schedule.name} {why}"]
@@ -59,7 +61,7 @@ def _notes_on_mean(schedule: Schedule, config: TrainConfig) -> list[str]:
     return ["the columns of the weights do not sum to 1, so mixing does not preserve the mean of the models"]
 
 
-def _notes_on_paper(config: TrainConfig) -> list[str]:
+def _notes_on_missing_paper_settings(config: TrainConfig) -> list[str]:
     """Return a note if SQuARM-SGD or SPARQ-SGD runs without the parts that set it apart from CHOCO-SGD."""
     if config.algorithm not in ("sparq-sgd", "squarm-sgd"):
         return []
@@ -74,14 +76,14 @@ def _notes_on_paper(config: TrainConfig) -> list[str]:
     return [f"{config.algorithm} runs without {' and '.join(missing)}, unlike in its paper; try {example}"]
 
 
-def _notes_on_rounds(schedule: Schedule, config: TrainConfig, algorithm: Algorithm) -> list[str]:
+def _notes_on_unused_rounds(schedule: Schedule, config: TrainConfig, algorithm: Algorithm) -> list[str]:
     """Return a note if the run ends before its first round, or before the end of the schedule's period."""
     if schedule.nodes == 1 or config.algorithm in ASYNCHRONOUS:  # those need an all-gather to count their rounds
         return []
     rounds = algorithm.rounds(config.steps)
     if algorithm.local_steps > config.steps and not rounds:
         return [f"the nodes never average, because --local-steps {algorithm.local_steps} is more than --steps"]
-    if schedule.period is None or not 0 < rounds < schedule.period or not _gossips(config):
+    if schedule.period is None or not 0 < rounds < schedule.period or not _is_gossip_algorithm(config):
         return []
     steps_per_period = ceil(schedule.period * algorithm.local_steps / config.rounds_per_step)
     return [
@@ -93,10 +95,10 @@ def _notes_on_rounds(schedule: Schedule, config: TrainConfig, algorithm: Algorit
 def notes_on_divergence(rows: Sequence[Metrics], nodes: Nodes, config: TrainConfig, algorithm: Algorithm) -> list[str]:
     """Return notes if the last of the evaluations `rows` is the first to show that the run diverges."""
     if config.problem:
-        symptom = _symptom_of_problem(rows, config.steps)
+        symptom = _describe_problem_divergence(rows, config.steps)
         if not symptom:
             return []
-        advice = _likely_cause(nodes, config, algorithm) or "a lower --lr may help"
+        advice = _likely_cause_of_divergence(nodes, config, algorithm) or "a lower --lr may help"
         return [f"{symptom}; {advice}"]
     *earlier, last = rows
     notes = []
@@ -108,9 +110,13 @@ def notes_on_divergence(rows: Sequence[Metrics], nodes: Nodes, config: TrainConf
             "the loss is not finite, the run has diverged; a lower --lr or --clip may help, unless the data has NaN"
         )
     initial = rows[0]["loss"]
-    if initial is None or not _has_grown(last, initial) or any(_has_grown(row, initial) for row in earlier):
+    if (
+        initial is None
+        or not _has_loss_doubled(last, initial)
+        or any(_has_loss_doubled(row, initial) for row in earlier)
+    ):
         return notes
-    cause = _likely_cause(nodes, config, algorithm)
+    cause = _likely_cause_of_divergence(nodes, config, algorithm)
     if cause and notes:  # the first note already says that the run diverges
         notes.append(cause)
     elif cause:
@@ -118,7 +124,7 @@ def notes_on_divergence(rows: Sequence[Metrics], nodes: Nodes, config: TrainConf
     return notes
 
 
-def notes_on_traffic(last: Metrics, schedule: Schedule, config: TrainConfig) -> list[str]:
+def notes_on_missing_traffic(last: Metrics, schedule: Schedule, config: TrainConfig) -> list[str]:
     """Return a note if a user's algorithm has ended without a message, probably because it reads other nodes' rows."""
     if config.algorithm in ALGORITHMS or last["bytes_sent_per_node"]:
         return []
@@ -130,15 +136,17 @@ def notes_on_traffic(last: Metrics, schedule: Schedule, config: TrainConfig) -> 
     ]
 
 
-def notes_on_rounding(last: Metrics, nodes: Nodes, config: TrainConfig) -> list[str]:
+def notes_on_message_rounding(last: Metrics, nodes: Nodes, config: TrainConfig) -> list[str]:
     """Return a note if the nodes end with worse models than their mean, and rounded messages explain their distance."""
     loss = last.get("loss")
     node_loss = last.get("node_loss_mean")
     if nodes.roundings is None or loss is None or node_loss is None:
         return []
-    if node_loss - loss <= NODE_EXCESS * abs(loss):
+    if node_loss - loss <= MAX_NODE_LOSS_EXCESS * abs(loss):
         return []
-    if last["consensus_distance"] > ROUNDING_ERRORS * _rounding_error(nodes.roundings, nodes.parameters):
+    if last["consensus_distance"] > MAX_DISTANCE_IN_ROUNDING_ERRORS * _message_rounding_error(
+        nodes.roundings, nodes.parameters
+    ):
         return []
     return [
         f"the rounding of {config.message_dtype} messages keeps the nodes apart: their mean test loss is "
@@ -147,7 +155,7 @@ def notes_on_rounding(last: Metrics, nodes: Nodes, config: TrainConfig) -> list[
     ]
 
 
-def _rounding_error(roundings: Sequence[Rounding], stacks: Sequence[Tensor]) -> float:
+def _message_rounding_error(roundings: Sequence[Rounding], stacks: Sequence[Tensor]) -> float:
     """Return the distance between the model of this rank's first node and its message."""
     norms = []
     for rounding, stack in zip(roundings, stacks, strict=True):
@@ -157,50 +165,50 @@ def _rounding_error(roundings: Sequence[Rounding], stacks: Sequence[Tensor]) -> 
     return hypot(*norms)
 
 
-def _symptom_of_problem(rows: Sequence[Metrics], steps: int) -> str:
+def _describe_problem_divergence(rows: Sequence[Metrics], steps: int) -> str:
     """Say what has gone wrong in the last evaluation, unless an earlier one has shown it. Finite runs go on."""
     first, last = rows[0], rows[-1]
-    if any(row["gradient_norm"] is None or _growth(first, row, EXPLOSION) for row in rows[:-1]):
+    if any(row["gradient_norm"] is None or _describe_metric_growth(first, row, DIVERGENCE_FACTOR) for row in rows[:-1]):
         return ""
     if last["gradient_norm"] is None:
         return "the run has diverged"
-    if exploded := _growth(first, last, EXPLOSION):
+    if exploded := _describe_metric_growth(first, last, DIVERGENCE_FACTOR):
         return f"the run has diverged: {exploded}"
-    if last["step"] == steps and (growth := _growth(first, last, GROWTH)):
+    if last["step"] == steps and (growth := _describe_metric_growth(first, last, DIVERGING_LOSS_FACTOR)):
         return f"the run ends worse than it began: {growth}"
     return ""
 
 
-def _growth(first: Metrics, row: Metrics, factor: float) -> str:
+def _describe_metric_growth(first: Metrics, row: Metrics, factor: float) -> str:
     """Describe a metric of a problem that has grown by more than `factor`, if there is one."""
     for name in OF_PROBLEMS:
         start = first[name] or 0
         now = row[name] or 0
-        if start > ROUNDING and now > factor * start:
+        if start > OPTIMUM_TOLERANCE and now > factor * start:
             return f"its {in_words(name)} has grown from {start:.3g} to {now:.3g}"
     return ""
 
 
-def _has_grown(row: Metrics, initial: float) -> bool:
+def _has_loss_doubled(row: Metrics, initial: float) -> bool:
     if row["loss"] is None:  # it is not finite
         return True
     highest_loss = max(row["loss"], row["train_loss"] or 0)
-    return bool(highest_loss > GROWTH * abs(initial))
+    return bool(highest_loss > DIVERGING_LOSS_FACTOR * abs(initial))
 
 
-def _likely_cause(nodes: Nodes, config: TrainConfig, algorithm: Algorithm) -> str:
+def _likely_cause_of_divergence(nodes: Nodes, config: TrainConfig, algorithm: Algorithm) -> str:
     if algorithm.instability:
         return algorithm.instability
     schedule = nodes.schedule
     if schedule.mixing == "column-stochastic":  # push-sum has noted small weights, but that has scrolled away
         return "; ".join(algorithm.notes())
     has_plain_rounds = schedule.copies == 1 and schedule.kind not in ("teleport", "pairwise")
-    uses_weights = _gossips(config) and config.algorithm != "relay-sgd" and nodes.scale == 1
+    uses_weights = _is_gossip_algorithm(config) and config.algorithm != "relay-sgd" and nodes.scale == 1
     if not (has_plain_rounds and uses_weights):
         return ""
     return cause_of_divergence(schedule.rule, schedule.name, config.rounds_per_step)
 
 
-def _gossips(config: TrainConfig) -> bool:
+def _is_gossip_algorithm(config: TrainConfig) -> bool:
     """Return whether each exchange is one round of the schedule. A user's algorithm may do anything."""
     return config.algorithm in ALGORITHMS and ALGORITHMS[config.algorithm].averaging == "round"

@@ -27,7 +27,7 @@ from topokit_trainer.compat.stored_runs import averaged_local_layers
 from topokit_trainer.runner.algorithms import Algorithm
 from topokit_trainer.runner.checks import require_known_optimum
 from topokit_trainer.runner.config import ASYNCHRONOUS, TYPES, TrainConfig
-from topokit_trainer.runner.config_file import SCHEDULE, own_parts, require_option
+from topokit_trainer.runner.config_file import SCHEDULE_OPTIONS, passed_objects, require_known_option
 from topokit_trainer.runner.failing_links import check_failures
 from topokit_trainer.runner.for_data import for_data
 from topokit_trainer.runner.local.copies import ModelCopier
@@ -63,12 +63,14 @@ from topokit_trainer.runner.problems.evaluation import ProblemEvaluator
 from topokit_trainer.runner.problems.gradients import Point, ProblemBatches, ProblemGradients
 from topokit_trainer.runner.problems.loading import ProblemLike, load_problem
 from topokit_trainer.runner.record.evaluation import EvaluationFunction, Evaluator
-from topokit_trainer.runner.record.telemetry import Observer
+from topokit_trainer.runner.record.telemetry import EvaluationCallback
 from topokit_trainer.runner.schedules import with_label_counts
 from topokit_trainer.runner.stored_run import StoredRun
 
 Keywords = dict[str, Any]
-STORED_AVERAGED = f"the stored run averages the layers in {IGNORED_NAMES}; to keep them local, pass --overwrite"
+AVERAGED_LOCAL_LAYERS_NOTE = (
+    f"the stored run averages the layers in {IGNORED_NAMES}; to keep them local, pass --overwrite"
+)
 
 
 @dataclass(frozen=True)
@@ -84,24 +86,24 @@ class Overrides:
     scheduler: SchedulerFactory | None = None
     loss: LossFunction = cross_entropy
     evaluate: EvaluationFunction | None = None
-    on_evaluation: Observer | None = None
+    on_evaluation: EvaluationCallback | None = None
     on_step: Callable[[int], None] | None = None
     problem: ProblemLike | None = None
 
 
-PARTS = tuple(f.name for f in fields(Overrides))
+OVERRIDE_NAMES = tuple(f.name for f in fields(Overrides))
 
 
-def read_keywords(
+def split_train_keywords(
     config: TrainConfig | None, keywords: Mapping[str, Any], schedule: Any = None
 ) -> tuple[TrainConfig, Keywords, Keywords]:
     """Split the keyword arguments of `train` into its settings, the options of its schedule, and the script's parts."""
     for name in keywords:
-        require_option("train", name, [*TYPES, *SCHEDULE, *PARTS, "report"], see="TrainConfig")
+        require_known_option("train", name, [*TYPES, *SCHEDULE_OPTIONS, *OVERRIDE_NAMES, "report"], see="TrainConfig")
     keywords = with_label_counts({**keywords, "schedule": schedule})
-    parts = own_parts(keywords, [*PARTS, "report"])
+    parts = passed_objects(keywords, [*OVERRIDE_NAMES, "report"])
     # None is a value only for a setting. For anything else, it means that the argument was left out.
-    accepts_none = TYPES.keys() - PARTS
+    accepts_none = TYPES.keys() - OVERRIDE_NAMES
     others = {name: value for name, value in keywords.items() if name not in parts}
     given = {name: value for name, value in others.items() if value is not None or name in accepts_none}
     settings = {name: value for name, value in given.items() if name in TYPES}
@@ -109,7 +111,7 @@ def read_keywords(
         settings["problem"] = OWN
     if "batch_size" in settings:
         settings["_default_batch"] = False
-    options = {name: value for name, value in given.items() if name in SCHEDULE}
+    options = {name: value for name, value in given.items() if name in SCHEDULE_OPTIONS}
     return replace(config or TrainConfig(), **settings), options, parts
 
 
@@ -143,7 +145,7 @@ def with_problem(config: TrainConfig, problem: ProblemLike | None) -> TrainConfi
     return replace(config, problem=name)
 
 
-def misplaced(schedule: Schedule, world: World) -> str | None:
+def describe_rank_mismatch(schedule: Schedule, world: World) -> str | None:
     """Return a warning if a node runs on a different rank than the schedule assigns to it, and otherwise None.
 
     Examples
@@ -152,20 +154,20 @@ def misplaced(schedule: Schedule, world: World) -> str | None:
     >>> from topokit.schedule import Place
     >>> ring = design("ring", 4)
     >>> there = Schedule.of(ring.rule, placement=[Place(node=k, rank=k) for k in range(4)])
-    >>> misplaced(there, World(size=4)) is None
+    >>> describe_rank_mismatch(there, World(size=4)) is None
     True
-    >>> misplaced(there, World(size=2))
+    >>> describe_rank_mismatch(there, World(size=2))
     'the schedule places node 1 on rank 1, but it runs on rank 0 of 2: the predicted seconds assume 4 ranks'
     """
     if schedule.placement is None or world.size == 1:
         return None
-    wanted = {place.node: place.rank for place in schedule.placement if place.rank is not None}
+    assigned_ranks = {place.node: place.rank for place in schedule.placement if place.rank is not None}
     rank_of = world.split(schedule.nodes).rank_of
-    for node, rank in sorted(wanted.items()):
+    for node, rank in sorted(assigned_ranks.items()):
         if rank_of[node] != rank:
             return (
                 f"the schedule places node {node} on rank {rank}, but it runs on rank {rank_of[node]} of "
-                f"{world.size}: the predicted seconds assume {max(wanted.values()) + 1} ranks"
+                f"{world.size}: the predicted seconds assume {max(assigned_ranks.values()) + 1} ranks"
             )
     return None
 
@@ -187,43 +189,47 @@ def assemble(
         data = load_data(config)
     else:
         data = given_data(given.data, config.seed)
-    local = world.local_nodes(schedule.nodes)
+    local_nodes = world.local_nodes(schedule.nodes)
     dtype = getattr(torch, config.dtype)
     readable = with_workers(data, config, world)
-    create = partial(_fresh, given.model or _named_model(config, readable), config, world.device)
-    model = create()
-    readable = _fitted(readable, model)
+    create_model = partial(
+        _create_initial_model, given.model or _configured_model_factory(config, readable), config, world.device
+    )
+    model = create_model()
+    readable = _adapt_data_to_model(readable, model)
     split = split_validation(readable) if config.validate else readable
     is_built_in = given.data is None
     shares = None
     notes: list[str] = []
     if config.partition not in PARTITIONS:
         shares, notes = own_split(readable, schedule, config, is_built_in)
-    batches = NodeBatches(split.train, schedule.nodes, local, config, world.device, dtype, shares)
+    batches = NodeBatches(split.train, schedule.nodes, local_nodes, config, world.device, dtype, shares)
     test = readable.test
     validation = split.test
     if shares is not None and is_built_in and tests_own_classes(config):
-        (test, validation), on_classes = of_trained_classes([test, validation], split.train, shares)
-        notes += on_classes
+        (test, validation), notes_on_classes = of_trained_classes([test, validation], split.train, shares)
+        notes += notes_on_classes
     notes += check_failures(schedule, config)
     schedule = for_data(schedule, split.train, config, shares)
-    _warn_about(schedule, world, config.rounds_per_step)
-    rows = algorithm.capacity(schedule, local)
-    first_batch = batches.of(local[:rows], [0] * rows)
+    _warn_of_placement_or_amplification(schedule, world, config.rounds_per_step)
+    rows = algorithm.capacity(schedule, local_nodes)
+    first_batch = batches.of(local_nodes[:rows], [0] * rows)
 
     # Run the model once, to choose the loss and to find the buffers that change. Then copy it for each node.
-    copier = ModelCopier(model, create)
+    copier = ModelCopier(model, create_model)
     samples = Samples.of(readable.train)
-    choose = partial(choose_loss, _wanted_loss(config, given, world.device), samples, Samples.of(readable.test))
+    choose_model_loss = partial(
+        choose_loss, _requested_loss(config, given, world.device), samples, Samples.of(readable.test)
+    )
     inputs, targets = first_batch
-    traits, loss = try_model(copier, (inputs[0], targets[0]), choose, world.device, config.autocast)
+    traits, loss = try_model(copier, (inputs[0], targets[0]), choose_model_loss, world.device, config.autocast)
     make_optimizer = given.optimizer or configured_optimizer(config, schedule.nodes)
     template = make_optimizer(model)
     groups = group_names(model, template)
     copies = algorithm.copies(schedule)
     stacks_without = partial(NodeStacks, model, rows, groups, traits.changing_buffers, copies, copier)
-    stacks, notes_on_local = _keeping_local(stacks_without, model, config, world.size)
-    optimizer = _node_optimizer(stacks, template, make_optimizer, config, given)
+    stacks, notes_on_local = _build_stacks_with_local_layers(stacks_without, model, config, world.size)
+    optimizer = _build_node_optimizer(stacks, template, make_optimizer, config, given)
     algorithm.check(schedule, optimizer)
 
     def random_key(row: int, step: int) -> int:
@@ -234,8 +240,10 @@ def assemble(
             name, stacks, loss, traits, first_batch, random_key, optimizer.needs_closure, config.autocast
         )
 
-    chosen, reason = engine_for(engine or config.gradients)
-    nodes = Nodes(stacks, chosen, optimizer, batches, schedule, world, config.clip, _sharing(config, world))
+    gradient_engine, reason = engine_for(engine or config.gradients)
+    nodes = Nodes(
+        stacks, gradient_engine, optimizer, batches, schedule, world, config.clip, _shared_memory_timeout(config, world)
+    )
     evaluator = Evaluator(stacks, loss, test, world, dtype, config.autocast)
     evaluator.own = given.evaluate
     evaluator.average_only = config.average_only
@@ -246,9 +254,9 @@ def assemble(
         evaluator.validation = validation
 
     notes += notes_on_local
-    notes += _notes(schedule, config, stacks, bool(notes_on_local))
+    notes += _notes_on_design_and_buffers(schedule, config, stacks, bool(notes_on_local))
     notes += notes_on_reading(readable, config)
-    names = _given_names(given, data=data.train, model=model, optimizer=template)
+    names = _names_of_overrides(given, data=data.train, model=model, optimizer=template)
     checksums: Fingerprint = {}
     if config.out or world.size > 1:
         checksums = fingerprint(readable)
@@ -263,27 +271,29 @@ def _assemble_problem(
         raise InputError("a problem replaces data, model and loss; pass either the problem or those")
     problem, notes = load_problem(config, schedule, given.problem)
     notes = notes + check_failures(schedule, config)
-    _warn_about(schedule, world, config.rounds_per_step)
-    local = world.local_nodes(schedule.nodes)
-    model = _fresh(partial(Point, problem.dimension), config, world.device)
+    _warn_of_placement_or_amplification(schedule, world, config.rounds_per_step)
+    local_nodes = world.local_nodes(schedule.nodes)
+    model = _create_initial_model(partial(Point, problem.dimension), config, world.device)
     make_optimizer = given.optimizer or configured_optimizer(config, schedule.nodes)
     template = make_optimizer(model)
-    rows = algorithm.capacity(schedule, local)
+    rows = algorithm.capacity(schedule, local_nodes)
     stacks = NodeStacks(model, rows, group_names(model, template), copies=algorithm.copies(schedule))
-    optimizer = _node_optimizer(stacks, template, make_optimizer, config, given)
+    optimizer = _build_node_optimizer(stacks, template, make_optimizer, config, given)
     if optimizer.needs_closure:
         raise InputError(f"{type(template).__name__} needs each node's loss, but a problem gives only gradients")
     algorithm.check(schedule, optimizer)
     engine = ProblemGradients(problem, stacks, schedule.nodes, config.seed)
     notes += engine.notes
-    batches = ProblemBatches(problem, local)
-    nodes = Nodes(stacks, engine, optimizer, batches, schedule, world, config.clip, _sharing(config, world))
+    batches = ProblemBatches(problem, local_nodes)
+    nodes = Nodes(
+        stacks, engine, optimizer, batches, schedule, world, config.clip, _shared_memory_timeout(config, world)
+    )
     evaluator = ProblemEvaluator(problem, stacks, schedule.nodes, world, config.target_distance)
     evaluator.own = given.evaluate
     reason = f"batches of {problem.batch}, with replacement" if problem.batch else "full gradients"
-    names = _given_names(given, optimizer=template)
+    names = _names_of_overrides(given, optimizer=template)
     if config.problem == OWN:
-        names["problem"] = _name(problem.gradients)
+        names["problem"] = _qualified_name(problem.gradients)
     checksums: Fingerprint = {}
     if config.out or world.size > 1:
         checksums = engine.fingerprint()
@@ -291,7 +301,7 @@ def _assemble_problem(
     return Assembly(None, nodes, evaluator, lambda _: (engine, reason), reason, notes, names, schedule, checksums, loss)
 
 
-def _keeping_local(
+def _build_stacks_with_local_layers(
     stacks_without: Callable[[Collection[str]], NodeStacks], model: nn.Module, config: TrainConfig, ranks: int
 ) -> tuple[NodeStacks, list[str]]:
     """Return stacks that do not share the tensors that the model lists as rank-local, as in the mixer, and notes."""
@@ -308,13 +318,13 @@ def _keeping_local(
     stored = StoredRun.to_resume(config.out, config.overwrite)
     stored_metrics = stored.metrics() if stored else []
     if stored_metrics and averaged_local_layers(stored_metrics[0], stacks.bytes_per_node, config.algorithm):
-        return stacks_without(()), [STORED_AVERAGED]
-    if obstacle := _obstacle_to_local(stacks, config, ranks):
+        return stacks_without(()), [AVERAGED_LOCAL_LAYERS_NOTE]
+    if obstacle := _why_layers_cannot_stay_local(stacks, config, ranks):
         raise InputError(f"the model lists {listed(names, most=4)} in {IGNORED_NAMES}, but {obstacle}")
     return stacks, [f"each node keeps its own {listed(names, most=4)}; the averaged model uses their mean"]
 
 
-def _obstacle_to_local(stacks: NodeStacks, config: TrainConfig, ranks: int) -> str:
+def _why_layers_cannot_stay_local(stacks: NodeStacks, config: TrainConfig, ranks: int) -> str:
     if not stacks.stacks:
         return "that leaves no trained parameter to average; list fewer"
     if config.algorithm == "teleportation":
@@ -329,20 +339,20 @@ def _obstacle_to_local(stacks: NodeStacks, config: TrainConfig, ranks: int) -> s
     return ""
 
 
-def _sharing(config: TrainConfig, world: World) -> float | None:
+def _shared_memory_timeout(config: TrainConfig, world: World) -> float | None:
     """Return the time-out of messages in shared memory, or None if the run cannot use it."""
     if config.on_failure == "reweight":  # lost ranks are detected by their broken connections
         return None
     return config.timeout_on(world.device.type)
 
 
-def _fitted(data: Data, model: nn.Module) -> Data:
+def _adapt_data_to_model(data: Data, model: nn.Module) -> Data:
     """Return the datasets as `Samples` whose batches fit the model's arguments."""
     adapt = partial(replace, signature=Signature.of(model))
     return Data(adapt(Samples.of(data.train)), adapt(Samples.of(data.test)))
 
 
-def _wanted_loss(config: TrainConfig, given: Overrides, device: torch.device) -> str | LossFunction:
+def _requested_loss(config: TrainConfig, given: Overrides, device: torch.device) -> str | LossFunction:
     """Return the user's loss function, or the name of a built-in one."""
     loss = given.loss
     if loss is cross_entropy:  # the default
@@ -354,7 +364,7 @@ def _wanted_loss(config: TrainConfig, given: Overrides, device: torch.device) ->
     return loss
 
 
-def _node_optimizer(
+def _build_node_optimizer(
     stacks: NodeStacks, template: Optimizer, make: OptimizerFactory, config: TrainConfig, given: Overrides
 ) -> NodeOptimizer:
     """Return one optimizer for all nodes if it is elementwise, and otherwise one for each node."""
@@ -369,7 +379,9 @@ def _node_optimizer(
     return PerNodeOptimizer(stacks, make, scheduler)
 
 
-def _notes(schedule: Schedule, config: TrainConfig, stacks: NodeStacks, has_local: bool) -> list[str]:
+def _notes_on_design_and_buffers(
+    schedule: Schedule, config: TrainConfig, stacks: NodeStacks, has_local: bool
+) -> list[str]:
     """Return what the user should know about the schedule and the model's buffers."""
     notes = []
     if config.for_data != "no":
@@ -382,19 +394,23 @@ def _notes(schedule: Schedule, config: TrainConfig, stacks: NodeStacks, has_loca
     return notes
 
 
-def _given_names(given: Overrides, **built: Any) -> dict[str, str]:
+def _names_of_overrides(given: Overrides, **built: Any) -> dict[str, str]:
     """Return the names of the objects that the script passed. `built` has what was built from its factories."""
     used = built | {"scheduler": given.scheduler, "loss": given.loss}
-    return {what: _name(part) for what, part in used.items() if getattr(given, what) is not getattr(Overrides, what)}
+    return {
+        what: _qualified_name(part)
+        for what, part in used.items()
+        if getattr(given, what) is not getattr(Overrides, what)
+    }
 
 
-def _warn_about(schedule: Schedule, world: World, rounds_per_step: int) -> None:
+def _warn_of_placement_or_amplification(schedule: Schedule, world: World, rounds_per_step: int) -> None:
     """On rank 0, warn if the ranks do not match the schedule's placement, or if its steps amplify errors."""
     if world.rank > 0:
         return
-    doubt = misplaced(schedule, world)
-    if doubt is not None:
-        warn(doubt)
+    mismatch = describe_rank_mismatch(schedule, world)
+    if mismatch is not None:
+        warn(mismatch)
     amplification = schedule.origin.search.amplification or 1.0
     if amplification > 1 + 1e-9 and (rounds_per_step == 1 or amplifies(schedule.rule, rounds_per_step)):
         warn(
@@ -404,13 +420,13 @@ def _warn_about(schedule: Schedule, world: World, rounds_per_step: int) -> None:
         )
 
 
-def _name(part: Any) -> str:
+def _qualified_name(part: Any) -> str:
     """Return the qualified name of a function or class. For any other object, return the name of its class."""
     named = part if hasattr(part, "__qualname__") else type(part)
     return f"{named.__module__}.{named.__qualname__}"
 
 
-def _named_model(config: TrainConfig, data: Data) -> ModelFactory:
+def _configured_model_factory(config: TrainConfig, data: Data) -> ModelFactory:
     """Return a function that creates the model that ``--model`` names."""
     name = config.model
     if ":" in name:
@@ -428,7 +444,7 @@ def _named_model(config: TrainConfig, data: Data) -> ModelFactory:
     if has_tokens and not is_gpt:
         raise InputError(f"--model {name} expects images, but the data has tokens; try --model gpt")
     shape = data.sample_shape
-    if is_gpt or _are_classes(targets, config.loss):
+    if is_gpt or _are_class_labels(targets, config.loss):
         num_outputs = data.classes
     else:
         num_outputs = targets.numel()
@@ -441,14 +457,14 @@ def _named_model(config: TrainConfig, data: Data) -> ModelFactory:
     return partial(IMAGE_MODELS.get(name, mlp), shape, num_outputs)
 
 
-def _are_classes(target: Tensor, loss: str) -> bool:
+def _are_class_labels(target: Tensor, loss: str) -> bool:
     """Return whether a built-in model needs an output for each class, instead of one for each number of a target."""
     if target.numel() > 1 or loss in ("bce", "mse", "l1"):
         return False
     return loss == "cross-entropy" or not target.is_floating_point()
 
 
-def _fresh(make: ModelFactory, config: TrainConfig, device: torch.device) -> nn.Module:
+def _create_initial_model(make: ModelFactory, config: TrainConfig, device: torch.device) -> nn.Module:
     """Create the initial model from the run's seed, in the configured dtype and on `device`."""
     if isinstance(make, nn.Module):
         raise InputError("model must be a function or class that creates the module, not the module itself")

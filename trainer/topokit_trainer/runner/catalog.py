@@ -36,29 +36,31 @@ EXACT_MEAN_MEMORY = "two models more, a third for error feedback; two fragments 
 
 
 # What the algorithms of a family have in common
-_outer = partial(AlgorithmFacts, home="outer_steps:OuterGossip", options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS), kept=2)
-_outer_gossip = partial(
-    _outer,
+_outer_step_facts = partial(
+    AlgorithmFacts, home="outer_steps:OuterGossip", options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS), kept=2
+)
+_outer_gossip_facts = partial(
+    _outer_step_facts,
     needs="doubly stochastic rounds: cyclic, sampled or matchings",
     memory="two models more: slow weights and outer momentum; two fragments with --outer-overlap",
     sent=1,
     traffic="one model per message every --local-steps; less with --outer-compressor",
 )
-_outer_mean = partial(
-    _outer,
+_outer_mean_facts = partial(
+    _outer_step_facts,
     needs=ANY_SCHEDULE,
     averaging="all-reduce",
     memory=EXACT_MEAN_MEMORY,
     traffic="2 (n - 1)/n models every --local-steps (as a ring all-reduce); less with --outer-compressor",
 )
-_outer_sparse = partial(
-    _outer,
+_outer_sparse_facts = partial(
+    _outer_step_facts,
     needs=ANY_SCHEDULE,
     averaging="gather",
     memory="two models more: slow weights and error buffer; two fragments with --outer-overlap",
     traffic="n - 1 sparse messages sent and received every --local-steps, each 0.009 models by default",
 )
-_compressed = partial(
+_compressed_gossip_facts = partial(
     AlgorithmFacts,
     home="compressed:CompressedGossip",
     needs="symmetric doubly stochastic rounds: cyclic, sampled from a list or matchings",
@@ -107,7 +109,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         traffic="one model per message",
         source="Ding et al. 2023",
     ),
-    "choco-sgd": _compressed(
+    "choco-sgd": _compressed_gossip_facts(
         summary="compressed D-SGD: nodes send compressed corrections to public estimates, and mix the estimates",
         options=("compressor", "compress_by", "consensus_step"),
         traffic="one compressed model per message; its size depends on --compressor",
@@ -151,17 +153,17 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         traffic="one model per message",
         source="Tang et al. 2018 (D2); Yuan et al. 2019 (exact diffusion)",
     ),
-    "gasloc": _outer_gossip(
+    "gasloc": _outer_gossip_facts(
         summary="many local steps, then an outer step with momentum on the change between successive messages",
         memory="two models more: slow weights and the previous message; three fragments with --outer-overlap",
         source="GASLoC, arXiv:2606.11081",
     ),
-    "gossip-diloco": _outer_gossip(
+    "gossip-diloco": _outer_gossip_facts(
         summary="DiLoCo by gossip: many local steps, then an outer step with momentum, mixed with neighbours",
         options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS, "momentum_mixing"),
         source="Douillard et al. 2023 (DiLoCo), with gossip in the place of its all-reduce",
     ),
-    "gossip-isoloco": _outer(
+    "gossip-isoloco": _outer_step_facts(
         summary="isoloco without an all-reduce: one period of an exact schedule gives the mean outer gradient",
         needs="hyper-cuboid, or one-peer graphs of 2^k nodes",
         averaging="period",
@@ -180,11 +182,11 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         traffic="two models per message: parameters and tracker",
         source="Di Lorenzo, Scutari 2016; Pu, Nedic 2021",
     ),
-    "isotropic": _outer_gossip(
+    "isotropic": _outer_gossip_facts(
         summary="gossip-diloco, where each node first makes the singular values of its outer gradient equal",
         source="IsoLoCo, arXiv:2607.03011, applied before gossip instead of after an all-reduce",
     ),
-    "noloco": _outer_gossip(
+    "noloco": _outer_gossip_facts(
         summary="many local steps, then a momentum step towards the average of the neighbours' weights",
         needs="doubly stochastic rounds: cyclic, sampled or matchings; random pairs in its paper",
         source="Kolehmainen et al. 2025",
@@ -232,19 +234,19 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         traffic="one model per message, to each neighbour",
         source="Vogels et al. 2021",
     ),
-    "sparse-isoloco": _outer_sparse(
+    "sparse-isoloco": _outer_sparse_facts(
         summary="sparseloco, where each node first makes the singular values of its outer gradient equal",
         source="SparseLoCo, arXiv:2508.15706, with the isotropy of IsoLoCo, arXiv:2607.03011",
     ),
-    "sparseloco": _outer_sparse(
+    "sparseloco": _outer_sparse_facts(
         summary="many local steps, then each node sends 3 % of its outer gradient to all others, in 2 bits",
         source="SparseLoCo, arXiv:2508.15706",
     ),
-    "sparq-sgd": _compressed(
+    "sparq-sgd": _compressed_gossip_facts(
         summary="choco-sgd with local steps, and nodes send nothing while their weights have changed little",
         source="Singh et al. 2019",
     ),
-    "squarm-sgd": _compressed(
+    "squarm-sgd": _compressed_gossip_facts(
         summary="sparq-sgd with local Nesterov momentum",
         nesterov=True,
         source="Singh et al. 2021",
@@ -270,19 +272,19 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         traffic="2 (n - 1)/n models per step (as a ring all-reduce)",
         source="Li et al. 2020 (DDP)",
     ),
-    "diloco": _outer_mean(
+    "diloco": _outer_mean_facts(
         summary="a baseline: many local steps, then an outer step with momentum on the exact mean of all nodes",
         source="Douillard et al. 2023; Douillard et al. 2025 (fragments: Streaming DiLoCo)",
     ),
-    "isoloco": _outer_mean(
+    "isoloco": _outer_mean_facts(
         summary="a baseline: diloco, with the singular values of the mean outer gradient made equal",
         source="IsoLoCo, arXiv:2607.03011",
     ),
-    "outer-auto": _outer_mean(
+    "outer-auto": _outer_mean_facts(
         summary='halfway between diloco and isoloco, with its own momentum; outer="auto" in Python',
         source="topokit, after IsoLoCo, arXiv:2607.03011",
     ),
-    "average": _outer_mean(
+    "average": _outer_mean_facts(
         summary="plain averaging: diloco with rate 1 and no momentum; unlike local-sgd, it can compress and overlap",
         kept=1,
         memory="one model more, a second for error feedback; two fragments with --outer-overlap",

@@ -8,7 +8,7 @@ from dataclasses import replace
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.runner.config import WITH_NESTEROV, TrainConfig
-from topokit_trainer.runner.failing_links import require_support_of_failures
+from topokit_trainer.runner.failing_links import require_failure_support
 
 
 def algorithm_for(schedule: Schedule) -> str:
@@ -53,7 +53,7 @@ def check_settings(schedule: Schedule, config: TrainConfig, parts: Collection[st
     if config.search_active:
         return  # its runs have other schedules
     config = with_algorithm(config, schedule)
-    require_support_of_failures(schedule, config)
+    require_failure_support(schedule, config)
     require_known_optimum(config)
     if config.algorithm in WITH_NESTEROV and not config.momentum and "optimizer" not in parts:
         raise InputError(f"{config.algorithm} needs Nesterov momentum; pass --momentum 0.9, or use 'sparq-sgd'")

@@ -18,25 +18,25 @@ from topokit_trainer.runner import config_groups as groups
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.given_partition import as_partition
 from topokit_trainer.runner.option_values import parse_outer_step
-from topokit_trainer.runner.problem_specs import check_problem
+from topokit_trainer.runner.problem_specs import check_problem_settings
 from topokit_trainer.runner.settings import (
     DEFAULT_LR,
     Automatic,
     AutomaticSize,
     NameOrCode,
     NameOrSplit,
-    abridged,
-    checked,
     flag,
+    shorten_value_in_errors,
+    validate_setting,
 )
 
 __all__ = ["ASYNCHRONOUS", "TrainConfig", "add_arguments", "config_from_arguments"]
 
 ASYNCHRONOUS = tuple(name for name, facts in ALGORITHMS.items() if "clock" in facts.options)
-DILOCO_KIND = tuple(name for name, facts in ALGORITHMS.items() if "outer_step" in facts.options)
+DILOCO_ALGORITHMS = tuple(name for name, facts in ALGORITHMS.items() if "outer_step" in facts.options)
 WITH_NESTEROV = tuple(name for name, facts in ALGORITHMS.items() if facts.nesterov)
-SLOWMO = {"outer_lr": 1.0, "outer_momentum": 0.5}  # the defaults of the outer steps that --outer-every adds
-FEW = 5  # an option's help text names the algorithms that use it, if there are at most this many
+SLOWMO_DEFAULTS = {"outer_lr": 1.0, "outer_momentum": 0.5}  # the defaults of the outer steps that --outer-every adds
+MAX_ALGORITHMS_IN_HELP = 5  # an option's help text names the algorithms that use it, if there are at most this many
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -84,13 +84,13 @@ class TrainConfig(  # dataclasses take the fields of the last base first
             vars(self)["consensus_step"] = repr(float(self.consensus_step))
         vars(self)["partition"] = as_partition(self.partition)
         for f in fields(self):
-            with abridged(vars(self)[f.name]):
-                vars(self)[f.name] = checked(f, getattr(self, f.name), TYPES[f.name], CHOICES.get(f.name, ()))
+            with shorten_value_in_errors(vars(self)[f.name]):
+                vars(self)[f.name] = validate_setting(f, getattr(self, f.name), TYPES[f.name], CHOICES.get(f.name, ()))
         vars(self)["_default_batch"] = was_default and self.batch_size == TrainConfig.batch_size
         if isinstance(vars(self)["dtype"], Automatic):
             vars(self)["dtype"] = Automatic("float64" if self.problem else "float32")
         if self.problem:
-            check_problem(changed_settings(self))
+            check_problem_settings(changed_settings(self))
         self._check_data()
         self._check_optimizer()
         if self.target_loss is not None and self.average_only:
@@ -101,7 +101,7 @@ class TrainConfig(  # dataclasses take the fields of the last base first
             raise InputError(
                 f"{self.algorithm} is SGD with Nesterov momentum; with {self.optimizer}, use the algorithm 'sparq-sgd'"
             )
-        if self.algorithm in DILOCO_KIND:
+        if self.algorithm in DILOCO_ALGORITHMS:
             self._check_diloco()
         else:
             self._check_slowmo()
@@ -144,7 +144,7 @@ class TrainConfig(  # dataclasses take the fields of the last base first
                 f"--local-steps {self.local_steps} and --outer-every {self.outer_every} both set the interval of "
                 f"the outer steps of {self.algorithm}: pass only one of them"
             )
-        for name in SLOWMO:
+        for name in SLOWMO_DEFAULTS:
             if getattr(self, name) is not None and self.outer_step != "auto":
                 raise InputError(
                     f"--outer-step {self.outer_step} already sets the learning rate and the momentum: omit either "
@@ -156,22 +156,22 @@ class TrainConfig(  # dataclasses take the fields of the last base first
     def _check_slowmo(self) -> None:
         if self.outer_every > self.steps:
             raise InputError(f"--outer-every {self.outer_every} is more than the {self.steps} --steps of the run")
-        for name, default in SLOWMO.items():
+        for name, default in SLOWMO_DEFAULTS.items():
             if not self.outer_every and getattr(self, name) not in (None, default):
                 raise InputError(
                     f"{flag(name)} only applies to outer steps: pass --outer-every, or an --algorithm such as 'diloco'"
                 )
 
-    def _derived(self) -> dict[str, Any]:
+    def _canonical_values(self) -> dict[str, Any]:
         """Return the values in which `canonical` differs from what was passed."""
-        if self.algorithm not in DILOCO_KIND:
+        if self.algorithm not in DILOCO_ALGORITHMS:
             if not self.outer_every:
-                return dict.fromkeys(SLOWMO)
-            passed = {name: getattr(self, name) for name in SLOWMO if getattr(self, name) is not None}
-            return SLOWMO | passed
+                return dict.fromkeys(SLOWMO_DEFAULTS)
+            passed = {name: getattr(self, name) for name in SLOWMO_DEFAULTS if getattr(self, name) is not None}
+            return SLOWMO_DEFAULTS | passed
         derived: dict[str, Any] = {"local_steps": self.outer_every or self.local_steps, "outer_every": 0}
         if self.outer_lr is not None and self.outer_momentum is not None:
-            derived |= {"outer_step": f"{self.outer_lr},{self.outer_momentum}", **dict.fromkeys(SLOWMO)}
+            derived |= {"outer_step": f"{self.outer_lr},{self.outer_momentum}", **dict.fromkeys(SLOWMO_DEFAULTS)}
         return derived
 
     def canonical(self) -> TrainConfig:
@@ -186,7 +186,7 @@ class TrainConfig(  # dataclasses take the fields of the last base first
         >>> config.local_steps, config.canonical().local_steps
         (1, 30)
         """
-        return replace(self, **self._derived())
+        return replace(self, **self._canonical_values())
 
     def outer_constants(self) -> tuple[float | None, float | None]:
         """Return the learning rate and the momentum of the outer steps. None means the algorithm's default."""
@@ -200,11 +200,11 @@ class TrainConfig(  # dataclasses take the fields of the last base first
 
         `read` lists the algorithm-specific settings that the algorithm uses.
         """
-        values = vars(self) | self._derived()
+        values = vars(self) | self._canonical_values()
         for f in fields(self):
             if f.name in read or values[f.name] == f.default:
                 continue
-            algorithms = readers(f.name)
+            algorithms = algorithms_with_option(f.name)
             if not algorithms:  # the setting is common to all
                 continue
             message = f"{flag(f.name)} only applies to {listed(algorithms)}; {self.algorithm} would ignore it"
@@ -236,7 +236,7 @@ class TrainConfig(  # dataclasses take the fields of the last base first
 
     def trajectory(self) -> dict[str, Any]:
         """Return the settings that determine the training results. A run can only resume if they are unchanged."""
-        values = self.to_dict() | self._derived()
+        values = self.to_dict() | self._canonical_values()
         return {f.name: values[f.name] for f in fields(self) if not f.metadata["changeable"]}
 
 
@@ -248,9 +248,9 @@ def _value_type(hint: Any) -> Any:
     return members[0] if members else hint
 
 
-HINTS = {name: hint for name, hint in get_type_hints(TrainConfig).items() if not isinstance(hint, InitVar)}
-CHOICES = {name: get_args(hint) for name, hint in HINTS.items() if get_origin(hint) is Literal}
-TYPES = {name: _value_type(hint) for name, hint in HINTS.items()}
+TYPE_HINTS = {name: hint for name, hint in get_type_hints(TrainConfig).items() if not isinstance(hint, InitVar)}
+CHOICES = {name: get_args(hint) for name, hint in TYPE_HINTS.items() if get_origin(hint) is Literal}
+TYPES = {name: _value_type(hint) for name, hint in TYPE_HINTS.items()}
 
 
 def changed_settings(config: TrainConfig) -> dict[str, Any]:
@@ -271,19 +271,19 @@ def changed_settings(config: TrainConfig) -> dict[str, Any]:
     return changed
 
 
-def stored_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
+def drop_unused_slowmo_defaults(stored: Mapping[str, Any]) -> dict[str, Any]:
     """Return a run's stored settings, with unused SlowMo defaults replaced by None.
 
     A run folder may store SlowMo's default `outer_lr` and `outer_momentum` together with ``outer_every = 0``. If they
     were kept, DiLoCo would treat them as values that the user chose.
     """
-    unused = {"outer_every": 0, **SLOWMO}
+    unused = {"outer_every": 0, **SLOWMO_DEFAULTS}
     if all(stored.get(name) == value for name, value in unused.items()):
-        return {**stored, **dict.fromkeys(SLOWMO)}
+        return {**stored, **dict.fromkeys(SLOWMO_DEFAULTS)}
     return dict(stored)
 
 
-def readers(setting: str) -> list[str]:
+def algorithms_with_option(setting: str) -> list[str]:
     """Return the algorithms that use a setting, or an empty list if the setting is common to all."""
     return [name for name, facts in ALGORITHMS.items() if setting in facts.options]
 
@@ -291,8 +291,8 @@ def readers(setting: str) -> list[str]:
 def help_of(setting: Field[Any]) -> str:
     """Return the help text of a setting."""
     text: str = setting.metadata["help"]
-    algorithms = readers(setting.name)
-    if 0 < len(algorithms) <= FEW:
+    algorithms = algorithms_with_option(setting.name)
+    if 0 < len(algorithms) <= MAX_ALGORITHMS_IN_HELP:
         return f"for {listed(algorithms)}: {text}"
     return text
 

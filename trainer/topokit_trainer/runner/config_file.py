@@ -12,13 +12,26 @@ from typing import Any
 
 from topokit.errors import InputError, did_you_mean
 from topokit.text.files import read_bytes, write_bytes
-from topokit_trainer.runner.config import DILOCO_KIND, SLOWMO, TYPES, TrainConfig, stored_settings
+from topokit_trainer.runner.config import (
+    DILOCO_ALGORITHMS,
+    SLOWMO_DEFAULTS,
+    TYPES,
+    TrainConfig,
+    drop_unused_slowmo_defaults,
+)
 from topokit_trainer.runner.option_values import parse_outer_step
-from topokit_trainer.runner.settings import abridged, flag
+from topokit_trainer.runner.settings import flag, shorten_value_in_errors
 
 FAILURES = {"link_failures": float, "node_failures": float}
-READING = {"directed": bool, "header": str, "round_length": str, "without": str}
-SCHEDULE = {"schedule": str, "nodes": int, "weights": str, **READING, **FAILURES, "label_counts": str}
+GRAPH_READING_OPTIONS = {"directed": bool, "header": str, "round_length": str, "without": str}
+SCHEDULE_OPTIONS = {
+    "schedule": str,
+    "nodes": int,
+    "weights": str,
+    **GRAPH_READING_OPTIONS,
+    **FAILURES,
+    "label_counts": str,
+}
 # These settings apply to the whole command, and are not passed to individual runs.
 COMMAND = {"processes": int, "survive": bool, "restarts": int}
 COMMAND |= {"plot": str, "metric": str, "against": str, "figure_width": float}
@@ -26,8 +39,8 @@ COMMAND |= {"links": str, "model_size": str, "step_time": str, "waiting": str}
 COMMAND |= {"race": str}  # the folder of a race that `topokit design` has saved; this is no option
 # The settings that a sweep cannot vary; a list in `metric` names several metrics to plot.
 SINGLE = ("out", "overwrite", *COMMAND)
-KEYS = TYPES | SCHEDULE | COMMAND
-WORDS = {bool: "true or false", int: "a whole number", float: "a number", str: "text in quotes"}
+KEYS = TYPES | SCHEDULE_OPTIONS | COMMAND
+TYPE_DESCRIPTIONS = {bool: "true or false", int: "a whole number", float: "a number", str: "text in quotes"}
 
 
 def is_settings_file(source: str) -> bool:
@@ -48,22 +61,24 @@ def read_settings(path: str | Path) -> dict[str, Any]:
     methods = entries.pop("methods", {})
     if not isinstance(methods, dict) or not all(isinstance(table, dict) for table in methods.values()):
         raise InputError(f'{path}: each method is a table, which begins with a line such as [methods."D-SGD"]')
-    stored = stored_settings(_table(entries, str(path)))
+    stored = drop_unused_slowmo_defaults(_parse_settings_table(entries, str(path)))
     settings = {name: value for name, value in stored.items() if value is not None}
     if methods:
-        settings["methods"] = {label: _method(table, f"{path}, method {label!r}") for label, table in methods.items()}
+        settings["methods"] = {
+            label: _parse_method_table(table, f"{path}, method {label!r}") for label, table in methods.items()
+        }
     return settings
 
 
-def _method(entries: dict[str, Any], where: str) -> dict[str, Any]:
-    settings = _table(entries, where)
+def _parse_method_table(entries: dict[str, Any], where: str) -> dict[str, Any]:
+    settings = _parse_settings_table(entries, where)
     for name in SINGLE:
         if name in settings:
             raise InputError(f"{where}: {_toml_key(name)!r} applies to all methods; move it above the first table")
     return settings
 
 
-def _table(entries: dict[str, Any], where: str) -> dict[str, Any]:
+def _parse_settings_table(entries: dict[str, Any], where: str) -> dict[str, Any]:
     settings: dict[str, Any] = {}
     for key, value in entries.items():
         name = key.replace("-", "_")
@@ -82,7 +97,7 @@ def _table(entries: dict[str, Any], where: str) -> dict[str, Any]:
             raise InputError(f"{where}: {key!r} is an empty list; it needs at least one value")
         if not _is_sweep_in_text(name, value):
             for each in values:
-                with abridged(each):
+                with shorten_value_in_errors(each):
                     _check_type(name, each, f"{where}: {key!r}")
         settings[name] = value
     return settings
@@ -101,22 +116,22 @@ def _is_sweep_in_text(name: str, value: Any) -> bool:
 
 
 def _check_type(name: str, value: Any, where: str) -> None:
-    expected = KEYS[name] if KEYS[name] in WORDS else str
+    expected = KEYS[name] if KEYS[name] in TYPE_DESCRIPTIONS else str
     accepted = {expected}
     if expected is float:
         accepted.add(int)
     if name in ("consensus_step", "round_length", "link_failures"):  # a number, or a word or a file
         accepted |= {float, int, str}
     if type(value) not in accepted:
-        raise InputError(f"{where} must be {WORDS[expected]}, got {value!r}")
+        raise InputError(f"{where} must be {TYPE_DESCRIPTIONS[expected]}, got {value!r}")
 
 
-def overridden(earlier: Mapping[str, Any], later: Mapping[str, Any]) -> dict[str, Any]:
+def override_settings(earlier: Mapping[str, Any], later: Mapping[str, Any]) -> dict[str, Any]:
     """Merge settings. A later setting also replaces an earlier one that sets the same value under another name.
 
     Examples
     --------
-    >>> overridden({"outer_step": "0.7,0.9"}, {"outer_lr": 0.5})
+    >>> override_settings({"outer_step": "0.7,0.9"}, {"outer_lr": 0.5})
     {'outer_lr': 0.5, 'outer_momentum': 0.9}
     """
     merged = dict(earlier)
@@ -131,18 +146,18 @@ def overridden(earlier: Mapping[str, Any], later: Mapping[str, Any]) -> dict[str
     outer_step = merged.get("outer_step", "auto")
     is_one_pair = isinstance(outer_step, str) and outer_step != "auto" and ";" not in outer_step  # a sweep has ";"
     if "outer_step" in later:
-        remove(SLOWMO)
-    elif later.keys() & SLOWMO and is_one_pair:
+        remove(SLOWMO_DEFAULTS)
+    elif later.keys() & SLOWMO_DEFAULTS and is_one_pair:
         del merged["outer_step"]
         merged["outer_lr"], merged["outer_momentum"] = parse_outer_step(outer_step)
     intervals = ("local_steps", "outer_every")
     algorithm = later.get("algorithm", earlier.get("algorithm"))
-    if later.keys() & intervals and algorithm in DILOCO_KIND:
+    if later.keys() & intervals and algorithm in DILOCO_ALGORITHMS:
         remove(intervals)
     return {**merged, **later}
 
 
-def require_option(function: str, name: str, known: Collection[str], see: str) -> None:
+def require_known_option(function: str, name: str, known: Collection[str], see: str) -> None:
     """Raise `InputError` if a keyword argument of `function` is unknown. Suggest another, or else where to look."""
     if name not in known:
         intended = "lr" if name == "learning_rate" else name  # these two are too unlike for a close match
@@ -150,7 +165,7 @@ def require_option(function: str, name: str, known: Collection[str], see: str) -
         raise InputError(f"{function}() has no option {name!r}; {hint}")
 
 
-def own_parts(options: Mapping[str, Any], parts: Collection[str]) -> dict[str, Any]:
+def passed_objects(options: Mapping[str, Any], parts: Collection[str]) -> dict[str, Any]:
     """Return the options among `parts` for which a script has passed an object. A name, such as "mlp", is a setting."""
     return {name: options[name] for name in parts if not isinstance(options.get(name), str | Path | None)}
 
@@ -162,7 +177,7 @@ def require_schedule(path: str | Path, settings: dict[str, Any]) -> None:
         raise InputError(f'{path} names no schedule: add a line such as schedule = "schedule.json"')
 
 
-def read_run(path: str | Path) -> tuple[str, dict[str, Any]]:
+def read_run_settings(path: str | Path) -> tuple[str, dict[str, Any]]:
     """Read the settings file of a single run, and return its schedule and all its settings."""
     settings = read_settings(path)
     require_schedule(path, settings)
@@ -176,20 +191,20 @@ def read_run(path: str | Path) -> tuple[str, dict[str, Any]]:
     return settings["schedule"], settings
 
 
-def write_run(path: Path, config: TrainConfig, schedule: Path, processes: int) -> None:
+def write_run_settings(path: Path, config: TrainConfig, schedule: Path, processes: int) -> None:
     """Write the settings file of a run. It omits ``overwrite``, so that passing the file resumes the run."""
-    lines = [_line("schedule", str(schedule)), _line("processes", processes)]
+    lines = [_toml_line("schedule", str(schedule)), _toml_line("processes", processes)]
     if processes > 1 and config.on_failure == "reweight":
-        lines.append(_line("survive", True))
+        lines.append(_toml_line("survive", True))
     values = config.to_dict()
-    # Omit ``outer-every = 0``: with it, `stored_settings` would drop SlowMo's default values if a user adds them to the
-    # file.
+    # Omit ``outer-every = 0``: with it, `drop_unused_slowmo_defaults` would drop SlowMo's default values if a user adds
+    # them to the file.
     values["outer_every"] = config.outer_every or None
     for f in fields(config):
         if f.metadata["group"]:
             lines += ["", f"# {f.metadata['group']}"]
         if values[f.name] is not None and f.name != "overwrite":
-            lines.append(_line(_toml_key(f.name), values[f.name]))
+            lines.append(_toml_line(_toml_key(f.name), values[f.name]))
     write_bytes(path, "\n".join([*lines, ""]).encode(errors="replace"))
 
 
@@ -204,17 +219,17 @@ def settings_text(shared: Mapping[str, Any], methods: Mapping[str, Mapping[str, 
     [methods."A"]
     local-steps = 2
     """
-    lines = [_line(_toml_key(name), value) for name, value in shared.items()]
+    lines = [_toml_line(_toml_key(name), value) for name, value in shared.items()]
     for label, settings in methods.items():
-        lines += ["", f"[methods.{_text(label)}]"]
-        lines += [_line(_toml_key(name), value) for name, value in settings.items()]
+        lines += ["", f"[methods.{_toml_value(label)}]"]
+        lines += [_toml_line(_toml_key(name), value) for name, value in settings.items()]
     return "".join(f"{line}\n" for line in lines)
 
 
-def _line(key: str, value: Any) -> str:
-    return f"{key} = {_text(value)}"
+def _toml_line(key: str, value: Any) -> str:
+    return f"{key} = {_toml_value(value)}"
 
 
-def _text(value: Any) -> str:
+def _toml_value(value: Any) -> str:
     """Return a value in TOML. It is written as in JSON, except that TOML also needs DEL escaped."""
     return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")

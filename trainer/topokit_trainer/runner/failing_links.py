@@ -10,7 +10,7 @@ from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.config import TrainConfig
 
 
-def require_support_of_failures(schedule: Schedule, config: TrainConfig) -> None:
+def require_failure_support(schedule: Schedule, config: TrainConfig) -> None:
     """Raise `InputError` if the run cannot use the schedule's failures."""
     if not isinstance(schedule.rule, Failing):
         return
@@ -31,7 +31,7 @@ def check_failures(schedule: Schedule, config: TrainConfig) -> list[str]:
     """Raise `InputError` if the run cannot use the schedule's failures. Return notes on what they do not affect."""
     if not isinstance(schedule.rule, Failing):
         return []
-    require_support_of_failures(schedule, config)
+    require_failure_support(schedule, config)
     notes = []
     if config.outer_every:
         notes.append("links and nodes fail only in gossip rounds, and never in the all-reduce of --outer-every")

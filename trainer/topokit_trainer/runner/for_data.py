@@ -19,7 +19,9 @@ from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.local.data import labels_of, partition
 from topokit_trainer.runner.stored_run import StoredRun
 
-_DESIGNED: dict[str, Schedule] = {}  # the runs of a sweep that differ only in their learning rate share one search
+_SCHEDULE_CACHE: dict[
+    str, Schedule
+] = {}  # the runs of a sweep that differ only in their learning rate share one search
 
 
 def label_counts(
@@ -44,14 +46,18 @@ def for_data(
             raise InputError(f"{config.algorithm} is asynchronous; expected an algorithm that mixes in rounds")
         counts = label_counts(dataset, schedule.nodes, config, shares)
         key = hashlib.sha256(f"{config.for_data} {schedule.content_hash} {counts.tolist()}".encode()).hexdigest()
-        designed = _stored(config, key) or _DESIGNED.get(key) or _search(schedule, counts, config.for_data)
+        designed = (
+            _load_designed_schedule(config, key)
+            or _SCHEDULE_CACHE.get(key)
+            or _design_for_label_counts(schedule, counts, config.for_data)
+        )
     if was_interrupted(designed):
         raise KeyboardInterrupt
-    _DESIGNED[key] = designed.recording(designed_for=key)
-    return _DESIGNED[key]
+    _SCHEDULE_CACHE[key] = designed.recording(designed_for=key)
+    return _SCHEDULE_CACHE[key]
 
 
-def _stored(config: TrainConfig, key: str) -> Schedule | None:
+def _load_designed_schedule(config: TrainConfig, key: str) -> Schedule | None:
     """Return the schedule that this run has used so far, so that it resumes with it on any machine and version."""
     stored = StoredRun.to_resume(config.out, config.overwrite)
     if stored is None:
@@ -63,7 +69,7 @@ def _stored(config: TrainConfig, key: str) -> Schedule | None:
     return None
 
 
-def _search(schedule: Schedule, counts: IntArray, how: str) -> Schedule:
+def _design_for_label_counts(schedule: Schedule, counts: IntArray, how: str) -> Schedule:
     """Renumber the schedule, or learn a graph that sends no more messages."""
     from topokit.learned import Limits, learn_for_data, place_for_data
 

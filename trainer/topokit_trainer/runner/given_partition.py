@@ -22,8 +22,8 @@ from topokit.text.frames import is_frame
 if TYPE_CHECKING:
     from topokit.skew import LabelCounts
 
-NAME = re.compile(r"partition-[0-9a-f]{16}\.(json|csv)")
-FORMS = "each node's sample indices or label counts, as lists, arrays or a dictionary"
+PARTITION_FILE_PATTERN = re.compile(r"partition-[0-9a-f]{16}\.(json|csv)")
+ACCEPTED_FORMS_TEXT = "each node's sample indices or label counts, as lists, arrays or a dictionary"
 
 
 class GivenPartition(str):
@@ -41,24 +41,24 @@ def as_partition(value: Any) -> str:
     if is_frame(value):
         from topokit.skew.counts import counts_as_csv  # not at the top, so that --help needs no NumPy
 
-        return _named(counts_as_csv(value), "csv")
-    plain = _plain(value)
+        return _partition_named_by_hash(counts_as_csv(value), "csv")
+    plain = _to_json_value(value)
     if not isinstance(plain, list | dict) or not plain:
-        raise InputError(f"partition must be a name, a file, or {FORMS}; got {plain}")
-    return _named(json.dumps(plain).encode(), "json")
+        raise InputError(f"partition must be a name, a file, or {ACCEPTED_FORMS_TEXT}; got {plain}")
+    return _partition_named_by_hash(json.dumps(plain).encode(), "json")
 
 
-def partition_of_counts(found: LabelCounts) -> GivenPartition:
+def partition_of_counts(label_counts: LabelCounts) -> GivenPartition:
     """Return the setting for label counts that were already read."""
     text = io.StringIO()
     writer = csv.writer(text, quoting=csv.QUOTE_NONNUMERIC, lineterminator="\n")
-    writer.writerow(["node", *(found.classes or range(found.counts.shape[1]))])
-    names = found.names or range(found.nodes)
-    writer.writerows([name, *row] for name, row in zip(names, found.counts.tolist(), strict=True))
-    return _named(text.getvalue().encode(), "csv")
+    writer.writerow(["node", *(label_counts.classes or range(label_counts.counts.shape[1]))])
+    names = label_counts.names or range(label_counts.nodes)
+    writer.writerows([name, *row] for name, row in zip(names, label_counts.counts.tolist(), strict=True))
+    return _partition_named_by_hash(text.getvalue().encode(), "csv")
 
 
-def _named(content: bytes, extension: str) -> GivenPartition:
+def _partition_named_by_hash(content: bytes, extension: str) -> GivenPartition:
     name = GivenPartition(f"partition-{hashlib.sha256(content).hexdigest()[:16]}.{extension}")
     name.content = content
     return name
@@ -72,19 +72,21 @@ def save_partition(partition: str, folder: Path) -> None:
 
 def is_given(partition: str) -> bool:
     """Return whether a setting names such a split, also after it was read back as plain text."""
-    return bool(NAME.fullmatch(PurePath(partition).name))
+    return bool(PARTITION_FILE_PATTERN.fullmatch(PurePath(partition).name))
 
 
-def _plain(value: Any, depth: int = 0) -> Any:
+def _to_json_value(value: Any, depth: int = 0) -> Any:
     """Convert to the types of JSON."""
     if hasattr(value, "tolist"):
         value = value.tolist()
     if isinstance(value, int | float | str):
         return value
     if depth > 1 or not isinstance(value, Iterable):
-        raise InputError(f"partition must be a name, a file, or {FORMS}; found {type(value).__name__} in it")
+        raise InputError(
+            f"partition must be a name, a file, or {ACCEPTED_FORMS_TEXT}; found {type(value).__name__} in it"
+        )
     if isinstance(value, Mapping):
-        return {str(key): _plain(entry, depth + 1) for key, entry in value.items()}
+        return {str(key): _to_json_value(entry, depth + 1) for key, entry in value.items()}
     if isinstance(value, set):
         value = sorted(value)
-    return [_plain(entry, depth + 1) for entry in value]
+    return [_to_json_value(entry, depth + 1) for entry in value]

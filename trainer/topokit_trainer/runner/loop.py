@@ -27,9 +27,14 @@ from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.timing import seconds_when_done
 from topokit_trainer.common.transport.mailbox import begin_anew
-from topokit_trainer.runner.advice import notes_on_divergence, notes_on_rounding, notes_on_schedule, notes_on_traffic
+from topokit_trainer.runner.advice import (
+    notes_on_divergence,
+    notes_on_message_rounding,
+    notes_on_missing_traffic,
+    notes_on_schedule,
+)
 from topokit_trainer.runner.algorithms import make_algorithm
-from topokit_trainer.runner.assembly import Overrides, assemble, perturb, read_keywords, with_problem
+from topokit_trainer.runner.assembly import Overrides, assemble, perturb, split_train_keywords, with_problem
 from topokit_trainer.runner.asynchronous.worker import Worker, on_real_clock
 from topokit_trainer.runner.catalog import DATASETS
 from topokit_trainer.runner.checks import with_algorithm
@@ -43,18 +48,23 @@ from topokit_trainer.runner.local.optimizers import OptimizerFactory, SchedulerF
 from topokit_trainer.runner.local.pace import pace_of
 from topokit_trainer.runner.local.stacks import LossFunction
 from topokit_trainer.runner.nodes import Losses
-from topokit_trainer.runner.own_draws import OwnDraws
+from topokit_trainer.runner.own_draws import SeededAlgorithm
 from topokit_trainer.runner.problems.default_rate import with_default_rate
 from topokit_trainer.runner.problems.loading import ProblemLike
 from topokit_trainer.runner.ranks.process_group import lines_on_device, open_world
 from topokit_trainer.runner.ranks.recovery import Recovery, require_recoverable
 from topokit_trainer.runner.ranks.signals import stop_request
 from topokit_trainer.runner.record import telemetry
-from topokit_trainer.runner.record.checkpoint import Checkpoints, RunProgress, notes_on_more_steps, schedule_to_resume
+from topokit_trainer.runner.record.checkpoint import (
+    RunCheckpoints,
+    RunProgress,
+    notes_on_more_steps,
+    schedule_to_resume,
+)
 from topokit_trainer.runner.record.code_hashes import RunCode, partition_hash, require_same_as_first
-from topokit_trainer.runner.record.estimates import EXACT, is_checked
+from topokit_trainer.runner.record.estimates import EXACT, is_early_stop_check_due
 from topokit_trainer.runner.record.evaluation import EvaluationFunction, predicted_contraction
-from topokit_trainer.runner.record.telemetry import Metrics, Observer, Reporter, RunFolder, RunResult
+from topokit_trainer.runner.record.telemetry import EvaluationCallback, Metrics, Reporter, RunFolder, RunResult
 from topokit_trainer.runner.schedules import schedule_of_run
 from topokit_trainer.runner.stored_run import CHECKPOINTS_FOLDER, SUMMARY_FILE, StoredRun, rules_of_run
 
@@ -102,8 +112,8 @@ def train(
     >>> result.final["accuracy"] > 0.5
     True
     """
-    config, of_schedule, parts = read_keywords(config, {"nodes": nodes, **options}, schedule)
-    schedule = schedule_of_run(schedule, of_schedule, config)
+    config, schedule_options, parts = split_train_keywords(config, {"nodes": nodes, **options}, schedule)
+    schedule = schedule_of_run(schedule, schedule_options, config)
     if on_real_clock(schedule, config, count_ranks()):
         report = parts.pop("report", None)
         with open_world(config, grouped=False) as world:
@@ -160,7 +170,7 @@ class Trainer:
         scheduler: SchedulerFactory | None = None,
         loss: LossFunction = cross_entropy,
         evaluate: EvaluationFunction | None = None,
-        on_evaluation: Observer | None = None,
+        on_evaluation: EvaluationCallback | None = None,
         on_step: Callable[[int], None] | None = None,
         report: Reporter | None = None,
         problem: ProblemLike | None = None,
@@ -176,9 +186,9 @@ class Trainer:
         world = world or World()
         self._claims = world.gather(Claim.of(schedule, config.node))
         self.world, assignment_note = assign(world, schedule, self._claims)
-        self._passed = schedule  # it identifies the run, even if --for-data replaces `self.schedule`
-        self._say: Reporter = report or NoteLogger()
-        self.report: Reporter = self._say if self.world.process == 0 else lambda line: None
+        self._original_schedule = schedule  # it identifies the run, even if --for-data replaces `self.schedule`
+        self._log_line: Reporter = report or NoteLogger()
+        self.report: Reporter = self._log_line if self.world.process == 0 else lambda line: None
         self.on_step = on_step
         self._first_world = self.world  # before any rank is lost
         self.recovery: Recovery | None = None
@@ -194,9 +204,9 @@ class Trainer:
         begin_anew(self.world)  # an earlier run in this process group may have left messages
         with self.world.agreed():  # a separate block, because algorithms may communicate while they prepare
             notes = [assignment_note] if assignment_note else []
-            self._prepare(notes + self._assembly.notes)
+            self._prepare_algorithm(notes + self._assembly.notes)
         with self.world.agreed():
-            self._agree()
+            self._check_ranks_agree()
 
     def _set_up(self, given: Overrides) -> None:
         """Build the nodes and the algorithm."""
@@ -208,12 +218,12 @@ class Trainer:
         self.folder.code = self._code.record
         self.algorithm = make_algorithm(config)
         stored = StoredRun.to_resume(config.out, config.overwrite)
-        self.checkpoints = self._checkpoints(stored)
+        self.checkpoints = self._make_checkpoints(stored)
         saved = None
         if self.checkpoints and stored:
             saved = self.checkpoints.progress()
-        self.progress = saved or self._first_progress()
-        self._resumes = saved is not None
+        self.progress = saved or self._initial_progress()
+        self._is_resumed = saved is not None
         if saved:
             self._code.require_same()
 
@@ -241,23 +251,25 @@ class Trainer:
         self.algorithm.place(self.nodes, self.progress.step)
         perturb(self.nodes, config)
 
-    def _first_progress(self) -> RunProgress:
+    def _initial_progress(self) -> RunProgress:
         """Return the progress of a new run. A further seed of a stored sweep gets the `GivenLinks` of the others."""
         rules = rules_of_run(self.config.out, self.config.overwrite)
         return RunProgress(link_groups=rules.link_groups(self.world.size))
 
-    def _prepare(self, notes: list[str]) -> None:
+    def _prepare_algorithm(self, notes: list[str]) -> None:
         """Create the algorithm's state, load the checkpoint, and report all notes."""
         config = self.config
         self.nodes.arithmetic = self.progress.arithmetic
         self.nodes.constants = self.progress.constants
         if any(claim.has_given_links for claim in self._claims):
-            self.nodes.given_links = GivenLinks(self._passed, self.progress.link_groups or self._passed.nodes)
-        self._draws = OwnDraws(self.algorithm, self.nodes, config, self.given)
-        self._draws.prepare(self.progress.step)
+            self.nodes.given_links = GivenLinks(
+                self._original_schedule, self.progress.link_groups or self._original_schedule.nodes
+            )
+        self._seeded_algorithm = SeededAlgorithm(self.algorithm, self.nodes, config, self.given)
+        self._seeded_algorithm.prepare(self.progress.step)
         notes += notes_on_schedule(self.schedule, config, self.algorithm)
         notes += self.algorithm.notes()
-        if self._resumes and self.checkpoints:
+        if self._is_resumed and self.checkpoints:
             revived = self.checkpoints.load(self.nodes)
             notes += notes_on_more_steps(self.checkpoints.planned, config, self.given)
             if revived:
@@ -266,7 +278,7 @@ class Trainer:
         for note in notes:
             self.report(f"note: {note}")
 
-    def _checkpoints(self, stored: StoredRun | None) -> Checkpoints | None:
+    def _make_checkpoints(self, stored: StoredRun | None) -> RunCheckpoints | None:
         """Return the run's checkpoints, or None without ``--out``. Refuse a folder that this run cannot continue."""
         out = self.config.out
         if out is None:
@@ -276,10 +288,10 @@ class Trainer:
             raise InputError(
                 f"{out} holds a run without checkpoints, which cannot be resumed; use another --out or --overwrite"
             )
-        trajectory = self.config.trajectory() | {"schedule": self._passed.content_hash}
-        return Checkpoints(out, self.world, trajectory, self.config.keep_checkpoints)
+        trajectory = self.config.trajectory() | {"schedule": self._original_schedule.content_hash}
+        return RunCheckpoints(out, self.world, trajectory, self.config.keep_checkpoints)
 
-    def _agree(self) -> None:
+    def _check_ranks_agree(self) -> None:
         """Check that all ranks have the same schedule, partition, data and first step, and adopt rank 0's engine."""
         progress = self.progress
         own_state = {
@@ -309,46 +321,48 @@ class Trainer:
             On SIGINT. A single process first finishes and saves the current step (with AWC, the current round).
         """
         if self.config.on_failure == "reweight" and self.world.size > 1:
-            self.recovery = Recovery(self.schedule, self.config, self.world, self._go_on_without)
+            self.recovery = Recovery(self.schedule, self.config, self.world, self._continue_with_survivors)
             self.nodes.recovery = self.recovery
         with self._code.running(), self.recovery or nullcontext(), closing(self._assembly):
-            return self._run()
+            return self._train_to_end()
 
-    def _run(self) -> RunResult:
-        self._begin()
+    def _train_to_end(self) -> RunResult:
+        self._begin_run()
         # A single process finishes and saves the current step or round; several ranks stop immediately.
         signals = [signal.SIGINT] if self.world.size == 1 else []
         with stop_request(*signals) as stop:
-            self._since = time.perf_counter()
+            self._timer_start = time.perf_counter()
             checkpoint_due = False  # stays true until no exchange is in flight, so that saving is possible
             while self.progress.step < self._last_step:
                 self._step()
                 if self._is_due(self.progress.step, self.config.checkpoint_every):
                     checkpoint_due = True
                 if (checkpoint_due or stop.is_set()) and self.algorithm.at_rest(self.progress.step):
-                    with self._untimed():
-                        self._collectively(self._save)
+                    with self._timer_paused():
+                        self._run_collective(self._save_checkpoint)
                     checkpoint_due = False
                     if stop.is_set():
                         advice = telemetry.interruption(self.config) if self.checkpoints else "nothing saved"
                         self.report(f"interrupted after step {self.progress.step}: {advice}")
                         raise KeyboardInterrupt
-        self._collectively(self._finish)
+        self._run_collective(self._save_results)
         final_metrics = self.folder.rows[-1]
-        notes = notes_on_traffic(final_metrics, self.schedule, self.config)
-        notes += notes_on_rounding(final_metrics, self.nodes, self.config)
+        notes = notes_on_missing_traffic(final_metrics, self.schedule, self.config)
+        notes += notes_on_message_rounding(final_metrics, self.nodes, self.config)
         for note in notes:
             self.report(f"note: {note}")
         return RunResult(self.folder.rows, self.evaluator.average, self.progress.seconds, self.engine_reason)
 
-    def _begin(self) -> None:
+    def _begin_run(self) -> None:
         """Open the run's folder, and report the starting step. A new run also evaluates its initial model."""
         config = self.config
         if config.overwrite and config.out is not None and self.world.process == 0:
             shutil.rmtree(config.out / CHECKPOINTS_FOLDER, ignore_errors=True)
         if self.checkpoints and config.checkpoint_every:
             self.checkpoints.open()  # do this first: a folder with metrics but no checkpoints cannot be resumed
-        self.folder.open(config, self._passed, self.progress.step, self.progress.engine, self.given, self.world.size)
+        self.folder.open(
+            config, self._original_schedule, self.progress.step, self.progress.engine, self.given, self.world.size
+        )
         self.folder.store_designed(None if config.for_data == "no" else self.schedule)
         for line in lines_on_device(config, self.world, self.schedule.nodes):
             self.report(line)
@@ -356,42 +370,42 @@ class Trainer:
         self.report(f"loss: {self._assembly.loss_name}")
         if self.world.why:
             self.report(f"messages: {self.world.backend}, {self.world.why}")
-        if self.progress.outcomes or is_checked(config, self.progress.step, self.algorithm.local_steps):
-            self._check_end()
+        if self.progress.outcomes or is_early_stop_check_due(config, self.progress.step, self.algorithm.local_steps):
+            self._check_early_stop()
         if 0 < self.progress.step == self._last_step:
             self.report(f"the run is already finished, with {self._last_step} steps")
         elif self.progress.step:
             self.report(f"resuming after step {self.progress.step}")
         else:
-            self._evaluate()
+            self._evaluate_and_report()
         if self.schedule.nodes > 1 and self.algorithm.rounds(config.steps):
             load_kernel(self.nodes.parameters[0].dtype, self.world.device)
 
     def _step(self) -> None:
         """Run one step of the algorithm, and the evaluation that is due after it."""
-        self.nodes.measure = self._measures(self.progress.step)
-        self._draws.step(self.progress.step)
+        self.nodes.measure = self._should_measure_contraction(self.progress.step)
+        self._seeded_algorithm.step(self.progress.step)
         self.progress.step += 1
         if self.on_step is not None and self.world.process == 0:
             self.on_step(self.progress.step)
-        if is_checked(self.config, self.progress.step, self.algorithm.local_steps):
-            with self._untimed():
-                self._check_end()
+        if is_early_stop_check_due(self.config, self.progress.step, self.algorithm.local_steps):
+            with self._timer_paused():
+                self._check_early_stop()
         if self.progress.step == self._last_step:
             self.algorithm.finish()
         self._copy_followed_state()
         if self._is_due(self.progress.step, self.config.eval_every):
-            with self._untimed():
-                self._evaluate()
+            with self._timer_paused():
+                self._evaluate_and_report()
 
-    def _check_end(self) -> None:
+    def _check_early_stop(self) -> None:
         """Make this step the last, if the nodes have reached the target or have diverged."""
         evaluator = self.evaluator
         step = self.progress.step
-        self._meet("check")
+        self._wait_for_idle_ranks("check")
         averages = self.algorithm.averages(self.nodes)
         # Store only the final answer. If a rank is lost, some of the others may have got an earlier one.
-        evaluator.outcomes |= self._collectively(lambda: evaluator.new_outcomes(averages, step, self.config))
+        evaluator.outcomes |= self._run_collective(lambda: evaluator.new_outcomes(averages, step, self.config))
         if len(evaluator.outcomes) == len(averages):
             self._last_step = step
 
@@ -408,16 +422,16 @@ class Trainer:
             self.nodes.copy_followed_state()
 
     @contextmanager
-    def _untimed(self) -> Iterator[None]:
+    def _timer_paused(self) -> Iterator[None]:
         """Exclude the time spent in this block from the training time."""
-        self.progress.seconds += seconds_when_done() - self._since
+        self.progress.seconds += seconds_when_done() - self._timer_start
         yield
-        self._since = seconds_when_done()
+        self._timer_start = seconds_when_done()
 
     def _is_due(self, step: int, every: int) -> bool:
         return every > 0 and (step % every == 0 or step == self._last_step)
 
-    def _measures(self, step: int) -> bool:
+    def _should_measure_contraction(self, step: int) -> bool:
         """Return whether an evaluation follows this step's round, so that the round must measure its contraction."""
         if self.config.problem:
             return False  # the bound on the contraction would take longer than the whole run
@@ -425,14 +439,14 @@ class Trainer:
         end_of_round = (step // local_steps + 1) * local_steps
         return self._is_due(min(end_of_round, self.config.steps), self.config.eval_every)
 
-    def _collectively(self, operation: Callable[[], Result]) -> Result:
+    def _run_collective(self, operation: Callable[[], Result]) -> Result:
         """Run a collective operation. With recovery enabled, repeat it without any ranks that are lost meanwhile."""
         if self.recovery is None:
             return operation()
         return self.recovery.run(operation)
 
-    def _evaluate(self) -> None:
-        row = self._collectively(self._add_evaluation)
+    def _evaluate_and_report(self) -> None:
+        row = self._run_collective(self._record_evaluation)
         self.nodes.losses = Losses()
         self.nodes.contraction = None
         if self.world.process == 0:
@@ -442,11 +456,11 @@ class Trainer:
             for observe in self.observers:
                 observe(dict(self.folder.rows[-1]))
 
-    def _add_evaluation(self) -> Metrics:
+    def _record_evaluation(self) -> Metrics:
         """Evaluate the nodes and their averages, and record the metrics. All ranks must call this."""
         nodes = self.nodes
         step = self.progress.step
-        self._meet("evaluate")
+        self._wait_for_idle_ranks("evaluate")
         averages = self.algorithm.averages(nodes)
         num_models = sum(self.world.gather(nodes.stacks.rows))
         if step == self._last_step:
@@ -454,7 +468,7 @@ class Trainer:
         else:
             sizes = self.evaluator.sizes_at(step, self.config, num_models, len(averages))
         teams = self.evaluator(averages, sizes)
-        best = min(teams, key=lambda name: telemetry.score(teams[name]))
+        best = min(teams, key=lambda name: telemetry.evaluation_sort_key(teams[name]))
         own_sums = {"loss": float(nodes.losses.total), "losses": nodes.losses.count, "wire": nodes.exchange.bytes_sent}
         sums_by_rank = self.world.gather(own_sums | asdict(nodes.counts))
         total = {name: sum(sums[name] for sums in sums_by_rank) for name in sums_by_rank[0]}
@@ -467,7 +481,7 @@ class Trainer:
             **teams[best],
             "lr": nodes.optimizer.lr,
             "contraction": nodes.contraction,
-            **self._predicted(rounds - 1),
+            **self._predicted_contraction(rounds - 1),
             "bytes_sent_per_node": round(nodes.bytes_per_node + total["bytes"] / nodes.living),
             "bytes_on_the_wire": total["wire"],
             "model_bytes": nodes.stacks.bytes_per_node,
@@ -494,12 +508,12 @@ class Trainer:
             self.folder.add(row)
         return row
 
-    def _meet(self, purpose: str) -> None:
+    def _wait_for_idle_ranks(self, purpose: str) -> None:
         """If the algorithm lets ranks idle, wait for all ranks without a timeout before a collective operation."""
         if self.algorithm.idles:
             self.world.meet(f"{purpose} {self.progress.step}")
 
-    def _predicted(self, round_number: int) -> Metrics:
+    def _predicted_contraction(self, round_number: int) -> Metrics:
         """Return the predicted contraction of a round, if it was measured and is linear."""
         nodes = self.nodes
         if nodes.contraction is None or self.world.process != 0 or self.algorithm.packs or nodes.roundings:
@@ -507,12 +521,12 @@ class Trainer:
         matrix = towards_identity(nodes.rounds.round(round_number), nodes.scale)
         return predicted_contraction(matrix)
 
-    def _save(self) -> None:
+    def _save_checkpoint(self) -> None:
         if self.checkpoints:
-            self._meet("save")
-            self.checkpoints.save(self.nodes, self.progress, self._average())
+            self._wait_for_idle_ranks("save")
+            self.checkpoints.save(self.nodes, self.progress, self._averaged_model())
 
-    def _average(self) -> nn.Module:
+    def _averaged_model(self) -> nn.Module:
         """Return the averaged model. If there are several, pick the one that was best when last evaluated."""
         averages = self.algorithm.averages(self.nodes)
         best = ""
@@ -524,10 +538,10 @@ class Trainer:
         self.evaluator.load_average(averages.get(best, first_weights))
         return self.evaluator.average
 
-    def _finish(self) -> None:
+    def _save_results(self) -> None:
         """Save the averaged model and the summary. All ranks must call this."""
-        self._meet("finish")
-        model = self._average()
+        self._wait_for_idle_ranks("finish")
+        model = self._averaged_model()
         if self.nodes.stacks.followed and not self.nodes.agree() and self.world.process == 0:
             self.nodes.stacks.warn_of_misfit()
         out = self.config.out
@@ -541,21 +555,21 @@ class Trainer:
         # Send rank 0's evaluations to all ranks. This also makes them wait until rank 0 has written the run's folder.
         self.folder.rows = self.world.by_process().first(self.folder.rows)
 
-    def _go_on_without(self, world: World, left: Survivors, seconds: float) -> None:
+    def _continue_with_survivors(self, world: World, survivors: Survivors, seconds: float) -> None:
         """Continue with the surviving ranks and the schedule for their nodes.
 
         If this rank is now the lowest, it takes over the logging and the output files from rank 0.
         """
         if world.process == 0 and self.world.process > 0:
-            self.report = self._say
+            self.report = self._log_line
             self.folder.take_over(self.config.out)
-        newly_lost = tuple(node for node in left.lost if node not in self.nodes.lost)
+        newly_lost = tuple(node for node in survivors.lost if node not in self.nodes.lost)
         self.world = self.evaluator.world = world
         if self.checkpoints:
             self.checkpoints.world = world
-        self.nodes.go_on_without(world, left)
+        self.nodes.go_on_without(world, survivors)
         if newly_lost:
-            self._report_lost_nodes(newly_lost, left.sentence(), seconds)
+            self._report_lost_nodes(newly_lost, survivors.sentence(), seconds)
 
     def _report_lost_nodes(self, nodes: tuple[int, ...], sentence: str, seconds: float) -> None:
         """Log the loss of the nodes' ranks, and keep it for the summary. `sentence` describes the remaining graph."""

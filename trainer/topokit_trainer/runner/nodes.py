@@ -28,7 +28,13 @@ from topokit_trainer.runner.local.gradients import GradientEngine, LoopGradients
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
 from topokit_trainer.runner.local.pace import Pace
 from topokit_trainer.runner.local.stacks import NodeStacks
-from topokit_trainer.runner.own_rounds import Inbox, chosen_matrix, inboxes, plan_chosen, require_links
+from topokit_trainer.runner.own_rounds import (
+    Inbox,
+    gather_mixing_matrix,
+    plan_round_on_device,
+    require_working_links,
+    split_into_inboxes,
+)
 from topokit_trainer.runner.ranks.recovery import Recovery
 
 
@@ -60,7 +66,7 @@ class AlgorithmState:
         return [tensor[self.rows[row]] for tensor in self.tensors]
 
 
-class Batches(Protocol):
+class BatchSource(Protocol):
     """The batches of the `local` nodes, from a dataset or a problem."""
 
     local: range
@@ -87,7 +93,7 @@ class Nodes(RoundEngine):
         stacks: NodeStacks,
         engine: GradientEngine,
         optimizer: NodeOptimizer,
-        batches: Batches,
+        batches: BatchSource,
         schedule: Schedule,
         world: World,
         clip: float | None = None,
@@ -206,19 +212,19 @@ class Nodes(RoundEngine):
         self._overlap = overlap
         self._compute_final_gradients(step)
         overlap.finish()
-        self._rolled_back()
+        self._was_round_repeated()
         self.apply_gradients()
 
     def _compute_final_gradients(self, step: int) -> None:
         """Compute the gradients, and once more if the last round has been repeated meanwhile."""
         losses = self.losses
         self.compute_gradients(step)
-        if self._rolled_back():
+        if self._was_round_repeated():
             self.losses = losses
             self.compute_gradients(step)
 
     def _descend_by_closures(self, step: int) -> None:
-        self._rolled_back()
+        self._was_round_repeated()
         inputs, targets = self.draw(step)
         first_losses: dict[int, Tensor] = {}
 
@@ -232,7 +238,7 @@ class Nodes(RoundEngine):
             self.optimizer.step([partial(closure, row) for row in range(self.stacks.rows)])
         self.losses += torch.stack(list(first_losses.values()))
 
-    def _rolled_back(self) -> bool:
+    def _was_round_repeated(self) -> bool:
         """Return whether the last round was repeated because ranks were lost. Call this before changing parameters."""
         if self.recovery is None or not self.recovery.settle():
             return False
@@ -294,11 +300,11 @@ class Nodes(RoundEngine):
             tensors = self.parameters
         elif isinstance(tensors, Tensor):
             tensors = [tensors]
-        self._require_rows("mix_with", tensors)
-        matrix = chosen_matrix(weights, self.living, self.world)
+        self._require_one_row_per_node("mix_with", tensors)
+        matrix = gather_mixing_matrix(weights, self.living, self.world)
         if self.schedule.kind == "failures":
-            require_links(matrix, self.rounds.round(round_number))
-        self.combine((plan_chosen(matrix, self.world), [x.view(len(x), -1) for x in tensors]))
+            require_working_links(matrix, self.rounds.round(round_number))
+        self.combine((plan_round_on_device(matrix, self.world), [x.view(len(x), -1) for x in tensors]))
 
     def messages(self, round_number: int, tensor: Tensor) -> list[Inbox]:
         """Send each node's row of a tensor to its neighbours in a round of the schedule. All ranks must call this.
@@ -308,7 +314,7 @@ class Nodes(RoundEngine):
         list of Inbox
             What each node of this rank has received. Later changes of `tensor` do not affect it.
         """
-        self._require_rows("messages", [tensor])
+        self._require_one_row_per_node("messages", [tensor])
         sent = tensor.detach().reshape(len(tensor), -1).contiguous()
         with self.start((self.plans(round_number), [sent])) as under_way:
             (received,) = under_way.wait()
@@ -317,9 +323,9 @@ class Nodes(RoundEngine):
             else:
                 rows = torch.cat((sent, received))
         local = self.world.local_nodes(self.living)
-        return inboxes(self.rounds.round(round_number), local, rows.view(len(rows), *tensor.shape[1:]))
+        return split_into_inboxes(self.rounds.round(round_number), local, rows.view(len(rows), *tensor.shape[1:]))
 
-    def _require_rows(self, operation: str, tensors: Sequence[Tensor]) -> None:
+    def _require_one_row_per_node(self, operation: str, tensors: Sequence[Tensor]) -> None:
         if self.recovery is not None or self.schedule.copies != 1:
             raise InputError(f"{operation} works neither with --on-failure reweight nor with several copies per node")
         for x in tensors:
@@ -364,7 +370,7 @@ class Nodes(RoundEngine):
                 stack[1:] = stack[0]
 
         self.run_round(broadcast, [])
-        self._rolled_back()
+        self._was_round_repeated()
         self.count_messages(self.living - 1, stacks)
 
     def _linked_ranks(self) -> list[tuple[int, int]] | None:
@@ -376,10 +382,10 @@ class Nodes(RoundEngine):
     @contextmanager
     def measured(self) -> Iterator[None]:
         """If `measure` is set, record how much the round inside this block shrinks the consensus distance."""
-        before = self._distance(self.parameters) if self.measure else None
+        before = self._consensus_distance(self.parameters) if self.measure else None
         yield
         if before is not None:
-            self._note_contraction(before, self._distance(self.parameters))
+            self._record_contraction(before, self._consensus_distance(self.parameters))
 
     def start_mixing(self, round_number: int) -> Overlap:
         """Start a round with the current parameters. Gradients can be computed while its messages are in flight."""
@@ -394,23 +400,23 @@ class Nodes(RoundEngine):
 
     def agree(self) -> bool:
         """Return whether the nodes' parameters differ only by rounding. All ranks must call this."""
-        distance = self._distance(self.parameters)
-        return not self.stacks.rows or distance <= self._rounding()
+        distance = self._consensus_distance(self.parameters)
+        return not self.stacks.rows or distance <= self._consensus_tolerance()
 
-    def _note_contraction(self, before: float, after: float) -> None:
+    def _record_contraction(self, before: float, after: float) -> None:
         if not self.stacks.rows:
             return
-        if before > self._rounding():
+        if before > self._consensus_tolerance():
             self.contraction = after / before
         else:  # the nodes already agreed, so the ratio would only compare rounding errors
             self.contraction = None
 
-    def _rounding(self) -> float:
+    def _consensus_tolerance(self) -> float:
         """Return the rounding error of the mean. A smaller distance counts as consensus."""
         errors = [stack[0].norm().double() * torch.finfo(stack.dtype).eps for stack in self.parameters]
         return float(torch.stack(errors).sum())
 
-    def _distance(self, stacks: Sequence[Tensor]) -> float:
+    def _consensus_distance(self, stacks: Sequence[Tensor]) -> float:
         return consensus_distance(stacks, self.uniform, self.world)
 
 
@@ -445,26 +451,28 @@ class Overlap:
 
     def _send(self, keep: bool = False) -> None:
         nodes = self.nodes
-        self._under_way = nodes.start_rounded(nodes.plans(self.round_number), self.start, nodes.roundings, keep=keep)
+        self._pending_exchange = nodes.start_rounded(
+            nodes.plans(self.round_number), self.start, nodes.roundings, keep=keep
+        )
         self.world = nodes.world
 
     def finish(self) -> None:
         """Wait for the neighbours' parameters, and add the round's change to the local parameters."""
         self.nodes._overlap = None
-        self.nodes.run_round(self._finish, self._tensors)
+        self.nodes.run_round(self._add_round_change, self._tensors)
 
     @torch.no_grad()
-    def _finish(self) -> None:
+    def _add_round_change(self) -> None:
         nodes = self.nodes
         if self.world is not nodes.world:
             self._send()  # some of the original receivers were lost
-        with self._under_way as under_way:
+        with self._pending_exchange as under_way:
             under_way.add_to(self._tensors)
             if self.measure:
                 count = len(nodes.parameters)
-                before = nodes._distance(self.start[:count])
+                before = nodes._consensus_distance(self.start[:count])
                 mixed = self.start[:count]
                 if nodes.recovery is not None:  # the round may have to be repeated from the same values
                     mixed = [values.clone() for values in mixed]
                 under_way.add_to(mixed)
-                nodes._note_contraction(before, nodes._distance(mixed))
+                nodes._record_contraction(before, nodes._consensus_distance(mixed))

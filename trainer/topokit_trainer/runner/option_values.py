@@ -64,11 +64,11 @@ def parse_algorithm(text: str) -> tuple[str, dict[str, bool | int | float | str]
             raise InputError(
                 f"--algorithm {path}: settings are written like 'beta=0.9', each at most once; got {word!r}"
             )
-        settings[name] = _plain_value(value)
+        settings[name] = _parse_scalar(value)
     return path.strip(), settings
 
 
-def _plain_value(text: str) -> bool | int | float | str:
+def _parse_scalar(text: str) -> bool | int | float | str:
     if text.lower() in ("true", "false"):
         return text.lower() == "true"
     for kind in (int, float):

@@ -15,14 +15,14 @@ from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.nodes import Nodes
 
-GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
-DEPENDS_ON_RANKS = (
+GENERATOR_TYPES = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
+GLOBAL_GENERATOR_WARNING = (
     "the algorithm draws from a global random generator, which differs between ranks, so the results depend on the "
     "number of processes; use nodes.generator(step, node), or nodes.generator(step) for a choice that all nodes share"
 )
 
 
-class OwnDraws:
+class SeededAlgorithm:
     """Calls an algorithm's methods with seeded generators. Built-in code has its own, and skips this cost."""
 
     def __init__(self, algorithm: Algorithm, nodes: Nodes, config: TrainConfig, given: Mapping[str, str]) -> None:
@@ -31,23 +31,23 @@ class OwnDraws:
         nodes.seed = config.seed
         # With one seed for all ranks, their nodes would get the same noise.
         self._first_seed = keyed_seed(config.seed, "own step", nodes.world.rank)
-        self._is_own = config.algorithm not in ALGORITHMS
+        self._is_user_algorithm = config.algorithm not in ALGORITHMS
         has_own_optimizer = "optimizer" in given and not given["optimizer"].startswith("torch.")
-        self._needs_seeding = self._is_own or has_own_optimizer
-        self._may_warn = self._is_own
+        self._needs_seeding = self._is_user_algorithm or has_own_optimizer
+        self._may_warn = self._is_user_algorithm
 
     def prepare(self, step: int) -> None:
         """Prepare the algorithm, with the same draws wherever the run resumes."""
-        self._call(self._algorithm.prepare, step, stream=0)
+        self._call_seeded(self._algorithm.prepare, step, stream=0)
         for name, value in vars(self._algorithm).items():
-            if step and self._is_own and isinstance(value, GENERATORS):
+            if step and self._is_user_algorithm and isinstance(value, GENERATOR_TYPES):
                 warn(f"checkpoints do not save the generator self.{name}, so it starts again; use nodes.generator")
 
     def step(self, step: int) -> None:
         """Take a step, whose draws do not depend on earlier ones."""
-        self._call(self._algorithm.step, step, stream=step + 1)
+        self._call_seeded(self._algorithm.step, step, stream=step + 1)
 
-    def _call(self, method: Callable[[Nodes, int], None], step: int, stream: int) -> None:
+    def _call_seeded(self, method: Callable[[Nodes, int], None], step: int, stream: int) -> None:
         nodes = self._nodes
         if not self._needs_seeding:
             method(nodes, step)
@@ -60,4 +60,4 @@ class OwnDraws:
             method(nodes, step)
             if before is not None and before != generator_states(world.device):
                 self._may_warn = False
-                warn(DEPENDS_ON_RANKS)
+                warn(GLOBAL_GENERATOR_WARNING)

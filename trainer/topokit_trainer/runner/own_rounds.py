@@ -42,7 +42,7 @@ class Inbox:
         return self._rows.index_select(0, self._places)
 
 
-def inboxes(matrix: MixingMatrix, local: range, rows: Tensor) -> list[Inbox]:
+def split_into_inboxes(matrix: MixingMatrix, local: range, rows: Tensor) -> list[Inbox]:
     """Return the inbox of each local node. `rows` has the local messages, and then the received ones by sender."""
     target, source, weight = off_diagonal(matrix)
     bounds = np.searchsorted(target, np.arange(local.start, local.stop + 1))
@@ -65,7 +65,7 @@ def inboxes(matrix: MixingMatrix, local: range, rows: Tensor) -> list[Inbox]:
     return [Inbox(node, senders_of[k], weights_of[k], places_of[k], rows) for k, node in enumerate(local)]
 
 
-def chosen_matrix(weights: Tensor | FloatArray, nodes: int, world: World) -> MixingMatrix:
+def gather_mixing_matrix(weights: Tensor | FloatArray, nodes: int, world: World) -> MixingMatrix:
     """Join the rows of weights that the ranks have chosen, so that each sender knows its receivers."""
     local = world.local_nodes(nodes)
     if isinstance(weights, Tensor):
@@ -89,7 +89,7 @@ def chosen_matrix(weights: Tensor | FloatArray, nodes: int, world: World) -> Mix
     return MixingMatrix(nodes, target, source, weight)
 
 
-def require_links(chosen: MixingMatrix, working: MixingMatrix) -> None:
+def require_working_links(chosen: MixingMatrix, working: MixingMatrix) -> None:
     """Raise `InputError` if the chosen weights use a link that a round with failures does not have."""
 
     def link_numbers(matrix: MixingMatrix) -> IntArray:
@@ -105,7 +105,7 @@ def require_links(chosen: MixingMatrix, working: MixingMatrix) -> None:
         )
 
 
-def plan_chosen(matrix: MixingMatrix, world: World) -> RoundPlan:
+def plan_round_on_device(matrix: MixingMatrix, world: World) -> RoundPlan:
     """Plan this rank's part in a round with chosen weights."""
     plan = plan_round(matrix, world)
     if plan.gain is None:

@@ -12,13 +12,19 @@ from topokit.errors import InputError, listed
 from topokit_trainer.runner.settings import flag
 
 OWN = "own"  # the stored value of --problem, if a script passed its own
-_LINEAR = ("dimension", "samples", "batch", "l2", "sigma", "zeta")
-PROBLEMS = {"quadratic": ("dimension", "smoothness", "sigma", "zeta"), "least-squares": _LINEAR, "logistic": _LINEAR}
-WHOLE = ("dimension", "samples", "batch")
-POSITIVE = (*WHOLE, "smoothness")
-SEVERAL = re.compile(r"(?P<key>\w+)=(?P<first>[^,]*), *(?P<second>[-+.\d][^,]*)(, *[-+.\d][^,]*)*")  # sigma=0,1,3
-LARGEST = 1e100  # the square of a setting must be finite
-UNUSED = {
+_LINEAR_MODEL_SETTINGS = ("dimension", "samples", "batch", "l2", "sigma", "zeta")
+PROBLEMS = {
+    "quadratic": ("dimension", "smoothness", "sigma", "zeta"),
+    "least-squares": _LINEAR_MODEL_SETTINGS,
+    "logistic": _LINEAR_MODEL_SETTINGS,
+}
+INTEGER_SETTINGS = ("dimension", "samples", "batch")
+POSITIVE_SETTINGS = (*INTEGER_SETTINGS, "smoothness")
+VALUE_LIST_PATTERN = re.compile(
+    r"(?P<key>\w+)=(?P<first>[^,]*), *(?P<second>[-+.\d][^,]*)(, *[-+.\d][^,]*)*"
+)  # sigma=0,1,3
+MAX_SETTING_VALUE = 1e100  # the square of a setting must be finite
+WHY_OPTION_IS_UNUSED = {
     **dict.fromkeys(("data", "model", "loss", "loader_workers", "for_data"), "it replaces the data and the model"),
     **dict.fromkeys(("validate", "split_eval"), "it has no held-out data"),
     **dict.fromkeys(("autocast", "gradients"), "its gradients come from a formula"),
@@ -27,7 +33,7 @@ UNUSED = {
     "weight_decay": "that would move the optimum; use a penalty, as in logistic:l2=0.01",
 }
 # These pass vectors through unchanged, so they would silently become other methods.
-FOR_MATRICES = {
+MATRIX_ONLY_METHODS = {
     "algorithm": ("power-gossip", "isotropic", "isoloco", "gossip-isoloco", "sparse-isoloco"),
     "optimizer": ("muon",),
     "compressor": ("low-rank",),
@@ -50,7 +56,7 @@ def parse_problem(text: str) -> tuple[str, dict[str, Any]]:
     if name not in PROBLEMS:
         raise InputError(f"--problem must be one of {', '.join(PROBLEMS)}, or package.module:name; got {brief(name)}")
     settings: dict[str, Any] = {}
-    if listing := SEVERAL.search(rest):
+    if listing := VALUE_LIST_PATTERN.search(rest):
         before = f"{name}:{rest[: listing.start('first')]}"
         after = rest[listing.end() :]
         first = before + listing["first"] + after
@@ -68,30 +74,30 @@ def parse_problem(text: str) -> tuple[str, dict[str, Any]]:
                 f"--problem {name} takes {listed(PROBLEMS[name])}, each at most once, as in "
                 f"{name}:dimension=10,sigma=1; got {brief(word)}"
             )
-        settings[key] = _number(key, value)
+        settings[key] = _parse_numeric_setting(key, value)
     return name, settings
 
 
-def check_problem(passed: Mapping[str, Any]) -> None:
+def check_problem_settings(passed: Mapping[str, Any]) -> None:
     """Raise `InputError` if one of the settings that differ from their defaults does not work with the problem."""
-    unused = UNUSED
+    unused = WHY_OPTION_IS_UNUSED
     problem, _ = parse_problem(passed["problem"])
-    if PROBLEMS.get(problem) is not _LINEAR:
+    if PROBLEMS.get(problem) is not _LINEAR_MODEL_SETTINGS:
         unused = unused | dict.fromkeys(("data_path", "partition"), "only least-squares and logistic use it")
     for name, value in passed.items():
         if name in unused:
             raise InputError(f"{flag(name)} does not apply to this --problem: {unused[name]}")
-        if name in FOR_MATRICES and value.partition(":")[0] in FOR_MATRICES[name]:
+        if name in MATRIX_ONLY_METHODS and value.partition(":")[0] in MATRIX_ONLY_METHODS[name]:
             raise InputError(f"{flag(name)} {value} needs matrices, but a --problem has one vector of parameters")
     if passed.get("clock") == "real":
         raise InputError("a problem's gradients are too quick for --clock real; use --clock simulated")
 
 
-def _number(key: str, text: str) -> float:
+def _parse_numeric_setting(key: str, text: str) -> float:
     with suppress(ValueError):
-        value = int(text) if key in WHOLE else float(text)
-        if 0 < value < LARGEST or (value == 0 and key not in POSITIVE):
+        value = int(text) if key in INTEGER_SETTINGS else float(text)
+        if 0 < value < MAX_SETTING_VALUE or (value == 0 and key not in POSITIVE_SETTINGS):
             return value
-    kind = "a whole number" if key in WHOLE else "a finite number"
-    bound = "above 0" if key in POSITIVE else "of at least 0"
+    kind = "a whole number" if key in INTEGER_SETTINGS else "a finite number"
+    bound = "above 0" if key in POSITIVE_SETTINGS else "of at least 0"
     raise InputError(f"--problem: {key} must be {kind} {bound}, got {brief(text)}")

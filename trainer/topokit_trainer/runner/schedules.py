@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from topokit.errors import InputError
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
-from topokit_trainer.runner.config_file import FAILURES, READING, SCHEDULE
+from topokit_trainer.runner.config_file import FAILURES, GRAPH_READING_OPTIONS, SCHEDULE_OPTIONS
 from topokit_trainer.runner.given_partition import as_partition, partition_of_counts
 from topokit_trainer.runner.option_values import PARTITIONS
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from topokit.names import Name, Source
     from topokit.registry import WeightsLike
     from topokit.schedule import Schedule
-    from topokit_trainer.runner.record.seed_draws import Draw
+    from topokit_trainer.runner.record.seed_draws import ScheduleOfSeed
 
 
 @dataclass(frozen=True, eq=False)
@@ -43,23 +43,23 @@ class Schedules:
     """
 
     def __init__(self, note: Callable[[str], None]) -> None:
-        self._note = cache(note)  # the draws of a schedule often have the same notes
+        self._report_note = cache(note)  # the draws of a schedule often have the same notes
         self._contents: dict[Hashable, Source] = {}
         self._sources: dict[Hashable, Source] = {}
         self._reliable: dict[Hashable, Built] = {}
-        self._made: dict[Hashable, Schedule] = {}
+        self._schedules: dict[Hashable, Schedule] = {}
 
     def source(self, options: Mapping[str, Any]) -> Source:
         """Return what the name, the file or the object of a run was read as, with the run's other inputs."""
         from topokit.inputs import Inputs
 
-        key = _key(options, ["schedule", *READING, *FAILURES, "label_counts"])
+        key = _cache_key(options, ["schedule", *GRAPH_READING_OPTIONS, *FAILURES, "label_counts"])
         if key in self._sources:
             return self._sources[key]
-        keywords = {name: _unlabelled(options.get(name)) for name in (*READING, *FAILURES)}
+        keywords = {name: _strip_label(options.get(name)) for name in (*GRAPH_READING_OPTIONS, *FAILURES)}
         inputs = Inputs.of(keywords)
         for note in inputs.notes:
-            self._note(note)
+            self._report_note(note)
         content_key = (options["schedule"], inputs.directed, inputs.header_of(options["schedule"]), inputs.round_length)
         if content_key not in self._contents:  # standard input can be read only once
             self._contents[content_key] = self._read(options, inputs)
@@ -85,15 +85,15 @@ class Schedules:
         has_random_rounds = pairs or self.source(options).inputs.has_failures or self.measured(options)
         if not has_random_rounds and not (name and name.is_drawn):
             seed = 0  # all seeds share one schedule
-        key = (pairs, seed, _key(options, SCHEDULE))
-        if key not in self._made:
-            self._made[key] = self._make(options, pairs, seed)
-        return self._made[key]
+        key = (pairs, seed, _cache_key(options, SCHEDULE_OPTIONS))
+        if key not in self._schedules:
+            self._schedules[key] = self._build_schedule(options, pairs, seed)
+        return self._schedules[key]
 
-    def released_draw(self, options: Mapping[str, Any]) -> Draw | None:
+    def released_draw(self, options: Mapping[str, Any]) -> ScheduleOfSeed | None:
         """Return the schedules that the options stood for up to topokit 0.11, if they may differ from today's."""
         name = self.name(options)
-        text = _unlabelled(options["schedule"])
+        text = _strip_label(options["schedule"])
         if name is None or not isinstance(text, str):
             return None
         if name.entry.searches and "searches" not in name.parameters:  # a learned graph had one search
@@ -108,20 +108,20 @@ class Schedules:
             try:
                 name.require_repeatable(self.of(options).nodes)
             except InputError as error:
-                self._note(f"note: the seeds share one draw of the graph: {error}")
+                self._report_note(f"note: the seeds share one draw of the graph: {error}")
 
     def measured(self, options: Mapping[str, Any]) -> Hashable:
         """Return the rates that came with a run's graph, if its links fail at them, and otherwise None."""
         name = self.name(options)
         if name is not None and ":" in name.topology:  # a user's function shows its rates only when it is called
-            facts: Facts | None = self._designed(options, 0)[1]
+            facts: Facts | None = self._schedule_without_failures(options, 0)[1]
         else:
             facts = self.source(options).facts
         if facts and facts.measured:
             return facts.measured.rows
         return None
 
-    def _make(self, options: Mapping[str, Any], pairs: bool, seed: int) -> Schedule:
+    def _build_schedule(self, options: Mapping[str, Any], pairs: bool, seed: int) -> Schedule:
         from topokit.network.losses import MEASURED
 
         if pairs and options.get("weights") is not None:
@@ -129,23 +129,23 @@ class Schedules:
         name = self.name(options)
         label = str(options["schedule"])
         graph_seed = seed if name and name.is_drawn else 0
-        schedule, facts = self._designed(options, graph_seed)
+        schedule, facts = self._schedule_without_failures(options, graph_seed)
         for note in schedule.notes:
-            self._note(f"{label}: {note}")
+            self._report_note(f"{label}: {note}")
         if facts.measured:
-            self._note(f"{label}: {MEASURED}")
+            self._report_note(f"{label}: {MEASURED}")
         if pairs:
-            schedule = _in_pairs(label, name, schedule, seed)
+            schedule = _to_pairwise_schedule(label, name, schedule, seed)
         if facts.measured:
             schedule = schedule.recording(loss_rates="applied")
         return facts.failing(schedule, seed)[0]
 
-    def _designed(self, options: Mapping[str, Any], seed: int) -> tuple[Schedule, Facts]:
+    def _schedule_without_failures(self, options: Mapping[str, Any], seed: int) -> tuple[Schedule, Facts]:
         """Return a run's schedule without failures, which runs with other failures share, and the run's facts."""
         from topokit.building.named import Built
 
         source = self.source(options)
-        key = (id(source.content), seed, _key(options, ["nodes", "weights", "without"]))
+        key = (id(source.content), seed, _cache_key(options, ["nodes", "weights", "without"]))
         if key not in self._reliable:
             reliable = source
             if not source.facts:  # without other rates, the facts show those of a function's graph
@@ -158,7 +158,7 @@ class Schedules:
     def _read(self, options: Mapping[str, Any], inputs: Inputs) -> Source:
         from topokit.names import Source
 
-        return Source.read(_unlabelled(options["schedule"]), inputs, options.get("weights"))
+        return Source.read(_strip_label(options["schedule"]), inputs, options.get("weights"))
 
     def _design(
         self, source: Source, nodes: int | None, weights: WeightsLike | None, seed: int
@@ -182,18 +182,18 @@ def schedule_of_run(what: Any, options: Mapping[str, Any], config: TrainConfig) 
     source = what if isinstance(what, str | PurePath) else Labelled(str(name), what)
     schedules = Schedules(lambda note: None)
     options = {**options, "schedule": source, "algorithm": config.algorithm}
-    draw: Draw = partial(schedules.of, options)
+    draw: ScheduleOfSeed = partial(schedules.of, options)
     released = schedules.released_draw(options)
     if released is not None and has_released_graph(draw, released, config):
         draw = released
     return schedule_of_seed(draw, config)
 
 
-def _unlabelled(source: Any) -> Any:
+def _strip_label(source: Any) -> Any:
     return source.what if isinstance(source, Labelled) else source
 
 
-def _key(options: Mapping[str, Any], names: Iterable[str]) -> Hashable:
+def _cache_key(options: Mapping[str, Any], names: Iterable[str]) -> Hashable:
     # A matrix of loss rates has no hash. The caller's options keep it alive, so its identity is unique.
     return tuple(value if isinstance(value, Hashable) else id(value) for value in map(options.get, names))
 
@@ -223,7 +223,7 @@ def with_label_counts(options: Mapping[str, Any]) -> dict[str, Any]:
     partition: PurePath | str
     if counts.origin and not has_roles:
         partition = PurePath(counts.origin)
-    elif counts.row_names is None and _has_own_order(options.get("schedule")):
+    elif counts.row_names is None and _has_nodes_out_of_order(options.get("schedule")):
         partition = as_partition(counts.counts)  # numbers for the rows would contradict those in the nodes' names
     else:
         partition = partition_of_counts(counts)
@@ -234,7 +234,7 @@ def with_label_counts(options: Mapping[str, Any]) -> dict[str, Any]:
     return updated
 
 
-def _has_own_order(schedules: Any) -> bool:
+def _has_nodes_out_of_order(schedules: Any) -> bool:
     """Return whether a networkx graph, or one of several, lists nodes such as gpu0, gpu2 and gpu1."""
     import networkx as nx
 
@@ -246,10 +246,10 @@ def _has_own_order(schedules: Any) -> bool:
         schedules = list(schedules.values())
     if not isinstance(schedules, list | tuple):
         return False
-    return any(_has_own_order(each) for each in schedules if isinstance(each, nx.Graph))
+    return any(_has_nodes_out_of_order(each) for each in schedules if isinstance(each, nx.Graph))
 
 
-def _in_pairs(source: str, name: Name | None, schedule: Schedule, seed: int) -> Schedule:
+def _to_pairwise_schedule(source: str, name: Name | None, schedule: Schedule, seed: int) -> Schedule:
     """Return a schedule that averages random pairs of nodes along the edges of `schedule`."""
     import networkx as nx
 

@@ -32,9 +32,9 @@ from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.assembly import with_problem
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.loop import Trainer
-from topokit_trainer.runner.record.runs import read_record, rows_of_teams, team_sizes
-from topokit_trainer.runner.record.seed_draws import stored_form
-from topokit_trainer.runner.record.telemetry import Metrics, score, write_json
+from topokit_trainer.runner.record.runs import read_record, split_metrics_by_team, team_sizes
+from topokit_trainer.runner.record.seed_draws import matching_stored_schedule
+from topokit_trainer.runner.record.telemetry import Metrics, evaluation_sort_key, write_json
 from topokit_trainer.runner.stored_run import SCHEDULE_FILE, SEARCH_FILE, StoredRun
 
 __all__ = ["Candidate", "SearchPlan", "SearchResult", "plan_search", "search_active"]
@@ -77,7 +77,7 @@ class SearchPlan:
 
     def schedule(self, active: int) -> Schedule:
         """Return the schedule for a given number of active nodes."""
-        return _teleportation(self.nodes, [active], self.topology or Inner(self.inner), self.seed)
+        return _design_teleportation(self.nodes, [active], self.topology or Inner(self.inner), self.seed)
 
     @property
     def runs(self) -> dict[str, Schedule]:
@@ -118,7 +118,7 @@ class SearchResult:
     metrics: list[Metrics]
 
 
-def _seed_of(schedule: Schedule, default: int) -> int:
+def _schedule_seed(schedule: Schedule, default: int) -> int:
     if schedule.origin.is_drawn:
         return schedule.origin.seed or 0
     return default
@@ -142,32 +142,32 @@ def plan_search(
         raise InputError(
             "--search-active trains with TELEPORTATION, where a lost message loses a model; omit the failures"
         )
-    topology = inner or _named_by(schedule)
+    topology = inner or _recorded_inner_topology(schedule)
     n = schedule.nodes
-    seed = _seed_of(schedule, seed)
+    seed = _schedule_seed(schedule, seed)
     powers = search_plan(n)
     left_out = 2 * powers[-1]
     wanted = list(powers)
     if all_powers and left_out < n:
         wanted.append(left_out)
     wanted.append(n)
-    possible, errors = _possible_sizes(wanted, topology, seed)
+    possible, errors = _feasible_active_counts(wanted, topology, seed)
     if errors and possible == [1]:
         raise errors[max(errors)]
     refusals = tuple(f"{k} active nodes are left out; {type(error).__name__}: {error}" for k, error in errors.items())
-    together = _teleportation(n, [k for k in powers if k in possible], topology, seed)
-    everyone = _teleportation(n, [n], topology, seed) if n in possible else None
+    together = _design_teleportation(n, [k for k in powers if k in possible], topology, seed)
+    everyone = _design_teleportation(n, [n], topology, seed) if n in possible else None
     plan = SearchPlan(n, topology.name, seed, together, everyone, refusals=refusals, topology=topology)
     if left_out < n and left_out in possible:
         return replace(plan, between=plan.schedule(left_out))
     return plan
 
 
-def _teleportation(nodes: int, active: Sequence[int], inner: Inner, seed: int) -> Schedule:
+def _design_teleportation(nodes: int, active: Sequence[int], inner: Inner, seed: int) -> Schedule:
     return design("teleportation", nodes, active=list(active), inner=inner.topology, weights=inner.weights, seed=seed)
 
 
-def _possible_sizes(wanted: Sequence[int], inner: Inner, seed: int) -> tuple[list[int], dict[int, Exception]]:
+def _feasible_active_counts(wanted: Sequence[int], inner: Inner, seed: int) -> tuple[list[int], dict[int, Exception]]:
     """Return the numbers of active nodes for which a topology exists, and the errors that only building it shows."""
     possible = []
     errors = {}
@@ -186,7 +186,7 @@ def _possible_sizes(wanted: Sequence[int], inner: Inner, seed: int) -> tuple[lis
     return possible, errors
 
 
-def _named_by(schedule: Schedule) -> Inner:
+def _recorded_inner_topology(schedule: Schedule) -> Inner:
     """Return the topology and the weights that a schedule records. Its file must not cause an import of code."""
     origin = schedule.origin
     if origin.topology is None:
@@ -197,7 +197,7 @@ def _named_by(schedule: Schedule) -> Inner:
     if origin.topology == "teleportation":
         name = str((origin.parameters or {}).get("inner", TOPOLOGIES["teleportation"].parameters["inner"]))
     else:
-        name = _with_parameters(origin.topology, origin.parameters or {})
+        name = _name_with_parameters(origin.topology, origin.parameters or {})
     is_known = is_built_in(name) and (origin.weights is None or origin.weights in WEIGHTS)
     # A search with other limits than those of the name records no parameters.
     if not is_known or (origin.topology == LEARNED and origin.parameters is None):
@@ -211,7 +211,7 @@ def _named_by(schedule: Schedule) -> Inner:
     return Inner(name, origin.weights)
 
 
-def _with_parameters(name: str, parameters: Mapping[str, Any]) -> str:
+def _name_with_parameters(name: str, parameters: Mapping[str, Any]) -> str:
     """Return a topology's name with the parameters that differ from its defaults."""
     if not TOPOLOGIES.knows(name):
         return name
@@ -219,7 +219,7 @@ def _with_parameters(name: str, parameters: Mapping[str, Any]) -> str:
     return ":".join([name, *family.changed_parameters(parameters, fixed)])
 
 
-def settings_of_runs(config: TrainConfig) -> TrainConfig:
+def config_of_search_runs(config: TrainConfig) -> TrainConfig:
     """Return the settings with which the runs of a search train. Except for problems, they hold out data."""
     if config.algorithm not in ("auto", "teleportation"):
         raise InputError(f"--search-active only applies to teleportation; {config.algorithm} would ignore it")
@@ -258,9 +258,9 @@ def search_active(
     report = report or NoteLogger()
     say = report if world.rank == 0 else lambda line: None
     with world.agreed():
-        settings = settings_of_runs(with_problem(config, parts.get("problem")))
-        plan = _plan_of_seed(schedule, config, all_powers, inner)
-        settings = _fitting_the_folder(settings, config)
+        settings = config_of_search_runs(with_problem(config, parts.get("problem")))
+        plan = _plan_or_resume_search(schedule, config, all_powers, inner)
+        settings = _match_stored_search(settings, config)
     metrics: dict[str, list[Metrics]] = {}
     for name, run_schedule in plan.runs.items():
         sizes = " + ".join(map(str, team_sizes(run_schedule)))
@@ -270,40 +270,42 @@ def search_active(
         metrics[name] = Trainer(run_schedule, run_config, world, report=report, **parts).run().metrics
     finals: dict[int, Metrics] = {}  # the last evaluation of each number of active nodes
     for name, run_schedule in plan.runs.items():
-        for active, rows in rows_of_teams(run_schedule, metrics[name]).items():
+        for active, rows in split_metrics_by_team(run_schedule, metrics[name]).items():
             finals[active] = rows[-1]
-    candidates = [_candidate(active, row) for active, row in finals.items()]
+    candidates = [_candidate_from_metrics(active, row) for active, row in finals.items()]
     for note in plan.notes:
         say(f"note: {note}")
     if not settings.problem and not all("validation_loss" in row for row in finals.values()):
         finals = {active: {"loss": row["loss"]} for active, row in finals.items()}
         say("note: these runs have no validation loss, so the test loss decides; pass --overwrite to search again")
-    best = min(candidates, key=lambda candidate: score(finals[candidate.active]))
-    if min(score(finals[best.active])) == inf:
+    best = min(candidates, key=lambda candidate: evaluation_sort_key(finals[candidate.active]))
+    if min(evaluation_sort_key(finals[best.active])) == inf:
         raise DivergenceError("no candidate ended with a finite loss: a lower --lr or --clip may help")
-    came_from = next(name for name, part in plan.runs.items() if best.active in team_sizes(part))
-    result = SearchResult(candidates, best, plan.schedule(best.active), metrics[came_from])
+    best_run = next(name for name, part in plan.runs.items() if best.active in team_sizes(part))
+    result = SearchResult(candidates, best, plan.schedule(best.active), metrics[best_run])
     if config.out and world.rank == 0:
         result.schedule.save(config.out / SCHEDULE_FILE)
-        shutil.copyfile(config.out / came_from / "averaged-model.pt", config.out / "averaged-model.pt")
+        shutil.copyfile(config.out / best_run / "averaged-model.pt", config.out / "averaged-model.pt")
         content = {"nodes": plan.nodes, "inner": plan.inner, "best": best.active}
         write_json(config.out / SEARCH_FILE, content | {"candidates": [asdict(one) for one in candidates]})
     return result
 
 
-def _plan_of_seed(schedule: Schedule, config: TrainConfig, all_powers: bool, inner: Inner | None) -> SearchPlan:
+def _plan_or_resume_search(
+    schedule: Schedule, config: TrainConfig, all_powers: bool, inner: Inner | None
+) -> SearchPlan:
     """Plan with the run's seed. A search that has stored the active nodes of seed 0, as up to 0.8, keeps them."""
     plan = plan_search(schedule, all_powers=all_powers, seed=config.seed, inner=inner)
     stored = StoredRun.to_resume(config.out, config.overwrite)
     if stored is None or plan.seed != config.seed:
         return plan
     plan_of_seed_0 = plan_search(schedule.recording(seed=0), all_powers=all_powers, inner=inner)
-    if stored_form(plan_of_seed_0.together, stored.first_run_of_search()) is not None:
+    if matching_stored_schedule(plan_of_seed_0.together, stored.first_run_of_search()) is not None:
         return plan_of_seed_0
     return plan
 
 
-def _fitting_the_folder(settings: TrainConfig, config: TrainConfig) -> TrainConfig:
+def _match_stored_search(settings: TrainConfig, config: TrainConfig) -> TrainConfig:
     """Refuse the folder of a single run. A search of a released version held out no data, and resumes that way."""
     if config.out is None:
         return settings
@@ -318,6 +320,6 @@ def _fitting_the_folder(settings: TrainConfig, config: TrainConfig) -> TrainConf
     return replace(settings, validate=read_record(first_run.folder).config.validate)
 
 
-def _candidate(active: int, row: Metrics) -> Candidate:
+def _candidate_from_metrics(active: int, row: Metrics) -> Candidate:
     metric_names = [field.name for field in fields(Candidate) if field.name != "active"]
     return Candidate(active, *(row.get(name) for name in metric_names))

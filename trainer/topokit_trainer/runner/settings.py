@@ -34,8 +34,8 @@ if TYPE_CHECKING:
 else:
     NameOrCode = NameOrSplit = str
 
-SHOWN = 60  # characters of a value in a message
-LONGEST_MESSAGE = 700
+MAX_VALUE_CHARACTERS = 60  # characters of a value in a message
+MAX_MESSAGE_CHARACTERS = 700
 # The identity of this object tells the default from a passed 0.1. A subclass like `Automatic` would reach the states of
 # optimizers, which ``torch.load`` would then refuse.
 DEFAULT_LR = float("0.1")
@@ -89,30 +89,30 @@ def flag(name: str) -> str:
 
 
 @contextmanager
-def abridged(value: Any) -> Iterator[None]:
+def shorten_value_in_errors(value: Any) -> Iterator[None]:
     """Shorten a long value in the message of an `InputError`, whichever parser raises it."""
     try:
         yield
     except InputError as error:
         full_text = repr(value)
-        if len(full_text) > SHOWN:
-            message = str(error).replace(full_text, f"{full_text[:SHOWN]}...")
-            if len(message) > LONGEST_MESSAGE:  # a parser may also quote a long part of the value
-                half = LONGEST_MESSAGE // 2
+        if len(full_text) > MAX_VALUE_CHARACTERS:
+            message = str(error).replace(full_text, f"{full_text[:MAX_VALUE_CHARACTERS]}...")
+            if len(message) > MAX_MESSAGE_CHARACTERS:  # a parser may also quote a long part of the value
+                half = MAX_MESSAGE_CHARACTERS // 2
                 message = f"{message[:half]} ... {message[-half:]}"
             error.args = (message,)
         raise
 
 
-def checked(setting: Field[Any], value: Any, kind: type, choices: Sequence[str]) -> Any:
+def validate_setting(setting: Field[Any], value: Any, kind: type, choices: Sequence[str]) -> Any:
     """Validate the value of a setting of type `kind`, and return it in its stored form. `choices` may be empty."""
     name = flag(setting.name)
     rules = setting.metadata
     if value is None and setting.default is None:
         return None
     if kind in (int, float):
-        number = _number(name, value, is_integer=kind is int)
-        _within_bounds(name, number, rules)
+        number = _to_finite_number(name, value, is_integer=kind is int)
+        _check_bounds(name, number, rules)
         return number
     if kind is bool and value not in (True, False):  # a text such as "no" would count as true
         raise InputError(f"{name} must be True or False, got {value!r}")
@@ -121,17 +121,17 @@ def checked(setting: Field[Any], value: Any, kind: type, choices: Sequence[str])
     if choices and value not in choices:
         raise InputError(f"{name} must be one of {', '.join(choices)}; got {value!r}")
     if rules["known"] or rules["read"]:
-        return _text(name, value, rules)
+        return _validate_text(name, value, rules)
     return value
 
 
-def _within_bounds(name: str, number: float, rules: Mapping[str, Any]) -> None:
+def _check_bounds(name: str, number: float, rules: Mapping[str, Any]) -> None:
     for rule, holds in (("at_least", operator.ge), ("above", operator.gt), ("below", operator.lt)):
         if rules[rule] is not None and not holds(number, rules[rule]):
             raise InputError(f"{name} must be {rule.replace('_', ' ')} {rules[rule]}, got {number}")
 
 
-def _text(name: str, value: Any, rules: Mapping[str, Any]) -> str:
+def _validate_text(name: str, value: Any, rules: Mapping[str, Any]) -> str:
     """Validate a text setting against its known names and its parser, and return it in its stored form."""
     if rules["own"] and (isinstance(value, type) or isfunction(value)):
         value = path_of(value)
@@ -159,7 +159,7 @@ def _unknown_name_message(name: str, value: str, rules: Mapping[str, Any]) -> st
     return message
 
 
-def _number(name: str, value: Any, *, is_integer: bool) -> float:
+def _to_finite_number(name: str, value: Any, *, is_integer: bool) -> float:
     """Convert a number, possibly from NumPy, to a Python number that can be written as JSON."""
     try:
         number = operator.index(value) if is_integer else float(value)

@@ -1,6 +1,6 @@
 """Read the folder of a run. The rest of the runner asks `StoredRun` what a folder holds.
 
-`RunFolder` writes the folder. `Checkpoints` and `Snapshots` save and load the nodes' states in their own subfolders.
+`RunFolder` writes the folder. `RunCheckpoints` and `Snapshots` save and load the nodes' states in their own subfolders.
 `topokit_trainer.compat.stored_runs` knows how the folders of released versions differ.
 """
 

@@ -161,8 +161,8 @@ def test_an_error_of_one_rank_is_shown_without_rank_0(is_launched, status, sched
     monkeypatch.setenv("RANK", "1")
     monkeypatch.setenv("TORCHELASTIC_ERROR_FILE", str(tmp_path / "unwritable" / "error.json"))
     if is_launched:
-        monkeypatch.setenv(command.LAUNCHED, "1")
-    monkeypatch.setattr(command, "SILENCE", 0.0)
+        monkeypatch.setenv(command.LAUNCHED_ENV_VAR, "1")
+    monkeypatch.setattr(command, "ERROR_DELAY_SECONDS", 0.0)
     monkeypatch.setattr(command, "run_schedule", mock.Mock(side_effect=InputError("cannot write rank-00001.pt")))
     assert run_rank([str(schedule)]) == status
     assert capsys.readouterr().err == "error: cannot write rank-00001.pt\n"

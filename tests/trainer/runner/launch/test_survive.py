@@ -16,7 +16,7 @@ from topokit_cli.main import main
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.launch import forked, launcher
 from topokit_trainer.runner.launch.forked import start_program
-from topokit_trainer.runner.launch.launcher import Launcher, Survival, survival_of
+from topokit_trainer.runner.launch.launcher import Launcher, Survival, survival_policy
 
 from support.processes import dummy_rank
 from support.processes.launched import rank_pids
@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.dist]
 @pytest.fixture(autouse=True)
 def quick_restarts(monkeypatch):
     start_server()
-    monkeypatch.setattr(launcher, "FIRST_BACKOFF", 0.05)
+    monkeypatch.setattr(launcher, "FIRST_BACKOFF_SECONDS", 0.05)
 
 
 def lines(folder, rank):
@@ -183,9 +183,9 @@ def lives(pid):
 
 
 def test_what_becomes_of_ranks_in_trouble():
-    assert survival_of("async-gossip", TrainConfig(), 4) == Survival(3, None)
+    assert survival_policy("async-gossip", TrainConfig(), 4) == Survival(3, None)
     config = TrainConfig(on_failure="reweight", lost_after=2)
-    assert survival_of("dsgd", config, 4) == Survival(0, 3)
+    assert survival_policy("dsgd", config, 4) == Survival(0, 3)
 
 
 @pytest.mark.parametrize(
@@ -200,7 +200,7 @@ def test_what_becomes_of_ranks_in_trouble():
 )
 def test_runs_that_cannot_survive_a_rank_are_refused(algorithm, options, processes, restarts, message):
     with pytest.raises(InputError, match=message):
-        survival_of(algorithm, TrainConfig(**options), processes, restarts)
+        survival_policy(algorithm, TrainConfig(**options), processes, restarts)
 
 
 @pytest.mark.parametrize(

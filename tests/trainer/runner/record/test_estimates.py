@@ -55,7 +55,7 @@ def test_at_most_one_sample_is_tested_for_three_that_are_trained_on(validate):
 @pytest.mark.parametrize("nodes", [2, 8, 32, 1000])
 @pytest.mark.parametrize("targets", [1, 64])
 def test_the_default_settings_stay_within_the_budget(nodes, targets):
-    sizes = estimates.sample_sizes(TrainConfig(), nodes, 1, [10_000], targets)
+    sizes = estimates.evaluation_sample_sizes(TrainConfig(), nodes, 1, [10_000], targets)
     assert (sizes.average or 10_000) + (nodes + 1) * sizes.node <= nodes * 32 * 50 / 3
 
 

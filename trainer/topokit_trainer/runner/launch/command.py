@@ -17,7 +17,7 @@ from topokit.names import as_schedule, is_name
 from topokit.network.losses import MEASURED
 from topokit.schedule import Schedule
 from topokit_trainer.runner.config import TYPES, TrainConfig, add_arguments, config_from_arguments
-from topokit_trainer.runner.config_file import SCHEDULE, is_settings_file, overridden, read_run
+from topokit_trainer.runner.config_file import SCHEDULE_OPTIONS, is_settings_file, override_settings, read_run_settings
 from topokit_trainer.runner.launch.forked import end_with
 from topokit_trainer.runner.record.telemetry import Metrics, Reporter, how_to_resume
 from topokit_trainer.runner.schedules import schedule_of_run, with_label_counts
@@ -28,8 +28,8 @@ FAILED = 1
 REFUSED = 2  # tells the launcher that a restart is useless
 INTERRUPTED = 130
 
-LAUNCHED = "TOPOKIT_LAUNCHED"  # this environment variable tells a rank that the launcher will report its errors
-SILENCE = 2.0  # seconds that a launcher needs to notice that a rank has exited, and to stop the others
+LAUNCHED_ENV_VAR = "TOPOKIT_LAUNCHED"  # this environment variable tells a rank that the launcher will report its errors
+ERROR_DELAY_SECONDS = 2.0  # seconds that a launcher needs to notice that a rank has exited, and to stop the others
 
 
 def run_schedule(
@@ -44,23 +44,23 @@ def run_schedule(
     from topokit_trainer.runner.record.progress import ProgressLine
     from topokit_trainer.runner.search import search_active
 
-    early: Schedule | None = None
+    preloaded: Schedule | None = None
     with suppress(TopokitError):  # the schedule is loaded again below, where all ranks raise the error together
-        early = as_schedule(source)
-    with closing(ProgressLine(report, config.steps, brief=brief)) as line:
-        if early is not None and on_real_clock(early, config, count_ranks()):
+        preloaded = as_schedule(source)
+    with closing(ProgressLine(report, config.steps, brief=brief)) as progress:
+        if preloaded is not None and on_real_clock(preloaded, config, count_ranks()):
             from topokit_trainer.runner.record.plots import plot_run
 
             with open_world(config, grouped=False) as world:
-                worker = Worker(early, config, world, Overrides(on_step=line.show), line.say)
-                return worker.run(partial(plot_run, report=line.say)).metrics
+                worker = Worker(preloaded, config, world, Overrides(on_step=progress.show), progress.say)
+                return worker.run(partial(plot_run, report=progress.say)).metrics
         with open_world(config) as world:
             with world.agreed():
-                schedule = early or as_schedule(source)
+                schedule = preloaded or as_schedule(source)
             if config.search_active:
-                metrics = search_active(schedule, config, world, line.say, on_step=line.show).metrics
+                metrics = search_active(schedule, config, world, progress.say, on_step=progress.show).metrics
             else:
-                trainer = Trainer(schedule, config, world, on_step=line.show, report=line.say)
+                trainer = Trainer(schedule, config, world, on_step=progress.show, report=progress.say)
                 metrics = trainer.run().metrics
                 world = trainer.world  # if ranks were lost, another rank may now be rank 0
             if world.process == 0 and config.out:
@@ -70,7 +70,7 @@ def run_schedule(
                 runs = stored.runs_in_subfolders() if config.search_active else [stored]
                 for run in runs:
                     if run.is_finished:
-                        plot_run(run.folder, line.say)
+                        plot_run(run.folder, progress.say)
             if config.on_failure == "stop":  # with reweight, a rank that is lost at this point does not matter
                 world.barrier()
         return metrics
@@ -96,7 +96,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--round-length", help="divide an edge list's times into rounds of this length, such as 5min")
     parser.add_argument(
         "--link-failures",
-        type=_number_or_file,
+        type=_parse_number_or_path,
         help="probability that a link fails in a round, or a file of each link's",
     )
     parser.add_argument("--node-failures", type=float, help="probability that a node cannot communicate in a round")
@@ -116,30 +116,30 @@ def main(arguments: Sequence[str] | None = None) -> int:
             schedule = parsed.schedule
             settings: dict[str, Any] = {}
             if is_settings_file(schedule):
-                schedule, settings = read_run(schedule)
+                schedule, settings = read_run_settings(schedule)
             # Parse again without defaults, so that only the options that were typed override the file.
             parser.set_defaults(**dict.fromkeys(TYPES))
             typed = {name: value for name, value in vars(parser.parse_args(arguments)).items() if value is not None}
-            options = with_label_counts(overridden(settings, typed))
-            parsed = argparse.Namespace(**(dict.fromkeys(SCHEDULE) | options))
+            options = with_label_counts(override_settings(settings, typed))
+            parsed = argparse.Namespace(**(dict.fromkeys(SCHEDULE_OPTIONS) | options))
             config = config_from_arguments(parsed)
-            report = None if parsed.quiet else _report
-            source = _named(schedule, parsed, config)
+            report = None if parsed.quiet else _print_to_stderr
+            source = _schedule_from_options(schedule, parsed, config)
             if report and isinstance(source, Schedule):
-                _say_how_read(schedule, source)
+                _print_schedule_notes(schedule, source)
             run_schedule(source, config, report, brief=parsed.brief)
         except (TopokitError, RuntimeError) as error:
-            return _explain(error)
+            return _report_failure(error)
     except KeyboardInterrupt:
         if under_torchrun and os.environ.get("RANK") == "0":
-            _report(f"interrupted: {how_to_resume(config)}")
+            _print_to_stderr(f"interrupted: {how_to_resume(config)}")
         return INTERRUPTED
     return 0
 
 
-def _named(source: str, parsed: argparse.Namespace, config: TrainConfig) -> str | Schedule:
+def _schedule_from_options(source: str, parsed: argparse.Namespace, config: TrainConfig) -> str | Schedule:
     """Design the schedule that the options describe, identically on every rank."""
-    options = {name: getattr(parsed, name) for name in SCHEDULE if name != "schedule"}
+    options = {name: getattr(parsed, name) for name in SCHEDULE_OPTIONS if name != "schedule"}
     given = {name: value for name, value in options.items() if value is not None}
     if parsed.nodes is not None and not is_name(source):
         raise InputError("--nodes only applies to a topology name, as in: ring --nodes 8")
@@ -151,29 +151,29 @@ def _named(source: str, parsed: argparse.Namespace, config: TrainConfig) -> str 
         return source  # `run_schedule` reads it again, so that all ranks raise the error together
 
 
-def _number_or_file(text: str) -> float | str:
+def _parse_number_or_path(text: str) -> float | str:
     with suppress(ValueError):
         return float(text)
     return text
 
 
-def _say_how_read(name: str, schedule: Schedule) -> None:
+def _print_schedule_notes(name: str, schedule: Schedule) -> None:
     """Print the schedule's notes on rank 0, unless a launcher has printed them."""
-    if os.environ.get("RANK", "0") != "0" or LAUNCHED in os.environ:
+    if os.environ.get("RANK", "0") != "0" or LAUNCHED_ENV_VAR in os.environ:
         return
     notes = [schedule.origin.warning, *schedule.notes]
     if schedule.origin.loss_rates == "applied":
         notes.append(MEASURED)
     for note in notes:
         if note:
-            _report(f"{name}: {note}")
+            _print_to_stderr(f"{name}: {note}")
 
 
-def _report(line: str) -> None:
+def _print_to_stderr(line: str) -> None:
     print(line, file=sys.stderr, flush=True)
 
 
-def _explain(error: Exception) -> int:
+def _report_failure(error: Exception) -> int:
     """Report why this rank failed, unless another rank or the launcher will. Return the exit status."""
     from topokit_trainer.common.ranks.error_file import record_reason
     from topokit_trainer.common.ranks.world import is_lost_contact, is_raised_on_all_ranks, reason_of
@@ -186,17 +186,17 @@ def _explain(error: Exception) -> int:
     refused = isinstance(error, InputError)
     if not refused and "RANK" in os.environ:
         # If another rank has died, this pause lets the launcher report that rank as the cause.
-        time.sleep(SILENCE / 2 + 0.25 * min(rank, 20))
-    if LAUNCHED in os.environ:
+        time.sleep(ERROR_DELAY_SECONDS / 2 + 0.25 * min(rank, 20))
+    if LAUNCHED_ENV_VAR in os.environ:
         if not record_reason(str(error)):  # the disk may be full
-            _report(f"error: {error}")
+            _print_to_stderr(f"error: {error}")
         return REFUSED if refused else FAILED
     if refused and rank:
         if not is_raised_on_all_ranks(error):
             record_reason(str(error))  # for torchrun's summary, in case another rank exits during the pause
         # Most such errors occur on all ranks. Let rank 0 print it and exit, so that torchrun stops the other ranks.
-        time.sleep(SILENCE + 0.25 * min(rank - 1, 20))
+        time.sleep(ERROR_DELAY_SECONDS + 0.25 * min(rank - 1, 20))
     if rank == 0 or not is_raised_on_all_ranks(error):
-        _report(f"error: {error}")
+        _print_to_stderr(f"error: {error}")
     record_reason(str(error))
     return FAILED

@@ -9,7 +9,7 @@ from topokit.schedule import Schedule
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.algorithms import make_algorithm
-from topokit_trainer.runner.assembly import STORED_AVERAGED, Overrides, assemble
+from topokit_trainer.runner.assembly import AVERAGED_LOCAL_LAYERS_NOTE, Overrides, assemble
 from topokit_trainer.runner.checks import with_algorithm
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.launch.launcher import check_launch
@@ -37,8 +37,8 @@ def check_run(
     out = folder_to_resume(config)
     if out is None:
         return
-    if STORED_AVERAGED in assembly.notes:  # a sweep does not start a finished run, which would say so
-        warn(STORED_AVERAGED)
+    if AVERAGED_LOCAL_LAYERS_NOTE in assembly.notes:  # a sweep does not start a finished run, which would say so
+        warn(AVERAGED_LOCAL_LAYERS_NOTE)
     saved_data = StoredRun(out).data_fingerprint()
     require_same_as_saved(assembly.fingerprint, saved_data, out)
     if not saved_data and config.data_path:

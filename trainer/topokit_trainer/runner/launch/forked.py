@@ -27,7 +27,7 @@ def start_program(words: Sequence[str], environment: Mapping[str, str]) -> BaseP
     """Start ``python WORDS``: a file or ``-m MODULE``, with arguments. The program exits when this process does."""
     start_server()
     context = multiprocessing.get_context("forkserver") if LINUX else multiprocessing.get_context("spawn")
-    process = context.Process(target=_run, args=(words, dict(environment), os.getpid()))
+    process = context.Process(target=_run_program_in_child, args=(words, dict(environment), os.getpid()))
     # Hide the main script: multiprocessing would run it again in the child, which must only run its own program.
     main = sys.modules["__main__"]
     sys.modules["__main__"] = ModuleType("__main__")
@@ -67,7 +67,7 @@ def end_with(parent: int) -> None:
     Thread(target=watch, daemon=True).start()
 
 
-def _run(words: Sequence[str], environment: dict[str, str], launcher: int) -> None:
+def _run_program_in_child(words: Sequence[str], environment: dict[str, str], launcher: int) -> None:
     os.setsid()  # so that Ctrl-C reaches only the launcher, which notifies the ranks
     os.environ.clear()
     os.environ.update(environment)

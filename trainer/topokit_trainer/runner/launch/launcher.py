@@ -19,18 +19,18 @@ from topokit.schedule import Schedule
 from topokit_trainer.common.ranks.node_split import NodeSplit
 from topokit_trainer.runner.asynchronous.worker import check_real_clock, on_real_clock
 from topokit_trainer.runner.checks import algorithm_for
-from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, arguments_from_config, readers
+from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, algorithms_with_option, arguments_from_config
 from topokit_trainer.runner.launch.command import FAILED, INTERRUPTED, REFUSED
-from topokit_trainer.runner.launch.rank_processes import POLL, Exit, RankProcesses
+from topokit_trainer.runner.launch.rank_processes import POLL_SECONDS, RankExit, RankProcesses
 from topokit_trainer.runner.ranks.process_group import kind_of_device
 from topokit_trainer.runner.ranks.signals import stop_request
 from topokit_trainer.runner.record.telemetry import Reporter, append_line, how_to_resume, make_folder, write_json
 from topokit_trainer.runner.stored_run import SUMMARY_FILE, StoredRun
 
-RESTARTS = 3  # the default maximum number of restarts per rank in an asynchronous run
-FIRST_BACKOFF = 1.0  # seconds before a rank's first restart; doubles with each restart
-DOUBLINGS = 5  # the delay before a restart doubles at most this many times
-MARGIN = 1.0  # a suspended rank is killed after --lost-after plus this many seconds
+DEFAULT_MAX_RESTARTS = 3  # the default maximum number of restarts per rank in an asynchronous run
+FIRST_BACKOFF_SECONDS = 1.0  # seconds before a rank's first restart; doubles with each restart
+MAX_BACKOFF_DOUBLINGS = 5  # the delay before a restart doubles at most this many times
+KILL_MARGIN_SECONDS = 1.0  # a suspended rank is killed after --lost-after plus this many seconds
 
 
 class Survival(NamedTuple):
@@ -87,7 +87,7 @@ def check_launch(
     """
     kind_of_device(config)
     algorithm = algorithm_for(schedule) if config.algorithm == "auto" else config.algorithm
-    survival = survival_of(algorithm, config, processes, restarts) if survive else None
+    survival = survival_policy(algorithm, config, processes, restarts) if survive else None
     if on_real_clock(schedule, config, processes):
         check_real_clock(schedule, config, processes)
     NodeSplit(schedule.nodes, processes)  # refuses more processes than nodes
@@ -96,7 +96,7 @@ def check_launch(
     return survival
 
 
-def survival_of(algorithm: str, config: TrainConfig, processes: int, restarts: int | None = None) -> Survival:
+def survival_policy(algorithm: str, config: TrainConfig, processes: int, restarts: int | None = None) -> Survival:
     """Return the policy that ``--survive`` sets for this algorithm."""
     if config.search_active:
         raise InputError("--survive only applies to single runs, not to --search-active")
@@ -105,14 +105,14 @@ def survival_of(algorithm: str, config: TrainConfig, processes: int, restarts: i
     if restarts is not None and restarts < 0:
         raise InputError(f"--restarts must be at least 0, got {restarts}")
     if algorithm in ASYNCHRONOUS and config.clock != "simulated":
-        return Survival(RESTARTS if restarts is None else restarts)
-    can_reweight = algorithm in readers("on_failure")
+        return Survival(DEFAULT_MAX_RESTARTS if restarts is None else restarts)
+    can_reweight = algorithm in algorithms_with_option("on_failure")
     if can_reweight and config.on_failure == "reweight":
         if restarts:
             raise InputError(
                 "--restarts only applies to asynchronous runs: a synchronous run continues without its lost ranks"
             )
-        return Survival(0, config.lost_after + MARGIN)
+        return Survival(0, config.lost_after + KILL_MARGIN_SECONDS)
     if algorithm in ASYNCHRONOUS:
         this_run = f"{algorithm} with a simulated clock"
     elif can_reweight:
@@ -139,16 +139,16 @@ class Launcher:
         self.report = report
         self._timeout = config.timeout_on(kind_of_device(config).type)
         self.events: list[dict[str, Any]] = []
-        self._starts: Counter[int] = Counter()
-        self._due = dict.fromkeys(range(processes), 0.0)  # the time at which each pending rank will be started
-        self._stopped: dict[int, float] = {}  # the time at which each suspended rank was first noticed
-        self._finished: float | None = None  # the time at which the first rank exited successfully
-        self._log: Path | None = None
+        self._start_counts: Counter[int] = Counter()
+        self._start_times = dict.fromkeys(range(processes), 0.0)  # the time at which each pending rank will be started
+        self._stopped_since: dict[int, float] = {}  # the time at which each suspended rank was first noticed
+        self._finish_time: float | None = None  # the time at which the first rank exited successfully
+        self._log_file: Path | None = None
         if survival and config.out:
-            self._log = config.out / "launcher.jsonl"
+            self._log_file = config.out / "launcher.jsonl"
             make_folder(config.out)
             if config.overwrite:
-                self._log.unlink(missing_ok=True)
+                self._log_file.unlink(missing_ok=True)
         self.ranks = RankProcesses(words, processes)
 
     def run(self) -> int:
@@ -156,41 +156,41 @@ class Launcher:
         with closing(self.ranks):
             with suppress(KeyboardInterrupt), stop_request(signal.SIGTERM, signal.SIGHUP) as stop:
                 while not stop.is_set():
-                    self._start_due()
+                    self._start_due_ranks()
                     for ended in self.ranks.exits():
-                        is_refused_at_start = ended.status == REFUSED and max(self._starts.values()) == 1
+                        is_refused_at_start = ended.status == REFUSED and max(self._start_counts.values()) == 1
                         if ended.status == 0:
-                            self._finished = self._finished or time.monotonic()
+                            self._finish_time = self._finish_time or time.monotonic()
                         elif self.survival is None or is_refused_at_start:
-                            return self._fail(ended)
+                            return self._abort_run(ended)
                         else:
-                            self._go_on_without(ended, self.survival.restarts)
+                            self._handle_lost_rank(ended, self.survival.restarts)
                     now = time.monotonic()
-                    self._stopped = {rank: self._stopped.get(rank, now) for rank in self.ranks.stopped()}
+                    self._stopped_since = {rank: self._stopped_since.get(rank, now) for rank in self.ranks.stopped()}
                     if self.survival is not None:
-                        self._kill_hung(now, self.survival.kill_stopped_after)
-                    elif any(now > since + self._timeout for since in self._stopped.values()):
+                        self._kill_hung_ranks(now, self.survival.kill_stopped_after)
+                    elif any(now > since + self._timeout for since in self._stopped_since.values()):
                         # Asynchronous ranks never time out, so the launcher enforces --timeout.
-                        return self._fail(Exit(min(self._stopped), FAILED, ""))
-                    if not self.ranks.running and not self._due:
-                        return self._finish()
-                    time.sleep(POLL)
+                        return self._abort_run(RankExit(min(self._stopped_since), FAILED, ""))
+                    if not self.ranks.running and not self._start_times:
+                        return self._complete_summary()
+                    time.sleep(POLL_SECONDS)
             self.ranks.end(signal.SIGINT, signal.SIGTERM)
-        self._note("interrupted")
+        self._log_event("interrupted")
         return INTERRUPTED
 
-    def _start_due(self) -> None:
-        if self._finished is not None:
-            self._due.clear()
-        due_ranks = [rank for rank, start_time in self._due.items() if start_time <= time.monotonic()]
+    def _start_due_ranks(self) -> None:
+        if self._finish_time is not None:
+            self._start_times.clear()
+        due_ranks = [rank for rank, start_time in self._start_times.items() if start_time <= time.monotonic()]
         for rank in due_ranks:
-            del self._due[rank]
-            self._starts[rank] += 1
+            del self._start_times[rank]
+            self._start_counts[rank] += 1
             pid = self.ranks.start(rank)
-            kind = "started" if self._starts[rank] == 1 else "restarted"
-            self._note(kind, rank=rank, pid=pid)
+            kind = "started" if self._start_counts[rank] == 1 else "restarted"
+            self._log_event(kind, rank=rank, pid=pid)
 
-    def _fail(self, first: Exit) -> int:
+    def _abort_run(self, first: RankExit) -> int:
         """Stop all ranks and raise an error that explains the failure.
 
         If the failed rank has already printed its error, return its exit status instead.
@@ -198,7 +198,7 @@ class Launcher:
         stopped = self.ranks.stopped()
         self.ranks.end(signal.SIGTERM)
         if first.status == REFUSED:
-            self._note("refused")
+            self._log_event("refused")
             if not first.reason:
                 return FAILED
             raise InputError(first.reason)
@@ -214,55 +214,55 @@ class Launcher:
             cause = str(first)
         raise TopokitError(f"{cause}, which ended the run; {how_to_resume(self.config)}")
 
-    def _go_on_without(self, ended: Exit, restarts: int) -> None:
+    def _handle_lost_rank(self, ended: RankExit, restarts: int) -> None:
         """Report a failed rank, and schedule its restart if it has any left."""
         who = str(ended)
         if ended.reason and ended.status > 0:
             who += f" ({ended.reason})"
         if ended.status < 0:
-            self._note("lost", rank=ended.rank, signal=ended.signal_name)
+            self._log_event("lost", rank=ended.rank, signal=ended.signal_name)
         else:
-            self._note("lost", rank=ended.rank, status=ended.status)
-        starts = self._starts[ended.rank]
-        if self._finished is not None:
+            self._log_event("lost", rank=ended.rank, status=ended.status)
+        starts = self._start_counts[ended.rank]
+        if self._finish_time is not None:
             self.report(f"{who} after the run had finished")
         elif starts <= restarts:
-            backoff = FIRST_BACKOFF * 2 ** min(starts - 1, DOUBLINGS)
-            self._due[ended.rank] = time.monotonic() + backoff
+            backoff = FIRST_BACKOFF_SECONDS * 2 ** min(starts - 1, MAX_BACKOFF_DOUBLINGS)
+            self._start_times[ended.rank] = time.monotonic() + backoff
             self.report(f"{who}; restarting it in {backoff:.0f} s ({starts} of {restarts})")
         elif restarts:
             self.report(f"{who} and has used all its restarts ({restarts}); the others continue without it")
         else:
             self.report(f"{who}; the others continue without it")
 
-    def _kill_hung(self, now: float, after: float | None) -> None:
-        if self._finished is not None:
+    def _kill_hung_ranks(self, now: float, after: float | None) -> None:
+        if self._finish_time is not None:
             # Suspended ranks would never notice that the run has ended, so kill them. The other ranks get time to
             # finish.
-            self.ranks.kill(self._stopped)
-            if now > self._finished + self._timeout:
+            self.ranks.kill(self._stopped_since)
+            if now > self._finish_time + self._timeout:
                 self.ranks.end(signal.SIGTERM)
             return
-        for rank, since in self._stopped.items():
+        for rank, since in self._stopped_since.items():
             if after is not None and now > since + after:
-                self._note("hung", rank=rank)
+                self._log_event("hung", rank=rank)
                 self.report(f"rank {rank} has been stopped for {now - since:.0f} s; killing it")
                 self.ranks.kill([rank])
 
-    def _finish(self) -> int:
+    def _complete_summary(self) -> int:
         """Check that a run with ``--survive`` has finished, and add the lost ranks to its summary."""
-        if self._log is None:
+        if self._log_file is None:
             return 0
-        stored = StoredRun(self._log.parent)
-        if self._finished is None or not stored.is_finished:
+        stored = StoredRun(self._log_file.parent)
+        if self._finish_time is None or not stored.is_finished:
             raise TopokitError("all ranks have exited, but the run is not finished")
-        self._note("finished")
+        self._log_event("finished")
         incidents = [event for event in self.events if event["kind"] in ("lost", "restarted", "hung")]
         if incidents:
             write_json(stored.folder / SUMMARY_FILE, stored.summary() | {"launcher": incidents})
         return 0
 
-    def _note(self, kind: str, **details: Any) -> None:
+    def _log_event(self, kind: str, **details: Any) -> None:
         self.events.append({"time": time.time(), "kind": kind, **details})
-        if self._log:
-            append_line(self._log, self.events[-1])
+        if self._log_file:
+            append_line(self._log_file, self.events[-1])

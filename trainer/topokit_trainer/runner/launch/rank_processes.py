@@ -22,15 +22,15 @@ from torch.distributed import TCPStore  # type: ignore[attr-defined]
 from topokit.system.threads import usable_cores
 from topokit_trainer.common.ranks.error_file import FILE, read_reason
 from topokit_trainer.common.ranks.run_store import require_ranks
-from topokit_trainer.runner.launch.command import LAUNCHED
+from topokit_trainer.runner.launch.command import LAUNCHED_ENV_VAR
 from topokit_trainer.runner.launch.forked import start_program
 
-POLL = 0.05  # seconds
+POLL_SECONDS = 0.05  # seconds
 # The seconds that a process gets to save its work and exit after each signal, before a stronger signal is sent.
 GRACE = {signal.SIGINT: 10.0, signal.SIGTERM: 3.0}
 
 
-class Exit(NamedTuple):
+class RankExit(NamedTuple):
     """How a rank ended."""
 
     rank: int
@@ -82,21 +82,21 @@ class RankProcesses:
             FILE: str(self._error_file(rank)),
             # Ranks share the cores of this machine; without this each would start a thread for every core.
             "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", str(max(1, usable_cores() // self.size))),
-            LAUNCHED: "1",
+            LAUNCHED_ENV_VAR: "1",
             "TOPOKIT_NODE": "by-rank",  # these ranks play all nodes, not that of this host
         }
         environment.pop("TORCHELASTIC_RUN_ID", None)
         self.running[rank] = start_program(self.words, environment)
         return self.running[rank].pid
 
-    def exits(self) -> list[Exit]:
+    def exits(self) -> list[RankExit]:
         """Return the ranks that exited since the last call. Killed ranks come first, as the likely cause."""
         statuses = {rank: process.exitcode for rank, process in self.running.items()}
         exits = []
         for rank, status in statuses.items():
             if status is not None:
                 del self.running[rank]
-                exits.append(Exit(rank, status, read_reason(self._error_file(rank))))
+                exits.append(RankExit(rank, status, read_reason(self._error_file(rank))))
         return sorted(exits, key=lambda ended: (ended.status >= 0, ended.status == -signal.SIGABRT, ended.rank))
 
     def stopped(self) -> list[int]:
@@ -126,7 +126,7 @@ class RankProcesses:
             self.kill(self.stopped())  # suspended processes only respond to SIGKILL
             limit = time.monotonic() + GRACE[number]
             while any(process.is_alive() for process in self.running.values()) and time.monotonic() < limit:
-                time.sleep(POLL)
+                time.sleep(POLL_SECONDS)
         self.kill(self.running)
 
     def close(self) -> None:

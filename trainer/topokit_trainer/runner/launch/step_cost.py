@@ -21,11 +21,11 @@ from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.ranks.measure import StepCost
 
-WARM_UP = 3  # the number of untimed steps before the measurement
-STEPS = 5  # the minimum number of timed steps
+WARM_UP_STEPS = 3  # the number of untimed steps before the measurement
+MIN_TIMED_STEPS = 5  # the minimum number of timed steps
 SECONDS = 2.0  # the minimum total time of the timed steps
-RECENT = 4  # the running average of the weights spans about the last 1/RECENT of the steps
-BATCHES = 256  # the maximum number of gradients from which the noise is estimated
+INVERSE_AVERAGING_WINDOW = 4  # the running average of the weights spans about the last 1/RECENT of the steps
+MAX_NOISE_BATCHES = 256  # the maximum number of gradients from which the noise is estimated
 
 
 def measure_step(config: TrainConfig, world: World, noise_seconds: float = 0.0) -> StepCost:
@@ -38,10 +38,12 @@ def measure_step(config: TrainConfig, world: World, noise_seconds: float = 0.0) 
     noise_seconds : float
         The time limit for measuring the gradient noise scale. 0 skips that measurement.
     """
-    alone = Schedule.cyclic([MixingMatrix.from_matrix(np.ones((1, 1)))])
+    single_node_schedule = Schedule.cyclic([MixingMatrix.from_matrix(np.ones((1, 1)))])
 
     def one_node(config: TrainConfig) -> Nodes:
-        return assemble(alone, config, World(device=world.device), Overrides(), make_algorithm(config)).nodes
+        return assemble(
+            single_node_schedule, config, World(device=world.device), Overrides(), make_algorithm(config)
+        ).nodes
 
     times: list[float] = []
     ratio = None
@@ -51,13 +53,13 @@ def measure_step(config: TrainConfig, world: World, noise_seconds: float = 0.0) 
                 ratio = noise_ratio(one_node(config), config.steps, noise_seconds)
             # With lr 0, the parameters stay finite, and a step costs the same.
             nodes = one_node(replace(config, lr=0.0))
-            for step in range(WARM_UP):
+            for step in range(WARM_UP_STEPS):
                 nodes.descend(step)
         except RuntimeError as error:  # for example, out of memory
             raise InputError(f"--model {config.model} cannot be trained: {str(error).splitlines()[0]}") from error
-    while len(times) < STEPS or sum(times) < SECONDS:
+    while len(times) < MIN_TIMED_STEPS or sum(times) < SECONDS:
         begin = seconds_when_done()
-        nodes.descend(WARM_UP + len(times))
+        nodes.descend(WARM_UP_STEPS + len(times))
         times.append(seconds_when_done() - begin)
     seconds_by_rank = world.gather(median(times))
     slowest_seconds = max(seconds_by_rank)
@@ -72,7 +74,7 @@ def measure_step(config: TrainConfig, world: World, noise_seconds: float = 0.0) 
         speeds=speeds,
         frozen_bytes=_frozen_bytes(nodes),
         jitter=world.gather(stdev(times) / mean(times))[slowest_rank],
-        pass_seconds=max(world.gather(_pass_seconds(nodes))),
+        pass_seconds=max(world.gather(_time_elementwise_pass(nodes))),
         device=world.device.type,
     )
 
@@ -83,13 +85,13 @@ def _frozen_bytes(nodes: Nodes) -> int:
     return sum(value.nbytes for name, value in nodes.stacks.template.named_parameters() if name not in trained)
 
 
-def _pass_seconds(nodes: Nodes) -> float:
+def _time_elementwise_pass(nodes: Nodes) -> float:
     """Time one elementwise pass over the trained parameters.
 
     The planner estimates the cost of compression and of isotropic outer steps as multiples of this time.
     """
     times = []
-    for _ in range(STEPS):
+    for _ in range(MIN_TIMED_STEPS):
         begin = seconds_when_done()
         for x in nodes.parameters:
             x.detach().mul_(1.0)
@@ -115,7 +117,7 @@ def noise_ratio(nodes: Nodes, steps: int, seconds: float) -> float | None:
     for step in range(steps):
         nodes.descend(step)
         for average, x in zip(averages, nodes.parameters, strict=True):
-            average.lerp_(x.detach().float(), min(1, RECENT / (step + 1)))
+            average.lerp_(x.detach().float(), min(1, INVERSE_AVERAGING_WINDOW / (step + 1)))
         if time.monotonic() - began > seconds / 2:
             break
     for average, x in zip(averages, nodes.parameters, strict=True):
@@ -125,7 +127,7 @@ def noise_ratio(nodes: Nodes, steps: int, seconds: float) -> float | None:
     squares = 0.0
     count = 0
     epoch = nodes.batches.batches_per_epoch
-    while count < min(BATCHES, epoch) and (count < 2 or time.monotonic() - began < seconds):
+    while count < min(MAX_NOISE_BATCHES, epoch) and (count < 2 or time.monotonic() - began < seconds):
         nodes.compute_gradients(count)
         count += 1
         for total, gradient in zip(totals, nodes.stacks.gradients, strict=True):

@@ -30,15 +30,15 @@ from topokit_trainer.common.averaging.engine import Counts
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.compat.stored_runs import unsaved_link_groups
-from topokit_trainer.runner.config import TrainConfig, stored_settings
+from topokit_trainer.runner.config import TrainConfig, drop_unused_slowmo_defaults
 from topokit_trainer.runner.local.fingerprint import Fingerprint
 from topokit_trainer.runner.nodes import Losses, Nodes
-from topokit_trainer.runner.record.seed_draws import stored_form
+from topokit_trainer.runner.record.seed_draws import matching_stored_schedule
 from topokit_trainer.runner.record.telemetry import make_folder, write_json
 from topokit_trainer.runner.stored_run import CHECKPOINTS_FOLDER, StoredRun
 
 VERSION = 3
-MODEL = "model.safetensors" if find_spec("safetensors") else "model.pt"
+MODEL_FILE = "model.safetensors" if find_spec("safetensors") else "model.pt"
 
 
 @dataclass
@@ -63,7 +63,7 @@ class _FoundCheckpoint(NamedTuple):
     advice: str  # what to do if one of its files is damaged
 
 
-class Checkpoints:
+class RunCheckpoints:
     """Saves and loads the checkpoints of a run.
 
     Parameters
@@ -122,7 +122,7 @@ class Checkpoints:
                 "places": places,
             }
             write_json(temporary / "run.json", header)
-            write_state_dict(temporary / MODEL, full_state_dict(average))
+            write_state_dict(temporary / MODEL_FILE, full_state_dict(average))
         self.world.barrier()
         content = {
             "bytes_per_node": nodes.bytes_per_node,
@@ -158,10 +158,10 @@ class Checkpoints:
         progress = header["progress"] | {"arithmetic": arithmetic_of(header["progress"])}
         progress.pop("unscaled", None)
         if "link_groups" not in progress:
-            progress["link_groups"] = self._released_link_groups(path, header)
+            progress["link_groups"] = self._infer_and_save_link_groups(path, header)
         return RunProgress(**progress)
 
-    def _released_link_groups(self, path: Path, header: dict[str, Any]) -> int:
+    def _infer_and_save_link_groups(self, path: Path, header: dict[str, Any]) -> int:
         """Infer an entry that old checkpoints lack from config.json. Save it, as resuming rewrites that file."""
         ranks = len(header["places"])
         groups = unsaved_link_groups(self._stored.salvaged_settings(), ranks)
@@ -187,7 +187,7 @@ class Checkpoints:
             needed_files = [max(files, key=lambda name: len(places[name]))]
         states = {key: state for name in needed_files for key, state in read(name)["nodes"].items()}
         if own_keys.intersection(revived):
-            states |= dict.fromkeys(revived, _mean(list(states.values())))
+            states |= dict.fromkeys(revived, _average_states(list(states.values())))
         if missing := [key for key in nodes.keys if key not in states]:
             raise InputError(f"{path} holds no state of node {missing[0]}; remove it to resume from an older one")
         load_node_states(nodes, [states[key] for key in nodes.keys], next(iter(states.values())))
@@ -195,9 +195,9 @@ class Checkpoints:
         nodes.bytes_per_node = first_file["bytes_per_node"]
         nodes.contraction = first_file["contraction"]
         if len(files) == self.world.size:
-            _load_counts(nodes, [read(files[self.world.rank])])
+            _load_counters(nodes, [read(files[self.world.rank])])
         elif self.world.rank == 0:  # the counts are summed over ranks, so rank 0 can hold them all
-            _load_counts(nodes, [read(name) for name in files])
+            _load_counters(nodes, [read(name) for name in files])
         return revived
 
 
@@ -226,31 +226,31 @@ def read_state(file: Path, advice: str, *, mmap: bool = False) -> dict[str, Any]
 
 def schedule_to_resume(schedule: Schedule, config: TrainConfig) -> Schedule:
     """Return `schedule`, or its released form if the run in ``--out`` was started with that."""
-    return stored_form(schedule, StoredRun.to_resume(config.out, config.overwrite)) or schedule
+    return matching_stored_schedule(schedule, StoredRun.to_resume(config.out, config.overwrite)) or schedule
 
 
-def require_same_settings(out: Path, then: dict[str, Any], now: dict[str, Any]) -> int:
+def require_same_settings(out: Path, stored: dict[str, Any], current: dict[str, Any]) -> int:
     """Check that a run resumes with its original settings, and return its original number of steps.
 
     Only the number of steps may grow. Settings missing from the stored ones count as defaults.
     """
-    then = TrainConfig().trajectory() | stored_settings(then)
-    if then.get("schedule") != now.get("schedule"):
+    stored = TrainConfig().trajectory() | drop_unused_slowmo_defaults(stored)
+    if stored.get("schedule") != current.get("schedule"):
         schedule = StoredRun(out).schedule()
         # The run may have stored a hash in the format of topokit 0.1.0.
-        if schedule is not None and schedule.has_hash(then["schedule"]):
-            then["schedule"] = schedule.content_hash
-    for name, value in now.items():
-        is_extension = name == "steps" and then["steps"] < value
-        if _unnumbered(then.get(name)) != _unnumbered(value) and not is_extension:
+        if schedule is not None and schedule.has_hash(stored["schedule"]):
+            stored["schedule"] = schedule.content_hash
+    for name, value in current.items():
+        is_extension = name == "steps" and stored["steps"] < value
+        if _strip_lambda_counter(stored.get(name)) != _strip_lambda_counter(value) and not is_extension:
             raise InputError(
-                f"{out} holds a run with {name.replace('_', '-')} {then.get(name)!r}, not {value!r}; pass its "
+                f"{out} holds a run with {name.replace('_', '-')} {stored.get(name)!r}, not {value!r}; pass its "
                 "original settings, a different --out, or --overwrite"
             )
-    return int(then["steps"])
+    return int(stored["steps"])
 
 
-def _unnumbered(setting: Any) -> Any:
+def _strip_lambda_counter(setting: Any) -> Any:
     """Drop the number from ``module:<lambda>#2``, which grows when a cell runs again. `RunCode` compares the code."""
     if not isinstance(setting, str):
         return setting
@@ -265,7 +265,7 @@ def notes_on_more_steps(planned: int, config: TrainConfig, given: Collection[str
     return [f"the run was started with {planned} steps, and keeps the learning-rate schedule made for that length"]
 
 
-def _load_counts(nodes: Nodes, contents: list[dict[str, Any]]) -> None:
+def _load_counters(nodes: Nodes, contents: list[dict[str, Any]]) -> None:
     nodes.exchange.bytes_sent = sum(content["bytes_sent"] for content in contents)
     counts = {name: sum(content["counts"][name] for content in contents) for name in contents[0]["counts"]}
     nodes.counts = Counts(**counts)
@@ -274,7 +274,7 @@ def _load_counts(nodes: Nodes, contents: list[dict[str, Any]]) -> None:
     nodes.losses = Losses(loss_total, loss_count)
 
 
-def _mean(values: list[Any]) -> Any:
+def _average_states(values: list[Any]) -> Any:
     """Average the nodes' states tensor by tensor. For counters and settings, use the first node's value."""
     first = values[0]
     if isinstance(first, Tensor) and first.is_floating_point():
@@ -283,9 +283,9 @@ def _mean(values: list[Any]) -> Any:
             total.add_(value)
         return total.div_(len(values)).to(first.dtype)
     if isinstance(first, dict):
-        return {name: _mean([value[name] for value in values]) for name in first}
+        return {name: _average_states([value[name] for value in values]) for name in first}
     if isinstance(first, list):
-        return [_mean(list(parts)) for parts in zip(*values, strict=True)]
+        return [_average_states(list(parts)) for parts in zip(*values, strict=True)]
     return first
 
 

@@ -21,20 +21,20 @@ from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.given_partition import is_given
 from topokit_trainer.runner.local.losses import cross_entropy
 from topokit_trainer.runner.option_values import PARTITIONS
-from topokit_trainer.runner.record.float_sums import differ_by_rounding, float_sums
-from topokit_trainer.runner.record.object_hashes import WEIGHTS, ObjectHashes, is_library
+from topokit_trainer.runner.record.float_sums import differ_by_rounding, float_checksums
+from topokit_trainer.runner.record.object_hashes import INITIAL_WEIGHTS_KEY, ObjectHashes, is_library
 from topokit_trainer.runner.stored_run import CODE_KEY, SETTINGS_FILE, StoredRun
 
 # The record has the hash of each module's file under its name, and those of objects under "part: name".
-PARTITION = "--partition"  # the name of that file's hash, which no module can have
-PYTHON = "--python"  # the version whose bytecode was hashed; topokit 0.7 and before hashed no objects
-FLOATS = "--floats"  # the `float_sums` of the variables that hold floats, by the names of their hashes
-SETTINGS = ("algorithm", "problem", "data", "model", "loss")  # in the order in which a new run imports them
-OBSERVERS = ("on_evaluation", "on_step", "report")  # they do not affect the results
+PARTITION_KEY = "--partition"  # the name of that file's hash, which no module can have
+PYTHON_VERSION_KEY = "--python"  # the version whose bytecode was hashed; topokit 0.7 and before hashed no objects
+FLOAT_SUMS_KEY = "--floats"  # the `float_checksums` of the variables that hold floats, by the names of their hashes
+IMPORTABLE_SETTINGS = ("algorithm", "problem", "data", "model", "loss")  # in the order in which a new run imports them
+CALLBACK_NAMES = ("on_evaluation", "on_step", "report")  # they do not affect the results
 # By module. A file may be edited while a sweep runs the old code.
-_LOADED: dict[str, _LoadedModule] = {}
+_MODULE_HASH_CACHE: dict[str, _LoadedModule] = {}
 # By a variable's name, identity and hash after a run: its hash before the first run that changed it.
-_BEFORE_RUNS: dict[tuple[str, int, str], str] = {}
+_HASHES_BEFORE_RUNS: dict[tuple[str, int, str], str] = {}
 
 
 class _LoadedModule(NamedTuple):
@@ -53,28 +53,30 @@ class RunCode:
     def __init__(self, config: TrainConfig, parts: Mapping[str, Any], out: Path | None) -> None:
         self._config = config
         self._out = out
-        self._named = _named_objects(config)  # all ranks import them in the same order
-        self._passed = {part: value for part, value in parts.items() if part not in OBSERVERS and _is_given(value)}
-        self.record: dict[str, Any] = {PYTHON: f"{sys.version_info.major}.{sys.version_info.minor}"}
-        for value in self._named.values():
-            _add(value, self.record)
+        self._imported_objects = _import_configured_objects(config)  # all ranks import them in the same order
+        self._passed_objects = {
+            part: value for part, value in parts.items() if part not in CALLBACK_NAMES and _is_user_object(value)
+        }
+        self.record: dict[str, Any] = {PYTHON_VERSION_KEY: f"{sys.version_info.major}.{sys.version_info.minor}"}
+        for value in self._imported_objects.values():
+            _add_module_hashes(value, self.record)
         self._objects = self._hash_objects()
         for hashes in self._objects.values():
-            self.record = _files_of(hashes.imported) | self.record
-        self.record |= _digests(self._objects)
+            self.record = _hash_module_files(hashes.imported) | self.record
+        self.record |= _flatten_digests(self._objects)
         sums = {}
         for part, hashes in self._objects.items():
             for name, (outline, arrays) in hashes.floats.items():
-                sums[f"{part}: {name}"] = float_sums(outline, arrays)
+                sums[f"{part}: {name}"] = float_checksums(outline, arrays)
         if sums:
-            self.record[FLOATS] = sums
+            self.record[FLOAT_SUMS_KEY] = sums
         if out and config.partition not in PARTITIONS:
-            self.record[PARTITION] = partition_hash(config)
+            self.record[PARTITION_KEY] = partition_hash(config)
 
     def _hash_objects(self, *, as_released: bool = False) -> dict[str, ObjectHashes]:
         if not self._out:
             return {}
-        parts = self._named | self._passed
+        parts = self._imported_objects | self._passed_objects
         return {part: ObjectHashes(x, is_data=part == "data", as_released=as_released) for part, x in parts.items()}
 
     @contextmanager
@@ -83,14 +85,14 @@ class RunCode:
         try:
             yield
         finally:
-            self._note_own_changes()
+            self._remember_changes_by_run()
 
-    def _note_own_changes(self) -> None:
+    def _remember_changes_by_run(self) -> None:
         for part, hashes in self._hash_objects().items():
             for name, (digest, identity) in hashes.found.items():
                 before = self.record.get(f"{part}: {name}", digest)
                 if before != digest:
-                    _BEFORE_RUNS[name, identity, digest] = before
+                    _HASHES_BEFORE_RUNS[name, identity, digest] = before
 
     def require_same(self) -> None:
         """Raise `InputError` if the folder holds a run of other code, and warn about what cannot be compared.
@@ -102,55 +104,58 @@ class RunCode:
         if stored is None or not stored.has_settings:
             return
         out = stored.folder
-        then = stored.settings_or_empty(CODE_KEY)
+        stored_hashes = stored.settings_or_empty(CODE_KEY)
         parts_then = stored.settings_or_empty("given").keys()
         omitted = sorted(parts_then - self._objects.keys() - {"data"})
         if omitted:
             raise InputError(f"{out} holds a run with your own {listed(omitted)}; pass another --out or --overwrite")
-        changed = self._changed(then)
-        if PARTITION in changed:
+        changed = self._changed_names(stored_hashes)
+        if PARTITION_KEY in changed:
             raise InputError(
                 f"--partition {self._config.partition} differs from the file that the run in {out} began with; restore "
                 "that file, or pass another --out or --overwrite"
             )
         stored_steps = stored.settings_or_empty().get("steps")
-        changed = self._without_scheduler_steps(changed, then, stored_steps)
+        changed = self._without_scheduler_steps(changed, stored_hashes, stored_steps)
         has_steps_left = stored_steps != self._config.steps or not stored.is_finished
-        tolerated = self._tolerated(has_steps_left)
-        old_sums = then.get(FLOATS, {})
-        new_sums = self.record.get(FLOATS, {})
+        tolerated = self._names_allowed_to_change(has_steps_left)
+        old_sums = stored_hashes.get(FLOAT_SUMS_KEY, {})
+        new_sums = self.record.get(FLOAT_SUMS_KEY, {})
         in_both = old_sums.keys() & new_sums.keys()
         rounded = {name for name in in_both if differ_by_rounding(old_sums[name], new_sums[name])}
         refused = [name for name in changed if name not in tolerated | rounded]
         if refused:
-            stored_python = then.get(PYTHON, self.record[PYTHON])
-            raise InputError(self._refusal(refused, out / SETTINGS_FILE, stored_python))
+            stored_python = stored_hashes.get(PYTHON_VERSION_KEY, self.record[PYTHON_VERSION_KEY])
+            raise InputError(self._changed_code_message(refused, out / SETTINGS_FILE, stored_python))
         if changed:
             how = ", but no more than rounding would" if rounded.issuperset(changed) else ""
             advice = "if that affects the results, pass --overwrite"
-            warn(f"{_shown(changed)} changed since the run in {out}{how}; {advice}")
-        self._warn_of_unknown(out, then)
+            warn(f"{_format_changed_names(changed)} changed since the run in {out}{how}; {advice}")
+        self._warn_of_uncomparable_code(out, stored_hashes)
 
-    def _without_scheduler_steps(self, changed: list[str], then: Mapping[str, str], stored_steps: Any) -> list[str]:
+    def _without_scheduler_steps(
+        self, changed: list[str], stored_hashes: Mapping[str, str], stored_steps: Any
+    ) -> list[str]:
         """Drop the scheduler's variables that hold the number of steps, which may grow; see `notes_on_more_steps`."""
         old_digest = ObjectHashes(stored_steps).found[""].digest
         new_digest = ObjectHashes(self._config.steps).found[""].digest
 
         def holds_steps(name: str) -> bool:
-            return then.get(name) == old_digest and self.record.get(name) == new_digest
+            return stored_hashes.get(name) == old_digest and self.record.get(name) == new_digest
 
         return [name for name in changed if not (name.startswith("scheduler: ") and holds_steps(name))]
 
-    def _refusal(self, changed: list[str], file: Path, python: str) -> str:
+    def _changed_code_message(self, changed: list[str], file: Path, python: str) -> str:
         """Return the message for code that differs from that in `file`, which was hashed with Python `python`."""
-        cause = "" if python == self.record[PYTHON] else f", perhaps only because it used Python {python}"
+        cause = "" if python == self.record[PYTHON_VERSION_KEY] else f", perhaps only because it used Python {python}"
+        names = _format_changed_names(changed)
         message = (
-            f"the code of {_shown(changed)} changed since the run in {file.parent}{cause}; pass another --out or "
+            f"the code of {names} changed since the run in {file.parent}{cause}; pass another --out or "
             f'--overwrite, or remove "{CODE_KEY}" from {file} if the change does not affect the results'
         )
         for part, hashes in self._objects.items():
             for name, hashed in hashes.found.items():
-                is_variable = name and hashed.identity and name != WEIGHTS
+                is_variable = name and hashed.identity and name != INITIAL_WEIGHTS_KEY
                 if is_variable and f"{part}: {name}" in changed:
                     return (
                         f"{message}. The {part} reads {name[:80]}, which now has another value. If that happens at "
@@ -159,85 +164,87 @@ class RunCode:
                     )
         return message
 
-    def _tolerated(self, has_steps_left: bool) -> set[str]:
+    def _names_allowed_to_change(self, has_steps_left: bool) -> set[str]:
         """Return the names of the values that often differ between two starts of an unchanged script."""
         names = {f"{part}: {name}" for part, each in self._objects.items() for name in each.unnamed_options()}
         if has_steps_left:  # no later step depends on these, which may be random or a time
             if "evaluate" in self._objects:
                 variables = self._objects["evaluate"].found
                 names.update(f"evaluate: {name}" for name, hashed in variables.items() if name and hashed.identity)
-            names.add(f"model: {WEIGHTS}")
+            names.add(f"model: {INITIAL_WEIGHTS_KEY}")
         return names
 
-    def _warn_of_unknown(self, out: Path, then: Mapping[str, str]) -> None:
-        if PYTHON in then:
+    def _warn_of_uncomparable_code(self, out: Path, stored_hashes: Mapping[str, str]) -> None:
+        if PYTHON_VERSION_KEY in stored_hashes:
             unknown = []
             for part, hashes in self._objects.items():
                 unknown += [f"the {kind} in {part}" for kind in sorted(hashes.unreadable)]
         else:  # the stored run has only the hashes of files
-            unknown = [part for part in self._objects if part != "data" and not self._is_in_file(part)]
+            unknown = [part for part in self._objects if part != "data" and not self._is_covered_by_file_hash(part)]
         if unknown:
             warn(f"cannot check whether {listed(unknown, 6)} changed since the run in {out}; if so, pass --overwrite")
 
-    def _changed(self, then: Mapping[str, str]) -> list[str]:
+    def _changed_names(self, stored_hashes: Mapping[str, str]) -> list[str]:
         """Return the names of the hashes that differ from the stored ones, `then`. Changed files hide other changes."""
-        now = {name: digest for name, digest in self.record.items() if name != FLOATS}
-        version = now.pop(PYTHON)
-        if PYTHON in then:
-            parts = {name for name in then.keys() ^ now.keys() if name.endswith(": ")}
+        hashes = {name: digest for name, digest in self.record.items() if name != FLOAT_SUMS_KEY}
+        version = hashes.pop(PYTHON_VERSION_KEY)
+        if PYTHON_VERSION_KEY in stored_hashes:
+            parts = {name for name in stored_hashes.keys() ^ hashes.keys() if name.endswith(": ")}
             added_or_removed = parts - {"data: "}  # the fingerprint decides whether the samples are the same
             if added_or_removed:
                 return sorted(added_or_removed)
         else:
-            for value in self._named.values():
-                _add_from_script(value, now)
+            for value in self._imported_objects.values():
+                _add_script_source_hash(value, hashes)
         # Samples have an empty hash. A name that only one side has shows in the hash of the code that reads it.
-        changed = [name for name, digest in now.items() if digest and then.get(name) not in (digest, "", None)]
+        changed = [
+            name for name, digest in hashes.items() if digest and stored_hashes.get(name) not in (digest, "", None)
+        ]
         if files := [name for name in changed if ": " not in name]:
             return files
         if changed:  # the folder may be from topokit 0.8
-            released = _digests(self._hash_objects(as_released=True))
-            changed = [name for name in changed if then[name] != released.get(name)]
-        if not changed or then[PYTHON] == version:
+            released = _flatten_digests(self._hash_objects(as_released=True))
+            changed = [name for name in changed if stored_hashes[name] != released.get(name)]
+        if not changed or stored_hashes[PYTHON_VERSION_KEY] == version:
             return changed
         # Bytecode differs between versions of Python, whereas files do not.
-        return [name for name in changed if not self._is_in_file(name.partition(":")[0])]
+        return [name for name in changed if not self._is_covered_by_file_hash(name.partition(":")[0])]
 
-    def _is_in_file(self, part: str) -> bool:
+    def _is_covered_by_file_hash(self, part: str) -> bool:
         """Return whether the hashes of files cover a part."""
-        if part in self._passed or "#" in getattr(self._config, part):  # see `path_of`
+        if part in self._passed_objects or "#" in getattr(self._config, part):  # see `path_of`
             return False
-        return getattr(self._named[part], "__module__", None) != "__main__"
+        return getattr(self._imported_objects[part], "__module__", None) != "__main__"
 
 
-def _digests(objects: Mapping[str, ObjectHashes]) -> dict[str, str]:
+def _flatten_digests(objects: Mapping[str, ObjectHashes]) -> dict[str, str]:
     """Return the record's hashes of objects."""
     digests = {}
     for part, hashes in objects.items():
         for name, (digest, identity) in hashes.found.items():
-            digests[f"{part}: {name}"] = _BEFORE_RUNS.get((name, identity, digest), digest)
+            digests[f"{part}: {name}"] = _HASHES_BEFORE_RUNS.get((name, identity, digest), digest)
     return digests
 
 
-def _shown(names: list[str]) -> str:
+def _format_changed_names(names: list[str]) -> str:
     """List the names of hashes for a message, with ``optimizer: lr`` written as ``optimizer (lr)``."""
     shortened = [name[:80].removesuffix(": ") for name in names]
     return listed([re.sub(r"^(\w+): (.+)", r"\1 (\2)", name) for name in shortened], 4)
 
 
-def _is_given(value: object) -> bool:
+def _is_user_object(value: object) -> bool:
     """Return whether an argument is neither a default nor a name, which the settings record."""
     return value is not cross_entropy and not isinstance(value, str | None)
 
 
-def _named_objects(config: TrainConfig) -> dict[str, Any]:
-    found = {}
-    for name in SETTINGS:
+def _import_configured_objects(config: TrainConfig) -> dict[str, Any]:
+    objects = {}
+    for name in IMPORTABLE_SETTINGS:
         path = (getattr(config, name) or "").partition(",")[0]
         if ":" in path and "=" not in path and not path.startswith("text:"):
             with suppress(InputError):  # the script may pass its own model or data in place of this setting
-                found[name] = import_seeded(path, f"--{name}")
-    return found
+                objects[name] = import_seeded(path, f"--{name}")
+    return objects
 
 
 def partition_hash(config: TrainConfig) -> str:
@@ -246,7 +253,7 @@ def partition_hash(config: TrainConfig) -> str:
         return Path(config.partition).name  # which has a hash in it
     if config.partition in PARTITIONS:
         return config.partition
-    return _hash(read_bytes(config.partition))
+    return _hash_source(read_bytes(config.partition))
 
 
 def require_same_as_first(rank: int, own: Mapping[str, object], first: Mapping[str, object]) -> None:
@@ -259,59 +266,59 @@ def require_same_as_first(rank: int, own: Mapping[str, object], first: Mapping[s
             )
 
 
-def _add(value: Any, found: dict[str, str]) -> None:
+def _add_module_hashes(value: Any, hashes: dict[str, str]) -> None:
     """Add the hashes of the module that defines a class or function, and of the user's modules that it uses."""
     if isinstance(value, ModuleType):
         module: ModuleType | None = value
     else:
         module = sys.modules.get(getattr(value, "__module__", ""))
-    if module is None or module.__name__ in found:
+    if module is None or module.__name__ in hashes:
         return
     if module.__name__ == "__main__":  # a script has settings, such as the number of steps, that may change
         for base in getattr(value, "__bases__", ()):
-            _add(base, found)
-    elif _is_own(module.__name__, vars(module).get("__file__")):
-        found[module.__name__] = _module_hash(module)
+            _add_module_hashes(base, hashes)
+    elif _is_user_module(module.__name__, vars(module).get("__file__")):
+        hashes[module.__name__] = _module_hash(module)
         for used in list(vars(module).values()):
             if isinstance(used, ModuleType | type) or inspect.isfunction(used):
-                _add(used, found)
+                _add_module_hashes(used, hashes)
 
 
-def _add_from_script(value: Any, found: dict[str, str]) -> None:
+def _add_script_source_hash(value: Any, hashes: dict[str, str]) -> None:
     """Add the hash of a script's definition, as topokit 0.7 recorded it."""
     if getattr(value, "__module__", None) == "__main__":
         with suppress(OSError, TypeError):  # an interactive session keeps no source
-            found[value.__name__] = _hash(inspect.getsource(value).encode())
+            hashes[value.__name__] = _hash_source(inspect.getsource(value).encode())
         for base in getattr(value, "__bases__", ()):
-            _add_from_script(base, found)
+            _add_script_source_hash(base, hashes)
 
 
-def _files_of(modules: set[str]) -> dict[str, str]:
+def _hash_module_files(modules: set[str]) -> dict[str, str]:
     """Hash the files of the user's modules that may not be imported yet."""
-    found = {}
+    hashes = {}
     for name in modules:
         with suppress(ImportError, ValueError):
             package = find_spec(name.partition(".")[0])
             if package is None or is_library({"__name__": name, "__file__": package.origin}):
                 continue  # looking for a submodule would import the library
             spec = find_spec(name)
-            if spec is not None and _is_own(name, spec.origin):
-                found[name] = _hash(read_bytes(str(spec.origin)))
-    return found
+            if spec is not None and _is_user_module(name, spec.origin):
+                hashes[name] = _hash_source(read_bytes(str(spec.origin)))
+    return hashes
 
 
-def _is_own(module: str, file: str | None) -> bool:
+def _is_user_module(module: str, file: str | None) -> bool:
     has_source = file is not None and file.endswith(".py") and Path(file).is_file()
     return has_source and not is_library({"__name__": module, "__file__": file})
 
 
 def _module_hash(module: ModuleType) -> str:
     name = module.__name__
-    if name not in _LOADED or _LOADED[name].spec is not module.__spec__:
+    if name not in _MODULE_HASH_CACHE or _MODULE_HASH_CACHE[name].spec is not module.__spec__:
         source = Path(str(module.__file__)).read_bytes()
-        _LOADED[name] = _LoadedModule(module.__spec__, _hash(source))
-    return _LOADED[name].digest
+        _MODULE_HASH_CACHE[name] = _LoadedModule(module.__spec__, _hash_source(source))
+    return _MODULE_HASH_CACHE[name].digest
 
 
-def _hash(source: bytes) -> str:
+def _hash_source(source: bytes) -> str:
     return hashlib.sha256(source.replace(b"\r\n", b"\n")).hexdigest()

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from topokit.errors import InputError, choices
 from topokit.text.tables import show
 
-Finals = Sequence[Mapping[str, Any]]  # the last evaluation of each seed
+FinalMetrics = Sequence[Mapping[str, Any]]  # the last evaluation of each seed
 
 QUALITIES = ("loss", "accuracy", "perplexity")
 OF_MODELS = (
@@ -20,11 +20,11 @@ OF_MODELS = (
 )
 OF_PROBLEMS = ("distance_to_optimum", "excess_loss", "gradient_norm")
 OF_MIXING = ("consensus_distance", "consensus_step", "contraction", "contraction_bound", "contraction_expected")
-EXPLOSION = 1e3  # a curve that ends this many times above its start has diverged
+DIVERGENCE_FACTOR = 1e3  # a curve that ends this many times above its start has diverged
 TO_TARGET = "steps_to_target"
 SECONDS_TO_TARGET = "seconds_to_target"
 PREDICTED = "predicted_seconds"
-BOOKKEEPING = (
+BOOKKEEPING_METRICS = (
     *("step", "round", "epoch", "lr", "seconds", "estimated", "best", "teams", "living", "ranks", TO_TARGET),
     *("bytes_sent_per_node", "bytes_on_the_wire", "bytes_packed_per_node", "messages_per_node", "silent_per_node"),
     *("gradients", "gradients_per_second", "averagings_per_gradient", "model_bytes", PREDICTED, SECONDS_TO_TARGET),
@@ -40,7 +40,7 @@ def further_metrics(rows: Iterable[Mapping[str, Any]]) -> list[str]:
     ['f1']
     """
     recorded = dict.fromkeys(key for row in rows for key, value in row.items() if value is not None)
-    return [key for key in recorded if key not in (*OF_MODELS, *OF_MIXING, *BOOKKEEPING)]
+    return [key for key in recorded if key not in (*OF_MODELS, *OF_MIXING, *BOOKKEEPING_METRICS)]
 
 
 def in_words(metric: str) -> str:
@@ -59,14 +59,14 @@ class Criterion(NamedTuple):
         if self.metric not in row:
             raise InputError(f"there is no metric {self.metric!r}; {choices(self.metric, row)}")
 
-    def mean(self, finals: Finals) -> float | None:
+    def mean(self, finals: FinalMetrics) -> float | None:
         """Return the mean over the seeds' last evaluations, or None if a seed diverged or missed its target."""
         values: list[Any] = [row.get(self.metric) for row in finals]
         if None in values or not all(map(isfinite, values)):
             return None
         return float(mean(values))
 
-    def cost(self, finals: Finals) -> float:
+    def cost(self, finals: FinalMetrics) -> float:
         """Return a number that is lowest for the best runs."""
         value = self.mean(finals)
         if value is None:
@@ -74,14 +74,16 @@ class Criterion(NamedTuple):
         return -value if self.maximize else value
 
 
-class Choice(NamedTuple):
+class Hyperparameters(NamedTuple):
     """What is tuned for a method."""
 
     lr: float
     active: int  # the number of active nodes, or 0 without a search
 
 
-def choose(finals: Mapping[Choice, Finals], criteria: Sequence[Criterion], diverged: set[Choice]) -> tuple[Choice, str]:
+def choose_hyperparameters(
+    finals: Mapping[Hyperparameters, FinalMetrics], criteria: Sequence[Criterion], diverged: set[Hyperparameters]
+) -> tuple[Hyperparameters, str]:
     """Return the best choice, and a sentence with the best value at each learning rate."""
     ranked = sorted(finals, key=lambda choice: [criterion.cost(finals[choice]) for criterion in criteria])
     best = ranked[0]
@@ -90,7 +92,9 @@ def choose(finals: Mapping[Choice, Finals], criteria: Sequence[Criterion], diver
         criteria[-1].require_in(finals[best][0])
         return best, f"no lr ended with a finite {in_words(criteria[-1].metric)}; try a lower lr than {best.lr:g}"
     best_at_rate = {choice.lr: choice for choice in reversed(ranked)}
-    outcomes = [_outcome(each, decisive, finals[each], each in diverged) for each in sorted(best_at_rate.values())]
+    outcomes = [
+        _describe_outcome(each, decisive, finals[each], each in diverged) for each in sorted(best_at_rate.values())
+    ]
     sentence = f"lr {best.lr:g}"
     if best.active:
         sentence += f" with {best.active} active"
@@ -103,7 +107,7 @@ def choose(finals: Mapping[Choice, Finals], criteria: Sequence[Criterion], diver
     return best, sentence
 
 
-def _outcome(choice: Choice, criterion: Criterion, finals: Finals, has_diverged: bool) -> str:
+def _describe_outcome(choice: Hyperparameters, criterion: Criterion, finals: FinalMetrics, has_diverged: bool) -> str:
     counts_steps = criterion.metric == TO_TARGET
     value = None
     if counts_steps or not has_diverged:  # a run can reach its target before it diverges, and is ranked by those steps

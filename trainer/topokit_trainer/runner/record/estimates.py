@@ -20,13 +20,13 @@ from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local.data import subset
 
 # Testing a sample takes a third to a half of the time of training on it, so this stays below a fifth of that time.
-TESTED_PER_TRAINED = 1 / 3
-SHARE_OF_AVERAGES = 0.6  # of the budget; the nodes get the rest
+TEST_SAMPLES_PER_TRAINING_SAMPLE = 1 / 3
+BUDGET_SHARE_OF_AVERAGED_MODELS = 0.6  # of the budget; the nodes get the rest
 # Fewer targets (labels or tokens) would give useless estimates, so these limits override the budget.
 MIN_TARGETS_OF_AVERAGE = 512
 MIN_TARGETS_OF_NODE = 64
 MIN_SAMPLES = 8
-CHECK_GROWTH = 1.05  # a target loss is checked whenever the steps have grown by this factor
+TARGET_CHECK_STEP_RATIO = 1.05  # a target loss is checked whenever the steps have grown by this factor
 
 
 @dataclass(frozen=True)
@@ -49,21 +49,23 @@ class SampleSizes:
 EXACT = SampleSizes()
 
 
-def sample_sizes(config: TrainConfig, nodes: int, averages: int, held_out: list[int], targets: int) -> SampleSizes:
+def evaluation_sample_sizes(
+    config: TrainConfig, nodes: int, averages: int, held_out: list[int], targets: int
+) -> SampleSizes:
     """Divide the budget of one evaluation among the nodes and the averaged models.
 
     `held_out` has the size of the test set, and then that of the validation set if there is one. A sample has `targets`
     targets.
 
-    >>> sample_sizes(TrainConfig(), nodes=32, averages=1, held_out=[10_000], targets=1)
+    >>> evaluation_sample_sizes(TrainConfig(), nodes=32, averages=1, held_out=[10_000], targets=1)
     SampleSizes(average=None, node=214)
     """
-    budget = int(TESTED_PER_TRAINED * nodes * config.batch_size * config.eval_every)
+    budget = int(TEST_SAMPLES_PER_TRAINING_SAMPLE * nodes * config.batch_size * config.eval_every)
     test_size = held_out[0]
     if nodes * test_size + averages * sum(held_out) <= budget:
         return EXACT
     min_average_size = max(MIN_SAMPLES, MIN_TARGETS_OF_AVERAGE // targets)
-    average_size = max(min_average_size, int(SHARE_OF_AVERAGES * budget / (averages * len(held_out))))
+    average_size = max(min_average_size, int(BUDGET_SHARE_OF_AVERAGED_MODELS * budget / (averages * len(held_out))))
     remaining_budget = budget - averages * sum(min(average_size, size) for size in held_out)
     # The averaged models are also tested on the nodes' sample; see `corrected`.
     node_size = max(MIN_SAMPLES, MIN_TARGETS_OF_NODE // targets, remaining_budget // (nodes + averages))
@@ -72,10 +74,10 @@ def sample_sizes(config: TrainConfig, nodes: int, averages: int, held_out: list[
     return SampleSizes(average_size if estimates_average else None, node_size if estimates_nodes else None)
 
 
-def is_checked(config: TrainConfig, step: int, local_steps: int) -> bool:
+def is_early_stop_check_due(config: TrainConfig, step: int, local_steps: int) -> bool:
     """Return whether a run may end after a step. A target loss is checked at the end of rounds, and ever more rarely.
 
-    >>> [step for step in range(100, 130) if is_checked(TrainConfig(target_loss=0.5), step, 1)]
+    >>> [step for step in range(100, 130) if is_early_stop_check_due(TrainConfig(target_loss=0.5), step, 1)]
     [104, 109, 114, 120, 126]
     """
     if config.problem:
@@ -87,24 +89,27 @@ def is_checked(config: TrainConfig, step: int, local_steps: int) -> bool:
     rounds, steps_into_round = divmod(step, local_steps)
     if steps_into_round:
         return False
-    return rounds < 2 or int(log(rounds, CHECK_GROWTH)) > int(log(rounds - 1, CHECK_GROWTH))
+    return rounds < 2 or int(log(rounds, TARGET_CHECK_STEP_RATIO)) > int(log(rounds - 1, TARGET_CHECK_STEP_RATIO))
 
 
-class Screening(NamedTuple):
+class LossScreening(NamedTuple):
     """A cheap estimate of the nodes' loss."""
 
     sizes: SampleSizes
     margin: float  # an estimate that exceeds the target by this fraction rules the target out
 
 
-def screenings(targets: int) -> list[Screening]:
+def target_loss_screenings(targets: int) -> list[LossScreening]:
     """Return the estimates that precede an exact check of the target loss. A sample has `targets` targets."""
     node = max(MIN_SAMPLES, MIN_TARGETS_OF_NODE // targets)
     average = max(MIN_SAMPLES, MIN_TARGETS_OF_AVERAGE // targets)
-    return [Screening(SampleSizes(average, node), margin=0.5), Screening(SampleSizes(None, average), margin=0.03)]
+    return [
+        LossScreening(SampleSizes(average, node), margin=0.5),
+        LossScreening(SampleSizes(None, average), margin=0.03),
+    ]
 
 
-def sample_of(dataset: Dataset[Any], size: int | None) -> Dataset[Any]:
+def fixed_random_subset(dataset: Dataset[Any], size: int | None) -> Dataset[Any]:
     """Return a random sample. It is the same in every evaluation and run, so that curves are smooth and comparable."""
     total = len(cast(Sized, dataset))
     if size is None or size >= total:

@@ -29,20 +29,27 @@ from topokit_trainer.runner.local.samples import Request, Samples
 from topokit_trainer.runner.local.scores import Scorer
 from topokit_trainer.runner.local.stacks import NodeStacks
 from topokit_trainer.runner.record.criteria import TO_TARGET
-from topokit_trainer.runner.record.estimates import EXACT, SampleSizes, corrected, sample_of, sample_sizes, screenings
+from topokit_trainer.runner.record.estimates import (
+    EXACT,
+    SampleSizes,
+    corrected,
+    evaluation_sample_sizes,
+    fixed_random_subset,
+    target_loss_screenings,
+)
 
 Averages = dict[str, Tensor]  # for each averaged model, by name: the weights of the local nodes
 EvaluationFunction = Callable[[nn.Module], Mapping[str, float]]
-MISLEADING_SAMPLE = (
+MISLEADING_SAMPLE_WARNING = (
     "steps_to_target may be too high, because the test samples that screen for --target-loss overestimate the nodes' "
     "loss; to check on the whole test set, start again with --exact-eval"
 )
 
 # The metrics of each model. Accuracy is NaN without classes. Perplexity, exp(mean cross entropy), needs tokens.
 MEASURED = ("loss", "accuracy", "perplexity")
-SAMPLES_AT_ONCE = 1024
-SAMPLES_WITH_GRADIENTS = 64  # `Scorer` differentiates a model that computes its own loss
-TARGETS_AT_ONCE = 4096  # limits the size of an evaluation batch, whose logits must all fit in memory
+MAX_BATCH_SAMPLES = 1024
+MAX_BATCH_SAMPLES_WITH_GRADIENTS = 64  # `Scorer` differentiates a model that computes its own loss
+MAX_BATCH_TARGETS = 4096  # limits the size of an evaluation batch, whose logits must all fit in memory
 
 
 def figures(average: Tensor, nodes: Tensor) -> dict[str, float]:
@@ -101,7 +108,7 @@ class Evaluator:
         _, first_targets = Samples.of(dataset).read(Request([0]))
         targets = tensors_in(first_targets)
         self._targets_per_sample = max(1, targets[0].numel()) if targets else 1
-        self.chunk = min(SAMPLES_AT_ONCE, max(1, TARGETS_AT_ONCE // self._targets_per_sample))  # samples per batch
+        self.chunk = min(MAX_BATCH_SAMPLES, max(1, MAX_BATCH_TARGETS // self._targets_per_sample))  # samples per batch
         self.autocast = autocast
         self.average = stacks.copier.independent()
         self.average_only = False
@@ -117,11 +124,11 @@ class Evaluator:
         if step == config.steps or config.exact_eval or self.average_only or self.split_eval:
             return EXACT
         held_out = [len(cast(Sized, data)) for data in (self.dataset, self.validation) if data is not None]
-        return sample_sizes(config, nodes, averages, held_out, self._targets_per_sample)
+        return evaluation_sample_sizes(config, nodes, averages, held_out, self._targets_per_sample)
 
     def __call__(self, averages: Averages, sizes: SampleSizes = EXACT) -> dict[str, dict[str, Any]]:
         """Return the test metrics and the consensus distance for each averaged model. All ranks must call this."""
-        by_average = self._figures(averages, sizes)
+        by_average = self._metrics_by_average(averages, sizes)
         if self.target is None:
             return by_average
         return {name: metrics | {TO_TARGET: self.outcomes.get(name)} for name, metrics in by_average.items()}
@@ -133,15 +140,15 @@ class Evaluator:
         if not floors:
             return {}
         if not config.split_eval and not config.exact_eval:
-            for sizes, margin in screenings(self._targets_per_sample):
-                for name, loss in self._node_losses(averages, sizes, floors).items():
+            for sizes, margin in target_loss_screenings(self._targets_per_sample):
+                for name, loss in self._mean_node_losses(averages, sizes, floors).items():
                     if math.isfinite(loss):
                         floors[name] = max(floors[name], loss - margin * abs(self.target))
                 if step < config.steps and min(floors.values()) > self.target:
                     return {}
-        losses = self._node_losses(averages, EXACT, floors)
+        losses = self._mean_node_losses(averages, EXACT, floors)
         if self.world.rank == 0 and any(loss <= self.target and loss < floors[name] for name, loss in losses.items()):
-            warn(MISLEADING_SAMPLE)
+            warn(MISLEADING_SAMPLE_WARNING)
         outcomes: dict[str, int | None] = {}
         for name, loss in losses.items():
             if not math.isfinite(loss):
@@ -150,12 +157,12 @@ class Evaluator:
                 outcomes[name] = step
         return outcomes
 
-    def _node_losses(self, averages: Averages, sizes: SampleSizes, names: Collection[str]) -> dict[str, float]:
-        by_average = self._figures(averages, sizes)
+    def _mean_node_losses(self, averages: Averages, sizes: SampleSizes, names: Collection[str]) -> dict[str, float]:
+        by_average = self._metrics_by_average(averages, sizes)
         return {name: by_average[name]["node_loss_mean"] for name in names}
 
     @torch.no_grad()
-    def _figures(self, averages: Averages, sizes: SampleSizes) -> dict[str, dict[str, float]]:
+    def _metrics_by_average(self, averages: Averages, sizes: SampleSizes) -> dict[str, dict[str, float]]:
         models = [self.average, *(self.stacks.copier.independent() for _ in range(len(averages) - 1))]
         means = [self.load_average(weights, model) for weights, model in zip(averages.values(), models, strict=True)]
         on_shares = self.split_eval and not self.average_only
@@ -167,7 +174,7 @@ class Evaluator:
         if sizes.node is not None:
             average_results = self.measure(models, shared=len(models), size=sizes.average)
         if on_shares:
-            node_results = torch.cat([node_results, *self._measure_on_shares()])
+            node_results = torch.cat([node_results, *self._measure_on_test_shards()])
         if self.average_only:
             node_results = node_results.new_full((self.stacks.rows, node_results.shape[1]), math.nan)
         metrics = {}
@@ -191,7 +198,7 @@ class Evaluator:
                 metrics[name]["validation_loss"] = float(result[0])
         return metrics
 
-    def _measure_on_shares(self) -> list[Tensor]:
+    def _measure_on_test_shards(self) -> list[Tensor]:
         """Evaluate each local node on its own share of the test set. All ranks must call this."""
         rows = self.world.gather(self.stacks.rows)
         size = len(cast(Sized, self.dataset))
@@ -248,18 +255,18 @@ class Evaluator:
         The last ``shared`` models are the same on all ranks, so each rank evaluates them on only a share of the
         batches.
         """
-        totals = torch.zeros((len(models), 4), dtype=torch.float64)  # see `_sums` for the columns
+        totals = torch.zeros((len(models), 4), dtype=torch.float64)  # see `_batch_metric_sums` for the columns
         num_own = len(models) - shared
         if dataset is None:
             dataset = self.dataset
         for model in models:
             model.eval()
         has_tokens = self._scorer.has_tokens  # it reads a batch, which must not interrupt those below
-        batches = self._batches(sample_of(dataset, size)) if models else ()
+        batches = self._load_batches(fixed_random_subset(dataset, size)) if models else ()
         for number, (batch, num_samples) in enumerate(batches):
             is_own_turn = number % self.world.size == self.world.rank
             tested = models if is_own_turn else models[:num_own]
-            for row, sums in enumerate(self._sums(tested, batch, num_samples, number)):
+            for row, sums in enumerate(self._batch_metric_sums(tested, batch, num_samples, number)):
                 totals[row] += sums
         for model in set(models).intersection(self.nodes):
             model.train()
@@ -279,7 +286,7 @@ class Evaluator:
         scorer = Scorer(self.loss, self.stacks.copier, self.world.device, self.autocast)
         scorer.inspect(batch, self._forward(self.average.eval(), batch, 0)[0])
         if scorer.reading and self.loss.of_logits is None:
-            self.chunk = min(self.chunk, SAMPLES_WITH_GRADIENTS)
+            self.chunk = min(self.chunk, MAX_BATCH_SAMPLES_WITH_GRADIENTS)
         return scorer
 
     def _forward(self, model: nn.Module, batch: Batch, number: int) -> tuple[Any, float]:
@@ -292,7 +299,9 @@ class Evaluator:
             outputs = outputs_of(model, inputs, self.world.device, self.autocast)
             return logits_of(outputs), float(self.loss(outputs, targets))
 
-    def _sums(self, models: Sequence[nn.Module], batch: Batch, samples: int, number: int) -> Iterator[Tensor]:
+    def _batch_metric_sums(
+        self, models: Sequence[nn.Module], batch: Batch, samples: int, number: int
+    ) -> Iterator[Tensor]:
         """Yield each model's (loss, accuracy, cross entropy, 1) for a batch, multiplied by its number of targets."""
         counted = None  # which targets count, if the scorer can tell
         count = samples
@@ -308,7 +317,7 @@ class Evaluator:
                 scores = self._scorer.scores(logits, batch[1], counted)
             yield torch.tensor([loss, *scores, 1], dtype=torch.float64).mul(count)
 
-    def _batches(self, dataset: Dataset[Any]) -> Iterator[tuple[Batch, int]]:
+    def _load_batches(self, dataset: Dataset[Any]) -> Iterator[tuple[Batch, int]]:
         """Yield each batch on the device, with its number of samples."""
         samples = Samples.of(dataset)
         size = samples.batch_size or self.chunk

@@ -34,30 +34,44 @@ import torch
 from topokit.schedule import Schedule
 from topokit_trainer.runner.config import TrainConfig
 
-INSTALLED = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
-PLAIN = {type(None), bool, int, float, complex, str, bytes}
-LONGEST_SEARCHED = 100  # a longer container holds samples, and is not searched for code
+LIBRARY_FOLDERS = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
+PRIMITIVE_TYPES = {type(None), bool, int, float, complex, str, bytes}
+MAX_SEARCHED_ITEMS = 100  # a longer container holds samples, and is not searched for code
 # Code with one of these names or operations can read options without naming them.
-READS_ALL = {"vars", "getattr", "__dict__", "asdict", "astuple", "dict", "items", "values", "DICT_MERGE", "DICT_UPDATE"}
-WEIGHTS = "initial weights"  # the name of the hash of all trainable parameters
+DYNAMIC_ACCESS_NAMES = {
+    "vars",
+    "getattr",
+    "__dict__",
+    "asdict",
+    "astuple",
+    "dict",
+    "items",
+    "values",
+    "DICT_MERGE",
+    "DICT_UPDATE",
+}
+INITIAL_WEIGHTS_KEY = "initial weights"  # the name of the hash of all trainable parameters
 # Python adds these operations for the sake of line numbers, or of long jumps.
-FILLERS = {"NOP", "NOT_TAKEN", "EXTENDED_ARG"}
-PLAIN_JUMPS = {"JUMP", "JUMP_NO_INTERRUPT"}
-INVERSES = {"POP_JUMP_IF_TRUE": "POP_JUMP_IF_FALSE", "POP_JUMP_IF_NOT_NONE": "POP_JUMP_IF_NONE"}
-ENDS = {"RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE"}
-CONSUMERS = {"STORE_FAST", "POP_TOP"}
-RECORDS = {"__firstlineno__", "__static_attributes__"}  # what Python stores in the body of a class
-ANNOTATIONS = {"__annotate__", "__annotate_func__"}  # Python 3.14's functions, which read the class's whole namespace
+IGNORED_OPCODES = {"NOP", "NOT_TAKEN", "EXTENDED_ARG"}
+UNCONDITIONAL_JUMPS = {"JUMP", "JUMP_NO_INTERRUPT"}
+INVERSE_JUMPS = {"POP_JUMP_IF_TRUE": "POP_JUMP_IF_FALSE", "POP_JUMP_IF_NOT_NONE": "POP_JUMP_IF_NONE"}
+EXIT_OPCODES = {"RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE"}
+POPPING_OPCODES = {"STORE_FAST", "POP_TOP"}
+CLASS_METADATA_NAMES = {"__firstlineno__", "__static_attributes__"}  # what Python stores in the body of a class
+ANNOTATION_FUNCTIONS = {
+    "__annotate__",
+    "__annotate_func__",
+}  # Python 3.14's functions, which read the class's whole namespace
 
 
-class Hashed(NamedTuple):
+class ObjectHash(NamedTuple):
     """The hash of a function, class or variable, and a variable's `id`."""
 
     digest: str
     identity: int
 
 
-class Step(NamedTuple):
+class BytecodeOp(NamedTuple):
     """An operation of bytecode. The argument of a jump is the offset of its target."""
 
     offset: int
@@ -66,14 +80,14 @@ class Step(NamedTuple):
     is_jump: bool = False
 
 
-class Inexact(NamedTuple):
+class FloatValues(NamedTuple):
     """A float, or an array or list of floats, and the value that stands for its exact bits in a hash."""
 
     values: Any
     bits: object
 
 
-class _Traversal(NamedTuple):
+class _HashAndFloats(NamedTuple):
     """The result of hashing one object."""
 
     digest: str
@@ -104,153 +118,168 @@ class ObjectHashes:
     """
 
     def __init__(self, root: object, *, is_data: bool = False, as_released: bool = False) -> None:
-        self.found: dict[str, Hashed] = {}
+        self.found: dict[str, ObjectHash] = {}
         self.floats: dict[str, tuple[str, list[Any]]] = {}
         self.imported: set[str] = set()
         self.unreadable: set[str] = set()
         self._as_released = as_released
-        self._named: dict[str, Any] = {}
-        self._waiting: deque[str] = deque()
-        self._words: set[str] = set()  # the operations, names and strings in the code
+        self._values_by_name: dict[str, Any] = {}
+        self._queued_names: deque[str] = deque()
+        self._words_in_code: set[str] = set()  # the operations, names and strings in the code
         self._options: list[dict[str, str]] = []  # for each group of options, the names of their hashes by their keys
         self._weights: list[tuple[str, list[Any]]] = []  # the hash and the floats of each parameter
-        self._add("", root)
-        while self._waiting:
-            name = self._waiting.popleft()
-            value = self._named[name]
-            is_code = _is_own_code(value)
+        self._queue_for_hashing("", root)
+        while self._queued_names:
+            name = self._queued_names.popleft()
+            value = self._values_by_name[name]
+            is_code = _is_user_code(value)
             code_only = is_data and not is_code and not isinstance(value, int | float)
-            digest, outline, floats = self._walk(value, name, code_only)
+            digest, outline, floats = self._hash_object(value, name, code_only)
             if code_only:
                 digest = ""
             identity = 0 if is_code else id(value)
-            self.found[name] = Hashed(digest, identity)
+            self.found[name] = ObjectHash(digest, identity)
             if floats and not (is_code or code_only):  # a constant in code is exact
                 self.floats[name] = outline, floats
         if self._weights:
             digests = sorted(digest for digest, _ in self._weights)
-            self.found[WEIGHTS] = Hashed(self._digest(digests), id(root))
-            self.floats[WEIGHTS] = "", [each for _, floats in self._weights for each in floats]
+            self.found[INITIAL_WEIGHTS_KEY] = ObjectHash(self._hash_unnamed(digests), id(root))
+            self.floats[INITIAL_WEIGHTS_KEY] = "", [each for _, floats in self._weights for each in floats]
 
     def unnamed_options(self) -> set[str]:
         """Return the options that the code is given, as in ``Net(args)``, but never names, although it names others."""
-        if self._words & READS_ALL:
+        if self._words_in_code & DYNAMIC_ACCESS_NAMES:
             return set()
-        groups = [group for group in self._options if self._words & group.keys()]
-        return {name for group in groups for key, name in group.items() if key not in self._words}
+        groups = [group for group in self._options if self._words_in_code & group.keys()]
+        return {name for group in groups for key, name in group.items() if key not in self._words_in_code}
 
-    def _add(self, name: str, value: object) -> str:
+    def _queue_for_hashing(self, name: str, value: object) -> str:
         """Give a value a hash of its own, and return its name, which is numbered if another value has it."""
         unique_name = name
         number = 1
-        while self._named.get(unique_name, value) is not value:
+        while self._values_by_name.get(unique_name, value) is not value:
             number += 1
             unique_name = f"{name}#{number}"
-        if unique_name not in self._named:
-            self._named[unique_name] = value
-            self._waiting.append(unique_name)
+        if unique_name not in self._values_by_name:
+            self._values_by_name[unique_name] = value
+            self._queued_names.append(unique_name)
         return unique_name
 
-    def _digest(self, root: Any) -> str:
+    def _hash_unnamed(self, root: Any) -> str:
         """Hash an object that has no name, such as a member of a set."""
-        return self._walk(root, None, code_only=False).digest
+        return self._hash_object(root, None, code_only=False).digest
 
-    def _walk(self, root: Any, name: str | None, code_only: bool) -> _Traversal:
+    def _hash_object(self, root: Any, name: str | None, code_only: bool) -> _HashAndFloats:
         """Hash an object by a depth-first traversal of its parts."""
         digest = hashlib.sha256()
         outline = hashlib.sha256()
         floats = []
         seen: dict[int, tuple[int, object]] = {}  # it keeps the objects, so that their ids are not reused
-        stack = self._definition(root) if _is_own_code(root) else [root]
+        stack = self._definition_parts(root) if _is_user_code(root) else [root]
         while stack:
             value = stack.pop()
             if type(value) is float:
                 digest.update(f"{value!a},".encode())
                 floats.append(value)
-            elif type(value) is Inexact:
+            elif type(value) is FloatValues:
                 digest.update(f"{value.bits!a},".encode())
                 floats.append(value.values)
-            elif type(value) in PLAIN:
+            elif type(value) in PRIMITIVE_TYPES:
                 text = f"{value!a},".encode()
                 digest.update(text)
                 outline.update(text)
-            elif _is_own_code(value):
-                stack.append(self._add(value.__qualname__, value))
+            elif _is_user_code(value):
+                stack.append(self._queue_for_hashing(value.__qualname__, value))
             elif id(value) in seen:
                 position, _ = seen[id(value)]
                 stack += ["seen", position]
             else:
                 if not isinstance(value, tuple | frozenset):  # Python may or may not share equal constants
                     seen[id(value)] = len(seen), value
-                parts = _holders_of_code(value) if code_only else self._parts(value, name)
+                parts = _parts_that_may_hold_code(value) if code_only else self._object_parts(value, name)
                 stack += [*parts, len(parts), type(value).__name__]
-        return _Traversal(digest.hexdigest()[:16], outline.hexdigest()[:16], floats)
+        return _HashAndFloats(digest.hexdigest()[:16], outline.hexdigest()[:16], floats)
 
-    def _definition(self, value: type | FunctionType) -> list[Any]:
+    def _definition_parts(self, value: type | FunctionType) -> list[Any]:
         """Return what defines a class or function of the user."""
         if isinstance(value, type):
-            members = [(name, x) for name, x in _members(value) if self._as_released or name not in ANNOTATIONS]
-            return [*value.__bases__, *(self._add(f"{value.__qualname__}.{name}", x) for name, x in members)]
+            members = [
+                (name, x)
+                for name, x in _user_defined_members(value)
+                if self._as_released or name not in ANNOTATION_FUNCTIONS
+            ]
+            return [
+                *value.__bases__,
+                *(self._queue_for_hashing(f"{value.__qualname__}.{name}", x) for name, x in members),
+            ]
         if self._as_released:
             instructions = list(_released_instructions(value.__code__))
         else:
-            instructions = list(_instructions(value.__code__))
+            instructions = list(_canonical_instructions(value.__code__))
         if "__create_fn__" not in value.__code__.co_qualname:  # the generated methods of a dataclass name every field
-            self._words.update(word for each in instructions for word in each if isinstance(word, str))
-        read = self._variables_read(value, instructions)
+            self._words_in_code.update(word for each in instructions for word in each if isinstance(word, str))
+        read = self._queue_variables_read(value, instructions)
         defaults = [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values(), *vars(value).values()]
-        return [instructions, read, [self._add(f"a default of {value.__qualname__}", each) for each in defaults]]
+        return [
+            instructions,
+            read,
+            [self._queue_for_hashing(f"a default of {value.__qualname__}", each) for each in defaults],
+        ]
 
-    def _variables_read(self, function: FunctionType, instructions: list[tuple[str, Any]]) -> list[str]:
+    def _queue_variables_read(self, function: FunctionType, instructions: list[tuple[str, Any]]) -> list[str]:
         """Give each global or enclosed variable that a function reads a hash of its own, and note its imports."""
-        cells = _cells(function)
+        cells = _closure_variables(function)
         read = []
         for place, (operation, name) in enumerate(instructions):
             is_global = operation in ("LOAD_GLOBAL", "LOAD_NAME")
             is_enclosed = operation.startswith("LOAD") and operation.endswith("DEREF")
             scope = function.__globals__ if is_global else cells
             if (is_global or is_enclosed) and name in scope:
-                path, value = _narrowed(name, scope[name], instructions[place + 1 :])
-                read.append(self._add(path, value))
+                path, value = _follow_attribute_access(name, scope[name], instructions[place + 1 :])
+                read.append(self._queue_for_hashing(path, value))
             elif operation == "IMPORT_NAME":
                 self.imported.add(name)
         return read
 
-    def _of_options(self, options: dict[str, Any], name_of: Callable[[str], str]) -> list[Any]:
+    def _queue_options(self, options: dict[str, Any], name_of: Callable[[str], str]) -> list[Any]:
         """Give each simple option a hash of its own."""
-        if len(self._options) > LONGEST_SEARCHED:  # so many namespaces are samples
+        if len(self._options) > MAX_SEARCHED_ITEMS:  # so many namespaces are samples
             return [tuple(options), tuple(options.values())]
-        names = {key: self._add(name_of(key), value) for key, value in options.items() if _is_simple(value)}
+        names = {
+            key: self._queue_for_hashing(name_of(key), value)
+            for key, value in options.items()
+            if _is_plain_value(value)
+        }
         self._options.append(names)
         return [tuple(options), tuple((options | names).values())]
 
-    def _parts(self, value: Any, name: str | None) -> list[Any]:
+    def _object_parts(self, value: Any, name: str | None) -> list[Any]:
         """Return the values that make up an object, which is the variable `name` or a part of it."""
         if name is not None and _is_namespace(value):
-            return [type(value), *self._of_options(vars(value), lambda key: f"{name}.{key}".lstrip("."))]
-        if name and value is self._named[name] and _is_dict_of_options(value):
-            return self._of_options(value, lambda key: f"{name}[{key!r}]")
+            return [type(value), *self._queue_options(vars(value), lambda key: f"{name}.{key}".lstrip("."))]
+        if name and value is self._values_by_name[name] and _is_dict_of_options(value):
+            return self._queue_options(value, lambda key: f"{name}[{key!r}]")
         if type(value) is torch.nn.Parameter and value.requires_grad:
             position = 0 if name is None else len(self._weights)  # the members of a set have no order
-            digest, _, floats = self._walk([position, value.detach()], None, code_only=False)
+            digest, _, floats = self._hash_object([position, value.detach()], None, code_only=False)
             self._weights.append((digest, floats))
             return [tuple(value.shape)]
         if type(value) in (list, tuple):
             kinds = set(map(type, value))
             if kinds == {float}:
-                return [Inexact(value, repr(value))]
-            if kinds <= PLAIN:
+                return [FloatValues(value, repr(value))]
+            if kinds <= PRIMITIVE_TYPES:
                 return [repr(value)]
             return list(value)
         if type(value) in (dict, MappingProxyType):
             return [tuple(value), tuple(value.values())]
         if isinstance(value, set | frozenset):  # their order differs between processes
-            if name is not None or all(map(_is_simple, value)):
-                return sorted(map(self._digest, value))
+            if name is not None or all(map(_is_plain_value, value)):
+                return sorted(map(self._hash_unnamed, value))
             self.unreadable.add("set")  # within another set, it may lead back to that one
             return [len(value)]
         try:
-            return _of_code(value) or _of_numbers(value) or _as_pickled(value)
+            return _parts_of_library_code(value) or _parts_of_array_or_config(value) or _parts_from_pickling(value)
         except Exception:  # an object may refuse to be pickled with any error
             self.unreadable.add(type(value).__name__)
             return [type(value)]
@@ -263,11 +292,11 @@ def is_library(namespace: Mapping[str, Any]) -> bool:
         return True
     file = getattr(sys.modules.get(package), "__file__", None) or namespace.get("__file__") or ""
     # Clusters add the packages of other environments through PYTHONPATH or .pth files.
-    is_installed = file.startswith(INSTALLED) or "site-packages" in file or "dist-packages" in file
+    is_installed = file.startswith(LIBRARY_FOLDERS) or "site-packages" in file or "dist-packages" in file
     return package != "__main__" and is_installed
 
 
-def _is_own_code(value: object) -> bool:
+def _is_user_code(value: object) -> bool:
     if isinstance(value, FunctionType):
         return not is_library(value.__globals__)
     if not isinstance(value, type):
@@ -279,49 +308,49 @@ def _is_own_code(value: object) -> bool:
         return False
     # A class that `type` or `exec` has made can claim to be from a library, so its methods and bases count too.
     methods = [member for member in vars(value).values() if isinstance(member, FunctionType)]
-    return any(map(_is_own_code, [*methods, *value.__bases__]))
+    return any(map(_is_user_code, [*methods, *value.__bases__]))
 
 
-def _is_simple(value: Any) -> bool:
+def _is_plain_value(value: Any) -> bool:
     """Return whether a value is a path, has a primitive type, or is a list or tuple of primitives."""
     if type(value) in (list, tuple):
-        return set(map(type, value)) <= PLAIN
-    return isinstance(value, Path) or type(value) in PLAIN
+        return set(map(type, value)) <= PRIMITIVE_TYPES
+    return isinstance(value, Path) or type(value) in PRIMITIVE_TYPES
 
 
 def _is_namespace(value: object) -> bool:
     kind = type(value)
     if is_dataclass(kind) and kind.__bases__ == (object,):
-        return _is_own_code(kind) and hasattr(value, "__dict__")
+        return _is_user_code(kind) and hasattr(value, "__dict__")
     return kind in (Namespace, SimpleNamespace)
 
 
 def _is_dict_of_options(value: object) -> bool:
-    return type(value) is dict and len(value) <= LONGEST_SEARCHED and set(map(type, value)) == {str}
+    return type(value) is dict and len(value) <= MAX_SEARCHED_ITEMS and set(map(type, value)) == {str}
 
 
-def _members(owner: type | ModuleType) -> Iterator[tuple[str, Any]]:
+def _user_defined_members(owner: type | ModuleType) -> Iterator[tuple[str, Any]]:
     """Yield what the user has defined in a class or module, without Python's own records, such as line numbers."""
     for name, member in sorted(vars(owner).items()):
         if callable(member) or not name.startswith(("__", "_abc_")):
             yield name, member
 
 
-def _cells(function: FunctionType) -> dict[str, Any]:
-    found = {}
+def _closure_variables(function: FunctionType) -> dict[str, Any]:
+    variables = {}
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         with suppress(ValueError):  # the variable has no value yet
-            found[name] = cell.cell_contents
-    return found
+            variables[name] = cell.cell_contents
+    return variables
 
 
-def _instructions(code: CodeType) -> Iterator[tuple[str, Any]]:
+def _canonical_instructions(code: CodeType) -> Iterator[tuple[str, Any]]:
     """Yield the operations and arguments of code and of the code nested in it, however its lines are wrapped.
 
     Python lays out branches and jumps by their lines. The operations therefore come in the order of a walk through the
     code, which first takes the path of true conditions, and then the branches and handlers that it has passed.
     """
-    steps = _steps(code)
+    steps = _normalize_bytecode(code)
     place_of = partial(bisect_left, [step.offset for step in steps])
     handlers = vars(dis.Bytecode(code))["exception_entries"]
     numbers: dict[int, int] = {}  # of the places that the walk has reached
@@ -333,24 +362,24 @@ def _instructions(code: CodeType) -> Iterator[tuple[str, Any]]:
         jumps = set()  # since the last operation; an empty loop has nothing else
         while place < len(steps) and place not in numbers and place not in jumps:
             offset, operation, argument, is_jump = steps[place]
-            if operation in PLAIN_JUMPS:
+            if operation in UNCONDITIONAL_JUMPS:
                 jumps.add(place)
                 place = place_of(argument)
                 continue
             jumps.clear()
             number = len(numbers)
             numbers[place] = number
-            place = len(steps) if operation in ENDS else place + 1
-            if operation not in CONSUMERS:  # these raise no exceptions
+            place = len(steps) if operation in EXIT_OPCODES else place + 1
+            if operation not in POPPING_OPCODES:  # these raise no exceptions
                 branches += [(number, place_of(each.target)) for each in handlers if each.start <= offset < each.end]
             if is_jump:
                 target = place_of(argument)
-                if operation in INVERSES:
-                    operation = INVERSES[operation]
+                if operation in INVERSE_JUMPS:
+                    operation = INVERSE_JUMPS[operation]
                     place, target = target, place
                 branches.append((number, target))
             if isinstance(argument, CodeType):
-                yield from _instructions(argument)
+                yield from _canonical_instructions(argument)
             elif is_jump:  # its offset depends on the layout
                 yield operation, None
             else:
@@ -358,19 +387,19 @@ def _instructions(code: CodeType) -> Iterator[tuple[str, Any]]:
         yield "continue at", numbers.get(place)
 
 
-def _steps(code: CodeType) -> list[Step]:
+def _normalize_bytecode(code: CodeType) -> list[BytecodeOp]:
     """Return the operations of code, without the differences that Python's optimizations within a line make."""
-    steps: list[Step] = []
+    steps: list[BytecodeOp] = []
     for instruction in dis.get_instructions(code):
-        if instruction.opname not in FILLERS:
-            steps += _unfused(instruction, code)
+        if instruction.opname not in IGNORED_OPCODES:
+            steps += _split_fused_instruction(instruction, code)
     for place in reversed(range(len(steps))):
         _, operation, argument, _ = steps[place]
-        if operation == "STORE_NAME" and argument in RECORDS:
-            steps[place - 1] = Step(steps[place - 1].offset, "LOAD_CONST", None)
+        if operation == "STORE_NAME" and argument in CLASS_METADATA_NAMES:
+            steps[place - 1] = BytecodeOp(steps[place - 1].offset, "LOAD_CONST", None)
         elif operation == "SWAP":  # values that are only stored may be stored in another order instead
             first, last = place + 1, place + argument
-            if all(step.operation in CONSUMERS for step in steps[first : last + 1]):
+            if all(step.operation in POPPING_OPCODES for step in steps[first : last + 1]):
                 one, other = steps[first], steps[last]
                 steps[first] = other._replace(offset=one.offset)
                 steps[last] = one._replace(offset=other.offset)
@@ -378,21 +407,21 @@ def _steps(code: CodeType) -> list[Step]:
     return steps
 
 
-def _unfused(instruction: dis.Instruction, code: CodeType) -> list[Step]:
+def _split_fused_instruction(instruction: dis.Instruction, code: CodeType) -> list[BytecodeOp]:
     """Return the operations of an instruction. From Python 3.13, two on the same line may share one."""
     offset = instruction.offset
     operation = re.sub("_BORROW|_FORWARD|_BACKWARD", "", instruction.opname)
     if operation == "KW_NAMES":  # `dis` of Python 3.11 does not show these names
-        return [Step(offset, operation, code.co_consts[instruction.arg or 0])]
+        return [BytecodeOp(offset, operation, code.co_consts[instruction.arg or 0])]
     if instruction.argrepr == "[]":  # Python 3.14 has no operation of its own for it
-        return [Step(offset, "BINARY_SUBSCR", None)]
+        return [BytecodeOp(offset, "BINARY_SUBSCR", None)]
     if fused := re.fullmatch("([A-Z]+_FAST)_([A-Z]+_FAST)", operation):
-        return [Step(offset, *each) for each in zip(fused.groups(), instruction.argval, strict=True)]
-    return [Step(offset, operation, instruction.argval, instruction.opcode in dis.hasjrel)]
+        return [BytecodeOp(offset, *each) for each in zip(fused.groups(), instruction.argval, strict=True)]
+    return [BytecodeOp(offset, operation, instruction.argval, instruction.opcode in dis.hasjrel)]
 
 
 def _released_instructions(code: CodeType) -> Iterator[tuple[str, Any]]:
-    """Yield what topokit 0.8 hashed in place of `_instructions`. Run folders store it, so it must not change."""
+    """Yield what topokit 0.8 hashed in place of `_canonical_instructions`. Folders store it, so it must not change."""
     yield "header", (code.co_varnames, code.co_argcount, code.co_exceptiontable)
     for instruction, following in pairwise([*dis.get_instructions(code), None]):
         assert instruction is not None
@@ -403,14 +432,14 @@ def _released_instructions(code: CodeType) -> Iterator[tuple[str, Any]]:
             yield operation, instruction.argval
 
 
-def _narrowed(name: str, value: Any, following: list[tuple[str, Any]]) -> tuple[str, Any]:
+def _follow_attribute_access(name: str, value: Any, following: list[tuple[str, Any]]) -> tuple[str, Any]:
     """Follow ``args.lr`` or ``args["lr"]`` to the one value that is read, so that ``args.steps`` may change."""
     for (operation, key), (next_operation, _) in pairwise(following):
         attributes = {} if isinstance(value, type) else getattr(value, "__dict__", {})
         if isinstance(value, ModuleType) and is_library(attributes):
             break
         is_subscript = operation == "LOAD_CONST" and next_operation == "BINARY_SUBSCR"
-        if operation in ("LOAD_ATTR", "LOAD_METHOD") and key in attributes and not _is_cached(value, key):
+        if operation in ("LOAD_ATTR", "LOAD_METHOD") and key in attributes and not _is_cached_property(value, key):
             name = f"{name}.{key}"
             value = attributes[key]
         elif is_subscript and type(value) is dict and type(key) is str and key in value:
@@ -420,12 +449,12 @@ def _narrowed(name: str, value: Any, following: list[tuple[str, Any]]) -> tuple[
     return name, value
 
 
-def _of_code(value: Any) -> list[Any]:
+def _parts_of_library_code(value: Any) -> list[Any]:
     """Return the name of a library's code, and whatever it wraps. The list is empty for other objects."""
     if isinstance(value, ModuleType):
         if is_library(vars(value)):
             return [value.__name__]
-        return [value.__name__, *_members(value)]
+        return [value.__name__, *_user_defined_members(value)]
     if isinstance(value, type):
         return [value.__module__, value.__qualname__]
     if isinstance(value, MethodType):
@@ -439,14 +468,18 @@ def _of_code(value: Any) -> list[Any]:
         wrapped.append(value.__wrapped__)
     if isinstance(value, FunctionType):
         # A decorator's settings count, but not its machinery, such as the caches of torch.compile.
-        cells = [cell for cell in _cells(value).values() if not wrapped or type(cell) in (*PLAIN, tuple)]
+        cells = [
+            cell
+            for cell in _closure_variables(value).values()
+            if not wrapped or type(cell) in (*PRIMITIVE_TYPES, tuple)
+        ]
         return [value.__module__, value.__code__.co_qualname, *wrapped, *cells]
-    if _is_own_code(type(value)):
+    if _is_user_code(type(value)):
         return []
     return wrapped
 
 
-def _of_numbers(value: Any) -> list[Any]:
+def _parts_of_array_or_config(value: Any) -> list[Any]:
     """Return what identifies an array, a schedule or settings on any machine. The list is empty for other objects."""
     if isinstance(value, torch.Tensor):
         if value.layout != torch.strided:
@@ -455,12 +488,12 @@ def _of_numbers(value: Any) -> list[Any]:
         flat = torch.empty(value.shape, dtype=value.dtype, device="cpu").copy_(value.detach()).view(-1)
         bits = hashlib.sha256(flat.view(torch.uint8).numpy().data).digest()
         is_inexact = value.is_floating_point() and type(value) in (torch.Tensor, torch.nn.Parameter)
-        return [tuple(value.shape), str(value.dtype), Inexact(value, bits) if is_inexact else bits]
+        return [tuple(value.shape), str(value.dtype), FloatValues(value, bits) if is_inexact else bits]
     if isinstance(value, np.memmap) and value.filename:  # it may be larger than the memory
         return [value.shape, str(value.filename)]
     if type(value) is np.ndarray and not value.dtype.hasobject:
         bits = hashlib.sha256(value.tobytes()).digest()
-        return [value.shape, str(value.dtype), Inexact(value, bits) if value.dtype.kind == "f" else bits]
+        return [value.shape, str(value.dtype), FloatValues(value, bits) if value.dtype.kind == "f" else bits]
     if isinstance(value, Schedule):
         return [value.content_hash]
     if isinstance(value, TrainConfig):
@@ -470,10 +503,10 @@ def _of_numbers(value: Any) -> list[Any]:
     return []
 
 
-def _as_pickled(value: Any) -> list[Any]:
+def _parts_from_pickling(value: Any) -> list[Any]:
     """Return the parts from which pickle would rebuild an object, without its cached properties."""
     is_resource = hasattr(type(value), "__exit__") and not callable(value) and not isinstance(value, Path)
-    if is_resource and not _is_own_code(type(value)):
+    if is_resource and not _is_user_code(type(value)):
         return []  # a file, a lock, a progress bar or a writer of logs
     reducer = copyreg.dispatch_table.get(type(value))
     reduced = reducer(value) if reducer else value.__reduce_ex__(4)
@@ -482,23 +515,23 @@ def _as_pickled(value: Any) -> list[Any]:
     make, arguments, state, items, pairs = (*reduced, None, None, None)[:5]
     if type(value).__module__ == "numpy" and type(value).__name__.startswith("float"):
         dtype, bits = reduced[1]
-        arguments = (dtype, Inexact(value, bits))
+        arguments = (dtype, FloatValues(value, bits))
     if isinstance(state, dict):
-        state = {name: each for name, each in state.items() if not _is_cached(value, name)} or None
+        state = {name: each for name, each in state.items() if not _is_cached_property(value, name)} or None
     return [make, arguments, state, tuple(items or ()), tuple(pairs or ())]
 
 
-def _is_cached(owner: object, name: object) -> bool:
+def _is_cached_property(owner: object, name: object) -> bool:
     return isinstance(getattr(type(owner), str(name), None), cached_property)
 
 
-def _holders_of_code(value: Any) -> list[Any]:
+def _parts_that_may_hold_code(value: Any) -> list[Any]:
     """Return the parts of an object that may lead to code, such as a dataset's transforms. No sample is read."""
     if isinstance(value, list | tuple | dict):
         items = value.values() if isinstance(value, dict) else value
-        if len(items) > LONGEST_SEARCHED:
+        if len(items) > MAX_SEARCHED_ITEMS:
             return [type(value)]
         return [type(value), *items]
     if isinstance(value, partial):
         return [value.func, value.args, value.keywords]
-    return _of_code(value) or [type(value), getattr(value, "__dict__", None)]
+    return _parts_of_library_code(value) or [type(value), getattr(value, "__dict__", None)]

@@ -26,12 +26,12 @@ from topokit_trainer.runner.record.criteria import (
     further_metrics,
     in_words,
 )
-from topokit_trainer.runner.record.predicted import is_reduced, rounds_key, with_predicted_seconds
-from topokit_trainer.runner.record.runs import Record, Runs, at_common_steps, column
-from topokit_trainer.runner.record.telemetry import Metrics, is_of_problem, quality_of
+from topokit_trainer.runner.record.predicted import exchange_count_metric, uses_all_reduce, with_predicted_seconds
+from topokit_trainer.runner.record.runs import Record, Runs, align_evaluations, metric_column
+from topokit_trainer.runner.record.telemetry import Metrics, is_problem_evaluation, main_quality_metric
 from topokit_trainer.runner.stored_run import read_metrics
 
-ACROSS = {
+X_AXIS_LABELS = {
     "step": "step",
     "rounds": "communication rounds",
     "bytes": "megabytes sent per node",
@@ -39,13 +39,17 @@ ACROSS = {
     "predicted": "predicted seconds",
     "nodes": "nodes",
 }
-UNEQUAL = {"bytes": "bytes_sent_per_node", "seconds": "seconds", "predicted": PREDICTED}  # curves differ in length
-SQUEEZED = 4  # if one curve is this many times as long as another, the axis is logarithmic
-SHORT = 10  # the axes always show the start of a run with at most this many further evaluations
-ROUNDING = 1e-5  # float32 leaves a consensus distance below this after exact averaging
-ROUNDING_IN_FLOAT64 = 1e-13
-MAX_FURTHER = 4  # the most panels for a problem's or the user's metrics, unless they are asked for
-BASELINES = ("dsgd", "allreduce")
+COST_AXIS_METRICS = {
+    "bytes": "bytes_sent_per_node",
+    "seconds": "seconds",
+    "predicted": PREDICTED,
+}  # curves differ in length
+LOG_AXIS_LENGTH_RATIO = 4  # if one curve is this many times as long as another, the axis is logarithmic
+MAX_EVALUATIONS_OF_SHORT_RUN = 10  # the axes always show the start of a run with at most this many further evaluations
+FLOAT32_NOISE_FLOOR = 1e-5  # float32 leaves a consensus distance below this after exact averaging
+FLOAT64_NOISE_FLOOR = 1e-13
+MAX_EXTRA_PANELS = 4  # the most panels for a problem's or the user's metrics, unless they are asked for
+BASELINE_ALGORITHMS = ("dsgd", "allreduce")
 
 
 def plot_run(folder: Path, report: Callable[[str], None]) -> None:
@@ -58,8 +62,8 @@ def plot_run(folder: Path, report: Callable[[str], None]) -> None:
 
 def plot_details(name: str, rows: Sequence[Metrics]) -> Any:
     """Plot the metrics of one run against its steps."""
-    is_problem = any(map(is_of_problem, rows))
-    quality = "loss" if is_problem else quality_of(rows)
+    is_problem = any(map(is_problem_evaluation, rows))
+    quality = "loss" if is_problem else main_quality_metric(rows)
     # By each panel's title and the label of its y-axis: the label of each metric.
     panels = {
         ("Loss", "loss"): {"loss": "averaged model, test", "train_loss": "nodes, training"},
@@ -68,7 +72,7 @@ def plot_details(name: str, rows: Sequence[Metrics]) -> Any:
             f"node_{quality}_mean": "nodes, mean",
             f"node_{quality}_worst": "worst node",
         },
-        **{(in_words(key).capitalize(), in_words(key)): {key: ""} for key in further_metrics(rows)[:MAX_FURTHER]},
+        **{(in_words(key).capitalize(), in_words(key)): {key: ""} for key in further_metrics(rows)[:MAX_EXTRA_PANELS]},
         ("Consensus distance", "RMS distance from the mean"): {"consensus_distance": ""},
         ("Contraction of a round of mixing", "distance after / before"): {
             "contraction": "measured",
@@ -85,7 +89,7 @@ def plot_details(name: str, rows: Sequence[Metrics]) -> Any:
     with canvas(None, 11, 3.5 * num_rows, len(panels), num_columns) as all_axes:
         for axes, ((title, ylabel), curves) in zip(all_axes, panels.items(), strict=True):
             axes.set(title=title, xlabel="step", ylabel=ylabel)
-            _draw_details(axes, rows, curves, recorded)
+            _draw_run_panel(axes, rows, curves, recorded)
         figure = all_axes[0].figure
         figure.suptitle(fitted(name, 10, 12), x=0.01, ha="left")
         if note := _note_on_estimates(rows, recorded):
@@ -93,23 +97,23 @@ def plot_details(name: str, rows: Sequence[Metrics]) -> Any:
     return figure
 
 
-def _draw_details(axes: Any, rows: Sequence[Metrics], curves: dict[str, str], recorded: set[str]) -> None:
+def _draw_run_panel(axes: Any, rows: Sequence[Metrics], curves: dict[str, str], recorded: set[str]) -> None:
     """Draw one panel of a run. `curves` has the label of each metric."""
     for (key, text), style in zip(curves.items(), line_styles(len(curves)), strict=True):
         if key in recorded:
-            axes.plot(column(rows, "step"), column(rows, key), label=text, **style)
+            axes.plot(metric_column(rows, "step"), metric_column(rows, key), label=text, **style)
     if len(curves) > 1:
         axes.legend()
     if "contraction" in curves:
         axes.set_ylim(0, 1.05)
     else:
-        _scale(axes, next(iter(curves)), np.ravel([column(rows, key) for key in curves]))
+        _choose_y_scale(axes, next(iter(curves)), np.ravel([metric_column(rows, key) for key in curves]))
 
 
-def _scale(axes: Any, key: str, values: FloatArray) -> None:
+def _choose_y_scale(axes: Any, key: str, values: FloatArray) -> None:
     """Make the y-axis logarithmic for a positive metric that spans decades. Rounding may take it just below zero."""
     values = values[np.isfinite(values)]
-    if values.size and "accuracy" not in key and values.min() >= -ROUNDING * values.max():
+    if values.size and "accuracy" not in key and values.min() >= -FLOAT32_NOISE_FLOOR * values.max():
         scale_to(axes.yaxis, values.tolist())
 
 
@@ -165,23 +169,23 @@ def plot_runs(
     """
     if against == "predicted" and network is not None:
         runs = with_predicted_seconds(runs, network, step_time)
-    _require_axis(runs, against)
+    _check_x_axis(runs, against)
     wide = ax is None and width >= WIDE
-    keys = _metric_keys(metrics, runs, against, wide)
+    keys = _metrics_to_plot(metrics, runs, against, wide)
     title = band_title(band, [len(seeds) for seeds in runs.methods.values()])
     columns = min(len(keys), 2 if wide else 1)
     height = min(2.8, 0.62 * width) * math.ceil(len(keys) / columns)
     if against == "nodes":
-        methods = _over_nodes(runs)
+        methods = _curves_over_node_counts(runs)
     else:
-        methods = _over_time(runs, against)
+        methods = _curves_over_time(runs, against)
     with np.errstate(over="ignore", invalid="ignore"), canvas(ax, width, height, len(keys), columns) as panels:
         for axes, key in zip(panels, keys, strict=True):
             lines = _draw_panel(axes, methods, key, against, band)
             if key == "node_loss_mean":
                 _draw_targets(axes, _target_losses(runs))
-            ylabel = _axis_label(key) if runs.quality else in_words(key)
-            axes.set(xlabel=ACROSS[against], ylabel=ylabel)
+            ylabel = _metric_axis_label(key) if runs.quality else in_words(key)
+            axes.set(xlabel=X_AXIS_LABELS[against], ylabel=ylabel)
         add_legend(panels[0], lines, ax is None, title)
     _add_caption(panels[0], runs, keys, against)
     return panels[0].figure if ax is None else ax
@@ -196,9 +200,9 @@ def _draw_targets(axes: Any, targets: Iterable[float]) -> None:
         axes.text(0.01, target, "target", transform=axes.get_yaxis_transform(), va="bottom", color="0.4")
 
 
-def _require_axis(runs: Runs, against: str) -> None:
-    if against not in ACROSS:
-        raise InputError(f"against must be one of {', '.join(ACROSS)}; got {against!r}")
+def _check_x_axis(runs: Runs, against: str) -> None:
+    if against not in X_AXIS_LABELS:
+        raise InputError(f"against must be one of {', '.join(X_AXIS_LABELS)}; got {against!r}")
     if not runs.records:
         raise InputError("there is nothing to plot: no run has been evaluated yet")
     if against == "predicted" and not runs.has(PREDICTED):
@@ -213,40 +217,40 @@ def _add_caption(axes: Any, runs: Runs, keys: Sequence[str], against: str) -> No
         CAPTIONS[axes] = f"{predicted} {CAPTIONS.get(axes, '')}".strip()
 
 
-class _Method(NamedTuple):
+class _Curve(NamedTuple):
     """One line in each panel."""
 
     label: str
     style: dict[str, Any]
     x: list[float]
     rows: Sequence[Sequence[Metrics]]  # the seeds' evaluations at each x
-    under_way: list[int]  # the indices of the evaluations that the axes must show
+    shown_indices: list[int]  # the indices of the evaluations that the axes must show
     dtype: str
     diverges: bool = False
 
     def points(self, key: str, band: Band, indices: Iterable[int]) -> FloatArray:
         """Return the x, the mean and the ends of the band for these evaluations."""
-        return np.array([(self.x[i], *spread_of(column(self.rows[i], key), band)) for i in indices])
+        return np.array([(self.x[i], *spread_of(metric_column(self.rows[i], key), band)) for i in indices])
 
 
-def _over_time(runs: Runs, against: str) -> list[_Method]:
+def _curves_over_time(runs: Runs, against: str) -> list[_Curve]:
     """Return one line for each row of the table."""
-    styles = _styles([seeds[0] for seeds in runs.methods.values()])
+    styles = _method_line_styles([seeds[0] for seeds in runs.methods.values()])
     methods = []
-    for (name, seeds), label, style in zip(runs.methods.items(), _labels(runs), styles, strict=True):
-        rows = at_common_steps(seeds)
+    for (name, seeds), label, style in zip(runs.methods.items(), _legend_labels(runs), styles, strict=True):
+        rows = align_evaluations(seeds)
         if TO_TARGET in rows[0][-1] and len({len(run.rows) for run in seeds}) > 1:
             # The fastest seed stops above the others' mean, so the curve goes on to the mean of their last points.
             rows = [[*common, run.rows[-1]] for common, run in zip(rows, seeds, strict=True)]
-        x = np.mean([_places(seeds[0], some, against) for some in rows], axis=0).tolist()
+        x = np.mean([_x_values(seeds[0], some, against) for some in rows], axis=0).tolist()
         style["label"] = runs.labels[name]
         at_x = list(zip(*rows, strict=True))
         diverges = any(run.has_diverged for run in seeds)
-        methods.append(_Method(label, style, x, at_x, _under_way(rows[0], x), seeds[0].config.dtype, diverges))
+        methods.append(_Curve(label, style, x, at_x, _indices_after_start(rows[0], x), seeds[0].config.dtype, diverges))
     return methods
 
 
-def _over_nodes(runs: Runs) -> list[_Method]:
+def _curves_over_node_counts(runs: Runs) -> list[_Curve]:
     """Return one line for all rows whose labels differ only in the number of nodes."""
     series: dict[str, dict[float, list[Record]]] = {}
     for name, seeds in runs.methods.items():
@@ -257,10 +261,10 @@ def _over_nodes(runs: Runs) -> list[_Method]:
         series.setdefault(label, {})[nodes] = seeds
     firsts = [sizes[min(sizes)][0] for sizes in series.values()]
     methods = []
-    for (label, sizes), first, style in zip(series.items(), firsts, _styles(firsts), strict=True):
+    for (label, sizes), first, style in zip(series.items(), firsts, _method_line_styles(firsts), strict=True):
         x = sorted(sizes)
         finals = [[run.rows[-1] for run in sizes[nodes]] for nodes in x]
-        methods.append(_Method(label, style | {"label": label}, x, finals, list(range(len(x))), first.config.dtype))
+        methods.append(_Curve(label, style | {"label": label}, x, finals, list(range(len(x))), first.config.dtype))
     return methods
 
 
@@ -272,7 +276,7 @@ def _default_metrics(runs: Runs) -> list[str]:
     """Return the metrics of a wide figure."""
     if _target_losses(runs):
         return ["node_loss_mean"]
-    further = runs.further_metrics[:MAX_FURTHER]
+    further = runs.further_metrics[:MAX_EXTRA_PANELS]
     quality = runs.quality
     if quality is None:
         return [*further, "consensus_distance"]
@@ -282,7 +286,7 @@ def _default_metrics(runs: Runs) -> list[str]:
     return [*further, *dict.fromkeys(["loss", quality]), *nodes[:1], "consensus_distance"]
 
 
-def _metric_keys(metrics: str | Sequence[str], runs: Runs, against: str, wide: bool) -> list[str]:
+def _metrics_to_plot(metrics: str | Sequence[str], runs: Runs, against: str, wide: bool) -> list[str]:
     """Return the metric of each panel."""
     last = [run.rows[-1] for run in runs.records]
     keys = [metrics] if isinstance(metrics, str) else list(metrics)
@@ -301,7 +305,7 @@ def _metric_keys(metrics: str | Sequence[str], runs: Runs, against: str, wide: b
     return keys
 
 
-def _labels(runs: Runs) -> list[str]:
+def _legend_labels(runs: Runs) -> list[str]:
     """Return each method's label for the legend. A parent folder that all names share is removed."""
     share_parent = len({Path(name).parent for name in runs.methods}) == 1
     labels = []
@@ -313,16 +317,18 @@ def _labels(runs: Runs) -> list[str]:
     return labels
 
 
-def _styles(firsts: Sequence[Record]) -> list[dict[str, Any]]:
+def _method_line_styles(runs: Sequence[Record]) -> list[dict[str, Any]]:
     """Return the line style for one run of each method. It does not depend on the methods' order or labels.
 
     The baseline on each topology has that topology's colour, and other methods get unused colours.
     """
-    sort_keys = [(run.config.algorithm not in BASELINES, run.config.acid, Path(run.name).name) for run in firsts]
-    order = sorted(range(len(firsts)), key=sort_keys.__getitem__)
+    sort_keys = [
+        (run.config.algorithm not in BASELINE_ALGORITHMS, run.config.acid, Path(run.name).name) for run in runs
+    ]
+    order = sorted(range(len(runs)), key=sort_keys.__getitem__)
     schedules: list[Schedule | None] = []
-    for run in firsts:
-        if run.schedule is not None and is_reduced(run.config, run.schedule):
+    for run in runs:
+        if run.schedule is not None and uses_all_reduce(run.config, run.schedule):
             # All-reduce runs count as their own topology: their schedule only sets the number of nodes.
             schedules.append(None)
         else:
@@ -331,41 +337,41 @@ def _styles(firsts: Sequence[Record]) -> list[dict[str, Any]]:
     return [styles[order.index(k)] for k in range(len(order))]
 
 
-def _under_way(rows: Sequence[Metrics], x: Sequence[float]) -> list[int]:
+def _indices_after_start(rows: Sequence[Metrics], x: Sequence[float]) -> list[int]:
     """Return the indices of the evaluations that the axes must show.
 
     The untrained model would squeeze all curves into a corner. On a logarithmic axis of bytes, so would evaluations
     before which an event trigger has suppressed almost all messages.
     """
-    steps = column(rows, "step")
+    steps = metric_column(rows, "step")
     later = [i for i, step in enumerate(steps) if step > 0 and x[i] >= 0.01 * x[-1] * step / steps[-1]]
     if len(later) > 1:
         return later
     return list(range(len(steps)))
 
 
-def _draw_panel(axes: Any, methods: Sequence[_Method], key: str, against: str, band: Band) -> dict[str, Any]:
+def _draw_panel(axes: Any, methods: Sequence[_Curve], key: str, against: str, band: Band) -> dict[str, Any]:
     """Draw one metric, choose the scales and limits, and return the lines by label."""
     earlier = [(x, y, y, y) for x, y in axes.dataLim.get_points()]  # what the caller has drawn stays in view
     lines = {}
     for method in methods:
-        values = [column(seeds, key) for seeds in method.rows]
+        values = [metric_column(seeds, key) for seeds in method.rows]
         lines[method.label] = draw_mean(axes, method.x, values, band, **method.style)
     ends = [method.x[-1] for method in methods]
     if "accuracy" not in key:
         methods = [method for method in methods if not method.diverges] or methods
-    points = _finite(np.vstack([earlier, *_in_view(axes, methods, key, band)]))
+    points = _finite_points(np.vstack([earlier, *_points_to_keep_in_view(axes, methods, key, band)]))
     if not points.size:
         return lines
     x = points[:, 0]
-    lengths_differ = against in UNEQUAL and max(ends) > SQUEEZED * min(ends) > 0
+    lengths_differ = against in COST_AXIS_METRICS and max(ends) > LOG_AXIS_LENGTH_RATIO * min(ends) > 0
     if against == "nodes" or lengths_differ:
         scale_to(axes.xaxis, x.tolist())
     if axes.get_xscale() == "log" and x.max() > 0:  # it has no place for the start, at 0
         axes.dataLim.intervalx = x[x > 0].min(), x.max()
     else:
-        points = _with_starts(points, methods, key, band)
-    _scale(axes, key, points[:, 1])
+        points = _add_start_points(points, methods, key, band)
+    _choose_y_scale(axes, key, points[:, 1])
     heights = points[:, 1:]
     if axes.get_yscale() == "log":
         heights = heights[heights > 0]
@@ -374,30 +380,30 @@ def _draw_panel(axes: Any, methods: Sequence[_Method], key: str, against: str, b
     return lines
 
 
-def _finite(points: FloatArray) -> FloatArray:
+def _finite_points(points: FloatArray) -> FloatArray:
     return np.asarray(points[np.isfinite(points).all(axis=1)])
 
 
-def _with_starts(points: FloatArray, methods: Sequence[_Method], key: str, band: Band) -> FloatArray:
+def _add_start_points(points: FloatArray, methods: Sequence[_Curve], key: str, band: Band) -> FloatArray:
     """Add the first point of each curve, unless that would squeeze long runs into less than half of the height."""
-    starts = _finite(np.vstack([method.points(key, band, [0]) for method in methods]))
-    starts[np.abs(starts) < ROUNDING] = 0  # equal models have a consensus distance of rounding errors
+    starts = _finite_points(np.vstack([method.points(key, band, [0]) for method in methods]))
+    starts[np.abs(starts) < FLOAT32_NOISE_FLOOR] = 0  # equal models have a consensus distance of rounding errors
     both = np.vstack([points, starts])
-    is_short = all(len(method.under_way) <= SHORT for method in methods)
+    is_short = all(len(method.shown_indices) <= MAX_EVALUATIONS_OF_SHORT_RUN for method in methods)
     if is_short or np.ptp(both[:, 1:]) <= 2 * np.ptp(points[:, 1:]):
         return both
     return points
 
 
-def _in_view(axes: Any, methods: Sequence[_Method], key: str, band: Band) -> list[FloatArray]:
+def _points_to_keep_in_view(axes: Any, methods: Sequence[_Curve], key: str, band: Band) -> list[FloatArray]:
     """Return the points that each curve must show, without rounding errors, which would squeeze all others."""
     start = [] if key in (*OF_MODELS, *OF_MIXING) else [0]
-    curves = [method.points(key, band, start + method.under_way) for method in methods]
+    curves = [method.points(key, band, start + method.shown_indices) for method in methods]
     if key != "consensus_distance":
         return curves
     highest = np.nan_to_num(np.vstack(curves)[:, 1]).max()
     for method, points in zip(methods, curves, strict=True):
-        rounding = ROUNDING_IN_FLOAT64 if method.dtype == "float64" else ROUNDING
+        rounding = FLOAT64_NOISE_FLOOR if method.dtype == "float64" else FLOAT32_NOISE_FLOOR
         is_noise = points[:, 1] < min(rounding, 1e-3 * highest)
         # A curve that falls that low and stays there converges. Exact averaging starts there, or jumps back up.
         jumps_back = (points[is_noise.argmax() :, 1] > 10 * rounding).any()
@@ -410,7 +416,7 @@ def _in_view(axes: Any, methods: Sequence[_Method], key: str, band: Band) -> lis
     return curves
 
 
-def _axis_label(key: str) -> str:
+def _metric_axis_label(key: str) -> str:
     if key in QUALITIES:
         return f"test {key}"
     if key in OF_MODELS:
@@ -418,13 +424,13 @@ def _axis_label(key: str) -> str:
     return in_words(key)
 
 
-def _places(run: Record, rows: Sequence[Metrics], against: str) -> Any:
+def _x_values(run: Record, rows: Sequence[Metrics], against: str) -> Any:
     """Return the x coordinate of each evaluation."""
     if against == "rounds":
-        key = rounds_key(run.config)
+        key = exchange_count_metric(run.config)
     else:
-        key = UNEQUAL.get(against, against)
-    x = np.array(column(rows, key))
+        key = COST_AXIS_METRICS.get(against, against)
+    x = np.array(metric_column(rows, key))
     if against == "rounds" and np.isnan(x).all():
         raise InputError(f"{run.name} ran on a real clock and has no rounds; plot it against bytes or seconds")
     if against == "bytes":

@@ -14,13 +14,17 @@ from topokit.planner.exchanges import Exchanges
 from topokit.planner.timing import all_reduce_step
 from topokit.schedule import Schedule
 from topokit_trainer.runner.catalog import ALGORITHMS
-from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, readers
+from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, algorithms_with_option
 from topokit_trainer.runner.record.criteria import PREDICTED, SECONDS_TO_TARGET, TO_TARGET
 from topokit_trainer.runner.record.runs import Record, Runs
 from topokit_trainer.runner.record.telemetry import Metrics
 
-DESIGNED = "--for-data stores its schedule in --out; predict the seconds of that folder with `topokit compare-runs`"
-COUNTED_ROUNDS = 500  # of a run with failures; the later ones are taken to lose the same share of their messages
+NEEDS_DESIGNED_SCHEDULE_ERROR = (
+    "--for-data stores its schedule in --out; predict the seconds of that folder with `topokit compare-runs`"
+)
+MAX_ROUNDS_FOR_DELIVERY_RATE = (
+    500  # of a run with failures; the later ones are taken to lose the same share of their messages
+)
 
 
 def with_predicted_seconds(
@@ -59,7 +63,7 @@ def with_predicted_seconds(
 
     def add_seconds(run: Record) -> Record:
         step_seconds = _step_seconds(run, network, compute, size, waiting)
-        return replace(run, rows=[_with_seconds(row, step_seconds) for row in run.rows])
+        return replace(run, rows=[_add_predicted_seconds(row, step_seconds) for row in run.rows])
 
     result = copy(runs)
     result.records = [add_seconds(run) for run in runs.records]
@@ -71,7 +75,7 @@ def with_predicted_seconds(
     return result
 
 
-def _with_seconds(row: Metrics, step_seconds: float) -> Metrics:
+def _add_predicted_seconds(row: Metrics, step_seconds: float) -> Metrics:
     row = row | {PREDICTED: row["step"] * step_seconds}
     if TO_TARGET in row:
         steps = row[TO_TARGET]
@@ -79,32 +83,36 @@ def _with_seconds(row: Metrics, step_seconds: float) -> Metrics:
     return row
 
 
-def averaging_of(config: TrainConfig) -> str:
+def averaging_kind(config: TrainConfig) -> str:
     """Return what one exchange of a run consists of. A user's own algorithm counts as rounds of the schedule."""
     facts = ALGORITHMS.get(config.algorithm)
     return "round" if facts is None else facts.averaging
 
 
-def rounds_key(config: TrainConfig) -> str:
+def exchange_count_metric(config: TrainConfig) -> str:
     """Return the metric that counts a run's exchanges."""
-    in_every_step = averaging_of(config) == "all-reduce" and config.algorithm not in readers("local_steps")
+    in_every_step = averaging_kind(config) == "all-reduce" and config.algorithm not in algorithms_with_option(
+        "local_steps"
+    )
     return "step" if in_every_step else "round"
 
 
-def is_reduced(config: TrainConfig, schedule: Schedule) -> bool:
+def uses_all_reduce(config: TrainConfig, schedule: Schedule) -> bool:
     """Return whether a run averages with an all-reduce, and not with the rounds or the trees of its schedule."""
-    return averaging_of(config) == "all-reduce" and (schedule.trees is None or rounds_key(config) == "step")
+    return averaging_kind(config) == "all-reduce" and (
+        schedule.trees is None or exchange_count_metric(config) == "step"
+    )
 
 
 def require_links(name: str, config: TrainConfig, schedule: Schedule, network: Network) -> None:
     """Raise `InputError` if the seconds of a run cannot be predicted, for instance because a link is missing."""
     if config.for_data != "no":
-        raise InputError(DESIGNED)
-    _predictable(name, config, schedule, network)
+        raise InputError(NEEDS_DESIGNED_SCHEDULE_ERROR)
+    _require_predictable(name, config, schedule, network)
     _exchange_seconds(config, schedule, network, sent=1.0, pause=0.0, waiting="published")
 
 
-def _predictable(name: str, config: TrainConfig, schedule: Schedule | None, network: Network) -> Schedule:
+def _require_predictable(name: str, config: TrainConfig, schedule: Schedule | None, network: Network) -> Schedule:
     """Return the schedule, or raise `InputError` if the seconds of such a run cannot be predicted."""
     if schedule is None or network.nodes != schedule.nodes:
         raise InputError(f"predicted seconds need the schedule of {name}, and a network with the same number of nodes")
@@ -120,9 +128,9 @@ def _step_seconds(run: Record, network: Network, compute: float, size: float | N
     config = run.config
     last = run.rows[-1]
     if config.for_data != "no" and run.designed is None:
-        raise InputError(DESIGNED)
-    schedule = _predictable(run.name, config, run.designed or run.schedule, network)
-    rounds = last[rounds_key(config)]
+        raise InputError(NEEDS_DESIGNED_SCHEDULE_ERROR)
+    schedule = _require_predictable(run.name, config, run.designed or run.schedule, network)
+    rounds = last[exchange_count_metric(config)]
     sent = last["bytes_sent_per_node"]
     if not (rounds and sent):
         return compute
@@ -131,7 +139,7 @@ def _step_seconds(run: Record, network: Network, compute: float, size: float | N
             raise InputError(f"{run.name} has not recorded the size of its model; omit --model-size, or train it again")
         sent *= size / last["model_bytes"]
     if isinstance(schedule.rule, Failing):  # a run counts only the bytes that arrive, but lost ones take as long
-        sent /= _share_delivered(schedule.rule, min(rounds, COUNTED_ROUNDS))
+        sent /= _delivery_rate(schedule.rule, min(rounds, MAX_ROUNDS_FOR_DELIVERY_RATE))
     exchanges = rounds * config.fragments * config.power_iterations  # each of them adds latency
     steps_per_exchange = last["step"] / exchanges
     seconds = _exchange_seconds(config, schedule, network, sent / exchanges, steps_per_exchange * compute, waiting)
@@ -139,7 +147,7 @@ def _step_seconds(run: Record, network: Network, compute: float, size: float | N
     return float(compute + waiting_seconds / steps_per_exchange)
 
 
-def _share_delivered(rule: Failing, rounds: int) -> float:
+def _delivery_rate(rule: Failing, rounds: int) -> float:
     """Return the fraction of the messages of the first `rounds` rounds that arrive."""
     arrived = sum(len(links_of(rule.round(t))[0]) for t in range(rounds))
     sent = sum(len(links_of(rule.base.round(t))[0]) for t in range(rounds))
@@ -150,17 +158,17 @@ def _exchange_seconds(
     config: TrainConfig, schedule: Schedule, network: Network, sent: float, pause: float, waiting: Waiting
 ) -> float:
     """Return the seconds that an exchange of `sent` bytes per node adds to the computation of `pause` seconds."""
-    averaging = averaging_of(config)
+    averaging = averaging_kind(config)
     n = network.nodes
     if averaging == "gather":
         return Exchanges(network_of(schedule, network), 0).gather_bytes(schedule, sent / (n - 1))
-    if is_reduced(config, schedule):
+    if uses_all_reduce(config, schedule):
         size = sent * n / (2 * (n - 1))
         if waiting == "published":
             ring_seconds = allreduce_seconds(network, size)
         else:
             ring_seconds = Exchanges(network, size).ring()
-        if rounds_key(config) == "step":  # the gradients are averaged in each step
+        if exchange_count_metric(config) == "step":  # the gradients are averaged in each step
             return all_reduce_step(pause, ring_seconds, size) - pause
         return ring_seconds
     messages = bytes_per_node(schedule, 1).mean

@@ -10,8 +10,14 @@ from datetime import timedelta
 from topokit.text.tables import is_terminal
 from topokit_trainer.runner.record.telemetry import EvaluationLine, Reporter
 
-EVERY = 0.5  # seconds between two updates
-ROUTINE = ("step ", "device: ", "gradients: ", "loss: ", "messages: ")  # how the lines that every run prints begin
+UPDATE_INTERVAL_SECONDS = 0.5  # seconds between two updates
+ROUTINE_LINE_PREFIXES = (
+    "step ",
+    "device: ",
+    "gradients: ",
+    "loss: ",
+    "messages: ",
+)  # how the lines that every run prints begin
 
 
 class ProgressLine:
@@ -24,12 +30,12 @@ class ProgressLine:
         self.brief = brief
         self.report = report
         self.steps = steps
-        self._shown = report is not None and sys.stderr.isatty()
+        self._is_visible = report is not None and sys.stderr.isatty()
         self._first_step = steps
         self._first_step_time = 0.0
         self._next_update_time = 0.0
         self._width = 0  # of the text on the screen
-        if self._shown:
+        if self._is_visible:
             self._draw("loading the data and the model")
 
     def show(self, step: int) -> None:
@@ -40,9 +46,9 @@ class ProgressLine:
             self._first_step_time = now
             self._next_update_time = now
             return
-        if not self._shown or now < self._next_update_time:
+        if not self._is_visible or now < self._next_update_time:
             return
-        self._next_update_time = now + EVERY
+        self._next_update_time = now + UPDATE_INTERVAL_SECONDS
         rate = (step - self._first_step) / (now - self._first_step_time)
         left = timedelta(seconds=round((self.steps - step) / rate))
         self._draw(f"step {step} of {self.steps}  {rate:.3g} steps/s  {left} left")
@@ -57,11 +63,11 @@ class ProgressLine:
         """Clear the progress line and report a permanent line."""
         if self.report is None:
             return
-        if self.brief and line.startswith(ROUTINE):
+        if self.brief and line.startswith(ROUTINE_LINE_PREFIXES):
             return
         self.close()
         if isinstance(line, EvaluationLine) and is_terminal(sys.stderr):
-            line = line.fitted(shutil.get_terminal_size().columns)
+            line = line.shorten_to_width(shutil.get_terminal_size().columns)
         self.report(line)
 
     def close(self) -> None:

@@ -34,26 +34,26 @@ from topokit.text.tables import (
     to_html,
     to_latex,
 )
-from topokit_trainer.runner.config import TrainConfig, config_from_arguments, stored_settings
+from topokit_trainer.runner.config import TrainConfig, config_from_arguments, drop_unused_slowmo_defaults
 from topokit_trainer.runner.record.criteria import (
-    EXPLOSION,
+    DIVERGENCE_FACTOR,
     OF_PROBLEMS,
     PREDICTED,
     SECONDS_TO_TARGET,
     TO_TARGET,
-    Choice,
     Criterion,
-    choose,
+    Hyperparameters,
+    choose_hyperparameters,
     further_metrics,
     in_words,
 )
-from topokit_trainer.runner.record.seed_draws import first_draw, notes_on_shared_draws
-from topokit_trainer.runner.record.telemetry import Metrics, is_of_problem, quality_of
+from topokit_trainer.runner.record.seed_draws import hash_of_seed_0_draw, notes_on_shared_draws
+from topokit_trainer.runner.record.telemetry import Metrics, is_problem_evaluation, main_quality_metric
 from topokit_trainer.runner.stored_run import METHOD_FILE, RATE_AND_SEED_SUFFIX, StoredRun, read_metrics
 
-OLD_COLUMNS = {"MB sent a node": "MB sent per node"}  # earlier names that `Runs.table` still accepts
-SENT = "MB sent per node"
-ACTIVE = "active nodes"
+RENAMED_COLUMNS = {"MB sent a node": "MB sent per node"}  # earlier names that `Runs.table` still accepts
+MB_SENT_HEADING = "MB sent per node"
+ACTIVE_NODES_HEADING = "active nodes"
 
 
 @dataclass(frozen=True)
@@ -99,14 +99,14 @@ class Record:
     @property
     def is_problem(self) -> bool:
         """Whether the run solves a problem, instead of training a model on data."""
-        return is_of_problem(self.rows[-1])
+        return is_problem_evaluation(self.rows[-1])
 
     @property
     def has_diverged(self) -> bool:
         """Whether the loss or a problem's metric ends far above its start, or is no longer finite."""
         metrics = OF_PROBLEMS if self.is_problem else ["loss"]
-        ends = [column([self.rows[0], self.rows[-1]], metric) for metric in metrics]
-        return any(first > 0 and not last < EXPLOSION * first for first, last in ends)  # `last` may be NaN
+        ends = [metric_column([self.rows[0], self.rows[-1]], metric) for metric in metrics]
+        return any(first > 0 and not last < DIVERGENCE_FACTOR * first for first, last in ends)  # `last` may be NaN
 
     @property
     def criteria(self) -> list[Criterion]:
@@ -126,17 +126,19 @@ class Record:
         """A key that is equal for runs with the same schedule."""
         return self.name if self.schedule is None else self.schedule.content_hash
 
-    def apart_from(self, *settings: str) -> str:
+    def key_ignoring(self, *settings: str) -> str:
         """Return a key that is equal for finished runs that differ only in the named settings."""
         others = self.config.trajectory() | {"active": self.active} | dict.fromkeys(settings)
-        schedule = self.name if self.schedule is None else first_draw(self.schedule)
+        schedule = self.name if self.schedule is None else hash_of_seed_0_draw(self.schedule)
         return json.dumps([self.search or schedule, others, self.given, self.finished or self.name])
 
     def candidates(self) -> list[Record]:
         """Return one record for each number of active nodes that a search tried in this run, or else the run itself."""
         if not self.search or self.schedule is None or self.active is not None:
             return [self]
-        return [replace(self, active=k, rows=rows) for k, rows in rows_of_teams(self.schedule, self.rows).items()]
+        return [
+            replace(self, active=k, rows=rows) for k, rows in split_metrics_by_team(self.schedule, self.rows).items()
+        ]
 
     def last(self) -> Metrics:
         """Return the last evaluation, with the number of active nodes if this is a candidate of a search."""
@@ -145,20 +147,20 @@ class Record:
         return {"active": self.active, **self.rows[-1]}
 
 
-def at_common_steps(seeds: Sequence[Record]) -> list[list[Metrics]]:
+def align_evaluations(seeds: Sequence[Record]) -> list[list[Metrics]]:
     """Return the same number of evaluations for each seed.
 
     If the seeds were evaluated at different steps, as on a real clock, use the evaluation at the nearest step.
     """
-    steps = min((column(run.rows, "step") for run in seeds), key=len)
+    steps = min((metric_column(run.rows, "step") for run in seeds), key=len)
     rows_by_seed = []
     for run in seeds:
-        nearest = np.abs(np.subtract.outer(steps, column(run.rows, "step"))).argmin(axis=1)
+        nearest = np.abs(np.subtract.outer(steps, metric_column(run.rows, "step"))).argmin(axis=1)
         rows_by_seed.append([run.rows[i] for i in nearest])
     return rows_by_seed
 
 
-def column(rows: Sequence[Metrics], name: str) -> list[float]:
+def metric_column(rows: Sequence[Metrics], name: str) -> list[float]:
     """Return one metric of all evaluations, with NaN where it is missing."""
     return [np.nan if row.get(name) is None else float(row[name]) for row in rows]
 
@@ -168,7 +170,7 @@ def team_sizes(schedule: Schedule) -> list[int]:
     return [team.active for team in cast(Teleport, schedule.rule).teams]
 
 
-def rows_of_teams(schedule: Schedule, rows: Sequence[Metrics]) -> dict[int, list[Metrics]]:
+def split_metrics_by_team(schedule: Schedule, rows: Sequence[Metrics]) -> dict[int, list[Metrics]]:
     """Split the evaluations of a run by team. The training loss, the bytes and the seconds stay those of all teams."""
     sizes = team_sizes(schedule)
     if len(sizes) == 1:
@@ -189,7 +191,7 @@ def read_record(folder: Path, name: str | None = None) -> Record:
     row = stored.method()
     return Record(
         name=name or str(folder),
-        config=config_from_arguments(stored_settings(settings)),
+        config=config_from_arguments(drop_unused_slowmo_defaults(settings)),
         schedule=stored.schedule(),
         rows=rows,
         finished=stored.is_finished,
@@ -203,7 +205,7 @@ def read_record(folder: Path, name: str | None = None) -> Record:
     )
 
 
-def write_method(
+def write_method_file(
     folder: Path, method: str, position: int, search: str = "", label: str = "", criterion: Criterion | None = None
 ) -> None:
     """Store what a sweep knows about a run's row in the table, for `compare_runs`."""
@@ -242,14 +244,14 @@ class Runs:
     def __init__(self, records: Sequence[Record], labels: Sequence[str] = ()) -> None:
         self.records = [candidate for run in records if run.rows for candidate in run.candidates()]
         self.notes = _notes_on_unfinished(records)
-        chosen = [self._best(choices) for choices in _by_method_and_choice(self.records)]
+        chosen = [self._choose_best_runs(choices) for choices in _group_by_method_and_hyperparameters(self.records)]
         folders = [row.folder for row in chosen]
         names = distinct([row.runs[0].method or row.folder for row in chosen], folders)
         # A seed that was trained on its own has no label.
         row_labels = [max(run.label for run in row.runs) or name for name, row in zip(names, chosen, strict=True)]
         row_labels = distinct(row_labels, folders)
         if labels:
-            renamed = _labels_of_rows(names, [row_labels, folders], labels)
+            renamed = _match_labels_to_rows(names, [row_labels, folders], labels)
             self.notes += [f"{name} is labelled {label}" for name, label in renamed.items()]
             row_labels = [renamed.get(name, label) for name, label in zip(names, row_labels, strict=True)]
             row_labels = distinct(row_labels, folders)
@@ -257,9 +259,9 @@ class Runs:
         self.labels = dict(zip(names, row_labels, strict=True))
         self.methods = {name: row.runs for name, row in zip(names, chosen, strict=True)}
         self.notes += notes_on_shared_draws({name: [r.schedule for r in runs] for name, runs in self.methods.items()})
-        self.notes += _notes_on_own_rates(self.methods)
+        self.notes += _notes_on_link_loss_rates(self.methods)
 
-    def _best(self, choices: dict[Choice, list[Record]]) -> _TableRow:
+    def _choose_best_runs(self, choices: dict[Hyperparameters, list[Record]]) -> _TableRow:
         """Return a method's runs with the best choice, and add a note on why it is the best."""
         best = next(iter(choices))
         if len(choices) == 1:
@@ -272,7 +274,7 @@ class Runs:
             tried[choice] = [run for run in runs if run.config.seed in common_seeds] or runs
         finals = {choice: [run.rows[-1] for run in tried[choice]] for choice in sorted(tried)}
         diverged = {choice for choice, seeds in tried.items() if any(run.has_diverged for run in seeds)}
-        best, reason = choose(finals, choices[best][0].criteria, diverged)
+        best, reason = choose_hyperparameters(finals, choices[best][0].criteria, diverged)
         first = choices[best][0]
         folder = RATE_AND_SEED_SUFFIX.sub("", first.name)
         name = first.method or folder
@@ -293,17 +295,17 @@ class Runs:
         Each of `columns` is a heading, the start of a heading, or the name of a metric in ``metrics.csv``. Rows start
         with their names, or if `labelled` with their labels.
         """
-        headings, rows = self._cells(columns, labelled=labelled)
+        headings, rows = self._headings_and_rows(columns, labelled=labelled)
         return headings, [[str(cell) if isinstance(cell, Mean) else cell for cell in row] for row in rows]
 
     def to_latex(self, columns: Sequence[str] | None = None) -> str:
         """Return the table as LaTeX, which needs the booktabs package. The default columns fit the width of a page."""
-        headings, rows = self._cells(columns or self._main_columns(), labelled=True)
+        headings, rows = self._headings_and_rows(columns or self._default_latex_columns(), labelled=True)
         return to_latex([latex_text(heading.replace("_", " ")) for heading in headings], rows)
 
     def to_csv(self, columns: Sequence[str] | None = None) -> str:
         """Return the table as CSV at full precision. Each mean is followed by its sample standard deviation."""
-        (_, *headings), rows = self._cells(columns)
+        (_, *headings), rows = self._headings_and_rows(columns)
         lines = []
         for name, *cells in rows:
             line = {"run": name, "seeds": len(self.methods[name])}
@@ -320,7 +322,7 @@ class Runs:
         csv_columns = ["run", "seeds"]
         for heading in headings:
             csv_columns.append(heading)
-            if heading not in ("lr", ACTIVE):  # all seeds share these
+            if heading not in ("lr", ACTIVE_NODES_HEADING):  # all seeds share these
                 csv_columns.append(f"{heading} std")
         return to_csv(csv_columns, lines)
 
@@ -329,7 +331,7 @@ class Runs:
         Criterion(metric).require_in({key: None for run in self.records for key in run.rows[-1]})
         curves = {}
         for name, seeds in self.methods.items():
-            by_seed = [(column(rows, "step"), column(rows, metric)) for rows in at_common_steps(seeds)]
+            by_seed = [(metric_column(rows, "step"), metric_column(rows, metric)) for rows in align_evaluations(seeds)]
             steps, values = np.mean(by_seed, axis=0)
             curves[name] = steps, values
         return curves
@@ -344,30 +346,30 @@ class Runs:
     def quality(self) -> str | None:
         """The main test metric of the models, or None if all runs solve problems."""
         finals = [run.rows[-1] for run in self.records if not run.is_problem]
-        return quality_of(finals) if finals else None
+        return main_quality_metric(finals) if finals else None
 
     @property
     def minor_columns(self) -> set[str]:
         """The headings that a narrow table leaves out."""
-        results = self._results()
+        results = self._result_metrics()
         minor = {"loss", "excess loss", "consensus", "seconds"} - {self.quality}
         if "distance to optimum" in results:
             minor.add("gradient norm")
         if "steps to target" in results and all(run.finished for run in self.records):
             minor |= {"steps", "worst node"}
         if self.has(PREDICTED):
-            minor.add(SENT)
+            minor.add(MB_SENT_HEADING)
         return minor
 
     def has(self, metric: str) -> bool:
         """Return whether the last evaluation of any run has a metric."""
         return any(metric in run.rows[-1] for run in self.records)
 
-    def _results(self) -> dict[str, str]:
+    def _result_metrics(self) -> dict[str, str]:
         """Return the metrics that say how good a run is, by their headings."""
         times = [key for key in (TO_TARGET, SECONDS_TO_TARGET, PREDICTED) if self.has(key)]
         keys = [*times[:2], *self.further_metrics]  # the seconds to a target replace those of the whole run
-        taken = ("run", "seeds", "steps", "worst node", "consensus", ACTIVE)
+        taken = ("run", "seeds", "steps", "worst node", "consensus", ACTIVE_NODES_HEADING)
         further = {}
         for key in keys:
             heading = in_words(key)
@@ -380,22 +382,22 @@ class Runs:
         nodes = {"nodes' mean": f"node_{quality}_mean", "worst node": f"node_{quality}_worst"}
         return {quality: quality, **nodes, "loss": "loss", **further}
 
-    def _columns(self) -> dict[str, Callable[[Record], Any]]:
+    def _column_getters(self) -> dict[str, Callable[[Record], Any]]:
         """Return the function that reads each of the usual columns from a run."""
         readers: dict[str, Callable[[Record], Any]] = {"lr": lambda run: run.config.lr}
         if any(run.search for run in self.records):
-            readers[ACTIVE] = attrgetter("active")
-        readers["steps"] = _steps
-        for heading, metric in self._results().items():
-            readers[heading] = partial(_last, metric)
-        readers["consensus"] = partial(_last, "consensus_distance")
-        readers[SENT] = lambda run: run.rows[-1]["bytes_sent_per_node"] / 1e6
-        readers["seconds"] = partial(_last, "seconds")
+            readers[ACTIVE_NODES_HEADING] = attrgetter("active")
+        readers["steps"] = _steps_cell
+        for heading, metric in self._result_metrics().items():
+            readers[heading] = partial(_final_metric, metric)
+        readers["consensus"] = partial(_final_metric, "consensus_distance")
+        readers[MB_SENT_HEADING] = lambda run: run.rows[-1]["bytes_sent_per_node"] / 1e6
+        readers["seconds"] = partial(_final_metric, "seconds")
         return readers
 
-    def _main_columns(self) -> list[str]:
+    def _default_latex_columns(self) -> list[str]:
         """Return the default columns in LaTeX. Rates and steps are shown if they differ, or if a run is unfinished."""
-        read = self._columns()
+        read = self._column_getters()
         values = {key: {read[key](run) for run in self.records} for key in read}
         shown = {
             "worst node": False,
@@ -405,18 +407,20 @@ class Runs:
         }
         return [key for key in read if shown.get(key, True) and key not in self.minor_columns]
 
-    def _cells(self, columns: Sequence[str] | None, *, labelled: bool = False) -> tuple[list[str], list[list[Any]]]:
+    def _headings_and_rows(
+        self, columns: Sequence[str] | None, *, labelled: bool = False
+    ) -> tuple[list[str], list[list[Any]]]:
         """Return the headings and the rows of the table, with a `Mean` where the seeds differ."""
-        usual = self._columns()
+        usual = self._column_getters()
         readers: dict[str, Callable[[Record], Any]] = {}
         for run in self.records:
             for metric, value in run.rows[-1].items():
                 if value is None or is_number(value):
-                    readers[metric] = partial(_last, metric)
+                    readers[metric] = partial(_final_metric, metric)
         readers |= usual
         keys = []
         for name in columns or ():
-            key = OLD_COLUMNS.get(name, name)
+            key = RENAMED_COLUMNS.get(name, name)
             if key not in readers:
                 key = find_column(key, {heading: heading for heading in usual})
             keys.append(key)
@@ -426,7 +430,7 @@ class Runs:
         rows = []
         for name, runs in self.methods.items():
             title = self.labels[name] if labelled else name
-            cells = [_over_seeds([readers[key](run) for run in runs]) for key in keys]
+            cells = [_mean_over_seeds([readers[key](run) for run in runs]) for key in keys]
             rows.append([title, *cells])
         return ["run", *keys], rows
 
@@ -437,7 +441,7 @@ class Runs:
         return to_html(*self.table(labelled=True))
 
 
-def _notes_on_own_rates(methods: Mapping[str, Sequence[Record]]) -> list[str]:
+def _notes_on_link_loss_rates(methods: Mapping[str, Sequence[Record]]) -> list[str]:
     """Say which rows fail at their graph's loss rates, if others do not. Their names do not show that."""
     schedules = {name: runs[0].schedule for name, runs in methods.items()}
     lossy = [name for name, schedule in schedules.items() if schedule and schedule.origin.loss_rates == "applied"]
@@ -454,36 +458,38 @@ def _notes_on_unfinished(records: Sequence[Record]) -> list[str]:
     return notes
 
 
-def _by_method_and_choice(records: Sequence[Record]) -> list[dict[Choice, list[Record]]]:
+def _group_by_method_and_hyperparameters(records: Sequence[Record]) -> list[dict[Hyperparameters, list[Record]]]:
     """Group the runs by table row, and within each row by learning rate and number of active nodes."""
     tuned = ("lr", "active")
-    keys = [run.apart_from("seed", *tuned) if run.criteria else run.apart_from("seed") for run in records]
+    keys = [run.key_ignoring("seed", *tuned) if run.criteria else run.key_ignoring("seed") for run in records]
     named = {key: run.method for key, run in zip(keys, records, strict=True) if run.method}
-    rows: dict[tuple[str, str, int], dict[Choice, list[Record]]] = {}
+    rows: dict[tuple[str, str, int], dict[Hyperparameters, list[Record]]] = {}
     seen = Counter[tuple[str, str]]()
     for key, run in zip(keys, records, strict=True):
         method = run.method or named.get(key, "")  # a seed that was trained on its own joins its method
         # A run that repeats a seed is not an independent sample, so it gets its own table row.
-        seen[run.apart_from(), method] += 1
-        repeat = seen[run.apart_from(), method]
+        seen[run.key_ignoring(), method] += 1
+        repeat = seen[run.key_ignoring(), method]
         joined = replace(run, method=method) if repeat == 1 else run
         choices = rows.setdefault((key, method, repeat), {})
-        choices.setdefault(Choice(run.config.lr, run.active or 0), []).append(joined)
+        choices.setdefault(Hyperparameters(run.config.lr, run.active or 0), []).append(joined)
     return list(rows.values())
 
 
-def _last(metric: str, run: Record) -> Any:
+def _final_metric(metric: str, run: Record) -> Any:
     return run.rows[-1].get(metric)
 
 
-def _steps(run: Record) -> Any:
+def _steps_cell(run: Record) -> Any:
     done = run.rows[-1]["step"]
     if run.finished or not run.schedule:
         return done
     return f"{done} of {run.config.steps}"
 
 
-def _labels_of_rows(names: Sequence[str], aliases: Sequence[Sequence[str]], labels: Sequence[str]) -> dict[str, str]:
+def _match_labels_to_rows(
+    names: Sequence[str], aliases: Sequence[Sequence[str]], labels: Sequence[str]
+) -> dict[str, str]:
     """Map row names to labels. Either all labels are ``NAME=LABEL``, or there is one per row, in order.
 
     Each of `aliases` has another accepted NAME for each row, such as the name that its folders share.
@@ -510,7 +516,7 @@ def _row_named_in(label: str, names: Sequence[str]) -> str | None:
     return max((name for name in names if label.startswith(f"{name}=")), key=len, default=None)
 
 
-def _over_seeds(values: list[Any]) -> Any:
+def _mean_over_seeds(values: list[Any]) -> Any:
     if len(set(values)) == 1:
         return values[0]
     if None in values:

@@ -17,10 +17,10 @@ from topokit_trainer.compat.stored_schedules import match_stored_schedule
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.stored_run import StoredRun
 
-Draw = Callable[[int], Schedule]  # returns the schedule of a seed
+ScheduleOfSeed = Callable[[int], Schedule]  # returns the schedule of a seed
 
 
-def stored_form(schedule: Schedule, run: StoredRun | None) -> Schedule | None:
+def matching_stored_schedule(schedule: Schedule, run: StoredRun | None) -> Schedule | None:
     """Return `schedule` or its released form, if the stored `run` was started with it, and otherwise None."""
     if run is None:
         return None
@@ -31,7 +31,7 @@ def stored_form(schedule: Schedule, run: StoredRun | None) -> Schedule | None:
     return None
 
 
-def has_released_graph(draw: Draw, released: Draw, config: TrainConfig) -> bool:
+def has_released_graph(draw: ScheduleOfSeed, released: ScheduleOfSeed, config: TrainConfig) -> bool:
     """Return whether the run in ``--out`` was started with a schedule of `released`, and not with one of `draw`."""
     run = StoredRun.to_resume(config.out, config.overwrite)
     if run is None:
@@ -47,24 +47,24 @@ def has_released_graph(draw: Draw, released: Draw, config: TrainConfig) -> bool:
     return False
 
 
-def schedule_of_seed(draw: Draw, config: TrainConfig) -> Schedule:
+def schedule_of_seed(draw: ScheduleOfSeed, config: TrainConfig) -> Schedule:
     """Return the schedule that a run's seed draws.
 
     Up to topokit 0.8, all seeds trained with seed 0's draw. A run in ``--out`` that has stored that draw keeps it.
     """
     seed = config.seed
     first = draw(0)
-    if seed == 0 or stored_form(first, StoredRun.to_resume(config.out, config.overwrite)) is not None:
+    if seed == 0 or matching_stored_schedule(first, StoredRun.to_resume(config.out, config.overwrite)) is not None:
         return first
     with located(f"seed {seed}"):
         drawn = draw(seed)
     if drawn is first:
         return first
     # A schedule that is derived from this one inherits the entry, but has another hash.
-    return drawn.recording(draw_of_seed_0={drawn.content_hash: first_draw(first)})
+    return drawn.recording(draw_of_seed_0={drawn.content_hash: hash_of_seed_0_draw(first)})
 
 
-def first_draw(schedule: Schedule) -> str:
+def hash_of_seed_0_draw(schedule: Schedule) -> str:
     """Return a hash that is equal for the schedules that different seeds of runs have drawn."""
     return str(schedule.origin.first_draws.get(schedule.content_hash, schedule.content_hash))
 
@@ -80,7 +80,7 @@ def notes_on_shared_draws(rows: Mapping[str, Sequence[Schedule | None]]) -> list
     """
     sharing: dict[str, list[str]] = {}
     for name, schedules in rows.items():
-        seeds = [_seeds(schedule) for schedule in schedules if schedule is not None]
+        seeds = [_seeds_of_random_parts(schedule) for schedule in schedules if schedule is not None]
         counts = Counter(draw for each in seeds for draw in each.items())
         parts = dict.fromkeys(part for (part, _), times in counts.items() if times > 1)
         if parts:
@@ -91,7 +91,7 @@ def notes_on_shared_draws(rows: Mapping[str, Sequence[Schedule | None]]) -> list
     ]
 
 
-def _seeds(schedule: Schedule) -> dict[str, int | None]:
+def _seeds_of_random_parts(schedule: Schedule) -> dict[str, int | None]:
     """Return the seed of each random part of a schedule."""
     rule = schedule.rule
     seeds: dict[str, int | None] = {}

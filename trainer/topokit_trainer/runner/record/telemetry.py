@@ -15,7 +15,7 @@ from topokit.text.files import write_bytes, write_text
 from topokit.text.tables import to_csv
 from topokit_trainer.compat.stored_runs import RULES_FILE, version_entries
 from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.config_file import write_run
+from topokit_trainer.runner.config_file import write_run_settings
 from topokit_trainer.runner.given_partition import save_partition
 from topokit_trainer.runner.option_values import PARTITIONS
 from topokit_trainer.runner.stored_run import (
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from torch import nn
 
 Metrics = dict[str, Any]
-Observer = Callable[[Metrics], None]
+EvaluationCallback = Callable[[Metrics], None]
 Reporter = Callable[[str], None]
 
 
@@ -98,10 +98,10 @@ def write_json(path: Path, content: Mapping[str, Any]) -> None:
 
 def append_line(path: Path, entry: Mapping[str, Any]) -> None:
     """Append to a file of JSON lines."""
-    _append(path, json.dumps(entry) + "\n")
+    _append_text(path, json.dumps(entry) + "\n")
 
 
-def _append(path: Path, text: str) -> None:
+def _append_text(path: Path, text: str) -> None:
     try:
         with path.open("ab") as file:
             file.write(text.encode())
@@ -146,7 +146,7 @@ class RunFolder:
         write_json(self.path / SETTINGS_FILE, settings)
         schedule.save(self.path / SCHEDULE_FILE)
         save_partition(config.partition, self.path)
-        write_run(self.path / "run.toml", config, self.path / SCHEDULE_FILE, ranks)
+        write_run_settings(self.path / "run.toml", config, self.path / SCHEDULE_FILE, ranks)
         if step < config.steps:
             (self.path / SUMMARY_FILE).unlink(missing_ok=True)  # the run is being extended or replaced
         if step == 0:
@@ -167,7 +167,7 @@ class RunFolder:
         self.rows = [row for row in self.rows if row["step"] <= step]
         if self.path is not None:
             write_text(self.path / METRICS_FILE, "".join(json.dumps(row) + "\n" for row in self.rows))
-            self._write_table(self.path / "metrics.csv")
+            self._write_csv(self.path / "metrics.csv")
 
     def take_over(self, path: Path | None, step: float = inf) -> None:
         """Start writing to the folder `path`. Keep its existing evaluations up to `step`, and drop later ones."""
@@ -176,70 +176,70 @@ class RunFolder:
             self.rows = read_metrics(path)
         self.truncate(step)
 
-    def _write_table(self, path: Path) -> None:
+    def _write_csv(self, path: Path) -> None:
         """Write the metrics as CSV. Nested dictionaries, such as the metrics of TELEPORTATION's teams, are left out."""
-        cells = [_cells(row) for row in self.rows]
+        cells = [_scalar_metrics(row) for row in self.rows]
         columns = dict.fromkeys(name for row in cells for name in row)
         self._columns = list(columns)
         write_text(path, to_csv(self._columns, [columns | row for row in cells]))
 
     def add(self, row: Metrics) -> None:
         """Append one evaluation. NaN and Inf become None, because JSON cannot represent them."""
-        self.rows.append(finite(row))
+        self.rows.append(nonfinite_to_none(row))
         if self.path is None:
             return
         append_line(self.path / METRICS_FILE, self.rows[-1])
-        cells = _cells(self.rows[-1])
+        cells = _scalar_metrics(self.rows[-1])
         if list(cells) != self._columns:
-            self._write_table(self.path / "metrics.csv")
+            self._write_csv(self.path / "metrics.csv")
             return
         heading = to_csv(self._columns, [])
         # Rewriting the file would make long curves take quadratic time.
-        _append(self.path / "metrics.csv", to_csv(self._columns, [cells]).removeprefix(heading))
+        _append_text(self.path / "metrics.csv", to_csv(self._columns, [cells]).removeprefix(heading))
 
 
-def _cells(row: Metrics) -> Metrics:
+def _scalar_metrics(row: Metrics) -> Metrics:
     return {name: value for name, value in row.items() if not isinstance(value, dict)}
 
 
-def finite(value: Any) -> Any:
+def nonfinite_to_none(value: Any) -> Any:
     """Replace NaN and Inf by None, including inside dictionaries."""
     if isinstance(value, dict):
-        return {name: finite(v) for name, v in value.items()}
+        return {name: nonfinite_to_none(v) for name, v in value.items()}
     if isinstance(value, float) and not isfinite(value):
         return None
     return value
 
 
-def is_of_problem(row: Metrics) -> bool:
+def is_problem_evaluation(row: Metrics) -> bool:
     """Return whether an evaluation is that of a problem. A user's metrics of a model may have the same names."""
     return "gradient_norm" in row and "accuracy" not in row
 
 
-def score(row: Metrics) -> tuple[float, float]:
+def evaluation_sort_key(row: Metrics) -> tuple[float, float]:
     """Return a key that sorts evaluations from the best: by the steps to the target, then by distance or loss."""
     steps = row.get("steps_to_target")
     if steps is None:
         steps = inf
-    if is_of_problem(row):
-        error = finite(row[quality_of([row])])
+    if is_problem_evaluation(row):
+        error = nonfinite_to_none(row[main_quality_metric([row])])
     else:
-        error = finite(row.get("validation_loss", row["loss"]))
+        error = nonfinite_to_none(row.get("validation_loss", row["loss"]))
     if error is None:
         error = inf
     return steps, error
 
 
-def quality_of(rows: Iterable[Metrics]) -> str:
+def main_quality_metric(rows: Iterable[Metrics]) -> str:
     """Return the name of the main quality metric: a problem's, or else perplexity, accuracy or the loss."""
     rows = list(rows)
-    if rows and all(map(is_of_problem, rows)):
-        finite_rows = [row for row in map(finite, rows) if row["gradient_norm"] is not None]
+    if rows and all(map(is_problem_evaluation, rows)):
+        finite_rows = [row for row in map(nonfinite_to_none, rows) if row["gradient_norm"] is not None]
         lacks_optimum = any(row["distance_to_optimum"] is None for row in finite_rows)
         return "gradient_norm" if lacks_optimum else "distance_to_optimum"
     if all("perplexity" in row for row in rows):
         return "perplexity"
-    if any(finite(row.get("accuracy")) is not None for row in rows):
+    if any(nonfinite_to_none(row.get("accuracy")) is not None for row in rows):
         return "accuracy"
     return "loss"
 
@@ -258,13 +258,13 @@ class EvaluationLine(str):
             **measured,
             "consensus": f"  consensus {row['consensus_distance']:.3e}",
             "seconds": f"  {row['seconds']:7.1f} s",
-            "remarks": best + _skipped(row),
+            "remarks": best + _format_skipped_messages(row),
         }
         line = cls("".join(parts.values()))
         line.parts = parts
         return line
 
-    def fitted(self, columns: int) -> str:
+    def shorten_to_width(self, columns: int) -> str:
         """Leave out parts until the line fits a terminal. metrics.csv has them all."""
         parts = dict(self.parts)
         for optional in ("nodes", "consensus", "seconds", "train loss", "excess loss"):
@@ -277,9 +277,9 @@ def describe(row: Metrics) -> str:
     """Format the main metrics of an evaluation as one log line. A tilde marks each estimate."""
     node_mark = "~" if row.get("estimated") else ""
     mark = "~" if row.get("estimated") == "all" else ""
-    quality = quality_of([row])
+    quality = main_quality_metric([row])
     row = {name: nan if value is None else value for name, value in row.items()}
-    if is_of_problem(row):
+    if is_problem_evaluation(row):
         names = {"distance_to_optimum": "distance", "excess_loss": "excess loss", "gradient_norm": "gradient"}
         known = {name: row[key] for key, name in names.items() if key == quality or not isnan(row[key])}
         return EvaluationLine.of(row, {name: f"  {name} {value:.3e}" for name, value in known.items()})
@@ -300,11 +300,13 @@ def describe(row: Metrics) -> str:
     return EvaluationLine.of(row, {"train loss": f"  train loss {train_loss}", "test": test_part, "nodes": nodes_part})
 
 
-def _skipped(row: Metrics) -> str:
+def _format_skipped_messages(row: Metrics) -> str:
     """Format the share of the messages that the event trigger has skipped so far, if it has skipped any.
 
-    >>> _skipped({"messages_per_node": 2, "silent_per_node": 6}), _skipped({})
-    ('  75% of messages skipped', '')
+    >>> _format_skipped_messages({"messages_per_node": 2, "silent_per_node": 6})
+    '  75% of messages skipped'
+    >>> _format_skipped_messages({})
+    ''
     """
     skipped = row.get("silent_per_node")
     if not skipped:
@@ -322,7 +324,7 @@ def folder_to_resume(config: TrainConfig) -> Path | None:
 
 def interruption(config: TrainConfig) -> str:
     """Return the advice for resuming a run that was saved on interruption."""
-    advice = f"saved; {_again(config)}"
+    advice = f"saved; {_repeat_command_advice(config)}"
     # Without --out, the command line uses a temporary folder and turns periodic checkpoints off.
     if not config.checkpoint_every:
         advice += ", provided that the command has --out"
@@ -335,26 +337,26 @@ def how_to_resume(config: TrainConfig) -> str:
         return "nothing was saved; pass --out and --checkpoint-every to make a run resumable"
     if not StoredRun(config.out).has_node_states:
         return "there was no checkpoint yet; the same command restarts the run from the beginning"
-    return f"{_again(config)} from the last checkpoint"
+    return f"{_repeat_command_advice(config)} from the last checkpoint"
 
 
-def _again(config: TrainConfig) -> str:
+def _repeat_command_advice(config: TrainConfig) -> str:
     if config.overwrite:
         return "repeat the command without --overwrite to resume"
     return "repeat the command to resume"
 
 
-def observers(config: TrainConfig, given: Observer | None) -> list[Observer]:
+def observers(config: TrainConfig, given: EvaluationCallback | None) -> list[EvaluationCallback]:
     """Return the callbacks for each evaluation, which run on the rank that writes the metrics."""
     callbacks = []
     if given:
         callbacks.append(given)
     if config.tensorboard:
-        callbacks.append(_tensorboard(config.out))
+        callbacks.append(_make_tensorboard_callback(config.out))
     return callbacks
 
 
-def _tensorboard(out: Path | None) -> Observer:
+def _make_tensorboard_callback(out: Path | None) -> EvaluationCallback:
     """Return a callback that logs evaluations to TensorBoard.
 
     Existing events from the first logged step onwards are discarded.

@@ -21,9 +21,9 @@ from topokit.text.frames import is_frame
 from topokit.text.tables import distinct
 from topokit_trainer.common.messages import NoteLogger, warn
 from topokit_trainer.common.ranks.default_group import count_ranks
-from topokit_trainer.runner.assembly import PARTS
+from topokit_trainer.runner.assembly import OVERRIDE_NAMES
 from topokit_trainer.runner.config import TYPES, TrainConfig, changed_settings
-from topokit_trainer.runner.config_file import SCHEDULE, SINGLE, require_option
+from topokit_trainer.runner.config_file import SCHEDULE_OPTIONS, SINGLE, require_known_option
 from topokit_trainer.runner.given_partition import as_partition
 from topokit_trainer.runner.launch.dry_run import check_run
 from topokit_trainer.runner.loop import train
@@ -114,9 +114,11 @@ def sweep(
     if schedule is not None:
         shared["schedule"] = schedule
     _check_methods(shared, methods or {"": {}})
-    merged = merge_methods({**shared, "methods": methods}, {}, _values_of)
+    merged = merge_methods({**shared, "methods": methods}, {}, _swept_values)
     notes: list[str] = []
-    runs = expand(merged, Schedules(notes.append), notes.append, plotted=True, parts=PARTS, criterion=criterion)
+    runs = expand(
+        merged, Schedules(notes.append), notes.append, plotted=True, parts=OVERRIDE_NAMES, criterion=criterion
+    )
     runs = as_sweep(runs, notes.append)
     ranks = count_ranks()
 
@@ -139,14 +141,14 @@ def sweep(
     remarks: dict[str, list[str]] = {}
     log = NoteLogger()
     report = report or (lambda line: None)
-    evaluations = train_missing(runs, lambda run: _train(run, remarks, log), report, on_failure)
+    evaluations = train_missing(runs, lambda run: _train_and_collect_notes(run, remarks, log), report, on_failure)
     result = SweepResult([record_of(run, rows) for run, rows in evaluations.items()])
     result.notes += dict.fromkeys(note.removeprefix("note: ") for note in notes)
     result.notes += [f"{listed(names, most=3)}: {text}" for text, names in remarks.items()]
     return result
 
 
-def _train(run: Run, remarks: dict[str, list[str]], log: Reporter) -> Evaluations:
+def _train_and_collect_notes(run: Run, remarks: dict[str, list[str]], log: Reporter) -> Evaluations:
     """Train a run. `remarks` maps each note to the names of the runs that it is about."""
     lines: list[str] = []
     result = train(run.schedule, run.config, report=lines.append, **run.parts)
@@ -179,12 +181,12 @@ def _check_methods(shared: Mapping[str, Any], methods: Mapping[str, Mapping[str,
             raise InputError(f"{label}: {min(common)} applies to all methods; pass it to sweep() itself")
 
 
-def _values_of(name: str, given: Any) -> list[Any]:
+def _swept_values(name: str, given: Any) -> list[Any]:
     """Return the values that an option takes."""
-    require_option("sweep", name, [*TYPES, *SCHEDULE, *PARTS], see="TrainConfig and train")
+    require_known_option("sweep", name, [*TYPES, *SCHEDULE_OPTIONS, *OVERRIDE_NAMES], see="TrainConfig and train")
     if name == "schedule":
-        values = _schedules(given)
-    elif _is_several(name, given):
+        values = _label_schedules(given)
+    elif _is_list_of_values(name, given):
         values = given
     else:
         values = [given]
@@ -197,27 +199,27 @@ def _values_of(name: str, given: Any) -> list[Any]:
     if name == "partition":
         return list(map(as_partition, values))
     if name == "link_failures":  # matrices and frames have no hash and no name
-        values = [Labelled(f"matrix{k}", v) if _is_matrix(v) else v for k, v in enumerate(values, 1)]
+        values = [Labelled(f"matrix{k}", v) if _is_loss_rate_matrix(v) else v for k, v in enumerate(values, 1)]
     return [value.item() if isinstance(value, np.generic) else value for value in values]
 
 
-def _is_matrix(link_failures: Any) -> bool:
+def _is_loss_rate_matrix(link_failures: Any) -> bool:
     return has_own_rates(link_failures) and not isinstance(link_failures, str | PurePath)
 
 
-def _is_several(name: str, given: Any) -> bool:
+def _is_list_of_values(name: str, given: Any) -> bool:
     if name == "without" or (name == "header" and isinstance(given, tuple)):  # several nodes, or several tables
         return False
     if not isinstance(given, list | tuple | range | np.ndarray):
         return False
     if name == "link_failures":
-        return not _is_matrix(given)
+        return not _is_loss_rate_matrix(given)
     if name in ("data", "partition"):  # a pair of datasets, or each node's indices, is a single value
         return all(isinstance(item, str | PurePath) or callable(item) or is_frame(item) for item in given)
     return True
 
 
-def _schedules(given: Any) -> list[Any]:
+def _label_schedules(given: Any) -> list[Any]:
     """Return names and files as they are, and other schedules with a label."""
     if isinstance(given, Mapping) and not needs_conversion(given):
         return [Labelled(str(label), what) for label, what in given.items()]

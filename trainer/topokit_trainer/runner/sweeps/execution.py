@@ -15,21 +15,21 @@ from topokit.errors import InputError, listed
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.given_partition import is_given
 from topokit_trainer.runner.option_values import PARTITIONS
-from topokit_trainer.runner.sweeps.planning import Note, Run
+from topokit_trainer.runner.sweeps.planning import NoteCallback, Run
 
 if TYPE_CHECKING:
     from topokit_trainer.runner.record.runs import Record
 
 Evaluations = Sequence[dict[str, Any]]
-Faults = dict[str, InputError]  # each method with its error
+ErrorsByMethod = dict[str, InputError]  # each method with its error
 
 
-def check_all(runs: Sequence[Run], check: Callable[[Run], None], note: Note) -> list[Run]:
+def check_all(runs: Sequence[Run], check: Callable[[Run], None], note: NoteCallback) -> list[Run]:
     """Return the runs to train, or raise an error if any run cannot start. The message lists each reason once."""
-    faults = _faults_of_settings(runs)
-    left_out: Faults = {}
+    faults = _find_settings_errors(runs)
+    left_out: ErrorsByMethod = {}
     if not faults:
-        faults, left_out = _faults_at_start(runs, check)
+        faults, left_out = _find_startup_errors(runs, check)
     runnable = [run for run in runs if run.method not in left_out]
     if not runnable:
         faults |= left_out
@@ -41,15 +41,15 @@ def check_all(runs: Sequence[Run], check: Callable[[Run], None], note: Note) -> 
         raise InputError(message) from next(iter(faults.values()))
     for method, reason in left_out.items():
         note(f"note: {method} is left out: {reason}")
-    _warn_of_other_tests(runnable, note)
+    _warn_if_test_classes_differ(runnable, note)
     return runnable
 
 
-def _faults_of_settings(runs: Sequence[Run]) -> Faults:
+def _find_settings_errors(runs: Sequence[Run]) -> ErrorsByMethod:
     """Check each method's settings."""
     from topokit_trainer.runner.checks import check_settings
 
-    faults: Faults = {}
+    faults: ErrorsByMethod = {}
     one_run_per_method = {run.method: run for run in runs}
     for run in one_run_per_method.values():
         try:
@@ -59,7 +59,7 @@ def _faults_of_settings(runs: Sequence[Run]) -> Faults:
     return faults
 
 
-def _faults_at_start(runs: Sequence[Run], check: Callable[[Run], None]) -> tuple[Faults, Faults]:
+def _find_startup_errors(runs: Sequence[Run], check: Callable[[Run], None]) -> tuple[ErrorsByMethod, ErrorsByMethod]:
     """Check that the runs can start or resume, which loads PyTorch.
 
     Return the errors that stop the sweep, and those of the methods to leave out.
@@ -67,8 +67,8 @@ def _faults_at_start(runs: Sequence[Run], check: Callable[[Run], None]) -> tuple
     from topokit.convergence.drift import UncorrectableError
     from topokit_trainer.runner.record.telemetry import folder_to_resume
 
-    faults: Faults = {}
-    left_out: Faults = {}
+    faults: ErrorsByMethod = {}
+    left_out: ErrorsByMethod = {}
     checked: set[str] = set()
     for run in runs:
         if run.method in faults:
@@ -77,8 +77,8 @@ def _faults_at_start(runs: Sequence[Run], check: Callable[[Run], None]) -> tuple
             # Learning rates and seeds do not decide whether a new run can start. A stored run also needs its data.
             folder = folder_to_resume(run.config)
             if folder:
-                _check_folder(run, folder)
-            data_may_change = run.config.data != "digits" or run.config.problem or run.parts or _has_split_file(run)
+                _check_resumable(run, folder)
+            data_may_change = run.config.data != "digits" or run.config.problem or run.parts or _has_partition_file(run)
             if (folder and data_may_change) or run.method not in checked:
                 checked.add(run.method)
                 check(run)
@@ -89,12 +89,12 @@ def _faults_at_start(runs: Sequence[Run], check: Callable[[Run], None]) -> tuple
     return faults, left_out
 
 
-def _has_split_file(run: Run) -> bool:
+def _has_partition_file(run: Run) -> bool:
     """Return whether the partition is a file whose name does not include its hash."""
     return run.config.partition not in PARTITIONS and not is_given(run.config.partition)
 
 
-def _warn_of_other_tests(runs: Sequence[Run], note: Note) -> None:
+def _warn_if_test_classes_differ(runs: Sequence[Run], note: NoteCallback) -> None:
     """Warn if the runs on one built-in dataset are not all tested on the same classes."""
     from topokit_trainer.runner.local.own_split import tests_own_classes, untested_classes
 
@@ -138,7 +138,7 @@ def record_of(run: Run, rows: Evaluations) -> Record:
     return Record(run.name, settled(run), run.schedule, rows, **row)
 
 
-def _trajectories(run: Run, stored: Record) -> tuple[dict[str, Any], dict[str, Any]]:
+def _stored_and_current_settings(run: Run, stored: Record) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the settings and the schedule's hash of the `stored` run, and those with which `run` would continue it."""
     from topokit_trainer.runner.record.checkpoint import schedule_to_resume
 
@@ -148,32 +148,35 @@ def _trajectories(run: Run, stored: Record) -> tuple[dict[str, Any], dict[str, A
     return then, now
 
 
-def _check_folder(run: Run, folder: Path) -> None:
+def _check_resumable(run: Run, folder: Path) -> None:
     """Raise an error if the run's folder holds a run with different code or settings."""
     from topokit_trainer.runner.record.checkpoint import require_same_settings
     from topokit_trainer.runner.record.code_hashes import RunCode
     from topokit_trainer.runner.record.runs import read_record
 
     RunCode(run.config, run.parts, folder).require_same()
-    require_same_settings(folder, *_trajectories(run, read_record(folder)))
+    require_same_settings(folder, *_stored_and_current_settings(run, read_record(folder)))
 
 
 def train_missing(
-    runs: Sequence[Run], train: Callable[[Run], Evaluations], note: Note, failed: Callable[[Run, Exception], None]
+    runs: Sequence[Run],
+    train: Callable[[Run], Evaluations],
+    note: NoteCallback,
+    failed: Callable[[Run, Exception], None],
 ) -> dict[Run, Evaluations]:
     """Train the runs in order, and return the evaluations of each run that finished.
 
     Runs that finished earlier are not repeated. If a run fails, the others continue unless `failed` raises.
     """
     evaluations = {}
-    stored = {run: _finished(run) for run in runs}
+    stored = {run: _stored_metrics_if_finished(run) for run in runs}
     time_left = TimeLeft([run for run in runs if not stored[run]])
     for number, run in enumerate(runs, 1):
         note(f"{run.name} ({number} of {len(runs)}{time_left.phrase()})")
         if stored[run]:
             note(f"skipped: {run.config.out} already holds its results")
         try:
-            with _labelled(run, number):
+            with _write_method_file_on_exit(run, number):
                 evaluations[run] = stored[run] or time_left.timed(train, run)
         except Exception as error:
             failed(run, error)
@@ -185,29 +188,31 @@ class TimeLeft:
 
     def __init__(self, runs: Sequence[Run]) -> None:
         self._samples = {run: run.schedule.nodes * run.config.steps * run.config.batch_size for run in runs}
-        self._rates: list[float] = []
+        self._seconds_per_sample: list[float] = []
 
     def timed(self, train: Callable[[Run], Evaluations], run: Run) -> Evaluations:
         """Train a run. Its time counts unless it fails."""
         samples = self._samples.pop(run)
         start = monotonic()
         rows = train(run)
-        self._rates.append((monotonic() - start) / samples)
+        self._seconds_per_sample.append((monotonic() - start) / samples)
         return rows
 
     def phrase(self) -> str:
         """Return the words to append to a run's number, or nothing before the first run has finished."""
-        if not self._rates or not self._samples:
+        if not self._seconds_per_sample or not self._samples:
             return ""
-        rate = fmean(self._rates[1:] or self._rates)  # the first run also loads libraries, or was resumed
+        rate = fmean(
+            self._seconds_per_sample[1:] or self._seconds_per_sample
+        )  # the first run also loads libraries, or was resumed
         seconds = ceil(rate * sum(self._samples.values()))
         return f", about {timedelta(seconds=seconds)} left"
 
 
 @contextmanager
-def _labelled(run: Run, position: int) -> Iterator[None]:
+def _write_method_file_on_exit(run: Run, position: int) -> Iterator[None]:
     """Store the name of the run's method in its folder after the block, even if training is interrupted."""
-    from topokit_trainer.runner.record.runs import write_method
+    from topokit_trainer.runner.record.runs import write_method_file
     from topokit_trainer.runner.stored_run import StoredRun
 
     try:
@@ -215,10 +220,10 @@ def _labelled(run: Run, position: int) -> Iterator[None]:
     finally:
         folder = run.config.out
         if folder is not None and StoredRun(folder).has_metrics:
-            write_method(folder, run.method, position, run.search, run.label, run.criterion)
+            write_method_file(folder, run.method, position, run.search, run.label, run.criterion)
 
 
-def _finished(run: Run) -> Evaluations | None:
+def _stored_metrics_if_finished(run: Run) -> Evaluations | None:
     """Return the stored evaluations if this run already finished with the same schedule and settings, else None."""
     from topokit_trainer.runner.record.runs import read_record
     from topokit_trainer.runner.stored_run import StoredRun
@@ -227,5 +232,5 @@ def _finished(run: Run) -> Evaluations | None:
     if stored is None or run.parts or not stored.is_finished:
         return None
     record = read_record(stored.folder)
-    then, now = _trajectories(run, record)
+    then, now = _stored_and_current_settings(run, record)
     return record.rows if then == now else None

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 from topokit.errors import InputError, listed
 from topokit.text.tables import weights_differ
 from topokit_trainer.runner.catalog import ALGORITHMS
-from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, config_from_arguments, readers
-from topokit_trainer.runner.config_file import overridden, own_parts
+from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, algorithms_with_option, config_from_arguments
+from topokit_trainer.runner.config_file import override_settings, passed_objects
 from topokit_trainer.runner.problem_specs import OWN
 from topokit_trainer.runner.record.criteria import Criterion
 from topokit_trainer.runner.schedules import Schedules, with_label_counts
@@ -26,10 +26,10 @@ if TYPE_CHECKING:
     from topokit.schedule import Schedule
 
 MAX_RUNS = 10_000
-CURVE_POINTS = 20
+POINTS_PER_CURVE = 20
 OWN_RATES = ", own loss rates"  # ends the label of a row whose links fail, unlike those of others
-FIRST = ("schedule", "nodes", "weights", "algorithm")  # runs are sorted and named by these options first
-LAST = ("lr", "seed")  # runs that differ only in these options share one row of the results table
+LEADING_OPTIONS = ("schedule", "nodes", "weights", "algorithm")  # runs are sorted and named by these options first
+OPTIONS_WITHIN_ROW = ("lr", "seed")  # runs that differ only in these options share one row of the results table
 
 
 @dataclass(frozen=True, eq=False)
@@ -79,8 +79,8 @@ class MethodSweep:
 
     def combinations(self) -> Iterator[dict[str, Any]]:
         """Yield every combination of the options' values."""
-        between = [name for name in self.values if name not in FIRST + LAST]
-        names = [name for name in (*FIRST, *between, *LAST) if name in self.values]
+        between = [name for name in self.values if name not in LEADING_OPTIONS + OPTIONS_WITHIN_ROW]
+        names = [name for name in (*LEADING_OPTIONS, *between, *OPTIONS_WITHIN_ROW) if name in self.values]
         for chosen in product(*(self.values[name] for name in names)):
             yield dict(zip(names, chosen, strict=True))
 
@@ -88,9 +88,9 @@ class MethodSweep:
         """Return whether an option has several values."""
         return len(self.values.get(name, ())) > 1
 
-    def distinguishing(self, options: Mapping[str, Any]) -> dict[str, Any]:
+    def distinguishing_options(self, options: Mapping[str, Any]) -> dict[str, Any]:
         """Return the options that name a row: the swept ones, and without a label the schedule and the algorithm."""
-        names = {name for name in options if self.varies(name) and name not in LAST}
+        names = {name for name in options if self.varies(name) and name not in OPTIONS_WITHIN_ROW}
         if not self.label:
             names.add("schedule")
             if options.get("algorithm", "auto") != "auto":
@@ -99,7 +99,7 @@ class MethodSweep:
 
 
 Combination = tuple[MethodSweep, dict[str, Any]]
-Note = Callable[[str], None]
+NoteCallback = Callable[[str], None]
 
 
 def merge_methods(
@@ -114,7 +114,7 @@ def merge_methods(
     methods = []
     tables = file.get("methods") or {"": {}}
     for label, own in tables.items():
-        merged = with_label_counts(overridden(overridden(shared, own), given))
+        merged = with_label_counts(override_settings(override_settings(shared, own), given))
         values = {name: values_of(name, value) for name, value in merged.items()}
         if "data" not in values and _holds_mnist(values.get("data_path", ())):
             values["data"] = ["mnist"]
@@ -138,7 +138,7 @@ def _holds_mnist(folders: Sequence[str]) -> bool:
 def expand(
     methods: Sequence[MethodSweep],
     schedules: Schedules,
-    note: Note,
+    note: NoteCallback,
     *,
     plotted: bool = False,
     parts: Collection[str] = (),
@@ -151,13 +151,13 @@ def expand(
     """
     combinations = [(method, options) for method in methods for options in method.combinations()]
     if len(combinations) > 1:
-        combinations = _distributed(combinations, schedules, note)
+        combinations = _drop_ignored_options(combinations, schedules, note)
     validate = _needs_validation(combinations, criterion)
     runs: dict[str, Run] = {}
     share_loss_rates = len({schedules.measured(options) for _, options in combinations}) == 1
     shows_weights = weights_differ([schedules.of(options).origin.weights for _, options in combinations])
     for method, options in combinations:
-        own = own_parts(options, parts)
+        own = passed_objects(options, parts)
         settings = {name: value for name, value in options.items() if name not in own}
         if "problem" in own:
             settings["problem"] = OWN
@@ -165,15 +165,15 @@ def expand(
             settings["validate"] = True
         config = config_from_arguments(settings)
         if plotted and "eval_every" not in options:
-            config = replace(config, eval_every=_interval_for_curves(config))
-        run = _named(method, options, config, schedules, shows_weights)
+            config = replace(config, eval_every=_eval_interval_for_plots(config))
+        run = _make_named_run(method, options, config, schedules, shows_weights)
         run = replace(run, parts=own, criterion=criterion)
         if not share_loss_rates and schedules.measured(options):  # no option shows that the failures differ
             run = replace(run, label=run.label + OWN_RATES)
         if method.varies("seed") and config.seed == method.values["seed"][0]:
             schedules.note_unseeded(options)
         # Combinations that differed only in an ignored option become one run.
-        _require_same(runs.setdefault(run.name, run), run)
+        _refuse_name_clash(runs.setdefault(run.name, run), run)
     return list(runs.values())
 
 
@@ -186,17 +186,17 @@ def _needs_validation(combinations: Sequence[Combination], criterion: Criterion 
     return any(method.varies("lr") and options.get("target_loss") is None for method, options in combinations)
 
 
-def _named(
+def _make_named_run(
     method: MethodSweep, options: Mapping[str, Any], config: TrainConfig, schedules: Schedules, shows_weights: bool
 ) -> Run:
-    row = row_name(method.label, method.distinguishing(options))
+    row = row_name(method.label, method.distinguishing_options(options))
     words = [row]
     if method.varies("lr"):
         words.append(f"lr{config.lr:g}")
     words.append(f"seed{config.seed}")
     name = re.sub(r"[^\w.=+-]+", "-", "-".join(words))
     draw = partial(schedules.of, options)
-    shown = method.distinguishing(options)
+    shown = method.distinguishing_options(options)
     if shows_weights and not method.label:
         weights = draw(0).origin.weights
         if weights is not None:
@@ -206,25 +206,25 @@ def _named(
     return Run(name, row, str(options["schedule"]), draw(0), config, draw, label=label, released_draw=released)
 
 
-def _require_same(earlier: Run, run: Run) -> None:
+def _refuse_name_clash(earlier: Run, run: Run) -> None:
     if any(earlier.parts.get(name) is not run.parts.get(name) for name in {*earlier.parts, *run.parts}):
         raise InputError(f"two of the runs would have the same name, {run.name}: label each with methods=")
     if earlier.config != run.config or earlier.schedule is not run.schedule:
         raise InputError(f"two of the runs would have the same name, {run.name}: rename a file or a method")
 
 
-def _interval_for_curves(config: TrainConfig) -> int:
+def _eval_interval_for_plots(config: TrainConfig) -> int:
     """Return a shorter interval between evaluations. It spans whole rounds, or the curves would zigzag."""
     per_round = config.canonical().outer_every or config.canonical().local_steps
-    rounds = max(1, config.steps // (CURVE_POINTS * per_round))
+    rounds = max(1, config.steps // (POINTS_PER_CURVE * per_round))
     return min(config.eval_every, rounds * per_round)
 
 
-def _with_searches(runs: Sequence[Run], note: Note) -> list[Run]:
+def _expand_active_node_searches(runs: Sequence[Run], note: NoteCallback) -> list[Run]:
     """Replace each search for active nodes by its runs. The table chooses among their candidates."""
     if not any(run.config.search_active for run in runs):
         return list(runs)
-    from topokit_trainer.runner.search import SearchPlan, plan_search, settings_of_runs
+    from topokit_trainer.runner.search import SearchPlan, config_of_search_runs, plan_search
     from topokit_trainer.runner.stored_run import RATE_AND_SEED_SUFFIX
 
     plans: dict[tuple[int, int], SearchPlan] = {}  # by identity, because equal rounds may name different topologies
@@ -244,7 +244,7 @@ def _with_searches(runs: Sequence[Run], note: Note) -> list[Run]:
         if not run.config.search_active:
             expanded.append(run)
             continue
-        config = settings_of_runs(run.config)
+        config = config_of_search_runs(run.config)
         search = plan(run, 0)
         notes |= dict.fromkeys(search.notes)
         for part, schedule in search.runs.items():
@@ -263,7 +263,9 @@ def _with_searches(runs: Sequence[Run], note: Note) -> list[Run]:
     return expanded
 
 
-def _distributed(combinations: Sequence[Combination], schedules: Schedules, note: Note) -> list[Combination]:
+def _drop_ignored_options(
+    combinations: Sequence[Combination], schedules: Schedules, note: NoteCallback
+) -> list[Combination]:
     """Remove from each combination the options that it would ignore.
 
     An option that every combination would ignore is kept, so that it raises the same error as in a single run.
@@ -274,7 +276,7 @@ def _distributed(combinations: Sequence[Combination], schedules: Schedules, note
         owner = method.label if name in method.own else None
         return owner, name
 
-    ignored = [_ignored(options, schedules) for _, options in combinations]
+    ignored = [_ignored_options(options, schedules) for _, options in combinations]
     used: set[tuple[str | None, str]] = set()
     for (method, options), names in zip(combinations, ignored, strict=True):
         used.update(scope(method, name) for name in options.keys() - names)
@@ -282,24 +284,24 @@ def _distributed(combinations: Sequence[Combination], schedules: Schedules, note
     left_out: dict[str, dict[str, None]] = {}  # maps each dropped option to the table rows that ignore it
     for (method, options), names in zip(combinations, ignored, strict=True):
         dropped = [name for name in options if name in names and scope(method, name) in used]
-        kept = {name: value for name, value in options.items() if name not in dropped}
-        if "alpha" in names and "alpha" in kept and method.varies("alpha"):
+        remaining = {name: value for name, value in options.items() if name not in dropped}
+        if "alpha" in names and "alpha" in remaining and method.varies("alpha"):
             raise InputError("--alpha only applies to --partition dirichlet; other partitions would ignore it")
         for name in dropped:
             if name == "nodes":
-                in_effect: Any = schedules.of(kept).nodes
+                in_effect: Any = schedules.of(remaining).nodes
             else:
                 in_effect = getattr(TrainConfig, name, None)
             if options[name] != in_effect:
-                row = row_name(method.label, method.distinguishing(kept))
+                row = row_name(method.label, method.distinguishing_options(remaining))
                 left_out.setdefault(name, {})[row] = None
-        result.append((method, kept))
+        result.append((method, remaining))
     for name, rows in left_out.items():
         note(f"note: {flag(name)} does not apply to {listed(list(rows))}")
     return result
 
 
-def _ignored(options: Mapping[str, Any], schedules: Schedules) -> set[str]:
+def _ignored_options(options: Mapping[str, Any], schedules: Schedules) -> set[str]:
     """Return the options that have no effect in this combination, such as ``momentum`` with AdamW."""
     from topokit.graphs.links import Links
 
@@ -323,16 +325,16 @@ def _ignored(options: Mapping[str, Any], schedules: Schedules) -> set[str]:
         "scale_beta2": value("optimizer") != "sgd",
     }
     ignored = {name for name in options if not applies.get(name, True)}
-    of_algorithms = {name for name in options if readers(name)}
+    of_algorithms = {name for name in options if algorithms_with_option(name)}
     if of_algorithms:
-        read = _read_by_algorithm({name: options[name] for name in options.keys() - ignored}, schedules)
+        read = _options_of_algorithm({name: options[name] for name in options.keys() - ignored}, schedules)
         if "outer_step" not in read and not value("outer_every"):
             read -= {"outer_lr", "outer_momentum"}
         ignored |= of_algorithms - read
     return ignored
 
 
-def _read_by_algorithm(options: Mapping[str, Any], schedules: Schedules) -> set[str]:
+def _options_of_algorithm(options: Mapping[str, Any], schedules: Schedules) -> set[str]:
     """Return the options that the algorithm of a combination declares."""
     from topokit_trainer.runner.checks import algorithm_for
 
@@ -348,11 +350,11 @@ def _read_by_algorithm(options: Mapping[str, Any], schedules: Schedules) -> set[
     return set(own_class(algorithm).options)
 
 
-def as_sweep(runs: Sequence[Run], note: Note) -> list[Run]:
+def as_sweep(runs: Sequence[Run], note: NoteCallback) -> list[Run]:
     """Return the runs as a sweep trains them: each search as several runs, and each run in a subfolder of ``--out``."""
     from topokit_trainer.runner.stored_run import StoredRun
 
-    runs = _with_searches(runs, note)
+    runs = _expand_active_node_searches(runs, note)
     folder = runs[0].config.out
     if folder is None:
         return [run.drawn() for run in runs]
@@ -361,11 +363,11 @@ def as_sweep(runs: Sequence[Run], note: Note) -> list[Run]:
     if stored.has_metrics:
         raise InputError(f"{folder} already holds a single run; pass a different --out for a sweep")
     placed = [replace(run, config=replace(run.config, out=folder / run.name)) for run in runs]
-    placed = [run.drawn() for run in _with_stored_graphs(placed)]
-    return _with_stored_rates(placed)
+    placed = [run.drawn() for run in _adopt_stored_graphs(placed)]
+    return _adopt_stored_learning_rates(placed)
 
 
-def _with_stored_graphs(runs: list[Run]) -> list[Run]:
+def _adopt_stored_graphs(runs: list[Run]) -> list[Run]:
     """Give new runs the schedule that the stored runs of the same name keep, so that all can be compared."""
     released_graphs = {(run.source, run.schedule.nodes) for run in runs if run.has_released_graph}
     updated = []
@@ -377,7 +379,7 @@ def _with_stored_graphs(runs: list[Run]) -> list[Run]:
     return updated
 
 
-def _with_stored_rates(runs: list[Run]) -> list[Run]:
+def _adopt_stored_learning_rates(runs: list[Run]) -> list[Run]:
     """Give new seeds of a problem the default rate that their stored seeds keep, so that all share one table row."""
     if not any(run.config.problem for run in runs):
         return runs  # without loading PyTorch

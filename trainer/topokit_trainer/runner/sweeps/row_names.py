@@ -12,7 +12,7 @@ from topokit.errors import count
 from topokit_trainer.runner.schedules import Labelled
 
 # The spellings of the papers. Other algorithms, optimizers, models, datasets and weightings keep their names.
-SPELLINGS = {
+DISPLAY_NAMES = {
     name.lower(): name
     for name in (
         *("AD-PSGD", "CHOCO-SGD", "SPARQ-SGD", "SQuARM-SGD", "TELEPORTATION"),
@@ -37,7 +37,7 @@ SPELLINGS = {
     "sparse-isoloco": "sparse IsoLoCo",
 }
 # Other options read well as their name and value, as in "batch size 16".
-PHRASES = {
+LABEL_TEMPLATES = {
     **dict.fromkeys(("algorithm", "optimizer", "model", "data", "problem", "dtype", "compressor", "order"), "{}"),
     "acid": "A²CiD²",
     "correct_drift": "drift correction",
@@ -49,7 +49,7 @@ PHRASES = {
     "partition": "{} data",
     "weights": "{} weights",
 }
-COUNTED = ("nodes", "steps", "local_steps", "fragments", "power_iterations")
+COUNT_OPTIONS = ("nodes", "steps", "local_steps", "fragments", "power_iterations")
 
 
 def row_name(method: str, options: Mapping[str, Any]) -> str:
@@ -60,7 +60,7 @@ def row_name(method: str, options: Mapping[str, Any]) -> str:
     >>> row_name("", {"schedule": "ring", "momentum_mixing": "mixed"})
     'ring-momentum-mixing=mixed'
     """
-    words = [_word(name, value) for name, value in options.items()]
+    words = [_option_in_name(name, value) for name, value in options.items()]
     if method:
         return ", ".join([method, *words])
     return "-".join(words)
@@ -74,61 +74,61 @@ def row_label(method: str, options: Mapping[str, Any]) -> str:
     >>> row_label("", {"schedule": "ring", "momentum_mixing": "mixed", "correct_drift": True})
     'ring, mixed momentum, drift correction'
     """
-    phrases = [_phrase(name, value) for name, value in options.items()]
+    phrases = [_option_in_label(name, value) for name, value in options.items()]
     if method:
         phrases.insert(0, method)
     return ", ".join(phrases)
 
 
-def _word(name: str, value: Any) -> str:
+def _option_in_name(name: str, value: Any) -> str:
     key = name.replace("_", "-")
     if name == "schedule":
-        return _schedule(value)
+        return _schedule_name(value)
     if name == "weights":
-        return _weights(value)
+        return _weighting_name(value)
     if name == "algorithm":
-        return _text(value)
+        return _format_value(value)
     if name == "nodes":
         return f"n={value}"
     if isinstance(value, bool):
         return key if value else f"no-{key}"
-    return f"{key}={_text(value)}"
+    return f"{key}={_format_value(value)}"
 
 
-def _phrase(name: str, value: Any) -> str:
+def _option_in_label(name: str, value: Any) -> str:
     from topokit.names import name_in_words
 
     words = name.replace("_", " ")
     if name == "schedule":
-        return name_in_words(_schedule(value))
+        return name_in_words(_schedule_name(value))
     if name == "weights":
-        value = _weights(value)
+        value = _weighting_name(value)
     if name == "rounds_per_step":
         return f"{count(value, 'round')} per step"
-    if name in COUNTED:
+    if name in COUNT_OPTIONS:
         return count(value, words.removesuffix("s"))
     if isinstance(value, bool):
-        phrase = PHRASES.get(name, words)
+        phrase = LABEL_TEMPLATES.get(name, words)
         return phrase if value else f"no {phrase}"
     if value == "none":
         return f"no {words}"
-    text = _text(value)
+    text = _format_value(value)
     if name == "problem":
         text = name_in_words(text)
-    if name in PHRASES:
-        return PHRASES[name].format(SPELLINGS.get(text, text))
+    if name in LABEL_TEMPLATES:
+        return LABEL_TEMPLATES[name].format(DISPLAY_NAMES.get(text, text))
     return f"{words} {text}"
 
 
-def _weights(weights: Any) -> str:
+def _weighting_name(weights: Any) -> str:
     from topokit.building.find_weighting import name_of_weighting
 
     if weights is not None:
         weights = name_of_weighting(weights)
-    return _text(weights)
+    return _format_value(weights)
 
 
-def _schedule(source: Any) -> str:
+def _schedule_name(source: Any) -> str:
     from topokit.names import is_name
 
     if isinstance(source, Labelled) or is_name(source):
@@ -136,7 +136,7 @@ def _schedule(source: Any) -> str:
     return Path(source).stem
 
 
-def _text(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if not isinstance(value, str | Number | Path | Labelled | None):  # a script's own class, function or object
         return getattr(value, "__name__", type(value).__name__)
     if isinstance(value, float):
