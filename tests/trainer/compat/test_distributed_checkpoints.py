@@ -123,7 +123,7 @@ def test_a_single_rank_resumes(name, tmp_path):
     assert new.rounds == 60 // new.every
 
 
-def test_a_wrong_key_is_answered_with_the_right_ones(stored):
+def test_the_error_for_a_wrong_key_lists_the_valid_ones(stored):
     with pytest.raises(InputError, match=r"under 'mixer'; its mixers are: rank.\.mixer"):
         read_state(stored["d91614f"] / "plain", "mixer")
 

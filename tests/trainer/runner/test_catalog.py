@@ -103,7 +103,7 @@ def crossings(schedule, rounds):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("name", ALGORITHMS)
-def test_memory_is_what_the_catalogue_says(name):
+def test_memory_use_matches_the_catalog(name):
     trainer = finished(name)
     facts = ALGORITHMS[name]
     places = 2 * (NODES - 1) if facts.kept_for == "neighbour" else trainer.nodes.stacks.rows
@@ -113,7 +113,7 @@ def test_memory_is_what_the_catalogue_says(name):
 
 
 @pytest.mark.parametrize("name", [name for name in ALGORITHMS if name not in (*PACKED, *ASYNCHRONOUS)])
-def test_bytes_are_what_the_catalogue_says(name):
+def test_bytes_sent_match_the_catalog(name):
     trainer = finished(name)
     facts, size = ALGORITHMS[name], trainer.nodes.stacks.bytes_per_node
     models = trainer.nodes.bytes_per_node * NODES / size
@@ -136,7 +136,7 @@ def test_bytes_are_what_the_catalogue_says(name):
 
 
 @pytest.mark.parametrize("name", ASYNCHRONOUS)
-def test_an_averaging_is_a_message_each_way(name):
+def test_a_pairwise_averaging_counts_one_message_each_way(name):
     trainer = finished(name)
     final, facts = trainer.folder.rows[-1], ALGORITHMS[name]
     taken = final["averagings_per_gradient"] * final["gradients"]  # of a node, which has a part in each
@@ -146,7 +146,7 @@ def test_an_averaging_is_a_message_each_way(name):
 
 
 @pytest.mark.parametrize("name", PACKED)
-def test_packed_messages_are_as_many_as_rounds_ask_for_and_smaller_than_models(name):
+def test_compressed_messages_match_the_rounds_and_are_smaller_than_models(name):
     trainer = finished(name)
     counts = trainer.nodes.counts
     assert (counts.messages, counts.silent) == (messages_of(trainer.schedule, STEPS), 0)
@@ -168,7 +168,7 @@ VARIANTS = {  # options, models kept for each row, models in a message, all-redu
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
-def test_options_cost_what_the_words_say(variant):
+def test_the_cost_of_options_matches_the_catalog_text(variant):
     name, changes, kept, sent, reductions, words = VARIANTS[variant]
     trainer = run_to_the_end(trainer_for(name, **changes))
     assert words in f"{ALGORITHMS[name].memory} {ALGORITHMS[name].traffic}"
@@ -177,7 +177,7 @@ def test_options_cost_what_the_words_say(variant):
     assert trainer.nodes.bytes_per_node * NODES / trainer.nodes.stacks.bytes_per_node == pytest.approx(messages)
 
 
-def test_awc_keeps_one_model_while_a_round_is_under_way():
+def test_awc_keeps_one_extra_model_during_an_exchange():
     trainer = trainer_for("dsgd", order="awc", local_steps=3)
     held = []
     for step in range(6):
@@ -188,7 +188,7 @@ def test_awc_keeps_one_model_while_a_round_is_under_way():
 
 
 @pytest.mark.parametrize(("handover", "carried"), [("travel", 1), ("reset", 0)])
-def test_momentum_travels_with_the_model_or_not_at_all(handover, carried):
+def test_momentum_is_sent_with_the_model_or_stays_local(handover, carried):
     trainer = run_to_the_end(trainer_for("teleportation", handover=handover, **MOMENTUM))
     rule = trainer.schedule.rule
     moves = sum(
@@ -220,7 +220,7 @@ def test_the_table_in_the_docs_is_what_algorithms_declare():
 
 
 @pytest.mark.parametrize("name", ALGORITHMS)
-def test_every_algorithm_can_be_made_and_is_described(name):
+def test_every_algorithm_can_be_created_and_has_a_description(name):
     algorithm = make_algorithm(settings(algorithm=name, **NEEDED.get(name, {})))
     assert algorithm.name
     assert algorithm.packs is (name in PACKED)
@@ -244,7 +244,7 @@ ON_ANY_SCHEDULE = (
 
 @pytest.mark.parametrize("other", ["ceca", "push-pull", "teleportation", "push-sum"])
 @pytest.mark.parametrize("name", ALGORITHMS)
-def test_schedules_that_belong_to_one_algorithm_are_refused_by_others_that_mix_by_them(name, other):
+def test_algorithm_specific_schedules_are_refused_by_other_gossip_algorithms(name, other):
     config = settings(algorithm=name, steps=1, **NEEDED.get(name, {}))
     if name == other:
         assert algorithm_for(SCHEDULES[other]) == name

@@ -106,7 +106,7 @@ ANYTHING = {
 
 @hypothesis_settings(max_examples=15, deadline=None)
 @given(st.fixed_dictionaries({}, optional=ANYTHING))
-def test_command_lines_lead_back_to_the_configuration(values):
+def test_a_configuration_round_trips_through_the_command_line(values):
     if not 0 < values.get("outer_every", 0) <= values.get("steps", 200):
         values = {name: value for name, value in values.items() if name != "outer_every"}
         values = {name: value for name, value in values.items() if name not in ("outer_momentum", "outer_lr")}
@@ -142,7 +142,7 @@ def test_a_consensus_step_may_be_a_number_however_it_is_written():
     assert {TrainConfig(consensus_step=written).consensus_step for written in (1, 1.0, "1", np.int64(1))} == {"1.0"}
 
 
-def test_other_entries_of_a_command_line_are_left_alone():
+def test_arguments_that_are_not_settings_are_ignored():
     assert config_from_arguments({"steps": 3, "schedule": "s.json"}) == TrainConfig(steps=3)
 
 
@@ -175,7 +175,7 @@ def test_other_entries_of_a_command_line_are_left_alone():
         ({"algorithm": "diloco", "outer_every": 4, "local_steps": 5}, "5 and --outer-every 4 both set the interval"),
     ],
 )
-def test_values_that_cannot_be_used_are_named(values, message):
+def test_errors_name_the_invalid_option(values, message):
     with pytest.raises(InputError, match=message):
         TrainConfig(**values)
 
@@ -204,13 +204,13 @@ def test_values_that_cannot_be_used_are_named(values, message):
         ("steps = 3", 'names no schedule: add a line such as schedule = "schedule.json"'),
     ],
 )
-def test_files_of_settings_that_cannot_be_used(tmp_path, text, message):
+def test_invalid_settings_files_are_refused(tmp_path, text, message):
     (tmp_path / "run.toml").write_text(text)
     with pytest.raises(InputError, match=re.escape(message)):
         read_run_settings(tmp_path / "run.toml")
 
 
-def test_a_run_from_a_file(tmp_path, monkeypatch, capsys):
+def test_a_settings_file_starts_a_run(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(plots, "plot_run", lambda folder, report: None)  # which takes most of the time
     design("ring", 4).save("ring.json")
@@ -295,13 +295,13 @@ def test_diloco_does_not_mistake_stored_defaults_of_slowmo_for_its_own(tmp_path)
     assert constants((tmp_path / "run.toml").read_text() + both) == (1.0, 0.5)
 
 
-def test_numbers_from_numpy_are_plain_numbers_afterwards():
+def test_numpy_numbers_become_python_numbers():
     config = TrainConfig(steps=np.int64(3), seed=np.uint8(4), lr=np.float32(0.5), clip=np.float64(1), out="run")
     assert json.loads(json.dumps(config.to_dict()))["seed"] == 4
     assert (config.lr, config.out) == (0.5, Path("run"))
 
 
-def test_what_decides_the_trajectory():
+def test_the_trajectory_omits_only_the_changeable_settings():
     everything = set(TrainConfig().to_dict())
     kept = set(TrainConfig().trajectory())
     assert everything - kept == {

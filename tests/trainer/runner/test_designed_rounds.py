@@ -130,7 +130,7 @@ def designed(graph, peers):
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("peers", [1, 2])
 @pytest.mark.parametrize("graph", [*GRAPHS, "sensors"])
-def test_every_method_trains_or_names_one_that_does(graph, peers, method):
+def test_every_method_trains_or_suggests_an_alternative(graph, peers, method):
     options = METHODS[method]
     high = 0.2 if options.get("order") == "awc" else 0.5  # overlapped steps scale only weights that allow under 0.25
     for rate in (high, 0.001) if is_long(options) else (high,):
@@ -139,7 +139,7 @@ def test_every_method_trains_or_names_one_that_does(graph, peers, method):
 
 @pytest.mark.integration
 @pytest.mark.parametrize(("method", "rate"), [("gradient-tracking", 0.5), ("gasloc", 0.001), ("exact-diffusion", 0.5)])
-def test_the_methods_at_risk_name_one_that_trains(method, rate):
+def test_unstable_methods_suggest_one_that_trains(method, rate):
     assert fault_of(STAR, rate, METHODS[method]) is None
 
 
@@ -148,7 +148,7 @@ def test_the_methods_at_risk_name_one_that_trains(method, rate):
     ("schedule", "method", "rate"),
     [(PATH, "gradient-tracking", 0.5), (PATH, "gradient-tracking, momentum", 0.5), (STAR, "gasloc", 0.001)],
 )
-def test_a_run_that_diverges_blames_the_method_at_its_start_and_at_its_end(schedule, method, rate):
+def test_a_diverging_run_names_the_unstable_method_at_its_start_and_end(schedule, method, rate):
     has_trained, notes, lines = run(schedule, rate, METHODS[method])
     assert not has_trained
     cause = next(note for note in notes if "can diverge" in note).removeprefix("note: ")

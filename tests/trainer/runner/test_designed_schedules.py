@@ -155,7 +155,7 @@ def test_a_run_that_diverges_names_the_eigenvalue_only_if_it_is_a_likely_cause()
     assert "the loss is not finite" in note
 
 
-def test_a_one_way_trace_is_told_which_weights_train_and_how_many_rounds_it_uses(tmp_path):
+def test_a_directed_trace_gets_notes_on_its_weights_and_unused_rounds(tmp_path):
     trace = tmp_path / "radio.csv"
     trace.write_text("time,sender,receiver\n" + "".join(f"{t},{t // 15},{(t // 15 + 1) % 6}\n" for t in range(90)))
     _, (rounds, *others) = run(as_schedule(trace))

@@ -146,7 +146,7 @@ def test_schedules_may_be_objects():
         ({"algorithm": ["dsgd", "push-pull"]}, "none of the 2 runs was started"),
     ],
 )
-def test_refusals(options, reason):
+def test_invalid_sweeps_are_refused(options, reason):
     with pytest.raises(InputError, match=reason):
         sweep(**{"schedule": "ring", "nodes": 4, "problem": PARABOLA, "steps": 1} | options)
 
@@ -173,7 +173,7 @@ def test_a_later_failure_keeps_the_other_runs():
         assert list(sweep("ring", methods=methods, nodes=4, problem=PARABOLA, steps=1).methods) == ["a", "c"]
 
 
-def test_plots_show_all_decades_but_no_explosion():
+def test_plots_show_the_full_range_except_for_diverging_curves():
     def evaluate(model):
         return {"error": abs(model.x.item() - 1), "signed": model.x.item() - 0.749}
 
@@ -237,7 +237,7 @@ def test_least_squares_gives_the_values_that_the_equitopo_paper_published():
 
 
 @pytest.mark.slow
-def test_twelve_curves_take_twenty_lines(tmp_path, monkeypatch):
+def test_a_script_of_twenty_lines_plots_twelve_curves(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     script = Path(__file__).parents[3] / "docs" / "examples" / "twelve_curves.py"
     assert len(script.read_text().splitlines()) <= 20

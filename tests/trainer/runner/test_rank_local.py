@@ -143,12 +143,12 @@ def test_a_submodule_can_list_its_layers_and_optimizers_keep_their_groups():
         ("ring", [*HEAD, *NORM, "0.weight", "0.bias"], {}, "list fewer"),
     ],
 )
-def test_what_cannot_keep_the_layers_is_refused(schedule, names, changes, way_out):
+def test_settings_that_cannot_keep_layers_local_are_refused(schedule, names, changes, way_out):
     with pytest.raises(InputError, match=f"lists .* in _ddp_params_and_buffers_to_ignore, but .*{way_out}"):
         Trainer(as_schedule(schedule, 4), settings(**changes), model=partial(listing, names), data=blobs())
 
 
-def test_a_stored_run_that_averaged_the_layers_goes_on_doing_so_and_says_it(tmp_path, monkeypatch):
+def test_a_stored_run_that_averaged_local_layers_keeps_doing_so_with_a_note(tmp_path, monkeypatch):
     def run(steps, **changes):
         config = settings(steps=steps, checkpoint_every=2, out=tmp_path, **changes)
         return sweep("ring", config, nodes=4, model=partial(listing, HEAD), data=blobs()).records[0].last()
@@ -176,7 +176,7 @@ def test_a_stored_teleportation_run_with_listed_buffers_resumes(tmp_path, monkey
         assert run(4).records[0].last()["step"] == 4
 
 
-def test_a_listed_module_is_no_parameter():
+def test_listing_a_module_instead_of_its_parameters_warns():
     module = HEAD[0].rpartition(".")[0]
     with pytest.warns(RuntimeWarning, match=f"such as {module}.weight, so the module {module} is still averaged"):
         train("ring", settings(steps=1), nodes=4, model=partial(listing, [module]), data=blobs())

@@ -36,7 +36,7 @@ def test_candidates_are_disjoint_and_fit():
     assert plan.schedule(2).content_hash == design("teleportation", 12, active=[2], inner="ring", seed=8).content_hash
 
 
-def test_any_named_topology_can_be_searched_and_some_do_not_exist_for_all():
+def test_a_search_accepts_named_topologies_and_skips_impossible_sizes():
     assert plan_search(design("exponential", 8)).inner == "exponential"
     assert plan_search(design("base-3", 8)).inner == "base-3"
     assert plan_search(design("k-peer-exponential", 9, peers=2)).inner == "k-peer-exponential:peers=2"
@@ -53,7 +53,7 @@ def test_any_named_topology_can_be_searched_and_some_do_not_exist_for_all():
         (design("ring", 4).recording(topology="learned", parameters=None), "which a schedule does not hold"),
     ],
 )
-def test_schedules_that_do_not_say_how_are_refused(schedule, message):
+def test_schedules_without_a_named_topology_are_refused(schedule, message):
     with pytest.raises(InputError, match=message):
         plan_search(schedule)
 
@@ -90,7 +90,7 @@ def test_a_plan_can_cover_all_powers_of_two(nodes):
     assert tried == [k for k in range(1, nodes) if k.bit_count() == 1] + [nodes]
 
 
-def test_the_test_set_has_no_say_in_the_choice():
+def test_the_test_set_does_not_affect_the_choice():
     config = settings(steps=10, lr=0.1, partition="sorted")
     x, y = PARTS["data"].test.tensors
     mislabelled = PARTS["data"].train, TensorDataset(x, (y + 1) % CLASSES)
@@ -100,7 +100,7 @@ def test_the_test_set_has_no_say_in_the_choice():
     assert [row.get("best") for row in wrong.metrics] == [row.get("best") for row in right.metrics]
 
 
-def test_a_search_that_began_without_validation_data_goes_on_and_says_so(tmp_path):
+def test_a_search_that_began_without_validation_data_resumes_with_a_note(tmp_path):
     config = settings(steps=4, lr=0.1, checkpoint_every=2, out=tmp_path)
     Trainer(plan_search(SCHEDULE).together, replace(config, out=tmp_path / "together"), **PARTS).run()
     lines = []
@@ -110,7 +110,7 @@ def test_a_search_that_began_without_validation_data_goes_on_and_says_so(tmp_pat
     assert search_active(SCHEDULE, replace(config, overwrite=True), **PARTS).best.validation_loss is not None
 
 
-def test_a_search_goes_on_where_it_was(tmp_path):
+def test_an_interrupted_search_resumes(tmp_path):
     config = settings(steps=12, lr=0.1, checkpoint_every=5, out=tmp_path / "search")
     first = search_active(SCHEDULE, config, **PARTS)
     lines = []
@@ -144,7 +144,7 @@ def test_candidates_that_diverge_are_not_the_best(tmp_path):
         json.loads(line, parse_constant=pytest.fail)
 
 
-def test_a_search_in_which_all_diverge_ends_in_a_sentence():
+def test_a_search_raises_an_error_if_all_candidates_diverge():
     def burst(outputs, targets):
         return torch.nn.functional.cross_entropy(outputs, targets) * (np.nan if torch.is_grad_enabled() else 1)
 

@@ -59,7 +59,7 @@ def test_torchrun_starts_the_same_run(schedule, tmp_path):
 
 
 @pytest.mark.dist
-def test_a_rank_that_is_killed_is_named_and_the_run_goes_on(schedule, tmp_path, monkeypatch, capsys):
+def test_a_killed_rank_is_named_and_the_run_can_resume(schedule, tmp_path, monkeypatch, capsys):
     start_server()  # before the variable is set, which only the ranks of the command are to see
     monkeypatch.setenv("KILLED_RANK", "0")
     out, model = tmp_path / "run", "support.runner.workers:Mortal"
@@ -78,7 +78,7 @@ def test_a_rank_that_is_killed_is_named_and_the_run_goes_on(schedule, tmp_path, 
 @pytest.mark.dist
 @pytest.mark.slow
 @pytest.mark.timed
-def test_a_rank_that_is_stopped_is_named_when_the_others_have_waited_long_enough(schedule, tmp_path):
+def test_a_suspended_rank_is_named_after_the_timeout(schedule, tmp_path):
     with launched(tmp_path / "run", schedule, 4, "--steps", 100000, "--timeout", 3, "--checkpoint-every", 0) as ranks:
         ranks.until(lambda: last_step(ranks.folder) >= 50)
         ranks.send(2, signal.SIGSTOP)
@@ -87,7 +87,7 @@ def test_a_rank_that_is_stopped_is_named_when_the_others_have_waited_long_enough
     assert errors.splitlines()[-1].startswith("error: rank 2 was stopped by a signal, which ended the run; nothing")
 
 
-def test_the_advice_is_what_there_is(tmp_path):
+def test_the_advice_on_resuming_depends_on_what_was_saved(tmp_path):
     config, unfinished = TrainConfig(out=tmp_path), tmp_path / "checkpoints" / ".step-00000050.tmp"
     unfinished.mkdir(parents=True)
     (unfinished / "rank-00000.pt").touch()
@@ -102,7 +102,7 @@ def test_the_advice_is_what_there_is(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.dist
-def test_ranks_say_an_error_once(schedule):
+def test_ranks_print_an_error_once(schedule):
     design("complete", 2).save(schedule)
     ranks = run_ranks(said_by, 3, run_rank, [str(schedule)])
     assert all(status for status, *_ in ranks)
@@ -114,7 +114,7 @@ def test_ranks_say_an_error_once(schedule):
 @pytest.mark.slow
 @pytest.mark.dist
 @pytest.mark.parametrize("start", [(*TORCHRUN, "-m", "topokit_trainer"), ("-m", "topokit_cli", "train")])
-def test_launched_ranks_say_an_error_once(schedule, tmp_path, start):
+def test_launched_ranks_print_an_error_once(schedule, tmp_path, start):
     processes = () if start[:2] == TORCHRUN[:2] else ("--processes", 2)
     done = python(*start, schedule, *processes, "--data", "mnist", "--data-path", tmp_path / "no")
     assert done.returncode == 1
@@ -142,7 +142,7 @@ def test_the_last_line_is_the_reason_of_a_script_that_fails(tmp_path):
     assert last.split(":", 1)[1].strip() == "ValueError: my loss became negative"
 
 
-def test_torchrun_gets_the_reason_of_the_rank_that_is_to_blame(tmp_path, monkeypatch):
+def test_torchrun_gets_the_error_of_the_rank_that_failed(tmp_path, monkeypatch):
     said, file = [], tmp_path / "error.json"
     monkeypatch.setattr(sys, "excepthook", lambda kind, error, trace: said.append(error))
     monkeypatch.setenv("TORCHELASTIC_ERROR_FILE", str(file))

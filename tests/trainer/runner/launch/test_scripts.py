@@ -74,7 +74,7 @@ def test_a_script_trains_several_times(tmp_path, alone, environment):
 
 
 @pytest.mark.dist
-def test_ranks_that_start_again_read_nothing_of_the_last_attempt():
+def test_restarted_ranks_read_nothing_from_the_previous_attempt():
     with mortal_ranks(meet_again, 3, timeout=40) as group:
         group.word("met 0", "met 1", "met 2")
         group.store.set("again", "")
@@ -86,7 +86,7 @@ def test_ranks_that_start_again_read_nothing_of_the_last_attempt():
 
 
 @pytest.mark.dist
-def test_a_run_that_goes_on_and_one_that_is_finished_give_the_whole_result(tmp_path, alone):
+def test_resumed_and_finished_runs_return_the_whole_result(tmp_path, alone):
     config = settings(eval_every=10, timeout=10, checkpoint_every=5, out=tmp_path / "run")
     ranks = run_ranks(break_off_and_go_on, 2, RING, config, 15)
     check_same([went_on for went_on, _ in ranks], alone[0])
@@ -113,7 +113,7 @@ def test_a_process_group_of_the_script_is_used_and_left_open(tmp_path, alone, gr
 
 
 @pytest.mark.dist
-def test_what_the_process_group_of_the_script_cannot_do_is_refused():
+def test_settings_that_the_process_group_of_the_script_cannot_support_are_refused():
     of_gloo = {
         "--backend nccl cannot be set in a program whose process group has gloo": {"backend": "nccl"},
         "--timeout 7 cannot be set in a program whose process group has its own time-out": {"timeout": 7},
@@ -125,7 +125,7 @@ def test_what_the_process_group_of_the_script_cannot_do_is_refused():
         run_ranks(check_refusals, 2, backend, RING, {words: settings(**asked) for words, asked in cases.items()})
 
 
-def test_the_threads_of_the_script_stay():
+def test_the_thread_count_of_the_script_is_kept():
     torch.set_num_threads(2)
     try:
         train(RING, settings(steps=1, threads=1), model=linear, data=blobs())

@@ -75,7 +75,7 @@ class Run:
         os.kill(self.of(rank, "pid")[-1], number)
 
 
-def test_a_rank_that_dies_is_started_again_so_many_times(tmp_path):
+def test_a_dead_rank_is_restarted_up_to_the_limit(tmp_path):
     with Run(tmp_path, 3, restarts=1) as run:
         run.send(0, signal.SIGKILL)
         run.until_started(0, times=2)
@@ -95,7 +95,7 @@ def test_a_rank_that_dies_is_started_again_so_many_times(tmp_path):
     assert [event["kind"] for event in summary["launcher"]] == ["lost", "restarted", "lost"]
 
 
-def test_without_a_rank_left_the_run_has_failed_whatever_an_earlier_one_left(tmp_path):
+def test_a_run_without_surviving_ranks_fails_despite_an_old_summary(tmp_path):
     (tmp_path / "summary.json").write_text('{"finished": true}')
     with Run(tmp_path, 2) as run:
         for rank in range(2):
@@ -104,7 +104,7 @@ def test_without_a_rank_left_the_run_has_failed_whatever_an_earlier_one_left(tmp
     assert "all ranks have exited" in str(run.outcome)
 
 
-def test_what_the_ranks_refuse_is_said_once_and_not_tried_again(tmp_path):
+def test_refused_input_is_reported_once_without_a_restart(tmp_path):
     with Run(tmp_path, 2, restarts=3) as run:
         (tmp_path / "refuse").touch()
         run.thread.join(timeout=30)
@@ -182,7 +182,7 @@ def lives(pid):
         return False
 
 
-def test_what_becomes_of_ranks_in_trouble():
+def test_the_survival_policy_depends_on_the_algorithm():
     assert survival_policy("async-gossip", TrainConfig(), 4) == Survival(3, None)
     config = TrainConfig(on_failure="reweight", lost_after=2)
     assert survival_policy("dsgd", config, 4) == Survival(0, 3)

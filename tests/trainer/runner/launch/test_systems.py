@@ -39,12 +39,12 @@ for line in (
 
 
 @pytest.mark.slow  # a new process that loads everything
-def test_analysis_and_training_in_one_process_need_nothing_of_one_system(tmp_path):
+def test_analysis_and_single_process_training_work_on_any_operating_system(tmp_path):
     done = python("-c", HIDDEN + COMMANDS, cwd=tmp_path, PYTHONIOENCODING="cp1252", MPLBACKEND="agg")
     assert done.returncode == 0, done.stderr
 
 
-def test_several_ranks_say_where_they_can_be_had(tmp_path, monkeypatch):
+def test_several_ranks_are_refused_on_unsupported_systems(tmp_path, monkeypatch):
     design("ring", 4).save(tmp_path / "ring.json")
     monkeypatch.setattr(sys, "platform", "win32")
     with pytest.raises(InputError, match="several ranks need Linux or macOS"):

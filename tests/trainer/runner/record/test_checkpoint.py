@@ -154,7 +154,7 @@ def test_interrupted_runs_end_where_uninterrupted_ones_do(tmp_path, straight, na
         assert torch.equal(mine[1], theirs[1])
 
 
-def test_a_checkpoint_that_falls_into_a_round_is_made_at_its_end(tmp_path):
+def test_a_checkpoint_due_within_a_round_is_saved_at_its_end(tmp_path):
     """With AWC and three local steps, rounds end after steps 3, 6, 9 ..."""
     changes = {"order": "awc", "local_steps": 3, "checkpoint_every": 5, "keep_checkpoints": 9, "steps": 20}
     run_until(trainer_for(tmp_path, changes), 7, "interrupt")
@@ -163,7 +163,7 @@ def test_a_checkpoint_that_falls_into_a_round_is_made_at_its_end(tmp_path):
     assert [int(name.removeprefix("step-")) for name in names] == [6, 9, 12, 15, 20]
 
 
-def test_without_checkpoints_none_are_written_and_the_run_cannot_go_on(tmp_path):
+def test_a_run_without_checkpoints_cannot_resume(tmp_path):
     trainer_for(tmp_path, {"checkpoint_every": 0}).run()
     assert not (tmp_path / "checkpoints").exists()
     with pytest.raises(InputError, match="holds a run without checkpoints, which cannot be resumed; use another --out"):
@@ -188,7 +188,7 @@ def test_a_run_that_crashed_before_its_first_checkpoint_starts_anew(tmp_path, wh
     assert [row["step"] for row in read_metrics(tmp_path)] == [row["step"] for row in metrics] == [0, 3, 6, 9, 10]
 
 
-def test_evaluations_after_the_checkpoint_are_made_again(tmp_path):
+def test_evaluations_after_the_checkpoint_are_repeated(tmp_path):
     run_until(trainer_for(tmp_path), 7, "crash")
     with (tmp_path / "metrics.jsonl").open("a") as file:
         file.write('{"step": 9, "loss"')  # as a crash may leave it
@@ -212,7 +212,7 @@ def test_a_finished_run_is_not_trained_again(straight, finished):
         assert torch.equal(a, b)
 
 
-def test_a_finished_run_that_gets_more_steps_ends_as_one_that_had_them_from_the_start(tmp_path, straight):
+def test_an_extended_run_equals_a_run_with_more_steps(tmp_path, straight):
     name = "dropout, groups and one cycle"
     changes, parts = CASES[name]
     trainer_for(tmp_path, changes | {"steps": 6}, parts).run()
@@ -226,7 +226,7 @@ def test_a_finished_run_that_gets_more_steps_ends_as_one_that_had_them_from_the_
     assert state_of(longer) == state_of(whole)
 
 
-def test_a_schedule_of_learning_rates_stays_that_of_the_first_steps_and_the_run_says_so(tmp_path):
+def test_an_extended_run_keeps_its_learning_rate_schedule_with_a_note(tmp_path):
     trainer_for(tmp_path, {"steps": 8, "lr_schedule": "step"}).run()
     lines = []
     result = trainer_for(tmp_path, {"lr_schedule": "step"}, {"report": lines.append}).run()
@@ -235,7 +235,7 @@ def test_a_schedule_of_learning_rates_stays_that_of_the_first_steps_and_the_run_
 
 
 @pytest.mark.integration
-def test_evaluations_and_checkpoints_are_no_time_spent_training(tmp_path):
+def test_training_time_excludes_evaluations_and_checkpoints(tmp_path):
     def slow(model):
         time.sleep(0.3)
         return {}
@@ -259,7 +259,7 @@ def test_overwrite_starts_anew(finished):
     assert json.loads((finished / "config.json").read_text())["lr"] == 0.2
 
 
-def test_the_settings_name_what_a_program_gave_in_place_of_theirs(tmp_path):
+def test_the_stored_settings_name_the_objects_that_a_script_passed(tmp_path):
     loss = nn.CrossEntropyLoss(label_smoothing=0.1)
     trainer = trainer_for(tmp_path, {"steps": 1}, {"model": linear, "optimizer": lbfgs, "loss": loss})
     trainer.run()
@@ -275,7 +275,7 @@ def test_the_settings_name_what_a_program_gave_in_place_of_theirs(tmp_path):
     assert "given" not in json.loads((tmp_path / "plain" / "config.json").read_text())
 
 
-def test_a_run_leaves_what_is_needed_to_use_it(straight):
+def test_a_finished_run_writes_its_model_settings_and_metrics(straight):
     trainer, result = straight()
     folder = trainer.config.out
     left = {p.name for p in folder.iterdir()}
@@ -315,7 +315,7 @@ def test_a_run_leaves_what_is_needed_to_use_it(straight):
         ),
     ],
 )
-def test_another_run_is_refused(broken_off, tmp_path, changes, parts, schedule, message):
+def test_resuming_with_other_settings_is_refused(broken_off, tmp_path, changes, parts, schedule, message):
     folder = shutil.copytree(broken_off, tmp_path / "copy")
     (folder / "config.json").unlink()  # the checkpoint suffices, without the hashes of the code
     with pytest.raises(InputError, match=message):
@@ -339,7 +339,7 @@ def test_another_learning_rate_of_an_optimizer_given_from_python_is_refused(tmp_
     assert trainer_for(tmp_path, parts=parts(0.02)).nodes.optimizer.lr == 0.02 / 8
 
 
-def test_what_does_not_decide_the_trajectory_may_change(tmp_path, straight, broken_off):
+def test_changeable_settings_may_differ_on_resuming(tmp_path, straight, broken_off):
     folder = shutil.copytree(broken_off, tmp_path / "moved")
     again = trainer_for(folder, {"checkpoint_every": 3, "keep_checkpoints": 1, "timeout": 5})
     assert again.progress.step == 7
@@ -368,7 +368,7 @@ def test_damaged_checkpoints_are_named(finished, name, damage, message):
     assert trainer_for(finished).progress.step == 8
 
 
-def test_half_written_checkpoints_do_not_count(finished):
+def test_incomplete_checkpoints_are_ignored(finished):
     folder = finished / "checkpoints"
     shutil.copytree(folder / "step-00000010", folder / ".step-00000014.tmp")
     (folder / "step-00000018.old").mkdir()

@@ -195,7 +195,7 @@ def test_rounding_does_not_hide_another_change_of_the_same_variable(cell, tmp_pa
 
 
 @pytest.mark.parametrize(("old", "new"), [("inf", "0.5"), ("-inf", "-0.5"), ("nan", "0.25"), ("inf", "-inf")])
-def test_a_finite_value_is_no_rounded_infinity(cell, tmp_path, old, new):
+def test_a_finite_value_differs_from_infinity_by_more_than_rounding(cell, tmp_path, old, new):
     def code_of(value):
         return RunCode(TrainConfig(), {"loss": cell(f"limit = float({value!r})\nf = lambda: limit").f}, tmp_path)
 
@@ -246,7 +246,7 @@ def test_a_part_cannot_be_added_or_left_out(tmp_path):
             now.require_same()
 
 
-def test_what_a_run_changes_itself_is_no_edit(cell):
+def test_variables_that_a_run_changes_do_not_count_as_edits(cell):
     code = (
         "state = dict(a=11, calls=0)\ndef f(model):\n state['calls'] += 1\n return dict(state)\nparts['evaluate'] = f"
     )
@@ -279,7 +279,7 @@ def test_a_run_that_saved_nothing_starts_again_after_a_fix(cell):
     assert "step      1" in train_in(cell)
 
 
-def test_what_cannot_be_compared_resumes_with_a_warning(cell, tmp_path):
+def test_unhashable_objects_resume_with_a_warning(cell, tmp_path):
     cell("a = (k for k in range(9))\nparts['evaluate'] = lambda model: {'mine': next(a)}")
     train_in(cell)
     with pytest.warns(RuntimeWarning, match="cannot check whether the generator in evaluate changed"):
@@ -289,7 +289,7 @@ def test_what_cannot_be_compared_resumes_with_a_warning(cell, tmp_path):
         assert "resuming" in train_in(cell, 3)
 
 
-def test_modules_count_as_files_and_as_they_are_in_memory(cell, tmp_path, monkeypatch):
+def test_modules_are_hashed_as_files_and_as_loaded_objects(cell, tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     (tmp_path / "hashed_late.py").write_text("b = 1")
     (tmp_path / "hashed.py").write_text("a = 'mean'\ndef f():\n import hashed_late\n return a")
@@ -350,7 +350,7 @@ def test_options_that_the_code_never_names_may_change(cell, code, tmp_path):
         "base = linear()\nnext(base.parameters()).data += 11\nparts['model'] = lambda: deepcopy(base)",
     ],
 )
-def test_what_cannot_affect_later_steps_stops_only_a_finished_run(cell, code):
+def test_changes_that_cannot_affect_later_steps_are_refused_only_for_finished_runs(cell, code):
     cell(code)
     train_in(cell)
     cell(code.replace("11", "12"))
@@ -369,7 +369,7 @@ def test_a_scheduler_may_read_the_steps_of_a_run_that_is_extended(cell):
     assert "keeps the learning-rate schedule" in train_in(cell, 2)
 
 
-def test_sets_may_lead_back_to_themselves(cell, tmp_path):
+def test_sets_with_reference_cycles_can_be_hashed(cell, tmp_path):
     f = cell("class A: pass\nf = [A() for _ in range(20)]\nfor a in f: a.peers = set(f)").f
     code = RunCode(TrainConfig(), {"loss": f}, tmp_path)
     store(tmp_path, code.record)

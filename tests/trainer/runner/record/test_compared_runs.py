@@ -20,7 +20,7 @@ from support.cases.problems import blobs, linear, settings
 pytestmark = pytest.mark.integration
 
 
-def test_seeds_are_one_line_at_the_rate_that_validation_and_not_the_test_prefers():
+def test_seeds_share_a_row_at_the_rate_with_the_best_validation_loss():
     records = []
     for name, algorithm, lr, seed in product(("ring", "star"), ("dsgd", "gradient-tracking"), (1, 2), (0, 2)):
         config = TrainConfig(algorithm=algorithm, lr=lr, seed=seed, validate=True)
@@ -39,7 +39,7 @@ def test_seeds_are_one_line_at_the_rate_that_validation_and_not_the_test_prefers
 
 
 @pytest.mark.parametrize("tensors", [True, False])
-def test_validation_data_is_what_no_node_trains_on(tensors):
+def test_no_node_trains_on_the_validation_data(tensors):
     data = blobs()
     x, y = data.train.tensors
     given = data.train if tensors else Subset(data.train, range(len(x)))

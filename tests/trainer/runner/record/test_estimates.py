@@ -35,7 +35,7 @@ def values(rows):
 
 
 @pytest.mark.parametrize("validate", [False, True])
-def test_at_most_one_sample_is_tested_for_three_that_are_trained_on(validate):
+def test_evaluations_use_at_most_a_third_as_many_samples_as_training(validate):
     seen = Counter()
 
     class Counting(nn.Linear):

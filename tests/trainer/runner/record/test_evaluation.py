@@ -46,7 +46,7 @@ def figures(X, x, y):
 
 
 @pytest.mark.parametrize("gradients", ["loop", "vmap"])
-def test_figures_are_those_by_hand(gradients):
+def test_metrics_match_a_direct_computation(gradients):
     config = settings(steps=8, eval_every=4, lr=0.3, perturb=1.0, gradients=gradients)
     trainer = Trainer(design("ring", 6), config, model=linear, data=blobs())
     x, y = (t.numpy() for t in trainer.data.test.tensors)
@@ -76,7 +76,7 @@ class Plain(Dataset):
 
 @pytest.mark.parametrize("wrap", [lambda d: d, Plain])
 @pytest.mark.parametrize("chunk", [1, 7, 512])
-def test_samples_count_alike_however_they_are_chunked(wrap, chunk):
+def test_metrics_do_not_depend_on_the_evaluation_batch_size(wrap, chunk):
     trainer = Trainer(design("ring", 4), settings(perturb=1.0), model=linear, data=blobs(155))
     nodes = trainer.nodes
     test = wrap(trainer.data.test)
@@ -89,7 +89,7 @@ def test_samples_count_alike_however_they_are_chunked(wrap, chunk):
 
 
 @pytest.mark.parametrize("gradients", ["loop", "vmap"])
-def test_several_averages_each_of_its_own_nodes(gradients):
+def test_each_averaged_model_covers_its_own_nodes(gradients):
     trainer = Trainer(design("ring", 6), settings(perturb=1.0, gradients=gradients), model=linear, data=blobs())
     shares = {
         "uneven": [0.3, 0.1, 0.2, 0.15, 0.05, 0.2],
@@ -116,7 +116,7 @@ def test_several_averages_each_of_its_own_nodes(gradients):
     assert np.abs(np.concatenate([m.numpy() for m in mean]) - np.array(shares["uneven"]) @ X).max() < 1e-15
 
 
-def test_nodes_may_be_left_out():
+def test_average_only_skips_the_nodes():
     config = settings(steps=4, perturb=1.0)
     every, average = (
         train(design("ring", 4), replace(config, average_only=left_out), model=linear, data=blobs()).final

@@ -24,7 +24,7 @@ def table(folder):
         return list(csv.DictReader(file))
 
 
-def test_each_evaluation_is_told_and_stands_in_the_table(tmp_path):
+def test_each_evaluation_reaches_the_callback_and_the_csv_file(tmp_path):
     told, calls = [], iter(range(99))
 
     def figures(model):
@@ -53,7 +53,7 @@ def test_tensorboard_shows_every_step_once_also_where_a_run_is_replaced(tmp_path
     assert [event.value for event in events.Scalars("loss")] == pytest.approx([row["loss"] for row in result.metrics])
 
 
-def test_tensorboard_is_asked_for_where_it_cannot_be_had(tmp_path, monkeypatch):
+def test_tensorboard_is_refused_where_it_cannot_work(tmp_path, monkeypatch):
     with pytest.raises(InputError, match="--tensorboard needs --out"):
         run(None, more={"tensorboard": True})
     monkeypatch.delitem(sys.modules, "torch.utils.tensorboard", raising=False)
@@ -63,7 +63,7 @@ def test_tensorboard_is_asked_for_where_it_cannot_be_had(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(("algorithm", "local_steps"), [("allreduce", 1), ("dsgd", 6), ("dsgd", 7)])
-def test_a_run_says_that_nodes_never_average_only_where_it_is_so(algorithm, local_steps):
+def test_the_note_that_nodes_never_average_appears_only_if_true(algorithm, local_steps):
     lines = []
     run(None, report=lines.append, more={"algorithm": algorithm, "local_steps": local_steps})
     assert any("nodes never average" in line for line in lines) == (local_steps > 6)

@@ -49,7 +49,7 @@ def wire(steps, size):
 
 @pytest.mark.dist
 @pytest.mark.parametrize(("first", "second"), [pytest.param(4, 2, marks=pytest.mark.slow), (1, 2)])
-def test_a_run_goes_on_with_other_ranks(tmp_path, straight, first, second):
+def test_a_run_resumes_with_another_number_of_ranks(tmp_path, straight, first, second):
     config = config_for(tmp_path)
     if first == 1:
         break_off(Trainer(SCHEDULE, config, **PARTS), STOP)

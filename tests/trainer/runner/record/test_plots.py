@@ -158,7 +158,7 @@ def test_one_command_races_schedules_on_a_network(tmp_path, capsys):
     assert not (tmp_path / "runs").exists()
 
 
-def test_runs_that_are_not_finished_are_shown_so(runs, tmp_path, monkeypatch, capsys):
+def test_unfinished_runs_are_marked(runs, tmp_path, monkeypatch, capsys):
     shutil.copytree(runs, tmp_path, dirs_exist_ok=True)
     monkeypatch.chdir(tmp_path)
     config = settings(steps=9, eval_every=2, out=Path("ring"), checkpoint_every=2, overwrite=True)

@@ -34,7 +34,7 @@ def test_each_round_of_a_step_adds_its_latency():
     assert [run.last()["predicted_seconds"] for run in timed.records] == pytest.approx([5.5, 7.0], rel=1e-3)
 
 
-def test_a_long_run_with_failures_is_judged_by_its_first_rounds(monkeypatch):
+def test_the_delivery_rate_of_a_long_run_comes_from_its_first_rounds(monkeypatch):
     monkeypatch.setattr("topokit_trainer.runner.record.predicted.MAX_ROUNDS_FOR_DELIVERY_RATE", 50)
     assert seconds_per_step(0.01, steps=100, link_failures=0.5) == pytest.approx(0.01 + 2 * MESSAGE, rel=0.1)
 

@@ -43,7 +43,7 @@ def check_files(folder):
 
 @pytest.mark.slow
 @pytest.mark.timeout(240)
-def test_a_run_that_is_killed_and_interrupted_ends_as_if_nothing_had_been(tmp_path):
+def test_a_killed_and_interrupted_run_equals_an_uninterrupted_one(tmp_path):
     design("one-peer-exponential", 4).save(tmp_path / "schedule.json")
     start_server()
     killed, straight, moments = tmp_path / "killed", tmp_path / "straight", random.Random(0)

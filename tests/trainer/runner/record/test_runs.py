@@ -60,7 +60,7 @@ class Share(World):
         return range(2, 4)
 
 
-def test_noise_of_a_node_is_the_same_wherever_it_lives():
+def test_the_noise_of_a_node_does_not_depend_on_its_rank():
     everywhere = Trainer(RING, settings(perturb=0.3), model=linear, data=blobs())
     half = Trainer(RING, settings(perturb=0.3), Share(), model=linear, data=blobs())
     assert np.array_equal(final_parameters(half), final_parameters(everywhere)[2:])
@@ -104,7 +104,7 @@ def test_parts_that_do_not_fit_are_refused(changes, parts, message):
         ),
     ],
 )
-def test_devices_that_are_not_there_are_refused(device, message):
+def test_missing_devices_are_refused(device, message):
     with pytest.raises(InputError, match=message), open_world(settings(device=device)):
         pass
 
