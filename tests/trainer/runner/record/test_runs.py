@@ -56,7 +56,7 @@ def test_nodes_start_alike_unless_perturbed():
 class Share(World):
     """One rank of several, without the others."""
 
-    def nodes_of(self, rank, nodes):
+    def local_nodes(self, nodes):
         return range(2, 4)
 
 
