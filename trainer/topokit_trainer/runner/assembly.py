@@ -290,7 +290,9 @@ def _assemble_problem(
     )
     evaluator = ProblemEvaluator(problem, stacks, schedule.nodes, world, config.target_distance)
     evaluator.own = given.evaluate
-    reason = f"batches of {problem.batch}, with replacement" if problem.batch else "full gradients"
+    reason = "full gradients"
+    if problem.batch:
+        reason = f"batches of {problem.batch}, with replacement"
     names = _names_of_overrides(given, optimizer=template)
     if config.problem == OWN:
         names["problem"] = _qualified_name(problem.gradients)

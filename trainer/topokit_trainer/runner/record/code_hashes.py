@@ -147,7 +147,9 @@ class RunCode:
 
     def _changed_code_message(self, changed: list[str], file: Path, python: str) -> str:
         """Return the message for code that differs from that in `file`, which was hashed with Python `python`."""
-        cause = "" if python == self.record[PYTHON_VERSION_KEY] else f", perhaps only because it used Python {python}"
+        cause = ""
+        if python != self.record[PYTHON_VERSION_KEY]:
+            cause = f", perhaps only because it used Python {python}"
         names = _format_changed_names(changed)
         message = (
             f"the code of {names} changed since the run in {file.parent}{cause}; pass another --out or "

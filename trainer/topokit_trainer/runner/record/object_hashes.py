@@ -196,7 +196,10 @@ class ObjectHashes:
             else:
                 if not isinstance(value, tuple | frozenset):  # Python may or may not share equal constants
                     seen[id(value)] = len(seen), value
-                parts = _parts_that_may_hold_code(value) if code_only else self._object_parts(value, name)
+                if code_only:
+                    parts = _parts_that_may_hold_code(value)
+                else:
+                    parts = self._object_parts(value, name)
                 stack += [*parts, len(parts), type(value).__name__]
         return _HashAndFloats(digest.hexdigest()[:16], outline.hexdigest()[:16], floats)
 
@@ -488,12 +491,14 @@ def _parts_of_array_or_config(value: Any) -> list[Any]:
         flat = torch.empty(value.shape, dtype=value.dtype, device="cpu").copy_(value.detach()).view(-1)
         bits = hashlib.sha256(flat.view(torch.uint8).numpy().data).digest()
         is_inexact = value.is_floating_point() and type(value) in (torch.Tensor, torch.nn.Parameter)
-        return [tuple(value.shape), str(value.dtype), FloatValues(value, bits) if is_inexact else bits]
+        content = FloatValues(value, bits) if is_inexact else bits
+        return [tuple(value.shape), str(value.dtype), content]
     if isinstance(value, np.memmap) and value.filename:  # it may be larger than the memory
         return [value.shape, str(value.filename)]
     if type(value) is np.ndarray and not value.dtype.hasobject:
         bits = hashlib.sha256(value.tobytes()).digest()
-        return [value.shape, str(value.dtype), FloatValues(value, bits) if value.dtype.kind == "f" else bits]
+        content = FloatValues(value, bits) if value.dtype.kind == "f" else bits
+        return [value.shape, str(value.dtype), content]
     if isinstance(value, Schedule):
         return [value.content_hash]
     if isinstance(value, TrainConfig):

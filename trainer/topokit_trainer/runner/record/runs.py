@@ -460,8 +460,12 @@ def _notes_on_unfinished(records: Sequence[Record]) -> list[str]:
 
 def _group_by_method_and_hyperparameters(records: Sequence[Record]) -> list[dict[Hyperparameters, list[Record]]]:
     """Group the runs by table row, and within each row by learning rate and number of active nodes."""
-    tuned = ("lr", "active")
-    keys = [run.key_ignoring("seed", *tuned) if run.criteria else run.key_ignoring("seed") for run in records]
+    keys = []
+    for run in records:
+        if run.criteria:  # the row shows only the best of the tuned values
+            keys.append(run.key_ignoring("seed", "lr", "active"))
+        else:
+            keys.append(run.key_ignoring("seed"))
     named = {key: run.method for key, run in zip(keys, records, strict=True) if run.method}
     rows: dict[tuple[str, str, int], dict[Hyperparameters, list[Record]]] = {}
     seen = Counter[tuple[str, str]]()
