@@ -14,7 +14,7 @@ import pytest
 from topokit.designer import design
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.loop import train
-from topokit_trainer.runner.record.telemetry import read_metrics
+from topokit_trainer.runner.stored_run import read_metrics
 
 from support.processes.launched import environment, options_of, rank_pids
 

@@ -32,8 +32,8 @@ from topokit_trainer.runner.config_file import read_run_settings, write_run_sett
 from topokit_trainer.runner.launch.command import main as rank_main
 from topokit_trainer.runner.launch.command import main as run_rank
 from topokit_trainer.runner.record import plots
-from topokit_trainer.runner.record.telemetry import read_metrics
 from topokit_trainer.runner.settings import flag
+from topokit_trainer.runner.stored_run import read_metrics
 
 from support.processes.launched import python
 

@@ -12,7 +12,7 @@ from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.launch.launcher import start_ranks
 from topokit_trainer.runner.loop import Trainer
 from topokit_trainer.runner.ranks.recovery import require_recoverable
-from topokit_trainer.runner.record.telemetry import read_metrics
+from topokit_trainer.runner.stored_run import read_metrics
 
 from support.processes.ranks import KILL, STOP, error_of, mortal_ranks
 from support.runner.recovery_workers import check_rounds, train_and_note

@@ -13,7 +13,8 @@ from topokit.designer import design
 from topokit.errors import InputError
 from topokit_trainer import Trainer, train
 from topokit_trainer.runner.record.evaluation import Evaluator
-from topokit_trainer.runner.record.telemetry import describe, read_metrics
+from topokit_trainer.runner.record.telemetry import describe
+from topokit_trainer.runner.stored_run import read_metrics
 
 from support.cases.problems import CLASSES, FEATURES, Softmax, blobs, linear, settings
 from support.runner.workers import final_parameters
