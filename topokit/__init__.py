@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from topokit.analysis.analyzer import analyze, spectral_gap, steady_distance
     from topokit.analysis.comparison import compare
     from topokit.analysis.report import Report
-    from topokit.analysis.shortcuts import (
+    from topokit.analysis.single_metrics import (
         beta,
         fiedler_value,
         prove_exact_averaging,
@@ -104,7 +104,7 @@ _EXPORTS_BY_MODULE = {
     "analysis.table": ("Comparison",),
     "analysis.analyzer": ("analyze", "spectral_gap", "steady_distance"),
     "analysis.report": ("Report",),
-    "analysis.shortcuts": (
+    "analysis.single_metrics": (
         "beta",
         "fiedler_value",
         "prove_exact_averaging",

@@ -19,22 +19,22 @@ from topokit.building.links import (
     make_cyclic_schedule,
     read_links,
 )
-from topokit.building.named import Seed, design_named
+from topokit.building.named import Seed, design_named_topology
 from topokit.compat import getattr_for_moved_names
-from topokit.convergence.failures import warning_on_weights
-from topokit.errors import InputError, warn_of
+from topokit.convergence.failures import slow_convergence_warning
+from topokit.errors import InputError, warn_user
 from topokit.facts import Facts, read_facts
 from topokit.graphs.adjacency import GraphLike
 from topokit.graphs.links import Links
-from topokit.graphs.sketch import order_of_object
+from topokit.graphs.provenance import node_order_provenance
 from topokit.inputs import Inputs, Keywords
 from topokit.kinds.failing import Failing
 from topokit.kinds.link_losses import LinkLosses
 from topokit.matrix import MatrixLike
 from topokit.registry import WEIGHTS, WeightsLike
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_positions
-from topokit.text.frames import Frame, is_frame, matrix_names
+from topokit.schedule.arguments import checks_argument_types
+from topokit.text.frames import Frame, frame_node_names, is_frame
 
 if TYPE_CHECKING:
     import topokit.schedule.given
@@ -44,7 +44,7 @@ __all__ = ["ScheduleLike", "as_schedule", "design", "design_graph", "design_matr
 __getattr__ = getattr_for_moved_names(__name__, {"ScheduleLike": "topokit.names", "as_schedule": "topokit.names"})
 
 
-@checks_positions
+@checks_argument_types
 def design(
     topology: Named | Path | GraphLike | MatrixLike | Frame | Collection[Any],
     nodes: int | None = None,
@@ -127,7 +127,7 @@ def design(
         input_keywords -= set(entry.parameters)
     inputs = Inputs.of({name: parameters.pop(name) for name in input_keywords})
     if is_name(topology):
-        built = design_named(topology, nodes, weights, weight_options, seed, parameters, inputs)
+        built = design_named_topology(topology, nodes, weights, weight_options, seed, parameters, inputs)
         schedule = built.schedule
         facts = built.facts(inputs)
     else:
@@ -136,7 +136,7 @@ def design(
             raise InputError(f"a graph has no parameters, got {next(iter(parameters))!r}")
         schedule = design_from_facts(facts, weights, weight_options)
     failure_seed = seed if isinstance(seed, int) else 0
-    return facts.unmeasured().failing(schedule, failure_seed)[0]
+    return facts.without_measured_rates().schedules_with_failures(schedule, failure_seed)[0]
 
 
 def design_from_facts(
@@ -147,10 +147,10 @@ def design_from_facts(
     schedule = design_links(facts.links, weights, options)
     if weights is None:
         return schedule
-    return judged(schedule, facts.links, facts.link_failures[-1])
+    return warn_if_weights_poor_under_loss(schedule, facts.links, facts.link_failures[-1])
 
 
-def judged(schedule: Schedule, links: Links, rates: float | LinkLosses) -> Schedule:
+def warn_if_weights_poor_under_loss(schedule: Schedule, links: Links, rates: float | LinkLosses) -> Schedule:
     """Warn if the weights diverge at the links' own rates, or are much slower than the default. Record the warning."""
     if not isinstance(rates, LinkLosses) or schedule.mixing != "doubly-stochastic" or was_interrupted(schedule):
         return schedule
@@ -161,14 +161,14 @@ def judged(schedule: Schedule, links: Links, rates: float | LinkLosses) -> Sched
     default_schedule = design_links(links, default_name)
     chosen = Failing(schedule.rule, rates, 0, 0)
     default = Failing(default_schedule.rule, rates, 0, 0)
-    warning = warning_on_weights(chosen, default, chosen_name, default_name)
+    warning = slow_convergence_warning(chosen, default, chosen_name, default_name)
     if not warning:
         return schedule
-    warn_of(warning)
+    warn_user(warning)
     return schedule.recording(warning=warning)
 
 
-@checks_positions
+@checks_argument_types
 def design_graph(
     graph: GraphLike,
     weights: WeightsLike | None = None,
@@ -237,18 +237,18 @@ def design_graph(
     if (
         keywords
         or is_frame(graph)
-        or readers.objects.needs_conversion(graph)
-        or (isinstance(graph, nx.Graph) and not topokit.schedule.given.is_plain(graph))
+        or readers.objects.is_table_or_edge_data(graph)
+        or (isinstance(graph, nx.Graph) and not topokit.schedule.given.is_clean_graph(graph))
     ):
         inputs = Inputs.of(keywords)
         links = read_links(graph, None, weights, inputs)
         facts = read_facts(replace(links, name=name or links.name), inputs)
         schedule = design_from_facts(facts, weights, weight_options)
-        return facts.unmeasured().failing(schedule)[0]
-    return design_plain_graph(graph, weights, weight_options, name).recording(**order_of_object(graph))
+        return facts.without_measured_rates().schedules_with_failures(schedule)[0]
+    return design_plain_graph(graph, weights, weight_options, name).recording(**node_order_provenance(graph))
 
 
-@checks_positions
+@checks_argument_types
 def design_matrix(matrix: MatrixLike, *, name: str = "matrix") -> Schedule:
     """Create a schedule that repeats a mixing matrix of your own.
 
@@ -283,7 +283,7 @@ def design_matrix(matrix: MatrixLike, *, name: str = "matrix") -> Schedule:
     True
     """
     provenance: dict[str, Any] = {"topology": name, "weights": "given"}
-    if labels := matrix_names(matrix):
+    if labels := frame_node_names(matrix):
         provenance["labels"] = labels
     return make_cyclic_schedule([matrix], WEIGHTS["given"], provenance)
 
@@ -293,7 +293,7 @@ def was_interrupted(schedule: Schedule) -> bool:
     return schedule.origin.was_stopped_by("interrupt")
 
 
-def finished(schedule: Schedule) -> Schedule:
+def raise_if_interrupted(schedule: Schedule) -> Schedule:
     """Return a schedule, or raise `KeyboardInterrupt` if Ctrl-C cut its design short."""
     if was_interrupted(schedule):
         raise KeyboardInterrupt

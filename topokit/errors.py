@@ -68,7 +68,7 @@ class InputWarning(UserWarning):
     """Input was used in a way that the caller should check, such as rows that were matched with nodes by position."""
 
 
-def warn_of(message: str, category: type[Warning] = InputWarning) -> None:
+def warn_user(message: str, category: type[Warning] = InputWarning) -> None:
     """Warn at the user's line, because Python shows a warning only once for each line. Ignore an empty message."""
     if message:
         modules = (frame.f_globals.get("__name__", "") for frame, _ in walk_stack(sys._getframe()))
@@ -79,7 +79,7 @@ def warn_of(message: str, category: type[Warning] = InputWarning) -> None:
 
 
 @contextmanager
-def located(place: str, kind: type[InputError] = InputError) -> Iterator[None]:
+def prefixing_errors(place: str, kind: type[InputError] = InputError) -> Iterator[None]:
     """Re-raise any `InputError` from the block as `kind`, with `place` (a file or line) prefixed to its message."""
     try:
         yield
@@ -133,7 +133,7 @@ def did_you_mean(name: object, known: Iterable[str]) -> str:
     return f"did you mean {suggestions[0]!r}?"
 
 
-def choices(name: object, known: Collection[str], label: str = "known") -> str:
+def describe_choices(name: object, known: Collection[str], label: str = "known") -> str:
     """Return the end of a message about an unknown name: all known names, and the closest one if there is one."""
     text = f"{label}: {', '.join(known) or 'none'}"
     if suggestion := did_you_mean(name, known):
@@ -172,12 +172,12 @@ def count(number: int, noun: str) -> str:
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
-def listed(items: Iterable[object], most: int | None = None) -> str:
+def join_with_and(items: Iterable[object], most: int | None = None) -> str:
     """Join items as in a sentence. With `most`, a longer list ends in the number of items that are left out.
 
     Examples
     --------
-    >>> listed("a"), listed("abc"), listed("abcdefg", most=4)
+    >>> join_with_and("a"), join_with_and("abc"), join_with_and("abcdefg", most=4)
     ('a', 'a, b and c', 'a, b, c and 4 more')
     """
     names = [str(item) for item in items]

@@ -8,12 +8,12 @@ from itertools import product
 
 import numpy as np
 
-from topokit.errors import InputError, listed, located, warn_of
+from topokit.errors import InputError, join_with_and, prefixing_errors, warn_user
 from topokit.graphs.links import Links
-from topokit.graphs.sketch import graph_provenance, names_in, positions_in
-from topokit.graphs.strays import are_removed, without_named
+from topokit.graphs.provenance import graph_provenance, node_names_of, read_stored_positions
+from topokit.graphs.strays import are_already_removed, remove_named_nodes
 from topokit.inputs import Inputs
-from topokit.kinds.failing import Failing, check_probability, links_of
+from topokit.kinds.failing import Failing, check_failure_probability, links_of_round
 from topokit.kinds.link_losses import LinkLosses
 from topokit.matrix import FloatArray, IntArray
 from topokit.network.losses import LossTable, as_link_failures, measured_losses
@@ -24,7 +24,7 @@ from topokit.skew import LabelCounts
 
 FAILURE_FREE_PROVENANCE_KEYS = ("optimality", "search")  # these parts of the provenance hold only without failures
 REMOVAL_NEEDS_GRAPH_MESSAGE = "only the nodes of a graph can be removed; pass its links, or pass fewer nodes"
-UNUSED = (
+UNUSED_RATES_WARNING = (
     "this result is for reliable links, and may differ at the loss rates, which analyze, compare and train simulate; "
     "to accept reliable links, pass --link-failures 0 (in Python, link_failures=0)"
 )
@@ -56,12 +56,12 @@ class Facts:
     measured: LossTable | None
     label_counts: LabelCounts | None
 
-    def failing(self, schedule: Schedule, seed: int = 0) -> list[Schedule]:
+    def schedules_with_failures(self, schedule: Schedule, seed: int = 0) -> list[Schedule]:
         """Return a schedule of these nodes with each combination of their failures."""
         combinations = product(self.link_failures, self.node_failures)
         return [add_failures(schedule, link_rates, node_rate, seed) for link_rates, node_rate in combinations]
 
-    def unmeasured(self) -> Facts:
+    def without_measured_rates(self) -> Facts:
         """Drop the measured loss rates, for a result that is about the links or their weights, such as a schedule."""
         if self.measured is None:
             return self
@@ -70,9 +70,9 @@ class Facts:
     def warn_of_unused_rates(self) -> None:
         """Warn of the measured loss rates, for a result that they could change, but that cannot use them."""
         if self.measured is not None and any(rate for *_, rate in self.measured.rows):
-            warn_of(f"{self.measured.origin}: {UNUSED}")
+            warn_user(f"{self.measured.origin}: {UNUSED_RATES_WARNING}")
 
-    def measured_as(self, rates: LossTable) -> Facts:
+    def with_measured_rates(self, rates: LossTable) -> Facts:
         """Return the facts with the rates of another graph, whose nodes have the same names."""
         return replace(self, link_failures=(rates.of_nodes(self.names),), measured=rates)
 
@@ -98,25 +98,25 @@ def read_facts(nodes: Links | Schedule | NodeNames, inputs: Inputs, *, are_free:
     (['b', 'c'], [0.3], [[7.0, 2.0], [1.0, 4.0]])
     """
     if isinstance(nodes, Links):
-        nodes = links = without_named(nodes, inputs.without, _nodes_in_counts_and_rates(inputs))
-        names = names_in(links)
-        positions = positions_in(graph_provenance(links.graph), links.nodes)
+        nodes = links = remove_named_nodes(nodes, inputs.without, _nodes_in_counts_and_rates(inputs))
+        names = node_names_of(links)
+        positions = read_stored_positions(graph_provenance(links.graph), links.nodes)
     elif isinstance(nodes, Schedule):
         links = None
         names = nodes.names
         positions = nodes.positions
-        if not are_removed(inputs.without, names):
+        if not are_already_removed(inputs.without, names):
             raise InputError(f"{nodes.name}: {REMOVAL_NEEDS_GRAPH_MESSAGE}")
     else:
         links = None
         names = nodes
         positions = None
-        if not are_removed(inputs.without, names):
+        if not are_already_removed(inputs.without, names):
             raise InputError(REMOVAL_NEEDS_GRAPH_MESSAGE)
 
     counts = inputs.label_counts
     if counts is not None:
-        error_context = nullcontext() if isinstance(nodes, NodeNames) else located(nodes.name)
+        error_context = nullcontext() if isinstance(nodes, NodeNames) else prefixing_errors(nodes.name)
         with error_context:
             counts = counts.of_free_nodes(names) if are_free else counts.of_nodes(names.nodes, names)
 
@@ -130,21 +130,23 @@ def read_facts(nodes: Links | Schedule | NodeNames, inputs: Inputs, *, are_free:
         if names.listing and inputs.link_failures:
             known_links = _known_link_pairs(nodes)
         given_rates = inputs.link_failures or (0,)
-        link_rates = tuple(as_link_failures(rates, named_by(counts, names), known_links) for rates in given_rates)
-    node_rates = tuple(check_probability(rate, "node") for rate in inputs.node_failures or [0])
-    return Facts(named_by(counts, names), links, positions, link_rates, node_rates, measured, counts)
+        link_rates = tuple(
+            as_link_failures(rates, with_names_from_counts(counts, names), known_links) for rates in given_rates
+        )
+    node_rates = tuple(check_failure_probability(rate, "node") for rate in inputs.node_failures or [0])
+    return Facts(with_names_from_counts(counts, names), links, positions, link_rates, node_rates, measured, counts)
 
 
-def warn_of_columns(links: Links | None, header: object) -> None:
+def warn_of_ignored_rate_columns(links: Links | None, header: object) -> None:
     """Warn of ignored columns that may be rates under another heading. This is for results that have no notes."""
     if links is not None and links.possible_rates and not (header or links.losses):
-        warn_of(
-            f"{links.name}: {listed(links.possible_rates, most=4)} had no role, but may hold rates; name the role of "
-            "each column in header=, with loss or delivery for rates, and - to ignore one"
+        warn_user(
+            f"{links.name}: {join_with_and(links.possible_rates, most=4)} had no role, but may hold rates; "
+            "name the role of each column in header=, with loss or delivery for rates, and - to ignore one"
         )
 
 
-def named_by(counts: LabelCounts | None, names: NodeNames) -> NodeNames:
+def with_names_from_counts(counts: LabelCounts | None, names: NodeNames) -> NodeNames:
     """Give numbered nodes the names of their rows of label counts. They keep their numbers as aliases."""
     if counts is None or not counts.names or names.has_names:
         return names
@@ -156,7 +158,7 @@ def add_failures(schedule: Schedule, link_rates: float | LinkLosses, node_rate: 
     """Return the schedule in whose rounds links and nodes fail; see `topokit.with_failures`."""
     if link_rates == 0 and node_rate == 0:
         return schedule
-    with located(schedule.name):
+    with prefixing_errors(schedule.name):
         rule = Failing(schedule.rule, link_rates, node_rate, seed)
     provenance = {key: value for key, value in schedule.provenance.items() if key not in FAILURE_FREE_PROVENANCE_KEYS}
     return Schedule(rule, provenance, compute_claims(rule), schedule.placement)
@@ -176,8 +178,8 @@ def _nodes_in_counts_and_rates(inputs: Inputs) -> set[object]:
 def _known_link_pairs(nodes: Links | Schedule | NodeNames) -> IntArray:
     """Return the known links, shape (m, 2), which can show that a matrix of rates has another order."""
     if isinstance(nodes, Schedule):
-        links_by_round = (links_of(W)[2] for W in nodes.rule.connections() or ())
+        links_by_round = (links_of_round(W)[2] for W in nodes.rule.connections() or ())
         return np.concatenate([nodes.graph_links, *links_by_round])
     if isinstance(nodes, Links):
-        return np.array(nodes.merged().edges)
+        return np.array(nodes.as_one_graph().edges)
     return np.array(())

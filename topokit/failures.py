@@ -9,10 +9,10 @@ from topokit.names import ScheduleLike, Source
 from topokit.network.losses import LinkFailuresLike
 from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_positions
+from topokit.schedule.arguments import checks_argument_types
 
 
-@checks_positions
+@checks_argument_types
 def with_failures(
     schedule: ScheduleLike,
     nodes: int | None = None,
@@ -89,5 +89,5 @@ def with_failures(
     ['doubly-stochastic', 'row-stochastic']
     """
     inputs = Inputs.of({**reading, "link_failures": link_failures, "node_failures": node_failures})
-    base, facts = Source.alone(schedule, inputs, weights).design(nodes, None, weights)
-    return facts.failing(base, seed)[0]
+    base, facts = Source.read_single(schedule, inputs, weights).design(nodes, None, weights)
+    return facts.schedules_with_failures(base, seed)[0]

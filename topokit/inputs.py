@@ -8,14 +8,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypedDict, cast
 
 import topokit
-from topokit.errors import InputError, choices
+from topokit.errors import InputError, describe_choices
 from topokit.graphs.links import Links
-from topokit.graphs.strays import Without, removals_of
-from topokit.network.losses import LinkFailuresLike, LossTable, has_own_rates, read_losses
+from topokit.graphs.strays import NodesToRemove, normalize_removals
+from topokit.network.losses import LinkFailuresLike, LossTable, has_per_link_rates, read_losses
 from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
 from topokit.skew.counts import LabelCounts, LabelCountsLike, read_label_counts
-from topokit.text.columns import kind_of_table, names_rates
+from topokit.text.columns import header_has_rate_role, table_kind_from_header
 from topokit.text.times import RoundLength
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ class Reading(TypedDict, total=False):
     directed: bool | None
     header: str | Sequence[str] | None
     round_length: RoundLength | None
-    without: Without | None
+    without: NodesToRemove | None
 
 
 class Keywords(Reading, total=False):
@@ -71,16 +71,16 @@ class Inputs:
         >>> inputs.without, inputs.link_failures
         (('oslo, 3',), (0, 0.1))
         """
-        headers = list(headers_in(checked(keywords).get("header")))
+        headers = list(parse_header_keyword(check_input_keywords(keywords).get("header")))
         counts = None
         if label_counts is not None:
-            counts_headers = [header for header in headers if kind_of_table(header) == "label_counts"]
+            counts_headers = [header for header in headers if table_kind_from_header(header) == "label_counts"]
             counts = read_label_counts(label_counts, _last_or_none(counts_headers))
             headers = [header for header in headers if header not in counts_headers]
         failures = _as_value_tuple(keywords.get("link_failures"), several)
         rates_header = None
-        if any(map(has_own_rates, failures)):
-            rates_header = _last_or_none(filter(names_rates, headers))
+        if any(map(has_per_link_rates, failures)):
+            rates_header = _last_or_none(filter(header_has_rate_role, headers))
         if rates_header:
             headers.remove(rates_header)
         return cls(
@@ -88,7 +88,7 @@ class Inputs:
             graph_header=_last_or_none(headers),
             rates_header=rates_header,
             round_length=keywords.get("round_length"),
-            without=removals_of(keywords.get("without")),
+            without=normalize_removals(keywords.get("without")),
             link_failures=tuple(_read_loss_rates(each, rates_header) for each in failures),
             node_failures=_as_value_tuple(keywords.get("node_failures"), several),
             label_counts=counts,
@@ -102,7 +102,7 @@ class Inputs:
     @property
     def has_failures(self) -> bool:
         """Whether any failures other than 0 were passed."""
-        return any(has_own_rates(each) or each != 0 for each in (*self.link_failures, *self.node_failures))
+        return any(has_per_link_rates(each) or each != 0 for each in (*self.link_failures, *self.node_failures))
 
     @property
     def notes(self) -> list[str]:
@@ -135,14 +135,14 @@ class Inputs:
             round_length=self.round_length,
         )
 
-    def require_use(self, read: Sequence[Links | Schedule], topology: str = "a topology") -> None:
+    def check_keywords_apply(self, read: Sequence[Links | Schedule], topology: str = "a topology") -> None:
         """Refuse the keywords for edge lists if they apply to nothing that was `read`."""
         if self.directed is not None and not read:
             raise InputError(f"directed= applies only to edge lists; {topology} has its own direction")
-        require_table(read, self.graph_header, self.round_length)
+        check_edge_list_options(read, self.graph_header, self.round_length)
 
 
-def require_table(inputs: Iterable[object], header: str | None, round_length: RoundLength | None) -> None:
+def check_edge_list_options(inputs: Iterable[object], header: str | None, round_length: RoundLength | None) -> None:
     """Refuse a header or a round length that applies to none of the inputs, as `read_input` returned them."""
     edge_lists = [each for each in inputs if isinstance(each, Links)]
     if header is not None and not any(links.has_columns for links in edge_lists):
@@ -153,15 +153,15 @@ def require_table(inputs: Iterable[object], header: str | None, round_length: Ro
         )
 
 
-def checked(keywords: Mapping[str, Any]) -> Mapping[str, Any]:
+def check_input_keywords(keywords: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return the keywords, or raise `TypeError` for an unknown one, as Python does."""
     if unknown := sorted(keywords.keys() - Keywords.__optional_keys__):
-        known = choices(unknown[0], Keywords.__annotations__, "those for the input are")
+        known = describe_choices(unknown[0], Keywords.__annotations__, "those for the input are")
         raise TypeError(f"got an unexpected keyword argument {unknown[0]!r}; {known}")
     return keywords
 
 
-def headers_in(header: object) -> tuple[str, ...]:
+def parse_header_keyword(header: object) -> tuple[str, ...]:
     """Return the values of the keyword ``header``, which takes one for each kind of table."""
     if header is None:
         return ()
@@ -186,7 +186,7 @@ def _is_same_path(file: str | os.PathLike[str], other: str) -> bool:
 
 
 def _as_value_tuple(given: Any, several: bool) -> tuple[Any, ...]:
-    if several and isinstance(given, Iterable) and not isinstance(given, str) and not has_own_rates(given):
+    if several and isinstance(given, Iterable) and not isinstance(given, str) and not has_per_link_rates(given):
         return tuple(given)
     if given is None:
         return ()
@@ -195,7 +195,7 @@ def _as_value_tuple(given: Any, several: bool) -> tuple[Any, ...]:
 
 def _read_loss_rates(given: Any, header: str | None) -> LinkFailuresLike:
     """Read a file of rates, or an object that has a header. How to read other objects depends on the nodes."""
-    is_unread = has_own_rates(given) and not isinstance(given, LossTable)
+    is_unread = has_per_link_rates(given) and not isinstance(given, LossTable)
     if is_unread and (header or isinstance(given, str | os.PathLike)):
         return read_losses(given, header)
     return cast(LinkFailuresLike, given)

@@ -9,18 +9,25 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, TypeAlias, Unpack
 
-from topokit.building.find_topology import Named, find_topology, is_name, name_of, own_path, read_name
-from topokit.building.named import Built, design_named
-from topokit.designer import design_from_facts, finished
+from topokit.building.find_topology import (
+    Named,
+    find_topology,
+    is_name,
+    name_of,
+    parse_topology_name,
+    user_function_path,
+)
+from topokit.building.named import BuiltTopology, design_named_topology
+from topokit.designer import design_from_facts, raise_if_interrupted
 from topokit.errors import GraphError, InputError
 from topokit.facts import Facts, read_facts
 from topokit.graphs.links import Links
 from topokit.inputs import Inputs, Keywords
 from topokit.matrix import Graph, MatrixLike
-from topokit.registry import PARAMETERS, TOPOLOGIES, Topology, WeightsLike
+from topokit.registry import PARAMETER_SEPARATOR, TOPOLOGIES, Topology, WeightsLike
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_positions
-from topokit.system.integers import plain
+from topokit.schedule.arguments import checks_argument_types
+from topokit.system.integers import to_python_number
 from topokit.text.frames import Frame
 from topokit.topologies.learned import LEARNED
 
@@ -32,7 +39,7 @@ DETERMINISM_CHECK_CALLS = 4  # a function counts as deterministic if this many c
 ScheduleLike: TypeAlias = "Schedule | Named | Path | Graph | MatrixLike | Frame | Collection[Any]"
 
 
-@checks_positions
+@checks_argument_types
 def as_schedule(
     what: ScheduleLike,
     nodes: int | None = None,
@@ -123,8 +130,8 @@ def as_schedule(
     >>> as_schedule([[0.333] * 3] * 3).claims.exact_averaging
     True
     """
-    schedule, facts = Source.alone(what, Inputs.of(keywords), weights).design(nodes, seed, weights)
-    return facts.unmeasured().failing(schedule, seed or 0)[0]
+    schedule, facts = Source.read_single(what, Inputs.of(keywords), weights).design(nodes, seed, weights)
+    return facts.without_measured_rates().schedules_with_failures(schedule, seed or 0)[0]
 
 
 @dataclass(frozen=True, eq=False)
@@ -137,7 +144,7 @@ class Source:
 
     @classmethod
     def read(cls, what: Any, inputs: Inputs, weights: WeightsLike | None = None) -> Source:
-        """Read one of several arguments, which must then pass `together`. A rule for `weights` implies a graph."""
+        """Read one of several arguments, for `reconcile_sources`. A rule for `weights` implies a graph."""
         if is_name(what):
             return cls(name_of(what), Name.read(what), inputs)
         content = inputs.read(what, weights)
@@ -145,9 +152,9 @@ class Source:
         return cls(text, content, inputs)
 
     @classmethod
-    def alone(cls, what: Any, inputs: Inputs, weights: WeightsLike | None = None) -> Source:
+    def read_single(cls, what: Any, inputs: Inputs, weights: WeightsLike | None = None) -> Source:
         """Read the argument of a function that takes one schedule, and check that the inputs apply to it."""
-        return together([cls.read(what, inputs, weights)])[0]
+        return reconcile_sources([cls.read(what, inputs, weights)])[0]
 
     @cached_property
     def facts(self) -> Facts | None:
@@ -203,17 +210,17 @@ class Source:
         return self.content, self.facts
 
 
-def removed_from(sources: Iterable[Source]) -> list[int | str]:
+def removed_node_names(sources: Iterable[Source]) -> list[int | str]:
     """Return the names of the nodes that were removed from any of the sources."""
     return [name for source in sources if source.facts for name in source.facts.names.removed]
 
 
-def together(sources: Sequence[Source]) -> list[Source]:
+def reconcile_sources(sources: Sequence[Source]) -> list[Source]:
     """Refuse inputs that apply to none of the sources. Topologies get the nodes that ``without`` leaves of a graph."""
     if not sources:
         return []
     contents = [source.content for source in sources if not isinstance(source.content, Name)]
-    sources[0].inputs.require_use(contents, sources[0].text)
+    sources[0].inputs.check_keywords_apply(contents, sources[0].text)
     given = [source for source in sources if not isinstance(source.content, Name)]  # graphs, matrices and schedules
     is_mixed_with_topologies = 0 < len(given) < len(sources)
     if not is_mixed_with_topologies:
@@ -244,7 +251,7 @@ class Name:
             is_registered = TOPOLOGIES.get(entry.name) is entry
             topology = entry.name if is_registered else f"function:{entry.name}"
             return cls(topology, {}, function=text)
-        return cls(*read_name(text))
+        return cls(*parse_topology_name(text))
 
     @property
     def entry(self) -> Topology:
@@ -268,18 +275,20 @@ class Name:
 
     def build(
         self, nodes: int, seed: int | None, weights: WeightsLike | None, weight_options: Mapping[str, Any] | None
-    ) -> Built:
+    ) -> BuiltTopology:
         """Like `schedule`, but also return the loss rates of a function's graph."""
         parameters = dict(self.parameters)
         seed = parameters.pop("seed", seed)
         topology = self.function or self.topology
-        built = design_named(topology, plain(nodes), weights, weight_options, plain(seed), parameters, Inputs())
-        finished(built.schedule)
+        built = design_named_topology(
+            topology, to_python_number(nodes), weights, weight_options, to_python_number(seed), parameters, Inputs()
+        )
+        raise_if_interrupted(built.schedule)
         return built
 
     def require_repeatable(self, nodes: int) -> None:
         """Refuse a user's function that is random but takes no seed. One draw of it would stand for all seeds."""
-        if own_path(self.topology) is None or "seed" in self.entry.parameters:
+        if user_function_path(self.topology) is None or "seed" in self.entry.parameters:
             return
         outcomes = set()
         for _ in range(DETERMINISM_CHECK_CALLS):
@@ -321,4 +330,4 @@ def parameters_in_words(text: str) -> str:
     match = NAME_WITH_PARAMETERS_PATTERN.fullmatch(text)
     if match is None:
         return ""
-    return ", ".join(pair.replace("=", " ") for pair in PARAMETERS.split(match[2]))
+    return ", ".join(pair.replace("=", " ") for pair in PARAMETER_SEPARATOR.split(match[2]))

@@ -14,7 +14,7 @@ from numbers import Integral
 from typing import Any, NamedTuple, TypeAlias
 from unicodedata import normalize
 
-from topokit.errors import InputError, did_you_mean, listed
+from topokit.errors import InputError, did_you_mean, join_with_and
 
 Name: TypeAlias = int | str
 # Float columns write integers as "1.0"; "07" is a name, not an integer.
@@ -85,10 +85,10 @@ class NodeNames:
         )
 
     @cached_property
-    def spellings(self) -> list[list[str]]:
+    def name_lists(self) -> list[list[str]]:
         """The complete lists of the nodes' names: the labels or numbers, and then the aliases if they are distinct."""
-        names = list(map(spelled, self.labels or range(self.nodes)))
-        aliases = {spelled(name): spelled(alias) for name, alias in self.aliases.items()}
+        names = list(map(canonical_name, self.labels or range(self.nodes)))
+        aliases = {canonical_name(name): canonical_name(alias) for name, alias in self.aliases.items()}
         second_names = [aliases.get(name, name) for name in names]
         if second_names != names and len(set(second_names)) == self.nodes:
             return [names, second_names]
@@ -97,7 +97,7 @@ class NodeNames:
     @property
     def has_names(self) -> bool:
         """Whether the nodes are called anything other than their numbers."""
-        return bool(self.labels or self.aliases) and self.spellings != [list(map(str, range(self.nodes)))]
+        return bool(self.labels or self.aliases) and self.name_lists != [list(map(str, range(self.nodes)))]
 
     def were_numbered(self, nodes: int) -> bool:
         """Return whether the nodes are what remains of a graph with the nodes 0 to ``nodes - 1``."""
@@ -111,13 +111,13 @@ class NodeNames:
         InputError
             Unless all names are labels, or all are aliases that cannot be mistaken for labels.
         """
-        given = list(map(spelled, names))
-        own_names = max(self.spellings, key=lambda spelling: len(set(spelling).intersection(given)))
-        uses_aliases = own_names is not self.spellings[0]
+        given = list(map(canonical_name, names))
+        own_names = max(self.name_lists, key=lambda spelling: len(set(spelling).intersection(given)))
+        uses_aliases = own_names is not self.name_lists[0]
         removed = self.removed
         if uses_aliases:
             removed = [self.aliases.get(str(name), name) for name in removed]
-        node_of = dict.fromkeys(map(spelled, removed), -1)
+        node_of = dict.fromkeys(map(canonical_name, removed), -1)
         node_of |= {name: node for node, name in enumerate(own_names)}
         if unknown := [name for name in dict.fromkeys(given) if name not in node_of]:
             advice = ""
@@ -128,10 +128,10 @@ class NodeNames:
                 f"{what}: no node is called {_format_name_list(unknown)}; "
                 f"the nodes are {_format_name_list(own_names)}; {advice or 'use the same names in both'}"
             )
-        if uses_aliases and _names_conflict(own_names, _strip_common_prefix(self.spellings[0])):
+        if uses_aliases and _names_conflict(own_names, _strip_common_prefix(self.name_lists[0])):
             raise InputError(
                 f"{what}: the names could be the graph's ids, or the numbers in its labels, which differ; "
-                f"use the labels {_format_name_list(self.spellings[0])}"
+                f"use the labels {_format_name_list(self.name_lists[0])}"
             )
         return [node_of[name] for name in given]
 
@@ -149,18 +149,18 @@ class NodeNames:
         """
         if names is None:
             return self._match_unnamed_rows(what)
-        rows = list(map(spelled, names))
+        rows = list(map(canonical_name, names))
         if (by_position := self._try_match_by_position(rows, what)) is not None:
             return by_position
         row_of = {node: row for row, node in enumerate(self.find(rows, what))}
-        if missing := [name for node, name in enumerate(self.spellings[0]) if node not in row_of]:
+        if missing := [name for node, name in enumerate(self.name_lists[0]) if node not in row_of]:
             raise InputError(f"{what}: there is no row for {_format_name_list(missing)}; expected one for every node")
         return RowMatch([row_of[node] for node in range(self.nodes)])
 
     def _match_unnamed_rows(self, what: str) -> RowMatch:
         """Match rows without names by position, with a note if that may be wrong. Raise if the order is ambiguous."""
         rows = list(range(self.nodes))
-        own_names = self.spellings[0]
+        own_names = self.name_lists[0]
         if self._keeps_graphs_order():
             order = f"the graph's order ({_format_name_list(own_names)}), and not with the numbers in these names"
             return RowMatch(rows, f"{what}: matched by position with {order}; name the rows to be sure")
@@ -176,22 +176,22 @@ class NodeNames:
             return RowMatch(rows, f"{what}: matched by position with {order}; name the rows to be sure")
         if not self.has_names:
             return RowMatch(rows)
-        labels_or_aliases = own_names if self.labels else self.spellings[-1]
+        labels_or_aliases = own_names if self.labels else self.name_lists[-1]
         return RowMatch(rows, _matched_by_position_note(what, rows, labels_or_aliases))
 
     def _keeps_graphs_order(self) -> bool:
         """Return whether the nodes still have the order in which a networkx graph lists names such as gpu0, gpu2."""
         if not self.listing or isinstance(self.listing[0], int):
             return False
-        remaining = [spelled(name) for name in self.listing if name not in self.removed]
-        return remaining == self.spellings[0]
+        remaining = [canonical_name(name) for name in self.listing if name not in self.removed]
+        return remaining == self.name_lists[0]
 
     def _try_match_by_position(self, rows: list[str], what: str) -> RowMatch | None:
         """Match the rows if one side is only numbered, and no name contradicts the positions."""
-        own_names = self.spellings[0]
-        if len(rows) != self.nodes or any(set(each) == set(rows) for each in self.spellings):
+        own_names = self.name_lists[0]
+        if len(rows) != self.nodes or any(set(each) == set(rows) for each in self.name_lists):
             return None
-        are_only_numbered = _are_consecutive_numbers(own_names) and len(self.spellings) == 1
+        are_only_numbered = _are_consecutive_numbers(own_names) and len(self.name_lists) == 1
         if not (_are_consecutive_numbers(rows) or are_only_numbered):
             return None
         nodes = _argsort_if_numeric(own_names) if _are_consecutive_numbers(own_names) else range(self.nodes)
@@ -206,7 +206,7 @@ class NodeNames:
         return RowMatch(order, _matched_by_position_note(what, ordered_rows, own_names))
 
 
-def integer_of(name: object) -> int | None:
+def name_as_integer(name: object) -> int | None:
     """Return the integer that a node's name stands for, such as 7 for "7" and for 7.0, or None."""
     if isinstance(name, Integral):
         return int(name)
@@ -218,9 +218,9 @@ def integer_of(name: object) -> int | None:
     return None
 
 
-def spelled(name: object) -> str:
+def canonical_name(name: object) -> str:
     """Spell a node's name as the readers of graphs do, for which 7 and "7.0" are the same node."""
-    number = integer_of(name)
+    number = name_as_integer(name)
     if number is not None:
         return str(number)
     return normalize("NFC", str(name))
@@ -234,7 +234,7 @@ def are_numbered_out_of_order(names: Sequence[Name]) -> bool:
     >>> are_numbered_out_of_order(["gpu0", "gpu2", "gpu1"]), are_numbered_out_of_order(["gpu1", "gpu2", "gpu3"])
     (True, False)
     """
-    numbers = _strip_common_prefix(list(map(spelled, names)))
+    numbers = _strip_common_prefix(list(map(canonical_name, names)))
     return _are_consecutive_numbers(numbers) and _argsort_if_numeric(numbers) != list(range(len(names)))
 
 
@@ -275,8 +275,8 @@ def _names_conflict(one: Sequence[str], other: Sequence[str]) -> bool:
 
 def _matched_by_position_note(what: str, rows: Sequence[Name], nodes: Sequence[Name]) -> str:
     pairs = [f"{row} is {node}" for row, node in zip(rows, nodes, strict=True)]
-    return f"{what}: matched by position, because only one side has names: {listed(pairs, MAX_NAMES_IN_MESSAGE)}"
+    return f"{what}: matched by position, because only one side has names: {join_with_and(pairs, MAX_NAMES_IN_MESSAGE)}"
 
 
 def _format_name_list(names: Sequence[Name]) -> str:
-    return listed([str(name)[:40] for name in names], MAX_NAMES_IN_MESSAGE)
+    return join_with_and([str(name)[:40] for name in names], MAX_NAMES_IN_MESSAGE)

@@ -18,12 +18,12 @@ from typing import Any, Literal, ParamSpec, Protocol, TypeAlias, TypeVar, cast
 import numpy as np
 from scipy import sparse
 
-from topokit.errors import GraphError, InputError, choices, did_you_mean, located
+from topokit.errors import GraphError, InputError, describe_choices, did_you_mean, prefixing_errors
 from topokit.graphs.adjacency import adjacency_of_edges, graph_of_edges
 from topokit.kinds.draws import check_seed
 from topokit.matrix import Graph, IntArray, MixingMatrix
-from topokit.system.integers import takes_numpy
-from topokit.system.sizes import PERIOD, SCHEDULE
+from topokit.system.integers import converts_numpy_arguments
+from topokit.system.sizes import PERIOD_NONZEROS_LIMIT, SCHEDULE_NODES_LIMIT
 
 __all__ = [
     "Numbered",
@@ -40,7 +40,7 @@ __all__ = [
 MAX_NODE_COUNTS_TRIED = (
     500_000  # the most node counts that are tried in search of a valid one; trying all takes about a second
 )
-PARAMETERS = re.compile(r":|,(?=[^,:=]+=)")  # a comma may also separate the numbers within one value
+PARAMETER_SEPARATOR = re.compile(r":|,(?=[^,:=]+=)")  # a comma may also separate the numbers within one value
 MAX_NODES_WITHOUT_SIZE_CHECK = (
     1000  # up to this many nodes, a period is built without first checking its number of nonzero weights
 )
@@ -294,7 +294,9 @@ class Topology:
                 raise InputError(f"{self.name} has no parameter 'seed', because it is not random; omit it")
             if key not in self.parameters:
                 known = [name for name in self.parameters if name != "seed"]
-                raise InputError(f"{self.name} has no parameter {key!r}; {choices(key, known, 'its parameters')}")
+                raise InputError(
+                    f"{self.name} has no parameter {key!r}; {describe_choices(key, known, 'its parameters')}"
+                )
             if key in values:
                 raise InputError(f"the parameter {key!r} is given twice")
             annotation = signature[key].annotation
@@ -332,9 +334,9 @@ class Topology:
 
     def require(self, nodes: int, **parameters: Any) -> None:
         """Validate the size and the parameters. For an unsupported size, the error names the nearest valid ones."""
-        SCHEDULE.check(nodes)
+        SCHEDULE_NODES_LIMIT.check(nodes)
         if unknown := sorted(set(parameters) - set(self.parameters)):
-            known = choices(unknown[0], self.parameters, "its parameters")
+            known = describe_choices(unknown[0], self.parameters, "its parameters")
             raise InputError(f"{self.name} has no parameter {unknown[0]!r}; {known}")
         for name, least in self.least.items():
             value = parameters.get(name)
@@ -346,8 +348,8 @@ class Topology:
         if reason is not None:
             raise GraphError(f"{self.name} {reason}, got {nodes}{self._suggest_alternatives(nodes, parameters)}")
         if nodes > MAX_NODES_WITHOUT_SIZE_CHECK and self.promise is not None:
-            with located(f"{self.name} with {nodes:,} nodes", GraphError):
-                PERIOD.check(self.promise(nodes, **parameters).nonzeros(nodes))
+            with prefixing_errors(f"{self.name} with {nodes:,} nodes", GraphError):
+                PERIOD_NONZEROS_LIMIT.check(self.promise(nodes, **parameters).nonzeros(nodes))
 
     def _suggest_alternatives(self, nodes: int, parameters: Mapping[str, Any]) -> str:
         """Name the nearest sizes at which the family exists, and other families that exist for this size."""
@@ -440,7 +442,7 @@ class TopologyRegistry(Registry[Topology]):
 
     def read(self, text: str) -> tuple[str, dict[str, Any]]:
         """Parse a topology with its parameters: ``name:key=value,key=value``, or with a colon before each key."""
-        name, *pairs = PARAMETERS.split(text)
+        name, *pairs = PARAMETER_SEPARATOR.split(text)
         return name, self.resolve(name)[0].read_parameters(pairs)
 
     def exists(self, name: str, nodes: int) -> bool:
@@ -507,7 +509,7 @@ def topology(
     def register(build: BuilderT) -> BuilderT:
         signature = inspect.signature(build)
 
-        @takes_numpy
+        @converts_numpy_arguments
         @wraps(build)
         def checked_build(*args: Any, **kwargs: Any) -> Any:
             bound = signature.bind(*args, **kwargs)

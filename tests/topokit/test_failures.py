@@ -11,7 +11,7 @@ from topokit import InputError, Schedule, ScheduleError, analyze, design, with_f
 from topokit.analysis.report import answer
 from topokit.convergence import failures
 from topokit.convergence.failing_round import FailingRound
-from topokit.convergence.failures import expected_errors, under_failures
+from topokit.convergence.failures import convergence_under_failures, expected_errors
 
 PUSH = np.array([[1 / 3, 0, 1 / 2], [1 / 3, 1 / 2, 0], [1 / 3, 1 / 2, 1 / 2]])
 
@@ -145,7 +145,7 @@ def test_the_worst_case_equals_that_of_all_outcomes(name):
 @pytest.mark.parametrize(("name", "nodes"), [("ring", 40), ("directed-ring", 24)])
 def test_an_extrapolation_agrees_with_the_exact_result(name, nodes, monkeypatch):
     exact = analyze(with_failures(name, nodes, link_failures=0.2, node_failures=0.05))
-    monkeypatch.setattr(failures, "exact_limit", lambda _: 150)
+    monkeypatch.setattr(failures, "max_exactly_computed_rounds", lambda _: 150)
     found = analyze(with_failures(name, nodes, link_failures=0.2, node_failures=0.05))
     assert (exact.failures.method, found.failures.method) == ("exact", "extrapolated")
     assert abs(found.failures.rounds - exact.failures.rounds) <= 2 * found.failures.margin
@@ -161,7 +161,7 @@ def test_a_long_ring_has_the_gap_of_its_expected_round():
 
 
 def test_a_slow_schedule_without_a_steady_rate_gets_a_lower_bound(monkeypatch):
-    monkeypatch.setattr("topokit.convergence.failing_products.UNSETTLED", 0)
+    monkeypatch.setattr("topokit.convergence.failing_products.MAX_EXTRAPOLATION_CHANGE", 0)
     monkeypatch.setattr(failures, "MAX_WORK", 1e7)
     table = topokit.compare("ring", 25, link_failures=0.1)
     assert table.rows[0]["expected_rounds"] is None
@@ -173,9 +173,9 @@ def test_a_slow_schedule_without_a_steady_rate_gets_a_lower_bound(monkeypatch):
 )
 def test_the_simulation_agrees_with_the_exact_result(name, nodes, monkeypatch):
     rule = with_failures(name, nodes, link_failures=0.1).rule
-    exact = under_failures(rule)
+    exact = convergence_under_failures(rule)
     monkeypatch.setattr(failures, "MAX_WORK", 0)
-    simulated = under_failures(rule)
+    simulated = convergence_under_failures(rule)
     assert (exact.method, simulated.method) == ("exact", "simulated")
     assert abs(simulated.rounds - exact.rounds) <= simulated.margin <= 3
     assert simulated.drift == pytest.approx(exact.drift, rel=0.15)
@@ -183,20 +183,20 @@ def test_the_simulation_agrees_with_the_exact_result(name, nodes, monkeypatch):
 
 def test_a_simulation_that_misses_rare_failures_has_a_wide_margin():
     base = Schedule.cyclic([np.full((2, 2), 0.5)], mixing="column-stochastic")
-    found = under_failures(with_failures(base, link_failures=1e-4).rule)
+    found = convergence_under_failures(with_failures(base, link_failures=1e-4).rule)
     assert found.method == "simulated"
     assert abs(found.rounds - 2) <= found.margin
 
 
 def test_random_matchings_follow_their_closed_form():
-    found = under_failures(with_failures("random-matching", 100, link_failures=0.3).rule)
+    found = convergence_under_failures(with_failures("random-matching", 100, link_failures=0.3).rule)
     assert abs(found.rounds - np.log(1e-6) / np.log(1 - 0.7 * 50 / 99)) <= found.margin
 
 
 @pytest.mark.slow
 def test_push_sum_agrees_with_monte_carlo():
     base = topokit.as_schedule(PUSH)
-    found = under_failures(with_failures(base, link_failures=0.2).rule)
+    found = convergence_under_failures(with_failures(base, link_failures=0.2).rule)
     before, _ = monte_carlo(base, 0.2, 0, found.rounds - found.margin - 1, 50_000).mean(axis=1)
     after, drift = monte_carlo(base, 0.2, 0, found.rounds + found.margin, 50_000).mean(axis=1)
     assert before > 1e-6 > max(after, drift)
@@ -235,9 +235,9 @@ def test_the_base_schedule_in_a_file_is_validated(change, words):
 
 def test_a_rough_simulation_agrees_with_the_exact_result_within_its_margin(monkeypatch):
     rule = with_failures("one-peer-exponential", 12, link_failures=0.2).rule
-    exact = under_failures(rule)
-    monkeypatch.setattr("topokit.convergence.failures.exact_limit", lambda _: 0)
-    rough = under_failures(rule, rough=True)
+    exact = convergence_under_failures(rule)
+    monkeypatch.setattr("topokit.convergence.failures.max_exactly_computed_rounds", lambda _: 0)
+    rough = convergence_under_failures(rule, rough=True)
     assert (exact.method, rough.method) == ("exact", "simulated")
     assert abs(rough.rounds - exact.rounds) <= rough.margin <= exact.rounds / 5
     assert rough.drift == pytest.approx(exact.drift, rel=0.25)

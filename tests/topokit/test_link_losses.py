@@ -13,7 +13,7 @@ from topokit import InputError, Schedule, ScheduleError, analyze, design, with_f
 from topokit.analysis.report import answer
 from topokit.convergence import failing_round, failures
 from topokit.errors import InputWarning
-from topokit.kinds.failing import failure_words
+from topokit.kinds.failing import describe_failures
 from topokit.kinds.link_losses import LinkLosses
 from topokit.network.losses import read_losses
 
@@ -62,7 +62,7 @@ def test_equal_rates_per_link_match_a_single_failure_rate():
 
 @pytest.mark.parametrize(("q", "dense_rows"), [(0, 10), (0.2, 10), (0.2, 0)])
 def test_second_moments_equal_the_sum_over_all_outcomes(q, dense_rows, monkeypatch):
-    monkeypatch.setattr(failing_round, "DENSE_ROWS", dense_rows)
+    monkeypatch.setattr(failing_round, "MAX_DENSE_ROWS", dense_rows)
     W = np.array([[0.5, 0.7, 0, -0.2], [0.1, 0.6, 0.3, 0], [0, 0, 0.6, 0.4], [0.5, 0, 0.25, 0.25]])
     loss = random_losses(4)
     X = np.cov(np.random.default_rng(0).standard_normal((4, 6)))
@@ -91,7 +91,7 @@ def test_the_expected_error_agrees_with_a_simulation():
 
 @pytest.mark.parametrize("followed", [100, 10_000])
 def test_weights_that_converge_at_the_mean_rate_can_diverge(followed, monkeypatch):
-    monkeypatch.setattr(failures, "exact_limit", lambda _: followed)
+    monkeypatch.setattr(failures, "max_exactly_computed_rounds", lambda _: followed)
     # The negative link between 0 and 1 never fails, but those through node 2, which outweigh it, often do.
     W = np.array([[0.7, -0.15, 0.45], [-0.15, 0.7, 0.45], [0.45, 0.45, 0.1]])
     loss = np.array([[0, 0, 0.45], [0, 0, 0.45], [0.45, 0.45, 0]])
@@ -109,7 +109,7 @@ def test_a_report_has_the_rates():
 
 @pytest.mark.parametrize("other", [0.3, 1 - 0.7, 0.3001])
 def test_rates_that_print_equally_are_not_shown_as_a_range(other):
-    assert failure_words(LinkLosses(3, [0, 1], [1, 2], [0.3, other]), 0) == "30% of the links"
+    assert describe_failures(LinkLosses(3, [0, 1], [1, 2], [0.3, other]), 0) == "30% of the links"
 
 
 @pytest.mark.parametrize(

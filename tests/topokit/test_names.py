@@ -8,7 +8,7 @@ import pytest
 
 from topokit import as_schedule, design
 from topokit.errors import InputError
-from topokit.schedule.given import holds_edges
+from topokit.schedule.given import is_graph_file
 
 
 def test_natural_ways_to_pass_a_topology_give_the_same_schedule():
@@ -61,7 +61,7 @@ def test_arguments_that_cannot_apply_are_refused():
     ],
 )
 def test_edge_lists_are_distinguished_from_matrices(text, is_graph):
-    assert holds_edges("file.csv", text.encode()) is is_graph
+    assert is_graph_file("file.csv", text.encode()) is is_graph
 
 
 def test_a_small_matrix_with_a_header_keeps_its_weights(tmp_path):

@@ -15,7 +15,7 @@ from topokit.errors import InputError, InputWarning
 from topokit.network import Host, Link, Network, round_seconds
 from topokit.node_names import NodeNames
 from topokit.request import Request, answer
-from topokit.request.on_links import learned_rounds
+from topokit.request.on_links import learn_rounds_for_request
 from topokit.request.placing import pinned_nodes
 from topokit.skew.counts import as_label_counts
 from topokit.skew.partitions import SampleLists
@@ -235,7 +235,7 @@ def test_a_network_of_another_size_is_refused(what, size):
 def test_a_design_that_takes_its_names_from_the_counts_keeps_the_graphs_numbers(short_searches):
     with pytest.warns(InputWarning, match="x is 0, y is 1"):
         best = topokit.recommend(nx.path_graph(3), max_degree=1, label_counts={"x": [1, 0], "y": [0, 1], "z": [1, 1]})
-    assert best.best.schedule.names.spellings == [list("xyz"), list("012")]
+    assert best.best.schedule.names.name_lists == [list("xyz"), list("012")]
 
 
 def test_a_pinned_node_is_looked_up_by_name_before_number():
@@ -266,7 +266,7 @@ orders = st.permutations(range(6))
 def by_machine(request, name):
     """Return what a request knows of each machine and link, whatever their numbers are."""
     machine = {name(i): i for i in range(6)}
-    own = [machine[str(each)] for each in request.node_names.spellings[-1]]
+    own = [machine[str(each)] for each in request.node_names.name_lists[-1]]
     links = {frozenset((own[u], own[v])): request.link_failures.rates([u], [v])[0] for u, v in request.graph.edges}
     rates = {own[host.nodes[0]]: host.send for host in request.network.hosts} if request.network else None
     return dict(zip(own, request.label_counts.counts[:, 0], strict=True)), links, rates
@@ -302,7 +302,7 @@ def test_shuffled_rows_give_the_same_design(name, order, edges):
         graph = nx.Graph((name(u), name(v)) for u, v in EDGES)
         losses = pd.DataFrame([(name(u), name(v), u / 10) for u, v in edges], columns=["source", "target", "loss"])
         counts = {name(i): [i + 1, 9 - i] for i in order}
-        return learned_rounds(Request.of(graph, label_counts=counts, link_failures=losses), 4, 60)
+        return learn_rounds_for_request(Request.of(graph, label_counts=counts, link_failures=losses), 4, 60)
 
     assert design(name, order, edges) == design(str, range(6), EDGES)
 

@@ -16,9 +16,9 @@ from topokit.convergence.averaging import prove_exact_averaging
 from topokit.designer import design, design_graph
 from topokit.errors import GraphError, InputError
 from topokit.kinds import Cyclic, Kind
-from topokit.kinds.faults import mixing_fault
+from topokit.kinds.faults import find_mixing_violation
 from topokit.matrix import MixingMatrix
-from topokit.matrix.traffic import traffic
+from topokit.matrix.traffic import count_traffic
 from topokit.registry import TOPOLOGIES, WEIGHTS, Topology
 from topokit.schedule import Schedule
 
@@ -99,11 +99,11 @@ def assert_promise(case, nodes, kind):
     assert kind.period == promise.period
     rounds = kind.rounds if isinstance(kind, Cyclic) else [kind.round(t) for t in range(6)]
     for W in rounds:
-        assert mixing_fault(W, kind.mixing, kind.copies) is None
+        assert find_mixing_violation(W, kind.mixing, kind.copies) is None
         assert (W.weight != 0).all()
         one_way = case.entry.directed or kind.copies > 1 or case.parameters.get("directed")
         assert one_way or (W.to_csr() != W.to_csr().T).nnz == 0
-        flow = traffic(W, kind.copies)
+        flow = count_traffic(W, kind.copies)
         assert max(flow.in_degree.max(), flow.out_degree.max()) <= promise.degree
     if promise.exact is not None:
         proof = prove_exact_averaging(kind.rounds, copies=kind.copies)
@@ -231,7 +231,7 @@ def test_weighting_keeps_its_sums_and_stays_on_the_edges(rule):
             continue
         given_graph = WEIGHTS["metropolis-hastings"].build(graph).to_graph() if rule.name == "given" else graph
         matrix = rule.build(given_graph)
-        assert mixing_fault(matrix, rule.mixing) is None
+        assert find_mixing_violation(matrix, rule.mixing) is None
         W = matrix.to_dense()
         assert rule.mixing != "doubly-stochastic" or np.allclose(W, W.T, atol=1e-15)
         assert not W[nx.to_numpy_array(graph, weight=None) + np.eye(len(graph)) == 0].any()

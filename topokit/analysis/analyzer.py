@@ -14,30 +14,30 @@ from topokit.analysis.goals import check_goal
 from topokit.analysis.metrics import Metrics
 from topokit.analysis.rates import GAP_LOWER_BOUND_NOTE
 from topokit.analysis.report import Report, compute_full_report, stated_rounds_to_agree
-from topokit.analysis.shortcuts import are_matrices
+from topokit.analysis.single_metrics import are_matrices
 from topokit.analysis.timeline import Timeline
-from topokit.analysis.without import losing_later, survivors_of, with_loss
+from topokit.analysis.without import postpone_node_removal, schedule_after_node_loss, with_node_loss
 from topokit.convergence.averaging import AveragingProof
-from topokit.convergence.failures import DIVERGES, diverges, with_worst_case
-from topokit.convergence.steps import needs_whole_steps
-from topokit.errors import InputError, ScheduleError, located, warn_of
-from topokit.facts import warn_of_columns
-from topokit.graphs.edge_weights import warn
+from topokit.convergence.failures import DIVERGENCE_MESSAGE, diverges_under_failures, with_worst_case
+from topokit.convergence.steps import preserves_mean_only_over_several_rounds
+from topokit.errors import InputError, ScheduleError, prefixing_errors, warn_user
+from topokit.facts import warn_of_ignored_rate_columns
+from topokit.graphs.edge_weights import warn_of_edge_weights
 from topokit.graphs.links import Links
 from topokit.inputs import Inputs, Keywords
 from topokit.kinds.failing import Failing
-from topokit.kinds.kind import is_matrix
-from topokit.kinds.rounding import unrounded
+from topokit.kinds.kind import is_single_matrix
+from topokit.kinds.rounding import undo_rounding
 from topokit.kinds.steps import check_rounds_per_step
 from topokit.names import ScheduleLike, Source
 from topokit.registry import TOPOLOGIES, WEIGHTS, WeightsLike
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import P, checks_positions, is_rule
+from topokit.schedule.arguments import P, checks_argument_types, is_weighting_name
 from topokit.skew import LabelCounts, LabelCountsLike, data_disagreement
-from topokit.skew.counts import unseen_notes
-from topokit.skew.memories import MEMORY
-from topokit.skew.steady import distance_cell, estimate_distance, memory_for, notes_on_steps
-from topokit.system.threads import few_threads
+from topokit.skew.counts import label_count_reading_notes
+from topokit.skew.decay_factors import DEFAULT_DECAY
+from topokit.skew.steady import choose_decay, distance_cell, estimate_distance, notes_on_rounds_per_step
+from topokit.system.threads import limit_blas_threads
 from topokit.weights.optimal.recheck import check_optimality
 
 if TYPE_CHECKING:
@@ -63,7 +63,11 @@ def _refuses_misplaced_name(function: Callable[P, Report]) -> Callable[P, Report
             raise InputError(f"the second argument is the report's name; use topokit.compare({[what, name]}, nodes)")
         report = function(*values, **named)
         has_default_weights = named.get("weights") is None and not isinstance(what, Schedule)
-        if has_default_weights and is_rule(name) and report.weighting not in (None, WEIGHTS[report.name].name):
+        if (
+            has_default_weights
+            and is_weighting_name(name)
+            and report.weighting not in (None, WEIGHTS[report.name].name)
+        ):
             raise InputError(
                 f"{name!r} would only be the name of a report on {report.weighting} weights; pass weights={name!r} to "
                 f"choose the rule, or name={name!r}"
@@ -73,7 +77,7 @@ def _refuses_misplaced_name(function: Callable[P, Report]) -> Callable[P, Report
     return checked
 
 
-@checks_positions
+@checks_argument_types
 @_refuses_misplaced_name
 def analyze(
     what: ScheduleLike,
@@ -188,28 +192,28 @@ def analyze(
     rounds_per_step = check_rounds_per_step(rounds_per_step)
     if goal is None and rounds_per_step > 1:
         goal = "training"
-    is_one_matrix = are_matrices(what) and is_matrix(what)
+    is_one_matrix = are_matrices(what) and is_single_matrix(what)
     inputs = Inputs.of(keywords, label_counts)
-    (source,) = losing_later([_read_source(what, inputs, weights)])
+    (source,) = postpone_node_removal([_read_source(what, inputs, weights)])
     schedule, facts = source.design(nodes, None, weights)
-    schedule = facts.failing(schedule, seed)[0]
-    schedule, loss = survivors_of(schedule, source, inputs.without, weights=weights)
+    schedule = facts.schedules_with_failures(schedule, seed)[0]
+    schedule, loss = schedule_after_node_loss(schedule, source, inputs.without, weights=weights)
     if not name:
         name = "matrix" if is_one_matrix else schedule.name
-    with threads_for(schedule):
+    with limit_blas_threads_for(schedule):
         report = compute_full_report(lazy_report(schedule, name, seed, facts.label_counts, memory, rounds_per_step))
     if isinstance(source.content, Links) and loss is not None and loss.differs_from_removal(report.gap_per_round):
-        warn_of(REPAIRED_WEIGHTS_WARNING)  # other functions remove nodes only from graphs
-    notes = (*report.notes, *unseen_notes(inputs.label_counts, label_counts))
-    report = with_loss(report, loss)
+        warn_user(REPAIRED_WEIGHTS_WARNING)  # other functions remove nodes only from graphs
+    notes = (*report.notes, *label_count_reading_notes(inputs.label_counts, label_counts))
+    report = with_node_loss(report, loss)
     content_hash = None if is_one_matrix else schedule.content_hash
     return report.having(hash=content_hash, goal=goal, notes=notes)
 
 
-def threads_for(schedule: Schedule) -> AbstractContextManager[object]:
+def limit_blas_threads_for(schedule: Schedule) -> AbstractContextManager[object]:
     """Return a context that limits the threads of BLAS if the period is long."""
     if (schedule.period or 0) > MAX_PERIOD_WITH_ALL_THREADS:
-        return few_threads(schedule.nodes)
+        return limit_blas_threads(schedule.nodes)
     return nullcontext()
 
 
@@ -217,8 +221,8 @@ def lazy_report(
     schedule: Schedule, name: str, seed: int, counts: LabelCounts | None, memory: float | None, rounds_per_step: int = 1
 ) -> Report:
     """Return the report of `analyze` without its hash. It computes most metrics only when they are read."""
-    memory, memory_notes = memory_for([schedule], memory)
-    with located(name, ScheduleError):
+    memory, memory_notes = choose_decay([schedule], memory)
+    with prefixing_errors(name, ScheduleError):
         optimality = check_optimality(schedule)
         trees = None
         if schedule.trees is not None:  # other schedules do not load the package
@@ -233,7 +237,7 @@ def lazy_report(
     )
     report = Report.of(metrics, name=name, optimality=optimality, trees=trees)
     # The disagreement assumes a gradient step before each round.
-    if counts is not None and not needs_whole_steps(schedule.rule):
+    if counts is not None and not preserves_mean_only_over_several_rounds(schedule.rule):
         report = report.having(disagreement=data_disagreement(schedule, counts))
     if schedule.origin.weights not in (None, "given"):
         report = report.having(weighting=schedule.origin.weights)
@@ -248,7 +252,7 @@ def lazy_report(
         *notes_so_far(report),
         *_notes_on_getting_proof(schedule, proof),
         *memory_notes,
-        *notes_on_steps([schedule], rounds_per_step),
+        *notes_on_rounds_per_step([schedule], rounds_per_step),
         *_notes_on_unverified_claims(schedule, is_certified=optimality is not None),
     ]
     if counts:
@@ -257,15 +261,15 @@ def lazy_report(
 
 
 def _read_source(what: ScheduleLike, inputs: Inputs, weights: WeightsLike | None) -> Source:
-    """Like `Source.alone`, but accept one doubly stochastic matrix that is not connected, such as a single round."""
+    """Like `Source.read_single`, but accept one disconnected doubly stochastic matrix, such as a single round."""
     try:
-        return Source.alone(what, inputs, weights)
+        return Source.read_single(what, inputs, weights)
     except ScheduleError:
         with suppress(InputError):  # the first error names the cause
             if not isinstance(what, Iterator):
-                schedule = topokit.schedule.given.read_disconnected(what)
+                schedule = topokit.schedule.given.read_allowing_disconnected(what)
                 if isinstance(schedule, Schedule):
-                    return Source.alone(schedule, inputs)
+                    return Source.read_single(schedule, inputs)
         raise
 
 
@@ -273,7 +277,7 @@ def _notes_on_getting_proof(schedule: Schedule, proof: AveragingProof | None) ->
     """Say how to get a proof, if all that prevents one is that fractions were passed as floats."""
     if proof is None or proof.status != "numerical":
         return []
-    if not all(unrounded(W, schedule.mixing).is_exact for W in schedule.rounds):
+    if not all(undo_rounding(W, schedule.mixing).is_exact for W in schedule.rounds):
         return []
     return ["for a proof, pass the matrices to topokit.as_schedule, which recognises fractions such as 1/3"]
 
@@ -291,7 +295,7 @@ def _notes_on_unverified_claims(schedule: Schedule, *, is_certified: bool) -> tu
     return tuple(notes)
 
 
-@checks_positions
+@checks_argument_types
 def spectral_gap(
     matrix: ScheduleLike, nodes: int | None = None, *, weights: WeightsLike | None = None, **keywords: Unpack[Keywords]
 ) -> float:
@@ -359,7 +363,7 @@ def spectral_gap(
     return metrics.gap_per_round
 
 
-@checks_positions
+@checks_argument_types
 def steady_distance(
     what: ScheduleLike,
     nodes: int | None = None,
@@ -423,13 +427,13 @@ def steady_distance(
     schedule, counts = _design_for_single_metric(what, nodes, weights, Inputs.of(keywords, label_counts))
     if rounds_per_step is None:
         rounds_per_step = 1
-        for note in notes_on_steps([schedule], rounds_per_step):
-            warn_of(note)
+        for note in notes_on_rounds_per_step([schedule], rounds_per_step):
+            warn_user(note)
     if memory is None:
-        memory = MEMORY
-    with located(schedule.name):
-        if diverges(schedule.rule, thorough=True):
-            raise InputError(DIVERGES)
+        memory = DEFAULT_DECAY
+    with prefixing_errors(schedule.name):
+        if diverges_under_failures(schedule.rule, thorough=True):
+            raise InputError(DIVERGENCE_MESSAGE)
         estimate = estimate_distance(schedule, counts, memory=memory, rounds_per_step=rounds_per_step)
     if estimate.is_rough:
         warnings.warn(
@@ -446,6 +450,6 @@ def _design_for_single_metric(
     """Return the schedule and the counts. Warn if a matrix was read as links, because a number shows no notes."""
     schedule, facts = _read_source(what, inputs, weights).design(nodes, None, weights)
     if facts.links is not None and facts.links.may_be_weights and weights is None:
-        warn(f"{schedule.notes[0]}; {topokit.schedule.given.ONES_ARE_LINKS}")
-    warn_of_columns(facts.links, inputs.graph_header)
-    return facts.failing(schedule)[0], facts.label_counts
+        warn_of_edge_weights(f"{schedule.notes[0]}; {topokit.schedule.given.GIVEN_WEIGHTS_HINT}")
+    warn_of_ignored_rate_columns(facts.links, inputs.graph_header)
+    return facts.schedules_with_failures(schedule)[0], facts.label_counts

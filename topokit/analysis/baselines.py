@@ -10,7 +10,7 @@ from topokit.convergence.transient import Transient, transient_iterations
 from topokit.errors import GraphError, LinkError
 from topokit.kinds import Trees
 from topokit.network import Network
-from topokit.network.allreduce import Algorithm, linked_allreduce_seconds
+from topokit.network.allreduce import Algorithm, best_allreduce_seconds_or_none
 from topokit.schedule import Schedule
 from topokit.topologies.tree_packing import TREE_PACKING
 from topokit.trees import pack_trees
@@ -31,7 +31,7 @@ def all_reduce_rows(
     degrees: dict[Algorithm, int] = {"ring": 1, "tree": tree_degree}
     rows = []
     for algorithm, degree in degrees.items():
-        seconds = linked_allreduce_seconds(network, message_bytes, algorithm)
+        seconds = best_allreduce_seconds_or_none(network, message_bytes, algorithm)
         if seconds is None:
             left_out.append(f"all-reduce ({algorithm}) left out: it needs a link that the network does not have")
         else:

@@ -9,7 +9,7 @@ from math import ceil, log, sqrt
 from numbers import Integral
 from typing import Any, NamedTuple, Unpack
 
-from topokit.analysis.analyzer import lazy_report, threads_for
+from topokit.analysis.analyzer import lazy_report, limit_blas_threads_for
 from topokit.analysis.baselines import all_reduce_rows
 from topokit.analysis.conditions import (
     UNEQUAL_FAILURES_WARNING,
@@ -27,19 +27,18 @@ from topokit.analysis.families import (
     resolve_node_counts,
 )
 from topokit.analysis.fields import Goal, context_of, costs_per_step
-from topokit.analysis.figures import Column, with_distance_heading
-from topokit.analysis.figures import columns as all_columns
+from topokit.analysis.figures import Column, metric_columns, with_distance_heading
 from topokit.analysis.goals import check_goal
 from topokit.analysis.metrics import Metrics
-from topokit.analysis.rates import GAP_LOWER_BOUND_NOTE, RATE
+from topokit.analysis.rates import GAP_LOWER_BOUND_NOTE, PUSH_SUM_RATE_SUBJECT
 from topokit.analysis.report import Report, compute_full_report
 from topokit.analysis.table import (
     CONDITIONS_COLUMN,
-    FAILURES,
+    FAILURE_COLUMNS,
     NAME_COLUMN,
     PER_STEP_COLUMNS,
     ROUNDS_TO_AGREE_COLUMN,
-    VARIED,
+    SWEEP_COLUMNS,
     WEIGHTS_COLUMN,
     Compared,
     Comparison,
@@ -47,29 +46,29 @@ from topokit.analysis.table import (
     is_transient_column,
 )
 from topokit.analysis.winners import best_schedule_sentence
-from topokit.building.find_weighting import listed_weightings
-from topokit.convergence import FACTOR
-from topokit.convergence.failures import UnderFailures, under_failures
+from topokit.building.find_weighting import as_weighting_list
+from topokit.convergence import ERROR_REDUCTION_FACTOR
+from topokit.convergence.failures import UnderFailures, convergence_under_failures
 from topokit.convergence.transient import transient_iterations
-from topokit.errors import InputError, listed, located, warn_of
+from topokit.errors import InputError, join_with_and, prefixing_errors, warn_user
 from topokit.facts import Facts
 from topokit.inputs import Inputs, Reading
 from topokit.kinds.failing import Failing
 from topokit.kinds.steps import check_rounds_per_step
-from topokit.names import ScheduleLike, removed_from
+from topokit.names import ScheduleLike, removed_node_names
 from topokit.network import Network, bytes_per_node, parse_size, predict
-from topokit.network.losses import MEASURED, LinkFailuresLike, has_own_rates, name_of_losses
-from topokit.network.names import without_removed
-from topokit.readers.rate_matrices import is_matrix_header
+from topokit.network.losses import MEASURED_FAILURES_NOTE, LinkFailuresLike, has_per_link_rates, name_of_losses
+from topokit.network.names import without_removed_hosts
+from topokit.readers.rate_matrices import is_rate_matrix_header
 from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_positions
+from topokit.schedule.arguments import checks_argument_types
 from topokit.skew import LabelCounts, LabelCountsLike
-from topokit.skew.counts import unseen_notes
-from topokit.skew.steady import distance_cell, memory_for, notes_on_steps
+from topokit.skew.counts import label_count_reading_notes
+from topokit.skew.steady import choose_decay, distance_cell, notes_on_rounds_per_step
 from topokit.system.search import Search, Tell
-from topokit.text.columns import names_rates
-from topokit.text.tables import Mean, weights_differ
+from topokit.text.columns import header_has_rate_role
+from topokit.text.tables import Mean, weightings_differ
 
 UNUSED_WEIGHTS_WARNING = (
     "the chosen weights were not used, because a comparison applies them only to graphs; these rows have their own"
@@ -82,7 +81,7 @@ DEFAULT_COLUMNS_WITH_FAILURES = (
 )  # the default columns
 
 
-@checks_positions
+@checks_argument_types
 def compare(
     what: ScheduleLike | Iterable[ScheduleLike] | Mapping[str, ScheduleLike],
     nodes: int | Iterable[int] | None = None,
@@ -194,7 +193,7 @@ def compare(
     if goal is None and (counts is not None or rounds_per_step > 1):
         goal = "training"
     sizes = _as_list(nodes, Integral)
-    rules = listed_weightings(weights)
+    rules = as_weighting_list(weights)
     is_sweep = len(sizes) > 1 or seeds > 1
     failure_cells = _failure_cells(inputs)
     chosen_columns = _columns_to_compute(
@@ -206,9 +205,9 @@ def compare(
         model_bytes = parse_size(message_bytes, "the size of the model")
     items = read_compared_items(what, rules[0], inputs)
     if rules not in ([None], ["given"]) and not any(item.source.takes_weights for item in items):
-        warn_of(UNUSED_WEIGHTS_WARNING)
+        warn_user(UNUSED_WEIGHTS_WARNING)
     if network:
-        network = without_removed(network, removed_from(item.source for item in items))
+        network = without_removed_hosts(network, removed_node_names(item.source for item in items))
     network_options = _network_options(network, model_bytes)
     sizes = resolve_node_counts(items, sizes, counts)
     families = [expand_to_family(item, sizes, rules, range(seed, seed + seeds), network_options) for item in items]
@@ -216,10 +215,10 @@ def compare(
     total = sum(len(family.points) for family in families)
 
     members, design_notes = design_families(
-        families, weight_options, lambda k: search.say(f"designed {k} of {total} schedules")
+        families, weight_options, lambda k: search.report_progress(f"designed {k} of {total} schedules")
     )
     schedules = [each.schedule for each in members]
-    memory, memory_notes = memory_for(schedules, memory)
+    memory, memory_notes = choose_decay(schedules, memory)
     builder = _RowBuilder(chosen_columns, seed, network, model_bytes, memory, rounds_per_step)
     left_out = [*design_notes, *builder.notes_on_distance(schedules, memory_notes)]
     rows = []
@@ -227,15 +226,20 @@ def compare(
     left_out += _notes_on_loss_rates(designed)
     for row in builder.schedule_rows(name_rows(members, is_sweep, len(rules) > 1), designed, failure_cells):
         rows.append(row)
-        search.say(f"analysed {len(rows)} of {total * max(len(failure_cells), 1)} schedules")
+        search.report_progress(f"analysed {len(rows)} of {total * max(len(failure_cells), 1)} schedules")
     rows = _rescale_transients(rows, chosen_columns, sigma, zeta, left_out)
     left_out += _notes_on_gaps(rows, chosen_columns) + _notes_on_rough_distances(rows, chosen_columns)
     missing_baselines: list[str] = []
     rows += builder.baseline_rows(schedules, designed, failure_cells, sigma, zeta, missing_baselines)
     left_out += missing_baselines
     for note in (*design_notes, *missing_baselines):
-        warn_of(note)
-    notes = (*_notes_on_input(rows), *_notes_on_failures(rows, goal), *left_out, *unseen_notes(counts, label_counts))
+        warn_user(note)
+    notes = (
+        *_notes_on_input(rows),
+        *_notes_on_failures(rows, goal),
+        *left_out,
+        *label_count_reading_notes(counts, label_counts),
+    )
     shown_columns = _shown_columns(rows, chosen_columns, is_sweep, goal)
     table = Comparison(
         tuple(rows),
@@ -250,7 +254,7 @@ def compare(
 def _read_inputs(keywords: Mapping[str, Any], label_counts: LabelCountsLike | None) -> Inputs:
     """Read the inputs. Here, a single header of an edge list always describes the graphs."""
     header = keywords.get("header")
-    if not isinstance(header, str) or is_matrix_header(header) or not names_rates(header):
+    if not isinstance(header, str) or is_rate_matrix_header(header) or not header_has_rate_role(header):
         return Inputs.of(keywords, label_counts, several=True)
     return replace(Inputs.of({**keywords, "header": None}, label_counts, several=True), graph_header=header)
 
@@ -290,11 +294,11 @@ def _as_list(given: Any, kind: type) -> list[Any]:
 
 
 def _failure_cells(inputs: Inputs) -> list[dict[str, Any]]:
-    """Return the cells for each combination of the failures that were passed, in the order of `Facts.failing`."""
+    """Return the cells for each combination of the given failures, ordered like `Facts.schedules_with_failures`."""
     values_by_key: dict[str, Sequence[Any]] = {}
     if inputs.link_failures:
         values_by_key["link_failures"] = [
-            name_of_losses(rates) if has_own_rates(rates) else rates for rates in inputs.link_failures
+            name_of_losses(rates) if has_per_link_rates(rates) else rates for rates in inputs.link_failures
         ]
     if inputs.node_failures:
         values_by_key["node_failures"] = inputs.node_failures
@@ -326,7 +330,7 @@ def _shows_steady_distance(chosen: Sequence[Column]) -> bool:
 
 def _notes_on_loss_rates(designed: Sequence[ScheduleAndFacts]) -> list[str]:
     origins = [facts.measured.origin for _, facts in designed if facts.measured]
-    notes = list(dict.fromkeys(f"{origin}: {MEASURED}" for origin in origins))
+    notes = list(dict.fromkeys(f"{origin}: {MEASURED_FAILURES_NOTE}" for origin in origins))
     if notes and describe_differing_failures(designed):
         notes.append(UNEQUAL_FAILURES_WARNING)
     return notes
@@ -356,7 +360,7 @@ class _RowBuilder(NamedTuple):
         # There are no descriptions if all schedules have the same failures.
         descriptions = describe_differing_failures(designed)
         for row_name, (schedule, facts), description in zip_longest(named, designed, descriptions):
-            failing_schedules = facts.failing(schedule, self.seed)
+            failing_schedules = facts.schedules_with_failures(schedule, self.seed)
             for failing, cells in zip(failing_schedules, failures or [{}], strict=True):
                 row = self._build_row(row_name.name, failing, cells, facts)
                 if description:
@@ -369,7 +373,7 @@ class _RowBuilder(NamedTuple):
             return []
         notes = list(memory_notes)
         if self.chosen_columns:  # otherwise, the full reports have these notes
-            notes += notes_on_steps(schedules, self.rounds_per_step)
+            notes += notes_on_rounds_per_step(schedules, self.rounds_per_step)
         return notes
 
     def baseline_rows(
@@ -395,7 +399,7 @@ class _RowBuilder(NamedTuple):
         if failures:
             can_fail = isinstance(schedule.rule, Failing) and (facts.measured or any(failures.values()))
             if not can_fail:  # measure the row without failures in the same way as the others
-                with located(name):
+                with prefixing_errors(name):
                     report = report.having(failures=_expected_rounds_without_failures(schedule, report))
         if self.network is not None and self.message_bytes is not None:
             if schedule.nodes != self.network.nodes:
@@ -431,21 +435,23 @@ class _RowBuilder(NamedTuple):
                 rounds_per_step=self.rounds_per_step,
             )
             return Report.of(metrics, name=name)
-        with threads_for(schedule):
+        with limit_blas_threads_for(schedule):
             report = lazy_report(schedule, name, self.seed, counts, self.memory, self.rounds_per_step)
             return compute_full_report(report).having(hash=schedule.content_hash)
 
 
 def _expected_rounds_without_failures(schedule: Schedule, report: Report) -> UnderFailures:
     """Return the expected rounds if nothing fails. The report's own simulation can follow many more rounds."""
-    expected = under_failures(Failing(schedule.rule, 0, 0, report.seed))
+    expected = convergence_under_failures(Failing(schedule.rule, 0, 0, report.seed))
     if expected.more_than is None or schedule.period is None:
         return expected
     rounds = report.simulated_rounds
     if rounds is None:
         return expected
     # Two standard deviations of the squared error if a single mode is left, converted to rounds by that mode's rate.
-    margin = ceil(2 * sqrt(2 / SIMULATED_VECTOR_LENGTH) * (report.worst_case_rounds or rounds) / log(FACTOR**2))
+    margin = ceil(
+        2 * sqrt(2 / SIMULATED_VECTOR_LENGTH) * (report.worst_case_rounds or rounds) / log(ERROR_REDUCTION_FACTOR**2)
+    )
     drift = None if schedule.mixing == "row-stochastic" else 0.0
     return replace(expected, method="simulated", rounds=rounds, margin=margin, drift=drift, more_than=None)
 
@@ -460,18 +466,18 @@ def _rescale_transients(
     is_requested = any(map(is_transient_column, chosen))
     if chosen and not is_requested:
         return rows
-    incomparable_names = incomparable((row.name, row.report) for row in rows)
+    incomparable_names = names_with_incomparable_transients((row.name, row.report) for row in rows)
     if incomparable_names:
-        left_out.append(transient_note(rows, asked=is_requested))
+        left_out.append(note_on_incomparable_transients(rows, asked=is_requested))
     return [
         _rescale_row_transient(row, sigma, zeta, shown=is_requested or row.name not in incomparable_names)
         for row in rows
     ]
 
 
-def transient_note(rows: Sequence[Compared], *, asked: bool) -> str:
+def note_on_incomparable_transients(rows: Sequence[Compared], *, asked: bool) -> str:
     """Say which rows have transient iterations that are not comparable, and are shown only if `asked` for."""
-    names = ", ".join(incomparable((row.name, row.report) for row in rows))
+    names = ", ".join(names_with_incomparable_transients((row.name, row.report) for row in rows))
     note = (
         f"the transient iterations of {names} come from a looser bound that spans several rounds: only their growth "
         "with n is comparable with the other rows"
@@ -508,7 +514,7 @@ def _notes_on_failures(rows: Sequence[Compared], goal: Goal | None) -> list[str]
             continue
         failures = row.report.failures
         if failures and failures.rounds is None:
-            notes.append(f"{row.schedule.name} {failures.pace()}")
+            notes.append(f"{row.schedule.name} {failures.describe_convergence()}")
     return list(dict.fromkeys(notes))
 
 
@@ -520,8 +526,8 @@ def _notes_on_rough_distances(rows: Sequence[Compared], chosen: Sequence[Column]
     if not rough_names:
         return []
     return [
-        f"the steady distance of {listed(rough_names, most=3)} is an estimate, and may be off by more than 5 %; in "
-        "JSON, steady_distance_error says by how much"
+        f"the steady distance of {join_with_and(rough_names, most=3)} is an estimate, and may be off by more than 5 %; "
+        "in JSON, steady_distance_error says by how much"
     ]
 
 
@@ -542,8 +548,8 @@ def _notes_on_gaps(rows: Sequence[Compared], chosen: Sequence[Column]) -> list[s
             notes.append(f"{report.name}: {GAP_LOWER_BOUND_NOTE}")
             continue
         reliable_reports.append(report)
-        if RATE in context.unknown:
-            notes.append(f"{report.name}: {context.unknown[RATE]}")
+        if PUSH_SUM_RATE_SUBJECT in context.unknown:
+            notes.append(f"{report.name}: {context.unknown[PUSH_SUM_RATE_SUBJECT]}")
     notes = list(dict.fromkeys(notes))
     for one, other in permutations(reliable_reports, 2):
         if one.nodes == other.nodes and _has_smaller_gap_but_fewer_rounds(one, other):
@@ -577,16 +583,16 @@ def _shown_columns(
 ) -> tuple[Column, ...]:
     """Return the columns that identify a row, plus the `chosen` columns (by default, all that have a value)."""
     if not chosen:
-        possible = (*all_columns(), *PER_STEP_COLUMNS)
+        possible = (*metric_columns(), *PER_STEP_COLUMNS)
         chosen = [column for column in possible if any(row.cell(column) is not None for row in rows)]
         if goal == "agreement":
             chosen.append(ROUNDS_TO_AGREE_COLUMN)
     shown = [NAME_COLUMN]
     if is_sweep:
-        shown += VARIED
-    shown += [column for column in FAILURES if any(column.key in row.cells for row in rows)]
+        shown += SWEEP_COLUMNS
+    shown += [column for column in FAILURE_COLUMNS if any(column.key in row.cells for row in rows)]
     shown += chosen
-    if weights_differ(row.weights for row in rows):
+    if weightings_differ(row.weights for row in rows):
         shown.append(WEIGHTS_COLUMN)
     if any(CONDITIONS_COLUMN.key in row.cells for row in rows):
         shown.append(CONDITIONS_COLUMN)
@@ -603,7 +609,7 @@ def _mark_gap_as_lower_bound(column: Column) -> Column:
     return replace(column, heading=f"{column.heading}, at least", latex=f"{column.latex}, at least")
 
 
-def incomparable(reports: Iterable[tuple[str, Report | None]]) -> list[str]:
+def names_with_incomparable_transients(reports: Iterable[tuple[str, Report | None]]) -> list[str]:
     """Return the names of the reports whose transient iterations cannot be compared with the others.
 
     These are the reports whose bound spans several rounds. The list is empty unless another report has a bound over a

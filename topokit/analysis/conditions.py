@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
-from topokit.errors import InputError, warn_of
+from topokit.errors import InputError, warn_user
 from topokit.facts import Facts
-from topokit.kinds.failing import Failing, failure_words
+from topokit.kinds.failing import Failing, describe_failures
 from topokit.network.losses import LossTable
 from topokit.schedule import Schedule
 
@@ -32,7 +32,7 @@ def _distinct_loss_tables(designed: Sequence[ScheduleAndFacts]) -> list[LossTabl
 
 def _with_rates_if_they_fit(schedule: Schedule, facts: Facts, rates: LossTable) -> Facts:
     with suppress(InputError):  # it has other nodes, other links, or failures of its own, which the comparison shows
-        shared = facts.measured_as(rates)
+        shared = facts.with_measured_rates(rates)
         Failing(schedule.rule, shared.link_failures[0], 0, 0)  # raises an error if the rates do not fit
         return shared
     return facts
@@ -69,16 +69,18 @@ def _already_has_rates(schedule: Schedule, rates: LossTable) -> bool:
 def _describe_own_failures(schedule: Schedule) -> str:
     rule = schedule.rule
     if isinstance(rule, Failing):
-        return failure_words(rule.link_failures, rule.node_failures)
+        return describe_failures(rule.link_failures, rule.node_failures)
     return "none"
 
 
-def side_by_side(designed: Sequence[ScheduleAndFacts], seed: int, *, uses_rates: bool) -> list[list[Schedule]]:
+def apply_failures_for_plot(
+    designed: Sequence[ScheduleAndFacts], seed: int, *, uses_rates: bool
+) -> list[list[Schedule]]:
     """Return each schedule of a figure with its failures. Warn if measured rates are unused, or apply only to some."""
     if uses_rates:
         designed = with_shared_rates(designed)
     else:
-        designed = [(schedule, facts.unmeasured()) for schedule, facts in designed]
+        designed = [(schedule, facts.without_measured_rates()) for schedule, facts in designed]
     if any(facts.measured for _, facts in designed) and describe_differing_failures(designed):
-        warn_of(UNEQUAL_FAILURES_WARNING)
-    return [facts.failing(schedule, seed) for schedule, facts in designed]
+        warn_user(UNEQUAL_FAILURES_WARNING)
+    return [facts.schedules_with_failures(schedule, seed) for schedule, facts in designed]

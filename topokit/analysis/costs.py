@@ -9,24 +9,24 @@ from scipy import sparse
 
 from topokit.analysis.rates import RateMetrics
 from topokit.analysis.structure import ReportOrMetrics, is_one_sided
-from topokit.convergence import FACTOR
+from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.acid import AcidConstants, Resistances, acid_constants_of, effective_resistances, natural_rates
 from topokit.convergence.averaging import simulated_rounds
-from topokit.convergence.consensus import MAX_SIMULATED
-from topokit.convergence.messages import busiest_messages, expected_rounds
+from topokit.convergence.consensus import MAX_SIMULATED_ROUNDS
+from topokit.convergence.messages import expected_rounds, messages_of_busiest_node
 from topokit.convergence.neighbours import EffectiveNeighbours, effective_neighbours
-from topokit.convergence.stability import amplifies
+from topokit.convergence.stability import step_amplifies_error
 from topokit.convergence.transient import MixingTime, Transient, effective_mixing_time, transient_iterations
 from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.adjacency import adjacency_of_edges
 from topokit.kinds import Cyclic, Kind
-from topokit.matrix.trace import blocks_of, union_of
+from topokit.matrix.trace import stored_matrices, union_adjacency
 from topokit.skew import LabelCounts
-from topokit.skew.memories import MEMORY
+from topokit.skew.decay_factors import DEFAULT_DECAY
 from topokit.skew.steady import Estimate, estimate_distance
 from topokit.spectral import DENSE_LIMIT, fiedler_value, is_symmetric
-from topokit.spectral.periods import squared_symbols
-from topokit.system.sizes import TRAINING_RANKING
+from topokit.spectral.periods import squared_fourier_moduli
+from topokit.system.sizes import TRAINING_RANKING_NODES_LIMIT
 
 # Limits for metrics that have no closed form or other shortcut. Beyond these limits, they would take minutes.
 MAX_SIMULATED_WORK = 5e9  # multiplications
@@ -51,7 +51,7 @@ class CostMetrics(RateMetrics):
         seed: int = 0,
         notes: Sequence[str] = (),
         label_counts: LabelCounts | None = None,
-        memory: float = MEMORY,
+        memory: float = DEFAULT_DECAY,
         rounds_per_step: int = 1,
     ) -> None:
         super().__init__(rule, seed=seed, notes=notes)
@@ -77,12 +77,12 @@ class CostMetrics(RateMetrics):
     @cached_property
     def amplifies(self) -> bool:
         """Whether the rounds of a step can increase the consensus error, which makes a schedule unfit for training."""
-        return amplifies(self.rule, self.rounds_per_step)
+        return step_amplifies_error(self.rule, self.rounds_per_step)
 
     @cached_property
     def _distance_estimate(self) -> Estimate | None:
         # The decay of deviations can hide a slow divergence, but training refuses such a schedule.
-        if self.nodes > TRAINING_RANKING.most or diverges_with_failures(self):
+        if self.nodes > TRAINING_RANKING_NODES_LIMIT.most or diverges_with_failures(self):
             return None
         try:
             return estimate_distance(
@@ -129,7 +129,9 @@ class CostMetrics(RateMetrics):
         if self.failures is not None:
             return self.failures.rounds
         # Without doubly stochastic weights, there is no shortcut through many rounds.
-        is_fast_one_sided = is_one_sided(self) and (self.worst_case_rounds or MAX_SIMULATED) < MAX_SIMULATED
+        is_fast_one_sided = (
+            is_one_sided(self) and (self.worst_case_rounds or MAX_SIMULATED_ROUNDS) < MAX_SIMULATED_ROUNDS
+        )
         if not (self._preserves_mean or self._is_random or is_fast_one_sided):
             return None
         if self._is_plain_averaging and not self.connected:
@@ -143,7 +145,7 @@ class CostMetrics(RateMetrics):
             self._add_note("consensus is not simulated: it would take too many rounds at this size")
             return None
         rule = self._rule_as_plain_averaging if self._is_plain_averaging else self.rule
-        return simulated_rounds(rule, FACTOR, dim=SIMULATED_VECTOR_LENGTH, seed=self.seed)
+        return simulated_rounds(rule, ERROR_REDUCTION_FACTOR, dim=SIMULATED_VECTOR_LENGTH, seed=self.seed)
 
     def _is_too_slow_to_simulate(self) -> bool:
         """Return whether simulating consensus round by round would exceed the work limit."""
@@ -152,11 +154,11 @@ class CostMetrics(RateMetrics):
         if self.exact_averaging is not None and self.exact_averaging.status != "false":
             rounds = min(rounds, period)
         # Circulant rounds and small symmetric matrices are simulated through their eigenvalues.
-        if self._is_plain_averaging and squared_symbols(self._matrices) is not None:
+        if self._is_plain_averaging and squared_fourier_moduli(self._matrices) is not None:
             return False
         if period == 1 and self.symmetric and self.nodes <= DENSE_LIMIT:
             return False
-        nonzeros_per_period = sum(W.nonzeros for W in blocks_of(self._matrices))
+        nonzeros_per_period = sum(W.nonzeros for W in stored_matrices(self._matrices))
         return rounds * nonzeros_per_period / period * SIMULATED_VECTOR_LENGTH > MAX_SIMULATED_WORK
 
     @cached_property
@@ -181,10 +183,10 @@ class CostMetrics(RateMetrics):
         """Messages that the busiest node sends to reduce the error 1000-fold (in expectation, if rounds are random)."""
         rounds = self.worst_case_rounds if self._preserves_mean else None
         if self._is_random and self.expectation is not None:
-            rounds = expected_rounds(self.expectation.value, FACTOR)
+            rounds = expected_rounds(self.expectation.value, ERROR_REDUCTION_FACTOR)
         if self.failures is not None:
             rounds = self.failures.rounds
-        return None if rounds is None else busiest_messages(self.rule, rounds)
+        return None if rounds is None else messages_of_busiest_node(self.rule, rounds)
 
     @cached_property
     def transient(self) -> Transient | None:
@@ -203,7 +205,7 @@ class CostMetrics(RateMetrics):
         n = self.nodes
         if n < 2 or not self._matrices or self.kind == "trees":
             return None
-        support = union_of(self._matrices, n)
+        support = union_adjacency(self._matrices, n)
         return self._compute_or_note("the Fiedler value", fiedler_value, sparse.csr_array(support + support.T))
 
     @cached_property

@@ -11,19 +11,19 @@ from typing import Any, NamedTuple
 import networkx as nx
 from scipy import sparse
 
-from topokit.analysis.shortcuts import are_rounds_of_one_schedule
+from topokit.analysis.single_metrics import are_rounds_of_one_schedule
 from topokit.building.find_weighting import find_weighting, name_of_weighting
-from topokit.designer import finished
+from topokit.designer import raise_if_interrupted
 from topokit.errors import GraphError, InputError, count
 from topokit.facts import Facts
 from topokit.inputs import Inputs
-from topokit.kinds.kind import is_matrix
-from topokit.names import Name, ScheduleLike, Source, is_name, name_in_words, parameters_in_words, together
-from topokit.readers.objects import needs_conversion
+from topokit.kinds.kind import is_single_matrix
+from topokit.names import Name, ScheduleLike, Source, is_name, name_in_words, parameters_in_words, reconcile_sources
+from topokit.readers.objects import is_table_or_edge_data
 from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
 from topokit.skew import LabelCounts
-from topokit.text.tables import distinct
+from topokit.text.tables import make_labels_unique
 from topokit.topologies.tree_packing import TREE_PACKING
 
 
@@ -55,7 +55,7 @@ def read_compared_items(what: Any, weights: WeightsLike | None, inputs: Inputs) 
         default_weights = "balanced" if sparse.issparse(given) else None
         sources.append(Source.read(given, inputs, weights or default_weights))
     items = []
-    for number, ((label, given), source) in enumerate(zip(pairs, together(sources), strict=True), start=1):
+    for number, ((label, given), source) in enumerate(zip(pairs, reconcile_sources(sources), strict=True), start=1):
         name = source.text
         is_text = isinstance(given, str | Path)
         is_topology = isinstance(source.content, Name)
@@ -72,11 +72,11 @@ def _as_labelled_items(what: Any) -> list[tuple[str | None, ScheduleLike]]:
     """Return the items to compare as (label, item) pairs. The label is None if the item's own name will do."""
     if are_rounds_of_one_schedule(what):  # the user may have expected one row for each
         return [(f"sequence of {count(len(what), 'graph')}", what)]
-    if isinstance(what, str | nx.Graph) or needs_conversion(what):
+    if isinstance(what, str | nx.Graph) or is_table_or_edge_data(what):
         return [(None, what)]
     if isinstance(what, Mapping):
         return list(what.items())
-    if is_matrix(what):
+    if is_single_matrix(what):
         return [(None, what)]
     return [(None, item) for item in what]
 
@@ -154,7 +154,7 @@ def design_families(
                 errors.append(error)
                 continue
             if schedule is not family.source.content:  # it was designed, and not given
-                schedule = finished(schedule)
+                schedule = raise_if_interrupted(schedule)
             members.append(FamilyMember(family, rule, schedule, facts))
             report_progress(len(members))
         if len(errors) == len(family.points):
@@ -197,4 +197,11 @@ def name_rows(members: Sequence[FamilyMember], is_sweep: bool, several_rules: bo
         else:
             label_qualifiers.append(weighting or family_in_words)
     own_labels = [bool(member.family.label) for member in members]
-    return list(map(RowName, distinct(names, name_qualifiers), distinct(labels, label_qualifiers), own_labels))
+    return list(
+        map(
+            RowName,
+            make_labels_unique(names, name_qualifiers),
+            make_labels_unique(labels, label_qualifiers),
+            own_labels,
+        )
+    )

@@ -11,7 +11,7 @@ from topokit.analysis.node_loss import NodeLoss
 from topokit.analysis.rates import RoundReport
 from topokit.analysis.structure import Degree
 from topokit.analysis.timeline import Timeline
-from topokit.convergence import FACTOR
+from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.acid import AcidConstants, Resistances
 from topokit.convergence.averaging import AveragingProof
 from topokit.convergence.expectation import Expectation
@@ -22,7 +22,7 @@ from topokit.convergence.proofs.push_pull import PushPullProof
 from topokit.convergence.proofs.windows import Windows
 from topokit.convergence.transient import MixingTime, Transient
 from topokit.skew import DataDisagreement
-from topokit.skew.memories import MEMORY
+from topokit.skew.decay_factors import DEFAULT_DECAY
 from topokit.skew.steady import distance_cell
 from topokit.spectral import Spectrum
 from topokit.system.lazy_fields import lazy_field, with_lazy_fields
@@ -40,7 +40,7 @@ Goal: TypeAlias = Literal["agreement", "training"]
 class ReportContext(NamedTuple):
     """What the text of a report needs besides its fields. `Metrics` describes the attributes."""
 
-    memory: float = MEMORY
+    memory: float = DEFAULT_DECAY
     rounds_per_step: int = 1
     is_lower_bound: bool = False
     unknown: Mapping[str, str] = {}
@@ -126,7 +126,7 @@ class ReportFields:
             return self.worst_case_rounds
         if self.expectation is None:
             return self.simulated_rounds
-        return expected_rounds(self.expectation.value, FACTOR)
+        return expected_rounds(self.expectation.value, ERROR_REDUCTION_FACTOR)
 
     # Columns read the next three properties by name, also in pickled comparisons.
 

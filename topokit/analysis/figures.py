@@ -1,4 +1,4 @@
-"""The registry of a report's lines and columns. The functions in `lines` register with the decorator `figure`.
+"""The registry of a report's lines and columns. The functions in `lines` register with the decorator `report_line`.
 
 Text, CSV, LaTeX and HTML output are generated from these entries, in the order of their definition.
 """
@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from math import isfinite
 from typing import Any, NamedTuple, TypeVar
 
-from topokit.skew.memories import with_memory
+from topokit.skew.decay_factors import append_distance_settings
 from topokit.text.tables import Mean
 
 Cell = str | int | float | bool | None
@@ -66,7 +66,7 @@ class Column:
 
 
 class ReportLine(NamedTuple):
-    """A line of a report that `figure` has registered."""
+    """A line of a report that `report_line` has registered."""
 
     label: str
     meaning: str  # the glossary entry on the HTML page
@@ -77,7 +77,7 @@ class ReportLine(NamedTuple):
 FIGURES: list[ReportLine] = []
 
 
-def figure(label: str, *columns: Column) -> Callable[[FunctionT], FunctionT]:
+def report_line(label: str, *columns: Column) -> Callable[[FunctionT], FunctionT]:
     """Return a decorator that registers a function as a line of reports, with its `label` and comparison `columns`."""
 
     def register(function: FunctionT) -> FunctionT:
@@ -88,7 +88,7 @@ def figure(label: str, *columns: Column) -> Callable[[FunctionT], FunctionT]:
     return register
 
 
-def columns() -> list[Column]:
+def metric_columns() -> list[Column]:
     """Return the columns of all metrics."""
     return sorted((column for each in FIGURES for column in each.columns), key=lambda column: column.last)
 
@@ -97,6 +97,6 @@ def with_distance_heading(column: Column, memory: float, rounds_per_step: int) -
     """Add the memory and the rounds per step to the headings of the steady distance."""
     if column.key != "steady_distance":
         return column
-    heading = with_memory(column.heading, memory, rounds_per_step)
-    latex = with_memory(column.latex, memory, rounds_per_step)
+    heading = append_distance_settings(column.heading, memory, rounds_per_step)
+    latex = append_distance_settings(column.latex, memory, rounds_per_step)
     return replace(column, heading=heading, latex=latex)

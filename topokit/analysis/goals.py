@@ -7,11 +7,11 @@ from statistics import fmean
 from typing import get_args
 
 from topokit.analysis.fields import Goal, ReportFields, context_of
-from topokit.errors import InputError, listed
-from topokit.skew.memories import with_memory
-from topokit.skew.steady import EQUAL, distance_cell
-from topokit.text.answers import GOAL, finite_means, winner
-from topokit.text.tables import Mean, show
+from topokit.errors import InputError, join_with_and
+from topokit.skew.decay_factors import append_distance_settings
+from topokit.skew.steady import DISTANCE_TIE_FACTOR, distance_cell
+from topokit.text.answers import CONSENSUS_GOAL_TEXT, describe_best, finite_means
+from topokit.text.tables import Mean, format_for_display
 
 AMPLIFICATION_REASON = "single rounds amplify the differences that each step adds"
 
@@ -22,7 +22,7 @@ def check_goal(goal: Goal | None) -> None:
         raise InputError(f"goal must be 'agreement' or 'training', got {goal!r}")
 
 
-def best_for(goal: Goal, reports: Mapping[str, Sequence[ReportFields]]) -> str:
+def best_for_goal_sentence(goal: Goal, reports: Mapping[str, Sequence[ReportFields]]) -> str:
     """Name the schedules with the best measure of a goal. Each name has one report per seed."""
     if goal == "training":
         return _best_for_training_sentence(reports)
@@ -32,22 +32,22 @@ def best_for(goal: Goal, reports: Mapping[str, Sequence[ReportFields]]) -> str:
 def _best_for_agreement_sentence(reports: Mapping[str, Sequence[ReportFields]]) -> str:
     rounds = finite_means({name: [report.rounds_to_agree for report in by_seed] for name, by_seed in reports.items()})
     if not rounds:
-        return f"No schedule is known to {GOAL}."
+        return f"No schedule is known to {CONSENSUS_GOAL_TEXT}."
     fewest = min(rounds.values())
     best_names = [name for name, value in rounds.items() if value == fewest]
-    subject = listed(best_names, most=3)
+    subject = join_with_and(best_names, most=3)
     verb = "needs" if len(best_names) == 1 else "need"
     if len(reports) == 1:
         unit = "round" if fewest == 1 else "rounds"
-        return f"{subject} {verb} {fewest:.6g} {unit} to {GOAL}."
-    return f"{subject} {verb} the fewest rounds to {GOAL}: {fewest:.6g}."
+        return f"{subject} {verb} {fewest:.6g} {unit} to {CONSENSUS_GOAL_TEXT}."
+    return f"{subject} {verb} the fewest rounds to {CONSENSUS_GOAL_TEXT}: {fewest:.6g}."
 
 
 def _best_for_training_sentence(reports: Mapping[str, Sequence[ReportFields]]) -> str:
     amplifying = [name for name, by_seed in reports.items() if any(report.amplifies for report in by_seed)]
     left_out = ""
     if amplifying:
-        left_out = f" Left out, because {AMPLIFICATION_REASON}: {listed(amplifying, most=3)}."
+        left_out = f" Left out, because {AMPLIFICATION_REASON}: {join_with_and(amplifying, most=3)}."
     suitable = {name: by_seed for name, by_seed in reports.items() if name not in amplifying}
     distances = finite_means(
         {name: [report.steady_distance for report in by_seed] for name, by_seed in suitable.items()}
@@ -57,18 +57,18 @@ def _best_for_training_sentence(reports: Mapping[str, Sequence[ReportFields]]) -
     best = min(distances, key=distances.__getitem__)
     errors = {name: fmean(report.steady_distance_error or 0 for report in suitable[name]) for name in distances}
     context = context_of(suitable[best][0])
-    measure = with_memory("steady distance in training", context.memory, context.rounds_per_step)
-    text = winner(distances, measure, "lowest")
+    measure = append_distance_settings("steady distance in training", context.memory, context.rounds_per_step)
+    text = describe_best(distances, measure, "lowest")
     if isinstance(distance_cell(distances[best], errors[best]), Mean):
         text += f" ± {errors[best]:.2g}"
     text += "."
 
     about_as_good = []
     for name, distance in distances.items():
-        is_named_as_best = show(distance) == show(distances[best])
-        limit = max(EQUAL * distances[best], distances[best] + errors[best] + errors[name])
+        is_named_as_best = format_for_display(distance) == format_for_display(distances[best])
+        limit = max(DISTANCE_TIE_FACTOR * distances[best], distances[best] + errors[best] + errors[name])
         if not is_named_as_best and distance <= limit:
             about_as_good.append(name)
     if about_as_good:
-        text += f" About as good: {listed(about_as_good, most=3)}."
+        text += f" About as good: {join_with_and(about_as_good, most=3)}."
     return text + left_out

@@ -12,13 +12,13 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, Protocol
 
 from topokit.analysis.fields import ReportFields, context_of, costs_per_step
-from topokit.analysis.figures import FIGURES, Column, figure
+from topokit.analysis.figures import FIGURES, Column, report_line
 from topokit.analysis.node_loss import NodeLoss
 from topokit.analysis.rates import MAX_LISTED_ROUNDS, has_long_run_rate
-from topokit.convergence import FACTOR
-from topokit.convergence.stability import MIXED_THRESHOLD
+from topokit.convergence import ERROR_REDUCTION_FACTOR
+from topokit.convergence.stability import MIXED_MOMENTUM_EIGENVALUE_THRESHOLD
 from topokit.errors import count, factor
-from topokit.skew.memories import with_memory
+from topokit.skew.decay_factors import append_distance_settings
 from topokit.skew.steady import distance_cell
 from topokit.text.tables import Mean
 
@@ -51,38 +51,38 @@ def _tree_bounds(report: ReportFields) -> TreeBounds | None:
 
 def _error_target_phrase(report: ReportFields) -> str:
     if report.failures is None:
-        return f"to reduce the error {FACTOR}-fold"
-    return f"to reduce the error {FACTOR}-fold from random values"
+        return f"to reduce the error {ERROR_REDUCTION_FACTOR}-fold"
+    return f"to reduce the error {ERROR_REDUCTION_FACTOR}-fold from random values"
 
 
-@figure("lost nodes")
+@report_line("lost nodes")
 def _describe_lost_nodes(report: ReportFields) -> str | None:
     """Whether every surviving node still reaches every other over the links that the schedule had."""
     loss = _repaired_loss(report)
     return None if loss is None else loss.sentence()
 
 
-@figure("added links")
+@report_line("added links")
 def _describe_added_links(report: ReportFields) -> str | None:
     """Links that the trainer's new weights use to bypass the lost nodes. All metrics assume that they exist."""
     loss = _repaired_loss(report)
     return None if loss is None else loss.links_text()
 
 
-@figure("remaining links")
+@report_line("remaining links")
 def _describe_remaining_links(report: ReportFields) -> str | None:
     """The spectral gap of the survivors without any added link."""
     loss = _repaired_loss(report)
     return None if loss is None else loss.gap_text()
 
 
-@figure("nodes")
+@report_line("nodes")
 def _describe_nodes(report: ReportFields) -> str:
     """Number n of workers that mix their parameters."""
     return str(report.nodes)
 
 
-@figure("active nodes")
+@report_line("active nodes")
 def _describe_active_nodes(report: ReportFields) -> str | None:
     """Number k of nodes that train in a round of TELEPORTATION. They are drawn at random, and only they mix."""
     if report.active_nodes is None:
@@ -94,7 +94,7 @@ def _describe_active_nodes(report: ReportFields) -> str | None:
     return text
 
 
-@figure("weights", Column("symmetric", "symmetric", "symmetric", last=True))
+@report_line("weights", Column("symmetric", "symmetric", "symmetric", last=True))
 def _describe_weights(report: ReportFields) -> str:
     """W[i, j] is the weight that node i gives to the value from node j. Symmetric means W[i, j] = W[j, i].
 
@@ -122,7 +122,7 @@ def _describe_weights(report: ReportFields) -> str:
     return f"{report.weighting}: {text}"
 
 
-@figure("copies")
+@report_line("copies")
 def _describe_copies(report: ReportFields) -> str | None:
     """Number of state vectors that every node keeps and mixes. The first one holds the result."""
     if report.copies > 1:
@@ -130,19 +130,19 @@ def _describe_copies(report: ReportFields) -> str | None:
     return None
 
 
-@figure("peers per node", Column("max_degree", "degree", "degree", "out_degree.max"))
+@report_line("peers per node", Column("max_degree", "degree", "degree", "out_degree.max"))
 def _describe_peers(report: ReportFields) -> str:
     """Largest in-degree and out-degree in a round, without self-loops."""
     return f"at most {report.in_degree.words()} in, {report.out_degree.words()} out"
 
 
-@figure("period", Column("period", "period", r"$\tau$"))
+@report_line("period", Column("period", "period", r"$\tau$"))
 def _describe_period(report: ReportFields) -> str | None:
     """Number τ of rounds after which the schedule repeats."""
     return None if report.period is None else count(report.period, "round")
 
 
-@figure("rounds")
+@report_line("rounds")
 def _describe_random_rounds(report: ReportFields) -> str | None:
     """Rounds are sampled from a seed that all nodes share."""
     if report.period is None:
@@ -150,13 +150,13 @@ def _describe_random_rounds(report: ReportFields) -> str | None:
     return None
 
 
-@figure("trace")
+@report_line("trace")
 def _describe_trace(report: ReportFields) -> str | None:
     """The length of the trace of contacts from which the schedule was made."""
     return _sentence_or_none(report.trace)
 
 
-@figure("spectral gap", Column("gap_per_round", "gap/round", "gap", title="spectral gap per round"))
+@report_line("spectral gap", Column("gap_per_round", "gap/round", "gap", title="spectral gap per round"))
 def _describe_gap(report: ReportFields) -> str | None:
     """How fast the nodes agree, from 0 (never) to 1 (exactly, after one or more rounds).
 
@@ -175,11 +175,11 @@ def _describe_gap(report: ReportFields) -> str | None:
         return f"{gap:.4g} per round, in the long run"
     gap_of_one_period = 1 - (report.contraction_per_round or 0)
     if gap > gap_of_one_period + GAP_TOLERANCE and not context_of(report).is_lower_bound:
-        return f"{gap:.4g} per round, on average until the error is {FACTOR} times smaller"
+        return f"{gap:.4g} per round, on average until the error is {ERROR_REDUCTION_FACTOR} times smaller"
     return f"{gap:.4g} per round"
 
 
-@figure("beta")
+@report_line("beta")
 def _describe_beta(report: ReportFields) -> str | None:
     """||W - J||, the worst-case factor by which one round multiplies the consensus error."""
     if report.beta is None or report.slem is not None:
@@ -187,7 +187,7 @@ def _describe_beta(report: ReportFields) -> str | None:
     return f"{factor(report.beta)} (not normal: no reliable SLEM)"
 
 
-@figure("smallest eigenvalue")
+@report_line("smallest eigenvalue")
 def _describe_smallest_eigenvalue(report: ReportFields) -> str | None:
     """The smallest eigenvalue of W. The closer it is to -1, the lower the learning rate must be in training."""
     value = report.smallest_eigenvalue
@@ -196,12 +196,12 @@ def _describe_smallest_eigenvalue(report: ReportFields) -> str | None:
     text = f"{round(value, 4) + 0.0:g}"  # the sum turns -0 into 0
     if not report.symmetric and any(eigenvalue.imag for eigenvalue in report.eigenvalues or ()):
         text += " (real part)"
-    if value < MIXED_THRESHOLD:
+    if value < MIXED_MOMENTUM_EIGENVALUE_THRESHOLD:
         text += ", which limits the learning rate"
     return text
 
 
-@figure("beta of each round")
+@report_line("beta of each round")
 def _describe_beta_of_each_round(report: ReportFields) -> str | None:
     """||W - J|| of each round of a period."""
     betas = [factor(each.beta) for each in report.rounds if each.beta is not None]
@@ -215,13 +215,13 @@ def _describe_beta_of_each_round(report: ReportFields) -> str | None:
     return text
 
 
-@figure("optimal weights")
+@report_line("optimal weights")
 def _describe_optimality(report: ReportFields) -> str | None:
     """What the certificate in the file proves about the weights. The certificate is verified again here."""
     return _sentence_or_none(report.optimality)
 
 
-@figure("bounds")
+@report_line("bounds")
 def _describe_spectrum_bounds(report: ReportFields) -> str | None:
     """Lower and upper bound from an iterative eigensolver."""
     spectrum = report.spectrum
@@ -230,7 +230,7 @@ def _describe_spectrum_bounds(report: ReportFields) -> str | None:
     return None
 
 
-@figure("contraction", Column("contraction", "contraction", "contraction"))
+@report_line("contraction", Column("contraction", "contraction", "contraction"))
 def _describe_contraction(report: ReportFields) -> str | None:
     """Worst-case factor by which the consensus error is multiplied: 0 means exact averaging, 1 means no progress.
 
@@ -248,7 +248,7 @@ def _describe_contraction(report: ReportFields) -> str | None:
     return f"{factor(report.contraction)} per period, {text}"
 
 
-@figure("expected contraction")
+@report_line("expected contraction")
 def _describe_expected_contraction(report: ReportFields) -> str | None:
     """Largest eigenvalue of E[WᵀW] - J.
 
@@ -257,7 +257,7 @@ def _describe_expected_contraction(report: ReportFields) -> str | None:
     return _sentence_or_none(report.expectation)
 
 
-@figure(
+@report_line(
     "expected rounds",
     Column("expected_rounds", "1000x, expected", "expected rounds", "failures.rounds", title="expected rounds"),
     Column("rounds_margin", "margin", "margin", "failures.margin", title="95% margin of the simulated rounds"),
@@ -267,13 +267,13 @@ def _describe_expected_rounds(report: ReportFields) -> str | None:
     return _sentence_or_none(report.failures)
 
 
-@figure("drift", Column("drift", "drift", "drift of the mean", "failures.drift"))
+@report_line("drift", Column("drift", "drift", "drift of the mean", "failures.drift"))
 def _describe_drift(report: ReportFields) -> str | None:
     """How far lost messages move the mean of the nodes (root mean square). Symmetric rounds preserve it."""
     return None if report.failures is None else report.failures.drift_sentence()
 
 
-@figure("exact averaging", Column("exact_averaging", "exact", "exact", "_exactness", title="exact averaging"))
+@report_line("exact averaging", Column("exact_averaging", "exact", "exact", "_exactness", title="exact averaging"))
 def _describe_exact_averaging(report: ReportFields) -> str | None:
     """Whether the product of the rounds of one period is J, the matrix whose entries are all 1/n.
 
@@ -288,19 +288,19 @@ def _describe_exact_averaging(report: ReportFields) -> str | None:
     return replace(proof, period=report.exact_after or proof.period).sentence()
 
 
-@figure("from any start round")
+@report_line("from any start round")
 def _describe_worst_start_round(report: ReportFields) -> str | None:
     """How well the schedule averages if it starts at any round of the period, not only at round 0."""
     return _sentence_or_none(report.windows)
 
 
-@figure("push-pull")
+@report_line("push-pull")
 def _describe_push_pull(report: ReportFields) -> str | None:
     """Rounds until parameters have spread down the tree (pull) and gradients are summed at its root (push)."""
     return _sentence_or_none(report.push_pull)
 
 
-@figure("push-sum weights")
+@report_line("push-sum weights")
 def _describe_push_sum_weights(report: ReportFields) -> str | None:
     """Range of the limiting weights that push-sum divides by, at the end of a period."""
     if report.perron is None:
@@ -309,33 +309,33 @@ def _describe_push_sum_weights(report: ReportFields) -> str | None:
     return f"{smallest:.4g} to {largest:.4g} in the limit (n times the Perron vector)"
 
 
-@figure("trees")
+@report_line("trees")
 def _describe_trees(report: ReportFields) -> str | None:
     """Each spanning tree sums one share of the vector at its root, and sends the sum back to all nodes."""
     return _sentence_or_none(report.trees)
 
 
-@figure("lower bound")
+@report_line("lower bound")
 def _describe_tree_bound(report: ReportFields) -> str | None:
     """Predicted time on the network that the trees were designed for, and the lower bound that the file proves."""
     return _sentence_or_none(_tree_bounds(report))
 
 
-@figure("bound from cuts")
+@report_line("bound from cuts")
 def _describe_cut_bound(report: ReportFields) -> str | None:
     """Time that one vector needs to cross the narrowest network cut that was found."""
     bounds = _tree_bounds(report)
     return None if bounds is None else bounds.cut_sentence()
 
 
-@figure("bottleneck")
+@report_line("bottleneck")
 def _describe_bottleneck(report: ReportFields) -> str | None:
     """The part of the network that limits the trees, and the time that doubling its bandwidth would save."""
     bounds = _tree_bounds(report)
     return None if bounds is None else bounds.bottleneck.sentence()
 
 
-@figure(
+@report_line(
     "effective neighbours",
     Column(
         "effective_neighbours",
@@ -353,7 +353,7 @@ def _describe_effective_neighbours(report: ReportFields) -> str | None:
     return _sentence_or_none(report.effective_neighbours)
 
 
-@figure(
+@report_line(
     "steady distance",
     Column("steady_distance", "steady distance", "steady distance", last=True, marked="_distance_cell"),
 )
@@ -370,10 +370,13 @@ def describe_steady_distance(report: ReportFields) -> str | None:
         return None
     number = str(cell) if isinstance(cell, Mean) else f"{cell:.3g}"
     context = context_of(report)
-    return f"{with_memory(number, context.memory, context.rounds_per_step)} in training (0 is best, 1 never mixes)"
+    return (
+        f"{append_distance_settings(number, context.memory, context.rounds_per_step)} in training (0 is best, "
+        "1 never mixes)"
+    )
 
 
-@figure("effective mixing time")
+@report_line("effective mixing time")
 def _describe_mixing_time(report: ReportFields) -> str | None:
     """The ratio τ/p, where τ rounds multiply the squared consensus error by at most 1 - p.
 
@@ -384,8 +387,8 @@ def _describe_mixing_time(report: ReportFields) -> str | None:
     return report.mixing_time.sentence().removeprefix("effective mixing time ")
 
 
-@figure(
-    f"rounds to shrink {FACTOR}x",
+@report_line(
+    f"rounds to shrink {ERROR_REDUCTION_FACTOR}x",
     Column("worst_case_rounds", "1000x, worst", "rounds, worst", title="rounds for 1000x less error, worst case"),
     Column("simulated_rounds", "1000x, simulated", "rounds, simulated", title="rounds for 1000x less error, simulated"),
 )
@@ -406,21 +409,21 @@ def _describe_rounds_to_shrink(report: ReportFields) -> str | None:
     return ", ".join(parts)
 
 
-@figure("worst case")
+@report_line("worst case")
 def _describe_worst_case_with_failures(report: ReportFields) -> str | None:
     """Rounds that the worst initial values need with failures. Schedules without failures use this measure."""
     if report.failures and report.failures.worst_case:
-        return report.failures.pace()
+        return report.failures.describe_convergence()
     return None
 
 
-@figure("time to agree")
+@report_line("time to agree")
 def _describe_time_to_agree(report: ReportFields) -> str | None:
     """The rounds that reduce the consensus error 1000-fold, as time and as passes through the trace."""
     return None if report.trace is None else report.trace.time_to_agree_text()
 
 
-@figure(
+@report_line(
     "messages",
     Column("messages_per_node_and_round", "messages/node", "messages/node", title="messages per node and round"),
     Column(
@@ -439,7 +442,7 @@ def _describe_messages(report: ReportFields) -> str:
     return text
 
 
-@figure(
+@report_line(
     "seconds",
     Column("seconds_per_round", "s/round", "s/round", "prediction.round.seconds", title="seconds per round"),
     Column(
@@ -461,7 +464,7 @@ def _describe_seconds(report: ReportFields) -> str | None:
     return text
 
 
-@figure("per step")
+@report_line("per step")
 def _describe_costs_per_step(report: ReportFields) -> str | None:
     """The communication of a training step that has several rounds."""
     units = {"rounds_per_step": "rounds", "messages_per_step": "messages per node", "seconds_per_step": "s"}
@@ -469,7 +472,7 @@ def _describe_costs_per_step(report: ReportFields) -> str | None:
     return ", ".join(parts) or None
 
 
-@figure("disagreement")
+@report_line("disagreement")
 def _describe_disagreement(report: ReportFields) -> str | None:
     """Squared distance between a node's model and the mean at which D-SGD settles, given the nodes' label counts.
 
@@ -478,7 +481,7 @@ def _describe_disagreement(report: ReportFields) -> str | None:
     return _sentence_or_none(report.disagreement)
 
 
-@figure(
+@report_line(
     "transient iterations",
     Column(
         "transient_iid",
@@ -504,7 +507,7 @@ def _describe_transient_iterations(report: ReportFields) -> str | None:
     return _sentence_or_none(report.transient)
 
 
-@figure("Fiedler value")
+@report_line("Fiedler value")
 def _describe_fiedler_value(report: ReportFields) -> str | None:
     """Second smallest Laplacian eigenvalue of the union of all rounds' graphs. Larger means better connected."""
     if report.fiedler_value is None:
@@ -515,13 +518,13 @@ def _describe_fiedler_value(report: ReportFields) -> str | None:
     return text
 
 
-@figure("resistance")
+@report_line("resistance")
 def _describe_resistance(report: ReportFields) -> str | None:
     """Effective resistance between the two ends of an edge, with every edge a unit resistor. A bridge has 1."""
     return None if report.resistance is None else report.resistance.sentence
 
 
-@figure("A2CiD2")
+@report_line("A2CiD2")
 def _describe_acid_constants(report: ReportFields) -> str | None:
     """The constants chi1 and chi2, and the resulting parameters of the asynchronous algorithm A²CiD².
 

@@ -15,14 +15,14 @@ from scipy.sparse.csgraph import connected_components
 
 from topokit.building.find_weighting import find_weighting
 from topokit.building.links import design_links
-from topokit.errors import InputError, count, listed
+from topokit.errors import InputError, count, join_with_and
 from topokit.graphs.links import Links
-from topokit.graphs.strays import without_nodes
-from topokit.matrix.trace import union_of
+from topokit.graphs.strays import remove_nodes
+from topokit.matrix.trace import union_adjacency
 from topokit.matrix.traffic import messages_of_matrix
 from topokit.registry import WEIGHTS, WeightsLike
 from topokit.schedule import Schedule
-from topokit.schedule.survivors import DRAWS
+from topokit.schedule.survivors import CONNECTIVITY_SAMPLE_ROUNDS
 
 # Text shortens longer lists.
 MAX_LISTED_LINKS = 100
@@ -65,9 +65,9 @@ class NodeLoss:
         Examples
         --------
         >>> from topokit import design
-        >>> from topokit.schedule.survivors import survivors
+        >>> from topokit.schedule.survivors import remove_lost_nodes
         >>> ring = design("ring", 5)
-        >>> NodeLoss.between(ring, survivors(ring, [2]), [2])
+        >>> NodeLoss.between(ring, remove_lost_nodes(ring, [2]), [2])
         NodeLoss(lost=(2,), connected=True, parts=((0, 1, 3, 4),), added_links=((1, 3), (3, 1)))
         """
         names = before.labels or range(before.nodes)
@@ -122,7 +122,7 @@ class NodeLoss:
         text = f"without {self._connectivity_phrase()}"
         if self.connected:
             return text
-        text += ": " + " | ".join(listed(part, MAX_LISTED_NODES) for part in self.parts[:MAX_LISTED_NODES])
+        text += ": " + " | ".join(join_with_and(part, MAX_LISTED_NODES) for part in self.parts[:MAX_LISTED_NODES])
         if len(self.parts) > MAX_LISTED_NODES:
             text += f" | ... ({len(self.parts)} parts)"
         return text
@@ -130,14 +130,14 @@ class NodeLoss:
     def links_text(self) -> str:
         """List the added links."""
         links = self._added_link_names()
-        text = listed(links, MAX_LISTED_LINKS) or "none"
+        text = join_with_and(links, MAX_LISTED_LINKS) or "none"
         if len(links) > MAX_LISTED_LINKS:
             text += " (--json lists all)"
         return text
 
     def _lost_nodes_phrase(self) -> str:
         noun = "nodes" if len(self.lost) > 1 else "node"
-        return f"{noun} {listed(self.lost, MAX_LISTED_NODES)}"
+        return f"{noun} {join_with_and(self.lost, MAX_LISTED_NODES)}"
 
     def _connectivity_phrase(self) -> str:
         verb = "still connect" if self.connected else "do not connect"
@@ -170,7 +170,7 @@ def reweight_remaining_links(
     """
     union = _link_matrix(before)
     if given is not None and weights is not None and find_weighting(weights).is_own:
-        links = without_nodes(given, lost)
+        links = remove_nodes(given, lost)
     elif before.period == 1:
         living = np.delete(np.arange(before.nodes), lost)
         links = Links(union[living][:, living])
@@ -179,7 +179,7 @@ def reweight_remaining_links(
         graph = nx.from_scipy_sparse_array(union, create_using=graph_class)
         messages = map(messages_of_matrix, before.rounds)
         rounds = [[(u, v, None) for u, v in zip(each.source, each.target, strict=True)] for each in messages]
-        links = without_nodes(Links(graph, rounds), lost)
+        links = remove_nodes(Links(graph, rounds), lost)
     rule = weights or _reusable_weighting(before)
     if rule not in (None, "given"):  # given weights no longer sum to 1
         with suppress(InputError):  # as for uniform weights, which need equal degrees
@@ -200,7 +200,7 @@ def _reusable_weighting(schedule: Schedule) -> str | None:
 def _link_matrix(schedule: Schedule) -> Any:
     """Return a sparse boolean matrix of who sends (row) to whom (column) in any round."""
     if schedule.trees is None:
-        rounds = schedule.rule.connections() or [schedule.round(t) for t in range(DRAWS)]
-        return union_of(rounds, schedule.nodes) > 0
+        rounds = schedule.rule.connections() or [schedule.round(t) for t in range(CONNECTIVITY_SAMPLE_ROUNDS)]
+        return union_adjacency(rounds, schedule.nodes) > 0
     source, target, shares = schedule.rule.phases(0)[0]  # the mixing matrix of trees does not show their links
     return sparse.csr_array((shares, (source, target)), shape=(schedule.nodes,) * 2) > 0

@@ -10,26 +10,26 @@ from typing import NamedTuple
 import numpy as np
 
 from topokit.analysis.structure import ReportOrMetrics, StructureMetrics, is_one_sided
-from topokit.convergence import FACTOR
+from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.averaging import AveragingProof, prove_exact_averaging, simulated_rounds, worst_case_rounds
 from topokit.convergence.expectation import Expectation, expectation_or_reason
-from topokit.convergence.failures import UnderFailures, gap_under_failures, under_failures
+from topokit.convergence.failures import UnderFailures, convergence_under_failures, gap_under_failures
 from topokit.convergence.perron import perron_vector
-from topokit.convergence.proofs.numerical import Contraction, contraction_of, product_norm
+from topokit.convergence.proofs.numerical import Contraction, contraction_of, spectral_norm
 from topokit.convergence.proofs.push_pull import PushPullProof, prove_push_pull
 from topokit.convergence.proofs.windows import Windows, exact_after, worst_window
 from topokit.convergence.push_sum import asymptotic_rate, dense_product, rounds_to_agree
 from topokit.convergence.stability import smallest_eigenvalue
-from topokit.convergence.sustained import rate_over, sustained_contraction
+from topokit.convergence.sustained import contraction_per_round_over_periods, sustained_contraction
 from topokit.errors import GraphError
 from topokit.kinds.failing import Failing
 from topokit.matrix import EPS, FloatArray, MixingMatrix
-from topokit.matrix.trace import blocks_of
-from topokit.schedule.claims import KEPT_PROOFS
+from topokit.matrix.trace import stored_matrices
+from topokit.schedule.claims import PROOF_CACHE
 from topokit.spectral import DENSE_LIMIT, Spectrum, eigenvalues, is_normal, period_product, spectrum
-from topokit.spectral.one_matrix import SYMMETRIC
-from topokit.spectral.periods import FEW_NODES, common_group, is_small
-from topokit.spectral.products import LARGE, reversible_eigenvalues
+from topokit.spectral.one_matrix import SYMMETRY_TOLERANCE
+from topokit.spectral.periods import MAX_NODES_FOR_DENSE_ARRAYS, common_translation_group, prefers_dense_product
+from topokit.spectral.products import MAX_UNSCALED_ERROR, reversible_eigenvalues
 
 MAX_PROOF_WORK = 2e10  # limit on the multiplications of a proof; more would take minutes
 MAX_NODES_WITH_TWO_COPIES = 1000  # limit for the worst case of two copies, which has no shortcut
@@ -37,7 +37,7 @@ IMAGINARY_TOLERANCE = 1e-12  # imaginary parts up to this fraction of the SLEM a
 NORM_ROUNDING_ERROR = 1e-13  # approximate rounding error of a computed norm near 1
 MIN_RELIABLE_ONE_SIDED_GAP = 1e-11  # a smaller gap from an eigenvalue near 1 has fewer than four correct digits
 MAX_LISTED_ROUNDS = 8  # maximum number of rounds whose values are printed one by one
-RATE = "the rate"  # the gap of push-sum, in a note that it is not known
+PUSH_SUM_RATE_SUBJECT = "the rate"  # the gap of push-sum, in a note that it is not known
 GAP_LOWER_BOUND_NOTE = (
     "the spectral gap may be larger: following the error far enough, with enough digits, takes too long"
 )
@@ -82,7 +82,7 @@ class RateMetrics(StructureMetrics):
         if self.symmetric and self.nonnegative and self._message_counts.pairs[t] < 2 * (self.nodes - 1):
             return RoundRates(slem=1.0, gap=0.0, beta=1.0)  # too few links to connect the nodes
         W = self._matrices[t]
-        if len(self._matrices) > MAX_LISTED_ROUNDS and self.nodes <= FEW_NODES:
+        if len(self._matrices) > MAX_LISTED_ROUNDS and self.nodes <= MAX_NODES_FOR_DENSE_ARRAYS:
             return _rates_by_dense_eigensolver(W)
         round_spectrum = self._spectrum_of_round(W)
         if round_spectrum is None:
@@ -190,7 +190,7 @@ class RateMetrics(StructureMetrics):
         if has_long_run_rate(self):
             if self.slem is not None:
                 return self.slem
-            return self._compute_or_note(RATE, asymptotic_rate, self._matrices)
+            return self._compute_or_note(PUSH_SUM_RATE_SUBJECT, asymptotic_rate, self._matrices)
         contraction = self._period_contraction
         if contraction is None:
             return self.contraction
@@ -209,7 +209,9 @@ class RateMetrics(StructureMetrics):
             return self.exact_after
         if is_one_sided(self) or self._only_product_preserves_mean:
             push_sum = self.mixing == "column-stochastic"
-            return self._compute_or_note("the worst case", rounds_to_agree, self._matrices, FACTOR, push_sum=push_sum)
+            return self._compute_or_note(
+                "the worst case", rounds_to_agree, self._matrices, ERROR_REDUCTION_FACTOR, push_sum=push_sum
+            )
         if not self._preserves_mean:
             return None
         if self.copies > 1 and self.nodes > MAX_NODES_WITH_TWO_COPIES:
@@ -217,16 +219,19 @@ class RateMetrics(StructureMetrics):
                 f"the worst case of a schedule with two copies is not computed above {MAX_NODES_WITH_TWO_COPIES} nodes"
             )
             return None
-        worst = self._compute_or_note("the worst case", worst_case_rounds, self._matrices, FACTOR, copies=self.copies)
+        worst = self._compute_or_note(
+            "the worst case", worst_case_rounds, self._matrices, ERROR_REDUCTION_FACTOR, copies=self.copies
+        )
         if worst is None:
             self._add_note(
-                f"the worst-case consensus error did not drop {FACTOR}-fold in any number of rounds that was tried"
+                f"the worst-case consensus error did not drop {ERROR_REDUCTION_FACTOR}-fold in any number of rounds "
+                "that was tried"
             )
         return worst
 
     def _agrees_only_when_exact(self) -> bool:
         """Return whether even random values agree only when the mean is exact. This needs no dense product."""
-        return self.exact_after is not None and simulated_rounds(self.rule, FACTOR) == self.exact_after
+        return self.exact_after is not None and simulated_rounds(self.rule, ERROR_REDUCTION_FACTOR) == self.exact_after
 
     @cached_property
     def gap_per_round(self) -> float | None:
@@ -266,7 +271,7 @@ class RateMetrics(StructureMetrics):
         """Return whether the gap is certainly positive, because connected nodes all keep a part of their values."""
         if not (self._matrices and self.copies == 1 and self.connected and self.nonnegative):
             return False
-        return all(W.to_csr().diagonal().all() for W in blocks_of(self._matrices))
+        return all(W.to_csr().diagonal().all() for W in stored_matrices(self._matrices))
 
     def _sustained_contraction_per_round(self) -> float | None:
         """Return the contraction per round over the periods that reduce the error 1000-fold."""
@@ -274,13 +279,13 @@ class RateMetrics(StructureMetrics):
         rate_of_one_period = self.contraction_per_round
         if not (rounds and self._is_plain_averaging and self.connected):
             return rate_of_one_period
-        if common_group(rounds) is not None:
+        if common_translation_group(rounds) is not None:
             return rate_of_one_period  # the product is normal
-        if self.contraction is not None and not 1 / FACTOR < self.contraction < LARGE:
+        if self.contraction is not None and not 1 / ERROR_REDUCTION_FACTOR < self.contraction < MAX_UNSCALED_ERROR:
             return rate_of_one_period  # one period decides
         subject = "the contraction of several periods"
-        if not is_small(rounds):
-            result = self._compute_or_note(subject, sustained_contraction, rounds, FACTOR)
+        if not prefers_dense_product(rounds):
+            result = self._compute_or_note(subject, sustained_contraction, rounds, ERROR_REDUCTION_FACTOR)
             if result is None:
                 self._mark_gap_as_lower_bound()
                 return rate_of_one_period
@@ -292,8 +297,8 @@ class RateMetrics(StructureMetrics):
         if is_normal(product) or self.worst_case_rounds is None:
             return rate_of_one_period
         periods = ceil(self.worst_case_rounds / len(rounds))
-        norm = product_norm(np.linalg.matrix_power(product - 1 / self.nodes, periods))
-        return self._compute_or_note(subject, rate_over, rounds, periods, norm)
+        norm = spectral_norm(np.linalg.matrix_power(product - 1 / self.nodes, periods))
+        return self._compute_or_note(subject, contraction_per_round_over_periods, rounds, periods, norm)
 
     @cached_property
     def expectation(self) -> Expectation | None:
@@ -314,13 +319,13 @@ class RateMetrics(StructureMetrics):
         """Rounds until the root of the expected squared error is 1000 times smaller, if links or nodes fail."""
         if not isinstance(self.rule, Failing):
             return None
-        return under_failures(self.rule)
+        return convergence_under_failures(self.rule)
 
     @cached_property
     def exact_averaging(self) -> AveragingProof | None:
         """The result of checking whether one period averages exactly, that is, whether its product is J."""
-        if self.rule in KEPT_PROOFS:
-            return KEPT_PROOFS[self.rule]
+        if self.rule in PROOF_CACHE:
+            return PROOF_CACHE[self.rule]
         if not self._preserves_mean:
             return None
         prove = partial(prove_exact_averaging, self._matrices, copies=self.copies, max_work=MAX_PROOF_WORK)
@@ -378,7 +383,7 @@ def _rates_by_dense_eigensolver(W: MixingMatrix) -> RoundRates:
     error = W.to_dense() - 1 / W.nodes
     square = error.T @ error
     beta = round(float(np.sqrt(np.linalg.eigvalsh(square)[-1])), 14)  # a disconnected round has exactly 1
-    is_normal = np.abs(square - error @ error.T).max() <= SYMMETRIC
+    is_normal = np.abs(square - error @ error.T).max() <= SYMMETRY_TOLERANCE
     if is_normal:
         return RoundRates(slem=beta, gap=1 - beta, beta=beta)
     return RoundRates(beta=beta)

@@ -15,18 +15,18 @@ from typing import Any, Self, TypeVar
 
 from topokit.analysis.costs import diverges_with_failures
 from topokit.analysis.fields import ReportContext, ReportFields, context_of, costs_per_step, notes_so_far
-from topokit.analysis.figures import ReportLine, columns, with_distance_heading
+from topokit.analysis.figures import ReportLine, metric_columns, with_distance_heading
 from topokit.analysis.goals import AMPLIFICATION_REASON
 from topokit.analysis.lines import FIGURES, describe_steady_distance
 from topokit.analysis.metrics import Metrics
 from topokit.analysis.rates import RoundReport
 from topokit.analysis.structure import Degree
-from topokit.convergence import FACTOR
+from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.kinds import Kind
-from topokit.skew.memories import MEMORY
+from topokit.skew.decay_factors import DEFAULT_DECAY
 from topokit.system.lazy_fields import unevaluated_fields
-from topokit.text.answers import gap_sentence, gap_words, pace
-from topokit.text.tables import show, to_html
+from topokit.text.answers import describe_rounds_to_consensus, describe_spectral_gap, format_spectral_gap
+from topokit.text.tables import format_for_display, to_html
 
 __all__ = ["Degree", "Report", "RoundReport", "answer", "main_lines"]
 
@@ -59,7 +59,7 @@ THEORY_LABELS = (
 )
 THEORY_COLUMNS = {column.key: column for each in FIGURES if each.label in THEORY_LABELS for column in each.columns}
 
-MAIN_FIGURES = [each for each in FIGURES if each.label in ("spectral gap", *LABELS_BEFORE_GAP, *LABELS_AFTER_GAP)]
+SHORT_REPORT_LINES = [each for each in FIGURES if each.label in ("spectral gap", *LABELS_BEFORE_GAP, *LABELS_AFTER_GAP)]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -219,7 +219,7 @@ class Report(ReportFields):
         message_keys = [key for key in values if key.startswith("messages_")]
         values["messages"] = {key.removeprefix("messages_"): values.pop(key) for key in message_keys}
         values["rounds_to_shrink"] = {
-            "factor": FACTOR,
+            "factor": ERROR_REDUCTION_FACTOR,
             "worst_case": values.pop("worst_case_rounds"),
             "simulated": values.pop("simulated_rounds"),
             "seed": values.pop("seed"),
@@ -234,7 +234,7 @@ class Report(ReportFields):
             values["failures"] = self.failures.to_dict()
         values |= costs_per_step(self)
         memory = context_of(self).memory
-        if memory != MEMORY:
+        if memory != DEFAULT_DECAY:
             values["memory"] = memory
         for key in ("disagreement", "without", "failures", "trace", "goal"):
             if values[key] is None:
@@ -251,7 +251,7 @@ class Report(ReportFields):
     __repr__ = __str__
 
     def _repr_html_(self) -> str:
-        return f"<p>{escape(answer(self))}</p>{to_html(['', self.name], list(key_figures(self).items()))}"
+        return f"<p>{escape(answer(self))}</p>{to_html(['', self.name], list(key_metrics_as_text(self).items()))}"
 
     def lines(self) -> list[tuple[str, str]]:
         """Return the lines of the printed report as (label, text) pairs, with the notes last.
@@ -295,7 +295,7 @@ def _format_lines(report: Report, figures: Iterable[ReportLine]) -> list[tuple[s
     return lines + [("note", note) for note in notes_so_far(report)]
 
 
-def grouped_lines(report: Report) -> tuple[list[tuple[str, str]], list[tuple[str, str]]]:
+def split_off_theory_lines(report: Report) -> tuple[list[tuple[str, str]], list[tuple[str, str]]]:
     """Return the lines of a report that are not theory, and those that are."""
     lines = report.lines()
     practice = [(label, text) for label, text in lines if label not in THEORY_LABELS]
@@ -348,21 +348,21 @@ def _training_sentence(report: Report) -> str:
 
 def _speed_sentence(report: Report) -> str:
     if report.failures is not None:
-        return f"{report.name} {report.failures.pace()}."
+        return f"{report.name} {report.failures.describe_convergence()}."
     if report.gap_per_round == 0 and not report.connected:
         return f"{report.name} has a spectral gap of 0: its nodes never agree, because they are not connected."
     proof = report.exact_averaging
     if report.exact_after is not None:
-        return f"{report.name} {pace(report.exact_after, exact=True)} (proved)."
+        return f"{report.name} {describe_rounds_to_consensus(report.exact_after, exact=True)} (proved)."
     if proof is not None and proof.status != "false":
         how = "proved" if proof.status == "proved" else "up to rounding"
-        return f"{report.name} {pace(proof.period, exact=True)} ({how})."
+        return f"{report.name} {describe_rounds_to_consensus(proof.period, exact=True)} ({how})."
     if report.worst_case_rounds is not None:
-        return f"{report.name} {pace(report.worst_case_rounds, exact=False)}."
+        return f"{report.name} {describe_rounds_to_consensus(report.worst_case_rounds, exact=False)}."
     if report.goal == "agreement" and report.kind != "teleport" and report.rounds_to_agree is not None:
-        return f"{report.name} {pace(report.rounds_to_agree, exact=False, random=True)}."
+        return f"{report.name} {describe_rounds_to_consensus(report.rounds_to_agree, exact=False, random=True)}."
     if report.gap_per_round is not None:
-        return f"{gap_sentence(report.name, report.gap_per_round, report.period)}."
+        return f"{describe_spectral_gap(report.name, report.gap_per_round, report.period)}."
     return f"{report.name}: {_explain_missing_gap(report)}."
 
 
@@ -379,28 +379,28 @@ def _explain_missing_gap(report: Report) -> str:
 
 def main_lines(report: Report) -> list[tuple[str, str]]:
     """Return the spectral gap and the few other lines of a report that explain its `answer`, as (label, text)."""
-    lines = _format_lines(report, MAIN_FIGURES)
+    lines = _format_lines(report, SHORT_REPORT_LINES)
     ordered = [(label, text) for label, text in lines if label in LABELS_BEFORE_GAP]
     if report.gap_per_round is not None:
         scale = "0 never mixes, 1 is best"
         if report.gap_per_round == 1 and report.period:
             scale = "as for every schedule that averages exactly"
-        ordered.append(("spectral gap", f"{gap_words(report.gap_per_round, report.period)} ({scale})"))
+        ordered.append(("spectral gap", f"{format_spectral_gap(report.gap_per_round, report.period)} ({scale})"))
     for next_label in LABELS_AFTER_GAP:
         ordered += [(label, text) for label, text in lines if label == next_label]
     return ordered
 
 
-def key_figures(report: Report) -> dict[str, str]:
+def key_metrics_as_text(report: Report) -> dict[str, str]:
     """Return the metrics that a comparison would show, as a dict from label to text. Missing ones are omitted."""
     context = context_of(report)
     shown = (
         with_distance_heading(column, context.memory, context.rounds_per_step)
-        for column in columns()
+        for column in metric_columns()
         if not column.of_row
     )
     cells = {column.title or column.heading: column.shown(report) for column in shown}
-    return {heading: show(value) for heading, value in cells.items() if value is not None}
+    return {heading: format_for_display(value) for heading, value in cells.items() if value is not None}
 
 
 def _to_json_value(value: Any) -> Any:

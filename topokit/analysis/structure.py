@@ -9,13 +9,13 @@ from typing import Any, ParamSpec, TypeAlias, TypeVar
 
 import numpy as np
 
-from topokit.convergence.messages import DRAWN, Counts, counts_by_round
+from topokit.convergence.messages import NUM_SAMPLED_ROUNDS, Counts, message_counts_by_round
 from topokit.errors import ConvergenceError, ScheduleError
 from topokit.kinds import Cyclic, Kind, Teleport
 from topokit.kinds.failing import Failing
-from topokit.kinds.faults import EXPECTED, check_connected, first_fault
+from topokit.kinds.faults import EXPECTED_TEXT_BY_PROPERTY, check_connected, find_property_violation
 from topokit.matrix import IntArray, MixingMatrix
-from topokit.schedule.claims import averages, compute_claims
+from topokit.schedule.claims import compute_claims, is_plain_averaging
 
 P = ParamSpec("P")
 ValueT = TypeVar("ValueT")
@@ -106,7 +106,7 @@ class StructureMetrics:
         self.connected = "connected" not in self.faults
         self._is_plain_averaging = self.copies == 1 and self.doubly_stochastic
         only_product_matters = self.mixing == "row-stochastic" or self.copies == 2
-        self._preserves_mean = self._is_plain_averaging or (only_product_matters and averages(rule))
+        self._preserves_mean = self._is_plain_averaging or (only_product_matters and is_plain_averaging(rule))
         if self._preserves_mean:
             return
         if is_one_sided(self):
@@ -153,8 +153,8 @@ class StructureMetrics:
         The properties are ``symmetric``, ``doubly_stochastic``, ``nonnegative`` and ``connected``.
         """
         faults = {}
-        for name in EXPECTED:
-            fault = first_fault(self._matrices, name)
+        for name in EXPECTED_TEXT_BY_PROPERTY:
+            fault = find_property_violation(self._matrices, name)
             if fault is not None:
                 faults[name] = fault
         if self._matrices:
@@ -168,13 +168,13 @@ class StructureMetrics:
     def _message_counts(self) -> Counts:
         if isinstance(self.rule, Failing) and self.rule.base.period:
             self._add_note("peers and messages include those of failed links")
-            return counts_by_round(self.rule.base)  # only whole periods give the exact mean
+            return message_counts_by_round(self.rule.base)  # only whole periods give the exact mean
         if self._is_random:
-            note = f"peers and messages are counted in rounds 0 to {DRAWN - 1}"
+            note = f"peers and messages are counted in rounds 0 to {NUM_SAMPLED_ROUNDS - 1}"
             if isinstance(self.rule, Failing):
                 note += ", including those of failed links"
             self._add_note(note)
-        return counts_by_round(self.rule)
+        return message_counts_by_round(self.rule)
 
     @cached_property
     def in_degree(self) -> Degree:

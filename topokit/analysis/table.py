@@ -10,32 +10,31 @@ from html import escape
 from typing import Any
 
 from topokit.analysis.fields import Goal, context_of
-from topokit.analysis.figures import Cell, Column
-from topokit.analysis.figures import columns as all_columns
+from topokit.analysis.figures import Cell, Column, metric_columns
 from topokit.analysis.report import Report
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit.skew.memories import MEMORY
+from topokit.skew.decay_factors import DEFAULT_DECAY
 from topokit.text.tables import (
     Mean,
+    add_weightings_to_labels,
     find_column,
+    format_for_display,
     format_table,
     is_number,
-    show,
     to_csv,
     to_html,
     to_latex,
-    with_weights,
 )
 
 NAME_COLUMN = Column("name", "schedule", "topology", of_row=True)
 WEIGHTS_COLUMN = Column("weights", "weights", "weights", of_row=True)
-VARIED = (  # the columns that can differ between schedules of the same topology
+SWEEP_COLUMNS = (  # the columns that can differ between schedules of the same topology
     Column("nodes", "nodes", "$n$"),
     WEIGHTS_COLUMN,
     Column("seed", "seed", "seed", of_row=True),
 )
-FAILURES = (
+FAILURE_COLUMNS = (
     Column("link_failures", "link failures", "link failures", of_row=True),
     Column("node_failures", "node failures", "node failures", of_row=True),
 )
@@ -44,7 +43,7 @@ PER_STEP_COLUMNS = tuple(  # only with several rounds per step
     Column(f"{cost}_per_step", heading, heading, of_row=True)
     for cost, heading in (("messages", "messages/step"), ("bytes", "bytes/step"), ("seconds", "s/step"))
 )
-EIGENVALUES = Column("eigenvalues", "eigenvalues", "eigenvalues", "_eigenvalues_text")
+EIGENVALUES_COLUMN = Column("eigenvalues", "eigenvalues", "eigenvalues", "_eigenvalues_text")
 # Only the goal of agreement adds this column, which is also filled for random rounds.
 ROUNDS_TO_AGREE_COLUMN = Column("rounds_to_agree", "rounds to agree", "rounds")
 DISTANCE_ERROR_COLUMN = Column("steady_distance_error", "error", "error")
@@ -130,7 +129,7 @@ def columns_named(names: Sequence[str], *, shows_rounds_to_agree: bool = False) 
 
 def _abbreviable_columns() -> tuple[Column, ...]:
     """Return the columns that a part of their name selects. More of them would make such parts ambiguous."""
-    return (NAME_COLUMN, *all_columns(), *VARIED, *FAILURES, EIGENVALUES)
+    return (NAME_COLUMN, *metric_columns(), *SWEEP_COLUMNS, *FAILURE_COLUMNS, EIGENVALUES_COLUMN)
 
 
 def _columns_by_full_name() -> dict[str, Column]:
@@ -208,7 +207,7 @@ class Comparison:
     @property
     def memory(self) -> float:
         """The memory of the steady distance, which is the same in all rows."""
-        return next((context_of(row.report).memory for row in self.compared if row.report), MEMORY)
+        return next((context_of(row.report).memory for row in self.compared if row.report), DEFAULT_DECAY)
 
     @property
     def rounds_per_step(self) -> int:
@@ -226,7 +225,7 @@ class Comparison:
             main_keys.add("steady_distance")
         columns = [column for column in self.columns if self.selected or column.key in main_keys]
         headings, rows = self._table_with_merged_seeds(columns, latex=True)
-        is_sweep_of_one_metric = columns[:-1] == [NAME_COLUMN, *VARIED]
+        is_sweep_of_one_metric = columns[:-1] == [NAME_COLUMN, *SWEEP_COLUMNS]
         if is_sweep_of_one_metric:
             by_size = _sizes_as_columns(rows)
             if by_size is not None:
@@ -269,8 +268,10 @@ class Comparison:
         if latex:
             names = [row.label or row.name for row in self.compared]
         if WEIGHTS_COLUMN not in columns:
-            names = with_weights(names, [row.weights for row in self.compared])
-        identifying_keys = [column.key for column in (NAME_COLUMN, *VARIED, *FAILURES) if column.key != "seed"]
+            names = add_weightings_to_labels(names, [row.weights for row in self.compared])
+        identifying_keys = [
+            column.key for column in (NAME_COLUMN, *SWEEP_COLUMNS, *FAILURE_COLUMNS) if column.key != "seed"
+        ]
         for place, compared in enumerate(self.compared):
             row: dict[str, Any] = self.rows[place] | {"name": names[place]}
             if compared.report is not None:
@@ -298,7 +299,7 @@ def _sizes_as_columns(rows: Sequence[Sequence[Any]]) -> tuple[list[str], list[li
     cell_count = sum(len(by_size) for by_size in values.values())
     if len(sizes) < 2 or cell_count < len(rows):  # rows with equal names would share a cell
         return None
-    labels = with_weights([name for name, _ in values], [weights for _, weights in values])
+    labels = add_weightings_to_labels([name for name, _ in values], [weights for _, weights in values])
     table = [[label, *map(by_size.get, sizes)] for label, by_size in zip(labels, values.values(), strict=True)]
     text_lines = format_table(["", *(f"n={size}" for size in sizes)], table)
     if max(map(len, text_lines)) > MAX_LATEX_TABLE_CHARACTERS:
@@ -316,7 +317,7 @@ def _merge_seed_cells(cells: Sequence[Cell | Mean]) -> Cell | Mean:
     if all(is_number(cell) or isinstance(cell, Mean) for cell in different):
         numbers = [cell.value if isinstance(cell, Mean) else float(cell) for cell in cells if cell is not None]
         return Mean(sum(numbers) / len(numbers), (min(numbers), max(numbers)))
-    return " or ".join(map(show, different))
+    return " or ".join(map(format_for_display, different))
 
 
 def is_transient_column(column: Column) -> bool:

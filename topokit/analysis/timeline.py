@@ -7,10 +7,10 @@ from dataclasses import dataclass, replace
 from topokit.errors import count
 from topokit.kinds.failing import Failing
 from topokit.schedule import Schedule
-from topokit.weights.by_round import RULES
+from topokit.weights.by_round import PER_ROUND_WEIGHT_RULES
 
 MAX_PATTERN_ROUNDS = 24  # so few rounds without a length are a pattern that is meant to repeat
-UNITS = {"years": 365.25 * 86400, "days": 86400.0, "hours": 3600.0, "minutes": 60.0, "seconds": 1.0}
+SECONDS_PER_UNIT = {"years": 365.25 * 86400, "days": 86400.0, "hours": 3600.0, "minutes": 60.0, "seconds": 1.0}
 
 
 @dataclass(frozen=True)
@@ -41,7 +41,7 @@ class Timeline:
         if period and round_seconds > 0:
             return cls(period, round_seconds)
         weighting = schedule.origin.weights
-        has_weights_of_trace = weighting in RULES and weighting != "given"
+        has_weights_of_trace = weighting in PER_ROUND_WEIGHT_RULES and weighting != "given"
         if period > MAX_PATTERN_ROUNDS and has_weights_of_trace:
             return cls(period)
         return None
@@ -81,9 +81,9 @@ class Timeline:
         return words
 
 
-def unit_of(seconds: float) -> str:
-    """Return the largest of the `UNITS` that fits at least twice into a time."""
-    return next((unit for unit, size in UNITS.items() if seconds >= 2 * size), "seconds")
+def best_time_unit(seconds: float) -> str:
+    """Return the largest of the `SECONDS_PER_UNIT` that fits at least twice into a time."""
+    return next((unit for unit, size in SECONDS_PER_UNIT.items() if seconds >= 2 * size), "seconds")
 
 
 def format_duration(seconds: float) -> str:
@@ -94,11 +94,11 @@ def format_duration(seconds: float) -> str:
     >>> format_duration(3600), format_duration(5400), format_duration(1e6)
     ('1 hour', '90 minutes', '11.6 days')
     """
-    for unit, size in UNITS.items():
+    for unit, size in SECONDS_PER_UNIT.items():
         if seconds == size:
             return f"1 {unit.removesuffix('s')}"
-    unit = unit_of(seconds)
-    return f"{_format_three_digits(seconds / UNITS[unit])} {unit}"
+    unit = best_time_unit(seconds)
+    return f"{_format_three_digits(seconds / SECONDS_PER_UNIT[unit])} {unit}"
 
 
 def _format_three_digits(value: float) -> str:

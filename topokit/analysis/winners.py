@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from topokit.analysis.goals import best_for
-from topokit.analysis.table import CONDITIONS_COLUMN, FAILURES, Compared, Comparison
-from topokit.text.answers import finite_means, winner
+from topokit.analysis.goals import best_for_goal_sentence
+from topokit.analysis.table import CONDITIONS_COLUMN, FAILURE_COLUMNS, Compared, Comparison
+from topokit.text.answers import describe_best, finite_means
 
 
 def best_schedule_sentence(table: Comparison) -> str:
@@ -22,7 +22,7 @@ def best_schedule_sentence(table: Comparison) -> str:
     if table.goal != "training":
         seconds = _column_means_over_seeds(table, rows_by_name, "seconds_to_shrink")
         if seconds:
-            sentence = winner(seconds, "time to a 1000-fold smaller error", "lowest") + " s"
+            sentence = describe_best(seconds, "time to a 1000-fold smaller error", "lowest") + " s"
             if len(comparable) < len(rows):
                 sentence += " (TELEPORTATION averages only its active nodes)"
             return f"{prefix}{sentence}."
@@ -31,14 +31,14 @@ def best_schedule_sentence(table: Comparison) -> str:
         for name, seed_rows in rows_by_name.items():
             if seed_rows[0].report:  # an all-reduce has none
                 reports[name] = [row.report for row in seed_rows if row.report]
-        sentence = best_for(table.goal, reports)
+        sentence = best_for_goal_sentence(table.goal, reports)
         if prefix:
             sentence = sentence.replace("No schedule", "no schedule", 1)
         return prefix + sentence
     gaps = _column_means_over_seeds(table, rows_by_name, "gap_per_round")
     if not gaps:
         return ""
-    return prefix + winner(gaps, "spectral gap", "largest") + "."
+    return prefix + describe_best(gaps, "spectral gap", "largest") + "."
 
 
 def _rows_of_hardest_case(table: Comparison) -> tuple[list[Compared], str]:
@@ -49,7 +49,7 @@ def _rows_of_hardest_case(table: Comparison) -> tuple[list[Compared], str]:
     if len(sizes) > 1 and any(column.key == "nodes" for column in table.columns):
         rows = [row for row in rows if row.schedule is None or row.schedule.nodes == max(sizes)]
         conditions.append(f"{max(sizes)} nodes")
-    for column in FAILURES:
+    for column in FAILURE_COLUMNS:
         values: list[Any] = [row.cells[column.key] for row in rows if column.key in row.cells]
         # The links' own rates have a name instead of a probability, and count as the most.
         highest = max(values, key=lambda value: 1 if isinstance(value, str) else value, default=0)
@@ -71,7 +71,7 @@ def _describe_own_failures(table: Comparison) -> list[str]:
     if any(CONDITIONS_COLUMN.key in row.cells for row in table.compared):
         return ["failures that differ between the rows"]
     all_fail = all(row.schedule is not None and row.schedule.kind == "failures" for row in table.compared)
-    if not all_fail or any(column in table.columns for column in FAILURES):
+    if not all_fail or any(column in table.columns for column in FAILURE_COLUMNS):
         return []
     if len(table.compared) > 1:
         return ["the same failures in all rows"]

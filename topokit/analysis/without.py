@@ -11,15 +11,22 @@ import topokit
 from topokit.analysis.metrics import Metrics
 from topokit.analysis.node_loss import NodeLoss, reweight_remaining_links
 from topokit.analysis.report import Report
-from topokit.errors import CheckError, GraphError, InputError, warn_of
+from topokit.errors import CheckError, GraphError, InputError, warn_user
 from topokit.graphs.links import Links
 from topokit.graphs.messages import require_connected
-from topokit.graphs.sketch import names_in
-from topokit.graphs.strays import STRAYS, are_removed, node_called, nodes_listed, strays_of, without_named
+from topokit.graphs.provenance import node_names_of
+from topokit.graphs.strays import (
+    STRAYS_KEYWORD,
+    are_already_removed,
+    find_node_by_name_or_rank,
+    find_stray_nodes,
+    remove_named_nodes,
+    split_removals_into_names,
+)
 from topokit.names import Name, Source
 from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
-from topokit.schedule.survivors import Survivors, survivors
+from topokit.schedule.survivors import SurvivorRounds, remove_lost_nodes
 
 if TYPE_CHECKING:
     import topokit.trees
@@ -27,8 +34,8 @@ if TYPE_CHECKING:
 MAX_NODES_FOR_REMAINING_GAP = 20_000  # above this, the gap of the remaining links can take minutes
 
 
-def losing_later(sources: Sequence[Source]) -> list[Source]:
-    """Keep the nodes of ``without`` until `survivors_of`, in each source that could be a running schedule."""
+def postpone_node_removal(sources: Sequence[Source]) -> list[Source]:
+    """Keep the nodes of ``without`` until `schedule_after_node_loss`, in sources that may be a running schedule."""
     if not sources[0].inputs.without:
         return list(sources)
     removed_now = [source for source in sources if _must_remove_before_design(source)]
@@ -50,17 +57,21 @@ def _must_remove_before_design(source: Source) -> bool:
     if inputs.has_failures or inputs.label_counts is not None:
         return True
     if not isinstance(content, Links):
-        return isinstance(content, Schedule) and are_removed(inputs.without, content.names)
-    if STRAYS in nodes_listed(inputs.without, names_in(content)) or strays_of(content) or content.losses:
+        return isinstance(content, Schedule) and are_already_removed(inputs.without, content.names)
+    if (
+        STRAYS_KEYWORD in split_removals_into_names(inputs.without, node_names_of(content))
+        or find_stray_nodes(content)
+        or content.losses
+    ):
         return True
     if content.rounds:
         with suppress(GraphError):  # then the report shows the parts, and the links that would join them
-            require_connected(without_named(content, inputs.without).graph)
+            require_connected(remove_named_nodes(content, inputs.without).graph)
             return True
     return False
 
 
-def survivors_of(
+def schedule_after_node_loss(
     schedule: Schedule,
     source: Source,
     without: Sequence[Hashable],
@@ -79,24 +90,26 @@ def survivors_of(
         if not removed:
             return schedule, None
         return schedule, NodeLoss(removed, connected=True, parts=(tuple(names),), added_links=(), is_repaired=False)
-    lost = [node_called(schedule.names, word) for word in nodes_listed(without, schedule.names)]
+    lost = [
+        find_node_by_name_or_rank(schedule.names, word) for word in split_removals_into_names(without, schedule.names)
+    ]
     for node in lost:
         name = names[node]
         if isinstance(name, int) and name != node and 0 <= name < schedule.nodes:  # the user may have meant a rank
-            warn_of(f"the lost node with the name {name} has the rank {node}; for rank {name}, pass {names[name]}")
+            warn_user(f"the lost node with the name {name} has the rank {node}; for rank {name}, pass {names[name]}")
     if schedule.mixing != "doubly-stochastic" and schedule.copies == 1 and len(set(lost)) < schedule.nodes:
         loss = NodeLoss.between(schedule, None, lost)
         error_class = CheckError if must_connect and not loss.connected else InputError
         raise error_class(
             f"{loss.sentence()}; new weights need doubly stochastic rounds, but {schedule.name} is {schedule.mixing}"
         )
-    remaining = Survivors(schedule, lost)
+    remaining = SurvivorRounds(schedule, lost)
     if schedule.trees is not None:  # trees are redesigned for the remaining nodes
         after = topokit.trees.trees_among(schedule, list(remaining.living))
-    elif must_connect and len(remaining.parts()) > 1:
+    elif must_connect and len(remaining.connected_components()) > 1:
         raise CheckError(f"{schedule.name}: {remaining.sentence()}")
     else:
-        after = survivors(schedule, remaining.lost)
+        after = remove_lost_nodes(schedule, remaining.lost)
     # The survivors keep their numbers as names, or the report would seem to speak of a lost node.
     after = replace(after, provenance={"labels": list(remaining.living), **after.provenance})
     loss = NodeLoss.between(schedule, after, remaining.lost)
@@ -118,7 +131,7 @@ def _with_remaining_gap(
     return loss
 
 
-def with_loss(report: Report, loss: NodeLoss | None) -> Report:
+def with_node_loss(report: Report, loss: NodeLoss | None) -> Report:
     """Add the lost nodes to a report. Survivors that only added links connect do not count as connected."""
     if loss is not None and not loss.is_repaired:
         loss = replace(loss, remaining_gap=report.gap_per_round, remaining_weights=report.weighting or "given")

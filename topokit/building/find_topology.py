@@ -19,10 +19,10 @@ from topokit import readers
 from topokit.errors import GraphError, InputError
 from topokit.graphs.links import Links, relabel
 from topokit.kinds import Kind
-from topokit.registry import PARAMETERS, TOPOLOGIES, Topology, WeightsLike
+from topokit.registry import PARAMETER_SEPARATOR, TOPOLOGIES, Topology, WeightsLike
 from topokit.schedule import Schedule
 from topokit.system.own_code import import_object, is_function
-from topokit.system.sizes import TRACE
+from topokit.system.sizes import TRACE_ROUNDS_LIMIT
 
 if TYPE_CHECKING:
     import topokit.schedule.given
@@ -33,7 +33,7 @@ IMPORT_PATH_PATTERN = re.compile(r"([^\W\d][\w.]*):([^\W\d]\w*)(?=$|[:,])")
 
 
 @dataclass(frozen=True, eq=False)
-class Inner:
+class InnerTopology:
     """A topology within another one, together with the weights that the user chose for it.
 
     The `topology` is a name or a function, or a graph, a file or matrices of one size.
@@ -44,9 +44,9 @@ class Inner:
     weight_options: Mapping[str, Any] | None = None
 
     @classmethod
-    def of(cls, what: Any) -> Inner:
-        """Wrap a topology, which then has its default weights. Return an `Inner` unchanged."""
-        return what if isinstance(what, Inner) else cls(what)
+    def of(cls, what: Any) -> InnerTopology:
+        """Wrap a topology, which then has its default weights. Return an `InnerTopology` unchanged."""
+        return what if isinstance(what, InnerTopology) else cls(what)
 
     @property
     def name(self) -> str:
@@ -58,12 +58,12 @@ class Inner:
         return str(getattr(self.topology, "name", "") or "the given topology")
 
 
-def own_path(text: str) -> str | None:
+def user_function_path(text: str) -> str | None:
     """Return the ``package.module:function`` that a text begins with, or None. Nothing is imported.
 
     Examples
     --------
-    >>> own_path("mine:ladder:rungs=2"), own_path("ring:degree"), own_path("mine:rungs=2")
+    >>> user_function_path("mine:ladder:rungs=2"), user_function_path("ring:degree"), user_function_path("mine:rungs=2")
     ('mine:ladder', None, None)
     """
     match = IMPORT_PATH_PATTERN.match(text)
@@ -83,7 +83,7 @@ def is_name(what: object) -> TypeGuard[Named]:
     if not isinstance(what, str):
         return is_function(what)
     head = what.partition(":")[0]
-    if TOPOLOGIES.knows(head) or own_path(what):
+    if TOPOLOGIES.knows(head) or user_function_path(what):
         return True
     looks_like_path = any(character in head for character in "./\\")
     return not (looks_like_path or os.path.exists(what))
@@ -116,15 +116,15 @@ def is_built_in(text: str) -> bool:
     >>> is_built_in("teleportation:inner=base:peers=2"), is_built_in("teleportation:inner=mine:ladder")
     (True, False)
     """
-    return all(families_in(text))
+    return all(nested_topology_families(text))
 
 
-def families_in(text: str) -> Iterator[Topology | None]:
+def nested_topology_families(text: str) -> Iterator[Topology | None]:
     """Yield the family of a name, and those of the names within it.
 
     None stands for a name that is not registered, and for the file of a network.
     """
-    if not TOPOLOGIES.knows(PARAMETERS.split(text)[0]):
+    if not TOPOLOGIES.knows(PARAMETER_SEPARATOR.split(text)[0]):
         yield None
         return
     name, parameters = TOPOLOGIES.read(text)
@@ -133,13 +133,13 @@ def families_in(text: str) -> Iterator[Topology | None]:
     if "network" in parameters:
         yield None
     if entry.nested in parameters:
-        yield from families_in(parameters[entry.nested])
+        yield from nested_topology_families(parameters[entry.nested])
 
 
-def read_name(text: str) -> tuple[str, dict[str, Any]]:
+def parse_topology_name(text: str) -> tuple[str, dict[str, Any]]:
     """Split a name into its family and its parameters. Unknown ones raise `InputError`."""
-    if (path := own_path(text)) is not None:
-        pairs = PARAMETERS.split(text.removeprefix(path))[1:]
+    if (path := user_function_path(text)) is not None:
+        pairs = PARAMETER_SEPARATOR.split(text.removeprefix(path))[1:]
         if text != path and not pairs:
             raise InputError(f"the parameters of {path} must have the form name=value; got {text}")
         return path, find_topology(path)[0].read_parameters(pairs)
@@ -148,9 +148,9 @@ def read_name(text: str) -> tuple[str, dict[str, Any]]:
 
 def find_topology(name: Named) -> tuple[Topology, dict[str, Any]]:
     """Return the family that a name refers to, and the parameters that the name fixes. This may import a module."""
-    if isinstance(name, str) and own_path(name) != name:
-        head, given = read_name(name)
-        if own_path(head):
+    if isinstance(name, str) and user_function_path(name) != name:
+        head, given = parse_topology_name(name)
+        if user_function_path(head):
             entry, preset = find_topology(head)
         else:
             entry, preset = TOPOLOGIES.resolve(head)
@@ -243,13 +243,13 @@ def _rounds_of_period(path: str, round_name: str, period: Any) -> range:
             f"the period of {path} must be an integer of at least 1, got {period!r}; if it depends on the number of "
             "nodes, write a function of the nodes that returns a list of rounds"
         )
-    TRACE.check(int(period))
+    TRACE_ROUNDS_LIMIT.check(int(period))
     return range(period)
 
 
 def _convert_user_topology(path: str, built: Any) -> Any:
     """Convert what a user's function returned to a graph with numbered nodes, to links, or to a `Kind` of rounds."""
-    if isinstance(built, nx.Graph) and topokit.schedule.given.is_plain(built):
+    if isinstance(built, nx.Graph) and topokit.schedule.given.is_clean_graph(built):
         return relabel(built)
     if isinstance(built, Schedule):
         return built.rule
@@ -257,7 +257,7 @@ def _convert_user_topology(path: str, built: Any) -> Any:
         return built
     if built is None or (isinstance(built, list) and any(each is None for each in built)):
         raise InputError(f"{path} returned None; expected a networkx graph, a mixing matrix, or a list of matrices")
-    if isinstance(built, list) and built and readers.objects.needs_conversion(built[0]):
+    if isinstance(built, list) and built and readers.objects.is_table_or_edge_data(built[0]):
         raise InputError(f"{path} returned edges for a round; return networkx.Graph(edges) or networkx.DiGraph(edges)")
     schedule = topokit.schedule.given.read_input(built)
     if isinstance(schedule, Links):

@@ -14,13 +14,13 @@ from scipy import sparse
 
 import topokit.weights  # noqa: F401  # fills the registry
 from topokit.building.find_topology import IMPORT_PATH_PATTERN, name_of
-from topokit.errors import GraphError, InputError, located
+from topokit.errors import GraphError, InputError, prefixing_errors
 from topokit.kinds import Mixing
-from topokit.kinds.kind import found_value, is_matrix, rounds_of
-from topokit.kinds.rounding import mixing_of, unrounded
+from topokit.kinds.kind import as_rounds, is_single_matrix, short_repr
+from topokit.kinds.rounding import detect_mixing, undo_rounding
 from topokit.matrix import Graph, MixingMatrix
 from topokit.registry import WEIGHTS, Weighting, WeightsLike
-from topokit.schedule.arguments import is_rule
+from topokit.schedule.arguments import is_weighting_name
 from topokit.system.own_code import import_object, is_function
 
 ROUNDING_TOLERANCE = 1e-12
@@ -59,7 +59,7 @@ def find_weighting(weights: WeightsLike) -> Weighting:
         function = weights
     else:
         advice = ""
-        if is_matrix(weights):
+        if is_single_matrix(weights):
             advice = "; a matrix is a schedule, so pass it instead of the graph"
         raise InputError(
             f"weights must be the name of a weighting, or a function from a networkx graph to a matrix; got "
@@ -69,12 +69,12 @@ def find_weighting(weights: WeightsLike) -> Weighting:
     return registered or _weighting_from_function(name, function)
 
 
-def listed_weightings(weights: WeightsLike | Iterable[WeightsLike | None] | None) -> list[WeightsLike | None]:
+def as_weighting_list(weights: WeightsLike | Iterable[WeightsLike | None] | None) -> list[WeightsLike | None]:
     """Return one or several weightings as a list. Different functions of the same name get numbers.
 
     Examples
     --------
-    >>> first, second, third = listed_weightings(["sdp", lambda graph: None, lambda graph: None])
+    >>> first, second, third = as_weighting_list(["sdp", lambda graph: None, lambda graph: None])
     >>> first, second.name, third.name
     ('sdp', 'lambda 1', 'lambda 2')
     """
@@ -103,7 +103,7 @@ def name_of_weighting(weights: WeightsLike) -> str:
 def _name_of_function(function: Callable[..., Any]) -> str:
     """Return the name that a schedule records. It differs from all registered names, which imply known weights."""
     name = name_of(function)
-    return f"own {name}" if is_rule(name) else name
+    return f"own {name}" if is_weighting_name(name) else name
 
 
 def _weighting_from_function(name: str, function: Callable[..., Any]) -> Weighting:
@@ -136,7 +136,7 @@ def _copy_with_sorted_nodes(graph: Graph) -> Graph:
 
 def _repair_rounding_errors(computed: MixingMatrix, mixing: Mixing) -> MixingMatrix:
     """Repair the sums. Unlike typed numbers, computed ones always have rounding errors, which need no note."""
-    repaired = unrounded(computed, mixing)
+    repaired = undo_rounding(computed, mixing)
     change = abs(repaired.to_csr() - computed.to_csr()).max()
     if change < ROUNDING_TOLERANCE:
         return replace(repaired, note="")
@@ -145,13 +145,13 @@ def _repair_rounding_errors(computed: MixingMatrix, mixing: Mixing) -> MixingMat
 
 def _validate_user_matrix(name: str, result: Any, graph: Graph) -> MixingMatrix:
     """Read a function's result like a given matrix, and check that it has weights only on the graph's edges."""
-    if result is None or isinstance(result, nx.Graph) or not is_matrix(result):
-        raise InputError(f"the weighting {name} returned {found_value(result)}; {EXPECTED_MATRIX_MESSAGE}")
-    with located(f"the weighting {name}"):
-        (matrix,) = rounds_of([result])
+    if result is None or isinstance(result, nx.Graph) or not is_single_matrix(result):
+        raise InputError(f"the weighting {name} returned {short_repr(result)}; {EXPECTED_MATRIX_MESSAGE}")
+    with prefixing_errors(f"the weighting {name}"):
+        (matrix,) = as_rounds([result])
     if matrix.nodes != len(graph):
         raise GraphError(f"the weighting {name} returned a matrix for {matrix.nodes} nodes, but got {len(graph)} nodes")
-    mixing = mixing_of([matrix])
+    mixing = detect_mixing([matrix])
     if mixing is None:
         sums = matrix.to_csr().sum(axis=1)
         worst = int(abs(sums - 1).argmax())

@@ -11,24 +11,24 @@ from scipy import sparse
 
 from topokit import __version__
 from topokit.building.find_weighting import find_weighting
-from topokit.errors import GraphError, InputError, by_name, count, located
+from topokit.errors import GraphError, InputError, by_name, count, prefixing_errors
 from topokit.graphs.adjacency import GraphLike
-from topokit.graphs.edge_weights import is_weighted, warn
+from topokit.graphs.edge_weights import is_weighted, warn_of_edge_weights
 from topokit.graphs.links import Links, relabel
 from topokit.graphs.messages import require_connected
-from topokit.graphs.sketch import graph_provenance
+from topokit.graphs.provenance import graph_provenance
 from topokit.graphs.strays import advice_on_strays
 from topokit.inputs import Inputs
 from topokit.kinds import Cyclic, Kind, Mixing, Trees
-from topokit.kinds.faults import first_fault
-from topokit.kinds.kind import rounds_of
-from topokit.kinds.rounding import mixing_of, notes_on_sums
+from topokit.kinds.faults import find_property_violation
+from topokit.kinds.kind import as_rounds
+from topokit.kinds.rounding import detect_mixing, notes_on_sums
 from topokit.matrix import Graph, MatrixLike, MixingMatrix
 from topokit.matrix.trace import Trace
 from topokit.registry import WEIGHTS, Weighting, WeightsLike
 from topokit.schedule import Schedule
-from topokit.system.search import in_words
-from topokit.system.sizes import TRACE_NODES
+from topokit.system.search import make_value_reporter
+from topokit.system.sizes import TRACE_NODE_ROUNDS_LIMIT
 from topokit.weights import optimal
 from topokit.weights.by_round import weighted_rounds
 from topokit.weights.smallest_slem import check_option_names, refuse_unknown_options
@@ -51,7 +51,7 @@ def read_links(what: Any, nodes: int | None, weights: WeightsLike | None, inputs
             f"expected the name of a topology or a graph, as in design('ring', 8), got {type(what).__name__}; "
             "topokit.as_schedule converts mixing matrices and their files, and topokit.recommend chooses a topology"
         )
-    inputs.require_use([links])
+    inputs.check_keywords_apply([links])
     if nodes not in (None, links.nodes):
         raise InputError(f"the graph has {links.nodes} nodes, but the argument nodes is {nodes!r}; omit it")
     return links
@@ -125,8 +125,8 @@ def _choose_rule_and_weight_rounds(links: Links, chosen: Weighting | None) -> tu
 
 def _apply_user_rule_per_round(links: Links, rule: Weighting) -> Iterator[MixingMatrix]:
     """Call a user's weighting with the graph of each round, which has all nodes, and may be disconnected."""
-    TRACE_NODES.check(links.nodes * len(links.rounds))
-    nodes = links.merged().nodes(data=True)
+    TRACE_NODE_ROUNDS_LIMIT.check(links.nodes * len(links.rounds))
+    nodes = links.as_one_graph().nodes(data=True)
     for t, edges in enumerate(links.rounds):
         graph: Graph = nx.DiGraph() if links.directed else nx.Graph()
         graph.add_nodes_from(nodes)
@@ -135,7 +135,7 @@ def _apply_user_rule_per_round(links: Links, rule: Weighting) -> Iterator[Mixing
                 graph.add_edge(u, v)
             else:
                 graph.add_edge(u, v, weight=weight)
-        with located(f"round {t}", GraphError):
+        with prefixing_errors(f"round {t}", GraphError):
             yield rule.build(graph)
 
 
@@ -160,7 +160,7 @@ def reweight_period(
         kind.rounds,
         nonnegative=rule.name != "fdla",
         time_limit=options_given.get("time_limit"),
-        progress=in_words(options_given.get("progress"), "contraction per period {:.6g}"),
+        progress=make_value_reporter(options_given.get("progress"), "contraction per period {:.6g}"),
     )
     provenance["weights"] = rule.name
     provenance["optimality"] = optimum.provenance()
@@ -231,7 +231,7 @@ def apply_weights(
 
 def make_cyclic_schedule(rounds: Sequence[MatrixLike], rule: Weighting, provenance: dict[str, Any]) -> Schedule:
     """Create the schedule that repeats the rounds that a rule has weighted."""
-    mixing = stochasticity_of_rule(rule, rounds if isinstance(rounds, Trace) else rounds_of(rounds))
+    mixing = stochasticity_of_rule(rule, rounds if isinstance(rounds, Trace) else as_rounds(rounds))
     if _has_user_supplied_weights(rule) and (notes := notes_on_sums(mixing)):
         provenance["notes"] = [*provenance.get("notes", ()), *notes]
     return Schedule.cyclic(rounds, mixing=mixing, provenance=with_topokit_version(provenance))
@@ -245,9 +245,9 @@ def _has_user_supplied_weights(rule: Weighting) -> bool:
 def stochasticity_of_rule(rule: Weighting, rounds: Sequence[MixingMatrix]) -> Mixing:
     """Return which sums are 1. On regular graphs, a rule for the rows also preserves the mean."""
     if _has_user_supplied_weights(rule):
-        return mixing_of(rounds) or "doubly-stochastic"  # the schedule's check then reports the wrong sum
+        return detect_mixing(rounds) or "doubly-stochastic"  # the schedule's check then reports the wrong sum
     mixing = rule.mixing
-    if mixing == "row-stochastic" and first_fault(rounds, "doubly_stochastic") is None:
+    if mixing == "row-stochastic" and find_property_violation(rounds, "doubly_stochastic") is None:
         return "doubly-stochastic"
     return mixing
 
@@ -287,7 +287,7 @@ def _note_ignored_edge_weights(graph: object, rule: str, *, is_chosen: bool) -> 
             "they are latencies or bandwidths"
         )
     if not is_chosen:
-        warn(note)
+        warn_of_edge_weights(note)
     return {"notes": [note]}
 
 

@@ -14,7 +14,7 @@ from scipy import sparse
 
 import topokit
 from topokit import readers
-from topokit.building.find_topology import Inner, Named, find_topology, name_of, own_path
+from topokit.building.find_topology import InnerTopology, Named, find_topology, name_of, user_function_path
 from topokit.building.find_weighting import find_weighting
 from topokit.building.links import (
     apply_weights,
@@ -29,7 +29,7 @@ from topokit.errors import InputError
 from topokit.facts import Facts, read_facts
 from topokit.graphs.adjacency import GraphLike
 from topokit.graphs.links import Links
-from topokit.graphs.sketch import graph_provenance, order_of_object, positions_of
+from topokit.graphs.provenance import graph_provenance, node_order_provenance, position_provenance
 from topokit.inputs import Inputs
 from topokit.kinds import Cyclic, Kind
 from topokit.matrix import Graph, MixingMatrix
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 Seed = int | np.random.Generator
 
 
-class Built(NamedTuple):
+class BuiltTopology(NamedTuple):
     """The schedule of a topology, and the loss rates that came with the graph of a user's function."""
 
     schedule: Schedule
@@ -56,10 +56,10 @@ class Built(NamedTuple):
         facts = read_facts(self.schedule, inputs)
         if self.measured is None or inputs.link_failures:
             return facts
-        return facts.measured_as(self.measured)
+        return facts.with_measured_rates(self.measured)
 
 
-def design_named(
+def design_named_topology(
     topology: Named,
     nodes: int | None,
     weights: WeightsLike | None,
@@ -67,7 +67,7 @@ def design_named(
     seed: Seed | None,
     parameters: Mapping[str, Any],
     inputs: Inputs,
-) -> Built:
+) -> BuiltTopology:
     """Build a topology and give it weights. The arguments are those of `topokit.design`."""
     entry, preset = find_topology(topology)
     size = require_nodes(topology, nodes)
@@ -79,11 +79,11 @@ def design_named(
     # Defaults are included, so that the schedule file records them.
     arguments = entry.arguments({**preset, **parameters}, seed)
     removed: Sequence[int | str] = ()
-    listing = order_of_object(arguments.get("graph"))
+    listing = node_order_provenance(arguments.get("graph"))
     if entry.takes_graph and _is_users_graph(arguments["graph"]):
         arguments["graph"], removed = _read_graph_parameter(arguments["graph"], size, inputs)
     else:
-        inputs.require_use([], name_of(topology))
+        inputs.check_keywords_apply([], name_of(topology))
     entry.require(size, **arguments)
     provenance: dict[str, Any] = {"topology": entry.label(arguments), "parameters": _arguments_as_json(arguments)}
     if entry.searches:  # its seed is an ordinary parameter, which the seeds of runs do not change
@@ -98,13 +98,13 @@ def design_named(
         provenance["notes"] = [f"{size} is prime, so this grid has one row and is a path"]
     if entry.passes_weights and weights is not None:
         assert entry.nested is not None
-        arguments[entry.nested] = Inner(arguments[entry.nested], weights, weight_options)
+        arguments[entry.nested] = InnerTopology(arguments[entry.nested], weights, weight_options)
         provenance["weights"] = find_weighting(weights).name
         weights = None
     # With an adjacency matrix, large graphs never become networkx objects.
     built = entry.build(size, **arguments) if entry.edges is None else entry.adjacency(size, **arguments)
     schedule = _schedule_from_builder_result(built, entry, arguments, weights, weight_options, provenance)
-    return Built(schedule, measured_losses(built))
+    return BuiltTopology(schedule, measured_losses(built))
 
 
 def _is_prime(number: int) -> bool:
@@ -114,7 +114,7 @@ def _is_prime(number: int) -> bool:
 def _is_users_graph(graph: object) -> bool:
     """Return whether the parameter ``graph`` is an object or the user's function, and not a registered name."""
     if isinstance(graph, str):
-        return own_path(graph) is not None
+        return user_function_path(graph) is not None
     return not isinstance(graph, int | None)
 
 
@@ -146,7 +146,7 @@ def _schedule_from_builder_result(
         if isinstance(built, nx.Graph) and entry.searches:
             provenance |= built.graph["provenance"]
         if isinstance(built, nx.Graph) and entry not in TOPOLOGIES.values():  # the user's own function
-            provenance |= positions_of(built)
+            provenance |= position_provenance(built)
         return apply_weights(built, rule, weight_options, provenance | _node_label_provenance(built))
     if entry.takes_graph:
         provenance |= notes_on_edge_weights(arguments["graph"], entry.name, is_chosen=False)
@@ -176,15 +176,15 @@ def _read_graph_parameter(what: Any, nodes: int, inputs: Inputs) -> tuple[Graph,
     if (
         isinstance(what, nx.Graph)
         and set(what) == set(range(len(what)))
-        and not (readers.rates.has_rates(what) or inputs.without)
+        and not (readers.rates.has_loss_rates(what) or inputs.without)
     ):
         return what, ()
     # With a rule, an adjacency matrix may have any values.
-    facts = read_facts(read_links(what, None, "metropolis-hastings", inputs), inputs).unmeasured()
+    facts = read_facts(read_links(what, None, "metropolis-hastings", inputs), inputs).without_measured_rates()
     links = facts.links
     assert links is not None
     if isinstance(links.graph, nx.Graph):
-        return links.merged(), facts.names.removed
+        return links.as_one_graph(), facts.names.removed
     graph_type: type[Graph] = nx.DiGraph if links.directed else nx.Graph
     return nx.from_scipy_sparse_array(links.graph, create_using=graph_type), ()
 

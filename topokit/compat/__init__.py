@@ -30,7 +30,7 @@ def getattr_for_moved_names(module: str, homes: Mapping[str, str]) -> Callable[[
     return __getattr__
 
 
-def old_property(old: str, *new: str) -> property:
+def deprecated_property(old: str, *new: str) -> property:
     """Return a property that reads the attribute that replaced it, or a tuple of several."""
 
     def read(self: object) -> Any:
@@ -40,7 +40,7 @@ def old_property(old: str, *new: str) -> property:
     return property(read)
 
 
-def old_keywords(convert: Callable[..., None], instead: str) -> Callable[[Class], Class]:
+def accepts_deprecated_keywords(convert: Callable[..., None], instead: str) -> Callable[[Class], Class]:
     """Let a class also accept the keyword-only parameters of `convert`.
 
     If one of them is passed, ``convert(init, instance, *args, **kwargs)`` replaces the constructor ``init``.
@@ -68,7 +68,7 @@ def old_keywords(convert: Callable[..., None], instead: str) -> Callable[[Class]
     return decorate
 
 
-def plan_keywords(
+def init_plan_from_old_keywords(
     init: Callable[..., None],
     plan: Any,
     *args: Any,
@@ -89,7 +89,7 @@ def plan_keywords(
         vars(plan)[part] = getattr(plan, part)._replace(**passed)
 
 
-def plans_keywords(
+def init_plans_from_old_keywords(
     init: Callable[..., None], ranking: Any, considered: Any = (), *args: Any, plans: Any = (), **kwargs: Any
 ) -> None:
     """Construct `topokit.Plans` whose ranked ``plans`` are chosen by hand."""

@@ -27,11 +27,11 @@ from topokit.graphs.adjacency import as_csr, weighted_laplacian
 from topokit.graphs.edge_weights import warn_if_weighted
 from topokit.graphs.messages import require_connected
 from topokit.kinds import Cyclic, Kind, Matchings, Pairwise, Sampled
-from topokit.kinds.kind import HasRule, number
+from topokit.kinds.kind import HasRule, validate_number
 from topokit.matrix import FloatArray, Graph, IntArray, MixingMatrix
-from topokit.spectral.groups import group_shape, laplacian_fourier_eigenvalues
+from topokit.spectral.groups import laplacian_fourier_eigenvalues, translation_group_shape
 from topokit.spectral.lanczos import LanczosSettings
-from topokit.spectral.laplacians import bound_algebraic_connectivity, laplacian_of, off_diagonal
+from topokit.spectral.laplacians import bound_algebraic_connectivity, laplacian_of, without_diagonal
 
 __all__ = ["AcidConstants", "acid_constants", "acid_constants_of", "natural_rates"]
 
@@ -86,7 +86,7 @@ def effective_resistances(graph: sparse.csr_array) -> Resistances:
         return exact_result(
             float(edge_resistances.max()), subtree_sizes * (n - subtree_sizes) @ edge_resistances, "tree"
         )
-    shape = group_shape(graph)
+    shape = translation_group_shape(graph)
     if shape is not None:
         inverse = np.append(0.0, 1 / laplacian_fourier_eigenvalues(graph, shape)[1:])
         green = np.fft.ifftn(inverse.reshape(shape)).real.ravel()
@@ -215,7 +215,7 @@ def acid_constants(
     if not _are_valid_edges(nodes, pairs, values):
         # Raises an error that names the invalid edge or rate.
         Pairwise(nodes, pairs.tolist(), list(np.asarray(rates)), seed=0)
-    graph = off_diagonal(-weighted_laplacian(nodes, pairs, values))
+    graph = without_diagonal(-weighted_laplacian(nodes, pairs, values))
     require_connected(graph)
     mu2 = bound_algebraic_connectivity(graph, LANCZOS_SETTINGS, MAX_RELATIVE_WIDTH)
     chi1 = 1 / mu2.upper
@@ -350,4 +350,4 @@ def _rates_as_floats(rates: Any) -> FloatArray:
     try:
         return np.asarray(rates, dtype=np.float64).ravel()
     except (TypeError, ValueError):
-        return np.array([float(number(rate, f"rates[{k}]")) for k, rate in enumerate(rates)])
+        return np.array([float(validate_number(rate, f"rates[{k}]")) for k, rate in enumerate(rates)])

@@ -15,7 +15,7 @@ import numpy as np
 from topokit.convergence.consensus import consensus_distance, simulate_consensus, simulated_rounds, worst_case_rounds
 from topokit.convergence.proofs.exact import CirculantProducts, ExactProducts, as_exact_rounds, provably_wrong_column
 from topokit.convergence.proofs.numerical import (
-    TOLERANCE,
+    EXACT_AVERAGING_TOLERANCE,
     Contraction,
     contraction_of,
     error_vanishes,
@@ -25,11 +25,11 @@ from topokit.convergence.proofs.numerical import (
 from topokit.convergence.proofs.windows import Windows, exact_after, worst_window
 from topokit.errors import ConvergenceError, InputError, by_name, count, factor
 from topokit.kinds import Cyclic
-from topokit.kinds.rounding import given_rounds
+from topokit.kinds.rounding import convert_user_rounds
 from topokit.matrix import MixingMatrix
-from topokit.spectral.periods import mixed, transposed_rounds
+from topokit.spectral.periods import apply_rounds, transposed_rounds
 from topokit.spectral.products import apply_error_matrix, clamped_exp, sums_are_one
-from topokit.system.integers import takes_numpy
+from topokit.system.integers import converts_numpy_arguments
 
 __all__ = [
     "AveragingProof",
@@ -112,7 +112,7 @@ class AveragingProof:
         the first such entry, ordered by copy, source and target; in contrived cases the random probes miss that entry
         and a later one is returned. For irrational or floating-point weights, it is an entry that is clearly wrong.
     contraction : float or None
-        ||W^(tau-1) ... W^(0) - J||_2, exactly 0 if proved; see `run_contraction`. None if it would take too long to
+        ||W^(tau-1) ... W^(0) - J||_2, exactly 0 if proved; see `contraction_norm`. None if it would take too long to
         compute.
     closed_form : float or None
         The contraction from the closed form r(n), if the rounds are those of the one-peer exponential.
@@ -155,11 +155,11 @@ class AveragingProof:
         assert self.witness is not None
         text = f"not exact {after}: {by_name(self.witness.sentence(), self.labels)}"
         if self.contraction is not None:
-            text += f"; {contraction_words(self.contraction)}"
+            text += f"; {describe_contraction(self.contraction)}"
         return text
 
 
-def contraction_words(contraction: float) -> str:
+def describe_contraction(contraction: float) -> str:
     """Describe the worst-case contraction of a period. A factor above 1 is reported as divergence."""
     if contraction > 1 + 1e-9:
         return f"a period can multiply the error by {contraction:.4g}, so the values may diverge"
@@ -205,7 +205,7 @@ def prove_exact_averaging(
     >>> proof.witness
     Witness(target=0, source=0, value=Fraction(1, 8), expected=Fraction(1, 12), copy=0)
     """
-    rounds = given_rounds(rounds)
+    rounds = convert_user_rounds(rounds)
     nodes = Cyclic(rounds, copies=copies).nodes
     exact = as_exact_rounds(rounds)
     circulant = None
@@ -220,7 +220,7 @@ def prove_exact_averaging(
     else:
         proved = False
         witness = None
-        wrong_column = first_column_beyond_tolerance(rounds, TOLERANCE / nodes, copies=copies)
+        wrong_column = first_column_beyond_tolerance(rounds, EXACT_AVERAGING_TOLERANCE / nodes, copies=copies)
         if wrong_column is not None:
             witness = _float_witness_in_column(rounds, copies, wrong_column)
         elif not _error_vanishes_abruptly(rounds, copies):
@@ -283,8 +283,8 @@ def _float_witness_in_column(rounds: Sequence[MixingMatrix], copies: int, column
     """Return a wrong entry of a column that is known to differ from J."""
     nodes = rounds[0].nodes // copies
     unit = np.eye(1, rounds[0].nodes, column)[0]
-    values = mixed(rounds, unit)[:nodes]
-    is_error_visible = TOLERANCE / nodes < np.abs(values - 1 / nodes).max() < np.inf
+    values = apply_rounds(rounds, unit)[:nodes]
+    is_error_visible = EXACT_AVERAGING_TOLERANCE / nodes < np.abs(values - 1 / nodes).max() < np.inf
     if is_error_visible or copies > 1 or not sums_are_one(rounds):
         return _pick_witness_entry(nodes, column, np.nan_to_num(values, nan=1e300).tolist())
     # The error is too small or too large for a plain product.
@@ -301,14 +301,14 @@ def _pick_witness_entry(nodes: int, column: int, values: Sequence[Fraction | flo
     def error(node: int) -> Any:
         return abs(values[node] - expected)  # exact if the values are fractions
 
-    tolerance = 0 if isinstance(values[0], Fraction) else TOLERANCE / nodes
+    tolerance = 0 if isinstance(values[0], Fraction) else EXACT_AVERAGING_TOLERANCE / nodes
     target = next((node for node in range(len(values)) if error(node) > tolerance), None)
     if target is None:
         target = max(range(len(values)), key=error)
     return Witness(target, source, values[target], expected, copy)
 
 
-@takes_numpy
+@converts_numpy_arguments
 def one_peer_exponential_contraction(nodes: int) -> float:
     """Contraction of one period of the one-peer exponential, in closed form.
 

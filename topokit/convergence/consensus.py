@@ -14,22 +14,22 @@ import numpy as np
 from numpy.typing import ArrayLike
 from scipy.linalg import norm
 
-from topokit.convergence.lower_bounds import stays_above
-from topokit.convergence.proofs.numerical import product_norm
+from topokit.convergence.lower_bounds import error_stays_above
+from topokit.convergence.proofs.numerical import spectral_norm
 from topokit.errors import InputError
 from topokit.kinds import Cyclic, Kind, Teleport
-from topokit.kinds.rounding import given_rounds, repaired
+from topokit.kinds.rounding import convert_user_rounds, repair_if_sums_differ
 from topokit.matrix import FloatArray
-from topokit.matrix.trace import Trace, blocks_of
+from topokit.matrix.trace import Trace, stored_matrices
 from topokit.spectral import DENSE_LIMIT, centred, is_symmetric, iterative_norm, period_product, spectrum
-from topokit.spectral.periods import Rounds, is_small, mixed, squared_symbols
+from topokit.spectral.periods import Rounds, apply_rounds, prefers_dense_product, squared_fourier_moduli
 from topokit.spectral.products import sums_are_one
 from topokit.text.frames import refuse_schedule
 
 ROUNDING_SLACK = 1 + 1e-9  # tolerance for rounding errors when a norm is compared with its target
 MAX_PERIODS = 1 << 40  # the search gives up beyond this many rounds or periods
-MAX_APPLIED = 1 << 14  # limit on the rounds of searches that apply the mixing matrices one by one
-MAX_SIMULATED = 20_000  # limit on the rounds of a simulation
+MAX_APPLIED_ROUNDS = 1 << 14  # limit on the rounds of searches that apply the mixing matrices one by one
+MAX_SIMULATED_ROUNDS = 20_000  # limit on the rounds of a simulation
 DIVERGENCE_FACTOR = 1e30  # an error that exceeds its target by this factor counts as divergence
 
 
@@ -71,14 +71,14 @@ def worst_case_rounds(rounds: Rounds, factor: float = 1000, *, copies: int = 1) 
     >>> [worst_case_rounds(one_peer_exponential(n)) for n in (16, 24)]
     [4, 24]
     """
-    rounds = given_rounds(rounds, repaired)
+    rounds = convert_user_rounds(rounds, repair_if_sums_differ)
     nodes = Cyclic(rounds, copies=copies).nodes
     require_factor_above_one(factor)
     limit = ROUNDING_SLACK / factor
     if copies > 1:
         return _count_rounds_one_by_one(rounds, limit, copies)
     _require_doubly_stochastic(rounds)
-    squares = squared_symbols(rounds)
+    squares = squared_fourier_moduli(rounds)
     if squares is None and len(rounds) == 1:
         round_spectrum = spectrum(rounds[0])
         if round_spectrum.normal:
@@ -87,7 +87,7 @@ def worst_case_rounds(rounds: Rounds, factor: float = 1000, *, copies: int = 1) 
         return _count_rounds_by_modes(squares, np.max, limit)
     if _can_increase_error(rounds):
         return _count_rounds_one_by_one(rounds, limit)
-    if not is_small(rounds):
+    if not prefers_dense_product(rounds):
         return _count_rounds_matrix_free(rounds, limit)
     return _count_rounds_by_squaring(rounds, np.eye(nodes), lambda error: _norm_exceeds(error, limit))
 
@@ -105,11 +105,11 @@ def _norm_exceeds(error: FloatArray, limit: float) -> bool:
     if squares.sum() <= limit**2:
         return False
     lower_bound = np.linalg.norm(error @ error[squares.argmax()]) / np.sqrt(squares.max())
-    return bool(lower_bound > limit or product_norm(error) > limit)
+    return bool(lower_bound > limit or spectral_norm(error) > limit)
 
 
 def _is_nonnegative(rounds: Rounds) -> bool:
-    return all((W.weight >= 0).all() for W in blocks_of(rounds))
+    return all((W.weight >= 0).all() for W in stored_matrices(rounds))
 
 
 def simulate_consensus(
@@ -172,7 +172,7 @@ def is_push_sum(kind: Kind) -> bool:
     return not (isinstance(kind, Cyclic) and sums_are_one(kind.rounds))
 
 
-def push_sum_start(X: FloatArray) -> FloatArray:
+def push_sum_initial_state(X: FloatArray) -> FloatArray:
     """Return the state that push-sum mixes: the values minus their mean, and the weights as a last column."""
     return np.column_stack((X - X.mean(axis=0), np.ones(len(X))))
 
@@ -187,7 +187,7 @@ def push_sum_error(state: FloatArray) -> FloatArray:
 def _consensus_errors_by_round(kind: Kind, X: FloatArray) -> Iterator[float]:
     """Yield the norm of the first copy's distance from the mean, before the first round and after each."""
     if is_push_sum(kind):
-        states = accumulate(count(), lambda state, t: kind.round(t) @ state, initial=push_sum_start(X))
+        states = accumulate(count(), lambda state, t: kind.round(t) @ state, initial=push_sum_initial_state(X))
         yield from (float(np.linalg.norm(push_sum_error(state))) for state in states)
         return
     # Two copies may converge to a value other than the initial mean, so the error is measured from the initial mean.
@@ -240,9 +240,9 @@ def simulated_rounds(
         modes = _decompose_into_modes(kind.rounds, X)
         if modes is not None and modes.squares.max() <= ROUNDING_SLACK**2:
             return _count_rounds_by_modes(modes.squares, lambda factors: (modes.energies * factors).sum(), limit)
-        if isinstance(kind.rounds, Trace) and is_small(kind.rounds) and _is_nonnegative(kind.rounds):
+        if isinstance(kind.rounds, Trace) and prefers_dense_product(kind.rounds) and _is_nonnegative(kind.rounds):
             return _count_rounds_by_squaring(kind.rounds, X, lambda error: bool(np.linalg.norm(error) > limit))
-    max_rounds = max(MAX_SIMULATED, 2 * (kind.period or 0))
+    max_rounds = max(MAX_SIMULATED_ROUNDS, 2 * (kind.period or 0))
     for t, distance in enumerate(islice(_consensus_errors_by_round(kind, X), max_rounds + 1)):
         if distance <= limit:
             return t
@@ -260,7 +260,7 @@ class _Eigenmodes(NamedTuple):
 
 def _decompose_into_modes(period: Rounds, X: FloatArray) -> _Eigenmodes | None:
     """Decompose X into modes that the rounds scale independently. Return None if no such modes are known."""
-    squares = squared_symbols(period)
+    squares = squared_fourier_moduli(period)
     if squares is not None:
         shape = squares.shape[1:]
         modes = np.fft.fftn(X.reshape(*shape, -1), axes=range(len(shape)), norm="ortho")
@@ -367,7 +367,7 @@ def mix_while(
         middle = (low + high) // 2
         if periods == 0:  # a long trace may need only its first rounds
             middle = min(middle, 4 * low + 1)
-        next_state = mixed(rounds, state, low, middle)
+        next_state = apply_rounds(rounds, state, low, middle)
         if holds(next_state):
             state = next_state
             low = middle
@@ -383,13 +383,13 @@ def _count_rounds_matrix_free(rounds: Rounds, limit: float) -> int | None:
     """
 
     def reaches_limit(t: int) -> bool:
-        if stays_above(rounds, t, limit):  # cheap, and Lanczos may not converge on the norms of early rounds
+        if error_stays_above(rounds, t, limit):  # cheap, and Lanczos may not converge on the norms of early rounds
             return False
         apply, transposed = centred(list(islice(cycle(rounds), t)))
         contraction, _ = iterative_norm(apply, transposed, rounds[0].nodes)
         return contraction <= limit
 
-    return smallest_integer_where(reaches_limit, MAX_APPLIED)
+    return smallest_integer_where(reaches_limit, MAX_APPLIED_ROUNDS)
 
 
 def _count_rounds_one_by_one(rounds: Rounds, limit: float, copies: int = 1) -> int | None:
@@ -403,9 +403,9 @@ def _count_rounds_one_by_one(rounds: Rounds, limit: float, copies: int = 1) -> i
         subtracted_before = 0.0
         subtracted_after = 1 / nodes
     state = np.tile(np.eye(nodes) - subtracted_before, (copies, 1))
-    for t in range(max(MAX_APPLIED, 2 * len(rounds))):
+    for t in range(max(MAX_APPLIED_ROUNDS, 2 * len(rounds))):
         state = rounds[t % len(rounds)] @ state
-        size = product_norm(state[:nodes] - subtracted_after)
+        size = spectral_norm(state[:nodes] - subtracted_after)
         if size <= limit:
             return t + 1
         if size > DIVERGENCE_FACTOR * limit:

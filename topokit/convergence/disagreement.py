@@ -65,7 +65,7 @@ class Disagreement(NamedTuple):
 
 
 @lru_cache(maxsize=64)  # the result does not depend on the network
-def disagreement(rule: Kind | None, nodes: int) -> Disagreement:
+def simulate_disagreement(rule: Kind | None, nodes: int) -> Disagreement:
     """Simulate the consensus distance that remains in training with the rounds of a schedule.
 
     Parameters

@@ -29,28 +29,30 @@ from topokit.convergence.stability import (
     SCALE_SHRINK_FACTOR,
     TARGET_EIGENVALUE,
     Scaling,
-    scaling_for,
     smallest_eigenvalue_of_step,
+    stabilising_scaling,
 )
-from topokit.convergence.steps import needs_whole_steps
+from topokit.convergence.steps import preserves_mean_only_over_several_rounds
 from topokit.errors import InputError
 from topokit.kinds import Kind
-from topokit.kinds.steps import Product, check_rounds_per_step, period_in_steps, rounds_of_step
+from topokit.kinds.steps import LazyMatrixProduct, check_rounds_per_step, period_in_steps, rounds_of_step
 from topokit.matrix import FloatArray
 from topokit.spectral import is_symmetric
 
-LEAK = 0.02
-LEAST_LIMIT = 4 * LEAK  # a smaller gain corrects little, and its instability grows too slowly to be simulated
+CORRECTION_LEAK = 0.02
+MIN_GAIN_LIMIT = (
+    4 * CORRECTION_LEAK
+)  # a smaller gain corrects little, and its instability grows too slowly to be simulated
 MAX_GAIN = 2.0  # half of it is the gain of exact diffusion
 # On five graphs, training was best with about this limit, and got worse if the scale had to be lower than this for it.
 TARGET_GAIN_LIMIT = 0.5
 MIN_PREFERRED_SCALE = 0.65
 MIN_SCALE = 0.5  # this turns a swap into a mean
-CANDIDATE_GAINS = np.geomspace(LEAST_LIMIT, MAX_GAIN, 32).round(3)
+CANDIDATE_GAINS = np.geomspace(MIN_GAIN_LIMIT, MAX_GAIN, 32).round(3)
 NUM_SAMPLED_STEPS = 100  # of a random schedule; the simulation repeats them
 SIMULATED_STEPS = 300  # in each half of a simulation
 UNSTABLE_GROWTH = 1.2  # of the disagreement in the second half, above which a gain counts as unstable
-DENSE_NODES = 64  # up to here, a dense product takes less time than calling a sparse one
+MAX_DENSE_NODES = 64  # up to here, a dense product takes less time than calling a sparse one
 NEGLIGIBLE_DISAGREEMENT = 1e-9  # a smaller disagreement has vanished
 
 
@@ -107,14 +109,16 @@ def drift_rule(rule: Kind, name: str, *, scale_weights: bool = True, rounds_per_
     >>> drift_rule(design("ring", 8).rule, "ring").gain()
     0.495
     """
-    steps = Steps(rule, check_rounds_per_step(rounds_per_step))
-    can_scale = not needs_whole_steps(rule)  # the product of such rounds would no longer preserve the mean
+    steps = StepOperators(rule, check_rounds_per_step(rounds_per_step))
+    can_scale = not preserves_mean_only_over_several_rounds(
+        rule
+    )  # the product of such rounds would no longer preserve the mean
     if scale_weights and can_scale:
         correction = _rule_with_best_scale(steps)
     else:
         limit = steps.largest_gain(1.0)
         correction = DriftRule(Scaling(), limit)
-    if correction.limit < LEAST_LIMIT:
+    if correction.limit < MIN_GAIN_LIMIT:
         if can_scale and not scale_weights:
             advice = "turn on the scaling of the weights"
         else:
@@ -123,35 +127,35 @@ def drift_rule(rule: Kind, name: str, *, scale_weights: bool = True, rounds_per_
     return correction
 
 
-def unsaved_drift_rule(rule: Kind, *, scale_weights: bool = True) -> DriftRule:
+def legacy_drift_rule(rule: Kind, *, scale_weights: bool = True) -> DriftRule:
     """Return the rule of a checkpoint that does not hold one. Topokit 0.10 and earlier scaled only for the eigenvalue.
 
     Examples
     --------
     >>> from topokit import design
-    >>> unsaved_drift_rule(design("hypercube", 16).rule).scaling.scale
+    >>> legacy_drift_rule(design("hypercube", 16).rule).scaling.scale
     0.83
     """
-    scaling = scaling_for(rule, TARGET_EIGENVALUE, TARGET_EIGENVALUE) if scale_weights else Scaling()
+    scaling = stabilising_scaling(rule, TARGET_EIGENVALUE, TARGET_EIGENVALUE) if scale_weights else Scaling()
     return DriftRule(scaling, largest_gain(rule, scaling.scale))
 
 
-def _rule_with_best_scale(steps: Steps) -> DriftRule:
+def _rule_with_best_scale(steps: StepOperators) -> DriftRule:
     """Lower the scale for the smallest eigenvalue, and then as long as the gain is small and grows with that."""
     target = -((-TARGET_EIGENVALUE) ** (1 / steps.rounds_per_step))  # of one round
     has_one_round_per_step = steps.rounds_per_step == 1
     scaling = Scaling()
     if has_one_round_per_step or steps.is_fixed:
-        scaling = scaling_for(steps.rule, target, target)
+        scaling = stabilising_scaling(steps.rule, target, target)
     scale = scaling.scale
     best = DriftRule(scaling, steps.largest_gain(scale))
-    if best.limit >= LEAST_LIMIT and scale == 1 and _averages_exactly(steps.rule):
+    if best.limit >= MIN_GAIN_LIMIT and scale == 1 and _averages_exactly(steps.rule):
         return best  # `base-2` trains worse if it loses that for a larger gain
     while best.limit < TARGET_GAIN_LIMIT:
         if has_one_round_per_step and scale * steps.largest_weight <= 0.5:
             break  # no weight swaps two models any more
         scale = round(SCALE_SHRINK_FACTOR * scale, 2)
-        min_scale = MIN_PREFERRED_SCALE if best.limit >= 2 * LEAST_LIMIT else MIN_SCALE
+        min_scale = MIN_PREFERRED_SCALE if best.limit >= 2 * MIN_GAIN_LIMIT else MIN_SCALE
         if scale < min_scale:
             break
         limit = steps.largest_gain(scale)
@@ -172,11 +176,11 @@ def _averages_exactly(rule: Kind) -> bool:
     return False
 
 
-def largest_gain(rule: Kind, scale: float = 1.0, leak: float = LEAK) -> float:
+def largest_gain(rule: Kind, scale: float = 1.0, leak: float = CORRECTION_LEAK) -> float:
     """Return the largest gain, up to 2, for which the correction is stable with the weights I + scale (W - I).
 
     The result has few digits, so that ranks agree on it although their processors round differently. A simulation
-    finds it to within about 10 %, and returns 0 if it is below `LEAST_LIMIT`.
+    finds it to within about 10 %, and returns 0 if it is below `MIN_GAIN_LIMIT`.
 
     Examples
     --------
@@ -184,10 +188,10 @@ def largest_gain(rule: Kind, scale: float = 1.0, leak: float = LEAK) -> float:
     >>> largest_gain(design("hypercube", 16).rule, leak=0)
     0.5
     """
-    return Steps(rule, 1).largest_gain(scale, leak)
+    return StepOperators(rule, 1).largest_gain(scale, leak)
 
 
-class Steps:
+class StepOperators:
     """The training steps of one period, or the first ones of a random schedule."""
 
     def __init__(self, rule: Kind, rounds_per_step: int) -> None:
@@ -206,18 +210,18 @@ class Steps:
     def products(self, scale: float) -> list[Any]:
         """Return an operator for each step, which applies its scaled rounds."""
         nodes = self.rule.nodes
-        use_dense = nodes <= DENSE_NODES
+        use_dense = nodes <= MAX_DENSE_NODES
         identity: Any = np.eye(nodes) if use_dense else sparse.eye_array(nodes, format="csr")
         matrices: Iterable[Any] = (W.to_dense() if use_dense else W.to_csr() for W in self._rounds)
         if scale != 1:
             self_weights = (1 - scale) * identity
             matrices = (scale * W + self_weights for W in matrices)
-        products = [Product(step) for step in self._group_by_step(list(matrices))]
+        products = [LazyMatrixProduct(step) for step in self._group_by_step(list(matrices))]
         if use_dense:
             return [product @ identity for product in products]
         return products
 
-    def largest_gain(self, scale: float, leak: float = LEAK) -> float:
+    def largest_gain(self, scale: float, leak: float = CORRECTION_LEAK) -> float:
         """Return `largest_gain` for these steps."""
         if self.is_fixed:
             # Above the eigenvalue 0.5, all gains are stable.

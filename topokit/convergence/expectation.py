@@ -21,12 +21,12 @@ from topokit.errors import ConvergenceError
 from topokit.graphs.adjacency import as_csr, weighted_laplacian
 from topokit.kinds import Cyclic, Drawn, Kind, Matchings, Pairwise, Sampled, Teleport
 from topokit.kinds.failing import Failing
-from topokit.kinds.samplers import peer_weight
+from topokit.kinds.samplers import equidyn_peer_weight
 from topokit.matrix import FloatArray, IntArray
 from topokit.spectral import DENSE_LIMIT
 from topokit.spectral.lanczos import LanczosSettings
 from topokit.spectral.laplacians import bound_algebraic_connectivity
-from topokit.spectral.periods import squared_symbols
+from topokit.spectral.periods import squared_fourier_moduli
 
 LANCZOS_SETTINGS = LanczosSettings(
     tolerance=1e-9, failure=1e-9, max_seconds=10.0
@@ -102,7 +102,7 @@ def expected_squared_mode_factors(kind: Kind) -> FloatArray | None:
     Return None if the rounds are not known to be diagonal in a common Fourier basis.
     """
     if isinstance(kind, Sampled):
-        squares = squared_symbols(kind.rounds)
+        squares = squared_fourier_moduli(kind.rounds)
         if squares is not None:
             return np.tensordot(np.array(kind.probabilities, dtype=np.float64), squares, axes=1)
     if isinstance(kind, Drawn) and kind.sampler.name == "shift":
@@ -197,7 +197,7 @@ def _expected_contraction_of_sampler(kind: Drawn) -> Expectation:
     # All node permutations (or all shifts) are equally likely, so E[W^T W] - J is a multiple of I - J. The multiple
     # follows from E||W||_F^2.
     if name == "shift":
-        peer = peer_weight(n, parameters["eta"])
+        peer = equidyn_peer_weight(n, parameters["eta"])
         squared_frobenius_norm = n * (peer**2 + (1 - peer) ** 2)
     elif name == "groups":
         squared_frobenius_norm = Fraction(ceil(Fraction(n, parameters["size"])))
@@ -223,14 +223,14 @@ def _mode_factors_of_shift_matchings(kind: Drawn) -> FloatArray:
 
 def _mode_factors_of_shifts(kind: Drawn, shifts: Sequence[int] | IntArray, chances: FloatArray) -> FloatArray:
     """Return the expected factor on each squared Fourier mode if `shifts[k]` has the probability `chances[k]`."""
-    peer = float(peer_weight(kind.nodes, kind.parameters["eta"]))
+    peer = float(equidyn_peer_weight(kind.nodes, kind.parameters["eta"]))
     cosines = np.fft.fft(np.bincount(shifts, weights=chances, minlength=kind.nodes)).real[1:]
     # |1 - b + b w|^2 = 1 - 2 b (1 - b) (1 - Re w) for the root of unity w of a mode, b the weight of the peer.
     return np.asarray(1 - 2 * peer * (1 - peer) * (chances.sum() - cosines))
 
 
 def _count_pairs_by_shift(nodes: int, shifts: IntArray) -> IntArray:
-    """Count the pairs that `topokit.kinds.samplers.matched_by_shift` would return, without building them.
+    """Count the pairs that `topokit.kinds.samplers.greedy_shift_matching` would return, without building them.
 
     Starting at node 0, blocks of u nodes pair with the next u nodes. Among the last 2u nodes or fewer, a node is paired
     only if its partner does not wrap around to node 0. If 2u > n, the first n - u nodes pair with the last n - u, and

@@ -13,18 +13,18 @@ from typing import NamedTuple
 
 import numpy as np
 
-from topokit.convergence import FACTOR
+from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.consensus import MAX_PERIODS, smallest_integer_where
 from topokit.convergence.failing_round import FailingRound
 from topokit.kinds.failing import Failing
-from topokit.kinds.faults import first_fault
+from topokit.kinds.faults import find_property_violation
 from topokit.matrix import EPS, FloatArray
 from topokit.spectral.products import clamped_exp, log_or_minus_inf
 
-TARGET_SQUARED_ERROR = (1 + 1e-9) / FACTOR**2
+TARGET_SQUARED_ERROR = (1 + 1e-9) / ERROR_REDUCTION_FACTOR**2
 # An extrapolation ends when twice the rounds change its result by less than this fraction.
 EXTRAPOLATION_TOLERANCE = 2e-4
-UNSETTLED = 0.05  # and it is discarded if the last change was larger than this
+MAX_EXTRAPOLATION_CHANGE = 0.05  # and it is discarded if the last change was larger than this
 
 
 class ExpectedGram(NamedTuple):
@@ -69,7 +69,7 @@ class FailingProducts:
         """Count the rounds for the worst values, at least `min_rounds`. None if that takes over `limit` steps."""
         period = self._period
         rounds = self._rule.base.connections() or ()
-        never_grows = not any(first_fault(rounds, what) for what in ("symmetric", "nonnegative"))
+        never_grows = not any(find_property_violation(rounds, what) for what in ("symmetric", "nonnegative"))
         # If the error never grows, bisection replaces a search from each round of the period.
         searches = period.bit_length() if never_grows else period
         max_rounds = limit // searches
@@ -128,7 +128,7 @@ class FailingProducts:
                     trend = trend._replace(change=abs(old_estimate / new_estimate - 1))
             if trend.change < EXTRAPOLATION_TOLERANCE:
                 break
-        return trend if trend.change < UNSETTLED else None
+        return trend if trend.change < MAX_EXTRAPOLATION_CHANGE else None
 
 
 class ErrorTrend(NamedTuple):

@@ -15,11 +15,11 @@ from typing import Any
 import numpy as np
 from scipy import sparse
 
-from topokit.kinds.failing import Failing, links_of
+from topokit.kinds.failing import Failing, links_of_round
 from topokit.kinds.link_losses import loss_rates
 from topokit.matrix import FloatArray, IntArray
-from topokit.matrix.mixing_matrix import DENSE_ROWS
-from topokit.matrix.trace import blocks_of
+from topokit.matrix.mixing_matrix import MAX_DENSE_ROWS
+from topokit.matrix.trace import stored_matrices
 
 DIFFERENCE_SIGNS = np.array([[1.0], [-1.0], [-1.0], [1.0]])  # the four entries of d_l d_m^T
 
@@ -29,12 +29,12 @@ class FailingRound:
 
     def __init__(self, rule: Failing, t: int) -> None:
         W = rule.base.round(t)
-        entries, link, ends = links_of(W)
+        entries, link, ends = links_of_round(W)
         link_works = (1 - loss_rates(rule.link_failures, *ends.T)) * (1 - rule.node_failures) ** 2
         target, source = W.target[entries], W.source[entries]
         expected_weights = link_works[link] * W.weight[entries]
         self._members = np.unique(ends)
-        if len(self._members) <= DENSE_ROWS:  # E[W] is then kept only among the nodes that have links
+        if len(self._members) <= MAX_DENSE_ROWS:  # E[W] is then kept only among the nodes that have links
             member_weights = np.zeros((len(self._members),) * 2)
             member_weights[tuple(self._members.searchsorted((target, source)))] = expected_weights
             self._mean_matrix: Any = member_weights + np.diag(1 - member_weights.sum(axis=1))
@@ -96,7 +96,7 @@ def estimate_work_per_round(rule: Failing) -> float:
     """Estimate the mean operations of one map over the period, including a constant for Python's overhead."""
     rounds = rule.base.connections() or ()
     work = 0.0
-    for W in blocks_of(rounds):
+    for W in stored_matrices(rounds):
         pairs: float = W.nonzeros
         if rule.node_failures:  # all links of a node are then correlated
             pairs = float(((W.in_degree + W.out_degree) ** 2).sum()) / 2

@@ -16,22 +16,24 @@ from typing import Any, Literal
 
 import numpy as np
 
-from topokit.convergence import FACTOR
+from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.consensus import push_sum_error, worst_case_rounds
 from topokit.convergence.failing_products import TARGET_SQUARED_ERROR, ErrorTrend, FailingProducts
 from topokit.convergence.failing_round import FailingRound, estimate_work_per_round
 from topokit.errors import ConvergenceError
 from topokit.errors import count as counted
 from topokit.kinds import Kind
-from topokit.kinds.failing import Failing, failure_words
-from topokit.kinds.faults import first_fault
-from topokit.kinds.link_losses import LinkLosses, content_of
+from topokit.kinds.failing import Failing, describe_failures
+from topokit.kinds.faults import find_property_violation
+from topokit.kinds.link_losses import LinkLosses, serialize_link_failures
 from topokit.matrix import FloatArray, MixingMatrix
 
 DIVERGENCE_THRESHOLD = 1e30
-DIVERGES = "with these failures, the negative weights make gossip diverge; the weights fmmc are never negative"
+DIVERGENCE_MESSAGE = (
+    "with these failures, the negative weights make gossip diverge; the weights fmmc are never negative"
+)
 MAX_WORK = 3e9  # operations that each method may use, which take a few seconds
-LEAST_ROUNDS = 100  # the exact method is skipped if it cannot afford these rounds, and a simulation always may
+MIN_FOLLOWED_ROUNDS = 100  # the exact method is skipped if it cannot afford these rounds, and a simulation always may
 QUICK_CHECK_WORK_DIVISOR = 30  # a check for a note does this many times less work
 SLOWDOWN_WARNING_RATIO = 1.5  # weights that need this many times the rounds of the default ones get a warning
 NUM_RUN_GROUPS = 8  # independent groups of simulated runs; their spread gives the error
@@ -94,9 +96,9 @@ class UnderFailures:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the attributes as JSON values."""
-        return asdict(self) | {"link_failures": content_of(self.link_failures)}
+        return asdict(self) | {"link_failures": serialize_link_failures(self.link_failures)}
 
-    def pace(self) -> str:
+    def describe_convergence(self) -> str:
         """Return the end of a sentence that begins with the schedule's name."""
         if self.diverges:
             return "diverges: its negative weights make the expected error grow"
@@ -112,12 +114,12 @@ class UnderFailures:
             start = "in the worst case"
         if reliable_rounds not in (None, self.worst_case or self.rounds):
             rounds += f" instead of {reliable_rounds}"
-        return f"needs {rounds} to reduce the expected consensus error {FACTOR}-fold, {start}"
+        return f"needs {rounds} to reduce the expected consensus error {ERROR_REDUCTION_FACTOR}-fold, {start}"
 
     def sentence(self) -> str:
         """Describe the result and how it was computed."""
         how = METHOD_DESCRIPTIONS[self.method]
-        what = failure_words(self.link_failures, self.node_failures)
+        what = describe_failures(self.link_failures, self.node_failures)
         return f"{self.rounds_text} from random values, if {what} fail in each round ({how})"
 
     def drift_sentence(self) -> str | None:
@@ -130,7 +132,7 @@ class UnderFailures:
         return f"the mean moves by {about}{self.drift:.2g} times the initial consensus error"
 
 
-def under_failures(rule: Failing, *, rough: bool = False) -> UnderFailures:
+def convergence_under_failures(rule: Failing, *, rough: bool = False) -> UnderFailures:
     """Compute how many rounds a schedule with failures needs, and how far its mean drifts.
 
     A `rough` simulation has fewer runs, and therefore a wider margin.
@@ -138,11 +140,11 @@ def under_failures(rule: Failing, *, rough: bool = False) -> UnderFailures:
     Examples
     --------
     >>> from topokit import with_failures
-    >>> found = under_failures(with_failures("complete", 2, link_failures=0.1).rule)
+    >>> found = convergence_under_failures(with_failures("complete", 2, link_failures=0.1).rule)
     >>> found.rounds, found.method, found.drift
     (6, 'exact', 0.0)
     """
-    max_exact_rounds = exact_limit(rule)
+    max_exact_rounds = max_exactly_computed_rounds(rule)
     max_simulated_rounds = _max_simulated_rounds(rule)
     if max_exact_rounds:
         result = _count_rounds_exactly(rule, max_exact_rounds)
@@ -176,28 +178,32 @@ def _extrapolate_rounds(rule: Failing, unfinished: UnderFailures) -> UnderFailur
 
 
 @lru_cache(maxsize=8)  # the runs of a sweep share their schedules
-def diverges(rule: Kind, *, thorough: bool = False) -> bool:
+def diverges_under_failures(rule: Kind, *, thorough: bool = False) -> bool:
     """Return whether failures are known to make the expected error grow. Finding a slow growth needs `thorough`."""
-    if not isinstance(rule, Failing) or first_fault(rule.connections() or (), "nonnegative") is None:
+    if not isinstance(rule, Failing) or find_property_violation(rule.connections() or (), "nonnegative") is None:
         return False  # only negative weights can do that
     if thorough:  # this can take a minute
-        return under_failures(rule, rough=True).diverges
-    max_exact_rounds = exact_limit(rule)
+        return convergence_under_failures(rule, rough=True).diverges
+    max_exact_rounds = max_exactly_computed_rounds(rule)
     if max_exact_rounds:
-        return _count_rounds_exactly(rule, max(LEAST_ROUNDS, max_exact_rounds // QUICK_CHECK_WORK_DIVISOR)).diverges
-    return any(error > DIVERGENCE_THRESHOLD for error in islice(_simulate_group_errors(rule, 0, 1), LEAST_ROUNDS))
+        return _count_rounds_exactly(
+            rule, max(MIN_FOLLOWED_ROUNDS, max_exact_rounds // QUICK_CHECK_WORK_DIVISOR)
+        ).diverges
+    return any(
+        error > DIVERGENCE_THRESHOLD for error in islice(_simulate_group_errors(rule, 0, 1), MIN_FOLLOWED_ROUNDS)
+    )
 
 
-def warning_on_weights(chosen: Failing, default: Failing, name: str, default_name: str) -> str:
+def slow_convergence_warning(chosen: Failing, default: Failing, name: str, default_name: str) -> str:
     """Return a sentence if the chosen weights diverge with their failures, or are much slower than the default."""
     start = f"at the links' loss rates, the weights {name}"
     advice = f"use the weights {default_name}"
-    if not exact_limit(chosen):  # counting the rounds would take minutes
-        if diverges(chosen):
+    if not max_exactly_computed_rounds(chosen):  # counting the rounds would take minutes
+        if diverges_under_failures(chosen):
             return f"{start} diverge; {advice}"
         return ""
-    chosen_result = under_failures(chosen, rough=True)
-    default_result = under_failures(default, rough=True)
+    chosen_result = convergence_under_failures(chosen, rough=True)
+    default_result = convergence_under_failures(default, rough=True)
     if chosen_result.diverges:
         return f"{start} diverge; {advice}, which agree in {default_result.rounds_text} rounds"
     min_rounds = chosen_result.rounds or chosen_result.more_than or 0
@@ -210,14 +216,14 @@ def warning_on_weights(chosen: Failing, default: Failing, name: str, default_nam
 
 
 def with_worst_case(rule: Failing, result: UnderFailures) -> UnderFailures:
-    """Add the rounds for the worst initial values to the result of `under_failures`, where that is possible."""
+    """Add the rounds for the worst initial values to the result of `convergence_under_failures`, where possible."""
     if result.rounds is None or result.method == "simulated" or rule.nodes == 1:
         return result
     trend = _fit_error_trend(rule) if result.method == "extrapolated" else None
     if trend is not None:
         worst = trend.rounds(worst=True)
     else:
-        worst = FailingProducts(rule).worst_case(result.rounds, 2 * exact_limit(rule))
+        worst = FailingProducts(rule).worst_case(result.rounds, 2 * max_exactly_computed_rounds(rule))
     if worst is None or rule.base.mixing != "doubly-stochastic":
         return replace(result, worst_case=worst)
     worst_without_failures = worst_case_rounds(rule.base.connections() or ())
@@ -226,7 +232,7 @@ def with_worst_case(rule: Failing, result: UnderFailures) -> UnderFailures:
 
 @lru_cache(maxsize=1)  # the rounds, the worst case and the gap of a report share it
 def _fit_error_trend(rule: Failing) -> ErrorTrend | None:
-    return FailingProducts(rule).fit_trend(exact_limit(rule))
+    return FailingProducts(rule).fit_trend(max_exactly_computed_rounds(rule))
 
 
 def gap_under_failures(rule: Failing, result: UnderFailures) -> float:
@@ -236,25 +242,25 @@ def gap_under_failures(rule: Failing, result: UnderFailures) -> float:
     ``result.rounds``. As without failures, it holds for the worst initial values.
     """
     if result.rounds is None:
-        raise ConvergenceError(f"the schedule {result.pace()}")
+        raise ConvergenceError(f"the schedule {result.describe_convergence()}")
     period = rule.base.period or 1
     rounds = period * ceil(result.rounds / period)
     trend = _fit_error_trend(rule) if result.method == "extrapolated" else None
     if trend is not None:
         return 1 - float(trend.errors_after(rounds)[-1] ** (0.5 / rounds))
-    if rounds > 2 * exact_limit(rule):
+    if rounds > 2 * max_exactly_computed_rounds(rule):
         raise ConvergenceError("with failures, it is not computed for random topologies, push-sum or large periods")
     square = next(FailingProducts(rule).expected_grams(rounds))
     log_norm = square.log_eigenvalues().max(initial=-np.inf)
     return 1 - exp(log_norm / (2 * rounds))
 
 
-def exact_limit(rule: Failing) -> int:
+def max_exactly_computed_rounds(rule: Failing) -> int:
     """Return how many rounds can be followed exactly; 0 if the method does not apply."""
     if rule.base.period is None or rule.mixing == "column-stochastic":  # push-sum divides, which is not linear
         return 0
     limit = int(MAX_WORK / estimate_work_per_round(rule))
-    return limit if limit >= LEAST_ROUNDS else 0
+    return limit if limit >= MIN_FOLLOWED_ROUNDS else 0
 
 
 def expected_errors(rule: Failing) -> Iterator[tuple[float, float]]:
@@ -277,7 +283,11 @@ def _count_rounds_exactly(rule: Failing, limit: int) -> UnderFailures:
         if error > DIVERGENCE_THRESHOLD:
             return replace(result, diverges=True)
     # One symmetric round has no transient growth, so an error above the initial one keeps growing.
-    if rule.base.period == 1 and error > 1 + 1e-6 and first_fault([rule.base.round(0)], "symmetric") is None:
+    if (
+        rule.base.period == 1
+        and error > 1 + 1e-6
+        and find_property_violation([rule.base.round(0)], "symmetric") is None
+    ):
         return replace(result, diverges=True)
     return replace(result, more_than=limit)
 
@@ -289,9 +299,9 @@ def _runs_per_group(rule: Failing) -> int:
 
 def _max_simulated_rounds(rule: Failing) -> int:
     """Return how many rounds can be simulated."""
-    sample = range(min(rule.base.period or 4, LEAST_ROUNDS))
+    sample = range(min(rule.base.period or 4, MIN_FOLLOWED_ROUNDS))
     work = 1.5e5 + 100 * np.mean([rule.base.round(t).nonzeros for t in sample])
-    return max(LEAST_ROUNDS, int(MAX_WORK / (work * NUM_RUN_GROUPS * _runs_per_group(rule))))
+    return max(MIN_FOLLOWED_ROUNDS, int(MAX_WORK / (work * NUM_RUN_GROUPS * _runs_per_group(rule))))
 
 
 def _count_rounds_by_simulation(rule: Failing, limit: int, group_size: int) -> UnderFailures:

@@ -13,7 +13,7 @@ POWER_ITERATIONS = 4
 ROUNDING_MARGIN = 1 + 1e-6  # keeps rounding errors from deciding
 
 
-def stays_above(rounds: Rounds, steps: int, limit: float) -> bool:
+def error_stays_above(rounds: Rounds, steps: int, limit: float) -> bool:
     """Return whether some initial values keep more than `limit` of their consensus error after `steps` rounds.
 
     A few steps of the power method look for such values. True is therefore certain, whereas False proves nothing.
@@ -21,7 +21,7 @@ def stays_above(rounds: Rounds, steps: int, limit: float) -> bool:
     Examples
     --------
     >>> from topokit.topologies import one_peer_exponential
-    >>> [stays_above(one_peer_exponential(16), steps, 0.001) for steps in (3, 4)]
+    >>> [error_stays_above(one_peer_exponential(16), steps, 0.001) for steps in (3, 4)]
     [True, False]
     """
     if steps == 0:
@@ -36,7 +36,7 @@ def stays_above(rounds: Rounds, steps: int, limit: float) -> bool:
     return False
 
 
-def least_mean_degree(nodes: int, expected_contraction: float) -> float:
+def min_mean_degree(nodes: int, expected_contraction: float) -> float:
     """Return a lower bound on the expected peers per node of doubly stochastic random rounds.
 
     A row with d peers sums to 1, so its squares sum to at least 1/(d + 1). By convexity, the trace of E[W^T W] is at
@@ -44,7 +44,7 @@ def least_mean_degree(nodes: int, expected_contraction: float) -> float:
 
     Examples
     --------
-    >>> least_mean_degree(8, 0.0), least_mean_degree(8, 1.0)
+    >>> min_mean_degree(8, 0.0), min_mean_degree(8, 1.0)
     (7.0, 0.0)
     """
     return nodes / (1 + (nodes - 1) * expected_contraction) - 1

@@ -14,14 +14,14 @@ from topokit.kinds import Cyclic, Kind, Matchings, Pairwise, Sampled, Trees
 from topokit.kinds.failing import Failing
 from topokit.matrix import FloatArray, IntArray
 from topokit.matrix.trace import Trace
-from topokit.matrix.traffic import traffic
+from topokit.matrix.traffic import count_traffic
 
-DRAWN = 100  # number of rounds that are sampled to measure a random schedule
+NUM_SAMPLED_ROUNDS = 100  # number of rounds that are sampled to measure a random schedule
 
 
-def rounds_looked_at(kind: Kind) -> range:
+def measured_round_indices(kind: Kind) -> range:
     """Return the indices of the rounds that metrics are computed from: one period, or 100 rounds if they are random."""
-    return range(kind.period or DRAWN)
+    return range(kind.period or NUM_SAMPLED_ROUNDS)
 
 
 class Counts(NamedTuple):
@@ -33,8 +33,8 @@ class Counts(NamedTuple):
     max_out_degree: IntArray
 
 
-def counts_by_round(kind: Kind) -> Counts:
-    """Count the messages and peers of the `rounds_looked_at`."""
+def message_counts_by_round(kind: Kind) -> Counts:
+    """Count the messages and peers of the `measured_round_indices`."""
     if isinstance(kind, Cyclic) and isinstance(kind.rounds, Trace):
         trace = kind.rounds
         first_rows = trace.starts[:-1]
@@ -43,17 +43,17 @@ def counts_by_round(kind: Kind) -> Counts:
         max_out_degree = np.maximum.reduceat(trace.whole.out_degree, first_rows)
         return Counts(messages, messages, max_in_degree, max_out_degree)
     rows = []
-    for t in rounds_looked_at(kind):
+    for t in measured_round_indices(kind):
         num_messages = kind.messages(t)
         flow = kind.traffic(t)
         rows.append((num_messages, flow.in_degree.sum(), flow.in_degree.max(), flow.out_degree.max()))
     return Counts(*np.array(rows).T)
 
 
-def busiest_messages(kind: Kind, rounds: int) -> float:
+def messages_of_busiest_node(kind: Kind, rounds: int) -> float:
     """Count the messages that the busiest node sends in the first `rounds` rounds (in expectation, if random)."""
     if isinstance(kind, Failing):
-        return busiest_messages(kind.base, rounds)  # lost messages count
+        return messages_of_busiest_node(kind.base, rounds)  # lost messages count
     if isinstance(kind, Trees):
         return rounds * float(kind.vectors_sent().max())
     if not isinstance(kind, Cyclic):
@@ -70,23 +70,23 @@ def busiest_messages(kind: Kind, rounds: int) -> float:
 def expected_messages(kind: Kind) -> FloatArray:
     """Return the expected number of messages of each node in a round of a random schedule."""
     if isinstance(kind, Sampled):
-        sent = np.array([traffic(W, kind.copies).sent for W in kind.rounds])
+        sent = np.array([count_traffic(W, kind.copies).sent for W in kind.rounds])
         return np.asarray(np.array(kind.probabilities, dtype=np.float64) @ sent)
     if isinstance(kind, Matchings | Pairwise):
         return np.bincount(kind.edges.ravel(), kind.chances.repeat(2), kind.nodes).astype(np.float64)
     # Samplers and TELEPORTATION treat all nodes alike, so the mean over the nodes is used. A fifth of the rounds is
     # enough if all those rounds have the same number of messages.
-    counts = [kind.messages(t) for t in range(DRAWN // 5)]
+    counts = [kind.messages(t) for t in range(NUM_SAMPLED_ROUNDS // 5)]
     if len(set(counts)) > 1:
-        counts += [kind.messages(t) for t in range(DRAWN // 5, DRAWN)]
+        counts += [kind.messages(t) for t in range(NUM_SAMPLED_ROUNDS // 5, NUM_SAMPLED_ROUNDS)]
     return np.full(kind.nodes, np.mean(counts) / kind.nodes)
 
 
-def most_messages(kind: Kind) -> int:
+def max_messages_per_round(kind: Kind) -> int:
     """Return the maximum number of messages of a node in a round. Random schedules are measured on 100 rounds."""
     if isinstance(kind, Cyclic) and isinstance(kind.rounds, Trace):
         return int(kind.rounds.whole.out_degree.max())
-    return max(int(kind.sent(t).max()) for t in rounds_looked_at(kind))
+    return max(int(kind.sent(t).max()) for t in measured_round_indices(kind))
 
 
 def expected_rounds(contraction: float, factor: float) -> int | None:

@@ -26,12 +26,12 @@ from topokit.convergence.expectation import expected_contraction, expected_squar
 from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.adjacency import weighted_laplacian
 from topokit.kinds import Cyclic, Drawn, Kind, Matchings, Pairwise, Sampled, Teleport
-from topokit.kinds.faults import first_fault, sum_fault
+from topokit.kinds.faults import find_property_violation, find_wrong_sum
 from topokit.kinds.kind import HasRule
 from topokit.matrix import FloatArray, MatrixLike, MixingMatrix
 from topokit.matrix.trace import Trace
 from topokit.spectral import is_symmetric, spectrum
-from topokit.spectral.periods import squared_symbols
+from topokit.spectral.periods import squared_fourier_moduli
 
 __all__ = ["DECAY", "EffectiveNeighbours", "effective_neighbours", "neighbours_by_decay"]
 
@@ -161,7 +161,11 @@ def effective_neighbours(
         raise InputError(f"confidence must be between 0 and 1, got {confidence}")
     kind = _as_supported_kind(what)
     symmetric_round = _single_symmetric_round(kind)
-    if symmetric_round is not None and kind.nodes > MAX_EXACT_NODES and squared_symbols([symmetric_round]) is None:
+    if (
+        symmetric_round is not None
+        and kind.nodes > MAX_EXACT_NODES
+        and squared_fourier_moduli([symmetric_round]) is None
+    ):
         return _estimate_by_stochastic_trace(symmetric_round, decay, probes, confidence, seed)
     per_round = decay
     if isinstance(kind, Pairwise):  # its decay is per unit of time, and a round is one event
@@ -218,7 +222,7 @@ def _as_supported_kind(what: HasRule | Kind | MatrixLike) -> Kind:
 def _excess_variance(kind: Kind, decay: float) -> tuple[Method, FloatArray | float]:
     """Compute n times each node's excess variance, or one number if all are equal, by the first method that applies."""
     if isinstance(kind, Cyclic):
-        squares = squared_symbols(kind.rounds)
+        squares = squared_fourier_moduli(kind.rounds)
         if squares is not None:
             return "Fourier", _excess_variance_by_modes(squares, decay)
     squares = expected_squared_mode_factors(kind)
@@ -357,7 +361,7 @@ def _excess_variance_by_lyapunov(rounds: Sequence[CovarianceMap], nodes: int, de
 def _noise_decays_within_few_periods(trace: Trace, decay: float) -> bool:
     """Return whether `_excess_variance_by_contacts` applies: the noise of a few periods determines the covariance."""
     is_short = decay > COVARIANCE_ROUNDING_ERROR > decay ** (20 * len(trace))
-    return is_short and trace.nodes <= MAX_EXACT_NODES and first_fault(trace, "nonnegative") is None
+    return is_short and trace.nodes <= MAX_EXACT_NODES and find_property_violation(trace, "nonnegative") is None
 
 
 def _excess_variance_by_contacts(trace: Trace, decay: float) -> FloatArray:
@@ -418,9 +422,9 @@ def _covariance_map_of_pairwise(kind: Pairwise) -> CovarianceMap:
 
 
 def _require_row_stochastic(rounds: Sequence[MixingMatrix]) -> None:
-    if isinstance(rounds, Trace) and not any(sum_fault(W, "row") for W in rounds.blocks):
+    if isinstance(rounds, Trace) and not any(find_wrong_sum(W, "row") for W in rounds.blocks):
         return
     for t, W in enumerate(rounds):
-        fault = sum_fault(W, "row")
+        fault = find_wrong_sum(W, "row")
         if fault is not None:
             raise InputError(f"row {fault[0]} of round {t} sums to {float(fault[1]):.12g}; expected 1")

@@ -10,7 +10,7 @@ from scipy.sparse.linalg import splu
 
 from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.messages import require_connected
-from topokit.kinds.faults import mixing_fault, sign_fault
+from topokit.kinds.faults import find_mixing_violation, find_negative_weight
 from topokit.matrix import EPS, FloatArray, MatrixLike, MixingMatrix
 
 MAX_NODES_FOR_LU = 1000  # up to this many nodes a sparse factorisation is cheap whatever the graph
@@ -27,7 +27,7 @@ def perron_vector(matrix: MatrixLike) -> FloatArray:
     by dividing by a scalar weight that tends to n pi_i. A small entry of pi therefore means a small divisor.
     """
     W = MixingMatrix.from_matrix(matrix)
-    fault = sign_fault(W) or mixing_fault(W, "column-stochastic")
+    fault = find_negative_weight(W) or find_mixing_violation(W, "column-stochastic")
     if fault:
         raise InputError(f"a Perron vector needs a nonnegative column-stochastic matrix: {fault}")
     forward = W.to_csr()

@@ -9,7 +9,7 @@ import numpy as np
 from scipy.sparse.linalg import ArpackError, LinearOperator, eigs
 
 from topokit.convergence.consensus import (
-    MAX_APPLIED,
+    MAX_APPLIED_ROUNDS,
     ROUNDING_SLACK,
     mix_while,
     require_factor_above_one,
@@ -18,12 +18,12 @@ from topokit.convergence.consensus import (
 from topokit.convergence.proofs.numerical import error_vanishes
 from topokit.errors import ConvergenceError
 from topokit.kinds import Cyclic
-from topokit.kinds.faults import first_fault
-from topokit.kinds.rounding import mixing_of, repaired
+from topokit.kinds.faults import find_property_violation
+from topokit.kinds.rounding import detect_mixing, repair_if_sums_differ
 from topokit.matrix import EPS, FloatArray
-from topokit.matrix.trace import Trace, blocks_of
+from topokit.matrix.trace import Trace, stored_matrices
 from topokit.spectral import DENSE_LIMIT, period_product
-from topokit.spectral.periods import Rounds, is_small, mixed, transposed_rounds
+from topokit.spectral.periods import Rounds, apply_rounds, prefers_dense_product, transposed_rounds
 from topokit.spectral.products import (
     LogScaledArray,
     apply_error_matrix,
@@ -44,22 +44,22 @@ MAX_PLOTTED_EIGENVALUE_ERROR = 1e-3  # a smaller error of an eigenvalue does not
 EIGENVALUE_MATCH_TOLERANCE = 2e-4  # two computations of an eigenvalue must agree to this fraction of the gap
 
 
-def one_sided(period: Any, copies: int = 1) -> Cyclic | None:
+def as_one_sided_stochastic(period: Any, copies: int = 1) -> Cyclic | None:
     """Return the rounds if their weights are nonnegative, and only their columns or only their rows sum to 1."""
     rounds = Cyclic(period, copies=copies).rounds
-    if copies > 1 or sums_are_one(rounds) or first_fault(rounds, "nonnegative"):
+    if copies > 1 or sums_are_one(rounds) or find_property_violation(rounds, "nonnegative"):
         return None
-    mixing = mixing_of(blocks_of(rounds))
+    mixing = detect_mixing(stored_matrices(rounds))
     if mixing is None or mixing == "doubly-stochastic":
         return None
     if isinstance(rounds, Trace):
         return Cyclic(rounds, mixing=mixing)
-    return Cyclic([repaired(W, mixing) for W in rounds], mixing=mixing)
+    return Cyclic([repair_if_sums_differ(W, mixing) for W in rounds], mixing=mixing)
 
 
-def worst_case_of_any(period: Rounds, factor: float, copies: int) -> int | None:
+def worst_case_rounds_for_any_sums(period: Rounds, factor: float, copies: int) -> int | None:
     """Count the rounds that reduce the error by a factor in the worst case, whichever sums are 1."""
-    rule = one_sided(period, copies)
+    rule = as_one_sided_stochastic(period, copies)
     if rule is None:
         return worst_case_rounds(period, factor, copies=copies)
     return rounds_to_agree(rule.rounds, factor, push_sum=rule.mixing == "column-stochastic")
@@ -67,7 +67,7 @@ def worst_case_of_any(period: Rounds, factor: float, copies: int) -> int | None:
 
 def dense_product(rounds: Rounds) -> FloatArray:
     """Return the product of a period, or raise `ConvergenceError` if it is too large."""
-    if not is_small(rounds):
+    if not prefers_dense_product(rounds):
         raise ConvergenceError(f"it is computed for at most {DENSE_LIMIT:,} nodes")
     return period_product(rounds)
 
@@ -82,7 +82,7 @@ def asymptotic_rate(rounds: Rounds) -> float:
     0.25
     """
     rates = []
-    for eigenvalues in _compute_eigenvalues_twice(rounds, dense=is_small(rounds)):
+    for eigenvalues in _compute_eigenvalues_twice(rounds, dense=prefers_dense_product(rounds)):
         log_radius = eigenvalues.log_scale + log_or_minus_inf(float(np.abs(eigenvalues.values).max()))
         rates.append(exp(log_radius / len(rounds)))
     one, other = rates
@@ -115,7 +115,7 @@ def _perturbed_eigenvalues(rounds: Rounds, dense: bool, disturbance: float) -> L
     """Return the product's eigenvalues except 1, or only the largest. They are exactly 0 if it has rank 1."""
     nodes = rounds[0].nodes
     zeros = LogScaledArray(np.zeros(nodes - 1), -np.inf)
-    if not all(W.is_exact for W in blocks_of(rounds)) and error_vanishes(rounds):
+    if not all(W.is_exact for W in stored_matrices(rounds)) and error_vanishes(rounds):
         return zeros
     rng = np.random.default_rng(0)
     start = rng.standard_normal(nodes)
@@ -167,7 +167,7 @@ def rounds_to_agree(rounds: Rounds, factor: float, *, push_sum: bool) -> int | N
     probe = np.random.default_rng(0).standard_normal(nodes)
     entries = nodes if isinstance(rounds, Trace) else max(W.nonzeros for W in rounds)
     affordable_steps = int(MAX_WORK / nodes / (entries + 4 * nodes))
-    steps = min(max(MAX_APPLIED, 2 * len(rounds)), affordable_steps)
+    steps = min(max(MAX_APPLIED_ROUNDS, 2 * len(rounds)), affordable_steps)
     if isinstance(rounds, Trace):
         last_large = mix_while(lambda later: _error_lower_bound(later) > limit, rounds, product_of_period, product)
         if last_large is None:
@@ -175,7 +175,7 @@ def rounds_to_agree(rounds: Rounds, factor: float, *, push_sum: bool) -> int | N
         t, product = last_large
         steps = max(steps, int(MAX_WORK / (nodes**2 + WORK_PER_ROUND)))
     for round_index in range(t, t + steps):
-        product = mixed(rounds, product, round_index % len(rounds), round_index % len(rounds) + 1)
+        product = apply_rounds(rounds, product, round_index % len(rounds), round_index % len(rounds) + 1)
         weights = product.sum(axis=1, keepdims=True)
         if not weights.all():
             continue

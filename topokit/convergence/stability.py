@@ -28,17 +28,17 @@ from scipy import sparse
 from topokit.convergence.steps import guaranteed_round_sequences, preserves_mean, without_failures
 from topokit.graphs.adjacency import as_csr, largest_row_sum
 from topokit.kinds import Cyclic, Kind, Sampled
-from topokit.kinds.faults import first_fault
-from topokit.kinds.steps import MOST_ROUNDS_PER_STEP, Product, rounds_of_step
+from topokit.kinds.faults import find_property_violation
+from topokit.kinds.steps import MAX_ROUNDS_PER_STEP, LazyMatrixProduct, rounds_of_step
 from topokit.matrix import FloatArray, MixingMatrix
 from topokit.spectral import DENSE_LIMIT, Interval, is_symmetric
-from topokit.spectral.groups import fourier_eigenvalues, group_shape
+from topokit.spectral.groups import fourier_eigenvalues, translation_group_shape
 from topokit.spectral.lanczos import LanczosSettings, lanczos
 
 # Overlapped steps scale weights whose smallest eigenvalue is below a threshold. Below these values, small
 # classifiers train clearly worse. Metropolis-Hastings weights stay above them up to the degrees 7 and 4.
 EIGENVALUE_THRESHOLD = -0.75
-MIXED_THRESHOLD = -0.6  # with mixed momentum
+MIXED_MOMENTUM_EIGENVALUE_THRESHOLD = -0.6  # with mixed momentum
 TARGET_EIGENVALUE = -1 / 3  # the smallest eigenvalue after scaling
 SUSPECT_EIGENVALUE = -0.5  # a smaller eigenvalue is a likely cause if a run diverges
 TYPICAL_MOMENTUM = 0.9  # the usual value; the optimizer's own may change during a run
@@ -59,7 +59,7 @@ AMPLIFIED_ROUNDING_WARNING = (
     "message dtype"
 )
 
-Mix: TypeAlias = Callable[[Any], Any]  # applies the rounds of a step to an array with one value per node
+MixFunction: TypeAlias = Callable[[Any], Any]  # applies the rounds of a step to an array with one value per node
 
 
 @dataclass(frozen=True)
@@ -87,7 +87,7 @@ def smallest_eigenvalue(matrix: MixingMatrix) -> float:
     -0.6
     """
     W = as_csr(matrix)
-    if (shape := group_shape(W)) is not None:
+    if (shape := translation_group_shape(W)) is not None:
         value = float(fourier_eigenvalues(W, shape).real.min())
     elif matrix.nodes <= DENSE_LIMIT:
         value = float(np.linalg.eigvalsh(W.toarray())[0])
@@ -118,12 +118,12 @@ def smallest_eigenvalue_of_step(matrix: MixingMatrix, scale: float, rounds_per_s
     return smallest**rounds_per_step
 
 
-def towards_identity(matrix: MixingMatrix, scale: float) -> MixingMatrix:
+def scale_towards_identity(matrix: MixingMatrix, scale: float) -> MixingMatrix:
     """Return I + scale (W - I). Rows and columns that sum to 1 still do.
 
     Examples
     --------
-    >>> towards_identity(MixingMatrix.from_matrix([[0, 1], [1, 0]]), 0.25).to_dense().tolist()
+    >>> scale_towards_identity(MixingMatrix.from_matrix([[0, 1], [1, 0]]), 0.25).to_dense().tolist()
     [[0.75, 0.25], [0.25, 0.75]]
     """
     if scale == 1:
@@ -131,7 +131,7 @@ def towards_identity(matrix: MixingMatrix, scale: float) -> MixingMatrix:
     return MixingMatrix.from_matrix(scale * matrix.to_csr() + (1 - scale) * sparse.eye_array(matrix.nodes))
 
 
-def scaling_for(rule: Kind, threshold: float, target: float, momentum: float = 0.0) -> Scaling:
+def stabilising_scaling(rule: Kind, threshold: float, target: float, momentum: float = 0.0) -> Scaling:
     """Return the scaling that raises the smallest eigenvalue to `target`, if it is below `threshold`.
 
     Parameters
@@ -152,7 +152,7 @@ def scaling_for(rule: Kind, threshold: float, target: float, momentum: float = 0
     Examples
     --------
     >>> from topokit import design
-    >>> scaling_for(design("hypercube", 16).rule, threshold=-0.5, target=-0.2)
+    >>> stabilising_scaling(design("hypercube", 16).rule, threshold=-0.5, target=-0.2)
     Scaling(scale=0.75, fault='has the smallest eigenvalue -0.6')
     """
     if rule.period == 1 and is_symmetric(rule.round(0)):
@@ -181,8 +181,8 @@ def overlap_scaling(rule: Kind, *, mixed_momentum: bool) -> Scaling:
     1.0
     """
     if mixed_momentum:
-        return scaling_for(rule, MIXED_THRESHOLD, TARGET_EIGENVALUE, TYPICAL_MOMENTUM)
-    return scaling_for(rule, EIGENVALUE_THRESHOLD, TARGET_EIGENVALUE)
+        return stabilising_scaling(rule, MIXED_MOMENTUM_EIGENVALUE_THRESHOLD, TARGET_EIGENVALUE, TYPICAL_MOMENTUM)
+    return stabilising_scaling(rule, EIGENVALUE_THRESHOLD, TARGET_EIGENVALUE)
 
 
 def cause_of_divergence(rule: Kind, name: str, rounds_per_step: int = 1) -> str:
@@ -196,7 +196,7 @@ def cause_of_divergence(rule: Kind, name: str, rounds_per_step: int = 1) -> str:
     """
     if rounds_per_step > 1 and _overlapped_steps_are_stable(rule, 1.0, SUSPECT_EIGENVALUE, 0.0, rounds_per_step):
         return ""
-    fault = scaling_for(rule, SUSPECT_EIGENVALUE, SUSPECT_EIGENVALUE).fault
+    fault = stabilising_scaling(rule, SUSPECT_EIGENVALUE, SUSPECT_EIGENVALUE).fault
     if not fault:
         return ""
     return (
@@ -205,39 +205,43 @@ def cause_of_divergence(rule: Kind, name: str, rounds_per_step: int = 1) -> str:
     )
 
 
-def amplifies(rule: Kind, rounds_per_step: int = 1) -> bool:
+def step_amplifies_error(rule: Kind, rounds_per_step: int = 1) -> bool:
     """Return whether a step that preserves the mean can increase the consensus error. That needs a negative weight.
 
     Examples
     --------
     >>> from topokit import design
     >>> chebyshev = design("chebyshev:graph=ring,rounds=4", 16).rule
-    >>> amplifies(chebyshev), amplifies(chebyshev, 4), amplifies(design("star", 12, weights="laplacian").rule)
-    (True, False, False)
+    >>> step_amplifies_error(chebyshev), step_amplifies_error(chebyshev, 4)
+    (True, False)
+    >>> step_amplifies_error(design("star", 12, weights="laplacian").rule)
+    False
     """
     reliable = without_failures(rule)
     if not isinstance(reliable, Cyclic | Sampled) or not preserves_mean(reliable, rounds_per_step):
         return False
-    if first_fault(reliable.rounds, "nonnegative") is None:
+    if find_property_violation(reliable.rounds, "nonnegative") is None:
         return False
     return any(_amplifies_an_error(run) for run in guaranteed_round_sequences(rule, rounds_per_step))
 
 
-def note_on_amplification(rule: Kind, rounds_per_step: int, *, has_rounded_messages: bool = False) -> str:
+def amplification_warning(rule: Kind, rounds_per_step: int, *, has_rounded_messages: bool = False) -> str:
     """Say that training can diverge if a step amplifies errors, or else return an empty string.
 
     Examples
     --------
     >>> from topokit import design
-    >>> note_on_amplification(design("chebyshev:graph=ring,rounds=4", 16).rule, 1)  # doctest: +ELLIPSIS
+    >>> amplification_warning(design("chebyshev:graph=ring,rounds=4", 16).rule, 1)  # doctest: +ELLIPSIS
     'single rounds of this schedule amplify ...; use it with 4 rounds per step, or choose a schedule with ...'
     """
-    if not amplifies(rule, rounds_per_step):
-        if has_rounded_messages and amplifies(rule):  # unlike gradient steps, rounding adds an error in every round
+    if not step_amplifies_error(rule, rounds_per_step):
+        if has_rounded_messages and step_amplifies_error(
+            rule
+        ):  # unlike gradient steps, rounding adds an error in every round
             return AMPLIFIED_ROUNDING_WARNING
         return ""
     advice = "only to agree on values, and"
-    if rule.period is not None and rule.period <= MOST_ROUNDS_PER_STEP and not amplifies(rule, rule.period):
+    if rule.period is not None and rule.period <= MAX_ROUNDS_PER_STEP and not step_amplifies_error(rule, rule.period):
         advice = f"with {rule.period} rounds per step, or"
     return (
         "single rounds of this schedule amplify the differences between the nodes, which each training step adds, so "
@@ -248,7 +252,7 @@ def note_on_amplification(rule: Kind, rounds_per_step: int, *, has_rounded_messa
 def _amplifies_an_error(rounds: Sequence[MixingMatrix]) -> bool:
     """Look for an error that the product P of the rounds increases, by the power iteration on P'P."""
     error = np.random.RandomState(0).standard_normal(rounds[0].nodes)
-    forward = Product([W.operator for W in rounds])
+    forward = LazyMatrixProduct([W.operator for W in rounds])
     backward = forward.transpose()
     for _ in range(POWER_ITERATIONS):
         error -= error.mean()
@@ -268,14 +272,14 @@ def _overlapped_steps_are_stable(
     """Simulate overlapped steps with the scaled rounds, at the largest learning rate that `eigenvalue` allows."""
     rate = (1 + eigenvalue) * (1 + momentum * eigenvalue)
 
-    def step(mix: Mix, noise: FloatArray, x: FloatArray, m: FloatArray) -> tuple[FloatArray, FloatArray]:
+    def step(mix: MixFunction, noise: FloatArray, x: FloatArray, m: FloatArray) -> tuple[FloatArray, FloatArray]:
         m = momentum * mix(m) + rate * x + noise
         return mix(x) - m, m
 
     return stays_bounded(rule, step, 2, scale=scale, steps=MIN_SIMULATED_STEPS, rounds_per_step=rounds_per_step)
 
 
-def quasi_global_instability(
+def quasi_global_instability_warning(
     rule: Kind, name: str, momentum: float = TYPICAL_MOMENTUM, scale: float = 1.0, rounds_per_step: int = 1
 ) -> str:
     """Say that quasi-global momentum can diverge on a schedule, or return an empty string if it is stable.
@@ -285,11 +289,11 @@ def quasi_global_instability(
     Examples
     --------
     >>> from topokit import design
-    >>> [bool(quasi_global_instability(design(name, 16).rule, name)) for name in ("ring", "directed-ring")]
+    >>> [bool(quasi_global_instability_warning(design(name, 16).rule, name)) for name in ("ring", "directed-ring")]
     [False, True]
     """
 
-    def step(mix: Mix, noise: FloatArray, x: FloatArray, m: FloatArray) -> tuple[FloatArray, FloatArray]:
+    def step(mix: MixFunction, noise: FloatArray, x: FloatArray, m: FloatArray) -> tuple[FloatArray, FloatArray]:
         next_x = mix(x - FLAT_LR_TIMES_CURVATURE * x - momentum * m - (1 - momentum) * noise)
         return next_x, momentum * m + (1 - momentum) * (x - next_x)
 

@@ -14,7 +14,7 @@ import numpy as np
 from topokit.errors import count
 from topokit.kinds import Cyclic, Kind, Sampled
 from topokit.kinds.failing import Failing
-from topokit.kinds.steps import MOST_ROUNDS_PER_STEP, period_in_steps, rounds_of_step
+from topokit.kinds.steps import MAX_ROUNDS_PER_STEP, period_in_steps, rounds_of_step
 from topokit.matrix import FloatArray, MixingMatrix
 from topokit.matrix.factors import divisors
 
@@ -53,12 +53,13 @@ def rounds_to_preserve_mean(rule: Kind) -> int | None:
     return next((rounds for rounds in candidates if preserves_mean(rule, rounds)), None)
 
 
-def needs_whole_steps(rule: Kind) -> bool:
+def preserves_mean_only_over_several_rounds(rule: Kind) -> bool:
     """Return whether single rounds change the mean, and only a step of several rounds without failures preserves it.
 
     Examples
     --------
-    >>> needs_whole_steps(Cyclic([[[1, 0], [0.5, 0.5]], [[0, 1], [0, 1]]], mixing="row-stochastic"))
+    >>> rule = Cyclic([[[1, 0], [0.5, 0.5]], [[0, 1], [0, 1]]], mixing="row-stochastic")
+    >>> preserves_mean_only_over_several_rounds(rule)
     True
     """
     return rounds_to_preserve_mean(without_failures(rule)) not in (None, 1)
@@ -70,7 +71,7 @@ def why_mean_changes(rule: Kind, rounds_per_step: int, option: str, *, has_round
     Parameters
     ----------
     rule : Kind
-        Any rounds. The result is empty unless `needs_whole_steps` holds for them.
+        Any rounds. The result is empty unless `preserves_mean_only_over_several_rounds` holds for them.
     rounds_per_step : int
         The rounds that follow each step.
     option : str
@@ -94,8 +95,8 @@ def why_mean_changes(rule: Kind, rounds_per_step: int, option: str, *, has_round
     if needed_rounds is None or needed_rounds == 1:
         return ""
     prefix = f"preserves the mean only over {needed_rounds} rounds"
-    if needed_rounds > MOST_ROUNDS_PER_STEP:
-        return f"{prefix}, but a step can have at most {MOST_ROUNDS_PER_STEP}; use a doubly stochastic schedule"
+    if needed_rounds > MAX_ROUNDS_PER_STEP:
+        return f"{prefix}, but a step can have at most {MAX_ROUNDS_PER_STEP}; use a doubly stochastic schedule"
     if _has_failures(rule):
         return f"{prefix} in which every message arrives; omit the failures, or use a doubly stochastic schedule"
     if not preserves_mean(reliable, rounds_per_step):

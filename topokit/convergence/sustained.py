@@ -13,7 +13,7 @@ import numpy as np
 from topokit.convergence.averaging import prove_exact_averaging
 from topokit.convergence.consensus import DIVERGENCE_FACTOR, ROUNDING_SLACK, smallest_integer_where
 from topokit.convergence.lower_bounds import POWER_ITERATIONS
-from topokit.convergence.proofs.numerical import run_contraction
+from topokit.convergence.proofs.numerical import contraction_norm
 from topokit.errors import ConvergenceError
 from topokit.spectral.periods import NEGLIGIBLE_NORM, Rounds, centred
 from topokit.spectral.products import MIN_UNSCALED_ERROR
@@ -44,7 +44,7 @@ def sustained_contraction(rounds: Rounds, factor: float) -> tuple[float, bool]:
 
     @cache
     def norm(periods: int) -> float:
-        contraction = run_contraction(
+        contraction = contraction_norm(
             list(rounds) * periods, max_work=MAX_PASSES_PER_NORM * max_periods * sum(W.nonzeros for W in rounds)
         )
         if contraction is None:
@@ -61,10 +61,10 @@ def sustained_contraction(rounds: Rounds, factor: float) -> tuple[float, bool]:
     extra_periods_needed = smallest_integer_where(is_decided, 2 * max_periods)
     periods = max_periods if extra_periods_needed is None else too_few + extra_periods_needed
     final_norm = norm(periods)
-    return rate_over(rounds, periods, final_norm), final_norm <= limit
+    return contraction_per_round_over_periods(rounds, periods, final_norm), final_norm <= limit
 
 
-def rate_over(rounds: Rounds, periods: int, norm: float) -> float:
+def contraction_per_round_over_periods(rounds: Rounds, periods: int, norm: float) -> float:
     """Return the contraction per round over several periods, given their norm as a plain product computes it."""
     if norm > MIN_UNSCALED_ERROR:
         return float(norm ** (1 / periods / len(rounds)))

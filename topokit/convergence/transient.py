@@ -20,14 +20,14 @@ from typing import Any
 
 from topokit.convergence.averaging import prove_exact_averaging
 from topokit.convergence.expectation import expectation_or_reason
-from topokit.convergence.proofs.numerical import run_contraction
+from topokit.convergence.proofs.numerical import contraction_norm
 from topokit.errors import ConvergenceError, InputError, count
 from topokit.kinds import Cyclic, Kind, Teleport
 from topokit.kinds.kind import HasRule
 from topokit.matrix import MixingMatrix
 from topokit.spectral import DENSE_LIMIT, period_product
-from topokit.spectral.products import LARGE
-from topokit.system.integers import takes_numpy
+from topokit.spectral.products import MAX_UNSCALED_ERROR
+from topokit.system.integers import converts_numpy_arguments
 
 __all__ = ["MixingTime", "Transient", "effective_mixing_time", "transient_iterations"]
 
@@ -185,13 +185,13 @@ def _mixing_time_from_contraction(kind: Cyclic, contraction: float) -> MixingTim
     """Compute the mixing time from a period's contraction, doubling the number of periods until they contract."""
     periods = 1
     rounds = kind.rounds
-    if 1 - NORM_ROUNDING_ERROR <= contraction < LARGE and kind.nodes < min(kind.period, DENSE_LIMIT):
+    if 1 - NORM_ROUNDING_ERROR <= contraction < MAX_UNSCALED_ERROR and kind.nodes < min(kind.period, DENSE_LIMIT):
         rounds = (MixingMatrix.from_matrix(period_product(rounds)),)  # cheaper to repeat than a long period
     while contraction >= 1 - NORM_ROUNDING_ERROR:
         periods *= 2
-        if periods > MAX_PERIODS or contraction >= LARGE:
+        if periods > MAX_PERIODS or contraction >= MAX_UNSCALED_ERROR:
             return MixingTime(inf, kind.period, 0.0, f"no contraction in {count(periods // 2, 'period')}")
-        longer_contraction = run_contraction(list(rounds) * periods, max_work=MAX_PROOF_WORK)
+        longer_contraction = contraction_norm(list(rounds) * periods, max_work=MAX_PROOF_WORK)
         if longer_contraction is None:
             raise ConvergenceError(
                 f"the effective mixing time is unknown: with {kind.nodes} nodes, the contraction over {periods} "
@@ -204,7 +204,7 @@ def _mixing_time_from_contraction(kind: Cyclic, contraction: float) -> MixingTim
     return MixingTime(tau / p, tau, p, method)
 
 
-@takes_numpy
+@converts_numpy_arguments
 def transient_iterations(
     nodes: int,
     h: float,

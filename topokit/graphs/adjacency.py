@@ -11,7 +11,7 @@ from scipy.sparse import csgraph
 
 from topokit.errors import GraphError, InputError
 from topokit.matrix import BoolArray, FloatArray, Graph, IntArray, MatrixLike, MixingMatrix
-from topokit.text.frames import by_names
+from topokit.text.frames import align_frames_by_name
 
 GraphLike: TypeAlias = "Graph | sparse.sparray | sparse.spmatrix"
 
@@ -50,7 +50,7 @@ def largest_row_sum(matrix: Any) -> float:
     return float(abs(matrix).sum(axis=1).max())
 
 
-def pattern_of(graph: sparse.sparray | sparse.spmatrix) -> sparse.csr_array:
+def sparsity_pattern(graph: sparse.sparray | sparse.spmatrix) -> sparse.csr_array:
     """Return the sparsity pattern of an adjacency matrix: sorted entries, with 1 for every nonzero."""
     entries: Any = graph
     if len(entries.shape) != 2 or entries.shape[0] != entries.shape[1]:
@@ -70,7 +70,7 @@ def as_csr(matrix: MatrixLike) -> sparse.csr_array:
     if isinstance(matrix, MixingMatrix):
         W = matrix.to_csr()
     else:
-        entries: Any = matrix if sparse.issparse(matrix) else np.asarray(by_names([matrix])[0])
+        entries: Any = matrix if sparse.issparse(matrix) else np.asarray(align_frames_by_name([matrix])[0])
         if entries.dtype.kind not in "buif" or entries.ndim != 2 or not entries.shape[0]:
             raise InputError(
                 f"a mixing matrix must be a square array of real numbers, got shape {entries.shape} of {entries.dtype}"
@@ -83,7 +83,7 @@ def as_csr(matrix: MatrixLike) -> sparse.csr_array:
     return sparse.csr_array((W.data, W.indices.astype(np.int32), W.indptr.astype(np.int32)), shape=W.shape)
 
 
-def asymmetric_pair(pattern: sparse.csr_array) -> tuple[int, int] | None:
+def find_one_way_edge(pattern: sparse.csr_array) -> tuple[int, int] | None:
     """Return the first edge (u, v) that has no reverse edge, or None if the sparsity pattern is symmetric."""
     u, v = (pattern > pattern.T).nonzero()
     if not u.size:
@@ -91,7 +91,7 @@ def asymmetric_pair(pattern: sparse.csr_array) -> tuple[int, int] | None:
     return int(u[0]), int(v[0])
 
 
-def reached_from(adjacency: sparse.csr_array, node: int) -> BoolArray:
+def reachable_mask(adjacency: sparse.csr_array, node: int) -> BoolArray:
     """Return a boolean mask of the nodes that are reachable from `node`."""
     reached, _ = csgraph.breadth_first_order(adjacency, node)
     return np.isin(np.arange(adjacency.shape[0]), reached)

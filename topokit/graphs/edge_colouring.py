@@ -13,12 +13,12 @@ import networkx as nx
 import numpy as np
 
 from topokit.graphs.adjacency import graph_of_edges, sorted_edges
-from topokit.graphs.matchings import heavy_matching
+from topokit.graphs.matchings import approximate_max_weight_matching
 from topokit.graphs.messages import messages_of
 from topokit.matrix import Graph, IntArray
 
 
-def decompose(graph: Graph) -> list[IntArray]:
+def decompose_into_matchings(graph: Graph) -> list[IntArray]:
     """Split a connected graph into matchings: D (its largest degree) if it is bipartite, else at most D + 1.
 
     Edges are sorted, the smaller node first, so that the result does not depend on the order in which they were added.
@@ -43,7 +43,7 @@ def decompose(graph: Graph) -> list[IntArray]:
     return [np.array(edges, dtype=np.int64) for edges in classes if edges]
 
 
-def largest_first(
+def decompose_by_maximum_matchings(
     graph: Graph, priority: Callable[[Graph, int], int], seed: int = 0, *, exact: bool = True
 ) -> list[IntArray]:
     """Split a graph into matchings by removing a maximum matching again and again. This may take more than D + 1.
@@ -54,7 +54,7 @@ def largest_first(
 
     Examples
     --------
-    >>> [pairs.tolist() for pairs in largest_first(nx.path_graph(4), lambda rest, node: 1)]
+    >>> [pairs.tolist() for pairs in decompose_by_maximum_matchings(nx.path_graph(4), lambda rest, node: 1)]
     [[[0, 1], [2, 3]], [[1, 2]]]
     """
     remaining = graph_of_edges(len(graph), messages_of(graph, "MATCHA").edges)
@@ -78,7 +78,7 @@ def _approximate_maximum_matching(graph: Graph) -> list[tuple[int, int]]:
     """Return a matching with nearly the most edges, and among those nearly the largest weight."""
     edges, weights = np.hsplit(np.array(list(graph.edges(data="weight"))), [2])
     # The offset favours more edges over heavier ones.
-    chosen = edges[heavy_matching(len(graph), edges, (weights.ravel() + weights.max()).astype(float))]
+    chosen = edges[approximate_max_weight_matching(len(graph), edges, (weights.ravel() + weights.max()).astype(float))]
     unmatched = graph.subgraph(set(graph).difference(chosen.ravel().tolist()))  # one node of each odd cycle
     return [*map(tuple, chosen.tolist()), *nx.maximal_matching(unmatched)]
 

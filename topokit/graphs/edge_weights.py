@@ -8,7 +8,7 @@ import networkx as nx
 import numpy as np
 from scipy import sparse
 
-from topokit.errors import EdgeWeightsWarning, warn_of
+from topokit.errors import EdgeWeightsWarning, warn_user
 
 
 def is_weighted(graph: object) -> bool:
@@ -31,9 +31,9 @@ def is_weighted(graph: object) -> bool:
 def warn_if_weighted(graph: object, what: str) -> None:
     """Warn if the graph has edge weights. `what` names the function that ignores them."""
     if is_weighted(graph):
-        warn(f"{what} ignores the graph's edge weights, and uses only its edges")
+        warn_of_edge_weights(f"{what} ignores the graph's edge weights, and uses only its edges")
 
 
-def warn(message: str) -> None:
+def warn_of_edge_weights(message: str) -> None:
     """Issue an `EdgeWeightsWarning`."""
-    warn_of(message, EdgeWeightsWarning)
+    warn_user(message, EdgeWeightsWarning)

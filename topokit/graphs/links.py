@@ -12,14 +12,14 @@ import networkx as nx
 import numpy as np
 
 from topokit.errors import GraphError, count
-from topokit.graphs.adjacency import GraphLike, asymmetric_pair, pattern_of
+from topokit.graphs.adjacency import GraphLike, find_one_way_edge, sparsity_pattern
 from topokit.matrix import Graph
-from topokit.node_names import integer_of, spelled
+from topokit.node_names import canonical_name, name_as_integer
 from topokit.text.files import read_number
 
-Edges: TypeAlias = list[tuple[Any, Any, Any]]  # source, target, and the user's weight or None
+WeightedEdges: TypeAlias = list[tuple[Any, Any, Any]]  # source, target, and the user's weight or None
 
-ROWS_SEND = "in an adjacency matrix, A[u, v] is the edge from u to v"
+ADJACENCY_DIRECTION_NOTE = "in an adjacency matrix, A[u, v] is the edge from u to v"
 ZERO_WEIGHT_NOTE = "a weight of 0 was read as no link"
 ONE_WAY_HEADER_NOTE = "the header makes the links one-way; for two-way links, pass --undirected"
 
@@ -48,7 +48,7 @@ class Links:
     """
 
     graph: GraphLike
-    rounds: Sequence[Edges] = ()
+    rounds: Sequence[WeightedEdges] = ()
     form: str = ""
     notes: Sequence[str] = ()
     name: str = "graph"
@@ -71,14 +71,14 @@ class Links:
         """Number of nodes."""
         if isinstance(self.graph, nx.Graph):
             return len(self.graph)
-        return int(pattern_of(self.graph).shape[0])
+        return int(sparsity_pattern(self.graph).shape[0])
 
     @property
     def directed(self) -> bool:
         """Whether the links are one-way."""
         if isinstance(self.graph, nx.Graph):
             return self.graph.is_directed()
-        return asymmetric_pair(pattern_of(self.graph)) is not None
+        return find_one_way_edge(sparsity_pattern(self.graph)) is not None
 
     @property
     def losses(self) -> list[tuple[int, int, float]]:
@@ -88,7 +88,7 @@ class Links:
         edges: Any = self.graph.edges(data="loss")
         return [(u, v, loss) for u, v, loss in edges if loss is not None]
 
-    def merged(self) -> Graph:
+    def as_one_graph(self) -> Graph:
         """Return the links of a file as one graph, with the notes in ``graph["notes"]``."""
         assert isinstance(self.graph, nx.Graph)
         notes = list(self.notes)
@@ -106,7 +106,7 @@ class Links:
         return graph
 
 
-def is_zero(weight: object) -> bool:
+def is_zero_weight(weight: object) -> bool:
     """Return whether the weight of an edge says that there is no link."""
     if isinstance(weight, str):
         return read_number(weight) == 0
@@ -121,13 +121,13 @@ def map_texts_to_equal_numbers(nodes: Collection[Any]) -> dict[Any, Any]:
     number_of_text = {}
     for node in nodes:
         if isinstance(node, str):
-            number = integer_of(node)
+            number = name_as_integer(node)
             if number in numbers:
                 number_of_text[node] = numbers[number]
     return number_of_text
 
 
-def node_order(graph: Graph) -> dict[Any, Any]:
+def ordered_node_labels(graph: Graph) -> dict[Any, Any]:
     """Return the label of each node, in the order in which `relabel` numbers them."""
     duplicates = map_texts_to_equal_numbers(graph)
     if duplicates:
@@ -138,7 +138,7 @@ def node_order(graph: Graph) -> dict[Any, Any]:
         )
     nodes = {}
     for name in graph:
-        number = integer_of(name)
+        number = name_as_integer(name)
         if number is not None:
             nodes[number] = name
     if len(nodes) < len(graph):
@@ -151,7 +151,7 @@ def relabel(graph: Graph) -> Graph:
 
     Integers are sorted, even if they are written as text, and other names keep the graph's order.
     """
-    names = node_order(graph)
+    names = ordered_node_labels(graph)
     is_numbered = list(names.values()) == list(range(len(names)))
     result: Graph = graph.__class__()
     number = {name: i for i, name in enumerate(names)}
@@ -172,17 +172,17 @@ def name_from_attributes(attributes: Mapping[str, Any]) -> str | None:
     return None
 
 
-def add_aliases(numbered: Graph, graph: Graph) -> None:
+def add_node_aliases(numbered: Graph, graph: Graph) -> None:
     """Keep the second name of each node of `graph`, an id or a label, as the attribute ``alias`` after `relabel`."""
-    for k, node in enumerate(node_order(graph)):
+    for k, node in enumerate(ordered_node_labels(graph)):
         attributes = numbered.nodes[k]
         names = (attributes.pop("alias", None), name_from_attributes(graph.nodes[node]), node)
-        label = spelled(attributes.get("label", k))
-        others = [name for name in names if name is not None and spelled(name) != label]
+        label = canonical_name(attributes.get("label", k))
+        others = [name for name in names if name is not None and canonical_name(name) != label]
         if others:
             attributes["alias"] = others[0]
 
 
-def renumber_rounds(rounds: Sequence[Edges], number: Mapping[Hashable, int]) -> list[Edges]:
+def renumber_rounds(rounds: Sequence[WeightedEdges], number: Mapping[Hashable, int]) -> list[WeightedEdges]:
     """Replace the names of the nodes by their numbers."""
     return [[(number[u], number[v], weight) for u, v, weight in edges] for edges in rounds]

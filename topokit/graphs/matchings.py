@@ -8,7 +8,7 @@ import scipy  # loads its subpackages on first use, which shortens the start of 
 from topokit.matrix import FloatArray, IntArray
 
 
-def heavy_matching(nodes: int, edges: IntArray, gains: FloatArray) -> IntArray:
+def approximate_max_weight_matching(nodes: int, edges: IntArray, gains: FloatArray) -> IntArray:
     """Return the indices of edges that share no node, and have nearly the largest total gain.
 
     SciPy finds the best assignment of nodes to nodes much faster than networkx finds the best matching. It consists of
@@ -16,7 +16,7 @@ def heavy_matching(nodes: int, edges: IntArray, gains: FloatArray) -> IntArray:
 
     Examples
     --------
-    >>> heavy_matching(4, np.array([[0, 1], [1, 2], [2, 3]]), np.array([2.0, 3.0, 2.0])).tolist()
+    >>> approximate_max_weight_matching(4, np.array([[0, 1], [1, 2], [2, 3]]), np.array([2.0, 3.0, 2.0])).tolist()
     [0, 2]
     """
     useful = np.flatnonzero(gains > 0)

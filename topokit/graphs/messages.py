@@ -15,8 +15,8 @@ from scipy import sparse
 from scipy.sparse.csgraph import connected_components
 
 from topokit.errors import GraphError
-from topokit.graphs.adjacency import GraphLike, adjacency_of_edges, asymmetric_pair, pattern_of, reached_from
-from topokit.graphs.links import is_zero
+from topokit.graphs.adjacency import GraphLike, adjacency_of_edges, find_one_way_edge, reachable_mask, sparsity_pattern
+from topokit.graphs.links import is_zero_weight
 from topokit.matrix import Graph, IntArray
 
 
@@ -59,9 +59,9 @@ def require_connected(graph: GraphLike) -> None:
     """
     if isinstance(graph, nx.Graph):
         names: Sequence[Any] = list(graph.nodes)
-        pattern = pattern_of(nx.to_scipy_sparse_array(graph, weight=None))
+        pattern = sparsity_pattern(nx.to_scipy_sparse_array(graph, weight=None))
     else:
-        pattern = pattern_of(graph)
+        pattern = sparsity_pattern(graph)
         names = range(pattern.shape[0])
     count, component = connected_components(pattern, connection="strong")
     if count == 1:
@@ -69,9 +69,9 @@ def require_connected(graph: GraphLike) -> None:
     if isinstance(graph, nx.Graph):
         directed = graph.is_directed()
     else:
-        one_way_edge = asymmetric_pair(pattern)
+        one_way_edge = find_one_way_edge(pattern)
         directed = one_way_edge is not None
-    unreached = np.flatnonzero(~reached_from(pattern, 0))
+    unreached = np.flatnonzero(~reachable_mask(pattern, 0))
     if unreached.size:
         start, end = 0, int(unreached[0])
     else:  # node 0 reaches all nodes, so those outside its strong component cannot reach it
@@ -108,8 +108,8 @@ def messages_of(
         one_way = graph.is_directed()
         remedy = "graph.to_undirected()"
     else:
-        pattern = pattern_of(graph)
-        pair = asymmetric_pair(pattern)
+        pattern = sparsity_pattern(graph)
+        pair = find_one_way_edge(pattern)
         one_way = pair is not None
         remedy = "A + A.T"
         if pair is not None:
@@ -152,6 +152,6 @@ def _adjacency_from_networkx(graph: Graph) -> sparse.csr_array:
     edges = [
         (u, v)
         for u, v, data in graph.edges(data=True)
-        if "weight" not in data or (u != v and not is_zero(data["weight"]))
+        if "weight" not in data or (u != v and not is_zero_weight(data["weight"]))
     ]
     return adjacency_of_edges(nodes, np.array(edges, dtype=np.int64).reshape(-1, 2), directed=graph.is_directed())

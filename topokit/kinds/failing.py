@@ -11,9 +11,9 @@ import numpy as np
 from topokit.errors import InputError
 from topokit.kinds.draws import Words, check_seed
 from topokit.kinds.edges import Pairwise
-from topokit.kinds.faults import first_fault
-from topokit.kinds.kind import Encoder, Kind, found_value, round_content
-from topokit.kinds.link_losses import LinkLosses, content_of, loss_rates
+from topokit.kinds.faults import find_property_violation
+from topokit.kinds.kind import Kind, RoundEncoder, serialize_round, short_repr
+from topokit.kinds.link_losses import LinkLosses, loss_rates, serialize_link_failures
 from topokit.kinds.sequences import Drawn
 from topokit.kinds.teleport import Teleport
 from topokit.kinds.trees import Trees
@@ -40,7 +40,7 @@ class Failing(Kind):
     copies = 1
 
     def __init__(self, base: Kind, link_failures: float | LinkLosses, node_failures: float, seed: int) -> None:
-        self.node_failures = check_probability(node_failures, "node")
+        self.node_failures = check_failure_probability(node_failures, "node")
         reason = _why_failures_unsupported(base)
         if reason is not None:
             raise InputError(f"failures cannot be added to {reason}")
@@ -57,7 +57,7 @@ class Failing(Kind):
     def round(self, t: int) -> MixingMatrix:
         """Draw round t."""
         W = self.base.round(t)
-        entries, link, ends = links_of(W)
+        entries, link, ends = links_of_round(W)
         words = Words(self.seed, t, FAILURE_RANDOM_STREAM)
         is_node_down = words.happen(self.node_failures, self.nodes)
         is_link_down = words.happen(loss_rates(self.link_failures, *ends.T), len(ends))
@@ -83,12 +83,12 @@ class Failing(Kind):
         """Return the messages of round t, including those that are lost."""
         return self.base.phases(t)
 
-    def content(self, encode: Encoder = round_content) -> dict[str, Any]:
+    def content(self, encode: RoundEncoder = serialize_round) -> dict[str, Any]:
         """Return the base, the probabilities and the seed as JSON values."""
         base = {"format": "topokit-schedule", "version": 1, "kind": self.base.name, "nodes": self.nodes}
         return {
             "base": base | self.base.content(encode),
-            "link_failures": content_of(self.link_failures),
+            "link_failures": serialize_link_failures(self.link_failures),
             "node_failures": self.node_failures,
             "seed": self.seed,
         }
@@ -106,7 +106,7 @@ class RoundLinks(NamedTuple):
     ends: IntArray  # the links as sorted pairs u < v, shape (m, 2)
 
 
-def links_of(W: MixingMatrix) -> RoundLinks:
+def links_of_round(W: MixingMatrix) -> RoundLinks:
     """Find the messages of a round, and the link that each of them uses."""
     entries = np.flatnonzero((W.target != W.source) & (W.weight != 0))
     target, source = W.target[entries], W.source[entries]
@@ -114,7 +114,7 @@ def links_of(W: MixingMatrix) -> RoundLinks:
     return RoundLinks(entries, link, np.column_stack(np.divmod(keys, W.nodes)))
 
 
-def check_probability(value: Any, what: str) -> float:
+def check_failure_probability(value: Any, what: str) -> float:
     """Validate and return the probability that a "link" or a "node" fails."""
     if isinstance(value, Real) and 0 <= float(value) < 1:
         return abs(float(value))  # -0.0 would change the hash
@@ -123,11 +123,11 @@ def check_probability(value: Any, what: str) -> float:
         consequence = ", with which no message would ever arrive"
     raise InputError(
         f"the probability of {what} failures must be at least 0 and below 1, such as 0.1 for 10%; got "
-        f"{found_value(value)}{consequence}"
+        f"{short_repr(value)}{consequence}"
     )
 
 
-def failure_words(link_failures: float | LinkLosses, node_failures: float) -> str:
+def describe_failures(link_failures: float | LinkLosses, node_failures: float) -> str:
     """Say what fails, such as "10% of the links"."""
     phrases = []
     if isinstance(link_failures, LinkLosses):
@@ -147,12 +147,12 @@ def failure_words(link_failures: float | LinkLosses, node_failures: float) -> st
 def _validate_link_failures(link_failures: float | LinkLosses, base: Kind) -> float | LinkLosses:
     """Validate the probability, or keep the rates of the links that the base can use."""
     if not isinstance(link_failures, LinkLosses):
-        return check_probability(link_failures, "link")
+        return check_failure_probability(link_failures, "link")
     if link_failures.nodes != base.nodes:
         raise InputError(f"the loss rates are for {link_failures.nodes} nodes, but the schedule has {base.nodes}")
     rounds = base.connections()
     if rounds is not None:
-        source, target = np.concatenate([links_of(W).ends for W in rounds]).T
+        source, target = np.concatenate([links_of_round(W).ends for W in rounds]).T
         return link_failures.of_links(source, target)
     if len(link_failures.loss) < base.nodes * (base.nodes - 1) // 2:
         raise InputError("it chooses its peers at random, so every pair of nodes needs a loss rate")
@@ -178,4 +178,4 @@ def _why_failures_unsupported(base: Kind) -> str | None:
 def _is_symmetric(base: Kind) -> bool:
     if isinstance(base, Drawn):
         return base.sampler.symmetric
-    return first_fault(base.connections() or (), "symmetric") is None
+    return find_property_violation(base.connections() or (), "symmetric") is None

@@ -16,20 +16,20 @@ from topokit.errors import GraphError, ScheduleError
 from topokit.graphs.messages import require_connected
 from topokit.kinds import Mixing
 from topokit.matrix import MixingMatrix
-from topokit.matrix.trace import Trace, union_of
+from topokit.matrix.trace import Trace, union_adjacency
 
 FLOAT_TOLERANCE = 1e-12
 SMALL_MATRIX_ENTRIES = 2000  # below this many entries, the fixed costs of SciPy and np.unique dominate
 
 
-def mixing_fault(W: MixingMatrix, mixing: Mixing, copies: int = 1) -> str | None:
+def find_mixing_violation(W: MixingMatrix, mixing: Mixing, copies: int = 1) -> str | None:
     """Describe a row or column of a round whose sum differs from what `mixing` requires, or return None."""
     if mixing == "push-pull":
         return _push_pull_fault(W, copies)
     for axis in ("row", "column"):
         if mixing not in ("doubly-stochastic", f"{axis}-stochastic"):
             continue
-        fault = sum_fault(W, axis)
+        fault = find_wrong_sum(W, axis)
         if fault is not None:
             index, total = fault
             return f"{axis} {index} sums to {total}, expected 1"
@@ -45,7 +45,7 @@ def _push_pull_fault(W: MixingMatrix, copies: int) -> str | None:
         k = int(cross_entries[0])
         return f"W[{W.target[k]}, {W.source[k]}] mixes the two copies, expected 0"
     for part, axis in (("pull", "row"), ("push", "column")):
-        fault = sum_fault(push_pull_block(W, part), axis)
+        fault = find_wrong_sum(push_pull_block(W, part), axis)
         if fault is not None:
             index, total = fault
             return f"{axis} {index} of the {part} part sums to {total}, expected 1"
@@ -60,7 +60,7 @@ def push_pull_block(W: MixingMatrix, part: str) -> MixingMatrix:
     return W.between(n, W.target[chosen] % n, W.source[chosen] % n, chosen)
 
 
-def sum_fault(W: MixingMatrix, axis: str) -> tuple[int, Fraction | float] | None:
+def find_wrong_sum(W: MixingMatrix, axis: str) -> tuple[int, Fraction | float] | None:
     """Return the index and the sum of a row or column that does not sum to 1, or None.
 
     `axis` is "row" or "column". The result is the first such line for fractions, and the worst for floats.
@@ -107,7 +107,7 @@ def sum_fault(W: MixingMatrix, axis: str) -> tuple[int, Fraction | float] | None
     return first, Fraction(int(scaled_sums[first]), common_denominator)
 
 
-def symmetry_fault(W: MixingMatrix) -> str | None:
+def find_asymmetry(W: MixingMatrix) -> str | None:
     """Describe the first pair with W[i, j] != W[j, i], or return None if W is symmetric."""
     if W.nonzeros < SMALL_MATRIX_ENTRIES:
         order = np.argsort(W.source, kind="stable")  # the entries of the transpose, in their order
@@ -134,13 +134,13 @@ def _format_entry(W: MixingMatrix, row: int, column: int) -> str:
 
 
 def _doubly_stochastic_fault(W: MixingMatrix) -> str | None:
-    fault = mixing_fault(W, "doubly-stochastic")
+    fault = find_mixing_violation(W, "doubly-stochastic")
     if fault is None:
         return None
     return fault.removesuffix(", expected 1")
 
 
-def sign_fault(W: MixingMatrix) -> str | None:
+def find_negative_weight(W: MixingMatrix) -> str | None:
     """Describe the first negative weight, or return None if there is none."""
     bad = np.flatnonzero(W.weight < 0)
     if not bad.size:
@@ -149,11 +149,15 @@ def sign_fault(W: MixingMatrix) -> str | None:
     return f"W[{W.target[k]}, {W.source[k]}] is {W.value(k)}"
 
 
-FAULT_FINDERS = {"symmetric": symmetry_fault, "doubly_stochastic": _doubly_stochastic_fault, "nonnegative": sign_fault}
-EXPECTED = {"symmetric": "the same", "doubly_stochastic": "1", "nonnegative": "at least 0"}
+FAULT_FINDERS = {
+    "symmetric": find_asymmetry,
+    "doubly_stochastic": _doubly_stochastic_fault,
+    "nonnegative": find_negative_weight,
+}
+EXPECTED_TEXT_BY_PROPERTY = {"symmetric": "the same", "doubly_stochastic": "1", "nonnegative": "at least 0"}
 
 
-def first_fault(rounds: Sequence[MixingMatrix], what: str) -> str | None:
+def find_property_violation(rounds: Sequence[MixingMatrix], what: str) -> str | None:
     """Describe the first violation of a property in any round, or return None.
 
     `what` is "symmetric", "doubly_stochastic" or "nonnegative".
@@ -170,7 +174,7 @@ def first_fault(rounds: Sequence[MixingMatrix], what: str) -> str | None:
 def check_connected(rounds: Sequence[MixingMatrix], copies: int = 1) -> None:
     """Raise `ScheduleError` if some node's value can never reach another node, however often the rounds repeat."""
     try:
-        require_connected(union_of(rounds, rounds[0].nodes // copies))
+        require_connected(union_adjacency(rounds, rounds[0].nodes // copies))
     except GraphError as error:
         message = str(error)
         if len(rounds) != 1:

@@ -125,7 +125,7 @@ def loss_rates(link_failures: float | LinkLosses, source: IntArray, target: IntA
     return np.full(np.shape(source), link_failures, dtype=np.float64)
 
 
-def content_of(link_failures: float | LinkLosses) -> float | dict[str, Any]:
+def serialize_link_failures(link_failures: float | LinkLosses) -> float | dict[str, Any]:
     """Return the common rate, or the links' own, as a JSON value."""
     if isinstance(link_failures, LinkLosses):
         return link_failures.content()

@@ -17,8 +17,8 @@ from scipy import sparse
 from scipy.sparse import csgraph
 from scipy.sparse.linalg import cg
 
-from topokit.kinds.faults import mixing_fault
-from topokit.kinds.kind import Mixing, is_matrix, rounds_of
+from topokit.kinds.faults import find_mixing_violation
+from topokit.kinds.kind import Mixing, as_rounds, is_single_matrix
 from topokit.matrix import MixingMatrix
 from topokit.matrix.trace import Trace
 
@@ -35,12 +35,12 @@ SUMMED_AXES: dict[Mixing, tuple[str, ...]] = {
 }
 
 
-def mixing_of(rounds: Sequence[MixingMatrix]) -> Mixing | None:
+def detect_mixing(rounds: Sequence[MixingMatrix]) -> Mixing | None:
     """Return which sums are 1 up to rounding in all rounds, or None if neither rows nor columns are."""
     is_exact = all(W.is_exact for W in rounds)
     for mixing in SUMMED_AXES:
         if is_exact:  # fractions have no rounding errors
-            sums_fit = all(mixing_fault(W, mixing) is None for W in rounds)
+            sums_fit = all(find_mixing_violation(W, mixing) is None for W in rounds)
         else:
             sums_fit = all(_sum_rounding_error(W, mixing) is not None for W in rounds)
         if sums_fit:
@@ -55,19 +55,19 @@ def notes_on_sums(mixing: Mixing) -> list[str]:
     return [f"only the {mixing.partition('-')[0]}s sum to 1, so the weights were read as {mixing}"]
 
 
-def repaired(W: MixingMatrix, mixing: Mixing) -> MixingMatrix:
+def repair_if_sums_differ(W: MixingMatrix, mixing: Mixing) -> MixingMatrix:
     """Return W with its sums repaired if they are off by rounding, and otherwise W itself."""
-    if mixing not in SUMMED_AXES or mixing_fault(W, mixing) is None:
+    if mixing not in SUMMED_AXES or find_mixing_violation(W, mixing) is None:
         return W
-    return unrounded(W, mixing)
+    return undo_rounding(W, mixing)
 
 
-def unrounded(W: MixingMatrix, mixing: Mixing) -> MixingMatrix:
+def undo_rounding(W: MixingMatrix, mixing: Mixing) -> MixingMatrix:
     """Return the matrix that W is a rounded copy of, with a `note` on what changed; W itself if there is none.
 
     Examples
     --------
-    >>> unrounded(MixingMatrix.from_matrix(np.full((3, 3), 0.3333)), "doubly-stochastic").note
+    >>> undo_rounding(MixingMatrix.from_matrix(np.full((3, 3), 0.3333)), "doubly-stochastic").note
     'weights were read as fractions, such as 0.3333 as 1/3'
     """
     if W.is_exact:
@@ -88,17 +88,17 @@ def unrounded(W: MixingMatrix, mixing: Mixing) -> MixingMatrix:
     return replace(corrected, note="; ".join(notes))
 
 
-def given_rounds(
+def convert_user_rounds(
     rounds: Any,
-    change: Callable[[MixingMatrix, Mixing], MixingMatrix] = unrounded,
+    change: Callable[[MixingMatrix, Mixing], MixingMatrix] = undo_rounding,
     mixing: Mixing = "doubly-stochastic",
 ) -> Sequence[MixingMatrix]:
     """Convert one matrix or several to rounds, and apply `change` to the arrays. A `MixingMatrix` is used as it is."""
     if isinstance(rounds, Trace):
         return rounds
-    given = [rounds] if is_matrix(rounds) else list(rounds)
+    given = [rounds] if is_single_matrix(rounds) else list(rounds)
     matrices = []
-    for original, W in zip(given, rounds_of(given), strict=True):
+    for original, W in zip(given, as_rounds(given), strict=True):
         if W is original:
             matrices.append(W)
         else:
@@ -175,7 +175,7 @@ def _snap_to_fractions(W: MixingMatrix, mixing: Mixing, error: float) -> MixingM
         fractions.append(fraction)
     numerators, denominators = np.array([fraction.as_integer_ratio() for fraction in fractions])[value_index].T
     exact = MixingMatrix.from_quotients(W.nodes, W.target, W.source, numerators, denominators)
-    if mixing_fault(exact, mixing) is not None:
+    if find_mixing_violation(exact, mixing) is not None:
         return None
     pairs = zip(values.tolist(), fractions, strict=True)
     changes = [f"{value:.8g} as {fraction}" for value, fraction in pairs if _decimal_as_fraction(value) != fraction]
@@ -196,7 +196,7 @@ def _decimal_as_fraction(value: float) -> Fraction:
 
 def _repair_sums(W: MixingMatrix, mixing: Mixing) -> MixingMatrix | None:
     """Change the weights slightly so that the sums are 1, without adding a message. Return None if that fails."""
-    if mixing_fault(W, mixing) is None:
+    if find_mixing_violation(W, mixing) is None:
         return W
     if mixing == "doubly-stochastic":
         corrected = MixingMatrix.from_matrix(_make_doubly_stochastic(W.to_csr()))
@@ -204,7 +204,7 @@ def _repair_sums(W: MixingMatrix, mixing: Mixing) -> MixingMatrix | None:
         ids = getattr(W, SUMMED_AXES[mixing][0])
         corrected = MixingMatrix.from_entries(W.nodes, W.target, W.source, W.weight / np.bincount(ids, W.weight)[ids])
     change = float(abs(corrected.to_csr() - W.to_csr()).max())
-    if mixing_fault(corrected, mixing) is not None or change > MAX_SUM_ERROR:
+    if find_mixing_violation(corrected, mixing) is not None or change > MAX_SUM_ERROR:
         return None
     return replace(corrected, note=f"weights were changed by at most {change:.1e}, so that they sum to 1")
 

@@ -14,9 +14,9 @@ from typing import Any
 
 import numpy as np
 
-from topokit.errors import ScheduleError, located
+from topokit.errors import ScheduleError, prefixing_errors
 from topokit.kinds.draws import Words
-from topokit.kinds.kind import Mixing, found_value, means_within, parse_fraction, round_of_parts, truncate_text
+from topokit.kinds.kind import Mixing, group_mean_blocks, matrix_from_blocks, parse_fraction, short_repr, truncate_text
 from topokit.matrix import INT64_MAX, IntArray, MixingMatrix
 
 
@@ -54,7 +54,7 @@ class Sampler:
         if nodes < 2:
             raise ScheduleError(f'the sampler "{self.name}" draws peers, and needs at least 2 nodes, got {nodes}')
         complete = {name: _to_json_value(value) for name, value in {**defaults, **parameters}.items()}
-        with located(f'the sampler "{self.name}"', ScheduleError):
+        with prefixing_errors(f'the sampler "{self.name}"', ScheduleError):
             self.check(nodes, **complete)
         return complete
 
@@ -69,7 +69,7 @@ def _to_json_value(value: Any) -> Any:
     return value
 
 
-def decimal(value: Any) -> Fraction:
+def decimal_to_fraction(value: Any) -> Fraction:
     """Convert a number to the exact value of its shortest decimal form: 0.53 is 53/100. Strings may be fractions."""
     if isinstance(value, bool) or not isinstance(value, (int, float, str)):
         raise ValueError("not a number")
@@ -79,7 +79,7 @@ def decimal(value: Any) -> Fraction:
 def _check_integer_range(name: str, value: Any, low: int, high: int, nodes: int) -> None:
     if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
         wanted = f"{low}" if low == high else f"an integer from {low} to {high}"
-        raise ScheduleError(f"{name} is {found_value(value)}; expected {wanted}, for {nodes} nodes")
+        raise ScheduleError(f"{name} is {short_repr(value)}; expected {wanted}, for {nodes} nodes")
 
 
 def _check_peers(nodes: int, peers: Any) -> None:
@@ -92,9 +92,9 @@ def _check_size(nodes: int, size: Any) -> None:
 
 def _check_shift(nodes: int, eta: Any, shifts: Any) -> None:
     try:
-        share = decimal(eta)
+        share = decimal_to_fraction(eta)
     except ValueError:
-        raise ScheduleError(f'eta is {found_value(eta)}; expected a number or a fraction such as "1/2"') from None
+        raise ScheduleError(f'eta is {short_repr(eta)}; expected a number or a fraction such as "1/2"') from None
     if not 0 < share <= 1:
         raise ScheduleError(f"eta is {truncate_text(str(share))}; expected a number above 0 and at most 1")
     if share.denominator * nodes > INT64_MAX:
@@ -105,7 +105,7 @@ def _check_shift(nodes: int, eta: Any, shifts: Any) -> None:
     if shifts is None:
         return
     if not isinstance(shifts, list) or not shifts:
-        raise ScheduleError(f"shifts is {found_value(shifts)}; expected a list of integers, or none for all shifts")
+        raise ScheduleError(f"shifts is {short_repr(shifts)}; expected a list of integers, or none for all shifts")
     for k, shift in enumerate(shifts):
         _check_integer_range(f"shifts[{k}]", shift, 1, nodes - 1, nodes)
 
@@ -130,9 +130,10 @@ def groups(nodes: int, words: Words, size: int = 2) -> MixingMatrix:
     """Draw a round in which random groups of `size` nodes average exactly. The last group may be smaller."""
     order = words.permutation(nodes)
     nodes_in_full_groups = nodes - nodes % size
-    return round_of_parts(
+    return matrix_from_blocks(
         nodes,
-        means_within(order[:nodes_in_full_groups].reshape(-1, size)) + means_within(order[None, nodes_in_full_groups:]),
+        group_mean_blocks(order[:nodes_in_full_groups].reshape(-1, size))
+        + group_mean_blocks(order[None, nodes_in_full_groups:]),
     )
 
 
@@ -142,15 +143,15 @@ def _draw_shift(nodes: int, words: Words, shifts: Sequence[int] | None) -> int:
     return shifts[words.below(len(shifts))]
 
 
-def peer_weight(nodes: int, eta: Any) -> Fraction:
+def equidyn_peer_weight(nodes: int, eta: Any) -> Fraction:
     """Return the weight of the peer in EquiDyn, eta (n - 1) / n."""
-    return decimal(eta) * Fraction(nodes - 1, nodes)
+    return decimal_to_fraction(eta) * Fraction(nodes - 1, nodes)
 
 
 def _equidyn_round(nodes: int, target: IntArray, source: IntArray, eta: Any) -> MixingMatrix:
     """Return the round in which each target mixes its own value with its source's, using EquiDyn's peer weight."""
-    share = peer_weight(nodes, eta)
-    return round_of_parts(nodes, [(target, source, share), (target, target, 1 - share)])
+    share = equidyn_peer_weight(nodes, eta)
+    return matrix_from_blocks(nodes, [(target, source, share), (target, target, 1 - share)])
 
 
 def shift(nodes: int, words: Words, eta: str | float = "1/2", shifts: Sequence[int] | None = None) -> MixingMatrix:
@@ -162,7 +163,7 @@ def shift(nodes: int, words: Words, eta: str | float = "1/2", shifts: Sequence[i
     return _equidyn_round(nodes, all_nodes, (all_nodes + _draw_shift(nodes, words, shifts)) % nodes, eta)
 
 
-def matched_by_shift(nodes: int, shift: int, start: int) -> IntArray:
+def greedy_shift_matching(nodes: int, shift: int, start: int) -> IntArray:
     """Return a greedy matching of nodes that are `shift` apart, shape (pairs, 2).
 
     For i = start, start + 1, ... (mod n), node i is paired with node i + shift if both are still unmatched.
@@ -182,12 +183,12 @@ def matched_by_shift(nodes: int, shift: int, start: int) -> IntArray:
 def shift_matching(
     nodes: int, words: Words, eta: str | float = "1/2", shifts: Sequence[int] | None = None
 ) -> MixingMatrix:
-    """Draw a round of OU-EquiDyn: a matching from `matched_by_shift`, with a random shift and a random start.
+    """Draw a round of OU-EquiDyn: a matching from `greedy_shift_matching`, with a random shift and a random start.
 
     Each matched node gives its partner's value the weight eta (n - 1) / n.
     """
     step = _draw_shift(nodes, words, shifts)
-    pairs = matched_by_shift(nodes, step, words.below(nodes))
+    pairs = greedy_shift_matching(nodes, step, words.below(nodes))
     return _equidyn_round(nodes, pairs.T.ravel(), pairs[:, ::-1].T.ravel(), eta)
 
 

@@ -13,19 +13,19 @@ from typing import Any, ClassVar
 from topokit.errors import ScheduleError
 from topokit.kinds.draws import Words, check_seed, thresholds
 from topokit.kinds.kind import (
-    Encoder,
     Kind,
     Mixing,
+    RoundEncoder,
+    as_rounds,
     check_equal_lengths,
-    number_content,
-    round_content,
-    rounds_of,
+    serialize_number,
+    serialize_round,
     validate_probabilities,
 )
 from topokit.kinds.samplers import SAMPLERS
 from topokit.matrix import MatrixLike, MixingMatrix
 from topokit.matrix.trace import Trace
-from topokit.system.integers import plain
+from topokit.system.integers import to_python_number
 
 
 class Cyclic(Kind):
@@ -50,7 +50,7 @@ class Cyclic(Kind):
     name: ClassVar[str] = "cyclic"
 
     def __init__(self, rounds: Iterable[MatrixLike], *, copies: int = 1, mixing: Mixing = "doubly-stochastic") -> None:
-        self.rounds: Sequence[MixingMatrix] = rounds if isinstance(rounds, Trace) else rounds_of(rounds)
+        self.rounds: Sequence[MixingMatrix] = rounds if isinstance(rounds, Trace) else as_rounds(rounds)
         self.copies = copies
         self.mixing = mixing
         if copies not in (1, 2):
@@ -69,7 +69,7 @@ class Cyclic(Kind):
         """Return the mixing matrix of round t."""
         return self.rounds[t % len(self.rounds)]
 
-    def content(self, encode: Encoder = round_content) -> dict[str, Any]:
+    def content(self, encode: RoundEncoder = serialize_round) -> dict[str, Any]:
         """Return copies, mixing and rounds as JSON values."""
         return {"copies": self.copies, "mixing": self.mixing, "rounds": [encode(W) for W in self.rounds]}
 
@@ -112,7 +112,7 @@ class Sampled(Kind):
         seed: int,
         mixing: Mixing = "doubly-stochastic",
     ) -> None:
-        self.rounds = rounds_of(rounds)
+        self.rounds = as_rounds(rounds)
         self.probabilities = validate_probabilities(probabilities)
         self.seed = check_seed(seed)
         self.mixing = mixing
@@ -123,19 +123,19 @@ class Sampled(Kind):
         has_floats = any(isinstance(p, float) for p in self.probabilities)
         tolerance = SUM_TOLERANCE if has_floats else 0.0
         if abs(total - 1) > tolerance:
-            raise ScheduleError(f"the probabilities sum to {number_content(total)}; expected 1")
+            raise ScheduleError(f"the probabilities sum to {serialize_number(total)}; expected 1")
         self._bounds = thresholds(chances)
 
     def round(self, t: int) -> MixingMatrix:
         """Draw round t."""
         return self.rounds[Words(self.seed, t).pick(self._bounds)]
 
-    def content(self, encode: Encoder = round_content) -> dict[str, Any]:
+    def content(self, encode: RoundEncoder = serialize_round) -> dict[str, Any]:
         """Return mixing, rounds, probabilities and seed as JSON values."""
         return {
             "mixing": self.mixing,
             "rounds": [encode(W) for W in self.rounds],
-            "probabilities": [number_content(p) for p in self.probabilities],
+            "probabilities": [serialize_number(p) for p in self.probabilities],
             "seed": self.seed,
         }
 
@@ -169,17 +169,19 @@ class Drawn(Kind):
     def __init__(self, nodes: int, sampler: str, parameters: Mapping[str, Any], seed: int) -> None:
         if sampler not in SAMPLERS:
             raise ScheduleError(f'there is no sampler "{sampler}"; known: {", ".join(SAMPLERS)}')
-        self.nodes = plain(nodes)
+        self.nodes = to_python_number(nodes)
         self.seed = check_seed(seed)
         self.sampler = SAMPLERS[sampler]
-        self.parameters = self.sampler.checked(self.nodes, {name: plain(value) for name, value in parameters.items()})
+        self.parameters = self.sampler.checked(
+            self.nodes, {name: to_python_number(value) for name, value in parameters.items()}
+        )
         self.mixing = self.sampler.mixing
 
     def round(self, t: int) -> MixingMatrix:
         """Draw round t."""
         return self.sampler.sample(self.nodes, Words(self.seed, t), **self.parameters)
 
-    def content(self, encode: Encoder = round_content) -> dict[str, Any]:
+    def content(self, encode: RoundEncoder = serialize_round) -> dict[str, Any]:
         """Return mixing, sampler, parameters and seed as JSON values."""
         return {
             "mixing": self.mixing,

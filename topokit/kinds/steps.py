@@ -9,9 +9,9 @@ from numbers import Integral
 from typing import Any
 
 from topokit.errors import InputError
-from topokit.kinds.kind import found_value
+from topokit.kinds.kind import short_repr
 
-MOST_ROUNDS_PER_STEP = 64  # the time of the analysis grows with them, and an exact mean along a tree seldom needs more
+MAX_ROUNDS_PER_STEP = 64  # the time of the analysis grows with them, and an exact mean along a tree seldom needs more
 
 
 def check_rounds_per_step(value: Any, option: str = "rounds_per_step") -> int:
@@ -22,8 +22,8 @@ def check_rounds_per_step(value: Any, option: str = "rounds_per_step") -> int:
     >>> check_rounds_per_step(4)
     4
     """
-    if isinstance(value, bool) or not isinstance(value, Integral) or not 1 <= int(value) <= MOST_ROUNDS_PER_STEP:
-        raise InputError(f"{option} must be a whole number from 1 to {MOST_ROUNDS_PER_STEP}, got {found_value(value)}")
+    if isinstance(value, bool) or not isinstance(value, Integral) or not 1 <= int(value) <= MAX_ROUNDS_PER_STEP:
+        raise InputError(f"{option} must be a whole number from 1 to {MAX_ROUNDS_PER_STEP}, got {short_repr(value)}")
     return int(value)
 
 
@@ -52,13 +52,13 @@ def period_in_steps(period: int | None, rounds_per_step: int) -> int | None:
 
 
 @dataclass(frozen=True)
-class Product:
+class LazyMatrixProduct:
     """Matrices that are applied in turn. Multiplying them with each other would fill in sparse ones.
 
     Examples
     --------
     >>> import numpy as np
-    >>> (Product([np.diag([2, 1]), np.array([[0, 1], [1, 0]])]) @ np.ones(2)).tolist()
+    >>> (LazyMatrixProduct([np.diag([2, 1]), np.array([[0, 1], [1, 0]])]) @ np.ones(2)).tolist()
     [1.0, 2.0]
     """
 
@@ -69,6 +69,6 @@ class Product:
             values = factor @ values
         return values
 
-    def transpose(self) -> Product:
+    def transpose(self) -> LazyMatrixProduct:
         """Return the transposed product."""
-        return Product([factor.T for factor in reversed(self.factors)])
+        return LazyMatrixProduct([factor.T for factor in reversed(self.factors)])

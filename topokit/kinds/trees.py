@@ -12,13 +12,20 @@ from typing import Any, ClassVar
 import numpy as np
 
 from topokit.errors import ScheduleError
-from topokit.kinds.kind import Encoder, found_value, means_within, round_content, round_of_parts, truncate_text
+from topokit.kinds.kind import (
+    RoundEncoder,
+    group_mean_blocks,
+    matrix_from_blocks,
+    serialize_round,
+    short_repr,
+    truncate_text,
+)
 from topokit.kinds.sequences import Cyclic
 from topokit.matrix import FloatArray
 from topokit.matrix.traffic import MessageList, Traffic
-from topokit.system.integers import takes_numpy
+from topokit.system.integers import converts_numpy_arguments
 
-MOST_NODES = 4096  # limited because the mixing matrix J and the result of `even_trees` have n * n entries
+MAX_TREE_NODES = 4096  # limited because the mixing matrix J and the result of `even_trees` have n * n entries
 
 
 @dataclass(frozen=True)
@@ -98,18 +105,18 @@ def _validate_parents(given: Iterable[int]) -> tuple[int, ...]:
     try:
         parents = tuple(map(operator.index, given))
     except TypeError:
-        raise ScheduleError(f"the parents are {found_value(given)}; expected one integer per node") from None
+        raise ScheduleError(f"the parents are {short_repr(given)}; expected one integer per node") from None
     if parents.count(-1) != 1:
         raise ScheduleError(f"{parents.count(-1)} nodes have the parent -1; expected exactly one root")
     if min(parents) < -1 or max(parents) >= len(parents):
         node = next(node for node, parent in enumerate(parents) if not -1 <= parent < len(parents))
         raise ScheduleError(
-            f"the parent of node {node} is {found_value(parents[node])}; expected 0 to {len(parents) - 1}, or -1"
+            f"the parent of node {node} is {short_repr(parents[node])}; expected 0 to {len(parents) - 1}, or -1"
         )
     return parents
 
 
-@takes_numpy
+@converts_numpy_arguments
 def even_trees(nodes: int) -> tuple[Tree, ...]:
     """Return n stars with equal shares, star k rooted at node k. This all-to-all is optimal on identical hosts.
 
@@ -150,8 +157,8 @@ def check_trees(trees: Sequence[Tree]) -> int:
 
 
 def _check_node_count(nodes: int) -> None:
-    if not 1 <= nodes <= MOST_NODES:
-        raise ScheduleError(f"a schedule of trees must have 1 to {MOST_NODES} nodes, got {nodes}")
+    if not 1 <= nodes <= MAX_TREE_NODES:
+        raise ScheduleError(f"a schedule of trees must have 1 to {MAX_TREE_NODES} nodes, got {nodes}")
 
 
 class Trees(Cyclic):
@@ -176,7 +183,7 @@ class Trees(Cyclic):
     def __init__(self, trees: Iterable[Tree]) -> None:
         self.trees = tuple(trees)
         self.nodes = check_trees(self.trees)
-        mean = round_of_parts(self.nodes, means_within(np.arange(self.nodes)[None]))
+        mean = matrix_from_blocks(self.nodes, group_mean_blocks(np.arange(self.nodes)[None]))
         super().__init__([mean])
 
     def phases(self, t: int) -> list[MessageList]:
@@ -210,6 +217,6 @@ class Trees(Cyclic):
         peers = np.bincount(self.phases(t)[0].source, minlength=self.nodes)
         return Traffic(peers, peers, np.ceil(self.vectors_sent().round(9)).astype(np.int64))
 
-    def content(self, encode: Encoder = round_content) -> dict[str, Any]:
+    def content(self, encode: RoundEncoder = serialize_round) -> dict[str, Any]:
         """Return the trees as JSON values."""
         return {"trees": [{"share": str(tree.share), "parents": list(tree.parents)} for tree in self.trees]}

@@ -36,7 +36,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from topokit.learned.limits import Limits
-from topokit.learned.moves import Batch, Moves, State, candidate_moves, diagonals_of, take_unchecked
+from topokit.learned.moves import EdgeListGraph, EdgeMoves, GraphBatch, candidate_moves, diagonals_of, take_unchecked
 from topokit.learned.objectives import GraphObjective
 from topokit.matrix import FloatArray, IntArray
 
@@ -56,11 +56,11 @@ EXCHANGE_MATRIX = np.diag([-1.0, 1.0])
 
 
 @dataclass(eq=False)
-class Walk:
+class LocalSearch:
     """One local search, which starts from a connected graph."""
 
     number: int
-    start: State
+    start: EdgeListGraph
     limits: Limits
     rng: np.random.Generator
     least_cost: float = math.inf
@@ -69,20 +69,20 @@ class Walk:
 
 def barrier_search(
     objective: GraphObjective,
-    walks: Sequence[Walk],
+    walks: Sequence[LocalSearch],
     *,
     cycles: int,
     start_slack: float = START_SLACK,
     bound: float = -math.inf,
     deadline: float = math.inf,
-) -> Iterator[tuple[Walk, State, float]]:
+) -> Iterator[tuple[LocalSearch, EdgeListGraph, float]]:
     """Run local searches together, and yield the initial graph and every improvement of each, with its cost.
 
     A walk ends after `cycles` annealing cycles in a row without improvement, at the deadline, or when its cost or that
     of an earlier walk reaches `bound`. At the start of each cycle, the barrier levels leave a slack of
     `start_slack` times the spectral gap. The limits of the walks may differ only in their numbers of edges.
     """
-    batch = Batch.of(*(walk.start for walk in walks))
+    batch = GraphBatch.of(*(walk.start for walk in walks))
     # Moves between two evaluations of the spectrum. Optimal weights take milliseconds, so they get more moves.
     steps = max(1, batch.nodes // 48) if objective.has_fixed_weights else 4
     start_temperature = max(
@@ -104,23 +104,23 @@ def barrier_search(
                         yield walk, batch[index], cost
                     if cost <= target_cost:
                         walks = walks[:index]
-                        batch = Batch(batch.adjacency[:index])
+                        batch = GraphBatch(batch.adjacency[:index])
                         break
             if not walks or time.monotonic() > deadline:
                 return
             progress = k / (EVALUATIONS_PER_CYCLE - 1)
             slack = start_slack * (END_SLACK / start_slack) ** progress
             temperature = start_temperature * (END_TEMPERATURE / start_temperature) ** progress
-            levels = [objective.levels(low, high, slack) for low, high in batch.ends]
-            batch = _take_annealing_steps(batch, walks, Barrier(batch.laplacians, levels), temperature, steps)
+            levels = [objective.barrier_levels(low, high, slack) for low, high in batch.extreme_eigenvalues]
+            batch = _take_annealing_steps(batch, walks, SpectralBarrier(batch.laplacians, levels), temperature, steps)
         running = [index for index, walk in enumerate(walks) if walk.cycles_without_gain < cycles]
         walks = [walks[index] for index in running]
-        batch = Batch(batch.adjacency[running])
+        batch = GraphBatch(batch.adjacency[running])
 
 
 def _take_annealing_steps(
-    batch: Batch, walks: Sequence[Walk], barrier: Barrier, temperature: float, steps: int
-) -> Batch:
+    batch: GraphBatch, walks: Sequence[LocalSearch], barrier: SpectralBarrier, temperature: float, steps: int
+) -> GraphBatch:
     """Return the graphs after `steps` moves each. A graph stops early if no candidate move stays between its levels."""
     adjacency = batch.adjacency.copy()
     moving = np.arange(len(walks))
@@ -130,27 +130,27 @@ def _take_annealing_steps(
         moves = _pick_noisy_best_moves(
             candidate_moves(batch, limits, rngs, MAX_CANDIDATE_MOVES), barrier, temperature, rngs
         )
-        adjacency[moving] = batch.after(moves).adjacency
+        adjacency[moving] = batch.after_moves(moves).adjacency
         if not len(moves) or step == steps - 1:  # the barrier is not needed after the last step
             break
-        barrier.apply(moves)
+        barrier.apply_moves(moves)
         if len(moves) < len(moving):
             moved = np.sort(moves.graph)
             moving = moving[moved]
             barrier.keep_graphs(moved)
-        batch = Batch(adjacency[moving])
-    return Batch(adjacency)
+        batch = GraphBatch(adjacency[moving])
+    return GraphBatch(adjacency)
 
 
 def _pick_noisy_best_moves(
-    candidates: Moves, barrier: Barrier, temperature: float, rngs: Sequence[np.random.Generator]
-) -> Moves:
+    candidates: EdgeMoves, barrier: SpectralBarrier, temperature: float, rngs: Sequence[np.random.Generator]
+) -> EdgeMoves:
     """Return each graph's allowed move with the largest gain after adding Gumbel noise, if it has an allowed move."""
     counts = np.bincount(candidates.graph, minlength=len(rngs)).tolist()
     uniform = np.empty(len(candidates))
     draws = [rng.random(count) for rng, count in zip(rngs, counts, strict=True)]
     uniform[candidates.graph.argsort(kind="stable")] = np.concatenate(draws)
-    allowed, gains = barrier.gains(candidates)
+    allowed, gains = barrier.score_moves(candidates)
     # This is the noise of `rng.gumbel`, without its logarithms for the many moves that are not allowed.
     scores = gains - temperature * np.log(-np.log(1 - uniform.take(allowed)))
     graph = candidates.graph.take(allowed)
@@ -161,7 +161,7 @@ def _pick_noisy_best_moves(
     return candidates.select(np.sort(allowed[best[first_of_ties]]))
 
 
-class Barrier:
+class SpectralBarrier:
     """Log-determinant barriers on the spectra of Laplacians, which score candidate changes of unit-weight edges.
 
     Parameters
@@ -192,7 +192,7 @@ class Barrier:
         """Drop all graphs but those with the given indices."""
         self.resistances = self.resistances.take(graphs, axis=1)
 
-    def gains(self, moves: Moves) -> tuple[IntArray, FloatArray]:
+    def score_moves(self, moves: EdgeMoves) -> tuple[IntArray, FloatArray]:
         """Return the indices of the moves that keep the spectrum between the levels, and the barrier's decrease."""
         n = self.resistances.shape[-1]
         _, b, x, y = moves.nodes
@@ -217,7 +217,7 @@ class Barrier:
         (allowed,) = is_allowed.nonzero()
         return allowed, np.log(product.take(allowed))
 
-    def apply(self, moves: Moves) -> None:
+    def apply_moves(self, moves: EdgeMoves) -> None:
         """Apply at most one move per graph to the resistances. Each resolvent changes by a matrix of rank two."""
         _, graphs, n, _ = self.resistances.shape
         a, b, x, y = moves.nodes

@@ -34,13 +34,13 @@ from numpy.polynomial import Chebyshev
 from scipy import optimize
 
 from topokit.learned.limits import Limits
-from topokit.learned.objectives import SPECTRAL, GraphObjective
+from topokit.learned.objectives import SPECTRAL_OBJECTIVES, GraphObjective
 from topokit.matrix import FloatArray, IntArray
 
 MAX_BALL_RADIUS = 2000  # limit on the radius of balls, which matters if they grow slowly
 MAX_POLYNOMIAL_DEGREE = 30  # maximum degree of the polynomial f
 MAX_PROGRAMS_PER_INTERVAL = 12  # linear programs per interval; each adds constraints at the maxima of the previous f
-PIECES = 50  # bisection steps per bound, for up to 50 nodes
+SMALL_GRAPH_BISECTIONS = 50  # bisection steps per bound, for up to 50 nodes
 LARGE_GRAPH_BISECTIONS = 20  # and for more nodes
 BISECTIONS_PER_SECOND = 5  # bisection steps per second of the time limit
 BISECTION_TOLERANCE = 5e-7  # relative tolerance at which the bisection of a bound stops
@@ -93,7 +93,7 @@ def _regular_graph_bound(objective: GraphObjective, n: int, degree: int, time_li
     if degree == 2:
         low, high = (scale * (2 - 2 * cos(2 * pi * k / n)) for k in (1, n // 2))
         return CostBound(objective.cost_from_eigenvalues(low, high), "only the ring")
-    max_bisections = PIECES if n <= 50 else LARGE_GRAPH_BISECTIONS
+    max_bisections = SMALL_GRAPH_BISECTIONS if n <= 50 else LARGE_GRAPH_BISECTIONS
     bisections = int(min(max_bisections, BISECTIONS_PER_SECOND * time_limit))
     if objective.name in ("fiedler", "metropolis-hastings"):
         cost = _linear_programming_bound(objective.name, n, degree, bisections)
@@ -167,7 +167,7 @@ def _slem_lower_bound(programs: _SpectrumLinearPrograms, lowest: float, bisectio
     The interval with the smallest bound is bisected repeatedly (branch and bound).
     """
     degree = programs.degree
-    slem_of = SPECTRAL["laplacian"].cost_from_eigenvalues
+    slem_of = SPECTRAL_OBJECTIVES["laplacian"].cost_from_eigenvalues
     highest = -degree / (programs.nodes - 1)
     heap = [_EigenvalueInterval(slem_of(degree, degree - highest), lowest, highest, 0.0, float(degree), float(degree))]
     for _ in range(bisections):

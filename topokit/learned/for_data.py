@@ -1,7 +1,7 @@
 """Search for the graph on which D-SGD disagrees least, given each node's label counts.
 
-With M = (I - DATA_MEMORY W)^-1 and the products G of the nodes' biases, the disagreement of `topokit.skew` is
-trace((M - I) G (M - I)') / (n DATA_MEMORY^2). A move changes W by a matrix U V' of rank one or two, so the Woodbury
+With M = (I - DATA_DECAY W)^-1 and the products G of the nodes' biases, the disagreement of `topokit.skew` is
+trace((M - I) G (M - I)') / (n DATA_DECAY^2). A move changes W by a matrix U V' of rank one or two, so the Woodbury
 identity gives the exact change for thousands of candidate moves from a few entries of four matrices. The search anneals
 with these scores. It keeps the usual weights, because optimising them for this objective lowers the training accuracy.
 """
@@ -18,22 +18,22 @@ from scipy import sparse
 from scipy.sparse.csgraph import connected_components
 
 from topokit.building.links import design_plain_graph
-from topokit.building.named import design_named
+from topokit.building.named import design_named_topology
 from topokit.errors import GraphError, InputError
 from topokit.inputs import Inputs
 from topokit.learned.limits import Limits
-from topokit.learned.moves import Batch, candidate_moves
+from topokit.learned.moves import GraphBatch, candidate_moves
 from topokit.learned.placement.for_data import place_for_data
-from topokit.learned.restarts import Found, Report, Restarts
-from topokit.learned.starts import random_start
+from topokit.learned.restarts import RestartResult, Restarts, ResultCallback
+from topokit.learned.starts import random_connected_graph
 from topokit.matrix import BoolArray, FloatArray, IntArray
 from topokit.node_names import NodeNames
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_positions
+from topokit.schedule.arguments import checks_argument_types
 from topokit.skew import LabelCountsLike, as_label_counts
-from topokit.skew.disagreement import bias_products
-from topokit.skew.memories import DATA_MEMORY
-from topokit.system.search import ENDINGS, News, Tell, deadline_of
+from topokit.skew.decay_factors import DATA_DECAY
+from topokit.skew.disagreement import bias_gram_matrix
+from topokit.system.search import STOP_REASON_SUFFIXES, ProgressMessage, Tell, deadline_of
 
 RESTARTS_BY_SIZE = ((12, 4), (24, 2), (math.inf, 1))  # pairs of (maximum number of nodes, number of restarts)
 STEPS_PER_NODE = 12
@@ -47,7 +47,7 @@ START_TEMPERATURE = 0.15  # in units of the disagreement divided by the nodes
 END_TEMPERATURE = 0.002
 
 
-@checks_positions
+@checks_argument_types
 def learn_for_data(
     limits: Limits,
     label_counts: LabelCountsLike,
@@ -108,19 +108,19 @@ def learn_for_data(
     limits.require()
     directed = not undirected and _limits_only_the_degree(limits)
     if not directed and limits.regular == 2:  # the only such graph is the ring, which most moves would cut in two
-        ring = design_named("ring", limits.nodes, None, None, None, {}, Inputs()).schedule
+        ring = design_named_topology("ring", limits.nodes, None, None, None, {}, Inputs()).schedule
         return place_for_data(ring, counts, seed=seed, time_limit=time_limit, progress=progress)
 
-    def report(found: Found) -> None:
+    def report(found: RestartResult) -> None:
         if progress is not None:
-            progress(News(searches.seconds, f"search {found.number}: disagreement {found.cost:.4g}"))
+            progress(ProgressMessage(searches.seconds, f"search {found.number}: disagreement {found.cost:.4g}"))
 
     if restarts is None and time_limit is None:
         restarts = next(default for max_nodes, default in RESTARTS_BY_SIZE if limits.nodes <= max_nodes)
     searches = Restarts(
         restarts or 10**9, ZERO_DISAGREEMENT, deadline, report
     )  # without a number, until the time limit
-    annealing = _GraphAnnealing(limits, bias_products(counts), directed, seed)
+    annealing = _GraphAnnealing(limits, bias_gram_matrix(counts), directed, seed)
     searches.run(annealing, min(workers, searches.count), limits.nodes)
     linked = searches.best.solution
     value = searches.best.cost
@@ -132,7 +132,10 @@ def learn_for_data(
         kind = "a directed graph"
     schedule = design_plain_graph(sparse.csr_array(linked.T.astype(np.int64)), weights, name="learned")
     degree = linked.sum(axis=1).max()
-    summary = f"{kind} of degree {degree} for the data: disagreement {value:.4g}{ENDINGS.get(searches.stopped, '')}"
+    summary = (
+        f"{kind} of degree {degree} for the data: disagreement "
+        f"{value:.4g}{STOP_REASON_SUFFIXES.get(searches.stopped, '')}"
+    )
     entry = {"objective": "disagreement", "value": value, "seed": seed, "stopped": searches.stopped, "summary": summary}
     if counts.names:
         return schedule.recording(search=entry, labels=list(counts.names))
@@ -153,7 +156,7 @@ class _GraphAnnealing:
     directed: bool
     seed: int
 
-    def __call__(self, number: int, deadline: float, report: Report) -> None:
+    def __call__(self, number: int, deadline: float, report: ResultCallback) -> None:
         rng = np.random.default_rng([self.seed, number])
         try:
             linked = self._random_graph(rng)
@@ -163,7 +166,7 @@ class _GraphAnnealing:
             raise
         n = self.limits.nodes
         cost = best_cost = self._disagreement(linked)
-        report(Found(number, cost, linked))
+        report(RestartResult(number, cost, linked))
         for relative_temperature in np.geomspace(
             START_TEMPERATURE, END_TEMPERATURE, min(MAX_STEPS, STEPS_PER_NODE * n)
         ):
@@ -181,12 +184,12 @@ class _GraphAnnealing:
                     break
             if cost < best_cost * (1 - 1e-9):
                 best_cost = cost
-                report(Found(number, cost, linked))
+                report(RestartResult(number, cost, linked))
 
     def _random_graph(self, rng: np.random.Generator) -> BoolArray:
         """Return a random connected graph. A directed one is a circulant graph with shuffled nodes."""
         if not self.directed:
-            return random_start(self.limits, rng).adjacency
+            return random_connected_graph(self.limits, rng).adjacency
         n = self.limits.nodes
         shifts = [1, *rng.choice(np.arange(2, n), self.limits.degrees[0] - 1, replace=False)]
         position = rng.permutation(n)
@@ -199,7 +202,7 @@ class _GraphAnnealing:
         response -= response.mean(
             axis=1, keepdims=True
         )  # the large response to a common bias would only add rounding errors
-        return float(np.vdot(response @ self.products, response)) / (len(linked) * DATA_MEMORY**2)
+        return float(np.vdot(response @ self.products, response)) / (len(linked) * DATA_DECAY**2)
 
     def _propose_graphs(self, linked: BoolArray, temperature: float, rng: np.random.Generator) -> Iterator[BoolArray]:
         """Yield graphs that are a few moves away, the most promising first. They may be disconnected."""
@@ -228,7 +231,7 @@ class _GraphAnnealing:
     def _candidate_moves(self, linked: BoolArray, rng: np.random.Generator) -> IntArray:
         """Return candidate moves as `Moves.edges` does. In a directed graph, two nodes exchange a sender."""
         if not self.directed:
-            return candidate_moves(Batch(linked[None]), [self.limits], [rng], 2 * MAX_CANDIDATE_MOVES).edges()
+            return candidate_moves(GraphBatch(linked[None]), [self.limits], [rng], 2 * MAX_CANDIDATE_MOVES).edges()
         arcs = np.argwhere(linked)
         samples = min(MAX_CANDIDATE_MOVES, len(arcs) ** 2)
         a, b = arcs[rng.integers(len(arcs), size=samples)].T
@@ -243,17 +246,17 @@ class _GraphAnnealing:
         M = _resolvent(weight * linked)
         U, V = _low_rank_factors(moves, self.directed)
         # Woodbury: M changes by M U S V' M.
-        S = _invert_batch(np.eye(U.shape[1]) / (DATA_MEMORY * weight) - _bilinear_forms(V, M, U))
+        S = _invert_batch(np.eye(U.shape[1]) / (DATA_DECAY * weight) - _bilinear_forms(V, M, U))
         MG = M @ self.products
         MM = M.T @ M
         linear = _bilinear_forms(V, MG @ (MM - M), U)
         quadratic = _bilinear_forms(V, MG @ M.T, V) @ S.transpose(0, 2, 1) @ _bilinear_forms(U, MM, U)
-        return np.asarray(np.einsum("kij,kji->k", S, 2 * linear + quadratic) / (n * DATA_MEMORY**2))
+        return np.asarray(np.einsum("kij,kji->k", S, 2 * linear + quadratic) / (n * DATA_DECAY**2))
 
 
 def _resolvent(weights: FloatArray) -> FloatArray:
-    """Return (I - DATA_MEMORY W)^-1, given the weights of W outside its diagonal."""
-    return np.asarray(np.linalg.inv(np.diag(1 - DATA_MEMORY * (1 - weights.sum(axis=1))) - DATA_MEMORY * weights))
+    """Return (I - DATA_DECAY W)^-1, given the weights of W outside its diagonal."""
+    return np.asarray(np.linalg.inv(np.diag(1 - DATA_DECAY * (1 - weights.sum(axis=1))) - DATA_DECAY * weights))
 
 
 def _low_rank_factors(moves: IntArray, directed: bool) -> tuple[IntArray, IntArray]:

@@ -15,17 +15,17 @@ from scipy import sparse
 
 from topokit.errors import GraphError, InputError, count
 from topokit.graphs.adjacency import adjacency_of_edges
-from topokit.learned.barrier import END_SLACK, START_SLACK, Walk, barrier_search
+from topokit.learned.barrier import END_SLACK, START_SLACK, LocalSearch, barrier_search
 from topokit.learned.bounds import lower_bound
 from topokit.learned.lifts import search_symmetric_graphs
 from topokit.learned.limits import Limits
-from topokit.learned.moves import State
-from topokit.learned.objectives import SLEM_OBJECTIVES, SPECTRAL, GraphObjective, objective_by_name
-from topokit.learned.restarts import Found, Report, Restarts
-from topokit.learned.starts import random_start
+from topokit.learned.moves import EdgeListGraph
+from topokit.learned.objectives import SLEM_OBJECTIVES, SPECTRAL_OBJECTIVES, GraphObjective, objective_by_name
+from topokit.learned.restarts import RestartResult, Restarts, ResultCallback
+from topokit.learned.starts import random_connected_graph
 from topokit.matrix import IntArray
-from topokit.schedule.arguments import checks_positions
-from topokit.system.search import ENDINGS, News, Stopped, Tell, deadline_of
+from topokit.schedule.arguments import checks_argument_types
+from topokit.system.search import STOP_REASON_SUFFIXES, ProgressMessage, Stopped, Tell, deadline_of
 
 # Pairs of (maximum number of nodes, number of restarts), used if there is no time limit.
 RESTARTS_BY_SIZE = ((5, 16), (12, 48), (32, 16), (64, 8), (256, 4), (sys.maxsize, 2))
@@ -123,7 +123,7 @@ class LearnedGraph:
             return f"{text}; no {self.rival} is better ({self.bound_name})"
         if self.bound_name != "trivial":
             text += f"; no {self.rival} has {unreachable} ({self.bound_name})"
-        return text + ENDINGS.get(self.stopped, "")
+        return text + STOP_REASON_SUFFIXES.get(self.stopped, "")
 
     def provenance(self) -> dict[str, Any]:
         """Return the entry for the provenance of a schedule file."""
@@ -138,14 +138,14 @@ class LearnedGraph:
         return entry
 
 
-def default_searches(nodes: int) -> int:
+def default_num_restarts(nodes: int) -> int:
     """Return the number of restarts of `learn` without a time limit."""
     if nodes > MAX_LOCAL_SEARCH_NODES:
         return 1
     return next(searches for max_nodes, searches in RESTARTS_BY_SIZE if nodes <= max_nodes)
 
 
-@checks_positions
+@checks_argument_types
 def learn(
     limits: Limits,
     objective: str = "laplacian",
@@ -219,7 +219,7 @@ def learn(
     limits.require()
     symmetric = structured and (limits.regular or 0) > 1
     if searches is None and time_limit is None:
-        searches = default_searches(limits.nodes)
+        searches = default_num_restarts(limits.nodes)
     num_restarts = searches or 10**9  # without a number, until the time limit
     if limits.nodes > MAX_LOCAL_SEARCH_NODES:
         if not symmetric or not cost_function.has_fixed_weights:
@@ -239,14 +239,14 @@ def learn(
         bound_text = f", no {rival} is better than {cost_function.displayed_value(bound.cost):.6g}"
     measure = "gap" if objective in SLEM_OBJECTIVES else objective
 
-    def report(found: Found) -> None:
-        value = cost_function.value(found.cost)
+    def report(found: RestartResult) -> None:
+        value = cost_function.value_from_cost(found.cost)
         seconds = time.monotonic() - start_time
         if on_better is not None:
             on_better(seconds, value)
         if progress is not None:
             displayed = cost_function.displayed_value(found.cost)
-            progress(News(seconds, f"search {found.solution.search}: {measure} {displayed:.6g}{bound_text}"))
+            progress(ProgressMessage(seconds, f"search {found.solution.search}: {measure} {displayed:.6g}{bound_text}"))
 
     batches = _RestartBatches(limits, objective, seed, symmetric, target_cost, num_restarts)
     restarts = Restarts(len(batches), target_cost, deadline, report)
@@ -261,8 +261,8 @@ def learn(
         edges=edges,
         objective=objective,
         weights=cost_function.weights,
-        value=cost_function.value(restarts.best.cost),
-        bound=cost_function.value(bound.cost),
+        value=cost_function.value_from_cost(restarts.best.cost),
+        bound=cost_function.value_from_cost(bound.cost),
         bound_name=bound.name,
         method=method,
         search=search,
@@ -285,7 +285,7 @@ class _FoundGraph(NamedTuple):
 class _StartGraph(NamedTuple):
     """A graph from which a local search may start, with its cost and its origin."""
 
-    state: State
+    state: EdgeListGraph
     cost: float
     method: str
     structure: dict[str, Any] | None
@@ -317,13 +317,13 @@ class _RestartBatches:
     def __len__(self) -> int:
         return 1 + math.ceil((self.restarts - 1) / self.batch_size)
 
-    def __call__(self, batch: int, deadline: float, report: Report) -> None:
+    def __call__(self, batch: int, deadline: float, report: ResultCallback) -> None:
         last = batch * self.batch_size
         first = max(0, last - self.batch_size + 1)
         nodes = self.limits.nodes
 
         def report_result(cost: float, result: _FoundGraph) -> None:
-            report(Found(batch, cost, result))
+            report(RestartResult(batch, cost, result))
 
         # Local search suffices for small graphs. The larger a graph is, the more symmetry helps.
         tries_symmetry = first == 0 or nodes > MAX_MEDIUM_NODES or (nodes > MAX_SMALL_NODES and first % 2 == 0)
@@ -334,7 +334,7 @@ class _RestartBatches:
         if walks:
             self._run_local_searches(walks, deadline, report_result)
 
-    def _start_from_random_graphs(self, numbers: range, deadline: float) -> list[Walk]:
+    def _start_from_random_graphs(self, numbers: range, deadline: float) -> list[LocalSearch]:
         """Return a local search from a random graph for each restart that finds such a graph."""
         walks = []
         for number in numbers:
@@ -343,7 +343,7 @@ class _RestartBatches:
             if number % 2 == 1 and not limits.regular:
                 limits = self._limits_with_fewer_edges(rng)
             try:
-                walks.append(Walk(number, random_start(limits, rng), limits, rng))
+                walks.append(LocalSearch(number, random_connected_graph(limits, rng), limits, rng))
             except GraphError:
                 if number == 0:  # otherwise, rely on the other restarts
                     raise
@@ -351,10 +351,10 @@ class _RestartBatches:
                 break
         return walks
 
-    def _run_local_searches(self, walks: list[Walk], deadline: float, report: _GraphCallback) -> None:
+    def _run_local_searches(self, walks: list[LocalSearch], deadline: float, report: _GraphCallback) -> None:
         """Run local searches, and report the improvements of the first at once and those of the others at the end."""
         objective = objective_by_name(self.objective)
-        postponed: dict[Walk, list[tuple[float, _FoundGraph]]] = {walk: [] for walk in walks}
+        postponed: dict[LocalSearch, list[tuple[float, _FoundGraph]]] = {walk: [] for walk in walks}
         try:
             for walk, state, cost in barrier_search(
                 objective, walks, cycles=2, bound=self.target_cost, deadline=deadline
@@ -396,7 +396,7 @@ class _RestartBatches:
         else:
             start_slack = START_SLACK if number % 2 else 2 * END_SLACK
             method = f"{origin}, refined"
-        walks = [Walk(number, start, self.limits, rng)]
+        walks = [LocalSearch(number, start, self.limits, rng)]
         for _, state, cost in barrier_search(
             objective, walks, cycles=1, start_slack=start_slack, bound=self.target_cost, deadline=deadline
         ):
@@ -421,10 +421,10 @@ class _RestartBatches:
         n = self.limits.nodes
         degree = self.limits.regular or 0
         if n <= MAX_LOCAL_SEARCH_NODES:  # yield a random graph first, so that there is a result even if time runs out
-            state = random_start(self.limits, rng)
+            state = random_connected_graph(self.limits, rng)
             yield _StartGraph(state, objective.cost(state), "random graph", None)
         # On a graph with symmetry, the optimal weights are close to the Laplacian weights.
-        proxy_objective = objective if objective.has_fixed_weights else SPECTRAL["laplacian"]
+        proxy_objective = objective if objective.has_fixed_weights else SPECTRAL_OBJECTIVES["laplacian"]
         scale = 1.0
         if objective.weights == "metropolis-hastings":
             scale = 1.0 / (1 + degree)
@@ -437,7 +437,7 @@ class _RestartBatches:
         lift_deadline = time.monotonic() + SYMMETRY_TIME_FRACTION * (deadline - time.monotonic())
         at_most = self.target_cost if objective.has_fixed_weights else -math.inf
         for lift in search_symmetric_graphs(n, degree, cost, rng, at_most=at_most, deadline=lift_deadline):
-            state = State(n, lift.edges())
+            state = EdgeListGraph(n, lift.edges())
             true_cost = lift.cost
             if not objective.has_fixed_weights:
                 true_cost = objective.cost(state)

@@ -25,13 +25,13 @@ from scipy.spatial.distance import cdist
 
 from topokit.errors import InputError
 from topokit.graphs.adjacency import adjacency_of_edges, sorted_edges, weighted_laplacian
-from topokit.kinds.kind import edge_array
+from topokit.kinds.kind import validate_edges
 from topokit.learned.limits import Limits
-from topokit.learned.moves import State
+from topokit.learned.moves import EdgeListGraph
 from topokit.matrix import BoolArray, FloatArray, IntArray
 from topokit.system.search import Search, Stopped, Tell
-from topokit.system.threads import few_threads
-from topokit.weights.optimal.connectivity import ConnectivityProblem, path_of
+from topokit.system.threads import limit_blas_threads
+from topokit.weights.optimal.connectivity import ConnectivityProblem, connectivity_iterates
 
 MAX_GREEDY_NODES = 6000  # for `greedy_edges`
 MAX_BOUND_NODES = 2000  # for `fiedler_upper_bound`
@@ -155,7 +155,7 @@ def greedy_edges(
             problem.add_edge(*added[-1])
             values, vectors = _smallest_eigenpairs(nodes, np.concatenate((problem.edges, added)))
             search.offer([*search.best, float(values[0])], -len(added))
-            search.say(f"{len(added):,} of {k:,} edges added, Fiedler value {values[0]:.6g}")
+            search.report_progress(f"{len(added):,} of {k:,} edges added, Fiedler value {values[0]:.6g}")
     added_edges = np.array(added[: len(search.best) - 1], dtype=np.int64).reshape(-1, 2)
     stopped: Stopped | Literal["full"] = search.stopped
     if search.stopped == "end" and len(added_edges) < k:
@@ -234,7 +234,7 @@ def fiedler_upper_bound(
     full_adjacency = adjacency_of_edges(nodes, np.concatenate((problem.edges, pairs)))
     component = connected_components(full_adjacency, directed=False)[1]
     all_fit = k >= len(pairs) and (np.bincount(pairs.reshape(-1), minlength=nodes) <= problem.spare_degree).all()
-    with few_threads(nodes):
+    with limit_blas_threads(nodes):
         if component.any():  # the graph is disconnected even with all candidate edges
             indicator = (component == 0)[:, None].astype(np.float64)
             return problem.bound_from_dual(pairs[:0], np.zeros(0), indicator, np.zeros(nodes))[0]
@@ -254,7 +254,7 @@ def fiedler_upper_bound(
             weights, factor, prices = _solve_relaxation(problem, pairs[chosen], accuracy, deadline)
             bound, reduced_gains = problem.bound_from_dual(pairs[chosen], weights, factor, prices)
             search.offer(bound, bound.value)
-            search.say(search.best.sentence())
+            search.report_progress(search.best.sentence())
             relative_gap = (search.cost - bound.mu2) / search.cost
             if relative_gap <= tolerance or chosen.all() or search.timed_out:
                 break
@@ -286,7 +286,7 @@ def _solve_relaxation(
         candidates.nodes, np.concatenate((candidates.edges, pairs)), limits, upper_limits, groups
     )
     bound = np.inf
-    for point in path_of(problem, accuracy / 100):
+    for point in connectivity_iterates(problem, accuracy / 100):
         factor = point.dual_factors[0]
         limit_multipliers = point.multipliers[K:]
         bound = min(bound, problem.bound(factor, limit_multipliers))
@@ -311,14 +311,14 @@ class _EdgeAdditionProblem:
         limits = Limits(nodes, max_degree=max_degree, allowed=mask)
         self.nodes = nodes
         self.k = k
-        self.edges = edge_array(nodes, np.asarray(edges, dtype=np.int64).reshape(-1, 2).tolist(), "edges")
+        self.edges = validate_edges(nodes, np.asarray(edges, dtype=np.int64).reshape(-1, 2).tolist(), "edges")
         degree = np.bincount(self.edges.reshape(-1), minlength=nodes)
         self.spare_degree = limits.degrees - degree
         if (self.spare_degree < 0).any():
             i = int(np.argmax(self.spare_degree < 0))
             raise InputError(f"node {i} already has {degree[i]} edges, more than its max_degree of {limits.degrees[i]}")
         has_room = self.spare_degree > 0
-        self.is_addable = limits.pairs & ~State(nodes, self.edges).adjacency & has_room & has_room[:, None]
+        self.is_addable = limits.pairs & ~EdgeListGraph(nodes, self.edges).adjacency & has_room & has_room[:, None]
 
     @cached_property
     def pairs(self) -> IntArray:

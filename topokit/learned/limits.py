@@ -12,12 +12,12 @@ from numpy.typing import ArrayLike, NDArray
 from scipy import sparse
 
 from topokit.errors import GraphError, InputError
-from topokit.graphs.adjacency import adjacency_of_edges, reached_from
+from topokit.graphs.adjacency import adjacency_of_edges, reachable_mask
 from topokit.matrix import BoolArray, IntArray
 from topokit.network.model import Network
-from topokit.network.names import are_unnamed, node_names
-from topokit.system.integers import make_plain
-from topokit.system.sizes import SEARCH
+from topokit.network.names import has_default_host_names, node_names
+from topokit.system.integers import convert_numpy_fields
+from topokit.system.sizes import SEARCH_NODES_LIMIT
 
 
 @dataclass(frozen=True)
@@ -69,10 +69,10 @@ class Limits:
     names: Sequence[str] | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
-        make_plain(self)
+        convert_numpy_fields(self)
         if int(_as_integers(self.nodes, "the number of nodes", ())) < 2:
             raise InputError(f"a graph to learn needs at least 2 nodes, got {self.nodes}")
-        SEARCH.check(self.nodes)
+        SEARCH_NODES_LIMIT.check(self.nodes)
         for what, value in (("edges", self.edges), ("min_edges", self.min_edges)):
             if value is not None and int(_as_integers(value, what, ())) < 1:
                 raise InputError(f"{what} must be at least 1, got {value}")
@@ -95,13 +95,13 @@ class Limits:
         >>> limits.nodes, limits.hosts.tolist()
         (4, [0, 0, 1, 1])
         """
-        SEARCH.check(network.nodes)
+        SEARCH_NODES_LIMIT.check(network.nodes)
         mask = network.linked
         allowed = limits.pop("allowed", None)
         if allowed is not None:
             mask &= cls(network.nodes, allowed=allowed).pairs
         names = None
-        if not are_unnamed(network):
+        if not has_default_host_names(network):
             names = tuple(node_names(network))
         limits.setdefault("names", names)
         return cls(network.nodes, allowed=mask, hosts=network.host_of, **limits)
@@ -202,7 +202,7 @@ class Limits:
         """
         n = self.nodes
         if self.allowed is not None:
-            unreached = reached_from(sparse.csr_array(self.pairs), 0).argmin()  # 0 if all nodes are reached
+            unreached = reachable_mask(sparse.csr_array(self.pairs), 0).argmin()  # 0 if all nodes are reached
             if unreached:
                 raise GraphError(f"the allowed edges never connect node {unreached} with node 0: allow more pairs")
         if self.edges is not None and self.edges < n - 1:
@@ -260,7 +260,7 @@ class Limits:
         u, v = edges.T
         if (u == v).any() or len(np.unique(np.sort(edges, axis=1), axis=0)) < len(edges):
             return "the graph has a self-loop or a duplicate edge"
-        unreached = reached_from(adjacency_of_edges(n, edges), 0).argmin()  # 0 if all nodes are reached
+        unreached = reachable_mask(adjacency_of_edges(n, edges), 0).argmin()  # 0 if all nodes are reached
         if unreached:
             return f"the graph is not connected: no path joins nodes 0 and {unreached}"
         degree = np.bincount(edges.ravel(), minlength=n)

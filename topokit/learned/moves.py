@@ -24,7 +24,7 @@ EXCHANGE_EDGE_POSITIONS = np.array([[0, 1], [0, 0], [2, 3], [0, 0]])
 
 
 @dataclass(frozen=True)
-class State:
+class EdgeListGraph:
     """A simple undirected graph, given by its edges."""
 
     nodes: int
@@ -40,7 +40,7 @@ class State:
 
 
 @dataclass(frozen=True)
-class Moves:
+class EdgeMoves:
     """Moves of a batch of graphs: first the swaps, and then the exchanges.
 
     A move has four nodes a, b, x and y. A swap replaces the edges a-x and b-y by a-y and b-x. An exchange replaces a-b
@@ -54,10 +54,10 @@ class Moves:
     def __len__(self) -> int:
         return len(self.graph)
 
-    def select(self, indices: IntArray) -> Moves:
+    def select(self, indices: IntArray) -> EdgeMoves:
         """Return the moves at the given indices, which must be in ascending order."""
         swaps = int(indices.searchsorted(self.swaps))
-        return Moves(self.graph.take(indices), self.nodes.take(indices, axis=1), swaps)
+        return EdgeMoves(self.graph.take(indices), self.nodes.take(indices, axis=1), swaps)
 
     def edges(self) -> IntArray:
         """Return two edges to remove and two to add for each move, shape (moves, 4, 2). An unused edge is (-1, -1)."""
@@ -69,21 +69,21 @@ class Moves:
 
 
 @dataclass(frozen=True)
-class Batch:
+class GraphBatch:
     """Simple undirected graphs with the same number of nodes."""
 
     adjacency: BoolArray  # shape (graphs, n, n)
 
     @classmethod
-    def of(cls, *states: State) -> Batch:
+    def of(cls, *states: EdgeListGraph) -> GraphBatch:
         """Return the batch of the given graphs."""
         return cls(np.array([state.adjacency for state in states]))
 
     def __len__(self) -> int:
         return len(self.adjacency)
 
-    def __getitem__(self, graph: int) -> State:
-        return State(self.nodes, np.argwhere(self.adjacency[graph] & _upper_triangle(self.nodes)))
+    def __getitem__(self, graph: int) -> EdgeListGraph:
+        return EdgeListGraph(self.nodes, np.argwhere(self.adjacency[graph] & _upper_triangle(self.nodes)))
 
     @property
     def nodes(self) -> int:
@@ -103,7 +103,7 @@ class Batch:
         return matrices
 
     @cached_property
-    def ends(self) -> list[tuple[float, float]]:
+    def extreme_eigenvalues(self) -> list[tuple[float, float]]:
         """The second smallest and the largest eigenvalue, mu_2 and mu_n, of each Laplacian with unit weights."""
         return _extreme_eigenvalues(self.laplacians)
 
@@ -114,7 +114,7 @@ class Batch:
         diagonals_of(matrices)[:] = -matrices.sum(axis=2)
         return _extreme_eigenvalues(matrices)
 
-    def after(self, moves: Moves) -> Batch:
+    def after_moves(self, moves: EdgeMoves) -> GraphBatch:
         """Return the graphs that result from at most one move each."""
         adjacency = self.adjacency.copy()
         edges = moves.edges()
@@ -123,7 +123,7 @@ class Batch:
         u, v = edges[move, position].T
         is_added = position >= 2
         adjacency[graph, u, v] = adjacency[graph, v, u] = is_added
-        return Batch(adjacency)
+        return GraphBatch(adjacency)
 
 
 def diagonals_of(matrices: FloatArray) -> FloatArray:
@@ -137,8 +137,8 @@ def take_unchecked(array: NDArray[Any], indices: IntArray) -> NDArray[Any]:
 
 
 def candidate_moves(
-    batch: Batch, limits: Sequence[Limits], rngs: Sequence[np.random.Generator], max_moves: int
-) -> Moves:
+    batch: GraphBatch, limits: Sequence[Limits], rngs: Sequence[np.random.Generator], max_moves: int
+) -> EdgeMoves:
     """Return moves within each graph's limits, which may disconnect it. Large sets of moves are sampled at random.
 
     The limits of the graphs may differ only in their numbers of edges.
@@ -147,7 +147,7 @@ def candidate_moves(
     swaps = lister.swaps(max_moves)
     exchanges = lister.list_deletions() + lister.list_exchanges(max_moves)
     table = np.concatenate(swaps + exchanges, axis=1)
-    moves = Moves(table[0], table[1:], swaps=sum(part.shape[1] for part in swaps))
+    moves = EdgeMoves(table[0], table[1:], swaps=sum(part.shape[1] for part in swaps))
     if limits[0].host_edges is None:
         return moves
     return moves.select(np.flatnonzero(lister.keeps_host_limits(moves)))
@@ -156,7 +156,7 @@ def candidate_moves(
 class _MoveLister:
     """Lists the moves of a batch by kind, in arrays with the five rows graph, a, b, x and y."""
 
-    def __init__(self, batch: Batch, limits: Sequence[Limits], rngs: Sequence[np.random.Generator]) -> None:
+    def __init__(self, batch: GraphBatch, limits: Sequence[Limits], rngs: Sequence[np.random.Generator]) -> None:
         self.batch = batch
         self.limits = limits
         self.rngs = rngs
@@ -218,7 +218,7 @@ class _MoveLister:
         zeros = np.zeros(len(graph), dtype=np.int64)
         return [np.array((graph, zeros, zeros, x, y))]
 
-    def keeps_host_limits(self, moves: Moves) -> BoolArray:
+    def keeps_host_limits(self, moves: EdgeMoves) -> BoolArray:
         """Return a mask of the moves that respect every host's limit on edges to other hosts."""
         host_of = self.limits[0].host_of
         leaving = self.limits[0].leaving

@@ -11,7 +11,7 @@ import numpy as np
 
 from topokit.errors import InputError
 from topokit.graphs.adjacency import adjacency_of_edges
-from topokit.learned.moves import Batch, State
+from topokit.learned.moves import EdgeListGraph, GraphBatch
 from topokit.weights.optimal.weights import optimal_weights
 
 SLEM_TOLERANCE = 1e-5  # during the search, the SLEM of optimal weights is computed to this certified accuracy
@@ -41,17 +41,17 @@ class GraphObjective:
         """Whether the weights of a graph are known without optimising them."""
         return self.weights not in ("fmmc", "fdla")
 
-    def cost(self, state: State) -> float:
+    def cost(self, state: EdgeListGraph) -> float:
         """Return the cost of a graph, which is infinite if the graph is disconnected."""
-        return self.costs(Batch.of(state))[0]
+        return self.costs(GraphBatch.of(state))[0]
 
-    def costs(self, batch: Batch) -> list[float]:
+    def costs(self, batch: GraphBatch) -> list[float]:
         """Return the cost of each graph of a batch."""
-        weighted_ends = batch.ends
+        weighted_ends = batch.extreme_eigenvalues
         if self.weights == "metropolis-hastings":
             weighted_ends = batch.metropolis_extreme_eigenvalues()
         costs = []
-        for index, (low, high) in enumerate(batch.ends):
+        for index, (low, high) in enumerate(batch.extreme_eigenvalues):
             if low <= 1e-9 * high:
                 costs.append(math.inf)
             elif self.has_fixed_weights:
@@ -60,7 +60,7 @@ class GraphObjective:
                 costs.append(_optimal_slem(batch.nodes, batch[index].edges.tobytes(), self.name))
         return costs
 
-    def levels(self, low: float, high: float, slack: float) -> tuple[float, ...]:
+    def barrier_levels(self, low: float, high: float, slack: float) -> tuple[float, ...]:
         """Return the two barrier levels, just below `low` (mu_2) and just above `high` (mu_n).
 
         If an eigenvalue reached its level, the spectral gap would shrink by the fraction `slack`. There is no upper
@@ -73,7 +73,7 @@ class GraphObjective:
         ratio = (1 - slem) / (1 + slem)
         return high * ratio, low / ratio
 
-    def value(self, cost: float) -> float:
+    def value_from_cost(self, cost: float) -> float:
         """Convert a cost to the value of the objective."""
         return -cost if self.name == "fiedler" else cost
 
@@ -81,7 +81,7 @@ class GraphObjective:
         """Convert a cost to the number that texts show, which is the spectral gap in place of a SLEM."""
         if self.name in SLEM_OBJECTIVES:
             return 1 - cost
-        return self.value(cost)
+        return self.value_from_cost(cost)
 
 
 @lru_cache(maxsize=20_000)  # the search often revisits small graphs
@@ -97,7 +97,7 @@ def _slem_from_eigenvalues(low: float, high: float) -> float:
     return max(1 - low, high - 1)
 
 
-SPECTRAL = {
+SPECTRAL_OBJECTIVES = {
     objective.name: objective
     for objective in (
         # The best constant is 2/(mu_2 + mu_n) (Xiao, Boyd 2004).
@@ -124,11 +124,13 @@ SPECTRAL = {
         ),
     )
 }
-OBJECTIVES = (*SPECTRAL, "fmmc", "fdla")
+OBJECTIVES = (*SPECTRAL_OBJECTIVES, "fmmc", "fdla")
 
 
 def objective_by_name(name: str) -> GraphObjective:
     """Return an objective by its name."""
     if name not in OBJECTIVES:
         raise InputError(f"unknown objective {name!r}; known: {', '.join(OBJECTIVES)}")
-    return SPECTRAL.get(name) or GraphObjective(name, f"SLEM with {name.upper()} weights", _slem_from_eigenvalues, name)
+    return SPECTRAL_OBJECTIVES.get(name) or GraphObjective(
+        name, f"SLEM with {name.upper()} weights", _slem_from_eigenvalues, name
+    )

@@ -16,19 +16,19 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 from scipy.sparse.csgraph import minimum_spanning_tree
 
-from topokit.convergence import FACTOR
+from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.errors import GraphError, InputError
 from topokit.learned.graphs import LearnedGraph, learn
 from topokit.learned.limits import Limits
 from topokit.matrix import FloatArray
-from topokit.network.cost import card_rates, exchange_seconds, message_seconds, require_nodes
+from topokit.network.cost import duplex_card_rates, exchange_seconds, message_seconds, require_same_node_count
 from topokit.network.model import Network
 from topokit.network.quantities import parse_size
-from topokit.schedule.arguments import checks_positions
+from topokit.schedule.arguments import checks_argument_types
 from topokit.spectral import slem
 from topokit.system.search import Search, Tell, deadline_of
 from topokit.weights import laplacian_weights
-from topokit.weights.optimal.on_network import rounds_to_shrink
+from topokit.weights.optimal.on_network import rounds_to_reduce_error
 from topokit.weights.optimal.weights import optimal_weights
 
 MESSAGES_PER_ROUND_CHOICES = (
@@ -65,13 +65,14 @@ class NetworkGraph:
     def sentence(self) -> str:
         """Summarise the result in one sentence."""
         return (
-            f"{self.seconds:.4g} s to reduce the error {FACTOR}-fold: {self.seconds / self.round_seconds:.4g} "
+            f"{self.seconds:.4g} s to reduce the error {ERROR_REDUCTION_FACTOR}-fold: "
+            f"{self.seconds / self.round_seconds:.4g} "
             f"rounds of {self.round_seconds:.4g} s on {len(self.graph.edges)} edges, SLEM {self.slem:.6g} "
             f"({self.weights} weights)"
         )
 
 
-@checks_positions
+@checks_argument_types
 def learn_on_network(
     network: Network,
     message_bytes: str | float,
@@ -125,7 +126,7 @@ def learn_on_network(
     search = Search(deadline_of(time_limit), progress, on_better)
     size = parse_size(message_bytes, "the size of a message")
     user_limits = Limits(network.nodes) if limits is None else limits
-    require_nodes(user_limits.nodes, network)
+    require_same_node_count(user_limits.nodes, network)
     if (
         user_limits.host_of is not None
         and user_limits.host_edges is not None
@@ -150,7 +151,7 @@ def learn_on_network(
                 continue
             candidate = _choose_weights_and_predict_time(graph, network, size, user_limits)
             search.offer(candidate, candidate.seconds)
-            search.say(f"static graph: {search.cost:.4g} s to reduce the error 1000-fold")
+            search.report_progress(f"static graph: {search.cost:.4g} s to reduce the error 1000-fold")
             if graph.stopped == "interrupt":
                 raise KeyboardInterrupt
             if search.timed_out:
@@ -181,7 +182,7 @@ def _limits_per_time_budget(
     network: Network, pair_seconds: FloatArray, size: float, user_limits: Limits
 ) -> Iterator[Limits]:
     """Yield graph limits that correspond to increasing budgets for the time of a round."""
-    card_seconds = size / card_rates(network)
+    card_seconds = size / duplex_card_rates(network)
     usable = user_limits.pairs & np.isfinite(pair_seconds)
     if not usable.any():
         return
@@ -241,4 +242,6 @@ def _choose_weights_and_predict_time(
     u, v = graph.edges.T
     seconds = message_seconds(network, np.append(u, v), np.append(v, u), size).seconds
     graph = replace(graph, limits=user_limits, bound=-math.inf, bound_name="trivial")
-    return NetworkGraph(graph, weights, weighted_slem, seconds, seconds * rounds_to_shrink(weighted_slem, FACTOR))
+    return NetworkGraph(
+        graph, weights, weighted_slem, seconds, seconds * rounds_to_reduce_error(weighted_slem, ERROR_REDUCTION_FACTOR)
+    )

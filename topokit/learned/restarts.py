@@ -17,14 +17,14 @@ from typing import Any, NamedTuple, TypeAlias
 
 from topokit.errors import TopokitError
 from topokit.system.search import Search
-from topokit.system.threads import few_threads
+from topokit.system.threads import limit_blas_threads
 
 COST_SIGNIFICANT_DIGITS = (
     10  # significant digits for comparing costs, because renumbering a graph changes the rounding of its cost
 )
 
 
-class Found(NamedTuple):
+class RestartResult(NamedTuple):
     """A solution, its cost, and the number of the restart that found it."""
 
     number: int
@@ -32,18 +32,18 @@ class Found(NamedTuple):
     solution: Any
 
 
-Report: TypeAlias = Callable[[Found], None]
+ResultCallback: TypeAlias = Callable[[RestartResult], None]
 # Called with the restart's number, a deadline, and a callback for better graphs.
-RestartFunction: TypeAlias = Callable[[int, float, Report], None]
+RestartFunction: TypeAlias = Callable[[int, float, ResultCallback], None]
 
 
-class Restarts(Search[Found]):
+class Restarts(Search[RestartResult]):
     """Runs up to `count` numbered restarts of a search, and keeps the best result.
 
     The search ends early at the deadline, or when a cost of at most `at_most` is reached.
     """
 
-    def __init__(self, count: int, at_most: float, deadline: float, on_better: Report) -> None:
+    def __init__(self, count: int, at_most: float, deadline: float, on_better: ResultCallback) -> None:
         super().__init__(deadline, on_better=on_better)
         self.count = count
         self.at_most = at_most
@@ -61,10 +61,10 @@ class Restarts(Search[Found]):
                 while number < self.count:  # `count` falls when a restart meets the bound
                     if number > 0 and self.timed_out:
                         break
-                    restart(number, self.deadline, self.take)
+                    restart(number, self.deadline, self.record_result)
                     number += 1
 
-    def take(self, found: Found) -> None:
+    def record_result(self, found: RestartResult) -> None:
         """Record a solution. Ties go to the earliest restart, so the result does not depend on the order of arrival."""
         cost = float(f"{found.cost:.{COST_SIGNIFICANT_DIGITS - 1}e}")
         if found.cost <= self.at_most:
@@ -114,8 +114,8 @@ def _run_in_processes(restart: RestartFunction, restarts: Restarts, workers: int
                 continue
             if isinstance(answer, BaseException):
                 raise answer
-            if isinstance(answer, Found):
-                restarts.take(answer)
+            if isinstance(answer, RestartResult):
+                restarts.record_result(answer)
             else:  # the number of a finished restart
                 running_numbers[answer % workers] = answer + workers
     finally:
@@ -129,7 +129,7 @@ def _run_worker(restart: RestartFunction, numbers: range, answers: Any, seconds_
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     deadline = time.monotonic() + seconds_left
     try:
-        with few_threads(order):
+        with limit_blas_threads(order):
             for number in numbers:
                 if number and time.monotonic() >= deadline:
                     answers.put(numbers[-1])  # the last number tells the parent that this worker has finished

@@ -7,7 +7,7 @@ from scipy.sparse.csgraph import connected_components
 
 from topokit.errors import GraphError
 from topokit.learned.limits import Limits
-from topokit.learned.moves import State
+from topokit.learned.moves import EdgeListGraph
 from topokit.matrix import BoolArray, IntArray
 
 MAX_ATTEMPTS = 20
@@ -15,7 +15,7 @@ PREFER_EQUAL_DEGREES = 1  # 0 means no preference
 PREFER_HUBS = -1
 
 
-def random_start(limits: Limits, rng: np.random.Generator) -> State:
+def random_connected_graph(limits: Limits, rng: np.random.Generator) -> EdgeListGraph:
     """Draw a connected graph within limits, with as many edges as fit."""
     limits.require()
     graph = _try_random_graph(limits, rng)
@@ -35,13 +35,13 @@ def random_start(limits: Limits, rng: np.random.Generator) -> State:
     )
 
 
-def _try_random_graph(limits: Limits, rng: np.random.Generator) -> State | None:
+def _try_random_graph(limits: Limits, rng: np.random.Generator) -> EdgeListGraph | None:
     for _ in range(MAX_ATTEMPTS):
         builder = _RandomGraphBuilder(limits, rng)
         if builder.build_spanning_tree():
             builder.add_random_edges()
             if len(builder.edges()) >= limits.fewest_edges:
-                return State(limits.nodes, builder.edges())
+                return EdgeListGraph(limits.nodes, builder.edges())
     return None
 
 

@@ -36,12 +36,12 @@ def floor_log(number: int, base: int) -> int:
     return 1 + floor_log(number // base, base)
 
 
-def smooth_part(number: int, largest: int) -> int:
+def largest_smooth_divisor(number: int, largest: int) -> int:
     """Return the largest divisor of a number that has no prime factor above a bound."""
     return prod(p for p in prime_factors(number) if p <= largest)
 
 
-def fewest_factors(number: int, largest: int) -> tuple[int, ...]:
+def shortest_factorisation(number: int, largest: int) -> tuple[int, ...]:
     """Write a number as the product of as few factors from 2 to `largest` as possible, in ascending order.
 
     Among the shortest products it returns the one with the smallest sum, which in a hyper-hypercube means the fewest

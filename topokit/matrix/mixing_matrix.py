@@ -19,7 +19,7 @@ from scipy import sparse
 
 from topokit.errors import InputError
 from topokit.matrix.null_filter import NullFilter
-from topokit.text.frames import by_names
+from topokit.text.frames import align_frames_by_name
 
 IntArray: TypeAlias = NDArray[np.int64]
 FloatArray: TypeAlias = NDArray[np.float64]
@@ -30,7 +30,7 @@ INT64_MAX = np.iinfo(np.int64).max
 EPS = float(np.finfo(np.float64).eps)
 MAX_EXACT_FLOAT_INTEGER = 2**53  # float64 represents every integer up to this value exactly
 MAX_NODES_PRINTED_DENSE = 1000  # larger matrices are printed as entries, to avoid a dense array
-DENSE_ROWS = 32  # up to this size, the overhead of sparse matrices would dominate the time of a long period
+MAX_DENSE_ROWS = 32  # up to this size, the overhead of sparse matrices would dominate the time of a long period
 MAX_NODES_FOR_PACKED_KEYS = 2**31  # up to this many rows, a (row, column) pair fits into one 64-bit key
 
 
@@ -304,7 +304,7 @@ class MixingMatrix:
     @cached_property
     def operator(self) -> Any:
         """W in the form that multiplies fastest: a dense array if it is tiny, else a sparse one. Do not modify it."""
-        return self.to_dense() if self.nodes <= DENSE_ROWS else self._csr
+        return self.to_dense() if self.nodes <= MAX_DENSE_ROWS else self._csr
 
     @cached_property
     def sum_errors(self) -> tuple[float, float]:
@@ -317,7 +317,7 @@ class MixingMatrix:
         """The distinct denominators of exact weights, in ascending order."""
         if self.denominator is None:
             return []
-        if self.nodes <= DENSE_ROWS:  # for a few entries, a set is faster than NumPy
+        if self.nodes <= MAX_DENSE_ROWS:  # for a few entries, a set is faster than NumPy
             return sorted(set(self.denominator.tolist()))
         return sorted(np.unique(self.denominator).tolist())
 
@@ -414,7 +414,7 @@ class MixingMatrix:
 def _as_numpy_array(matrix: Any) -> NDArray[Any]:
     if hasattr(matrix, "detach"):  # a torch tensor, which may need gradients or have a dtype that NumPy lacks
         matrix = matrix.detach().cpu().double()
-    (matrix,) = by_names([matrix])
+    (matrix,) = align_frames_by_name([matrix])
     try:
         return np.asarray(matrix)
     except ValueError:

@@ -66,7 +66,7 @@ class Trace(Sequence[MixingMatrix]):
     labels: tuple[int | str, ...] | None = None
 
     @staticmethod
-    def pays(nodes: int, rounds: int) -> bool:
+    def is_worthwhile(nodes: int, rounds: int) -> bool:
         """Return whether there are so many rounds or nodes that a trace saves time."""
         if rounds <= 1:
             return False
@@ -90,10 +90,10 @@ class Trace(Sequence[MixingMatrix]):
             target, source = rows.searchsorted((diagonal.target[is_member_entry], diagonal.source[is_member_entry]))
             blocks.append(diagonal.between(len(rows), target, source, is_member_entry))
             members.append(rows)
-        return cls.of_blocks(nodes, blocks, members)
+        return cls.from_blocks(nodes, blocks, members)
 
     @classmethod
-    def of_blocks(cls, nodes: int, blocks: Sequence[MixingMatrix], rows: Sequence[IntArray]) -> Trace:
+    def from_blocks(cls, nodes: int, blocks: Sequence[MixingMatrix], rows: Sequence[IntArray]) -> Trace:
         """Join block-diagonal matrices, given the `member_rows` of each."""
         sizes = np.concatenate([[0], *(np.bincount(block_rows // nodes) for block_rows in rows)])
         return cls(nodes, blocks, np.concatenate(rows) % nodes, sizes.cumsum())
@@ -220,7 +220,7 @@ def _weight_arrays(W: MixingMatrix) -> list[Any]:
     return [W.weight, W.numerator, W.denominator] if W.is_exact else [W.weight]
 
 
-def blocks_of(rounds: Sequence[MixingMatrix]) -> Sequence[MixingMatrix]:
+def stored_matrices(rounds: Sequence[MixingMatrix]) -> Sequence[MixingMatrix]:
     """Return matrices that have the sums, the signs, the symmetry and the messages of the rounds."""
     return rounds.blocks if isinstance(rounds, Trace) else rounds
 
@@ -233,7 +233,7 @@ def round_operators(rounds: Sequence[MixingMatrix]) -> Iterable[Any]:
     return (rounds.operator(start, stop) for start, stop in pairwise([*first_rounds, len(rounds)]))
 
 
-def union_of(rounds: Sequence[MixingMatrix], nodes: int) -> sparse.csr_array:
+def union_adjacency(rounds: Sequence[MixingMatrix], nodes: int) -> sparse.csr_array:
     """Return a matrix that is positive where a node (row) sends to another (column) in any round."""
     matrices = [rounds.whole] if isinstance(rounds, Trace) else rounds
     ends = np.hstack([np.stack((W.source, W.target))[:, W.weight != 0] for W in matrices])

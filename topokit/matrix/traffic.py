@@ -51,7 +51,7 @@ class Traffic(NamedTuple):
         return int(self.sent.sum())
 
 
-def traffic(W: MixingMatrix, copies: int = 1) -> Traffic:
+def count_traffic(W: MixingMatrix, copies: int = 1) -> Traffic:
     """Count each node's peers and sent vectors in a round.
 
     W has ``copies * n`` rows, and row c * n + i is state c of node i.

@@ -12,13 +12,13 @@ from topokit.errors import InputError, LinkError
 from topokit.network.cost import message_seconds
 from topokit.network.model import Network
 from topokit.network.quantities import parse_size
-from topokit.schedule.arguments import checks_positions
+from topokit.schedule.arguments import checks_argument_types
 
 Algorithm = Literal["ring", "tree"]
 SEGMENT_COUNTS_TO_TRY = (1, 4, 16, 64, 256)  # the numbers of segments that are tried for a pipelined tree
 
 
-@checks_positions
+@checks_argument_types
 def allreduce_seconds(
     network: Network,
     message_bytes: str | float,
@@ -64,7 +64,7 @@ def allreduce_seconds(
     return _tree_allreduce_seconds(network, size / segments, segments)
 
 
-def linked_allreduce_seconds(
+def best_allreduce_seconds_or_none(
     network: Network, message_bytes: str | float, algorithm: Algorithm = "ring"
 ) -> float | None:
     """Return `allreduce_seconds` with the best number of segments; None if a necessary link is missing."""

@@ -13,10 +13,10 @@ from scipy.sparse.csgraph import connected_components
 from topokit.errors import LinkError
 from topokit.matrix import FloatArray, IntArray
 from topokit.network.model import Network
-from topokit.network.names import name_of
+from topokit.network.names import node_display_name
 from topokit.network.parts import Host, Site
 
-Part = Literal["fabric", "uplink", "card", "inside", "link"]
+NetworkPart = Literal["fabric", "uplink", "card", "inside", "link"]
 Direction = Literal["send", "receive", "both"]
 
 
@@ -33,7 +33,7 @@ class Limit(NamedTuple):
         For a network card or an uplink, whether the limit applies to sending, to receiving, or to their sum.
     """
 
-    part: Part
+    part: NetworkPart
     where: tuple[int, ...]
     direction: Direction = "both"
 
@@ -86,16 +86,16 @@ class Capacities:
             rates += [group.rates[k] for k in finite]
             slots += [np.where(self.linked, limit_index[used], 0) for used in group.used]
         self.byte_seconds: FloatArray = 1 / np.array(rates)
-        self.used: IntArray = np.array([slot for slot in slots if slot.any()] or slots[:1])
+        self.limits_by_pair: IntArray = np.array([slot for slot in slots if slot.any()] or slots[:1])
 
     @cached_property
-    def tightest(self) -> IntArray:
+    def bottleneck_candidates(self) -> IntArray:
         """The indices of the rate limits that can be the bottleneck when averaging along trees.
 
         A tree sends equally much in both directions of each edge. For each part of the network, only the tightest of
         its send, receive and combined limits therefore matters.
         """
-        max_seconds: dict[tuple[Part, frozenset[int]], float] = {}
+        max_seconds: dict[tuple[NetworkPart, frozenset[int]], float] = {}
         tightest_of_part = {}
         for k, limit in enumerate(self.limits[1:], start=1):
             seconds = self.byte_seconds[k]
@@ -114,7 +114,7 @@ class Capacities:
         if limit.part == "uplink":
             return f"{self.network.sites[limit.where[0]].name}'s uplink"
         if limit.part == "link":
-            one, other = (name_of(self.network, node) for node in limit.where)
+            one, other = (node_display_name(self.network, node) for node in limit.where)
             what = "TCP window" if self.network.limited_by_window(*limit.where) else "link"
             return f"the {what} between {one} and {other}"
         host = self.network.hosts[limit.where[0]].name
@@ -129,7 +129,7 @@ class Capacities:
         """
         tree, child = np.nonzero(parents >= 0)
         parent = parents[tree, child]
-        used = np.concatenate((self.used[:, child, parent], self.used[:, parent, child]))
+        used = np.concatenate((self.limits_by_pair[:, child, parent], self.limits_by_pair[:, parent, child]))
         columns = np.broadcast_to(tree, used.shape)
         limited = used > 0
         entries = (self.byte_seconds[used[limited]], (used[limited], columns[limited]))
@@ -140,16 +140,16 @@ class Capacities:
 
         The cost is the price-weighted load of sending one byte in each direction. It is infinite for unlinked pairs.
         """
-        one_way = (prices * self.byte_seconds)[self.used].sum(axis=0)
+        one_way = (prices * self.byte_seconds)[self.limits_by_pair].sum(axis=0)
         return np.where(self.linked, one_way + one_way.T, np.inf)
 
 
 def _require_connected(network: Network) -> None:
     parts, part_of = connected_components(network.linked, directed=False)
     if parts > 1:
-        other = name_of(network, int(np.argmax(part_of != part_of[0])))
+        other = node_display_name(network, int(np.argmax(part_of != part_of[0])))
         raise LinkError(
-            f"no path leads from {name_of(network, 0)} to {other} over links that exist in both directions; "
+            f"no path leads from {node_display_name(network, 0)} to {other} over links that exist in both directions; "
             "a tree sends up and down the same edges, so add the missing links"
         )
 
@@ -172,7 +172,7 @@ def _limit_groups(network: Network) -> Iterator[_LimitGroup]:
     yield _LimitGroup(links, rates.tolist(), [link_index])
 
 
-def _send_receive_limits(part: Part, places: Sequence[Host | Site], place_of: IntArray) -> Iterator[_LimitGroup]:
+def _send_receive_limits(part: NetworkPart, places: Sequence[Host | Site], place_of: IntArray) -> Iterator[_LimitGroup]:
     """Yield the send, receive and combined rate limits of the hosts' network cards, or of the sites' uplinks."""
     source_place, target_place = np.meshgrid(place_of, place_of, indexing="ij")
     outgoing = np.where(source_place != target_place, source_place, -1)

@@ -7,21 +7,21 @@ from collections.abc import Sequence
 from difflib import get_close_matches
 
 from topokit.errors import InputError
-from topokit.network.parts import RESERVED
+from topokit.network.parts import RESERVED_HOST_NAMES
 from topokit.network.quantities import RATE_UNITS, TIME_UNITS
 from topokit.text import columns as roles
-from topokit.text.columns import IGNORED, Column, by_headings
-from topokit.text.files import MISSING
+from topokit.text.columns import IGNORED_ROLE, InputColumn, assign_roles_by_heading
+from topokit.text.files import MISSING_VALUE_WORDS
 
 HOST_COLUMNS = ("host", "nodes", "send", "receive", "both", "inside")
 SITE_COLUMNS = ("site", "nodes", "send", "receive", "both", "latency")
 FABRIC_COLUMNS = ("fabric", "overhead", "window")
 LINK_COLUMNS = ("from", "to", "bandwidth", "latency")
-COLUMNS_BY_TABLE = {"host": HOST_COLUMNS, "fabric": FABRIC_COLUMNS, "from": roles.LINKS, "site": SITE_COLUMNS}
+COLUMNS_BY_TABLE = {"host": HOST_COLUMNS, "fabric": FABRIC_COLUMNS, "from": roles.LINK_ROLES, "site": SITE_COLUMNS}
 REQUIRED_COLUMNS = {
     "host": HOST_COLUMNS[:2],
     "fabric": FABRIC_COLUMNS[:1],
-    "from": roles.LINKS[:2],
+    "from": roles.LINK_ROLES[:2],
     "site": SITE_COLUMNS[:2],
 }
 MEASUREMENT_COLUMNS = ("bandwidth", "latency", "rtt")  # the measurements of a link; rtt is the round-trip time
@@ -48,7 +48,7 @@ NO_MEASUREMENT_MESSAGE = (
     "no column is named as a bandwidth or a latency; pass an edge list in place of the topology, without --links, or "
     "name the columns of measured links, as in --header source,target,bandwidth_mbps,latency_ms"
 )
-MISSING_MEASUREMENT_WORDS = MISSING | {"", "timeout", "unreachable", "failed"}
+MISSING_MEASUREMENT_WORDS = MISSING_VALUE_WORDS | {"", "timeout", "unreachable", "failed"}
 
 # Units whose case does not matter, because they spell out bits or bytes, or are times.
 CASE_INSENSITIVE_UNITS = {
@@ -64,13 +64,15 @@ AMBIGUOUS_THOUSANDS_PATTERN = re.compile(r"([1-9][0-9]{0,2})[.,]([0-9]{3})(?![0-
 
 def table_of_header(cells: Sequence[str]) -> str | None:
     """Return the table whose headings the cells are, if any."""
-    if cells[0] not in RESERVED and any(cell[:1].isdigit() for cell in cells[:3]):
+    if cells[0] not in RESERVED_HOST_NAMES and any(cell[:1].isdigit() for cell in cells[:3]):
         return None
     for table in ("from", "host", "fabric", "site"):
-        header_roles = {column.role for column in by_headings(cells, COLUMNS_BY_TABLE[table])} - {IGNORED}
+        header_roles = {column.role for column in assign_roles_by_heading(cells, COLUMNS_BY_TABLE[table])} - {
+            IGNORED_ROLE
+        }
         # Without a measurement, "source" and "target" could be host names in a data row.
         is_links = {"source", "target"} <= header_roles and not header_roles.isdisjoint(MEASUREMENT_COLUMNS)
-        begins_with_name = cells[0] == table and table in RESERVED
+        begins_with_name = cells[0] == table and table in RESERVED_HOST_NAMES
         has_name_and_other_role = table in map(str.lower, cells) and len(header_roles) > 1
         if is_links or begins_with_name or has_name_and_other_role:
             return table
@@ -79,7 +81,7 @@ def table_of_header(cells: Sequence[str]) -> str | None:
 
 def explain_missing_header(cells: Sequence[str]) -> str:
     """Explain why the first row of a file is not the header of a table."""
-    if any(column.role in MEASUREMENT_COLUMNS for column in by_headings(cells, roles.LINKS)):
+    if any(column.role in MEASUREMENT_COLUMNS for column in assign_roles_by_heading(cells, roles.LINK_ROLES)):
         return (
             "the columns of a link's two ends are not named source and target; rename them, or pass the header with "
             "these two names in --header"
@@ -87,16 +89,18 @@ def explain_missing_header(cells: Sequence[str]) -> str:
     return NO_MEASUREMENT_MESSAGE
 
 
-def validate_columns(table: str, columns: Sequence[Column], notes: list[str], is_given: bool = False) -> list[Column]:
+def validate_columns(
+    table: str, columns: Sequence[InputColumn], notes: list[str], is_given: bool = False
+) -> list[InputColumn]:
     """Validate the columns of a header, and normalise the spelling of their units."""
-    used = {column.role: column.heading.lower() for column in columns if column.role != IGNORED}
-    ignored = [column.heading for column in columns if column.role == IGNORED and column.heading]
+    used = {column.role: column.heading.lower() for column in columns if column.role != IGNORED_ROLE}
+    ignored = [column.heading for column in columns if column.role == IGNORED_ROLE and column.heading]
     absent = [role for role in COLUMNS_BY_TABLE[table] if role not in (*used, "rtt", "success")]
     if not is_given:
         for heading in ignored:
             if heading.lower() in used.values():
                 raise InputError(f"the column {heading.lower()} is named twice")
-            name = roles.name_and_unit(heading)[0].lower()
+            name = roles.split_name_and_unit(heading)[0].lower()
             similar_roles = get_close_matches(AMBIGUOUS_HEADINGS.get(name, name), absent, n=1, cutoff=0.8)
             if similar_roles:
                 raise InputError(f"there is no column {heading!r} in this table; did you mean {similar_roles[0]}?")
@@ -105,11 +109,11 @@ def validate_columns(table: str, columns: Sequence[Column], notes: list[str], is
     if table == "from" and used.keys().isdisjoint(MEASUREMENT_COLUMNS):
         raise InputError(NO_MEASUREMENT_MESSAGE)
     if ignored:
-        notes.append(roles.summary(columns))
+        notes.append(roles.describe_column_roles(columns))
     return [_normalise_column_unit(column, notes) for column in columns]
 
 
-def _normalise_column_unit(column: Column, notes: list[str]) -> Column:
+def _normalise_column_unit(column: InputColumn, notes: list[str]) -> InputColumn:
     if column.role == "bandwidth" and column.heading.lower() in BIT_RATE_HEADINGS and not column.unit:
         notes.append(f"the column {column.heading} was read as the bandwidth in bit/s")
         return column._replace(unit="bit/s")
@@ -167,7 +171,7 @@ def normalise_unit(unit: str, notes: list[str]) -> str | None:
     raise InputError(f"the unit {unit!r} may mean bits or bytes; write {bits} or {bits.replace('bit', 'B')}")
 
 
-def normalise_quantity(column: Column, cell: str, decimal_comma: bool, notes: list[str]) -> str:
+def normalise_quantity(column: InputColumn, cell: str, decimal_comma: bool, notes: list[str]) -> str:
     """Normalise a cell that holds a number: use a decimal point, and the standard spelling of its unit.
 
     A number without a unit gets the unit of its column. Other text is returned unchanged, except for a decimal comma.

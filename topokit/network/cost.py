@@ -19,19 +19,19 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike
 
-from topokit.convergence.messages import rounds_looked_at
+from topokit.convergence.messages import measured_round_indices
 from topokit.errors import InputError, LinkError
 from topokit.kinds import Pairwise, Trees
 from topokit.matrix import BoolArray, FloatArray, IntArray, MatrixLike, MixingMatrix
 from topokit.matrix.traffic import MessageList, messages_of_matrix
 from topokit.network.capacities import Capacities
 from topokit.network.model import Network
-from topokit.network.names import name_of, network_by_name
+from topokit.network.names import node_display_name, reorder_network_by_names
 from topokit.network.parts import Host, Site
 from topokit.network.quantities import parse_size
 from topokit.network.tree_cost import cost_of_trees
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_positions
+from topokit.schedule.arguments import checks_argument_types
 
 
 @dataclass(frozen=True)
@@ -215,7 +215,7 @@ def transfer_seconds(network: Network, messages: MessageList, size: float) -> Fl
     return seconds
 
 
-def busy_seconds(network: Network, messages: MessageList, size: float) -> FloatArray:
+def resource_busy_seconds(network: Network, messages: MessageList, size: float) -> FloatArray:
     """Return the busy time, including latency, of every network resource when all messages start together.
 
     The maximum of the result is the time of the round without the per-message overhead. That overhead does not depend
@@ -240,7 +240,7 @@ def exchange_seconds(network: Network, message_bytes: float, allowed: BoolArray 
     return np.where(is_usable, seconds, np.inf)
 
 
-@checks_positions
+@checks_argument_types
 def round_seconds(
     what: Schedule | MatrixLike, network: Network, message_bytes: str | float, *, copies: int = 1
 ) -> RoundCost:
@@ -281,9 +281,9 @@ def round_seconds(
     """
     size = parse_size(message_bytes, "the size of a message")
     nodes, rounds = _phases_by_round(what, copies)
-    require_nodes(nodes, network)
+    require_same_node_count(nodes, network)
     if isinstance(what, Schedule):
-        network = network_of(what, network)
+        network = network_in_schedule_order(what, network)
         if isinstance(what.rule, Pairwise):
             return _pairwise_event_cost(what.rule, network, size)
         if isinstance(what.rule, Trees):
@@ -298,18 +298,18 @@ def round_seconds(
     return _sum_costs(costs, usual_bottleneck, divisor=len(costs))
 
 
-def network_of(schedule: Schedule, network: Network) -> Network:
+def network_in_schedule_order(schedule: Schedule, network: Network) -> Network:
     """Return the network with the schedule's numbers of the nodes, which differ if its labels name hosts."""
-    require_nodes(schedule.nodes, network)
+    require_same_node_count(schedule.nodes, network)
     if schedule.placement is not None:
         return network
-    return network_by_name(network, schedule.names)
+    return reorder_network_by_names(network, schedule.names)
 
 
 def _phases_by_round(what: Schedule | MatrixLike, copies: int) -> tuple[int, Iterable[Iterable[MessageList]]]:
     """Return the number of nodes and, for each evaluated round, the messages of each of its consecutive phases."""
     if isinstance(what, Schedule):
-        return what.nodes, [what.rule.phases(t) for t in rounds_looked_at(what.rule)]
+        return what.nodes, [what.rule.phases(t) for t in measured_round_indices(what.rule)]
     W = MixingMatrix.from_matrix(what)
     return W.nodes // copies, [[messages_of_matrix(W, copies)]]
 
@@ -320,12 +320,14 @@ def _sum_costs(costs: Sequence[RoundCost], bottleneck: str, divisor: int = 1) ->
     return RoundCost(seconds, transfer, latency, overhead, bottleneck, messages)
 
 
-def card_rates(network: Network) -> FloatArray:
+def duplex_card_rates(network: Network) -> FloatArray:
     """Return the send rate of each host's network card when it sends and receives equally much, in bytes per second."""
     return np.array([min(host.send, host.receive, host.both / 2) for host in network.hosts])
 
 
-def least_seconds(network: Network, rounds: list[tuple[MessageList, float]], traffic: FloatArray, size: float) -> float:
+def round_seconds_lower_bound(
+    network: Network, rounds: list[tuple[MessageList, float]], traffic: FloatArray, size: float
+) -> float:
     """Return a lower bound on the mean seconds per round, without overhead, for every placement of the nodes.
 
     `rounds` lists each phase of messages with the fraction of rounds in which it occurs. `traffic` is the mean number
@@ -348,7 +350,7 @@ def least_seconds(network: Network, rounds: list[tuple[MessageList, float]], tra
     return bound
 
 
-def pair_seconds(network: Network, pairs: IntArray, size: float) -> tuple[FloatArray, FloatArray]:
+def pair_exchange_seconds(network: Network, pairs: IntArray, size: float) -> tuple[FloatArray, FloatArray]:
     """Predict the time of an exchange for each pair of nodes, assuming that the network is otherwise idle.
 
     `pairs` has shape (m, 2), and each message has `size` bytes. Return two arrays of shape (m,): the transfer time, and
@@ -369,7 +371,7 @@ def _pairwise_event_cost(rule: Pairwise, network: Network, size: float) -> Round
     """Predict the cost of pairwise gossip, where a node does one exchange at a time and disjoint pairs overlap."""
     rates = np.array([float(rate) for rate in rule.rates])
     u, v = rule.edges.T
-    transfer, delay = pair_seconds(network, rule.edges, size)
+    transfer, delay = pair_exchange_seconds(network, rule.edges, size)
     # Each exchange is two messages, one in each direction.
     messages = MessageList(np.append(u, v), np.append(v, u), np.tile(rates, 2))
     node_seconds = np.bincount(messages.source, np.tile(transfer + delay, 2) * messages.vectors)
@@ -407,7 +409,7 @@ def bytes_per_node(what: Schedule | MatrixLike, message_bytes: str | float, *, c
     return BytesPerNode(float(sent.mean()) * size, float(sent.max()) * size)
 
 
-def require_nodes(nodes: int, network: Network) -> None:
+def require_same_node_count(nodes: int, network: Network) -> None:
     """Raise `InputError` unless the network has exactly `nodes` nodes."""
     if nodes != network.nodes:
         raise InputError(f"the schedule has {nodes} nodes and the network {network.nodes}; expected the same number")
@@ -416,5 +418,5 @@ def require_nodes(nodes: int, network: Network) -> None:
 def _check_links_exist(network: Network, source: IntArray, target: IntArray) -> None:
     missing = np.isnan(network.link(source, target)[0])
     if missing.any():
-        one, other = (name_of(network, int(ends[missing.argmax()])) for ends in (source, target))
+        one, other = (node_display_name(network, int(ends[missing.argmax()])) for ends in (source, target))
         raise LinkError(f"the network has no link from {one} to {other}, which a message needs")

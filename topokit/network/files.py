@@ -10,15 +10,15 @@ from typing import Any
 
 import numpy as np
 
-from topokit.errors import InputError, located
+from topokit.errors import InputError, prefixing_errors
 from topokit.network.columns import FABRIC_COLUMNS, HOST_COLUMNS, LINK_COLUMNS, SITE_COLUMNS
 from topokit.network.logs import is_measurement_log, read_log
 from topokit.network.measurements import Measurements, parse_node_range
 from topokit.network.parts import DEFAULT_TCP_WINDOW_BYTES, Host, Link, LinkEnd, LinkTable, Site, group_index_per_node
 from topokit.network.quantities import format_rate, format_seconds, format_size, parse_rate, parse_seconds, parse_window
 from topokit.network.tables import Rows, read_tables, record_unique_key
-from topokit.system.sizes import LINKS_FILE, PAIRS
-from topokit.text.files import Table, as_text, read_table
+from topokit.system.sizes import LINKS_FILE_NODES_LIMIT, PAIRWISE_LINKS_NODES_LIMIT
+from topokit.text.files import Table, decode_text, read_table
 
 
 def format_tables(
@@ -77,7 +77,7 @@ def parse_network(
     notes: list[str] = []
     measurements = Measurements(notes)
     if isinstance(text, bytes):
-        text = as_text(text)
+        text = decode_text(text)
     tables = _read_tables_or_log(text, measurements, header)
     hosts = _parse_host_rows(tables["host"])
     sites = tuple(_parse_site_row(*row) for row in tables["site"])
@@ -91,7 +91,7 @@ def parse_network(
     hosts = hosts or _one_host_per_node(measurements, sites, nodes)
     host_of = _host_name_by_node(hosts, nodes)
     for k, (line, link) in enumerate(lines):
-        with located(f"line {line}"):
+        with prefixing_errors(f"line {line}"):
             source, target = (_resolve_link_end(end, len(host_of), names, notes) for end in (link.source, link.target))
         lines[k] = line, replace(link, source=source, target=target)
     _require_all_nodes(host_of)
@@ -141,9 +141,9 @@ def _one_host_per_node(measurements: Measurements, sites: Sequence[Site], nodes:
             )
         nodes = max(numbers) + 1
     if list(measurements.pairs) == [(None, None)]:  # a single wildcard needs no table of all pairs
-        LINKS_FILE.check(nodes)
+        LINKS_FILE_NODES_LIMIT.check(nodes)
     else:
-        PAIRS.check(nodes)
+        PAIRWISE_LINKS_NODES_LIMIT.check(nodes)
     return [Host(f"host{k}", (k,), math.nan, math.nan) for k in range(nodes)]
 
 
@@ -179,7 +179,7 @@ def _parse_host_rows(rows: Rows) -> list[Host]:
     hosts = []
     seen: dict[int | str, int] = {}
     for line, cells in rows:
-        with located(f"line {line}"):
+        with prefixing_errors(f"line {line}"):
             record_unique_key(seen, cells["host"], line, f"the host {cells['host']}")
             nodes = _parse_node_ranges(cells["nodes"])
             for node in nodes:
@@ -197,7 +197,7 @@ def _parse_host_rows(rows: Rows) -> list[Host]:
 
 
 def _parse_site_row(line: int, cells: Mapping[str, str]) -> Site:
-    with located(f"line {line}"):
+    with prefixing_errors(f"line {line}"):
         send, receive, both = (_parse_rate_cell(cells, column) for column in ("send", "receive", "both"))
         return Site(
             cells["site"],
@@ -214,14 +214,14 @@ def _parse_fabric_rows(rows: Rows) -> tuple[float, float, float]:
     if len(rows) > 1:
         raise InputError(f"line {rows[1][0]}: the fabric already has a row in line {rows[0][0]}; remove one of them")
     line, cells = rows[0] if rows else (0, {})
-    with located(f"line {line}"):
+    with prefixing_errors(f"line {line}"):
         window = parse_window(cells.get("window", DEFAULT_TCP_WINDOW_BYTES), "the column window")
         return _parse_rate_cell(cells, "fabric"), _parse_seconds_cell(cells, "overhead"), window
 
 
 def _parse_node_ranges(text: str) -> tuple[int, ...]:
     ranges = [parse_node_range(part) for part in text.split()]
-    LINKS_FILE.check(sum(map(len, ranges)))
+    LINKS_FILE_NODES_LIMIT.check(sum(map(len, ranges)))
     return tuple(node for nodes in ranges for node in nodes)
 
 
@@ -273,7 +273,7 @@ def _fill_missing_host_rates(hosts: Sequence[Host], links: Sequence[Link]) -> tu
     if uniform:
         sender_hosts = host_of[:1]
     else:
-        PAIRS.check(len(host_of))
+        PAIRWISE_LINKS_NODES_LIMIT.check(len(host_of))
         sender_hosts = host_of
     for node, host in enumerate(sender_hosts):
         remote_nodes = np.flatnonzero(host_of != host)

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from ipaddress import ip_address, ip_network
 from typing import Any
 
-from topokit.errors import InputError, located
+from topokit.errors import InputError, prefixing_errors
 from topokit.network.measurements import Measurements
 from topokit.network.quantities import parse_rate, parse_seconds
 
@@ -95,7 +95,7 @@ def read_log(text: str, measurements: Measurements) -> None:
     # One parser per host, because pdsh interleaves the hosts' lines.
     parsers: dict[str, _RunParser] = defaultdict(lambda: _RunParser(nat))
     for line, part in _iter_lines_and_json(text):
-        with located(f"line {line}"):
+        with prefixing_errors(f"line {line}"):
             if isinstance(part, str):
                 host, printed = _split_host_prefix(part)
                 parsers[host].read_line(printed, host, line, measurements)

@@ -13,24 +13,33 @@ from numpy.typing import ArrayLike
 from scipy import sparse
 
 from topokit import readers
-from topokit.errors import InputError, listed, located, warn_of
+from topokit.errors import InputError, join_with_and, prefixing_errors, warn_user
 from topokit.graphs.links import Links
-from topokit.graphs.strays import names_of
-from topokit.kinds.failing import check_probability
+from topokit.graphs.strays import node_labels_or_numbers
+from topokit.kinds.failing import check_failure_probability
 from topokit.kinds.link_losses import LinkLosses
 from topokit.matrix import FloatArray, IntArray
-from topokit.node_names import NodeNames, spelled
-from topokit.text.columns import IGNORED, LOSSES, RATES, Column, by_headings, filled, summary, with_roles
-from topokit.text.files import Row, Table, as_text, read_bytes, read_number
-from topokit.text.frames import Frame, has_same_names, is_frame, is_numbered, table_of_frame
+from topokit.node_names import NodeNames, canonical_name
+from topokit.text.columns import (
+    IGNORED_ROLE,
+    LOSS_TABLE_ROLES,
+    RATE_ROLES,
+    InputColumn,
+    apply_header_roles,
+    assign_roles_by_heading,
+    describe_column_roles,
+    fill_columns,
+)
+from topokit.text.files import Row, Table, decode_text, read_bytes, read_number
+from topokit.text.frames import Frame, index_matches_columns, is_default_index, is_frame, table_of_frame
 
 if TYPE_CHECKING:
     from topokit.readers.rate_matrices import RateMatrix
-    from topokit.readers.rates import Measured
+    from topokit.readers.rates import MeasuredDelivery
 
 RATES_DESCRIPTION = "loss rates"
 DEFAULT_COLUMNS = ["source", "target", "loss"]
-MEASURED = "its links fail at the measured rates; pass --link-failures 0 for reliable links"
+MEASURED_FAILURES_NOTE = "its links fail at the measured rates; pass --link-failures 0 for reliable links"
 
 
 @dataclass(frozen=True)
@@ -51,7 +60,7 @@ class LossTable:
         remain = (ends >= 0).all(axis=1)
         source, target = ends[remain].T
         rates = np.array([rate for _, _, rate in self.rows])[remain]
-        with located(self.origin):
+        with prefixing_errors(self.origin):
             return LinkLosses(names.nodes, source, target, rates, names.labels)
 
 
@@ -69,8 +78,8 @@ def as_link_failures(what: LinkFailuresLike, names: NodeNames, links: ArrayLike 
     """
     if isinstance(what, LinkLosses):
         return what
-    if not has_own_rates(what):
-        return check_probability(what, "link")
+    if not has_per_link_rates(what):
+        return check_failure_probability(what, "link")
     if isinstance(what, str | os.PathLike):
         what = read_losses(what)
     elif is_frame(what) and not (names.has_names and _is_unlabelled_square_frame(what)):
@@ -87,11 +96,11 @@ def measured_losses(what: object) -> LossTable | None:
     losses = what.losses
     if not losses:
         return None
-    names = names_of(what)
+    names = node_labels_or_numbers(what)
     return LossTable(what.name, tuple((names[u], names[v], loss) for u, v, loss in losses))
 
 
-def has_own_rates(what: Any) -> bool:
+def has_per_link_rates(what: Any) -> bool:
     """Return whether `what` is a file, a table or a matrix of rates, as opposed to one or several probabilities."""
     if isinstance(what, list | tuple):
         return bool(what) and all(isinstance(row, list | tuple) for row in what)
@@ -111,26 +120,26 @@ def name_of_losses(what: Any) -> str:
 def read_losses(path: str | os.PathLike[str] | Frame | ArrayLike, header: str | None = None) -> LossTable:
     """Read a matrix or a table of rates, whose roles `header` may give. An array needs it, unlike a file or a frame."""
     if not isinstance(path, str | os.PathLike):
-        if header and readers.rate_matrices.is_matrix_header(header):
+        if header and readers.rate_matrices.is_rate_matrix_header(header):
             return _table_from_rate_matrix("the matrix of rates", readers.rate_matrices.read_rate_matrix(path, header))
         if not is_frame(path):
             raise InputError(f"the header of a matrix of rates must be 'delivery' or 'loss', got {header!r}")
         return _table_from_frame(path, header)
-    data = readers.matrix_files.unpacked(read_bytes(Path(path)))
+    data = readers.matrix_files.decompress_if_gzip(read_bytes(Path(path)))
     origin = os.fspath(path)
-    suffix = readers.matrix_files.suffix_of(origin)
-    with located(origin):
-        if header and readers.rate_matrices.is_matrix_header(header):
+    suffix = readers.matrix_files.format_suffix(origin)
+    with prefixing_errors(origin):
+        if header and readers.rate_matrices.is_rate_matrix_header(header):
             return _table_from_rate_matrix(origin, readers.rate_matrices.read_rate_matrix(data, header, suffix))
-        if suffix not in readers.matrix_files.BINARY:
-            table = readers.matrix_files.table_of(as_text(data))
+        if suffix not in readers.matrix_files.BINARY_READERS:
+            table = readers.matrix_files.read_table_or_nested_list(decode_text(data))
             if header is not None or not readers.edge_tables.is_matrix(table):
                 return _parse_loss_table(origin, table, header)
         (matrix, *others), names, notes = readers.matrix_files.read_matrices(data, suffix)
         if others:
             raise InputError(f"expected one matrix of loss rates, got {len(others) + 1}")
         rates = np.asarray(sparse.coo_array(matrix).toarray(), dtype=np.float64)
-        all_notes = (*notes, f"read as loss rates; {readers.rates.AS_DELIVERY}")
+        all_notes = (*notes, f"read as loss rates; {readers.rates.DELIVERY_HEADER_ADVICE}")
         if not names:
             return LossTable(origin, notes=all_notes, matrix=rates)
         rows = tuple((names[u], names[v], rate) for (u, v), rate in np.ndenumerate(rates))
@@ -138,7 +147,7 @@ def read_losses(path: str | os.PathLike[str] | Frame | ArrayLike, header: str | 
 
 
 def _table_from_rate_matrix(origin: str, rate_matrix: RateMatrix) -> LossTable:
-    table = _combine_directions(origin, readers.rates.measured(rate_matrix.cells, [], is_given=True), [])
+    table = _combine_directions(origin, readers.rates.read_delivery_rates(rate_matrix.cells, [], is_given=True), [])
     if not isinstance(rate_matrix.nodes, range):
         return table
     matrix = np.full((len(rate_matrix.nodes),) * 2, np.nan)
@@ -148,7 +157,7 @@ def _table_from_rate_matrix(origin: str, rate_matrix: RateMatrix) -> LossTable:
 
 
 def _is_unlabelled_square_frame(frame: Any) -> bool:
-    return frame.shape[0] == frame.shape[1] and is_numbered(frame.index) and is_numbered(frame.columns)
+    return frame.shape[0] == frame.shape[1] and is_default_index(frame.index) and is_default_index(frame.columns)
 
 
 def _losses_from_matrix(what: Any, names: NodeNames, links: ArrayLike) -> LinkLosses:
@@ -168,7 +177,7 @@ def _losses_from_matrix(what: Any, names: NodeNames, links: ArrayLike) -> LinkLo
         raise InputError(f"{expected}, got the shape {matrix.shape}")
     if len(names.listing) == nodes:
         _refuse_ambiguous_node_order(np.nan_to_num(matrix), names, np.reshape(links, (-1, 2)).astype(np.int64))
-    warn_of(names.match(None, RATES_DESCRIPTION).note)
+    warn_user(names.match(None, RATES_DESCRIPTION).note)
     source, target = np.nonzero(~np.isnan(matrix))
     return LinkLosses(nodes, source, target, matrix[source, target], names.labels)
 
@@ -182,7 +191,7 @@ def _refuse_ambiguous_node_order(matrix: FloatArray, names: NodeNames, links: In
     if not as_listed[~is_link].any() and not np.array_equal(as_listed, matrix):
         raise InputError(
             f"{RATES_DESCRIPTION}: the matrix may have the graph's own order of the nodes "
-            f"({listed(names.listing, most=4)}) or the sorted one; pass "
+            f"({join_with_and(names.listing, most=4)}) or the sorted one; pass "
             "networkx.to_pandas_adjacency(graph, weight='loss'), or for the sorted order, "
             "pandas.DataFrame(matrix, sorted(graph), sorted(graph))"
         )
@@ -190,71 +199,73 @@ def _refuse_ambiguous_node_order(matrix: FloatArray, names: NodeNames, links: In
 
 def _table_from_frame(frame: Any, header: str | None = None) -> LossTable:
     origin = "the frame of loss rates"
-    with located(origin):
-        if header or not has_same_names(frame):
+    with prefixing_errors(origin):
+        if header or not index_matches_columns(frame):
             table = table_of_frame(frame)
-            if is_numbered(frame.columns):  # the numbers of the columns are no header
+            if is_default_index(frame.columns):  # the numbers of the columns are no header
                 table = table._replace(rows=table.rows[1:], header_rows=0)
             return _parse_loss_table(origin, table, header)
         rated = []
         for v in frame:
             for u, cell in frame[v].dropna().items():
-                column = Column("", "loss", cells=[str(cell)])
-                rated.append(readers.rates.Rated(u, v, [column], 0, f"row {u}"))
-        rows = readers.rates.measured(rated, [], is_given=True)
+                column = InputColumn("", "loss", cells=[str(cell)])
+                rated.append(readers.rates.RateCell(u, v, [column], 0, f"row {u}"))
+        rows = readers.rates.read_delivery_rates(rated, [], is_given=True)
         return LossTable(origin, tuple((row.source, row.target, float(1 - row.delivery)) for row in rows))
 
 
 def _parse_loss_table(origin: str, table: Table, header: str | None) -> LossTable:
     rows, columns = _find_rows_and_columns(table, header)
     source, target = (next(each.cells for each in columns if each.role == role) for role in ("source", "target"))
-    rates = [column for column in columns if column.role in RATES]
-    pairs = enumerate(zip(map(spelled, source), map(spelled, target), strict=True))
+    rates = [column for column in columns if column.role in RATE_ROLES]
+    pairs = enumerate(zip(map(canonical_name, source), map(canonical_name, target), strict=True))
     # Self-loops are left out.
-    cells = [readers.rates.Rated(u, v, rates, k, f"line {rows[k][0]}") for k, (u, v) in pairs if not u or u != v]
+    cells = [readers.rates.RateCell(u, v, rates, k, f"line {rows[k][0]}") for k, (u, v) in pairs if not u or u != v]
     is_plain = [column.heading.lower() for column in columns] == DEFAULT_COLUMNS
     notes = list(table.notes)
-    notes.append("" if is_plain else summary(columns))  # empty notes are dropped later
-    may_repeat = bool(header) and any(column.role == IGNORED for column in columns)
-    with readers.table_extras.explained(table.rows, readers.table_extras.units_row, readers.table_extras.totals_row):
-        measurements = readers.rates.measured(cells, notes, is_given=bool(header), may_repeat=may_repeat)
+    notes.append("" if is_plain else describe_column_roles(columns))  # empty notes are dropped later
+    may_repeat = bool(header) and any(column.role == IGNORED_ROLE for column in columns)
+    with readers.table_extras.diagnose_input_errors(
+        table.rows, readers.table_extras.diagnose_units_row, readers.table_extras.diagnose_totals_row
+    ):
+        measurements = readers.rates.read_delivery_rates(cells, notes, is_given=bool(header), may_repeat=may_repeat)
         return _combine_directions(origin, measurements, notes)
 
 
-def _combine_directions(origin: str, measurements: list[Measured], notes: list[str]) -> LossTable:
-    is_repeated = readers.rates.repeats_losses(measurements)  # the rows are then links, so one is enough
-    losses, left_out = readers.rates.link_losses(measurements, one_way=is_repeated)
-    notes = [*notes, readers.rates.ONE_RATE if is_repeated else left_out]
+def _combine_directions(origin: str, measurements: list[MeasuredDelivery], notes: list[str]) -> LossTable:
+    is_repeated = readers.rates.has_symmetric_losses(measurements)  # the rows are then links, so one is enough
+    losses, left_out = readers.rates.compute_link_losses(measurements, one_way=is_repeated)
+    notes = [*notes, readers.rates.SYMMETRIC_LOSS_NOTE if is_repeated else left_out]
     return LossTable(origin, tuple((u, v, loss) for (u, v), loss in losses.items()), tuple(filter(None, notes)))
 
 
-def _assign_header_roles(columns: list[Column], header: str) -> list[Column]:
+def _assign_header_roles(columns: list[InputColumn], header: str) -> list[InputColumn]:
     """Give the columns their roles. The header may also describe the table as a graph, whose weights are ignored."""
-    named = with_roles(columns, header, (*LOSSES, "weight"))
-    return [column._replace(role=IGNORED) if column.role == "weight" else column for column in named]
+    named = apply_header_roles(columns, header, (*LOSS_TABLE_ROLES, "weight"))
+    return [column._replace(role=IGNORED_ROLE) if column.role == "weight" else column for column in named]
 
 
-def _find_rows_and_columns(table: Table, header: str | None) -> tuple[list[Row], list[Column]]:
+def _find_rows_and_columns(table: Table, header: str | None) -> tuple[list[Row], list[InputColumn]]:
     """Return the rows below the header, and the columns with their roles."""
     first = 0
-    named: Sequence[Column] = []
+    named: Sequence[InputColumn] = []
     if table.rows:
-        first, named = readers.edge_tables.edge_columns(table)
+        first, named = readers.edge_tables.find_edge_header(table)
     rows = table.rows[first:]
     if not rows:
         raise InputError("the table has no links; expected rows of source,target,loss")
     headings = table.rows[first - 1][1] if first else []
-    columns = by_headings(headings, RATES)
+    columns = assign_roles_by_heading(headings, RATE_ROLES)
     for k, column in enumerate(named):
         if column.role in ("source", "target"):
             columns[k] = column
-    columns = filled(columns, rows)
+    columns = fill_columns(columns, rows)
     if header is not None or (not first and len(columns) == len(DEFAULT_COLUMNS)):
         columns = _assign_header_roles(columns, header or ",".join(DEFAULT_COLUMNS))
     elif first and len(columns) > len(headings):  # as with decimal commas without quotes
         line, cells = next(row for row in rows if len(row[1]) > len(headings))
         raise InputError(f"line {line} has {len(cells)} cells, but the header has {len(headings)}")
-    roles = {"loss" if column.role in RATES else column.role for column in columns}
+    roles = {"loss" if column.role in RATE_ROLES else column.role for column in columns}
     if missing := [role for role in DEFAULT_COLUMNS if role not in roles]:
         raise InputError(
             f"no column has the role {missing[0]}; name the columns source, target, and loss or delivery, or pass one "

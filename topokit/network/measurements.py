@@ -11,10 +11,10 @@ import networkx as nx
 from topokit.errors import InputError, count
 from topokit.network.columns import LINK_COLUMNS
 from topokit.network.parts import Link, LinkEnd
-from topokit.system.sizes import LINKS_FILE
+from topokit.system.sizes import LINKS_FILE_NODES_LIMIT
 
 Pair = tuple[LinkEnd, LinkEnd]
-MIRRORED = "each pair is listed once: its values are used in both directions"
+MIRRORED_LINKS_NOTE = "each pair is listed once: its values are used in both directions"
 
 
 @dataclass
@@ -104,7 +104,7 @@ class Measurements:
                 "each pair is listed once, and a row applies to one direction; add rows for the reverse directions"
             )
             return
-        self.notes.append(MIRRORED)
+        self.notes.append(MIRRORED_LINKS_NOTE)
         for pair in listed:
             forward = self.pairs[pair]
             reverse = self.pairs.setdefault(pair[::-1], PairMeasurements(forward.line))
@@ -203,6 +203,6 @@ def parse_node_range(text: str) -> range:
     low, high = map(int, bounds)
     if high < low:
         raise InputError(f"the range of nodes {text} is empty; expected the smaller number first")
-    if high >= LINKS_FILE.most:
-        raise InputError(f"node {high} is beyond the {LINKS_FILE.most} nodes that a links file can have")
+    if high >= LINKS_FILE_NODES_LIMIT.most:
+        raise InputError(f"node {high} is beyond the {LINKS_FILE_NODES_LIMIT.most} nodes that a links file can have")
     return range(low, high + 1)

@@ -12,12 +12,12 @@ from typing import cast
 import numpy as np
 from numpy.typing import ArrayLike
 
-from topokit.errors import InputError, located
+from topokit.errors import InputError, prefixing_errors
 from topokit.matrix import BoolArray, FloatArray, IntArray
 from topokit.network.files import format_tables, parse_network
 from topokit.network.parts import (
     DEFAULT_TCP_WINDOW_BYTES,
-    RESERVED,
+    RESERVED_HOST_NAMES,
     Duplex,
     Host,
     Link,
@@ -26,8 +26,8 @@ from topokit.network.parts import (
     group_index_per_node,
 )
 from topokit.network.quantities import parse_rate, parse_seconds
-from topokit.system.integers import takes_numpy
-from topokit.system.sizes import NETWORK
+from topokit.system.integers import converts_numpy_arguments
+from topokit.system.sizes import NETWORK_NODES_LIMIT
 from topokit.text.files import read_bytes, write_text
 from topokit.text.frames import Frame, is_frame, table_of_frame
 
@@ -99,7 +99,7 @@ class Network:
             _check_seconds(link.latency, f"the latency of the link from {source} to {target}")
 
     @classmethod
-    @takes_numpy
+    @converts_numpy_arguments
     def uniform(
         cls,
         nodes: int,
@@ -134,7 +134,7 @@ class Network:
         """
         if nodes < 1:
             raise InputError(f"a network needs at least one node, got {nodes}")
-        NETWORK.check(nodes)
+        NETWORK_NODES_LIMIT.check(nodes)
         if nodes_per_host < 1 or nodes % nodes_per_host:
             raise InputError(
                 f"{nodes} nodes cannot be divided into hosts of {nodes_per_host}; expected a divisor of {nodes}"
@@ -185,7 +185,7 @@ class Network:
         shortest round trip. A heading may hold the unit, as in ``bandwidth [Gbit/s]``.
         """
         if is_frame(path):
-            with located("the frame as CSV"):
+            with prefixing_errors("the frame as CSV"):
                 return cls(**parse_network(table_of_frame(path), nodes, bandwidth, latency, header))
         data = read_bytes(cast("str | Path", path))
         return cls.loads(data, str(path), nodes=nodes, bandwidth=bandwidth, latency=latency, header=header)
@@ -208,7 +208,7 @@ class Network:
         >>> Network.loads("from,to,rtt [ms]\noslo,bonn,24", bandwidth="1Gbit/s").links[1]
         Link(source='bonn', target='oslo', bandwidth=125000000.0, latency=0.012)
         """
-        with located(origin):
+        with prefixing_errors(origin):
             return cls(**parse_network(text, nodes, bandwidth, latency, header))
 
     def save(self, path: str | Path) -> None:
@@ -340,7 +340,7 @@ def _check_sites(sites: Sequence[Site], nodes: int) -> None:
 
 def _check_name(name: str, what: str) -> None:
     is_clean = name.strip() == name and name.isprintable() and not set(name) & set(',"*#')
-    if not name or not is_clean or name.isdecimal() or name in RESERVED:
+    if not name or not is_clean or name.isdecimal() or name in RESERVED_HOST_NAMES:
         raise InputError(
             f"a {what} is called {name!r}; expected a name that is neither a number nor a column header (host, fabric, "
             'from), is printable, and has no surrounding spaces and none of the characters , " * #'

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
-from topokit.errors import InputError, count, warn_of
+from topokit.errors import InputError, count, warn_user
 from topokit.network.model import Network
 from topokit.network.parts import Host, LinkEnd
 from topokit.node_names import NodeNames
@@ -15,20 +15,20 @@ HOSTS_DESCRIPTION = "the network's hosts"
 MAX_LISTED_HOSTS = 4  # the most host names that an error message lists
 
 
-def network_by_name(network: Network, names: NodeNames) -> Network:
-    """Renumber the nodes of a network so that each is on the host of its name; see `hosts_of_nodes`."""
-    order = hosts_of_nodes(network, names)
+def reorder_network_by_names(network: Network, names: NodeNames) -> Network:
+    """Renumber the nodes of a network so that each is on the host of its name; see `match_nodes_to_network`."""
+    order = match_nodes_to_network(network, names)
     if order == list(range(network.nodes)):
         return network
-    return of_nodes(network, order)
+    return subnetwork(network, order)
 
 
-def hosts_of_nodes(network: Network, names: NodeNames) -> list[int]:
+def match_nodes_to_network(network: Network, names: NodeNames) -> list[int]:
     """Return the network's number for each node, by the rule of `NodeNames`. Warn if positions decide."""
     # A built-in topology fits any hosts.
-    if not (names.has_names or names.is_given) or names.spellings[0] == node_names(network):
+    if not (names.has_names or names.is_given) or names.name_lists[0] == node_names(network):
         return list(range(network.nodes))
-    shared = {host.name for host in network.hosts if len(host.nodes) > 1}.intersection(names.spellings[0])
+    shared = {host.name for host in network.hosts if len(host.nodes) > 1}.intersection(names.name_lists[0])
     if shared:
         raise InputError(
             f"{min(shared)} is a node of the graph, but in the network it is a host with several nodes; give each node "
@@ -36,21 +36,21 @@ def hosts_of_nodes(network: Network, names: NodeNames) -> list[int]:
         )
     ends = {end for link in network.links for end in (link.source, link.target)}
     numbers = list(range(network.nodes))
-    if any(isinstance(end, int) for end in ends) and all(map(str.isdecimal, names.spellings[0])):
+    if any(isinstance(end, int) for end in ends) and all(map(str.isdecimal, names.name_lists[0])):
         # The file may list only some nodes, so its numbers cannot be positions.
         node_of_number = replace(names, removed=()).find(numbers, HOSTS_DESCRIPTION)
         return sorted(numbers, key=node_of_number.__getitem__)
     hosts = []
-    if not are_unnamed(network):
+    if not has_default_host_names(network):
         hosts = node_names(network)
-    if set(hosts).isdisjoint(name for each in names.spellings for name in each):
+    if set(hosts).isdisjoint(name for each in names.name_lists for name in each):
         if ends <= {None} and _has_equal_hosts(network):  # the order has no effect
             return numbers
         if len(network.hosts) != network.nodes:  # nodes that share a host have no names
             hosts = []
     # A links file numbers its hosts itself, so the numbers in their names contradict nothing.
     rows, note = replace(names, is_given=False).match(hosts or numbers, HOSTS_DESCRIPTION)
-    warn_of(note)
+    warn_user(note)
     return rows
 
 
@@ -78,12 +78,12 @@ def without_hosts(network: Network, hosts: Collection[str]) -> Network:
     order = [node for node in range(network.nodes) if names[network.host_of[node]] not in hosts]
     if len(order) < 2:
         raise InputError(f"without {', '.join(hosts)} the network has {count(len(order), 'node')}; leave at least 2")
-    return of_nodes(network, order)
+    return subnetwork(network, order)
 
 
-def without_removed(network: Network, removed: Collection[int | str]) -> Network:
+def without_removed_hosts(network: Network, removed: Collection[int | str]) -> Network:
     """Return the network without the hosts that are named like nodes which were removed from the graph."""
-    if not has_own_names(network):
+    if not has_user_host_names(network):
         return network
     names = set(map(str, removed))
     removed_hosts = [host.name for host in network.hosts if host.name in names]
@@ -92,7 +92,7 @@ def without_removed(network: Network, removed: Collection[int | str]) -> Network
     return without_hosts(network, removed_hosts)
 
 
-def of_nodes(network: Network, order: Sequence[int]) -> Network:
+def subnetwork(network: Network, order: Sequence[int]) -> Network:
     """Return the subnetwork of the nodes in `order`. Node ``order[k]`` becomes node k."""
     new_index = {old: k for k, old in enumerate(order)}
 
@@ -115,10 +115,10 @@ def of_nodes(network: Network, order: Sequence[int]) -> Network:
 
 def node_names(network: Network) -> list[str]:
     """Return a name for each node: its host's name, or ``host:k`` for the k-th of several nodes on one host."""
-    return names_on_hosts([network.hosts[k].name for k in network.host_of])
+    return node_names_from_hosts([network.hosts[k].name for k in network.host_of])
 
 
-def names_on_hosts(hosts: Sequence[str]) -> list[str]:
+def node_names_from_hosts(hosts: Sequence[str]) -> list[str]:
     """Return a name for each node, given the name of each node's host.
 
     Nodes that share a host are called ``host:k``.
@@ -132,10 +132,10 @@ def names_on_hosts(hosts: Sequence[str]) -> list[str]:
     return names
 
 
-def name_of(network: Network, node: int) -> str:
+def node_display_name(network: Network, node: int) -> str:
     """Return the name of a node for messages to the user: the name of its host, if it is the only node there."""
     host: Host = network.hosts[network.host_of[node]]
-    if len(host.nodes) == 1 and not are_unnamed(network):
+    if len(host.nodes) == 1 and not has_default_host_names(network):
         return host.name
     return f"node {node}"
 
@@ -147,12 +147,12 @@ def _format_host_list(names: Sequence[str]) -> str:
     return text
 
 
-def are_unnamed(network: Network) -> bool:
+def has_default_host_names(network: Network) -> bool:
     """Return whether the hosts have only the default names host0, host1, ..."""
     return all(host.name == f"host{k}" for k, host in enumerate(network.hosts))
 
 
-def has_own_names(network: Network) -> bool:
+def has_user_host_names(network: Network) -> bool:
     """Return whether the user has named the hosts. Names such as host0 count if links are listed under them."""
     between_hosts = (isinstance(link.source, str) and link.source != link.target for link in network.links)
-    return not are_unnamed(network) or any(between_hosts)
+    return not has_default_host_names(network) or any(between_hosts)

@@ -14,7 +14,11 @@ from topokit.matrix import FloatArray, IntArray
 Duplex = Literal["full", "half"]
 LinkEnd = int | str | None  # a link's source or target: a node number, a host name, or None for all nodes
 
-RESERVED = {"host", "fabric", "from"}  # these words start table headers in a links file, so they cannot name a host
+RESERVED_HOST_NAMES = {
+    "host",
+    "fabric",
+    "from",
+}  # these words start table headers in a links file, so they cannot name a host
 DEFAULT_TCP_WINDOW_BYTES = 4.0 * 2**20  # bytes; Linux's largest TCP send buffer by default (net.ipv4.tcp_wmem)
 
 

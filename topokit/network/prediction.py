@@ -7,20 +7,20 @@ from dataclasses import asdict, dataclass
 from typing import Any, Protocol
 
 from topokit.convergence.consensus import simulated_rounds
-from topokit.convergence.push_sum import worst_case_of_any
+from topokit.convergence.push_sum import worst_case_rounds_for_any_sums
 from topokit.errors import ConvergenceError, InputError
 from topokit.kinds import Cyclic
-from topokit.network.allreduce import linked_allreduce_seconds
+from topokit.network.allreduce import best_allreduce_seconds_or_none
 from topokit.network.cost import BytesPerNode, RoundCost, bytes_per_node, round_seconds
 from topokit.network.model import Network
 from topokit.network.quantities import parse_seconds, parse_size
 from topokit.network.steps import seconds_per_step
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_positions
-from topokit.schedule.claims import averages
+from topokit.schedule.arguments import checks_argument_types
+from topokit.schedule.claims import is_plain_averaging
 
 
-class Analysed(Protocol):
+class HasRoundCounts(Protocol):
     """The attributes of a `topokit.Report` that are used here."""
 
     @property
@@ -89,14 +89,14 @@ class Prediction:
         return {**asdict(self), "bytes_per_node": self.bytes_per_node._asdict()}
 
 
-@checks_positions
+@checks_argument_types
 def consensus_seconds(
     schedule: Schedule,
     network: Network,
     message_bytes: str | float,
     factor: float = 1000,
     *,
-    report: Analysed | None = None,
+    report: HasRoundCounts | None = None,
 ) -> ConsensusTime:
     """Predict the time to reduce the consensus error by a factor: the rounds times the seconds per round.
 
@@ -117,14 +117,14 @@ def consensus_seconds(
     return _consensus_time(schedule, round_seconds(schedule, network, message_bytes).seconds, factor, report)
 
 
-@checks_positions
+@checks_argument_types
 def predict(
     schedule: Schedule,
     network: Network,
     message_bytes: str | float,
     step_seconds: str | float = 0.0,
     *,
-    report: Analysed | None = None,
+    report: HasRoundCounts | None = None,
 ) -> Prediction:
     """Predict the time and bytes per round of a schedule, its time to consensus, and the time of an all-reduce.
 
@@ -154,12 +154,12 @@ def predict(
         consensus=_consensus_time(schedule, cost.seconds, 1000, report),
         iteration_seconds=seconds_per_step(schedule, network, size, step),
         overlapped_seconds=seconds_per_step(schedule, network, size, step, overlap=True),
-        allreduce_seconds=linked_allreduce_seconds(network, size),
-        tree_seconds=linked_allreduce_seconds(network, size, "tree"),
+        allreduce_seconds=best_allreduce_seconds_or_none(network, size),
+        tree_seconds=best_allreduce_seconds_or_none(network, size, "tree"),
     )
 
 
-def _consensus_time(schedule: Schedule, seconds: float, factor: float, report: Analysed | None) -> ConsensusTime:
+def _consensus_time(schedule: Schedule, seconds: float, factor: float, report: HasRoundCounts | None) -> ConsensusTime:
     if report is not None and factor == 1000:
         worst, simulated = report.worst_case_rounds, report.simulated_rounds
     else:
@@ -171,13 +171,13 @@ def _consensus_time(schedule: Schedule, seconds: float, factor: float, report: A
 
 def _count_rounds_to_consensus(schedule: Schedule, factor: float) -> tuple[int | None, int | None]:
     rule = schedule.rule
-    if isinstance(rule, Cyclic) and rule.copies > 1 and not averages(rule):
+    if isinstance(rule, Cyclic) and rule.copies > 1 and not is_plain_averaging(rule):
         return None, None  # push-pull rounds do not reduce the consensus error without their algorithm
     worst = simulated = None
     # If the rounds cannot be counted, the calls below raise, leaving None.
     if isinstance(rule, Cyclic):
         with suppress(InputError, ConvergenceError):
-            worst = worst_case_of_any(rule.rounds, factor, rule.copies)
+            worst = worst_case_rounds_for_any_sums(rule.rounds, factor, rule.copies)
     with suppress(InputError, ConvergenceError):
         simulated = simulated_rounds(rule, factor)
     return worst, simulated

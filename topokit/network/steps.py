@@ -14,18 +14,18 @@ from typing import Literal, NamedTuple, get_args
 import numpy as np
 from numpy.typing import ArrayLike
 
-from topokit.convergence.messages import rounds_looked_at
+from topokit.convergence.messages import measured_round_indices
 from topokit.errors import InputError
 from topokit.kinds import Pairwise
 from topokit.kinds.steps import check_rounds_per_step
 from topokit.kinds.trees import Tree
 from topokit.matrix import FloatArray, IntArray
 from topokit.matrix.traffic import MessageList
-from topokit.network.cost import network_of, round_seconds, transfer_seconds
+from topokit.network.cost import network_in_schedule_order, round_seconds, transfer_seconds
 from topokit.network.model import Network
 from topokit.network.quantities import parse_seconds, parse_size
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_positions
+from topokit.schedule.arguments import checks_argument_types
 
 Waiting = Literal["mixer", "warm", "published"]
 
@@ -33,12 +33,12 @@ SIMULATED_ROUNDS = 300  # rounds that are timed, after as many in which the cloc
 INITIAL_TCP_WINDOW_BYTES = 14_480  # bytes: TCP starts with ten segments
 LONG_LINK = 0.005  # seconds of latency; below that, a connection is rarely idle for long enough to matter
 MIN_TCP_TIMEOUT_SECONDS = 0.2  # the seconds by which TCP's timeout exceeds a round trip
-EARLY_ROUNDS = 4  # plain gossip asks for its messages this many rounds before it needs them,
-EARLY_BYTES = 1 << 26  # as far as their buffers fit into this many bytes,
+EARLY_REQUEST_ROUNDS = 4  # plain gossip asks for its messages this many rounds before it needs them,
+EARLY_REQUEST_MAX_BYTES = 1 << 26  # as far as their buffers fit into this many bytes,
 EARLY_TRIPS = 6, 1.5  # and while rounds last fewer round trips than this, with fixed and with changing peers
 
 
-@checks_positions
+@checks_argument_types
 def seconds_per_step(
     schedule: Schedule,
     network: Network,
@@ -95,21 +95,21 @@ def seconds_per_step(
     size = parse_size(message_bytes, "the size of a message")
     compute = parse_seconds(step_seconds, "the time of a step")
     if schedule.trees is None and not isinstance(schedule.rule, Pairwise):
-        rounds = [schedule.rule.phases(t) for t in rounds_looked_at(schedule.rule)]
-        clocks = Clocks(network_of(schedule, network), rounds, size, waiting)
+        rounds = [schedule.rule.phases(t) for t in measured_round_indices(schedule.rule)]
+        clocks = StepTimeSimulator(network_in_schedule_order(schedule, network), rounds, size, waiting)
         return clocks.seconds(
             compute, overlap=overlap, early=early and schedule.kind != "teleport", rounds_per_step=rounds_per_step
         )
     cost = round_seconds(schedule, network, size)
     exchange = cost.seconds
     if schedule.trees is not None and waiting != "published":
-        exchange += tree_handshake(schedule.trees, cost.latency)
+        exchange += tree_handshake_seconds(schedule.trees, cost.latency)
     if overlap:
         return max(compute, exchange)
     return compute + rounds_per_step * exchange
 
 
-def tree_handshake(trees: Sequence[Tree], latency: float) -> float:
+def tree_handshake_seconds(trees: Sequence[Tree], latency: float) -> float:
     """Return the seconds of gloo's request for the first stage of trees. Later stages are requested ahead."""
     return latency / max(1, 2 * max(tree.depth for tree in trees))
 
@@ -142,7 +142,7 @@ class _PhaseTimes(NamedTuple):
     overhead: FloatArray  # of each node
 
 
-class Clocks:
+class StepTimeSimulator:
     """Simulates rounds that repeat. Each round is a list of phases, whose vectors have `size` bytes."""
 
     def __init__(
@@ -158,7 +158,7 @@ class Clocks:
         received = np.ones(network.nodes)  # the most bytes in a round
         for _, target, vectors in chain.from_iterable(sent):
             received = np.maximum(received, np.bincount(target, vectors * size, network.nodes))
-        self._rounds_ahead = np.minimum(EARLY_ROUNDS, EARLY_BYTES // received).astype(int)
+        self._rounds_ahead = np.minimum(EARLY_REQUEST_ROUNDS, EARLY_REQUEST_MAX_BYTES // received).astype(int)
         # The mixer times a round trip with all-gathers, along the ring of all ranks.
         ring = np.arange(network.nodes), np.roll(np.arange(network.nodes), 1)
         trips = network.link(*ring)[1] + network.link(*ring[::-1])[1]
@@ -199,7 +199,7 @@ class Clocks:
         round_starts = np.zeros(
             (rounds_ahead.max() + 1, rounds_ahead.size)
         )  # when each node has begun its latest rounds
-        round_durations = np.zeros((EARLY_ROUNDS, rounds_ahead.size))  # the seconds of its latest rounds
+        round_durations = np.zeros((EARLY_REQUEST_ROUNDS, rounds_ahead.size))  # the seconds of its latest rounds
         round_durations[0] = np.inf
         nodes = np.arange(rounds_ahead.size)
         periods = ceil(SIMULATED_ROUNDS / rounds)
@@ -207,7 +207,7 @@ class Clocks:
         # early, and a request is early.
         min_steady_rounds = len(round_starts)
         if rounds_ahead.any():
-            min_steady_rounds += EARLY_ROUNDS
+            min_steady_rounds += EARLY_REQUEST_ROUNDS
         period_ends = []
         previous_gain = clocks
         steady_rounds = 0

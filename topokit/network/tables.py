@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from typing import Any, NamedTuple, TypeAlias
 
-from topokit.errors import InputError, located
+from topokit.errors import InputError, prefixing_errors
 from topokit.network.columns import (
     COLUMNS_BY_TABLE,
     MEASUREMENT_COLUMNS,
@@ -23,21 +23,27 @@ from topokit.network.columns import (
 )
 from topokit.network.measurements import Measurements, PairMeasurements, parse_link_end
 from topokit.network.quantities import TIME_UNITS, parse_rate, parse_seconds
-from topokit.readers.edge_rows import is_on
-from topokit.readers.table_extras import explained, is_total, refuse, totals_row, units_row
-from topokit.text.columns import (
-    HEADINGS,
-    IGNORED,
-    LINKS,
-    Column,
-    as_option,
-    by_headings,
-    column_of,
-    filled,
-    find_header,
-    with_roles,
+from topokit.readers.edge_rows import parse_on_off
+from topokit.readers.table_extras import (
+    diagnose_input_errors,
+    diagnose_totals_row,
+    diagnose_units_row,
+    is_total_label,
+    raise_if_diagnosed,
 )
-from topokit.text.files import Row, Table, matrix_rows, read_number
+from topokit.text.columns import (
+    HEADING_PATTERNS,
+    IGNORED_ROLE,
+    LINK_ROLES,
+    InputColumn,
+    apply_header_roles,
+    assign_roles_by_heading,
+    count_header_rows,
+    fill_columns,
+    format_header_option,
+    parse_heading,
+)
+from topokit.text.files import Row, Table, match_rows_to_column_names, read_number
 
 Rows: TypeAlias = list[tuple[int, dict[str, str]]]  # a table's rows: each row's line number and cells by column
 
@@ -50,7 +56,7 @@ def read_tables(table: Table, measurements: Measurements, header: str | None = N
     """Return the rows of the tables of hosts, sites and the fabric, and add the links to `measurements`."""
     reader = _LinksFileParser(table, measurements)
     position = 0 if header is None else reader.apply_header_option(header)
-    with explained(table.rows, units_row):
+    with diagnose_input_errors(table.rows, diagnose_units_row):
         while position < len(table.rows):
             position += reader.read_at(position)
     reader.finish()
@@ -85,7 +91,7 @@ class _LinksFileParser:
         self.tables: dict[str, Rows] = {"host": [], "site": [], "fabric": []}
         self.header_lines: dict[str, int] = {}  # the line number of each table's header
         self.table = ""
-        self.columns: list[Column] = []
+        self.columns: list[InputColumn] = []
         self.has_given_roles = False  # whether the user named the roles of the columns
         self.link_lines: dict[Any, int] = {}  # the line number of each link, to detect duplicates
         self.times: list[_PendingTime] = []
@@ -93,13 +99,13 @@ class _LinksFileParser:
 
     def apply_header_option(self, header: str) -> int:
         """Take the rows as one table of links, with the roles of ``--header``. Return the number of rows to skip."""
-        first = find_header(self.file, _is_table_start)
+        first = count_header_rows(self.file, _is_table_start)
         if first > 1:
             self.notes.append(f"the lines above the header in line {self.rows[first - 1][0]} were skipped")
         file_columns = []
         if first:
-            file_columns = by_headings(self.rows[first - 1][1], LINKS)
-        columns = with_roles(filled(file_columns, self.rows[first:]), header, LINKS)
+            file_columns = assign_roles_by_heading(self.rows[first - 1][1], LINK_ROLES)
+        columns = apply_header_roles(fill_columns(file_columns, self.rows[first:]), header, LINK_ROLES)
         self.table = "from"
         self.has_given_roles = True
         self.columns = validate_columns(self.table, columns, self.notes, is_given=True)
@@ -108,15 +114,17 @@ class _LinksFileParser:
     def read_at(self, position: int) -> int:
         """Read the row at `position`, or the whole matrix that starts there. Return the number of rows consumed."""
         line, cells = self.rows[position]
-        if matrix := matrix_rows(self.rows, position):
-            refuse(totals_row([(line, cells), *matrix]))
+        if matrix := match_rows_to_column_names(self.rows, position):
+            raise_if_diagnosed(diagnose_totals_row([(line, cells), *matrix]))
             self._read_matrix(line, cells, matrix)
             return 1 + len(matrix)
-        with located(f"line {line}"):
+        with prefixing_errors(f"line {line}"):
             if table := table_of_header(cells):
                 self.table = table
                 record_unique_key(self.header_lines, self.table, line, f"the table with the column {self.table}")
-                self.columns = validate_columns(table, by_headings(cells, COLUMNS_BY_TABLE[table]), self.notes)
+                self.columns = validate_columns(
+                    table, assign_roles_by_heading(cells, COLUMNS_BY_TABLE[table]), self.notes
+                )
             elif titles := self._count_title_rows(position):
                 self.notes.append(f"the title above the header in line {self.rows[position + titles][0]} was skipped")
                 return titles
@@ -150,14 +158,14 @@ class _LinksFileParser:
         if len(self.rows[position][1]) > 1 or (self.table == "fabric" and not self.tables["fabric"]):
             return 0
         rows = self.rows[position:]
-        titles = max(0, find_header(self.file._replace(rows=rows), _is_table_start) - 1)
+        titles = max(0, count_header_rows(self.file._replace(rows=rows), _is_table_start) - 1)
         if _is_table_start(rows, titles) and all(len(cells) == 1 for _, cells in rows[:titles]):
             return titles
         return 0
 
     def _read_row(self, line: int, cells: Sequence[str]) -> None:
         name = next(filter(None, cells))
-        if is_total(name) and sum(name in other for _, other in self.rows) == 1:  # otherwise, it names a host
+        if is_total_label(name) and sum(name in other for _, other in self.rows) == 1:  # otherwise, it names a host
             raise InputError(f"this is a row of totals ({name}); remove it")
         if not self.table:
             raise InputError(explain_missing_header(cells))
@@ -168,7 +176,7 @@ class _LinksFileParser:
         has_success = any(column.role == "success" for column in self.columns)
         may_hide_failures = self.table == "from" and not self.has_given_roles and not has_success
         for column, cell in zip(self.columns, cells, strict=False):
-            if column.role != IGNORED and cell:
+            if column.role != IGNORED_ROLE and cell:
                 if column.role in QUANTITY_COLUMNS:
                     cells_by_role[column.role] = normalise_quantity(column, cell, self.decimal_comma, self.notes)
                 else:
@@ -176,7 +184,7 @@ class _LinksFileParser:
             elif may_hide_failures and cell.lower() in ("false", "down"):
                 raise InputError(
                     f"{column.heading!r} is {cell}, so the link may not exist; name that column success, or pass "
-                    f"{as_option([each.role for each in self.columns])} to ignore it"
+                    f"{format_header_option([each.role for each in self.columns])} to ignore it"
                 )
         for name in REQUIRED_COLUMNS[self.table]:
             if name not in cells_by_role:
@@ -189,12 +197,12 @@ class _LinksFileParser:
     def _read_link(self, line: int, cells_by_role: dict[str, str]) -> None:
         source, target = cells_by_role["source"], cells_by_role["target"]
         # A link may appear twice only if the table has extra columns, such as a date, that distinguish the rows.
-        if all(column.role != IGNORED for column in self.columns) or "*" in (source, target):
+        if all(column.role != IGNORED_ROLE for column in self.columns) or "*" in (source, target):
             record_unique_key(
                 self.link_lines, (parse_link_end(source), parse_link_end(target)), line, f"the link {source},{target}"
             )
         measured = self.measurements.of(source, target, line)
-        if cells_by_role.get("success") and is_on(cells_by_role["success"]) is False:
+        if cells_by_role.get("success") and parse_on_off(cells_by_role["success"]) is False:
             return
         values = {
             name: cells_by_role[name]
@@ -222,16 +230,16 @@ class _LinksFileParser:
     def _read_matrix(self, line: int, header: Sequence[str], matrix: Sequence[Row]) -> None:
         corner, *names = header
         words = re.findall(r"[a-z]+", corner.lower())
-        roles = [column_of(word, LINKS[:2]).role for word in words]
-        ends = [role for role in roles if role != IGNORED]
+        roles = [parse_heading(word, LINK_ROLES[:2]).role for word in words]
+        ends = [role for role in roles if role != IGNORED_ROLE]
         transposed = ends == ["target", "source"]  # with "To \ From" in the corner, rows are receivers
-        with located(f"line {line}"):
+        with prefixing_errors(f"line {line}"):
             unit = find_unit(corner)
-            column = Column(corner, "", normalise_unit(unit, self.notes) or "")
+            column = InputColumn(corner, "", normalise_unit(unit, self.notes) or "")
         self.measurements.names = self.measurements.names or names
         self.table = ""
         for row_line, (row_name, *cells) in matrix:
-            with located(f"line {row_line}"):
+            with prefixing_errors(f"line {row_line}"):
                 if len(cells) > len(names):
                     raise InputError(
                         f"this matrix row has {len(cells)} values, but the header names {len(names)} hosts"
@@ -255,9 +263,9 @@ class _LinksFileParser:
         if text.lstrip("0123456789.,eE+- ") not in TIME_UNITS:
             measured.bandwidths.append(parse_rate(text, what))
             return
-        if any(map(HEADINGS["rtt"].fullmatch, corner_words)):
+        if any(map(HEADING_PATTERNS["rtt"].fullmatch, corner_words)):
             role = "rtt"
-        elif any(map(HEADINGS["latency"].fullmatch, corner_words)):
+        elif any(map(HEADING_PATTERNS["latency"].fullmatch, corner_words)):
             role = "latency"
             if "way" not in corner_words:
                 self.says_only_latency = True
@@ -287,7 +295,7 @@ class _LinksFileParser:
                 name for name in column_names + row_names if column_names.count(name) != 1 or row_names.count(name) != 1
             )
             odd_name = next(unmatched, corner)
-            if is_total(odd_name):
+            if is_total_label(odd_name):
                 raise InputError(f"the column {odd_name} holds totals; remove it")
             raise InputError(
                 f"a matrix needs the same names for its rows and its columns, each once; see {odd_name!r}; "
@@ -296,7 +304,7 @@ class _LinksFileParser:
 
 
 def _is_table_start(rows: list[Row], k: int) -> bool:
-    return bool(table_of_header(rows[k][1]) or matrix_rows(rows, k))
+    return bool(table_of_header(rows[k][1]) or match_rows_to_column_names(rows, k))
 
 
 def _have_common_names(column_names: Sequence[str], row_names: Sequence[str]) -> bool:

@@ -19,17 +19,17 @@ from topokit.kinds.trees import Tree, check_trees
 from topokit.matrix import FloatArray, IntArray
 from topokit.network.capacities import Capacities
 from topokit.network.model import Network
-from topokit.network.names import name_of
+from topokit.network.names import node_display_name
 from topokit.network.quantities import parse_size
 
-SMALLEST_PIECE = 8192  # bytes; each message costs about 300 bytes of headers and handshakes
+MIN_PIECE_BYTES = 8192  # bytes; each message costs about 300 bytes of headers and handshakes
 MIN_SHARE_BYTES = 2048  # mean bytes of one tree's share of a piece; each share is compressed separately
 MAX_PIECE_BYTES = 1 << 20
-MANY_PIECES = 256  # beyond this many pieces, the size of a piece grows with the number of trees
+PIECE_COUNT_SOFT_LIMIT = 256  # beyond this many pieces, the size of a piece grows with the number of trees
 PIECES_PER_HOP = 32  # filling the pipeline then adds about 1/32 to the time of a single tree
 PIPELINE_FILL_DIVISOR = 8  # if trees wait for each other, about 1/FILL of all pieces are in the pipeline at a time
 MAX_LAG_PIECES = 16  # in pieces; in a vector large enough to reach this lag, 16 pieces take at least 130 ms at 1 Gbit/s
-PIECE_SECONDS = 1.5e-4  # CPU time to send one tree's share of a piece; receiving it costs the same
+CPU_SECONDS_PER_PIECE = 1.5e-4  # CPU time to send one tree's share of a piece; receiving it costs the same
 
 
 def piece_count(message_bytes: float, trees: int, depth: int) -> int:
@@ -50,25 +50,25 @@ def piece_count(message_bytes: float, trees: int, depth: int) -> int:
     (32, 160, 1, 9537)
     """
     wanted = PIECES_PER_HOP * max(1, 2 * depth - 1)
-    affordable = message_bytes // max(SMALLEST_PIECE, trees * MIN_SHARE_BYTES)
-    required = fewer_for_trees(math.ceil(message_bytes / MAX_PIECE_BYTES), trees)
+    affordable = message_bytes // max(MIN_PIECE_BYTES, trees * MIN_SHARE_BYTES)
+    required = reduce_pieces_for_trees(math.ceil(message_bytes / MAX_PIECE_BYTES), trees)
     return max(1, int(min(wanted, affordable)), required)
 
 
-def fewer_for_trees(pieces: int, trees: int) -> int:
-    """Reduce the number of pipeline pieces if there are several trees, but not below `MANY_PIECES`.
+def reduce_pieces_for_trees(pieces: int, trees: int) -> int:
+    """Reduce the number of pipeline pieces if there are several trees, but not below `PIECE_COUNT_SOFT_LIMIT`.
 
     Each piece is divided among all trees, so the original number of pieces could result in tiny messages.
 
     Examples
     --------
-    >>> fewer_for_trees(100, 20), fewer_for_trees(10_000, 20), fewer_for_trees(10_000, 100)
+    >>> reduce_pieces_for_trees(100, 20), reduce_pieces_for_trees(10_000, 20), reduce_pieces_for_trees(10_000, 100)
     (100, 500, 256)
     """
-    return min(pieces, max(MANY_PIECES, math.ceil(pieces / trees)))
+    return min(pieces, max(PIECE_COUNT_SOFT_LIMIT, math.ceil(pieces / trees)))
 
 
-def coupled_lag(pieces: int, trees: int, depth: int) -> int | None:
+def pipeline_stage_lag(pieces: int, trees: int, depth: int) -> int | None:
     """Return the number of pieces by which each pipeline stage lags the previous one, or None if no lag applies.
 
     Nodes forward pieces in one fixed order. With several trees of depth above 1, a node that waits for one tree
@@ -77,7 +77,7 @@ def coupled_lag(pieces: int, trees: int, depth: int) -> int | None:
 
     Examples
     --------
-    >>> coupled_lag(160, 16, 3), coupled_lag(160, 1, 3)
+    >>> pipeline_stage_lag(160, 16, 3), pipeline_stage_lag(160, 1, 3)
     (3, None)
     """
     if trees == 1 or depth == 1:
@@ -85,9 +85,9 @@ def coupled_lag(pieces: int, trees: int, depth: int) -> int | None:
     return max(1, min(pieces // (PIPELINE_FILL_DIVISOR * 2 * depth), MAX_LAG_PIECES))
 
 
-def handling_seconds(network: Network) -> float:
+def piece_handling_seconds(network: Network) -> float:
     """Return the seconds for which a node is busy with sending or receiving one piece."""
-    return max(PIECE_SECONDS, network.overhead)
+    return max(CPU_SECONDS_PER_PIECE, network.overhead)
 
 
 class TreeCost(NamedTuple):
@@ -126,7 +126,7 @@ def cost_of_trees(trees: Sequence[Tree], capacities: Capacities, size: float) ->
     """Check that the trees fit the network, and predict the cost of averaging `size` bytes along them."""
     check_trees_fit(trees, capacities)
     parents = np.array([tree.parents for tree in trees])
-    return cost_of_shares(parents, np.array([float(tree.share) for tree in trees]), capacities, size)
+    return cost_of_tree_arrays(parents, np.array([float(tree.share) for tree in trees]), capacities, size)
 
 
 def check_trees_fit(trees: Sequence[Tree], capacities: Capacities) -> None:
@@ -138,11 +138,11 @@ def check_trees_fit(trees: Sequence[Tree], capacities: Capacities) -> None:
     missing = (parents >= 0) & ~capacities.linked[np.arange(nodes), parents]
     if missing.any():
         tree, child = np.argwhere(missing)[0]
-        one, other = (name_of(capacities.network, int(node)) for node in (child, parents[tree, child]))
+        one, other = (node_display_name(capacities.network, int(node)) for node in (child, parents[tree, child]))
         raise LinkError(f"the network does not link {one} and {other} in both directions, which tree {tree} needs")
 
 
-def cost_of_shares(parents: IntArray, shares: FloatArray, capacities: Capacities, size: float) -> TreeCost:
+def cost_of_tree_arrays(parents: IntArray, shares: FloatArray, capacities: Capacities, size: float) -> TreeCost:
     """Predict the cost of averaging `size` bytes along trees that are given as arrays.
 
     `parents` holds the parent of each node in each tree, shape (trees, n). `shares` holds the fraction of the vector
@@ -155,7 +155,7 @@ def cost_of_shares(parents: IntArray, shares: FloatArray, capacities: Capacities
     all_to_all = depth == 1 and len(parents) == capacities.nodes and np.ptp(shares) == 0
     pieces = 1 if all_to_all else piece_count(size, len(parents), depth)
 
-    handling = handling_seconds(capacities.network)
+    handling = piece_handling_seconds(capacities.network)
     children = _count_children(parents)
     loads = _stage_loads(parents, levels, shares, capacities) * size
     busy = loads.sum(axis=0)
@@ -175,7 +175,7 @@ def cost_of_shares(parents: IntArray, shares: FloatArray, capacities: Capacities
 
     steady_seconds = busy.max() * (1 - 1 / pieces)
     fill_seconds = loads.max(axis=1).sum() / pieces
-    lag = coupled_lag(pieces, len(parents), depth)
+    lag = pipeline_stage_lag(pieces, len(parents), depth)
     if lag is not None:
         longest_delay = max(float(delay[parents >= 0].max()) for delay in delays)
         steady_seconds = max(steady_seconds, longest_delay * (pieces - 1) / lag)
@@ -184,7 +184,7 @@ def cost_of_shares(parents: IntArray, shares: FloatArray, capacities: Capacities
     return TreeCost(float(seconds), float(np.max(latency)), bottleneck)
 
 
-def heights_of(parents: IntArray, levels: IntArray) -> IntArray:
+def subtree_heights(parents: IntArray, levels: IntArray) -> IntArray:
     """Return the number of edges from each node to the farthest leaf below it. All shapes are (trees, nodes)."""
     heights = np.zeros_like(levels)
     for level in range(int(levels.max()), 0, -1):
@@ -198,12 +198,12 @@ def _stage_loads(parents: IntArray, levels: IntArray, shares: FloatArray, capaci
     tree, child = np.nonzero(parents >= 0)
     parent = parents[tree, child]
     level = levels[tree, child]
-    upward_stage = heights_of(parents, levels)[tree, child]
+    upward_stage = subtree_heights(parents, levels)[tree, child]
     downward_stage = levels.max(axis=1)[tree] + level - 1
     limits = len(capacities.limits)
     loads = np.zeros(2 * int(levels.max()) * limits)
     for stage, source, target in ((upward_stage, child, parent), (downward_stage, parent, child)):
-        used = capacities.used[:, source, target]
+        used = capacities.limits_by_pair[:, source, target]
         seconds = capacities.byte_seconds[used] * shares[tree]
         loads += np.bincount((stage * limits + used).ravel(), seconds.ravel(), len(loads))
     return loads.reshape(-1, limits)

@@ -14,23 +14,30 @@ from string import Template
 from typing import TYPE_CHECKING, Any
 
 from topokit import __version__
-from topokit.analysis.comparison import incomparable
+from topokit.analysis.comparison import names_with_incomparable_transients
 from topokit.analysis.figures import FIGURES
-from topokit.analysis.goals import best_for
-from topokit.analysis.report import THEORY_COLUMNS, Report, answer, grouped_lines, key_figures, main_lines
+from topokit.analysis.goals import best_for_goal_sentence
+from topokit.analysis.report import (
+    THEORY_COLUMNS,
+    Report,
+    answer,
+    key_metrics_as_text,
+    main_lines,
+    split_off_theory_lines,
+)
 from topokit.errors import InputError, count
 from topokit.page.command import design_command
 from topokit.pictures import caption, plot_consensus, plot_graph, plot_spectra, plot_weights
-from topokit.pictures.figures import SchedulesWithReports, show_weights
+from topokit.pictures.figures import SchedulesWithReports, with_weightings_in_labels
 from topokit.pictures.round_panels import is_long_trace, representative_rounds
 from topokit.pictures.spectra import plot_known_spectra
 from topokit.pictures.style import figure_bytes
 from topokit.schedule import Schedule
-from topokit.text.answers import winner
+from topokit.text.answers import describe_best
 from topokit.text.commands import command_line
 from topokit.text.files import write_text
-from topokit.text.tables import distinct, show, weights_differ
-from topokit.weights.optimal.recheck import summary
+from topokit.text.tables import format_for_display, make_labels_unique, weightings_differ
+from topokit.weights.optimal.recheck import provenance_without_certificates
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -88,7 +95,7 @@ def render_page(entries: Sequence[PageEntry], *, title: str | None = None) -> st
         raise InputError("there is nothing to put on the page: no schedule was passed")
     if len(entries) > MAX_ENTRIES:
         raise InputError(f"{len(entries)} schedules do not fit on one page; pass at most {MAX_ENTRIES}")
-    names = distinct([entry.report.name for entry in entries], [str(k + 1) for k in range(len(entries))])
+    names = make_labels_unique([entry.report.name for entry in entries], [str(k + 1) for k in range(len(entries))])
     is_single = len(entries) == 1
     parts = []
     if is_single:
@@ -128,22 +135,22 @@ def _best_schedule_sentence(names: Sequence[str], entries: Sequence[PageEntry]) 
         return "Without the lost nodes, some of these results need added links. Each schedule's section lists them."
     comparable = {name: report for name, report in reports.items() if report.kind != "teleport"}
     if (goal := entries[0].report.goal) is not None:
-        return best_for(goal, {name: [report] for name, report in comparable.items()})
+        return best_for_goal_sentence(goal, {name: [report] for name, report in comparable.items()})
     gaps = {name: report.gap_per_round for name, report in comparable.items() if report.gap_per_round is not None}
     if not gaps:
         return ""
-    return f"{winner(gaps, 'spectral gap', 'largest')}."
+    return f"{describe_best(gaps, 'spectral gap', 'largest')}."
 
 
 def _overview_section(entries: Mapping[str, PageEntry]) -> str:
-    figures = {name: key_figures(entry.report) for name, entry in entries.items()}
-    for name in incomparable((name, entry.report) for name, entry in entries.items()):
-        figures[name] = key_figures(entries[name].report.having(transient=None))
+    figures = {name: key_metrics_as_text(entry.report) for name, entry in entries.items()}
+    for name in names_with_incomparable_transients((name, entry.report) for name, entry in entries.items()):
+        figures[name] = key_metrics_as_text(entries[name].report.having(transient=None))
     weightings = {name: entry.schedule.origin.weights for name, entry in entries.items()}
-    if weights_differ(weightings.values()):
+    if weightings_differ(weightings.values()):
         figures = {name: {"weights": weightings[name] or NO_VALUE, **each} for name, each in figures.items()}
     averaging_entries = {name: entry for name, entry in entries.items() if entry.schedule.mixing != "push-pull"}
-    schedules = show_weights({name: entry.schedule for name, entry in averaging_entries.items()})
+    schedules = with_weightings_in_labels({name: entry.schedule for name, entry in averaging_entries.items()})
     reports = {label: entry.report for label, entry in zip(schedules, averaging_entries.values(), strict=True)}
     analysed = SchedulesWithReports(schedules, reports)
     seed = next(iter(entries.values())).report.seed
@@ -250,7 +257,7 @@ def _link_to_glossary(lines: Iterable[tuple[str, str]]) -> list[tuple[str, str]]
 
 
 def _report_tables(report: Report, level: str) -> str:
-    practice, theory = grouped_lines(report)
+    practice, theory = split_off_theory_lines(report)
     facts = _link_to_glossary(line for line in practice if line[0] != "note")
     faults = [
         (f"not {escape_html(what.replace('_', ' '))}", escape_html(where)) for what, where in report.faults.items()
@@ -282,7 +289,11 @@ def _rounds_table(report: Report) -> str:
 def _provenance_html(schedule: Schedule, report: Report) -> str:
     claims = schedule.claims.to_dict()
     drawn_keys = ("positions", "graph_links")  # the pictures show these
-    provenance = {key: value for key, value in summary(schedule.provenance).items() if key not in drawn_keys}
+    provenance = {
+        key: value
+        for key, value in provenance_without_certificates(schedule.provenance).items()
+        if key not in drawn_keys
+    }
     parts = []
     if claims:
         parts.append(mapping_table(claims, "Verified claims"))
@@ -325,7 +336,7 @@ def format_value(value: Any) -> str:
     elif isinstance(value, list | tuple):
         shown = json.dumps(value, ensure_ascii=False, default=str)
     else:
-        shown = show(value)
+        shown = format_for_display(value)
     if len(shown) > MAX_VALUE_CHARACTERS:
         return shown[:MAX_VALUE_CHARACTERS] + " ..."
     return shown

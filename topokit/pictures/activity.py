@@ -8,9 +8,9 @@ from typing import Any
 
 import numpy as np
 
-from topokit.analysis.timeline import UNITS, Timeline, unit_of
+from topokit.analysis.timeline import SECONDS_PER_UNIT, Timeline, best_time_unit
 from topokit.matrix.trace import Trace
-from topokit.pictures.figures import CAPTIONS, canvas, fitted, font_size
+from topokit.pictures.figures import CAPTIONS, font_size, given_or_new_axes, wrap_text
 from topokit.pictures.style import COLOURS, INK_COLOUR
 from topokit.schedule import Schedule
 
@@ -27,17 +27,17 @@ def time_axis_scale(schedules: Iterable[Schedule], rounds: Iterable[int]) -> tup
         lengths.append(seconds or 0.0)
     if not all(lengths):
         return [1.0] * len(lengths), "round"
-    unit = unit_of(max(length * shown for length, shown in zip(lengths, rounds, strict=True)))
-    return [length / UNITS[unit] for length in lengths], f"time ({unit})"
+    unit = best_time_unit(max(length * shown for length, shown in zip(lengths, rounds, strict=True)))
+    return [length / SECONDS_PER_UNIT[unit] for length in lengths], f"time ({unit})"
 
 
 def plot_activity(named: Mapping[str, Schedule], width: float) -> Any:
     """Draw two panels for each trace, one above the other."""
-    with canvas(None, width, min(TRACE_HEIGHT_INCHES, width) * len(named), 2 * len(named)) as panels:
+    with given_or_new_axes(None, width, min(TRACE_HEIGHT_INCHES, width) * len(named), 2 * len(named)) as panels:
         first_axes: Any = panels[0]
         first_axes.get_gridspec().set_height_ratios([1, 2.5] * len(named))
         for (label, schedule), top, bottom in zip(named.items(), panels[::2], panels[1::2], strict=True):
-            top.set_title(fitted(label, width - 1, font_size(top)))
+            top.set_title(wrap_text(label, width - 1, font_size(top)))
             _draw_activity(top, bottom, schedule, width)
     CAPTIONS[first_axes] = (
         "Top: the messages of a round, averaged over each interval. Bottom: the share of an interval's rounds in which "
@@ -77,7 +77,7 @@ def _draw_activity(top: Any, bottom: Any, schedule: Schedule, width: float) -> N
     bottom.grid(visible=False)
     names = schedule.labels or range(trace.nodes)
     ticks = range(0, trace.nodes, ceil(trace.nodes / MAX_NODE_LABELS))
-    bottom.set_yticks(ticks, [fitted(str(names[node]), width / 8, 7, 1) for node in ticks], size=7)
+    bottom.set_yticks(ticks, [wrap_text(str(names[node]), width / 8, 7, 1) for node in ticks], size=7)
 
 
 def _bin_edges(items: int, max_bins: float) -> Any:

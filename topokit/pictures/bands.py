@@ -18,7 +18,7 @@ Band = Literal["std", "ci95", "range"]
 BAND_LEGEND_TITLES = {"std": "mean ± s.d.", "ci95": "mean, 95% CI", "range": "mean, min to max"}
 
 
-def band_title(band: Band, seeds: Collection[int]) -> str:
+def band_legend_title(band: Band, seeds: Collection[int]) -> str:
     """Return the legend title for the bands, given each curve's number of seeds. Empty if there are no bands."""
     if band not in BAND_LEGEND_TITLES:
         raise InputError(f"band must be one of {', '.join(BAND_LEGEND_TITLES)}; got {band!r}")
@@ -28,12 +28,14 @@ def band_title(band: Band, seeds: Collection[int]) -> str:
     return f"{BAND_LEGEND_TITLES[band]}, {seed_counts} seeds"
 
 
-def draw_mean(axes: Axes, x: Sequence[float], samples: Sequence[Sequence[float]], band: Band, **style: Any) -> Line2D:
+def draw_mean_with_band(
+    axes: Axes, x: Sequence[float], samples: Sequence[Sequence[float]], band: Band, **style: Any
+) -> Line2D:
     """Plot the mean of the samples at each x with a band for their spread, and return the line.
 
     A curve that overlaps earlier ones gets larger, hollow markers.
     """
-    mean, low, high = np.array([spread_of(values, band) for values in samples]).T
+    mean, low, high = np.array([mean_and_band(values, band) for values in samples]).T
     covered = 0  # the number of earlier curves that coincide with this one at most points
     for line in axes.lines:
         y_at = dict(np.asarray(line.get_xydata()).tolist())
@@ -46,7 +48,7 @@ def draw_mean(axes: Axes, x: Sequence[float], samples: Sequence[Sequence[float]]
     return axes.plot(x, mean, markevery=max(1, len(x) // 8), **style)[0]
 
 
-def spread_of(values: Sequence[float], band: Band) -> tuple[float, float, float]:
+def mean_and_band(values: Sequence[float], band: Band) -> tuple[float, float, float]:
     """Return the mean of the values, and the lower and the upper end of their band."""
     mean = float(np.mean(values))
     count = len(values)

@@ -8,28 +8,28 @@ from math import ceil, log
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, Unpack
 
 from topokit.analysis.figures import Column
-from topokit.analysis.table import FAILURES, VARIED, Comparison
+from topokit.analysis.table import FAILURE_COLUMNS, SWEEP_COLUMNS, Comparison
 from topokit.errors import InputError
 from topokit.inputs import Keywords
-from topokit.pictures.bands import Band, band_title, draw_mean
+from topokit.pictures.bands import Band, band_legend_title, draw_mean_with_band
 from topokit.pictures.consensus import draw_consensus
 from topokit.pictures.figures import (
     NARROW_FIGURE_INCHES,
     Schedules,
     Weights,
     add_legend,
-    canvas,
-    fitted,
     font_size,
-    labelled,
-    scale_to,
+    given_or_new_axes,
+    schedules_by_label,
     topology_styles,
+    use_log_scale_if_wide_range,
+    wrap_text,
 )
 from topokit.pictures.spectra import draw_spectra, spectra_height, spectra_of
-from topokit.pictures.style import new_figure, styled
+from topokit.pictures.style import figure_style, new_figure
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_positions
-from topokit.text.tables import is_number, with_weights
+from topokit.schedule.arguments import checks_argument_types
+from topokit.text.tables import add_weightings_to_labels, is_number
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -50,7 +50,7 @@ SweepValues: TypeAlias = dict[
 ]  # for each line and each number of nodes, one value per seed
 
 
-@checks_positions
+@checks_argument_types
 def plot_comparison(
     schedules: Schedules,
     nodes: int | None = None,
@@ -103,15 +103,15 @@ def plot_comparison(
     >>> len(figure.axes)
     2
     """
-    named = labelled(schedules, nodes, weights, keywords, seed=seed)
+    named = schedules_by_label(schedules, nodes, weights, keywords, seed=seed)
     curves_height = min(4.2, 0.66 * width)
     spectra = spectra_of(named)
     rows_height = spectra_height(spectra, width)
-    with styled(8 if width < NARROW_FIGURE_INCHES else 10):
+    with figure_style(8 if width < NARROW_FIGURE_INCHES else 10):
         figure = new_figure(width, curves_height + rows_height)
         grid = figure.add_gridspec(2, 1)
         curves = figure.add_subfigure(grid[0]).add_subplot()
-        curves.set_title(fitted(title, width - 0.8, font_size(curves)), size=font_size(curves), pad=3)
+        curves.set_title(wrap_text(title, width - 0.8, font_size(curves)), size=font_size(curves), pad=3)
         draw_consensus(curves, named, owns_figure=True, seed=seed)
         # A legend below the curves may have made the figure taller.
         grid.set_height_ratios([figure.get_figheight() - rows_height, rows_height])
@@ -146,7 +146,7 @@ def short_labels(schedules: Mapping[str, Schedule]) -> tuple[str, dict[str, Sche
     return title, dict(zip(labels, schedules.values(), strict=True))
 
 
-@checks_positions
+@checks_argument_types
 def plot_sweep(comparison: Comparison, *, width: float = 7.2, band: Band = "range", ax: Any = None) -> Any:
     """Plot the columns of a comparison against the number of nodes, or else the probability of failures.
 
@@ -193,16 +193,16 @@ def plot_sweep(comparison: Comparison, *, width: float = 7.2, band: Band = "rang
     for lines in values_by_column.values():
         for values in lines.values():
             seed_counts.extend(map(len, values.values()))
-    title = band_title(band, seed_counts)
+    title = band_legend_title(band, seed_counts)
     curves: dict[str, Any] = {}
     rows = ceil(len(values_by_column) / max(1, width // PANEL_INCHES))
     columns = ceil(len(values_by_column) / rows)
     height = min(3.2, 0.62 * width) if columns == 1 else PANEL_INCHES
-    with canvas(ax, width, height * rows, len(values_by_column), columns) as panels:
+    with given_or_new_axes(ax, width, height * rows, len(values_by_column), columns) as panels:
         for axes, (column, lines) in zip(panels, values_by_column.items(), strict=True):
             for line, values in lines.items():
                 sizes = sorted(values)
-                curve = draw_mean(axes, sizes, [values[n] for n in sizes], band, **styles[line])
+                curve = draw_mean_with_band(axes, sizes, [values[n] for n in sizes], band, **styles[line])
                 curves.setdefault(styles[line]["label"], curve)
             _format_sweep_axes(axes, lines, x_column)
             axes.set_ylabel(column.latex)
@@ -212,13 +212,13 @@ def plot_sweep(comparison: Comparison, *, width: float = 7.2, band: Band = "rang
 
 def _sweep_x_column_and_lines(comparison: Comparison) -> tuple[Column, list[SweepLine]]:
     """Return the column of the horizontal axis, and the line to which each row belongs."""
-    sweep_columns = [column for column in (VARIED[0], *FAILURES) if column in comparison.columns]
+    sweep_columns = [column for column in (SWEEP_COLUMNS[0], *FAILURE_COLUMNS) if column in comparison.columns]
     # The links' own rates have a name instead of a number.
     numeric_columns = [
         column for column in sweep_columns if not any(isinstance(row[column.key], str) for row in comparison.rows)
     ]
-    has_sizes_and_seeds = set(VARIED) <= set(comparison.columns)
-    has_failure_rates = any(column in numeric_columns for column in FAILURES)
+    has_sizes_and_seeds = set(SWEEP_COLUMNS) <= set(comparison.columns)
+    has_failure_rates = any(column in numeric_columns for column in FAILURE_COLUMNS)
     if not (has_sizes_and_seeds or has_failure_rates):
         raise InputError("there is no sweep to plot: compare several numbers of nodes or seeds")
     varying = [column for column in sweep_columns if len({row[column.key] for row in comparison.rows}) > 1]
@@ -235,7 +235,11 @@ def _values_by_column(
     comparison: Comparison, x_column: Column, line_of_row: list[SweepLine]
 ) -> dict[Column, SweepValues]:
     values_by_column: dict[Column, SweepValues] = {}
-    metrics = [each for each in comparison.columns if each not in (*VARIED, *FAILURES) and each.key != "rounds_margin"]
+    metrics = [
+        each
+        for each in comparison.columns
+        if each not in (*SWEEP_COLUMNS, *FAILURE_COLUMNS) and each.key != "rounds_margin"
+    ]
     for row, line in zip(comparison.rows, line_of_row, strict=True):
         for column in metrics:
             value = row[column.key]
@@ -248,7 +252,9 @@ def _values_by_column(
 def _sweep_styles(comparison: Comparison, line_of_row: list[SweepLine]) -> dict[SweepLine, dict[str, Any]]:
     """Return each line's colour, marker, dashes and label. The labels name the weightings if these differ."""
     rows = dict(zip(line_of_row, comparison.compared, strict=True))
-    labels = with_weights([row.label or row.name for row in rows.values()], [row.weights for row in rows.values()])
+    labels = add_weightings_to_labels(
+        [row.label or row.name for row in rows.values()], [row.weights for row in rows.values()]
+    )
     weightings = Counter((line.name, line.failures) for line in rows)
     styles = dict(zip(rows, topology_styles([row.schedule for row in rows.values()]), strict=True))
     for (line, row), label in zip(rows.items(), labels, strict=True):
@@ -262,8 +268,8 @@ def _sweep_styles(comparison: Comparison, line_of_row: list[SweepLine]) -> dict[
 def _format_sweep_axes(axes: Any, lines: SweepValues, x_column: Column) -> None:
     all_values = [value for values in lines.values() for per_seed in values.values() for value in per_seed]
     if min(all_values) > 0:
-        scale_to(axes.yaxis, all_values)
-    if x_column in FAILURES:
+        use_log_scale_if_wide_range(axes.yaxis, all_values)
+    if x_column in FAILURE_COLUMNS:
         axes.set_xlabel(f"{x_column.heading.removesuffix('s')} probability")
         return
     axes.set_xlabel("nodes $n$")

@@ -12,9 +12,9 @@ import numpy as np
 
 from topokit.analysis.report import Report
 from topokit.analysis.timeline import Timeline
-from topokit.convergence.consensus import is_push_sum, push_sum_error, push_sum_start, simulate_consensus
-from topokit.convergence.failures import exact_limit, expected_errors
-from topokit.convergence.proofs.numerical import product_norm
+from topokit.convergence.consensus import is_push_sum, push_sum_error, push_sum_initial_state, simulate_consensus
+from topokit.convergence.failures import expected_errors, max_exactly_computed_rounds
+from topokit.convergence.proofs.numerical import spectral_norm
 from topokit.errors import InputError
 from topokit.inputs import Keywords
 from topokit.kinds import Cyclic
@@ -26,16 +26,16 @@ from topokit.pictures.figures import (
     Schedules,
     Weights,
     add_legend,
-    canvas,
     font_size,
-    labelled,
+    given_or_new_axes,
     reports_of,
+    schedules_by_label,
     topology_styles,
 )
-from topokit.pictures.style import MUTED
+from topokit.pictures.style import MUTED_COLOUR
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_positions
-from topokit.spectral.periods import mixed, squared_symbols
+from topokit.schedule.arguments import checks_argument_types
+from topokit.spectral.periods import apply_rounds, squared_fourier_moduli
 from topokit.spectral.products import sums_are_one
 
 if TYPE_CHECKING:
@@ -71,7 +71,7 @@ EXPECTED_WITH_FAILURES_CURVE = PredictedCurve(
 )
 
 
-@checks_positions
+@checks_argument_types
 def plot_consensus(
     schedules: Schedules,
     nodes: int | None = None,
@@ -133,8 +133,8 @@ def plot_consensus(
     >>> figure.axes[0].get_yscale()
     'log'
     """
-    named = labelled(schedules, nodes, weights, keywords, seed=seed)
-    with canvas(ax, width, min(4.2, 0.66 * width)) as (axes,):
+    named = schedules_by_label(schedules, nodes, weights, keywords, seed=seed)
+    with given_or_new_axes(ax, width, min(4.2, 0.66 * width)) as (axes,):
         draw_consensus(axes, named, owns_figure=ax is None, rounds=rounds, seed=seed)
     return axes.figure if ax is None else ax
 
@@ -210,10 +210,10 @@ def draw_consensus(
     axes.set(xlabel=unit, ylabel="consensus distance")
     CAPTIONS[axes] = "Simulated consensus distance, relative to its initial value."
     for bound in bounds:
-        lines.setdefault(bound.label, Line2D([], [], color=MUTED, dashes=bound.dashes, linewidth=1.2 * scale))
+        lines.setdefault(bound.label, Line2D([], [], color=MUTED_COLOUR, dashes=bound.dashes, linewidth=1.2 * scale))
         CAPTIONS[axes] += f" {bound.caption}"
     if rings:
-        lines.setdefault("exact", Line2D([], [], color=MUTED, markersize=8, **RING_MARKER_STYLE))
+        lines.setdefault("exact", Line2D([], [], color=MUTED_COLOUR, markersize=8, **RING_MARKER_STYLE))
         CAPTIONS[axes] += " A ring on the axis marks exact averaging."
     add_legend(axes, lines | _mark_trace_ends(axes, named, round_widths, end), owns_figure)
 
@@ -224,7 +224,7 @@ def _mark_trace_ends(
     """Draw a line where a trace begins to repeat, and return its entry in the legend."""
     timelines = map(Timeline.of, named.values())
     ends = {step * timeline.rounds for step, timeline in zip(round_widths, timelines, strict=True) if timeline}
-    marks = [axes.axvline(end, color=MUTED, linewidth=0.8) for end in sorted(ends) if end < axis_end]
+    marks = [axes.axvline(end, color=MUTED_COLOUR, linewidth=0.8) for end in sorted(ends) if end < axis_end]
     if not marks:
         return {}
     CAPTIONS[axes] += " After the vertical line, the trace repeats."
@@ -286,7 +286,7 @@ def _simulate_states(schedule: Schedule, state: FloatArray, times: IntArray) -> 
             rounds = rule.rounds if isinstance(rule, Cyclic) else [rule.round(t)]
             start = t % len(rounds)
             stop = min(start + time - t, len(rounds))
-            state = mixed(rounds, state, start, stop)
+            state = apply_rounds(rounds, state, start, stop)
             t += stop - start
         yield state
 
@@ -294,7 +294,7 @@ def _simulate_states(schedule: Schedule, state: FloatArray, times: IntArray) -> 
 def _simulate_consensus_errors(schedule: Schedule, X: FloatArray, times: IntArray) -> Iterator[FloatArray]:
     """Yield the nodes' differences from their mean after these numbers of rounds. Push-sum divides by its weights."""
     if is_push_sum(schedule.rule):
-        return map(push_sum_error, _simulate_states(schedule, push_sum_start(X), times))
+        return map(push_sum_error, _simulate_states(schedule, push_sum_initial_state(X), times))
     states = _simulate_states(schedule, np.tile(X, (schedule.copies, 1)), times)  # all copies start with the value
     return (state[: len(X)] - state[: len(X)].mean(axis=0) for state in states)
 
@@ -314,12 +314,12 @@ def _worst_case_curve(schedule: Schedule, rate: float, times: IntArray) -> tuple
         return EXPECTED_BOUND_CURVE, powers
     if schedule.copies == 1 and schedule.period == 1 and schedule.claims.symmetric:
         return WORST_CASE_CURVE, powers
-    if schedule.copies == 1 and (squares := squared_symbols(schedule.rule.rounds)) is not None:
+    if schedule.copies == 1 and (squares := squared_fourier_moduli(schedule.rule.rounds)) is not None:
         symbols = accumulate(islice(cycle(np.sqrt(squares)), times[-1]), np.multiply)
         return WORST_CASE_CURVE, np.array([1, *(moduli.max() for moduli in symbols)])[times]
     if (len(times) - 1) * schedule.nodes**3 <= MAX_WORST_CASE_MULTIPLICATIONS:
         return WORST_CASE_CURVE, np.array(
-            [product_norm(each) for each in _simulate_consensus_errors(schedule, np.eye(schedule.nodes), times)]
+            [spectral_norm(each) for each in _simulate_consensus_errors(schedule, np.eye(schedule.nodes), times)]
         )
     if schedule.copies == 1 and not sums_are_one(schedule.rule.rounds):
         return None  # the rate holds only in the long run, so its powers are no bound
@@ -334,7 +334,7 @@ def _predicted_curve(schedule: Schedule, report: Report, times: IntArray) -> tup
         failures = report.failures
         if failures is None or failures.method == "simulated":
             return None
-        horizon = min(int(times[-1]), 2 * exact_limit(schedule.rule))
+        horizon = min(int(times[-1]), 2 * max_exactly_computed_rounds(schedule.rule))
         squares = (square for square, _ in islice(expected_errors(schedule.rule), horizon))
         # Beyond these limits, the squares are rounding errors or have diverged.
         return EXPECTED_WITH_FAILURES_CURVE, np.sqrt(

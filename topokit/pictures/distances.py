@@ -5,12 +5,18 @@ from __future__ import annotations
 from typing import Any
 
 from topokit.analysis.table import Comparison
-from topokit.errors import InputError, listed, warn_of
-from topokit.pictures.figures import CAPTIONS, add_legend, canvas, scale_to, topology_styles
-from topokit.pictures.style import MUTED, line_styles
+from topokit.errors import InputError, join_with_and, warn_user
+from topokit.pictures.figures import (
+    CAPTIONS,
+    add_legend,
+    given_or_new_axes,
+    topology_styles,
+    use_log_scale_if_wide_range,
+)
+from topokit.pictures.style import MUTED_COLOUR, line_styles
 from topokit.request.ranking import Recommendation
-from topokit.skew.memories import MEMORY, with_memory
-from topokit.text.tables import with_weights
+from topokit.skew.decay_factors import DEFAULT_DECAY, append_distance_settings
+from topokit.text.tables import add_weightings_to_labels
 
 PointsByLabel = dict[str, tuple[float, float]]  # messages and distance by label
 
@@ -47,21 +53,23 @@ def plot_steady_distance(result: Recommendation | Comparison, *, width: float = 
         xlabel = "messages per node and step"
     else:
         xlabel = "messages per node and round"
-    with canvas(ax, width, min(3.6, 0.7 * width)) as (axes,):
+    with given_or_new_axes(ax, width, min(3.6, 0.7 * width)) as (axes,):
         handles = {}
         for (label, point), style in zip(points.items(), styles, strict=True):
             style.update(linestyle="", markersize=7, zorder=3)
             (handles[label],) = axes.plot(*point, **style)
         if other_points:
-            (handles["other candidates"],) = axes.plot(*zip(*other_points.values(), strict=True), ".", color=MUTED)
+            (handles["other candidates"],) = axes.plot(
+                *zip(*other_points.values(), strict=True), ".", color=MUTED_COLOUR
+            )
         messages, distances = zip(*(points | other_points).values(), strict=True)
         if min(messages) > 0:  # a logarithmic axis would hide a zero
-            scale_to(axes.xaxis, messages)
+            use_log_scale_if_wide_range(axes.xaxis, messages)
         if min(distances) > 0:
-            scale_to(axes.yaxis, distances)
+            use_log_scale_if_wide_range(axes.yaxis, distances)
         axes.set(
             xlabel=xlabel,
-            ylabel=with_memory("steady distance", getattr(result, "memory", MEMORY), rounds),
+            ylabel=append_distance_settings("steady distance", getattr(result, "memory", DEFAULT_DECAY), rounds),
         )
         add_legend(axes, handles, ax is None)
         CAPTIONS[axes] = "A lower steady distance predicts a lower loss of the nodes' own models."
@@ -71,7 +79,7 @@ def plot_steady_distance(result: Recommendation | Comparison, *, width: float = 
 def _points_of_comparison(table: Comparison) -> PointsByLabel:
     labels = [row.label or row.name for row in table.compared]
     if not any(row.has_own_label for row in table.compared):
-        labels = with_weights(labels, [row.weights for row in table.compared])
+        labels = add_weightings_to_labels(labels, [row.weights for row in table.compared])
     reports = [(label, row.report) for label, row in zip(labels, table.compared, strict=True) if row.report is not None]
     if len(dict(reports)) < len(reports):
         raise InputError("a schedule has several rows in this comparison; draw it with plot_sweep")
@@ -82,7 +90,7 @@ def _points_of_comparison(table: Comparison) -> PointsByLabel:
     }
     missing = [label for label, _ in reports if label not in points]
     if points and missing:
-        warn_of(f"left out of the figure, because there is no steady distance: {listed(missing)}")
+        warn_user(f"left out of the figure, because there is no steady distance: {join_with_and(missing)}")
     return points
 
 

@@ -15,20 +15,20 @@ from zlib import crc32
 
 import numpy as np
 
-from topokit.analysis.conditions import side_by_side
+from topokit.analysis.conditions import apply_failures_for_plot
 from topokit.analysis.report import Report
-from topokit.analysis.shortcuts import is_several
+from topokit.analysis.single_metrics import is_list_of_schedules
 from topokit.analysis.table import Comparison
-from topokit.building.find_weighting import listed_weightings
+from topokit.building.find_weighting import as_weighting_list
 from topokit.errors import InputError
 from topokit.inputs import Inputs, Keywords
 from topokit.matrix import MixingMatrix
-from topokit.names import ScheduleLike, Source, is_name, name_of, together
-from topokit.pictures.style import COLOURS, DASHES, line_styles, new_figure, styled
-from topokit.readers.objects import needs_conversion
+from topokit.names import ScheduleLike, Source, is_name, name_of, reconcile_sources
+from topokit.pictures.style import COLOURS, DASHES, figure_style, line_styles, new_figure
+from topokit.readers.objects import is_table_or_edge_data
 from topokit.registry import TOPOLOGIES, WeightsLike
 from topokit.schedule import Schedule
-from topokit.text.tables import LABEL_WITH_DETAILS, distinct, split_math, with_weights
+from topokit.text.tables import LABEL_WITH_DETAILS_PATTERN, add_weightings_to_labels, make_labels_unique, split_math
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 MAX_PANELS = 12
 MAX_NODES = 2000
 NARROW_FIGURE_INCHES = 4.0  # figures narrower than this many inches use 8-point text instead of 10-point
-WIDE = 6.0  # figures at least this many inches wide have the legend beside the curves
+WIDE_FIGURE_INCHES = 6.0  # figures at least this many inches wide have the legend beside the curves
 CAPTIONS: WeakKeyDictionary[Axes, str] = WeakKeyDictionary()
 # Topologies that have a fixed colour, in the order of `COLOURS`.
 COMMON_TOPOLOGIES = (
@@ -112,7 +112,7 @@ def reports_of(named: Mapping[str, Schedule]) -> Mapping[str, Report]:
     return {label: Report.of(schedule.rule) for label, schedule in named.items()}
 
 
-def labelled(
+def schedules_by_label(
     schedules: Schedules,
     nodes: int | None = None,
     weights: Weights = None,
@@ -127,14 +127,14 @@ def labelled(
     """
     if isinstance(schedules, SchedulesWithReports) and schedules:
         return schedules
-    rules = listed_weightings(weights)
+    rules = as_weighting_list(weights)
     items = _label_item_pairs(schedules)
     inputs = Inputs.of(keywords or {})
     if not (items and rules):
         raise InputError("there is nothing to plot: no schedule was given")
-    sources = together([Source.read(item, inputs, rules[0]) for _, item in items])
+    sources = reconcile_sources([Source.read(item, inputs, rules[0]) for _, item in items])
     designed = [source.design(nodes, None, rule) for source, rule in product(sources, rules)]
-    made = [schedule for (schedule,) in side_by_side(designed, seed, uses_rates=uses_rates)]
+    made = [schedule for (schedule,) in apply_failures_for_plot(designed, seed, uses_rates=uses_rates)]
     names = []
     details = []
     for ((label, item), _), schedule in zip(product(items, rules), made, strict=True):
@@ -143,20 +143,20 @@ def labelled(
             details.append(name_of(item))
         else:
             details.append(schedule.origin.weights or schedule.kind)
-    named = dict(zip(distinct(names, details), made, strict=True))
+    named = dict(zip(make_labels_unique(names, details), made, strict=True))
     has_own_labels = any(label is not None for label, _ in items)
     if isinstance(schedules, Comparison) and not any(row.has_own_label for row in schedules.compared):
         has_own_labels = False  # they are the names of its rows
     if has_own_labels:
         return named
-    return show_weights(named)
+    return with_weightings_in_labels(named)
 
 
-def show_weights(named: Mapping[str, Schedule]) -> dict[str, Schedule]:
+def with_weightings_in_labels(named: Mapping[str, Schedule]) -> dict[str, Schedule]:
     """Add each schedule's weighting to its label, if the weightings differ."""
-    labels = with_weights(list(named), [schedule.origin.weights for schedule in named.values()])
+    labels = add_weightings_to_labels(list(named), [schedule.origin.weights for schedule in named.values()])
     # A new label may equal another one, whose schedule would then be lost.
-    return dict(zip(distinct(labels, list(named)), named.values(), strict=True))
+    return dict(zip(make_labels_unique(labels, list(named)), named.values(), strict=True))
 
 
 def _label_item_pairs(schedules: Any) -> list[tuple[str | None, ScheduleLike]]:
@@ -165,13 +165,13 @@ def _label_item_pairs(schedules: Any) -> list[tuple[str | None, ScheduleLike]]:
         rows = [(row.name, row.schedule) for row in schedules.compared if row.schedule is not None]
         is_sweep = len(dict(rows)) < len(rows)  # its rows share their names, which lack the number of nodes
         return [(None if is_sweep else name, schedule) for name, schedule in rows]
-    if needs_conversion(schedules):
+    if is_table_or_edge_data(schedules):
         return [(None, schedules)]
     if isinstance(schedules, Mapping):
         return list(schedules.items())
     if isinstance(schedules, Iterator | ValuesView | Set | tuple | list):
         schedules = list(schedules)
-        if not schedules or is_several(schedules):
+        if not schedules or is_list_of_schedules(schedules):
             return [(None, item) for item in schedules]
         if len(schedules) > 1 and (isinstance(schedules[0], MixingMatrix) or np.ndim(schedules[0]) == 2):
             warnings.warn(
@@ -255,14 +255,14 @@ def check_drawable_node_count(label: str, nodes: int, what: str) -> None:
 
 
 @contextmanager
-def canvas(ax: Any, width: float, height: float, panels: int = 1, columns: int = 1) -> Iterator[list[Axes]]:
+def given_or_new_axes(ax: Any, width: float, height: float, panels: int = 1, columns: int = 1) -> Iterator[list[Axes]]:
     """Yield the caller's axes unchanged or, if `ax` is None, the panels of a new figure in topokit's style."""
     if ax is not None:
         if np.size(ax) != panels:
             raise InputError(f"ax must hold one Axes for each panel: expected {panels}, got {np.size(ax)}")
         yield list(np.ravel(ax))
         return
-    with styled(8 if width < NARROW_FIGURE_INCHES else 10):
+    with figure_style(8 if width < NARROW_FIGURE_INCHES else 10):
         figure = new_figure(width, height)
         rows = ceil(panels / columns)
         made = [figure.add_subplot(rows, columns, k + 1) for k in range(panels)]
@@ -281,11 +281,11 @@ def add_legend(axes: Any, lines: Mapping[str, Any], own: bool, title: str = "") 
     figure = axes.figure.figure
     width, height = figure.get_size_inches()
     placement: dict[str, Any] = {"loc": "outside right upper"} if own else {}
-    below = own and (width < WIDE or len(lines) > 2 * height or axes.get_gridspec().ncols > 1)
+    below = own and (width < WIDE_FIGURE_INCHES or len(lines) > 2 * height or axes.get_gridspec().ncols > 1)
     size = font_size(axes)
     if below:
         size -= 1  # the smaller font fits two columns of names into one column of a paper
-    if width < WIDE:
+    if width < WIDE_FIGURE_INCHES:
         label_width = width - 0.7
     elif below:
         label_width = width / 2 - 0.7  # there is room for two wide columns
@@ -339,7 +339,7 @@ def caption(drawn: Any) -> str:
     return " ".join(filter(None, map(CAPTIONS.get, all_axes)))
 
 
-def fitted(text: str, inches: float, size: float, lines: int = 2) -> str:
+def wrap_text(text: str, inches: float, size: float, lines: int = 2) -> str:
     """Return a label for matplotlib, wrapped to `inches` at a font size and truncated after `lines` lines.
 
     Lines break at spaces and punctuation, but not inside a formula. A word is truncated only if it exceeds 1.5 times
@@ -358,14 +358,14 @@ def fitted(text: str, inches: float, size: float, lines: int = 2) -> str:
 
 
 def wrap_schedule_label(label: str, inches: float, size: float, lines: int) -> str:
-    """Fit a schedule's label like `fitted`. If it is too long, keep a line for its details, such as the weighting."""
-    whole = fitted(label, inches, size, lines)
-    match = LABEL_WITH_DETAILS.fullmatch(label)
+    """Fit a schedule's label like `wrap_text`. If it is too long, keep a line for details such as the weighting."""
+    whole = wrap_text(label, inches, size, lines)
+    match = LABEL_WITH_DETAILS_PATTERN.fullmatch(label)
     if match is None or not whole.endswith("..."):
         return whole
     name = match["name"]
     details = label.removeprefix(name)
-    return f"{fitted(name, inches, size, lines - 1)}\n{fitted(details, inches, size, 1)}"
+    return f"{wrap_text(name, inches, size, lines - 1)}\n{wrap_text(details, inches, size, 1)}"
 
 
 def _split_label_into_words(text: str, inches: float, size: float) -> Iterator[str]:
@@ -404,7 +404,7 @@ def text_width_inches(text: str, size: float) -> float:
         return float(text_to_path.get_text_width_height_descent(text, font, ismath=is_math_text(text))[0]) / 72
 
 
-def scale_to(axis: XAxis | YAxis, values: Sequence[float]) -> None:
+def use_log_scale_if_wide_range(axis: XAxis | YAxis, values: Sequence[float]) -> None:
     """Make an axis logarithmic if the positive `values` span more than a factor of ten."""
     from matplotlib.ticker import LogLocator, NullFormatter
 

@@ -17,13 +17,13 @@ from topokit.pictures.figures import (
     Weights,
     check_drawable_node_count,
     check_panel_count,
-    fitted,
-    labelled,
+    schedules_by_label,
+    wrap_text,
 )
 from topokit.pictures.round_panels import RoundPanel, round_panels, rounds_to_draw
 from topokit.pictures.style import COLOURS, INK_COLOUR
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_positions
+from topokit.schedule.arguments import checks_argument_types
 
 CELLS_PER_INCH = 60  # smaller cells would vanish between the pixels, so they are merged
 MIN_CELL_INCHES_FOR_NUMBER = 0.28  # inches per cell at which its weight is printed
@@ -32,7 +32,7 @@ ZERO_WEIGHT_TOLERANCE = 1e-9  # a solver can return a weight of 0 with this erro
 TINY_WEIGHT_COLOUR = "#E3E9EE"  # the colour of tiny weights, which must differ from the white of a missing link
 
 
-@checks_positions
+@checks_argument_types
 def plot_weights(
     schedules: Schedules,
     nodes: int | None = None,
@@ -83,7 +83,7 @@ def plot_weights(
     >>> plot_weights("complete", 2).axes[0].images[0].get_array().tolist()
     [[0.5, 0.5], [0.5, 0.5]]
     """
-    named = labelled(schedules, nodes, weights, keywords, uses_rates=False)
+    named = schedules_by_label(schedules, nodes, weights, keywords, uses_rates=False)
     check_panel_count(len(named), "schedules")
     for label, schedule in named.items():
         check_drawable_node_count(label, schedule.nodes, "weights")
@@ -153,7 +153,7 @@ def _label_nodes(panel: RoundPanel, schedule: Schedule) -> None:
     rows = schedule.nodes * schedule.copies
     axes.tick_params(length=0, labelsize=7)
     if schedule.labels is not None and panel.side / rows >= MIN_CELL_INCHES_FOR_NAME:
-        names = [fitted(str(name), panel.side / 5, 7, 1) for name in schedule.labels] * schedule.copies
+        names = [wrap_text(str(name), panel.side / 5, 7, 1) for name in schedule.labels] * schedule.copies
         axes.set_xticks(range(rows), names, rotation=90)
         axes.set_yticks(range(rows), names)
     else:

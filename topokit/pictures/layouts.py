@@ -16,7 +16,7 @@ from topokit.kinds import Matchings, Pairwise
 from topokit.kinds.failing import Failing
 from topokit.matrix import FloatArray, IntArray
 from topokit.schedule import Schedule
-from topokit.topologies.common import rectangle
+from topokit.topologies.common import rectangle_sides
 
 LAYOUTS = ("auto", "circle", "spring", "spectral")
 MAX_KAMADA_KAWAI_NODES = 400  # above this many nodes, the Kamada-Kawai layout takes many seconds
@@ -151,7 +151,7 @@ def _nodes_by_host(schedule: Schedule) -> tuple[IntArray, ...] | None:
         sides = [parameters.get(side) for side in ("hosts", "gpus")] if parameters else []
         # A file's values may be invalid.
         if all(side is None or (isinstance(side, int) and side > 0) for side in sides):
-            hosts, gpus = rectangle(n, *sides)
+            hosts, gpus = rectangle_sides(n, *sides)
             if hosts * gpus == n:
                 return tuple(np.arange(n).reshape(hosts, gpus))
     return None

@@ -22,9 +22,9 @@ from topokit.pictures.edges import (
     curves_to_polylines,
     edge_bezier_curves,
 )
-from topokit.pictures.figures import fitted, text_width_inches
+from topokit.pictures.figures import text_width_inches, wrap_text
 from topokit.pictures.layouts import GraphLayout
-from topokit.pictures.style import COLOURS, FAINT_COLOUR, INK_COLOUR, MUTED
+from topokit.pictures.style import COLOURS, FAINT_COLOUR, INK_COLOUR, MUTED_COLOUR
 
 PANEL_HALF_WIDTH = 1.16  # half the side of a panel, where nodes are at -1 to 1
 HANDOVER_COLOUR = COLOURS[1]
@@ -193,20 +193,20 @@ class GraphPanel:
                 "path_effects": [withStroke(linewidth=2, foreground="white")],
             }
             for name, (x, y) in zip(names, at, strict=False):
-                shown = fitted(str(name), MAX_NAME_INCHES, size)
+                shown = wrap_text(str(name), MAX_NAME_INCHES, size)
                 # The name is centred, so keep its centre at least half its width inside the panel.
                 room = PANEL_HALF_WIDTH - 36 * point * max(text_width_inches(line, size) for line in shown.split("\n"))
                 axes.text(np.clip(x, -room, room), y - (disc / 2 + 1) * point, shown, va="top", **text_style)
         elif self.fits_numbers:
             for node, (x, y) in enumerate(at):
-                colour = "white" if is_active[node] else MUTED
+                colour = "white" if is_active[node] else MUTED_COLOUR
                 axes.text(x, y, str(node), va="center_baseline", fontsize=self.number_size, color=colour, **text_style)
         elif self.layout.name == "circle":  # write some of the node numbers around the circle
             spacing = 2 * np.pi / len(at) / point
             step = next((step for step in NODE_NUMBER_INTERVALS if step * spacing >= 22), len(at))
             for node in range(0, len(at) - step // 2, step):
                 x, y = at[node] * (1 + 9 * point)
-                axes.text(x, y, str(node), va="center", fontsize=7, color=MUTED, **text_style)
+                axes.text(x, y, str(node), va="center", fontsize=7, color=MUTED_COLOUR, **text_style)
 
     def draw_names_beside(self, names: Sequence[int | str], pairs: IntArray) -> None:
         """Write each name beside its node, where it covers the least of the nodes, the edges and the other names."""
@@ -214,7 +214,7 @@ class GraphPanel:
         point = self.units_per_point
         size = float(np.clip(4 + self.node_diameter / 4, MIN_FONT_SIZE, 8))
         style: dict[str, Any] = {"fontsize": size, "color": INK_COLOUR, "ha": "center", "va": "center", "zorder": 4}
-        texts = [fitted(str(name), MAX_NAME_INCHES, size, 1) for name in names]
+        texts = [wrap_text(str(name), MAX_NAME_INCHES, size, 1) for name in names]
         boxes = np.array([(72 * text_width_inches(text, size), size) for text in texts]) * point
         if boxes.prod(axis=1).sum() > MAX_NAMES_AREA * self.layout.height:
             return

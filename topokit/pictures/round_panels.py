@@ -10,12 +10,12 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from topokit.analysis.timeline import Timeline
-from topokit.convergence.messages import counts_by_round
+from topokit.convergence.messages import message_counts_by_round
 from topokit.errors import InputError
 from topokit.kinds.failing import Failing
-from topokit.pictures.figures import canvas, font_size, wrap_schedule_label
+from topokit.pictures.figures import font_size, given_or_new_axes, wrap_schedule_label
 from topokit.schedule import Schedule
-from topokit.text.tables import LABEL_WITH_DETAILS
+from topokit.text.tables import LABEL_WITH_DETAILS_PATTERN
 
 MAX_ROUNDS_DRAWN = 24  # default maximum number of rounds per schedule
 MAX_RANDOM_ROUNDS_DRAWN = 4  # default number of rounds for a schedule without a period
@@ -50,7 +50,7 @@ def representative_rounds(schedule: Schedule, max_rounds: int) -> Sequence[int]:
         max_rounds = MAX_RANDOM_ROUNDS_DRAWN
     if rule.period is None or rule.period <= max_rounds:
         return range(max_rounds)
-    messages = counts_by_round(rule).messages
+    messages = message_counts_by_round(rule).messages
     busy = np.flatnonzero(messages)
     if is_long_trace(schedule) and len(busy) > max_rounds:
         return [int(part[messages[part].argmax()]) for part in np.array_split(busy, max_rounds)]
@@ -87,10 +87,14 @@ def round_panels(
     cells = _assign_rounds_to_cells(shown, row_length)
     row_height = height * side + 0.5
     title_lines = 2
-    if row_length == 1 and any(map(LABEL_WITH_DETAILS.fullmatch, named)):  # a narrow title needs a line for these
+    if row_length == 1 and any(
+        map(LABEL_WITH_DETAILS_PATTERN.fullmatch, named)
+    ):  # a narrow title needs a line for these
         row_height += 0.2
         title_lines += 1
-    with canvas(ax, columns * side, ceil(len(cells) / columns) * row_height, len(cells), columns) as all_axes:
+    with given_or_new_axes(
+        ax, columns * side, ceil(len(cells) / columns) * row_height, len(cells), columns
+    ) as all_axes:
         panels = []
         for axes, cell in zip(all_axes, cells, strict=True):
             if cell is None:

@@ -22,13 +22,13 @@ from topokit.pictures.figures import (
     add_legend,
     check_drawable_node_count,
     check_panel_count,
-    labelled,
+    schedules_by_label,
 )
 from topokit.pictures.layouts import GraphLayout, compute_layout, union_edges
 from topokit.pictures.round_panels import RoundPanel, is_long_trace, round_panels, rounds_to_draw
 from topokit.pictures.trees import TREES_CAPTION, TreePanel, draw_trees, network_layout, tree_panels
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_positions
+from topokit.schedule.arguments import checks_argument_types
 
 if TYPE_CHECKING:
     from topokit.pictures.panel import GraphPanel
@@ -72,7 +72,7 @@ def _subtract_edges(pairs: IntArray, others: IntArray) -> IntArray:
     return np.asarray(pairs[~np.isin(keys, other_keys)])
 
 
-@checks_positions
+@checks_argument_types
 def plot_graph(
     schedules: Schedules,
     nodes: int | None = None,
@@ -135,7 +135,7 @@ def plot_graph(
     >>> len(figure.axes)
     3
     """
-    named = labelled(schedules, nodes, weights, keywords, uses_rates=False)
+    named = schedules_by_label(schedules, nodes, weights, keywords, uses_rates=False)
     check_panel_count(len(named), "schedules")
     if rounds is None and ax is None and layout == "auto" and all(map(is_long_trace, named.values())):
         return plot_activity(named, width or 7.2)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Unpack
 import numpy as np
 
 from topokit.analysis.fields import context_of
-from topokit.analysis.rates import RATE
+from topokit.analysis.rates import PUSH_SUM_RATE_SUBJECT
 from topokit.analysis.report import Report
 from topokit.convergence.expectation import expected_eigenvalues
 from topokit.convergence.push_sum import reliable_eigenvalues
@@ -20,19 +20,19 @@ from topokit.pictures.figures import (
     NARROW_FIGURE_INCHES,
     Schedules,
     Weights,
-    canvas,
     check_drawable_node_count,
     check_panel_count,
-    fitted,
     font_size,
-    labelled,
+    given_or_new_axes,
     reports_of,
+    schedules_by_label,
     topology_styles,
     wrap_schedule_label,
+    wrap_text,
 )
-from topokit.pictures.style import FAINT_COLOUR, MUTED
+from topokit.pictures.style import FAINT_COLOUR, MUTED_COLOUR
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_positions
+from topokit.schedule.arguments import checks_argument_types
 from topokit.spectral.products import reversible_eigenvalues, spectrum_per_round
 
 if TYPE_CHECKING:
@@ -73,7 +73,7 @@ class SpectrumRow(NamedTuple):
 Spectra = Mapping[str, SpectrumRow]
 
 
-@checks_positions
+@checks_argument_types
 def plot_spectra(
     schedules: Schedules,
     nodes: int | None = None,
@@ -129,7 +129,7 @@ def plot_spectra(
     >>> float(figure.get_figwidth())
     5.0
     """
-    named = labelled(schedules, nodes, weights, keywords)
+    named = schedules_by_label(schedules, nodes, weights, keywords)
     check_panel_count(len(named), "spectra")
     for label, schedule in named.items():
         check_drawable_node_count(label, schedule.nodes, "spectra")
@@ -137,7 +137,7 @@ def plot_spectra(
     for label, row in spectra.items():
         if isinstance(row.spectrum, str):
             raise InputError(f"{label} {row.spectrum}")
-    with canvas(ax, width, spectra_height(spectra, width)) as (axes,):
+    with given_or_new_axes(ax, width, spectra_height(spectra, width)) as (axes,):
         draw_spectra(axes, spectra)
     return axes.figure if ax is None else ax
 
@@ -147,7 +147,7 @@ def plot_known_spectra(schedules: Mapping[str, Schedule], width: float) -> Any:
     spectra = spectra_of(schedules)
     if all(isinstance(row.spectrum, str) for row in spectra.values()):
         raise InputError("there is nothing to plot: no schedule has a spectrum")
-    with canvas(None, width, spectra_height(spectra, width)) as (axes,):
+    with given_or_new_axes(None, width, spectra_height(spectra, width)) as (axes,):
         draw_spectra(axes, spectra)
     return axes.figure
 
@@ -183,7 +183,7 @@ def _spectrum_or_reason(schedule: Schedule, report: Report) -> SpectrumOfPeriod 
     if report.doubly_stochastic or reversible_eigenvalues(rounds) is not None:
         normal, values = spectrum_per_round(rounds)
     elif report.gap_per_round is None:
-        why = context_of(report).unknown.get(RATE, "some weights are negative")
+        why = context_of(report).unknown.get(PUSH_SUM_RATE_SUBJECT, "some weights are negative")
         return f"has no known gap: {why}; plot its consensus instead"
     else:
         normal = True
@@ -231,9 +231,9 @@ def draw_spectra(axes: Axes, spectra: Spectra) -> None:
     middles = heights / 2 - heights.cumsum()
     for y, row in zip(middles, spectra.values(), strict=True):
         axes.axhline(y, color=FAINT_COLOUR, linewidth=0.8, zorder=0.5)
-        if words := fitted(_row_annotation(row), remark_width, remark_size, remark_lines):
+        if words := wrap_text(_row_annotation(row), remark_width, remark_size, remark_lines):
             white_box = {"facecolor": "white", "linewidth": 0, "pad": 1}
-            axes.text(-1, y, words, va="center", color=MUTED, fontsize=remark_size, bbox=white_box)
+            axes.text(-1, y, words, va="center", color=MUTED_COLOUR, fontsize=remark_size, bbox=white_box)
         if not isinstance(row.spectrum, str):
             _draw_eigenvalues(axes, y, row.spectrum, row.colour)
             shown.append(row.spectrum)

@@ -23,7 +23,7 @@ COLOURS = (
     "#8A8A1F", "#8844EE",
 )  # fmt: skip
 INK_COLOUR = "#222222"
-MUTED = "#6E6E6E"
+MUTED_COLOUR = "#6E6E6E"
 FAINT_COLOUR = "#DDDDDD"
 # Each line also has its own marker, for colour-blind readers and for greyscale print.
 HOURGLASS_MARKER = ((-1, -1), (1, 1), (-1, 1), (1, -1), (-1, -1))
@@ -32,7 +32,7 @@ MARKERS = ("o", "s", "^", "D", "v", "P", "X", ">", "*", "<", HOURGLASS_MARKER, B
 DASHES = ("-", (0, (4, 1.5)), (0, (1, 1)), (0, (5, 1.5, 1, 1.5)))
 
 PRINT_DPI = 300  # what journals ask of figures
-MOST_PIXELS = 8e6  # of a command's PNG: a whole page at that resolution
+MAX_PNG_PIXELS = 8e6  # of a command's PNG: a whole page at that resolution
 SCREEN_DPI = 160  # for notebooks, web pages and the plot in a run's folder
 UNDATED_METADATA_BY_FORMAT: dict[str, Any] = {
     "png": {"Software": None},
@@ -48,7 +48,7 @@ RC_PARAMS: Any = {
     "axes.titlelocation": "left",
     "axes.titlepad": 8,
     "axes.labelcolor": INK_COLOUR,
-    "axes.edgecolor": MUTED,
+    "axes.edgecolor": MUTED_COLOUR,
     "axes.linewidth": 0.8,
     "axes.spines.top": False,
     "axes.spines.right": False,
@@ -57,8 +57,8 @@ RC_PARAMS: Any = {
     "axes.grid": True,
     "grid.color": FAINT_COLOUR,
     "grid.linewidth": 0.7,
-    "xtick.color": MUTED,
-    "ytick.color": MUTED,
+    "xtick.color": MUTED_COLOUR,
+    "ytick.color": MUTED_COLOUR,
     "xtick.labelcolor": INK_COLOUR,
     "ytick.labelcolor": INK_COLOUR,
     "text.color": INK_COLOUR,
@@ -79,7 +79,7 @@ def require_matplotlib() -> None:
 
 
 @contextmanager
-def styled(size: float = 10) -> Iterator[None]:
+def figure_style(size: float = 10) -> Iterator[None]:
     """Use topokit's figure style, with a font size in points, while the block runs."""
     require_matplotlib()
     import matplotlib
@@ -106,7 +106,7 @@ def line_styles(count: int) -> list[dict[str, Any]]:
     ]
 
 
-def check_suffix(path: str | Path) -> str:
+def check_figure_suffix(path: str | Path) -> str:
     """Return the lower-case suffix of a figure's path. Raise if it is unsupported or matplotlib is missing."""
     suffix = Path(path).suffix.lower()
     if suffix[1:] not in UNDATED_METADATA_BY_FORMAT:
@@ -117,13 +117,13 @@ def check_suffix(path: str | Path) -> str:
 
 def save_figure(figure: Figure, path: str | Path, dpi: int = PRINT_DPI) -> None:
     """Write a figure atomically, as PNG, SVG or PDF by suffix; the same figure gives the same bytes."""
-    write_bytes(path, figure_bytes(figure, check_suffix(path)[1:], dpi))
+    write_bytes(path, figure_bytes(figure, check_figure_suffix(path)[1:], dpi))
 
 
 def figure_bytes(figure: Figure, kind: str, dpi: int = SCREEN_DPI) -> bytes:
     """Render a figure as "png", "svg" or "pdf", and return the bytes. The output is deterministic."""
     buffer = BytesIO()
-    with styled(), warnings.catch_warnings():
+    with figure_style(), warnings.catch_warnings():
         # Names may contain characters that the font lacks. These are drawn as boxes, so no warning is needed.
         warnings.filterwarnings("ignore", message="Glyph .* missing from font")
         figure.savefig(buffer, format=kind, dpi=dpi, metadata=UNDATED_METADATA_BY_FORMAT[kind])

@@ -13,16 +13,16 @@ from typing import Any, NamedTuple
 import networkx as nx
 import numpy as np
 
-from topokit.convergence.disagreement import disagreement
-from topokit.convergence.messages import most_messages
+from topokit.convergence.disagreement import simulate_disagreement
+from topokit.convergence.messages import max_messages_per_round
 from topokit.designer import design, design_graph
 from topokit.errors import InputError, LinkError
-from topokit.graphs.edge_colouring import decompose
-from topokit.kinds.kind import pair_averages
-from topokit.kinds.trees import MOST_NODES as MOST_EVEN_TREES
+from topokit.graphs.edge_colouring import decompose_into_matchings
+from topokit.kinds.kind import laplacian_mixing_matrix
+from topokit.kinds.trees import MAX_TREE_NODES
 from topokit.matrix import FloatArray
 from topokit.network import Network, parse_seconds, parse_size
-from topokit.network.names import of_nodes
+from topokit.network.names import subnetwork
 from topokit.planner.devices import Device, device_named
 from topokit.planner.exchanges import INT8, SIGNS, Exchanges
 from topokit.planner.machines import Machines
@@ -59,7 +59,7 @@ class GossipLimits(NamedTuple):
 
     def allow(self, schedule: Schedule) -> bool:
         """Return whether a schedule respects the limits."""
-        few = self.max_degree is None or most_messages(schedule.rule) <= self.max_degree
+        few = self.max_degree is None or max_messages_per_round(schedule.rule) <= self.max_degree
         return few and (not self.undirected or bool(schedule.claims.symmetric))
 
 
@@ -132,7 +132,7 @@ class Cluster:
     @cached_property
     def network(self) -> Network:
         """The subnetwork of the selected machines."""
-        return self.whole if self.machines == tuple(range(self.whole.nodes)) else of_nodes(self.whole, self.machines)
+        return self.whole if self.machines == tuple(range(self.whole.nodes)) else subnetwork(self.whole, self.machines)
 
     @cached_property
     def exchanges(self) -> Exchanges:
@@ -256,7 +256,7 @@ class Cluster:
 
     def _exact_plan(self, method: PlanMethod, schedule: Schedule, messages: float) -> Plan:
         # A mean that arrives T steps late leaves nodes as far apart, on average, as 2 T more local steps.
-        apart = disagreement(None, self.replicas).at_gradients(method.local_steps + 2 * method.overlap)
+        apart = simulate_disagreement(None, self.replicas).at_gradients(method.local_steps + 2 * method.overlap)
         return self._plan(method, schedule, messages, apart)
 
     @property
@@ -295,7 +295,7 @@ class Cluster:
                 gather = cache(partial(self.exchanges.gather, trees))
                 for method in self._methods("sparse"):
                     yield self._exact_plan(method, trees, gather(method.fragments))
-        elif self.replicas <= MOST_EVEN_TREES and not self.incomplete and self.limits.max_degree is None:
+        elif self.replicas <= MAX_TREE_NODES and not self.incomplete and self.limits.max_degree is None:
             # With a compressor and any other schedule, the mixer uses the even trees.
             seconds = self.exchanges.all_to_all()
             for method in self._methods("trees"):
@@ -304,8 +304,8 @@ class Cluster:
 
     def _by_gossip(self, schedule: Schedule) -> Iterator[Plan]:
         round_seconds = cache(partial(self.exchanges.round, schedule))
-        apart = disagreement(schedule.rule, self.replicas)
-        peers = most_messages(schedule.rule) if schedule.period else int(schedule.rule.sent(0).max())
+        apart = simulate_disagreement(schedule.rule, self.replicas)
+        peers = max_messages_per_round(schedule.rule) if schedule.period else int(schedule.rule.sent(0).max())
         for method in self._methods("round", "hidden"):
             late = method.exchange == "hidden"
             seconds = round_seconds(INT8 if "message_dtype" in method.options else 1.0, early=True)
@@ -330,7 +330,7 @@ class Cluster:
             return
         pairs = _designed("pairwise", self.replicas, seed=self.limits.seed)
         # The pairs are the edges of a ring.
-        apart = disagreement(_designed("ring", self.replicas).rule, self.replicas).at_gradients(late=True)
+        apart = simulate_disagreement(_designed("ring", self.replicas).rule, self.replicas).at_gradients(late=True)
         for method in self._methods("pairs"):
             yield self._plan(method, pairs, self.exchanges.pairs(pairs), apart)
 
@@ -361,5 +361,8 @@ class Cluster:
             return
         yield design_graph(graph, name="links")
         if self.replicas <= MOST_COMPLETE:
-            rounds = [pair_averages(self.replicas, pairs, Fraction(1, 2)) for pairs in decompose(graph)]
+            rounds = [
+                laplacian_mixing_matrix(self.replicas, pairs, Fraction(1, 2))
+                for pairs in decompose_into_matchings(graph)
+            ]
             yield Schedule.cyclic(rounds, provenance={"topology": "one-peer-links"})

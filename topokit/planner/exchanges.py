@@ -9,7 +9,7 @@ from math import ceil
 import networkx as nx
 import numpy as np
 
-from topokit.convergence.messages import rounds_looked_at
+from topokit.convergence.messages import measured_round_indices
 from topokit.designer import design
 from topokit.errors import LinkError
 from topokit.kinds.trees import even_trees
@@ -17,10 +17,10 @@ from topokit.matrix import IntArray
 from topokit.matrix.traffic import MessageList
 from topokit.network import Network, message_seconds, round_seconds
 from topokit.network.capacities import Capacities
-from topokit.network.cost import RoundCost, network_of
-from topokit.network.names import of_nodes
-from topokit.network.steps import Clocks, slow_start_trips, tree_handshake
-from topokit.network.tree_cost import cost_of_trees, handling_seconds
+from topokit.network.cost import RoundCost, network_in_schedule_order
+from topokit.network.names import subnetwork
+from topokit.network.steps import StepTimeSimulator, slow_start_trips, tree_handshake_seconds
+from topokit.network.tree_cost import cost_of_trees, piece_handling_seconds
 from topokit.planner.machines import sampled_pairs
 from topokit.planner.methods import FP16_HOOK, POWER_SGD, REAL_SIZE, PlanMethod
 from topokit.schedule import Schedule
@@ -91,9 +91,9 @@ class Exchanges:
             source, target = self.mesh[sent.source].ravel(), self.mesh[sent.target].ravel()
             return MessageList(source, target, sent.vectors.repeat(self.team))
 
-        network = network_of(schedule, self.network) if self.team == 1 else self.network
-        rounds = [map(of_machines, schedule.rule.phases(t)) for t in rounds_looked_at(schedule.rule)]
-        return Clocks(network, rounds, fraction * self.size / self.team).seconds(PAUSE, early=early) - PAUSE
+        network = network_in_schedule_order(schedule, self.network) if self.team == 1 else self.network
+        rounds = [map(of_machines, schedule.rule.phases(t)) for t in measured_round_indices(schedule.rule)]
+        return StepTimeSimulator(network, rounds, fraction * self.size / self.team).seconds(PAUSE, early=early) - PAUSE
 
     @cached_property
     def column(self) -> Network:
@@ -104,7 +104,7 @@ class Exchanges:
         """
         if self.team == 1:
             return self.network
-        first = of_nodes(self.network, self.mesh[:, 0].tolist())
+        first = subnetwork(self.network, self.mesh[:, 0].tolist())
         sharing = {host.name: min(self.team, len(host.nodes)) for host in self.network.hosts}
         hosts = []
         for host in first.hosts:
@@ -143,7 +143,7 @@ class Exchanges:
         fraction = INT4 if method.is_compressed else 1.0
         cost = cost_of_trees(trees, self.capacities, fraction * self.size / self.team / method.fragments)
         if not method.overlap:
-            return method.fragments * (cost.seconds + tree_handshake(trees, cost.latency))
+            return method.fragments * (cost.seconds + tree_handshake_seconds(trees, cost.latency))
         stages = 2 * max(tree.depth for tree in trees)
         transfer = cost.seconds - cost.latency
         if trees != even_trees(self.replicas):
@@ -190,7 +190,7 @@ class Exchanges:
         target = (source + offset) % count
         size = INT4 * self.size / self.team * (count - 1) / count / len(offsets)
         cost = message_seconds(self.network, self.mesh[source].ravel(), self.mesh[target].ravel(), size)
-        handling = 2 * (count - 1) * handling_seconds(self.network)
+        handling = 2 * (count - 1) * piece_handling_seconds(self.network)
         return 2 * max(cost.transfer, handling) + 3 * cost.latency
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from topokit.compat import old_keywords, plan_keywords
+from topokit.compat import accepts_deprecated_keywords, init_plan_from_old_keywords
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
 from topokit.network.strategies import LOCAL, StrategyName
@@ -30,7 +30,7 @@ from topokit.planner.scripts import (
 )
 from topokit.planner.steps import MOST_OUTER_NODES, Task, fewest_steps
 from topokit.schedule import Schedule
-from topokit.text.commands import command_line, option_words
+from topokit.text.commands import command_line, options_to_argv
 
 MARGIN = 1.03  # the factor by which a plan must be faster than a simpler one to rank above it
 HOOK_MARGIN = 1.02  # the same for PyTorch's hooks and bucket sizes, so that they rank above an equally fast mixer
@@ -43,7 +43,7 @@ def single_node() -> Schedule:
     return Schedule.cyclic([MixingMatrix.from_matrix(np.ones((1, 1)))], provenance={"topology": "alone"})
 
 
-@old_keywords(plan_keywords, instead="method= and task=")
+@accepts_deprecated_keywords(init_plan_from_old_keywords, instead="method= and task=")
 @dataclass(frozen=True)
 class Plan:
     """One way to train, and how long it is predicted to take.
@@ -233,7 +233,7 @@ class Plan:
             return f"split batch, {self.method.local_steps} local steps"
         if self.way is not None:
             return f"split batch, {self.way} gradients"
-        label = " ".join([self.algorithm, *option_words(self.options)])
+        label = " ".join([self.algorithm, *options_to_argv(self.options)])
         if self.shares:
             label = f"split batch, {label}"
         if self.team > 1:

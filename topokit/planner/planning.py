@@ -16,7 +16,7 @@ import networkx as nx
 from topokit.errors import InputError, LinkError
 from topokit.matrix import FloatArray
 from topokit.network import Network, format_size, parse_size
-from topokit.network.names import name_of
+from topokit.network.names import node_display_name
 from topokit.planner.candidates import MOST_PAIRS, Cluster, GossipLimits, checked_speeds, checked_workload
 from topokit.planner.machines import (
     Machines,
@@ -34,8 +34,8 @@ from topokit.planner.plans import SHOWN, Plans
 from topokit.planner.sites import elastic_plans, split_plans
 from topokit.planner.steps import MOST_SPLIT_SITES, MOST_STEPS, NOISE_SCALE, Task
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_positions
-from topokit.system.sizes import PLANS
+from topokit.schedule.arguments import checks_argument_types
+from topokit.system.sizes import PLAN_NODES_LIMIT
 
 # One family for each way of mixing; other topologies cost more for the same effect.
 FAMILIES = (
@@ -50,7 +50,7 @@ FAMILIES = (
 )
 
 
-@checks_positions
+@checks_argument_types
 def plan(
     nodes: int,
     *,
@@ -173,7 +173,7 @@ def plan(
     """
     if nodes < 2:
         raise InputError(f"a plan needs at least 2 nodes, got {nodes}")
-    PLANS.check(nodes)
+    PLAN_NODES_LIMIT.check(nodes)
     if network.nodes != nodes:
         raise InputError(f"the network has {network.nodes} nodes; expected {nodes}")
     if elastic:
@@ -283,6 +283,6 @@ def _why_nothing(network: Network) -> str:
     if network.nodes <= MOST_PAIRS:
         parts = sorted(nx.connected_components(nx.from_numpy_array(network.linked)), key=len)
         if len(parts) > 1:
-            some = ", ".join(name_of(network, node) for node in sorted(parts[0])[:SHOWN])
+            some = ", ".join(node_display_name(network, node) for node in sorted(parts[0])[:SHOWN])
             return f"the network has {len(parts)} disconnected parts: no links lead to {some} and back"
     return "no plan fits these links and limits; raise --max-degree, or remove --undirected"

@@ -8,7 +8,7 @@ from html import escape
 from math import inf
 from typing import Any
 
-from topokit.compat import old_keywords, plans_keywords
+from topokit.compat import accepts_deprecated_keywords, init_plans_from_old_keywords
 from topokit.errors import InputError, count
 from topokit.network import Network, format_rate, format_seconds, format_size
 from topokit.planner.devices import device_named
@@ -25,7 +25,7 @@ FINER = 1.25  # the factor from one noise scale that `sensitivity` tries to the 
 TRIES = 42  # which reaches 10,000 times more or less
 
 
-@old_keywords(plans_keywords, instead="considered=")
+@accepts_deprecated_keywords(init_plans_from_old_keywords, instead="considered=")
 @dataclass(frozen=True)
 class Plans:
     """All plans that the network allows, the fastest first.

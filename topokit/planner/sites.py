@@ -8,7 +8,7 @@ from math import ceil, inf
 
 import numpy as np
 
-from topokit.convergence.disagreement import disagreement
+from topokit.convergence.disagreement import simulate_disagreement
 from topokit.errors import InputError
 from topokit.matrix import FloatArray
 from topokit.network import Host, Link, Network, parse_rate, parse_seconds
@@ -190,7 +190,7 @@ def _in_way(plan: Plan, way: Strategy, jitter: float) -> Plan:
     """Give a plan the shares, the local steps and the step time of a way."""
     sites = plan.schedule.nodes
     if way.name == LOCAL:
-        apart = disagreement(None, sites).at_gradients(way.every)
+        apart = simulate_disagreement(None, sites).at_gradients(way.every)
         plan = replace(plan, method=compressed_auto(way.every), disagreement=apart)
     shares = tuple(way.counts.get(site, 0) / sum(way.counts.values()) for site in range(sites))
     seconds = way.compute * waiting_factor(plan.method, jitter, sites, sites - 1) + way.exchange

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from topokit.errors import GraphError, count
-from topokit.node_names import integer_of
+from topokit.node_names import name_as_integer
 from topokit.text.files import Row
 
 COUNTS_OR_EDGE_ADVICE = (
@@ -24,7 +24,7 @@ def drop_counts_line(rows: list[Row], notes: list[str]) -> list[Row]:
     [(2, ['a', 'b']), (3, ['b', 'c'])]
     """
     (line, cells), *edges = rows
-    numbers = [number for number in map(integer_of, cells) if number is not None and number >= 0]
+    numbers = [number for number in map(name_as_integer, cells) if number is not None and number >= 0]
     if not edges or len(numbers) != len(cells) or len(cells) > 3:
         return rows
     names = {name for _, row in edges for name in _endpoint_names(row)}
@@ -79,7 +79,7 @@ def _endpoint_names(cells: Sequence[str]) -> list[str]:
     """Return the two nodes of an edge, with one spelling for each number."""
     names = []
     for cell in cells[:2]:
-        number = integer_of(cell)
+        number = name_as_integer(cell)
         names.append(cell if number is None else str(number))
     return names
 

@@ -11,16 +11,16 @@ from typing import Any
 
 from topokit.errors import GraphError
 from topokit.graphs.links import ONE_WAY_HEADER_NOTE
-from topokit.text.columns import IGNORED, RATES, Column, as_option
-from topokit.text.files import MISSING, Row, read_number
+from topokit.text.columns import IGNORED_ROLE, RATE_ROLES, InputColumn, format_header_option
+from topokit.text.files import MISSING_VALUE_WORDS, Row, read_number
 
 LINK_EVENT_WORDS = {"up": True, "down": False, "connect": True, "disconnect": False}
 ON_OFF_WORDS = LINK_EVENT_WORDS | dict.fromkeys(("true", "t", "yes", "y", "on", "x"), True)
-ON_OFF_WORDS |= dict.fromkeys(("false", "f", "no", "n", "off", "failed", "", "inf", *MISSING), False)
+ON_OFF_WORDS |= dict.fromkeys(("false", "f", "no", "n", "off", "failed", "", "inf", *MISSING_VALUE_WORDS), False)
 TIME_ROLES = ("round", "time", "date")
 
 
-def is_on(cell: str) -> bool | None:
+def parse_on_off(cell: str) -> bool | None:
     """Return whether a cell such as 1, False or "down" says that a link exists, or None if it says neither."""
     number = read_number(cell)
     if number is None or number < 0:
@@ -33,15 +33,15 @@ class EdgeTable:
     """The rows of a table of edges below its header, and the same cells by column."""
 
     rows: list[Row]
-    columns: list[Column]
+    columns: list[InputColumn]
     has_header: bool
     is_given: bool = False  # whether the user named the roles
     one_way: bool = False  # whether the headings imply a direction
 
     @cached_property
-    def columns_by_role(self) -> dict[str, Column]:
+    def columns_by_role(self) -> dict[str, InputColumn]:
         """The columns by their roles."""
-        return {column.role: column for column in self.columns if column.role != IGNORED}
+        return {column.role: column for column in self.columns if column.role != IGNORED_ROLE}
 
     @cached_property
     def pairs(self) -> list[tuple[str, str]]:
@@ -54,9 +54,9 @@ class EdgeTable:
         return [self.columns_by_role[role].cells for role in TIME_ROLES if role in self.columns_by_role]
 
     @cached_property
-    def rate_columns(self) -> list[Column]:
+    def rate_columns(self) -> list[InputColumn]:
         """The columns of delivery or loss rates: none, one, or one for each direction."""
-        return [column for column in self.columns if column.role in RATES]
+        return [column for column in self.columns if column.role in RATE_ROLES]
 
     @cached_property
     def lists_all_pairs(self) -> bool:
@@ -66,7 +66,7 @@ class EdgeTable:
         times = len(set(zip(*self.time_columns, strict=True)))
         return nodes > 3 and len(pairs) == nodes * (nodes - 1) // 2 and len(self.rows) >= times * len(pairs)
 
-    def values(self, column: Column) -> set[str]:
+    def values(self, column: InputColumn) -> set[str]:
         """Return the distinct cells of a column, outside the rows of self-loops."""
         return {cell for cell, (u, v) in zip(column.cells, self.pairs, strict=True) if u != v}
 
@@ -75,7 +75,7 @@ class EdgeTable:
         if role not in self.columns_by_role:
             return [True] * len(self.rows)
         heading, _, _, cells = self.columns_by_role[role]
-        meanings = {cell: is_on(cell) for cell in dict.fromkeys(cells)}
+        meanings = {cell: parse_on_off(cell) for cell in dict.fromkeys(cells)}
         for cell, meaning in meanings.items():
             if meaning is None:
                 line = self.rows[cells.index(cell)][0]
@@ -106,8 +106,8 @@ def infer_directed(table: EdgeTable, requested: bool | None, notes: list[str]) -
         place = f"line {table.rows[edge_types.index(edge_type)][0]}"
         directed = {"directed": True, "undirected": False}.get(edge_type.lower())
         if directed is None:
-            roles = [IGNORED if column.role == "type" else column.role for column in table.columns]
-            header_option = as_option(roles, table.one_way)
+            roles = [IGNORED_ROLE if column.role == "type" else column.role for column in table.columns]
+            header_option = format_header_option(roles, table.one_way)
             raise GraphError(
                 f"{place}: the type of an edge must be 'Directed' or 'Undirected', not {edge_type!r}; pass "
                 f"{header_option} to ignore each column marked -, or write delivery or loss for columns of rates"
@@ -146,12 +146,12 @@ def has_attribute_dict(cells: Sequence[str]) -> bool:
     return len(cells) > 2 and cells[2].startswith("{")
 
 
-def _attribute_columns(table: EdgeTable) -> dict[str, Column]:
+def _attribute_columns(table: EdgeTable) -> dict[str, InputColumn]:
     """Return the columns that become edge attributes, by name: the weights, and those that topokit chose to ignore."""
     columns = {}
     if not table.is_given:
         for number, column in enumerate(table.columns, 1):
-            if column.role != IGNORED:
+            if column.role != IGNORED_ROLE:
                 continue
             if column.heading.lower() == "weight":  # under this name, it would not be ignored
                 columns[f"column {number}"] = column

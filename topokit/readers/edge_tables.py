@@ -11,20 +11,20 @@ import numpy as np
 
 from topokit.errors import GraphError, count
 from topokit.readers.counts_line import drop_counts_line
-from topokit.readers.edge_rows import LINK_EVENT_WORDS, TIME_ROLES, EdgeTable, has_attribute_dict, is_on
-from topokit.readers.matrix_files import find_named_matrix_rows, is_column_number_row, table_of
+from topokit.readers.edge_rows import LINK_EVENT_WORDS, TIME_ROLES, EdgeTable, has_attribute_dict, parse_on_off
+from topokit.readers.matrix_files import find_named_matrix_rows, is_column_number_row, read_table_or_nested_list
 from topokit.readers.rates import rate_column_for_name
 from topokit.readers.unclear_columns import find_node_column_pairs, require_unambiguous_columns, unclear_columns_error
 from topokit.text.columns import (
     EDGE_ROLES,
-    IGNORED,
-    RATES,
-    Column,
-    by_headings,
-    filled,
-    find_header,
+    IGNORED_ROLE,
+    RATE_ROLES,
+    InputColumn,
+    apply_header_roles,
+    assign_roles_by_heading,
+    count_header_rows,
+    fill_columns,
     is_index_sequence,
-    with_roles,
 )
 from topokit.text.files import GRID_NODE_PATTERN, Row, Table, read_number
 from topokit.text.times import RoundLength, detect_time_format
@@ -51,7 +51,7 @@ EDGES_OR_MATRIX_ADVICE = (
 )
 
 
-class Reading(NamedTuple):
+class ReadOptions(NamedTuple):
     """How the user asked to read a file; see `topokit.as_schedule`."""
 
     directed: bool | None = None
@@ -63,17 +63,17 @@ class Reading(NamedTuple):
     uses_rates: bool = True  # whether headings and attributes such as "loss" give the links' rates
 
 
-def edge_columns(table: Table) -> tuple[int, list[Column]]:
+def find_edge_header(table: Table) -> tuple[int, list[InputColumn]]:
     """Return the number of rows above the edges, and the header's columns if it names those of the two nodes."""
-    first = find_header(table, _is_edge_header_row)
+    first = count_header_rows(table, _is_edge_header_row)
     if not first:
         return first, []
     _, headings = table.rows[first - 1]
-    columns = by_headings(headings, EDGE_ROLES)
+    columns = assign_roles_by_heading(headings, EDGE_ROLES)
     positions = _find_endpoint_columns(columns)
     if not positions:
         return first, []
-    columns = [Column(column.heading) if column.role in ENDPOINT_ROLES else column for column in columns]
+    columns = [InputColumn(column.heading) if column.role in ENDPOINT_ROLES else column for column in columns]
     for position, role in zip(positions, ENDPOINT_ROLES, strict=True):
         columns[position] = columns[position]._replace(role=role)
     return first, columns
@@ -82,7 +82,7 @@ def edge_columns(table: Table) -> tuple[int, list[Column]]:
 def _is_edge_header_row(rows: list[Row], k: int) -> bool:
     """Return whether row k has headings for the two columns of nodes."""
     _, cells = rows[k]
-    names = {cells[position] for position in _find_endpoint_columns(by_headings(cells, EDGE_ROLES))}
+    names = {cells[position] for position in _find_endpoint_columns(assign_roles_by_heading(cells, EDGE_ROLES))}
     if not names:
         return False
     if UNAMBIGUOUS_SOURCE_HEADINGS & {name.lower() for name in names}:
@@ -91,7 +91,7 @@ def _is_edge_header_row(rows: list[Row], k: int) -> bool:
     return sum(not names.isdisjoint(row) for _, row in rows) == 1
 
 
-def _find_endpoint_columns(columns: list[Column]) -> list[int]:
+def _find_endpoint_columns(columns: list[InputColumn]) -> list[int]:
     """Return the places of the source and the target, or nothing if the row is not a header."""
     roles = [column.role for column in columns]
     names = [column.heading.lower() for column in columns]
@@ -102,26 +102,26 @@ def _find_endpoint_columns(columns: list[Column]) -> list[int]:
         return [roles.index(role) for role in ENDPOINT_ROLES]
     others = [k for k, role in enumerate(roles) if role not in TIME_ROLES]
     are_two_adjacent = len(columns) == 3 and others in ([0, 1], [1, 2])
-    if are_two_adjacent and all(roles[k] in (IGNORED, *ENDPOINT_ROLES) for k in others):  # t,a,b, but not s,t,w
+    if are_two_adjacent and all(roles[k] in (IGNORED_ROLE, *ENDPOINT_ROLES) for k in others):  # t,a,b, but not s,t,w
         pairs.append(others)
     if not pairs or any(map(detect_time_format, names)):  # a header has no numbers or dates
         return []
     return pairs[0]
 
 
-def table_with_header(text: str) -> Table:
+def read_table_with_comment_header(text: str) -> Table:
     """Read a table. NumPy writes a header as a comment, which counts if it names rounds or a direction."""
-    table = table_of(text)
+    table = read_table_or_nested_list(text)
     if text.startswith("% "):  # the comments of KONECT
         return table._replace(rows=list(dropwhile(lambda row: row[1][0].startswith("%"), table.rows)))
     if not text.startswith("#") or not table.rows:
         return table
-    _, own_columns = edge_columns(table)
+    _, own_columns = find_edge_header(table)
     if own_columns:
         return table
     names = re.findall(r"\w+", text.partition("\n")[0])
     with_header = table._replace(rows=[(1, names), *table.rows])
-    _, columns = edge_columns(with_header)
+    _, columns = find_edge_header(with_header)
     # A title such as "# round robin pairs" also has three words, so the nodes' columns need known names.
     is_known = any(name.lower() in (*UNAMBIGUOUS_SOURCE_HEADINGS, "sender", "i", "u") for name in names)
     changes_graph = _has_time_column(columns) or _has_sender_heading(columns)
@@ -131,11 +131,11 @@ def table_with_header(text: str) -> Table:
     return table
 
 
-def _has_time_column(columns: list[Column]) -> bool:
+def _has_time_column(columns: list[InputColumn]) -> bool:
     return any(column.role in TIME_ROLES for column in columns)
 
 
-def _has_sender_heading(columns: list[Column]) -> bool:
+def _has_sender_heading(columns: list[InputColumn]) -> bool:
     return any(column.role == "source" and "sender" in column.heading.lower() for column in columns)
 
 
@@ -145,11 +145,11 @@ def _is_one_simulator_event(row: Row) -> bool:
     return len(cells) > 4 and cells[1] == "CONN" and cells[4].lower() in LINK_EVENT_WORDS
 
 
-def build_edge_table(table: Table, options: Reading, notes: list[str]) -> EdgeTable:
+def build_edge_table(table: Table, options: ReadOptions, notes: list[str]) -> EdgeTable:
     """Give the columns their roles. Raise `GraphError`, with a value for ``--header``, if they are unclear."""
     if options.header is None and table.header_rows is None:
         table = table._replace(rows=drop_counts_line(table.rows, notes))
-    first, known_header = edge_columns(table)
+    first, known_header = find_edge_header(table)
     header = known_header or _read_unrecognized_header(table, first, options, notes)
     if header and first > 1:
         notes.append(f"the lines above the header in line {table.rows[first - 1][0]} were skipped")
@@ -159,7 +159,7 @@ def build_edge_table(table: Table, options: Reading, notes: list[str]) -> EdgeTa
     if any(map(_is_one_simulator_event, rows[:1000])):
         return _read_one_simulator_table(rows, header, options, notes)
     without_attributes = [(line, cells[:2] if has_attribute_dict(cells) else cells) for line, cells in rows]
-    columns = filled(header, without_attributes)
+    columns = fill_columns(header, without_attributes)
     del without_attributes  # the list may be long
     if options.header is not None:
         return _apply_header_option(rows, columns, options.header)
@@ -172,19 +172,19 @@ def build_edge_table(table: Table, options: Reading, notes: list[str]) -> EdgeTa
     elif _has_time_column(columns) and len(columns) > len(header):
         line, cells = next(row for row in rows if len(row[1]) > len(header))
         raise unclear_columns_error(
-            rows, filled([], rows), f"line {line} has {len(cells)} cells, but the header has {len(header)}"
+            rows, fill_columns([], rows), f"line {line} has {len(cells)} cells, but the header has {len(header)}"
         )
     edges = EdgeTable(rows, columns, has_header=bool(header), one_way=_has_sender_heading(columns))
     return _verify_column_roles(edges, options, notes)
 
 
-def _read_unrecognized_header(table: Table, first: int, options: Reading, notes: list[str]) -> list[Column]:
+def _read_unrecognized_header(table: Table, first: int, options: ReadOptions, notes: list[str]) -> list[InputColumn]:
     """Return the columns of a header that does not name the nodes' columns, unless it may as well be an edge."""
     line, cells = table.rows[first - 1]
-    columns = by_headings(cells, EDGE_ROLES) if first else []
+    columns = assign_roles_by_heading(cells, EDGE_ROLES) if first else []
     if first == 1 and is_index_sequence(cells):
         notes.append(f"line {line} was read as the header, because it counts up; if it is a link, add a header")
-    has_known_heading = any(column.role != IGNORED for column in columns)
+    has_known_heading = any(column.role != IGNORED_ROLE for column in columns)
     if options.header is not None or table.header_rows or len(columns) > 2 or has_known_heading:
         return columns
     if first:
@@ -193,9 +193,11 @@ def _read_unrecognized_header(table: Table, first: int, options: Reading, notes:
     return []
 
 
-def _verify_column_roles(table: EdgeTable, options: Reading, notes: list[str]) -> EdgeTable:
+def _verify_column_roles(table: EdgeTable, options: ReadOptions, notes: list[str]) -> EdgeTable:
     """Check the roles against the cells."""
-    if not table.has_header and any(column.role == IGNORED and "-1" in column.cells for column in table.columns[2:3]):
+    if not table.has_header and any(
+        column.role == IGNORED_ROLE and "-1" in column.cells for column in table.columns[2:3]
+    ):
         return table  # CAIDA's relationships, of which 0 is also a link
     columns = [column._replace(role=_verified_role(table, column, options)) for column in table.columns]
     table = replace(table, columns=columns)
@@ -203,19 +205,21 @@ def _verify_column_roles(table: EdgeTable, options: Reading, notes: list[str]) -
     return table
 
 
-def _read_one_simulator_table(rows: list[Row], header: list[Column], options: Reading, notes: list[str]) -> EdgeTable:
+def _read_one_simulator_table(
+    rows: list[Row], header: list[InputColumn], options: ReadOptions, notes: list[str]
+) -> EdgeTable:
     """Read the connection events in a trace of the ONE simulator."""
     link_rows = [row for row in rows if ONE_SIMULATOR_MESSAGE_EVENTS.isdisjoint(row[1][1:2])]
     if len(link_rows) < len(rows):
         notes.append(f"{count(len(rows) - len(link_rows), 'line')} about the ONE simulator's messages skipped")
-    columns = filled(header, link_rows)
+    columns = fill_columns(header, link_rows)
     default_roles = "time,-,source,target,state" + ",-" * (len(columns) - 5)
     return _apply_header_option(link_rows, columns, options.header or default_roles)
 
 
-def _apply_header_option(rows: list[Row], columns: list[Column], header: str) -> EdgeTable:
+def _apply_header_option(rows: list[Row], columns: list[InputColumn], header: str) -> EdgeTable:
     """Give the columns the roles in ``--header``, and check that these fit together."""
-    given_columns = with_roles(columns, header, EDGE_ROLES)
+    given_columns = apply_header_roles(columns, header, EDGE_ROLES)
     roles = {column.role for column in given_columns}
     if not roles >= set(ENDPOINT_ROLES):
         raise unclear_columns_error(rows, columns, "--header needs the roles source and target")
@@ -225,7 +229,7 @@ def _apply_header_option(rows: list[Row], columns: list[Column], header: str) ->
         raise GraphError(f"--header has the role {min(span_roles)}, so it also needs the role start")
     if len(roles & {"end", "duration", "state"}) > 1 or ("round" in roles and has_times):
         raise GraphError("--header may name either rounds or times, and only one of end, duration and state")
-    if _has_time_column(given_columns) and not roles.isdisjoint(RATES):
+    if _has_time_column(given_columns) and not roles.isdisjoint(RATE_ROLES):
         raise GraphError(
             "--header may name either times or rates; for the mean rate of each link, write - for the times"
         )
@@ -236,7 +240,7 @@ def _apply_header_option(rows: list[Row], columns: list[Column], header: str) ->
     return EdgeTable(rows, given_columns, has_header=True, is_given=True, one_way="sender" in header.lower())
 
 
-def _assign_roles_by_position(rows: list[Row], columns: list[Column], separator: str) -> list[Column]:
+def _assign_roles_by_position(rows: list[Row], columns: list[InputColumn], separator: str) -> list[InputColumn]:
     """Give the columns of a table without a header their roles by position: source, target and weight."""
     line, cells = rows[0]
     if len(columns) < 2:
@@ -253,10 +257,10 @@ def _assign_roles_by_position(rows: list[Row], columns: list[Column], separator:
     roles = dict(enumerate(ENDPOINT_ROLES))
     if separator != "|":  # in CAIDA's files, the third column is a relationship
         roles[2] = "weight"
-    return [column._replace(role=roles.get(k, IGNORED)) for k, column in enumerate(columns)]
+    return [column._replace(role=roles.get(k, IGNORED_ROLE)) for k, column in enumerate(columns)]
 
 
-def _verified_role(table: EdgeTable, column: Column, options: Reading) -> str:
+def _verified_role(table: EdgeTable, column: InputColumn, options: ReadOptions) -> str:
     """Return the role of a heading if its cells and the other columns agree with it. Otherwise, ignore the column."""
     times = [
         role
@@ -270,10 +274,10 @@ def _verified_role(table: EdgeTable, column: Column, options: Reading) -> str:
         fits = _fits_time_role(table, column, times, has_rounds)
     else:
         fits = _fits_value_role(table, column, options, is_trace=bool(times) or has_rounds)
-    return column.role if fits else IGNORED
+    return column.role if fits else IGNORED_ROLE
 
 
-def _fits_time_role(table: EdgeTable, column: Column, times: list[str], has_rounds: bool) -> bool:
+def _fits_time_role(table: EdgeTable, column: InputColumn, times: list[str], has_rounds: bool) -> bool:
     """Return whether a column says when its links exist. `times` has the roles of the usable dates and times."""
     match column.role:
         case "round":
@@ -289,7 +293,7 @@ def _fits_time_role(table: EdgeTable, column: Column, times: list[str], has_roun
             return bool(times) and (column.role == "end" or "end" not in table.columns_by_role)
 
 
-def _fits_value_role(table: EdgeTable, column: Column, options: Reading, is_trace: bool) -> bool:
+def _fits_value_role(table: EdgeTable, column: InputColumn, options: ReadOptions, is_trace: bool) -> bool:
     """Return whether a column of nodes, states, rates or weights can have the role of its heading."""
     match column.role:
         case "state" if is_trace:
@@ -300,7 +304,7 @@ def _fits_value_role(table: EdgeTable, column: Column, options: Reading, is_trac
                 and not table.columns_by_role.keys() & {"end", "duration"}
             )
         case "connected":  # at several times, true and false may also be events
-            meanings = set(map(is_on, table.values(column)))
+            meanings = set(map(parse_on_off, table.values(column)))
             return None not in meanings and (not is_trace or table.lists_all_pairs)
         case "delivery" | "loss":  # a trace has no rates
             return options.uses_rates and not is_trace and rate_column_for_name(column.heading) is not None
@@ -310,9 +314,9 @@ def _fits_value_role(table: EdgeTable, column: Column, options: Reading, is_trac
             return column.role != "state"
 
 
-def is_long_list(table: Table) -> bool:
+def is_long_edge_list(table: Table) -> bool:
     """Return whether a table has two columns of nodes, and too many rows for a matrix, or is the ONE simulator's."""
-    first = find_header(table, _is_edge_header_row)
+    first = count_header_rows(table, _is_edge_header_row)
     rows = table.rows[first : first + 1000]
     width = max((len(cells) for _, cells in rows), default=0)
     # Stacked adjacency matrices have zeros on their diagonals.
@@ -320,17 +324,17 @@ def is_long_list(table: Table) -> bool:
     may_be_matrices = len(rows) <= width + 1 or all(read_number(cell) == 0 for cell in diagonals)
     if any(map(_is_one_simulator_event, rows)):
         return True
-    return not may_be_matrices and bool(find_node_column_pairs(filled([], rows)))
+    return not may_be_matrices and bool(find_node_column_pairs(fill_columns([], rows)))
 
 
-def lists_edges(table: Table) -> bool:
+def is_clearly_edge_list(table: Table) -> bool:
     """Return whether the first rows of a table can only be edges, and not matrices."""
     rows = table.rows
     if find_named_matrix_rows(rows):
         return False
-    if _edge_header_columns(table) or (is_long_list(table) and not _has_percent_or_negative_weights(rows)):
+    if _edge_header_columns(table) or (is_long_edge_list(table) and not _has_percent_or_negative_weights(rows)):
         return True
-    first = find_header(table, is_column_number_row, of_numbers=True)
+    first = count_header_rows(table, is_column_number_row, of_numbers=True)
     body = rows[first:] or rows
     is_narrow = all(len(cells) <= 3 or has_attribute_dict(cells) for _, cells in body)
     # With no other nodes than 0 and 1, the rows may be small matrices.
@@ -348,9 +352,9 @@ def _has_percent_or_negative_weights(rows: list[Row]) -> bool:
     return any(cell.startswith("-") for cell in ends) and all(0.98 < total < 1.02 for total in sums)
 
 
-def _edge_header_columns(table: Table) -> list[Column]:
+def _edge_header_columns(table: Table) -> list[InputColumn]:
     """Return the header of edges, unless its columns of nodes hold weights, as in a matrix of the nodes u and v."""
-    first, columns = edge_columns(table)
+    first, columns = find_edge_header(table)
     ends = [k for k, column in enumerate(columns) if column.role in ENDPOINT_ROLES]
     rows = [(line, [cells[k] for k in ends if k < len(cells)]) for line, cells in table.rows[first : first + 1000]]
     is_sure = bool(UNAMBIGUOUS_SOURCE_HEADINGS & {column.heading.lower() for column in columns})
@@ -363,9 +367,9 @@ def is_matrix(table: Table) -> bool:
     """Return whether a table is a matrix and not a list of edges. Raise `GraphError` if it could be either."""
     if find_named_matrix_rows(table.rows):
         return True
-    if _has_time_column(_edge_header_columns(table)) or is_long_list(table):
+    if _has_time_column(_edge_header_columns(table)) or is_long_edge_list(table):
         return False
-    first = find_header(table, is_column_number_row, of_numbers=True)
+    first = count_header_rows(table, is_column_number_row, of_numbers=True)
     above = table.rows[:first]
     rows = table.rows[first:]
     if not rows or any(UNAMBIGUOUS_SOURCE_HEADINGS & {cell.lower() for cell in cells} for _, cells in above):

@@ -16,7 +16,7 @@ from typing import Any
 
 import networkx as nx
 
-from topokit.errors import GraphError, InputError, count, located, warn_of
+from topokit.errors import GraphError, InputError, count, prefixing_errors, warn_user
 from topokit.graphs.links import (
     Links,
     relabel,
@@ -24,19 +24,25 @@ from topokit.graphs.links import (
 from topokit.matrix import Graph
 from topokit.readers import matrix_files
 from topokit.readers.adjacency_lists import describe_name_mismatch, require_space_separated_names
-from topokit.readers.draft import ID_ATTRIBUTES, GraphBuilder, NamedEdge
 from topokit.readers.edge_rows import EdgeTable, has_attribute_dict, infer_directed, read_edge_attributes
-from topokit.readers.edge_tables import NETWORK_ATTRIBUTES, Reading, build_edge_table, is_matrix, table_with_header
+from topokit.readers.edge_tables import (
+    NETWORK_ATTRIBUTES,
+    ReadOptions,
+    build_edge_table,
+    is_matrix,
+    read_table_with_comment_header,
+)
+from topokit.readers.graph_builder import ID_ATTRIBUTES, GraphBuilder, NamedEdge
 from topokit.readers.matrix_files import Matrices, matrix_from_named_rows
-from topokit.readers.objects import converted, needs_conversion
+from topokit.readers.objects import is_table_or_edge_data, to_table_or_graph
 from topokit.readers.pajek import PajekParser
-from topokit.readers.rate_matrices import RateMatrix, is_matrix_header, read_rate_matrix
+from topokit.readers.rate_matrices import RateMatrix, is_rate_matrix_header, read_rate_matrix
 from topokit.readers.rates import find_rate_attribute
-from topokit.readers.table_extras import explained, refuse, totals_row
+from topokit.readers.table_extras import diagnose_input_errors, diagnose_totals_row, raise_if_diagnosed
 from topokit.readers.traces import DURATION_ROLES, split_table_into_rounds
-from topokit.system.garbage import collector_paused
-from topokit.text.columns import IGNORED, Column, summary
-from topokit.text.files import MISSING, Table, as_text, read_bytes, read_json, read_number
+from topokit.system.garbage import garbage_collector_paused
+from topokit.text.columns import IGNORED_ROLE, InputColumn, describe_column_roles
+from topokit.text.files import MISSING_VALUE_WORDS, Table, decode_text, read_bytes, read_json, read_number
 
 __all__ = ["READERS", "links_of_file", "links_of_object", "read_graph", "relabel"]
 
@@ -99,11 +105,11 @@ def read_graph(path: str | Path, *, directed: bool | None = None, header: str | 
         data = read_bytes(path)
     except InputError as error:
         raise GraphError(str(error)) from None
-    return links_of_file(path, data, Reading(directed, header, is_graph=True, merges=True)).merged()
+    return links_of_file(path, data, ReadOptions(directed, header, is_graph=True, merges=True)).as_one_graph()
 
 
 def _require_graph_suffix(path: str | Path) -> str:
-    suffix = matrix_files.suffix_of(path)
+    suffix = matrix_files.format_suffix(path)
     if suffix not in READERS:
         raise GraphError(
             f"{path}: the name of a graph file must end in {', '.join(READERS)}, not {suffix or 'nothing'!r}"
@@ -111,18 +117,18 @@ def _require_graph_suffix(path: str | Path) -> str:
     return suffix
 
 
-def links_of_file(path: str | Path, data: bytes, how: Reading, *, is_edges: bool = False) -> Links:
+def links_of_file(path: str | Path, data: bytes, how: ReadOptions, *, is_edges: bool = False) -> Links:
     """Read the content of a graph file. If it `is_edges` for sure, an unknown suffix means a table."""
     if is_edges:
-        suffix = matrix_files.suffix_of(path)
+        suffix = matrix_files.format_suffix(path)
         read = READERS.get(suffix, _read_table)
     else:
         read = READERS[_require_graph_suffix(path)]
 
     def fill_builder(builder: GraphBuilder) -> None:
-        content = matrix_files.unpacked(data)
-        if how.header and is_matrix_header(how.header) and matrix_files.holds_matrices(path, content):
-            builder.add_rate_matrix(read_rate_matrix(content, how.header, matrix_files.suffix_of(path)))
+        content = matrix_files.decompress_if_gzip(data)
+        if how.header and is_rate_matrix_header(how.header) and matrix_files.is_matrix_file(path, content):
+            builder.add_rate_matrix(read_rate_matrix(content, how.header, matrix_files.format_suffix(path)))
             return
         read(builder, content)
         if read is not _read_table and how.directed not in (None, builder.directed):
@@ -131,16 +137,16 @@ def links_of_file(path: str | Path, data: bytes, how: Reading, *, is_edges: bool
             )
 
     # The rows of a long table form no cycles, but the collector would search them again and again.
-    with located(str(path), GraphError), collector_paused():
+    with prefixing_errors(str(path), GraphError), garbage_collector_paused():
         return _build_links(fill_builder, how)
 
 
-def links_of_object(what: Matrices | RateMatrix | Table | Graph, how: Reading) -> Links:
+def links_of_object(what: Matrices | RateMatrix | Table | Graph, how: ReadOptions) -> Links:
     """Read a matrix, a table or a networkx graph as its file would be read."""
     return _build_links(partial(_add_object, what=what), how)
 
 
-def _build_links(fill_builder: Callable[[GraphBuilder], None], options: Reading) -> Links:
+def _build_links(fill_builder: Callable[[GraphBuilder], None], options: ReadOptions) -> Links:
     """Read links. If values are only named like rates, and do not work as such, warn and read the links alone."""
     builder = GraphBuilder(options)
     fill_builder(builder)
@@ -157,7 +163,7 @@ def _build_links(fill_builder: Callable[[GraphBuilder], None], options: Reading)
         except InputError:  # the column cannot be ignored either, as when its zeros may mean that there is no link
             raise error from None
     links = builder.build_links()
-    warn_of(note)
+    warn_user(note)
     return links
 
 
@@ -173,11 +179,11 @@ def _add_object(builder: GraphBuilder, what: Matrices | RateMatrix | Table | Gra
 
 
 def _read_table(builder: GraphBuilder, data: bytes) -> None:
-    _add_table(builder, table_with_header(as_text(data)))
+    _add_table(builder, read_table_with_comment_header(decode_text(data)))
 
 
 def _read_adjlist(builder: GraphBuilder, data: bytes) -> None:
-    text = as_text(data)
+    text = decode_text(data)
     if TUPLE_NODES_PATTERN.search(text[:10_000]):
         raise GraphError(
             "the names of the nodes contain commas and spaces, as in (0, 1); save the graph with "
@@ -191,15 +197,15 @@ def _read_adjlist(builder: GraphBuilder, data: bytes) -> None:
     require_space_separated_names(rows, text)
     nodes = [row[0] for row in rows]
     neighbours = [word for row in rows for word in row[1:]]
-    warn_of(describe_name_mismatch(nodes, neighbours))
+    warn_user(describe_name_mismatch(nodes, neighbours))
 
 
 def _add_table(builder: GraphBuilder, table: Table) -> None:
-    with explained(table.rows):
+    with diagnose_input_errors(table.rows):
         if builder.options.header is None and is_matrix(table):
-            builder.add_matrices(matrix_files.table_matrices(table))
+            builder.add_matrices(matrix_files.matrices_from_table(table))
             return
-        refuse(totals_row(table.rows))  # its label would become a node
+        raise_if_diagnosed(diagnose_totals_row(table.rows))  # its label would become a node
         builder.notes += table.notes
         if table.rows:
             _add_edge_table(builder, build_edge_table(table, builder.options, builder.notes), table.separator)
@@ -247,20 +253,20 @@ def _record_column_roles(builder: GraphBuilder, table: EdgeTable) -> None:
     builder.given_roles = [column.role for column in table.columns] if table.is_given else []
     builder.has_zero_weights |= bool(table.zero_weight_cells)
     if len(table.columns) > 2 or table.is_given:
-        builder.summary = [summary(table.columns)]
+        builder.summary = [describe_column_roles(table.columns)]
     builder.provenance["columns"] = {
         "used": {role: column.heading for role, column in table.columns_by_role.items()},
-        "ignored": [column.heading for column in table.columns if column.role == IGNORED],
+        "ignored": [column.heading for column in table.columns if column.role == IGNORED_ROLE],
     }
     if not table.time_columns:  # a trace has no rates
         builder.possible_rates = [column.heading for column in table.columns if _may_hold_rates(column)]
 
 
-def _may_hold_rates(column: Column) -> bool:
+def _may_hold_rates(column: InputColumn) -> bool:
     """Return whether a column has no role and no other known meaning, and holds fractions or percentages."""
-    if column.role != IGNORED or column.heading.lower() in NETWORK_ATTRIBUTES | ID_ATTRIBUTES:
+    if column.role != IGNORED_ROLE or column.heading.lower() in NETWORK_ATTRIBUTES | ID_ATTRIBUTES:
         return False
-    cells = {cell for cell in column.cells if cell and cell.lower() not in MISSING}
+    cells = {cell for cell in column.cells if cell and cell.lower() not in MISSING_VALUE_WORDS}
     numbers = (read_number(cell.removesuffix("%")) for cell in cells)
     return bool(cells) and all(number is not None and 0 <= number <= 100 for number in numbers)
 
@@ -300,7 +306,7 @@ def _read_graphml(builder: GraphBuilder, data: bytes) -> None:
 
 
 def _read_gml(builder: GraphBuilder, data: bytes) -> None:
-    text = as_text(data)
+    text = decode_text(data)
     if "multigraph" not in text:  # otherwise networkx rejects parallel edges
         text = re.sub(r"(?m)^(\s*graph\s*\[)", r"\1\n multigraph 1", text, count=1)
     labels = re.findall(r'(?m)^\s*label\s+("[^"]*"|\S+)\s*$', text)
@@ -321,7 +327,7 @@ def _read_gml(builder: GraphBuilder, data: bytes) -> None:
 def _read_pajek(builder: GraphBuilder, data: bytes) -> None:
     """Read a Pajek file. networkx's own reader supports neither mixed edge types nor edge lists."""
     parser = PajekParser()
-    for number, line in enumerate(as_text(data).split("\n"), 1):
+    for number, line in enumerate(decode_text(data).split("\n"), 1):
         parser.read(line, f"line {number}")
     labels = parser.labels
     matrix = parser.matrix
@@ -343,15 +349,15 @@ def _read_pajek(builder: GraphBuilder, data: bytes) -> None:
 
 
 def _read_json(builder: GraphBuilder, data: bytes) -> None:
-    if matrix_files.NESTED.match(as_text(data)):
+    if matrix_files.NESTED_LIST_PATTERN.match(decode_text(data)):
         _read_table(builder, data)
         return
-    document = read_json(as_text(data), finite=False)
+    document = read_json(decode_text(data), finite=False)
     edge_keys = [
         key for key in ("edges", "links") if isinstance(document, dict) and isinstance(document.get(key), list)
     ]
-    if not edge_keys and needs_conversion(document):
-        _add_object(builder, converted(document, builder.options.directed, has_roles=False))
+    if not edge_keys and is_table_or_edge_data(document):
+        _add_object(builder, to_table_or_graph(document, builder.options.directed, has_roles=False))
         return
     if not edge_keys or not isinstance(document.get("nodes"), list):
         raise GraphError(
@@ -390,11 +396,11 @@ def _read_matrix(suffix: str, builder: GraphBuilder, data: bytes) -> None:
 
 
 READERS: dict[str, Callable[[GraphBuilder, bytes], None]] = {
-    **dict.fromkeys((*matrix_files.TEXT, ".edgelist", ".edges"), _read_table),
+    **dict.fromkeys((*matrix_files.TEXT_SUFFIXES, ".edgelist", ".edges"), _read_table),
     ".graphml": _read_graphml,
     ".gml": _read_gml,
     ".net": _read_pajek,
     ".json": _read_json,
     ".adjlist": _read_adjlist,
-    **{suffix: partial(_read_matrix, suffix) for suffix in matrix_files.BINARY},
+    **{suffix: partial(_read_matrix, suffix) for suffix in matrix_files.BINARY_READERS},
 }

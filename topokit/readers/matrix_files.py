@@ -20,17 +20,29 @@ from typing import Any, NamedTuple
 import numpy as np
 from scipy import sparse
 
-from topokit.errors import InputError, count, listed
-from topokit.readers.table_extras import diagnose_matrix_totals, explained, refuse, totals_row
-from topokit.system.sizes import DENSE, PERIOD, SCHEDULE, UNPACKED
-from topokit.text.columns import MAX_TITLE_ROWS, find_header, is_index_sequence
-from topokit.text.files import Row, Table, as_text, matrix_rows, read_number, read_table
+from topokit.errors import InputError, count, join_with_and
+from topokit.readers.table_extras import (
+    diagnose_input_errors,
+    diagnose_matrix_totals,
+    diagnose_totals_row,
+    raise_if_diagnosed,
+)
+from topokit.system.sizes import (
+    DENSE_FILE_ENTRIES_LIMIT,
+    PERIOD_NONZEROS_LIMIT,
+    SCHEDULE_NODES_LIMIT,
+    UNPACKED_BYTES_LIMIT,
+)
+from topokit.text.columns import MAX_TITLE_ROWS, count_header_rows, is_index_sequence
+from topokit.text.files import Row, Table, decode_text, match_rows_to_column_names, read_number, read_table
 from topokit.text.tables import escape_spreadsheet_formula
 
 NUMBER_PATTERN = re.compile(r"[-+0-9.,/eE]+")
 LOADMAT_TRIAL_SCRIPT = "import io, sys, scipy.io; scipy.io.loadmat(io.BytesIO(sys.stdin.buffer.read()))"
-TEXT = (".csv", ".tsv", ".txt", ".dat")
-NESTED = re.compile(r"\s*(\w+\()?\[\s*\[")  # the start of a list of rows: in JSON, or as NumPy and PyTorch print it
+TEXT_SUFFIXES = (".csv", ".tsv", ".txt", ".dat")
+NESTED_LIST_PATTERN = re.compile(
+    r"\s*(\w+\()?\[\s*\["
+)  # the start of a list of rows: in JSON, or as NumPy and PyTorch print it
 LIST_CELL_PATTERN = re.compile(
     r"""'[^']*'|"[^"]*"|[^\s,"']+"""
 )  # in a list of rows; a name in quotes may contain spaces
@@ -45,32 +57,32 @@ class Matrices(NamedTuple):
     notes: Sequence[str] = ()
 
 
-def suffix_of(path: str | Path) -> str:
+def format_suffix(path: str | Path) -> str:
     """Return the suffix that names a file's format, in lower case and without ``.gz``."""
     return Path(Path(path).name.lower().removesuffix(".gz")).suffix
 
 
-def unpacked(data: bytes) -> bytes:
+def decompress_if_gzip(data: bytes) -> bytes:
     """Decompress the data if it is compressed with gzip."""
     if not data.startswith(b"\x1f\x8b"):
         return data
     # gzip compresses less than 1100-fold. Its last four bytes state the size of the content.
-    may_be_too_large = len(data) * 1100 > UNPACKED.most
-    UNPACKED.check(int.from_bytes(data[-4:], "little") if may_be_too_large else 0)
+    may_be_too_large = len(data) * 1100 > UNPACKED_BYTES_LIMIT.most
+    UNPACKED_BYTES_LIMIT.check(int.from_bytes(data[-4:], "little") if may_be_too_large else 0)
     try:
-        data = gzip.GzipFile(fileobj=io.BytesIO(data)).read(UNPACKED.most + 1)
+        data = gzip.GzipFile(fileobj=io.BytesIO(data)).read(UNPACKED_BYTES_LIMIT.most + 1)
     except (OSError, EOFError, zlib.error) as error:
         raise InputError(f"not a readable gzip file: {error}") from None
-    UNPACKED.check(len(data))
+    UNPACKED_BYTES_LIMIT.check(len(data))
     return data
 
 
-def holds_matrices(path: str | Path, data: bytes) -> bool:
+def is_matrix_file(path: str | Path, data: bytes) -> bool:
     """Return whether a file is one for `read_matrices`. An ``.npz`` archive with a header is a schedule file."""
-    if suffix_of(path) == ".json":
-        return bool(NESTED.match(data[:1000].decode("utf-8-sig", errors="ignore")))
-    if suffix_of(path) != ".npz":
-        return suffix_of(path) in (*TEXT, *BINARY) and not data.lstrip().startswith(b"{")
+    if format_suffix(path) == ".json":
+        return bool(NESTED_LIST_PATTERN.match(data[:1000].decode("utf-8-sig", errors="ignore")))
+    if format_suffix(path) != ".npz":
+        return format_suffix(path) in (*TEXT_SUFFIXES, *BINARY_READERS) and not data.lstrip().startswith(b"{")
     with suppress(Exception):  # zipfile raises many different exceptions on damaged data
         return not {"header.npy", "offsets.npy"} & set(zipfile.ZipFile(io.BytesIO(data)).namelist())
     return False
@@ -84,18 +96,20 @@ def read_matrices(data: bytes, suffix: str) -> Matrices:
     >>> read_matrices(b"0,75;0,25\n0,25;0,75\n", ".csv").rounds[0].tolist()
     [[0.75, 0.25], [0.25, 0.75]]
     """
-    if suffix not in BINARY:
-        text = as_text(data)
+    if suffix not in BINARY_READERS:
+        text = decode_text(data)
         lines = text.strip().split("\n")
-        DENSE.check(len(lines) * len(re.findall(r"[^\s,;|]+", lines[-1])))  # before millions of cells are split
-        table = table_of(text)
-        with explained(table.rows):
-            matrices = table_matrices(table)
+        DENSE_FILE_ENTRIES_LIMIT.check(
+            len(lines) * len(re.findall(r"[^\s,;|]+", lines[-1]))
+        )  # before millions of cells are split
+        table = read_table_or_nested_list(text)
+        with diagnose_input_errors(table.rows):
+            matrices = matrices_from_table(table)
         names = [_unescape_node_name(name) for name in matrices.names or ()]
-        if names and lines[0].rstrip() == csv_header(names):
+        if names and lines[0].rstrip() == format_csv_header(names):
             return matrices._replace(names=names)
         return matrices
-    format_name, read = BINARY[suffix]
+    format_name, read = BINARY_READERS[suffix]
     try:
         return _select_matrices(read(io.BytesIO(data)), is_matlab=suffix == ".mat")
     except InputError:
@@ -105,12 +119,12 @@ def read_matrices(data: bytes, suffix: str) -> Matrices:
         raise InputError(f"the file is not {format_name}: {reason}") from None
 
 
-def csv_header(names: Sequence[str]) -> str:
+def format_csv_header(names: Sequence[str]) -> str:
     """Return a row of node names, of which none looks like a weight or a formula. `read_matrices` restores them.
 
     Examples
     --------
-    >>> print(csv_header(["a", "17"]), csv_header(["a", "node 17"]))
+    >>> print(format_csv_header(["a", "17"]), format_csv_header(["a", "node 17"]))
     "a","node 17" a,node 17
     """
     cells = [_escape_node_name(name) for name in names]
@@ -132,15 +146,15 @@ def _unescape_node_name(cell: str) -> str:
     return name if _escape_node_name(name) == cell else cell
 
 
-def table_of(text: str) -> Table:
+def read_table_or_nested_list(text: str) -> Table:
     r"""Read a table, or a list of rows in brackets.
 
     Examples
     --------
-    >>> table_of("[[0.5 0.5]\n [0.5 0.5]]").rows
+    >>> read_table_or_nested_list("[[0.5 0.5]\n [0.5 0.5]]").rows
     [(1, ['0.5', '0.5']), (2, ['0.5', '0.5'])]
     """
-    if not NESTED.match(text):
+    if not NESTED_LIST_PATTERN.match(text):
         return read_table(text)
     if "..." in text:
         raise InputError(f"the printed matrix is shortened with '...'; {SAVE_MATRIX_ADVICE}")
@@ -167,7 +181,7 @@ def find_named_matrix_rows(rows: list[Row]) -> list[Row]:
             header = ["", *header]
         has_weights = any(0 < (read_number(cell) or 0) < 1 for cell in header)  # a first row of numbers has no names
         if not has_weights:
-            named = matrix_rows([(line, header), *below])
+            named = match_rows_to_column_names([(line, header), *below])
             if len(named) == len(below):
                 return named
         if len(rows[first][1]) > 1:  # only titles may be above the header
@@ -175,14 +189,14 @@ def find_named_matrix_rows(rows: list[Row]) -> list[Row]:
     return []
 
 
-def table_matrices(table: Table) -> Matrices:
+def matrices_from_table(table: Table) -> Matrices:
     """Read a table as a matrix, with or without names, or as several matrices one below the other."""
     named = find_named_matrix_rows(table.rows)
     if named:
         matrix = matrix_from_named_rows(named)
-        refuse(diagnose_matrix_totals(matrix) or totals_row(named))
+        raise_if_diagnosed(diagnose_matrix_totals(matrix) or diagnose_totals_row(named))
         return Matrices([matrix], [cells[0] for _, cells in named], table.notes)
-    first = find_header(table, is_column_number_row, of_numbers=True)
+    first = count_header_rows(table, is_column_number_row, of_numbers=True)
     above = table.rows[:first]
     rows = table.rows[first:]
     if all(read_number(cell) is None for _, cells in rows for cell in cells):
@@ -197,7 +211,7 @@ def table_matrices(table: Table) -> Matrices:
     if len(rows) % size:
         raise InputError(f"a matrix must be square, but there are {count(len(rows), 'row')} of {count(size, 'number')}")
     if len(rows) == size:
-        refuse(diagnose_matrix_totals(numbers))
+        raise_if_diagnosed(diagnose_matrix_totals(numbers))
     header = above[-1][1] if above else []
     names = header if len(set(header)) == len(header) == size else None
     titles = above[:-1] if names else above
@@ -252,7 +266,7 @@ def _select_matrices(arrays: dict[str, Any], is_matlab: bool) -> Matrices:
         notes.append(f"the rounds were read in the order {', '.join(names)}")
     skipped = [name for name in non_vectors if name not in names]
     if skipped:
-        notes.append(f"{listed(names, most=4)} was read, and not {listed(skipped, most=4)}")
+        notes.append(f"{join_with_and(names, most=4)} was read, and not {join_with_and(skipped, most=4)}")
     rounds = []
     for name in names:
         rounds += _split_into_square_matrices(_move_round_axis_first(non_vectors[name], is_matlab, notes))
@@ -284,7 +298,7 @@ def _split_into_square_matrices(array: Any) -> list[Any]:
         raise InputError(f"a matrix must be square, got shape {array.shape}; several rounds have shape (rounds, n, n)")
     if array.dtype.kind not in "bifu":
         raise InputError(f"a matrix must contain real numbers, got {array.dtype}")
-    SCHEDULE.check(array.shape[-1])
+    SCHEDULE_NODES_LIMIT.check(array.shape[-1])
     if hasattr(array, "check_format"):
         array.check_format()  # indices out of range would crash SciPy
     return list(array) if array.ndim == 3 else [array]
@@ -298,14 +312,14 @@ def _read_npy(file: Any) -> dict[str, Any]:
         shape, _, dtype = formats.read_array_header_2_0(file)
     if dtype.hasobject:
         raise InputError("the array holds pickled objects, which are not loaded; save it as an array of floats")
-    DENSE.check(prod(shape))
+    DENSE_FILE_ENTRIES_LIMIT.check(prod(shape))
     file.seek(0)
     return {"": formats.read_array(file, allow_pickle=False)}
 
 
 def _read_npz(file: io.BytesIO) -> dict[str, Any]:
     with zipfile.ZipFile(file) as archive:
-        UNPACKED.check(sum(member.file_size for member in archive.infolist()))
+        UNPACKED_BYTES_LIMIT.check(sum(member.file_size for member in archive.infolist()))
         if {"format.npy", "shape.npy"} <= set(archive.namelist()):
             return {"": sparse.load_npz(io.BytesIO(file.getvalue()))}
         return {name.removesuffix(".npy"): _read_npy(archive.open(name))[""] for name in archive.namelist()}
@@ -315,15 +329,15 @@ def _read_mtx(file: io.BytesIO) -> dict[str, Any]:
     from scipy.io import mmread
 
     # SciPy allocates what the line of sizes declares, and can crash on a last line without an end.
-    text = as_text(file.getvalue()) + "\n"
+    text = decode_text(file.getvalue()) + "\n"
     sizes = re.search(r"(?m)^[ \t]*([0-9]+)[ \t]+([0-9]+)(?:[ \t]+([0-9]+))?", text)
     if sizes:
         rows, columns, entries = sizes.groups()
-        SCHEDULE.check(int(rows))
+        SCHEDULE_NODES_LIMIT.check(int(rows))
         if entries is None:
-            DENSE.check(int(rows) * int(columns))
+            DENSE_FILE_ENTRIES_LIMIT.check(int(rows) * int(columns))
         else:
-            PERIOD.check(int(entries))
+            PERIOD_NONZEROS_LIMIT.check(int(entries))
         if int(rows) != int(columns) or not int(rows):
             raise InputError(f"a matrix must be square, got shape ({rows}, {columns})")
     return {"": mmread(io.BytesIO(text.encode()))}
@@ -336,7 +350,7 @@ def _read_mat(file: Any) -> dict[str, Any]:
         raise InputError("this version of the .mat format cannot be read; save the matrix with the option -v7")
     for _, shape, kind in whosmat(file):
         if kind != "sparse":
-            DENSE.check(prod(shape))
+            DENSE_FILE_ENTRIES_LIMIT.check(prod(shape))
     # Some damaged files crash SciPy's reader, so another process tries first. An exception recurs below.
     trial = subprocess.run(
         [sys.executable, "-P", "-c", LOADMAT_TRIAL_SCRIPT], input=file.getvalue(), capture_output=True, check=False
@@ -361,7 +375,7 @@ def _flatten_matlab_variable(name: str, value: Any) -> Iterator[tuple[str, Any]]
                 yield from _flatten_matlab_variable(f"{name}{k}" if value.size > 1 else name, cell)
 
 
-BINARY: dict[str, tuple[str, Callable[[io.BytesIO], dict[str, Any]]]] = {
+BINARY_READERS: dict[str, tuple[str, Callable[[io.BytesIO], dict[str, Any]]]] = {
     ".npy": ("an array saved by NumPy", _read_npy),
     ".npz": ("an archive saved by NumPy or SciPy", _read_npz),
     ".mtx": ("in MatrixMarket format", _read_mtx),

@@ -11,15 +11,15 @@ from typing import Any
 import networkx as nx
 import numpy as np
 
-from topokit.errors import GraphError, InputError, warn_of
-from topokit.graphs.links import is_zero, map_texts_to_equal_numbers
+from topokit.errors import GraphError, InputError, warn_user
+from topokit.graphs.links import is_zero_weight, map_texts_to_equal_numbers
 from topokit.matrix import Graph
 from topokit.readers.adjacency_lists import describe_name_mismatch
-from topokit.readers.edge_tables import edge_columns, lists_edges
+from topokit.readers.edge_tables import find_edge_header, is_clearly_edge_list
 from topokit.text.files import Table, read_number
-from topokit.text.frames import has_same_names, is_frame, is_numbered, table_of_frame
+from topokit.text.frames import index_matches_columns, is_default_index, is_frame, table_of_frame
 
-SAMPLE = 1000  # the rows that decide whether a list has edges
+SAMPLE_ROWS = 1000  # the rows that decide whether a list has edges
 EDGE_TUPLES_ADVICE = "if the rows are edges, pass them as tuples"
 MATRIX_FRAME_ADVICE = (
     "for the mixing matrix W[i][j], pass pandas.DataFrame.from_dict(W, orient='index'), and for the result of "
@@ -27,12 +27,12 @@ MATRIX_FRAME_ADVICE = (
 )
 
 
-def needs_conversion(what: Any) -> bool:
+def is_table_or_edge_data(what: Any) -> bool:
     """Return whether `what` is a table, edges or neighbours, as opposed to matrices or several schedules.
 
     Examples
     --------
-    >>> [needs_conversion(what) for what in ([(0, 1), (1, 2)], {0: [1], 1: [0]}, [[0, 1], [1, 0]], {"a": "ring"})]
+    >>> [is_table_or_edge_data(what) for what in ([(0, 1), (1, 2)], {0: [1], 1: [0]}, [[0, 1], [1, 0]], {"a": "ring"})]
     [True, True, False, False]
     """
     if _is_edge_view(what) or _is_flat_list_of(what, Set) or _are_records(what):
@@ -41,11 +41,11 @@ def needs_conversion(what: Any) -> bool:
         return bool(what) and all(_is_neighbour_list(peers, what) for peers in what.values())
     if is_frame(what):
         return not _is_matrix_frame(what)
-    return has_rows(what) and (_is_edge_index(what) or _are_edges(what) or _may_be_neighbour_lists(what))
+    return is_sequence_of_rows(what) and (_is_edge_index(what) or _are_edges(what) or _may_be_neighbour_lists(what))
 
 
-def converted(what: Any, directed: bool | None, has_roles: bool) -> Table | Graph:
-    """Convert an object that `needs_conversion`, or any rows if the user has named the roles of their columns."""
+def to_table_or_graph(what: Any, directed: bool | None, has_roles: bool) -> Table | Graph:
+    """Convert an object that `is_table_or_edge_data`, or any rows if the user has named the roles of their columns."""
     if _is_edge_view(what):
         if directed is None:
             directed = type(what).__name__.startswith(("Out", "In"))
@@ -66,7 +66,7 @@ def converted(what: Any, directed: bool | None, has_roles: bool) -> Table | Grap
         return _table_from_rows([keys, *values])._replace(header_rows=1)
     if is_frame(what):
         table = table_of_frame(what)
-        if is_numbered(what.columns):  # the default column numbers are no header
+        if is_default_index(what.columns):  # the default column numbers are no header
             return table._replace(rows=table.rows[1:], header_rows=0)
         return table
     rows = _to_list(what)
@@ -90,18 +90,22 @@ def _refuse_ambiguous_rows(rows: list[Any]) -> None:
         raise GraphError(f"if the two rows are sources and targets, pass list(zip(*rows)); {EDGE_TUPLES_ADVICE}")
 
 
-def require_matrix(what: Any) -> None:
+def refuse_ambiguous_small_matrix(what: Any) -> None:
     """Refuse a small adjacency matrix that may as well be two edges, or three with weights."""
     rows = what
-    if is_frame(what) and is_numbered(what.columns):
+    if is_frame(what) and is_default_index(what.columns):
         rows = what.to_numpy()
-    if has_rows(rows) and len(rows) in (2, 3) and _are_edges([tuple(_to_list(row)) for row in _to_list(rows)]):
+    if (
+        is_sequence_of_rows(rows)
+        and len(rows) in (2, 3)
+        and _are_edges([tuple(_to_list(row)) for row in _to_list(rows)])
+    ):
         raise GraphError(
             f"if the {len(rows)} rows are an adjacency matrix, write it with 0 and 1; {EDGE_TUPLES_ADVICE}"
         )
 
 
-def has_rows(what: Any) -> bool:
+def is_sequence_of_rows(what: Any) -> bool:
     """Return whether `what` is a dense array with two axes, or a list of rows that begin with a name or a number."""
     if isinstance(what, list | tuple | Set):
         rows = (_to_list(row[:1]) if _is_array_with_ndim(row, 1) else row for row in what)
@@ -170,7 +174,7 @@ def _are_edges(what: Any) -> bool:
     width = len(next(iter(what), ()))
     if width not in (2, 3):
         return False
-    rows = _to_list(what if isinstance(what, Set) else what[:SAMPLE])
+    rows = _to_list(what if isinstance(what, Set) else what[:SAMPLE_ROWS])
     first = rows[0]
     if isinstance(first[0], tuple):
         return all(map(_is_grid_edge, rows))
@@ -182,7 +186,7 @@ def _are_edges(what: Any) -> bool:
     if not table.rows:
         return False
     is_single_tuple = len(rows) == 1 and isinstance(first, tuple)
-    return is_single_tuple or lists_edges(table)
+    return is_single_tuple or is_clearly_edge_list(table)
 
 
 def _is_grid_edge(row: Any) -> bool:
@@ -222,11 +226,13 @@ def _may_be_neighbour_lists(what: Any) -> bool:
 
 
 def _is_matrix_frame(frame: Any) -> bool:
-    if has_same_names(frame) or any(isinstance(name, str) and name in frame.columns for name in frame.index[:SAMPLE]):
+    if index_matches_columns(frame) or any(
+        isinstance(name, str) and name in frame.columns for name in frame.index[:SAMPLE_ROWS]
+    ):
         return True
     if len(frame.index) != len(frame.columns) or any(dtype.kind not in "biuf" for dtype in frame.dtypes):
         return False
-    _, columns = edge_columns(table_of_frame(frame.iloc[:0]))
+    _, columns = find_edge_header(table_of_frame(frame.iloc[:0]))
     return not columns
 
 
@@ -279,8 +285,8 @@ def _graph_from_neighbours(neighbours: Mapping[Any, Any], directed: bool | None)
         if all(data is None for data in pair_data.values()):
             raise GraphError(mismatch)
         raise GraphError(f"{mismatch}; {MATRIX_FRAME_ADVICE}")
-    warn_of(mismatch)
-    absent = {pair for pair, data in pair_data.items() if is_zero(_as_edge_attributes(data).get("weight"))}
+    warn_user(mismatch)
+    absent = {pair for pair, data in pair_data.items() if is_zero_weight(_as_edge_attributes(data).get("weight"))}
     edges = {pair: data for pair, data in pair_data.items() if pair not in absent}
     if all(isinstance(data, Number | np.bool_) and data == 1 for data in edges.values()):
         edges = dict.fromkeys(edges)  # as in a file, a matrix of 0 and 1 has no weights

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from topokit.errors import GraphError
 from topokit.readers.matrix_files import NUMBER_PATTERN
-from topokit.system.sizes import SCHEDULE
+from topokit.system.sizes import SCHEDULE_NODES_LIMIT
 
 WORD_PATTERN = re.compile(r"""\"([^"]*)"|'([^']*)'|(\S+)""")  # one word of a Pajek file, which may be quoted
 
@@ -60,5 +60,5 @@ class PajekParser:
     def _declare_vertices(self, number: str, place: str) -> None:
         if not number.isdecimal() or len(number) > 30:
             raise GraphError(f"{place}: *Vertices must be followed by the number of vertices, as in *Vertices 4")
-        SCHEDULE.check(int(number))
+        SCHEDULE_NODES_LIMIT.check(int(number))
         self.labels = {str(k): str(k) for k in range(1, int(number) + 1)}

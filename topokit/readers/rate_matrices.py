@@ -8,12 +8,18 @@ import numpy as np
 from scipy import sparse
 
 from topokit.errors import InputError, count
-from topokit.readers.matrix_files import BINARY, find_named_matrix_rows, is_column_number_row, read_matrices, table_of
-from topokit.readers.rates import Rated
-from topokit.readers.table_extras import refuse, totals_row, units_row
-from topokit.text.columns import PERCENT_PATTERN, RATES, column_of, find_header
-from topokit.text.files import MISSING, Table, as_text
-from topokit.text.frames import is_frame, is_numbered, table_of_frame
+from topokit.readers.matrix_files import (
+    BINARY_READERS,
+    find_named_matrix_rows,
+    is_column_number_row,
+    read_matrices,
+    read_table_or_nested_list,
+)
+from topokit.readers.rates import RateCell
+from topokit.readers.table_extras import diagnose_totals_row, diagnose_units_row, raise_if_diagnosed
+from topokit.text.columns import PERCENT_PATTERN, RATE_ROLES, count_header_rows, parse_heading
+from topokit.text.files import MISSING_VALUE_WORDS, Table, decode_text
+from topokit.text.frames import is_default_index, is_frame, table_of_frame
 
 SQUARE_MATRIX_ADVICE = (
     "one role in --header needs a square matrix, with the same names for its rows and columns, or with none; for a "
@@ -25,25 +31,25 @@ class RateMatrix(NamedTuple):
     """The nodes, which are a range if they have no names, and the filled cells outside the diagonal."""
 
     nodes: list[str] | range
-    cells: list[Rated]
+    cells: list[RateCell]
 
 
-def is_matrix_header(header: str | None) -> bool:
+def is_rate_matrix_header(header: str | None) -> bool:
     """Return whether ``--header`` has only one role, delivery or loss, which then applies to all cells."""
-    return header is not None and "," not in header and column_of(header.strip(), RATES).role in RATES
+    return header is not None and "," not in header and parse_heading(header.strip(), RATE_ROLES).role in RATE_ROLES
 
 
 def read_rate_matrix(what: Any, header: str, suffix: str = "") -> RateMatrix:
     """Read an array, a frame, or the bytes of a file with this `suffix`."""
     table = _matrix_to_table(what, suffix)
-    refuse(units_row(table.rows) or totals_row(table.rows))
+    raise_if_diagnosed(diagnose_units_row(table.rows) or diagnose_totals_row(table.rows))
     nodes: list[str] | range
     named = find_named_matrix_rows(table.rows)
     if named:
         nodes = [cells[0] for _, cells in named]
         rows = [cells[1:] for _, cells in named]
     else:
-        first = find_header(table, is_column_number_row, of_numbers=True)
+        first = count_header_rows(table, is_column_number_row, of_numbers=True)
         rows = [cells for _, cells in table.rows[first:]]
         if first:
             _, nodes = table.rows[first - 1]
@@ -54,7 +60,7 @@ def read_rate_matrix(what: Any, header: str, suffix: str = "") -> RateMatrix:
     # Rows with names may all end in empty cells, which were dropped.
     if not has_one_node_per_row or width > len(rows) or (width < len(rows) and not named):
         raise InputError(f"found {count(len(rows), 'row')} of {count(width, 'cell')}; {SQUARE_MATRIX_ADVICE}")
-    column = column_of(header.strip(), RATES)
+    column = parse_heading(header.strip(), RATE_ROLES)
     if named:
         _, header_cells = table.rows[-len(rows) - 1]
         if PERCENT_PATTERN.search(header_cells[0]):  # the corner of the table may give the unit
@@ -62,18 +68,18 @@ def read_rate_matrix(what: Any, header: str, suffix: str = "") -> RateMatrix:
     rate_cells = []
     for u, row in zip(nodes, rows, strict=True):
         for k, v in enumerate(nodes[: len(row)]):
-            if u != v and row[k] and row[k].lower() not in MISSING:
-                rate_cells.append(Rated(u, v, [column._replace(cells=row)], k, f"row {u}, column {v}"))
+            if u != v and row[k] and row[k].lower() not in MISSING_VALUE_WORDS:
+                rate_cells.append(RateCell(u, v, [column._replace(cells=row)], k, f"row {u}, column {v}"))
     return RateMatrix(nodes, rate_cells)
 
 
 def _matrix_to_table(what: Any, suffix: str) -> Table:
     if isinstance(what, bytes):
-        if suffix not in BINARY:
-            return table_of(as_text(what))
+        if suffix not in BINARY_READERS:
+            return read_table_or_nested_list(decode_text(what))
         rounds = read_matrices(what, suffix).rounds
         what = rounds[0] if len(rounds) == 1 else rounds
-    if is_frame(what) and not (is_numbered(what.index) and is_numbered(what.columns)):
+    if is_frame(what) and not (is_default_index(what.index) and is_default_index(what.columns)):
         return table_of_frame(what)
     cells: Any = what
     if sparse.issparse(what):

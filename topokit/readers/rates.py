@@ -11,28 +11,30 @@ from typing import Any, NamedTuple, TypeAlias
 
 import networkx as nx
 
-from topokit.errors import GraphError, count, listed
+from topokit.errors import GraphError, count, join_with_and
 from topokit.matrix import Graph
-from topokit.text.columns import PERCENT_PATTERN, RATES, Column, column_of, has_non_share_unit
+from topokit.text.columns import PERCENT_PATTERN, RATE_ROLES, InputColumn, has_non_share_unit, parse_heading
 from topokit.text.files import read_number
 
 NodePair: TypeAlias = tuple[Hashable, Hashable]
 EVENT_COUNT_HEADINGS = ("lost", "losses", "failures")  # beside other columns of a graph, these hold numbers of events
-ONE_RATE = "each link has the same loss in both directions, and got that rate; to multiply them, pass a column delivery"
-AS_DELIVERY = "if its entries are delivery rates, pass --header delivery (in Python, header=)"
+SYMMETRIC_LOSS_NOTE = (
+    "each link has the same loss in both directions, and got that rate; to multiply them, pass a column delivery"
+)
+DELIVERY_HEADER_ADVICE = "if its entries are delivery rates, pass --header delivery (in Python, header=)"
 
 
-class Rated(NamedTuple):
+class RateCell(NamedTuple):
     """Where the rate from one node to another is. Two columns hold the two directions of a link."""
 
     source: Hashable
     target: Hashable
-    columns: Sequence[Column]
+    columns: Sequence[InputColumn]
     row: int
     place: str
 
 
-class Measured(NamedTuple):
+class MeasuredDelivery(NamedTuple):
     """The share of the messages from one node to another that arrive, and where it was given."""
 
     source: Hashable
@@ -47,12 +49,14 @@ class Measured(NamedTuple):
         return self.source, self.target
 
 
-def measured(cells: Iterable[Rated], notes: list[str], *, is_given: bool, may_repeat: bool = False) -> list[Measured]:
+def read_delivery_rates(
+    cells: Iterable[RateCell], notes: list[str], *, is_given: bool, may_repeat: bool = False
+) -> list[MeasuredDelivery]:
     """Read one rate for each direction. The columns' role `is_given` by ``--header``, or else by their headings.
 
     Pairs `may_repeat` if the user has left out a column, such as a time, that tells their rows apart.
     """
-    rates_by_pair: dict[NodePair, list[Measured]] = {}
+    rates_by_pair: dict[NodePair, list[MeasuredDelivery]] = {}
     for u, v, columns, row, place in cells:
         if not is_given and has_non_share_unit(columns[0]):
             raise GraphError(f"{columns[0].heading!r} is in {columns[0].unit}; expected a share of the messages")
@@ -60,7 +64,7 @@ def measured(cells: Iterable[Rated], notes: list[str], *, is_given: bool, may_re
             (_parse_delivery_rate(column, column.cells[row], place) for column in columns), start=Decimal(1)
         )
         rows = rates_by_pair.setdefault((u, v), [])
-        rows.append(Measured(u, v, delivery, place, columns[0].role))
+        rows.append(MeasuredDelivery(u, v, delivery, place, columns[0].role))
         if delivery != rows[0].delivery and not may_repeat:
             raise GraphError(
                 f"{place}: {u} - {v} has another rate than in {rows[0].place}; give it one row, or for the mean of "
@@ -72,7 +76,7 @@ def measured(cells: Iterable[Rated], notes: list[str], *, is_given: bool, may_re
     return [rows[0] for rows in rates_by_pair.values()]
 
 
-def _parse_delivery_rate(column: Column, cell: str, place: str) -> Decimal:
+def _parse_delivery_rate(column: InputColumn, cell: str, place: str) -> Decimal:
     """Read a cell with a delivery or a loss rate, and return the share of the messages that arrive."""
     if not cell:
         reliable_rate = 1 if column.role == "delivery" else 0
@@ -98,7 +102,7 @@ def _parse_delivery_rate(column: Column, cell: str, place: str) -> Decimal:
 
 
 @lru_cache(maxsize=100)
-def rate_column_for_name(name: str) -> Column | None:
+def rate_column_for_name(name: str) -> InputColumn | None:
     """Return the column of rates that a heading or the name of an edge's attribute stands for, if any.
 
     Examples
@@ -106,13 +110,13 @@ def rate_column_for_name(name: str) -> Column | None:
     >>> rate_column_for_name("PDR").role, rate_column_for_name("weight")
     ('delivery', None)
     """
-    column = column_of(name, RATES)
-    if column.role in RATES and name.lower() not in EVENT_COUNT_HEADINGS:
+    column = parse_heading(name, RATE_ROLES)
+    if column.role in RATE_ROLES and name.lower() not in EVENT_COUNT_HEADINGS:
         return column
     return None
 
 
-def find_rate_attribute(attributes: Mapping[Any, Any]) -> list[Column]:
+def find_rate_attribute(attributes: Mapping[Any, Any]) -> list[InputColumn]:
     """Return the first attribute of an edge that is a rate, as a column with one cell, or nothing."""
     columns = []
     for name, value in attributes.items():
@@ -122,18 +126,18 @@ def find_rate_attribute(attributes: Mapping[Any, Any]) -> list[Column]:
     return sorted(columns, key=has_non_share_unit)[:1]
 
 
-def has_rates(graph: Graph) -> bool:
+def has_loss_rates(graph: Graph) -> bool:
     """Return whether an edge of a networkx graph has a delivery or loss rate."""
     return any(find_rate_attribute(data) for *_, data in graph.edges(data=True) if data)
 
 
-def has_both_directions(rows: Iterable[Measured]) -> bool:
+def has_both_directions(rows: Iterable[MeasuredDelivery]) -> bool:
     """Return whether the rows are directions and not links, because some pair has a row for each direction."""
     pairs = {row.pair for row in rows}
     return any((v, u) in pairs for u, v in pairs)
 
 
-def require_enough_reverse_rows(rows: Sequence[Measured]) -> None:
+def require_enough_reverse_rows(rows: Sequence[MeasuredDelivery]) -> None:
     """Refuse to take rows for directions if most pairs have only one, and the others do not connect the nodes."""
     pairs = {row.pair for row in rows}
     with_reverse = [row.pair for row in rows if (row.target, row.source) in pairs]
@@ -150,7 +154,7 @@ def require_enough_reverse_rows(rows: Sequence[Measured]) -> None:
         )
 
 
-def repeats_losses(rows: Sequence[Measured]) -> bool:
+def has_symmetric_losses(rows: Sequence[MeasuredDelivery]) -> bool:
     """Return whether the rows repeat each link's loss in its other direction, as a symmetric matrix does."""
     if not has_both_directions(rows) or rows[0].role != "loss":
         return False
@@ -159,21 +163,24 @@ def repeats_losses(rows: Sequence[Measured]) -> bool:
     return len(link_rates) == len(links)
 
 
-def link_losses(rows: Sequence[Measured], *, one_way: bool = False) -> tuple[dict[NodePair, float], str]:
+def compute_link_losses(
+    rows: Sequence[MeasuredDelivery], *, one_way: bool = False
+) -> tuple[dict[NodePair, float], str]:
     """Return the loss rate of each listed pair, which is 1 if it is no link, and a note that counts those pairs.
 
-    An exchange needs both directions, so their delivery rates multiply, unless `repeats_losses` holds. If the rows are
-    directions, one without a row never delivers. With `one_way`, a direction that delivers is a link by itself.
+    An exchange needs both directions, so their delivery rates multiply, unless `has_symmetric_losses` holds. If the
+    rows are directions, one without a row never delivers. With `one_way`, a direction that delivers is a link by
+    itself.
 
     Examples
     --------
     >>> heard = [("a", "b", "0.9"), ("b", "a", "0.5"), ("a", "c", "1")]
-    >>> link_losses([Measured(u, v, Decimal(rate), "") for u, v, rate in heard])[0]
+    >>> compute_link_losses([MeasuredDelivery(u, v, Decimal(rate), "") for u, v, rate in heard])[0]
     {('a', 'b'): 0.55, ('b', 'a'): 0.55, ('a', 'c'): 1.0}
     """
     deliveries = {row.pair: row.delivery for row in rows}
     needs_reverse = not one_way and has_both_directions(rows)
-    is_repeated = repeats_losses(rows)
+    is_repeated = has_symmetric_losses(rows)
     losses = {}
     one_way_pairs = []
     for (u, v), forward_delivery in deliveries.items():
@@ -202,7 +209,7 @@ def _describe_dropped_pairs(losses: Mapping[NodePair, float], one_way_pairs: Seq
         )
     if not parts:
         return ""
-    note = f"left out {listed(parts)}"
+    note = f"left out {join_with_and(parts)}"
     if 2 * len(one_way_pairs) > len(losses):
         note += "; if each row is a two-way link, list no pair twice"
     return note

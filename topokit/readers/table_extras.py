@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from topokit.errors import InputError
-from topokit.text.files import MISSING, NAME_WITH_COMMAS_PATTERN, Row, read_number
+from topokit.text.files import MISSING_VALUE_WORDS, NAME_WITH_COMMAS_PATTERN, Row, read_number
 
 TOTAL_LABEL_PATTERN = re.compile(
     r"(grand |row |col(umn)? )?(totals?|sums?|all|overall|mean|average|avg)([ _]samples)?\W*"
@@ -23,7 +23,7 @@ TIME_OF_DAY_PATTERN = re.compile(r"[0-9]{1,2}:[0-9]{2}")
 TOTAL_TOLERANCE = 0.01  # the relative error of a total of rounded numbers
 
 
-def is_total(cell: str) -> bool:
+def is_total_label(cell: str) -> bool:
     """Return whether a cell is a word such as "Total" or "Average", which labels a summary of the other rows."""
     return bool(TOTAL_LABEL_PATTERN.fullmatch(cell.casefold()))
 
@@ -43,13 +43,13 @@ def is_units_row(cells: Sequence[str]) -> bool:
     """
     if set(cells) == {"", "-"}:  # no column has a unit
         return True
-    filled = [cell.casefold() for cell in cells[1:] if cell and cell.casefold() not in MISSING]
+    filled = [cell.casefold() for cell in cells[1:] if cell and cell.casefold() not in MISSING_VALUE_WORDS]
     if cells[0] and set(filled) <= {"s", "us"}:  # these are also the names of nodes
         return False
     return bool(filled) and all(map(UNIT_PATTERN.fullmatch, filled)) and read_number(cells[0]) is None
 
 
-def units_row(rows: Sequence[Row]) -> str | None:
+def diagnose_units_row(rows: Sequence[Row]) -> str | None:
     """Describe a row of units below a header, if there is one."""
     line = next((line for line, cells in rows[1:] if is_units_row(cells)), None)
     if not line:
@@ -57,13 +57,13 @@ def units_row(rows: Sequence[Row]) -> str | None:
     return f"line {line} is a row of units; remove it, or move the units into the header"
 
 
-def totals_row(rows: Sequence[Row]) -> str | None:
+def diagnose_totals_row(rows: Sequence[Row]) -> str | None:
     """Describe a row that begins with a word such as "Total", unless other rows use that word as a node's name."""
     for line, cells in rows[1:]:
         name = cells[0] or next(filter(None, cells))
         if (
             name[0].isalpha()
-            and is_total(name)
+            and is_total_label(name)
             and _count_rows_naming(name, rows) == 1
             and not _is_edge_row(cells, rows)
         ):
@@ -78,7 +78,7 @@ def _count_rows_naming(name: str, rows: Sequence[Row]) -> int:
 
 def _is_edge_row(cells: Sequence[str], rows: Sequence[Row]) -> bool:
     """Return whether the second cell of a row is a word that names a node in another row."""
-    if len(cells) < 2 or not cells[1][:1].isalpha() or cells[1].casefold() in MISSING:
+    if len(cells) < 2 or not cells[1][:1].isalpha() or cells[1].casefold() in MISSING_VALUE_WORDS:
         return False
     return bool(cells[0]) and _count_rows_naming(cells[1], rows) > 1
 
@@ -155,24 +155,24 @@ def _last_row_is_sum(numbers: Any) -> bool:
         return bool(numbers[-1].any() and np.allclose(numbers[:-1].sum(axis=0), numbers[-1], rtol=TOTAL_TOLERANCE))
 
 
-def refuse(cause: str | None) -> None:
+def raise_if_diagnosed(cause: str | None) -> None:
     """Raise `InputError` if a function of this module has found something."""
     if cause is not None:
         raise InputError(cause) from None
 
 
 @contextmanager
-def explained(rows: Sequence[Row], *finders: Callable[[Sequence[Row]], str | None]) -> Iterator[None]:
+def diagnose_input_errors(rows: Sequence[Row], *finders: Callable[[Sequence[Row]], str | None]) -> Iterator[None]:
     """If the block raises `InputError`, replace its message by the first cause that a finder sees in the rows."""
     try:
         yield
     except InputError:
         for find_cause in finders or (
-            units_row,
-            totals_row,
+            diagnose_units_row,
+            diagnose_totals_row,
             diagnose_neighbour_lists,
             diagnose_names_with_commas,
             diagnose_extra_row_or_column,
         ):
-            refuse(find_cause(rows))
+            raise_if_diagnosed(find_cause(rows))
         raise

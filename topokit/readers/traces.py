@@ -13,12 +13,20 @@ from typing import Any, NamedTuple
 import networkx as nx
 
 from topokit.errors import GraphError, InputError, count
-from topokit.graphs.links import ZERO_WEIGHT_NOTE, Edges, Links, is_zero, node_order, relabel, renumber_rounds
+from topokit.graphs.links import (
+    ZERO_WEIGHT_NOTE,
+    Links,
+    WeightedEdges,
+    is_zero_weight,
+    ordered_node_labels,
+    relabel,
+    renumber_rounds,
+)
 from topokit.matrix import Graph
 from topokit.readers.edge_rows import EdgeTable
-from topokit.system.sizes import TRACE, TRACE_CONTACTS, TRACE_NODES
-from topokit.text.columns import Column
-from topokit.text.files import MISSING, read_number
+from topokit.system.sizes import TRACE_CONTACTS_LIMIT, TRACE_NODE_ROUNDS_LIMIT, TRACE_ROUNDS_LIMIT
+from topokit.text.columns import InputColumn
+from topokit.text.files import MISSING_VALUE_WORDS, read_number
 from topokit.text.times import SECONDS_PER_DAY, RoundLength, detect_time_format, read_times, round_seconds
 
 # The round lengths that messages suggest.
@@ -70,12 +78,12 @@ class ContactTrace(NamedTuple):
 
     def check(self, period: int, length: Decimal) -> None:
         """Raise `InputError` if the rounds exceed a limit."""
-        TRACE.check(period)
-        TRACE_NODES.check(period * self.nodes)
+        TRACE_ROUNDS_LIMIT.check(period)
+        TRACE_NODE_ROUNDS_LIMIT.check(period * self.nodes)
         duration = sum(min(end, self.end) - start for _, start, end in self.contacts if end > start)
-        TRACE_CONTACTS.check(floor(duration / length))
+        TRACE_CONTACTS_LIMIT.check(floor(duration / length))
 
-    def suggest_round_length(self, most: int = TRACE.most) -> str:
+    def suggest_round_length(self, most: int = TRACE_ROUNDS_LIMIT.most) -> str:
         """Suggest the shortest usual round length that stays within the limits, and gives at `most` so many rounds."""
         for text in SUGGESTED_ROUND_LENGTHS:
             period = self.count_rounds(round_seconds(text))
@@ -90,7 +98,7 @@ class ContactTrace(NamedTuple):
 
 def split_table_into_rounds(
     table: EdgeTable, length: RoundLength | None, directed: bool, notes: list[str]
-) -> tuple[list[Edges], dict[str, Any]]:
+) -> tuple[list[WeightedEdges], dict[str, Any]]:
     """Return the edges of each round, and entries for the provenance. A row without nodes marks an empty round."""
     is_numbered = "round" in table.columns_by_role
     if is_numbered and length is not None:
@@ -124,7 +132,7 @@ def split_table_into_rounds(
 
 def _assign_contacts_to_rounds(
     table: EdgeTable, trace: ContactTrace, period: int, seconds: Decimal, one_round_per_time: bool
-) -> list[Edges]:
+) -> list[WeightedEdges]:
     """Put each contact into all rounds during which it exists."""
     first = trace.times[0]
     if one_round_per_time:
@@ -132,7 +140,7 @@ def _assign_contacts_to_rounds(
     else:
         round_at = {time: int((time - first) // seconds) for time in trace.times}
     weights = _read_row_weights(table)
-    rounds: list[Edges] = [[] for _ in range(period)]
+    rounds: list[WeightedEdges] = [[] for _ in range(period)]
     for row, start, end in trace.contacts:
         edge = (*table.pairs[row], weights[row])
         rounds[round_at[start]].append(edge)
@@ -209,7 +217,7 @@ def _read_contact_trace(table: EdgeTable, needs_unit: bool, directed: bool, note
     return ContactTrace(contacts, times, max({times[-1], *ends} - {INFINITE_TIME}), nodes)
 
 
-def _read_times_for_ordering(clock: Column, lines: Sequence[int]) -> list[Decimal]:
+def _read_times_for_ordering(clock: InputColumn, lines: Sequence[int]) -> list[Decimal]:
     """Read times of which only the order matters."""
     times = read_times(clock._replace(unit="s"), lines)
     if clock.unit or times == sorted(times):
@@ -217,7 +225,7 @@ def _read_times_for_ordering(clock: Column, lines: Sequence[int]) -> list[Decima
     return read_times(clock, lines)  # refuses points that may mark thousands, which would explain the disorder
 
 
-def _read_times_or_dates(column: Column, lines: Sequence[int], endless: Collection[str] = ()) -> list[Decimal]:
+def _read_times_or_dates(column: InputColumn, lines: Sequence[int], endless: Collection[str] = ()) -> list[Decimal]:
     """Read a column of times, or of dates, whose numbers count days unless they have the form 20240131."""
     if column.role != "date":
         return read_times(column, lines, endless)
@@ -230,7 +238,7 @@ def _read_times_or_dates(column: Column, lines: Sequence[int], endless: Collecti
     return read_times(column, lines, endless)
 
 
-def _require_integer_rounds(rounds: Column, lines: Sequence[int]) -> None:
+def _require_integer_rounds(rounds: InputColumn, lines: Sequence[int]) -> None:
     for cell in dict.fromkeys(rounds.cells):
         if cell.isdecimal():
             continue
@@ -251,10 +259,12 @@ def _refuse_midnight_wraparound(times: Sequence[Decimal], lines: Sequence[int]) 
         )
 
 
-def _read_durations(span: Column, clock: Column, starts: Sequence[Decimal], lines: Sequence[int]) -> list[Decimal]:
+def _read_durations(
+    span: InputColumn, clock: InputColumn, starts: Sequence[Decimal], lines: Sequence[int]
+) -> list[Decimal]:
     """Return the duration of each row from a column of ends or durations. -1 or no value means that it never ends."""
     is_positive = span.role == "duration" or min(starts) >= 0
-    endless = {cell for cell in set(span.cells) if cell.lower() in ("", "inf", "nat", *MISSING)}
+    endless = {cell for cell in set(span.cells) if cell.lower() in ("", "inf", "nat", *MISSING_VALUE_WORDS)}
     endless |= {cell for cell in set(span.cells) if is_positive and read_number(cell) == -1}
     if span.role != "end":
         durations = _read_times_or_dates(span, lines, endless)
@@ -312,20 +322,20 @@ def links_of_graphs(graphs: Sequence[Graph]) -> Links:
     >>> links_of_graphs([nx.Graph(["ab"]), nx.Graph(), nx.Graph(["cb"])]).rounds
     [[(0, 1, None)], [], [(2, 1, None)]]
     """
-    TRACE.check(len(graphs))
+    TRACE_ROUNDS_LIMIT.check(len(graphs))
     directed = any(graph.is_directed() for graph in graphs)
     union: Graph = nx.DiGraph() if directed else nx.Graph()
-    rounds: list[Edges] = []
+    rounds: list[WeightedEdges] = []
     has_zeros = False
     for graph in graphs:
         view = graph.to_directed(as_view=True) if directed else graph
-        all_edges: Edges = list(view.edges(data="weight"))
+        all_edges: WeightedEdges = list(view.edges(data="weight"))
         union.add_nodes_from(graph.nodes(data=True))
-        rounds.append([(u, v, weight) for u, v, weight in all_edges if u == v or not is_zero(weight)])
+        rounds.append([(u, v, weight) for u, v, weight in all_edges if u == v or not is_zero_weight(weight)])
         union.add_edges_from(edge[:2] for edge in rounds[-1])
         has_zeros |= len(rounds[-1]) < len(all_edges)
     if not union.number_of_edges():
         raise GraphError("none of the graphs has an edge")
-    number = {name: k for k, name in enumerate(node_order(union))}
+    number = {name: k for k, name in enumerate(ordered_node_labels(union))}
     notes = [ZERO_WEIGHT_NOTE] if has_zeros else []
     return Links(relabel(union), renumber_rounds(rounds, number), form="list of graphs", notes=notes, name="graphs")

@@ -8,10 +8,17 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from topokit.errors import GraphError
-from topokit.graphs.sketch import COORDINATE_NAME_PAIRS
-from topokit.readers.edge_rows import LINK_EVENT_WORDS, ON_OFF_WORDS, TIME_ROLES, EdgeTable, is_on
-from topokit.text.columns import EDGE_ROLES, IGNORED, Column, as_option, column_of, is_index_sequence
-from topokit.text.files import MISSING, Row, read_number
+from topokit.graphs.provenance import COORDINATE_NAME_PAIRS
+from topokit.readers.edge_rows import LINK_EVENT_WORDS, ON_OFF_WORDS, TIME_ROLES, EdgeTable, parse_on_off
+from topokit.text.columns import (
+    EDGE_ROLES,
+    IGNORED_ROLE,
+    InputColumn,
+    format_header_option,
+    is_index_sequence,
+    parse_heading,
+)
+from topokit.text.files import MISSING_VALUE_WORDS, Row, read_number
 from topokit.text.times import detect_time_format, read_times
 
 ID_HEADING_PATTERN = re.compile(r"(?i)((edge|link|row)[ _]?)?(id|index|key|label|name)|unnamed: 0|column 1")
@@ -37,7 +44,7 @@ class ColumnAmbiguity(NamedTuple):
     mild: bool = False
 
 
-def unclear_columns_error(rows: list[Row], columns: list[Column], reason: str) -> GraphError:
+def unclear_columns_error(rows: list[Row], columns: list[InputColumn], reason: str) -> GraphError:
     """Return the error for a table whose columns of nodes are unknown."""
     row = " ".join(rows[0][1])[:60]
     advice = _advice_on_rates(columns)
@@ -56,10 +63,10 @@ def unclear_columns_error(rows: list[Row], columns: list[Column], reason: str) -
     return GraphError(f"{reason}; {advice}")
 
 
-def _advice_on_rates(columns: Sequence[Column]) -> str:
+def _advice_on_rates(columns: Sequence[InputColumn]) -> str:
     """List the roles if an unused column may hold rates. A suggested header would drop them, and link dead pairs."""
     for column in columns:
-        if column.role != IGNORED:
+        if column.role != IGNORED_ROLE:
             continue
         if "%" in column.heading or RATE_HEADING_PATTERN.search(column.heading) or _may_be_rates(column.cells):
             return f"{column.heading!r} may hold rates, so {HEADER_ROLES_ADVICE}"
@@ -91,14 +98,14 @@ def _advice_on_header(table: EdgeTable, doubt: ColumnAmbiguity) -> str:
         doubted.add("weight")
         # As a weight, a 0 would remove its link, and a pair could have only one value.
         if not (doubt.mild and all(map(read_number, weight.cells))):
-            roles[roles.index("weight")] = IGNORED
-    columns = [column._replace(role=IGNORED) if column.role in doubted else column for column in table.columns]
+            roles[roles.index("weight")] = IGNORED_ROLE
+    columns = [column._replace(role=IGNORED_ROLE) if column.role in doubted else column for column in table.columns]
     guess = suggest_header_option(columns, table.one_way)
-    advice_to_ignore = f"{as_option(roles, table.one_way)} to take every row as a link"
+    advice_to_ignore = f"{format_header_option(roles, table.one_way)} to take every row as a link"
     advice = _advice_on_rates(columns)
     if advice or table.rate_columns:
         return advice or HEADER_ROLES_ADVICE
-    if guess is None or guess == as_option(roles, table.one_way):
+    if guess is None or guess == format_header_option(roles, table.one_way):
         return f"pass {advice_to_ignore}, or give that column a role such as time, duration, connected or state"
     if "connected" in guess and "connected" not in roles:
         guess += " (0 or empty means no link)"
@@ -110,12 +117,12 @@ def _advice_on_header(table: EdgeTable, doubt: ColumnAmbiguity) -> str:
 def _find_ambiguities(table: EdgeTable) -> Iterator[ColumnAmbiguity]:
     """Yield the reasons why the roles that were not given by the user may lead to a wrong answer."""
     for column in table.columns:
-        if column.role != IGNORED:
+        if column.role != IGNORED_ROLE:
             continue
         keys = list(zip(table.pairs, *table.time_columns, strict=True))
         if _may_hold_end_times(table, column):
             yield ColumnAmbiguity(f"{column.heading!r} may say how long the links last")
-        elif column_of(column.heading, EDGE_ROLES).role not in (*TIME_ROLES, "end") and not _looks_like_times(
+        elif parse_heading(column.heading, EDGE_ROLES).role not in (*TIME_ROLES, "end") and not _looks_like_times(
             column.cells
         ):
             yield from _ignored_column_ambiguities(table, column, keys)
@@ -130,7 +137,7 @@ def _find_ambiguities(table: EdgeTable) -> Iterator[ColumnAmbiguity]:
         yield ColumnAmbiguity("column 1 may hold times or number the rows", mild=True)
 
 
-def _may_hold_end_times(table: EdgeTable, column: Column) -> bool:
+def _may_hold_end_times(table: EdgeTable, column: InputColumn) -> bool:
     """Return whether a column may hold the ends or the durations that a table with times lacks."""
     time_column = table.columns_by_role.get("time") or table.columns_by_role.get("date")
     if (
@@ -160,7 +167,9 @@ def _may_be_time_or_index_column(first: Sequence[str], second: Sequence[str], th
     return _are_ascending_numbers(first) and not has_loops
 
 
-def _ignored_column_ambiguities(table: EdgeTable, column: Column, keys: Sequence[object]) -> Iterator[ColumnAmbiguity]:
+def _ignored_column_ambiguities(
+    table: EdgeTable, column: InputColumn, keys: Sequence[object]
+) -> Iterator[ColumnAmbiguity]:
     """Yield the doubt about an ignored column without times. `keys` are the nodes and the time of each row."""
     values = table.values(column)
     name = column.heading
@@ -174,24 +183,24 @@ def _ignored_column_ambiguities(table: EdgeTable, column: Column, keys: Sequence
     elif _varies_within_key(column, keys):
         yield ColumnAmbiguity(f"pairs of nodes repeat with different values in {name!r}")
     elif table.lists_all_pairs and not table.rate_columns:
-        is_measured = len(values) > 2 and False not in map(is_on, values)
+        is_measured = len(values) > 2 and False not in map(parse_on_off, values)
         yield ColumnAmbiguity(f"all pairs of nodes are listed, so {name!r} may say which links exist", mild=is_measured)
     elif len(values) == 2 and _varies_within_key(column, table.pairs):
         yield ColumnAmbiguity(f"{name!r} may say when links go up and down")
-    elif column_of(name, EDGE_ROLES).role in ("state", "connected"):
+    elif parse_heading(name, EDGE_ROLES).role in ("state", "connected"):
         yield ColumnAmbiguity(f"{name!r} may say which links exist", mild=True)
     elif not table.time_columns and _are_ascending_numbers(column.cells):
         yield ColumnAmbiguity(f"{name!r} ascends, so it may hold times", mild=True)
 
 
-def _may_mark_absent_links(values: set[str], column: Column, *, is_measured: bool) -> bool:
+def _may_mark_absent_links(values: set[str], column: InputColumn, *, is_measured: bool) -> bool:
     """Return whether a column has zeros or words that may say that a link does not exist."""
-    is_loss = column_of(column.heading, ["loss"]).role != IGNORED  # a link with the loss 0 is the best
+    is_loss = parse_heading(column.heading, ["loss"]).role != IGNORED_ROLE  # a link with the loss 0 is the best
     has_zeros = 0 in map(read_number, values) and not is_index_sequence(column.cells) and not (is_loss or is_measured)
     return has_zeros or not {"down", "false", "failed"}.isdisjoint(map(str.lower, values))
 
 
-def _weight_column_ambiguities(table: EdgeTable, column: Column) -> Iterator[ColumnAmbiguity]:
+def _weight_column_ambiguities(table: EdgeTable, column: InputColumn) -> Iterator[ColumnAmbiguity]:
     """Yield the reasons why the column that was taken for the weights may hold something else."""
     values = table.values(column)
     if not table.has_header and (_are_ascending_numbers(column.cells) or _looks_like_times(column.cells)):
@@ -201,14 +210,14 @@ def _weight_column_ambiguities(table: EdgeTable, column: Column) -> Iterator[Col
     # A column without a heading may hold distances, of which 0 is a link.
     if table.zero_weight_cells and not (table.has_header or len(values) == 2 or table.lists_all_pairs):
         yield ColumnAmbiguity(f"a 0 in {column.heading!r} may mean that there is no link", mild=True)
-    has_missing_values = not {"", "-1", "inf", *MISSING}.isdisjoint(map(str.lower, values))
-    if values and all(cell[:1].isalpha() and cell.lower() not in MISSING for cell in values):
+    has_missing_values = not {"", "-1", "inf", *MISSING_VALUE_WORDS}.isdisjoint(map(str.lower, values))
+    if values and all(cell[:1].isalpha() and cell.lower() not in MISSING_VALUE_WORDS for cell in values):
         yield ColumnAmbiguity(f"{column.heading} holds text, such as {column.cells[0][:40]!r}")
     elif len(values) > 1 and has_missing_values and table.lists_all_pairs:
         yield ColumnAmbiguity(f"all pairs of nodes are listed, so {column.heading!r} may say which links exist")
 
 
-def _is_redundant_time_column(table: EdgeTable, column: Column) -> bool:
+def _is_redundant_time_column(table: EdgeTable, column: InputColumn) -> bool:
     """Return whether a second clock only repeats the one that is used, or subdivides its numbered rounds."""
     if not table.time_columns or detect_time_format(table.time_columns[0][0]) in ("time of day", "duration"):
         return False
@@ -218,7 +227,7 @@ def _is_redundant_time_column(table: EdgeTable, column: Column) -> bool:
     try:
         lines = [line for line, _ in table.rows]
         times = (
-            read_times(Column("", unit="s", cells=cells), lines) for cells in (table.time_columns[0], column.cells)
+            read_times(InputColumn("", unit="s", cells=cells), lines) for cells in (table.time_columns[0], column.cells)
         )
         second_times = [other for _, other in sorted(zip(*times, strict=True))]
     except GraphError:  # such as the names of weekdays
@@ -226,7 +235,7 @@ def _is_redundant_time_column(table: EdgeTable, column: Column) -> bool:
     return repeats and second_times == sorted(second_times)  # times that start again on each day have another order
 
 
-def _varies_within_key(column: Column, keys: Sequence[object]) -> bool:
+def _varies_within_key(column: InputColumn, keys: Sequence[object]) -> bool:
     """Return whether rows with the same key differ in a column."""
     return len(set(zip(keys, column.cells, strict=True))) > len(set(keys))
 
@@ -260,7 +269,7 @@ def _are_ascending_numbers(cells: Sequence[str]) -> bool:
     return numbers[0] < numbers[-1] and numbers[-1] >= 1 and numbers == sorted(numbers)
 
 
-def find_node_column_pairs(columns: Sequence[Column]) -> list[int]:
+def find_node_column_pairs(columns: Sequence[InputColumn]) -> list[int]:
     """Return the first of each two adjacent columns that may hold nodes: they share names, but seldom within a row."""
     without_loops = []
     with_loops = []
@@ -282,7 +291,7 @@ def find_node_column_pairs(columns: Sequence[Column]) -> list[int]:
     return without_loops or with_loops
 
 
-def suggest_header_option(columns: Sequence[Column], one_way: bool = False) -> str | None:
+def suggest_header_option(columns: Sequence[InputColumn], one_way: bool = False) -> str | None:
     """Return the option with the roles that the cells show, or None unless exactly two columns can hold the nodes."""
     roles = _guess_node_roles(columns)
     if roles is None:
@@ -291,7 +300,7 @@ def suggest_header_option(columns: Sequence[Column], one_way: bool = False) -> s
     targets = columns[roles.index("target")].cells
     pairs = list(zip(sources, targets, strict=True))
     for k, column in enumerate(columns):
-        if roles[k] == IGNORED and _is_informative_column(column, may_be_index=k == 0 and _are_distinct(pairs)):
+        if roles[k] == IGNORED_ROLE and _is_informative_column(column, may_be_index=k == 0 and _are_distinct(pairs)):
             start: Sequence[str] = ()
             if k > 0 and roles[k - 1] == "time":
                 start = columns[k - 1].cells
@@ -302,14 +311,14 @@ def suggest_header_option(columns: Sequence[Column], one_way: bool = False) -> s
             )
             if not (role in roles or lacks_start or has_two_weights):
                 roles[k] = role
-    return as_option(roles, one_way)
+    return format_header_option(roles, one_way)
 
 
-def _guess_node_roles(columns: Sequence[Column]) -> list[str] | None:
+def _guess_node_roles(columns: Sequence[InputColumn]) -> list[str] | None:
     """Return the columns' roles with a source and a target, or None if it is unclear which columns those are."""
     roles = [column.role for column in columns]
     if not {"source", "target"} <= set(roles):
-        roles = [IGNORED if role in ("source", "target") else role for role in roles]
+        roles = [IGNORED_ROLE if role in ("source", "target") else role for role in roles]
         candidates = [0] if len(columns) == 2 else find_node_column_pairs(columns)
         if len(candidates) != 1:
             return None
@@ -318,14 +327,16 @@ def _guess_node_roles(columns: Sequence[Column]) -> list[str] | None:
     return roles
 
 
-def _is_informative_column(column: Column, may_be_index: bool) -> bool:
+def _is_informative_column(column: InputColumn, may_be_index: bool) -> bool:
     is_index = (
-        may_be_index and is_index_sequence(column.cells) and column_of(column.heading, TIME_ROLES).role == IGNORED
+        may_be_index
+        and is_index_sequence(column.cells)
+        and parse_heading(column.heading, TIME_ROLES).role == IGNORED_ROLE
     )
     return not is_index and (len(set(column.cells)) > 1 or _looks_like_times(column.cells))
 
 
-def _guess_time_role(column: Column, start: Sequence[str]) -> str | None:
+def _guess_time_role(column: InputColumn, start: Sequence[str]) -> str | None:
     """Guess which part of the time a column holds, if any. `start` is the column before, if it has times."""
     cells = column.cells
     form = detect_time_format(cells[0])
@@ -347,8 +358,8 @@ def _guess_value_role(cells: Sequence[str], pairs_differ: bool) -> str:
     """Guess the role of a column that is not clearly a time. `pairs_differ` if no pair of nodes has two rows."""
     if set(map(str.lower, cells)) <= LINK_EVENT_WORDS.keys():
         return "state"
-    if _are_on_off_values(set(cells)) or (pairs_differ and set(map(is_on, cells)) == {True, False}):
+    if _are_on_off_values(set(cells)) or (pairs_differ and set(map(parse_on_off, cells)) == {True, False}):
         return "connected"
     if not detect_time_format(cells[0]):
-        return IGNORED
+        return IGNORED_ROLE
     return "weight" if pairs_differ else "time"

@@ -15,16 +15,16 @@ from dataclasses import replace
 from math import ceil, log
 from typing import Any
 
-from topokit.convergence import FACTOR
+from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.averaging import worst_case_rounds
-from topokit.convergence.consensus import MAX_APPLIED
-from topokit.convergence.failures import under_failures
-from topokit.convergence.lower_bounds import stays_above
-from topokit.convergence.messages import busiest_messages, expected_rounds
+from topokit.convergence.consensus import MAX_APPLIED_ROUNDS
+from topokit.convergence.failures import convergence_under_failures
+from topokit.convergence.lower_bounds import error_stays_above
+from topokit.convergence.messages import expected_rounds, messages_of_busiest_node
 from topokit.errors import LinkError, count
 from topokit.kinds.failing import Failing
 from topokit.network import round_seconds
-from topokit.network.allreduce import linked_allreduce_seconds
+from topokit.network.allreduce import best_allreduce_seconds_or_none
 from topokit.registry import TOPOLOGIES
 from topokit.request.judge import Judge
 from topokit.request.model import Request
@@ -42,7 +42,7 @@ from topokit.request.ranking import (
 )
 from topokit.schedule import Schedule
 from topokit.spectral import DENSE_LIMIT, centred, iterative_norm
-from topokit.spectral.periods import squared_symbols
+from topokit.spectral.periods import squared_fourier_moduli
 from topokit.topologies.tree_packing import TREE_PACKING
 
 MAX_PEERS = 4
@@ -91,7 +91,7 @@ class AgreementJudge(Judge):
         on_links = not request.form.is_free
         all_reduce = None
         if request.network is not None and request.message_bytes is not None:
-            all_reduce = linked_allreduce_seconds(request.network, request.message_bytes)
+            all_reduce = best_allreduce_seconds_or_none(request.network, request.message_bytes)
         return Recommendation(request.nodes, tuple(self.candidates), all_reduce, self.fewest, on_links)
 
     def measure(self, name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
@@ -132,19 +132,19 @@ class AgreementJudge(Judge):
         if not is_cheap and leader is not None and cost > PRUNING_COST_RATIO * ranking_cost(leader, self.fewest):
             return replace(unranked, why=f"not measured: it needs {cost:.4g} {self.fewest} even without failures")
         rule = Failing(candidate.schedule.rule, *self.request.failures, self.request.seed)
-        result = under_failures(rule, rough=True)
+        result = convergence_under_failures(rule, rough=True)
         if result.method == "simulated" and result.rounds is not None:
             least_cost = cost * (result.rounds - (result.margin or 0)) / candidate.rounds
             if leader is None or least_cost < ranking_cost(
                 leader, self.fewest
             ):  # only a possible winner needs all runs
-                result = under_failures(rule)
-        why = result.pace()
+                result = convergence_under_failures(rule)
+        why = result.describe_convergence()
         if result.drift:
             why += f"; {result.drift_sentence()}"
         if result.rounds is None:
             return replace(unranked, why=why, failures=result)
-        score = busiest_messages(candidate.schedule.rule, result.rounds)
+        score = messages_of_busiest_node(candidate.schedule.rule, result.rounds)
         seconds = None
         if candidate.seconds is not None:
             seconds = candidate.seconds * result.rounds / candidate.rounds
@@ -190,14 +190,16 @@ class AgreementJudge(Judge):
 
         def cost(rounds: int) -> float:
             if self.fewest == "messages":
-                return busiest_messages(schedule.rule, rounds)
+                return messages_of_busiest_node(schedule.rule, rounds)
             if self.fewest == "seconds":
                 return rounds * seconds
             return rounds
 
         budget = ranking_cost(leader, self.fewest)
-        affordable_rounds = bisect_right(range(1, MAX_APPLIED + 1), budget, key=cost)
-        if affordable_rounds == MAX_APPLIED or not stays_above(schedule.rounds, affordable_rounds, 1 / FACTOR):
+        affordable_rounds = bisect_right(range(1, MAX_APPLIED_ROUNDS + 1), budget, key=cost)
+        if affordable_rounds == MAX_APPLIED_ROUNDS or not error_stays_above(
+            schedule.rounds, affordable_rounds, 1 / ERROR_REDUCTION_FACTOR
+        ):
             return None
         return f"cannot win: it needs more than the {budget:.4g} {self.fewest} of {leader.name}"
 
@@ -240,7 +242,7 @@ class AgreementJudge(Judge):
         rounds = count(candidate.rounds or 0, "round")
         period = count(candidate.period or 0, "round")
         if candidate.period is None:
-            return f"random: reduces the error {FACTOR}-fold in {rounds}, in expectation"
+            return f"random: reduces the error {ERROR_REDUCTION_FACTOR}-fold in {rounds}, in expectation"
         if self.is_all_to_all(candidate) and candidate.exact:
             messages = 2 * (self.request.nodes - 1) / self.request.nodes
             return f"exact after 1 round, but an all-reduce needs only {messages:.3g} messages per node"
@@ -250,7 +252,7 @@ class AgreementJudge(Judge):
         if candidate.exact:
             return f"exact after {period}"
         if candidate.contraction is None or candidate.contraction > 1 - 1e-9:
-            return f"reduces the error {FACTOR}-fold in {rounds}"
+            return f"reduces the error {ERROR_REDUCTION_FACTOR}-fold in {rounds}"
         factor = f"{candidate.contraction:.4g}"
         if candidate.contraction > 0.9999:
             factor = f"1 - {1 - candidate.contraction:.2g}"
@@ -266,7 +268,8 @@ def _is_slow_to_measure(schedule: Schedule) -> bool:
     if claims.exact_averaging or (schedule.period == 1 and claims.symmetric):
         return False
     return (
-        sum(W.nonzeros for W in schedule.rounds) > MAX_EIGENSOLVER_NONZEROS and squared_symbols(schedule.rounds) is None
+        sum(W.nonzeros for W in schedule.rounds) > MAX_EIGENSOLVER_NONZEROS
+        and squared_fourier_moduli(schedule.rounds) is None
     )
 
 
@@ -278,8 +281,8 @@ def _agrees_in_exactly_one_period(schedule: Schedule) -> bool:
     if schedule.claims.exact_averaging is False or not schedule.claims.nonnegative or not _is_slow_to_measure(schedule):
         return False
     rounds = schedule.rounds
-    target_error = 1 / FACTOR
-    if not stays_above(rounds, len(rounds) - 1, target_error):
+    target_error = 1 / ERROR_REDUCTION_FACTOR
+    if not error_stays_above(rounds, len(rounds) - 1, target_error):
         return False
     return iterative_norm(*centred(rounds), schedule.nodes)[0] <= target_error
 
@@ -288,8 +291,8 @@ def _with_upper_bound_on_rounds(candidate: Candidate, schedule: Schedule) -> Can
     """Bound the rounds by whole periods if they are too many to follow. Given links may allow nothing faster."""
     if not (candidate.period and candidate.contraction and candidate.contraction < 1 - 1e-12):
         return candidate
-    rounds = candidate.period * ceil(log(FACTOR) / -log(candidate.contraction))
-    return replace(candidate, rounds=rounds, score=busiest_messages(schedule.rule, rounds))
+    rounds = candidate.period * ceil(log(ERROR_REDUCTION_FACTOR) / -log(candidate.contraction))
+    return replace(candidate, rounds=rounds, score=messages_of_busiest_node(schedule.rule, rounds))
 
 
 def _count_rounds_and_messages(name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
@@ -297,10 +300,10 @@ def _count_rounds_and_messages(name: str, parameters: Mapping[str, Any], schedul
     rounds = None
     if schedule.period is None:
         if claims.expected_contraction is not None:
-            rounds = expected_rounds(claims.expected_contraction, FACTOR)
+            rounds = expected_rounds(claims.expected_contraction, ERROR_REDUCTION_FACTOR)
     elif claims.exact_averaging or _agrees_in_exactly_one_period(schedule):
         rounds = schedule.period
     elif suits_plain_dsgd(schedule):
-        rounds = worst_case_rounds(schedule.rounds, FACTOR)
-    messages = None if rounds is None else busiest_messages(schedule.rule, rounds)
+        rounds = worst_case_rounds(schedule.rounds, ERROR_REDUCTION_FACTOR)
+    messages = None if rounds is None else messages_of_busiest_node(schedule.rule, rounds)
     return replace(candidate_from_schedule(name, parameters, schedule), rounds=rounds, score=messages)

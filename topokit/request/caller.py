@@ -67,14 +67,14 @@ class Caller:
 
     def refusal(self, option: str, why: str) -> RefusedError:
         """Return the error that refuses an option, with all options named as the caller writes them."""
-        return RefusedError(self.name(option), self.spelled(why))
+        return RefusedError(self.name(option), self.fill_in_option_names(why))
 
-    def spelled(self, text: str) -> str:
+    def fill_in_option_names(self, text: str) -> str:
         """Replace each option in braces by its name.
 
         Examples
         --------
-        >>> Caller().spelled("pass {goal=training} or {max_degree}")
+        >>> Caller().fill_in_option_names("pass {goal=training} or {max_degree}")
         "pass goal='training' or max_degree"
         """
         return re.sub(r"\{([a-z_]+)=?([\w-]*)\}", lambda match: self.name(match[1], match[2]), text)

@@ -6,12 +6,12 @@ from collections.abc import Iterator
 from typing import Any
 
 from topokit.building.links import design_links
-from topokit.designer import finished, judged
+from topokit.designer import raise_if_interrupted, warn_if_weights_poor_under_loss
 from topokit.errors import InputError
 from topokit.request.judge import Judge
-from topokit.request.links import other_nodes
+from topokit.request.links import removed_and_listing_provenance
 from topokit.request.model import Request
-from topokit.request.ranking import Candidate, most_peers
+from topokit.request.ranking import Candidate, max_peers_per_round
 from topokit.schedule import Schedule
 from topokit.text.commands import command_line
 from topokit.topologies.active_nodes import optimal_active_nodes
@@ -29,7 +29,7 @@ def design_chosen_schedule(request: Request) -> Schedule:
 def candidate_of_chosen_schedule(judge: Judge) -> Iterator[Candidate]:
     """Yield the user's choice, so that it is measured by the goal."""
     request = judge.request
-    schedule = finished(design_chosen_schedule(request))
+    schedule = raise_if_interrupted(design_chosen_schedule(request))
     parameters = {"weights": request.weights} if request.weights else {}
     yield judge.measure(str(schedule.origin.topology), parameters, schedule)
 
@@ -44,7 +44,9 @@ def _design_with_chosen_options(request: Request) -> Schedule:
         weight_options |= network_options
     if request.topology is None:
         assert links is not None
-        return judged(design_links(links, request.weights, weight_options), links, request.link_failures)
+        return warn_if_weights_poor_under_loss(
+            design_links(links, request.weights, weight_options), links, request.link_failures
+        )
     arguments: dict[str, Any] = {"weights": request.weights, "weight_options": weight_options}
     if links is not None:
         arguments |= {"graph": links.graph, "link_failures": 0}  # the request has the graph's rates
@@ -54,7 +56,7 @@ def _design_with_chosen_options(request: Request) -> Schedule:
         assert request.entry is not None
         arguments |= request.entry.read_parameters([f"active={_guess_active_nodes(request)}"])
     schedule = request.named(**arguments)
-    provenance = {} if links is None else other_nodes(request.node_names)
+    provenance = {} if links is None else removed_and_listing_provenance(request.node_names)
     return schedule.recording(**provenance)
 
 
@@ -83,7 +85,7 @@ def check_degree_and_symmetry(schedule: Schedule, request: Request) -> None:
     caller = request.caller
     choice = caller.name("topology" if request.weights is None else "weights")
     if limit is not None:
-        peers = most_peers(schedule)
+        peers = max_peers_per_round(schedule)
         if peers > limit:
             links_change_by_round = request.topology is None and request.weights is None
             remedy = "pass one graph" if links_change_by_round else f"omit {choice}"

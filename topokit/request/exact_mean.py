@@ -10,14 +10,20 @@ from typing import Any
 import numpy as np
 from scipy import sparse
 
-from topokit.convergence.messages import busiest_messages
+from topokit.convergence.messages import messages_of_busiest_node
 from topokit.designer import design
 from topokit.errors import GraphError, count
 from topokit.graphs.adjacency import adjacency_of_edges
 from topokit.graphs.messages import require_connected
 from topokit.learned.exact_mean.bounds import LowerBound, bound_from_peers, bounds_from_cut_nodes, eccentricities
 from topokit.learned.exact_mean.broadcast import find_broadcast
-from topokit.learned.exact_mean.rounds import RING_PAIRS, TREE_MEAN, alternating_pairs, is_even_ring, tree_mean
+from topokit.learned.exact_mean.rounds import (
+    ALTERNATING_PAIRS_NAME,
+    TREE_MEAN_NAME,
+    alternating_pairs_schedule,
+    is_even_ring,
+    tree_mean_schedule,
+)
 from topokit.matrix import Graph, IntArray
 from topokit.network import Network
 from topokit.request.agreement import AgreementJudge
@@ -25,7 +31,7 @@ from topokit.request.model import Request, Task
 from topokit.request.ranking import Candidate, Recommendation, candidate_from_schedule, why_outside_limits
 from topokit.request.settings import training_keywords
 from topokit.schedule import Schedule
-from topokit.system.sizes import EXACT_MEAN
+from topokit.system.sizes import EXACT_MEAN_SIZE_LIMIT
 
 HYPERCUBE = "one-peer-hypercube"
 
@@ -104,7 +110,7 @@ class ExactMeanJudge(AgreementJudge):
         ]
         # The diameter takes longest to compute, and is at least the eccentricity of one node.
         min_rounds = max(eccentricities(self.adjacency, first=1)[0], *(bound.rounds for bound in bounds))
-        EXACT_MEAN.check(nodes * min_rounds)
+        EXACT_MEAN_SIZE_LIMIT.check(nodes * min_rounds)
         diameter = int(self.eccentricity.max())
         bounds.insert(0, LowerBound(diameter, f"the graph's diameter is {diameter}"))
         return max(bounds, key=lambda bound: bound.rounds)
@@ -117,7 +123,7 @@ class ExactMeanJudge(AgreementJudge):
         if period is not None and candidate.exact:
             messages = sum(map(rule.messages, range(period))) / period / schedule.nodes
             candidate = replace(
-                candidate, rounds=period, score=busiest_messages(rule, period), messages_per_round=messages
+                candidate, rounds=period, score=messages_of_busiest_node(rule, period), messages_per_round=messages
             )
             candidate = replace(candidate, settings={"rounds_per_step": period})
         return self.apply_limits(candidate)
@@ -146,7 +152,7 @@ class ExactMeanJudge(AgreementJudge):
         if candidate.schedule is not None and candidate.schedule.copies > 1:
             return why_outside_limits(candidate, None, undirected=False)
         if self.needs_symmetry and not candidate.symmetric:
-            return request.caller.spelled("its rounds are not symmetric, which {undirected} requires")
+            return request.caller.fill_in_option_names("its rounds are not symmetric, which {undirected} requires")
         # Single rounds may be row-stochastic, which would be refused if the schedule were passed.
         return why_outside_limits(replace(candidate, schedule=None), request.max_degree, undirected=False)
 
@@ -175,7 +181,7 @@ def exact_candidates_on_links(judge: ExactMeanJudge) -> Iterator[Candidate]:
     graph = judge.graph
     bound = judge.lower_bound_on_links
     if is_even_ring(graph):
-        yield judge.try_build(RING_PAIRS, {}, partial(alternating_pairs, graph))
+        yield judge.try_build(ALTERNATING_PAIRS_NAME, {}, partial(alternating_pairs_schedule, graph))
         if judge.fewest == "rounds":  # they reach the diameter, and a tree needs about twice as many
             return
     if _contains_hypercube(graph):
@@ -184,8 +190,8 @@ def exact_candidates_on_links(judge: ExactMeanJudge) -> Iterator[Candidate]:
     broadcast = find_broadcast(
         judge.adjacency, judge.eccentricity, judge.max_peers, lower_bound=bound.rounds, seed=request.seed
     )
-    EXACT_MEAN.check(request.nodes * broadcast.period)
-    yield judge.try_build(TREE_MEAN, {}, partial(tree_mean, request.nodes, broadcast))
+    EXACT_MEAN_SIZE_LIMIT.check(request.nodes * broadcast.period)
+    yield judge.try_build(TREE_MEAN_NAME, {}, partial(tree_mean_schedule, request.nodes, broadcast))
 
 
 def exact_mean_reference(request: Request) -> Candidate | None:

@@ -10,13 +10,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from topokit.convergence import FACTOR
-from topokit.convergence.lower_bounds import least_mean_degree
+from topokit.convergence import ERROR_REDUCTION_FACTOR
+from topokit.convergence.lower_bounds import min_mean_degree
 from topokit.convergence.messages import expected_rounds
 from topokit.designer import design
 from topokit.errors import ConvergenceError, GraphError, LinkError
 from topokit.learned import Limits, learn_for_data, place_for_data
-from topokit.learned.rounds.search import LEARNED_ROUNDS
+from topokit.learned.rounds.search import LEARNED_ROUNDS_NAME
 from topokit.learned.schedules import sequence_schedule
 from topokit.learned.sequences.sequences import learn_sequence
 from topokit.network import Link
@@ -28,7 +28,7 @@ from topokit.request.ranking import LEARNED_SEQUENCE, Candidate, ranking_cost
 from topokit.request.training import TrainingJudge
 from topokit.schedule import Schedule
 from topokit.spectral import DENSE_LIMIT
-from topokit.system.sizes import RANKED_PERIOD
+from topokit.system.sizes import RANKED_PERIOD_NONZEROS_LIMIT
 from topokit.topologies.tree_packing import TREE_PACKING
 
 MAX_RANKED_PERIOD = 200  # topologies with a longer period, in rounds, are not ranked
@@ -105,7 +105,7 @@ def _lower_bound_on_messages(judge: AgreementJudge, entry: Topology, parameters:
     contraction = design(entry.name, request.nodes, **parameters).claims.expected_contraction
     if contraction is None:
         return 0
-    return (expected_rounds(contraction, FACTOR) or 0) * least_mean_degree(request.nodes, contraction)
+    return (expected_rounds(contraction, ERROR_REDUCTION_FACTOR) or 0) * min_mean_degree(request.nodes, contraction)
 
 
 def _fewest_peers_per_exact_period(judge: AgreementJudge, entry: Topology, min_peers: int) -> list[int]:
@@ -147,7 +147,7 @@ def _build_agreement_candidate(judge: AgreementJudge, entry: Topology, parameter
         return judge.apply_limits(replace(candidate, exact=True, contraction=0.0, symmetric=True))
     try:
         if promise is not None:
-            RANKED_PERIOD.check(promise.nonzeros(request.nodes))
+            RANKED_PERIOD_NONZEROS_LIMIT.check(promise.nonzeros(request.nodes))
         return judge.measure_rounds(name, other_parameters, design(name, request.nodes, **other_parameters))
     except (GraphError, ConvergenceError) as error:
         return Candidate(name, other_parameters, False, str(error))
@@ -279,7 +279,7 @@ def candidates_for_label_counts(judge: TrainingJudge) -> Iterator[Candidate]:
 def _candidates_worth_placing(judge: TrainingJudge, peers: int) -> list[Candidate]:
     """Return the best named periodic schedule, and the exact ones, whose distance depends most on the rows' order."""
     named = (
-        c for c in judge.candidates if c.ranked and c.period and c.max_degree == peers and c.name != LEARNED_ROUNDS
+        c for c in judge.candidates if c.ranked and c.period and c.max_degree == peers and c.name != LEARNED_ROUNDS_NAME
     )
     periodic = sorted(named, key=judge.sort_key)
     exact = [c for c in periodic[1:] if c.exact and judge.request.nodes <= MAX_NODES_TO_PLACE_ALL_EXACT]

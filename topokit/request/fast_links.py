@@ -11,23 +11,23 @@ import numpy as np
 
 from topokit.designer import design, design_graph
 from topokit.errors import GraphError
-from topokit.learned.rounds.search import LEARNED_ROUNDS
+from topokit.learned.rounds.search import LEARNED_ROUNDS_NAME
 from topokit.matrix import FloatArray, Graph, IntArray
 from topokit.network import parse_size
 from topokit.network.cost import exchange_seconds
 from topokit.request.judge import Judge
 from topokit.request.links import without_edge_values
 from topokit.request.model import Request
-from topokit.request.on_links import ALL_LINKS, learned_rounds
+from topokit.request.on_links import ALL_LINKS, learn_rounds_for_request
 from topokit.request.ranking import Candidate
 from topokit.schedule import Schedule
 
-RING = "shortest-ring"
-TREE = "spanning-tree"
+SHORTEST_RING = "shortest-ring"
+SPANNING_TREE = "spanning-tree"
 COMPLETE = "complete"
-BASELINE_NAMES = (RING, TREE, COMPLETE)
-DELAYS = 6  # from the least delay that connects the nodes to the largest, in equal ratios
-PEERS = (1, 2, 4)
+BASELINE_NAMES = (SHORTEST_RING, SPANNING_TREE, COMPLETE)
+NUM_DELAY_THRESHOLDS = 6  # from the least delay that connects the nodes to the largest, in equal ratios
+PEER_COUNTS_TO_TRY = (1, 2, 4)
 # The search does not know the delays, so slower links shorten its step only by chance, to about this share.
 PRUNING_MARGIN = 0.8
 
@@ -39,8 +39,8 @@ def baseline_candidates(judge: Judge) -> Iterator[Candidate]:
     is_complete = np.isfinite(delays).sum() == request.nodes * (request.nodes - 1)
     if not is_complete:
         yield Candidate(COMPLETE, {}, False, "some nodes are not linked")
-    yield judge.try_build(RING, {}, partial(_design_shortest_ring, delays, request.undirected))
-    yield judge.try_build(TREE, {}, partial(_design_spanning_tree, delays))
+    yield judge.try_build(SHORTEST_RING, {}, partial(_design_shortest_ring, delays, request.undirected))
+    yield judge.try_build(SPANNING_TREE, {}, partial(_design_spanning_tree, delays))
     if is_complete:
         yield judge.try_build(COMPLETE, {}, partial(design, COMPLETE, request.nodes))
 
@@ -58,7 +58,7 @@ def search_on_fast_links(judge: Judge) -> Iterator[Candidate]:
         name = ALL_LINKS
         parameters: dict[str, Any] = {}
         if search.has_rounds:
-            name = LEARNED_ROUNDS
+            name = LEARNED_ROUNDS_NAME
             parameters["peers"] = search.peers
         milliseconds = np.format_float_positional(1000 * search.max_delay, precision=4, fractional=False, trim="-")
         parameters["delay"] = f"{milliseconds}ms"
@@ -67,7 +67,7 @@ def search_on_fast_links(judge: Judge) -> Iterator[Candidate]:
         if PRUNING_MARGIN * last_step_seconds.get(peers, 0) >= best_score:
             yield Candidate(name, parameters, False, "not searched: its step was too slow to win even on faster links")
             continue
-        run_search = partial(learned_rounds, request, search.peers, edges=search.edges)
+        run_search = partial(learn_rounds_for_request, request, search.peers, edges=search.edges)
         candidate = judge.try_search(name, parameters, run_search, share=0.5)
         yield candidate
         last_step_seconds[peers] = candidate.seconds or 0
@@ -85,14 +85,14 @@ class _LinkSearch(NamedTuple):
 def _plan_link_searches(request: Request, delays: FloatArray, connecting_delay: float) -> list[_LinkSearch]:
     """Return the searches for several limits on the delay and on the peers, in the order in which to run them."""
     distinct_delays = np.unique(delays[np.isfinite(delays)])
-    thresholds = np.geomspace(connecting_delay, distinct_delays[-1], DELAYS) * (1 + 1e-9)
+    thresholds = np.geomspace(connecting_delay, distinct_delays[-1], NUM_DELAY_THRESHOLDS) * (1 + 1e-9)
     largest_delays_below = distinct_delays[distinct_delays.searchsorted(thresholds) - 1]
     searches = []
     for max_delay in np.unique(largest_delays_below):
         edges = np.argwhere(np.triu(delays <= max_delay))
         max_degree = int(np.bincount(edges.ravel()).max())
         max_peers = min(request.max_degree or max_degree, max_degree)
-        peer_counts = {*(peers for peers in PEERS if peers < max_peers), max_peers}
+        peer_counts = {*(peers for peers in PEER_COUNTS_TO_TRY if peers < max_peers), max_peers}
         searches += [_LinkSearch(peers < max_degree, peers, max_delay, edges) for peers in peer_counts]
     # Weights for all links are found quickly and often win, so they come first, in case that the time runs out.
     return sorted(searches, key=lambda search: (search.has_rounds, search.peers, search.max_delay))
@@ -119,8 +119,8 @@ def _minimum_spanning_tree(delays: FloatArray) -> Graph:
 
 
 def _design_spanning_tree(delays: FloatArray) -> Schedule:
-    tree = without_edge_values(_minimum_spanning_tree(delays), TREE)
-    return design_graph(tree, "metropolis", name=TREE)
+    tree = without_edge_values(_minimum_spanning_tree(delays), SPANNING_TREE)
+    return design_graph(tree, "metropolis", name=SPANNING_TREE)
 
 
 def _design_shortest_ring(delays: FloatArray, undirected: bool) -> Schedule:
@@ -132,4 +132,4 @@ def _design_shortest_ring(delays: FloatArray, undirected: bool) -> Schedule:
         raise GraphError("no ring through all nodes was found on these links")
     ring: Graph = nx.empty_graph(nodes, nx.Graph if undirected else nx.DiGraph)
     nx.add_path(ring, tour)
-    return design_graph(ring, "uniform", name=RING)
+    return design_graph(ring, "uniform", name=SHORTEST_RING)

@@ -8,10 +8,10 @@ from collections.abc import Callable, Mapping
 from functools import cached_property, partial
 from typing import Any
 
-from topokit.designer import finished
+from topokit.designer import raise_if_interrupted
 from topokit.errors import ConvergenceError, InputError
-from topokit.graphs.sketch import graph_provenance
-from topokit.request.links import other_nodes
+from topokit.graphs.provenance import graph_provenance
+from topokit.request.links import removed_and_listing_provenance
 from topokit.request.model import Request
 from topokit.request.ranking import Candidate, Recommendation
 from topokit.schedule import Schedule
@@ -33,7 +33,7 @@ class Judge(ABC):
     def __init__(self, request: Request) -> None:
         self.request = request
         self.candidates: list[Candidate] = []
-        self.report_progress = Search[None](tell=request.caller.status).say
+        self.report_progress = Search[None](tell=request.caller.status).report_progress
 
     @property
     @abstractmethod
@@ -63,7 +63,7 @@ class Judge(ABC):
         """
         self.report_progress(f"trying {Candidate(name, parameters, False, '').label}")
         try:
-            schedule = finished(build())
+            schedule = raise_if_interrupted(build())
             candidate = self.measure(name, parameters, schedule.recording(**self._link_provenance))
         except (InputError, ConvergenceError) as error:
             return Candidate(name, parameters, False, str(error))
@@ -102,5 +102,5 @@ class Judge(ABC):
             if names.has_names and names.aliases:
                 provenance["aliases"] = dict(names.aliases)
         if request.links is not None:
-            provenance |= other_nodes(request.node_names)
+            provenance |= removed_and_listing_provenance(request.node_names)
         return provenance

@@ -9,10 +9,10 @@ from typing import Any
 import networkx as nx
 
 from topokit.errors import InputError, count
-from topokit.graphs.adjacency import pattern_of
+from topokit.graphs.adjacency import sparsity_pattern
 from topokit.graphs.edge_weights import is_weighted
 from topokit.graphs.links import Links
-from topokit.graphs.strays import names_of
+from topokit.graphs.strays import node_labels_or_numbers
 from topokit.inputs import Inputs
 from topokit.matrix import Graph
 from topokit.names import as_schedule, is_name
@@ -34,7 +34,7 @@ def as_links(what: Any, nodes: int | None, inputs: Inputs) -> Links:
     if isinstance(content.graph, nx.Graph):
         return content
     graph_class: Any = nx.DiGraph if content.directed else nx.Graph
-    return replace(content, graph=nx.from_scipy_sparse_array(pattern_of(content.graph), create_using=graph_class))
+    return replace(content, graph=nx.from_scipy_sparse_array(sparsity_pattern(content.graph), create_using=graph_class))
 
 
 def links_in_schedule(schedule: Schedule) -> Links:
@@ -42,15 +42,15 @@ def links_in_schedule(schedule: Schedule) -> Links:
     if schedule.period != 1:
         raise InputError(f"expected the links that exist as one graph, but the rounds of {schedule.name} differ")
     name = schedule.origin.topology or "graph"
-    return Links(graph_of(schedule), name=name, provenance=other_nodes(schedule.names))
+    return Links(graph_of_first_round(schedule), name=name, provenance=removed_and_listing_provenance(schedule.names))
 
 
 def renumber_links(links: Links, new_numbers: Sequence[int]) -> Links:
     """Return the links after node k became node ``new_numbers[k]``. The nodes keep their names."""
-    graph = links.merged()
+    graph = links.as_one_graph()
     labels = {}
     if list(new_numbers) != sorted(new_numbers):
-        labels = dict(enumerate(names_of(links)))
+        labels = dict(enumerate(node_labels_or_numbers(links)))
     renumbered: Graph = graph.__class__(**graph.graph)
     renumbered.add_nodes_from(sorted((new_numbers[node], data) for node, data in graph.nodes(data=True)))
     renumbered.add_edges_from((new_numbers[u], new_numbers[v], data) for u, v, data in graph.edges(data=True))
@@ -58,7 +58,7 @@ def renumber_links(links: Links, new_numbers: Sequence[int]) -> Links:
     return replace(links, graph=renumbered)
 
 
-def other_nodes(names: NodeNames) -> dict[str, Any]:
+def removed_and_listing_provenance(names: NodeNames) -> dict[str, Any]:
     """Return the entries on the nodes' names that a graph's attributes do not hold; see `NodeNames`."""
     provenance = {}
     if names.removed:
@@ -68,7 +68,7 @@ def other_nodes(names: NodeNames) -> dict[str, Any]:
     return provenance
 
 
-def graph_of(schedule: Schedule) -> Graph:
+def graph_of_first_round(schedule: Schedule) -> Graph:
     """Return the links of a schedule's first round, with the nodes' names and positions."""
     W = schedule.round(0)
     graph: Graph = nx.DiGraph()
@@ -76,7 +76,7 @@ def graph_of(schedule: Schedule) -> Graph:
     nx.set_node_attributes(graph, dict(enumerate(schedule.labels or ())), "label")
     if schedule.positions is not None:
         nx.set_node_attributes(graph, dict(enumerate(schedule.positions)), "pos")
-    for aliases in schedule.names.spellings[1:]:
+    for aliases in schedule.names.name_lists[1:]:
         nx.set_node_attributes(graph, dict(enumerate(aliases)), "alias")
     graph.add_edges_from(zip(W.source.tolist(), W.target.tolist(), strict=True))
     return without_edge_values(graph, "")

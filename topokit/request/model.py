@@ -11,30 +11,30 @@ from typing import Any, get_args
 
 import networkx as nx
 
-from topokit.building.find_topology import find_topology, own_path
+from topokit.building.find_topology import find_topology, user_function_path
 from topokit.building.links import design_links
-from topokit.building.named import design_named
-from topokit.compat import old_property
+from topokit.building.named import design_named_topology
+from topokit.compat import deprecated_property
 from topokit.designer import design
 from topokit.errors import InputError
-from topokit.facts import Facts, named_by, read_facts
+from topokit.facts import Facts, read_facts, with_names_from_counts
 from topokit.graphs.links import Links
-from topokit.graphs.sketch import names_in
-from topokit.graphs.strays import names_of
+from topokit.graphs.provenance import node_names_of
+from topokit.graphs.strays import node_labels_or_numbers
 from topokit.inputs import Inputs, Keywords
 from topokit.kinds.link_losses import LinkLosses
 from topokit.kinds.steps import check_rounds_per_step
 from topokit.matrix import Graph
 from topokit.names import LEARNED, ScheduleLike, as_schedule, is_name
 from topokit.network import parse_seconds
-from topokit.network.cost import require_nodes
+from topokit.network.cost import require_same_node_count
 from topokit.network.losses import LossTable
-from topokit.network.names import are_unnamed, hosts_of_nodes, node_names, without_removed
+from topokit.network.names import has_default_host_names, match_nodes_to_network, node_names, without_removed_hosts
 from topokit.network.steps import Waiting
 from topokit.node_names import NodeNames
 from topokit.registry import Topology
 from topokit.request.caller import Caller
-from topokit.request.links import as_links, graph_of, renumber_links, without_edge_values
+from topokit.request.links import as_links, graph_of_first_round, renumber_links, without_edge_values
 from topokit.request.options import (
     ChoiceOptions,
     Goal,
@@ -43,7 +43,7 @@ from topokit.request.options import (
     ProblemOptions,
     options_that_are_set,
 )
-from topokit.request.ranking import Fewest, most_peers
+from topokit.request.ranking import Fewest, max_peers_per_round
 from topokit.schedule import Schedule
 from topokit.skew import LabelCountsLike
 from topokit.system import sizes
@@ -108,9 +108,9 @@ class Request(
             link_inputs = replace(inputs, directed=False) if options.get("undirected") else inputs
             links = as_links(what, nodes, link_inputs)
         if links is None:
-            inputs.require_use([])
+            inputs.check_keywords_apply([])
             return cls.from_facts(None, nodes, inputs, **options)
-        inputs.require_use([links])
+        inputs.check_keywords_apply([links])
         return cls.from_facts(read_facts(links, inputs), nodes, inputs, **options)
 
     @classmethod
@@ -120,7 +120,7 @@ class Request(
             options["keep"] = as_schedule(options["keep"])
         if facts is not None:
             if options.get("network") is not None:
-                options["network"] = without_removed(options["network"], facts.names.removed)
+                options["network"] = without_removed_hosts(options["network"], facts.names.removed)
             request = cls(facts.names.nodes, facts.links, **options)
         else:
             if nodes is None:
@@ -150,7 +150,7 @@ class Request(
         check_rounds_per_step(self.rounds_per_step, self.caller.name("rounds_per_step"))
         parse_seconds(self.step_seconds or 0, "the time of a step")
         if self.network is not None:
-            require_nodes(self.nodes, self.network)
+            require_same_node_count(self.nodes, self.network)
         self.form.size_limit.check(self.nodes)
 
     def _read_facts_without_graph(self, inputs: Inputs) -> Facts:
@@ -165,20 +165,22 @@ class Request(
         loss_rates = self._loss_rates_of_own_function()
         if loss_rates is None:
             return facts
-        return read_facts(self.node_names, inputs, are_free=are_free).measured_as(loss_rates)
+        return read_facts(self.node_names, inputs, are_free=are_free).with_measured_rates(loss_rates)
 
     def _loss_rates_of_own_function(self) -> LossTable | None:
         """Return the loss rates on the graph that the user's function returns, if it has any."""
-        if self.topology is None or not own_path(self.topology):
+        if self.topology is None or not user_function_path(self.topology):
             return None
-        return design_named(self.topology, self.nodes, None, None, self.seed, self.given_parameters, Inputs()).measured
+        return design_named_topology(
+            self.topology, self.nodes, None, None, self.seed, self.given_parameters, Inputs()
+        ).measured
 
     def _merged_links(self) -> Links | None:
         """Return the links. A search or a topology uses those of all rounds."""
         links = self.links
         if links is None:
             return None
-        graph = links.merged()
+        graph = links.as_one_graph()
         graph.name = links.name
         if self.learn or self.topology:
             for note in graph.graph["notes"]:
@@ -189,7 +191,7 @@ class Request(
     def _with_facts(self, facts: Facts) -> Request:
         if self.learn or self.renumbers:  # they move the links
             facts.warn_of_unused_rates()
-            facts = facts.unmeasured()
+            facts = facts.without_measured_rates()
         return replace(
             self,
             links=self._merged_links(),
@@ -203,14 +205,14 @@ class Request(
         """Give the nodes of the user's graph the numbers of their hosts in the network."""
         if self.network is None or self.links is None or self.links.rounds:
             return self
-        host_numbers = hosts_of_nodes(self.network, names_in(self.links))
+        host_numbers = match_nodes_to_network(self.network, node_names_of(self.links))
         links = renumber_links(self.links, host_numbers)
         losses = self.link_failures
         counts = self.label_counts
         if isinstance(losses, LinkLosses):
-            losses = losses.renumbered(host_numbers, names_of(links))
+            losses = losses.renumbered(host_numbers, node_labels_or_numbers(links))
         if counts is not None and host_numbers != sorted(host_numbers):
-            counts = counts.of_nodes(self.nodes, names_in(links))
+            counts = counts.of_nodes(self.nodes, node_names_of(links))
         return replace(self, links=links, link_failures=losses, label_counts=counts)
 
     @cached_property
@@ -222,12 +224,12 @@ class Request(
     def node_names(self) -> NodeNames:
         """What the nodes are called: in the user's links or function, or else in the network or the label counts."""
         if self.links is not None:
-            return named_by(self.label_counts, names_in(self.links))
-        if self.topology is not None and own_path(self.topology):
+            return with_names_from_counts(self.label_counts, node_names_of(self.links))
+        if self.topology is not None and user_function_path(self.topology):
             names = self.named().names
             if names.has_names:
                 return names
-        if self.network is not None and not are_unnamed(self.network):
+        if self.network is not None and not has_default_host_names(self.network):
             hosts = node_names(self.network)
             avoided = sorted(set(node_names(self.all_hosts or self.network)).difference(hosts))
             return NodeNames(self.nodes, hosts, removed=avoided)
@@ -286,8 +288,8 @@ class Request(
         """The links on which a ranking may use any rounds, with the nodes 0 to n - 1 and no values on the edges."""
         if self.plain is None or self.plain.period != 1 or self.plain.mixing == "push-pull":
             return None
-        sizes.RANKING_ON_LINKS.check(self.nodes)
-        graph = graph_of(self.plain) if self.links is None else self.links.merged()
+        sizes.LINKS_RANKING_NODES_LIMIT.check(self.nodes)
+        graph = graph_of_first_round(self.plain) if self.links is None else self.links.as_one_graph()
         return without_edge_values(graph, str(self.plain.origin.topology))
 
     @cached_property
@@ -346,13 +348,13 @@ class Request(
         texts = [f"{name}={value}" for name, value in values.items() if isinstance(value, str)]
         return {*options_that_are_set(**values), *texts}
 
-    ranks = old_property("ranks", "form.ranks")
-    search = old_property("search", "form.search")
-    is_free = old_property("is_free", "form.is_free")
-    for_training = old_property("for_training", "form.for_training")
-    busiest = old_property("busiest", "possible_peers")
-    avoids = old_property("avoids", "omits_hosts")
-    shares = old_property("shares", "design_time_limit", "placement_time_limit")
+    ranks = deprecated_property("ranks", "form.ranks")
+    search = deprecated_property("search", "form.search")
+    is_free = deprecated_property("is_free", "form.is_free")
+    for_training = deprecated_property("for_training", "form.for_training")
+    busiest = deprecated_property("busiest", "possible_peers")
+    avoids = deprecated_property("avoids", "omits_hosts")
+    shares = deprecated_property("shares", "design_time_limit", "placement_time_limit")
 
 
 class Task(Flag):
@@ -411,16 +413,16 @@ class Form:
 
     def _choose_size_limit(self) -> sizes.SizeLimit:
         if self.task is Task.LEARN:
-            return sizes.SEARCH
+            return sizes.SEARCH_NODES_LIMIT
         if self.task is Task.TRAINING_ON_NETWORK:
-            return sizes.TRAINING_ON_NETWORK
+            return sizes.NETWORK_RANKING_NODES_LIMIT
         if self.task is Task.TRAINING:
-            return sizes.TRAINING_RANKING
+            return sizes.TRAINING_RANKING_NODES_LIMIT
         if self._request.place:
-            return sizes.PLACEMENT
+            return sizes.PLACEMENT_NODES_LIMIT
         if self.is_free:
-            return sizes.RANKING
-        return sizes.SCHEDULE
+            return sizes.RANKING_NODES_LIMIT
+        return sizes.SCHEDULE_NODES_LIMIT
 
     def _choose_search_kind(self) -> Search:
         request = self._request
@@ -454,7 +456,7 @@ class Form:
         if request.network is not None and not uses_network:
             return True  # only a ranking would use the network
         if request.goal is not None:
-            return request.nodes <= sizes.RANKING_ON_LINKS.most and self.scope is Scope.GIVEN_LINKS
+            return request.nodes <= sizes.LINKS_RANKING_NODES_LIMIT.most and self.scope is Scope.GIVEN_LINKS
         if request.max_degree is None or request.plain is None:
             return False
-        return most_peers(request.plain) > request.max_degree and self.scope is Scope.GIVEN_LINKS
+        return max_peers_per_round(request.plain) > request.max_degree and self.scope is Scope.GIVEN_LINKS

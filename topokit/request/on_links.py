@@ -13,8 +13,8 @@ from topokit import __version__
 from topokit.designer import design, design_graph
 from topokit.errors import GraphError
 from topokit.graphs.adjacency import sorted_edges
-from topokit.learned.rounds.search import LEARNED_ROUNDS, PERIOD, learn_rounds, objective_of
-from topokit.learned.rounds.simple import colour_classes, random_pairs, with_common_weight
+from topokit.learned.rounds.baselines import edge_colouring_links, random_round_links, schedule_with_common_weight
+from topokit.learned.rounds.search import DEFAULT_PERIOD, LEARNED_ROUNDS_NAME, learn_rounds, steady_distance_objective
 from topokit.matrix import Graph, IntArray
 from topokit.registry import TOPOLOGIES, WEIGHTS
 from topokit.request.judge import MIN_SEARCH_SECONDS, Judge
@@ -22,10 +22,10 @@ from topokit.request.model import Request
 from topokit.request.ranking import Candidate, why_outside_limits
 from topokit.request.settings import amplification_reason
 from topokit.schedule import Schedule
-from topokit.skew.memories import AGREEMENT_MEMORY, MEMORY
+from topokit.skew.decay_factors import AGREEMENT_DECAY, DEFAULT_DECAY
 from topokit.spectral import DENSE_LIMIT
-from topokit.system.sizes import SEARCHED_ROUNDS
-from topokit.topologies.matcha import fastest_rounds
+from topokit.system.sizes import ROUND_SEARCH_SIZE_LIMIT
+from topokit.topologies.matcha import fastest_matcha_rounds
 
 # The names of candidates.
 ALL_LINKS = "all-links"
@@ -50,8 +50,8 @@ def search_rounds_per_peer_count(judge: Judge) -> Iterator[Candidate]:
     if request.max_degree is not None:
         peer_counts = peer_counts[-1:] + peer_counts[:-1]
     for peers in peer_counts:
-        search = partial(learned_rounds, request, peers)
-        yield judge.try_search(LEARNED_ROUNDS, {"peers": peers}, search, ROUND_SEARCH_TIME_SHARE)
+        search = partial(learn_rounds_for_request, request, peers)
+        yield judge.try_search(LEARNED_ROUNDS_NAME, {"peers": peers}, search, ROUND_SEARCH_TIME_SHARE)
 
 
 def colouring_and_random_pairs(judge: Judge) -> Iterator[Candidate]:
@@ -64,11 +64,11 @@ def colouring_and_random_pairs(judge: Judge) -> Iterator[Candidate]:
         yield Candidate(COLOURING, {}, False, str(error))
         return
     for peers in _peer_counts_below_max_degree(judge):
-        yield _tune_common_weight(judge, COLOURING, peers, colour_classes(nodes, edges, peers))
+        yield _tune_common_weight(judge, COLOURING, peers, edge_colouring_links(nodes, edges, peers))
         if _is_out_of_time(judge):
             yield Candidate(RANDOM_PAIRS, {"peers": peers}, False, "not tried").cut_short()
         else:
-            yield _tune_common_weight(judge, RANDOM_PAIRS, peers, random_pairs(nodes, edges, peers, seed))
+            yield _tune_common_weight(judge, RANDOM_PAIRS, peers, random_round_links(nodes, edges, peers, seed))
 
 
 def _is_out_of_time(judge: Judge) -> bool:
@@ -94,7 +94,7 @@ def _tune_common_weight(judge: Judge, name: str, peers: int, rounds: list[IntArr
     candidates: list[Candidate] = []
     for share in shares:
         weight = int(1e4 * (peers + share) / (peers * (peers + 1))) / 1e4  # rounded down to four decimals
-        build = partial(with_common_weight, name, judge.request.nodes, rounds, weight)
+        build = partial(schedule_with_common_weight, name, judge.request.nodes, rounds, weight)
         candidates.append(judge.try_build(name, {"peers": peers, "weight": weight}, build))
         best = min(candidates, key=judge.sort_key)
         if best.ranked and best is not candidates[-1]:
@@ -111,11 +111,11 @@ def all_links_candidates(judge: Judge) -> Iterator[Candidate]:
     size at which rounds are searched.
     """
     request = judge.request
-    graph = _graph(judge)
+    graph = _given_graph(judge)
     excluded = _exclude_if_too_many_peers(judge, ALL_LINKS)
-    is_too_large = excluded is not None and PERIOD * request.nodes**2 > SEARCHED_ROUNDS.most
+    is_too_large = excluded is not None and DEFAULT_PERIOD * request.nodes**2 > ROUND_SEARCH_SIZE_LIMIT.most
     if request.form.for_training and not graph.is_directed() and not is_too_large:
-        search = partial(learned_rounds, request, request.possible_peers)
+        search = partial(learn_rounds_for_request, request, request.possible_peers)
         yield judge.try_search(ALL_LINKS, {"weights": "learned"}, search, SOLVER_TIME_SHARE)
     elif excluded is not None:
         yield excluded
@@ -160,14 +160,14 @@ def graph_topology_candidates(judge: Judge) -> Iterator[Candidate]:
         if entry.name == MATCHA and _is_out_of_time(judge):
             yield Candidate(MATCHA, {}, False, "not tried").cut_short()
             continue
-        build = partial(design, entry.name, request.nodes, graph=_graph(judge), seed=request.seed)
+        build = partial(design, entry.name, request.nodes, graph=_given_graph(judge), seed=request.seed)
         excluded = _exclude_if_too_many_peers(judge, entry.name)
         if excluded is None:
             yield replace(judge.try_build(entry.name, {}, build), max_degree=request.possible_peers)
         elif request.form.for_training and entry.name == MATCHA:
             budget = float(f"{judge.peer_counts[-1] / request.possible_peers:.2g}")
             baseline = judge.try_build(
-                MATCHA, {"budget": budget}, partial(_design_matcha_baseline, _graph(judge), budget, request.seed)
+                MATCHA, {"budget": budget}, partial(_design_matcha_baseline, _given_graph(judge), budget, request.seed)
             )
             yield replace(baseline, max_degree=request.possible_peers, ranked=False, why=excluded.why)
         else:
@@ -178,22 +178,24 @@ def _design_matcha_baseline(graph: Graph, budget: float, seed: int) -> Schedule:
     """Return MATCHA as a baseline. On larger graphs, its gap can be a tenth below that of the named topology."""
     if len(graph) <= MAX_EXACT_MATCHA_NODES or graph.is_directed():
         return design(MATCHA, len(graph), graph=graph, budget=budget, seed=seed)
-    rule = fastest_rounds(graph, budget, seed, exact=False)
+    rule = fastest_matcha_rounds(graph, budget, seed, exact=False)
     return Schedule(rule, provenance={"topology": MATCHA, "seed": seed, "topokit": __version__})
 
 
-def learned_rounds(request: Request, peers: int, time_limit: float, *, edges: IntArray | None = None) -> Schedule:
+def learn_rounds_for_request(
+    request: Request, peers: int, time_limit: float, *, edges: IntArray | None = None
+) -> Schedule:
     """Search for rounds on `edges`, or on all links that go both ways, with all that the request knows."""
     counts = None
-    decay = AGREEMENT_MEMORY
+    decay = AGREEMENT_DECAY
     if request.form.for_training:
         counts = request.label_counts
         # With the decay of one round for a whole step, the search finds swaps that allow only a small correction gain.
-        decay = MEMORY**request.rounds_per_step
+        decay = DEFAULT_DECAY**request.rounds_per_step
     if edges is None:
         edges = two_way_edges(request)
-    objective = objective_of(request.nodes, edges, counts, request.failures)
-    objective = replace(objective, memory=decay, rounds_per_step=request.rounds_per_step)
+    objective = steady_distance_objective(request.nodes, edges, counts, request.failures)
+    objective = replace(objective, decay=decay, rounds_per_step=request.rounds_per_step)
     return learn_rounds(objective, peers, seed=request.seed, time_limit=time_limit, progress=request.caller.status)
 
 
@@ -212,7 +214,7 @@ def _peer_counts_below_max_degree(judge: Judge) -> list[int]:
     return [peers for peers in judge.peer_counts if peers < judge.request.possible_peers]
 
 
-def _graph(judge: Judge) -> Graph:
+def _given_graph(judge: Judge) -> Graph:
     assert judge.request.graph is not None
     return judge.request.graph
 

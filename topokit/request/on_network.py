@@ -41,12 +41,12 @@ class DistanceCost(NamedTuple):
 
 
 # `make reproduce NAME=links` fits these on two datasets, and tests them on other networks.
-PLAIN = DistanceCost(noise=11, skew=270, unknown=20)
-CORRECTED = DistanceCost(noise=8.1, skew=29, unknown=6.8)
+PLAIN_DISTANCE_COST = DistanceCost(noise=11, skew=270, unknown=20)
+CORRECTED_DISTANCE_COST = DistanceCost(noise=8.1, skew=29, unknown=6.8)
 DEFAULT_HETEROGENEITY = 0.3  # about the mean heterogeneity of the cases to which the unknown costs were fitted
 # A plan is advised if it is predicted to be this many times as fast. The planner predicts long runs, and local steps
 # lose about that factor in short ones. The steps of an all-reduce are certain.
-CLEARLY_FASTER = 3
+MIN_PLAN_SPEEDUP = 3
 MIN_ALL_REDUCE_SPEEDUP = 1.25
 MAX_FRONT_CANDIDATES = 5
 
@@ -152,7 +152,7 @@ def _plan_speedup(plan: Plan, best: Candidate) -> float:
 
 
 def _is_clearly_faster(plan: Plan, best: Candidate) -> bool:
-    min_speedup = CLEARLY_FASTER if plan.method.local_steps > 1 else MIN_ALL_REDUCE_SPEEDUP
+    min_speedup = MIN_PLAN_SPEEDUP if plan.method.local_steps > 1 else MIN_ALL_REDUCE_SPEEDUP
     return _plan_speedup(plan, best) >= min_speedup
 
 
@@ -181,7 +181,7 @@ class NetworkTrainingJudge(TrainingJudge):
         seconds = seconds_per_step(
             candidate.schedule, network, size, step, waiting=request.waiting, rounds_per_step=request.rounds_per_step
         )
-        constants = CORRECTED if "correct_drift" in candidate.settings else PLAIN
+        constants = CORRECTED_DISTANCE_COST if "correct_drift" in candidate.settings else PLAIN_DISTANCE_COST
         cost = constants.of(request)
         return replace(candidate, seconds=seconds, score=seconds * (1 + cost * candidate.steady_distance))
 
@@ -199,8 +199,8 @@ class NetworkTrainingJudge(TrainingJudge):
             failures=self.request.failures,
             memory=self.memory,
             rounds_per_step=self.request.rounds_per_step,
-            distance_cost=PLAIN.of(self.request),
-            corrected_cost=CORRECTED.of(self.request),
+            distance_cost=PLAIN_DISTANCE_COST.of(self.request),
+            corrected_cost=CORRECTED_DISTANCE_COST.of(self.request),
             plan=next(iter(advised or plans), None),
         )
 

@@ -7,9 +7,9 @@ from contextlib import suppress
 
 from topokit.errors import InputError
 from topokit.learned import Placement, keep_links, place, place_for_data
-from topokit.learned.placement.kept_links import machines_of
+from topokit.learned.placement.kept_links import machine_names
 from topokit.network import Network, round_seconds
-from topokit.network.names import are_unnamed, has_own_names, node_names
+from topokit.network.names import has_default_host_names, has_user_host_names, node_names
 from topokit.request.caller import RefusedError
 from topokit.request.model import Request
 from topokit.schedule import Schedule
@@ -23,7 +23,7 @@ def pinned_nodes(request: Request) -> list[int]:
     if not pins:
         return []
     nodes_by_name: dict[str, Sequence[int]] = {str(k): [k] for k in range(request.nodes)}
-    for names in reversed(request.node_names.spellings):  # a name comes before a number
+    for names in reversed(request.node_names.name_lists):  # a name comes before a number
         nodes_by_name |= {name: [k] for k, name in enumerate(names)}
     if network is not None:
         nodes_by_name |= {name: [k] for k, name in enumerate(node_names(network))}
@@ -74,7 +74,7 @@ def place_on_network(schedule: Schedule, request: Request) -> tuple[Schedule, Pl
     has_moved = placement.permutation.tolist() != list(range(schedule.nodes))
     if has_moved and host_names == set(schedule.labels or ()):
         caller.note(
-            caller.spelled(
+            caller.fill_in_option_names(
                 "{place} moved machines to other positions in the graph, so its edges now connect different machines; "
                 "omit {place} to keep the original edges"
             )
@@ -87,7 +87,7 @@ def assign_to_machines(schedule: Schedule, request: Request) -> Schedule:
     old = request.keep
     network = request.network
     hosts = request.all_hosts
-    if hosts is None and network is not None and not are_unnamed(network):
+    if hosts is None and network is not None and not has_default_host_names(network):
         hosts = network
     if network is not None and hosts is not None and (old or request.omits_hosts):
         if schedule.labels is None:
@@ -96,7 +96,7 @@ def assign_to_machines(schedule: Schedule, request: Request) -> Schedule:
             removed = request.node_names.removed
             if removed:
                 schedule = schedule.recording(removed=list(removed))
-        if old is not None and machines_of(old) is None:
+        if old is not None and machine_names(old) is None:
             # The old schedule has no labels, so assume that its nodes are in the order of all hosts, including those
             # that were left out. Any further nodes of the old schedule are machines that no longer exist.
             names = node_names(hosts)
@@ -108,7 +108,7 @@ def assign_to_machines(schedule: Schedule, request: Request) -> Schedule:
 
 def with_hosts(schedule: Schedule, network: Network | None) -> Schedule:
     """Name the nodes after the hosts that they were designed for, unless they have names, or the hosts have none."""
-    if network is None or schedule.names.has_names or not has_own_names(network):
+    if network is None or schedule.names.has_names or not has_user_host_names(network):
         return schedule
     names = node_names(network)
     # Other tables may still call the nodes by their numbers.
@@ -137,7 +137,7 @@ def _renumber_to_keep_links(schedule: Schedule, old: Schedule, request: Request)
     caller.note(note)
     if old.trees is not None:
         why = " uses trees, but {keep} designs a gossip schedule; omit {keep} to design trees again"
-        caller.note(origin + caller.spelled(why))
+        caller.note(origin + caller.fill_in_option_names(why))
     return reuse.schedule
 
 
@@ -153,7 +153,7 @@ def place_for_label_counts(schedule: Schedule, request: Request) -> Schedule:
     )
     if request.links is not None and placed != schedule:
         caller.note(
-            caller.spelled(
+            caller.fill_in_option_names(
                 "{place} moved nodes to other positions in the graph, so its edges now connect different nodes; to use "
                 "only the graph's edges, pass {goal=training} or {learn} instead"
             )

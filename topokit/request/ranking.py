@@ -8,17 +8,17 @@ from functools import partial
 from html import escape
 from typing import Any, Literal
 
-from topokit.convergence import FACTOR
+from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.convergence.failures import UnderFailures
 from topokit.designer import design
-from topokit.errors import count, listed
-from topokit.kinds.failing import failure_words
-from topokit.learned.exact_mean.rounds import TREE_MEAN
+from topokit.errors import count, join_with_and
+from topokit.kinds.failing import describe_failures
+from topokit.learned.exact_mean.rounds import TREE_MEAN_NAME
 from topokit.request.settings import INT8_BYTES_RATIO
 from topokit.schedule import Schedule
 from topokit.skew.steady import distance_cell
 from topokit.system.lazy_fields import lazy_field, unevaluated_fields, with_lazy_fields
-from topokit.system.search import ENDINGS
+from topokit.system.search import STOP_REASON_SUFFIXES
 from topokit.text.tables import Mean, to_html
 from topokit.topologies.tree_packing import TREE_PACKING
 
@@ -26,7 +26,7 @@ Fewest = Literal["rounds", "messages", "seconds"]
 
 LEARNED_SEQUENCE = "learned-sequence"
 UPPER_BOUND_NOTE = "the rounds are too many to follow, so their number is an upper bound"
-DRAWN = 20  # number of rounds that are sampled to measure a random schedule
+SAMPLED_ROUNDS = 20  # number of rounds that are sampled to measure a random schedule
 MAX_NOTEBOOK_ROWS = 8  # number of candidates that a notebook displays
 
 
@@ -91,7 +91,7 @@ class Candidate:
 
     def cut_short(self) -> Candidate:
         """Return the candidate, marked as one whose search the time limit has ended."""
-        return replace(self, why=self.why + ENDINGS["time"], is_cut_short=True)
+        return replace(self, why=self.why + STOP_REASON_SUFFIXES["time"], is_cut_short=True)
 
     def edited(self, edit: Callable[[Schedule], Schedule]) -> Candidate:
         """Return the candidate with an edited schedule, without building a schedule that was released."""
@@ -192,7 +192,7 @@ class Recommendation:
         if self.best is None or self.best.failures is None:
             return ""
         failures = self.best.failures
-        return f" if {failure_words(failures.link_failures, failures.node_failures)} fail"
+        return f" if {describe_failures(failures.link_failures, failures.node_failures)} fail"
 
     @property
     def doubt(self) -> str:
@@ -208,7 +208,7 @@ class Recommendation:
                 close_labels.append(other.label)
         if not close_labels:
             return ""
-        return f"; its lead over {listed(close_labels, most=2)} is within the sampling error"
+        return f"; its lead over {join_with_and(close_labels, most=2)} is within the sampling error"
 
     def _value_and_error(self, candidate: Candidate) -> tuple[float, float]:
         """Return the value that a candidate is ranked by, and how far it may be off."""
@@ -243,7 +243,7 @@ class Recommendation:
             "messages": f"with the fewest messages{aside}: at most {amount:.4g} per node",
             "seconds": f"in the least time{aside}: {amount:.4g} s",
         }
-        text = f"{best.label} reduces the consensus error {FACTOR}-fold {cost[self.fewest]}"
+        text = f"{best.label} reduces the consensus error {ERROR_REDUCTION_FACTOR}-fold {cost[self.fewest]}"
         if best.period is None or self.condition:
             text += f" in expectation{self.condition}"
         if self.all_reduce is None:
@@ -266,7 +266,7 @@ class Recommendation:
         rounds = count(exact.rounds or 0, "round")
         messages = count(int(exact.score or 0), "message")
         sentence = f"the exact mean takes {rounds} and up to {messages} per node"
-        if "message_dtype" in exact.settings and exact.name == TREE_MEAN:
+        if "message_dtype" in exact.settings and exact.name == TREE_MEAN_NAME:
             sentence += "; with 8-bit messages it is no longer exact, so `train` runs it, but a mixer does not"
         return sentence
 
@@ -334,16 +334,16 @@ def candidate_from_schedule(name: str, parameters: Mapping[str, Any], schedule: 
         why="",
         schedule=schedule,
         period=schedule.period,
-        max_degree=most_peers(schedule),
+        max_degree=max_peers_per_round(schedule),
         exact=claims.exact_averaging,
         contraction=claims.period_contraction,
         symmetric=claims.symmetric,
     )
 
 
-def most_peers(schedule: Schedule) -> int:
+def max_peers_per_round(schedule: Schedule) -> int:
     """Return the maximum in-degree or out-degree in a round. Random schedules are measured on 20 rounds."""
-    flows = [schedule.rule.traffic(t) for t in range(schedule.period or DRAWN)]
+    flows = [schedule.rule.traffic(t) for t in range(schedule.period or SAMPLED_ROUNDS)]
     return max(int(max(flow.in_degree.max(), flow.out_degree.max())) for flow in flows)
 
 

@@ -10,12 +10,12 @@ from typing import ParamSpec, Unpack
 
 import numpy as np
 
-from topokit.convergence.failures import DIVERGES, diverges
+from topokit.convergence.failures import DIVERGENCE_MESSAGE, diverges_under_failures
 from topokit.designer import design, was_interrupted
-from topokit.errors import InputError, located
-from topokit.facts import add_failures, warn_of_columns
+from topokit.errors import InputError, prefixing_errors
+from topokit.facts import add_failures, warn_of_ignored_rate_columns
 from topokit.graphs.edge_weights import is_weighted, warn_if_weighted
-from topokit.inputs import Reading, checked
+from topokit.inputs import Reading, check_input_keywords
 from topokit.kinds.link_losses import LinkLosses
 from topokit.learned import LearnedGraph
 from topokit.names import ScheduleLike
@@ -44,10 +44,10 @@ from topokit.request.searches import learn_schedule
 from topokit.request.sources import sources_for
 from topokit.request.training import TrainingJudge
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_positions
+from topokit.schedule.arguments import checks_argument_types
 from topokit.skew import LabelCountsLike
 from topokit.system.search import Tell
-from topokit.system.threads import few_threads
+from topokit.system.threads import limit_blas_threads
 
 __all__ = ["Answer", "Candidate", "Fewest", "NothingFitsError", "Recommendation", "answer", "recommend"]
 
@@ -74,7 +74,7 @@ def _accepts_nodes_as_size(function: Callable[P, Recommendation]) -> Callable[P,
 
 
 @_accepts_nodes_as_size
-@checks_positions
+@checks_argument_types
 def recommend(
     nodes: int | ScheduleLike | None = None,
     size: int | None = None,
@@ -214,17 +214,17 @@ def recommend(
         seed=seed,
         time_limit=time_limit,
         caller=Caller(status=progress),
-        **checked(reading),
+        **check_input_keywords(reading),
     )
-    warn_of_columns(request.links, reading.get("header"))
+    warn_of_ignored_rate_columns(request.links, reading.get("header"))
     if goal is None and not request.form.for_training:
         request = replace(request, goal="agreement")  # without a goal, links that fit the limits would not be ranked
     links = request.links
     if links is not None and not links.rounds and is_weighted(links.graph):
         warn_if_weighted(links.graph, "recommend")
-        request = replace(request, links=replace(links, graph=without_edge_values(links.merged(), links.name)))
+        request = replace(request, links=replace(links, graph=without_edge_values(links.as_one_graph(), links.name)))
     check_request(request)
-    ranking = rank(request)
+    ranking = rank_candidates(request)
     if network is None:
         return ranking
     name_nodes = partial(with_hosts, network=network)
@@ -277,8 +277,8 @@ def answer(request: Request, other_options: Set[str] = frozenset()) -> Answer:
     if request.learn:
         request.caller.note("the search assumed reliable links; the failures were added afterwards")
     failing = add_failures(result.schedule, link_failures, node_failures, request.seed)
-    if diverges(failing.rule):
-        request.caller.note(DIVERGES)
+    if diverges_under_failures(failing.rule):
+        request.caller.note(DIVERGENCE_MESSAGE)
     return replace(result, schedule=failing, search=None)
 
 
@@ -289,14 +289,14 @@ def check_request(request: Request, other_options: Set[str] = frozenset()) -> No
     if request.label_counts is not None and not (request.form.for_training or request.learn or request.place):
         goal = "the exact mean" if request.form.task is Task.EXACT_MEAN else "agreement"
         why = goal + " does not depend on {label_counts}; to use them, pass {goal=training}"
-        request.caller.warn(request.caller.spelled(why))
+        request.caller.warn(request.caller.fill_in_option_names(why))
 
 
-def rank(request: Request) -> Recommendation:
+def rank_candidates(request: Request) -> Recommendation:
     """Rank the candidates of all sources that serve a request, by the measure of its goal."""
     _require_loss_rates(request)
     judge = JUDGE_BY_TASK[request.form.task](request)
-    thread_limit = few_threads(request.nodes) if request.form.for_training else nullcontext()
+    thread_limit = limit_blas_threads(request.nodes) if request.form.for_training else nullcontext()
     with thread_limit:
         for source in sources_for(request):
             why = source.obstacle(request)
@@ -318,7 +318,7 @@ def _require_loss_rates(request: Request) -> None:
         losses.rates(*np.array(request.graph.edges).T)
     elif isinstance(losses, LinkLosses) and request.form.is_free:
         linked = np.ones((request.nodes,) * 2) if request.network is None else request.network.linked
-        with located("without a graph, any two nodes may be linked"):
+        with prefixing_errors("without a graph, any two nodes may be linked"):
             losses.rates(*np.nonzero(np.triu(linked + linked.T, 1)))
 
 
@@ -332,7 +332,7 @@ def _design_answer(request: Request) -> Answer:
     if request.graph is not None and request.links is not None:
         for note in notes_on_reading_links(request.links):
             caller.note(f"{caller.origin('graph')}: {note}")
-    ranking = rank(request)
+    ranking = rank_candidates(request)
     if ranking.best is None:
         error = NothingFitsError(ranking.sentence())
         error.ranking = ranking

@@ -34,7 +34,7 @@ def check_option_combinations(request: Request, *, plots: bool = False) -> None:
         _exact_mean_refusals(request),
         _unused_option_refusals(request),
         _training_only_refusals(request, plots),
-        _conflicts(request),
+        _conflict_refusals(request),
         _time_prediction_refusals(request),
         _renumbering_refusals(request),
         _learn_refusals(request),
@@ -131,7 +131,7 @@ def _training_only_refusals(request: Request, plots: bool) -> Refusals:
         yield "plot", "it only applies with {goal=training}; to draw a schedule, run `topokit plot`"
 
 
-def _conflicts(request: Request) -> Refusals:
+def _conflict_refusals(request: Request) -> Refusals:
     """Refuse two options that ask for different things."""
     if request.label_counts is not None and request.network is not None and (request.learn or request.place):
         why = "this search is either for the data or for a network: omit {network}"

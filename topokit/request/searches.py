@@ -13,9 +13,9 @@ from typing import Any
 import numpy as np
 
 from topokit.building.find_weighting import find_weighting
-from topokit.errors import GraphError, InputError, choices
+from topokit.errors import GraphError, InputError, describe_choices
 from topokit.graphs.edge_weights import is_weighted
-from topokit.graphs.sketch import graph_provenance
+from topokit.graphs.provenance import graph_provenance
 from topokit.learned import (
     OBJECTIVES,
     LearnedGraph,
@@ -29,13 +29,13 @@ from topokit.learned import (
 from topokit.learned.schedules import graph_schedule, sequence_schedule
 from topokit.network import Network, allreduce_seconds, consensus_seconds
 from topokit.request.caller import RefusedError
-from topokit.request.links import EDGE_VALUES_IGNORED_NOTE, other_nodes
+from topokit.request.links import EDGE_VALUES_IGNORED_NOTE, removed_and_listing_provenance
 from topokit.request.model import SEARCH_TIME_SHARE, SEQUENCE_WEIGHTS, Request, Search
 from topokit.request.options import options_that_are_set
 from topokit.schedule import Schedule
 from topokit.system.search import deadline_of
 from topokit.system.threads import usable_cores
-from topokit.topologies.learned import notes_on_search, searches_of_name
+from topokit.topologies.learned import default_restart_count, short_search_notes
 
 MAX_NODES_WITHOUT_WORKERS = 24  # up to this many nodes, a search ends before worker processes would have started
 MIN_SECONDS_FOR_WORKERS = 10.0  # seconds; with a shorter time limit, starting worker processes does not pay off
@@ -60,7 +60,7 @@ def learn_schedule(request: Request) -> tuple[Schedule, LearnedGraph | None]:
     limits = _build_limits(request)
     if request.weights == "uniform" and limits.regular is None:
         why = "uniform weights need a regular graph, which these limits do not guarantee: choose other {weights}"
-        raise InputError(request.caller.spelled(why))
+        raise InputError(request.caller.fill_in_option_names(why))
     if request.form.search is Search.SEQUENCE:
         schedule = sequence_schedule(_learn_round_sequence(limits, request, request.design_time_limit))
     elif request.form.search is Search.FOR_SECONDS and request.network is not None:
@@ -71,7 +71,9 @@ def learn_schedule(request: Request) -> tuple[Schedule, LearnedGraph | None]:
         schedule, learned_graph = _learn_one_graph(limits, request)
     if request.links is None:
         return schedule, learned_graph
-    provenance = graph_provenance(request.links.merged(), with_links=True) | other_nodes(request.node_names)
+    provenance = graph_provenance(request.links.as_one_graph(), with_links=True) | removed_and_listing_provenance(
+        request.node_names
+    )
     return schedule.recording(**provenance), learned_graph
 
 
@@ -80,7 +82,7 @@ def _check_objective_and_period(request: Request) -> None:
     period = request.period
     known = (*OBJECTIVES, "seconds", "disagreement")
     if objective is not None and objective not in known:
-        raise InputError(f"unknown objective {objective!r}; {choices(objective, known)}")
+        raise InputError(f"unknown objective {objective!r}; {describe_choices(objective, known)}")
     if period is not None and not re.fullmatch("auto|[1-9][0-9]{0,5}", str(period)):
         raise RefusedError(request.caller.name("period"), f"expected a number of rounds or auto, got {period!r}")
 
@@ -91,10 +93,12 @@ def _build_limits(request: Request) -> Limits:
     caller = request.caller
     allowed = None
     if request.links is not None:
-        graph = request.links.merged()
+        graph = request.links.as_one_graph()
         if graph.is_directed():
             raise GraphError(
-                caller.spelled("{learn} needs an undirected graph, but this one is directed: omit {directed}")
+                caller.fill_in_option_names(
+                    "{learn} needs an undirected graph, but this one is directed: omit {directed}"
+                )
             )
         if is_weighted(graph):
             caller.note(f"{caller.origin('graph')}: {EDGE_VALUES_IGNORED_NOTE}")
@@ -136,7 +140,7 @@ def _learn_one_graph(limits: Limits, request: Request) -> tuple[Schedule, Learne
     learned_graph = learn(
         limits,
         request.objective or objective_by_weights.get(rule, "laplacian"),
-        searches=searches_of_name(limits.nodes) if is_named else None,
+        searches=default_restart_count(limits.nodes) if is_named else None,
         seed=request.seed,
         time_limit=limit,
         workers=_worker_count(limits.nodes, request),
@@ -145,10 +149,10 @@ def _learn_one_graph(limits: Limits, request: Request) -> tuple[Schedule, Learne
     constraints = (request.max_degree, request.edges, request.host_edges, request.links, request.network)
     if all(constraint is None for constraint in constraints):
         advice = "without a limit, the complete graph is best; for a sparse one, pass {max_degree} or {edges}"
-        request.caller.note(request.caller.spelled(advice))
+        request.caller.note(request.caller.fill_in_option_names(advice))
     schedule = graph_schedule(learned_graph, request.weights, weight_options=weight_options)
     if is_named:
-        notes = notes_on_search(learned_graph)
+        notes = short_search_notes(learned_graph)
         if notes:
             request.caller.note(f"{request.topology}: {notes[0]}")
             schedule = schedule.recording(notes=notes)

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from topokit.analysis.goals import AMPLIFICATION_REASON
-from topokit.convergence.drift import LEAST_LIMIT, DriftRule, UncorrectableError, drift_rule
+from topokit.convergence.drift import MIN_GAIN_LIMIT, DriftRule, UncorrectableError, drift_rule
 from topokit.convergence.expectation import expected_contraction
 from topokit.kinds import Drawn, Kind
 from topokit.kinds.failing import Failing
@@ -72,7 +72,7 @@ def stable_drift_correction(rule: Kind, rounds_per_step: int) -> DriftRule | Non
     if not isinstance(rule, Failing):
         return drift
     # The mixer gets the schedule without failures, and a simulation gets both.
-    has_margin = drift.limit >= GAIN_MARGIN_WITH_FAILURES * LEAST_LIMIT
+    has_margin = drift.limit >= GAIN_MARGIN_WITH_FAILURES * MIN_GAIN_LIMIT
     if has_margin and stable_drift_correction(rule.base, rounds_per_step):
         return drift
     return None

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 from topokit.kinds.link_losses import LinkLosses
-from topokit.learned.rounds.search import LEARNED_ROUNDS
+from topokit.learned.rounds.search import LEARNED_ROUNDS_NAME
 from topokit.request import exact_mean, families, fast_links, on_links
 from topokit.request.chosen import candidate_of_chosen_schedule
 from topokit.request.judge import Judge
@@ -103,7 +103,7 @@ SOURCES = (
         on_links.search_rounds_per_peer_count,
         Task.TRAINING,
         Scope.ANY_LINKS,
-        LEARNED_ROUNDS,
+        LEARNED_ROUNDS_NAME,
         _why_no_round_search,
         searches=True,
     ),
@@ -120,7 +120,7 @@ SOURCES = (
         on_links.search_rounds_per_peer_count,
         Task.AGREEMENT,
         Scope.GIVEN_LINKS,
-        LEARNED_ROUNDS,
+        LEARNED_ROUNDS_NAME,
         on_links.why_too_large_to_search,
         searches=True,
     ),

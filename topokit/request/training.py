@@ -8,14 +8,14 @@ from functools import partial
 from math import ceil, log2
 from typing import Any
 
-from topokit.convergence.drift import Steps
+from topokit.convergence.drift import StepOperators
 from topokit.convergence.messages import expected_messages
-from topokit.convergence.stability import amplifies
+from topokit.convergence.stability import step_amplifies_error
 from topokit.errors import ConvergenceError, InputError, count
 from topokit.kinds import Kind
-from topokit.kinds.failing import Failing, failure_words
+from topokit.kinds.failing import Failing, describe_failures
 from topokit.kinds.link_losses import LinkLosses
-from topokit.learned.rounds.search import LEARNED_ROUNDS
+from topokit.learned.rounds.search import LEARNED_ROUNDS_NAME
 from topokit.request.judge import Judge
 from topokit.request.model import Request, Task
 from topokit.request.on_links import ALL_LINKS, MATCHA
@@ -28,9 +28,9 @@ from topokit.request.settings import (
     training_keywords,
 )
 from topokit.schedule import Schedule
-from topokit.skew.corrected import corrected_distance
-from topokit.skew.memories import LINKS_MEMORY, MEMORY, with_memory
-from topokit.skew.steady import EQUAL, TOLERANCE, estimate_distance
+from topokit.skew.corrected import distance_with_drift_correction
+from topokit.skew.decay_factors import DEFAULT_DECAY, GIVEN_LINKS_DECAY, append_distance_settings
+from topokit.skew.steady import DISTANCE_RELATIVE_TOLERANCE, DISTANCE_TIE_FACTOR, estimate_distance
 
 MIN_GAIN_PER_PEER = 0.05  # each further peer should remove this share of the distance that the fewest peers leave
 MAX_TRAINING_PEERS = 32
@@ -59,7 +59,7 @@ class TrainingRecommendation(Recommendation):
 
     peers_tried: tuple[int, ...]
     failures: tuple[float | LinkLosses, float] = (0.0, 0.0)
-    memory: float = MEMORY
+    memory: float = DEFAULT_DECAY
     rounds_per_step: int = 1
 
     @property
@@ -67,7 +67,7 @@ class TrainingRecommendation(Recommendation):
         """The failures that the ranking assumes, such as " if 10% of the links fail"; usually empty."""
         if not any(self.failures):
             return ""
-        return f" if {failure_words(*self.failures)} fail"
+        return f" if {describe_failures(*self.failures)} fail"
 
     @property
     def by_peers(self) -> list[Candidate]:
@@ -123,7 +123,9 @@ class TrainingRecommendation(Recommendation):
         others = (
             c for c in self.candidates if c.ranked and c is not candidate and _peer_count(c) <= _peer_count(candidate)
         )
-        return [other for other in others if _ranking_distance(other) <= EQUAL * _ranking_distance(candidate)]
+        return [
+            other for other in others if _ranking_distance(other) <= DISTANCE_TIE_FACTOR * _ranking_distance(candidate)
+        ]
 
     def sentence(self) -> str:
         """Return one sentence that names the recommended topology."""
@@ -137,7 +139,7 @@ class TrainingRecommendation(Recommendation):
     def _value_and_error(self, candidate: Candidate) -> tuple[float, float]:
         score = _distance_as_trained(candidate)
         if score is not None:
-            return score, TOLERANCE * score / 2
+            return score, DISTANCE_RELATIVE_TOLERANCE * score / 2
         return _ranking_distance(candidate), candidate.steady_distance_error or 0
 
     def table(self) -> tuple[list[str], list[list[Any]]]:
@@ -146,7 +148,7 @@ class TrainingRecommendation(Recommendation):
 
     def printed_table(self) -> tuple[list[str], list[list[Any]]]:
         """Return `table` with the memory in the distance's heading, and with the scores if there are any."""
-        measures = {with_memory("steady distance", self.memory, self.rounds_per_step): "distance_cell"}
+        measures = {append_distance_settings("steady distance", self.memory, self.rounds_per_step): "distance_cell"}
         if any(c.score is not None for c in self.candidates):
             measures[SCORE_HEADING] = "score"
         return self._table_with_measures(measures)
@@ -174,7 +176,7 @@ def _sort_by_trained_distance(candidates: Iterable[Candidate]) -> list[Candidate
     ordered = []
     while remaining:
         distances = [_distance_as_trained(candidate) or 0 for candidate in remaining]
-        tie_limit = (1 + TOLERANCE) * min(distances)
+        tie_limit = (1 + DISTANCE_RELATIVE_TOLERANCE) * min(distances)
         first_within_limit = next(k for k, distance in enumerate(distances) if distance <= tie_limit)
         ordered.append(remaining.pop(first_within_limit))
     return ordered + [candidate for candidate in presorted if not candidate.ranked]
@@ -182,7 +184,7 @@ def _sort_by_trained_distance(candidates: Iterable[Candidate]) -> list[Candidate
 
 def _record_rival_place(schedule: Schedule, name: str, place: int) -> Schedule:
     """Record a finalist's place. The search for rounds also finds weights for all links, which keep their own name."""
-    renamed = {"topology": name} if schedule.origin.topology == LEARNED_ROUNDS else {}
+    renamed = {"topology": name} if schedule.origin.topology == LEARNED_ROUNDS_NAME else {}
     return schedule.recording(rival=place, **renamed)
 
 
@@ -228,7 +230,7 @@ class TrainingJudge(Judge):
     @property
     def memory(self) -> float:
         """The memory of the steady distance."""
-        return LINKS_MEMORY if self._is_on_links else MEMORY
+        return GIVEN_LINKS_DECAY if self._is_on_links else DEFAULT_DECAY
 
     @property
     def _is_on_links(self) -> bool:
@@ -246,7 +248,7 @@ class TrainingJudge(Judge):
         """Return the candidate of a schedule, with its steady distance for the label counts and the failures."""
         if self.request.form.is_free or self.request.network is not None:  # otherwise, it has the graph's names
             schedule = with_node_names(schedule, self.request)
-        if self.memory != MEMORY:  # `analyze` and `compare` then measure the schedule in the same way
+        if self.memory != DEFAULT_DECAY:  # `analyze` and `compare` then measure the schedule in the same way
             schedule = schedule.recording(memory=self.memory)
         if self.request.rounds_per_step > 1:
             schedule = schedule.recording(rounds_per_step=int(self.request.rounds_per_step))
@@ -257,7 +259,7 @@ class TrainingJudge(Judge):
         why_excluded = why_outside_limits(candidate, self.most_peers, request.undirected)
         if why_excluded is not None and request.graph is None:  # on given links, the baselines may break the limits
             return replace(candidate, ranked=False, why=why_excluded)
-        if not request.form.is_free and amplifies(rule):
+        if not request.form.is_free and step_amplifies_error(rule):
             return replace(candidate, ranked=False, why=amplification_reason(request.rounds_per_step))
         try:
             failing = self._with_failures(rule)
@@ -303,7 +305,9 @@ class TrainingJudge(Judge):
         rule = self._with_failures(candidate.schedule.rule)
         rounds_per_step = self.request.rounds_per_step
         drift = stable_drift_correction(rule, rounds_per_step)
-        score = corrected_distance(Steps(rule, rounds_per_step), drift, self.request.label_counts, MEMORY)
+        score = distance_with_drift_correction(
+            StepOperators(rule, rounds_per_step), drift, self.request.label_counts, DEFAULT_DECAY
+        )
         return replace(candidate, score=score, settings=training_keywords(rounds_per_step, corrects=drift is not None))
 
     def build_ranking(self) -> TrainingRecommendation:

@@ -12,10 +12,10 @@ from typing import Any, NamedTuple, ParamSpec, TypeVar
 import networkx as nx
 
 from topokit.errors import InputError
-from topokit.kinds.kind import found_value
+from topokit.kinds.kind import short_repr
 from topokit.registry import WEIGHTS
 from topokit.schedule.model import Schedule
-from topokit.system.integers import plain
+from topokit.system.integers import to_python_number
 from topokit.system.own_code import is_function
 from topokit.text.frames import is_frame
 
@@ -57,7 +57,7 @@ NON_SCHEDULE_CLASSES = (
 ARGUMENT_DESCRIPTIONS = {"nodes": "the number of nodes", "what": "the schedule"}
 
 
-def checks_positions(function: Callable[P, ResultT]) -> Callable[P, ResultT]:
+def checks_argument_types(function: Callable[P, ResultT]) -> Callable[P, ResultT]:
     """Check the arguments that may be passed by position against their annotations, and make NumPy's numbers plain."""
     parameters = inspect.signature(function).parameters
     positional = {name: each.annotation for name, each in parameters.items() if each.kind is each.POSITIONAL_OR_KEYWORD}
@@ -68,8 +68,8 @@ def checks_positions(function: Callable[P, ResultT]) -> Callable[P, ResultT]:
 
     @wraps(function)
     def call_with_checks(*args: Any, **kwargs: Any) -> ResultT:
-        args = tuple(map(plain, args))
-        kwargs = {name: plain(value) for name, value in kwargs.items()}
+        args = tuple(map(to_python_number, args))
+        kwargs = {name: to_python_number(value) for name, value in kwargs.items()}
         if len(args) > len(positional):
             advice = _suggest_argument(args[len(positional)], parameters)
             raise TypeError(f"{call} takes no more positional arguments{advice}")
@@ -81,7 +81,7 @@ def checks_positions(function: Callable[P, ResultT]) -> Callable[P, ResultT]:
                 continue
             value_text = type(value).__name__
             if isinstance(value, str | Real):
-                value_text = found_value(value)
+                value_text = short_repr(value)
             advice = _suggest_argument(value, parameters, name, annotations[name])
             raise InputError(f"{call}: {ARGUMENT_DESCRIPTIONS.get(name, name)} {fault}, got {value_text}{advice}")
         return function(*args, **kwargs)
@@ -89,7 +89,7 @@ def checks_positions(function: Callable[P, ResultT]) -> Callable[P, ResultT]:
     return call_with_checks
 
 
-def is_rule(value: object) -> bool:
+def is_weighting_name(value: object) -> bool:
     """Return whether a value names a rule for weights."""
     return isinstance(value, str) and (value in WEIGHTS or value in WEIGHTS.short_names)
 
@@ -123,7 +123,7 @@ def _describe_type_mismatch(value: object, annotation: str) -> str | None:
 
 def _suggest_argument(value: object, parameters: Collection[str], argument: str = "", annotation: str = "") -> str:
     """Suggest the argument that a misplaced value was meant for, as a suffix for an error message."""
-    if is_rule(value):
+    if is_weighting_name(value):
         if "weights" in parameters:
             return f"; pass weights={value!r}"
         return f"; pass weights={value!r} to topokit.as_schedule first"

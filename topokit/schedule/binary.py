@@ -18,13 +18,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from topokit.errors import ScheduleError
-from topokit.kinds.kind import ROUND_FIELD_SERIALIZERS, Encoder, round_filter_fields, truncate_text
+from topokit.kinds.kind import ROUND_FIELD_SERIALIZERS, RoundEncoder, round_filter_fields, truncate_text
 from topokit.matrix import MixingMatrix
 from topokit.schedule.formats import ScheduleFile, validate_document
 from topokit.text.files import read_json
 
 # Returns a schedule's JSON values, using the given encoder for each round.
-ContentGetter: TypeAlias = Callable[[Encoder], dict[str, Any]]
+ContentGetter: TypeAlias = Callable[[RoundEncoder], dict[str, Any]]
 # Returns round k of a file, given k and the number of matrix rows.
 RoundLoader: TypeAlias = Callable[[int, int], MixingMatrix]
 INTEGER_ARRAY_NAMES = ("target", "source", "numerator", "denominator", "offsets")

@@ -12,15 +12,15 @@ import numpy as np
 from topokit.convergence.acid import acid_constants
 from topokit.convergence.averaging import AveragingProof, prove_exact_averaging
 from topokit.convergence.expectation import expected_contraction
-from topokit.convergence.proofs.exact import LONG
+from topokit.convergence.proofs.exact import LONG_PERIOD_ROUNDS
 from topokit.convergence.steps import rounds_to_preserve_mean
 from topokit.errors import ConvergenceError, ScheduleError
 from topokit.kinds import Cyclic, Drawn, Kind, Pairwise, Sampled, Teleport
 from topokit.kinds.failing import Failing
-from topokit.kinds.faults import EXPECTED, first_fault
+from topokit.kinds.faults import EXPECTED_TEXT_BY_PROPERTY, find_property_violation
 from topokit.matrix import MixingMatrix
 from topokit.matrix.trace import Trace
-from topokit.spectral.periods import squared_symbols
+from topokit.spectral.periods import squared_fourier_moduli
 
 CLAIM_TOLERANCE = 1e-9  # tolerance on numeric claims: absolute up to 1, and relative above 1
 MAX_PROOF_WORK = 2e9  # limit on the multiplications of a proof, which then takes a few seconds
@@ -34,7 +34,7 @@ EXACTNESS_BY_PROOF_STATUS = {
 ACID_CLAIM_NAMES = ("chi1", "chi2", "eta", "alpha", "alpha_tilde")
 
 # The proofs of long periods, which a report would otherwise repeat.
-KEPT_PROOFS: WeakKeyDictionary[Kind, AveragingProof] = WeakKeyDictionary()
+PROOF_CACHE: WeakKeyDictionary[Kind, AveragingProof] = WeakKeyDictionary()
 
 
 @dataclass(frozen=True)
@@ -91,8 +91,8 @@ def compute_claims(kind: Kind, *, proves: bool = True) -> Claims:
     claims: dict[str, Any] = _compute_matrix_claims(kind) | _compute_acid_claims(kind)
     if isinstance(kind, Cyclic):
         claims["period"] = kind.period
-        if proves and averages(kind):
-            proof = _proof(kind)
+        if proves and is_plain_averaging(kind):
+            proof = _try_averaging_proof(kind)
             if proof is not None:
                 claims["exact_averaging"] = EXACTNESS_BY_PROOF_STATUS[proof.status]
                 claims["period_contraction"] = proof.contraction
@@ -116,7 +116,7 @@ def _compute_matrix_claims(kind: Kind) -> dict[str, Any]:
             "nonnegative": True,
         }
     rounds = _representative_rounds(kind)
-    return {what: first_fault(rounds, what) is None for what in EXPECTED}
+    return {what: find_property_violation(rounds, what) is None for what in EXPECTED_TEXT_BY_PROPERTY}
 
 
 def _representative_rounds(kind: Kind) -> Sequence[MixingMatrix]:
@@ -163,10 +163,10 @@ def check_claims(kind: Kind, claims: Claims) -> tuple[str, ...]:
 
 def _applicable_claim_names(kind: Kind) -> set[str]:
     """Return the names of the claims that apply to this kind of schedule."""
-    names = set(EXPECTED)
+    names = set(EXPECTED_TEXT_BY_PROPERTY)
     if isinstance(kind, Cyclic):
         names.add("period")
-        if averages(kind):
+        if is_plain_averaging(kind):
             names.update(("exact_averaging", "period_contraction"))
     else:
         names.add("expected_contraction")
@@ -183,14 +183,14 @@ def _format_claim_value(value: float) -> str:
 
 def _describe_violation(kind: Kind, name: str) -> str:
     """Describe where a schedule violates a claimed property, as a suffix for an error message."""
-    if name in EXPECTED and not isinstance(kind, Drawn):
-        fault = first_fault(_representative_rounds(kind), name)
+    if name in EXPECTED_TEXT_BY_PROPERTY and not isinstance(kind, Drawn):
+        fault = find_property_violation(_representative_rounds(kind), name)
         if fault is None:
             return ""
-        return f": {fault}; expected {EXPECTED[name]}"
+        return f": {fault}; expected {EXPECTED_TEXT_BY_PROPERTY[name]}"
     if name != "exact_averaging" or not isinstance(kind, Cyclic):
         return ""
-    proof = _proof(kind)
+    proof = _try_averaging_proof(kind)
     if proof is None or proof.witness is None:
         return ""
     entry = proof.witness
@@ -200,7 +200,7 @@ def _describe_violation(kind: Kind, name: str) -> str:
     )
 
 
-def averages(kind: Kind) -> bool:
+def is_plain_averaging(kind: Kind) -> bool:
     """Return whether a schedule is meant for plain averaging, x <- W x. With two copies, the first is the result.
 
     With one copy, rounds whose columns do not sum to 1 count if their period preserves the mean.
@@ -210,18 +210,22 @@ def averages(kind: Kind) -> bool:
     return kind.copies == 2 or rounds_to_preserve_mean(kind) is not None
 
 
-def _proof(kind: Cyclic) -> AveragingProof | None:
+def _try_averaging_proof(kind: Cyclic) -> AveragingProof | None:
     """Check exact averaging and compute the contraction. Return None if that would take more than seconds."""
     rows = kind.nodes * kind.copies
-    if rows > MAX_ITERATED_ROWS and _has_too_few_messages_to_average(kind) and squared_symbols(kind.rounds) is None:
+    if (
+        rows > MAX_ITERATED_ROWS
+        and _has_too_few_messages_to_average(kind)
+        and squared_fourier_moduli(kind.rounds) is None
+    ):
         return AveragingProof("false", kind.nodes, kind.period, witness=None, contraction=None)
     try:
         proof = prove_exact_averaging(kind.rounds, copies=kind.copies, max_work=MAX_PROOF_WORK)
     except ConvergenceError:
         return None
-    is_long = kind.period > LONG or isinstance(kind.rounds, Trace)
+    is_long = kind.period > LONG_PERIOD_ROUNDS or isinstance(kind.rounds, Trace)
     if is_long and proof.norm is not None and proof.norm.accurate:
-        KEPT_PROOFS[kind] = proof
+        PROOF_CACHE[kind] = proof
     return proof
 
 

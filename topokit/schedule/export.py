@@ -20,9 +20,9 @@ from scipy import sparse
 from topokit.errors import InputError
 from topokit.kinds import Kind, Teleport
 from topokit.matrix import FloatArray, MixingMatrix
-from topokit.readers.matrix_files import csv_header
+from topokit.readers.matrix_files import format_csv_header
 from topokit.schedule.model import Schedule
-from topokit.system.sizes import DENSE
+from topokit.system.sizes import DENSE_FILE_ENTRIES_LIMIT
 from topokit.text.files import write_bytes
 
 __all__ = [
@@ -87,7 +87,7 @@ def to_csv(schedule: Schedule, rounds: Iterable[int] | None = None) -> str:
     """
     text = io.StringIO()
     if schedule.labels is not None:
-        text.write(csv_header(list(map(str, schedule.labels))) + "\n")
+        text.write(format_csv_header(list(map(str, schedule.labels))) + "\n")
     rows = _stack_dense_rounds(schedule, _select_round_indices(schedule, rounds), "csv").reshape(-1, schedule.nodes)
     csv.writer(text, lineterminator="\n").writerows(row.tolist() for row in rows)
     return text.getvalue()
@@ -105,10 +105,10 @@ def _stack_dense_rounds(schedule: Schedule, indices: list[int], to: str) -> Floa
     if schedule.copies > 1:
         raise InputError(f"{schedule.name} keeps two copies, which {to} cannot represent: export it as 'sendrecv'")
     cells = len(indices) * schedule.nodes**2
-    if cells > DENSE.most:
+    if cells > DENSE_FILE_ENTRIES_LIMIT.most:
         raise InputError(
-            f"{schedule.name} needs {cells:,} cells, but {to} holds at most {DENSE.most:,}: export it as 'npz' or "
-            "'sendrecv', which omit the zeros"
+            f"{schedule.name} needs {cells:,} cells, but {to} holds at most {DENSE_FILE_ENTRIES_LIMIT.most:,}: "
+            "export it as 'npz' or 'sendrecv', which omit the zeros"
         )
     return np.array([schedule.round(t).to_dense() for t in indices])
 

@@ -19,10 +19,10 @@ from typing import Any
 
 import numpy as np
 
-from topokit.errors import InputError, ScheduleError, located
+from topokit.errors import InputError, ScheduleError, prefixing_errors
 from topokit.kinds import Cyclic, Drawn, Kind, Matchings, Pairwise, Sampled, Teleport, Tree, Trees
 from topokit.kinds.failing import Failing
-from topokit.kinds.kind import ROUND_FIELD_SERIALIZERS, round_content, round_filter_fields
+from topokit.kinds.kind import ROUND_FIELD_SERIALIZERS, round_filter_fields, serialize_round
 from topokit.kinds.link_losses import LinkLosses
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.matrix.null_filter import NullFilter
@@ -40,7 +40,7 @@ from topokit.schedule.formats import (
     TreesFile,
     validate_document,
 )
-from topokit.text.files import as_text, read_json, write_bytes
+from topokit.text.files import decode_text, read_json, write_bytes
 
 SCHEDULE_SUFFIXES = (".json", ".json.gz", ".npz")
 GZIP_MAGIC = b"\x1f\x8b"
@@ -50,7 +50,7 @@ HASH_CHUNK_ENTRIES = 1 << 16  # entries of a round that are hashed at a time
 ARRAY_PLACEHOLDER = {"an array\0": None}
 
 
-def check_suffix(path: Path) -> None:
+def check_schedule_suffix(path: Path) -> None:
     """Raise `InputError` unless the path has the suffix of a schedule format."""
     if not path.name.endswith(SCHEDULE_SUFFIXES):
         advice = ""
@@ -61,7 +61,7 @@ def check_suffix(path: Path) -> None:
 
 def write(path: Path, content: ContentGetter) -> None:
     """Write a schedule file in the format that its suffix names."""
-    check_suffix(path)
+    check_schedule_suffix(path)
     if path.name.endswith(".npz"):
         write_bytes(path, encode_npz(content))
         return
@@ -73,7 +73,7 @@ def write(path: Path, content: ContentGetter) -> None:
 
 def format_schedule_text(content: ContentGetter) -> str:
     """Return the text of a schedule file: sorted keys, one per line, arrays on one line."""
-    return _format_indented_json(content(round_content), "") + "\n"
+    return _format_indented_json(content(serialize_round), "") + "\n"
 
 
 def _format_indented_json(value: Any, indent: str) -> str:
@@ -102,7 +102,7 @@ def parse_schedule_bytes(data: bytes, path: Path) -> tuple[ScheduleFile, Kind]:
             data = gzip.decompress(data)
         except (EOFError, OSError, zlib.error) as error:
             raise ScheduleError(f"not a readable gzip file: {error}") from None
-    text = as_text(data)
+    text = decode_text(data)
     if ".json" not in path.suffixes and not text.lstrip().startswith("{"):
         raise ScheduleError(
             "expected a schedule (.json, .json.gz or .npz); `topokit design` makes one from a graph (--graph FILE) "
@@ -114,14 +114,14 @@ def parse_schedule_bytes(data: bytes, path: Path) -> tuple[ScheduleFile, Kind]:
 def parse_schedule_text(text: str | bytes) -> tuple[ScheduleFile, Kind]:
     """Parse the JSON text of a schedule file. Return the file's fields, and the rule that generates rounds."""
     if isinstance(text, bytes):
-        text = as_text(text)
+        text = decode_text(text)
     file = validate_document(read_json(text))
     return file, _build_rule(file, None)
 
 
 def _build_rule(file: ScheduleFile, load_round: RoundLoader | None) -> Kind:
     if isinstance(file, FailuresFile):
-        with located("base"):
+        with prefixing_errors("base"):
             base = _build_rule(file.base, load_round)
         links = file.link_failures
         if isinstance(links, float):
@@ -139,7 +139,7 @@ def _build_rule(file: ScheduleFile, load_round: RoundLoader | None) -> Kind:
         teams = []
         first = 0  # an archive numbers the rounds of all teams consecutively
         for k, team in enumerate(file.teams):
-            with located(f"teams[{k}]"):
+            with prefixing_errors(f"teams[{k}]"):
                 teams.append(_build_rounds(team.active, team.rounds, load_round, first))
             first += len(team.rounds)
         return Teleport(file.nodes, teams, file.seed)
@@ -167,7 +167,7 @@ def _build_sampled_rule(file: SampledFile, load_round: RoundLoader | None) -> Dr
 def _build_trees(file: TreesFile) -> Trees:
     trees = []
     for k, tree in enumerate(file.trees):
-        with located(f"trees[{k}]", ScheduleError):
+        with prefixing_errors(f"trees[{k}]", ScheduleError):
             if len(tree.parents) != file.nodes:
                 raise ScheduleError(f"found {len(tree.parents)} parents; expected one for each of {file.nodes} nodes")
             trees.append(Tree(Fraction(tree.share), tuple(tree.parents)))
@@ -179,7 +179,7 @@ def _build_rounds(
 ) -> list[MixingMatrix]:
     matrices = []
     for t, entries in enumerate(rounds):
-        with located(f"round {t}"):
+        with prefixing_errors(f"round {t}"):
             matrix = _build_matrix(rows, entries) if load_round is None else load_round(first + t, rows)
             if entries.filter is not None:
                 matrix_in_file = matrix

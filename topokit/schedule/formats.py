@@ -14,7 +14,7 @@ from typing import Annotated, Any, Literal, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field, JsonValue, ValidationError
 
-from topokit.errors import ScheduleError, located
+from topokit.errors import ScheduleError, prefixing_errors
 from topokit.kinds.kind import truncate_text
 
 # Maximum number of nodes: far more than any training run has, and a product of two such numbers fits into 64 bits.
@@ -334,7 +334,7 @@ def validate_document(document: Any) -> ScheduleFile:
         )
     if kind == "failures" and "base" in document:
         document = document | {"base": _validate_base_schedule(document)}
-        with located("link_failures", ScheduleError):  # on its own, so that errors refer to one form only
+        with prefixing_errors("link_failures", ScheduleError):  # on its own, so that errors refer to one form only
             losses = document.get("link_failures")
             if isinstance(losses, dict):
                 _validate_as_model(LossesFile, losses)
@@ -351,7 +351,7 @@ def _validate_as_model(model: type[Model], document: Any) -> Model:
 def _validate_base_schedule(document: dict[str, Any]) -> ScheduleFile:
     """Parse the base of a schedule with failures on its own, so that errors refer to its kind only."""
     base = document["base"]
-    with located("base", ScheduleError):
+    with prefixing_errors("base", ScheduleError):
         if isinstance(base, dict) and base.get("kind") not in ("cyclic", "sampled", "matchings"):
             raise ScheduleError(
                 f'kind is {_format_json_value(base.get("kind"))}; expected "cyclic", "sampled" or "matchings"'

@@ -15,37 +15,56 @@ import numpy as np
 from scipy import sparse
 
 from topokit import __version__
-from topokit.errors import InputError, ScheduleError, by_name, count, located
+from topokit.errors import InputError, ScheduleError, by_name, count, prefixing_errors
 from topokit.graphs.adjacency import graph_of_edges
-from topokit.graphs.links import ROWS_SEND, Links, add_aliases, is_zero, node_order, relabel
-from topokit.graphs.sketch import order_of_object
+from topokit.graphs.links import (
+    ADJACENCY_DIRECTION_NOTE,
+    Links,
+    add_node_aliases,
+    is_zero_weight,
+    ordered_node_labels,
+    relabel,
+)
+from topokit.graphs.provenance import node_order_provenance
 from topokit.kinds import Cyclic
-from topokit.kinds.faults import mixing_fault, symmetry_fault
-from topokit.kinds.kind import is_matrix, rounds_of
-from topokit.kinds.rounding import mixing_of, notes_on_rounding, notes_on_sums, unrounded
+from topokit.kinds.faults import find_asymmetry, find_mixing_violation
+from topokit.kinds.kind import as_rounds, is_single_matrix
+from topokit.kinds.rounding import detect_mixing, notes_on_rounding, notes_on_sums, undo_rounding
 from topokit.matrix import Graph, MixingMatrix
-from topokit.node_names import integer_of
+from topokit.node_names import name_as_integer
 from topokit.readers import matrix_files
-from topokit.readers.edge_tables import Reading, edge_columns, is_long_list, lists_edges, table_with_header
+from topokit.readers.edge_tables import (
+    ReadOptions,
+    find_edge_header,
+    is_clearly_edge_list,
+    is_long_edge_list,
+    read_table_with_comment_header,
+)
 from topokit.readers.edge_tables import is_matrix as is_matrix_table
 from topokit.readers.files import READERS, links_of_file, links_of_object
-from topokit.readers.matrix_files import Matrices, holds_matrices, read_matrices, suffix_of, unpacked
-from topokit.readers.objects import SAMPLE, converted, has_rows, needs_conversion, require_matrix
-from topokit.readers.rate_matrices import is_matrix_header, read_rate_matrix
-from topokit.readers.rates import AS_DELIVERY, has_rates
+from topokit.readers.matrix_files import Matrices, decompress_if_gzip, format_suffix, is_matrix_file, read_matrices
+from topokit.readers.objects import (
+    SAMPLE_ROWS,
+    is_sequence_of_rows,
+    is_table_or_edge_data,
+    refuse_ambiguous_small_matrix,
+    to_table_or_graph,
+)
+from topokit.readers.rate_matrices import is_rate_matrix_header, read_rate_matrix
+from topokit.readers.rates import DELIVERY_HEADER_ADVICE, has_loss_rates
 from topokit.readers.traces import links_of_graphs
 from topokit.registry import TOPOLOGIES, WeightsLike
 from topokit.schedule.model import Schedule
 from topokit.system.own_code import is_function
-from topokit.text.files import Table, as_text, read_bytes, read_json
-from topokit.text.frames import is_frame, matrix_names
+from topokit.text.files import Table, decode_text, read_bytes, read_json
+from topokit.text.frames import frame_node_names, is_frame
 from topokit.text.times import RoundLength
 
 OTHER_FORMATS_HINT = (
     "expected a schedule, a matrix or an edge list; pass bandwidths and latencies with --links FILE, or name the "
     "columns of an edge list as in --header source,target,-; for a matrix of rates, pass --header delivery"
 )
-ONES_ARE_LINKS = "if the ones are mixing weights, pass --weights given (in Python, weights='given')"
+GIVEN_WEIGHTS_HINT = "if the ones are mixing weights, pass --weights given (in Python, weights='given')"
 MAX_ROUNDED_SUM_ERROR = 0.1  # twenty weights with two decimals can miss the sum of 1 by this much
 MAX_SNIFFED_CHARACTERS = 100_000  # a matrix may be huge, so its first lines decide what a file holds
 PICKLE_SUFFIXES = (".pt", ".pth", ".pkl", ".pickle", ".gpickle")
@@ -66,7 +85,7 @@ def read_input(
     Parameters
     ----------
     what, directed, header, round_length
-        As in `topokit.as_schedule`. The last two affect only tables; see `topokit.inputs.require_table`.
+        As in `topokit.as_schedule`. The last two affect only tables; see `topokit.inputs.check_edge_list_options`.
     weights : str or function, optional
         The rule that the user asked for. It is not applied here, but it shows that ambiguous input is a graph.
     as_graph : bool
@@ -77,7 +96,7 @@ def read_input(
     >>> read_input([[0, 1], [1, 0]]).form, read_input([[0.5, 0.5], [0.5, 0.5]]).period
     ('adjacency matrix', 1)
     """
-    reading = Reading(directed, header, round_length, is_graph=as_graph or weights is not None)
+    reading = ReadOptions(directed, header, round_length, is_graph=as_graph or weights is not None)
     result = _read_by_type(what, reading, weights, as_graph)
     if directed is False and isinstance(result, Links) and result.directed:
         raise InputError(
@@ -87,12 +106,12 @@ def read_input(
     return result
 
 
-def read_disconnected(what: Any) -> Schedule | Links:
-    """Like `read_input`, but accept one doubly stochastic matrix that is not connected, such as a single round."""
-    return _read_by_type(what, Reading(may_be_apart=True), "given", as_graph=False)
+def read_allowing_disconnected(what: Any) -> Schedule | Links:
+    """Like `read_input`, but accept one disconnected doubly stochastic matrix, such as a single round."""
+    return _read_by_type(what, ReadOptions(may_be_apart=True), "given", as_graph=False)
 
 
-def _read_by_type(what: Any, reading: Reading, weights: WeightsLike | None, as_graph: bool) -> Schedule | Links:
+def _read_by_type(what: Any, reading: ReadOptions, weights: WeightsLike | None, as_graph: bool) -> Schedule | Links:
     if isinstance(what, Schedule | Links):
         return what
     if isinstance(what, nx.Graph):
@@ -109,42 +128,42 @@ def _read_by_type(what: Any, reading: Reading, weights: WeightsLike | None, as_g
     return _read_collection(what, reading, weights)
 
 
-def _read_graph(graph: Graph, reading: Reading) -> Links:
-    if is_plain(graph):
+def _read_graph(graph: Graph, reading: ReadOptions) -> Links:
+    if is_clean_graph(graph):
         numbered = relabel(graph)
-        add_aliases(numbered, graph)
+        add_node_aliases(numbered, graph)
         links = Links(numbered)
     else:
         links = links_of_object(graph, reading)
     # The arrays that networkx makes of the graph have its own order.
-    if list(node_order(graph)) == list(graph):
-        listing = order_of_object(links.graph)
+    if list(ordered_node_labels(graph)) == list(graph):
+        listing = node_order_provenance(links.graph)
     else:
-        listing = {"listing": list(map(integer_of, graph))}
+        listing = {"listing": list(map(name_as_integer, graph))}
     return replace(links, name=str(graph.name or "graph"), provenance={**links.provenance, **listing})
 
 
-def _read_collection(what: Any, reading: Reading, weights: WeightsLike | None) -> Schedule | Links:
+def _read_collection(what: Any, reading: ReadOptions, weights: WeightsLike | None) -> Schedule | Links:
     """Read a table, edges, neighbours, a list of graphs, or matrices."""
-    if reading.header and is_matrix_header(reading.header):
+    if reading.header and is_rate_matrix_header(reading.header):
         return links_of_object(read_rate_matrix(what, reading.header), reading)
     has_roles = reading.header is not None
-    if needs_conversion(what) or (has_roles and (is_frame(what) or has_rows(what))):
+    if is_table_or_edge_data(what) or (has_roles and (is_frame(what) or is_sequence_of_rows(what))):
         _refuse_pairs_with_schedules(what)
-        return _read_table_or_graph(converted(what, reading.directed, has_roles), reading, weights)
+        return _read_table_or_graph(to_table_or_graph(what, reading.directed, has_roles), reading, weights)
     if isinstance(what, Mapping):
         raise InputError(
             "a dictionary must have the form {node: [neighbours]} or {node: {neighbour: weight}}; for that of a "
             "multigraph, pass networkx.MultiGraph(dictionary), and for several schedules, use topokit.compare"
         )
     if reading.is_graph:  # otherwise, its sums decide
-        require_matrix(what)
-    items = [what] if is_matrix(what) else list(what)
-    if are_graphs(items):
+        refuse_ambiguous_small_matrix(what)
+    items = [what] if is_single_matrix(what) else list(what)
+    if is_list_of_graphs(items):
         links = links_of_graphs(items)
-        return replace(links, provenance=order_of_object(links.graph))
+        return replace(links, provenance=node_order_provenance(links.graph))
     _refuse_non_matrices(items)
-    names = next((matrix_names(item) for item in items if is_frame(item)), None)
+    names = next((frame_node_names(item) for item in items if is_frame(item)), None)
     return _read_matrices(Matrices(items, names), "matrix", reading, weights)
 
 
@@ -152,17 +171,17 @@ def _refuse_non_matrices(items: Sequence[Any]) -> None:
     """Refuse a list of schedules, of neighbours or of edge lists, and say how to pass it."""
     if any(isinstance(item, Schedule | str | os.PathLike | nx.Graph) or is_function(item) for item in items):
         raise InputError("expected one schedule and one number of nodes; for several, use topokit.compare")
-    if items and isinstance(items[0], Mapping) and not needs_conversion(items[0]):
+    if items and isinstance(items[0], Mapping) and not is_table_or_edge_data(items[0]):
         raise InputError("if item i holds the neighbours of node i, pass dict(enumerate(items))")
-    if items and needs_conversion(items[0]):
+    if items and is_table_or_edge_data(items[0]):
         raise InputError("for one graph per round, pass [networkx.Graph(edges), ...]; for several, use topokit.compare")
 
 
 def _refuse_pairs_with_schedules(what: Any) -> None:
     """Refuse a list such as ``[("ring", 8), ("star", 8)]`` or ``[("a", graph)]``, which would pass for edges."""
-    if not isinstance(what, list | tuple) or not has_rows(what):
+    if not isinstance(what, list | tuple) or not is_sequence_of_rows(what):
         return
-    columns = list(zip(*what[:SAMPLE], strict=False))
+    columns = list(zip(*what[:SAMPLE_ROWS], strict=False))
     for cells in columns[:2]:
         are_topologies = all(isinstance(cell, str) and TOPOLOGIES.knows(cell) for cell in cells)
         if are_topologies or any(isinstance(cell, Schedule | nx.Graph | MixingMatrix | np.ndarray) for cell in cells):
@@ -172,22 +191,22 @@ def _refuse_pairs_with_schedules(what: Any) -> None:
             )
 
 
-def _read_table_or_graph(what: Table | Graph, reading: Reading, weights: WeightsLike | None) -> Schedule | Links:
+def _read_table_or_graph(what: Table | Graph, reading: ReadOptions, weights: WeightsLike | None) -> Schedule | Links:
     if isinstance(what, Table) and reading.header is None and is_matrix_table(what):
-        return _read_matrices(matrix_files.table_matrices(what), "matrix", reading, weights)
+        return _read_matrices(matrix_files.matrices_from_table(what), "matrix", reading, weights)
     return links_of_object(what, reading)
 
 
-def is_plain(graph: Graph) -> bool:
+def is_clean_graph(graph: Graph) -> bool:
     """Return whether a graph has no rates to read, parallel edges to merge, or zeros and bare self-loops to drop."""
-    if graph.is_multigraph() or has_rates(graph):
+    if graph.is_multigraph() or has_loss_rates(graph):
         return False
-    if any(u != v and is_zero(data.get("weight")) for u, v, data in graph.edges(data=True)):
+    if any(u != v and is_zero_weight(data.get("weight")) for u, v, data in graph.edges(data=True)):
         return False
     return all("weight" in data for *_, data in nx.selfloop_edges(graph, data=True))
 
 
-def are_graphs(what: object) -> bool:
+def is_list_of_graphs(what: object) -> bool:
     """Return whether `what` is a list of networkx graphs."""
     return isinstance(what, list | tuple) and bool(what) and all(isinstance(item, nx.Graph) for item in what)
 
@@ -196,26 +215,26 @@ def _file_stem(path: str) -> str:
     return Path(path.removesuffix(".gz")).stem
 
 
-def _read_file(path: str, reading: Reading, weights: WeightsLike | None, as_graph: bool) -> Schedule | Links:
+def _read_file(path: str, reading: ReadOptions, weights: WeightsLike | None, as_graph: bool) -> Schedule | Links:
     if Path(path).suffix == ".py":
         raise InputError(f"{path} is a module: name its function, as in {Path(path).stem}:NAME")
     data = read_bytes(path)
-    if suffix_of(path) in PICKLE_SUFFIXES:
+    if format_suffix(path) in PICKLE_SUFFIXES:
         raise InputError(
             f"{path} is a pickle, which is not loaded because it could run code; save the matrices with "
             "numpy.save('weights.npy', W), which also accepts a tensor on the CPU"
         )
-    is_edges = holds_edges(path, data, has_roles=reading.header is not None)
+    is_edges = is_graph_file(path, data, has_roles=reading.header is not None)
     if is_edges:
         return links_of_file(path, data, reading, is_edges=True)
-    if not holds_matrices(path, data):
+    if not is_matrix_file(path, data):
         if as_graph and Schedule.FORMAT.encode() not in data:
             return links_of_file(path, data, reading, is_edges=False)
         return Schedule.load(path)
-    if is_matrix_header(reading.header):
+    if is_rate_matrix_header(reading.header):
         return links_of_file(path, data, reading)
     try:
-        matrices = read_matrices(unpacked(data), suffix_of(path))
+        matrices = read_matrices(decompress_if_gzip(data), format_suffix(path))
     except InputError as error:
         if reading.is_graph:
             return links_of_file(path, data, reading)
@@ -224,44 +243,44 @@ def _read_file(path: str, reading: Reading, weights: WeightsLike | None, as_grap
         return links_of_file(path, data, reading)
     if as_graph:
         weights = None
-    with located(path, ScheduleError):
+    with prefixing_errors(path, ScheduleError):
         return _read_matrices(matrices, _file_stem(path), reading, weights, is_file=True)
 
 
-def holds_edges(path: str, data: bytes, has_roles: bool = False) -> bool:
+def is_graph_file(path: str, data: bytes, has_roles: bool = False) -> bool:
     """Return whether a file can only be meant as a graph, and not as a schedule or as matrices."""
-    suffix = suffix_of(path)
-    if suffix in READERS and suffix not in (*matrix_files.TEXT, ".json"):
-        return suffix not in matrix_files.BINARY
-    if suffix == ".json" and not holds_matrices(path, data):
+    suffix = format_suffix(path)
+    if suffix in READERS and suffix not in (*matrix_files.TEXT_SUFFIXES, ".json"):
+        return suffix not in matrix_files.BINARY_READERS
+    if suffix == ".json" and not is_matrix_file(path, data):
         if Schedule.FORMAT.encode() in data:
             return False
         return bool(NODE_LINK_PATTERN.search(data)) or _holds_json_graph(data)
     if suffix not in READERS and data.startswith(b"\x1f\x8b") and not has_roles:  # it may be a huge schedule
         return False
     with suppress(InputError):  # the reader of matrices reports it
-        text = as_text(unpacked(data))
-        if not matrix_files.NESTED.match(text) and len(text) > MAX_SNIFFED_CHARACTERS:
+        text = decode_text(decompress_if_gzip(data))
+        if not matrix_files.NESTED_LIST_PATTERN.match(text) and len(text) > MAX_SNIFFED_CHARACTERS:
             text = text[:MAX_SNIFFED_CHARACTERS].rpartition("\n")[0]
         if text.lstrip().startswith("{"):
             return False
-        table = table_with_header(text)
-        is_table = suffix in READERS or bool(edge_columns(table)[1]) or is_long_list(table)
-        return has_roles or (is_table and lists_edges(table))
+        table = read_table_with_comment_header(text)
+        is_table = suffix in READERS or bool(find_edge_header(table)[1]) or is_long_edge_list(table)
+        return has_roles or (is_table and is_clearly_edge_list(table))
     return False
 
 
 def _holds_json_graph(data: bytes) -> bool:
     """Return whether a JSON file holds neighbours or the records of edges."""
     with suppress(InputError):  # the reader of schedules reports it
-        return needs_conversion(read_json(as_text(unpacked(data)), finite=False))
+        return is_table_or_edge_data(read_json(decode_text(decompress_if_gzip(data)), finite=False))
     return False
 
 
 def _read_matrices(
-    matrices: Matrices, name: str, reading: Reading, weights: WeightsLike | None, is_file: bool = False
+    matrices: Matrices, name: str, reading: ReadOptions, weights: WeightsLike | None, is_file: bool = False
 ) -> Schedule | Links:
-    rounds = rounds_of(matrices.rounds)
+    rounds = as_rounds(matrices.rounds)
     first = matrices.rounds[0]
     is_links = is_adjacency(rounds, has_rule=reading.is_graph, as_weights=weights == "given")
     if isinstance(first, MixingMatrix) or not is_links:
@@ -269,25 +288,27 @@ def _read_matrices(
         if is_file and len(rounds) > 1:
             notes.append(f"the matrices were read as a period of {count(len(rounds), 'round')}")
         return _schedule_of_weights(rounds, name, matrices.names, notes, reading)
-    may_be_weights = mixing_of(rounds) is not None
+    may_be_weights = detect_mixing(rounds) is not None
     if may_be_weights:
-        matrices = matrices._replace(notes=[*matrices.notes, ONES_ARE_LINKS])
+        matrices = matrices._replace(notes=[*matrices.notes, GIVEN_WEIGHTS_HINT])
     return replace(_links_of_matrices(matrices, rounds, reading, is_file), may_be_weights=may_be_weights)
 
 
-def _links_of_matrices(matrices: Matrices, rounds: Sequence[MixingMatrix], reading: Reading, is_file: bool) -> Links:
+def _links_of_matrices(
+    matrices: Matrices, rounds: Sequence[MixingMatrix], reading: ReadOptions, is_file: bool
+) -> Links:
     if len(rounds) == 1 and sparse.issparse(matrices.rounds[0]) and not is_file:  # it may be too large for networkx
         adjacency = rounds[0].to_csr()
         without_loops = sparse.csr_array(sparse.triu(adjacency, 1) + sparse.tril(adjacency, -1))
         return Links(without_loops, form="adjacency matrix", notes=matrices.notes)
     if len(rounds) == 1:
         return links_of_object(matrices._replace(rounds=[rounds[0].to_csr()]), reading)
-    directed = any(map(symmetry_fault, rounds))
+    directed = any(map(find_asymmetry, rounds))
     graphs = [graph_of_edges(A.nodes, np.stack((A.target, A.source), axis=1), directed=directed) for A in rounds]
     nx.set_node_attributes(graphs[0], dict(enumerate(matrices.names or ())), "label")
     notes = list(matrices.notes)
     if directed:
-        notes.append(ROWS_SEND)
+        notes.append(ADJACENCY_DIRECTION_NOTE)
     return replace(links_of_graphs(graphs), form="list of adjacency matrices", notes=notes)
 
 
@@ -297,21 +318,21 @@ def is_adjacency(matrices: Any, *, has_rule: bool = False, as_weights: bool = Fa
     `has_rule` says that the user named a rule for the weights; the values then need not be 0 and 1. With `as_weights`,
     all matrices with sums of 1 are mixing matrices.
     """
-    rounds = rounds_of(matrices)
+    rounds = as_rounds(matrices)
     only_ones = all((W.weight == 1).all() for W in rounds)
     if not (only_ones or has_rule) or not any(W.messages for W in rounds):
         return False
-    if mixing_of(rounds) is None:
+    if detect_mixing(rounds) is None:
         return True
     # The sums of a directed ring and of a perfect matching are also 1, but as weights, they would never average.
     return only_ones and not as_weights and not any((W.target == W.source).any() for W in rounds)
 
 
 def _schedule_of_weights(
-    rounds: Sequence[MixingMatrix], name: str, labels: Sequence[str] | None, notes: Sequence[str], reading: Reading
+    rounds: Sequence[MixingMatrix], name: str, labels: Sequence[str] | None, notes: Sequence[str], reading: ReadOptions
 ) -> Schedule:
     """Create the schedule that repeats one matrix or several. Their sums decide which kind of mixing it is."""
-    detected_mixing = mixing_of(rounds)
+    detected_mixing = detect_mixing(rounds)
     mixing = detected_mixing or "doubly-stochastic"
     notes = [*notes, *notes_on_sums(mixing)]
     provenance: dict[str, Any] = {"topology": name, "weights": "given", "topokit": __version__}
@@ -319,12 +340,12 @@ def _schedule_of_weights(
         provenance["labels"] = list(labels)
     if notes:
         provenance["notes"] = list(notes)
-    rounds = [unrounded(W, mixing) for W in rounds]
+    rounds = [undo_rounding(W, mixing) for W in rounds]
     try:
         return Schedule.cyclic(rounds, mixing=mixing, provenance=provenance)
     except ScheduleError as error:
         message = by_name(str(error), labels)
-    if len(rounds) > 1 or mixing_fault(rounds[0], "doubly-stochastic") is not None:
+    if len(rounds) > 1 or find_mixing_violation(rounds[0], "doubly-stochastic") is not None:
         if detected_mixing is None:
             message += _advice_on_sums(rounds)
         raise ScheduleError(message)
@@ -337,4 +358,7 @@ def _schedule_of_weights(
 def _advice_on_sums(rounds: Sequence[MixingMatrix]) -> str:
     if all(min(W.sum_errors) < MAX_ROUNDED_SUM_ERROR for W in rounds):
         return "; if the weights are rounded, write them with at least four decimals, or as fractions such as 1/3"
-    return f"; {AS_DELIVERY}; if this is a graph, pass a rule such as --weights metropolis (in Python, weights=)"
+    return (
+        f"; {DELIVERY_HEADER_ADVICE}; if this is a graph, pass a rule such as --weights metropolis (in Python, "
+        "weights=)"
+    )

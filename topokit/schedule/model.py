@@ -18,22 +18,22 @@ import numpy as np
 from numpy.typing import NDArray
 
 import topokit
-from topokit.convergence.averaging import contraction_words
-from topokit.convergence.messages import most_messages
-from topokit.convergence.proofs.exact import LONG
-from topokit.errors import InputError, ScheduleError, count, located
-from topokit.graphs.sketch import links_in, positions_in
+from topokit.convergence.averaging import describe_contraction
+from topokit.convergence.messages import max_messages_per_round
+from topokit.convergence.proofs.exact import LONG_PERIOD_ROUNDS
+from topokit.errors import InputError, ScheduleError, count, prefixing_errors
+from topokit.graphs.provenance import read_stored_links, read_stored_positions
 from topokit.kinds import Cyclic, Kind, Mixing, Sampled, Teleport, Tree, Trees
-from topokit.kinds.failing import Failing, failure_words
-from topokit.kinds.faults import check_connected, mixing_fault
-from topokit.kinds.kind import Encoder, round_content
-from topokit.kinds.rounding import given_rounds, notes_on_rounding, repaired
+from topokit.kinds.failing import Failing, describe_failures
+from topokit.kinds.faults import check_connected, find_mixing_violation
+from topokit.kinds.kind import RoundEncoder, serialize_round
+from topokit.kinds.rounding import convert_user_rounds, notes_on_rounding, repair_if_sums_differ
 from topokit.matrix import FloatArray, IntArray, MatrixLike, MixingMatrix
-from topokit.matrix.trace import Trace, blocks_of
+from topokit.matrix.trace import Trace, stored_matrices
 from topokit.node_names import NodeNames
 from topokit.schedule.claims import Claims, check_claims, compute_claims
 from topokit.schedule.origin import Origin
-from topokit.system.sizes import ARRAY
+from topokit.system.sizes import DENSE_ARRAY_NODES_LIMIT
 from topokit.text.files import read_bytes
 
 if TYPE_CHECKING:
@@ -201,7 +201,7 @@ class Schedule:
         """
         if mixing not in get_args(Mixing):
             raise ScheduleError(f'mixing is "{mixing}"; expected {" or ".join(map(repr, get_args(Mixing)))}')
-        matrices = given_rounds(rounds, repaired, mixing)
+        matrices = convert_user_rounds(rounds, repair_if_sums_differ, mixing)
         notes = notes_on_rounding(matrices)
         if notes:
             provenance = provenance or {}
@@ -221,13 +221,13 @@ class Schedule:
             If the file is malformed or one of its claims is false. The message names the location.
         """
         data = read_bytes(path)
-        with located(str(path), ScheduleError):
+        with prefixing_errors(str(path), ScheduleError):
             return cls._from_parsed_file(*topokit.schedule.files.parse_schedule_bytes(data, Path(path)))
 
     @classmethod
     def loads(cls, text: str | bytes, origin: str = "<string>") -> Schedule:
         """Read and check a schedule given as JSON text, as `load` does; `origin` names it in messages."""
-        with located(origin, ScheduleError):
+        with prefixing_errors(origin, ScheduleError):
             return cls._from_parsed_file(*topokit.schedule.files.parse_schedule_text(text))
 
     @classmethod
@@ -253,7 +253,7 @@ class Schedule:
         """Return the text of the schedule file."""
         return topokit.schedule.files.format_schedule_text(self._content_with_hash)
 
-    def _content_with_hash(self, encode: Encoder) -> dict[str, Any]:
+    def _content_with_hash(self, encode: RoundEncoder) -> dict[str, Any]:
         return {**self.content(encode), "hash": self.content_hash}
 
     @property
@@ -289,7 +289,7 @@ class Schedule:
             rule = rule.base
         if type(rule) is not Cyclic:
             return True
-        return any(W.messages for W in blocks_of(rule.rounds))
+        return any(W.messages for W in stored_matrices(rule.rounds))
 
     @cached_property
     def rounds(self) -> tuple[MixingMatrix, ...]:
@@ -326,7 +326,7 @@ class Schedule:
         """Short display name: the topology and the number of nodes."""
         name = f"{self.origin.topology or 'schedule'}-{self.nodes}"
         if isinstance(self.rule, Failing):
-            return f"{name} ({failure_words(self.rule.link_failures, self.rule.node_failures)} fail)"
+            return f"{name} ({describe_failures(self.rule.link_failures, self.rule.node_failures)} fail)"
         return name
 
     def sentence(self) -> str:
@@ -345,12 +345,12 @@ class Schedule:
         rounds = f"random rounds ({self.kind})"
         if self.period is not None:
             rounds = count(self.period, "round")
-        messages = count(most_messages(self.rule), "message")
+        messages = count(max_messages_per_round(self.rule), "message")
         text = f"{self.name}: {rounds}, at most {messages} per node per round"
         if claims.exact_averaging and self.period is not None:
             text += f"; exact after {count(self.period, 'round')}"
         elif claims.period_contraction is not None:
-            text += f"; {contraction_words(claims.period_contraction)}"
+            text += f"; {describe_contraction(claims.period_contraction)}"
         elif claims.expected_contraction is not None:
             text += f"; each round multiplies the expected squared error by at most {claims.expected_contraction:.4g}"
         if self.copies > 1:
@@ -384,7 +384,7 @@ class Schedule:
             raise ScheduleError(
                 f"{self.name} has {rounds}, and not one mixing matrix; np.asarray(schedule.round(t)) is that of round t"
             )
-        ARRAY.check(self.nodes)
+        DENSE_ARRAY_NODES_LIMIT.check(self.nodes)
         return self.round(0).__array__(dtype, copy)
 
     def _repr_html_(self) -> str:
@@ -406,12 +406,12 @@ class Schedule:
     @property
     def positions(self) -> FloatArray | None:
         """The positions of the nodes in the user's graph, shape (n, 2), or None."""
-        return positions_in(self.provenance, self.nodes)
+        return read_stored_positions(self.provenance, self.nodes)
 
     @property
     def graph_links(self) -> IntArray:
         """The links of the user's graph, shape (m, 2), if the schedule keeps them beside its rounds."""
-        return links_in(self.provenance, self.nodes)
+        return read_stored_links(self.provenance, self.nodes)
 
     @cached_property
     def origin(self) -> Origin:
@@ -438,7 +438,7 @@ class Schedule:
             return ()
         return tuple(map(str, notes))
 
-    def content(self, encode: Encoder = round_content) -> dict[str, Any]:
+    def content(self, encode: RoundEncoder = serialize_round) -> dict[str, Any]:
         """Return all fields except the hash as JSON values, including defaults. `encode` serializes each round."""
         content: dict[str, Any] = {
             "format": self.FORMAT,
@@ -491,11 +491,13 @@ def _choose_period_storage(rule: Kind, provenance: Mapping[str, Any]) -> Kind:
         return rule
     is_stored_as_trace = isinstance(rule.rounds, Trace)
     is_mostly_idle = is_stored_as_trace or "trace" in provenance
-    if not is_mostly_idle and rule.period > LONG:
+    if not is_mostly_idle and rule.period > LONG_PERIOD_ROUNDS:
         # An idle node has one entry in a round, and any other node at least two.
         is_mostly_idle = sum(W.nonzeros for W in rule.rounds) < 1.5 * rule.nodes * rule.period
     use_trace = (
-        is_mostly_idle and Trace.pays(rule.nodes, rule.period) and all(W.filter is None for W in blocks_of(rule.rounds))
+        is_mostly_idle
+        and Trace.is_worthwhile(rule.nodes, rule.period)
+        and all(W.filter is None for W in stored_matrices(rule.rounds))
     )
     if use_trace == is_stored_as_trace:
         return rule
@@ -511,15 +513,15 @@ def _check_sums(rule: Kind) -> None:
     if isinstance(rule, Cyclic | Sampled):
         rounds = rule.rounds
         # A trace is checked in large blocks. Its rounds are built only to locate an error.
-        if isinstance(rounds, Trace) and not any(mixing_fault(W, rule.mixing) for W in rounds.blocks):
+        if isinstance(rounds, Trace) and not any(find_mixing_violation(W, rule.mixing) for W in rounds.blocks):
             return
         for t, W in enumerate(rounds):
-            fault = mixing_fault(W, rule.mixing, rule.copies)
+            fault = find_mixing_violation(W, rule.mixing, rule.copies)
             if fault is not None:
                 raise ScheduleError(f"round {t}: {fault}")
     elif isinstance(rule, Teleport):
         for k, team in enumerate(rule.teams):
-            with located(f"teams[{k}]", ScheduleError):
+            with prefixing_errors(f"teams[{k}]", ScheduleError):
                 _check_sums(Cyclic(team.rounds, mixing=rule.mixing))
                 check_connected(team.rounds)
 

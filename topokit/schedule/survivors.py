@@ -21,16 +21,18 @@ import numpy as np
 from scipy import sparse
 from scipy.sparse.csgraph import connected_components
 
-from topokit.errors import InputError, ScheduleError, count, listed
-from topokit.graphs.sketch import for_nodes
+from topokit.errors import InputError, ScheduleError, count, join_with_and
+from topokit.graphs.provenance import provenance_for_node_subset
 from topokit.kinds import Cyclic, Matchings, Pairwise, Sampled
-from topokit.kinds.faults import mixing_fault
-from topokit.kinds.kind import matrix_of_entries, pair_averages
+from topokit.kinds.faults import find_mixing_violation
+from topokit.kinds.kind import laplacian_mixing_matrix, matrix_of_entries
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.schedule.model import Schedule
 
 NEGLIGIBLE_WEIGHT = 1e-12  # entries up to this size are rounding errors, and count as zero
-DRAWS = 256  # number of random rounds that are sampled to check whether the survivors are connected
+CONNECTIVITY_SAMPLE_ROUNDS = (
+    256  # number of random rounds that are sampled to check whether the survivors are connected
+)
 
 
 def stochastic_complement(matrix: MixingMatrix, lost: Iterable[int]) -> MixingMatrix:
@@ -43,7 +45,7 @@ def stochastic_complement(matrix: MixingMatrix, lost: Iterable[int]) -> MixingMa
     lost_nodes = _validate_lost_nodes(matrix.nodes, lost)
     if not len(lost_nodes):
         return matrix
-    fault = mixing_fault(matrix, "doubly-stochastic")
+    fault = find_mixing_violation(matrix, "doubly-stochastic")
     if fault is not None:
         raise InputError(f"lost nodes can be removed only from doubly stochastic rounds, but {fault}")
     weights = _NodeEliminator(matrix)
@@ -110,7 +112,7 @@ def _validate_lost_nodes(nodes: int, lost: Iterable[int]) -> IntArray:
     return lost_nodes
 
 
-class Survivors:
+class SurvivorRounds:
     """The rounds of a schedule after removing the `lost` nodes, computed on demand.
 
     Row i of each round corresponds to node ``living[i]`` of the original schedule.
@@ -139,7 +141,7 @@ class Survivors:
             self._round_cache[index] = stochastic_complement(self.schedule.round(index), self.lost)
         return self._round_cache[index]
 
-    def parts(self) -> list[tuple[int, ...]]:
+    def connected_components(self) -> list[tuple[int, ...]]:
         """Return the connected components of the survivors, numbered as in the schedule."""
         union: Any = sparse.csr_array((self.nodes, self.nodes))
         component_of: Any = None
@@ -158,12 +160,12 @@ class Survivors:
     def _connectivity_matrices(self) -> Iterator[MixingMatrix]:
         rule = self.schedule.rule
         if isinstance(rule, Pairwise):
-            yield pair_averages(self.nodes, self._surviving_edges(rule), Fraction(1, 2 * self.nodes))
+            yield laplacian_mixing_matrix(self.nodes, self._surviving_edges(rule), Fraction(1, 2 * self.nodes))
         elif isinstance(rule, Sampled | Matchings):
             # For matchings, the round with all of them active is enough: it contains every path of any other round.
             yield from (stochastic_complement(matrix, self.lost) for matrix in rule.connections())
         else:
-            yield from (self.round(t) for t in range(self.period or DRAWS))
+            yield from (self.round(t) for t in range(self.period or CONNECTIVITY_SAMPLE_ROUNDS))
 
     def _surviving_edges(self, rule: Pairwise) -> IntArray:
         new_index = np.full(self.schedule.nodes, -1)
@@ -176,7 +178,7 @@ class Survivors:
         if not self.lost:
             return "no node is lost"
         names = self.schedule.labels or range(self.schedule.nodes)
-        parts = [[names[node] for node in part] for part in self.parts()]
+        parts = [[names[node] for node in part] for part in self.connected_components()]
         noun = "nodes" if len(self.lost) > 1 else "node"
         lost_text = f"{noun} {_format_node_list([names[node] for node in self.lost])}"
         if len(parts) == 1:
@@ -188,22 +190,24 @@ def _format_node_list(part: Sequence[int | str]) -> str:
     """Format a list of nodes for a message, abbreviating long lists."""
     if len(part) > 8:
         return f"{part[0]}, {part[1]} ... {part[-1]} ({len(part)} nodes)"
-    return listed(part)
+    return join_with_and(part)
 
 
-def survivors(schedule: Schedule, lost: Iterable[int]) -> Schedule:
+def remove_lost_nodes(schedule: Schedule, lost: Iterable[int]) -> Schedule:
     """Return the schedule without the `lost` nodes, with the remaining nodes renumbered in order.
 
     In a pairwise schedule, the edges of lost nodes are dropped. Other rounds become their stochastic complements.
     """
-    remaining = Survivors(schedule, lost)
+    remaining = SurvivorRounds(schedule, lost)
     rule = schedule.rule
-    provenance = for_nodes(schedule.provenance, schedule.nodes, remaining.living) | {"without": list(remaining.lost)}
+    provenance = provenance_for_node_subset(schedule.provenance, schedule.nodes, remaining.living) | {
+        "without": list(remaining.lost)
+    }
     provenance.pop("optimality", None)  # the certificate applies only to the original weights
     new_rule: Cyclic | Sampled | Pairwise
     if not remaining.lost:
         return schedule
-    if len(remaining.parts()) > 1:
+    if len(remaining.connected_components()) > 1:
         raise ScheduleError(remaining.sentence())
     if isinstance(rule, Cyclic):
         new_rule = Cyclic([remaining.round(t) for t in range(len(rule.rounds))])

@@ -12,9 +12,9 @@ from math import ceil
 
 import numpy as np
 
-from topokit.convergence.drift import LEAK, DriftRule, Steps
+from topokit.convergence.drift import CORRECTION_LEAK, DriftRule, StepOperators
 from topokit.skew.counts import LabelCounts
-from topokit.skew.disagreement import OWN_BIAS
+from topokit.skew.disagreement import OWN_BIAS_SQUARED_NORM
 from topokit.skew.responses import zero_mean_directions
 
 BURN_IN_STEPS = 150  # three times as long as the correction takes to decay
@@ -22,7 +22,9 @@ MEASURED_STEPS = 200
 NUM_RANDOM_DIRECTIONS = 16  # of the noise, and of the nodes' own biases
 
 
-def corrected_distance(steps: Steps, drift: DriftRule | None, counts: LabelCounts | None, decay: float) -> float:
+def distance_with_drift_correction(
+    steps: StepOperators, drift: DriftRule | None, counts: LabelCounts | None, decay: float
+) -> float:
     """Simulate the distance (N B)^(1/2) with the correction `drift`, or with plain steps if that is None.
 
     N and B are the responses to noise and to the bias of the labels, or to a random bias without `counts`. All
@@ -33,7 +35,8 @@ def corrected_distance(steps: Steps, drift: DriftRule | None, counts: LabelCount
     >>> from topokit import design
     >>> from topokit.convergence.drift import drift_rule
     >>> ring = design("ring", 16).rule
-    >>> [round(corrected_distance(Steps(ring, 1), drift, None, 0.9), 2) for drift in (None, drift_rule(ring, ""))]
+    >>> drifts = None, drift_rule(ring, "")
+    >>> [round(distance_with_drift_correction(StepOperators(ring, 1), drift, None, 0.9), 2) for drift in drifts]
     [0.1, 0.01]
     """
     nodes = steps.rule.nodes
@@ -45,7 +48,7 @@ def corrected_distance(steps: Steps, drift: DriftRule | None, counts: LabelCount
         gain = drift.gain()
     bias = zero_mean_directions(nodes, NUM_RANDOM_DIRECTIONS, rng)
     if counts is not None:
-        bias = np.hstack((counts.bias, np.sqrt(OWN_BIAS) * bias))
+        bias = np.hstack((counts.bias, np.sqrt(OWN_BIAS_SQUARED_NORM) * bias))
     g = np.hstack((np.zeros((nodes, NUM_RANDOM_DIRECTIONS)), bias / np.linalg.norm(bias)))
     e = np.zeros_like(g)
     d = np.zeros_like(g)
@@ -56,7 +59,7 @@ def corrected_distance(steps: Steps, drift: DriftRule | None, counts: LabelCount
         g[:, :NUM_RANDOM_DIRECTIONS] = noise - noise.mean(axis=0)
         y = decay * e + d + g
         e = W @ y
-        d = (1 - LEAK) * d + gain * (e - y)
+        d = (1 - CORRECTION_LEAK) * d + gain * (e - y)
         squares.append(np.einsum("ij,ij->j", e, e))
     to_noise, to_bias = np.split(np.mean(squares[BURN_IN_STEPS:], axis=0), [NUM_RANDOM_DIRECTIONS])
     return float((1 - decay) * np.sqrt((1 - decay**2) * to_noise.mean() / (nodes - 1) * to_bias.sum()))

@@ -15,7 +15,7 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import ArrayLike
 
-from topokit.errors import InputError, count, listed, located, warn_of
+from topokit.errors import InputError, count, join_with_and, prefixing_errors, warn_user
 from topokit.matrix import FloatArray
 from topokit.node_names import NodeNames
 from topokit.skew.extras import drop_totals_and_indices
@@ -26,10 +26,15 @@ from topokit.skew.tables import (
     find_node_column,
     long_format_roles,
 )
-from topokit.system.sizes import COUNTED_CLASSES, COUNTED_NODES, COUNTS_FILE, PER_SAMPLE
-from topokit.text.columns import HEADINGS, are_mostly_words
-from topokit.text.files import as_text, read_bytes, read_json, read_table
-from topokit.text.frames import csv_of_frame, is_frame, is_numbered, refuse_schedule, table_of_csv
+from topokit.system.sizes import (
+    LABEL_COUNT_CLASSES_LIMIT,
+    LABEL_COUNT_FILE_BYTES_LIMIT,
+    LABEL_COUNT_NODES_LIMIT,
+    PER_SAMPLE_ROWS_ADVICE,
+)
+from topokit.text.columns import HEADING_PATTERNS, are_mostly_words
+from topokit.text.files import decode_text, read_bytes, read_json, read_table
+from topokit.text.frames import csv_of_frame, is_default_index, is_frame, refuse_schedule, table_of_csv
 
 LabelCountsLike: TypeAlias = "LabelCounts | str | Path | ArrayLike | Mapping[Any, Any]"
 EXPECTED_SHAPE_TEXT = "expected one row per node and one column per class"
@@ -107,7 +112,7 @@ class LabelCounts:
             return self
         order, note = node_names.match(row_names, "label counts")
         self._require_samples(order)
-        warn_of(note)
+        warn_user(note)
         if node_names.labels is not None:
             ordered = tuple(map(str, node_names.labels))
         elif self.names:  # the rows then name the nodes
@@ -166,7 +171,7 @@ def as_label_counts(what: LabelCountsLike, *, header: str | None = None) -> Labe
 def read_label_counts(what: LabelCountsLike, header: str | None = None) -> LabelCounts:
     """Like `as_label_counts`, but leave rows without samples to `LabelCounts.of_nodes`: their nodes may be removed."""
     if is_frame(what):
-        with located("the frame as CSV"):
+        with prefixing_errors("the frame as CSV"):
             csv_data = counts_as_csv(what, header)
         return counts_of_csv(csv_data, header)
     if header is not None and not isinstance(what, str | os.PathLike):
@@ -178,19 +183,19 @@ def read_label_counts(what: LabelCountsLike, header: str | None = None) -> Label
         if raw.classes:
             raw = _keep_only_class_counts(raw)
         return _validate_counts(raw)
-    with located(os.fspath(what)), suppress(OSError):
-        COUNTS_FILE.check(os.path.getsize(what))
+    with prefixing_errors(os.fspath(what)), suppress(OSError):
+        LABEL_COUNT_FILE_BYTES_LIMIT.check(os.path.getsize(what))
     data = read_bytes(os.fspath(what))
-    with located(os.fspath(what)):
+    with prefixing_errors(os.fspath(what)):
         if header is None:
             raw = _keep_only_class_counts(_parse_counts_file(data))
         else:
-            text = as_text(data)
+            text = decode_text(data)
             raw = counts_from_table(read_table(text), text.split("\n"), header)
         return replace(_validate_counts(raw), origin=os.fspath(what))
 
 
-def unseen_notes(counts: LabelCounts | None, given: LabelCountsLike | None) -> list[str]:
+def label_count_reading_notes(counts: LabelCounts | None, given: LabelCountsLike | None) -> list[str]:
     """Return the notes on how `counts` were read from `given`, unless the caller has read them itself."""
     if counts is None or counts is given:
         return []
@@ -204,7 +209,7 @@ def _parse_counts_file(data: bytes) -> RawLabelCounts:
         except Exception as error:  # NumPy raises many different exceptions on damaged files
             raise InputError(f"the file is not an array of numbers: {error}") from None
         return _counts_from_object(array)
-    text = as_text(data)
+    text = decode_text(data)
     try:
         if text.lstrip().startswith(("{", "[")):
             return _counts_from_object(read_json(text))
@@ -219,7 +224,7 @@ def _parse_counts_file(data: bytes) -> RawLabelCounts:
 
 def counts_of_csv(data: bytes, header: str | None = None) -> LabelCounts:
     """Read the result of `counts_as_csv`."""
-    with located("the frame as CSV"):
+    with prefixing_errors("the frame as CSV"):
         raw = counts_from_table(table_of_csv(data), roles=header)
     if not header:
         raw = _keep_only_class_counts(raw)
@@ -234,10 +239,10 @@ def counts_as_csv(frame: Any, header: str | None = None) -> bytes:
     headings = list(map(str, frame.columns))
     has_text = any(are_mostly_words(list(map(str, cells.dropna()[:100]))) for _, cells in frame.items())
     has_ids = find_node_column(headings) is not None or long_format_roles(headings) or headings[:1] == ["label"]
-    may_be_samples = "label" in headings and is_numbered(frame.index)
+    may_be_samples = "label" in headings and is_default_index(frame.index)
     if frame.index.nlevels > 1 or has_text or has_ids or may_be_samples:
         return csv_of_frame(frame)
-    is_transposed = HEADINGS["label"].fullmatch(str(frame.index.name))
+    is_transposed = HEADING_PATTERNS["label"].fullmatch(str(frame.index.name))
     return csv_of_frame(frame.rename_axis("label" if is_transposed else "node"))
 
 
@@ -265,8 +270,8 @@ def _keep_only_class_counts(raw: RawLabelCounts) -> RawLabelCounts:
     _require_2d_counts(raw.counts)
     if _look_like_node_names(raw.classes) and not _look_like_node_names(raw.names or ()):
         raise InputError(
-            f"the columns {listed(raw.classes, most=3)} seem to be nodes; {EXPECTED_SHAPE_TEXT}: transpose the table, "
-            "as with frame.T, or if they are classes, rename them"
+            f"the columns {join_with_and(raw.classes, most=3)} seem to be nodes; {EXPECTED_SHAPE_TEXT}: "
+            "transpose the table, as with frame.T, or if they are classes, rename them"
         )
     if not raw.classes and _look_like_sample_indices(raw.counts):
         raise InputError(
@@ -277,8 +282,8 @@ def _keep_only_class_counts(raw: RawLabelCounts) -> RawLabelCounts:
         return raw  # the validation names the count
     with np.errstate(over="ignore", invalid="ignore"):  # the sums of huge counts overflow, and then match nothing
         counts, names, notes, classes = drop_totals_and_indices(raw)
-    of_nodes = f" ({listed(names, most=4)})" if names else ""
-    of_classes = f" ({listed(classes, most=4)})" if classes else ""
+    of_nodes = f" ({join_with_and(names, most=4)})" if names else ""
+    of_classes = f" ({join_with_and(classes, most=4)})" if classes else ""
     summary = f"read {count(len(counts), 'node')}{of_nodes} and {counts.shape[1]} classes{of_classes}"
     return RawLabelCounts(counts, names, [*notes, summary], classes)
 
@@ -298,7 +303,7 @@ def _look_like_sample_indices(counts: FloatArray) -> bool:
 
 def _require_2d_counts(counts: FloatArray) -> None:
     if counts.ndim != 2 or min(counts.shape) < 2:
-        advice = f"; {PER_SAMPLE}" if counts.shape[1:] in ((), (1,)) else ""
+        advice = f"; {PER_SAMPLE_ROWS_ADVICE}" if counts.shape[1:] in ((), (1,)) else ""
         raise InputError(
             f"the label counts have shape {counts.shape}; {EXPECTED_SHAPE_TEXT}, and at least 2 of each, or "
             f"{JSON_FORMAT_TEXT}{advice}"
@@ -319,8 +324,8 @@ def _validate_counts(raw: RawLabelCounts) -> LabelCounts:
     counts = raw.counts
     names = raw.names
     _require_2d_counts(counts)
-    COUNTED_NODES.check(len(counts))
-    COUNTED_CLASSES.check(counts.shape[1])
+    LABEL_COUNT_NODES_LIMIT.check(len(counts))
+    LABEL_COUNT_CLASSES_LIMIT.check(counts.shape[1])
     invalid = np.argwhere(~np.isfinite(counts) | (counts < 0))
     if invalid.size:
         row, column = invalid[0]
@@ -337,7 +342,7 @@ def _sort_rows_by_node_number(counts: FloatArray, names: Sequence[str] | None) -
     if times > 1:
         raise InputError(
             f"node {name} has {times} rows; expected one row per node, or the header node,label,count for one row per "
-            f"node and class; {PER_SAMPLE}"
+            f"node and class; {PER_SAMPLE_ROWS_ADVICE}"
         )
     if not all(name.isdecimal() and len(name) < 10 for name in names):
         return LabelCounts(counts, tuple(names))

@@ -1,11 +1,11 @@
 """The disagreement at which D-SGD settles, as a quadratic form of the nodes' label shares.
 
 Node i has the loss h/2 |x|^2 + b_i x, where the bias b_i is its label shares minus the mean shares. With the learning
-rate lr, a step shrinks a deviation from the mean by the factor DATA_MEMORY = 1 - lr h, so the deviations follow
+rate lr, a step shrinks a deviation from the mean by the factor DATA_DECAY = 1 - lr h, so the deviations follow
 
-    e <- W (DATA_MEMORY e - lr b).
+    e <- W (DATA_DECAY e - lr b).
 
-They settle at e = -lr A b, where A = (I - DATA_MEMORY W)^-1 W for a single matrix. The disagreement is the mean of
+They settle at e = -lr A b, where A = (I - DATA_DECAY W)^-1 W for a single matrix. The disagreement is the mean of
 |e_i / lr|^2 over the nodes and the rounds, which is trace(b' Q b) with Q = mean(A' A) / n.
 
 Labels do not explain all differences between gradients: the samples differ too, and momentum makes their noise persist.
@@ -23,17 +23,19 @@ import numpy as np
 from topokit.errors import InputError
 from topokit.matrix import FloatArray
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_positions
+from topokit.schedule.arguments import checks_argument_types
 from topokit.skew.counts import LabelCounts, LabelCountsLike, as_label_counts
-from topokit.skew.memories import DATA_MEMORY
-from topokit.system.threads import few_threads
+from topokit.skew.decay_factors import DATA_DECAY
+from topokit.system.threads import limit_blas_threads
 
-OWN_BIAS = 0.02  # the squared length of a node's own bias; the label bias of a node with one class has nearly 1
+OWN_BIAS_SQUARED_NORM = (
+    0.02  # the squared length of a node's own bias; the label bias of a node with one class has nearly 1
+)
 # Random schedules are simulated for so many rounds.
-SETTLING = 500
-MEASURED = 1000
+BURN_IN_ROUNDS = 500
+MEASURED_ROUNDS = 1000
 MEASUREMENT_STRIDE = 7  # the stride of the measured rounds
-MAX_PERIOD_DOUBLINGS = 14  # DATA_MEMORY^(2^14) is 0 in float64
+MAX_PERIOD_DOUBLINGS = 14  # DATA_DECAY^(2^14) is 0 in float64
 ZERO_TOLERANCE = 1e-15
 
 
@@ -57,7 +59,7 @@ class DataDisagreement:
         return f"{self.value:.4g} for these label counts ({self.shuffled:.4g} if the nodes are numbered at random)"
 
 
-@checks_positions
+@checks_argument_types
 def data_disagreement(schedule: Schedule, label_counts: LabelCountsLike) -> DataDisagreement:
     """Predict the disagreement at which D-SGD settles, if the nodes hold data with the given labels.
 
@@ -85,25 +87,25 @@ def data_disagreement(schedule: Schedule, label_counts: LabelCountsLike) -> Data
     0.034
     """
     counts = as_label_counts(label_counts).of_nodes(schedule.nodes, schedule.names)
-    form = quadratic_form(schedule)
-    products = bias_products(counts)
+    form = disagreement_quadratic_form(schedule)
+    products = bias_gram_matrix(counts)
     # The rows of both matrices sum to 0, so the mean over all permutations depends only on their traces.
     shuffled = np.trace(form) * np.trace(products) / (schedule.nodes - 1)
     return DataDisagreement(float(np.vdot(form, products)), float(shuffled))
 
 
-def bias_products(counts: LabelCounts) -> FloatArray:
+def bias_gram_matrix(counts: LabelCounts) -> FloatArray:
     """Return the inner products of the nodes' biases, shape (n, n)."""
     bias = counts.bias
-    return np.asarray(bias @ bias.T + OWN_BIAS * _centring_matrix(counts.nodes))
+    return np.asarray(bias @ bias.T + OWN_BIAS_SQUARED_NORM * _centring_matrix(counts.nodes))
 
 
-def quadratic_form(schedule: Schedule) -> FloatArray:
-    """Return Q, shape (n, n). The disagreement is the sum of the entries of Q times those of `bias_products`."""
+def disagreement_quadratic_form(schedule: Schedule) -> FloatArray:
+    """Return Q, shape (n, n). The disagreement is the sum of the entries of Q times those of `bias_gram_matrix`."""
     _require_plain_gossip(schedule)
     form = np.zeros((schedule.nodes, schedule.nodes))
     rounds = 0
-    with few_threads(schedule.nodes), np.errstate(over="ignore", invalid="ignore"):
+    with limit_blas_threads(schedule.nodes), np.errstate(over="ignore", invalid="ignore"):
         for response in _steady_state_responses(schedule):
             form += response.T @ response
             rounds += 1
@@ -138,15 +140,15 @@ def _steady_state_responses(schedule: Schedule) -> Iterator[FloatArray]:
     centring = _centring_matrix(schedule.nodes)
     response = np.zeros_like(centring)
     if schedule.period is None:
-        for t in range(SETTLING + MEASURED):
-            response = schedule.round(t) @ (DATA_MEMORY * response + centring)
-            if t >= SETTLING and t % MEASUREMENT_STRIDE == 0:
+        for t in range(BURN_IN_ROUNDS + MEASURED_ROUNDS):
+            response = schedule.round(t) @ (DATA_DECAY * response + centring)
+            if t >= BURN_IN_ROUNDS and t % MEASUREMENT_STRIDE == 0:
                 yield response
         return
     period_map = centring  # maps the deviations before a period to what is left of them after the period
     for t in range(schedule.period):
-        response = schedule.round(t) @ (DATA_MEMORY * response + centring)
-        period_map = schedule.round(t) @ (DATA_MEMORY * period_map)
+        response = schedule.round(t) @ (DATA_DECAY * response + centring)
+        period_map = schedule.round(t) @ (DATA_DECAY * period_map)
     for _ in range(MAX_PERIOD_DOUBLINGS):  # each pass doubles the number of periods
         if np.abs(period_map).max() < ZERO_TOLERANCE:
             break
@@ -155,5 +157,5 @@ def _steady_state_responses(schedule: Schedule) -> Iterator[FloatArray]:
     else:
         response = np.full_like(response, np.inf)
     for t in range(schedule.period):
-        response = schedule.round(t) @ (DATA_MEMORY * response + centring)
+        response = schedule.round(t) @ (DATA_DECAY * response + centring)
         yield response

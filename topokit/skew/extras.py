@@ -16,9 +16,9 @@ import numpy as np
 
 from topokit.errors import InputError
 from topokit.matrix import FloatArray
-from topokit.readers.table_extras import is_mean_label, is_total
+from topokit.readers.table_extras import is_mean_label, is_total_label
 from topokit.skew.tables import RawLabelCounts
-from topokit.text.columns import HEADINGS
+from topokit.text.columns import HEADING_PATTERNS
 
 WEAK_EVIDENCE = 1  # leads to an error
 STRONG_EVIDENCE = 2  # leads to leaving out
@@ -114,7 +114,7 @@ def _evidence_from_heading(heading: str, headings: Sequence[str]) -> int:
         return -1
     others_are_numbered = _common_heading_prefix(headings) is not None
     is_number = heading.casefold() in COUNT_WORDS and heading != "N"  # "N" is often a large class: normal, or negative
-    is_hint = _is_sum_heading(heading) or is_number or bool(HEADINGS["node"].fullmatch(heading))
+    is_hint = _is_sum_heading(heading) or is_number or bool(HEADING_PATTERNS["node"].fullmatch(heading))
     return 1 if others_are_numbered or is_hint else 0
 
 
@@ -142,7 +142,7 @@ def _is_numbered_class_heading(heading: str, headings: Sequence[str]) -> bool:
 
 
 def _is_sum_heading(heading: str) -> bool:
-    return is_total(heading) and not is_mean_label(heading)
+    return is_total_label(heading) and not is_mean_label(heading)
 
 
 def _is_size_heading(heading: str) -> bool:

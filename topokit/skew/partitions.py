@@ -9,12 +9,12 @@ from typing import Any
 
 import numpy as np
 
-from topokit.errors import InputError, count, located, warn_of
+from topokit.errors import InputError, count, prefixing_errors, warn_user
 from topokit.matrix import FloatArray, IntArray
-from topokit.node_names import NodeNames, spelled
+from topokit.node_names import NodeNames, canonical_name
 from topokit.skew.counts import MIN_INDEX_LIST_LENGTH, LabelCounts, read_label_counts
 from topokit.text.columns import is_index_sequence
-from topokit.text.files import as_text, read_bytes, read_json, read_number, read_table
+from topokit.text.files import decode_text, read_bytes, read_json, read_number, read_table
 
 # The first bytes of these files.
 NPY_MAGIC = b"\x93NUMPY"
@@ -31,9 +31,9 @@ class SampleLists:
     lists: Sequence[FloatArray]
     names: Sequence[str] | None = None
 
-    def unsorted(self, names: NodeNames) -> SampleLists:
+    def with_ids_in_file_order(self, names: NodeNames) -> SampleLists:
         """Return lists that match as in topokit 0.10, in which ids such as 101, 17 and 9 kept the file's order."""
-        ids = list(map(spelled, self.names or ()))
+        ids = list(map(canonical_name, self.names or ()))
         numeric_order = sorted(ids, key=lambda name: (len(name), name))
         if is_index_sequence(numeric_order) or not names.match(ids, "sample indices").note:
             return self
@@ -52,7 +52,7 @@ class SampleLists:
         shares = [indices.astype(np.int64) for indices in self.lists]
         _require_disjoint(node_names, shares)
         rows, note = names.match(self.names, "sample indices")
-        warn_of(note)
+        warn_user(note)
         return [shares[row] for row in rows], note
 
 
@@ -63,7 +63,7 @@ def read_partition(path: str, classes: Callable[[], int]) -> LabelCounts | Sampl
     and they cannot be read as counts. `classes` returns the dataset's number of classes, and is only called if needed.
     """
     data = read_bytes(path)
-    with located(path):
+    with prefixing_errors(path):
         sample_lists = _parse_sample_lists(data)
     if sample_lists is None:
         return read_label_counts(path)
@@ -101,7 +101,7 @@ def partition_of_json(data: bytes, classes: Callable[[], int]) -> tuple[LabelCou
         )
         if is_certain or len(lengths) > 1 or max(lengths) > classes():
             return sample_lists, False
-    return read_label_counts(read_json(as_text(data))), may_be_indices
+    return read_label_counts(read_json(decode_text(data))), may_be_indices
 
 
 def _is_too_long_for_counts(length: int, classes: Callable[[], int]) -> bool:
@@ -114,7 +114,7 @@ def _parse_sample_lists(data: bytes) -> SampleLists | None:
         raise InputError(f"the file is a pickle, which could run any code when it is read; {SAVE_INDICES_ADVICE}")
     if data.startswith((NPY_MAGIC, ZIP_MAGIC)):
         return _sample_lists_from_numpy(data)
-    text = as_text(data)
+    text = decode_text(data)
     if not text.lstrip().startswith(("{", "[")):
         return _sample_lists_from_text(text)
     try:

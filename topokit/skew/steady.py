@@ -19,13 +19,13 @@ from topokit.convergence.steps import why_mean_changes
 from topokit.errors import ConvergenceError, InputError
 from topokit.kinds import Drawn, Kind, Pairwise, Teleport, Trees
 from topokit.kinds.failing import Failing
-from topokit.kinds.faults import sum_fault
-from topokit.kinds.steps import Product, check_rounds_per_step, period_in_steps, rounds_of_step
+from topokit.kinds.faults import find_wrong_sum
+from topokit.kinds.steps import LazyMatrixProduct, check_rounds_per_step, period_in_steps, rounds_of_step
 from topokit.matrix import FloatArray
 from topokit.schedule import Schedule
 from topokit.skew.counts import LabelCounts, LabelCountsLike, as_label_counts
-from topokit.skew.disagreement import OWN_BIAS
-from topokit.skew.memories import MAX_DECAY, MEMORY
+from topokit.skew.decay_factors import DEFAULT_DECAY, MAX_DECAY
+from topokit.skew.disagreement import OWN_BIAS_SQUARED_NORM
 from topokit.skew.responses import RepeatedRounds, choose_num_directions, zero_mean_directions
 from topokit.text.tables import Mean
 
@@ -33,19 +33,19 @@ from topokit.text.tables import Mean
 WORST_BIAS_EXPONENT = 0.25  # small, because the worst bias may not occur
 LABEL_BIAS_EXPONENT = 0.5
 
-EQUAL = 1.1  # distances within this factor do not predict which schedule trains better
-TOLERANCE = 0.05  # a distance with a larger relative error is marked as an estimate
+DISTANCE_TIE_FACTOR = 1.1  # distances within this factor do not predict which schedule trains better
+DISTANCE_RELATIVE_TOLERANCE = 0.05  # a distance with a larger relative error is marked as an estimate
 NUM_STANDARD_ERRORS = 4  # standard errors in an error; with eight batches, that gives a confidence of about 99 %
 NUM_SAMPLE_BATCHES = 8  # parts of a measurement, whose spread gives its standard error
 MIN_OWN_BIAS_DIRECTIONS = 16  # the fewest random directions for the nodes' own biases
 BURN_IN_TOLERANCE = 1e-4  # the share of the start that may be left when the measurement begins
 ZERO_RESPONSE_THRESHOLD = 1e-14  # a smaller response consists of rounding errors
 
-MOST_ROUNDS = 500  # limit on a period, and on the rounds that forget the start
+MAX_PERIOD_ROUNDS = 500  # limit on a period, and on the rounds that forget the start
 MAX_TOTAL_WEIGHTS = 1e7  # limit on the weights in all those rounds, which then take about a second
 MAX_MULTIPLICATIONS = 1e9  # limit on the multiplications that reduce an error, which also take about a second
 MIN_RANDOM_ROUNDS = 32  # random rounds in a measurement
-MOST_DRAWS = 400
+MAX_RANDOM_ROUNDS = 400
 MAX_NODES_TIMES_ROUNDS = 2**15  # nodes times random rounds, up to which more are drawn to reduce an error
 DENSE_SPEEDUP = 8  # a dense matrix multiplies at least this many times faster per entry than a sparse one
 
@@ -61,7 +61,7 @@ class Estimate(NamedTuple):
     @property
     def is_rough(self) -> bool:
         """Whether the value may be off by more than 5 %."""
-        return self.error > TOLERANCE * self.value
+        return self.error > DISTANCE_RELATIVE_TOLERANCE * self.value
 
     @property
     def relative_error(self) -> float:
@@ -73,7 +73,7 @@ def steady_distance(
     schedule: Schedule | Kind,
     label_counts: LabelCountsLike | None = None,
     *,
-    memory: float = MEMORY,
+    memory: float = DEFAULT_DECAY,
     rounds_per_step: int = 1,
 ) -> float:
     """Predict how far apart the nodes' models stay in training: 0 for the complete graph, 1 without communication.
@@ -122,7 +122,7 @@ def estimate_distance(
     schedule: Schedule | Kind,
     label_counts: LabelCountsLike | None = None,
     *,
-    memory: float = MEMORY,
+    memory: float = DEFAULT_DECAY,
     rounds_per_step: int = 1,
 ) -> Estimate:
     """Return `steady_distance` with its error.
@@ -175,35 +175,35 @@ def check_decay(decay: float) -> None:
         raise InputError(f"memory must be a number from 0 to {MAX_DECAY}, got {decay}")
 
 
-def memory_for(schedules: Iterable[Schedule], memory: float | None) -> tuple[float, list[str]]:
+def choose_decay(schedules: Iterable[Schedule], memory: float | None) -> tuple[float, list[str]]:
     """Return `memory`, or else the largest decay factor that a schedule was ranked with, and a note if it matters.
 
     Examples
     --------
     >>> from topokit import design
-    >>> memory_for([design("ring", 4)], None)
+    >>> choose_decay([design("ring", 4)], None)
     (0.9, [])
     """
     if memory is not None:
         check_decay(memory)
         return memory, []
     stored = (schedule.origin.memory for schedule in schedules)
-    slowest = max((decay for decay in stored if decay and MEMORY < decay <= MAX_DECAY), default=None)
+    slowest = max((decay for decay in stored if decay and DEFAULT_DECAY < decay <= MAX_DECAY), default=None)
     if slowest is None:
-        return MEMORY, []
+        return DEFAULT_DECAY, []
     return slowest, [
         f"the steady distance has the memory {slowest}, as in the design's ranking; --memory changes it; the ranking's "
         "label counts and failures count only if you pass them again"
     ]
 
 
-def notes_on_steps(schedules: Iterable[Schedule], rounds_per_step: int) -> list[str]:
+def notes_on_rounds_per_step(schedules: Iterable[Schedule], rounds_per_step: int) -> list[str]:
     """Return a note if a schedule's step changes the mean, or has one round although it was designed for several.
 
     Examples
     --------
     >>> from topokit import design
-    >>> notes_on_steps([design("ring", 4)], 1)
+    >>> notes_on_rounds_per_step([design("ring", 4)], 1)
     []
     """
     notes = []
@@ -259,10 +259,12 @@ class _ResponseSampler:
         self.cycle = period_in_steps(rule.period, rounds_per_step)  # None if anything is random
         without_failures = rule.base if isinstance(rule, Failing) else rule
         self.period = period_in_steps(without_failures.period, rounds_per_step) or 1
-        if self.period > MOST_ROUNDS:
-            raise ConvergenceError(f"the steady distance is computed only for periods of up to {MOST_ROUNDS} rounds")
+        if self.period > MAX_PERIOD_ROUNDS:
+            raise ConvergenceError(
+                f"the steady distance is computed only for periods of up to {MAX_PERIOD_ROUNDS} rounds"
+            )
         self.rng = np.random.default_rng(0)
-        self.limit_factor = ceil((1 - MEMORY) / (1 - decay))  # a slow decay raises the limits
+        self.limit_factor = ceil((1 - DEFAULT_DECAY) / (1 - decay))  # a slow decay raises the limits
         self.operators: list[Any] = []
         self.multiplications = 0.0  # the multiplications that these operators need for one vector
         self.settling = self._count_burn_in_rounds()
@@ -308,14 +310,14 @@ class _ResponseSampler:
         return max(to_worst_bias, to_mean_bias)
 
     def label_bias_response(self, counts: LabelCounts) -> Estimate:
-        """Return the response to the biases of `topokit.skew.disagreement.bias_products`."""
+        """Return the response to the biases of `topokit.skew.disagreement.bias_gram_matrix`."""
         n = self.nodes
         labels = counts.bias
         if labels.shape[1] > n:
             labels = np.linalg.qr(labels.T)[1].T  # the same products with fewer columns
 
         def measure(effort: int) -> Estimate:
-            own = np.sqrt(OWN_BIAS) * zero_mean_directions(
+            own = np.sqrt(OWN_BIAS_SQUARED_NORM) * zero_mean_directions(
                 n, choose_num_directions(n, effort, MIN_OWN_BIAS_DIRECTIONS), self.rng
             )
             bias = np.hstack((labels, own))
@@ -339,7 +341,8 @@ class _ResponseSampler:
         max_effort = MAX_MULTIPLICATIONS * self.limit_factor / (products * self.multiplications / len(self.operators))
         if not self.cycle:
             max_effort = min(
-                max_effort, min(MOST_DRAWS, MAX_NODES_TIMES_ROUNDS / self.nodes) / self.rounds_per_step / self.draws
+                max_effort,
+                min(MAX_RANDOM_ROUNDS, MAX_NODES_TIMES_ROUNDS / self.nodes) / self.rounds_per_step / self.draws,
             )
         return max(1, int(max_effort))
 
@@ -353,13 +356,15 @@ class _ResponseSampler:
         if self.cycle:
             t %= self.cycle
         if t == len(self.operators):
-            self.operators.append(Product(list(map(self._round_matrix, rounds_of_step(t, self.rounds_per_step)))))
+            self.operators.append(
+                LazyMatrixProduct(list(map(self._round_matrix, rounds_of_step(t, self.rounds_per_step))))
+            )
         return self.operators[t]
 
     def _round_matrix(self, round_number: int) -> Any:
         """Return a round in the form that multiplies fastest."""
         W = self.rule.round(round_number)
-        if sum_fault(W, "row") is not None:
+        if find_wrong_sum(W, "row") is not None:
             raise InputError("the steady distance needs rows that sum to 1, so it is not defined for push-sum")
         dense_work = self.nodes**2 / DENSE_SPEEDUP
         self.multiplications += min(dense_work, W.nonzeros)
@@ -369,7 +374,7 @@ class _ResponseSampler:
         """Count the rounds after which initial deviations no longer matter."""
         state = zero_mean_directions(self.nodes, choose_num_directions(self.nodes), self.rng)
         min_rounds = self.cycle or 2 * max(self.period, MIN_RANDOM_ROUNDS)
-        for t in range(MOST_ROUNDS * self.limit_factor):
+        for t in range(MAX_PERIOD_ROUNDS * self.limit_factor):
             remaining = np.linalg.norm(state) / np.sqrt(self.nodes)
             if remaining < BURN_IN_TOLERANCE:
                 return t
@@ -393,8 +398,10 @@ def _measure_until_precise(measure: Callable[[int], Estimate], max_effort: int) 
     effort = 1
     estimate = measure(effort)
     while (
-        effort < max_effort and estimate.value >= ZERO_RESPONSE_THRESHOLD and estimate.relative_error > 0.8 * TOLERANCE
+        effort < max_effort
+        and estimate.value >= ZERO_RESPONSE_THRESHOLD
+        and estimate.relative_error > 0.8 * DISTANCE_RELATIVE_TOLERANCE
     ):
-        effort = min(max_effort, ceil(effort * (estimate.relative_error / (0.6 * TOLERANCE)) ** 2))
+        effort = min(max_effort, ceil(effort * (estimate.relative_error / (0.6 * DISTANCE_RELATIVE_TOLERANCE)) ** 2))
         estimate = measure(effort)
     return estimate

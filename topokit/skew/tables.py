@@ -11,26 +11,26 @@ import numpy as np
 from topokit.errors import InputError, count
 from topokit.graphs.links import map_texts_to_equal_numbers
 from topokit.matrix import FloatArray
-from topokit.readers.table_extras import is_mean_label, is_total, is_units_row
-from topokit.system.sizes import COUNTED_CLASSES, COUNTED_NODES, PER_SAMPLE
+from topokit.readers.table_extras import is_mean_label, is_total_label, is_units_row
+from topokit.system.sizes import LABEL_COUNT_CLASSES_LIMIT, LABEL_COUNT_NODES_LIMIT, PER_SAMPLE_ROWS_ADVICE
 from topokit.text.columns import (
     GROUPED_DIGITS_PATTERN,
-    HEADINGS,
-    IGNORED,
+    HEADING_PATTERNS,
+    IGNORED_ROLE,
     LABEL_COUNT_ROLES,
-    Column,
+    InputColumn,
+    apply_header_roles,
     are_mostly_words,
-    as_option,
-    column_of,
-    filled,
-    find_header,
+    count_header_rows,
+    describe_column_roles,
+    fill_columns,
+    format_header_option,
     is_index_sequence,
     is_number_cell,
     is_text_row,
-    summary,
-    with_roles,
+    parse_heading,
 )
-from topokit.text.files import MISSING, Row, Table, read_number
+from topokit.text.files import MISSING_VALUE_WORDS, Row, Table, read_number
 
 WORD_HEADING_PATTERN = re.compile(r"(?i)(?!nan|null|none)[^\W\d]{3}")  # a word, unlike a missing value or a typo
 PANDAS_INDEX_HEADINGS = ("", "unnamed: 0")  # the heading of the index that pandas writes
@@ -53,19 +53,19 @@ def count_dicts_to_rows(nodes: Sequence[Mapping[Any, Any]]) -> tuple[list[list[A
     )  # JSON turns the label 3 into "3"
     nodes = [{as_number.get(label, label): number for label, number in node.items()} for node in nodes]
     labels = sorted({label for node in nodes for label in node}, key=repr)
-    COUNTED_NODES.check(len(nodes))
-    COUNTED_CLASSES.check(len(labels))
+    LABEL_COUNT_NODES_LIMIT.check(len(nodes))
+    LABEL_COUNT_CLASSES_LIMIT.check(len(labels))
     return [[node.get(label, 0) for label in labels] for node in nodes], list(map(str, labels))
 
 
 def find_node_column(header: Sequence[object]) -> int | None:
     """Return the first or the last column, if it has a heading such as ``node`` or ``client_id``."""
     ends = (0, len(header) - 1) if header else ()
-    return next((k for k in ends if HEADINGS["node"].fullmatch(str(header[k]))), None)
+    return next((k for k in ends if HEADING_PATTERNS["node"].fullmatch(str(header[k]))), None)
 
 
 def _role_of_heading(heading: str) -> str:
-    return column_of(heading, LABEL_COUNT_ROLES).role if heading else "node"
+    return parse_heading(heading, LABEL_COUNT_ROLES).role if heading else "node"
 
 
 def counts_from_table(table: Table, lines: Sequence[str] = (), roles: str | None = None) -> RawLabelCounts:
@@ -81,12 +81,12 @@ def counts_from_table(table: Table, lines: Sequence[str] = (), roles: str | None
         header = ["", *header]
     if lines:
         _require_full_rows(rows, len(header), lines, table.separator)
-    columns = filled(list(map(Column, header)), rows)
+    columns = fill_columns(list(map(InputColumn, header)), rows)
     if not roles:
         columns = _assign_wide_format_roles(columns, header, is_transposed)
     else:
-        columns = with_roles(columns, roles, LABEL_COUNT_ROLES)
-        notes.append(summary(columns))
+        columns = apply_header_roles(columns, roles, LABEL_COUNT_ROLES)
+        notes.append(describe_column_roles(columns))
     line_numbers = [line for line, _ in rows]
     return _counts_from_columns(columns, line_numbers, header, is_file=bool(lines))._replace(notes=notes)
 
@@ -94,7 +94,7 @@ def counts_from_table(table: Table, lines: Sequence[str] = (), roles: str | None
 def _split_header_and_rows(table: Table, notes: list[str]) -> tuple[list[str], list[Row]]:
     """Return a table's header, which may be empty, and its rows of counts. Add notes on the skipped text."""
     rows = table.rows
-    first = find_header(table, _is_numeric_header, of_numbers=True)
+    first = count_header_rows(table, _is_numeric_header, of_numbers=True)
     numeric = [k for k in range(first, len(rows)) if any(map(is_number_cell, rows[k][1]))]
     if not numeric:
         raise InputError("the file has no row of counts; expected one row per node and one column per class")
@@ -129,9 +129,11 @@ def _is_numeric_header(rows: list[Row], k: int) -> bool:
     numbers = sum(map(is_number_cell, others))
     if not numbers:
         return False
-    below = [cells[0] for _, cells in rows[k + 1 : k + COUNTED_NODES.most] if any(map(is_number_cell, cells))]
+    below = [cells[0] for _, cells in rows[k + 1 : k + LABEL_COUNT_NODES_LIMIT.most] if any(map(is_number_cell, cells))]
     # Numbered classes may stand beside the headings of totals.
-    classes = [cell for cell in others if not (is_total(cell) or (numbers > 1 and WORD_HEADING_PATTERN.match(cell)))]
+    classes = [
+        cell for cell in others if not (is_total_label(cell) or (numbers > 1 and WORD_HEADING_PATTERN.match(cell)))
+    ]
     if _role_of_heading(corner) in ("node", "label"):
         return bool(corner) or is_index_sequence(classes) or is_index_sequence(below) or are_mostly_words(below)
     if k and len(rows[k - 1][1]) == len(rows[k][1]):  # below a header, 1, 2, 3 are a node's counts
@@ -148,24 +150,26 @@ def long_format_roles(header: Sequence[str]) -> str | None:
     roles = [_role_of_heading(heading) for heading in header[start:]]
     # A header that begins with "label" belongs to a table with one row per class, unless a node and a count follow.
     if sorted(roles) != sorted(LABEL_COUNT_ROLES):
-        if len(roles) != 3 or roles.count(IGNORED) > 1 or "label" not in roles[1:]:
+        if len(roles) != 3 or roles.count(IGNORED_ROLE) > 1 or "label" not in roles[1:]:
             return None
         if header[start].casefold() in PANDAS_INDEX_HEADINGS and "count" not in roles:  # each row may be one sample
             return None
         missing = set(LABEL_COUNT_ROLES) - set(roles)
-        if len(missing) == 1 and IGNORED in roles:
-            roles[roles.index(IGNORED)] = missing.pop()
+        if len(missing) == 1 and IGNORED_ROLE in roles:
+            roles[roles.index(IGNORED_ROLE)] = missing.pop()
         else:
             roles = list(LABEL_COUNT_ROLES)
-    return ",".join([IGNORED] * start + roles)
+    return ",".join([IGNORED_ROLE] * start + roles)
 
 
-def _assign_wide_format_roles(columns: list[Column], header: Sequence[str], is_transposed: bool) -> list[Column]:
+def _assign_wide_format_roles(
+    columns: list[InputColumn], header: Sequence[str], is_transposed: bool
+) -> list[InputColumn]:
     """Give roles to the columns of a table with one row per node, or per class if it `is_transposed`."""
     if is_transposed:
-        row_limit, column_limit = COUNTED_CLASSES, COUNTED_NODES
+        row_limit, column_limit = LABEL_COUNT_CLASSES_LIMIT, LABEL_COUNT_NODES_LIMIT
     else:
-        row_limit, column_limit = COUNTED_NODES, COUNTED_CLASSES
+        row_limit, column_limit = LABEL_COUNT_NODES_LIMIT, LABEL_COUNT_CLASSES_LIMIT
     row_limit.check(len(columns[0].cells))
     column_limit.check(len(columns) - 2)  # without a name and a total
     has_ids = find_node_column(header[1:]) is not None and header[0].casefold() in PANDAS_INDEX_HEADINGS
@@ -173,23 +177,23 @@ def _assign_wide_format_roles(columns: list[Column], header: Sequence[str], is_t
     start = 1 if has_index else 0
     name_column = 0 if is_transposed else _find_name_column(columns, header, start)
     text_columns = [k for k, column in enumerate(columns) if k != name_column and _has_only_words(column)]
-    roles = [IGNORED if k < start or k in text_columns else "count" for k in range(len(columns))]
+    roles = [IGNORED_ROLE if k < start or k in text_columns else "count" for k in range(len(columns))]
     if name_column is not None:
         roles[name_column] = "label" if is_transposed else "node"
     if any(k != name_column and heading.casefold() in ("label", "class") for k, heading in enumerate(header)):
         raise InputError(
-            f"the labels are in one column, but no column is known to hold their counts; {PER_SAMPLE}; otherwise, name "
-            "the roles node, label and count with --header"
+            f"the labels are in one column, but no column is known to hold their counts; {PER_SAMPLE_ROWS_ADVICE}; "
+            "otherwise, name the roles node, label and count with --header"
         )
     if text_columns:
         heading, _, _, cells = columns[text_columns[0]]
         subject = heading if heading.startswith("column ") else f"the column {heading}"
         example = next(filter(None, cells))[:40]
-        raise InputError(f"{subject} holds text, such as {example!r}; remove it, or pass {as_option(roles)}")
+        raise InputError(f"{subject} holds text, such as {example!r}; remove it, or pass {format_header_option(roles)}")
     return [column._replace(role=role) for column, role in zip(columns, roles, strict=True)]
 
 
-def _find_name_column(columns: list[Column], header: Sequence[str], start: int) -> int | None:
+def _find_name_column(columns: list[InputColumn], header: Sequence[str], start: int) -> int | None:
     """Return the column that has a heading such as ``node``, or else the first column of distinct words, or None."""
     if are_mostly_words(columns[start].cells) or (header and _role_of_heading(header[start]) == "node"):
         return start
@@ -199,12 +203,15 @@ def _find_name_column(columns: list[Column], header: Sequence[str], start: int) 
     return next((k for k in distinct if _has_only_words(columns[k])), None)
 
 
-def _has_only_words(column: Column) -> bool:
-    return not any(map(is_number_cell, column.cells)) and not {*map(str.casefold, column.cells)} <= {"", *MISSING}
+def _has_only_words(column: InputColumn) -> bool:
+    return not any(map(is_number_cell, column.cells)) and not {*map(str.casefold, column.cells)} <= {
+        "",
+        *MISSING_VALUE_WORDS,
+    }
 
 
 def _counts_from_columns(
-    columns: list[Column], lines: list[int], header: Sequence[str], is_file: bool
+    columns: list[InputColumn], lines: list[int], header: Sequence[str], is_file: bool
 ) -> RawLabelCounts:
     """Read a table whose columns have roles: with one row per node, per class, or per node and class."""
     cells_by_role = {column.role: column.cells for column in columns}
@@ -224,7 +231,9 @@ def _counts_from_columns(
         if counts.shape[1] != 1 or not (node and label and cells["count"][k]):
             raise InputError(f"line {lines[k]}: expected a node, a label and one count")
         if label in nodes.setdefault(node, {}):
-            raise InputError(f"line {lines[k]}: node {node} already has a count for the label {label}; {PER_SAMPLE}")
+            raise InputError(
+                f"line {lines[k]}: node {node} already has a count for the label {label}; {PER_SAMPLE_ROWS_ADVICE}"
+            )
         nodes[node][label] = counts[k, 0]
     table, classes = count_dicts_to_rows(list(nodes.values()))
     return RawLabelCounts(np.array(table), list(nodes), classes=classes)
@@ -252,7 +261,7 @@ def _drop_total_rows(rows: list[Row], notes: list[str], *, are_classes: bool) ->
     while end > 1:
         _, cells = rows[end - 1]
         name = next(filter(None, cells))
-        if not is_total(name):
+        if not is_total_label(name):
             break
         if are_classes and is_mean_label(name):  # its values tell whether it is a class
             break
@@ -266,7 +275,7 @@ def _require_nonnegative_numbers(rows: list[Row], values: Mapping[str, Any]) -> 
     for line, row in rows:
         wrong = next((cell for cell in row if values[cell] is None or values[cell] < 0), None)
         if wrong is not None:
-            advice = "; write 0 for a class that a node lacks" if wrong.casefold() in MISSING else ""
+            advice = "; write 0 for a class that a node lacks" if wrong.casefold() in MISSING_VALUE_WORDS else ""
             raise InputError(f"line {line}: {wrong[:40]!r} is not a count; expected a number of at least 0{advice}")
 
 

@@ -22,7 +22,7 @@ MAX_PARTIAL_SHAPES = 4000  # maximum number of partial shapes that are tested on
 MAX_SHAPES_TESTED = 8  # maximum number of shapes that are tested on the whole matrix
 
 
-def group_shape(W: sparse.csr_array) -> tuple[int, ...] | None:
+def translation_group_shape(W: sparse.csr_array) -> tuple[int, ...] | None:
     """Find sizes (a, b, ...) such that W is invariant under a shift of any digit of the node's number.
 
     Node i has the digits ``np.unravel_index(i, shape)``. A single cycle, (n,), is preferred. Weights must agree
@@ -84,7 +84,7 @@ def fourier_eigenvalues(W: sparse.csr_array, shape: tuple[int, ...]) -> Any:
     return np.fft.fftn(_dense_first_row(W).reshape(shape))
 
 
-def turns(modes: Any, nodes: Any, shape: tuple[int, ...]) -> FloatArray:
+def fourier_phases(modes: Any, nodes: Any, shape: tuple[int, ...]) -> FloatArray:
     """Return the phase of each Fourier mode at each node, divided by 2 pi, shape (modes, nodes).
 
     The values lie between -1/2 and 1/2.
@@ -104,5 +104,5 @@ def laplacian_fourier_eigenvalues(W: sparse.csr_array, shape: tuple[int, ...], m
     mode_indices = np.arange(W.shape[0]) if modes is None else np.atleast_1d(modes)
     gaps = np.zeros(mode_indices.size)
     for column, weight in zip(W.indices[: W.indptr[1]], W.data, strict=False):
-        gaps += 2 * weight * np.sin(np.pi * turns(mode_indices, [column], shape)[:, 0]) ** 2
+        gaps += 2 * weight * np.sin(np.pi * fourier_phases(mode_indices, [column], shape)[:, 0]) ** 2
     return gaps

@@ -17,10 +17,10 @@ from scipy import sparse
 from scipy.sparse.csgraph import connected_components, reverse_cuthill_mckee
 
 from topokit.errors import ConvergenceError, InputError
-from topokit.graphs.adjacency import GraphLike, as_csr, asymmetric_pair, largest_row_sum, pattern_of
+from topokit.graphs.adjacency import GraphLike, as_csr, find_one_way_edge, largest_row_sum, sparsity_pattern
 from topokit.matrix import EPS, FloatArray
 from topokit.spectral.bounds import DEFAULT_TOLERANCE, DENSE_LIMIT, FAILURE_PROBABILITY, MAX_SECONDS, Interval
-from topokit.spectral.groups import group_shape, laplacian_fourier_eigenvalues
+from topokit.spectral.groups import laplacian_fourier_eigenvalues, translation_group_shape
 from topokit.spectral.inertia import prove_eigenvalue_floor, try_sparse_lu
 from topokit.spectral.lanczos import ExtremeEigenvalues, LanczosSettings, WidthCheck, lanczos
 from topokit.text.frames import refuse_schedule
@@ -114,7 +114,7 @@ def bound_algebraic_connectivity(
     The upper end is a Rayleigh quotient, and is the best estimate. Raises `ConvergenceError` if the interval is wider
     than both ``max_relative_width * mu_2`` and `floor`.
     """
-    fiedler = _bound_laplacian_spectrum(off_diagonal(weights), settings, narrow_both_ends=False).fiedler
+    fiedler = _bound_laplacian_spectrum(without_diagonal(weights), settings, narrow_both_ends=False).fiedler
     if fiedler.width > max(max_relative_width * fiedler.upper, floor):
         raise ConvergenceError(
             f"the algebraic connectivity of {weights.shape[0]} nodes is only known to be from "
@@ -123,7 +123,7 @@ def bound_algebraic_connectivity(
     return fiedler
 
 
-def off_diagonal(matrix: sparse.csr_array) -> sparse.csr_array:
+def without_diagonal(matrix: sparse.csr_array) -> sparse.csr_array:
     """Return the matrix with its diagonal set to 0.
 
     For a symmetric mixing matrix W, the result is the weighted graph whose Laplacian is I - W.
@@ -145,12 +145,12 @@ def _unweighted_adjacency(graph: GraphLike) -> sparse.csr_array:
         graph = sparse.csr_array((0, 0)) if is_empty else nx.to_scipy_sparse_array(graph, weight=None)
     refuse_schedule(graph, "a graph or its adjacency matrix")
     entries: Any = graph
-    pattern = pattern_of(sparse.coo_array(entries))
+    pattern = sparsity_pattern(sparse.coo_array(entries))
     if pattern.shape[0] < 2:
         raise InputError(f"the Laplacian needs a graph of at least 2 nodes, got {pattern.shape[0]}")
-    if asymmetric_pair(pattern) is not None:
+    if find_one_way_edge(pattern) is not None:
         raise InputError("the Laplacian is defined for undirected graphs, but this adjacency matrix is not symmetric")
-    return off_diagonal(as_csr(pattern))
+    return without_diagonal(as_csr(pattern))
 
 
 def _bound_laplacian_spectrum(
@@ -161,7 +161,7 @@ def _bound_laplacian_spectrum(
     If `narrow_both_ends` is False, only the bounds on the smaller eigenvalue must meet the tolerance.
     """
     nodes = weights.shape[0]
-    shape = group_shape(weights)
+    shape = translation_group_shape(weights)
     if shape is not None:
         values = np.sort(laplacian_fourier_eigenvalues(weights, shape)[1:])
         method = "Fourier"

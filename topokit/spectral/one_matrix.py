@@ -30,12 +30,12 @@ from topokit.spectral.bounds import (
     Interval,
     Spectrum,
 )
-from topokit.spectral.groups import fourier_eigenvalues, group_shape, laplacian_fourier_eigenvalues
+from topokit.spectral.groups import fourier_eigenvalues, laplacian_fourier_eigenvalues, translation_group_shape
 from topokit.spectral.lanczos import ExtremeEigenvalues, LanczosSettings, lanczos
-from topokit.spectral.laplacians import lanczos_on_laplacian, off_diagonal
+from topokit.spectral.laplacians import lanczos_on_laplacian, without_diagonal
 
 SUM_TOLERANCE = 1e-9  # row and column sums within this distance of 1 count as 1
-SYMMETRIC = 1e-12  # W[i, j] and W[j, i] count as equal if they differ by at most this much
+SYMMETRY_TOLERANCE = 1e-12  # W[i, j] and W[j, i] count as equal if they differ by at most this much
 MAX_ROW_SUM_ERROR = 0.05  # allowed distance of row sums from 1, since a user's weights may be rounded to two digits
 MIN_GAP_BY_SUBTRACTION = 1e-3  # a smaller gap is computed directly, because 1 - SLEM would lose digits
 NOT_NORMAL_MESSAGE = "W is not normal, so its eigenvalues cannot be computed reliably; use beta or the norm of a period"
@@ -127,9 +127,9 @@ def spectrum(
 
 def _compute_spectrum(W: sparse.csr_array, settings: LanczosSettings) -> Spectrum:
     skew = abs(W - W.T)
-    symmetric = bool(skew.max() <= SYMMETRIC)
+    symmetric = bool(skew.max() <= SYMMETRY_TOLERANCE)
     asymmetry = float(skew.sum(axis=1).max())  # at least ||W - W^T||_2
-    shape = group_shape(W)
+    shape = translation_group_shape(W)
     if shape is not None:
         return _spectrum_by_fft(W, shape, symmetric)
     ones = np.ones(W.shape[0])
@@ -137,7 +137,7 @@ def _compute_spectrum(W: sparse.csr_array, settings: LanczosSettings) -> Spectru
     if symmetric and asymmetry:
         # W is symmetric only up to rounding. The bounds allow for symmetrising, which moves it by `asymmetry` / 2.
         W = as_csr((W + W.T) / 2)
-    normal = symmetric or is_normal(W, SYMMETRIC)
+    normal = symmetric or is_normal(W, SYMMETRY_TOLERANCE)
     if sum_error <= SUM_TOLERANCE and (W.data >= 0).all() and _has_disconnected_receivers(W):
         bounds = _bounds_around(1.0, sum_error, "groups of nodes that share no sender")
         return _make_spectrum(1.0, bounds, normal, "components")
@@ -274,7 +274,7 @@ def _spectrum_by_laplacian(W: sparse.csr_array, error: float, settings: LanczosS
             are_steps_cheap and high.width > settings.tolerance
         )
 
-    extremes = lanczos_on_laplacian(off_diagonal(W), too_wide, settings)
+    extremes = lanczos_on_laplacian(without_diagonal(W), too_wide, settings)
     low, high = extremes.low, extremes.high
     gap = min(low.upper, 2 - high.lower)
     ends = 1 - low.upper, 1 - high.lower

@@ -15,11 +15,11 @@ from topokit.graphs.adjacency import as_csr
 from topokit.matrix import FloatArray, MixingMatrix
 from topokit.matrix.trace import Trace
 from topokit.spectral.bounds import DENSE_LIMIT
-from topokit.spectral.groups import group_shape
+from topokit.spectral.groups import translation_group_shape
 from topokit.spectral.lanczos import MatVec
 
 MAX_DENSE_PRODUCT_NODES = 2000  # default limit on the nodes for which a period's product is formed as a dense matrix
-FEW_NODES = 128  # up to this size, a dense matrix costs less than the overhead of a sparse one
+MAX_NODES_FOR_DENSE_ARRAYS = 128  # up to this size, a dense matrix costs less than the overhead of a sparse one
 MAX_ARPACK_RESTARTS = 1000  # maximum number of restarts of ARPACK
 NEGLIGIBLE_NORM = 1e-13  # a smaller norm is a rounding error, whose root would be meaningless
 
@@ -51,20 +51,20 @@ def period_product(rounds: Rounds, *, limit: int = MAX_DENSE_PRODUCT_NODES) -> F
     if isinstance(rounds, Trace):
         with np.errstate(over="ignore", invalid="ignore"):
             return rounds.product.copy()
-    return mixed(rounds[1:], rounds[0].to_dense())
+    return apply_rounds(rounds[1:], rounds[0].to_dense())
 
 
-def is_small(rounds: Rounds) -> bool:
+def prefers_dense_product(rounds: Rounds) -> bool:
     """Return whether a dense product is faster than iterations, each of which would pass through all rounds."""
     max_nodes = MAX_DENSE_PRODUCT_NODES if isinstance(rounds, Trace) else DENSE_LIMIT
     return rounds[0].nodes <= max_nodes
 
 
-def mixed(rounds: Rounds, state: FloatArray, start: int = 0, stop: int | None = None) -> FloatArray:
+def apply_rounds(rounds: Rounds, state: FloatArray, start: int = 0, stop: int | None = None) -> FloatArray:
     """Multiply `state` from the left by the mixing matrix of each round in ``rounds[start:stop]`` in turn."""
     with np.errstate(over="ignore", invalid="ignore"):  # callers check the size of the result
         if isinstance(rounds, Trace):
-            if start == 0 and stop is None and is_small(rounds):
+            if start == 0 and stop is None and prefers_dense_product(rounds):
                 return rounds.product @ state  # the trace caches its whole product
             return rounds.operator(start, stop) @ state
         for W in rounds[start:stop]:
@@ -79,13 +79,13 @@ def transposed_rounds(rounds: Rounds) -> Rounds:
     return [W.transposed() for W in reversed(rounds)]
 
 
-def squared_symbols(rounds: Rounds) -> FloatArray | None:
+def squared_fourier_moduli(rounds: Rounds) -> FloatArray | None:
     """Return the squared eigenvalue moduli of each round by Fourier mode, shape (rounds, *group shape).
 
     Return None unless all rounds are translation-invariant under the same group. The entry of the constant mode is set
     to 0.
     """
-    shape = common_group(rounds)
+    shape = common_translation_group(rounds)
     if shape is None:
         return None
     first_rows = np.zeros((len(rounds), rounds[0].nodes))
@@ -97,20 +97,20 @@ def squared_symbols(rounds: Rounds) -> FloatArray | None:
     return np.asarray(squares)
 
 
-def common_group(rounds: Rounds) -> tuple[int, ...] | None:
-    """Return the shape of a group under which all rounds are translation-invariant, or None; see `group_shape`."""
+def common_translation_group(rounds: Rounds) -> tuple[int, ...] | None:
+    """Return the shape of a group whose translations preserve all rounds, or None; see `translation_group_shape`."""
     nodes = rounds[0].nodes
     if any(np.count_nonzero(W.weight) % nodes for W in rounds):
         return None
     # Large rounds are checked one by one, because the sum of a long period's matrices is dense.
-    if 1 < len(rounds) < nodes and all(group_shape(W.to_csr()) == (nodes,) for W in rounds):
+    if 1 < len(rounds) < nodes and all(translation_group_shape(W.to_csr()) == (nodes,) for W in rounds):
         return (nodes,)
     # If two entries of a random combination are equal, they are equal in every round, except with a probability of
     # about 2^-50.
     coefficients = np.random.default_rng(0).uniform(1, 2, len(rounds))
-    use_dense = nodes <= FEW_NODES
+    use_dense = nodes <= MAX_NODES_FOR_DENSE_ARRAYS
     terms = (c * (W.to_dense() if use_dense else W.to_csr()) for c, W in zip(coefficients, rounds, strict=True))
-    return group_shape(as_csr(reduce(add, terms)))
+    return translation_group_shape(as_csr(reduce(add, terms)))
 
 
 def require_rounds(rounds: Rounds) -> int:
@@ -142,7 +142,7 @@ def centred(rounds: Rounds, copies: int = 1) -> tuple[MatVec, MatVec]:
         return [W.operator.T for W in rounds[::-1]]
 
     def apply(x: FloatArray) -> FloatArray:
-        return np.asarray(mixed(rounds, x)[:nodes] - x[:nodes].mean(axis=0))
+        return np.asarray(apply_rounds(rounds, x)[:nodes] - x[:nodes].mean(axis=0))
 
     def transposed(x: FloatArray) -> FloatArray:
         y = np.concatenate([x, *[np.zeros_like(x)] * (copies - 1)])

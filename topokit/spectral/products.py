@@ -16,16 +16,16 @@ import numpy as np
 from scipy.sparse.csgraph import breadth_first_order
 
 from topokit.matrix import EPS, FloatArray
-from topokit.matrix.trace import blocks_of, round_operators
+from topokit.matrix.trace import round_operators, stored_matrices
 from topokit.spectral.lanczos import MatVec
 from topokit.spectral.one_matrix import SUM_TOLERANCE, is_normal, is_symmetric
-from topokit.spectral.periods import MAX_DENSE_PRODUCT_NODES, Rounds, common_group, period_product
+from topokit.spectral.periods import MAX_DENSE_PRODUCT_NODES, Rounds, common_translation_group, period_product
 
 # Between these sizes of the error, a product is accurate without rescaling.
 MIN_UNSCALED_ERROR = 1e-6
-LARGE = 1e50
+MAX_UNSCALED_ERROR = 1e50
 MAX_RELATIVE_ERROR = 1e-7  # the largest relative error of a result that counts as accurate
-EXACT_WORK = 2e10  # limit on the bits that exact arithmetic multiplies, which takes about two seconds
+MAX_EXACT_WORK = 2e10  # limit on the bits that exact arithmetic multiplies, which takes about two seconds
 INTEGER_OVERHEAD_BITS = 1000  # fixed cost of multiplying two Python integers, in bits
 MIN_RELATIVE_EIGENVALUE = 1e-12  # eigenvalues below this fraction of the largest are rounding errors
 MAX_MODULUS_SHOWN_AS_ZERO = 0.1  # a modulus per round that is only known to be below this is shown as 0
@@ -54,8 +54,8 @@ def clamped_exp(logarithm: float) -> float:
 def sums_are_one(rounds: Rounds, *, columns: bool = True) -> bool:
     """Return whether all rows, and by default all columns, sum to 1 up to rounding."""
     if columns:
-        return all(max(W.sum_errors) <= SUM_TOLERANCE for W in blocks_of(rounds))
-    return all(W.sum_errors[0] <= SUM_TOLERANCE for W in blocks_of(rounds))
+        return all(max(W.sum_errors) <= SUM_TOLERANCE for W in stored_matrices(rounds))
+    return all(W.sum_errors[0] <= SUM_TOLERANCE for W in stored_matrices(rounds))
 
 
 def centre_and_normalise(values: FloatArray, log_scale: float = 0.0) -> LogScaledArray:
@@ -94,7 +94,7 @@ def error_operator(rounds: Rounds, log_scale: float) -> MatVec:
     return apply
 
 
-def error_matrix(rounds: Rounds, max_work: float = EXACT_WORK) -> LogScaledArray:
+def error_matrix(rounds: Rounds, max_work: float = MAX_EXACT_WORK) -> LogScaledArray:
     """Return the dense error matrix. If floats are not accurate, use exact arithmetic within `max_work`.
 
     Examples
@@ -111,7 +111,7 @@ def error_matrix(rounds: Rounds, max_work: float = EXACT_WORK) -> LogScaledArray
 
 
 def exact_error_matrix(
-    rounds: Rounds, *, copies: int = 1, centre: bool = True, max_work: float = EXACT_WORK
+    rounds: Rounds, *, copies: int = 1, centre: bool = True, max_work: float = MAX_EXACT_WORK
 ) -> LogScaledArray | None:
     """Compute the error matrix in integers, or return None if that exceeds `max_work`.
 
@@ -147,7 +147,7 @@ def exact_error_matrix(
 
 def _rounds_as_integers(rounds: Rounds, max_work: float) -> list[tuple[Any, int]] | None:
     """Return each round's numerators and common denominator; None if mixing one column would exceed `max_work`."""
-    entries = max(len(rounds) * rounds[0].nodes, sum(W.nonzeros for W in blocks_of(rounds)))
+    entries = max(len(rounds) * rounds[0].nodes, sum(W.nonzeros for W in stored_matrices(rounds)))
     if INTEGER_OVERHEAD_BITS * entries > max_work:
         return None
     factors = []
@@ -195,11 +195,11 @@ def eigenvalues(rounds: Rounds) -> np.ndarray[Any, Any] | None:
 def _period_error_matrix(rounds: Rounds) -> LogScaledArray:
     """Return P - J, which is rescaled only if necessary, and 0 if it is lost in rounding errors."""
     unscaled_error = period_product(rounds) - 1 / rounds[0].nodes
-    if MIN_UNSCALED_ERROR < np.abs(unscaled_error).max() < LARGE:
+    if MIN_UNSCALED_ERROR < np.abs(unscaled_error).max() < MAX_UNSCALED_ERROR:
         return LogScaledArray(unscaled_error, 0.0)
     # Exact arithmetic on floats would show the rounding of the weights as a spectrum.
-    has_exact_weights = all(W.is_exact for W in blocks_of(rounds))
-    error = error_matrix(rounds, EXACT_WORK / 10 if has_exact_weights else 0)
+    has_exact_weights = all(W.is_exact for W in stored_matrices(rounds))
+    error = error_matrix(rounds, MAX_EXACT_WORK / 10 if has_exact_weights else 0)
     if error.accurate:
         return error
     return LogScaledArray(np.zeros_like(unscaled_error), error.log_scale - log(MIN_RELATIVE_EIGENVALUE), accurate=False)
@@ -208,7 +208,7 @@ def _period_error_matrix(rounds: Rounds) -> LogScaledArray:
 def _eigenvalues_if_normal(rounds: Rounds, error: FloatArray) -> np.ndarray[Any, Any] | None:
     """Return the sorted eigenvalues of a multiple of P - J without that of the mean, or None if it is not normal."""
     symmetric = is_symmetric(error)
-    shape = common_group(rounds)
+    shape = common_translation_group(rounds)
     if shape is not None:
         # A Fourier transform gives all eigenvalues quickly, and exactly up to rounding.
         values: np.ndarray[Any, Any] = np.fft.fftn(error[0].reshape(shape)).ravel()

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 MEMINFO = Path("/proc/meminfo")
-OWN_GROUPS = Path("/proc/self/cgroup")
-GROUPS = Path("/sys/fs/cgroup")
+OWN_CGROUPS_FILE = Path("/proc/self/cgroup")
+CGROUP_ROOT = Path("/sys/fs/cgroup")
 
 
 class _CgroupFiles(NamedTuple):
@@ -43,13 +43,13 @@ def free_memory() -> int:
 def _memory_cgroups() -> Iterator[tuple[Path, _CgroupFiles]]:
     """Yield the folder of each cgroup that can limit this process's memory, and the names of its files."""
     with suppress(OSError):
-        for line in OWN_GROUPS.read_text().splitlines():
+        for line in OWN_CGROUPS_FILE.read_text().splitlines():
             _, controllers, path = line.split(":", 2)
             if not controllers:
-                root = GROUPS
+                root = CGROUP_ROOT
                 files = _CGROUP_V2_FILES
             elif "memory" in controllers.split(","):
-                root = GROUPS / "memory"
+                root = CGROUP_ROOT / "memory"
                 files = _CGROUP_V1_FILES
             else:
                 continue

@@ -12,12 +12,12 @@ FIRST_FULL_COLLECTION_THRESHOLD = 100
 
 
 @contextmanager
-def collector_paused() -> Iterator[None]:
+def garbage_collector_paused() -> Iterator[None]:
     """Turn off automatic garbage collection inside a ``with`` block.
 
     Examples
     --------
-    >>> with collector_paused():
+    >>> with garbage_collector_paused():
     ...     gc.isenabled()
     False
     """

@@ -48,12 +48,12 @@ def is_function(what: object) -> bool:
     return callable(what) and not isinstance(what, Iterable)
 
 
-def path_of(definition: Any) -> str:
+def import_path_of(definition: Any) -> str:
     """Return a path under which `import_object` finds a class or a function, even if it is local to a function.
 
     Examples
     --------
-    >>> path_of(InputError)
+    >>> import_path_of(InputError)
     'topokit.errors:InputError'
     """
     path = f"{definition.__module__}:{definition.__name__}"

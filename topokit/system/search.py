@@ -10,14 +10,16 @@ from dataclasses import dataclass, field
 from typing import Any, Generic, Literal, Protocol, TypeAlias, TypeVar
 
 from topokit.errors import InputError
-from topokit.system.threads import few_threads
+from topokit.system.threads import limit_blas_threads
 
 Stopped: TypeAlias = Literal["end", "bound", "time", "interrupt"]
 Tell: TypeAlias = "Callable[[Progress], None]"
-TellValue: TypeAlias = Callable[[float, float], None]  # called with each improved value and the seconds since the start
+ValueCallback: TypeAlias = Callable[
+    [float, float], None
+]  # called with each improved value and the seconds since the start
 T = TypeVar("T")
 
-ENDINGS = {"time": "; stopped at the time limit", "interrupt": "; interrupted"}
+STOP_REASON_SUFFIXES = {"time": "; stopped at the time limit", "interrupt": "; interrupted"}
 
 
 class Progress(Protocol):
@@ -32,7 +34,7 @@ class Progress(Protocol):
 
 
 @dataclass(frozen=True)
-class News:
+class ProgressMessage:
     """A progress report of a search: a message, and the seconds since the search began."""
 
     seconds: float
@@ -43,14 +45,14 @@ class News:
         return f"{self.text} ({self.seconds:.1f} s)"
 
 
-def in_words(callback: Tell | None, template: str) -> TellValue | None:
+def make_value_reporter(callback: Tell | None, template: str) -> ValueCallback | None:
     """Return a progress callback that formats each new value with `template` and passes it to `callback`.
 
     Return None if `callback` is None.
     """
     if callback is None:
         return None
-    return lambda value, seconds: callback(News(seconds, template.format(value)))
+    return lambda value, seconds: callback(ProgressMessage(seconds, template.format(value)))
 
 
 def deadline_of(time_limit: float | None) -> float:
@@ -69,7 +71,7 @@ class Search(Generic[T]):
     deadline: float = math.inf
     tell: Tell | None = None
     on_better: Callable[[T], None] | None = None
-    tell_cost: TellValue | None = None
+    tell_cost: ValueCallback | None = None
     best: T = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
@@ -105,10 +107,10 @@ class Search(Generic[T]):
             self.tell_cost(cost, self.seconds)
         return True
 
-    def say(self, text: str) -> None:
+    def report_progress(self, text: str) -> None:
         """Pass a progress message to the `tell` callback, if there is one."""
         if self.tell is not None:
-            self.tell(News(self.seconds, text))
+            self.tell(ProgressMessage(self.seconds, text))
 
     @contextmanager
     def running(self, order: int) -> Iterator[None]:
@@ -118,7 +120,7 @@ class Search(Generic[T]):
         `order` x `order`.
         """
         try:
-            with few_threads(order):
+            with limit_blas_threads(order):
                 yield
         except KeyboardInterrupt:
             if self.cost is None:

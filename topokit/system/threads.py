@@ -19,7 +19,7 @@ MAX_SINGLE_THREAD_ROWS = (
 )
 
 
-def few_threads(order: int) -> AbstractContextManager[object]:
+def limit_blas_threads(order: int) -> AbstractContextManager[object]:
     """Return a context that limits BLAS to one thread if matrices of size `order` x `order` are small.
 
     BLAS threads wait for each other by spinning. If another process occupies one of their cores, a factorisation takes

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Sequence
 from itertools import zip_longest
 from typing import NamedTuple
 
-from topokit.errors import InputError, choices, count
+from topokit.errors import InputError, count, describe_choices
 from topokit.text.files import Row, Table, read_number
 
 
@@ -19,7 +19,7 @@ def _compile_heading_pattern(words: str, qualifiers: str = "id|name|index|number
 NODE_QUALIFIERS = "region|zone|az|site|host|machine|node|name|id|ip|address"
 STATISTIC_QUALIFIERS = "avg|average|mean|median|p50|min|tcp|measured"
 SHARE_QUALIFIERS = f"{STATISTIC_QUALIFIERS}|packet|link|rate|ratio|prob(ability)?|percent(age)?|pct"
-HEADINGS = {  # any other role has only its own name as a heading
+HEADING_PATTERNS = {  # any other role has only its own name as a heading
     "source": _compile_heading_pattern("from|source|src|sender|origin|client", NODE_QUALIFIERS),
     "target": _compile_heading_pattern("to|target|dst|dest|destination|receiver|recipient|server", NODE_QUALIFIERS),
     "round": _compile_heading_pattern("(round|step|iteration|slot|snapshot|time[ _]?(step|slot))s?"),
@@ -42,8 +42,8 @@ HEADINGS = {  # any other role has only its own name as a heading
     "label": _compile_heading_pattern("(label|classe?|category|target)s?"),
     "count": re.compile("(?i)counts?|n|size|samples|n(um)?[ _]samples|share|proportion"),
 }
-IGNORED = "-"
-RATES = ("delivery", "loss")
+IGNORED_ROLE = "-"
+RATE_ROLES = ("delivery", "loss")
 EDGE_ROLES = (
     "source",
     "target",
@@ -56,10 +56,10 @@ EDGE_ROLES = (
     "duration",
     "state",
     "type",
-    *RATES,
+    *RATE_ROLES,
 )
-LINKS = ("source", "target", "bandwidth", "rtt", "latency", "success")
-LOSSES = ("source", "target", *RATES)
+LINK_ROLES = ("source", "target", "bandwidth", "rtt", "latency", "success")
+LOSS_TABLE_ROLES = ("source", "target", *RATE_ROLES)
 LABEL_COUNT_ROLES = ("node", "label", "count")
 BANDWIDTH_UNIT_REGEX = r"[kmgt]?i?(b|bits?|bytes?)(/s|/sec|ps)|[kmgt]?bit"
 TIME_UNIT_REGEX = "[mun\N{MICRO SIGN}]?s(ec)?|min"
@@ -78,33 +78,33 @@ SHARE_UNIT_PATTERN = re.compile(
 MAX_TITLE_ROWS = 4  # the most rows above a header
 
 
-class Column(NamedTuple):
+class InputColumn(NamedTuple):
     """One column of a table. Its `unit` applies to the cells that have none."""
 
     heading: str
-    role: str = IGNORED
+    role: str = IGNORED_ROLE
     unit: str = ""
     cells: Sequence[str] = ()
 
 
-def column_of(heading: str, roles: Collection[str]) -> Column:
+def parse_heading(heading: str, roles: Collection[str]) -> InputColumn:
     """Find the role and the unit in a heading.
 
     Examples
     --------
-    >>> column_of("Avg RTT (ms)", LINKS)[1:3]
+    >>> parse_heading("Avg RTT (ms)", LINK_ROLES)[1:3]
     ('rtt', 'ms')
-    >>> column_of("src_host", EDGE_ROLES).role, column_of("colour", EDGE_ROLES).role
+    >>> parse_heading("src_host", EDGE_ROLES).role, parse_heading("colour", EDGE_ROLES).role
     ('source', '-')
     """
-    for name, unit in ((heading[:80], ""), name_and_unit(heading)):
+    for name, unit in ((heading[:80], ""), split_name_and_unit(heading)):
         for role in roles:
-            if name.lower() == role or (role in HEADINGS and HEADINGS[role].fullmatch(name)):
-                return Column(heading, role, unit)
-    return Column(heading)
+            if name.lower() == role or (role in HEADING_PATTERNS and HEADING_PATTERNS[role].fullmatch(name)):
+                return InputColumn(heading, role, unit)
+    return InputColumn(heading)
 
 
-def name_and_unit(heading: str) -> tuple[str, str]:
+def split_name_and_unit(heading: str) -> tuple[str, str]:
     """Split a heading such as "delay [ms]". A rate alone, such as "Gbps", names the bandwidth."""
     match = NAME_AND_UNIT_PATTERN.fullmatch(heading[:80])
     if match is None:
@@ -116,50 +116,50 @@ def name_and_unit(heading: str) -> tuple[str, str]:
     return name, unit
 
 
-def by_headings(headings: Sequence[str], roles: Collection[str]) -> list[Column]:
+def assign_roles_by_heading(headings: Sequence[str], roles: Collection[str]) -> list[InputColumn]:
     """Give each role to one column: the first of those with the plainest heading. One column of rates is enough."""
-    columns = [column_of(heading, roles) for heading in headings]
-    best: dict[str, Column] = {}
+    columns = [parse_heading(heading, roles) for heading in headings]
+    best: dict[str, InputColumn] = {}
     for column in sorted(columns, key=_heading_sort_key):
-        best.setdefault("rates" if column.role in RATES else column.role, column)
+        best.setdefault("rates" if column.role in RATE_ROLES else column.role, column)
     # Two columns may be equal, so they are compared by identity.
     chosen_ids = {id(column) for column in best.values()}
-    return [column if id(column) in chosen_ids else Column(column.heading) for column in columns]
+    return [column if id(column) in chosen_ids else InputColumn(column.heading) for column in columns]
 
 
-def _heading_sort_key(column: Column) -> tuple[bool, bool, int]:
+def _heading_sort_key(column: InputColumn) -> tuple[bool, bool, int]:
     """Sort shares before other units, delivery before loss, and plain headings before vague ones."""
     return has_non_share_unit(column), column.role == "loss", _heading_vagueness(column)
 
 
-def has_non_share_unit(column: Column) -> bool:
+def has_non_share_unit(column: InputColumn) -> bool:
     """Return whether a column is named like a rate, but has a unit such as dB or ms."""
-    return column.role in RATES and not (
+    return column.role in RATE_ROLES and not (
         PERCENT_PATTERN.search(column.unit) or SHARE_UNIT_PATTERN.fullmatch(column.unit)
     )
 
 
-def _heading_vagueness(column: Column) -> int:
+def _heading_vagueness(column: InputColumn) -> int:
     name = re.split(r"\s*[\[(]", column.heading.lower())[0]
     if column.role in ("source", "target"):  # by length, source_id goes with target_id and not with target_name
         return 0 if name in ("from", "to", "source", "target", "src", "dst") else len(name)
     return 0 if name == column.role else 1
 
 
-def with_roles(file_columns: Sequence[Column], header: str, roles: Collection[str]) -> list[Column]:
+def apply_header_roles(file_columns: Sequence[InputColumn], header: str, roles: Collection[str]) -> list[InputColumn]:
     """Give a table's columns the roles in ``--header``. They keep their headings, and by default their units."""
     width = len(file_columns)
-    columns = [column_of(word.strip(), roles) for word in header.split(",")]
+    columns = [parse_heading(word.strip(), roles) for word in header.split(",")]
     given_roles = [column.role for column in columns]
     for word, role, *_ in columns:
-        if role == IGNORED and word != IGNORED:
-            raise InputError(f"--header has no role {word[:40]!r}; {choices(word, [*roles, IGNORED])}")
-        max_columns = 2 if role in RATES else 1  # each direction may have a column of rates
-        if given_roles.count(role) > max_columns and role not in (IGNORED, "count"):
+        if role == IGNORED_ROLE and word != IGNORED_ROLE:
+            raise InputError(f"--header has no role {word[:40]!r}; {describe_choices(word, [*roles, IGNORED_ROLE])}")
+        max_columns = 2 if role in RATE_ROLES else 1  # each direction may have a column of rates
+        if given_roles.count(role) > max_columns and role not in (IGNORED_ROLE, "count"):
             raise InputError(f"--header gives the role {role} to several columns; write - for a column to ignore")
-    if set(RATES) <= set(given_roles):
+    if set(RATE_ROLES) <= set(given_roles):
         raise InputError("--header may name either delivery or loss; name it twice if each direction has a column")
-    surplus_roles = set(given_roles[width:]) - {IGNORED, "end"}  # the last columns may be empty
+    surplus_roles = set(given_roles[width:]) - {IGNORED_ROLE, "end"}  # the last columns may be empty
     if len(columns) < width or surplus_roles:
         raise InputError(
             f"--header names {count(len(columns), 'column')}, but the table has {width}; write - for a column to ignore"
@@ -185,30 +185,30 @@ def _unit_from_heading(role: str, heading: str) -> str:
         match = TIME_UNIT_WORD_PATTERN.search(heading)
         if match:
             return match[0]
-    _, unit = name_and_unit(heading)
-    if role in LINKS and unit.lower() == "min":  # rtt_min is a minimum
+    _, unit = split_name_and_unit(heading)
+    if role in LINK_ROLES and unit.lower() == "min":  # rtt_min is a minimum
         return ""
     return unit
 
 
-def kind_of_table(header: str) -> str:
+def table_kind_from_header(header: str) -> str:
     """Return whether the roles in ``--header`` describe "edges", "links" or "label_counts". Edges may have rates."""
-    roles = {column_of(word.strip(), (*LINKS, *EDGE_ROLES, *LABEL_COUNT_ROLES)).role for word in header.split(",")} - {
-        IGNORED
-    }
+    roles = {
+        parse_heading(word.strip(), (*LINK_ROLES, *EDGE_ROLES, *LABEL_COUNT_ROLES)).role for word in header.split(",")
+    } - {IGNORED_ROLE}
     if roles and roles <= set(LABEL_COUNT_ROLES):
         return "label_counts"
-    if roles <= set(LINKS) and roles & {"bandwidth", "rtt", "latency"}:
+    if roles <= set(LINK_ROLES) and roles & {"bandwidth", "rtt", "latency"}:
         return "links"
     return "edges"
 
 
-def names_rates(header: str | None) -> bool:
-    """Return whether ``--header`` has a role of `RATES`, and so may describe the file of ``--link-failures``."""
-    return any(column_of(word.strip(), RATES).role != IGNORED for word in (header or "").split(","))
+def header_has_rate_role(header: str | None) -> bool:
+    """Return whether ``--header`` has a role of `RATE_ROLES`, and so may describe the file of ``--link-failures``."""
+    return any(parse_heading(word.strip(), RATE_ROLES).role != IGNORED_ROLE for word in (header or "").split(","))
 
 
-def find_header(table: Table, is_header: Callable[[list[Row], int], object], *, of_numbers: bool = False) -> int:
+def count_header_rows(table: Table, is_header: Callable[[list[Row], int], object], *, of_numbers: bool = False) -> int:
     """Count the rows above a table's data. The last of them is the header, and the others are titles.
 
     The header is the first row k for which ``is_header(rows, k)`` holds, or else the last row of text at the top. In a
@@ -269,24 +269,24 @@ def is_index_sequence(cells: Sequence[str]) -> bool:
     return any(all(cell.removesuffix(".0") == str(k) for k, cell in enumerate(cells, start)) for start in (0, 1))
 
 
-def filled(columns: Sequence[Column], rows: Sequence[Row]) -> list[Column]:
+def fill_columns(columns: Sequence[InputColumn], rows: Sequence[Row]) -> list[InputColumn]:
     """Put the cells of the rows into the columns. Surplus cells form further columns, which have no role."""
     # A first row of empty cells gives each column an entry, even if no row reaches it.
     cells_by_column = zip_longest([""] * len(columns), *(cells for _, cells in rows), fillvalue="")
     result = []
     for number, (known_column, cells) in enumerate(zip_longest(columns, cells_by_column), 1):
-        column = known_column or Column("")
+        column = known_column or InputColumn("")
         heading = " ".join(column.heading.split()) or f"column {number}"
         result.append(column._replace(heading=heading, cells=cells[1:]))
     return result
 
 
-def summary(columns: Sequence[Column]) -> str:
+def describe_column_roles(columns: Sequence[InputColumn]) -> str:
     """Say which columns were used, and which were ignored."""
     used = []
     ignored = []
     for column in columns:
-        if column.role == IGNORED:
+        if column.role == IGNORED_ROLE:
             ignored.append(column.heading)
         elif column.heading.lower() == column.role:
             used.append(column.heading)
@@ -295,7 +295,7 @@ def summary(columns: Sequence[Column]) -> str:
     return f"columns used: {', '.join(used)}; ignored: {', '.join(filter(None, ignored)) or 'none'}"
 
 
-def as_option(roles: Sequence[str], one_way: bool = False) -> str:
+def format_header_option(roles: Sequence[str], one_way: bool = False) -> str:
     """Write roles as an option. A value that begins with a hyphen needs the equals sign."""
     value = ",".join(roles)
     if one_way:

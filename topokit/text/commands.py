@@ -26,15 +26,15 @@ def command_line(command: str, /, *arguments: object, **options: object) -> str:
     topokit analyze ./-a.csv --header=-,source,target --header node,label
     """
     sources = (f"./{text}" if _looks_like_flag(text) else text for text in map(str, arguments))
-    return shlex.join(["topokit", command, *sources, *option_words(options)])
+    return shlex.join(["topokit", command, *sources, *options_to_argv(options)])
 
 
-def option_words(options: Mapping[str, object]) -> Iterator[str]:
+def options_to_argv(options: Mapping[str, object]) -> Iterator[str]:
     """Yield the words of `command_line`'s options, without quotes.
 
     Examples
     --------
-    >>> list(option_words({"local_steps": 4, "acid": True}))
+    >>> list(options_to_argv({"local_steps": 4, "acid": True}))
     ['--local-steps', '4', '--acid']
     """
     for name, given in options.items():

@@ -38,7 +38,18 @@ TUPLE_CELL_PATTERN = re.compile(
 FRACTION_PATTERN = re.compile(r"[-+]?[0-9]+/[0-9]+")
 MARKDOWN_RULE_PATTERN = re.compile(r" *\|?(?: *:?-{3,}:? *\|)+(?: *:?-{3,}:?)? *")  # the line below a header
 MARKDOWN_MARKUP_PATTERN = re.compile(r"^ *\||\*\*|`")  # the left border of a table, bold and code
-MISSING = {"n/a", "na", "#n/a", "<na>", "nan", "null", "none", "-", "--", "?"}  # cells without a value, in lower case
+MISSING_VALUE_WORDS = {
+    "n/a",
+    "na",
+    "#n/a",
+    "<na>",
+    "nan",
+    "null",
+    "none",
+    "-",
+    "--",
+    "?",
+}  # cells without a value, in lower case
 SEPARATOR_SAMPLE_LINES = 5000  # the lines that decide on the separator
 MOVE_RETRIES = 20 if os.name == "nt" else 0  # Windows refuses to rename a file while a reader has it or its target open
 
@@ -64,14 +75,14 @@ def read_bytes(path: str | Path) -> bytes:
         raise InputError(f"cannot read {str(path)!r}: {error}") from None
 
 
-def as_text(data: bytes) -> str:
+def decode_text(data: bytes) -> str:
     r"""Decode UTF-8, UTF-16 with a byte order mark, or Windows-1252 text.
 
     Line endings are converted to line feeds, and the text is normalised to NFC, so that equal names compare equal.
 
     Examples
     --------
-    >>> as_text("Zürich\r\n".encode("utf-16")), as_text(b"Zu\xcc\x88rich"), as_text(b"Z\xfcrich")
+    >>> decode_text("Zürich\r\n".encode("utf-16")), decode_text(b"Zu\xcc\x88rich"), decode_text(b"Z\xfcrich")
     ('Zürich\n', 'Zürich', 'Zürich')
     """
     encodings: tuple[str, ...]
@@ -244,7 +255,7 @@ def _are_names_with_commas(one: Sequence[str], other: Sequence[str]) -> bool:
     return any(map(NAME_WITH_COMMAS_PATTERN.fullmatch, set(one).intersection(other)))
 
 
-def matrix_rows(rows: list[Row], first: int = 0) -> list[Row]:
+def match_rows_to_column_names(rows: list[Row], first: int = 0) -> list[Row]:
     r"""Detect a matrix with row and column names whose header is ``rows[first]``, and return its data rows.
 
     Return an empty list if there is no such matrix.
@@ -253,7 +264,7 @@ def matrix_rows(rows: list[Row], first: int = 0) -> list[Row]:
 
     Examples
     --------
-    >>> matrix_rows(read_table("ms,a,b\nb,7,0\nA,0,7").rows)
+    >>> match_rows_to_column_names(read_table("ms,a,b\nb,7,0\nA,0,7").rows)
     [(3, ['a', '0', '7']), (2, ['b', '7', '0'])]
     """
     corner, *names = rows[first][1]
@@ -272,18 +283,18 @@ def matrix_rows(rows: list[Row], first: int = 0) -> list[Row]:
 
 
 def write_bytes(path: str | Path, data: bytes) -> None:
-    """Write a file atomically; see `replacing`."""
-    with replacing(path) as file:
+    """Write a file atomically; see `open_atomic_write`."""
+    with open_atomic_write(path) as file:
         file.write(data)
 
 
 def write_text(path: str | Path, text: str) -> None:
-    """Write a text file atomically, in UTF-8 and without translating newlines; see `replacing`."""
+    """Write a text file atomically, in UTF-8 and without translating newlines; see `open_atomic_write`."""
     write_bytes(path, text.encode("utf-8"))
 
 
 @contextmanager
-def replacing(path: str | Path) -> Iterator[BinaryIO]:
+def open_atomic_write(path: str | Path) -> Iterator[BinaryIO]:
     """Open a new file that replaces `path` when the block ends without an exception.
 
     The bytes are written to a temporary file in the same folder, flushed to disk, and renamed. Readers therefore see
@@ -304,7 +315,7 @@ def replacing(path: str | Path) -> Iterator[BinaryIO]:
                 yield file
                 file.flush()
                 os.fsync(file.fileno())
-            move(temporary, target)
+            rename_atomically(temporary, target)
         finally:
             with suppress(OSError):
                 temporary.unlink()
@@ -316,7 +327,7 @@ def replacing(path: str | Path) -> Iterator[BinaryIO]:
         raise InputError(f"cannot write {path}: {_describe_os_error(cause, folder=Path(path).parent)}") from error
 
 
-def move(source: Path, target: Path) -> None:
+def rename_atomically(source: Path, target: Path) -> None:
     """Rename a file atomically, replacing `target`."""
     for _ in range(MOVE_RETRIES):
         with suppress(PermissionError):

@@ -24,7 +24,9 @@ INLINE_MATH_PATTERN = re.compile(r"(\$(?!\s)[^$\n]+(?<![\s\\])\$(?!\d))")
 UNSAFE_LATEX_PATTERN = re.compile(
     r"[%&#]|\^\^|\\(\\|input|include|open|read|write|csname|catcode|[egx]?def|let|begin|end)"
 )
-LABEL_WITH_DETAILS = re.compile(r"(?P<name>.*) \((?P<details>.*)\)(?P<primes>'*)")  # as `distinct` writes it
+LABEL_WITH_DETAILS_PATTERN = re.compile(
+    r"(?P<name>.*) \((?P<details>.*)\)(?P<primes>'*)"
+)  # as `make_labels_unique` writes it
 # Labels use the short name that ``--weights`` accepts, so that a legend fits one column of a paper.
 SHORT_WEIGHTING_NAMES = {"metropolis-hastings": "metropolis"}
 MAX_FIXED_POINT_DIGITS = 7  # a column of LaTeX whose numbers would need more digits uses powers of ten
@@ -39,13 +41,13 @@ class Mean:
 
     def __str__(self) -> str:
         template_by_length = ("", " ± {:.2g}", " ({:.4g} to {:.4g})")
-        return show(self.value) + template_by_length[len(self.spread)].format(*self.spread)
+        return format_for_display(self.value) + template_by_length[len(self.spread)].format(*self.spread)
 
 
 def format_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> list[str]:
     """Format a table as lines of text. Numeric columns are right-aligned, and others left-aligned."""
     body = [list(row) for row in rows]
-    cells = [list(columns), *([show(value) for value in row] for row in body)]
+    cells = [list(columns), *([format_for_display(value) for value in row] for row in body)]
     widths = [max(len(row[i]) for row in cells) for i in range(len(columns))]
     is_numeric = [all(row[i] is None or is_number(row[i]) for row in body) for i in range(len(columns))]
     lines = []
@@ -68,13 +70,13 @@ def is_number(value: object) -> TypeGuard[float]:
     return isinstance(value, int | float) and not isinstance(value, bool)
 
 
-def show(value: object) -> str:
+def format_for_display(value: object) -> str:
     """Format a value for display: four significant digits, yes or no for booleans, and ``-`` for None.
 
     Examples
     --------
-    >>> show(0.20907), show(True), show(None), show(1234567), show(0.0)
-    ('0.2091', 'yes', '-', '1234567', '0')
+    >>> [format_for_display(value) for value in (0.20907, True, None, 1234567, 0.0)]
+    ['0.2091', 'yes', '-', '1234567', '0']
     """
     if value is None:
         return "-"
@@ -141,7 +143,7 @@ def to_latex(headings: Sequence[str], rows: Sequence[Sequence[object]], title: s
 
 def _format_latex_column(values: Sequence[object]) -> tuple[str, list[str]]:
     """Return the alignment of a column, and its cells."""
-    cells = ["--" if value is None else latex_text(show(value)) for value in values]
+    cells = ["--" if value is None else escape_latex(format_for_display(value)) for value in values]
     numbers = {k: number for k, number in enumerate(map(_as_finite_mean, values)) if number is not None}
     if not numbers:
         return "l", cells
@@ -198,7 +200,7 @@ def _format_scientific(number: Mean) -> str:
     return rf"{digits}$\times 10^{{{exponent}}}$"
 
 
-def latex_text(text: str) -> str:
+def escape_latex(text: str) -> str:
     """Escape text for LaTeX, except for its formulas ``$...$``."""
     return "".join(part if is_math else part.translate(LATEX_ESCAPES) for part, is_math in split_math(text))
 
@@ -248,7 +250,7 @@ def find_column(key: str, known: Mapping[str, str], other_headings: Iterable[str
 def to_html(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
     """Return an HTML table, for display in a notebook."""
     lines = [_html_row("th", headings)]
-    lines += [_html_row("td", map(show, row)) for row in rows]
+    lines += [_html_row("td", map(format_for_display, row)) for row in rows]
     return f"<table>{''.join(lines)}</table>"
 
 
@@ -257,7 +259,7 @@ def _html_row(tag: str, texts: Iterable[str]) -> str:
     return f"<tr>{cells}</tr>"
 
 
-def distinct(names: Sequence[str], sources: Sequence[str]) -> list[str]:
+def make_labels_unique(names: Sequence[str], sources: Sequence[str]) -> list[str]:
     """Make repeated names unique by appending their sources: ``ring-8 (mine.json)``."""
     labels: list[str] = []
     for name, source in zip(names, sources, strict=True):
@@ -268,22 +270,22 @@ def distinct(names: Sequence[str], sources: Sequence[str]) -> list[str]:
     return labels
 
 
-def weights_differ(weights: Iterable[str | None]) -> bool:
+def weightings_differ(weights: Iterable[str | None]) -> bool:
     """Return whether schedules have different weightings. None stands for a construction that fixes its weights."""
     return len(set(weights) - {None}) > 1
 
 
-def with_weights(labels: Sequence[str], weights: Sequence[str | None]) -> list[str]:
+def add_weightings_to_labels(labels: Sequence[str], weights: Sequence[str | None]) -> list[str]:
     """Add each schedule's weighting to its label, if the weightings differ.
 
     Examples
     --------
-    >>> with_weights(["ring", "mine (degree 3)", "base-2"], ["uniform", "fdla", None])
+    >>> add_weightings_to_labels(["ring", "mine (degree 3)", "base-2"], ["uniform", "fdla", None])
     ['ring (uniform)', 'mine (degree 3, fdla)', 'base-2']
-    >>> with_weights(["ring", "base-2"], ["uniform", None])
+    >>> add_weightings_to_labels(["ring", "base-2"], ["uniform", None])
     ['ring', 'base-2']
     """
-    if not weights_differ(weights):
+    if not weightings_differ(weights):
         return list(labels)
     # A user's own weighting may have a short name.
     short_names = {name: short for name, short in SHORT_WEIGHTING_NAMES.items() if short not in weights}
@@ -296,7 +298,7 @@ def _add_weighting_to_label(label: str, weighting: str | None, short_names: Mapp
     if weighting is None:
         return label
     shown = short_names.get(weighting, weighting)
-    match = LABEL_WITH_DETAILS.fullmatch(label)
+    match = LABEL_WITH_DETAILS_PATTERN.fullmatch(label)
     if match is None:
         return f"{label} ({shown})"
     details = match["details"].split(", ")

@@ -10,7 +10,7 @@ from decimal import Decimal
 from typing import TypeAlias
 
 from topokit.errors import GraphError, InputError
-from topokit.text.columns import Column
+from topokit.text.columns import InputColumn
 from topokit.text.files import read_number
 
 RoundLength: TypeAlias = str | float | timedelta
@@ -68,7 +68,7 @@ def detect_time_format(cell: str) -> str:
     return ""
 
 
-def read_times(column: Column, lines: Sequence[int], endless: Collection[str] = ()) -> list[Decimal]:
+def read_times(column: InputColumn, lines: Sequence[int], endless: Collection[str] = ()) -> list[Decimal]:
     """Return the seconds in each row, since 1970 for dates. The cells in `endless` stand for infinity."""
     cells = [cell for cell in dict.fromkeys(column.cells) if cell not in endless]
     are_numbers = bool(cells) and detect_time_format(cells[0]) == "number"

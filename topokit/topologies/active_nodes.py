@@ -24,20 +24,20 @@ from typing import Any
 
 import numpy as np
 
-from topokit.building.find_topology import Inner, find_topology, is_name
+from topokit.building.find_topology import InnerTopology, find_topology, is_name
 from topokit.building.find_weighting import find_weighting
 from topokit.errors import InputError, count
 from topokit.matrix import FloatArray, IntArray
 from topokit.registry import WeightsLike
-from topokit.schedule.arguments import checks_positions
-from topokit.system.integers import takes_numpy
-from topokit.system.sizes import ACTIVE_NODES
-from topokit.topologies.inner_mixing import inner_mixing
+from topokit.schedule.arguments import checks_argument_types
+from topokit.system.integers import converts_numpy_arguments
+from topokit.system.sizes import ACTIVE_NODE_CHOICE_LIMIT
+from topokit.topologies.inner_mixing import mixing_times_by_size
 from topokit.topologies.teleportation import search_plan
 
 __all__ = ["ActiveNodes", "CandidatePlan", "candidate_plan", "conclusion", "optimal_active_nodes"]
 
-EQUAL = 1.25  # bounds within this factor count as equal, because their constants are unknown
+BOUND_TIE_FACTOR = 1.25  # bounds within this factor count as equal, because their constants are unknown
 MAX_LISTED_COUNTS = 12  # a note lists up to this many numbers of active nodes
 
 # How the best k grows with the iterations T, and how the bound falls, while k < n.
@@ -168,17 +168,17 @@ def _describe_sizes(sizes: Sequence[int]) -> str:
     return f"{count(len(sizes), 'number')} from {sizes[0]} to {sizes[-1]}"
 
 
-def best_of(results: Sequence[ActiveNodes]) -> ActiveNodes:
+def best_inner_result(results: Sequence[ActiveNodes]) -> ActiveNodes:
     """Return the result with the lowest bound, among the results for several inner topologies.
 
-    A result with inactive nodes is chosen only if its bound is lower by the factor `EQUAL`. The complete graph is
-    chosen only if there is no other topology, because an all-reduce would be cheaper.
+    A result with inactive nodes is chosen only if its bound is lower by the factor `BOUND_TIE_FACTOR`. The complete
+    graph is chosen only if there is no other topology, because an all-reduce would be cheaper.
     """
 
     def penalised_bound(result: ActiveNodes) -> float:
         if result.active == result.nodes:
             return result.bound
-        return result.bound * EQUAL
+        return result.bound * BOUND_TIE_FACTOR
 
     not_complete = [result for result in results if result.inner != "complete"]
     return min(not_complete or results, key=penalised_bound)
@@ -186,7 +186,7 @@ def best_of(results: Sequence[ActiveNodes]) -> ActiveNodes:
 
 def conclusion(found: Sequence[ActiveNodes]) -> str:
     """Return a sentence on the best inner topology, its number of active nodes, and whether TELEPORTATION helps."""
-    best = best_of(found)
+    best = best_inner_result(found)
     largest = int(best.counts[-1])
     on_inner = f"{best.nodes} nodes active on {best.inner}"
     if best.active == largest:
@@ -202,7 +202,7 @@ def conclusion(found: Sequence[ActiveNodes]) -> str:
     )
 
 
-@takes_numpy
+@converts_numpy_arguments
 def candidate_plan(nodes: int) -> CandidatePlan:
     """Return the plan of a two-run search: first the numbers from `search_plan` simultaneously, then n.
 
@@ -214,7 +214,7 @@ def candidate_plan(nodes: int) -> CandidatePlan:
     return CandidatePlan(search_plan(nodes), nodes)
 
 
-@checks_positions
+@checks_argument_types
 def optimal_active_nodes(
     nodes: int,
     inner: Any = "ring",
@@ -303,9 +303,9 @@ def optimal_active_nodes(
             raise InputError(f"{name} must be a nonnegative number, got {value}")
     if noise == heterogeneity == 0:
         raise InputError("noise and heterogeneity are both 0: in that case one active node is as good as many")
-    ACTIVE_NODES.check(nodes)
-    topology = Inner(inner, weights)
-    times, left_out, errors = inner_mixing(topology, nodes, seed)
+    ACTIVE_NODE_CHOICE_LIMIT.check(nodes)
+    topology = InnerTopology(inner, weights)
+    times, left_out, errors = mixing_times_by_size(topology, nodes, seed)
     counts = np.flatnonzero(np.isfinite(times)) + 1
     if counts.size == 1 and errors:
         raise errors[max(errors)]  # the smallest sizes often fail for reasons of their own
@@ -345,7 +345,7 @@ def optimal_active_nodes(
     )
 
 
-def _family_for_growth_laws(inner: Inner) -> str:
+def _family_for_growth_laws(inner: InnerTopology) -> str:
     """Return the topology's key for `GROWTH_LAWS` and `MIXING_TIME_POWER_LAWS`, or "" if they do not apply."""
     if not isinstance(inner.topology, str) or not is_name(inner.topology) or inner.weights is not None:
         return ""
@@ -364,9 +364,9 @@ def _describe_build_errors(errors: Mapping[int, Exception]) -> str | None:
 
 
 def _best_active_count(bound_by_count: dict[int, float], nodes: int) -> int:
-    """Return the number of active nodes with the lowest bound, or n if the bound for n is within the factor `EQUAL`."""
+    """Return the number of active nodes with the lowest bound, or n if its bound is within `BOUND_TIE_FACTOR`."""
     lowest = min(bound_by_count, key=bound_by_count.__getitem__)
-    if bound_by_count.get(nodes, inf) <= EQUAL * bound_by_count[lowest]:
+    if bound_by_count.get(nodes, inf) <= BOUND_TIE_FACTOR * bound_by_count[lowest]:
         return nodes
     return lowest
 

@@ -15,11 +15,11 @@ from math import prod
 
 import numpy as np
 
-from topokit.kinds.kind import Part, means_within, round_of_parts
+from topokit.kinds.kind import EntryBlock, group_mean_blocks, matrix_from_blocks
 from topokit.matrix import MixingMatrix
-from topokit.matrix.factors import fewest_factors, floor_log, smooth_part
+from topokit.matrix.factors import floor_log, largest_smooth_divisor, shortest_factorisation
 from topokit.registry import Numbered, Promise, topology
-from topokit.topologies.common import kronecker
+from topokit.topologies.common import kronecker_with_identities
 from topokit.topologies.hypercuboid import cliques_along_digit, hyper_cuboid_rounds
 
 
@@ -48,15 +48,15 @@ def _split_nodes_by_digit(nodes: int, base: int) -> list[_DigitNodeSet]:
     return sets
 
 
-def _hypercube_round_parts(node_set: _DigitNodeSet, factors: Sequence[int], t: int) -> list[Part]:
+def _hypercube_round_parts(node_set: _DigitNodeSet, factors: Sequence[int], t: int) -> list[EntryBlock]:
     """Return the entries of round t of a hyper-hypercube with these factors on one set. The period repeats."""
     if not factors:
         return []
     t %= len(factors)
-    return means_within(node_set.start + cliques_along_digit(node_set.size, factors[t], prod(factors[:t])))
+    return group_mean_blocks(node_set.start + cliques_along_digit(node_set.size, factors[t], prod(factors[:t])))
 
 
-def _hub_exchange_parts(nodes: int, hub: _DigitNodeSet, base: int) -> list[Part]:
+def _hub_exchange_parts(nodes: int, hub: _DigitNodeSet, base: int) -> list[EntryBlock]:
     """Link each node of the smaller sets with one node in each block of the hub. Unlinked hub nodes average in groups.
 
     The weight is chosen so that the mean of each hub block, and the mean of all smaller sets together, become the
@@ -73,24 +73,24 @@ def _hub_exchange_parts(nodes: int, hub: _DigitNodeSet, base: int) -> list[Part]
     num_in_full_groups = unlinked.size // base * base
     full_groups = unlinked[:num_in_full_groups].reshape(-1, base)
     last_group = unlinked[None, num_in_full_groups:]
-    return [*exchanges, *self_weights, *means_within(full_groups), *means_within(last_group)]
+    return [*exchanges, *self_weights, *group_mean_blocks(full_groups), *group_mean_blocks(last_group)]
 
 
 def _simple_base_rounds(nodes: int, peers: int) -> list[MixingMatrix]:
     """Build Simple Base for a number of nodes that is not (k+1)-smooth."""
     base = peers + 1
     sets = _split_nodes_by_digit(nodes, base)
-    set_factors = [fewest_factors(node_set.size, base) for node_set in sets]
+    set_factors = [shortest_factorisation(node_set.size, base) for node_set in sets]
     block_factors = []
     for node_set in sets:
         if node_set.block_size > 1:
-            block_factors.append(fewest_factors(node_set.block_size, base))
+            block_factors.append(shortest_factorisation(node_set.block_size, base))
         else:  # there is nothing to average within a single node, so the whole set averages instead
-            block_factors.append(fewest_factors(node_set.size, base))
+            block_factors.append(shortest_factorisation(node_set.size, base))
     rounds = []
     # First, each set averages internally.
     for t in range(len(set_factors[0])):
-        parts: list[Part] = []
+        parts: list[EntryBlock] = []
         for node_set, factors in zip(sets, set_factors, strict=True):
             parts += _hypercube_round_parts(node_set, factors, t)
         rounds.append(parts)
@@ -104,7 +104,7 @@ def _simple_base_rounds(nodes: int, peers: int) -> list[MixingMatrix]:
             elif t == number:
                 parts += _hub_exchange_parts(nodes, node_set, base)
         rounds.append(parts)
-    return [round_of_parts(nodes, parts) for parts in rounds]
+    return [matrix_from_blocks(nodes, parts) for parts in rounds]
 
 
 def _period_length(nodes: int, peers: int, hypercube_size: int) -> int:
@@ -115,26 +115,26 @@ def _period_length(nodes: int, peers: int, hypercube_size: int) -> int:
     """
     group_size = nodes // hypercube_size
     base = peers + 1
-    if smooth_part(group_size, base) == group_size:
-        return len(fewest_factors(nodes, base))
+    if largest_smooth_divisor(group_size, base) == group_size:
+        return len(shortest_factorisation(nodes, base))
     leading_digit = _split_nodes_by_digit(group_size, base)[0].num_blocks
     simple_base_rounds = 2 * floor_log(group_size, base) + 1
     if leading_digit >= 2:
         simple_base_rounds += 1
-    return simple_base_rounds + len(fewest_factors(hypercube_size, base))
+    return simple_base_rounds + len(shortest_factorisation(hypercube_size, base))
 
 
 def _hypercube_size(nodes: int, peers: int) -> int:
     """Return the divisor of n that Base averages by a hyper-hypercube: the smooth part, or 1 if 1 saves rounds."""
-    return min(smooth_part(nodes, peers + 1), 1, key=lambda smooth: _period_length(nodes, peers, smooth))
+    return min(largest_smooth_divisor(nodes, peers + 1), 1, key=lambda smooth: _period_length(nodes, peers, smooth))
 
 
 def _base_promise(nodes: int, peers: int, hypercube_size: int) -> Promise:
     """Return the guarantees of Simple Base within `hypercube_size` groups, and a hyper-hypercube across them."""
-    if smooth_part(nodes, peers + 1) < nodes:
+    if largest_smooth_divisor(nodes, peers + 1) < nodes:
         degree = peers  # the largest blocks end by averaging in cliques of k + 1
     else:
-        largest_clique = fewest_factors(nodes, peers + 1)[-1]
+        largest_clique = shortest_factorisation(nodes, peers + 1)[-1]
         degree = largest_clique - 1
     return Promise(degree=degree, period=_period_length(nodes, peers, hypercube_size), exact=True)
 
@@ -177,8 +177,10 @@ def base_graph(nodes: int, peers: int = 1) -> tuple[MixingMatrix, ...]:
     group_size = nodes // hypercube_size
     within_groups = []
     if group_size > 1:
-        within_groups = [kronecker(hypercube_size, W, 1) for W in _simple_base_rounds(group_size, peers)]
-    across_groups = hyper_cuboid_rounds(fewest_factors(hypercube_size, peers + 1), stride=group_size)
+        within_groups = [
+            kronecker_with_identities(hypercube_size, W, 1) for W in _simple_base_rounds(group_size, peers)
+        ]
+    across_groups = hyper_cuboid_rounds(shortest_factorisation(hypercube_size, peers + 1), stride=group_size)
     return (*within_groups, *across_groups)
 
 
@@ -211,6 +213,6 @@ def simple_base_graph(nodes: int, peers: int = 1) -> tuple[MixingMatrix, ...]:
     >>> len(simple_base_graph(6)), len(simple_base_graph(8))
     (5, 3)
     """
-    if smooth_part(nodes, peers + 1) == nodes:
-        return hyper_cuboid_rounds(fewest_factors(nodes, peers + 1))
+    if largest_smooth_divisor(nodes, peers + 1) == nodes:
+        return hyper_cuboid_rounds(shortest_factorisation(nodes, peers + 1))
     return tuple(_simple_base_rounds(nodes, peers))

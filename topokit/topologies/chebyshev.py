@@ -14,13 +14,13 @@ from typing import NamedTuple
 import numpy as np
 from scipy import sparse
 
-from topokit.convergence import FACTOR
+from topokit.convergence import ERROR_REDUCTION_FACTOR
 from topokit.errors import ConvergenceError, GraphError
 from topokit.graphs.adjacency import weighted_laplacian
 from topokit.graphs.messages import messages_of
 from topokit.matrix import FloatArray, Graph, IntArray, MixingMatrix
 from topokit.registry import Promise, topology
-from topokit.system.sizes import CHEBYSHEV, CHEBYSHEV_PERIOD
+from topokit.system.sizes import CHEBYSHEV_NODES_LIMIT, CHEBYSHEV_NONZEROS_LIMIT
 from topokit.topologies.underlying import graph_size_error, underlying_graph
 from topokit.weights import optimal
 
@@ -43,7 +43,7 @@ class PeriodPolynomial(NamedTuple):
 def _chebyshev_size_error(
     nodes: int, graph: str | Graph = "erdos-renyi", rounds: int | None = None, seed: int = 0
 ) -> str | None:
-    CHEBYSHEV.check(nodes)
+    CHEBYSHEV_NODES_LIMIT.check(nodes)
     return graph_size_error(nodes, graph)
 
 
@@ -107,7 +107,7 @@ def chebyshev_topology(
     links = underlying_graph(nodes, graph, seed, "chebyshev")
     edges = messages_of(links, "chebyshev").edges
     best = _best_polynomial(links, edges, rounds)
-    CHEBYSHEV_PERIOD.check(len(best.roots) * (nodes + 2 * len(edges)))
+    CHEBYSHEV_NONZEROS_LIMIT.check(len(best.roots) * (nodes + 2 * len(edges)))
     return tuple(_round_for_root(nodes, edges, best.weights, root) for root in best.roots)
 
 
@@ -129,7 +129,7 @@ def _best_polynomial(graph: Graph, edges: IntArray, rounds: int | None) -> Perio
     if len(distinct) > (rounds or len(best.roots)):
         return best
     exact = _polynomial_with_measured_error(nodes, edges, _sort_in_leja_order(distinct))
-    target_error = 1 / FACTOR if rounds is None else 1e-9
+    target_error = 1 / ERROR_REDUCTION_FACTOR if rounds is None else 1e-9
     if PROBE_ERROR_MARGIN * exact.error <= max(best.error, target_error):
         return exact
     return best
@@ -155,8 +155,8 @@ def _chebyshev_polynomial(eigenvalues: FloatArray, weights: FloatArray, rounds: 
     low = float(f"{eigenvalues[0] * (1 - 1e-5):.6g}")
     high = float(f"{eigenvalues[-1] * (1 + 1e-5):.6g}")
     rate = acosh((high + low) / (high - low))
-    degree = rounds or ceil(acosh(FACTOR) / rate)
-    CHEBYSHEV_PERIOD.check(degree * len(weights))
+    degree = rounds or ceil(acosh(ERROR_REDUCTION_FACTOR) / rate)
+    CHEBYSHEV_NONZEROS_LIMIT.check(degree * len(weights))
     roots = (high + low + (high - low) * np.cos(np.pi * (np.arange(degree) + 0.5) / degree)) / 2
     decay = exp(-degree * rate)
     error = 2 * decay / (1 + decay**2)  # 1 / cosh, which would overflow
@@ -193,7 +193,7 @@ def _sort_in_leja_order(roots: FloatArray) -> FloatArray:
 def _polynomial_with_measured_error(nodes: int, edges: IntArray, roots: FloatArray) -> PeriodPolynomial:
     """Return the polynomial with the error that its rounds leave in float64, measured on random values."""
     ones = np.ones(len(edges))
-    CHEBYSHEV_PERIOD.check(len(roots) * len(edges))
+    CHEBYSHEV_NONZEROS_LIMIT.check(len(roots) * len(edges))
     values = np.random.RandomState(0).standard_normal((nodes, NUM_PROBE_VECTORS))
     mean = values.mean(axis=0)
     with np.errstate(over="ignore", invalid="ignore"):

@@ -22,7 +22,7 @@ from topokit.topologies.common import (
     complete_edges,
     path_edges,
     power_of_two_size_error,
-    rectangle,
+    rectangle_sides,
     rectangle_size_error,
 )
 
@@ -94,13 +94,13 @@ def path_graph(nodes: int) -> IntArray:
 
 
 def _grid_promise(nodes: int, rows: int | None = None, columns: int | None = None) -> Promise:
-    sides = rectangle(nodes, rows, columns)
+    sides = rectangle_sides(nodes, rows, columns)
     return Promise(degree=sum(min(side - 1, 2) for side in sides), exact=nodes == 2)
 
 
 def _grid_edges(nodes: int, rows: int | None, columns: int | None, *, wrapped: bool) -> IntArray:
     """Join each node to the next one in its column and in its row."""
-    grid = np.arange(nodes).reshape(rectangle(nodes, rows, columns))
+    grid = np.arange(nodes).reshape(rectangle_sides(nodes, rows, columns))
     starts = []
     ends = []
     for lines in (grid, grid.T):

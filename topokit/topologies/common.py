@@ -48,7 +48,7 @@ def circulant_matrix(
     )
 
 
-def kronecker(outer: int, W: MixingMatrix, inner: int) -> MixingMatrix:
+def kronecker_with_identities(outer: int, W: MixingMatrix, inner: int) -> MixingMatrix:
     """Return I_outer (x) W (x) I_inner, which runs copies of a round in parallel. Exact weights stay exact."""
     node_ids = np.arange(outer * W.nodes * inner).reshape(outer, W.nodes, inner)
     if W.filter is not None and outer == 1:
@@ -85,7 +85,7 @@ def max_tree_degree(nodes: int, arity: int) -> int:
     return max(root_degree, first_child_degree)
 
 
-def rectangle(nodes: int, first: int | None = None, second: int | None = None) -> tuple[int, int]:
+def rectangle_sides(nodes: int, first: int | None = None, second: int | None = None) -> tuple[int, int]:
     """Return the two sides of a rectangle of `nodes` nodes, deriving any side that is not given.
 
     If neither is given, they are the two factors of `nodes` closest to each other, the smaller first.
@@ -108,7 +108,7 @@ def rectangle_size_error(nodes: int, min_sides: tuple[int, int], **sides: int | 
     min_nodes = max(2, prod(min_sides))
     if nodes < min_nodes:
         return f"needs at least {min_nodes} nodes"
-    first, second = rectangle(nodes, *sides.values())
+    first, second = rectangle_sides(nodes, *sides.values())
     if first * second != nodes:
         given = {name: side for name, side in sides.items() if side is not None}
         listed = " and ".join(f"{side} {name}" for name, side in given.items())

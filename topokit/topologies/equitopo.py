@@ -14,14 +14,14 @@ from topokit.errors import GraphError, InputError
 from topokit.kinds.draws import Words
 from topokit.matrix import MixingMatrix
 from topokit.registry import Promise, topology
-from topokit.system.integers import takes_numpy
+from topokit.system.integers import converts_numpy_arguments
 from topokit.topologies.common import circulant_matrix
 
 # Norms closer than this count as equal, so that FFT rounding errors do not decide which shifts are chosen.
 NORM_TOLERANCE = 1e-9
 
 
-@takes_numpy
+@converts_numpy_arguments
 def equistatic_shifts(nodes: int, epsilon: float, failure: float) -> int:
     """Return a number of shifts that makes ||W - J||_2 < epsilon likely: M = floor(8 ln(2n/P) / (3 epsilon^2)).
 

@@ -12,9 +12,9 @@ import numpy as np
 from topokit.building.find_topology import find_topology
 from topokit.matrix import MixingMatrix
 from topokit.registry import Promise, topology
-from topokit.topologies.common import kronecker, rectangle, rectangle_size_error
+from topokit.topologies.common import kronecker_with_identities, rectangle_sides, rectangle_size_error
 from topokit.topologies.hypercuboid import hyper_cuboid_rounds
-from topokit.topologies.underlying import rounds_obstacle, underlying_rounds
+from topokit.topologies.underlying import inner_topology_size_error, underlying_rounds
 
 
 def _two_level_size_error(
@@ -23,8 +23,8 @@ def _two_level_size_error(
     reason = rectangle_size_error(nodes, (2, 2), hosts=hosts, gpus=gpus)
     if reason is not None:
         return reason
-    num_hosts, _ = rectangle(nodes, hosts, gpus)
-    outer_reason = rounds_obstacle(num_hosts, outer)
+    num_hosts, _ = rectangle_sides(nodes, hosts, gpus)
+    outer_reason = inner_topology_size_error(num_hosts, outer)
     if outer_reason is not None:
         return f"of {num_hosts} hosts cannot use {outer} between the hosts, because that topology {outer_reason}"
     return None
@@ -33,7 +33,7 @@ def _two_level_size_error(
 def _two_level_promise(
     nodes: int, hosts: int | None = None, gpus: int | None = None, outer: str = "exponential"
 ) -> Promise:
-    hosts, gpus = rectangle(nodes, hosts, gpus)
+    hosts, gpus = rectangle_sides(nodes, hosts, gpus)
     entry, parameters = find_topology(outer)
     if entry.promise:
         outer_promise = entry.promise(hosts, **parameters)
@@ -94,11 +94,11 @@ def two_level(
     >>> inside.to_dense().tolist()[0], between.to_dense().tolist()[0]
     ([0.5, 0.5, 0.0, 0.0], [0.5, 0.0, 0.5, 0.0])
     """
-    hosts, gpus = rectangle(nodes, hosts, gpus)
+    hosts, gpus = rectangle_sides(nodes, hosts, gpus)
     inside = hyper_cuboid_rounds((gpus, hosts))[0]
     rounds = []
     for W in underlying_rounds(hosts, outer, seed=0):
-        between = kronecker(1, W, gpus)
+        between = kronecker_with_identities(1, W, gpus)
         rounds += [inside, between]
     return tuple(rounds)
 
@@ -109,7 +109,7 @@ def _count_outer_and_inner_distances(hosts: int, gpus: int) -> tuple[int, int]:
 
 
 def _inner_outer_promise(nodes: int, hosts: int | None = None, gpus: int | None = None) -> Promise:
-    hosts, gpus = rectangle(nodes, hosts, gpus)
+    hosts, gpus = rectangle_sides(nodes, hosts, gpus)
     period = lcm(gpus, *_count_outer_and_inner_distances(hosts, gpus))
     # All weights are 1/2, so a product of rounds can have the entries 1/n only if n is a power of two.
     is_power_of_two = nodes & (nodes - 1) == 0
@@ -156,7 +156,7 @@ def inner_outer_exponential(nodes: int, hosts: int | None = None, gpus: int | No
     >>> [int(np.flatnonzero(row)[np.flatnonzero(row) != i][0]) for i, row in enumerate(W.to_dense())]
     [3, 2, 1, 0, 5, 4]
     """
-    hosts, gpus = rectangle(nodes, hosts, gpus)
+    hosts, gpus = rectangle_sides(nodes, hosts, gpus)
     num_outer_distances, num_inner_distances = _count_outer_and_inner_distances(hosts, gpus)
     node_ids = np.arange(nodes)
     host, rank = np.divmod(node_ids, gpus)

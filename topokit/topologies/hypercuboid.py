@@ -11,9 +11,9 @@ from math import prod
 import numpy as np
 
 from topokit.errors import InputError, count
-from topokit.kinds.kind import means_within, round_of_parts
+from topokit.kinds.kind import group_mean_blocks, matrix_from_blocks
 from topokit.matrix import IntArray, MixingMatrix
-from topokit.matrix.factors import fewest_factors, prime_factors
+from topokit.matrix.factors import prime_factors, shortest_factorisation
 from topokit.registry import Promise, topology
 
 
@@ -34,7 +34,7 @@ def hyper_cuboid_rounds(sides: Sequence[int], stride: int = 1) -> tuple[MixingMa
     rounds = []
     for t, side in enumerate(sides):
         groups = cliques_along_digit(nodes, side, stride * prod(sides[:t]))
-        rounds.append(round_of_parts(nodes, means_within(groups)))
+        rounds.append(matrix_from_blocks(nodes, group_mean_blocks(groups)))
     return tuple(rounds)
 
 
@@ -60,7 +60,7 @@ def _cuboid_promise(sides: Sequence[int]) -> Promise:
     degree="<= peers",
     period="fewest factors <= peers+1",
     exact="always",
-    promise=lambda nodes, peers=1: _cuboid_promise(fewest_factors(nodes, peers + 1)),
+    promise=lambda nodes, peers=1: _cuboid_promise(shortest_factorisation(nodes, peers + 1)),
     least={"peers": 1},
     ranked=False,  # "base" gives the same sequence for every n that hyper-hypercube supports
 )
@@ -81,7 +81,7 @@ def hyper_hypercube(nodes: int, peers: int = 1) -> tuple[MixingMatrix, ...]:
     >>> [int(W.in_degree.max()) for W in hyper_hypercube(12, peers=3)]
     [2, 3]
     """
-    return hyper_cuboid_rounds(fewest_factors(nodes, peers + 1))
+    return hyper_cuboid_rounds(shortest_factorisation(nodes, peers + 1))
 
 
 def _cuboid_size_error(nodes: int, sides: Sequence[int] | None = None) -> str | None:

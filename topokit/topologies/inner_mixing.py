@@ -8,15 +8,20 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from topokit.building.find_topology import Inner, find_topology, is_built_in, is_name
+from topokit.building.find_topology import InnerTopology, find_topology, is_built_in, is_name
 from topokit.building.find_weighting import find_weighting
 from topokit.convergence.averaging import one_peer_exponential_contraction
 from topokit.convergence.transient import effective_mixing_time
 from topokit.errors import ConvergenceError
 from topokit.inputs import Inputs
 from topokit.matrix import FloatArray
-from topokit.topologies.common import rectangle
-from topokit.topologies.underlying import may_depend_on_size, rounds_obstacle, underlying_rounds, underlying_schedule
+from topokit.topologies.common import rectangle_sides
+from topokit.topologies.underlying import (
+    inner_topology_size_error,
+    is_size_dependent_error,
+    underlying_rounds,
+    underlying_schedule,
+)
 
 MAX_WORK = 1e9  # the budget of arithmetic operations for all sizes together, which takes a few seconds
 FORMULA_WORK_PER_NODE = 20  # operations per node to evaluate a closed form
@@ -37,12 +42,12 @@ class MixingTimes(NamedTuple):
     errors: Mapping[int, Exception]  # why the topology could not be built for a size, if only trying shows that
 
 
-def inner_mixing(topology: Any, nodes: int, seed: int = 0) -> MixingTimes:
-    """Compute the mixing times of a topology, which is anything that `Inner.of` accepts.
+def mixing_times_by_size(topology: Any, nodes: int, seed: int = 0) -> MixingTimes:
+    """Compute the mixing times of a topology, which is anything that `InnerTopology.of` accepts.
 
     Powers of two and n are computed first, then the other sizes in ascending order.
     """
-    inner = Inner.of(topology)
+    inner = InnerTopology.of(topology)
     if isinstance(inner.topology, str) and is_built_in(inner.topology) and inner.weights is None:
         return _cached_mixing_times(inner.topology, nodes, seed)
     return _compute_mixing_times(inner, nodes, seed)
@@ -50,16 +55,16 @@ def inner_mixing(topology: Any, nodes: int, seed: int = 0) -> MixingTimes:
 
 @lru_cache(maxsize=32)  # a user's function or file may change between two calls, so only names are cached
 def _cached_mixing_times(name: str, nodes: int, seed: int) -> MixingTimes:
-    return _compute_mixing_times(Inner(name), nodes, seed)
+    return _compute_mixing_times(InnerTopology(name), nodes, seed)
 
 
-def _compute_mixing_times(inner: Inner, nodes: int, seed: int) -> MixingTimes:
+def _compute_mixing_times(inner: InnerTopology, nodes: int, seed: int) -> MixingTimes:
     times = np.full(nodes, np.inf)
     times[0] = 1.0
     sizes = _supported_sizes(inner, nodes)
     formula = None
     if isinstance(inner.topology, str) and inner.weights is None:
-        formula = CLOSED_FORMS.get(inner.name)
+        formula = MIXING_TIME_FORMULAS.get(inner.name)
     exact_periods = _exact_periods_by_size(inner, sizes, seed)
     estimate_work = _make_work_estimator(inner, nodes, has_formula=formula is not None)
     skipped = []
@@ -78,7 +83,7 @@ def _compute_mixing_times(inner: Inner, nodes: int, seed: int) -> MixingTimes:
         except ConvergenceError:
             skipped.append(k)
         except Exception as error:
-            if not may_depend_on_size(error):
+            if not is_size_dependent_error(error):
                 raise
             errors[k] = error
     times.flags.writeable = False
@@ -90,20 +95,20 @@ def _is_priority_size(size: int, nodes: int) -> bool:
     return is_power_of_two or size == nodes
 
 
-def _supported_sizes(inner: Inner, nodes: int) -> list[int]:
+def _supported_sizes(inner: InnerTopology, nodes: int) -> list[int]:
     """Return the sizes from 2 to n for which the topology may exist."""
     if not is_name(inner.topology):
         size = Inputs().read(inner.topology, inner.weights).nodes
         if size > nodes:
             return []
         return [size]
-    rounds_obstacle(2, inner)  # raises if the rounds are random
+    inner_topology_size_error(2, inner)  # raises if the rounds are random
     entry, parameters = find_topology(inner.topology)
     arguments = entry.arguments(parameters)
     return [k for k in range(2, nodes + 1) if entry.obstacle(k, **arguments) is None]
 
 
-def _exact_periods_by_size(inner: Inner, sizes: Sequence[int], seed: int) -> dict[int, int]:
+def _exact_periods_by_size(inner: InnerTopology, sizes: Sequence[int], seed: int) -> dict[int, int]:
     """Return the period of each size for which the family guarantees the exact mean. That is its mixing time."""
     if not is_name(inner.topology) or inner.weights is not None:
         return {}
@@ -115,7 +120,7 @@ def _exact_periods_by_size(inner: Inner, sizes: Sequence[int], seed: int) -> dic
     return {k: promise.period for k, promise in promises.items() if promise.exact and promise.period is not None}
 
 
-def _make_work_estimator(inner: Inner, nodes: int, *, has_formula: bool) -> Callable[[int], float]:
+def _make_work_estimator(inner: InnerTopology, nodes: int, *, has_formula: bool) -> Callable[[int], float]:
     """Return the function that estimates the work for one size. It counts no seconds, so that results repeat."""
     searches = is_name(inner.topology) and find_topology(inner.topology)[0].searches
     optimises = inner.weights is not None and find_weighting(inner.weights).optimise is not None
@@ -133,7 +138,7 @@ def _make_work_estimator(inner: Inner, nodes: int, *, has_formula: bool) -> Call
     return estimate_work
 
 
-def _mixing_time_from_schedule(size: int, inner: Inner, seed: int) -> float:
+def _mixing_time_from_schedule(size: int, inner: InnerTopology, seed: int) -> float:
     schedule = underlying_schedule(size, inner, seed)
     contraction = schedule.claims.period_contraction
     if schedule.claims.exact_averaging:
@@ -167,9 +172,9 @@ def _exponential_mixing_time(k: int) -> float:
     return _mixing_time_from_contraction(float(np.abs(np.fft.fft(row)[1:]).max()))
 
 
-CLOSED_FORMS: dict[str, Callable[[int], float]] = {
+MIXING_TIME_FORMULAS: dict[str, Callable[[int], float]] = {
     "ring": _torus_mixing_time,
-    "torus": lambda k: _torus_mixing_time(*rectangle(k)),
+    "torus": lambda k: _torus_mixing_time(*rectangle_sides(k)),
     "hypercube": _exponential_mixing_time,
     "exponential": _exponential_mixing_time,
     "one-peer-exponential": lambda k: _mixing_time_from_contraction(

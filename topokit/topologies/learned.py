@@ -33,21 +33,21 @@ def degree_limit(degree: int | None, edges: int | None) -> int | None:
     return DEFAULT_DEGREE if degree is None else degree
 
 
-def searches_of_name(nodes: int) -> int:
+def default_restart_count(nodes: int) -> int:
     """Return the number of restarts that the topology ``learned`` runs by default."""
-    from topokit.learned.graphs import default_searches
+    from topokit.learned.graphs import default_num_restarts
 
     if nodes > MAX_FULL_SEARCH_NODES:
         return 1
-    return default_searches(nodes)
+    return default_num_restarts(nodes)
 
 
-def notes_on_search(result: LearnedGraph) -> list[str]:
+def short_search_notes(result: LearnedGraph) -> list[str]:
     """Return a note if ``--learn`` runs more searches than ``learned`` did, and so could find a better graph."""
-    from topokit.learned.graphs import default_searches
+    from topokit.learned.graphs import default_num_restarts
 
     nodes = result.limits.nodes
-    is_shorter = searches_of_name(nodes) < default_searches(nodes)
+    is_shorter = default_restart_count(nodes) < default_num_restarts(nodes)
     if is_shorter and result.stopped == "end":
         return [SHORT_SEARCH_NOTE]
     return []
@@ -112,13 +112,15 @@ def learned_graph(
     """
     if isinstance(seed, np.random.Generator):
         raise InputError("a learned graph needs an integer seed, not a generator")
-    result = _cached_graph_search(nodes, degree_limit(degree, edges), edges, searches or searches_of_name(nodes), seed)
+    result = _cached_graph_search(
+        nodes, degree_limit(degree, edges), edges, searches or default_restart_count(nodes), seed
+    )
     if result.stopped == "interrupt":  # the next call must search again
         _cached_graph_search.cache_clear()
     graph = graph_of_edges(nodes, result.edges)
     graph.graph["provenance"] = {"search": result.provenance()}
     if searches is None:
-        notes = notes_on_search(result)
+        notes = short_search_notes(result)
         if notes:
             graph.graph["provenance"]["notes"] = notes
     return graph

@@ -18,12 +18,12 @@ from scipy import sparse
 
 from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.adjacency import adjacency_of_edges, weighted_laplacian
-from topokit.graphs.edge_colouring import decompose, largest_first
+from topokit.graphs.edge_colouring import decompose_by_maximum_matchings, decompose_into_matchings
 from topokit.graphs.messages import require_connected
 from topokit.kinds import Matchings
 from topokit.matrix import FloatArray, Graph, IntArray
 from topokit.registry import Promise, topology
-from topokit.system.sizes import MATCHA
+from topokit.system.sizes import MATCHA_NODES_LIMIT
 from topokit.topologies.common import round_to_six_digits
 from topokit.topologies.underlying import graph_size_error, underlying_graph
 from topokit.weights import optimal
@@ -124,19 +124,20 @@ def matcha_rounds(matchings: Sequence[Any], nodes: int, budget: float, seed: int
     return kind
 
 
-def fastest_rounds(graph: Graph, budget: float, seed: int, *, exact: bool = True) -> Matchings:
+def fastest_matcha_rounds(graph: Graph, budget: float, seed: int, *, exact: bool = True) -> Matchings:
     """Try several splits into matchings, and return the rounds that mix fastest in at most the same time per round.
 
     An edge colouring has few matchings, but of similar sizes. With some large matchings, the same budget activates
-    more edges. No single way of finding those is best on all graphs. `exact` is passed to `largest_first`.
+    more edges. No single way of finding those is best on all graphs. `exact` is passed to
+    `decompose_by_maximum_matchings`.
 
     Examples
     --------
     >>> from networkx import cycle_graph
-    >>> fastest_rounds(cycle_graph(8), 0.5, 0).probabilities
+    >>> fastest_matcha_rounds(cycle_graph(8), 0.5, 0).probabilities
     (0.5, 0.5)
     """
-    colouring = decompose(graph)
+    colouring = decompose_into_matchings(graph)
     best = matcha_rounds(colouring, len(graph), budget, seed)
     if budget == 1 or min(map(len, colouring)) == len(graph) // 2:  # no other split activates more edges
         return best
@@ -157,7 +158,7 @@ def _alternative_matching_splits(graph: Graph, exact: bool) -> Iterator[list[Int
         lambda rest, node: len(graph) - len(graph[node]),  # poorly connected nodes first
     ]
     for attempt in range(min(MAX_SPLITS_TRIED, MAX_TOTAL_SPLIT_EDGES // graph.number_of_edges())):
-        yield largest_first(graph, priorities[attempt % 2], seed=attempt, exact=exact)
+        yield decompose_by_maximum_matchings(graph, priorities[attempt % 2], seed=attempt, exact=exact)
 
 
 def _expected_contraction(kind: Matchings) -> float:
@@ -169,7 +170,7 @@ def _matcha_size_error(
     nodes: int, graph: str | Graph = "erdos-renyi", budget: float = 0.5, seed: int = 0
 ) -> str | None:
     _check_budget_range(budget)
-    MATCHA.check(nodes)
+    MATCHA_NODES_LIMIT.check(nodes)
     return graph_size_error(nodes, graph)
 
 
@@ -220,4 +221,4 @@ def matcha_topology(nodes: int, graph: str | Graph = "erdos-renyi", budget: floa
     >>> len(kind.matchings), kind.probabilities, kind.weight
     (2, (0.5, 0.5), 0.607369)
     """
-    return fastest_rounds(underlying_graph(nodes, graph, seed, "matcha"), budget, seed)
+    return fastest_matcha_rounds(underlying_graph(nodes, graph, seed, "matcha"), budget, seed)

@@ -12,7 +12,7 @@ from fractions import Fraction
 import numpy as np
 
 from topokit.matrix import MixingMatrix
-from topokit.matrix.factors import fewest_factors, prime_factors, smooth_part
+from topokit.matrix.factors import largest_smooth_divisor, prime_factors, shortest_factorisation
 from topokit.matrix.null_filter import NullFilter
 from topokit.registry import Promise, topology
 from topokit.topologies.common import circulant_matrix
@@ -20,7 +20,7 @@ from topokit.topologies.common import circulant_matrix
 
 def _split_small_and_large_factors(nodes: int, peers: int) -> tuple[tuple[int, ...], tuple[int, ...]]:
     """Return the factors of n up to k + 1, which use moving averages, and the larger primes, which use filters."""
-    small_factors = fewest_factors(smooth_part(nodes, peers + 1), peers + 1)
+    small_factors = shortest_factorisation(largest_smooth_divisor(nodes, peers + 1), peers + 1)
     large_primes = tuple(p for p in prime_factors(nodes) if p > peers + 1)
     return small_factors, large_primes
 

@@ -6,7 +6,7 @@ from fractions import Fraction
 
 from topokit.errors import InputError
 from topokit.kinds import Pairwise
-from topokit.kinds.samplers import decimal
+from topokit.kinds.samplers import decimal_to_fraction
 from topokit.matrix import Graph
 from topokit.registry import Promise, topology
 from topokit.topologies.common import round_to_six_digits, sorted_edges_of
@@ -20,7 +20,7 @@ SOLVER_TOLERANCE = 1e-8
 
 def _parse_rate(rate: float | str) -> Fraction:
     try:
-        value = decimal(rate)
+        value = decimal_to_fraction(rate)
     except ValueError:
         value = Fraction(0)
     if value <= 0:

@@ -15,7 +15,7 @@ import networkx as nx
 import numpy as np
 
 from topokit.errors import GraphError, InputError
-from topokit.graphs.adjacency import adjacency_of_edges, reached_from, sorted_edges
+from topokit.graphs.adjacency import adjacency_of_edges, reachable_mask, sorted_edges
 from topokit.matrix import Graph, IntArray
 from topokit.registry import Promise, graph_topology, topology
 from topokit.topologies.classic import ring_lattice_size_error
@@ -87,7 +87,7 @@ def _draw_until_connected(
     rng = np.random.default_rng(seed)
     for _ in range(MAX_DRAWS):
         edges = draw(rng)
-        if reached_from(adjacency_of_edges(nodes, edges), 0).all():
+        if reachable_mask(adjacency_of_edges(nodes, edges), 0).all():
             return edges
     raise GraphError(f"none of {MAX_DRAWS} random graphs of {nodes} nodes with {what} was connected{remedy}")
 

@@ -6,17 +6,17 @@ import operator
 from collections.abc import Sequence
 from typing import Any
 
-from topokit.building.find_topology import Inner
+from topokit.building.find_topology import InnerTopology
 from topokit.errors import InputError
 from topokit.kinds import Cyclic, Teleport
 from topokit.matrix import MixingMatrix
 from topokit.registry import Promise, topology
 from topokit.schedule import Schedule
-from topokit.system.integers import takes_numpy
-from topokit.topologies.underlying import rounds_obstacle, underlying_schedule
+from topokit.system.integers import converts_numpy_arguments
+from topokit.topologies.underlying import inner_topology_size_error, underlying_schedule
 
 
-@takes_numpy
+@converts_numpy_arguments
 def search_plan(nodes: int) -> tuple[int, ...]:
     """Return the numbers of active nodes that a search tries simultaneously: 1, 2, 4, ... 2^m.
 
@@ -55,9 +55,9 @@ def _teleportation_size_error(
     for k in teams:
         if k == 1:  # a single model needs no topology
             continue
-        reason = rounds_obstacle(k, inner)
+        reason = inner_topology_size_error(k, inner)
         if reason is not None:
-            raise InputError(f"{Inner.of(inner).name} {reason}, got {k} active nodes")
+            raise InputError(f"{InnerTopology.of(inner).name} {reason}, got {k} active nodes")
     if nodes < 2:
         return "needs at least 2 nodes"
     total = sum(teams)

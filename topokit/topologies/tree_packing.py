@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, TypeAlias
 
 import topokit
 from topokit.errors import InputError
-from topokit.kinds.trees import MOST_NODES, Trees, even_trees
+from topokit.kinds.trees import MAX_TREE_NODES, Trees, even_trees
 from topokit.registry import Promise, topology
 
 if TYPE_CHECKING:
@@ -21,8 +21,8 @@ Size: TypeAlias = str | float  # an alias, so that the registry passes `-p messa
 
 
 def _tree_packing_size_error(nodes: int, **_: object) -> str | None:
-    if not 2 <= nodes <= MOST_NODES:
-        return f"needs 2 to {MOST_NODES} nodes"
+    if not 2 <= nodes <= MAX_TREE_NODES:
+        return f"needs 2 to {MAX_TREE_NODES} nodes"
     return None
 
 
@@ -33,7 +33,7 @@ def _tree_packing_size_error(nodes: int, **_: object) -> str | None:
     source="packing of spanning trees: Tutte 1961, Nash-Williams 1961",
     obstacle=_tree_packing_size_error,
     weights=None,
-    sizes=f"up to {MOST_NODES}",
+    sizes=f"up to {MAX_TREE_NODES}",
     degree="up to n-1",
     exact="always",
     promise=lambda nodes, **_: Promise(degree=nodes - 1, exact=True),
@@ -63,6 +63,6 @@ def tree_packing(
         raise InputError(f"{TREE_PACKING} needs both network and message_bytes (--links and --model-size), or neither")
     if not isinstance(network, topokit.network.Network):
         network = topokit.network.Network.load(network, nodes=nodes)
-    topokit.network.cost.require_nodes(nodes, network)
+    topokit.network.cost.require_same_node_count(nodes, network)
     size = topokit.network.parse_size(message_bytes, "the size of a message")
     return topokit.trees.certificate.certified_trees(network, size)

@@ -6,12 +6,12 @@ from typing import Any
 
 import networkx as nx
 
-from topokit.building.find_topology import Inner, find_topology, is_name
+from topokit.building.find_topology import InnerTopology, find_topology, is_name
 from topokit.building.links import design_links
-from topokit.building.named import design_named
+from topokit.building.named import design_named_topology
 from topokit.errors import GraphError, InputError, ScheduleError
 from topokit.facts import read_facts
-from topokit.graphs.links import Links, is_zero
+from topokit.graphs.links import Links, is_zero_weight
 from topokit.graphs.messages import messages_of
 from topokit.inputs import Inputs
 from topokit.matrix import Graph, MixingMatrix
@@ -51,16 +51,18 @@ def underlying_graph(nodes: int, graph: str | Graph, seed: int, caller: str) -> 
     cleaned_graph = graph.copy()
     # An exported round stores its self weights as self-loops.
     cleaned_graph.remove_edges_from(list(nx.selfloop_edges(graph)))
-    cleaned_graph.remove_edges_from([(u, v) for u, v, data in graph.edges(data=True) if is_zero(data.get("weight"))])
+    cleaned_graph.remove_edges_from(
+        [(u, v) for u, v, data in graph.edges(data=True) if is_zero_weight(data.get("weight"))]
+    )
     return cleaned_graph
 
 
-def rounds_obstacle(nodes: int, topology: Any) -> str | None:
+def inner_topology_size_error(nodes: int, topology: Any) -> str | None:
     """Return an error text if a topology has no rounds for this number of nodes, otherwise None.
 
     A user's function shows that only when `underlying_schedule` calls it.
     """
-    inner = Inner.of(topology)
+    inner = InnerTopology.of(topology)
     if not is_name(inner.topology):
         size = Inputs().read(inner.topology, inner.weights).nodes
         if nodes != size:
@@ -73,11 +75,11 @@ def rounds_obstacle(nodes: int, topology: Any) -> str | None:
 
 
 def underlying_schedule(nodes: int, topology: Any, seed: int) -> Schedule:
-    """Design a topology whose rounds another family repeats. It is anything that `Inner.of` accepts."""
-    inner = Inner.of(topology)
+    """Design a topology whose rounds another family repeats. It is anything that `InnerTopology.of` accepts."""
+    inner = InnerTopology.of(topology)
     inputs = Inputs()
     if is_name(inner.topology):
-        built = design_named(inner.topology, nodes, inner.weights, inner.weight_options, seed, {}, inputs)
+        built = design_named_topology(inner.topology, nodes, inner.weights, inner.weight_options, seed, {}, inputs)
         schedule = built.schedule
         if built.measured is not None:  # the rounds run on other links than those that were measured
             built.facts(inputs).warn_of_unused_rates()
@@ -100,12 +102,12 @@ def underlying_rounds(nodes: int, topology: Any, seed: int) -> tuple[MixingMatri
     return tuple(underlying_schedule(nodes, topology, seed).rounds)
 
 
-def may_depend_on_size(error: Exception) -> bool:
+def is_size_dependent_error(error: Exception) -> bool:
     """Return whether `underlying_schedule` may work for other sizes. A user's function can raise any exception."""
     return isinstance(error, GraphError | ScheduleError) or not isinstance(error, InputError)
 
 
-def _read_inner_schedule(inner: Inner, inputs: Inputs) -> Schedule:
+def _read_inner_schedule(inner: InnerTopology, inputs: Inputs) -> Schedule:
     """Read a graph, a file or matrices."""
     content = inputs.read(inner.topology, inner.weights)
     if isinstance(content, Links):
@@ -116,7 +118,7 @@ def _read_inner_schedule(inner: Inner, inputs: Inputs) -> Schedule:
     return content
 
 
-def _random_rounds_error(inner: Inner) -> InputError:
+def _random_rounds_error(inner: InnerTopology) -> InputError:
     return InputError(f"a static topology or a sequence is needed, but the rounds of {inner.name} are drawn at random")
 
 

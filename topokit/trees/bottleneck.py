@@ -9,7 +9,7 @@ from typing import TypeVar
 
 import numpy as np
 
-from topokit.errors import count, listed
+from topokit.errors import count, join_with_and
 from topokit.kinds.trees import Tree
 from topokit.matrix import FloatArray
 from topokit.network.capacities import Capacities, Limit
@@ -67,10 +67,10 @@ def _evaluate_doubling(limits: Sequence[Limit], capacities: Capacities, size: fl
     parts = list(dict.fromkeys(Limit(limit.part, tuple(sorted(limit.where))) for limit in limits))
     names = tuple(map(capacities.name_of, parts))
     if len(parts) <= MAX_NAMED_PARTS:
-        name = listed(names)
+        name = join_with_and(names)
     else:
         part_counts = Counter(PART_NOUNS.get(part.part, part.part) for part in parts)
-        name = listed([count(number, noun) for noun, number in part_counts.items()])
+        name = join_with_and([count(number, noun) for noun, number in part_counts.items()])
     doubled_seconds = pack_trees(with_doubled_bandwidth(capacities.network, parts), size).seconds
     return Bottleneck(names, name, max(0.0, 1 - doubled_seconds / seconds))
 

@@ -8,12 +8,12 @@ from typing import Annotated, Any, NamedTuple
 import numpy as np
 from pydantic import Field, ValidationError
 
-from topokit.errors import InputError, ScheduleError, located
+from topokit.errors import InputError, ScheduleError, prefixing_errors
 from topokit.kinds.trees import Trees, even_trees
 from topokit.matrix import FloatArray
-from topokit.network.capacities import Capacities, Direction, Limit, Part
+from topokit.network.capacities import Capacities, Direction, Limit, NetworkPart
 from topokit.network.model import Network
-from topokit.network.names import are_unnamed, node_names, of_nodes
+from topokit.network.names import has_default_host_names, node_names, subnetwork
 from topokit.schedule import Schedule
 from topokit.schedule.formats import FileModel
 from topokit.trees.packing import pack_trees
@@ -22,7 +22,7 @@ PROVENANCE_KEY = "packing"  # the key of the design data in a schedule's provena
 
 
 class _PriceFile(FileModel):
-    part: Part
+    part: NetworkPart
     where: list[int]
     direction: Direction
     price: Annotated[float, Field(ge=0, le=2)]
@@ -74,7 +74,7 @@ def certified_trees(network: Network, message_bytes: float) -> Trees:
             "certificate": {"links": network.dumps(), "prices": prices},
         }
     }
-    if not are_unnamed(network):
+    if not has_default_host_names(network):
         remarks["labels"] = node_names(network)
     kind = Trees(packing.trees)
     kind.remarks = remarks
@@ -107,7 +107,7 @@ def stored_design(schedule: Schedule) -> StoredDesign | None:
         raise ScheduleError(
             f"{place!a}: {fault['msg']}; design the trees again, or remove the key {PROVENANCE_KEY!r}"
         ) from None
-    with located(f"provenance.{PROVENANCE_KEY}", ScheduleError):
+    with prefixing_errors(f"provenance.{PROVENANCE_KEY}", ScheduleError):
         network = Network.loads(file.certificate.links, "its links", nodes=schedule.nodes)
     prices = {Limit(each.part, tuple(each.where), each.direction): each.price for each in file.certificate.prices}
     return StoredDesign(network, file.message_bytes, file.bound, prices)
@@ -146,7 +146,7 @@ def trees_among(schedule: Schedule, nodes: Sequence[int], message_bytes: float |
     if stored is None:
         kind = Trees(even_trees(len(nodes)))
     else:
-        kind = certified_trees(of_nodes(stored.network, nodes), message_bytes or stored.message_bytes)
+        kind = certified_trees(subnetwork(stored.network, nodes), message_bytes or stored.message_bytes)
     provenance = {"topology": "tree-packing", "of": schedule.content_hash, **kind.remarks}
     if schedule.labels is not None:
         provenance["labels"] = [schedule.labels[node] for node in nodes]

@@ -29,15 +29,15 @@ from topokit.network.capacities import Capacities
 from topokit.network.model import Network
 from topokit.network.quantities import parse_size
 from topokit.network.tree_cost import check_trees_fit
-from topokit.system.integers import takes_numpy
+from topokit.system.integers import converts_numpy_arguments
 
-DENSITY = 0.03125  # the default fraction of entries in a sparse message: 128 of 4,096
-BITS = 2  # the default number of bits per value in a sparse message
+DEFAULT_DENSITY = 0.03125  # the default fraction of entries in a sparse message: 128 of 4,096
+DEFAULT_VALUE_BITS = 2  # the default number of bits per value in a sparse message
 BLOCK_BYTES = 37_000  # the message size for one block of the model at these defaults; blocks are pipelined
 
 
 @lru_cache(maxsize=4096)
-def position_coding(count: int, length: int) -> tuple[int, int | None]:
+def shortest_position_code(count: int, length: int) -> tuple[int, int | None]:
     """Choose the shortest Elias-Fano code for `count` of `length` positions.
 
     Returns
@@ -49,7 +49,7 @@ def position_coding(count: int, length: int) -> tuple[int, int | None]:
 
     Examples
     --------
-    >>> position_coding(128, 4096), position_coding(2048, 4096)
+    >>> shortest_position_code(128, 4096), shortest_position_code(2048, 4096)
     ((895, 4), (4096, None))
     """
     size, low_bits = min((count * (low + 1) + ((length - 1) >> low), low) for low in range(length.bit_length()))
@@ -58,8 +58,10 @@ def position_coding(count: int, length: int) -> tuple[int, int | None]:
     return length, None
 
 
-@takes_numpy
-def sparse_message_bytes(parameters: int, density: float = DENSITY, bits: int = BITS, tensors: int = 1) -> int:
+@converts_numpy_arguments
+def sparse_message_bytes(
+    parameters: int, density: float = DEFAULT_DENSITY, bits: int = DEFAULT_VALUE_BITS, tensors: int = 1
+) -> int:
     """Estimate the size of one node's message in a sparse outer step.
 
     Parameters
@@ -81,12 +83,12 @@ def sparse_message_bytes(parameters: int, density: float = DENSITY, bits: int = 
     if parameters < 1 or not 0 < density <= 1:
         raise InputError(f"parameters must be at least 1 and density must be in (0, 1], got {parameters} and {density}")
     count = math.ceil(density * parameters)
-    positions, _ = position_coding(count, int(parameters) + count)  # unused slots hold positions past the end
+    positions, _ = shortest_position_code(count, int(parameters) + count)  # unused slots hold positions past the end
     table_bytes = 4 * (tensors << bits)
     return math.ceil((positions + bits * count) / 8) + table_bytes
 
 
-class Flood(NamedTuple):
+class BroadcastRoutes(NamedTuple):
     """The routes along which one share of every node's message is broadcast to all other nodes.
 
     Attributes
@@ -104,7 +106,9 @@ class Flood(NamedTuple):
     hops: IntArray
 
 
-def gather_routes(nodes: int, trees: Sequence[Tree] | None, linked: NDArray[np.bool_] | None = None) -> list[Flood]:
+def gather_routes(
+    nodes: int, trees: Sequence[Tree] | None, linked: NDArray[np.bool_] | None = None
+) -> list[BroadcastRoutes]:
     """Return the routes by which every node gets every message.
 
     Parameters
@@ -136,21 +140,21 @@ def _is_all_to_all(trees: Sequence[Tree]) -> bool:
     return are_equal_stars and len({tree.root for tree in trees}) == nodes
 
 
-def _direct_routes(nodes: int) -> Flood:
+def _direct_routes(nodes: int) -> BroadcastRoutes:
     senders = np.broadcast_to(np.arange(nodes)[:, None], (nodes, nodes))
-    return Flood(Fraction(1), senders, 1 - np.eye(nodes, dtype=np.int64))
+    return BroadcastRoutes(Fraction(1), senders, 1 - np.eye(nodes, dtype=np.int64))
 
 
-def _routes_along_tree(tree: Tree) -> Flood:
+def _routes_along_tree(tree: Tree) -> BroadcastRoutes:
     parents = np.array(tree.parents)
     children = np.flatnonzero(parents >= 0)
     edges = np.zeros((len(parents), len(parents)), dtype=np.bool_)
     edges[children, parents[children]] = True
     hops, senders = shortest_path(sparse.csr_array(edges), directed=False, unweighted=True, return_predecessors=True)
-    return Flood(tree.share, senders.astype(np.int64), hops.astype(np.int64))
+    return BroadcastRoutes(tree.share, senders.astype(np.int64), hops.astype(np.int64))
 
 
-def _shortest_path_routes(linked: NDArray[np.bool_]) -> Flood:
+def _shortest_path_routes(linked: NDArray[np.bool_]) -> BroadcastRoutes:
     nodes = len(linked)
     if (linked | np.eye(nodes, dtype=np.bool_)).all():
         return _direct_routes(nodes)
@@ -164,7 +168,7 @@ def _shortest_path_routes(linked: NDArray[np.bool_]) -> Flood:
         # Among equally short paths, use the first relay after the origin, which spreads the load over the relays.
         order = np.roll(np.arange(nodes), -origin)
         senders[origin] = order[is_nearer[:, order].argmax(axis=1)]
-    return Flood(Fraction(1), senders, hops.astype(np.int64))
+    return BroadcastRoutes(Fraction(1), senders, hops.astype(np.int64))
 
 
 def gather_seconds(trees: Sequence[Tree] | None, network: Network, message_bytes: str | float) -> float:
@@ -206,7 +210,9 @@ def gather_seconds(trees: Sequence[Tree] | None, network: Network, message_bytes
     return float(steady_seconds + pipeline_fill_seconds + latencies.sum())
 
 
-def _stage_loads_and_latencies(floods: Sequence[Flood], capacities: Capacities) -> tuple[FloatArray, FloatArray]:
+def _stage_loads_and_latencies(
+    floods: Sequence[BroadcastRoutes], capacities: Capacities
+) -> tuple[FloatArray, FloatArray]:
     """Return the loads of the stages in seconds per message byte, shape (stages, limits), and their latencies."""
     stages = max(int(flood.hops.max()) for flood in floods)
     limits = len(capacities.limits)
@@ -216,7 +222,7 @@ def _stage_loads_and_latencies(floods: Sequence[Flood], capacities: Capacities) 
         origin, receiver = np.nonzero(flood.hops)
         stage = flood.hops[origin, receiver] - 1
         sender = flood.senders[origin, receiver]
-        used = capacities.used[:, sender, receiver]
+        used = capacities.limits_by_pair[:, sender, receiver]
         seconds = capacities.byte_seconds[used] * float(flood.share)
         loads += np.bincount((stage * limits + used).ravel(), seconds.ravel(), len(loads))
         # A node forwards only after all messages of a stage have arrived.

@@ -126,7 +126,7 @@ def grow_load_balanced_trees(capacities: Capacities, num_trees: int, weight: flo
 def _best_root(capacities: Capacities, load: FloatArray, weight: float, eccentricity: FloatArray) -> int:
     """Choose a root that is close to all other nodes, and has spare capacity for several children."""
     added = _load_penalty(load + 3 * weight * capacities.byte_seconds) - _load_penalty(load)
-    one_way = added[capacities.used].sum(axis=0)
+    one_way = added[capacities.limits_by_pair].sum(axis=0)
     mean_cost = np.mean(one_way + one_way.T, axis=1, where=capacities.linked)
     return int((mean_cost + eccentricity).argmin())
 
@@ -160,7 +160,7 @@ def _grow_tree_avoiding_load(
     estimate = np.full(capacities.nodes, np.inf)
     node = root
     for _ in range(capacities.nodes):
-        used = np.concatenate((capacities.used[:, node], capacities.used[:, :, node]))
+        used = np.concatenate((capacities.limits_by_pair[:, node], capacities.limits_by_pair[:, :, node]))
         before = total[used]
         cost = (_load_penalty(before + step[used]) - _load_penalty(before)).sum(axis=0) + delays[node]
         arrival[node] = 0.0

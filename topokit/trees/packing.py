@@ -23,17 +23,17 @@ from topokit.network.capacities import Capacities, Limit
 from topokit.network.model import Network
 from topokit.network.quantities import parse_size
 from topokit.network.tree_cost import (
-    PIECE_SECONDS,
-    SMALLEST_PIECE,
-    cost_of_shares,
+    CPU_SECONDS_PER_PIECE,
+    MIN_PIECE_BYTES,
+    cost_of_tree_arrays,
     cost_of_trees,
-    handling_seconds,
     longest_paths,
+    piece_handling_seconds,
 )
-from topokit.schedule.arguments import checks_positions
+from topokit.schedule.arguments import checks_argument_types
 from topokit.trees.bounds import latency_bound, narrowest_cut
 from topokit.trees.growth import grow_load_balanced_trees, shortest_path_trees
-from topokit.trees.program import OPTIMALITY_GAP, ShareSolution, TreePool, best_shares
+from topokit.trees.linear_program import OPTIMALITY_GAP, ShareSolution, TreePool, best_shares
 
 MAX_NODES = 512
 MAX_FULL_SEARCH_NODES = 64  # larger networks get less search per node, so the result may be further from the bound
@@ -75,7 +75,7 @@ class _TimedTrees(NamedTuple):
     depth: int
 
 
-@checks_positions
+@checks_argument_types
 def pack_trees(network: Network, message_bytes: str | float) -> Packing:
     """Choose the trees and shares that minimise the time until all nodes have the exact mean.
 
@@ -152,7 +152,7 @@ class _TreeSearch:
         self.candidates: list[_TimedTrees] = []
         self.effort = min(1.0, MAX_FULL_SEARCH_NODES / capacities.nodes)
         # The linear program has a constraint per link, so large networks get fewer rounds of column generation.
-        self.rounds = round(np.clip(3000 / (1 + len(capacities.tightest)), 5, 60) * self.effort)
+        self.rounds = round(np.clip(3000 / (1 + len(capacities.bottleneck_candidates)), 5, 60) * self.effort)
 
     def best_trees(self) -> tuple[Tree, ...]:
         """Generate all candidates, and return the simplest set of trees whose time is close to the fastest."""
@@ -190,7 +190,7 @@ class _TreeSearch:
         return optimum
 
     def _predict_time(self, parents: IntArray, shares: FloatArray) -> _TimedTrees:
-        seconds = cost_of_shares(parents, shares, self.capacities, self.size).seconds
+        seconds = cost_of_tree_arrays(parents, shares, self.capacities, self.size).seconds
         depth = int(longest_paths(parents, np.ones(parents.shape)).max())
         return _TimedTrees(parents, shares, seconds, depth)
 
@@ -237,7 +237,7 @@ class _TreeSearch:
 
     def _grow_and_time_trees(self, num_trees: int, target: float, delay_weight: float) -> float:
         """Grow trees that aim to keep every rate limit busy for under `target` seconds. Return their predicted time."""
-        target = max(target, PIECE_SECONDS)
+        target = max(target, CPU_SECONDS_PER_PIECE)
         penalties = delay_weight * (self.pool.delays / target + HOP_PENALTY)
         parents = grow_load_balanced_trees(self.capacities, num_trees, self.size / target, penalties)
         self.pool.add(parents)
@@ -268,8 +268,10 @@ class _TreeSearch:
 
 def _edge_delays(capacities: Capacities, size: float) -> FloatArray:
     """Return the delay of each edge for the smallest piece, summed over both directions, shape (n, n)."""
-    byte_seconds = capacities.byte_seconds[capacities.used].max(axis=0)
-    one_way = capacities.latency + min(size, SMALLEST_PIECE) * byte_seconds + 2 * handling_seconds(capacities.network)
+    byte_seconds = capacities.byte_seconds[capacities.limits_by_pair].max(axis=0)
+    one_way = (
+        capacities.latency + min(size, MIN_PIECE_BYTES) * byte_seconds + 2 * piece_handling_seconds(capacities.network)
+    )
     delays: FloatArray = one_way + one_way.T
     return delays
 

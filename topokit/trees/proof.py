@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from topokit.errors import ScheduleError, count
 from topokit.kinds.trees import Tree
 from topokit.network.capacities import Capacities
-from topokit.network.names import name_of
+from topokit.network.names import node_display_name
 from topokit.network.quantities import format_size
 from topokit.network.tree_cost import cost_of_trees
 from topokit.schedule import Schedule
@@ -134,6 +134,6 @@ def _verify_stored_bounds(schedule: Schedule, trees: Sequence[Tree]) -> TreeBoun
         price_bound=from_prices,
         latency_bound=from_latency,
         cut_bound=cut.byte_seconds * size,
-        cut=tuple(name_of(stored.network, node) for node in cut.nodes),
+        cut=tuple(node_display_name(stored.network, node) for node in cut.nodes),
         bottleneck=find_bottleneck(trees, capacities, prices, size, seconds),
     )

@@ -6,23 +6,25 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
-from topokit.errors import GraphError, located
-from topokit.graphs.links import Edges
+from topokit.errors import GraphError, prefixing_errors
+from topokit.graphs.links import WeightedEdges
 from topokit.graphs.messages import Messages
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.matrix.trace import Trace, member_rows
 from topokit.registry import WEIGHTS
-from topokit.system.sizes import TRACE_NODES
+from topokit.system.sizes import TRACE_NODE_ROUNDS_LIMIT
 from topokit.weights.given import matrix_of_edges
 
 # In these rules, only the two ends of an edge determine its weight.
 EDGE_LOCAL_RULES = ("metropolis-hastings", "metropolis-boyd", "neighbour-mean", "push-sum")
 # These rules need no connected graph.
-RULES = (*EDGE_LOCAL_RULES, "max-degree", "max-degree-plus-one", "uniform", "balanced", "given")
-BATCH = 1000  # the rounds that get their weights at once
+PER_ROUND_WEIGHT_RULES = (*EDGE_LOCAL_RULES, "max-degree", "max-degree-plus-one", "uniform", "balanced", "given")
+ROUNDS_PER_BATCH = 1000  # the rounds that get their weights at once
 
 
-def weighted_rounds(nodes: int, rounds: Sequence[Edges], rule: str, *, directed: bool) -> Sequence[MixingMatrix]:
+def weighted_rounds(
+    nodes: int, rounds: Sequence[WeightedEdges], rule: str, *, directed: bool
+) -> Sequence[MixingMatrix]:
     """Apply a rule to the edges of each round.
 
     Examples
@@ -30,16 +32,18 @@ def weighted_rounds(nodes: int, rounds: Sequence[Edges], rule: str, *, directed:
     >>> print(*weighted_rounds(3, [[(0, 1, None)]], "metropolis-hastings", directed=False)[0].fractions())
     1/2 1/2 1/2 1/2 1
     """
-    if rule not in RULES:
-        raise GraphError(f"{rule} weights need one fixed graph; for several rounds, use {', '.join(RULES)} or fmmc")
-    TRACE_NODES.check(nodes * len(rounds))
+    if rule not in PER_ROUND_WEIGHT_RULES:
+        raise GraphError(
+            f"{rule} weights need one fixed graph; for several rounds, use {', '.join(PER_ROUND_WEIGHT_RULES)} or fmmc"
+        )
+    TRACE_NODE_ROUNDS_LIMIT.check(nodes * len(rounds))
     if rule in EDGE_LOCAL_RULES:
-        batches = (rounds[first : first + BATCH] for first in range(0, len(rounds), BATCH))
+        batches = (rounds[first : first + ROUNDS_PER_BATCH] for first in range(0, len(rounds), ROUNDS_PER_BATCH))
         parts = (part for batch in batches for part in _weight_rounds_as_one_graph(nodes, batch, rule, directed))
-        return Trace.of_blocks(nodes, *zip(*parts, strict=True))
+        return Trace.from_blocks(nodes, *zip(*parts, strict=True))
     matrices = []
     for t, edges in enumerate(rounds):
-        with located(f"round {t}", GraphError):
+        with prefixing_errors(f"round {t}", GraphError):
             if rule == "given":
                 matrices.append(matrix_of_edges(nodes, edges, directed))
             else:
@@ -48,7 +52,7 @@ def weighted_rounds(nodes: int, rounds: Sequence[Edges], rule: str, *, directed:
 
 
 def _weight_rounds_as_one_graph(
-    nodes: int, rounds: Sequence[Edges], rule: str, directed: bool
+    nodes: int, rounds: Sequence[WeightedEdges], rule: str, directed: bool
 ) -> Iterator[tuple[MixingMatrix, IntArray]]:
     """Weight rounds as the disjoint parts of one graph without idle nodes. Yield the matrix and its `member_rows`.
 
@@ -65,7 +69,7 @@ def _weight_rounds_as_one_graph(
         yield from _weight_rounds_as_one_graph(nodes, rounds[middle:], rule, directed)
 
 
-def _messages_of_rounds(nodes: int, rounds: Sequence[Edges], directed: bool) -> Messages:
+def _messages_of_rounds(nodes: int, rounds: Sequence[WeightedEdges], directed: bool) -> Messages:
     """Return the messages without duplicates and self-loops. Node u of round t has the number t * nodes + u."""
     size = nodes * len(rounds)
     # Each message is encoded as one integer, source * size + target, so that `np.unique` can remove duplicates.

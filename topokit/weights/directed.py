@@ -16,7 +16,7 @@ from scipy import sparse
 from scipy.sparse.csgraph import connected_components, maximum_flow
 
 from topokit.errors import GraphError
-from topokit.graphs.adjacency import GraphLike, pattern_of, reached_from
+from topokit.graphs.adjacency import GraphLike, reachable_mask, sparsity_pattern
 from topokit.graphs.messages import Messages, messages_of, require_connected
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.registry import weighting
@@ -112,7 +112,7 @@ def _min_outflow_circulation(messages: Messages) -> tuple[IntArray, IntArray, In
         # The vertices reachable from the supply in the residual graph form one side of a minimum cut. All flow that
         # enters this side must leave through the nodes whose entrance is reachable but whose exit is not. This gives a
         # lower bound on the limit.
-        reached = reached_from(pattern_of(sparse.csr_array(network - result.flow)), supply)
+        reached = reachable_mask(sparsity_pattern(sparse.csr_array(network - result.flow)), supply)
         entering = int((reached[entrance[messages.target]] & ~reached[exit_[messages.source]]).sum())
         passing = int((reached[entrance] & ~reached[exit_]).sum())
         limit = (entering + passing - 1) // passing  # rounded up

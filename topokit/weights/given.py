@@ -11,10 +11,10 @@ import networkx as nx
 
 from topokit.errors import GraphError
 from topokit.graphs.adjacency import GraphLike
-from topokit.graphs.links import Edges
+from topokit.graphs.links import WeightedEdges
 from topokit.graphs.messages import messages_of
 from topokit.kinds.kind import matrix_of_entries
-from topokit.kinds.rounding import mixing_of, repaired
+from topokit.kinds.rounding import detect_mixing, repair_if_sums_differ
 from topokit.matrix import MixingMatrix
 from topokit.registry import weighting
 
@@ -84,7 +84,7 @@ def given_weights(graph: GraphLike, attribute: str = "weight") -> MixingMatrix:
     return matrix_of_edges(nodes, list(graph.edges(data=attribute)), graph.is_directed(), attribute)
 
 
-def matrix_of_edges(nodes: int, edges: Edges, directed: bool, attribute: str = "weight") -> MixingMatrix:
+def matrix_of_edges(nodes: int, edges: WeightedEdges, directed: bool, attribute: str = "weight") -> MixingMatrix:
     """Build the matrix of `given_weights` from edges that need not connect the nodes."""
     entries: MatrixEntries = {}
     for u, v, value in edges:
@@ -103,7 +103,7 @@ def matrix_of_edges(nodes: int, edges: Edges, directed: bool, attribute: str = "
     self_weights = {(i, i): 1 - total for i, total in enumerate(row_sums) if abs(1 - total) > tolerance}
     all_entries = self_weights | entries  # a given self weight takes precedence
     matrix = _matrix_without_zeros(nodes, all_entries)
-    repaired_matrix = repaired(matrix, "doubly-stochastic")
+    repaired_matrix = repair_if_sums_differ(matrix, "doubly-stochastic")
     if repaired_matrix is not matrix:
         return repaired_matrix
     fault = _describe_wrong_sum(nodes, all_entries, tolerance)
@@ -121,10 +121,10 @@ def _row_or_column_stochastic_matrix(nodes: int, entries: MatrixEntries) -> Mixi
     """Return the matrix if its rows or its columns sum to 1. Filling up the rows would make any values pass."""
     idle_nodes = set(range(nodes)).difference(*entries)
     matrix = _matrix_without_zeros(nodes, entries | {(i, i): Fraction(1) for i in idle_nodes})
-    mixing = mixing_of([matrix])
+    mixing = detect_mixing([matrix])
     if mixing is None:
         return None
-    return repaired(matrix, mixing)
+    return repair_if_sums_differ(matrix, mixing)
 
 
 def _matrix_without_zeros(nodes: int, entries: MatrixEntries) -> MixingMatrix:

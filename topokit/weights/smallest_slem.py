@@ -12,11 +12,11 @@ from functools import partial
 from math import log
 from typing import TYPE_CHECKING, Any, Literal
 
-from topokit.errors import ConvergenceError, GraphError, InputError, choices
+from topokit.errors import ConvergenceError, GraphError, InputError, describe_choices
 from topokit.graphs.adjacency import GraphLike
 from topokit.matrix import MixingMatrix
 from topokit.registry import Optimised, weighting
-from topokit.system.search import in_words
+from topokit.system.search import make_value_reporter
 from topokit.weights import optimal
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ def check_option_names(options: Mapping[str, Any]) -> None:
     for name in options:
         if name not in known:
             intended_name = "upper" if name == "max_weight" else name  # the command line calls it --max-weight
-            raise InputError(f"unknown weight option {name!r}; {choices(intended_name, known)}")
+            raise InputError(f"unknown weight option {name!r}; {describe_choices(intended_name, known)}")
 
 
 def refuse_unknown_options(options: Mapping[str, Any], known: Collection[str], what: str) -> None:
@@ -57,7 +57,7 @@ def _optimise_weights(
         return optimal.optimal_weights(graph, objective, **options)
     known = {"network", "message_bytes", "time_limit", "progress"}
     refuse_unknown_options(options, known, "minimising the time on a network")
-    options["progress"] = in_words(options.get("progress"), "{:.4g} s to reduce the error 1000-fold")
+    options["progress"] = make_value_reporter(options.get("progress"), "{:.4g} s to reduce the error 1000-fold")
     return optimal.network_weights(graph, objective=objective, **options)
 
 

@@ -9,7 +9,7 @@ import pytest
 import topokit
 from topokit import InputError, analyze, design
 from topokit.errors import EdgeWeightsWarning
-from topokit.pictures.figures import labelled
+from topokit.pictures.figures import schedules_by_label
 
 RING, STAR = design("ring", 8), design("star", 8)
 
@@ -64,13 +64,15 @@ def test_every_plot_takes_a_list(plot):
 
 
 def test_every_schedule_of_a_plot_gets_its_own_label():
-    assert list(labelled("ring", 8, ["uniform", "laplacian"])) == ["ring-8 (uniform)", "ring-8 (laplacian)"]
+    assert list(schedules_by_label("ring", 8, ["uniform", "laplacian"])) == ["ring-8 (uniform)", "ring-8 (laplacian)"]
     both = ["ring-8 (uniform)", "star-8 (metropolis)"]
-    assert list(labelled(iter([RING, STAR]))) == list(labelled(topokit.compare([RING, STAR]))) == both
-    assert list(labelled(topokit.compare("ring", [4, 8]))) == ["ring-4", "ring-8"]
-    assert len(labelled([RING, RING])) == 2
+    assert (
+        list(schedules_by_label(iter([RING, STAR]))) == list(schedules_by_label(topokit.compare([RING, STAR]))) == both
+    )
+    assert list(schedules_by_label(topokit.compare("ring", [4, 8]))) == ["ring-4", "ring-8"]
+    assert len(schedules_by_label([RING, RING])) == 2
     with pytest.warns(UserWarning, match="rounds of one period"):
-        assert [each.period for each in labelled([RING.round(0), STAR.round(0)]).values()] == [2]
+        assert [each.period for each in schedules_by_label([RING.round(0), STAR.round(0)]).values()] == [2]
 
 
 @pytest.mark.parametrize(

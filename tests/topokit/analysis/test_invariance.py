@@ -10,7 +10,7 @@ import topokit
 from topokit import Schedule, design
 from topokit.analysis.figures import Column
 from topokit.kinds import Cyclic, Matchings, Pairwise, Sampled, Teleport, Tree, Trees
-from topokit.kinds.rounding import unrounded
+from topokit.kinds.rounding import undo_rounding
 
 from support.cases.every_kind import RULES
 from support.cases.traces import FAMILIES, trace
@@ -147,7 +147,7 @@ def test_metrics_of_the_sequence_are_invariant_under_repeating_the_period(case, 
         assert_same(report, other, ["gap_per_round"])
     else:
         # The norm of a power lies between the powers of the spectral radius and of the norm.
-        radius = modulus_per_round([unrounded(W, schedule.mixing) for W in schedule.rounds], schedule.mixing)
+        radius = modulus_per_round([undo_rounding(W, schedule.mixing) for W in schedule.rounds], schedule.mixing)
         assert radius - 1e-9 <= 1 - other.gap_per_round <= report.contraction_per_round + 1e-9
 
 

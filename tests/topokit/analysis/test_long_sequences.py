@@ -76,7 +76,7 @@ def test_a_round_that_cancels_the_largest_error_reveals_the_tiny_ones(monkeypatc
     gap = 1 - norm_per_round(rounds)
     assert topokit.spectral_gap(rounds) == pytest.approx(gap, rel=1e-12)
     assert not topokit.prove_exact_averaging([floats(W) for W in rounds])
-    monkeypatch.setattr(numerical, "EXACT_WORK", 0)
+    monkeypatch.setattr(numerical, "MAX_EXACT_WORK", 0)
     with pytest.warns(RuntimeWarning, match="may be larger"):
         assert 0 < topokit.spectral_gap(rounds) < gap
 
@@ -106,10 +106,10 @@ def test_the_worst_start_round_equals_that_of_an_exhaustive_search(monkeypatch, 
     rounds = trace("symmetric", 5, 17)
     for place in (12, 3)[:exact_parts]:
         rounds[place:place] = design("base-2", 5).rounds
-    monkeypatch.setattr(windows, "FEW_STARTS", 100)
+    monkeypatch.setattr(windows, "MAX_SEPARATE_STARTS", 100)
     tried = windows.worst_window(rounds)
-    monkeypatch.setattr(windows, "FEW_STARTS", 0)
-    monkeypatch.setattr(windows, "LONG", 0)
+    monkeypatch.setattr(windows, "MAX_SEPARATE_STARTS", 0)
+    monkeypatch.setattr(windows, "LONG_PERIOD_ROUNDS", 0)
     found = windows.worst_window(rounds)
     assert (found.rounds_to_exact, found.start) == (tried.rounds_to_exact, tried.start)
     at_start = dense_norm(rounds[found.contraction_start :] + rounds[: found.contraction_start])  # starts can tie

@@ -112,7 +112,7 @@ def skewed(nodes):
 
 @pytest.mark.parametrize("dense", [True, pytest.param(False, marks=pytest.mark.integration)])
 def test_an_ill_conditioned_rate_is_reported_as_unknown(dense, monkeypatch):
-    monkeypatch.setattr(push_sum, "is_small", lambda _: dense)
+    monkeypatch.setattr(push_sum, "prefers_dense_product", lambda _: dense)
     monkeypatch.setattr(push_sum, "MAX_WORK", 1e7)
     for nodes in range(8, 40) if dense else [45]:
         for W in (skewed(nodes), skewed(nodes).T):
@@ -169,7 +169,7 @@ def test_compare_names_the_topology_that_takes_none_of_the_weights():
 
 def test_the_row_without_failures_is_counted_even_if_the_others_take_too_long(monkeypatch):
     monkeypatch.setattr(failures, "MAX_WORK", 1)
-    monkeypatch.setattr(failures, "LEAST_ROUNDS", 2)
+    monkeypatch.setattr(failures, "MIN_FOLLOWED_ROUNDS", 2)
     (row,) = topokit.compare("ring", 40, link_failures=[0]).rows
     values = (1 + 2 * np.cos(2 * np.pi * np.arange(1, 40) / 40)) / 3
     expected = next(t for t in range(1000) if np.mean(values ** (2 * t)) <= 1e-6)

@@ -315,7 +315,7 @@ def test_a_metric_is_added_by_a_property_a_field_and_a_line(request, monkeypatch
     class Longer(Report):
         diameter: int | None = lazy_field(default=None)
 
-    @figures.figure("diameter", figures.Column("diameter", "diameter", "$D$"))
+    @figures.report_line("diameter", figures.Column("diameter", "diameter", "$D$"))
     def describe_diameter(report):
         """Longest of the shortest paths."""
         return str(report.diameter)

@@ -55,9 +55,9 @@ CLIQUE = list(nx.complete_graph(6).edges)
     ],
 )
 def test_a_trace_has_the_report_and_the_file_of_its_matrices(nodes, rounds, rule, graph, monkeypatch):
-    monkeypatch.setattr(Trace, "pays", lambda *_: False)
+    monkeypatch.setattr(Trace, "is_worthwhile", lambda *_: False)
     plain = designed(nodes, rounds, rule, graph)
-    monkeypatch.setattr(Trace, "pays", lambda *_: True)
+    monkeypatch.setattr(Trace, "is_worthwhile", lambda *_: True)
     expected = leaves(topokit.analyze(plain).to_dict())
     for trace in (designed(nodes, rounds, rule, graph), topokit.Schedule.loads(plain.dumps())):
         assert (type(plain.rule.rounds), type(trace.rule.rounds)) == (tuple, Trace)

@@ -8,13 +8,13 @@ import numpy as np
 import pytest
 
 import topokit
-from topokit.analysis.figures import columns
+from topokit.analysis.figures import metric_columns
 from topokit.convergence.neighbours import effective_neighbours
 from topokit.convergence.transient import effective_mixing_time
 from topokit.errors import GraphError, InputError, InputWarning
 from topokit.network import Network
 from topokit.pictures import plot_sweep
-from topokit.text.tables import show
+from topokit.text.tables import format_for_display
 
 FAMILIES = ["ring", "torus", "random-regular:degree=3", "one-peer-exponential"]
 
@@ -99,7 +99,7 @@ def test_a_note_says_if_a_smaller_gap_needs_fewer_rounds():
 def test_empty_columns_are_left_out():
     [row] = topokit.compare("ring", 16).rows
     assert {"seconds_per_round", "bytes_per_node"}.isdisjoint(row)
-    assert len({column.heading for column in columns()}) == len(columns())
+    assert len({column.heading for column in metric_columns()}) == len(metric_columns())
 
 
 def test_sizes_that_do_not_exist_are_left_out_unless_none_is_left():
@@ -218,7 +218,7 @@ def test_transient_iterations_take_constants_and_leave_out_what_cannot_be_compar
         assert [row["transient_non_iid"] for row in table.rows] == pytest.approx(expected)
         assert len(table.left_out) == len(what) - 1
         hidden = len(what) > 1 and keys is None
-        assert (show(table.rows[-1]["transient_non_iid"]) not in str(table)) == hidden
+        assert (format_for_display(table.rows[-1]["transient_non_iid"]) not in str(table)) == hidden
 
 
 def test_a_file_of_edges_gets_each_weighting(tmp_path):

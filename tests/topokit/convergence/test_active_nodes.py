@@ -5,11 +5,11 @@ from functools import cache
 import numpy as np
 import pytest
 
-from topokit.building.find_topology import Inner
+from topokit.building.find_topology import InnerTopology
 from topokit.errors import InputError
 from topokit.registry import TOPOLOGIES
 from topokit.topologies.active_nodes import CandidatePlan, candidate_plan, optimal_active_nodes
-from topokit.topologies.inner_mixing import CLOSED_FORMS, inner_mixing
+from topokit.topologies.inner_mixing import MIXING_TIME_FORMULAS, mixing_times_by_size
 from topokit.topologies.underlying import underlying_rounds
 
 from support.oracles.fraction_products import dense_norm
@@ -28,7 +28,7 @@ def dense_time(name, k):
 
 @pytest.mark.parametrize("name", [*INNER, "null-cascade", "erdos-renyi"])
 def test_mixing_times_of_every_size(name):
-    times, missing, errors = inner_mixing(name, 17 if name in CLOSED_FORMS else 8)
+    times, missing, errors = mixing_times_by_size(name, 17 if name in MIXING_TIME_FORMULAS else 8)
     expected = [dense_time(name, k) for k in range(1, times.size + 1)]
     assert times == pytest.approx(np.array(expected), rel=1e-7)
     assert (missing, errors) == ((), {})
@@ -36,16 +36,18 @@ def test_mixing_times_of_every_size(name):
 
 @pytest.mark.parametrize(("name", "size"), [("exponential", 257), ("torus", 182), ("ring", 255)])
 def test_closed_forms_of_larger_sizes(name, size):
-    assert inner_mixing(name, 300)[0][size - 1] == pytest.approx(dense_time(name, size), rel=1e-7)
+    assert mixing_times_by_size(name, 300)[0][size - 1] == pytest.approx(dense_time(name, size), rel=1e-7)
 
 
 def test_sizes_beyond_the_work_limit_are_left_out(monkeypatch):
     monkeypatch.setattr("topokit.topologies.inner_mixing.MAX_WORK", 2e5)
-    times, missing, errors = inner_mixing(Inner("star", "metropolis"), 200)  # with weights, nothing is cached
+    times, missing, errors = mixing_times_by_size(
+        InnerTopology("star", "metropolis"), 200
+    )  # with weights, nothing is cached
     known = np.flatnonzero(np.isfinite(times)) + 1
     assert sorted([*known, *missing]) == list(range(1, 201))
     assert {1, 2, 4, 8, 16, 3, 5} <= set(known.tolist())  # powers of two come first, then the small ones
-    monkeypatch.setattr("topokit.topologies.active_nodes.inner_mixing", lambda *_: (times, missing, errors))
+    monkeypatch.setattr("topokit.topologies.active_nodes.mixing_times_by_size", lambda *_: (times, missing, errors))
     told = dict(optimal_active_nodes(200, "star", iterations=1000).lines())["note"]
     assert told.startswith(f"{len(missing)} numbers from {missing[0]} to {missing[-1]} skipped")
 

@@ -125,7 +125,7 @@ def test_worst_case_rounds_by_every_method(monkeypatch):
 
 
 def test_schedules_that_never_converge(monkeypatch):
-    monkeypatch.setattr(consensus, "MAX_SIMULATED", 500)
+    monkeypatch.setattr(consensus, "MAX_SIMULATED_ROUNDS", 500)
     swapping = metropolis_boyd_weights(graphs.ring_graph(6))
     assert worst_case_rounds([swapping]) is None
     assert simulated_rounds([swapping]) is None

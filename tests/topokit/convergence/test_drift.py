@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from topokit import as_schedule
-from topokit.convergence.drift import LEAK, MAX_GAIN, drift_rule, largest_gain
+from topokit.convergence.drift import CORRECTION_LEAK, MAX_GAIN, drift_rule, largest_gain
 from topokit.errors import InputError
 from topokit.kinds import Drawn, Matchings
 
@@ -16,7 +16,7 @@ def is_stable(schedule, scale, gain):
     product = centre = np.kron(np.eye(2), eye - 1 / schedule.nodes)
     for t in range(schedule.period or 100):
         C = scale * (schedule.round(t).to_dense() - eye)
-        product = centre @ np.block([[eye + C, eye + C], [gain * C, (1 - LEAK) * eye + gain * C]]) @ product
+        product = centre @ np.block([[eye + C, eye + C], [gain * C, (1 - CORRECTION_LEAK) * eye + gain * C]]) @ product
     return abs(np.linalg.eigvals(product)).max() < 1
 
 
@@ -45,8 +45,8 @@ def test_a_symmetric_matrix_has_a_formula_and_scaling_allows_more():
 @pytest.mark.parametrize("seed", range(4))
 def test_with_rare_random_rounds_the_mean_square_is_stable(seed):
     gain = drift_rule(Matchings(2, [[(0, 1)]], [0.2], 0.5, seed=seed), "").gain()
-    pause = np.array([[1, 1], [0, 1 - LEAK]])
-    meeting = np.array([[0, 0], [-gain, 1 - LEAK - gain]])
+    pause = np.array([[1, 1], [0, 1 - CORRECTION_LEAK]])
+    meeting = np.array([[0, 0], [-gain, 1 - CORRECTION_LEAK - gain]])
     assert abs(np.linalg.eigvals(0.8 * np.kron(pause, pause) + 0.2 * np.kron(meeting, meeting))).max() < 1
 
 

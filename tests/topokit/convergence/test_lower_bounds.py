@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from topokit import design, worst_case_rounds
-from topokit.convergence.lower_bounds import least_mean_degree, stays_above
+from topokit.convergence.lower_bounds import error_stays_above, min_mean_degree
 
 
 @pytest.mark.parametrize("name", ["generalized-de-bruijn", "inner-outer-exponential", "euclid", "ring"])
@@ -12,8 +12,8 @@ def test_the_power_method_bound_is_below_and_close_to_the_norm(name):
     schedule, product = design(name, 30), np.eye(30)
     for steps in range(12):
         norm = np.linalg.norm(product - 1 / 30, 2)
-        assert not stays_above(schedule.rounds, steps, norm + 1e-12)
-        assert norm < 1e-12 or stays_above(schedule.rounds, steps, norm / 2)
+        assert not error_stays_above(schedule.rounds, steps, norm + 1e-12)
+        assert norm < 1e-12 or error_stays_above(schedule.rounds, steps, norm / 2)
         product = schedule.round(steps).to_dense() @ product
 
 
@@ -22,7 +22,7 @@ def test_the_power_method_bound_is_below_and_close_to_the_norm(name):
 def test_random_rounds_satisfy_the_lower_bound_on_the_degree(name, peers):
     schedule = design(name, 31, peers=peers)
     mean = np.mean([np.count_nonzero(schedule.round(t).to_dense()) / 31 - 1 for t in range(100)])
-    assert 0.9 * mean < least_mean_degree(31, schedule.claims.expected_contraction) <= mean + 1e-9
+    assert 0.9 * mean < min_mean_degree(31, schedule.claims.expected_contraction) <= mean + 1e-9
 
 
 @pytest.mark.slow

@@ -6,7 +6,7 @@ import pytest
 
 from topokit import Schedule, analyze, as_schedule, design, with_failures
 from topokit.analysis.report import main_lines
-from topokit.convergence.stability import overlap_scaling, smallest_eigenvalue, towards_identity
+from topokit.convergence.stability import overlap_scaling, scale_towards_identity, smallest_eigenvalue
 
 
 def radius(schedule, scale, rate, momentum):
@@ -62,7 +62,7 @@ def test_stable_schedules_are_not_scaled(name, nodes):
 def test_only_mixed_momentum_needs_the_hypercube_scaled():
     rule = design("hypercube", 32).rule
     assert overlap_scaling(rule, mixed_momentum=False).scale == 1
-    scaled = towards_identity(rule.round(0), overlap_scaling(rule, mixed_momentum=True).scale)
+    scaled = scale_towards_identity(rule.round(0), overlap_scaling(rule, mixed_momentum=True).scale)
     assert np.linalg.eigvalsh(scaled.to_dense())[0] == pytest.approx(-1 / 3)
 
 

@@ -8,7 +8,7 @@ import pytest
 
 import topokit
 from topokit.convergence.drift import drift_rule
-from topokit.convergence.stability import amplifies, cause_of_divergence, note_on_amplification
+from topokit.convergence.stability import amplification_warning, cause_of_divergence, step_amplifies_error
 from topokit.convergence.steps import preserves_mean, rounds_to_preserve_mean, why_mean_changes
 
 from support.cases.tree_rounds import gather_and_spread, path_mean
@@ -41,16 +41,16 @@ def test_the_mean_is_preserved_if_the_columns_of_every_step_sum_to_one(schedule,
 
 def test_a_step_amplifies_if_its_product_does():
     expected = [max(np.linalg.norm(P - 1 / 16, 2) for P in products(CHEBYSHEV, k)) > 1 for k in range(1, 9)]
-    assert [amplifies(CHEBYSHEV.rule, k) for k in range(1, 9)] == expected
+    assert [step_amplifies_error(CHEBYSHEV.rule, k) for k in range(1, 9)] == expected
     assert (expected[0], expected[3]) == (True, False)
-    assert "use it with 4 rounds per step" in note_on_amplification(CHEBYSHEV.rule, 1)
-    assert not note_on_amplification(CHEBYSHEV.rule, 4)
+    assert "use it with 4 rounds per step" in amplification_warning(CHEBYSHEV.rule, 1)
+    assert not amplification_warning(CHEBYSHEV.rule, 4)
     assert [bool(cause_of_divergence(CHEBYSHEV.rule, "", k)) for k in (1, 4)] == [True, False]
 
 
 def test_failures_and_rounding_break_the_product():
-    assert amplifies(topokit.with_failures(CHEBYSHEV, link_failures=0.1).rule, 4)
-    assert "rounding errors" in note_on_amplification(CHEBYSHEV.rule, 4, has_rounded_messages=True)
+    assert step_amplifies_error(topokit.with_failures(CHEBYSHEV, link_failures=0.1).rule, 4)
+    assert "rounding errors" in amplification_warning(CHEBYSHEV.rule, 4, has_rounded_messages=True)
     failing = topokit.with_failures(TREE, node_failures=0.1).rule
     assert not preserves_mean(failing, 6)
     assert "every message arrives" in why_mean_changes(failing, 6, "{}")

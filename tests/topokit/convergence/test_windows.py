@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from topokit import topologies as graphs
 from topokit.convergence.averaging import exact_after, worst_window
 from topokit.convergence.proofs import numerical, windows
-from topokit.convergence.proofs.numerical import run_contraction
+from topokit.convergence.proofs.numerical import contraction_norm
 from topokit.convergence.proofs.windows import Windows
 from topokit.matrix import MixingMatrix
 from topokit.topologies import base_graph, ceca_1p, ceca_2p, de_bruijn, one_peer_exponential, one_peer_hypercube
@@ -128,14 +128,14 @@ CASES = {
 @pytest.mark.parametrize("path", ["modes", "small", "formed", "applied"])
 def test_every_contraction_method_matches_singular_values(path, monkeypatch):
     if path != "modes":
-        monkeypatch.setattr(numerical, "squared_symbols", lambda rounds: None)
+        monkeypatch.setattr(numerical, "squared_fourier_moduli", lambda rounds: None)
     if path == "formed":
         monkeypatch.setattr(numerical, "MAX_SVD_ROWS", 0)
     if path == "applied":
         monkeypatch.setattr(numerical, "DENSE_LIMIT", 0)
         monkeypatch.setattr("topokit.spectral.periods.DENSE_LIMIT", 0)
     for case, (rounds, copies) in CASES.items():
-        assert run_contraction(rounds, copies=copies) == pytest.approx(
+        assert contraction_norm(rounds, copies=copies) == pytest.approx(
             dense_norm(rounds, copies), rel=1e-9, abs=1e-14
         ), case
 
@@ -143,4 +143,4 @@ def test_every_contraction_method_matches_singular_values(path, monkeypatch):
 def test_a_norm_that_takes_too_long_is_left_out(monkeypatch):
     monkeypatch.setattr(numerical, "DENSE_LIMIT", 0)
     monkeypatch.setattr("topokit.spectral.periods.DENSE_LIMIT", 0)
-    assert run_contraction(base_graph(25, 1)[1:], max_work=1000) is None
+    assert contraction_norm(base_graph(25, 1)[1:], max_work=1000) is None

@@ -17,7 +17,7 @@ from topokit.designer import design
 from topokit.errors import InputError, ScheduleError
 from topokit.kinds import Drawn, Matchings, Pairwise, Sampled, Teleport
 from topokit.kinds.draws import MAX_SEED, Words, check_seed, thresholds
-from topokit.kinds.samplers import SAMPLERS, matched_by_shift
+from topokit.kinds.samplers import SAMPLERS, greedy_shift_matching
 from topokit.schedule import Schedule
 from topokit.topologies import one_peer_exponential, pairwise_topology, search_plan, teleportation_topology
 
@@ -186,7 +186,7 @@ def test_kinds_follow_the_specification(name, chance, seed, t):
 def test_shift_matchings_leave_at_most_a_third_of_the_nodes_idle():
     # Published: 7 to 20 % idle on average, up to 1/3 in the worst draw, for 5 to 48 nodes.
     for nodes in range(5, 49, 4):
-        idle = [1 - 2 * len(matched_by_shift(nodes, u, 0)) / nodes for u in range(1, nodes)]
+        idle = [1 - 2 * len(greedy_shift_matching(nodes, u, 0)) / nodes for u in range(1, nodes)]
         assert max(idle) <= 1 / 3 + 1e-12
         assert 0.07 <= np.mean(idle) <= 0.2
 

@@ -24,7 +24,7 @@ from topokit.learned.lifts import HillClimb
 from topokit.learned.symmetry import SymmetryGroup, candidate_symmetry_groups
 from topokit.system.search import Search
 from topokit.weights.optimal import weight_problem
-from topokit.weights.optimal.methods import iterates
+from topokit.weights.optimal.methods import solver_iterates
 
 slow = pytest.mark.slow
 
@@ -84,7 +84,7 @@ def test_the_best_known_slems_are_reached(nodes, degree, record, searches):
 def test_the_bound_of_a_large_graph_without_self_loops():
     W = design("random-regular", 2000).round(0)
     graph = nx.Graph((u, v) for u, v in zip(W.source.tolist(), W.target.tolist(), strict=True) if u < v)
-    steps = iterates(weight_problem(graph, "fmmc", self_loops=False), "auto", Search())
+    steps = solver_iterates(weight_problem(graph, "fmmc", self_loops=False), "auto", Search())
     for _ in range(30):
         method, found = next(steps)
     assert method == "first-order"

@@ -7,7 +7,7 @@ from scipy import optimize
 
 from topokit.learned import Limits
 from topokit.learned.bounds import _solve_by_pivots, _SpectrumLinearPrograms, lower_bound, slem_bound_from_balls
-from topokit.learned.objectives import OBJECTIVES, SPECTRAL, objective_by_name
+from topokit.learned.objectives import OBJECTIVES, SPECTRAL_OBJECTIVES, objective_by_name
 from topokit.weights.optimal import optimal_weights
 
 from support.oracles.small_graphs import figures, small_graphs
@@ -35,7 +35,7 @@ def test_no_small_graph_beats_the_lower_bound(nodes):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("objective", SPECTRAL)
+@pytest.mark.parametrize("objective", SPECTRAL_OBJECTIVES)
 def test_the_petersen_graph_is_the_best(objective):
     found = lower_bound(objective_by_name(objective), limits_of(PETERSEN))
     assert found.name == "linear programming"

@@ -76,17 +76,17 @@ def test_the_result_does_not_depend_on_the_number_of_workers():
 )
 def test_restarts_find_the_same_together_as_one_after_the_other(limits, objective, most_moves, monkeypatch):
     def reports(batch_size):
-        def take(self, found):
+        def record_result(self, found):
             taken.append((found.solution.search, found.solution.edges.tolist()))
             original(self, found)
 
         taken = []
-        monkeypatch.setattr(Restarts, "take", take)
+        monkeypatch.setattr(Restarts, "record_result", record_result)
         monkeypatch.setattr(graphs, "BATCH_SIZES", ((limits.nodes, batch_size),))
         learn(limits, objective, searches=5, structured=False)
         return taken
 
-    original = Restarts.take
+    original = Restarts.record_result
     monkeypatch.setattr("topokit.learned.barrier.MAX_CANDIDATE_MOVES", most_moves)
     monkeypatch.setattr("topokit.learned.barrier.EVALUATIONS_PER_CYCLE", 8)
     alone = reports(1)
@@ -128,7 +128,7 @@ def test_progress_reports_come_in_order_and_improve():
 
 
 def test_only_the_first_restart_must_find_a_starting_graph(monkeypatch):
-    starts = iter([graphs.random_start, None])
+    starts = iter([graphs.random_connected_graph, None])
 
     def sometimes(limits, rng):
         draw = next(starts, None)
@@ -136,7 +136,7 @@ def test_only_the_first_restart_must_find_a_starting_graph(monkeypatch):
             raise GraphError("none was found")
         return draw(limits, rng)
 
-    monkeypatch.setattr("topokit.learned.graphs.random_start", sometimes)
+    monkeypatch.setattr("topokit.learned.graphs.random_connected_graph", sometimes)
     assert learn(Limits(5, edges=6), searches=3).search == 0
     with pytest.raises(GraphError, match="none was found"):
         learn(Limits(5, edges=6), searches=3)

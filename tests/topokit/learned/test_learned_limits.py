@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from topokit.errors import GraphError, InputError
 from topokit.learned.limits import Limits
-from topokit.learned.moves import Batch, candidate_moves
-from topokit.learned.starts import random_start
+from topokit.learned.moves import GraphBatch, candidate_moves
+from topokit.learned.starts import random_connected_graph
 from topokit.network import Host, Link, Network
 
 ALL = 10**6  # moves of each kind: more than there are
@@ -48,9 +48,9 @@ def limited(draw, most_nodes=9):
 @given(limited(), st.integers(0, 1000))
 def test_random_starts_keep_all_limits_that_can_be_met(limits, seed):
     rng = np.random.default_rng(seed)
-    start = random_start(limits, rng)
+    start = random_connected_graph(limits, rng)
     assert limits.broken(start.edges) is None
-    again = random_start(limits, np.random.default_rng(seed))
+    again = random_connected_graph(limits, np.random.default_rng(seed))
     np.testing.assert_array_equal(start.edges, again.edges)
 
 
@@ -59,7 +59,7 @@ def test_starts_of_regular_limits_are_regular(nodes, degree):
     limits = Limits(nodes, max_degree=degree)
     assert limits.regular == degree
     for seed in range(5):
-        assert (random_start(limits, np.random.default_rng(seed)).adjacency.sum(axis=1) == degree).all()
+        assert (random_connected_graph(limits, np.random.default_rng(seed)).adjacency.sum(axis=1) == degree).all()
 
 
 # What a graph breaks
@@ -131,12 +131,12 @@ def as_sets(move):
 @given(limited(7), st.integers(0, 1000))
 def test_moves_are_all_those_that_keep_limits_and_no_others(limits, seed):
     rng = np.random.default_rng(seed)
-    state = random_start(limits, rng)
+    state = random_connected_graph(limits, rng)
     for _ in range(2):  # the second state has the fewest edges that a move leads to
-        batch = Batch.of(state)
+        batch = GraphBatch.of(state)
         moves = candidate_moves(batch, [limits], [rng], ALL)
         found = list(map(as_sets, moves.edges()))
-        after = [batch.after(moves.select(np.array([index])))[0] for index in range(len(moves))]
+        after = [batch.after_moves(moves.select(np.array([index])))[0] for index in range(len(moves))]
         assert set(found) == brute_moves(state.edges, limits)
         swaps = [move for move in found if len(move[0]) == 2]
         assert len(swaps) == len(set(swaps))
@@ -169,7 +169,7 @@ IMPOSSIBLE = [
 def test_limits_that_cannot_be_met_are_named(given, said, monkeypatch):
     monkeypatch.setattr("topokit.learned.starts.MAX_ATTEMPTS", 2)
     with pytest.raises(GraphError, match=said):
-        random_start(Limits(**given), np.random.default_rng(0))
+        random_connected_graph(Limits(**given), np.random.default_rng(0))
 
 
 # Arguments that make no sense

@@ -22,7 +22,7 @@ from topokit.learned.sequences.period_fit import (
 from topokit.learned.sequences.sequences import learn_sequence
 from topokit.network import Network
 from topokit.topologies import base_graph, one_peer_exponential
-from topokit.topologies.common import kronecker
+from topokit.topologies.common import kronecker_with_identities
 from topokit.topologies.euclid import euclid_sequence
 
 from support.oracles.fraction_products import dense_norm, wrong_entries
@@ -114,7 +114,9 @@ class TestSequences:
 
     def test_kronecker_products(self):
         for W in one_peer_exponential(5):
-            assert np.array_equal(kronecker(3, W, 2).to_dense(), reduce(np.kron, (np.eye(3), W.to_dense(), np.eye(2))))
+            assert np.array_equal(
+                kronecker_with_identities(3, W, 2).to_dense(), reduce(np.kron, (np.eye(3), W.to_dense(), np.eye(2)))
+            )
 
     def test_a_period_too_short_is_close_to_the_bound(self):
         found = learn_sequence(6, period=2, steps=50)

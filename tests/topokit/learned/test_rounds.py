@@ -8,13 +8,13 @@ import numpy as np
 import pytest
 
 from topokit import GraphError, Schedule
-from topokit.graphs.matchings import heavy_matching
+from topokit.graphs.matchings import approximate_max_weight_matching
 from topokit.kinds.link_losses import LinkLosses
 from topokit.learned.rounds import objective as objective_module
 from topokit.learned.rounds import search as search_module
+from topokit.learned.rounds.baselines import edge_colouring_links, random_round_links, schedule_with_common_weight
 from topokit.learned.rounds.objective import PeriodEvaluation
-from topokit.learned.rounds.search import learn_rounds, objective_of
-from topokit.learned.rounds.simple import colour_classes, random_pairs, with_common_weight
+from topokit.learned.rounds.search import learn_rounds, steady_distance_objective
 from topokit.learned.rounds.weights import mixing_matrix, optimize_link_weights
 from topokit.skew import as_label_counts, steady_distance
 
@@ -58,7 +58,7 @@ def logarithm_by_enumeration(objective, weights):
 @pytest.mark.parametrize("dense_nodes", [0, 100], ids=["sparse", "dense"])
 def test_objective_and_gradient_match_enumeration(counts, losses, dense_nodes, monkeypatch):
     monkeypatch.setattr(objective_module, "MAX_DENSE_NODES", dense_nodes)
-    objective = objective_of(5, HOUSE, counts, (LinkLosses(5, *HOUSE.T, losses), 0))
+    objective = steady_distance_objective(5, HOUSE, counts, (LinkLosses(5, *HOUSE.T, losses), 0))
     response = PeriodEvaluation(objective, WEIGHTS)
     assert response.value == pytest.approx(logarithm_by_enumeration(objective, WEIGHTS), abs=3e-3)
     step = 0.001 * np.eye(6)[2] * np.eye(3)[1][:, None]
@@ -71,7 +71,7 @@ def test_objective_and_gradient_match_enumeration(counts, losses, dense_nodes, m
 @pytest.mark.parametrize("losses", [0 * LOSSES, LOSSES], ids=["reliable", "failing"])
 @pytest.mark.parametrize("rounds_per_step", [2, 3])
 def test_objective_and_gradient_match_enumeration_with_several_rounds_per_step(losses, rounds_per_step):
-    objective = objective_of(5, HOUSE, COUNTS, (LinkLosses(5, *HOUSE.T, losses), 0))
+    objective = steady_distance_objective(5, HOUSE, COUNTS, (LinkLosses(5, *HOUSE.T, losses), 0))
     objective, weights = replace(objective, rounds_per_step=rounds_per_step), np.vstack((WEIGHTS, WEIGHTS / 2))
     response = PeriodEvaluation(objective, weights)
     assert response.value == pytest.approx(logarithm_by_enumeration(objective, weights), abs=3e-3)
@@ -85,13 +85,13 @@ def test_objective_and_gradient_match_enumeration_with_several_rounds_per_step(l
 def test_if_no_evaluation_ends_in_time_the_search_returns_its_start(peers, monkeypatch):
     monkeypatch.setattr(search_module, "GRACE_SECONDS", -1)
     monkeypatch.setattr(PeriodEvaluation, "_compute_bias_response", lambda self: pytest.fail("the evaluation went on"))
-    assert learn_rounds(objective_of(5, HOUSE, None), peers, time_limit=1e-9).origin.was_stopped_by("time")
+    assert learn_rounds(steady_distance_objective(5, HOUSE, None), peers, time_limit=1e-9).origin.was_stopped_by("time")
 
 
 def test_with_labels_the_objective_is_the_logarithm_of_the_steady_distance():
     def difference(weights):
         schedule = Schedule.cyclic([mixing_matrix(5, HOUSE, row) for row in weights])
-        return PeriodEvaluation(objective_of(5, HOUSE, COUNTS), weights).value - np.log(
+        return PeriodEvaluation(steady_distance_objective(5, HOUSE, COUNTS), weights).value - np.log(
             steady_distance(schedule, COUNTS)
         )
 
@@ -104,7 +104,7 @@ def test_a_heavy_matching_is_nearly_as_heavy_as_the_best(seed):
     gains = np.random.default_rng(seed).uniform(-0.2, 1, len(edges))
     graph = nx.Graph((u, v, {"weight": gain}) for (u, v), gain in zip(edges.tolist(), gains, strict=True))
     best = sum(graph.edges[pair]["weight"] for pair in nx.max_weight_matching(graph))
-    chosen = heavy_matching(25, edges, gains)
+    chosen = approximate_max_weight_matching(25, edges, gains)
     assert np.bincount(edges[chosen].ravel()).max() == 1
     assert 0.85 * best <= gains[chosen].sum() <= best + 1e-9
 
@@ -115,7 +115,7 @@ def test_a_heavy_matching_is_nearly_as_heavy_as_the_best(seed):
     ids=["sensors", "three peers", "star", "pair", "barbell"],
 )
 def test_the_rounds_keep_all_limits_and_connect_the_nodes(graph, peers):
-    schedule = learn_rounds(objective_of(len(graph), edges_of(graph), None), peers)
+    schedule = learn_rounds(steady_distance_objective(len(graph), edges_of(graph), None), peers)
     allowed = nx.to_numpy_array(graph) + np.eye(len(graph))
     rounds = np.array([W.to_dense() for W in schedule.rounds])
     assert rounds.min() >= 0
@@ -130,46 +130,51 @@ def test_the_rounds_keep_all_limits_and_connect_the_nodes(graph, peers):
 def test_the_search_beats_the_simple_rules_and_depends_only_on_its_seed():
     edges = edges_of(sensors())
     counts = as_label_counts(np.eye(4)[np.arange(20) % 4] * 50)
-    first, again, other = (learn_rounds(objective_of(20, edges, counts), 1, seed=seed) for seed in (0, 0, 1))
+    first, again, other = (
+        learn_rounds(steady_distance_objective(20, edges, counts), 1, seed=seed) for seed in (0, 0, 1)
+    )
     assert first.content_hash == again.content_hash != other.content_hash
-    simple = product((colour_classes(20, edges, 1), random_pairs(20, edges, 1, seed=0)), (0.5, 0.7))
-    best = min(steady_distance(with_common_weight("simple", 20, *rule), counts) for rule in simple)
+    simple = product((edge_colouring_links(20, edges, 1), random_round_links(20, edges, 1, seed=0)), (0.5, 0.7))
+    best = min(steady_distance(schedule_with_common_weight("simple", 20, *rule), counts) for rule in simple)
     assert steady_distance(first, counts) < 0.7 * best
 
 
 def test_the_weights_of_all_links_of_a_complete_graph_give_the_mean():
-    schedule = learn_rounds(objective_of(5, edges_of(nx.complete_graph(5)), None), peers=4)
+    schedule = learn_rounds(steady_distance_objective(5, edges_of(nx.complete_graph(5)), None), peers=4)
     assert np.allclose(schedule.round(0).to_dense(), 0.2, atol=2e-3)
 
 
 def test_the_search_avoids_a_link_that_rarely_works():
     edges = edges_of(nx.complete_graph(4))
     losses = LinkLosses(4, *edges.T, [0.95, 0, 0, 0, 0, 0])
-    schedule = learn_rounds(objective_of(4, edges, None, (losses, 0)), 1)
+    schedule = learn_rounds(steady_distance_objective(4, edges, None, (losses, 0)), 1)
     assert not any(W.to_dense()[0, 1] for W in schedule.rounds)
 
 
 def test_a_search_that_runs_out_of_time_says_so_and_returns_valid_rounds():
-    schedule = learn_rounds(objective_of(20, edges_of(sensors()), None), 1, time_limit=1e-6)
+    schedule = learn_rounds(steady_distance_objective(20, edges_of(sensors()), None), 1, time_limit=1e-6)
     assert schedule.provenance["search"]["stopped"] == "time"
     assert schedule.claims.nonnegative
 
 
 def test_a_hub_that_needs_too_long_a_period_is_refused():
     with pytest.raises(GraphError, match="rounds times squared nodes"):
-        learn_rounds(objective_of(400, edges_of(nx.star_graph(399)), None), 1)
+        learn_rounds(steady_distance_objective(400, edges_of(nx.star_graph(399)), None), 1)
 
 
 def test_random_pairs_reach_every_leaf_of_a_hub():
-    rounds = random_pairs(41, edges_of(nx.star_graph(40)), 1, seed=0)
+    rounds = random_round_links(41, edges_of(nx.star_graph(40)), 1, seed=0)
     assert set(np.concatenate(rounds)[:, 1]) == set(range(1, 41))
 
 
 def test_on_a_ring_with_sorted_labels_the_search_is_as_good_as_an_edge_colouring():
     edges, counts = edges_of(nx.cycle_graph(16)), as_label_counts(np.eye(4).repeat(4, axis=0))
-    simple = (with_common_weight("simple", 16, colour_classes(16, edges, 1), weight) for weight in (0.5, 0.65, 0.8))
+    simple = (
+        schedule_with_common_weight("simple", 16, edge_colouring_links(16, edges, 1), weight)
+        for weight in (0.5, 0.65, 0.8)
+    )
     best = min(steady_distance(schedule, counts) for schedule in simple)
-    assert steady_distance(learn_rounds(objective_of(16, edges, counts), 1), counts) < 1.01 * best
+    assert steady_distance(learn_rounds(steady_distance_objective(16, edges, counts), 1), counts) < 1.01 * best
 
 
 @pytest.mark.parametrize("factor", [0.8, 1.5], ids=["within the limits", "with sums above 1"])
@@ -177,7 +182,7 @@ def test_the_optimizer_of_the_weights_gets_the_gradient_of_its_objective(factor,
     monkeypatch.setattr(objective_module, "NEGLIGIBLE_SQUARED_NORM", 1e-12)
     asked = []
     monkeypatch.setattr("topokit.learned.rounds.weights.minimize", lambda *problem, **options: asked.extend(problem))
-    start = PeriodEvaluation(objective_of(5, HOUSE, COUNTS), WEIGHTS)
+    start = PeriodEvaluation(steady_distance_objective(5, HOUSE, COUNTS), WEIGHTS)
     optimize_link_weights(start, [np.flatnonzero(row) for row in WEIGHTS], 1, np.inf)
     function, x = asked[0], factor * asked[1]
     differences = [(function(x + step)[0] - function(x - step)[0]) / 0.004 for step in 0.002 * np.eye(len(x))]

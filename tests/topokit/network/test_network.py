@@ -27,7 +27,7 @@ from topokit.network import (
     round_seconds,
     without_hosts,
 )
-from topokit.network.allreduce import linked_allreduce_seconds
+from topokit.network.allreduce import best_allreduce_seconds_or_none
 from topokit.network.sites import find_sites
 from topokit.request import Request
 from topokit.schedule import Schedule
@@ -220,8 +220,10 @@ def test_all_reduce(nodes):
 
 def test_the_tree_all_reduce_is_pipelined_if_that_is_faster():
     # A parent's card passes two models up and two down; short messages pay the latency of three levels twice.
-    assert linked_allreduce_seconds(Network.uniform(15, "1Gbit/s"), "100MB", "tree") == pytest.approx(3.2, rel=0.01)
-    assert linked_allreduce_seconds(
+    assert best_allreduce_seconds_or_none(Network.uniform(15, "1Gbit/s"), "100MB", "tree") == pytest.approx(
+        3.2, rel=0.01
+    )
+    assert best_allreduce_seconds_or_none(
         replace(Network.uniform(15, "1Gbit/s", "1s"), window=1e12), 8, "tree"
     ) == pytest.approx(6)
 

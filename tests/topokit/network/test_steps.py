@@ -75,7 +75,7 @@ def test_the_rules_agree_with_a_simulation(name, overlap, waiting, ahead, monkey
 )
 def test_a_node_asks_for_as_many_rounds_as_fit_its_buffers(name, models, ahead, monkeypatch):
     monkeypatch.setattr("topokit.network.steps.EARLY_TRIPS", (1000, 1000))
-    monkeypatch.setattr("topokit.network.steps.EARLY_BYTES", models * SIZE)
+    monkeypatch.setattr("topokit.network.steps.EARLY_REQUEST_MAX_BYTES", models * SIZE)
     found = seconds_per_step(design(name, N), FAR, SIZE, COMPUTE)
     assert found == pytest.approx(simulated(design(name, N), False, ahead), rel=0.005)
 

@@ -21,7 +21,7 @@ from topokit.errors import InputError
 from topokit.page import PageEntry, render_page, save_page
 from topokit.page.command import design_command
 from topokit.schedule import Schedule
-from topokit.schedule.survivors import survivors
+from topokit.schedule.survivors import remove_lost_nodes
 from topokit_cli.main import main
 
 from support.commands.quick_commands import leave_unpainted
@@ -253,7 +253,7 @@ def test_no_design_command_if_the_name_cannot_reproduce_the_schedule():
         design_graph(nx.cycle_graph(4)),
         design("matcha", 4, graph=nx.path_graph(4)),
         design("ring", 9, weights="fdla"),
-        survivors(design("ring", 9), [3]),
+        remove_lost_nodes(design("ring", 9), [3]),
         Schedule.cyclic(design("ring", 5).rounds, provenance={"topology": 3, "parameters": []}),
     ):
         assert design_command(schedule) is None

@@ -19,7 +19,7 @@ from topokit.errors import InputError
 from topokit.pictures import PLOTS, caption, plot_comparison, plot_consensus, plot_graph, plot_spectra
 from topokit.pictures.comparison import short_labels
 from topokit.pictures.figures import COMMON_TOPOLOGIES, topology_styles
-from topokit.pictures.style import COLOURS, check_suffix, save_figure
+from topokit.pictures.style import COLOURS, check_figure_suffix, save_figure
 
 FAILING_AT_RANDOM = topokit.with_failures("random-matching", 8, link_failures=0.1)
 MAGIC = {".png": b"\x89PNG", ".svg": b"<?xml", ".pdf": b"%PDF"}
@@ -275,7 +275,7 @@ def test_names_in_any_letters_are_drawn_as_they_are_and_formulas_are_typeset(tmp
 
 def test_without_matplotlib_it_says_what_to_install(monkeypatch):
     monkeypatch.setitem(sys.modules, "matplotlib", None)
-    for use in (partial(plot_graph, design("ring", 4)), partial(check_suffix, "a.png")):
+    for use in (partial(plot_graph, design("ring", 4)), partial(check_figure_suffix, "a.png")):
         with pytest.raises(InputError, match=r'pip install -e "\.\[plot\]"'):
             use()
 

@@ -12,7 +12,7 @@ from scipy.spatial.distance import cdist, pdist
 from topokit import pictures, with_failures
 from topokit.designer import design, design_graph, design_matrix
 from topokit.errors import InputError, InputWarning
-from topokit.graphs.sketch import graph_provenance
+from topokit.graphs.provenance import graph_provenance
 from topokit.learned.placement.renumbering import renumbered
 from topokit.matrix import MixingMatrix
 from topokit.pictures import caption, plot_graph, plot_weights
@@ -23,7 +23,7 @@ from topokit.pictures.style import COLOURS, FAINT_COLOUR, INK_COLOUR
 from topokit.readers.files import relabel
 from topokit.registry import TOPOLOGIES
 from topokit.schedule import Place, Schedule
-from topokit.schedule.survivors import survivors
+from topokit.schedule.survivors import remove_lost_nodes
 
 pytestmark = pytest.mark.integration
 
@@ -417,7 +417,7 @@ def test_nodes_at_the_same_position_are_separated():
 
 
 def test_positions_follow_their_nodes():
-    for schedule in (renumbered(on_a_map(), [2, 0, 4, 1, 3]), survivors(on_a_map(), [3])):
+    for schedule in (renumbered(on_a_map(), [2, 0, 4, 1, 3]), remove_lost_nodes(on_a_map(), [3])):
         told, names = schedule.provenance, schedule.labels
         assert list(zip(*told["positions"].values(), strict=True)) == [MAP[name] for name in names]
         links = {"".join(sorted(names[u] + names[v])) for u, v in zip(*told["graph_links"].values(), strict=True)}

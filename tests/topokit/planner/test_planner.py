@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from scipy.linalg import solve_discrete_lyapunov
 
-from topokit.convergence.disagreement import disagreement
+from topokit.convergence.disagreement import simulate_disagreement
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit.network import Host, Link, Network, Site
@@ -42,7 +42,7 @@ def test_disagreement_is_that_of_the_stationary_state(nodes):
     # After a round, C = W (C + I) W' and x = W (x + p), both without the mean.
     covariance = solve_discrete_lyapunov(away @ W, away @ W @ W.T @ away)
     response = np.linalg.solve(np.eye(nodes) - away @ W, away @ W)
-    found = disagreement(design("ring", nodes).rule, nodes)
+    found = simulate_disagreement(design("ring", nodes).rule, nodes)
     assert found.noise == pytest.approx(np.trace(covariance) / nodes, rel=0.1)
     # Of pulls with a random direction, unit mean square and sum zero.
     assert found.pull == pytest.approx(np.trace(response.T @ response) / (nodes - 1), rel=0.25)
@@ -64,9 +64,9 @@ def test_local_steps_and_late_rounds_are_those_of_the_plain_recursion(local_step
             x = x + np.stack((random.standard_normal((nodes, directions)), pull))
         x = W @ before + (x - before) if late else W @ x
     expected = np.mean(squares, axis=0)
-    assert disagreement(design("ring", nodes).rule, nodes).at_gradients(local_steps, late=late) == pytest.approx(
-        expected, rel=0.2
-    )
+    assert simulate_disagreement(design("ring", nodes).rule, nodes).at_gradients(
+        local_steps, late=late
+    ) == pytest.approx(expected, rel=0.2)
 
 
 def test_an_all_reduce_where_gossip_does_not_pay():
@@ -431,12 +431,14 @@ def test_the_answer_changes_at_the_noise_scale_that_is_named():
 
 @pytest.mark.parametrize(("local_steps", "loss"), [(125, 1.010), (500, 1.024)])
 def test_many_local_steps_cost_the_published_loss(local_steps, loss):
-    assert PUBLISHED(*disagreement(None, 4).at_gradients(local_steps)) ** 0.05 == pytest.approx(loss, abs=1e-4)
+    assert PUBLISHED(*simulate_disagreement(None, 4).at_gradients(local_steps)) ** 0.05 == pytest.approx(loss, abs=1e-4)
 
 
 @pytest.mark.parametrize(("local_steps", "loss"), [(100, 1.063), (500, 1.094)])
 def test_the_upper_end_of_the_range_is_the_other_published_loss(local_steps, loss):
-    assert PESSIMISTIC(*disagreement(None, 2).at_gradients(local_steps)) ** 0.05 == pytest.approx(loss, abs=1e-3)
+    assert PESSIMISTIC(*simulate_disagreement(None, 2).at_gradients(local_steps)) ** 0.05 == pytest.approx(
+        loss, abs=1e-3
+    )
 
 
 def test_slow_computers_and_slow_links_are_left_out():

@@ -34,7 +34,7 @@ def read(tmp_path):
     ],
 )
 def test_each_round_has_the_weights_of_its_own_degrees(rule, denominator, monkeypatch):
-    monkeypatch.setattr("topokit.weights.by_round.BATCH", 5)
+    monkeypatch.setattr("topokit.weights.by_round.ROUNDS_PER_BATCH", 5)
     graphs = [nx.gnm_random_graph(7, edges, seed=edges) for edges in range(12)]
     for graph, W in zip(graphs, as_schedule(graphs, weights=rule).rounds, strict=True):
         expected = np.zeros((7, 7))

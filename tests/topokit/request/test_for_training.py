@@ -5,7 +5,7 @@ import pytest
 
 from topokit import InputError, as_schedule, recommend, with_failures
 from topokit.pictures import plot_steady_distance
-from topokit.request.ranking import most_peers
+from topokit.request.ranking import max_peers_per_round
 from topokit.skew import steady_distance
 
 pytestmark = pytest.mark.integration
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.integration
 
 def test_the_best_for_each_number_of_peers():
     ranking = recommend(24, goal="training", max_degree=3)
-    assert [most_peers(c.schedule) for c in ranking.by_peers] == [1, 2, 3]
+    assert [max_peers_per_round(c.schedule) for c in ranking.by_peers] == [1, 2, 3]
     assert ranking.best is ranking.by_peers[-1]
     for peers, best in enumerate(ranking.by_peers, start=1):
         rivals = [as_schedule(f"{name}:peers={peers}", 24) for name in ("base", "epidemic", "k-peer-exponential")]

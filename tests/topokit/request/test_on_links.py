@@ -52,7 +52,7 @@ def test_for_the_search_a_link_fails_whenever_one_of_its_nodes_does(short_search
 
 def test_the_simple_rules_are_tuned_above_300_nodes(monkeypatch):
     only(monkeypatch, on_links.colouring_and_random_pairs)
-    monkeypatch.setattr("topokit.learned.rounds.simple.RANDOM_ROUNDS", 8)
+    monkeypatch.setattr("topokit.learned.rounds.baselines.RANDOM_PAIRS_PERIOD", 8)
     best = recommend(nx.grid_2d_graph(16, 19), max_degree=1).best
     assert (best.label, best.rounds < 150) == ("edge-colouring peers=1 weight=0.9", True)
 

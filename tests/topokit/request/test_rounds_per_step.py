@@ -10,14 +10,14 @@ from scipy.linalg import solve_discrete_lyapunov
 
 from topokit import InputError, Schedule, analyze, compare, design, recommend, steady_distance, with_failures
 from topokit.convergence import drift
-from topokit.convergence.drift import LEAK, Steps, drift_rule, unsaved_drift_rule
-from topokit.convergence.stability import quasi_global_instability
-from topokit.kinds.steps import Product
-from topokit.learned.rounds.simple import colour_classes, with_common_weight
+from topokit.convergence.drift import CORRECTION_LEAK, StepOperators, drift_rule, legacy_drift_rule
+from topokit.convergence.stability import quasi_global_instability_warning
+from topokit.kinds.steps import LazyMatrixProduct
+from topokit.learned.rounds.baselines import edge_colouring_links, schedule_with_common_weight
 from topokit.network import Network, seconds_per_step
 from topokit.request.ranking import Candidate
 from topokit.request.training import TrainingRecommendation
-from topokit.skew.corrected import corrected_distance
+from topokit.skew.corrected import distance_with_drift_correction
 from topokit.skew.steady import estimate_distance
 from topokit_cli.main import main
 
@@ -28,7 +28,7 @@ SEVERAL = {"rounds_per_step": 4, "message_dtype": "int8"}
 
 def pairs(graph, weight):
     edges = np.array(sorted(map(sorted, graph.edges)))
-    return with_common_weight("pairs", len(graph), colour_classes(len(graph), edges, 1), weight)
+    return schedule_with_common_weight("pairs", len(graph), edge_colouring_links(len(graph), edges, 1), weight)
 
 
 def products(schedule, rounds, scale=1.0):
@@ -42,12 +42,12 @@ def corrected_step(W, gain, memory=1.0):
     eye = np.eye(len(W))
     centre = eye - 1 / len(W)
     B = np.vstack((W @ centre, gain * (W - eye)))
-    return np.hstack((memory * B, B + np.vstack((0 * eye, (1 - LEAK) * centre)))), B
+    return np.hstack((memory * B, B + np.vstack((0 * eye, (1 - CORRECTION_LEAK) * centre)))), B
 
 
 def test_a_transposed_product_applies_its_factors_in_reverse():
     first, second = np.random.default_rng(0).integers(9, size=(2, 3, 3))
-    assert np.array_equal(Product([first, second]).transpose() @ np.eye(3), (second @ first).T)
+    assert np.array_equal(LazyMatrixProduct([first, second]).transpose() @ np.eye(3), (second @ first).T)
 
 
 @pytest.mark.parametrize("nodes", [11, pytest.param(150, marks=pytest.mark.integration)])
@@ -71,7 +71,7 @@ def test_random_rounds_have_about_the_distance_of_their_products(name):
 @pytest.mark.parametrize(("rounds", "dense_nodes"), [(1, 64), (2, 0), (3, 64), (4, 0)])
 @pytest.mark.parametrize("is_fixed", [False, True])
 def test_the_gain_limit_is_where_the_products_become_unstable(rounds, dense_nodes, is_fixed, monkeypatch):
-    monkeypatch.setattr(drift, "DENSE_NODES", dense_nodes)
+    monkeypatch.setattr(drift, "MAX_DENSE_NODES", dense_nodes)
     schedule = design("grid", 12, weights="laplacian") if is_fixed else pairs(nx.lollipop_graph(5, 5), 0.8)
     rule = drift_rule(schedule.rule, "", rounds_per_step=rounds)
 
@@ -85,15 +85,15 @@ def test_the_gain_limit_is_where_the_products_become_unstable(rounds, dense_node
 
 def test_only_large_weights_that_do_not_average_exactly_are_scaled_for_a_larger_gain():
     swaps = pairs(nx.lollipop_graph(5, 5), 0.7).rule
-    assert drift_rule(swaps, "").limit > 1.3 * unsaved_drift_rule(swaps).limit
+    assert drift_rule(swaps, "").limit > 1.3 * legacy_drift_rule(swaps).limit
     assert drift_rule(swaps, "", scale_weights=False).scaling.scale == 1
     for schedule in (pairs(nx.lollipop_graph(5, 5), 0.5), design("base-2", 17), design("one-peer-exponential", 24)):
-        assert drift_rule(schedule.rule, "") == unsaved_drift_rule(schedule.rule)
+        assert drift_rule(schedule.rule, "") == legacy_drift_rule(schedule.rule)
 
 
 def test_quasi_global_momentum_is_judged_by_the_product():
     ring = design("directed-ring", 10)
-    found = [bool(quasi_global_instability(ring.rule, "", rounds_per_step=k)) for k in (1, 20)]
+    found = [bool(quasi_global_instability_warning(ring.rule, "", rounds_per_step=k)) for k in (1, 20)]
     assert found == [True, False]
 
 
@@ -103,7 +103,9 @@ def test_the_corrected_distance_solves_its_linear_system():
     A, B = corrected_step(products(ring, 2)[0], rule.gain(), 0.9)
     noise = solve_discrete_lyapunov(A, B @ B.T)[:12, :12].trace() / 11 * (1 - 0.9**2)
     bias = np.square(0.1 * np.linalg.solve(np.eye(24) - A, B)[:12]).sum() / 11
-    assert corrected_distance(Steps(ring.rule, 2), rule, None, 0.9) == pytest.approx(np.sqrt(noise * bias), rel=0.03)
+    assert distance_with_drift_correction(StepOperators(ring.rule, 2), rule, None, 0.9) == pytest.approx(
+        np.sqrt(noise * bias), rel=0.03
+    )
 
 
 @pytest.mark.parametrize(("score", "winner"), [(0.2, "small weights"), (0.103, "swaps")])

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from topokit import InputError, design, recommend, with_failures
-from topokit.convergence.drift import LEAST_LIMIT, drift_rule
+from topokit.convergence.drift import MIN_GAIN_LIMIT, drift_rule
 from topokit.request.settings import settings_for
 from topokit_trainer import train
 
@@ -89,4 +89,4 @@ def test_every_candidate_trains_with_its_settings(what, failures):
 def test_random_peers_that_are_advised_without_a_simulation_have_a_wide_margin(name, nodes):
     rule = design(name, nodes).rule
     assert settings_for(rule, None) == CORRECTED
-    assert drift_rule(rule, name).limit > 3 * LEAST_LIMIT
+    assert drift_rule(rule, name).limit > 3 * MIN_GAIN_LIMIT

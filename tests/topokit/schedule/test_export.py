@@ -24,7 +24,7 @@ from topokit.schedule.export import (
     to_npz,
     to_send_receive,
 )
-from topokit.schedule.survivors import Survivors, survivors
+from topokit.schedule.survivors import SurvivorRounds, remove_lost_nodes
 
 
 @pytest.mark.parametrize("name", ["ring", "one-peer-exponential", "star"])
@@ -135,8 +135,8 @@ def test_random_rounds_and_survivors_keep_their_labels():
     graph = nx.relabel_nodes(nx.cycle_graph(5), dict(enumerate("vwxyz")))
     schedule = design("pairwise", 5, graph=relabel(graph), seed=0)
     assert schedule.round(3).to_graph().nodes[1] == {"label": "w"}
-    assert Survivors(schedule, [0, 2]).sentence().startswith("without nodes v and x the survivors are no longer")
-    assert survivors(schedule, [1]).labels == ("v", "x", "y", "z")
+    assert SurvivorRounds(schedule, [0, 2]).sentence().startswith("without nodes v and x the survivors are no longer")
+    assert remove_lost_nodes(schedule, [1]).labels == ("v", "x", "y", "z")
 
 
 @pytest.mark.parametrize(

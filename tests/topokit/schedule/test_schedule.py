@@ -17,7 +17,7 @@ from topokit.convergence.averaging import prove_exact_averaging
 from topokit.designer import design
 from topokit.errors import InputError, ScheduleError
 from topokit.kinds import Cyclic, Pairwise, Sampled, Teleport
-from topokit.kinds.faults import FLOAT_TOLERANCE, sum_fault, symmetry_fault
+from topokit.kinds.faults import FLOAT_TOLERANCE, find_asymmetry, find_wrong_sum
 from topokit.matrix import MixingMatrix, quotients
 from topokit.matrix.null_filter import NullFilter
 from topokit.schedule import Claims, Place, Schedule, claims
@@ -153,15 +153,15 @@ def test_exact_sums_survive_denominators_beyond_64_bits():
     weights = [Fraction(1, p) for p in primes] + [Fraction(1)] * n
     W = MixingMatrix.from_fractions(n + 1, [0] * n + list(range(1, n + 1)), [*range(n), *range(1, n + 1)], weights)
     assert math.prod(primes) > 2**64
-    assert sum_fault(W, "row") == (0, sum(weights[:n]))
+    assert find_wrong_sum(W, "row") == (0, sum(weights[:n]))
 
 
 def test_float_sums_get_a_tolerance_per_entry():
     W = np.full((50, 50), 1 / 50)
     W[3, 7] += 40 * FLOAT_TOLERANCE
-    assert sum_fault(MixingMatrix.from_matrix(W), "row") is None
+    assert find_wrong_sum(MixingMatrix.from_matrix(W), "row") is None
     W[3, 7] += 20 * FLOAT_TOLERANCE
-    assert sum_fault(MixingMatrix.from_matrix(W), "row") == (3, pytest.approx(1 + 60 * FLOAT_TOLERANCE, abs=1e-13))
+    assert find_wrong_sum(MixingMatrix.from_matrix(W), "row") == (3, pytest.approx(1 + 60 * FLOAT_TOLERANCE, abs=1e-13))
 
 
 @settings(max_examples=10, deadline=None)
@@ -170,7 +170,7 @@ def test_the_first_asymmetry_is_found(nodes, density, seed):
     rng = np.random.default_rng(seed)
     W = rng.integers(1, 3, size=(nodes, nodes)) * (rng.random((nodes, nodes)) < density)
     first = next(((i, j) for i in range(nodes) for j in range(nodes) if W[i, j] != W[j, i]), None)
-    found = symmetry_fault(MixingMatrix.from_matrix(W.astype(float)))
+    found = find_asymmetry(MixingMatrix.from_matrix(W.astype(float)))
     assert found is None if first is None else found.startswith(f"W[{first[0]}, {first[1]}] is ")
 
 

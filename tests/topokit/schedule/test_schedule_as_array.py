@@ -9,7 +9,7 @@ import topokit
 from topokit import spectral
 from topokit.errors import InputError, ScheduleError
 from topokit.matrix import MixingMatrix
-from topokit.system.sizes import ARRAY
+from topokit.system.sizes import DENSE_ARRAY_NODES_LIMIT
 
 RING = topokit.design("ring", 4)
 SEQUENCE = topokit.design("one-peer-exponential", 8)
@@ -38,7 +38,7 @@ def test_the_array_of_a_time_varying_schedule_is_refused_with_advice(schedule):
 
 
 def test_a_huge_schedule_is_refused_before_its_matrix_is_built(monkeypatch):
-    huge = topokit.design("ring", ARRAY.most + 1)
+    huge = topokit.design("ring", DENSE_ARRAY_NODES_LIMIT.most + 1)
     monkeypatch.setattr(MixingMatrix, "to_dense", lambda _: 1 / 0)
     with pytest.raises(InputError, match=r"limited to 20,000 nodes.*to_csr\(\)"):
         np.asarray(huge)

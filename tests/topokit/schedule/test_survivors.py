@@ -10,11 +10,11 @@ from hypothesis import strategies as st
 from topokit import design
 from topokit.errors import InputError, ScheduleError
 from topokit.kinds import Sampled
-from topokit.kinds.faults import mixing_fault
-from topokit.kinds.kind import pair_averages
+from topokit.kinds.faults import find_mixing_violation
+from topokit.kinds.kind import laplacian_mixing_matrix
 from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule
-from topokit.schedule.survivors import Survivors, stochastic_complement, survivors
+from topokit.schedule.survivors import SurvivorRounds, remove_lost_nodes, stochastic_complement
 
 HALF = Fraction(1, 2)
 
@@ -39,7 +39,7 @@ def test_the_complement_is_the_random_walk_restricted_to_survivors(case, data):
     matrix, lost = case
     left = stochastic_complement(matrix, lost)
     assert left.is_exact
-    assert mixing_fault(left, "doubly-stochastic") is None
+    assert find_mixing_violation(left, "doubly-stochastic") is None
     assert min(left.fractions()) > 0
     # The walk goes on among the lost, a hundred thousand steps, until it is back at the living.
     W, alive = matrix.to_dense(), np.delete(np.arange(matrix.nodes), lost)
@@ -58,7 +58,7 @@ def test_the_complement_is_the_random_walk_restricted_to_survivors(case, data):
 
 
 def test_the_receiver_of_a_lost_node_gets_that_nodes_sender(tmp_path):
-    left = survivors(design("one-peer-exponential", 8), [3])
+    left = remove_lost_nodes(design("one-peer-exponential", 8), [3])
     # In round 0 node i hears i + 1: node 2 heard the lost 3, and hears 4, which is row 3 now.
     assert left.rounds[0].to_dense()[2].tolist() == [0, 0, 0.5, 0.5, 0, 0, 0]
     assert all(max(W.in_degree.max(), W.out_degree.max()) == 1 for W in left.rounds)
@@ -93,25 +93,27 @@ def test_impossible_losses_are_refused(matrix, lost, message):
 def test_lost_nodes_are_removed_from_each_random_round():
     listed = Schedule.of(Sampled(design("one-peer-exponential", 8).rounds, ["1/2", "1/4", "1/4"], seed=5))
     for schedule in (listed, *(design(name, 8) for name in ("random-matching", "matcha"))):
-        left = Survivors(schedule, [1, 6])
+        left = SurvivorRounds(schedule, [1, 6])
         for t in (0, 1, 17):
             expected = stochastic_complement(schedule.round(t), [1, 6])
             np.testing.assert_array_equal(left.round(t).to_dense(), expected.to_dense())
-    assert survivors(listed, [1, 6]).round(17).fractions() == Survivors(listed, [1, 6]).round(17).fractions()
+    assert (
+        remove_lost_nodes(listed, [1, 6]).round(17).fractions() == SurvivorRounds(listed, [1, 6]).round(17).fractions()
+    )
     with pytest.raises(InputError, match="can only be computed one round at a time"):
-        survivors(schedule, [1])
+        remove_lost_nodes(schedule, [1])
     with pytest.raises(InputError, match=r"only from schedules of doubly stochastic rounds.*tree-push-pull"):
-        Survivors(design("tree-push-pull", 7), [1])
+        SurvivorRounds(design("tree-push-pull", 7), [1])
 
 
 def test_connectivity_of_the_survivors():
-    around = Survivors(design("ring", 6), [1, 4])
-    assert around.parts() == [(0, 2, 3, 5)]
+    around = SurvivorRounds(design("ring", 6), [1, 4])
+    assert around.connected_components() == [(0, 2, 3, 5)]
     assert around.sentence() == "without nodes 1 and 4 the new weights connect the survivors"
-    pairs = [pair_averages(5, np.array(edges), HALF) for edges in ([[0, 1], [2, 3]], [[1, 2], [3, 4]])]
-    left = Survivors(Schedule.cyclic(pairs), [2])
-    assert left.parts() == [(0, 1), (3, 4)]  # 2 met 1 and 3 in different rounds: nothing joins them now
+    pairs = [laplacian_mixing_matrix(5, np.array(edges), HALF) for edges in ([[0, 1], [2, 3]], [[1, 2], [3, 4]])]
+    left = SurvivorRounds(Schedule.cyclic(pairs), [2])
+    assert left.connected_components() == [(0, 1), (3, 4)]  # 2 met 1 and 3 in different rounds: nothing joins them now
     assert left.sentence() == "without node 2 the survivors are no longer connected: 0 and 1 | 3 and 4"
     with pytest.raises(ScheduleError, match=r"the survivors are no longer connected: 1 and 2 \| 4 and 5"):
-        survivors(design("pairwise", 6), [0, 3])
-    assert survivors(design("pairwise", 6), [0]).rule.edges.tolist() == [[0, 1], [1, 2], [2, 3], [3, 4]]
+        remove_lost_nodes(design("pairwise", 6), [0, 3])
+    assert remove_lost_nodes(design("pairwise", 6), [0]).rule.edges.tolist() == [[0, 1], [1, 2], [2, 3], [3, 4]]

@@ -13,7 +13,7 @@ from topokit import ConvergenceError, InputError, analyze, as_schedule, compare,
 from topokit.convergence.neighbours import effective_neighbours
 from topokit.kinds import Cyclic
 from topokit.skew import as_label_counts, responses, steady, steady_distance
-from topokit.skew.disagreement import bias_products
+from topokit.skew.disagreement import bias_gram_matrix
 
 
 def by_moments(phases, products=None):
@@ -44,7 +44,9 @@ def test_periods_with_and_without_label_counts(name, weights):
     assert steady_distance(schedule) == pytest.approx(by_moments(phases), rel=1e-3)
     for classes in (3, 9):
         counts = as_label_counts(np.random.default_rng(0).integers(1, 30, (7, classes)) ** 2)
-        assert steady_distance(schedule, counts) == pytest.approx(by_moments(phases, bias_products(counts)), rel=1e-3)
+        assert steady_distance(schedule, counts) == pytest.approx(
+            by_moments(phases, bias_gram_matrix(counts)), rel=1e-3
+        )
 
 
 @pytest.mark.parametrize("name", ["random-matching", "random-groups:peers=2", "epidemic:peers=2"])
@@ -91,7 +93,7 @@ def test_clusters_are_within_five_percent(clusters, size):
     # If the clusters have the same labels, most of the distance comes from the nodes' own biases.
     for counts in (None, as_label_counts(1 + 9 * np.eye(5)[np.arange(n) % 5])):
         found = steady.estimate_distance(schedule, counts)
-        assert found.value == pytest.approx(by_eigenvalues(W, counts and bias_products(counts)), rel=0.05)
+        assert found.value == pytest.approx(by_eigenvalues(W, counts and bias_gram_matrix(counts)), rel=0.05)
         assert not found.is_rough
 
 
@@ -141,7 +143,7 @@ def test_the_package_takes_every_form_of_a_schedule(tmp_path):
     nx.write_edgelist(nx.cycle_graph(6), tmp_path / "ring.txt", data=False)
     for what in ("ring", lambda nodes: nx.cycle_graph(nodes), nx.cycle_graph(6), W, [W, W], tmp_path / "ring.txt"):
         assert topokit.steady_distance(what, 6) == pytest.approx(by_eigenvalues(W), rel=1e-3)
-    expected = by_eigenvalues(W, bias_products(as_label_counts(counts)))
+    expected = by_eigenvalues(W, bias_gram_matrix(as_label_counts(counts)))
     assert topokit.steady_distance("ring", label_counts=counts) == pytest.approx(expected, rel=1e-3)
     star = design("star", 6, weights="laplacian")
     assert topokit.steady_distance("star", 6, weights="laplacian", memory=0.5) == steady_distance(star, memory=0.5)

@@ -9,7 +9,7 @@ from scipy import sparse
 from scipy.special import betainc
 
 from topokit import topologies as graphs
-from topokit.convergence.proofs.numerical import run_contraction
+from topokit.convergence.proofs.numerical import contraction_norm
 from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.adjacency import as_csr
 from topokit.matrix import MixingMatrix
@@ -28,7 +28,7 @@ from topokit.spectral import (
     spectrum,
 )
 from topokit.spectral.bounds import Interval
-from topokit.spectral.groups import group_shape
+from topokit.spectral.groups import translation_group_shape
 from topokit.spectral.inertia import prove_eigenvalue_floor
 from topokit.spectral.lanczos import LanczosSettings, lanczos
 from topokit.topologies import one_peer_exponential, one_peer_hypercube
@@ -70,7 +70,7 @@ def method(request, monkeypatch):
     if request.param != "as usual":
         for module in (one_matrix, laplacians):
             monkeypatch.setattr(module, "DENSE_LIMIT", 1)
-            monkeypatch.setattr(module, "group_shape", lambda W: None)
+            monkeypatch.setattr(module, "translation_group_shape", lambda W: None)
         monkeypatch.setattr(laplacians, "_has_small_separators", lambda L: request.param == "factorised")
     return request.param
 
@@ -131,14 +131,14 @@ def test_fiedler_values(graph, expected):
 
 def test_groups_are_recognised_by_their_entries():
     torus = uniform_weights(graphs.torus_graph(144)).to_csr()
-    assert group_shape(torus) == (12, 12)
+    assert translation_group_shape(torus) == (12, 12)
     torus.data[7] *= 1 + 1e-12
-    assert group_shape(torus) is None
+    assert translation_group_shape(torus) is None
     number = np.random.default_rng(0).permutation(144)
-    assert group_shape(as_csr(torus[number][:, number])) is None
+    assert translation_group_shape(as_csr(torus[number][:, number])) is None
     # A stored zero does not stand in for an entry that the other rows have.
     W = MixingMatrix.from_entries(4, np.arange(8) // 2, [0, 1, 1, 2, 2, 0, 3, 0], [0.5] * 5 + [0.0, 0.5, 0.5])
-    assert periods.squared_symbols([W, W]) is None
+    assert periods.squared_fourier_moduli([W, W]) is None
 
 
 def ends_of(values, seed, failure):
@@ -213,13 +213,13 @@ def test_period_product_contraction_and_eigenvalues():
     A, B = (MixingMatrix.from_matrix(permutations(6, seed)) for seed in (1, 2))
     product = B.to_dense() @ A.to_dense()  # round 0 acts first
     np.testing.assert_allclose(period_product([A, B]), product, atol=1e-15)
-    assert run_contraction([A, B]) == pytest.approx(np.linalg.norm(product - 1 / 6, 2), abs=1e-13)
+    assert contraction_norm([A, B]) == pytest.approx(np.linalg.norm(product - 1 / 6, 2), abs=1e-13)
     assert eigenvalues([A, B]) is None
     rounds = one_peer_exponential(12)
     values = np.linalg.eigvals(period_product(rounds))
     np.testing.assert_allclose(np.sort(np.abs(eigenvalues(rounds))), np.sort(np.abs(values)), atol=1e-12)
-    assert run_contraction(one_peer_hypercube(2048)) < 1e-13
-    assert run_contraction(one_peer_hypercube(2048)[:-1]) == pytest.approx(1, abs=1e-12)
+    assert contraction_norm(one_peer_hypercube(2048)) < 1e-13
+    assert contraction_norm(one_peer_hypercube(2048)[:-1]) == pytest.approx(1, abs=1e-12)
 
 
 def test_an_eigensolver_that_does_not_converge_raises(monkeypatch):
@@ -227,7 +227,7 @@ def test_an_eigensolver_that_does_not_converge_raises(monkeypatch):
     W = metropolis_hastings_weights(graphs.path_graph(3000))
     with pytest.raises(ConvergenceError, match="did not converge on 3000 nodes"):
         iterative_norm(*centred([W]), 3000)
-    assert run_contraction([W, W], max_work=1e7) is None
+    assert contraction_norm([W, W], max_work=1e7) is None
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from topokit.designer import design
-from topokit.graphs.edge_colouring import decompose
+from topokit.graphs.edge_colouring import decompose_into_matchings
 from topokit.learned import Limits, greedy_edges, host_sequence, learn, learn_on_network, learn_sequence, place
 from topokit.learned.placement.renumbering import renumbered
 from topokit.network import Network
@@ -17,7 +17,7 @@ from topokit.weights.optimal import network_weights, optimal_weights, period_wei
 HOSTS = Network.uniform(8, 100.0, nodes_per_host=2)
 RING = np.array(nx.cycle_graph(20).edges)
 TORUS = renumbered(design("torus", 16), np.random.default_rng(0).permutation(16))
-MATCHINGS = decompose(nx.random_regular_graph(4, 16, seed=1))
+MATCHINGS = decompose_into_matchings(nx.random_regular_graph(4, 16, seed=1))
 
 # A search, its arguments, and the figure that it reports.
 SEARCHES = {

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from topokit.system import threads
-from topokit.system.threads import few_threads, usable_cores
+from topokit.system.threads import limit_blas_threads, usable_cores
 
 V1 = ("cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us")
 
@@ -34,10 +34,10 @@ def test_usable_cores_respects_quotas_and_affinity(monkeypatch, tmp_path, files,
 
 def test_libraries_are_looked_for_again_only_after_an_import(monkeypatch):
     controller = Mock(wraps=threads.ThreadpoolController)
-    with few_threads(1), few_threads(1):  # the first search may import modules itself
+    with limit_blas_threads(1), limit_blas_threads(1):  # the first search may import modules itself
         monkeypatch.setattr(threads, "ThreadpoolController", controller)
-        with few_threads(1):
+        with limit_blas_threads(1):
             controller.assert_not_called()
         monkeypatch.setitem(sys.modules, "another_library", os)
-        with few_threads(1):
+        with limit_blas_threads(1):
             controller.assert_called_once()

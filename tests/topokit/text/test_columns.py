@@ -172,9 +172,9 @@ def test_the_clock_and_the_columns_survive_saving(file):
     assert topokit.analyze(path, **reading).period == 3
 
 
-@pytest.mark.parametrize("limit", ["TRACE", "TRACE_NODES", "TRACE_CONTACTS"])
+@pytest.mark.parametrize("limit", ["TRACE_ROUNDS_LIMIT", "TRACE_NODE_ROUNDS_LIMIT", "TRACE_CONTACTS_LIMIT"])
 def test_a_trace_over_a_limit_gets_a_suggested_round_length(file, monkeypatch, limit):
-    monkeypatch.setattr(f"topokit.readers.traces.{limit}", topokit.system.sizes.TRACE._replace(most=100))
+    monkeypatch.setattr(f"topokit.readers.traces.{limit}", topokit.system.sizes.TRACE_ROUNDS_LIMIT._replace(most=100))
     path = file("start,end,source,target", "0,7200,a,b", "0,7200,b,c")
     assert suggested(read_input, path, "--round-length", round_length=1) == "5min"
     assert len(read_input(path, round_length="5min").rounds) == 24

@@ -6,7 +6,7 @@ import pytest
 
 import topokit.text.files
 from topokit.errors import InputError
-from topokit.text.files import read_bytes, read_table, replacing, write_bytes, write_text
+from topokit.text.files import open_atomic_write, read_bytes, read_table, write_bytes, write_text
 
 
 def test_errors_give_the_line_of_unmatched_quotes():
@@ -19,7 +19,7 @@ def test_a_failing_write_leaves_the_old_file(tmp_path, monkeypatch):
     write_text(path, "old")
 
     def fail_halfway():
-        with replacing(path) as file:
+        with open_atomic_write(path) as file:
             file.write(b"new")
             raise KeyError
 

@@ -15,7 +15,7 @@ from topokit import (
     with_failures,
     worst_case_rounds,
 )
-from topokit.convergence.stability import amplifies
+from topokit.convergence.stability import step_amplifies_error
 
 SENSORS = nx.random_geometric_graph(40, 0.28, seed=3)
 
@@ -92,8 +92,8 @@ def test_amplifying_rounds_are_detected_by_their_norm(name):
     rounds = [W.to_dense() for W in as_schedule(name, 12).rounds]
     nameless = Schedule.cyclic(rounds)
     expected = max(np.linalg.norm(W - 1 / 12, 2) for W in rounds) > 1 + 1e-9
-    assert amplifies(nameless.rule) == expected == (name == "chebyshev")
-    assert amplifies(with_failures(nameless, link_failures=0.1).rule) == expected
+    assert step_amplifies_error(nameless.rule) == expected == (name == "chebyshev")
+    assert step_amplifies_error(with_failures(nameless, link_failures=0.1).rule) == expected
 
 
 @pytest.mark.integration

@@ -9,7 +9,7 @@ import pytest
 
 from topokit.errors import GraphError, InputError
 from topokit.matrix import MixingMatrix
-from topokit.matrix.factors import fewest_factors, smooth_part
+from topokit.matrix.factors import largest_smooth_divisor, shortest_factorisation
 from topokit.matrix.null_filter import NullFilter
 from topokit.registry import TOPOLOGIES, WEIGHTS, Topology
 from topokit.spectral import slem
@@ -132,16 +132,16 @@ def test_factors_against_brute_force():
 
     for largest, number in product(range(2, 9), range(1, 65)):
         every = list(products(number, largest))
-        assert smooth_part(number, largest) == max(
+        assert largest_smooth_divisor(number, largest) == max(
             d for d in range(1, number + 1) if (number % d == 0 and any(products(d, largest))) or d == 1
         )
         if every:
-            best = fewest_factors(number, largest)
+            best = shortest_factorisation(number, largest)
             assert best in every
             assert (len(best), sum(best)) == min((len(factors), sum(factors)) for factors in every)
         else:
             with pytest.raises(InputError, match=f"{number} has a prime factor above {largest}"):
-                fewest_factors(number, largest)
+                shortest_factorisation(number, largest)
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import pytest
 
 import topokit
 import topokit.learned
-from topokit.building.find_topology import is_built_in, read_name
+from topokit.building.find_topology import is_built_in, parse_topology_name
 from topokit.errors import InputError, InputWarning
 from topokit.topologies.active_nodes import conclusion
 
@@ -30,12 +30,12 @@ def inner_matrices(schedule):
     ],
 )
 def test_a_nested_topology_keeps_its_parameters(text, parameters):
-    assert parameters.items() <= read_name(text)[1].items()
+    assert parameters.items() <= parse_topology_name(text)[1].items()
 
 
 def test_a_misspelt_parameter_belongs_to_the_outer_family():
     with pytest.raises(InputError, match=r"teleportation has no parameter 'activ'; .*did you mean 'active'"):
-        read_name("teleportation:inner=ring,activ=4")
+        parse_topology_name("teleportation:inner=ring,activ=4")
 
 
 @pytest.mark.parametrize("inner", ["base:peers=2", "ring-lattice:degree=4", own_parts.ladder, f"{OWN}:ladder"])

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from topokit.designer import design
 from topokit.errors import ConvergenceError, GraphError, InputError
-from topokit.graphs.edge_colouring import decompose, largest_first
+from topokit.graphs.edge_colouring import decompose_by_maximum_matchings, decompose_into_matchings
 from topokit.topologies.matcha import activation_probabilities, matcha_rounds, mixing_weight
 
 from support.oracles.small_graphs import atlas, laplacian
@@ -49,13 +49,13 @@ def test_every_small_graph_is_split_into_matchings():
     graphs = [graph for graph in atlas() if 1 < len(graph) < 7 and nx.is_connected(graph)]
     assert len(graphs) == 142
     for graph in graphs:
-        assert_decomposition(graph, decompose(graph))
+        assert_decomposition(graph, decompose_into_matchings(graph))
 
 
 def test_largest_matchings_split_a_graph_whatever_the_order_of_edges():
     graph = nx.karate_club_graph()
     reverse = nx.Graph(list(graph.edges)[::-1])
-    one, other = (largest_first(each, lambda rest, node: len(rest[node])) for each in (graph, reverse))
+    one, other = (decompose_by_maximum_matchings(each, lambda rest, node: len(rest[node])) for each in (graph, reverse))
     assert_decomposition(graph, one)
     assert len(one[0]) == 13
     assert [edges.tolist() for edges in one] == [edges.tolist() for edges in other]
@@ -72,7 +72,7 @@ def test_large_matchings_save_rounds_at_equal_time():
 @pytest.mark.parametrize("graph", [nx.barbell_graph(5, 0), nx.complete_graph(6), nx.wheel_graph(7)], ids=str)
 def test_the_chosen_split_is_never_slower_than_the_edge_colouring(graph):
     chosen = design("matcha", len(graph), graph=graph, budget=0.3)
-    plain = matcha_rounds(decompose(graph), len(graph), 0.3)
+    plain = matcha_rounds(decompose_into_matchings(graph), len(graph), 0.3)
     assert sum(chosen.rule.probabilities) <= 0.3 * min(len(plain.matchings), len(chosen.rule.matchings)) + 1e-5
     assert (
         chosen.claims.expected_contraction <= mixing_weight(plain.matchings, len(graph), plain.probabilities)[1] + 1e-5
@@ -83,16 +83,16 @@ def test_the_chosen_split_is_never_slower_than_the_edge_colouring(graph):
 @settings(max_examples=5, deadline=None)
 def test_random_graphs_are_split_whatever_the_order_of_edges(nodes, probability, seed):
     graph = nx.compose(nx.gnp_random_graph(nodes, probability, seed=seed), nx.path_graph(nodes))
-    matchings = decompose(graph)
+    matchings = decompose_into_matchings(graph)
     assert_decomposition(graph, matchings)
     shuffled = nx.empty_graph(np.random.default_rng(seed).permutation(nodes).tolist())
     shuffled.add_edges_from((v, u) for u, v in list(graph.edges)[::-1])
-    assert [edges.tolist() for edges in decompose(shuffled)] == [edges.tolist() for edges in matchings]
+    assert [edges.tolist() for edges in decompose_into_matchings(shuffled)] == [edges.tolist() for edges in matchings]
 
 
 def test_the_number_of_matchings():
     for graph, count in ((nx.cycle_graph(7), 3), (nx.petersen_graph(), 4), (nx.complete_bipartite_graph(6, 4), 6)):
-        assert len(decompose(graph)) == count
+        assert len(decompose_into_matchings(graph)) == count
 
 
 @pytest.mark.parametrize("budget", OPTIMA_0)
@@ -108,7 +108,7 @@ def test_probabilities_and_weight_match_the_known_optima_of_graph_0(budget):
 
 @pytest.mark.parametrize("budget", [0.15, 0.65])
 def test_grid_search_finds_no_better_probabilities(budget):
-    matchings = decompose(nx.lollipop_graph(3, 2))
+    matchings = decompose_into_matchings(nx.lollipop_graph(3, 2))
     laplacians = [laplacian(5, edges) for edges in matchings]
     probabilities, mu2, bound = activation_probabilities(matchings, 5, budget)
     assert probabilities.sum() <= budget * 3 * (1 + 1e-12)
@@ -124,7 +124,7 @@ def test_grid_search_finds_no_better_probabilities(budget):
 @pytest.mark.parametrize("graph", [nx.star_graph(9), nx.cycle_graph(12), nx.path_graph(200)], ids=str)
 def test_equal_matchings_get_equal_probabilities(graph):
     connectivity = {10: 1, 12: 2 - 2 * cos(2 * pi / 12), 200: 2 - 2 * cos(pi / 200)}[len(graph)]
-    probabilities, mu2, bound = activation_probabilities(decompose(graph), len(graph), 0.1)
+    probabilities, mu2, bound = activation_probabilities(decompose_into_matchings(graph), len(graph), 0.1)
     np.testing.assert_allclose(probabilities, 0.1, rtol=1e-6 if len(graph) < 200 else 0.02)
     assert mu2 == pytest.approx(0.1 * connectivity, rel=1e-4)
     assert bound <= mu2 * (1 + 1e-5)
@@ -132,7 +132,7 @@ def test_equal_matchings_get_equal_probabilities(graph):
 
 def test_the_mixing_weight_minimises_the_expected_contraction():
     graph = nx.compose(nx.gnp_random_graph(7, 0.3, seed=0), nx.path_graph(7))
-    matchings = decompose(graph)
+    matchings = decompose_into_matchings(graph)
     chances = np.random.default_rng(0).uniform(0.1, 1, len(matchings)).tolist()
 
     def contraction(alpha):
@@ -160,7 +160,7 @@ def test_the_rounds_are_rounded_and_claim_their_contraction():
     assert matcha_rounds(GRAPH_0, 8, 1e-5).probabilities == (1.96743e-5, 0.0, 1.51628e-5, 1.51628e-5, 0.0)
     schedule = design("matcha", 8, graph="ring", budget=0.5, seed=1)
     assert (schedule.claims.symmetric, schedule.claims.nonnegative) == (True, False)  # two matchings of 0.6 at once
-    _, rho = mixing_weight(decompose(nx.cycle_graph(8)), 8, [0.5, 0.5])
+    _, rho = mixing_weight(decompose_into_matchings(nx.cycle_graph(8)), 8, [0.5, 0.5])
     assert schedule.claims.expected_contraction == pytest.approx(rho, abs=3e-6)
 
 

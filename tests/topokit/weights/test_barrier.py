@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 from topokit.learned import Limits, learn
-from topokit.learned.barrier import Barrier, Walk, barrier_search
-from topokit.learned.moves import Batch, State, candidate_moves
-from topokit.learned.objectives import SPECTRAL
-from topokit.learned.starts import random_start
+from topokit.learned.barrier import LocalSearch, SpectralBarrier, barrier_search
+from topokit.learned.moves import EdgeListGraph, GraphBatch, candidate_moves
+from topokit.learned.objectives import SPECTRAL_OBJECTIVES
+from topokit.learned.starts import random_connected_graph
 from topokit.weights.optimal import optimal_weights
 
 from support.oracles.small_graphs import OPTIMAL, laplacian, least_cost, small_graphs
@@ -46,7 +46,7 @@ def moves_of(kind, batch, rng):
 
 
 def gains_of(barrier, moves):
-    allowed, gains = barrier.gains(moves)
+    allowed, gains = barrier.score_moves(moves)
     every = np.full(len(moves), -math.inf)
     every[allowed] = gains
     return every
@@ -56,45 +56,50 @@ def gains_of(barrier, moves):
 @pytest.mark.parametrize("sides", ["both", "low", "high"])
 def test_gains_are_those_of_all_eigenvalues(kind, sides):
     rng = np.random.default_rng(list(KINDS).index(kind))
-    batch = Batch.of(*(random_start(Limits(9, edges=edges), rng) for edges in (17, 14)))
+    batch = GraphBatch.of(*(random_connected_graph(Limits(9, edges=edges), rng) for edges in (17, 14)))
     moves = moves_of(kind, batch, rng)
     assert len(moves) >= 15
     levels = [
-        (0.98 * low if sides != "high" else None, 1.02 * high if sides != "low" else None) for low, high in batch.ends
+        (0.98 * low if sides != "high" else None, 1.02 * high if sides != "low" else None)
+        for low, high in batch.extreme_eigenvalues
     ]
     expected = []
     for index, graph in enumerate(moves.graph.tolist()):
-        after = batch.after(moves.select(np.array([index])))
+        after = batch.after_moves(moves.select(np.array([index])))
         old, new = (potential(laplacian(9, each[graph].edges), *levels[graph]) for each in (batch, after))
         expected.append(old - new)
-    barrier = Barrier(batch.laplacians, [tuple(level for level in pair if level is not None) for pair in levels])
+    barrier = SpectralBarrier(
+        batch.laplacians, [tuple(level for level in pair if level is not None) for pair in levels]
+    )
     np.testing.assert_allclose(gains_of(barrier, moves), expected, atol=1e-6)
 
 
 def test_resolvents_follow_many_moves():
     rng = np.random.default_rng(5)
-    batch = Batch.of(*(random_start(Limits(12, edges=30), rng) for _ in range(2)))
+    batch = GraphBatch.of(*(random_connected_graph(Limits(12, edges=30), rng) for _ in range(2)))
     levels = [(1e-3, 40.0), (1e-2, 30.0)]
-    barrier = Barrier(batch.laplacians, levels)
+    barrier = SpectralBarrier(batch.laplacians, levels)
     for kind in [*KINDS] * 15:
         moves = moves_of(kind, batch, rng)
         move = moves.select(rng.choice(np.flatnonzero(gains_of(barrier, moves) > -10), size=1))
-        barrier.apply(move)
-        batch = batch.after(move)
+        barrier.apply_moves(move)
+        batch = batch.after_moves(move)
     moves = all_moves(batch, rng)
-    np.testing.assert_allclose(gains_of(barrier, moves), gains_of(Barrier(batch.laplacians, levels), moves), atol=1e-6)
+    np.testing.assert_allclose(
+        gains_of(barrier, moves), gains_of(SpectralBarrier(batch.laplacians, levels), moves), atol=1e-6
+    )
 
 
-@pytest.mark.parametrize("name", SPECTRAL)
+@pytest.mark.parametrize("name", SPECTRAL_OBJECTIVES)
 def test_costs_are_those_of_dense_matrices(name):
-    objective = SPECTRAL[name]
-    batch = Batch.of(*(State(5, np.array(graph.edges)) for graph, _ in small_graphs(5)))
+    objective = SPECTRAL_OBJECTIVES[name]
+    batch = GraphBatch.of(*(EdgeListGraph(5, np.array(graph.edges)) for graph, _ in small_graphs(5)))
     assert objective.costs(batch) == pytest.approx([costs[name] for _, costs in small_graphs(5)], abs=1e-9)
-    for low, high in batch.ends:
-        below, *above = objective.levels(low, high, 0.2)
+    for low, high in batch.extreme_eigenvalues:
+        below, *above = objective.barrier_levels(low, high, 0.2)
         assert below < low
         assert not above if name == "fiedler" else above[0] > high
-    assert objective.cost(State(4, np.array([[0, 1], [2, 3]]))) == math.inf
+    assert objective.cost(EdgeListGraph(4, np.array([[0, 1], [2, 3]]))) == math.inf
 
 
 # One search
@@ -102,7 +107,7 @@ def test_costs_are_those_of_dense_matrices(name):
 
 def run_barrier_search(objective, start, limits, rng, **options):
     """The best graph of a search, and its cost."""
-    found = list(barrier_search(SPECTRAL[objective], [Walk(0, start, limits, rng)], **options))
+    found = list(barrier_search(SPECTRAL_OBJECTIVES[objective], [LocalSearch(0, start, limits, rng)], **options))
     costs = [cost for _, _, cost in found]
     assert costs == sorted(costs, reverse=True)
     return found[-1][1:]
@@ -112,9 +117,11 @@ def test_a_search_ends_at_its_bound_and_at_its_deadline():
     limits = Limits(10, max_degree=3)
     for objective, bound in (("laplacian", 3 / 7), ("fiedler", -2.0), ("eigenratio", 2.5)):
         rng = np.random.default_rng(0)
-        _, least = run_barrier_search(objective, random_start(limits, rng), limits, rng, cycles=1000, bound=bound)
+        _, least = run_barrier_search(
+            objective, random_connected_graph(limits, rng), limits, rng, cycles=1000, bound=bound
+        )
         assert least == pytest.approx(bound)
-    start = random_start(limits, rng)
+    start = random_connected_graph(limits, rng)
     past = run_barrier_search("laplacian", start, limits, rng, cycles=5, deadline=time.monotonic() - 1)
     np.testing.assert_array_equal(past[0].edges, start.edges)
 
@@ -123,7 +130,7 @@ def test_a_search_ends_at_its_bound_and_at_its_deadline():
 def test_a_search_ends_if_no_move_is_possible(limits):
     rng = np.random.default_rng(0)
     fixed = Limits(limits.nodes, edges=limits.most_edges, min_edges=limits.most_edges)
-    assert math.isfinite(run_barrier_search("laplacian", random_start(fixed, rng), fixed, rng, cycles=1)[1])
+    assert math.isfinite(run_barrier_search("laplacian", random_connected_graph(fixed, rng), fixed, rng, cycles=1)[1])
 
 
 # What is found, against all graphs
@@ -141,7 +148,7 @@ def learn_until(optimum, limits, objective, **options):
     return found
 
 
-@pytest.mark.parametrize("objective", SPECTRAL)
+@pytest.mark.parametrize("objective", SPECTRAL_OBJECTIVES)
 @pytest.mark.parametrize(
     "limits",
     [
@@ -154,7 +161,7 @@ def learn_until(optimum, limits, objective, **options):
     ids=str,
 )
 def test_the_best_of_all_graphs_is_found(objective, limits):
-    optimum = SPECTRAL[objective].value(least_cost(objective, limits)[0])
+    optimum = SPECTRAL_OBJECTIVES[objective].value_from_cost(least_cost(objective, limits)[0])
     assert learn_until(optimum, limits, objective, structured=False).value == pytest.approx(optimum, abs=2e-5)
 
 

@@ -15,7 +15,7 @@ from topokit.errors import ConvergenceError, GraphError, InputError, ScheduleErr
 from topokit.schedule import Schedule
 from topokit.topologies import hypercube_graph, torus_graph
 from topokit.weights.optimal import Certificate, first_order, optimal_weights, weight_problem
-from topokit.weights.optimal.recheck import check_optimality, summary
+from topokit.weights.optimal.recheck import check_optimality, provenance_without_certificates
 
 from support.cases.grids import grid
 from support.oracles.small_graphs import small_graphs
@@ -260,7 +260,7 @@ def test_a_schedule_file_proves_its_weights_optimal(schedule, tmp_path):
     proof = check_optimality(Schedule.load(tmp_path / "petersen.json"))
     assert (proof.slem, proof.lower) == pytest.approx((3 / 7, 3 / 7), abs=1e-9)
     assert "no nonnegative weights on these 15 edges" in proof.sentence()
-    assert "certificate" not in summary(schedule.provenance)["optimality"]
+    assert "certificate" not in provenance_without_certificates(schedule.provenance)["optimality"]
     other = design_graph(nx.petersen_graph(), "metropolis-hastings")
     assert check_optimality(other) is None
     with pytest.raises(ScheduleError, match="its matrix has"):

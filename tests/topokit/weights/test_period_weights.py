@@ -9,7 +9,7 @@ import pytest
 from topokit.convergence.averaging import prove_exact_averaging
 from topokit.designer import design
 from topokit.errors import GraphError, InputError
-from topokit.graphs.edge_colouring import decompose
+from topokit.graphs.edge_colouring import decompose_into_matchings
 from topokit.matrix import MixingMatrix
 from topokit.topologies import one_peer_exponential, one_peer_hypercube
 from topokit.weights.optimal.period import period_norm, period_weights
@@ -37,8 +37,8 @@ def test_an_exact_period_is_left_unchanged(rounds):
     [
         ([nx.petersen_graph()] * 2, False),  # the Laplacian has the eigenvalues 2 and 5: (I - L/2)(I - L/5) = J
         ([nx.cycle_graph(6)] * 3, False),  # found from the start of Chebyshev, not from equal weights
-        (decompose(nx.cycle_graph(8)) * 2, True),  # as many rounds as the diameter
-        pytest.param(decompose(nx.random_regular_graph(4, 8, seed=1)), True, marks=pytest.mark.slow),
+        (decompose_into_matchings(nx.cycle_graph(8)) * 2, True),  # as many rounds as the diameter
+        pytest.param(decompose_into_matchings(nx.random_regular_graph(4, 8, seed=1)), True, marks=pytest.mark.slow),
         ([np.array([[0, 1]]), np.array([[1, 2]]), np.array([[0, 1]])], True),  # 1/2, 2/3, 1/2
     ],
 )

@@ -31,10 +31,10 @@ import numpy as np
 from scipy import sparse
 
 from topokit.errors import ConvergenceError
-from topokit.kinds.faults import sum_fault
+from topokit.kinds.faults import find_wrong_sum
 from topokit.matrix import BoolArray, IntArray, MixingMatrix
 from topokit.matrix.factors import divisors, prime_factors
-from topokit.matrix.mixing_matrix import DENSE_ROWS
+from topokit.matrix.mixing_matrix import MAX_DENSE_ROWS
 from topokit.matrix.null_filter import NullFilter
 from topokit.matrix.trace import Trace
 
@@ -44,7 +44,9 @@ PRIME_UPPER_BOUND = 1 << 20  # small enough that a sum of 2^23 products of two r
 NUM_PROBE_VECTORS = 4
 # Up to this many multiplications, Python's integers are no slower than merging duplicate rows.
 MAX_PYTHON_INTEGER_WORK = 50_000
-LONG = 64  # a longer run is proved by an exact part of it, because the work grows with the square of the length
+LONG_PERIOD_ROUNDS = (
+    64  # a longer run is proved by an exact part of it, because the work grows with the square of the length
+)
 PROBE_WORK_PER_ROUND = 25_000  # fixed cost of a round in a test with random vectors, in multiplications
 PROOF_WORK_PER_ROUND = 200_000  # the same in a proof
 MAX_BLOCK_ENTRIES = 1 << 19  # maximum number of entries of a dense product that are in memory at once
@@ -152,7 +154,7 @@ class ExactProducts:
     @cached_property
     def residues(self) -> list[IntMatrix]:
         """The rounds modulo `prime`, as integer matrices that are sparse unless they are tiny."""
-        return [self._round_modulo(t, self.prime, dense=self.rows <= DENSE_ROWS) for t in range(len(self.rounds))]
+        return [self._round_modulo(t, self.prime, dense=self.rows <= MAX_DENSE_ROWS) for t in range(len(self.rounds))]
 
     def weights_modulo(self, t: int, prime: int) -> IntArray:
         """Return the weights of round t modulo a prime."""
@@ -220,7 +222,7 @@ class ExactProducts:
     def doubly_stochastic(self) -> bool:
         """Whether there is one copy, and all rows and columns of all rounds sum to exactly 1."""
         return self.rows == self.nodes and all(
-            sum_fault(W, axis) is None for W in self.rounds for axis in ("row", "column")
+            find_wrong_sum(W, axis) is None for W in self.rounds for axis in ("row", "column")
         )
 
     def averages_exactly(self, run: Sequence[int]) -> bool:
@@ -228,7 +230,7 @@ class ExactProducts:
 
         With two copies, its first block row must equal [J, 0].
         """
-        if len(run) > LONG and self.doubly_stochastic and self.first_exact_subrun(run) is not None:
+        if len(run) > LONG_PERIOD_ROUNDS and self.doubly_stochastic and self.first_exact_subrun(run) is not None:
             return True
         if not self.has_equal_rows(run):
             return False

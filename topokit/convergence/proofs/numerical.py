@@ -18,10 +18,17 @@ from topokit.matrix import EPS, FloatArray
 from topokit.matrix.trace import round_operators
 from topokit.spectral import DENSE_LIMIT, beta, centred, iterative_norm, require_rounds
 from topokit.spectral.lanczos import MatVec
-from topokit.spectral.periods import Rounds, is_small, mixed, period_product, squared_symbols, transposed_rounds
+from topokit.spectral.periods import (
+    Rounds,
+    apply_rounds,
+    period_product,
+    prefers_dense_product,
+    squared_fourier_moduli,
+    transposed_rounds,
+)
 from topokit.spectral.products import (
-    EXACT_WORK,
-    LARGE,
+    MAX_EXACT_WORK,
+    MAX_UNSCALED_ERROR,
     MIN_UNSCALED_ERROR,
     LogScaledArray,
     apply_error_matrix,
@@ -34,7 +41,7 @@ from topokit.spectral.products import (
     sums_are_one,
 )
 
-TOLERANCE = 1e-9  # far above rounding errors, far below any wrong weight
+EXACT_AVERAGING_TOLERANCE = 1e-9  # far above rounding errors, far below any wrong weight
 # An error that was below this multiple of the tolerance one round earlier has decayed gradually, and is not exact.
 MIN_ABRUPT_DROP_FACTOR = 1000
 NUM_PROBE_VECTORS = 16  # number of random row combinations that select the columns of a product to check
@@ -65,8 +72,8 @@ def rounds_until_error_vanishes(errors: Iterable[float]) -> int | None:
     """
     previous_error = inf
     for count, error in enumerate(errors, start=1):
-        if error <= TOLERANCE:
-            return count if previous_error >= MIN_ABRUPT_DROP_FACTOR * TOLERANCE else None
+        if error <= EXACT_AVERAGING_TOLERANCE:
+            return count if previous_error >= MIN_ABRUPT_DROP_FACTOR * EXACT_AVERAGING_TOLERANCE else None
         previous_error = error
     return None
 
@@ -80,7 +87,7 @@ def error_vanishes(rounds: Rounds) -> bool:
     state = centre_and_normalise(np.random.default_rng(0).standard_normal((nodes, NUM_PROBE_VECTORS)))
     for operator in round_operators(rounds):
         state = centre_and_normalise(operator @ state.values)
-        if state.log_scale <= log(TOLERANCE):
+        if state.log_scale <= log(EXACT_AVERAGING_TOLERANCE):
             if nodes > MAX_SVD_ROWS:  # the ranks would take too long to compute
                 return True
             lost_dimensions = sum(
@@ -105,7 +112,7 @@ def first_column_beyond_tolerance(rounds: Rounds, tolerance: float, *, copies: i
     suspects = np.flatnonzero(~is_close)[:64]
     unit_vectors = np.zeros((rows, suspects.size))
     unit_vectors[suspects, np.arange(suspects.size)] = 1
-    columns = mixed(rounds, unit_vectors)[:nodes]
+    columns = apply_rounds(rounds, unit_vectors)[:nodes]
     expected = np.where(suspects < nodes, 1 / nodes, 0.0)
     is_wrong = ~(np.abs(columns - expected) <= tolerance).all(axis=0)
     if not is_wrong.any():
@@ -113,7 +120,7 @@ def first_column_beyond_tolerance(rounds: Rounds, tolerance: float, *, copies: i
     return int(suspects[is_wrong.argmax()])
 
 
-def run_contraction(rounds: Rounds, *, copies: int = 1, max_work: float | None = None) -> float | None:
+def contraction_norm(rounds: Rounds, *, copies: int = 1, max_work: float | None = None) -> float | None:
     """Compute ||W^(T-1) ... W^(0) - J||_2, for any row and column sums; None if the work exceeds `max_work`.
 
     With two copies it is the norm of the first block row of the product minus [J, 0].
@@ -123,16 +130,16 @@ def run_contraction(rounds: Rounds, *, copies: int = 1, max_work: float | None =
 
 
 def contraction_of(rounds: Rounds, *, copies: int = 1, max_work: float | None = None) -> Contraction | None:
-    """Like `run_contraction`, but also return the contraction per round, which is accurate at any length."""
+    """Like `contraction_norm`, but also return the contraction per round, which is accurate at any length."""
     rows = require_rounds(rounds)
     work = MAX_WORK if max_work is None else max_work
-    squares = squared_symbols(rounds) if copies == 1 else None
+    squares = squared_fourier_moduli(rounds) if copies == 1 else None
     probe = np.random.default_rng(0).standard_normal(rows)
     apply, _ = centred(rounds, copies)
     with np.errstate(over="ignore", invalid="ignore"):
         size = float(np.abs(apply(probe)).max())
     try:
-        if MIN_UNSCALED_ERROR < size < LARGE:
+        if MIN_UNSCALED_ERROR < size < MAX_UNSCALED_ERROR:
             norm = _unscaled_contraction(rounds, squares, copies, work)
             return Contraction(norm, norm ** (1 / len(rounds)))
         if copies == 1 and sums_are_one(rounds):
@@ -144,7 +151,9 @@ def contraction_of(rounds: Rounds, *, copies: int = 1, max_work: float | None = 
                 return _contraction_from_error_matrix(error, len(rounds))
         if size <= MIN_UNSCALED_ERROR:
             norm = max(_unscaled_contraction(rounds, squares, copies, work), EPS)
-            return Contraction(norm, norm ** (1 / len(rounds)), accurate=norm > TOLERANCE / MIN_ABRUPT_DROP_FACTOR)
+            return Contraction(
+                norm, norm ** (1 / len(rounds)), accurate=norm > EXACT_AVERAGING_TOLERANCE / MIN_ABRUPT_DROP_FACTOR
+            )
     except ConvergenceError:
         pass
     return None
@@ -156,11 +165,11 @@ def _unscaled_contraction(rounds: Rounds, squares: FloatArray | None, copies: in
     if squares is not None:
         mean_error = abs(prod(float(W.weight.sum()) / rows for W in rounds) - 1)
         return max(mean_error, float(np.sqrt(squares.prod(axis=0).max())))
-    if copies == 1 and is_small(rounds):
-        return product_norm(period_product(rounds) - 1 / rows)
+    if copies == 1 and prefers_dense_product(rounds):
+        return spectral_norm(period_product(rounds) - 1 / rows)
     apply, transposed = centred(rounds, copies)
     if rows <= DENSE_LIMIT:
-        return product_norm(apply(np.eye(rows)))
+        return spectral_norm(apply(np.eye(rows)))
     if len(rounds) == 1 and copies == 1:
         return beta(rounds[0])
     return _operator_norm_within_budget(apply, transposed, rounds, max_work)
@@ -175,8 +184,8 @@ def _rescaled_contraction(
         if mode_survives.any():
             log_square = float(np.log(squares[:, mode_survives]).sum(axis=0).max())
             return Contraction.of_log(log_square / 2, len(rounds))
-    if is_small(rounds):
-        exact_work = EXACT_WORK * min(max_work / MAX_WORK, 1)
+    if prefers_dense_product(rounds):
+        exact_work = MAX_EXACT_WORK * min(max_work / MAX_WORK, 1)
         return _contraction_from_error_matrix(error_matrix(rounds, exact_work), len(rounds))
     _, scale, accurate = apply_error_matrix(rounds, probe)
     if accurate:
@@ -187,7 +196,7 @@ def _rescaled_contraction(
 
 
 def _contraction_from_error_matrix(error: LogScaledArray, rounds: int) -> Contraction:
-    norm = product_norm(error.values) if error.accurate else 1.0
+    norm = spectral_norm(error.values) if error.accurate else 1.0
     return Contraction.of_log(error.log_scale + log_or_minus_inf(norm), rounds, error.accurate)
 
 
@@ -204,7 +213,7 @@ def _operator_norm_within_budget(apply: MatVec, transposed: MatVec, rounds: Roun
     return iterative_norm(apply_within_budget, transposed, rounds[0].nodes)[0]
 
 
-def product_norm(matrix: FloatArray) -> float:
+def spectral_norm(matrix: FloatArray) -> float:
     """Compute the spectral norm of a dense product. Large matrices use an iterative method if it converges."""
     if matrix.shape[1] > MAX_SVD_ROWS:
         with suppress(ConvergenceError):

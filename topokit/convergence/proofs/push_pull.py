@@ -18,10 +18,10 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 import numpy as np
 
 from topokit.convergence.proofs.exact import NUM_PROBE_VECTORS, ExactProducts, as_exact_rounds
-from topokit.convergence.proofs.numerical import TOLERANCE, rounds_until_error_vanishes
+from topokit.convergence.proofs.numerical import EXACT_AVERAGING_TOLERANCE, rounds_until_error_vanishes
 from topokit.errors import count
 from topokit.kinds.faults import push_pull_block
-from topokit.kinds.kind import Number, number_content
+from topokit.kinds.kind import Number, serialize_number
 from topokit.matrix import MixingMatrix
 
 PullOrPush = Literal["pull", "push"]
@@ -122,7 +122,7 @@ class PushPullProof:
         for name in ("pull_weights", "push_shares"):
             weights = values[name]
             if weights is not None:
-                values[name] = {str(i): number_content(w) for i, w in weights.items()}
+                values[name] = {str(i): serialize_number(w) for i, w in weights.items()}
         return {**values, "sentence": self.sentence()}
 
 
@@ -201,7 +201,7 @@ def _find_agreement_in_floats(
     column = np.eye(1, len(start))[0]
     for factor in applied_factors:
         column = factor @ column
-    nonzero_nodes = np.flatnonzero(np.abs(column) > TOLERANCE).tolist()
+    nonzero_nodes = np.flatnonzero(np.abs(column) > EXACT_AVERAGING_TOLERANCE).tolist()
     return Agreement(num_rounds, {i: float(column[i]) for i in nonzero_nodes})
 
 

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from topokit.convergence.proofs.exact import (
-    LONG,
+    LONG_PERIOD_ROUNDS,
     PROBE_WORK_PER_ROUND,
     CirculantProducts,
     ExactProducts,
@@ -27,7 +27,7 @@ from topokit.convergence.proofs.numerical import MAX_SVD_ROWS, Contraction, cont
 from topokit.errors import count, factor
 from topokit.kinds import Cyclic
 from topokit.matrix import EPS
-from topokit.matrix.trace import blocks_of
+from topokit.matrix.trace import stored_matrices
 from topokit.spectral.periods import Rounds
 from topokit.spectral.products import centre_and_normalise, log_or_minus_inf, sums_are_one
 
@@ -35,7 +35,7 @@ MIN_SEARCHED_ROUNDS = 64  # minimum number of rounds to search, because a power 
 MAX_WINDOW_WORK = 5e9  # limit on the multiplications for all start rounds of a period, which take a few seconds
 NORM_WORK_PER_ROUND = 200_000  # fixed cost of a round in a norm, in multiplications
 MAX_STORED_ENTRIES = 4e7  # limit on the entries of the partial products of a period, which take 8 bytes each
-FEW_STARTS = 16  # for this many start rounds, each product is formed separately
+MAX_SEPARATE_STARTS = 16  # for this many start rounds, each product is formed separately
 
 
 @dataclass(frozen=True)
@@ -149,11 +149,11 @@ def worst_window(rounds: Rounds, *, copies: int = 1, max_work: float = MAX_WINDO
     Windows(period=3, rounds_to_exact=3, start=0, contraction=0.0, contraction_start=0)
     """
     period = len(rounds)
-    if period > LONG and copies == 1 and provably_wrong_column(rounds) is not None:
+    if period > LONG_PERIOD_ROUNDS and copies == 1 and provably_wrong_column(rounds) is not None:
         return Windows(
             period, None, None, *_worst_contraction_over_starts(rounds, list(range(period)), copies, max_work)
         )
-    fractions = as_exact_rounds(rounds) if period > LONG else None
+    fractions = as_exact_rounds(rounds) if period > LONG_PERIOD_ROUNDS else None
     if fractions is not None:
         products = ExactProducts(fractions, copies, max_work)
         if products.doubly_stochastic:
@@ -218,14 +218,14 @@ def _worst_contraction_over_starts(rounds: Rounds, starts: list[int], copies: in
 
     nodes = rounds[0].nodes
     can_store_products = copies == 1 and nodes <= MAX_SVD_ROWS and period * nodes**2 <= MAX_STORED_ENTRIES
-    if len(starts) > FEW_STARTS and can_store_products and sums_are_one(rounds):
+    if len(starts) > MAX_SEPARATE_STARTS and can_store_products and sums_are_one(rounds):
         rates = _contraction_rates_by_start(rounds)
         worst = max(starts, key=rates.__getitem__)
         # Rounding errors can only have inflated a rate, so it is enough to confirm the largest.
         norm = norm_from(worst)
         if norm is not None and norm.accurate and isclose(norm.per_round, rates[worst]):
             return _WorstStart(norm.value, worst)
-    work_per_start = period * NORM_WORK_PER_ROUND + sum(W.nonzeros for W in blocks_of(rounds))
+    work_per_start = period * NORM_WORK_PER_ROUND + sum(W.nonzeros for W in stored_matrices(rounds))
     if len(starts) * work_per_start > max_work:
         return _WorstStart(None, None)
     norms: dict[int, float] = {}
@@ -261,7 +261,9 @@ class _ExactRunProver:
         self._period = Cyclic(rounds, copies=copies).period
         self._budget = WorkBudget(max_work)
         # Finding the modes of a round pays only if it is large, or if its weights are irrational.
-        use_modes = len(rounds) <= max(LONG, rounds[0].nodes) or not all(W.is_exact for W in blocks_of(rounds))
+        use_modes = len(rounds) <= max(LONG_PERIOD_ROUNDS, rounds[0].nodes) or not all(
+            W.is_exact for W in stored_matrices(rounds)
+        )
         self.circulant: CirculantProducts | None = None
         if copies == 1 and use_modes:
             self.circulant = CirculantProducts.of(rounds)

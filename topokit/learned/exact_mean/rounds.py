@@ -9,18 +9,18 @@ import networkx as nx
 import numpy as np
 
 from topokit import __version__
-from topokit.convergence.proofs.exact import LONG
+from topokit.convergence.proofs.exact import LONG_PERIOD_ROUNDS
 from topokit.kinds import Cyclic
 from topokit.learned.exact_mean.broadcast import Broadcast
 from topokit.matrix import Graph, MixingMatrix
 from topokit.schedule import Claims, Schedule
 
-TREE_MEAN = "tree-mean"
-RING_PAIRS = "alternating-pairs"
+TREE_MEAN_NAME = "tree-mean"
+ALTERNATING_PAIRS_NAME = "alternating-pairs"
 MAX_VERIFIED_NODE_ROUNDS = 40_000  # rounds times nodes; multiplying so many in exact arithmetic takes seconds
 
 
-def tree_mean(nodes: int, broadcast: Broadcast) -> Schedule:
+def tree_mean_schedule(nodes: int, broadcast: Broadcast) -> Schedule:
     """Gather the mean at the roots of a broadcast by running it backwards, and then broadcast it.
 
     On the way to the roots, each node holds the mean of the nodes that it has heard from, and its message is weighted
@@ -28,7 +28,7 @@ def tree_mean(nodes: int, broadcast: Broadcast) -> Schedule:
 
     Examples
     --------
-    >>> schedule = tree_mean(3, Broadcast((0, 1), [{2: 1}]))
+    >>> schedule = tree_mean_schedule(3, Broadcast((0, 1), [{2: 1}]))
     >>> (schedule.round(2) @ (schedule.round(1) @ (schedule.round(0) @ [0, 3, 9]))).round(9).tolist()
     [4.0, 4.0, 4.0]
     """
@@ -46,7 +46,7 @@ def tree_mean(nodes: int, broadcast: Broadcast) -> Schedule:
     for senders in broadcast.senders:
         copies = {child: [parent] for child, parent in senders.items()}
         rounds.append(_weighted_mean_round(copies, sizes))
-    return _exact_schedule(TREE_MEAN, rounds, symmetric=len(broadcast.roots) == nodes)
+    return _exact_schedule(TREE_MEAN_NAME, rounds, symmetric=len(broadcast.roots) == nodes)
 
 
 def _weighted_mean_round(sources: Mapping[int, Sequence[int]], sizes: Sequence[int]) -> MixingMatrix:
@@ -66,14 +66,14 @@ def is_even_ring(graph: Graph) -> bool:
     return len(graph) % 2 == 0 and all(degree == 2 for _, degree in graph.degree)
 
 
-def alternating_pairs(ring: Graph) -> Schedule:
+def alternating_pairs_schedule(ring: Graph) -> Schedule:
     """Average a ring of 2k nodes in k symmetric rounds, in which each node alternates between its two neighbours.
 
     The neighbour's weight is 1/2, 2/3, ..., (k - 1)/k, and finally 1/2.
 
     Examples
     --------
-    >>> schedule = alternating_pairs(nx.cycle_graph(6))
+    >>> schedule = alternating_pairs_schedule(nx.cycle_graph(6))
     >>> schedule.period, schedule.claims.exact_averaging
     (3, True)
     """
@@ -89,14 +89,14 @@ def alternating_pairs(ring: Graph) -> Schedule:
         target = np.tile(own, 2)
         source = np.concatenate([own, partner])
         rounds.append(MixingMatrix.from_quotients(nodes, target, source, numerators, denominator))
-    return _exact_schedule(RING_PAIRS, rounds, symmetric=True)
+    return _exact_schedule(ALTERNATING_PAIRS_NAME, rounds, symmetric=True)
 
 
 def _exact_schedule(name: str, rounds: Sequence[MixingMatrix], *, symmetric: bool) -> Schedule:
     """Return the schedule of rounds that are exact by construction. If that is quick, their product is checked."""
     provenance = {"topology": name, "topokit": __version__}
     rule = Cyclic(rounds, mixing="doubly-stochastic" if symmetric else "row-stochastic")
-    if len(rounds) <= LONG and len(rounds) * rule.nodes <= MAX_VERIFIED_NODE_ROUNDS:
+    if len(rounds) <= LONG_PERIOD_ROUNDS and len(rounds) * rule.nodes <= MAX_VERIFIED_NODE_ROUNDS:
         checked = Schedule.of(rule, provenance=provenance)
         if checked.claims.exact_averaging is not None:  # otherwise, the check has reached its limit on the work
             return checked

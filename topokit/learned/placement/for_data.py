@@ -12,16 +12,16 @@ from topokit.learned.placement.renumbering import renumbered, require_renumberab
 from topokit.learned.restarts import COST_SIGNIFICANT_DIGITS
 from topokit.matrix import IntArray
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_positions
+from topokit.schedule.arguments import checks_argument_types
 from topokit.skew import LabelCountsLike, as_label_counts
-from topokit.skew.disagreement import bias_products, quadratic_form
-from topokit.system.search import ENDINGS, Search, Tell, deadline_of, in_words
+from topokit.skew.disagreement import bias_gram_matrix, disagreement_quadratic_form
+from topokit.system.search import STOP_REASON_SUFFIXES, Search, Tell, deadline_of, make_value_reporter
 
 MAX_RESTARTS = 200
 MAX_OPERATIONS = 2**27  # restarts times nodes^3, since a descent takes about n swaps of n^2 operations
 
 
-@checks_positions
+@checks_argument_types
 def place_for_data(
     schedule: Schedule,
     label_counts: LabelCountsLike,
@@ -69,8 +69,8 @@ def place_for_data(
     counts = as_label_counts(label_counts).of_free_nodes(schedule.names)
     pinned_nodes = validate_pinned_nodes(pinned, schedule.nodes)
     require_renumberable(schedule)
-    form = quadratic_form(schedule)
-    products = bias_products(counts)
+    form = disagreement_quadratic_form(schedule)
+    products = bias_gram_matrix(counts)
 
     def cost(place: IntArray) -> tuple[float, float]:
         value = np.vdot(form, products[np.ix_(place, place)])
@@ -81,13 +81,16 @@ def place_for_data(
     flow = (form.max() - form) / (np.ptp(form) or 1.0)
     np.fill_diagonal(flow, 0.0)
     distance = np.diag(products) + np.diag(products)[:, None] - 2 * products
-    tell = in_words(progress, "disagreement {0[0]:.4g}")
+    tell = make_value_reporter(progress, "disagreement {0[0]:.4g}")
     search: Search[IntArray] = Search(deadline, tell_cost=tell)
     restarts = min(MAX_RESTARTS, MAX_OPERATIONS // schedule.nodes**3)
     search_assignment(search, flow, distance, pinned_nodes, np.random.default_rng(seed), cost, restarts=restarts)
     before = cost(np.arange(schedule.nodes))[0]
     value = search.cost[0]
-    summary = f"placed for the data: disagreement {value:.4g} (before: {before:.4g}){ENDINGS.get(search.stopped, '')}"
+    summary = (
+        f"placed for the data: disagreement {value:.4g} (before: "
+        f"{before:.4g}){STOP_REASON_SUFFIXES.get(search.stopped, '')}"
+    )
     entry = {"objective": "disagreement", "value": value, "before": before, "seed": seed, "stopped": search.stopped}
     amplification = schedule.origin.search.amplification
     if amplification is not None:

@@ -7,17 +7,17 @@ from typing import NamedTuple
 
 import numpy as np
 
-from topokit.convergence.messages import rounds_looked_at
-from topokit.errors import InputError, warn_of
+from topokit.convergence.messages import measured_round_indices
+from topokit.errors import InputError, warn_user
 from topokit.learned.placement.assignment import search_assignment
 from topokit.learned.placement.renumbering import renumbered, require_renumberable, validate_pinned_nodes
 from topokit.matrix import BoolArray, IntArray
 from topokit.matrix.traffic import messages_of_matrix
 from topokit.network import Network
-from topokit.network.names import names_on_hosts
+from topokit.network.names import node_names_from_hosts
 from topokit.node_names import NodeNames
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_positions
+from topokit.schedule.arguments import checks_argument_types
 from topokit.system.search import Search
 
 MAX_NODES = 512  # at this size, the search takes seconds
@@ -32,7 +32,7 @@ class KeptLinks(NamedTuple):
     links: int
 
 
-@checks_positions
+@checks_argument_types
 def keep_links(
     schedule: Schedule, old: Schedule, *, network: Network | None = None, pinned: Iterable[int] = (), seed: int = 0
 ) -> KeptLinks:
@@ -76,12 +76,12 @@ def keep_links(
         )
     new_links = _communicating_pairs(schedule)
     old_links = _communicating_pairs(old)
-    names = machines_of(schedule)
-    old_names = machines_of(old)
+    names = machine_names(schedule)
+    old_names = machine_names(old)
     if names is None or old_names is None:
         known_names = names or old_names
         if known_names:
-            warn_of(NodeNames(len(known_names), known_names).match(None, "the older schedule").note)
+            warn_user(NodeNames(len(known_names), known_names).match(None, "the older schedule").note)
         names = list(range(n))
         old_names = list(range(old.nodes))
     old_number_of = {name: k for k, name in enumerate(old_names)}
@@ -116,14 +116,14 @@ def keep_links(
     return KeptLinks(result, kept, links)
 
 
-def machines_of(schedule: Schedule) -> list[int | str] | None:
+def machine_names(schedule: Schedule) -> list[int | str] | None:
     """Return the machine name of each node, from the labels or else the placement. None if there is neither."""
     if schedule.labels is not None:
         return list(schedule.labels)
     hosts = {place.node: place.host for place in schedule.placement or () if place.host is not None}
     if len(hosts) != schedule.nodes:
         return None
-    return list(names_on_hosts([hosts[k] for k in range(schedule.nodes)]))
+    return list(node_names_from_hosts([hosts[k] for k in range(schedule.nodes)]))
 
 
 def _communicating_pairs(schedule: Schedule) -> BoolArray:
@@ -138,7 +138,7 @@ def _communicating_pairs(schedule: Schedule) -> BoolArray:
     else:
         rounds = rule.connections()
         if rounds is None:
-            messages = [phase for t in rounds_looked_at(rule) for phase in rule.phases(t)]
+            messages = [phase for t in measured_round_indices(rule) for phase in rule.phases(t)]
         else:
             messages = [messages_of_matrix(W, rule.copies) for W in rounds]
     for phase in messages:

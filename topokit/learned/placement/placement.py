@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 
-from topokit.convergence.messages import rounds_looked_at
+from topokit.convergence.messages import measured_round_indices
 from topokit.errors import InputError, LinkError
 from topokit.kinds import Pairwise
 from topokit.learned.placement.assignment import RELATIVE_TOLERANCE, search_assignment
@@ -16,11 +16,17 @@ from topokit.learned.placement.renumbering import renumbered, require_renumberab
 from topokit.matrix import FloatArray, IntArray
 from topokit.matrix.traffic import MessageList
 from topokit.network import Network, parse_size
-from topokit.network.cost import busy_seconds, least_seconds, message_seconds, pair_seconds, require_nodes
+from topokit.network.cost import (
+    message_seconds,
+    pair_exchange_seconds,
+    require_same_node_count,
+    resource_busy_seconds,
+    round_seconds_lower_bound,
+)
 from topokit.schedule import Place, Schedule
-from topokit.schedule.arguments import checks_positions
+from topokit.schedule.arguments import checks_argument_types
 from topokit.system.search import Search, Tell
-from topokit.system.sizes import PLACEMENT
+from topokit.system.sizes import PLACEMENT_NODES_LIMIT
 
 SWAPS_PER_NODE = 8  # random swaps per node after each descent, judged by the predicted seconds
 
@@ -60,7 +66,7 @@ class Placement:
         InputError
             If the schedule has a different number of nodes or draws its rounds by node number.
         """
-        require_nodes(schedule.nodes, self.network)
+        require_same_node_count(schedule.nodes, self.network)
         places = self.places(device=device, nodes_per_rank=nodes_per_rank)
         new_places = [replace(places[old], node=new) for new, old in enumerate(np.argsort(self.permutation))]
         result = renumbered(schedule, self.permutation, placement=new_places)
@@ -108,7 +114,7 @@ class Placement:
         return f"placed: {self.seconds:.3g} s per round (before: {before}; lower bound: {self.lower:.3g} s)"
 
 
-@checks_positions
+@checks_argument_types
 def place(
     schedule: Schedule,
     network: Network,
@@ -163,8 +169,8 @@ def place(
     ['host0', 'host0', 'host0', 'host0', 'host1', 'host1', 'host1', 'host1']
     """
     size = parse_size(message_bytes, "the size of a message")
-    PLACEMENT.check(schedule.nodes)
-    require_nodes(schedule.nodes, network)
+    PLACEMENT_NODES_LIMIT.check(schedule.nodes)
+    require_same_node_count(schedule.nodes, network)
     if isinstance(schedule.rule, Pairwise):
         raise InputError(f"{schedule.name} is asynchronous; expected a schedule that has rounds")
     require_renumberable(schedule)
@@ -174,7 +180,7 @@ def place(
         """Return the seconds per round without overhead and, to break ties, the 2-norm of all busy times."""
         total = np.zeros(2)
         for (source, target, vectors), share in rounds:
-            busy = busy_seconds(network, MessageList(place[source], place[target], vectors), size)
+            busy = resource_busy_seconds(network, MessageList(place[source], place[target], vectors), size)
             total += share * np.array([busy.max(initial=0.0), math.sqrt(np.square(busy).sum())])  # no BLAS
         if not np.isfinite(total[0]):
             return math.inf, math.inf
@@ -182,7 +188,7 @@ def place(
 
     def report_improvement(place: IntArray) -> None:
         if search.cost[0] + overhead < before:
-            search.say(f"{search.cost[0] + overhead:.3g} s per round, lower bound {lower:.3g} s")
+            search.report_progress(f"{search.cost[0] + overhead:.3g} s per round, lower bound {lower:.3g} s")
 
     traffic = np.zeros((schedule.nodes, schedule.nodes))  # mean number of vectors per round between two nodes
     for (source, target, vectors), share in rounds:
@@ -192,7 +198,7 @@ def place(
     complete_network = replace(Network.uniform(schedule.nodes, 1.0), overhead=network.overhead)
     overhead = sum(share * message_seconds(complete_network, *messages).overhead for messages, share in rounds)
     before = seconds(np.arange(schedule.nodes))[0] + overhead
-    lower = least_seconds(network, rounds, traffic, size) * (1 - RELATIVE_TOLERANCE) + overhead
+    lower = round_seconds_lower_bound(network, rounds, traffic, size) * (1 - RELATIVE_TOLERANCE) + overhead
     search = Search(deadline, tell, report_improvement)
     pinned_nodes = validate_pinned_nodes(pinned, schedule.nodes)
     rng = np.random.default_rng(seed)
@@ -217,7 +223,7 @@ def place(
 
 def _phases_with_frequencies(schedule: Schedule) -> list[tuple[MessageList, float]]:
     """Return the distinct phases of a schedule's rounds, each with the fraction of rounds in which it occurs."""
-    rounds = rounds_looked_at(schedule.rule)
+    rounds = measured_round_indices(schedule.rule)
     phase_counts: dict[tuple[bytes, ...], tuple[MessageList, int]] = {}
     for t in rounds:
         for messages in schedule.rule.phases(t):
@@ -230,7 +236,7 @@ def _phases_with_frequencies(schedule: Schedule) -> list[tuple[MessageList, floa
 def _exchange_seconds_matrix(network: Network, size: float) -> FloatArray:
     """Return the seconds of an exchange for each pair of nodes, with a large penalty where a link is missing."""
     seconds = np.zeros((network.nodes, network.nodes))
-    seconds[network.linked] = np.add(*pair_seconds(network, np.argwhere(network.linked), size))
+    seconds[network.linked] = np.add(*pair_exchange_seconds(network, np.argwhere(network.linked), size))
     missing = network.nodes * (1 + seconds.max()) * np.isnan(network.link_matrices[0])
     np.fill_diagonal(missing, 0)
     return np.asarray(seconds + missing + missing.T)

@@ -10,12 +10,12 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from topokit.errors import InputError
-from topokit.graphs.sketch import for_nodes
+from topokit.graphs.provenance import provenance_for_node_subset
 from topokit.kinds import Cyclic, Kind, Matchings, Pairwise, Sampled, Tree, Trees
 from topokit.matrix import IntArray
 from topokit.schedule import Place, Schedule
 from topokit.weights.optimal.certificate import Certificate
-from topokit.weights.optimal.recheck import KEY
+from topokit.weights.optimal.recheck import OPTIMALITY_KEY
 
 
 def renumbered(schedule: Schedule, permutation: ArrayLike, *, placement: Iterable[Place] | None = None) -> Schedule:
@@ -41,13 +41,13 @@ def renumbered(schedule: Schedule, permutation: ArrayLike, *, placement: Iterabl
     rule = schedule.rule
     if is_changed:
         rule = _renumber_rule(rule, new_numbers)
-    provenance = for_nodes(schedule.provenance, schedule.nodes, order.tolist())
+    provenance = provenance_for_node_subset(schedule.provenance, schedule.nodes, order.tolist())
     provenance |= {"order": order.tolist(), "of": schedule.content_hash}
     if is_changed:
         provenance.pop("packing", None)  # this entry describes the trees' network with the old node numbers
-    stored = provenance.get(KEY)
+    stored = provenance.get(OPTIMALITY_KEY)
     if isinstance(stored, dict) and "certificate" in stored:
-        provenance[KEY] = stored | {
+        provenance[OPTIMALITY_KEY] = stored | {
             "certificate": _renumber_certificate(schedule.nodes, stored["certificate"], new_numbers)
         }
     if placement is None and schedule.placement is not None:

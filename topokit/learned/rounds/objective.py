@@ -45,7 +45,7 @@ class SteadyDistanceObjective:
         The probability that each link works in a round.
     bias : array of shape (nodes, directions)
         The constant differences between the nodes' gradients. Each column sums to 0.
-    memory : float
+    decay : float
         The share of a deviation that a training step keeps.
     rounds_per_step : int
         The period must be a multiple of this.
@@ -56,7 +56,7 @@ class SteadyDistanceObjective:
     edges: IntArray
     delivery: FloatArray
     bias: Matrix
-    memory: float
+    decay: float
     rounds_per_step: int = 1
     deadline: float = inf
 
@@ -69,13 +69,13 @@ class SteadyDistanceObjective:
         """Return the share of a deviation that is kept between round t - 1 and round t."""
         if t % self.rounds_per_step:  # within one optimizer step
             return 1.0
-        return self.memory
+        return self.decay
 
     def apply_optimizer_step(self, t: int, state: Any, source: Any, power: int = 1) -> Any:
         """Return decay^power state + source if an optimizer step precedes round t, and otherwise the state."""
         if t % self.rounds_per_step:
             return state
-        return self.memory**power * state + source
+        return self.decay**power * state + source
 
     @cached_property
     def centring_matrix(self) -> Matrix:

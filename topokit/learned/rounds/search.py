@@ -18,25 +18,25 @@ from scipy.sparse import csgraph
 
 from topokit import __version__
 from topokit.graphs.adjacency import adjacency_of_edges, graph_of_edges, sorted_edges
-from topokit.graphs.edge_colouring import decompose
-from topokit.graphs.matchings import heavy_matching
+from topokit.graphs.edge_colouring import decompose_into_matchings
+from topokit.graphs.matchings import approximate_max_weight_matching
 from topokit.kinds.link_losses import LinkLosses, loss_rates
+from topokit.learned.rounds.baselines import edge_colouring_links
 from topokit.learned.rounds.objective import EVALUATION_DTYPE, PeriodEvaluation, SteadyDistanceObjective
-from topokit.learned.rounds.simple import colour_classes
 from topokit.learned.rounds.weights import connects_all_nodes, mixing_matrix, optimize_link_weights
 from topokit.matrix import FloatArray, IntArray
 from topokit.schedule import Schedule
 from topokit.skew import LabelCounts
-from topokit.skew.disagreement import OWN_BIAS
-from topokit.skew.memories import MEMORY
+from topokit.skew.decay_factors import DEFAULT_DECAY
+from topokit.skew.disagreement import OWN_BIAS_SQUARED_NORM
 from topokit.system.search import Search, Tell, deadline_of
-from topokit.system.sizes import SEARCHED_ROUNDS
+from topokit.system.sizes import ROUND_SEARCH_SIZE_LIMIT
 
-LEARNED_ROUNDS = "learned-rounds"
-PERIOD = 6  # periods of 4 to 12 rounds trained equally well
-STAGES = 3  # each stage consists of moves, and then of steps on the weights
-MOVES = 40  # in each stage
-WEIGHT_STEPS = 10  # in each stage
+LEARNED_ROUNDS_NAME = "learned-rounds"
+DEFAULT_PERIOD = 6  # periods of 4 to 12 rounds trained equally well
+NUM_STAGES = 3  # each stage consists of moves, and then of steps on the weights
+MOVES_PER_STAGE = 40  # in each stage
+WEIGHT_STEPS_PER_STAGE = 10  # in each stage
 # An evaluation costs about the period times the squared number of nodes. Large searches take fewer moves and steps, so
 # that they stay within this work. Unlike a time limit, that gives the same result on a slower machine.
 MAX_OPERATIONS = 3e8
@@ -47,7 +47,7 @@ START_TEMPERATURE = 0.4  # the first standard deviation of the logarithms of the
 UPHILL_TOLERANCE_FACTOR = 0.1  # times the temperature: how much worse a move may make the objective
 
 
-def objective_of(
+def steady_distance_objective(
     nodes: int, edges: IntArray, counts: LabelCounts | None, failures: tuple[float | LinkLosses, float] = (0, 0)
 ) -> SteadyDistanceObjective:
     """Return the objective on connected, sorted `edges`. Without label counts, each node has a class of its own."""
@@ -56,11 +56,11 @@ def objective_of(
         labels = counts.bias
         if labels.shape[1] > nodes:  # fewer columns with the same products suffice
             labels = np.linalg.qr(labels.T)[1].T
-        bias = np.hstack((labels, np.sqrt(OWN_BIAS) * bias))
+        bias = np.hstack((labels, np.sqrt(OWN_BIAS_SQUARED_NORM) * bias))
     # Links that share a failing node are treated as independent, which is exact for one peer.
     link_loss, node_loss = failures
     delivery = (1 - loss_rates(link_loss, *edges.T)) * (1 - node_loss) ** 2
-    return SteadyDistanceObjective(edges, delivery, bias.astype(EVALUATION_DTYPE), MEMORY)
+    return SteadyDistanceObjective(edges, delivery, bias.astype(EVALUATION_DTYPE), DEFAULT_DECAY)
 
 
 def learn_rounds(
@@ -80,7 +80,7 @@ def learn_rounds(
     Examples
     --------
     >>> ring = np.array([[0, 1], [0, 3], [1, 2], [2, 3]])
-    >>> [learn_rounds(objective_of(4, ring, None), peers).period for peers in (1, 2)]
+    >>> [learn_rounds(steady_distance_objective(4, ring, None), peers).period for peers in (1, 2)]
     [6, 1]
     """
     search: Search[FloatArray] = Search(deadline_of(time_limit), progress)
@@ -92,22 +92,24 @@ def learn_rounds(
             _anneal_matchings(objective, peers, np.random.default_rng(seed), search)
     rounds = [mixing_matrix(objective.nodes, objective.edges, weights) for weights in search.best]
     entry = {"objective": "steady-distance", "peers": peers, "seed": seed, "stopped": search.stopped}
-    return Schedule.cyclic(rounds, provenance={"topology": LEARNED_ROUNDS, "topokit": __version__, "search": entry})
+    return Schedule.cyclic(
+        rounds, provenance={"topology": LEARNED_ROUNDS_NAME, "topokit": __version__, "search": entry}
+    )
 
 
 def _affordable_effort_fraction(objective: SteadyDistanceObjective, period: int) -> float:
     """Return the fraction of the usual moves and steps that fits into the limit on the work."""
-    SEARCHED_ROUNDS.check(period * objective.nodes**2)
-    evaluation = max(period, PERIOD) * objective.nodes**2
+    ROUND_SEARCH_SIZE_LIMIT.check(period * objective.nodes**2)
+    evaluation = max(period, DEFAULT_PERIOD) * objective.nodes**2
     if objective.has_failures:
         evaluation *= FAILURES_COST_FACTOR
-    return min(MAX_OPERATIONS / evaluation / (STAGES * (MOVES + WEIGHT_STEPS)), 1)
+    return min(MAX_OPERATIONS / evaluation / (NUM_STAGES * (MOVES_PER_STAGE + WEIGHT_STEPS_PER_STAGE)), 1)
 
 
 def _optimize_weights_on_all_links(objective: SteadyDistanceObjective, search: Search[FloatArray]) -> None:
     """Optimize the weights of one step's rounds, starting with those of Metropolis-Hastings."""
     period = objective.rounds_per_step
-    steps = ceil(_affordable_effort_fraction(objective, period) * STAGES * WEIGHT_STEPS * 2)
+    steps = ceil(_affordable_effort_fraction(objective, period) * NUM_STAGES * WEIGHT_STEPS_PER_STAGE * 2)
     degrees = np.bincount(objective.edges.ravel())
     metropolis_weights = 1 / (1 + degrees[objective.edges].max(axis=1))
     evaluation = _evaluate_and_offer_start(objective, np.tile(metropolis_weights, (period, 1)), search)
@@ -144,24 +146,24 @@ def _anneal_matchings(
     objective: SteadyDistanceObjective, peers: int, rng: np.random.Generator, search: Search[FloatArray]
 ) -> None:
     required = _spanning_tree_matchings(objective, rng)
-    period = objective.rounds_per_step * ceil(max(PERIOD, len(required) / peers) / objective.rounds_per_step)
+    period = objective.rounds_per_step * ceil(max(DEFAULT_PERIOD, len(required) / peers) / objective.rounds_per_step)
     effort = _affordable_effort_fraction(objective, period)
-    moves = ceil(effort * MOVES)
+    moves = ceil(effort * MOVES_PER_STAGE)
     weights, matchings = _initial_weights_and_matchings(objective, period, peers, required, rng)
     state = _PeriodState(_evaluate_and_offer_start(objective, weights, search), matchings)
-    _offer_edge_colouring(objective, peers, period, ceil(effort * WEIGHT_STEPS), search)
+    _offer_edge_colouring(objective, peers, period, ceil(effort * WEIGHT_STEPS_PER_STAGE), search)
     slots = cycle(sorted(state.matchings))
     # A short search has no time to recover from a high temperature.
-    temperatures = iter(np.linspace(effort * START_TEMPERATURE, 0, STAGES * moves))
-    for stage in range(STAGES):
-        search.say(f"searching for rounds, stage {stage + 1} of {STAGES}")
+    temperatures = iter(np.linspace(effort * START_TEMPERATURE, 0, NUM_STAGES * moves))
+    for stage in range(NUM_STAGES):
+        search.report_progress(f"searching for rounds, stage {stage + 1} of {NUM_STAGES}")
         for slot in islice(slots, moves):
             if search.timed_out:
                 return
             state = _try_replacing_matching(state, slot, next(temperatures), rng)
             search.offer(state.evaluation.weights, state.evaluation.value)
         evaluation = optimize_link_weights(
-            state.evaluation, state.links_by_round, ceil(effort * WEIGHT_STEPS), search.deadline
+            state.evaluation, state.links_by_round, ceil(effort * WEIGHT_STEPS_PER_STAGE), search.deadline
         )
         state = state._replace(evaluation=evaluation)
         search.offer(evaluation.weights, evaluation.value)
@@ -173,7 +175,7 @@ def _offer_edge_colouring(
     """Offer an edge colouring that fits the period, with optimized weights. On a ring, moves do not find its order."""
     n = objective.nodes
     edges = objective.edges
-    links = [np.searchsorted(edges @ [n, 1], pairs @ [n, 1]) for pairs in colour_classes(n, edges, peers)]
+    links = [np.searchsorted(edges @ [n, 1], pairs @ [n, 1]) for pairs in edge_colouring_links(n, edges, peers)]
     if period % len(links) == 0:
         links *= period // len(links)
         weights = np.array([np.bincount(used, minlength=len(edges)) for used in links]) / (peers + 0.25)
@@ -189,7 +191,7 @@ def _spanning_tree_matchings(objective: SteadyDistanceObjective, rng: np.random.
     edges = objective.edges
     order = rng.permutation(n)
     tree = csgraph.depth_first_tree(adjacency_of_edges(n, order.argsort()[edges]), 0).tocoo()
-    matchings = decompose(graph_of_edges(n, sorted_edges(n, order[tree.row], order[tree.col])))
+    matchings = decompose_into_matchings(graph_of_edges(n, sorted_edges(n, order[tree.row], order[tree.col])))
     return [np.searchsorted(edges @ [n, 1], pairs @ [n, 1]) for pairs in matchings]
 
 
@@ -203,7 +205,9 @@ def _initial_weights_and_matchings(
         gains = objective.delivery * rng.uniform(1, 2, len(objective.edges)) / (1 + np.count_nonzero(weights, axis=0))
         if number < len(required):
             gains[required[number]] += objective.nodes
-        matchings[t, peer] = heavy_matching(objective.nodes, objective.edges, gains * (weights[t] == 0))
+        matchings[t, peer] = approximate_max_weight_matching(
+            objective.nodes, objective.edges, gains * (weights[t] == 0)
+        )
         weights[t, matchings[t, peer]] = 1 / (peers + 0.5)
     return weights, matchings
 
@@ -218,7 +222,9 @@ def _try_replacing_matching(
     weights = old.weights.copy()
     weights[t, state.matchings[slot]] = 0
     best_weights, gains = _replacement_weights_and_gains(old, t, state.matchings[slot], weights[t])
-    chosen = heavy_matching(objective.nodes, objective.edges, gains * rng.lognormal(0, temperature, len(gains)))
+    chosen = approximate_max_weight_matching(
+        objective.nodes, objective.edges, gains * rng.lognormal(0, temperature, len(gains))
+    )
     weights[t, chosen] = best_weights[chosen]
     if not connects_all_nodes(objective, weights):
         return state

@@ -40,10 +40,10 @@ from topokit.learned.sequences.learned_sequence import (
 from topokit.learned.sequences.period_fit import Exchange, matrix_from_exchanges
 from topokit.learned.sequences.sequence_search import SequenceSearch, edge_colouring_rounds
 from topokit.matrix import BoolArray, IntArray, MixingMatrix
-from topokit.network.cost import card_rates, exchange_seconds, message_seconds, round_seconds
+from topokit.network.cost import duplex_card_rates, exchange_seconds, message_seconds, round_seconds
 from topokit.network.model import Network
 from topokit.network.quantities import parse_size
-from topokit.schedule.arguments import checks_positions
+from topokit.schedule.arguments import checks_argument_types
 from topokit.system.search import Tell
 from topokit.weights.optimal.period import period_norm
 
@@ -53,7 +53,7 @@ MAX_SEARCHED_HOSTS = 16  # if links are missing, a sequence search runs on netwo
 MIN_ERROR_REDUCTION = 1e-6  # a period that reduces the error by less than this fraction counts as not converging
 
 
-@checks_positions
+@checks_argument_types
 def host_sequence(
     network: Network,
     message_bytes: str | float,
@@ -175,7 +175,7 @@ class _HostSequenceSearch:
         if hosts == 1:
             self._offer_if_converging(self.intra_host_rounds, [])
             return
-        rates = card_rates(self.network)
+        rates = duplex_card_rates(self.network)
         rate_classes = np.round(np.log(rates) / math.log(RATE_CLASS_RATIO)).tolist()
         kinds = list(zip(rate_classes, self.host_sizes, strict=True))
         # Among hosts with equal rates, those with the most common number of nodes come first.

@@ -17,8 +17,8 @@ from topokit.network.cost import round_seconds
 from topokit.network.model import Network
 from topokit.network.prediction import consensus_seconds
 from topokit.schedule import Schedule
-from topokit.system.integers import takes_numpy
-from topokit.system.search import ENDINGS, Search, Stopped
+from topokit.system.integers import converts_numpy_arguments
+from topokit.system.search import STOP_REASON_SUFFIXES, Search, Stopped
 from topokit.weights.optimal.period import period_norm
 
 
@@ -56,7 +56,7 @@ class LearnedSequence:
     details: dict[str, Any] = field(default_factory=dict)
 
     @classmethod
-    @takes_numpy
+    @converts_numpy_arguments
     def of(cls, rounds: tuple[MixingMatrix, ...], bound: int, method: str = "search", **more: Any) -> LearnedSequence:
         """Create a `LearnedSequence` from rounds, computing their contraction.
 
@@ -112,7 +112,7 @@ class LearnedSequence:
             text += f", {self.seconds:.4g} s to reduce the error 1000-fold"
         if self.amplification > 1 + 1e-9:
             text += f"; a single round can amplify the error {self.amplification:.3g}-fold"
-        return text + {**ENDINGS, "bound": "; no sequence is shorter"}.get(self.stopped, "")
+        return text + {**STOP_REASON_SUFFIXES, "bound": "; no sequence is shorter"}.get(self.stopped, "")
 
 
 class BestSequenceTracker(Search[LearnedSequence]):
@@ -123,7 +123,7 @@ class BestSequenceTracker(Search[LearnedSequence]):
     def keep_if_better(self, sequence: LearnedSequence) -> None:
         """Store the sequence and report it as progress, if it is better than the best so far."""
         if self.offer(sequence, _sequence_sort_key(sequence)):
-            self.say(sequence.sentence())
+            self.report_progress(sequence.sentence())
 
     def result(self) -> LearnedSequence:
         """Return the best sequence, with how the search ended."""

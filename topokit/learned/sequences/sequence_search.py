@@ -10,14 +10,14 @@ from fractions import Fraction
 import numpy as np
 
 from topokit.errors import ConvergenceError, GraphError
-from topokit.kinds.kind import pair_averages
-from topokit.learned.rounds.simple import colour_classes
+from topokit.kinds.kind import laplacian_mixing_matrix
+from topokit.learned.rounds.baselines import edge_colouring_links
 from topokit.learned.sequences.anneal import DirectedPeriods, UndirectedPeriods, anneal_chains
 from topokit.learned.sequences.learned_sequence import BestSequenceTracker, LearnedSequence, least_rounds
 from topokit.learned.sequences.period_fit import matrices_from_edges, refine_to_exact_weights
 from topokit.matrix import BoolArray, FloatArray, IntArray, MixingMatrix
 from topokit.topologies import base_graph
-from topokit.topologies.common import kronecker
+from topokit.topologies.common import kronecker_with_identities
 from topokit.topologies.euclid import euclid_sequence
 from topokit.weights.optimal.period import period_weights
 
@@ -88,8 +88,8 @@ class SequenceSearch:
                 parts.append(factor.find_shortest().rounds)
                 self.best_sequence.evaluations += factor.best_sequence.evaluations
             # First average within groups of b consecutive nodes, then among the a nodes at each position in the groups.
-            within_groups = [kronecker(a, W, 1) for W in parts[1]]
-            across_groups = [kronecker(1, W, b) for W in parts[0]]
+            within_groups = [kronecker_with_identities(a, W, 1) for W in parts[1]]
+            across_groups = [kronecker_with_identities(1, W, b) for W in parts[0]]
             self._offer_rounds((*within_groups, *across_groups), f"product of {a} x {b}")
 
     def find_with_period(self, period: int) -> LearnedSequence:
@@ -123,7 +123,9 @@ class SequenceSearch:
                 if chains["cost"][k] < best_cost - 1e-9:
                     best = {name: values[k].copy() for name, values in chains.items()}
                     best_cost = float(chains["cost"][k])
-                    self.best_sequence.say(f"{periods.period} rounds with contraction {math.exp(best_cost):.3g}")
+                    self.best_sequence.report_progress(
+                        f"{periods.period} rounds with contraction {math.exp(best_cost):.3g}"
+                    )
                 if exact and isinstance(periods, UndirectedPeriods):
                     close = np.flatnonzero(chains["cost"] < NEARLY_EXACT_LOG_NORM)
                     if any(self._try_exact_weights(periods, chains["stubs"][k], chains["weights"][k]) for k in close):
@@ -180,8 +182,8 @@ def edge_colouring_rounds(allowed: BoolArray, degree: int, period: int | None) -
     Every edge has the weight 1/(degree + 1). The rounds are repeated to fill `period`. Return None if `period` is too
     short to use all matchings.
     """
-    groups = colour_classes(len(allowed), np.argwhere(np.triu(allowed)), degree)
+    groups = edge_colouring_links(len(allowed), np.argwhere(np.triu(allowed)), degree)
     if period is not None and period < len(groups):
         return None
-    rounds = [pair_averages(len(allowed), edges, Fraction(1, degree + 1)) for edges in groups]
+    rounds = [laplacian_mixing_matrix(len(allowed), edges, Fraction(1, degree + 1)) for edges in groups]
     return tuple(rounds[k % len(rounds)] for k in range(period or len(rounds)))

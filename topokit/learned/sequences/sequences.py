@@ -19,13 +19,13 @@ from topokit.learned.sequences.host_sequences import DEFAULT_HOST_STEPS, MIN_ERR
 from topokit.learned.sequences.learned_sequence import BestSequenceTracker, LearnedSequence
 from topokit.learned.sequences.sequence_search import DEFAULT_ANNEALING_STEPS, SequenceSearch, edge_colouring_rounds
 from topokit.matrix import BoolArray
-from topokit.network.cost import require_nodes
+from topokit.network.cost import require_same_node_count
 from topokit.network.model import Network
-from topokit.system.integers import takes_numpy
+from topokit.system.integers import converts_numpy_arguments
 from topokit.system.search import Tell
 
 
-@takes_numpy
+@converts_numpy_arguments
 def learn_sequence(
     nodes: int,
     *,
@@ -94,7 +94,7 @@ def learn_sequence(
     _check_arguments(degree, period, steps, weights)
     limits = Limits(nodes, allowed=allowed)
     if network is not None:
-        require_nodes(nodes, network)
+        require_same_node_count(nodes, network)
         limits = Limits.of_network(network, allowed=allowed)
     limits.require()
     if directed and (period is None or network is not None):

@@ -27,8 +27,8 @@ from numpy.typing import NDArray
 
 from topokit.errors import ConvergenceError
 from topokit.matrix import EPS, FloatArray, IntArray
-from topokit.spectral.groups import group_shape, turns
-from topokit.spectral.laplacians import off_diagonal
+from topokit.spectral.groups import fourier_phases, translation_group_shape
+from topokit.spectral.laplacians import without_diagonal
 from topokit.weights.optimal.certificate import Certificate, SolverIterate
 from topokit.weights.optimal.problem import WeightProblem, infeasible_weights_error
 
@@ -41,7 +41,7 @@ def find_cayley_group_shape(problem: WeightProblem) -> tuple[int, ...] | None:
     bounds = np.zeros(len(problem.edges)) if problem.upper is None else problem.upper
     _, bound_index = np.unique(bounds, return_inverse=True)
     colours = bound_index.astype(np.float64) + 1  # edges with equal bounds get equal, nonzero weights
-    return group_shape(off_diagonal(problem.sparse_laplacian(colours)))
+    return translation_group_shape(without_diagonal(problem.sparse_laplacian(colours)))
 
 
 def optimise_cayley_weights(problem: WeightProblem, shape: tuple[int, ...], deadline: float) -> SolverIterate:
@@ -127,7 +127,7 @@ class _CayleyLinearProgram:
         digits = np.stack(np.unravel_index(numbers, shape))
         conjugates = np.ravel_multi_index(tuple(-digits % sizes), shape)
         self.modes = numbers[numbers <= conjugates]
-        half_angles = np.pi * turns(self.modes, classes, shape)
+        half_angles = np.pi * fourier_phases(self.modes, classes, shape)
         sine = np.sin(half_angles)  # 1 - cos is 2 sin^2, without cancellation
         eigenvalues = 2 * sine**2
         if problem.directed:
@@ -195,7 +195,7 @@ class _CayleyLinearProgram:
     def certificate(self, mode: IntArray, angle: FloatArray, multipliers: FloatArray, price: float) -> Certificate:
         """Return the factored dual matrix Y[v, u] = sum over characters of multiplier / n cos(theta (u - v) - t)."""
         n = self.problem.nodes
-        theta = 2 * np.pi * turns(np.arange(n), self.modes[mode], self.shape)
+        theta = 2 * np.pi * fourier_phases(np.arange(n), self.modes[mode], self.shape)
         size = np.sqrt(multipliers / n)
         columns = [size * np.cos(theta), size * np.sin(theta)]
         rotated_columns = [size * np.cos(theta - angle), size * np.sin(theta - angle)]

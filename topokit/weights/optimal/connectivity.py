@@ -23,7 +23,7 @@ from topokit.graphs.adjacency import GraphLike, adjacency_of_edges
 from topokit.graphs.messages import messages_of, require_connected
 from topokit.matrix import EPS, FloatArray, IntArray
 from topokit.system.search import Search, deadline_of
-from topokit.system.threads import few_threads
+from topokit.system.threads import limit_blas_threads
 from topokit.weights.optimal.affine import LaplacianProgram, group_sum_matrix
 from topokit.weights.optimal.central_path import LinearConstraints, PrimalDualPoint, follow_central_path
 from topokit.weights.optimal.problem import WeightProblem, broadcast_checked_numbers
@@ -160,8 +160,8 @@ def maximal_connectivity(
     bound = np.inf
     converged_iterations = 0
     previous_seconds = 0.0
-    with few_threads(problem.nodes):
-        for iterations, point in enumerate(path_of(problem, tolerance / 4)):  # noqa: B007
+    with limit_blas_threads(problem.nodes):
+        for iterations, point in enumerate(connectivity_iterates(problem, tolerance / 4)):  # noqa: B007
             now = search.seconds
             bound = min(bound, problem.bound(point.dual_factors[0], point.multipliers[problem.count :]))
             # After convergence, a more central point is preferred, even if it is worse by up to the duality gap.
@@ -181,7 +181,7 @@ def maximal_connectivity(
     return Connectivity(problem.edges, problem.groups, values, mu2, max(bound, mu2), iterations, search.seconds)
 
 
-def path_of(problem: ConnectivityProblem, accuracy: float) -> Iterator[PrimalDualPoint]:
+def connectivity_iterates(problem: ConnectivityProblem, accuracy: float) -> Iterator[PrimalDualPoint]:
     """Yield interior-point iterates for the problem, down to a relative duality gap of `accuracy`.
 
     The objective `s` of each iterate is the negative of the algebraic connectivity that it guarantees.

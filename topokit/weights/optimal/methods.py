@@ -38,7 +38,7 @@ FIRST_ORDER_WIDTH_TARGETS = (_WidthTarget(iterations=400, width=1e-2), _WidthTar
 NamedIterates: TypeAlias = Iterator[tuple[str, SolverIterate]]
 
 
-def iterates(problem: WeightProblem, method: str, search: Search[SolverIterate]) -> NamedIterates:
+def solver_iterates(problem: WeightProblem, method: str, search: Search[SolverIterate]) -> NamedIterates:
     """Run a solver, and yield its name and its iterate after each iteration.
 
     Raises `InputError` if `method` is not applicable to the problem.
@@ -72,17 +72,17 @@ def iterates(problem: WeightProblem, method: str, search: Search[SolverIterate])
 
 def _iterates_of_best_method(problem: WeightProblem, search: Search[SolverIterate]) -> NamedIterates:
     if find_cayley_group_shape(problem) is not None:
-        return iterates(problem, "characters", search)
+        return solver_iterates(problem, "characters", search)
     if problem.directed:
-        return iterates(problem, "interior-point", search)
+        return solver_iterates(problem, "interior-point", search)
     if problem.nodes <= MAX_CLOSED_FORM_NODES:
         closed_form = _closed_form_if_optimal(problem)
         if closed_form is not None:
             return iter([("closed-form", closed_form)])
     if not _is_interior_point_affordable(problem, search.time_left):
-        return iterates(problem, "first-order", search)
+        return solver_iterates(problem, "first-order", search)
     if problem.nodes <= MAX_NODES_TO_PREFER_INTERIOR_POINT:
-        return iterates(problem, "interior-point", search)
+        return solver_iterates(problem, "interior-point", search)
     return _first_order_then_interior_point(problem)
 
 

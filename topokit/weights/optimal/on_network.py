@@ -18,14 +18,14 @@ from scipy import sparse
 from scipy.sparse.csgraph import minimum_spanning_tree
 
 from topokit.errors import GraphError, InputError, count
-from topokit.graphs.adjacency import GraphLike, adjacency_of_edges, reached_from
+from topokit.graphs.adjacency import GraphLike, adjacency_of_edges, reachable_mask
 from topokit.matrix import BoolArray, FloatArray, IntArray, MixingMatrix
 from topokit.matrix.traffic import MessageList
-from topokit.network.cost import RoundCost, busy_seconds, message_seconds
+from topokit.network.cost import RoundCost, message_seconds, resource_busy_seconds
 from topokit.network.model import Network
 from topokit.network.quantities import parse_size
-from topokit.schedule.arguments import checks_positions
-from topokit.system.search import ENDINGS, Search, Stopped, TellValue, deadline_of
+from topokit.schedule.arguments import checks_argument_types
+from topokit.system.search import STOP_REASON_SUFFIXES, Search, Stopped, ValueCallback, deadline_of
 from topokit.weights.optimal.certificate import MIN_USED_WEIGHT, Certificate
 from topokit.weights.optimal.interior_point import interior_point_iterates
 from topokit.weights.optimal.problem import WeightProblem, weight_problem
@@ -93,11 +93,11 @@ class NetworkWeights:
             f"{self.seconds:.4g} s: {self.rounds:.4g} rounds of {self.round_seconds:.4g} s on {edges}, SLEM "
             f"{self.slem:.6g} (at least {self.lower:.4g} s for any weights; {self.optimal_seconds:.4g} s with the "
             f"smallest SLEM, {self.metropolis_seconds:.4g} s with Metropolis-Hastings weights on all "
-            f"edges){ENDINGS.get(self.stopped, '')}"
+            f"edges){STOP_REASON_SUFFIXES.get(self.stopped, '')}"
         )
 
 
-@checks_positions
+@checks_argument_types
 def network_weights(
     graph: GraphLike | None,
     network: Network,
@@ -106,7 +106,7 @@ def network_weights(
     objective: Literal["fmmc", "fdla"] = "fmmc",
     factor: float = 1000,
     time_limit: float | None = None,
-    progress: TellValue | None = None,
+    progress: ValueCallback | None = None,
 ) -> NetworkWeights:
     """Choose edges and weights that minimise the time to reduce the consensus error by `factor` on a network.
 
@@ -174,19 +174,21 @@ def network_weights(
         weights=best.weights[best.mask],
         slem=best.slem,
         round_seconds=best.round_seconds,
-        rounds=rounds_to_shrink(best.slem, factor),
+        rounds=rounds_to_reduce_error(best.slem, factor),
         seconds=best.cost,
-        lower=min(best.cost, float(tree.data.max()) * rounds_to_shrink(optimal.lower, factor) / ROUNDING_SLACK_FACTOR),
+        lower=min(
+            best.cost, float(tree.data.max()) * rounds_to_reduce_error(optimal.lower, factor) / ROUNDING_SLACK_FACTOR
+        ),
         optimal_seconds=optimal.cost,
         metropolis_seconds=edge_search.round_cost(edge_search.all_edges).seconds
-        * rounds_to_shrink(metropolis_slem, factor),
+        * rounds_to_reduce_error(metropolis_slem, factor),
         solved=len(edge_search.solutions),
         stopped=search.stopped,
         elapsed=search.seconds,
     )
 
 
-def rounds_to_shrink(slem: float, factor: float) -> float:
+def rounds_to_reduce_error(slem: float, factor: float) -> float:
     """Return the number of rounds that reduce the error by `factor`: at least 1, and not rounded up."""
     if slem >= 1:
         return math.inf
@@ -264,7 +266,7 @@ class _EdgeSubsetSearch:
     def seconds_over_limit(self, mask: BoolArray) -> float:
         """Return the total time by which the network's resources exceed `max_round_seconds` with these edges."""
         overhead = self.round_cost(mask).overhead if self.network.overhead else 0.0
-        busy = busy_seconds(self.network, self.messages_on_edges(mask), self.size) + overhead
+        busy = resource_busy_seconds(self.network, self.messages_on_edges(mask), self.size) + overhead
         return float(np.maximum(busy - self.max_round_seconds * ROUNDING_SLACK_FACTOR, 0).sum())
 
     def tighten_limit_and_prune(self, solution: _EdgeSubsetSolution) -> _EdgeSubsetSolution | None:
@@ -287,7 +289,7 @@ class _EdgeSubsetSearch:
             touches_busiest_node = self.network.overhead > 0 and degree[edges[edge]].max() == degree.max()
             reduced_excess = self.seconds_over_limit(reduced_mask)
             helps = reduced_excess * ROUNDING_SLACK_FACTOR < excess or touches_busiest_node
-            if helps and reached_from(adjacency_of_edges(self.problem.nodes, edges[reduced_mask]), 0).all():
+            if helps and reachable_mask(adjacency_of_edges(self.problem.nodes, edges[reduced_mask]), 0).all():
                 mask = reduced_mask
                 excess = reduced_excess
             if not excess:
@@ -324,7 +326,7 @@ class _EdgeSubsetSearch:
         for used in (np.abs(weights) > MIN_USED_WEIGHT, mask):
             slem = self.problem.dense_slem(weights * used)
             round_seconds = self.round_cost(used).seconds
-            seconds = round_seconds * rounds_to_shrink(slem, self.factor)
+            seconds = round_seconds * rounds_to_reduce_error(slem, self.factor)
             candidates.append(
                 _EdgeSubsetSolution(used, weights * used, slem, iterate.lower, gain, round_seconds, seconds)
             )

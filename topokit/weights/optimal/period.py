@@ -20,17 +20,17 @@ import numpy as np
 from scipy import sparse
 from scipy.sparse.csgraph import connected_components
 
-from topokit.convergence.proofs.numerical import TOLERANCE
+from topokit.convergence.proofs.numerical import EXACT_AVERAGING_TOLERANCE
 from topokit.errors import GraphError, InputError
 from topokit.graphs.adjacency import GraphLike, adjacency_of_edges
 from topokit.graphs.messages import messages_of, require_connected
 from topokit.kinds import Cyclic
-from topokit.kinds.kind import rounds_of
+from topokit.kinds.kind import as_rounds
 from topokit.matrix import EPS, BoolArray, FloatArray, IntArray, MixingMatrix
 from topokit.schedule import Schedule
 from topokit.spectral import period_product
-from topokit.system.search import ENDINGS, Search, TellValue, deadline_of
-from topokit.system.threads import few_threads
+from topokit.system.search import STOP_REASON_SUFFIXES, Search, ValueCallback, deadline_of
+from topokit.system.threads import limit_blas_threads
 from topokit.weights.optimal.affine import SpectralNormProgram, group_sum_matrix
 from topokit.weights.optimal.central_path import LinearConstraints, follow_central_path
 from topokit.weights.optimal.problem import WeightProblem
@@ -90,7 +90,7 @@ class PeriodWeights:
             return "the period already averages exactly, so no weights are better"
         if self.exact:
             return f"the period averages exactly with these weights (its contraction was {before})"
-        end = ENDINGS.get(self.stopped, "; no single round can be improved")
+        end = STOP_REASON_SUFFIXES.get(self.stopped, "; no single round can be improved")
         return f"contraction per period {self.norm:.6g} (was {before}){end}"
 
 
@@ -109,7 +109,7 @@ def period_weights(
     tolerance: float = 1e-6,
     starts: int = 1,
     seed: int = 0,
-    progress: TellValue | None = None,
+    progress: ValueCallback | None = None,
 ) -> PeriodWeights:
     """Choose the weights of all rounds of a period so that the norm of their product is small.
 
@@ -165,16 +165,16 @@ def period_weights(
     with search.running(n):
         for weights in optimiser.starting_points(starts, np.random.default_rng(seed)):
             optimiser.run_local_search(weights)
-            if search.timed_out or search.cost <= TOLERANCE / n:
+            if search.timed_out or search.cost <= EXACT_AVERAGING_TOLERANCE / n:
                 break
     best_rounds = matrices  # unchanged rounds keep their exact fractions
     if search.best is not optimiser.initial_weights:
         best_rounds = tuple(graph.matrix(search.best[group]) for graph, group in optimiser.rounds)
-    with few_threads(n):
+    with limit_blas_threads(n):
         norm = period_norm(best_rounds)
         norm_before = period_norm(matrices)
         lower = optimiser.reachability_lower_bound()
-    exact = norm <= TOLERANCE / n
+    exact = norm <= EXACT_AVERAGING_TOLERANCE / n
     bounds = tuple(min(norm, max(bound, lower)) for bound in optimiser.bounds)
     stopped: Any = search.stopped
     if exact:
@@ -198,7 +198,7 @@ def _initial_matrices(rounds: Schedule | Sequence[RoundLike], nodes: int | None)
     if nodes is None:
         arrays = [r for r in given if isinstance(r, np.ndarray) and r.dtype.kind in "iu"]
         nodes = 1 + max((int(edges.max(initial=0)) for edges in arrays), default=0)
-    return rounds_of(
+    return as_rounds(
         W if isinstance(W, MixingMatrix) else _matrix_with_equal_weights(W, t, nodes) for t, W in enumerate(given)
     )
 

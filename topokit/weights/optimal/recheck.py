@@ -14,14 +14,14 @@ from topokit.kinds import Cyclic
 from topokit.matrix import FloatArray, MixingMatrix
 from topokit.schedule import Schedule
 from topokit.spectral import beta, is_symmetric
-from topokit.spectral.laplacians import off_diagonal
-from topokit.system.search import ENDINGS
+from topokit.spectral.laplacians import without_diagonal
+from topokit.system.search import STOP_REASON_SUFFIXES
 from topokit.weights.optimal.certificate import Certificate, relative_duality_gap
 from topokit.weights.optimal.problem import WeightProblem
 
-KEY = "optimality"  # key of the optimality claim in a schedule's provenance
+OPTIMALITY_KEY = "optimality"  # key of the optimality claim in a schedule's provenance
 UNCERTIFIED_METHODS = ("network", "period")  # heuristic methods, whose results have no certificate
-STOP_REASON_TEXTS = {**ENDINGS, "end": "; the solver could do no better"}
+STOP_REASON_TEXTS = {**STOP_REASON_SUFFIXES, "end": "; the solver could do no better"}
 MAX_CLAIMED_VALUE = 1e6  # larger values in a file are rejected as malformed
 MIN_WIDTH_TO_SHOW_STOP_REASON = 1e-6  # below this certificate width, the reason for stopping is not shown
 CLAIM_TOLERANCE = 1e-9  # tolerance when checking constraints, bounds and claimed values
@@ -59,7 +59,7 @@ class Optimality:
         )
 
 
-def summary(provenance: Mapping[str, Any]) -> dict[str, Any]:
+def provenance_without_certificates(provenance: Mapping[str, Any]) -> dict[str, Any]:
     """Return a copy of a schedule's provenance without the bulky certificates, for display."""
     short = dict(provenance)
     for part, stored in provenance.items():
@@ -74,7 +74,7 @@ def check_optimality(schedule: Schedule) -> Optimality | None:
     Return None if the schedule does not claim provably optimal weights. Raise `ScheduleError` if the claim is not
     proved.
     """
-    stored = schedule.provenance.get(KEY)
+    stored = schedule.provenance.get(OPTIMALITY_KEY)
     if stored is None or (isinstance(stored, Mapping) and stored.get("method") in UNCERTIFIED_METHODS):
         return None
     if not isinstance(stored, Mapping) or "certificate" not in stored:
@@ -130,7 +130,7 @@ def _read_claimed_number(stored: Mapping[str, Any], name: str) -> float:
     claimed = stored.get(name)
     if isinstance(claimed, bool) or not isinstance(claimed, (int, float)) or abs(claimed) > MAX_CLAIMED_VALUE:
         raise ScheduleError(
-            f"the file's provenance.{KEY}.{name} must be a number from {-MAX_CLAIMED_VALUE:g} to "
+            f"the file's provenance.{OPTIMALITY_KEY}.{name} must be a number from {-MAX_CLAIMED_VALUE:g} to "
             f"{MAX_CLAIMED_VALUE:g}, got {claimed!r}"
         )
     return claimed
@@ -145,7 +145,7 @@ def _weights_on_certificate_edges(W: MixingMatrix, problem: WeightProblem) -> Fl
         raise ScheduleError("the certificate is for symmetric weights, but the schedule's weights are not symmetric")
     if listed.max() > 1:
         raise ScheduleError("the certificate is malformed: it lists an edge twice")
-    unlisted = off_diagonal(A - A.multiply(listed)).tocoo()
+    unlisted = without_diagonal(A - A.multiply(listed)).tocoo()
     if unlisted.nnz:
         edge = f"{unlisted.col[0]}-{unlisted.row[0]}"
         raise ScheduleError(f"the certificate is for a graph without the edge {edge}, which the schedule uses")

@@ -21,7 +21,7 @@ from scipy import sparse
 from topokit.errors import ConvergenceError, GraphError, InputError, how_to_install
 from topokit.system.free_memory import free_memory
 from topokit.system.search import Search
-from topokit.system.sizes import SDP, SDP_EDGES, WITHOUT_CVXPY
+from topokit.system.sizes import SDP_EDGES_LIMIT, SDP_NODES_LIMIT, WITHOUT_CVXPY_ADVICE
 from topokit.weights.optimal.certificate import Certificate, SolverIterate, truncate_certificate
 from topokit.weights.optimal.cliques import CliqueTree, build_clique_tree, sparse_averaging_form
 from topokit.weights.optimal.problem import WeightProblem
@@ -52,8 +52,8 @@ CLARABEL_SETTINGS = {
 
 def sdp_iterates(problem: WeightProblem, search: Search[SolverIterate]) -> Iterator[SolverIterate]:
     """Yield the best weights and bound so far, from the solvers that suit the graph."""
-    SDP.check(problem.nodes)
-    SDP_EDGES.check(len(problem.edges))
+    SDP_NODES_LIMIT.check(problem.nodes)
+    SDP_EDGES_LIMIT.check(len(problem.edges))
     cliques = build_clique_tree(problem)
     obstacle = _why_clarabel_cannot_run(cliques)
     clarabel_cost_in_runs = np.inf if obstacle else cliques.solver_work / (CLARABEL_WORK_PER_SCS_RUN * problem.nodes**2)
@@ -72,7 +72,7 @@ def sdp_iterates(problem: WeightProblem, search: Search[SolverIterate]) -> Itera
         return
     if obstacle:
         raise ConvergenceError(
-            f"cvxpy's solver SCS did not reach the optimum on this graph, and {obstacle}; {WITHOUT_CVXPY}"
+            f"cvxpy's solver SCS did not reach the optimum on this graph, and {obstacle}; {WITHOUT_CVXPY_ADVICE}"
         )
     program = _build_sparse_program(problem, cliques)
     for refine in (False, True):  # iterative refinement doubles the time, and is seldom needed
@@ -110,7 +110,7 @@ def _import_cvxpy() -> Any:
     try:
         return import_module("cvxpy")
     except ImportError:
-        raise InputError(f"'sdp' needs cvxpy; {how_to_install('sdp')}, or {WITHOUT_CVXPY}") from None
+        raise InputError(f"'sdp' needs cvxpy; {how_to_install('sdp')}, or {WITHOUT_CVXPY_ADVICE}") from None
 
 
 def _build_dense_program(problem: WeightProblem) -> _CvxpyProgram:
@@ -234,7 +234,9 @@ def _solve_with_clarabel(
     if "PrimalInfeasible" in str(result.status) and program.problem.self_weights == "zero":
         raise GraphError("without self-loops, no weights within the limits converge; allow self-loops")
     if not np.isfinite([*result.x, *result.z, result.obj_val]).all():
-        raise ConvergenceError(f"cvxpy's solver Clarabel failed on this graph ({result.status}); {WITHOUT_CVXPY}")
+        raise ConvergenceError(
+            f"cvxpy's solver Clarabel failed on this graph ({result.status}); {WITHOUT_CVXPY_ADVICE}"
+        )
     # When Clarabel stalls, it often has six correct digits. So the certificate rates the result, and not the status.
     return program.iterate_from_solution(np.array(result.x), np.array(result.z), sizes, np.tril_indices)
 

@@ -7,13 +7,13 @@ from typing import Any, Literal
 
 import numpy as np
 
-from topokit.errors import ConvergenceError, GraphError, InputError, choices
+from topokit.errors import ConvergenceError, GraphError, InputError, describe_choices
 from topokit.graphs.adjacency import GraphLike
 from topokit.matrix import FloatArray, IntArray, MixingMatrix
-from topokit.schedule.arguments import checks_positions
+from topokit.schedule.arguments import checks_argument_types
 from topokit.spectral import beta
-from topokit.system.search import News, Search, Tell, deadline_of
-from topokit.system.threads import few_threads
+from topokit.system.search import ProgressMessage, Search, Tell, deadline_of
+from topokit.system.threads import limit_blas_threads
 from topokit.weights.optimal.certificate import (
     MIN_USED_WEIGHT,
     Certificate,
@@ -22,7 +22,7 @@ from topokit.weights.optimal.certificate import (
     truncate_certificate,
 )
 from topokit.weights.optimal.interior_point import project_onto_circulations
-from topokit.weights.optimal.methods import METHODS, iterates
+from topokit.weights.optimal.methods import METHODS, solver_iterates
 from topokit.weights.optimal.one_weight import best_closed_form_weights
 from topokit.weights.optimal.problem import WeightProblem, weight_problem
 
@@ -36,7 +36,7 @@ Stop = Literal["width", "end", "time", "interrupt"]
 
 
 @dataclass(frozen=True)
-class SlemBoundsProgress(News):
+class SlemBoundsProgress(ProgressMessage):
     """Progress of a solver, with the upper and lower bound on the optimal SLEM."""
 
     upper: float
@@ -111,7 +111,7 @@ class OptimalWeights:
         return {**figures, "width": self.certificate_width, "certificate": self.certificate.to_dict()}
 
 
-@checks_positions
+@checks_argument_types
 def optimal_weights(
     graph: GraphLike | WeightProblem,
     objective: Literal["fdla", "fmmc"] = "fdla",
@@ -170,7 +170,7 @@ def optimal_weights(
     if not isinstance(width, (int, float)) or not 0 < width < 1:
         raise InputError(f"the certificate width must be between 0 and 1, got {width}")
     if method not in METHODS:
-        raise InputError(f"unknown method {method!r} of optimal weights; {choices(method, METHODS)}")
+        raise InputError(f"unknown method {method!r} of optimal weights; {describe_choices(method, METHODS)}")
     search: Search[SolverIterate] = Search(deadline_of(time_limit))
     problem = graph
     if not isinstance(problem, WeightProblem):
@@ -179,7 +179,7 @@ def optimal_weights(
         certificate = Certificate.symmetric(problem, np.zeros((1, 0)), np.zeros((1, 0)), np.zeros(1))
         return OptimalWeights(problem, np.zeros(0), 0.0, 0.0, certificate, "closed-form")
     with search.running(problem.nodes):
-        for iterations, (solver_name, iterate) in enumerate(iterates(problem, method, search)):
+        for iterations, (solver_name, iterate) in enumerate(solver_iterates(problem, method, search)):
             search.offer(iterate, iterate.upper - iterate.lower)
             if progress is not None:
                 message = f"{solver_name} {iterations}: SLEM {iterate.upper:.8g}, lower bound {iterate.lower:.8g}"
@@ -190,7 +190,7 @@ def optimal_weights(
             if iterate.lower > 1 + MIN_SPECTRAL_GAP or search.timed_out:
                 break
     stopped: Stop = "width" if search.stopped == "bound" else search.stopped
-    with few_threads(problem.nodes):
+    with limit_blas_threads(problem.nodes):
         rebalancing_width = width if solver_name == "interior-point" else None
         weights, slem = _prune_tiny_weights(problem, search.best, rebalancing_width)
         if stopped != "width" and not problem.directed:  # a solver that stopped early may be worse than a closed form

@@ -15,38 +15,38 @@ import networkx as nx
 import numpy as np
 from scipy import sparse
 
-from topokit.errors import GraphError, count, listed, warn_of
+from topokit.errors import GraphError, count, join_with_and, warn_user
 from topokit.graphs.links import (
+    ADJACENCY_DIRECTION_NOTE,
     ONE_WAY_HEADER_NOTE,
-    ROWS_SEND,
     ZERO_WEIGHT_NOTE,
-    Edges,
     Links,
-    add_aliases,
-    is_zero,
+    WeightedEdges,
+    add_node_aliases,
+    is_zero_weight,
     name_from_attributes,
-    node_order,
+    ordered_node_labels,
     relabel,
     renumber_rounds,
 )
 from topokit.matrix import Graph
-from topokit.node_names import integer_of
-from topokit.readers.edge_tables import NETWORK_ATTRIBUTES, Reading
+from topokit.node_names import name_as_integer
+from topokit.readers.edge_tables import NETWORK_ATTRIBUTES, ReadOptions
 from topokit.readers.matrix_files import NUMBER_PATTERN, Matrices
 from topokit.readers.rate_matrices import RateMatrix
 from topokit.readers.rates import (
-    AS_DELIVERY,
-    ONE_RATE,
-    Rated,
+    DELIVERY_HEADER_ADVICE,
+    SYMMETRIC_LOSS_NOTE,
+    RateCell,
+    compute_link_losses,
     has_both_directions,
-    link_losses,
-    measured,
+    has_symmetric_losses,
     rate_column_for_name,
-    repeats_losses,
+    read_delivery_rates,
     require_enough_reverse_rows,
 )
-from topokit.text.columns import IGNORED, Column
-from topokit.text.files import MISSING, read_number
+from topokit.text.columns import IGNORED_ROLE, InputColumn
+from topokit.text.files import MISSING_VALUE_WORDS, read_number
 
 ID_ATTRIBUTES = {"id", "index", "key", "label", "name"}  # edge attributes whose numbers are no quantities
 GENERATED_ID_PATTERN = re.compile(
@@ -67,13 +67,13 @@ class NamedEdge(NamedTuple):
 class GraphBuilder:
     """The graph while it is being read: nodes by name, and edges with their weights and places in the file."""
 
-    options: Reading = field(default_factory=Reading)
+    options: ReadOptions = field(default_factory=ReadOptions)
     directed: bool = False
     form: str = "graph"
-    rounds: list[Edges] = field(default_factory=list)
+    rounds: list[WeightedEdges] = field(default_factory=list)
     nodes: dict[Hashable, dict[str, Any]] = field(default_factory=dict)
     edges: list[NamedEdge] = field(default_factory=list)
-    rate_cells: list[Rated] = field(default_factory=list)
+    rate_cells: list[RateCell] = field(default_factory=list)
     given_roles: Sequence[str] = ()  # those that the user gave to the columns
     unread_attributes: set[str] = field(default_factory=set)  # the edge attributes that may have been meant as weights
     possible_rates: Sequence[str] = ()  # see `Links`
@@ -93,17 +93,17 @@ class GraphBuilder:
         for name, value in lower_case.items():
             if name in NETWORK_ATTRIBUTES or read_number(str(value)) is not None:
                 self.unread_attributes.add(name)
-        if u != v and is_zero(weight):
+        if u != v and is_zero_weight(weight):
             self.has_zero_weights = True
             return
         if weight is not None:
             weight = _parse_weight(weight, place)
         self.edges.append(NamedEdge(u, v, place, weight))
 
-    def add_rates(self, u: Hashable, v: Hashable, place: str, columns: Sequence[Column], row: int = 0) -> None:
+    def add_rates(self, u: Hashable, v: Hashable, place: str, columns: Sequence[InputColumn], row: int = 0) -> None:
         """Add the delivery rate from u to v, if any of the columns has one."""
         if columns and u != v and self.options.uses_rates:
-            self.rate_cells.append(Rated(u, v, columns, row, place))
+            self.rate_cells.append(RateCell(u, v, columns, row, place))
 
     def add_rate_matrix(self, rate_matrix: RateMatrix) -> None:
         """Add an edge for each cell of a matrix of rates."""
@@ -133,11 +133,11 @@ class GraphBuilder:
             self.form = "adjacency matrix"
         self.notes += matrices.notes
         if has_weights and not is_mixing_matrix:
-            self.notes.append(AS_DELIVERY)
+            self.notes.append(DELIVERY_HEADER_ADVICE)
         if self.directed and is_mixing_matrix:
             self.notes.append("its sums are 1, so it was read as a mixing matrix: W[i, j] is what i receives from j")
         elif self.directed:
-            self.notes.append(ROWS_SEND)
+            self.notes.append(ADJACENCY_DIRECTION_NOTE)
 
     def add_matrix(self, matrix: Any, names: Sequence[Hashable] | None = None) -> None:
         """Add the edges of a square adjacency matrix, dense or sparse."""
@@ -171,7 +171,7 @@ class GraphBuilder:
             losses, dropped_pairs_note = self._keep_working_links()
         graph = self._build_graph(names)
         nx.set_edge_attributes(graph, losses, "loss")
-        warn_of(dropped_pairs_note)
+        warn_user(dropped_pairs_note)
         self._note_similar_names(names.values())
         self._warn_of_missing_reverse_rows(graph)
         self._note_missing_weights()
@@ -195,7 +195,7 @@ class GraphBuilder:
         unread = self.unread_attributes - NETWORK_ATTRIBUTES - ID_ATTRIBUTES
         if has_losses or not self.options.uses_rates:  # the rates were used, or have their own note
             unread -= set(filter(rate_column_for_name, self.unread_attributes))
-        ignored = listed(map(repr, sorted(unread)), most=4)
+        ignored = join_with_and(map(repr, sorted(unread)), most=4)
         if ignored:
             self.notes.append(
                 f"the numbers in {ignored} were ignored; edge weights must have the name 'weight', rounds 'round', and "
@@ -205,20 +205,20 @@ class GraphBuilder:
     def _build_numbered_links(self, graph: Graph, names: Mapping[Hashable, Any]) -> Links:
         """Return the graph and its rounds with numbered nodes. `names` comes from `_convert_names_to_integers`."""
         result = relabel(graph)
-        order = {name: k for k, name in enumerate(node_order(graph))}
+        order = {name: k for k, name in enumerate(ordered_node_labels(graph))}
         labels = [name_from_attributes(graph.nodes[name]) for name in order]
         has_generated_ids = all(GENERATED_ID_PATTERN.fullmatch(str(name)) for name in graph)
         if has_generated_ids and all(labels) and len(set(labels)) == len(labels):
             nx.set_node_attributes(result, dict(enumerate(labels)), "label")
-        add_aliases(result, graph)
+        add_node_aliases(result, graph)
         rounds = renumber_rounds(self.rounds, {name: order[typed] for name, typed in names.items()})
         notes = self.notes + self.summary
         return Links(result, rounds, self.form, notes, provenance=self.provenance, possible_rates=self.possible_rates)
 
     def _keep_working_links(self) -> tuple[dict[tuple[Hashable, Hashable], float], str]:
-        """Keep one edge for each measured link that works, and return the result of `link_losses`."""
-        rows = measured(
-            self.rate_cells, self.notes, is_given=bool(self.given_roles), may_repeat=IGNORED in self.given_roles
+        """Keep one edge for each measured link that works, and return the result of `compute_link_losses`."""
+        rows = read_delivery_rates(
+            self.rate_cells, self.notes, is_given=bool(self.given_roles), may_repeat=IGNORED_ROLE in self.given_roles
         )
         if not (self.given_roles or self.options.directed):
             require_enough_reverse_rows(rows)
@@ -226,12 +226,12 @@ class GraphBuilder:
             self.directed = True
         elif self.directed and has_both_directions(rows):
             self.directed = False
-        losses, note = link_losses(rows, one_way=self.directed)
+        losses, note = compute_link_losses(rows, one_way=self.directed)
         self.notes = list(filter(None, (*self.notes, note)))
         if not self.directed:
             self.notes = [text for text in self.notes if text != ONE_WAY_HEADER_NOTE]
-        if repeats_losses(rows):
-            self.notes.append(ONE_RATE)
+        if has_symmetric_losses(rows):
+            self.notes.append(SYMMETRIC_LOSS_NOTE)
         self.provenance["loss_rates"] = "read"
         working_edges: dict[object, NamedEdge] = {}
         for edge in self.edges:
@@ -256,7 +256,7 @@ class GraphBuilder:
 
     def _convert_names_to_integers(self) -> dict[Hashable, Any]:
         """Map each node's name in the file to its name in the graph: an integer if all names are integers."""
-        numbers: dict[Hashable, Any] = {name: integer_of(name) for name in self.nodes if isinstance(name, str)}
+        numbers: dict[Hashable, Any] = {name: name_as_integer(name) for name in self.nodes if isinstance(name, str)}
         non_numeric = [name for name in self.nodes if numbers.get(name) is None]
         if not non_numeric:
             return numbers
@@ -266,7 +266,7 @@ class GraphBuilder:
 
     def _check_non_numeric_names(self, non_numeric: Sequence[Hashable]) -> None:
         """Check non-numeric names among numbered nodes: reject missing values, and note any other name."""
-        missing = [name for name in non_numeric if str(name).lower() in MISSING]
+        missing = [name for name in non_numeric if str(name).lower() in MISSING_VALUE_WORDS]
         example = (missing or non_numeric)[0]
         place = next((place for u, v, place, _ in self.edges if example in (u, v)), "a node")
         if missing:
@@ -317,7 +317,7 @@ class GraphBuilder:
                 f"{count(len(without_reverse), 'row')} without a reverse, the first in {without_reverse[0]}, became "
                 "two-way links; to leave out pairs that work in one direction only, add a column delivery"
             )
-            warn_of(self.notes[-1])
+            warn_user(self.notes[-1])
 
     def _note_similar_names(self, names: Iterable[Any]) -> None:
         first_spellings: dict[str, str] = {}

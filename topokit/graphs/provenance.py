@@ -10,10 +10,10 @@ from typing import Any
 import networkx as nx
 import numpy as np
 
-from topokit.graphs.adjacency import GraphLike, pattern_of
+from topokit.graphs.adjacency import GraphLike, sparsity_pattern
 from topokit.graphs.links import Links, relabel
 from topokit.matrix import FloatArray, IntArray
-from topokit.node_names import NodeNames, are_numbered_out_of_order, integer_of
+from topokit.node_names import NodeNames, are_numbered_out_of_order, name_as_integer
 
 MAX_NODES_WITH_POSITIONS = 2000  # larger graphs are not drawn, so their files stay small
 MAX_STORED_LINKS = 20_000
@@ -37,18 +37,18 @@ def graph_provenance(graph: GraphLike | str | int | None, *, with_links: bool = 
     if isinstance(graph, nx.Graph):
         if set(graph) != set(range(len(graph))):
             graph = relabel(graph)
-        entries = _label_provenance(graph) | _alias_provenance(graph) | positions_of(graph)
+        entries = _label_provenance(graph) | _alias_provenance(graph) | position_provenance(graph)
     if with_links or "positions" in entries:
         entries |= _link_provenance(graph)
     return entries
 
 
-def order_of_object(graph: object) -> dict[str, Any]:
+def node_order_provenance(graph: object) -> dict[str, Any]:
     """Return the entry ``listing`` for a networkx graph that the user has passed, if its names suggest another order.
 
     Examples
     --------
-    >>> order_of_object(nx.path_graph(["gpu0", "gpu2", "gpu1"])), order_of_object(nx.path_graph("acb"))
+    >>> node_order_provenance(nx.path_graph(["gpu0", "gpu2", "gpu1"])), node_order_provenance(nx.path_graph("acb"))
     ({'listing': ['gpu0', 'gpu2', 'gpu1']}, {})
     """
     if not isinstance(graph, nx.Graph):
@@ -57,19 +57,21 @@ def order_of_object(graph: object) -> dict[str, Any]:
     if set(names) == set(range(len(graph))):  # as `read_graph` returns it
         names = _label_provenance(graph).get("labels", [])
     # Integers are sorted, also if they are written as text.
-    if all(isinstance(name, str) and integer_of(name) is None for name in names) and are_numbered_out_of_order(names):
+    if all(isinstance(name, str) and name_as_integer(name) is None for name in names) and are_numbered_out_of_order(
+        names
+    ):
         return {"listing": names}
     return {}
 
 
-def names_in(links: Links) -> NodeNames:
+def node_names_of(links: Links) -> NodeNames:
     """Return what the nodes of a user's links are called."""
     graph = links.graph
     entries = _label_provenance(graph) | _alias_provenance(graph) if isinstance(graph, nx.Graph) else {}
     return replace(NodeNames.of({**links.provenance, **entries}, links.nodes), is_given=True)
 
 
-def positions_in(provenance: Mapping[str, Any], nodes: int) -> FloatArray | None:
+def read_stored_positions(provenance: Mapping[str, Any], nodes: int) -> FloatArray | None:
     """Return the stored positions, shape (n, 2), or None if there are no valid ones."""
     with suppress(LookupError, TypeError, ValueError, OverflowError):  # a file's provenance may hold anything
         points = np.array([provenance["positions"][axis] for axis in "xy"], dtype=np.float64).T
@@ -78,7 +80,7 @@ def positions_in(provenance: Mapping[str, Any], nodes: int) -> FloatArray | None
     return None
 
 
-def links_in(provenance: Mapping[str, Any], nodes: int) -> IntArray:
+def read_stored_links(provenance: Mapping[str, Any], nodes: int) -> IntArray:
     """Return the stored links, shape (m, 2). There are none if they are not valid."""
     with suppress(LookupError, TypeError, ValueError, OverflowError):
         links = np.array([provenance["graph_links"][end] for end in ENDPOINT_KEYS], dtype=np.int64).T
@@ -87,16 +89,16 @@ def links_in(provenance: Mapping[str, Any], nodes: int) -> IntArray:
     return np.zeros((0, 2), dtype=np.int64)
 
 
-def for_nodes(provenance: Mapping[str, Any], nodes: int, kept: Sequence[int]) -> dict[str, Any]:
+def provenance_for_node_subset(provenance: Mapping[str, Any], nodes: int, kept: Sequence[int]) -> dict[str, Any]:
     """Return the provenance of a schedule whose node k was the node ``kept[k]`` of `nodes`."""
     result = dict(provenance)
     labels = result.get("labels")
     if isinstance(labels, list) and len(labels) == nodes:
         result["labels"] = [labels[node] for node in kept]
-    points = positions_in(result, nodes)
+    points = read_stored_positions(result, nodes)
     if points is not None:
         result["positions"] = dict(zip("xy", points[list(kept)].T.tolist(), strict=True))
-    links = links_in(result, nodes)
+    links = read_stored_links(result, nodes)
     if len(links):
         new_number = np.full(nodes, -1)
         new_number[list(kept)] = range(len(kept))
@@ -121,7 +123,7 @@ def _alias_provenance(graph: Any) -> dict[str, Any]:
     return {"aliases": aliases} if aliases else {}
 
 
-def positions_of(graph: Any) -> dict[str, Any]:
+def position_provenance(graph: Any) -> dict[str, Any]:
     """Return the entry ``positions`` for a networkx graph with numbered nodes, if all of them have one."""
     if not 0 < len(graph) <= MAX_NODES_WITH_POSITIONS:
         return {}
@@ -149,7 +151,7 @@ def _read_node_position(attributes: Mapping[Any, Any]) -> FloatArray:
 
 
 def _link_provenance(graph: GraphLike) -> dict[str, Any]:
-    pairs = graph.edges() if isinstance(graph, nx.Graph) else zip(*pattern_of(graph).nonzero(), strict=True)
+    pairs = graph.edges() if isinstance(graph, nx.Graph) else zip(*sparsity_pattern(graph).nonzero(), strict=True)
     links: set[tuple[int, int]] = set()
     for u, v in pairs:
         if u != v:

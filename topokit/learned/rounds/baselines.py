@@ -7,35 +7,35 @@ from collections.abc import Sequence
 import numpy as np
 
 from topokit import __version__
-from topokit.graphs.adjacency import adjacency_of_edges, graph_of_edges, reached_from
-from topokit.graphs.edge_colouring import decompose
+from topokit.graphs.adjacency import adjacency_of_edges, graph_of_edges, reachable_mask
+from topokit.graphs.edge_colouring import decompose_into_matchings
 from topokit.learned.rounds.weights import mixing_matrix
 from topokit.matrix import IntArray
 from topokit.schedule import Schedule
-from topokit.skew.steady import MOST_ROUNDS
+from topokit.skew.steady import MAX_PERIOD_ROUNDS
 
-RANDOM_ROUNDS = 60  # random pairs repeat after this many rounds, long after a deviation has decayed
+RANDOM_PAIRS_PERIOD = 60  # random pairs repeat after this many rounds, long after a deviation has decayed
 
 
-def colour_classes(nodes: int, edges: IntArray, peers: int) -> list[IntArray]:
+def edge_colouring_links(nodes: int, edges: IntArray, peers: int) -> list[IntArray]:
     """Return the links of rounds that use the matchings of an edge colouring in turn, `peers` of them at a time.
 
     Examples
     --------
-    >>> [links.tolist() for links in colour_classes(3, np.array([[0, 1], [1, 2]]), peers=1)]
+    >>> [links.tolist() for links in edge_colouring_links(3, np.array([[0, 1], [1, 2]]), peers=1)]
     [[[0, 1]], [[1, 2]]]
     """
-    matchings = decompose(graph_of_edges(nodes, edges))
+    matchings = decompose_into_matchings(graph_of_edges(nodes, edges))
     return [np.concatenate(matchings[first : first + peers]) for first in range(0, len(matchings), peers)]
 
 
-def random_pairs(nodes: int, edges: IntArray, peers: int, seed: int) -> list[IntArray]:
+def random_round_links(nodes: int, edges: IntArray, peers: int, seed: int) -> list[IntArray]:
     """Return the links of random rounds. More are drawn until they connect the nodes, which takes longer at a hub."""
     rng = np.random.default_rng(seed)
     rounds: list[IntArray] = []
-    while len(rounds) + RANDOM_ROUNDS <= MOST_ROUNDS:
-        rounds += [_random_round(nodes, edges, peers, rng) for _ in range(RANDOM_ROUNDS)]
-        if reached_from(adjacency_of_edges(nodes, np.concatenate(rounds)), 0).all():
+    while len(rounds) + RANDOM_PAIRS_PERIOD <= MAX_PERIOD_ROUNDS:
+        rounds += [_random_round(nodes, edges, peers, rng) for _ in range(RANDOM_PAIRS_PERIOD)]
+        if reachable_mask(adjacency_of_edges(nodes, np.concatenate(rounds)), 0).all():
             break
     return rounds
 
@@ -52,7 +52,7 @@ def _random_round(nodes: int, edges: IntArray, peers: int, rng: np.random.Genera
     return np.array(links)
 
 
-def with_common_weight(name: str, nodes: int, rounds: Sequence[IntArray], weight: float) -> Schedule:
+def schedule_with_common_weight(name: str, nodes: int, rounds: Sequence[IntArray], weight: float) -> Schedule:
     """Return the schedule in which every link of the rounds has the same weight."""
     matrices = [mixing_matrix(nodes, links, np.full(len(links), weight)) for links in rounds]
     return Schedule.cyclic(matrices, provenance={"topology": name, "topokit": __version__})

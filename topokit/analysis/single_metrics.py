@@ -14,12 +14,12 @@ from numpy.typing import ArrayLike
 import topokit
 from topokit import readers, spectral
 from topokit.analysis.metrics import Metrics
-from topokit.convergence import FACTOR, averaging
-from topokit.convergence.failures import under_failures, with_worst_case
-from topokit.convergence.push_sum import one_sided, worst_case_of_any
-from topokit.convergence.steps import needs_whole_steps
-from topokit.errors import InputError, warn_of
-from topokit.facts import warn_of_columns
+from topokit.convergence import ERROR_REDUCTION_FACTOR, averaging
+from topokit.convergence.failures import convergence_under_failures, with_worst_case
+from topokit.convergence.push_sum import as_one_sided_stochastic, worst_case_rounds_for_any_sums
+from topokit.convergence.steps import preserves_mean_only_over_several_rounds
+from topokit.errors import InputError, warn_user
+from topokit.facts import warn_of_ignored_rate_columns
 from topokit.graphs.edge_weights import warn_if_weighted
 from topokit.graphs.links import Links
 from topokit.inputs import Inputs, Keywords
@@ -29,9 +29,9 @@ from topokit.matrix import FloatArray
 from topokit.names import ScheduleLike, Source, as_schedule
 from topokit.registry import WeightsLike
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_positions
+from topokit.schedule.arguments import checks_argument_types
 from topokit.system.own_code import is_function
-from topokit.text.frames import by_names
+from topokit.text.frames import align_frames_by_name
 
 if TYPE_CHECKING:
     import topokit.schedule.given
@@ -41,19 +41,19 @@ def are_matrices(what: object) -> bool:
     """Return whether `what` is none of the other forms of a schedule."""
     if isinstance(what, Schedule | str | PathLike | nx.Graph) or is_function(what):
         return False
-    return not (topokit.schedule.given.are_graphs(what) or readers.objects.needs_conversion(what))
+    return not (topokit.schedule.given.is_list_of_graphs(what) or readers.objects.is_table_or_edge_data(what))
 
 
-def is_several(what: object) -> bool:
+def is_list_of_schedules(what: object) -> bool:
     """Return whether `what` is a list of schedules, names or graphs, and not the rounds of one period."""
     if not isinstance(what, list | tuple) or are_rounds_of_one_schedule(what):
         return False
-    return not readers.objects.needs_conversion(what) and not all(map(are_matrices, what))
+    return not readers.objects.is_table_or_edge_data(what) and not all(map(are_matrices, what))
 
 
 def are_rounds_of_one_schedule(what: Any) -> bool:
     """Return whether `what` is a list of graphs that cannot be several schedules, because one is disconnected."""
-    if not topokit.schedule.given.are_graphs(what):
+    if not topokit.schedule.given.is_list_of_graphs(what):
         return False
     return not all(len(graph) and nx.is_strongly_connected(graph.to_directed(as_view=True)) for graph in what)
 
@@ -65,7 +65,7 @@ def _are_raw_mixing_matrices(what: Any) -> bool:
     return isinstance(what, Iterator) or not topokit.schedule.given.is_adjacency(what, as_weights=True)
 
 
-@checks_positions
+@checks_argument_types
 def prove_exact_averaging(
     rounds: ScheduleLike,
     nodes: int | None = None,
@@ -129,8 +129,8 @@ def prove_exact_averaging(
     period: Any = rounds  # a proof must be about the user's own matrices, even if they hold only 0 and 1
     facts = None
     if keywords or weights is not None or not are_matrices(rounds):
-        schedule, facts = Source.alone(rounds, Inputs.of(keywords), weights).design(nodes, None, weights)
-        period, copies = _rounds_and_copies(facts.unmeasured().failing(schedule)[0])
+        schedule, facts = Source.read_single(rounds, Inputs.of(keywords), weights).design(nodes, None, weights)
+        period, copies = _rounds_and_copies(facts.without_measured_rates().schedules_with_failures(schedule)[0])
     if isinstance(period, Iterator):
         period = list(period)
     _warn_if_one_sided(period, "the proof", copies)
@@ -140,7 +140,7 @@ def prove_exact_averaging(
     return proof
 
 
-@checks_positions
+@checks_argument_types
 def worst_case_rounds(
     rounds: ScheduleLike,
     factor: float = 1000,
@@ -197,24 +197,24 @@ def worst_case_rounds(
     """
     if not keywords and weights is None and _are_raw_mixing_matrices(rounds):
         matrices: Any = list(rounds) if isinstance(rounds, Iterator) else rounds
-        return worst_case_of_any(matrices, factor, copies)
-    base, facts = Source.alone(rounds, Inputs.of(keywords), weights).design(nodes, None, weights)
-    warn_of_columns(facts.links, keywords.get("header"))
-    if factor != FACTOR:
+        return worst_case_rounds_for_any_sums(matrices, factor, copies)
+    base, facts = Source.read_single(rounds, Inputs.of(keywords), weights).design(nodes, None, weights)
+    warn_of_ignored_rate_columns(facts.links, keywords.get("header"))
+    if factor != ERROR_REDUCTION_FACTOR:
         facts.warn_of_unused_rates()
-        facts = facts.unmeasured()
-    (schedule,) = facts.failing(base)
+        facts = facts.without_measured_rates()
+    (schedule,) = facts.schedules_with_failures(base)
     rule = schedule.rule
-    if isinstance(rule, Failing) and rule.base.period and factor == FACTOR:
-        expected = with_worst_case(rule, under_failures(rule))
+    if isinstance(rule, Failing) and rule.base.period and factor == ERROR_REDUCTION_FACTOR:
+        expected = with_worst_case(rule, convergence_under_failures(rule))
         if expected.worst_case is None:
-            warn_of(f"the worst case is not known; {schedule.name} {expected.pace()}")
+            warn_user(f"the worst case is not known; {schedule.name} {expected.describe_convergence()}")
         return expected.worst_case
     period, copies = _rounds_and_copies(schedule)
-    return worst_case_of_any(period, factor, copies)
+    return worst_case_rounds_for_any_sums(period, factor, copies)
 
 
-@checks_positions
+@checks_argument_types
 def simulate_consensus(
     rounds: ScheduleLike | Kind,
     steps: int,
@@ -273,17 +273,17 @@ def simulate_consensus(
     rule: Any = rounds
     if keywords or weights is not None or not (isinstance(rounds, Kind) or _are_raw_mixing_matrices(rounds)):
         given = Schedule(rounds) if isinstance(rounds, Kind) else rounds
-        schedule, facts = Source.alone(given, Inputs.of(keywords), weights).design(nodes, None, weights)
-        warn_of_columns(facts.links, keywords.get("header"))
+        schedule, facts = Source.read_single(given, Inputs.of(keywords), weights).design(nodes, None, weights)
+        warn_of_ignored_rate_columns(facts.links, keywords.get("header"))
         failure_seed = seed if isinstance(seed, int) else 0
-        rule = facts.failing(schedule, failure_seed)[0].rule
+        rule = facts.schedules_with_failures(schedule, failure_seed)[0].rule
     if not isinstance(rule, Kind):
         rule = Cyclic(rule)
-        rule = one_sided(rule.rounds) or rule
+        rule = as_one_sided_stochastic(rule.rounds) or rule
     return averaging.simulate_consensus(rule, steps, dim=dim, seed=seed, start=start)
 
 
-@checks_positions
+@checks_argument_types
 def slem(
     matrix: ScheduleLike, nodes: int | None = None, *, weights: WeightsLike | None = None, **keywords: Unpack[Keywords]
 ) -> float:
@@ -330,7 +330,7 @@ def slem(
     0.6
     """
     W = _as_single_matrix(matrix, nodes, weights, keywords)
-    rule = one_sided([W])
+    rule = as_one_sided_stochastic([W])
     if rule is None:
         return spectral.slem(W)
     metrics = Metrics(rule)
@@ -339,7 +339,7 @@ def slem(
     return metrics.contraction_per_round
 
 
-@checks_positions
+@checks_argument_types
 def beta(
     matrix: ScheduleLike, nodes: int | None = None, *, weights: WeightsLike | None = None, **keywords: Unpack[Keywords]
 ) -> float:
@@ -389,7 +389,7 @@ def beta(
     return spectral.beta(W)
 
 
-@checks_positions
+@checks_argument_types
 def fiedler_value(graph: ScheduleLike, nodes: int | None = None, **keywords: Unpack[Keywords]) -> float:
     """Return the algebraic connectivity of the unweighted graph, or of the union of a schedule's rounds.
 
@@ -429,10 +429,10 @@ def fiedler_value(graph: ScheduleLike, nodes: int | None = None, **keywords: Unp
         warn_if_weighted(graph, "fiedler_value")
         numbered: Any = graph
         if isinstance(graph, nx.Graph):
-            facts = Source.alone(graph, Inputs.of(keywords)).facts
+            facts = Source.read_single(graph, Inputs.of(keywords)).facts
             if facts:
                 numbered = cast(Links, facts.links).graph
-        return spectral.fiedler_value(by_names([numbered])[0])
+        return spectral.fiedler_value(align_frames_by_name([numbered])[0])
     schedule = as_schedule(graph, nodes, **keywords)
     metrics = Metrics(schedule.rule)
     if metrics.fiedler_value is None:
@@ -449,8 +449,8 @@ def _rounds_and_copies(schedule: Schedule) -> tuple[Any, int]:
 
 
 def _warn_if_one_sided(period: Any, what: str, copies: int = 1) -> None:
-    rule = one_sided(period, copies)
-    if rule is not None and not needs_whole_steps(rule):
+    rule = as_one_sided_stochastic(period, copies)
+    if rule is not None and not preserves_mean_only_over_several_rounds(rule):
         warnings.warn(
             f"{what} compares the weights with those of the exact mean, which does not show how fast {rule.mixing} "
             "rounds agree; use topokit.spectral_gap or topokit.worst_case_rounds",

@@ -6,7 +6,7 @@ import pytest
 from scipy import sparse
 
 from topokit import Schedule, design
-from topokit.graphs import sketch
+from topokit.graphs import provenance
 
 POINTS = {30: (0.0, 1.5), 10: (2.0, -1.0), 20: (4.0, 0.25)}
 POSITIONS = {"x": [2.0, 4.0, 0.0], "y": [-1.0, 0.25, 1.5]}
@@ -49,11 +49,11 @@ def test_schedules_on_a_graph_keep_its_positions(attributes, suffix, tmp_path):
     ],
 )
 def test_without_all_positions_only_the_labels_are_kept(attributes):
-    assert sketch.graph_provenance(placed(attributes)) == {"labels": [10, 20, 30]}
+    assert provenance.graph_provenance(placed(attributes)) == {"labels": [10, 20, 30]}
 
 
 def test_links_are_kept_on_request_unless_there_are_too_many(monkeypatch):
     adjacency = sparse.csr_array([[1, 1, 0], [1, 0, 0], [1, 0, 0]])
-    assert sketch.graph_provenance(adjacency, with_links=True) == {"graph_links": LINKS}
-    monkeypatch.setattr(sketch, "MAX_STORED_LINKS", 1)
-    assert sketch.graph_provenance(adjacency, with_links=True) == {}
+    assert provenance.graph_provenance(adjacency, with_links=True) == {"graph_links": LINKS}
+    monkeypatch.setattr(provenance, "MAX_STORED_LINKS", 1)
+    assert provenance.graph_provenance(adjacency, with_links=True) == {}

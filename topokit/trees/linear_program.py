@@ -65,7 +65,7 @@ def best_shares(parents: IntArray, capacities: Capacities) -> ShareSolution:
     peaks = loads.max(axis=1).toarray().ravel()
     # The optimum is at least the best single tree's time divided by the number of trees. A rate limit whose load is
     # always below that value cannot be an active constraint, so leave it out.
-    rows = capacities.tightest[peaks[capacities.tightest] >= scale / len(parents) / 2]
+    rows = capacities.bottleneck_candidates[peaks[capacities.bottleneck_candidates] >= scale / len(parents) / 2]
     busy_minus_time: Any = sparse.hstack((loads[rows] / scale, sparse.csr_array(-np.ones((rows.size, 1)))))
     result = linprog(
         np.append(np.zeros(len(parents)), 1.0),
@@ -137,7 +137,7 @@ class TreePool:
 
         Optimal prices often have this form, but with thousands of links, column generation is slow to find them.
         """
-        tightest = self.capacities.tightest
+        tightest = self.capacities.bottleneck_candidates
         parts = np.array([self.capacities.limits[k].part for k in tightest])
         for part in np.unique(parts):
             for fullness in (0.0, 0.5, 0.8, 0.95):
