@@ -16,23 +16,23 @@ from topokit.kinds.trees import Trees, even_trees
 from topokit.names import ScheduleLike, as_schedule
 from topokit.schedule import Schedule
 from topokit.topologies.tree_packing import TREE_PACKING
-from topokit_trainer.common.assignment import BY_RANK, VARIABLE, Claim, assign
+from topokit_trainer.common.assignment import BY_RANK, NODE_ENV_VARIABLE, Claim, assign_nodes_to_ranks
 from topokit_trainer.common.averaging.buckets import BucketMean, FourBitBuckets, TreeBuckets
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.averaging.tree_routes import trees_of_rounds
-from topokit_trainer.common.averaging.trees import SAMPLE
+from topokit_trainer.common.averaging.trees import SAMPLE_VECTOR_LENGTH
 from topokit_trainer.common.compression import make_compressor
 from topokit_trainer.common.compression.four_bits import kernels_for
 from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.common.parameters.rows import real_values
-from topokit_trainer.common.ranks.world import BrokenOffError, PeerLostError, World
+from topokit_trainer.common.ranks.world import CollectiveFailedError, PeerLostError, World
 from topokit_trainer.common.specs import is_four_bits
-from topokit_trainer.common.torch_private import never_copy_comm_hook
-from topokit_trainer.common.transport.background import background_of
-from topokit_trainer.common.transport.broadcast import pairs_of
-from topokit_trainer.common.transport.distributed import ring_bytes
+from topokit_trainer.common.torch_private import exclude_comm_hook_from_copies
+from topokit_trainer.common.transport.background import make_background_exchanges
+from topokit_trainer.common.transport.broadcast import communicating_pairs
+from topokit_trainer.common.transport.distributed import ring_all_reduce_bytes
 from topokit_trainer.common.transport.exchange import Exchange
-from topokit_trainer.gossip.ranks import on_working_links, world_of
+from topokit_trainer.gossip.ranks import reroute_trees_around_firewalls, world_of
 from topokit_trainer.mixer.checks.shared_gpus import report_shared_gpus
 
 __all__ = ["HookState", "register_hook"]
@@ -54,7 +54,7 @@ class HookState:
         assert trees is not None
         # NCCL sends the same bytes as these trees, with one kernel.
         self._uses_all_reduce = world.backend == "nccl" and compressor is None and trees == even_trees(world.size)
-        background = background_of(world, self._exchange.count)
+        background = make_background_exchanges(world, self._exchange.count)
         if is_four_bits(compressor):
             self._mean: BucketMean = FourBitBuckets(background, world, trees)
         else:
@@ -93,11 +93,13 @@ class HookState:
         world = self._world
         self._mean.end_step()
         errors = {name: self._mean.error_of(parameter) for name, parameter in self._compressed.items()}
-        with world.agreed():
+        with world.raising_on_all_ranks():
             _require_fitting(state, errors, world.size)
             if errors and state["ranks"] == world.size and state["rank"] == world.process != world.rank:
-                raise InputError(f"the state is another node's; if the ranks were in order, set {VARIABLE}={BY_RANK}")
-        self._mean.turn = world.first(state["turn"])  # random compressors need the same seeds on all ranks
+                raise InputError(
+                    f"the state is another node's; if the ranks were in order, set {NODE_ENV_VARIABLE}={BY_RANK}"
+                )
+        self._mean.turn = world.value_of_rank_0(state["turn"])  # random compressors need the same seeds on all ranks
         is_own = (state["rank"], state["ranks"]) == (world.rank, world.size)
         if errors and not is_own:
             warn(
@@ -115,7 +117,7 @@ class HookState:
         if gradients.is_sparse:  # such a bucket has one embedding, and is small already
             future = self._all_reduce(gradients)
         elif self._uses_all_reduce:
-            self._exchange.count(round(ring_bytes(self._world.size, gradients.nbytes)))
+            self._exchange.count(round(ring_all_reduce_bytes(self._world.size, gradients.nbytes)))
             future = self._all_reduce(gradients)
         else:
             future = self._mean.start(gradients, bucket.parameters())
@@ -143,7 +145,7 @@ class HookState:
             self._mean.end_step()
         except PeerLostError as error:
             peer = "another rank" if error.peer is None else f"rank {error.peer}"
-            raise BrokenOffError(
+            raise CollectiveFailedError(
                 f"averaging the gradients failed, because the connection to {peer} is lost or has timed out "
                 f"({error.reason}); look for the first error in the output of all ranks"
             ) from error
@@ -202,18 +204,18 @@ def register_hook(
     """
     ddp = _wrapper_in(model)
     world = world_of(ddp.process_group, ddp.device)
-    with world.agreed():
+    with world.raising_on_all_ranks():
         _require_one_device(ddp)
         if compressor is not None:
             _try_compressor(compressor, ddp)
         trees = _as_trees(schedule, world)
-    world, note = assign(world, trees, world.gather(Claim.of(trees, None)))
+    world, note = assign_nodes_to_ranks(world, trees, world.gather(Claim.of(trees, None)))
     if note and world.rank == 0:
         logger.info(note)
-    if not all(world.linked(*pair) for pair in pairs_of(trees) or ()):
+    if not all(world.linked(*pair) for pair in communicating_pairs(trees) or ()):
         if trees.trees != even_trees(world.size) and world.rank == 0:
             warn("the schedule needs a connection that a firewall or NAT blocks, so the hook uses other trees instead")
-        trees = on_working_links(world, trees)
+        trees = reroute_trees_around_firewalls(world, trees)
     arguments = [f"the compressor {compressor!r}", f"trees with the hash {trees.content_hash}"]
     for argument in arguments:
         _require_same(world, argument)
@@ -239,7 +241,7 @@ def _attach(ddp: DistributedDataParallel, world: World, trees: Schedule, compres
         ddp.register_comm_hook(state, HookState._average)
     except RuntimeError as error:
         raise InputError(f"DDP refuses the hook ({error}); remove the model's other communication hook") from error
-    never_copy_comm_hook(ddp)
+    exclude_comm_hook_from_copies(ddp)
     return state
 
 
@@ -278,13 +280,13 @@ def _try_compressor(text: str, ddp: DistributedDataParallel) -> None:
         for dtype in {real_values(parameter).dtype for parameter in ddp.parameters() if parameter.requires_grad}:
             kernels_for(ddp.device, dtype)
         return
-    compressor = make_compressor(text, "compressor")((SAMPLE,), torch.float32)
-    sample = torch.ones((1, SAMPLE), dtype=torch.float32, device=ddp.device)
+    compressor = make_compressor(text, "compressor")((SAMPLE_VECTOR_LENGTH,), torch.float32)
+    sample = torch.ones((1, SAMPLE_VECTOR_LENGTH), dtype=torch.float32, device=ddp.device)
     compressor.encode_with_error(sample, [0], torch.empty_like(sample))
 
 
 def _require_same(world: World, own: str) -> None:
-    first, *others = world.by_process().gather(own)
+    first, *others = world.in_process_order().gather(own)
     for rank, other in enumerate(others, start=1):
         if other != first:
             raise InputError(f"rank 0 has {first}, and rank {rank} has {other}; pass the same arguments on all ranks")

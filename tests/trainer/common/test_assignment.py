@@ -11,10 +11,10 @@ from topokit import as_schedule, design, with_failures
 from topokit.errors import InputError
 from topokit.matrix.trace import Trace
 from topokit.schedule import Place, Schedule
-from topokit_trainer.common.assignment import Claim, assign, node_alone
+from topokit_trainer.common.assignment import Claim, assign_nodes_to_ranks, node_of_single_rank
 from topokit_trainer.common.ranks.firewalls import Routes
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.transport.broadcast import pairs_of
+from topokit_trainer.common.transport.broadcast import communicating_pairs
 
 CITIES = ["oslo", "bonn", "rome", "lima"]
 
@@ -29,7 +29,9 @@ def assigned(schedule, hosts, nodes=None, routes=None):
         Claim.of(schedule, node)._replace(host=host)
         for host, node in zip(hosts, nodes or [None] * len(hosts), strict=True)
     ]
-    found = [assign(World(rank, len(hosts), routes=routes), schedule, claims) for rank in range(len(hosts))]
+    found = [
+        assign_nodes_to_ranks(World(rank, len(hosts), routes=routes), schedule, claims) for rank in range(len(hosts))
+    ]
     return [world for world, _ in found], found[0][1]
 
 
@@ -46,7 +48,9 @@ def test_hosts_play_their_own_nodes_in_every_order():
     for hosts in permutations(CITIES):
         worlds, note = assigned(schedule, hosts)
         assert [CITIES[world.rank] for world in worlds] == list(hosts)
-        assert [world.process for world in worlds] == [world.by_process().rank for world in worlds] == [0, 1, 2, 3]
+        assert (
+            [world.process for world in worlds] == [world.in_process_order().rank for world in worlds] == [0, 1, 2, 3]
+        )
         assert links(worlds[0]) == [(0, 1), (1, 2), (2, 3)]
         assert all(f"rank {k} on {host} plays {host}" in note for k, host in enumerate(hosts))
         assert "TOPOKIT_NODE" not in note
@@ -164,7 +168,7 @@ def test_ranks_need_the_same_names():
     one, other = path(["a", "b"]), path(["b", "a"])
     assert one == other
     with pytest.raises(InputError, match="other names"):
-        assign(World(0, 2), one, [Claim.of(one, None), Claim.of(other, None)])
+        assign_nodes_to_ranks(World(0, 2), one, [Claim.of(one, None), Claim.of(other, None)])
 
 
 def test_a_placement_names_the_hosts():
@@ -205,12 +209,16 @@ def test_the_linked_pairs_of_a_trace_are_its_contacts():
     schedule = as_schedule([nx.compose(nx.empty_graph(200), nx.Graph([pair])) for pair in contacts])
     assert isinstance(schedule, Schedule)
     assert isinstance(schedule.rule.rounds, Trace)
-    assert set(map(frozenset, pairs_of(schedule))) == set(map(frozenset, contacts))
+    assert set(map(frozenset, communicating_pairs(schedule))) == set(map(frozenset, contacts))
 
 
 def test_a_single_rank_has_a_node_too(monkeypatch):
-    assert [node_alone(path(CITIES), None), node_alone(None, None), node_alone(None, 3)] == ["oslo", 0, 3]
+    assert [node_of_single_rank(path(CITIES), None), node_of_single_rank(None, None), node_of_single_rank(None, 3)] == [
+        "oslo",
+        0,
+        3,
+    ]
     monkeypatch.setattr("socket.gethostname", lambda: "rome")
-    assert [node_alone(path(CITIES), None), node_alone(path(CITIES), "lima")] == ["rome", "lima"]
+    assert [node_of_single_rank(path(CITIES), None), node_of_single_rank(path(CITIES), "lima")] == ["rome", "lima"]
     with pytest.raises(InputError, match="no node is called pune"):
-        node_alone(path(CITIES), "pune")
+        node_of_single_rank(path(CITIES), "pune")

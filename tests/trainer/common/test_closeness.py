@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from topokit_trainer.common.parameters.closeness import BlockSums, are_close
+from topokit_trainer.common.parameters.closeness import BlockSums, equal_up_to_rounding
 
 DTYPES = (torch.float64, torch.float32, torch.float16, torch.bfloat16)
 
@@ -19,7 +19,7 @@ def test_adding_and_subtracting_a_step_counts_as_rounding(dtype, scale):
     step = normal(1, 0.002, dtype)
     back = weights + step - step
     assert BlockSums.of(weights).match(back)
-    assert are_close(weights, back)
+    assert equal_up_to_rounding(weights, back)
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
@@ -29,14 +29,14 @@ def test_one_new_row_and_two_swapped_rows_are_changes(dtype):
     new[-1] = normal(1, 0.02, dtype)[0]
     for changed in (new, weights[[1, 0, *range(2, 500)]], weights[:400]):
         assert not BlockSums.of(weights).match(changed)
-        assert not are_close(weights, changed)
+        assert not equal_up_to_rounding(weights, changed)
 
 
 def test_one_small_step_in_float32_is_a_change():
     weights = normal(0, 0.02, torch.float32)
     stepped = weights + 1e-5 * normal(1, 1, torch.float32).sign()
     assert not BlockSums.of(weights).match(stepped)
-    assert not are_close(weights, stepped)
+    assert not equal_up_to_rounding(weights, stepped)
 
 
 @pytest.mark.parametrize("weights", [torch.zeros(0, 3), torch.tensor(torch.nan), torch.ones(3, dtype=torch.complex64)])

@@ -11,7 +11,7 @@ from topokit_trainer.common import fused
 from topokit_trainer.common.compression import four_bits
 from topokit_trainer.common.fused import load_verified_kernels
 from topokit_trainer.common.mixing import operators
-from topokit_trainer.common.mixing.rounding import Int8
+from topokit_trainer.common.mixing.rounding import Int8Rounding
 
 from support.devices.kernel_cases import assert_same, random_plan
 from support.devices.triton_kernels import needs_triton
@@ -71,13 +71,13 @@ def correct_twice(x):
 
 def mix_in_8_bits(x):
     x = x[:, :300]
-    rounding = Int8(x, [])
+    rounding = Int8Rounding(x, [])
     rounding.mix_(random_plan(3, 0), x, None, rounding.encode(x))
     return [x]
 
 
 def sum_in_4_bits(x):
-    return four_bits._trial(four_bits.kernels_for(x.device, x.dtype), x.device, x.dtype)
+    return four_bits._run_kernel_trial(four_bits.kernels_for(x.device, x.dtype), x.device, x.dtype)
 
 
 @pytest.mark.gpu

@@ -7,7 +7,7 @@ import pytest
 from topokit import design
 from topokit_cli.main import main
 from topokit_trainer import Trainer
-from topokit_trainer.common.released_schedules import as_released
+from topokit_trainer.common.released_schedules import as_designed_by_old_release
 from topokit_trainer.elastic.routing.schedules import schedule_of
 
 from support.cases.problems import blobs, linear, settings
@@ -22,7 +22,7 @@ RELEASED = "sha256:1c0a38b725c11f4932495bedb90c8b379bbeb29e3131a22e52bf2bc7f7a98
 def test_a_run_folder_keeps_its_matchings(tmp_path):
     schedule = design("matcha", 6)
     config = settings(steps=2, checkpoint_every=2, out=tmp_path)
-    Trainer(as_released(schedule), config, model=linear, data=blobs()).run()
+    Trainer(as_designed_by_old_release(schedule), config, model=linear, data=blobs()).run()
     resumed = Trainer(schedule, replace(config, steps=4), model=linear, data=blobs())
     assert resumed.progress.step == 2
     assert resumed.schedule.content_hash == RELEASED != schedule.content_hash
@@ -30,7 +30,7 @@ def test_a_run_folder_keeps_its_matchings(tmp_path):
 
 def test_a_sweep_recognizes_its_finished_runs(tmp_path, capsys):
     file = tmp_path / "matcha.json"
-    as_released(design("matcha", 6)).save(file)
+    as_designed_by_old_release(design("matcha", 6)).save(file)
     options = ["-n", "6", "--steps", "1", "--seed", "0,1", "--gradients", "loop", "--out", str(tmp_path / "runs")]
     assert main(["train", str(file), *options]) == 0
     assert main(["train", "matcha", *options]) == 0

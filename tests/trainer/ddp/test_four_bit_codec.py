@@ -9,7 +9,7 @@ import torch
 
 from topokit_trainer.common.compression import four_bits
 from topokit_trainer.common.compression.four_bits import cpu_kernels, layout, operations
-from topokit_trainer.common.compression.four_bits.layout import Batch, Run, message_bytes, tiles_of
+from topokit_trainer.common.compression.four_bits.layout import TileBatch, TileRun, message_bytes, tiles_of
 
 from support.devices.triton_kernels import ARCHITECTURES, compiled, most, needs_triton
 from support.oracles.four_bits import rounded
@@ -25,7 +25,7 @@ def round_trip(x):
     tiles = tiles_of([x.shape])
     values = torch.tensor(x).float().flatten()
     messages = torch.empty(message_bytes(tiles).sum(), dtype=torch.uint8)
-    batch = Batch([Run(tiles, 0)], values.device)
+    batch = TileBatch([TileRun(tiles, 0)], values.device)
     operations.encode(values, torch.zeros_like(values), messages, batch)
     operations.decode(values, messages, batch, 1.0)
     return values.view(x.shape).numpy()
@@ -45,11 +45,11 @@ def results_of(kernels, x):
     head, size = int(message_bytes(tiles[:2]).sum()), int(message_bytes(tiles).sum())
     errors = torch.zeros_like(x, dtype=torch.float32)
     messages = torch.randint(256, (3 * size,), dtype=torch.uint8).to(x.device)
-    sums = [Run(tiles[:2], 2 * size, [0, size]), Run(tiles[2:], 2 * size + head, [head])]
-    for runs in ([Run(tiles, 0)], [Run(tiles, size)], sums):
-        kernels.encode(x, errors, messages, Batch(runs, x.device))
+    sums = [TileRun(tiles[:2], 2 * size, [0, size]), TileRun(tiles[2:], 2 * size + head, [head])]
+    for runs in ([TileRun(tiles, 0)], [TileRun(tiles, size)], sums):
+        kernels.encode(x, errors, messages, TileBatch(runs, x.device))
     mean = torch.empty_like(x)
-    kernels.decode(mean, messages, Batch(sums, x.device), 1 / 3)
+    kernels.decode(mean, messages, TileBatch(sums, x.device), 1 / 3)
     # The bits of NaN depend on the processor.
     return mean.cpu(), errors.cpu(), messages.cpu() if mean.isfinite().all() else None
 
@@ -74,7 +74,9 @@ def test_small_rows_and_columns_are_as_exact_as_large_ones(axis, sizes):
 @pytest.mark.parametrize("shape", [(), (7,), (70_001,), (30_001, 3), (2, 40_000), (5, 1, 70, 3), (130, 200)])
 def test_blocks_and_shares_cover_each_value_once(shape):
     covered = 0
-    for block in layout.blocks_of(layout.matrices_of(torch.empty(shape)) + layout.matrices_of(torch.empty(0, 5)), 9999):
+    for block in layout.group_matrices_into_blocks(
+        layout.matrices_of(torch.empty(shape)) + layout.matrices_of(torch.empty(0, 5)), 9999
+    ):
         tiles = tiles_of(block)
         shares = layout.split_tiles(tiles, [message_bytes(tiles).sum() * k // 7 for k in range(1, 7)])
         places = [
@@ -97,8 +99,8 @@ def test_pytorch_pads_only_some_tiles_at_a_time_with_the_same_bits():
     x = awkward_values()[0]
     expected = results_of(operations, x)
     with (
-        mock.patch.object(layout, "MOST_PADDED", 2),
-        mock.patch.object(operations, "_steps", wraps=operations._steps) as steps,
+        mock.patch.object(layout, "MAX_PADDED_TILES", 2),
+        mock.patch.object(operations, "_quantization_steps", wraps=operations._quantization_steps) as steps,
     ):
         assert_same(results_of(operations, x), expected)
     assert max(call.args[0].numel() for call in steps.call_args_list) == 2
@@ -139,7 +141,7 @@ def test_a_wrong_kernel_is_replaced_with_a_warning():
     "dtype", [*DTYPES[:2], *(pytest.param(d, marks=pytest.mark.slow) for d in DTYPES[2:])], ids=str
 )
 def test_the_kernels_compile_with_few_registers(dtype):
-    trial = partial(four_bits._trial, dtype=dtype)
+    trial = partial(four_bits._run_kernel_trial, dtype=dtype)
     (codes,) = run_ranks(compiled, 1, f"{four_bits.__name__}.gpu_kernels", trial)
     assert set(codes) == {(kernel, gpu) for kernel in ("_encode_tiles", "_decode_tiles") for gpu in ARCHITECTURES}
     assert most("registers", codes) <= 128

@@ -14,7 +14,7 @@ from topokit_cli.main import main
 from topokit_trainer import Trainer, train
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.local.models import cnn, mlp
-from topokit_trainer.runner.local.samples import Request
+from topokit_trainer.runner.local.samples import BatchRequest
 
 from support.cases.own_models import PAIRS, Net, Noisy, X, Y
 from support.cases.own_schedules import own_schedules
@@ -91,7 +91,7 @@ def test_loader_workers_feed_the_gpu_from_pinned_memory():
         for device, workers in (("cpu", 0), ("cuda", 1))
     ]
     agree(runs, 1e-12)
-    [(inputs, _)] = runs[1][0].evaluator.dataset.load([Request([0, 1])])
+    [(inputs, _)] = runs[1][0].evaluator.dataset.load([BatchRequest([0, 1])])
     assert inputs.is_pinned()
 
 

@@ -7,16 +7,16 @@ import torch
 
 from topokit_trainer.common.compression import Codec, make_compressor
 from topokit_trainer.common.compression.bits import (
+    bits_for_positions,
     pack_bits,
     pack_integers,
-    pack_places,
-    places_bits,
+    pack_positions,
     unpack_bits,
     unpack_integers,
-    unpack_places,
+    unpack_positions,
 )
 from topokit_trainer.common.compression.codec import Piece
-from topokit_trainer.common.compression.sparse import largest_places
+from topokit_trainer.common.compression.sparse import top_k_positions
 from topokit_trainer.common.compression.sparse_codec import SparseCodec
 
 from support.oracles.compressors import DTYPES, SHAPE, normal
@@ -41,10 +41,10 @@ def test_bits_integers_and_places_are_the_same_bytes():
         assert torch.equal(unpack_integers(packed, 50).cpu(), unpack_integers(packed.cpu(), 50))
     for k in (1, 30, 400, 970, 1000):
         places = torch.stack([torch.randperm(1000)[:k].sort().values for _ in range(3)])
-        packed = pack_places(places.cuda(), 1000)
-        assert packed.shape[1] == -(-places_bits(k, 1000) // 8)
-        assert torch.equal(packed.cpu(), pack_places(places, 1000))
-        assert torch.equal(unpack_places(packed, k, 1000).cpu(), places)
+        packed = pack_positions(places.cuda(), 1000)
+        assert packed.shape[1] == -(-bits_for_positions(k, 1000) // 8)
+        assert torch.equal(packed.cpu(), pack_positions(places, 1000))
+        assert torch.equal(unpack_positions(packed, k, 1000).cpu(), places)
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
@@ -53,7 +53,7 @@ def test_the_largest_are_the_same(dtype):
     x[0], x[1] = 0, x[1].round()
     x[2, 7], x[3, 9] = float("nan"), float("inf")
     for k in (1, 50, 2500, 5000):
-        assert torch.equal(largest_places(x.cuda(), k).cpu(), largest_places(x, k))
+        assert torch.equal(top_k_positions(x.cuda(), k).cpu(), top_k_positions(x, k))
 
 
 @pytest.mark.parametrize("dtype", DTYPES)

@@ -17,7 +17,7 @@ from topokit_trainer.runner.algorithms.push_sum import PushSum
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.local.data import NodeBatches
 from topokit_trainer.runner.local.gradients import LoopGradients, VmapGradients
-from topokit_trainer.runner.local.optimizers import StackedOptimizer, group_names
+from topokit_trainer.runner.local.optimizers import StackedOptimizer, parameter_names_by_group
 from topokit_trainer.runner.local.stacks import NodeStacks
 from topokit_trainer.runner.nodes import Nodes
 
@@ -49,7 +49,7 @@ def nodes_on_the_device(config, algorithm, engine, factory):
     schedule = SCHEDULES[config.algorithm]
     model = nn.Sequential(nn.Linear(FEATURES, 4), nn.Tanh(), nn.Linear(4, CLASSES)).double().to("meta")
     template, rows = factory(model), algorithm.capacity(schedule, range(NODES))
-    stacks = NodeStacks(model, rows, group_names(model, template), (), algorithm.copies(schedule))
+    stacks = NodeStacks(model, rows, parameter_names_by_group(model, template), (), algorithm.copies(schedule))
     optimizer = StackedOptimizer(stacks, template, None)
     batches = NodeBatches(blobs().train, NODES, range(NODES), config, META.device, torch.float64)
     nodes = Nodes(stacks, engine(stacks, cross_entropy), optimizer, batches, schedule, META, config.clip)
@@ -65,7 +65,9 @@ def nodes_on_the_device(config, algorithm, engine, factory):
 )
 def test_steps_stay_on_the_device(variant, engine, monkeypatch):
     # The check for NaN before an outer step has to wait, once in all its local steps. test_gpu.py tests its devices.
-    monkeypatch.setattr("topokit_trainer.runner.algorithms.outer_steps.OuterGossip._repair", lambda *_: None)
+    monkeypatch.setattr(
+        "topokit_trainer.runner.algorithms.outer_steps.OuterGossip._reset_nonfinite_nodes", lambda *_: None
+    )
     config = settings(momentum=0.9, **VARIANTS[variant])
     algorithm = make_algorithm(config)
     nodes = nodes_on_the_device(

@@ -6,11 +6,11 @@ No test here lets the host wait between two uses of a tensor, because that would
 import pytest
 import torch
 
-from topokit_trainer.common.averaging.acid import Dynamics
+from topokit_trainer.common.averaging.acid import AcidDynamics
 from topokit_trainer.common.averaging.node_state import NodeState
-from topokit_trainer.common.mixing.finite import FiniteOnly
+from topokit_trainer.common.mixing.finite import NonFiniteGuard
 from topokit_trainer.common.mixing.operators import MixingOperator
-from topokit_trainer.common.timing import seconds_when_done
+from topokit_trainer.common.timing import synchronized_time
 from topokit_trainer.mixer.split.share import StepTimer
 
 from support.devices import stream_cases
@@ -82,7 +82,7 @@ def test_memory_must_not_be_freed_while_another_stream_uses_it():
 
 
 def test_clocks_wait_for_the_current_stream():
-    for clock in (seconds_when_done, StepTimer(torch.device("cuda")).clock):
+    for clock in (synchronized_time, StepTimer(torch.device("cuda")).clock):
         with torch.cuda.stream(torch.cuda.Stream()):
             copy = torch.ones(1, device="cuda").to("cpu", non_blocking=True)
             torch.cuda.default_stream().synchronize()
@@ -92,7 +92,7 @@ def test_clocks_wait_for_the_current_stream():
 
 
 def test_the_threads_of_pairwise_gossip_take_turns():
-    state = NodeState([torch.zeros(1, 3, device="cuda")], Dynamics(), 1.0)
+    state = NodeState([torch.zeros(1, 3, device="cuda")], AcidDynamics(), 1.0)
     for _ in range(2):
         with torch.cuda.stream(torch.cuda.Stream()):
             state.step(lambda x: x[0].add_(1))
@@ -100,11 +100,11 @@ def test_the_threads_of_pairwise_gossip_take_turns():
 
 
 def test_the_check_for_nan_is_read_once_it_has_arrived():
-    finite = FiniteOnly(0)
+    finite = NonFiniteGuard(0)
     with torch.cuda.stream(torch.cuda.Stream()):
-        finite.note(torch.zeros(1, 1, dtype=torch.bool, device="cuda"), 1)
+        finite.record_check(torch.zeros(1, 1, dtype=torch.bool, device="cuda"), 1)
         with pytest.warns(RuntimeWarning, match="not finite in round 1"):
-            finite.note(torch.ones(1, 1, dtype=torch.bool, device="cuda"), 2)
+            finite.record_check(torch.ones(1, 1, dtype=torch.bool, device="cuda"), 2)
 
 
 @pytest.mark.dist

@@ -21,7 +21,7 @@ from topokit_trainer.elastic.connections.addresses import joined_address
 from topokit_trainer.elastic.connections.clock import after
 from topokit_trainer.elastic.connections.connection import dial
 from topokit_trainer.elastic.connections.invitation import Invitation
-from topokit_trainer.elastic.connections.messages import Greeting, Request
+from topokit_trainer.elastic.connections.messages import Greeting, StreamRequest
 from topokit_trainer.elastic.connections.routes import Peer
 from topokit_trainer.elastic.connections.tls import tls_of
 from topokit_trainer.elastic.quorum.entries import read_log
@@ -68,7 +68,7 @@ def test_a_relayed_run_follows_its_equations_among_strangers_and_shows_nothing(r
     def visit(mixer):
         if mixer.step == 5:
             greeting = Greeting(purpose="fetch", name=f"{mixer._group.participant.identity.replica}/0")
-            request = framed(greeting, Request(transfer="1", path=f"/{mixer._group.ranks.outbox.digest}/model"))
+            request = framed(greeting, StreamRequest(transfer="1", path=f"/{mixer._group.ranks.outbox.digest}/model"))
             for address in (ports[mixer.site], run.invitation.address):
                 assert len(answer_to(address, request)) <= 7  # an alert of TLS
                 assert answer_to(address, request, other_run) == b""

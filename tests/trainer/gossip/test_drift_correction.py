@@ -12,7 +12,7 @@ from torch.optim import SGD, RMSprop
 from topokit import design
 from topokit.errors import InputError
 from topokit_trainer import TrainConfig, Trainer
-from topokit_trainer.common.mixing.rounding import Exponents
+from topokit_trainer.common.mixing.rounding import ExponentRounding
 from topokit_trainer.common.mixing.rounds import plan_round
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.gossip import GossipMixer
@@ -82,7 +82,7 @@ def test_second_moments_stay_positive_with_negative_weights(dtype):
     assert matrix.to_dense().min() < 0
     V = torch.from_numpy(10.0 ** np.random.default_rng(0).uniform(-30, 30, (9, 501))).to(dtype)
     before = V.double().numpy()
-    rounding = Exponents(501)
+    rounding = ExponentRounding(501)
     rounding.mix_(plan_round(matrix, World()), V, None, rounding.encode(V))
     assert (V.double().numpy() > 0.24 * before).all()
     np.testing.assert_allclose(V.double(), drift.mixed_moments(matrix.to_dense(), before), rtol=0.01)

@@ -80,10 +80,10 @@ def test_an_optimizer_without_hooks_is_refused():
 
 
 def test_sparse_buffers_are_refused():
-    from topokit_trainer.common.parameters.rows import writable
+    from topokit_trainer.common.parameters.rows import writable_view
 
     with pytest.raises(InputError, match=r"sparse buffer or frozen parameter, of shape \(3, 3\)"):
-        writable(torch.eye(3).to_sparse())
+        writable_view(torch.eye(3).to_sparse())
 
 
 @pytest.mark.dist

@@ -26,13 +26,13 @@ from topokit_trainer.runner.config import (
     add_arguments,
     arguments_from_config,
     config_from_arguments,
-    help_of,
+    setting_help_text,
 )
 from topokit_trainer.runner.config_file import read_run_settings, write_run_settings
 from topokit_trainer.runner.launch.command import main as rank_main
 from topokit_trainer.runner.launch.command import main as run_rank
 from topokit_trainer.runner.record import plots
-from topokit_trainer.runner.settings import flag
+from topokit_trainer.runner.settings import option_flag
 from topokit_trainer.runner.stored_run import read_metrics
 
 from support.processes.launched import python
@@ -47,16 +47,16 @@ def parser():
 def test_every_option_is_documented():
     actions = {action.option_strings[-1]: action for action in parser()._actions}
     for f in fields(TrainConfig):
-        action = actions.pop(flag(f.name))
+        action = actions.pop(option_flag(f.name))
         assert len(f.metadata["help"]) > 8
-        assert action.help.startswith(help_of(f))
+        assert action.help.startswith(setting_help_text(f))
         if f.default not in (None, False):
             assert action.help.endswith(f"(default: {f.default})")
     assert list(actions) == ["--help"]
 
 
 def test_choices_are_in_the_help():
-    words = {f.name: help_of(f) for f in fields(TrainConfig)}
+    words = {f.name: setting_help_text(f) for f in fields(TrainConfig)}
     for name, known in (("data", DATASETS), ("model", MODELS), ("optimizer", OPTIMIZERS)):
         assert all(choice in words[name] for choice in known)
     assert "`topokit list algorithms`" in words["algorithm"]  # too many for a line

@@ -7,11 +7,11 @@ import numpy as np
 import pytest
 
 import topokit
-from topokit.building.find_topology import Inner
+from topokit.building.find_topology import InnerTopology
 from topokit.errors import InputError, InputWarning
 from topokit.topologies import learned
 from topokit_trainer import sweep, train
-from topokit_trainer.common.released_schedules import as_released
+from topokit_trainer.common.released_schedules import as_designed_by_old_release
 from topokit_trainer.mixer.combinations import require_topology_of_sites
 from topokit_trainer.runner.search import plan_search
 
@@ -60,7 +60,7 @@ def test_a_search_for_active_nodes_keeps_parameters_and_weights():
 
 
 def test_a_search_leaves_out_the_sizes_that_a_function_refuses():
-    plan = plan_search(topokit.design("ring", 9), inner=Inner(own_parts.ladder))
+    plan = plan_search(topokit.design("ring", 9), inner=InnerTopology(own_parts.ladder))
     assert ([team.active for team in plan.together.rule.teams], plan.everyone) == ([1, 2, 4], None)
     assert "9 active nodes are left out; ValueError: a ladder has an even number of nodes" in plan.notes
 
@@ -98,14 +98,14 @@ def test_sites_build_no_search_and_load_nothing(name):
 @pytest.fixture
 def graphs(monkeypatch):
     """Return the graph of one search, as topokit 0.11 had it, and that of today's name, which searches less here."""
-    monkeypatch.setattr(learned, "searches_of_name", lambda nodes: 6)
+    monkeypatch.setattr(learned, "default_restart_count", lambda nodes: 6)
     old, new = (topokit.design(name, 9) for name in (f"{LEARNED}:searches=1", LEARNED))
     assert old != new
     return old, new
 
 
 def as_topokit_0_11(monkeypatch):
-    monkeypatch.setattr(learned, "searches_of_name", lambda nodes: 1)
+    monkeypatch.setattr(learned, "default_restart_count", lambda nodes: 1)
 
 
 @pytest.mark.integration
@@ -136,9 +136,9 @@ def test_more_seeds_of_a_stored_sweep_get_its_learned_graph(graphs, monkeypatch,
 @pytest.mark.integration
 def test_a_mixer_finds_the_learned_graph_of_its_stored_state(graphs):
     old, new = graphs
-    assert as_released(new) == old
+    assert as_designed_by_old_release(new) == old
     failing = {"link_failures": 0.1, "seed": 2}
-    assert as_released(topokit.with_failures(new, **failing)) == topokit.with_failures(old, **failing)
+    assert as_designed_by_old_release(topokit.with_failures(new, **failing)) == topokit.with_failures(old, **failing)
 
 
 def test_label_counts_follow_the_order_of_a_graph():

@@ -10,13 +10,13 @@ import pytest
 from torch.optim.lr_scheduler import MultiStepLR
 
 from topokit import as_schedule, design, with_failures
-from topokit.convergence.drift import drift_rule, unsaved_drift_rule
+from topokit.convergence.drift import drift_rule, legacy_drift_rule
 from topokit.errors import InputError
 from topokit_cli.main import main
 from topokit_trainer import Problem, TrainConfig, compare_runs, sweep, train
 from topokit_trainer.compat.stored_runs import RULES_FILE, RULES_KEY, VERSION_KEY
 from topokit_trainer.runner.algorithms import Algorithm
-from topokit_trainer.runner.record.plots import plot_details
+from topokit_trainer.runner.record.plots import plot_single_run
 
 from support.cases.problems import blobs, dropout, linear, settings
 from support.processes.ranks import run_ranks
@@ -181,7 +181,7 @@ def test_plots_show_the_full_range_except_for_diverging_curves():
     runs = sweep("ring", methods=methods, nodes=4, problem=PARABOLA, steps=40, evaluate=evaluate)
     *positive, signed = runs.plot(["distance_to_optimum", "error", "signed"]).axes
     assert signed.get_yscale() == "linear"
-    for axes in (*positive, plot_details("good", runs.records[0].rows).axes[0]):
+    for axes in (*positive, plot_single_run("good", runs.records[0].rows).axes[0]):
         low, high = axes.get_ylim()
         assert axes.get_yscale() == "log"
         assert 1e-14 < low < 0.5**40 < 1 < high < 100
@@ -318,7 +318,7 @@ def test_further_seeds_correct_the_drift_like_the_stored_ones(tmp_path, was_resu
 
     partners = [1, 0, 3, 2, 5, 4], [0, 2, 1, 4, 3, 5]
     swaps = as_schedule([0.15 * np.eye(6) + 0.85 * np.eye(6)[peers] for peers in partners])
-    old, new = unsaved_drift_rule(swaps.rule).to_dict(), drift_rule(swaps.rule, "").to_dict()
+    old, new = legacy_drift_rule(swaps.rule).to_dict(), drift_rule(swaps.rule, "").to_dict()
     assert old != new
     task = {"problem": "quadratic", "lr": 0.002, "steps": 2, "correct_drift": True, "out": tmp_path}
     sweep({"a": swaps}, **task)

@@ -13,10 +13,10 @@ import torch.distributed as dist
 from torch import Tensor
 
 from topokit_trainer.callbacks.fixed_ranks import RankState, from_all_ranks
+from topokit_trainer.common.ranks.debug_tools import create_message_group_if_needed, message_group
 from topokit_trainer.common.ranks.default_group import backends_of
 from topokit_trainer.common.ranks.routed_group import reachability_of
 from topokit_trainer.common.ranks.waits import waiting
-from topokit_trainer.common.ranks.watched import message_group, separate_messages
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.torch_private import default_store
 
@@ -103,7 +103,7 @@ def _transfer(value: Any, path: list[int]) -> tuple[Any, int]:
     Return the value (None on all ranks but the last), and the bytes that this rank sent.
     """
     if backends_of(None).get("cpu") == "gloo":  # there may be no mixer on the default group
-        separate_messages(None, _message_device())
+        create_message_group_if_needed(None, _message_device())
     rank = dist.get_rank()
     if rank not in path:
         return None, 0

@@ -22,7 +22,7 @@ from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.callbacks.driver import Driver, warn_on_first_rank
 from topokit_trainer.callbacks.options import fixed_rank_options
-from topokit_trainer.common.parameters.rows import writable
+from topokit_trainer.common.parameters.rows import writable_view
 from topokit_trainer.common.parameters.state_dicts import modules_with_extra_state
 from topokit_trainer.common.ranks.raw_bytes import fingerprint, ordered_fingerprints
 from topokit_trainer.common.ranks.waits import waiting
@@ -168,8 +168,8 @@ class FixedRanks(Driver[GossipMixer]):
             return
         for name, tensor in (*self.model.named_parameters(), *self.model.named_buffers()):
             # Skip a buffer whose shape has changed, such as a cache that has grown.
-            if name in values and values[name].shape == writable(tensor).shape:
-                writable(tensor).copy_(values[name])
+            if name in values and values[name].shape == writable_view(tensor).shape:
+                writable_view(tensor).copy_(values[name])
 
     # Checkpoints
 
@@ -203,7 +203,7 @@ class FixedRanks(Driver[GossipMixer]):
         if saved is None and _is_alone():  # with a single rank, the Trainer's checkpoint has all the state
             self.mixer.skip_to(steps)
             return
-        refusal = self.mixer._group.refusal_of(unpacked(saved["mixer"])) if saved else ""
+        refusal = self.mixer._group.node_mismatch_message(unpacked(saved["mixer"])) if saved else ""
         orders, refusals = zip(*from_all_ranks((self._order_on_other_ranks(saved), refusal)), strict=True)
         if any(refusals):
             raise InputError(next(filter(None, refusals)))
@@ -311,12 +311,12 @@ def _is_alone() -> bool:
 
 
 def _copies(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    return {name: writable(tensor.detach()).to("cpu", copy=True) for name, tensor in tensors.items()}
+    return {name: writable_view(tensor.detach()).to("cpu", copy=True) for name, tensor in tensors.items()}
 
 
 def _ordered_fingerprints(tensors: Mapping[str, Tensor]) -> dict[str, str]:
-    return dict(zip(tensors, ordered_fingerprints(writable(x.detach()) for x in tensors.values()), strict=True))
+    return dict(zip(tensors, ordered_fingerprints(writable_view(x.detach()) for x in tensors.values()), strict=True))
 
 
 def _fingerprints(tensors: Mapping[str, Tensor]) -> dict[str, str]:
-    return {name: fingerprint(writable(tensor.detach())).hex() for name, tensor in tensors.items()}
+    return {name: fingerprint(writable_view(tensor.detach())).hex() for name, tensor in tensors.items()}

@@ -12,7 +12,7 @@ from transformers import DefaultFlowCallback, Trainer, TrainerControl
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit.text.files import replacing
+from topokit.text.files import open_atomic_write
 from topokit_trainer.callbacks import private_names
 from topokit_trainer.callbacks.driver import warn_on_first_rank
 from topokit_trainer.callbacks.elastic_site import ElasticSite
@@ -184,7 +184,7 @@ class AsSite:
 def write_state(path: Path, state: dict[str, Any]) -> None:
     """Add a state file to a checkpoint."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    with replacing(path) as file:
+    with open_atomic_write(path) as file:
         torch.save(state, file)
 
 

@@ -13,21 +13,22 @@ from typing import NamedTuple
 
 import numpy as np
 
-from topokit.errors import InputError, listed
-from topokit.network.names import names_on_hosts
-from topokit.node_names import Name, NodeNames, integer_of
+from topokit.errors import InputError, join_with_and
+from topokit.network.names import node_names_from_hosts
+from topokit.node_names import Name, NodeNames, name_as_integer
 from topokit.schedule import Schedule
 from topokit_trainer.common.ranks.firewalls import Routes
 from topokit_trainer.common.ranks.node_split import NodeSplit
-from topokit_trainer.common.ranks.waits import SHOWN, name_ranks
+from topokit_trainer.common.ranks.waits import MAX_LISTED_RANKS, format_ranks
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.transport.broadcast import pairs_of
+from topokit_trainer.common.transport.broadcast import communicating_pairs
 
-VARIABLE = "TOPOKIT_NODE"
+NODE_ENV_VARIABLE = "TOPOKIT_NODE"
 BY_RANK = "by-rank"
 MAX_LISTED_HOSTS = 32
 HOW_TO_CHOOSE_NODES = (
-    f"set {VARIABLE} (or node=) to each rank's own node, or to {BY_RANK} to give the nodes to the ranks in order"
+    f"set {NODE_ENV_VARIABLE} (or node=) to each rank's own node, "
+    f"or to {BY_RANK} to give the nodes to the ranks in order"
 )
 
 
@@ -43,7 +44,7 @@ class Claim(NamedTuple):
     @classmethod
     def of(cls, schedule: Schedule, node: Name | None) -> Claim:
         """Return the claim of this rank."""
-        all_names = repr((schedule.names.spellings, _host_names_from_placement(schedule)))
+        all_names = repr((schedule.names.name_lists, _host_names_from_placement(schedule)))
         names_hash = sha256(all_names.encode()).hexdigest()[:16]
         return cls(
             node=_requested_node(node),
@@ -54,7 +55,7 @@ class Claim(NamedTuple):
         )
 
 
-def assign(world: World, schedule: Schedule, claims: Sequence[Claim]) -> tuple[World, str]:
+def assign_nodes_to_ranks(world: World, schedule: Schedule, claims: Sequence[Claim]) -> tuple[World, str]:
     """Return the `World` whose ranks are in the order of their nodes, and a note on who plays which.
 
     All ranks pass the same `claims`, so all raise the same errors.
@@ -76,7 +77,7 @@ def assign(world: World, schedule: Schedule, claims: Sequence[Claim]) -> tuple[W
 
 def _restrict_routes_to_links(world: World, schedule: Schedule) -> World:
     """Return the `World` whose large messages pass only between ranks that the schedule links."""
-    pairs = pairs_of(schedule, world.size)
+    pairs = communicating_pairs(schedule, world.size)
     if not pairs:
         return world
     linked = np.eye(world.size, dtype=bool)
@@ -103,13 +104,13 @@ def _describe_assignment(
     roles = []
     for rank, claim in enumerate(claims):
         own = split.nodes_of(rank) if nodes is None else nodes[rank]
-        names = [schedule.names.spellings[0][node] for node in own]
-        roles.append(f"rank {rank} on {claim.host} plays {listed(names, 3)}")
-    role_list = listed(roles, MAX_LISTED_HOSTS if has_several_hosts else SHOWN)
+        names = [schedule.names.name_lists[0][node] for node in own]
+        roles.append(f"rank {rank} on {claim.host} plays {join_with_and(names, 3)}")
+    role_list = join_with_and(roles, MAX_LISTED_HOSTS if has_several_hosts else MAX_LISTED_RANKS)
     if is_chosen:
         return role_list
     reason = "no host is named like a node" if has_several_hosts else "all ranks share one host"
-    return f"{reason}, so {role_list}; to choose, set {VARIABLE} on each rank"
+    return f"{reason}, so {role_list}; to choose, set {NODE_ENV_VARIABLE} on each rank"
 
 
 def node_name(schedule: Schedule, number: int) -> Name:
@@ -119,10 +120,10 @@ def node_name(schedule: Schedule, number: int) -> Name:
     return schedule.labels[number]
 
 
-def node_alone(schedule: Schedule | None, node: Name | None) -> Name:
+def node_of_single_rank(schedule: Schedule | None, node: Name | None) -> Name:
     """Return the node of a single rank that tries a script: the one that it is named like, or else the first."""
     if schedule is None or schedule.labels is None:
-        return integer_of(_requested_node(node)) or 0
+        return name_as_integer(_requested_node(node)) or 0
     nodes = _resolve_nodes_of_ranks(
         schedule, [Claim.of(schedule, node)], NodeSplit(schedule.nodes, ranks=schedule.nodes)
     )
@@ -140,7 +141,7 @@ def _resolve_nodes_of_ranks(schedule: Schedule, claims: Sequence[Claim], split: 
     unnamed_ranks = [rank for rank, claim in enumerate(claims) if not claim.node]
     machines = [host_of[rank] for rank in unnamed_ranks]
     host_of_each_node = [host_of[rank] for rank in unnamed_ranks for _ in range(sizes[rank])]
-    hosts = names_on_hosts(host_of_each_node)
+    hosts = node_names_from_hosts(host_of_each_node)
     is_trial = len(set(machines)) == 1 and not known_names.issuperset(hosts)  # one machine stands in for all
     if set(requested) == {BY_RANK}:
         return None
@@ -162,7 +163,7 @@ def _resolve_nodes_of_ranks(schedule: Schedule, claims: Sequence[Claim], split: 
 def _node_counts_of_ranks(host_of: list[str], names: NodeNames, split: NodeSplit) -> list[int]:
     """Return how many nodes each rank will hold, once the ranks are in the order of their hosts' nodes."""
     first_node: dict[str, int] = {}
-    for spelling in names.spellings:
+    for spelling in names.name_lists:
         for node, name in enumerate(spelling):
             first_node.setdefault(name, node)
     first_nodes = [first_node.get(host, first_node.get(f"{host}:0", 0)) for host in host_of]
@@ -178,7 +179,7 @@ def _node_names_for_hosts(schedule: Schedule) -> tuple[NodeNames, set[str]]:
         names = NodeNames(schedule.nodes, placed_hosts)
     else:
         names = schedule.names
-    return names, {name for spelling in names.spellings for name in spelling if names.has_names}
+    return names, {name for spelling in names.name_lists for name in spelling if names.has_names}
 
 
 def _look_up_nodes(names: NodeNames, wanted: list[str], what: str) -> Iterator[int]:
@@ -200,7 +201,9 @@ def _check_assignment(schedule: Schedule, nodes: list[list[int]], split: NodeSpl
     node = mode(chain.from_iterable(nodes))  # if any node occurs twice, the most frequent one does
     holders = [rank for rank, own in enumerate(nodes) for other in own if other == node]
     if len(holders) > 1:
-        raise InputError(f"{name_ranks(holders)} are the same node, {node_name(schedule, node)}; {HOW_TO_CHOOSE_NODES}")
+        raise InputError(
+            f"{format_ranks(holders)} are the same node, {node_name(schedule, node)}; {HOW_TO_CHOOSE_NODES}"
+        )
     if any(len(set(split.rank_of[own])) > 1 for own in nodes):
         raise InputError(f"a rank holds consecutive nodes, and those of a host are not; start {split.nodes} ranks")
 
@@ -208,7 +211,7 @@ def _check_assignment(schedule: Schedule, nodes: list[list[int]], split: NodeSpl
 def _requested_node(node: Name | None) -> str:
     """Return the node that the argument or else the environment asks for, or an empty string."""
     if node is None:
-        return os.environ.get(VARIABLE, "")
+        return os.environ.get(NODE_ENV_VARIABLE, "")
     return str(node)
 
 
@@ -219,7 +222,7 @@ def _host_names_from_placement(schedule: Schedule) -> list[str]:
     are_unnamed = all(host == f"host{k}" for k, host in enumerate(dict.fromkeys(hosts)))
     if are_unnamed or len(hosts) < schedule.nodes:
         return []
-    return names_on_hosts(hosts)
+    return node_names_from_hosts(hosts)
 
 
 def _match_host_spelling(host: str, names: set[str]) -> str:

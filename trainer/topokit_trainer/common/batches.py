@@ -24,7 +24,7 @@ MAX_CPU_BATCH_VALUES = 1 << 17  # on a CPU, a batch should stay in the cache
 MAX_CPU_BATCHED_TENSOR_VALUES = 1 << 14
 
 
-def grouped(items: Iterable[Item], kind: Callable[[Item], Hashable]) -> list[list[Item]]:
+def group_by(items: Iterable[Item], kind: Callable[[Item], Hashable]) -> list[list[Item]]:
     """Group the items of each kind, in the order of their first appearance."""
     groups: dict[Hashable, list[Item]] = {}
     for item in items:
@@ -59,7 +59,7 @@ def stack_column_ranges(stack: Tensor, ranges: Sequence[slice]) -> Tensor:
     >>> stack_column_ranges(torch.arange(5)[None], [slice(0, 2), slice(3, 5)]).tolist()
     [[0, 1], [3, 4]]
     """
-    return joined([stack[:, columns] for columns in ranges])
+    return cat_or_single([stack[:, columns] for columns in ranges])
 
 
 def unstack_column_ranges_(stack: Tensor, ranges: Sequence[slice], batch: Tensor) -> None:
@@ -75,7 +75,7 @@ def unstack_column_ranges_(stack: Tensor, ranges: Sequence[slice], batch: Tensor
     stack[:, places] = batch.unflatten(0, (len(ranges), len(stack))).transpose(0, 1)
 
 
-def joined(tensors: Sequence[Tensor], dim: int = 0) -> Tensor:
+def cat_or_single(tensors: Sequence[Tensor], dim: int = 0) -> Tensor:
     """Concatenate tensors. If there is only one, return it without a copy."""
     if len(tensors) > 1:
         return torch.cat(list(tensors), dim)
@@ -100,8 +100,8 @@ def copies_on_cpu(tensors: Sequence[Tensor]) -> list[Tensor]:
         return tensor.device, tensor.dtype, ends[index] // MAX_BATCH_VALUES
 
     copies: dict[int, Tensor] = {}
-    for group in grouped(range(len(tensors)), transfer_key):
-        flat = joined([tensors[k].reshape(-1) for k in group]).to("cpu", copy=True)
+    for group in group_by(range(len(tensors)), transfer_key):
+        flat = cat_or_single([tensors[k].reshape(-1) for k in group]).to("cpu", copy=True)
         sizes = [tensors[k].numel() for k in group]
         for k, part in zip(group, flat.split_with_sizes(sizes), strict=True):
             copies[k] = part.view(tensors[k].shape)

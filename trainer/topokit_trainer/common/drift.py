@@ -16,10 +16,10 @@ from torch import Tensor
 from torch.optim import SGD, Adam, AdamW, Optimizer
 
 from topokit.errors import InputError
-from topokit_trainer.common.mixing.rounding import EXACT, Exponents, Rounding
+from topokit_trainer.common.mixing.rounding import NO_ROUNDING, ExponentRounding, Rounding
 
-SECOND_MOMENT = "exp_avg_sq"  # its key in the state of Adam and AdamW
-COST_WITH_ADAM = "the drift correction also mixes Adam's second moment, which adds a byte per parameter to each message"
+SECOND_MOMENT_KEY = "exp_avg_sq"  # its key in the state of Adam and AdamW
+ADAM_COST_NOTE = "the drift correction also mixes Adam's second moment, which adds a byte per parameter to each message"
 
 
 def has_second_moment(optimizer: Optimizer, option: str) -> bool:
@@ -32,14 +32,14 @@ def has_second_moment(optimizer: Optimizer, option: str) -> bool:
     return not isinstance(optimizer, SGD)
 
 
-def shrinkage(rate: float, previous: float) -> float:
+def correction_shrink_factor(rate: float, previous: float) -> float:
     """Return the factor on the correction if the learning rate was `previous`, and is now `rate`.
 
     The correction does not grow with a rising rate. A jump from nearly zero would amplify its noise without bound.
 
     Examples
     --------
-    >>> shrinkage(0.1, 0.4), shrinkage(0.4, 0.1), shrinkage(0.0, 0.0)
+    >>> correction_shrink_factor(0.1, 0.4), correction_shrink_factor(0.4, 0.1), correction_shrink_factor(0.0, 0.0)
     (0.25, 1.0, 0.0)
     """
     if rate > 0:
@@ -47,17 +47,17 @@ def shrinkage(rate: float, previous: float) -> float:
     return 0.0
 
 
-def correct_(x: Tensor, correction: Tensor, gain: float, leak: float, factor: float) -> None:
+def apply_drift_correction_(x: Tensor, correction: Tensor, gain: float, leak: float, factor: float) -> None:
     """Shrink the correction by `factor`, add it to the parameters, and apply the leak."""
     x.add_(correction, alpha=gain * factor)
     if leak or factor != 1:
         correction.mul_((1 - leak) * factor)
 
 
-def with_second_moments(roundings: list[Rounding] | None, moments: Sequence[Tensor]) -> list[Rounding] | None:
+def add_second_moment_roundings(roundings: list[Rounding] | None, moments: Sequence[Tensor]) -> list[Rounding] | None:
     """Return the roundings of the parameters' stacks, followed by those of their second `moments`, if there are any."""
     if not moments:
         return roundings
-    parameter_roundings = roundings or [EXACT] * len(moments)
-    moment_roundings = [Exponents(stack.shape[1]) for stack in moments]
+    parameter_roundings = roundings or [NO_ROUNDING] * len(moments)
+    moment_roundings = [ExponentRounding(stack.shape[1]) for stack in moments]
     return [*parameter_roundings, *moment_roundings]

@@ -45,21 +45,21 @@ def load_verified_kernels(
     if device.type != "cuda":
         return None
     _task_of_module[module] = task
-    kernels = _load(module, trial, device, dtype)
+    kernels = _import_and_verify(module, trial, device, dtype)
     if (module, device, dtype) in _unusable_kernels:  # a launch may have failed since the trial
         return None
     return kernels
 
 
 @cache
-def _load(module: str, trial: KernelTrial, device: torch.device, dtype: torch.dtype) -> ModuleType | None:
+def _import_and_verify(module: str, trial: KernelTrial, device: torch.device, dtype: torch.dtype) -> ModuleType | None:
     try:
         kernels = import_module(module)
         results = zip(trial(kernels, device, dtype), trial(None, device, dtype), strict=True)
         if not all(_equal_with_nan(actual, expected) for actual, expected in results):
             raise ArithmeticError("its results differ from PyTorch's")
     except Exception as error:
-        _give_up(module, device, dtype, error)
+        _disable_kernels_and_warn(module, device, dtype, error)
         return None
     return kernels
 
@@ -68,7 +68,7 @@ def _equal_with_nan(actual: Tensor, expected: Tensor) -> bool:
     return bool(((actual == expected) | (actual.isnan() & expected.isnan())).all())
 
 
-def _give_up(module: str, device: torch.device, dtype: torch.dtype, error: Exception) -> None:
+def _disable_kernels_and_warn(module: str, device: torch.device, dtype: torch.dtype, error: Exception) -> None:
     _unusable_kernels.add((module, device, dtype))
     reason = (str(error).strip() or type(error).__name__).splitlines()[0]
     task = _task_of_module.get(module, module)
@@ -88,6 +88,6 @@ def launch(kernel: Any, programs: int, values: Tensor, /, *arguments: Any, **con
         with torch.cuda.device_of(values):  # Triton launches on the current device, wherever the tensors are
             kernel[(programs,)](values, *arguments, **constants, **LAUNCH_OPTIONS)  # CUDA limits other axes to 65,535
     except Exception as error:  # compilation can raise any exception
-        _give_up(*key, error)
+        _disable_kernels_and_warn(*key, error)
         return False
     return True

@@ -10,7 +10,7 @@ import warnings
 from tqdm import tqdm
 
 # A warning skips the frames of these packages. Decorators and hooks put the last three between the trainer's frames.
-NOT_THE_CALLER = frozenset({"topokit_trainer", "topokit", "torch", "contextlib"})
+SKIPPED_PACKAGES = frozenset({"topokit_trainer", "topokit", "torch", "contextlib"})
 
 
 class _ProgressBarSafeHandler(logging.Handler):
@@ -51,7 +51,7 @@ def warn(message: str) -> None:
     frame = inspect.currentframe()
     while frame is not None:
         package = frame.f_globals.get("__name__", "").partition(".")[0]
-        if package not in NOT_THE_CALLER:
+        if package not in SKIPPED_PACKAGES:
             break
         frame = frame.f_back
         level += 1

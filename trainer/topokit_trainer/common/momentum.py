@@ -28,7 +28,7 @@ from torch import Tensor
 
 from topokit_trainer.common.torch_private import add_each_, scale_each_
 
-BUFFER = "momentum_buffer"  # the key of the momentum in the state of torch's optimizers
+MOMENTUM_BUFFER_KEY = "momentum_buffer"  # the key of the momentum in the state of torch's optimizers
 
 
 def update_quasi_global_(momenta: Sequence[Tensor], descents: Sequence[Tensor], beta: float, eta: float) -> None:

@@ -7,17 +7,17 @@ import numpy as np
 from topokit.designer import design
 from topokit.facts import add_failures
 from topokit.graphs.adjacency import graph_of_edges
-from topokit.graphs.edge_colouring import decompose
+from topokit.graphs.edge_colouring import decompose_into_matchings
 from topokit.kinds import Cyclic, Matchings
 from topokit.kinds.failing import Failing
-from topokit.node_names import integer_of
+from topokit.node_names import name_as_integer
 from topokit.registry import WEIGHTS
 from topokit.schedule import Schedule
 from topokit.topologies.learned import LEARNED
 from topokit.topologies.matcha import matcha_rounds
 
 
-def as_released(schedule: Schedule) -> Schedule:
+def as_designed_by_old_release(schedule: Schedule) -> Schedule:
     """Return what a released version designed instead of `schedule`, or `schedule` if that is the same."""
     if schedule.origin.topology == LEARNED:
         return _redesign_with_one_search(schedule)
@@ -44,17 +44,17 @@ def _redesign_with_edge_colouring(schedule: Schedule) -> Schedule:
     rule = schedule.rule
     if schedule.origin.topology != "matcha" or not isinstance(rule, Matchings):
         return schedule
-    matchings = decompose(graph_of_edges(schedule.nodes, rule.edges))
+    matchings = decompose_into_matchings(graph_of_edges(schedule.nodes, rule.edges))
     parameters = schedule.origin.parameters or {}
     rounds = matcha_rounds(matchings, schedule.nodes, parameters["budget"], rule.seed)
     return Schedule.of(rounds, provenance={**schedule.provenance, **rounds.remarks})
 
 
-def is_unsorted_form(stored: Schedule, schedule: Schedule) -> bool:
+def is_same_with_unsorted_nodes(stored: Schedule, schedule: Schedule) -> bool:
     """Return whether `stored` is `schedule` with nodes such as "2", "0", "1" in the graph's order, as up to 0.7."""
     numbers = []
     for label in stored.labels or ():
-        number = integer_of(label)
+        number = name_as_integer(label)
         if number is not None:
             numbers.append(number)
     if numbers == sorted(numbers):

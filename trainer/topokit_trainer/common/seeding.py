@@ -31,7 +31,7 @@ def keyed_seed(seed: int, purpose: str, *key: int) -> int:
 
 
 @contextmanager
-def seeded(seed: int, device: torch.device = CPU) -> Iterator[None]:
+def seeded_global_rngs(seed: int, device: torch.device = CPU) -> Iterator[None]:
     """Seed the global generators of `random`, NumPy and PyTorch, and restore them afterwards.
 
     If `device` is a GPU, this includes the generators of all GPUs.
@@ -71,10 +71,10 @@ def generator_states(device: torch.device = CPU) -> list[object]:
     return [random.getstate(), numpy_state, *(state.numpy().tobytes() for state in states)]
 
 
-def import_seeded(path: str, option: str) -> Any:
+def import_with_fixed_seed(path: str, option: str) -> Any:
     """Import the user's ``module:name``, whose module may split its data at random while it is imported.
 
     The seed is fixed, because the runs of a sweep share one import.
     """
-    with seeded(keyed_seed(0, "import")):
+    with seeded_global_rngs(keyed_seed(0, "import")):
         return import_object(path, option)

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 
-def seconds_when_done() -> float:
+def synchronized_time() -> float:
     """Wait for this thread's queued GPU work, if any, and return `time.perf_counter`."""
     if torch.cuda.is_initialized():
         torch.cuda.current_stream().synchronize()
@@ -32,7 +32,7 @@ class HostEvent:
         return 1e3 * (later._time - self._time)
 
 
-class Span:
+class DeviceTimer:
     """Measure how long a device takes for the work between this object's creation and `end`, without blocking."""
 
     def __init__(self, device: torch.device) -> None:
@@ -42,26 +42,26 @@ class Span:
         self._start_event = make_event()
         self._end_event = make_event()
         self._start_event.record()
-        self.left = False  # whether `end` has been called; the device may still be working
+        self.is_ended = False  # whether `end` has been called; the device may still be working
         self._started_at: float | None = None
-        self.lasted()  # notes the time, if the device has already started
+        self.seconds_since_start()  # notes the time, if the device has already started
 
     def end(self) -> None:
         """End the span after the work that is queued so far."""
         self._end_event.record()
-        self.left = True
+        self.is_ended = True
 
     @property
-    def over(self) -> bool:
+    def is_finished(self) -> bool:
         """Whether the device has finished the span's work."""
-        return self.left and bool(self._end_event.query())
+        return self.is_ended and bool(self._end_event.query())
 
     @property
     def seconds(self) -> float:
         """The duration on the device; only valid once the span is over."""
         return float(self._start_event.elapsed_time(self._end_event)) / 1e3
 
-    def lasted(self) -> float:
+    def seconds_since_start(self) -> float:
         """Return a lower bound on the seconds since the device started the span."""
         if self._started_at is None and self._start_event.query():
             self._started_at = time.monotonic()

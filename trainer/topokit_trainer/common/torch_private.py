@@ -21,7 +21,7 @@ from topokit_trainer.common.messages import warn
 
 # The ProcessGroup method that older PyTorch versions call for `all_gather_into_tensor`.
 ALL_GATHER_INTO_TENSOR = "_allgather_base"
-IGNORED_NAMES = "_ddp_params_and_buffers_to_ignore"
+DDP_IGNORED_NAMES_ATTRIBUTE = "_ddp_params_and_buffers_to_ignore"
 
 
 def default_store() -> Any:
@@ -43,7 +43,7 @@ def timeout_of(group: Any, device: torch.device) -> float | None:
     return seconds
 
 
-def checks_collectives(group: Any, device: torch.device) -> bool:
+def has_collective_debug_checks(group: Any, device: torch.device) -> bool:
     """Return whether a process group was created with ``TORCH_DISTRIBUTED_DEBUG=DETAIL``, and compares its calls."""
     is_detailed = torch.distributed.get_debug_level().name == "DETAIL"  # type: ignore[attr-defined]
     return is_detailed and hasattr(group._get_backend(device), "wrapped_pg")
@@ -54,7 +54,7 @@ def is_profiling() -> bool:
     return torch._C._autograd._profiler_enabled()
 
 
-def record_functions(*, enabled: bool) -> None:
+def set_profiler_recording(*, enabled: bool) -> None:
     """Set whether profilers see the operations of this thread."""
     torch._C._autograd._enable_record_function(enabled)
 
@@ -93,19 +93,19 @@ class _ListEmptiedOnCopy(list[Any]):
         return list, ()
 
 
-def never_copy_comm_hook(wrapper: Any) -> None:
+def exclude_comm_hook_from_copies(wrapper: Any) -> None:
     """Leave the communication hook out of copies and pickles of a DistributedDataParallel, which would not call it."""
     wrapper._comm_hooks = _ListEmptiedOnCopy(getattr(wrapper, "_comm_hooks", ()))
 
 
-def compile_error() -> type[Exception]:
+def compile_error_class() -> type[Exception]:
     """Return the base class of the errors of ``torch.compile``."""
     from torch._dynamo.exc import TorchDynamoException
 
     return TorchDynamoException
 
 
-def never_compiled(hook: Callable[..., None]) -> Callable[..., None]:
+def exclude_from_compile(hook: Callable[..., None]) -> Callable[..., None]:
     """Like ``torch.compiler.disable``, but import the compiler, which takes seconds, only in the first call."""
     # PyTorch sets an attribute of the function, which a bound method does not allow.
     return torch._disable_dynamo(lambda *arguments: hook(*arguments))  # type: ignore[attr-defined]
@@ -165,7 +165,9 @@ def names_ignored_by_ddp(module: nn.Module) -> list[str]:
     """Return the names of the module's parameters and buffers that DistributedDataParallel is told to ignore."""
     _warn_if_ddp_ignore_api_changed()
     # Avoid getattr: a wrapper would forward it to the inner module, and return names relative to that module.
-    return list(vars(module).get(IGNORED_NAMES) or getattr(type(module), IGNORED_NAMES, None) or ())
+    return list(
+        vars(module).get(DDP_IGNORED_NAMES_ATTRIBUTE) or getattr(type(module), DDP_IGNORED_NAMES_ATTRIBUTE, None) or ()
+    )
 
 
 def tensors_ignored_by_ddp(model: nn.Module) -> set[Tensor]:
@@ -182,7 +184,7 @@ def tensors_ignored_by_ddp(model: nn.Module) -> set[Tensor]:
 def set_names_ignored_by_ddp(module: Any, names: list[str]) -> None:
     """Tell DistributedDataParallel to ignore the named parameters and buffers of a module."""
     _warn_if_ddp_ignore_api_changed()
-    setattr(module, IGNORED_NAMES, names)
+    setattr(module, DDP_IGNORED_NAMES_ATTRIBUTE, names)
 
 
 def is_ignored_by_ddp(tensor: Tensor) -> bool:
@@ -196,7 +198,7 @@ def _warn_if_ddp_ignore_api_changed() -> None:
     probe = nn.ParameterList([torch.empty(0, device="cpu")])
     with suppress(AttributeError):
         nn.parallel.DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(probe, ["0"])
-    if not (hasattr(probe, IGNORED_NAMES) and is_ignored_by_ddp(probe[0])):
+    if not (hasattr(probe, DDP_IGNORED_NAMES_ATTRIBUTE) and is_ignored_by_ddp(probe[0])):
         warn(f"with PyTorch {torch.__version__}, topokit may average tensors that DDP ignores; use an older PyTorch")
 
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from topokit.errors import InputError, listed
+from topokit.errors import InputError, join_with_and
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.parameters.untrained import Kind
 from topokit_trainer.mixer.replica import Replica
@@ -47,7 +47,9 @@ def read_state(folder: str | Path, key: str) -> dict[str, Any]:
     stored = metadata.state_dict_metadata
     mixers = [name.rpartition(".")[0] for name in stored if name.endswith((".schedule", ".history"))]
     if key not in mixers:
-        raise InputError(f"{folder} has no mixer's state under {key!r}; its mixers are: {listed(mixers, 8) or 'none'}")
+        raise InputError(
+            f"{folder} has no mixer's state under {key!r}; its mixers are: {join_with_and(mixers, 8) or 'none'}"
+        )
     flat: dict[str, Any] = {}  # empty places, which the reader fills
     for name, entry in stored.items():
         if not name.startswith(f"{key}."):
@@ -77,7 +79,7 @@ def _unflatten(entries: dict[tuple[Any, ...], Any], depth: int) -> Any:
     return {name: _unflatten(child, depth + 1) for name, child in children.items()}
 
 
-def advice(missing: str) -> str:
+def partial_load_advice(missing: str) -> str:
     """Say what was not loaded, and how to load it."""
     return (
         f"torch.distributed.checkpoint has loaded a mixer's state of topokit 0.6 or earlier without {missing}. To load "
@@ -92,19 +94,23 @@ def may_lack_messages(excerpt: dict[str, Any]) -> bool:
     return is_plain and excerpt["steps"] % excerpt["settings"][EVERY] != 0
 
 
-def completed_excerpt(excerpt: dict[str, Any], replica: Replica) -> dict[str, Any]:
+def complete_partial_state(excerpt: dict[str, Any], replica: Replica) -> dict[str, Any]:
     """Return a `GossipMixer`'s state with a new record of changes, or raise `InputError` if it lacks more than that."""
     if missing := next(unfilled(excerpt), None):
-        raise InputError(advice(f"the entry {missing!r}"))
+        raise InputError(partial_load_advice(f"the entry {missing!r}"))
     if "followed" not in excerpt:
         return excerpt
     if excerpt["steps"] and replica.untrained.names(Kind.MOVING_AVERAGE, Kind.FOLLOWED):
-        warn(advice("its record of the buffers and frozen parameters that have changed, which matters only if any do"))
+        warn(
+            partial_load_advice(
+                "its record of the buffers and frozen parameters that have changed, which matters only if any do"
+            )
+        )
     changes = EMPTY_CHANGE_RECORD | {"first round": excerpt["steps"] // replica.settings.steps_per_round}
     return excerpt | {"followed": excerpt["followed"] | {"changes": changes}}
 
 
-def with_empty_records(state: dict[str, Any]) -> dict[str, Any]:
+def restore_empty_dicts(state: dict[str, Any]) -> dict[str, Any]:
     """Restore the empty dicts of a `GossipMixer`'s state."""
     plan: dict[str, Any] = {"counts": {}, "last_work": {}}
     restored: dict[str, Any] = _restore_dicts_and_keys(
@@ -113,7 +119,7 @@ def with_empty_records(state: dict[str, Any]) -> dict[str, Any]:
     return restored
 
 
-def restored_checkpoint(checkpoint: dict[str, Any], objects: Sequence[Any]) -> dict[str, Any]:
+def restore_elastic_checkpoint(checkpoint: dict[str, Any], objects: Sequence[Any]) -> dict[str, Any]:
     """Restore the empty dicts and the keys of an elastic checkpoint, whose ``state`` is that of `objects`."""
     like: dict[str, Any] = {"extra": {}, "fetched": {}, "lost at": {}, "changes": EMPTY_CHANGE_RECORD}
     like["plan"] = {"counts": {}, "last_work": {}}

@@ -22,7 +22,7 @@ from torch import Tensor, nn
 
 from topokit.errors import InputError, count
 from topokit.network import Network
-from topokit.network.measurements import MIRRORED
+from topokit.network.measurements import MIRRORED_LINKS_NOTE
 from topokit.network.strategies import LOCAL
 from topokit_trainer.common.averaging.interface import Averaging
 from topokit_trainer.common.messages import warn
@@ -46,8 +46,8 @@ RENAMED_VERSION_1_SETTINGS = {
 }
 
 
-def current_gossip_state(state: dict[str, Any]) -> dict[str, Any]:
-    """Convert the state of a `GossipMixer`, except for the entry ``"outer"``; see `current_outer_state`."""
+def upgrade_gossip_state(state: dict[str, Any]) -> dict[str, Any]:
+    """Convert the state of a `GossipMixer`, except for the entry ``"outer"``; see `upgrade_outer_state`."""
     if state.get("split"):
         state = state | {"split": _upgrade_split_plan(state["split"])}
     if state.get("version", 1) > 1:
@@ -91,13 +91,13 @@ def _upgrade_split_plan(state: dict[str, Any]) -> dict[str, Any]:
     return state | {"plan": plan}
 
 
-def current_outer_state(state: dict[str, Any], outer: OuterSteps) -> dict[str, Any]:
+def upgrade_outer_state(state: dict[str, Any], outer: OuterSteps) -> dict[str, Any]:
     """Convert a state of `outer`. An exchange of 0.1 consists of what was sent, and of what averaging changes in it."""
     state = {"errors": []} | state
     if not isinstance(state["under way"], tuple | list):
         return state
     steps, fragment, sent, before, changes = state["under way"]
-    momentum = outer.fragments[fragment].of(state["kept"])
+    momentum = outer.fragments[fragment].views_of(state["kept"])
     momentum_changes = changes[len(sent) :]
     exchange = {
         "steps": steps,
@@ -118,12 +118,12 @@ def recorded_averaging(protocol: int, network: Network | None) -> tuple[Network 
     """
     if protocol > 1:
         return network, False
-    if network is not None and MIRRORED in network.notes:
+    if network is not None and MIRRORED_LINKS_NOTE in network.notes:
         return None, True
     return network, True
 
 
-def current_elastic_checkpoint(checkpoint: dict[str, Any], replica: Replica, own: Description) -> dict[str, Any]:
+def upgrade_elastic_checkpoint(checkpoint: dict[str, Any], replica: Replica, own: Description) -> dict[str, Any]:
     """Convert a checkpoint for the site that has `replica` and the description `own`.
 
     Raise `InputError` if the checkpoint does not fit, because its tensors cannot be converted then.
@@ -139,7 +139,7 @@ def current_elastic_checkpoint(checkpoint: dict[str, Any], replica: Replica, own
     check_resumed(settings, own.settings | {"model": _describe_model_layout(replica.tensors.model, own)})
     missing: dict[str, Any] = {"rank": None, "unfrozen": [], "extra": {}, "lost at": {}, "updates": {}}
     current: dict[str, Any] = missing | checkpoint | {"description": own.model_dump()}
-    current["outer"] = current_outer_state(checkpoint["outer"], replica.outer)
+    current["outer"] = upgrade_outer_state(checkpoint["outer"], replica.outer)
     current["frozen"] = [x for x in checkpoint["frozen"] if isinstance(x, str) or x.numel()]  # 0.1 saved empty ones too
     _, _, local_steps, _, _, *used_batches = checkpoint["position"]
     if not used_batches:  # each step had one batch

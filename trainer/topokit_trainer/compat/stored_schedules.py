@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from topokit.errors import warn_of
+from topokit.errors import warn_user
 from topokit.kinds.failing import Failing
 from topokit.schedule import Schedule
-from topokit_trainer.common.released_schedules import as_released, is_unsorted_form
+from topokit_trainer.common.released_schedules import as_designed_by_old_release, is_same_with_unsorted_nodes
 
 
 def match_stored_schedule(stored: Schedule, schedule: Schedule, folder: Path) -> Schedule | None:
@@ -16,10 +16,10 @@ def match_stored_schedule(stored: Schedule, schedule: Schedule, folder: Path) ->
         # Up to topokit 0.10, pairs had no names, and got their data by position.
         lacks_names = stored.kind == "pairwise" and schedule.labels and not stored.labels
         return stored if lacks_names else schedule
-    if is_unsorted_form(stored, schedule) or stored == as_released(schedule):
+    if is_same_with_unsorted_nodes(stored, schedule) or stored == as_designed_by_old_release(schedule):
         return stored
     if _ignores_loss_rates(stored, schedule):
-        warn_of(f"the run in {folder} began without the graph's loss rates, and resumes without them")
+        warn_user(f"the run in {folder} began without the graph's loss rates, and resumes without them")
         return stored
     return None
 

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from topokit.errors import InputError
 from topokit.network import Network
-from topokit_trainer.common.averaging.arithmetic import MERGED_PAIRS, UNSCALED
+from topokit_trainer.common.averaging.arithmetic import MERGED_PAIRS_ARITHMETIC, UNSCALED_ARITHMETIC
 from topokit_trainer.common.messages import logger
 from topokit_trainer.common.parameters.rows import mixing_device
 from topokit_trainer.compat import flattened, formats
@@ -116,7 +116,9 @@ class SiteGroup(Group):
             self._replica.use_old_rules()
             self._replica.has_momentum_floor = False
         if self._replay and self._replay.protocol < EXACT_PAIRS:
-            self._replica.outer.arithmetic = UNSCALED if self._replay.protocol < SCALED else MERGED_PAIRS
+            self._replica.outer.arithmetic = (
+                UNSCALED_ARITHMETIC if self._replay.protocol < SCALED else MERGED_PAIRS_ARITHMETIC
+            )
         self.state = RunState(self._replica, objects)
         self._plateau = PlateauWatch(objects)
         self.queue = BatchQueue(self.state, self.site, self.ranks)
@@ -180,7 +182,7 @@ class SiteGroup(Group):
         state = self.state
         participant = self.participant
         if not state.history:  # weights may have been loaded since the mixer was created
-            state.outer.follow(self._replica.stacks())
+            state.outer.reset_slow_weights(self._replica.stacks())
             self._replica.untrained.restart(0)
             self._begin_split()
         self._note_initial_buffers()
@@ -393,11 +395,11 @@ class SiteGroup(Group):
         if self.has_joined or "history" not in state:
             raise InputError("load the state_dict() of an ElasticMixer with the same model and settings, before 'with'")
         if is_excerpt(state, "history"):
-            raise InputError(flattened.advice("its tensors"))
+            raise InputError(flattened.partial_load_advice("its tensors"))
         if isinstance(state["history"], list):
-            state = flattened.restored_checkpoint(state, self.state.objects)
+            state = flattened.restore_elastic_checkpoint(state, self.state.objects)
         own = self._description()
-        state = formats.current_elastic_checkpoint(unpacked(state, "history"), self._replica, own)
+        state = formats.upgrade_elastic_checkpoint(unpacked(state, "history"), self._replica, own)
         saved = Description.model_validate(state["description"])
         require_fitting_checkpoint(saved, own)
         self._replica.tensors.require_shard(state.get("shard"))

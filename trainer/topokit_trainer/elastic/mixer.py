@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader
 
 from topokit.errors import InputError
 from topokit.network import Network
-from topokit.system.integers import plain
+from topokit.system.integers import to_python_number
 from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.elastic.arguments import (
     check_arguments,
@@ -172,10 +172,12 @@ class ElasticMixer(Mixer[SiteGroup]):
             topology=topology,
             gossips=combination.way == "round",
             network=Network.load(links) if isinstance(links, str | Path) else links,
-            access=Access(replays=True) if replayed else Access.of(lighthouse, invite, plain(port), public_address),
+            access=Access(replays=True)
+            if replayed
+            else Access.of(lighthouse, invite, to_python_number(port), public_address),
             replayed=Path(replayed) if replayed else None,
             log=Path(log) if log and not replayed else None,
-            min_sites=plain(min_sites),
+            min_sites=to_python_number(min_sites),
             join_only=only_joins(join_only),
             seconds=seconds,
             weight=checked_weight(weight),

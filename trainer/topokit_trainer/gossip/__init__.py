@@ -78,7 +78,7 @@
 =============================================  =========================================================================
 `mixer`, `hooks`                               `GossipMixer`, called by hand or by the optimizer
 `methods`                                      the group and the checks for each method
-`counting`, `group`, `memory`                  one rank's steps and rounds; keeping the ranks' outer state consistent
+`fixed_group`, `group`, `slow_state`           one rank's steps and rounds; keeping the ranks' outer state consistent
 `ranks`, `sites`, `initial_sync`, `broadcast`  the process group, DDP inside a site, and the initial broadcast
 `coordinator`                                  handling ranks that stop early or are lost
 `advice`                                       what to change if rounds wait too long, or have not begun

@@ -8,9 +8,9 @@ from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.mixer.settings import Settings
 
 # The waits are judged after this many rounds and seconds, so that one evaluation or checkpoint of a peer counts little.
-ROUNDS = 10
-SECONDS = 10.0
-TOO_LONG = 1 / 3  # as a fraction of the time
+MIN_OBSERVED_ROUNDS = 10
+MIN_OBSERVED_SECONDS = 10.0
+MAX_WAIT_FRACTION = 1 / 3  # as a fraction of the time
 
 
 def warn_before_first_round(steps: int, rounds: int, every: int) -> None:
@@ -58,10 +58,10 @@ class SlowRoundAdvisor:
             self._waited_at_start = waited
         self._rounds += 1
         seconds = now - self._start_time
-        if self._has_advised or self._rounds <= ROUNDS or seconds < SECONDS:
+        if self._has_advised or self._rounds <= MIN_OBSERVED_ROUNDS or seconds < MIN_OBSERVED_SECONDS:
             return
         fraction = (waited - self._waited_at_start) / seconds
-        if fraction > TOO_LONG:
+        if fraction > MAX_WAIT_FRACTION:
             self._has_advised = True
             logger.info(
                 f"rank 0 has waited for its peers for {fraction:.0%} of the time. If the network is slow, "

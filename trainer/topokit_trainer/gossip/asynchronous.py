@@ -20,28 +20,28 @@ import torch
 from torch import Tensor
 from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 
-from topokit.errors import InputError, listed
+from topokit.errors import InputError, join_with_and
 from topokit.kinds import Pairwise
 from topokit.schedule import Schedule
 from topokit_trainer.common import torch_private
-from topokit_trainer.common.averaging.acid import dynamics_of
+from topokit_trainer.common.averaging.acid import acid_dynamics_of
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.averaging.node_state import NodeState
-from topokit_trainer.common.averaging.pairwise import Gossip, neighbour_rates
+from topokit_trainer.common.averaging.pairwise import PairwiseGossip, neighbour_rates
 from topokit_trainer.common.messages import logger, warn
-from topokit_trainer.common.mixing.consensus import consensus_distance, sampled_columns, sum_type
-from topokit_trainer.common.mixing.finite import FiniteOnly, finite_rows
-from topokit_trainer.common.parameters.untrained import NAMED, Kind
+from topokit_trainer.common.mixing.consensus import accumulation_dtype, consensus_distance, sampled_columns
+from topokit_trainer.common.mixing.finite import NonFiniteGuard, finite_rows
+from topokit_trainer.common.parameters.untrained import MAX_LISTED_TENSORS, Kind
 from topokit_trainer.common.ranks.peers import Peers
 from topokit_trainer.common.ranks.routed_group import reachability_of
-from topokit_trainer.common.ranks.waits import name_ranks, note_progress
+from topokit_trainer.common.ranks.waits import format_ranks, note_progress
 from topokit_trainer.common.ranks.world import PeerLostError, World
 from topokit_trainer.common.seeding import keyed_generator
 from topokit_trainer.common.transport.exchange import Exchange
 from topokit_trainer.gossip import initial_sync
 from topokit_trainer.gossip.averaged import averaged
 from topokit_trainer.gossip.coordinator import Coordinator
-from topokit_trainer.gossip.counting import FixedGroup
+from topokit_trainer.gossip.fixed_group import FixedGroup
 from topokit_trainer.gossip.meetings import Meetings, MissingRankError, Purpose, Request
 from topokit_trainer.gossip.ranks import timeout_of
 from topokit_trainer.mixer.checks.equal_steps import EqualSteps
@@ -72,26 +72,28 @@ class AsynchronousGroup(FixedGroup):
             self._overwritten = initial_sync.broadcast_model(world, replica)
         replica.untrained.restart(0)
         self._loaded = replica.watch_loads()
-        self._finite_guard = FiniteOnly(world.process)
+        self._finite_guard = NonFiniteGuard(world.process)
 
         rule = schedule.rule
         assert isinstance(rule, Pairwise)
         rates = {world.process_of(node): rate for node, rate in neighbour_rates(rule, world.rank).items()}
         self._rate = sum(rates.values())
         self._averaging_rng = keyed_generator(rule.seed, "averagings", world.rank)
-        self._state = NodeState(replica.stacks(), dynamics_of(schedule, self._settings.acid), 1 / self._rate)
+        self._state = NodeState(replica.stacks(), acid_dynamics_of(schedule, self._settings.acid), 1 / self._rate)
         self._model_snapshot = self._state.snapshot()  # the parameters that the model had after the last round
         # the saved `_offsets_from_model`, until the model is loaded too
         self._saved_offsets: dict[str, list[Tensor]] | None = None
 
-        store = PrefixStore(f"topokit pairs {world.first(uuid4().hex)}", torch_private.default_store())
+        store = PrefixStore(f"topokit pairs {world.value_of_rank_0(uuid4().hex)}", torch_private.default_store())
         self._peers = Peers(world.process, world.size, store, timeout=timeout_of(world))
-        self._gossip = Gossip(self._peers, self._state, rates, keyed_generator(rule.seed, "partners", world.rank))
+        self._gossip = PairwiseGossip(
+            self._peers, self._state, rates, keyed_generator(rule.seed, "partners", world.rank)
+        )
         self._gossip.pause()
         self._gossip.start()
         weakref.finalize(self, _stop_gossip_threads, self._gossip)
 
-        self.coordinator = Coordinator(world.by_process())
+        self.coordinator = Coordinator(world.in_process_order())
         weakref.finalize(self, self.coordinator.liveness.close)
         self._meetings = Meetings(self.coordinator, self._peers)
         self._equal_steps = EqualSteps(replica.mixed_parameters(), self.coordinator)
@@ -162,11 +164,14 @@ class AsynchronousGroup(FixedGroup):
         stacks = self._replica.stacks()
         # This waits for a GPU. Otherwise the averagings, and thus the neighbours, would wait for its queued work.
         is_finite = finite_rows(stacks).cpu()
-        self._finite_guard.note(is_finite, self.rounds)
+        self._finite_guard.record_check(is_finite, self.rounds)
         self.replaced = self._finite_guard.replaced
         if self.replaced:
             return
-        changes = [now.to(sum_type(now.dtype)) - shown for now, shown in zip(stacks, self._model_snapshot, strict=True)]
+        changes = [
+            now.to(accumulation_dtype(now.dtype)) - shown
+            for now, shown in zip(stacks, self._model_snapshot, strict=True)
+        ]
 
         def add(x: list[Tensor]) -> None:
             for values, change in zip(x, changes, strict=True):
@@ -188,7 +193,7 @@ class AsynchronousGroup(FixedGroup):
         """Allow the averagings that the schedule has in the time of some steps."""
         if self._gossip.error is not None:
             raise self._gossip.error
-        self._gossip.credit(float(self._averaging_rng.poisson(steps * self._rate)))
+        self._gossip.add_credit(float(self._averaging_rng.poisson(steps * self._rate)))
         self._gossip.resume()
 
     # Messages for the user
@@ -221,7 +226,7 @@ class AsynchronousGroup(FixedGroup):
             return
         if self._alone_before == self._meetings.count and self._is_first_report("alone"):
             warn(
-                f"rank {self.world.process} has taken over {MAX_STEPS_ALONE} steps since {name_ranks(idle)} stopped "
+                f"rank {self.world.process} has taken over {MAX_STEPS_ALONE} steps since {format_ranks(idle)} stopped "
                 "training. All models follow these steps, which costs accuracy if the ranks' data differs. "
                 f"{SHARED_STEPS_ADVICE}"
             )
@@ -252,7 +257,8 @@ class AsynchronousGroup(FixedGroup):
                 names.append(name)
         if names:
             warn(
-                f"{listed(names, NAMED)} changed without being trained, and asynchronous gossip does not copy such "
+                f"{join_with_and(names, MAX_LISTED_TENSORS)} changed without being trained, "
+                "and asynchronous gossip does not copy such "
                 "state between ranks. The averaged model has the values of rank 0, which may not fit the mean of the "
                 "parameters; a schedule of rounds, such as 'ring', copies them"
             )
@@ -349,7 +355,7 @@ class AsynchronousGroup(FixedGroup):
 
     def _offsets_from_model(self) -> dict[str, list[Tensor]]:
         """Return x and x~ as differences from the model, so that a checkpoint fits whichever weights are loaded."""
-        copies = dict(zip(("x", "tilde"), self._state.pair(), strict=True))
+        copies = dict(zip(("x", "tilde"), self._state.clone_both_copies(), strict=True))
         return {
             name: [(values - shown).cpu() for values, shown in zip(copy, self._model_snapshot, strict=False)]
             for name, copy in copies.items()
@@ -361,7 +367,7 @@ class AsynchronousGroup(FixedGroup):
             return
         self._model_snapshot = loaded
         if self._saved_offsets is None:
-            self._state.adopt(loaded, [])
+            self._state.overwrite_copies(loaded, [])
             return
         x, tilde = (
             [
@@ -370,7 +376,7 @@ class AsynchronousGroup(FixedGroup):
             ]
             for name in ("x", "tilde")
         )
-        self._state.adopt(x, tilde)
+        self._state.overwrite_copies(x, tilde)
         self._saved_offsets = None
 
     def state_dict(self) -> dict[str, Any]:
@@ -398,7 +404,7 @@ def _require_all_links(world: World) -> None:
         )
 
 
-def _stop_gossip_threads(gossip: Gossip) -> None:
+def _stop_gossip_threads(gossip: PairwiseGossip) -> None:
     """End the threads, and tell the other ranks. A thread that is inside PyTorch when Python exits would abort it."""
 
     def close() -> None:

@@ -8,21 +8,21 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
-from topokit.errors import listed
+from topokit.errors import join_with_and
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.all_reduce import AllReduce
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.averaging.interface import Averaging
 from topokit_trainer.common.averaging.trees import TreeMean
 from topokit_trainer.common.messages import warn
-from topokit_trainer.common.mixing.consensus import blocks, node_mean
+from topokit_trainer.common.mixing.consensus import column_slices, node_mean
 from topokit_trainer.common.mixing.finite import finite_rows
 from topokit_trainer.common.outer.differences import average_differences_, compressor_for_mean
 from topokit_trainer.common.parameters.rows import ParameterRows, real_values
-from topokit_trainer.common.parameters.untrained import NAMED, Kind
+from topokit_trainer.common.parameters.untrained import MAX_LISTED_TENSORS, Kind
 from topokit_trainer.common.ranks.raw_bytes import fingerprint
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.gossip.broadcast import copy_from, find_differing
+from topokit_trainer.gossip.broadcast import broadcast_differing, find_differing_tensors
 from topokit_trainer.mixer.agreement import short_hash
 from topokit_trainer.mixer.description import form_of
 from topokit_trainer.mixer.fingerprints import plain_tensors
@@ -77,7 +77,7 @@ def averaged(
             _average_untrained_state(world, replica.untrained, to_average, share_of_state)
             if to_copy:
                 tensors = list(to_copy.values())
-                copy_from(world, tensors, find_differing(world, tensors, source), source)
+                broadcast_differing(world, tensors, find_differing_tensors(world, tensors, source), source)
             rows.scatter()
         yield
 
@@ -118,7 +118,8 @@ def _average_untrained_state(world: World, untrained: UntrainedState, own: dict[
 def _warn_of_late_buffers(names: list[str], source: int) -> None:
     if names:
         warn(
-            f"rounds have not copied {listed(names, NAMED)}, which the model did not have when the mixer was created. "
+            f"rounds have not copied {join_with_and(names, MAX_LISTED_TENSORS)}, "
+            "which the model did not have when the mixer was created. "
             f"The averaged model has the values of rank {source}, which may not fit the mean of the parameters; "
             "register such buffers in the model's constructor, if only as None"
         )
@@ -135,9 +136,12 @@ def _state_differing_across_ranks(world: World, untrained: UntrainedState) -> di
         everyone = world.gather(forms)
         state = {name: state[name] for name in everyone[0] if len({theirs.get(name) for theirs in everyone}) == 1}
         if unequal := [name for name in forms if name not in state]:
-            warn(f"ranks differ in the shape of {listed(unequal, NAMED)}, so each keeps its own in the averaged model")
+            warn(
+                f"ranks differ in the shape of {join_with_and(unequal, MAX_LISTED_TENSORS)}, "
+                "so each keeps its own in the averaged model"
+            )
     names = list(state)
-    return {names[index]: state[names[index]] for index in find_differing(world, list(state.values()))}
+    return {names[index]: state[names[index]] for index in find_differing_tensors(world, list(state.values()))}
 
 
 def _choose_source_rank(world: World, leader: int, *, is_sound: bool) -> int:
@@ -163,7 +167,7 @@ def _share_of_mean(world: World, stacks: Sequence[Tensor], weight: float) -> Ten
 
 def _average_exactly(world: World, stacks: Sequence[Tensor], share: Tensor) -> None:
     for stack in stacks:
-        for columns in blocks(stack.shape[1]):
+        for columns in column_slices(stack.shape[1]):
             stack[:, columns] = node_mean([stack[:, columns]], share, world)[0]
 
 
@@ -211,7 +215,7 @@ def _unequal_stacks(world: World, stacks: Sequence[Tensor]) -> list[Tensor]:
     if any(theirs != everyone[0] for theirs in everyone):
         return list(stacks)
     # The fast fingerprints can miss a difference, so a slower hash confirms that the stacks are equal.
-    return [stacks[index] for index in find_differing(world, stacks)]
+    return [stacks[index] for index in find_differing_tensors(world, stacks)]
 
 
 def _as_row(buffer: Tensor, world: World) -> Tensor:

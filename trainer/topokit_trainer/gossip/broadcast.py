@@ -22,7 +22,7 @@ BUNDLE_BYTES = 1 << 26
 SINGLE_ROW_INDEX = np.array([0])
 
 
-def find_differing(world: World, tensors: Sequence[Tensor], root: int = 0) -> dict[int, tuple[int, ...]]:
+def find_differing_tensors(world: World, tensors: Sequence[Tensor], root: int = 0) -> dict[int, tuple[int, ...]]:
     """Compare tensors across ranks. Map the index of each unequal tensor to the ranks that differ from `root`."""
     forms = [form_of(tensor) for tensor in tensors]
     everyone = world.gather((sha256(repr(forms).encode()).digest(), digests(tensors)))
@@ -41,8 +41,10 @@ def _raise_tensor_mismatch(everyone: list[list[str]]) -> None:
                 )
 
 
-def copy_from(world: World, tensors: Sequence[Tensor], receivers: Mapping[int, tuple[int, ...]], root: int = 0) -> None:
-    """Overwrite tensors with the values of `root`, on the ranks in `receivers`, the result of `find_differing`."""
+def broadcast_differing(
+    world: World, tensors: Sequence[Tensor], receivers: Mapping[int, tuple[int, ...]], root: int = 0
+) -> None:
+    """Overwrite tensors with the values of `root`, on the ranks in `receivers`; see `find_differing_tensors`."""
     groups: dict[tuple[int, ...], list[Tensor]] = {}
     for index, ranks in receivers.items():
         groups.setdefault((root, *ranks), []).append(tensors[index])

@@ -31,14 +31,14 @@ from topokit.errors import InputError, TopokitError
 from topokit_trainer.common import torch_private
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.ranks.liveness import Liveness
-from topokit_trainer.common.ranks.waits import name_ranks, note_progress, waiting
+from topokit_trainer.common.ranks.waits import format_ranks, note_progress, waiting
 from topokit_trainer.common.ranks.world import KILLED_REASON, PeerLostError, World, collective, using_store
-from topokit_trainer.common.timing import Span
+from topokit_trainer.common.timing import DeviceTimer
 from topokit_trainer.common.transport.delivery import wait_until_delivered
-from topokit_trainer.common.transport.mailbox import begin_anew, mailbox_of
-from topokit_trainer.gossip.ranks import TIMEOUTS, timeout_of
+from topokit_trainer.common.transport.mailbox import mailbox_of, reset_mailbox_and_gather
+from topokit_trainer.gossip.ranks import DEFAULT_TIMEOUTS, timeout_of
 
-STALL = 1.0  # seconds that a GPU waits for a message before the watchdog checks whether the peer has ended
+GPU_STALL_SECONDS = 1.0  # seconds that a GPU waits for a message before the watchdog checks whether the peer has ended
 # If a rank is lost, the watchdog aborts a GPU's wait after this fraction of the time-out, before NCCL ends the process.
 # It cannot do so earlier: the lost rank may have ended with `os._exit` after its last round, while another is slow.
 GPU_ABORT_TIMEOUT_FRACTION = 0.9
@@ -86,7 +86,7 @@ class _RoundWait(NamedTuple):
     """A wait for peers, with the number of its round (from 1)."""
 
     round_number: int
-    span: Span
+    span: DeviceTimer
 
 
 class Arrival(NamedTuple):
@@ -140,7 +140,7 @@ class Coordinator:
         self._lock = RLock()  # the main thread, the watchdog and a finalizer publish the counters
         self._descriptions: dict[int, object] = {}  # those that are not published yet
         self._rank_ahead = 0  # during `join`, a rank that has begun this rank's next step
-        self._publish()
+        self._publish_counters()
         self._shared: deque[tuple[int, object]] = deque([(0, None)], maxlen=MAX_SHARED_VALUES)  # numbered from 1
         self._write_own_value("shared", list(self._shared))
         self._waits: deque[_RoundWait] = deque()
@@ -161,7 +161,7 @@ class Coordinator:
         try:
             if self._abort_error is not None:
                 raise self._abort_error
-            self._waits.append(_RoundWait(round_number, Span(self.world.device)))
+            self._waits.append(_RoundWait(round_number, DeviceTimer(self.world.device)))
             try:
                 with waiting():
                     yield
@@ -203,31 +203,31 @@ class Coordinator:
         """Record that this rank has no part in a round, so that its exit is no failure for the ranks that do."""
         self._round = round_number
 
-    def waited(self) -> float:
+    def take_waited_seconds(self) -> float:
         """Return the total seconds of the waits for peers that have completed since the last call."""
         seconds = 0.0
-        while self._waits and self._waits[0].span.over:
+        while self._waits and self._waits[0].span.is_finished:
             seconds += self._waits.popleft().span.seconds
         return seconds
 
     def _run_watchdog(self) -> None:
-        while not self._closed.wait(STALL / 2):
+        while not self._closed.wait(GPU_STALL_SECONDS / 2):
             stalled = self._check_on_peers()
             if stalled is not None:
                 with waiting(call="a round of gossip on the GPU"):  # the program itself may be blocked anywhere
-                    while not self._closed.wait(STALL / 2) and self._check_on_peers() is stalled:
+                    while not self._closed.wait(GPU_STALL_SECONDS / 2) and self._check_on_peers() is stalled:
                         pass
 
-    def _check_on_peers(self) -> Span | None:
+    def _check_on_peers(self) -> DeviceTimer | None:
         """Check whether a rank has left its loop, or has exited while the GPU waits. Return the GPU's stalled wait."""
         with suppress(dist.DistError, RuntimeError):  # the process that hosted the store has exited
             if not self._is_shadowed and self._store.check([f"left {self._joins + 1}"]):
                 self._is_shadowed = True
-                self._publish()
+                self._publish_counters()
             if self._describes_steps and self._store.add("asking", 0):
-                self._publish()
+                self._publish_counters()
         with suppress(dist.DistError, RuntimeError):
-            open_waits = [wait for wait in tuple(self._waits) if not wait.span.over]
+            open_waits = [wait for wait in tuple(self._waits) if not wait.span.is_finished]
             if not open_waits:
                 return None
             oldest = open_waits[0]
@@ -237,14 +237,14 @@ class Coordinator:
                 return oldest.span
         return None
 
-    def _is_stalled(self, wait: Span) -> bool:
+    def _is_stalled(self, wait: DeviceTimer) -> bool:
         # With NCCL, the program is still inside the wait if it reads a message, such as the flag of an event trigger.
-        return wait.lasted() > STALL and (wait.left or self.world.backend == "nccl")
+        return wait.seconds_since_start() > GPU_STALL_SECONDS and (wait.is_ended or self.world.backend == "nccl")
 
-    def _abort_if_lost(self, wait: Span) -> None:
+    def _abort_if_lost(self, wait: DeviceTimer) -> None:
         """Abort the process group if some rank is lost, and the GPU's wait is about to time out."""
         lost = self.liveness.lost()
-        if lost and wait.lasted() > GPU_ABORT_TIMEOUT_FRACTION * self.liveness.timeout:
+        if lost and wait.seconds_since_start() > GPU_ABORT_TIMEOUT_FRACTION * self.liveness.timeout:
             self._abort(lost[0], KILLED_REASON)
 
     def _abort_if_ended(self, round_number: int) -> None:
@@ -263,11 +263,11 @@ class Coordinator:
         self._closed.set()
         if self._watchdog is not None and self._watchdog is not current_thread():
             # A thread that is still inside a store call when Python exits would abort the process.
-            self._watchdog.join(STALL)
+            self._watchdog.join(GPU_STALL_SECONDS)
         self.liveness.close()
         with suppress(dist.DistError, RuntimeError):  # the process that hosted the store has exited
             if self._descriptions:
-                self._publish()
+                self._publish_counters()
             self._store.set(f"ended {self.world.rank}", str(self._round))
         mailbox = mailbox_of(self.world)
         if mailbox is not None and mailbox.sent:
@@ -275,7 +275,7 @@ class Coordinator:
 
     # Leaving a loop
 
-    def begin(self, steps: int) -> None:
+    def announce_step(self, steps: int) -> None:
         """Record that this rank is starting step number `steps`."""
         self._update_counters(self._counters._replace(steps=steps))
 
@@ -332,7 +332,7 @@ class Coordinator:
             raise
         self._joins += 1
         self._is_shadowed = True
-        self._publish()
+        self._publish_counters()
         self._store.set(f"left {self._joins}", "")
         try:
             self._publish_reloads_and_join(self._joins)
@@ -424,7 +424,7 @@ class Coordinator:
             if self._is_reloading:
                 self._require_all_reloaded()
             self._has_compared_steps = True
-            steps = begin_anew(self.world, self._counters.steps)
+            steps = reset_mailbox_and_gather(self.world, self._counters.steps)
         if len(set(steps)) > 1:
             raise InputError(
                 f"ranks resume from the states of different steps ({_format_ranks_by_steps(steps)}); on every rank, "
@@ -440,12 +440,14 @@ class Coordinator:
             reloads, join = place
             return reloads >= self._reloads or join > self._joins
 
-        places = self._poll_until_ready("place", has_reloaded_or_left_loop, "a comparison of steps", TIMEOUTS["cpu"])
+        places = self._poll_until_ready(
+            "place", has_reloaded_or_left_loop, "a comparison of steps", DEFAULT_TIMEOUTS["cpu"]
+        )
         if any(reloads < self._reloads for reloads, _ in places):
             self._store.set(f"refused {self._joins + 1}", "")
             self._refuse_reload()
         self._is_reloading = False
-        self._publish()
+        self._publish_counters()
 
     def _refuse_reload(self) -> NoReturn:
         """Raise once all ranks know the reason. Otherwise they would only report that this rank has exited."""
@@ -480,14 +482,14 @@ class Coordinator:
             return None
         return [text.decode() for text in self._store.multi_get(keys)]
 
-    def share(self, value: object) -> None:
+    def share_value(self, value: object) -> None:
         """Store a JSON value for the other ranks, without waiting. All ranks must call this equally often."""
         self._shared.append((self._shared[-1][0] + 1, value))
         with suppress(dist.DistError, RuntimeError):  # if the store's host has exited, the next round reports it
             self._write_own_value("shared", list(self._shared))
 
-    def shared_by_others(self, timeout: float) -> list[Any]:
-        """Wait until the other ranks have called `share` as often as this rank, and return their values."""
+    def wait_for_shared_values(self, timeout: float) -> list[Any]:
+        """Wait until the other ranks have called `share_value` as often as this rank, and return their values."""
         number = self._shared[-1][0]
         everyone = self._poll_until_ready(
             "shared", lambda shared: shared[-1][0] >= number, "a comparison of updates", timeout
@@ -512,7 +514,7 @@ class Coordinator:
     def gather_step_descriptions(self, timeout: float) -> list[Any]:
         """Wait until all ranks have begun this rank's step, and return their descriptions. They need not call this."""
         with collective("a comparison of steps"):
-            self._publish()
+            self._publish_counters()
             self._store.add("asking", 1)  # the other ranks' watchdogs answer
             self._poll_until_ready(
                 "begun", lambda own: own[0] >= self._counters.steps, "a comparison of steps", timeout
@@ -554,9 +556,9 @@ class Coordinator:
     def _announce_counters(self) -> None:
         """Publish the counters outside of any wait. If the store's host is lost, the error names it."""
         with self.naming_lost_rank(), using_store("announcing a step"):
-            self._publish()
+            self._publish_counters()
 
-    def _publish(self) -> None:
+    def _publish_counters(self) -> None:
         with self._lock:
             own = self._counters
             if self._is_reloading:
@@ -612,4 +614,4 @@ def _acted_alone_message(what: str, rank: int, steps: int, other: int) -> str:
 def _format_ranks_by_steps(steps: Sequence[int]) -> str:
     """Format the ranks, grouped by their number of steps, for an error message."""
     ranks = {count: [rank for rank, own in enumerate(steps) if own == count] for count in sorted(set(steps))}
-    return "; ".join(f"{name_ranks(those)}: {count}" for count, those in ranks.items())
+    return "; ".join(f"{format_ranks(those)}: {count}" for count, those in ranks.items())

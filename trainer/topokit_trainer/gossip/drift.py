@@ -9,17 +9,17 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer
 
-from topokit.convergence.drift import LEAK
+from topokit.convergence.drift import CORRECTION_LEAK
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.engine import RoundUnderWay
 from topokit_trainer.common.drift import (
-    COST_WITH_ADAM,
-    SECOND_MOMENT,
-    correct_,
+    ADAM_COST_NOTE,
+    SECOND_MOMENT_KEY,
+    add_second_moment_roundings,
+    apply_drift_correction_,
+    correction_shrink_factor,
     has_second_moment,
-    shrinkage,
-    with_second_moments,
 )
 from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.common.mixing.rounding import Rounding
@@ -28,7 +28,7 @@ from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.torch_private import copy_each_, scale_each_, zero_each_
 from topokit_trainer.gossip.group import GossipGroup
 from topokit_trainer.gossip.optimizer_state import LearningRates, OptimizerBuffers
-from topokit_trainer.gossip.ranks import TIMEOUTS
+from topokit_trainer.gossip.ranks import DEFAULT_TIMEOUTS
 from topokit_trainer.gossip.rollback import RollbackDetector
 from topokit_trainer.mixer.checks.equal_rates import EqualRates
 from topokit_trainer.mixer.replica import Replica
@@ -44,7 +44,7 @@ class SecondMoments(OptimizerBuffers):
     """Adam's second moments as rows. With SGD, there are none."""
 
     def __init__(self, optimizers: Sequence[Optimizer], replica: Replica) -> None:
-        super().__init__(optimizers, replica, SECOND_MOMENT)
+        super().__init__(optimizers, replica, SECOND_MOMENT_KEY)
         if not optimizers:
             raise InputError(f"{DRIFT_OPTION} follows the optimizer's learning rate; pass optimizer= too")
         self.uses_adam = max(has_second_moment(optimizer, DRIFT_OPTION) for optimizer in optimizers)
@@ -65,7 +65,7 @@ class SecondMoments(OptimizerBuffers):
         """Read the moments. A rank passes on its peers' values for a parameter that has had no gradient here."""
         if self.uses_adam:
             self._rows = self._rows or StateRows(self._replica.rows)
-            self._rows.follow(self._replica.rows)
+            self._rows.adopt_layout(self._replica.rows)
             if self._step_counts:
                 self._restore_cleared_moments(self._rows)
             self.read(self._rows)
@@ -104,7 +104,7 @@ class SecondMoments(OptimizerBuffers):
                 and state["step"] == 1
             ):
                 state["step"] += self._step_counts[parameter]
-                real_values(state[SECOND_MOMENT]).add_(rows.places[parameter])
+                real_values(state[SECOND_MOMENT_KEY]).add_(rows.places[parameter])
         self._step_counts = {}
 
 
@@ -133,10 +133,10 @@ class CorrectedGroup(GossipGroup):
         self._equal_rates = EqualRates(self.coordinator)
         self._overlaps = False
         if moments.uses_adam and world.global_rank(world.rank) == 0:
-            logger.info(COST_WITH_ADAM)
+            logger.info(ADAM_COST_NOTE)
 
     def _message_roundings(self) -> list[Rounding] | None:
-        return with_second_moments(super()._message_roundings(), self._moments.stacks)
+        return add_second_moment_roundings(super()._message_roundings(), self._moments.stacks)
 
     def _adopt_loaded_weights(self) -> None:
         self._has_rolled_back = self._rollback.consume() and bool(self._rates)  # the first step has nothing to discard
@@ -166,7 +166,7 @@ class CorrectedGroup(GossipGroup):
 
     def _handle_rollback(self) -> None:
         with self.coordinator.waiting(self.rounds + 1):
-            descriptions = self.coordinator.gather_step_descriptions(TIMEOUTS["cpu"])
+            descriptions = self.coordinator.gather_step_descriptions(DEFAULT_TIMEOUTS["cpu"])
         if not all(has_rolled_back for has_rolled_back, _ in descriptions):
             # The other ranks do not wait here, and may have used their corrections already.
             self._warn_once(
@@ -198,7 +198,7 @@ class CorrectedGroup(GossipGroup):
     def _prepare_rounds(self, stacks: list[Tensor]) -> None:
         if self._has_rolled_back:
             self._handle_rollback()
-        self._correction.follow(self._replica.rows)
+        self._correction.adopt_layout(self._replica.rows)
         if not self._overlaps:
             self._apply_correction(stacks)
         self._moments.gather()
@@ -225,14 +225,14 @@ class CorrectedGroup(GossipGroup):
         if self._rollback.is_pending:
             gain = 0.0
         for x, correction in zip(stacks, self._correction.stacks, strict=True):
-            correct_(x, correction, gain, LEAK, factor)
+            apply_drift_correction_(x, correction, gain, CORRECTION_LEAK, factor)
 
     def _shrink_for_new_rates(self) -> float:
         """Return a factor for the whole correction, and shrink the groups whose learning rates have fallen further."""
         factors = []
         for key, _, parameters in self._moments.groups():
             rate = self._new_rates.get(key, 0.0)  # a group may have been added during the round
-            factors.append((shrinkage(rate, self._rates.get(key, 0.0)), parameters))
+            factors.append((correction_shrink_factor(rate, self._rates.get(key, 0.0)), parameters))
             self._rates[key] = rate
         common = max(factor for factor, _ in factors)
         for factor, parameters in factors:
@@ -259,7 +259,7 @@ class CorrectedGroup(GossipGroup):
         self._rates = {}
         self._rollback.resume(is_pending=state.get("rolled back", False))
         if saved := state.get("drift"):
-            check_resumed({"model": state["parameters"]}, {"model": self._memory.layout()})
+            check_resumed({"model": state["parameters"]}, {"model": self._slow_state.layout()})
             copy_each_(self._correction.stacks, saved["stacks"])
             self._moments.load_unsaved_moments(saved["relayed"])
             self._rates = {(number, index): rate for number, index, rate in saved["rates"]}

@@ -17,12 +17,17 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from topokit.errors import listed
+from topokit.errors import join_with_and
 from topokit.schedule import Schedule
 from topokit_trainer.common.messages import warn
-from topokit_trainer.common.parameters.rows import NEW_MIXER
-from topokit_trainer.common.parameters.untrained import NAMED, Kind
-from topokit_trainer.common.transport.broadcast import BroadcastTrees, pairs_of, receive_tensors_, send_tensors
+from topokit_trainer.common.parameters.rows import NEW_MIXER_ADVICE
+from topokit_trainer.common.parameters.untrained import MAX_LISTED_TENSORS, Kind
+from topokit_trainer.common.transport.broadcast import (
+    BroadcastTrees,
+    communicating_pairs,
+    receive_tensors_,
+    send_tensors,
+)
 from topokit_trainer.common.transport.distributed import RankTransport
 from topokit_trainer.common.transport.exchange import Exchange
 from topokit_trainer.mixer.description import form_of
@@ -67,7 +72,7 @@ class FollowedState:
     def _trees(self) -> BroadcastTrees:
         if self._schedule is None:
             return BroadcastTrees(self._world, None)
-        return BroadcastTrees(self._world, pairs_of(self._schedule))
+        return BroadcastTrees(self._world, communicating_pairs(self._schedule))
 
     def is_due(self, round_number: int) -> bool:
         """Return whether all ranks must call `follow` in a round."""
@@ -79,13 +84,13 @@ class FollowedState:
             return
         if names := self._state.names(Kind.FOLLOWED):
             warn(
-                f"the model got {listed(names, NAMED)} after the mixer was created, so each rank keeps its own "
-                f"values; {NEW_MIXER}"
+                f"the model got {join_with_and(names, MAX_LISTED_TENSORS)} after the mixer was created, "
+                f"so each rank keeps its own values; {NEW_MIXER_ADVICE}"
             )
 
     def follow(self, round_number: int, *, can_lead: bool) -> None:
         """Take the leader's changes, and pass them on. No other messages may be in flight."""
-        branch = self._trees.branch(self.leader)
+        branch = self._trees.parent_and_children(self.leader)
         if self._world.rank == self.leader:
             offer = self._make_offer(round_number, can_lead)
         elif branch.parent is None:  # the schedule never connects this rank with the leader
@@ -115,7 +120,7 @@ class FollowedState:
         changes = state.changes(name for name in state.names(Kind.FOLLOWED) if state.is_due(round_number, name))
         values = state.values(changes)
         if not can_lead or has_nan(values.values()):
-            return StateOffer(self._trees.next_after(self.leader), {}, {})
+            return StateOffer(self._trees.next_reachable_rank(self.leader), {}, {})
         return StateOffer(self.leader, {name: form_of(x) for name, x in values.items()}, changes)
 
     def _send_offer(self, children: list[int], offer: StateOffer) -> None:

@@ -12,20 +12,20 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from topokit.convergence.steps import needs_whole_steps
+from topokit.convergence.steps import preserves_mean_only_over_several_rounds
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.compressed import CompressedRounds
 from topokit_trainer.common.averaging.engine import RoundEngine, RoundUnderWay
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.mixing.consensus import consensus_distance, sampled_columns
-from topokit_trainer.common.mixing.finite import FiniteOnly
-from topokit_trainer.common.mixing.rounding import EXACT, Rounding
+from topokit_trainer.common.mixing.finite import NonFiniteGuard
+from topokit_trainer.common.mixing.rounding import NO_ROUNDING, Rounding
 from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.torch_private import version_of
-from topokit_trainer.common.transport.exchange import CROWDED
-from topokit_trainer.common.transport.mailbox import begin_anew
+from topokit_trainer.common.transport.exchange import NO_OVERLAP_WARNING
+from topokit_trainer.common.transport.mailbox import reset_mailbox_and_gather
 from topokit_trainer.gossip import initial_sync
 from topokit_trainer.gossip.advice import SlowRoundAdvisor, warn_before_first_round
 from topokit_trainer.gossip.averaged import averaged
@@ -36,12 +36,12 @@ from topokit_trainer.gossip.coordinator import (
     WAIT_TO_UNFREEZE,
     Coordinator,
 )
-from topokit_trainer.gossip.counting import FixedGroup
+from topokit_trainer.gossip.fixed_group import FixedGroup
 from topokit_trainer.gossip.followed import FollowedState
-from topokit_trainer.gossip.memory import SlowState
-from topokit_trainer.gossip.ranks import TIMEOUTS, require_links, sum_over_shards
+from topokit_trainer.gossip.ranks import DEFAULT_TIMEOUTS, require_links, sum_over_shards
 from topokit_trainer.gossip.scaling import ScaledRounds
 from topokit_trainer.gossip.sites import SiteExchange
+from topokit_trainer.gossip.slow_state import SlowState
 from topokit_trainer.mixer.checks.equal_steps import EqualSteps
 from topokit_trainer.mixer.combinations import require_overlap_with_peers
 from topokit_trainer.mixer.explosions import Update, explosion
@@ -78,7 +78,7 @@ class GossipGroup(FixedGroup):
     **A step with** `GossipMixer.mix`::
 
         count_step
-            _follow_model              collective after unfreezing, or after a load that resets shared state
+            _handle_model_changes      collective after unfreezing, or after a load that resets shared state
                 _adopt_loaded_weights  collective with shared state: in the first step, and after a load
             _count_step_and_check_due
                 _advance_step          TeleportGroup: collective in the first step
@@ -96,12 +96,12 @@ class GossipGroup(FixedGroup):
     one after `load_state_dict`. With outer steps, `run_round` itself exchanges messages, with the peers or with all
     ranks; if those steps overlap, it calls `_copy_followed_state` only right before an exchange begins.
     `TeleportGroup` replaces all of `run_round`. While it averages gradients, `SplitGroup` replaces `count_step`,
-    `run_round` and `end_step`; of the above, it then calls only `_follow_model` and `_copy_followed_state`.
+    `run_round` and `end_step`; of the above, it then calls only `_handle_model_changes` and `_copy_followed_state`.
 
     **A step with** `GossipMixer.start` **and** `GossipMixer.finish`::
 
         start                          calls these only if no round is in progress
-            _follow_model              as above; only _adopt_loaded_weights when resuming within a round
+            _handle_model_changes      as above; only _adopt_loaded_weights when resuming within a round
             _start_round               peers
                 _start_gossip          peers; not with outer steps
         count_started_step             first calls start, if a round of a loaded state has not been restarted
@@ -111,12 +111,12 @@ class GossipGroup(FixedGroup):
             _copy_followed_state       as above
         end_step
 
-    **A meeting** (`_meet_all_ranks`) is collective. `mean` and `shadow_others` hold one, and so does `_follow_model`:
-    for a load before `_adopt_loaded_weights` (not in a first step), and for unfreezing after it. Until all ranks have
-    arrived, a rank takes part in the others' calls of `consensus_distance`, which is collective, and in each of their
-    steps::
+    **A meeting** (`_meet_all_ranks`) is collective. `mean` and `shadow_others` hold one, and so does
+    `_handle_model_changes`: for a load before `_adopt_loaded_weights` (not in a first step), and for unfreezing after
+    it. Until all ranks have arrived, a rank takes part in the others' calls of `consensus_distance`, which is
+    collective, and in each of their steps::
 
-        _shadow_step                   calls neither count_step nor _follow_model
+        _shadow_step                   calls neither count_step nor _handle_model_changes
             _adopt_loaded_weights      between rounds, unless a load has to wait for its own meeting
             _start_round               between rounds, if another rank has started one
             _count_step_and_check_due  count_started_step if a round is in progress
@@ -158,27 +158,29 @@ class GossipGroup(FixedGroup):
         if outer is not None:
             for note in outer.notes_on_direction(schedule, "outer='gossip-diloco'"):
                 warn(note)
-        self.coordinator = Coordinator(world.by_process())
+        self.coordinator = Coordinator(world.in_process_order())
         weakref.finalize(self, self.coordinator.close)
         self._overwritten: initial_sync.OverwrittenWeights | None = None
         if broadcast:
             with self.coordinator.naming_lost_rank():
                 self._overwritten = initial_sync.broadcast_model(world, replica)
 
-        self.exchange = SiteExchange(world, TIMEOUTS["cpu"], tensors)
+        self.exchange = SiteExchange(world, DEFAULT_TIMEOUTS["cpu"], tensors)
         replica.untrained.restart(0)
         self._followed = FollowedState(self.exchange, schedule if uses_links else None, replica.untrained)
         self._is_shadowing = False
         self._engine = RoundEngine(schedule, self.exchange)
         self._scaled_rounds = ScaledRounds(schedule, self._engine, self._settings)
-        self._memory = SlowState(schedule, self._engine, replica, consensus_step, in_sync=broadcast)
+        self._slow_state = SlowState(schedule, self._engine, replica, consensus_step, in_sync=broadcast)
         self._guard = Guard(replica, partial(sum_over_shards, tensors.parameters, world.device))
         if outer is not None:
             self._guard.remember_buffers()
-        self._finite_guard = FiniteOnly(world.process)
+        self._finite_guard = NonFiniteGuard(world.process)
         self._equal_steps = EqualSteps(replica.mixed_parameters(), self.coordinator)
         self._long_waits = SlowRoundAdvisor(
-            self._settings, can_overlap=not world.crowded, needs_whole_steps=needs_whole_steps(schedule.rule)
+            self._settings,
+            can_overlap=not world.shares_nccl,
+            needs_whole_steps=preserves_mean_only_over_several_rounds(schedule.rule),
         )
         self._round_in_step = 0  # `rounds` counts a step's rounds only when all of them are complete
         self._started_step = -1  # the step count at the last call of `start`
@@ -189,7 +191,7 @@ class GossipGroup(FixedGroup):
 
     def count_step(self) -> bool:
         """Follow changes to the model, count an optimizer step, and return whether a round is due."""
-        self._follow_model()
+        self._handle_model_changes()
         return self._count_step_and_check_due()
 
     def _count_step_and_check_due(self) -> bool:
@@ -202,7 +204,7 @@ class GossipGroup(FixedGroup):
 
     def _advance_step(self) -> None:
         self.steps += 1
-        self.coordinator.begin(self.steps)
+        self.coordinator.announce_step(self.steps)
 
     def end_step(self) -> None:
         """Sample the parameters, to check whether the next step leaves all ranks equal."""
@@ -224,10 +226,10 @@ class GossipGroup(FixedGroup):
                         outer.averaging.weights = self.share.end_round()
                     self._freeze_untrained_layers(outer)
                 outer.after(self.steps, stacks)
-        elif self._memory.compressed is not None:
+        elif self._slow_state.compressed is not None:
             with self.coordinator.waiting(round_number):
-                is_finite = self._mix_compressed(self._memory.compressed, stacks)
-                self._finite_guard.note(is_finite, round_number)
+                is_finite = self._mix_compressed(self._slow_state.compressed, stacks)
+                self._finite_guard.record_check(is_finite, round_number)
             self.replaced = self._finite_guard.replaced
         else:
             self._run_plain_rounds(stacks)
@@ -244,7 +246,7 @@ class GossipGroup(FixedGroup):
             self._round_in_step = index
             self._finish_gossip(self._start_gossip(stacks, overlaps=False), stacks)
             if finite.replaced:  # the step's remaining rounds must not reset its count of consecutive failures
-                self._finite_guard = FiniteOnly(finite.rank)
+                self._finite_guard = NonFiniteGuard(finite.rank)
         self._finite_guard = finite
         self.replaced = finite.replaced
 
@@ -261,7 +263,9 @@ class GossipGroup(FixedGroup):
         with self.coordinator.waiting(round_index + 1):
             if overlaps and self._saved_messages:
                 messages = [x.to(self._replica.device) for x in self._saved_messages]
-                under_way = self._engine.start_encoded(plan, messages, roundings or [EXACT] * len(messages), mark=True)
+                under_way = self._engine.start_encoded(
+                    plan, messages, roundings or [NO_ROUNDING] * len(messages), mark=True
+                )
             else:
                 under_way = self._engine.start_rounded(plan, stacks, roundings, keep=overlaps, mark=True)
         self._finite_guard.begin(under_way.fine, round_index + 1)
@@ -292,7 +296,7 @@ class GossipGroup(FixedGroup):
     def _end_round(self) -> None:
         self._saved_messages = None
         self._replica.write_back()
-        self.waited += self.coordinator.waited()
+        self.waited += self.coordinator.take_waited_seconds()
         outer = self._replica.outer
         if outer is None or outer.rounds > self.rounds:  # otherwise an overlapped exchange is still in progress
             self.rounds += self._settings.rounds_per_step
@@ -304,10 +308,10 @@ class GossipGroup(FixedGroup):
         """Start the next round, unless a round is already in progress."""
         if self.under_way is None:
             require_overlap_with_peers(self._settings, self.schedule)
-            if self.world.crowded:
-                warn(CROWDED)
+            if self.world.shares_nccl:
+                warn(NO_OVERLAP_WARNING)
             if self._saved_messages is None:
-                self._follow_model()
+                self._handle_model_changes()
             else:  # the rows cannot change in the middle of a round
                 self._adopt_loaded_weights()
             self._start_round()
@@ -406,11 +410,11 @@ class GossipGroup(FixedGroup):
         Every rank writes its norms to the launcher's store, but only a rank whose update is suspect waits for others.
         """
         update = self._guard.measure(stacks, self._settings.steps_per_round)
-        self.coordinator.share(update)
+        self.coordinator.share_value(update)
         if not update.is_suspect:
             return update, ""
         with self.coordinator.waiting(self.rounds + 1):
-            others = self.coordinator.shared_by_others(TIMEOUTS["cpu"])
+            others = self.coordinator.wait_for_shared_values(DEFAULT_TIMEOUTS["cpu"])
         return update, explosion(update, [Update(*numbers) for numbers in others])
 
     def _describe_recent_explosion(self) -> str:
@@ -425,9 +429,9 @@ class GossipGroup(FixedGroup):
 
     # Changes to the model
 
-    def _follow_model(self) -> None:
+    def _handle_model_changes(self) -> None:
         """Reset the state to any weights that were loaded since the last step, and add newly unfrozen layers."""
-        if not self._memory.is_new and self._memory.has_shared_load():
+        if not self._slow_state.is_new and self._slow_state.has_shared_load():
             self._meet_all_ranks(WAIT_TO_LOAD)
         self._adopt_loaded_weights()
         trained = self._replica.trained_since_start()
@@ -445,10 +449,10 @@ class GossipGroup(FixedGroup):
             has_exploded = bool(why)
         self._replica.unfreeze(trained)
         with self.coordinator.naming_lost_rank():
-            begin_anew(self.world)  # the early buffers have the old size
+            reset_mailbox_and_gather(self.world)  # the early buffers have the old size
             initial_sync.verify_across_ranks(self.world, self.schedule, self._replica, {})
             if self._settings.needs_state:
-                self._memory.extend(left_out=has_exploded)
+                self._slow_state.extend(left_out=has_exploded)
 
     def _freeze_untrained_layers(self, outer: OuterSteps) -> None:
         """Keep the outer step from moving the layers that are no longer trained."""
@@ -457,26 +461,26 @@ class GossipGroup(FixedGroup):
         is_shared = outer.averaging.exact
         resting = set(self._replica.resting(trains=not (is_shared and self._is_shadowing)))
         if is_shared:  # all ranks must take the same step, but only those with such layers need to wait
-            self.coordinator.share(sorted(resting))
+            self.coordinator.share_value(sorted(resting))
             if resting:
-                resting.intersection_update(*self.coordinator.shared_by_others(TIMEOUTS["cpu"]))
+                resting.intersection_update(*self.coordinator.wait_for_shared_values(DEFAULT_TIMEOUTS["cpu"]))
         self._replica.hold_still(resting)
 
     def _adopt_loaded_weights(self) -> None:
         if not self._settings.needs_state:
             return
-        if self._memory.is_new:
+        if self._slow_state.is_new:
             self._adopt_initial_weights()
         else:
-            self._memory.follow()
+            self._slow_state.follow()
         if self._replica.outer is not None:
             self.rounds = self._replica.outer.rounds
 
     def _adopt_initial_weights(self) -> None:
         # Announce the step before waiting, so that a rank without data takes part in it.
-        self.coordinator.begin(self.steps + 1)
+        self.coordinator.announce_step(self.steps + 1)
         with self.coordinator.waiting(self.rounds):
-            self._memory.follow()
+            self._slow_state.follow()
         if self._replica.outer is not None and self._guard.are_finite(self._replica.rows.gather()):
             self._guard.remember_buffers()  # they may have been loaded since the mixer was created
 
@@ -537,7 +541,7 @@ class GossipGroup(FixedGroup):
         if outer is not None and (outer.averaging.exact or outer.step.all_reduces):
             return True
         size = self.world.size
-        return self._memory.compressed is None and self.schedule.round(0).messages == size * (size - 1)
+        return self._slow_state.compressed is None and self.schedule.round(0).messages == size * (size - 1)
 
     def shadow_others(self) -> None:
         """Keep taking part in the other ranks' rounds and averages, without training, until all their loops end."""
@@ -556,7 +560,7 @@ class GossipGroup(FixedGroup):
         """Take part in one step's communication without training; return the number of completed rounds."""
         self._is_shadowing = True
         if self.under_way is None:
-            if self._memory.is_new or not self._memory.has_shared_load():  # a shared load needs all ranks
+            if self._slow_state.is_new or not self._slow_state.has_shared_load():  # a shared load needs all ranks
                 self._adopt_loaded_weights()
             if self.coordinator.overlapped > self.rounds:
                 self._start_round()
@@ -582,7 +586,7 @@ class GossipGroup(FixedGroup):
             raise InputError("a round is in progress; call finish() before the state is saved")
         checks = {"weights": initial_sync.weights_fingerprint(self._replica), "updates": self._guard.state_dict()}
         communication = {"followed": self._followed.state_dict(), "messages": self._messages_to_save()}
-        return super().state_dict() | checks | communication | self._memory.state_dict()
+        return super().state_dict() | checks | communication | self._slow_state.state_dict()
 
     def _messages_to_save(self) -> list[Tensor] | None:
         """Return what a resumed run must send again, or None between two rounds. Trees save their own exchange."""
@@ -596,7 +600,7 @@ class GossipGroup(FixedGroup):
         super()._switch_schedule(schedule)
         self._engine.take_over(schedule, self.exchange, schedule.copies)
         self._scaled_rounds = ScaledRounds(schedule, self._engine, self._settings)
-        self._memory.change_schedule(schedule)
+        self._slow_state.change_schedule(schedule)
 
     def _load_tensors(self, state: dict[str, Any]) -> None:
         if self._overwritten is not None:
@@ -606,8 +610,8 @@ class GossipGroup(FixedGroup):
                 pass  # the round is discarded, but the peers still need its messages
         self.under_way = None
         self._started_step = -1
-        self._memory.load_state_dict(state)
-        if state["settings"] == self._given.values() and state.get("parameters") == self._memory.layout():
+        self._slow_state.load_state_dict(state)
+        if state["settings"] == self._given_settings.values() and state.get("parameters") == self._slow_state.layout():
             self._saved_messages = state.get("messages")
         else:  # the round begins anew
             self._saved_messages = None

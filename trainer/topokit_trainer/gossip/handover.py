@@ -15,9 +15,9 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from topokit.errors import InputError, listed
+from topokit.errors import InputError, join_with_and
 from topokit_trainer.common.messages import warn
-from topokit_trainer.common.parameters.untrained import NAMED, Kind
+from topokit_trainer.common.parameters.untrained import MAX_LISTED_TENSORS, Kind
 from topokit_trainer.common.torch_private import mark_as_stepped
 from topokit_trainer.gossip.packing import Header, PackedValue, unpack
 from topokit_trainer.mixer.checks.training import held_by
@@ -92,8 +92,8 @@ class Handover:
         missing = [name for name, p in trained.items() if p not in held and replica.master_of(p) not in held]
         if missing:
             warn(
-                f"the optimizer does not update {listed(missing, NAMED)}. If another one does, its state does not move "
-                "with the model; pass all of them, as GossipMixer(..., optimizer=[first, second])"
+                f"the optimizer does not update {join_with_and(missing, MAX_LISTED_TENSORS)}. If another one does, its "
+                "state does not move with the model; pass all of them, as GossipMixer(..., optimizer=[first, second])"
             )
 
     # The optimizers
@@ -239,8 +239,8 @@ class Handover:
         )
         if not_written := [name for name in values if name not in written]:
             warn(
-                f"the model of rank {sender} moves without {listed(not_written, NAMED)}, because this state has NaN "
-                "values, or another shape than on the next rank; that rank continues with its own"
+                f"the model of rank {sender} moves without {join_with_and(not_written, MAX_LISTED_TENSORS)}, because "
+                "this state has NaN values, or another shape than on the next rank; that rank continues with its own"
             )
 
 

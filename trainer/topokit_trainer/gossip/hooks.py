@@ -18,7 +18,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.messages import warn
-from topokit_trainer.common.torch_private import never_compiled
+from topokit_trainer.common.torch_private import exclude_from_compile
 from topokit_trainer.gossip.mixer import GossipMixer
 from topokit_trainer.mixer.checks.missed_rounds import PATIENCE
 from topokit_trainer.mixer.checks.training import held_by
@@ -99,7 +99,7 @@ def gossip(
     with ExitStack() as hooks:
         hooks.callback(mixer._replica.training.end)
         if overlap:
-            hooks.enter_context(never_copied(model.register_forward_pre_hook(never_compiled(before_forward))))
+            hooks.enter_context(never_copied(model.register_forward_pre_hook(exclude_from_compile(before_forward))))
         steps = _OptimizerStepHooks(optimizer, around_step, hooks, acts_before=overlap)
         _report_skipped_steps(steps, scaler, hooks)
         yield mixer
@@ -124,14 +124,14 @@ class _OptimizerStepHooks:
         self._seen: WeakSet[Optimizer] = WeakSet()
         self._step_hooks = hooks.enter_context(ExitStack())
         self._move_hooks_to(given)
-        hooks.enter_context(register_optimizer_step_pre_hook(never_compiled(self._choose_optimizer)))
+        hooks.enter_context(register_optimizer_step_pre_hook(exclude_from_compile(self._choose_optimizer)))
 
     def _move_hooks_to(self, optimizer: Optimizer) -> None:
         self._hooked_optimizer = optimizer
         self._step_hooks.close()
         if self._acts_before:
-            self._step_hooks.enter_context(optimizer.register_step_pre_hook(never_compiled(self._before_step)))
-        self._step_hooks.enter_context(optimizer.register_step_post_hook(never_compiled(self._after_step)))
+            self._step_hooks.enter_context(optimizer.register_step_pre_hook(exclude_from_compile(self._before_step)))
+        self._step_hooks.enter_context(optimizer.register_step_post_hook(exclude_from_compile(self._after_step)))
 
     def _choose_optimizer(self, optimizer: Optimizer, *_: Any) -> None:
         self.step_count += 1

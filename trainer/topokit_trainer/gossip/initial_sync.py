@@ -9,15 +9,15 @@ import torch
 from torch import Tensor
 
 import topokit
-from topokit.errors import InputError, listed
+from topokit.errors import InputError, join_with_and
 from topokit.node_names import Name
 from topokit.schedule import Schedule
-from topokit_trainer.common.assignment import Claim, assign
+from topokit_trainer.common.assignment import Claim, assign_nodes_to_ranks
 from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.common.ranks.raw_bytes import fingerprint
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.gossip.broadcast import copy_from, find_differing
-from topokit_trainer.gossip.ranks import require_one_node, require_whole, shard_groups, world_of
+from topokit_trainer.gossip.broadcast import broadcast_differing, find_differing_tensors
+from topokit_trainer.gossip.ranks import require_same_node_order, require_whole, shard_groups, world_of
 from topokit_trainer.mixer.agreement import SHOWN, Description, first_difference
 from topokit_trainer.mixer.description import (
     adapter_settings,
@@ -77,8 +77,8 @@ def verify_and_assign_nodes(
     claims = verify_across_ranks(world, schedule, replica, UNLISTED | settings.values() | options, node)
     for group in shard_groups(*replica.tensors.parameters):  # the other shards raise the same errors
         of_shards = world_of(group, world.device).gather(claims)
-        require_one_node([assign(world, schedule, theirs)[0].order for theirs in of_shards])
-    world, note = assign(world, schedule, claims)
+        require_same_node_order([assign_nodes_to_ranks(world, schedule, theirs)[0].order for theirs in of_shards])
+    world, note = assign_nodes_to_ranks(world, schedule, claims)
     if note and world.global_rank(world.rank) == 0:
         logger.info(note)
     return world
@@ -97,7 +97,7 @@ def verify_across_ranks(
         own.tensors |= quantized_forms(tensors)
         own.quantized = quantized_fingerprints(tensors)
     schedule_identity = (schedule.content_hash, schedule.name, topokit.__version__)
-    everyone = world.by_process().gather((schedule_identity, own, Claim.of(schedule, node)))
+    everyone = world.in_process_order().gather((schedule_identity, own, Claim.of(schedule, node)))
     schedules, descriptions, claims = zip(*everyone, strict=True)
     _require_same_schedule(schedules)
     _require_same_model_and_settings(descriptions)
@@ -151,7 +151,7 @@ def broadcast_model(world: World, replica: Replica) -> OverwrittenWeights | None
 
     If this rank's rows changed, return their fingerprints from before and after. Otherwise return None.
     """
-    world = world.by_process()  # the script may have loaded its weights only on rank 0 of the process group
+    world = world.in_process_order()  # the script may have loaded its weights only on rank 0 of the process group
     rows = replica.rows
     model = replica.tensors
     before = [weights_fingerprint(replica)]
@@ -161,12 +161,12 @@ def broadcast_model(world: World, replica: Replica) -> OverwrittenWeights | None
     quantized = quantized_parameters(model)
     frozen = [(names[p], part) for p in model.frozen if p not in quantized for part in plain_tensors([p])]
     tensors = [*(part for _, part in frozen), *(slot.place for slot in rows.slots), *plain_tensors(model.buffers())]
-    receivers = find_differing(world, tensors)
-    copy_from(world, tensors, receivers)
+    receivers = find_differing_tensors(world, tensors)
+    broadcast_differing(world, tensors, receivers)
     rows.scatter()
     replaced = [name for index, (name, _) in enumerate(frozen) if world.rank in receivers.get(index, ())]
     if replaced:  # an adapter's file does not show which base model it was trained on
-        which = listed(dict.fromkeys(replaced), SHOWN)
+        which = join_with_and(dict.fromkeys(replaced), SHOWN)
         logger.info(f"rank {world.rank} gets the frozen {which} of rank 0, because its own differ")
     if model.model is None:
         _warn_of_unequal_buffers(world, model.buffers_left_out())

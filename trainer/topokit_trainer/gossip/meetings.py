@@ -14,10 +14,10 @@ from typing import NamedTuple
 
 from topokit.errors import InputError
 from topokit_trainer.common.ranks.peers import Peers
-from topokit_trainer.common.ranks.waits import name_ranks, waiting
+from topokit_trainer.common.ranks.waits import format_ranks, waiting
 from topokit_trainer.common.ranks.world import PeerLostError, collective
 from topokit_trainer.gossip.coordinator import MAX_POLL_SECONDS, MEETING_DESCRIPTION, MIN_POLL_SECONDS, Coordinator
-from topokit_trainer.gossip.ranks import TIMEOUTS
+from topokit_trainer.gossip.ranks import DEFAULT_TIMEOUTS
 
 MAX_UNANNOUNCED_FRACTION = 0.01  # the fraction of a budget that all ranks together may take before they tell each other
 
@@ -157,11 +157,11 @@ class Meetings:
         if ended := sorted(self._peers.ended()):
             ended = self._coordinator.liveness.lost() or ended  # the others may have ended because of a lost rank
             raise MissingRankError(
-                f"rank {own} waits for {name_ranks(ended)}, which failed or ended. After a failure, save this rank's "
+                f"rank {own} waits for {format_ranks(ended)}, which failed or ended. After a failure, save this rank's "
                 "own model. Otherwise, all ranks must call averaged(), average_state_dict(), save_average() and "
                 "consensus_distance() equally often, except inside `with mixer.join():`"
             ) from None
         seconds = time.monotonic() - self._all_heard_at
-        if seconds > TIMEOUTS["cpu"]:
-            silent = name_ranks(sorted(suspects))
+        if seconds > DEFAULT_TIMEOUTS["cpu"]:
+            silent = format_ranks(sorted(suspects))
             raise MissingRankError(f"rank {own} has heard nothing from {silent} for {seconds:.0f} seconds")

@@ -9,8 +9,8 @@ from torch.optim import Optimizer
 from topokit.schedule import Schedule
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.gossip.asynchronous import AsynchronousGroup
-from topokit_trainer.gossip.counting import FixedGroup
 from topokit_trainer.gossip.drift import CorrectedGroup, SecondMoments
+from topokit_trainer.gossip.fixed_group import FixedGroup
 from topokit_trainer.gossip.group import GossipGroup
 from topokit_trainer.gossip.momentum import MOMENTUM_GROUPS, MomentumBuffers
 from topokit_trainer.gossip.split_group import SplitGroup

@@ -19,16 +19,16 @@ from torch.utils.data import DataLoader
 
 from topokit.errors import InputError
 from topokit.names import ScheduleLike, is_name
-from topokit_trainer.common.assignment import node_alone, node_name
+from topokit_trainer.common.assignment import node_name, node_of_single_rank
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.gossip.asynchronous import AsynchronousGroup
-from topokit_trainer.gossip.counting import FixedGroup
+from topokit_trainer.gossip.fixed_group import FixedGroup
 from topokit_trainer.gossip.handover import optimizers_of
 from topokit_trainer.gossip.initial_sync import verify_and_assign_nodes
 from topokit_trainer.gossip.methods import create_group, start_script_checks
-from topokit_trainer.gossip.ranks import on_working_links, ranks_of
+from topokit_trainer.gossip.ranks import gossip_world, reroute_trees_around_firewalls
 from topokit_trainer.gossip.split import LEFT_OUT, RankShare
 from topokit_trainer.gossip.state_format import OTHER_RANK_WARNING, StateFormat
 from topokit_trainer.mixer.checks.long_waits import report_long_waits
@@ -211,7 +211,7 @@ class GossipMixer(Mixer[FixedGroup]):
         tensors = ModelTensors(model)
         if count_ranks() > 1:
             report_long_waits(self)
-        world = ranks_of(mesh, tensors.device)
+        world = gossip_world(mesh, tensors.device)
         self.model = tensors.model
         self.rank = world.rank
         self.size = world.size
@@ -221,12 +221,12 @@ class GossipMixer(Mixer[FixedGroup]):
         self._combination = combination
         replica = Replica(tensors, master_weights, combination.settings)
         if self.schedule is None:
-            self.node = node_alone(combination.example, node)
+            self.node = node_of_single_rank(combination.example, node)
         else:
             world = verify_and_assign_nodes(world, self.schedule, replica, node, broadcast=broadcast)
             self.node = node_name(self.schedule, world.rank)
             if is_name(schedule):
-                self.schedule = on_working_links(world, self.schedule)
+                self.schedule = reroute_trees_around_firewalls(world, self.schedule)
         group = create_group(
             world, self.schedule, replica, optimizers, broadcast=broadcast, consensus_step=consensus_step
         )
@@ -492,7 +492,7 @@ class GossipMixer(Mixer[FixedGroup]):
             compressor or ``rounds_per_step``.
         """
         state = self._state_format.unpack(state)
-        if refusal := self._group.refusal_of(state):
+        if refusal := self._group.node_mismatch_message(state):
             raise InputError(refusal)
         super().load_state_dict(state)
         self.schedule = self._group.schedule  # a released state may bring its own rounds

@@ -10,12 +10,12 @@ import torch
 from torch import Tensor
 from torch.optim import SGD, Optimizer
 
-from topokit.convergence.stability import quasi_global_instability
+from topokit.convergence.stability import quasi_global_instability_warning
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.engine import RoundUnderWay
 from topokit_trainer.common.messages import warn
-from topokit_trainer.common.momentum import BUFFER, update_quasi_global_
+from topokit_trainer.common.momentum import MOMENTUM_BUFFER_KEY, update_quasi_global_
 from topokit_trainer.common.parameters.rows import StateRows, real_values
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.torch_private import copy_each_, zero_each_
@@ -33,7 +33,7 @@ class MomentumBuffers(OptimizerBuffers):
     """The momentum in the optimizers' state. No other class knows which optimizers have any."""
 
     def __init__(self, optimizers: Sequence[Optimizer], replica: Replica) -> None:
-        super().__init__(optimizers, replica, BUFFER)
+        super().__init__(optimizers, replica, MOMENTUM_BUFFER_KEY)
         if not optimizers:
             raise InputError("momentum_mixing= changes the optimizer's momentum; pass optimizer= too")
         for optimizer in optimizers:
@@ -61,9 +61,9 @@ class MomentumBuffers(OptimizerBuffers):
                 continue
             for parameter, x in held.items():
                 state = states[parameter] = self.optimizers[number].state[x]
-                if state.get(BUFFER) is None:
-                    state[BUFFER] = torch.zeros_like(x)
-                if state[BUFFER].is_sparse:
+                if state.get(MOMENTUM_BUFFER_KEY) is None:
+                    state[MOMENTUM_BUFFER_KEY] = torch.zeros_like(x)
+                if state[MOMENTUM_BUFFER_KEY].is_sparse:
                     raise InputError(
                         "momentum_mixing= does not support sparse gradients; create the embedding with sparse=False, "
                         "or put it into a parameter group with momentum=0"
@@ -87,7 +87,7 @@ class MixedMomentumGroup(GossipGroup):
         self._was_loaded = True
 
     def _start_gossip(self, stacks: list[Tensor], *, overlaps: bool) -> RoundUnderWay:
-        self._momentum.follow(self._replica.rows)
+        self._momentum.adopt_layout(self._replica.rows)
         self._was_loaded = False
         zero_each_(self._buffers.read(self._momentum))
         return super()._start_gossip(stacks + self._momentum.stacks, overlaps=overlaps)
@@ -111,7 +111,9 @@ class QuasiGlobalGroup(GossipGroup):
     ) -> None:
         super().__init__(world, schedule, replica, **options)
         beta = max(float(group["momentum"]) for _, group, _ in buffers.groups())
-        note = quasi_global_instability(schedule.rule, schedule.name, beta, 1.0, replica.settings.rounds_per_step)
+        note = quasi_global_instability_warning(
+            schedule.rule, schedule.name, beta, 1.0, replica.settings.rounds_per_step
+        )
         if note:
             warn(note)
         self._buffers = buffers
@@ -137,7 +139,7 @@ class QuasiGlobalGroup(GossipGroup):
                 self._rates.pop(key, None)
                 zero_each_([rows.places[p] for rows in (self._momentum, self._descent) for p in held])
                 for parameter, x in held.items():
-                    buffer = optimizer.state.get(x, {}).get(BUFFER)
+                    buffer = optimizer.state.get(x, {}).get(MOMENTUM_BUFFER_KEY)
                     if buffer is not None:
                         self._momentum.places[parameter].copy_(real_values(buffer))
 
@@ -217,10 +219,10 @@ class QuasiGlobalGroup(GossipGroup):
         self._optimizers_with_state.update(each for each in self._buffers.optimizers if each.state)
         self._buffers.write(self._momentum)
 
-    def _follow_model(self) -> None:
-        super()._follow_model()
-        self._momentum.follow(self._replica.rows)
-        self._descent.follow(self._replica.rows)
+    def _handle_model_changes(self) -> None:
+        super()._handle_model_changes()
+        self._momentum.adopt_layout(self._replica.rows)
+        self._descent.adopt_layout(self._replica.rows)
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's state."""
@@ -237,7 +239,7 @@ class QuasiGlobalGroup(GossipGroup):
         self._is_resuming = True
         self._optimizers_with_state.clear()
         if saved := state.get("quasi-global"):
-            check_resumed({"model": state["parameters"]}, {"model": self._memory.layout()})
+            check_resumed({"model": state["parameters"]}, {"model": self._slow_state.layout()})
             copy_each_(self._momentum.stacks + self._descent.stacks, saved["stacks"])
             self._rates = {(number, index): rate for number, index, rate in saved["rates"]}
 

@@ -20,19 +20,19 @@ from topokit.kinds.trees import Trees
 from topokit.schedule import Schedule
 from topokit.topologies.tree_packing import TREE_PACKING
 from topokit_trainer.common import torch_private
-from topokit_trainer.common.assignment import VARIABLE
+from topokit_trainer.common.assignment import NODE_ENV_VARIABLE
 from topokit_trainer.common.averaging.tree_routes import shallowest_trees
 from topokit_trainer.common.parameters.rows import mixing_device
-from topokit_trainer.common.ranks.default_group import backends_of, count_ranks, destroy_group, make_group
-from topokit_trainer.common.ranks.error_file import record_errors
+from topokit_trainer.common.ranks.default_group import backends_of, count_ranks, destroy_default_group, make_group
+from topokit_trainer.common.ranks.error_file import install_error_hook
 from topokit_trainer.common.ranks.routed_group import reachability_of
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.transport.broadcast import pairs_of
+from topokit_trainer.common.transport.broadcast import communicating_pairs
 from topokit_trainer.mixer.checks.long_waits import reporting_long_waits
 from topokit_trainer.mixer.checks.shared_gpus import report_shared_gpus
 
-TIMEOUTS = {"cpu": 1800.0, "cuda": 600.0}  # PyTorch's default time-outs for gloo and NCCL, in seconds
-LAST_WAIT = 10.0  # the seconds for which the exit waits for the process group to be destroyed
+DEFAULT_TIMEOUTS = {"cpu": 1800.0, "cuda": 600.0}  # PyTorch's default time-outs for gloo and NCCL, in seconds
+EXIT_TIMEOUT_SECONDS = 10.0  # the seconds for which the exit waits for the process group to be destroyed
 
 
 def init_process_group(backend: str = "auto", *, timeout: float | None = None) -> None:
@@ -81,8 +81,8 @@ def init_process_group(backend: str = "auto", *, timeout: float | None = None) -
 
 
 def _create_process_group(device: torch.device, backend: str = "auto", timeout: float | None = None) -> None:
-    record_errors()
-    make_group(device, backend, timeout or TIMEOUTS[device.type])
+    install_error_hook()
+    make_group(device, backend, timeout or DEFAULT_TIMEOUTS[device.type])
     _destroy_at_exit(device)
 
 
@@ -97,12 +97,12 @@ def _destroy_at_exit(device: torch.device) -> None:
         if dist.is_initialized() and dist.group.WORLD is group() and not hasattr(sys, "last_value"):
             if device.type == "cuda":
                 torch.cuda.set_device(device)  # each thread has a current device of its own
-            destroy_group()
+            destroy_default_group()
 
     def end() -> None:
         ends.set()
         if group() is not None:
-            thread.join(LAST_WAIT)
+            thread.join(EXIT_TIMEOUT_SECONDS)
 
     # NCCL may wait for a peer forever, so a thread makes the call. Python 3.12 cannot start one during the exit.
     thread = Thread(target=destroy, name="topokit: exit", daemon=True)
@@ -110,7 +110,7 @@ def _destroy_at_exit(device: torch.device) -> None:
     weakref.finalize(dist.group.WORLD, end)  # unlike with atexit, this follows the finalizers of the mixers
 
 
-def ranks_of(mesh: DeviceMesh | None, place: torch.device) -> World:
+def gossip_world(mesh: DeviceMesh | None, place: torch.device) -> World:
     """Return the `World` of the ranks that gossip: those of the one-dimensional `mesh`, or by default all ranks.
 
     `place` is the model's device. The default process group is created if necessary. Without a launcher, the world has
@@ -161,7 +161,7 @@ def timeout_of(world: World) -> float:
     seconds = None
     with suppress(RuntimeError):  # a group that is written in Python may have no backend
         seconds = torch_private.timeout_of(world.group or dist.group.WORLD, device)
-    return seconds or TIMEOUTS[device.type]
+    return seconds or DEFAULT_TIMEOUTS[device.type]
 
 
 def require_whole(world: World, parameters: Sequence[nn.Parameter]) -> None:
@@ -176,10 +176,12 @@ def require_whole(world: World, parameters: Sequence[nn.Parameter]) -> None:
                 )
 
 
-def require_one_node(orders: Sequence[tuple[int, ...]]) -> None:
+def require_same_node_order(orders: Sequence[tuple[int, ...]]) -> None:
     """Raise `InputError` unless the ranks that share a model all have the same `World.order`."""
     if len(set(orders)) > 1:
-        raise InputError(f"ranks that share a model play different nodes; give them the same node= or {VARIABLE}")
+        raise InputError(
+            f"ranks that share a model play different nodes; give them the same node= or {NODE_ENV_VARIABLE}"
+        )
 
 
 def sum_over_shards(parameters: Sequence[nn.Parameter], device: torch.device, number: float) -> float:
@@ -198,7 +200,7 @@ def shard_groups(*parameters: Any) -> list[dist.ProcessGroup]:
     return [parameter.device_mesh.get_group(axis) for axis, placement in placements if not placement.is_replicate()]
 
 
-def on_working_links(world: World, schedule: Schedule) -> Schedule:
+def reroute_trees_around_firewalls(world: World, schedule: Schedule) -> Schedule:
     """Return `schedule`, or if it has trees and some ranks cannot connect, trees that use only the working links."""
     if schedule.trees is None or world.routes is None:
         return schedule
@@ -209,7 +211,7 @@ def require_links(world: World, schedule: Schedule) -> None:
     """Raise `InputError` if the schedule sends messages between two ranks that cannot connect."""
     if world.routes is None:
         return
-    pairs = pairs_of(schedule)
+    pairs = communicating_pairs(schedule)
     if pairs is None:
         pairs = [world.routes.blocked_pair()]
     for one, other in pairs:

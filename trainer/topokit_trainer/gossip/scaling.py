@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from topokit.convergence.drift import DriftRule, drift_rule, unsaved_drift_rule
+from topokit.convergence.drift import DriftRule, drift_rule, legacy_drift_rule
 from topokit.convergence.stability import Scaling, cause_of_divergence, overlap_scaling
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.engine import RoundEngine
@@ -40,7 +40,7 @@ class ScaledRounds:
     def load_rule(self, saved: dict[str, Any] | None) -> None:
         """Restore the result of `saved_rule`, unless ``scale_weights`` has changed. Up to topokit 0.10, it is None."""
         if saved is None:
-            self.drift = unsaved_drift_rule(self._schedule.rule, scale_weights=self._settings.scale_weights)
+            self.drift = legacy_drift_rule(self._schedule.rule, scale_weights=self._settings.scale_weights)
         elif saved["scale_weights"] == self._settings.scale_weights:
             self.drift = DriftRule.from_dict(saved)
         else:

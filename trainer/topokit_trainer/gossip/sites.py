@@ -17,13 +17,13 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from topokit_trainer.common.messages import warn
-from topokit_trainer.common.mixing.finite import mark_
+from topokit_trainer.common.mixing.finite import mark_nonfinite_rows_
 from topokit_trainer.common.ranks.raw_bytes import as_bytes, fingerprint
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.transport.distributed import RankTransport
-from topokit_trainer.common.transport.exchange import Ahead, Exchange, Parts, PendingMessages
+from topokit_trainer.common.transport.exchange import Exchange, PendingMessages, RoutedTensors, UpcomingRoutes
 from topokit_trainer.common.transport.interface import Receive, Send
-from topokit_trainer.gossip.ranks import require_one_node, world_of
+from topokit_trainer.gossip.ranks import require_same_node_order, world_of
 from topokit_trainer.mixer.model_tensors import ModelTensors
 
 OUT_OF_SYNC = (
@@ -46,7 +46,13 @@ class SiteExchange(Exchange):
         self._searched = self._warned = False
 
     def start(
-        self, parts: Parts, *, lockstep: bool = False, keep: bool = False, mark: bool = False, ahead: Ahead = None
+        self,
+        parts: RoutedTensors,
+        *,
+        lockstep: bool = False,
+        keep: bool = False,
+        mark: bool = False,
+        ahead: UpcomingRoutes = None,
     ) -> PendingMessages:
         """Start one round of messages, as `Exchange.start` does."""
         site = self._site_that_sends([x for _, several in parts for x in several])
@@ -56,7 +62,7 @@ class SiteExchange(Exchange):
             parts = [(route, [tensor.clone() for tensor in several]) for route, several in parts]
         shares = [(route, _shares(several, site)) for route, several in parts]
         whole = [tensor for _, several in parts for tensor in several]
-        fine = mark_(whole, (), known=False) if mark else None
+        fine = mark_nonfinite_rows_(whole, (), known=False) if mark else None
         return SiteMessages(super().start(shares, lockstep=lockstep, ahead=ahead), whole, site, fine)
 
     def transport(self, state: Sequence[Tensor]) -> RankTransport:
@@ -94,7 +100,7 @@ class SiteExchange(Exchange):
         places = world.gather(None if site is None else (site.size, site.rank))
         fits = site is not None and all(place == places[0] for place in places)
         if site is not None:
-            require_one_node(site.gather(world.order))
+            require_same_node_order(site.gather(world.order))
         return site if site is not None and all(site.gather(fits)) else None
 
 

@@ -57,7 +57,7 @@ class RankShare(BatchShare):
 
     def declare(self, load: Load) -> None:
         """Set the load. All ranks call this together, and raise `InputError` if they cannot split that batch."""
-        everyone = self._world.by_process().gather((load.data, load.least, RandomStates.current().dumps()))
+        everyone = self._world.in_process_order().gather((load.data, load.least, RandomStates.current().dumps()))
         for rank, (other, *_) in enumerate(everyone):
             if other != everyone[0][0]:
                 raise InputError(

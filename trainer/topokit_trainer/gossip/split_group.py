@@ -25,8 +25,8 @@ from topokit_trainer.common.averaging.subset import Subset
 from topokit_trainer.common.averaging.trees import TreeMean
 from topokit_trainer.common.parameters.untrained import Kind
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.transport.background import Background, background_of
-from topokit_trainer.gossip.broadcast import copy_from, find_differing
+from topokit_trainer.common.transport.background import BackgroundExchanges, make_background_exchanges
+from topokit_trainer.gossip.broadcast import broadcast_differing, find_differing_tensors
 from topokit_trainer.gossip.group import GossipGroup
 from topokit_trainer.gossip.split import RankShare
 from topokit_trainer.mixer.replica import Replica
@@ -56,8 +56,8 @@ class SplitGroup(GossipGroup):
         """Count an optimizer step, and return whether a round is due."""
         if not self.sync.is_on:
             return super().count_step()
-        self.coordinator.begin(self.steps + 1)  # as the ranks that have exchanged gradients have done
-        self._follow_model()
+        self.coordinator.announce_step(self.steps + 1)  # as the ranks that have exchanged gradients have done
+        self._handle_model_changes()
         self.steps += 1
         self.exchanged = self.exchange.bytes_sent
         return self.sync.needs_plan or self.steps % self._settings.steps_per_round == 0
@@ -74,7 +74,7 @@ class SplitGroup(GossipGroup):
     def end_step(self) -> None:
         """Count the time spent in exchanges of gradients."""
         if self.sync.is_on:
-            self.waited += self.coordinator.waited()
+            self.waited += self.coordinator.take_waited_seconds()
         else:
             super().end_step()
 
@@ -134,21 +134,21 @@ class SplitGroup(GossipGroup):
         """Give all ranks the weights of the `source`. Those that have been `left_out` get its statistics too."""
         replica = self._replica
         stacks = replica.stacks()
-        copy_from(self.world, stacks, find_differing(self.world, stacks, source), source)
+        broadcast_differing(self.world, stacks, find_differing_tensors(self.world, stacks, source), source)
         replica.write_back()
         if left_out:
             names = replica.untrained.names(Kind.STATISTIC, Kind.MOVING_AVERAGE)
             state = list(replica.untrained.values(names).values())
-            copy_from(self.world, state, dict.fromkeys(range(len(state)), tuple(left_out)), source)
+            broadcast_differing(self.world, state, dict.fromkeys(range(len(state)), tuple(left_out)), source)
         assert replica.outer is not None
-        replica.outer.follow(stacks)
+        replica.outer.reset_slow_weights(stacks)
 
     def _follow_plan(self, plan: SplitPlan | None) -> None:
         """Use the local steps and the compressor that the run has chosen."""
-        settings = self._given if plan is None else plan.settings(self._given)
+        settings = self._given_settings if plan is None else plan.settings(self._given_settings)
         if settings != self._settings:
             self._settings = settings
-            self._memory.change_settings(settings)
+            self._slow_state.change_settings(settings)
 
     @contextmanager
     def _mean_of_all(self, *, exact: bool) -> Iterator[None]:
@@ -162,9 +162,9 @@ class SplitGroup(GossipGroup):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Resume. The script's own number of local steps replaces one that the run has chosen."""
         plan = (state.get("split") or {}).get("plan")
-        if plan and plan["every"] and not self._given.adapts:
+        if plan and plan["every"] and not self._given_settings.adapts:
             settings = state["settings"] | {EVERY: plan["every"]}
-            split = state["split"] | {"plan": plan | {"every": self._given.every}}
+            split = state["split"] | {"plan": plan | {"every": self._given_settings.every}}
             state = state | {"settings": settings, "split": split}
         super().load_state_dict(state)
 
@@ -178,7 +178,7 @@ class _GroupSync(GradientSync):
     def __init__(self, group: SplitGroup, replica: Replica) -> None:
         super().__init__(group.share.name, replica, group.share.timer.clock, group.share.counter)
         self._group = group
-        self._background: Background | None = None
+        self._background: BackgroundExchanges | None = None
         # NCCL needs one order of all operations, and SyncBatchNorm has collectives within the backward pass.
         modules = () if replica.tensors.model is None else replica.tensors.model.modules()
         self.overlaps = group.world.backend != "nccl" or not any(isinstance(x, nn.SyncBatchNorm) for x in modules)
@@ -209,12 +209,14 @@ class _GroupSync(GradientSync):
         return statuses
 
     def prepare_background(self) -> None:
-        """Keep a `Background` only while the plan has exact exchanges. All ranks call this together."""
+        """Keep a `BackgroundExchanges` only while the plan has exact exchanges. All ranks call this together."""
         plan = self.plan
         is_needed = self.is_on and plan.steps > 0 and plan.compressor is None and len(plan.counts) > 1
         if is_needed != (self._background is not None):
             self._mean = None
-            self._background = background_of(self._group.world, self._group.exchange.count) if is_needed else None
+            self._background = (
+                make_background_exchanges(self._group.world, self._group.exchange.count) if is_needed else None
+            )
 
     def _new_mean(self, parameters: Sequence[nn.Parameter]) -> GradientMean:
         if self._background is None:
@@ -229,7 +231,7 @@ class _GroupSync(GradientSync):
             load = self._group.share.load
             # A plain loop runs none of the script's code between the backward pass and the mean.
             self._mean.checks_values = load is None or load.is_flexible
-            announce_step = partial(self._group.coordinator.begin, self.step + 1)
+            announce_step = partial(self._group.coordinator.announce_step, self.step + 1)
             self._mean.watch(self._round_averaging(), factor / (scale or 1.0), announce_step)
 
     def expect_no_gradients(self) -> None:
@@ -241,7 +243,7 @@ class _GroupSync(GradientSync):
 
     def average(self, factor: float, weight: float, values: Sequence[float]) -> list[float] | None:
         coordinator = self._group.coordinator
-        coordinator.begin(self.step + 1)  # so that a rank that has left its loop notices
+        coordinator.announce_step(self.step + 1)  # so that a rank that has left its loop notices
         with coordinator.waiting(self._group.rounds + 1):
             totals = super().average(factor, weight, values)
         if isinstance(self._mean, OverlappedMean) and self._mean.has_repeated:

@@ -94,15 +94,15 @@ class StateFormat:
         whole = unpacked(state, "version")
         self._replica.tensors.require_shard(whole.get("shard"))
         if not is_excerpt(state, "version"):
-            return flattened.with_empty_records(whole)
+            return flattened.restore_empty_dicts(whole)
         if flattened.may_lack_messages(whole):
             self._step_without_messages = whole["steps"]
-        return flattened.completed_excerpt(whole, self._replica)
+        return flattened.complete_partial_state(whole, self._replica)
 
     def require_saved_messages(self, steps: int) -> None:
         """Refuse to continue an overlapped round whose messages were left in the file."""
         if steps == self._step_without_messages:
-            raise InputError(flattened.advice("the messages of the round in progress"))
+            raise InputError(flattened.partial_load_advice("the messages of the round in progress"))
 
 
 def _keys_of_kind(names: Iterable[str], kind: str) -> dict[str, Keys]:

@@ -21,7 +21,7 @@ from topokit.errors import TopokitError
 from topokit.kinds import Teleport
 from topokit.matrix import IntArray
 from topokit.schedule import Schedule
-from topokit_trainer.common.averaging.teleportation import Relocation
+from topokit_trainer.common.averaging.teleportation import TokenMovePlan
 from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.mixing.rounds import RoundPlan, Route
@@ -54,7 +54,7 @@ class TeleportGroup(GossipGroup):
         self._transport = RankTransport(world, self.exchange.count)
         self._has_idled = False  # whether this rank has counted a step in which it was not active
         self._is_first_step = True  # since the start, or since a state was loaded
-        with world.agreed():
+        with world.raising_on_all_ranks():
             self._handover = Handover(replica, optimizers)
 
     def _active_ranks_after(self, round_number: int) -> IntArray:
@@ -98,24 +98,24 @@ class TeleportGroup(GossipGroup):
         after = self._active_ranks_after(self.rounds + 1)
         self.replaced = False
         if self.world.rank in before or self.world.rank in after:
-            self._mix_and_move_models(Relocation(self._team.round(self.rounds), before, after, self.world.rank))
+            self._mix_and_move_models(TokenMovePlan(self._team.round(self.rounds), before, after, self.world.rank))
         else:
             self.coordinator.skip_round(self.rounds + 1)
         self.rounds += 1
-        self.waited += self.coordinator.waited()
+        self.waited += self.coordinator.take_waited_seconds()
         self.exchanged = self.exchange.bytes_sent
 
-    def _mix_and_move_models(self, plan: Relocation) -> None:
+    def _mix_and_move_models(self, plan: TokenMovePlan) -> None:
         stacks = self._replica.stacks()
         rows = stacks if self.active else [stack[:0] for stack in stacks]
         with self._waiting_for_model():
-            received = self.exchange.start([(plan.mixed, rows)], mark=True).wait()
-            arrival = self._hand_over_state(plan.moved)
+            received = self.exchange.start([(plan.parameter_route, rows)], mark=True).wait()
+            arrival = self._hand_over_state(plan.state_route)
         if arrival is not None:
             self._handover.install(arrival, self.rounds + 1, in_loop=not self._is_shadowing)
         if not plan.tokens.size:
             return
-        self._mix_into(stacks, plan, [plan.operands(*pair) for pair in zip(rows, received, strict=True)])
+        self._mix_into(stacks, plan, [plan.mixing_operands(*pair) for pair in zip(rows, received, strict=True)])
         self._replica.write_back()  # after the hand-over, because the optimizer's state may have the master weights
         if self.replaced:
             self._handover.clear()
@@ -124,7 +124,7 @@ class TeleportGroup(GossipGroup):
                 if parameter.grad is not None:  # it belongs to a model that was just overwritten
                     parameter.grad.zero_()
 
-    def _mix_into(self, stacks: list[Tensor], plan: Relocation, operands: list[tuple[Tensor, Tensor]]) -> None:
+    def _mix_into(self, stacks: list[Tensor], plan: TokenMovePlan, operands: list[tuple[Tensor, Tensor]]) -> None:
         """Write this rank's next model into `stacks`. Models that are not finite are left out, as in gossip."""
         # Wait for a GPU here, because in the next round this rank has another model, or none.
         is_finite = torch.cat([own[:, :1] for own, _ in operands]).isfinite().all().cpu()
@@ -134,7 +134,7 @@ class TeleportGroup(GossipGroup):
             self._finite_guard.begin(is_finite, self.rounds + 1)
         elif not is_finite:
             warn(NO_REPLACEMENT_WARNING)
-        mixing = RoundPlan(plan.operator, plan.mixed, messages=0)
+        mixing = RoundPlan(plan.operator, plan.parameter_route, messages=0)
         for stack, (own, values) in zip(stacks, operands, strict=True):
             self._finite_guard.mix_(mixing, own, values, own)
             stack.copy_(own)

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from pydantic import BaseModel, JsonValue
 
-from topokit.errors import listed
+from topokit.errors import join_with_and
 
 # At most this many frozen parameters may differ and be copied, such as the embeddings and the head with a new token.
 FEW = 4
@@ -59,13 +59,14 @@ class Difference(NamedTuple):
     def between(self, here: Sequence[str], there: Sequence[str]) -> str:
         """Return a sentence that names the sites or ranks on each side."""
         return self._advised(
-            f"the {self.subject} is {self.here} on {listed(here, SHOWN)}, and {self.there} on {listed(there, SHOWN)}"
+            f"the {self.subject} is {self.here} on {join_with_and(here, SHOWN)}, "
+            f"and {self.there} on {join_with_and(there, SHOWN)}"
         )
 
     def against(self, there: Sequence[str]) -> str:
         """Return a sentence about one site that differs from the sites `there`, which are right."""
         return self._advised(
-            f"its {self.subject} is {self.here}, and must be {self.there}, as on {listed(there, SHOWN)}"
+            f"its {self.subject} is {self.here}, and must be {self.there}, as on {join_with_and(there, SHOWN)}"
         )
 
     def _advised(self, sentence: str) -> str:

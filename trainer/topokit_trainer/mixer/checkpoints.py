@@ -19,9 +19,9 @@ from torch.optim import Optimizer
 
 from topokit_trainer.common.batches import copies_on_cpu
 from topokit_trainer.common.messages import logger, warn
-from topokit_trainer.common.parameters.closeness import are_close
-from topokit_trainer.common.parameters.rows import SAMPLED_VALUES, local_part, real_values
-from topokit_trainer.common.ranks.waits import name_ranks
+from topokit_trainer.common.parameters.closeness import equal_up_to_rounding
+from topokit_trainer.common.parameters.rows import SAMPLED_VALUES_PER_TENSOR, local_part, real_values
+from topokit_trainer.common.ranks.waits import format_ranks
 from topokit_trainer.mixer.checks.equal_steps import Notes
 from topokit_trainer.mixer.checks.missed_rounds import PATIENCE
 from topokit_trainer.mixer.checks.training import changed_only_by_steps, held_by
@@ -49,7 +49,7 @@ class Weights(NamedTuple):
 
     def fit(self, now: Weights | None) -> bool:
         """Return whether `now` has these weights, apart from rounding."""
-        return now is not None and len(now.hashes) == len(self.hashes) and are_close(self.values, now.values)
+        return now is not None and len(now.hashes) == len(self.hashes) and equal_up_to_rounding(self.values, now.values)
 
 
 class Checkpoints:
@@ -176,7 +176,7 @@ class Checkpoints:
             if not any(_is_average(saved, each) for each in seen):
                 warn(NOT_SAVED.format(part="model", rank=rank))
         elif "old" in notes and "new" in notes:
-            warn(NOT_LOADED.format(ranks=name_ranks([k for k, note in enumerate(notes) if note == "old"])))
+            warn(NOT_LOADED.format(ranks=format_ranks([k for k, note in enumerate(notes) if note == "old"])))
 
     # Samples
 
@@ -219,7 +219,7 @@ class Checkpoints:
 def _sample(tensor: Tensor, parameter: Tensor) -> Tensor:
     """Return evenly spaced values. They are rounded to the parameter's dtype, as when an optimizer loads its state."""
     values = real_values(tensor).reshape(-1)
-    return values[:: len(values) // SAMPLED_VALUES | 1].to(parameter.dtype.to_real(), copy=True).float()
+    return values[:: len(values) // SAMPLED_VALUES_PER_TENSOR | 1].to(parameter.dtype.to_real(), copy=True).float()
 
 
 def _hashes(samples: Sequence[Tensor]) -> list[str]:

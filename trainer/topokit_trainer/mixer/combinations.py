@@ -8,9 +8,9 @@ from dataclasses import dataclass, replace
 from itertools import chain, islice
 from typing import Literal, cast
 
-from topokit.building.find_topology import families_in
-from topokit.convergence.stability import note_on_amplification
-from topokit.convergence.steps import needs_whole_steps, preserves_mean, why_mean_changes
+from topokit.building.find_topology import nested_topology_families
+from topokit.convergence.stability import amplification_warning
+from topokit.convergence.steps import preserves_mean, preserves_mean_only_over_several_rounds, why_mean_changes
 from topokit.errors import GraphError, InputError
 from topokit.kinds import Teleport
 from topokit.kinds.failing import Failing
@@ -18,8 +18,8 @@ from topokit.names import Name, ScheduleLike, as_schedule, is_name
 from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
 from topokit.topologies.tree_packing import TREE_PACKING
-from topokit_trainer.common.averaging.channels import require_channels
-from topokit_trainer.common.averaging.period import order_of_rounds
+from topokit_trainer.common.averaging.channels import require_fixed_symmetric_graphs
+from topokit_trainer.common.averaging.period import find_exact_round_order
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.common.outer.step import Way
@@ -233,7 +233,7 @@ def require_topology_of_sites(topology: str) -> None:
     """Refuse a name that needs code, a file or a search. Sites exchange only the name, and must build equal rounds."""
     if TOPOLOGIES.read(topology)[0] == TREE_PACKING:  # the sites design its trees for their own links
         return
-    if any(family is None or family.searches for family in families_in(topology)):
+    if any(family is None or family.searches for family in nested_topology_families(topology)):
         raise InputError(
             f"the sites of an elastic run build only built-in topologies that need no search, but got {topology}; use "
             "a name such as 'tree-packing' or 'ring'"
@@ -268,7 +268,7 @@ def require_schedule(
             )
         rule = rule.base  # that lost messages move the mean is what the user wants to simulate
     if not preserves_mean(rule, rounds_per_step):
-        if needs_whole_steps(rule):
+        if preserves_mean_only_over_several_rounds(rule):
             raise InputError(
                 f"outer steps and compressors need single rounds that preserve the mean, so use plain gossip. "
                 f"{schedule.name} {why_mean_changes(rule, rounds_per_step, ROUNDS_OPTION)}"
@@ -278,13 +278,13 @@ def require_schedule(
             "train` provides; a mixer needs rounds that preserve the mean, such as those of 'one-peer-exponential'"
         )
     if way in ("round", "compressed round"):
-        note = note_on_amplification(schedule.rule, rounds_per_step, has_rounded_messages=has_rounded_messages)
+        note = amplification_warning(schedule.rule, rounds_per_step, has_rounded_messages=has_rounded_messages)
         if note:
             warn(note)
     if way == "compressed round":
-        require_channels(schedule, "compressed gossip")
+        require_fixed_symmetric_graphs(schedule, "compressed gossip")
     if way == "period":
-        order_of_rounds(schedule)
+        find_exact_round_order(schedule)
 
 
 def _require_one_team(schedule: Schedule) -> None:
@@ -339,7 +339,7 @@ def _examples_of(topology: ScheduleLike) -> Iterator[Schedule]:
 def _needs_code_or_search(name: Name) -> bool:
     """Return whether a topology, or one within it, is the user's own or comes from a search."""
     nested = name.parameters.get(name.entry.nested or "")
-    families = [name.entry, *(families_in(nested) if nested else ())]
+    families = [name.entry, *(nested_topology_families(nested) if nested else ())]
     return any(family is None or family.searches for family in families)
 
 

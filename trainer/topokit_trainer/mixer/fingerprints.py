@@ -8,8 +8,8 @@ from hashlib import sha256
 from torch import Tensor
 from torch.nn.parameter import is_lazy
 
-from topokit_trainer.common.parameters.rows import writable
-from topokit_trainer.common.ranks.raw_bytes import as_bytes, memory_of
+from topokit_trainer.common.parameters.rows import writable_view
+from topokit_trainer.common.ranks.raw_bytes import as_bytes, as_memoryview
 
 PIECE = 1 << 24  # the number of bytes that are copied from a GPU at a time
 LENGTH = 16  # the length of a fingerprint, in bytes
@@ -30,7 +30,7 @@ def digest(tensor: Tensor) -> bytes:
     found = sha256()
     if tensor.numel():
         for piece in as_bytes(tensor.detach().contiguous()).split(PIECE):
-            found.update(memory_of(piece.cpu()))
+            found.update(as_memoryview(piece.cpu()))
     return found.digest()[:LENGTH]
 
 
@@ -61,7 +61,7 @@ def plain_tensors(tensors: Iterable[Tensor]) -> list[Tensor]:
     Empty, lazy and meta tensors are skipped.
     """
     found = [part for tensor in tensors if not is_lazy(tensor) for part in _inner_tensors(tensor.detach())]
-    return [writable(tensor) for tensor in found if tensor.numel() and not tensor.is_meta]
+    return [writable_view(tensor) for tensor in found if tensor.numel() and not tensor.is_meta]
 
 
 def _inner_tensors(tensor: Tensor) -> list[Tensor]:

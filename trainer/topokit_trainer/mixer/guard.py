@@ -13,9 +13,9 @@ from torch.optim import Optimizer
 
 from topokit_trainer.common.batches import copies_on_cpu
 from topokit_trainer.common.messages import warn
-from topokit_trainer.common.mixing.finite import CLEAR_OPTIMIZER, REPEATED, finite_rows
+from topokit_trainer.common.mixing.finite import CLEAR_OPTIMIZER_ADVICE, ROUNDS_UNTIL_SECOND_WARNING, finite_rows
 from topokit_trainer.common.outer import OuterSteps
-from topokit_trainer.common.parameters.rows import real_values, writable
+from topokit_trainer.common.parameters.rows import real_values, writable_view
 from topokit_trainer.common.parameters.untrained import Kind
 from topokit_trainer.mixer.explosions import Update, UpdateHistory
 from topokit_trainer.mixer.replica import Replica
@@ -81,16 +81,20 @@ class Guard:
         for optimizer in self._optimizers:
             optimizer.state.clear()
         self.streak += 1
-        if self.streak in (1, REPEATED):
-            again = f", for the {REPEATED}th time in a row" if self.streak == REPEATED else ""
-            optimizers = ", and its optimizer is reset" if self._optimizers else f"; {CLEAR_OPTIMIZER}"
+        if self.streak in (1, ROUNDS_UNTIL_SECOND_WARNING):
+            again = (
+                f", for the {ROUNDS_UNTIL_SECOND_WARNING}th time in a row"
+                if self.streak == ROUNDS_UNTIL_SECOND_WARNING
+                else ""
+            )
+            optimizers = ", and its optimizer is reset" if self._optimizers else f"; {CLEAR_OPTIMIZER_ADVICE}"
             warn(f"{problem}{again}; it returns to its last outer step{optimizers}")
 
     # Buffers and frozen parameters that change, such as BatchNorm's statistics, are spoilt with the parameters.
 
     def _buffers(self) -> list[Tensor]:
         floating = [x for x in self._replica.tensors.buffers() if x.is_floating_point() and x.layout == torch.strided]
-        return [writable(real_values(x)) for x in floating]
+        return [writable_view(real_values(x)) for x in floating]
 
     def remember_buffers(self) -> None:
         """Copy the state that is not trained to the CPU, to restore it if the next update is discarded."""

@@ -10,7 +10,7 @@ from weakref import WeakMethod
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
-from topokit_trainer.common.torch_private import never_compiled, register_load_pre_hook
+from topokit_trainer.common.torch_private import exclude_from_compile, register_load_pre_hook
 
 
 class WeakHook:
@@ -21,7 +21,7 @@ class WeakHook:
     def __init__(self, method: Callable[..., None]) -> None:
         self._method = WeakMethod(method)
 
-    @never_compiled
+    @exclude_from_compile
     def __call__(self, *arguments: Any) -> None:
         """Call the method, if its object still exists."""
         method = self._method()

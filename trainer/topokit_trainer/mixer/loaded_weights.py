@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from topokit_trainer.common.parameters.closeness import BlockSums
-from topokit_trainer.common.parameters.rows import ParameterRows, Slot, real_values
+from topokit_trainer.common.parameters.rows import ParameterRows, ParameterSlot, real_values
 from topokit_trainer.mixer.fingerprints import digest
 from topokit_trainer.mixer.hooks import WeakHook, register_after_load, register_before_load, remove_lone_hooks
 
@@ -44,7 +44,7 @@ class LoadedWeights:
         self._resumed = False
         # Each parameter's fingerprint before the first load, and after every load.
         self._histories: dict[nn.Parameter, list[bytes]] = {}
-        self._loading: dict[nn.Module, list[Slot]] = {}
+        self._loading: dict[nn.Module, list[ParameterSlot]] = {}
         self._slots_of = {} if model is None else _slots_by_module(model, rows)
         before = WeakHook(self._before_load)
         after = WeakHook(self._after_load)
@@ -135,7 +135,7 @@ class LoadedWeights:
             self._copy(slots)
 
     @torch.no_grad()
-    def _copy(self, slots: list[Slot]) -> None:
+    def _copy(self, slots: list[ParameterSlot]) -> None:
         """Copy the loaded values from the parameters, not from their master copies, which may not be loaded yet."""
         if self._stacks is None:
             self._stacks = [stack.clone() for stack in self._rows.gather()]
@@ -148,7 +148,7 @@ def _is_restored(history: list[bytes]) -> bool:
     return len(history) > 2 and history[0] == history[-1]
 
 
-def _slots_by_module(model: nn.Module, rows: ParameterRows) -> dict[nn.Module, dict[str, Slot]]:
+def _slots_by_module(model: nn.Module, rows: ParameterRows) -> dict[nn.Module, dict[str, ParameterSlot]]:
     """Map each module to the slots of its direct parameters, by name. `load_state_dict` may be called on any module."""
     slots = {slot.parameter: slot for slot in rows.slots}
     found = {}

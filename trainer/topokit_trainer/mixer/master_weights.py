@@ -12,12 +12,12 @@ from typing import TypeAlias
 from torch import Tensor, nn
 
 from topokit.errors import InputError
-from topokit_trainer.common.parameters.rows import Masters
+from topokit_trainer.common.parameters.rows import MasterWeightLookup
 
-MasterWeights: TypeAlias = Iterable[Tensor] | Mapping[nn.Parameter, Tensor] | Masters
+MasterWeights: TypeAlias = Iterable[Tensor] | Mapping[nn.Parameter, Tensor] | MasterWeightLookup
 
 
-def masters_of(given: MasterWeights | None, parameters: Sequence[nn.Parameter]) -> Masters | None:
+def masters_of(given: MasterWeights | None, parameters: Sequence[nn.Parameter]) -> MasterWeightLookup | None:
     """Return a function that maps a parameter to its master copy or None, and rejects copies of the wrong shape.
 
     Examples
@@ -46,7 +46,7 @@ def masters_of(given: MasterWeights | None, parameters: Sequence[nn.Parameter]) 
     return checked
 
 
-def _as_function(given: MasterWeights, parameters: Sequence[nn.Parameter]) -> Masters:
+def _as_function(given: MasterWeights, parameters: Sequence[nn.Parameter]) -> MasterWeightLookup:
     if isinstance(given, Mapping):
         if not all(isinstance(key, Tensor) for key in given):
             raise InputError("the keys of master_weights must be the parameters themselves, not their names")

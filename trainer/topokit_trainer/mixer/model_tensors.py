@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from topokit.errors import InputError
 from topokit_trainer.common import torch_private
-from topokit_trainer.common.parameters.rows import NEW_MIXER, local_part
+from topokit_trainer.common.parameters.rows import NEW_MIXER_ADVICE, local_part
 
 # What DDP, torch.compile and activation checkpointing insert into the names of a model's tensors.
 WRAPPERS = frozenset({"module", "_orig_mod", "_checkpoint_wrapped_module"})
@@ -116,7 +116,7 @@ class ModelTensors:
         if not all(now is then for now, then in zip_longest(self.model.parameters(), self.given)):
             raise InputError(
                 "the model's parameters were replaced after the mixer was created (by a new layer, pruning, a "
-                f"parametrization, fully_shard, or load_state_dict with assign=True); {NEW_MIXER}"
+                f"parametrization, fully_shard, or load_state_dict with assign=True); {NEW_MIXER_ADVICE}"
             )
 
 

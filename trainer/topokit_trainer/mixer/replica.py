@@ -12,7 +12,7 @@ from topokit_trainer.common.mixing.rounding import Rounding, roundings_of
 from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.parameters.layout import Layout
 from topokit_trainer.common.parameters.rows import ParameterRows, mixing_device, real_values
-from topokit_trainer.common.ranks.raw_bytes import DIGITS
+from topokit_trainer.common.ranks.raw_bytes import FINGERPRINT_DIGITS
 from topokit_trainer.mixer.checks.training import Training
 from topokit_trainer.mixer.loaded_weights import LoadedWeights
 from topokit_trainer.mixer.master_weights import MasterWeights, masters_of
@@ -102,7 +102,7 @@ class Replica:
     def use_old_rules(self) -> None:
         """Overlook the optimizers' steps and permuted values, as the run of an old log did."""
         self._stepped = set()
-        self.untrained.digits = DIGITS
+        self.untrained.digits = FINGERPRINT_DIGITS
 
     def resting(self, *, trains: bool = True) -> list[int]:
         """Return the indices of the mixed parameters that are no longer trained, and equal their slow weights."""
@@ -111,14 +111,14 @@ class Replica:
         idle = self.training.idle(mixed) if trains else set(mixed)
         if not idle:
             return []
-        unchanged = self.outer.unchanged(idle, self.rows.gather())
+        unchanged = self.outer.unchanged_parameters(idle, self.rows.gather())
         return [k for k, parameter in enumerate(self.tensors.parameters) if parameter in unchanged]
 
     def hold_still(self, indices: Iterable[int]) -> None:
-        """Keep the next outer step from moving the parameters at `indices`; see `OuterSteps.hold_still`."""
+        """Keep the next outer step from moving the parameters at `indices`; see `OuterSteps.clear_state_of_frozen`."""
         assert self.outer is not None
         wanted = set(indices)
-        self.outer.hold_still({p for k, p in enumerate(self.tensors.parameters) if k in wanted})
+        self.outer.clear_state_of_frozen({p for k, p in enumerate(self.tensors.parameters) if k in wanted})
 
     def unfreeze(self, indices: Iterable[int]) -> bool:
         """Set `unfrozen`, and return whether it has changed. If so, call `start_outer_steps` again."""
@@ -156,7 +156,7 @@ class Replica:
         if earlier is None:
             warn_of_unfrozen_average(self.tensors.owner)
         else:
-            self.outer.inherit(earlier)
+            self.outer.copy_state_from(earlier)
         return self.outer
 
     def restart_outer_steps(self, settings: Settings, averaging: Averaging) -> None:

@@ -14,11 +14,17 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.optim.swa_utils import AveragedModel
 
-from topokit.errors import listed
+from topokit.errors import join_with_and
 from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.common.parameters.rows import local_part
-from topokit_trainer.common.parameters.untrained import NAMED, STATISTICS, Kind, kinds_of, warn_of_misfit
-from topokit_trainer.common.ranks.raw_bytes import DIGITS, ordered_fingerprints
+from topokit_trainer.common.parameters.untrained import (
+    MAX_LISTED_TENSORS,
+    NORM_STATISTIC_NAMES,
+    Kind,
+    classify_untrained_tensors,
+    warn_state_may_not_fit_mean,
+)
+from topokit_trainer.common.ranks.raw_bytes import FINGERPRINT_DIGITS, ordered_fingerprints
 from topokit_trainer.common.torch_private import names_of_unset_buffers
 from topokit_trainer.mixer.fingerprints import plain_tensors
 from topokit_trainer.mixer.model_tensors import ModelTensors
@@ -40,7 +46,7 @@ class UntrainedState:
     """
 
     def __init__(self, tensors: ModelTensors, frozen: Callable[[], list[nn.Parameter]], steps_per_round: int) -> None:
-        self.digits = 2 * DIGITS  # of a fingerprint; the replay of an old log uses the first half
+        self.digits = 2 * FINGERPRINT_DIGITS  # of a fingerprint; the replay of an old log uses the first half
         self._tensors = tensors
         self._frozen = frozen
         self._longest_pause = max(LONGEST_PAUSE // steps_per_round, 2)
@@ -70,7 +76,7 @@ class UntrainedState:
         found = self._known()
         if not found.keys() <= self._kinds.keys():
             self._tensors.reshard()
-            kinds = {} if owner is None else kinds_of(owner, set(self._names) - set(self._frozen()))
+            kinds = {} if owner is None else classify_untrained_tensors(owner, set(self._names) - set(self._frozen()))
             self._kinds |= {name: kinds.get(x, Kind.FOLLOWED) for name, x in found.items()}
         return found
 
@@ -83,7 +89,7 @@ class UntrainedState:
         model = self._tensors.model
         modules = [] if model is None else model.modules()
         unset = {name for module in modules for name in names_of_unset_buffers(module)}
-        return bool(self.names(Kind.FOLLOWED) or unset.difference(STATISTICS))
+        return bool(self.names(Kind.FOLLOWED) or unset.difference(NORM_STATISTIC_NAMES))
 
     def kind(self, name: str) -> Kind:
         """Return the kind of a tensor that `names` or `values` has returned."""
@@ -172,12 +178,13 @@ class UntrainedState:
         # A buffer without a fingerprint is new, whereas such a parameter has only not been hashed yet.
         now = self.fingerprints(name for name in names if name in self._seen or self.is_buffer(name))
         # An older state has only the first half of each fingerprint.
-        self._seen |= {name: found for name, found in now.items() if found[:DIGITS] == self._seen.get(name)}
+        self._seen |= {name: found for name, found in now.items() if found[:FINGERPRINT_DIGITS] == self._seen.get(name)}
         changes = {name: found for name, found in now.items() if found != self._seen.get(name)}
         frozen = [name for name in changes if not self.is_buffer(name) and self._kinds[name] is Kind.FOLLOWED]
         if self._is_base_model(frozen):
             warn(
-                f"the frozen {listed(frozen, NAMED)} changed, as when an adapter is merged and unmerged. They are too "
+                f"the frozen {join_with_and(frozen, MAX_LISTED_TENSORS)} changed, "
+                "as when an adapter is merged and unmerged. They are too "
                 "large to copy in every round, so each model keeps its own, as with DistributedDataParallel"
             )
             for name in frozen:  # they are not hashed again
@@ -198,7 +205,8 @@ class UntrainedState:
     def _warn_if_trained(self, changed: Collection[str]) -> None:
         if names := [self._names[p] for p in self.parameters(changed) if p.grad is not None]:
             warn(
-                f"the frozen {listed(names, NAMED)} got gradients and changed, but not in an optimizer's step, so "
+                f"the frozen {join_with_and(names, MAX_LISTED_TENSORS)} got gradients and changed, "
+                "but not in an optimizer's step, so "
                 "rounds do not average them. If they are trained, set requires_grad before you create the mixer"
             )
 
@@ -218,13 +226,16 @@ class UntrainedState:
         self._copied |= {name: x.is_floating_point() for name, x in new.items()}
         if new and tell:
             size = sum(x.nbytes for x in new.values())
-            logger.info(f"rounds also copy {listed(new, NAMED)} from one model to the others ({size:,} bytes)")
+            logger.info(
+                f"rounds also copy {join_with_and(new, MAX_LISTED_TENSORS)} from one model to the others ({size:,} "
+                "bytes)"
+            )
 
     def warn_of_misfit(self, source: str) -> None:
         """Warn once of the floating-point tensors that rounds copy. Call this if rounds compute no exact mean."""
         if names := [name for name, is_new in self._copied.items() if is_new]:
             self._copied = dict.fromkeys(self._copied, False)
-            warn_of_misfit(names, source)
+            warn_state_may_not_fit_mean(names, source)
 
     def warn_of_distant_means(self, means: Mapping[str, Tensor], own: Mapping[str, Tensor]) -> None:
         """Warn of the matrices that count as moving averages, although this replica's `own` are far from the mean."""
@@ -232,7 +243,8 @@ class UntrainedState:
         matrices = [name for name, x in own.items() if self._kinds[name] is Kind.MOVING_AVERAGE and x.ndim > 1]
         if distant := [name for name in matrices if _is_far(means[name], own[name])]:
             warn(
-                f"the averaged model has the mean of {listed(distant, NAMED)}, which looks like a moving average of "
+                f"the averaged model has the mean of {join_with_and(distant, MAX_LISTED_TENSORS)}, "
+                "which looks like a moving average of "
                 "the weights, but differs widely between the models. If it is other state, such as a codebook, keep "
                 "it in a buffer with a name of its own, so that rounds copy it from one model"
             )

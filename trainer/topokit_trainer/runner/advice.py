@@ -7,7 +7,7 @@ from math import ceil, hypot
 
 from torch import Tensor
 
-from topokit.convergence.stability import cause_of_divergence, note_on_amplification
+from topokit.convergence.stability import amplification_warning, cause_of_divergence
 from topokit.convergence.steps import preserves_mean
 from topokit.schedule import Schedule
 from topokit_trainer.common.mixing.rounding import Rounding
@@ -15,7 +15,7 @@ from topokit_trainer.runner.algorithms.algorithm import Algorithm, why_step_chan
 from topokit_trainer.runner.catalog import ALGORITHMS, ANY_SCHEDULE
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.nodes import Nodes
-from topokit_trainer.runner.record.criteria import DIVERGENCE_FACTOR, OF_PROBLEMS, in_words
+from topokit_trainer.runner.record.criteria import DIVERGENCE_FACTOR, PROBLEM_METRICS, metric_in_words
 from topokit_trainer.runner.record.telemetry import Metrics
 
 DIVERGING_LOSS_FACTOR = 2  # a loss of this many times the initial one counts as diverging
@@ -33,7 +33,7 @@ def notes_on_schedule(schedule: Schedule, config: TrainConfig, algorithm: Algori
     notes = []
     if steps_between_rounds:
         is_rounded = config.message_dtype != "auto"
-        if note := note_on_amplification(schedule.rule, config.rounds_per_step, has_rounded_messages=is_rounded):
+        if note := amplification_warning(schedule.rule, config.rounds_per_step, has_rounded_messages=is_rounded):
             notes.append(note)
     if algorithm.instability:
         notes.append(algorithm.instability)
@@ -181,11 +181,11 @@ def _describe_problem_divergence(rows: Sequence[Metrics], steps: int) -> str:
 
 def _describe_metric_growth(first: Metrics, row: Metrics, factor: float) -> str:
     """Describe a metric of a problem that has grown by more than `factor`, if there is one."""
-    for name in OF_PROBLEMS:
+    for name in PROBLEM_METRICS:
         start = first[name] or 0
         now = row[name] or 0
         if start > OPTIMUM_TOLERANCE and now > factor * start:
-            return f"its {in_words(name)} has grown from {start:.3g} to {now:.3g}"
+            return f"its {metric_in_words(name)} has grown from {start:.3g} to {now:.3g}"
     return ""
 
 

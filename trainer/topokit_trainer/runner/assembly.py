@@ -11,14 +11,14 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from topokit.convergence.stability import amplifies
-from topokit.errors import InputError, listed
+from topokit.convergence.stability import step_amplifies_error
+from topokit.errors import InputError, join_with_and
 from topokit.schedule import Schedule
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.seeding import import_seeded, keyed_seed, seeded
+from topokit_trainer.common.seeding import import_with_fixed_seed, keyed_seed, seeded_global_rngs
 from topokit_trainer.common.torch_private import (
-    IGNORED_NAMES,
+    DDP_IGNORED_NAMES_ATTRIBUTE,
     is_ignored_by_ddp,
     names_ignored_by_ddp,
     tensors_ignored_by_ddp,
@@ -26,17 +26,17 @@ from topokit_trainer.common.torch_private import (
 from topokit_trainer.compat.stored_runs import averaged_local_layers
 from topokit_trainer.runner.algorithms import Algorithm
 from topokit_trainer.runner.checks import require_known_optimum
-from topokit_trainer.runner.config import ASYNCHRONOUS, TYPES, TrainConfig
+from topokit_trainer.runner.config import ASYNCHRONOUS, SETTING_TYPES, TrainConfig
 from topokit_trainer.runner.config_file import SCHEDULE_OPTIONS, passed_objects, require_known_option
 from topokit_trainer.runner.failing_links import check_failures
-from topokit_trainer.runner.for_data import for_data
+from topokit_trainer.runner.for_data import design_schedule_for_data
 from topokit_trainer.runner.local.copies import ModelCopier
-from topokit_trainer.runner.local.data import Data, NodeBatches, given_data, load_data, split_validation
+from topokit_trainer.runner.local.data import Data, NodeBatches, as_data, load_data, split_validation
 from topokit_trainer.runner.local.fingerprint import Fingerprint, fingerprint
 from topokit_trainer.runner.local.forms import Signature, lacks_targets
 from topokit_trainer.runner.local.gpt import GPT
 from topokit_trainer.runner.local.gradients import GradientEngine, choose_engine
-from topokit_trainer.runner.local.loaders import notes_on_reading, with_workers
+from topokit_trainer.runner.local.loaders import notes_on_data_loading, with_workers
 from topokit_trainer.runner.local.losses import choose_loss, cross_entropy
 from topokit_trainer.runner.local.models import IMAGE_MODELS, ModelFactory, mlp
 from topokit_trainer.runner.local.optimizers import (
@@ -48,17 +48,21 @@ from topokit_trainer.runner.local.optimizers import (
     StackedSgd,
     configured_optimizer,
     configured_scheduler,
-    group_names,
     is_elementwise,
-    is_standard,
+    is_plain_sgd_or_adam,
+    parameter_names_by_group,
 )
-from topokit_trainer.runner.local.own_split import of_trained_classes, own_split, tests_own_classes
-from topokit_trainer.runner.local.samples import Request, Samples
+from topokit_trainer.runner.local.own_split import (
+    restrict_to_trained_classes,
+    split_by_partition_file,
+    tests_only_trained_classes,
+)
+from topokit_trainer.runner.local.samples import BatchRequest, Samples
 from topokit_trainer.runner.local.stacks import LossFunction, NodeStacks
-from topokit_trainer.runner.local.trial import try_model
+from topokit_trainer.runner.local.trial import check_model_on_batch
 from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.option_values import PARTITIONS
-from topokit_trainer.runner.problem_specs import OWN
+from topokit_trainer.runner.problem_specs import USER_PROBLEM_NAME
 from topokit_trainer.runner.problems.evaluation import ProblemEvaluator
 from topokit_trainer.runner.problems.gradients import Point, ProblemBatches, ProblemGradients
 from topokit_trainer.runner.problems.loading import ProblemLike, load_problem
@@ -69,7 +73,7 @@ from topokit_trainer.runner.stored_run import StoredRun
 
 Keywords = dict[str, Any]
 AVERAGED_LOCAL_LAYERS_NOTE = (
-    f"the stored run averages the layers in {IGNORED_NAMES}; to keep them local, pass --overwrite"
+    f"the stored run averages the layers in {DDP_IGNORED_NAMES_ATTRIBUTE}; to keep them local, pass --overwrite"
 )
 
 
@@ -99,16 +103,18 @@ def split_train_keywords(
 ) -> tuple[TrainConfig, Keywords, Keywords]:
     """Split the keyword arguments of `train` into its settings, the options of its schedule, and the script's parts."""
     for name in keywords:
-        require_known_option("train", name, [*TYPES, *SCHEDULE_OPTIONS, *OVERRIDE_NAMES, "report"], see="TrainConfig")
+        require_known_option(
+            "train", name, [*SETTING_TYPES, *SCHEDULE_OPTIONS, *OVERRIDE_NAMES, "report"], see="TrainConfig"
+        )
     keywords = with_label_counts({**keywords, "schedule": schedule})
     parts = passed_objects(keywords, [*OVERRIDE_NAMES, "report"])
     # None is a value only for a setting. For anything else, it means that the argument was left out.
-    accepts_none = TYPES.keys() - OVERRIDE_NAMES
+    accepts_none = SETTING_TYPES.keys() - OVERRIDE_NAMES
     others = {name: value for name, value in keywords.items() if name not in parts}
     given = {name: value for name, value in others.items() if value is not None or name in accepts_none}
-    settings = {name: value for name, value in given.items() if name in TYPES}
+    settings = {name: value for name, value in given.items() if name in SETTING_TYPES}
     if "problem" in parts:
-        settings["problem"] = OWN
+        settings["problem"] = USER_PROBLEM_NAME
     if "batch_size" in settings:
         settings["_default_batch"] = False
     options = {name: value for name, value in given.items() if name in SCHEDULE_OPTIONS}
@@ -141,7 +147,7 @@ def with_problem(config: TrainConfig, problem: ProblemLike | None) -> TrainConfi
     """Return the settings of a run to which a script has passed `problem`."""
     if problem is None:
         return config
-    name = problem if isinstance(problem, str) else OWN
+    name = problem if isinstance(problem, str) else USER_PROBLEM_NAME
     return replace(config, problem=name)
 
 
@@ -188,7 +194,7 @@ def assemble(
     if given.data is None:
         data = load_data(config)
     else:
-        data = given_data(given.data, config.seed)
+        data = as_data(given.data, config.seed)
     local_nodes = world.local_nodes(schedule.nodes)
     dtype = getattr(torch, config.dtype)
     readable = with_workers(data, config, world)
@@ -202,15 +208,15 @@ def assemble(
     shares = None
     notes: list[str] = []
     if config.partition not in PARTITIONS:
-        shares, notes = own_split(readable, schedule, config, is_built_in)
+        shares, notes = split_by_partition_file(readable, schedule, config, is_built_in)
     batches = NodeBatches(split.train, schedule.nodes, local_nodes, config, world.device, dtype, shares)
     test = readable.test
     validation = split.test
-    if shares is not None and is_built_in and tests_own_classes(config):
-        (test, validation), notes_on_classes = of_trained_classes([test, validation], split.train, shares)
+    if shares is not None and is_built_in and tests_only_trained_classes(config):
+        (test, validation), notes_on_classes = restrict_to_trained_classes([test, validation], split.train, shares)
         notes += notes_on_classes
     notes += check_failures(schedule, config)
-    schedule = for_data(schedule, split.train, config, shares)
+    schedule = design_schedule_for_data(schedule, split.train, config, shares)
     _warn_of_placement_or_amplification(schedule, world, config.rounds_per_step)
     rows = algorithm.capacity(schedule, local_nodes)
     first_batch = batches.of(local_nodes[:rows], [0] * rows)
@@ -222,10 +228,12 @@ def assemble(
         choose_loss, _requested_loss(config, given, world.device), samples, Samples.of(readable.test)
     )
     inputs, targets = first_batch
-    traits, loss = try_model(copier, (inputs[0], targets[0]), choose_model_loss, world.device, config.autocast)
+    traits, loss = check_model_on_batch(
+        copier, (inputs[0], targets[0]), choose_model_loss, world.device, config.autocast
+    )
     make_optimizer = given.optimizer or configured_optimizer(config, schedule.nodes)
     template = make_optimizer(model)
-    groups = group_names(model, template)
+    groups = parameter_names_by_group(model, template)
     copies = algorithm.copies(schedule)
     stacks_without = partial(NodeStacks, model, rows, groups, traits.changing_buffers, copies, copier)
     stacks, notes_on_local = _build_stacks_with_local_layers(stacks_without, model, config, world.size)
@@ -255,7 +263,7 @@ def assemble(
 
     notes += notes_on_local
     notes += _notes_on_design_and_buffers(schedule, config, stacks, bool(notes_on_local))
-    notes += notes_on_reading(readable, config)
+    notes += notes_on_data_loading(readable, config)
     names = _names_of_overrides(given, data=data.train, model=model, optimizer=template)
     checksums: Fingerprint = {}
     if config.out or world.size > 1:
@@ -277,7 +285,7 @@ def _assemble_problem(
     make_optimizer = given.optimizer or configured_optimizer(config, schedule.nodes)
     template = make_optimizer(model)
     rows = algorithm.capacity(schedule, local_nodes)
-    stacks = NodeStacks(model, rows, group_names(model, template), copies=algorithm.copies(schedule))
+    stacks = NodeStacks(model, rows, parameter_names_by_group(model, template), copies=algorithm.copies(schedule))
     optimizer = _build_node_optimizer(stacks, template, make_optimizer, config, given)
     if optimizer.needs_closure:
         raise InputError(f"{type(template).__name__} needs each node's loss, but a problem gives only gradients")
@@ -294,7 +302,7 @@ def _assemble_problem(
     if problem.batch:
         reason = f"batches of {problem.batch}, with replacement"
     names = _names_of_overrides(given, optimizer=template)
-    if config.problem == OWN:
+    if config.problem == USER_PROBLEM_NAME:
         names["problem"] = _qualified_name(problem.gradients)
     checksums: Fingerprint = {}
     if config.out or world.size > 1:
@@ -314,7 +322,10 @@ def _build_stacks_with_local_layers(
     listed_names = set(names_ignored_by_ddp(model))
     modules = sorted(listed_names.intersection(dict(model.named_modules())))
     if modules:
-        warn(f"{IGNORED_NAMES} takes names such as {modules[0]}.weight, so the module {modules[0]} is still averaged")
+        warn(
+            f"{DDP_IGNORED_NAMES_ATTRIBUTE} takes names such as {modules[0]}.weight, "
+            f"so the module {modules[0]} is still averaged"
+        )
     if stacks.slots == stacks.all_slots and stacks.buffers.keys().isdisjoint(names):
         return stacks, []  # whatever is listed never changes
     stored = StoredRun.to_resume(config.out, config.overwrite)
@@ -322,8 +333,10 @@ def _build_stacks_with_local_layers(
     if stored_metrics and averaged_local_layers(stored_metrics[0], stacks.bytes_per_node, config.algorithm):
         return stacks_without(()), [AVERAGED_LOCAL_LAYERS_NOTE]
     if obstacle := _why_layers_cannot_stay_local(stacks, config, ranks):
-        raise InputError(f"the model lists {listed(names, most=4)} in {IGNORED_NAMES}, but {obstacle}")
-    return stacks, [f"each node keeps its own {listed(names, most=4)}; the averaged model uses their mean"]
+        raise InputError(
+            f"the model lists {join_with_and(names, most=4)} in {DDP_IGNORED_NAMES_ATTRIBUTE}, but {obstacle}"
+        )
+    return stacks, [f"each node keeps its own {join_with_and(names, most=4)}; the averaged model uses their mean"]
 
 
 def _why_layers_cannot_stay_local(stacks: NodeStacks, config: TrainConfig, ranks: int) -> str:
@@ -360,7 +373,7 @@ def _requested_loss(config: TrainConfig, given: Overrides, device: torch.device)
     if loss is cross_entropy:  # the default
         if ":" not in config.loss:
             return config.loss
-        loss = import_seeded(config.loss, "--loss")
+        loss = import_with_fixed_seed(config.loss, "--loss")
     if isinstance(loss, nn.Module):  # it may hold the weights of the classes
         return loss.to(device)
     return loss
@@ -376,7 +389,7 @@ def _build_node_optimizer(
     if given.optimizer is None and config.optimizer == "sgd":
         return StackedSgd(stacks, template, scheduler)
     # Standard optimizers are known to be elementwise. The test would make dozens of copies of the model.
-    if is_standard(template) or is_elementwise(stacks, make):
+    if is_plain_sgd_or_adam(template) or is_elementwise(stacks, make):
         return StackedOptimizer(stacks, template, scheduler)
     return PerNodeOptimizer(stacks, make, scheduler)
 
@@ -414,7 +427,7 @@ def _warn_of_placement_or_amplification(schedule: Schedule, world: World, rounds
     if mismatch is not None:
         warn(mismatch)
     amplification = schedule.origin.search.amplification or 1.0
-    if amplification > 1 + 1e-9 and (rounds_per_step == 1 or amplifies(schedule.rule, rounds_per_step)):
+    if amplification > 1 + 1e-9 and (rounds_per_step == 1 or step_amplifies_error(schedule.rule, rounds_per_step)):
         warn(
             f"single rounds of this schedule amplify the consensus error up to {amplification:.3g}-fold, including "
             "the error that gradient steps add: use a smaller --lr, or nonnegative weights (design --learn --weights "
@@ -432,8 +445,8 @@ def _configured_model_factory(config: TrainConfig, data: Data) -> ModelFactory:
     """Return a function that creates the model that ``--model`` names."""
     name = config.model
     if ":" in name:
-        return import_seeded(name, "--model")  # type: ignore[no-any-return]
-    inputs, targets = Samples.of(data.train).read(Request([0]))
+        return import_with_fixed_seed(name, "--model")  # type: ignore[no-any-return]
+    inputs, targets = Samples.of(data.train).read(BatchRequest([0]))
     if not isinstance(targets, Tensor) or lacks_targets(targets):
         raise InputError(f"--model {name} needs samples (input, target), whose target is a number or a tensor")
     is_gpt = name == "gpt"
@@ -470,7 +483,7 @@ def _create_initial_model(make: ModelFactory, config: TrainConfig, device: torch
     """Create the initial model from the run's seed, in the configured dtype and on `device`."""
     if isinstance(make, nn.Module):
         raise InputError("model must be a function or class that creates the module, not the module itself")
-    with seeded(keyed_seed(config.seed, "model"), device), torch.enable_grad():
+    with seeded_global_rngs(keyed_seed(config.seed, "model"), device), torch.enable_grad():
         model = make()
     if not isinstance(model, nn.Module):
         raise InputError(f"the model factory returned {type(model).__name__}, not a torch module")
@@ -482,7 +495,7 @@ def _create_initial_model(make: ModelFactory, config: TrainConfig, device: torch
     return model
 
 
-def perturb(nodes: Nodes, config: TrainConfig) -> None:
+def perturb_initial_parameters(nodes: Nodes, config: TrainConfig) -> None:
     """Add the noise of ``--perturb`` to each node's initial parameters, with a separate seed per node."""
     if not config.perturb:
         return

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit_trainer.runner.config import WITH_NESTEROV, TrainConfig
+from topokit_trainer.runner.config import NESTEROV_ALGORITHMS, TrainConfig
 from topokit_trainer.runner.failing_links import require_failure_support
 
 
@@ -32,7 +32,7 @@ def algorithm_for(schedule: Schedule) -> str:
     return "dsgd"
 
 
-def with_algorithm(config: TrainConfig, schedule: Schedule) -> TrainConfig:
+def resolve_auto_algorithm(config: TrainConfig, schedule: Schedule) -> TrainConfig:
     """Return the configuration with the algorithm ``auto`` replaced by the default for the schedule."""
     if config.algorithm != "auto":
         return config
@@ -52,10 +52,10 @@ def check_settings(schedule: Schedule, config: TrainConfig, parts: Collection[st
     """Raise `InputError` if a run cannot start, whatever its model is. `parts` names the script's own objects."""
     if config.search_active:
         return  # its runs have other schedules
-    config = with_algorithm(config, schedule)
+    config = resolve_auto_algorithm(config, schedule)
     require_failure_support(schedule, config)
     require_known_optimum(config)
-    if config.algorithm in WITH_NESTEROV and not config.momentum and "optimizer" not in parts:
+    if config.algorithm in NESTEROV_ALGORITHMS and not config.momentum and "optimizer" not in parts:
         raise InputError(f"{config.algorithm} needs Nesterov momentum; pass --momentum 0.9, or use 'sparq-sgd'")
 
 

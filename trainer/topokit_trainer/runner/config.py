@@ -13,7 +13,7 @@ from numbers import Real
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin, get_type_hints
 
-from topokit.errors import InputError, listed
+from topokit.errors import InputError, join_with_and
 from topokit_trainer.runner import config_groups as groups
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.given_partition import as_partition
@@ -25,7 +25,7 @@ from topokit_trainer.runner.settings import (
     AutomaticSize,
     NameOrCode,
     NameOrSplit,
-    flag,
+    option_flag,
     shorten_value_in_errors,
     validate_setting,
 )
@@ -34,7 +34,7 @@ __all__ = ["ASYNCHRONOUS", "TrainConfig", "add_arguments", "config_from_argument
 
 ASYNCHRONOUS = tuple(name for name, facts in ALGORITHMS.items() if "clock" in facts.options)
 DILOCO_ALGORITHMS = tuple(name for name, facts in ALGORITHMS.items() if "outer_step" in facts.options)
-WITH_NESTEROV = tuple(name for name, facts in ALGORITHMS.items() if facts.nesterov)
+NESTEROV_ALGORITHMS = tuple(name for name, facts in ALGORITHMS.items() if facts.nesterov)
 SLOWMO_DEFAULTS = {"outer_lr": 1.0, "outer_momentum": 0.5}  # the defaults of the outer steps that --outer-every adds
 MAX_ALGORITHMS_IN_HELP = 5  # an option's help text names the algorithms that use it, if there are at most this many
 
@@ -85,7 +85,9 @@ class TrainConfig(  # dataclasses take the fields of the last base first
         vars(self)["partition"] = as_partition(self.partition)
         for f in fields(self):
             with shorten_value_in_errors(vars(self)[f.name]):
-                vars(self)[f.name] = validate_setting(f, getattr(self, f.name), TYPES[f.name], CHOICES.get(f.name, ()))
+                vars(self)[f.name] = validate_setting(
+                    f, getattr(self, f.name), SETTING_TYPES[f.name], SETTING_CHOICES.get(f.name, ())
+                )
         vars(self)["_default_batch"] = was_default and self.batch_size == TrainConfig.batch_size
         if isinstance(vars(self)["dtype"], Automatic):
             vars(self)["dtype"] = Automatic("float64" if self.problem else "float32")
@@ -97,7 +99,7 @@ class TrainConfig(  # dataclasses take the fields of the last base first
             raise InputError("--target-loss needs the losses of the nodes' own models; omit --average-only")
         if self.warmup > self.steps:
             raise InputError(f"--warmup {self.warmup} is more than the {self.steps} --steps of the run")
-        if self.algorithm in WITH_NESTEROV and self.optimizer != "sgd":
+        if self.algorithm in NESTEROV_ALGORITHMS and self.optimizer != "sgd":
             raise InputError(
                 f"{self.algorithm} is SGD with Nesterov momentum; with {self.optimizer}, use the algorithm 'sparq-sgd'"
             )
@@ -148,7 +150,7 @@ class TrainConfig(  # dataclasses take the fields of the last base first
             if getattr(self, name) is not None and self.outer_step != "auto":
                 raise InputError(
                     f"--outer-step {self.outer_step} already sets the learning rate and the momentum: omit either "
-                    f"--outer-step or {flag(name)}"
+                    f"--outer-step or {option_flag(name)}"
                 )
         if self.outer_lr == 0:
             raise InputError(f"--outer-lr of {self.algorithm} must be above 0, got 0")
@@ -159,7 +161,8 @@ class TrainConfig(  # dataclasses take the fields of the last base first
         for name, default in SLOWMO_DEFAULTS.items():
             if not self.outer_every and getattr(self, name) not in (None, default):
                 raise InputError(
-                    f"{flag(name)} only applies to outer steps: pass --outer-every, or an --algorithm such as 'diloco'"
+                    f"{option_flag(name)} only applies to outer steps: pass --outer-every, "
+                    "or an --algorithm such as 'diloco'"
                 )
 
     def _canonical_values(self) -> dict[str, Any]:
@@ -207,7 +210,9 @@ class TrainConfig(  # dataclasses take the fields of the last base first
             algorithms = algorithms_with_option(f.name)
             if not algorithms:  # the setting is common to all
                 continue
-            message = f"{flag(f.name)} only applies to {listed(algorithms)}; {self.algorithm} would ignore it"
+            message = (
+                f"{option_flag(f.name)} only applies to {join_with_and(algorithms)}; {self.algorithm} would ignore it"
+            )
             if f.name == "compressor" and "outer_compressor" in read:
                 message += "; use --outer-compressor instead"
             raise InputError(message)
@@ -249,8 +254,8 @@ def _value_type(hint: Any) -> Any:
 
 
 TYPE_HINTS = {name: hint for name, hint in get_type_hints(TrainConfig).items() if not isinstance(hint, InitVar)}
-CHOICES = {name: get_args(hint) for name, hint in TYPE_HINTS.items() if get_origin(hint) is Literal}
-TYPES = {name: _value_type(hint) for name, hint in TYPE_HINTS.items()}
+SETTING_CHOICES = {name: get_args(hint) for name, hint in TYPE_HINTS.items() if get_origin(hint) is Literal}
+SETTING_TYPES = {name: _value_type(hint) for name, hint in TYPE_HINTS.items()}
 
 
 def changed_settings(config: TrainConfig) -> dict[str, Any]:
@@ -288,12 +293,12 @@ def algorithms_with_option(setting: str) -> list[str]:
     return [name for name, facts in ALGORITHMS.items() if setting in facts.options]
 
 
-def help_of(setting: Field[Any]) -> str:
+def setting_help_text(setting: Field[Any]) -> str:
     """Return the help text of a setting."""
     text: str = setting.metadata["help"]
     algorithms = algorithms_with_option(setting.name)
     if 0 < len(algorithms) <= MAX_ALGORITHMS_IN_HELP:
-        return f"for {listed(algorithms)}: {text}"
+        return f"for {join_with_and(algorithms)}: {text}"
     return text
 
 
@@ -303,18 +308,18 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     for f in fields(TrainConfig):
         if f.metadata["group"]:
             add = parser.add_argument_group(f.metadata["group"]).add_argument
-        if TYPES[f.name] is bool:
-            add(flag(f.name), action="store_true", help=help_of(f))
+        if SETTING_TYPES[f.name] is bool:
+            add(option_flag(f.name), action="store_true", help=setting_help_text(f))
             continue
-        flags = [flag(f.name)]
+        flags = [option_flag(f.name)]
         if f.name == "out":
             flags.insert(0, "-o")
         shown_default = "none" if f.default is None else f.default
-        text = f"{help_of(f)} (default: {shown_default})"
-        if f.name in CHOICES:  # a type would turn an `Automatic` default into a plain text
-            add(*flags, default=f.default, help=text, choices=CHOICES[f.name])
+        text = f"{setting_help_text(f)} (default: {shown_default})"
+        if f.name in SETTING_CHOICES:  # a type would turn an `Automatic` default into a plain text
+            add(*flags, default=f.default, help=text, choices=SETTING_CHOICES[f.name])
         else:
-            add(*flags, default=f.default, help=text, type=TYPES[f.name])
+            add(*flags, default=f.default, help=text, type=SETTING_TYPES[f.name])
 
 
 def config_from_arguments(values: Mapping[str, Any] | argparse.Namespace) -> TrainConfig:
@@ -327,7 +332,7 @@ def arguments_from_config(config: TrainConfig) -> Sequence[str]:
     """Return the command-line options that reproduce this configuration, for starting ranks."""
     words: list[str] = []
     for name, value in changed_settings(config).items():
-        words.append(flag(name))
+        words.append(option_flag(name))
         if value is not True:  # a switch takes no value
             words.append(str(value))
     return words

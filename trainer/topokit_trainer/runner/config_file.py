@@ -14,32 +14,32 @@ from topokit.errors import InputError, did_you_mean
 from topokit.text.files import read_bytes, write_bytes
 from topokit_trainer.runner.config import (
     DILOCO_ALGORITHMS,
+    SETTING_TYPES,
     SLOWMO_DEFAULTS,
-    TYPES,
     TrainConfig,
     drop_unused_slowmo_defaults,
 )
 from topokit_trainer.runner.option_values import parse_outer_step
-from topokit_trainer.runner.settings import flag, shorten_value_in_errors
+from topokit_trainer.runner.settings import option_flag, shorten_value_in_errors
 
-FAILURES = {"link_failures": float, "node_failures": float}
+FAILURE_OPTIONS = {"link_failures": float, "node_failures": float}
 GRAPH_READING_OPTIONS = {"directed": bool, "header": str, "round_length": str, "without": str}
 SCHEDULE_OPTIONS = {
     "schedule": str,
     "nodes": int,
     "weights": str,
     **GRAPH_READING_OPTIONS,
-    **FAILURES,
+    **FAILURE_OPTIONS,
     "label_counts": str,
 }
 # These settings apply to the whole command, and are not passed to individual runs.
-COMMAND = {"processes": int, "survive": bool, "restarts": int}
-COMMAND |= {"plot": str, "metric": str, "against": str, "figure_width": float}
-COMMAND |= {"links": str, "model_size": str, "step_time": str, "waiting": str}
-COMMAND |= {"race": str}  # the folder of a race that `topokit design` has saved; this is no option
+COMMAND_OPTIONS = {"processes": int, "survive": bool, "restarts": int}
+COMMAND_OPTIONS |= {"plot": str, "metric": str, "against": str, "figure_width": float}
+COMMAND_OPTIONS |= {"links": str, "model_size": str, "step_time": str, "waiting": str}
+COMMAND_OPTIONS |= {"race": str}  # the folder of a race that `topokit design` has saved; this is no option
 # The settings that a sweep cannot vary; a list in `metric` names several metrics to plot.
-SINGLE = ("out", "overwrite", *COMMAND)
-KEYS = TYPES | SCHEDULE_OPTIONS | COMMAND
+UNSWEPT_OPTIONS = ("out", "overwrite", *COMMAND_OPTIONS)
+TOML_KEY_TYPES = SETTING_TYPES | SCHEDULE_OPTIONS | COMMAND_OPTIONS
 TYPE_DESCRIPTIONS = {bool: "true or false", int: "a whole number", float: "a number", str: "text in quotes"}
 
 
@@ -49,7 +49,7 @@ def is_settings_file(source: str) -> bool:
 
 
 def read_settings(path: str | Path) -> dict[str, Any]:
-    """Read a TOML settings file, and return a dict that maps names in `KEYS` to a value or a list of values.
+    """Read a TOML settings file, and return a dict that maps names in `TOML_KEY_TYPES` to a value or a list of values.
 
     If the file has ``[methods.LABEL]`` tables, the entry ``methods`` maps each label to that table's settings.
     """
@@ -72,7 +72,7 @@ def read_settings(path: str | Path) -> dict[str, Any]:
 
 def _parse_method_table(entries: dict[str, Any], where: str) -> dict[str, Any]:
     settings = _parse_settings_table(entries, where)
-    for name in SINGLE:
+    for name in UNSWEPT_OPTIONS:
         if name in settings:
             raise InputError(f"{where}: {_toml_key(name)!r} applies to all methods; move it above the first table")
     return settings
@@ -82,8 +82,8 @@ def _parse_settings_table(entries: dict[str, Any], where: str) -> dict[str, Any]
     settings: dict[str, Any] = {}
     for key, value in entries.items():
         name = key.replace("-", "_")
-        if name not in KEYS:
-            matches = get_close_matches(name, [*KEYS, "methods"], n=1)
+        if name not in TOML_KEY_TYPES:
+            matches = get_close_matches(name, [*TOML_KEY_TYPES, "methods"], n=1)
             if matches:
                 hint = f"did you mean {_toml_key(matches[0])!r}?"
             else:
@@ -91,7 +91,7 @@ def _parse_settings_table(entries: dict[str, Any], where: str) -> dict[str, Any]
             raise InputError(f"{where}: unknown key {key!r}; {hint}")
         if name in settings:
             raise InputError(f"{where}: {key!r} is given twice, spelled once with hyphens and once with underscores")
-        accepts_list = name not in SINGLE or name == "metric"
+        accepts_list = name not in UNSWEPT_OPTIONS or name == "metric"
         values = value if accepts_list and isinstance(value, list) else [value]
         if not values:
             raise InputError(f"{where}: {key!r} is an empty list; it needs at least one value")
@@ -105,18 +105,18 @@ def _parse_settings_table(entries: dict[str, Any], where: str) -> dict[str, Any]
 
 def _toml_key(name: str) -> str:
     """Return the spelling of a setting in a file: that of its option, without the leading dashes."""
-    return flag(name).removeprefix("--")
+    return option_flag(name).removeprefix("--")
 
 
 def _is_sweep_in_text(name: str, value: Any) -> bool:
     """Return whether a value is a sweep in command-line syntax, such as ``"0.03,0.1"``, or ``"8:64"`` for nodes."""
-    if name in SINGLE or KEYS[name] not in (int, float) or not isinstance(value, str):
+    if name in UNSWEPT_OPTIONS or TOML_KEY_TYPES[name] not in (int, float) or not isinstance(value, str):
         return False
     return "," in value or (name == "nodes" and ":" in value)
 
 
 def _check_type(name: str, value: Any, where: str) -> None:
-    expected = KEYS[name] if KEYS[name] in TYPE_DESCRIPTIONS else str
+    expected = TOML_KEY_TYPES[name] if TOML_KEY_TYPES[name] in TYPE_DESCRIPTIONS else str
     accepted = {expected}
     if expected is float:
         accepted.add(int)
@@ -182,7 +182,7 @@ def read_run_settings(path: str | Path) -> tuple[str, dict[str, Any]]:
     settings = read_settings(path)
     require_schedule(path, settings)
     for name, value in settings.items():
-        if name in COMMAND:
+        if name in COMMAND_OPTIONS:
             continue
         if isinstance(value, list | dict) or _is_sweep_in_text(name, value):
             raise InputError(
@@ -208,12 +208,12 @@ def write_run_settings(path: Path, config: TrainConfig, schedule: Path, processe
     write_bytes(path, "\n".join([*lines, ""]).encode(errors="replace"))
 
 
-def settings_text(shared: Mapping[str, Any], methods: Mapping[str, Mapping[str, Any]]) -> str:
+def settings_to_toml(shared: Mapping[str, Any], methods: Mapping[str, Mapping[str, Any]]) -> str:
     """Return a settings file with one table for each method.
 
     Examples
     --------
-    >>> print(settings_text({"lr": [0.1, 0.3]}, {"A": {"local_steps": 2}}), end="")
+    >>> print(settings_to_toml({"lr": [0.1, 0.3]}, {"A": {"local_steps": 2}}), end="")
     lr = [0.1, 0.3]
     <BLANKLINE>
     [methods."A"]

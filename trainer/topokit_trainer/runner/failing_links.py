@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from topokit.convergence.failures import DIVERGES, diverges
+from topokit.convergence.failures import DIVERGENCE_MESSAGE, diverges_under_failures
 from topokit.errors import InputError
 from topokit.kinds.failing import Failing
 from topokit.schedule import Schedule
@@ -35,8 +35,8 @@ def check_failures(schedule: Schedule, config: TrainConfig) -> list[str]:
     notes = []
     if config.outer_every:
         notes.append("links and nodes fail only in gossip rounds, and never in the all-reduce of --outer-every")
-    if diverges(schedule.rule):
-        notes.append(DIVERGES)
+    if diverges_under_failures(schedule.rule):
+        notes.append(DIVERGENCE_MESSAGE)
     elif schedule.claims.nonnegative is False:
         notes.append("with failures, negative weights can make the nodes diverge; check this with `topokit analyze`")
     return notes

@@ -11,10 +11,10 @@ import numpy as np
 from torch.utils.data import Dataset
 
 from topokit.designer import was_interrupted
-from topokit.errors import InputError, located
+from topokit.errors import InputError, prefixing_errors
 from topokit.matrix import IntArray
 from topokit.schedule import Schedule
-from topokit.system.sizes import COUNTED_CLASSES, COUNTED_NODES
+from topokit.system.sizes import LABEL_COUNT_CLASSES_LIMIT, LABEL_COUNT_NODES_LIMIT
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.local.data import labels_of, partition
 from topokit_trainer.runner.stored_run import StoredRun
@@ -29,19 +29,19 @@ def label_counts(
 ) -> IntArray:
     """Count the samples of each class on each node, shape (nodes, classes). `shares` replaces the built-in split."""
     classes, labels = np.unique(labels_of(dataset), return_inverse=True)
-    COUNTED_NODES.check(nodes)
-    COUNTED_CLASSES.check(len(classes))
+    LABEL_COUNT_NODES_LIMIT.check(nodes)
+    LABEL_COUNT_CLASSES_LIMIT.check(len(classes))
     shares = shares or list(partition(dataset, nodes, config))
     return np.array([np.bincount(labels[share], minlength=len(classes)) for share in shares])
 
 
-def for_data(
+def design_schedule_for_data(
     schedule: Schedule, dataset: Dataset[Any], config: TrainConfig, shares: Sequence[IntArray] | None = None
 ) -> Schedule:
     """Return the schedule that a run mixes with. The search is deterministic, so all ranks find the same schedule."""
     if config.for_data == "no":
         return schedule
-    with located(f"--for-data {config.for_data}"):
+    with prefixing_errors(f"--for-data {config.for_data}"):
         if config.algorithm in ASYNCHRONOUS:
             raise InputError(f"{config.algorithm} is asynchronous; expected an algorithm that mixes in rounds")
         counts = label_counts(dataset, schedule.nodes, config, shares)
@@ -75,7 +75,7 @@ def _design_for_label_counts(schedule: Schedule, counts: IntArray, how: str) -> 
 
     if how == "place":
         names = schedule.names  # row k is node k, whatever it is called
-        return place_for_data(schedule, dict(zip(names.spellings[0], counts, strict=True)))
+        return place_for_data(schedule, dict(zip(names.name_lists[0], counts, strict=True)))
     if schedule.period != 1 or schedule.copies > 1 or schedule.trees is not None:
         raise InputError(f"{schedule.name} is not one static graph; use --for-data place")
     degree = schedule.rule.traffic(0).out_degree

@@ -70,7 +70,7 @@ def save_partition(partition: str, folder: Path) -> None:
         write_bytes(folder / partition, partition.content)
 
 
-def is_given(partition: str) -> bool:
+def is_given_partition(partition: str) -> bool:
     """Return whether a setting names such a split, also after it was read back as plain text."""
     return bool(PARTITION_FILE_PATTERN.fullmatch(PurePath(partition).name))
 

@@ -12,21 +12,21 @@ from typing import Any, TypeVar
 
 from torch import nn
 
-from topokit.convergence.stability import towards_identity
-from topokit.errors import InputError, located
+from topokit.convergence.stability import scale_towards_identity
+from topokit.errors import InputError, prefixing_errors
 from topokit.names import ScheduleLike
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_positions
-from topokit.schedule.survivors import Survivors
-from topokit_trainer.common.assignment import Claim, assign
+from topokit.schedule.arguments import checks_argument_types
+from topokit.schedule.survivors import SurvivorRounds
+from topokit_trainer.common.assignment import Claim, assign_nodes_to_ranks
 from topokit_trainer.common.averaging.given_links import GivenLinks
 from topokit_trainer.common.messages import NoteLogger
-from topokit_trainer.common.mixing.operators import load_kernel
+from topokit_trainer.common.mixing.operators import preload_mixing_kernels
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
 from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.timing import seconds_when_done
-from topokit_trainer.common.transport.mailbox import begin_anew
+from topokit_trainer.common.timing import synchronized_time
+from topokit_trainer.common.transport.mailbox import reset_mailbox_and_gather
 from topokit_trainer.runner.advice import (
     notes_on_divergence,
     notes_on_message_rounding,
@@ -34,26 +34,32 @@ from topokit_trainer.runner.advice import (
     notes_on_schedule,
 )
 from topokit_trainer.runner.algorithms import make_algorithm
-from topokit_trainer.runner.assembly import Overrides, assemble, perturb, split_train_keywords, with_problem
-from topokit_trainer.runner.asynchronous.worker import Worker, on_real_clock
+from topokit_trainer.runner.assembly import (
+    Overrides,
+    assemble,
+    perturb_initial_parameters,
+    split_train_keywords,
+    with_problem,
+)
+from topokit_trainer.runner.asynchronous.worker import AsyncWorker, uses_real_clock
 from topokit_trainer.runner.catalog import DATASETS
-from topokit_trainer.runner.checks import with_algorithm
+from topokit_trainer.runner.checks import resolve_auto_algorithm
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.local.data import Data
 from topokit_trainer.runner.local.default_batch import with_default_batch
-from topokit_trainer.runner.local.fingerprint import UNKNOWN_SPLIT, require_same_as_saved, require_same_data
+from topokit_trainer.runner.local.fingerprint import NO_FINGERPRINT_NOTE, require_same_as_saved, require_same_data
 from topokit_trainer.runner.local.losses import cross_entropy
 from topokit_trainer.runner.local.models import ModelFactory
 from topokit_trainer.runner.local.optimizers import OptimizerFactory, SchedulerFactory
-from topokit_trainer.runner.local.pace import pace_of
+from topokit_trainer.runner.local.pace import slowdown_for_rank
 from topokit_trainer.runner.local.stacks import LossFunction
-from topokit_trainer.runner.nodes import Losses
+from topokit_trainer.runner.nodes import LossTotals
 from topokit_trainer.runner.own_draws import SeededAlgorithm
-from topokit_trainer.runner.problems.default_rate import with_default_rate
+from topokit_trainer.runner.problems.default_rate import with_default_lr
 from topokit_trainer.runner.problems.loading import ProblemLike
-from topokit_trainer.runner.ranks.process_group import lines_on_device, open_world
+from topokit_trainer.runner.ranks.process_group import describe_device, open_world
 from topokit_trainer.runner.ranks.recovery import Recovery, require_recoverable
-from topokit_trainer.runner.ranks.signals import stop_request
+from topokit_trainer.runner.ranks.signals import catch_stop_signals
 from topokit_trainer.runner.record import telemetry
 from topokit_trainer.runner.record.checkpoint import (
     RunCheckpoints,
@@ -61,8 +67,8 @@ from topokit_trainer.runner.record.checkpoint import (
     notes_on_more_steps,
     schedule_to_resume,
 )
-from topokit_trainer.runner.record.code_hashes import RunCode, partition_hash, require_same_as_first
-from topokit_trainer.runner.record.estimates import EXACT, is_early_stop_check_due
+from topokit_trainer.runner.record.code_hashes import UserCodeHashes, partition_hash, require_same_as_rank_0
+from topokit_trainer.runner.record.estimates import FULL_TEST_SET, is_early_stop_check_due
 from topokit_trainer.runner.record.evaluation import EvaluationFunction, predicted_contraction
 from topokit_trainer.runner.record.telemetry import EvaluationCallback, Metrics, Reporter, RunFolder, RunResult
 from topokit_trainer.runner.schedules import schedule_of_run
@@ -71,7 +77,7 @@ from topokit_trainer.runner.stored_run import CHECKPOINTS_FOLDER, SUMMARY_FILE, 
 Result = TypeVar("Result")
 
 
-@checks_positions
+@checks_argument_types
 def train(
     schedule: ScheduleLike, config: TrainConfig | None = None, *, nodes: int | None = None, **options: Any
 ) -> RunResult:
@@ -114,10 +120,10 @@ def train(
     """
     config, schedule_options, parts = split_train_keywords(config, {"nodes": nodes, **options}, schedule)
     schedule = schedule_of_run(schedule, schedule_options, config)
-    if on_real_clock(schedule, config, count_ranks()):
+    if uses_real_clock(schedule, config, count_ranks()):
         report = parts.pop("report", None)
         with open_world(config, grouped=False) as world:
-            return Worker(schedule, config, world, Overrides(**parts), report).run()
+            return AsyncWorker(schedule, config, world, Overrides(**parts), report).run()
     with open_world(config) as world:
         return Trainer(schedule, config, world, **parts).run()
 
@@ -179,13 +185,13 @@ class Trainer:
             raise InputError(
                 "search_active needs several runs: use topokit_trainer.runner.search.search_active, or topokit train"
             )
-        config = with_algorithm(with_problem(config, problem), schedule)
+        config = resolve_auto_algorithm(with_problem(config, problem), schedule)
         schedule = schedule_to_resume(schedule, config)
         self.schedule = schedule
         self.config = config
         world = world or World()
         self._claims = world.gather(Claim.of(schedule, config.node))
-        self.world, assignment_note = assign(world, schedule, self._claims)
+        self.world, assignment_note = assign_nodes_to_ranks(world, schedule, self._claims)
         self._original_schedule = schedule  # it identifies the run, even if --for-data replaces `self.schedule`
         self._log_line: Reporter = report or NoteLogger()
         self.report: Reporter = self._log_line if self.world.process == 0 else lambda line: None
@@ -196,25 +202,28 @@ class Trainer:
         self._is_copy_due = False
         self._last_step = config.steps  # a run with a target or a problem may end sooner
         self.folder = RunFolder(config.out if self.world.process == 0 else None)
-        with self.world.agreed():
+        with self.world.raising_on_all_ranks():
             if config.on_failure == "reweight":
                 require_recoverable(config, self.world)
-            self.observers = telemetry.observers(config, on_evaluation)
+            self.observers = telemetry.evaluation_callbacks(config, on_evaluation)
             self._set_up(Overrides(data, model, optimizer, scheduler, loss, evaluate, problem=problem))
-        begin_anew(self.world)  # an earlier run in this process group may have left messages
-        with self.world.agreed():  # a separate block, because algorithms may communicate while they prepare
+        reset_mailbox_and_gather(self.world)  # an earlier run in this process group may have left messages
+        with (
+            self.world.raising_on_all_ranks()
+        ):  # a separate block, because algorithms may communicate while they prepare
             notes = [assignment_note] if assignment_note else []
             self._prepare_algorithm(notes + self._assembly.notes)
-        with self.world.agreed():
+        with self.world.raising_on_all_ranks():
             self._check_ranks_agree()
 
     def _set_up(self, given: Overrides) -> None:
         """Build the nodes and the algorithm."""
-        self.config, notes_on_rate = with_default_rate(self.config, self.schedule, given.optimizer)
+        self.config, notes_on_rate = with_default_lr(self.config, self.schedule, given.optimizer)
         self.config, notes_on_batch = with_default_batch(self.config, self.schedule, given.data)
         config = self.config
-        # Nothing here may wait for another rank: if this rank fails, `World.agreed` must be able to tell the others.
-        self._code = RunCode(config, vars(given), self.folder.path)
+        # Nothing here may wait for another rank: if this rank fails, `World.raising_on_all_ranks` must be able to tell
+        # the others.
+        self._code = UserCodeHashes(config, vars(given), self.folder.path)
         self.folder.code = self._code.record
         self.algorithm = make_algorithm(config)
         stored = StoredRun.to_resume(config.out, config.overwrite)
@@ -241,15 +250,15 @@ class Trainer:
             require_same_as_saved(assembly.fingerprint, saved.data, config.out)
             is_own_data = callable(given.data) or config.data.partition(":")[0] not in DATASETS
             if is_own_data and not saved.data:
-                assembly.notes.append(UNKNOWN_SPLIT)
+                assembly.notes.append(NO_FINGERPRINT_NOTE)
         self.progress.data = self.folder.data = assembly.fingerprint
         if config.algorithm not in ASYNCHRONOUS:  # asynchronous algorithms apply the speeds to their clock
-            self.nodes.pace = pace_of(config, num_nodes, self.world)
+            self.nodes.pace = slowdown_for_rank(config, num_nodes, self.world)
         reason = "as before" if saved else assembly.reason
         self.engine_reason = f"{self.nodes.engine.name} ({reason})"
         self.progress.engine = self.nodes.engine.name
         self.algorithm.place(self.nodes, self.progress.step)
-        perturb(self.nodes, config)
+        perturb_initial_parameters(self.nodes, config)
 
     def _initial_progress(self) -> RunProgress:
         """Return the progress of a new run. A further seed of a stored sweep gets the `GivenLinks` of the others."""
@@ -299,11 +308,11 @@ class Trainer:
             "partition": partition_hash(self.config),
             "first step": progress.step,
         }
-        everyone = self.world.by_process().gather((own_state, progress.data, progress.engine))
+        everyone = self.world.in_process_order().gather((own_state, progress.data, progress.engine))
         first_state, first_data, engine = everyone[0]
         for rank, (state, data, _) in enumerate(everyone):
-            require_same_as_first(rank, state, first_state)
-            with located(f"rank {rank}"):
+            require_same_as_rank_0(rank, state, first_state)
+            with prefixing_errors(f"rank {rank}"):
                 require_same_data(data, first_data, "rank 0")
         # The faster engine is found by timing, so ranks may have chosen differently.
         if progress.engine != engine:
@@ -323,14 +332,14 @@ class Trainer:
         if self.config.on_failure == "reweight" and self.world.size > 1:
             self.recovery = Recovery(self.schedule, self.config, self.world, self._continue_with_survivors)
             self.nodes.recovery = self.recovery
-        with self._code.running(), self.recovery or nullcontext(), closing(self._assembly):
+        with self._code.ignoring_own_changes(), self.recovery or nullcontext(), closing(self._assembly):
             return self._train_to_end()
 
     def _train_to_end(self) -> RunResult:
         self._begin_run()
         # A single process finishes and saves the current step or round; several ranks stop immediately.
         signals = [signal.SIGINT] if self.world.size == 1 else []
-        with stop_request(*signals) as stop:
+        with catch_stop_signals(*signals) as stop:
             self._timer_start = time.perf_counter()
             checkpoint_due = False  # stays true until no exchange is in flight, so that saving is possible
             while self.progress.step < self._last_step:
@@ -342,7 +351,9 @@ class Trainer:
                         self._run_collective(self._save_checkpoint)
                     checkpoint_due = False
                     if stop.is_set():
-                        advice = telemetry.interruption(self.config) if self.checkpoints else "nothing saved"
+                        advice = (
+                            telemetry.advice_after_interruption(self.config) if self.checkpoints else "nothing saved"
+                        )
                         self.report(f"interrupted after step {self.progress.step}: {advice}")
                         raise KeyboardInterrupt
         self._run_collective(self._save_results)
@@ -364,7 +375,7 @@ class Trainer:
             config, self._original_schedule, self.progress.step, self.progress.engine, self.given, self.world.size
         )
         self.folder.store_designed(None if config.for_data == "no" else self.schedule)
-        for line in lines_on_device(config, self.world, self.schedule.nodes):
+        for line in describe_device(config, self.world, self.schedule.nodes):
             self.report(line)
         self.report(f"gradients: {self.engine_reason}")
         self.report(f"loss: {self._assembly.loss_name}")
@@ -379,7 +390,7 @@ class Trainer:
         else:
             self._evaluate_and_report()
         if self.schedule.nodes > 1 and self.algorithm.rounds(config.steps):
-            load_kernel(self.nodes.parameters[0].dtype, self.world.device)
+            preload_mixing_kernels(self.nodes.parameters[0].dtype, self.world.device)
 
     def _step(self) -> None:
         """Run one step of the algorithm, and the evaluation that is due after it."""
@@ -424,9 +435,9 @@ class Trainer:
     @contextmanager
     def _timer_paused(self) -> Iterator[None]:
         """Exclude the time spent in this block from the training time."""
-        self.progress.seconds += seconds_when_done() - self._timer_start
+        self.progress.seconds += synchronized_time() - self._timer_start
         yield
-        self._timer_start = seconds_when_done()
+        self._timer_start = synchronized_time()
 
     def _is_due(self, step: int, every: int) -> bool:
         return every > 0 and (step % every == 0 or step == self._last_step)
@@ -447,10 +458,10 @@ class Trainer:
 
     def _evaluate_and_report(self) -> None:
         row = self._run_collective(self._record_evaluation)
-        self.nodes.losses = Losses()
+        self.nodes.losses = LossTotals()
         self.nodes.contraction = None
         if self.world.process == 0:
-            self.report(telemetry.describe(row))
+            self.report(telemetry.format_evaluation_line(row))
             for note in notes_on_divergence(self.folder.rows, self.nodes, self.config, self.algorithm):
                 self.report(f"note: {note}")
             for observe in self.observers:
@@ -464,9 +475,9 @@ class Trainer:
         averages = self.algorithm.averages(nodes)
         num_models = sum(self.world.gather(nodes.stacks.rows))
         if step == self._last_step:
-            sizes = EXACT
+            sizes = FULL_TEST_SET
         else:
-            sizes = self.evaluator.sizes_at(step, self.config, num_models, len(averages))
+            sizes = self.evaluator.sample_sizes_at(step, self.config, num_models, len(averages))
         teams = self.evaluator(averages, sizes)
         best = min(teams, key=lambda name: telemetry.evaluation_sort_key(teams[name]))
         own_sums = {"loss": float(nodes.losses.total), "losses": nodes.losses.count, "wire": nodes.exchange.bytes_sent}
@@ -502,7 +513,7 @@ class Trainer:
         if self.recovery is not None:
             row["living"] = nodes.living
             self.folder.truncate(step - 1)  # the evaluation is repeated if a rank is lost during it
-        row |= self.evaluator.own_figures(row, sizes)
+        row |= self.evaluator.validation_and_user_metrics(row, sizes)
         # With recovery, every rank keeps the metrics, because any rank may have to replace rank 0 as their writer.
         if self.world.process == 0 or self.recovery is not None:
             self.folder.add(row)
@@ -511,14 +522,14 @@ class Trainer:
     def _wait_for_idle_ranks(self, purpose: str) -> None:
         """If the algorithm lets ranks idle, wait for all ranks without a timeout before a collective operation."""
         if self.algorithm.idles:
-            self.world.meet(f"{purpose} {self.progress.step}")
+            self.world.store_barrier(f"{purpose} {self.progress.step}")
 
     def _predicted_contraction(self, round_number: int) -> Metrics:
         """Return the predicted contraction of a round, if it was measured and is linear."""
         nodes = self.nodes
         if nodes.contraction is None or self.world.process != 0 or self.algorithm.packs or nodes.roundings:
             return {"contraction_bound": None, "contraction_expected": None}
-        matrix = towards_identity(nodes.rounds.round(round_number), nodes.scale)
+        matrix = scale_towards_identity(nodes.rounds.round(round_number), nodes.scale)
         return predicted_contraction(matrix)
 
     def _save_checkpoint(self) -> None:
@@ -533,7 +544,7 @@ class Trainer:
         if self.folder.rows:  # only rank 0 has the evaluations
             best = self.folder.rows[-1].get("best", "")
         if len(averages) > 1:
-            best = self.world.by_process().first(best)
+            best = self.world.in_process_order().value_of_rank_0(best)
         first_weights = next(iter(averages.values()))
         self.evaluator.load_average(averages.get(best, first_weights))
         return self.evaluator.average
@@ -553,9 +564,9 @@ class Trainer:
                 summary["lost"] = self.lost
             telemetry.write_json(out / SUMMARY_FILE, summary)
         # Send rank 0's evaluations to all ranks. This also makes them wait until rank 0 has written the run's folder.
-        self.folder.rows = self.world.by_process().first(self.folder.rows)
+        self.folder.rows = self.world.in_process_order().value_of_rank_0(self.folder.rows)
 
-    def _continue_with_survivors(self, world: World, survivors: Survivors, seconds: float) -> None:
+    def _continue_with_survivors(self, world: World, survivors: SurvivorRounds, seconds: float) -> None:
         """Continue with the surviving ranks and the schedule for their nodes.
 
         If this rank is now the lowest, it takes over the logging and the output files from rank 0.

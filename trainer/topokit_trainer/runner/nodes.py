@@ -14,19 +14,25 @@ from torch import Tensor
 from topokit.errors import InputError
 from topokit.matrix import FloatArray
 from topokit.schedule import Schedule
-from topokit.schedule.survivors import Survivors
-from topokit_trainer.common.averaging.arithmetic import CURRENT
+from topokit.schedule.survivors import SurvivorRounds
+from topokit_trainer.common.averaging.arithmetic import CURRENT_ARITHMETIC
 from topokit_trainer.common.averaging.engine import RoundEngine
-from topokit_trainer.common.mixing.consensus import consensus_distance, row_norms, sum_type
+from topokit_trainer.common.mixing.consensus import accumulation_dtype, consensus_distance, row_norms
 from topokit_trainer.common.mixing.rounding import Rounding, roundings_of
 from topokit_trainer.common.ranks.world import PeerLostError, World
 from topokit_trainer.common.seeding import keyed_seed
-from topokit_trainer.common.transport.broadcast import Branch, BroadcastTrees, pairs_of, receive_tensors_, send_tensors
-from topokit_trainer.common.transport.distributed import ring_bytes
+from topokit_trainer.common.transport.broadcast import (
+    Branch,
+    BroadcastTrees,
+    communicating_pairs,
+    receive_tensors_,
+    send_tensors,
+)
+from topokit_trainer.common.transport.distributed import ring_all_reduce_bytes
 from topokit_trainer.common.transport.exchange import Exchange
 from topokit_trainer.runner.local.gradients import GradientEngine, LoopGradients
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
-from topokit_trainer.runner.local.pace import Pace
+from topokit_trainer.runner.local.pace import Slowdown
 from topokit_trainer.runner.local.stacks import NodeStacks
 from topokit_trainer.runner.own_rounds import (
     Inbox,
@@ -39,16 +45,16 @@ from topokit_trainer.runner.ranks.recovery import Recovery
 
 
 @dataclass(frozen=True)
-class Losses:
+class LossTotals:
     """The sum (in float64) and the count of the training losses since the last evaluation."""
 
     total: Tensor | float = 0.0
     count: int = 0
 
-    def __add__(self, losses: Tensor) -> Losses:
+    def __add__(self, losses: Tensor) -> LossTotals:
         if not losses.numel():
             return self
-        return Losses(self.total + losses.sum(dtype=torch.float64), self.count + losses.numel())
+        return LossTotals(self.total + losses.sum(dtype=torch.float64), self.count + losses.numel())
 
 
 @dataclass(frozen=True)
@@ -106,7 +112,7 @@ class Nodes(RoundEngine):
         self.batches = batches
         self.schedule = schedule  # it covers all nodes, whereas `self.rounds` omits lost nodes
         self.clip = clip
-        self.losses = Losses()
+        self.losses = LossTotals()
         self.measure = False  # whether the next round measures its contraction
         # The consensus distance after the last measured round, divided by the distance before it.
         self.contraction: float | None = None
@@ -115,8 +121,8 @@ class Nodes(RoundEngine):
         self.draw: Callable[[int], tuple[Any, Tensor]] = batches  # returns a step's batches, one per parameter row
         self.states: dict[str, AlgorithmState] = {}
         self.seed = 0  # of the run
-        self.pace = Pace()
-        self.arithmetic = CURRENT  # see `OuterSteps`
+        self.pace = Slowdown()
+        self.arithmetic = CURRENT_ARITHMETIC  # see `OuterSteps`
         self.constants: dict[str, Any] = {}  # JSON values that the algorithm chooses once; a resumed run keeps them
         self.roundings: list[Rounding] | None = None  # of each stack, in `mix` and `start_mixing`
         self.recovery: Recovery | None = None  # if ranks are lost during a round, repeats it without them
@@ -152,7 +158,7 @@ class Nodes(RoundEngine):
         """
         zeros = []
         for stack in self.parameters:
-            dtype = sum_type(stack.dtype) if wide else stack.dtype
+            dtype = accumulation_dtype(stack.dtype) if wide else stack.dtype
             zeros.append(torch.zeros_like(stack, dtype=dtype))
         return self.keep(name, zeros)
 
@@ -240,7 +246,7 @@ class Nodes(RoundEngine):
 
     def _was_round_repeated(self) -> bool:
         """Return whether the last round was repeated because ranks were lost. Call this before changing parameters."""
-        if self.recovery is None or not self.recovery.settle():
+        if self.recovery is None or not self.recovery.wait_for_commit():
             return False
         if self._overlap is not None:
             self._overlap.begin()
@@ -345,7 +351,7 @@ class Nodes(RoundEngine):
         else:
             self.recovery.round(act, [*tensors, *self.stacks.buffers.values()])
 
-    def go_on_without(self, world: World, left: Survivors) -> None:
+    def go_on_without(self, world: World, left: SurvivorRounds) -> None:
         """Switch to the surviving ranks and the schedule for their nodes, after other ranks were lost."""
         exchange = Exchange(world)
         exchange.bytes_sent = self.exchange.bytes_sent
@@ -360,7 +366,7 @@ class Nodes(RoundEngine):
 
         def broadcast() -> None:
             if self._branch is None:
-                self._branch = BroadcastTrees(self.world, self._linked_ranks()).branch(0)
+                self._branch = BroadcastTrees(self.world, self._linked_ranks()).parent_and_children(0)
             parent, children = self._branch
             transport = self.exchange.transport(first)
             if parent is not None:
@@ -377,7 +383,7 @@ class Nodes(RoundEngine):
         """Return the pairs of ranks that the schedule connects, or None if messages may need other links."""
         if self.lost or self.world.routes is not None:
             return None
-        return pairs_of(self.schedule, self.world.size)
+        return communicating_pairs(self.schedule, self.world.size)
 
     @contextmanager
     def measured(self) -> Iterator[None]:
@@ -395,8 +401,8 @@ class Nodes(RoundEngine):
     def count_all_reduce(self, size: int | None = None) -> None:
         """Count the bytes that a ring all-reduce of `size` bytes (default: one model) sends, per node and per rank."""
         size = size or self.stacks.bytes_per_node
-        self.bytes_per_node += ring_bytes(self.living, size)
-        self.exchange.bytes_sent += round(ring_bytes(self.world.size, size))
+        self.bytes_per_node += ring_all_reduce_bytes(self.living, size)
+        self.exchange.bytes_sent += round(ring_all_reduce_bytes(self.world.size, size))
 
     def agree(self) -> bool:
         """Return whether the nodes' parameters differ only by rounding. All ranks must call this."""

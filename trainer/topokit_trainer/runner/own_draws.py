@@ -9,7 +9,7 @@ import numpy as np
 import torch
 
 from topokit_trainer.common.messages import warn
-from topokit_trainer.common.seeding import generator_states, keyed_seed, seeded
+from topokit_trainer.common.seeding import generator_states, keyed_seed, seeded_global_rngs
 from topokit_trainer.runner.algorithms import Algorithm
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.config import TrainConfig
@@ -53,7 +53,7 @@ class SeededAlgorithm:
             method(nodes, step)
             return
         world = nodes.world
-        with seeded(self._first_seed + 3 * stream, world.device):  # it uses three consecutive seeds
+        with seeded_global_rngs(self._first_seed + 3 * stream, world.device):  # it uses three consecutive seeds
             before = None
             if self._may_warn and world.size > 1:
                 before = generator_states(world.device)

@@ -12,7 +12,7 @@ from torch import Tensor
 from topokit.errors import InputError
 from topokit.matrix import FloatArray, IntArray, MixingMatrix
 from topokit_trainer.common.batches import to_device
-from topokit_trainer.common.mixing.rounds import RoundPlan, off_diagonal, plan_round
+from topokit_trainer.common.mixing.rounds import RoundPlan, off_diagonal_entries, plan_round
 from topokit_trainer.common.ranks.world import World
 
 
@@ -44,7 +44,7 @@ class Inbox:
 
 def split_into_inboxes(matrix: MixingMatrix, local: range, rows: Tensor) -> list[Inbox]:
     """Return the inbox of each local node. `rows` has the local messages, and then the received ones by sender."""
-    target, source, weight = off_diagonal(matrix)
+    target, source, weight = off_diagonal_entries(matrix)
     bounds = np.searchsorted(target, np.arange(local.start, local.stop + 1))
     local_links = slice(bounds[0], bounds[-1])
     senders = source[local_links]
@@ -93,7 +93,7 @@ def require_working_links(chosen: MixingMatrix, working: MixingMatrix) -> None:
     """Raise `InputError` if the chosen weights use a link that a round with failures does not have."""
 
     def link_numbers(matrix: MixingMatrix) -> IntArray:
-        target, source, _ = off_diagonal(matrix)
+        target, source, _ = off_diagonal_entries(matrix)
         return target * chosen.nodes + source
 
     missing = np.setdiff1d(link_numbers(chosen), link_numbers(working))

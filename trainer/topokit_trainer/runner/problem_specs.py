@@ -8,12 +8,12 @@ from contextlib import suppress
 from reprlib import repr as brief
 from typing import Any
 
-from topokit.errors import InputError, listed
-from topokit_trainer.runner.settings import flag
+from topokit.errors import InputError, join_with_and
+from topokit_trainer.runner.settings import option_flag
 
-OWN = "own"  # the stored value of --problem, if a script passed its own
+USER_PROBLEM_NAME = "own"  # the stored value of --problem, if a script passed its own
 _LINEAR_MODEL_SETTINGS = ("dimension", "samples", "batch", "l2", "sigma", "zeta")
-PROBLEMS = {
+PROBLEM_SETTINGS = {
     "quadratic": ("dimension", "smoothness", "sigma", "zeta"),
     "least-squares": _LINEAR_MODEL_SETTINGS,
     "logistic": _LINEAR_MODEL_SETTINGS,
@@ -50,11 +50,13 @@ def parse_problem(text: str) -> tuple[str, dict[str, Any]]:
     ('quadratic', {'dimension': 5, 'sigma': 3.0})
     """
     name, _, rest = text.partition(":")
-    is_import_path = name and name not in PROBLEMS and rest and "=" not in rest
-    if text == OWN or is_import_path:
+    is_import_path = name and name not in PROBLEM_SETTINGS and rest and "=" not in rest
+    if text == USER_PROBLEM_NAME or is_import_path:
         return text, {}
-    if name not in PROBLEMS:
-        raise InputError(f"--problem must be one of {', '.join(PROBLEMS)}, or package.module:name; got {brief(name)}")
+    if name not in PROBLEM_SETTINGS:
+        raise InputError(
+            f"--problem must be one of {', '.join(PROBLEM_SETTINGS)}, or package.module:name; got {brief(name)}"
+        )
     settings: dict[str, Any] = {}
     if listing := VALUE_LIST_PATTERN.search(rest):
         before = f"{name}:{rest[: listing.start('first')]}"
@@ -69,9 +71,9 @@ def parse_problem(text: str) -> tuple[str, dict[str, Any]]:
         return name, settings
     for word in rest.split(","):
         key, _, value = map(str.strip, word.partition("="))
-        if key not in PROBLEMS[name] or key in settings:
+        if key not in PROBLEM_SETTINGS[name] or key in settings:
             raise InputError(
-                f"--problem {name} takes {listed(PROBLEMS[name])}, each at most once, as in "
+                f"--problem {name} takes {join_with_and(PROBLEM_SETTINGS[name])}, each at most once, as in "
                 f"{name}:dimension=10,sigma=1; got {brief(word)}"
             )
         settings[key] = _parse_numeric_setting(key, value)
@@ -82,13 +84,15 @@ def check_problem_settings(passed: Mapping[str, Any]) -> None:
     """Raise `InputError` if one of the settings that differ from their defaults does not work with the problem."""
     unused = WHY_OPTION_IS_UNUSED
     problem, _ = parse_problem(passed["problem"])
-    if PROBLEMS.get(problem) is not _LINEAR_MODEL_SETTINGS:
+    if PROBLEM_SETTINGS.get(problem) is not _LINEAR_MODEL_SETTINGS:
         unused = unused | dict.fromkeys(("data_path", "partition"), "only least-squares and logistic use it")
     for name, value in passed.items():
         if name in unused:
-            raise InputError(f"{flag(name)} does not apply to this --problem: {unused[name]}")
+            raise InputError(f"{option_flag(name)} does not apply to this --problem: {unused[name]}")
         if name in MATRIX_ONLY_METHODS and value.partition(":")[0] in MATRIX_ONLY_METHODS[name]:
-            raise InputError(f"{flag(name)} {value} needs matrices, but a --problem has one vector of parameters")
+            raise InputError(
+                f"{option_flag(name)} {value} needs matrices, but a --problem has one vector of parameters"
+            )
     if passed.get("clock") == "real":
         raise InputError("a problem's gradients are too quick for --clock real; use --clock simulated")
 

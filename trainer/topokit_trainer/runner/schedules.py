@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from topokit.errors import InputError
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
-from topokit_trainer.runner.config_file import FAILURES, GRAPH_READING_OPTIONS, SCHEDULE_OPTIONS
+from topokit_trainer.runner.config_file import FAILURE_OPTIONS, GRAPH_READING_OPTIONS, SCHEDULE_OPTIONS
 from topokit_trainer.runner.given_partition import as_partition, partition_of_counts
 from topokit_trainer.runner.option_values import PARTITIONS
 
 if TYPE_CHECKING:
-    from topokit.building.named import Built
+    from topokit.building.named import BuiltTopology
     from topokit.facts import Facts
     from topokit.inputs import Inputs
     from topokit.matrix import Graph
@@ -36,7 +36,7 @@ class Labelled:
         return self.label
 
 
-class Schedules:
+class ScheduleCache:
     """A cache of schedules, so that the runs of a sweep read or design each only once.
 
     The command line overrides how a source is read and designed, and how weights are refused.
@@ -46,23 +46,23 @@ class Schedules:
         self._report_note = cache(note)  # the draws of a schedule often have the same notes
         self._contents: dict[Hashable, Source] = {}
         self._sources: dict[Hashable, Source] = {}
-        self._reliable: dict[Hashable, Built] = {}
+        self._reliable: dict[Hashable, BuiltTopology] = {}
         self._schedules: dict[Hashable, Schedule] = {}
 
     def source(self, options: Mapping[str, Any]) -> Source:
         """Return what the name, the file or the object of a run was read as, with the run's other inputs."""
         from topokit.inputs import Inputs
 
-        key = _cache_key(options, ["schedule", *GRAPH_READING_OPTIONS, *FAILURES, "label_counts"])
+        key = _cache_key(options, ["schedule", *GRAPH_READING_OPTIONS, *FAILURE_OPTIONS, "label_counts"])
         if key in self._sources:
             return self._sources[key]
-        keywords = {name: _strip_label(options.get(name)) for name in (*GRAPH_READING_OPTIONS, *FAILURES)}
+        keywords = {name: _strip_label(options.get(name)) for name in (*GRAPH_READING_OPTIONS, *FAILURE_OPTIONS)}
         inputs = Inputs.of(keywords)
         for note in inputs.notes:
             self._report_note(note)
         content_key = (options["schedule"], inputs.directed, inputs.header_of(options["schedule"]), inputs.round_length)
         if content_key not in self._contents:  # standard input can be read only once
-            self._contents[content_key] = self._read(options, inputs)
+            self._contents[content_key] = self._read_source(options, inputs)
         # The run matches its label counts when it splits the data, but ``without`` may name one of their rows.
         counts = options.get("label_counts") if inputs.without else None
         self._sources[key] = replace(self._contents[content_key], inputs=replace(inputs, label_counts=counts))
@@ -82,7 +82,7 @@ class Schedules:
         """
         pairs = options.get("algorithm") in ASYNCHRONOUS and self.source(options).is_graph
         name = self.name(options)
-        has_random_rounds = pairs or self.source(options).inputs.has_failures or self.measured(options)
+        has_random_rounds = pairs or self.source(options).inputs.has_failures or self.measured_loss_rates(options)
         if not has_random_rounds and not (name and name.is_drawn):
             seed = 0  # all seeds share one schedule
         key = (pairs, seed, _cache_key(options, SCHEDULE_OPTIONS))
@@ -102,7 +102,7 @@ class Schedules:
             return partial(self.of, {**options, "weights": None})
         return None
 
-    def note_unseeded(self, options: Mapping[str, Any]) -> None:
+    def note_if_unseeded(self, options: Mapping[str, Any]) -> None:
         """Say so if a user's function is random but takes no seed, since all seeds then share one of its results."""
         if name := self.name(options):
             try:
@@ -110,7 +110,7 @@ class Schedules:
             except InputError as error:
                 self._report_note(f"note: the seeds share one draw of the graph: {error}")
 
-    def measured(self, options: Mapping[str, Any]) -> Hashable:
+    def measured_loss_rates(self, options: Mapping[str, Any]) -> Hashable:
         """Return the rates that came with a run's graph, if its links fail at them, and otherwise None."""
         name = self.name(options)
         if name is not None and ":" in name.topology:  # a user's function shows its rates only when it is called
@@ -122,7 +122,7 @@ class Schedules:
         return None
 
     def _build_schedule(self, options: Mapping[str, Any], pairs: bool, seed: int) -> Schedule:
-        from topokit.network.losses import MEASURED
+        from topokit.network.losses import MEASURED_FAILURES_NOTE
 
         if pairs and options.get("weights") is not None:
             self._refuse_weights(f"{options['algorithm']} averages in pairs, and has no mixing weights")
@@ -133,16 +133,16 @@ class Schedules:
         for note in schedule.notes:
             self._report_note(f"{label}: {note}")
         if facts.measured:
-            self._report_note(f"{label}: {MEASURED}")
+            self._report_note(f"{label}: {MEASURED_FAILURES_NOTE}")
         if pairs:
             schedule = _to_pairwise_schedule(label, name, schedule, seed)
         if facts.measured:
             schedule = schedule.recording(loss_rates="applied")
-        return facts.failing(schedule, seed)[0]
+        return facts.schedules_with_failures(schedule, seed)[0]
 
     def _schedule_without_failures(self, options: Mapping[str, Any], seed: int) -> tuple[Schedule, Facts]:
         """Return a run's schedule without failures, which runs with other failures share, and the run's facts."""
-        from topokit.building.named import Built
+        from topokit.building.named import BuiltTopology
 
         source = self.source(options)
         key = (id(source.content), seed, _cache_key(options, ["nodes", "weights", "without"]))
@@ -150,22 +150,22 @@ class Schedules:
             reliable = source
             if not source.facts:  # without other rates, the facts show those of a function's graph
                 reliable = replace(source, inputs=replace(source.inputs, link_failures=()))
-            schedule, facts = self._design(reliable, options.get("nodes"), options.get("weights"), seed)
-            self._reliable[key] = Built(schedule, facts.measured)
+            schedule, facts = self._design_source(reliable, options.get("nodes"), options.get("weights"), seed)
+            self._reliable[key] = BuiltTopology(schedule, facts.measured)
         built = self._reliable[key]
         return built.schedule, source.facts or built.facts(source.inputs)
 
-    def _read(self, options: Mapping[str, Any], inputs: Inputs) -> Source:
+    def _read_source(self, options: Mapping[str, Any], inputs: Inputs) -> Source:
         from topokit.names import Source
 
         return Source.read(_strip_label(options["schedule"]), inputs, options.get("weights"))
 
-    def _design(
+    def _design_source(
         self, source: Source, nodes: int | None, weights: WeightsLike | None, seed: int
     ) -> tuple[Schedule, Facts]:
-        from topokit.names import together
+        from topokit.names import reconcile_sources
 
-        schedule, facts = together([source])[0].design(nodes, seed, weights)
+        schedule, facts = reconcile_sources([source])[0].design(nodes, seed, weights)
         if nodes not in (None, schedule.nodes):
             raise InputError(f"{source.text} has {schedule.nodes} nodes, but nodes={nodes} was passed")
         return schedule, facts
@@ -180,7 +180,7 @@ def schedule_of_run(what: Any, options: Mapping[str, Any], config: TrainConfig) 
 
     name = getattr(what, "__name__", None) or getattr(what, "name", None) or "the schedule"
     source = what if isinstance(what, str | PurePath) else Labelled(str(name), what)
-    schedules = Schedules(lambda note: None)
+    schedules = ScheduleCache(lambda note: None)
     options = {**options, "schedule": source, "algorithm": config.algorithm}
     draw: ScheduleOfSeed = partial(schedules.of, options)
     released = schedules.released_draw(options)
@@ -200,12 +200,12 @@ def _cache_key(options: Mapping[str, Any], names: Iterable[str]) -> Hashable:
 
 def with_label_counts(options: Mapping[str, Any]) -> dict[str, Any]:
     """Read ``label_counts``, or a ``partition`` that a header describes. The counts become the run's partition."""
-    from topokit.inputs import Inputs, headers_in
-    from topokit.text.columns import kind_of_table
+    from topokit.inputs import Inputs, parse_header_keyword
+    from topokit.text.columns import table_kind_from_header
 
     given = options.get("label_counts")
     header = options.get("header")
-    has_roles = any(kind_of_table(each) == "label_counts" for each in headers_in(header))
+    has_roles = any(table_kind_from_header(each) == "label_counts" for each in parse_header_keyword(header))
     if given is None and not has_roles:
         return dict(options)
     if given is not None and options.get("partition") is not None:
@@ -254,7 +254,7 @@ def _to_pairwise_schedule(source: str, name: Name | None, schedule: Schedule, se
     import networkx as nx
 
     from topokit.designer import design
-    from topokit.request.links import graph_of, other_nodes
+    from topokit.request.links import graph_of_first_round, removed_and_listing_provenance
 
     if name is not None:
         is_plain_name = not (name.parameters or name.entry.searches or ":" in name.topology)
@@ -269,5 +269,7 @@ def _to_pairwise_schedule(source: str, name: Name | None, schedule: Schedule, se
     graph: Graph = nx.Graph(name=source)
     graph.add_nodes_from(range(schedule.nodes))
     graph.add_edges_from(sorted(links))
-    nx.set_node_attributes(graph, dict(graph_of(schedule).nodes(data=True)))
-    return design("pairwise", schedule.nodes, graph=graph, seed=seed).recording(**other_nodes(schedule.names))
+    nx.set_node_attributes(graph, dict(graph_of_first_round(schedule).nodes(data=True)))
+    return design("pairwise", schedule.nodes, graph=graph, seed=seed).recording(
+        **removed_and_listing_provenance(schedule.names)
+    )

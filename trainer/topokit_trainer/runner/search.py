@@ -19,14 +19,14 @@ from dataclasses import asdict, dataclass, fields, replace
 from math import inf
 from typing import Any
 
-from topokit.building.find_topology import Inner, find_topology, is_built_in
+from topokit.building.find_topology import InnerTopology, find_topology, is_built_in
 from topokit.designer import design
 from topokit.errors import InputError, TopokitError
 from topokit.registry import TOPOLOGIES, WEIGHTS
 from topokit.schedule import Schedule
 from topokit.topologies.learned import LEARNED
 from topokit.topologies.teleportation import search_plan
-from topokit.topologies.underlying import may_depend_on_size, rounds_obstacle, underlying_rounds
+from topokit.topologies.underlying import inner_topology_size_error, is_size_dependent_error, underlying_rounds
 from topokit_trainer.common.messages import NoteLogger
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.assembly import with_problem
@@ -73,11 +73,11 @@ class SearchPlan:
     everyone: Schedule | None  # all nodes active; None if the topology does not exist for n nodes
     between: Schedule | None = None  # the power of two below n that does not fit beside the others, if it is tried
     refusals: tuple[str, ...] = ()  # why a user's function gave no topology for some numbers
-    topology: Inner | None = None  # the topology with its weights, if the name alone does not give it
+    topology: InnerTopology | None = None  # the topology with its weights, if the name alone does not give it
 
     def schedule(self, active: int) -> Schedule:
         """Return the schedule for a given number of active nodes."""
-        return _design_teleportation(self.nodes, [active], self.topology or Inner(self.inner), self.seed)
+        return _design_teleportation(self.nodes, [active], self.topology or InnerTopology(self.inner), self.seed)
 
     @property
     def runs(self) -> dict[str, Schedule]:
@@ -125,7 +125,7 @@ def _schedule_seed(schedule: Schedule, default: int) -> int:
 
 
 def plan_search(
-    schedule: Schedule, *, all_powers: bool = False, seed: int = 0, inner: Inner | None = None
+    schedule: Schedule, *, all_powers: bool = False, seed: int = 0, inner: InnerTopology | None = None
 ) -> SearchPlan:
     """Plan the runs of a search, from a teleportation schedule or from a named topology for the active nodes.
 
@@ -163,22 +163,24 @@ def plan_search(
     return plan
 
 
-def _design_teleportation(nodes: int, active: Sequence[int], inner: Inner, seed: int) -> Schedule:
+def _design_teleportation(nodes: int, active: Sequence[int], inner: InnerTopology, seed: int) -> Schedule:
     return design("teleportation", nodes, active=list(active), inner=inner.topology, weights=inner.weights, seed=seed)
 
 
-def _feasible_active_counts(wanted: Sequence[int], inner: Inner, seed: int) -> tuple[list[int], dict[int, Exception]]:
+def _feasible_active_counts(
+    wanted: Sequence[int], inner: InnerTopology, seed: int
+) -> tuple[list[int], dict[int, Exception]]:
     """Return the numbers of active nodes for which a topology exists, and the errors that only building it shows."""
     possible = []
     errors = {}
     for size in wanted:
-        if size > 1 and rounds_obstacle(size, inner) is not None:
+        if size > 1 and inner_topology_size_error(size, inner) is not None:
             continue
         try:
             if size > 1:
                 underlying_rounds(size, inner, seed)
         except Exception as error:
-            if not may_depend_on_size(error):
+            if not is_size_dependent_error(error):
                 raise
             errors[size] = error
         else:
@@ -186,7 +188,7 @@ def _feasible_active_counts(wanted: Sequence[int], inner: Inner, seed: int) -> t
     return possible, errors
 
 
-def _recorded_inner_topology(schedule: Schedule) -> Inner:
+def _recorded_inner_topology(schedule: Schedule) -> InnerTopology:
     """Return the topology and the weights that a schedule records. Its file must not cause an import of code."""
     origin = schedule.origin
     if origin.topology is None:
@@ -207,8 +209,8 @@ def _recorded_inner_topology(schedule: Schedule) -> Inner:
         )
     has_default_weights = origin.weights == find_topology(name)[0].weights
     if has_default_weights:
-        return Inner(name, None)
-    return Inner(name, origin.weights)
+        return InnerTopology(name, None)
+    return InnerTopology(name, origin.weights)
 
 
 def _name_with_parameters(name: str, parameters: Mapping[str, Any]) -> str:
@@ -233,7 +235,7 @@ def search_active(
     report: Callable[[str], None] | None = None,
     *,
     all_powers: bool = False,
-    inner: Inner | None = None,
+    inner: InnerTopology | None = None,
     **parts: Any,
 ) -> SearchResult:
     """Find the best number of active nodes. Under a launcher, every rank calls this with the same arguments.
@@ -257,7 +259,7 @@ def search_active(
     world = world or World()
     report = report or NoteLogger()
     say = report if world.rank == 0 else lambda line: None
-    with world.agreed():
+    with world.raising_on_all_ranks():
         settings = config_of_search_runs(with_problem(config, parts.get("problem")))
         plan = _plan_or_resume_search(schedule, config, all_powers, inner)
         settings = _match_stored_search(settings, config)
@@ -292,7 +294,7 @@ def search_active(
 
 
 def _plan_or_resume_search(
-    schedule: Schedule, config: TrainConfig, all_powers: bool, inner: Inner | None
+    schedule: Schedule, config: TrainConfig, all_powers: bool, inner: InnerTopology | None
 ) -> SearchPlan:
     """Plan with the run's seed. A search that has stored the active nodes of seed 0, as up to 0.8, keeps them."""
     plan = plan_search(schedule, all_powers=all_powers, seed=config.seed, inner=inner)

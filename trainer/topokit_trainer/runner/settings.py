@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from topokit.errors import InputError
-from topokit.system.own_code import path_of
+from topokit.system.own_code import import_path_of
 
 if TYPE_CHECKING:
 
@@ -83,7 +83,7 @@ def option(
     return field(default=default, metadata={"changeable": changeable, **shown, **rules})
 
 
-def flag(name: str) -> str:
+def option_flag(name: str) -> str:
     """Return the command-line spelling of a field."""
     return "--" + name.replace("_", "-")
 
@@ -106,7 +106,7 @@ def shorten_value_in_errors(value: Any) -> Iterator[None]:
 
 def validate_setting(setting: Field[Any], value: Any, kind: type, choices: Sequence[str]) -> Any:
     """Validate the value of a setting of type `kind`, and return it in its stored form. `choices` may be empty."""
-    name = flag(setting.name)
+    name = option_flag(setting.name)
     rules = setting.metadata
     if value is None and setting.default is None:
         return None
@@ -134,7 +134,7 @@ def _check_bounds(name: str, number: float, rules: Mapping[str, Any]) -> None:
 def _validate_text(name: str, value: Any, rules: Mapping[str, Any]) -> str:
     """Validate a text setting against its known names and its parser, and return it in its stored form."""
     if rules["own"] and (isinstance(value, type) or isfunction(value)):
-        value = path_of(value)
+        value = import_path_of(value)
     if not isinstance(value, str):
         raise InputError(f"{name} must be text, got {value!r}")
     is_import_path = rules["own"] and all(value.partition(":"))

@@ -15,7 +15,7 @@ from topokit.errors import InputError
 from topokit.kinds import Cyclic, Matchings, Sampled, Teleport
 from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule
-from topokit_trainer.common.averaging.channels import ChannelPlans, Channels, LinkEnds, require_channels
+from topokit_trainer.common.averaging.channels import ChannelPlans, Channels, LinkEnds, require_fixed_symmetric_graphs
 from topokit_trainer.common.ranks.world import World
 
 ROUNDS = 100  # in which edges of random schedules that are not always open together are seen apart
@@ -65,7 +65,7 @@ def open_rounds(schedule):
 
 
 def channel_of(channels, i, j):
-    return int(channels.of(np.array([i]), np.array([j]))[0])
+    return int(channels.channel_index(np.array([i]), np.array([j]))[0])
 
 
 @pytest.mark.parametrize("name", SCHEDULES)
@@ -93,7 +93,7 @@ def check_ranks(schedule, size, rounds):
     rank_of = [rank for rank, part in enumerate(np.array_split(range(schedule.nodes), size)) for _ in part]
 
     def rows_of(rank, rows, of=values):
-        keys = [plans[rank].node_of(row) for row in rows]
+        keys = [plans[rank].node_and_channel_of(row) for row in rows]
         return torch.from_numpy(np.array([of[channel, node] for node, channel in keys]).reshape(-1, 2))
 
     for t in rounds:
@@ -108,12 +108,12 @@ def check_ranks(schedule, size, rounds):
                     crossing.add((rank, j, theirs))
         turns = [plan(t) for plan in plans]
         for rank, (plan, turn) in enumerate(zip(plans, turns, strict=True)):
-            heard = dict(zip(map(plan.node_of, turn.rows), turn.fan_out.tolist(), strict=True))
+            heard = dict(zip(map(plan.node_and_channel_of, turn.rows), turn.fan_out.tolist(), strict=True))
             assert heard == {key: count for key, count in listeners.items() if key[0] in plan.local}
-            assert [plan.node_of(row)[0] for row in turn.rows] == [plan.local[k] for k in turn.owners]
+            assert [plan.node_and_channel_of(row)[0] for row in turn.rows] == [plan.local[k] for k in turn.owners]
             arrived = [(peer, row) for peer, rows in sorted(turn.route.receives.items()) for row in rows]
             assert arrived == [(p, row) for p in range(size) for row in turns[p].route.sends.get(rank, [])]
-            keys = [plans[peer].node_of(row) for peer, row in arrived]
+            keys = [plans[peer].node_and_channel_of(row) for peer, row in arrived]
             assert sorted((rank, *key) for key in keys) == sorted(each for each in crossing if each[0] == rank)
             assert [plan.arriving[k] for k in turn.remote_rows] == keys
             ever[rank].update(keys)
@@ -210,18 +210,18 @@ DIRECTED = design("one-peer-exponential", 8)
 )
 def test_schedules_without_fixed_symmetric_graphs_are_refused(schedule, words):
     with pytest.raises(InputError, match=words):
-        require_channels(schedule, "gossip")
+        require_fixed_symmetric_graphs(schedule, "gossip")
 
 
 def test_graphs_with_probability_zero_are_ignored():
     ring, directed = design("ring", 8).rounds[0], DIRECTED.rounds[0]
-    require_channels(Schedule.of(Sampled([ring, directed], [1, 0], seed=0)), "gossip")
+    require_fixed_symmetric_graphs(Schedule.of(Sampled([ring, directed], [1, 0], seed=0)), "gossip")
     assert Channels(Schedule.of(Sampled([ring, directed], [1, 0], seed=0))).count == 1
 
 
 @pytest.mark.parametrize("rule", [Cyclic([MixingMatrix.from_matrix(np.eye(1))]), Matchings(1, [[]], [0], 0.5, seed=0)])
 def test_a_single_node_has_no_links(rule):
     schedule = Schedule.of(rule)
-    require_channels(schedule, "gossip")
+    require_fixed_symmetric_graphs(schedule, "gossip")
     check_ranks(schedule, 1, range(2))
     assert Channels(schedule).count == 1

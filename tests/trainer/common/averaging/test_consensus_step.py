@@ -7,7 +7,7 @@ from torch import nn
 
 from topokit.designer import design, design_matrix
 from topokit_trainer import Trainer
-from topokit_trainer.common.averaging.compressed import CANDIDATE_STEP_SIZES, _shrink_shapes, theoretical_step
+from topokit_trainer.common.averaging.compressed import CANDIDATE_STEP_SIZES, _shrink_shapes, theoretical_consensus_step
 from topokit_trainer.runner.algorithms import compressed
 from topokit_trainer.runner.ranks.process_group import open_world
 
@@ -32,7 +32,9 @@ def step_by_hand(W, omega):
 def test_theoretical_step_matches_the_published_formula(schedule):
     matrix = schedule.round(0)
     for omega in (1e-3, 1.0):
-        assert theoretical_step(matrix, omega) == pytest.approx(step_by_hand(matrix.to_dense(), omega), rel=1e-9)
+        assert theoretical_consensus_step(matrix, omega) == pytest.approx(
+            step_by_hand(matrix.to_dense(), omega), rel=1e-9
+        )
 
 
 def test_a_run_uses_the_smallest_contraction_and_reports_the_step():
@@ -66,7 +68,7 @@ def test_no_other_step_is_much_better_than_the_tuned_one():
 
 @pytest.mark.integration
 def test_tuned_step_depends_only_on_schedule_model_and_compressor(monkeypatch):
-    monkeypatch.setattr("topokit_trainer.common.averaging.compressed.ROUNDS", (12, 12))
+    monkeypatch.setattr("topokit_trainer.common.averaging.compressed.TRIAL_ROUNDS_RANGE", (12, 12))
     assert tuned(schedule=design("complete", 4, weights="uniform"), compressor="identity") == 1
     first = tuned()
     torch.manual_seed(1)

@@ -13,10 +13,10 @@ from topokit.designer import design
 from topokit.kinds.trees import Tree, Trees, even_trees
 from topokit.schedule import Schedule
 from topokit_trainer import TrainConfig, train
-from topokit_trainer.common.averaging.arithmetic import UNSCALED
+from topokit_trainer.common.averaging.arithmetic import UNSCALED_ARITHMETIC
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.averaging.four_bit_mean import FourBitMean, FourBitPlan, TileShare
-from topokit_trainer.common.averaging.tree_routes import resumed, route_of
+from topokit_trainer.common.averaging.tree_routes import advance_stages, plan_tree_route
 from topokit_trainer.common.averaging.trees import TreeMean
 from topokit_trainer.common.compression.four_bits.layout import tiles_of
 from topokit_trainer.common.outer import OuterStep, OuterSteps
@@ -114,7 +114,7 @@ def test_small_columns_survive_in_a_split_batch():
 
 
 def test_a_node_sends_its_sum_without_a_lost_child_and_passes_on_that_the_mean_is_lost():
-    middle = route_of(Tree(Fraction(1), (-1, 0, 1)), 1, 3)
+    middle = plan_tree_route(Tree(Fraction(1), (-1, 0, 1)), 1, 3)
     plan = FourBitPlan([TileShare(middle, tiles_of([(4, 5)]))], torch.device("cpu"))
     x = torch.ones(1, 20)
     stages = FourBitMean(plan, x, None, 3).stages()
@@ -122,7 +122,7 @@ def test_a_node_sends_its_sum_without_a_lost_child_and_passes_on_that_the_mean_i
     post = next(stages)
     while post:
         sent.update(post[0])
-        post = resumed(stages, [None] * len(post[1]))
+        post = advance_stages(stages, [None] * len(post[1]))
     assert sent[2] is None
     assert not x.any()
     FourBitMean(plan, x, None, 3).take_mean(sent[0])
@@ -132,10 +132,10 @@ def test_a_node_sends_its_sum_without_a_lost_child_and_passes_on_that_the_mean_i
 def test_a_released_run_keeps_its_rules_through_further_checkpoints():
     first, second = (outer_steps_of(design("complete", 2), [(4, 4)], OuterStep("auto"))[0] for _ in range(2))
     state = first.state_dict()
-    assert state.pop("arithmetic") > UNSCALED
+    assert state.pop("arithmetic") > UNSCALED_ARITHMETIC
     first.load_state_dict(state)
     second.load_state_dict(first.state_dict())
-    assert second.arithmetic == UNSCALED
+    assert second.arithmetic == UNSCALED_ARITHMETIC
 
 
 # With int:4, the last table is still behind averaging after these steps; the manual names that limit.

@@ -7,15 +7,15 @@ import pytest
 import torch
 
 from topokit.designer import design
-from topokit_trainer.common.averaging.acid import Dynamics, dynamics_of
+from topokit_trainer.common.averaging.acid import AcidDynamics, acid_dynamics_of
 from topokit_trainer.common.averaging.node_state import NodeState
 
-ACID = Dynamics(eta=0.4, alpha=0.5, alpha_tilde=1.5)
+ACID = AcidDynamics(eta=0.4, alpha=0.5, alpha_tilde=1.5)
 
 
 def node(x, tilde, interval):
     state = NodeState([torch.zeros(1, dtype=torch.float64)], ACID, interval)
-    state.adopt([torch.tensor([x], dtype=torch.float64)], [torch.tensor([tilde], dtype=torch.float64)])
+    state.overwrite_copies([torch.tensor([x], dtype=torch.float64)], [torch.tensor([tilde], dtype=torch.float64)])
     return state
 
 
@@ -29,7 +29,7 @@ def test_the_copies_mix_for_one_interval_after_each_averaging():
     state = node(1.0, 5.0, interval=1.5)
     assert state.snapshot()[0].item() == 1
     average(state, node(1.0, 1.0, interval=1.0))
-    x, tilde = state.pair()
+    x, tilde = state.clone_both_copies()
     share = (1 - math.exp(-2 * 0.4 * 1.5)) / 2
     assert x[0].item() == pytest.approx(1 + 4 * share, abs=1e-14)
     assert tilde[0].item() == pytest.approx(5 - 4 * share, abs=1e-14)
@@ -41,7 +41,7 @@ def test_a_large_ring_agrees_sooner_with_acceleration():
     start = torch.cos(torch.arange(32) * math.pi / 16).double()  # the direction that averages most slowly
     distances = []
     for accelerated in (False, True):
-        states = [NodeState([x[None]], dynamics_of(schedule, accelerated), 1.0) for x in start]
+        states = [NodeState([x[None]], acid_dynamics_of(schedule, accelerated), 1.0) for x in start]
         for i in np.random.default_rng(0).integers(32, size=16 * 100):
             average(states[i - 1], states[i])
         distances.append(torch.cat([state.snapshot()[0] for state in states]).std() / start.std())
@@ -51,7 +51,7 @@ def test_a_large_ring_agrees_sooner_with_acceleration():
 
 
 def total_of(*states):
-    return sum(values.item() for state in states for copy in state.pair() for values in copy)
+    return sum(values.item() for state in states for copy in state.clone_both_copies() for values in copy)
 
 
 def test_an_averaging_preserves_concurrent_gradient_steps():
@@ -61,7 +61,7 @@ def test_an_averaging_preserves_concurrent_gradient_steps():
     total = total_of(a, b)
     a.average(shown, seen)
     b.average(seen, shown)
-    (x,), (tilde,) = a.pair()
+    (x,), (tilde,) = a.clone_both_copies()
     assert (x.item(), tilde.item()) == (3 - 0.25 - 0.5 * (3 - 1), -1 - 0.25 - 1.5 * (3 - 1))
     assert b.snapshot()[0].item() == 1 + 0.5 * (3 - 1)
     assert total_of(a, b) == total
@@ -76,7 +76,7 @@ def test_half_precision_is_sent_in_its_dtype_and_accumulated_in_float32():
 
 
 def test_without_acceleration_there_is_no_second_copy():
-    state = NodeState([torch.ones(3)], Dynamics(), 1.0)
-    state.adopt([torch.zeros(3)], [])
-    assert state.pair()[1] == []
+    state = NodeState([torch.ones(3)], AcidDynamics(), 1.0)
+    state.overwrite_copies([torch.zeros(3)], [])
+    assert state.clone_both_copies()[1] == []
     assert state.snapshot()[0].tolist() == [0.0] * 3

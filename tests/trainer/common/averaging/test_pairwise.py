@@ -11,23 +11,23 @@ import torch
 import torch.distributed as dist
 
 from topokit_trainer.common.averaging import pairwise as module
-from topokit_trainer.common.averaging.acid import Dynamics
+from topokit_trainer.common.averaging.acid import AcidDynamics
 from topokit_trainer.common.averaging.node_state import NodeState
-from topokit_trainer.common.averaging.pairwise import Gossip
+from topokit_trainer.common.averaging.pairwise import PairwiseGossip
 from topokit_trainer.common.ranks.peers import Peers
 
 from support.oracles.second_moments import Lifted
 from support.runner.async_workers import eventually
 
-ACID = Dynamics(0.3, 0.5, 1.0)
+ACID = AcidDynamics(0.3, 0.5, 1.0)
 RING = nx.cycle_graph(4)
 
 
 @pytest.fixture(autouse=True)
 def patient_nodes(monkeypatch):
     """Do not let a busy machine look like a broken connection."""
-    monkeypatch.setattr(module, "ANSWER", 60.0)
-    monkeypatch.setattr(module, "SILENCE", 60.0)
+    monkeypatch.setattr(module, "ANSWER_TIMEOUT_SECONDS", 60.0)
+    monkeypatch.setattr(module, "IDLE_TIMEOUT_SECONDS", 60.0)
 
 
 def rates_of(graph, rate=1.0):
@@ -44,7 +44,7 @@ class Node:
         near = {i + j - rank: each for (i, j), each in rates_of(graph, rate).items() if rank in (i, j)}
         self.rate = sum(near.values())
         self.state = NodeState([self.start], dynamics, 1 / self.rate)
-        self.gossip = Gossip(self.peers, self.state, near, np.random.default_rng([7, rank]), late)
+        self.gossip = PairwiseGossip(self.peers, self.state, near, np.random.default_rng([7, rank]), late)
 
     def learn(self, gradients, pace):
         """Take random steps, each followed by credit; give their sum."""
@@ -53,7 +53,7 @@ class Node:
             time.sleep(pace)
             step = torch.from_numpy(draw.normal(size=len(steps)))
             self.state.step(lambda x, step=step: x[0].add_(step))
-            self.gossip.credit(1.0 if self.gossip.late else self.rate)
+            self.gossip.add_credit(1.0 if self.gossip.late else self.rate)
             steps += step
         return steps
 
@@ -79,7 +79,7 @@ def have_averaged(nodes, least):
     if min(node.gossip.averagings for node in nodes) >= least:
         return True
     for node in nodes:
-        node.gossip.credit(node.rate)
+        node.gossip.add_credit(node.rate)
     return False
 
 
@@ -95,7 +95,7 @@ def train(graph, gradients, pace, slow=None, least=0, **options):
         eventually(lambda: have_averaged(nodes, least))
         for node in nodes:
             node.gossip.stop()
-        pairs = [node.state.pair() for node in nodes]
+        pairs = [node.state.clone_both_copies() for node in nodes]
     total = sum(x[0] + (tilde or x)[0] for x, tilde in pairs)
     assert (total - 2 * steps - 2 * sum(node.start for node in nodes)).abs().max() < 1e-11
     assert np.ptp([x[0].numpy() for x, _ in pairs], axis=0).max() > 1e-6, "gradients keep nodes apart"
@@ -121,28 +121,28 @@ def test_no_deadlock_whatever_the_graph(seed):
 
 @pytest.fixture
 def pair():
-    with nodes_of(nx.complete_graph(2), dynamics=Dynamics()) as nodes:
+    with nodes_of(nx.complete_graph(2), dynamics=AcidDynamics()) as nodes:
         yield nodes
 
 
 def test_a_node_may_owe_one_credit_and_unused_credits_are_capped(pair):
     asking, asked = (node.gossip for node in pair)
-    asking.credit(2.0)
+    asking.add_credit(2.0)
     eventually(lambda: asking.averagings == asked.averagings == 1)
     time.sleep(0.2)
     assert (asking.averagings, asked.averagings) == (1, 1), "the second one was refused"
-    asked.credit(1.0)
+    asked.add_credit(1.0)
     eventually(lambda: asked.averagings == 2)
     for _ in range(100):
-        asking.credit(1.0)
+        asking.add_credit(1.0)
     assert asking._credit <= 4.0
 
 
 def test_a_paused_node_neither_asks_nor_accepts(pair):
     paused, other = (node.gossip for node in pair)
     paused.pause()
-    paused.credit(1.0)
-    other.credit(1.0)
+    paused.add_credit(1.0)
+    other.add_credit(1.0)
     eventually(lambda: other._backoff > 4 * module.MIN_BACKOFF_SECONDS)  # it has been declined several times
     assert paused.averagings == 0
     paused.resume()
@@ -150,11 +150,11 @@ def test_a_paused_node_neither_asks_nor_accepts(pair):
 
 
 def test_an_unresponsive_neighbour_only_delays_averaging(pair, monkeypatch):
-    monkeypatch.setattr(module, "ANSWER", 0.1)
+    monkeypatch.setattr(module, "ANSWER_TIMEOUT_SECONDS", 0.1)
     monkeypatch.setattr(module, "AVOID_NEIGHBOUR_SECONDS", 0.1)
     asking, other = pair
     engage, other.gossip._answer_request = other.gossip._answer_request, lambda connection: connection.close()
-    asking.gossip.credit(1.0)
+    asking.gossip.add_credit(1.0)
     eventually(lambda: asking.gossip._avoid_until)
     assert (asking.gossip.averagings, asking.gossip._credit) == (0, 1.0)
     assert torch.equal(asking.state.snapshot()[0], asking.start)
@@ -173,7 +173,7 @@ def test_fetch_from_copies_the_state_of_another_node(pair):
 
 def test_an_error_in_a_background_thread_is_recorded(pair):
     gossip, pair[0].gossip.state = pair[0].gossip, None
-    gossip.credit(1.0)
+    gossip.add_credit(1.0)
     eventually(lambda: gossip.error is not None)
     assert isinstance(gossip.error, AttributeError)
     gossip.error = None
@@ -181,7 +181,7 @@ def test_an_error_in_a_background_thread_is_recorded(pair):
 
 def at_rest(nodes):
     """Return whether all credits are spent, and both partners have finished the last averaging."""
-    return all(node.gossip._credit <= 0 for node in nodes) and not any(node.gossip._engaged for node in nodes)
+    return all(node.gossip._credit <= 0 for node in nodes) and not any(node.gossip._is_busy for node in nodes)
 
 
 def can_spend(rank, graph, nodes):
@@ -198,7 +198,7 @@ def on_a_simulated_clock(graph, dynamics, units):
             yield now, pair, np.stack([node.state.snapshot()[0].numpy() for node in nodes])
             now += draw.exponential(1 / len(nodes))
             before = [node.gossip.averagings for node in nodes]
-            nodes[draw.choice([rank for rank in graph if can_spend(rank, graph, nodes)])].gossip.credit(1.0)
+            nodes[draw.choice([rank for rank in graph if can_spend(rank, graph, nodes)])].gossip.add_credit(1.0)
             while not at_rest(nodes):
                 time.sleep(0.0005)
             pair = [rank for rank, node in enumerate(nodes) if node.gossip.averagings > before[rank]]
@@ -224,10 +224,10 @@ def test_real_nodes_follow_the_equations_and_agree_about_as_fast_as_with_poisson
     The exact rate is that of the expected distance, which rare slow runs dominate. It bounds a single run only from
     below: with Poisson clocks too, a typical accelerated run is a third faster.
     """
-    monkeypatch.setattr(module, "ANSWER", 60.0)
-    monkeypatch.setattr(module, "SILENCE", 60.0)
+    monkeypatch.setattr(module, "ANSWER_TIMEOUT_SECONDS", 60.0)
+    monkeypatch.setattr(module, "IDLE_TIMEOUT_SECONDS", 60.0)
     units, graph, rates = 120, nx.cycle_graph(8), []
-    for dynamics in (Dynamics(0.289281, 0.5, 0.987669), Dynamics()):
+    for dynamics in (AcidDynamics(0.289281, 0.5, 0.987669), AcidDynamics()):
         times, pairs, states = zip(*on_a_simulated_clock(graph, dynamics, units), strict=True)
         np.testing.assert_allclose(states, list(by_equations(states[0], pairs, dynamics)), rtol=0, atol=1e-12)
         ratio = sum(map(len, pairs)) / (8 * units)

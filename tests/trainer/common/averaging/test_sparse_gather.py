@@ -83,7 +83,7 @@ def test_two_entries_are_sent_exactly_unless_a_released_version_began_the_run(wi
 
 
 def test_a_large_embedding_is_streamed_in_ranges_of_rows_and_unused_rows_stay(monkeypatch):
-    monkeypatch.setattr("topokit_trainer.common.parameters.layout.BLOCK", 5000)
+    monkeypatch.setattr("topokit_trainer.common.parameters.layout.BLOCK_VALUES", 5000)
     model = nn.Embedding(211, 70, dtype=torch.float64)
     nn.init.zeros_(model.weight)
     rows = ParameterRows(model.parameters())

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from topokit.designer import design
-from topokit_trainer.common.parameters.layout import BLOCK, Layout, ParameterEntry
+from topokit_trainer.common.parameters.layout import BLOCK_VALUES, Layout, ParameterEntry
 from topokit_trainer.gossip import OuterStep
 from topokit_trainer.runner.algorithms import algorithm_for
 
@@ -56,10 +56,11 @@ def test_in_pieces_all_nodes_get_the_same_bits_and_nothing_is_lost(compressor, o
 
 @pytest.mark.parametrize("by_tensor", [False, True])
 def test_the_blocks_of_a_large_model_grow_with_the_number_of_trees(by_tensor):
-    width = 4096 * BLOCK
+    width = 4096 * BLOCK_VALUES
     matrix = torch.empty(1024, 1024, device="meta")
     entries = [
-        ParameterEntry(matrix, 0, slice(first, first + BLOCK), matrix, 1, BLOCK) for first in range(0, width, BLOCK)
+        ParameterEntry(matrix, 0, slice(first, first + BLOCK_VALUES), matrix, 1, BLOCK_VALUES)
+        for first in range(0, width, BLOCK_VALUES)
     ]
     (whole,) = Layout(entries).fragments([width], 1, by_tensor)
     for trees, count in ((1, 4096), (8, 512), (100, 256)):

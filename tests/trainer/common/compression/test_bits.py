@@ -9,7 +9,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from topokit_trainer.common.compression import bits as module
-from topokit_trainer.common.compression.bits import bytes_of, pack_places, places_bits, unpack_places, view_bytes_as
+from topokit_trainer.common.compression.bits import (
+    bits_for_positions,
+    bytes_of,
+    pack_positions,
+    unpack_positions,
+    view_bytes_as,
+)
 
 
 @pytest.fixture(params=["numpy", "torch"])
@@ -74,9 +80,9 @@ def bits_by_hand(k, d):
 def test_positions_use_elias_fano_coding_where_that_is_shortest(data, d):
     k = data.draw(st.integers(1, d))
     places = sorted(data.draw(st.permutations(range(d)))[:k])
-    packed = pack_places(torch.tensor([places]), d)
-    assert unpack_places(packed, k, d).tolist() == [places]
-    assert places_bits(k, d) == bits_by_hand(k, d)
+    packed = pack_positions(torch.tensor([places]), d)
+    assert unpack_positions(packed, k, d).tolist() == [places]
+    assert bits_for_positions(k, d) == bits_by_hand(k, d)
     assert packed.shape == (1, ceil(bits_by_hand(k, d) / 8))
     choices = [elias_fano_by_hand(places, d, low) for low in range(10)] + [[place in places for place in range(d)]]
     assert packed[0].tolist() in [bytes_by_hand(bits) for bits in choices if len(bits) == bits_by_hand(k, d)]
@@ -87,17 +93,17 @@ def test_positions_of_several_rows_round_trip(way, k, d):
     rng = np.random.default_rng(k)
     places = np.sort(np.stack([rng.permutation(d)[:k] for _ in range(4)]), axis=1)
     places[0], places[1] = np.arange(k), np.arange(d - k, d)  # as far to one side as they can be
-    packed = module.pack_places(torch.from_numpy(places), d)
+    packed = module.pack_positions(torch.from_numpy(places), d)
     assert packed.shape == (4, ceil(bits_by_hand(k, d) / 8))
-    assert (module.unpack_places(packed, k, d).numpy() == places).all()
+    assert (module.unpack_positions(packed, k, d).numpy() == places).all()
     for row in range(4):
-        assert torch.equal(pack_places(torch.from_numpy(places[row : row + 1]), d), packed[row : row + 1])
-    assert unpack_places(packed[:0], k, d).shape == (0, k)
+        assert torch.equal(pack_positions(torch.from_numpy(places[row : row + 1]), d), packed[row : row + 1])
+    assert unpack_positions(packed[:0], k, d).shape == (0, k)
 
 
 def test_packed_positions_are_near_the_entropy_bound():
     for k in range(1, 1000, 25):
-        assert log2(comb(1000, k)) <= places_bits(k, 1000) <= min(k * (2 + log2(1000 / k)) + 1, 1000)
+        assert log2(comb(1000, k)) <= bits_for_positions(k, 1000) <= min(k * (2 + log2(1000 / k)) + 1, 1000)
 
 
 def test_numbers_are_read_from_unaligned_bytes():

@@ -8,8 +8,8 @@ from torch import nn
 
 from topokit_trainer.common import batches
 from topokit_trainer.common.compression import Codec, make_compressor
-from topokit_trainer.common.compression.codec import Piece, drawn_seeds
-from topokit_trainer.runner.algorithms.compressed import pieces_of
+from topokit_trainer.common.compression.codec import Piece, draw_segment_seeds
+from topokit_trainer.runner.algorithms.compressed import split_for_compression
 from topokit_trainer.runner.local.stacks import NodeStacks
 
 from support.oracles.compressors import DTYPES, EACH, normal, round_trip
@@ -26,7 +26,7 @@ def stacks():
 @pytest.mark.parametrize("by", ["tensor", "model"])
 def test_models_are_packed_tensor_by_tensor_or_whole(text, by):
     nodes, make = stacks(), make_compressor(text)
-    codec = Codec(pieces_of(nodes, by), make, seed=5)
+    codec = Codec(split_for_compression(nodes, by), make, seed=5)
     kinds = [stack.dtype for stack in nodes.stacks]
     assert kinds == [torch.float32, torch.float64, torch.float64]
     columns = {  # what is compressed together: stack, columns, shape
@@ -44,7 +44,7 @@ def test_models_are_packed_tensor_by_tensor_or_whole(text, by):
     codec.add_(targets, torch.tensor([5, 0, 2, 3]), packed, keys)
     for number, ((stack, where, _), part) in enumerate(zip(columns, parts, strict=True)):
         for row, key in enumerate(keys):
-            draw = drawn_seeds(5, len(parts), *key)[number]
+            draw = draw_segment_seeds(5, len(parts), *key)[number]
             expected = round_trip(part, values[stack][row : row + 1, where], [draw])[0]
             assert torch.equal(targets[stack][(5, 0, 2, 3)[row], where], expected)
     assert all((target[[1, 4]] == 0).all() for target in targets)
@@ -65,7 +65,7 @@ def test_tensors_in_batches_get_the_bytes_and_values_that_they_get_alone(text, d
     parts = []
     for number, piece in enumerate(pieces):
         compressor = make(piece.shape, dtype)
-        draws = [drawn_seeds(5, len(pieces), *key)[number] for key in keys]
+        draws = [draw_segment_seeds(5, len(pieces), *key)[number] for key in keys]
         parts.append(compressor.encode(x[:, piece.columns], draws))
         expected[rows, piece.columns] += compressor.decode(parts[-1], draws)
 

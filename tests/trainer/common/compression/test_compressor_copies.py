@@ -169,7 +169,7 @@ def test_top_k_of_long_rows_is_exact(kind, k):
         "misleading": lambda: rng.random(d) + np.isin(np.arange(d), sparse._sample_positions(d)),
     }[kind]()
     x32 = x.astype(np.float32)
-    assert (sparse.largest_places(torch.from_numpy(x32).unsqueeze(0), k).numpy() == stable(x32, k)).all()
+    assert (sparse.top_k_positions(torch.from_numpy(x32).unsqueeze(0), k).numpy() == stable(x32, k)).all()
 
 
 def test_both_top_k_implementations_agree():
@@ -180,9 +180,9 @@ def test_both_top_k_implementations_agree():
         rows = x.to(dtype)
         bits = rows.view(sparse.INT_DTYPE_OF_ITEMSIZE[dtype.itemsize])
         for k in (1, 3, 250, 499, 500):
-            assert torch.equal(sparse._top_k_with_torch(bits, k), sparse.largest_places(rows, k))
+            assert torch.equal(sparse._top_k_with_torch(bits, k), sparse.top_k_positions(rows, k))
         part = rows[:, 10:490]
-        assert torch.equal(sparse.largest_places(part, 250), sparse.largest_places(part.clone(), 250))
+        assert torch.equal(sparse.top_k_positions(part, 250), sparse.top_k_positions(part.clone(), 250))
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from topokit_trainer.common.compression import make_compressor
-from topokit_trainer.common.compression.sparse import drawn_places
+from topokit_trainer.common.compression.sparse import draw_positions
 from topokit_trainer.common.seeding import keyed_seed
 
 from support.oracles.compressors import (
@@ -200,7 +200,7 @@ def test_all_sets_of_positions_are_equally_likely(k):
     draws = 300 * len(sets)
     counts = dict.fromkeys(sets, 0)
     for draw in range(draws):
-        counts[tuple(drawn_places(draw, k, 6).tolist())] += 1
+        counts[tuple(draw_positions(draw, k, 6).tolist())] += 1
     statistic = sum((count - 300) ** 2 / 300 for count in counts.values())
     freedom = len(sets) - 1
     assert statistic < freedom + 5 * sqrt(2 * freedom)

@@ -118,7 +118,7 @@ def test_sizes_are_near_the_entropy_and_as_the_planner_estimates(shape, density,
     assert 8 * (size - 19) / slots <= position_bits + 2  # without the levels, and the rounding to whole bytes
     if density > 0.01:  # every tile then holds a whole number of entries, or nearly so
         assert size == pytest.approx(sparse_message_bytes(prod(shape), density), rel=0.002, abs=2)
-    assert (Sparsity().density, Sparsity().bits) == (gather.DENSITY, gather.BITS)
+    assert (Sparsity().density, Sparsity().bits) == (gather.DEFAULT_DENSITY, gather.DEFAULT_VALUE_BITS)
 
 
 @pytest.mark.parametrize("density", [0.03125, 0.6])

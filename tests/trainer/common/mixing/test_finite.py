@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from topokit import design
-from topokit_trainer.common.mixing.finite import FiniteOnly, mark_
+from topokit_trainer.common.mixing.finite import NonFiniteGuard, mark_nonfinite_rows_
 from topokit_trainer.common.mixing.operators import MixingOperator
 from topokit_trainer.common.mixing.rounds import RoundPlan, Route
 from topokit_trainer.gossip import OuterStep
@@ -65,9 +65,9 @@ def test_nonfinite_parameters_are_replaced_by_the_mean_of_finite_messages():
     plan = RoundPlan(MixingOperator(1, [0, 3], [1, 2, 3], [0.25, 0.25, 0.125]), Route({}, {}), 0)
     received = torch.tensor([[8.0, 2.0], [nan, 5.0], [2.0, 8.0]])
     for own, expected in [([4.0, 4.0], [4.75, 4.0]), ([1.0, inf], [6.0, 4.0])]:
-        x, finite = torch.tensor([own]), FiniteOnly(0)
+        x, finite = torch.tensor([own]), NonFiniteGuard(0)
         with pytest.warns(RuntimeWarning, match="rank 0 .* round 5") if inf in own else nullcontext():
-            finite.begin(mark_([x], [], known=False), 5)
+            finite.begin(mark_nonfinite_rows_([x], [], known=False), 5)
         finite.mix_(plan, x, received, x)
         assert x.tolist() == [expected]
         assert finite.replaced == (inf in own)
@@ -85,9 +85,9 @@ def test_the_mixer_context_recovers_from_a_nonfinite_batch():
 
 
 def test_a_rank_that_stays_nonfinite_gets_a_second_warning(recwarn):
-    finite = FiniteOnly(3)
+    finite = NonFiniteGuard(3)
     for number in range(1, 15):
-        finite.note(torch.tensor([[False]]), number)
+        finite.record_check(torch.tensor([[False]]), number)
     first, second = (str(one.message) for one in recwarn if one.category is RuntimeWarning)
     assert "rank 3 are not finite in round 1 of gossip; peers ignore them" in first
     assert "in round 10 of gossip, for the 10th time in a row; peers ignore them, and the mixer replaces" in second

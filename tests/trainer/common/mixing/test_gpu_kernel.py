@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-from topokit_trainer.common.mixing.consensus import sum_type
+from topokit_trainer.common.mixing.consensus import accumulation_dtype
 from topokit_trainer.common.mixing.operators import gpu_kernel
 
 from support.devices.kernel_cases import DTYPES, assert_same, mix_all_dtypes, random_operator
@@ -26,7 +26,7 @@ def test_the_kernel_gives_the_bits_of_the_cpu():
             values[-1, 1:3] = torch.tensor([torch.nan, torch.inf])
             x, received = values[:rows], values[rows:]
             change = operator.correction(x.cuda(), received.cuda())
-            assert change.dtype == sum_type(dtype)
+            assert change.dtype == accumulation_dtype(dtype)
             assert_same(change, operator.correction(x, received))
             assert_same(operator.mix_(x.cuda(), received.cuda()), operator.mix_(x, received))
 

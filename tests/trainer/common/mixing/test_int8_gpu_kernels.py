@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from topokit_trainer.common.mixing.rounding import Int8
+from topokit_trainer.common.mixing.rounding import Int8Rounding
 
 from support.devices.kernel_cases import DTYPES, assert_same, difficult_rows, random_plan, round_all_dtypes
 from support.devices.triton_kernels import ARCHITECTURES, WIDE_TILES, compiled, most, needs_triton, without_triton
@@ -16,7 +16,7 @@ def one_round(values, places, rows):
     """Return the finite messages, all decoded ones, and the mixed rows, which are a view of a wider tensor."""
     wider = torch.nn.functional.pad(values, (1, 2))
     x = wider[:, 1:-2]
-    form = Int8(x, places)
+    form = Int8Rounding(x, places)
     messages = form.encode(x)
     form.mix_(random_plan(rows, len(x) - rows), x[:rows], messages[rows:] if rows < len(x) else None, messages[:rows])
     return messages[:-1].view(torch.uint8), form.decode(messages), wider
@@ -25,7 +25,7 @@ def one_round(values, places, rows):
 @pytest.mark.gpu
 def test_the_kernels_and_pytorchs_operations_give_the_bits_of_the_cpu():
     WIDE_TILES.close()
-    assert Int8(torch.zeros(1, 1, device="cuda"), [])._gpu_kernels is not None
+    assert Int8Rounding(torch.zeros(1, 1, device="cuda"), [])._gpu_kernels is not None
     for dtype, rows in zip(DTYPES, (2, 4, 1, 3), strict=True):
         x, _, places = difficult_rows(4, dtype)
         x[-1, [0, 300, 600, 704]] = torch.tensor([torch.nan, torch.inf, -torch.inf, torch.nan], dtype=dtype)
@@ -35,7 +35,7 @@ def test_the_kernels_and_pytorchs_operations_give_the_bits_of_the_cpu():
             for part, expected in zip(found, one_round(x, places, rows), strict=True):
                 assert_same(part, expected)
     empty = torch.zeros(2, 0, device="cuda")
-    assert Int8(empty, []).encode(empty).shape == (2, 0)
+    assert Int8Rounding(empty, []).encode(empty).shape == (2, 0)
 
 
 @pytest.mark.dist

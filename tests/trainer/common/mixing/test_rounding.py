@@ -8,7 +8,7 @@ import torch
 
 from topokit import design
 from topokit_trainer.common.mixing import rounding
-from topokit_trainer.common.mixing.rounding import Bfloat16Rounding, Int8
+from topokit_trainer.common.mixing.rounding import Bfloat16Rounding, Int8Rounding
 from topokit_trainer.common.mixing.rounds import plan_round
 from topokit_trainer.common.ranks.world import World
 
@@ -33,7 +33,7 @@ def int8(request, monkeypatch):
         monkeypatch.setattr(rounding, name, 1024)
     if request.param == "torch":
         monkeypatch.setattr(rounding, "cpu_kernels", lambda: None)
-    return Int8
+    return Int8Rounding
 
 
 def mixed(x, form, matrix):
@@ -96,7 +96,7 @@ def test_outliers_do_not_stop_their_neighbours_from_mixing(outliers):
     x = models()[:, :256].clone()
     x[:, : len(outliers)] = torch.tensor(outliers)
     mean = x.double().mean(dim=0)
-    form = Int8(x, [])
+    form = Int8Rounding(x, [])
     schedule = design("one-peer-exponential", NODES)
     for number in range(20):
         x = mixed(x, form, schedule.round(number))
@@ -110,7 +110,7 @@ def test_a_value_that_is_not_finite_shows_in_the_message(int8, value):
     x[2] = value
     form = int8(x, PLACES)
     messages = form.encode(x)
-    for seen in (form.checked(messages), form.decode(messages)):
+    for seen in (form.columns_to_check(messages), form.decode(messages)):
         assert seen.isfinite().all(dim=1).tolist() == [True, False, False, True, True, True]
 
 
@@ -118,7 +118,7 @@ def test_a_value_that_is_not_finite_shows_in_the_message(int8, value):
 def test_nodes_come_to_agree_within_about_one_step(topology):
     x = models()[:, :256].clone()
     mean = x.mean(dim=0, keepdim=True).numpy()
-    form = Int8(x, [])
+    form = Int8Rounding(x, [])
     schedule = design(topology, NODES)
     for number in range(50):
         x = mixed(x, form, schedule.round(number))

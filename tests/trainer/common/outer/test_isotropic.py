@@ -15,7 +15,12 @@ from topokit_trainer import TrainConfig
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.averaging.interface import ExchangeBlock
 from topokit_trainer.common.outer import isotropy
-from topokit_trainer.common.outer.isotropy import FLOOR, isotropic, polar_by_eigenvalues, polar_by_newton_schulz
+from topokit_trainer.common.outer.isotropy import (
+    SINGULAR_VALUE_FLOOR,
+    isotropic,
+    polar_by_eigenvalues,
+    polar_by_newton_schulz,
+)
 from topokit_trainer.common.parameters.layout import Fragment, Layout
 from topokit_trainer.common.parameters.rows import ParameterRows
 from topokit_trainer.common.ranks.world import World
@@ -44,9 +49,11 @@ def test_singular_values_become_one_and_zeros_stay(polar, tolerance):
 
 
 def test_newton_schulz_raises_every_singular_value_as_defined():
-    values = torch.cat([torch.logspace(-6, 0, 3000), FLOOR * torch.linspace(0.8, 1.2, 400), torch.tensor([1.001])])
+    values = torch.cat(
+        [torch.logspace(-6, 0, 3000), SINGULAR_VALUE_FLOOR * torch.linspace(0.8, 1.2, 400), torch.tensor([1.001])]
+    )
     found = polar_by_newton_schulz(values.view(-1, 1, 1)).flatten()
-    torch.testing.assert_close(found, (values / FLOOR).clamp(max=1), rtol=0.003, atol=0)
+    torch.testing.assert_close(found, (values / SINGULAR_VALUE_FLOOR).clamp(max=1), rtol=0.003, atol=0)
 
 
 @pytest.mark.parametrize("halfway", [False, True])

@@ -14,7 +14,7 @@ from topokit.errors import InputError, TopokitError
 from topokit.network import Network
 from topokit_trainer import TrainConfig, train
 from topokit_trainer.common.ranks.firewalls import Reachability
-from topokit_trainer.common.ranks.routed_group import FAILED, ConnectionHandshakes
+from topokit_trainer.common.ranks.routed_group import FAILURE_KEY, ConnectionHandshakes
 from topokit_trainer.gossip import init_process_group
 
 from support.gossip.network_workers import TASK, connections_after, measure_plan_train
@@ -52,7 +52,7 @@ def test_the_wait_for_a_first_connection_ends_on_a_time_out_or_failure():
     handshakes = ConnectionHandshakes(connections("10.77.0", 0), 0, HashStore(), store, timedelta(0))
     with pytest.raises(TopokitError, match="rank 1 did not connect to rank 0 within the time-out"):
         handshakes.wait_for_connection(1)
-    store.set(FAILED, "rank 1: out of memory")
+    store.set(FAILURE_KEY, "rank 1: out of memory")
     with pytest.raises(TopokitError, match="rank 1: out of memory"):
         handshakes.wait_for_connection(1)
 

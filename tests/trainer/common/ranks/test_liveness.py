@@ -19,7 +19,7 @@ SO_ATTACH_FILTER = 26
 def connected(monkeypatch):
     """Return a function that creates ranks and connects them. Only the `reachable` ranks publish their addresses."""
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
-    monkeypatch.setattr(liveness, "GRACE", 0.0)
+    monkeypatch.setattr(liveness, "LOSS_GRACE_SECONDS", 0.0)
     created = []
 
     def connect(size, reachable=None, timeout=60.0):

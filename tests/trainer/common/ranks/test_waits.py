@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 from torch.distributed import HashStore
 
-from topokit_trainer.common.ranks.waits import Record, Wait
+from topokit_trainer.common.ranks.waits import Wait, WaitLog
 from topokit_trainer.mixer.checks import long_waits
 
 from support.gossip.waiting import reports
@@ -28,7 +28,7 @@ def test_each_wait_names_its_call_and_the_missing_rank_and_goes_on(tmp_path):
 def simulate(seconds, states, thread=None):
     """Return the reports of rank 0. `states` gives for a time each rank's last progress, and the call that waits."""
     store = HashStore()
-    reporters = [long_waits.Reporter(Record()) for _ in states(0)]
+    reporters = [long_waits.Reporter(WaitLog()) for _ in states(0)]
     with mock.patch.multiple(long_waits, dist=mock.DEFAULT, time=mock.DEFAULT, logger=mock.DEFAULT) as mocks:
         mocks["dist"].get_world_size = lambda: len(reporters)
         for now in range(0, seconds, 5):

@@ -8,7 +8,13 @@ import pytest
 import torch.distributed as dist
 
 from topokit_trainer.common.ranks import world as worlds
-from topokit_trainer.common.ranks.world import BrokenOffError, PeerLostError, World, is_lost_contact, reason_of
+from topokit_trainer.common.ranks.world import (
+    CollectiveFailedError,
+    PeerLostError,
+    World,
+    backend_error_reason,
+    is_lost_contact,
+)
 from topokit_trainer.runner.ranks import liveness
 
 from support.processes.ranks import KILL, STOP, error_of, mortal_ranks, run_ranks
@@ -38,7 +44,7 @@ def client(server):
 
 
 def test_a_notification_wakes_only_one_wait(monkeypatch):
-    monkeypatch.setattr(worlds, "WAIT_SLICE", 0.05)
+    monkeypatch.setattr(worlds, "WAIT_SLICE_SECONDS", 0.05)
     server = open_store()
     speaker, listener = (World(rank, 2, store=client(server)) for rank in range(2))
     speaker.notify("word")
@@ -54,7 +60,7 @@ def test_a_notification_wakes_only_one_wait(monkeypatch):
 
 
 def test_a_lost_store_ends_the_wait(monkeypatch):
-    monkeypatch.setattr(worlds, "WAIT_SLICE", 0.2)
+    monkeypatch.setattr(worlds, "WAIT_SLICE_SECONDS", 0.2)
     server = open_store()
     listener = World(1, 2, store=client(server))
     del server
@@ -88,11 +94,11 @@ def test_a_rank_that_hangs_is_named_as_one_that_does_not_answer():
     ],
 )
 def test_the_error_states_only_the_known_cause_of_a_failure(monkeypatch, here, reason, cause):
-    monkeypatch.setattr(liveness, "ROLL_CALL", 0.1)
+    monkeypatch.setattr(liveness, "ROLL_CALL_SECONDS", 0.1)
     server = open_store()
     for rank in here:
         server.set(f"here {rank}", "")
-    with pytest.raises(BrokenOffError) as raised, liveness.explain_failures(World(0, 3, store=client(server))):
+    with pytest.raises(CollectiveFailedError) as raised, liveness.explain_failures(World(0, 3, store=client(server))):
         raise PeerLostError("a round", RuntimeError(reason), peer=1)
     assert str(raised.value).startswith(f"a round failed: {cause} ({reason}); start the same command again")
 
@@ -118,4 +124,4 @@ def nccl(what, advice, cause):
 )
 def test_a_lost_rank_is_distinguished_from_other_backend_errors(error, lost, reason):
     assert is_lost_contact(error) == lost
-    assert reason in reason_of(error)
+    assert reason in backend_error_reason(error)

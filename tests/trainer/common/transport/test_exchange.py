@@ -7,7 +7,7 @@ import torch
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
-from topokit.matrix.traffic import traffic
+from topokit.matrix.traffic import count_traffic
 from topokit_trainer.common.mixing.rounds import RoundPlans, plan_round
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.transport.distributed import ReceiveBuffers
@@ -50,10 +50,10 @@ def test_ranks_compute_the_product_from_what_they_send(size, dtype):
             own = x[rows[rank]]
             plan.mix_(own, x[arriving])
             mixed[rows[rank]] = own
-            assert plan.messages == traffic(matrix, copies).messages
+            assert plan.messages == count_traffic(matrix, copies).messages
             # Where rows stay silent, the others are numbered anew, and both sides leave out the same.
             place = np.where(speaks[rows[rank]], np.cumsum(speaks[rows[rank]]) - 1, -1)
-            narrow = plan.route.narrowed(place, speaks[arriving].astype(bool))
+            narrow = plan.route.without_unsent_rows(place, speaks[arriving].astype(bool))
             for peer, there in received:
                 assert narrow.receives.get(peer, np.zeros(0)).tolist() == there[speaks[rows[peer][there]]].tolist()
             for peer, sent in plan.route.sends.items():

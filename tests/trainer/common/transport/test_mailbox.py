@@ -13,7 +13,7 @@ from itertools import permutations
 import pytest
 import torch
 
-from topokit.network.steps import EARLY_ROUNDS
+from topokit.network.steps import EARLY_REQUEST_ROUNDS
 
 from support.gossip import early_receives as workers
 from support.gossip.early_receives import RANKS, TIMEOUT, WIDTH, both_ways, through_sockets
@@ -74,7 +74,7 @@ def found(name):
 
 
 def test_a_new_schedule_or_size_frees_the_early_buffers_of_the_old_mixer():
-    assert found("schedules") == [{SIZE: 2 * EARLY_ROUNDS}] * RANKS
+    assert found("schedules") == [{SIZE: 2 * EARLY_REQUEST_ROUNDS}] * RANKS
 
 
 @pytest.mark.parametrize("overlaps", [False, True])
@@ -93,7 +93,7 @@ def test_two_mixers_may_order_their_nodes_differently():
 
 def test_layers_can_be_unfrozen_and_frozen():
     for early, unfrozen in found("freezing"):
-        assert early == {SIZE + 4 * 16: 2 * EARLY_ROUNDS}
+        assert early == {SIZE + 4 * 16: 2 * EARLY_REQUEST_ROUNDS}
         assert unfrozen == pytest.approx(1.5, abs=1e-4)
 
 
@@ -112,11 +112,11 @@ def test_a_loop_cannot_simply_continue_after_ctrl_c_has_hit_a_round(case):
 
 
 def test_ranks_need_not_agree_on_how_far_ahead_they_post():
-    assert found("unequal") == [0, 1, 2, EARLY_ROUNDS]
+    assert found("unequal") == [0, 1, 2, EARLY_REQUEST_ROUNDS]
 
 
 def test_receives_are_early_only_while_rounds_are_short():
-    assert found("fixed") == found("changing") == [[EARLY_ROUNDS, 0, EARLY_ROUNDS]] * RANKS
+    assert found("fixed") == found("changing") == [[EARLY_REQUEST_ROUNDS, 0, EARLY_REQUEST_ROUNDS]] * RANKS
 
 
 def test_the_early_buffers_hold_whole_rounds_within_their_bytes():
@@ -127,7 +127,7 @@ def test_the_early_buffers_hold_whole_rounds_within_their_bytes():
 @pytest.mark.parametrize("overlaps", [False, True])
 @pytest.mark.parametrize("name", NAMES)
 def test_each_rank_asks_for_the_messages_of_the_next_rounds(name, overlaps):
-    rounds = [workers.schedule_of(name).round(12 + t).to_dense() for t in range(EARLY_ROUNDS)]
+    rounds = [workers.schedule_of(name).round(12 + t).to_dense() for t in range(EARLY_REQUEST_ROUNDS)]
     for rank, early in enumerate(found((name, overlaps))):
         assert early[SIZE] == sum(W[rank, peer] != 0 for W in rounds for peer in range(RANKS) if peer != rank)
 
@@ -140,12 +140,12 @@ def test_early_receives_do_not_change_the_results(name):
 
 
 def test_ranks_of_one_host_still_share_memory():
-    assert found("two per host") == [{SIZE: 2 * EARLY_ROUNDS}] * RANKS
+    assert found("two per host") == [{SIZE: 2 * EARLY_REQUEST_ROUNDS}] * RANKS
 
 
 def test_no_receive_is_early_on_short_links():
     assert found(("round trip", 0.009)) == [0] * RANKS
-    assert found(("round trip", 0.011)) == [EARLY_ROUNDS] * RANKS
+    assert found(("round trip", 0.011)) == [EARLY_REQUEST_ROUNDS] * RANKS
 
 
 def test_a_failed_run_leaves_no_message_for_the_next():
@@ -161,7 +161,7 @@ def test_ctrl_c_may_come_at_any_place_of_a_round():
 def test_an_early_receive_does_not_wait_for_a_connection_behind_a_firewall():
     calls = [(workers.plain, "base-2", False), (workers.plain, "path", True), (workers.plain, "base-2", True)]
     for first, _, last in run_ranks(through_sockets, RANKS, calls, [(0, 3)], timeout=TIMEOUT):
-        assert first == last == {SIZE: EARLY_ROUNDS}
+        assert first == last == {SIZE: EARLY_REQUEST_ROUNDS}
 
 
 def test_a_mixer_between_hosts_begins_with_few_all_gathers():

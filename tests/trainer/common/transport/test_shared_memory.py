@@ -40,7 +40,7 @@ def test_anonymous_memory_is_opened_through_its_owners_descriptors(monkeypatch, 
     assert (other.slots[1] == 7).all()
     with pytest.raises(OSError, match="fd"):  # another container has another process of that number
         _open_peer_file(place, "topokit-other")
-    monkeypatch.setattr(shared_memory, "FOLDER", tmp_path)
+    monkeypatch.setattr(shared_memory, "PROC_FOLDER", tmp_path)
     with pytest.raises(OSError, match="fd"):
         _open_peer_file(place, "topokit-test")
 
@@ -59,13 +59,13 @@ def test_memory_is_limited_by_every_control_group_above(monkeypatch, tmp_path, v
         (folder / "memory.stat").write_text(f"anon 5\n{name} {cache}\n")
     for name, text in {
         "MEMINFO": f"MemTotal:    5000 kB\nMemAvailable:    {free} kB\n",
-        "OWN_GROUPS": "5:cpu:/a\n4:memory:/a/b\n" if version == 1 else "0::/a/b\n",
+        "OWN_CGROUPS_FILE": "5:cpu:/a\n4:memory:/a/b\n" if version == 1 else "0::/a/b\n",
     }.items():
         (tmp_path / name).write_text(text)
         monkeypatch.setattr(limits, name, tmp_path / name)
-    monkeypatch.setattr(limits, "GROUPS", tmp_path / "none")
+    monkeypatch.setattr(limits, "CGROUP_ROOT", tmp_path / "none")
     assert limits.free_memory() == free * 1024
-    monkeypatch.setattr(limits, "GROUPS", root)
+    monkeypatch.setattr(limits, "CGROUP_ROOT", root)
     assert limits.free_memory() == 100 + cache
     monkeypatch.setattr(limits, "MEMINFO", tmp_path / "none")
     assert limits.free_memory() == 0

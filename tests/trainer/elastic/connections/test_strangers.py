@@ -15,7 +15,7 @@ from topokit_trainer.elastic.connections.messages import (
     LONGEST_REQUEST,
     Call,
     Greeting,
-    Request,
+    StreamRequest,
 )
 from topokit_trainer.elastic.connections.tls import tls_of
 
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.integration
 
 MODEL = random.Random(0).randbytes(100_000)
 FETCH = Greeting(purpose="fetch", name="b")
-REQUEST = Request(transfer="1", path="model")
+REQUEST = StreamRequest(transfer="1", path="model")
 
 
 @pytest.fixture

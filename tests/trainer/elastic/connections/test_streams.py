@@ -16,7 +16,7 @@ from topokit_trainer.elastic.connections import downloads, meetings, routes, wid
 from topokit_trainer.elastic.connections.connection import in_background
 from topokit_trainer.elastic.connections.invitation import Invitation
 from topokit_trainer.elastic.connections.listener import Listener
-from topokit_trainer.elastic.connections.messages import ACCEPTED, Request
+from topokit_trainer.elastic.connections.messages import ACCEPTED, StreamRequest
 from topokit_trainer.elastic.connections.routes import Peer
 from topokit_trainer.elastic.connections.uploads import END, FRAME, LARGEST_FRAME
 
@@ -210,7 +210,7 @@ def serve_frames(run, frames):
     def admit(connection, _):
         with closing(connection):
             connection.write(ACCEPTED)
-            connection.receive(Request)
+            connection.receive(StreamRequest)
             connection.write(FRAME.pack(0, 0))
             for part in frames.pop():
                 connection.write(part)

@@ -12,7 +12,7 @@ from numpy.testing import assert_allclose, assert_array_equal
 from torch import nn
 
 from topokit.network import Host, Link, Network
-from topokit_trainer.common.averaging.arithmetic import MERGED_PAIRS
+from topokit_trainer.common.averaging.arithmetic import MERGED_PAIRS_ARITHMETIC
 from topokit_trainer.common.outer import slow_weights as outer_steps
 from topokit_trainer.common.outer.methods import METHODS
 from topokit_trainer.elastic.connections.downloads import AHEAD
@@ -176,7 +176,7 @@ def test_a_log_replays_with_its_own_rounding_of_two_sparse_entries(protocol, tmp
     with monkeypatch.context() as released:
         if protocol == 7:
             released.setattr("topokit_trainer.elastic.group.PROTOCOL", 7)
-            released.setattr(outer_steps, "CURRENT", MERGED_PAIRS)
+            released.setattr(outer_steps, "CURRENT_ARITHMETIC", MERGED_PAIRS_ARITHMETIC)
         sites = run_sites("a", log=tmp_path, **options)
     assert_replays(tmp_path, sites, **options)
     changed = sites["a"].model.bias[sites["a"].model.bias != 1]

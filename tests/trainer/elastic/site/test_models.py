@@ -251,9 +251,9 @@ def test_a_layer_that_sites_unfreeze_in_different_rounds_is_averaged(tmp_path, o
 
 
 def test_a_joiner_splits_a_large_model_with_an_unfrozen_layer_into_the_same_blocks(monkeypatch):
-    """Beyond `MANY_PIECES` blocks, their size depends on the number of trees."""
-    monkeypatch.setattr("topokit_trainer.common.parameters.layout.BLOCK", 1024)
-    monkeypatch.setattr("topokit.network.tree_cost.MANY_PIECES", 1)
+    """Beyond `PIECE_COUNT_SOFT_LIMIT` blocks, their size depends on the number of trees."""
+    monkeypatch.setattr("topokit_trainer.common.parameters.layout.BLOCK_VALUES", 1024)
+    monkeypatch.setattr("topokit.network.tree_cost.PIECE_COUNT_SOFT_LIMIT", 1)
     hosts = tuple(Host(name, (k,)) for k, name in enumerate("abcd"))
     links = Network(hosts, (Link(None, None, 1e3), Link("a", "b", 5e2), Link("b", "a", 5e2)))
 

@@ -7,7 +7,7 @@ import torch
 from topokit.convergence.acid import acid_constants_of
 from topokit.designer import design
 from topokit_trainer import Trainer
-from topokit_trainer.common.averaging.acid import dynamics_of
+from topokit_trainer.common.averaging.acid import acid_dynamics_of
 
 from support.cases.problems import blobs, linear, settings
 from support.oracles.event_by_event import run_by_hand
@@ -117,7 +117,7 @@ def test_the_sum_of_both_copies_is_kept_to_the_last_digits():
 def test_gossip_alone_decays_as_fast_as_the_lifted_operator_says(nodes, graph, known, acid, repeats, within):
     """From the slowest start, whose second moments decay at one rate from the first moment on: four standard errors."""
     schedule = design("pairwise", nodes, graph=graph, seed=1)
-    dynamics, rule = dynamics_of(schedule, acid), schedule.rule
+    dynamics, rule = acid_dynamics_of(schedule, acid), schedule.rule
     exact = Lifted(nodes, rule.edges, rule.rates, dynamics.eta, dynamics.alpha, dynamics.alpha_tilde)
     assert round(exact.rate, 6) == known[acid]
     config = settings(algorithm="async-gossip", acid=acid, steps=1, lr=0.0, speeds="1e-12", batch_size=2)

@@ -7,7 +7,7 @@ from torch import nn
 
 from topokit.designer import design
 from topokit_trainer import Trainer
-from topokit_trainer.runner.algorithms.power_gossip import Blocks, HalfStepPlan
+from topokit_trainer.runner.algorithms.power_gossip import HalfStepPlan, ProjectionBlocks
 
 from support.cases.algorithms import case_of
 from support.cases.problems import CLASSES, blobs, image_blobs, linear, settings
@@ -20,19 +20,19 @@ pytestmark = pytest.mark.integration
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32])
 def test_blocks_are_an_orthonormal_basis_of_the_differences(dtype):
     lengths, rank, rows = [5, 40, 7, 33], 3, 5
-    generator, blocks = torch.Generator().manual_seed(0), Blocks(rank, lengths)
+    generator, blocks = torch.Generator().manual_seed(0), ProjectionBlocks(rank, lengths)
     first, second, old = (torch.randn(rows, blocks.width, generator=generator, dtype=torch.float64) for _ in range(3))
-    old = blocks.turned(torch.zeros_like(old), old, old).to(dtype)
+    old = blocks.basis_of_difference(torch.zeros_like(old), old, old).to(dtype)
     second[1] = first[1]  # nothing to go by: the old block stays
     one = (second[2] - first[2])[blocks.columns[1]].view(rank, 40)[0]
     second[2, blocks.columns[1]] = first[2, blocks.columns[1]] + torch.cat([one, 2 * one, -one])  # one direction only
     first[3:] *= 1e-30
     second[3:] *= 1e-30
     first, second = first.to(dtype), second.to(dtype)
-    found = blocks.turned(first, second, old)
+    found = blocks.basis_of_difference(first, second, old)
     accuracy = 1e-11 if dtype == torch.float64 else 1e-4
     for row in range(rows):
-        alone = blocks.turned(*(x[row : row + 1].clone() for x in (first, second, old)))
+        alone = blocks.basis_of_difference(*(x[row : row + 1].clone() for x in (first, second, old)))
         assert torch.equal(alone[0], found[row])
         for columns, length in zip(blocks.columns, lengths, strict=True):
             basis = found[row, columns].view(rank, length).double().numpy()

@@ -11,7 +11,12 @@ from topokit_trainer.runner.algorithms.pairwise.row_optimizer import (
     step_schedulers,
     to_rowwise_optimizer,
 )
-from topokit_trainer.runner.local.optimizers import PerNodeOptimizer, StackedOptimizer, group_names, is_elementwise
+from topokit_trainer.runner.local.optimizers import (
+    PerNodeOptimizer,
+    StackedOptimizer,
+    is_elementwise,
+    parameter_names_by_group,
+)
 from topokit_trainer.runner.local.stacks import NodeStacks
 
 TURNS = [[1], [0, 2], [], [2], [0, 1, 2], [1, 2], [2]]  # whose turn it is, one unit of time after the other
@@ -42,7 +47,7 @@ def half(optimizer):
 def made(factory, scheduler=half):
     net = model()
     template = factory(net)
-    stacks = NodeStacks(net, 3, group_names(net, template))
+    stacks = NodeStacks(net, 3, parameter_names_by_group(net, template))
     kind, source = (StackedOptimizer, template) if is_elementwise(stacks, factory) else (PerNodeOptimizer, factory)
     return stacks, to_rowwise_optimizer(stacks, kind(stacks, source, scheduler))
 

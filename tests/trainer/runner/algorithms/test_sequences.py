@@ -14,7 +14,7 @@ from topokit.errors import InputError
 from topokit_trainer import Trainer, train
 from topokit_trainer.runner.local.data import labels_of
 from topokit_trainer.runner.local.losses import wrap_user_loss
-from topokit_trainer.runner.record.telemetry import describe
+from topokit_trainer.runner.record.telemetry import format_evaluation_line
 
 from support.cases.problems import blobs, linear, settings
 from support.cases.sequences import LENGTH, TOKENS, Bigrams, Named, Telling, named, small_gpt, tokens
@@ -56,7 +56,7 @@ def test_metrics_match_a_direct_computation(length, second, loss, gradients):
         own = [node[name] for node in nodes]
         expected |= {f"node_{name}_mean": np.mean(own), f"node_{name}_worst": worst(own)}
     assert {name: final[name] for name in expected} == pytest.approx(expected, rel=1e-9)
-    assert f"perplexity {expected['perplexity']:.4f}" in describe(final)
+    assert f"perplexity {expected['perplexity']:.4f}" in format_evaluation_line(final)
 
 
 def test_the_cross_entropy_of_pytorch_takes_classes_on_the_last_axis_too():
@@ -95,7 +95,7 @@ def test_padding_is_excluded_from_all_metrics():
     trainer = Trainer(
         design("ring", 4), settings(steps=2, lr=1.0), data=(train_set, TensorDataset(x, y)), model=Bigrams
     )
-    trainer.evaluator.chunk = 7
+    trainer.evaluator.batch_size = 7
     final = trainer.run().final
     expected = by_hand(final_parameters(trainer).mean(axis=0).reshape(TOKENS, TOKENS), x, y)
     assert {name: final[name] for name in expected} == pytest.approx(expected, rel=1e-9)

@@ -23,7 +23,7 @@ def learner():
 
 
 def slow_weights(one):
-    return torch.cat(one.state.pair()[0]).numpy()
+    return torch.cat(one.state.clone_both_copies()[0]).numpy()
 
 
 def test_slow_weights_include_outer_steps_and_averagings():

@@ -12,9 +12,9 @@ import torch
 from topokit.designer import design
 from topokit.errors import InputError, TopokitError
 from topokit_cli.main import main
-from topokit_trainer.common.ranks.error_file import record_errors
+from topokit_trainer.common.ranks.error_file import install_error_hook
 from topokit_trainer.common.ranks.run_store import launcher_store
-from topokit_trainer.common.ranks.world import BrokenOffError, PeerLostError, World
+from topokit_trainer.common.ranks.world import CollectiveFailedError, PeerLostError, World
 from topokit_trainer.gossip import GossipMixer
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.launch import command
@@ -146,9 +146,9 @@ def test_torchrun_gets_the_error_of_the_rank_that_failed(tmp_path, monkeypatch):
     said, file = [], tmp_path / "error.json"
     monkeypatch.setattr(sys, "excepthook", lambda kind, error, trace: said.append(error))
     monkeypatch.setenv("TORCHELASTIC_ERROR_FILE", str(file))
-    record_errors()
-    record_errors()
-    errors = [BrokenOffError("rank 2 is lost"), ValueError("negative"), KeyError("later")]
+    install_error_hook()
+    install_error_hook()
+    errors = [CollectiveFailedError("rank 2 is lost"), ValueError("negative"), KeyError("later")]
     for error in errors:
         sys.excepthook(type(error), error, None)
         assert file.exists() == (error is not errors[0])
@@ -172,7 +172,7 @@ def test_an_error_of_one_rank_is_shown_without_rank_0(is_launched, status, sched
 def test_a_busy_rank_does_not_hide_the_error_of_another(error):
     timed_out = PeerLostError("an all-gather", RuntimeError("Timed out"))
     gather = mock.patch.object(World, "gather", side_effect=timed_out)
-    with gather, pytest.raises(type(error)) as raised, World(1, 2).agreed():
+    with gather, pytest.raises(type(error)) as raised, World(1, 2).raising_on_all_ranks():
         raise error
     assert raised.value is error
 

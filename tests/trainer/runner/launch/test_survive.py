@@ -16,7 +16,7 @@ from topokit_cli.main import main
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.launch import forked, launcher
 from topokit_trainer.runner.launch.forked import start_program
-from topokit_trainer.runner.launch.launcher import Launcher, Survival, survival_policy
+from topokit_trainer.runner.launch.launcher import Launcher, SurvivalPolicy, survival_policy
 
 from support.processes import dummy_rank
 from support.processes.launched import rank_pids
@@ -45,7 +45,7 @@ class Run:
         self.folder, self.size, self.said, self.outcome = folder, size, [], None
         words = [dummy_rank.__file__, str(folder)]
         config = TrainConfig(out=folder, timeout=timeout or 60)
-        self.launcher = Launcher(words, size, config, None if timeout else Survival(**survival), self.said.append)
+        self.launcher = Launcher(words, size, config, None if timeout else SurvivalPolicy(**survival), self.said.append)
         self.thread = threading.Thread(target=self.run)
 
     def run(self):
@@ -183,9 +183,9 @@ def lives(pid):
 
 
 def test_the_survival_policy_depends_on_the_algorithm():
-    assert survival_policy("async-gossip", TrainConfig(), 4) == Survival(3, None)
+    assert survival_policy("async-gossip", TrainConfig(), 4) == SurvivalPolicy(3, None)
     config = TrainConfig(on_failure="reweight", lost_after=2)
-    assert survival_policy("dsgd", config, 4) == Survival(0, 3)
+    assert survival_policy("dsgd", config, 4) == SurvivalPolicy(0, 3)
 
 
 @pytest.mark.parametrize(

@@ -18,8 +18,8 @@ from topokit_trainer import Data, TrainConfig, Trainer
 from topokit_trainer.common.seeding import keyed_generator
 from topokit_trainer.runner.local.data import (
     NodeBatches,
+    as_data,
     dirichlet_partition,
-    given_data,
     iid_partition,
     labels_of,
     load_data,
@@ -298,9 +298,9 @@ def test_missing_mnist_folder_or_files(tmp_path):
 def test_data_is_given_as_a_pair_or_by_a_function():
     pair = (blobs().train, blobs().test)
     for given_pair in (pair, list(pair), lambda: pair, Data(*pair)):
-        assert given_data(given_pair).train is pair[0]
+        assert as_data(given_pair).train is pair[0]
     with pytest.raises(InputError, match="data must be a pair \\(training set, test set\\), not int"):
-        given_data(3)
+        as_data(3)
 
 
 @pytest.mark.parametrize("seed", [0, 2**32 - 1, 2**70])

@@ -13,7 +13,12 @@ from topokit.designer import design
 from topokit.errors import InputError
 from topokit_trainer import Trainer
 from topokit_trainer.runner.local import optimizers
-from topokit_trainer.runner.local.optimizers import PerNodeOptimizer, StackedOptimizer, group_names, is_elementwise
+from topokit_trainer.runner.local.optimizers import (
+    PerNodeOptimizer,
+    StackedOptimizer,
+    is_elementwise,
+    parameter_names_by_group,
+)
 from topokit_trainer.runner.local.stacks import NodeStacks
 
 from support.cases.problems import CLASSES, FEATURES, blobs, settings
@@ -80,7 +85,7 @@ TOLERANCE = {"lbfgs": 1e-5, "muon": 1e-3}
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
 def test_the_trial_for_elementwise_optimizers_takes_any_type_and_changes_nothing(name, dtype):
     template = model().to(dtype)
-    stacks = NodeStacks(template, 1, group_names(template, ALL[name](template)))
+    stacks = NodeStacks(template, 1, parameter_names_by_group(template, ALL[name](template)))
     before, state = stacks.stacks[0].detach().clone(), torch.get_rng_state()
     assert is_elementwise(stacks, ALL[name]) is (name in ELEMENTWISE)
     assert torch.equal(stacks.stacks[0].detach(), before)
@@ -249,7 +254,7 @@ def test_steps_in_blocks_are_those_of_whole_stacks(name, monkeypatch):
     monkeypatch.setattr(optimizers, "CPU_BLOCK_ELEMENTS", 16)  # blocks end within rows
     net = model().double()
     template = ELEMENTWISE[name](net)
-    stacks = NodeStacks(net, NODES, group_names(net, template))
+    stacks = NodeStacks(net, NODES, parameter_names_by_group(net, template))
     stacked = StackedOptimizer(stacks, template, lambda optimizer: lr_scheduler.ExponentialLR(optimizer, 0.5))
     copies = [nn.Parameter(stack.detach().clone()) for stack in stacks.stacks]
     whole = type(template)([group | {"params": [x]} for group, x in zip(template.param_groups, copies, strict=True)])
@@ -269,5 +274,5 @@ def test_a_hook_runs_once_in_each_step_of_large_stacks(monkeypatch):
     net, calls = model(), []
     template = ELEMENTWISE["adam"](net)
     template.register_step_post_hook(lambda *_: calls.append("step"))
-    StackedOptimizer(NodeStacks(net, NODES, group_names(net, template)), template, None).step()
+    StackedOptimizer(NodeStacks(net, NODES, parameter_names_by_group(net, template)), template, None).step()
     assert calls == ["step"]

@@ -10,7 +10,7 @@ from topokit.errors import InputError
 from topokit_trainer import TrainConfig, Trainer
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.local import pace as paces
-from topokit_trainer.runner.local.pace import Pace, pace_of
+from topokit_trainer.runner.local.pace import Slowdown, slowdown_for_rank
 
 from support.processes.ranks import run_ranks
 from support.runner.async_workers import Drowsy
@@ -46,7 +46,7 @@ def clock(monkeypatch):
 
 @pytest.mark.parametrize("by", ["sleep", "burn"])
 def test_a_gradient_is_slowed_down_by_the_given_factor(clock, by):
-    with Pace(0.25, by):
+    with Slowdown(0.25, by):
         clock.advance("work", 0.05)
     assert clock.spent == pytest.approx({"work": 0.05, "sleep": 0, "burn": 0} | {by: 0.15}, rel=0.01)
 
@@ -55,16 +55,16 @@ def test_queued_gpu_work_counts_as_computation(clock, monkeypatch):
     monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
     stream = SimpleNamespace(synchronize=lambda: clock.advance("work", 0.05))
     monkeypatch.setattr(torch.cuda, "current_stream", lambda: stream)
-    with Pace(0.25, "sleep"):
+    with Slowdown(0.25, "sleep"):
         pass  # a kernel is started, and runs for 50 ms
     assert clock.spent["sleep"] == pytest.approx(0.15)  # what ran before it does not count
 
 
 def test_a_suspension_does_not_count_as_computation(monkeypatch):
     times, waits = iter([0, 0.01, 1, 4]), []
-    monkeypatch.setattr(paces, "seconds_when_done", lambda: next(times))
+    monkeypatch.setattr(paces, "synchronized_time", lambda: next(times))
     monkeypatch.setattr(paces, "time", SimpleNamespace(perf_counter=lambda: 0, sleep=waits.append))
-    pace = Pace(0.1)
+    pace = Slowdown(0.1)
     for _ in range(2):
         with pace:
             pass
@@ -76,16 +76,16 @@ def test_an_error_is_raised_without_delay(clock):
         clock.advance("work", 0.01)
         raise ValueError("out of order")
 
-    with pytest.raises(ValueError, match="out of order"), Pace(0.001, "sleep"):
+    with pytest.raises(ValueError, match="out of order"), Slowdown(0.001, "sleep"):
         fail()
     assert clock.spent["sleep"] == 0
 
 
 def test_the_times_of_nodes_on_one_rank_add_up():
     config = TrainConfig(speeds="1,0:0.1")
-    assert pace_of(config, 4, World(rank=0, size=4)).speed == pytest.approx(0.1)
-    assert pace_of(config, 4, World(rank=0, size=2)).speed == pytest.approx(2 / 11)
-    assert pace_of(config, 4, World(rank=1, size=2)).speed == 1
+    assert slowdown_for_rank(config, 4, World(rank=0, size=4)).speed == pytest.approx(0.1)
+    assert slowdown_for_rank(config, 4, World(rank=0, size=2)).speed == pytest.approx(2 / 11)
+    assert slowdown_for_rank(config, 4, World(rank=1, size=2)).speed == 1
 
 
 @pytest.mark.parametrize(
@@ -94,7 +94,7 @@ def test_the_times_of_nodes_on_one_rank_add_up():
 )
 def test_invalid_speeds_are_refused(speeds, message):
     with pytest.raises(InputError, match=message):
-        pace_of(TrainConfig(speeds=speeds), 4, World(size=4))
+        slowdown_for_rank(TrainConfig(speeds=speeds), 4, World(size=4))
 
 
 def test_one_process_takes_the_steps_of_its_nodes_together():

@@ -15,10 +15,10 @@ from topokit.designer import design
 from topokit.errors import InputError
 from topokit.names import as_schedule
 from topokit_trainer import Data, Trainer
-from topokit_trainer.common.seeding import seeded
+from topokit_trainer.common.seeding import seeded_global_rngs
 from topokit_trainer.runner.local.data import labels_of
-from topokit_trainer.runner.local.fingerprint import UNKNOWN_SPLIT, fingerprint, require_same_data
-from topokit_trainer.runner.local.samples import Prefetcher, Request, Samples
+from topokit_trainer.runner.local.fingerprint import NO_FINGERPRINT_NOTE, fingerprint, require_same_data
+from topokit_trainer.runner.local.samples import BatchRequest, Prefetcher, Samples
 
 from support.cases.own_models import PAIRS, SIZE, Net, Noisy, Scaled, X, Y, calling
 from support.cases.problems import settings
@@ -54,11 +54,11 @@ def test_seeding_can_be_nested_and_leaves_the_generators_alone():
     def draw():
         return Noisy(X, Y)[0][0].tolist()
 
-    with seeded(1):
+    with seeded_global_rngs(1):
         expected = [draw(), draw()]
-    with seeded(1):
+    with seeded_global_rngs(1):
         first = draw()
-        with seeded(2):
+        with seeded_global_rngs(2):
             assert draw() not in expected
         assert [first, draw()] == expected
 
@@ -70,7 +70,7 @@ def test_seeding_restores_all_gpus():
 
     torch.cuda.manual_seed_all(7)
     before = states()
-    with seeded(3, torch.device("cuda", 0)):
+    with seeded_global_rngs(3, torch.device("cuda", 0)):
         assert states()[0] != before[0]
     assert states() == before
 
@@ -122,7 +122,7 @@ def test_a_checkpoint_without_a_fingerprint_resumes_with_a_note(tmp_path):
     file.write_text(json.dumps(header))
     lines = []
     trainer_of(lambda: (PAIRS, PAIRS), out=tmp_path, steps=4, report=lines.append).run()
-    assert {f"note: {UNKNOWN_SPLIT}", "resuming after step 2"} <= set(lines)
+    assert {f"note: {NO_FINGERPRINT_NOTE}", "resuming after step 2"} <= set(lines)
 
 
 class Flipped(Subset):
@@ -201,7 +201,9 @@ class Readers:
 
 @pytest.mark.integration
 def test_workers_read_the_batches_of_nodes_with_different_speeds():
-    prefetcher = Prefetcher(Samples(Readers()).with_workers(2), lambda node, number: Request([1000 * node + number]))
+    prefetcher = Prefetcher(
+        Samples(Readers()).with_workers(2), lambda node, number: BatchRequest([1000 * node + number])
+    )
     counts = [0, 0, 0]
     for node in random.Random(0).choices(range(3), [10, 3, 1], k=80):
         [(index, reader)] = prefetcher.get([(node, counts[node])])
@@ -244,5 +246,5 @@ class Negated(Subset):
 
 
 def test_a_part_of_a_subclass_of_subset_keeps_its_transform():
-    inputs, _ = Samples(Subset(Subset(Negated(), [3, 2, 1]), [2, 0])).read(Request([0, 1]))
+    inputs, _ = Samples(Subset(Subset(Negated(), [3, 2, 1]), [2, 0])).read(BatchRequest([0, 1]))
     assert torch.equal(inputs, -X[[1, 3]])

@@ -8,7 +8,7 @@ from topokit.errors import InputError
 from topokit_trainer import TrainConfig, Trainer, train
 from topokit_trainer.runner.local.data import labels_of, load_data
 from topokit_trainer.runner.local.text import MAX_TEST_SAMPLES, read_texts
-from topokit_trainer.runner.record.plots import plot_details
+from topokit_trainer.runner.record.plots import plot_single_run
 
 from support.cases.problems import settings
 
@@ -124,7 +124,7 @@ def test_a_run_on_text_by_genre(folder):
     assert rows[-1]["perplexity"] < 0.7 * rows[0]["perplexity"]
     assert "perplexity" in lines[-1]
     assert "accuracy" not in lines[-1]
-    assert "Test perplexity" in [axes.get_title("left") for axes in plot_details("run", rows).axes]
+    assert "Test perplexity" in [axes.get_title("left") for axes in plot_single_run("run", rows).axes]
     trainer = Trainer(schedule, config)
     labels = trainer.data.train.labels
     genres = [set(labels[share].tolist()) for share in trainer.nodes.batches.shares.values()]

@@ -8,7 +8,7 @@ from torch.optim.swa_utils import AveragedModel
 
 from topokit import design
 from topokit_trainer import Trainer
-from topokit_trainer.common.parameters.untrained import Kind, kinds_of
+from topokit_trainer.common.parameters.untrained import Kind, classify_untrained_tensors
 from topokit_trainer.elastic import ElasticMixer
 
 from support.cases.problems import blobs, settings
@@ -75,7 +75,7 @@ def test_the_kinds_of_state():
     model["shadow"].register_buffer("headweight", torch.zeros(4, 4))  # as in latent diffusion
     model["shadow"].register_buffer("weight", torch.zeros(4, 4))
     model["normalizer"].register_buffer("running_mean", torch.zeros(4))  # training reads it
-    kinds = kinds_of(model, set(net.parameters()))
+    kinds = classify_untrained_tensors(model, set(net.parameters()))
     named = {name: kinds[x] for name, x in model.state_dict(keep_vars=True).items() if x in kinds}
     assert {kind: {name for name in named if named[name] is kind} for kind in Kind} == {
         Kind.STATISTIC: {"norm.running_mean", "norm.running_var", "norm.num_batches_tracked"},

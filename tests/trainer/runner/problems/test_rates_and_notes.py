@@ -12,7 +12,7 @@ from topokit import design
 from topokit.errors import InputError
 from topokit_trainer import Problem, TrainConfig, sweep, train
 from topokit_trainer.runner.config import arguments_from_config
-from topokit_trainer.runner.problems.default_rate import with_default_rate
+from topokit_trainer.runner.problems.default_rate import with_default_lr
 
 pytestmark = pytest.mark.integration
 
@@ -59,7 +59,7 @@ def test_the_default_rate_follows_unscaled_features(problem, curvature, density,
 
 def test_only_the_default_rate_of_sgd_is_lowered():
     def rate(config):
-        return with_default_rate(replace(config, problem=config.problem or "quadratic"), RING)[0].lr
+        return with_default_lr(replace(config, problem=config.problem or "quadratic"), RING)[0].lr
 
     for copied in (replace, deepcopy, lambda config: pickle.loads(pickle.dumps(config))):
         assert (rate(copied(TrainConfig())), rate(copied(TrainConfig(lr=0.1)))) == (0.005, 0.1)

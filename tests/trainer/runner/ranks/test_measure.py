@@ -14,12 +14,12 @@ from tuned_steps import ALONE
 
 from topokit.errors import InputError
 from topokit.network import Network
-from topokit.text.commands import option_words
-from topokit_cli.commands.measure import _in_words, _show_step, _train_options
+from topokit.text.commands import options_to_argv
+from topokit_cli.commands.measure import _format_train_options, _replace_inf_with_unlimited, _report_step_cost
 from topokit_cli.main import main
 from topokit_trainer import TrainConfig, Trainer
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.runner.launch.step_cost import measure_step, noise_ratio
+from topokit_trainer.runner.launch.step_cost import estimate_noise_scale, measure_step
 from topokit_trainer.runner.ranks.measure import (
     MeasureSettings,
     RankLocation,
@@ -113,7 +113,11 @@ def measured(tmp_path_factory):
 
 
 def test_limits_that_do_not_exist_are_shown_as_unlimited():
-    assert _in_words(("host", "send", "inside"), ("inf", "inf", "1Gbit/s")) == ["inf", "unlimited", "1Gbit/s"]
+    assert _replace_inf_with_unlimited(("host", "send", "inside"), ("inf", "inf", "1Gbit/s")) == [
+        "inf",
+        "unlimited",
+        "1Gbit/s",
+    ]
 
 
 @pytest.mark.dist
@@ -146,7 +150,7 @@ def test_errors_are_reported_on_all_ranks(measured):
 
 def test_a_training_step_in_one_process(capsys, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("topokit_trainer.runner.launch.step_cost.SECONDS", 0.0)  # the least number of steps
+    monkeypatch.setattr("topokit_trainer.runner.launch.step_cost.MIN_TIMED_SECONDS", 0.0)  # the least number of steps
     assert main(["measure", "--model", "mlp", "--optimizer", "adam", "--batch-size", "16", "--json"]) == 0
     out, err = capsys.readouterr()
     found = json.loads(out)
@@ -165,11 +169,13 @@ def with_frozen_base():
 
 
 def test_a_frozen_base_is_measured_apart_and_the_planner_accepts_the_results(capsys, monkeypatch):
-    monkeypatch.setattr("topokit_trainer.runner.launch.step_cost.SECONDS", 0.0)
+    monkeypatch.setattr("topokit_trainer.runner.launch.step_cost.MIN_TIMED_SECONDS", 0.0)
     settings = {"model": f"{__name__}:with_frozen_base", "batch_size": 16, "lr": 0.01}
     cost = measure_step(TrainConfig(algorithm="dsgd", device="cpu", **settings), World())
     assert (cost.model_bytes, cost.frozen_bytes) == (4 * 1010, 4 * 6500)
-    words = list(option_words(_show_step(cost) | {"train_options": _train_options(settings | {"steps": 5})}))
+    words = list(
+        options_to_argv(_report_step_cost(cost) | {"train_options": _format_train_options(settings | {"steps": 5})})
+    )
     assert "--model-size 4.04kB --frozen-size 26kB" in " ".join(words)
     assert main(["design", "--nodes", "2", *words]) == 0
     assert f"--model {__name__}:with_frozen_base --batch-size 16 --lr 0.01\n" in capsys.readouterr().out
@@ -218,4 +224,4 @@ def test_the_noise_scale_is_that_of_known_gradients():
     data = torch.utils.data.TensorDataset(inputs, torch.zeros(8000, dtype=torch.int64))
     parts = {"model": lambda: torch.nn.Linear(100, 2, bias=False), "loss": lambda logits, _: logits.mean()}
     nodes = Trainer(ALONE, TrainConfig(batch_size=16, device="cpu"), data=(data, data), **parts).nodes
-    assert noise_ratio(nodes, 20, float("inf")) == pytest.approx(64 / 16, rel=0.15)
+    assert estimate_noise_scale(nodes, 20, float("inf")) == pytest.approx(64 / 16, rel=0.15)

@@ -10,7 +10,7 @@ import pytest
 
 from topokit.errors import InputError
 from topokit_trainer import TrainConfig
-from topokit_trainer.runner.record.code_hashes import RunCode
+from topokit_trainer.runner.record.code_hashes import UserCodeHashes
 from topokit_trainer.runner.record.object_hashes import ObjectHashes, is_library
 
 from support.processes.launched import environment
@@ -120,7 +120,7 @@ def store(folder, record):
 @pytest.mark.parametrize("code", CELLS)
 def test_only_an_edit_that_matters_is_refused(cell, code, tmp_path):
     def code_of(text):
-        return RunCode(TrainConfig(), {"loss": cell(text).f}, tmp_path)
+        return UserCodeHashes(TrainConfig(), {"loss": cell(text).f}, tmp_path)
 
     store(tmp_path, code_of(code).record)
     code_of("\n\n" + code.replace("77", "78")).require_same()
@@ -132,8 +132,8 @@ def test_only_an_edit_that_matters_is_refused(cell, code, tmp_path):
 def test_new_processes_give_the_same_hashes():
     cells = [*CELLS, "f = torch.compile(lambda x: 11 * x)"]
     script = (
-        f"{IMPORTS}from topokit_trainer.runner.record.code_hashes import RunCode\n"
-        f"for code in {cells}:\n exec(code)\n print(RunCode(TrainConfig(), dict(loss=f), pathlib.Path()).record)"
+        f"{IMPORTS}from topokit_trainer.runner.record.code_hashes import UserCodeHashes\n"
+        f"for code in {cells}:\n exec(code)\n print(UserCodeHashes(TrainConfig(), dict(loss=f), pathlib.Path()).record)"
     )
     command = [sys.executable, "-c", script]
     first, second = (
@@ -175,7 +175,7 @@ def test_floats_that_another_processor_rounds_differently_only_warn(cell, tmp_pa
         values = (
             f"x = np.random.default_rng(0).random(70_000) * (1 + {error} * np.random.default_rng(1).random(70_000))"
         )
-        return RunCode(TrainConfig(), {"loss": cell(f"{values}\na = {array}\nf = lambda: a").f}, tmp_path)
+        return UserCodeHashes(TrainConfig(), {"loss": cell(f"{values}\na = {array}\nf = lambda: a").f}, tmp_path)
 
     store(tmp_path, code_of(0).record)
     with pytest.warns(RuntimeWarning, match="no more than rounding would"):
@@ -186,7 +186,7 @@ def test_floats_that_another_processor_rounds_differently_only_warn(cell, tmp_pa
 
 def test_rounding_does_not_hide_another_change_of_the_same_variable(cell, tmp_path):
     def code_of(value):
-        return RunCode(TrainConfig(), {"loss": cell(f"a = {value}\nf = lambda: a").f}, tmp_path)
+        return UserCodeHashes(TrainConfig(), {"loss": cell(f"a = {value}\nf = lambda: a").f}, tmp_path)
 
     store(tmp_path, code_of("[np.arange(9.0), np.ones(9), 'mean']").record)
     for value in ("[np.arange(9.0), np.ones(9), 'sum']", "[np.ones(9), np.arange(9.0), 'mean']"):
@@ -197,7 +197,7 @@ def test_rounding_does_not_hide_another_change_of_the_same_variable(cell, tmp_pa
 @pytest.mark.parametrize(("old", "new"), [("inf", "0.5"), ("-inf", "-0.5"), ("nan", "0.25"), ("inf", "-inf")])
 def test_a_finite_value_differs_from_infinity_by_more_than_rounding(cell, tmp_path, old, new):
     def code_of(value):
-        return RunCode(TrainConfig(), {"loss": cell(f"limit = float({value!r})\nf = lambda: limit").f}, tmp_path)
+        return UserCodeHashes(TrainConfig(), {"loss": cell(f"limit = float({value!r})\nf = lambda: limit").f}, tmp_path)
 
     store(tmp_path, code_of(old).record)
     with pytest.raises(InputError, match="the code of loss"):
@@ -217,11 +217,11 @@ def test_a_problem_in_float32_resumes_after_other_rounding(cell):
 def test_a_folder_with_the_hashes_of_0_8_resumes_until_it_is_edited(cell, tmp_path):
     code = "f = lambda x: print(x, 11, sep='')"
     released = {"--python": "{}.{}".format(*sys.version_info)}
-    released["loss: "] = ObjectHashes(cell(code).f, as_released=True).found[""].digest
+    released["loss: "] = ObjectHashes(cell(code).f, as_released=True).by_name[""].digest
     store(tmp_path, released)
-    RunCode(TrainConfig(), {"loss": cell(code).f}, tmp_path).require_same()
+    UserCodeHashes(TrainConfig(), {"loss": cell(code).f}, tmp_path).require_same()
     with pytest.raises(InputError, match="the code of loss"):
-        RunCode(TrainConfig(), {"loss": cell(code.replace("11", "12")).f}, tmp_path).require_same()
+        UserCodeHashes(TrainConfig(), {"loss": cell(code.replace("11", "12")).f}, tmp_path).require_same()
 
 
 def test_a_start_time_is_named_and_the_advice_works(cell, tmp_path):
@@ -239,7 +239,9 @@ def test_a_start_time_is_named_and_the_advice_works(cell, tmp_path):
 
 
 def test_a_part_cannot_be_added_or_left_out(tmp_path):
-    plain, scheduled = (RunCode(TrainConfig(), parts, tmp_path) for parts in ({"on_step": print}, {"scheduler": print}))
+    plain, scheduled = (
+        UserCodeHashes(TrainConfig(), parts, tmp_path) for parts in ({"on_step": print}, {"scheduler": print})
+    )
     for then, now in ((plain, scheduled), (scheduled, plain)):
         store(tmp_path, then.record)
         with pytest.raises(InputError, match="the code of scheduler changed"):
@@ -294,16 +296,16 @@ def test_modules_are_hashed_as_files_and_as_loaded_objects(cell, tmp_path, monke
     (tmp_path / "hashed_late.py").write_text("b = 1")
     (tmp_path / "hashed.py").write_text("a = 'mean'\ndef f():\n import hashed_late\n return a")
     config = TrainConfig(loss="hashed:f")
-    record = RunCode(config, {}, tmp_path).record
+    record = UserCodeHashes(config, {}, tmp_path).record
     store(tmp_path, record | {"--python": "3.0", "loss: ": "other bytecode"})
-    RunCode(config, {}, tmp_path).require_same()
+    UserCodeHashes(config, {}, tmp_path).require_same()
     store(tmp_path, record)
     cell("import hashed\nhashed.a = 'median'")
     with pytest.raises(InputError, match=r"the code of loss \(a\) changed"):
-        RunCode(config, {}, tmp_path).require_same()
+        UserCodeHashes(config, {}, tmp_path).require_same()
     (tmp_path / "hashed_late.py").write_text("b = 2")
     with pytest.raises(InputError, match="the code of hashed_late changed"):
-        RunCode(config, {}, tmp_path).require_same()
+        UserCodeHashes(config, {}, tmp_path).require_same()
 
 
 def test_a_sweep_reuses_runs_until_the_code_is_edited(cell):
@@ -334,7 +336,7 @@ topokit_trainer.sweep("ring", algorithm=["dsgd", make()], seed=[0, 1], **options
 )
 def test_options_that_the_code_never_names_may_change(cell, code, tmp_path):
     def code_of(text):
-        return RunCode(TrainConfig(), {"model": cell(text).f}, tmp_path)
+        return UserCodeHashes(TrainConfig(), {"model": cell(text).f}, tmp_path)
 
     store(tmp_path, code_of(code).record)
     with pytest.warns(RuntimeWarning, match="epochs.* changed since the run"):
@@ -371,7 +373,7 @@ def test_a_scheduler_may_read_the_steps_of_a_run_that_is_extended(cell):
 
 def test_sets_with_reference_cycles_can_be_hashed(cell, tmp_path):
     f = cell("class A: pass\nf = [A() for _ in range(20)]\nfor a in f: a.peers = set(f)").f
-    code = RunCode(TrainConfig(), {"loss": f}, tmp_path)
+    code = UserCodeHashes(TrainConfig(), {"loss": f}, tmp_path)
     store(tmp_path, code.record)
     with pytest.warns(RuntimeWarning, match="cannot check whether the set in loss"):
         code.require_same()

@@ -11,7 +11,7 @@ from torch.utils.data import TensorDataset
 from topokit.designer import design
 from topokit_trainer import TrainConfig, compare_runs, train
 from topokit_trainer.runner.record import estimates
-from topokit_trainer.runner.record.telemetry import describe
+from topokit_trainer.runner.record.telemetry import format_evaluation_line
 
 from support.cases.problems import CLASSES, FEATURES, blobs, linear, settings
 from support.processes.ranks import run_ranks
@@ -63,7 +63,7 @@ def test_estimates_are_marked_and_close_and_the_last_evaluation_is_exact():
     found = train(RING, CONFIG, **PARTS).metrics
     exact = train(RING, replace(CONFIG, exact_eval=True), **PARTS).metrics
     assert [row["estimated"] for row in found + exact] == ["all"] * 3 + [None] * 5
-    assert [describe(row).count("~") for row in found] == [4, 4, 4, 0]
+    assert [format_evaluation_line(row).count("~") for row in found] == [4, 4, 4, 0]
     assert all(row.keys() == exact[0].keys() for row in found)
     assert values(found) == pytest.approx(values(exact), rel=0.1, abs=0.05)
     assert values(found[-1:]) == values(exact[-1:])
@@ -80,7 +80,7 @@ def test_nodes_that_agree_have_the_metrics_of_their_average():
 @pytest.mark.parametrize("loss_of_average", [9.0, torch.inf])
 def test_a_bad_average_leaves_the_estimates_in_range(loss_of_average):
     on_sample = torch.tensor([loss_of_average, 0.25, 8])
-    found = estimates.corrected(torch.tensor([[0.5, 0.9, 3]]), on_sample, torch.tensor([7, 0.5, 4]))
+    found = estimates.correct_for_sample_bias(torch.tensor([[0.5, 0.9, 3]]), on_sample, torch.tensor([7, 0.5, 4]))
     assert found.tolist() == [[0.5, 1, 1.5]]
 
 

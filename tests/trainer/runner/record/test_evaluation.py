@@ -13,7 +13,7 @@ from topokit.designer import design
 from topokit.errors import InputError
 from topokit_trainer import Trainer, train
 from topokit_trainer.runner.record.evaluation import Evaluator
-from topokit_trainer.runner.record.telemetry import describe
+from topokit_trainer.runner.record.telemetry import format_evaluation_line
 from topokit_trainer.runner.stored_run import read_metrics
 
 from support.cases.problems import CLASSES, FEATURES, Softmax, blobs, linear, settings
@@ -83,7 +83,7 @@ def test_metrics_do_not_depend_on_the_evaluation_batch_size(wrap, chunk):
     test = wrap(trainer.data.test)
     assert len(test) == 31
     evaluator = Evaluator(nodes.stacks, trainer.evaluator.loss, test, trainer.world, torch.float64)
-    evaluator.chunk = chunk
+    evaluator.batch_size = chunk
     x, y = (t.numpy() for t in trainer.data.test.tensors)
     found, expected = evaluator({"": nodes.uniform})[""], figures(final_parameters(trainer), x, y)
     assert found == pytest.approx(expected, rel=1e-12 if wrap is not Plain else 1e-6)
@@ -125,7 +125,7 @@ def test_average_only_skips_the_nodes():
     )
     left_out = {f"node_{name}_{which}": None for name in ("loss", "accuracy") for which in ("mean", "worst")}
     assert average == every | left_out | {"seconds": average["seconds"]}
-    assert "nan" not in describe(average)
+    assert "nan" not in format_evaluation_line(average)
 
 
 @pytest.mark.parametrize("as_tensors", [True, False])
@@ -145,7 +145,7 @@ def test_split_evaluation_gives_each_test_sample_to_one_node(as_tensors):
     assert [final["node_loss_mean"], final["node_accuracy_mean"]] == pytest.approx(np.mean(by_hand, axis=0))
     assert [final["loss"], final["accuracy"]] == pytest.approx(loss_and_accuracy(X.mean(0), x.numpy(), y.numpy()))
     assert final["node_accuracy_worst"] is final["node_loss_worst"] is None
-    assert "nan" not in describe(final)
+    assert "nan" not in format_evaluation_line(final)
 
 
 def test_split_evaluation_needs_a_test_sample_per_node():
@@ -253,4 +253,4 @@ def test_a_run_that_diverges_leaves_readable_metrics(tmp_path):
     assert rows[-1]["consensus_distance"] is None
     assert any("nan" in line for line in lines)
     assert ["has diverged" in line for line in lines].count(True) == 1
-    assert "test loss      nan" in describe(rows[-1])
+    assert "test loss      nan" in format_evaluation_line(rows[-1])

@@ -129,7 +129,7 @@ def test_a_launcher_is_not_needed(monkeypatch):
         assert (world.rank, world.size, world.backend) == (0, 1, None)
         assert not torch.distributed.is_initialized()
         assert world.gather(3) == [3]
-        with pytest.raises(ZeroDivisionError), world.agreed():
+        with pytest.raises(ZeroDivisionError), world.raising_on_all_ranks():
             _ = 1 / 0
 
 

@@ -28,7 +28,7 @@ from topokit.schedule import Schedule
 
 
 @dataclass(frozen=True)
-class Dynamics:
+class AcidDynamics:
     """The constants of the dynamics in this module's docstring."""
 
     eta: float = 0.0
@@ -41,22 +41,22 @@ class Dynamics:
         return self.eta > 0
 
 
-def dynamics_of(schedule: Schedule, accelerated: bool, local_steps: int = 1) -> Dynamics:
+def acid_dynamics_of(schedule: Schedule, accelerated: bool, local_steps: int = 1) -> AcidDynamics:
     """Return the constants for a schedule, with or without A²CiD². Local steps slow the dynamics down."""
     if not accelerated:
-        return Dynamics()
+        return AcidDynamics()
     constants = acid_constants_of(schedule)
-    return Dynamics(constants.eta / local_steps, constants.alpha, constants.alpha_tilde)
+    return AcidDynamics(constants.eta / local_steps, constants.alpha, constants.alpha_tilde)
 
 
-class Pair:
+class AcidState:
     """The parameters x of one node and its second copy x~, for both simulated and real clocks.
 
     The second copy is stored as ``x~ = x + scale[0] * lead``. Without acceleration, `lead` is empty. In this form,
     mixing changes only x and one scalar, and a gradient step changes only x. Both need at most one pass over `lead`.
     """
 
-    def __init__(self, dynamics: Dynamics, x: Sequence[Tensor], lead: Sequence[Tensor], scale: FloatArray) -> None:
+    def __init__(self, dynamics: AcidDynamics, x: Sequence[Tensor], lead: Sequence[Tensor], scale: FloatArray) -> None:
         self.dynamics = dynamics
         self.x = x
         self.lead = lead

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from torch import Tensor
 
 from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock, Membership
-from topokit_trainer.common.mixing.consensus import sum_of_rows, sum_type
-from topokit_trainer.common.transport.distributed import RankTransport, ring_bytes
+from topokit_trainer.common.mixing.consensus import accumulation_dtype, sum_of_rows
+from topokit_trainer.common.transport.distributed import RankTransport, ring_all_reduce_bytes
 from topokit_trainer.common.transport.interface import Transport
 
 
@@ -31,7 +31,7 @@ class AllReduce(Averaging):
         assert isinstance(transport, RankTransport), "only a process group has an all-reduce"
         nodes = self.members.living
         row_bytes = sum(x[:1].nbytes for x in block.values)
-        self.members.count_bytes(nodes * ring_bytes(nodes, row_bytes))
+        self.members.count_bytes(nodes * ring_all_reduce_bytes(nodes, row_bytes))
         totals = [_sum_local_rows(x) for x in block.values]
         factor = self.own_factor
         if factor != 1:
@@ -44,7 +44,7 @@ class AllReduce(Averaging):
 
 def _sum_local_rows(x: Tensor) -> Tensor:
     """Return the sum of the rows as one row, in at least float32."""
-    dtype = sum_type(x.dtype)
+    dtype = accumulation_dtype(x.dtype)
     if len(x) == 1:
         return x.to(dtype)
     return sum_of_rows(x).unsqueeze(0).to(dtype)

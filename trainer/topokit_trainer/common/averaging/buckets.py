@@ -24,16 +24,21 @@ from topokit_trainer.common.averaging.four_bit_mean import FourBitMean, FourBitP
 from topokit_trainer.common.averaging.header import WithHeader, header_block
 from topokit_trainer.common.averaging.interface import ExchangeBlock, Membership
 from topokit_trainer.common.averaging.pipeline import Pipeline
-from topokit_trainer.common.averaging.tree_routes import is_all_to_all, resumed, route_of
+from topokit_trainer.common.averaging.tree_routes import advance_stages, is_all_to_all, plan_tree_route
 from topokit_trainer.common.averaging.trees import TreeMean, connect_to_tree_neighbours
-from topokit_trainer.common.batches import joined
-from topokit_trainer.common.compression.four_bits.layout import blocks_of, matrices_of, message_bytes, tiles_of
-from topokit_trainer.common.mixing.consensus import sum_type
+from topokit_trainer.common.batches import cat_or_single
+from topokit_trainer.common.compression.four_bits.layout import (
+    group_matrices_into_blocks,
+    matrices_of,
+    message_bytes,
+    tiles_of,
+)
+from topokit_trainer.common.mixing.consensus import accumulation_dtype
 from topokit_trainer.common.parameters import layout
-from topokit_trainer.common.parameters.layout import Fragment, Layout, Roles
+from topokit_trainer.common.parameters.layout import Fragment, Layout, MatrixClassifier
 from topokit_trainer.common.parameters.rows import real_values
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.transport.background import Background
+from topokit_trainer.common.transport.background import BackgroundExchanges
 from topokit_trainer.common.transport.distributed import RankTransport
 from topokit_trainer.common.transport.interface import Transport
 
@@ -53,7 +58,7 @@ COMPRESSOR_OF_HALF_DTYPE = {torch.bfloat16: "bf16", torch.float16: "fp16"}
 class BucketMean(ABC):
     """Replaces buckets of gradients by their mean over the ranks, block by block."""
 
-    def __init__(self, background: Background) -> None:
+    def __init__(self, background: BackgroundExchanges) -> None:
         self.turn = 0  # the number of buckets so far, which seeds random compressors
         self._background = background
         self._errors: dict[Tensor, list[Tensor]] = {}  # each parameter's views into the errors of the blocks
@@ -63,9 +68,9 @@ class BucketMean(ABC):
     def error_of(self, parameter: Tensor) -> Tensor:
         """Return what compression has left out of a parameter's gradients so far, as a vector."""
         if parameter in self._errors:
-            return joined(self._errors[parameter])
+            return cat_or_single(self._errors[parameter])
         values = real_values(parameter)
-        return values.new_zeros(1, dtype=sum_type(values.dtype)).expand(values.numel())
+        return values.new_zeros(1, dtype=accumulation_dtype(values.dtype)).expand(values.numel())
 
     def replace_errors(self, errors: Mapping[Tensor, Tensor]) -> None:
         """Set the errors of some parameters, and clear those of the others."""
@@ -120,18 +125,18 @@ class BucketMean(ABC):
 class FourBitBuckets(BucketMean):
     """Averages with the codec in `compression.four_bits`, which itself handles spikes, overflow and unused tensors."""
 
-    def __init__(self, background: Background, world: World, trees: Sequence[Tree]) -> None:
+    def __init__(self, background: BackgroundExchanges, world: World, trees: Sequence[Tree]) -> None:
         super().__init__(background)
         self._world = world
         self._trees = trees
-        self._routes = [route_of(tree, world.rank, world.size) for tree in trees]
+        self._routes = [plan_tree_route(tree, world.rank, world.size) for tree in trees]
         connect_to_tree_neighbours(trees, world)
 
     def _split_into_blocks(self, bucket: Tensor, parameters: Sequence[Tensor]) -> Iterator[BlockAverager]:
         matrices = [matrix for parameter in parameters for matrix in matrices_of(real_values(parameter))]
         # With gloo, one block is encoded while others travel. With NCCL, more blocks would only add launches.
-        block_size = MAX_NCCL_BLOCK_VALUES if self._world.backend == "nccl" else layout.BLOCK
-        blocks = list(blocks_of(matrices, block_size))
+        block_size = MAX_NCCL_BLOCK_VALUES if self._world.backend == "nccl" else layout.BLOCK_VALUES
+        blocks = list(group_matrices_into_blocks(matrices, block_size))
         sizes = [sum(rows * columns for rows, columns in block) for block in blocks]
         spans = [slice(*bound) for bound in pairwise(accumulate(sizes, initial=0))]
         block_errors = self._regroup_errors_by_block(parameters, spans, torch.float32)
@@ -162,7 +167,7 @@ class FourBitBuckets(BucketMean):
         post = next(stages, None)
         while post is not None:
             wait = transport.start(*post)
-            post = resumed(stages, wait())
+            post = advance_stages(stages, wait())
             del wait  # it holds the received messages
         if values is not gradients:
             gradients.copy_(values)
@@ -179,7 +184,7 @@ class TreeBuckets(BucketMean):
 
     def __init__(
         self,
-        background: Background,
+        background: BackgroundExchanges,
         members: Membership,
         trees: Sequence[Tree],
         compressor: str | None,
@@ -196,7 +201,7 @@ class TreeBuckets(BucketMean):
             self._half_precision_means = {
                 dtype: TreeMean(members, trees, cast) for dtype, cast in COMPRESSOR_OF_HALF_DTYPE.items()
             }
-        self._roles = Roles(model)
+        self._roles = MatrixClassifier(model)
         size = sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
         self._whole_model = Fragment([], Layout([]), size)
         self._norms_and_errors: list[tuple[Tensor, Tensor]] = []  # each block's squared norm and errors in this step
@@ -228,7 +233,7 @@ class TreeBuckets(BucketMean):
         whole_bucket = Fragment([slice(0, len(bucket))], Layout(entries), len(bucket))
         shapes = whole_bucket.blocks(averaging.unit == "tensors", averaging.shares)
         shapes = [shape for shape in shapes if shape.columns[0].start < shape.columns[0].stop]
-        dtype = sum_type(bucket.dtype)
+        dtype = accumulation_dtype(bucket.dtype)
         block_errors = self._regroup_errors_by_block(parameters, [shape.columns[0] for shape in shapes], dtype)
         for number, shape in enumerate(shapes):
             block = ExchangeBlock(0, number, shape, [dtype], averaging.pieces(shape, self._whole_model))

@@ -17,12 +17,12 @@ import numpy as np
 from topokit.errors import InputError
 from topokit.kinds import Matchings
 from topokit.kinds.failing import Failing
-from topokit.kinds.kind import pair_averages
+from topokit.kinds.kind import laplacian_mixing_matrix
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.schedule import Schedule
 from topokit.spectral import is_symmetric
 from topokit_trainer.common.mixing.operators import MixingOperator
-from topokit_trainer.common.mixing.rounds import Route, off_diagonal, route_rows
+from topokit_trainer.common.mixing.rounds import Route, off_diagonal_entries, route_rows
 from topokit_trainer.common.ranks.world import World
 
 
@@ -52,7 +52,7 @@ class Channels:
         self._channel_of_edge = channel_of_edge.reshape(-1) - np.searchsorted(channels[0], sender)
         self.count = int(self._channel_of_edge.max(initial=0)) + 1
 
-    def of(self, receiver: IntArray, sender: IntArray) -> IntArray:
+    def channel_index(self, receiver: IntArray, sender: IntArray) -> IntArray:
         """Return, for each pair of a receiver and a sender, the index of the sender's channel that connects them."""
         return self._channel_of_edge[np.searchsorted(self.edges, receiver * self.nodes + sender)]
 
@@ -115,8 +115,8 @@ class ChannelPlans:
         self._max_rows = channels.count * int(split.sizes.max())  # of any rank
         receiver, sender = np.divmod(channels.edges, channels.nodes)
         sender_rank, row = self._rank_and_row_of(sender, receiver)
-        self.everything, _ = route_rows(world.rank, sender_rank, row, split.rank_of[receiver], self.rows)
-        self._arriving_ids = _received_row_ids(self.everything, self._max_rows)
+        self.route_of_all_channels, _ = route_rows(world.rank, sender_rank, row, split.rank_of[receiver], self.rows)
+        self._arriving_ids = _received_row_ids(self.route_of_all_channels, self._max_rows)
         rank, row = np.divmod(self._arriving_ids, self._max_rows)
         numbers, node_on_rank = np.divmod(row, split.sizes[rank])
         nodes = split.starts[rank] + node_on_rank
@@ -124,7 +124,7 @@ class ChannelPlans:
         cache_size = cached_random_rounds if schedule.period is None else 1024
         self._cached_plan = lru_cache(cache_size)(self._plan_round)
 
-    def node_of(self, row: int) -> tuple[int, int]:
+    def node_and_channel_of(self, row: int) -> tuple[int, int]:
         """Return the node and the channel number that row `row` of this rank's tensors belongs to.
 
         A channel is a group of neighbours that get the same messages from a node. Each node has one row per channel.
@@ -143,11 +143,11 @@ class ChannelPlans:
         """Return the rank that holds each node, and the row on that rank of the node's channel to `receiver`."""
         split = self._split
         rank = split.rank_of[node]
-        return rank, self.channels.of(receiver, node) * split.sizes[rank] + split.row_of[node]
+        return rank, self.channels.channel_index(receiver, node) * split.sizes[rank] + split.row_of[node]
 
     def _plan_round(self, round_number: int) -> ChannelRound:
         rank = self._world.rank
-        receiver, sender, weight = off_diagonal(self._schedule.round(round_number))
+        receiver, sender, weight = off_diagonal_entries(self._schedule.round(round_number))
         receiver_rank, receiver_row = self._rank_and_row_of(receiver, sender)
         sender_rank, sender_row = self._rank_and_row_of(sender, receiver)
         channel = sender_row // self._split.sizes[sender_rank]
@@ -221,7 +221,7 @@ class LinkEnds:
         return Route(sends, receives), opposite_row
 
 
-def require_channels(schedule: Schedule, algorithm: str) -> None:
+def require_fixed_symmetric_graphs(schedule: Schedule, algorithm: str) -> None:
     """Raise `InputError` if the schedule has failures or an asymmetric round, or can connect any pair at random."""
     if isinstance(schedule.rule, Failing):
         raise InputError(
@@ -248,13 +248,13 @@ def _edge_group_matrices(schedule: Schedule) -> Sequence[MixingMatrix]:
         always_used = [edges for edges, p in chances if p == 1]
         groups = [np.concatenate([np.zeros((0, 2), dtype=np.int64), *always_used])]
         groups += [edges for edges, p in chances if 0 < p < 1]
-        return [pair_averages(rule.nodes, edges, rule.weight) for edges in groups]
+        return [laplacian_mixing_matrix(rule.nodes, edges, rule.weight) for edges in groups]
     return rule.connections() or ()
 
 
 def _edge_ids_by_group(schedule: Schedule) -> list[IntArray]:
     """Return the edges of each matrix in `_edge_group_matrices`, encoded as ``receiver * nodes + sender``."""
-    groups = map(off_diagonal, _edge_group_matrices(schedule))
+    groups = map(off_diagonal_entries, _edge_group_matrices(schedule))
     return [target * schedule.nodes + source for target, source, _ in groups]
 
 

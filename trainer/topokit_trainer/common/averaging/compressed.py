@@ -24,14 +24,14 @@ from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule
 from topokit.spectral import slem
-from topokit_trainer.common.averaging.channels import ChannelPlans, require_channels
+from topokit_trainer.common.averaging.channels import ChannelPlans, require_fixed_symmetric_graphs
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.averaging.replicas import MeasureSquaredNorms, Replicas, squared_norms
 from topokit_trainer.common.compression import Codec, CompressorFactory, make_compressor
-from topokit_trainer.common.compression.codec import Key, Piece
-from topokit_trainer.common.compression.low_rank import as_matrix
-from topokit_trainer.common.mixing.consensus import sum_type
-from topokit_trainer.common.mixing.finite import finite_rows, rows_or
+from topokit_trainer.common.compression.codec import Piece, SeedKey
+from topokit_trainer.common.compression.low_rank import shape_as_matrix
+from topokit_trainer.common.mixing.consensus import accumulation_dtype
+from topokit_trainer.common.mixing.finite import finite_rows, replace_nonfinite_rows
 from topokit_trainer.common.parameters.rows import ParameterRows
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import keyed_generator
@@ -39,8 +39,8 @@ from topokit_trainer.common.transport.exchange import Exchange
 
 CANDIDATE_STEP_SIZES = tuple(float(f"{step:.3g}") for step in np.logspace(-3, 0, 19))
 COARSE_SEARCH_STRIDE = 3  # every third step size is tried first, and then the neighbours of the best one
-ROUNDS = (60, 400)  # the minimum and maximum number of rounds in a trial of one step size
-TRIAL_LENGTH_FACTOR = 4  # a trial runs this many times 1 / omega rounds, clamped to ROUNDS
+TRIAL_ROUNDS_RANGE = (60, 400)  # the minimum and maximum number of rounds in a trial of one step size
+TRIAL_LENGTH_FACTOR = 4  # a trial runs this many times 1 / omega rounds, clamped to TRIAL_ROUNDS_RANGE
 SIGNIFICANT_OMEGA_RATIO = (
     0.7  # a full-size contraction above this fraction of the trial's contraction is not treated as smaller
 )
@@ -79,7 +79,7 @@ class CompressedRounds:
         wide: bool = False,
         triggered: bool = False,
     ) -> None:
-        require_channels(schedule, "compressed gossip")
+        require_fixed_symmetric_graphs(schedule, "compressed gossip")
         self._make_compressor = make_compressor(compressor, "compressor")
         self._plans = ChannelPlans(schedule, engine.world)
         self._engine = engine
@@ -89,7 +89,7 @@ class CompressedRounds:
         self._in_sync = in_sync
         if consensus_step is None and engine.world.rank == 0:
             consensus_step = tuned_step(schedule, self._replicas.codec, self._make_compressor, 0)
-        self.gamma = float(engine.world.first(consensus_step))
+        self.gamma = float(engine.world.value_of_rank_0(consensus_step))
 
     def change_schedule(self, schedule: Schedule) -> None:
         """Use another schedule from the next `restart` on."""
@@ -98,7 +98,7 @@ class CompressedRounds:
     def restart(self, rows: ParameterRows) -> None:
         """Start new public estimates at the values of `rows`. The ranks exchange them before the next round."""
         if self._stores_float32:
-            start = [stack[0].to(sum_type(stack.dtype)) for stack in rows.gather()]
+            start = [stack[0].to(accumulation_dtype(stack.dtype)) for stack in rows.gather()]
         else:
             start = [stack[0] for stack in rows.gather()]
         pieces = [Piece(slot.stack, slot.columns, slot.place.shape, start[slot.stack].dtype) for slot in rows.slots]
@@ -121,20 +121,20 @@ class CompressedRounds:
         """
         is_finite = finite_rows(stacks)
         for stack, own in zip(stacks, self._replicas.own, strict=True):
-            stack.copy_(rows_or(stack, is_finite, own[:1]))
-        replicas, gamma = self.ready()
+            stack.copy_(replace_nonfinite_rows(stack, is_finite, own[:1]))
+        replicas, gamma = self.replicas_and_step_size()
         for stack, change in zip(stacks, replicas.exchange(stacks, round_number, limit, measure), strict=True):
             stack.add_(change.mul_(gamma))
         return is_finite
 
-    def ready(self) -> tuple[Replicas, float]:
+    def replicas_and_step_size(self) -> tuple[Replicas, float]:
         """Return the public estimates and the consensus step size. Ranks first exchange estimates if needed."""
         if not self._in_sync:
-            self._replicas.fetch()
+            self._replicas.fetch_remote_estimates()
             self._in_sync = True
         return self._replicas, self.gamma
 
-    def follow(self, stacks: Sequence[Tensor], *, in_sync: bool) -> None:
+    def reset_estimates(self, stacks: Sequence[Tensor], *, in_sync: bool) -> None:
         """Reset the public estimates to the newly loaded weights in `stacks`. All ranks must call this."""
         for own, remote, stack in zip(self._replicas.own, self._replicas.remote, stacks, strict=True):
             own.copy_(stack)
@@ -153,7 +153,7 @@ class CompressedRounds:
             own.copy_(saved)
 
 
-def theoretical_step(matrix: MixingMatrix, omega: float) -> float:
+def theoretical_consensus_step(matrix: MixingMatrix, omega: float) -> float:
     """Return the consensus step size from the proof of SQuARM-SGD (Singh et al. 2021), given the contraction omega."""
     min_eigenvalue = float(np.linalg.eigvalsh(matrix.to_dense())[0])
     gap = 1 - slem(matrix)
@@ -199,7 +199,7 @@ class _StepSizeTrial:
     """Tries step sizes on the same random vectors; the best step size is then multiplied by `scale`."""
 
     def __init__(self, schedule: Schedule, codec: Codec, make: CompressorFactory, seed: int) -> None:
-        self.plans = ChannelPlans(schedule, World(), cached_random_rounds=ROUNDS[1])
+        self.plans = ChannelPlans(schedule, World(), cached_random_rounds=TRIAL_ROUNDS_RANGE[1])
         self.engine = RoundEngine(schedule, Exchange(World()))
         shapes = sorted((segment.compressor.shape for segment in codec.segments), key=torch.Size.numel)[
             -TRIAL_TENSOR_COUNT:
@@ -220,9 +220,9 @@ class _StepSizeTrial:
             if 0 < full_omega < SIGNIFICANT_OMEGA_RATIO * omega:
                 scale = min(scale, full_omega / omega)
         needed_rounds = TRIAL_LENGTH_FACTOR / max(min(omegas), 1e-6)
-        self.rounds = int(np.clip(needed_rounds, *ROUNDS))
+        self.rounds = int(np.clip(needed_rounds, *TRIAL_ROUNDS_RANGE))
         # Reduce the step size further if the trial is too short to reveal divergence.
-        self.scale = scale * min(1.0, ROUNDS[1] / needed_rounds)
+        self.scale = scale * min(1.0, TRIAL_ROUNDS_RANGE[1] / needed_rounds)
 
     def remaining_distance(self, gamma: float) -> float:
         """Return the fraction of the consensus distance left with step size `gamma`; inf if it does not converge."""
@@ -246,7 +246,7 @@ class _StepSizeTrial:
 
 def _measure_contractions(codec: Codec, rows: Tensor) -> list[float]:
     """Measure the contraction omega, 1 - ||x - C(x)||^2 / ||x||^2, of each segment of the codec on `rows`."""
-    keys: list[Key] = [(row, 0, 0) for row in range(len(rows))]
+    keys: list[SeedKey] = [(row, 0, 0) for row in range(len(rows))]
     (decoded,) = codec.decode(codec.encode([rows], keys), keys, [rows])
     omegas = []
     for segment in codec.segments:
@@ -271,7 +271,7 @@ def _shrink_shapes(shapes: Sequence[torch.Size], budget: int) -> list[Piece]:
     for index, full_shape in enumerate(shapes):
         shape = full_shape
         if len(full_shape) >= 2:
-            shape = torch.Size(as_matrix(full_shape))
+            shape = torch.Size(shape_as_matrix(full_shape))
         elements = min(shape.numel(), budget // (len(shapes) - index))
         budget -= elements
         factor = (elements / shape.numel()) ** (1 / max(len(shape), 1))

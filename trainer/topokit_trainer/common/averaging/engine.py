@@ -11,14 +11,14 @@ from typing import Self
 
 from torch import Tensor
 
-from topokit.convergence.stability import towards_identity
+from topokit.convergence.stability import scale_towards_identity
 from topokit.kinds.trees import Tree
 from topokit.schedule import Schedule
-from topokit.schedule.survivors import Survivors
+from topokit.schedule.survivors import SurvivorRounds
 from topokit_trainer.common.averaging.given_links import GivenLinks
 from topokit_trainer.common.averaging.tree_routes import shallowest_trees
-from topokit_trainer.common.mixing.finite import FiniteOnly, mark_
-from topokit_trainer.common.mixing.rounding import EXACT, Rounding
+from topokit_trainer.common.mixing.finite import NonFiniteGuard, mark_nonfinite_rows_
+from topokit_trainer.common.mixing.rounding import NO_ROUNDING, Rounding
 from topokit_trainer.common.mixing.rounds import RoundPlan, RoundPlans
 from topokit_trainer.common.transport.distributed import RankTransport
 from topokit_trainer.common.transport.exchange import Exchange, PendingMessages
@@ -41,7 +41,7 @@ class RoundUnderWay:
         self.fine = messages.fine
         self.can_be_dropped = messages.can_be_dropped
         self._messages = messages
-        self.roundings: Sequence[Rounding] = [EXACT] * len(plans)
+        self.roundings: Sequence[Rounding] = [NO_ROUNDING] * len(plans)
         self._received: list[Tensor | None] | None = None
 
     def wait(self) -> list[Tensor | None]:
@@ -57,7 +57,7 @@ class RoundUnderWay:
     def __exit__(self, *_: object) -> None:
         self._messages.done()
 
-    def add_to(self, targets: Sequence[Tensor], finite: FiniteOnly | None = None) -> None:
+    def add_to(self, targets: Sequence[Tensor], finite: NonFiniteGuard | None = None) -> None:
         """Add the round's change to the tensors, which may have been updated since the round began.
 
         If there are fewer targets than messages, they get the changes of the first ones.
@@ -72,7 +72,7 @@ class RoundUnderWay:
 
 
 @dataclass
-class Counts:
+class TrafficCounts:
     """Traffic counters of this rank's nodes, for algorithms whose traffic depends on the data.
 
     Attributes
@@ -111,19 +111,21 @@ class RoundEngine:
 
     def __init__(self, schedule: Schedule, exchange: Exchange) -> None:
         self.bytes_per_node = 0.0
-        self.counts = Counts()
+        self.counts = TrafficCounts()
         self.scale = 1.0
         self.given_links: GivenLinks | None = None
         self.take_over(schedule, exchange, schedule.copies)
 
-    def take_over(self, rounds: Schedule | Survivors, exchange: Exchange, copies: int = 1) -> None:
+    def take_over(self, rounds: Schedule | SurvivorRounds, exchange: Exchange, copies: int = 1) -> None:
         """Continue with a new schedule and a new set of ranks."""
         self.rounds = rounds
         self.living = rounds.nodes
         self.exchange = exchange
         self.world = exchange.world
         scale = self.scale  # the plans must not refer to the engine, or its buffers would be freed late
-        self.plans = RoundPlans(lambda t: towards_identity(rounds.round(t), scale), rounds.period, self.world, copies)
+        self.plans = RoundPlans(
+            lambda t: scale_towards_identity(rounds.round(t), scale), rounds.period, self.world, copies
+        )
 
     def scale_weights(self, scale: float) -> None:
         """Mix with I + scale (W - I) from the next round on. Each node must have one copy of the model."""
@@ -136,7 +138,7 @@ class RoundEngine:
     ) -> RoundUnderWay:
         """Start sending tensors without waiting. Each part pairs a round's plan with the tensors to mix by that plan.
 
-        `keep` and `mark` are passed to `Exchange.start`. With `early`, so are the first plan's `upcoming` routes.
+        `keep` and `mark` are passed to `Exchange.start`. With `early`, so are the first plan's `upcoming_routes`.
         """
         plans = [plan for plan, tensors in parts for _ in tensors]
         for plan, tensors in parts:
@@ -146,7 +148,7 @@ class RoundEngine:
         upcoming_routes = None
         if early:
             first_plan, _ = parts[0]
-            upcoming_routes = first_plan.upcoming()
+            upcoming_routes = first_plan.upcoming_routes()
         messages = self.exchange.start(routes, lockstep=lockstep, keep=keep, mark=mark, ahead=upcoming_routes)
         return RoundUnderWay(plans, messages)
 
@@ -169,17 +171,19 @@ class RoundEngine:
         roundings = list(roundings) * (len(tensors) // len(roundings))
         messages = [rounding.encode(x.detach()) for rounding, x in zip(roundings, tensors, strict=True)]
         if keep:  # a rounded message is a copy already
-            messages = [x.clone() if rounding is EXACT else x for rounding, x in zip(roundings, messages, strict=True)]
+            messages = [
+                x.clone() if rounding is NO_ROUNDING else x for rounding, x in zip(roundings, messages, strict=True)
+            ]
         return self.start_encoded(plan, messages, roundings, mark=mark)
 
     def start_encoded(
         self, plan: RoundPlan, messages: Sequence[Tensor], roundings: Sequence[Rounding], *, mark: bool
     ) -> RoundUnderWay:
         """Like `start_rounded`, for messages that are encoded already, such as the `RoundUnderWay.start` of a round."""
-        checked = [rounding.checked(message) for rounding, message in zip(roundings, messages, strict=True)]
+        checked = [rounding.columns_to_check(message) for rounding, message in zip(roundings, messages, strict=True)]
         is_finite = None
         if mark:
-            is_finite = mark_(checked, (), known=False)
+            is_finite = mark_nonfinite_rows_(checked, (), known=False)
         under_way = self.start((plan, messages), early=True)  # the messages need no further copy
         under_way.roundings = roundings
         under_way.fine = is_finite

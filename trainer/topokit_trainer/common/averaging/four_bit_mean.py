@@ -22,7 +22,13 @@ from topokit.kinds.trees import Tree
 from topokit.matrix import IntArray
 from topokit_trainer.common.averaging.tree_routes import StageGenerator, TreeRoute, row_numbers
 from topokit_trainer.common.compression.four_bits import kernels_for
-from topokit_trainer.common.compression.four_bits.layout import Batch, Run, message_bytes, moved, split_tiles
+from topokit_trainer.common.compression.four_bits.layout import (
+    TileBatch,
+    TileRun,
+    message_bytes,
+    shift_tiles,
+    split_tiles,
+)
 from topokit_trainer.common.transport.interface import Receive, Send
 
 PeerAndBundle: TypeAlias = tuple[int, int]  # a peer and a bundle
@@ -70,7 +76,7 @@ class _StageMessages:
     encoded: list[_EncodedShare] = field(default_factory=list)
     sent: dict[PeerAndBundle, list[_EncodedShare]] = field(default_factory=lambda: defaultdict(list))
     received: dict[PeerAndBundle, list[_EncodedShare]] = field(default_factory=lambda: defaultdict(list))
-    batch: Batch | None = None  # of `encoded`
+    batch: TileBatch | None = None  # of `encoded`
     incoming: slice = field(default_factory=lambda: slice(0))  # the place of `received` in the buffer
 
 
@@ -102,10 +108,10 @@ class FourBitPlan:
                 [message for bundle in stage.received.values() for message in bundle]
             )
             if stage.encoded:
-                stage.batch = Batch([self._encoding_run_of(message) for message in stage.encoded], device)
+                stage.batch = TileBatch([self._encoding_run_of(message) for message in stage.encoded], device)
         self.receives = [_peers_and_sizes(stage.received) for stage in self.stages]
-        sum_runs = [Run(moved(total.tiles, -self.columns.start), total.position) for total in self.sums]
-        self.decode_batch = Batch(sum_runs, device)
+        sum_runs = [TileRun(shift_tiles(total.tiles, -self.columns.start), total.position) for total in self.sums]
+        self.decode_batch = TileBatch(sum_runs, device)
 
     def _plan_reduction(self, share: TileShare) -> _EncodedShare:
         """Add the messages towards the root to the stages. Return the message with the sum over all nodes."""
@@ -149,9 +155,11 @@ class FourBitPlan:
             self.buffer_bytes += message.size
         return slice(start, self.buffer_bytes)
 
-    def _encoding_run_of(self, message: _EncodedShare) -> Run:
+    def _encoding_run_of(self, message: _EncodedShare) -> TileRun:
         offset = message.row * (self.columns.stop - self.columns.start) - self.columns.start
-        return Run(moved(message.tiles, offset), message.position, [child.position for child in message.children])
+        return TileRun(
+            shift_tiles(message.tiles, offset), message.position, [child.position for child in message.children]
+        )
 
 
 class FourBitMean:
@@ -199,7 +207,7 @@ class FourBitMean:
             self._buffer[total.buffer_range] = data
         self._decode_mean()
 
-    def _encode_batch(self, batch: Batch) -> None:
+    def _encode_batch(self, batch: TileBatch) -> None:
         with _as_writable_vector(self._errors, torch.float32) as errors:
             self._kernels.encode(self._values.to(self._dtype).contiguous().view(-1), errors, self._buffer, batch)
 

@@ -25,8 +25,8 @@ import torch
 from torch import Tensor
 
 from topokit.kinds.trees import Tree
-from topokit.trees.gather import Flood, gather_routes
-from topokit_trainer.common.averaging.arithmetic import MERGED_PAIRS
+from topokit.trees.gather import BroadcastRoutes, gather_routes
+from topokit_trainer.common.averaging.arithmetic import MERGED_PAIRS_ARITHMETIC
 from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock, Membership, Results
 from topokit_trainer.common.batches import copies_on_cpu, to_device
 from topokit_trainer.common.compression.sparse_codec import SparseCodec
@@ -123,7 +123,7 @@ class SparseGather(Averaging):
 
     def _make_codec(self, block: ExchangeBlock) -> SparseCodec:
         pieces = block.shape.layout.pieces(block.dtypes)
-        merges_pairs = block.arithmetic <= MERGED_PAIRS
+        merges_pairs = block.arithmetic <= MERGED_PAIRS_ARITHMETIC
         return SparseCodec(pieces, self._sparsity.density, self._sparsity.bits, merges_pairs)
 
     def _share_byte_ranges(self, size: int) -> list[slice]:
@@ -193,14 +193,14 @@ class RecordedGather(SparseGather):
 
 def _gather_routes_along_links(
     nodes: int, trees: Sequence[Tree] | None, linked: Callable[[int, int], bool] | None
-) -> list[Flood]:
+) -> list[BroadcastRoutes]:
     if linked is None:
         return gather_routes(nodes, trees)
     pairs = np.array([[one != other and linked(one, other) for other in range(nodes)] for one in range(nodes)])
     return gather_routes(nodes, trees, pairs)
 
 
-def plan_gather_stages(floods: Sequence[Flood], world: World) -> list[GatherStage]:
+def plan_gather_stages(floods: Sequence[BroadcastRoutes], world: World) -> list[GatherStage]:
     """Return the transfers of this rank in each stage of the gather.
 
     Each message is delivered to each rank once, through the rank's node that is nearest to the message's origin. All

@@ -11,7 +11,7 @@ from topokit_trainer.common.ranks.firewalls import Routes
 from topokit_trainer.common.ranks.node_split import NodeSplit
 from topokit_trainer.common.ranks.routed_group import reachability_of
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.transport.broadcast import pairs_of
+from topokit_trainer.common.transport.broadcast import communicating_pairs
 
 
 class GivenLinks(NamedTuple):
@@ -34,7 +34,7 @@ class GivenLinks(NamedTuple):
                 processes = [world.process_of(rank) for rank in world.split(nodes).rank_of.tolist()]
                 working = reachable.linked[np.ix_(processes, processes)]
         linked = np.eye(self.groups, dtype=bool)
-        for one, other in pairs_of(self.schedule, self.groups) or ():
+        for one, other in communicating_pairs(self.schedule, self.groups) or ():
             linked[one, other] = linked[other, one] = True
         group_of = NodeSplit(nodes, self.groups).rank_of
         given = linked[np.ix_(group_of, group_of)]

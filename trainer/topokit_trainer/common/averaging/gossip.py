@@ -79,7 +79,7 @@ class CompressedGossipRound(Averaging):
     def run(self, transport: Transport, block: ExchangeBlock, piece: int) -> Iterator[None]:
         """Update the block's public estimates, and move the values towards the estimates of the neighbours."""
         replicas, consensus_step = self._get_replicas_and_step()
-        part = replicas.part(block.shape, block.number)
+        part = replicas.view_of_block(block.shape, block.number)
         finish = part.start(block.values, block.turn, partial(start_sending_rows, transport))
         yield
         for x, change in zip(block.values, finish(), strict=True):

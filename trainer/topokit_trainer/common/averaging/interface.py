@@ -11,7 +11,7 @@ from typing import Literal, Protocol, TypeAlias
 import torch
 from torch import Tensor
 
-from topokit_trainer.common.averaging.arithmetic import CURRENT
+from topokit_trainer.common.averaging.arithmetic import CURRENT_ARITHMETIC
 from topokit_trainer.common.parameters.layout import Fragment
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.transport.interface import Receive, Transport
@@ -69,7 +69,7 @@ class ExchangeBlock:
     errors : list of Tensor
         The accumulated compression error. Empty without error feedback.
     arithmetic : int
-        The version of the arithmetic. With `UNSCALED`, ``int:4`` stands for ``int:4,64``.
+        The version of the arithmetic. With `UNSCALED_ARITHMETIC`, ``int:4`` stands for ``int:4,64``.
     """
 
     turn: int
@@ -79,7 +79,7 @@ class ExchangeBlock:
     pieces: int = 1
     values: list[Tensor] = field(default_factory=list)
     errors: list[Tensor] = field(default_factory=list)
-    arithmetic: int = CURRENT
+    arithmetic: int = CURRENT_ARITHMETIC
 
 
 class Averaging(ABC):

@@ -16,8 +16,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from topokit_trainer.common.averaging.acid import Dynamics, Pair
-from topokit_trainer.common.mixing.consensus import sum_type
+from topokit_trainer.common.averaging.acid import AcidDynamics, AcidState
+from topokit_trainer.common.mixing.consensus import accumulation_dtype
 
 
 class NodeState:
@@ -31,12 +31,12 @@ class NodeState:
         The expected time between two averagings of this node, in gradients.
     """
 
-    def __init__(self, start: Sequence[Tensor], dynamics: Dynamics, interval: float) -> None:
+    def __init__(self, start: Sequence[Tensor], dynamics: AcidDynamics, interval: float) -> None:
         self.interval = interval
         self._dtypes = [values.dtype for values in start]
-        x = [values.detach().to(sum_type(values.dtype), copy=True) for values in start]
+        x = [values.detach().to(accumulation_dtype(values.dtype), copy=True) for values in start]
         lead = [torch.zeros_like(values) for values in x] if dynamics.accelerated else []
-        self._pair = Pair(dynamics, x, lead, np.ones(1))
+        self._pair = AcidState(dynamics, x, lead, np.ones(1))
         self._lock = Lock()
         self.device = x[0].device
         self._last_use_event: torch.cuda.Event | None = None
@@ -45,7 +45,7 @@ class NodeState:
             self._last_use_event.record()
 
     @contextmanager
-    def _lock_pair(self) -> Iterator[Pair]:
+    def _lock_pair(self) -> Iterator[AcidState]:
         """Lock x and x~, and yield them.
 
         On a GPU, a CUDA event makes the threads' kernels run in the order in which the threads took the lock.
@@ -62,7 +62,7 @@ class NodeState:
         with self._lock_pair() as pair:
             return [values.to(dtype, copy=True) for values, dtype in zip(pair.x, self._dtypes, strict=True)]
 
-    def pair(self) -> tuple[list[Tensor], list[Tensor]]:
+    def clone_both_copies(self) -> tuple[list[Tensor], list[Tensor]]:
         """Return copies of the current x and x~. Without acceleration, x~ is empty."""
         with self._lock_pair() as pair:
             tilde = [x.add(lead, alpha=float(pair.scale[0])) for x, lead in zip(pair.x, pair.lead, strict=False)]
@@ -88,7 +88,7 @@ class NodeState:
             apply(list(pair.x))
 
     @torch.no_grad()
-    def adopt(self, x: Sequence[Tensor], tilde: Sequence[Tensor]) -> None:
+    def overwrite_copies(self, x: Sequence[Tensor], tilde: Sequence[Tensor]) -> None:
         """Replace x and x~. If `tilde` is empty, x~ is set to x."""
         with self._lock_pair() as pair:
             for mine, values in zip(pair.x, x, strict=True):

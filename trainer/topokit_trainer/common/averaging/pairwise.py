@@ -27,8 +27,8 @@ from topokit_trainer.common.averaging.node_state import NodeState
 from topokit_trainer.common.ranks.peers import Peers
 from topokit_trainer.common.transport.peer_link import PeerLink
 
-ANSWER = 1.0  # seconds that a neighbour has to answer
-SILENCE = 4.0  # an exchange is abandoned after this many seconds without traffic
+ANSWER_TIMEOUT_SECONDS = 1.0  # seconds that a neighbour has to answer
+IDLE_TIMEOUT_SECONDS = 4.0  # an exchange is abandoned after this many seconds without traffic
 MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.001, 0.05  # seconds to pause after all neighbours have declined
 AVOID_NEIGHBOUR_SECONDS = 1.0  # after a connection breaks, that neighbour is not asked for this many seconds
 
@@ -44,7 +44,7 @@ def neighbour_rates(rule: Pairwise, node: int) -> dict[int, float]:
     return dict(sorted(rates))
 
 
-class Gossip:
+class PairwiseGossip:
     """Averages a node's state with its neighbours' states, in background threads."""
 
     def __init__(
@@ -61,7 +61,7 @@ class Gossip:
         self._condition = Condition()
         self._credit = 0.0
         self.is_paused = False
-        self._engaged = False  # whether this node is asking a neighbour, or averaging with one
+        self._is_busy = False  # whether this node is asking a neighbour, or averaging with one
         self._stopping = False
         self._declined_ranks: set[int] = set()  # the neighbours that have declined since the last averaging or backoff
         self._avoid_until: dict[int, float] = {}  # the time until which each neighbour is not asked
@@ -73,7 +73,7 @@ class Gossip:
         self._start_thread(self._accept_connections)
         self._start_thread(self._ask_neighbours)
 
-    def credit(self, averagings: float) -> None:
+    def add_credit(self, averagings: float) -> None:
         """Allow this node to take part in `averagings` more averagings. Call this after each gradient."""
         with self._condition:
             self._credit = min(self._credit + averagings, max(4.0, 2 * averagings))  # the cap on unused credit
@@ -83,7 +83,7 @@ class Gossip:
         """Wait for the current exchange to finish, and neither ask nor accept until `resume`."""
         with self._condition:
             self.is_paused = True
-            self._condition.wait_for(lambda: not self._engaged)
+            self._condition.wait_for(lambda: not self._is_busy)
 
     def resume(self) -> None:
         """End a pause."""
@@ -96,16 +96,16 @@ class Gossip:
         with self._condition:
             self._stopping = True
             self._condition.notify_all()
-            self._condition.wait_for(lambda: not self._engaged)
+            self._condition.wait_for(lambda: not self._is_busy)
 
     def fetch_from(self, rank: int) -> None:
         """Replace this node's state with another node's. Raise `OSError` if that node is unreachable."""
         with self._condition:
-            self._condition.wait_for(lambda: not self._engaged)
-            self._engaged = True
-        with self._mark_free_on_exit(), self._ask(rank, "fetch") as (_, link):
-            x, tilde = self.state.pair()
-            self.state.adopt(link.receive(x), link.receive(tilde))
+            self._condition.wait_for(lambda: not self._is_busy)
+            self._is_busy = True
+        with self._mark_free_on_exit(), self._send_request(rank, "fetch") as (_, link):
+            x, tilde = self.state.clone_both_copies()
+            self.state.overwrite_copies(link.receive(x), link.receive(tilde))
 
     # Threads
 
@@ -126,10 +126,10 @@ class Gossip:
             yield
         finally:
             with self._condition:
-                self._engaged = False
+                self._is_busy = False
                 self._condition.notify_all()
 
-    def _average(self, link: PeerLink, pays: bool) -> None:
+    def _average_with_peer(self, link: PeerLink, pays: bool) -> None:
         sent = self.state.snapshot()
         received = link.exchange(sent)
         self.state.average(sent, received)
@@ -147,9 +147,9 @@ class Gossip:
         while (rank := self._wait_for_neighbour_to_ask()) is not None:
             with self._mark_free_on_exit():
                 try:
-                    with self._ask(rank, "average") as (accepted, link):
+                    with self._send_request(rank, "average") as (accepted, link):
                         if accepted:
-                            self._average(link, pays=True)
+                            self._average_with_peer(link, pays=True)
                         else:
                             self._declined_ranks.add(rank)
                 except OSError:
@@ -157,12 +157,12 @@ class Gossip:
                     self.peers.probe(rank)
 
     @contextmanager
-    def _ask(self, rank: int, purpose: str) -> Iterator[tuple[bool, PeerLink]]:
+    def _send_request(self, rank: int, purpose: str) -> Iterator[tuple[bool, PeerLink]]:
         """Connect to a rank and send a request. Yield whether it accepted, and the link."""
-        with closing(PeerLink(socket.create_connection(self.peers.address_of(rank), ANSWER))) as link:
+        with closing(PeerLink(socket.create_connection(self.peers.address_of(rank), ANSWER_TIMEOUT_SECONDS))) as link:
             link.send_json({"token": self.peers.token, "rank": self.peers.rank, "purpose": purpose})
             accepted = link.receive_json()["accepted"]
-            link.connection.settimeout(SILENCE)
+            link.connection.settimeout(IDLE_TIMEOUT_SECONDS)
             yield accepted, link
 
     def _wait_for_neighbour_to_ask(self) -> int | None:
@@ -170,12 +170,12 @@ class Gossip:
         with self._condition:
             while not self._stopping:
                 pause = self._resume_at - time.monotonic()
-                if self._engaged or self.is_paused or self._credit <= 0:
+                if self._is_busy or self.is_paused or self._credit <= 0:
                     self._condition.wait()
                 elif pause > 0:
                     self._condition.wait(pause)
                 elif (rank := self._draw_neighbour()) is not None:
-                    self._engaged = True
+                    self._is_busy = True
                     return rank
                 else:  # all neighbours have declined
                     self._declined_ranks.clear()
@@ -203,7 +203,7 @@ class Gossip:
                 continue
             except OSError:  # the listener is closed
                 return
-            connection.settimeout(SILENCE)
+            connection.settimeout(IDLE_TIMEOUT_SECONDS)
             self._start_thread(self._answer_request, connection)
 
     def _answer_request(self, connection: socket.socket) -> None:
@@ -213,21 +213,21 @@ class Gossip:
                 return
             if request["purpose"] == "fetch":
                 link.send_json({"accepted": True})
-                x, tilde = self.state.pair()
+                x, tilde = self.state.clone_both_copies()
                 link.send([*x, *tilde])
             elif not self._try_reserve_for(request["rank"]):
                 link.send_json({"accepted": False})
             else:
                 with self._mark_free_on_exit():
                     link.send_json({"accepted": True})
-                    self._average(link, pays=not self.late)
+                    self._average_with_peer(link, pays=not self.late)
 
     def _try_reserve_for(self, rank: int) -> bool:
         """Mark this node as busy with `rank` and return True. Return False if the node is busy or out of credit."""
         with self._condition:
-            is_busy = self._engaged or self.is_paused or self._stopping
+            is_busy = self._is_busy or self.is_paused or self._stopping
             is_out_of_credit = not self.late and self._credit <= -1
             if is_busy or is_out_of_credit or rank not in self.rates:
                 return False
-            self._engaged = True
+            self._is_busy = True
             return True

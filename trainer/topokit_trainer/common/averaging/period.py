@@ -23,14 +23,14 @@ import numpy as np
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule
-from topokit_trainer.common.averaging.arithmetic import UNSCALED
+from topokit_trainer.common.averaging.arithmetic import UNSCALED_ARITHMETIC
 from topokit_trainer.common.averaging.gossip import start_sending_rows
 from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock, Membership
 from topokit_trainer.common.compression import Codec, make_compressor
 from topokit_trainer.common.compression.four_bits.compressor import four_bit_codec
 from topokit_trainer.common.mixing.rounds import RoundPlans
 from topokit_trainer.common.specs import is_four_bits
-from topokit_trainer.common.transport.exchange import with_received
+from topokit_trainer.common.transport.exchange import append_received_rows
 from topokit_trainer.common.transport.interface import Transport
 
 
@@ -48,7 +48,7 @@ def _gives_identical_values(schedule: Schedule, order: Sequence[int]) -> bool:
     return all(group == 0 for group in groups)
 
 
-def order_of_rounds(schedule: Schedule) -> Sequence[int]:
+def find_exact_round_order(schedule: Schedule) -> Sequence[int]:
     """Return an order of the period's rounds that gives all nodes a bit-identical mean, or raise `InputError`.
 
     The forward order is tried first, and then the reverse order, which one-peer exponential graphs need.
@@ -81,7 +81,7 @@ class PeriodMean(Averaging):
         self.feedback = compressor is not None
         self._make_compressor = make_compressor(compressor or "identity", "compressor")
         self._is_four_bits = is_four_bits(compressor)
-        self._order = order_of_rounds(schedule)
+        self._order = find_exact_round_order(schedule)
         self.stages = len(self._order)
         integer_rounds = [_scale_to_integer_weights(schedule.round(t)) for t in range(self.stages)]
         matrices, self._denominators = zip(*integer_rounds, strict=True)
@@ -91,7 +91,7 @@ class PeriodMean(Averaging):
         """Run the rounds of the period in order."""
         values = block.values
         rows = len(values[0])
-        if self._is_four_bits and block.arithmetic > UNSCALED:
+        if self._is_four_bits and block.arithmetic > UNSCALED_ARITHMETIC:
             codec = four_bit_codec(block.shape.matrices, block.dtypes)
         else:
             codec = Codec(block.shape.layout.pieces(block.dtypes), self._make_compressor, seed=block.number)
@@ -106,7 +106,7 @@ class PeriodMean(Averaging):
             wait = start_sending_rows(transport, plan.route, [packed])
             yield
             (arrived,) = wait()
-            messages = with_received(packed, arrived)
+            messages = append_received_rows(packed, arrived)
             decoded = codec.decode(messages, [key] * len(messages), values)
             for x, error, decoded_rows in zip(values, block.errors, decoded, strict=False):
                 error.add_(x.sub_(decoded_rows[:rows]))

@@ -80,7 +80,9 @@ class Pipeline:
             next(self._piece_runs[task.piece], None)
 
 
-def whole_blocks(averaging: Averaging, stacks: Sequence[Tensor], layout: Layout | None = None) -> list[ExchangeBlock]:
+def split_into_blocks(
+    averaging: Averaging, stacks: Sequence[Tensor], layout: Layout | None = None
+) -> list[ExchangeBlock]:
     """Split whole stacks into blocks, regardless of tensor boundaries. The blocks have no values yet."""
     size = sum(stack.shape[1] for stack in stacks)
     whole = Fragment([slice(0, stack.shape[1]) for stack in stacks], layout or Layout([]), size)
@@ -91,9 +93,9 @@ def whole_blocks(averaging: Averaging, stacks: Sequence[Tensor], layout: Layout 
     ]
 
 
-def average_(averaging: Averaging, stacks: Sequence[Tensor]) -> None:
+def average_stacks_(averaging: Averaging, stacks: Sequence[Tensor]) -> None:
     """Average whole stacks in place, without an outer step and without error feedback."""
-    blocks = whole_blocks(averaging, stacks)
+    blocks = split_into_blocks(averaging, stacks)
     for block in blocks:
-        block.values = block.shape.of(stacks)
+        block.values = block.shape.views_of(stacks)
     Pipeline(averaging, averaging.members.transport(stacks), blocks).advance(1.0)

@@ -17,7 +17,7 @@ from torch import Tensor
 from topokit_trainer.common.averaging.channels import ChannelPlans, ChannelRound
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.batches import to_device
-from topokit_trainer.common.compression.codec import Codec, Key
+from topokit_trainer.common.compression.codec import Codec, SeedKey
 from topokit_trainer.common.mixing.consensus import row_norms
 from topokit_trainer.common.mixing.rounds import Route
 from topokit_trainer.common.parameters.layout import Fragment
@@ -60,18 +60,18 @@ class Replicas:
         self.own = [row.repeat(plans.rows, 1) for row in start]
         self.remote = [row.repeat(len(plans.arriving), 1) for row in start]
 
-    def fetch(self) -> None:
+    def fetch_remote_estimates(self) -> None:
         """Receive the uncompressed estimates of the senders on other ranks, and overwrite `remote` with them."""
-        received = self.engine.exchange.start([(self.plans.everything, self.own)]).wait()
+        received = self.engine.exchange.start([(self.plans.route_of_all_channels, self.own)]).wait()
         for remote, rows in zip(self.remote, received, strict=True):
             if rows is not None:
                 remote.copy_(rows)
 
-    def part(self, block: Fragment, number: int) -> Replicas:
+    def view_of_block(self, block: Fragment, number: int) -> Replicas:
         """Return a `Replicas` for one block of the model. It shares this object's memory, and has its own codec."""
         part = copy(self)
-        part.own = block.of(self.own)
-        part.remote = block.of(self.remote)
+        part.own = block.views_of(self.own)
+        part.remote = block.views_of(self.remote)
         pieces = block.layout.pieces([x.dtype for x in self.own])
         part.codec = Codec(pieces, self.codec.make, self.codec.seed + number)
         part.counts_messages = number == 0  # all blocks of a model together count as one message
@@ -114,7 +114,9 @@ class Replicas:
             if not is_sent.all():
                 chosen = _index_tensor(np.flatnonzero(is_sent), differences[0])
                 differences = [d[chosen] for d in differences]
-        keys: list[Key] = [(*self.plans.node_of(row), round_number) for row in plan.rows[is_sent].tolist()]
+        keys: list[SeedKey] = [
+            (*self.plans.node_and_channel_of(row), round_number) for row in plan.rows[is_sent].tolist()
+        ]
         packed = self.codec.encode(differences, keys)
         route, remote_rows = self._route_of_sent_rows(plan, is_sent, packed.device)
         wait = start_rows(route, [packed])
@@ -125,7 +127,7 @@ class Replicas:
         def finish() -> list[Tensor]:
             (received,) = wait()
             if received is not None:
-                keys: list[Key] = [(*self.plans.arriving[place], round_number) for place in remote_rows.tolist()]
+                keys: list[SeedKey] = [(*self.plans.arriving[place], round_number) for place in remote_rows.tolist()]
                 self.codec.add_(
                     self.remote, _indices_unless_all(remote_rows, len(self.plans.arriving), received), received, keys
                 )
@@ -158,7 +160,7 @@ class Replicas:
             (remote_flags,) = self._start_sending_rows(plan.route, [flags])()
             if remote_flags is not None:
                 arrives = remote_flags[:, 0].cpu().numpy().astype(bool)
-        return plan.route.narrowed(index_in_message, arrives), plan.remote_rows[arrives]
+        return plan.route.without_unsent_rows(index_in_message, arrives), plan.remote_rows[arrives]
 
 
 def _difference_from_estimate(plan: ChannelRound, x: Tensor, own: Tensor) -> Tensor:

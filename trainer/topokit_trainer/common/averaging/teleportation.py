@@ -14,11 +14,11 @@ from torch import Tensor
 
 from topokit.matrix import IntArray, MixingMatrix
 from topokit_trainer.common.mixing.operators import MixingOperator
-from topokit_trainer.common.mixing.rounds import off_diagonal, route_rows
-from topokit_trainer.common.transport.exchange import with_received
+from topokit_trainer.common.mixing.rounds import off_diagonal_entries, route_rows
+from topokit_trainer.common.transport.exchange import append_received_rows
 
 
-class Relocation:
+class TokenMovePlan:
     """One rank's plan for mixing the tokens (models) in a round, and for moving them to their next ranks.
 
     `before` and `after` hold the rank of each token before and after the round. On each rank, tokens are stored in
@@ -26,7 +26,7 @@ class Relocation:
     """
 
     def __init__(self, matrix: MixingMatrix, before: IntArray, after: IntArray, rank: int) -> None:
-        target, source, weight = off_diagonal(matrix)
+        target, source, weight = off_diagonal_entries(matrix)
         all_tokens = np.arange(before.size)
         row = np.empty_like(before)  # each token's parameter row on its current rank
         for holder in np.unique(before).tolist():
@@ -37,10 +37,11 @@ class Relocation:
         # Each token also sends to itself, since it moves.
         senders = np.concatenate((source, all_tokens))
         receivers = np.concatenate((target, all_tokens))
-        # `mixed` routes the parameters, and `moved` routes the optimizer state and buffers, which are not mixed. For
-        # these two routes, `own` and `carried` index each token's own values: local rows first, then received rows.
-        self.mixed, place = route_rows(rank, before[senders], row[senders], after[receivers], rows)
-        self.moved, self.carried = route_rows(rank, before, row, after, rows)
+        # `parameter_route` routes the parameters, and `state_route` routes the optimizer state and buffers, which are
+        # not mixed. For these two routes, `own` and `state_rows` index each token's own values: local rows first, then
+        # received rows.
+        self.parameter_route, place = route_rows(rank, before[senders], row[senders], after[receivers], rows)
+        self.state_route, self.state_rows = route_rows(rank, before, row, after, rows)
         is_received_here = after[target] == rank
         others, self.own = np.split(place, [np.count_nonzero(is_received_here)])
         indptr = np.searchsorted(
@@ -48,10 +49,10 @@ class Relocation:
         )
         self.operator = MixingOperator(self.tokens.size, indptr, others + self.tokens.size, weight[is_received_here])
 
-    def operands(self, rows: Tensor, received: Tensor | None) -> tuple[Tensor, Tensor]:
+    def mixing_operands(self, rows: Tensor, received: Tensor | None) -> tuple[Tensor, Tensor]:
         """Return the arguments of `operator`: a copy of this rank's next tokens, and the rows that they mix with.
 
-        `rows` are this rank's tokens before the round, and `received` is what has arrived by the route `mixed`.
+        `rows` are this rank's tokens before the round, and `received` is what has arrived by `parameter_route`.
         """
-        values = with_received(rows, received)
+        values = append_received_rows(rows, received)
         return values[self.own], values

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from topokit.kinds.trees import Tree, even_trees
 from topokit.matrix import IntArray, MixingMatrix
-from topokit.network.tree_cost import heights_of
+from topokit.network.tree_cost import subtree_heights
 from topokit_trainer.common.ranks.node_split import NodeSplit
 from topokit_trainer.common.transport.interface import Receive, Send
 
@@ -23,7 +23,7 @@ SendsAndReceives: TypeAlias = tuple[list[Send], list[Receive]]
 StageGenerator: TypeAlias = Generator[SendsAndReceives, Sequence[Tensor | None], None]
 
 
-def resumed(stages: StageGenerator, arrived: Sequence[Tensor | None]) -> SendsAndReceives | None:
+def advance_stages(stages: StageGenerator, arrived: Sequence[Tensor | None]) -> SendsAndReceives | None:
     """Pass received data to a generator; return its next sends and receives, or None if it is done."""
     try:
         return stages.send(arrived)
@@ -96,12 +96,12 @@ class TreeRoute:
         return upward + downward
 
 
-def route_of(tree: Tree, rank: int, ranks: int) -> TreeRoute:
+def plan_tree_route(tree: Tree, rank: int, ranks: int) -> TreeRoute:
     """Return the `TreeRoute` of `rank`, which is one of `ranks` ranks."""
     parents = np.array(tree.parents)
     levels = np.array(tree.levels)
     split = NodeSplit(len(parents), ranks)
-    heights = heights_of(parents[None], levels[None])[0]
+    heights = subtree_heights(parents[None], levels[None])[0]
     ascents = [
         _plan_reduction_stage(np.flatnonzero(heights == height), parents, rank, split) for height in range(tree.depth)
     ]

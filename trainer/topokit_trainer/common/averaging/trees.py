@@ -24,31 +24,31 @@ import torch
 from torch import Tensor
 
 from topokit.kinds.trees import Tree
-from topokit.network.tree_cost import coupled_lag, piece_count
-from topokit_trainer.common.averaging.arithmetic import UNSCALED
+from topokit.network.tree_cost import piece_count, pipeline_stage_lag
+from topokit_trainer.common.averaging.arithmetic import UNSCALED_ARITHMETIC
 from topokit_trainer.common.averaging.four_bit_mean import FourBitMean, FourBitPlan, TileShare, divide_tiles
 from topokit_trainer.common.averaging.interface import MIN_PIPELINE_LAG, Averaging, ExchangeBlock, Membership, Results
 from topokit_trainer.common.averaging.tree_routes import (
     ReductionStage,
     StageGenerator,
     TreeRoute,
+    advance_stages,
     is_all_to_all,
-    resumed,
-    route_of,
+    plan_tree_route,
 )
 from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.compression import Codec, Compressor, make_compressor
-from topokit_trainer.common.compression.codec import Key, Piece
+from topokit_trainer.common.compression.codec import Piece, SeedKey
 from topokit_trainer.common.compression.four_bits import kernels_for
 from topokit_trainer.common.compression.four_bits.layout import tiles_of
-from topokit_trainer.common.compression.quantize import Integers
+from topokit_trainer.common.compression.quantize import IntegerQuantizer
 from topokit_trainer.common.parameters.layout import Fragment
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.specs import is_four_bits
 from topokit_trainer.common.transport.distributed import RankTransport
 from topokit_trainer.common.transport.interface import Receive, Send, Transport
 
-SAMPLE = 1 << 16  # the length of the vector whose compressed size gives the bytes per value
+SAMPLE_VECTOR_LENGTH = 1 << 16  # the length of the vector whose compressed size gives the bytes per value
 
 
 class TreeColumns(NamedTuple):
@@ -59,18 +59,18 @@ class TreeColumns(NamedTuple):
     codec: Codec
 
 
-def bytes_per_number(compressor: str | None) -> float:
+def compressed_bytes_per_value(compressor: str | None) -> float:
     """Return the bytes that a compressor sends per float32 value.
 
     For ``int:4``, this is an estimate: its tiles take 0.55 bytes in large matrices, and more in thin ones.
 
     Examples
     --------
-    >>> bytes_per_number(None), bytes_per_number("int:4")
+    >>> compressed_bytes_per_value(None), compressed_bytes_per_value("int:4")
     (4.0, 0.5625)
     """
     make = make_compressor(compressor or "identity", "compressor")
-    return make((SAMPLE,), torch.float32).size / SAMPLE
+    return make((SAMPLE_VECTOR_LENGTH,), torch.float32).size / SAMPLE_VECTOR_LENGTH
 
 
 def connect_to_tree_neighbours(trees: Sequence[Tree], world: World) -> None:
@@ -107,15 +107,15 @@ class TreeMean(Averaging):
         if self._is_four_bits:  # compile now, and not while peers wait for a message
             kernels_for(members.world.device, torch.float32)
         self._make_compressor = make_compressor(compressor or "identity", "compressor")
-        self._routes = [route_of(tree, members.world.rank, members.world.size) for tree in trees]
+        self._routes = [plan_tree_route(tree, members.world.rank, members.world.size) for tree in trees]
         connect_to_tree_neighbours(trees, members.world)
-        sample = self._make_compressor((SAMPLE,), torch.float32)
+        sample = self._make_compressor((SAMPLE_VECTOR_LENGTH,), torch.float32)
         self.unit = "tensors" if sample.needs_matrices else "numbers"
-        self.hides_overflow = not isinstance(sample, Integers)  # which sends the largest value of each group
+        self.hides_overflow = not isinstance(sample, IntegerQuantizer)  # which sends the largest value of each group
         # If the positions are drawn, the broadcast uses those of the reduction. With new positions, each value would
         # need twice as many exchanges to arrive.
         self._downward_draw = 0 if sample.draws_places else 1
-        self._bytes_per_number = sample.size / SAMPLE
+        self._bytes_per_number = sample.size / SAMPLE_VECTOR_LENGTH
         self._is_pipelined = self.stages > 0 and not is_all_to_all(trees) and self.unit == "numbers"
         self.shares = len(trees) if self._is_pipelined else 1
 
@@ -133,7 +133,7 @@ class TreeMean(Averaging):
             return default_lag
         if overlap:  # a stage then waits only for messages that were sent at least one local step before
             return ceil(pieces / max(overlap + 1 - self.stages, 1))
-        coupled = coupled_lag(pieces, len(self.trees), self.stages // 2)
+        coupled = pipeline_stage_lag(pieces, len(self.trees), self.stages // 2)
         return min(default_lag, coupled or max(MIN_PIPELINE_LAG, pieces // self.stages))
 
     def receives(self, block: ExchangeBlock, piece: int) -> list[list[Receive]]:
@@ -170,7 +170,7 @@ class TreeMean(Averaging):
             for number, post in enumerate(posts):
                 if post is not None:
                     _, share_receives = post
-                    posts[number] = resumed(generators[number], [next(arrived) for _ in share_receives])
+                    posts[number] = advance_stages(generators[number], [next(arrived) for _ in share_receives])
         if self.results is not None:
             self.results[block.number, piece] = [share.message for share in shares]
 
@@ -184,7 +184,7 @@ class TreeMean(Averaging):
                 x.add_(error)
 
     def _uses_four_bit_tiles(self, block: ExchangeBlock) -> bool:
-        return self._is_four_bits and block.arithmetic > UNSCALED
+        return self._is_four_bits and block.arithmetic > UNSCALED_ARITHMETIC
 
     def _four_bit_plans(self, block: ExchangeBlock) -> list[dict[int, FourBitPlan]]:
         """Return, for each piece of a block, the plan of each stack that has tiles in it."""
@@ -298,7 +298,7 @@ class TreeShare:
         values: list[Tensor],
         errors: list[Tensor],
         codec: Codec,
-        keys: tuple[Key, Key],
+        keys: tuple[SeedKey, SeedKey],
         nodes: int,
     ) -> None:
         self.codec = codec
@@ -390,10 +390,10 @@ class SingleVectorShare(TreeShare):
     def _compressor(self) -> Compressor:
         return self.codec.segments[0].compressor
 
-    def _random_seeds(self, key: Key) -> list[int]:
+    def _random_seeds(self, key: SeedKey) -> list[int]:
         return self.codec.draws([key])[0]
 
-    def _encode(self, x: Tensor, key: Key) -> Tensor:
+    def _encode(self, x: Tensor, key: SeedKey) -> Tensor:
         return self._compressor.encode(x, self._random_seeds(key))
 
     def _encode_for_parents(self, ascent: ReductionStage) -> list[Send]:
@@ -428,5 +428,5 @@ class SingleVectorShare(TreeShare):
 class UncompressedShare(SingleVectorShare):
     """A `SingleVectorShare` that sends its values without copying them."""
 
-    def _encode(self, x: Tensor, key: Key) -> Tensor:
+    def _encode(self, x: Tensor, key: SeedKey) -> Tensor:
         return x.view(torch.uint8)

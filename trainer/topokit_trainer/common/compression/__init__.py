@@ -11,7 +11,7 @@ from topokit_trainer.common.compression.codec import Codec
 from topokit_trainer.common.compression.compressor import Compressor, CompressorFactory
 from topokit_trainer.common.compression.low_rank import LowRank
 from topokit_trainer.common.compression.plain import Cast, ScaledHalf
-from topokit_trainer.common.compression.quantize import Integers, QsgdQuantizer, SignCompressor
+from topokit_trainer.common.compression.quantize import IntegerQuantizer, QsgdQuantizer, SignCompressor
 from topokit_trainer.common.compression.sparse import RandK, TopK
 from topokit_trainer.common.specs import Stage, parse_dense_compressor
 
@@ -36,7 +36,7 @@ def _build_compressor(stages: Sequence[Stage], shape: Sequence[int], dtype: torc
     if first.name == "qsgd":
         return QsgdQuantizer(shape, dtype, *map(int, first.numbers))
     if first.name == "int":
-        return Integers(shape, dtype, *map(int, first.numbers))
+        return IntegerQuantizer(shape, dtype, *map(int, first.numbers))
     if first.name == "sign":
         return SignCompressor(shape, dtype)
     if first.name == "fp16":

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from topokit.errors import TopokitError
-from topokit.trees.gather import position_coding
+from topokit.trees.gather import shortest_position_code
 from topokit_trainer.common.compression.compressor import on_cpu
 
 
@@ -116,12 +116,12 @@ def integer_dtype_for_bits(width: int) -> torch.dtype:
     return torch.uint8 if width <= 8 else torch.int64
 
 
-def places_bits(k: int, d: int) -> int:
+def bits_for_positions(k: int, d: int) -> int:
     """Return the number of bits that encode k of d positions."""
-    return position_coding(k, d)[0]
+    return shortest_position_code(k, d)[0]
 
 
-def pack_places(places: Tensor, d: int) -> Tensor:
+def pack_positions(places: Tensor, d: int) -> Tensor:
     """Pack ascending positions, shape (rows, k), by Elias-Fano coding, or as a mask of d bits if that is shorter.
 
     The low bits of each position are stored verbatim. The high bits never decrease, and are stored in unary: one zero
@@ -131,7 +131,7 @@ def pack_places(places: Tensor, d: int) -> Tensor:
     """
     rows, k = places.shape
     device = places.device
-    size, low = position_coding(k, d)
+    size, low = shortest_position_code(k, d)
     bits = torch.zeros((rows, size), dtype=torch.bool, device=device)
     if low is None:
         bits.scatter_(1, places, True)
@@ -141,9 +141,9 @@ def pack_places(places: Tensor, d: int) -> Tensor:
     return pack_bits(bits)
 
 
-def unpack_places(packed: Tensor, k: int, d: int) -> Tensor:
-    """Invert `pack_places`; the result has shape (rows, k)."""
-    size, low = position_coding(k, d)
+def unpack_positions(packed: Tensor, k: int, d: int) -> Tensor:
+    """Invert `pack_positions`; the result has shape (rows, k)."""
+    size, low = shortest_position_code(k, d)
     bits = unpack_bits(packed, size)
     if low is None:
         return positions_of_ones(bits, k)

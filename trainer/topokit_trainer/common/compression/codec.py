@@ -8,11 +8,17 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from topokit_trainer.common.batches import batches_of, grouped, joined, stack_column_ranges, unstack_column_ranges_
+from topokit_trainer.common.batches import (
+    batches_of,
+    cat_or_single,
+    group_by,
+    stack_column_ranges,
+    unstack_column_ranges_,
+)
 from topokit_trainer.common.compression.compressor import Compressor, CompressorFactory
 from topokit_trainer.common.seeding import keyed_generator
 
-Key = tuple[int, ...]
+SeedKey = tuple[int, ...]
 
 
 class Piece(NamedTuple):
@@ -60,14 +66,14 @@ class Codec:
             self.segments.append(Segment(stack, columns, packed, compressor))
             self.size += compressor.size
         self.contraction = min((segment.compressor.contraction for segment in self.segments), default=1.0)
-        self._batchable_groups = grouped(range(len(self.segments)), self._batch_key)
+        self._batchable_groups = group_by(range(len(self.segments)), self._batch_key)
 
     def _batch_key(self, number: int) -> tuple[int, torch.Size]:
         segment = self.segments[number]
         return segment.stack, segment.compressor.shape
 
     @torch.no_grad()
-    def encode(self, values: Sequence[Tensor], keys: Sequence[Key]) -> Tensor:
+    def encode(self, values: Sequence[Tensor], keys: Sequence[SeedKey]) -> Tensor:
         """Compress rows of all stacks. Each row's key seeds its random draws, so pass new keys in every call."""
         if not keys or not self.segments:
             return values[0].new_empty((len(keys), self.size), dtype=torch.uint8)
@@ -78,16 +84,16 @@ class Codec:
             packed = first.compressor.encode(stack_column_ranges(values[first.stack], ranges), draws)
             starts = [segment.packed.start for segment in segments]
             parts.update(zip(starts, packed.tensor_split(len(segments)), strict=True))
-        return joined([parts[segment.packed.start] for segment in self.segments], dim=1).contiguous()
+        return cat_or_single([parts[segment.packed.start] for segment in self.segments], dim=1).contiguous()
 
-    def decode(self, packed: Tensor, keys: Sequence[Key], like: Sequence[Tensor]) -> list[Tensor]:
+    def decode(self, packed: Tensor, keys: Sequence[SeedKey], like: Sequence[Tensor]) -> list[Tensor]:
         """Decompress rows into new stacks with the widths and dtypes of `like`."""
         stacks = [x.new_zeros((len(packed), x.shape[1])) for x in like]
         self.add_(stacks, None, packed, keys)
         return stacks
 
     @torch.no_grad()
-    def add_(self, targets: Sequence[Tensor], rows: Tensor | None, packed: Tensor, keys: Sequence[Key]) -> None:
+    def add_(self, targets: Sequence[Tensor], rows: Tensor | None, packed: Tensor, keys: Sequence[SeedKey]) -> None:
         """Decompress rows, and add them to the given `rows` of all stacks; None selects all rows in order."""
         if not keys:
             return
@@ -101,7 +107,7 @@ class Codec:
             unstack_column_ranges_(stack, ranges, target)
 
     def _segment_batches(
-        self, stacks: Sequence[Tensor], keys: Sequence[Key]
+        self, stacks: Sequence[Tensor], keys: Sequence[SeedKey]
     ) -> Iterator[tuple[list[Segment], list[int]]]:
         """Yield segments of one stack and shape that are compressed together, and the seeds of all their rows."""
         draws = self.draws(keys)
@@ -112,11 +118,11 @@ class Codec:
                 seeds = [draw for k in numbers for draw in draws[k]]
                 yield segments, seeds
 
-    def draws(self, keys: Sequence[Key]) -> list[list[int]]:
+    def draws(self, keys: Sequence[SeedKey]) -> list[list[int]]:
         """Return a seed for each segment of each row."""
         if not any(segment.compressor.random for segment in self.segments):
             return [[0] * len(keys)] * len(self.segments)
-        seeds = [drawn_seeds(self.seed, len(self.segments), *key) for key in keys]
+        seeds = [draw_segment_seeds(self.seed, len(self.segments), *key) for key in keys]
         return [list(of_segment) for of_segment in zip(*seeds, strict=True)]
 
 
@@ -128,12 +134,12 @@ def _rows_in_batch(rows: Tensor | None, height: int, count: int) -> Tensor | Non
     return (first_rows.unsqueeze(1) + rows).flatten()
 
 
-def whole_rows(stacks: Sequence[Tensor]) -> list[Piece]:
+def one_piece_per_stack(stacks: Sequence[Tensor]) -> list[Piece]:
     """Return one piece per stack, so that each whole row is compressed as a single vector."""
     return [Piece(k, slice(0, x.shape[1]), x.shape[1:], x.dtype) for k, x in enumerate(stacks)]
 
 
-def drawn_seeds(seed: int, segments: int, *key: int) -> list[int]:
+def draw_segment_seeds(seed: int, segments: int, *key: int) -> list[int]:
     """Return one seed per segment of a row. All seeds come from one generator, because creating a generator is slow."""
     seeds: list[int] = keyed_generator(seed, "compression", *key).integers(2**63 - 1, size=segments).tolist()
     return seeds

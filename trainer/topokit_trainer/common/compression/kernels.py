@@ -16,7 +16,7 @@ from llvmlite import ir
 from numba.extending import intrinsic
 from numpy.typing import NDArray
 
-from topokit_trainer.common.mixing.cpu_kernels import ONE, ZERO, compile_kernel, inlined, magnitude_bits
+from topokit_trainer.common.mixing.cpu_kernels import ONE, ZERO, compile_kernel, magnitude_bits, njit_inline
 
 Float32Array = NDArray[np.float32]
 ByteArray = NDArray[np.uint8]
@@ -66,7 +66,7 @@ def _set_bits(typing: Any, codes: Any, start: Any, mask: Any, word: Any) -> Any:
     return numba.void(codes, numba.uint64, numba.uint8, numba.uint64), generate
 
 
-@inlined
+@njit_inline
 def _add_decoded_group(target: Any, at: Any, codes: Any, first: Any, count: Any, top: Any, unit: Any) -> None:
     for q in range(count):
         code = codes[first + q]
@@ -74,7 +74,7 @@ def _add_decoded_group(target: Any, at: Any, codes: Any, first: Any, count: Any,
         target[at + q] += (-level if code > top else level) * unit
 
 
-@inlined
+@njit_inline
 def _add_decoded_block(
     target: Any, start: Any, count: Any, codes: Any, top: Any, norms: Any, step: Any, group_size: Any
 ) -> None:
@@ -104,7 +104,7 @@ def _add_codes(target: Any, planes: Any, norms: Any, step: Any, group_size: Any,
         _add_decoded_block(target, start, count, codes, top, norms, step, group_size)
 
 
-@inlined
+@njit_inline
 def _quantize_group(
     x: Any, uniform: Any, codes: Any, first: Any, count: Any, norm: Any, max_level: Any, sign: Any
 ) -> None:

@@ -24,7 +24,7 @@ from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.compression.compressor import Compressor, CompressorFactory, on_cpu
 
 
-def as_matrix(shape: Sequence[int]) -> tuple[int, int]:
+def shape_as_matrix(shape: Sequence[int]) -> tuple[int, int]:
     """Return the (rows, columns) of a tensor viewed as a matrix. A vector or a scalar is a single row."""
     if len(shape) < 2:
         return 1, torch.Size(shape).numel()
@@ -56,7 +56,7 @@ class LowRank(Compressor):
     def __init__(self, shape: Sequence[int], dtype: torch.dtype, rank: int, values: CompressorFactory) -> None:
         super().__init__(shape, dtype)
         self.rank = rank
-        self.matrix_shape = as_matrix(self.shape)
+        self.matrix_shape = shape_as_matrix(self.shape)
         whole = values(shape, dtype)
         self._factor_compressors: tuple[Compressor, Compressor] | None = None
         # The tensor is sent whole, unless its factors turn out to be smaller.

@@ -218,7 +218,7 @@ class QsgdQuantizer(Compressor):
         return kernels
 
 
-class Integers(QsgdQuantizer):
+class IntegerQuantizer(QsgdQuantizer):
     """Quantizes to signed integers of `bits` bits, by rounding to the nearest multiple of max |x| / s per group.
 
     Here s = 2^(bits - 1) - 1, and a group has b values. The largest value of a group is exact. The error of any other

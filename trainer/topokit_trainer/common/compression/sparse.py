@@ -13,7 +13,12 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from topokit_trainer.common.batches import to_device
-from topokit_trainer.common.compression.bits import pack_places, places_bits, positions_of_ones, unpack_places
+from topokit_trainer.common.compression.bits import (
+    bits_for_positions,
+    pack_positions,
+    positions_of_ones,
+    unpack_positions,
+)
 from topokit_trainer.common.compression.compressor import Compressor, CompressorFactory, on_cpu
 from topokit_trainer.common.compression.quantize import SignCompressor
 from topokit_trainer.common.seeding import keyed_generator
@@ -76,18 +81,18 @@ class TopK(Sparsifier):
         self.random = self.values.random
         if isinstance(self.values, SignCompressor):
             self.contraction = min(1 / self.k, self.k / self.columns)
-        self._position_bytes = -(-places_bits(self.k, self.columns) // 8)
+        self._position_bytes = -(-bits_for_positions(self.k, self.columns) // 8)
         self.size = self._position_bytes + self.values.size
 
     def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:
         """Return the positions, followed by the values."""
-        places = largest_places(x, self.k)
-        position_bytes = pack_places(places, self.columns)
+        places = top_k_positions(x, self.k)
+        position_bytes = pack_positions(places, self.columns)
         value_bytes = self.values.encode(x.gather(1, places), draws)
         return torch.cat([position_bytes, value_bytes], dim=1)
 
     def _decode_entries(self, packed: Tensor, draws: Sequence[int]) -> tuple[Tensor, Tensor]:
-        places = unpack_places(packed[:, : self._position_bytes], self.k, self.columns)
+        places = unpack_positions(packed[:, : self._position_bytes], self.k, self.columns)
         return places, self.values.decode(packed[:, self._position_bytes :], draws)
 
 
@@ -104,7 +109,7 @@ class RandK(Sparsifier):
 
     def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:
         """Return the values at the drawn positions."""
-        self._positions_of_seed = {draw: drawn_places(draw, self.k, self.columns) for draw in set(draws)}
+        self._positions_of_seed = {draw: draw_positions(draw, self.k, self.columns) for draw in set(draws)}
         drawn = [self._positions_of_seed[draw] for draw in draws]
         selected = x.gather(1, self._positions_tensor(drawn, x.device))
         return self.values.encode(selected, draws)
@@ -118,7 +123,7 @@ class RandK(Sparsifier):
             if draw in known:
                 drawn.append(known[draw])
             else:
-                drawn.append(drawn_places(draw, self.k, self.columns))
+                drawn.append(draw_positions(draw, self.k, self.columns))
         return self._positions_tensor(drawn, packed.device), self.values.decode(packed, draws)
 
     def _positions_tensor(self, drawn: list[NDArray[np.int64]], device: torch.device) -> Tensor:
@@ -126,7 +131,7 @@ class RandK(Sparsifier):
         return to_device(torch.from_numpy(positions), device)
 
 
-def drawn_places(draw: int, k: int, d: int) -> NDArray[np.int64]:
+def draw_positions(draw: int, k: int, d: int) -> NDArray[np.int64]:
     """Sample k of d positions without replacement from the seed `draw`, and return them in ascending order.
 
     Positions are drawn in batches until k distinct ones are found. By symmetry, all subsets are equally likely. If k is
@@ -143,7 +148,7 @@ def drawn_places(draw: int, k: int, d: int) -> NDArray[np.int64]:
     return np.flatnonzero(~is_drawn)
 
 
-def largest_places(x: Tensor, k: int) -> Tensor:
+def top_k_positions(x: Tensor, k: int) -> Tensor:
     """Return the ascending positions of the k largest absolute values in each row; ties go to the lowest indices.
 
     Values are compared as integers with the sign bit cleared. This preserves the order of magnitudes, and ranks NaN

@@ -27,14 +27,14 @@ from torch import Tensor
 
 from topokit.errors import TopokitError
 from topokit.matrix import FloatArray, IntArray
-from topokit_trainer.common.batches import batches_of, grouped, stack_column_ranges, unstack_column_ranges_
+from topokit_trainer.common.batches import batches_of, group_by, stack_column_ranges, unstack_column_ranges_
 from topokit_trainer.common.compression.bits import (
+    bits_for_positions,
     bytes_of,
     pack_integers,
-    pack_places,
-    places_bits,
+    pack_positions,
     unpack_integers,
-    unpack_places,
+    unpack_positions,
     view_bytes_as,
 )
 from topokit_trainer.common.compression.codec import Piece
@@ -56,7 +56,7 @@ class SparseCodec:
     """Encodes the largest entries of the given tensors in one message of `size` bytes per node. See `quantize`."""
 
     def __init__(self, pieces: Sequence[Piece], density: float, bits: int, merges_pairs: bool = False) -> None:
-        by_stack = grouped((piece for piece in pieces if piece.shape.numel()), lambda piece: piece.stack)
+        by_stack = group_by((piece for piece in pieces if piece.shape.numel()), lambda piece: piece.stack)
         self._stack_codecs: dict[int, _StackCodec] = {}
         for tensors in by_stack:
             self._stack_codecs[tensors[0].stack] = _StackCodec(tensors, density, bits, merges_pairs)
@@ -91,14 +91,14 @@ class _StackCodec:
         self._slots = sum(tiling_of(tuple(tensor.shape), density).capacity for tensor in tensors)
         self._positions = self._width + self._slots  # positions past the last column mark unused slots
         level_bytes = (len(tensors) << bits) * self._dtype.itemsize
-        position_bytes = -(-places_bits(self._slots, self._positions) // 8)
+        position_bytes = -(-bits_for_positions(self._slots, self._positions) // 8)
         bin_bytes = bits * -(-self._slots // 8)
         self._section_bytes = [level_bytes, position_bytes, bin_bytes]
         self.size = sum(self._section_bytes)
 
     def encode(self, stack: Tensor) -> Tensor:
         selected = torch.zeros(stack.shape, dtype=torch.bool, device=stack.device)
-        for group in grouped(self._tensors, lambda tensor: tensor.shape):
+        for group in group_by(self._tensors, lambda tensor: tensor.shape):
             tiling = tiling_of(tuple(group[0].shape), self._density)
             for tensors in batches_of(group, group[0].shape.numel(), stack):
                 ranges = [tensor.columns for tensor in tensors]
@@ -115,7 +115,7 @@ class _StackCodec:
         positions = np.concatenate([columns, self._width + np.arange(unused)])
         parts = [
             bytes_of(torch.from_numpy(levels).to(self._dtype)),
-            pack_places(torch.from_numpy(positions)[None], self._positions),
+            pack_positions(torch.from_numpy(positions)[None], self._positions),
             pack_integers(torch.from_numpy(np.pad(bins, (0, unused)))[None], self._bits),
         ]
         return torch.cat([part.flatten() for part in parts])
@@ -123,7 +123,7 @@ class _StackCodec:
     def decode(self, message: Tensor) -> tuple[Tensor, Tensor]:
         level_bytes, position_bytes, bin_bytes = message.split_with_sizes(self._section_bytes)
         levels = view_bytes_as(level_bytes, self._dtype).nan_to_num_(0.0, 0.0, 0.0).numpy()
-        positions = unpack_places(position_bytes[None], self._slots, self._positions)[0].numpy()
+        positions = unpack_positions(position_bytes[None], self._slots, self._positions)[0].numpy()
         bins = unpack_integers(bin_bytes.view(1, self._bits, -1), self._slots)[0].numpy()
         used = int(np.searchsorted(positions, self._width))
         columns = positions[:used]

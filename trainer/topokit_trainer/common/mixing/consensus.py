@@ -14,7 +14,7 @@ BLOCK_VALUES = 1 << 21
 COLUMN_ALIGNMENT = 256  # columns; in blocks of a multiple of this, CPU kernels round as they do in a whole stack
 
 
-def blocks(columns: int) -> Iterator[slice]:
+def column_slices(columns: int) -> Iterator[slice]:
     """Split `columns` columns into slices of at most `BLOCK_VALUES`. The slices are the same on all ranks."""
     for first in range(0, columns, BLOCK_VALUES):
         yield slice(first, min(first + BLOCK_VALUES, columns))
@@ -28,7 +28,7 @@ def column_blocks(stack: Tensor) -> list[slice]:
 
 
 def row_blocks(stack: Tensor, *others: Tensor) -> list[tuple[Tensor, ...]]:
-    """Split a stack, and `others` alike, into the rows to pass at a time to an operation that computes in `sum_type`.
+    """Split a stack, and `others` alike, into the rows to pass at a time to an operation in `accumulation_dtype`.
 
     On a CPU, such an operation first copies a whole input of half precision to float32.
     """
@@ -39,7 +39,7 @@ def row_blocks(stack: Tensor, *others: Tensor) -> list[tuple[Tensor, ...]]:
     return list(zip(*(tensor.split(rows) for tensor in tensors), strict=True))
 
 
-def sum_type(dtype: torch.dtype) -> torch.dtype:
+def accumulation_dtype(dtype: torch.dtype) -> torch.dtype:
     """Return the dtype for sums: at least float32, because half precision overflows and loses digits."""
     return torch.promote_types(dtype, torch.float32)
 
@@ -50,7 +50,7 @@ def row_norms(stacks: Sequence[Tensor]) -> Tensor:
 
 
 def _norms_of_rows(stack: Tensor) -> Tensor:
-    dtype = sum_type(stack.dtype)
+    dtype = accumulation_dtype(stack.dtype)
     norms: list[Tensor] = [torch.linalg.vector_norm(rows, dim=1, dtype=dtype) for (rows,) in row_blocks(stack)]
     if len(norms) == 1:
         return norms[0]
@@ -92,7 +92,7 @@ def consensus_distance(
     weights = weights.cpu()
     total = torch.zeros((), dtype=torch.float64, device=world.device)
     for stack_index, stack in enumerate(stacks):
-        for columns in blocks(stack.shape[1]):
+        for columns in column_slices(stack.shape[1]):
             part = stack[:, columns]
             if means is None:
                 mean = node_mean([part], weights, world)[0]

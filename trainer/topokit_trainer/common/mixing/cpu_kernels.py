@@ -44,10 +44,10 @@ PIECES_PER_THREAD = 8
 # keeps LLVM from using vector instructions.
 ZERO, ONE, TWO, THREE, FOUR = map(np.uint64, range(5))
 
-inlined = numba.njit(forceinline=True, error_model="numpy")
+njit_inline = numba.njit(forceinline=True, error_model="numpy")
 
 
-@inlined
+@njit_inline
 def magnitude_bits(value: Any) -> Any:
     """Return the bits of a float32's absolute value. They keep the order, with NaN on top; their maxima vectorize."""
     return np.float32(abs(value)).view(np.int32)

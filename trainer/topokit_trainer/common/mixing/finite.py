@@ -18,11 +18,11 @@ from torch import Tensor
 
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.mixing.operators import cpu_kernels
-from topokit_trainer.common.mixing.rounding import EXACT, Rounding
+from topokit_trainer.common.mixing.rounding import NO_ROUNDING, Rounding
 from topokit_trainer.common.mixing.rounds import RoundPlan
 
-REPEATED = 10  # warn a second time after this many consecutive rounds with non-finite parameters
-CLEAR_OPTIMIZER = "call optimizer.state.clear() whenever mix() or finish() returns a Round with replaced=True"
+ROUNDS_UNTIL_SECOND_WARNING = 10  # warn a second time after this many consecutive rounds with non-finite parameters
+CLEAR_OPTIMIZER_ADVICE = "call optimizer.state.clear() whenever mix() or finish() returns a Round with replaced=True"
 
 
 def finite_rows(stacks: Sequence[Tensor]) -> Tensor:
@@ -65,7 +65,7 @@ def copy_finite_(copy: Tensor, tensor: Tensor) -> bool:
     return bool(kernels.copy_finite(copy.view(-1).numpy(), tensor.view(-1).numpy()))
 
 
-def mark_(stacks: Sequence[Tensor], copies: Sequence[Tensor], *, known: bool) -> Tensor:
+def mark_nonfinite_rows_(stacks: Sequence[Tensor], copies: Sequence[Tensor], *, known: bool) -> Tensor:
     """Set the first value of non-finite rows, and of their copies, to NaN. Return which rows are finite.
 
     With `known`, the caller has already verified that all rows are finite.
@@ -78,7 +78,7 @@ def mark_(stacks: Sequence[Tensor], copies: Sequence[Tensor], *, known: bool) ->
     return is_finite
 
 
-def rows_or(x: Tensor, is_finite: Tensor, other: Tensor) -> Tensor:
+def replace_nonfinite_rows(x: Tensor, is_finite: Tensor, other: Tensor) -> Tensor:
     """Select `x` where `is_finite`, of shape (rows, 1), is true, and `other` elsewhere. A GPU overwrites `x`."""
     if x.device.type != "cpu":
         return torch.where(is_finite, x, other, out=x)  # reading `is_finite` would synchronize with the GPU
@@ -98,7 +98,7 @@ class _PendingCheck(NamedTuple):
         return self.event is None or self.event.query()
 
 
-class FiniteOnly:
+class NonFiniteGuard:
     """Keeps NaN and Inf out of gossip: ignores non-finite messages, and replaces this rank's non-finite parameters.
 
     Attributes
@@ -122,12 +122,12 @@ class FiniteOnly:
     def begin(self, is_finite: Tensor | None, round_number: int) -> None:
         """Start a round, counted from 1. `is_finite` tells whether this rank's parameters are finite."""
         assert is_finite is not None, "the rows were not marked"
-        self.note(is_finite, round_number)
+        self.record_check(is_finite, round_number)
         # Non-finite parameters are only replaced in `mix_`, and only if a peer sends finite ones.
         self._needs_peers = self.replaced
         self.replaced = False
 
-    def note(self, is_finite: Tensor, round_number: int) -> None:
+    def record_check(self, is_finite: Tensor, round_number: int) -> None:
         """Record whether this rank's parameters were finite before a round, and warn if they were not."""
         event = None
         if is_finite.is_cuda:
@@ -144,12 +144,12 @@ class FiniteOnly:
                 self._nonfinite_streak += 1
             else:
                 self._nonfinite_streak = 0
-            if self._nonfinite_streak in (1, REPEATED):
+            if self._nonfinite_streak in (1, ROUNDS_UNTIL_SECOND_WARNING):
                 self._warn_not_finite(check.round_number)
 
     def _warn_not_finite(self, round_number: int) -> None:
-        if self._nonfinite_streak == REPEATED:
-            again = f", for the {REPEATED}th time in a row"
+        if self._nonfinite_streak == ROUNDS_UNTIL_SECOND_WARNING:
+            again = f", for the {ROUNDS_UNTIL_SECOND_WARNING}th time in a row"
             state = "this rank's steps are being lost, because its optimizer's state is"
         else:
             again = ""
@@ -157,11 +157,11 @@ class FiniteOnly:
         warn(
             f"the parameters of rank {self.rank} are not finite in round {round_number} of gossip{again}; peers "
             f"ignore them, and the mixer replaces them with finite values; {state} corrupted too: "
-            f"{CLEAR_OPTIMIZER}"
+            f"{CLEAR_OPTIMIZER_ADVICE}"
         )
 
     def mix_(
-        self, plan: RoundPlan, target: Tensor, received: Tensor | None, start: Tensor, rounding: Rounding = EXACT
+        self, plan: RoundPlan, target: Tensor, received: Tensor | None, start: Tensor, rounding: Rounding = NO_ROUNDING
     ) -> None:
         """Add ``sum_j w_ij (x_j - start)`` to `target`, skipping messages that are not finite.
 
@@ -173,7 +173,7 @@ class FiniteOnly:
             return
         is_finite = received[:, :1].abs() < torch.inf  # `isfinite` takes four launches on a GPU
         if not self._needs_peers:
-            rounding.mix_(plan, target, rows_or(received, is_finite, start), start)
+            rounding.mix_(plan, target, replace_nonfinite_rows(received, is_finite, start), start)
             return
         # With zeros as the local row, the operator returns the weighted sum of the received rows.
         weight = operator.correction(start.new_zeros(1, 1), is_finite.to(start.dtype))

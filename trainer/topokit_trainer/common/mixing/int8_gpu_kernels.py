@@ -15,7 +15,7 @@ from topokit_trainer.common import fused
 from topokit_trainer.common.mixing import int8_grids
 
 # One warp for one group reduces without barriers, and needs few registers.
-TILE = tl.constexpr(1)  # the groups of one row that each program handles
+GROUPS_PER_PROGRAM = tl.constexpr(1)  # the groups of one row that each program handles
 NUM_WARPS = 1
 # Kernels can only read globals of this type.
 ROUNDING_OFFSET = tl.constexpr(fused.ROUNDING_OFFSET)
@@ -43,10 +43,10 @@ def _reciprocal(x):
 
 @triton.jit
 def _locate_tile(bounds, groups):
-    """Return this program's row, its groups of shape (TILE, 1), their columns, and which of these exist."""
+    """Return this program's row, its groups of shape (GROUPS_PER_PROGRAM, 1), their columns, and which exist."""
     program = tl.program_id(0).to(tl.int64)
-    tiles = (groups + TILE - 1) // TILE
-    group = program % tiles * TILE + tl.arange(0, TILE)[:, None]
+    tiles = (groups + GROUPS_PER_PROGRAM - 1) // GROUPS_PER_PROGRAM
+    group = program % tiles * GROUPS_PER_PROGRAM + tl.arange(0, GROUPS_PER_PROGRAM)[:, None]
     start = tl.load(bounds + group, mask=group < groups, other=0)
     stop = tl.load(bounds + group + 1, mask=group < groups, other=0)
     column = start + tl.arange(0, GROUP_SIZE)[None, :]
@@ -106,7 +106,7 @@ def _decode_groups(message, groups, group, column, inside):
 def _mix_int8(stack, row_stride, column_stride, own, received, rows, length, bounds, groups, indptr, index, weight):
     row, group, column, inside = _locate_tile(bounds, groups)
     mine = _decode_groups(own + row * length, groups, group, column, inside).to(weight.dtype.element_ty)
-    total = tl.zeros((TILE, GROUP_SIZE), dtype=mine.dtype)
+    total = tl.zeros((GROUPS_PER_PROGRAM, GROUP_SIZE), dtype=mine.dtype)
     for entry in range(tl.load(indptr + row), tl.load(indptr + row + 1)):
         neighbour = tl.load(index + entry)
         message = own + neighbour * length if neighbour < rows else received + (neighbour - rows) * length
@@ -118,7 +118,7 @@ def _mix_int8(stack, row_stride, column_stride, own, received, rows, length, bou
 
 
 def _launch(kernel, groups: int, stack: Tensor, *arguments: Tensor | int) -> bool:
-    programs = len(stack) * int(triton.cdiv(groups, TILE.value))
+    programs = len(stack) * int(triton.cdiv(groups, GROUPS_PER_PROGRAM.value))
     return fused.launch(kernel, programs, stack, *stack.stride(), *arguments, num_warps=NUM_WARPS)
 
 

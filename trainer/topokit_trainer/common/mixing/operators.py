@@ -25,7 +25,7 @@ from topokit.errors import how_to_install
 from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.fused import load_verified_kernels
 from topokit_trainer.common.messages import warn
-from topokit_trainer.common.mixing.consensus import sum_type
+from topokit_trainer.common.mixing.consensus import accumulation_dtype
 
 # The number of values in a scratch tensor: small enough for a CPU's cache, and large enough to keep a GPU busy.
 CPU_SCRATCH_VALUES = 1 << 18
@@ -71,7 +71,7 @@ class MixingOperator:
     @torch.no_grad()
     def correction(self, x: Tensor, received: Tensor | None = None) -> Tensor:
         """Return ``sum_j w_ij (x_j - x_i)``, at least in float32. Adding the result to `x` exactly matches `mix_`."""
-        out = torch.empty(x.shape, dtype=sum_type(x.dtype), device=x.device)
+        out = torch.empty(x.shape, dtype=accumulation_dtype(x.dtype), device=x.device)
         self._compute_change(x.detach(), received, out, add=False)
         return out
 
@@ -121,7 +121,7 @@ class MixingOperator:
         received = x[:0] if received is None else received.detach()
         has_contiguous_rows = x.stride(1) == received.stride(1) == 1
         if has_contiguous_rows and (kernels := gpu_kernel(x.device, x.dtype)):
-            self._on_gpu(kernels, x, received, out, add=add)
+            self._mix_with_triton(kernels, x, received, out, add=add)
         else:
             self._mix_with_torch(x, received, out, add=add)
 
@@ -133,9 +133,9 @@ class MixingOperator:
             self._cache[key] = [to_device(part, device) for part in parts]
         return tuple(self._cache[key])
 
-    def _on_gpu(self, kernels: ModuleType, x: Tensor, received: Tensor, out: Tensor, *, add: bool) -> None:
+    def _mix_with_triton(self, kernels: ModuleType, x: Tensor, received: Tensor, out: Tensor, *, add: bool) -> None:
         """Mix with the Triton kernel, one block of columns at a time."""
-        sum_dtype = sum_type(x.dtype)
+        sum_dtype = accumulation_dtype(x.dtype)
         edges = self.edges_on(x.device, sum_dtype)
         can_write_directly = not add and out.stride(1) == 1
         if can_write_directly and kernels.mix_columns(x, received, out, edges):
@@ -154,7 +154,7 @@ class MixingOperator:
     def _mix_with_torch(self, x: Tensor, received: Tensor, out: Tensor, *, add: bool) -> None:
         """Mix with PyTorch operations, a block of columns at a time."""
         sources = self.rows + len(received)
-        sum_dtype = sum_type(x.dtype)
+        sum_dtype = accumulation_dtype(x.dtype)
         scratch_values = CPU_SCRATCH_VALUES if x.device.type == "cpu" else DEVICE_SCRATCH_VALUES
         block = max(scratch_values // sources, 256)
         scratch = torch.empty(sources * min(block, x.shape[1]), dtype=sum_dtype, device=x.device)
@@ -211,7 +211,7 @@ class MixingOperator:
         return by_position
 
 
-def load_kernel(dtype: torch.dtype, device: torch.device | str = "cpu") -> None:
+def preload_mixing_kernels(dtype: torch.dtype, device: torch.device | str = "cpu") -> None:
     """Load the kernels for a dtype in advance. Otherwise the first round spends about a second loading them."""
     x = torch.zeros((2, 1), dtype=dtype, device=device)
     MixingOperator(2, [0, 1, 2], [1, 0], [0.5, 0.5]).mix_(x)
@@ -265,5 +265,5 @@ def _run_kernel_trial(kernels: ModuleType | None, device: torch.device, dtype: t
     if kernels is None:
         operator._mix_with_torch(values[:3], values[3:], values[:3], add=True)
     else:
-        operator._on_gpu(kernels, values[:3], values[3:], values[:3], add=True)
+        operator._mix_with_triton(kernels, values[:3], values[3:], values[:3], add=True)
     return [values]

@@ -20,7 +20,7 @@ from torch import Tensor
 
 from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.fused import load_verified_kernels
-from topokit_trainer.common.mixing.consensus import row_blocks, sum_type
+from topokit_trainer.common.mixing.consensus import accumulation_dtype, row_blocks
 from topokit_trainer.common.mixing.int8_grids import GROUP_SIZE, encode_groups, values_of_codes
 from topokit_trainer.common.mixing.operators import (
     CPU_SCRATCH_VALUES,
@@ -45,7 +45,7 @@ class Rounding:
         """Return Q(x)."""
         return messages
 
-    def checked(self, messages: Tensor) -> Tensor:
+    def columns_to_check(self, messages: Tensor) -> Tensor:
         """Return a view of the leading columns of the messages that are finite if and only if Q(x) is."""
         return messages
 
@@ -54,7 +54,7 @@ class Rounding:
         plan.mix_(target, received, own)
 
 
-EXACT = Rounding()
+NO_ROUNDING = Rounding()
 
 
 class Bfloat16Rounding(Rounding):
@@ -71,13 +71,13 @@ class Bfloat16Rounding(Rounding):
         if own.dtype == target.dtype:
             plan.mix_(target, received, own)
             return
-        dtype = sum_type(target.dtype)
+        dtype = accumulation_dtype(target.dtype)
         for columns in _scratch_column_slices(target):
             others = None if received is None else received[:, columns].to(dtype)
             plan.mix_(target[:, columns], others, own[:, columns].to(dtype))
 
 
-class Exponents(Rounding):
+class ExponentRounding(Rounding):
     """Rounds values that are not negative down to a power of two, and sends one byte for each: its float32 exponent.
 
     This suits Adam's second moment, which spans many decades. Mixed values stay positive, because Q(x) is at most x,
@@ -85,7 +85,7 @@ class Exponents(Rounding):
 
     Examples
     --------
-    >>> rounding = Exponents(columns=3)
+    >>> rounding = ExponentRounding(columns=3)
     >>> rounding.decode(rounding.encode(torch.tensor([[0.0, 0.3, 1000.0]]))).tolist()
     [[0.0, 0.25, 512.0]]
     """
@@ -110,13 +110,13 @@ class Exponents(Rounding):
         """Return Q(x), or some of its columns, in float32."""
         return self._exponent_bytes(messages)[:, columns].int().bitwise_left_shift_(MANTISSA_BITS).view(torch.float32)
 
-    def checked(self, messages: Tensor) -> Tensor:
+    def columns_to_check(self, messages: Tensor) -> Tensor:
         """Return the sums."""
         return messages[:, :1]
 
     def mix_(self, plan: RoundPlan, target: Tensor, received: Tensor | None, own: Tensor) -> None:
         """Add (V - I) Q(x) to `target`, where V is the convex form of the round's matrix."""
-        dtype = sum_type(target.dtype)
+        dtype = accumulation_dtype(target.dtype)
         for columns in _scratch_column_slices(target):
             others = None if received is None else self.decode(received, columns).to(dtype)
             plan.operator.convex.mix_(target[:, columns], others, self.decode(own, columns).to(dtype))
@@ -141,7 +141,7 @@ class GroupBlock(NamedTuple):
     bounds: NDArray[np.uint64]
 
 
-class Int8(Rounding):
+class Int8Rounding(Rounding):
     """Rounds each group of values to 256 levels, as `int8_grids` describes.
 
     No group has values of two parameters, whose scales may differ by orders of magnitude. A message has the headers of
@@ -155,7 +155,7 @@ class Int8(Rounding):
     Examples
     --------
     >>> x = torch.tensor([[-54.0, 0.0, 7.3, 200.0, 0.001]])
-    >>> rounding = Int8(x, [slice(0, 4), slice(4, 5)])
+    >>> rounding = Int8Rounding(x, [slice(0, 4), slice(4, 5)])
     >>> [round(value, 4) for value in rounding.decode(rounding.encode(x))[0].tolist()]
     [-54.0, 0.0, 7.0, 200.0, 0.001]
     """
@@ -188,7 +188,7 @@ class Int8(Rounding):
             return MAX_BLOCK_VALUES if stack.dtype == torch.float32 else CPU_SCRATCH_VALUES
         return _scratch_width(stack)
 
-    def checked(self, messages: Tensor) -> Tensor:
+    def columns_to_check(self, messages: Tensor) -> Tensor:
         """Return the grids."""
         return messages[:, : self._header_floats]
 
@@ -256,7 +256,7 @@ class Int8(Rounding):
         """Add (W - I) Q(x) to `target`, without a decoded copy of the whole model."""
         others = own if received is None else received.contiguous()
         if self._gpu_kernels is not None and plan.gain is None:
-            edges = plan.operator.edges_on(target.device, sum_type(target.dtype))
+            edges = plan.operator.edges_on(target.device, accumulation_dtype(target.dtype))
             if self._gpu_kernels.mix(target, own, others, self._bounds, edges):
                 torch.autograd.graph.increment_version(target)  # the kernel wrote to it without autograd noticing
                 return
@@ -266,7 +266,7 @@ class Int8(Rounding):
             self._decode_and_mix(plan, target, received, own)
 
     def _decode_and_mix(self, plan: RoundPlan, target: Tensor, received: Tensor | None, own: Tensor) -> None:
-        dtype = sum_type(target.dtype)
+        dtype = accumulation_dtype(target.dtype)
         for block in self._blocks:
             others = None if received is None else self._decode_block(received, block).to(dtype)
             plan.mix_(target[:, block.columns], others, self._decode_block(own, block).to(dtype))
@@ -311,7 +311,7 @@ def _run_kernel_trial(kernels: ModuleType | None, device: torch.device, dtype: t
     values[0, 300:] = 0
     values[2, -1] = np.nan
     x = torch.from_numpy(values).to(device, dtype)
-    rounding = Int8(x, [slice(0, 300)])
+    rounding = Int8Rounding(x, [slice(0, 300)])
     rounding._gpu_kernels = kernels
     messages = rounding.encode(x)
     plan = RoundPlan(MixingOperator(2, [0, 2, 3], [1, 2, 0], [0.3, 0.1, 0.7]), Route({}, {}), messages=3)
@@ -333,5 +333,5 @@ def roundings_of(
     roundings: list[Rounding] = []
     for stack_index, stack in enumerate(stacks):
         parameters = [columns for index, columns in places if index == stack_index]
-        roundings.append(Int8(stack, parameters))
+        roundings.append(Int8Rounding(stack, parameters))
     return roundings

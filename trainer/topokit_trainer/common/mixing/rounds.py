@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 
 from topokit.matrix import FloatArray, IntArray, MixingMatrix
-from topokit.matrix.traffic import traffic
-from topokit.network.steps import EARLY_ROUNDS
+from topokit.matrix.traffic import count_traffic
+from topokit.network.steps import EARLY_REQUEST_ROUNDS
 from topokit_trainer.common.mixing.consensus import column_blocks
 from topokit_trainer.common.mixing.operators import MixingOperator
 from topokit_trainer.common.ranks.world import World
@@ -28,7 +28,7 @@ class Route:
     sends: dict[int, IntArray]
     receives: dict[int, IntArray]
 
-    def narrowed(self, place: IntArray, arrives: np.ndarray) -> Route:
+    def without_unsent_rows(self, place: IntArray, arrives: np.ndarray) -> Route:
         """Return the route without the rows that send nothing in this round.
 
         Parameters
@@ -70,7 +70,7 @@ class RoundPlan:
     route: Route
     messages: int
     gain: Tensor | None = None
-    upcoming: Callable[[], Iterable[Route]] = tuple  # lazily plans the routes of the schedule's next rounds
+    upcoming_routes: Callable[[], Iterable[Route]] = tuple  # lazily plans the routes of the schedule's next rounds
 
     @torch.no_grad()
     def change(self, x: Tensor, received: Tensor | None) -> Tensor:
@@ -111,7 +111,7 @@ def plan_round(matrix: MixingMatrix, world: World, copies: int = 1) -> RoundPlan
     row_of = copy * split.sizes[rank_of] + split.row_of[node]
     rows = copies * len(split.nodes_of(rank))
 
-    target, source, weight = off_diagonal(matrix)
+    target, source, weight = off_diagonal_entries(matrix)
     route, neighbour_index = route_rows(rank, rank_of[source], row_of[source], rank_of[target], rows)
     is_local_target = rank_of[target] == rank
     indptr = np.searchsorted(row_of[target[is_local_target]], np.arange(rows + 1))
@@ -123,10 +123,10 @@ def plan_round(matrix: MixingMatrix, world: World, copies: int = 1) -> RoundPlan
     local_gain = None
     if not is_row_stochastic:
         local_gain = torch.from_numpy(gain[rank_of == rank]).unsqueeze(1)
-    return RoundPlan(operator, route, traffic(matrix, copies).messages, local_gain)
+    return RoundPlan(operator, route, count_traffic(matrix, copies).messages, local_gain)
 
 
-def off_diagonal(matrix: MixingMatrix) -> tuple[IntArray, IntArray, FloatArray]:
+def off_diagonal_entries(matrix: MixingMatrix) -> tuple[IntArray, IntArray, FloatArray]:
     """Return targets, sources and weights of the nonzero entries between different nodes."""
     is_link = (matrix.target != matrix.source) & (matrix.weight != 0)
     return matrix.target[is_link], matrix.source[is_link], matrix.weight[is_link]
@@ -179,7 +179,7 @@ class RoundPlans:
         self._world = world
         self._copies = copies
         # Random rounds do not repeat, so cache only the latest and the upcoming ones.
-        cache_size = 1 + EARLY_ROUNDS if period is None else None
+        cache_size = 1 + EARLY_REQUEST_ROUNDS if period is None else None
         self._cached_plan = lru_cache(cache_size)(self._build_plan)
 
     def __call__(self, round_number: int) -> RoundPlan:
@@ -192,9 +192,9 @@ class RoundPlans:
         plan = plan_round(self._matrix_of_round(round_number), self._world, self._copies)
 
         def upcoming_routes() -> Iterable[Route]:
-            return (self(round_number + 1 + k).route for k in range(EARLY_ROUNDS))
+            return (self(round_number + 1 + k).route for k in range(EARLY_REQUEST_ROUNDS))
 
-        plan = replace(plan, upcoming=upcoming_routes)
+        plan = replace(plan, upcoming_routes=upcoming_routes)
         if plan.gain is not None:
             plan = replace(plan, gain=plan.gain.to(self._world.device))
         return plan

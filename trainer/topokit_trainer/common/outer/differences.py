@@ -2,14 +2,15 @@
 
 If all nodes have the slow weights phi, the mean of their models theta_i is phi + the mean of (theta_i - phi). The
 differences are no larger than a round's update, so they can be compressed as that update is. No later round corrects
-the error, so the compressor is the finest one that fits into `ROUNDS` rounds' bytes: ``int:8`` in a run with ``int:4``.
-Nothing here changes the state of the outer steps.
+the error, so the compressor is the finest one that fits into `MEAN_BUDGET_IN_ROUNDS` rounds' bytes: ``int:8`` in a run
+with ``int:4``. Nothing here changes the state of the outer steps.
 
 The planner can rely on these bytes. On fixed ranks, an averaged model is one mean of the whole model along the run's
 trees, with `compressor_for_mean`, and a few hundred bytes of fingerprints per peer. Relative to the exchanges of
-`every` steps, that is 1 without a compressor, 1.89 with ``int:4``, and at most `ROUNDS` with ``int:2`` or finer. Sparse
-outer steps and coarser compressors pay for one mean in ``int:4``. Right after an exchange without fragments and
-overlap, only the fingerprints are sent. Sites end with an exchange, so without fragments their ending is free.
+`every` steps, that is 1 without a compressor, 1.89 with ``int:4``, and at most `MEAN_BUDGET_IN_ROUNDS` with ``int:2``
+or finer. Sparse outer steps and coarser compressors pay for one mean in ``int:4``. Right after an exchange without
+fragments and overlap, only the fingerprints are sent. Sites end with an exchange, so without fragments their ending is
+free.
 """
 
 from __future__ import annotations
@@ -19,20 +20,20 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
-from topokit_trainer.common.averaging.arithmetic import UNSCALED
+from topokit_trainer.common.averaging.arithmetic import UNSCALED_ARITHMETIC
 from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock
-from topokit_trainer.common.averaging.pipeline import Pipeline, whole_blocks
-from topokit_trainer.common.averaging.trees import bytes_per_number
+from topokit_trainer.common.averaging.pipeline import Pipeline, split_into_blocks
+from topokit_trainer.common.averaging.trees import compressed_bytes_per_value
 from topokit_trainer.common.compression import Codec, make_compressor
-from topokit_trainer.common.compression.codec import whole_rows
+from topokit_trainer.common.compression.codec import one_piece_per_stack
 from topokit_trainer.common.compression.four_bits.compressor import four_bit_codec
-from topokit_trainer.common.mixing.consensus import sum_type
+from topokit_trainer.common.mixing.consensus import accumulation_dtype
 from topokit_trainer.common.outer.slow_weights import BlockSelector, OuterSteps
 from topokit_trainer.common.outer.step import OuterStep
 from topokit_trainer.common.specs import is_four_bits
 from topokit_trainer.common.transport.interface import Transport
 
-ROUNDS = 1.9  # the rest of two rounds is left for fingerprints and headers
+MEAN_BUDGET_IN_ROUNDS = 1.9  # the rest of two rounds is left for fingerprints and headers
 CANDIDATE_COMPRESSORS = (
     None,
     "int:8",
@@ -44,7 +45,7 @@ COARSEST_COMPRESSOR = "int:4"
 DETERMINISTIC_KEYS = [(0,)]  # the key of one row, for compressors that are not random
 
 
-def compressor_for_mean(step: OuterStep, compressor: str | None, rounds: float = ROUNDS) -> str | None:
+def compressor_for_mean(step: OuterStep, compressor: str | None, rounds: float = MEAN_BUDGET_IN_ROUNDS) -> str | None:
     """Return the most accurate compressor whose messages are at most `rounds` times as large as those of a run.
 
     The result is never coarser than `COARSEST_COMPRESSOR`. Coarser messages drop much of the last steps, and raise
@@ -60,16 +61,16 @@ def compressor_for_mean(step: OuterStep, compressor: str | None, rounds: float =
     make = make_compressor(compressor or "identity", "compressor")
     if make((1,), torch.float32).needs_matrices:
         return COARSEST_COMPRESSOR
-    max_bytes = rounds * bytes_per_number(compressor)
+    max_bytes = rounds * compressed_bytes_per_value(compressor)
     for candidate in CANDIDATE_COMPRESSORS:
-        if bytes_per_number(candidate) <= max_bytes:
+        if compressed_bytes_per_value(candidate) <= max_bytes:
             return candidate
     return COARSEST_COMPRESSOR
 
 
 def _round_to_dtype_of(slow: Tensor, like: Tensor) -> Tensor:
     """Return slow weights as the parameters `like` hold them, so that unchanged parameters have no difference."""
-    return slow.to(like.device).to(like.dtype).to(sum_type(like.dtype))
+    return slow.to(like.device).to(like.dtype).to(accumulation_dtype(like.dtype))
 
 
 @torch.no_grad()
@@ -83,7 +84,7 @@ def average_differences_(
     slow = outer.slow
 
     def subtract_slow_weights(block: ExchangeBlock) -> None:
-        pairs = zip(block.shape.of(stacks), block.shape.of(slow), strict=True)
+        pairs = zip(block.shape.views_of(stacks), block.shape.views_of(slow), strict=True)
         differences = [x - _round_to_dtype_of(phi, x) for x, phi in pairs]
         if factor:
             block.values = [x.mul_(factor) for x in differences]
@@ -91,11 +92,11 @@ def average_differences_(
             block.values = [x.zero_() for x in differences]
 
     def add_slow_weights(block: ExchangeBlock) -> None:
-        for x, phi, mean in zip(block.shape.of(stacks), block.shape.of(slow), block.values, strict=True):
+        for x, phi, mean in zip(block.shape.views_of(stacks), block.shape.views_of(slow), block.values, strict=True):
             x.copy_(mean.add_(_round_to_dtype_of(phi, x)))
         block.values = []
 
-    blocks = whole_blocks(averaging, slow, outer.layout)
+    blocks = split_into_blocks(averaging, slow, outer.layout)
     Pipeline(averaging, transport, blocks, before=subtract_slow_weights, after=add_slow_weights).advance(1.0)
 
 
@@ -107,11 +108,11 @@ class DifferenceCodec:
         self._blocks = [
             BlockSelector(part, shape) for part in outer.fragments for shape in part.blocks(by_tensor=False)
         ]
-        if is_four_bits(compressor) and outer.arithmetic > UNSCALED:
+        if is_four_bits(compressor) and outer.arithmetic > UNSCALED_ARITHMETIC:
             dtypes = [x.dtype for x in outer.slow]
             self._codecs = [four_bit_codec(block.shape.matrices, dtypes) for block in self._blocks]
         else:
-            self._codecs = [Codec(whole_rows(block(outer.slow)), make, seed=0) for block in self._blocks]
+            self._codecs = [Codec(one_piece_per_stack(block(outer.slow)), make, seed=0) for block in self._blocks]
 
     def template(self) -> list[Tensor]:
         """Return tensors with the shapes of the messages, and without memory."""
@@ -133,7 +134,7 @@ class DifferenceCodec:
         stacks = [phi.clone() for phi in slow]
         for block, codec, message in zip(self._blocks, self._codecs, messages, strict=False):
             if message is not None:
-                values = [x.to(sum_type(x.dtype)) for x in block(stacks)]
+                values = [x.to(accumulation_dtype(x.dtype)) for x in block(stacks)]
                 codec.add_(values, None, message, DETERMINISTIC_KEYS)
                 for x, value in zip(block(stacks), values, strict=True):
                     x.copy_(value)

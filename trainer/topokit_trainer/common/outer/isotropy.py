@@ -7,9 +7,9 @@ pruned or masked weights do not move. `scaled_halfway_`, the step of ``auto``, a
 
 A convolution is one matrix with a row for each output channel. Stacked experts are one matrix each.
 
-Singular values below `FLOOR` times the Frobenius norm are not raised all the way, and zeros stay zeros. Their singular
-vectors are rounding noise, which replicas would not agree on. So on every device, U Vᵀ stands for U f(S / ||G||) Vᵀ,
-with f(s) = min(1, s / `FLOOR`).
+Singular values below `SINGULAR_VALUE_FLOOR` times the Frobenius norm are not raised all the way, and zeros stay zeros.
+Their singular vectors are rounding noise, which replicas would not agree on. So on every device, U Vᵀ stands for U f(S
+/ ||G||) Vᵀ, with f(s) = min(1, s / `SINGULAR_VALUE_FLOOR`).
 
 IsoLoCo: arXiv:2607.03011.
 """
@@ -23,20 +23,22 @@ from math import sqrt
 import torch
 from torch import Tensor
 
-from topokit_trainer.common.batches import batches_of, grouped, joined
+from topokit_trainer.common.batches import batches_of, cat_or_single, group_by
 from topokit_trainer.common.parameters.layout import Layout, ParameterEntry
-from topokit_trainer.common.parameters.matrices import MatrixBatch, form_of, matrix_shape
+from topokit_trainer.common.parameters.matrices import MatrixBatch, matrix_batch_key, matrix_shape
 from topokit_trainer.common.precision import full_precision
 
-FLOOR = 1e-3  # errors are raised by up to its inverse, so products need `full_precision`
+SINGULAR_VALUE_FLOOR = 1e-3  # errors are raised by up to its inverse, so products need `full_precision`
 MIN_NORM = 1e-18  # of a row or column; the squares of smaller values underflow in float32
 SMALL_NORM_FRACTION = 1 / 3  # of the mean norm; rows and columns below this keep their scale
 MAX_THIN_MATRIX_ROWS = 16  # rows; a CPU transposes such matrices faster than it loops over their short columns
 MAX_FLOAT32_ERROR = 0.005  # the relative error that is accepted from eigenvalues in float32
 
 # The Newton-Schulz iterations:
-LINEAR_PHASE_TARGET = 0.1  # they raise `FLOOR` to about this value, with all smaller values in proportion
-CORNER_RELATIVE_WIDTH = 0.04  # they round off the corner of f within this fraction of `FLOOR`
+LINEAR_PHASE_TARGET = (
+    0.1  # they raise `SINGULAR_VALUE_FLOOR` to about this value, with all smaller values in proportion
+)
+CORNER_RELATIVE_WIDTH = 0.04  # they round off the corner of f within this fraction of `SINGULAR_VALUE_FLOOR`
 NEWTON_SCHULZ_TOLERANCE = 1e-3  # of the values that they raise to 1
 MAX_SINGULAR_VALUE = 1.01  # they accept singular values up to this, because rounding can lift a value above 1
 
@@ -66,16 +68,16 @@ def make_isotropic_(
         if legacy:
             return entry
         if gradients[entry.stack].device.type == "cpu":  # transposing would take longer than a second call
-            return form_of(entry)
+            return matrix_batch_key(entry)
         return entry.stack, entry.matrices, *sorted(matrix_shape(entry))
 
-    for group in grouped((entry for entry in layout.entries if entry.matrices), batching_key):
+    for group in group_by((entry for entry in layout.entries if entry.matrices), batching_key):
         stack = gradients[group[0].stack]
         for entries in batches_of(group, group[0].parameter.numel(), stack):
-            forms = list(grouped(entries, form_of))
+            forms = list(group_by(entries, matrix_batch_key))
             step = partial(isotropic, halfway=halfway, refine=not legacy)
             if momenta:
-                V = joined(
+                V = cat_or_single(
                     [_transpose_if_tall(MatrixBatch(momenta[group[0].stack], alike).matrices) for alike in forms]
                 )
                 step = partial(scaled_halfway_, V=V)
@@ -85,7 +87,7 @@ def make_isotropic_(
 def _apply_to_batches_(batches: Sequence[MatrixBatch], function: Callable[[Tensor], Tensor]) -> None:
     """Apply `function` to all batches in one call. Their matrices have the same shape, or its transpose."""
     wide = [_transpose_if_tall(batch.matrices) for batch in batches]
-    results = function(joined(wide)).split_with_sizes([len(G) for G in wide])
+    results = function(cat_or_single(wide)).split_with_sizes([len(G) for G in wide])
     for batch, G, result in zip(batches, wide, results, strict=True):
         G.copy_(result)
         batch.write_back()
@@ -202,8 +204,9 @@ def _divide_by_norm(G: Tensor, norm: Tensor) -> Tensor:
 def polar_by_eigenvalues(X: Tensor, *, transposed: bool = False) -> Tensor:
     """Return U f(S) Vᵀ of wide matrices of norm 1 from the eigenvalues of X Xᵀ: the fastest way on a CPU.
 
-    In float32, their errors can be as large as `FLOOR`². Where that matters, they are computed again in float64.
-    With `transposed`, the result is stored by columns. If X is too, operations on both are several times faster.
+    In float32, their errors can be as large as `SINGULAR_VALUE_FLOOR`². Where that matters, they are computed again in
+    float64. With `transposed`, the result is stored by columns. If X is too, operations on both are several times
+    faster.
     """
     squares, U = _gram_eigh(X)
     for index in torch.nonzero(_estimate_polar_errors(squares) > MAX_FLOAT32_ERROR).flatten().tolist():
@@ -222,25 +225,26 @@ def _gram_eigh(X: Tensor) -> tuple[Tensor, Tensor]:
 
 def _estimate_polar_errors(squares: Tensor) -> Tensor:
     """Estimate the relative error of each polar factor, if each eigenvalue is off by a rounding of the largest one."""
-    divisors = squares.clamp(min=FLOOR**2)
+    divisors = squares.clamp(min=SINGULAR_VALUE_FLOOR**2)
     weights = squares.clamp(min=0) / divisors  # f(s)²
     errors: Tensor = torch.finfo(squares.dtype).eps * squares[:, -1:] / divisors
     return ((weights * errors.square()).sum(1) / weights.sum(1)).sqrt()
 
 
 def _inverse_square_root(squares: Tensor, U: Tensor) -> Tensor:
-    """Return max(X Xᵀ, `FLOOR`²)^(-1/2), given the eigenvalues and eigenvectors of X Xᵀ."""
-    return (U * squares.clamp(min=FLOOR**2).rsqrt().unsqueeze(1)) @ U.mT
+    """Return max(X Xᵀ, `SINGULAR_VALUE_FLOOR`²)^(-1/2), given the eigenvalues and eigenvectors of X Xᵀ."""
+    return (U * squares.clamp(min=SINGULAR_VALUE_FLOOR**2).rsqrt().unsqueeze(1)) @ U.mT
 
 
 def polar_by_newton_schulz(X: Tensor) -> Tensor:
     """Return U f(S) Vᵀ of wide matrices of norm 1, using only matrix products, which never wait for a GPU.
 
-    The first iterations give Y, whose singular values are `floor` times s / `FLOOR` where s is below `FLOOR`, and at
-    least `floor` elsewhere. The result is Y / `floor` in the first kind of directions, and the polar factor of Y in the
-    second. The sign of Y Yᵀ - `floor`² I tells the two apart. It may be inexact near `floor`, where both agree.
+    The first iterations give Y, whose singular values are `floor` times s / `SINGULAR_VALUE_FLOOR` where s is below
+    `SINGULAR_VALUE_FLOOR`, and at least `floor` elsewhere. The result is Y / `floor` in the first kind of directions,
+    and the polar factor of Y in the second. The sign of Y Yᵀ - `floor`² I tells the two apart. It may be inexact near
+    `floor`, where both agree.
     """
-    Y, floor = _newton_schulz(X, FLOOR, LINEAR_PHASE_TARGET)
+    Y, floor = _newton_schulz(X, SINGULAR_VALUE_FLOOR, LINEAR_PHASE_TARGET)
     del X  # as large as the largest matrix of a model
     polar, _ = _newton_schulz(Y, floor, 1 - NEWTON_SCHULZ_TOLERANCE)
     sign, _ = _newton_schulz(

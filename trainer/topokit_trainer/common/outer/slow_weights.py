@@ -17,14 +17,14 @@ import torch
 from torch import Tensor
 
 from topokit.errors import InputError
-from topokit_trainer.common.averaging.arithmetic import CURRENT, UNSCALED, arithmetic_of
+from topokit_trainer.common.averaging.arithmetic import CURRENT_ARITHMETIC, UNSCALED_ARITHMETIC, arithmetic_version_of
 from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock
 from topokit_trainer.common.averaging.pipeline import Pipeline
-from topokit_trainer.common.mixing.consensus import sum_type
+from topokit_trainer.common.mixing.consensus import accumulation_dtype
 from topokit_trainer.common.mixing.finite import finite_rows
 from topokit_trainer.common.outer.isotropy import make_isotropic_
 from topokit_trainer.common.outer.step import OuterStep
-from topokit_trainer.common.parameters.layout import BLOCK, Fragment, Layout
+from topokit_trainer.common.parameters.layout import BLOCK_VALUES, Fragment, Layout
 
 
 @dataclass
@@ -94,7 +94,7 @@ class OuterSteps:
         self.layout = layout
         self.pace = every // step.fragments
         self.rounds = 0
-        self.arithmetic = CURRENT
+        self.arithmetic = CURRENT_ARITHMETIC
         self.momentum_floor = 0.0  # see `momentum_for`
         self._choose_optimizer(averaging.members.living, averaging.effective_nodes, turn=0)
         self._devices = [stack.device for stack in stacks]
@@ -110,8 +110,10 @@ class OuterSteps:
             self.kept = [self._allocate_state_like(stack) for stack in stacks]
         else:
             self.kept = [self._allocate_state_like(stack[:, :0]) for stack in stacks]
-        self.errors = [torch.empty_like(stack, dtype=sum_type(stack.dtype)) for stack in stacks if averaging.feedback]
-        self.follow(stacks)
+        self.errors = [
+            torch.empty_like(stack, dtype=accumulation_dtype(stack.dtype)) for stack in stacks if averaging.feedback
+        ]
+        self.reset_slow_weights(stacks)
 
     def _choose_optimizer(self, nodes: int, effective_nodes: float, turn: int) -> None:
         """Set the rule of the present exchange, which may depend on its nodes and on its fragment's earlier turns."""
@@ -129,10 +131,10 @@ class OuterSteps:
         """Allocate state in at least float32, because updates are tiny relative to the weights. Pin it if offloaded."""
         offloaded = self.step.offload and stack.is_cuda
         device = "cpu" if offloaded else stack.device
-        return torch.empty(stack.shape, dtype=sum_type(stack.dtype), device=device, pin_memory=offloaded)
+        return torch.empty(stack.shape, dtype=accumulation_dtype(stack.dtype), device=device, pin_memory=offloaded)
 
     @torch.no_grad()
-    def follow(self, stacks: Sequence[Tensor]) -> None:
+    def reset_slow_weights(self, stacks: Sequence[Tensor]) -> None:
         """Make `stacks` the new slow weights. Discard any exchange in progress, the momentum and the error buffers."""
         self._drop_exchange()
         for slow, kept, stack in zip(self.slow, self.kept, stacks, strict=True):
@@ -142,7 +144,7 @@ class OuterSteps:
             error.zero_()
 
     @torch.no_grad()
-    def inherit(self, other: OuterSteps) -> None:
+    def copy_state_from(self, other: OuterSteps) -> None:
         """Copy the state of the parameters that `other` also has, for example after a layer was unfrozen."""
         other.wait_for_device()
         self.rounds = other.rounds
@@ -158,15 +160,15 @@ class OuterSteps:
 
     # Layers that are no longer trained
 
-    def unchanged(self, parameters: Collection[Tensor], stacks: Sequence[Tensor]) -> set[Tensor]:
+    def unchanged_parameters(self, parameters: Collection[Tensor], stacks: Sequence[Tensor]) -> set[Tensor]:
         """Return those of some mixed parameters that equal their slow weights. This waits for a GPU only once."""
         entries = [entry for entry in self.layout.entries if entry.parameter in parameters]
         pairs = ((stacks[e.stack][:, e.columns], self.slow[e.stack][:, e.columns]) for e in entries)
         are_equal = torch.stack([(fast == slow.to(fast)).all() for fast, slow in pairs]).tolist()
         return {entry.parameter for entry, is_equal in zip(entries, are_equal, strict=True) if is_equal}
 
-    def hold_still(self, parameters: Collection[Tensor]) -> None:
-        """Drop the momentum and the compression errors of `unchanged` parameters. Call this before each exchange.
+    def clear_state_of_frozen(self, parameters: Collection[Tensor]) -> None:
+        """Drop the momentum and the compression errors of `unchanged_parameters`. Call this before each exchange.
 
         Gossip still averages these parameters. With an exact mean, all nodes must pass the same ones.
         """
@@ -201,7 +203,7 @@ class OuterSteps:
         return self.averaging.stages > 1 or steps - self._under_way.steps >= self.step.overlap
 
     @torch.no_grad()
-    def mend(self, stacks: Sequence[Tensor]) -> Tensor:
+    def reset_non_finite_rows(self, stacks: Sequence[Tensor]) -> Tensor:
         """Reset rows that are not finite to their slow weights; return which rows were finite, shape (rows, 1)."""
         is_finite = finite_rows(stacks)
         if bool(is_finite.all()):  # on a GPU this waits, once in many steps
@@ -225,13 +227,13 @@ class OuterSteps:
         return _sum_of_squares(
             fast - slow.to(fast.device, non_blocking=True).to(fast.dtype)
             for stack, whole in zip(stacks, self.slow, strict=True)
-            for fast, slow in zip(stack.split(BLOCK, dim=1), whole.split(BLOCK, dim=1), strict=True)
+            for fast, slow in zip(stack.split(BLOCK_VALUES, dim=1), whole.split(BLOCK_VALUES, dim=1), strict=True)
         )
 
     def squared_weights(self) -> float:
         """Return the squared norm of the slow weights."""
         self.wait_for_device()
-        return _sum_of_squares(part for slow in self.slow for part in slow.split(BLOCK, dim=1))
+        return _sum_of_squares(part for slow in self.slow for part in slow.split(BLOCK_VALUES, dim=1))
 
     def after(self, steps: int, stacks: Sequence[Tensor]) -> None:
         """Begin, advance or end an exchange after local step `steps`, counted from 1; `stacks` change in place."""
@@ -294,7 +296,7 @@ class OuterSteps:
         fragment = self.fragments[index]
         self._choose_optimizer(self.averaging.members.living, self.averaging.effective_nodes, turn)
         self.wait_for_device()
-        state = [x for tensors in (stacks, self.slow, self.kept, self.errors) for x in fragment.of(tensors)]
+        state = [x for tensors in (stacks, self.slow, self.kept, self.errors) for x in fragment.views_of(tensors)]
         transport = self.averaging.members.transport(state)
         dtypes = [x.dtype for x in self.slow]
         shapes = self._blocks[index]
@@ -308,7 +310,7 @@ class OuterSteps:
             selection = BlockSelector(fragment, block.shape)
             message = messages[block.number]
             if overlap:
-                message.before = [x.to(sum_type(x.dtype), copy=True) for x in selection(stacks)]
+                message.before = [x.to(accumulation_dtype(x.dtype), copy=True) for x in selection(stacks)]
             self._compute_values_to_average(selection, message, stacks)
             block.values = [*message.values, *message.momentum]
             block.errors = selection(self.errors)
@@ -362,7 +364,7 @@ class OuterSteps:
         legacy = self.averaging.legacy_isotropy
         halfway = self.step.kind.halfway
         momenta: Sequence[Tensor] = []
-        if halfway and self.arithmetic > UNSCALED:
+        if halfway and self.arithmetic > UNSCALED_ARITHMETIC:
             momenta = kept
         make_isotropic_(message.values, block.shape.layout, momenta, halfway=halfway, legacy=legacy)
 
@@ -415,9 +417,9 @@ class OuterSteps:
         for name, used in vars(self._under_way.messages[0]).items():
             saved[name] = []
             if used:
-                saved[name] = [torch.zeros_like(x, device="cpu") for x in fragment.of(self.slow)]
+                saved[name] = [torch.zeros_like(x, device="cpu") for x in fragment.views_of(self.slow)]
             for block, message in self._blocks_under_way():
-                for target, x in zip(block.shape.of(saved[name]), getattr(message, name), strict=True):
+                for target, x in zip(block.shape.views_of(saved[name]), getattr(message, name), strict=True):
                     target.copy_(x)
         return saved
 
@@ -430,7 +432,7 @@ class OuterSteps:
         self._drop_exchange()
         self.wait_for_device()
         self.rounds = state["rounds"]
-        self.arithmetic = arithmetic_of(state)
+        self.arithmetic = arithmetic_version_of(state)
         for own, saved in zip(self.slow + self.kept + self.errors, state["slow"] + state["kept"] + errors, strict=True):
             if own.shape[1] and saved.shape[1]:
                 own.copy_(saved)
@@ -448,7 +450,7 @@ class OuterSteps:
         for shape in self._blocks[saved["fragment"]]:
             message = BlockTensors()
             for name, tensors in vars(message).items():
-                pairs = zip(shape.of(saved[name]), self._devices, strict=False)
+                pairs = zip(shape.views_of(saved[name]), self._devices, strict=False)
                 tensors += [x.to(device, copy=True) for x, device in pairs]
             messages.append(message)
         self._under_way = PendingExchange(saved["steps"], saved["fragment"], messages, None)
@@ -463,12 +465,12 @@ class BlockSelector:
 
     def __call__(self, stacks: Sequence[Tensor]) -> list[Tensor]:
         """Return views of the block."""
-        return self.shape.of(self.fragment.of(stacks))
+        return self.shape.views_of(self.fragment.views_of(stacks))
 
 
 def _sum_of_squares(tensors: Iterable[Tensor]) -> float:
     """Return the sum of all squared values. This waits for a GPU only once."""
-    norms = torch.stack([torch.linalg.vector_norm(x, dtype=sum_type(x.dtype)) for x in tensors])
+    norms = torch.stack([torch.linalg.vector_norm(x, dtype=accumulation_dtype(x.dtype)) for x in tensors])
     return float(sum(norms.cpu().double().square()))
 
 

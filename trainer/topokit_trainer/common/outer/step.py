@@ -7,10 +7,10 @@ from typing import Any, Literal, TypeAlias
 
 from torch import Tensor
 
-from topokit.convergence.stability import Mix, stays_bounded
+from topokit.convergence.stability import MixFunction, stays_bounded
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit.system.integers import make_plain
+from topokit.system.integers import convert_numpy_fields
 from topokit_trainer.common.averaging.all_reduce import AllReduce
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.averaging.gather import SparseGather
@@ -78,7 +78,7 @@ class OuterStep:
 
     def __post_init__(self) -> None:
         """Fill in the method's defaults."""
-        make_plain(self)
+        convert_numpy_fields(self)
         if self.method not in METHODS:
             raise InputError(f"the outer step must be one of {', '.join(METHODS)}; got {self.method!r}")
         if self.lr is None:
@@ -205,7 +205,7 @@ class OuterStep:
     def _momentum_is_stable_on(self, schedule: Schedule) -> bool:
         """Simulate the outer steps on a loss without curvature, which is the worst case, and that of a low rate."""
 
-        def step(mix: Mix, noise: Any, slow: Any, kept: Any) -> tuple[Any, Any]:
+        def step(mix: MixFunction, noise: Any, slow: Any, kept: Any) -> tuple[Any, Any]:
             # Nothing pulls the nodes' mean back, so the noise must be small enough not to carry it far.
             sent, kept = self.message(slow, slow + noise * (1 - self.inertia) / (2 * self.rate), kept)
             return self.result(slow, sent, mix(sent), kept)

@@ -22,14 +22,16 @@ VALUES_PER_SUM = 1024  # values per sum; in a longer block, a change of one row 
 VALUES_PER_CPU_COPY = 1024 * VALUES_PER_SUM  # values that are copied to the CPU at a time
 
 
-def are_close(before: Tensor | Sequence[float], now: Tensor | Sequence[float]) -> bool:
+def equal_up_to_rounding(before: Tensor | Sequence[float], now: Tensor | Sequence[float]) -> bool:
     """Return whether two samples of weights differ only by rounding, to half precision where `now` fits into that.
 
     Examples
     --------
     >>> x = torch.tensor([0.3, -1.7])
-    >>> are_close(x, x + 0.05 - 0.05), are_close(x, x.bfloat16()), are_close(x, x + 1e-4)
-    (True, True, False)
+    >>> equal_up_to_rounding(x, x + 0.05 - 0.05), equal_up_to_rounding(x, x.bfloat16())
+    (True, True)
+    >>> equal_up_to_rounding(x, x + 1e-4)
+    False
     """
     old = torch.as_tensor(before, dtype=torch.float32, device="cpu").nan_to_num()
     new = torch.as_tensor(now, dtype=torch.float32, device="cpu").nan_to_num()

@@ -18,14 +18,14 @@ import torch
 from torch import Tensor, nn
 
 from topokit.errors import InputError
-from topokit.network.tree_cost import fewer_for_trees
+from topokit.network.tree_cost import reduce_pieces_for_trees
 from topokit_trainer.common.compression.codec import Piece
 from topokit_trainer.common.compression.four_bits.layout import MatrixShape, matrices_within
 from topokit_trainer.common.embeddings import embeddings_of
 from topokit_trainer.common.parameters.rows import ParameterRows
 
-BLOCK = 1 << 20  # the number of values in a block, which is the unit of streaming: 4 MB in float32
-ALIGNMENT = 1024  # blocks begin at multiples of this, so that they line up with the compressors' default groups
+BLOCK_VALUES = 1 << 20  # the number of values in a block, which is the unit of streaming: 4 MB in float32
+BLOCK_ALIGNMENT = 1024  # blocks begin at multiples of this, so that they line up with the compressors' default groups
 # Without the model, a 3-D parameter counts as a convolution if its last dimension is at most this.
 MAX_CONV_KERNEL_SIZE = 15
 CONV1D_TYPES = (nn.Conv1d, nn.ConvTranspose1d)
@@ -59,7 +59,7 @@ class ParameterEntry:
 
     def slices(self) -> Iterator[ParameterEntry]:
         """Yield this entry, split into ranges of rows if it is larger than a block. Matrices are never split."""
-        count = ceil(self.size / BLOCK)
+        count = ceil(self.size / BLOCK_VALUES)
         if self.matrices or count <= 1:
             yield self
             return
@@ -71,7 +71,7 @@ class ParameterEntry:
             yield replace(self, columns=columns, local=local, size=self.size // count)
 
 
-class Roles:
+class MatrixClassifier:
     """Classifies a model's parameters as matrices or not. Without the model, embeddings count as matrices."""
 
     def __init__(self, model: nn.Module | None) -> None:
@@ -117,7 +117,7 @@ class Layout:
     @classmethod
     def of_rows(cls, rows: ParameterRows, model: nn.Module | None) -> Layout:
         """Return the layout of the flattened parameters of a user's model."""
-        classifier = Roles(model)
+        classifier = MatrixClassifier(model)
         return cls([classifier.entry(slot.parameter, slot.stack, slot.columns, slot.place) for slot in rows.slots])
 
     @property
@@ -200,12 +200,12 @@ class Fragment:
             by_stack.append(tuple(matrices_within(tensors, columns.stop - columns.start)))
         return tuple(by_stack)
 
-    def of(self, stacks: Sequence[Tensor]) -> list[Tensor]:
+    def views_of(self, stacks: Sequence[Tensor]) -> list[Tensor]:
         """Return this fragment's view of each stack. The list of stacks may be empty."""
         return [stack[:, columns] for stack, columns in zip(stacks, self.columns, strict=False)]
 
     def blocks(self, by_tensor: bool, trees: int = 1) -> list[Fragment]:
-        """Split the fragment into blocks of about `BLOCK` elements, with columns relative to the fragment's start.
+        """Split the fragment into blocks of about `BLOCK_VALUES` elements, with columns relative to its start.
 
         Parameters
         ----------
@@ -215,14 +215,14 @@ class Fragment:
             The number of trees among which each block is divided. With more trees, a large model gets larger blocks.
         """
         widths = [columns.stop - columns.start for columns in self.columns]
-        default_count = ceil(self.size / BLOCK)
-        count = fewer_for_trees(default_count, trees)
+        default_count = ceil(self.size / BLOCK_VALUES)
+        count = reduce_pieces_for_trees(default_count, trees)
         if count <= 1:
             return [replace(self, columns=[slice(0, width) for width in widths])]
         if by_tensor:
-            groups = _group_into_blocks(self.layout.entries, BLOCK * default_count // count)
+            groups = _group_into_blocks(self.layout.entries, BLOCK_VALUES * default_count // count)
             return [_fragment_from_entries(group, len(widths)) for group in groups]
-        lengths = [ceil(width / count / ALIGNMENT) * ALIGNMENT for width in widths]
+        lengths = [ceil(width / count / BLOCK_ALIGNMENT) * BLOCK_ALIGNMENT for width in widths]
         blocks = []
         for k in range(count):
             columns = [_clamped_slice(k * n, (k + 1) * n, width) for n, width in zip(lengths, widths, strict=True)]

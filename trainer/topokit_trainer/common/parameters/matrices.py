@@ -12,7 +12,7 @@ from topokit_trainer.common.batches import stack_column_ranges, unstack_column_r
 from topokit_trainer.common.parameters.layout import ParameterEntry
 
 
-def form_of(entry: ParameterEntry) -> Hashable:
+def matrix_batch_key(entry: ParameterEntry) -> Hashable:
     """Return what the parameters of a `MatrixBatch` must have in common. All ranks of a mesh get the same groups."""
     parameter = entry.parameter
     sharding = None
@@ -35,7 +35,7 @@ def matrix_shape(entry: ParameterEntry) -> tuple[int, int]:
 
 
 class MatrixBatch:
-    """The matrices of parameters that have the same `form_of`. All ranks that hold their shards must create it.
+    """The matrices of parameters with the same `matrix_batch_key`. All ranks that hold their shards must create it.
 
     Attributes
     ----------

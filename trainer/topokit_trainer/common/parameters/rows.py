@@ -22,20 +22,22 @@ from topokit.errors import InputError
 from topokit_trainer.common.batches import copies_on_cpu
 from topokit_trainer.common.torch_private import copy_each_
 
-ALIGNMENT = 64  # bytes; parameters are aligned for vector instructions
+ALIGNMENT_BYTES = 64  # bytes; parameters are aligned for vector instructions
 MAX_SAMPLED_TENSORS = 16
-SAMPLED_VALUES = 128  # the approximate number of values that `sample_of` takes from each sampled tensor
-NEW_MIXER = (
+SAMPLED_VALUES_PER_TENSOR = (
+    128  # the approximate number of values that `sample_parameter_values` takes from each sampled tensor
+)
+NEW_MIXER_ADVICE = (
     "create the mixer after any such change. During a run, load mixer.average_state_dict() into the model, change the "
     "model on all ranks, and create a new mixer"
 )
 
 # Returns the optimizer's master copy of a parameter, or None.
-Masters: TypeAlias = Callable[[nn.Parameter], Tensor | None]
+MasterWeightLookup: TypeAlias = Callable[[nn.Parameter], Tensor | None]
 
 
 @dataclass(frozen=True)
-class Slot:
+class ParameterSlot:
     """A parameter and its place in the flat row. The view `place` has the parameter's shape and strides."""
 
     parameter: nn.Parameter
@@ -69,14 +71,14 @@ class ParameterRows:
         self,
         parameters: Iterable[nn.Parameter],
         kept: Collection[nn.Parameter] = (),
-        masters: Masters | None = None,
+        masters: MasterWeightLookup | None = None,
         device: torch.device | None = None,
     ) -> None:
         trained = [p for p in dict.fromkeys(parameters) if p.requires_grad or p in kept]
         _check_parameters_materialized(trained)
         self._masters = masters
         self.stacks: list[Tensor] = []
-        self.slots: list[Slot] = []
+        self.slots: list[ParameterSlot] = []
         device = device or mixing_device(local_part(trained[0]).device)
         groups: dict[torch.dtype, list[nn.Parameter]] = {}
         for parameter in trained:
@@ -89,11 +91,15 @@ class ParameterRows:
         for dtype, members in groups.items():
             for slot in self._add_stack(members, dtype, device):
                 slot.place.copy_(self._master_or_own_values(slot.parameter))
-                if shares_memory and _can_move(slot.parameter) and storages[_storage_address(slot.parameter)] == 1:
+                if (
+                    shares_memory
+                    and _can_move_into_row(slot.parameter)
+                    and storages[_storage_address(slot.parameter)] == 1
+                ):
                     slot.parameter.data = slot.place
 
-    def _add_stack(self, members: list[nn.Parameter], dtype: torch.dtype, device: torch.device) -> list[Slot]:
-        step = ALIGNMENT // dtype.itemsize
+    def _add_stack(self, members: list[nn.Parameter], dtype: torch.dtype, device: torch.device) -> list[ParameterSlot]:
+        step = ALIGNMENT_BYTES // dtype.itemsize
         widths = [-(-real_values(parameter).numel() // step) * step for parameter in members]
         stack = torch.zeros((1, sum(widths)), dtype=dtype, device=device)
         slots = []
@@ -103,7 +109,7 @@ class ParameterRows:
             # Keeps the parameter's strides if its memory is dense.
             strides = torch.empty_like(values, device="meta").stride()
             place = _alias_with_own_storage(stack[0, columns]).as_strided(values.shape, strides)
-            slots.append(Slot(parameter, len(self.stacks), columns, place, place.data_ptr()))
+            slots.append(ParameterSlot(parameter, len(self.stacks), columns, place, place.data_ptr()))
         self.stacks.append(stack)
         self.slots += slots
         return slots
@@ -116,7 +122,7 @@ class ParameterRows:
                 return real_values(master)
         return real_values(parameter)
 
-    def _slots_stored_outside(self) -> list[Slot]:
+    def _slots_stored_outside(self) -> list[ParameterSlot]:
         """Return the slots of the parameters whose storage is outside the row."""
         return [slot for slot in self.slots if slot.parameter.data_ptr() != slot.address]
 
@@ -129,7 +135,7 @@ class ParameterRows:
             if source.shape != slot.place.shape:
                 raise InputError(
                     f"a parameter was resized from {tuple(slot.place.shape)} to {tuple(source.shape)} after the mixer "
-                    f"was created; {NEW_MIXER}"
+                    f"was created; {NEW_MIXER_ADVICE}"
                 )
         copy_each_([slot.place for slot in outside], sources)
         return self.stacks
@@ -146,14 +152,14 @@ class ParameterRows:
         torch.autograd.graph.increment_version([slot.parameter for slot in self.slots])
 
     @torch.no_grad()
-    def fill_gaps(self, sources: Sequence[Tensor]) -> None:
+    def copy_padding_from(self, sources: Sequence[Tensor]) -> None:
         """Copy only the padding between parameters from `sources`, which have the shapes of the stacks."""
         gaps = []
         values = []
         for slot in self.slots:
             stack = self.stacks[slot.stack]
             end = slot.columns.stop
-            aligned_columns = ALIGNMENT // stack.element_size()
+            aligned_columns = ALIGNMENT_BYTES // stack.element_size()
             padding = -end % aligned_columns
             gap = slice(end, end + padding)
             gaps.append(stack[:, gap])
@@ -169,7 +175,7 @@ class StateRows:
     stacks : list of Tensor
         The rows.
     places : dict
-        For each parameter, a view of its values in the rows, like `Slot.place`.
+        For each parameter, a view of its values in the rows, like `ParameterSlot.place`.
     """
 
     def __init__(self, layout: ParameterRows, *, wide: bool = False) -> None:
@@ -190,7 +196,7 @@ class StateRows:
             values = _alias_with_own_storage(self.stacks[slot.stack][0, slot.columns])
             self.places[slot.parameter] = values.as_strided(slot.place.shape, slot.place.stride())
 
-    def follow(self, layout: ParameterRows) -> None:
+    def adopt_layout(self, layout: ParameterRows) -> None:
         """Keep the values in a new layout, as after a layer was unfrozen."""
         if layout is not self.layout:
             old = self.places
@@ -228,7 +234,7 @@ def real_values(tensor: Tensor) -> Tensor:
     return local
 
 
-def sample_of(parameters: Sequence[Tensor]) -> Tensor:
+def sample_parameter_values(parameters: Sequence[Tensor]) -> Tensor:
     """Return a small, evenly spaced sample of the parameters' values, in float64 on the CPU.
 
     The same positions are sampled in every call.
@@ -237,7 +243,7 @@ def sample_of(parameters: Sequence[Tensor]) -> Tensor:
     tensor_stride = -(-len(parameters) // MAX_SAMPLED_TENSORS)
     for parameter in parameters[::tensor_stride]:
         values = real_values(parameter).reshape(-1)
-        stride = len(values) // SAMPLED_VALUES | 1  # an odd stride visits different columns of a matrix
+        stride = len(values) // SAMPLED_VALUES_PER_TENSOR | 1  # an odd stride visits different columns of a matrix
         parts.append(values[::stride])
     return torch.cat([part.double() for part in copies_on_cpu(parts)])
 
@@ -250,7 +256,7 @@ def local_part(tensor: Tensor) -> Tensor:
     return tensor.detach()
 
 
-def writable(tensor: Tensor) -> Tensor:
+def writable_view(tensor: Tensor) -> Tensor:
     """Return a view that can be written in place: each expanded dimension (stride 0) is narrowed to one entry."""
     if tensor.layout != torch.strided:
         raise InputError(
@@ -271,7 +277,7 @@ def _storage_address(parameter: nn.Parameter) -> int:
     return parameter.untyped_storage().data_ptr()
 
 
-def _can_move(parameter: nn.Parameter) -> bool:
+def _can_move_into_row(parameter: nn.Parameter) -> bool:
     if type(parameter) is not nn.Parameter or not _is_plain_cpu_tensor(parameter) or parameter.is_complex():
         return False
     return parameter.untyped_storage().nbytes() == parameter.nbytes

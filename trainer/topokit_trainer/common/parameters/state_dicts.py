@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from topokit.text.files import replacing
+from topokit.text.files import open_atomic_write
 from topokit_trainer.common.messages import warn
 
 WRAPPER_PREFIXES = re.compile(r"^module\.|_orig_mod\.")  # what DDP and torch.compile add to the keys of a state dict
@@ -56,7 +56,7 @@ def write_state_dict(path: str | Path, state: dict[str, Any]) -> None:
             warn(f"{path} {obstacle}; the model is saved to {path}.pt instead, which torch.load can read")
             path = f"{path}.pt"
             use_safetensors = False
-    with replacing(path) as file:
+    with open_atomic_write(path) as file:
         if use_safetensors:
             from safetensors.torch import save
 

@@ -17,11 +17,11 @@ from enum import Enum
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from topokit.errors import listed
+from topokit.errors import join_with_and
 from topokit_trainer.common.messages import warn
 
-STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
-NAMED = 4  # the most tensors that a message names
+NORM_STATISTIC_NAMES = ("running_mean", "running_var", "num_batches_tracked")
+MAX_LISTED_TENSORS = 4  # the most tensors that a message names
 
 
 class Kind(Enum):
@@ -36,7 +36,7 @@ class Kind(Enum):
         return self is not Kind.FOLLOWED and (tensor.is_floating_point() or tensor.is_complex())
 
 
-def kinds_of(model: nn.Module, trained: Collection[Tensor]) -> dict[Tensor, Kind]:
+def classify_untrained_tensors(model: nn.Module, trained: Collection[Tensor]) -> dict[Tensor, Kind]:
     """Return the kind of each buffer and parameter of `model` that is not among the `trained` parameters.
 
     A tensor counts as a moving average if it has the shape of a trained parameter, and either has the same place in a
@@ -45,7 +45,7 @@ def kinds_of(model: nn.Module, trained: Collection[Tensor]) -> dict[Tensor, Kind
     Examples
     --------
     >>> model = nn.ModuleDict({"net": nn.Linear(4, 4), "ema": nn.Linear(4, 4), "codes": nn.Embedding(4, 4)})
-    >>> kinds = kinds_of(model, set(model["net"].parameters()))
+    >>> kinds = classify_untrained_tensors(model, set(model["net"].parameters()))
     >>> kinds[model["ema"].weight].name, kinds[model["codes"].weight].name
     ('MOVING_AVERAGE', 'FOLLOWED')
     """
@@ -58,7 +58,7 @@ def kinds_of(model: nn.Module, trained: Collection[Tensor]) -> dict[Tensor, Kind
     for path, module, name, tensor in _walk_tensors(model):
         if tensor in trained:
             continue
-        if name in STATISTICS and hasattr(module, "track_running_stats"):
+        if name in NORM_STATISTIC_NAMES and hasattr(module, "track_running_stats"):
             kinds[tensor] = Kind.STATISTIC
         elif originals & {_counterpart_key(path, module, name, tensor), (_strip_separators(name), tensor.shape)}:
             kinds[tensor] = Kind.MOVING_AVERAGE
@@ -94,10 +94,11 @@ def _strip_separators(name: str) -> str:
     return re.sub(r"[\W_]", "", name)
 
 
-def warn_of_misfit(names: Iterable[str], source: str) -> None:
+def warn_state_may_not_fit_mean(names: Iterable[str], source: str) -> None:
     """Warn that the averaged model has followed tensors of the replica `source`, whose parameters are not the mean."""
     warn(
-        f"the averaged model takes {listed(names, NAMED)} from {source}, because such state has no mean. The rounds "
+        f"the averaged model takes {join_with_and(names, MAX_LISTED_TENSORS)} from {source}, "
+        "because such state has no mean. The rounds "
         f"do not leave all models equal, so it fits the parameters of {source}, and may not fit their mean. Compare "
         "the losses of the two models, or use rounds that compute the exact mean, as 'tree-packing' does"
     )

@@ -40,7 +40,7 @@ def count_ranks() -> int:
     return int(os.environ.get("WORLD_SIZE", "1"))
 
 
-def destroy_group() -> None:
+def destroy_default_group() -> None:
     """Destroy the default process group."""
     # PyTorch 2.6 joins gloo's threads while it holds the GIL, and deadlocks if one of them still needs the GIL to free
     # a tensor. No call waits for that.

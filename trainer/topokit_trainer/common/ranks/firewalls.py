@@ -23,7 +23,7 @@ from topokit_trainer.common.ranks.run_store import gather
 
 CONNECT_TIMEOUT = 4.0  # seconds; long enough for TCP to make three connection attempts
 LOOPBACK_ADDRESS = ip_address("127.0.0.1").packed
-Transfer = Callable[[Tensor, int], None]  # sends a tensor to a rank, or receives it from one, and waits
+SendOrReceive = Callable[[Tensor, int], None]  # sends a tensor to a rank, or receives it from one, and waits
 
 
 def probe_connections(store: Store, rank: int, size: int) -> Reachability | None:
@@ -82,7 +82,12 @@ class Routes:
         return parent, sorted(set(self.tree[rank]) - {parent})
 
     def reduce_(
-        self, rank: int, total: Tensor, send: Transfer, receive: Transfer, add: Callable[..., Tensor] = torch.add
+        self,
+        rank: int,
+        total: Tensor,
+        send: SendOrReceive,
+        receive: SendOrReceive,
+        add: Callable[..., Tensor] = torch.add,
     ) -> None:
         """Take the part of `rank` in an all-reduce of `total`."""
         parent, children = self.parent_and_children(rank)
@@ -94,7 +99,7 @@ class Routes:
             send(total, parent)
         self.broadcast_(rank, total, send, receive)
 
-    def broadcast_(self, rank: int, value: Tensor, send: Transfer, receive: Transfer, root: int = 0) -> None:
+    def broadcast_(self, rank: int, value: Tensor, send: SendOrReceive, receive: SendOrReceive, root: int = 0) -> None:
         """Take the part of `rank` in a broadcast of the `value` of `root`."""
         parent, children = self.parent_and_children(rank, root)
         if parent is not None:

@@ -32,7 +32,7 @@ from topokit_trainer.common.ranks.routed_group import reachability_of
 
 MAX_CONNECTIONS = 32  # that one rank opens, so that a large run stays within the limit on open files
 CHECK_INTERVAL = 0.2  # the minimum seconds between two checks during a wait
-GRACE = 1.0  # seconds for a lost rank's last keys to reach the store, or for all its connections to close
+LOSS_GRACE_SECONDS = 1.0  # seconds for a lost rank's last keys to reach the store, or for all its connections to close
 KEEPALIVE_PROBES = 8  # they are a tenth of the time-out apart, and the first follows an idle time of the same length
 MAX_KEEPALIVE_INTERVAL = 32767  # seconds; Linux refuses more
 LOST_RANKS_KEY = "lost ranks"  # the store key that lists them, in the order in which they were noticed
@@ -142,13 +142,13 @@ class Liveness:
                 self._update_lost_ranks()
             candidates = set(awaited) - self._exited_ranks
             for rank, noticed_at in self._lost_at.items():
-                if rank in candidates and now - noticed_at > GRACE:
+                if rank in candidates and now - noticed_at > LOSS_GRACE_SECONDS:
                     return rank
         return None
 
     def lost_after_error(self) -> list[int]:
         """Like `lost`, after another connection has broken. A dying process does not close all of them at once."""
-        deadline = time.monotonic() + GRACE
+        deadline = time.monotonic() + LOSS_GRACE_SECONDS
         while not (self.lost() or self.left()) and time.monotonic() < deadline:
             time.sleep(CHECK_INTERVAL / 10)
         return self.lost()

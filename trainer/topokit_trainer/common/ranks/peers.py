@@ -25,19 +25,19 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 
 from topokit.errors import TopokitError
 from topokit_trainer.common.ranks.interfaces import is_loopback, open_listener, own_host
-from topokit_trainer.common.ranks.world import reason_of
+from topokit_trainer.common.ranks.world import backend_error_reason
 
 HEARTBEATS_PER_TIMEOUT = 6  # the number of heartbeats that a rank sends in `lost_after` seconds
 MIN_HEARTBEAT_INTERVAL = 0.1  # the minimum seconds between two heartbeats, when a status change triggers an early one
 SOCKET_TIMEOUT = 0.25  # seconds to wait for one datagram or one connection
-POLL = 0.02  # seconds
+POLL_SECONDS = 0.02  # seconds
 
 Address = tuple[Any, ...]  # a socket address: host and port, and for IPv6 also flow info and scope ID
 # "back": the same process answers again. "rejoined": the rank was restarted. "left": the rank announced its exit.
 PeerEvent = Literal["lost", "back", "rejoined", "left"]
 
 
-def has_ended(address: Address) -> bool:
+def has_process_exited(address: Address) -> bool:
     """Probe whether the process that listened at an address has exited."""
     try:
         socket.create_connection(address[:2], SOCKET_TIMEOUT).close()
@@ -117,10 +117,10 @@ class Peers:
                 while not store.check([key]):
                     if time.monotonic() > deadline:
                         raise TopokitError(f"rank {rank} did not start within {timeout:g} seconds")
-                    time.sleep(POLL)
+                    time.sleep(POLL_SECONDS)
             records = [json.loads(store.get(key)) for key in keys]
         except RuntimeError as error:
-            raise TopokitError(f"lost the connection to the rendezvous store: {reason_of(error)}") from error
+            raise TopokitError(f"lost the connection to the rendezvous store: {backend_error_reason(error)}") from error
         hosts = [address[0] for address, _, _ in records]
         loopback_ranks = [rank for rank, host in enumerate(hosts) if is_loopback(host)]
         if 0 < len(loopback_ranks) < self.size:
@@ -174,7 +174,7 @@ class Peers:
     def probe(self, rank: int) -> None:
         """Check now whether a rank's process has exited, instead of waiting ``lost_after`` seconds."""
         peer = self._peers[rank]
-        if has_ended((peer.address[0], peer.port)):
+        if has_process_exited((peer.address[0], peer.port)):
             with self._changed:
                 if peer is self._peers[rank] and peer.condition == "living":  # it may have rejoined meanwhile
                     self._record_event("lost", rank)

@@ -13,7 +13,7 @@ from torch.utils.dlpack import from_dlpack, to_dlpack  # type: ignore[attr-defin
 BLOCK_BYTES = 8192  # the fingerprint hashes one sum per block of this many bytes
 # a prime, so that the columns of `ordered_fingerprints` line up neither with blocks nor with rows
 CHECKSUM_COLUMNS = 1021
-DIGITS = 16  # the length of each half of an ordered fingerprint
+FINGERPRINT_DIGITS = 16  # the length of each half of an ordered fingerprint
 
 
 def as_bytes(tensor: Tensor) -> Tensor:
@@ -22,7 +22,7 @@ def as_bytes(tensor: Tensor) -> Tensor:
     return tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)
 
 
-def memory_of(data: Tensor) -> memoryview:
+def as_memoryview(data: Tensor) -> memoryview:
     """Return the memory of a tensor of bytes on the CPU. After ``data.numpy()``, it could never be resized again."""
     return from_dlpack(to_dlpack(data)).numpy().data
 
@@ -47,7 +47,7 @@ def fingerprints(tensors: Iterable[Tensor]) -> list[bytes]:
 
 
 def ordered_fingerprints(tensors: Iterable[Tensor]) -> list[str]:
-    """Return `DIGITS` digits of each `fingerprint`, followed by as many that depend on the order within its blocks.
+    """Return `FINGERPRINT_DIGITS` digits of each `fingerprint`, then as many that depend on the order in its blocks.
 
     Examples
     --------
@@ -57,7 +57,7 @@ def ordered_fingerprints(tensors: Iterable[Tensor]) -> list[str]:
     """
     summaries = [[*_block_checksums(x, [0, x.numel()]), *_column_checksums(x)] for x in tensors]
     hashes = iter(_hash_checksums([summary for own in summaries for summary in own]))
-    return ["".join(next(hashes).hex()[:DIGITS] for _ in own) for own in summaries]
+    return ["".join(next(hashes).hex()[:FINGERPRINT_DIGITS] for _ in own) for own in summaries]
 
 
 def _column_checksums(tensor: Tensor) -> list[list[Tensor]]:

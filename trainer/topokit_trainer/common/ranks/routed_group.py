@@ -25,7 +25,7 @@ from topokit_trainer.common import torch_private
 from topokit_trainer.common.ranks.firewalls import Reachability
 from topokit_trainer.common.ranks.interfaces import GLOO_INTERFACE_VARIABLE, temporary_environment
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
-from topokit_trainer.common.ranks.run_store import FAILED
+from topokit_trainer.common.ranks.run_store import FAILURE_KEY
 
 ROUTED_BACKEND = "routed_gloo"
 # These message tags differ from the tags of gossip and of the user's script, whose messages may be in flight.
@@ -106,8 +106,8 @@ class ConnectionHandshakes:
         """Wait until rank `peer` has connected to this rank."""
         until = time.monotonic() + self._timeout.total_seconds()
         while not self._store.check([f"connected {peer} {self.rank}"]):
-            if self._run_store.check([FAILED]):
-                raise TopokitError(f"another rank has failed ({self._run_store.get(FAILED).decode()})")
+            if self._run_store.check([FAILURE_KEY]):
+                raise TopokitError(f"another rank has failed ({self._run_store.get(FAILURE_KEY).decode()})")
             if time.monotonic() > until:
                 raise TopokitError(f"rank {peer} did not connect to rank {self.rank} within the time-out")
             time.sleep(0.01)

@@ -12,13 +12,13 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from topokit_trainer.common.ranks.firewalls import Transfer
+from topokit_trainer.common.ranks.debug_tools import hidden_from_profiler
+from topokit_trainer.common.ranks.firewalls import SendOrReceive
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
 from topokit_trainer.common.ranks.routed_group import COLLECTIVE_TAG
 from topokit_trainer.common.ranks.waits import note_progress
-from topokit_trainer.common.ranks.watched import unprofiled
 
-AllReduceFunction = Callable[[Tensor, Transfer, Transfer], None]  # `Routes.reduce_` of one rank
+AllReduceFunction = Callable[[Tensor, SendOrReceive, SendOrReceive], None]  # `Routes.reduce_` of one rank
 SUM_TAG = COLLECTIVE_TAG + 1
 
 
@@ -29,10 +29,10 @@ class _SumQueue:
         self.thread = ThreadPoolExecutor(1, "topokit-sum")
         self._failure = ""
 
-    def run(self, reduce_: AllReduceFunction, total: Tensor, send: Transfer, receive: Transfer) -> None:
+    def run(self, reduce_: AllReduceFunction, total: Tensor, send: SendOrReceive, receive: SendOrReceive) -> None:
         if not self._failure:  # otherwise, peers would take these messages for those of the sum that failed
             try:
-                with torch.inference_mode(), unprofiled("gloo"):  # `total` may be an inference tensor
+                with torch.inference_mode(), hidden_from_profiler("gloo"):  # `total` may be an inference tensor
                     return reduce_(total, send, receive)
             except RuntimeError as error:
                 self._failure = str(error)

@@ -22,7 +22,7 @@ from torch.distributed import PrefixStore, Store, TCPStore  # type: ignore[attr-
 from topokit.errors import InputError, TopokitError
 from topokit_trainer.common.ranks.waits import waiting
 
-FAILED = "failed"  # the store key that holds the reason for the first failure of a rank
+FAILURE_KEY = "failed"  # the store key that holds the reason for the first failure of a rank
 POLL_SECONDS = 0.002  # seconds
 
 # Counts the runs for which this process has opened a store without `agree_on_run_name`.
@@ -52,7 +52,7 @@ def gather(store: Store, name: str, rank: int, size: int, value: Any) -> list[An
     return [json.loads(one) for one in store.multi_get([f"{name} {other}" for other in range(size)])]
 
 
-def require_ranks() -> None:
+def require_multi_rank_support() -> None:
     """Raise `InputError` on Windows, where several ranks cannot be started and supervised."""
     if sys.platform == "win32":
         raise InputError(
@@ -62,7 +62,7 @@ def require_ranks() -> None:
 
 def launcher_store(timeout: float) -> TCPStore:
     """Connect to the launcher's store. If the launcher has none (plain ``env://``, as under Slurm), rank 0 hosts it."""
-    require_ranks()
+    require_multi_rank_support()
     if missing := [name for name in ("RANK", "MASTER_ADDR", "MASTER_PORT") if name not in os.environ]:
         raise InputError(
             f"several ranks need {', '.join(missing)} in the environment as well as WORLD_SIZE; start the script with "

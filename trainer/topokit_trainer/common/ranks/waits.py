@@ -8,15 +8,15 @@ from contextlib import contextmanager
 from threading import Thread, current_thread
 from typing import NamedTuple
 
-SHOWN = 8  # the maximum number of ranks that a message lists
+MAX_LISTED_RANKS = 8  # the maximum number of ranks that a message lists
 
 
-def name_ranks(ranks: Sequence[int]) -> str:
+def format_ranks(ranks: Sequence[int]) -> str:
     """Format ranks for a message. A long list is cut off."""
     if len(ranks) == 1:
         return f"rank {ranks[0]}"
-    text = f"ranks {', '.join(map(str, ranks[:SHOWN]))}"
-    if len(ranks) > SHOWN:
+    text = f"ranks {', '.join(map(str, ranks[:MAX_LISTED_RANKS]))}"
+    if len(ranks) > MAX_LISTED_RANKS:
         text += " ..."
     return text
 
@@ -29,7 +29,7 @@ class Wait(NamedTuple):
     call: str
 
 
-class Record:
+class WaitLog:
     """The present waits, and the `time.monotonic` of the last progress."""
 
     def __init__(self) -> None:
@@ -37,12 +37,12 @@ class Record:
         self.progress = time.monotonic()
 
 
-record = Record()
+wait_log = WaitLog()
 
 
 def note_progress() -> None:
     """Record that the current wait is getting closer to its end."""
-    record.progress = time.monotonic()
+    wait_log.progress = time.monotonic()
 
 
 @contextmanager
@@ -50,9 +50,9 @@ def waiting(ranks: Sequence[int] = (), call: str = "") -> Iterator[None]:
     """Wrap a wait for other ranks. By default, a report finds the `ranks` in the store, and the `call` on the stack."""
     key = object()
     note_progress()
-    record.waits[key] = Wait(current_thread(), ranks, call)
+    wait_log.waits[key] = Wait(current_thread(), ranks, call)
     try:
         yield
     finally:
-        del record.waits[key]
+        del wait_log.waits[key]
         note_progress()

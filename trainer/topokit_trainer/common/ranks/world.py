@@ -23,23 +23,23 @@ from torch import Tensor
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from topokit.errors import InputError, TopokitError
+from topokit_trainer.common.ranks.debug_tools import create_message_group_if_needed, hidden_from_profiler, message_group
 from topokit_trainer.common.ranks.firewalls import Routes
 from topokit_trainer.common.ranks.liveness import Liveness
 from topokit_trainer.common.ranks.node_split import NodeSplit
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
 from topokit_trainer.common.ranks.routed_group import RoutedGroup, reachability_of
 from topokit_trainer.common.ranks.routed_sum import start_sum_on_stream, start_sum_on_thread
-from topokit_trainer.common.ranks.run_store import FAILED
+from topokit_trainer.common.ranks.run_store import FAILURE_KEY
 from topokit_trainer.common.ranks.waits import waiting
-from topokit_trainer.common.ranks.watched import message_group, separate_messages, unprofiled
 from topokit_trainer.common.torch_private import is_profiling
 
-AGAIN = "start the same command again; it resumes from the last checkpoint, if --out has one"
+RESTART_ADVICE = "start the same command again; it resumes from the last checkpoint, if --out has one"
 KILLED_REASON = "its process was killed, or its host is unreachable"
 # Waits in the store are split into slices of this many seconds, so that signals and lost ranks are noticed in between.
-WAIT_SLICE = 5.0
-ALL_RANKS_ERROR_MARK = "is_raised_on_all_ranks"  # the attribute that marks the errors of `World.agreed`
-SHORT = 256  # bytes; gathering a longer value takes twice the round trips
+WAIT_SLICE_SECONDS = 5.0
+ALL_RANKS_ERROR_MARK = "is_raised_on_all_ranks"  # the attribute that marks the errors of `World.raising_on_all_ranks`
+MAX_SHORT_VALUE_BYTES = 256  # bytes; gathering a longer value takes twice the round trips
 # Matches the errors of gloo and NCCL when another process is dead, silent or unreachable. Other errors are local.
 LOST_CONTACT_PATTERN = re.compile(
     r"peer|connect|socket|pipe|network|unreachable|aborted|closed|time[d-]? ?out", re.IGNORECASE
@@ -49,18 +49,18 @@ TIMEOUT_PATTERN = re.compile(r"timed? ?out", re.IGNORECASE)
 _cached_node_split = lru_cache(maxsize=8)(NodeSplit)  # a random schedule needs the split in every round
 
 
-class BrokenOffError(TopokitError):
+class CollectiveFailedError(TopokitError):
     """A collective operation failed because of another rank."""
 
 
-class PeerLostError(BrokenOffError):
+class PeerLostError(CollectiveFailedError):
     """A collective operation (``what``) failed because a rank (``peer``, if known) is lost or timed out."""
 
-    def __init__(self, what: str, error: BaseException, peer: int | None = None, advice: str = AGAIN) -> None:
+    def __init__(self, what: str, error: BaseException, peer: int | None = None, advice: str = RESTART_ADVICE) -> None:
         self.what = what
         self.peer = peer
         self.advice = advice
-        self.reason = reason_of(error)
+        self.reason = backend_error_reason(error)
         self.late = TIMEOUT_PATTERN.search(self.reason) is not None
         who = "a rank" if peer is None else f"rank {peer}"
         cause = f"{who} is lost"
@@ -78,10 +78,10 @@ def is_lost_contact(error: BaseException) -> bool:
     if isinstance(error, (dist.DistNetworkError, dist.DistStoreError)):
         return True
     of_backend = isinstance(error, dist.DistError) or (isinstance(error, RuntimeError) and "gloo" in str(error))
-    return of_backend and LOST_CONTACT_PATTERN.search(reason_of(error)) is not None
+    return of_backend and LOST_CONTACT_PATTERN.search(backend_error_reason(error)) is not None
 
 
-def reason_of(error: BaseException) -> str:
+def backend_error_reason(error: BaseException) -> str:
     """Return a backend's error message, without its source location and its general advice."""
     text = str(error)
     _, marker, cause = text.partition("Last error:")  # NCCL's own error message follows this marker
@@ -157,7 +157,7 @@ class World:
         numbers = () if order == sorted(order) else tuple(order)
         return replace(self, rank=ranks.index(self.rank), size=len(ranks), routes=routes, order=numbers)
 
-    def by_process(self) -> World:
+    def in_process_order(self) -> World:
         """Return the same ranks, numbered as in the process group."""
         if not self.order:
             return self
@@ -182,12 +182,12 @@ class World:
         return dist.get_global_rank(self.group, process)
 
     @property
-    def staged(self) -> bool:
+    def stages_through_cpu(self) -> bool:
         """Whether messages pass through CPU memory: gloo carries no CUDA tensors point to point."""
         return self.backend == "gloo" and self.device.type == "cuda"
 
     @property
-    def crowded(self) -> bool:
+    def shares_nccl(self) -> bool:
         """Whether this NCCL group covers only some ranks, so that other groups, such as FSDP's, may use NCCL too.
 
         Only one group may then have messages in flight at a time.
@@ -210,10 +210,10 @@ class World:
         """Start an in-place sum over the ranks, and return a function that waits for the result."""
         if self.backend is None:
             return lambda: tensor
-        host = (tensor.cpu() if self.staged else tensor).contiguous()
-        with collective("an all-reduce"), unprofiled(self.backend):
+        host = (tensor.cpu() if self.stages_through_cpu else tensor).contiguous()
+        with collective("an all-reduce"), hidden_from_profiler(self.backend):
             wait = self._start_all_reduce(host)
-            if self.crowded:
+            if self.shares_nccl:
                 wait()
 
         def finish() -> Tensor:
@@ -244,12 +244,12 @@ class World:
             return [value]
         pickled = pickle.dumps(value)
         if self.backend == "gloo":  # unlike `all_gather_object`, send short values together with their lengths
-            separate_messages(self.group, self.device)  # ranks always gather before their first message
+            create_message_group_if_needed(self.group, self.device)  # ranks always gather before their first message
             started = monotonic()
-            heads = self._gather_bytes(len(pickled).to_bytes(8) + pickled, SHORT + 8)
+            heads = self._gather_bytes(len(pickled).to_bytes(8) + pickled, MAX_SHORT_VALUE_BYTES + 8)
             self.traffic.round_trip = min(self.traffic.round_trip, (monotonic() - started) / max(self.size - 1, 1))
             longest = max(int.from_bytes(head[:8]) for head in heads)
-            if longest <= SHORT:
+            if longest <= MAX_SHORT_VALUE_BYTES:
                 return [pickle.loads(head[8:]) for head in heads]
             return [pickle.loads(data) for data in self._gather_bytes(pickled, longest)]
         values: list[Any] = [None] * self.size
@@ -264,14 +264,14 @@ class World:
 
     def gather_tensors(self, tensor: Tensor) -> list[Tensor]:
         """All-gather a tensor that has the same shape and dtype on all ranks. It needs at least two ranks."""
-        host = (tensor.cpu() if self.staged else tensor).contiguous()
+        host = (tensor.cpu() if self.stages_through_cpu else tensor).contiguous()
         tensors = [torch.empty_like(host) for _ in range(self.size)]
         self.traffic.bytes += (self.size - 1) * tensor.nbytes
         with collective("an all-gather"):  # send bytes, because gloo does not support all dtypes
             dist.all_gather([as_bytes(one) for one in tensors], as_bytes(host), group=self.group)
         return [tensors[self.process_of(rank)].to(tensor.device) for rank in range(self.size)]
 
-    def first(self, value: Any) -> Any:
+    def value_of_rank_0(self, value: Any) -> Any:
         """Return rank 0's value on every rank."""
         return self.gather(value)[0]
 
@@ -306,17 +306,19 @@ class World:
         if self.store is None:
             return
         what = "waiting for another rank"
-        seconds = WAIT_SLICE
+        seconds = WAIT_SLICE_SECONDS
         if self.liveness is not None:  # a loss is noticed after one slice, and confirmed after the next
             seconds = min(seconds, self.liveness.timeout / 4)
         with using_store(what):
             while not _wait_for_key(self.store, name, seconds):
-                if self.store.check([FAILED]):
-                    raise TopokitError(f"another rank has failed ({self.store.get(FAILED).decode()}); {AGAIN}")
+                if self.store.check([FAILURE_KEY]):
+                    raise TopokitError(
+                        f"another rank has failed ({self.store.get(FAILURE_KEY).decode()}); {RESTART_ADVICE}"
+                    )
                 self.require_alive(what, range(self.size))
             self.store.delete_key(name)
 
-    def meet(self, name: str) -> None:
+    def store_barrier(self, name: str) -> None:
         """Wait for all ranks, using the key-value store as a barrier that has no time-out."""
         if self.store is None:
             return
@@ -330,7 +332,7 @@ class World:
                 self.wait_for(f"{name} {self.rank}")
 
     @contextmanager
-    def agreed(self) -> Iterator[None]:
+    def raising_on_all_ranks(self) -> Iterator[None]:
         """Wrap a block so that an error on any rank is raised on all ranks. All ranks must enter the block.
 
         If several ranks fail, the lowest rank's error is reported. This keeps ranks from waiting for a failed one.
@@ -348,7 +350,7 @@ class World:
                 self.gather(f"{type(error).__name__}: {error}")
             raise
         try:
-            texts = self.by_process().gather(None if failure is None else str(failure))
+            texts = self.in_process_order().gather(None if failure is None else str(failure))
         except PeerLostError:
             if failure is None:
                 raise
@@ -365,7 +367,7 @@ class World:
 
 
 def is_raised_on_all_ranks(error: BaseException) -> bool:
-    """Return whether an error comes from `World.agreed`, so that one rank can report it for all."""
+    """Return whether an error comes from `World.raising_on_all_ranks`, so that one rank can report it for all."""
     return hasattr(error, ALL_RANKS_ERROR_MARK)
 
 

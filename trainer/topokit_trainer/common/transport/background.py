@@ -38,7 +38,7 @@ _live_futures: weakref.WeakSet[Future[None]] = weakref.WeakSet()
 _first_tags = itertools.count(0x750000, WORKER_THREADS)  # far from the tags that a script would choose
 
 
-class Background(Protocol):
+class BackgroundExchanges(Protocol):
     """Runs exchanges without blocking the computation. Their tensors must stay alive and untouched until they end."""
 
     def submit(self, job: ExchangeJob) -> None:
@@ -54,8 +54,8 @@ class Background(Protocol):
         ...
 
 
-def background_of(world: World, count: Callable[[int], None]) -> Background:
-    """Return the `Background` for the backend. All ranks call this together. `count` is told the bytes sent."""
+def make_background_exchanges(world: World, count: Callable[[int], None]) -> BackgroundExchanges:
+    """Return the backend's `BackgroundExchanges`. All ranks call this together. `count` is told the bytes sent."""
     if world.backend == "nccl":
         return _CudaStreamBackground(world, count)
     return _ThreadBackground(world, count)
@@ -85,7 +85,7 @@ class _CudaStreamBackground:
 
 class _ThreadBackground:
     def __init__(self, world: World, count: Callable[[int], None]) -> None:
-        first_tag = world.first(next(_first_tags))
+        first_tag = world.value_of_rank_0(next(_first_tags))
         self._workers = [
             _WorkerThread(RankTransport(world, count, first_tag + k), world.device) for k in range(WORKER_THREADS)
         ]

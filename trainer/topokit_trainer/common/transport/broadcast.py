@@ -10,9 +10,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from topokit.matrix.trace import Trace, blocks_of
+from topokit.matrix.trace import Trace, stored_matrices
 from topokit.schedule import Schedule
-from topokit_trainer.common.mixing.rounds import off_diagonal
+from topokit_trainer.common.mixing.rounds import off_diagonal_entries
 from topokit_trainer.common.ranks.node_split import NodeSplit
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.torch_private import copy_each_
@@ -37,7 +37,7 @@ class BroadcastTrees:
     Examples
     --------
     >>> ring = BroadcastTrees(World(rank=1, size=5), [(k, (k + 1) % 5) for k in range(5)])
-    >>> ring.branch(root=0), ring.branch(root=3)
+    >>> ring.parent_and_children(root=0), ring.parent_and_children(root=3)
     (Branch(parent=0, children=[2]), Branch(parent=2, children=[]))
     """
 
@@ -51,7 +51,7 @@ class BroadcastTrees:
         self._links.add_edges_from(sorted(pairs))
         self._branches: dict[int, Branch] = {}
 
-    def branch(self, root: int) -> Branch:
+    def parent_and_children(self, root: int) -> Branch:
         """Return this rank's neighbours in the tree from `root`."""
         if root not in self._branches:
             parents = {child: parent for parent, child in nx.bfs_edges(self._links, root)}
@@ -59,13 +59,13 @@ class BroadcastTrees:
             self._branches[root] = Branch(parents.get(self._rank), children)
         return self._branches[root]
 
-    def next_after(self, root: int) -> int:
+    def next_reachable_rank(self, root: int) -> int:
         """Return the next rank in cyclic order that the tree from `root` reaches."""
         reached: set[int] = nx.node_connected_component(self._links, root)
         return min(reached, key=lambda rank: (rank <= root, rank))
 
 
-def pairs_of(schedule: Schedule, ranks: int | None = None) -> list[tuple[int, int]] | None:
+def communicating_pairs(schedule: Schedule, ranks: int | None = None) -> list[tuple[int, int]] | None:
     """Return the pairs of nodes, or of their `ranks`, that exchange messages. None stands for any pair, at random."""
     rank_of = NodeSplit(schedule.nodes, ranks or schedule.nodes).rank_of
     if schedule.trees is not None:
@@ -76,8 +76,10 @@ def pairs_of(schedule: Schedule, ranks: int | None = None) -> list[tuple[int, in
         return None
     pairs: list[tuple[int, int]] = []
     first = 0
-    for matrix in blocks_of(matrices):
-        rows = np.array(off_diagonal(matrix)[:2])  # rows beyond the number of nodes are further copies of the nodes
+    for matrix in stored_matrices(matrices):
+        rows = np.array(
+            off_diagonal_entries(matrix)[:2]
+        )  # rows beyond the number of nodes are further copies of the nodes
         if isinstance(matrices, Trace):
             nodes = matrices.members[first + rows]
         else:

@@ -10,8 +10,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from topokit_trainer.common.ranks.debug_tools import hidden_from_profiler, message_group
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
-from topokit_trainer.common.ranks.watched import message_group, unprofiled
 from topokit_trainer.common.ranks.world import World, collective
 from topokit_trainer.common.transport.interface import Receive, Send
 
@@ -36,7 +36,7 @@ class RankTransport:
         self._world = world
         self._count_bytes = count
         self._announced: Iterator[Sequence[Receive]] = iter(())
-        self._posted: deque[tuple[ReceiveBuffers, Transfers]] = deque()
+        self._posted: deque[tuple[ReceiveBuffers, PendingTransfers]] = deque()
         self._posted_bytes = 0
 
     def announce(self, receives: Iterable[Sequence[Receive]]) -> None:
@@ -57,7 +57,7 @@ class RankTransport:
             if receives is None:
                 return
             inboxes = ReceiveBuffers(self._world, receives)
-            self._posted.append((inboxes, Transfers(self._world, [], inboxes.tensors, self._tag)))
+            self._posted.append((inboxes, PendingTransfers(self._world, [], inboxes.tensors, self._tag)))
             self._posted_bytes += inboxes.size
 
     def start(self, sends: Sequence[Send], receives: Sequence[Receive]) -> Callable[[], list[Tensor]]:
@@ -69,11 +69,11 @@ class RankTransport:
             assert inboxes.receives == receives, "these receives differ from the announced receives"
             self._posted_bytes -= inboxes.size
             self._post_early_receives()
-            sending = Transfers(world, outgoing, [], self._tag)
+            sending = PendingTransfers(world, outgoing, [], self._tag)
         else:
             inboxes = ReceiveBuffers(world, receives)
-            sending = receiving = Transfers(world, outgoing, inboxes.tensors, self._tag)
-        if world.crowded:
+            sending = receiving = PendingTransfers(world, outgoing, inboxes.tensors, self._tag)
+        if world.shares_nccl:
             sending.wait()
 
         def wait() -> list[Tensor]:
@@ -100,7 +100,7 @@ class RankTransport:
 
     def start_sum(self, tensors: Sequence[Tensor]) -> Callable[[], list[Tensor]]:
         """Start an in-place all-reduce of each tensor. Return a function that waits, and returns the sums."""
-        self._count_bytes(round(ring_bytes(self._world.size, sum(tensor.nbytes for tensor in tensors))))
+        self._count_bytes(round(ring_all_reduce_bytes(self._world.size, sum(tensor.nbytes for tensor in tensors))))
         waits = [self._world.start_sum(tensor) for tensor in tensors]
         return lambda: [wait() for wait in waits]
 
@@ -160,7 +160,7 @@ def _clone_if_unaligned(data: Tensor) -> Tensor:
     return data
 
 
-class Transfers:
+class PendingTransfers:
     """Point-to-point operations of torch.distributed that are in progress."""
 
     def __init__(self, world: World, sends: Messages, inboxes: Messages, tag: int = 0) -> None:
@@ -187,7 +187,7 @@ class Transfers:
         self._operations = [dist.P2POp(act, as_bytes(x), world.global_rank(peer), group, tag) for act, peer, x in posts]
         self._works: list[dist.Work] = []
         if posts:
-            with collective("a round of gossip"), unprofiled(world.backend):
+            with collective("a round of gossip"), hidden_from_profiler(world.backend):
                 self._works = dist.batch_isend_irecv(self._operations)
 
     def wait(self) -> None:
@@ -203,7 +203,7 @@ class Transfers:
         self._operations = []
 
 
-def ring_bytes(members: int, size: int) -> float:
+def ring_all_reduce_bytes(members: int, size: int) -> float:
     """Return the bytes that each of `members` participants sends in a ring all-reduce of `size` bytes."""
     return 2 * (members - 1) / members * size
 
@@ -212,14 +212,14 @@ def allocate_receive_buffer(
     world: World, shape: Sequence[int], dtype: torch.dtype, device: torch.device | None = None
 ) -> Tensor:
     """Allocate a tensor that the backend can receive into: in pinned CPU memory if messages pass through the CPU."""
-    if world.staged:
+    if world.stages_through_cpu:
         return torch.empty(shape, dtype=dtype, device="cpu", pin_memory=True)
     return torch.empty(shape, dtype=dtype, device=device or world.device)
 
 
 def stage_for_backend(world: World, sends: Messages) -> Messages:
     """Return the messages in memory that the backend can send from."""
-    if world.staged:
+    if world.stages_through_cpu:
         sends = [(peer, _copy_to_pinned_memory(tensor)) for peer, tensor in sends]
         # Wait for the copies of the outgoing data, and for earlier copies out of the inboxes.
         torch.cuda.current_stream(world.device).synchronize()

@@ -11,19 +11,19 @@ from torch import Tensor
 
 from topokit.matrix import IntArray
 from topokit_trainer.common.batches import to_device
-from topokit_trainer.common.mixing.finite import copy_finite_, mark_
+from topokit_trainer.common.mixing.finite import copy_finite_, mark_nonfinite_rows_
 from topokit_trainer.common.mixing.rounds import Route
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.transport.distributed import RankTransport, Transfers, allocate_receive_buffer
+from topokit_trainer.common.transport.distributed import PendingTransfers, RankTransport, allocate_receive_buffer
 from topokit_trainer.common.transport.interface import Receive
 from topokit_trainer.common.transport.mailbox import mailbox_of
 from topokit_trainer.common.transport.shared_memory import SharedMemory
 
-Parts: TypeAlias = Sequence[tuple[Route, Sequence[Tensor]]]  # tensors whose rows travel, and by which route
-Ahead: TypeAlias = Iterable[Route] | None
+RoutedTensors: TypeAlias = Sequence[tuple[Route, Sequence[Tensor]]]  # tensors whose rows travel, and by which route
+UpcomingRoutes: TypeAlias = Iterable[Route] | None
 
-CROWDED = (
+NO_OVERLAP_WARNING = (
     "start() waits for the messages of gossip instead of overlapping them with computation, because NCCL also carries "
     "the model's shards, and only one process group may use NCCL at a time; use mix(), which is just as fast"
 )
@@ -47,7 +47,13 @@ class Exchange:
         self._inboxes: dict[tuple[int, torch.Size, torch.dtype], Tensor] = {}
 
     def start(
-        self, parts: Parts, *, lockstep: bool = False, keep: bool = False, mark: bool = False, ahead: Ahead = None
+        self,
+        parts: RoutedTensors,
+        *,
+        lockstep: bool = False,
+        keep: bool = False,
+        mark: bool = False,
+        ahead: UpcomingRoutes = None,
     ) -> PendingMessages:
         """Start all sends and receives of one round, without waiting for them.
 
@@ -77,7 +83,7 @@ class Exchange:
         are_finite = [copy_finite_(copy, tensor) for copy, tensor in zip(copies, values, strict=False)]
         fine = None
         if mark:
-            fine = mark_(values, copies, known=bool(are_finite) and all(are_finite))
+            fine = mark_nonfinite_rows_(values, copies, known=bool(are_finite) and all(are_finite))
         if shared is not None:
             shared.publish()
         if keep:
@@ -88,7 +94,7 @@ class Exchange:
             self.bytes_sent += size
             self.world.traffic.bytes += size
         messages = PendingMessages(self, routes, values, shared, fine, ahead)
-        if self.world.crowded:  # another NCCL group must not start before these messages are done
+        if self.world.shares_nccl:  # another NCCL group must not start before these messages are done
             messages.wait()
         return messages
 
@@ -132,7 +138,7 @@ class PendingMessages:
         values: Sequence[Tensor],
         shared: SharedMemory | None,
         fine: Tensor | None,
-        ahead: Ahead,
+        ahead: UpcomingRoutes,
     ) -> None:
         self.start = values
         self.fine = fine
@@ -156,7 +162,7 @@ class PendingMessages:
         if ahead is not None and not all_share_memory:
             mailbox = mailbox_of(world)
         if ahead is None or mailbox is None:
-            self._wait: Callable[[], list[Tensor | None] | None] = Transfers(world, sends, inboxes).wait
+            self._wait: Callable[[], list[Tensor | None] | None] = PendingTransfers(world, sends, inboxes).wait
         else:
             receives = (self._receives_via_backend(number, route) for route in ahead for number in range(len(values)))
             self._wait = mailbox.start(world, sends, inboxes, receives)
@@ -227,7 +233,7 @@ def _are_one_contiguous_buffer(parts: Sequence[Tensor]) -> bool:
     return list(starts) == [*(x.data_ptr() for x in parts), block.data_ptr() + block.nbytes()]
 
 
-def with_received(rows: Tensor, received: Tensor | None) -> Tensor:
+def append_received_rows(rows: Tensor, received: Tensor | None) -> Tensor:
     """Concatenate the local rows and the received rows."""
     if received is None:
         return rows

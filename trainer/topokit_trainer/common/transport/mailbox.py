@@ -27,8 +27,8 @@ import torch.distributed as dist
 from torch import Tensor
 
 from topokit.errors import TopokitError
-from topokit.network.steps import EARLY_BYTES, EARLY_ROUNDS, EARLY_TRIPS, LONG_LINK
-from topokit_trainer.common.ranks.watched import message_group, unprofiled
+from topokit.network.steps import EARLY_REQUEST_MAX_BYTES, EARLY_REQUEST_ROUNDS, EARLY_TRIPS, LONG_LINK
+from topokit_trainer.common.ranks.debug_tools import hidden_from_profiler, message_group
 from topokit_trainer.common.ranks.world import PeerLostError, World, collective
 from topokit_trainer.common.transport.distributed import Messages, allocate_receive_buffer, stage_for_backend
 from topokit_trainer.common.transport.interface import Receive
@@ -49,7 +49,7 @@ class Mailbox:
         self._early_bytes = 0
         self._round_trip = 0.0  # seconds, or 0 on short links, where more buffers cost more than the wait
         self._senders: set[int] = set()  # of the last round
-        self._recent_rounds_were_short = deque([False], maxlen=EARLY_ROUNDS)  # for each of the latest rounds
+        self._recent_rounds_were_short = deque([False], maxlen=EARLY_REQUEST_ROUNDS)  # for each of the latest rounds
         self._is_interrupted = False  # whether Ctrl-C may have left `_early` out of order
         self._mismatches = 0  # how often `complete_unmatched_messages` has ended a round that only some ranks had begun
 
@@ -114,7 +114,7 @@ class Mailbox:
             missing = [one for one in receives if self._posted.get(one) and needed[one] > len(self._early[one])]
             if missing:
                 sizes = [size for _, size in missing]
-                if self._early_bytes + sum(sizes) > EARLY_BYTES:
+                if self._early_bytes + sum(sizes) > EARLY_REQUEST_MAX_BYTES:
                     return
                 block = allocate_receive_buffer(world, (sum(sizes),), torch.uint8)
                 for (peer, size), data in zip(missing, block.split_with_sizes(sizes), strict=True):
@@ -125,13 +125,13 @@ class Mailbox:
         """Post a "send" or a "recv" that counts as a message of `size` bytes, by default those of `data`."""
         size = size or data.nbytes
         tag = FIRST_TAG + min(
-            size, EARLY_BYTES + 1 + size % (FIRST_TAG // 2 - 1)
+            size, EARLY_REQUEST_MAX_BYTES + 1 + size % (FIRST_TAG // 2 - 1)
         )  # only sizes that are never early share tags
         world.connect(world.rank_of(peer))
         # The call is lazy, so that no KeyboardInterrupt can come between counting it, making it and keeping its result.
         posting = zip(map(getattr(message_group(world.group), operation), [[data]], [peer], [tag]), [peer], strict=True)
         counts = self.sent if operation == "send" else self._posted
-        with collective(OPERATION_NAME, peer), unprofiled(world.backend):
+        with collective(OPERATION_NAME, peer), hidden_from_profiler(world.backend):
             counts[peer, size] += 1
             self._pending_works.update(posting)
         return next(reversed(self._pending_works))
@@ -143,7 +143,10 @@ class Mailbox:
             del self._pending_works[work]
 
     def complete_unmatched_messages(self, world: World, value: Any) -> list[Any]:
-        """Do the work of `begin_anew`. A round that all ranks have begun, as another mixer may, keeps its messages."""
+        """Do the work of `reset_mailbox_and_gather`.
+
+        A round that all ranks have begun, as another mixer may, keeps its messages.
+        """
         everyone = world.gather((value, self.sent, self._posted, world.traffic.round_trip))
         long_trips = [seconds for *_, seconds in everyone if seconds >= 2 * LONG_LINK]
         self._round_trip = max(long_trips, default=0.0)
@@ -182,10 +185,10 @@ def mailbox_of(world: World) -> Mailbox | None:
     return _mailboxes.get(group) or _mailboxes.setdefault(group, Mailbox())
 
 
-def begin_anew(world: World, value: Any = None) -> list[Any]:
+def reset_mailbox_and_gather(world: World, value: Any = None) -> list[Any]:
     """End the early receives and the interrupted rounds of the process group, and all-gather `value`."""
     mailbox = mailbox_of(world)
-    world = world.by_process()
+    world = world.in_process_order()
     if mailbox is None:
         return world.gather(value)
     return mailbox.complete_unmatched_messages(world, value)

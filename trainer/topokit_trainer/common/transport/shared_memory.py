@@ -38,7 +38,7 @@ try:
 except ImportError:  # Windows
     fcntl = None  # type: ignore[assignment]
 
-FOLDER = Path("/proc")  # where Linux lists the open files of processes; without it, only messages are used
+PROC_FOLDER = Path("/proc")  # where Linux lists the open files of processes; without it, only messages are used
 BOOT_ID_FILE = Path("/proc/sys/kernel/random/boot_id")
 SLOTS_PER_RANK = 3  # with two slots, an occasionally late rank would delay the other ranks for longer
 CACHE_LINE_BYTES = 64  # bytes in a cache line; each tensor starts at a multiple of this
@@ -52,7 +52,7 @@ READ_COUNTER = CACHE_LINE_BYTES // 8
 
 
 class _MemoryOffer(NamedTuple):
-    """What a rank tells the others about its memory. `place` is the path of its file within `FOLDER`."""
+    """What a rank tells the others about its memory. `place` is the path of its file within `PROC_FOLDER`."""
 
     host: str
     free_bytes: int
@@ -268,7 +268,7 @@ def _try_reserve_memory(file: int, length: int) -> bool:
 
 def _open_peer_file(place: str, name: str) -> int:
     """Open another rank's memory. Raise OSError if `place` is missing, or is a different file."""
-    path = FOLDER / place
+    path = PROC_FOLDER / place
     if os.readlink(path) != f"/memfd:{name} (deleted)":
         raise FileNotFoundError(path)
     return os.open(path, os.O_RDWR)

@@ -9,7 +9,7 @@ from threading import Condition, Thread
 from topokit_trainer.elastic.connections.clock import TICK, after, now
 from topokit_trainer.elastic.connections.connection import PATIENCE, Connection
 from topokit_trainer.elastic.connections.flow_clock import FlowClock
-from topokit_trainer.elastic.connections.messages import Request
+from topokit_trainer.elastic.connections.messages import StreamRequest
 from topokit_trainer.elastic.connections.pool import Pool
 from topokit_trainer.elastic.connections.uploads import END, FRAME, LARGEST_FRAME, SMALLEST_FRAME
 
@@ -36,7 +36,7 @@ class StreamDownload:
     def __init__(self, pool: Pool, path: str, timeout: float) -> None:
         self.clock = FlowClock()
         self._pool = pool
-        self._request = Request(transfer=token_hex(8), path=path)
+        self._request = StreamRequest(transfer=token_hex(8), path=path)
         self._timeout = timeout
         self._changed = Condition()
         self._frames: dict[int, memoryview] = {}  # by offset

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from topokit.errors import InputError
-from topokit.text.files import as_text
+from topokit.text.files import decode_text
 from topokit_trainer.elastic.connections.addresses import HOST, Address
 
 VARIABLE = "TOPOKIT_INVITE"
@@ -82,7 +82,7 @@ class Invitation:
             )
         try:
             with open(path, "rb") as file:
-                return cls.parse(as_text(file.read(LONGEST_FILE)))
+                return cls.parse(decode_text(file.read(LONGEST_FILE)))
         except OSError as error:
             raise InputError(f"cannot read the invitation in {path}: {error.strerror}") from None
         except InputError:

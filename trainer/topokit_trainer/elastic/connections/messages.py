@@ -72,7 +72,7 @@ class QuorumAnswer(BaseModel):
     error: str = ""
 
 
-class Request(BaseModel):
+class StreamRequest(BaseModel):
     """Requests the stream at `path`. The stream is split over all connections that send the same `transfer` ID."""
 
     transfer: str = Field(max_length=32)

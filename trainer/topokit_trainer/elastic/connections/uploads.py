@@ -16,7 +16,7 @@ from threading import Lock
 from typing import TypeAlias
 
 from topokit_trainer.elastic.connections.connection import Connection
-from topokit_trainer.elastic.connections.messages import ACCEPTED, LONGEST_REQUEST, Request
+from topokit_trainer.elastic.connections.messages import ACCEPTED, LONGEST_REQUEST, StreamRequest
 
 # The chunks of a stream. The iterator yields empty chunks while it waits for data. An OSError ends the stream.
 Pieces: TypeAlias = Iterator[bytes | memoryview]
@@ -84,12 +84,12 @@ class Uploads:
         with closing(connection), suppress(OSError):
             connection.write(ACCEPTED)
             while True:
-                request = connection.receive(Request, longest=LONGEST_REQUEST)
+                request = connection.receive(StreamRequest, longest=LONGEST_REQUEST)
                 if self._closed:
                     return
                 self._send(request, connection)
 
-    def _send(self, request: Request, connection: Connection) -> None:
+    def _send(self, request: StreamRequest, connection: Connection) -> None:
         with self._lock:
             is_first = request.transfer not in self._streams
             if is_first:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from statistics import median
 from typing import NamedTuple
 
-from topokit.errors import count, listed
+from topokit.errors import count, join_with_and
 from topokit_trainer.elastic.quorum.entries import Entry, printable
 from topokit_trainer.elastic.quorum.reports import FINISHED, SiteReport, Transfer
 from topokit_trainer.elastic.quorum.roles import Quorum
@@ -183,7 +183,7 @@ class Overview:
         found = self._holdup_among(working)
         if not idle:
             return found
-        note = f"The split batch gives no samples to {listed(idle, NAMED)}, because that would delay the run."
+        note = f"The split batch gives no samples to {join_with_and(idle, NAMED)}, because that would delay the run."
         return found._replace(sentence=f"{note} {found.sentence}")
 
     def _holdup_among(self, sites: Sequence[str]) -> Holdup:

@@ -11,7 +11,7 @@ from topokit_trainer.common.averaging.gather import SparseGather
 from topokit_trainer.common.averaging.gossip import gossip_dtype
 from topokit_trainer.common.averaging.interface import Averaging
 from topokit_trainer.common.averaging.subset import Subset
-from topokit_trainer.common.averaging.trees import TreeMean, bytes_per_number
+from topokit_trainer.common.averaging.trees import TreeMean, compressed_bytes_per_value
 from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.common.specs import is_four_bits, parse_sparsity
@@ -154,4 +154,4 @@ def _message_bytes(step: OuterStep, compressor: str | None, numbers: int) -> int
     if step.is_sparse:
         sparsity = parse_sparsity(compressor)
         return sparse_message_bytes(max(numbers, 1), sparsity.density, sparsity.bits)
-    return round(numbers * bytes_per_number(compressor))
+    return round(numbers * compressed_bytes_per_value(compressor))

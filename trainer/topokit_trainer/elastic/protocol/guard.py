@@ -9,7 +9,7 @@ from torch.optim import Optimizer
 
 from topokit.errors import TopokitError
 from topokit_trainer.common.messages import warn
-from topokit_trainer.common.mixing.finite import REPEATED
+from topokit_trainer.common.mixing.finite import ROUNDS_UNTIL_SECOND_WARNING
 from topokit_trainer.elastic.quorum.roles import OUTSIZED, Quorum
 from topokit_trainer.elastic.site.ranks import SiteRanks
 from topokit_trainer.elastic.site.state import RunState
@@ -71,5 +71,7 @@ class SiteGuard(Guard):
                     warn(f"{self._site} {OUTSIZED}")
 
     def _require_patience(self, problem: str) -> None:
-        if self.streak + 1 >= REPEATED:
-            raise TopokitError(f"{problem}, for the {REPEATED}th round in a row; lower the learning rate")
+        if self.streak + 1 >= ROUNDS_UNTIL_SECOND_WARNING:
+            raise TopokitError(
+                f"{problem}, for the {ROUNDS_UNTIL_SECOND_WARNING}th round in a row; lower the learning rate"
+            )

@@ -322,7 +322,7 @@ class Joining:
         if outer["slow"] is None:
             outer["slow"] = state.outer.slow
         if outer["kept"] is None:
-            state.outer.follow(outer["slow"])
+            state.outer.reset_slow_weights(outer["slow"])
             outer["kept"] = state.outer.kept
         for number, slow in enumerate(outer["slow"]):
             if snapshot["model"][number] is None:

@@ -303,7 +303,7 @@ class Participant:
 
     def follow(self, stacks: list[Tensor]) -> None:
         """Make weights that the script has loaded the slow weights, so that the change is no outer gradient."""
-        self._state.outer.follow(stacks)
+        self._state.outer.reset_slow_weights(stacks)
         self._state.replica.untrained.restart(self._state.position.rounds)
         self._stale = True
 
@@ -395,7 +395,7 @@ class Participant:
         sync.follow(self.members, logs=self._announce)
         plan = sync.plan
         state.follow_plan()
-        state.outer.follow(state.replica.stacks())  # joiners and the averaged model get the slow weights
+        state.outer.reset_slow_weights(state.replica.stacks())  # joiners and the averaged model get the slow weights
         self._stale = state.position.step != plan.first
         self._record(quorum)
         state.shares.seat(quorum, plan.counts, plan.first, int(state.position.data[1]) if state.position.data else 0)

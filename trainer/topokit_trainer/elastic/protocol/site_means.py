@@ -9,12 +9,12 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from topokit.errors import listed
+from topokit.errors import join_with_and
 from topokit_trainer.common.batches import copies_on_cpu
 from topokit_trainer.common.messages import logger, warn
-from topokit_trainer.common.mixing.consensus import sum_type
-from topokit_trainer.common.outer.differences import ROUNDS, DifferenceCodec, compressor_for_mean
-from topokit_trainer.common.parameters.untrained import NAMED, Kind
+from topokit_trainer.common.mixing.consensus import accumulation_dtype
+from topokit_trainer.common.outer.differences import MEAN_BUDGET_IN_ROUNDS, DifferenceCodec, compressor_for_mean
+from topokit_trainer.common.parameters.untrained import MAX_LISTED_TENSORS, Kind
 from topokit_trainer.common.ranks.raw_bytes import fingerprints, ordered_fingerprints
 from topokit_trainer.elastic.protocol.followed import template_of
 from topokit_trainer.elastic.protocol.members import QuorumMembers
@@ -96,7 +96,7 @@ class PublishedModel:
         outer = replica.outer
         rows = self._parts["model"]
         # If all n sites download all models, they send n (n - 1) messages. A round along trees sends 2 (n - 1).
-        rounds = max(ROUNDS * 2 / self._members.living, 1)  # never coarser than the run's own compressor
+        rounds = max(MEAN_BUDGET_IN_ROUNDS * 2 / self._members.living, 1)  # never coarser than the run's own compressor
         self._codec = DifferenceCodec(outer, compressor_for_mean(outer.step, replica.settings.compressor, rounds))
         if is_slow:
             self._parts["slow"] = rows
@@ -247,7 +247,7 @@ class _Mean:
     def add(self, tensor: Tensor, weight: float) -> None:
         tensor = tensor.cpu()
         if not self.weight:
-            self._total = torch.zeros_like(tensor, dtype=sum_type(tensor.dtype))
+            self._total = torch.zeros_like(tensor, dtype=accumulation_dtype(tensor.dtype))
             self._common: Tensor | None = tensor
         elif self._common is not None and not torch.equal(self._common, tensor):
             self._common = None
@@ -284,7 +284,7 @@ class _StateMean:
 
     def result(self) -> dict[str, Tensor]:
         if self._unequal:
-            names = listed(sorted(self._unequal), NAMED)
+            names = join_with_and(sorted(self._unequal), MAX_LISTED_TENSORS)
             warn(f"sites differ in the shape of {names}, so each keeps its own in the averaged model")
         found = self._first | {name: mean.result() for name, mean in self._means.items()}
         return {name: tensor for name, tensor in found.items() if name not in self._unequal}

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from topokit_trainer.common.parameters.rows import ALIGNMENT, real_values
+from topokit_trainer.common.parameters.rows import ALIGNMENT_BYTES, real_values
 from topokit_trainer.elastic.site.state import RunState
 from topokit_trainer.elastic.transfers.encoding import AtMost
 
@@ -23,7 +23,7 @@ class Templates:
         self._objects = [None] * len(state.objects)
         self._buffers = state.replica.buffers()
         values = [real_values(parameter) for parameter in state.replica.mixed_parameters(unfrozen)]
-        self._row_bytes = sum(x.numel() * max(x.element_size(), 4) + 2 * ALIGNMENT for x in values)
+        self._row_bytes = sum(x.numel() * max(x.element_size(), 4) + 2 * ALIGNMENT_BYTES for x in values)
         self._model: Any = [*state.replica.stacks(), *self._buffers]
         self._slow: Any = list(state.outer.slow)
         self._kept: Any = list(state.outer.kept)

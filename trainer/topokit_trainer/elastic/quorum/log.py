@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from topokit.errors import InputError
-from topokit.text.files import move, read_bytes, write_text
+from topokit.text.files import read_bytes, rename_atomically, write_text
 from topokit_trainer.elastic.quorum.entries import NOTES, Entry, first_number, log_files, parse_entries, quorum_of
 
 EARLIER = "earlier"  # the subfolder for logs that a returning site cannot continue
@@ -73,7 +73,7 @@ def _keep_earlier_lines(path: Path, first_line: str) -> str:
     if earlier and _digest_of(earlier[-1]) == leader.head:
         return "".join(f"{line}\n" for line in earlier)
     (path.parent / EARLIER).mkdir(exist_ok=True)
-    move(path, path.parent / EARLIER / f"{path.stem}-{start}-{start + len(lines)}.jsonl")
+    rename_atomically(path, path.parent / EARLIER / f"{path.stem}-{start}-{start + len(lines)}.jsonl")
     return ""
 
 

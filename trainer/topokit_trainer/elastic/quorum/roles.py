@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from topokit.errors import listed
+from topokit.errors import join_with_and
 from topokit_trainer.elastic.quorum.reports import BY_SAMPLES, FINISHED, VOTING, Download, Routes, SiteReport
 from topokit_trainer.mixer.agreement import (
     SHOWN,
@@ -241,9 +241,9 @@ class Quorum:
         if not leader.quorums and report.fingerprint != leader.fingerprint:
             yield f"gets the initial weights of {leader.site}, because its own differ"
         if names := copied_parameters(own, right):
-            yield f"gets the frozen {listed(names, SHOWN)} of {leader.site}, because its own differ"
+            yield f"gets the frozen {join_with_and(names, SHOWN)} of {leader.site}, because its own differ"
         if names := unequal_buffers(own, right):
-            buffers = listed(names, SHOWN)
+            buffers = join_with_and(names, SHOWN)
             yield f"has other values than {leader.site} in the non-persistent {buffers}; constants are not copied"
 
     def _absence(self, site: str) -> str:

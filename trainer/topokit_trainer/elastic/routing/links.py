@@ -15,7 +15,7 @@ from scipy.sparse.csgraph import connected_components
 from topokit.errors import InputError
 from topokit.matrix import BoolArray
 from topokit.network import Host, Link, Network
-from topokit.network.parts import RESERVED
+from topokit.network.parts import RESERVED_HOST_NAMES
 from topokit_trainer.elastic.quorum.reports import SiteReport, Transfer
 
 Pair: TypeAlias = tuple[str, str]  # a sender and a receiver
@@ -37,7 +37,7 @@ def host_name(site: str) -> str:
     >>> host_name("oslo"), host_name("7"), site_of_host("_7")
     ('oslo', '_7', '7')
     """
-    return f"_{site}" if site.isdecimal() or site in RESERVED else site
+    return f"_{site}" if site.isdecimal() or site in RESERVED_HOST_NAMES else site
 
 
 def site_of_host(host: str) -> str:

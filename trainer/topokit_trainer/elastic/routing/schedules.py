@@ -15,11 +15,11 @@ from topokit.errors import GraphError, InputError, LinkError
 from topokit.learned import place
 from topokit.names import as_schedule
 from topokit.network import Network, without_hosts
-from topokit.network.names import node_names, of_nodes
+from topokit.network.names import node_names, subnetwork
 from topokit.schedule import Schedule
 from topokit.trees import Tree, gather_seconds, pack_trees, tree_seconds
 from topokit_trainer.common.averaging.tree_routes import shallowest_trees
-from topokit_trainer.common.released_schedules import as_released
+from topokit_trainer.common.released_schedules import as_designed_by_old_release
 from topokit_trainer.elastic.quorum.reports import KEEPS_TOPOLOGY, PROTOCOL, Routes
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.routing.links import Pair, host_name, relayed_pairs, site_of_host, usable_links, with_links
@@ -64,7 +64,7 @@ def obstacle(topology: str, sites: int, protocol: int = PROTOCOL) -> str:
 def _if_it_exists(topology: str, sites: int) -> Schedule | None:
     try:
         # Sites exchange only the name, so its rounds are part of the protocol, and of every stored log.
-        return as_released(as_schedule(topology, sites))
+        return as_designed_by_old_release(as_schedule(topology, sites))
     except GraphError:
         return None
 
@@ -175,7 +175,7 @@ class QuorumSchedules:
         described = self._described(sites, relayed)
         if described is not None:
             names = _sites_of(described)
-            return of_nodes(described, [names.index(site) for site in sites])
+            return subnetwork(described, [names.index(site) for site in sites])
         unlimited = _without_window(Network.uniform(len(sites), math.inf, ASSUMED_LATENCY))
         return with_links(unlimited, usable_links(sites, relayed))
 

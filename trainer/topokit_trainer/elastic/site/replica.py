@@ -14,7 +14,7 @@ from topokit.errors import InputError
 from topokit_trainer.common.averaging.interface import Averaging
 from topokit_trainer.common.averaging.trees import TreeMean
 from topokit_trainer.common.outer import OuterSteps
-from topokit_trainer.common.parameters.rows import real_values, writable
+from topokit_trainer.common.parameters.rows import real_values, writable_view
 from topokit_trainer.common.parameters.state_dicts import modules_with_extra_state
 from topokit_trainer.elastic.transfers import encoding
 from topokit_trainer.mixer.description import fingerprint_of_all, quantized_parameters
@@ -84,7 +84,7 @@ class SiteReplica(Replica):
         return list(self._buffer_views(saved=True).values())
 
     def _buffer_views(self, *, saved: bool) -> dict[str, Tensor]:
-        return {name: writable(real_values(x)) for name, x in self.tensors.named_buffers(saved=saved).items()}
+        return {name: writable_view(real_values(x)) for name, x in self.tensors.named_buffers(saved=saved).items()}
 
     def has_slow_weights(self) -> bool:
         """Return whether the parameters equal the slow weights, rounded to the parameters' dtype."""

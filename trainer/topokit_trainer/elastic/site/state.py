@@ -246,7 +246,7 @@ class RunState:
         for error in outer.errors:
             error.zero_()
         if update["slow"] is not None:  # this resets the outer momentum, which belongs to the older weights
-            outer.follow(update["slow"])
+            outer.reset_slow_weights(update["slow"])
         outer.wait_for_device()
         self.replica.put([*outer.slow, *update["buffers"]])
         self.replica.load_extra_states(update["extra"])

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from topokit_trainer.common.ranks.raw_bytes import as_bytes, memory_of
+from topokit_trainer.common.ranks.raw_bytes import as_bytes, as_memoryview
 
 PIECE = 1 << 22  # bytes that are copied from a GPU, or written to a socket, at a time
 LONGEST_HEADER = 1 << 30  # bytes, both before and after decompression
@@ -52,7 +52,7 @@ class Encoded(NamedTuple):
         yield memoryview(len(self.header).to_bytes(8, "little") + self.header)
         for tensor in self.tensors:
             for piece in as_bytes(tensor.contiguous()).split(PIECE) if tensor.numel() else ():
-                yield memory_of(piece.cpu())
+                yield as_memoryview(piece.cpu())
 
     @property
     def size(self) -> int:
@@ -225,7 +225,7 @@ def read(
     expect(sum(tensor.nbytes for tensor in encoded.tensors))
     for tensor in encoded.tensors:
         if tensor.numel():
-            fill(memory_of(as_bytes(tensor)))
+            fill(as_memoryview(as_bytes(tensor)))
     return encoded
 
 

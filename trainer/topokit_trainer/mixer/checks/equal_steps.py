@@ -8,7 +8,7 @@ from typing import Protocol
 from torch import nn
 
 from topokit_trainer.common.messages import warn
-from topokit_trainer.common.parameters.rows import sample_of
+from topokit_trainer.common.parameters.rows import sample_parameter_values
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.mixer.checks.switch import checks_are_on
 from topokit_trainer.mixer.fingerprints import digest
@@ -70,7 +70,7 @@ class EqualSteps:
             self._coordinator.publish(f"step {self._steps}", "" if now == self._before else now)
 
     def _fingerprint(self) -> str:
-        return digest(sample_of(self._parameters)).hex()
+        return digest(sample_parameter_values(self._parameters)).hex()
 
     def _judge(self, everyone: list[str] | None) -> None:
         if everyone is None or not any(everyone):  # a fingerprint is missing, or no rank's parameters have changed

@@ -20,8 +20,8 @@ from weakref import WeakSet
 import torch.distributed as dist
 
 from topokit_trainer.common import torch_private
-from topokit_trainer.common.messages import NOT_THE_CALLER, logger
-from topokit_trainer.common.ranks.waits import Record, Wait, name_ranks, record
+from topokit_trainer.common.messages import SKIPPED_PACKAGES, logger
+from topokit_trainer.common.ranks.waits import Wait, WaitLog, format_ranks, wait_log
 from topokit_trainer.mixer.checks.switch import checks_are_on
 
 PATIENCE = 30.0  # seconds without progress, after which a wait is reported
@@ -44,7 +44,7 @@ class Sighting(NamedTuple):
 class Reporter:
     """Watches the waits of this process. Times are those of `time.monotonic`."""
 
-    def __init__(self, record: Record) -> None:
+    def __init__(self, record: WaitLog) -> None:
         self.record = record
         self.others: dict[int, Sighting] = {}  # read only during a long wait
         self.read_at = 0.0
@@ -142,14 +142,14 @@ def _explain(call: str, awaited: Sequence[int], others: dict[int, Sighting]) -> 
     """Say for whom `call` waits, and why. Return None if the run advances, as it does without an inactive rank."""
     stuck = {rank: other.call for rank, other in others.items() if not other.is_advancing}
     if absent := list(awaited) or [rank for rank, theirs in stuck.items() if not theirs]:
-        return f"for {name_ranks(absent)}. {SAME_CALLS}"
+        return f"for {format_ranks(absent)}. {SAME_CALLS}"
     if len(stuck) < len(others):
         return None
     if not others:
         return f"for the other ranks, of which the launcher's store tells nothing. {SAME_CALLS}"
     if apart := [rank for rank, theirs in stuck.items() if theirs != call]:
-        return f"for {name_ranks(apart)}, while rank {apart[0]} waits in {stuck[apart[0]]}. {SAME_CALLS}"
-    return f"for {name_ranks(list(stuck))}. {SLOW_LINK}"
+        return f"for {format_ranks(apart)}, while rank {apart[0]} waits in {stuck[apart[0]]}. {SAME_CALLS}"
+    return f"for {format_ranks(list(stuck))}. {SLOW_LINK}"
 
 
 def _call_of(wait: Wait) -> tuple[str, str]:
@@ -165,13 +165,13 @@ def _call_of(wait: Wait) -> tuple[str, str]:
             call = f"{name.rpartition('.')[2]}()"
         elif package == "torch" and frame.f_code.co_name == "backward":  # a split batch waits in its hooks
             call = "backward()"
-        elif call and package not in NOT_THE_CALLER:
+        elif call and package not in SKIPPED_PACKAGES:
             return call, f" ({frame.f_code.co_filename}:{frame.f_lineno})"
         frame = frame.f_back
     return call or "a collective call", ""
 
 
-_reporter = Reporter(record)
+_reporter = Reporter(wait_log)
 
 
 def report_long_waits(owner: object) -> None:

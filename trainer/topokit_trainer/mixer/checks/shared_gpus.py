@@ -6,7 +6,7 @@ import torch
 import torch.distributed as dist
 
 from topokit_trainer.common.messages import warn
-from topokit_trainer.common.ranks.waits import name_ranks
+from topokit_trainer.common.ranks.waits import format_ranks
 from topokit_trainer.common.torch_private import default_store
 from topokit_trainer.mixer.checks.switch import checks_are_on
 
@@ -28,7 +28,7 @@ def report_shared_gpus(device: torch.device) -> None:
     for own, *visible in everyone:
         if (idle := set(visible).difference(used)) and used.count(own) > 1:
             warn(
-                f"{name_ranks([rank for rank, gpu in enumerate(used) if gpu == own])} share a GPU, and leave "
+                f"{format_ranks([rank for rank, gpu in enumerate(used) if gpu == own])} share a GPU, and leave "
                 f"{len(idle)} of {len(visible)} GPUs idle. Before you move the model to the GPU, call "
                 'torch.cuda.set_device(int(os.environ["LOCAL_RANK"])); or hide the idle GPUs with CUDA_VISIBLE_DEVICES'
             )

@@ -19,9 +19,9 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
 from topokit_trainer.common.messages import warn
-from topokit_trainer.common.parameters.closeness import are_close
-from topokit_trainer.common.parameters.rows import Masters, sample_of
-from topokit_trainer.common.torch_private import never_compiled
+from topokit_trainer.common.parameters.closeness import equal_up_to_rounding
+from topokit_trainer.common.parameters.rows import MasterWeightLookup, sample_parameter_values
+from topokit_trainer.common.torch_private import exclude_from_compile
 from topokit_trainer.mixer.checks.missed_rounds import PATIENCE, MissedRounds
 from topokit_trainer.mixer.checks.rare_rows import report_rare_rows
 from topokit_trainer.mixer.checks.switch import checks_are_on
@@ -63,7 +63,7 @@ class Training:
     _hook: ClassVar[RemovableHandle | None] = None
     _lock = RLock()  # a finalizer takes it too, at any time
 
-    def __init__(self, tensors: ModelTensors, masters: Masters | None, *, keeps_state: bool) -> None:
+    def __init__(self, tensors: ModelTensors, masters: MasterWeightLookup | None, *, keeps_state: bool) -> None:
         self.stepped: set[nn.Parameter] = set()
         self.unmixed: list[Tensor] = []
         self.steps = 0
@@ -257,8 +257,8 @@ class Training:
             return
         trained = (p for p in self._tensors.parameters if p.requires_grad)
         if self._passes % (PATIENCE // 2) == 0 and (watched := changed_only_by_steps(self._tensors, trained)):
-            sample = sample_of(watched)
-            if len(self._samples) <= 2 and not any(are_close(each, sample) for each in self._samples):
+            sample = sample_parameter_values(watched)
+            if len(self._samples) <= 2 and not any(equal_up_to_rounding(each, sample) for each in self._samples):
                 self._samples.append(sample)
         self._passes += 1
         if len(self._samples) > 2:  # one change may be a load, or the first half of a step of SAM
@@ -287,7 +287,7 @@ def _install_hook() -> RemovableHandle:
             if (training := reference()) is not None:
                 training._before_step(optimizer, has_closure=has_closure)
 
-    uncompiled = never_compiled(notify)
+    uncompiled = exclude_from_compile(notify)
 
     def before_step(optimizer: Optimizer, arguments: Sequence[Any], keywords: dict[str, Any]) -> None:
         has_closure = callable(arguments[1] if len(arguments) > 1 else keywords.get("closure"))

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from topokit_trainer.common.messages import warn
-from topokit_trainer.common.parameters.rows import local_part, sample_of
+from topokit_trainer.common.parameters.rows import local_part, sample_parameter_values
 from topokit_trainer.mixer.checks.switch import checks_are_on
 from topokit_trainer.mixer.checks.training import Training, held_by
 
@@ -71,43 +71,43 @@ class UndoneRounds:
     def after_start(self) -> None:
         """Call this when an overlapped round has begun."""
         if self._needs_evidence and self._at_start is None and self._watches_next_round():
-            self._at_start = sample_of(self._parameters)
+            self._at_start = sample_parameter_values(self._parameters)
 
     def before_round(self) -> None:
         """Call this before a round changes the parameters."""
         watched = self._watches_next_round() and (not self._needs_evidence or self._may_overwrite())
-        self._before = sample_of(self._parameters) if watched else None
+        self._before = sample_parameter_values(self._parameters) if watched else None
         self._at_start = None
 
     def _may_overwrite(self) -> bool:
         """Return whether anything changes the weights besides PyTorch's own optimizers, which only add to them."""
         if any(not type(each).__module__.startswith("torch.optim.") for each in self._training.optimizers()):
             return True
-        return self._at_start is not None and not torch.equal(self._at_start, sample_of(self._parameters))
+        return self._at_start is not None and not torch.equal(self._at_start, sample_parameter_values(self._parameters))
 
     def after_round(self) -> None:
         """Call this when a round has changed the parameters."""
         self._rounds += 1
         self._gradient = None
         if self._before is not None:
-            self._after = sample_of(self._parameters)
+            self._after = sample_parameter_values(self._parameters)
             if self._needs_evidence:
                 self._training.call_before_next_step(self._sample_gradient)
 
     def _sample_gradient(self) -> None:
         if self._parameters:
-            self._gradient = sample_of([_dense_gradient(p) for p in self._parameters])
+            self._gradient = sample_parameter_values([_dense_gradient(p) for p in self._parameters])
 
     def after_step(self) -> None:
         """Call this after every optimizer step, before `before_round`."""
         if self._suspect is not None:
             values, change = self._suspect
             self._suspect = None
-            if change > LARGER * torch.dist(sample_of(self._parameters), values):
+            if change > LARGER * torch.dist(sample_parameter_values(self._parameters), values):
                 self._warn()
         if self._before is None or self._after is None:
             return
-        values = sample_of(self._parameters)
+        values = sample_parameter_values(self._parameters)
         if values.shape != self._before.shape:  # the next round refuses the resized parameter
             return
         change = float(torch.dist(self._after, self._before))

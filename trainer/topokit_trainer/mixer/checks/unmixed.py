@@ -7,15 +7,15 @@ from collections.abc import Sequence
 
 from torch import Tensor, nn
 
-from topokit.errors import listed
+from topokit.errors import join_with_and
 from topokit_trainer.common.messages import logger, warn
-from topokit_trainer.common.parameters.untrained import NAMED
+from topokit_trainer.common.parameters.untrained import MAX_LISTED_TENSORS
 
 
 def report_unmixed(unmixed: Sequence[Tensor], mixed: Sequence[Tensor], *, shares_optimizer: bool) -> None:
     """Warn of the `unmixed` tensors. If the script seems to leave them out on purpose, only log an event."""
     described = [f"a tensor of shape {tuple(x.shape)}" for x in unmixed]
-    problem = f"an optimizer trains {listed(described, NAMED)}, which the mixer does not average"
+    problem = f"an optimizer trains {join_with_and(described, MAX_LISTED_TENSORS)}, which the mixer does not average"
     # Tensors with an optimizer of their own may belong to an unrelated model, such as a baseline or a probe.
     if not shares_optimizer or _are_in_one_module({*unmixed, *mixed}):
         logger.info(problem)

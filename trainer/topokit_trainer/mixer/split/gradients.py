@@ -21,8 +21,8 @@ from topokit_trainer.common.averaging.header import WithHeader, header_block
 from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock
 from topokit_trainer.common.averaging.pipeline import Pipeline
 from topokit_trainer.common.batches import to_device
-from topokit_trainer.common.mixing.consensus import sum_type
-from topokit_trainer.common.parameters.layout import Layout, ParameterEntry, Roles
+from topokit_trainer.common.mixing.consensus import accumulation_dtype
+from topokit_trainer.common.parameters.layout import Layout, MatrixClassifier, ParameterEntry
 from topokit_trainer.common.parameters.rows import real_values
 from topokit_trainer.common.torch_private import copy_each_, scale_each_
 
@@ -64,10 +64,10 @@ class GradientMean:
         self._stacks: list[Tensor] = []
         self._errors: list[Tensor] = []
         self._averaging: WithHeader | None = None
-        roles = Roles(model)
+        roles = MatrixClassifier(model)
         entries = []
-        for dtype in dict.fromkeys(sum_type(real_values(parameter).dtype) for parameter in parameters):
-            own = [parameter for parameter in parameters if sum_type(real_values(parameter).dtype) == dtype]
+        for dtype in dict.fromkeys(accumulation_dtype(real_values(parameter).dtype) for parameter in parameters):
+            own = [parameter for parameter in parameters if accumulation_dtype(real_values(parameter).dtype) == dtype]
             stack = torch.empty((1, sum(real_values(p).numel() for p in own)), dtype=dtype, device=device)
             start = 0
             for parameter in own:
@@ -141,9 +141,9 @@ class GradientMean:
     def _blocks(self, averaging: Averaging, step: int) -> Iterator[ExchangeBlock]:
         dtypes = [stack.dtype for stack in self._stacks]
         for number, shape in enumerate(self._shapes(averaging.unit == "tensors", averaging.shares)):
-            errors = shape.of(self._errors if averaging.feedback else [])
+            errors = shape.views_of(self._errors if averaging.feedback else [])
             yield ExchangeBlock(
-                step, number, shape, dtypes, averaging.pieces(shape, self._whole), shape.of(self._stacks), errors
+                step, number, shape, dtypes, averaging.pieces(shape, self._whole), shape.views_of(self._stacks), errors
             )
 
 

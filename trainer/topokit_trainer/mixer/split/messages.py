@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from topokit.errors import listed
+from topokit.errors import join_with_and
 from topokit.network import format_seconds
 from topokit.network.shares import Pace, fastest_of
 from topokit.network.strategies import (
@@ -49,7 +49,9 @@ def _describe(plan: SplitPlan, choice: Choice, paces: Mapping[str, Pace]) -> str
     parts = [_what_and_why(plan, strategy, choice.exchanges, paces)]
     idle = [name for name in paces if not plan.counts.get(name)]
     if idle and strategy.name != ALONE:
-        parts.append(f"{listed(idle, NAMED)} would only delay a step, and {'get' if idle[1:] else 'gets'} no samples")
+        parts.append(
+            f"{join_with_and(idle, NAMED)} would only delay a step, and {'get' if idle[1:] else 'gets'} no samples"
+        )
     fastest = list(paces)[fastest_of(list(paces.values()))]
     alone = paces[fastest].seconds(paces[fastest].batch)
     if strategy.name != ALONE and alone * INEXACT_GAIN < strategy.seconds:
@@ -60,10 +62,10 @@ def _describe(plan: SplitPlan, choice: Choice, paces: Mapping[str, Pace]) -> str
 
 
 def _what_and_why(plan: SplitPlan, strategy: Strategy, exchanges: ExchangeSeconds, paces: Mapping[str, Pace]) -> str:
-    members = listed(plan.counts, NAMED)
+    members = join_with_and(plan.counts, NAMED)
     step = f"a step of {_rounded(strategy.compute)}"
     if strategy.name == ALONE:
-        others = listed([name for name in paces if name not in plan.counts], NAMED)
+        others = join_with_and([name for name in paces if name not in plan.counts], NAMED)
         return (
             f"{members} trains alone, because {others} would not clearly shorten {step}, given the speeds and an "
             f"exchange of {_rounded(exchanges.exact)}"

@@ -21,14 +21,14 @@ from torch import Tensor, nn
 
 from topokit_trainer.common.averaging.header import header_block
 from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock
-from topokit_trainer.common.averaging.pipeline import Pipeline, whole_blocks
+from topokit_trainer.common.averaging.pipeline import Pipeline, split_into_blocks
 from topokit_trainer.common.averaging.subset import Subset
-from topokit_trainer.common.mixing.consensus import sum_type
+from topokit_trainer.common.mixing.consensus import accumulation_dtype
 from topokit_trainer.common.parameters.layout import Fragment, ParameterEntry
 from topokit_trainer.common.parameters.rows import real_values
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.torch_private import version_of
-from topokit_trainer.common.transport.background import Background
+from topokit_trainer.common.transport.background import BackgroundExchanges
 from topokit_trainer.common.transport.interface import Transport
 from topokit_trainer.mixer.split.backward import after_backward
 from topokit_trainer.mixer.split.gradients import GradientMean, dense_gradient, gather_
@@ -57,7 +57,7 @@ class OverlappedMean(GradientMean):
     """
 
     def __init__(
-        self, parameters: Sequence[nn.Parameter], model: nn.Module | None, world: World, background: Background
+        self, parameters: Sequence[nn.Parameter], model: nn.Module | None, world: World, background: BackgroundExchanges
     ) -> None:
         super().__init__(parameters, model, world.device)
         self.has_repeated = False
@@ -135,9 +135,9 @@ class OverlappedMean(GradientMean):
         gather_(bucket, [values], factor)
         self._sums.append(values.sum())
         whole_model = Fragment([], self._layout, sum(stack.numel() for stack in self._stacks))
-        blocks = whole_blocks(averaging, [values])
+        blocks = split_into_blocks(averaging, [values])
         for block in blocks:
-            block.values = block.shape.of([values])
+            block.values = block.shape.views_of([values])
             block.pieces = averaging.pieces(block.shape, whole_model)
         self._background.submit(partial(_average_, averaging, blocks))
 
@@ -164,7 +164,7 @@ class OverlappedMean(GradientMean):
 
 def _sum_and_sample(gradient: Tensor) -> Tensor:
     values = real_values(gradient).reshape(-1)
-    total = values.sum(0, keepdim=True, dtype=sum_type(values.dtype))
+    total = values.sum(0, keepdim=True, dtype=accumulation_dtype(values.dtype))
     stride = len(values) // SAMPLED | 1  # an odd stride visits different columns of a matrix
     return torch.cat([total, values[::stride].to(total.dtype)])
 

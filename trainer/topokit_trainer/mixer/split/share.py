@@ -12,7 +12,7 @@ import torch
 
 from topokit.errors import InputError
 from topokit.network.shares import Pace
-from topokit_trainer.common.parameters.rows import real_values, writable
+from topokit_trainer.common.parameters.rows import real_values, writable_view
 from topokit_trainer.mixer.model_tensors import ModelTensors
 from topokit_trainer.mixer.sampling import RandomStates
 from topokit_trainer.mixer.split.conditions import has_batch_norm
@@ -252,7 +252,7 @@ class BatchShare(ABC):
 
     def _buffers(self) -> dict[str, torch.Tensor]:
         saved = self.tensors.named_buffers(saved=True).items()
-        return {name: writable(real_values(x)) for name, x in saved if not x.is_inference()}
+        return {name: writable_view(real_values(x)) for name, x in saved if not x.is_inference()}
 
     def measure(self) -> bool:
         """Update `pace` from the steps since the last call. Return whether any of them had samples."""

@@ -17,9 +17,9 @@ from torch import nn
 from topokit.network.shares import Pace
 from topokit.network.strategies import COMPRESSOR, LOCAL
 from topokit_trainer.common.averaging.interface import Averaging
-from topokit_trainer.common.averaging.trees import bytes_per_number
+from topokit_trainer.common.averaging.trees import compressed_bytes_per_value
 from topokit_trainer.common.messages import logger, warn
-from topokit_trainer.common.parameters.rows import real_values, sample_of
+from topokit_trainer.common.parameters.rows import real_values, sample_parameter_values
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.split.conditions import Conditions, Findings
 from topokit_trainer.mixer.split.gradients import Contribution, GradientMean, scale_gradients_
@@ -66,7 +66,7 @@ class GradientSync:
         # Gives all ranks of this machine one value. Their shards and clocks differ, but their probes must not.
         self._agreed: Callable[[Any], Any] = lambda value: value
         compressor = replica.settings.compressor or COMPRESSOR
-        self._rules = Rules(compressor, bytes_per_number(compressor) / bytes_per_number(None))
+        self._rules = Rules(compressor, compressed_bytes_per_value(compressor) / compressed_bytes_per_value(None))
         self._needs_local = "" if replica.settings.adapts else FIXED_SETTINGS
         self._lacks_gradients = False
         self._announcer = Announcer()
@@ -223,7 +223,7 @@ class GradientSync:
 
     def _sums(self) -> tuple[tuple[float, ...], float]:
         """Return signed sums of a sample of the weights. Their distance estimates that of the samples."""
-        sample = sample_of(self._sampled).nan_to_num(0.0, 0.0, 0.0)
+        sample = sample_parameter_values(self._sampled).nan_to_num(0.0, 0.0, 0.0)
         signs = torch.randint(2, (SUMS, len(sample)), generator=torch.Generator().manual_seed(0), device="cpu") * 2 - 1
         change = 0.0 if self._last_sample is None else float(torch.dist(sample, self._last_sample))
         self._last_sample = sample

@@ -7,7 +7,7 @@ from typing import cast
 
 from topokit.errors import InputError
 from topokit.system.own_code import import_object
-from topokit_trainer.common.seeding import import_seeded, keyed_seed, seeded
+from topokit_trainer.common.seeding import import_with_fixed_seed, keyed_seed, seeded_global_rngs
 from topokit_trainer.runner.algorithms.algorithm import (
     Algorithm,
     refuse_closures,
@@ -52,7 +52,7 @@ def make_algorithm(config: TrainConfig) -> Algorithm:
         algorithm_class = import_object(f"{__name__}.{ALGORITHMS[config.algorithm].home}", "--algorithm")
     else:
         algorithm_class = _import_and_check_class(config)
-    with seeded(keyed_seed(config.seed, "algorithm")):
+    with seeded_global_rngs(keyed_seed(config.seed, "algorithm")):
         algorithm: Algorithm = algorithm_class.of(config)
     _refuse_shadowed_methods(algorithm)
     if config.outer_every == 0:
@@ -71,10 +71,10 @@ def _refuse_shadowed_methods(algorithm: Algorithm) -> None:
             )
 
 
-def own_class(algorithm: str) -> type[Algorithm]:
+def import_algorithm_class(algorithm: str) -> type[Algorithm]:
     """Import the class that ``--algorithm package.module:Class`` names."""
     path, _ = parse_algorithm(algorithm)
-    imported = import_seeded(path, "--algorithm")
+    imported = import_with_fixed_seed(path, "--algorithm")
     if not isinstance(imported, type) or not issubclass(imported, Algorithm):
         raise InputError(f"--algorithm {path} must be a class derived from {__name__}.Algorithm, not {imported!r}")
     if abstract_methods := sorted(getattr(imported, "__abstractmethods__", ())):
@@ -85,7 +85,7 @@ def own_class(algorithm: str) -> type[Algorithm]:
 def _import_and_check_class(config: TrainConfig) -> type[Algorithm]:
     """Import the user's class, and check that it accepts the settings of this run."""
     path, given = parse_algorithm(config.algorithm)
-    algorithm_class = own_class(config.algorithm)
+    algorithm_class = import_algorithm_class(config.algorithm)
     config.refuse_ignored(algorithm_class.options)
     parameters = [
         p for p in signature(algorithm_class).parameters.values() if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)

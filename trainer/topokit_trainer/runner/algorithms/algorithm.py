@@ -16,7 +16,7 @@ from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
 from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.option_values import parse_algorithm
-from topokit_trainer.runner.record.evaluation import Averages
+from topokit_trainer.runner.record.evaluation import AveragingWeights
 
 ROUNDS_OPTION_TEMPLATE = "--rounds-per-step {}"
 
@@ -91,7 +91,7 @@ class Algorithm(ABC):
         """Return additional metrics for each evaluation in ``metrics.jsonl``."""
         return {}
 
-    def averages(self, nodes: Nodes) -> Averages:
+    def averages(self, nodes: Nodes) -> AveragingWeights:
         """Return the averaged models to evaluate, each as a name and the averaging weights of this rank's nodes.
 
         By default there is one model, the uniform mean of all nodes.

@@ -16,7 +16,7 @@ from torch import Tensor, fx, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from topokit.schedule import Schedule
-from topokit_trainer.common.seeding import generator_states, seeded
+from topokit_trainer.common.seeding import generator_states, seeded_global_rngs
 from topokit_trainer.common.torch_private import set_names_ignored_by_ddp
 from topokit_trainer.runner.algorithms.algorithm import Configured, refuse_closures
 from topokit_trainer.runner.local.calls import call_model
@@ -78,11 +78,11 @@ class DdpGradients(LoopGradients):
 
     def _uses_all_parameters(self, x: Tensor, y: Tensor) -> bool:
         """Return whether every batch is known to produce a gradient for every parameter."""
-        model = self.stacks.copier.independent()
+        model = self.stacks.copier.independent_copy()
         parameters = dict(model.named_parameters())
         trained = [parameters[slot.name] for slot in self.stacks.slots]
-        with seeded(0, trained[0].device):
-            if not _has_static_graph(self.stacks.copier.independent()):  # tracing may leave proxies in a model
+        with seeded_global_rngs(0, trained[0].device):
+            if not _has_static_graph(self.stacks.copier.independent_copy()):  # tracing may leave proxies in a model
                 return False
             with torch.enable_grad():
                 gradients = torch.autograd.grad(self.loss(call_model(model, x), y), trained, allow_unused=True)
@@ -117,7 +117,7 @@ class GradientAllReduce(Configured):
     """Synchronous data-parallel SGD. With one node per rank, it uses DistributedDataParallel."""
 
     name = "all-reduce"
-    reduced: DdpGradients | None = None
+    ddp_gradients: DdpGradients | None = None
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Accept any schedule, and any optimizer that needs no closure."""
@@ -130,12 +130,12 @@ class GradientAllReduce(Configured):
     def step(self, nodes: Nodes, step: int) -> None:
         """Compute the gradients, average them over all nodes, and step the optimizer."""
         # A simulated straggler cannot use DDP: its slowdown would also stretch the wait inside the backward pass.
-        if self.reduced is None and can_use_ddp(nodes):
+        if self.ddp_gradients is None and can_use_ddp(nodes):
             slowest_speed = parse_node_speeds(self.config.speeds, nodes.schedule.nodes).min()
             if slowest_speed == 1:
-                self.reduced = DdpGradients(nodes, step)
-        if self.reduced is not None:
-            nodes.losses += self.reduced(*nodes.batches(step), step)
+                self.ddp_gradients = DdpGradients(nodes, step)
+        if self.ddp_gradients is not None:
+            nodes.losses += self.ddp_gradients(*nodes.batches(step), step)
         else:
             nodes.compute_gradients(step)
             for gradient in nodes.stacks.gradients:

@@ -38,7 +38,7 @@ from topokit.errors import InputError
 from topokit.kinds import Pairwise
 from topokit.matrix import IntArray
 from topokit.schedule import Schedule
-from topokit_trainer.common.averaging.acid import Pair, dynamics_of
+from topokit_trainer.common.averaging.acid import AcidState, acid_dynamics_of
 from topokit_trainer.common.mixing.rounds import Route
 from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.runner.algorithms.algorithm import Configured, refuse_closures
@@ -69,7 +69,7 @@ class AsyncGossip(Configured):
         refuse_closures(optimizer, self.name)
         speeds = parse_node_speeds(self.config.speeds, schedule.nodes)
         self.clocks = PoissonClocks(schedule.rule, speeds, self.config.seed, self.partners, self.local_steps)
-        self.dynamics = dynamics_of(schedule, self.config.acid, self.local_steps)
+        self.dynamics = acid_dynamics_of(schedule, self.config.acid, self.local_steps)
 
     def activity(self, schedule: Schedule) -> float:
         """Return the mean number of gradients per node and unit of time."""
@@ -96,7 +96,7 @@ class AsyncGossip(Configured):
             leads = nodes.keep_zeros("lead")
             nodes.keep("scale", [scales])
         self.pairs = [
-            Pair(self.dynamics, [x[row] for x in stacks], [lead[row] for lead in leads], scales.numpy()[row])
+            AcidState(self.dynamics, [x[row] for x in stacks], [lead[row] for lead in leads], scales.numpy()[row])
             for row in rows
         ]
         (tally,) = nodes.keep("tally", [torch.zeros((len(rows), 2), dtype=torch.int64)])

@@ -29,14 +29,14 @@ import torch
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit_trainer.common.averaging.channels import ChannelPlans, require_channels
-from topokit_trainer.common.averaging.compressed import theoretical_step, tuned_step
+from topokit_trainer.common.averaging.channels import ChannelPlans, require_fixed_symmetric_graphs
+from topokit_trainer.common.averaging.compressed import theoretical_consensus_step, tuned_step
 from topokit_trainer.common.averaging.replicas import Replicas
 from topokit_trainer.common.compression import Codec, make_compressor
-from topokit_trainer.common.compression.codec import Piece, whole_rows
+from topokit_trainer.common.compression.codec import Piece, one_piece_per_stack
 from topokit_trainer.common.triggers import parse_trigger
 from topokit_trainer.runner.algorithms.algorithm import Configured, require_mean_preserving
-from topokit_trainer.runner.config import WITH_NESTEROV, TrainConfig
+from topokit_trainer.runner.config import NESTEROV_ALGORITHMS, TrainConfig
 from topokit_trainer.runner.local.optimizers import NodeOptimizer, StackedOptimizer
 from topokit_trainer.runner.local.stacks import NodeStacks
 from topokit_trainer.runner.nodes import Nodes
@@ -45,10 +45,10 @@ from topokit_trainer.runner.option_values import parse_consensus_step
 DISPLAY_NAMES = {"choco-sgd": "CHOCO-SGD", "sparq-sgd": "SPARQ-SGD", "squarm-sgd": "SQuARM-SGD"}
 
 
-def pieces_of(stacks: NodeStacks, by: str) -> list[Piece]:
+def split_for_compression(stacks: NodeStacks, by: str) -> list[Piece]:
     """Return what is compressed separately: each parameter ``"tensor"``, or each stack of the ``"model"``."""
     if by == "model":
-        return whole_rows(stacks.stacks)
+        return one_piece_per_stack(stacks.stacks)
     return stacks.layout().pieces([stack.dtype for stack in stacks.stacks])
 
 
@@ -68,9 +68,9 @@ class CompressedGossip(Configured):
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Reject asymmetric schedules and incompatible settings."""
         require_mean_preserving(schedule, self.name)
-        require_channels(schedule, self.name)
+        require_fixed_symmetric_graphs(schedule, self.name)
         nesterov = all(g.get("momentum") and g.get("nesterov") for g in optimizer.optimizer.param_groups)
-        if self.config.algorithm in WITH_NESTEROV and not (nesterov and isinstance(optimizer, StackedOptimizer)):
+        if self.config.algorithm in NESTEROV_ALGORITHMS and not (nesterov and isinstance(optimizer, StackedOptimizer)):
             raise InputError(
                 "squarm-sgd needs Nesterov momentum: --momentum (0.9 is usual) or, from Python, an SGD with momentum "
                 "and nesterov=True; the algorithm 'sparq-sgd' accepts any optimizer"
@@ -90,7 +90,7 @@ class CompressedGossip(Configured):
         config = self.config
         compressor_factory = make_compressor(self.compressor)
         plans = ChannelPlans(schedule, nodes.world)
-        codec = Codec(pieces_of(nodes.stacks, config.compress_by), compressor_factory, config.seed)
+        codec = Codec(split_for_compression(nodes.stacks, config.compress_by), compressor_factory, config.seed)
         self.replicas = Replicas(plans, codec, nodes, nodes.stacks.start(), self.trigger.name != "none")
         local_nodes = len(plans.local)
         nodes.keep("hat", self.replicas.own, [slice(row, None, local_nodes) for row in range(local_nodes)])
@@ -99,7 +99,7 @@ class CompressedGossip(Configured):
         if given is not None:
             self.gamma = given
         elif config.consensus_step == "theory":
-            self.gamma = theoretical_step(schedule.round(0), codec.contraction)
+            self.gamma = theoretical_consensus_step(schedule.round(0), codec.contraction)
         elif not self.resumed and nodes.world.rank == 0:  # `_synchronize_state` broadcasts the result
             self.gamma = tuned_step(schedule, codec, compressor_factory, config.seed)
         (self.saved_gamma,) = nodes.keep(
@@ -142,11 +142,11 @@ class CompressedGossip(Configured):
         """Broadcast rank 0's step size and, in a resumed run, exchange the public estimates."""
         # Only rank 0 tunes the step size. In a resumed run, it comes from the checkpoint, which is read after
         # `prepare`.
-        self.gamma = nodes.world.first(float(self.saved_gamma[0, 0]))
+        self.gamma = nodes.world.value_of_rank_0(float(self.saved_gamma[0, 0]))
         self.saved_gamma.fill_(self.gamma)
         if self.resumed:
             sent = nodes.exchange.bytes_sent
-            self.replicas.fetch()
+            self.replicas.fetch_remote_estimates()
             nodes.exchange.bytes_sent = sent  # a resumed run must report the same traffic as an uninterrupted run
         self.is_synchronized = True
 

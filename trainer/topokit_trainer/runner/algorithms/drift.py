@@ -27,8 +27,8 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from topokit.convergence.drift import LEAK, DriftRule, UncorrectableError, drift_rule, unsaved_drift_rule
-from topokit.convergence.stability import scaling_for
+from topokit.convergence.drift import CORRECTION_LEAK, DriftRule, UncorrectableError, drift_rule, legacy_drift_rule
+from topokit.convergence.stability import stabilising_scaling
 from topokit.convergence.steps import preserves_mean
 from topokit.errors import InputError
 from topokit.kinds.steps import rounds_of_step
@@ -36,12 +36,12 @@ from topokit.schedule import Schedule
 from topokit.spectral import is_symmetric
 from topokit_trainer.common.averaging.engine import RoundUnderWay
 from topokit_trainer.common.drift import (
-    COST_WITH_ADAM,
-    SECOND_MOMENT,
-    correct_,
+    ADAM_COST_NOTE,
+    SECOND_MOMENT_KEY,
+    add_second_moment_roundings,
+    apply_drift_correction_,
+    correction_shrink_factor,
     has_second_moment,
-    shrinkage,
-    with_second_moments,
 )
 from topokit_trainer.common.mixing.consensus import row_blocks
 from topokit_trainer.runner.algorithms.algorithm import (
@@ -92,16 +92,16 @@ class Corrected(Configured):
     def _apply_correction(self, nodes: Nodes, factors: Sequence[float]) -> None:
         for x, correction, factor in zip(nodes.parameters, self.correction, factors, strict=True):
             for rows, their_correction in row_blocks(x, correction):
-                correct_(rows, their_correction, self.gain, self.leak, factor)
+                apply_drift_correction_(rows, their_correction, self.gain, self.leak, factor)
 
     def _second_moments(self, nodes: Nodes) -> list[Tensor]:
         if self.is_adaptive:
-            return nodes.optimizer_buffers(SECOND_MOMENT)
+            return nodes.optimizer_buffers(SECOND_MOMENT_KEY)
         return []
 
     def _start_round(self, nodes: Nodes, round_number: int) -> RoundUnderWay:
         moments = self._second_moments(nodes)
-        roundings = with_second_moments(nodes.roundings, moments)
+        roundings = add_second_moment_roundings(nodes.roundings, moments)
         overlaps = self.config.order == "awc"
         return nodes.start_rounded(nodes.plans(round_number), nodes.parameters + moments, roundings, keep=overlaps)
 
@@ -115,7 +115,7 @@ class CorrectedDsgd(Corrected):
     """D-SGD with ``--correct-drift``, on any schedule whose steps preserve the mean."""
 
     name = "D-SGD with drift correction"
-    leak = LEAK
+    leak = CORRECTION_LEAK
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Require steps that preserve the mean, a stable gain, and SGD or Adam."""
@@ -148,12 +148,12 @@ class CorrectedDsgd(Corrected):
         if "drift" in nodes.constants:
             self._rule = DriftRule.from_dict(nodes.constants["drift"])
         elif step or self._belongs_to_older_sweep():
-            self._rule = unsaved_drift_rule(nodes.schedule.rule, scale_weights=self._scales_weights)
+            self._rule = legacy_drift_rule(nodes.schedule.rule, scale_weights=self._scales_weights)
         nodes.constants["drift"] = self._rule.to_dict()
         self.gain = self._rule.gain(overlaps=self.config.order == "awc", adaptive=self.is_adaptive)
         self._scale_weights(nodes, self._rule.scaling, "the drift correction")
         if self.is_adaptive:
-            self._notes = [*self._notes, COST_WITH_ADAM]
+            self._notes = [*self._notes, ADAM_COST_NOTE]
         nodes.round_messages(self.config.message_dtype)
 
     def _belongs_to_older_sweep(self) -> bool:
@@ -164,7 +164,7 @@ class CorrectedDsgd(Corrected):
 
     def _track_lr_changes(self, nodes: Nodes) -> list[float]:
         rates = nodes.hyperparameter("lr")
-        factors = list(map(shrinkage, rates, self._last_rates[0].tolist()))
+        factors = list(map(correction_shrink_factor, rates, self._last_rates[0].tolist()))
         self._last_rates.copy_(self._last_rates.new_tensor(rates))
         return factors
 
@@ -189,6 +189,6 @@ class ExactDiffusion(Corrected):
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Initialize the correction term to zero, and decide whether the mixing matrix must be damped."""
         super().prepare(nodes, step)
-        scaling = scaling_for(nodes.schedule.rule, threshold=MIN_STABLE_EIGENVALUE, target=0)
+        scaling = stabilising_scaling(nodes.schedule.rule, threshold=MIN_STABLE_EIGENVALUE, target=0)
         # As in the paper, halve the weights whatever the eigenvalue is. That raises it to at least 0.
         self._scale_weights(nodes, replace(scaling, scale=0.5), self.name)

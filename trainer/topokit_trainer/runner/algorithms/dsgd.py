@@ -26,7 +26,7 @@ from topokit.convergence.stability import overlap_scaling
 from topokit.errors import InputError
 from topokit.kinds.steps import rounds_of_step
 from topokit.schedule import Schedule
-from topokit_trainer.common.momentum import BUFFER
+from topokit_trainer.common.momentum import MOMENTUM_BUFFER_KEY
 from topokit_trainer.runner.algorithms.algorithm import (
     Algorithm,
     Configured,
@@ -87,7 +87,7 @@ class Dsgd(Configured):
         CTA mixes before the round's first local step, and ATC after its last. AWC communicates during the local steps.
         """
         if self.mixes_momentum and self.order == "awc":
-            nodes.descend_while_mixing(step, nodes.optimizer_buffers(BUFFER))
+            nodes.descend_while_mixing(step, nodes.optimizer_buffers(MOMENTUM_BUFFER_KEY))
             return
         round_number = step // self.local_steps
         if step % self.local_steps == 0:
@@ -103,7 +103,7 @@ class Dsgd(Configured):
 
     def _mix_rounds(self, nodes: Nodes, exchange: int) -> None:
         for round_number in rounds_of_step(exchange, self.config.rounds_per_step):
-            nodes.mix(round_number, nodes.optimizer_buffers(BUFFER) if self.mixes_momentum else ())
+            nodes.mix(round_number, nodes.optimizer_buffers(MOMENTUM_BUFFER_KEY) if self.mixes_momentum else ())
 
     def at_rest(self, steps: int) -> bool:
         """Return False between the local steps of an AWC round, while its messages are in flight."""

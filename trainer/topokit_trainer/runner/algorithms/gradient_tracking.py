@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import torch
 
-from topokit.convergence.stability import Mix, stays_bounded
+from topokit.convergence.stability import MixFunction, stays_bounded
 from topokit.matrix import FloatArray
 from topokit.schedule import Schedule
 from topokit_trainer.runner.algorithms.algorithm import (
@@ -58,7 +58,7 @@ class GradientTracking(Algorithm):
         momentum = float(group.get("momentum") or betas[0] or 0)
 
         def linearized_step(
-            mix: Mix, noise: FloatArray, x: FloatArray, c: FloatArray, m: FloatArray
+            mix: MixFunction, noise: FloatArray, x: FloatArray, c: FloatArray, m: FloatArray
         ) -> tuple[FloatArray, ...]:
             y = x + noise + c
             m = momentum * m + y

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.all_reduce import AllReduce
-from topokit_trainer.common.averaging.pipeline import average_
+from topokit_trainer.common.averaging.pipeline import average_stacks_
 from topokit_trainer.common.averaging.trees import TreeMean
 from topokit_trainer.runner.algorithms.algorithm import LocalUpdates
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
@@ -35,4 +35,4 @@ class LocalSgd(LocalUpdates):
             self._mean = TreeMean(nodes, trees, None)
 
     def _communicate(self, nodes: Nodes, round_number: int) -> None:
-        average_(self._mean, nodes.parameters)
+        average_stacks_(self._mean, nodes.parameters)

@@ -8,11 +8,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from topokit.convergence.stability import quasi_global_instability
+from topokit.convergence.stability import quasi_global_instability_warning
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit_trainer.common.mixing.consensus import node_mean, sum_type
-from topokit_trainer.common.momentum import BUFFER, update_quasi_global_
+from topokit_trainer.common.mixing.consensus import accumulation_dtype, node_mean
+from topokit_trainer.common.momentum import MOMENTUM_BUFFER_KEY, update_quasi_global_
 from topokit_trainer.runner.algorithms.algorithm import Algorithm
 from topokit_trainer.runner.local.optimizers import NodeOptimizer, StackedOptimizer
 from topokit_trainer.runner.nodes import Nodes
@@ -43,7 +43,7 @@ class QuasiGlobalMomentum(AlgorithmWrapper):
         self.base.prepare(nodes, step)
         schedule = nodes.schedule
         beta = max(nodes.hyperparameter("momentum"))
-        self.instability = quasi_global_instability(
+        self.instability = quasi_global_instability_warning(
             schedule.rule, schedule.name, beta, nodes.scale, self.config.rounds_per_step
         )
         self.momentum = nodes.keep_zeros("quasi-global momentum")
@@ -54,7 +54,7 @@ class QuasiGlobalMomentum(AlgorithmWrapper):
             self.start = [x.clone() for x in nodes.parameters]
             self.rates = [0.0] * len(self.momentum)
         # Before the first step there are no buffers yet; the optimizer then creates them as if they had been zero.
-        for buffer, m in zip(nodes.optimizer_buffers(BUFFER), self.momentum, strict=False):
+        for buffer, m in zip(nodes.optimizer_buffers(MOMENTUM_BUFFER_KEY), self.momentum, strict=False):
             buffer.copy_(m)
         rates = nodes.hyperparameter("lr")  # read first, because the scheduler changes the rates during the step
         self.base.step(nodes, step)
@@ -128,7 +128,7 @@ class OuterMomentum(AlgorithmWrapper):
         weights = self.averages(nodes)[""].unsqueeze(1)
         for x0, u, x, gamma in zip(self.anchor, self.slow, nodes.parameters, rates, strict=True):
             # Sum the differences from the common model: they are small, so rounding loses little.
-            differences = (x0 - x).to(sum_type(x.dtype))
+            differences = (x0 - x).to(accumulation_dtype(x.dtype))
             mean_difference = nodes.world.sum(differences.mul_(weights).sum(0).to(x.dtype))
             # Compute the result for one node and copy it to all, because kernels may round differently in different
             # rows.
@@ -167,4 +167,4 @@ def _has_momentum_buffers(optimizer: StackedOptimizer) -> bool:
         parameter.grad = torch.zeros_like(parameter)
     trial.step()
     momentum = all(group.get("momentum") for group in trial.param_groups if group["params"])
-    return momentum and all(BUFFER in trial.state[parameter] for parameter in stand_ins.values())
+    return momentum and all(MOMENTUM_BUFFER_KEY in trial.state[parameter] for parameter in stand_ins.values())

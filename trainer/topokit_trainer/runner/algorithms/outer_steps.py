@@ -11,7 +11,7 @@ from torch import Tensor
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit_trainer.common.averaging.period import order_of_rounds
+from topokit_trainer.common.averaging.period import find_exact_round_order
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.mixing.consensus import sum_of_rows
 from topokit_trainer.common.outer import OuterStep, OuterSteps
@@ -56,7 +56,7 @@ class OuterGossip(Configured):
         if not self.outer_step.all_reduces:
             require_mean_preserving(schedule, self.name)
         if self.outer_step.kind.averaging == "period" and schedule.trees is None:
-            order_of_rounds(schedule)
+            find_exact_round_order(schedule)
         self.packs = self.outer_step.packs_weights(self.compressor, schedule)
         if self.packs:
             self.compressed_gossip = CompressedGossip(self.config, self.compressor)
@@ -102,14 +102,14 @@ class OuterGossip(Configured):
             self._good_buffers = {name: rows.clone() for name, rows in nodes.stacks.buffers.items()}
         nodes.descend(step)
         if (step + 1) % self.outer.pace == 0:
-            self._repair(nodes, step + 1)
+            self._reset_nonfinite_nodes(nodes, step + 1)
         if self.outer.is_due(step + 1):
             with nodes.measured():
                 self.outer.after(step + 1, nodes.parameters)
 
-    def _repair(self, nodes: Nodes, steps: int) -> None:
+    def _reset_nonfinite_nodes(self, nodes: Nodes, steps: int) -> None:
         """Reset nodes with NaN or Inf parameters to their last outer step, so that these values do not spread."""
-        broken = torch.nonzero(~self.outer.mend(nodes.parameters)[:, 0]).flatten().tolist()
+        broken = torch.nonzero(~self.outer.reset_non_finite_rows(nodes.parameters)[:, 0]).flatten().tolist()
         for row in broken:
             nodes.optimizer.forget_row(row)
             for name, rows in nodes.stacks.buffers.items():  # such as BatchNorm's statistics, which are spoilt too

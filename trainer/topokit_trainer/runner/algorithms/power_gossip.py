@@ -44,11 +44,11 @@ from torch import Tensor
 from topokit.errors import InputError
 from topokit.matrix import FloatArray, IntArray
 from topokit.schedule import Schedule
-from topokit_trainer.common.averaging.channels import LinkEnds, require_channels
-from topokit_trainer.common.compression.low_rank import as_matrix
-from topokit_trainer.common.mixing.consensus import sum_type
+from topokit_trainer.common.averaging.channels import LinkEnds, require_fixed_symmetric_graphs
+from topokit_trainer.common.compression.low_rank import shape_as_matrix
+from topokit_trainer.common.mixing.consensus import accumulation_dtype
 from topokit_trainer.common.seeding import keyed_generator
-from topokit_trainer.common.transport.exchange import with_received
+from topokit_trainer.common.transport.exchange import append_received_rows
 from topokit_trainer.runner.algorithms.algorithm import LocalUpdates, require_mean_preserving
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
 from topokit_trainer.runner.local.stacks import StackSlot
@@ -58,7 +58,7 @@ RIGHT_SIDE, LEFT_SIDE = 0, 1  # the side from which a block multiplies X: X V, o
 ROUNDING_NOISE_ULPS = 64  # differences below this many units in the last place count as rounding noise
 
 
-class Blocks:
+class ProjectionBlocks:
     """The layout of the rank-r projection blocks of several matrices, in a tensor with one row per link.
 
     Attributes
@@ -81,7 +81,7 @@ class Blocks:
                 index[place, :, : lengths[k]] = torch.arange(ends[k], ends[k + 1]).view(rank, -1)
             self._groups.append((index.to(device), index.to(device) < self.width))
 
-    def turned(self, first: Tensor, second: Tensor, old: Tensor) -> Tensor:
+    def basis_of_difference(self, first: Tensor, second: Tensor, old: Tensor) -> Tensor:
         """Return an orthonormal basis of ``second - first`` for each link and matrix, computed by Gram-Schmidt.
 
         All tensors have shape (links, width).
@@ -247,24 +247,26 @@ class ProjectionState:
         self, slots: Sequence[StackSlot], rank: int, like: Tensor, normal: list[list[np.random.Generator]]
     ) -> None:
         self.slots = slots
-        self.sides: list[Blocks] = []
+        self.sides: list[ProjectionBlocks] = []
         self.blocks: list[Tensor] = []
         for side in (RIGHT_SIDE, LEFT_SIDE):
-            blocks = Blocks(rank, [as_matrix(slot.shape)[1 - side] for slot in slots], like.device)
+            blocks = ProjectionBlocks(rank, [shape_as_matrix(slot.shape)[1 - side] for slot in slots], like.device)
             drawn = np.empty((len(normal), blocks.width))
             for row, generators in zip(drawn, normal, strict=True):
                 for generator, columns in zip(generators, blocks.columns, strict=True):
                     generator.standard_normal(out=row[columns])
             start = torch.from_numpy(drawn).to(like.device)
             self.sides.append(blocks)
-            self.blocks.append(blocks.turned(torch.zeros_like(start), start, start).to(sum_type(like.dtype)))
+            self.blocks.append(
+                blocks.basis_of_difference(torch.zeros_like(start), start, start).to(accumulation_dtype(like.dtype))
+            )
 
     def _matrices_and_columns(self, stacks: Sequence[Tensor]) -> Iterator[tuple[Tensor, list[slice]]]:
         """Yield each matrix of all nodes, shape (nodes, a, b), and its columns in the blocks of both sides."""
         for slot, *columns in zip(
             self.slots, self.sides[RIGHT_SIDE].columns, self.sides[LEFT_SIDE].columns, strict=True
         ):
-            yield stacks[slot.stack][:, slot.columns].view(-1, *as_matrix(slot.shape)), columns
+            yield stacks[slot.stack][:, slot.columns].view(-1, *shape_as_matrix(slot.shape)), columns
 
     def project_models(self, stacks: Sequence[Tensor], half: HalfStepPlan) -> Tensor:
         """Return the message of each link end: its node's matrices projected onto the end's current blocks."""
@@ -289,7 +291,7 @@ class ProjectionState:
         first = torch.where(half.lower, own, other)
         second = torch.where(half.lower, other, own)
         next_blocks = self.blocks[1 - half.side]
-        next_blocks[half.ends] = self.sides[1 - half.side].turned(first, second, next_blocks[half.ends])
+        next_blocks[half.ends] = self.sides[1 - half.side].basis_of_difference(first, second, next_blocks[half.ends])
 
 
 class PowerGossip(LocalUpdates):
@@ -301,7 +303,7 @@ class PowerGossip(LocalUpdates):
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Reject schedules that change the mean, have unknown or one-way links, or have negative weights."""
         require_mean_preserving(schedule, self.name)
-        require_channels(schedule, self.name)
+        require_fixed_symmetric_graphs(schedule, self.name)
         for W in schedule.rule.connections() or ():
             min_weight = float(W.weight[W.target != W.source].min(initial=0.0))
             if min_weight < -1e-9:  # the tolerance that schedules use for weights
@@ -323,7 +325,7 @@ class PowerGossip(LocalUpdates):
         compressed: dict[torch.dtype, list[StackSlot]] = {}
         uncompressed: list[list[Tensor]] = [[] for _ in x]  # the columns of each stack that are sent uncompressed
         for slot in nodes.stacks.slots:
-            if min(as_matrix(slot.shape)) <= rank:
+            if min(shape_as_matrix(slot.shape)) <= rank:
                 uncompressed[slot.stack].append(torch.arange(slot.columns.start, slot.columns.stop))
             else:
                 compressed.setdefault(x[slot.stack].dtype, []).append(slot)
@@ -367,7 +369,7 @@ class PowerGossip(LocalUpdates):
         routes = [(half.route, [values]) for half, _, values in sent]
         received = iter(nodes.exchange.start([*routes, (plan.route, [*uncompressed.values()])]).wait())
         for half, matrices, values in sent:
-            matrices.apply_half_step(x, half, values, with_received(values, next(received))[half.partner])
+            matrices.apply_half_step(x, half, values, append_received_rows(values, next(received))[half.partner])
         for stack, values in uncompressed.items():
             plan.mix_(values, next(received))
             x[stack][:, self._uncompressed_columns[stack]] = values

@@ -34,7 +34,7 @@ from topokit_trainer.common.mixing.rounds import RoundPlans
 from topokit_trainer.runner.algorithms.algorithm import Algorithm, refuse_closures
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
 from topokit_trainer.runner.nodes import Nodes
-from topokit_trainer.runner.record.evaluation import Averages
+from topokit_trainer.runner.record.evaluation import AveragingWeights
 
 MAX_NODES = 2000  # the period's product is computed as a dense matrix
 TOLERANCE = 1e-12
@@ -109,7 +109,7 @@ class PushPull(Algorithm):
         nodes.combine((self._pull_plans(step), nodes.parameters), (self._push_plans(step), self._tracker))
         self._next_step = step + 1
 
-    def averages(self, nodes: Nodes) -> Averages:
+    def averages(self, nodes: Nodes) -> AveragingWeights:
         """Return the weights of the averaged model u^T x, where u is the left Perron vector of the pull rounds."""
         shares = self._pull_perron_vectors[self._next_step % len(self._pull_perron_vectors)][list(nodes.keys)]
         return {"": torch.from_numpy(shares).to(nodes.world.device)}

@@ -27,13 +27,13 @@ import torch
 from topokit.errors import InputError
 from topokit.matrix import FloatArray, MixingMatrix
 from topokit.schedule import Schedule
-from topokit_trainer.common.mixing.consensus import sum_type
+from topokit_trainer.common.mixing.consensus import accumulation_dtype
 from topokit_trainer.common.mixing.rounds import RoundPlan, plan_round
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.algorithms.algorithm import LocalUpdates, require_one_state
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
 from topokit_trainer.runner.nodes import Nodes
-from topokit_trainer.runner.record.evaluation import Averages
+from topokit_trainer.runner.record.evaluation import AveragingWeights
 
 # The number of rounds whose push-sum weights are checked before training; on graphs that mix, the weights converge
 # sooner. A longer period, as of a trace, is checked as far as the run uses it.
@@ -93,7 +93,7 @@ class PushSum(LocalUpdates):
             start.copy_(z)
         nodes.descend(step)
         for start, z in zip(self.start, nodes.parameters, strict=True):
-            z.sub_(start).div_(self.local_weights.to(sum_type(z.dtype))).add_(start)
+            z.sub_(start).div_(self.local_weights.to(accumulation_dtype(z.dtype))).add_(start)
 
     def _communicate(self, nodes: Nodes, round_number: int) -> None:
         if not self.has_unequal_weights:
@@ -108,7 +108,7 @@ class PushSum(LocalUpdates):
         local = nodes.batches.local
         self.local_weights.copy_(torch.from_numpy(self.weights[local.start : local.stop]).unsqueeze(1))
 
-    def averages(self, nodes: Nodes) -> Averages:
+    def averages(self, nodes: Nodes) -> AveragingWeights:
         """Return the averaged model that mixing preserves, sum_i w_i z_i / n."""
         if not self.has_unequal_weights:
             return super().averages(nodes)

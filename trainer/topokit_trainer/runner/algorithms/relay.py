@@ -39,7 +39,7 @@ from topokit.schedule import Schedule
 from topokit.spectral import is_symmetric
 from topokit_trainer.common.averaging.channels import LinkEnds
 from topokit_trainer.common.mixing.operators import MixingOperator
-from topokit_trainer.common.transport.exchange import with_received
+from topokit_trainer.common.transport.exchange import append_received_rows
 from topokit_trainer.runner.algorithms.algorithm import LocalUpdates, require_one_matrix
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
 from topokit_trainer.runner.nodes import Nodes
@@ -112,7 +112,7 @@ class Relay(LocalUpdates):
         sent = [self._outgoing_messages(x, old) for x, old in zip(nodes.parameters, self._received, strict=True)]
         arrived = nodes.exchange.start([(self._route, sent)]).wait()
         for x, received, own, others in zip(nodes.parameters, self._received, sent, arrived, strict=True):
-            torch.index_select(with_received(own, others), 0, self._partner, out=received)
+            torch.index_select(append_received_rows(own, others), 0, self._partner, out=received)
             self._operator.mix_(x, received)
         nodes.count_messages(2 * (nodes.schedule.nodes - 1), nodes.parameters)
 

@@ -7,7 +7,7 @@ topology among the tokens, and u(x) the update of the optimizer on the holder's 
 - x_j  <-  sum_l W_jl x_l
 - node a_{t+1}(j) takes over token j
 
-The last two steps share one exchange, which `Relocation` plans.
+The last two steps share one exchange, which `TokenMovePlan` plans.
 
 The optimizer state (momentum, Adam's moments) either moves with the token, unmixed, or is reset at every holder. A node
 uses its next batch each time it is visited. Nodes without a token do nothing: a rank without tokens waits on the run's
@@ -32,13 +32,13 @@ from topokit.errors import InputError
 from topokit.kinds import Teleport
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.schedule import Schedule
-from topokit_trainer.common.averaging.teleportation import Relocation
-from topokit_trainer.common.mixing.rounds import RoundPlans, off_diagonal
-from topokit_trainer.common.transport.exchange import with_received
+from topokit_trainer.common.averaging.teleportation import TokenMovePlan
+from topokit_trainer.common.mixing.rounds import RoundPlans, off_diagonal_entries
+from topokit_trainer.common.transport.exchange import append_received_rows
 from topokit_trainer.runner.algorithms.algorithm import LocalUpdates
 from topokit_trainer.runner.local.optimizers import NodeOptimizer, StackedOptimizer
 from topokit_trainer.runner.nodes import Nodes
-from topokit_trainer.runner.record.evaluation import Averages
+from topokit_trainer.runner.record.evaluation import AveragingWeights
 
 
 class Teleportation(LocalUpdates):
@@ -104,9 +104,9 @@ class Teleportation(LocalUpdates):
         else:
             nodes.optimizer.step()  # this rank holds no token, but its scheduler and step counters must advance
 
-    def averages(self, nodes: Nodes) -> Averages:
+    def averages(self, nodes: Nodes) -> AveragingWeights:
         """Return one averaged model per team: the weights of the uniform mean over that team's tokens."""
-        result: Averages = {}
+        result: AveragingWeights = {}
         first = 0
         tokens = np.array(nodes.keys)
         for team in self.kind.teams:
@@ -144,7 +144,7 @@ class Teleportation(LocalUpdates):
         if self.config.handover == "reset":
             optimizer.forget()
         carried = [*optimizer.rows, *(b[: nodes.stacks.rows] for b in nodes.stacks.buffers.values())]
-        target, source, _ = off_diagonal(matrix)
+        target, source, _ = off_diagonal_entries(matrix)
         nodes.count_messages(int(np.count_nonzero(before[source] != after[target])), nodes.parameters)
         nodes.count_messages(int(np.count_nonzero(before != after)), [*nodes.parameters, *carried])
         if nodes.world.size == 1:  # in a single process, no token has to move in memory
@@ -154,29 +154,29 @@ class Teleportation(LocalUpdates):
         old_ranks = self._ranks_of_holders(nodes, before)
         new_ranks = self._ranks_of_holders(nodes, after)
         self._mix_and_move_tokens(
-            nodes, Relocation(matrix, old_ranks, new_ranks, nodes.world.rank), old_ranks, carried, t
+            nodes, TokenMovePlan(matrix, old_ranks, new_ranks, nodes.world.rank), old_ranks, carried, t
         )
 
     @torch.no_grad()
     def _mix_and_move_tokens(
-        self, nodes: Nodes, plan: Relocation, holding_ranks: IntArray, carried: list[Tensor], t: int
+        self, nodes: Nodes, plan: TokenMovePlan, holding_ranks: IntArray, carried: list[Tensor], t: int
     ) -> None:
         world = nodes.world
         optimizer = cast(StackedOptimizer, nodes.optimizer)
         # A rank without tokens waits without a timeout, until the ranks that send to it notify it.
-        for peer in plan.mixed.sends:
+        for peer in plan.parameter_route.sends:
             if peer not in holding_ranks:
                 world.notify(f"round {t}, {world.rank} to {peer}")
         if world.rank not in holding_ranks:
-            for peer in plan.mixed.receives:
+            for peer in plan.parameter_route.receives:
                 world.wait_for(f"round {t}, {peer} to {world.rank}")
         parameters = nodes.parameters
         mixed = []
-        received = nodes.exchange.start([(plan.mixed, parameters), (plan.moved, carried)]).wait()
+        received = nodes.exchange.start([(plan.parameter_route, parameters), (plan.state_route, carried)]).wait()
         for x, arrived in zip(parameters, received, strict=False):
-            mixed.append(plan.operator.mix_(*plan.operands(x, arrived)))
+            mixed.append(plan.operator.mix_(*plan.mixing_operands(x, arrived)))
         arrivals = zip(carried, received[len(parameters) :], strict=True)
-        moved = [with_received(x, rows)[plan.carried] for x, rows in arrivals]
+        moved = [append_received_rows(x, rows)[plan.state_rows] for x, rows in arrivals]
         self._hold_tokens(nodes, plan.tokens)
         for stack, rows in zip(nodes.parameters, mixed, strict=True):
             stack.copy_(rows)

@@ -11,13 +11,13 @@ from torch import Tensor
 
 from topokit.errors import InputError
 from topokit_trainer.common.averaging.node_state import NodeState
-from topokit_trainer.common.timing import seconds_when_done
+from topokit_trainer.common.timing import synchronized_time
 from topokit_trainer.runner.algorithms.async_gossip import AsyncGossip
 from topokit_trainer.runner.assembly import Assembly
 from topokit_trainer.runner.asynchronous.snapshots import Snapshot
-from topokit_trainer.runner.nodes import Losses
+from topokit_trainer.runner.nodes import LossTotals
 from topokit_trainer.runner.record.checkpoint import load_node_states, state_of_node
-from topokit_trainer.runner.record.evaluation import MEASURED, Evaluator
+from topokit_trainer.runner.record.evaluation import MEASURED_METRICS, Evaluator
 
 
 class Learner:
@@ -58,7 +58,7 @@ class Learner:
             self._load_fast_weights(self._start_weights)
         self.nodes.compute_gradients(self.count)
         self.nodes.apply_gradients()
-        seconds_when_done()  # otherwise queued GPU work would delay averagings on the updated state
+        synchronized_time()  # otherwise queued GPU work would delay averagings on the updated state
         self.count += 1
         self._local_steps_taken += 1
         if self._local_steps_taken == self.local_steps:
@@ -103,11 +103,11 @@ class Learner:
         """Return the node's state to save, with its metrics on `samples` test samples. Reset the training loss."""
         nodes = self.nodes
         fast = [values.clone() for values in self._fast_weights]
-        x, tilde = self.state.pair()
+        x, tilde = self.state.clone_both_copies()
         self._load_fast_weights(x)
         metrics = self.evaluator.measure(self.evaluator.nodes, size=samples).flatten()
         losses = nodes.losses
-        nodes.losses = Losses()
+        nodes.losses = LossTotals()
         saved = state_of_node(nodes, 0) | {
             "count": self.count,
             "x": [values.to("cpu", own.dtype) for values, own in zip(x, fast, strict=True)],
@@ -115,7 +115,7 @@ class Learner:
             "schedulers": [scheduler.state_dict() for scheduler in self._schedulers],
             "scheduled": self._scheduler_steps,
             "lr": nodes.optimizer.lr,
-            **dict(zip(MEASURED, metrics.tolist(), strict=False)),
+            **dict(zip(MEASURED_METRICS, metrics.tolist(), strict=False)),
             "train_total": float(losses.total),
             "train_count": losses.count,
         }
@@ -139,7 +139,7 @@ class Learner:
             scheduler.load_state_dict(state)
         self._scheduler_steps = snapshot["scheduled"]
         self.count = snapshot["count"]
-        self.state.adopt(snapshot["x"], snapshot["tilde"])
+        self.state.overwrite_copies(snapshot["x"], snapshot["tilde"])
         if self.outer_step is not None:
             saved = snapshot["outer"]
             self._local_steps_taken = saved["taken"]

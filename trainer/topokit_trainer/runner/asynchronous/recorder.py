@@ -20,13 +20,13 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 from topokit.errors import InputError, TopokitError
 from topokit.schedule import Schedule
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
-from topokit_trainer.common.ranks.world import reason_of
+from topokit_trainer.common.ranks.world import backend_error_reason
 from topokit_trainer.runner.asynchronous.snapshots import Snapshot, Snapshots
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local.fingerprint import Fingerprint, require_same_data
-from topokit_trainer.runner.record.code_hashes import RunCode, partition_hash, require_same_as_first
-from topokit_trainer.runner.record.estimates import SampleSizes, corrected
-from topokit_trainer.runner.record.evaluation import MEASURED, Evaluator, figures
+from topokit_trainer.runner.record.code_hashes import UserCodeHashes, partition_hash, require_same_as_rank_0
+from topokit_trainer.runner.record.estimates import SampleSizes, correct_for_sample_bias
+from topokit_trainer.runner.record.evaluation import MEASURED_METRICS, Evaluator, summarize_metrics
 from topokit_trainer.runner.record.telemetry import Metrics, RunFolder, append_line, write_json
 from topokit_trainer.runner.stored_run import StoredRun, read_lines, read_metrics
 
@@ -51,7 +51,7 @@ class Recorder:
         self.epoch = epoch
         self.snapshots = Snapshots(out)
         self.folder = RunFolder(out)
-        self.code: RunCode | None = None
+        self.code: UserCodeHashes | None = None
         self._averaged_step = -1  # the step of the snapshots that `evaluator.average` was last computed from
 
     def open(self, store: Store, rank: int, engine: str, given: Mapping[str, str], data: Fingerprint) -> bool:
@@ -61,10 +61,10 @@ class Recorder:
                 store.set("folder", json.dumps(self._prepare_folder(engine, given, data)))
             folder_state = json.loads(store.get("folder"))
         except RuntimeError as error:
-            raise TopokitError(f"rank 0 did not join the rendezvous: {reason_of(error)}") from error
+            raise TopokitError(f"rank 0 did not join the rendezvous: {backend_error_reason(error)}") from error
         if "refused" in folder_state:
             raise InputError(folder_state["refused"])
-        require_same_as_first(rank, self._input_file_hashes(), folder_state)
+        require_same_as_rank_0(rank, self._input_file_hashes(), folder_state)
         require_same_data(data, folder_state["data"], "rank 0")
         if not StoredRun(self.out).has_settings:
             raise InputError(
@@ -126,7 +126,7 @@ class Recorder:
         distance, snapshots = self._average_snapshots(step, ranks)
         if not snapshots:
             return None
-        sizes = self.evaluator.sizes_at(step, self.config, self.schedule.nodes)
+        sizes = self.evaluator.sample_sizes_at(step, self.config, self.schedule.nodes)
         current = [s for s in snapshots if s["mark"] == step] or snapshots
         # Use the largest time, because a restarted rank has not counted the time while it was down.
         seconds = max(s["seconds"] for s in current)
@@ -160,16 +160,18 @@ class Recorder:
             "living": len(ranks),
             "estimated": sizes.estimated,
         }
-        return row | self.evaluator.own_figures(row, sizes)
+        return row | self.evaluator.validation_and_user_metrics(row, sizes)
 
     def _test_metrics(self, snapshots: Sequence[Snapshot], sizes: SampleSizes) -> dict[str, float]:
         """Return the test metrics of the averaged model, and those that the nodes have measured themselves."""
         models = [self.evaluator.average]
         average = self.evaluator.measure(models, size=sizes.average)[0]
-        nodes = average.new_tensor([[s.get(name, math.nan) for name in MEASURED[: len(average)]] for s in snapshots])
+        nodes = average.new_tensor(
+            [[s.get(name, math.nan) for name in MEASURED_METRICS[: len(average)]] for s in snapshots]
+        )
         if sizes.node is not None:
-            nodes = corrected(nodes, self.evaluator.measure(models, size=sizes.node)[0], average)
-        return figures(average, nodes)
+            nodes = correct_for_sample_bias(nodes, self.evaluator.measure(models, size=sizes.node)[0], average)
+        return summarize_metrics(average, nodes)
 
     @torch.no_grad()
     def _average_snapshots(self, step: int, ranks: Sequence[int]) -> tuple[float, list[Snapshot]]:

@@ -16,9 +16,9 @@ from typing import Any
 import torch
 
 from topokit.errors import InputError
-from topokit.text.files import replacing
+from topokit.text.files import open_atomic_write
 from topokit_trainer.runner.local.fingerprint import Fingerprint, require_same_as_saved
-from topokit_trainer.runner.record.checkpoint import read_header, read_state, require_same_settings
+from topokit_trainer.runner.record.checkpoint import read_header, read_node_states_file, require_same_settings
 from topokit_trainer.runner.record.telemetry import make_folder, write_json
 from topokit_trainer.runner.stored_run import StoredRun
 
@@ -78,7 +78,7 @@ class Snapshots:
         for is_last_attempt in (False, True):
             path.parent.mkdir(parents=True, exist_ok=True)
             try:
-                with replacing(path) as file:
+                with open_atomic_write(path) as file:
                     torch.save(snapshot, file)
                 break
             except InputError:  # another rank may have just removed the empty folder
@@ -96,14 +96,14 @@ class Snapshots:
             path = self._newest_path(rank)
         if path is None:
             return None
-        return read_state(path, "remove that file to resume from an older one")
+        return read_node_states_file(path, "remove that file to resume from an older one")
 
     def at(self, rank: int, step: int) -> Snapshot | None:
         """Return a rank's snapshot at a step, falling back to its newest. Return None if neither can be read."""
         for path in (self._snapshot_path(rank, step), self._newest_path(rank)):
             with suppress(InputError):  # another rank may be deleting the file right now
                 if path is not None:
-                    return read_state(path, "")
+                    return read_node_states_file(path, "")
         return None
 
     def prune(self, keep: int, evaluated: int) -> None:

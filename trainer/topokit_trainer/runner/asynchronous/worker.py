@@ -1,8 +1,8 @@
 """Asynchronous training on a real clock, with one node per rank. The run survives the loss of any rank.
 
-The main thread runs the gradient loop, and never waits for another rank. Other threads average (`Gossip`) and exchange
-heartbeats (`Peers`). The run ends when all ranks together have computed the requested number of gradients. Fast ranks
-compute more gradients, and the surviving ranks make up for a lost rank.
+The main thread runs the gradient loop, and never waits for another rank. Other threads average (`PairwiseGossip`) and
+exchange heartbeats (`Peers`). The run ends when all ranks together have computed the requested number of gradients.
+Fast ranks compute more gradients, and the surviving ranks make up for a lost rank.
 
 Every rank writes snapshots at regular steps (`Snapshots`). The lowest living rank evaluates them and writes the run's
 outputs (`Recorder`). If that rank is lost, the next lowest rank takes over.
@@ -19,8 +19,8 @@ from typing import cast
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit_trainer.common.assignment import Claim, assign
-from topokit_trainer.common.averaging.pairwise import Gossip, neighbour_rates
+from topokit_trainer.common.assignment import Claim, assign_nodes_to_ranks
+from topokit_trainer.common.averaging.pairwise import PairwiseGossip, neighbour_rates
 from topokit_trainer.common.messages import NoteLogger
 from topokit_trainer.common.ranks.peers import Peers
 from topokit_trainer.common.ranks.run_store import gather
@@ -28,26 +28,32 @@ from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import keyed_generator
 from topokit_trainer.runner.algorithms import make_algorithm
 from topokit_trainer.runner.algorithms.async_gossip import AsyncGossip
-from topokit_trainer.runner.assembly import Overrides, assemble, perturb
+from topokit_trainer.runner.assembly import Overrides, assemble, perturb_initial_parameters
 from topokit_trainer.runner.asynchronous.learner import Learner
 from topokit_trainer.runner.asynchronous.recorder import Recorder
 from topokit_trainer.runner.asynchronous.snapshots import Snapshot
-from topokit_trainer.runner.checks import algorithm_for, with_algorithm
+from topokit_trainer.runner.checks import algorithm_for, resolve_auto_algorithm
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.local.default_batch import with_default_batch
-from topokit_trainer.runner.local.pace import pace_of
-from topokit_trainer.runner.ranks.process_group import lines_on_device
-from topokit_trainer.runner.ranks.signals import stop_request
+from topokit_trainer.runner.local.pace import slowdown_for_rank
+from topokit_trainer.runner.ranks.process_group import describe_device
+from topokit_trainer.runner.ranks.signals import catch_stop_signals
 from topokit_trainer.runner.record.checkpoint import notes_on_more_steps
-from topokit_trainer.runner.record.code_hashes import RunCode
-from topokit_trainer.runner.record.telemetry import Reporter, RunResult, describe, interruption, observers
+from topokit_trainer.runner.record.code_hashes import UserCodeHashes
+from topokit_trainer.runner.record.telemetry import (
+    Reporter,
+    RunResult,
+    advice_after_interruption,
+    evaluation_callbacks,
+    format_evaluation_line,
+)
 
 POLL_SECONDS = 0.2  # seconds between checks on the other ranks while idle
 SNAPSHOT_TIMEOUT = 10.0  # seconds to wait for a slow rank's snapshot, before its older snapshot is used
 RENUMBERED_RANKS_NOTE = "each rank plays its own node; the log and the files of this run call the rank of node k rank k"
 
 
-def on_real_clock(schedule: Schedule, config: TrainConfig, ranks: int) -> bool:
+def uses_real_clock(schedule: Schedule, config: TrainConfig, ranks: int) -> bool:
     """Return whether a run is asynchronous on a real clock, with one node per rank."""
     if config.algorithm == "auto":
         name = algorithm_for(schedule)
@@ -79,7 +85,7 @@ def check_real_clock(schedule: Schedule, config: TrainConfig, ranks: int) -> Pat
     return config.out
 
 
-class Worker:
+class AsyncWorker:
     """One rank of an asynchronous run.
 
     `world` must have no process group: create it with ``open_world(config, grouped=False)``.
@@ -89,29 +95,29 @@ class Worker:
         self, schedule: Schedule, config: TrainConfig, world: World, given: Overrides, report: Reporter | None
     ) -> None:
         self.out = check_real_clock(schedule, config, world.size)
-        self.observers = observers(config, given.on_evaluation)
-        config, notes = with_default_batch(with_algorithm(config, schedule), schedule, given.data)
+        self.observers = evaluation_callbacks(config, given.on_evaluation)
+        config, notes = with_default_batch(resolve_auto_algorithm(config, schedule), schedule, given.data)
         assert world.store is not None
         claims = gather(world.store, "claim", world.rank, world.size, Claim.of(schedule, config.node))
-        world, note = assign(world, schedule, [Claim(*claim) for claim in claims])
+        world, note = assign_nodes_to_ranks(world, schedule, [Claim(*claim) for claim in claims])
         self.schedule = schedule
         self.config = config
         self.world = world
         self.report = report or NoteLogger()
         self.rank = world.rank
         self.total_gradients = config.steps * schedule.nodes
-        self.code = RunCode(config, vars(given), self.out if world.rank == 0 else None)
+        self.code = UserCodeHashes(config, vars(given), self.out if world.rank == 0 else None)
         algorithm = cast(AsyncGossip, make_algorithm(config))
         assembly = self._assembly = assemble(schedule, config, world, given, algorithm)
         assembly.notes.extend(filter(None, [*notes, note]))
         if world.order:
             assembly.notes.append(RENUMBERED_RANKS_NOTE)
-        assembly.nodes.pace = pace_of(config, schedule.nodes, world)
-        perturb(assembly.nodes, config)
+        assembly.nodes.pace = slowdown_for_rank(config, schedule.nodes, world)
+        perturb_initial_parameters(assembly.nodes, config)
         rule = algorithm.clocks.kind
         self.is_ad_psgd = algorithm.partners
-        self.near = neighbour_rates(rule, self.rank)
-        self.learner = Learner(assembly, algorithm, algorithm.local_steps / sum(self.near.values()))
+        self.neighbours = neighbour_rates(rule, self.rank)
+        self.learner = Learner(assembly, algorithm, algorithm.local_steps / sum(self.neighbours.values()))
         self.engine = f"{assembly.nodes.engine.name} ({assembly.reason})"
         self.on_step = given.on_step if world.rank == 0 else None
         # The target number of averagings per gradient, for an average node.
@@ -151,10 +157,10 @@ class Worker:
         timeout = config.timeout_on(self.world.device.type)
         self.peers = Peers(self.rank, self.world.size, store, lost_after=config.lost_after, timeout=timeout)
         with (
-            self.code.running(),
+            self.code.ignoring_own_changes(),
             closing(self._assembly),
             closing(self.peers),
-            stop_request(signal.SIGINT, signal.SIGTERM) as self.stop,
+            catch_stop_signals(signal.SIGINT, signal.SIGTERM) as self.stop,
         ):
             self._join_peers(resumed)
             try:
@@ -176,10 +182,10 @@ class Worker:
         key = self.rank, count, self.peers.incarnation
         partners = keyed_generator(config.seed, "partners", *key)
         credits = keyed_generator(config.seed, "averagings", *key)
-        self.gossip = Gossip(self.peers, self.learner.state, self.near, partners, self.is_ad_psgd)
+        self.gossip = PairwiseGossip(self.peers, self.learner.state, self.neighbours, partners, self.is_ad_psgd)
         # Each gradient earns a Poisson number of credits, whose mean is the sum of the edge rates. In AD-PSGD it earns
         # exactly one, because each gradient comes with one averaging.
-        rate = sum(self.near.values()) / self.learner.local_steps
+        rate = sum(self.neighbours.values()) / self.learner.local_steps
         if self.is_ad_psgd:
             self.credit = lambda: 1.0
         else:
@@ -193,7 +199,7 @@ class Worker:
                 notes.extend(notes_on_more_steps(self.snapshots.planned, config, self._assembly.given))
             for note in notes:
                 self.report(f"note: {note}")
-            for line in lines_on_device(config, self.world, self.schedule.nodes):
+            for line in describe_device(config, self.world, self.schedule.nodes):
                 self.report(line)
             self.report(f"gradients: {self.engine}")
             self.report(f"loss: {self.learner.evaluator.loss.name}")
@@ -213,7 +219,7 @@ class Worker:
             self._save_if_due()
             self._evaluate_if_due()
             self.learner.take_local_step()
-            self.gossip.credit(self.credit())
+            self.gossip.add_credit(self.credit())
             self.peers.publish(count=self.learner.count)
             done = min(self._known_gradients // self.schedule.nodes, self.config.steps)
             self.learner.advance_schedulers(done)
@@ -310,7 +316,7 @@ class Worker:
         averagings = self.averagings + self.gossip.averagings
         self.seconds = self.seconds + time.perf_counter() - self._started
         self._started = time.perf_counter()
-        sizes = self.learner.evaluator.sizes_at(self.step, self.config, self.schedule.nodes)
+        sizes = self.learner.evaluator.sample_sizes_at(self.step, self.config, self.schedule.nodes)
         return self.learner.snapshot(sizes.node) | {
             "rank": self.rank,
             "mark": self.step,
@@ -339,7 +345,7 @@ class Worker:
             self._waiting_since = time.monotonic()
             self.peers.publish(evaluated=step)
             if row is not None:
-                self.report(describe(row))
+                self.report(format_evaluation_line(row))
                 for observe in self.observers:
                     observe(dict(row))
 
@@ -357,9 +363,9 @@ class Worker:
 
     def _fetch_neighbour_model(self) -> None:
         """After this rank was restarted or considered lost, copy a neighbour's parameters and reset the optimizer."""
-        order = [*self.near, *(rank for rank in range(self.world.size) if rank not in self.near)]
+        order = [*self.neighbours, *(rank for rank in range(self.world.size) if rank not in self.neighbours)]
         # A restarted rank discovers the live ranks one at a time, so wait until it has found a neighbour.
-        self.peers.wait(lambda: not self.peers.living().isdisjoint(self.near), self.config.lost_after)
+        self.peers.wait(lambda: not self.peers.living().isdisjoint(self.neighbours), self.config.lost_after)
         for rank in order:
             if rank in self.peers.living():
                 try:
@@ -377,5 +383,5 @@ class Worker:
         self.snapshots.write(self.rank, None, self._make_snapshot())
         self.peers.publish(phase="stopped")
         if self.rank == 0:
-            self.report(f"interrupted after {self.learner.count} gradients: {interruption(self.config)}")
+            self.report(f"interrupted after {self.learner.count} gradients: {advice_after_interruption(self.config)}")
         raise KeyboardInterrupt

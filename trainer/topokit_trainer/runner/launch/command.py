@@ -14,11 +14,11 @@ from typing import Any
 
 from topokit.errors import InputError, InputWarning, TopokitError
 from topokit.names import as_schedule, is_name
-from topokit.network.losses import MEASURED
+from topokit.network.losses import MEASURED_FAILURES_NOTE
 from topokit.schedule import Schedule
-from topokit_trainer.runner.config import TYPES, TrainConfig, add_arguments, config_from_arguments
+from topokit_trainer.runner.config import SETTING_TYPES, TrainConfig, add_arguments, config_from_arguments
 from topokit_trainer.runner.config_file import SCHEDULE_OPTIONS, is_settings_file, override_settings, read_run_settings
-from topokit_trainer.runner.launch.forked import end_with
+from topokit_trainer.runner.launch.forked import exit_when_parent_exits
 from topokit_trainer.runner.record.telemetry import Metrics, Reporter, how_to_resume
 from topokit_trainer.runner.schedules import schedule_of_run, with_label_counts
 from topokit_trainer.runner.stored_run import StoredRun
@@ -38,7 +38,7 @@ def run_schedule(
     """Train with a schedule or a schedule file, and return the evaluations. The environment sets the rank."""
     from topokit_trainer.common.ranks.default_group import count_ranks
     from topokit_trainer.runner.assembly import Overrides
-    from topokit_trainer.runner.asynchronous.worker import Worker, on_real_clock
+    from topokit_trainer.runner.asynchronous.worker import AsyncWorker, uses_real_clock
     from topokit_trainer.runner.loop import Trainer
     from topokit_trainer.runner.ranks.process_group import open_world
     from topokit_trainer.runner.record.progress import ProgressLine
@@ -48,14 +48,14 @@ def run_schedule(
     with suppress(TopokitError):  # the schedule is loaded again below, where all ranks raise the error together
         preloaded = as_schedule(source)
     with closing(ProgressLine(report, config.steps, brief=brief)) as progress:
-        if preloaded is not None and on_real_clock(preloaded, config, count_ranks()):
+        if preloaded is not None and uses_real_clock(preloaded, config, count_ranks()):
             from topokit_trainer.runner.record.plots import plot_run
 
             with open_world(config, grouped=False) as world:
-                worker = Worker(preloaded, config, world, Overrides(on_step=progress.show), progress.say)
+                worker = AsyncWorker(preloaded, config, world, Overrides(on_step=progress.show), progress.say)
                 return worker.run(partial(plot_run, report=progress.say)).metrics
         with open_world(config) as world:
-            with world.agreed():
+            with world.raising_on_all_ranks():
                 schedule = preloaded or as_schedule(source)
             if config.search_active:
                 metrics = search_active(schedule, config, world, progress.say, on_step=progress.show).metrics
@@ -109,7 +109,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     warnings.simplefilter("ignore", InputWarning)  # rank 0 prints the same as notes
     under_torchrun = "TORCHELASTIC_RUN_ID" in os.environ
     if under_torchrun:
-        end_with(os.getppid())
+        exit_when_parent_exits(os.getppid())
     config = TrainConfig()
     try:
         try:
@@ -118,7 +118,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             if is_settings_file(schedule):
                 schedule, settings = read_run_settings(schedule)
             # Parse again without defaults, so that only the options that were typed override the file.
-            parser.set_defaults(**dict.fromkeys(TYPES))
+            parser.set_defaults(**dict.fromkeys(SETTING_TYPES))
             typed = {name: value for name, value in vars(parser.parse_args(arguments)).items() if value is not None}
             options = with_label_counts(override_settings(settings, typed))
             parsed = argparse.Namespace(**(dict.fromkeys(SCHEDULE_OPTIONS) | options))
@@ -163,7 +163,7 @@ def _print_schedule_notes(name: str, schedule: Schedule) -> None:
         return
     notes = [schedule.origin.warning, *schedule.notes]
     if schedule.origin.loss_rates == "applied":
-        notes.append(MEASURED)
+        notes.append(MEASURED_FAILURES_NOTE)
     for note in notes:
         if note:
             _print_to_stderr(f"{name}: {note}")
@@ -175,28 +175,28 @@ def _print_to_stderr(line: str) -> None:
 
 def _report_failure(error: Exception) -> int:
     """Report why this rank failed, unless another rank or the launcher will. Return the exit status."""
-    from topokit_trainer.common.ranks.error_file import record_reason
-    from topokit_trainer.common.ranks.world import is_lost_contact, is_raised_on_all_ranks, reason_of
+    from topokit_trainer.common.ranks.error_file import write_error_reason
+    from topokit_trainer.common.ranks.world import backend_error_reason, is_lost_contact, is_raised_on_all_ranks
 
     if not isinstance(error, TopokitError):
         if not is_lost_contact(error):
             raise error
-        error = TopokitError(f"a rank was lost, or did not respond within --timeout ({reason_of(error)})")
+        error = TopokitError(f"a rank was lost, or did not respond within --timeout ({backend_error_reason(error)})")
     rank = int(os.environ.get("RANK", "0"))
     refused = isinstance(error, InputError)
     if not refused and "RANK" in os.environ:
         # If another rank has died, this pause lets the launcher report that rank as the cause.
         time.sleep(ERROR_DELAY_SECONDS / 2 + 0.25 * min(rank, 20))
     if LAUNCHED_ENV_VAR in os.environ:
-        if not record_reason(str(error)):  # the disk may be full
+        if not write_error_reason(str(error)):  # the disk may be full
             _print_to_stderr(f"error: {error}")
         return REFUSED if refused else FAILED
     if refused and rank:
         if not is_raised_on_all_ranks(error):
-            record_reason(str(error))  # for torchrun's summary, in case another rank exits during the pause
+            write_error_reason(str(error))  # for torchrun's summary, in case another rank exits during the pause
         # Most such errors occur on all ranks. Let rank 0 print it and exit, so that torchrun stops the other ranks.
         time.sleep(ERROR_DELAY_SECONDS + 0.25 * min(rank - 1, 20))
     if rank == 0 or not is_raised_on_all_ranks(error):
         _print_to_stderr(f"error: {error}")
-    record_reason(str(error))
+    write_error_reason(str(error))
     return FAILED

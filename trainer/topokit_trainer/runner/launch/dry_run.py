@@ -10,14 +10,14 @@ from topokit_trainer.common.messages import warn
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.algorithms import make_algorithm
 from topokit_trainer.runner.assembly import AVERAGED_LOCAL_LAYERS_NOTE, Overrides, assemble
-from topokit_trainer.runner.checks import with_algorithm
+from topokit_trainer.runner.checks import resolve_auto_algorithm
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.launch.launcher import check_launch
 from topokit_trainer.runner.local.default_batch import with_default_batch
 from topokit_trainer.runner.local.fingerprint import require_same_as_saved
-from topokit_trainer.runner.local.pace import pace_of
-from topokit_trainer.runner.record.code_hashes import RunCode
-from topokit_trainer.runner.record.telemetry import folder_to_resume, observers
+from topokit_trainer.runner.local.pace import slowdown_for_rank
+from topokit_trainer.runner.record.code_hashes import UserCodeHashes
+from topokit_trainer.runner.record.telemetry import evaluation_callbacks, folder_to_resume
 from topokit_trainer.runner.stored_run import StoredRun
 
 
@@ -25,13 +25,13 @@ def check_run(
     schedule: Schedule, config: TrainConfig, processes: int, survive: bool, restarts: int | None, **parts: Any
 ) -> None:
     """Raise the `InputError` that the run would raise at its start. The check builds the nodes on the CPU."""
-    config, _ = with_default_batch(with_algorithm(config, schedule), schedule, parts.get("data"))
+    config, _ = with_default_batch(resolve_auto_algorithm(config, schedule), schedule, parts.get("data"))
     check_launch(schedule, config, processes, survive, restarts)
-    observers(config, None)
+    evaluation_callbacks(config, None)
     if config.algorithm not in ASYNCHRONOUS:
-        pace_of(config, schedule.nodes, World(size=processes))
-    code = RunCode(config, parts, config.out)
-    with code.running(), warnings.catch_warnings(action="ignore"):  # the run itself will warn
+        slowdown_for_rank(config, schedule.nodes, World(size=processes))
+    code = UserCodeHashes(config, parts, config.out)
+    with code.ignoring_own_changes(), warnings.catch_warnings(action="ignore"):  # the run itself will warn
         assembly = assemble(schedule, config, World(), Overrides(**parts), make_algorithm(config), engine="loop")
         assembly.close()
     out = folder_to_resume(config)

@@ -25,7 +25,7 @@ LINUX = sys.platform == "linux"  # on other systems, no fork server is used, and
 
 def start_program(words: Sequence[str], environment: Mapping[str, str]) -> BaseProcess:
     """Start ``python WORDS``: a file or ``-m MODULE``, with arguments. The program exits when this process does."""
-    start_server()
+    start_fork_server()
     context = multiprocessing.get_context("forkserver") if LINUX else multiprocessing.get_context("spawn")
     process = context.Process(target=_run_program_in_child, args=(words, dict(environment), os.getpid()))
     # Hide the main script: multiprocessing would run it again in the child, which must only run its own program.
@@ -38,7 +38,7 @@ def start_program(words: Sequence[str], environment: Mapping[str, str]) -> BaseP
     return process
 
 
-def start_server(*modules: str) -> None:
+def start_fork_server(*modules: str) -> None:
     """Start the fork server, which loads PyTorch and `modules` in the background.
 
     The server exits when the calling thread does.
@@ -53,7 +53,7 @@ def die_with_parent() -> None:
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
-def end_with(parent: int) -> None:
+def exit_when_parent_exits(parent: int) -> None:
     """Start a thread that exits this process when the process `parent` is gone.
 
     Otherwise an orphaned rank would keep writing to the files of a restarted run.
@@ -74,7 +74,9 @@ def _run_program_in_child(words: Sequence[str], environment: dict[str, str], lau
     # As in a new interpreter, the program may choose a start method, which its loaders' workers then follow.
     multiprocessing.set_start_method(None, force=True)
     multiprocessing.current_process().name = "MainProcess"
-    end_with(os.getppid() if LINUX else launcher)  # a spawned process starts slowly, so its parent may already be gone
+    exit_when_parent_exits(
+        os.getppid() if LINUX else launcher
+    )  # a spawned process starts slowly, so its parent may already be gone
     if LINUX:
         die_with_parent()
         if "RANK" in environment:

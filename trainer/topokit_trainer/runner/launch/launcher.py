@@ -14,16 +14,16 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from topokit.errors import InputError, TopokitError, listed
+from topokit.errors import InputError, TopokitError, join_with_and
 from topokit.schedule import Schedule
 from topokit_trainer.common.ranks.node_split import NodeSplit
-from topokit_trainer.runner.asynchronous.worker import check_real_clock, on_real_clock
+from topokit_trainer.runner.asynchronous.worker import check_real_clock, uses_real_clock
 from topokit_trainer.runner.checks import algorithm_for
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, algorithms_with_option, arguments_from_config
 from topokit_trainer.runner.launch.command import FAILED, INTERRUPTED, REFUSED
 from topokit_trainer.runner.launch.rank_processes import POLL_SECONDS, RankExit, RankProcesses
-from topokit_trainer.runner.ranks.process_group import kind_of_device
-from topokit_trainer.runner.ranks.signals import stop_request
+from topokit_trainer.runner.ranks.process_group import configured_device
+from topokit_trainer.runner.ranks.signals import catch_stop_signals
 from topokit_trainer.runner.record.telemetry import Reporter, append_line, how_to_resume, make_folder, write_json
 from topokit_trainer.runner.stored_run import SUMMARY_FILE, StoredRun
 
@@ -33,7 +33,7 @@ MAX_BACKOFF_DOUBLINGS = 5  # the delay before a restart doubles at most this man
 KILL_MARGIN_SECONDS = 1.0  # a suspended rank is killed after --lost-after plus this many seconds
 
 
-class Survival(NamedTuple):
+class SurvivalPolicy(NamedTuple):
     """How the launcher treats failed ranks when ``--survive`` is set.
 
     Attributes
@@ -73,22 +73,22 @@ def start_ranks(
         words.append("--brief")
     status = Launcher(words, processes, config, survival, say).run()
     # On a real clock, rank 0 prints this advice itself.
-    if status == INTERRUPTED and not on_real_clock(schedule, config, processes):
+    if status == INTERRUPTED and not uses_real_clock(schedule, config, processes):
         say(advice or how_to_resume(config))
     return status
 
 
 def check_launch(
     schedule: Schedule, config: TrainConfig, processes: int, survive: bool, restarts: int | None
-) -> Survival | None:
+) -> SurvivalPolicy | None:
     """Raise `InputError` if the run cannot be launched with these options.
 
-    Return the `Survival` policy if `survive` is set, and otherwise None.
+    Return the `SurvivalPolicy` policy if `survive` is set, and otherwise None.
     """
-    kind_of_device(config)
+    configured_device(config)
     algorithm = algorithm_for(schedule) if config.algorithm == "auto" else config.algorithm
     survival = survival_policy(algorithm, config, processes, restarts) if survive else None
-    if on_real_clock(schedule, config, processes):
+    if uses_real_clock(schedule, config, processes):
         check_real_clock(schedule, config, processes)
     NodeSplit(schedule.nodes, processes)  # refuses more processes than nodes
     if config.on_failure == "reweight" and not survive:
@@ -96,7 +96,7 @@ def check_launch(
     return survival
 
 
-def survival_policy(algorithm: str, config: TrainConfig, processes: int, restarts: int | None = None) -> Survival:
+def survival_policy(algorithm: str, config: TrainConfig, processes: int, restarts: int | None = None) -> SurvivalPolicy:
     """Return the policy that ``--survive`` sets for this algorithm."""
     if config.search_active:
         raise InputError("--survive only applies to single runs, not to --search-active")
@@ -105,14 +105,14 @@ def survival_policy(algorithm: str, config: TrainConfig, processes: int, restart
     if restarts is not None and restarts < 0:
         raise InputError(f"--restarts must be at least 0, got {restarts}")
     if algorithm in ASYNCHRONOUS and config.clock != "simulated":
-        return Survival(DEFAULT_MAX_RESTARTS if restarts is None else restarts)
+        return SurvivalPolicy(DEFAULT_MAX_RESTARTS if restarts is None else restarts)
     can_reweight = algorithm in algorithms_with_option("on_failure")
     if can_reweight and config.on_failure == "reweight":
         if restarts:
             raise InputError(
                 "--restarts only applies to asynchronous runs: a synchronous run continues without its lost ranks"
             )
-        return Survival(0, config.lost_after + KILL_MARGIN_SECONDS)
+        return SurvivalPolicy(0, config.lost_after + KILL_MARGIN_SECONDS)
     if algorithm in ASYNCHRONOUS:
         this_run = f"{algorithm} with a simulated clock"
     elif can_reweight:
@@ -120,8 +120,8 @@ def survival_policy(algorithm: str, config: TrainConfig, processes: int, restart
     else:
         this_run = algorithm
     raise InputError(
-        f"--survive needs a run that can continue without a rank: {listed(ASYNCHRONOUS)} with a real clock, or dsgd "
-        f"with --on-failure reweight; this one is {this_run}"
+        f"--survive needs a run that can continue without a rank: {join_with_and(ASYNCHRONOUS)} with a real clock, "
+        f"or dsgd with --on-failure reweight; this one is {this_run}"
     )
 
 
@@ -132,12 +132,17 @@ class Launcher:
     """
 
     def __init__(
-        self, words: Sequence[str], processes: int, config: TrainConfig, survival: Survival | None, report: Reporter
+        self,
+        words: Sequence[str],
+        processes: int,
+        config: TrainConfig,
+        survival: SurvivalPolicy | None,
+        report: Reporter,
     ) -> None:
         self.config = config
         self.survival = survival
         self.report = report
-        self._timeout = config.timeout_on(kind_of_device(config).type)
+        self._timeout = config.timeout_on(configured_device(config).type)
         self.events: list[dict[str, Any]] = []
         self._start_counts: Counter[int] = Counter()
         self._start_times = dict.fromkeys(range(processes), 0.0)  # the time at which each pending rank will be started
@@ -154,7 +159,7 @@ class Launcher:
     def run(self) -> int:
         """Start the ranks and wait for the end of the run; return the exit status."""
         with closing(self.ranks):
-            with suppress(KeyboardInterrupt), stop_request(signal.SIGTERM, signal.SIGHUP) as stop:
+            with suppress(KeyboardInterrupt), catch_stop_signals(signal.SIGTERM, signal.SIGHUP) as stop:
                 while not stop.is_set():
                     self._start_due_ranks()
                     for ended in self.ranks.exits():

@@ -18,10 +18,10 @@ import torch._dynamo
 import topokit.designer
 import topokit.schedule.files
 import topokit_trainer.runner.loop
-from topokit_trainer.common.mixing.operators import load_kernel
+from topokit_trainer.common.mixing.operators import preload_mixing_kernels
 
 for kind in (torch.float32, torch.float64):
-    load_kernel(kind)
+    preload_mixing_kernels(kind)
 
 gc.collect()  # collect once here; otherwise each rank would scan all preloaded objects
 gc.enable()

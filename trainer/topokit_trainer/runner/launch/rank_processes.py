@@ -20,14 +20,14 @@ from typing import NamedTuple
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 from topokit.system.threads import usable_cores
-from topokit_trainer.common.ranks.error_file import FILE, read_reason
-from topokit_trainer.common.ranks.run_store import require_ranks
+from topokit_trainer.common.ranks.error_file import ERROR_FILE_VARIABLE, read_error_reason
+from topokit_trainer.common.ranks.run_store import require_multi_rank_support
 from topokit_trainer.runner.launch.command import LAUNCHED_ENV_VAR
 from topokit_trainer.runner.launch.forked import start_program
 
 POLL_SECONDS = 0.05  # seconds
 # The seconds that a process gets to save its work and exit after each signal, before a stronger signal is sent.
-GRACE = {signal.SIGINT: 10.0, signal.SIGTERM: 3.0}
+GRACE_SECONDS = {signal.SIGINT: 10.0, signal.SIGTERM: 3.0}
 
 
 class RankExit(NamedTuple):
@@ -60,7 +60,7 @@ class RankProcesses:
     """
 
     def __init__(self, words: Sequence[str], size: int) -> None:
-        require_ranks()
+        require_multi_rank_support()
         self.words = words
         self.size = size
         self.running: dict[int, BaseProcess] = {}
@@ -79,7 +79,7 @@ class RankProcesses:
             "MASTER_PORT": str(self._store.port),
             "TORCHELASTIC_USE_AGENT_STORE": "True",
             "TORCHELASTIC_RESTART_COUNT": "0",  # a restarted rank must use the same store keys as the others
-            FILE: str(self._error_file(rank)),
+            ERROR_FILE_VARIABLE: str(self._error_file(rank)),
             # Ranks share the cores of this machine; without this each would start a thread for every core.
             "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", str(max(1, usable_cores() // self.size))),
             LAUNCHED_ENV_VAR: "1",
@@ -96,7 +96,7 @@ class RankProcesses:
         for rank, status in statuses.items():
             if status is not None:
                 del self.running[rank]
-                exits.append(RankExit(rank, status, read_reason(self._error_file(rank))))
+                exits.append(RankExit(rank, status, read_error_reason(self._error_file(rank))))
         return sorted(exits, key=lambda ended: (ended.status >= 0, ended.status == -signal.SIGABRT, ended.rank))
 
     def stopped(self) -> list[int]:
@@ -124,7 +124,7 @@ class RankProcesses:
                     if process.pid and process.is_alive():
                         os.kill(process.pid, number)
             self.kill(self.stopped())  # suspended processes only respond to SIGKILL
-            limit = time.monotonic() + GRACE[number]
+            limit = time.monotonic() + GRACE_SECONDS[number]
             while any(process.is_alive() for process in self.running.values()) and time.monotonic() < limit:
                 time.sleep(POLL_SECONDS)
         self.kill(self.running)

@@ -14,7 +14,7 @@ from topokit.matrix import MixingMatrix
 from topokit.planner.steps import CALIBRATION
 from topokit.schedule import Schedule
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.timing import seconds_when_done
+from topokit_trainer.common.timing import synchronized_time
 from topokit_trainer.runner.algorithms import make_algorithm
 from topokit_trainer.runner.assembly import Overrides, assemble
 from topokit_trainer.runner.config import TrainConfig
@@ -23,7 +23,7 @@ from topokit_trainer.runner.ranks.measure import StepCost
 
 WARM_UP_STEPS = 3  # the number of untimed steps before the measurement
 MIN_TIMED_STEPS = 5  # the minimum number of timed steps
-SECONDS = 2.0  # the minimum total time of the timed steps
+MIN_TIMED_SECONDS = 2.0  # the minimum total time of the timed steps
 INVERSE_AVERAGING_WINDOW = 4  # the running average of the weights spans about the last 1/RECENT of the steps
 MAX_NOISE_BATCHES = 256  # the maximum number of gradients from which the noise is estimated
 
@@ -47,20 +47,20 @@ def measure_step(config: TrainConfig, world: World, noise_seconds: float = 0.0) 
 
     times: list[float] = []
     ratio = None
-    with world.agreed():
+    with world.raising_on_all_ranks():
         try:
             if noise_seconds:
-                ratio = noise_ratio(one_node(config), config.steps, noise_seconds)
+                ratio = estimate_noise_scale(one_node(config), config.steps, noise_seconds)
             # With lr 0, the parameters stay finite, and a step costs the same.
             nodes = one_node(replace(config, lr=0.0))
             for step in range(WARM_UP_STEPS):
                 nodes.descend(step)
         except RuntimeError as error:  # for example, out of memory
             raise InputError(f"--model {config.model} cannot be trained: {str(error).splitlines()[0]}") from error
-    while len(times) < MIN_TIMED_STEPS or sum(times) < SECONDS:
-        begin = seconds_when_done()
+    while len(times) < MIN_TIMED_STEPS or sum(times) < MIN_TIMED_SECONDS:
+        begin = synchronized_time()
         nodes.descend(WARM_UP_STEPS + len(times))
-        times.append(seconds_when_done() - begin)
+        times.append(synchronized_time() - begin)
     seconds_by_rank = world.gather(median(times))
     slowest_seconds = max(seconds_by_rank)
     slowest_rank = seconds_by_rank.index(slowest_seconds)
@@ -92,14 +92,14 @@ def _time_elementwise_pass(nodes: Nodes) -> float:
     """
     times = []
     for _ in range(MIN_TIMED_STEPS):
-        begin = seconds_when_done()
+        begin = synchronized_time()
         for x in nodes.parameters:
             x.detach().mul_(1.0)
-        times.append(seconds_when_done() - begin)
+        times.append(synchronized_time() - begin)
     return median(times)
 
 
-def noise_ratio(nodes: Nodes, steps: int, seconds: float) -> float | None:
+def estimate_noise_scale(nodes: Nodes, steps: int, seconds: float) -> float | None:
     """Train one node briefly, and return its gradient noise scale in batches.
 
     The noise scale is the variance of a batch's gradient divided by the squared norm of the full-data gradient: the

@@ -40,7 +40,7 @@ def call_model(model: Callable[..., Any], inputs: Any) -> Any:
     return model(*positional, **keywords)
 
 
-def outputs_of(model: Callable[..., Any], inputs: Any, device: torch.device, autocast: bool) -> Any:
+def run_forward(model: Callable[..., Any], inputs: Any, device: torch.device, autocast: bool) -> Any:
     """Run the forward pass. With `autocast`, it computes in bfloat16, and returns float32 for the loss."""
     if not autocast:
         return call_model(model, inputs)
@@ -79,7 +79,7 @@ def tensors_in(value: Any) -> list[Tensor]:
     return [leaf for leaf in leaves if isinstance(leaf, Tensor)]
 
 
-def cloned(value: Any) -> Any:
+def clone_tensors(value: Any) -> Any:
     """Copy the tensors inside a nested value."""
     return map_leaves(lambda leaf: leaf.clone() if isinstance(leaf, Tensor) else leaf, value)
 
@@ -101,7 +101,7 @@ def _can_be_stacked(parts: Sequence[Any]) -> bool:
     return all(isinstance(part, Tensor) and part.shape == parts[0].shape for part in parts)
 
 
-def placed(batch: Batch, device: torch.device, dtype: torch.dtype, *, pin: bool = True) -> Batch:
+def move_batch(batch: Batch, device: torch.device, dtype: torch.dtype, *, pin: bool = True) -> Batch:
     """Move a batch to a device. Floating-point inputs get the parameters' dtype, and targets at least float32."""
 
     def move(leaf: Any, dtype: torch.dtype) -> Any:

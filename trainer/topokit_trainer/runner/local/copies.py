@@ -38,19 +38,21 @@ class ModelCopier:
                 f"the hooks on the model's parameters cannot be copied for the nodes; {CREATE_MODEL_ADVICE}"
             )
 
-    def independent(self) -> nn.Module:
+    def independent_copy(self) -> nn.Module:
         """Return a copy with its own memory."""
         if self._create is None:
             return self._deep_copy({})
-        return self.sharing({name: x.detach().clone() for name, x in _parameters_and_buffers(self.template).items()})
+        return self.copy_sharing(
+            {name: x.detach().clone() for name, x in _parameters_and_buffers(self.template).items()}
+        )
 
     def for_trial(self) -> ModelCopier:
         """Return the copier of an independent copy, which a trial may change."""
         copier = copy.copy(self)
-        copier.template = self.independent()
+        copier.template = self.independent_copy()
         return copier
 
-    def sharing(self, tensors: Mapping[str, Tensor]) -> nn.Module:
+    def copy_sharing(self, tensors: Mapping[str, Tensor]) -> nn.Module:
         """Return a copy that uses the storage of `tensors`, by name, and that of the template for the rest."""
         originals = _parameters_and_buffers(self.template)
         if self._create is None:

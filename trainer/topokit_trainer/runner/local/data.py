@@ -21,14 +21,14 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset, Tenso
 from topokit.errors import InputError
 from topokit.matrix import IntArray
 from topokit_trainer.common.batches import to_device
-from topokit_trainer.common.seeding import import_seeded, keyed_generator, keyed_seed, seeded
+from topokit_trainer.common.seeding import import_with_fixed_seed, keyed_generator, keyed_seed, seeded_global_rngs
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local import downloads
-from topokit_trainer.runner.local.calls import Batch, placed, stack_batches
+from topokit_trainer.runner.local.calls import Batch, move_batch, stack_batches
 from topokit_trainer.runner.local.cifar import AugmentedImages, read_cifar10
 from topokit_trainer.runner.local.epochs import EpochShuffler
 from topokit_trainer.runner.local.forms import lacks_targets
-from topokit_trainer.runner.local.samples import BatchKey, Prefetcher, Request, Samples, is_unmodified_dataset
+from topokit_trainer.runner.local.samples import BatchKey, BatchRequest, Prefetcher, Samples, is_unmodified_dataset
 from topokit_trainer.runner.local.text import read_texts
 from topokit_trainer.runner.option_values import PARTITIONS, text_length
 
@@ -62,7 +62,7 @@ class Data:
     @property
     def sample_shape(self) -> tuple[int, ...]:
         """Shape of one input."""
-        return tuple(Samples.of(self.train).read(Request([0]))[0].shape[1:])
+        return tuple(Samples.of(self.train).read(BatchRequest([0]))[0].shape[1:])
 
     @property
     def classes(self) -> int:
@@ -92,12 +92,12 @@ def load_data(config: TrainConfig) -> Data:
     length = text_length(config.data)
     if length is not None:
         return Data(*read_texts(cast(Path, config.data_path), length))
-    return given_data(import_seeded(config.data, "--data"), config.seed, f"--data {config.data} must return")
+    return as_data(import_with_fixed_seed(config.data, "--data"), config.seed, f"--data {config.data} must return")
 
 
-def given_data(data: Any, seed: int = 0, error_prefix: str = "data must be a pair") -> Data:
+def as_data(data: Any, seed: int = 0, error_prefix: str = "data must be a pair") -> Data:
     """Convert to `Data` from a `Data`, a pair of map-style datasets, or a function that returns either."""
-    with seeded(keyed_seed(seed, "data")):  # all ranks and every resumed run must draw the same split
+    with seeded_global_rngs(keyed_seed(seed, "data")):  # all ranks and every resumed run must draw the same split
         datasets = data() if callable(data) else data
     if isinstance(datasets, Data):
         return datasets
@@ -269,7 +269,7 @@ def _per_sample_attribute(dataset: Any, attribute: str) -> np.ndarray:
 def labels_of(dataset: Dataset[Any]) -> IntArray:
     """Return one label per sample: its class, its target's decile, or the dataset's `labels` for other targets."""
     samples = Samples.of(dataset)
-    target = samples.read(Request([0]))[1]
+    target = samples.read(BatchRequest([0]))[1]
     if isinstance(target, Tensor) and target.numel() == 1 and not lacks_targets(target):
         targets = targets_of(samples).reshape(-1)
         if (targets % 1).any():
@@ -371,7 +371,7 @@ class NodeBatches:
         self.dataset = samples.dataset
         self.tensors: Batch | None = None
         if samples.tensors is not None:
-            self.tensors = placed(samples.tensors, device, dtype, pin=False)
+            self.tensors = move_batch(samples.tensors, device, dtype, pin=False)
         self._prefetcher = Prefetcher(samples, self._batch_request)
         self.batches_per_epoch = max(1, sum(map(len, shares)) // nodes // config.batch_size)  # of an average node
         self._epochs = EpochShuffler(list(self.shares.values()), local.start, config.batch_size, config.seed)
@@ -398,7 +398,7 @@ class NodeBatches:
         keys = list(zip(nodes, numbers, strict=True))
         if self.tensors is None:
             # Stack on the device: a stack of pinned batches would not be pinned.
-            return stack_batches([placed(batch, self.device, self.dtype) for batch in self._prefetcher.get(keys)])
+            return stack_batches([move_batch(batch, self.device, self.dtype) for batch in self._prefetcher.get(keys)])
         if len(set(nodes)) < len(nodes):  # a node's batches may belong to different epochs
             return self._gather_batches(np.stack([self.samples(*key) for key in keys]), keys)
         return self._gather_batches(self._epochs.batches(np.array(nodes) - self.local.start, np.array(numbers)), keys)
@@ -417,8 +417,8 @@ class NodeBatches:
         """End the loader's workers."""
         self._prefetcher.samples.close()
 
-    def _batch_request(self, node: int, number: int) -> Request:
-        return Request(self.samples(node, number), keyed_seed(self.config.seed, "augmentation", node, number))
+    def _batch_request(self, node: int, number: int) -> BatchRequest:
+        return BatchRequest(self.samples(node, number), keyed_seed(self.config.seed, "augmentation", node, number))
 
 
 def _require_full_batch_per_node(samples: int, nodes: int, batch_size: int) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from topokit.errors import listed
+from topokit.errors import join_with_and
 from topokit_trainer.runner.local.calls import Batch, ModelArguments, tensors_in
 
 TARGET_KEYS = ("labels", "targets", "label", "target", "y")  # the keys that may hold the targets in a dictionary
@@ -81,7 +81,7 @@ class Signature:
         used = set(tensors_in(self.split(batch, 1)))
         unused = [repr(key) for key, value in entries.items() if not used.issuperset(tensors_in(value))]
         if unused:
-            return [f"the model has no argument for the samples' {listed(unused)}"]
+            return [f"the model has no argument for the samples' {join_with_and(unused)}"]
         return []
 
     def _count_inputs(self, entries: Sequence[Any]) -> int:

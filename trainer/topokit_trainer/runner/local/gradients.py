@@ -25,10 +25,10 @@ from torch.overrides import TorchFunctionMode
 
 from topokit.errors import InputError
 from topokit_trainer.common.precision import full_precision, tf32
-from topokit_trainer.common.seeding import seeded
-from topokit_trainer.common.timing import seconds_when_done
-from topokit_trainer.common.torch_private import compile_error, has_global_module_hooks, parameter_setter
-from topokit_trainer.runner.local.calls import ModelArguments, cloned, outputs_of, stack_batches
+from topokit_trainer.common.seeding import seeded_global_rngs
+from topokit_trainer.common.timing import synchronized_time
+from topokit_trainer.common.torch_private import compile_error_class, has_global_module_hooks, parameter_setter
+from topokit_trainer.runner.local.calls import ModelArguments, clone_tensors, run_forward, stack_batches
 from topokit_trainer.runner.local.dense import batched_mlp_forward, is_plain_mlp
 from topokit_trainer.runner.local.image_layers import faster_vmap_rule
 from topokit_trainer.runner.local.stacks import LossFunction, ModelTraits, NodeStacks
@@ -73,9 +73,9 @@ class LoopGradients:
         device = self.stacks.stacks[0].device
         seeding: AbstractContextManager[Any] = nullcontext()
         if self.random_key is not None:
-            seeding = seeded(self.random_key(row, step), device)
+            seeding = seeded_global_rngs(self.random_key(row, step), device)
         with torch.enable_grad(), seeding:
-            loss = self.loss(outputs_of(module, x, device, self.autocast), y)
+            loss = self.loss(run_forward(module, x, device, self.autocast), y)
             loss.backward()
         self.stacks.gather_replaced(row)
         return loss.detach()
@@ -119,7 +119,9 @@ class VmapGradients:
     def __init__(self, stacks: NodeStacks, loss: LossFunction, autocast: bool = False) -> None:
         self.stacks = stacks
         self._loop = LoopGradients(stacks, loss, autocast=autocast)  # for batches that cannot be stacked
-        model = stacks.copier.sharing({})  # not the template, because a model may keep vmap's tensors as attributes
+        model = stacks.copier.copy_sharing(
+            {}
+        )  # not the template, because a model may keep vmap's tensors as attributes
         # vmap loops over operators that have no batching rule, and `choose_engine` measures whether it still pays.
         warnings.filterwarnings("ignore", "There is a performance drop because we have not yet implemented")
 
@@ -134,13 +136,13 @@ class VmapGradients:
             set_parameters(parameters)
             with FastVmapLayersMode(self._image_rules):
                 inputs = ModelArguments(x) if isinstance(x, dict) else x
-                outputs = outputs_of(model, inputs, device, autocast)
+                outputs = run_forward(model, inputs, device, autocast)
             return loss(outputs, y)
 
         def dense_losses(x: Any, y: Tensor, *parameters: Tensor) -> Any:
             set_parameters(parameters)
             inputs = next(iter(x.values())) if isinstance(x, dict) else x  # such a model takes one argument
-            return of_nodes(outputs_of(partial(batched_mlp_forward, model), inputs, device, autocast), y)
+            return of_nodes(run_forward(partial(batched_mlp_forward, model), inputs, device, autocast), y)
 
         of_nodes = getattr(loss, "of_nodes", None) or vmap(loss)
         trains_all = len(stacks.all_slots) == len(list(model.parameters()))
@@ -246,7 +248,7 @@ class CompiledGradients(VmapGradients):
                 losses: Tensor = self._compiled(leaves, inputs, targets)
                 return losses
             return eager(leaves, inputs, targets)
-        except compile_error() as error:
+        except compile_error_class() as error:
             raise InputError(f"--gradients compiled failed ({str(error).splitlines()[0]}); use 'auto'") from error
 
 
@@ -298,7 +300,7 @@ def choose_engine(
     vmapped = engine_class(stacks, loss, autocast)
     if requested != "auto":
         return vmapped, "asked for"
-    seconds = _measure((vmapped, loop), batch)
+    seconds = _time_engines((vmapped, loop), batch)
     for gradient in stacks.all_gradients:
         gradient.zero_()
     fastest: GradientEngine = vmapped if seconds["vmap"] < seconds["loop"] else loop
@@ -328,7 +330,7 @@ def _why_vmap_fails(
     engine = VmapGradients(trial, loss, autocast)
     try:
         for _ in range(2):  # state that a model carries to its next call shows only then
-            engine(cloned(x), y, 0)
+            engine(clone_tensors(x), y, 0)
     except (RuntimeError, ValueError, NotImplementedError) as error:
         cause = textwrap.shorten(str(error).splitlines()[0].partition(". ")[0], 120, placeholder=" ...")
         return f"vmap does not support the model or its loss ({cause})"
@@ -342,7 +344,7 @@ def _why_vmap_fails(
     return None
 
 
-def _measure(engines: Sequence[GradientEngine], batch: tuple[Any, Tensor]) -> dict[str, float]:
+def _time_engines(engines: Sequence[GradientEngine], batch: tuple[Any, Tensor]) -> dict[str, float]:
     """Time each engine two to five times, and return its minimum in seconds, since noise only adds time."""
     times: dict[str, list[float]] = {engine.name: [] for engine in engines}
     started = time.perf_counter()
@@ -351,7 +353,7 @@ def _measure(engines: Sequence[GradientEngine], batch: tuple[Any, Tensor]) -> di
             break
         for engine in engines:
             engine(*batch, 0)  # warm up the caches and allocate memory
-            before = seconds_when_done()
+            before = synchronized_time()
             engine(*batch, 0)
-            times[engine.name].append(seconds_when_done() - before)
+            times[engine.name].append(synchronized_time() - before)
     return {name: min(seconds) for name, seconds in times.items()}

@@ -10,7 +10,7 @@ from weakref import WeakValueDictionary
 
 from torch.utils.data import DataLoader, SequentialSampler, Subset, TensorDataset
 
-from topokit.errors import listed
+from topokit.errors import join_with_and
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import keyed_seed
@@ -33,7 +33,7 @@ def with_workers(data: Data, config: TrainConfig, world: World) -> Data:
     return Data(*(part.with_workers(max(count, min_workers), seed) for part, count in zip(parts, counts, strict=True)))
 
 
-def notes_on_reading(data: Data, config: TrainConfig) -> list[str]:
+def notes_on_data_loading(data: Data, config: TrainConfig) -> list[str]:
     """Say where the samples are not read as in a plain loop."""
     train = Samples.of(data.train)
     test = Samples.of(data.test)
@@ -44,7 +44,7 @@ def notes_on_reading(data: Data, config: TrainConfig) -> list[str]:
         if samples.loader is not None:
             unused = _unused_loader_settings(samples, samples.loader, is_training=samples is train)
             if unused:
-                notes.append(f"not used from the {name} DataLoader: {listed(unused)}")
+                notes.append(f"not used from the {name} DataLoader: {join_with_and(unused)}")
         if _was_read_without_workers(samples):
             warn(
                 f"an earlier run has read the {name} data without workers; if it keeps a file open, create it anew, "

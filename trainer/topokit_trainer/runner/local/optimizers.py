@@ -19,9 +19,9 @@ from torch.optim import Optimizer, lr_scheduler
 from torch.optim.lr_scheduler import LRScheduler
 
 from topokit.errors import InputError
-from topokit_trainer.common.seeding import seeded
+from topokit_trainer.common.seeding import seeded_global_rngs
 from topokit_trainer.common.torch_private import has_step_hooks
-from topokit_trainer.runner.config import WITH_NESTEROV, TrainConfig
+from topokit_trainer.runner.config import NESTEROV_ALGORITHMS, TrainConfig
 from topokit_trainer.runner.local.muon import MuonWithAdamW
 from topokit_trainer.runner.local.stacks import NodeStacks
 
@@ -111,7 +111,7 @@ def configured_optimizer(config: TrainConfig, nodes: int = 1) -> OptimizerFactor
     settings: dict[str, Any] = {"lr": config.lr, "weight_decay": config.weight_decay}
     if config.optimizer == "sgd":
         settings["momentum"] = config.momentum
-        settings["nesterov"] = config.nesterov or (config.algorithm in WITH_NESTEROV and config.momentum > 0)
+        settings["nesterov"] = config.nesterov or (config.algorithm in NESTEROV_ALGORITHMS and config.momentum > 0)
     else:
         beta2 = config.beta2
         if config.scale_beta2:
@@ -149,7 +149,7 @@ def _configured_lr_decay(config: TrainConfig) -> SchedulerFactory | None:
     return None
 
 
-def group_names(model: nn.Module, optimizer: Optimizer) -> list[list[str]]:
+def parameter_names_by_group(model: nn.Module, optimizer: Optimizer) -> list[list[str]]:
     """Return the parameter names of each optimizer group."""
     names = {id(p): name for name, p in model.named_parameters()}
     groups = [[names.get(id(p), "") for p in group["params"] if p.requires_grad] for group in optimizer.param_groups]
@@ -175,7 +175,7 @@ def _required_arguments(function: Callable[..., Any]) -> list[str]:
     return [p.name for p in parameters if p.default is p.empty and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
 
 
-def is_standard(optimizer: Optimizer) -> bool:
+def is_plain_sgd_or_adam(optimizer: Optimizer) -> bool:
     """Return whether this is PyTorch's SGD, Adam or AdamW, without state and without any of the user's code."""
     if type(optimizer) not in (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW):
         return False
@@ -192,10 +192,10 @@ def is_elementwise(stacks: NodeStacks, factory: OptimizerFactory) -> bool:
     # State that the constructor creates has the shapes of a single model, and cannot be stacked afterwards.
     if "closure" in _required_arguments(template.step) or template.state:
         return False
-    groups = group_names(model, template)
+    groups = parameter_names_by_group(model, template)
     together = NodeStacks(model, 2, groups, copier=copier)
     apart = NodeStacks(model, 2, groups, copier=copier)
-    with seeded(0, together.stacks[0].device):
+    with seeded_global_rngs(0, together.stacks[0].device):
         for a, b in zip(apart.stacks, together.stacks, strict=True):
             a.data.copy_(b.data.normal_())
         start = [stack.detach().clone() for stack in together.stacks]
@@ -241,7 +241,7 @@ class StackedOptimizer(NodeOptimizer):
         self.stacks = stacks.all_stacks
         for index, group in enumerate(template.param_groups):
             group["params"] = [s for s, g in zip(self.stacks, stacks.all_group_of, strict=True) if g == index]
-        self._is_standard = is_standard(template)  # ask first, because a scheduler wraps the method `step`
+        self._is_standard = is_plain_sgd_or_adam(template)  # ask first, because a scheduler wraps the method `step`
         self._block = CPU_BLOCK_ELEMENTS if self.stacks[0].is_cpu else GPU_BLOCK_ELEMENTS
         super().__init__([template], scheduler)
         self.kind = f"stacked {type(template).__name__}"

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 from torch.utils.data import Dataset
 
-from topokit.errors import InputError, count, listed, located
+from topokit.errors import InputError, count, join_with_and, prefixing_errors
 from topokit.matrix import FloatArray, IntArray
 from topokit.schedule import Schedule
 from topokit.skew import LabelCounts
@@ -23,7 +23,7 @@ from topokit.text.files import read_bytes
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.seeding import keyed_generator
 from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.given_partition import GivenPartition, is_given
+from topokit_trainer.runner.given_partition import GivenPartition, is_given_partition
 from topokit_trainer.runner.local.data import Data, labels_of, load_data, subset, validation_indices
 from topokit_trainer.runner.local.samples import Samples
 from topokit_trainer.runner.option_values import PARTITIONS
@@ -42,7 +42,9 @@ class SharesAndNotes(NamedTuple):
     notes: list[str]
 
 
-def own_split(data: Data, schedule: Schedule, config: TrainConfig, is_built_in: bool = False) -> SharesAndNotes:
+def split_by_partition_file(
+    data: Data, schedule: Schedule, config: TrainConfig, is_built_in: bool = False
+) -> SharesAndNotes:
     """Read ``config.partition``. The file refers to the whole training set; validation samples are removed after it.
 
     `is_built_in` says that ``config.data`` names the data. The digits only stand in for the user's data, so label
@@ -61,13 +63,13 @@ def own_split(data: Data, schedule: Schedule, config: TrainConfig, is_built_in: 
     names = schedule.names
     if not rules.checks_node_names:
         names = replace(names, is_given=False)
-    with located(name):
+    with prefixing_errors(name):
         if isinstance(found, LabelCounts):
             counts = found.of_nodes(schedule.nodes, names)
             shares, notes = _draw_shares_from_counts(counts, data.train, is_held, config, is_built_in)
         else:
             if rules.keeps_order_of_ids:
-                found = found.unsorted(names)
+                found = found.with_ids_in_file_order(names)
             shares, note = found.of_nodes(names, size)
             notes = ["read sample indices"]
             if note:
@@ -80,29 +82,33 @@ def own_split(data: Data, schedule: Schedule, config: TrainConfig, is_built_in: 
 
 
 def largest_share_size(digits: Data, schedule: Schedule, config: TrainConfig) -> int:
-    """Return the largest batch size that `own_split` accepts for the built-in digits."""
+    """Return the largest batch size that `split_by_partition_file` accepts for the built-in digits."""
     with warnings.catch_warnings(action="ignore"):  # the run itself will warn
-        shares, _ = own_split(digits, schedule, replace(config, batch_size=1, validate=False), is_built_in=True)
+        shares, _ = split_by_partition_file(
+            digits, schedule, replace(config, batch_size=1, validate=False), is_built_in=True
+        )
     return max(map(len, shares))
 
 
-def tests_own_classes(config: TrainConfig) -> bool:
+def tests_only_trained_classes(config: TrainConfig) -> bool:
     """Return whether a split is tested only on its own classes. Runs of topokit 0.10 resume with all classes."""
     return config.data in IMAGE_DATASETS and rules_of_run(config.out, config.overwrite).tests_own_classes
 
 
 def untested_classes(schedule: Schedule, config: TrainConfig) -> frozenset[int]:
-    """Return the classes that `of_trained_classes` removes from the test set of the data that ``config.data`` names."""
-    if config.partition in PARTITIONS or not tests_own_classes(config):
+    """Return the classes that `restrict_to_trained_classes` removes from the test set of ``config.data``."""
+    if config.partition in PARTITIONS or not tests_only_trained_classes(config):
         return frozenset()
     data = load_data(config)
     with warnings.catch_warnings(action="ignore"):  # the run itself will warn
-        shares, _ = own_split(data, schedule, replace(config, batch_size=1, validate=False), is_built_in=True)
+        shares, _ = split_by_partition_file(
+            data, schedule, replace(config, batch_size=1, validate=False), is_built_in=True
+        )
     labels = labels_of(data.train)
     return frozenset(np.setdiff1d(labels, labels[np.concatenate(shares)]).tolist())
 
 
-def of_trained_classes(
+def restrict_to_trained_classes(
     held_out: list[Dataset[Any]], train: Dataset[Any], shares: list[IntArray]
 ) -> tuple[list[Dataset[Any]], list[str]]:
     """Return the datasets without the classes that no node has, and a note if there are such classes."""
@@ -117,7 +123,7 @@ def of_trained_classes(
 
 def _read_partition_file(config: TrainConfig, classes: Callable[[], int]) -> LabelCounts | SampleLists:
     name = config.partition
-    if not is_given(name):
+    if not is_given_partition(name):
         return read_partition(name, classes)
     path: str | Path = name
     if config.out and not Path(name).exists():
@@ -126,7 +132,7 @@ def _read_partition_file(config: TrainConfig, classes: Callable[[], int]) -> Lab
         content = name.content
     else:
         content = read_bytes(path)
-    with located("partition"):
+    with prefixing_errors("partition"):
         if name.endswith(".csv"):
             return counts_of_csv(content)
         split, is_ambiguous = partition_of_json(content, classes)
@@ -199,7 +205,7 @@ def _match_classes(
     class_names = list(getattr(Samples.of(dataset).dataset, "classes", ()))
     columns, notes = _labels_of_columns(label_counts, distinct_labels, class_names)
     total = len(distinct_labels)
-    if len(columns) < total and not (is_built_in and tests_own_classes(config)):
+    if len(columns) < total and not (is_built_in and tests_only_trained_classes(config)):
         notes.insert(0, f"only {len(columns)} of the {total} classes are trained on, but all are evaluated")
     return columns, [np.flatnonzero(labels == label) for label in columns], notes
 
@@ -222,7 +228,7 @@ def _labels_of_columns(label_counts: LabelCounts, labels: list[int], names: list
         columns = [labels[sorted(numbers).index(number)] for number in numbers]
     if label_counts.classes:
         pairs = [f"{heading} is label {label}" for heading, label in zip(label_counts.classes, columns, strict=True)]
-        notes.append(f"the classes are matched in order: {listed(pairs, most=4)}")
+        notes.append(f"the classes are matched in order: {join_with_and(pairs, most=4)}")
     return columns, notes
 
 

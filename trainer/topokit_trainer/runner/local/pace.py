@@ -12,7 +12,7 @@ import torch
 from topokit.errors import InputError
 from topokit.matrix import FloatArray
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.timing import seconds_when_done
+from topokit_trainer.common.timing import synchronized_time
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.option_values import parse_speeds
 
@@ -31,7 +31,7 @@ def parse_node_speeds(text: str, nodes: int) -> FloatArray:
     return speeds
 
 
-class Pace:
+class Slowdown:
     """A context manager that makes its block take 1 / speed times as long, by sleeping or computing."""
 
     def __init__(self, speed: float = 1.0, by: Literal["sleep", "burn"] = "sleep") -> None:
@@ -42,12 +42,12 @@ class Pace:
 
     def __enter__(self) -> None:
         if self.speed < 1:
-            self._started = seconds_when_done()
+            self._started = synchronized_time()
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if self.speed >= 1 or error is not None:
             return
-        done = seconds_when_done()
+        done = synchronized_time()
         # Cap the time, so that a period in which the process was suspended does not count as computation.
         self._last_seconds = min(done - self._started, MAX_TIME_GROWTH * self._last_seconds)
         until = done + self._last_seconds * (1 / self.speed - 1)
@@ -59,8 +59,8 @@ class Pace:
             torch.mm(matrix, matrix)  # releases the GIL, so that other threads can run
 
 
-def pace_of(config: TrainConfig, nodes: int, world: World) -> Pace:
-    """Return the `Pace` that slows this rank down as if its nodes computed in turn, each at its ``--speeds``."""
+def slowdown_for_rank(config: TrainConfig, nodes: int, world: World) -> Slowdown:
+    """Return the `Slowdown` that slows this rank down as if its nodes computed in turn, each at its ``--speeds``."""
     speeds = parse_node_speeds(config.speeds, nodes).tolist()
     if max(speeds) > 1:
         raise InputError(
@@ -73,4 +73,4 @@ def pace_of(config: TrainConfig, nodes: int, world: World) -> Pace:
             "processes (--processes), or use the algorithm 'async-gossip' or 'ad-psgd'"
         )
     local = world.local_nodes(nodes)
-    return Pace(len(local) / sum(1 / speeds[node] for node in local), config.slow_by)
+    return Slowdown(len(local) / sum(1 / speeds[node] for node in local), config.slow_by)

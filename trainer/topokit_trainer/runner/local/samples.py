@@ -21,8 +21,8 @@ from torch.utils.data import DataLoader, Dataset, Subset, TensorDataset, default
 
 from topokit.errors import InputError
 from topokit.matrix import IntArray
-from topokit_trainer.common.seeding import CPU, keyed_generator, seeded
-from topokit_trainer.runner.local.calls import Batch, cloned, stack_batches
+from topokit_trainer.common.seeding import CPU, keyed_generator, seeded_global_rngs
+from topokit_trainer.runner.local.calls import Batch, clone_tensors, stack_batches
 from topokit_trainer.runner.local.forms import Signature
 from topokit_trainer.runner.local.workers import Task, Workers
 
@@ -32,7 +32,7 @@ READING_METHODS = ("__getitem__", "__getitems__", "__len__")
 UNIFORM_SAMPLERS = (torch_data.SequentialSampler, torch_data.RandomSampler, torch_data.DistributedSampler)
 
 
-class Request(NamedTuple):
+class BatchRequest(NamedTuple):
     """The samples of a batch, and the seed of their augmentation."""
 
     indices: Iterable[int]
@@ -134,11 +134,11 @@ class Samples(Dataset[Any]):
             return pair
         return None
 
-    def read(self, request: Request) -> Batch:
+    def read(self, request: BatchRequest) -> Batch:
         """Return the inputs and the targets of one batch."""
         return next(self.load([request]))
 
-    def load(self, requests: Iterable[Request]) -> Iterator[Batch]:
+    def load(self, requests: Iterable[BatchRequest]) -> Iterator[Batch]:
         """Return the requested batches in order. Workers read ahead, so nothing else may be read meanwhile."""
         return self._run_tasks(
             partial(_read_batch, self.signature, self._to_worker_indices(request)) for request in requests
@@ -150,18 +150,18 @@ class Samples(Dataset[Any]):
         `keep` runs in a worker, so it cannot be a lambda.
         """
         [results] = self._run_tasks(
-            [partial(_read_singly, self.signature, self._to_worker_indices(Request(indices)), keep)]
+            [partial(_read_singly, self.signature, self._to_worker_indices(BatchRequest(indices)), keep)]
         )
         return list(results)
 
     def notes(self) -> list[str]:
         """Say how a sample is split into inputs and target, if that is a guess or leaves tensors unused."""
         [notes] = self._run_tasks(
-            [partial(_notes_on_sample_format, self.signature, self._to_worker_indices(Request([0])))]
+            [partial(_notes_on_sample_format, self.signature, self._to_worker_indices(BatchRequest([0])))]
         )
         return list(notes)
 
-    def stacked_read_task(self, requests: Iterable[Request]) -> Task:
+    def stacked_read_task(self, requests: Iterable[BatchRequest]) -> Task:
         """Return the task that reads several batches, and stacks them if possible."""
         return partial(_read_stacked, self.signature, [self._to_worker_indices(request) for request in requests])
 
@@ -169,14 +169,14 @@ class Samples(Dataset[Any]):
         """Return the indices of at most `count` random samples. They depend only on the size of the dataset."""
         return keyed_generator(0, "spot check").choice(len(self), min(count, len(self)), replace=False)
 
-    def _to_worker_indices(self, request: Request) -> Request:
+    def _to_worker_indices(self, request: BatchRequest) -> BatchRequest:
         """Translate the indices of a subset into those of the dataset that the workers have."""
         indices = request.indices
         dataset = self.dataset
         while self.workers and dataset is not self.workers.dataset:
             indices = [dataset.indices[index] for index in indices]
             dataset = dataset.dataset
-        return Request([int(index) for index in indices], request.seed)
+        return BatchRequest([int(index) for index in indices], request.seed)
 
     def _run_tasks(self, tasks: Iterable[Task]) -> Iterator[Any]:
         if not self.workers:
@@ -213,27 +213,29 @@ def _read_and_collate(source: Samples, indices: Iterable[int]) -> tuple[Any, int
     return source.collate_fn([dataset[index] for index in chosen]), len(chosen)
 
 
-def _read_batch(signature: Signature, request: Request, source: Samples) -> Batch:
-    with seeded(request.seed, source.device):
+def _read_batch(signature: Signature, request: BatchRequest, source: Samples) -> Batch:
+    with seeded_global_rngs(request.seed, source.device):
         return signature.split(*_read_and_collate(source, request.indices))
 
 
-def _read_singly(signature: Signature, request: Request, keep: Callable[[Batch], Any], source: Samples) -> list[Any]:
-    with seeded(request.seed, source.device):
+def _read_singly(
+    signature: Signature, request: BatchRequest, keep: Callable[[Batch], Any], source: Samples
+) -> list[Any]:
+    with seeded_global_rngs(request.seed, source.device):
         return _ListPickledByValue(
-            cloned(keep(signature.split(*_read_and_collate(source, [index])))) for index in request.indices
+            clone_tensors(keep(signature.split(*_read_and_collate(source, [index])))) for index in request.indices
         )
 
 
-def _read_stacked(signature: Signature, requests: list[Request], source: Samples) -> Sequence[Any]:
+def _read_stacked(signature: Signature, requests: list[BatchRequest], source: Samples) -> Sequence[Any]:
     if len(requests) == 1:
         return [[part] for part in _read_batch(signature, requests[0], source)]
-    batches = stack_batches([cloned(_read_batch(signature, request, source)) for request in requests])
+    batches = stack_batches([clone_tensors(_read_batch(signature, request, source)) for request in requests])
     return _ListPickledByValue(batches) if isinstance(batches[0], list) else batches
 
 
-def _notes_on_sample_format(signature: Signature, request: Request, source: Samples) -> list[str]:
-    with seeded(request.seed, source.device):
+def _notes_on_sample_format(signature: Signature, request: BatchRequest, source: Samples) -> list[str]:
+    with seeded_global_rngs(request.seed, source.device):
         return signature.notes(_read_and_collate(source, request.indices)[0])
 
 
@@ -254,7 +256,7 @@ class Prefetcher:
     ``request(node, number)`` describes a node's batch.
     """
 
-    def __init__(self, samples: Samples, request: Callable[[int, int], Request]) -> None:
+    def __init__(self, samples: Samples, request: Callable[[int, int], BatchRequest]) -> None:
         self.samples = samples
         self.request = request
         self._expected: dict[int, int] = {}  # the number of each node's next batch
@@ -273,7 +275,7 @@ class Prefetcher:
         else:
             loaded = self.samples.load([self.request(*key) for key in keys])
             if workers:
-                batches = [cloned(batch) for batch in loaded]  # which releases the shared memory
+                batches = [clone_tensors(batch) for batch in loaded]  # which releases the shared memory
             else:
                 batches = list(loaded)
         self._expected.update((node, number + 1) for node, number in keys)
@@ -296,7 +298,7 @@ class Prefetcher:
             inputs, targets = next(workers)
             for row, key in enumerate(self._pending.popleft()):
                 batch = inputs[row], targets[row]
-                self._ready[key] = batch if key in wanted else cloned(batch)  # which releases the shared memory
+                self._ready[key] = batch if key in wanted else clone_tensors(batch)  # which releases the shared memory
         self._ahead.subtract(node for node, _ in keys)
         return [self._ready.pop(key) for key in keys]
 

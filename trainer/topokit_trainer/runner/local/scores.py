@@ -17,8 +17,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from topokit_trainer.common.seeding import seeded
-from topokit_trainer.runner.local.calls import Batch, autocast_context, call_model, cloned
+from topokit_trainer.common.seeding import seeded_global_rngs
+from topokit_trainer.runner.local.calls import Batch, autocast_context, call_model, clone_tensors
 from topokit_trainer.runner.local.copies import ModelCopier
 from topokit_trainer.runner.local.losses import Loss, cross_entropy, logits_of, possible_class_axes
 
@@ -41,35 +41,35 @@ class Scorer:
         self.copier = copier
         self.device = device
         self.autocast = autocast
-        self.reading: PredictionLayout | None = None  # None if the targets are not classes
+        self.layout: PredictionLayout | None = None  # None if the targets are not classes
         self.has_tokens = False
         self._is_differentiable = False
 
-    def inspect(self, batch: Batch, logits: Any) -> None:
+    def detect_layout(self, batch: Batch, logits: Any) -> None:
         """Detect how the loss pairs logits with targets."""
         classes = self.loss.prepared(batch[1])
         if not isinstance(logits, Tensor) or not isinstance(classes, Tensor):
             return
         if self.loss.threshold is not None:
-            self.reading = _flatten_binary
+            self.layout = _flatten_binary
         elif classes.is_floating_point() or logits.ndim != classes.ndim + 1 or logits.numel() == classes.numel():
             return
         elif classes.shape == logits.shape[:1] == batch[1].shape[:1]:
-            self.reading = _flatten_classes_last
+            self.layout = _flatten_classes_last
         else:
             layouts = (_detect_layout(slopes, classes.long()) for slopes in self._logit_gradients(batch, logits))
-            self.reading = next(filter(None, layouts), None)
-            self.has_tokens = self.reading is not None and batch[1].ndim == 2
+            self.layout = next(filter(None, layouts), None)
+            self.has_tokens = self.layout is not None and batch[1].ndim == 2
 
-    def counted(self, batch: Batch, logits: Tensor, loss: float) -> tuple[Tensor | None, int]:
+    def find_counted_predictions(self, batch: Batch, logits: Tensor, loss: float) -> tuple[Tensor | None, int]:
         """Return which predictions of a batch the loss counts for any model (None if unknown), and how many.
 
         `logits` and `loss` are those of one model.
         """
-        assert self.reading is not None
+        assert self.layout is not None
         targets = self.loss.prepared(batch[1])
-        rows, classes = self.reading(logits, targets)
-        if self.reading is _flatten_binary and not ((classes == 0) | (classes == 1)).all():
+        rows, classes = self.layout(logits, targets)
+        if self.layout is _flatten_binary and not ((classes == 0) | (classes == 1)).all():
             return None, len(classes)
         is_class = _is_valid_class(classes.long(), max(2, rows.shape[1]))
         is_labelled = classes.long() != IGNORE_INDEX
@@ -79,7 +79,7 @@ class Scorer:
         masks = []
         counted = torch.zeros_like(is_class)
         for slopes in self._logit_gradients(batch, logits):
-            masks.append(self.reading(slopes, targets)[0].ne(0).any(1) & is_labelled)
+            masks.append(self.layout(slopes, targets)[0].ne(0).any(1) & is_labelled)
             counted |= masks[-1]
             if counted.equal(is_class) and counted.any():
                 return everything
@@ -97,9 +97,9 @@ class Scorer:
         return counted, int(counted.sum())
 
     def scores(self, logits: Tensor, targets: Tensor, counted: Tensor) -> tuple[float, float]:
-        """Return the accuracy, and for tokens the cross entropy, of the `counted` predictions."""
-        assert self.reading is not None
-        logits, targets = self.reading(logits, self.loss.prepared(targets))
+        """Return the accuracy, and for tokens the cross entropy, of the predictions that count."""
+        assert self.layout is not None
+        logits, targets = self.layout(logits, self.loss.prepared(targets))
         if not counted.all():
             logits = logits[counted]
             targets = targets[counted]
@@ -131,13 +131,13 @@ class Scorer:
         noise = torch.rand(real.shape, generator=torch.Generator().manual_seed(0), device="cpu")
         yield (0.49 + 0.02 * noise).to(real)
         yield real
-        class_axis = 1 if self.reading is _flatten_classes_second else -1
+        class_axis = 1 if self.layout is _flatten_classes_second else -1
         yield real.roll(1, class_axis)  # a right prediction may have no gradient
 
     def _logit_gradient_at(self, batch: Batch, point: Tensor | float) -> Tensor | None:
         """Return the loss's gradient at some logits, or at a scale of the weights. None if the logits are unused."""
-        inputs, targets = cloned(batch)
-        with torch.enable_grad(), seeded(0, self.device):
+        inputs, targets = clone_tensors(batch)
+        with torch.enable_grad(), seeded_global_rngs(0, self.device):
             if isinstance(point, Tensor):
                 logits = point.detach().requires_grad_()
                 outputs = logits.clone()  # a loss may change them in place
@@ -164,7 +164,7 @@ class Scorer:
 
     @cached_property
     def _probe_model(self) -> nn.Module:
-        return self.copier.sharing({name: x.clone() for name, x in self._initial_weights.items()}).eval()
+        return self.copier.copy_sharing({name: x.clone() for name, x in self._initial_weights.items()}).eval()
 
 
 def _is_valid_class(targets: Tensor, classes: int) -> Tensor:

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from topokit.matrix import IntArray
-from topokit_trainer.common.mixing.cpu_kernels import ONE, ZERO, compile_kernel, inlined
+from topokit_trainer.common.mixing.cpu_kernels import ONE, ZERO, compile_kernel, njit_inline
 
 U = np.uint64  # numba would turn a mix of signed and unsigned numbers into floats
 HALF_WORD_BITS = U(32)
@@ -20,24 +20,24 @@ KEY_WORDS = 4  # of a key, with 32 bits each
 PCG_MULTIPLIER = U(0x2360ED051FC65DA4), U(0x4385DF649FCCF645)  # numbers of 128 bits are pairs (high, low)
 
 
-@inlined
+@njit_inline
 def _xorshift16(value: Any) -> Any:
     return (value & LOW_32_BITS) ^ ((value & LOW_32_BITS) >> U(16))
 
 
-@inlined
+@njit_inline
 def _hash_word(value: Any, salt: Any, factor: int) -> tuple[Any, Any]:
     following = salt * U(factor)
     return _xorshift16((value ^ salt) * following), following
 
 
-@inlined
+@njit_inline
 def _add_128_bit(a: Any, b: Any) -> tuple[Any, Any]:
     low = a[1] + b[1]
     return a[0] + b[0] + U(low < b[1]), low
 
 
-@inlined
+@njit_inline
 def _advance_pcg(state: Any, increment: Any) -> Any:
     a, b = state[1], PCG_MULTIPLIER[1]
     middle = (a >> HALF_WORD_BITS) * (b & LOW_32_BITS) + ((a & LOW_32_BITS) * (b & LOW_32_BITS) >> HALF_WORD_BITS)
@@ -49,7 +49,7 @@ def _advance_pcg(state: Any, increment: Any) -> Any:
     return _add_128_bit((carry + state[0] * b + a * PCG_MULTIPLIER[0], a * b), increment)
 
 
-@inlined
+@njit_inline
 def _seed_pcg(key: Any, pool: Any, seed: Any) -> tuple[Any, Any]:
     """Return the state and the increment of PCG64. `pool` and `seed` are scratch space."""
     salt = U(0x43B0D7E5)

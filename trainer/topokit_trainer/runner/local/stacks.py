@@ -17,13 +17,18 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from topokit.errors import InputError, listed
-from topokit_trainer.common.batches import grouped
+from topokit.errors import InputError, join_with_and
+from topokit_trainer.common.batches import group_by
 from topokit_trainer.common.messages import warn
-from topokit_trainer.common.parameters.layout import Layout, Roles
+from topokit_trainer.common.parameters.layout import Layout, MatrixClassifier
 from topokit_trainer.common.parameters.rows import real_values
-from topokit_trainer.common.parameters.untrained import NAMED, Kind, kinds_of, warn_of_misfit
-from topokit_trainer.common.seeding import CPU, generator_states, seeded
+from topokit_trainer.common.parameters.untrained import (
+    MAX_LISTED_TENSORS,
+    Kind,
+    classify_untrained_tensors,
+    warn_state_may_not_fit_mean,
+)
+from topokit_trainer.common.seeding import CPU, generator_states, seeded_global_rngs
 from topokit_trainer.common.torch_private import persistent_buffers
 from topokit_trainer.runner.local.calls import call_model
 from topokit_trainer.runner.local.copies import ModelCopier
@@ -40,12 +45,12 @@ class ModelTraits(NamedTuple):
 
 def detect_model_traits(model: nn.Module, inputs: Any, copier: ModelCopier | None = None) -> ModelTraits:
     """Detect a model's side effects by running one forward pass of a copy in training mode."""
-    trial = (copier or ModelCopier(model)).independent().train()
+    trial = (copier or ModelCopier(model)).independent_copy().train()
     for parameter in trial.parameters():
         if parameter.requires_grad:
             parameter.detach().add_(0.01)  # a moving average of the weights changes only once they have changed
     device = next((p.device for p in trial.parameters()), CPU)
-    with seeded(0, device), torch.no_grad():
+    with seeded_global_rngs(0, device), torch.no_grad():
         states = generator_states(device)
         call_model(trial, inputs)
         is_random = states != generator_states(device)
@@ -135,7 +140,7 @@ class NodeStacks:
             raise InputError(f"parameter {empty[0]} has no elements; remove it, or freeze it")
         for is_local, (group, names) in product((False, True), enumerate(groups)):
             chosen = [name for name in names if (name in local) == is_local]
-            for same_dtype in grouped(chosen, lambda name: (parameters[name].dtype, parameters[name].device)):
+            for same_dtype in group_by(chosen, lambda name: (parameters[name].dtype, parameters[name].device)):
                 self._add_stack({name: real_values(parameters[name]) for name in same_dtype}, group, copies)
         if not self.all_stacks:
             raise InputError("the model has no parameters to train")
@@ -167,7 +172,7 @@ class NodeStacks:
     def _add_buffers(self, names: Sequence[str], local: Collection[str]) -> None:
         model = self.template
         untrained = _untrained_tensors(model)
-        kinds = kinds_of(model, {attrgetter(slot.name)(model) for slot in self.all_slots})
+        kinds = classify_untrained_tensors(model, {attrgetter(slot.name)(model) for slot in self.all_slots})
         saved = _saved_untrained_tensors(model).keys() - local
         self.buffers = {name: torch.stack([untrained[name].detach()] * self.rows) for name in names}
         self.kinds = {name: kinds[untrained[name]] for name in names}
@@ -206,7 +211,7 @@ class NodeStacks:
 
     def layout(self) -> Layout:
         """Return the layout of the virtual nodes' parameters."""
-        roles = Roles(self.template)
+        roles = MatrixClassifier(self.template)
         entries = []
         for slot in self.slots:
             parameter = attrgetter(slot.name)(self.template)  # scripted modules lack `get_parameter`
@@ -230,7 +235,7 @@ class NodeStacks:
 
     def _add_module(self, row: int) -> None:
         values = self._views_of_row(self.all_stacks, row)
-        module = self.copier.sharing(values | {name: rows[row] for name, rows in self.buffers.items()})
+        module = self.copier.copy_sharing(values | {name: rows[row] for name, rows in self.buffers.items()})
         parameters = dict(module.named_parameters())
         for name, gradient in self._views_of_row(self.all_gradients, row).items():
             parameters[name].grad = gradient
@@ -276,7 +281,7 @@ class NodeStacks:
     def warn_of_misfit(self) -> None:
         """Warn if the averaged model has state of the first node. Call this if the nodes' parameters differ."""
         if names := [name for name in self.followed if self.buffers[name].is_floating_point()]:
-            warn_of_misfit(names, "the first node")
+            warn_state_may_not_fit_mean(names, "the first node")
 
     def _copy_untracked_changes(self, module: nn.Module, own: dict[str, Tensor]) -> None:
         """Give `module` the first node's values of the tensors that have changed, although they have no rows."""
@@ -289,7 +294,8 @@ class NodeStacks:
         if new := [name for name in late if name not in self._changed_late]:
             self._changed_late.update(new)
             warn(
-                f"training has changed {listed(new, NAMED)}, which the first forward pass did not. The nodes of a "
+                f"training has changed {join_with_and(new, MAX_LISTED_TENSORS)}, which the first forward pass did not. "
+                "The nodes of a "
                 "process share such state, other processes do not get it, and a resumed run loses it; the averaged "
                 "model has the values of the first node. Train this model in your own loop, with GossipMixer"
             )

@@ -10,15 +10,15 @@ import torch
 from torch import Tensor
 
 from topokit.errors import InputError, TopokitError
-from topokit_trainer.common.seeding import generator_states, seeded
-from topokit_trainer.runner.local.calls import Batch, ModelArguments, autocast_context, cloned, outputs_of
+from topokit_trainer.common.seeding import generator_states, seeded_global_rngs
+from topokit_trainer.runner.local.calls import Batch, ModelArguments, autocast_context, clone_tensors, run_forward
 from topokit_trainer.runner.local.copies import CREATE_MODEL_ADVICE, ModelCopier
 from topokit_trainer.runner.local.forms import NO_TARGETS_MESSAGE, lacks_targets
 from topokit_trainer.runner.local.losses import Loss
 from topokit_trainer.runner.local.stacks import ModelTraits, detect_model_traits
 
 
-def try_model(
+def check_model_on_batch(
     copier: ModelCopier,
     batch: Batch,
     choose_loss: Callable[[Any, Batch], Loss],
@@ -26,18 +26,18 @@ def try_model(
     autocast: bool = False,
 ) -> tuple[ModelTraits, Loss]:
     """Compute a gradient with a copy of the model. Return the model's traits, and ``choose_loss(outputs, batch)``."""
-    inputs, targets = cloned(batch)
-    model = copier.independent()
+    inputs, targets = clone_tensors(batch)
+    model = copier.independent_copy()
     advice = ""
     if copier.may_refer_to_template:
         advice = f". If its hooks or lambdas refer to the model, {CREATE_MODEL_ADVICE}"
     copier.template.zero_grad()
-    with seeded(0, device), torch.enable_grad():
+    with seeded_global_rngs(0, device), torch.enable_grad():
         states = generator_states(device)
         with _reraise_as_input_error(f"the model cannot process a batch {_describe_shape_or_type(inputs)}", advice):
             with autocast_context(device, autocast):
-                traits = detect_model_traits(copier.template, cloned(inputs), copier)
-            outputs = outputs_of(model, inputs, device, autocast)
+                traits = detect_model_traits(copier.template, clone_tensors(inputs), copier)
+            outputs = run_forward(model, inputs, device, autocast)
         loss = choose_loss(outputs, batch)
         with _reraise_as_input_error(
             f"the loss ({loss.name}) fails for outputs {_describe_shape_or_type(outputs)} and "

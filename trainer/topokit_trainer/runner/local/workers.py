@@ -18,7 +18,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset, get_worker_info
 
 from topokit.errors import InputError
-from topokit.system.garbage import collector_paused
+from topokit.system.garbage import garbage_collector_paused
 
 Task = Callable[[Any], Any]  # it is pickled, and called in a worker
 
@@ -54,7 +54,7 @@ class Workers:
                 persistent_workers=True,
                 **self._options,
             )
-        with collector_paused():  # forked workers must not collect before `prepare`
+        with garbage_collector_paused():  # forked workers must not collect before `prepare`
             self._results = iter(self._loader)
 
     def __iter__(self) -> Workers:

@@ -9,7 +9,7 @@ from math import floor, log10
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.problem_specs import PROBLEMS, parse_problem
+from topokit_trainer.runner.problem_specs import PROBLEM_SETTINGS, parse_problem
 from topokit_trainer.runner.problems.linear import Linear
 from topokit_trainer.runner.problems.loading import load_problem, problem_cache_key
 from topokit_trainer.runner.problems.quadratic import Quadratic
@@ -22,9 +22,7 @@ UNSCALED_FEATURES_CURVATURE = 1e4  # features of order 1 do not reach this curva
 _CURVATURE_CACHE: dict[object, float] = {}  # a sweep asks several times for each run
 
 
-def with_default_rate(
-    config: TrainConfig, schedule: Schedule, optimizer: object = None
-) -> tuple[TrainConfig, list[str]]:
+def with_default_lr(config: TrainConfig, schedule: Schedule, optimizer: object = None) -> tuple[TrainConfig, list[str]]:
     """Return the settings with the rate that the run uses, and notes. A rate that was passed never changes.
 
     `optimizer` is the script's own, if it has passed one. That has its own rate.
@@ -32,10 +30,10 @@ def with_default_rate(
     Examples
     --------
     >>> from topokit import design
-    >>> with_default_rate(TrainConfig(problem="quadratic:smoothness=20"), design("ring", 4))[0].lr
+    >>> with_default_lr(TrainConfig(problem="quadratic:smoothness=20"), design("ring", 4))[0].lr
     0.02
     """
-    is_built_in = config.problem and parse_problem(config.problem)[0] in PROBLEMS
+    is_built_in = config.problem and parse_problem(config.problem)[0] in PROBLEM_SETTINGS
     # The steps of Adam do not grow with the curvature.
     if config.lr is not DEFAULT_LR or not is_built_in or config.optimizer != "sgd" or optimizer:
         return config, []
@@ -43,7 +41,7 @@ def with_default_rate(
     if DEFAULT_LR * curvature <= MAX_LR_TIMES_CURVATURE:
         return config, []
     rate = _round_down_to_1_2_5(MAX_LR_TIMES_CURVATURE / curvature)
-    if stored_rate(config) == DEFAULT_LR:
+    if stored_lr(config) == DEFAULT_LR:
         return config, [f"the run keeps its stored --lr {DEFAULT_LR}; a new run would use {rate:g}"]
     note = f"the default --lr is {rate:g}, because the problem's curvature reaches {curvature:.3g}"
     if config.data_path is not None and curvature > UNSCALED_FEATURES_CURVATURE:
@@ -70,7 +68,7 @@ def _round_down_to_1_2_5(rate: float) -> float:
     return max(candidate for candidate in candidates if candidate <= rate)
 
 
-def stored_rate(config: TrainConfig) -> float | None:
+def stored_lr(config: TrainConfig) -> float | None:
     """Return the rate of the run that this one continues. Up to topokit 0.8, the default was 0.1 for all problems."""
     stored = StoredRun.to_resume(config.out, config.overwrite)
     if stored is not None:

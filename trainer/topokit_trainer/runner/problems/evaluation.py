@@ -12,13 +12,13 @@ from torch import Tensor
 from topokit.errors import InputError
 from topokit.matrix import FloatArray
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.seeding import seeded
+from topokit_trainer.common.seeding import seeded_global_rngs
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local.stacks import NodeStacks
 from topokit_trainer.runner.problems.gradients import as_array
 from topokit_trainer.runner.problems.problem import Problem
-from topokit_trainer.runner.record.estimates import EXACT, SampleSizes
-from topokit_trainer.runner.record.evaluation import Averages, EvaluationFunction, own_metrics
+from topokit_trainer.runner.record.estimates import FULL_TEST_SET, SampleSizes
+from topokit_trainer.runner.record.evaluation import AveragingWeights, EvaluationFunction, compute_user_metrics
 from topokit_trainer.runner.record.telemetry import Metrics
 
 
@@ -37,7 +37,7 @@ class ProblemEvaluator:
         self.problem = problem
         self.stacks = stacks
         self.world = world
-        self.average = stacks.copier.independent()
+        self.average = stacks.copier.independent_copy()
         self.own: EvaluationFunction | None = None
         self.outcomes: dict[str, int | None] = {}
         self._nodes = nodes
@@ -47,13 +47,13 @@ class ProblemEvaluator:
         else:
             self._minimum = problem.loss_and_gradient(problem.optimum, nodes)[0]
 
-    def sizes_at(self, step: int, config: TrainConfig, nodes: int, averages: int = 1) -> SampleSizes:
+    def sample_sizes_at(self, step: int, config: TrainConfig, nodes: int, averages: int = 1) -> SampleSizes:
         """Return that every evaluation is exact."""
-        return EXACT
+        return FULL_TEST_SET
 
     @np.errstate(over="ignore", invalid="ignore")
-    @seeded(0)  # for a user's function that draws random numbers
-    def __call__(self, averages: Averages, sizes: SampleSizes = EXACT) -> Mapping[str, Metrics]:
+    @seeded_global_rngs(0)  # for a user's function that draws random numbers
+    def __call__(self, averages: AveragingWeights, sizes: SampleSizes = FULL_TEST_SET) -> Mapping[str, Metrics]:
         """Return the metrics of each averaged model."""
         metrics: dict[str, Metrics] = {}
         for name, weights in averages.items():
@@ -77,7 +77,7 @@ class ProblemEvaluator:
         return metrics
 
     @np.errstate(over="ignore", invalid="ignore")
-    def new_outcomes(self, averages: Averages, step: int, config: TrainConfig) -> dict[str, int | None]:
+    def new_outcomes(self, averages: AveragingWeights, step: int, config: TrainConfig) -> dict[str, int | None]:
         """Return what this step adds to `outcomes`."""
         outcomes: dict[str, int | None] = {}
         optimum = self.problem.optimum
@@ -91,7 +91,7 @@ class ProblemEvaluator:
                     outcomes[name] = step
         return outcomes
 
-    def _rms_distance(self, point: FloatArray | float, averages: Averages, name: str) -> float:
+    def _rms_distance(self, point: FloatArray | float, averages: AveragingWeights, name: str) -> float:
         """Return the root mean square distance from a point, of all nodes or of one of several teams."""
         rows = as_array(self.stacks.stacks[0])
         if len(averages) > 1:
@@ -114,6 +114,8 @@ class ProblemEvaluator:
         self.average.get_parameter("x").detach().copy_(torch.from_numpy(mean))
         return mean
 
-    def own_figures(self, taken: Collection[str], sizes: SampleSizes = EXACT) -> dict[str, float]:
+    def validation_and_user_metrics(
+        self, taken: Collection[str], sizes: SampleSizes = FULL_TEST_SET
+    ) -> dict[str, float]:
         """Return the metrics of the user's `evaluate` function."""
-        return own_metrics(self.own, self.average, taken)
+        return compute_user_metrics(self.own, self.average, taken)

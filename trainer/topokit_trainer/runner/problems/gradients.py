@@ -15,7 +15,7 @@ from scipy.special import ndtri
 from torch import Tensor, nn
 
 from topokit.matrix import FloatArray, IntArray
-from topokit_trainer.common.seeding import keyed_generator, keyed_seed, seeded
+from topokit_trainer.common.seeding import keyed_generator, keyed_seed, seeded_global_rngs
 from topokit_trainer.runner.local.fingerprint import Fingerprint
 from topokit_trainer.runner.local.stacks import NodeStacks
 from topokit_trainer.runner.problems.linear import Linear
@@ -150,7 +150,7 @@ class ProblemGradients:
         seeding: AbstractContextManager[Any] = nullcontext()
         if self.is_random:
             first_node = self._nodes[nodes][0, 0]
-            seeding = seeded(keyed_seed(self._seed, "problem", first_node, numbers[0]))
+            seeding = seeded_global_rngs(keyed_seed(self._seed, "problem", first_node, numbers[0]))
         with seeding:
             gradients = problem.checked_gradients(as_array(x), self._batch_index(nodes, numbers))
         if problem.sigma:

@@ -20,12 +20,12 @@ from torch.utils.data import TensorDataset
 from topokit.errors import InputError
 from topokit.matrix import FloatArray, IntArray
 from topokit.schedule import Schedule
-from topokit_trainer.common.seeding import import_seeded, keyed_generator, keyed_seed, seeded
+from topokit_trainer.common.seeding import import_with_fixed_seed, keyed_generator, keyed_seed, seeded_global_rngs
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local.data import Data, partition
-from topokit_trainer.runner.local.own_split import own_split
+from topokit_trainer.runner.local.own_split import split_by_partition_file
 from topokit_trainer.runner.option_values import PARTITIONS
-from topokit_trainer.runner.problem_specs import OWN, PROBLEMS, parse_problem
+from topokit_trainer.runner.problem_specs import PROBLEM_SETTINGS, USER_PROBLEM_NAME, parse_problem
 from topokit_trainer.runner.problems.linear import LOSSES, Linear
 from topokit_trainer.runner.problems.problem import ARRAY_SIZE_LIMIT, Problem
 from topokit_trainer.runner.problems.quadratic import Quadratic
@@ -42,9 +42,9 @@ def load_problem(
     config: TrainConfig, schedule: Schedule, given: ProblemLike | None = None
 ) -> tuple[Problem, list[str]]:
     """Return the run's problem, and notes for the user."""
-    name, settings = parse_problem(config.problem or OWN)
-    if name not in PROBLEMS:
-        source = given if name == OWN else import_seeded(name, "--problem")
+    name, settings = parse_problem(config.problem or USER_PROBLEM_NAME)
+    if name not in PROBLEM_SETTINGS:
+        source = given if name == USER_PROBLEM_NAME else import_with_fixed_seed(name, "--problem")
         return _build_user_problem(source, schedule.nodes, config.seed), []
     if name == "quadratic":
         return Quadratic(schedule.nodes, config.seed, **settings), []
@@ -64,7 +64,7 @@ def problem_cache_key(config: TrainConfig, schedule: Schedule) -> object:
 
 def _build_user_problem(problem: Any, nodes: int, seed: int) -> Problem:
     if _accepts_arguments(problem, nodes):
-        with seeded(keyed_seed(seed, "data")):  # all ranks and every resumed run must draw the same problem
+        with seeded_global_rngs(keyed_seed(seed, "data")):  # all ranks and every resumed run must draw the same problem
             problem = problem(nodes)
     if not isinstance(problem, Problem):
         raise InputError(
@@ -152,7 +152,7 @@ def _split_among_nodes(
     labels = TensorDataset(torch.zeros(len(targets), 1), torch.from_numpy(targets))
     if config.partition not in PARTITIONS:
         any_size = replace(config, problem=None, batch_size=1)  # batches with replacement fit a share of any size
-        return own_split(Data(labels, labels), schedule, any_size)
+        return split_by_partition_file(Data(labels, labels), schedule, any_size)
     if len(targets) < schedule.nodes:
         raise InputError(f"{len(targets)} samples are too few for {schedule.nodes} nodes")
     left_out = len(targets) % schedule.nodes

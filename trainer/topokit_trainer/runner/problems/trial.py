@@ -9,7 +9,7 @@ import numpy as np
 
 from topokit.errors import InputError
 from topokit.matrix import FloatArray
-from topokit_trainer.common.seeding import seeded
+from topokit_trainer.common.seeding import seeded_global_rngs
 from topokit_trainer.runner.problems.problem import Problem
 
 RandomSource = Literal["none", "global", "own"]  # the generators from which a function draws
@@ -29,13 +29,13 @@ RANDOM_SOURCE_NOTES = {
 def detect_random_source(problem: Problem, nodes: int) -> RandomSource:
     """Return which generators make the gradients random. One that ignores the global seed is the function's own."""
     start = np.zeros(problem.dimension)
-    with seeded(0):
+    with seeded_global_rngs(0):
         first, second = (problem.gradients_at(start, nodes).copy() for _ in range(2))
     if not np.isfinite(first).all():
         raise InputError("the problem's gradients are not finite at the start, x = 0")
     if _are_close(first, second):
         return "none"
-    with seeded(0):
+    with seeded_global_rngs(0):
         if _are_close(first, problem.gradients_at(start, nodes)):
             return "global"
         return "own"
@@ -51,7 +51,7 @@ def notes_on_optimum(problem: Problem, nodes: int, is_random: bool) -> list[str]
     optimum = problem.optimum
     if optimum is None:
         return []
-    with seeded(0):
+    with seeded_global_rngs(0):
         at_start = problem.gradients_at(np.zeros(problem.dimension), nodes)
         initial = np.linalg.norm(at_start.mean(axis=0))
         of_nodes = np.linalg.norm(at_start) / sqrt(nodes)

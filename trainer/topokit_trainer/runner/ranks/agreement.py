@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 from topokit.errors import TopokitError
 from topokit_trainer.common.ranks.peers import Peers
-from topokit_trainer.common.ranks.waits import name_ranks
-from topokit_trainer.common.ranks.world import AGAIN
+from topokit_trainer.common.ranks.waits import format_ranks
+from topokit_trainer.common.ranks.world import RESTART_ADVICE
 
 PROBE_INTERVAL_SECONDS = 0.05  # seconds between two liveness probes
 
@@ -101,7 +101,8 @@ class SurvivorAgreement:
                 continue
             if all(self._group_of(other) == group and self._generation_of(other) == theirs for other in group):
                 raise TopokitError(
-                    f"rank {self.peers.rank} was silent for too long, and the others continue without it; {AGAIN}"
+                    f"rank {self.peers.rank} was silent for too long, and the others continue without it; "
+                    f"{RESTART_ADVICE}"
                 )
 
     def _require_quorum(self, survivors: Sequence[int], members: Sequence[int]) -> None:
@@ -116,8 +117,8 @@ class SurvivorAgreement:
         if is_majority or wins_tie:
             return
         raise TopokitError(
-            f"of {len(members)} ranks, only {name_ranks(survivors)} can be reached from here, too few to continue; the "
-            f"unreachable ranks may still be training; if they have stopped too, {AGAIN}"
+            f"of {len(members)} ranks, only {format_ranks(survivors)} can be reached from here, too few to continue; "
+            f"the unreachable ranks may still be training; if they have stopped too, {RESTART_ADVICE}"
         )
 
     def _other_ranks(self, members: Sequence[int]) -> list[int]:

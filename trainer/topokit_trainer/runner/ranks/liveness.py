@@ -14,12 +14,18 @@ import torch
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from topokit_trainer.common.ranks.liveness import Liveness
-from topokit_trainer.common.ranks.peers import POLL
-from topokit_trainer.common.ranks.run_store import FAILED, gather
-from topokit_trainer.common.ranks.waits import name_ranks
-from topokit_trainer.common.ranks.world import BrokenOffError, PeerLostError, World, reason_of, using_store
+from topokit_trainer.common.ranks.peers import POLL_SECONDS
+from topokit_trainer.common.ranks.run_store import FAILURE_KEY, gather
+from topokit_trainer.common.ranks.waits import format_ranks
+from topokit_trainer.common.ranks.world import (
+    CollectiveFailedError,
+    PeerLostError,
+    World,
+    backend_error_reason,
+    using_store,
+)
 
-ROLL_CALL = 3.0  # seconds to wait for a lost rank's process to exit, and for the other ranks to check in
+ROLL_CALL_SECONDS = 3.0  # seconds to wait for a lost rank's process to exit, and for the other ranks to check in
 
 
 @contextmanager
@@ -52,33 +58,33 @@ def explain_failures(world: World) -> Iterator[None]:
         yield
     except PeerLostError as error:
         try:
-            cause = store.compare_set(FAILED, "", _find_failure_cause(world, store, error.late)).decode()
+            cause = store.compare_set(FAILURE_KEY, "", _find_failure_cause(world, store, error.late)).decode()
         except RuntimeError:
             cause = "the launcher, or the rank that hosted the rendezvous store, is lost"
             if world.liveness is not None and (lost := world.liveness.lost_after_error()):
                 cause = _describe_lost_ranks(lost)
-        raise BrokenOffError(error.sentence(cause)) from error
+        raise CollectiveFailedError(error.sentence(cause)) from error
     except BaseException as error:
         with suppress(RuntimeError):  # the store may be gone, if rank 0 hosted it and has exited
-            store.compare_set(FAILED, "", f"rank {world.rank}: {reason_of(error)}")
+            store.compare_set(FAILURE_KEY, "", f"rank {world.rank}: {backend_error_reason(error)}")
         raise
 
 
 def _find_failure_cause(world: World, store: Store, timed_out: bool) -> str:
     """Describe the cause of a failure: the ranks whose processes have exited, or else the ranks that do not answer."""
     store.set(f"here {world.rank}", "")
-    until = time.monotonic() + ROLL_CALL
+    until = time.monotonic() + ROLL_CALL_SECONDS
     silent = [rank for rank in range(world.size) if rank != world.rank]
-    while silent and time.monotonic() < until and not store.check([FAILED]):
+    while silent and time.monotonic() < until and not store.check([FAILURE_KEY]):
         if world.liveness is not None:
             ended = world.liveness.lost() or world.liveness.left()  # a rank may have left because another was lost
             if dead := [rank for rank in silent if rank in ended]:
                 return _describe_lost_ranks(dead)
         silent = [rank for rank in silent if not store.check([f"here {rank}"])]
-        time.sleep(POLL)
+        time.sleep(POLL_SECONDS)
     if silent:
         verb = "do" if len(silent) > 1 else "does"
-        return f"{name_ranks(silent)} {verb} not answer"
+        return f"{format_ranks(silent)} {verb} not answer"
     if timed_out:
         return "a rank took longer than --timeout"
     return "a connection between ranks broke"
@@ -86,4 +92,4 @@ def _find_failure_cause(world: World, store: Store, timed_out: bool) -> str:
 
 def _describe_lost_ranks(ranks: list[int]) -> str:
     verb = "are" if len(ranks) > 1 else "is"
-    return f"{name_ranks(ranks)} {verb} lost"
+    return f"{format_ranks(ranks)} {verb} lost"

@@ -22,12 +22,12 @@ from typing import Any, Literal, NamedTuple
 from topokit.errors import InputError, TopokitError, count
 from topokit.matrix import FloatArray
 from topokit.network import Host, Link, Network, Site, message_seconds
-from topokit.network.parts import RESERVED
+from topokit.network.parts import RESERVED_HOST_NAMES
 from topokit.network.sites import find_sites
-from topokit_trainer.common.batches import grouped
-from topokit_trainer.common.ranks.world import BrokenOffError, PeerLostError, World, reason_of
+from topokit_trainer.common.batches import group_by
+from topokit_trainer.common.ranks.world import CollectiveFailedError, PeerLostError, World, backend_error_reason
 from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.ranks.probes import MIN_ROUND_TRIPS_PER_MESSAGE, Flow, LinkTiming, Probes
+from topokit_trainer.runner.ranks.probes import MIN_ROUND_TRIPS_PER_MESSAGE, Flow, LinkTiming, NetworkProbes
 from topokit_trainer.runner.ranks.process_group import open_world
 
 TARGET_MESSAGE_SECONDS = 0.2  # the target transfer time of the largest test message, if the time limit allows it
@@ -125,21 +125,21 @@ def run_measurement(
     config = TrainConfig(device=settings.device, backend=settings.backend, timeout=settings.timeout)
     try:
         with open_world(config) as world:
-            with world.agreed():
+            with world.raising_on_all_ranks():
                 if world.rank == 0 and path is not None and not Path(path).parent.is_dir():
                     raise InputError(f"cannot write {path}: the folder {Path(path).parent} does not exist")
             cost = None if step is None else step(world)
             measurement = replace(measure(world, settings, report), step=cost)
-            with world.agreed():
+            with world.raising_on_all_ranks():
                 if world.rank == 0 and path is not None:
                     measurement.network.save(path)
             world.barrier()
-    except (RuntimeError, BrokenOffError) as error:
+    except (RuntimeError, CollectiveFailedError) as error:
         cause = error.__cause__ or error
         if isinstance(cause, PeerLostError):
             reason = cause.reason
         else:
-            reason = reason_of(cause)
+            reason = backend_error_reason(cause)
         raise TopokitError(
             f"measuring failed: a rank is lost, or took longer than --timeout ({reason}); start all ranks again"
         ) from error
@@ -157,7 +157,7 @@ def measure(world: World, settings: MeasureSettings, report: Callable[[str], Non
     ]
     seconds = _affordable_message_seconds(len(steps), len(hosts), settings)
     size = MAX_MESSAGE_BYTES if settings.size is None else settings.size
-    probes = Probes(world, settings.repeats, size)
+    probes = NetworkProbes(world, settings.repeats, size)
     planned = _estimate_total_seconds(len(steps), len(hosts), settings.repeats, seconds)
     say(
         f"{world.size} ranks on {count(len(hosts), 'host')}: about {planned:.0f} s, or less if --size limits the "
@@ -183,14 +183,14 @@ def measure(world: World, settings: MeasureSettings, report: Callable[[str], Non
     fabric = _measure_fabric(loaded, probes, seconds, size)
     overhead = _measure_overhead(world.size, probes)
     network = replace(loaded, fabric=_round_rate(fabric), overhead=_round_significant(overhead))
-    measurement: Measurement = world.first(
+    measurement: Measurement = world.value_of_rank_0(
         Measurement(network, time.monotonic() - start, _notes_on_network(world, fabric))
     )
     return measurement
 
 
 def _measure_between_sites(
-    network: Network, pairs: Sequence[Pair], probes: Probes, seconds: float, limit: float
+    network: Network, pairs: Sequence[Pair], probes: NetworkProbes, seconds: float, limit: float
 ) -> dict[Pair, LinkTiming]:
     """Time one pair of ranks alone for every two sites, and use the result for all pairs between those sites.
 
@@ -261,10 +261,10 @@ def _locate_this_rank() -> RankLocation:
 def _group_ranks_by_host(places: Sequence[RankLocation]) -> dict[str, list[int]]:
     """Group the ranks by host, and return the groups under unique host names."""
     named: dict[str, list[int]] = {}
-    for ranks in grouped(range(len(places)), lambda rank: places[rank].card_id):
+    for ranks in group_by(range(len(places)), lambda rank: places[rank].card_id):
         host_name = places[ranks[0]].host_name
         plain = "".join(c if c.isalnum() or c in "-_" else "-" for c in host_name) or "host"
-        if plain.isdecimal() or plain in RESERVED:
+        if plain.isdecimal() or plain in RESERVED_HOST_NAMES:
             base = f"host-{plain}"
         else:
             base = plain
@@ -297,7 +297,7 @@ def _affordable_message_seconds(steps: int, hosts: int, settings: MeasureSetting
 
 
 def _measure_idle_links(
-    probes: Probes, steps: Sequence[Sequence[Pair]], seconds: float, limit: float, say: Callable[[str], None]
+    probes: NetworkProbes, steps: Sequence[Sequence[Pair]], seconds: float, limit: float, say: Callable[[str], None]
 ) -> dict[Pair, LinkTiming]:
     own_times: dict[Pair, LinkTiming] = {}
     world = probes.world
@@ -310,7 +310,7 @@ def _measure_idle_links(
                 own_times[sender, receiver] = probes.measure_pair(receiver, seconds)
             elif world.rank == receiver:
                 probes.answer_pair_measurement(sender)
-        if world.first(time.monotonic() - start > limit):
+        if world.value_of_rank_0(time.monotonic() - start > limit):
             raise InputError(
                 f"the links are too slow to measure in time: the first {k + 1} of {len(steps)} steps took more than "
                 f"{limit:g} s; increase --time-limit or start fewer ranks"
@@ -329,7 +329,7 @@ def _build_links(hosts: dict[str, list[int]], idle_times: dict[Pair, LinkTiming]
     return tuple(sorted(links, key=lambda link: isinstance(link.source, int)))
 
 
-def _measure_hosts(network: Network, probes: Probes, seconds: float, size: float) -> Network:
+def _measure_hosts(network: Network, probes: NetworkProbes, seconds: float, size: float) -> Network:
     """Measure each host's capacity under load: sending, receiving, both at once, and between its own ranks."""
     hosts = []
     for k, host in enumerate(network.hosts):
@@ -349,7 +349,7 @@ def _measure_hosts(network: Network, probes: Probes, seconds: float, size: float
     return replace(network, hosts=tuple(hosts))
 
 
-def _measure_uplinks(network: Network, probes: Probes, seconds: float, size: float) -> Network:
+def _measure_uplinks(network: Network, probes: NetworkProbes, seconds: float, size: float) -> Network:
     """Measure the uplink of each site with several hosts: sending, receiving, and both at once."""
     sites = []
     for site in network.sites:
@@ -371,7 +371,7 @@ def _measure_uplinks(network: Network, probes: Probes, seconds: float, size: flo
 
 
 def _measure_rates_under_load(
-    network: Network, probes: Probes, pairs: list[Pair], seconds: float, size: float
+    network: Network, probes: NetworkProbes, pairs: list[Pair], seconds: float, size: float
 ) -> tuple[float, ...]:
     """Measure the send, receive and combined rates of a network card or uplink.
 
@@ -428,7 +428,7 @@ def _idle_link_rates(network: Network, flows: Sequence[Flow | Pair]) -> FloatArr
     return network.link([flow[0] for flow in flows], [flow[1] for flow in flows])[0]
 
 
-def _measure_fabric(network: Network, probes: Probes, seconds: float, size: float) -> float:
+def _measure_fabric(network: Network, probes: NetworkProbes, seconds: float, size: float) -> float:
     """Measure the total rate at which all hosts can send at once. Return infinity if only their cards limit it.
 
     Each host sends to one other host. In an all-to-all, congestion at the receivers would look like a slow switch.
@@ -447,7 +447,7 @@ def _measure_fabric(network: Network, probes: Probes, seconds: float, size: floa
     return math.inf
 
 
-def _measure_overhead(ranks: int, probes: Probes) -> float:
+def _measure_overhead(ranks: int, probes: NetworkProbes) -> float:
     """Measure the seconds that each additional message costs a rank. With k peers, a rank handles 2 k messages."""
     max_peers = min(MAX_LOAD_PEERS, ranks - 1)
     if max_peers < 2:

@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from topokit_trainer.common.ranks.watched import message_group
+from topokit_trainer.common.ranks.debug_tools import message_group
 from topokit_trainer.common.ranks.world import World
 
 FIRST_MESSAGE_BYTES = (
@@ -61,14 +61,14 @@ def estimate_bandwidth(sizes: Sequence[float], seconds: Sequence[float], constan
     return float(max_rate)
 
 
-class Probes:
+class NetworkProbes:
     """Times test messages between ranks. Each size is sent `repeats` times, and no message exceeds `largest` bytes."""
 
     def __init__(self, world: World, repeats: int, largest: float) -> None:
         self.world = world
         self.repeats = repeats
         self.largest = int(largest)
-        self._device = torch.device("cpu") if world.staged else world.device
+        self._device = torch.device("cpu") if world.stages_through_cpu else world.device
         self._outgoing = self._byte_buffer(FIRST_MESSAGE_BYTES)
         self._incoming = self._byte_buffer(FIRST_MESSAGE_BYTES)
 

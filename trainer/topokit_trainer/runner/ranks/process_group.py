@@ -19,8 +19,8 @@ from torch.distributed import PrefixStore, Store, TCPStore  # type: ignore[attr-
 from topokit.errors import InputError
 from topokit_trainer.common import torch_private
 from topokit_trainer.common.precision import tf32
-from topokit_trainer.common.ranks.default_group import backends_of, count_ranks, destroy_group, make_group
-from topokit_trainer.common.ranks.error_file import record_errors
+from topokit_trainer.common.ranks.default_group import backends_of, count_ranks, destroy_default_group, make_group
+from topokit_trainer.common.ranks.error_file import install_error_hook
 from topokit_trainer.common.ranks.interfaces import check_interface
 from topokit_trainer.common.ranks.routed_group import reachability_of
 from topokit_trainer.common.ranks.run_store import open_store
@@ -29,7 +29,7 @@ from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.ranks.liveness import watch_ranks
 
 
-def kind_of_device(config: TrainConfig) -> torch.device:
+def configured_device(config: TrainConfig) -> torch.device:
     """Return the configured device. The device has an index only if the configuration specifies one, as in cuda:1."""
     available = torch.cuda.is_available()
     # NumPy computes the gradients of a problem, so a GPU would only add copies.
@@ -50,7 +50,7 @@ def kind_of_device(config: TrainConfig) -> torch.device:
 
 
 def _device_of_rank(config: TrainConfig) -> torch.device:
-    device = kind_of_device(config)
+    device = configured_device(config)
     if device.type == "cuda" and device.index is None:
         local = os.environ.get("LOCAL_RANK")
         if local is None:
@@ -61,7 +61,7 @@ def _device_of_rank(config: TrainConfig) -> torch.device:
     return device
 
 
-def lines_on_device(config: TrainConfig, world: World, nodes: int) -> list[str]:
+def describe_device(config: TrainConfig, world: World, nodes: int) -> list[str]:
     """Say which device this rank uses, and how to use the machine's idle GPUs, unless the user has picked one."""
     if world.device.type != "cuda":
         return [f"device: {world.device}"]
@@ -90,7 +90,7 @@ def open_world(config: TrainConfig, grouped: bool = True) -> Iterator[World]:
 
     With ``grouped=False``, the ranks share only the store, so that each can leave and rejoin independently.
     """
-    record_errors()
+    install_error_hook()
     device = _device_of_rank(config)
     has_group = dist.is_initialized()
     size = count_ranks()
@@ -139,7 +139,7 @@ def _create_group_from_env(config: TrainConfig, device: torch.device) -> Iterato
         # There is no process group if ranks were lost and the survivors could not create a new one. After an error,
         # destroying an NCCL group may block on ranks that are gone, which would hide the error.
         if dist.is_initialized() and not (failed and world.backend == "nccl"):
-            destroy_group()
+            destroy_default_group()
 
 
 @contextmanager

@@ -30,7 +30,7 @@ from torch.distributed import PrefixStore, TCPStore  # type: ignore[attr-defined
 
 from topokit.errors import InputError, TopokitError
 from topokit.schedule import Schedule
-from topokit.schedule.survivors import Survivors
+from topokit.schedule.survivors import SurvivorRounds
 from topokit_trainer.common.ranks.peers import Peers
 from topokit_trainer.common.ranks.world import PeerLostError, World, collective, is_lost_contact
 from topokit_trainer.runner.config import TrainConfig
@@ -70,7 +70,11 @@ class Recovery:
     """
 
     def __init__(
-        self, schedule: Schedule, config: TrainConfig, world: World, adopt: Callable[[World, Survivors, float], None]
+        self,
+        schedule: Schedule,
+        config: TrainConfig,
+        world: World,
+        adopt: Callable[[World, SurvivorRounds, float], None],
     ) -> None:
         assert world.store is not None
         self.schedule = schedule
@@ -98,9 +102,9 @@ class Recovery:
     def round(self, act: Callable[[], None], values: Sequence[Tensor]) -> None:
         """Run a collective operation `act` that changes `values` in place.
 
-        If a rank is lost before `settle` returns, the values may be restored and the operation repeated.
+        If a rank is lost before `wait_for_commit` returns, the values may be restored and the operation repeated.
         """
-        self.settle()
+        self.wait_for_commit()
         self._operation = act
         self._values = values
         if values and [(x.shape, x.dtype) for x in values] != [(x.shape, x.dtype) for x in self._backups]:
@@ -114,10 +118,10 @@ class Recovery:
         """Run an operation that changes no values and can be repeated, and wait until it is committed."""
         results: list[Result] = []
         self.round(lambda: results.append(act()), ())
-        self.settle()
+        self.wait_for_commit()
         return results[-1]
 
-    def settle(self) -> bool:
+    def wait_for_commit(self) -> bool:
         """Wait until all ranks have committed the last operation, and return whether it had to be repeated.
 
         Call this before changing the values again.
@@ -180,7 +184,7 @@ class Recovery:
         rank_of = self._first_world.split(self.schedule.nodes).rank_of.tolist()
         lost = [node for node, rank in enumerate(rank_of) if rank not in self._members]
         self.world = world
-        self.adopt(world, Survivors(self.schedule, lost), time.perf_counter() - started)
+        self.adopt(world, SurvivorRounds(self.schedule, lost), time.perf_counter() - started)
         return done
 
     def _shut_down_connections(self) -> None:

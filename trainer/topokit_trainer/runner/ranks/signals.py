@@ -9,7 +9,7 @@ from threading import Event, current_thread, main_thread
 
 
 @contextmanager
-def stop_request(*numbers: int) -> Iterator[Event]:
+def catch_stop_signals(*numbers: int) -> Iterator[Event]:
     """Catch the given signals, and yield an event that is set when one arrives.
 
     A second signal raises `KeyboardInterrupt`. Outside the main thread, no handlers are installed.

@@ -24,15 +24,15 @@ from torch import Tensor, nn
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit.text.files import read_bytes, replacing
-from topokit_trainer.common.averaging.arithmetic import CURRENT, arithmetic_of
-from topokit_trainer.common.averaging.engine import Counts
+from topokit.text.files import open_atomic_write, read_bytes
+from topokit_trainer.common.averaging.arithmetic import CURRENT_ARITHMETIC, arithmetic_version_of
+from topokit_trainer.common.averaging.engine import TrafficCounts
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.compat.stored_runs import unsaved_link_groups
 from topokit_trainer.runner.config import TrainConfig, drop_unused_slowmo_defaults
 from topokit_trainer.runner.local.fingerprint import Fingerprint
-from topokit_trainer.runner.nodes import Losses, Nodes
+from topokit_trainer.runner.nodes import LossTotals, Nodes
 from topokit_trainer.runner.record.seed_draws import matching_stored_schedule
 from topokit_trainer.runner.record.telemetry import make_folder, write_json
 from topokit_trainer.runner.stored_run import CHECKPOINTS_FOLDER, StoredRun
@@ -49,7 +49,7 @@ class RunProgress:
     seconds: float = 0.0  # the training time, summed over restarts, without evaluations and checkpoints
     engine: str = ""  # the name of the gradient engine
     data: Fingerprint = field(default_factory=dict)  # empty in the checkpoints of topokit 0.6 and before
-    arithmetic: int = CURRENT  # see `OuterSteps`
+    arithmetic: int = CURRENT_ARITHMETIC  # see `OuterSteps`
     constants: dict[str, Any] = field(default_factory=dict)  # see `Nodes`
     link_groups: int | None = None  # of a run that topokit 0.10 or earlier began; see `GivenLinks`
     outcomes: dict[str, int | None] = field(default_factory=dict)  # see `Evaluator`
@@ -85,7 +85,7 @@ class RunCheckpoints:
     def open(self) -> None:
         """Create the folder and check that all ranks share it. Its existence marks the run as resumable."""
         # The marker gets a new name each time, because network file systems cache failed lookups.
-        marker = self.folder / f".shared-{self.world.first(uuid.uuid4().hex)}"
+        marker = self.folder / f".shared-{self.world.value_of_rank_0(uuid.uuid4().hex)}"
         if self.world.rank == 0:
             make_folder(self.folder.parent)
             self.folder.mkdir(exist_ok=True)
@@ -96,7 +96,7 @@ class RunCheckpoints:
                     leftover.unlink()
             marker.touch()
         self.world.barrier()
-        with self.world.agreed():
+        with self.world.raising_on_all_ranks():
             if not marker.exists():
                 raise InputError(
                     f"--out {self.folder.parent} is not the folder in which rank 0 writes, but all ranks must save "
@@ -133,7 +133,7 @@ class RunCheckpoints:
             "loss_count": nodes.losses.count,
             "nodes": {key: state_of_node(nodes, row) for row, key in enumerate(nodes.keys)},
         }
-        with replacing(temporary / files[self.world.rank]) as file:
+        with open_atomic_write(temporary / files[self.world.rank]) as file:
             torch.save(content, file)
         self.world.barrier()
         if self.world.rank == 0:
@@ -155,7 +155,7 @@ class RunCheckpoints:
         header = read_header(path / "run.json", VERSION, ("trajectory", "progress", "places"), advice)
         self._newest = _FoundCheckpoint(path, header, advice)
         self.planned = require_same_settings(self.folder.parent, header["trajectory"], self.trajectory)
-        progress = header["progress"] | {"arithmetic": arithmetic_of(header["progress"])}
+        progress = header["progress"] | {"arithmetic": arithmetic_version_of(header["progress"])}
         progress.pop("unscaled", None)
         if "link_groups" not in progress:
             progress["link_groups"] = self._infer_and_save_link_groups(path, header)
@@ -178,7 +178,7 @@ class RunCheckpoints:
         places: dict[str, list[int]] = header["places"]
         revived: list[int] = header.get("lost", [])
         # Reading the files would need memory for a second copy of all their nodes. Nothing may keep a mapped tensor.
-        read = cache(lambda name: read_state(path / name, advice, mmap=True))
+        read = cache(lambda name: read_node_states_file(path / name, advice, mmap=True))
         files = sorted(places)
         own_keys = set(nodes.keys)
         # The mean for a revived node needs all files.
@@ -214,7 +214,7 @@ def read_header(path: Path, version: int, needed: Collection[str], advice: str) 
     raise InputError(f"{path.parent} has version {header['version']}, this topokit reads version {version}")
 
 
-def read_state(file: Path, advice: str, *, mmap: bool = False) -> dict[str, Any]:
+def read_node_states_file(file: Path, advice: str, *, mmap: bool = False) -> dict[str, Any]:
     """Load the saved state of nodes. Raise `InputError` with `advice` if the file is damaged."""
     try:
         content: dict[str, Any] = torch.load(file, map_location="cpu", weights_only=True, mmap=mmap)
@@ -251,7 +251,10 @@ def require_same_settings(out: Path, stored: dict[str, Any], current: dict[str, 
 
 
 def _strip_lambda_counter(setting: Any) -> Any:
-    """Drop the number from ``module:<lambda>#2``, which grows when a cell runs again. `RunCode` compares the code."""
+    """Drop the number from ``module:<lambda>#2``, which grows when a cell runs again.
+
+    `UserCodeHashes` compares the code.
+    """
     if not isinstance(setting, str):
         return setting
     return re.sub(r"^([\w.]+:[\w<>]+)#\d+", r"\1", setting)
@@ -268,10 +271,10 @@ def notes_on_more_steps(planned: int, config: TrainConfig, given: Collection[str
 def _load_counters(nodes: Nodes, contents: list[dict[str, Any]]) -> None:
     nodes.exchange.bytes_sent = sum(content["bytes_sent"] for content in contents)
     counts = {name: sum(content["counts"][name] for content in contents) for name in contents[0]["counts"]}
-    nodes.counts = Counts(**counts)
+    nodes.counts = TrafficCounts(**counts)
     loss_total = sum(float(content["loss_total"] or 0) for content in contents)
     loss_count = sum(content["loss_count"] for content in contents)
-    nodes.losses = Losses(loss_total, loss_count)
+    nodes.losses = LossTotals(loss_total, loss_count)
 
 
 def _average_states(values: list[Any]) -> Any:

@@ -13,12 +13,12 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple
 
-from topokit.errors import InputError, listed
+from topokit.errors import InputError, join_with_and
 from topokit.text.files import read_bytes
 from topokit_trainer.common.messages import warn
-from topokit_trainer.common.seeding import import_seeded
+from topokit_trainer.common.seeding import import_with_fixed_seed
 from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.given_partition import is_given
+from topokit_trainer.runner.given_partition import is_given_partition
 from topokit_trainer.runner.local.losses import cross_entropy
 from topokit_trainer.runner.option_values import PARTITIONS
 from topokit_trainer.runner.record.float_sums import differ_by_rounding, float_checksums
@@ -44,7 +44,7 @@ class _LoadedModule(NamedTuple):
     digest: str
 
 
-class RunCode:
+class UserCodeHashes:
     """The user's code at the start of a run: what the settings name, and the `parts` that a script passes.
 
     `out` is the run's folder, on the rank that writes to it. Without a folder, no objects are hashed.
@@ -80,7 +80,7 @@ class RunCode:
         return {part: ObjectHashes(x, is_data=part == "data", as_released=as_released) for part, x in parts.items()}
 
     @contextmanager
-    def running(self) -> Iterator[None]:
+    def ignoring_own_changes(self) -> Iterator[None]:
         """Wrap a block that runs the code. What the code changes itself, such as a counter or a cache, is no edit."""
         try:
             yield
@@ -89,7 +89,7 @@ class RunCode:
 
     def _remember_changes_by_run(self) -> None:
         for part, hashes in self._hash_objects().items():
-            for name, (digest, identity) in hashes.found.items():
+            for name, (digest, identity) in hashes.by_name.items():
                 before = self.record.get(f"{part}: {name}", digest)
                 if before != digest:
                     _HASHES_BEFORE_RUNS[name, identity, digest] = before
@@ -108,7 +108,9 @@ class RunCode:
         parts_then = stored.settings_or_empty("given").keys()
         omitted = sorted(parts_then - self._objects.keys() - {"data"})
         if omitted:
-            raise InputError(f"{out} holds a run with your own {listed(omitted)}; pass another --out or --overwrite")
+            raise InputError(
+                f"{out} holds a run with your own {join_with_and(omitted)}; pass another --out or --overwrite"
+            )
         changed = self._changed_names(stored_hashes)
         if PARTITION_KEY in changed:
             raise InputError(
@@ -137,8 +139,8 @@ class RunCode:
         self, changed: list[str], stored_hashes: Mapping[str, str], stored_steps: Any
     ) -> list[str]:
         """Drop the scheduler's variables that hold the number of steps, which may grow; see `notes_on_more_steps`."""
-        old_digest = ObjectHashes(stored_steps).found[""].digest
-        new_digest = ObjectHashes(self._config.steps).found[""].digest
+        old_digest = ObjectHashes(stored_steps).by_name[""].digest
+        new_digest = ObjectHashes(self._config.steps).by_name[""].digest
 
         def holds_steps(name: str) -> bool:
             return stored_hashes.get(name) == old_digest and self.record.get(name) == new_digest
@@ -156,7 +158,7 @@ class RunCode:
             f'--overwrite, or remove "{CODE_KEY}" from {file} if the change does not affect the results'
         )
         for part, hashes in self._objects.items():
-            for name, hashed in hashes.found.items():
+            for name, hashed in hashes.by_name.items():
                 is_variable = name and hashed.identity and name != INITIAL_WEIGHTS_KEY
                 if is_variable and f"{part}: {name}" in changed:
                     return (
@@ -171,7 +173,7 @@ class RunCode:
         names = {f"{part}: {name}" for part, each in self._objects.items() for name in each.unnamed_options()}
         if has_steps_left:  # no later step depends on these, which may be random or a time
             if "evaluate" in self._objects:
-                variables = self._objects["evaluate"].found
+                variables = self._objects["evaluate"].by_name
                 names.update(f"evaluate: {name}" for name, hashed in variables.items() if name and hashed.identity)
             names.add(f"model: {INITIAL_WEIGHTS_KEY}")
         return names
@@ -184,7 +186,10 @@ class RunCode:
         else:  # the stored run has only the hashes of files
             unknown = [part for part in self._objects if part != "data" and not self._is_covered_by_file_hash(part)]
         if unknown:
-            warn(f"cannot check whether {listed(unknown, 6)} changed since the run in {out}; if so, pass --overwrite")
+            warn(
+                f"cannot check whether {join_with_and(unknown, 6)} changed since the run in {out}; if so, "
+                "pass --overwrite"
+            )
 
     def _changed_names(self, stored_hashes: Mapping[str, str]) -> list[str]:
         """Return the names of the hashes that differ from the stored ones, `then`. Changed files hide other changes."""
@@ -214,7 +219,7 @@ class RunCode:
 
     def _is_covered_by_file_hash(self, part: str) -> bool:
         """Return whether the hashes of files cover a part."""
-        if part in self._passed_objects or "#" in getattr(self._config, part):  # see `path_of`
+        if part in self._passed_objects or "#" in getattr(self._config, part):  # see `import_path_of`
             return False
         return getattr(self._imported_objects[part], "__module__", None) != "__main__"
 
@@ -223,7 +228,7 @@ def _flatten_digests(objects: Mapping[str, ObjectHashes]) -> dict[str, str]:
     """Return the record's hashes of objects."""
     digests = {}
     for part, hashes in objects.items():
-        for name, (digest, identity) in hashes.found.items():
+        for name, (digest, identity) in hashes.by_name.items():
             digests[f"{part}: {name}"] = _HASHES_BEFORE_RUNS.get((name, identity, digest), digest)
     return digests
 
@@ -231,7 +236,7 @@ def _flatten_digests(objects: Mapping[str, ObjectHashes]) -> dict[str, str]:
 def _format_changed_names(names: list[str]) -> str:
     """List the names of hashes for a message, with ``optimizer: lr`` written as ``optimizer (lr)``."""
     shortened = [name[:80].removesuffix(": ") for name in names]
-    return listed([re.sub(r"^(\w+): (.+)", r"\1 (\2)", name) for name in shortened], 4)
+    return join_with_and([re.sub(r"^(\w+): (.+)", r"\1 (\2)", name) for name in shortened], 4)
 
 
 def _is_user_object(value: object) -> bool:
@@ -245,20 +250,20 @@ def _import_configured_objects(config: TrainConfig) -> dict[str, Any]:
         path = (getattr(config, name) or "").partition(",")[0]
         if ":" in path and "=" not in path and not path.startswith("text:"):
             with suppress(InputError):  # the script may pass its own model or data in place of this setting
-                objects[name] = import_seeded(path, f"--{name}")
+                objects[name] = import_with_fixed_seed(path, f"--{name}")
     return objects
 
 
 def partition_hash(config: TrainConfig) -> str:
     """Return the hash of the partition's file, or the name of a built-in partition."""
-    if is_given(config.partition):
+    if is_given_partition(config.partition):
         return Path(config.partition).name  # which has a hash in it
     if config.partition in PARTITIONS:
         return config.partition
     return _hash_source(read_bytes(config.partition))
 
 
-def require_same_as_first(rank: int, own: Mapping[str, object], first: Mapping[str, object]) -> None:
+def require_same_as_rank_0(rank: int, own: Mapping[str, object], first: Mapping[str, object]) -> None:
     """Raise `InputError` if what a rank has read from its files (`own`) differs from what rank 0 has (`first`)."""
     for what, value in own.items():
         if value != first[what]:

@@ -7,27 +7,34 @@ from math import inf, isfinite
 from statistics import mean
 from typing import Any, NamedTuple
 
-from topokit.errors import InputError, choices
-from topokit.text.tables import show
+from topokit.errors import InputError, describe_choices
+from topokit.text.tables import format_for_display
 
 FinalMetrics = Sequence[Mapping[str, Any]]  # the last evaluation of each seed
 
-QUALITIES = ("loss", "accuracy", "perplexity")
-OF_MODELS = (
-    *QUALITIES,
-    *(f"node_{quality}_{which}" for quality in QUALITIES for which in ("mean", "worst")),
+QUALITY_METRICS = ("loss", "accuracy", "perplexity")
+MODEL_METRICS = (
+    *QUALITY_METRICS,
+    *(f"node_{quality}_{which}" for quality in QUALITY_METRICS for which in ("mean", "worst")),
     *("train_loss", "validation_loss"),
 )
-OF_PROBLEMS = ("distance_to_optimum", "excess_loss", "gradient_norm")
-OF_MIXING = ("consensus_distance", "consensus_step", "contraction", "contraction_bound", "contraction_expected")
+PROBLEM_METRICS = ("distance_to_optimum", "excess_loss", "gradient_norm")
+MIXING_METRICS = ("consensus_distance", "consensus_step", "contraction", "contraction_bound", "contraction_expected")
 DIVERGENCE_FACTOR = 1e3  # a curve that ends this many times above its start has diverged
-TO_TARGET = "steps_to_target"
+STEPS_TO_TARGET = "steps_to_target"
 SECONDS_TO_TARGET = "seconds_to_target"
-PREDICTED = "predicted_seconds"
+PREDICTED_SECONDS = "predicted_seconds"
 BOOKKEEPING_METRICS = (
-    *("step", "round", "epoch", "lr", "seconds", "estimated", "best", "teams", "living", "ranks", TO_TARGET),
+    *("step", "round", "epoch", "lr", "seconds", "estimated", "best", "teams", "living", "ranks", STEPS_TO_TARGET),
     *("bytes_sent_per_node", "bytes_on_the_wire", "bytes_packed_per_node", "messages_per_node", "silent_per_node"),
-    *("gradients", "gradients_per_second", "averagings_per_gradient", "model_bytes", PREDICTED, SECONDS_TO_TARGET),
+    *(
+        "gradients",
+        "gradients_per_second",
+        "averagings_per_gradient",
+        "model_bytes",
+        PREDICTED_SECONDS,
+        SECONDS_TO_TARGET,
+    ),
 )
 
 
@@ -40,10 +47,10 @@ def further_metrics(rows: Iterable[Mapping[str, Any]]) -> list[str]:
     ['f1']
     """
     recorded = dict.fromkeys(key for row in rows for key, value in row.items() if value is not None)
-    return [key for key in recorded if key not in (*OF_MODELS, *OF_MIXING, *BOOKKEEPING_METRICS)]
+    return [key for key in recorded if key not in (*MODEL_METRICS, *MIXING_METRICS, *BOOKKEEPING_METRICS)]
 
 
-def in_words(metric: str) -> str:
+def metric_in_words(metric: str) -> str:
     """Return the name of a metric as a heading or a sentence has it."""
     return metric.replace("_", " ")
 
@@ -57,7 +64,7 @@ class Criterion(NamedTuple):
     def require_in(self, row: Mapping[str, Any]) -> None:
         """Raise `InputError` if an evaluation lacks the metric."""
         if self.metric not in row:
-            raise InputError(f"there is no metric {self.metric!r}; {choices(self.metric, row)}")
+            raise InputError(f"there is no metric {self.metric!r}; {describe_choices(self.metric, row)}")
 
     def mean(self, finals: FinalMetrics) -> float | None:
         """Return the mean over the seeds' last evaluations, or None if a seed diverged or missed its target."""
@@ -90,7 +97,10 @@ def choose_hyperparameters(
     decisive = next((criterion for criterion in criteria if criterion.cost(finals[best]) < inf), None)
     if decisive is None:
         criteria[-1].require_in(finals[best][0])
-        return best, f"no lr ended with a finite {in_words(criteria[-1].metric)}; try a lower lr than {best.lr:g}"
+        return (
+            best,
+            f"no lr ended with a finite {metric_in_words(criteria[-1].metric)}; try a lower lr than {best.lr:g}",
+        )
     best_at_rate = {choice.lr: choice for choice in reversed(ranked)}
     outcomes = [
         _describe_outcome(each, decisive, finals[each], each in diverged) for each in sorted(best_at_rate.values())
@@ -98,7 +108,7 @@ def choose_hyperparameters(
     sentence = f"lr {best.lr:g}"
     if best.active:
         sentence += f" with {best.active} active"
-    sentence += f" chosen by {in_words(decisive.metric)} ({', '.join(outcomes)})"
+    sentence += f" chosen by {metric_in_words(decisive.metric)} ({', '.join(outcomes)})"
     if len(best_at_rate) > 1:
         if best.lr == min(best_at_rate):
             sentence += "; also try a lower lr"
@@ -108,12 +118,12 @@ def choose_hyperparameters(
 
 
 def _describe_outcome(choice: Hyperparameters, criterion: Criterion, finals: FinalMetrics, has_diverged: bool) -> str:
-    counts_steps = criterion.metric == TO_TARGET
+    counts_steps = criterion.metric == STEPS_TO_TARGET
     value = None
     if counts_steps or not has_diverged:  # a run can reach its target before it diverges, and is ranked by those steps
         value = criterion.mean(finals)
     if value is not None:
-        result = show(value)
+        result = format_for_display(value)
     elif counts_steps and not has_diverged:
         result = "not reached"
     else:

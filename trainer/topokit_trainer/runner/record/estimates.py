@@ -46,7 +46,7 @@ class SampleSizes:
         return None
 
 
-EXACT = SampleSizes()
+FULL_TEST_SET = SampleSizes()
 
 
 def evaluation_sample_sizes(
@@ -63,11 +63,11 @@ def evaluation_sample_sizes(
     budget = int(TEST_SAMPLES_PER_TRAINING_SAMPLE * nodes * config.batch_size * config.eval_every)
     test_size = held_out[0]
     if nodes * test_size + averages * sum(held_out) <= budget:
-        return EXACT
+        return FULL_TEST_SET
     min_average_size = max(MIN_SAMPLES, MIN_TARGETS_OF_AVERAGE // targets)
     average_size = max(min_average_size, int(BUDGET_SHARE_OF_AVERAGED_MODELS * budget / (averages * len(held_out))))
     remaining_budget = budget - averages * sum(min(average_size, size) for size in held_out)
-    # The averaged models are also tested on the nodes' sample; see `corrected`.
+    # The averaged models are also tested on the nodes' sample; see `correct_for_sample_bias`.
     node_size = max(MIN_SAMPLES, MIN_TARGETS_OF_NODE // targets, remaining_budget // (nodes + averages))
     estimates_average = average_size < max(held_out)
     estimates_nodes = max(node_size, min_average_size) < test_size
@@ -118,12 +118,13 @@ def fixed_random_subset(dataset: Dataset[Any], size: int | None) -> Dataset[Any]
     return subset(dataset, np.sort(indices))
 
 
-def corrected(nodes: Tensor, average_on_sample: Tensor, average: Tensor) -> Tensor:
+def correct_for_sample_bias(nodes: Tensor, average_on_sample: Tensor, average: Tensor) -> Tensor:
     """Correct the nodes' metrics for how hard their sample is, with the averaged model as a control variate.
 
     The columns are the loss, the accuracy and possibly the perplexity. Nodes that agree get their average's metrics.
 
-    >>> corrected(torch.tensor([[1.0, 0.5]]), torch.tensor([0.75, 0.75]), torch.tensor([1.0, 0.5])).tolist()
+    >>> nodes = torch.tensor([[1.0, 0.5]])
+    >>> correct_for_sample_bias(nodes, torch.tensor([0.75, 0.75]), torch.tensor([1.0, 0.5])).tolist()
     [[1.25, 0.25]]
     """
     shifted = nodes - average_on_sample + average

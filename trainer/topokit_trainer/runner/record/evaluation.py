@@ -20,25 +20,25 @@ from topokit.spectral import beta
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.mixing.consensus import consensus_distance, node_mean
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.seeding import keyed_generator, keyed_seed, seeded
+from topokit_trainer.common.seeding import keyed_generator, keyed_seed, seeded_global_rngs
 from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.local.calls import Batch, cloned, outputs_of, placed, tensors_in
+from topokit_trainer.runner.local.calls import Batch, clone_tensors, move_batch, run_forward, tensors_in
 from topokit_trainer.runner.local.data import subset
 from topokit_trainer.runner.local.losses import Loss, logits_of
-from topokit_trainer.runner.local.samples import Request, Samples
+from topokit_trainer.runner.local.samples import BatchRequest, Samples
 from topokit_trainer.runner.local.scores import Scorer
 from topokit_trainer.runner.local.stacks import NodeStacks
-from topokit_trainer.runner.record.criteria import TO_TARGET
+from topokit_trainer.runner.record.criteria import STEPS_TO_TARGET
 from topokit_trainer.runner.record.estimates import (
-    EXACT,
+    FULL_TEST_SET,
     SampleSizes,
-    corrected,
+    correct_for_sample_bias,
     evaluation_sample_sizes,
     fixed_random_subset,
     target_loss_screenings,
 )
 
-Averages = dict[str, Tensor]  # for each averaged model, by name: the weights of the local nodes
+AveragingWeights = dict[str, Tensor]  # for each averaged model, by name: the weights of the local nodes
 EvaluationFunction = Callable[[nn.Module], Mapping[str, float]]
 MISLEADING_SAMPLE_WARNING = (
     "steps_to_target may be too high, because the test samples that screen for --target-loss overestimate the nodes' "
@@ -46,19 +46,19 @@ MISLEADING_SAMPLE_WARNING = (
 )
 
 # The metrics of each model. Accuracy is NaN without classes. Perplexity, exp(mean cross entropy), needs tokens.
-MEASURED = ("loss", "accuracy", "perplexity")
+MEASURED_METRICS = ("loss", "accuracy", "perplexity")
 MAX_BATCH_SAMPLES = 1024
 MAX_BATCH_SAMPLES_WITH_GRADIENTS = 64  # `Scorer` differentiates a model that computes its own loss
 MAX_BATCH_TARGETS = 4096  # limits the size of an evaluation batch, whose logits must all fit in memory
 
 
-def figures(average: Tensor, nodes: Tensor) -> dict[str, float]:
+def summarize_metrics(average: Tensor, nodes: Tensor) -> dict[str, float]:
     """Return a dict of named metrics from the output of `Evaluator.measure`.
 
     For each metric, it has the averaged model's value, the mean over the nodes, and the worst node's value.
     """
     metrics = {}
-    for name, value, values in zip(MEASURED, average, nodes.T, strict=False):
+    for name, value, values in zip(MEASURED_METRICS, average, nodes.T, strict=False):
         worst = values.min() if name == "accuracy" else values.max()
         metrics[name] = float(value)
         metrics[f"node_{name}_mean"] = float(values.mean())
@@ -67,7 +67,9 @@ def figures(average: Tensor, nodes: Tensor) -> dict[str, float]:
 
 
 @torch.no_grad()
-def own_metrics(evaluate: EvaluationFunction | None, model: nn.Module, taken: Collection[str]) -> dict[str, float]:
+def compute_user_metrics(
+    evaluate: EvaluationFunction | None, model: nn.Module, taken: Collection[str]
+) -> dict[str, float]:
     """Call the user's function. Raise `InputError` if one of its metrics has a name in `taken`."""
     if evaluate is None:
         return {}
@@ -105,12 +107,14 @@ class Evaluator:
         self.dataset = dataset
         self.world = world
         self.dtype = dtype
-        _, first_targets = Samples.of(dataset).read(Request([0]))
+        _, first_targets = Samples.of(dataset).read(BatchRequest([0]))
         targets = tensors_in(first_targets)
         self._targets_per_sample = max(1, targets[0].numel()) if targets else 1
-        self.chunk = min(MAX_BATCH_SAMPLES, max(1, MAX_BATCH_TARGETS // self._targets_per_sample))  # samples per batch
+        self.batch_size = min(
+            MAX_BATCH_SAMPLES, max(1, MAX_BATCH_TARGETS // self._targets_per_sample)
+        )  # samples per batch
         self.autocast = autocast
-        self.average = stacks.copier.independent()
+        self.average = stacks.copier.independent_copy()
         self.average_only = False
         self.split_eval = False
         self.is_random = False  # whether the model or the loss draws random numbers
@@ -119,21 +123,21 @@ class Evaluator:
         self.target: float | None = None
         self.outcomes: dict[str, int | None] = {}
 
-    def sizes_at(self, step: int, config: TrainConfig, nodes: int, averages: int = 1) -> SampleSizes:
+    def sample_sizes_at(self, step: int, config: TrainConfig, nodes: int, averages: int = 1) -> SampleSizes:
         """Return how many samples the evaluation after `step` may use, if `nodes` models train on all ranks."""
         if step == config.steps or config.exact_eval or self.average_only or self.split_eval:
-            return EXACT
+            return FULL_TEST_SET
         held_out = [len(cast(Sized, data)) for data in (self.dataset, self.validation) if data is not None]
         return evaluation_sample_sizes(config, nodes, averages, held_out, self._targets_per_sample)
 
-    def __call__(self, averages: Averages, sizes: SampleSizes = EXACT) -> dict[str, dict[str, Any]]:
+    def __call__(self, averages: AveragingWeights, sizes: SampleSizes = FULL_TEST_SET) -> dict[str, dict[str, Any]]:
         """Return the test metrics and the consensus distance for each averaged model. All ranks must call this."""
         by_average = self._metrics_by_average(averages, sizes)
         if self.target is None:
             return by_average
-        return {name: metrics | {TO_TARGET: self.outcomes.get(name)} for name, metrics in by_average.items()}
+        return {name: metrics | {STEPS_TO_TARGET: self.outcomes.get(name)} for name, metrics in by_average.items()}
 
-    def new_outcomes(self, averages: Averages, step: int, config: TrainConfig) -> dict[str, int | None]:
+    def new_outcomes(self, averages: AveragingWeights, step: int, config: TrainConfig) -> dict[str, int | None]:
         """Return what this step adds to `outcomes`. Estimates may rule the target out, except after the last step."""
         assert self.target is not None
         floors = {name: -math.inf for name in averages if name not in self.outcomes}  # below the exact losses
@@ -146,7 +150,7 @@ class Evaluator:
                         floors[name] = max(floors[name], loss - margin * abs(self.target))
                 if step < config.steps and min(floors.values()) > self.target:
                     return {}
-        losses = self._mean_node_losses(averages, EXACT, floors)
+        losses = self._mean_node_losses(averages, FULL_TEST_SET, floors)
         if self.world.rank == 0 and any(loss <= self.target and loss < floors[name] for name, loss in losses.items()):
             warn(MISLEADING_SAMPLE_WARNING)
         outcomes: dict[str, int | None] = {}
@@ -157,13 +161,15 @@ class Evaluator:
                 outcomes[name] = step
         return outcomes
 
-    def _mean_node_losses(self, averages: Averages, sizes: SampleSizes, names: Collection[str]) -> dict[str, float]:
+    def _mean_node_losses(
+        self, averages: AveragingWeights, sizes: SampleSizes, names: Collection[str]
+    ) -> dict[str, float]:
         by_average = self._metrics_by_average(averages, sizes)
         return {name: by_average[name]["node_loss_mean"] for name in names}
 
     @torch.no_grad()
-    def _metrics_by_average(self, averages: Averages, sizes: SampleSizes) -> dict[str, dict[str, float]]:
-        models = [self.average, *(self.stacks.copier.independent() for _ in range(len(averages) - 1))]
+    def _metrics_by_average(self, averages: AveragingWeights, sizes: SampleSizes) -> dict[str, dict[str, float]]:
+        models = [self.average, *(self.stacks.copier.independent_copy() for _ in range(len(averages) - 1))]
         means = [self.load_average(weights, model) for weights, model in zip(averages.values(), models, strict=True)]
         on_shares = self.split_eval and not self.average_only
         tested = models if on_shares else [*self.nodes, *models]
@@ -186,10 +192,10 @@ class Evaluator:
             by_rank = self.world.gather(node_results[members.cpu()].numpy())
             member_results = torch.from_numpy(np.concatenate(by_rank))
             if sizes.node is not None:
-                member_results = corrected(member_results, results_on_sample[k], average_results[k])
+                member_results = correct_for_sample_bias(member_results, results_on_sample[k], average_results[k])
             uniform = members.double() / len(member_results)
             distance = consensus_distance(self.stacks.stacks, uniform, self.world, means[k])
-            metrics[name] = figures(average_results[k], member_results) | {"consensus_distance": distance}
+            metrics[name] = summarize_metrics(average_results[k], member_results) | {"consensus_distance": distance}
             if on_shares:  # the worst result would mostly show which share is the hardest
                 metrics[name] |= {key: math.nan for key in metrics[name] if key.endswith("_worst")}
         if self.validation is not None and len(models) > 1:  # to choose among them
@@ -235,7 +241,9 @@ class Evaluator:
         return means[: len(self.stacks.stacks)]
 
     @torch.no_grad()
-    def own_figures(self, taken: Collection[str], sizes: SampleSizes = EXACT) -> dict[str, float]:
+    def validation_and_user_metrics(
+        self, taken: Collection[str], sizes: SampleSizes = FULL_TEST_SET
+    ) -> dict[str, float]:
         """Return the averaged model's validation loss, and the metrics of the user's `evaluate` function.
 
         Raise `InputError` if a user's metric has one of the names in `taken`.
@@ -244,13 +252,13 @@ class Evaluator:
         if self.validation is not None:
             results = self.measure([self.average], dataset=self.validation, size=sizes.average)
             metrics["validation_loss"] = float(results[0, 0])
-        return metrics | own_metrics(self.own, self.average, {*taken, *metrics})
+        return metrics | compute_user_metrics(self.own, self.average, {*taken, *metrics})
 
     @torch.no_grad()
     def measure(
         self, models: Sequence[nn.Module], shared: int = 0, dataset: Dataset[Any] | None = None, size: int | None = None
     ) -> Tensor:
-        """Return one row of `MEASURED` metrics per model, on `size` samples (default: all).
+        """Return one row of `MEASURED_METRICS` metrics per model, on `size` samples (default: all).
 
         The last ``shared`` models are the same on all ranks, so each rank evaluates them on only a share of the
         batches.
@@ -281,22 +289,22 @@ class Evaluator:
     @cached_property
     def _scorer(self) -> Scorer:
         samples = Samples.of(self.dataset)
-        first = Request(range(min(8, samples.batch_size or self.chunk, len(samples))))
-        batch = placed(samples.read(first), self.world.device, self.dtype)
+        first = BatchRequest(range(min(8, samples.batch_size or self.batch_size, len(samples))))
+        batch = move_batch(samples.read(first), self.world.device, self.dtype)
         scorer = Scorer(self.loss, self.stacks.copier, self.world.device, self.autocast)
-        scorer.inspect(batch, self._forward(self.average.eval(), batch, 0)[0])
-        if scorer.reading and self.loss.of_logits is None:
-            self.chunk = min(self.chunk, MAX_BATCH_SAMPLES_WITH_GRADIENTS)
+        scorer.detect_layout(batch, self._forward(self.average.eval(), batch, 0)[0])
+        if scorer.layout and self.loss.of_logits is None:
+            self.batch_size = min(self.batch_size, MAX_BATCH_SAMPLES_WITH_GRADIENTS)
         return scorer
 
     def _forward(self, model: nn.Module, batch: Batch, number: int) -> tuple[Any, float]:
         """Return the logits and the loss."""
-        inputs, targets = cloned(batch)  # a model may change its inputs in place
+        inputs, targets = clone_tensors(batch)  # a model may change its inputs in place
         seeding: AbstractContextManager[Any] = nullcontext()
         if self.is_random:
-            seeding = seeded(keyed_seed(0, "test forward", number), self.world.device)
+            seeding = seeded_global_rngs(keyed_seed(0, "test forward", number), self.world.device)
         with seeding:
-            outputs = outputs_of(model, inputs, self.world.device, self.autocast)
+            outputs = run_forward(model, inputs, self.world.device, self.autocast)
             return logits_of(outputs), float(self.loss(outputs, targets))
 
     def _batch_metric_sums(
@@ -307,8 +315,8 @@ class Evaluator:
         count = samples
         for row, model in enumerate(models):
             logits, loss = self._forward(model, batch, number)
-            if row == 0 and self._scorer.reading:
-                counted, count = self._scorer.counted(batch, logits, loss)
+            if row == 0 and self._scorer.layout:
+                counted, count = self._scorer.find_counted_predictions(batch, logits, loss)
             if not count:
                 return
             if counted is None:
@@ -320,17 +328,17 @@ class Evaluator:
     def _load_batches(self, dataset: Dataset[Any]) -> Iterator[tuple[Batch, int]]:
         """Yield each batch on the device, with its number of samples."""
         samples = Samples.of(dataset)
-        size = samples.batch_size or self.chunk
+        size = samples.batch_size or self.batch_size
         parts = [range(start, min(start + size, len(samples))) for start in range(0, len(samples), size)]
         batches: Iterator[Batch]
         if samples.tensors is not None:
             inputs, targets = samples.tensors
             batches = zip(torch.split(inputs, size), torch.split(targets, size), strict=True)
         else:
-            requests = [Request(part, keyed_seed(0, "test augmentation", part.start)) for part in parts]
+            requests = [BatchRequest(part, keyed_seed(0, "test augmentation", part.start)) for part in parts]
             batches = samples.load(requests)
         for batch, part in zip(batches, parts, strict=True):
-            yield placed(batch, self.world.device, self.dtype), len(part)
+            yield move_batch(batch, self.world.device, self.dtype), len(part)
 
 
 def predicted_contraction(matrix: MixingMatrix) -> dict[str, float]:

@@ -118,7 +118,7 @@ class ObjectHashes:
     """
 
     def __init__(self, root: object, *, is_data: bool = False, as_released: bool = False) -> None:
-        self.found: dict[str, ObjectHash] = {}
+        self.by_name: dict[str, ObjectHash] = {}
         self.floats: dict[str, tuple[str, list[Any]]] = {}
         self.imported: set[str] = set()
         self.unreadable: set[str] = set()
@@ -138,12 +138,12 @@ class ObjectHashes:
             if code_only:
                 digest = ""
             identity = 0 if is_code else id(value)
-            self.found[name] = ObjectHash(digest, identity)
+            self.by_name[name] = ObjectHash(digest, identity)
             if floats and not (is_code or code_only):  # a constant in code is exact
                 self.floats[name] = outline, floats
         if self._weights:
             digests = sorted(digest for digest, _ in self._weights)
-            self.found[INITIAL_WEIGHTS_KEY] = ObjectHash(self._hash_unnamed(digests), id(root))
+            self.by_name[INITIAL_WEIGHTS_KEY] = ObjectHash(self._hash_unnamed(digests), id(root))
             self.floats[INITIAL_WEIGHTS_KEY] = "", [each for _, floats in self._weights for each in floats]
 
     def unnamed_options(self) -> set[str]:

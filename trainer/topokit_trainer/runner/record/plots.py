@@ -13,18 +13,26 @@ import numpy as np
 from topokit.errors import InputError
 from topokit.matrix import FloatArray
 from topokit.network import Network
-from topokit.pictures.bands import Band, band_title, draw_mean, spread_of
-from topokit.pictures.figures import CAPTIONS, WIDE, add_legend, canvas, fitted, scale_to, topology_styles
+from topokit.pictures.bands import Band, band_legend_title, draw_mean_with_band, mean_and_band
+from topokit.pictures.figures import (
+    CAPTIONS,
+    WIDE_FIGURE_INCHES,
+    add_legend,
+    given_or_new_axes,
+    topology_styles,
+    use_log_scale_if_wide_range,
+    wrap_text,
+)
 from topokit.pictures.style import SCREEN_DPI, line_styles, save_figure
 from topokit.schedule import Schedule
 from topokit_trainer.runner.record.criteria import (
-    OF_MIXING,
-    OF_MODELS,
-    PREDICTED,
-    QUALITIES,
-    TO_TARGET,
+    MIXING_METRICS,
+    MODEL_METRICS,
+    PREDICTED_SECONDS,
+    QUALITY_METRICS,
+    STEPS_TO_TARGET,
     further_metrics,
-    in_words,
+    metric_in_words,
 )
 from topokit_trainer.runner.record.predicted import exchange_count_metric, uses_all_reduce, with_predicted_seconds
 from topokit_trainer.runner.record.runs import Record, Runs, align_evaluations, metric_column
@@ -42,7 +50,7 @@ X_AXIS_LABELS = {
 COST_AXIS_METRICS = {
     "bytes": "bytes_sent_per_node",
     "seconds": "seconds",
-    "predicted": PREDICTED,
+    "predicted": PREDICTED_SECONDS,
 }  # curves differ in length
 LOG_AXIS_LENGTH_RATIO = 4  # if one curve is this many times as long as another, the axis is logarithmic
 MAX_EVALUATIONS_OF_SHORT_RUN = 10  # the axes always show the start of a run with at most this many further evaluations
@@ -55,12 +63,12 @@ BASELINE_ALGORITHMS = ("dsgd", "allreduce")
 def plot_run(folder: Path, report: Callable[[str], None]) -> None:
     """Save ``plot.png`` in the folder of a finished run. If that fails, report why instead of raising."""
     try:
-        save_figure(plot_details(folder.resolve().name, read_metrics(folder)), folder / "plot.png", SCREEN_DPI)
+        save_figure(plot_single_run(folder.resolve().name, read_metrics(folder)), folder / "plot.png", SCREEN_DPI)
     except InputError as error:
         report(f"note: no plot was drawn: {error}")
 
 
-def plot_details(name: str, rows: Sequence[Metrics]) -> Any:
+def plot_single_run(name: str, rows: Sequence[Metrics]) -> Any:
     """Plot the metrics of one run against its steps."""
     is_problem = any(map(is_problem_evaluation, rows))
     quality = "loss" if is_problem else main_quality_metric(rows)
@@ -72,7 +80,10 @@ def plot_details(name: str, rows: Sequence[Metrics]) -> Any:
             f"node_{quality}_mean": "nodes, mean",
             f"node_{quality}_worst": "worst node",
         },
-        **{(in_words(key).capitalize(), in_words(key)): {key: ""} for key in further_metrics(rows)[:MAX_EXTRA_PANELS]},
+        **{
+            (metric_in_words(key).capitalize(), metric_in_words(key)): {key: ""}
+            for key in further_metrics(rows)[:MAX_EXTRA_PANELS]
+        },
         ("Consensus distance", "RMS distance from the mean"): {"consensus_distance": ""},
         ("Contraction of a round of mixing", "distance after / before"): {
             "contraction": "measured",
@@ -86,12 +97,12 @@ def plot_details(name: str, rows: Sequence[Metrics]) -> Any:
     panels = {words: curves for words, curves in panels.items() if recorded & curves.keys()}
     num_rows = max(1, math.ceil(len(panels) / 3))
     num_columns = math.ceil(len(panels) / num_rows)
-    with canvas(None, 11, 3.5 * num_rows, len(panels), num_columns) as all_axes:
+    with given_or_new_axes(None, 11, 3.5 * num_rows, len(panels), num_columns) as all_axes:
         for axes, ((title, ylabel), curves) in zip(all_axes, panels.items(), strict=True):
             axes.set(title=title, xlabel="step", ylabel=ylabel)
             _draw_run_panel(axes, rows, curves, recorded)
         figure = all_axes[0].figure
-        figure.suptitle(fitted(name, 10, 12), x=0.01, ha="left")
+        figure.suptitle(wrap_text(name, 10, 12), x=0.01, ha="left")
         if note := _note_on_estimates(rows, recorded):
             figure.supxlabel(note, x=0.01, ha="left", fontsize="small")
     return figure
@@ -114,7 +125,7 @@ def _choose_y_scale(axes: Any, key: str, values: FloatArray) -> None:
     """Make the y-axis logarithmic for a positive metric that spans decades. Rounding may take it just below zero."""
     values = values[np.isfinite(values)]
     if values.size and "accuracy" not in key and values.min() >= -FLOAT32_NOISE_FLOOR * values.max():
-        scale_to(axes.yaxis, values.tolist())
+        use_log_scale_if_wide_range(axes.yaxis, values.tolist())
 
 
 def _note_on_estimates(rows: Iterable[Metrics], keys: Iterable[str]) -> str:
@@ -170,21 +181,24 @@ def plot_runs(
     if against == "predicted" and network is not None:
         runs = with_predicted_seconds(runs, network, step_time)
     _check_x_axis(runs, against)
-    wide = ax is None and width >= WIDE
+    wide = ax is None and width >= WIDE_FIGURE_INCHES
     keys = _metrics_to_plot(metrics, runs, against, wide)
-    title = band_title(band, [len(seeds) for seeds in runs.methods.values()])
+    title = band_legend_title(band, [len(seeds) for seeds in runs.methods.values()])
     columns = min(len(keys), 2 if wide else 1)
     height = min(2.8, 0.62 * width) * math.ceil(len(keys) / columns)
     if against == "nodes":
         methods = _curves_over_node_counts(runs)
     else:
         methods = _curves_over_time(runs, against)
-    with np.errstate(over="ignore", invalid="ignore"), canvas(ax, width, height, len(keys), columns) as panels:
+    with (
+        np.errstate(over="ignore", invalid="ignore"),
+        given_or_new_axes(ax, width, height, len(keys), columns) as panels,
+    ):
         for axes, key in zip(panels, keys, strict=True):
             lines = _draw_panel(axes, methods, key, against, band)
             if key == "node_loss_mean":
                 _draw_targets(axes, _target_losses(runs))
-            ylabel = _metric_axis_label(key) if runs.quality else in_words(key)
+            ylabel = _metric_axis_label(key) if runs.quality else metric_in_words(key)
             axes.set(xlabel=X_AXIS_LABELS[against], ylabel=ylabel)
         add_legend(panels[0], lines, ax is None, title)
     _add_caption(panels[0], runs, keys, against)
@@ -205,7 +219,7 @@ def _check_x_axis(runs: Runs, against: str) -> None:
         raise InputError(f"against must be one of {', '.join(X_AXIS_LABELS)}; got {against!r}")
     if not runs.records:
         raise InputError("there is nothing to plot: no run has been evaluated yet")
-    if against == "predicted" and not runs.has(PREDICTED):
+    if against == "predicted" and not runs.has(PREDICTED_SECONDS):
         raise InputError("predicted seconds need a network; pass network= and step_time=")
 
 
@@ -230,7 +244,7 @@ class _Curve(NamedTuple):
 
     def points(self, key: str, band: Band, indices: Iterable[int]) -> FloatArray:
         """Return the x, the mean and the ends of the band for these evaluations."""
-        return np.array([(self.x[i], *spread_of(metric_column(self.rows[i], key), band)) for i in indices])
+        return np.array([(self.x[i], *mean_and_band(metric_column(self.rows[i], key), band)) for i in indices])
 
 
 def _curves_over_time(runs: Runs, against: str) -> list[_Curve]:
@@ -239,7 +253,7 @@ def _curves_over_time(runs: Runs, against: str) -> list[_Curve]:
     methods = []
     for (name, seeds), label, style in zip(runs.methods.items(), _legend_labels(runs), styles, strict=True):
         rows = align_evaluations(seeds)
-        if TO_TARGET in rows[0][-1] and len({len(run.rows) for run in seeds}) > 1:
+        if STEPS_TO_TARGET in rows[0][-1] and len({len(run.rows) for run in seeds}) > 1:
             # The fastest seed stops above the others' mean, so the curve goes on to the mean of their last points.
             rows = [[*common, run.rows[-1]] for common, run in zip(rows, seeds, strict=True)]
         x = np.mean([_x_values(seeds[0], some, against) for some in rows], axis=0).tolist()
@@ -291,8 +305,8 @@ def _metrics_to_plot(metrics: str | Sequence[str], runs: Runs, against: str, wid
     last = [run.rows[-1] for run in runs.records]
     keys = [metrics] if isinstance(metrics, str) else list(metrics)
     if not keys:
-        if against == "nodes" and TO_TARGET in last[0]:
-            keys = [TO_TARGET]
+        if against == "nodes" and STEPS_TO_TARGET in last[0]:
+            keys = [STEPS_TO_TARGET]
         elif wide or _target_losses(runs):
             keys = _default_metrics(runs)
         else:
@@ -356,7 +370,7 @@ def _draw_panel(axes: Any, methods: Sequence[_Curve], key: str, against: str, ba
     lines = {}
     for method in methods:
         values = [metric_column(seeds, key) for seeds in method.rows]
-        lines[method.label] = draw_mean(axes, method.x, values, band, **method.style)
+        lines[method.label] = draw_mean_with_band(axes, method.x, values, band, **method.style)
     ends = [method.x[-1] for method in methods]
     if "accuracy" not in key:
         methods = [method for method in methods if not method.diverges] or methods
@@ -366,7 +380,7 @@ def _draw_panel(axes: Any, methods: Sequence[_Curve], key: str, against: str, ba
     x = points[:, 0]
     lengths_differ = against in COST_AXIS_METRICS and max(ends) > LOG_AXIS_LENGTH_RATIO * min(ends) > 0
     if against == "nodes" or lengths_differ:
-        scale_to(axes.xaxis, x.tolist())
+        use_log_scale_if_wide_range(axes.xaxis, x.tolist())
     if axes.get_xscale() == "log" and x.max() > 0:  # it has no place for the start, at 0
         axes.dataLim.intervalx = x[x > 0].min(), x.max()
     else:
@@ -397,7 +411,7 @@ def _add_start_points(points: FloatArray, methods: Sequence[_Curve], key: str, b
 
 def _points_to_keep_in_view(axes: Any, methods: Sequence[_Curve], key: str, band: Band) -> list[FloatArray]:
     """Return the points that each curve must show, without rounding errors, which would squeeze all others."""
-    start = [] if key in (*OF_MODELS, *OF_MIXING) else [0]
+    start = [] if key in (*MODEL_METRICS, *MIXING_METRICS) else [0]
     curves = [method.points(key, band, start + method.shown_indices) for method in methods]
     if key != "consensus_distance":
         return curves
@@ -417,11 +431,11 @@ def _points_to_keep_in_view(axes: Any, methods: Sequence[_Curve], key: str, band
 
 
 def _metric_axis_label(key: str) -> str:
-    if key in QUALITIES:
+    if key in QUALITY_METRICS:
         return f"test {key}"
-    if key in OF_MODELS:
+    if key in MODEL_METRICS:
         key = re.sub(r"node_(.*)_(.*)", r"test \1, \2 node", key)
-    return in_words(key)
+    return metric_in_words(key)
 
 
 def _x_values(run: Record, rows: Sequence[Metrics], against: str) -> Any:

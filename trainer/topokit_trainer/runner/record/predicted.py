@@ -6,16 +6,16 @@ from copy import copy
 from dataclasses import replace
 
 from topokit.errors import InputError
-from topokit.kinds.failing import Failing, links_of
+from topokit.kinds.failing import Failing, links_of_round
 from topokit.network import Network, allreduce_seconds, bytes_per_node, parse_seconds, parse_size, seconds_per_step
-from topokit.network.cost import network_of
+from topokit.network.cost import network_in_schedule_order
 from topokit.network.steps import Waiting
 from topokit.planner.exchanges import Exchanges
 from topokit.planner.timing import all_reduce_step
 from topokit.schedule import Schedule
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, algorithms_with_option
-from topokit_trainer.runner.record.criteria import PREDICTED, SECONDS_TO_TARGET, TO_TARGET
+from topokit_trainer.runner.record.criteria import PREDICTED_SECONDS, SECONDS_TO_TARGET, STEPS_TO_TARGET
 from topokit_trainer.runner.record.runs import Record, Runs
 from topokit_trainer.runner.record.telemetry import Metrics
 
@@ -76,9 +76,9 @@ def with_predicted_seconds(
 
 
 def _add_predicted_seconds(row: Metrics, step_seconds: float) -> Metrics:
-    row = row | {PREDICTED: row["step"] * step_seconds}
-    if TO_TARGET in row:
-        steps = row[TO_TARGET]
+    row = row | {PREDICTED_SECONDS: row["step"] * step_seconds}
+    if STEPS_TO_TARGET in row:
+        steps = row[STEPS_TO_TARGET]
         row[SECONDS_TO_TARGET] = None if steps is None else steps * step_seconds
     return row
 
@@ -104,7 +104,7 @@ def uses_all_reduce(config: TrainConfig, schedule: Schedule) -> bool:
     )
 
 
-def require_links(name: str, config: TrainConfig, schedule: Schedule, network: Network) -> None:
+def require_predictable_seconds(name: str, config: TrainConfig, schedule: Schedule, network: Network) -> None:
     """Raise `InputError` if the seconds of a run cannot be predicted, for instance because a link is missing."""
     if config.for_data != "no":
         raise InputError(NEEDS_DESIGNED_SCHEDULE_ERROR)
@@ -149,8 +149,8 @@ def _step_seconds(run: Record, network: Network, compute: float, size: float | N
 
 def _delivery_rate(rule: Failing, rounds: int) -> float:
     """Return the fraction of the messages of the first `rounds` rounds that arrive."""
-    arrived = sum(len(links_of(rule.round(t))[0]) for t in range(rounds))
-    sent = sum(len(links_of(rule.base.round(t))[0]) for t in range(rounds))
+    arrived = sum(len(links_of_round(rule.round(t))[0]) for t in range(rounds))
+    sent = sum(len(links_of_round(rule.base.round(t))[0]) for t in range(rounds))
     return arrived / sent if arrived else 1.0
 
 
@@ -161,7 +161,7 @@ def _exchange_seconds(
     averaging = averaging_kind(config)
     n = network.nodes
     if averaging == "gather":
-        return Exchanges(network_of(schedule, network), 0).gather_bytes(schedule, sent / (n - 1))
+        return Exchanges(network_in_schedule_order(schedule, network), 0).gather_bytes(schedule, sent / (n - 1))
     if uses_all_reduce(config, schedule):
         size = sent * n / (2 * (n - 1))
         if waiting == "published":

@@ -18,18 +18,18 @@ from typing import Any, NamedTuple, cast
 
 import numpy as np
 
-from topokit.errors import InputError, listed
+from topokit.errors import InputError, join_with_and
 from topokit.kinds import Teleport
 from topokit.matrix import FloatArray
 from topokit.schedule import Schedule
 from topokit.text.files import write_text
 from topokit.text.tables import (
     Mean,
-    distinct,
+    escape_latex,
     find_column,
     format_table,
     is_number,
-    latex_text,
+    make_labels_unique,
     to_csv,
     to_html,
     to_latex,
@@ -37,15 +37,15 @@ from topokit.text.tables import (
 from topokit_trainer.runner.config import TrainConfig, config_from_arguments, drop_unused_slowmo_defaults
 from topokit_trainer.runner.record.criteria import (
     DIVERGENCE_FACTOR,
-    OF_PROBLEMS,
-    PREDICTED,
+    PREDICTED_SECONDS,
+    PROBLEM_METRICS,
     SECONDS_TO_TARGET,
-    TO_TARGET,
+    STEPS_TO_TARGET,
     Criterion,
     Hyperparameters,
     choose_hyperparameters,
     further_metrics,
-    in_words,
+    metric_in_words,
 )
 from topokit_trainer.runner.record.seed_draws import hash_of_seed_0_draw, notes_on_shared_draws
 from topokit_trainer.runner.record.telemetry import Metrics, is_problem_evaluation, main_quality_metric
@@ -104,7 +104,7 @@ class Record:
     @property
     def has_diverged(self) -> bool:
         """Whether the loss or a problem's metric ends far above its start, or is no longer finite."""
-        metrics = OF_PROBLEMS if self.is_problem else ["loss"]
+        metrics = PROBLEM_METRICS if self.is_problem else ["loss"]
         ends = [metric_column([self.rows[0], self.rows[-1]], metric) for metric in metrics]
         return any(first > 0 and not last < DIVERGENCE_FACTOR * first for first, last in ends)  # `last` may be NaN
 
@@ -114,9 +114,9 @@ class Record:
         if self.criterion:
             return [self.criterion]
         if self.is_problem:
-            return [Criterion(metric) for metric in (TO_TARGET, *OF_PROBLEMS)]
+            return [Criterion(metric) for metric in (STEPS_TO_TARGET, *PROBLEM_METRICS)]
         if self.config.target_loss is not None:
-            return [Criterion(TO_TARGET), Criterion("node_loss_mean")]
+            return [Criterion(STEPS_TO_TARGET), Criterion("node_loss_mean")]
         if self.config.validate:
             return [Criterion("validation_loss")]
         return []
@@ -246,16 +246,16 @@ class Runs:
         self.notes = _notes_on_unfinished(records)
         chosen = [self._choose_best_runs(choices) for choices in _group_by_method_and_hyperparameters(self.records)]
         folders = [row.folder for row in chosen]
-        names = distinct([row.runs[0].method or row.folder for row in chosen], folders)
+        names = make_labels_unique([row.runs[0].method or row.folder for row in chosen], folders)
         # A seed that was trained on its own has no label.
         row_labels = [max(run.label for run in row.runs) or name for name, row in zip(names, chosen, strict=True)]
-        row_labels = distinct(row_labels, folders)
+        row_labels = make_labels_unique(row_labels, folders)
         if labels:
             renamed = _match_labels_to_rows(names, [row_labels, folders], labels)
             self.notes += [f"{name} is labelled {label}" for name, label in renamed.items()]
             row_labels = [renamed.get(name, label) for name, label in zip(names, row_labels, strict=True)]
-            row_labels = distinct(row_labels, folders)
-            names = distinct([renamed.get(name, name) for name in names], folders)
+            row_labels = make_labels_unique(row_labels, folders)
+            names = make_labels_unique([renamed.get(name, name) for name in names], folders)
         self.labels = dict(zip(names, row_labels, strict=True))
         self.methods = {name: row.runs for name, row in zip(names, chosen, strict=True)}
         self.notes += notes_on_shared_draws({name: [r.schedule for r in runs] for name, runs in self.methods.items()})
@@ -301,7 +301,7 @@ class Runs:
     def to_latex(self, columns: Sequence[str] | None = None) -> str:
         """Return the table as LaTeX, which needs the booktabs package. The default columns fit the width of a page."""
         headings, rows = self._headings_and_rows(columns or self._default_latex_columns(), labelled=True)
-        return to_latex([latex_text(heading.replace("_", " ")) for heading in headings], rows)
+        return to_latex([escape_latex(heading.replace("_", " ")) for heading in headings], rows)
 
     def to_csv(self, columns: Sequence[str] | None = None) -> str:
         """Return the table as CSV at full precision. Each mean is followed by its sample standard deviation."""
@@ -357,7 +357,7 @@ class Runs:
             minor.add("gradient norm")
         if "steps to target" in results and all(run.finished for run in self.records):
             minor |= {"steps", "worst node"}
-        if self.has(PREDICTED):
+        if self.has(PREDICTED_SECONDS):
             minor.add(MB_SENT_HEADING)
         return minor
 
@@ -367,12 +367,12 @@ class Runs:
 
     def _result_metrics(self) -> dict[str, str]:
         """Return the metrics that say how good a run is, by their headings."""
-        times = [key for key in (TO_TARGET, SECONDS_TO_TARGET, PREDICTED) if self.has(key)]
+        times = [key for key in (STEPS_TO_TARGET, SECONDS_TO_TARGET, PREDICTED_SECONDS) if self.has(key)]
         keys = [*times[:2], *self.further_metrics]  # the seconds to a target replace those of the whole run
         taken = ("run", "seeds", "steps", "worst node", "consensus", ACTIVE_NODES_HEADING)
         further = {}
         for key in keys:
-            heading = in_words(key)
+            heading = metric_in_words(key)
             if heading in taken:
                 heading = f"own {heading}"
             further[heading] = key
@@ -447,7 +447,7 @@ def _notes_on_link_loss_rates(methods: Mapping[str, Sequence[Record]]) -> list[s
     lossy = [name for name, schedule in schedules.items() if schedule and schedule.origin.loss_rates == "applied"]
     if not 0 < len(lossy) < len(methods):
         return []
-    return [f"{listed(lossy)}: the links fail at their own loss rates, which the other rows do not have"]
+    return [f"{join_with_and(lossy)}: the links fail at their own loss rates, which the other rows do not have"]
 
 
 def _notes_on_unfinished(records: Sequence[Record]) -> list[str]:

@@ -9,8 +9,8 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
-from topokit.building.find_topology import families_in
-from topokit.errors import InputError, listed, located
+from topokit.building.find_topology import nested_topology_families
+from topokit.errors import InputError, join_with_and, prefixing_errors
 from topokit.kinds.failing import Failing
 from topokit.schedule import Schedule
 from topokit_trainer.compat.stored_schedules import match_stored_schedule
@@ -56,7 +56,7 @@ def schedule_of_seed(draw: ScheduleOfSeed, config: TrainConfig) -> Schedule:
     first = draw(0)
     if seed == 0 or matching_stored_schedule(first, StoredRun.to_resume(config.out, config.overwrite)) is not None:
         return first
-    with located(f"seed {seed}"):
+    with prefixing_errors(f"seed {seed}"):
         drawn = draw(seed)
     if drawn is first:
         return first
@@ -84,9 +84,9 @@ def notes_on_shared_draws(rows: Mapping[str, Sequence[Schedule | None]]) -> list
         counts = Counter(draw for each in seeds for draw in each.items())
         parts = dict.fromkeys(part for (part, _), times in counts.items() if times > 1)
         if parts:
-            sharing.setdefault(listed(list(parts)), []).append(name)
+            sharing.setdefault(join_with_and(list(parts)), []).append(name)
     return [
-        f"{listed(names)}: seeds share one draw of {parts}, so the spread leaves out how draws differ"
+        f"{join_with_and(names)}: seeds share one draw of {parts}, so the spread leaves out how draws differ"
         for parts, names in sharing.items()
     ]
 
@@ -103,7 +103,9 @@ def _seeds_of_random_parts(schedule: Schedule) -> dict[str, int | None]:
         seeds["the graph"] = schedule.origin.seed
     elif schedule.origin.topology == "two-level":  # it takes no seed, but its outer graph may be random
         outer = str((schedule.origin.parameters or {}).get("outer", "exponential"))
-        if any(family and "seed" in family.parameters and not family.searches for family in families_in(outer)):
+        if any(
+            family and "seed" in family.parameters and not family.searches for family in nested_topology_families(outer)
+        ):
             seeds["the graph"] = 0
     if isinstance(rule, Failing):
         seeds["the failures"] = rule.seed

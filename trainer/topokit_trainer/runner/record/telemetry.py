@@ -88,7 +88,7 @@ class RunResult:
         return self.metrics[-1]
 
     def __repr__(self) -> str:
-        return f"<RunResult: {describe(self.final)}>"
+        return f"<RunResult: {format_evaluation_line(self.final)}>"
 
 
 def write_json(path: Path, content: Mapping[str, Any]) -> None:
@@ -123,7 +123,7 @@ class RunFolder:
     def __init__(self, path: Path | None) -> None:
         self.path = path
         self.rows: list[Metrics] = []
-        self.code: dict[str, Any] = {}  # see `RunCode`
+        self.code: dict[str, Any] = {}  # see `UserCodeHashes`
         self.data: Mapping[str, Any] = {}  # see `fingerprint`
         self._columns: list[str] = []  # of metrics.csv
 
@@ -273,7 +273,7 @@ class EvaluationLine(str):
         return "".join(parts.values())
 
 
-def describe(row: Metrics) -> str:
+def format_evaluation_line(row: Metrics) -> str:
     """Format the main metrics of an evaluation as one log line. A tilde marks each estimate."""
     node_mark = "~" if row.get("estimated") else ""
     mark = "~" if row.get("estimated") == "all" else ""
@@ -322,7 +322,7 @@ def folder_to_resume(config: TrainConfig) -> Path | None:
     return stored.folder
 
 
-def interruption(config: TrainConfig) -> str:
+def advice_after_interruption(config: TrainConfig) -> str:
     """Return the advice for resuming a run that was saved on interruption."""
     advice = f"saved; {_repeat_command_advice(config)}"
     # Without --out, the command line uses a temporary folder and turns periodic checkpoints off.
@@ -346,7 +346,7 @@ def _repeat_command_advice(config: TrainConfig) -> str:
     return "repeat the command to resume"
 
 
-def observers(config: TrainConfig, given: EvaluationCallback | None) -> list[EvaluationCallback]:
+def evaluation_callbacks(config: TrainConfig, given: EvaluationCallback | None) -> list[EvaluationCallback]:
     """Return the callbacks for each evaluation, which run on the rank that writes the metrics."""
     callbacks = []
     if given:

@@ -11,19 +11,19 @@ from typing import Any
 
 import numpy as np
 
-from topokit.analysis.shortcuts import is_several
-from topokit.building.find_weighting import listed_weightings
-from topokit.errors import InputError, TopokitError, listed
+from topokit.analysis.single_metrics import is_list_of_schedules
+from topokit.building.find_weighting import as_weighting_list
+from topokit.errors import InputError, TopokitError, join_with_and
 from topokit.names import is_name, name_of
-from topokit.network.losses import has_own_rates
-from topokit.readers.objects import needs_conversion
+from topokit.network.losses import has_per_link_rates
+from topokit.readers.objects import is_table_or_edge_data
 from topokit.text.frames import is_frame
-from topokit.text.tables import distinct
+from topokit.text.tables import make_labels_unique
 from topokit_trainer.common.messages import NoteLogger, warn
 from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.runner.assembly import OVERRIDE_NAMES
-from topokit_trainer.runner.config import TYPES, TrainConfig, changed_settings
-from topokit_trainer.runner.config_file import SCHEDULE_OPTIONS, SINGLE, require_known_option
+from topokit_trainer.runner.config import SETTING_TYPES, TrainConfig, changed_settings
+from topokit_trainer.runner.config_file import SCHEDULE_OPTIONS, UNSWEPT_OPTIONS, require_known_option
 from topokit_trainer.runner.given_partition import as_partition
 from topokit_trainer.runner.launch.dry_run import check_run
 from topokit_trainer.runner.loop import train
@@ -31,9 +31,15 @@ from topokit_trainer.runner.record.criteria import Criterion
 from topokit_trainer.runner.record.plots import plot_runs
 from topokit_trainer.runner.record.runs import Runs
 from topokit_trainer.runner.record.telemetry import Reporter
-from topokit_trainer.runner.schedules import Labelled, Schedules
-from topokit_trainer.runner.sweeps.execution import Evaluations, check_all, record_of, train_missing
-from topokit_trainer.runner.sweeps.planning import MAX_RUNS, Run, as_sweep, expand, merge_methods
+from topokit_trainer.runner.schedules import Labelled, ScheduleCache
+from topokit_trainer.runner.sweeps.execution import Evaluations, check_sweep_runs, record_of_run, train_unfinished_runs
+from topokit_trainer.runner.sweeps.planning import (
+    MAX_RUNS,
+    SweepRun,
+    expand_to_runs,
+    merge_methods,
+    place_in_sweep_folders,
+)
 
 
 class SweepResult(Runs):
@@ -116,22 +122,22 @@ def sweep(
     _check_methods(shared, methods or {"": {}})
     merged = merge_methods({**shared, "methods": methods}, {}, _swept_values)
     notes: list[str] = []
-    runs = expand(
-        merged, Schedules(notes.append), notes.append, plotted=True, parts=OVERRIDE_NAMES, criterion=criterion
+    runs = expand_to_runs(
+        merged, ScheduleCache(notes.append), notes.append, plotted=True, parts=OVERRIDE_NAMES, criterion=criterion
     )
-    runs = as_sweep(runs, notes.append)
+    runs = place_in_sweep_folders(runs, notes.append)
     ranks = count_ranks()
 
     def note_and_warn(note: str) -> None:
         notes.append(note)
         warn(note.removeprefix("note: ").removeprefix("warning: "))
 
-    def check(run: Run) -> None:
+    def check(run: SweepRun) -> None:
         check_run(run.schedule, run.config, ranks, False, None, **run.parts)
 
-    runs = check_all(runs, check, note_and_warn)
+    runs = check_sweep_runs(runs, check, note_and_warn)
 
-    def on_failure(run: Run, error: Exception) -> None:
+    def on_failure(run: SweepRun, error: Exception) -> None:
         if run is runs[0] or ranks > 1:  # other ranks may still be inside this run
             raise error
         reason = error if isinstance(error, TopokitError) else format_exc()
@@ -141,14 +147,16 @@ def sweep(
     remarks: dict[str, list[str]] = {}
     log = NoteLogger()
     report = report or (lambda line: None)
-    evaluations = train_missing(runs, lambda run: _train_and_collect_notes(run, remarks, log), report, on_failure)
-    result = SweepResult([record_of(run, rows) for run, rows in evaluations.items()])
+    evaluations = train_unfinished_runs(
+        runs, lambda run: _train_and_collect_notes(run, remarks, log), report, on_failure
+    )
+    result = SweepResult([record_of_run(run, rows) for run, rows in evaluations.items()])
     result.notes += dict.fromkeys(note.removeprefix("note: ") for note in notes)
-    result.notes += [f"{listed(names, most=3)}: {text}" for text, names in remarks.items()]
+    result.notes += [f"{join_with_and(names, most=3)}: {text}" for text, names in remarks.items()]
     return result
 
 
-def _train_and_collect_notes(run: Run, remarks: dict[str, list[str]], log: Reporter) -> Evaluations:
+def _train_and_collect_notes(run: SweepRun, remarks: dict[str, list[str]], log: Reporter) -> Evaluations:
     """Train a run. `remarks` maps each note to the names of the runs that it is about."""
     lines: list[str] = []
     result = train(run.schedule, run.config, report=lines.append, **run.parts)
@@ -177,25 +185,27 @@ def _check_methods(shared: Mapping[str, Any], methods: Mapping[str, Mapping[str,
     for label, own in methods.items():
         if "schedule" not in {*shared, *own}:
             raise InputError(f"{label or 'the sweep'} has no schedule; pass one as the first argument")
-        if common := own.keys() & SINGLE:
+        if common := own.keys() & UNSWEPT_OPTIONS:
             raise InputError(f"{label}: {min(common)} applies to all methods; pass it to sweep() itself")
 
 
 def _swept_values(name: str, given: Any) -> list[Any]:
     """Return the values that an option takes."""
-    require_known_option("sweep", name, [*TYPES, *SCHEDULE_OPTIONS, *OVERRIDE_NAMES], see="TrainConfig and train")
+    require_known_option(
+        "sweep", name, [*SETTING_TYPES, *SCHEDULE_OPTIONS, *OVERRIDE_NAMES], see="TrainConfig and train"
+    )
     if name == "schedule":
         values = _label_schedules(given)
     elif _is_list_of_values(name, given):
         values = given
     else:
         values = [given]
-    if name in SINGLE and len(values) != 1:
+    if name in UNSWEPT_OPTIONS and len(values) != 1:
         raise InputError(f"{name} applies to the whole sweep; pass a single value")
     if not 0 < len(values) <= MAX_RUNS:
         raise InputError(f"{name} has {len(values):,} values; pass between 1 and {MAX_RUNS:,}")
     if name == "weights":
-        return listed_weightings(values)
+        return as_weighting_list(values)
     if name == "partition":
         return list(map(as_partition, values))
     if name == "link_failures":  # matrices and frames have no hash and no name
@@ -204,7 +214,7 @@ def _swept_values(name: str, given: Any) -> list[Any]:
 
 
 def _is_loss_rate_matrix(link_failures: Any) -> bool:
-    return has_own_rates(link_failures) and not isinstance(link_failures, str | PurePath)
+    return has_per_link_rates(link_failures) and not isinstance(link_failures, str | PurePath)
 
 
 def _is_list_of_values(name: str, given: Any) -> bool:
@@ -221,21 +231,21 @@ def _is_list_of_values(name: str, given: Any) -> bool:
 
 def _label_schedules(given: Any) -> list[Any]:
     """Return names and files as they are, and other schedules with a label."""
-    if isinstance(given, Mapping) and not needs_conversion(given):
+    if isinstance(given, Mapping) and not is_table_or_edge_data(given):
         return [Labelled(str(label), what) for label, what in given.items()]
-    if isinstance(given, list | tuple) and not is_several(given):
+    if isinstance(given, list | tuple) and not is_list_of_schedules(given):
         raise InputError(
             "this list could be one schedule or several; pass a dict of labels, such as {'a': W1, 'b': W2} for two "
             "matrices, or {'a': [W1, W2]} for the rounds of one schedule"
         )
-    items = given if is_several(given) else [given]
+    items = given if is_list_of_schedules(given) else [given]
     names = []
     for item in items:
         if is_name(item):
             names.append(name_of(item))
         else:
             names.append(getattr(item, "name", "") or "schedule")
-    labels = distinct(names, [str(k) for k in range(1, len(items) + 1)])
+    labels = make_labels_unique(names, [str(k) for k in range(1, len(items) + 1)])
     return [
         item if isinstance(item, str | PurePath) else Labelled(label, item)
         for label, item in zip(labels, items, strict=True)

@@ -11,11 +11,11 @@ from statistics import fmean
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
-from topokit.errors import InputError, listed
+from topokit.errors import InputError, join_with_and
 from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.given_partition import is_given
+from topokit_trainer.runner.given_partition import is_given_partition
 from topokit_trainer.runner.option_values import PARTITIONS
-from topokit_trainer.runner.sweeps.planning import NoteCallback, Run
+from topokit_trainer.runner.sweeps.planning import NoteCallback, SweepRun
 
 if TYPE_CHECKING:
     from topokit_trainer.runner.record.runs import Record
@@ -24,7 +24,7 @@ Evaluations = Sequence[dict[str, Any]]
 ErrorsByMethod = dict[str, InputError]  # each method with its error
 
 
-def check_all(runs: Sequence[Run], check: Callable[[Run], None], note: NoteCallback) -> list[Run]:
+def check_sweep_runs(runs: Sequence[SweepRun], check: Callable[[SweepRun], None], note: NoteCallback) -> list[SweepRun]:
     """Return the runs to train, or raise an error if any run cannot start. The message lists each reason once."""
     faults = _find_settings_errors(runs)
     left_out: ErrorsByMethod = {}
@@ -45,7 +45,7 @@ def check_all(runs: Sequence[Run], check: Callable[[Run], None], note: NoteCallb
     return runnable
 
 
-def _find_settings_errors(runs: Sequence[Run]) -> ErrorsByMethod:
+def _find_settings_errors(runs: Sequence[SweepRun]) -> ErrorsByMethod:
     """Check each method's settings."""
     from topokit_trainer.runner.checks import check_settings
 
@@ -59,7 +59,9 @@ def _find_settings_errors(runs: Sequence[Run]) -> ErrorsByMethod:
     return faults
 
 
-def _find_startup_errors(runs: Sequence[Run], check: Callable[[Run], None]) -> tuple[ErrorsByMethod, ErrorsByMethod]:
+def _find_startup_errors(
+    runs: Sequence[SweepRun], check: Callable[[SweepRun], None]
+) -> tuple[ErrorsByMethod, ErrorsByMethod]:
     """Check that the runs can start or resume, which loads PyTorch.
 
     Return the errors that stop the sweep, and those of the methods to leave out.
@@ -89,28 +91,28 @@ def _find_startup_errors(runs: Sequence[Run], check: Callable[[Run], None]) -> t
     return faults, left_out
 
 
-def _has_partition_file(run: Run) -> bool:
+def _has_partition_file(run: SweepRun) -> bool:
     """Return whether the partition is a file whose name does not include its hash."""
-    return run.config.partition not in PARTITIONS and not is_given(run.config.partition)
+    return run.config.partition not in PARTITIONS and not is_given_partition(run.config.partition)
 
 
-def _warn_if_test_classes_differ(runs: Sequence[Run], note: NoteCallback) -> None:
+def _warn_if_test_classes_differ(runs: Sequence[SweepRun], note: NoteCallback) -> None:
     """Warn if the runs on one built-in dataset are not all tested on the same classes."""
-    from topokit_trainer.runner.local.own_split import tests_own_classes, untested_classes
+    from topokit_trainer.runner.local.own_split import tests_only_trained_classes, untested_classes
 
     # To find its classes, a split needs the whole dataset. So one run stands for all that share a split.
-    splits: dict[str, dict[tuple[str, bool], Run]] = {}
+    splits: dict[str, dict[tuple[str, bool], SweepRun]] = {}
     for run in runs:
         config = run.config
         if not config.problem and "data" not in run.parts:
             examples = splits.setdefault(config.data, {})
-            examples.setdefault((config.partition, tests_own_classes(config)), run)
+            examples.setdefault((config.partition, tests_only_trained_classes(config)), run)
     for data, examples in splits.items():
         if len(examples) == 1:
             continue
         by_classes = {untested_classes(run.schedule, run.config): run for run in examples.values()}
         if len(by_classes) > 1:
-            names = listed([run.name for run in by_classes.values()])
+            names = join_with_and([run.name for run in by_classes.values()])
             note(
                 f"warning: {names} are tested on different classes of {data}, so their losses and accuracies cannot "
                 "be compared. A run is tested on the classes that its nodes have, or on all if topokit 0.10 began it; "
@@ -118,52 +120,52 @@ def _warn_if_test_classes_differ(runs: Sequence[Run], note: NoteCallback) -> Non
             )
 
 
-def settled(run: Run) -> TrainConfig:
+def resolved_config(run: SweepRun) -> TrainConfig:
     """Return the run's configuration as it is stored in its folder, with its algorithm and its defaults."""
-    from topokit_trainer.runner.checks import with_algorithm
+    from topokit_trainer.runner.checks import resolve_auto_algorithm
     from topokit_trainer.runner.local.default_batch import with_default_batch
-    from topokit_trainer.runner.problems.default_rate import with_default_rate
+    from topokit_trainer.runner.problems.default_rate import with_default_lr
 
-    config = with_algorithm(run.config, run.schedule)
+    config = resolve_auto_algorithm(run.config, run.schedule)
     config, _ = with_default_batch(config, run.schedule, run.parts.get("data"))
-    config, _ = with_default_rate(config, run.schedule, run.parts.get("optimizer"))
+    config, _ = with_default_lr(config, run.schedule, run.parts.get("optimizer"))
     return config
 
 
-def record_of(run: Run, rows: Evaluations) -> Record:
+def record_of_run(run: SweepRun, rows: Evaluations) -> Record:
     """Return a finished run in the form that tables and plots read."""
     from topokit_trainer.runner.record.runs import Record
 
     row: dict[str, Any] = {"method": run.method, "search": run.search, "label": run.label, "criterion": run.criterion}
-    return Record(run.name, settled(run), run.schedule, rows, **row)
+    return Record(run.name, resolved_config(run), run.schedule, rows, **row)
 
 
-def _stored_and_current_settings(run: Run, stored: Record) -> tuple[dict[str, Any], dict[str, Any]]:
+def _stored_and_current_settings(run: SweepRun, stored: Record) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the settings and the schedule's hash of the `stored` run, and those with which `run` would continue it."""
     from topokit_trainer.runner.record.checkpoint import schedule_to_resume
 
     then = stored.config.trajectory() | {"schedule": stored.topology}
-    now = settled(run).trajectory()
+    now = resolved_config(run).trajectory()
     now["schedule"] = schedule_to_resume(run.schedule, run.config).content_hash
     return then, now
 
 
-def _check_resumable(run: Run, folder: Path) -> None:
+def _check_resumable(run: SweepRun, folder: Path) -> None:
     """Raise an error if the run's folder holds a run with different code or settings."""
     from topokit_trainer.runner.record.checkpoint import require_same_settings
-    from topokit_trainer.runner.record.code_hashes import RunCode
+    from topokit_trainer.runner.record.code_hashes import UserCodeHashes
     from topokit_trainer.runner.record.runs import read_record
 
-    RunCode(run.config, run.parts, folder).require_same()
+    UserCodeHashes(run.config, run.parts, folder).require_same()
     require_same_settings(folder, *_stored_and_current_settings(run, read_record(folder)))
 
 
-def train_missing(
-    runs: Sequence[Run],
-    train: Callable[[Run], Evaluations],
+def train_unfinished_runs(
+    runs: Sequence[SweepRun],
+    train: Callable[[SweepRun], Evaluations],
     note: NoteCallback,
-    failed: Callable[[Run, Exception], None],
-) -> dict[Run, Evaluations]:
+    failed: Callable[[SweepRun, Exception], None],
+) -> dict[SweepRun, Evaluations]:
     """Train the runs in order, and return the evaluations of each run that finished.
 
     Runs that finished earlier are not repeated. If a run fails, the others continue unless `failed` raises.
@@ -172,12 +174,12 @@ def train_missing(
     stored = {run: _stored_metrics_if_finished(run) for run in runs}
     time_left = TimeLeft([run for run in runs if not stored[run]])
     for number, run in enumerate(runs, 1):
-        note(f"{run.name} ({number} of {len(runs)}{time_left.phrase()})")
+        note(f"{run.name} ({number} of {len(runs)}{time_left.describe()})")
         if stored[run]:
             note(f"skipped: {run.config.out} already holds its results")
         try:
             with _write_method_file_on_exit(run, number):
-                evaluations[run] = stored[run] or time_left.timed(train, run)
+                evaluations[run] = stored[run] or time_left.train_and_time(train, run)
         except Exception as error:
             failed(run, error)
     return evaluations
@@ -186,11 +188,11 @@ def train_missing(
 class TimeLeft:
     """Predicts the time that a sweep still needs, from the seconds per training sample of its runs so far."""
 
-    def __init__(self, runs: Sequence[Run]) -> None:
+    def __init__(self, runs: Sequence[SweepRun]) -> None:
         self._samples = {run: run.schedule.nodes * run.config.steps * run.config.batch_size for run in runs}
         self._seconds_per_sample: list[float] = []
 
-    def timed(self, train: Callable[[Run], Evaluations], run: Run) -> Evaluations:
+    def train_and_time(self, train: Callable[[SweepRun], Evaluations], run: SweepRun) -> Evaluations:
         """Train a run. Its time counts unless it fails."""
         samples = self._samples.pop(run)
         start = monotonic()
@@ -198,7 +200,7 @@ class TimeLeft:
         self._seconds_per_sample.append((monotonic() - start) / samples)
         return rows
 
-    def phrase(self) -> str:
+    def describe(self) -> str:
         """Return the words to append to a run's number, or nothing before the first run has finished."""
         if not self._seconds_per_sample or not self._samples:
             return ""
@@ -210,7 +212,7 @@ class TimeLeft:
 
 
 @contextmanager
-def _write_method_file_on_exit(run: Run, position: int) -> Iterator[None]:
+def _write_method_file_on_exit(run: SweepRun, position: int) -> Iterator[None]:
     """Store the name of the run's method in its folder after the block, even if training is interrupted."""
     from topokit_trainer.runner.record.runs import write_method_file
     from topokit_trainer.runner.stored_run import StoredRun
@@ -223,7 +225,7 @@ def _write_method_file_on_exit(run: Run, position: int) -> Iterator[None]:
             write_method_file(folder, run.method, position, run.search, run.label, run.criterion)
 
 
-def _stored_metrics_if_finished(run: Run) -> Evaluations | None:
+def _stored_metrics_if_finished(run: SweepRun) -> Evaluations | None:
     """Return the stored evaluations if this run already finished with the same schedule and settings, else None."""
     from topokit_trainer.runner.record.runs import read_record
     from topokit_trainer.runner.stored_run import StoredRun

@@ -11,15 +11,15 @@ from math import prod
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from topokit.errors import InputError, listed
-from topokit.text.tables import weights_differ
+from topokit.errors import InputError, join_with_and
+from topokit.text.tables import weightings_differ
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, algorithms_with_option, config_from_arguments
 from topokit_trainer.runner.config_file import override_settings, passed_objects
-from topokit_trainer.runner.problem_specs import OWN
+from topokit_trainer.runner.problem_specs import USER_PROBLEM_NAME
 from topokit_trainer.runner.record.criteria import Criterion
-from topokit_trainer.runner.schedules import Schedules, with_label_counts
-from topokit_trainer.runner.settings import DEFAULT_LR, flag
+from topokit_trainer.runner.schedules import ScheduleCache, with_label_counts
+from topokit_trainer.runner.settings import DEFAULT_LR, option_flag
 from topokit_trainer.runner.sweeps.row_names import row_label, row_name
 
 if TYPE_CHECKING:
@@ -27,13 +27,13 @@ if TYPE_CHECKING:
 
 MAX_RUNS = 10_000
 POINTS_PER_CURVE = 20
-OWN_RATES = ", own loss rates"  # ends the label of a row whose links fail, unlike those of others
+OWN_LOSS_RATES_SUFFIX = ", own loss rates"  # ends the label of a row whose links fail, unlike those of others
 LEADING_OPTIONS = ("schedule", "nodes", "weights", "algorithm")  # runs are sorted and named by these options first
 OPTIONS_WITHIN_ROW = ("lr", "seed")  # runs that differ only in these options share one row of the results table
 
 
 @dataclass(frozen=True, eq=False)
-class Run:
+class SweepRun:
     """One training run of a sweep: its names, its schedule and its configuration."""
 
     name: str  # in a sweep, this is also the name of the run's folder
@@ -41,12 +41,14 @@ class Run:
     source: str  # the topology or file that was passed
     schedule: Schedule
     config: TrainConfig
-    draw: Callable[[int], Schedule]  # the schedule of each seed; until `drawn` is called, `schedule` is that of seed 0
+    draw: Callable[
+        [int], Schedule
+    ]  # the schedule of each seed; until `with_schedule_of_seed` is called, `schedule` is that of seed 0
     search: str = ""  # in a sweep, a key that the runs of a search for active nodes share
     label: str = ""  # the method in words, for tables and legends
     parts: Mapping[str, Any] = field(default_factory=dict)  # a script's own objects, as keyword arguments of `train`
     criterion: Criterion | None = None  # what chooses the learning rate, if a script has set it
-    released_draw: Callable[[int], Schedule] | None = None  # see `Schedules.released_draw`
+    released_draw: Callable[[int], Schedule] | None = None  # see `ScheduleCache.released_draw`
 
     @property
     def has_released_graph(self) -> bool:
@@ -55,7 +57,7 @@ class Run:
 
         return self.released_draw is not None and has_released_graph(self.draw, self.released_draw, self.config)
 
-    def drawn(self) -> Run:
+    def with_schedule_of_seed(self) -> SweepRun:
         """Return the run with the schedule of its seed. Its folder must be settled, since it may hold a schedule."""
         from topokit_trainer.runner.record.seed_draws import schedule_of_seed
 
@@ -135,15 +137,15 @@ def _holds_mnist(folders: Sequence[str]) -> bool:
     return bool(folders) and all(map(has_images, folders))
 
 
-def expand(
+def expand_to_runs(
     methods: Sequence[MethodSweep],
-    schedules: Schedules,
+    schedules: ScheduleCache,
     note: NoteCallback,
     *,
     plotted: bool = False,
     parts: Collection[str] = (),
     criterion: Criterion | None = None,
-) -> list[Run]:
+) -> list[SweepRun]:
     """Expand the methods into runs, with one run per distinct combination of option values.
 
     Runs that will be `plotted` are evaluated often enough for a curve, unless they set their own interval. The options
@@ -153,14 +155,14 @@ def expand(
     if len(combinations) > 1:
         combinations = _drop_ignored_options(combinations, schedules, note)
     validate = _needs_validation(combinations, criterion)
-    runs: dict[str, Run] = {}
-    share_loss_rates = len({schedules.measured(options) for _, options in combinations}) == 1
-    shows_weights = weights_differ([schedules.of(options).origin.weights for _, options in combinations])
+    runs: dict[str, SweepRun] = {}
+    share_loss_rates = len({schedules.measured_loss_rates(options) for _, options in combinations}) == 1
+    shows_weights = weightings_differ([schedules.of(options).origin.weights for _, options in combinations])
     for method, options in combinations:
         own = passed_objects(options, parts)
         settings = {name: value for name, value in options.items() if name not in own}
         if "problem" in own:
-            settings["problem"] = OWN
+            settings["problem"] = USER_PROBLEM_NAME
         if validate and not options.get("problem"):
             settings["validate"] = True
         config = config_from_arguments(settings)
@@ -168,10 +170,10 @@ def expand(
             config = replace(config, eval_every=_eval_interval_for_plots(config))
         run = _make_named_run(method, options, config, schedules, shows_weights)
         run = replace(run, parts=own, criterion=criterion)
-        if not share_loss_rates and schedules.measured(options):  # no option shows that the failures differ
-            run = replace(run, label=run.label + OWN_RATES)
+        if not share_loss_rates and schedules.measured_loss_rates(options):  # no option shows that the failures differ
+            run = replace(run, label=run.label + OWN_LOSS_RATES_SUFFIX)
         if method.varies("seed") and config.seed == method.values["seed"][0]:
-            schedules.note_unseeded(options)
+            schedules.note_if_unseeded(options)
         # Combinations that differed only in an ignored option become one run.
         _refuse_name_clash(runs.setdefault(run.name, run), run)
     return list(runs.values())
@@ -187,8 +189,8 @@ def _needs_validation(combinations: Sequence[Combination], criterion: Criterion 
 
 
 def _make_named_run(
-    method: MethodSweep, options: Mapping[str, Any], config: TrainConfig, schedules: Schedules, shows_weights: bool
-) -> Run:
+    method: MethodSweep, options: Mapping[str, Any], config: TrainConfig, schedules: ScheduleCache, shows_weights: bool
+) -> SweepRun:
     row = row_name(method.label, method.distinguishing_options(options))
     words = [row]
     if method.varies("lr"):
@@ -203,10 +205,10 @@ def _make_named_run(
             shown.setdefault("weights", weights)  # each topology has its own default, which no option shows
     label = row_label(method.label, shown)
     released = schedules.released_draw(options)
-    return Run(name, row, str(options["schedule"]), draw(0), config, draw, label=label, released_draw=released)
+    return SweepRun(name, row, str(options["schedule"]), draw(0), config, draw, label=label, released_draw=released)
 
 
-def _refuse_name_clash(earlier: Run, run: Run) -> None:
+def _refuse_name_clash(earlier: SweepRun, run: SweepRun) -> None:
     if any(earlier.parts.get(name) is not run.parts.get(name) for name in {*earlier.parts, *run.parts}):
         raise InputError(f"two of the runs would have the same name, {run.name}: label each with methods=")
     if earlier.config != run.config or earlier.schedule is not run.schedule:
@@ -220,7 +222,7 @@ def _eval_interval_for_plots(config: TrainConfig) -> int:
     return min(config.eval_every, rounds * per_round)
 
 
-def _expand_active_node_searches(runs: Sequence[Run], note: NoteCallback) -> list[Run]:
+def _expand_active_node_searches(runs: Sequence[SweepRun], note: NoteCallback) -> list[SweepRun]:
     """Replace each search for active nodes by its runs. The table chooses among their candidates."""
     if not any(run.config.search_active for run in runs):
         return list(runs)
@@ -229,13 +231,13 @@ def _expand_active_node_searches(runs: Sequence[Run], note: NoteCallback) -> lis
 
     plans: dict[tuple[int, int], SearchPlan] = {}  # by identity, because equal rounds may name different topologies
 
-    def plan(run: Run, seed: int) -> SearchPlan:
+    def plan(run: SweepRun, seed: int) -> SearchPlan:
         key = id(run.draw(seed)), seed
         if key not in plans:
             plans[key] = plan_search(run.draw(seed), seed=seed)
         return plans[key]
 
-    def draw(run: Run, part: str, seed: int) -> Schedule:
+    def draw(run: SweepRun, part: str, seed: int) -> Schedule:
         return plan(run, seed).runs[part]
 
     expanded = []
@@ -264,7 +266,7 @@ def _expand_active_node_searches(runs: Sequence[Run], note: NoteCallback) -> lis
 
 
 def _drop_ignored_options(
-    combinations: Sequence[Combination], schedules: Schedules, note: NoteCallback
+    combinations: Sequence[Combination], schedules: ScheduleCache, note: NoteCallback
 ) -> list[Combination]:
     """Remove from each combination the options that it would ignore.
 
@@ -297,11 +299,11 @@ def _drop_ignored_options(
                 left_out.setdefault(name, {})[row] = None
         result.append((method, remaining))
     for name, rows in left_out.items():
-        note(f"note: {flag(name)} does not apply to {listed(list(rows))}")
+        note(f"note: {option_flag(name)} does not apply to {join_with_and(list(rows))}")
     return result
 
 
-def _ignored_options(options: Mapping[str, Any], schedules: Schedules) -> set[str]:
+def _ignored_options(options: Mapping[str, Any], schedules: ScheduleCache) -> set[str]:
     """Return the options that have no effect in this combination, such as ``momentum`` with AdamW."""
     from topokit.graphs.links import Links
 
@@ -334,7 +336,7 @@ def _ignored_options(options: Mapping[str, Any], schedules: Schedules) -> set[st
     return ignored
 
 
-def _options_of_algorithm(options: Mapping[str, Any], schedules: Schedules) -> set[str]:
+def _options_of_algorithm(options: Mapping[str, Any], schedules: ScheduleCache) -> set[str]:
     """Return the options that the algorithm of a combination declares."""
     from topokit_trainer.runner.checks import algorithm_for
 
@@ -345,29 +347,29 @@ def _options_of_algorithm(options: Mapping[str, Any], schedules: Schedules) -> s
         algorithm = algorithm_for(schedules.of(options))
     if algorithm in ALGORITHMS:
         return set(ALGORITHMS[algorithm].options)
-    from topokit_trainer.runner.algorithms import own_class  # this loads PyTorch
+    from topokit_trainer.runner.algorithms import import_algorithm_class  # this loads PyTorch
 
-    return set(own_class(algorithm).options)
+    return set(import_algorithm_class(algorithm).options)
 
 
-def as_sweep(runs: Sequence[Run], note: NoteCallback) -> list[Run]:
+def place_in_sweep_folders(runs: Sequence[SweepRun], note: NoteCallback) -> list[SweepRun]:
     """Return the runs as a sweep trains them: each search as several runs, and each run in a subfolder of ``--out``."""
     from topokit_trainer.runner.stored_run import StoredRun
 
     runs = _expand_active_node_searches(runs, note)
     folder = runs[0].config.out
     if folder is None:
-        return [run.drawn() for run in runs]
+        return [run.with_schedule_of_seed() for run in runs]
     stored = StoredRun(folder)
     stored.refuse_search()
     if stored.has_metrics:
         raise InputError(f"{folder} already holds a single run; pass a different --out for a sweep")
     placed = [replace(run, config=replace(run.config, out=folder / run.name)) for run in runs]
-    placed = [run.drawn() for run in _adopt_stored_graphs(placed)]
+    placed = [run.with_schedule_of_seed() for run in _adopt_stored_graphs(placed)]
     return _adopt_stored_learning_rates(placed)
 
 
-def _adopt_stored_graphs(runs: list[Run]) -> list[Run]:
+def _adopt_stored_graphs(runs: list[SweepRun]) -> list[SweepRun]:
     """Give new runs the schedule that the stored runs of the same name keep, so that all can be compared."""
     released_graphs = {(run.source, run.schedule.nodes) for run in runs if run.has_released_graph}
     updated = []
@@ -379,13 +381,13 @@ def _adopt_stored_graphs(runs: list[Run]) -> list[Run]:
     return updated
 
 
-def _adopt_stored_learning_rates(runs: list[Run]) -> list[Run]:
+def _adopt_stored_learning_rates(runs: list[SweepRun]) -> list[SweepRun]:
     """Give new seeds of a problem the default rate that their stored seeds keep, so that all share one table row."""
     if not any(run.config.problem for run in runs):
         return runs  # without loading PyTorch
-    from topokit_trainer.runner.problems.default_rate import stored_rate
+    from topokit_trainer.runner.problems.default_rate import stored_lr
 
-    stored = {run: stored_rate(run.config) for run in runs if run.config.problem and run.config.lr is DEFAULT_LR}
+    stored = {run: stored_lr(run.config) for run in runs if run.config.problem and run.config.lr is DEFAULT_LR}
     rate_by_method = {run.method: rate for run, rate in stored.items() if rate == DEFAULT_LR}
     new_seeds = {run for run, rate in stored.items() if rate is None and run.method in rate_by_method}
     updated = []

@@ -23,7 +23,7 @@ import torch
 from torch import Tensor
 
 from topokit_trainer.common.compression.four_bits import operations
-from topokit_trainer.common.compression.four_bits.layout import Batch, Run, message_bytes, tiles_of
+from topokit_trainer.common.compression.four_bits.layout import TileBatch, TileRun, message_bytes, tiles_of
 from topokit_trainer.common.fused import load_verified_kernels
 from topokit_trainer.common.mixing import operators
 
@@ -32,11 +32,13 @@ def kernels_for(device: torch.device, dtype: torch.dtype) -> ModuleType:
     """Return the fastest implementation that works for gradients of a dtype on a device."""
     if device.type == "cpu" and operators.cpu_kernels():
         return import_module(f"{__name__}.cpu_kernels")
-    gpu_kernels = load_verified_kernels(f"{__name__}.gpu_kernels", _trial, device, dtype, "4-bit compression")
+    gpu_kernels = load_verified_kernels(
+        f"{__name__}.gpu_kernels", _run_kernel_trial, device, dtype, "4-bit compression"
+    )
     return gpu_kernels or operations
 
 
-def _trial(kernels: ModuleType | None, device: torch.device, dtype: torch.dtype) -> list[Tensor]:
+def _run_kernel_trial(kernels: ModuleType | None, device: torch.device, dtype: torch.dtype) -> list[Tensor]:
     """Encode a matrix, encode its sum with that message, and decode the sum."""
     kernels = kernels or operations
     tiles = tiles_of([(35, 67)])
@@ -44,7 +46,7 @@ def _trial(kernels: ModuleType | None, device: torch.device, dtype: torch.dtype)
     values = torch.arange(35 * 67, dtype=torch.float32, device="cpu").tan().to(device, dtype)
     errors = torch.zeros_like(values, dtype=torch.float32)
     messages = torch.empty(2 * size, dtype=torch.uint8, device=device)
-    kernels.encode(values, errors, messages, Batch([Run(tiles, 0)], device))
-    kernels.encode(values, errors, messages, Batch([Run(tiles, size, [0])], device))
-    kernels.decode(values, messages, Batch([Run(tiles, size)], device), 1 / 3)
+    kernels.encode(values, errors, messages, TileBatch([TileRun(tiles, 0)], device))
+    kernels.encode(values, errors, messages, TileBatch([TileRun(tiles, size, [0])], device))
+    kernels.decode(values, messages, TileBatch([TileRun(tiles, size)], device), 1 / 3)
     return [values, errors, messages]

@@ -10,7 +10,14 @@ from torch import Tensor
 from topokit_trainer.common.compression.codec import Codec, Piece
 from topokit_trainer.common.compression.compressor import Compressor
 from topokit_trainer.common.compression.four_bits import kernels_for
-from topokit_trainer.common.compression.four_bits.layout import Batch, MatrixShape, Run, message_bytes, moved, tiles_of
+from topokit_trainer.common.compression.four_bits.layout import (
+    MatrixShape,
+    TileBatch,
+    TileRun,
+    message_bytes,
+    shift_tiles,
+    tiles_of,
+)
 
 
 class FourBitCompressor(Compressor):
@@ -38,12 +45,12 @@ class FourBitCompressor(Compressor):
         kernels.decode(x.view(-1), packed.contiguous().view(-1), self._tile_batch_for(x), 1.0)
         return x.to(self.dtype)
 
-    def _tile_batch_for(self, x: Tensor) -> Batch:
+    def _tile_batch_for(self, x: Tensor) -> TileBatch:
         runs = []
         for row in range(len(x)):
-            tiles = moved(self._tiles, row * self.columns)
-            runs.append(Run(tiles, position=row * self.size))
-        return Batch(runs, x.device)
+            tiles = shift_tiles(self._tiles, row * self.columns)
+            runs.append(TileRun(tiles, position=row * self.size))
+        return TileBatch(runs, x.device)
 
 
 def four_bit_codec(matrices: Sequence[Sequence[MatrixShape]], dtypes: Sequence[torch.dtype]) -> Codec:

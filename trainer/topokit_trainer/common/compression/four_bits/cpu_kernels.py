@@ -10,14 +10,14 @@ from torch import Tensor
 
 from topokit_trainer.common.compression.four_bits import layout
 from topokit_trainer.common.compression.four_bits.layout import FIRST_SOURCE_COLUMN, POSITION_COLUMN, SCALES, ZERO_CODE
-from topokit_trainer.common.mixing.cpu_kernels import ONE, TWO, ZERO, compile_kernel, inlined, magnitude_bits
+from topokit_trainer.common.mixing.cpu_kernels import ONE, TWO, ZERO, compile_kernel, magnitude_bits, njit_inline
 
 TILE_SIDE = uint64(layout.TILE_SIDE)
 UNIT_BYTES = uint64(layout.UNIT_BYTES)
 MAX_LEVEL = float32(layout.MAX_LEVEL)
 
 
-@inlined
+@njit_inline
 def _read_header(messages: Any, at: Any, height: Any, width: Any, factor: Any, scales: Any) -> Any:
     """Fill `scales` with c_j / 7, r_i / 7 and f_i, and return the position of the codes."""
     bits = int32(0)
@@ -31,7 +31,7 @@ def _read_header(messages: Any, at: Any, height: Any, width: Any, factor: Any, s
     return at + UNIT_BYTES + width + TWO * height
 
 
-@inlined
+@njit_inline
 def _decode_tile(
     messages: Any, at: Any, factor: Any, target: Any, tile: Any, adds: bool, scales: Any, codes: Any
 ) -> None:
@@ -52,7 +52,7 @@ def _decode_tile(
             target[place] = target[place] + value if adds else value
 
 
-@inlined
+@njit_inline
 def _compute_scales(x: Any, height: Any, width: Any, sizes: Any, inverses: Any) -> Any:
     """Return the largest magnitude, and fill `sizes` with the bits of c_j, of r_i, and of f_i times that magnitude."""
     for j in range(width):
@@ -75,7 +75,7 @@ def _compute_scales(x: Any, height: Any, width: Any, sizes: Any, inverses: Any) 
     return largest
 
 
-@inlined
+@njit_inline
 def _write_header(messages: Any, at: Any, sizes: Any, count: Any, largest: Any) -> None:
     unit = magnitude_bits(largest * float32(1 / layout.MAX_LEVEL))
     for byte in range(UNIT_BYTES):
@@ -86,7 +86,7 @@ def _write_header(messages: Any, at: Any, sizes: Any, count: Any, largest: Any) 
         messages[at + UNIT_BYTES + k] = min(max(index, 1), layout.MAX_SCALE_INDEX) if ratio > 0 else 0
 
 
-@inlined
+@njit_inline
 def _write_codes(messages: Any, at: Any, x: Any, errors: Any, tile: Any, scales: Any, codes: Any) -> None:
     start, stride, height, width = tile
     at = _read_header(messages, at, height, width, float32(1), scales)
@@ -108,7 +108,7 @@ def _write_codes(messages: Any, at: Any, x: Any, errors: Any, tile: Any, scales:
         messages[at + k] = codes[TWO * k] | codes[TWO * k + ONE] << 4
 
 
-@inlined
+@njit_inline
 def _tile_from_entry(entry: Any) -> Any:
     return uint64(entry[0]), uint64(entry[1]), uint64(entry[2]), uint64(entry[3])
 
@@ -148,11 +148,11 @@ _encode_kernel = compile_kernel(
 _decode_kernel = compile_kernel(_decode_tiles, "void(float32[::1], uint8[::1], int64[:, ::1], float32)", "decode_tiles")
 
 
-def encode(values: Tensor, errors: Tensor, messages: Tensor, batch: layout.Batch) -> None:
+def encode(values: Tensor, errors: Tensor, messages: Tensor, batch: layout.TileBatch) -> None:
     """Do what `operations.encode` does."""
     _encode_kernel(values.numpy(), errors.numpy(), messages.numpy(), batch.table.numpy())
 
 
-def decode(values: Tensor, messages: Tensor, batch: layout.Batch, factor: float) -> None:
+def decode(values: Tensor, messages: Tensor, batch: layout.TileBatch, factor: float) -> None:
     """Do what `operations.decode` does."""
     _decode_kernel(values.numpy(), messages.numpy(), batch.table.numpy(), factor)

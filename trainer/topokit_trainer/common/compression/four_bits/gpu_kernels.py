@@ -143,7 +143,7 @@ def _decode_tiles(values, messages, table, entries, factor):
     )
 
 
-def encode(values: Tensor, errors: Tensor, messages: Tensor, batch: layout.Batch) -> None:
+def encode(values: Tensor, errors: Tensor, messages: Tensor, batch: layout.TileBatch) -> None:
     """Do what `operations.encode` does, in one launch."""
     tiles, entries = batch.table.shape
     arguments = (values, errors, messages, batch.table, entries)
@@ -151,7 +151,7 @@ def encode(values: Tensor, errors: Tensor, messages: Tensor, batch: layout.Batch
         operations.encode(values, errors, messages, batch)
 
 
-def decode(values: Tensor, messages: Tensor, batch: layout.Batch, factor: float) -> None:
+def decode(values: Tensor, messages: Tensor, batch: layout.TileBatch, factor: float) -> None:
     """Do what `operations.decode` does, in one launch."""
     tiles, entries = batch.table.shape
     if not fused.launch(_decode_tiles, tiles, values, messages, batch.table, entries, factor, num_warps=NUM_WARPS):

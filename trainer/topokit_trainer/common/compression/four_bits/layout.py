@@ -35,7 +35,7 @@ MIN_COLUMN_SCALE = 2.0**-120  # replaces a smaller c_j, whose inverse could over
 # A matrix is reshaped if it is thinner than the first limit, and larger than the second; see `_split_into_matrices`.
 MIN_MATRIX_SIDE = 8
 MAX_THIN_MATRIX_VALUES = 1 << 16
-MOST_PADDED = 12_000  # tiles at a time in `operations`, where even a thin one takes 130 kB of temporary memory
+MAX_PADDED_TILES = 12_000  # tiles at a time in `operations`, where even a thin one takes 130 kB of temporary memory
 
 # Zero, and the 255 largest numbers up to 1 that have three bits of mantissa. They span a factor of 4e9.
 MAX_SCALE_INDEX = 255
@@ -99,7 +99,7 @@ def matrices_within(tensors: Iterable[tuple[int, Tensor]], width: int) -> Iterat
     yield from _split_into_matrices(width - covered, TILE_SIDE)
 
 
-def blocks_of(matrices: Sequence[MatrixShape], size: int) -> Iterator[list[MatrixShape]]:
+def group_matrices_into_blocks(matrices: Sequence[MatrixShape], size: int) -> Iterator[list[MatrixShape]]:
     """Group matrices into equal blocks of up to about `size` values. A block may end after any row of tiles."""
     total = sum(rows * columns for rows, columns in matrices)
     count = -(-total // size)
@@ -128,7 +128,7 @@ def tiles_of(matrices: Iterable[MatrixShape]) -> IntArray:
     return np.array(tiles, dtype=np.int64)
 
 
-def moved(tiles: IntArray, offset: int) -> IntArray:
+def shift_tiles(tiles: IntArray, offset: int) -> IntArray:
     """Return the same tiles, `offset` values further on."""
     return tiles + np.array([offset, 0, 0, 0], dtype=np.int64)
 
@@ -159,7 +159,7 @@ def split_tiles(tiles: IntArray, bounds: Sequence[int]) -> list[IntArray]:
     return np.split(parts, rows.searchsorted(cuts))
 
 
-class Run(NamedTuple):
+class TileRun(NamedTuple):
     """Tiles whose messages follow each other from `position`. The messages from `sources` are added to their values."""
 
     tiles: IntArray
@@ -170,7 +170,7 @@ class Run(NamedTuple):
 class PaddedIndices(NamedTuple):
     """Indices with which PyTorch's operations treat all tiles as whole ones, by repeating their last row and column."""
 
-    table: Tensor  # a part of `Batch.table`
+    table: Tensor  # a part of `TileBatch.table`
     rows: Tensor
     columns: Tensor
     header: Tensor  # the offsets of the unit and the scales in the message
@@ -181,7 +181,7 @@ class PaddedIndices(NamedTuple):
     shifts: Tensor  # from its byte to the first and the second code
 
 
-class Batch:
+class TileBatch:
     """The tiles of one call of `encode` or `decode`.
 
     Attributes
@@ -190,7 +190,7 @@ class Batch:
         The tiles, each followed by the position of its message, and by those of its sources or -1.
     """
 
-    def __init__(self, runs: Sequence[Run], device: torch.device) -> None:
+    def __init__(self, runs: Sequence[TileRun], device: torch.device) -> None:
         max_sources = max(len(run.sources) for run in runs)
         tables = []
         for tiles, position, sources in runs:
@@ -204,7 +204,7 @@ class Batch:
     def paddings(self) -> list[PaddedIndices]:
         """The indices for `operations`, in parts. As bytes, they take 3 % of the memory of whole tiles."""
         sources = max(self.table.shape[1] - FIRST_SOURCE_COLUMN, 1)
-        return [_build_padded_indices(part) for part in torch.split(self.table, max(MOST_PADDED // sources, 1))]
+        return [_build_padded_indices(part) for part in torch.split(self.table, max(MAX_PADDED_TILES // sources, 1))]
 
 
 def _build_padded_indices(table: Tensor) -> PaddedIndices:

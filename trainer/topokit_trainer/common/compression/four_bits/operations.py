@@ -16,12 +16,12 @@ from topokit_trainer.common.compression.four_bits.layout import (
     TILE_SIDE,
     UNIT_BYTES,
     ZERO_CODE,
-    Batch,
     PaddedIndices,
+    TileBatch,
 )
 
 
-def encode(values: Tensor, errors: Tensor, messages: Tensor, batch: Batch) -> None:
+def encode(values: Tensor, errors: Tensor, messages: Tensor, batch: TileBatch) -> None:
     """Write the message of the sum of each tile's values and sources, and update the tile's errors."""
     for padding in batch.paddings:
         _encode_part(values, errors, messages, padding)
@@ -35,7 +35,7 @@ def _encode_part(values: Tensor, errors: Tensor, messages: Tensor, padding: Padd
         for source in _decode_messages(messages, sources, padding, 1.0).masked_fill_(sources[..., None] < 0, 0):
             x += source  # sum() would leave the order to the device
     units, scales = _compute_scales(x.abs())
-    steps = _steps(units, scales)
+    steps = _quantization_steps(units, scales)
     last_errors = errors[places]
     x += last_errors.masked_fill_(last_errors.abs() > steps, 0)
     levels = (x / steps).nan_to_num_().clamp_(-MAX_LEVEL, MAX_LEVEL).round_()
@@ -46,7 +46,7 @@ def _encode_part(values: Tensor, errors: Tensor, messages: Tensor, padding: Padd
     messages[_code_indices(positions, padding)] = codes[..., ::2].addcmul(codes[..., 1::2], padding.high)
 
 
-def decode(values: Tensor, messages: Tensor, batch: Batch, factor: float) -> None:
+def decode(values: Tensor, messages: Tensor, batch: TileBatch, factor: float) -> None:
     """Replace each tile's values by `factor` times those of its message."""
     for padding in batch.paddings:
         decoded = _decode_messages(messages, padding.table[:, POSITION_COLUMN, None], padding, factor)
@@ -63,7 +63,7 @@ def _compute_scales(sizes: Tensor) -> tuple[Tensor, Tensor]:
     return largest * (1 / MAX_LEVEL), torch.bucketize(ratios, _scale_table_on(sizes.device)[:-1])
 
 
-def _steps(units: Tensor, scales: Tensor) -> Tensor:
+def _quantization_steps(units: Tensor, scales: Tensor) -> Tensor:
     sizes = _scale_table_on(units.device)[scales]
     sizes[..., : 2 * TILE_SIDE].mul_(units)
     columns, rows, factors = sizes.split(TILE_SIDE, dim=-1)
@@ -75,7 +75,7 @@ def _decode_messages(messages: Tensor, positions: Tensor, padding: PaddedIndices
     units = header[..., :UNIT_BYTES].view(torch.float32) * factor
     codes = (messages[_code_indices(positions, padding)][..., None] >> padding.shifts).bitwise_and_(15)
     levels = codes.flatten(-2).view(torch.int8).sub_(ZERO_CODE)
-    return _steps(units, header[..., UNIT_BYTES:].long()).mul_(levels)
+    return _quantization_steps(units, header[..., UNIT_BYTES:].long()).mul_(levels)
 
 
 def _value_indices(padding: PaddedIndices) -> Tensor:

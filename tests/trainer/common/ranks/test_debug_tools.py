@@ -69,6 +69,6 @@ def test_nccl_may_run_a_batch_one_message_at_a_time(monkeypatch):
     for rank in range(RANKS):
         messages = [(peer, torch.zeros(1)) for peer in range(RANKS) if peer != rank]
         with mock.patch.object(dist, "batch_isend_irecv") as post:
-            distributed.Transfers(World(rank, RANKS, backend="nccl"), messages, messages)
+            distributed.PendingTransfers(World(rank, RANKS, backend="nccl"), messages, messages)
         nx.add_path(order, [(rank, peer) if act is dist.isend else (peer, rank) for act, peer in post.call_args[0][0]])
     assert nx.is_directed_acyclic_graph(order)

@@ -8,11 +8,11 @@ from typing import Any
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit_trainer.common.assignment import BY_RANK, VARIABLE, node_name
-from topokit_trainer.common.averaging.engine import Counts, RoundUnderWay
+from topokit_trainer.common.assignment import BY_RANK, NODE_ENV_VARIABLE, node_name
+from topokit_trainer.common.averaging.engine import RoundUnderWay, TrafficCounts
 from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.released_schedules import as_released
+from topokit_trainer.common.released_schedules import as_designed_by_old_release
 from topokit_trainer.compat import formats
 from topokit_trainer.gossip.split import RankShare
 from topokit_trainer.mixer.group import Group
@@ -29,7 +29,7 @@ class FixedGroup(Group):
         The steps that have been counted, and the rounds that have been completed.
     under_way : RoundUnderWay, OuterSteps or None
         The round that `start` has begun, and `finish_round` has not ended.
-    counts : Counts
+    counts : TrafficCounts
         The messages that an event trigger has sent and skipped.
     """
 
@@ -40,10 +40,10 @@ class FixedGroup(Group):
 
     def __init__(self, world: World, schedule: Schedule | None, replica: Replica) -> None:
         self.world = world
-        self.counts = Counts()
+        self.counts = TrafficCounts()
         self.schedule = schedule
         self._replica = replica
-        self._given = replica.settings
+        self._given_settings = replica.settings
         self._settings = replica.settings  # a split batch may choose other local steps than the given ones
         group = weakref.proxy(self)
         self.share = None
@@ -102,7 +102,7 @@ class FixedGroup(Group):
             "version": 2,
             "schedule": None if self.schedule is None else self.schedule.content_hash,
             "name": None if self.schedule is None else self.schedule.name,
-            "settings": self._given.values(),
+            "settings": self._given_settings.values(),
             "steps": self.steps,
             "rounds": self.rounds,
             "unfrozen": self._replica.unfrozen,
@@ -117,26 +117,26 @@ class FixedGroup(Group):
         """Resume from the result of `state_dict`."""
         if not {"schedule", "steps", "rounds", "compressed"} <= state.keys():
             raise InputError("the state does not come from GossipMixer.state_dict()")
-        state = formats.current_gossip_state(state)
+        state = formats.upgrade_gossip_state(state)
         self._check_saved_schedule(state)
-        check_resumed(UNLISTED | state["settings"], UNLISTED | self._given.values())
+        check_resumed(UNLISTED | state["settings"], UNLISTED | self._given_settings.values())
         self._load_tensors(state)
         self.steps = state["steps"]
         self.rounds = state["rounds"]
         if self.share is not None:
             self.share.load_state_dict(state)
 
-    def refusal_of(self, state: dict[str, Any]) -> str:
+    def node_mismatch_message(self, state: dict[str, Any]) -> str:
         """Return why a mixer's state cannot be loaded, if its rank played another node of the schedule."""
         world = self.world
         schedule = self.schedule
         saved = state.get("schedule")
-        if schedule is None or not (schedule.has_hash(saved) or as_released(schedule).has_hash(saved)):
+        if schedule is None or not (schedule.has_hash(saved) or as_designed_by_old_release(schedule).has_hash(saved)):
             return ""
         if "process" not in state and world.order:
             return (
                 "the state was saved by topokit 0.9 or earlier, in which the ranks played the nodes in order; to "
-                f"resume that way, set {VARIABLE}={BY_RANK}, or pass node={BY_RANK!r}"
+                f"resume that way, set {NODE_ENV_VARIABLE}={BY_RANK}, or pass node={BY_RANK!r}"
             )
         if state.get("process") != world.process or state["rank"] == world.rank:
             return ""
@@ -144,7 +144,7 @@ class FixedGroup(Group):
         own_node = node_name(schedule, world.rank)
         return (
             f"rank {world.process} plays node {own_node}, but has loaded the state of node {saved_node}; save and load "
-            f"the files by mixer.node instead of the rank, or set {VARIABLE}={saved_node} on this rank"
+            f"the files by mixer.node instead of the rank, or set {NODE_ENV_VARIABLE}={saved_node} on this rank"
         )
 
     def _load_tensors(self, state: dict[str, Any]) -> None:
@@ -159,7 +159,7 @@ class FixedGroup(Group):
             fits = saved is not None and self.schedule.has_hash(saved)
             own = f"{self.schedule.name} ({self.schedule.content_hash})"
             if not fits:
-                released = as_released(self.schedule)
+                released = as_designed_by_old_release(self.schedule)
                 if released.has_hash(saved):
                     self._switch_schedule(released)
                     return

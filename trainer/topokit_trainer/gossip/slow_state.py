@@ -15,10 +15,10 @@ from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.averaging.given_links import GivenLinks
 from topokit_trainer.common.averaging.trees import TreeMean
 from topokit_trainer.common.messages import warn
-from topokit_trainer.common.mixing.consensus import sum_type
+from topokit_trainer.common.mixing.consensus import accumulation_dtype
 from topokit_trainer.common.mixing.finite import finite_rows
 from topokit_trainer.common.outer import OuterSteps
-from topokit_trainer.common.ranks.waits import name_ranks
+from topokit_trainer.common.ranks.waits import format_ranks
 from topokit_trainer.compat import formats
 from topokit_trainer.mixer.checkpoints import NOT_LOADED
 from topokit_trainer.mixer.fingerprints import digests
@@ -71,7 +71,7 @@ class SlowState:
     def _start_outer_steps(self, stacks: list[Tensor], *, in_sync: bool) -> None:
         settings = self._replica.settings
         if settings.outer is not None:
-            packed = None if self.compressed is None else self.compressed.ready
+            packed = None if self.compressed is None else self.compressed.replicas_and_step_size
             averaging = settings.outer.averaging(self._schedule, self._engine, settings.compressor, packed)
             if averaging.exact and not in_sync:
                 stacks = self._mean_over_ranks(stacks)
@@ -87,7 +87,7 @@ class SlowState:
         if sound_ranks and not is_sound:
             stacks = [torch.zeros_like(x) for x in stacks]
         divisor = sound_ranks or self._world.size
-        return [self._world.sum(x.to(sum_type(x.dtype)) / divisor) for x in stacks]
+        return [self._world.sum(x.to(accumulation_dtype(x.dtype)) / divisor) for x in stacks]
 
     def extend(self, *, left_out: bool) -> None:
         """Add state for newly unfrozen layers. All ranks must call this.
@@ -100,7 +100,7 @@ class SlowState:
         """Build the state for new rows from `stacks`, which are equal on all ranks. The outer state is inherited."""
         if self.compressed is not None:
             self.compressed.restart(self._replica.rows)
-            self.compressed.follow(stacks, in_sync=True)
+            self.compressed.reset_estimates(stacks, in_sync=True)
         self._start_outer_steps(stacks, in_sync=True)
 
     def change_schedule(self, schedule: Schedule) -> None:
@@ -146,7 +146,7 @@ class SlowState:
             if stacks is None and not in_sync:
                 stacks = self._replica.rows.gather()
             if missing and not in_sync and self._world.rank == 0:
-                warn(NOT_LOADED.format(ranks=name_ranks(missing)))
+                warn(NOT_LOADED.format(ranks=format_ranks(missing)))
         self.is_new = False
         if stacks is not None:
             self._reset_to_loaded(stacks, in_sync)
@@ -158,11 +158,11 @@ class SlowState:
             if outer.under_way:
                 outer.finish([stack.clone() for stack in stacks])
             if outer.averaging.exact and not in_sync:
-                outer.follow(self._mean_over_ranks(stacks))
+                outer.reset_slow_weights(self._mean_over_ranks(stacks))
             else:
-                outer.follow(stacks)
+                outer.reset_slow_weights(stacks)
         if self.compressed is not None:
-            self.compressed.follow(stacks, in_sync=in_sync)
+            self.compressed.reset_estimates(stacks, in_sync=in_sync)
 
     # Checkpoints
 
@@ -202,10 +202,10 @@ class SlowState:
         self.is_new = True
         if replica.outer is not None:
             self._restore_link_choice(replica.outer, state)
-            replica.outer.load_state_dict(formats.current_outer_state(state["outer"], replica.outer))
+            replica.outer.load_state_dict(formats.upgrade_outer_state(state["outer"], replica.outer))
             # Compressors such as sign also change the padding between parameters. The model's state dict lacks the
             # padding, so restore it here, or it would count as an outer gradient.
-            replica.rows.fill_gaps(replica.outer.slow)
+            replica.rows.copy_padding_from(replica.outer.slow)
         if self.compressed is not None:
             self.compressed.load_state_dict(state["compressed"])
         if state["steps"]:

@@ -20,25 +20,25 @@ _message_groups: WeakKeyDictionary[Any, dist.ProcessGroup] = WeakKeyDictionary()
 
 
 @contextmanager
-def unprofiled(backend: str | None) -> Iterator[None]:
+def hidden_from_profiler(backend: str | None) -> Iterator[None]:
     """Hide the operations that a block starts from profilers, if they are gloo's.
 
     When such an operation ends, it writes to the profiler that saw its start, even if that has freed its memory.
     """
     try:
-        torch_private.record_functions(enabled=backend != "gloo")
+        torch_private.set_profiler_recording(enabled=backend != "gloo")
         yield
     finally:
-        torch_private.record_functions(enabled=True)
+        torch_private.set_profiler_recording(enabled=True)
 
 
-def separate_messages(group: dist.ProcessGroup | None, device: torch.device) -> None:
+def create_message_group_if_needed(group: dist.ProcessGroup | None, device: torch.device) -> None:
     """Create a second group for messages, if PyTorch checks this gloo group. All its ranks call this together.
 
     The check counts messages as collectives, and so fails once a rank has sent more of them than another.
     """
     own: Any = group or dist.group.WORLD
-    if own not in _message_groups and torch_private.checks_collectives(own, device):
+    if own not in _message_groups and torch_private.has_collective_debug_checks(own, device):
         seconds = torch_private.timeout_of(own, device)
         timeout = default_pg_timeout if seconds is None else timedelta(seconds=seconds)
         _message_groups[own] = _duplicate_gloo_group(own, timeout)
