@@ -39,8 +39,8 @@ def page() -> str:
     """Return the text of the page: the options that several commands share, then each command with its own."""
     from typer.main import get_command
 
-    from topokit_cli.main import CONVENTIONS, app
-    from topokit_cli.options.help import plain_record
+    from topokit_cli.main import HELP_EPILOG, app
+    from topokit_cli.options.help import simplify_help_record
 
     group = get_command(app)
     top = group.make_context("topokit", [], resilient_parsing=True)
@@ -53,8 +53,8 @@ def page() -> str:
     shared = {record for record, commands_with_it in found.items() if commands_with_it > 1}
     formatter = top.make_formatter()
     with formatter.indentation():
-        formatter.write_dl(sorted(map(plain_record, shared)))
-    about = group.get_help(top).partition("  -h, --help")[0] + "\n" + CONVENTIONS.replace("\b\n", "")
+        formatter.write_dl(sorted(map(simplify_help_record, shared)))
+    about = group.get_help(top).partition("  -h, --help")[0] + "\n" + HELP_EPILOG.replace("\b\n", "")
     parts = [HEAD, _section("topokit", about), _section("Options shared by several commands", formatter.getvalue())]
     for command, own in zip(commands, options, strict=True):
         others = [option for option in own if option.get_help_record(top) in shared]

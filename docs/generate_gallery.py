@@ -14,7 +14,7 @@ from PIL import Image
 from topokit import Report, Schedule, design, design_matrix
 from topokit.errors import count
 from topokit.pictures import plot_graph, plot_spectra
-from topokit.pictures.style import figure_bytes, new_figure, styled
+from topokit.pictures.style import figure_bytes, figure_style, new_figure
 from topokit.registry import TOPOLOGIES, Topology
 
 PAGE = Path(__file__).with_name("gallery.md")
@@ -115,7 +115,7 @@ def thumbnail(name: str, schedule: Schedule) -> Image.Image:
     """Draw one round above the family's name."""
     if schedule.trees is not None:
         schedule = design_matrix(schedule.round(0))  # one panel for the sum of the trees
-    with styled(8):
+    with figure_style(8):
         figure = new_figure(2.6, 2.9)
         # The first round of most sequences pairs neighbours; the second one tells them apart.
         axes = plot_graph({"": schedule}, rounds=[1], ax=figure.add_axes((0.06, 0.16, 0.88, 0.8)))

@@ -123,7 +123,9 @@ def untimed_engines():
     """Let ``--gradients auto`` take vmap without timing both engines, which costs more than most runs of tests."""
     with pytest.MonkeyPatch.context() as patch:
         if "topokit_trainer.runner.local.gradients" in sys.modules:
-            patch.setattr("topokit_trainer.runner.local.gradients._measure", lambda *_: {"vmap": 0.001, "loop": 0.002})
+            patch.setattr(
+                "topokit_trainer.runner.local.gradients._time_engines", lambda *_: {"vmap": 0.001, "loop": 0.002}
+            )
         yield
 
 
@@ -137,9 +139,9 @@ def short_searches(request):
 @pytest.fixture
 def always_short_searches(monkeypatch):
     """Take few moves in searches for rounds, and few draws of random rounds. For tests that do not judge quality."""
-    for name, value in {"STAGES": 2, "MOVES": 3, "WEIGHT_STEPS": 1}.items():
+    for name, value in {"NUM_STAGES": 2, "MOVES_PER_STAGE": 3, "WEIGHT_STEPS_PER_STAGE": 1}.items():
         monkeypatch.setattr(f"topokit.learned.rounds.search.{name}", value)
-    monkeypatch.setattr("topokit.skew.steady.MOST_DRAWS", 32)
+    monkeypatch.setattr("topokit.skew.steady.MAX_RANDOM_ROUNDS", 32)
 
 
 def pytest_runtest_setup(item):

@@ -17,7 +17,7 @@ from topokit_cli.exit_status import BAD_INPUT, BAD_USAGE, INTERRUPTED, explain_e
 from topokit_cli.options.shared import option
 from topokit_cli.printing.output import out
 
-CONVENTIONS = """Results go to standard output and notes to standard error. The file name - means standard input or
+HELP_EPILOG = """Results go to standard output and notes to standard error. The file name - means standard input or
 output, so that commands can be piped.
 
 \b
@@ -44,7 +44,7 @@ def _print_version(requested: bool) -> None:
         raise typer.Exit
 
 
-@app.callback(invoke_without_command=True, epilog=CONVENTIONS)
+@app.callback(invoke_without_command=True, epilog=HELP_EPILOG)
 def root(
     context: typer.Context,
     quiet: bool = option(False, "--quiet -q", "Suppress notes on standard error."),

@@ -26,7 +26,7 @@ import numpy as np
 from topokit import analyze, recommend
 from topokit.errors import GraphError
 from topokit.request import Request
-from topokit.request.on_links import learned_rounds
+from topokit.request.on_links import learn_rounds_for_request
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from support.cases.exact_mean import GRAPHS, geometric
@@ -82,7 +82,7 @@ def ratio(first, second, turns=3):
 
 def print_ratios():
     graph, goal = sensors(100), {"goal": "training", "max_degree": 1}
-    search = partial(learned_rounds, Request.of(graph, **goal), 1, 60)
+    search = partial(learn_rounds_for_request, Request.of(graph, **goal), 1, 60)
     print(f"a ranking on a graph of 100 nodes / its search: {ratio(partial(recommend, graph, **goal), search)}")
     command = [sys.executable, "-m", "topokit_cli", "design", "-n", "64", "--for", "training"]
     both = (partial(subprocess.run, command + more, capture_output=True, check=True) for more in (["--json"], []))

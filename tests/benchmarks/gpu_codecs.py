@@ -10,12 +10,12 @@ from torch import Tensor
 
 from topokit import design
 from topokit_trainer.common.compression import four_bits
-from topokit_trainer.common.compression.four_bits.layout import Batch, Run, message_bytes, tiles_of
+from topokit_trainer.common.compression.four_bits.layout import TileBatch, TileRun, message_bytes, tiles_of
 from topokit_trainer.common.mixing.operators import gpu_kernel
-from topokit_trainer.common.mixing.rounding import Int8
+from topokit_trainer.common.mixing.rounding import Int8Rounding
 from topokit_trainer.common.mixing.rounds import plan_round
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.timing import seconds_when_done
+from topokit_trainer.common.timing import synchronized_time
 
 from support.devices.triton_kernels import without_triton
 from support.processes.ranks import caught
@@ -43,7 +43,7 @@ def mixing(matrix: Tensor) -> Prepared:
 def in_8_bits(matrix: Tensor) -> Prepared:
     x = matrix.view(1, -1)
     plan = plan_round(design("complete", 2).round(0), World(size=2))
-    rounding = Int8(x, [])
+    rounding = Int8Rounding(x, [])
     received = rounding.encode(x.flip(1))
     return lambda: rounding.mix_(plan, x, received, rounding.encode(x)), rounding._gpu_kernels is not None
 
@@ -52,7 +52,7 @@ def in_4_bits(matrix: Tensor) -> Prepared:
     x = matrix.view(-1)
     kernels = four_bits.kernels_for(x.device, x.dtype)
     tiles = tiles_of([tuple(matrix.shape)])
-    batch = Batch([Run(tiles, 0)], x.device)
+    batch = TileBatch([TileRun(tiles, 0)], x.device)
     errors = torch.zeros_like(x, dtype=torch.float32)
     messages = x.new_empty(int(message_bytes(tiles).sum()), dtype=torch.uint8)
 
@@ -78,9 +78,9 @@ def _run(prepare: Callable[[Tensor], Prepared], matrix: Tensor, device: str, tur
     seconds = []
     with torch.cuda.device_of(x):
         for _ in range(turns):
-            start = seconds_when_done()
+            start = synchronized_time()
             call()
-            seconds.append(seconds_when_done() - start)
+            seconds.append(synchronized_time() - start)
     return result, is_fused, median(seconds)
 
 

@@ -117,8 +117,8 @@ def measure_memory(device: torch.device, values: int, as_gpu: bool) -> dict[str,
     found: dict[str, tuple[float, float]] = {}
     with ExitStack() as patches:
         if as_gpu:
-            patches.enter_context(mock.patch.object(shared_memory, "FOLDER", Path("/nowhere")))
-            patches.enter_context(mock.patch.object(parameters, "_can_move", return_value=False))
+            patches.enter_context(mock.patch.object(shared_memory, "PROC_FOLDER", Path("/nowhere")))
+            patches.enter_context(mock.patch.object(parameters, "_can_move_into_row", return_value=False))
         # What is kept on the CPU says nothing where all is there.
         for outer in (None, OuterStep(), *([OuterStep(offload=True)] if device.type == "cuda" else [])):
             model = nn.ParameterList([nn.Parameter(torch.ones(values, device=device))])

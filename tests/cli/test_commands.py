@@ -16,7 +16,7 @@ from topokit.network import Network
 from topokit.pictures import caption
 from topokit.registry import TOPOLOGIES, WEIGHTS
 from topokit.schedule import Schedule
-from topokit.text.tables import show
+from topokit.text.tables import format_for_display
 from topokit.topologies.active_nodes import optimal_active_nodes
 from topokit_trainer.runner.catalog import ALGORITHMS
 
@@ -51,7 +51,7 @@ def test_json_has_the_same_values_as_the_table(run, command, shown):
     text = " ".join(run(*command.split()).stdout.split())
     assert len(found) > 0
     for entry in found:
-        assert all(" ".join(show(entry[key]).split()) in text for key in shown), entry
+        assert all(" ".join(format_for_display(entry[key]).split()) in text for key in shown), entry
 
 
 def test_require_exact_passes_exact_schedules_and_gives_a_counterexample_for_others(run):

@@ -18,7 +18,7 @@ from topokit.network import Network
 from topokit.page import PageEntry, render_page
 from topokit.page.command import design_command
 from topokit.pictures import PLOTS, plot_comparison, plot_spectra, plot_steady_distance, plot_sweep
-from topokit.text.tables import with_weights
+from topokit.text.tables import add_weightings_to_labels
 
 MIXED = ["ring", "star", "base-2"]  # uniform weights, Metropolis-Hastings weights, and those of the construction
 NETWORK = "--model-size 1MB --bandwidth 1Gbit/s"
@@ -54,11 +54,18 @@ def with_users_weighting():
     ],
 )
 def test_a_label_names_its_weighting_once(label, shown):
-    assert with_weights([label, "b", "c"], ["metropolis-hastings", "fdla", None]) == [shown, "b (fdla)", "c"]
+    assert add_weightings_to_labels([label, "b", "c"], ["metropolis-hastings", "fdla", None]) == [
+        shown,
+        "b (fdla)",
+        "c",
+    ]
 
 
 def test_a_users_weighting_is_not_confused_with_a_short_name():
-    assert with_weights("ab", ["metropolis", "metropolis-hastings"]) == ["a (metropolis)", "b (metropolis-hastings)"]
+    assert add_weightings_to_labels("ab", ["metropolis", "metropolis-hastings"]) == [
+        "a (metropolis)",
+        "b (metropolis-hastings)",
+    ]
 
 
 @pytest.mark.integration

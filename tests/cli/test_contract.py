@@ -18,7 +18,7 @@ import pytest
 
 import topokit
 from topokit.errors import InputWarning
-from topokit.facts import UNUSED
+from topokit.facts import UNUSED_RATES_WARNING
 from topokit.request.model import Scope, Task
 from topokit.request.sources import Source
 
@@ -114,8 +114,8 @@ def ask(run, monkeypatch):
     only = Source(lambda judge: [judge.try_build("plain", {}, lambda: judge.request.plain)], Task(0), Scope(0))
     monkeypatch.setattr("topokit.request.recommender.sources_for", lambda request: [only])
     monkeypatch.setattr("topokit.request.training.settings_for", lambda *_: {})
-    monkeypatch.setattr("topokit.skew.steady.MOST_DRAWS", 32)
-    for name in ("SETTLING", "MEASURED"):
+    monkeypatch.setattr("topokit.skew.steady.MAX_RANDOM_ROUNDS", 32)
+    for name in ("BURN_IN_ROUNDS", "MEASURED_ROUNDS"):
         monkeypatch.setattr(f"topokit.skew.disagreement.{name}", 14)
     monkeypatch.setattr("topokit_cli.commands.plot.write_figure", lambda figure, _: figures.append(figure))
 
@@ -143,7 +143,7 @@ def test_links_loss_rates_and_removed_nodes(ask, entry, kind):
     lossier = ask(entry, kind, replace(WORLD, losses=(0.7, 0.5, 0.6, 0.4)))
     are_rates_passed = kind is saved_with_rates
     assert (lossier.numbers == first.numbers) == (entry in NEED_NO_RATES and not are_rates_passed)
-    assert UNUSED not in first.notes
+    assert UNUSED_RATES_WARNING not in first.notes
     # One more node changes the result, unless it is removed again.
     larger = World((*WORLD.links, ("bonn", "rome")), (*WORLD.losses, 0.3))
     assert ask(entry, kind, larger).numbers != first.numbers

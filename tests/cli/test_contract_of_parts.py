@@ -165,7 +165,7 @@ class RefusedError(Exception):
 def ask(run, monkeypatch):
     """Call a command or a function with a topology and a weighting."""
     figures = []
-    monkeypatch.setattr("topokit.skew.steady.MOST_DRAWS", 32)
+    monkeypatch.setattr("topokit.skew.steady.MAX_RANDOM_ROUNDS", 32)
     monkeypatch.setattr("topokit_cli.commands.plot.write_figure", lambda figure, _: figures.append(figure))
     nx.write_graphml(TOPOLOGY_KINDS["graph"].value, "graph.graphml")
 

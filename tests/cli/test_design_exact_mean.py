@@ -85,5 +85,5 @@ def test_loading_a_file_proves_only_what_it_claims(run, monkeypatch):
     content = json.loads(Path("mean.json").read_text(encoding="utf-8"))
     for name in ("exact_averaging", "period_contraction"):
         content["claims"].pop(name)
-    monkeypatch.setattr("topokit.schedule.claims._proof", None)
+    monkeypatch.setattr("topokit.schedule.claims._try_averaging_proof", None)
     assert Schedule.loads(json.dumps(content)).claims.exact_averaging is None

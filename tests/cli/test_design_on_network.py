@@ -29,8 +29,8 @@ DESIGN = "design --links links.csv --model-size 1MB --step-time 25ms --for train
 
 @pytest.fixture(autouse=True)
 def files(run, always_short_searches, monkeypatch):
-    monkeypatch.setattr(fast_links, "DELAYS", 3)
-    monkeypatch.setattr(fast_links, "PEERS", (1,))
+    monkeypatch.setattr(fast_links, "NUM_DELAY_THRESHOLDS", 3)
+    monkeypatch.setattr(fast_links, "PEER_COUNTS_TO_TRY", (1,))
     rows = [f"{u},{v},1Gbit/s,{abs(PLACES[u] - PLACES[v])}ms\n" for u, v in permutations(PLACES, 2)]
     Path("links.csv").write_text("from,to,bandwidth,latency\n" + "".join(rows))
     rows = [",".join(map(str, row)) for row in [["site", *range(10)], *([n, *c] for n, c in COUNTS.items())]]

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from topokit import Schedule, design, recommend, with_failures
-from topokit.convergence.drift import LEAST_LIMIT
+from topokit.convergence.drift import MIN_GAIN_LIMIT
 from topokit.network.losses import as_link_failures
 from topokit.pictures import plot_steady_distance
 from topokit.request import Request
@@ -24,7 +24,7 @@ from topokit_cli.commands.train.race import plan_race, tune_lr_and_repeat_seeds
 from topokit_cli.exit_status import INTERRUPTED
 from topokit_cli.printing.race import RaceResult
 from topokit_trainer import TrainConfig, compare_runs, plot_runs, sweep
-from topokit_trainer.runner.config_file import settings_text
+from topokit_trainer.runner.config_file import settings_to_toml
 from topokit_trainer.runner.record.runs import Record, Runs
 
 from support.commands.quick_commands import leave_unpainted
@@ -140,7 +140,7 @@ def test_only_the_best_rate_is_repeated_with_further_seeds():
     assert [(run.config.seed, run.config.lr) for run in done] == [(0, 0.1), (0, 0.2), (0, 0.4), (1, 0.2), (2, 0.2)]
 
 
-@pytest.mark.parametrize(("limit", "is_corrected"), [(1.2 * LEAST_LIMIT, False), (2 * LEAST_LIMIT, True)])
+@pytest.mark.parametrize(("limit", "is_corrected"), [(1.2 * MIN_GAIN_LIMIT, False), (2 * MIN_GAIN_LIMIT, True)])
 def test_the_correction_needs_a_margin_because_each_seed_draws_other_failures(monkeypatch, limit, is_corrected):
     monkeypatch.setattr("topokit.request.settings.drift_rule", lambda *_, **__: SimpleNamespace(limit=limit))
     assert (
@@ -203,7 +203,7 @@ def small_race(run, monkeypatch):
     leave_unpainted(monkeypatch)
     Path("best-race").mkdir()
     methods = {name: {"schedule": name} for name in ("ring", "path")}
-    Path("best-race/race.toml").write_text(settings_text({"race": "best-race", "nodes": 4}, methods))
+    Path("best-race/race.toml").write_text(settings_to_toml({"race": "best-race", "nodes": 4}, methods))
     return f"train best-race/race.toml {SHORT}"
 
 
@@ -211,7 +211,7 @@ def small_race(run, monkeypatch):
 def test_an_interrupted_race_on_several_processes_says_how_to_resume(run, monkeypatch, small_race):
     launcher = SimpleNamespace(run=lambda: INTERRUPTED)
     monkeypatch.setattr("topokit_trainer.runner.launch.launcher.Launcher", lambda *_: launcher)
-    monkeypatch.setattr("topokit_trainer.runner.launch.forked.start_server", lambda: None)
+    monkeypatch.setattr("topokit_trainer.runner.launch.forked.start_fork_server", lambda: None)
     outcome = run(*small_race.split(), "--processes", 2)
     assert outcome.status == INTERRUPTED
     assert outcome.stderr.count("to resume the race, repeat the command") == 1
@@ -240,7 +240,7 @@ def test_the_paths_of_a_released_race_start_in_the_current_folder(run):
     design("ring", 6).recording(labels=NAMES).save("a/b.json")
     methods = {"ring": {"schedule": "a/b.json"}, "all-reduce": {"schedule": "a/b.json", "algorithm": "allreduce"}}
     Path("a/b-race/race.toml").write_text(
-        f"{FILE_LIST_PREFIX}[]\n{settings_text({'partition': 'counts.csv'}, methods)}"
+        f"{FILE_LIST_PREFIX}[]\n{settings_to_toml({'partition': 'counts.csv'}, methods)}"
     )
     rows = json.loads(succeed(run, f"train a/b-race/race.toml {SHORT} --json").stdout)
     assert [row["method"] for row in rows] == list(methods)

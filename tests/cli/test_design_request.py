@@ -200,10 +200,10 @@ def test_contributing_shows_how_to_add_a_source_and_a_refusal(monkeypatch):
     page = (Path(__file__).parents[2] / "CONTRIBUTING.md").read_text(encoding="utf-8")
     function, row, refusal = re.split(r"(?m)^# .*\n", page.split("```py\n")[1].split("```")[0])[1:]
     names = dict(vars(on_links))
-    exec(f"{function}def _conflicts(r):\n{indent(refusal, '    ')}", names)
+    exec(f"{function}def _conflict_refusals(r):\n{indent(refusal, '    ')}", names)
     monkeypatch.setattr(on_links, "boyd", names["boyd"], raising=False)
     monkeypatch.setattr(sources, "SOURCES", (*sources.SOURCES, eval(row.removeprefix("SOURCES = "), vars(sources))[-1]))
-    monkeypatch.setattr(refusals, "_conflicts", names["_conflicts"])
+    monkeypatch.setattr(refusals, "_conflict_refusals", names["_conflict_refusals"])
     boyd = next(c for c in recommend(SENSORS, goal="training", max_degree=1).candidates if c.name == "boyd")
     assert (boyd.ranked, boyd.max_degree, boyd.schedule.labels) == (False, 4, tuple(NAMES))
     with pytest.raises(InputError, match=r"^pin: omit undirected$"):

@@ -15,7 +15,7 @@ from topokit.designer import design
 from topokit_cli.main import app, root
 from topokit_cli.options.help import COMMON_PARAMETERS
 from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.settings import flag
+from topokit_trainer.runner.settings import option_flag
 
 from .conftest import ROOT
 from support.commands.quick_commands import leave_unpainted, once
@@ -101,7 +101,7 @@ def test_training_shows_few_options_first_and_all_when_asked(run):
         for wanted in ("-h", "--help-all")
     )
     assert len(first) < len(every) / 2
-    assert set(first) | {flag(f.name) for f in fields(TrainConfig)} < set(every)
+    assert set(first) | {option_flag(f.name) for f in fields(TrainConfig)} < set(every)
     assert len(every) == len(set(every))
 
 

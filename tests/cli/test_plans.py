@@ -23,7 +23,7 @@ from topokit.planner.exchanges import INT4
 from topokit.planner.methods import METHODS
 from topokit_trainer import TrainConfig, train
 from topokit_trainer.common.averaging import compressed
-from topokit_trainer.common.averaging.trees import bytes_per_number
+from topokit_trainer.common.averaging.trees import compressed_bytes_per_value
 from topokit_trainer.gossip import GossipMixer, OuterStep
 
 from support.callbacks.page_workers import ROUNDS
@@ -107,7 +107,7 @@ def narrow():
 @pytest.mark.slow
 @pytest.mark.parametrize("optimizer", ["sgd", "adamw"])
 def test_every_plan_can_be_trained(optimizer, tmp_path, monkeypatch):
-    monkeypatch.setattr(compressed, "ROUNDS", ROUNDS)  # in which CHOCO-SGD looks for its step
+    monkeypatch.setattr(compressed, "TRIAL_ROUNDS_RANGE", ROUNDS)  # in which CHOCO-SGD looks for its step
     asked = {"message_bytes": "100MB", "step_seconds": "200ms", "schedules": [design("ring", 16)]}
     found = plan(16, network=Network.uniform(16, "1Gbit/s"), optimizer=optimizer, most_steps=1000, **asked)
     assert {one.algorithm for one in found.plans} == {method.algorithm for method in METHODS}
@@ -162,7 +162,7 @@ def test_the_name_of_a_region_is_no_endpoint(run, tmp_path):
 
 
 def test_the_planner_knows_the_size_of_compressed_messages():
-    assert bytes_per_number("int:4") == 4 * INT4
+    assert compressed_bytes_per_value("int:4") == 4 * INT4
 
 
 def lines_under(heading, said):

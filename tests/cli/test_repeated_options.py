@@ -9,7 +9,7 @@ import typer.main
 import topokit
 from topokit_cli.commands.train.sweep_values import parse_sweep_values
 from topokit_cli.main import app
-from topokit_trainer.runner.config import CHOICES, TYPES
+from topokit_trainer.runner.config import SETTING_CHOICES, SETTING_TYPES
 
 COMMANDS = typer.main.get_command(app).commands
 # Each other option that takes text must keep all its values. A new option fails the test until it does, or is listed.
@@ -69,8 +69,8 @@ def test_the_repeated_settings_of_train_are_the_values_of_a_sweep():
     swept = [each for each in repeated_text_options("train") if not each.multiple and each.opts[0] not in ONE_VALUE]
     expected, words = {}, []
     for option in swept:
-        plain = [2, 3] if TYPES.get(option.name) in (int, float) else ["first", "second"]
-        expected[option.name] = TWO_VALUES.get(option.name) or list(CHOICES.get(option.name, plain))[:2]
+        plain = [2, 3] if SETTING_TYPES.get(option.name) in (int, float) else ["first", "second"]
+        expected[option.name] = TWO_VALUES.get(option.name) or list(SETTING_CHOICES.get(option.name, plain))[:2]
         words += [word for value in expected[option.name] for word in (option.opts[0], str(value))]
     texts = parsed("train", words)
     assert {"lr", "seed", "weights", *TWO_VALUES} <= expected.keys()

@@ -18,29 +18,29 @@ from topokit.system import sizes
 NETWORK = "--bandwidth 1Gbit/s --model-size 1MB"
 LIMITS = [limit for limit in vars(sizes).values() if isinstance(limit, sizes.SizeLimit)]
 TOO_LARGE = {
-    "design -t ring -n 1000000000": sizes.SCHEDULE,
-    "design -t base-2 -n 100000000000": sizes.SCHEDULE,
-    "design -t base-2 -n 19999999": sizes.PERIOD,
-    "design -t complete -n 1000000": sizes.PERIOD,
-    "design -t half-random -n 1000000": sizes.PERIOD,
-    "design -t null-cascade -n 1000003": sizes.PERIOD,
-    "design -t erdos-renyi -n 1000000 -p probability=0.1": sizes.PERIOD,
-    "design -t pairwise -n 1000000 -p graph=complete": sizes.PERIOD,
-    "design -t teleportation -n 1000000 --active 500000 -p inner=complete": sizes.PERIOD,
-    "design -t matcha -n 1000000": sizes.MATCHA,
-    "design -n 1000000000": sizes.RANKING,
-    "design --learn -n 1000000 --max-degree 3": sizes.SEARCH,
-    f"design -n 1000000 {NETWORK} --step-time 1s": sizes.PLANS,
-    f"design -t ring -n 1000000 {NETWORK} --place": sizes.PLACEMENT,
-    f"compare ring -n 10000000 {NETWORK}": sizes.NETWORK,
-    "compare ring -n 2:1000000000:1": sizes.SCHEDULE,
-    "compare ring -n 2:10000000:1": sizes.SWEEP,
-    "compare random-regular -n 8 --seeds 1000000000": sizes.SWEEP,
-    "active-nodes -n 1000000000 -T 5": sizes.ACTIVE_NODES,
-    "design --graph vertices.net": sizes.SCHEDULE,
-    "design --graph shape.mtx": sizes.SCHEDULE,
-    "design --links ids.csv --model-size 1MB": sizes.PAIRS,
-    "design --links all.csv --model-size 1MB -t ring -n 10000000 --weights fmmc": sizes.LINKS_FILE,
+    "design -t ring -n 1000000000": sizes.SCHEDULE_NODES_LIMIT,
+    "design -t base-2 -n 100000000000": sizes.SCHEDULE_NODES_LIMIT,
+    "design -t base-2 -n 19999999": sizes.PERIOD_NONZEROS_LIMIT,
+    "design -t complete -n 1000000": sizes.PERIOD_NONZEROS_LIMIT,
+    "design -t half-random -n 1000000": sizes.PERIOD_NONZEROS_LIMIT,
+    "design -t null-cascade -n 1000003": sizes.PERIOD_NONZEROS_LIMIT,
+    "design -t erdos-renyi -n 1000000 -p probability=0.1": sizes.PERIOD_NONZEROS_LIMIT,
+    "design -t pairwise -n 1000000 -p graph=complete": sizes.PERIOD_NONZEROS_LIMIT,
+    "design -t teleportation -n 1000000 --active 500000 -p inner=complete": sizes.PERIOD_NONZEROS_LIMIT,
+    "design -t matcha -n 1000000": sizes.MATCHA_NODES_LIMIT,
+    "design -n 1000000000": sizes.RANKING_NODES_LIMIT,
+    "design --learn -n 1000000 --max-degree 3": sizes.SEARCH_NODES_LIMIT,
+    f"design -n 1000000 {NETWORK} --step-time 1s": sizes.PLAN_NODES_LIMIT,
+    f"design -t ring -n 1000000 {NETWORK} --place": sizes.PLACEMENT_NODES_LIMIT,
+    f"compare ring -n 10000000 {NETWORK}": sizes.NETWORK_NODES_LIMIT,
+    "compare ring -n 2:1000000000:1": sizes.SCHEDULE_NODES_LIMIT,
+    "compare ring -n 2:10000000:1": sizes.SWEEP_SIZE_LIMIT,
+    "compare random-regular -n 8 --seeds 1000000000": sizes.SWEEP_SIZE_LIMIT,
+    "active-nodes -n 1000000000 -T 5": sizes.ACTIVE_NODE_CHOICE_LIMIT,
+    "design --graph vertices.net": sizes.SCHEDULE_NODES_LIMIT,
+    "design --graph shape.mtx": sizes.SCHEDULE_NODES_LIMIT,
+    "design --links ids.csv --model-size 1MB": sizes.PAIRWISE_LINKS_NODES_LIMIT,
+    "design --links all.csv --model-size 1MB -t ring -n 10000000 --weights fmmc": sizes.LINKS_FILE_NODES_LIMIT,
 }
 # Runs commands with some megabytes of address space beyond what the imports need, and some seconds of processor time.
 CAPPED = """
@@ -109,7 +109,7 @@ def test_python_has_the_same_limits(request_too_much):
     ["ring", "star", "tree", "exponential", "hypercube", "base", "erdos-renyi", "random-geometric", "epidemic-local"],
 )
 def test_sparse_topologies_of_a_million_nodes_are_within_the_limits(name):
-    assert TOPOLOGIES[name].promise(2**20).nonzeros(2**20) < sizes.PERIOD.most / 2
+    assert TOPOLOGIES[name].promise(2**20).nonzeros(2**20) < sizes.PERIOD_NONZEROS_LIMIT.most / 2
     TOPOLOGIES[name].require(2**20)
 
 

@@ -10,11 +10,11 @@ import pytest
 
 from topokit import design
 from topokit_cli.commands.train.command import LaunchOptions
-from topokit_cli.commands.train.sweep import methods_of, plan
+from topokit_cli.commands.train.sweep import merge_method_settings, plan_runs
 from topokit_cli.commands.train.sweep_values import parse_sweep_values
 from topokit_cli.main import main
 from topokit_trainer import TrainConfig, train
-from topokit_trainer.runner.config_file import COMMAND, read_settings
+from topokit_trainer.runner.config_file import COMMAND_OPTIONS, read_settings
 from topokit_trainer.runner.sweeps.execution import TimeLeft
 
 from support.commands.quick_commands import leave_unpainted
@@ -213,8 +213,8 @@ def test_each_paper_gives_its_table_and_its_figure(run, tmp_path, monkeypatch, p
 
 def test_a_folder_of_mnist_files_is_one_option(tmp_path):
     (tmp_path / "t10k-images-idx3-ubyte.gz").touch()
-    file = {name: value for name, value in read_settings(PAPERS / "squarm.toml").items() if name not in COMMAND}
-    runs = plan(methods_of(file, {"data_path": str(tmp_path)}))
+    file = {name: value for name, value in read_settings(PAPERS / "squarm.toml").items() if name not in COMMAND_OPTIONS}
+    runs = plan_runs(merge_method_settings(file, {"data_path": str(tmp_path)}))
     assert {(one.config.data, one.config.data_path) for one in runs} == {("mnist", tmp_path)}
 
 
@@ -225,20 +225,20 @@ def test_a_sweep_prints_one_line_per_run(capfd, processes):
 
 
 def test_the_time_left_follows_the_size_of_the_remaining_runs(monkeypatch):
-    runs = plan(methods_of({}, {"schedule": ["ring"], "nodes": "4,8", "seed": "0,1"}))
+    runs = plan_runs(merge_method_settings({}, {"schedule": ["ring"], "nodes": "4,8", "seed": "0,1"}))
     monkeypatch.setattr("topokit_trainer.runner.sweeps.execution.monotonic", iter([0, 50, 50, 75]).__next__)
     time_left = TimeLeft(runs)
-    assert time_left.phrase() == ""
+    assert time_left.describe() == ""
     for run, left in zip(runs, ["0:04:10", "0:01:40"], strict=False):
-        time_left.timed(lambda _: [], run)
-        assert time_left.phrase() == f", about {left} left"
+        time_left.train_and_time(lambda _: [], run)
+        assert time_left.describe() == f", about {left} left"
 
 
 @pytest.mark.parametrize(
     ("options", "interval"), [({}, 10), ({"local_steps": 4}, 8), ({"steps": 5000}, 50), ({"eval_every": 50}, 50)]
 )
 def test_plotted_runs_are_evaluated_often_enough_for_a_curve(options, interval):
-    [planned] = plan(methods_of({}, {"schedule": "ring", "nodes": 4, **options}), plotted=True)
+    [planned] = plan_runs(merge_method_settings({}, {"schedule": "ring", "nodes": 4, **options}), plotted=True)
     assert planned.config.eval_every == interval
 
 
@@ -255,7 +255,9 @@ def test_plotted_runs_are_evaluated_often_enough_for_a_curve(options, interval):
     ],
 )
 def test_rows_are_labelled_in_words(options, labels):
-    assert [one.label for one in plan(methods_of({}, {"schedule": "ring", "nodes": 4, **options}))] == labels
+    assert [
+        one.label for one in plan_runs(merge_method_settings({}, {"schedule": "ring", "nodes": 4, **options}))
+    ] == labels
 
 
 @pytest.mark.integration

@@ -10,14 +10,14 @@ import pytest
 import topokit
 from topokit.analysis.metrics import Metrics
 from topokit.analysis.node_loss import NodeLoss
-from topokit.schedule.survivors import survivors
+from topokit.schedule.survivors import remove_lost_nodes
 
 
 @pytest.mark.parametrize("seed", range(4))
 def test_parts_and_added_links_agree_with_networkx(seed):
     graph = nx.connected_watts_strogatz_graph(9, 2 + seed, 0.5, seed=seed)
     schedule, lost = topokit.as_schedule(graph), [seed, 5, 6]
-    loss = NodeLoss.between(schedule, survivors(schedule, lost), lost)
+    loss = NodeLoss.between(schedule, remove_lost_nodes(schedule, lost), lost)
     assert sorted(map(list, loss.parts)) == sorted(
         map(sorted, nx.connected_components(graph.subgraph(graph.nodes - lost)))
     )

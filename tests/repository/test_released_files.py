@@ -15,7 +15,7 @@ import torch
 from topokit import Schedule
 from topokit.network import Network
 from topokit_cli.main import main
-from topokit_trainer.common.outer.isotropy import FLOOR
+from topokit_trainer.common.outer.isotropy import SINGULAR_VALUE_FLOOR
 from topokit_trainer.elastic.connections.invitation import Invitation
 from topokit_trainer.elastic.quorum.lighthouse import coordination, host_and_port
 
@@ -125,11 +125,12 @@ def mixer_tolerance(name, dtype, weights):
     """Return how far another processor's rounding can move a weight.
 
     The gradient of a softmax layer lacks a rank, so one of its singular values is only the rounding error of the
-    weights: about eps times their norm. An isotropic step multiplies small singular values by up to 1 / FLOOR.
+    weights: about eps times their norm. An isotropic step multiplies small singular values by up to 1 /
+    SINGULAR_VALUE_FLOOR.
     """
     if not runs.is_isotropic(name):
         return CLOSE
-    return {"abs": max(CLOSE["abs"], torch.finfo(dtype).eps * np.linalg.norm(weights) / FLOOR)}
+    return {"abs": max(CLOSE["abs"], torch.finfo(dtype).eps * np.linalg.norm(weights) / SINGULAR_VALUE_FLOOR)}
 
 
 def check_mixers(stored, ranks, *, repeated):

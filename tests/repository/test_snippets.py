@@ -124,7 +124,7 @@ def test_snippets(page, tmp_path, monkeypatch):
     if page.name in ON_TERMINAL:
         monkeypatch.setenv("COLUMNS", "80")
     start_server()
-    monkeypatch.setattr(compressed, "ROUNDS", ROUNDS)
+    monkeypatch.setattr(compressed, "TRIAL_ROUNDS_RANGE", ROUNDS)
     build_once(monkeypatch)
     leave_unpainted(monkeypatch)
     monkeypatch.setitem(TOPOLOGIES, "ladder", None)  # which a page registers, and which is gone after the test

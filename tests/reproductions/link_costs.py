@@ -18,9 +18,9 @@ from topokit import Schedule, design
 from topokit.network import Network
 from topokit.network.cost import exchange_seconds
 from topokit.request import Request
-from topokit.request.fast_links import RING, TREE
+from topokit.request.fast_links import SHORTEST_RING, SPANNING_TREE
 from topokit.request.on_network import DistanceCost
-from topokit.request.recommender import rank
+from topokit.request.recommender import rank_candidates
 from topokit.request.settings import heterogeneity, settings_for
 from topokit.skew import steady_distance
 
@@ -65,10 +65,12 @@ def perform(name: str, mnist: Path | None) -> dict:
     shares = label_shares(network.nodes, alpha)
     counts = dict(zip((host.name for host in network.hosts), shares.tolist(), strict=True))
     request = Request.of(network=network, message_bytes="1MB", step_seconds="1s", label_counts=counts, time_limit=3600)
-    gossip = [c for c in rank(request).candidates if c.steady_distance]
-    chosen = [c for c in gossip if c.name in (RING, TREE)]
+    gossip = [c for c in rank_candidates(request).candidates if c.steady_distance]
+    chosen = [c for c in gossip if c.name in (SHORTEST_RING, SPANNING_TREE)]
     chosen += [min(gossip, key=lambda c, to=to: abs(np.log(c.steady_distance / to))) for to in DISTANCES]
-    plan = rank(Request.of(network=network, message_bytes="5.6MB", step_seconds="25ms", label_counts=counts)).plan
+    plan = rank_candidates(
+        Request.of(network=network, message_bytes="5.6MB", step_seconds="25ms", label_counts=counts)
+    ).plan
     schedules = {c.label: c.schedule for c in chosen} | {"dense": dense(network)}
     planned = trained(plan.schedule, {"algorithm": plan.algorithm, **plan.options}, shares, mnist)
     return {

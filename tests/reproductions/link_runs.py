@@ -18,8 +18,8 @@ from training_runs import RESULTS_FOLDER, Result, Run, rounded
 from topokit import Schedule, design, recommend, with_failures
 from topokit.convergence.drift import UncorrectableError
 from topokit.convergence.messages import expected_messages
-from topokit.graphs.edge_colouring import decompose
-from topokit.learned.rounds.simple import colour_classes, random_pairs, with_common_weight
+from topokit.graphs.edge_colouring import decompose_into_matchings
+from topokit.learned.rounds.baselines import edge_colouring_links, random_round_links, schedule_with_common_weight
 from topokit_trainer import Data, TrainConfig
 from topokit_trainer.runner.loop import Trainer
 
@@ -149,7 +149,7 @@ def exact_mean(name: str) -> Schedule:
 def matcha_budget(name: str) -> float:
     """Return a budget at which MATCHA's busiest node sends at least about one message per round, on average."""
     graph = graph_of(name)
-    budget = 1 / len(decompose(graph))
+    budget = 1 / len(decompose_into_matchings(graph))
     while (most := expected_messages(design(MATCHA, len(graph), graph=graph, budget=budget).rule).max()) < 0.98:
         budget /= most
     return float(budget)
@@ -164,7 +164,7 @@ def schedule_of(name: str, method: str, rounds: int, seed: int) -> Schedule:
         return recommended(name, 1 if method == DESIGN else MESSAGES, rounds).schedule
     if method == HALVES:
         pairs = [np.argwhere(np.triu(W.to_dense(), 1)) for W in recommended(name, 1, rounds).schedule.rounds]
-        return with_common_weight(HALVES, nodes, pairs, 0.5)
+        return schedule_with_common_weight(HALVES, nodes, pairs, 0.5)
     if method in (EXACT_MEAN, LOCAL_STEPS):
         return exact_mean(name)
     if method == ALL_REDUCE:
@@ -172,8 +172,8 @@ def schedule_of(name: str, method: str, rounds: int, seed: int) -> Schedule:
     if method == MATCHA:
         return design(MATCHA, nodes, graph=graph, budget=matcha_budget(name), seed=seed)
     rule, weight = method.split()
-    pairs = colour_classes(nodes, edges, 1) if rule == "colouring" else random_pairs(nodes, edges, 1, seed)
-    return with_common_weight(rule, nodes, pairs, float(weight))
+    pairs = edge_colouring_links(nodes, edges, 1) if rule == "colouring" else random_round_links(nodes, edges, 1, seed)
+    return schedule_with_common_weight(rule, nodes, pairs, float(weight))
 
 
 def run_of(name: str, method: str, remedy: str, rounds: int, lr: float, steps: int = STEPS) -> Run:

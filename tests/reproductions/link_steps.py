@@ -20,7 +20,7 @@ from topokit import Schedule
 from topokit.network import Host, Link, Network, parse_rate
 from topokit_trainer import Data, sweep, train
 from topokit_trainer.runner.local.data import fashion_mnist, mnist
-from topokit_trainer.runner.record.criteria import PREDICTED
+from topokit_trainer.runner.record.criteria import PREDICTED_SECONDS
 from topokit_trainer.runner.record.predicted import with_predicted_seconds
 
 CLASSES, TESTED, EVERY, MOST_STEPS = 10, 1000, 10, 1200
@@ -96,7 +96,7 @@ class Entry:
         """Return what `topokit train` predicts from the bytes of a short run."""
         steps = max(12, 4 * self.settings.get("local_steps", 1))
         runs = sweep([self.schedule], **self.options(self.task.lr / 8, 0, steps))
-        return with_predicted_seconds(runs, network, step, model_size=size).records[0].last()[PREDICTED] / steps
+        return with_predicted_seconds(runs, network, step, model_size=size).records[0].last()[PREDICTED_SECONDS] / steps
 
     def steps(self, lr: float, seed: int, limit: int) -> list[float | None]:
         """Return the steps to each target, interpolated between evaluations, or None for more than `limit`."""

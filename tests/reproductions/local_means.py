@@ -7,9 +7,15 @@ steps would leave part of the budget unused. This algorithm has neither limit, s
 import numpy as np
 
 from topokit import Schedule, as_schedule
-from topokit.convergence.drift import LEAK, drift_rule
+from topokit.convergence.drift import CORRECTION_LEAK, drift_rule
 from topokit_trainer import TrainConfig
-from topokit_trainer.common.drift import SECOND_MOMENT, correct_, has_second_moment, shrinkage, with_second_moments
+from topokit_trainer.common.drift import (
+    SECOND_MOMENT_KEY,
+    add_second_moment_roundings,
+    apply_drift_correction_,
+    correction_shrink_factor,
+    has_second_moment,
+)
 from topokit_trainer.runner.algorithms import Algorithm
 from topokit_trainer.runner.algorithms.momentum import QuasiGlobalMomentum
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
@@ -66,10 +72,12 @@ class LocalMeans(Algorithm):
         rate = max(nodes.hyperparameter("lr"))  # first, because the scheduler changes it during the step
         nodes.descend(step)
         for parameters, correction in zip(nodes.parameters, self.corrections, strict=True):
-            correct_(parameters, correction, self.gain, LEAK, shrinkage(rate, self.previous_rate))
+            apply_drift_correction_(
+                parameters, correction, self.gain, CORRECTION_LEAK, correction_shrink_factor(rate, self.previous_rate)
+            )
         self.previous_rate = rate
-        moments = nodes.optimizer_buffers(SECOND_MOMENT) if self.mixes_second_moment else []
-        roundings = with_second_moments(nodes.roundings, moments)
+        moments = nodes.optimizer_buffers(SECOND_MOMENT_KEY) if self.mixes_second_moment else []
+        roundings = add_second_moment_roundings(nodes.roundings, moments)
         for round_number in self.rounds_after(step):
             with nodes.start_rounded(nodes.plans(round_number), nodes.parameters + moments, roundings) as exchange:
                 exchange.add_to(self.corrections)  # first, because the parameters may be the round's own messages

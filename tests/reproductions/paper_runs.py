@@ -6,11 +6,11 @@ from dataclasses import replace
 from math import inf
 from pathlib import Path
 
-from topokit_cli.commands.train.sweep import methods_of, plan
+from topokit_cli.commands.train.sweep import merge_method_settings, plan_runs
 from topokit_trainer import train
-from topokit_trainer.runner.config_file import COMMAND, read_settings
+from topokit_trainer.runner.config_file import COMMAND_OPTIONS, read_settings
 from topokit_trainer.runner.search import search_active
-from topokit_trainer.runner.sweeps.planning import MethodSweep, Run
+from topokit_trainer.runner.sweeps.planning import MethodSweep, SweepRun
 
 SETTINGS = Path(__file__).parents[2] / "docs" / "examples" / "papers" / "fashion-mnist"
 CURVES = ("step", "round", "bytes_sent_per_node", "node_accuracy_mean", "consensus_distance")
@@ -20,7 +20,9 @@ FINAL = ("accuracy", "validation_loss", "messages_per_node", "silent_per_node")
 def methods(paper: str, **overrides) -> list[MethodSweep]:
     """Return the methods in a paper's settings file."""
     settings = read_settings(SETTINGS / f"{paper}.toml")
-    return methods_of({name: value for name, value in settings.items() if name not in COMMAND}, overrides)
+    return merge_method_settings(
+        {name: value for name, value in settings.items() if name not in COMMAND_OPTIONS}, overrides
+    )
 
 
 def changed(method: MethodSweep, **settings) -> MethodSweep:
@@ -33,12 +35,12 @@ def settings_of(single: MethodSweep) -> dict:
     return {name: value for name, [value] in single.values.items()}
 
 
-def planned(single: MethodSweep) -> Run:
+def planned(single: MethodSweep) -> SweepRun:
     """Return the run that `topokit train` plans for a method with one value per setting.
 
     As the page says, all seeds use seed 0's draw of the asynchronous pairs.
     """
-    [run] = plan([changed(single, validate=True, search_active=False)])
+    [run] = plan_runs([changed(single, validate=True, search_active=False)])
     return replace(run, schedule=run.draw(0)) if run.schedule.kind == "pairwise" else run
 
 
@@ -97,7 +99,7 @@ class PaperResults:
         return [self.find(single) for single in self.seeds(method)]
 
 
-def _train(run: Run) -> dict:
+def _train(run: SweepRun) -> dict:
     rows = train(run.schedule, run.config).metrics[1:]  # without the untrained model
     return {
         "curves": {key: [_rounded(row[key]) for row in rows] for key in CURVES},
@@ -105,7 +107,7 @@ def _train(run: Run) -> dict:
     }
 
 
-def _search(run: Run) -> dict:
+def _search(run: SweepRun) -> dict:
     found = search_active(run.schedule, run.config)
     return {
         "active": found.best.active,

@@ -19,7 +19,7 @@ from training_runs import DOCS, RESULTS_FOLDER, Spread, Table
 from topokit import as_schedule
 from topokit.skew import data_disagreement
 from topokit_trainer import TrainConfig, train
-from topokit_trainer.runner.for_data import for_data, label_counts
+from topokit_trainer.runner.for_data import design_schedule_for_data, label_counts
 from topokit_trainer.runner.local.data import load_data
 
 PAGE = DOCS / "results.md"
@@ -96,7 +96,7 @@ def trained(method: Method, seed: int) -> dict:
     counts = label_counts(dataset().train, NODES, config)
     schedule = as_schedule(method.schedule or stl_fw(counts, method.degree, method.penalty), NODES)
     final = train(schedule, config, data=dataset()).final
-    predicted = data_disagreement(for_data(schedule, dataset().train, config), counts).value
+    predicted = data_disagreement(design_schedule_for_data(schedule, dataset().train, config), counts).value
     return {key: final[key] for key in ("node_accuracy_mean", "accuracy")} | {"disagreement": predicted}
 
 

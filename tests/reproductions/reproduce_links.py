@@ -47,7 +47,7 @@ from reproduce_ways import Runs, scaled
 from results_page import documented
 from training_runs import DOCS, FIGURES, Results, Run, Spread, Table
 
-from topokit.pictures.style import save_figure, styled
+from topokit.pictures.style import figure_style, save_figure
 
 PAGE = DOCS / "results.md"
 SEEDS, HALVINGS = 3, 2
@@ -320,7 +320,7 @@ if __name__ == "__main__":
     runs = Runs(Results(RESULTS), perform)
     for path, text in pages(runs).items():
         path.write_text(text)
-    with styled():
+    with figure_style():
         save_figure(figure(runs), FIGURES / "rounds-per-step.png")
     print(tables(runs)["links-graphs"].markdown)
     link_costs.main(options.mnist)

@@ -14,11 +14,11 @@ from paper_runs import PaperResults, methods, planned, searches, settings_of
 from results_page import command, documented
 from training_runs import DOCS, FIGURES, RESULTS_FOLDER, Spread, Table
 
-from topokit.pictures.figures import add_legend, canvas
-from topokit.pictures.style import save_figure, styled
+from topokit.pictures.figures import add_legend, given_or_new_axes
+from topokit.pictures.style import figure_style, save_figure
 from topokit_trainer.runner.record.plots import plot_runs
 from topokit_trainer.runner.record.runs import Record, Runs
-from topokit_trainer.runner.sweeps.execution import settled
+from topokit_trainer.runner.sweeps.execution import resolved_config
 from topokit_trainer.runner.sweeps.planning import MethodSweep
 
 PAGE = DOCS / "papers.md"
@@ -79,13 +79,13 @@ def records(results: PaperResults, named: dict[str, MethodSweep]) -> list[Record
         for single in results.seeds(method):
             curves = results.find(single)["curves"]
             rows = [dict(zip(curves, values, strict=True)) for values in zip(*curves.values(), strict=True)]
-            found.append(Record(name, settled(planned(single)), schedule, rows, method=name))
+            found.append(Record(name, resolved_config(planned(single)), schedule, rows, method=name))
     return found
 
 
 def figure(results: PaperResults, paper: str) -> Figure:
     panels = regimes(paper)
-    with canvas(None, 7.2, 2.6, len(panels), len(panels)) as every:
+    with given_or_new_axes(None, 7.2, 2.6, len(panels), len(panels)) as every:
         for axes, (regime, named) in zip(every, panels.items(), strict=True):
             runs = Runs(records(results, named))
             plot_runs(runs, ACCURACY, PAPERS[paper], ax=axes)
@@ -125,7 +125,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print(f"\n{made.markdown}\n")
         if options.results.resolve() == RESULTS.resolve():
             PAGE.write_text(documented({paper: made}, PAGE)[PAGE])
-            with styled():
+            with figure_style():
                 save_figure(figure(results, paper), FIGURES / f"paper-{paper}.png")
     return 0
 

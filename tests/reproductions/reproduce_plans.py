@@ -27,7 +27,7 @@ from results_page import command, documented, folder_of
 from scipy.optimize import least_squares
 from training_runs import RESULTS_FOLDER, Result, Results, Run, Table, perform_all
 
-from topokit.convergence.disagreement import disagreement
+from topokit.convergence.disagreement import simulate_disagreement
 from topokit.designer import design
 from topokit.network import Host, Link, Network
 from topokit.planner import Plan, plan
@@ -147,7 +147,7 @@ def factors(results: Results, cell: Cell, at: int = TARGETS[-1]) -> dict[str, fl
 def apart(topology: str | None, nodes: int, local_steps: int, late: bool) -> tuple[float, float]:
     """Return the disagreement at gradients, as the planner has it."""
     rule = None if topology is None else design(topology, nodes).rule
-    return disagreement(rule, nodes).at_gradients(local_steps, late=late)
+    return simulate_disagreement(rule, nodes).at_gradients(local_steps, late=late)
 
 
 @dataclass(frozen=True)

@@ -16,12 +16,12 @@ from topology_runs import RESULTS, perform
 from training_runs import DOCS, FIGURES, Results, Table
 
 from topokit.convergence.averaging import worst_case_rounds
-from topokit.convergence.proofs.numerical import run_contraction
+from topokit.convergence.proofs.numerical import contraction_norm
 from topokit.convergence.transient import effective_mixing_time
 from topokit.designer import design
 from topokit.errors import GraphError
 from topokit.matrix import MixingMatrix
-from topokit.matrix.traffic import traffic
+from topokit.matrix.traffic import count_traffic
 from topokit.pictures.style import SCREEN_DPI, save_figure
 from topokit.registry import TOPOLOGIES
 from topokit.spectral import beta
@@ -44,9 +44,9 @@ MOST_ROUNDS = 5000
 def comparison_cell(name: str, nodes: int) -> str:
     """Most peers in a round, rounds of a period, ||period - J||_2, rounds that shrink every error 1000 times."""
     schedule = design(name, nodes)
-    degree = max(int(traffic(W, schedule.copies).in_degree.max()) for W in schedule.rounds)
+    degree = max(int(count_traffic(W, schedule.copies).in_degree.max()) for W in schedule.rounds)
     period = len(schedule.rounds)
-    left = 0 if schedule.claims.exact_averaging else run_contraction(schedule.rounds)
+    left = 0 if schedule.claims.exact_averaging else contraction_norm(schedule.rounds)
     if left == 0:
         return f"{degree}/{period}/0/{period}"
     rounds = worst_case_rounds(schedule.rounds, 1000)

@@ -14,7 +14,7 @@ from results_page import Reproduction, command, parser, run, seeds_of
 from scipy.stats import spearmanr
 from training_runs import RESULTS_FOLDER, Result, Results, Run, Spread, Table
 
-from topokit.pictures.style import COLOURS, MUTED
+from topokit.pictures.style import COLOURS, MUTED_COLOUR
 
 EXPERIMENT = "heterogeneity"
 
@@ -124,7 +124,7 @@ def figures(results: Results, seeds: Sequence[int]) -> dict[str, Figure]:
     found = {method: done for method, done in found.items() if method.published is not None}
     here = {method.name: Spread.of(done, "accuracy", 100) for method, done in found.items()}
     published = {method.name: method.published for method in found}
-    axes.plot(list(published.values()), list(published), "o", color=MUTED, label="published")
+    axes.plot(list(published.values()), list(published), "o", color=MUTED_COLOUR, label="published")
     for name, spread in here.items():
         axes.plot(spread.values, [name] * len(spread.values), "|", color=COLOURS[0], markersize=9)
     means = [spread.mean for spread in here.values()]

@@ -30,7 +30,7 @@ from torch import nn, optim
 from training_runs import FIGURES, RESULTS_FOLDER, Result, Results, Run, Spread, Table
 
 from topokit.errors import InputError
-from topokit.pictures.style import line_styles, new_figure, save_figure, styled
+from topokit.pictures.style import figure_style, line_styles, new_figure, save_figure
 
 from support.gossip.ways import LABELS, LOW_RANK, TOPOLOGY, peers_folder, use_peers
 
@@ -260,7 +260,7 @@ def write_into_manual(part: str, runs: Runs) -> None:
     for path, text in documented({f"ways-{part}": PARTS[part](runs)}).items():
         path.write_text(text)
     if part == "time":
-        with styled():
+        with figure_style():
             save_figure(time_figure(runs), FIGURE)
 
 

@@ -11,7 +11,7 @@ from matplotlib.figure import Figure
 from training_runs import DOCS, FIGURES, RESULTS_FOLDER, Perform, Results, Run, Table, perform, perform_all
 
 from topokit.errors import InputError
-from topokit.pictures.style import save_figure, styled
+from topokit.pictures.style import figure_style, save_figure
 
 PAGE = DOCS / "results.md"
 FOLDERS = {"MNIST": "folder that holds the files in MNIST format", "TEXT": "folder that holds text files"}
@@ -82,7 +82,7 @@ def run(experiment: Reproduction, options: argparse.Namespace) -> int:
     if seeds and options.results.resolve() == experiment.results:
         for path, text in documented(made).items():
             path.write_text(text)
-        with styled():
+        with figure_style():
             for name, figure in experiment.figures(results, seeds).items():
                 save_figure(figure, FIGURES / name)
         print(f"\ntables are in {PAGE} and {RESULTS_FOLDER}, pictures in {FIGURES}")

@@ -14,7 +14,7 @@ import torch
 from training_runs import DOCS, Result, Run, rounded
 
 from topokit import Schedule, design, recommend
-from topokit.learned.rounds.simple import with_common_weight
+from topokit.learned.rounds.baselines import schedule_with_common_weight
 from topokit.skew import as_label_counts
 from topokit_trainer import Data, TrainConfig, train
 from topokit_trainer.runner.local.data import fashion_mnist, split_validation
@@ -73,7 +73,7 @@ def schedule_and_settings(run: Run) -> tuple[Schedule, dict]:
     settings = METHODS[run.method].settings
     if run.topology == "pairs":
         links = np.sort([(node, (node + 1) % NODES) for node in range(NODES)])
-        return with_common_weight("alternating-pairs", NODES, [links[::2], links[1::2]], 0.5), settings
+        return schedule_with_common_weight("alternating-pairs", NODES, [links[::2], links[1::2]], 0.5), settings
     if run.topology == "ring":
         return design("ring", NODES), settings
     counts = COUNTS / run.partition if run.topology == "informed" else None

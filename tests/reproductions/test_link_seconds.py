@@ -8,7 +8,7 @@ from link_seconds import CASES, PAGE, results, stored, tables
 from link_steps import crossing
 from results_page import documented
 
-from topokit.request.on_network import CLEARLY_FASTER, CORRECTED, PLAIN
+from topokit.request.on_network import CORRECTED_DISTANCE_COST, MIN_PLAN_SPEEDUP, PLAIN_DISTANCE_COST
 
 pytestmark = pytest.mark.integration
 
@@ -21,9 +21,9 @@ def test_the_page_shows_the_stored_results():
 
 def test_the_constants_are_those_of_the_fit():
     records = link_costs.stored()
-    assert link_costs.fitted(records, "plain") == pytest.approx(PLAIN, rel=0.1)
-    assert link_costs.fitted(records, "corrected") == pytest.approx(CORRECTED, rel=0.1)
-    assert round(link_costs.plan_factor(records)) == CLEARLY_FASTER
+    assert link_costs.fitted(records, "plain") == pytest.approx(PLAIN_DISTANCE_COST, rel=0.1)
+    assert link_costs.fitted(records, "corrected") == pytest.approx(CORRECTED_DISTANCE_COST, rel=0.1)
+    assert round(link_costs.plan_factor(records)) == MIN_PLAN_SPEEDUP
 
 
 def test_a_row_with_a_seed_that_does_not_arrive_cannot_win():

@@ -22,8 +22,8 @@ from training_runs import Run, Table
 
 from topokit import recommend, spectral_gap
 from topokit.convergence.neighbours import effective_neighbours
-from topokit.pictures.style import COLOURS, new_figure, styled
-from topokit.request.ranking import Candidate, most_peers
+from topokit.pictures.style import COLOURS, figure_style, new_figure
+from topokit.request.ranking import Candidate, max_peers_per_round
 from topokit.skew import steady_distance
 
 LIMITS = (1, 2, 4)  # peers
@@ -57,7 +57,9 @@ class Setting:
 
     def above_best(self, topology: str, peers: int) -> str:
         """Return the percent by which a topology's loss exceeds the lowest among all with at most so many peers."""
-        rivals = [name for name, most in zip(TOPOLOGIES, self.measured(most_peers), strict=True) if most <= peers]
+        rivals = [
+            name for name, most in zip(TOPOLOGIES, self.measured(max_peers_per_round), strict=True) if most <= peers
+        ]
         return f"{100 * (self.loss(topology) / min(map(self.loss, [topology, *rivals])) - 1):.1f}"
 
     @cached_property
@@ -123,7 +125,7 @@ def loss_figure(runs: Runs):
     """Plot the loss against both measures, in the setting with the most nodes."""
     setting = max(held_out(runs), key=lambda each: each.first.nodes)
     losses = [setting.loss(name) for name in TOPOLOGIES]
-    with styled():
+    with figure_style():
         figure = new_figure(7.2, 3.2)
         left, right = figure.subplots(1, 2, sharey=True)
         for axes, values in ((left, setting.measured(spectral_gap)), (right, setting.distances())):

@@ -24,7 +24,7 @@ from topokit.matrix import MixingMatrix
 from topokit.planner.methods import WITHOUT_GOSSIP
 from topokit.schedule import Schedule
 from topokit_trainer import TrainConfig, Trainer
-from topokit_trainer.runner.launch.step_cost import noise_ratio
+from topokit_trainer.runner.launch.step_cost import estimate_noise_scale
 from topokit_trainer.runner.local.data import Data, load_data
 from topokit_trainer.runner.local.gpt import GPT
 from topokit_trainer.runner.local.losses import cross_entropy
@@ -118,7 +118,7 @@ class Counts:
 
             target, lr = best_rate(loss, TASKS[task].lr)
             steps = steps_to(iter(curves[lr]), target)
-            ratios = [noise_ratio(one.nodes, round(steps), inf) for one in self.trainers(task, ALONE, lr)]
+            ratios = [estimate_noise_scale(one.nodes, round(steps), inf) for one in self.trainers(task, ALONE, lr)]
             self.keep(task, loss=target, steps=steps, lr=lr, noise_ratio=round(geometric_mean(ratios), 2))
         return self.rows[task]
 

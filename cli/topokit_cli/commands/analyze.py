@@ -107,7 +107,7 @@ def analyze(
       topokit analyze *.json --min-gap 0.3 --max-contraction 0.1
       topokit design --nodes 24 -o - | topokit analyze - --plot spectrum.png
     """
-    from topokit.analysis.without import losing_later, survivors_of, with_loss
+    from topokit.analysis.without import postpone_node_removal, schedule_after_node_loss, with_node_loss
 
     _check_output_files(plot, html)
     if goal is None and rounds_per_step > 1:
@@ -116,14 +116,14 @@ def analyze(
     nodes, loaded_network = _infer_node_count(
         source_options.nodes, source_options.sources, inputs.label_counts, network, source_options.links.without
     )
-    designed = replace(source_options, nodes=nodes).design(losing_later(source_options.read(inputs)))
+    designed = replace(source_options, nodes=nodes).design(postpone_node_removal(source_options.read(inputs)))
     variants = []
     for variant in designed:
-        for with_failures in variant.facts.failing(variant.schedule, source_options.seed):
+        for with_failures in variant.facts.schedules_with_failures(variant.schedule, source_options.seed):
             variants.append(variant._replace(schedule=with_failures))
     must_connect = RequiredProperty.connected in require
     survivors = [
-        survivors_of(variant.schedule, variant.source, inputs.without, must_connect, variant.weights)
+        schedule_after_node_loss(variant.schedule, variant.source, inputs.without, must_connect, variant.weights)
         for variant in variants
     ]
     schedules = [schedule for schedule, _ in survivors]
@@ -146,7 +146,7 @@ def analyze(
         if hosts is not None:
             prediction = topokit.network.predict(placed, hosts, network.model_size or "", report=report)
             report = report.having(prediction=prediction)
-        reports.append(with_loss(report, loss))
+        reports.append(with_node_loss(report, loss))
     form.show(ReportsResult(reports, schedules))
     _save_plot_and_html(by_label, reports, plot, html)
     _check_requirements(reports, require, min_gap, max_contraction)
@@ -167,14 +167,14 @@ def _compute_report(
     is_short: bool,
 ) -> topokit.Report:
     """Compute the metrics that will be printed, and show the progress."""
-    from topokit.analysis.analyzer import lazy_report, threads_for
+    from topokit.analysis.analyzer import lazy_report, limit_blas_threads_for
     from topokit.analysis.figures import FIGURES
-    from topokit.analysis.report import MAIN_FIGURES
+    from topokit.analysis.report import SHORT_REPORT_LINES
 
     if (schedule.period or 0) * schedule.nodes > MAX_FAST_NODE_ROUNDS and schedule.nodes <= MAX_FAST_ANALYSIS_NODES:
         out.note(f"analysing {schedule.period} rounds of {schedule.nodes} nodes")
-    figures = MAIN_FIGURES if is_short else FIGURES
-    with threads_for(schedule):
+    figures = SHORT_REPORT_LINES if is_short else FIGURES
+    with limit_blas_threads_for(schedule):
         out.status(f"analysing {label}")
         report = lazy_report(schedule, label, seed, counts, memory, rounds_per_step)
         for k, figure in enumerate(figures, 1):
@@ -188,9 +188,9 @@ def _save_plot_and_html(
 ) -> None:
     """Write the figure and the page, if they were requested."""
     if plot is not None:
-        from topokit.pictures.figures import show_weights
+        from topokit.pictures.figures import with_weightings_in_labels
 
-        write_figure(topokit.plot_spectra(show_weights(by_label)), plot)
+        write_figure(topokit.plot_spectra(with_weightings_in_labels(by_label)), plot)
     if html is not None:
         from topokit.page import PageEntry, save_page
 
@@ -249,7 +249,7 @@ def _place_on_remaining_hosts(
     """Return the survivors and their part of the network, if the links file also describes the lost nodes."""
     if loss is None or options.links is None or options.avoid:
         return None
-    from topokit.network.names import network_by_name, node_names, of_nodes
+    from topokit.network.names import node_names, reorder_network_by_names, subnetwork
     from topokit.node_names import NodeNames
 
     remaining_names = list(schedule.labels or ())
@@ -265,8 +265,8 @@ def _place_on_remaining_hosts(
         names.sort()
     elif set(names) != set(node_names(full_network)):
         refuse("--without", f"{options.links} has other names than the graph: pass the lost hosts to --avoid")
-    ordered_network = network_by_name(full_network, NodeNames(len(names), names))
-    hosts = of_nodes(ordered_network, [names.index(name) for name in remaining_names])
+    ordered_network = reorder_network_by_names(full_network, NodeNames(len(names), names))
+    hosts = subnetwork(ordered_network, [names.index(name) for name in remaining_names])
     # Node k now runs on node k of the network, so the names must not be matched again.
     provenance = {key: value for key, value in schedule.provenance.items() if key != "labels"}
     return ScheduleOnNetwork(replace(schedule, provenance=provenance), hosts)
@@ -279,7 +279,7 @@ def _advise_plot(reports: list[topokit.Report]) -> None:
 
 def _can_design_exact_mean(report: topokit.Report, designed: DesignedSchedule, source_options: SourceOptions) -> bool:
     """Return whether a report refutes exact averaging on a graph with reliable two-way links."""
-    from topokit.system.sizes import EXACT_MEAN
+    from topokit.system.sizes import EXACT_MEAN_SIZE_LIMIT
 
     proof = report.exact_averaging
     if proof is None or proof.status != "false" or report.exact_after is not None:
@@ -292,7 +292,7 @@ def _can_design_exact_mean(report: topokit.Report, designed: DesignedSchedule, s
         return False
     is_two_way_graph = designed.source.is_graph and report.period == 1 and report.symmetric is True
     max_rounds = 2 * report.nodes  # along a path to the root and back
-    return is_two_way_graph and report.connected and max_rounds * report.nodes <= EXACT_MEAN.most
+    return is_two_way_graph and report.connected and max_rounds * report.nodes <= EXACT_MEAN_SIZE_LIMIT.most
 
 
 def _advise_exact_mean(designed: DesignedSchedule, source_options: SourceOptions) -> None:
@@ -328,14 +328,14 @@ class ReportsResult(Result):
 
     def print_answer(self, everything: bool) -> None:
         """Print how fast each schedule mixes, and its main metrics."""
-        from topokit.analysis.report import answer, grouped_lines, main_lines
+        from topokit.analysis.report import answer, main_lines, split_off_theory_lines
 
         for report, schedule in zip(self.reports, self.schedules, strict=True):
             if report is not self.reports[0]:
                 out.text()
             out.answer(f"{answer(report)}\n")
             if everything:
-                lines, theory = grouped_lines(report)
+                lines, theory = split_off_theory_lines(report)
             else:
                 lines = main_lines(report)
                 theory = []

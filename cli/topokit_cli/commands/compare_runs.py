@@ -86,10 +86,10 @@ def compare_runs(
         if form.on_terminal:
             out.advise("Plot the curves", f"{out.command} --plot curves.png")
         return
-    from topokit_trainer.runner.record.plots import plot_details, plot_runs
+    from topokit_trainer.runner.record.plots import plot_runs, plot_single_run
 
     if len(table.records) == 1 and against == "step" and not (metrics or figure_width):
-        figure = plot_details(next(iter(table.labels.values())), table.records[0].rows)
+        figure = plot_single_run(next(iter(table.labels.values())), table.records[0].rows)
     else:
         figure = plot_runs(table, metrics, against, band=band, width=figure_width or 7.2)
     _set_axis_limits(figure, x_limits, y_limits)

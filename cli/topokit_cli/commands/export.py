@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Literal
 
-from topokit.errors import InputError, listed
+from topokit.errors import InputError, join_with_and
 from topokit_cli.options.shared import NODES, SEED, WEIGHTS, TableOptions, argument, option, parse_rounds, refuse
 from topokit_cli.options.sources import combine_sources, design_source, print_input_notes, read_source
 from topokit_cli.printing.output import out
@@ -75,14 +75,14 @@ def export(
         )
     (loaded_source,) = combine_sources([read_source(source, table.read(), weights)])
     schedule, facts = design_source(loaded_source, nodes, weights, seed)
-    (schedule,) = facts.unmeasured().failing(print_input_notes(schedule, source))
+    (schedule,) = facts.without_measured_rates().schedules_with_failures(print_input_notes(schedule, source))
     if schedule.trees is not None:
         out.note(
             f"note: this exports the mixing matrix of {source}, in which all pairs of nodes exchange whole vectors, "
             "not its trees; for gossip on your links, run `topokit design` with --topology or --learn"
         )
     if file_format in ARRAY_FORMATS and schedule.labels is not None:
-        names = listed(list(map(str, schedule.labels)), most=8)
+        names = join_with_and(list(map(str, schedule.labels)), most=8)
         out.note(f"note: {file_format} holds no node names, unlike csv; its rows are {names}")
     if output != "-":
         for path in export_schedule(schedule, file_format, output, round_range):

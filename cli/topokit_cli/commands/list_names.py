@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 
-from topokit.text.tables import show
+from topokit.text.tables import format_for_display
 from topokit_cli.options.formats import Format
 from topokit_cli.options.shared import argument, refuse
 from topokit_cli.options.sources import topology_registry, weighting_registry
@@ -19,7 +19,7 @@ from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result
 from topokit_trainer.common import specs
 from topokit_trainer.runner import catalog
-from topokit_trainer.runner.settings import flag
+from topokit_trainer.runner.settings import option_flag
 
 if TYPE_CHECKING:
     from topokit.registry import Topology
@@ -134,7 +134,7 @@ def _format_entry(entry: dict[str, Any], labels: dict[str, str]) -> str:
     for key, label in labels.items():
         if entry[key] in (None, "", []):
             continue
-        text = ", ".join(entry[key]) if key == "options" else show(entry[key])
+        text = ", ".join(entry[key]) if key == "options" else format_for_display(entry[key])
         paragraphs[f"  {label:<{label_width}}"] = text
     for name, text in entry.get("described", {}).items():
         if name in entry["required"]:
@@ -160,14 +160,14 @@ def _list_entries(what: ListKind) -> list[dict[str, Any]]:
         keys = ("name", "summary", "exact", "source")
         return [{key: getattr(entry, key) for key in keys} for entry in weighting_registry().values()]
     if what == "objectives":
-        from topokit.learned.objectives import SPECTRAL
+        from topokit.learned.objectives import SPECTRAL_OBJECTIVES
 
         return _entries_from_summaries(
-            {name: objective.summary for name, objective in SPECTRAL.items()} | OTHER_OBJECTIVES
+            {name: objective.summary for name, objective in SPECTRAL_OBJECTIVES.items()} | OTHER_OBJECTIVES
         )
     if what == "algorithms":
         return [
-            {"name": name, **asdict(facts), "options": list(map(flag, facts.options))}
+            {"name": name, **asdict(facts), "options": list(map(option_flag, facts.options))}
             for name, facts in catalog.ALGORITHMS.items()
         ]
     if what == "compressors":

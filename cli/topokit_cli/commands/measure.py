@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any, Literal
 import typer
 
 from topokit.errors import TopokitError
-from topokit.text.commands import command_line, option_words
+from topokit.text.commands import command_line, options_to_argv
 from topokit_cli.exit_status import BAD_INPUT
 from topokit_cli.options.shared import JSON, option, refuse
 from topokit_cli.options.training import make_settings_dataclass
 from topokit_cli.printing.output import out
 from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.settings import flag
+from topokit_trainer.runner.settings import option_flag
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -77,7 +77,7 @@ def measure(
     step_settings = {name: value for name, value in vars(training).items() if value is not None}
     is_adaptive = training.optimizer not in (None, "sgd")
     if step_settings and model is None:
-        refuse(flag(next(iter(step_settings))), "it describes a training step: pass --model too")
+        refuse(option_flag(next(iter(step_settings))), "it describes a training step: pass --model too")
     is_rank_zero = os.environ.get("RANK", "0") == "0"
     try:
         from topokit_trainer.runner.launch.step_cost import measure_step
@@ -105,7 +105,7 @@ def measure(
             if json:
                 out.json(cost._asdict())
             else:
-                _show_step(cost)
+                _report_step_cost(cost)
             out.note(
                 "to measure the network, start several ranks: torchrun --nproc-per-node 8 -m topokit_cli measure ..."
             )
@@ -121,19 +121,19 @@ def measure(
         _print_measurement(measurement, json)
         out.note(f"wrote {path} after {measurement.seconds:.0f} s")
         if measurement.step is not None and not json:
-            task = _show_step(measurement.step)
+            task = _report_step_cost(measurement.step)
             if is_adaptive:
                 task["optimizer"] = "adamw"
-            train_options = _train_options({"model": model, **step_settings})
+            train_options = _format_train_options({"model": model, **step_settings})
             out.text(command_line("plan", links=path, **task, train_options=train_options))
 
 
-def _train_options(settings: dict[str, Any]) -> str:
+def _format_train_options(settings: dict[str, Any]) -> str:
     """Return the measured settings as options of `topokit train`, without the length of the measuring run."""
-    return shlex.join(option_words(settings | {"steps": None}))
+    return shlex.join(options_to_argv(settings | {"steps": None}))
 
 
-def _show_step(cost: StepCost) -> dict[str, str | None]:
+def _report_step_cost(cost: StepCost) -> dict[str, str | None]:
     """Print the measurements of a training step, and return them as options of `topokit plan`."""
     from topokit.network import format_seconds, format_size
 
@@ -175,7 +175,7 @@ def _parse_duration(text: str, option: str) -> float:
     return parse_seconds(text, option)
 
 
-def _in_words(header: Sequence[str], row: Sequence[str]) -> list[str]:
+def _replace_inf_with_unlimited(header: Sequence[str], row: Sequence[str]) -> list[str]:
     """Return a row of the links file with ``inf`` replaced by ``unlimited``, except in the column of host names."""
     return [
         "unlimited" if cell == "inf" and column != "host" else cell for column, cell in zip(header, row, strict=True)
@@ -193,7 +193,7 @@ def _print_measurement(measurement: Measurement, json: bool) -> None:
         network.hosts, network.sites, network.fabric, network.overhead, network.links, network.window
     )
     for header, *rows in tables:
-        out.table(header, [_in_words(header, row) for row in rows])
+        out.table(header, [_replace_inf_with_unlimited(header, row) for row in rows])
         out.text()
     half_duplex_hosts = [host.name for host in network.hosts if host.duplex == "half"]
     if len(network.hosts) > 1 and half_duplex_hosts:

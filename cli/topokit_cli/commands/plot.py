@@ -51,9 +51,9 @@ def plot(
       topokit plot mine.json ring.json --spectra --label a --label b -o a.pdf
       topokit plot schedule.json --rounds 4:8 --layout circle -o rounds.svg
     """
-    from topokit.analysis.conditions import side_by_side
+    from topokit.analysis.conditions import apply_failures_for_plot
     from topokit.pictures import plot_weights
-    from topokit.pictures.figures import show_weights
+    from topokit.pictures.figures import with_weightings_in_labels
 
     check_figure_path(output)
     if spectra or what == "spectra":
@@ -63,7 +63,9 @@ def plot(
         refuse("--layout", f"it only applies to --what graph, not to --what {what}")
     designs = list(source_options.design(source_options.read(source_options.links.read())))
     schedules_with_facts = [(each.schedule, each.facts) for each in designs]
-    groups = side_by_side(schedules_with_facts, source_options.seed, uses_rates=what in ("spectrum", "consensus"))
+    groups = apply_failures_for_plot(
+        schedules_with_facts, source_options.seed, uses_rates=what in ("spectrum", "consensus")
+    )
     all_schedules = [schedule for group in groups for schedule in group]
     origins = [each.origin for each, group in zip(designs, groups, strict=True) for _ in group]
     notes = [
@@ -74,9 +76,9 @@ def plot(
     if labels:
         schedules = schedules_by_label(all_schedules, origins, labels)
     elif what == "graph":
-        schedules = show_weights(schedules_by_label(all_schedules, origins))
+        schedules = with_weightings_in_labels(schedules_by_label(all_schedules, origins))
     else:
-        schedules = show_weights(
+        schedules = with_weightings_in_labels(
             schedules_by_label(all_schedules, origins, list(map(_legend_label, all_schedules, origins)))
         )
     out.status(f"drawing {output}")

@@ -141,7 +141,7 @@ class Command(TyperCommand):
             record = parameter.get_help_record(ctx)
             if record is None or parameter.name in hidden or parameter.name in self.unlisted:
                 continue
-            name, text = plain_record(record)
+            name, text = simplify_help_record(record)
             if parameter.param_type_name == "argument":
                 # The usage line already shows whether an argument is required.
                 groups["Arguments"].append((parameter.metavar or name, text.removesuffix("  [required]")))
@@ -166,7 +166,7 @@ class CommandGroup(TyperGroup):
         _write_option_groups(formatter, groups)
 
 
-def plain_record(record: tuple[str, str]) -> tuple[str, str]:
+def simplify_help_record(record: tuple[str, str]) -> tuple[str, str]:
     """Simplify an option's (name, help text) pair from Typer, by removing list types and numeric bounds."""
     name, text = record
     name = name.replace("<list[", "<").replace("]>", ">")

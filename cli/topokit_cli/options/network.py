@@ -159,12 +159,12 @@ class NetworkOptions:
 
     def _read_links_file(self, path: str, nodes: int | None, removed: Sequence[int | str]) -> Network:
         from topokit.network import without_hosts
-        from topokit.network.names import without_removed
+        from topokit.network.names import without_removed_hosts
 
         if removed and not self.avoid:
             with suppress(InputError):  # the file is then read again, for the right number of nodes
                 full_network = self.load_links()
-                remaining = without_removed(full_network, removed)
+                remaining = without_removed_hosts(full_network, removed)
                 if remaining.nodes == nodes:
                     out.notes(path, full_network.notes)
                     return remaining

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, get_type_hints
 import typer
 
 from topokit.errors import InputError
-from topokit.system.sizes import SCHEDULE, SWEEP
+from topokit.system.sizes import SCHEDULE_NODES_LIMIT, SWEEP_SIZE_LIMIT
 from topokit_cli.printing.output import out
 
 if TYPE_CHECKING:
@@ -170,22 +170,22 @@ class TableOptions:
 
 
 def header_for_table(table: str, headers: Sequence[str] | None) -> str | None:
-    """Return the last value of ``--header`` whose roles are those of the `table`, as `kind_of_table` names it."""
+    """Return the last value of ``--header`` whose roles are those of the `table`; see `table_kind_from_header`."""
     if not headers:
         return None
-    from topokit.text.columns import kind_of_table
+    from topokit.text.columns import table_kind_from_header
 
     for header in reversed(headers):
-        if kind_of_table(header) == table:
+        if table_kind_from_header(header) == table:
             return header
     return None
 
 
 def header_of_rates(headers: Sequence[str]) -> str | None:
     """Return the last value of ``--header`` that names a column of loss or delivery rates."""
-    from topokit.text.columns import names_rates
+    from topokit.text.columns import header_has_rate_role
 
-    return next(filter(names_rates, reversed(headers)), None)
+    return next(filter(header_has_rate_role, reversed(headers)), None)
 
 
 def _check_header(values: Mapping[str, Any]) -> None:
@@ -270,15 +270,15 @@ def parse_node_counts(texts: list[str]) -> list[int]:
             case [first, last]:
                 counts = [2**k for k in range(last.bit_length()) if first <= 2**k <= last]
             case [first, last, step] if step > 0:
-                SCHEDULE.check(last)
-                SWEEP.check(len(range(first, last + 1, step)))
+                SCHEDULE_NODES_LIMIT.check(last)
+                SWEEP_SIZE_LIMIT.check(len(range(first, last + 1, step)))
                 counts = list(range(first, last + 1, step))
             case _:
                 counts = []
         if min(counts, default=0) < 2:
             expected = "expected a whole number of at least 2, or a range such as 8:1024 (powers of two) or 8:64:8"
             refuse("--nodes' / '-n", f"{expected}; got {text!r}")
-        SCHEDULE.check(max(counts))
+        SCHEDULE_NODES_LIMIT.check(max(counts))
         sizes += counts
     return list(dict.fromkeys(sizes))
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import topokit
 from topokit.errors import GraphError, InputError, count
-from topokit.text.tables import distinct
+from topokit.text.tables import make_labels_unique
 from topokit_cli.options.shared import (
     GRAPH,
     NODES,
@@ -108,7 +108,7 @@ def read_source(text: str, inputs: Inputs, weights: str | None = None) -> Source
 
 def design_source(source: Source, nodes: int | None, weights: str | None, seed: int) -> tuple[topokit.Schedule, Facts]:
     """Call `Source.design`, with usage errors for ``--nodes`` and ``--weights``, and with progress."""
-    from topokit.designer import finished
+    from topokit.designer import raise_if_interrupted
 
     if source.nodes is not None:
         _check_node_count(source.text, source.nodes, nodes)
@@ -121,7 +121,7 @@ def design_source(source: Source, nodes: int | None, weights: str | None, seed: 
     if source.nodes is not None:
         out.status(f"computing and checking the weights of {source.text}")
     schedule, facts = source.design(nodes, seed, weights, solver_options(weights) or None)
-    return finished(schedule), facts
+    return raise_if_interrupted(schedule), facts
 
 
 def _check_node_count(path: str, file_nodes: int, nodes: int | None) -> None:
@@ -141,13 +141,13 @@ def refuse_graph_options_for_names(sources: Sequence[str], directed: bool | None
 
 
 def combine_sources(sources: Sequence[Source]) -> list[Source]:
-    """Check that the options apply to the sources, and return them as `topokit.names.together` combines them."""
-    from topokit.names import together
+    """Check that the options apply to the sources, and combine them with `topokit.names.reconcile_sources`."""
+    from topokit.names import reconcile_sources
 
     refuse_graph_options_for_names(
         [source.text for source in sources], sources[0].inputs.directed, sources[0].inputs.without
     )
-    return together(sources)
+    return reconcile_sources(sources)
 
 
 def split_weight_names(weights: Sequence[str]) -> list[str]:
@@ -243,13 +243,13 @@ def read_links(path: str, inputs: Inputs, nodes: int | None = None) -> Links:
     return links
 
 
-def check_schedule(target: str | None) -> None:
+def check_schedule_path(target: str | None) -> None:
     """Check that the schedule file can be written, before any time is spent on computing it."""
-    from topokit.schedule.files import check_suffix
+    from topokit.schedule.files import check_schedule_suffix
 
     if target is not None and target != "-":
         check_output_folder(target)
-        check_suffix(Path(target))
+        check_schedule_suffix(Path(target))
 
 
 def write_schedule(schedule: topokit.Schedule, target: str | None) -> None:
@@ -270,22 +270,22 @@ def check_output_folder(target: str | None) -> None:
 def check_figure_path(target: str | None) -> None:
     """Check that the figure can be drawn and saved, before any time is spent on computing it."""
     if target is not None:
-        from topokit.pictures.style import check_suffix
+        from topokit.pictures.style import check_figure_suffix
 
         check_output_folder(target)
-        check_suffix(target)
+        check_figure_suffix(target)
 
 
 def write_figure(figure: Figure, target: str) -> None:
     """Save a figure and print its caption."""
     from topokit.pictures import caption, save_figure
-    from topokit.pictures.style import MOST_PIXELS, PRINT_DPI
+    from topokit.pictures.style import MAX_PNG_PIXELS, PRINT_DPI
 
     out.status(f"drawing {target}")
     dpi = PRINT_DPI
     if target.lower().endswith(".png"):
         square_inches = figure.get_size_inches().prod()
-        dpi = min(int((MOST_PIXELS / square_inches) ** 0.5), PRINT_DPI)
+        dpi = min(int((MAX_PNG_PIXELS / square_inches) ** 0.5), PRINT_DPI)
     save_figure(figure, target, dpi)
     caption_text = caption(figure)
     if caption_text:
@@ -309,4 +309,4 @@ def schedules_by_label(
     """
     check_label_count(labels, len(schedules))
     names = list(labels) or [schedule.name for schedule in schedules]
-    return dict(zip(distinct(names, [Path(source).name for source in sources]), schedules, strict=True))
+    return dict(zip(make_labels_unique(names, [Path(source).name for source in sources]), schedules, strict=True))

@@ -7,8 +7,8 @@ from dataclasses import fields, make_dataclass
 from typing import get_type_hints
 
 from topokit_cli.options.shared import option
-from topokit_trainer.runner.config import CHOICES, TYPES, TrainConfig, help_of
-from topokit_trainer.runner.settings import flag
+from topokit_trainer.runner.config import SETTING_CHOICES, SETTING_TYPES, TrainConfig, setting_help_text
+from topokit_trainer.runner.settings import option_flag
 
 
 def make_settings_dataclass(only: Collection[str] = ()) -> type:
@@ -21,16 +21,16 @@ def make_settings_dataclass(only: Collection[str] = ()) -> type:
     for field in fields(TrainConfig):
         if only and field.name not in only:
             continue
-        text = help_of(field)
+        text = setting_help_text(field)
         text = f"{text[0].upper()}{text[1:]}."
         heading = field.metadata["group"] or None
         if only:
-            option_fields.append((field.name, hints[field.name] | None, option(None, flag(field.name), text)))
-        elif TYPES[field.name] is bool:
-            option_fields.append((field.name, bool, option(False, flag(field.name), text, heading=heading)))
+            option_fields.append((field.name, hints[field.name] | None, option(None, option_flag(field.name), text)))
+        elif SETTING_TYPES[field.name] is bool:
+            option_fields.append((field.name, bool, option(False, option_flag(field.name), text, heading=heading)))
         else:  # declared as a string, because a sweep passes several values
             default = None if field.default is None else str(field.default)
-            metavar = "|".join(CHOICES.get(field.name, [TYPES[field.name].__name__.lower()]))
-            flags = "--out -o" if field.name == "out" else flag(field.name)
+            metavar = "|".join(SETTING_CHOICES.get(field.name, [SETTING_TYPES[field.name].__name__.lower()]))
+            flags = "--out -o" if field.name == "out" else option_flag(field.name)
             option_fields.append((field.name, str | None, option(default, flags, text, f"<{metavar}>", heading)))
     return make_dataclass("Settings", option_fields)

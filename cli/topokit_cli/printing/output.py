@@ -10,8 +10,8 @@ from contextlib import contextmanager
 from typing import Any, TextIO
 
 from topokit.errors import EdgeWeightsWarning, InputWarning
-from topokit.system.search import News, Progress
-from topokit.text.tables import format_table, is_terminal, show
+from topokit.system.search import Progress, ProgressMessage
+from topokit.text.tables import format_for_display, format_table, is_terminal
 from topokit_cli.printing.spinner import Spinner
 from topokit_cli.printing.terminal import (
     COMMAND_PATTERN,
@@ -110,7 +110,7 @@ class Output:
 
     def facts(self, facts: Iterable[tuple[str, object]]) -> None:
         """Print labels with their values, for a terminal."""
-        self.table(("", ""), [(label, show(value)) for label, value in facts])
+        self.table(("", ""), [(label, format_for_display(value)) for label, value in facts])
 
     def note(self, text: str) -> None:
         """Print a note to standard error, unless `quiet` is set."""
@@ -167,7 +167,7 @@ class ProgressPrinter:
     def __call__(self, progress: Progress) -> None:
         """Show the progress."""
         if is_terminal(sys.stderr):
-            if isinstance(progress, News):
+            if isinstance(progress, ProgressMessage):
                 out.status(progress.text)  # without the time, because the line has its own clock
             else:
                 out.status(progress.sentence())

@@ -7,20 +7,26 @@ from dataclasses import dataclass
 from statistics import fmean, stdev
 from typing import TYPE_CHECKING, Any
 
-from topokit.errors import count, listed
+from topokit.errors import count, join_with_and
 from topokit.text.answers import finite_means
 from topokit_cli.printing.output import out
 from topokit_cli.printing.runs import TARGET_MISSED_MESSAGE, RunsResult
-from topokit_trainer.runner.record.criteria import OF_MODELS, OF_PROBLEMS, SECONDS_TO_TARGET, TO_TARGET, in_words
+from topokit_trainer.runner.record.criteria import (
+    MODEL_METRICS,
+    PROBLEM_METRICS,
+    SECONDS_TO_TARGET,
+    STEPS_TO_TARGET,
+    metric_in_words,
+)
 
 if TYPE_CHECKING:
     from topokit_trainer.runner.record.runs import Record, Runs
 
 EXACT_MEAN_LABEL = "exact mean"  # the name of its row
-TIME_TO_TARGET_METRICS = (SECONDS_TO_TARGET, TO_TARGET)
+TIME_TO_TARGET_METRICS = (SECONDS_TO_TARGET, STEPS_TO_TARGET)
 RANKABLE_METRICS = (
-    *OF_MODELS,
-    *OF_PROBLEMS,
+    *MODEL_METRICS,
+    *PROBLEM_METRICS,
     "consensus_distance",
 )  # of other metrics, it is unknown whether lower is better
 
@@ -137,7 +143,7 @@ class RaceResult(RunsResult):
         seeds = len(values[best])
         tied = [name for name in others if is_within_noise(values[best], values[name])]
         if tied:
-            sentence = f"{listed([best, *tied])} tie for {title}: {means[best]:.3g} to {means[tied[-1]]:.3g}"
+            sentence = f"{join_with_and([best, *tied])} tie for {title}: {means[best]:.3g} to {means[tied[-1]]:.3g}"
             if seeds > 1:
                 sentence += f", within the noise of {seeds} seeds"
             return f"{sentence}."
@@ -152,5 +158,5 @@ def _metric_in_words(metric: str) -> str:
         case ["node", quality, which]:
             return f"{which} test {quality} of the nodes"
     if metric == SECONDS_TO_TARGET:
-        return f"predicted {in_words(metric)}"
-    return in_words(metric)
+        return f"predicted {metric_in_words(metric)}"
+    return metric_in_words(metric)

@@ -7,12 +7,18 @@ from math import isfinite
 from statistics import fmean, stdev
 from typing import TYPE_CHECKING, Any
 
-from topokit.errors import count, listed
-from topokit.text.answers import finite_means, winner
+from topokit.errors import count, join_with_and
+from topokit.text.answers import describe_best, finite_means
 from topokit.text.tables import is_number
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import TableResult
-from topokit_trainer.runner.record.criteria import QUALITIES, SECONDS_TO_TARGET, TO_TARGET, Criterion, in_words
+from topokit_trainer.runner.record.criteria import (
+    QUALITY_METRICS,
+    SECONDS_TO_TARGET,
+    STEPS_TO_TARGET,
+    Criterion,
+    metric_in_words,
+)
 
 if TYPE_CHECKING:
     from topokit_trainer.runner.record.runs import Runs
@@ -58,7 +64,7 @@ class RunsResult(TableResult):
 
     def _print_best_run(self) -> None:
         last_rows = [run.rows[-1] for run in self.runs.records]
-        if self.runs.has(SECONDS_TO_TARGET) and all(row.get(TO_TARGET) is None for row in last_rows):
+        if self.runs.has(SECONDS_TO_TARGET) and all(row.get(STEPS_TO_TARGET) is None for row in last_rows):
             out.answer(f"{TARGET_MISSED_MESSAGE}\n")
             return  # the losses after equally many steps say nothing about the seconds
         for metric, maximize in self._ranking_criteria():
@@ -88,17 +94,17 @@ class RunsResult(TableResult):
 
 
 def _winner_sentence(scores: dict[str, float], metric: str, maximize: bool) -> str:
-    if metric not in (TO_TARGET, SECONDS_TO_TARGET):
-        words = f"test {metric}" if metric in QUALITIES else in_words(metric)
-        return winner(scores, words, "highest" if maximize else "lowest")
+    if metric not in (STEPS_TO_TARGET, SECONDS_TO_TARGET):
+        words = f"test {metric}" if metric in QUALITY_METRICS else metric_in_words(metric)
+        return describe_best(scores, words, "highest" if maximize else "lowest")
     fewest = min(scores.values())
     names = [name for name, steps in scores.items() if steps == fewest]
     first = " first," if len(scores) > 1 else ""
-    if metric == TO_TARGET:
+    if metric == STEPS_TO_TARGET:
         after = count(round(fewest), "step")
     else:
         after = f"a predicted {fewest:.3g} s"
-    return f"{listed(names, most=3)} reached the target{first} after {after}"
+    return f"{join_with_and(names, most=3)} reached the target{first} after {after}"
 
 
 def close_lead_caveat(leaders: list[list[Any]]) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
-from topokit.errors import listed
+from topokit.errors import join_with_and
 from topokit_cli.printing.output import out
 
 if TYPE_CHECKING:
@@ -36,17 +36,17 @@ def note_negative_weights(named_schedules: Iterable[tuple[str, Schedule | None]]
     names = [name for name, schedule in named_schedules if schedule is not None and _has_negative_weights(schedule)]
     if names:
         out.note(
-            f"\nSome weights of {listed(list(dict.fromkeys(names)), most=3)} are negative. "
+            f"\nSome weights of {join_with_and(list(dict.fromkeys(names)), most=3)} are negative. "
             "For the best nonnegative weights, pass `--weights fmmc`."
         )
 
 
 def _has_negative_weights(schedule: Schedule) -> bool:
-    from topokit.matrix.trace import blocks_of
+    from topokit.matrix.trace import stored_matrices
 
     if schedule.kind != "cyclic" or schedule.origin.weights is None:
         return False
-    return any(W.weight.min() < -WEIGHT_TOLERANCE for W in blocks_of(schedule.rule.connections() or ()))
+    return any(W.weight.min() < -WEIGHT_TOLERANCE for W in stored_matrices(schedule.rule.connections() or ()))
 
 
 def has_small_matrix(schedule: Schedule) -> bool:
@@ -68,7 +68,7 @@ def show_matrix(schedule: Schedule) -> None:
     out.table(["node", *names], [[name, *row] for name, row in zip(names, rows, strict=True)])
 
 
-def numbered(names: Sequence[object], max_names: int = 8) -> str:
+def format_node_numbers(names: Sequence[object], max_names: int = 8) -> str:
     """Format the first `most` names with their indices, as in ``0 = oslo, 1 = lima``."""
     shown = [f"{node} = {name}" for node, name in enumerate(names[:max_names])]
     if len(names) > max_names:

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from itertools import product
 from typing import Any, TextIO
 
-from topokit.text.tables import is_number, show
+from topokit.text.tables import format_for_display, is_number
 
 COLUMN_GAP = 2  # spaces between two columns
 MAX_UNWRAPPED_CELL_WIDTH = 26  # cells up to this length stay on one line
@@ -83,7 +83,7 @@ def format_terminal_table(
     from rich.table import Table
     from rich.text import Text
 
-    cells = [[show(row[i]) for row in rows] for i in range(len(headings))]
+    cells = [[format_for_display(row[i]) for row in rows] for i in range(len(headings))]
     max_widths = [max(map(cell_len, [heading, *texts])) for heading, texts in zip(headings, cells, strict=True)]
     min_widths = _min_column_widths(headings, cells, keys)
     while keys > 1 and not _columns_fit_beside_keys(min_widths, keys):

@@ -17,7 +17,7 @@ ROUNDS = (6, 6)
 def run_blocks(blocks: list[tuple[str, str]], folder: str) -> int:
     """Run named blocks of code one after the other, with the same names, in a folder; give how many there were."""
     os.chdir(folder)
-    compressed.ROUNDS = ROUNDS
+    compressed.TRIAL_ROUNDS_RANGE = ROUNDS
     names: dict[str, Any] = {}
     for name, block in blocks:
         exec(compile(block, name, "exec"), names)

@@ -151,7 +151,7 @@ def replicas_of(trainer: Trainer) -> tuple[dict[Any, bytes], dict[Any, bytes]]:
     replicas = getattr(trainer.algorithm, "replicas", None)
     if replicas is None:
         return {}, {}
-    own = {replicas.plans.node_of(row): row for row in range(replicas.plans.rows)}
+    own = {replicas.plans.node_and_channel_of(row): row for row in range(replicas.plans.rows)}
     heard = {key: place for place, key in enumerate(replicas.plans.arriving)}
     return tuple(
         {key: b"".join(tensor[row].numpy().tobytes() for tensor in tensors) for key, row in rows.items()}

@@ -4,7 +4,7 @@ import time
 from dataclasses import dataclass
 
 from topokit.errors import GraphError
-from topokit.learned.restarts import Found, Report
+from topokit.learned.restarts import RestartResult, ResultCallback
 
 
 @dataclass(frozen=True)
@@ -14,16 +14,16 @@ class Listed:
     costs: tuple[tuple[float, ...], ...]
     seconds: tuple[float, ...]
 
-    def __call__(self, number: int, deadline: float, report: Report) -> None:
+    def __call__(self, number: int, deadline: float, report: ResultCallback) -> None:
         for k, cost in enumerate(self.costs[number]):
             time.sleep(self.seconds[number])
             if time.monotonic() > deadline:
                 return
-            report(Found(number, cost, (number, k)))
+            report(RestartResult(number, cost, (number, k)))
 
 
-def unmet(number: int, deadline: float, report: Report) -> None:
+def unmet(number: int, deadline: float, report: ResultCallback) -> None:
     """Let the first search raise the error of limits that cannot be met."""
     if number == 0:
         raise GraphError("there is none")
-    report(Found(number, 1.0, None))
+    report(RestartResult(number, 1.0, None))

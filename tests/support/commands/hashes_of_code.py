@@ -79,7 +79,7 @@ def hashes(module, code, **options):
     finally:
         sys.modules["__main__"] = script
     assert not found.unreadable, code
-    return {name: each.digest for name, each in found.found.items()}
+    return {name: each.digest for name, each in found.by_name.items()}
 
 
 def failures(module):

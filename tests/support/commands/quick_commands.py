@@ -24,19 +24,23 @@ def rank_once(monkeypatch):
     from topokit.learned.rounds import search
     from topokit.request import recommender
 
-    rank = recommender.rank
+    rank = recommender.rank_candidates
 
     def remembered(request):
         if not request.form.is_free or request.label_counts is not None or request.renumbers or request.caller.status:
             return rank(request)
         limits = (request.nodes, request.max_degree, request.undirected, request.form.for_training, request.fewest)
         key = (*limits, request.trees, request.seed, request.failures, request.network, request.message_bytes)
-        key += (request.step_seconds, request.waiting, search.MOVES)  # the fixture short_searches lowers the last
+        key += (
+            request.step_seconds,
+            request.waiting,
+            search.MOVES_PER_STAGE,
+        )  # the fixture short_searches lowers the last
         if key not in RANKINGS:
             RANKINGS[key] = rank(request)
         return RANKINGS[key]
 
-    monkeypatch.setattr(recommender, "rank", remembered)
+    monkeypatch.setattr(recommender, "rank_candidates", remembered)
 
 
 MATCHAS = {}
@@ -46,7 +50,7 @@ def solve_matcha_once(monkeypatch):
     """Optimize MATCHA on each graph for the first ranking only."""
     from topokit.topologies import matcha
 
-    solve = matcha.fastest_rounds
+    solve = matcha.fastest_matcha_rounds
 
     def remembered(graph, budget, seed):
         key = (len(graph), tuple(graph.edges), budget, seed)
@@ -54,7 +58,7 @@ def solve_matcha_once(monkeypatch):
             MATCHAS[key] = solve(graph, budget, seed)
         return MATCHAS[key]
 
-    monkeypatch.setattr(matcha, "fastest_rounds", remembered)
+    monkeypatch.setattr(matcha, "fastest_matcha_rounds", remembered)
 
 
 def leave_unpainted(monkeypatch):

@@ -39,7 +39,7 @@ def follows_the_equations(trees, pieces):
         x = np.random.default_rng(step).standard_normal(shape) * np.logspace(-3, 0, 9)
         sums = [sent_by(tree.root, tree, x[:, k], errors[:, k]) for k, tree in enumerate(trees * pieces)]
         with (
-            mock.patch.object(layout, "BLOCK", x.size),
+            mock.patch.object(layout, "BLOCK_VALUES", x.size),
             mock.patch.object(buckets, "piece_count", return_value=pieces),
         ):
             found = step_of(model, torch.from_numpy(x).view(n, -1))

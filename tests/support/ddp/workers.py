@@ -42,7 +42,7 @@ def on_ranks(backend, kind, check, *arguments):
         device = torch.device("cuda", int(os.environ["RANK"]))
         torch.cuda.set_device(device)
     dist.init_process_group(backend)
-    with mock.patch.object(layout, "BLOCK", 4096):  # so that blocks end within parameters
+    with mock.patch.object(layout, "BLOCK_VALUES", 4096):  # so that blocks end within parameters
         result = check(*arguments)
     dist.barrier()
     return result
@@ -213,7 +213,7 @@ def forgets_a_spike():
 def behind_a_firewall():
     with pretended_firewall([(0, 2)]):
         init_process_group()
-    with mock.patch.object(layout, "BLOCK", 1024):  # all worker threads then receive at the same time
+    with mock.patch.object(layout, "BLOCK_VALUES", 1024):  # all worker threads then receive at the same time
         assert torch.cosine_similarity(step_of(hooked()[0], drawn(0)), drawn(0).mean(0), dim=0) > 0.98
         gives_the_mean("tree-packing")
     dist.barrier()

@@ -49,7 +49,7 @@ def exit_after(event):
     if event == "exception":
         sys.last_value = RuntimeError()
     elif event == "lost peer":
-        ranks.LAST_WAIT = 0.1
+        ranks.EXIT_TIMEOUT_SECONDS = 0.1
         dist.destroy_process_group = Event().wait
     elif event == "new group":
         dist.destroy_process_group()

@@ -6,7 +6,7 @@ import numpy as np
 import torch
 
 from topokit_trainer.common.mixing.operators import MixingOperator
-from topokit_trainer.common.mixing.rounding import Int8
+from topokit_trainer.common.mixing.rounding import Int8Rounding
 from topokit_trainer.common.mixing.rounds import RoundPlan, Route
 
 DTYPES = (torch.float32, torch.float64, torch.bfloat16, torch.float16)
@@ -28,7 +28,7 @@ def mix_all_dtypes(kernels, device):
     """Triton compiles another kernel if an integer is 1, so some sizes are."""
     for dtype, shape in zip(DTYPES, ((1, 32), (1, 1), (3, 7), (2, 1)), strict=True):
         x = torch.zeros(shape, dtype=dtype, device=device)
-        random_operator(np.random.default_rng(0), len(x), len(x))._on_gpu(kernels, x, x, x, add=True)
+        random_operator(np.random.default_rng(0), len(x), len(x))._mix_with_triton(kernels, x, x, x, add=True)
 
 
 def random_plan(rows, others):
@@ -58,6 +58,6 @@ def difficult_rows(rows, dtype):
 def round_all_dtypes(kernels, device):
     for dtype, shape in zip(DTYPES, ((1, 4096), (1, 1), (3, 777), (2, 1)), strict=True):
         x = torch.zeros(shape, dtype=dtype, device=device)
-        form = Int8(x, [])
+        form = Int8Rounding(x, [])
         form._gpu_kernels = kernels
         form.mix_(random_plan(len(x), 0), x, None, form.encode(x))

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from topokit_trainer.common.compression import make_compressor
-from topokit_trainer.runner.algorithms.power_gossip import Blocks
+from topokit_trainer.runner.algorithms.power_gossip import ProjectionBlocks
 
 # PyTorch without vector instructions, the kernels of MKL, OpenBLAS and numba for other processors than this.
 OTHER = {
@@ -32,7 +32,7 @@ def decoded(text: str, start: Tensor, packed: Tensor, draws: list[int], shape: t
 
 def turned(rank: int, lengths: list[int], *sides: Tensor) -> tuple[Tensor]:
     """Give the directions that the ends of links compute from what they have sent each other."""
-    return (Blocks(rank, lengths).turned(*sides),)
+    return (ProjectionBlocks(rank, lengths).basis_of_difference(*sides),)
 
 
 def elsewhere(folder: Path, calls: list[tuple[Any, ...]]) -> tuple[str, list[tuple[Tensor, ...]]]:

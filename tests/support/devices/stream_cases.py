@@ -4,11 +4,11 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from topokit_trainer.common.transport.background import background_of
+from topokit_trainer.common.transport.background import make_background_exchanges
 from topokit_trainer.common.transport.distributed import RankTransport
 from topokit_trainer.gossip import GossipMixer, OuterStep
 from topokit_trainer.gossip.ranks import world_of
-from topokit_trainer.runner.ranks.probes import Probes
+from topokit_trainer.runner.ranks.probes import NetworkProbes
 
 from support.devices.emulated_cuda import counted
 
@@ -23,7 +23,7 @@ def join(backend):
 
 def in_the_background(backend):
     """Double a one in the background, and read it after its future, or after `wait`."""
-    background = background_of(join(backend), int)
+    background = make_background_exchanges(join(backend), int)
 
     def doubled(wait):
         x = torch.ones(1, device="cuda")
@@ -58,7 +58,7 @@ def offloaded_state():
 
 def waits_of_a_timed_message():
     world = join("nccl")
-    probes = Probes(world, 1, 1)
+    probes = NetworkProbes(world, 1, 1)
     with counted() as counts:
         (probes._send if world.rank else probes._receive)(torch.ones(1, device="cuda"), 1 - world.rank)
     return counts.synchronizations.total()

@@ -28,7 +28,7 @@ from torch import Tensor
 
 from topokit_trainer.common import fused
 from topokit_trainer.common.compression import four_bits
-from topokit_trainer.common.compression.four_bits.layout import Batch
+from topokit_trainer.common.compression.four_bits.layout import TileBatch
 from topokit_trainer.common.mixing.operators import MixingOperator
 
 from support.devices import build
@@ -51,7 +51,7 @@ needs_triton = pytest.mark.skipif(not HAS_TRITON, reason="needs Triton, which co
 
 def without_triton():
     """Return a context in which `checked_kernels` finds no kernels, and does not warn."""
-    return mock.patch.object(fused, "_load", return_value=None)
+    return mock.patch.object(fused, "_import_and_verify", return_value=None)
 
 
 class Launch:
@@ -119,7 +119,7 @@ def interpret() -> None:
     if IS_OLD:
         interpreter._patch_lang_tensor = partial(_patch_index, interpreter._patch_lang_tensor)
     JITFunction.run = run
-    fused._give_up = partial(_unless_raised_in, run, fused._give_up)
+    fused._disable_kernels_and_warn = partial(_unless_raised_in, run, fused._disable_kernels_and_warn)
     JITFunction.__call__ = lambda kernel, *arguments, **options: interpreted(kernel.fn).rewrite()(*arguments, **options)
     interpreter._patch_lang(import_module("triton.language.standard").zeros.fn)  # once, instead of in each inner call
     interpreter.GridExecutor._init_args_hst = lambda _, arguments, options: (arguments, options)
@@ -129,7 +129,7 @@ def interpret() -> None:
     mixing = import_module("topokit_trainer.common.mixing.gpu_kernel")
     mixing.mix_columns = partial(_mix_columns, mixing.mix_columns)
     int8 = import_module("topokit_trainer.common.mixing.int8_gpu_kernels")
-    WIDE_TILES.enter_context(mock.patch.object(int8, "TILE", int8.tl.constexpr(16)))
+    WIDE_TILES.enter_context(mock.patch.object(int8, "GROUPS_PER_PROGRAM", int8.tl.constexpr(16)))
 
 
 def _unless_raised_in(function, give_up, module, device, dtype, error) -> None:
@@ -161,7 +161,7 @@ def without_interpreted_tiles():
         return nullcontext()
 
     def on_host(argument):
-        if isinstance(argument, Batch):
+        if isinstance(argument, TileBatch):
             return SimpleNamespace(table=host_view(argument.table))
         return host_view(argument) if isinstance(argument, Tensor) else argument
 
@@ -234,6 +234,9 @@ def compiled(module: str, trial) -> dict[tuple[str, int], list[dict[str, int]]]:
             assert not inexact, f"{kernel.__name__} uses {sorted(inexact)}"
             codes[kernel.__name__, architecture].append(resources_of(binary))
 
-    with mock.patch.object(JITFunction, "run", compile_only), mock.patch.object(fused, "_give_up", _raise):
+    with (
+        mock.patch.object(JITFunction, "run", compile_only),
+        mock.patch.object(fused, "_disable_kernels_and_warn", _raise),
+    ):
         trial(import_module(module), torch.device("cpu"))
     return dict(codes)

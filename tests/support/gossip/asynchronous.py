@@ -76,7 +76,8 @@ def average_at_least(mixer, averagings):
 # The scenarios
 
 
-@mock.patch.multiple(pairwise, ANSWER=60.0, SILENCE=60.0)  # no averaging may be abandoned on a busy machine
+# No averaging may be abandoned on a busy machine.
+@mock.patch.multiple(pairwise, ANSWER_TIMEOUT_SECONDS=60.0, IDLE_TIMEOUT_SECONDS=60.0)
 def on_a_simulated_clock(schedule, acid, start, events):
     """Follow a list of events, each a time, a node, and a partner or a batch. Return the rank's last model."""
     inputs, _ = next(other for _, _, other in events if not isinstance(other, int))
@@ -86,7 +87,7 @@ def on_a_simulated_clock(schedule, acid, start, events):
     mixer = GossipMixer(model, schedule, acid=acid, broadcast=False)
     threads, state = mixer._group._gossip, mixer._group._state
     # The events replace the random credits, and their times replace the intervals between averagings.
-    threads.credit = lambda averagings: None
+    threads.add_credit = lambda averagings: None
     threads.late = True
     threads.resume()
     state.interval = before = 0.0
@@ -96,11 +97,11 @@ def on_a_simulated_clock(schedule, acid, start, events):
         if isinstance(other, int):
             dist.barrier()
             if node == mixer.rank:
-                with threads._ask(other, "average") as (accepted, link):
+                with threads._send_request(other, "average") as (accepted, link):
                     assert accepted
-                    threads._average(link, pays=False)
+                    threads._average_with_peer(link, pays=False)
             dist.barrier()
-            eventually(lambda: not threads._engaged)
+            eventually(lambda: not threads._is_busy)
         elif node == mixer.rank:
             mixer.mix()  # a simulated gradient takes no time, so it starts from the present parameters
             optimizer.zero_grad()
@@ -120,7 +121,7 @@ def with_a_blocked_rank(acid, dtype=torch.float64, device="cpu"):
     found = {}
     if mixer.rank == 3:
         take(mixer, range(2))
-        mixer._group._gossip.credit(4.0)  # the steps may have drawn no credits
+        mixer._group._gossip.add_credit(4.0)  # the steps may have drawn no credits
         before = values(model)
         loss = model(torch.ones(SIZE, dtype=dtype, device=device, requires_grad=True)).sum()
         store.set("blocked", "")
@@ -185,7 +186,7 @@ def resumed(mixer_first):
     take(mixer, range(3 + mixer.rank))
     average_at_least(mixer, 3)
     saved = copy.deepcopy({"model": mixer.model.state_dict(), "mixer": mixer.state_dict()})
-    pair = mixer._group._state.pair()
+    pair = mixer._group._state.clone_both_copies()
     again = GossipMixer(nn.Linear(SIZE, 1, bias=False, dtype=torch.float64), ring(), acid=True)
     parts = [(again.model, saved["model"]), (again, saved["mixer"])]
     if again.rank:
@@ -288,7 +289,7 @@ def with_silent_neighbours():
     ended = peers.address_of((mixer.rank + 1) % mixer.size)
     with (
         mock.patch.object(peers, "living", frozenset),
-        mock.patch("topokit_trainer.common.ranks.peers.has_ended", ended.__eq__),
+        mock.patch("topokit_trainer.common.ranks.peers.has_process_exited", ended.__eq__),
     ):
         take(mixer, range(3))
         dist.barrier()

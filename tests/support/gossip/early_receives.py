@@ -24,7 +24,7 @@ from topokit.network.steps import EARLY_TRIPS, LONG_LINK
 from topokit.schedule import Schedule
 from topokit_trainer import train
 from topokit_trainer.common import torch_private
-from topokit_trainer.common.ranks.world import SHORT
+from topokit_trainer.common.ranks.world import MAX_SHORT_VALUE_BYTES
 from topokit_trainer.common.transport import exchange, mailbox, shared_memory
 from topokit_trainer.gossip import GossipMixer, init_process_group
 from topokit_trainer.gossip.ranks import world_of
@@ -222,12 +222,12 @@ def _limited(rounds, post=mailbox.Mailbox._post_early):
 def with_budget(budget):
     """Return the early receives of a ring, if their buffers may have `budget` bytes."""
     world = world_of(dist.group.WORLD, torch.device("cpu"))
-    mailbox.begin_anew(world)  # the tags depend on the budget
-    with mock.patch.object(mailbox, "EARLY_BYTES", budget):
+    mailbox.reset_mailbox_and_gather(world)  # the tags depend on the budget
+    with mock.patch.object(mailbox, "EARLY_REQUEST_MAX_BYTES", budget):
         Loop("ring").run()
         found = early()
         exception("load")
-        mailbox.begin_anew(world)
+        mailbox.reset_mailbox_and_gather(world)
     return found
 
 
@@ -393,7 +393,7 @@ def all_gathers():
         created = gather.call_count
         mixer.mix()
         counts = created, gather.call_count - created
-    for length in range(SHORT - 30, SHORT + 2):
+    for length in range(MAX_SHORT_VALUE_BYTES - 30, MAX_SHORT_VALUE_BYTES + 2):
         values = [b"", b" " * length]
         assert mixer._group.world.gather(values[dist.get_rank()]) == values
     return counts

@@ -11,7 +11,7 @@ import time
 import torch
 import torch.distributed as dist
 
-from topokit_trainer.common.mixing.operators import load_kernel
+from topokit_trainer.common.mixing.operators import preload_mixing_kernels
 from topokit_trainer.gossip import init_process_group
 
 from support.gossip.early_receives import RANKS, TIMEOUT, Loop, as_if_distant, on_own_host
@@ -64,7 +64,7 @@ def launch(ending, blocked):
 
 
 if __name__ == "__main__":
-    load_kernel(torch.float32, torch.device("cpu"))
+    preload_mixing_kernels(torch.float32, torch.device("cpu"))
     gc.freeze()  # the two spare each rank seconds
     firewalls = [[], [(0, 2)]] if torch.__version__ >= "2.8" else [[]]
     print(json.dumps([[ending, launch(ending, blocked)] for blocked in firewalls for ending in ENDINGS]))

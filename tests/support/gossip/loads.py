@@ -140,6 +140,6 @@ def publishes_after_a_rollback():
     script = Script()
     script.train("rollback", 2)
     threads = []
-    with mock.patch.object(Coordinator, "_publish", side_effect=lambda: threads.append(current_thread())):
+    with mock.patch.object(Coordinator, "_publish_counters", side_effect=lambda: threads.append(current_thread())):
         script.train("nothing", 5)
     return current_thread() in threads

@@ -24,7 +24,7 @@ from topokit_trainer.common.messages import logger
 from topokit_trainer.ddp import register_hook
 from topokit_trainer.gossip import GossipMixer, gossip, init_process_group
 from topokit_trainer.runner.assembly import Overrides
-from topokit_trainer.runner.asynchronous.worker import Worker
+from topokit_trainer.runner.asynchronous.worker import AsyncWorker
 from topokit_trainer.runner.ranks.process_group import open_world
 
 from support.processes.ranks import KILL, caught, error_of
@@ -249,9 +249,9 @@ def on_a_real_clock(out):
     """Return the node and the neighbours of this rank in an asynchronous run."""
     config = TrainConfig(steps=5, batch_size=8, out=out)
     with mock.patch("socket.gethostname", return_value=HOSTS[rank()]), open_world(config, grouped=False) as world:
-        worker = Worker(schedule_of("pairwise"), config, world, Overrides(), None)
+        worker = AsyncWorker(schedule_of("pairwise"), config, world, Overrides(), None)
         worker.run()
-    return NODES[worker.rank], {NODES[node] for node in worker.near}
+    return NODES[worker.rank], {NODES[node] for node in worker.neighbours}
 
 
 def on_gpus():

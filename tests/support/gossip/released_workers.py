@@ -6,7 +6,7 @@ import torch
 from torch import nn
 
 from topokit import design
-from topokit_trainer.common.released_schedules import as_released
+from topokit_trainer.common.released_schedules import as_designed_by_old_release
 from topokit_trainer.gossip import GossipMixer
 
 COMPRESSED = {"compressor": "int:4", "consensus_step": 0.5}
@@ -22,7 +22,7 @@ def four_steps(model, mixer):
 
 def resume_by_name(*_):
     """Compare resumed with uninterrupted runs, and return the hashes of the resumed schedules."""
-    released = as_released(design("matcha", 6))
+    released = as_designed_by_old_release(design("matcha", 6))
     hashes = set()
     for options in ({}, COMPRESSED, COMPRESSED | {"outer": "noloco", "every": 1}):
         model = nn.Linear(8, 8)

@@ -66,7 +66,7 @@ def disagreeing():
 def advised(options, overlap):
     """Return what is logged in a run for which any wait is too long."""
     mixer = GossipMixer(new_model(), "ring", **options)
-    limits = mock.patch.multiple(advice, ROUNDS=1, SECONDS=0, TOO_LONG=-1)
+    limits = mock.patch.multiple(advice, MIN_OBSERVED_ROUNDS=1, MIN_OBSERVED_SECONDS=0, MAX_WAIT_FRACTION=-1)
     with limits, mock.patch.object(logging.getLogger("topokit"), "info") as info:
         for _ in range(4):
             for call in (mixer.start, mixer.finish) if overlap else (mixer.mix,):

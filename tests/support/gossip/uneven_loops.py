@@ -16,7 +16,7 @@ def loop(steps: list[int], how: str, joined: bool, options: dict[str, Any], bad:
 
     Gives the weights after each step, the last ones and their mean, rounds, and what was told.
     """
-    coordinator.STALL = 0.1  # ranks look sooner whether others have left their loops
+    coordinator.GPU_STALL_SECONDS = 0.1  # ranks look sooner whether others have left their loops
     model = nn.BatchNorm1d(COLUMNS).double()
     model.weight.data.fill_(rank())
     mixer = GossipMixer(model, designed("one-peer-hypercube", 4), broadcast=False, **options)

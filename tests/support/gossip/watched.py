@@ -15,7 +15,7 @@ from torch.utils.flop_counter import FlopCounterMode
 from topokit_trainer.callbacks.checkpoint_transfer import load_or_fetch
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.transport import exchange
-from topokit_trainer.common.transport.distributed import Transfers
+from topokit_trainer.common.transport.distributed import PendingTransfers
 from topokit_trainer.gossip import OuterStep, gossip
 
 from support.gossip.early_receives import RANKS, through_sockets
@@ -100,7 +100,7 @@ def in_unequal_groups():
         world = World(others.rank(), others.size(), backend="gloo", group=others)
         world.gather(None)
         x = torch.tensor([world.rank])
-        Transfers(world, [(0, x)] if world.rank == 1 else [], [(1, x)] if world.rank == 0 else []).wait()
+        PendingTransfers(world, [(0, x)] if world.rank == 1 else [], [(1, x)] if world.rank == 0 else []).wait()
         assert world.gather(int(x))[:2] == [1, 1]
     list(steps_of(nn.Linear(8, 8), "path", {}))
     return checkpoint["step"]

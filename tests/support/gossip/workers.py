@@ -355,7 +355,7 @@ def beside_other_groups(kind: str) -> tuple[list[str], bool]:
     mixer = GossipMixer([x], "ring", broadcast=False)
     mixer._group.exchange.timeout = None  # GPUs share no memory
     without_tags = mock.patch("topokit_trainer.common.transport.exchange.mailbox_of", return_value=None)
-    with mock.patch.object(World, "crowded", new=True), without_tags:
+    with mock.patch.object(World, "shares_nccl", new=True), without_tags:
         told = said(mixer.start)
         under_way = bool(mixer._group.under_way._messages._wait.__self__._works)
         mixer.finish()
@@ -402,7 +402,7 @@ def gossip_again() -> np.ndarray:
 def gossip_in_containers(blind: list[int]) -> tuple[np.ndarray, frozenset[int]]:
     """Take a round where some ranks do not see the others' processes; give the result, and who shares memory."""
     if rank() in blind:
-        shared_memory.FOLDER = Path("/nowhere")
+        shared_memory.PROC_FOLDER = Path("/nowhere")
     x = own_vector()
     mixer = GossipMixer([x], "complete", broadcast=False)
     mixer.mix()

@@ -88,7 +88,7 @@ class Training:
 
 def evaluated_run(case):
     """Train twice, with and without averaged models after each step of the second round."""
-    with mock.patch.object(layout, "BLOCK", 20_000) if case.model == "blocks" else nullcontext():
+    with mock.patch.object(layout, "BLOCK_VALUES", 20_000) if case.model == "blocks" else nullcontext():
         plain = Training(case)
         plain_bytes = [plain.step() for _ in range(3 * EVERY + 1)]
         plain.mixer.wait_for_messages()

@@ -221,7 +221,7 @@ def counted_bytes(case):
     with training(case, seed=0):
         pass  # there is a process group from here on
     at_start = settled_socket_bytes()
-    without_shared_memory = mock.patch.object(shared_memory, "FOLDER", Path("/nowhere"))  # as between hosts
+    without_shared_memory = mock.patch.object(shared_memory, "PROC_FOLDER", Path("/nowhere"))  # as between hosts
     with without_shared_memory, training(case, seed=rank(), width=384) as (model, _, run):
         learn(model, run, range(EVERY + 1))
         before = np.array([run.mixer.bytes_sent, settled_socket_bytes()])

@@ -14,7 +14,7 @@ from topokit_trainer.common.parameters.rows import ParameterRows
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.transport.exchange import Exchange
 from topokit_trainer.gossip import GossipMixer
-from topokit_trainer.gossip.ranks import ranks_of
+from topokit_trainer.gossip.ranks import gossip_world
 
 from support.oracles.equations import iso
 from support.oracles.sparse import sparse_round
@@ -53,12 +53,12 @@ def gather_rows(schedule, method="sparseloco", compressor=None, on_ranks=False, 
     """Stream the tensors in several blocks; return the local nodes' slow weights, and the bytes of node and rank."""
     parameters = zeros()
     rows = ParameterRows(parameters)
-    world = ranks_of(None, parameters[0].device) if on_ranks else World()
+    world = gossip_world(None, parameters[0].device) if on_ranks else World()
     local = world.local_nodes(schedule.nodes)
     engine = RoundEngine(schedule, Exchange(world))
     step = OuterStep(method, overlap=overlap)
     x = rows.stacks[0].repeat(len(local), 1)
-    with mock.patch.object(layout, "BLOCK", 256):
+    with mock.patch.object(layout, "BLOCK_VALUES", 256):
         averaging = step.averaging(schedule, engine, compressor, None)
         outer = OuterSteps(step, overlap + 1, [x], averaging, layout.Layout.of_rows(rows, None))
     for steps in range(1, (TURNS + 1) * (overlap + 1)):

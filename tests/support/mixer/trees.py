@@ -20,7 +20,7 @@ from topokit_trainer.common.parameters.rows import ParameterRows
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.transport.exchange import Exchange
 from topokit_trainer.gossip import GossipMixer
-from topokit_trainer.gossip.ranks import ranks_of
+from topokit_trainer.gossip.ranks import gossip_world
 
 from support.mixer.isotropic import take_steps
 from support.oracles.compressors import by_hand
@@ -72,7 +72,7 @@ def by_equations(trees, compressor, turns, width):
 def average_rows(schedule, compressor, turns, width, on_ranks=False, overlap=0, small=False):
     """Take plain averages of the local nodes; return their weights, their errors, and the bytes of a node."""
     parameter = nn.Parameter(torch.zeros(width, dtype=torch.float64))
-    world = ranks_of(None, parameter.device) if on_ranks else World()
+    world = gossip_world(None, parameter.device) if on_ranks else World()
     local = world.local_nodes(schedule.nodes)
     engine = RoundEngine(schedule, Exchange(world))
     step = OuterStep("average", overlap=overlap)
@@ -93,7 +93,7 @@ def small_pieces(active=True):
     """Stream a small model as a large one: in many blocks, and many pieces of each."""
     stack = ExitStack()
     if active:
-        stack.enter_context(mock.patch.multiple(layout, BLOCK=64, ALIGNMENT=8))
+        stack.enter_context(mock.patch.multiple(layout, BLOCK_VALUES=64, BLOCK_ALIGNMENT=8))
         stack.enter_context(mock.patch.object(tree_means, "piece_count", return_value=32))
     return stack
 
@@ -119,7 +119,7 @@ def start_and_finish(schedule, every, width):
 
 def streamed_and_whole(outer, sharded, compressor=None):
     """Return the weights after the same outer steps in one block, and in many."""
-    with mock.patch.multiple(layout, BLOCK=8, ALIGNMENT=2):
+    with mock.patch.multiple(layout, BLOCK_VALUES=8, BLOCK_ALIGNMENT=2):
         streamed = take_steps(outer, compressor, sharded, stop=7)
     return streamed, take_steps(outer, compressor, sharded)
 

@@ -21,7 +21,7 @@ from topokit.network import Host, Link, Network, message_seconds
 from topokit.network.capacities import Capacities
 from topokit.network.strategies import ALONE, COMPRESSOR, LOCAL
 from topokit.network.tree_cost import cost_of_trees
-from topokit_trainer.common.averaging.trees import bytes_per_number
+from topokit_trainer.common.averaging.trees import compressed_bytes_per_value
 from topokit_trainer.elastic.data.split import SiteShare
 from topokit_trainer.elastic.site.shares import Shares
 from topokit_trainer.mixer.split import link
@@ -38,7 +38,7 @@ from topokit_trainer.mixer.split.sync import FEWEST_EXCHANGES
 NAMES = ("a", "b", "c", "d")
 NOISE = 0.03  # of the time of each pass
 VALUES = 405_504  # of distilgpt2's LoRA adapter: 1.6 MB
-RATIO = bytes_per_number(COMPRESSOR) / bytes_per_number(None)
+RATIO = compressed_bytes_per_value(COMPRESSOR) / compressed_bytes_per_value(None)
 STATE = 3 * 4 * VALUES  # bytes of the adapter and of Adam's two moments
 
 # What the software adds: the CPU seconds of one of two sites with this adapter, on loopback and an AMD EPYC.

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from topokit_trainer.common.compression import Compressor
 from topokit_trainer.common.compression.quantize import uniform_numbers
-from topokit_trainer.common.compression.sparse import drawn_places
+from topokit_trainer.common.compression.sparse import draw_positions
 
 DTYPES = {"float64": torch.float64, "float32": torch.float32, "bfloat16": torch.bfloat16}
 UNIT = {torch.float64: 2.0**-53, torch.float32: 2.0**-24, torch.bfloat16: 2.0**-8}  # of rounding
@@ -106,7 +106,7 @@ def by_hand(text: str, x: np.ndarray, draw: int, shape: Sequence[int] = SHAPE) -
     if name == "low-rank":
         return low_rank(x, draw, shape, int(numbers))
     k = ceil(float(numbers) * x.size - 1e-9)
-    places = stable(x, k) if name == "top-k" else drawn_places(draw, k, x.size)
+    places = stable(x, k) if name == "top-k" else draw_positions(draw, k, x.size)
     out = np.zeros_like(x)
     out[places] = by_hand(rest, x[places], draw) if rest else x[places]
     return out

@@ -13,7 +13,7 @@ from torch import nn
 
 from topokit.convergence.drift import largest_gain
 from topokit_trainer import Trainer
-from topokit_trainer.common.compression.codec import drawn_seeds
+from topokit_trainer.common.compression.codec import draw_segment_seeds
 from topokit_trainer.common.seeding import keyed_generator
 from topokit_trainer.common.triggers import parse_trigger
 from topokit_trainer.runner.option_values import parse_outer_step
@@ -430,7 +430,7 @@ def compressed(run: ByHand) -> np.ndarray:
         pieces = [(slice(0, X.shape[1]), (X.shape[1],))]
 
     def compress(x: np.ndarray, node: int, number: int) -> np.ndarray:
-        draws = drawn_seeds(config.seed, len(pieces), node, 0, number)
+        draws = draw_segment_seeds(config.seed, len(pieces), node, 0, number)
         parts = zip(pieces, draws, strict=True)
         return np.concatenate([by_hand(config.compressor, x[piece], draw, shape) for (piece, shape), draw in parts])
 

@@ -25,9 +25,9 @@ def rank(folder: Path) -> int:
     try:
         while not (folder / "finish").exists():
             if (folder / "refuse").exists():
-                from topokit_trainer.common.ranks.error_file import record_reason
+                from topokit_trainer.common.ranks.error_file import write_error_reason
 
-                record_reason("--lr must be modest")
+                write_error_reason("--lr must be modest")
                 return 2
             if not (folder / f"burn-{os.environ['RANK']}").exists():  # else busy all the time
                 time.sleep(0.01)
@@ -41,11 +41,11 @@ def rank(folder: Path) -> int:
 def launch(folder: Path, size: int) -> int:
     from topokit_trainer import TrainConfig
     from topokit_trainer.runner.launch import forked, rank_processes
-    from topokit_trainer.runner.launch.launcher import Launcher, Survival
+    from topokit_trainer.runner.launch.launcher import Launcher, SurvivalPolicy
 
     forked.PRELOADED = forked.PRELOADED[:1]  # these ranks do not need PyTorch
-    rank_processes.GRACE = dict.fromkeys(rank_processes.GRACE, 0.5)
-    return Launcher([__file__, str(folder)], size, TrainConfig(out=folder), Survival(restarts=1), print).run()
+    rank_processes.GRACE_SECONDS = dict.fromkeys(rank_processes.GRACE_SECONDS, 0.5)
+    return Launcher([__file__, str(folder)], size, TrainConfig(out=folder), SurvivalPolicy(restarts=1), print).run()
 
 
 if __name__ == "__main__":

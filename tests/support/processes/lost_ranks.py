@@ -165,7 +165,7 @@ def killed_beside_a_busy_rank():
 
 def impatient():
     """Return a context in which a rank would be lost within a fraction of a second, if silence counted."""
-    return mock.patch.multiple(liveness, GRACE=0.05, CHECK_INTERVAL=0.01)
+    return mock.patch.multiple(liveness, LOSS_GRACE_SECONDS=0.05, CHECK_INTERVAL=0.01)
 
 
 def mixer_with_a_slow_rank():
@@ -192,7 +192,7 @@ def finished_beside_a_slow_rank():
     if rank() == 2:
         outside.wait(["noticed"])
         time.sleep(0.5)
-    coordinator.share(rank())
+    coordinator.share_value(rank())
     if rank() == 1:
         os._exit(0)
     if rank() == 2:
@@ -201,7 +201,7 @@ def finished_beside_a_slow_rank():
         while coordinator.liveness.lost() != [1]:
             time.sleep(0.01)
         outside.set("noticed", "")
-        return coordinator.shared_by_others(TIMEOUT)
+        return coordinator.wait_for_shared_values(TIMEOUT)
 
 
 # The runner
@@ -237,13 +237,13 @@ def _train(wait, victim, act):
 
 def train_with_a_kill(wait, victim, hosts_store=False):
     """Return the error of a rank that waits for the killed `victim`."""
-    worlds.WAIT_SLICE = 0.3  # the process is this test's own
+    worlds.WAIT_SLICE_SECONDS = 0.3  # the process is this test's own
     _store = host_the_store_on_rank_0(open_store(TIMEOUT)) if hosts_store else None
     return error_of(_train, wait, victim, kill_self)
 
 
 def train_with_a_slow_rank():
     """Return, for each kind of wait, the steps in which this rank could have been slow. Rank 2 is, in the second."""
-    worlds.WAIT_SLICE = 0.05
+    worlds.WAIT_SLICE_SECONDS = 0.05
     with impatient():
         return {wait: _train(wait, 2, lambda: hold_the_gil(0.5)) for wait in TRAIN_WAITS}

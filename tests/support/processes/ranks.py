@@ -47,7 +47,7 @@ def start_server() -> None:
             server["ensure_running"] = forkserver.ensure_running = lambda: None
             return
         with mock.patch.dict(os.environ, PYTHONPATH=paths):
-            forked.start_server("support.processes.warm_ranks")
+            forked.start_fork_server("support.processes.warm_ranks")
         pickle.dump({name: server.get(name) for name in ("_forkserver_address", "_forkserver_authkey")}, file)
 
 
@@ -192,7 +192,7 @@ def run_ranks(function: Callable[..., Any], size: int, *arguments: Any, **option
 
 
 def _load_and_part(modules: Sequence[str], size: int, *common: Any) -> None:
-    from topokit_trainer.runner.launch.forked import end_with
+    from topokit_trainer.runner.launch.forked import exit_when_parent_exits
 
     for module in modules:
         import_module(module)
@@ -200,7 +200,7 @@ def _load_and_part(modules: Sequence[str], size: int, *common: Any) -> None:
     for rank in range(size):
         children.append(os.fork())
         if not children[-1]:
-            end_with(parent)
+            exit_when_parent_exits(parent)
             _rank(rank, size, *common)
             queue = common[-1]
             queue.close()

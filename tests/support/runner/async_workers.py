@@ -15,7 +15,7 @@ from torch.nn.functional import cross_entropy
 from topokit.errors import TopokitError
 from topokit.schedule import Schedule
 from topokit_trainer import TrainConfig, train
-from topokit_trainer.common.averaging.pairwise import Gossip
+from topokit_trainer.common.averaging.pairwise import PairwiseGossip
 from topokit_trainer.common.ranks.peers import Peers
 from topokit_trainer.common.ranks.run_store import open_store
 
@@ -55,16 +55,16 @@ def train_here(schedule: Schedule, config: TrainConfig, parts: dict[str, Any] | 
 
 def train_in_lockstep(*arguments: Any) -> dict[str, Any]:
     """Train, but let each gradient wait until its averagings are done: their number then follows from no clock."""
-    credit = Gossip.credit
+    credit = PairwiseGossip.add_credit
 
-    def credit_and_wait(gossip: Gossip, averagings: float) -> None:
+    def credit_and_wait(gossip: PairwiseGossip, averagings: float) -> None:
         credit(gossip, averagings)
         eventually(lambda: gossip._credit <= 0 or len(training(gossip.peers)) < gossip.peers.size - 1)
 
     def training(peers: Peers) -> list[int]:
         return [rank for rank in peers.living() if peers.status_of(rank).get("phase", "training") == "training"]
 
-    Gossip.credit = credit_and_wait  # the process is this test's own
+    PairwiseGossip.add_credit = credit_and_wait  # the process is this test's own
     return train_here(*arguments)
 
 

@@ -95,7 +95,7 @@ def reduce_all(runs: list[tuple[str, Schedule, TrainConfig, int | None]]) -> lis
             if killed_before is not None:
                 break_off(trainer, killed_before)
                 continue
-            rows, reduced = trainer.run().metrics, trainer.algorithm.reduced
+            rows, reduced = trainer.run().metrics, trainer.algorithm.ddp_gradients
             how = None if reduced is None else reduced.wrapper.find_unused_parameters
             buffers = {key: value.numpy() for key, value in trainer.nodes.stacks.buffers.items()}
             results.append((final_parameters(trainer), rows[-1:], buffers, how, in_place(trainer)))

@@ -7,7 +7,7 @@ import numpy as np
 import torch
 
 from topokit.designer import design
-from topokit.schedule.survivors import Survivors
+from topokit.schedule.survivors import SurvivorRounds
 from topokit_trainer.common.ranks.run_store import open_store
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.loop import Trainer
@@ -88,7 +88,7 @@ def check_rounds(schedule, results):
         (number, lost, *_), *others = together
         assert all((n, gone) == (number, lost) for n, gone, *_ in others)
         X, before, Y = (np.concatenate([part[k] for part in together]) for k in (2, 3, 4))
-        W = Survivors(schedule, lost).round(number).to_dense()
+        W = SurvivorRounds(schedule, lost).round(number).to_dense()
         np.testing.assert_allclose(Y, before - X + W @ X, rtol=0, atol=1e-13)
         np.testing.assert_allclose(Y.mean(0), before.mean(0), rtol=0, atol=1e-14)
     assert len({tuple(sorted(loss["nodes"])) for r in results for loss in r["lost"][:1]}) == 1

@@ -30,7 +30,7 @@ from topokit_trainer import TrainConfig, Trainer
 from topokit_trainer.common.ranks import world as worlds
 from topokit_trainer.runner.launch import command
 from topokit_trainer.runner.launch.step_cost import measure_step
-from topokit_trainer.runner.local.samples import Request, Samples
+from topokit_trainer.runner.local.samples import BatchRequest, Samples
 from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.ranks.measure import Measurement, MeasureSettings, run_measurement
 from topokit_trainer.runner.ranks.process_group import open_world
@@ -111,7 +111,7 @@ def idle_while_others_work(schedule: Schedule, config: TrainConfig, seconds: flo
 
 def fail_in_round(schedule: Schedule, config: TrainConfig, round_number: int) -> str:
     """Train until the holder of the token in some round fails; give the message of this rank's error."""
-    worlds.WAIT_SLICE = 0.5  # sleepers look up this often; the process is this test's own
+    worlds.WAIT_SLICE_SECONDS = 0.5  # sleepers look up this often; the process is this test's own
     try:
         with open_world(config) as world:
             trainer = Trainer(schedule, config, world, model=linear, data=blobs())
@@ -203,7 +203,7 @@ def wait_for_the_late() -> dict[str, float]:
         start = time.monotonic()
         if world.rank == 1:
             time.sleep(LATE)
-        world.meet("late")
+        world.store_barrier("late")
         seconds["meet"] = time.monotonic() - start
         assert world.gather(world.rank) == list(range(world.size))
 
@@ -214,7 +214,7 @@ def wait_for_the_late() -> dict[str, float]:
         elif world.rank == 0:
             world.wait_for("word")
         seconds["word"] = time.monotonic() - start
-        world.meet("after the word")
+        world.store_barrier("after the word")
 
         # A name can be used again and again: no word is left over from the time before.
         counts = []
@@ -222,7 +222,7 @@ def wait_for_the_late() -> dict[str, float]:
             if world.rank == number % world.size:
                 time.sleep(0.002)
             counts.append(int(world.store.add(f"round {number}", 1)))
-            world.meet("again")
+            world.store_barrier("again")
             assert world.store.add(f"round {number}", 0) == world.size
         assert len(set(counts)) > 1
         assert float(world.sum(torch.ones(1))) == world.size
@@ -266,7 +266,7 @@ def load_beside_garbage() -> list[tuple[bool, bool]]:
     """Return whether the garbage is kept and the collector is on, in two workers and then in their parent."""
     multiprocessing.current_process().daemon = False  # a daemon may not start workers
     dataset = Collecting()
-    batches = Samples(dataset).with_workers(2).load([Request([0]), Request([1])])
+    batches = Samples(dataset).with_workers(2).load([BatchRequest([0]), BatchRequest([1])])
     return [*((bool(is_kept), bool(is_on)) for is_kept, is_on in batches), dataset[0]]
 
 

@@ -8,21 +8,21 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import topokit
-from topokit.errors import listed
-from topokit.system.sizes import ACTIVE_NODES
+from topokit.errors import join_with_and
+from topokit.system.sizes import ACTIVE_NODE_CHOICE_LIMIT
 from topokit.text.commands import command_line
 from topokit_cli.commands.active_nodes.search import TrialsResult, run_trials
 from topokit_cli.commands.train.sweep_values import parse_sweep_values
 from topokit_cli.options.formats import ScheduleFormat
 from topokit_cli.options.shared import WEIGHTS, argument, option, refuse
-from topokit_cli.options.sources import check_schedule, is_topology_name, name_or_file, write_schedule
+from topokit_cli.options.sources import check_schedule_path, is_topology_name, name_or_file, write_schedule
 from topokit_cli.options.training import make_settings_dataclass
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result
 from topokit_trainer.runner.catalog import DIGIT_SAMPLES
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.config_groups import DataSettings, OptimizerSettings
-from topokit_trainer.runner.settings import flag
+from topokit_trainer.runner.settings import option_flag
 
 if TYPE_CHECKING:
     from topokit.topologies.active_nodes import ActiveNodes
@@ -128,19 +128,19 @@ def active_nodes(
     known_constants = _passed_options(vars(constants))
     task_options = _passed_options({**vars(task), "lr": lr})
     if request.search and known_constants:
-        refuse(flag(next(iter(known_constants))), "it is a constant of the bound, which --search does not use")
+        refuse(option_flag(next(iter(known_constants))), "it is a constant of the bound, which --search does not use")
     search_only_options = [
         name for name in task_options if "problem" not in task_options or name not in PROBLEM_OPTION_NAMES
     ]
     if search_only_options and not request.search:
-        refuse(flag(search_only_options[0]), "it only applies with --search")
+        refuse(option_flag(search_only_options[0]), "it only applies with --search")
     if len(request.seeds) > 1 and not request.search:
         refuse("--seed", "several seeds only apply with --search")
     if request.weights is not None and not request.inner_names:
         refuse("--weights", "it applies to a graph: name one, as in `topokit active-nodes grid`")
     for name in request.inner_names:
         name_or_file(name)  # reject a misspelt name before any work
-    check_schedule(request.form.out)
+    check_schedule_path(request.form.out)
     if request.search:
         _choose_by_search(request, task_options)
     else:
@@ -161,9 +161,9 @@ def _passed_options(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _choose_by_search(request: ActiveNodesOptions, options: Mapping[str, Any]) -> None:
-    from topokit.building.find_topology import Inner
+    from topokit.building.find_topology import InnerTopology
 
-    topologies = [Inner(name, request.weights) for name in request.inner_names or DEFAULT_SEARCH_TOPOLOGIES]
+    topologies = [InnerTopology(name, request.weights) for name in request.inner_names or DEFAULT_SEARCH_TOPOLOGIES]
     trials = run_trials(request.nodes, topologies, {**request.train_options, **options}, request.seeds)
     best = trials[0]
     request.form.show(TrialsResult(trials))
@@ -179,12 +179,12 @@ def _add_problem_constants(
 ) -> dict[str, float]:
     """Add the problem's constants to those that the user passed."""
     config = TrainConfig(seed=request.seeds[0], **task)
-    ACTIVE_NODES.check(request.nodes)
+    ACTIVE_NODE_CHOICE_LIMIT.check(request.nodes)
     from topokit_trainer.runner.problems.loading import load_problem
 
     problem, _ = load_problem(config, topokit.design("teleportation", request.nodes, active=[1], seed=config.seed))
     constants = {**problem.constants(request.nodes), **known_constants}
-    words = [f"{flag(name)} {value:.4g}" for name, value in constants.items()]
+    words = [f"{option_flag(name)} {value:.4g}" for name, value in constants.items()]
     out.note(f"The bound uses {' '.join(words)}. A problem's noise and heterogeneity are those at its optimum.")
     return constants
 
@@ -192,7 +192,7 @@ def _add_problem_constants(
 def _choose_by_bound(
     request: ActiveNodesOptions, known_constants: Mapping[str, float], task: Mapping[str, Any]
 ) -> None:
-    from topokit.topologies.active_nodes import best_of, optimal_active_nodes
+    from topokit.topologies.active_nodes import best_inner_result, optimal_active_nodes
 
     nodes = request.nodes
     seed = request.seeds[0]
@@ -201,8 +201,8 @@ def _choose_by_bound(
         out.status(f"computing the bound on {name}")
         options: dict[str, Any] = {"weights": request.weights, "seed": seed, **known_constants}
         optima.append(optimal_active_nodes(nodes, name, iterations=request.iterations, **options))
-    missing_flags = [flag(f.name) for f in fields(BoundConstants) if f.name not in known_constants]
-    best = best_of(optima)
+    missing_flags = [option_flag(f.name) for f in fields(BoundConstants) if f.name not in known_constants]
+    best = best_inner_result(optima)
     active = None if best.active == nodes else best.active  # if all nodes train, the models need not move
     command = _design_command(request, best.inner, active)
     request.form.show(BoundsResult(optima, command, is_guess=bool(missing_flags)))
@@ -275,7 +275,7 @@ def _note_bound_caveats(optima: Sequence[ActiveNodes], missing_flags: Sequence[s
         for note in best.notes:
             out.note(f"{best.inner}: {note}")
     if missing_flags:
-        out.note(f"This starting point minimizes a bound with {listed(missing_flags)} set to 1.")
+        out.note(f"This starting point minimizes a bound with {join_with_and(missing_flags)} set to 1.")
     out.note("The bound can favour far fewer active nodes than training does.")
 
 
@@ -294,7 +294,7 @@ class BoundsResult(Result):
 
     def print_report(self) -> None:
         """Print all columns, the conclusion, and the command."""
-        from topokit.topologies.active_nodes import EQUAL, conclusion
+        from topokit.topologies.active_nodes import BOUND_TIE_FACTOR, conclusion
 
         optima = self.optima
         columns = ["inner", "best", "bound", "best grows", "bound falls", "search", "best of these"]
@@ -315,7 +315,7 @@ class BoundsResult(Result):
         out.table(columns, rows)
         out.note(
             f"best: the number of active nodes with the lowest bound; all {optima[0].nodes} nodes are preferred if "
-            f"their bound is at most {EQUAL} times the lowest"
+            f"their bound is at most {BOUND_TIE_FACTOR} times the lowest"
         )
         sentence = conclusion(optima)
         if self.is_guess:
@@ -326,13 +326,13 @@ class BoundsResult(Result):
 
     def print_answer(self, everything: bool) -> None:
         """Print the best number, and the bound of each topology."""
-        from topokit.topologies.active_nodes import EQUAL, best_of
+        from topokit.topologies.active_nodes import BOUND_TIE_FACTOR, best_inner_result
 
         if everything:
             self.print_report()
             return
         optima = self.optima
-        best = best_of(optima)
+        best = best_inner_result(optima)
         basis = "Starting point" if self.is_guess else "By the convergence bound"
         out.answer(f"{basis}: {best.active} of {best.nodes} nodes active on {best.inner}.")
         out.text()
@@ -345,8 +345,8 @@ class BoundsResult(Result):
             optimum.bounds.min() < best.bound for optimum in optima if optimum.inner != "complete"
         ):
             out.note(
-                f"All {best.nodes} nodes are preferred: their bound is at most {EQUAL} times that of fewer nodes, "
-                "which counts as equal because the bound omits constant factors."
+                f"All {best.nodes} nodes are preferred: their bound is at most {BOUND_TIE_FACTOR} times that of fewer "
+                "nodes, which counts as equal because the bound omits constant factors."
             )
         if any(optimum.inner == "complete" and optimum.bound < best.bound for optimum in optima):
             out.note("The complete graph is not chosen, because an all-reduce is cheaper.")

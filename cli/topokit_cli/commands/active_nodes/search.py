@@ -10,18 +10,18 @@ from statistics import fmean, stdev
 from typing import TYPE_CHECKING, Any, cast
 
 import topokit
-from topokit.errors import InputError, count, listed
+from topokit.errors import InputError, count, join_with_and
 from topokit.text.tables import Mean
-from topokit_cli.commands.train.sweep import methods_of
+from topokit_cli.commands.train.sweep import merge_method_settings
 from topokit_cli.options.shared import refuse
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result
 from topokit_trainer.runner.config import TrainConfig, config_from_arguments
 from topokit_trainer.runner.option_values import PARTITIONS
-from topokit_trainer.runner.settings import flag
+from topokit_trainer.runner.settings import option_flag
 
 if TYPE_CHECKING:
-    from topokit.building.find_topology import Inner
+    from topokit.building.find_topology import InnerTopology
     from topokit_trainer.runner.search import SearchResult
 
 MODEL_METRIC_HEADINGS = {
@@ -135,12 +135,14 @@ def _mean_with_spread(values: Sequence[Any]) -> Mean | None:
     return Mean(fmean(values), ())
 
 
-def run_trials(nodes: int, inner: Sequence[Inner], options: Mapping[str, Any], seeds: Sequence[int]) -> list[Trial]:
+def run_trials(
+    nodes: int, inner: Sequence[InnerTopology], options: Mapping[str, Any], seeds: Sequence[int]
+) -> list[Trial]:
     """Search with each inner topology, learning rate and seed. Return the trials, best first."""
-    [method] = methods_of({}, options)
+    [method] = merge_method_settings({}, options)
     for name in method.values:
         if method.varies(name) and name != "lr":
-            refuse(flag(name), "a search is for one task; only --lr and --seed accept several values")
+            refuse(option_flag(name), "a search is for one task; only --lr and --seed accept several values")
     tasks = list(method.combinations())
     configs = [config_from_arguments(task) for task in tasks]
     out.status("loading the data")
@@ -164,9 +166,9 @@ def _trial_sort_key(trial: Trial) -> tuple[int, float]:
 
 def _default_learning_rate(nodes: int, config: TrainConfig) -> float:
     """Return the rate that a problem gets by default, so that the table can show it."""
-    from topokit_trainer.runner.problems.default_rate import with_default_rate
+    from topokit_trainer.runner.problems.default_rate import with_default_lr
 
-    config, notes = with_default_rate(config, topokit.design("no-communication", nodes))
+    config, notes = with_default_lr(config, topokit.design("no-communication", nodes))
     for note in notes:
         out.note(f"note: {note}")
     return config.lr
@@ -188,7 +190,7 @@ def _reduced_batch_option(nodes: int, config: TrainConfig) -> dict[str, int]:
     return {}
 
 
-def _run_trial(nodes: int, inner: Inner, options: Mapping[str, Any], seeds: Sequence[int]) -> Trial | None:
+def _run_trial(nodes: int, inner: InnerTopology, options: Mapping[str, Any], seeds: Sequence[int]) -> Trial | None:
     """Search with each seed. Return None if every candidate diverges with some seed."""
     from topokit_trainer.runner.search import DivergenceError
 
@@ -209,7 +211,7 @@ def _run_trial(nodes: int, inner: Inner, options: Mapping[str, Any], seeds: Sequ
 
 
 def _search_with_seed(
-    nodes: int, inner: Inner, options: Mapping[str, Any], report: Callable[[str], None]
+    nodes: int, inner: InnerTopology, options: Mapping[str, Any], report: Callable[[str], None]
 ) -> SearchResult:
     from topokit_trainer.runner.ranks.process_group import open_world
     from topokit_trainer.runner.search import plan_search, search_active
@@ -239,7 +241,7 @@ def _fewest_active_near_best(trial: Trial) -> int:
 def _result_sentence(trial: Trial) -> str:
     measure = trial.metric_headings[trial.criterion].replace("steps to", "number of steps to the")
     if trial.tied_with_best:
-        numbers = listed([str(active) for active in sorted([trial.best_active, *trial.tied_with_best])])
+        numbers = join_with_and([str(active) for active in sorted([trial.best_active, *trial.tied_with_best])])
         return (
             f"Measured: {numbers} of {trial.nodes} nodes active on {trial.inner} do not differ beyond their spread "
             f"over {len(trial.results)} seeds; {trial.best_active} had the lowest mean {measure}."

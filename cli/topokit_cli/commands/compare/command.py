@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 import topokit
-from topokit.system.sizes import SWEEP
-from topokit.text.tables import distinct, is_number, is_terminal
+from topokit.system.sizes import SWEEP_SIZE_LIMIT
+from topokit.text.tables import is_number, is_terminal, make_labels_unique
 from topokit_cli.commands.compare.result import ComparisonResult
 from topokit_cli.options.formats import TableFormat
 from topokit_cli.options.network import NetworkOptions
@@ -149,7 +149,7 @@ def compare(
         form = replace(form, everything=True)
     check_figure_path(plot)
     sizes = parse_node_counts(nodes)
-    SWEEP.check(max(len(sizes), 1) * seeds)
+    SWEEP_SIZE_LIMIT.check(max(len(sizes), 1) * seeds)
     inputs = links.read(label_counts)
     counts = inputs.label_counts
     items = _read_items(names, graph, sizes, inputs)
@@ -163,7 +163,7 @@ def compare(
     is_sweep = len(sizes) > 1 or seeds > 1
     schedules: list[Any] | dict[str, Any] = items
     if labels:
-        schedules = dict(zip(distinct(labels, names), items, strict=True))
+        schedules = dict(zip(make_labels_unique(labels, names), items, strict=True))
     shows_progress = is_sweep or is_terminal(sys.stderr)
     table = topokit.compare(
         schedules,
@@ -201,13 +201,13 @@ def _print_comparison(
     table: Comparison, form: TableFormat, *, is_sweep: bool, has_failures: bool, eigenvalues: bool
 ) -> None:
     """Print the table and its notes."""
-    from topokit.analysis.comparison import transient_note
-    from topokit.analysis.table import EIGENVALUES
+    from topokit.analysis.comparison import note_on_incomparable_transients
+    from topokit.analysis.table import EIGENVALUES_COLUMN
     from topokit_cli.commands.compare.failure_tables import FailuresResult
 
     shown = table
     if eigenvalues:
-        columns = [*table.columns, EIGENVALUES]
+        columns = [*table.columns, EIGENVALUES_COLUMN]
         if not table.selected:  # scripts may read by position, so the newer column comes last
             columns.sort(key=lambda column: column.key == "steady_distance")
         shown = replace(table, columns=tuple(columns))
@@ -217,7 +217,9 @@ def _print_comparison(
         form.show(ComparisonResult(shown, is_sweep or has_failures))
     brief = form.is_brief and not table.selected
     for note in table.left_out:
-        if not (brief and note == transient_note(table.compared, asked=False)):  # the short table has no such column
+        if not (
+            brief and note == note_on_incomparable_transients(table.compared, asked=False)
+        ):  # the short table has no such column
             out.note(note)
 
 
@@ -242,7 +244,7 @@ def _read_network(
     items: list[Any], sizes: list[int], network: NetworkOptions, rules: list[str] | None, inputs: Inputs
 ) -> Network | None:
     """Read the network for the first value of --nodes, or else for the nodes of the first schedule."""
-    from topokit.names import Source, removed_from
+    from topokit.names import Source, removed_node_names
 
     sources = []
     if network.given:
@@ -254,7 +256,7 @@ def _read_network(
     else:
         known_sizes = (each.nodes for each in (*sources, inputs.label_counts) if each and each.nodes)
         nodes = next(known_sizes, None)
-    return network.read(nodes, removed_from(sources))
+    return network.read(nodes, removed_node_names(sources))
 
 
 def _resolve_sigma_and_zeta(sigma: float | None, zeta: float | None, run: Path | None) -> tuple[float, float]:
@@ -277,7 +279,7 @@ def _draw_comparison(
 ) -> Any:
     from topokit.pictures.comparison import plot_comparison, plot_sweep, short_labels
     from topokit.pictures.distances import plot_steady_distance
-    from topokit.pictures.figures import show_weights
+    from topokit.pictures.figures import with_weightings_in_labels
 
     width = width or 7.2
     if is_sweep:
@@ -288,5 +290,5 @@ def _draw_comparison(
     schedules = {row.name: row.schedule for row in table.compared if row.schedule is not None}
     title = ""
     if shorten:
-        title, schedules = short_labels(show_weights(schedules))
+        title, schedules = short_labels(with_weightings_in_labels(schedules))
     return plot_comparison(schedules, seed=seed, width=width, title=title)

@@ -8,9 +8,9 @@ from pathlib import Path
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
-from topokit.errors import listed
-from topokit.kinds.failing import failure_words
-from topokit.text.tables import is_number, show, with_weights
+from topokit.errors import join_with_and
+from topokit.kinds.failing import describe_failures
+from topokit.text.tables import add_weightings_to_labels, format_for_display, is_number
 from topokit_cli.commands.compare.result import ComparisonResult
 from topokit_cli.printing.output import out
 
@@ -67,7 +67,7 @@ def _group_reports(table: Comparison) -> ReportGrid:
     names = [row.name for row in table.compared]
     if several_sizes:
         names = [f"{row['name']}-{row['nodes']}" for row in table.rows]
-    names = with_weights(names, [row.weights for row in table.compared])
+    names = add_weightings_to_labels(names, [row.weights for row in table.compared])
     grid: ReportGrid = {}
     for name, row in zip(names, table.compared, strict=True):
         if row.report is None or row.report.failures is None:
@@ -103,17 +103,17 @@ def _fastest_schedule_sentence(grid: ReportGrid, get_metric: MetricGetter, unit:
         return f"{when}, no schedule agrees within the rounds that were followed."
     names = [name for name, cost in costs.items() if cost == lowest_cost]
     if len(costs) == 1:
-        return f"{when}, {names[0]} needs {show(lowest_cost)} {unit}."
+        return f"{when}, {names[0]} needs {format_for_display(lowest_cost)} {unit}."
     verb = "need" if len(names) > 1 else "needs"
-    return f"{when}, {listed(names, most=3)} {verb} the fewest {unit}: {show(lowest_cost)}."
+    return f"{when}, {join_with_and(names, most=3)} {verb} the fewest {unit}: {format_for_display(lowest_cost)}."
 
 
 def _describe_failures(links: float | str, nodes: float) -> str:
     if not isinstance(links, str):
-        return failure_words(links, nodes)
+        return describe_failures(links, nodes)
     text = f"links as in {Path(links).name}"
     if nodes:
-        text += f" and {failure_words(0, nodes)}"
+        text += f" and {describe_failures(0, nodes)}"
     return text
 
 
@@ -145,7 +145,7 @@ def _summarize_seeds(reports: list[Report], get_metric: MetricGetter) -> Any:
         return values[0]
     if all(map(is_number, values)):
         return fmean(values)
-    return ", ".join(dict.fromkeys(map(show, values)))
+    return ", ".join(dict.fromkeys(map(format_for_display, values)))
 
 
 def _rounds_cell(report: Any) -> Any:

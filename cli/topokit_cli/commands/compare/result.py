@@ -88,14 +88,16 @@ def _show_all_columns(table: Comparison) -> None:
 
 def _show_main_columns(table: Comparison) -> None:
     from topokit.analysis.table import SHORT_HEADINGS
-    from topokit.skew.memories import with_memory
+    from topokit.skew.decay_factors import append_distance_settings
 
     hidden = set()
     if table.goal == "agreement":
         hidden.add("worst_case_rounds")
     if any(column.key == "seconds_to_shrink" for column in table.columns):  # 80 characters have no room for all
         hidden.add("gap_per_round" if table.goal == "training" else "steady_distance")
-    headings = SHORT_HEADINGS | {"steady_distance": with_memory("distance", table.memory, table.rounds_per_step)}
+    headings = SHORT_HEADINGS | {
+        "steady_distance": append_distance_settings("distance", table.memory, table.rounds_per_step)
+    }
     is_per_step = table.rounds_per_step > 1 and table.goal == "training"
     if is_per_step:
         hidden = set(headings) - {"name", "steady_distance", "max_degree", "conditions"}

@@ -28,12 +28,12 @@ from topokit_cli.options.help import Command
 from topokit_cli.options.shared import refuse
 from topokit_cli.options.sources import (
     check_figure_path,
-    check_schedule,
+    check_schedule_path,
     write_figure,
     write_schedule,
 )
 from topokit_cli.printing.output import out
-from topokit_cli.printing.schedules import has_small_matrix, numbered
+from topokit_cli.printing.schedules import format_node_numbers, has_small_matrix
 
 if TYPE_CHECKING:
     from topokit.request import Answer, Request
@@ -101,7 +101,7 @@ def design(options: DesignOptions) -> None:
 
 
 def _run_design(options: DesignOptions) -> None:
-    check_schedule(options.form.out)
+    check_schedule_path(options.form.out)
     check_figure_path(options.plot)
     request = read_request(options)
     from topokit.request.recommender import NothingFitsError, answer  # late, so that --help does not wait for NumPy
@@ -114,7 +114,7 @@ def _run_design(options: DesignOptions) -> None:
                 out.table(*error.ranking.printed_table(), keys=2)
         raise
     if result.schedule.labels and result.schedule.names.has_names and not options.form.on_terminal:
-        out.note(f"nodes were numbered: {numbered(result.schedule.labels)} (all in provenance.labels)")
+        out.note(f"nodes were numbered: {format_node_numbers(result.schedule.labels)} (all in provenance.labels)")
     conditions = train_condition_options(result.schedule, request, options)
     if options.form.out is not None and omits_requested_failures(result.schedule, request):
         _note_missing_failures(result, request, options, conditions)
@@ -225,12 +225,12 @@ def _advise_next_command(schedule: Schedule, file: str, request: Request, condit
 
 def _trains_with_defaults(schedule: Schedule, request: Request) -> bool:
     """Return whether the default algorithm and data work with this schedule."""
-    from topokit.convergence.stability import amplifies
+    from topokit.convergence.stability import step_amplifies_error
 
     return (
         not default_dataset_shortage(request)
         and schedule.mixing == "doubly-stochastic"
-        and not amplifies(schedule.rule)
+        and not step_amplifies_error(schedule.rule)
     )
 
 

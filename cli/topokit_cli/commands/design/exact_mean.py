@@ -69,11 +69,11 @@ class ExactMeanResult(Result):
 
     def _print_how_to_train(self) -> None:
         """Print how to compute the mean in every training step."""
-        from topokit.kinds.steps import MOST_ROUNDS_PER_STEP
+        from topokit.kinds.steps import MAX_ROUNDS_PER_STEP
 
         settings = self.ranking.candidates[0].settings
-        if settings["rounds_per_step"] > MOST_ROUNDS_PER_STEP:
-            out.text(f"A training step has at most {MOST_ROUNDS_PER_STEP} rounds; to train, pass --for training.")
+        if settings["rounds_per_step"] > MAX_ROUNDS_PER_STEP:
+            out.text(f"A training step has at most {MAX_ROUNDS_PER_STEP} rounds; to train, pass --for training.")
             return
         if self.file is None or self.file == "-":
             file = "schedule.json"

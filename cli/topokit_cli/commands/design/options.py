@@ -27,7 +27,7 @@ from topokit_cli.options.shared import (
     refuse,
 )
 from topokit_cli.options.sources import is_topology_name
-from topokit_trainer.runner.settings import flag
+from topokit_trainer.runner.settings import option_flag
 
 LEARNED = "learned"  # as in topokit.names, which is too slow to import for a usage error
 
@@ -170,7 +170,7 @@ class DesignOptions:
                 refuse("NAME|FILE", f"{self.source} is not a topology; did you mean --nodes {self.source}?")
             field = "topology" if is_topology_name(self.source) else "graph"
             if getattr(self, field) is not None:
-                refuse(flag(field), f"{self.source} is already the {field}: pass only one")
+                refuse(option_flag(field), f"{self.source} is already the {field}: pass only one")
             moved: dict[str, Any] = {"source": None, field: self.source}
             return replace(self, **moved).normalized()
         if self.topology is None:
@@ -179,10 +179,12 @@ class DesignOptions:
         if self.topology.partition(":")[0] == LEARNED and self._accepts_learn_options(text):
             return self._as_learn_options(text)
         from topokit.names import Name
-        from topokit.registry import PARAMETERS
+        from topokit.registry import PARAMETER_SEPARATOR
 
         name = Name.read(self.topology).topology
-        return replace(self, topology=name, param=[*PARAMETERS.split(self.topology[len(name) :])[1:], *self.param])
+        return replace(
+            self, topology=name, param=[*PARAMETER_SEPARATOR.split(self.topology[len(name) :])[1:], *self.param]
+        )
 
     def _accepts_learn_options(self, text: str) -> bool:
         """Return whether the options of --learn apply to a learned name. A ranking uses its graph like any other."""

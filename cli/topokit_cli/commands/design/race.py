@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from topokit.errors import InputError
 from topokit.text.files import write_text
 from topokit_cli.printing.race import EXACT_MEAN_LABEL
-from topokit_trainer.runner.config_file import settings_text
+from topokit_trainer.runner.config_file import settings_to_toml
 
 if TYPE_CHECKING:
     from topokit.planner import Plan
@@ -101,7 +101,7 @@ def save_race(ranking: TrainingRecommendation, request: Request, file: str) -> l
     shared["plot"] = f"{folder.name}/race.pdf"
     write_text(
         folder / RACE_FILE,
-        f"{FILE_LIST_PREFIX}{json.dumps(file_names)}\n{USAGE_COMMENT}{settings_text(shared, methods)}",
+        f"{FILE_LIST_PREFIX}{json.dumps(file_names)}\n{USAGE_COMMENT}{settings_to_toml(shared, methods)}",
     )
     return [RACE_FILE, *file_names]
 
@@ -147,10 +147,10 @@ def _rival_entries(ranking: TrainingRecommendation, rows: int) -> Iterator[RaceE
 
 def _exact_mean_entries(ranking: TrainingRecommendation) -> Iterator[RaceEntry]:
     """Yield the entry of the exact mean, if the links have one that fits into a step."""
-    from topokit.kinds.steps import MOST_ROUNDS_PER_STEP
+    from topokit.kinds.steps import MAX_ROUNDS_PER_STEP
 
     exact = ranking.exact_mean
-    if exact is None or exact.settings["rounds_per_step"] > MOST_ROUNDS_PER_STEP:
+    if exact is None or exact.settings["rounds_per_step"] > MAX_ROUNDS_PER_STEP:
         return
     assert exact.schedule is not None
     settings = dict(exact.settings)

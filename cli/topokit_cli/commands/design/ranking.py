@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from topokit.text.answers import pace
+from topokit.text.answers import describe_rounds_to_consensus
 from topokit_cli.commands.design.result import schedule_as_json
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result
@@ -145,8 +145,8 @@ def _describe_convergence(best: Candidate) -> str:
         return f"needs at most {best.rounds} rounds to reduce the consensus error 1000-fold"
     time = "" if best.seconds is None else f" ({best.seconds:.4g} s)"
     if best.failures is not None:
-        return f"{best.failures.pace()}{time}"
-    return pace(best.rounds or 0, exact=bool(best.exact), random=best.period is None) + time
+        return f"{best.failures.describe_convergence()}{time}"
+    return describe_rounds_to_consensus(best.rounds or 0, exact=bool(best.exact), random=best.period is None) + time
 
 
 def _table_row(candidate: Candidate) -> dict[str, object]:

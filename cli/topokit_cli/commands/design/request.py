@@ -15,7 +15,7 @@ from topokit_cli.commands.plan.options import PlanOptions, TaskOptions
 from topokit_cli.options.shared import header_for_table, refuse
 from topokit_cli.options.sources import read_links, read_schedule, refuse_graph_options_for_names
 from topokit_cli.printing.output import ProgressPrinter, out
-from topokit_trainer.runner.settings import flag
+from topokit_trainer.runner.settings import option_flag
 
 if TYPE_CHECKING:
     from topokit.facts import Facts
@@ -42,7 +42,7 @@ class CommandLineCaller(Caller):
 
     def name(self, option: str, value: str = "") -> str:
         """Return the flag of an option, with the value if there is one."""
-        return f"{self.flags.get(option) or flag(option)} {value}".strip()
+        return f"{self.flags.get(option) or option_flag(option)} {value}".strip()
 
     def origin(self, option: str) -> str:
         """Return the name of the file that an option names."""
@@ -125,7 +125,7 @@ def _read_files(options: DesignOptions) -> tuple[Facts | None, Inputs]:
 
     for name, values in options.links.failures.items():
         if len(values) > 1:
-            refuse(flag(name), "a design is for one probability; `topokit compare` accepts several")
+            refuse(option_flag(name), "a design is for one probability; `topokit compare` accepts several")
     if options.graph is None:
         refuse_graph_options_for_names([], options.links.directed, options.without)
     try:
@@ -134,10 +134,10 @@ def _read_files(options: DesignOptions) -> tuple[Facts | None, Inputs]:
         messages = dict.fromkeys([*_graph_file_errors(options), str(error)])
         raise InputError("\n".join(messages)) from None
     if options.graph is None:
-        inputs.require_use([])
+        inputs.check_keywords_apply([])
         return None, inputs
     graph = read_links(options.graph, inputs, options.nodes)
-    inputs.require_use([graph])
+    inputs.check_keywords_apply([graph])
     return read_facts(graph, inputs), inputs
 
 

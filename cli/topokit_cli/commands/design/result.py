@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any
 
 import topokit
 from topokit.errors import count
-from topokit.text.answers import gap_sentence, pace
+from topokit.text.answers import describe_rounds_to_consensus, describe_spectral_gap
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result
-from topokit_cli.printing.schedules import note_negative_weights, numbered, show_matrix, spectral_gap_or_none
+from topokit_cli.printing.schedules import format_node_numbers, note_negative_weights, show_matrix, spectral_gap_or_none
 
 if TYPE_CHECKING:
     from topokit import Schedule
@@ -49,18 +49,18 @@ class ScheduleResult(Result):
 
     def _facts_by_label(self, everything: bool) -> dict[str, str | None]:
         """Return the lines below the answer. Those without a text keep their place, in case the analysis has one."""
-        from topokit.request.ranking import DRAWN, most_peers
+        from topokit.request.ranking import SAMPLED_ROUNDS, max_peers_per_round
 
         schedule = self.schedule
         facts: dict[str, str | None] = dict.fromkeys(("peers", "period", "weights", "mixing", "copies"))
         if schedule.period is None:
             facts["period"] = "none, the rounds are random"
-            when = f"in each of the first {DRAWN} rounds"
+            when = f"in each of the first {SAMPLED_ROUNDS} rounds"
         else:
             facts["period"] = count(schedule.period, "round")
             when = "and round"
         if schedule.kind != "teleport":
-            facts["peers"] = f"at most {most_peers(schedule)} per node {when}"
+            facts["peers"] = f"at most {max_peers_per_round(schedule)} per node {when}"
         facts["weights"] = schedule.origin.weights
         if schedule.mixing != "doubly-stochastic":
             facts["mixing"] = schedule.mixing
@@ -71,7 +71,7 @@ class ScheduleResult(Result):
         facts.update(_optimization_details(schedule))
         labels = schedule.labels or ()
         if any(str(node) != str(name) for node, name in enumerate(labels)):
-            facts["node numbers"] = numbered(labels)
+            facts["node numbers"] = format_node_numbers(labels)
         return facts
 
     def _print_warning(self) -> None:
@@ -90,11 +90,11 @@ class ScheduleResult(Result):
         if schedule.trees is not None:
             return schedule.sentence()
         if schedule.claims.exact_averaging and schedule.period:
-            return f"{schedule.name} {pace(schedule.period, exact=True)} (spectral gap 1)"
+            return f"{schedule.name} {describe_rounds_to_consensus(schedule.period, exact=True)} (spectral gap 1)"
         gap = spectral_gap_or_none(schedule)
         if gap is None:
             return schedule.sentence()
-        sentence = gap_sentence(schedule.name, gap, schedule.period)
+        sentence = describe_spectral_gap(schedule.name, gap, schedule.period)
         # The bound holds only for the weights that the search assumed.
         if self.search and self.search.stopped == "bound" and self.search.objective == schedule.origin.weights:
             return f"{sentence}, the best of any {self.search.rival}"
@@ -103,14 +103,14 @@ class ScheduleResult(Result):
 
 def schedule_as_json(schedule: Schedule, file: str | None) -> dict[str, Any]:
     """Return the description of a schedule that --json prints."""
-    from topokit.weights.optimal.recheck import summary
+    from topokit.weights.optimal.recheck import provenance_without_certificates
 
     return {
         "name": schedule.name,
         "kind": schedule.kind,
         "nodes": schedule.nodes,
         "period": schedule.period,
-        "provenance": summary(schedule.provenance),
+        "provenance": provenance_without_certificates(schedule.provenance),
         "claims": schedule.claims.to_dict(),
         "hash": schedule.content_hash,
         "file": file,

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from topokit.errors import count, listed
+from topokit.errors import count, join_with_and
 from topokit.text.commands import command_line
 from topokit_cli.commands.design.conditions import default_dataset_shortage
 from topokit_cli.commands.design.ranking import exact_mean_as_json, print_exact_mean_reference, winner_heading
@@ -126,7 +126,7 @@ class TrainingResult(Result):
 
     def _print_how_to_train(self) -> None:
         """Print how to train with the recommended schedule, in the command and in the user's own loop."""
-        from topokit.convergence.stability import quasi_global_instability
+        from topokit.convergence.stability import quasi_global_instability_warning
 
         best = self.ranking.candidates[0]
         is_corrected = best.settings.get("correct_drift", False)
@@ -145,7 +145,9 @@ class TrainingResult(Result):
         if lacking:
             out.text(f"Add your own --data; the built-in digits have too few {lacking}.")
         rounds = self.ranking.rounds_per_step
-        if best.steady_distance and not quasi_global_instability(self.schedule.rule, "", rounds_per_step=rounds):
+        if best.steady_distance and not quasi_global_instability_warning(
+            self.schedule.rule, "", rounds_per_step=rounds
+        ):
             instead = " instead" if is_corrected else ""
             out.text(f"{QUASI_GLOBAL_ADVICE}{instead}.")
         elif best.steady_distance == 0:
@@ -176,7 +178,7 @@ class TrainingResult(Result):
 
     def _short_table(self) -> tuple[list[str], list[list[Any]]]:
         """Return the best topology for each number of peers, the usual baselines and the exact references."""
-        from topokit.skew.memories import with_memory
+        from topokit.skew.decay_factors import append_distance_settings
 
         shown = {c.label: (c, f"best with {count(c.max_degree or 0, 'peer')}") for c in self.ranking.by_peers}
         for candidate in self.ranking.baselines:
@@ -192,7 +194,7 @@ class TrainingResult(Result):
         if exact is not None:
             rows.append(["exact mean", "reference", exact.models_sent, 0])
         rows.append(["all-reduce", "reference", self._all_reduce_models_sent, 0])
-        return ["topology", "role", sent, with_memory("distance", self.ranking.memory)], rows
+        return ["topology", "role", sent, append_distance_settings("distance", self.ranking.memory)], rows
 
     @property
     def _was_cut_short(self) -> bool:
@@ -205,7 +207,9 @@ class TrainingResult(Result):
             return
         names = [c.name for c in self.ranking.baselines if c.label in shown and (c.max_degree or 0) > limit]
         if names:
-            out.text(f"Over the limit of {count(limit, 'peer')} per round, only for comparison: {listed(names)}.")
+            out.text(
+                f"Over the limit of {count(limit, 'peer')} per round, only for comparison: {join_with_and(names)}."
+            )
 
     def _print_time_limit_hint(self) -> None:
         if self._was_cut_short:
@@ -230,7 +234,7 @@ class TrainingResult(Result):
             return
         equals = ranking.equals(best)
         if equals:
-            out.text(f"About as good: {listed((other.label for other in equals), most=3)}.")
+            out.text(f"About as good: {join_with_and((other.label for other in equals), most=3)}.")
         if best.period == 1 and not best.symmetric and not ranking.on_links:
             out.text("The best graph is directed; for links that work both ways, pass --undirected.")
         enough_peers = ranking.enough.max_degree or 0

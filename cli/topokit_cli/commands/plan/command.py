@@ -13,9 +13,9 @@ from topokit_cli.commands.plan.instructions import ranks_by_host
 from topokit_cli.commands.plan.options import PlanOptions
 from topokit_cli.commands.plan.result import PlansResult
 from topokit_cli.options.shared import refuse
-from topokit_cli.options.sources import check_schedule, write_schedule
+from topokit_cli.options.sources import check_schedule_path, write_schedule
 from topokit_cli.printing.output import out
-from topokit_cli.printing.schedules import numbered
+from topokit_cli.printing.schedules import format_node_numbers
 from topokit_trainer.runner.option_values import parse_speeds
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ def plan(options: PlanOptions) -> None:
     """
     options.check()
     form = options.form
-    check_schedule(form.out)
+    check_schedule_path(form.out)
     script = _words(options.task.script, "--script") or ["train.py"]
     settings = _words(options.task.train_options, "--train-options")
     notes: list[str] = []
@@ -114,7 +114,7 @@ def _plans(options: PlanOptions, note: Callable[[str], None]) -> Plans:
     assert network is not None
     nodes = network.nodes
     if asked.avoid:
-        note(f"node numbers in the plans: {numbered(node_names(network))}")
+        note(f"node numbers in the plans: {format_node_numbers(node_names(network))}")
     common, own = parse_speeds(options.task.speeds)
     if strange := [node for node in own if node >= nodes]:
         refuse("--speeds", f"there is no node {strange[0]}; the last is {nodes - 1}")

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from topokit.text.commands import command_line
-from topokit_cli.printing.schedules import numbered
+from topokit_cli.printing.schedules import format_node_numbers
 
 if TYPE_CHECKING:
     from topokit import Schedule
@@ -166,7 +166,7 @@ def _launch_lines(plan: Plan, hosts: Counter[str], program: str) -> Iterator[str
     equal = len(set(hosts.values())) == 1
     names = [name if equal else f"{name} (G = {ranks})" for name, ranks in hosts.items()]
     in_order = plan.machines == tuple(range(len(plan.machines)))
-    order = numbered(names, 8 if equal and in_order else len(names))
+    order = format_node_numbers(names, 8 if equal and in_order else len(names))
     if HOST_NAME.fullmatch(first):
         address = first
         yield f"launch it on each host, replacing K with the host's number: {order}"

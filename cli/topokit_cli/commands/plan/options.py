@@ -93,7 +93,7 @@ class PlanOptions:
 
     def check(self) -> None:
         """Reject incompatible options before anything is read or computed."""
-        sizes.PLANS.check(self.nodes or 0)
+        sizes.PLAN_NODES_LIMIT.check(self.nodes or 0)
         if self.task.step_time is None:
             refuse(
                 "--step-time", "pass the time of a training step, such as 120ms; `topokit measure --model` measures it"

@@ -26,7 +26,7 @@ from topokit_cli.commands.train.race import (
     resolve_race_paths,
     tune_lr_and_repeat_seeds,
 )
-from topokit_cli.commands.train.sweep import methods_of, plan
+from topokit_cli.commands.train.sweep import merge_method_settings, plan_runs
 from topokit_cli.commands.train.sweep_values import sweep_separators
 from topokit_cli.exit_status import BAD_INPUT, INTERRUPTED, explain_error
 from topokit_cli.options.formats import Format, LatexFormat
@@ -48,20 +48,26 @@ from topokit_cli.printing.output import out
 from topokit_cli.printing.race import RaceResult, choose_race_metric
 from topokit_cli.printing.result import Result
 from topokit_cli.printing.runs import RunsResult
-from topokit_trainer.runner.config import TYPES, TrainConfig
-from topokit_trainer.runner.config_file import COMMAND, SINGLE, is_settings_file, read_settings, require_schedule
-from topokit_trainer.runner.given_partition import is_given, save_partition
-from topokit_trainer.runner.record.criteria import OF_MIXING, OF_MODELS, OF_PROBLEMS, PREDICTED
-from topokit_trainer.runner.settings import flag
-from topokit_trainer.runner.sweeps.execution import Evaluations, check_all, record_of, train_missing
-from topokit_trainer.runner.sweeps.planning import Run
+from topokit_trainer.runner.config import SETTING_TYPES, TrainConfig
+from topokit_trainer.runner.config_file import (
+    COMMAND_OPTIONS,
+    UNSWEPT_OPTIONS,
+    is_settings_file,
+    read_settings,
+    require_schedule,
+)
+from topokit_trainer.runner.given_partition import is_given_partition, save_partition
+from topokit_trainer.runner.record.criteria import MIXING_METRICS, MODEL_METRICS, PREDICTED_SECONDS, PROBLEM_METRICS
+from topokit_trainer.runner.settings import option_flag
+from topokit_trainer.runner.sweeps.execution import Evaluations, check_sweep_runs, record_of_run, train_unfinished_runs
+from topokit_trainer.runner.sweeps.planning import SweepRun
 
 if TYPE_CHECKING:
     from topokit.network import Network
     from topokit_trainer.runner.record.runs import Runs
 
-BOOLEAN_SETTINGS = [name for name, kind in TYPES.items() if kind is bool and name not in SINGLE]
-METRICS = (*OF_MODELS, *OF_PROBLEMS, *OF_MIXING)
+BOOLEAN_SETTINGS = [name for name, kind in SETTING_TYPES.items() if kind is bool and name not in UNSWEPT_OPTIONS]
+METRICS = (*MODEL_METRICS, *PROBLEM_METRICS, *MIXING_METRICS)
 SETTINGS_FILE_KEY = (
     "topokit.train.settings"  # the key under which the command's context stores the settings file's contents
 )
@@ -91,14 +97,14 @@ class LaunchOptions:
     )
     processes: int = option(1, "--processes -p", "Number of local processes (ranks).", "P", "Machine", min=1)
 
-    def check(self, run: Run) -> None:
+    def check(self, run: SweepRun) -> None:
         """Raise an error if the run cannot start."""
         from topokit_trainer.runner.launch.dry_run import check_run
 
         check_run(run.schedule, run.config, self.processes, self.survive, self.restarts)
 
     def train(
-        self, run: Run, *, brief: bool = False, noted: set[str] | None = None, advice: str | None = None
+        self, run: SweepRun, *, brief: bool = False, noted: set[str] | None = None, advice: str | None = None
     ) -> Evaluations:
         """Train and return the evaluations. With --search-active, the only entry is the result of the search.
 
@@ -106,7 +112,7 @@ class LaunchOptions:
         stops several ranks.
         """
         from topokit_trainer.runner.launch.command import run_schedule
-        from topokit_trainer.runner.launch.forked import start_server
+        from topokit_trainer.runner.launch.forked import start_fork_server
         from topokit_trainer.runner.record.telemetry import make_folder
         from topokit_trainer.runner.stored_run import read_metrics
 
@@ -124,12 +130,12 @@ class LaunchOptions:
             if in_this_process:
                 run_schedule(run.schedule, config, report, brief=brief)
             else:
-                start_server()  # the fork server imports PyTorch in parallel with this process
+                start_fork_server()  # the fork server imports PyTorch in parallel with this process
                 from topokit_trainer.runner.launch.launcher import start_ranks
 
                 file = str(Path(scratch, "schedule.json"))
                 run.schedule.save(file)
-                if is_given(config.partition):  # the ranks get only its name
+                if is_given_partition(config.partition):  # the ranks get only its name
                     make_folder(folder)
                     save_partition(config.partition, folder)
                 if out.terminal and not brief:
@@ -189,7 +195,7 @@ class CurveOptions:
         if self.plot is not None and table.records:
             against = self.against
             if against is None:
-                against = "predicted" if table.has(PREDICTED) else "step"
+                against = "predicted" if table.has(PREDICTED_SECONDS) else "step"
             write_figure(plot_runs(table, self.metric, against, width=self.figure_width or 7.2), self.plot)
 
 
@@ -230,7 +236,7 @@ def _load_settings_file(context: typer.Context, file: str | None) -> None:
     settings = read_settings(file)
     if "race" in settings:
         settings = resolve_race_paths(settings, file)
-    context.default_map = {name: settings.pop(name) for name in COMMAND if name in settings}
+    context.default_map = {name: settings.pop(name) for name in COMMAND_OPTIONS if name in settings}
     if isinstance(context.default_map.get("metric"), str):
         context.default_map["metric"] = [context.default_map["metric"]]
     context.meta[SETTINGS_FILE_KEY] = settings
@@ -307,7 +313,7 @@ def train(
     if race:
         runs = plan_race(file, given, race)
     else:
-        runs = plan(methods_of(file, given), plotted=curves.plot is not None)
+        runs = plan_runs(merge_method_settings(file, given), plotted=curves.plot is not None)
     if runs[0].config.search_active and (curves.plot or form.latex or timing.step_time):
         refuse("--search-active", "it only supports --plot, --latex and a network in a sweep, such as one over seeds")
     add_seconds = partial(timing.add_predicted_seconds, network=_read_network_for_runs(runs, timing, edges.header))
@@ -325,7 +331,7 @@ def _refuse_ineffective_options(context: typer.Context, launch: LaunchOptions, c
         raise InputError("--restarts requires --survive: otherwise the run ends when a rank dies")
     for name in ("metric", "against", "figure_width"):
         if curves.plot is None and _is_on_command_line(context, name):
-            refuse(flag(name), "it only applies with --plot")
+            refuse(option_flag(name), "it only applies with --plot")
 
 
 def _command_line_settings(
@@ -344,14 +350,14 @@ def _command_line_settings(
     return given
 
 
-def _read_network_for_runs(runs: Sequence[Run], timing: TimingOptions, headers: Sequence[str]) -> Network | None:
+def _read_network_for_runs(runs: Sequence[SweepRun], timing: TimingOptions, headers: Sequence[str]) -> Network | None:
     """Return the network for predicted seconds. A run that does not fit it is refused before any training."""
     network = timing.network(runs[0].schedule.nodes, headers, runs[0].schedule.names.removed)
     if network is not None:
-        from topokit_trainer.runner.record.predicted import require_links
+        from topokit_trainer.runner.record.predicted import require_predictable_seconds
 
         for run in runs:
-            require_links(run.name, run.config, run.schedule, network)
+            require_predictable_seconds(run.name, run.config, run.schedule, network)
     return network
 
 
@@ -378,13 +384,13 @@ def _command_line_options(context: typer.Context) -> dict[str, Any]:
 def _parse_switch_name(word: str) -> str:
     name = word.lstrip("-").replace("-", "_")
     if name not in BOOLEAN_SETTINGS:
-        known = ", ".join(flag(name)[2:] for name in BOOLEAN_SETTINGS)
+        known = ", ".join(option_flag(name)[2:] for name in BOOLEAN_SETTINGS)
         refuse("--vary", f"it only accepts the flags {known}; other options accept several values, as in --lr 0.1,0.3")
     return name
 
 
 def _train_one(
-    run: Run, launch: LaunchOptions, curves: CurveOptions, form: Format, add_seconds: Callable[[Runs], Runs]
+    run: SweepRun, launch: LaunchOptions, curves: CurveOptions, form: Format, add_seconds: Callable[[Runs], Runs]
 ) -> None:
     from topokit_trainer.runner.checks import check_settings
     from topokit_trainer.runner.record.runs import Runs
@@ -397,22 +403,26 @@ def _train_one(
     else:
         name = folder.name if folder else run.source
         label = folder.name if folder else run.label
-        table = add_seconds(Runs([replace(record_of(run, rows), name=name, method=name, label=label)]))
+        table = add_seconds(Runs([replace(record_of_run(run, rows), name=name, method=name, label=label)]))
         form.show(RunsResult(table, table.records[0].last()))
     if curves.plot is not None:
-        curves.draw(add_seconds(Runs([record_of(run, rows)])))
+        curves.draw(add_seconds(Runs([record_of_run(run, rows)])))
     elif form.on_terminal and folder:
         out.advise("Plot the curves", command_line("compare-runs", folder, plot="curves.png"))
 
 
 def _train_sweep(
-    runs: Sequence[Run], launch: LaunchOptions, curves: CurveOptions, form: Format, add_seconds: Callable[[Runs], Runs]
+    runs: Sequence[SweepRun],
+    launch: LaunchOptions,
+    curves: CurveOptions,
+    form: Format,
+    add_seconds: Callable[[Runs], Runs],
 ) -> None:
     from topokit_trainer.runner.record.runs import Runs
 
-    runs = check_all(runs, launch.check, out.note)
-    finished = train_missing(runs, partial(launch.train, brief=True, noted=set()), out.note, _report_failure)
-    table = add_seconds(Runs([record_of(run, rows) for run, rows in finished.items()]))
+    runs = check_sweep_runs(runs, launch.check, out.note)
+    finished = train_unfinished_runs(runs, partial(launch.train, brief=True, noted=set()), out.note, _report_failure)
+    table = add_seconds(Runs([record_of_run(run, rows) for run, rows in finished.items()]))
     if finished or form.json:
         form.show(RunsResult(table, _evaluations_as_json(table, finished)))
     for note in table.notes:
@@ -423,20 +433,24 @@ def _train_sweep(
 
 
 def _run_race(
-    runs: Sequence[Run], launch: LaunchOptions, curves: CurveOptions, form: Format, add_seconds: Callable[[Runs], Runs]
+    runs: Sequence[SweepRun],
+    launch: LaunchOptions,
+    curves: CurveOptions,
+    form: Format,
+    add_seconds: Callable[[Runs], Runs],
 ) -> None:
     from topokit_trainer.runner.record.runs import Runs
 
-    runs = check_all(runs, launch.check, out.note)
+    runs = check_sweep_runs(runs, launch.check, out.note)
     quiet = QuietTrainer()
     out.note(race_intro_line(runs))
-    train: Callable[[Run], Evaluations] = quiet.train
+    train: Callable[[SweepRun], Evaluations] = quiet.train
     if launch.processes != 1:
         train = partial(launch.train, brief=True, noted=set(), advice=RESUME_ADVICE)
     finished, all_finished = tune_lr_and_repeat_seeds(
-        runs, lambda batch: train_missing(batch, train, quiet.announce, _report_failure)
+        runs, lambda batch: train_unfinished_runs(batch, train, quiet.announce, _report_failure)
     )
-    table = add_seconds(Runs([record_of(run, rows) for run, rows in finished.items()]))
+    table = add_seconds(Runs([record_of_run(run, rows) for run, rows in finished.items()]))
     if finished or form.json:
         form.show(
             RaceResult(table, _evaluations_as_json(table, finished), metric=choose_race_metric(table, curves.metric))
@@ -453,7 +467,7 @@ def _run_race(
         raise typer.Exit(BAD_INPUT)
 
 
-def _evaluations_as_json(table: Runs, runs: Iterable[Run]) -> list[dict[str, Any]]:
+def _evaluations_as_json(table: Runs, runs: Iterable[SweepRun]) -> list[dict[str, Any]]:
     """Return what --json prints for a sweep."""
     chosen = {(one.name, one.active) for seeds in table.methods.values() for one in seeds}
     described = {run.name: _run_as_json(run) for run in runs}
@@ -464,7 +478,7 @@ def _evaluations_as_json(table: Runs, runs: Iterable[Run]) -> list[dict[str, Any
     return evaluations
 
 
-def _report_failure(run: Run, error: Exception) -> None:
+def _report_failure(run: SweepRun, error: Exception) -> None:
     if not isinstance(error, typer.Exit):  # otherwise, the ranks have already printed the reason
         _, reason = explain_error(error) or (1, format_exc())
         out.error(f"{run.name}: {reason}")
@@ -472,7 +486,7 @@ def _report_failure(run: Run, error: Exception) -> None:
         raise error
 
 
-def _run_as_json(run: Run) -> dict[str, Any]:
+def _run_as_json(run: SweepRun) -> dict[str, Any]:
     return {
         "run": run.name,
         "method": run.method,

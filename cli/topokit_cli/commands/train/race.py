@@ -11,13 +11,19 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from topokit.errors import listed
-from topokit_cli.commands.train.sweep import CommandSchedules, methods_of
+from topokit.errors import join_with_and
+from topokit_cli.commands.train.sweep import CommandSchedules, merge_method_settings
 from topokit_cli.printing.output import out
 from topokit_trainer.runner.config import changed_settings
 from topokit_trainer.runner.given_partition import partition_of_counts
-from topokit_trainer.runner.sweeps.execution import Evaluations, record_of
-from topokit_trainer.runner.sweeps.planning import OWN_RATES, MethodSweep, Run, as_sweep, expand
+from topokit_trainer.runner.sweeps.execution import Evaluations, record_of_run
+from topokit_trainer.runner.sweeps.planning import (
+    OWN_LOSS_RATES_SUFFIX,
+    MethodSweep,
+    SweepRun,
+    expand_to_runs,
+    place_in_sweep_folders,
+)
 
 if TYPE_CHECKING:
     from topokit_trainer.runner.record.runs import Runs
@@ -68,7 +74,7 @@ def _prefix_paths(root: Path, settings: Mapping[str, Any]) -> dict[str, Any]:
     return {name: prefix_value(name, value) for name, value in settings.items()}
 
 
-def plan_race(file: Mapping[str, Any], given: Mapping[str, Any], folder: Path) -> list[Run]:
+def plan_race(file: Mapping[str, Any], given: Mapping[str, Any], folder: Path) -> list[SweepRun]:
     """Return the runs of a race. Without ``--out``, each design and task has its own folder below `folder`."""
     from topokit_trainer.runner.record.telemetry import folder_to_resume
 
@@ -78,17 +84,17 @@ def plan_race(file: Mapping[str, Any], given: Mapping[str, Any], folder: Path) -
         defaults["checkpoint_every"] = 0  # a checkpoint holds the models of all nodes
     if CUSTOM_TASK_SETTINGS.isdisjoint(chain(file, given, *file.get("methods", {}).values())):
         defaults["gradients"] = "vmap"  # to time the engines would take half as long as such a run
-    methods = methods_of({"seed": DEFAULT_SEEDS, **defaults, **file}, given)
+    methods = merge_method_settings({"seed": DEFAULT_SEEDS, **defaults, **file}, given)
     if "warmup" not in given:
         methods = [_clamp_warmup_to_steps(method) for method in methods]
-    runs = expand(methods, CommandSchedules(out.note), out.note, plotted=True)
+    runs = expand_to_runs(methods, CommandSchedules(out.note), out.note, plotted=True)
     if has_out:
-        return as_sweep(runs, out.note)
+        return place_in_sweep_folders(runs, out.note)
     settings_in_names = {"seed"}
     if all(method.varies("lr") for method in methods):
         settings_in_names.add("lr")
     runs_folder = folder / "runs" / _hash_runs(runs, settings_in_names)
-    runs = as_sweep([replace(run, config=replace(run.config, out=runs_folder)) for run in runs], out.note)
+    runs = place_in_sweep_folders([replace(run, config=replace(run.config, out=runs_folder)) for run in runs], out.note)
     planned = []
     for run in runs:
         if folder_to_resume(run.config):
@@ -107,7 +113,7 @@ def _clamp_warmup_to_steps(method: MethodSweep) -> MethodSweep:
     return replace(method, values=method.values | {"warmup": warmups})
 
 
-def _hash_runs(runs: Sequence[Run], settings_in_names: set[str]) -> str:
+def _hash_runs(runs: Sequence[SweepRun], settings_in_names: set[str]) -> str:
     """Return a hash of the schedules and of the settings that change results, except those in the runs' names."""
     rows = set()
     for run in runs:
@@ -115,13 +121,13 @@ def _hash_runs(runs: Sequence[Run], settings_in_names: set[str]) -> str:
         settings = {name: value for name, value in run.config.trajectory().items() if name in names}
         settings |= dict.fromkeys(names & {"average_only", "split_eval"}, True)  # these change the last evaluation
         row = run.method
-        if run.label.endswith(OWN_RATES):  # stored races have this in their hash
-            row += OWN_RATES
+        if run.label.endswith(OWN_LOSS_RATES_SUFFIX):  # stored races have this in their hash
+            row += OWN_LOSS_RATES_SUFFIX
         rows.add(json.dumps([row, run.schedule.content_hash, settings], sort_keys=True))
     return hashlib.sha256("".join(sorted(rows)).encode()).hexdigest()[:8]
 
 
-def race_intro_line(runs: Sequence[Run]) -> str:
+def race_intro_line(runs: Sequence[SweepRun]) -> str:
     """Return the line that says what the race trains on, and where its runs are."""
     config = runs[0].config
     assert config.out is not None
@@ -130,15 +136,15 @@ def race_intro_line(runs: Sequence[Run]) -> str:
 
 
 def tune_lr_and_repeat_seeds(
-    runs: Sequence[Run], train: Callable[[list[Run]], dict[Run, Evaluations]]
-) -> tuple[dict[Run, Evaluations], bool]:
+    runs: Sequence[SweepRun], train: Callable[[list[SweepRun]], dict[SweepRun, Evaluations]]
+) -> tuple[dict[SweepRun, Evaluations], bool]:
     """Try all rates on each method's first seed, and the best on its other seeds. Also return whether all finished."""
     from topokit_trainer.runner.record.runs import Runs
 
     first_seed = {run.method: run.config.seed for run in reversed(runs)}
     tuning = [run for run in runs if run.config.seed == first_seed[run.method]]
     finished = train(tuning)
-    table = Runs([record_of(run, rows) for run, rows in finished.items()])
+    table = Runs([record_of_run(run, rows) for run, rows in finished.items()])
     chosen = {best.name for best, *_ in table.methods.values()}
     best_rates = {(run.method, run.config.lr) for run in tuning if run.name in chosen}
     repeats = [run for run in runs if run not in tuning and (run.method, run.config.lr) in best_rates]
@@ -154,7 +160,11 @@ def learning_rate_notes(table: Runs) -> list[str]:
         if len(rates) > 1 and chosen.config.lr in (min(rates), max(rates)):
             side = "lower" if chosen.config.lr == min(rates) else "higher"
             names_by_side[side].append(name)
-    return [f"note: {listed(names)} may do better with a {side} --lr" for side, names in names_by_side.items() if names]
+    return [
+        f"note: {join_with_and(names)} may do better with a {side} --lr"
+        for side, names in names_by_side.items()
+        if names
+    ]
 
 
 class QuietTrainer:
@@ -176,7 +186,7 @@ class QuietTrainer:
             shown = shown[:1]
         return list(dict.fromkeys(note for run in shown for note in self.notes.get(run.name, ())))
 
-    def train(self, run: Run) -> Evaluations:
+    def train(self, run: SweepRun) -> Evaluations:
         """Train a run. It draws no figure of its own, which would take longer than a short run."""
         from topokit_trainer.runner.loop import train
 

@@ -9,8 +9,14 @@ from topokit_cli.commands.train.sweep_values import parse_sweep_values
 from topokit_cli.options.shared import refuse
 from topokit_cli.options.sources import combine_sources, design_source, read_source
 from topokit_cli.printing.output import out
-from topokit_trainer.runner.schedules import Schedules
-from topokit_trainer.runner.sweeps.planning import MethodSweep, Run, as_sweep, expand, merge_methods
+from topokit_trainer.runner.schedules import ScheduleCache
+from topokit_trainer.runner.sweeps.planning import (
+    MethodSweep,
+    SweepRun,
+    expand_to_runs,
+    merge_methods,
+    place_in_sweep_folders,
+)
 
 if TYPE_CHECKING:
     from topokit.facts import Facts
@@ -19,26 +25,26 @@ if TYPE_CHECKING:
     from topokit.schedule import Schedule
 
 
-def methods_of(file: Mapping[str, Any], given: Mapping[str, Any]) -> list[MethodSweep]:
+def merge_method_settings(file: Mapping[str, Any], given: Mapping[str, Any]) -> list[MethodSweep]:
     """Merge a settings file with the command-line options."""
     return merge_methods(file, given, parse_sweep_values)
 
 
-def plan(methods: Sequence[MethodSweep], *, plotted: bool = False) -> list[Run]:
+def plan_runs(methods: Sequence[MethodSweep], *, plotted: bool = False) -> list[SweepRun]:
     """Return the runs of a command. A single run writes directly into ``--out``."""
-    runs = expand(methods, CommandSchedules(out.note), out.note, plotted=plotted)
+    runs = expand_to_runs(methods, CommandSchedules(out.note), out.note, plotted=plotted)
     if len(runs) == 1:
-        return [runs[0].drawn()]
-    return as_sweep(runs, out.note)
+        return [runs[0].with_schedule_of_seed()]
+    return place_in_sweep_folders(runs, out.note)
 
 
-class CommandSchedules(Schedules):
+class CommandSchedules(ScheduleCache):
     """Reads schedules as all other commands do."""
 
-    def _read(self, options: Mapping[str, Any], inputs: Inputs) -> Source:
+    def _read_source(self, options: Mapping[str, Any], inputs: Inputs) -> Source:
         return read_source(options["schedule"], inputs, options.get("weights"))
 
-    def _design(self, source: Source, nodes: int | None, weights: Any, seed: int) -> tuple[Schedule, Facts]:
+    def _design_source(self, source: Source, nodes: int | None, weights: Any, seed: int) -> tuple[Schedule, Facts]:
         return design_source(combine_sources([source])[0], nodes, weights, seed)
 
     def _refuse_weights(self, why: str) -> NoReturn:

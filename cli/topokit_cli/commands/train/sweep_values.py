@@ -7,10 +7,10 @@ from typing import Any
 
 from topokit.errors import InputError
 from topokit_cli.options.shared import parse_node_counts, parse_probabilities, refuse
-from topokit_trainer.runner.config import CHOICES, TYPES
-from topokit_trainer.runner.config_file import FAILURES, KEYS, SINGLE
+from topokit_trainer.runner.config import SETTING_CHOICES, SETTING_TYPES
+from topokit_trainer.runner.config_file import FAILURE_OPTIONS, TOML_KEY_TYPES, UNSWEPT_OPTIONS
 from topokit_trainer.runner.given_partition import GivenPartition
-from topokit_trainer.runner.settings import flag
+from topokit_trainer.runner.settings import option_flag
 
 # Where to split the options whose values may contain commas. Other options are split at each comma.
 SEPARATOR_PATTERNS = {
@@ -24,7 +24,13 @@ SEPARATOR_PATTERNS = {
 }
 # Several values for a setting of the user's class, as in "own:Class,beta=0.1,0.3".
 CLASS_SETTING_LIST_PATTERN = re.compile(r"([\w.]+:\w+(?:,\w+=[^,]*)*?,\w+=)([^,]*), *([-+.0-9][^,]*|true|false)")
-UNSPLIT_OPTIONS = ("schedule", "data_path", "header", "without", *SINGLE)  # never split, because they may have commas
+UNSPLIT_OPTIONS = (
+    "schedule",
+    "data_path",
+    "header",
+    "without",
+    *UNSWEPT_OPTIONS,
+)  # never split, because they may have commas
 EXPECTED_NUMBER_TEXTS = {
     int: "a whole number, or several such as 0,1,2",
     float: "a number, or several such as 0.03,0.1,0.3",
@@ -33,7 +39,11 @@ EXPECTED_NUMBER_TEXTS = {
 
 def sweep_separators() -> dict[str, str]:
     """Return the options that take several values in a sweep, each with the character between them."""
-    names = [name for name, kind in KEYS.items() if kind is not bool and name not in (*UNSPLIT_OPTIONS, "label_counts")]
+    names = [
+        name
+        for name, kind in TOML_KEY_TYPES.items()
+        if kind is not bool and name not in (*UNSPLIT_OPTIONS, "label_counts")
+    ]
     return {name: ";" if SEPARATOR_PATTERNS.get(name) == ";" else "," for name in names}
 
 
@@ -47,7 +57,7 @@ def parse_sweep_values(name: str, given: Any) -> list[Any]:
         if str(given) == "1":
             refuse("--nodes' / '-n", "pass at least 2; with --algorithm allreduce, they train as one machine would")
         return parse_node_counts([str(word) for word in words])
-    if name in FAILURES:
+    if name in FAILURE_OPTIONS:
         return parse_probabilities(name, ",".join(map(str, words)))
     if isinstance(given, str) and name not in UNSPLIT_OPTIONS and not isinstance(given, GivenPartition):
         words = [word.strip() for word in re.split(SEPARATOR_PATTERNS.get(name, ","), given)]
@@ -61,12 +71,12 @@ def parse_sweep_values(name: str, given: Any) -> list[Any]:
 
 
 def _parse_value(name: str, word: Any, given: Any) -> Any:
-    kind = TYPES.get(name, str)
-    if name in CHOICES and word not in CHOICES[name]:
-        refuse(flag(name), f"{word!r} is not one of {', '.join(map(repr, CHOICES[name]))}")
+    kind = SETTING_TYPES.get(name, str)
+    if name in SETTING_CHOICES and word not in SETTING_CHOICES[name]:
+        refuse(option_flag(name), f"{word!r} is not one of {', '.join(map(repr, SETTING_CHOICES[name]))}")
     if kind not in EXPECTED_NUMBER_TEXTS:
         return word
     try:
         return kind(word)
     except ValueError:
-        refuse(flag(name), f"expected {EXPECTED_NUMBER_TEXTS[kind]}; got {given!r}")
+        refuse(option_flag(name), f"expected {EXPECTED_NUMBER_TEXTS[kind]}; got {given!r}")
